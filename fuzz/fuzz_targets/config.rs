@@ -20,7 +20,7 @@ use pollux_riscv::config::{MAX_HARTS, VIRTIO_SLOTS};
 use std::fmt::{Debug, Display};
 use std::net::Ipv4Addr;
 use std::str::FromStr;
-use switch_config::{Config, Subnet, SwitchAddr};
+use switch_config::{Config, Subnet};
 
 fn spec_file(text: String) {
     let open = |text| SpecFile::new("/vm/vm.toml".into(), text);
@@ -57,13 +57,10 @@ fn flag(text: &str) {
     let _ = (round_trip::<Mac>(text), round_trip::<Port>(text), round_trip::<Console>(text));
 }
 
-/// Uses each line as the value of a switch's flags.
+/// Uses each line as a switch's subnet or address.
 fn switch(text: &str) {
-    let mut config = Config::new(SwitchAddr::Unix("switch".into()));
+    let mut config = Config::new("switch".into());
     for line in text.lines() {
-        if let Some(address) = round_trip(line) {
-            config.listen = address;
-        }
         if let Some(subnet) = round_trip::<Subnet>(line) {
             let _ = (subnet.mask(), subnet.broadcast());
             config.subnet = subnet;

@@ -22,7 +22,7 @@ fn host() -> (Trust, Token) {
     let known_peer =
         Peer { name: "friend".into(), roles: vec![Role::Host], key: KNOWN_KEY, addresses: vec!["127.0.0.1:1".into()] };
     trust.update_known(|known| known.add(known_peer)).unwrap();
-    let (issuer_role, joiner, addresses) = (Role::Host, Role::Switch, vec!["127.0.0.1:2".into()]);
+    let (issuer_role, joiner, addresses) = (Role::Host, Role::Operator, vec!["127.0.0.1:2".into()]);
     let invitation = Invitation {
         name: None,
         joiner_role: joiner,
@@ -46,7 +46,7 @@ fuzz_target!(|bytes: &[u8]| {
     assert_eq!(known.by_name("friend").map(|known_peer| known_peer.key), Some(KNOWN_KEY));
     assert_eq!(known.peers().len(), if joined.is_empty() { 1 } else { 2 });
     for peer in &joined {
-        assert_eq!((peer.key, &peer.roles[..]), (UNKNOWN_KEY, &[Role::Switch][..]));
+        assert_eq!((peer.key, &peer.roles[..]), (UNKNOWN_KEY, &[Role::Operator][..]));
     }
     if !joined.is_empty() {
         *state = None;

@@ -7,8 +7,6 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub, reason = "only part of the included sources is fuzzed")]
 
-#[path = "../../crates/host/switch/src/auth.rs"]
-mod auth;
 #[path = "../../crates/host/switch/src/config.rs"]
 mod config;
 #[path = "../../crates/host/switch/src/cluster.rs"]
@@ -40,7 +38,7 @@ mod switch;
 #[path = "../../crates/host/switch/src/wire.rs"]
 mod wire;
 
-use config::{Config, SwitchAddr};
+use config::Config;
 use libfuzzer_sys::fuzz_target;
 use pollux_fuzz::{Choices, packet};
 use std::io::{Read, Write};
@@ -111,7 +109,7 @@ impl<'a> Scenario<'a> {
     fn new(mut choices: Choices<'a>) -> Self {
         let selector = choices.u8();
         let path = std::env::temp_dir().join(format!("pollux-fuzz-{}", std::process::id()));
-        let mut config = Config::new(SwitchAddr::Unix(path.clone()));
+        let mut config = Config::new(path.clone());
         let [_, sink] = host_sockets().ports();
         config.dns_upstream = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, sink)));
         config.nat = selector & 1 == 0;

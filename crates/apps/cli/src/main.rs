@@ -121,7 +121,7 @@ enum Command {
     /// Record a workload, and replay or debug the recording
     #[command(subcommand)]
     Debug(DebugCommand),
-    /// Run the daemon, a switch or a witness
+    /// Run the daemon or a witness
     #[command(subcommand)]
     Serve(serve::ServeCommand),
     /// Run Redis on a local cluster, and kill its hosts in turn

@@ -36,13 +36,13 @@ pub struct SpecArgs {
     /// Publish a port, with -d on every host; /proxy-v1 or /proxy-v2 sends the client's address first
     #[arg(short, long, value_name = "[IP:]HOST_PORT:PORT[/udp]")]
     publish: Vec<Port>,
-    /// Add a network interface: cluster, switch=ADDRESS, tap=NAME or none, then [,mac=MAC] [default with -d: cluster]
+    /// Add a network interface: cluster, tap=NAME or none, then [,mac=MAC] [default with -d: cluster]
     #[arg(long, value_name = "NET")]
     net: Vec<Net>,
     /// A further name on the cluster network, for the workloads that have an alias in the same group
     #[arg(long, value_name = "NAME.GROUP")]
     network_alias: Vec<String>,
-    /// An address in your network that follows the primary; needs -d, or --net tap=NAME
+    /// An address in your network that follows the primary; needs -d, or --net tap=NAME. In the foreground with -p: the guest's address
     #[arg(long, value_name = "IP/PREFIX")]
     ip: Option<InterfaceAddress>,
     /// With --ip: the default route

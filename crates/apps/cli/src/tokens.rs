@@ -1,5 +1,4 @@
-//! The flags and join tokens with which virtual network switches, witnesses (tie-breaker servers) and their clients
-//! authenticate each other.
+//! The flags and join tokens with which a witness (tie-breaker server) and its clients authenticate each other.
 //!
 //! A server issues tokens, and a client may use one in place of the server's address.
 
@@ -7,7 +6,6 @@ use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use pollux_api::spec::Net;
 use pollux_store::StoreUrl;
 use pollux_trust::{HANDSHAKE_TIMEOUT, Invitation, JoinError, Policy, Role, Token, Trust};
 use std::io::Write;
@@ -27,15 +25,12 @@ pub struct TrustArgs {
     /// [default: /var/lib/pollux/trust for root, else ~/.local/state/pollux/trust]
     #[arg(long, value_name = "DIR", env = "POLLUX_TRUST", hide_env_values = true)]
     pub trust: Option<PathBuf>,
-    /// Use TCP without authentication or encryption, also between hosts
-    #[arg(long)]
-    pub insecure: bool,
 }
 
 impl TrustArgs {
     /// The policy that decides which TCP connections use TLS.
     pub fn policy(&self) -> Policy {
-        Policy::new(self.trust.clone(), self.insecure)
+        Policy::new(self.trust.clone())
     }
 }
 
@@ -138,13 +133,4 @@ fn resolve_address(text: &str, role: Role, policy: &Policy) -> Result<String> {
 pub fn resolve_store(text: &str, policy: &Policy) -> Result<StoreUrl> {
     let address = resolve_address(text, Role::Witness, policy)?;
     Ok(if Token::looks_like_token(text) { StoreUrl::Witness(address) } else { address.parse()? })
-}
-
-/// Replaces the tokens of switches by their addresses. A token is a secret, and must not reach a status or a peer.
-pub fn resolve_switches(nets: &mut [Net], policy: &Policy) -> Result<()> {
-    for switch in nets.iter_mut().filter_map(|net| net.switch.as_mut()).filter(|switch| Token::looks_like_token(switch))
-    {
-        *switch = format!("tcp:{}", resolve_address(switch, Role::Switch, policy)?);
-    }
-    Ok(())
 }

@@ -53,11 +53,7 @@ fn invalid_inputs_are_rejected_with_a_cause() {
     assert_rejected(dir_path, &["run", "--kernel", TINY, "--cpus", "99"], &["cpus"]);
     assert_rejected(dir_path, &["run", "--kernel", TINY, "--append", &"x".repeat(3000)], &["command line", "3000"]);
     assert_rejected(dir_path, &["run", &toml], &["memroy", "vm.toml:2"]);
-    assert_rejected(
-        dir_path,
-        &["run", "--kernel", TINY, "--net", "switch=unix:/nowhere/s"],
-        &["switch", "pollux serve switch"],
-    );
+    assert_rejected(dir_path, &["run", "--kernel", TINY, "--net", "cluster"], &["net.cluster", "add -d"]);
     assert_rejected(dir_path, &["run", "--kernel", TINY, "--snapshot", &empty], &["snapshot"]);
     assert_rejected(dir_path, &["run", "--kernel", TINY, "--snapshot", &unaligned_image], &["snapshot"]);
     assert_rejected(dir_path, &["debug", "replay", &empty], &[]);
@@ -194,7 +190,6 @@ fn wrong_path_argument_overwrites_no_file() {
         );
         let log = ["debug", "record", &toml, "--log", write_file, "--console", "none"];
         assert_rejected(dir_path, &[&log[..], &vm].concat(), &[write_file, "cannot overwrite"]);
-        assert_rejected(dir_path, &["serve", "switch", "--listen", &format!("unix:{write_file}")], &[write_file]);
     }
     let console = format!("file={disk}");
     let role = pollux_api::LaunchRole::Backup { listen: "127.0.0.1:0".into() };

@@ -188,13 +188,13 @@ fn record_boot(image: &pollux_image::Image, extra_flags: &[&str]) -> BootRecordi
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
     let disk = fresh_disk(image, dir_path.join("disk.img"));
-    let switch = Switch::start(dir_path, &["6379"]);
+    let port = PublishedPort::new("6379");
     let log = dir_path.join("boot.log").display().to_string();
-    let mut args = strings(&["--log", &log, "--net", &switch.net]);
+    let mut args = strings(&["--log", &log, &port.flag]);
     args.extend(strings(extra_flags));
     args.extend(kernel_args(image, &disk));
     let mut vm = Vm::start(dir_path, &["debug", "record"], &args);
-    let mut client = connect(switch.published[0], BOOT_TIMEOUT);
+    let mut client = connect(port.address, BOOT_TIMEOUT);
     for i in 0..200 {
         assert_eq!(redis(&mut client, &format!("SET recorded:{i} {i}")).expect("receive a response"), "+OK");
     }

@@ -35,11 +35,6 @@ fn check_fault_with(test_id: u64, variants: &[PairOptions], rounds: u64, fault: 
     }
 }
 
-/// Options for tests in which a replica stops responding. The timeout must still be long enough for the initial sync.
-fn short_timeout() -> PairOptions {
-    PairOptions::tiny(&["--failure-timeout", "1s"])
-}
-
 #[test]
 fn backup_takes_over_from_a_killed_primary() {
     check_fault(1, |pair, _| {
@@ -114,25 +109,25 @@ fn primary_continues_after_its_backup_is_killed() {
 
 #[test]
 fn responses_stay_consistent_when_the_primary_is_suspended() {
-    check_fault_with(3, &[short_timeout()], rounds(3), |pair, random| {
+    check_fault_with(3, &[PairOptions::default()], rounds(3), |pair, random| {
         pair.primary.signal(Signal::STOP);
-        std::thread::sleep(ms(500 + random.below(1200)));
+        std::thread::sleep(ms(150 + random.below(600)));
         pair.primary.signal(Signal::CONT);
     });
 }
 
 #[test]
 fn responses_stay_consistent_when_the_backup_is_suspended() {
-    check_fault_with(4, &[short_timeout()], rounds(3), |pair, random| {
+    check_fault_with(4, &[PairOptions::default()], rounds(3), |pair, random| {
         pair.backup.signal(Signal::STOP);
-        std::thread::sleep(ms(500 + random.below(1200)));
+        std::thread::sleep(ms(150 + random.below(600)));
         pair.backup.signal(Signal::CONT);
     });
 }
 
 #[test]
 fn stopped_primary_exits_when_resumed_after_a_takeover() {
-    let mut pair = Pair::start(&PairOptions::tiny(&["--failure-timeout", "3s"]));
+    let mut pair = Pair::start(&PairOptions::default());
     let mut client = pair.client();
     client.run_load(ms(50)).expect("responses are consistent");
     pair.primary.signal(Signal::STOP);
@@ -247,9 +242,6 @@ mod partition {
     use std::sync::atomic::{AtomicU32, Ordering};
     use std::time::Instant;
 
-    /// Passes the link's name to the part of a test that runs inside a namespace.
-    const LINK_VARIABLE: &str = "POLLUX_TEST_LINK";
-
     fn set_link_state(end: &str, state: &str) {
         let status = Command::new("ip").args(["-n", end, "link", "set", end, state]).status();
         assert!(status.is_ok_and(|status| status.success()), "{end} is set {state}");
@@ -333,8 +325,7 @@ mod partition {
         for round in 0..rounds(3).min(10) {
             let link = VethPair::create();
             let [primary, backup] = link.hosts();
-            let mut pair =
-                Pair::start(&PairOptions { primary, backup, ..PairOptions::tiny(&["--failure-timeout", "2s"]) });
+            let mut pair = Pair::start(&PairOptions { primary, backup, ..PairOptions::default() });
             let mut client = pair.client();
             client.run_load(ms(100)).expect("responses are consistent");
             link.disconnect();
@@ -348,57 +339,6 @@ mod partition {
                 .run_load(ms(100))
                 .and_then(|()| client.verify())
                 .unwrap_or_else(|error| panic!("round {round}: {error}"));
-        }
-    }
-
-    /// With `POLLUX_CUT_S=60` and `--ignored --nocapture`, this measures an outage of that many seconds.
-    #[test]
-    #[ignore = "needs root and iproute2"]
-    fn service_recovers_soon_after_a_switch_outage() {
-        if let Ok(link) = std::env::var(LINK_VARIABLE) {
-            return measure_outages(&link);
-        }
-        let link = VethPair::create();
-        // The switch and the client are in one namespace, and the VM is in the other.
-        let args = link.exec_prefix("b");
-        let mut command = Command::new(&args[0]);
-        command
-            .args(&args[1..])
-            .arg(std::env::current_exe().expect("find the test binary"))
-            .env(LINK_VARIABLE, &link.0);
-        let test = "faults::partition::service_recovers_soon_after_a_switch_outage";
-        assert!(
-            command.args(["--exact", test, "--ignored", "--nocapture"]).status().expect("run the command").success()
-        );
-    }
-
-    fn measure_outages(link: &str) {
-        let temp = tempfile::tempdir().expect("create a temporary directory");
-        let dir = temp.path();
-        let switch = Switch::start_at(dir, "10.77.0.2:7879", &["--insecure"], &["7000/udp"]);
-        let (service, net) = (switch.published[0], &switch.net);
-        let args = ["run", "--insecure", "--kernel", TINY, "--memory", "16M", "--console", "none", "--net", net];
-        let vm = spawn(dir, "vm", &strings(&["ip", "netns", "exec", &format!("{link}a")]), &strings(&args));
-        let mut client = Client::new(service, 1);
-        let requested =
-            std::env::var("POLLUX_CUT_S").map(|text| text.parse().expect("POLLUX_CUT_S is a number of seconds"));
-        for outage_s in requested.map_or(vec![1.0, 5.0], |outage_s| vec![outage_s]) {
-            client.wait_ready();
-            let end = format!("{link}b");
-            set_link_state(&end, "down");
-            let partition = Instant::now();
-            let repair = std::thread::spawn(move || {
-                std::thread::sleep(Duration::from_secs_f64(outage_s));
-                set_link_state(&end, "up");
-            });
-            client.call("GET", "", Duration::from_secs_f64(outage_s + 60.0)).unwrap_or_else(|| panic!("{}", vm.log()));
-            let waited_s = partition.elapsed().as_secs_f64();
-            repair.join().expect("join the thread");
-            println!("outage of {outage_s} s: the client waited for {waited_s:.2} s");
-            // The bound that follows from the reconnection back-off. The assertion adds three seconds for a
-            // busy machine.
-            let limit_s = if outage_s < 3.0 { 2.0 * outage_s + 0.2 } else { outage_s + 1.2 };
-            assert!(waited_s < limit_s + 3.0, "{waited_s} s for an outage of {outage_s} s:\n{}", vm.log());
         }
     }
 }
@@ -430,8 +370,7 @@ mod mount {
         let at = mount_point.display().to_string();
         let host =
             || HostConfig { store: Some(at.clone()), ..HostConfig::with_wrapper(with_bind_mount(&storage, &at)) };
-        let options =
-            PairOptions { primary: host(), backup: host(), ..PairOptions::tiny(&["--failure-timeout", "3s"]) };
+        let options = PairOptions { primary: host(), backup: host(), ..PairOptions::default() };
         let mut pair = Pair::start(&options);
         let mut client = pair.client();
         for side in [&pair.primary, &pair.backup] {

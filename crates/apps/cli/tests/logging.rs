@@ -34,7 +34,7 @@ fn routine_operations_log_no_warning(kind: MachineKind) {
         // A replica's log is removed with the replica, so the logs are read after every operation.
         let mut logs_read = 0;
         warnings.extend(warnings_below(cluster.directory(), &mut logs_read));
-        assert!(logs_read > 4, "expected the logs of three daemons, the switch and a replica");
+        assert!(logs_read > 4, "expected the logs of three daemons, a gateway and a replica");
     }
     assert!(warnings.is_empty(), "{warnings:#?}");
 }

@@ -23,15 +23,8 @@ fn build_examples(dir: &Path) -> PathBuf {
 
 /// Starts a pair, and unpacks the examples in the guest.
 fn start_pair(dir: &Path) -> (Process, Vm) {
-    let common_flags = strings(&[
-        "--orbit",
-        "--failure-timeout",
-        "10s",
-        "--stall-timeout",
-        "60s",
-        "--disk",
-        &format!("{},readonly,mode=shared", build_examples(dir).display()),
-    ]);
+    let common_flags =
+        strings(&["--orbit", "--disk", &format!("{},readonly,mode=shared", build_examples(dir).display())]);
     let (mut vm, backup) =
         start_debian_pair(dir, &common_flags, &strings(&["--console", &format!("file={}", path_in(dir, "said"))]));
     vm.wait_for_shell();
@@ -133,7 +126,7 @@ fn native_flags(dir: &Path) -> Vec<String> {
     assert!(Command::new("cc").args(args).current_dir(SOURCES).status().expect("run cc").success());
     let spec = "[machine.native]\nrootfs = 'root'\ncommand = ['/bin/sh', '-c', 'read line < /dev/ptmx']\n";
     std::fs::write(dir.join("spec.toml"), spec).unwrap();
-    strings(&[&path_in(dir, "spec.toml"), "--orbit", "--digest-interval=200ms", "--stall-timeout=60s"])
+    strings(&[&path_in(dir, "spec.toml"), "--orbit", "--digest-interval=200ms"])
 }
 
 #[test]

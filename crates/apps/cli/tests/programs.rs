@@ -242,7 +242,7 @@ fn busy_thread_ends_its_epoch() {
 /// Kills two primaries in turn, and checks `responses` responses on one connection before and after each kill.
 fn check_two_failovers(dir: &Path, program: &Path, args: &[&str], responses: u64, extra_flags: &[&str]) {
     let switch = Switch::start(dir, &["7000"]);
-    let flags = strings(&[extra_flags, &["--net", &switch.net, "--", &program.display().to_string()], args].concat());
+    let flags = strings(&[extra_flags, &["--net", "cluster", "--", &program.display().to_string()], args].concat());
     let (mut backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags);
     let mut primary = HostConfig::default().start_primary(dir, &listen, &flags);
     wait_paired(dir);
@@ -366,7 +366,7 @@ fn wall_clock_follows_the_host_across_a_failover() {
     let dir = temp.path();
     let switch = Switch::start(dir, &["7000"]);
     let flags =
-        strings(&["--net", &switch.net, "--", &compile_with_libc(dir, "clock", CLOCK_SERVER).display().to_string()]);
+        strings(&["--net", "cluster", "--", &compile_with_libc(dir, "clock", CLOCK_SERVER).display().to_string()]);
     let (_backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags);
     let mut primary = HostConfig::default().start_primary(dir, &listen, &flags);
     wait_paired(dir);

@@ -33,13 +33,13 @@ fn check_repeated_failovers(rounds: u32, shared: bool, extra_flags: &[&str], che
     };
     let mut name = "vm".to_owned();
     let mut primary =
-        HostConfig::default().start_unprotected_primary(dir, &name, &flags(&switch.net, &disk(&name), extra_flags));
+        HostConfig::default().start_unprotected_primary(dir, &name, &flags("cluster", &disk(&name), extra_flags));
     let mut client = Client::new(switch.published[0], 1);
     for round in 1..=rounds {
         client.run_load(ms(100)).expect("responses are consistent");
         let next = format!("host{round}");
         // No extra flags: a backup takes the settings from its primary.
-        let backup = start_synced_backup(dir, &name, &next, &flags(&switch.net, &disk(&next), &[]));
+        let backup = start_synced_backup(dir, &name, &next, &flags("cluster", &disk(&next), &[]));
         client.run_load(ms(100)).expect("responses are consistent");
         check(dir, &name);
         primary.kill();
@@ -51,7 +51,7 @@ fn check_repeated_failovers(rounds: u32, shared: bool, extra_flags: &[&str], che
 
 #[test]
 fn vm_on_a_shared_disk_survives_repeated_failovers() {
-    check_repeated_failovers(4, true, &SHARED_DISK_TIMEOUT, |_, _| {});
+    check_repeated_failovers(4, true, &[], |_, _| {});
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn remus_survives_repeated_failovers_and_changes_of_the_strategy() {
             set_strategy(dir, primary, Strategy { kind, ..Strategy::default() });
         }
     });
-    check_repeated_failovers(2, true, &[&SHARED_DISK_TIMEOUT[..], &["--strategy", "remus"]].concat(), |_, _| {});
+    check_repeated_failovers(2, true, &["--strategy", "remus"], |_, _| {});
 }
 
 #[test]
@@ -142,12 +142,12 @@ fn slow_initial_sync_reports_progress_and_can_be_cancelled() {
     let _primary = HostConfig::default().start_unprotected_primary(
         dir,
         "vm",
-        &flags(&switch.net, &disk, &["--clone-bandwidth", "4M"]),
+        &flags("cluster", &disk, &["--clone-bandwidth", "4M"]),
     );
     let mut client = Client::new(switch.published[0], 1);
     client.wait_ready();
     let (_backup, listen) =
-        HostConfig::default().start_backup(dir, "backup", &flags(&switch.net, &path_in(dir, "b.img"), &[]));
+        HostConfig::default().start_backup(dir, "backup", &flags("cluster", &path_in(dir, "b.img"), &[]));
     for cancel_at in [0, 1 << 20, 5 << 20] {
         let started = Instant::now();
         start_initial_sync(dir, "vm", &listen);

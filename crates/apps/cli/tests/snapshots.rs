@@ -8,12 +8,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-/// Starts a VM from a snapshot directory, on the pair's switch.
-fn resume(pair: &Pair, snapshot: &str) -> Process {
+/// Starts a VM from a snapshot directory, and directs `client` to its published port.
+fn resume(pair: &Pair, snapshot: &str, client: &mut Client) -> Process {
     let path = Path::new(snapshot).join(SPEC_FILE);
     let spec = SpecFile::read(&path).and_then(|file| file.parse()).expect("load the specification");
     assert_eq!(spec.nets, [Default::default()], "the copy must not take the original's address");
-    let args = ["run", &path.display().to_string(), "--net", &pair.switch.net, "--console", "none"];
+    let port = PublishedPort::new("7000/udp");
+    client.addresses = [port.address].into();
+    let args = ["run", &path.display().to_string(), &port.flag, "--console", "none"];
     spawn(&pair.dir, "copy", &[], &strings(&args))
 }
 
@@ -60,7 +62,7 @@ fn snapshot_of_a_running_vm_has_all_acknowledged_writes() {
     assert!(error.message.contains("cannot create the directory"), "{error}");
 
     stop(&mut pair);
-    let _copy = resume(&pair, &copy);
+    let _copy = resume(&pair, &copy, &mut client);
     let count: u64 =
         client.call("GET", "", TIMEOUT).expect("the copy responds").parse().expect("the value is a number");
     assert!(
@@ -197,7 +199,7 @@ fn restore_reaches_an_instant_after_the_snapshot() {
         let json = run_ok(&pair.dir, &[restore(instant, &history), strings(&["--json"])].concat());
         let json: serde_json::Value = serde_json::from_str(&json).expect("parse the JSON");
         assert!(*instant != at || json["icount"] == machine.icount, "{json}");
-        let copy = resume(&pair, &restored);
+        let copy = resume(&pair, &restored, &mut client);
         assert_eq!(client.call("GET", "", TIMEOUT), Some(count_before.to_string()), "{instant}: later work is undone");
         for (block, round) in written.iter().enumerate().filter(|(_, round)| **round > 0) {
             assert_eq!(read_block(&mut client, block), *round, "{instant}: block {block}");

@@ -21,8 +21,8 @@ impl Setup {
         let temp = tempfile::tempdir().expect("create a temporary directory");
         let program = compile_guest_program(temp.path(), "counter").display().to_string();
         let switch = Switch::start(temp.path(), &["7000"]);
-        let timeouts = ["--failure-timeout", "2s", "--stall-timeout", "2s", "--digest-interval", digest_interval];
-        let flags = strings(&[&timeouts[..], &["--net", &switch.net, "--", &program, "7000"]].concat());
+        let timeouts = ["--stall-timeout", "2s", "--digest-interval", digest_interval];
+        let flags = strings(&[&timeouts[..], &["--net", "cluster", "--", &program, "7000"]].concat());
         let primary = HostConfig::default().start_unprotected_primary(temp.path(), "vm", &flags);
         Self { primary, client: CounterClient::connect(switch.published[0]), flags, _switch: switch, temp }
     }
@@ -82,7 +82,7 @@ fn only_replica_reports_its_stall_and_resumes() {
 fn long_computation_is_no_stall() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let program = crate::programs::compile_with_libc(temp.path(), "spin", "int main(void) { for (;;); }");
-    let flags = ["--failure-timeout", "2s", "--stall-timeout", "2s", "--", &program.display().to_string()];
+    let flags = ["--stall-timeout", "2s", "--", &program.display().to_string()];
     let mut primary = HostConfig::default().start_unprotected_primary(temp.path(), "vm", &flags);
     let _backup = start_synced_backup(temp.path(), "vm", "backup", &flags);
     for _ in 0..12 {

@@ -1,4 +1,4 @@
-//! Starting on disk images from an earlier run, and the handling of signals and switches.
+//! Starting on disk images from an earlier run, and the handling of signals.
 //!
 //! An image's *label* records the workload and the generation (failover number) that last used it, so that a stale
 //! image can be rejected.
@@ -123,26 +123,6 @@ fn vm_under_nohup_ignores_sighup() {
     assert!(vm.wait(ms(300)).is_none(), "nohup ignores SIGHUP:\n{}", vm.log());
     vm.signal(Signal::TERM);
     vm.expect_exit(0);
-}
-
-#[test]
-fn status_shows_a_running_switch() {
-    let temp = tempfile::tempdir().expect("create a temporary directory");
-    let dir = temp.path();
-    let mut switch = Switch::start_at(dir, &format!("unix:{}", path_in(dir, "lab-net")), &[], &["7000/udp"]);
-    let args = ["run", "--name", "vm", "--console", "none", "--net", &switch.net];
-    let _vm = spawn(dir, "vm", &[], &strings(&[&args[..], &TINY_VM].concat()));
-    eventually("the guest sends frames", || {
-        let lines = run_ok(dir, &["status", "--json"]);
-        let mut all =
-            lines.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).expect("parse the JSON"));
-        all.find(|line| line["instance"] == "lab-net" && line["switch"]["ports"][0]["frames_in"].as_u64() > Some(0))
-    });
-    let text = run_ok(dir, &["status"]);
-    assert!(text.contains("unprotected") && text.contains("lab-net"), "{text}");
-    switch.process.signal(Signal::TERM);
-    switch.process.expect_exit(0);
-    assert!(!run_ok(dir, &["status"]).contains("lab-net"));
 }
 
 /// Returns all descendants of `pid`.

@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::path::Path;
 
-/// A switch, a backup and a primary, with the trust directories `c`, `b` and `a`.
+/// A switch, and a backup and a primary with the trust directories `b` and `a`.
 struct Hosts {
     switch: Switch,
     backup: Process,
@@ -33,21 +33,14 @@ fn known_peer(dir: &Path, name: &str, role: &str) -> Option<(String, String)> {
 }
 
 fn replica_flags(dir: &Path, name: &str) -> Vec<String> {
-    let net = format!("switch=tcp:{}", known_peer(dir, name, "switch").expect("the switch is known").0);
-    strings(&[&TINY_VM[..], &["--net", &net, "--disk", &path_in(dir, &format!("{name}.img"))]].concat())
+    strings(&[&TINY_VM[..], &["--net", "cluster", "--disk", &path_in(dir, &format!("{name}.img"))]].concat())
 }
 
 impl Hosts {
     fn start(dir: &Path) -> Self {
-        let tokens = path_in(dir, "tokens");
-        let trust_flags = ["--trust", &path_in(dir, "c"), "--token-file", &tokens];
-        let switch = Switch::start_at(dir, "tcp:127.0.0.1:0", &trust_flags, &["7000/udp"]);
-        let tokens = eventually("the switch writes two tokens", || {
-            fs::read_to_string(&tokens).ok().filter(|tokens| tokens.matches('\n').count() == 2)
-        });
-        for (name, token) in ["a", "b"].into_iter().zip(tokens.lines()) {
+        let switch = Switch::start(dir, &["7000/udp"]);
+        for name in ["a", "b"] {
             trust(dir, name, &["name", name]);
-            trust(dir, name, &["join", token]);
         }
         let (backup, listen) = host(dir, "b").start_backup(dir, "backup", &replica_flags(dir, "b"));
         trust(dir, "a", &["join", trust(dir, "b", &["token", &listen]).trim()]);
@@ -78,23 +71,6 @@ fn hosts_pair_after_token_exchange_and_key_rotation() {
     wait_for_role(dir, "again", Role::Backup);
     hosts.primary.kill();
     client.run_load(ms(200)).and_then(|()| client.verify()).expect("no acknowledged write is lost");
-}
-
-#[test]
-fn switch_token_admits_a_workload_and_is_not_logged() {
-    let temp = tempfile::tempdir().expect("create a temporary directory");
-    let dir = temp.path();
-    let tokens = path_in(dir, "tokens");
-    let trust_flags = ["--trust", &path_in(dir, "c"), "--token-file", &tokens];
-    let switch = Switch::start_at(dir, "tcp:127.0.0.1:0", &trust_flags, &["7000/udp"]);
-    let token = eventually("the switch writes a token", || {
-        Some(fs::read_to_string(&tokens).ok()?.split_once('\n')?.0.to_owned())
-    });
-    let args = ["run", "--name", "vm", "--trust", &path_in(dir, "a"), "--net", &format!("switch={token}")];
-    let vm = spawn(dir, "vm", &[], &strings(&[&args[..], &TINY_VM].concat()));
-    Client::new(switch.published[0], 1).wait_ready();
-    let output = vm.log() + &run_ok(dir, &["status", "vm", "--json"]);
-    assert!(token.starts_with("pollux1-") && !output.contains("pollux1-"), "{output}");
 }
 
 /// Sends `bytes` to `address`, and returns the response.

@@ -64,7 +64,7 @@ impl Group {
     }
 
     fn start(temp: tempfile::TempDir, switch: Switch, flags: &[&str]) -> Self {
-        let flags = strings(&[&["--net", &switch.net], flags].concat());
+        let flags = strings(&[&["--net", "cluster"], flags].concat());
         let process =
             HostConfig::default().start_unprotected_primary(temp.path(), "vm", &with_image(&flags, temp.path(), "vm"));
         let primary = Member { name: "vm".into(), process, address: String::new() };
@@ -233,7 +233,7 @@ fn vm_survives_any_two_kills() {
 
 #[test]
 fn vm_on_a_shared_disk_survives_any_two_kills() {
-    check_double_kills(Group::vm(true, &SHARED_DISK_TIMEOUT), 1);
+    check_double_kills(Group::vm(true, &[]), 1);
 }
 
 #[test]

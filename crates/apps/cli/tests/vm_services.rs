@@ -71,7 +71,7 @@ impl<'a> Guest<'a> {
         let dir = temp.path();
         let switch = Switch::start(dir, &[22].iter().chain(ports).map(u16::to_string).collect::<Vec<_>>());
         let flags = |disk: PathBuf| {
-            [guest::kernel_args(&built.image, &disk), strings(&["--memory", "1G", "--net", &switch.net])].concat()
+            [guest::kernel_args(&built.image, &disk), strings(&["--memory", "1G", "--net", "cluster"])].concat()
         };
         let primary_flags = flags(guest::fresh_disk(&built.image, dir.join("primary.img")));
         let backup =

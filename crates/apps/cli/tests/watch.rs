@@ -126,7 +126,7 @@ fn gdb_finds_the_writers_of_kernel_and_user_memory() {
 
 #[test]
 fn paused_guest_stays_protected_and_loses_nothing() {
-    let mut pair = Pair::start(&PairOptions::tiny(&["--failure-timeout", "3s", "--stall-timeout", "3s"]));
+    let mut pair = Pair::start(&PairOptions::tiny(&["--stall-timeout", "3s"]));
     let (dir, mut client) = (pair.dir.clone(), pair.client());
     let pause = |instance| {
         wait_for(&dir, instance, "the guest is running", |status| !status.paused && status.role.is_primary());

@@ -115,7 +115,7 @@ impl HostDir {
     /// Returns the policy for authenticating TCP connections. It also applies on loopback.
     #[must_use]
     pub fn auth_policy(&self) -> Policy {
-        Policy::new(Some(self.trust().directory().into()), false)
+        Policy::new(Some(self.trust().directory().into()))
     }
 
     /// The directory of a workload's files.
@@ -125,7 +125,7 @@ impl HostDir {
     }
 
     pub(crate) fn replica(&self, name: &WorkloadName) -> ReplicaProcess {
-        let socket = paths::socket(&paths::host_run_dir(&self.0), &name.0, paths::REPLICA_EXTENSION);
+        let socket = paths::socket(&paths::host_run_dir(&self.0), &name.0);
         ReplicaProcess::new(name.clone(), self.workload_dir(&name.0), socket)
     }
 

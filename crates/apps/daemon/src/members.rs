@@ -137,7 +137,7 @@ pub(crate) fn trust_hosts(trust: &Trust, members: &[Host]) -> Result<(), TrustEr
 fn trust_host(trust: &Trust, member: &Host, key: PublicKey) -> Result<(), TrustError> {
     let known = trust.known_peers()?;
     let (peer, name) = (known.by_key(&key), &member.name.0);
-    // An entry with this name and another key means that the host has rotated its key or was reinstalled. A switch with
+    // An entry with this name and another key means that the host has rotated its key or was reinstalled. A witness with
     // the same name is a different peer.
     let old = known.by_name(name).filter(|old| old.key != key && old.has_any_role(&[Role::Host]));
     for stale in old.into_iter().chain(peer.filter(|_| member.is_removed)) {
@@ -187,8 +187,8 @@ mod tests {
     #[test]
     fn trust_follows_the_host_records() {
         let dir = tempfile::tempdir().expect("create a temporary directory");
-        let [local_trust, peer_trust, reinstalled, switch] =
-            ["here", "there", "anew", "switch"].map(|name| Trust::at(dir.path().join(name)));
+        let [local_trust, peer_trust, reinstalled, witness] =
+            ["here", "there", "anew", "witness"].map(|name| Trust::at(dir.path().join(name)));
         let known = || local_trust.known_peers().expect("read the known peers").peers().to_vec();
         let keys = || known().iter().map(|peer| peer.key).collect::<Vec<_>>();
         trust_hosts(&local_trust, &[member("here", &local_trust), member("b", &peer_trust)])
@@ -201,10 +201,10 @@ mod tests {
         assert_eq!((keys(), &*known()[0].name), (vec![reinstalled.key().unwrap()], "b"));
         trust_hosts(&local_trust, &[Host { is_removed: true, ..member("b", &reinstalled) }]).expect("remove the host");
         assert_eq!(known(), []);
-        // A host and an unrelated switch may have the same name.
-        let key = switch.key().unwrap();
-        let peer = Peer { name: "b".into(), roles: vec![Role::Switch], key, addresses: Vec::new() };
-        local_trust.update_known(|known| known.add(peer.clone())).expect("add the switch");
+        // A host and an unrelated witness may have the same name.
+        let key = witness.key().unwrap();
+        let peer = Peer { name: "b".into(), roles: vec![Role::Witness], key, addresses: Vec::new() };
+        local_trust.update_known(|known| known.add(peer.clone())).expect("add the witness");
         trust_hosts(&local_trust, &[member("b", &peer_trust)]).expect("trust the host");
         assert_eq!((known().len(), &known()[0]), (2, &peer));
         trust_hosts(&local_trust, &[Host { is_removed: true, ..member("b", &peer_trust) }]).expect("remove the host");

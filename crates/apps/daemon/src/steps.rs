@@ -203,7 +203,7 @@ impl<S: Store> Daemon<S> {
         number: u64,
         role: LaunchRole,
     ) -> Result<Launch, Error> {
-        let Attachment { mut spec, floating } = self.network.attach(record, spec)?;
+        let Attachment { mut spec, gateway_socket, floating } = self.network.attach(record, spec)?;
         if let Some(history) = &mut spec.history {
             // Several hosts may share the history directory.
             history.dir.push(&self.config.name.0);
@@ -217,6 +217,7 @@ impl<S: Store> Daemon<S> {
             id: Some(ReplicaId { host: self.config.name.clone(), number }.to_string()),
             state_dir: Some(process.directory().into()),
             allow_stale_disks: Vec::new(),
+            gateway_socket: Some(gateway_socket),
             floating,
         };
         Ok(Launch { spec, role, host })

@@ -6,13 +6,13 @@
 
 use crate::processes::{PARENT_PID_ENV, command_with_prefix, free_address, wait_until};
 use anyhow::{Context, Result, bail, ensure};
-use pollux_api::{Client, Endpoint, HostName, Role, State, WorkloadClient, WorkloadInfo, paths};
+use pollux_api::{Client, HostName, Role, State, WorkloadClient, WorkloadInfo, paths};
 pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// The variable that marks the processes of one host. Its value is the host's directory.
 const HOST_MARKER_ENV: &str = "POLLUX_LOCAL_HOST";
-/// How long a daemon or a switch may take to respond after its start.
+/// How long a daemon may take to respond after its start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the processes of a host may take to exit. A guest without a backup shuts down first.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(90);
@@ -57,7 +57,7 @@ pub struct HostOptions {
 pub struct LocalCluster {
     directory: PathBuf,
     hosts: Vec<HostOptions>,
-    /// Daemons and switches that have not been reaped.
+    /// Daemons that have not been reaped.
     children: Mutex<Vec<Child>>,
     watchdog: Child,
 }
@@ -124,7 +124,7 @@ impl LocalCluster {
         found.with_context(|| format!("cannot find host {name:?}"))
     }
 
-    /// The temporary directory that holds the hosts' directories, and `NAME.log` of each daemon and switch.
+    /// The temporary directory that holds the hosts' directories, and `NAME.log` of each daemon.
     #[must_use]
     pub fn directory(&self) -> &Path {
         &self.directory
@@ -187,28 +187,7 @@ impl LocalCluster {
     /// The replica of workload `name` on a host, reached without the daemon.
     #[must_use]
     pub fn replica(&self, host: usize, name: &str) -> WorkloadClient {
-        WorkloadClient::for_socket(&paths::socket(
-            &paths::host_run_dir(&self.host_dir(host)),
-            name,
-            paths::REPLICA_EXTENSION,
-        ))
-    }
-
-    /// Starts a virtual network switch that belongs to no host. `ports` are values of `--publish`, such as
-    /// `127.0.0.1:0:6379`.
-    ///
-    /// Returns the value for `--net`, and the host address of each port.
-    pub fn start_switch(&self, ports: &[&str]) -> Result<(String, Vec<SocketAddr>)> {
-        let mut directories = (1..).map(|number| self.directory.join(format!("switch{number}")));
-        let directory = directories.find(|path| !path.exists()).context("cannot name the switch")?;
-        fs::create_dir(&directory)?;
-        let address = format!("unix:{}", directory.join("net.sock").display());
-        let mut command = self.command_in(&directory, &HostOptions { prefix: Vec::new(), ..self.hosts[0].clone() });
-        command.args(["serve", "switch", "--listen", &address]);
-        command.args(ports.iter().flat_map(|port| ["--publish", port]));
-        let endpoint = Endpoint::new(&paths::socket(&directory.with_extension("run"), "net", paths::SWITCH_EXTENSION));
-        let status = self.spawn_until_ready(command, &directory, || endpoint.switch_status().ok())?;
-        Ok((format!("switch={address}"), status.published))
+        WorkloadClient::for_socket(&paths::socket(&paths::host_run_dir(&self.host_dir(host)), name))
     }
 
     /// Starts the daemon of a host that is down, and waits until it responds.

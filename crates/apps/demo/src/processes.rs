@@ -52,7 +52,7 @@ pub fn free_address() -> Result<String> {
 
 /// The replica whose socket is `INSTANCE.sock` in `directory`.
 pub fn replica(directory: &Path, instance: &str) -> WorkloadClient {
-    WorkloadClient::for_socket(&paths::socket(directory, instance, paths::REPLICA_EXTENSION))
+    WorkloadClient::for_socket(&paths::socket(directory, instance))
 }
 
 /// The status of [`replica`].

@@ -1,11 +1,11 @@
-//! Clients for the sockets of replicas and switches, and the choice between those and a daemon.
+//! Clients for the sockets of replicas and gateways, and the choice between those and a daemon.
 
 use crate::daemon::{DaemonClient, Remote};
 use crate::error::{Error, ErrorCode};
 use crate::management::Job;
 use crate::request::{ReplicaRequest, Request, Response, Side, StreamRequest};
 use crate::spec::Spec;
-use crate::status::{ReplicaStatus, SwitchStatus, WorkloadInfo};
+use crate::status::{ReplicaStatus, WorkloadInfo};
 use crate::units::Interval;
 use crate::{paths, wire};
 use std::io::{self, BufReader, ErrorKind};
@@ -16,7 +16,7 @@ use std::time::Duration;
 /// How long a response may take by default.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The socket of a replica, a gateway or a switch.
+/// The socket of a replica or a gateway.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     socket: PathBuf,
@@ -71,14 +71,6 @@ impl Endpoint {
     /// Like [`Endpoint::open`], for a request that has one response.
     pub fn call(&self, request: &Request) -> Result<Response, Error> {
         Ok(self.open(request)?.0)
-    }
-
-    /// The counters of the switch.
-    pub fn switch_status(&self) -> Result<SwitchStatus, Error> {
-        match self.call(&Request::SwitchStatus)? {
-            Response::Switch(status) => Ok(status),
-            other => Err(other.into_unexpected_error()),
-        }
     }
 }
 
@@ -235,7 +227,7 @@ impl WorkloadClient {
     }
 }
 
-/// Finds the daemon, the replicas and the switches of this host, or those of a remote cluster.
+/// Finds the daemon and the replicas of this host, or those of a remote cluster.
 #[derive(Clone, Debug)]
 pub struct Client {
     /// The daemon's state directory.
@@ -266,7 +258,7 @@ impl Client {
         };
         pollux_arbiter::validate_name(name).map_err(|_| not_found())?;
         let replica = |directory: &Path| {
-            let endpoint = Endpoint::new(&paths::socket(directory, name, paths::REPLICA_EXTENSION));
+            let endpoint = Endpoint::new(&paths::socket(directory, name));
             endpoint.is_listening().then_some(Route::Replica(endpoint))
         };
         let foreground = if self.remote.is_none() { replica(&paths::trusted_run_dir()?) } else { None };
@@ -282,10 +274,7 @@ impl Client {
         if self.remote.is_some() {
             return Ok(Vec::new());
         }
-        Ok(listening_sockets(&paths::trusted_run_dir()?, paths::REPLICA_EXTENSION)
-            .iter()
-            .map(|path| WorkloadClient::for_socket(path))
-            .collect())
+        Ok(listening_sockets(&paths::trusted_run_dir()?).iter().map(|path| WorkloadClient::for_socket(path)).collect())
     }
 
     /// All replicas on this host: the foreground workloads, then those of the daemon.
@@ -293,29 +282,18 @@ impl Client {
         let mut replicas = self.foreground_workloads()?;
         let daemon_run_dir = paths::host_run_dir(&self.host_dir);
         if daemon_run_dir != paths::run_dir() {
-            replicas.extend(
-                listening_sockets(&daemon_run_dir, paths::REPLICA_EXTENSION)
-                    .iter()
-                    .map(|path| WorkloadClient::for_socket(path)),
-            );
+            replicas.extend(listening_sockets(&daemon_run_dir).iter().map(|path| WorkloadClient::for_socket(path)));
         }
         Ok(replicas)
     }
-
-    /// This user's switches, sorted by name.
-    pub fn switches(&self) -> Result<Vec<(String, Endpoint)>, Error> {
-        let name_and_endpoint = |path: PathBuf| (WorkloadClient::for_socket(&path).name, Endpoint::new(&path));
-        Ok(listening_sockets(&paths::trusted_run_dir()?, paths::SWITCH_EXTENSION)
-            .into_iter()
-            .map(name_and_endpoint)
-            .collect())
-    }
 }
 
-fn listening_sockets(directory: &Path, extension: &str) -> Vec<PathBuf> {
+fn listening_sockets(directory: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let mut sockets: Vec<_> = entries.map(|entry| entry.path()).collect();
-    sockets.retain(|path| path.extension() == Some(extension.as_ref()) && Endpoint::new(path).is_listening());
+    sockets.retain(|path| {
+        path.extension() == Some(paths::REPLICA_EXTENSION.as_ref()) && Endpoint::new(path).is_listening()
+    });
     sockets.sort();
     sockets
 }

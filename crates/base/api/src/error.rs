@@ -21,7 +21,7 @@ pub enum ErrorCode {
     AlreadyExists,
     /// The request needs a daemon, and the workload runs in the foreground or the host is in no cluster.
     NotInCluster,
-    /// A daemon, replica or switch does not respond.
+    /// A daemon, replica or gateway does not respond.
     Unreachable,
     /// The cluster's store does not respond. A change may or may not have been made.
     StoreUnavailable,
@@ -39,7 +39,7 @@ pub enum ErrorCode {
     DiskError,
     /// An image cannot be built or imported.
     ImageError,
-    /// A switch, TAP device or replication link cannot be set up.
+    /// A published port, TAP device or replication link cannot be set up.
     NetworkError,
     /// A token or key was rejected, or the trust directory cannot be used.
     TrustError,

@@ -55,6 +55,8 @@ pub struct LaunchHost {
     /// The labels of disks that may be used although they are stale or belong to another workload.
     #[serde(default)]
     pub allow_stale_disks: Vec<LabelId>,
+    /// The socket of the gateway, to which an interface on the cluster network attaches.
+    pub gateway_socket: Option<PathBuf>,
     pub floating: Option<FloatingDevice>,
 }
 
@@ -107,6 +109,7 @@ impl LaunchHost {
             id: None,
             state_dir: None,
             allow_stale_disks: Vec::new(),
+            gateway_socket: None,
             floating: None,
         }
     }

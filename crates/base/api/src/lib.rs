@@ -1,7 +1,7 @@
 //! The control API of Pollux: the workload specification, typed status, requests, events and error codes, and a client.
 //!
 //! The command line, the daemon and the replicas share these types. Clients manage a cluster through the HTTP API of a
-//! daemon ([`DaemonClient`]). The synchronous processes, which are replicas, gateways and switches, serve [`Request`]s
+//! daemon ([`DaemonClient`]). The synchronous processes, which are replicas and gateways, serve [`Request`]s
 //! in a simpler framing ([`wire`]), as do daemons among each other.
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Socket and directory paths of daemons, replicas and virtual network switches.
+//! Socket and directory paths of daemons and replicas.
 
 use crate::error::{Error, ErrorCode};
 use std::fs::DirBuilder;
@@ -8,8 +8,6 @@ use std::path::{Path, PathBuf};
 
 /// The extension of a replica's socket.
 pub const REPLICA_EXTENSION: &str = "sock";
-/// The extension of a switch's status socket.
-pub const SWITCH_EXTENSION: &str = "switch";
 
 /// The files in a workload's directory: the [`crate::Launch`] of its replica, the [`crate::ExitRecord`], and the guest's
 /// last output.
@@ -49,11 +47,10 @@ pub fn host_run_dir(host_dir: &Path) -> PathBuf {
     host_dir.join("run")
 }
 
-/// The socket of the replica or switch `name` in `directory`. `extension` is [`REPLICA_EXTENSION`] or
-/// [`SWITCH_EXTENSION`].
+/// The socket of the replica `name` in `directory`.
 #[must_use]
-pub fn socket(directory: &Path, name: &str, extension: &str) -> PathBuf {
-    directory.join(format!("{name}.{extension}"))
+pub fn socket(directory: &Path, name: &str) -> PathBuf {
+    directory.join(format!("{name}.{REPLICA_EXTENSION}"))
 }
 
 /// The directory with the sockets of this user's foreground processes: `$POLLUX_RUN_DIR`, `$XDG_RUNTIME_DIR/pollux` or

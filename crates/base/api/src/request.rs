@@ -1,4 +1,4 @@
-//! Requests and responses of replicas, gateways and switches, and between daemons. [`crate::wire`] defines their framing.
+//! Requests and responses of replicas and gateways, and between daemons. [`crate::wire`] defines their framing.
 //!
 //! A connection carries one [`Request`] and one [`Response`]. The responses `Attached` and `Frozen` start a streaming
 //! *session*: the client then sends [`StreamRequest`]s and the server sends further responses, until either side closes
@@ -6,7 +6,7 @@
 
 use crate::error::Error;
 use crate::spec::{Signal, Spec, Strategy};
-use crate::status::{DiskReport, GatewayStatus, ReplicaStatus, SwitchStatus, UnsupportedSyscall, WorkloadInfo};
+use crate::status::{DiskReport, GatewayStatus, ReplicaStatus, UnsupportedSyscall, WorkloadInfo};
 use crate::units::{ByteSize, Interval};
 use pollux_cluster::HostName;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ use utoipa::ToSchema;
 /// [`Response::StdinConsumed`] reopens the window.
 pub const STDIN_WINDOW: usize = 4096;
 
-/// A request to a replica, to a gateway or switch, or from one daemon to another.
+/// A request to a replica, to a gateway, or from one daemon to another.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Request {
@@ -34,8 +34,6 @@ pub enum Request {
     File { name: String, file: String },
     /// Between hosts only, for the receiver's files of the workload `name`.
     Storage { name: String, request: crate::StorageRequest },
-    /// Returns [`Response::Switch`].
-    SwitchStatus,
     /// To a host's gateway, or between hosts. Returns [`Response::Gateway`].
     GatewayStatus,
     /// To a host's gateway. Returns [`Response::Attached`] once the guest has accepted, and then carries the bytes of
@@ -229,7 +227,6 @@ pub enum Response {
         bytes: u64,
     },
     History(crate::HistoryListing),
-    Switch(SwitchStatus),
     Gateway(GatewayStatus),
     Status(Box<ReplicaStatus>),
     Spec(Box<Spec>),

@@ -1,4 +1,4 @@
-//! Serves the requests to a replica, a gateway or a switch on a Unix socket.
+//! Serves the requests to a replica or a gateway on a Unix socket.
 
 use crate::error::{Error, ErrorCode};
 use crate::request::{Request, Response};

@@ -1,4 +1,4 @@
-//! Status types that replicas, daemons and virtual network switches report. They are also the `--json` output of the
+//! Status types that replicas, daemons and gateways report. They are also the `--json` output of the
 //! command line.
 //!
 //! A *generation* is the workload's failover number, and a *claim* is a replica's attempt to become primary for it. A
@@ -534,43 +534,6 @@ pub struct GatewayStatus {
     /// The number of TCP connections, and its limit.
     pub connections: usize,
     pub max_connections: usize,
-}
-
-/// The counters of a switch since its start.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct SwitchStatus {
-    /// The host addresses of the published ports, in the order of the flags.
-    pub published: Vec<SocketAddr>,
-    /// The attached interfaces.
-    pub ports: Vec<SwitchPort>,
-    /// Frames to the gateway.
-    pub frames_in: u64,
-    pub frames_out: u64,
-    /// Frames that the gateway could not parse or refused to forward.
-    pub refused: u64,
-    pub tcp_opened: u64,
-    /// Connections that ended in a reset or a timeout.
-    pub tcp_failed: u64,
-    pub udp_datagrams: u64,
-    /// How often a MAC address moved to another port, as at a failover.
-    pub moves: u64,
-}
-
-/// The counters of one interface on a switch.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct SwitchPort {
-    /// Unique port ID, never reused.
-    pub id: u64,
-    /// The address that the replica connected from.
-    pub peer: String,
-    pub frames_in: u64,
-    pub bytes_in: u64,
-    pub frames_out: u64,
-    pub bytes_out: u64,
-    /// Frames dropped because the replica read too slowly.
-    pub dropped: u64,
-    /// Frames dropped because they had another guest's source address.
-    pub forged: u64,
 }
 
 /// Shows enums by their JSON names.

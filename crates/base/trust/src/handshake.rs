@@ -38,8 +38,6 @@ const MAX_MESSAGE_BYTES: usize = 8192;
 pub enum Service {
     /// The replication log between a primary and its backup.
     Replication,
-    /// A NIC's port on a switch.
-    SwitchPort,
     /// The link between the gateways of two hosts.
     GatewayLink,
     /// Requests to a host's daemon.
@@ -52,7 +50,6 @@ impl Service {
     fn alpn(self) -> &'static [u8] {
         match self {
             Self::Replication => b"pollux-link/1",
-            Self::SwitchPort => b"pollux-port/1",
             Self::GatewayLink => b"pollux-gateway/1",
             Self::Daemon => b"pollux-orders/1",
             Self::Witness => b"pollux-claims/1",
@@ -63,7 +60,7 @@ impl Service {
     #[must_use]
     pub fn client_roles(self) -> &'static [Role] {
         match self {
-            Self::Replication | Self::SwitchPort | Self::GatewayLink | Self::Daemon => &[Role::Host],
+            Self::Replication | Self::GatewayLink | Self::Daemon => &[Role::Host],
             Self::Witness => &[Role::Host, Role::Operator],
         }
     }
@@ -73,7 +70,6 @@ impl Service {
     pub fn server_roles(self) -> &'static [Role] {
         match self {
             Self::Replication | Self::GatewayLink | Self::Daemon => &[Role::Host],
-            Self::SwitchPort => &[Role::Switch],
             Self::Witness => &[Role::Witness],
         }
     }
@@ -83,7 +79,6 @@ impl std::fmt::Display for Service {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Replication => "replication",
-            Self::SwitchPort => "a switch port",
             Self::GatewayLink => "a gateway link",
             Self::Daemon => "the daemon API",
             Self::Witness => "witness claims",
@@ -373,9 +368,7 @@ impl Handshake<'_> {
 fn failure_reason(error: &io::Error) -> String {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match (tls, error.kind()) {
-        (Some(rustls::Error::InvalidMessage(_)), _) => {
-            "the peer does not use TLS (--insecure must be set on both sides or neither)".into()
-        }
+        (Some(rustls::Error::InvalidMessage(_)), _) => "the peer does not use TLS".into(),
         (Some(rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol)), _)
         | (Some(rustls::Error::NoApplicationProtocol), _) => {
             "the peer offers a different service or protocol version".into()

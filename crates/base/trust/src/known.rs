@@ -22,10 +22,8 @@ pub(crate) const MAX_ADDRESS_BYTES: usize = 260;
 /// A peer's role, which determines the services it may use or provide.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Role {
-    /// Runs workloads: may send and receive replication logs and connect workloads to switches.
+    /// Runs workloads: may send and receive replication logs.
     Host,
-    /// Runs `pollux serve switch`.
-    Switch,
     /// Sends requests but runs no workloads.
     Operator,
     /// Runs `pollux serve witness`.
@@ -34,14 +32,13 @@ pub enum Role {
 
 impl Role {
     /// Every role.
-    pub const ALL: [Self; 4] = [Self::Host, Self::Switch, Self::Operator, Self::Witness];
+    pub const ALL: [Self; 3] = [Self::Host, Self::Operator, Self::Witness];
 }
 
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Host => "host",
-            Self::Switch => "switch",
             Self::Operator => "operator",
             Self::Witness => "witness",
         })
@@ -96,7 +93,7 @@ impl fmt::Display for Peer {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum KnownPeersError {
     /// Invalid role.
-    #[error("invalid role {0:?}: expected host, switch, operator or witness")]
+    #[error("invalid role {0:?}: expected host, operator or witness")]
     Role(String),
     /// Invalid name.
     #[error("invalid name {0:?}: expected 1 to {MAX_NAME_BYTES} letters, digits, `.`, `-` or `_`")]
@@ -281,14 +278,16 @@ mod tests {
         known.add(peer("a", 1, "10.1.0.2:7878")).expect("add peer a");
         known.add(peer("b", 2, "")).expect("add peer b");
         known
-            .add(Peer { roles: vec![Role::Switch], ..peer("c", 1, "[::1]:7") })
+            .add(Peer { roles: vec![Role::Witness], ..peer("c", 1, "[::1]:7") })
             .expect("merge an entry with the same key into peer a");
         assert_eq!(known.unique_name("a", &PublicKey([1; 32])), "a", "a key keeps its own name");
         assert_eq!(known.unique_name("a", &PublicKey([3; 32])), "a-2");
         let text = known.to_string();
         assert_eq!(text.parse::<KnownPeers>(), Ok(known.clone()), "{text}");
         let a = known.by_name("a").expect("peer a keeps its name");
-        assert!(a.has_any_role(&[Role::Host]) && a.has_any_role(&[Role::Switch]) && !a.has_any_role(&[Role::Operator]));
+        assert!(
+            a.has_any_role(&[Role::Host]) && a.has_any_role(&[Role::Witness]) && !a.has_any_role(&[Role::Operator])
+        );
         assert_eq!(a.addresses, ["[::1]:7", "10.1.0.2:7878"], "the newest address comes first");
     }
 

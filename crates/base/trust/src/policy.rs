@@ -1,7 +1,6 @@
 //! Decides whether a TCP connection uses TLS or plaintext. Client and server apply the same rule.
 //!
 //! ```text
-//!  --insecure                                  plaintext
 //!  loopback, and no trust directory given      plaintext: local users trust each other
 //!  everything else                             authenticated
 //! ```
@@ -22,8 +21,6 @@ pub enum PlaintextMode {
     Loopback,
     /// No connections.
     Never,
-    /// All connections (`--insecure`).
-    Always,
 }
 
 /// This process's TCP security policy.
@@ -35,7 +32,7 @@ pub struct Policy {
 
 impl Default for Policy {
     fn default() -> Self {
-        Self::new(None, false)
+        Self::new(None)
     }
 }
 
@@ -52,18 +49,15 @@ impl Policy {
     /// Creates the policy from the environment: `POLLUX_TRUST` names the trust directory.
     #[must_use]
     pub fn from_environment() -> Self {
-        Self::new(std::env::var_os("POLLUX_TRUST").map(PathBuf::from), false)
+        Self::new(std::env::var_os("POLLUX_TRUST").map(PathBuf::from))
     }
 
-    /// Creates the policy from command-line options: an optional trust directory and `--insecure`.
+    /// Creates the policy for a trust directory. With `None`, the user's default directory is used, and loopback
+    /// connections are not authenticated.
     #[must_use]
-    pub fn new(directory: Option<PathBuf>, insecure: bool) -> Self {
-        let plain = match (insecure, &directory) {
-            (true, _) => PlaintextMode::Always,
-            (false, Some(_)) => PlaintextMode::Never,
-            (false, None) => PlaintextMode::Loopback,
-        };
-        Self { trust: Trust::at(directory.unwrap_or_else(Trust::default_directory)), plaintext: plain }
+    pub fn new(directory: Option<PathBuf>) -> Self {
+        let plaintext = if directory.is_some() { PlaintextMode::Never } else { PlaintextMode::Loopback };
+        Self { trust: Trust::at(directory.unwrap_or_else(Trust::default_directory)), plaintext }
     }
 
     /// Returns the trust directory.
@@ -76,7 +70,6 @@ impl Policy {
     #[must_use]
     pub fn is_plaintext(&self, ip: IpAddr) -> bool {
         match self.plaintext {
-            PlaintextMode::Always => true,
             PlaintextMode::Never => false,
             PlaintextMode::Loopback => ip.to_canonical().is_loopback(),
         }
@@ -140,17 +133,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plaintext_is_loopback_only_unless_insecure() {
+    fn plaintext_is_loopback_only() {
         let [loopback, mapped, other]: [IpAddr; 3] =
             ["127.0.0.1", "::ffff:127.9.9.9", "10.1.0.2"].map(|ip| ip.parse().expect("parse the address"));
         let plain = |policy: Policy| [loopback, mapped, other].map(|ip| policy.is_plaintext(ip));
         assert_eq!(plain(Policy::default()), [true, true, false]);
-        assert_eq!(
-            plain(Policy::new(Some("trust".into()), false)),
-            [false; 3],
-            "an explicit trust directory forces TLS"
-        );
-        assert_eq!(plain(Policy::new(None, true)), [true; 3]);
+        assert_eq!(plain(Policy::new(Some("trust".into()))), [false; 3], "an explicit trust directory forces TLS");
     }
 
     #[test]

@@ -157,7 +157,7 @@ fn streams_survive_rotation_and_removal() {
 
 #[test]
 fn roles_restrict_services() {
-    let [switch, workload_host, operator, witness] = ["switch", "host", "operator", "witness"].map(host);
+    let [workload_host, operator, witness] = ["host", "operator", "witness"].map(host);
     let (listener, address) = listener();
     let enroll = |(issuer_role, joiner_role), client: &common::Host, server: &common::Host| {
         let token =
@@ -166,7 +166,7 @@ fn roles_restrict_services() {
         accept_during(&server.trust, &listener, Service::Witness, join).1.expect("join with the token");
     };
     for (issuer_role, joiner_role, service, client, server) in [
-        (Role::Switch, Role::Host, Service::SwitchPort, &workload_host, &switch),
+        (Role::Witness, Role::Host, Service::Witness, &workload_host, &witness),
         (Role::Witness, Role::Operator, Service::Witness, &operator, &witness),
     ] {
         enroll((issuer_role, joiner_role), client, server);
@@ -175,9 +175,9 @@ fn roles_restrict_services() {
         assert!(matches!(accepted, Ok(Accepted::Stream(_))), "{accepted:?}");
     }
     enroll((Role::Host, Role::Operator), &operator, &workload_host);
-    // A switch cannot receive logs. An operator can neither send logs nor use the daemon API.
+    // A witness cannot receive logs. An operator can neither send logs nor use the daemon API.
     let connect = || workload_host.trust.connect(address, Service::Replication, TIMEOUT);
-    let (_, error) = accept_during(&switch.trust, &listener, Service::Replication, connect);
+    let (_, error) = accept_during(&witness.trust, &listener, Service::Replication, connect);
     assert!(matches!(error, Err(ConnectError::Role { .. })), "{error:?}");
     for service in [Service::Replication, Service::Daemon] {
         let connect = || operator.trust.connect(address, service, TIMEOUT);

@@ -8,17 +8,17 @@ use pollux_trust::{Invitation, JoinError, Service, TokenRejection};
 #[test]
 fn chosen_names_get_suffix_and_assigned_names_conflict() {
     let [first, second, third] = ["debian", "debian", "debian"].map(host);
-    let switch = host("debian");
+    let server = host("debian");
     let (listener, address) = listener();
     let join = |joining: &common::Host, name: Option<&str>| {
         let name = name.map(str::to_owned);
-        let token = switch.trust.invite(&Invitation { name, ..invitation(address) }).expect("issue a token");
-        accept_during(&switch.trust, &listener, Service::Replication, || joining.trust.join(&token, &[], TIMEOUT)).1
+        let token = server.trust.invite(&Invitation { name, ..invitation(address) }).expect("issue a token");
+        accept_during(&server.trust, &listener, Service::Replication, || joining.trust.join(&token, &[], TIMEOUT)).1
     };
     join(&first, None).expect("join the first host");
     join(&second, None).expect("join the second host");
     let names = || {
-        let known = switch.trust.known_peers().expect("read the peers");
+        let known = server.trust.known_peers().expect("read the peers");
         known.peers().iter().map(|peer| peer.name.clone()).collect::<Vec<_>>()
     };
     assert_eq!(names(), ["debian", "debian-2"]);

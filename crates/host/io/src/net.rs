@@ -23,8 +23,7 @@ use crate::fence::Fence;
 use crate::poller::FdSet;
 use crate::queue::MAX_QUEUED_BYTES;
 use pollux_replica::Event;
-use pollux_switch::{MacRegistration, StaticLease, SwitchAddr, Translation};
-use pollux_trust::Policy;
+use pollux_switch::{MacRegistration, StaticLease, Translation};
 use pollux_types::SlotId;
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
@@ -41,8 +40,8 @@ const FRAME_OVERHEAD_BYTES: usize = 32;
 /// The host endpoint of a NIC.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NetTarget {
-    /// A port of a switch or of the host's gateway, with the authentication policy for a remote switch.
-    Switch(SwitchAddr, Policy),
+    /// The socket of the host's gateway, or of a foreground workload's switch.
+    Switch(std::path::PathBuf),
     /// A TAP or macvtap device.
     Tap(TapConfig),
     /// Unconnected: frames from the guest are dropped.
@@ -169,8 +168,8 @@ impl NetPort {
         let (connection, thread) = (Arc::new(connection), std::thread::Builder::new().name(format!("net{}", nic.slot)));
         let shared = connection.clone();
         let monitor = match target {
-            NetTarget::Switch(addr, policy) => {
-                let monitor = switch::Monitor::connect(addr, policy, shared)?;
+            NetTarget::Switch(socket) => {
+                let monitor = switch::Monitor::connect(socket, shared)?;
                 Some(thread.spawn(|| monitor.run()))
             }
             NetTarget::Tap(config) => {

@@ -6,16 +6,15 @@
 //!
 //! The caller decides when to reconnect and announces the MAC address after a failover.
 
-use crate::config::SwitchAddr;
-use crate::stream::Stream;
 use crate::wire::{
     self, FrameBuffer, HEARTBEAT, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, HELLO, MAX_FRAME_BYTES, MIN_FRAME_BYTES,
     MacRegistration, WireError,
 };
-use pollux_trust::Policy;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -31,13 +30,10 @@ const RECV_BUFFER_BYTES: usize = 256 * 1024;
 #[derive(Debug, thiserror::Error)]
 pub enum PortError {
     /// The connection attempt failed.
-    #[error(
-        "cannot connect to the switch at {addr}: {source}\n\
-         hint: check that `pollux serve switch` is running there"
-    )]
+    #[error("cannot connect to the switch at {}: {source}", socket.display())]
     Connect {
-        /// The switch's address.
-        addr: SwitchAddr,
+        /// The switch's socket.
+        socket: PathBuf,
         /// The error from the last attempt.
         source: io::Error,
     },
@@ -48,7 +44,7 @@ pub enum PortError {
     #[error("the switch closed the port")]
     Closed,
     /// The switch stopped sending heartbeats.
-    #[error("no data from the switch for {} s: its host or the network is down", HEARTBEAT_TIMEOUT.as_secs())]
+    #[error("no data from the switch for {} s", HEARTBEAT_TIMEOUT.as_secs())]
     HeartbeatTimeout,
     /// The frame length is out of range.
     #[error("cannot send a frame of {0} bytes: the length must be {MIN_FRAME_BYTES} to {MAX_FRAME_BYTES}")]
@@ -63,21 +59,15 @@ pub enum PortError {
 pub struct PortClient(Arc<Shared>);
 
 impl PortClient {
-    /// Connects to the switch at `addr`, retrying until `timeout`. TCP uses the default policy: plaintext on
-    /// loopback, otherwise TLS.
-    pub fn connect(addr: &SwitchAddr, timeout: Duration) -> Result<Self, PortError> {
-        Self::connect_with_policy(addr, &Policy::default(), timeout)
-    }
-
-    /// Like [`PortClient::connect`], with an explicit TCP security policy.
-    pub fn connect_with_policy(addr: &SwitchAddr, policy: &Policy, timeout: Duration) -> Result<Self, PortError> {
+    /// Connects to the switch at `socket`, retrying until `timeout`.
+    pub fn connect(socket: &Path, timeout: Duration) -> Result<Self, PortError> {
         let deadline = Instant::now() + timeout;
         let stream = loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
-            match Stream::connect(addr, policy, remaining) {
+            match UnixStream::connect(socket) {
                 Ok(stream) => break stream,
                 Err(source) if remaining <= RETRY_INTERVAL || source.kind() == io::ErrorKind::PermissionDenied => {
-                    return Err(PortError::Connect { addr: addr.clone(), source });
+                    return Err(PortError::Connect { socket: socket.into(), source });
                 }
                 Err(_) => std::thread::sleep(RETRY_INTERVAL),
             }
@@ -86,7 +76,6 @@ impl PortClient {
         stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
         stream.set_read_timeout(Some(remaining))?;
         (&stream).write_all(&HELLO)?;
-        (&stream).flush()?;
         let mut hello = [0; HELLO.len()];
         (&stream).read_exact(&mut hello).map_err(classify_io_error)?;
         wire::check_hello(hello)?;
@@ -111,7 +100,7 @@ impl PortClient {
 /// The state that the handles of a port share.
 #[derive(Debug)]
 struct Shared {
-    stream: Stream,
+    stream: UnixStream,
     /// Bytes that the socket has not accepted yet. The lock is held during each write.
     output: Mutex<Vec<u8>>,
     /// Number of [`HEARTBEAT_INTERVAL`]s without data. Counting instead of timing avoids a false timeout
@@ -122,6 +111,11 @@ struct Shared {
 impl Shared {
     fn output(&self) -> MutexGuard<'_, Vec<u8>> {
         self.output.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn close(&self) {
+        // An error means that the switch has already closed the stream.
+        let _ = self.stream.shutdown(std::net::Shutdown::Both);
     }
 
     /// Returns whether the socket is ready for `flags` within `timeout`.
@@ -136,14 +130,14 @@ impl Shared {
                 let written = (&self.stream).write(&output)?;
                 output.drain(..written);
             }
-            (&self.stream).flush()
+            io::Result::Ok(())
         };
         match write() {
             Ok(()) => Ok(true),
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => Ok(false),
             Err(error) => {
                 // A partial frame may have been sent, which breaks the framing.
-                self.stream.shutdown();
+                self.close();
                 Err(classify_io_error(error))
             }
         }
@@ -157,7 +151,7 @@ pub struct PortMonitor(Arc<Shared>);
 impl PortMonitor {
     /// Shuts the stream down in both directions. Idempotent.
     pub fn close(&self) {
-        self.0.stream.shutdown();
+        self.0.close();
     }
 
     /// Sends a heartbeat, and fails if the switch is silent. Call this once in each [`HEARTBEAT_INTERVAL`].
@@ -226,7 +220,6 @@ impl PortReceiver {
         Ok(())
     }
 
-    /// The buffer has room for all that TLS decrypts from one read, so nothing stays where a poller cannot see it.
     fn fill(&mut self) -> Result<(), PortError> {
         match (&self.shared.stream).read(self.buffer.spare_capacity()) {
             Ok(0) => return Err(PortError::Closed),

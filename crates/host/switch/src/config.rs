@@ -3,7 +3,6 @@
 //! A [`Config`] that passes `check` has distinct addresses inside its subnet. The defaults match QEMU's user
 //! network (10.0.2.0/24, gateway .2, DNS .3, first guest .15), so that images built for it work unchanged.
 
-use pollux_trust::Policy;
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -21,10 +20,8 @@ pub type MacAddr = [u8; 6];
 /// The switch's configuration. [`Config::new`] returns the defaults.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The address that ports connect to.
-    pub listen: SwitchAddr,
-    /// The security policy for TCP ports.
-    pub policy: Policy,
+    /// The Unix socket that ports connect to.
+    pub listen: PathBuf,
     /// The subnet of the gateway and the guests.
     pub subnet: Subnet,
     /// The gateway's address. With `host_loopback`, it maps to the host's loopback.
@@ -51,8 +48,6 @@ pub struct Config {
     pub connect_timeout: Duration,
     /// Maximum number of connected ports.
     pub max_ports: usize,
-    /// Maximum number of ports per host address. All Unix sockets count as one host.
-    pub max_ports_per_peer: usize,
     /// Maximum number of TCP connections. At the limit, clients wait in the backlog and guests' SYNs are
     /// dropped.
     pub max_tcp_flows: usize,
@@ -69,10 +64,9 @@ pub struct Config {
 impl Config {
     /// Returns the default configuration, without forwards.
     #[must_use]
-    pub fn new(listen: SwitchAddr) -> Self {
+    pub fn new(listen: PathBuf) -> Self {
         Self {
             listen,
-            policy: Policy::default(),
             subnet: Subnet { network: Ipv4Addr::new(10, 0, 2, 0), prefix: 24 },
             gateway: Ipv4Addr::new(10, 0, 2, 2),
             dns: Some(Ipv4Addr::new(10, 0, 2, 3)),
@@ -85,7 +79,6 @@ impl Config {
             host_loopback: false,
             connect_timeout: Duration::from_secs(5),
             max_ports: 256,
-            max_ports_per_peer: 64,
             max_tcp_flows: 55_000,
             max_tcp_flows_per_guest: 16_384,
             max_udp_flows: 1024,
@@ -161,43 +154,6 @@ impl Config {
             return Err("the TCP buffer must have 4096 to 1048576 bytes".to_owned());
         }
         Ok(())
-    }
-}
-
-/// Where a switch listens for ports.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum SwitchAddr {
-    /// A Unix socket at this path.
-    Unix(PathBuf),
-    /// `host:port` over TCP; authenticated as [`Config::policy`] says.
-    Tcp(String),
-}
-
-impl fmt::Display for SwitchAddr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unix(path) => write!(f, "unix:{}", path.display()),
-            Self::Tcp(name) => write!(f, "tcp:{name}"),
-        }
-    }
-}
-
-impl FromStr for SwitchAddr {
-    type Err = ParseError;
-
-    /// Parses `unix:PATH` or `tcp:HOST:PORT`. Without a scheme, text that contains `/` is a path.
-    fn from_str(text: &str) -> Result<Self, ParseError> {
-        let tcp = |name: &str| match name.rsplit_once(':') {
-            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(Self::Tcp(name.to_owned())),
-            _ => Err(ParseError::Address(text.to_owned())),
-        };
-        match (text.strip_prefix("unix:"), text.strip_prefix("tcp:")) {
-            (Some(""), _) => Err(ParseError::Address(text.to_owned())),
-            (Some(path), _) => Ok(Self::Unix(path.into())),
-            (None, Some(name)) => tcp(name),
-            (None, None) if text.contains('/') => Ok(Self::Unix(text.into())),
-            (None, None) => tcp(text),
-        }
     }
 }
 
@@ -310,9 +266,6 @@ impl fmt::Display for Forward {
 /// An error from parsing a configuration value.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ParseError {
-    /// Invalid switch address.
-    #[error("invalid switch address `{0}`: expected unix:PATH or tcp:HOST:PORT")]
-    Address(String),
     /// Invalid subnet.
     #[error("invalid subnet `{0}`: expected ADDRESS/PREFIX, such as 10.0.2.0/24")]
     Subnet(String),
@@ -323,18 +276,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_unix_and_tcp_addresses() {
-        let unix = |path: &str| SwitchAddr::Unix(path.into());
-        assert_eq!("/run/switch".parse(), Ok(unix("/run/switch")));
-        assert_eq!("unix:switch".parse(), Ok(unix("switch")));
-        assert_eq!("tcp:[::1]:7000".parse(), Ok(SwitchAddr::Tcp("[::1]:7000".into())));
-        assert_eq!("node1:7000".parse(), Ok(SwitchAddr::Tcp("node1:7000".into())));
-        for text in ["", "unix:", "tcp:", "node1", "tcp:node1:x"] {
-            assert!(text.parse::<SwitchAddr>().is_err(), "{text}");
-        }
-    }
-
-    #[test]
     fn set_subnet_assigns_valid_addresses() {
         for (subnet, expected) in [
             ("10.0.2.0/24", ["10.0.2.2", "10.0.2.3", "10.0.2.15"]),
@@ -343,20 +284,20 @@ mod tests {
             ("172.16.9.77/16", ["172.16.0.2", "172.16.0.3", "172.16.0.15"]),
             ("10.0.2.0/28", ["10.0.2.2", "10.0.2.3", "10.0.2.4"]),
         ] {
-            let mut config = Config::new(SwitchAddr::Unix("x".into()));
+            let mut config = Config::new("x".into());
             config.set_subnet(subnet.parse().unwrap());
             assert_eq!(config.check(), Ok(()), "{subnet}");
             let addresses = [Some(config.gateway), config.dns, config.dhcp_first];
             assert_eq!(addresses, expected.map(|address| Some(address.parse().unwrap())), "{subnet}");
         }
-        let mut config = Config::new(SwitchAddr::Unix("x".into()));
+        let mut config = Config::new("x".into());
         config.set_subnet("10.9.9.0/30".parse().unwrap());
         assert!(config.check().is_err(), "the subnet is too small for a guest");
     }
 
     #[test]
     fn addresses_outside_the_subnet_are_refused() {
-        let valid = Config::new(SwitchAddr::Unix("x".into()));
+        let valid = Config::new("x".into());
         assert_eq!(valid.check(), Ok(()));
         let assert_invalid = |change: &dyn Fn(&mut Config)| {
             let mut config = valid.clone();

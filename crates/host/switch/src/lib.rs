@@ -1,5 +1,5 @@
-//! A user-space Ethernet switch with a NAT gateway. It serves `pollux run -p` and `pollux serve switch`, and is the
-//! gateway process on each host of a cluster.
+//! A user-space Ethernet switch with a NAT gateway. It serves `pollux run -p`, and is the gateway
+//! process on each host of a cluster.
 //!
 //! Unprivileged hosts have no bridge for a workload, and the endpoint of a client's TCP connection must outlive the
 //! workload's process. The primary and the backup both connect to the switch. A failover only moves a MAC address
@@ -17,16 +17,15 @@
 //! Invariants: no input from a port, guest or network peer can make the switch panic, block or allocate without bound.
 //! A slow port loses frames, which are counted, and never delays other ports.
 //!
-//! - [`Config`], [`SwitchAddr`], [`Forward`]: configuration.
+//! - [`Config`], [`Forward`]: configuration.
 //! - [`Switch`], [`StopHandle`], [`run`]: running the switch.
 //! - [`Control`], [`Directory`]: a cluster's gateway, which routes to the gateways of the other hosts.
 //! - [`PortClient`], [`StaticLease`]: the workload's end of a port.
 //!
-//! The gateway supports only IPv4, but frames of any protocol are switched. `pollux_trust` authenticates ports that
-//! connect over TCP; file permissions protect the Unix socket.
+//! The gateway supports only IPv4, but frames of any protocol are switched. File permissions protect the
+//! Unix socket to which ports connect.
 #![forbid(unsafe_code)]
 
-mod auth;
 mod client;
 mod cluster;
 mod config;
@@ -45,7 +44,7 @@ mod switch;
 mod wire;
 
 pub use client::{PortClient, PortError, PortMonitor, PortReceiver, PortSender};
-pub use config::{Config, Forward, MacAddr, ParseError, Proto, ProxyVersion, Subnet, SwitchAddr};
+pub use config::{Config, Forward, MacAddr, ParseError, Proto, ProxyVersion, Subnet};
 pub use control::{Control, ControlStatus, Directory};
 pub use gateway::dns::Names;
 pub use gateway::static_lease::StaticLease;

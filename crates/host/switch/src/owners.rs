@@ -164,7 +164,6 @@ impl AddressOwners {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::SwitchAddr;
     use crate::fabric::FAILOVER_HOLD_TIME;
     use crate::wire::MacRegistration;
 
@@ -187,7 +186,7 @@ mod tests {
     }
 
     fn net() -> TestNetwork {
-        let mut config = Config::new(SwitchAddr::Unix("unused".into()));
+        let mut config = Config::new("unused".into());
         config.reservations = vec![(mac(9), ip(99))];
         TestNetwork { fabric: Fabric::new(GATEWAY), owners: AddressOwners::new(&config), now: Instant::now() }
     }

@@ -28,8 +28,6 @@ pub(crate) enum Token {
     TcpFlow(u64),
     /// The host socket of a UDP mapping.
     UdpFlow(u64),
-    /// A client has completed authentication.
-    Authenticated,
     /// A [`crate::Control`] has sent a command.
     Control,
 }
@@ -46,7 +44,6 @@ impl Token {
             Self::UdpForward(index) => (4, index as u64),
             Self::TcpFlow(id) => (5, id),
             Self::UdpFlow(id) => (6, id),
-            Self::Authenticated => (7, 0),
             Self::Control => (8, 0),
         };
         (kind << Self::ID_BITS) | id
@@ -62,7 +59,6 @@ impl Token {
             4 => Self::UdpForward(id as usize),
             5 => Self::TcpFlow(id),
             6 => Self::UdpFlow(id),
-            7 => Self::Authenticated,
             _ => Self::Control,
         }
     }
@@ -171,7 +167,6 @@ mod tests {
             Token::UdpForward(3),
             Token::TcpFlow((1 << 56) - 1),
             Token::UdpFlow(5),
-            Token::Authenticated,
             Token::Control,
         ] {
             assert_eq!(Token::decode(token.encode()), token);

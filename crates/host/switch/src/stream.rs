@@ -1,16 +1,13 @@
-//! The transports for a port: Unix socket, plaintext TCP and authenticated TCP.
+//! The transports of a port: a Unix socket from a replica, or authenticated TCP from another host's gateway.
 //!
 //! Nagle's algorithm is always disabled, because it would delay frames.
 
-use crate::config::SwitchAddr;
-use pollux_trust::{Channel, ConnectError, Policy, Service};
 use rustix::net::sockopt;
 use std::io::{self, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream, ToSocketAddrs};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// TCP keepalive settings, which detect a dead peer after 25 s.
@@ -25,84 +22,16 @@ const TCP_USER_TIMEOUT_MS: u32 = 10_000;
 #[derive(Debug)]
 pub(crate) enum Stream {
     Unix(UnixStream),
-    Tcp(TcpStream),
     Trusted(pollux_trust::Stream),
 }
 
-impl From<Channel> for Stream {
-    fn from(channel: Channel) -> Self {
-        match channel {
-            Channel::Plain(stream) => Self::Tcp(stream),
-            Channel::Trusted(stream) => Self::Trusted(stream),
-        }
-    }
-}
-
 impl Stream {
-    /// Connects, waiting at most `timeout` per address tried.
-    pub(crate) fn connect(addr: &SwitchAddr, policy: &Policy, timeout: Duration) -> io::Result<Self> {
-        match addr {
-            SwitchAddr::Unix(path) => Ok(Self::Unix(UnixStream::connect(path)?)),
-            SwitchAddr::Tcp(name) => {
-                let mut last_error = io::Error::new(io::ErrorKind::NotFound, "host name resolves to no address");
-                for address in name.to_socket_addrs()? {
-                    match policy.connect(address, Service::SwitchPort, timeout) {
-                        Ok(channel) => {
-                            let stream = Self::from(channel);
-                            configure_tcp(&stream)?;
-                            return Ok(stream);
-                        }
-                        Err(ConnectError::Unreachable(error)) => last_error = error,
-                        // The switch may have been too busy, so allow a retry.
-                        Err(error @ ConnectError::Handshake { .. }) => last_error = io::Error::other(error),
-                        // Report an authentication failure immediately.
-                        Err(error) => return Err(io::Error::new(io::ErrorKind::PermissionDenied, error)),
-                    }
-                }
-                Err(last_error)
-            }
-        }
-    }
-
     /// Reads data already buffered by TLS, which a poller does not report.
     pub(crate) fn read_buffered(&self, buf: &mut [u8]) -> io::Result<usize> {
         match self {
-            Self::Unix(_) | Self::Tcp(_) => Err(io::ErrorKind::WouldBlock.into()),
+            Self::Unix(_) => Err(io::ErrorKind::WouldBlock.into()),
             Self::Trusted(stream) => stream.read_buffered(buf),
         }
-    }
-
-    pub(crate) fn set_nonblocking(&self, on: bool) -> io::Result<()> {
-        match self {
-            Self::Unix(stream) => stream.set_nonblocking(on),
-            Self::Tcp(stream) => stream.set_nonblocking(on),
-            Self::Trusted(stream) => stream.set_nonblocking(on),
-        }
-    }
-
-    pub(crate) fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
-        match self {
-            Self::Unix(stream) => stream.set_read_timeout(timeout),
-            Self::Tcp(stream) => stream.set_read_timeout(timeout),
-            Self::Trusted(stream) => stream.set_read_timeout(timeout),
-        }
-    }
-
-    pub(crate) fn set_write_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
-        match self {
-            Self::Unix(stream) => stream.set_write_timeout(timeout),
-            Self::Tcp(stream) => stream.set_write_timeout(timeout),
-            Self::Trusted(stream) => stream.set_write_timeout(timeout),
-        }
-    }
-
-    pub(crate) fn shutdown(&self) {
-        // An error means that the peer has already closed the stream.
-        let _ = match self {
-            Self::Unix(stream) => stream.shutdown(Shutdown::Both),
-            Self::Tcp(stream) => stream.shutdown(Shutdown::Both),
-            Self::Trusted(stream) => stream.shutdown(Shutdown::Both),
-        };
     }
 }
 
@@ -110,7 +39,6 @@ impl Read for &Stream {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         match self {
             Stream::Unix(stream) => (&*stream).read(buf),
-            Stream::Tcp(stream) => (&*stream).read(buf),
             Stream::Trusted(stream) => (&*stream).read(buf),
         }
     }
@@ -120,7 +48,6 @@ impl Write for &Stream {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         match self {
             Stream::Unix(stream) => (&*stream).write(buf),
-            Stream::Tcp(stream) => (&*stream).write(buf),
             Stream::Trusted(stream) => (&*stream).write(buf),
         }
     }
@@ -128,7 +55,7 @@ impl Write for &Stream {
     /// Flushes the TLS buffer. Fails with `WouldBlock` if data remains.
     fn flush(&mut self) -> io::Result<()> {
         match self {
-            Stream::Unix(_) | Stream::Tcp(_) => Ok(()),
+            Stream::Unix(_) => Ok(()),
             Stream::Trusted(stream) => (&*stream).flush(),
         }
     }
@@ -138,7 +65,6 @@ impl AsFd for Stream {
     fn as_fd(&self) -> BorrowedFd<'_> {
         match self {
             Self::Unix(stream) => stream.as_fd(),
-            Self::Tcp(stream) => stream.as_fd(),
             Self::Trusted(stream) => stream.as_fd(),
         }
     }
@@ -155,67 +81,39 @@ pub(crate) fn configure_tcp(stream: &impl AsFd) -> io::Result<()> {
     Ok(())
 }
 
-/// The listener for ports. Dropping it removes a Unix socket's file.
+/// The listener for ports. Dropping it removes the socket's file.
 #[derive(Debug)]
-pub(crate) enum Listener {
-    Unix { listener: UnixListener, path: std::path::PathBuf },
-    Tcp(TcpListener),
+pub(crate) struct Listener {
+    listener: UnixListener,
+    path: PathBuf,
 }
 
 impl Listener {
     /// Binds a non-blocking listener, replacing a stale socket file.
-    pub(crate) fn bind(addr: &SwitchAddr) -> io::Result<Self> {
-        match addr {
-            SwitchAddr::Unix(path) => {
-                let listener = bind_unix(path)?;
-                listener.set_nonblocking(true)?;
-                Ok(Self::Unix { listener, path: path.clone() })
-            }
-            SwitchAddr::Tcp(name) => {
-                let listener = TcpListener::bind(name.as_str())?;
-                listener.set_nonblocking(true)?;
-                Ok(Self::Tcp(listener))
-            }
-        }
+    pub(crate) fn bind(path: &Path) -> io::Result<Self> {
+        let listener = bind_unix(path)?;
+        listener.set_nonblocking(true)?;
+        Ok(Self { listener, path: path.into() })
     }
 
-    /// Returns the bound address, including a port chosen by the kernel.
-    pub(crate) fn local_addr(&self) -> io::Result<SwitchAddr> {
-        Ok(match self {
-            Self::Unix { path, .. } => SwitchAddr::Unix(path.clone()),
-            Self::Tcp(listener) => SwitchAddr::Tcp(listener.local_addr()?.to_string()),
-        })
-    }
-
-    /// Accepts a non-blocking connection and returns it with a peer name for logging.
-    pub(crate) fn accept(&self) -> io::Result<(Stream, String)> {
-        let (stream, name) = match self {
-            Self::Unix { listener, .. } => (Stream::Unix(listener.accept()?.0), "unix".to_owned()),
-            Self::Tcp(listener) => {
-                let (stream, peer) = listener.accept()?;
-                configure_tcp(&stream)?;
-                (Stream::Tcp(stream), peer.to_string())
-            }
-        };
+    /// Accepts a non-blocking connection.
+    pub(crate) fn accept(&self) -> io::Result<Stream> {
+        let (stream, _) = self.listener.accept()?;
         stream.set_nonblocking(true)?;
-        Ok((stream, name))
+        Ok(Stream::Unix(stream))
     }
 }
 
 impl AsFd for Listener {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        match self {
-            Self::Unix { listener, .. } => listener.as_fd(),
-            Self::Tcp(listener) => listener.as_fd(),
-        }
+        self.listener.as_fd()
     }
 }
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        if let Self::Unix { path, .. } = self {
-            let _ = std::fs::remove_file(path);
-        }
+        // A file that remains is replaced by the next listener.
+        let _ = std::fs::remove_file(&self.path);
     }
 }
 
@@ -244,18 +142,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ends_set_tcp_user_timeout() {
-        let listener = Listener::bind(&SwitchAddr::Tcp("127.0.0.1:0".into())).unwrap();
-        let (addr, policy) = (listener.local_addr().unwrap(), Policy::default());
-        let client = Stream::connect(&addr, &policy, Duration::from_secs(5)).unwrap();
-        let server = loop {
-            if let Ok((server, _)) = listener.accept() {
-                break server;
-            }
-        };
-        for end in [client, server] {
-            let Stream::Tcp(end) = end else { panic!("expected a TCP stream") };
-            assert_eq!(sockopt::tcp_user_timeout(&end).unwrap(), TCP_USER_TIMEOUT_MS);
-        }
+    fn link_gets_a_tcp_user_timeout() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let link = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        configure_tcp(&link).unwrap();
+        assert_eq!(sockopt::tcp_user_timeout(&link).unwrap(), TCP_USER_TIMEOUT_MS);
     }
 }

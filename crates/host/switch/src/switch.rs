@@ -5,8 +5,7 @@
 //!
 //! Only the poller blocks, and each iteration does a bounded amount of work.
 
-use crate::auth::Authenticator;
-use crate::config::{Config, Forward, SwitchAddr};
+use crate::config::{Config, Forward};
 use crate::control::{CommandQueue, Control};
 use crate::fabric::{Fabric, LearnResult, PortId, Verdict, frame_addresses};
 use crate::forwards::Forwards;
@@ -22,6 +21,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
@@ -81,8 +81,8 @@ impl StopHandle {
 /// The addresses that a switch has bound, including ports chosen by the kernel.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BoundAddresses {
-    /// The address that ports connect to.
-    pub listen: SwitchAddr,
+    /// The socket that ports connect to.
+    pub listen: PathBuf,
     /// The host side of each forward, in the configuration's order.
     pub forwards: Vec<SocketAddr>,
 }
@@ -95,7 +95,6 @@ pub struct Switch {
     stats: Stats,
     pub(crate) poller: Poller,
     listener: Listener,
-    authenticator: Authenticator,
     commands: CommandQueue,
     pub(crate) forwards: Forwards,
     fabric: Fabric,
@@ -126,12 +125,10 @@ impl Switch {
         let stats = Stats::default();
         let poller = Poller::new()?;
         let listener = Listener::bind(&config.listen)
-            .map_err(|source| SwitchError::Bind { addr: config.listen.to_string(), source })?;
+            .map_err(|source| SwitchError::Bind { addr: config.listen.display().to_string(), source })?;
         poller.add(&listener, Token::Listener, Interest::Read)?;
-        let authenticator = Authenticator::new(config.policy.clone())?;
-        poller.add(&authenticator, Token::Authenticated, Interest::Read)?;
         let mut gateway = Gateway::new(config.clone(), stats.clone(), now);
-        let mut bound = BoundAddresses { listen: listener.local_addr()?, forwards: Vec::new() };
+        let mut bound = BoundAddresses { listen: config.listen.clone(), forwards: Vec::new() };
         let commands = CommandQueue::new()?;
         poller.add(&commands, Token::Control, Interest::Read)?;
         let mut forwards = Forwards::default();
@@ -140,13 +137,12 @@ impl Switch {
             let host = forwards.bind(with_guest, &mut gateway, &poller, now);
             bound.forwards.push(host.map_err(|source| SwitchError::Bind { addr: forward.to_string(), source })?);
         }
-        info!(listen = %bound.listen, gateway = %config.gateway, "switch is ready");
+        info!(listen = %bound.listen.display(), gateway = %config.gateway, "switch is ready");
         Ok(Self {
             bound,
             stats,
             poller,
             listener,
-            authenticator,
             forwards,
             fabric: Fabric::new(gateway::mac_of(config.gateway)),
             gateway,
@@ -234,13 +230,6 @@ impl Switch {
             Token::Stop => {}
             Token::Control => self.commands.take().into_iter().for_each(|command| self.execute(command, now)),
             Token::Listener => self.accept_ports(now),
-            Token::Authenticated => {
-                for (stream, peer) in self.authenticator.take_authenticated() {
-                    if self.can_add_port(&peer) {
-                        self.add_port(stream, peer, now);
-                    }
-                }
-            }
             Token::Port(id) => self.handle_port_event(id, event, now),
             Token::TcpForward(index) => self.accept_clients(index, now),
             Token::UdpForward(index) => self.gateway.handle_udp_forward_event(index, now),
@@ -251,32 +240,16 @@ impl Switch {
 
     fn accept_ports(&mut self, now: Instant) {
         for _ in 0..MAX_ACCEPT_BATCH {
-            let (stream, peer) = match self.listener.accept() {
-                Ok(accepted) => accepted,
+            let stream = match self.listener.accept() {
+                Ok(stream) => stream,
                 Err(error) => return self.accept_failed(error, now),
             };
-            if !self.can_add_port(&peer) {
+            if self.ports.len() >= self.config.max_ports {
+                warn!(max_ports = self.config.max_ports, "rejected port: port limit reached");
                 continue;
             }
-            if let Some(stream) = self.authenticator.authenticate(stream, &peer) {
-                self.add_port(stream, peer, now);
-            }
+            self.add_port(stream, "unix".into(), now);
         }
-    }
-
-    /// Checks the total and per-host port limits.
-    fn can_add_port(&self, peer: &str) -> bool {
-        if self.ports.len() >= self.config.max_ports {
-            warn!(%peer, max_ports = self.config.max_ports, "rejected port: port limit reached");
-            return false;
-        }
-        let host = host_of(peer);
-        let ports_from_host = self.ports.values().filter(|port| host_of(port.peer()) == host).count();
-        if ports_from_host >= self.config.max_ports_per_peer {
-            warn!(%peer, max = self.config.max_ports_per_peer, "rejected port: per-host port limit reached");
-            return false;
-        }
-        true
     }
 
     pub(crate) fn add_port(&mut self, stream: Stream, peer: String, now: Instant) -> u64 {
@@ -467,11 +440,6 @@ impl Switch {
             }
         }
     }
-}
-
-/// Strips the port from a peer name.
-pub(crate) fn host_of(peer: &str) -> &str {
-    peer.rsplit_once(':').map_or(peer, |(host, _)| host)
 }
 
 impl FrameBatch {

@@ -4,4 +4,3 @@ mod common;
 mod datagrams;
 mod gateway;
 mod ports;
-mod tls;

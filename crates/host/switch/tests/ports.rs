@@ -4,7 +4,7 @@ use crate::common::link::FaultyLink;
 use crate::common::{GATEWAY_MAC, Guest, Port, gratuitous_arp, port, start_switch};
 use pollux_switch::{
     Config, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_FRAME_BYTES, MacRegistration, PortClient, PortError, Switch,
-    SwitchAddr, SwitchError,
+    SwitchError,
 };
 use std::io::{Read, Write};
 use std::net::Ipv4Addr;
@@ -42,9 +42,8 @@ fn connect_three_ports(switch: &common::RunningSwitch) -> [Port; 3] {
 
 #[test]
 fn switch_sends_its_hello_only_when_the_port_receives_frames() {
-    let switch = start_switch(|config| config.listen = SwitchAddr::Tcp("127.0.0.1:0".into()));
-    let SwitchAddr::Tcp(address) = &switch.bound.listen else { unreachable!() };
-    let mut stream = std::net::TcpStream::connect(address).unwrap();
+    let switch = start_switch(|_| {});
+    let mut stream = UnixStream::connect(&switch.bound.listen).unwrap();
     // The switch has accepted the earlier connection when these ports work.
     let _ports = connect_three_ports(&switch);
     stream.set_nonblocking(true).unwrap();
@@ -98,11 +97,7 @@ fn frames_follow_mac_moves() {
 fn slow_port_drops_frames_without_delaying_others() {
     let switch = start_switch(|config| config.port_queue_bytes = 256 * 1024);
     let [mut a, b, c] = connect_three_ports(&switch);
-    let mut non_reader = UnixStream::connect(match &switch.bound.listen {
-        SwitchAddr::Unix(path) => path,
-        SwitchAddr::Tcp(_) => unreachable!(),
-    })
-    .unwrap();
+    let mut non_reader = UnixStream::connect(&switch.bound.listen).unwrap();
     non_reader.write_all(b"PLXP\x04\0\0\0").unwrap();
     std::thread::sleep(QUIET_PERIOD);
     for _ in 0..2000 {
@@ -132,8 +127,7 @@ fn slow_port_drops_frames_without_delaying_others() {
 
 #[test]
 fn protocol_violation_closes_only_that_port() {
-    let switch = start_switch(|config| config.listen = SwitchAddr::Tcp("127.0.0.1:0".into()));
-    let SwitchAddr::Tcp(address) = &switch.bound.listen else { unreachable!() };
+    let switch = start_switch(|_| {});
     let hello = b"PLXP\x04\0\0\0";
     let oversize = [&hello[..], &(MAX_FRAME_BYTES as u32 + 1).to_le_bytes()].concat();
     let giant = [&hello[..], &u32::MAX.to_le_bytes(), &[0; 1000]].concat();
@@ -141,7 +135,7 @@ fn protocol_violation_closes_only_that_port() {
     let garbage: Vec<u8> = (0..100_000u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
     let next_version = b"PLXP\x05\0\0\0";
     for bytes in [&oversize[..], &giant, &runt, &garbage, b"GET / HTTP/1.1\r\n\r\n", next_version] {
-        let mut stream = std::net::TcpStream::connect(address).unwrap();
+        let mut stream = UnixStream::connect(&switch.bound.listen).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let _ = stream.write_all(bytes);
         let mut response = Vec::new();
@@ -183,7 +177,7 @@ fn eventually(limit: Duration, mut done: impl FnMut() -> bool) -> bool {
 
 #[test]
 fn heartbeats_distinguish_partition_from_idle() {
-    let switch = start_switch(|config| config.listen = SwitchAddr::Tcp("127.0.0.1:0".into()));
+    let switch = start_switch(|_| {});
     let link = FaultyLink::new(&switch.bound.listen);
     let (_sender, mut receiver) = PortClient::connect(&link.addr, Duration::from_secs(5)).unwrap().split();
     let receiver_thread = std::thread::spawn(move || receiver.recv(&mut Vec::new()));
@@ -207,8 +201,9 @@ fn heartbeats_distinguish_partition_from_idle() {
 
 #[test]
 fn client_reports_version_mismatch() {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let addr = SwitchAddr::Tcp(listener.local_addr().unwrap().to_string());
+    let directory = tempfile::tempdir().unwrap();
+    let addr = directory.path().join("switch");
+    let listener = std::os::unix::net::UnixListener::bind(&addr).unwrap();
     let old_switch = std::thread::spawn(move || {
         let mut stream = listener.accept().unwrap().0;
         stream.write_all(b"PLXP\x01\0\0\0").unwrap();
@@ -220,21 +215,11 @@ fn client_reports_version_mismatch() {
 }
 
 #[test]
-fn one_host_cannot_take_all_ports() {
-    let switch = start_switch(|config| {
-        config.listen = SwitchAddr::Tcp("127.0.0.1:0".into());
-        (config.max_ports, config.max_ports_per_peer) = (3, 2);
-    });
-    let SwitchAddr::Tcp(addr) = switch.bound.listen.clone() else { panic!() };
-    let same_host_connections: Vec<_> = (0..3).map(|_| std::net::TcpStream::connect(&addr).unwrap()).collect();
-    assert!(eventually(Duration::from_secs(2), || switch.stats.snapshot().ports.len() == 2));
-    // Another source address has its own limit.
-    let other = rustix::net::socket(rustix::net::AddressFamily::INET, rustix::net::SocketType::STREAM, None);
-    let other = other.unwrap();
-    rustix::net::bind(&other, &"127.0.0.2:0".parse::<std::net::SocketAddrV4>().unwrap()).unwrap();
-    rustix::net::connect(&other, &addr.parse::<std::net::SocketAddrV4>().unwrap()).unwrap();
-    assert!(eventually(Duration::from_secs(2), || switch.stats.snapshot().ports.len() == 3));
-    drop(same_host_connections);
+fn ports_beyond_the_limit_are_closed() {
+    let switch = start_switch(|config| config.max_ports = 2);
+    let _ports = [switch.connect(), switch.connect()];
+    assert!(PortClient::connect(&switch.bound.listen, TIMEOUT).is_err());
+    assert_eq!(switch.stats.snapshot().ports.len(), 2);
 }
 
 #[test]
@@ -254,7 +239,7 @@ fn only_stale_socket_file_is_replaced() {
     let path = directory.path().join("switch");
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     assert!(path.exists(), "the standard library leaves the socket's file behind");
-    let config = Config::new(SwitchAddr::Unix(path.clone()));
+    let config = Config::new(path.clone());
     let switch = Switch::bind(config.clone()).unwrap();
     assert!(matches!(Switch::bind(config.clone()), Err(SwitchError::Bind { .. })));
     drop(switch);

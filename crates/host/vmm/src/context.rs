@@ -41,7 +41,7 @@ pub struct HostSettings {
     pub socket: PathBuf,
     /// The shared store that elects the primary. Without it the workload cannot have a backup.
     pub store: Option<StoreUrl>,
-    /// How TCP connections to peers, switches and the store are authenticated.
+    /// How TCP connections to peers and the store are authenticated.
     pub policy: Policy,
     /// The prefix of this process's name in the store's election records. The default is the host name.
     pub id: Option<String>,
@@ -50,6 +50,8 @@ pub struct HostSettings {
     pub state_dir: Option<PathBuf>,
     /// Labels of disk images that are used although they are stale or belong to another workload.
     pub allow_stale: Vec<LabelId>,
+    /// The socket to which an interface on the cluster network attaches.
+    pub gateway_socket: Option<PathBuf>,
     /// The device that the daemon has created for the workload's floating address.
     pub floating: Option<TapConfig>,
 }
@@ -58,7 +60,16 @@ impl HostSettings {
     /// Settings for a workload without a store.
     #[must_use]
     pub fn standalone(socket: PathBuf, policy: Policy) -> Self {
-        Self { socket, store: None, policy, id: None, state_dir: None, allow_stale: Vec::new(), floating: None }
+        Self {
+            socket,
+            store: None,
+            policy,
+            id: None,
+            state_dir: None,
+            allow_stale: Vec::new(),
+            gateway_socket: None,
+            floating: None,
+        }
     }
 
     /// Returns a name for primary elections that no other process on any host has: `ID-PID-NANOSECONDS`.

@@ -66,16 +66,18 @@ pub(crate) fn attach_nets(
 }
 
 fn target(net: &Net, slot: SlotId, host: &HostSettings) -> Result<NetTarget> {
-    Ok(match (&net.switch, &net.tap) {
-        (Some(address), _) => NetTarget::Switch(address.parse()?, host.policy.clone()),
-        (None, Some(name)) => {
-            // The host's settings describe the device that the daemon has created, and no other.
-            let floating = host.floating.clone().filter(|floating| floating.name == *name);
-            NetTarget::Tap(floating.unwrap_or_else(|| TapConfig { name: name.clone(), ..TapConfig::default() }))
-        }
-        (None, None) if net.cluster || net.is_floating() => anyhow::bail!("cannot attach slot {slot} without a daemon"),
-        (None, None) => NetTarget::None,
-    })
+    if let Some(name) = &net.tap {
+        // The host's settings describe the device that the daemon has created, and no other.
+        let floating = host.floating.clone().filter(|floating| floating.name == *name);
+        return Ok(NetTarget::Tap(
+            floating.unwrap_or_else(|| TapConfig { name: name.clone(), ..TapConfig::default() }),
+        ));
+    }
+    match &host.gateway_socket {
+        Some(socket) if net.cluster => Ok(NetTarget::Switch(socket.clone())),
+        _ if net.cluster || net.is_floating() => anyhow::bail!("cannot attach slot {slot} without a daemon"),
+        _ => Ok(NetTarget::None),
+    }
 }
 
 fn lease(net: &Net) -> Option<StaticLease> {

@@ -11,6 +11,7 @@ use crate::publish::EmbeddedSwitch;
 use crate::recorder::Recorder;
 use crate::settings::settings;
 use anyhow::{Context as _, Result, bail};
+use pollux_api::spec::Net;
 use pollux_api::{Error, ErrorCode, ProtectionState, Spec};
 use pollux_arbiter::Decision;
 use pollux_io::clock;
@@ -78,7 +79,7 @@ fn boot(context: &mut ReplicaContext) -> Result<(AnyMachine, Option<ElectionStat
     crate::snapshot::check_disks(&spec)?;
     factory.create_disks()?;
     let images: Images = devices::open_disks(&spec)?;
-    let host = &context.host;
+    let host = &mut context.host;
     let claim =
         host.store.as_ref().map(|store| ElectionState::find(store, &host.policy, &spec.name, host.new_process_name()));
     let claim = claim.transpose()?;
@@ -87,8 +88,12 @@ fn boot(context: &mut ReplicaContext) -> Result<(AnyMachine, Option<ElectionStat
         None => claim::remove_labels(&spec, &host.allow_stale)?,
     }
     if !spec.ports.is_empty() {
-        let switch = EmbeddedSwitch::start(&spec.ports, &host.socket.with_extension("ports"))?;
-        spec.nets.push(switch.net());
+        // The switch takes the place of a host's gateway, and leases the interface's address itself.
+        let socket = host.socket.with_extension("ports");
+        let net = spec.nets.pop().unwrap_or_default();
+        let switch = EmbeddedSwitch::start(&spec.ports, net.ip, &socket)?;
+        spec.nets.push(Net { cluster: true, mac: net.mac, ..Net::default() });
+        host.gateway_socket = Some(socket);
         context.io.status.lock().ports.clone_from(&switch.host_addresses);
         context.switch = Some(switch);
     }

@@ -1,10 +1,10 @@
 //! Published ports: the configuration of a switch, and the switch that a foreground workload runs in its own process.
 
 use anyhow::{Context, Result};
-use pollux_api::spec::{Net, Port, Protocol};
-use pollux_switch::{Config, Forward, Proto, ProxyVersion, StopHandle, Switch, SwitchAddr};
+use pollux_api::spec::{InterfaceAddress, Port, Protocol};
+use pollux_switch::{Config, Forward, Proto, ProxyVersion, StopHandle, Subnet, Switch};
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const LINGER: Duration = Duration::from_millis(100);
 
 /// Builds the configuration of a switch that publishes `ports`. Raises this process's limit of open files.
 #[must_use]
-pub fn switch_config(listen: SwitchAddr, ports: &[Port]) -> Config {
+pub fn switch_config(listen: PathBuf, ports: &[Port]) -> Config {
     let mut config = Config::new(listen);
     config.forwards = ports.iter().map(forward).collect();
     fit_to_descriptor_limit(&mut config);
@@ -36,16 +36,20 @@ pub fn forward(port: &Port) -> Forward {
 pub(crate) struct EmbeddedSwitch {
     /// The host addresses of the ports, in order.
     pub(crate) host_addresses: Vec<SocketAddr>,
-    listen: SwitchAddr,
     stop_handle: StopHandle,
     thread: Option<JoinHandle<()>>,
 }
 
 impl EmbeddedSwitch {
-    /// Publishes `ports`, and accepts the guest's interface on the Unix socket `socket`.
-    pub(crate) fn start(ports: &[Port], socket: &Path) -> Result<Self> {
-        let listen = SwitchAddr::Unix(socket.into());
-        let switch = Switch::bind(switch_config(listen.clone(), ports)).context("cannot publish the ports")?;
+    /// Publishes `ports`, and accepts the guest's interface on the Unix socket `socket`. The guest gets the address
+    /// `guest`, or else 10.0.2.15/24.
+    pub(crate) fn start(ports: &[Port], guest: Option<InterfaceAddress>, socket: &Path) -> Result<Self> {
+        let mut config = switch_config(socket.into(), ports);
+        if let Some(guest) = guest {
+            config.set_subnet(Subnet { network: guest.ip, prefix: guest.prefix });
+            config.dhcp_first = Some(guest.ip);
+        }
+        let switch = Switch::bind(config).context("cannot publish the ports")?;
         let host_addresses = switch.bound().forwards.clone();
         for (port, host) in ports.iter().zip(&host_addresses) {
             tracing::info!(%host, guest = port.guest_port, "published");
@@ -57,12 +61,7 @@ impl EmbeddedSwitch {
                 tracing::error!(%error, "the ports are no longer published");
             }
         })?;
-        Ok(Self { host_addresses, listen, stop_handle, thread: Some(thread) })
-    }
-
-    /// Returns the NIC settings that connect a guest to this switch.
-    pub(crate) fn net(&self) -> Net {
-        Net { switch: Some(self.listen.to_string()), ..Net::default() }
+        Ok(Self { host_addresses, stop_handle, thread: Some(thread) })
     }
 }
 
@@ -122,7 +121,7 @@ mod tests {
     #[test]
     fn limits_are_scaled_to_descriptor_limit() {
         let scaled_config = |descriptors| {
-            let mut config = Config::new(SwitchAddr::Unix("x".into()));
+            let mut config = Config::new("x".into());
             config.forwards = vec![forward(&"80".parse().unwrap()); 10];
             (scale_limits(&mut config, descriptors), config)
         };

@@ -8,8 +8,7 @@ use link::FaultyLink;
 use pollux_io::clock;
 use pollux_io::net::{Addressing, NetTarget, Nic, rarp_announcement};
 use pollux_replica::{Event, HostIo, HostTime};
-use pollux_switch::{Config, PortClient, PortReceiver, PortSender, StopHandle, Switch, SwitchAddr, SwitchError};
-use pollux_trust::Policy;
+use pollux_switch::{Config, PortClient, PortReceiver, PortSender, StopHandle, Switch, SwitchError};
 use pollux_types::{Generation, Output};
 use pollux_vmm::host_io::SystemIo;
 use std::path::Path;
@@ -23,7 +22,7 @@ const OTHER_MAC: [u8; 6] = [0x52, 0x54, 0, 0x65, 0x43, 0x21];
 struct RunningSwitch(StopHandle, JoinHandle<Result<(), SwitchError>>);
 
 fn start_switch(path: &Path) -> RunningSwitch {
-    let switch = Switch::bind(Config::new(SwitchAddr::Unix(path.into()))).expect("bind the switch");
+    let switch = Switch::bind(Config::new(path.into())).expect("bind the switch");
     let stop_handle = StopHandle::new().expect("create the stop handle");
     let thread = std::thread::spawn({
         let stop_handle = stop_handle.clone();
@@ -41,7 +40,7 @@ impl RunningSwitch {
 
 /// Connects another port to the same switch.
 fn connect_other_port(path: &Path) -> (PortSender, PortReceiver) {
-    PortClient::connect(&SwitchAddr::Unix(path.into()), Duration::from_secs(60)).expect("connect to the switch").split()
+    PortClient::connect(path, Duration::from_secs(60)).expect("connect to the switch").split()
 }
 
 /// Spawns a thread that forwards the frames of `receiver` to a channel.
@@ -54,14 +53,14 @@ fn spawn_receiver(mut receiver: PortReceiver) -> Receiver<Vec<u8>> {
     frames
 }
 
-fn connect(addr: SwitchAddr, has_offloads: bool) -> SystemIo {
+fn connect(socket: &Path, has_offloads: bool) -> SystemIo {
     let (mut io, nic) = (SystemIo::new().expect("create the poller"), Nic { slot: 0, mac: GUEST_MAC, has_offloads });
-    io.add_net(nic, &NetTarget::Switch(addr, Policy::default()), Addressing::ByNetwork).expect("open the port");
+    io.add_net(nic, &NetTarget::Switch(socket.into()), Addressing::ByNetwork).expect("open the port");
     io
 }
 
 fn connected_io(path: &Path) -> SystemIo {
-    connect(SwitchAddr::Unix(path.into()), false)
+    connect(path, false)
 }
 
 fn send(io: &mut SystemIo, frame: Vec<u8>) {
@@ -128,14 +127,15 @@ fn port_reconnects_and_announces_guest() {
 #[test]
 fn network_outage_is_detected_and_port_recovers() {
     let outage_s = std::env::var("POLLUX_CUT_S").map_or(5.0, |text| text.parse().expect("parse POLLUX_CUT_S"));
-    let switch = Switch::bind(Config::new(SwitchAddr::Tcp("127.0.0.1:0".into()))).expect("bind the switch");
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let switch = Switch::bind(Config::new(directory.path().join("switch"))).expect("bind the switch");
     let link = FaultyLink::new(&switch.bound().listen);
     let stop_handle = StopHandle::new().expect("create the stop handle");
     let thread = std::thread::spawn({
         let stop_handle = stop_handle.clone();
         move || switch.run(&stop_handle)
     });
-    let mut io = connect(link.addr.clone(), false);
+    let mut io = connect(&link.addr, false);
     link.set_cut(true);
     let outage_start = Instant::now();
     run_until(&mut io, true, |io, _| !io.nets_down().is_empty());
@@ -267,8 +267,7 @@ fn large_frame_reaches_a_native_guest_whole_and_a_vm_as_segments() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let path = directory.path().join("switch");
     let switch = start_switch(&path);
-    let [mut sender, mut native, mut vm] =
-        [true, true, false].map(|kind| connect(SwitchAddr::Unix(path.clone()), kind));
+    let [mut sender, mut native, mut vm] = [true, true, false].map(|kind| connect(&path, kind));
     let headers = [8, 0, 0x45, 0, 0xea, 0x88, 0, 0, 0x40, 0, 64, 6, 0, 0, 10, 0, 2, 15, 10, 0, 2, 16, 0, 1, 0, 2];
     let mut large =
         [&OTHER_MAC[..], &GUEST_MAC, &headers, &[0; 8], &[0x50, 0x10, 1, 0, 0, 0, 0, 0], &[7; 60_000]].concat();

@@ -25,7 +25,6 @@ pub mod snapshot;
 pub mod ssh;
 pub mod status;
 mod store;
-mod switch;
 mod trust;
 pub mod volume;
 mod witness;

@@ -42,10 +42,11 @@ fn host_settings(host: LaunchHost) -> Result<HostSettings> {
     Ok(HostSettings {
         socket: host.socket,
         store: Some(host.store.parse()?),
-        policy: Policy::new(host.trust_dir, false),
+        policy: Policy::new(host.trust_dir),
         id: host.id,
         state_dir: host.state_dir,
         allow_stale: host.allow_stale_disks,
+        gateway_socket: host.gateway_socket,
         floating: host.floating.map(tap_config).transpose()?,
     })
 }

@@ -4,11 +4,11 @@ use super::{daemon, workload};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use crate::spec_args::{SpecArgs, Target};
-use crate::tokens::{self, TrustArgs};
 use crate::wait::WaitArgs;
 use anyhow::{Result, ensure};
 use clap::Args;
 use pollux_api::{Error, ErrorCode, LabelId, Spec, paths};
+use pollux_trust::Policy;
 use pollux_vmm::{HostSettings, Replica, StartAs};
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -20,14 +20,12 @@ struct LocalArgs {
     /// Allow a stale or foreign disk with this label, which the error message shows
     #[arg(long, value_name = "NAME@GENERATION")]
     allow_stale_disk: Vec<LabelId>,
-    #[command(flatten)]
-    trust: TrustArgs,
 }
 
 #[derive(Args, Debug)]
 pub struct RunArgs {
     /// Run the workload in the cluster, and return once it is protected. Its files are copied to the daemon's directory
-    #[arg(short, long, conflicts_with_all = ["allow_stale_disk", "insecure"])]
+    #[arg(short, long, conflicts_with = "allow_stale_disk")]
     pub detach: bool,
     /// Print the specification instead of running it
     #[arg(long)]
@@ -89,13 +87,12 @@ pub struct RecordArgs {
 }
 
 impl LocalArgs {
-    /// Returns the settings of this host. Replaces the join tokens of network switches in `spec` by the switches'
-    /// addresses.
-    fn into_host_settings(self, spec: &mut Spec) -> Result<HostSettings> {
-        let policy = self.trust.policy();
-        tokens::resolve_switches(&mut spec.nets, &policy)?;
-        let socket = paths::socket(&paths::create_run_dir()?, &spec.name, paths::REPLICA_EXTENSION);
-        Ok(HostSettings { allow_stale: self.allow_stale_disk, ..HostSettings::standalone(socket, policy) })
+    fn into_host_settings(self, spec: &Spec) -> Result<HostSettings> {
+        let socket = paths::socket(&paths::create_run_dir()?, &spec.name);
+        Ok(HostSettings {
+            allow_stale: self.allow_stale_disk,
+            ..HostSettings::standalone(socket, Policy::from_environment())
+        })
     }
 }
 
@@ -106,15 +103,12 @@ pub fn run(args: RunArgs, global: &GlobalArgs) -> Result<u8> {
         return global.print(&spec, spec.to_toml()?.trim_end()).map(|()| 0);
     }
     if args.detach {
-        let has_trust_flag = args.local.trust.trust.is_some() && std::env::var_os("POLLUX_TRUST").is_none();
-        let message = "cannot use --trust with -d: the daemon has its own keys";
-        ensure!(!has_trust_flag, invalid_argument(message, "use `pollux cluster trust` to manage them"));
         return create_and_start(args.spec.load(Target::Daemon)?, false, global).map(|()| 0);
     }
-    let mut spec = args.spec.load(Target::Foreground)?;
+    let spec = args.spec.load(Target::Foreground)?;
     let is_taken = global.client().daemon().workload(&spec.name).is_ok();
     ensure!(!is_taken, name_taken_error(format!("cannot run {}: a workload of the cluster has this name", spec.name)));
-    let host = args.local.into_host_settings(&mut spec)?;
+    let host = args.local.into_host_settings(&spec)?;
     Ok(Replica::run(spec, StartAs::Primary { await_backup: false }, host)?.status)
 }
 
@@ -133,7 +127,7 @@ pub fn create_and_start(spec: Spec, no_wait: bool, global: &GlobalArgs) -> Resul
 }
 
 pub fn record(args: RecordArgs) -> Result<u8> {
-    let mut spec = args.spec.load(Target::Foreground)?;
-    let host = args.local.into_host_settings(&mut spec)?;
+    let spec = args.spec.load(Target::Foreground)?;
+    let host = args.local.into_host_settings(&spec)?;
     Ok(Replica::run(spec, StartAs::Recorder { file: args.log, digest_steps: args.digest_steps }, host)?.status)
 }

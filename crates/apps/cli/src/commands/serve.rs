@@ -1,6 +1,6 @@
-//! `pollux serve`: runs the daemon, a virtual network switch or a witness (tie-breaker server).
+//! `pollux serve`: runs the daemon or a witness (tie-breaker server).
 
-use super::{daemon, switch, witness};
+use super::{daemon, witness};
 use crate::global::GlobalArgs;
 use anyhow::{Context, Result};
 use clap::Subcommand;
@@ -25,8 +25,6 @@ pub enum ServeCommand {
     /// Run this host's gateway of the cluster network; the daemon starts this command
     #[command(hide = true)]
     Gateway,
-    /// Run a stand-alone network switch with DHCP, NAT and published ports
-    Switch(switch::SwitchArgs),
     /// Run a witness (tie-breaker) as the store of hosts that share no storage
     Witness(witness::WitnessArgs),
 }
@@ -51,7 +49,6 @@ pub fn run(command: ServeCommand, global: &GlobalArgs) -> Result<()> {
             pollux_daemon::network::run_gateway(&global.require_config()?, global.host_state_dir())
                 .context("cannot run the gateway")
         }
-        ServeCommand::Switch(args) => switch::run(args, global),
         ServeCommand::Witness(args) => witness::run(&args, global),
     }
 }

@@ -1,6 +1,6 @@
 //! `pollux vm ssh` and `pollux cp`: run the host's `ssh` and `scp` against a guest's published port 22.
 //!
-//! All guests behind a virtual network switch share the switch's address, so host keys are stored under the VM's name.
+//! All guests with published ports share the host's address, so host keys are stored under the VM's name.
 //! The login key and the known hosts are in the image cache.
 
 use crate::errors::invalid_argument;

@@ -1,13 +1,13 @@
-//! `pollux status`: shows one workload in detail, or the replicas and virtual network switches on this host.
+//! `pollux status`: shows one workload in detail, or the replicas on this host.
 
 use super::protection;
 use crate::global::GlobalArgs;
-use crate::output::{format_time, or_dash, print_table, sanitize};
+use crate::output::{format_time, or_dash, sanitize};
 use anyhow::Result;
 use clap::Args;
 use pollux_api::{
-    ExitReason, Health, ReplicaRequest, ReplicaStatus, Response, Run, State, SwitchStatus, UnsupportedSyscall,
-    WorkloadClient, WorkloadInfo,
+    ExitReason, Health, ReplicaRequest, ReplicaStatus, Response, Run, State, UnsupportedSyscall, WorkloadClient,
+    WorkloadInfo,
 };
 use serde::Serialize;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const TIMEOUT: Option<Duration> = Some(Duration::from_secs(1));
 
 #[derive(Args, Debug)]
 pub struct StatusArgs {
-    /// The workload [default: all replicas and switches on this host]
+    /// The workload [default: all replicas this host]
     pub name: Option<String>,
     /// Show the backup's status instead of the primary's
     #[arg(long, requires = "name")]
@@ -39,12 +39,6 @@ struct WorkloadDetail {
 struct LocalReplica {
     instance: String,
     replica: Option<ReplicaStatus>,
-}
-
-#[derive(Serialize)]
-struct LocalSwitch {
-    instance: String,
-    switch: Option<SwitchStatus>,
 }
 
 /// Whether a workload is in the state that its specification and the operator ask for.
@@ -167,26 +161,5 @@ fn show_host(global: &GlobalArgs) -> Result<()> {
             cell(|status| format_ms(status.log.lag_ns)),
             cell(|status| status.outputs.held.to_string()),
         ]
-    })?;
-    for (instance, endpoint) in client.switches()? {
-        let switch = LocalSwitch { instance, switch: endpoint.with_timeout(TIMEOUT).switch_status().ok() };
-        if global.json { global.print(&switch, "")? } else { show_switch(&switch) }
-    }
-    Ok(())
-}
-
-fn show_switch(LocalSwitch { instance, switch }: &LocalSwitch) {
-    let Some(switch) = switch else { return println!("\nswitch {instance}: not responding") };
-    let SwitchStatus { tcp_opened, tcp_failed, udp_datagrams, refused, moves, .. } = switch;
-    println!(
-        "\nswitch {instance}: {tcp_opened} TCP connections ({tcp_failed} failed), {udp_datagrams} UDP datagrams, \
-         {refused} frames refused, {moves} guests moved"
-    );
-    switch.published.iter().for_each(|address| println!("published: {address}"));
-    let rows = switch.ports.iter().map(|port| {
-        let [received, sent, dropped, forged] =
-            [port.frames_in, port.frames_out, port.dropped, port.forged].map(|n| n.to_string());
-        [port.peer.clone(), received, sent, dropped, forged]
-    });
-    print_table(["PORT FROM", "FRAMES IN", "FRAMES OUT", "DROPPED", "FORGED"], rows);
+    })
 }

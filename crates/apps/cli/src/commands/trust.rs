@@ -21,7 +21,6 @@ pub struct TrustCommand {
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum RoleArg {
     Host,
-    Switch,
     Operator,
     Witness,
 }
@@ -30,7 +29,6 @@ impl From<RoleArg> for Role {
     fn from(role: RoleArg) -> Self {
         match role {
             RoleArg::Host => Self::Host,
-            RoleArg::Switch => Self::Switch,
             RoleArg::Operator => Self::Operator,
             RoleArg::Witness => Self::Witness,
         }

@@ -6,8 +6,9 @@ mod dashboard;
 mod monitoring;
 mod operations;
 
-use crate::cluster::gateway::{free_port, run_service};
+use crate::cluster::gateway::run_service;
 use crate::common::cluster::Cluster;
+use crate::common::free_port;
 use crate::common::{TIMEOUT, eventually};
 use serde_json::Value;
 use std::sync::Arc;

@@ -75,7 +75,7 @@ fn prometheus_scrapes_the_hosts_and_accepts_the_rules_and_panels() {
         "static_configs": [{ "targets": Vec::from_iter(api.urls.iter().map(|url| url.trim_start_matches("https://"))) }],
     });
     let config = api.write("prometheus.json", &serde_json::json!({ "scrape_configs": [job] }).to_string());
-    let (address, log) = (pollux_demo::free_address().unwrap(), api.cluster.directory().join("prometheus.log"));
+    let (address, log) = (pollux_testbed::free_address().unwrap(), api.cluster.directory().join("prometheus.log"));
     let mut command = Command::new("prometheus");
     command
         .args(["--config.file", &config, "--web.listen-address", &address, "--storage.tsdb.path"])

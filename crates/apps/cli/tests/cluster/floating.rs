@@ -1,16 +1,16 @@
 //! Floating addresses on hosts in network namespaces. The clients are in the hub.
 
 use super::gateway::{Session, primary_of, run_service, service_args};
-use super::namespaces::{HUB, Network};
-use crate::common::cluster::Cluster;
+use crate::common::cluster::{Cluster, HUB, bridged_network, host_network};
 use crate::common::{ErrorCode, Process, TINY_VM, eventually, path_in};
+use pollux_testbed::HostNetwork;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
 const FLOATING: &str = "--ip 10.79.0.50/24 --gateway 10.79.0.4";
 
 /// Connects from the hub to `target`, which is `PROTOCOL/IP/PORT`, once `probe` gets a response.
-fn connect(network: &Network, target: &str, probe: &str) -> (Session, Process) {
+fn connect(network: &HostNetwork, target: &str, probe: &str) -> (Session, Process) {
     // The reader ends with the shell, and the first attempts may come before the guest is up.
     let script = r#"until exec 3<> "/dev/$0" && echo "$1" >&3 && timeout 1 dd bs=512 count=1 <&3 > /dev/null; do sleep 0.1; done
         echo connected; setpriv --pdeathsig KILL cat <&3 & exec cat >&3"#;
@@ -24,17 +24,16 @@ fn connect(network: &Network, target: &str, probe: &str) -> (Session, Process) {
     (session, process)
 }
 
-fn device_count(network: &Network, host: usize) -> usize {
-    network.ip(host, "link").lines().filter(|line| line.starts_with("px")).count()
+fn device_count(network: &HostNetwork, host: usize) -> usize {
+    network.ip(host, "link").expect("run ip").lines().filter(|line| line.starts_with("px")).count()
 }
 
 /// Takes a native workload and a VM through a switchover, a killed replica and a power loss.
-fn check_failovers(network: &Network, cluster: &Cluster) -> (Session, Process) {
+fn check_failovers(network: &HostNetwork, cluster: &Cluster) -> (Session, Process) {
     run_service(cluster, 0, "db", FLOATING);
     // The embedded guest has no DHCP client.
-    let flags =
-        ["run", "-d", "--name", "vm", "--ip", "10.79.0.51/24", "--append", "ip=10.79.0.51", "--failure-timeout", "3s"];
-    cluster.run_ok(0, &[&flags[..], &TINY_VM].concat());
+    let flags = ["--name", "vm", "--ip", "10.79.0.51/24", "--append", "ip=10.79.0.51"];
+    cluster.run_detached(0, &[&flags[..], &TINY_VM].concat()).expect("start the VM");
     let (mut db, process) = connect(network, "tcp/10.79.0.50/7000", "name");
     let (mut vm, _process) = connect(network, "udp/10.79.0.51/7000", "GET 1 1");
     for step in 1..=3 {
@@ -42,7 +41,7 @@ fn check_failovers(network: &Network, cluster: &Cluster) -> (Session, Process) {
         match step {
             1 => ["db", "vm"].into_iter().for_each(|name| _ = cluster.run_ok(0, &["switchover", name])),
             2 => ["db", "vm"].into_iter().for_each(|name| _ = cluster.run_ok(0, &["test-failover", name])),
-            _ => network.power_off(cluster, primary),
+            _ => cluster.power_off(&[primary]).expect("power the host off"),
         }
         db.check();
         db.check_bulk();
@@ -57,9 +56,8 @@ fn check_failovers(network: &Network, cluster: &Cluster) -> (Session, Process) {
 #[ignore = "needs root and iproute2"]
 fn address_floats_on_a_bridge() {
     pollux_testing::require!(root, "ip", "setpriv");
-    let network = Network::create("bridge");
-    (0..HUB).for_each(|host| network.add_bridge(host));
-    let cluster = network.start_cluster(&["--bridge", "br0"], None);
+    let network = bridged_network("bridge");
+    let cluster = Cluster::in_namespaces(&network, &["--bridge", "br0"]);
     let (mut db, _process) = check_failovers(&network, &cluster);
     let primary = primary_of(&cluster, "db");
     let args = service_args(&cluster, "copy", FLOATING);
@@ -73,7 +71,9 @@ fn address_floats_on_a_bridge() {
     for damage in ["set dev NAME nomaster", "set dev NAME down", "del dev NAME"] {
         let primary = primary_of(&cluster, "db");
         let spec = cluster.replica(primary, "db").spec().expect("query the replica");
-        network.ip(primary, &format!("link {}", damage.replace("NAME", spec.nets[0].tap.as_ref().unwrap())));
+        network
+            .ip(primary, &format!("link {}", damage.replace("NAME", spec.nets[0].tap.as_ref().unwrap())))
+            .expect("run ip");
         db.check();
     }
 }
@@ -82,20 +82,20 @@ fn address_floats_on_a_bridge() {
 #[ignore = "needs root and iproute2"]
 fn address_floats_on_macvtap_devices() {
     pollux_testing::require!(root, "ip", "setpriv");
-    let network = Network::create("macvtap");
-    check_failovers(&network, &network.start_cluster(&["--interface", "eth1"], None));
+    let network = host_network("macvtap");
+    check_failovers(&network, &Cluster::in_namespaces(&network, &["--interface", "eth1"]));
 }
 
 #[test]
 #[ignore = "needs root and iproute2"]
 fn routed_address_floats_and_the_hook_runs_on_each_new_primary() {
     pollux_testing::require!(root, "ip", "setpriv");
-    let (network, dir) = (Network::create("routed"), tempfile::tempdir().expect("create a temporary directory"));
+    let (network, dir) = (host_network("routed"), tempfile::tempdir().expect("create a temporary directory"));
     let [hook, log, broken] = ["hook", "hook.log", "hook.broken"].map(|name| path_in(dir.path(), name));
     let script = r#"[ ! -e "$0.broken" ] && echo $POLLUX_WORKLOAD $POLLUX_ADDRESS $POLLUX_GENERATION >> "$0.log""#;
     std::fs::write(&hook, format!("#!/bin/sh\n{script}\n")).unwrap();
     std::fs::set_permissions(&hook, PermissionsExt::from_mode(0o755)).unwrap();
-    let cluster = network.start_cluster(&["--routed", "eth1", "--address-hook", &hook], None);
+    let cluster = Cluster::in_namespaces(&network, &["--routed", "eth1", "--address-hook", &hook]);
     let (mut db, _process) = check_failovers(&network, &cluster);
     let runs = || std::fs::read_to_string(&log).expect("the hook has run").matches("db 10.79.0.50 ").count();
     assert_eq!(runs(), 4);
@@ -110,7 +110,7 @@ fn routed_address_floats_and_the_hook_runs_on_each_new_primary() {
     std::fs::remove_file(&broken).unwrap();
     eventually("the hook is run again", || (runs() == 5 && !has_error(&primary)).then_some(()));
     // The client must find the address again, although the backup's host has a device for it too.
-    network.ip(HUB, "neigh flush dev eth1");
+    network.ip(HUB, "neigh flush dev eth1").expect("run ip");
     db.check();
 }
 
@@ -118,16 +118,15 @@ fn routed_address_floats_and_the_hook_runs_on_each_new_primary() {
 #[ignore = "needs root and iproute2"]
 fn unplugged_tap_is_reported_and_the_primary_hands_over() {
     pollux_testing::require!(root, "ip", "setpriv");
-    let network = Network::create("tap");
-    (0..HUB).for_each(|host| network.add_bridge(host));
+    let network = bridged_network("tap");
     for host in [0, 2] {
-        network.ip(host, "tuntap add dev tap0 mode tap");
-        network.ip(host, "link set tap0 master br0 up");
+        network.ip(host, "tuntap add dev tap0 mode tap").expect("run ip");
+        network.ip(host, "link set tap0 master br0 up").expect("run ip");
     }
-    let cluster = network.start_cluster(&[], None);
+    let cluster = Cluster::in_namespaces(&network, &[]);
     run_service(&cluster, 0, "vm", &format!("--net tap=tap0 {FLOATING} --prefer host2,host3"));
     assert_eq!(cluster.wait_for_primary_and_backup(), [0, 2], "host2 has no TAP device");
-    assert!(!network.ip(1, "link").contains("tap0"));
+    assert!(!network.ip(1, "link").expect("run ip").contains("tap0"));
     let (mut session, _process) = connect(&network, "tcp/10.79.0.50/7000", "name");
     for (host, link, [fault, repair]) in [
         (2, "tap0", ["down", "up"]),
@@ -137,13 +136,13 @@ fn unplugged_tap_is_reported_and_the_primary_hands_over() {
         (HUB, "eth1-2", ["down", "up"]),
     ] {
         for (change, down) in [(fault, &[0][..]), (repair, &[])] {
-            network.ip(host, &format!("link set {link} {change}"));
+            network.ip(host, &format!("link set {link} {change}")).expect("run ip");
             eventually(&format!("the backup sees {link} {change}"), || {
                 (cluster.status(2).devices.nets_down == down).then_some(())
             });
         }
     }
-    network.ip(0, "link set tap0 down");
+    network.ip(0, "link set tap0 down").expect("run ip");
     session.check();
     assert!(cluster.status(2).role.is_primary());
 }
@@ -152,9 +151,8 @@ fn unplugged_tap_is_reported_and_the_primary_hands_over() {
 #[ignore = "needs root and iproute2"]
 fn outbound_connection_is_reset_when_its_host_loses_power() {
     pollux_testing::require!(root, "ip", "setpriv");
-    let network = Network::create("nat");
-    (0..HUB).for_each(|host| network.add_bridge(host));
-    let cluster = network.start_cluster(&["--bridge", "br0"], None);
+    let network = bridged_network("nat");
+    let cluster = Cluster::in_namespaces(&network, &["--bridge", "br0"]);
     run_service(&cluster, 2, "db", &format!("--no-protect {FLOATING}"));
     run_service(&cluster, 0, "web", "-p 80:7000");
     let primary = primary_of(&cluster, "web");
@@ -162,7 +160,7 @@ fn outbound_connection_is_reset_when_its_host_loses_power() {
     web.check_call("db");
     web.check_bulk();
     assert_eq!(web.request("wait").as_deref(), Some("waiting"));
-    network.power_off(&cluster, primary);
+    cluster.power_off(&[primary]).expect("power the host off");
     assert_eq!(web.receive().as_deref(), Some("lost"));
     web.check();
 }

@@ -1,13 +1,13 @@
 //! The cluster network: ports that every host publishes, and connections between workloads.
 
-use crate::common::cluster::{Cluster, ServiceClient, signal_process};
-use crate::common::{ErrorCode, Signal, TIMEOUT, TINY_VM, blank_disk, eventually, path_in};
+use crate::common::cluster::{Cluster, signal_process};
+use crate::common::{ErrorCode, Signal, TIMEOUT, eventually, free_port, path_in};
 use pollux_api::spec::MachineKind;
 use pollux_api::{Endpoint, GatewayStatus, Request, Response};
 use pollux_daemon::HostDir;
-use pollux_demo::cluster::LocalCluster;
+use pollux_testbed::LocalCluster;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
-use std::net::{SocketAddr, SocketAddrV4, TcpListener, TcpStream};
+use std::net::{SocketAddrV4, TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
@@ -79,7 +79,8 @@ pub fn service_args(cluster: &Cluster, name: &str, flags: &str) -> Vec<String> {
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/service.c");
         assert!(Command::new("cc").args(["-o", &program, source]).status().expect("run cc").success());
     }
-    let args = format!("run -d --name {name} --failure-timeout 3s {flags} -- {program}");
+    let timeout_flags = pollux_testbed::timeout_flags().join(" ");
+    let args = format!("run -d --name {name} {timeout_flags} {flags} -- {program}");
     args.split_whitespace().map(String::from).collect()
 }
 
@@ -94,10 +95,6 @@ pub fn primary_of(cluster: &Cluster, name: &str) -> usize {
     cluster.host_index(info.primary.as_ref()).expect("the host is a cluster member")
 }
 
-pub fn free_port() -> u16 {
-    pollux_demo::free_address().expect("find a free port").parse::<SocketAddr>().expect("parse the address").port()
-}
-
 fn gateway(cluster: &Cluster, host: usize) -> Option<GatewayStatus> {
     match Endpoint::new(&cluster.host_dir(host).join("network/gateway.sock")).call(&Request::GatewayStatus) {
         Ok(Response::Gateway(status)) => Some(status),
@@ -107,14 +104,11 @@ fn gateway(cluster: &Cluster, host: usize) -> Option<GatewayStatus> {
 
 #[test]
 fn connections_survive_the_loss_of_every_host_but_their_own() {
-    let (cluster, [vm_port, web_port]) = (Cluster::start(3), [(); 2].map(|()| free_port()));
-    // The embedded guest has no DHCP client, and uses the cluster network's first address.
-    let (port, disk) = (format!("{vm_port}:7000/udp"), blank_disk(cluster.directory(), "disk.img", 1 << 20));
-    let flags = ["run", "-d", "--name", "vm", "--failure-timeout", "3s", "-p", &port, "--disk", &disk];
-    cluster.run_ok(0, &[&flags[..], &TINY_VM].concat());
+    let cluster = Cluster::start(3);
+    let web_port = free_port();
+    let mut vm = cluster.run_workload(MachineKind::Riscv);
     run_service(&cluster, 1, "db", "");
     run_service(&cluster, 0, "web", &format!("-p {web_port}:7000"));
-    let mut vm = ServiceClient::connect(MachineKind::Riscv, (LocalCluster::publish_address(2), vm_port).into());
     let mut sessions = [0, 1, 2].map(|host| Session::open(host, web_port));
     for lost in [0, 1] {
         for session in &mut sessions {
@@ -157,8 +151,7 @@ fn gateway_outlives_its_daemon_and_is_restarted() {
     // This guest serves one connection at a time, so a connection of the old gateway would block it for good.
     let program = crate::common::compile_guest_program(cluster.directory(), "counter").display().to_string();
     let publish = format!("{port}:7000");
-    cluster
-        .run_ok(0, &["run", "-d", "--name", "vm", "--failure-timeout", "3s", "-p", &publish, "--", &program, "7000"]);
+    cluster.run_detached(0, &["--name", "vm", "-p", &publish, "--", &program, "7000"]).expect("start the workload");
     let mut count = 0;
     for host in 0..2 {
         let mut session = Session::open(host, port);

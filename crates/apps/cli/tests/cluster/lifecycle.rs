@@ -1,8 +1,9 @@
 //! Restarts, health checks, shutdowns, changes of the specification, secrets, and the reports of problems.
 
-use super::gateway::{Session, free_port, run_service};
+use super::gateway::{Session, run_service};
 use super::recovery::{Counter, power_off, save_store};
 use crate::common::cluster::Cluster;
+use crate::common::free_port;
 use crate::common::{ErrorCode, Signal, TINY_VM, eventually, path_in};
 use pollux_api::{DesiredState, Health, State, WorkloadInfo};
 use std::os::unix::fs::PermissionsExt;
@@ -232,7 +233,7 @@ fn two_backups_survive_the_loss_of_two_hosts_at_once() {
 fn vm_with_two_backups_is_restarted_when_its_health_check_fails() {
     let cluster = Cluster::start(3);
     // The embedded guest has no TCP, so both checks fail.
-    let flags = "--backups 2 --stop-timeout 0s --failure-timeout 10s --health-tcp 80 --health-interval 100ms \
+    let flags = "--backups 2 --stop-timeout 0s --health-tcp 80 --health-interval 100ms \
         --health-timeout 100ms --health-retries 2 --health-start-period 1h";
     let run = ["run", "-d", "--name", "vm"].into_iter().chain(flags.split_whitespace()).chain(TINY_VM);
     cluster.run_ok(0, &Vec::from_iter(run));

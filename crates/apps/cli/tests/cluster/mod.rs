@@ -11,8 +11,6 @@ pub mod gateway;
 #[cfg(target_arch = "x86_64")]
 mod lifecycle;
 #[cfg(target_arch = "x86_64")]
-pub mod namespaces;
-#[cfg(target_arch = "x86_64")]
 mod native;
 #[cfg(target_arch = "x86_64")]
 mod postgres;
@@ -69,10 +67,13 @@ fn restarted_daemon_adopts_running_replicas() {
     let mut service = cluster.run_workload(MachineKind::Riscv);
     let before = cluster.wait_for_primary_and_backup();
     let replicas = [0, 1].map(|host| cluster.status(host).pid);
-    for (host, replica) in replicas.into_iter().enumerate() {
-        let daemons = cluster.processes(host).into_iter().filter(|pid| *pid as u32 != replica);
-        daemons.for_each(|pid| signal_process(pid as u32, Signal::KILL));
-        eventually("the daemon has exited", || (cluster.processes(host).len() == 1).then_some(()));
+    for host in 0..2 {
+        let is_daemon = |pid: &i32| {
+            std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|args| args.contains("\0daemon\0"))
+        };
+        let daemon = cluster.processes(host).into_iter().find(is_daemon).expect("the daemon runs");
+        signal_process(daemon as u32, Signal::KILL);
+        eventually("the daemon has exited", || (!cluster.processes(host).contains(&daemon)).then_some(()));
     }
     service.check();
     (0..2).for_each(|host| cluster.restart(host));

@@ -1,7 +1,8 @@
 //! A native workload with a root file system and a volume in a cluster.
 
-use super::gateway::{Session, free_port, run_service};
+use super::gateway::{Session, run_service};
 use crate::common::cluster::{Cluster, ServiceClient};
+use crate::common::free_port;
 use crate::common::{ErrorCode, Signal, eventually, path_in, spawn, strings};
 use pollux_api::spec::MachineKind;
 
@@ -55,21 +56,22 @@ fn diverged_backup_is_replaced() {
 #[test]
 fn workload_from_a_snapshot_survives_a_failover() {
     let cluster = Cluster::start(2);
-    let (dir, address) = cluster.prepare_workload(MachineKind::Native, "workload");
-    cluster.run_ok(0, &["run", "-d", &path_in(&dir, "vm.toml")]);
-    let mut service = ServiceClient::connect(MachineKind::Native, address);
-    service.check();
-    cluster.run_ok(0, &["snapshot", "create", "vm", &path_in(&dir, "copy")]);
+    let port = free_port();
+    let [volume, copy] = ["data.img", "copy"].map(|name| path_in(cluster.directory(), name));
+    run_service(&cluster, 0, "vm", &format!("--memory 64M -p {port}:7000 -v {volume}:/data,size=16M"));
+    assert_eq!(Session::open(1, port).request("add").as_deref(), Some("1"));
+    let address = cluster.info(0).address.expect("the workload has an address");
+    cluster.run_ok(0, &["snapshot", "create", "vm", &copy]);
     cluster.run_ok(0, &["rm", "--force", "--volumes", "--yes", "vm"]);
-    let original = pollux_api::spec::SpecFile::read(&dir.join("vm.toml")).and_then(|file| file.parse());
-    let switch = original.expect("load the specification").nets[0].switch.clone().expect("the workload has a switch");
-    let flags = ["--net", &format!("switch={switch}"), "--failure-timeout", "10s"];
-    cluster.run_ok(0, &[&["run", "-d", &path_in(&dir, "copy/spec.toml")][..], &flags].concat());
+
+    let args =
+        [format!("{copy}/spec.toml"), format!("--net=cluster,ip={address}/23"), format!("--publish={port}:7000")];
+    cluster.run_detached(0, &args).expect("start the copy");
     let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let mut session = Session::open(backup, port);
+    assert_eq!(session.request("add").as_deref(), Some("2"));
     cluster.signal(primary, Signal::KILL);
-    eventually("the backup has taken over", || cluster.status(backup).role.is_primary().then_some(()));
-    // The connection and the counter date from before the snapshot.
-    service.check();
+    assert_eq!(session.request("add").as_deref(), Some("3"));
 }
 
 #[test]

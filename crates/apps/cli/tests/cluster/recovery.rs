@@ -1,10 +1,11 @@
 //! No procedure destroys the newest copy of a workload's data.
 
-use super::gateway::{Session, free_port, run_service};
+use super::gateway::{Session, run_service};
 use crate::common::cluster::{Cluster, signal_process};
+use crate::common::free_port;
 use crate::common::{ErrorCode, Signal, eventually, path_in};
 use pollux_api::{CopyInfo, State, WorkloadInfo};
-use pollux_demo::cluster::LocalCluster;
+use pollux_testbed::LocalCluster;
 use std::path::Path;
 use std::process::Command;
 

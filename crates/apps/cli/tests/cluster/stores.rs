@@ -6,15 +6,16 @@ use crate::common::{Process, Signal, eventually, path_in, rounds, spawn, store, 
 use pollux_arbiter::kv::KvStore;
 use pollux_store::StoreUrl;
 use pollux_store::test_cluster::{EtcdCluster, MemberHost};
+use pollux_testbed::StoreKind;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Starts a witness with its files in `dir`, and returns it with the token for `cluster init --store`.
-pub fn start_witness(dir: &Path, wrapper: &[String], listen: &str) -> (Process, String) {
+fn start_witness(dir: &Path, listen: &str) -> (Process, String) {
     let [trust, tokens] = ["trust", "tokens"].map(|name| path_in(dir, name));
     let files = ["--dir", &store(dir), "--trust", &trust, "--token-file", &tokens];
     let process =
-        spawn(dir, "witness", wrapper, &strings(&[&["serve", "witness", "--listen", listen], &files[..]].concat()));
+        spawn(dir, "witness", &[], &strings(&[&["serve", "witness", "--listen", listen], &files[..]].concat()));
     let token = || Some(std::fs::read_to_string(&tokens).ok()?.lines().next()?.to_owned());
     (process, eventually("the witness has written a token", token))
 }
@@ -23,13 +24,13 @@ pub fn start_witness(dir: &Path, wrapper: &[String], listen: &str) -> (Process, 
 fn witness_survives_restarts_and_rejects_a_removed_host() {
     let (dir, listen) = (
         tempfile::tempdir().expect("create a temporary directory"),
-        pollux_demo::free_address().expect("find a free port"),
+        pollux_testbed::free_address().expect("find a free port"),
     );
-    let (mut process, token) = start_witness(dir.path(), &[], &listen);
-    let cluster = Cluster::with_store(&token);
+    let (mut process, token) = start_witness(dir.path(), &listen);
+    let cluster = Cluster::with_store(StoreKind::External(token));
     check_host_failures(&cluster, rounds(2), || {
         process.kill();
-        process = start_witness(dir.path(), &[], &listen).0;
+        process = start_witness(dir.path(), &listen).0;
     });
     let [primary, backup] = cluster.wait_for_primary_and_backup();
     let removed = 3 - primary - backup;
@@ -45,7 +46,7 @@ fn failover_works_while_the_etcd_leader_fails() {
     pollux_testing::require!("etcd");
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let mut etcd = EtcdCluster::start(dir.path(), vec![MemberHost::local(); 3]).expect("start etcd");
-    let cluster = Cluster::with_store(&StoreUrl::Etcd(etcd.url("pollux")).to_string());
+    let cluster = Cluster::with_store(StoreKind::External(StoreUrl::Etcd(etcd.url("pollux")).to_string()));
     let mut killed = None;
     check_host_failures(&cluster, rounds(2), || {
         if let Some(member) = killed.take() {
@@ -70,7 +71,7 @@ fn soak_idle_cluster_keeps_its_store_flat() {
     pollux_testing::require!("etcd");
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let etcd = EtcdCluster::start(dir.path(), vec![MemberHost::local(); 3]).expect("start etcd");
-    let cluster = Cluster::with_store(&StoreUrl::Etcd(etcd.url("pollux")).to_string());
+    let cluster = Cluster::with_store(StoreKind::External(StoreUrl::Etcd(etcd.url("pollux")).to_string()));
     // All 200 replicas share this machine's cores, so their timers are slow. The daemons have their defaults.
     let flags =
         "-m 32M --net none --failure-timeout 2m --stall-timeout 2m --heartbeat-interval 10s --digest-interval 1m";

@@ -1,10 +1,10 @@
 //! An operator undoes a mistake with a snapshot and the histories of several hosts.
 
 use crate::common::cluster::{Cluster, ServiceClient};
-use crate::common::{CounterClient, Signal, Switch, eventually, path_in, spawn, strings};
+use crate::common::{CounterClient, PublishedPort, Signal, eventually, free_port, path_in, spawn, strings};
 use pollux_api::StorageRequest;
 use pollux_api::spec::MachineKind;
-use pollux_demo::cluster::LocalCluster;
+use pollux_testbed::LocalCluster;
 use pollux_vmm::history::recordings;
 use pollux_vmm::recording::RecordingReader;
 use std::net::SocketAddr;
@@ -26,7 +26,10 @@ fn restore_after_two_failovers(kind: MachineKind) {
     let cluster = Cluster::start(3);
     let (dir, address) = cluster.prepare_workload(kind, "workload");
     let [history, snapshot, restored] = ["history", "snapshot", "restored"].map(|name| path_in(&dir, name));
-    cluster.run_ok(0, &["run", "-d", &path_in(&dir, "vm.toml"), "--history-dir", &history]);
+    // The embedded guest has a fixed address. The other one is outside the network of a foreground workload's default.
+    let ip = if kind == MachineKind::Riscv { "10.0.2.15/23" } else { "10.0.3.77/23" };
+    let net = format!("--net=cluster,ip={ip}");
+    cluster.run_ok(0, &["run", "-d", &path_in(&dir, "vm.toml"), "--history-dir", &history, &net]);
     let (mut client, first_hosts) = (ServiceClient::connect(kind, address), cluster.wait_for_primary_and_backup());
     wait_for_recording(history.as_ref(), first_hosts[1], &mut client);
     cluster.run_ok(0, &["snapshot", "create", "vm", &snapshot]);
@@ -40,10 +43,17 @@ fn restore_after_two_failovers(kind: MachineKind) {
         ServiceClient::Riscv(client) => (client.expected_count, client.written.clone()),
         ServiceClient::Native(client, _) => (client.expected_count, Vec::new()),
     };
+    if let ServiceClient::Native(counter, _) = &mut client {
+        // The copy could not serve another connection while it has this one.
+        counter.close();
+    }
     let resolution = Duration::from_nanos(pollux_types::WALL_CLOCK_PERIOD_NS);
     std::thread::sleep(2 * resolution);
     let instant = SystemTime::now();
     // The mistake follows the instant at once.
+    if kind == MachineKind::Native {
+        client = ServiceClient::connect(kind, address);
+    }
     wait_for_recording(history.as_ref(), cluster.wait_for_primary_and_backup()[0], &mut client);
 
     let at = format!("@{}", instant.duration_since(UNIX_EPOCH).unwrap().as_secs_f64());
@@ -55,13 +65,13 @@ fn restore_after_two_failovers(kind: MachineKind) {
     let reached = humantime::parse_rfc3339(result["time"].as_str().unwrap()).unwrap();
     assert!((instant - 2 * resolution..instant + Duration::from_micros(1)).contains(&reached), "{result} for {at}");
 
-    let switch = Switch::start(&dir, &[if kind == MachineKind::Riscv { "7000/udp" } else { "7000" }]);
-    let args = ["run", &format!("{restored}/spec.toml"), "--net", &switch.net, "--console", "none"];
+    let port = PublishedPort::new(if kind == MachineKind::Riscv { "7000/udp" } else { "7000" });
+    let args = ["run", &format!("{restored}/spec.toml"), &port.flag, "--ip", ip, "--console", "none"];
     let _copy = spawn(&dir, "copy", &[], &strings(&args));
     if kind == MachineKind::Native {
-        return assert_eq!(CounterClient::connect(switch.published[0]).expected_count, count + 1);
+        return assert_eq!(CounterClient::connect(port.address).expected_count, count + 1);
     }
-    let mut client = crate::common::Client::new(switch.published[0], 2);
+    let mut client = crate::common::Client::new(port.address, 2);
     client.wait_ready();
     (client.expected_count, client.written) = (count, written);
     client.verify().expect("memory and disk are as they were at the instant");
@@ -90,12 +100,13 @@ type Connection = Box<dyn FnMut(&str) -> String>;
 
 fn undo_dropped_table(Database { flags, port, connect, statements: [create, insert, drop, count] }: Database) {
     let cluster = Cluster::start(3);
-    let (dir, (net, published)) =
-        (cluster.directory(), cluster.start_switch(&[&format!("127.0.0.1:0:{port}")]).unwrap());
+    let dir = cluster.directory();
     let [history, restored] = ["history", "restored"].map(|name| path_in(dir, name));
-    let run = format!("run -d --failure-timeout 10s --net {net} --history-dir {history} --snapshot-interval 1h");
-    cluster.run_ok(0, &Vec::from_iter(run.split(' ').chain(flags.iter().map(String::as_str))));
-    let mut query = connect(published[0], dir);
+    let host_port = free_port();
+    let own_flags = format!("-p {host_port}:{port} --history-dir {history} --snapshot-interval 1h");
+    let args: Vec<&str> = own_flags.split(' ').chain(flags.iter().map(String::as_str)).collect();
+    cluster.run_detached(0, &args).expect("start the database");
+    let mut query = connect(cluster.published(0, host_port), dir);
     query(create);
     for failovers in 0..=2 {
         let [primary, _] = cluster.wait_for_primary_and_backup();
@@ -115,10 +126,10 @@ fn undo_dropped_table(Database { flags, port, connect, statements: [create, inse
     cluster.run_ok(0, &["stop", "--force", "vm"]);
 
     cluster.run_ok(0, &["snapshot", "restore", &restored, "--workload", "vm", "--at", &at]);
-    let (switch, spec) = (Switch::start(restored.as_ref(), &[port]), format!("{restored}/spec.toml"));
-    let _copy =
-        spawn(restored.as_ref(), "copy", &[], &strings(&["run", &spec, "--net", &switch.net, "--console=none"]));
-    assert_eq!(connect(switch.published[0], dir)(count), rows);
+    let copy_port = PublishedPort::new(port);
+    let args = ["run", &format!("{restored}/spec.toml"), &copy_port.flag, "--console=none"];
+    let _copy = spawn(restored.as_ref(), "copy", &[], &strings(&args));
+    assert_eq!(connect(copy_port.address, dir)(count), rows);
     assert!(rows.trim_start_matches(':').parse::<u64>().is_ok_and(|rows| rows >= 4), "{rows}");
 }
 

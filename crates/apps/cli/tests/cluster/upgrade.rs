@@ -1,7 +1,8 @@
 //! Upgrades a cluster to a build with another library OS, with the commands of `docs/how-to/upgrade.md`.
 
-use super::gateway::{Session, free_port, primary_of, run_service};
+use super::gateway::{Session, primary_of, run_service};
 use crate::common::cluster::Cluster;
+use crate::common::free_port;
 use crate::common::{POLLUX, Signal, eventually, path_in};
 use std::process::Command;
 use std::sync::mpsc::{TryRecvError, channel};

@@ -37,8 +37,11 @@ fn damaged_block_ends_its_replica_and_is_repaired_from_the_other() {
 #[test]
 fn host_that_has_missed_a_resize_becomes_backup_and_primary() {
     let cluster = Cluster::start(2);
-    let mut service = cluster.run_workload(MachineKind::Native);
+    let (dir, mut address) = cluster.prepare_workload(MachineKind::Native, "workload");
+    cluster.run_ok(0, &["run", "-d", &path_in(&dir, "vm.toml")]);
     let [primary, backup] = cluster.wait_for_primary_and_backup();
+    address.tcp_host = primary;
+    let mut service = ServiceClient::connect(MachineKind::Native, address);
     cluster.signal(backup, Signal::KILL);
     service.check();
     cluster.run_ok(primary, &["volume", "resize", "vm", "100M"]);

@@ -1,13 +1,16 @@
 //! Clients of the test guests. They check every response against all earlier ones.
 
 use super::{Process, TIMEOUT, eventually};
-use std::io::{BufRead, BufReader, Write};
-use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::collections::VecDeque;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 /// A client of the embedded guest's UDP service.
 pub struct Client {
     socket: UdpSocket,
+    /// Where the service is published. Requests go to the first address.
+    pub addresses: VecDeque<SocketAddr>,
     id: u64,
     seq: u64,
     pub expected_count: u64,
@@ -17,12 +20,14 @@ pub struct Client {
 /// The number of disk blocks that a client writes round-robin.
 pub const BLOCKS: usize = 16;
 
+/// After this many attempts without a response, a client tries its next address.
+const ATTEMPTS_PER_ADDRESS: u32 = 5;
+
 impl Client {
     pub fn new(service: SocketAddr, id: u64) -> Self {
         let socket = UdpSocket::bind("127.0.0.1:0").expect("set up the socket");
-        socket.connect(service).expect("connect the socket");
         socket.set_read_timeout(Some(Duration::from_millis(40))).expect("set the read timeout");
-        Self { socket, id, seq: 0, expected_count: 0, written: vec![0; BLOCKS] }
+        Self { socket, addresses: [service].into(), id, seq: 0, expected_count: 0, written: vec![0; BLOCKS] }
     }
 
     /// Sends a request until it gets a response, or until the timeout.
@@ -32,12 +37,17 @@ impl Client {
         let prefix = format!("{} {} ", self.id, self.seq);
         let start = Instant::now();
         let mut buffer = [0; 256];
+        let mut attempts = 0u32;
         while start.elapsed() < timeout {
-            let _ = self.socket.send(request.as_bytes());
+            self.socket.send_to(request.as_bytes(), self.addresses[0]).expect("send the request");
             while let Ok(n) = self.socket.recv(&mut buffer) {
                 if let Some(response) = String::from_utf8_lossy(&buffer[..n]).strip_prefix(&prefix) {
                     return Some(response.trim().to_owned());
                 }
+            }
+            attempts += 1;
+            if attempts.is_multiple_of(ATTEMPTS_PER_ADDRESS) {
+                self.addresses.rotate_left(1);
             }
         }
         None
@@ -109,6 +119,12 @@ impl CounterClient {
             client.expected_count = client.request(b"more\n")?;
             Some(client)
         })
+    }
+
+    /// Waits until the program has closed the connection too. It serves no other connection before that.
+    pub fn close(&mut self) {
+        self.stream.get_ref().shutdown(Shutdown::Write).expect("close the connection");
+        self.stream.read_to_end(&mut Vec::new()).expect("the program closes the connection");
     }
 
     /// Sends `bytes` without waiting for a response.

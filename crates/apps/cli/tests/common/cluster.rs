@@ -1,16 +1,34 @@
 //! A cluster of real daemons with one workload, named `vm`, and its client.
 
-use super::{Client, CounterClient, POLLUX, TINY, blank_disk, compile_guest_program, eventually, ms};
+use super::{Client, CounterClient, POLLUX, TINY, blank_disk, compile_guest_program, eventually, free_port, ms};
 use pollux_api::spec::MachineKind;
 use pollux_api::{Error, ReplicaStatus, WorkloadInfo};
-use pollux_testbed::{Layout, Signal, StoreKind, Testbed};
+use pollux_testbed::{HostNetwork, Layout, LocalCluster, Signal, StoreKind, Testbed};
 use rustix::process::{Pid, kill_process};
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-/// [`Testbed`] with methods that panic on failure. Hosts are identified by index.
-pub struct Cluster(pub Testbed);
+/// The index of the hub in a [`host_network`], which is also the number of its hosts.
+pub const HUB: usize = 3;
+
+/// Creates three hosts and a hub as network namespaces. `name` must be unique among the tests.
+pub fn host_network(name: &str) -> Arc<HostNetwork> {
+    Arc::new(HostNetwork::create(name, HUB).expect("create the namespaces"))
+}
+
+/// Like [`host_network`]. Each host has a bridge `br0` to the clients.
+pub fn bridged_network(name: &str) -> Arc<HostNetwork> {
+    let network = host_network(name);
+    for host in 0..HUB {
+        network.add_bridge(host).expect("create the bridge");
+    }
+    network
+}
+
+/// A [`Testbed`] with the assertions that the tests share. Hosts are identified by index.
+pub struct Cluster(Testbed);
 
 impl std::ops::Deref for Cluster {
     type Target = Testbed;
@@ -22,12 +40,21 @@ impl std::ops::Deref for Cluster {
 
 impl Cluster {
     pub fn start(hosts: usize) -> Self {
-        Self(Testbed::start(Path::new(POLLUX), hosts).expect("start the cluster"))
+        Self::start_with(Layout::loopback(Path::new(POLLUX), hosts))
     }
 
     /// Starts three hosts that keep their records in `store`.
-    pub fn with_store(store: &str) -> Self {
-        let layout = Layout { store: StoreKind::External(store.into()), ..Layout::loopback(Path::new(POLLUX), 3) };
+    pub fn with_store(store: StoreKind) -> Self {
+        Self::start_with(Layout { store, ..Layout::loopback(Path::new(POLLUX), 3) })
+    }
+
+    /// Starts a host in each namespace of `network`. `flags` are further flags of `cluster init` and `join`.
+    pub fn in_namespaces(network: &Arc<HostNetwork>, flags: &[&str]) -> Self {
+        let layout = Layout::namespaces(Path::new(POLLUX), network.clone());
+        Self::start_with(Layout { flags: super::strings(flags), ..layout })
+    }
+
+    pub fn start_with(layout: Layout) -> Self {
         Self(Testbed::start_with(layout).expect("start the cluster"))
     }
 
@@ -98,35 +125,37 @@ impl Cluster {
         self.restart_host(host).expect("the daemon starts");
     }
 
-    /// Writes `vm.toml` and the other files of a workload into the new directory `name`, and starts its switch. Returns
-    /// the directory and the service's address.
+    /// Writes `vm.toml` and the other files of a workload into the new directory `name`. Returns the directory, and
+    /// where the workload is published. All paths in the specification are relative.
     ///
-    /// All paths in the specification are relative. The failure timeout is raised, because on a busy machine a replica
-    /// may stall for longer than the default. A killed replica is still detected at once, by its closed connection.
-    pub fn prepare_workload(&self, kind: MachineKind, name: &str) -> (PathBuf, SocketAddr) {
+    /// The embedded guest has no DHCP client, so it must be the first workload on the cluster network.
+    pub fn prepare_workload(&self, kind: MachineKind, name: &str) -> (PathBuf, ServiceAddress) {
         let dir = self.directory().join(name);
         std::fs::create_dir_all(dir.join("root")).unwrap();
-        let (port, machine) = match kind {
+        let (guest_port, machine) = match kind {
             MachineKind::Kvm => panic!("`pollux-lab kvm-check` tests this kind"),
             MachineKind::Riscv => {
                 blank_disk(&dir, "disk.img", 1 << 20);
                 std::fs::copy(TINY, dir.join("tiny.elf")).unwrap();
-                ("127.0.0.1:0:7000/udp", "riscv = { kernel = 'tiny.elf', disk = [{ path = 'disk.img' }] }")
+                ("7000/udp", "riscv = { kernel = 'tiny.elf', disk = [{ path = 'disk.img' }] }")
             }
             MachineKind::Native => {
                 compile_guest_program(&dir.join("root"), "counter");
                 copy_shell(&dir.join("root"));
                 let native = "native = { rootfs = 'root', command = ['/counter', '7000', '0', '/data/n'], \
                     volume = [{ source = 'data.img', target = '/data', size = '16M' }] }";
-                ("127.0.0.1:0:7000", native)
+                ("7000", native)
             }
         };
-        let (net, published) = self.start_switch(&[port]).expect("start the switch");
-        let switch = net.trim_start_matches("switch=");
-        let spec = format!("memory = '32M'\nnet = [{{ switch = '{switch}' }}]\nmachine.{machine}\n");
-        let spec = spec + "stop-timeout = '1s'\nprotection.failure-timeout = '10s'\n";
+        let port = free_port();
+        let mut spec = format!("memory = '32M'\nports = ['{port}:{guest_port}']\nstop-timeout = '1s'\n");
+        spec += &format!("machine.{machine}\n");
+        if let Some(timeout) = pollux_testbed::scaled_failure_timeout() {
+            spec += &format!("protection.failure-timeout = '{timeout}'\n");
+        }
         std::fs::write(dir.join("vm.toml"), spec).unwrap();
-        (dir, published[0])
+        let hosts = self.hosts().len();
+        (dir, ServiceAddress { port, hosts, tcp_host: hosts - 1 })
     }
 
     /// Starts a workload from host 0 with `pollux run -d`.
@@ -147,6 +176,22 @@ pub fn copy_shell(root: &Path) {
     assert!(std::process::Command::new("sh").args(["-c", script]).arg(root).status().expect("sh").success());
 }
 
+/// The port that the gateways of all hosts publish for a workload from [`Cluster::prepare_workload`].
+#[derive(Clone, Copy)]
+pub struct ServiceAddress {
+    port: u16,
+    hosts: usize,
+    /// The host whose gateway carries a TCP client's connection, which ends if that host fails. The default is the last
+    /// host, because the first primary is on the first. A UDP client tries all hosts.
+    pub tcp_host: usize,
+}
+
+impl ServiceAddress {
+    fn on(self, host: usize) -> SocketAddr {
+        (LocalCluster::publish_address(host), self.port).into()
+    }
+}
+
 /// The client of a workload from [`Cluster::prepare_workload`]. It fails if a response contradicts an earlier one.
 pub enum ServiceClient {
     Riscv(Client),
@@ -154,15 +199,19 @@ pub enum ServiceClient {
 }
 
 impl ServiceClient {
-    pub fn connect(kind: MachineKind, address: SocketAddr) -> Self {
+    pub fn connect(kind: MachineKind, address: ServiceAddress) -> Self {
         match kind {
             MachineKind::Kvm => panic!("`pollux-lab kvm-check` tests this kind"),
             MachineKind::Riscv => {
-                let mut client = Client::new(address, 1);
+                let mut client = Client::new(address.on(0), 1);
+                client.addresses.extend((1..address.hosts).map(|host| address.on(host)));
                 client.wait_ready();
                 Self::Riscv(client)
             }
-            MachineKind::Native => Self::Native(CounterClient::connect(address), address),
+            MachineKind::Native => {
+                let address = address.on(address.tcp_host);
+                Self::Native(CounterClient::connect(address), address)
+            }
         }
     }
 

@@ -10,17 +10,20 @@ pub mod postgres;
 #[path = "../../../../../tests/prng.rs"]
 mod prng;
 mod replica;
+mod switch;
 
 pub use client::{BLOCKS, Client, CounterClient};
 pub use pollux_api::{ErrorCode, ReplicaRequest, ReplicaStatus, Role};
 pub use prng::Xorshift as Random;
 pub use replica::*;
 pub use rustix::process::Signal;
+pub use switch::Switch;
 
 use rustix::process::{Pid, kill_process};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{BufRead, BufReader, PipeWriter};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -47,6 +50,27 @@ pub fn rounds(default: u64) -> u64 {
 /// Returns the number in an environment variable, or `default`.
 pub fn env_number(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |number| number.parse().expect("the value is a number"))
+}
+
+/// Returns a port that is free on the loopback interface.
+pub fn free_port() -> u16 {
+    let address = pollux_testbed::free_address().expect("find a free port");
+    address.parse::<SocketAddr>().expect("parse the address").port()
+}
+
+/// A port that a foreground workload publishes on the loopback interface.
+pub struct PublishedPort {
+    pub address: SocketAddr,
+    /// The flag of `pollux run`.
+    pub flag: String,
+}
+
+impl PublishedPort {
+    /// `guest_port` is `PORT[/udp]`.
+    pub fn new(guest_port: &str) -> Self {
+        let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
+        Self { address, flag: format!("--publish={address}:{guest_port}") }
+    }
 }
 
 pub fn strings(args: &[impl AsRef<str>]) -> Vec<String> {

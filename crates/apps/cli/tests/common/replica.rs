@@ -1,21 +1,15 @@
-//! Helpers that start replicas and switches without a daemon, and pair the replicas.
+//! Helpers that start replicas without a daemon, and pair the replicas.
 //!
 //! Every workload is named `vm`. A replica is addressed by its *instance* name, the file stem of its control socket.
 //! The *initial sync* (`join` in the API) copies the primary's memory and disks to a new backup.
 
 use super::*;
-use pollux_api::{Endpoint, LabelId, Launch, LaunchHost, LaunchRole, Spec, WorkloadClient};
+use pollux_api::{LabelId, Launch, LaunchHost, LaunchRole, Spec, WorkloadClient};
 use pollux_trust::{Peer, Trust};
 use std::net::SocketAddr;
 
-/// Flags that a specification gets unless the test sets them. The long timeouts prevent spurious failovers on a loaded
-/// host. A killed peer is still detected at once, by its closed connection.
-const DEFAULT_FLAGS: [[&str; 2]; 4] =
-    [["--name", "vm"], ["--console", "none"], ["--failure-timeout", "60s"], ["--disk-timeout", "60s"]];
-
-/// A short failure timeout for tests with a shared disk, where a takeover always waits for the timeout so that the old
-/// primary can no longer write.
-pub const SHARED_DISK_TIMEOUT: [&str; 2] = ["--failure-timeout", "3s"];
+/// Flags that a specification gets unless the test sets them.
+const DEFAULT_FLAGS: [[&str; 2]; 2] = [["--name", "vm"], ["--console", "none"]];
 
 /// The engines of primary and backup, in both orders. The JIT needs an x86-64 host.
 pub const MIXED_ENGINES: [[&str; 2]; 2] = [["jit", "interpreter"], ["interpreter", "jit"]];
@@ -34,6 +28,9 @@ fn spec_from_flags(dir: &Path, flags: &[impl AsRef<str>]) -> Spec {
         if !flags.iter().any(|flag| flag == name) {
             args.extend([name.into(), value.into()]);
         }
+    }
+    if !flags.iter().any(|flag| flag == "--failure-timeout") {
+        args.extend(pollux_testbed::timeout_flags());
     }
     args.extend(flags);
     serde_json::from_str(&run_ok(dir, &args)).expect("parse the specification")
@@ -67,6 +64,7 @@ impl HostConfig {
     pub fn write_launch(&self, dir: &Path, instance: &str, role: LaunchRole, flags: &[impl AsRef<str>]) -> String {
         let store = self.store.clone().unwrap_or_else(|| store(dir));
         let mut host = LaunchHost::new(dir.join(format!("{instance}.sock")), store, dir.join("host"));
+        host.gateway_socket = Some(super::switch::socket(dir));
         host.trust_dir = self.trust_dir.clone();
         host.allow_stale_disks = self.allow_stale_disks.clone();
         let file = path_in(dir, &format!("{instance}.json"));
@@ -194,34 +192,6 @@ pub fn wait_paired(dir: &Path) {
     });
 }
 
-pub struct Switch {
-    pub process: Process,
-    /// The value for `--net`.
-    pub net: String,
-    /// The host addresses of the published ports.
-    pub published: Vec<SocketAddr>,
-}
-
-impl Switch {
-    /// Starts a switch on a Unix socket. Each of `ports` is `GUEST_PORT[/udp]`, and gets a free port on loopback.
-    pub fn start(dir: &Path, ports: &[impl AsRef<str>]) -> Self {
-        Self::start_at(dir, &format!("unix:{}", path_in(dir, "switch.socket")), &[], ports)
-    }
-
-    pub fn start_at(dir: &Path, listen: &str, extra_flags: &[&str], ports: &[impl AsRef<str>]) -> Self {
-        let mut args = strings(&[&["serve", "switch", "--listen", listen], extra_flags].concat());
-        args.extend(ports.iter().flat_map(|port| ["-p".into(), format!("127.0.0.1:0:{}", port.as_ref())]));
-        let mut process = spawn(dir, "switch", &[], &args);
-        let status = eventually("the switch serves its status", || {
-            assert!(process.is_running(), "the switch has exited");
-            let mut sockets = std::fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path());
-            let socket = sockets.find(|path| path.extension() == Some(pollux_api::paths::SWITCH_EXTENSION.as_ref()))?;
-            Endpoint::new(&socket).switch_status().ok()
-        });
-        Self { process, net: format!("switch={listen}"), published: status.published }
-    }
-}
-
 /// The settings of a [`Pair`].
 pub struct PairOptions {
     pub disk_bytes: u64,
@@ -266,7 +236,7 @@ impl PairOptions {
 pub struct Pair {
     pub primary: Process,
     pub backup: Process,
-    pub switch: Switch,
+    _switch: Switch,
     pub service: SocketAddr,
     pub dir: PathBuf,
     pub disks: [PathBuf; 2],
@@ -293,13 +263,11 @@ impl Pair {
                 true => format!("{},mode=shared", disks[0].display()),
                 false => disks[side].display().to_string(),
             };
-            let timeout: &[&str] = if options.shared { &SHARED_DISK_TIMEOUT } else { &[] };
-            [&strings(&["--disk", &disk, "--net", &switch.net]), &strings(timeout), &options.flags, replica_flags]
-                .concat()
+            [&strings(&["--disk", &disk, "--net", "cluster"]), &options.flags, replica_flags].concat()
         };
         let (backup, listen) = options.backup.start_backup(&dir, "backup", &flags(1, &options.backup_flags));
         let primary = options.primary.start_primary(&dir, &listen, &flags(0, &options.primary_flags));
-        Self { primary, backup, service: switch.published[0], switch, dir, disks, _temp_dir: temp }
+        Self { primary, backup, service: switch.published[0], _switch: switch, dir, disks, _temp_dir: temp }
     }
 
     /// Connects a client to the embedded guest, and waits for the first response.
@@ -311,7 +279,7 @@ impl Pair {
 
     /// The flags for a new backup of the embedded guest, on the first primary's disk.
     pub fn flags_reusing_primary_disk(&self) -> Vec<String> {
-        strings(&[&TINY_VM[..], &["--disk", &self.disks[0].display().to_string(), "--net", &self.switch.net]].concat())
+        strings(&[&TINY_VM[..], &["--disk", &self.disks[0].display().to_string(), "--net", "cluster"]].concat())
     }
 
     pub fn primary_status(&self) -> Option<ReplicaStatus> {

@@ -18,7 +18,8 @@ mod services;
 mod strace;
 
 use crate::common::{
-    HostConfig, Process, Switch, build_root, spawn, start_synced_backup, strings, wait_for_role, wait_paired,
+    HostConfig, Process, PublishedPort, Switch, build_root, spawn, start_synced_backup, strings, wait_for_role,
+    wait_paired,
 };
 use load::{TIMEOUT, run_load_test};
 use pollux_api::Role;
@@ -52,15 +53,9 @@ impl ServiceTest<'_> {
 
     /// Starts a switch. Also returns the service's published address.
     fn start_switch(&self) -> (Switch, SocketAddr) {
-        let switch = Switch::start_at(self.dir, &format!("unix:{}", self.path("switch")), &[], &[PORT.to_string()]);
+        let switch = Switch::start(self.dir, &[PORT.to_string()]);
         let address = switch.published[0];
         (switch, address)
-    }
-
-    /// Returns the flags that connect an instance to the switch and save its console.
-    fn network_flags(&self, name: &str) -> Vec<String> {
-        let (net, console) = (self.path("switch"), self.path(name));
-        strings(&["--net", &format!("switch=unix:{net}"), "--console", &format!("file={console}.console")])
     }
 
     /// Returns the service's command line.
@@ -69,16 +64,24 @@ impl ServiceTest<'_> {
         strings(&["/usr/bin/bash", "-ec", &format!("{setup}\n{}", self.service.script)])
     }
 
-    /// The flags of `pollux run` for the instance `name`.
-    fn flags(&self, name: &str, bytes: u64) -> Vec<String> {
+    /// The flags of `pollux run` for the instance `name`, without its network.
+    fn service_flags(&self, name: &str, bytes: u64) -> Vec<String> {
         let root = self.root.display().to_string();
+        let console = format!("file={}.console", self.path(name));
         let run_flags = ["--name", "vm", "--memory", "2G", "--user", self.service.user, "--rootfs", &root, "--"];
-        [self.network_flags(name), strings(&run_flags), self.command("0.0.0.0", PORT, bytes)].concat()
+        [strings(&["--console", &console]), strings(&run_flags), self.command("0.0.0.0", PORT, bytes)].concat()
     }
 
-    /// Starts the service with the given `pollux` subcommand.
-    fn start(&self, wrapper: &[String], subcommand: &[&str], bytes: u64) -> Process {
-        spawn(self.dir, "vm", wrapper, &[strings(subcommand), self.flags("vm", bytes)].concat())
+    /// The flags for a replica on the switch.
+    fn flags(&self, name: &str, bytes: u64) -> Vec<String> {
+        [strings(&["--net", "cluster"]), self.service_flags(name, bytes)].concat()
+    }
+
+    /// Starts the service in the foreground with the given `pollux` subcommand. Also returns its published address.
+    fn start(&self, wrapper: &[String], subcommand: &[&str], bytes: u64) -> (Process, SocketAddr) {
+        let port = PublishedPort::new(&PORT.to_string());
+        let args = [strings(subcommand), vec![port.flag], self.service_flags("vm", bytes)].concat();
+        (spawn(self.dir, "vm", wrapper, &args), port.address)
     }
 }
 
@@ -184,10 +187,10 @@ fn soak_services_replay_on_another_core_with_more_workers() {
     for_each_service(
         |_| true,
         |test_case| {
-            let ((_switch, address), [first_cpu, last_cpu], log) =
-                (test_case.start_switch(), taskset_prefixes(), test_case.path("recording"));
+            let [first_cpu, last_cpu] = taskset_prefixes();
+            let log = test_case.path("recording");
             let args = ["debug", "record", "--log", &log, "--digest-steps", &DIGEST_STEPS.to_string()];
-            let mut recorder =
+            let (mut recorder, address) =
                 test_case.start(&[strings(&["env", "POLLUX_WORKERS=3"]), first_cpu].concat(), &args, SMALL_BYTES);
             run_load_test(test_case.service, address, &mut recorder, |_| ());
             recorder.signal(Signal::TERM);

@@ -126,8 +126,7 @@ fn trace_on_host(test_case: &ServiceTest<'_>) -> Trace {
 }
 
 fn trace_in_pollux(test_case: &ServiceTest<'_>) -> Trace {
-    let (_switch, address) = test_case.start_switch();
-    let mut machine = test_case.start(&[], &["run", "--trace"], SMALL_BYTES);
+    let (mut machine, address) = test_case.start(&[], &["run", "--trace"], SMALL_BYTES);
     run_load_test(test_case.service, address, &mut machine, |_| ());
     Trace::read(&test_case.path("vm.log"), 0)
 }

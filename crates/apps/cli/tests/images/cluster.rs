@@ -37,7 +37,7 @@ fn image_runs_protected_with_its_volume_signal_check_and_ports() {
     };
     ["1", "2"].iter().for_each(|version| import_service(&user, version));
     user.write("token", "secret");
-    run(0, "run -d -P --secret token --failure-timeout 3s vm:1");
+    run(0, "run -d -P --secret token vm:1");
     let port = cluster.info(0).spec.ports[0].host.port();
     let connect = |host| {
         eventually("the service responds", || {
@@ -82,7 +82,7 @@ fn image_runs_protected_with_its_volume_signal_check_and_ports() {
 fn clone_sends_the_image_if_the_backup_has_a_damaged_copy() {
     let (cluster, user) = (Cluster::start(2), User::new());
     import_service(&user, "1");
-    assert!(user.run_with(cluster.command(0), "run -d --failure-timeout 3s vm:1").status.success());
+    assert!(user.run_with(cluster.command(0), "run -d vm:1").status.success());
     let [_, backup] = cluster.wait_for_primary_and_backup();
     let path = cluster.host_dir(backup).join("vms/vm/rootfs.tar");
     let root = eventually("the host has fetched the image", || std::fs::File::options().write(true).open(&path).ok());

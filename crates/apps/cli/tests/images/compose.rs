@@ -2,9 +2,9 @@
 
 use super::cluster::import_service;
 use super::*;
-use crate::cluster::gateway::{Session, free_port, primary_of};
-use crate::cluster::namespaces::{HUB, Network};
-use crate::common::cluster::Cluster;
+use crate::cluster::gateway::{Session, primary_of};
+use crate::common::cluster::{Cluster, HUB, bridged_network};
+use crate::common::free_port;
 use crate::common::{Signal, build_root, eventually};
 use pollux_api::ReplicaRequest;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// With an argument, the program exits at once with status 0.
 const FILE: &str = "
 name: shop
-x-pollux: { volume-size: 16M, protection: { failure-timeout: 3s } }
+x-pollux: { volume-size: 16M }
 services:
   web:
     image: vm:1
@@ -102,19 +102,17 @@ fn project_keeps_its_names_and_its_data_through_a_failover_and_down() {
     assert_eq!(run(0, "--json ls").lines().count(), 1);
 }
 
-/// `POLLUX_FAILURE_TIMEOUT=300ms` runs it with the default, which needs an idle machine.
 #[test]
 #[ignore = "needs root, iproute2, curl and Debian packages"]
 fn web_application_loses_no_request_and_no_row_when_each_host_is_powered_off() {
     pollux_testing::require!(root, "ip", "curl");
-    let (user, network) = (User::new(), Network::create("shop"));
+    let (user, network) = (User::new(), bridged_network("shop"));
     for (name, packages) in
         [("python", "gunicorn,python3-psycopg2,python3-redis"), ("postgres", "postgresql"), ("redis", "redis-server")]
     {
         user.expect(0, &format!("image import {} --tag {name}", build_root(packages, &[]).display()));
     }
-    (0..HUB).for_each(|host| network.add_bridge(host));
-    let cluster = network.start_cluster(&["--bridge", "br0"], None);
+    let cluster = Cluster::in_namespaces(&network, &["--bridge", "br0"]);
     let compose = |args: &str| {
         let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/images/shop/compose.yaml");
         let output = user.run_with(cluster.command(0), &format!("compose -f {file} {args}"));
@@ -143,11 +141,11 @@ fn web_application_loses_no_request_and_no_row_when_each_host_is_powered_off() {
         let failures = scope.spawn(|| {
             for host in 0..HUB {
                 println!("powering host {host} off; the primaries are on {:?}", placement());
-                network.power_off(&cluster, host);
+                cluster.power_off(&[host]).expect("power the host off");
                 let rows = acknowledged.load(Ordering::Relaxed);
                 eventually("requests succeed", || (acknowledged.load(Ordering::Relaxed) > rows + 10).then_some(()));
                 assert!(!placement().contains(&host));
-                network.set_connected(host, true);
+                cluster.power_on(host).expect("power the host on");
                 cluster.restart(host);
             }
         });

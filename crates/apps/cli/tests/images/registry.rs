@@ -28,7 +28,7 @@ impl Drop for Registry {
 
 impl Registry {
     fn start() -> Self {
-        let (files, address) = (User::new(), pollux_demo::free_address().expect("find a free port"));
+        let (files, address) = (User::new(), pollux_testbed::free_address().expect("find a free port"));
         let created = Command::new("sh").args(["-ec", CREATE_CERTIFICATES]).current_dir(files.dir()).output();
         assert!(created.as_ref().is_ok_and(|output| output.status.success()), "{created:?}");
         files.write("htpasswd", format!("user:{PASSWORD_HASH}"));

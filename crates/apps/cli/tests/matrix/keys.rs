@@ -1,7 +1,8 @@
 //! The rows of the support matrix for specification keys.
 //!
-//! Some keys exclude each other, so the keys form two groups. For each machine kind and scenario, one workload is
-//! started per group, with all keys of that group.
+//! Some keys exclude each other, so the keys form two groups. The timeouts are a third, so that all other keys are
+//! checked with the default timeouts. For each machine kind and scenario, one workload is started per group, with all
+//! keys of that group.
 
 use super::{Check, KINDS, Scenario, TestWorkload, commands, host_name};
 use crate::common::cluster::{Cluster, ServiceClient, signal_process};
@@ -41,7 +42,7 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
         [Accepted(r#""48M""#), Effect(r#""48M""#, |s| assert_first_line(s, "/proc/meminfo", "MemTotal: 49152 kB"))],
     ),
     ("labels.NAME", 0, [Accepted(r#""value""#); 2]),
-    ("ports", 0, [TestedIn("cluster/gateway.rs"); 2]),
+    ("ports", 0, [InBaseSpec; 2]),
     ("aliases", 0, [TestedIn("images/compose.rs"); 2]),
     ("console", 0, [Refused(r#""stdio""#, "other than `attach` or `none` under a daemon"); 2]),
     ("clock", 0, [Refused(r#""virtual""#, "`virtual` with `net` under a daemon"); 2]),
@@ -62,12 +63,11 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("health.retries", 0, [TestedIn("cluster/lifecycle.rs"), Accepted("5")]),
     ("health.start-period", 0, [TestedIn("cluster/lifecycle.rs"), Accepted(r#""1m""#)]),
     ("health.disable", 0, [Accepted("true"), TestedIn("images/cluster.rs")]),
-    ("net.cluster", 0, [TestedIn("cluster/gateway.rs"); 2]),
+    ("net.cluster", 0, [InBaseSpec; 2]),
     ("net.ip", 0, [TestedIn("cluster/floating.rs"); 2]),
     ("net.gateway", 0, [Refused(r#""10.0.2.2""#, "without `net.ip`"); 2]),
     ("net.dns", 0, [Refused(r#"["10.0.2.3"]"#, "without `net.ip`"); 2]),
-    ("net.switch", 0, [InBaseSpec; 2]),
-    ("net.tap", 0, [Refused(r#""tap0""#, "together with `net.switch`"); 2]),
+    ("net.tap", 0, [Refused(r#""tap0""#, "together with `net.cluster`"); 2]),
     ("net.mac", 0, [Accepted(r#""02:00:00:00:00:77""#); 2]),
     ("machine.native.image", 0, [NotApplicable, TestedIn("images/cluster.rs")]),
     ("machine.native.rootfs", 0, [NotApplicable, InBaseSpec]),
@@ -146,10 +146,10 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
         1,
         [Effect("50000", |s| assert_eq!(s.status().strategy.epoch_length, Some(50_000))); 2],
     ),
-    ("protection.failure-timeout", 0, [Effect(r#""20s""#, tolerates_a_pause); 2]),
-    ("protection.heartbeat-interval", 0, [Accepted(r#""40ms""#); 2]),
-    ("protection.stall-timeout", 0, [Accepted(r#""30s""#); 2]),
-    ("protection.disk-timeout", 0, [Accepted(r#""9s""#); 2]),
+    ("protection.failure-timeout", 2, [Effect(r#""20s""#, tolerates_a_pause); 2]),
+    ("protection.heartbeat-interval", 2, [Accepted(r#""40ms""#); 2]),
+    ("protection.stall-timeout", 2, [Accepted(r#""30s""#); 2]),
+    ("protection.disk-timeout", 2, [Accepted(r#""9s""#); 2]),
     ("protection.digest-interval", 0, [Effect(r#""0s""#, |s| assert_eq!(s.status().log.digests_agreed, 0)); 2]),
     ("protection.on-net-loss", 0, [Accepted(r#""stay""#); 2]),
     ("protection.clone-bandwidth", 0, [Accepted(r#""900M""#); 2]),
@@ -168,7 +168,7 @@ pub fn parse(value: &str) -> Value {
 }
 
 pub fn check(cluster: &Cluster, kind: MachineKind, scenario: Scenario) {
-    for group in 0..2 {
+    for group in 0..3 {
         let rows = ROWS.iter().filter(|row| row.1 == group);
         let rows: Vec<_> = rows.map(|(key, _, cells)| (*key, cells[usize::from(kind == KINDS[1])])).collect();
         let (dir, address) = cluster.prepare_workload(kind, &format!("keys{group}"));
@@ -176,8 +176,10 @@ pub fn check(cluster: &Cluster, kind: MachineKind, scenario: Scenario) {
             std::fs::write(dir.join(name), toml::to_string(spec).expect("convert between TOML and JSON values"))
                 .unwrap()
         };
-        let base: Value = toml::from_str(&std::fs::read_to_string(dir.join("vm.toml")).expect("read vm.toml"))
+        let mut base: Value = toml::from_str(&std::fs::read_to_string(dir.join("vm.toml")).expect("read vm.toml"))
             .expect("convert between TOML and JSON values");
+        // The rows of `net` need the interface that a daemon would add.
+        base["net"] = json!([{ "cluster": true }]);
         let mut spec = base.clone();
         for (key, cell) in &rows {
             match cell {

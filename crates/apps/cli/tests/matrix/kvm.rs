@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 const CLUSTER_COMMANDS: &str = include_str!("../../../../dev/lab/src/kvm/commands.txt");
 const PAIR_COMMANDS: [&str; 2] = ["console", "snapshot create"];
 /// The keys that `kvm-check` depends on.
-const CHECKED_KEYS: &str = "name memory labels.NAME ports net.cluster net.switch machine.kvm.kernel \
+const CHECKED_KEYS: &str = "name memory labels.NAME ports net.cluster machine.kvm.kernel \
     machine.kvm.on-reset machine.kvm.on-panic machine.kvm.initrd machine.kvm.append \
     machine.kvm.snapshot machine.kvm.cpus machine.kvm.disk.path";
 /// A key or a table, a JSON value that is refused, and the reason.

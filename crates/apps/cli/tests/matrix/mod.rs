@@ -3,13 +3,13 @@
 //!
 //! `commands` and `keys` hold the rows. `docs/reference/support.md` is generated from them; `POLLUX_BLESS=1` rewrites
 //! it. A command or a key without a row fails the test. Commands run on the host that has no replica, so the daemons
-//! must forward them.
+//! must forward them. The client reaches the workload through a port that the gateways publish.
 
 mod commands;
 mod keys;
 mod kvm;
 
-use crate::common::cluster::{Cluster, ServiceClient};
+use crate::common::cluster::{Cluster, ServiceAddress, ServiceClient};
 use crate::common::{ReplicaStatus, Signal};
 use pollux_api::spec::MachineKind;
 use serde_json::Value;
@@ -45,7 +45,7 @@ impl<'a> TestWorkload<'a> {
         kind: MachineKind,
         scenario: Scenario,
         dir: PathBuf,
-        address: std::net::SocketAddr,
+        address: ServiceAddress,
         flags: &[&str],
     ) -> Self {
         cluster.run_ok(0, &[&["run", "-d", &crate::common::path_in(&dir, "vm.toml")], flags].concat());

@@ -5,9 +5,11 @@
 
 mod published;
 
-use crate::cluster::namespaces::Network;
+use crate::common::cluster::host_network;
 use crate::common::{Process, path_in, spawn, strings};
+use pollux_testbed::HostNetwork;
 use std::process::Command;
+use std::sync::Arc;
 
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tcp_ip");
 const ROUTER: usize = 0;
@@ -26,18 +28,18 @@ const REMOTE_SETUP: &str = "address add fd79::2/64 dev eth1 nodad
     route add 10.80.0.0/24 via 10.79.0.1
     route add fd80::/64 via fd79::1";
 
-struct Testbed {
+struct RoutedGuest {
     _guest: Process,
-    network: Network,
+    network: Arc<HostNetwork>,
     _dir: tempfile::TempDir,
 }
 
-impl Testbed {
+impl RoutedGuest {
     fn start(name: &str) -> Self {
         pollux_testing::require!(root, "ip", "nft", "ping", "python3");
-        let (network, dir) = (Network::create(name), tempfile::tempdir().expect("create a temporary directory"));
-        network.ip(ROUTER, ROUTER_SETUP);
-        network.ip(REMOTE, REMOTE_SETUP);
+        let (network, dir) = (host_network(name), tempfile::tempdir().expect("create a temporary directory"));
+        network.ip(ROUTER, ROUTER_SETUP).expect("run ip");
+        network.ip(REMOTE, REMOTE_SETUP).expect("run ip");
         let forward = "cd /proc/sys/net; echo 1 > ipv4/ip_forward; echo 1 > ipv6/conf/all/forwarding";
         run(&[network.exec_prefix(ROUTER), strings(&["sh", "-ec", forward])].concat());
         let server = path_in(dir.path(), "server");
@@ -73,47 +75,47 @@ fn run(args: &[String]) {
 #[test]
 #[ignore = "needs root"]
 fn closed_and_loopback_ports_are_refused_in_both_directions() {
-    Testbed::start("refused").check(ROUTER, "closed_ports");
+    RoutedGuest::start("refused").check(ROUTER, "closed_ports");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn dead_neighbor_is_unreachable_and_blocks_no_other() {
-    Testbed::start("neighbor").check(ROUTER, "dead_neighbor");
+    RoutedGuest::start("neighbor").check(ROUTER, "dead_neighbor");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn transfers_pass_a_smaller_path_mtu() {
-    Testbed::start("mtu").check(ROUTER, "advertise_router").check(REMOTE, "path_mtu");
+    RoutedGuest::start("mtu").check(ROUTER, "advertise_router").check(REMOTE, "path_mtu");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn transfers_pass_an_mtu_black_hole() {
-    Testbed::start("hole").check(ROUTER, "filter_icmp_errors").check(REMOTE, "black_hole");
+    RoutedGuest::start("hole").check(ROUTER, "filter_icmp_errors").check(REMOTE, "black_hole");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn transfers_survive_packet_loss() {
-    Testbed::start("loss").check(ROUTER, "loss");
+    RoutedGuest::start("loss").check(ROUTER, "loss");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn keep_alive_finds_only_the_vanished_client() {
-    Testbed::start("keepalive").check(ROUTER, "keep_alive");
+    RoutedGuest::start("keepalive").check(ROUTER, "keep_alive");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn burst_of_clients_beyond_the_backlog_is_served() {
-    Testbed::start("burst").check(ROUTER, "burst");
+    RoutedGuest::start("burst").check(ROUTER, "burst");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn both_ip_versions_carry_client_addresses_streams_and_large_datagrams() {
-    Testbed::start("versions").check(ROUTER, "addresses_and_datagrams");
+    RoutedGuest::start("versions").check(ROUTER, "addresses_and_datagrams");
 }

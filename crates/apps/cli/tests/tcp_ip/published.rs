@@ -17,10 +17,10 @@ struct Service {
 impl Service {
     fn start(host_ip: &str, backlog: u32) -> Self {
         let dir = tempfile::tempdir().expect("create a temporary directory");
-        let (socket, port) = (format!("unix:{}/net", dir.path().display()), format!("{host_ip}:0:7000"));
-        let switch = Switch::start_at(dir.path(), &socket, &["--host-loopback", "-p", &port], &[""; 0]);
+        let port = format!("{host_ip}:0:7000").parse().expect("parse the port");
+        let switch = Switch::start_with(dir.path(), &[port], |config| config.host_loopback = true);
         let program = compile_with_libc(dir.path(), "server", include_str!("published.c"));
-        let flags = strings(&["--net", &switch.net, "--", &program.display().to_string(), &backlog.to_string()]);
+        let flags = strings(&["--net", "cluster", "--", &program.display().to_string(), &backlog.to_string()]);
         let (_backup, listen) = HostConfig::default().start_backup(dir.path(), "backup", &flags);
         let primary = HostConfig::default().start_primary(dir.path(), &listen, &flags);
         wait_paired(dir.path());

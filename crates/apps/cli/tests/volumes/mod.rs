@@ -28,8 +28,13 @@ impl Setup {
 
     /// The flags for a replica whose volume is the file `image`.
     fn flags(&self, image: &str) -> Vec<String> {
+        [strings(&["--net", "cluster"]), self.program_flags(image)].concat()
+    }
+
+    /// The same without a network.
+    fn program_flags(&self, image: &str) -> Vec<String> {
         let volume = format!("{}:/data,size=8M", path_in(self.dir(), image));
-        strings(&["--net", &self.switch.net, "--volume", &volume, "--", &self.program, "7000", "0", "/data/count"])
+        strings(&["--volume", &volume, "--", &self.program, "7000", "0", "/data/count"])
     }
 
     /// Starts a primary with the image `a`, and its backup with `b`.
@@ -122,8 +127,10 @@ fn host_directory_is_imported_at_first_use() {
     let data = setup.dir().join("data");
     std::fs::create_dir(&data).unwrap();
     std::fs::write(data.join("count"), 41u64.to_le_bytes()).unwrap();
-    let mut vm = spawn(setup.dir(), "vm", &[], &[strings(&["run"]), setup.flags("data")].concat());
-    assert_eq!(setup.connect().expected_count, 42);
+    let port = PublishedPort::new("7000");
+    let args = [strings(&["run", &port.flag]), setup.program_flags("data")].concat();
+    let mut vm = spawn(setup.dir(), "vm", &[], &args);
+    assert_eq!(CounterClient::connect(port.address).expected_count, 42);
     vm.signal(Signal::INT);
     vm.expect_exit(0);
     let listed = run_ok(setup.dir(), &["volume", "ls", &path_in(setup.dir(), "data.volume")]);

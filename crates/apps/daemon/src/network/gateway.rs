@@ -10,7 +10,7 @@ use crate::config::{Config, HostDir};
 use crate::remote;
 use pollux_api::server::{self, HandlerResult};
 use pollux_api::{Error, ErrorCode, GatewayStatus, Request, Response, wire};
-use pollux_switch::{Control, StopHandle, Switch, SwitchAddr};
+use pollux_switch::{Control, StopHandle, Switch};
 use pollux_trust::{Accepted, ConnectionLimit, HANDSHAKE_TIMEOUT, Service, Stream};
 use std::collections::BTreeMap;
 use std::io::{self, BufReader};
@@ -54,12 +54,12 @@ fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHand
 /// Runs this host's gateway until the daemon removes its plan, or the host leaves its cluster.
 pub fn run_gateway(config: &Config, dir: HostDir) -> io::Result<()> {
     let address = config.network.gateway.ok_or_else(|| io::Error::other("this host has no gateway address"))?;
-    let mut switch = pollux_switch::Config::new(SwitchAddr::Unix(plan::path(&dir, PORT_SOCKET)));
+    let mut switch = pollux_switch::Config::new(plan::path(&dir, PORT_SOCKET));
     let subnet = Subnet::of(address);
     switch.subnet = pollux_switch::Subnet { network: address.ip, prefix: address.prefix };
     (switch.gateway, switch.dns) = (subnet.router().ip, Some(subnet.resolver()));
     (switch.cluster_address, switch.dhcp_first) = (Some(address.ip), None);
-    (switch.max_ports, switch.max_ports_per_peer) = (MAX_PORTS, MAX_PORTS);
+    switch.max_ports = MAX_PORTS;
     pollux_vmm::publish::fit_to_descriptor_limit(&mut switch);
     let (max_connections, switch) = (switch.max_tcp_flows, Switch::bind(switch).map_err(io::Error::other)?);
     let listener = TcpListener::bind((config.address.parse::<SocketAddr>().map_err(io::Error::other)?.ip(), 0))?;

@@ -32,6 +32,7 @@ use std::fs::DirBuilder;
 use std::io::{self, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
 use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use supervisor::Supervisor;
@@ -54,8 +55,9 @@ impl<T: Read + Write + Send> GuestStream for T {}
 /// What a replica on this host needs.
 #[derive(Debug)]
 pub(crate) struct Attachment {
-    /// The specification with this host's sockets and devices.
+    /// The specification with this host's addresses and devices.
     pub(crate) spec: Spec,
+    pub(crate) gateway_socket: PathBuf,
     pub(crate) floating: Option<FloatingDevice>,
 }
 
@@ -146,7 +148,6 @@ impl Network {
             let (gateway, ip) = addresses.ok_or_else(|| failed("the host or the workload has no address".into()))?;
             self.0.poll_gateway().map_err(|error| failed(format!("cannot start the gateway: {error}")))?;
             let subnet = Subnet::of(gateway);
-            net.switch = Some(format!("unix:{}", plan::path(dir, PORT_SOCKET).display()));
             (net.ip, net.gateway) = (Some(InterfaceAddress { ip, ..gateway }), Some(subnet.router().ip));
             (net.dns, spec.ports) = (vec![subnet.resolver()], Vec::new());
         }
@@ -162,7 +163,7 @@ impl Network {
             let address_hook = config.network.address_hook.clone();
             floating = Some(FloatingDevice { name: device.name, uplink: uplink.to_string(), address_hook });
         }
-        Ok(Attachment { spec, floating })
+        Ok(Attachment { spec, gateway_socket: plan::path(dir, PORT_SOCKET), floating })
     }
 
     /// Returns this host's current problems. Performs no I/O.

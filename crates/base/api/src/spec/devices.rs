@@ -125,20 +125,18 @@ impl FromStr for Volume {
     }
 }
 
-/// A network interface. Flag: `cluster`, `switch=ADDRESS`, `tap=NAME` or `none`, then `[,mac=MAC][,ip=IP/PREFIX]`.
+/// A network interface. Flag: `cluster`, `tap=NAME` or `none`, then `[,mac=MAC][,ip=IP/PREFIX]`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Net {
     /// Attaches to the cluster network. Under a daemon, a workload without `net` gets such an interface.
     pub cluster: bool,
-    /// A switch (`pollux serve switch`): `unix:PATH`, `tcp:HOST:PORT`, or in the foreground its token.
-    pub switch: Option<String>,
     /// The name of a TAP or macvtap device, which each host must have.
     pub tap: Option<String>,
     /// The MAC address. The default is derived from the workload's name.
     pub mac: Option<Mac>,
-    /// `IP/PREFIX`, which the guest gets by DHCP from its replica. Without `cluster`, `switch` or `tap` it is a floating
-    /// address, for which the daemon creates a device on each host.
+    /// `IP/PREFIX`, which the guest gets by DHCP from its replica. Without `cluster` or `tap` it is a floating
+    /// address, for which the daemon creates a device on each host; in the foreground, `ports` lead to it.
     pub ip: Option<InterfaceAddress>,
     /// With `ip`: the default route.
     #[schema(value_type = Option<String>)]
@@ -152,7 +150,7 @@ impl Net {
     /// Whether the daemon provides the device for this interface's address.
     #[must_use]
     pub fn is_floating(&self) -> bool {
-        self.ip.is_some() && !self.cluster && self.switch.is_none() && self.tap.is_none()
+        self.ip.is_some() && !self.cluster && self.tap.is_none()
     }
 
     /// Returns the MAC address of interface `index` of `workload`. The default is a locally administered address
@@ -173,7 +171,6 @@ impl FromStr for Net {
         let mut net = Self::default();
         for part in text.split(',') {
             match part.split_once('=').unwrap_or((part, "")) {
-                ("switch", address) if !address.is_empty() => net.switch = Some(address.into()),
                 ("tap", name) if !name.is_empty() => net.tap = Some(name.into()),
                 ("mac", mac) => net.mac = Some(mac.parse()?),
                 ("ip", address) => net.ip = Some(address.parse()?),
@@ -181,7 +178,7 @@ impl FromStr for Net {
                 ("none", "") => {}
                 _ => {
                     return Err(format!(
-                        "unknown network option {part:?}: expected cluster, switch=ADDRESS, tap=NAME, none, mac=MAC \
+                        "unknown network option {part:?}: expected cluster, tap=NAME, none, mac=MAC \
                          or ip=IP/PREFIX"
                     ));
                 }

@@ -128,11 +128,6 @@ impl Spec {
         for path in console.into_iter().chain(self.history.as_mut().map(|history| &mut history.dir)) {
             *path = base.join(&*path);
         }
-        for switch in self.nets.iter_mut().filter_map(|net| net.switch.as_mut()) {
-            if let Some(path) = switch.strip_prefix("unix:").filter(|path| !path.is_empty()) {
-                *switch = format!("unix:{}", base.join(path).display());
-            }
-        }
     }
 
     /// Returns the specification as a user writes it: without `rootfs` if that is only a host's copy of `image`.

@@ -24,7 +24,7 @@ impl Spec {
     /// Whether this is a native workload whose interface has a fixed address and also leads to the cluster network.
     #[must_use]
     pub fn shares_interface(&self) -> bool {
-        let has_own_address = |net: &Net| !net.cluster && net.ip.is_some() && net.switch.is_none();
+        let has_own_address = |net: &Net| !net.cluster && net.ip.is_some();
         matches!(self.machine, Machine::Native(_))
             && self.nets.len() == 2
             && self.cluster_net().is_some()
@@ -53,8 +53,8 @@ impl Spec {
 
     pub(super) fn validate_network(&self) -> ValidationResult {
         for net in &self.nets {
-            let is_attached_once = net.tap.is_none() || net.switch.is_none() && !net.cluster;
-            ensure(is_attached_once, "net.tap", "the interface also has `switch` or `cluster`", "keep one of them")?;
+            let is_attached_once = net.tap.is_none() || !net.cluster;
+            ensure(is_attached_once, "net.tap", "the interface also has `cluster`", "keep one of them")?;
             ensure(net.ip.is_some() || net.gateway.is_none(), "net.gateway", "it needs `ip`", "add --ip")?;
             ensure(net.ip.is_some() || net.dns.is_empty(), "net.dns", "it needs `ip`", "add --ip")?;
             ensure(net.dns.len() <= MAX_DNS_SERVERS, "net.dns", "more than three servers", "remove some")?;
@@ -72,20 +72,32 @@ impl Spec {
             self.shares_interface() && self.nets.iter().any(|net| !net.cluster && !net.dns.is_empty());
         ensure(!has_own_resolver, "net.dns", "the cluster network has its own resolver", "remove it")?;
         let is_unique = |a: &Port| self.ports.iter().filter(|b| a.conflicts_with(b)).count() < 2;
-        ensure(self.ports.iter().all(is_unique), "ports", "a host port is published twice", "remove one of the two")?;
-        ensure(
-            self.ports.is_empty() || self.nets.is_empty() || self.cluster_net().is_some(),
-            "ports",
-            "with `net` or --ip, ports are published only from the cluster network",
-            "remove -p: clients reach an address directly, and a switch has its own -p; or add --net cluster",
-        )
+        ensure(self.ports.iter().all(is_unique), "ports", "a host port is published twice", "remove one of the two")
     }
 
     pub(super) fn validate_foreground_network(&self) -> ValidationResult {
         ensure(self.cluster_net().is_none(), "net.cluster", "only a daemon has a cluster network", "add -d")?;
         ensure(self.aliases.is_empty(), "aliases", "only a daemon has a cluster network", "add -d")?;
-        let hint = "add -d, or name a device with --net tap=NAME";
-        ensure(self.floating_net().is_none(), "net.ip", "only a daemon creates the device for an address", hint)
+        if self.ports.is_empty() {
+            let hint = "add -d, or name a device with --net tap=NAME";
+            return ensure(
+                self.floating_net().is_none(),
+                "net.ip",
+                "only a daemon creates the device for an address",
+                hint,
+            );
+        }
+        let Some(net) = self.nets.first() else { return Ok(()) };
+        let cause = "ports are published only from a single interface without `tap`";
+        ensure(
+            self.nets.len() == 1 && net.tap.is_none(),
+            "ports",
+            cause,
+            "remove -p: clients reach a device directly",
+        )?;
+        let cause = "the network behind published ports has its own router and resolver";
+        ensure(net.gateway.is_none(), "net.gateway", cause, "remove it")?;
+        ensure(net.dns.is_empty(), "net.dns", cause, "remove it")
     }
 
     pub(super) fn validate_managed_network(&self) -> ValidationResult {
@@ -94,9 +106,9 @@ impl Spec {
         ensure(count(|net| net.is_floating()) < 2, "net.ip", "more than one floating address", "keep one")?;
         let cluster = self.cluster_net();
         ensure(
-            cluster.is_none_or(|net| net.switch.is_none() && net.gateway.is_none() && net.dns.is_empty()),
+            cluster.is_none_or(|net| net.gateway.is_none() && net.dns.is_empty()),
             "net.cluster",
-            "the interface also has `switch`, `gateway` or `dns`",
+            "the interface also has `gateway` or `dns`",
             "remove them; the cluster network has its own",
         )?;
         ensure(
@@ -104,6 +116,12 @@ impl Spec {
             "net",
             "the guest in a snapshot keeps the address that it had",
             "name that address, as in --net cluster,ip=10.0.2.15/23",
+        )?;
+        ensure(
+            self.ports.is_empty() || self.nets.is_empty() || cluster.is_some(),
+            "ports",
+            "with `net` or --ip, ports are published only from the cluster network",
+            "remove -p: clients reach an address directly; or add --net cluster",
         )
     }
 }

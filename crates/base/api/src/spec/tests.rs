@@ -16,12 +16,11 @@ const RISCV_TABLE: &str = "[machine.riscv]\nkernel = 'Image'\n";
 #[test]
 fn paths_are_relative_to_the_file_and_the_name_defaults_to_its_stem() {
     let volume = "[[machine.native.volume]]\nsource = 'data'\ntarget = '/var//lib/./db/'\n";
-    let spec = load(&format!("console = 'file=out'\n[[net]]\nswitch = 'unix:sw'\n{NATIVE_TABLE}{volume}")).unwrap();
+    let spec = load(&format!("console = 'file=out'\n{NATIVE_TABLE}{volume}")).unwrap();
     assert_eq!(spec.name, "db");
     assert_eq!(spec.machine.boot_files(), [Path::new("/etc/pollux/root.tar")]);
     assert_eq!(spec.machine.disks()[0].path, Path::new("/etc/pollux/data"));
     assert_eq!(spec.console, Some(Console::File("/etc/pollux/out".into())));
-    assert_eq!(spec.nets[0].switch.as_deref(), Some("unix:/etc/pollux/sw"));
     let Machine::Native(native) = &spec.machine else { panic!("{spec:?}") };
     assert_eq!(native.volumes[0].mount_point(), "/var/lib/db");
 }
@@ -59,11 +58,9 @@ fn an_error_names_key_and_line_and_has_a_hint() {
         (format!("{NATIVE_TABLE}{}", volume("/a/../b")), ":5: machine.native.volume.target:"),
         (format!("{NATIVE_TABLE}{}{}", volume("/a/b"), volume("/a")), "/a overlaps /a/b"),
         (format!("ports = ['1:2', '127.0.0.1:1:3/proxy-v2']\n{NATIVE_TABLE}"), ":1: ports:"),
-        (format!("ports = ['1:2']\n[[net]]\nip = '10.1.0.5/24'\n{NATIVE_TABLE}"), ":1: ports:"),
         (format!("[[net]]\nip = '10.1.0.0/24'\n{NATIVE_TABLE}"), ":2: net.ip:"),
         (format!("[[net]]\nip = '10.1.0.5/24'\ngateway = '10.1.1.1'\n{NATIVE_TABLE}"), ":3: net.gateway:"),
         (format!("[[net]]\ndns = ['10.1.1.1']\n{NATIVE_TABLE}"), ":2: net.dns:"),
-        (format!("ports = ['1:2']\n[[net]]\n{NATIVE_TABLE}"), ":1: ports:"),
         (format!("{NATIVE_TABLE}{RISCV_TABLE}"), "machine"),
         ("name = \n".into(), "db.toml:1:"),
         (String::new(), "machine.native.command:"),
@@ -71,6 +68,23 @@ fn an_error_names_key_and_line_and_has_a_hint() {
         let error = load(&text).expect_err(&text);
         assert_eq!(error.code, ErrorCode::InvalidSpec);
         assert!(error.message.contains(expected) && error.hint.is_some(), "{text}\n{error}");
+    }
+}
+
+#[test]
+fn ports_need_the_cluster_network_or_in_the_foreground_one_unattached_interface() {
+    for (net, in_foreground, under_daemon) in [
+        ("", true, true),
+        ("net = [{}]", true, false),
+        ("net = [{ ip = '10.1.0.5/24' }]", true, false),
+        ("net = [{ ip = '10.1.0.5/24', gateway = '10.1.0.1' }]", false, false),
+        ("net = [{ tap = 'tap0' }]", false, false),
+        ("net = [{}, {}]", false, false),
+        ("net = [{ cluster = true }]", false, true),
+    ] {
+        let spec = load(&format!("ports = ['1:2']\n{net}\n{RISCV_TABLE}")).unwrap();
+        assert_eq!(spec.validate_foreground().is_ok(), in_foreground, "{net}");
+        assert_eq!(spec.validate_managed().is_ok(), under_daemon, "{net}");
     }
 }
 
@@ -100,7 +114,7 @@ fn malformed_device_flags_are_rejected() {
     for text in ["", "a,mode=x", "a,ro"] {
         assert!(text.parse::<Disk>().is_err(), "{text}");
     }
-    for text in ["", "switch=", "none,mac=1:2:3:4:5:6", "none,mac=+2:2:3:4:5:6", "none,mac=2:2"] {
+    for text in ["", "tap=", "none,mac=1:2:3:4:5:6", "none,mac=+2:2:3:4:5:6", "none,mac=2:2"] {
         assert!(text.parse::<Net>().is_err(), "{text}");
     }
     assert!("é".repeat(32).parse::<Seed>().is_err());

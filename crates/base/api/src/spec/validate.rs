@@ -7,7 +7,6 @@ use super::{
 };
 use crate::error::{Error, ErrorCode};
 use crate::units::Interval;
-use pollux_trust::Token;
 use std::path::Path;
 use std::time::Duration;
 
@@ -155,12 +154,6 @@ impl Spec {
             "clock",
             "a virtual clock skips idle time, so the guest's connections would time out while its outputs are held",
             "leave it out",
-        )?;
-        ensure(
-            !self.nets.iter().filter_map(|net| net.switch.as_deref()).any(Token::looks_like_token),
-            "net.switch",
-            "a token admits one host, and the workload may run on any",
-            "run `pollux cluster trust join TOKEN` on each host, and write the switch's address here",
         )
     }
 

@@ -16,6 +16,8 @@ use std::time::Duration;
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 /// The address of a backup on this host.
 pub const LOOPBACK: &str = "127.0.0.1:0";
+/// The file in the directory of a [`Launcher`] to which its replicas attach their NICs.
+pub const SWITCH_SOCKET: &str = "net";
 
 /// The role in which a replica starts.
 #[derive(Clone, Copy)]
@@ -54,8 +56,9 @@ impl Launcher {
             StartAs::Unprotected => LaunchRole::Primary { await_backup: false },
             StartAs::Backup(address) => LaunchRole::Backup { listen: address.into() },
         };
-        let socket = paths::socket(&self.directory, instance, paths::REPLICA_EXTENSION);
+        let socket = paths::socket(&self.directory, instance);
         let mut host = LaunchHost::new(socket, self.store_url.clone(), paths::default_host_dir());
+        host.gateway_socket = Some(self.directory.join(SWITCH_SOCKET));
         host.state_dir = Some(self.directory.clone());
         let file = self.directory.join(format!("{instance}.json"));
         Launch { spec: spec.clone(), role, host }.write(&file)?;
@@ -92,9 +95,9 @@ pub fn wait_until<T>(timeout: Duration, mut ready: impl FnMut() -> Result<Option
     })
 }
 
-/// Returns the specification of a workload with its console in the file `console` and a NIC on `switch`.
-pub fn spec(name: &str, memory: ByteSize, machine: Machine, switch: &str, console: PathBuf) -> Spec {
-    let net = Net { switch: Some(switch.into()), ..Net::default() };
+/// Returns the specification of a workload with its console in the file `console` and a NIC on the switch.
+pub fn spec(name: &str, memory: ByteSize, machine: Machine, console: PathBuf) -> Spec {
+    let net = Net { cluster: true, ..Net::default() };
     Spec {
         name: name.into(),
         memory: Some(memory),

@@ -31,7 +31,7 @@ struct Pair<'a> {
 }
 
 pub fn check(args: &KvmCheckArgs, image: &Image, directory: &Path, snapshot: &Path) -> Result<()> {
-    let switch = SwitchThread::start(directory.join("net"), 6379)?;
+    let switch = SwitchThread::start(directory.join(launcher::SWITCH_SOCKET), 6379)?;
     let address = switch.published;
     let mut pair = Pair { image, launcher: Launcher::with_own_store(directory)?, replicas: [None, None], primary: 0 };
     let mut client = step("boot", || {
@@ -103,13 +103,19 @@ impl Pair<'_> {
         let linux = launcher::linux_config(&self.image.kernel, Some(&self.image.initrd), &self.image.command_line)?;
         let disks = vec![pollux_api::spec::Disk { path: self.disk(index), ..Default::default() }];
         let machine = Machine::Kvm(VmSpec { cpus: 2, disks, ..linux });
-        let mut spec = launcher::spec("vm", ByteSize(192 << 20), machine, "unix:net", PathBuf::new());
+        let mut spec = launcher::spec("vm", ByteSize(192 << 20), machine, PathBuf::new());
         (spec.console, spec.stop_timeout) = (Some(Console::Attach), Interval(TIMEOUT));
-        // A busy host must not count as failed. A killed replica is still noticed at once, by its closed connection.
-        let (protection, minute) = (&mut spec.protection, Interval::millis(60_000));
-        (protection.strategy, protection.failure_timeout, protection.disk_timeout) =
-            (StrategyKind::Remus, minute, minute);
+        let protection = &mut spec.protection;
+        protection.strategy = StrategyKind::Remus;
+        if let Some(timeout) = pollux_testbed::scaled_failure_timeout() {
+            protection.failure_timeout = timeout;
+        }
         if pollux_testing::is_emulated() {
+            // The emulator stops the whole host at times. A killed replica is still noticed at once, by its closed
+            // connection.
+            let minute = Interval::millis(60_000);
+            protection.failure_timeout = minute;
+            protection.disk_timeout = minute;
             // At the default rates, the emulated CPU would have little time left for the guest.
             (protection.checkpoint_interval, protection.heartbeat_interval) =
                 (Some(Interval::millis(1000)), Interval::millis(500));

@@ -1,11 +1,9 @@
 //! A NIC on a port of the user-space switch: its stream, and the thread that sends heartbeats and reconnects.
 
 use super::{Attachment, Connection, lock};
-use pollux_switch::{
-    HEARTBEAT_INTERVAL, PortClient, PortError, PortMonitor, PortReceiver, PortSender, SwitchAddr, offload,
-};
-use pollux_trust::Policy;
+use pollux_switch::{HEARTBEAT_INTERVAL, PortClient, PortError, PortMonitor, PortReceiver, PortSender, offload};
 use std::os::fd::{AsFd, BorrowedFd};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,7 +20,7 @@ pub(super) struct Stream {
     pub(super) sender: PortSender,
     receiver: PortReceiver,
     port: PortMonitor,
-    addr: SwitchAddr,
+    socket: PathBuf,
 }
 
 impl Stream {
@@ -49,7 +47,7 @@ impl Stream {
             true if offload::is_intact_on_switch(frame) => deliver(frame.to_vec()),
             true => dropped += 1,
         });
-        result.map(|()| dropped).map_err(|error| lost_connection(&self.addr, &error))
+        result.map(|()| dropped).map_err(|error| lost_connection(&self.socket, &error))
     }
 }
 
@@ -65,22 +63,21 @@ impl Drop for Stream {
     }
 }
 
-fn lost_connection(addr: &SwitchAddr, error: &PortError) -> String {
-    format!("lost the connection to {addr}: {error}")
+fn lost_connection(socket: &Path, error: &PortError) -> String {
+    format!("lost the connection to {}: {error}", socket.display())
 }
 
 /// The state of the port's thread. It sends the heartbeats, so that the port outlasts a busy replication loop.
 pub(super) struct Monitor {
-    addr: SwitchAddr,
-    policy: Policy,
+    socket: PathBuf,
     port: PortMonitor,
     connection: Arc<Connection>,
 }
 
 impl Monitor {
-    pub(super) fn connect(addr: &SwitchAddr, policy: &Policy, connection: Arc<Connection>) -> Result<Self, PortError> {
-        let client = PortClient::connect_with_policy(addr, policy, CONNECT_TIMEOUT)?;
-        let mut monitor = Self { addr: addr.clone(), policy: policy.clone(), port: client.monitor(), connection };
+    pub(super) fn connect(socket: &Path, connection: Arc<Connection>) -> Result<Self, PortError> {
+        let client = PortClient::connect(socket, CONNECT_TIMEOUT)?;
+        let mut monitor = Self { socket: socket.into(), port: client.monitor(), connection };
         monitor.attach(client);
         Ok(monitor)
     }
@@ -92,7 +89,7 @@ impl Monitor {
             sender,
             receiver,
             port: self.port.clone(),
-            addr: self.addr.clone(),
+            socket: self.socket.clone(),
         }));
         self.connection.set_fault(None);
     }
@@ -110,14 +107,14 @@ impl Monitor {
             }
             if !self.connection.is_detached.load(Ordering::SeqCst) {
                 let Err(error) = self.port.keep_alive() else { continue };
-                self.connection.set_fault(Some(lost_connection(&self.addr, &error)));
+                self.connection.set_fault(Some(lost_connection(&self.socket, &error)));
                 self.port.close();
             }
             let cause = lock(&self.connection.fault).clone().unwrap_or_default();
             tracing::error!("{cause}; the guest has no network until the connection to the switch is restored");
             let Some(client) = self.reconnect() else { return };
             self.attach(client);
-            tracing::warn!(addr = %self.addr, "reconnected to the switch");
+            tracing::warn!(socket = %self.socket.display(), "reconnected to the switch");
         }
     }
 
@@ -125,14 +122,14 @@ impl Monitor {
     fn reconnect(&self) -> Option<PortClient> {
         let mut logged = false;
         loop {
-            let error = match PortClient::connect_with_policy(&self.addr, &self.policy, RECONNECT_TIMEOUT) {
+            let error = match PortClient::connect(&self.socket, RECONNECT_TIMEOUT) {
                 _ if self.is_closed() => return None,
                 Ok(client) => return Some(client),
                 Err(error) => error,
             };
             let is_refused = matches!(&error, PortError::Connect { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied);
             if (is_refused || matches!(error, PortError::Wire(_))) && !std::mem::replace(&mut logged, true) {
-                tracing::error!(addr = %self.addr, %error, "the switch refused the connection or is incompatible; retrying");
+                tracing::error!(socket = %self.socket.display(), %error, "the switch refused the connection or is incompatible; retrying");
             }
             // Also sleep after a protocol error, which would otherwise cause a busy loop.
             std::thread::sleep(RECONNECT_INTERVAL);

@@ -107,7 +107,7 @@ fn remote_witness_serves_only_known_hosts() {
     // A policy with an explicit trust directory never uses plain text, even on loopback.
     let [witness_policy, host_policy, unknown_policy] = ["own", "host", "unknown"].map(|name| {
         let trust = directory.path().join(name);
-        Arc::new(Policy::new(Some(trust), false))
+        Arc::new(Policy::new(Some(trust)))
     });
     let address = spawn_witness(&directory.path().join("claims"), witness_policy.clone());
     let (addresses, valid) = (vec![address.clone()], Invitation::DEFAULT_VALIDITY);

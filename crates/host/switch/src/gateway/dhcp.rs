@@ -279,7 +279,6 @@ impl Options {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::SwitchAddr;
 
     struct Fixture {
         server: DhcpServer,
@@ -289,7 +288,7 @@ mod tests {
     }
 
     fn server(change: impl FnOnce(&mut Config)) -> Fixture {
-        let mut config = Config::new(SwitchAddr::Unix("unused".into()));
+        let mut config = Config::new("unused".into());
         change(&mut config);
         let server = DhcpServer::new(&config, config.dns).unwrap();
         Fixture { server, now: Instant::now(), address_in_use: None }

@@ -7,7 +7,6 @@
 mod xorshift;
 
 use super::*;
-use crate::config::SwitchAddr;
 use crate::poller::Token;
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{
@@ -38,7 +37,7 @@ impl Rng {
 }
 
 fn gateway(nat: bool) -> (Gateway, Poller, Instant) {
-    let mut config = Config::new(SwitchAddr::Unix("unused".into()));
+    let mut config = Config::new("unused".into());
     (config.nat, config.dns_upstream) = (nat, None);
     (config.dns, config.max_tcp_flows, config.tcp_buffer_bytes) = (None, 32, 4096);
     let now = Instant::now();

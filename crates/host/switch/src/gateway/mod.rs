@@ -562,7 +562,7 @@ mod tests {
 
     #[test]
     fn loopback_is_reachable_only_via_gateway() {
-        let mut config = Config::new(crate::SwitchAddr::Unix("unused".into()));
+        let mut config = Config::new("unused".into());
         config.dns_upstream = Some("127.0.0.53:53".parse().unwrap());
         let gateway = |config: &Config| Gateway::new(config.clone(), Stats::default(), Instant::now());
         let host_destination = |config: &Config, to: &str| gateway(config).host_destination(to.parse().unwrap());

@@ -4,7 +4,6 @@
 use super::fuzz_tests::{GUEST, tcp_frame};
 use super::host_socket::HostSocket;
 use super::*;
-use crate::config::SwitchAddr;
 use crate::poller::Token;
 use smoltcp::wire::{TcpControl, TcpPacket, TcpSeqNumber};
 use std::sync::Arc;
@@ -38,8 +37,7 @@ impl HostSocket for Client {
 #[test]
 fn gateway_holds_50000_connections_without_timers() {
     const CONNECTIONS: usize = 50_000;
-    let (config, poller, now) =
-        (Config::new(SwitchAddr::Unix("unused".into())), Poller::new().unwrap(), Instant::now());
+    let (config, poller, now) = (Config::new("unused".into()), Poller::new().unwrap(), Instant::now());
     let (address, received) = (config.gateway, Arc::new(AtomicUsize::new(0)));
     let mut gateway = Gateway::new(config, Stats::default(), now);
     gateway.learn_neighbor(GUEST, [0x52, 0x54, 0, 0, 0, 1], now);

@@ -8,7 +8,7 @@ pub mod link;
 
 use pollux_switch::{
     BoundAddresses, Config, MacRegistration, PortClient, PortMonitor, PortSender, Stats, StopHandle, Switch,
-    SwitchAddr, SwitchError,
+    SwitchError,
 };
 use smoltcp::iface::{Config as IfaceConfig, Interface, SocketHandle, SocketSet};
 use smoltcp::phy::{Device, DeviceCapabilities, Medium, RxToken, TxToken};
@@ -38,7 +38,7 @@ pub struct RunningSwitch {
 /// Starts a switch on a Unix socket of its own.
 pub fn start_switch(configure: impl FnOnce(&mut Config)) -> RunningSwitch {
     let directory = tempfile::tempdir().unwrap();
-    let mut config = Config::new(SwitchAddr::Unix(directory.path().join("switch")));
+    let mut config = Config::new(directory.path().join("switch"));
     // The test servers listen on loopback.
     config.host_loopback = true;
     configure(&mut config);

@@ -1,5 +1,3 @@
-x-pollux:
-  protection: { failure-timeout: "${POLLUX_FAILURE_TIMEOUT:-3s}" }
 services:
   web:
     image: python
