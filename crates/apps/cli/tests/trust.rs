@@ -2,6 +2,7 @@
 //! rejected.
 
 use crate::common::*;
+use pollux_types::Message;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -91,7 +92,8 @@ fn unknown_peer_is_rejected_without_disturbing_the_pair() {
     let hosts = Hosts::start(dir);
     let mut client = Client::new(hosts.switch.published[0], 1);
     client.wait_ready();
-    let heartbeat = pollux_codec::message::WireMessage::Heartbeat { generation: pollux_types::Generation(1) };
+    let heartbeat =
+        pollux_codec::message::WireMessage::Protocol(Message::Heartbeat { generation: pollux_types::Generation(1) });
     let received = send_raw(&hosts.listen, &heartbeat.encode());
     assert!(received.len() < 32, "at most a TLS alert: {received:?}");
     let attack = |attacker: HostConfig, expected: &str| {

@@ -16,7 +16,7 @@ use crate::message::{WireMessage, put_records};
 use crate::varint::Cursor;
 use alloc::string::String;
 use alloc::vec::Vec;
-use pollux_types::{Generation, Icount, Lsn, Record};
+use pollux_types::{Generation, Icount, Lsn, Message, Record};
 
 /// The first eight bytes of every log file.
 pub const MAGIC: [u8; 8] = *b"POLLUXLG";
@@ -298,7 +298,7 @@ impl LogReader {
         let at = self.frames.offset();
         let Some(message) = self.frames.poll().map_err(LogError::Corrupt)? else { return Ok(None) };
         match message {
-            WireMessage::Records { records, .. } if matches!(self.stage, Stage::Frames) => {
+            WireMessage::Protocol(Message::Records { records, .. }) if matches!(self.stage, Stage::Frames) => {
                 self.check_order(at, &records)?;
                 self.record_count += records.len() as u64;
                 Ok(Some(LogItem::Records(records)))

@@ -9,8 +9,8 @@
 //! See `docs/internals/wire.md` for the layout. `pollux-protocol` decides when each message is sent.
 
 pub mod kind;
+mod protocol;
 
-use crate::checkpoint;
 use crate::chunk::{self, MAX_CHUNK_BYTES};
 use crate::frame::{self, Compression, Frame, FrameError, HEADER_BYTES};
 use crate::record;
@@ -18,7 +18,7 @@ use crate::varint::{self, Cursor};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use pollux_types::{CheckpointPart, Digest, Generation, Icount, Lsn, MACHINE_REVISION, Record, SlotId, VirtTime};
+use pollux_types::{Digest, Generation, Lsn, MACHINE_REVISION, Message, Record, SlotId};
 use serde::{Deserialize, Serialize};
 
 /// The primary's description of the workload to replicate.
@@ -81,23 +81,6 @@ pub struct DiskInfo {
     pub content_hash: Option<u64>,
 }
 
-/// A backup's acknowledgement and progress report.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct AckV1 {
-    /// The generation that the backup replicates.
-    pub generation: Generation,
-    /// Newest record received.
-    pub received: Lsn,
-    /// Newest record executed.
-    pub executed: Lsn,
-    /// Current icount of the backup's machine.
-    pub icount: Icount,
-    /// Virtual time at `icount`.
-    pub time: VirtTime,
-    /// Log received and not yet executed, in bytes.
-    pub buffered_bytes: u64,
-}
-
 /// A message on the replication channel or in a log file.
 ///
 /// Greet, Challenge and Proof (kinds 13 to 15) precede Hello and authenticate both sides: each proves that it knows the
@@ -129,29 +112,8 @@ pub enum WireMessage {
         /// Digest of the restored machine.
         digest: Digest,
     },
-    /// From the primary: the next records of the log.
-    Records {
-        /// The primary's generation.
-        generation: Generation,
-        /// The primary has sent all guest outputs that depend only on records up to this LSN.
-        released: Lsn,
-        /// Consecutive records.
-        records: Vec<Record>,
-    },
-    /// From the backup: acknowledges records and reports progress.
-    Ack(AckV1),
-    /// From either side: a heartbeat.
-    Heartbeat {
-        /// The sender's generation.
-        generation: Generation,
-    },
-    /// From either side: announces a clean shutdown.
-    Goodbye {
-        /// The sender's generation.
-        generation: Generation,
-        /// 0: the workload has exited. 1: the sender leaves the pair. 2: the sender has diverged.
-        reason: u8,
-    },
+    /// From either side: a message of the established pair. A log file also has [`Message::Records`].
+    Protocol(Message),
     /// From the primary: the first message of a connection, which states the primary's identity.
     Greet(Greet),
     /// From the backup: a challenge for the primary, with the backup's own proof.
@@ -170,31 +132,6 @@ pub enum WireMessage {
     SnapshotLsn { lsn: Lsn },
     /// From either side, while a running workload is copied: a disk resync message ([`crate::resync`]).
     Disks { frame: Vec<u8> },
-    /// From the primary: the initial sync is complete, and the receiver may now take over if the primary fails.
-    Joined {
-        /// The sender's generation.
-        generation: Generation,
-        /// LSN of the last record so far.
-        last: Lsn,
-    },
-    /// From the primary: it has stopped executing and releasing outputs, and the backup should take over.
-    Handover {
-        /// The sender's generation.
-        generation: Generation,
-        /// LSN of the final record.
-        last: Lsn,
-    },
-    /// From the primary: the backup also counts in the next generation. The backup confirms with the same message.
-    Retain {
-        /// The current generation.
-        generation: Generation,
-    },
-    /// From the backup: reports whether it can reach the network on which the workload serves clients.
-    Network {
-        /// The generation that the backup replicates.
-        generation: Generation,
-        reachable: bool,
-    },
     /// From either side: checksums of a range of a replicated disk.
     DiskChecksums {
         /// The sender's generation.
@@ -203,23 +140,6 @@ pub enum WireMessage {
         id: u64,
         /// One checksum per chunk, in order. Empty if the disk cannot be read.
         checksums: Vec<u64>,
-    },
-    /// From the primary: a part of a checkpoint.
-    Checkpoint {
-        /// The sender's generation.
-        generation: Generation,
-        /// LSN of the last record that the checkpoint includes.
-        lsn: Lsn,
-        /// Number of parts sent to this backup so far, including this one.
-        number: u64,
-        part: CheckpointPart,
-    },
-    /// From the backup: acknowledges checkpoint parts.
-    CheckpointAck {
-        /// The generation that the backup replicates.
-        generation: Generation,
-        /// Total number of parts received.
-        parts: u64,
     },
     /// From the backup: results of functions that the guest runs in a forked machine on the backup's host
     /// ([`crate::orbit`]).
@@ -245,7 +165,7 @@ pub enum WireMessage {
 const MAX_STATE_BYTES: usize = 4 << 20;
 
 impl WireMessage {
-    /// Encodes the message as frames. Long [`WireMessage::Records`] and [`WireMessage::State`] messages are
+    /// Encodes the message as frames. Long [`Message::Records`] and [`WireMessage::State`] messages are
     /// split into several messages.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -284,45 +204,19 @@ impl WireMessage {
                 record::put_digest(&mut payload, digest);
                 put(out, kind::READY, no_generation, &payload);
             }
-            Self::Records { generation, released, records } => {
-                put_records(out, *generation, *released, records);
-            }
-            Self::Ack(ack) => {
-                let mut payload = Vec::new();
-                for number in [ack.received.0, ack.executed.0, ack.icount.0, ack.time.0, ack.buffered_bytes] {
-                    varint::put(&mut payload, number);
-                }
-                put(out, kind::ACK, ack.generation, &payload);
-            }
-            Self::Heartbeat { generation } => put(out, kind::HEARTBEAT, *generation, &[]),
-            Self::Goodbye { generation, reason } => put(out, kind::GOODBYE, *generation, &[*reason]),
+            Self::Protocol(message) => protocol::put_message(out, message),
             Self::Greet(identity) => put(out, kind::GREET, identity.generation, &to_postcard(identity)),
             Self::Challenge { nonce, proof } => put(out, kind::CHALLENGE, no_generation, &[*nonce, *proof].concat()),
             Self::Proof { proof } => put(out, kind::PROOF, no_generation, proof),
-            Self::Handover { generation, last } => put(out, kind::HANDOVER, *generation, &encode_varint(last.0)),
             Self::Running => put(out, kind::RUNNING, no_generation, &[]),
             Self::SnapshotLsn { lsn } => put(out, kind::SNAPSHOT_LSN, no_generation, &encode_varint(lsn.0)),
             Self::Orbit { lines } => put(out, kind::ORBIT, no_generation, lines),
             Self::MachineReply { bytes } => put(out, kind::MACHINE_REPLY, no_generation, bytes),
             Self::Disks { frame } => frame::encode(out, kind::DISKS, no_generation, frame, Compression::Lz4),
-            Self::Joined { generation, last } => put(out, kind::JOINED, *generation, &encode_varint(last.0)),
-            Self::Retain { generation } => put(out, kind::RETAIN, *generation, &[]),
-            Self::Network { generation, reachable } => {
-                put(out, kind::NETWORK, *generation, &[u8::from(*reachable)]);
-            }
             Self::DiskChecksums { generation, id, checksums } => {
                 let numbers = core::iter::once(id).chain(checksums);
                 let payload: Vec<u8> = numbers.flat_map(|number| number.to_le_bytes()).collect();
                 put(out, kind::DISK_CHECKSUMS, *generation, &payload);
-            }
-            Self::Checkpoint { generation, lsn, number: count, part } => {
-                let mut payload = encode_varint(lsn.0);
-                varint::put(&mut payload, *count);
-                checkpoint::put(&mut payload, part);
-                frame::encode(out, kind::CHECKPOINT, *generation, &payload, Compression::Lz4);
-            }
-            Self::CheckpointAck { generation, parts } => {
-                put(out, kind::CHECKPOINT_ACK, *generation, &encode_varint(*parts))
             }
             Self::End { records } => put(out, kind::END, no_generation, &records.to_le_bytes()),
         }
@@ -339,25 +233,16 @@ impl WireMessage {
             Self::State { .. } => "State",
             Self::StateEnd { .. } => "StateEnd",
             Self::Ready { .. } => "Ready",
-            Self::Records { .. } => "Records",
-            Self::Ack(_) => "Ack",
-            Self::Heartbeat { .. } => "Heartbeat",
-            Self::Goodbye { .. } => "Goodbye",
+            Self::Protocol(message) => protocol::name(message),
             Self::Greet(_) => "Greet",
             Self::Challenge { .. } => "Challenge",
             Self::Proof { .. } => "Proof",
             Self::Running => "Running",
             Self::SnapshotLsn { .. } => "SnapshotLsn",
             Self::Disks { .. } => "Disks",
-            Self::Joined { .. } => "Joined",
-            Self::Handover { .. } => "Handover",
-            Self::Retain { .. } => "Retain",
-            Self::Network { .. } => "Network",
             Self::DiskChecksums { .. } => "DiskChecksums",
             Self::Orbit { .. } => "Orbit",
             Self::MachineReply { .. } => "MachineReply",
-            Self::Checkpoint { .. } => "Checkpoint",
-            Self::CheckpointAck { .. } => "CheckpointAck",
             Self::End { .. } => "End",
         }
     }
@@ -369,7 +254,7 @@ impl WireMessage {
         let name = kind_name(frame.kind).ok_or(FrameError::UnknownKind { offset, kind: frame.kind })?;
         if frame.kind == kind::RECORDS {
             let batch = record::decode(&frame.payload).map_err(|error| FrameError::Records { offset, error })?;
-            return Ok(Self::Records { generation, released: batch.0, records: batch.1 });
+            return Ok(Self::Protocol(Message::Records { generation, released: batch.0, records: batch.1 }));
         }
         decode_simple(&frame).ok_or(FrameError::Malformed { offset, name })
     }
@@ -433,7 +318,7 @@ fn put_state(out: &mut Vec<u8>, mut offset: u64, mut bytes: &[u8]) {
     }
 }
 
-/// Appends records as frames, for [`WireMessage::Records`] and for the body of a log file.
+/// Appends records as frames, for [`Message::Records`] and for the body of a log file.
 pub(crate) fn put_records(out: &mut Vec<u8>, generation: Generation, released: Lsn, mut records: &[Record]) {
     loop {
         let (payload, rest) = record::encode(released, records);
@@ -482,43 +367,20 @@ fn decode_simple(frame: &Frame) -> Option<WireMessage> {
         kind::STATE => WireMessage::State { offset: cursor.u64()?, bytes: cursor.rest().to_vec() },
         kind::STATE_END => WireMessage::StateEnd { total: cursor.u64()? },
         kind::READY => WireMessage::Ready { digest: record::digest(&mut cursor)? },
-        kind::ACK => WireMessage::Ack(AckV1 {
-            generation,
-            received: Lsn(cursor.varint()?),
-            executed: Lsn(cursor.varint()?),
-            icount: Icount(cursor.varint()?),
-            time: VirtTime(cursor.varint()?),
-            buffered_bytes: cursor.varint()?,
-        }),
-        kind::HEARTBEAT => WireMessage::Heartbeat { generation },
         kind::KEEPALIVE => WireMessage::Keepalive,
-        kind::GOODBYE => WireMessage::Goodbye { generation, reason: cursor.u8()? },
-        kind::RETAIN => WireMessage::Retain { generation },
-        kind::NETWORK => match cursor.u8()? {
-            0 => WireMessage::Network { generation, reachable: false },
-            1 => WireMessage::Network { generation, reachable: true },
-            _ => return None,
-        },
         kind::DISK_CHECKSUMS => {
             let id = cursor.u64()?;
             let (checksums, []) = cursor.rest().as_chunks::<8>() else { return None };
             let checksums = checksums.iter().map(|checksum| u64::from_le_bytes(*checksum)).collect();
             WireMessage::DiskChecksums { generation, id, checksums }
         }
-        kind::HANDOVER => WireMessage::Handover { generation, last: Lsn(cursor.varint()?) },
         kind::RUNNING => WireMessage::Running,
         kind::SNAPSHOT_LSN => WireMessage::SnapshotLsn { lsn: Lsn(cursor.varint()?) },
         kind::ORBIT => WireMessage::Orbit { lines: cursor.rest().to_vec() },
         kind::MACHINE_REPLY => WireMessage::MachineReply { bytes: cursor.rest().to_vec() },
         kind::DISKS => WireMessage::Disks { frame: cursor.rest().to_vec() },
-        kind::JOINED => WireMessage::Joined { generation, last: Lsn(cursor.varint()?) },
-        kind::CHECKPOINT => {
-            let (lsn, number) = (Lsn(cursor.varint()?), cursor.varint()?);
-            WireMessage::Checkpoint { generation, lsn, number, part: checkpoint::part(&mut cursor)? }
-        }
-        kind::CHECKPOINT_ACK => WireMessage::CheckpointAck { generation, parts: cursor.varint()? },
         kind::END => WireMessage::End { records: cursor.u64()? },
-        _ => return None,
+        other => WireMessage::Protocol(protocol::decode(other, generation, &mut cursor)?),
     };
     (cursor.remaining() == 0).then_some(message)
 }

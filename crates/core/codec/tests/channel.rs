@@ -6,6 +6,7 @@ use crate::common::{decode_all, every_message, every_record, record, records};
 use pollux_codec::frame::{self, Compression, FrameDecoder, FrameError, HEADER_BYTES};
 use pollux_codec::message::WireMessage;
 use pollux_codec::record::{MAX_BATCH_RECORDS, RecordError};
+use pollux_types::Message;
 use pollux_types::*;
 use proptest::prelude::*;
 
@@ -19,7 +20,7 @@ fn encode_frame(kind: u8, payload: &[u8], compression: Compression) -> Vec<u8> {
 
 fn concat_records(messages: Vec<WireMessage>) -> Vec<Record> {
     let records = |message| match message {
-        WireMessage::Records { records, .. } => records,
+        WireMessage::Protocol(Message::Records { records, .. }) => records,
         other => panic!("{}", other.name()),
     };
     messages.into_iter().flat_map(records).collect()
@@ -122,7 +123,11 @@ fn long_states_and_batches_are_split_and_stay_in_order() {
     let packet = |lsn| record(lsn, lsn, RecordBody::Input(Input::Packet { slot: 0, frame: vec![1; 9 << 20] }));
     let barriers = (4..200_000).map(|lsn| record(lsn, lsn, RecordBody::OutputBarrier));
     let records: Vec<_> = (1..4).map(packet).chain(barriers).collect();
-    let message = WireMessage::Records { generation: Generation(1), released: Lsn(0), records: records.clone() };
+    let message = WireMessage::Protocol(Message::Records {
+        generation: Generation(1),
+        released: Lsn(0),
+        records: records.clone(),
+    });
     let (decoded, error) = decode_all(&message.encode());
     assert_eq!(error, None);
     assert!(decoded.len() >= 6, "{}", decoded.len());
@@ -133,7 +138,9 @@ fn long_states_and_batches_are_split_and_stay_in_order() {
 fn small_records_encode_compactly() {
     let bytes_per_record = |records: Vec<Record>| {
         let count = records.len();
-        let message = |records| WireMessage::Records { generation: Generation(9), released: Lsn(1 << 40), records };
+        let message = |records| {
+            WireMessage::Protocol(Message::Records { generation: Generation(9), released: Lsn(1 << 40), records })
+        };
         (message(records).encode().len() - message(vec![]).encode().len()) / count
     };
     let position = |i: u64| (1 + (1 << 40) + i, (1 << 50) + i * 100_000);
@@ -207,7 +214,7 @@ proptest! {
 
     #[test]
     fn records_round_trip(records in records(), generation: u64, released: u64) {
-        let message = WireMessage::Records { generation: Generation(generation), released: Lsn(released), records };
+        let message = WireMessage::Protocol(Message::Records { generation: Generation(generation), released: Lsn(released), records });
         prop_assert_eq!(decode_all(&message.encode()), (vec![message], None));
     }
 
@@ -219,7 +226,7 @@ proptest! {
 
     #[test]
     fn checkpoint_part_round_trips(part in common::part(), lsn: u64, generation: u64) {
-        let message = WireMessage::Checkpoint { generation: Generation(generation), lsn: Lsn(lsn), number: lsn / 3, part };
+        let message = WireMessage::Protocol(Message::Checkpoint { generation: Generation(generation), lsn: Lsn(lsn), number: lsn / 3, part });
         prop_assert_eq!(decode_all(&message.encode()), (vec![message], None));
     }
 
@@ -235,7 +242,11 @@ proptest! {
 
 #[test]
 fn sample_records_round_trip() {
-    let message = WireMessage::Records { generation: Generation(0), released: Lsn(0), records: every_record() };
+    let message = WireMessage::Protocol(Message::Records {
+        generation: Generation(0),
+        released: Lsn(0),
+        records: every_record(),
+    });
     assert_eq!(decode_all(&message.encode()).0, [message]);
 }
 

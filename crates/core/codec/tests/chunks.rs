@@ -7,6 +7,7 @@ use crate::common::{
 use pollux_codec::chunk::MAX_CHUNK_BYTES;
 use pollux_codec::frame::{self, Compression, FrameDecoder, FrameError, HEADER_BYTES};
 use pollux_codec::message::{WireMessage, kind};
+use pollux_types::Message;
 use pollux_types::*;
 
 const GENERATION: Generation = Generation(3);
@@ -26,7 +27,7 @@ fn long_records(bytes: usize) -> WireMessage {
     let body =
         RecordBody::Input(Input::DiskDone { slot: 0, request: 9, status: DiskStatus::Ok, data: random_bytes(bytes) });
     let records = vec![record(1, 5, body), record(2, 6, RecordBody::OutputBarrier)];
-    WireMessage::Records { generation: GENERATION, released: Lsn(0), records }
+    WireMessage::Protocol(Message::Records { generation: GENERATION, released: Lsn(0), records })
 }
 
 fn split_frames(bytes: &[u8]) -> Vec<&[u8]> {
@@ -55,7 +56,7 @@ fn record_frames_are_split_into_chunks() {
         assert!(decode_all(&bytes) == decode_all(&message.encode()), "chunked and unchunked frames decode identically");
         assert_eq!(decode_all(&bytes).1, None);
     }
-    let small = WireMessage::Heartbeat { generation: GENERATION };
+    let small = WireMessage::Protocol(Message::Heartbeat { generation: GENERATION });
     assert_eq!(small.encode_chunked(), small.encode());
 }
 
@@ -65,11 +66,14 @@ fn only_heartbeats_and_acks_interleave_with_chunks() {
     let chunks = split_frames(&bytes);
     let insert_after_first_chunk =
         |message: &WireMessage| [chunks[0], &message.encode(), &chunks[1..].concat()].concat();
-    let heartbeat = WireMessage::Heartbeat { generation: GENERATION };
+    let heartbeat = WireMessage::Protocol(Message::Heartbeat { generation: GENERATION });
     assert_eq!(decode_all(&insert_after_first_chunk(&heartbeat)), (vec![heartbeat, long_records(100_000)], None));
     for other in every_message().into_iter().chain([handover_message()]) {
         let (read, error) = decode_all(&insert_after_first_chunk(&other));
-        let may_interleave = matches!(other, WireMessage::Heartbeat { .. } | WireMessage::Ack(_));
+        let may_interleave = matches!(
+            other,
+            WireMessage::Protocol(Message::Heartbeat { .. }) | WireMessage::Protocol(Message::Ack { .. })
+        );
         assert_eq!(
             (read.len(), error.is_none()),
             if may_interleave { (2, true) } else { (0, false) },
@@ -154,10 +158,10 @@ fn golden_channel_decodes() {
     let interleaved_bytes = {
         let bytes = long_records(40_000).encode_chunked();
         let chunks = split_frames(&bytes);
-        let heartbeat = WireMessage::Heartbeat { generation: GENERATION }.encode();
+        let heartbeat = WireMessage::Protocol(Message::Heartbeat { generation: GENERATION }).encode();
         [chunks[0], &heartbeat, &chunks[1..].concat()].concat()
     };
-    let interleaved = vec![WireMessage::Heartbeat { generation: GENERATION }, long_records(40_000)];
+    let interleaved = vec![WireMessage::Protocol(Message::Heartbeat { generation: GENERATION }), long_records(40_000)];
     let case = |name, messages: Vec<WireMessage>| {
         let written = messages.iter().flat_map(WireMessage::encode).collect();
         (name, messages, written)
@@ -173,7 +177,7 @@ fn golden_channel_decodes() {
         case("orbit", vec![WireMessage::Orbit { lines: b"done 1 0 7 0\n".into() }]),
         case("machine-reply", vec![WireMessage::MachineReply { bytes: vec![1, 2, 3] }]),
         case("keepalive", vec![WireMessage::Keepalive]),
-        case("retain", vec![WireMessage::Retain { generation: GENERATION }]),
+        case("retain", vec![WireMessage::Protocol(Message::Retain { generation: GENERATION })]),
     ] {
         let path = format!("{GOLDEN_DIR}/v{}/{name}", frame::VERSION);
         if std::env::var_os("POLLUX_WRITE_GOLDEN").is_some() && !std::path::Path::new(&path).exists() {

@@ -35,7 +35,6 @@ pub mod replay;
 mod shutdown;
 pub mod standby;
 mod unconfirmed;
-pub mod wire;
 
 pub use active::Active;
 use alloc::boxed::Box;

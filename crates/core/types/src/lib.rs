@@ -12,12 +12,14 @@ extern crate alloc;
 mod checkpoint;
 mod digest;
 mod io;
+mod message;
 mod record;
 mod units;
 
 pub use checkpoint::{CheckpointConfig, CheckpointPart, DiskAction};
 pub use digest::{Digest, OutputHash, PageHash};
 pub use io::{ConsoleId, DiskOp, DiskRequest, DiskStatus, Input, Output, RequestId, SlotId};
+pub use message::{GoodbyeReason, Message};
 pub use record::{Control, DiskRange, EpochConfig, Record, RecordBody, WALL_CLOCK_PERIOD_NS};
 pub use units::{Clock, ClockRate, Generation, GuestAddr, Icount, Lsn, VirtTime};
 

@@ -9,9 +9,10 @@ use crate::fault::{Direction, HOST_NAMES, HostId, TimeBase, host_of};
 use crate::machines::fingerprint;
 use crate::pairing::ArbiterRequest;
 use crate::simulation::{SimEvent, Simulation};
+use pollux_codec::message::WireMessage;
 use pollux_protocol::{ClaimResult, GoodbyeReason, JoinFailure, Message};
 use pollux_replica::fence::Fence;
-use pollux_replica::{Event, HostIo, HostTime, PeerId, ReplicaEvent, wire};
+use pollux_replica::{Event, HostIo, HostTime, PeerId, ReplicaEvent};
 use pollux_types::{CheckpointPart, Digest, DiskRequest, Generation, Icount, Output, Record};
 
 /// Cost of one clock read.
@@ -173,7 +174,7 @@ impl HostIo for SimIo<'_> {
                 self.sim.schedule_faults(TimeBase::Joined);
             }
         }
-        let wire = wire::to_wire(message);
+        let wire = WireMessage::Protocol(message);
         for _ in 0..copies {
             self.sim.send_wire(at, direction, &wire);
         }

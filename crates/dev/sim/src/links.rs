@@ -10,7 +10,7 @@ use crate::link::Pipe;
 use crate::random::Rng;
 use crate::simulation::{SimEvent, Simulation};
 use pollux_codec::message::WireMessage;
-use pollux_replica::{Event, wire};
+use pollux_replica::Event;
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
 
@@ -132,16 +132,14 @@ impl Simulation {
             match self.links[direction].decoder.poll() {
                 // Reported below, like a part of a message.
                 Ok(Some(WireMessage::Keepalive)) => {}
-                Ok(Some(message_on_wire)) => {
-                    match self.deliver_to_pairing(direction, message_on_wire).map(wire::from_wire) {
-                        None => got_message = true,
-                        Some(Some(message)) => {
-                            got_message = true;
-                            self.deliver_event(direction.to, Event::Message(peer_of(direction.from), message));
-                        }
-                        Some(None) => break,
+                Ok(Some(message_on_wire)) => match self.deliver_to_pairing(direction, message_on_wire) {
+                    None => got_message = true,
+                    Some(WireMessage::Protocol(message)) => {
+                        got_message = true;
+                        self.deliver_event(direction.to, Event::Message(peer_of(direction.from), message));
                     }
-                }
+                    Some(_) => break,
+                },
                 Ok(None) => {
                     if !got_message {
                         self.deliver_event(direction.to, Event::SignOfLife(peer_of(direction.from)));

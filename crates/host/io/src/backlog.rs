@@ -91,9 +91,10 @@ mod tests {
     use super::*;
     use pollux_codec::message::WireMessage;
     use pollux_types::Generation;
+    use pollux_types::Message;
 
     fn heartbeat(generation: u64) -> Vec<u8> {
-        WireMessage::Heartbeat { generation: Generation(generation) }.encode()
+        WireMessage::Protocol(Message::Heartbeat { generation: Generation(generation) }).encode()
     }
 
     #[test]

@@ -19,6 +19,7 @@ use crate::backlog::Backlog;
 use crate::events::EventSender;
 use pollux_codec::frame::FrameDecoder;
 use pollux_codec::message::WireMessage;
+use pollux_types::Message;
 
 use std::io;
 use std::net::Shutdown;
@@ -131,7 +132,10 @@ impl EncodedMessage {
     /// Encodes and compresses `message`, which takes time in proportion to its size.
     #[must_use]
     pub fn new(message: &WireMessage) -> Self {
-        Self { bytes: message.encode_chunked(), is_heartbeat: matches!(message, WireMessage::Heartbeat { .. }) }
+        Self {
+            bytes: message.encode_chunked(),
+            is_heartbeat: matches!(message, WireMessage::Protocol(Message::Heartbeat { .. })),
+        }
     }
 }
 
@@ -383,7 +387,7 @@ mod tests {
     #[test]
     fn every_transport_honors_deadlines_and_reports_eof() {
         let short_deadline = || Deadline::new(Duration::from_millis(30), None);
-        let heartbeat = WireMessage::Heartbeat { generation: pollux_types::Generation(1) };
+        let heartbeat = WireMessage::Protocol(Message::Heartbeat { generation: pollux_types::Generation(1) });
         for [(mut client, mut client_reader), (mut server, mut server_reader)] in links() {
             assert!(
                 matches!(server_reader.receive_within(&short_deadline()), Err(LinkError::TimedOut)),
@@ -423,8 +427,8 @@ mod tests {
         let body = pollux_types::RecordBody::Input(pollux_types::Input::Packet { slot: 0, frame: data });
         let record = pollux_types::Record { lsn: pollux_types::Lsn(1), icount: pollux_types::Icount(1), body };
         let released = pollux_types::Lsn(0);
-        sender.send(&WireMessage::Records { generation, released, records: vec![record] });
-        sender.send(&WireMessage::Heartbeat { generation });
+        sender.send(&WireMessage::Protocol(Message::Records { generation, released, records: vec![record] }));
+        sender.send(&WireMessage::Protocol(Message::Heartbeat { generation }));
         let reader_thread = std::thread::spawn(move || [reader.receive(), reader.receive()]);
         while sender.flush_backlog() {
             std::thread::yield_now();
@@ -448,11 +452,11 @@ mod tests {
                 frame: (0..8192).flat_map(|i: u64| (n * 8192 + i).wrapping_pow(7).to_le_bytes()).collect(),
             });
             let record = pollux_types::Record { lsn: pollux_types::Lsn(n), icount: pollux_types::Icount(n), body };
-            WireMessage::Records {
+            WireMessage::Protocol(Message::Records {
                 generation: pollux_types::Generation(1),
                 released: pollux_types::Lsn(0),
                 records: vec![record],
-            }
+            })
         };
         for n in 1..=200 {
             sender.send(&message(n));

@@ -4,7 +4,7 @@
 use pollux_io::link::{self, LinkSender};
 use pollux_io::poller::{Poller, Received};
 use pollux_protocol::{Backup, HostTime, Message, Primary, ProtocolConfig, Role};
-use pollux_replica::{Event, PeerId, wire};
+use pollux_replica::{Event, PeerId};
 use pollux_types::{DiskStatus, Generation, Icount, Input, Lsn, RecordBody, VirtTime};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -53,7 +53,7 @@ fn endpoint(stream: TcpStream) -> (LinkSender, Poller) {
 }
 
 fn send(link: &mut LinkSender, message: Message) {
-    link.send(&wire::to_wire(message));
+    link.send(&pollux_codec::message::WireMessage::Protocol(message));
 }
 
 #[test]

@@ -31,7 +31,6 @@ use pollux_io::poller::{EventFds, Poller, Received};
 use pollux_io::queue::DRAIN_TIMEOUT;
 use pollux_io::rate::RateLimiter;
 use pollux_protocol::{JoinFailure, Message};
-use pollux_replica::wire::to_wire;
 use pollux_replica::{DiskFault, Event, HostIo, HostTime, PeerId, ReplicaEvent};
 use pollux_storage::disk::DiskServer;
 use pollux_storage::label::{LABEL_TIMEOUT, Labeler};
@@ -381,8 +380,8 @@ impl HostIo for SystemIo {
     }
 
     fn send_message(&mut self, to: PeerId, message: Message) {
-        let wire = to_wire(message);
-        if matches!(wire, WireMessage::Checkpoint { .. }) {
+        let wire = WireMessage::Protocol(message);
+        if matches!(wire, WireMessage::Protocol(Message::Checkpoint { .. })) {
             if self.compressor.is_none() {
                 self.compressor = Compressor::start(self.sender.clone()).ok();
             }

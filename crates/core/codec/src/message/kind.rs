@@ -12,13 +12,13 @@ pub const STATE: u8 = 4;
 pub const STATE_END: u8 = 5;
 /// [`super::WireMessage::Ready`]
 pub const READY: u8 = 6;
-/// [`super::WireMessage::Records`]; also used in log files.
+/// [`pollux_types::Message::Records`]; also used in log files.
 pub const RECORDS: u8 = 7;
-/// [`super::WireMessage::Ack`]
+/// [`pollux_types::Message::Ack`]
 pub const ACK: u8 = 8;
-/// [`super::WireMessage::Heartbeat`]
+/// [`pollux_types::Message::Heartbeat`]
 pub const HEARTBEAT: u8 = 9;
-/// [`super::WireMessage::Goodbye`]
+/// [`pollux_types::Message::Goodbye`]
 pub const GOODBYE: u8 = 10;
 /// [`super::WireMessage::End`]
 pub const END: u8 = 11;
@@ -28,9 +28,9 @@ pub const GREET: u8 = 13;
 pub const CHALLENGE: u8 = 14;
 /// [`super::WireMessage::Proof`]
 pub const PROOF: u8 = 15;
-/// [`super::WireMessage::Handover`]
+/// [`pollux_types::Message::Handover`]
 pub const HANDOVER: u8 = 12;
-/// [`super::WireMessage::Network`]
+/// [`pollux_types::Message::Network`]
 pub const NETWORK: u8 = 16;
 /// [`super::WireMessage::Running`]
 pub const RUNNING: u8 = 18;
@@ -38,19 +38,19 @@ pub const RUNNING: u8 = 18;
 pub const SNAPSHOT_LSN: u8 = 19;
 /// [`super::WireMessage::Disks`]
 pub const DISKS: u8 = 20;
-/// [`super::WireMessage::Joined`]
+/// [`pollux_types::Message::Joined`]
 pub const JOINED: u8 = 21;
 /// A chunk of a long frame ([`crate::chunk`]), not a message.
 pub const CHUNK: u8 = 17;
 /// [`super::WireMessage::DiskChecksums`]
 pub const DISK_CHECKSUMS: u8 = 24;
-/// [`super::WireMessage::Checkpoint`]
+/// [`pollux_types::Message::Checkpoint`]
 pub const CHECKPOINT: u8 = 25;
-/// [`super::WireMessage::CheckpointAck`]
+/// [`pollux_types::Message::CheckpointAck`]
 pub const CHECKPOINT_ACK: u8 = 26;
 /// [`super::WireMessage::Orbit`]
 pub const ORBIT: u8 = 27;
-/// [`super::WireMessage::Retain`]
+/// [`pollux_types::Message::Retain`]
 pub const RETAIN: u8 = 28;
 /// [`super::WireMessage::MachineReply`]
 pub const MACHINE_REPLY: u8 = 29;

@@ -2,7 +2,8 @@
 #![allow(dead_code, unreachable_pub, missing_docs)]
 
 use pollux_codec::frame::{FrameDecoder, FrameError};
-use pollux_codec::message::{AckV1, DiskInfo, Hello, WireMessage};
+use pollux_codec::message::{DiskInfo, Hello, WireMessage};
+use pollux_types::Message;
 use pollux_types::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -77,9 +78,9 @@ pub fn every_message() -> Vec<WireMessage> {
         WireMessage::State { offset: 10, bytes: vec![0; 8192] },
         WireMessage::StateEnd { total: 8202 },
         WireMessage::Ready { digest: Digest { ram: 5, ..Digest::default() } },
-        WireMessage::Records { generation, released: Lsn(4), records: every_record() },
-        WireMessage::Records { generation, released: Lsn(5), records: vec![] },
-        WireMessage::Ack(AckV1 {
+        WireMessage::Protocol(Message::Records { generation, released: Lsn(4), records: every_record() }),
+        WireMessage::Protocol(Message::Records { generation, released: Lsn(5), records: vec![] }),
+        WireMessage::Protocol(Message::Ack {
             generation,
             received: Lsn(9),
             executed: Lsn(8),
@@ -87,19 +88,21 @@ pub fn every_message() -> Vec<WireMessage> {
             time: VirtTime(6),
             buffered_bytes: 5,
         }),
-        WireMessage::Heartbeat { generation },
-        WireMessage::Goodbye { generation, reason: 1 },
+        WireMessage::Protocol(Message::Heartbeat { generation }),
+        WireMessage::Protocol(Message::Goodbye { generation, reason: pollux_types::GoodbyeReason::Leaving }),
     ]
 }
 
 /// Returns a Handover message.
 pub fn handover_message() -> WireMessage {
-    WireMessage::Handover { generation: Generation(3), last: Lsn(1 << 40) }
+    WireMessage::Protocol(Message::Handover { generation: Generation(3), last: Lsn(1 << 40) })
 }
 
 /// Returns Network messages.
 pub fn network_messages() -> Vec<WireMessage> {
-    [false, true].map(|reachable| WireMessage::Network { generation: Generation(3), reachable }).into()
+    [false, true]
+        .map(|reachable| WireMessage::Protocol(Message::Network { generation: Generation(3), reachable }))
+        .into()
 }
 
 /// Returns the messages that a running primary sends to a new backup.
@@ -108,7 +111,7 @@ pub fn join_messages() -> Vec<WireMessage> {
         WireMessage::Running,
         WireMessage::Disks { frame: vec![7; 300] },
         WireMessage::SnapshotLsn { lsn: Lsn(1 << 33) },
-        WireMessage::Joined { generation: Generation(3), last: Lsn((1 << 33) + 5) },
+        WireMessage::Protocol(Message::Joined { generation: Generation(3), last: Lsn((1 << 33) + 5) }),
     ]
 }
 
@@ -128,9 +131,10 @@ pub fn checkpoint_messages() -> Vec<WireMessage> {
     actions.push(DiskAction::Checksum(CHECKSUM_RANGE));
     let parts = [CheckpointPart::Disks(actions), CheckpointPart::Machine((0..200).collect()), CheckpointPart::End];
     let messages = parts.into_iter().zip(1..);
-    let messages =
-        messages.map(|(part, number)| WireMessage::Checkpoint { generation, lsn: Lsn(1 << 33), number, part });
-    messages.chain([WireMessage::CheckpointAck { generation, parts: 3 }]).collect()
+    let messages = messages.map(|(part, number)| {
+        WireMessage::Protocol(Message::Checkpoint { generation, lsn: Lsn(1 << 33), number, part })
+    });
+    messages.chain([WireMessage::Protocol(Message::CheckpointAck { generation, parts: 3 })]).collect()
 }
 
 const CHECKSUM_RANGE: DiskRange = DiskRange { id: 77, slot: 1, offset: 1 << 20, len: 1 << 16 };
@@ -153,7 +157,11 @@ pub fn control_messages() -> Vec<WireMessage> {
     ];
     let records =
         controls.into_iter().zip(1..).map(|(control, lsn)| record(lsn, lsn * 1000, RecordBody::Control(control)));
-    vec![WireMessage::Records { generation: Generation(3), released: Lsn(0), records: records.collect() }]
+    vec![WireMessage::Protocol(Message::Records {
+        generation: Generation(3),
+        released: Lsn(0),
+        records: records.collect(),
+    })]
 }
 
 /// Returns the record that selects `remus`, and a part with each kind of output.
@@ -169,8 +177,8 @@ pub fn remus_messages() -> Vec<WireMessage> {
         Output::PowerOff { status: -1 },
     ]);
     vec![
-        WireMessage::Records { generation, released: Lsn(0), records },
-        WireMessage::Checkpoint { generation, lsn: Lsn(1), number: 1, part },
+        WireMessage::Protocol(Message::Records { generation, released: Lsn(0), records }),
+        WireMessage::Protocol(Message::Checkpoint { generation, lsn: Lsn(1), number: 1, part }),
     ]
 }
 

@@ -19,9 +19,9 @@ use pollux_protocol::ClaimResult;
 use pollux_protocol::pairing::{
     HandshakeMessage, PairingFailure, PeerIdentity, PrimaryAction, PrimaryInput, PrimaryPairing, WorkloadOffer,
 };
+use pollux_replica::Event;
 use pollux_replica::divergence::compare;
 use pollux_replica::handshake::{from_wire, to_offer, to_wire};
-use pollux_replica::{Event, wire};
 use pollux_types::{Digest, Generation};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -344,9 +344,11 @@ impl Simulation {
         }
         let mut link_closed = session.channel.peer_closed;
         for wire in session.channel.inbox {
-            match wire::from_wire(wire) {
-                Some(message) => self.deliver_event(host_id, Event::Message(peer_of(session.backup), message)),
-                None => link_closed = true,
+            match wire {
+                WireMessage::Protocol(message) => {
+                    self.deliver_event(host_id, Event::Message(peer_of(session.backup), message))
+                }
+                _ => link_closed = true,
             }
         }
         if link_closed {

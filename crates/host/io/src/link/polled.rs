@@ -50,10 +50,8 @@ impl PolledLink {
                     WireMessage::DiskChecksums { .. }
                     | WireMessage::Orbit { .. }
                     | WireMessage::MachineReply { .. } => Received::OutOfBand(self.peer, Box::new(message)),
-                    _ => match pollux_replica::wire::from_wire(message) {
-                        Some(message) => Received::Event(Event::Message(self.peer, message)),
-                        None => return Err(LinkError::Protocol("a handshake message follows the handshake".into())),
-                    },
+                    WireMessage::Protocol(message) => Received::Event(Event::Message(self.peer, message)),
+                    _ => return Err(LinkError::Protocol("a handshake message follows the handshake".into())),
                 });
             }
             let bytes = read?;

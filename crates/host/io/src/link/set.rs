@@ -161,6 +161,7 @@ mod tests {
     use super::*;
     use crate::link::{Deadline, LinkError, LinkReader, memory, split};
     use pollux_types::Generation;
+    use pollux_types::Message;
 
     const PEER: PeerId = PeerId(1);
     const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(2);
@@ -201,7 +202,7 @@ mod tests {
             assert_eq!(received.expect("receive a keepalive"), WireMessage::Keepalive);
         }
         link.links.set_monitored(|_| false);
-        let last = WireMessage::Retain { generation: Generation(1) };
+        let last = WireMessage::Protocol(Message::Retain { generation: Generation(1) });
         link.links.send(PEER, &EncodedMessage::new(&last));
         assert_eq!(next_message(&mut link.peer_reader), last);
         let received = link.peer_reader.receive_within(&Deadline::new(HEARTBEAT_INTERVAL * 50, None));

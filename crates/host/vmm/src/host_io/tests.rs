@@ -62,7 +62,7 @@ fn machine_replies_arrive_in_order_and_are_bounded() {
     io.add_link_reader(PeerId(1), reader).unwrap();
     let replies = || (0..).map(|number: u16| number.to_be_bytes().to_vec());
     replies().take(MAX_MACHINE_REPLIES + 1).for_each(|bytes| backup.send(&WireMessage::MachineReply { bytes }));
-    backup.send(&WireMessage::Heartbeat { generation: Generation(1) });
+    backup.send(&WireMessage::Protocol(Message::Heartbeat { generation: Generation(1) }));
     while !matches!(io.poll_event(), Some(Event::Message(..))) {
         backup.flush_backlog();
     }

@@ -1,0 +1,118 @@
+//! The messages of the replication protocol. `pollux-protocol` decides when each is sent, and `pollux-codec` encodes it.
+
+use crate::{CheckpointPart, Generation, Icount, Lsn, Record, VirtTime};
+use alloc::vec::Vec;
+
+/// A message between the replicas of an established pair.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub enum Message {
+    /// From the primary: the next records of the log.
+    Records {
+        /// The primary's generation.
+        generation: Generation,
+        /// The primary has sent all guest outputs that depend only on records up to this LSN.
+        released: Lsn,
+        /// Consecutive records.
+        records: Vec<Record>,
+    },
+    /// From the backup: acknowledges records and reports progress.
+    Ack {
+        /// The generation that the backup replicates.
+        generation: Generation,
+        /// Newest record received. The primary releases outputs up to this record.
+        received: Lsn,
+        /// Newest record executed.
+        executed: Lsn,
+        /// Current icount of the backup's machine.
+        icount: Icount,
+        /// Virtual time at `icount`.
+        time: VirtTime,
+        /// Bytes of log received but not yet executed.
+        buffered_bytes: u64,
+    },
+    /// From either side: a heartbeat.
+    Heartbeat {
+        /// The sender's generation.
+        generation: Generation,
+    },
+    /// From the primary: the recipient is now a full backup and may claim.
+    Joined {
+        /// The primary's generation.
+        generation: Generation,
+        /// LSN of the last record so far.
+        last: Lsn,
+    },
+    /// From the primary: it has stopped executing and releasing outputs, and the backup should take over.
+    Handover {
+        /// The primary's generation.
+        generation: Generation,
+        /// LSN of the final record.
+        last: Lsn,
+    },
+    /// From the primary, before it claims the next generation: the recipient also counts in that generation. From the
+    /// backup: its confirmation.
+    Retain {
+        /// The current generation.
+        generation: Generation,
+    },
+    /// From the backup: reports whether it can reach the service network.
+    Network {
+        /// The generation that the backup replicates.
+        generation: Generation,
+        reachable: bool,
+    },
+    /// From the primary: a part of the in-flight checkpoint.
+    Checkpoint {
+        /// The primary's generation.
+        generation: Generation,
+        /// LSN of the last record that the checkpoint includes.
+        lsn: Lsn,
+        /// Number of parts sent to this backup so far, including this one.
+        number: u64,
+        part: CheckpointPart,
+    },
+    /// From the backup: acknowledges checkpoint parts.
+    CheckpointAck {
+        /// The generation that the backup replicates.
+        generation: Generation,
+        /// Total number of parts received.
+        parts: u64,
+    },
+    /// From either side: announces a clean shutdown. The recipient must neither take over from the sender nor
+    /// wait for it.
+    Goodbye {
+        /// The sender's generation.
+        generation: Generation,
+        reason: GoodbyeReason,
+    },
+}
+
+impl Message {
+    /// Returns the sender's generation.
+    #[must_use]
+    pub const fn generation(&self) -> Generation {
+        match self {
+            Self::Records { generation, .. }
+            | Self::Ack { generation, .. }
+            | Self::Heartbeat { generation }
+            | Self::Retain { generation }
+            | Self::Joined { generation, .. }
+            | Self::Handover { generation, .. }
+            | Self::Network { generation, .. }
+            | Self::Checkpoint { generation, .. }
+            | Self::CheckpointAck { generation, .. }
+            | Self::Goodbye { generation, .. } => *generation,
+        }
+    }
+}
+
+/// Why a replica sends a goodbye.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum GoodbyeReason {
+    /// The workload has exited.
+    Ended,
+    /// The pair is dissolved, and the workload continues without the backup.
+    Leaving,
+    /// The sender has diverged from its peer.
+    Diverged,
+}
