@@ -25,9 +25,9 @@ fn metrics_show_a_failover_and_a_workload_that_is_down() {
     expect(primary, "output_delay_seconds_count{}", |count| count > 0.0);
     expect(primary, "lag_seconds_count{}", |count| count > 0.0);
     expect(backup, "failover_gap_seconds_count{}", |count| count == 0.0);
-    // A suspended host closes no connection, so the gap includes the failure timeout of 3 s.
+    // A suspended host closes no connection, so the gap includes the failure timeout of 300 ms.
     api.cluster.signal(primary, Signal::STOP);
-    expect(backup, "failover_gap_seconds_sum{}", |seconds| seconds > 2.9);
+    expect(backup, "failover_gap_seconds_sum{}", |seconds| seconds > 0.29);
     api.cluster.signal(primary, Signal::KILL);
     expect(third, "workload_failovers_total{}", |count| count == 1.0);
     api.cluster.wait_for_primary_and_backup();
