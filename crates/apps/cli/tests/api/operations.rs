@@ -46,6 +46,8 @@ fn command_line_manages_a_remote_cluster_while_a_host_is_down() {
     console.stdin.take().unwrap().write_all(&[&[b'x'; 100][..], b"\x1d"].concat()).expect("detach");
     assert!(console.wait().expect("the command exits").success());
     run("apply --name vm --memory 64M");
+    // The command returns once the workload is protected, which may be before its program listens.
+    eventually("the service responds", || Session::open(2, port).request("name"));
     assert_eq!(Session::open(2, port).request("add").as_deref(), Some("5"));
 
     let with_token = |args, token: &str| {

@@ -68,12 +68,9 @@ fn restarted_daemon_adopts_running_replicas() {
     let before = cluster.wait_for_primary_and_backup();
     let replicas = [0, 1].map(|host| cluster.status(host).pid);
     for host in 0..2 {
-        let is_daemon = |pid: &i32| {
-            std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|args| args.contains("\0daemon\0"))
-        };
-        let daemon = cluster.processes(host).into_iter().find(is_daemon).expect("the daemon runs");
-        signal_process(daemon as u32, Signal::KILL);
-        eventually("the daemon has exited", || (!cluster.processes(host).contains(&daemon)).then_some(()));
+        let daemon = cluster.daemon_pid(host);
+        signal_process(daemon, Signal::KILL);
+        eventually("the daemon has exited", || (!cluster.processes(host).contains(&(daemon as i32))).then_some(()));
     }
     service.check();
     (0..2).for_each(|host| cluster.restart(host));

@@ -140,9 +140,13 @@ fn restored_host_does_not_overwrite_the_newer_copy() {
     let mut counter = Counter::start(&cluster, "");
     let [primary, backup] = cluster.wait_for_primary_and_backup();
     let files = ["vms", "store.json"].map(|file| (format!("{}/{file}", name(primary)), file));
-    cluster.signal(primary, Signal::STOP);
-    files.iter().for_each(|(own, saved)| copy_directory(&cluster, own, saved));
-    cluster.signal(primary, Signal::CONT);
+    // The replica is idle, and would be replaced if it were stopped too.
+    let daemon = cluster.daemon_pid(primary);
+    signal_process(daemon, Signal::STOP);
+    for (own, saved) in &files {
+        copy_directory(&cluster, own, saved);
+    }
+    signal_process(daemon, Signal::CONT);
     counter.check(0);
     // Two reports must follow the copy.
     cluster.run_ok(0, &["vm", "pause", "vm"]);

@@ -81,12 +81,7 @@ fn soak_idle_cluster_keeps_its_store_flat() {
     }
     let is_settled = |info: &pollux_api::WorkloadInfo| info.has_requested_backups();
     let list = || cluster.client(0).daemon().list().ok().filter(|all| all.iter().all(is_settled));
-    let daemons = [0, 1, 2].map(|host| {
-        let is_daemon = |pid: &i32| {
-            std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|args| args.contains("daemon"))
-        };
-        cluster.processes(host).into_iter().find(is_daemon).expect("the daemon runs") as u32
-    });
+    let daemons = [0, 1, 2].map(|host| cluster.daemon_pid(host));
     let mut store = pollux_store::EtcdStore::open(&etcd.url("pollux")).expect("open the store");
     let mut sample = || (store.list("-").expect("read the revision").1, store.health().usage.map(|usage| usage.0));
     // Wait until the primaries are spread over the hosts.

@@ -104,6 +104,15 @@ impl Cluster {
         signal_process(self.status(host).pid, signal);
     }
 
+    /// The process ID of the daemon on `host`.
+    #[track_caller]
+    pub fn daemon_pid(&self, host: usize) -> u32 {
+        let is_daemon = |pid: &i32| {
+            std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|args| args.contains("\0daemon\0"))
+        };
+        self.processes(host).into_iter().find(is_daemon).expect("the daemon runs") as u32
+    }
+
     /// Runs `action`, and waits until a different pair of processes protects the workload.
     pub fn wait_for_new_pair_after(&self, action: impl FnOnce()) -> [usize; 2] {
         let pids = |hosts: [usize; 2]| hosts.map(|host| Some(self.replica(host, "vm").status().ok()?.pid));
