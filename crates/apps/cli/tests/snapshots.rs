@@ -2,7 +2,8 @@
 
 use crate::common::*;
 use pollux_api::spec::SpecFile;
-use pollux_vmm::snapshot::{MACHINE_FILE, SPEC_FILE};
+use pollux_vmm::history::snapshot::SPEC_FILE;
+use pollux_vmm::machine::snapshot_file::MACHINE_FILE;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

@@ -11,58 +11,50 @@
 //! and sockets.
 //!
 //! `pollux-cluster` decides what to do next, `pollux-vmm` runs a replica, and `pollux-store` keeps the records.
+//!
+//! Each module imports only modules that follow it in this list:
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `http` | the routes of the HTTP API, and the dashboard |
+//! | `requests` | what the requests of clients and of other daemons do |
+//! | `reconcile` | the loop that brings this host to the desired state |
+//! | [`network`] | the gateway and the floating addresses |
+//! | `state` | what the loop shares with the other threads |
+//! | `host` | this host's configuration, files and processes |
+//! | `store` | the cluster's records in its shared store |
 #![forbid(unsafe_code)]
 
-mod apply;
-mod config;
-pub mod doctor;
-mod events;
-mod files;
-mod findings;
-mod forward;
 #[doc(hidden)]
 pub mod fuzz;
-mod handler;
-mod health;
+mod host;
 mod http;
-mod images;
-mod info;
-mod jobs;
-mod local;
-mod members;
-mod metrics;
 pub mod network;
-mod peers;
-mod process;
 mod reconcile;
-mod record_key;
-mod records;
-mod recover;
-mod remote;
-mod replica_id;
-mod report;
+mod requests;
 mod state;
-mod steps;
-mod storage;
-mod tokens;
-mod upload;
-mod watch;
+mod store;
 
-pub use config::{Config, HostDir};
+pub use host::config::{Config, HostDir, NetworkConfig};
+pub use host::members::{fetch_membership, trust_members};
 pub use http::openapi_document;
-pub use members::{fetch_membership, trust_members};
-pub use metrics::describe_metrics;
-pub use record_key::RecordKey;
-pub use records::Store;
-pub use replica_id::{HostNameError, check_host_name};
+pub use requests::doctor;
+pub use requests::metrics::describe_metrics;
+pub use store::record_key::RecordKey;
+pub use store::records::Store;
+pub use store::replica_id::{HostNameError, check_host_name};
 
-use handler::Handler;
+use host::{cleanup, images};
 use pollux_api::{Error, ErrorCode};
 use pollux_cluster::{Host, HostName};
 use reconcile::Daemon;
+use reconcile::watch;
+use requests::handler::Handler;
+use requests::{jobs, peers};
 use state::SharedState;
 use std::io;
 use std::net::TcpListener;
+use store::records;
 
 /// Creates the key of a new cluster. Fails if `store` already has other members, because they have another key.
 pub fn create_record_key(dir: &HostDir, local_host: &HostName, mut store: impl Store) -> Result<(), Error> {
@@ -89,7 +81,8 @@ pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: T
         tracing::warn!(%error, "cannot read the list of members");
     }
     if !pollux_api::DaemonClient::local(dir.path()).is_listening() {
-        let _ = std::fs::remove_dir_all(dir.path().join("staging"));
+        let staging = dir.path().join("staging");
+        cleanup::warn_unless_missing("remove", &staging, std::fs::remove_dir_all(&staging));
     }
     images::store_runner();
     let (key, shared, store_status) = (dir.record_key()?, SharedState::default(), Default::default());
@@ -109,5 +102,5 @@ pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: T
     peers::serve(peers, handler)?;
     watch::watch_store(&store, &config.name, &shared)?;
     let network = network::Network::start(config.clone(), dir.clone())?;
-    Daemon::new(config, dir, (store, key), shared, network).run()
+    Daemon::new(config, dir, store, key, shared, network).run()
 }

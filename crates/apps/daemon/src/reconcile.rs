@@ -5,15 +5,24 @@
 //!
 //! A running workload does not depend on this loop, so a daemon can hang or restart at any time.
 
-use crate::config::{Config, HostDir};
-use crate::findings::FindingEvents;
-use crate::local::LocalReplica;
+mod findings;
+mod health;
+mod local;
+mod report;
+mod steps;
+pub(crate) mod watch;
+
+use crate::host::config::{Config, HostDir};
+use crate::host::facts::host_facts;
+use crate::host::{files, members};
 use crate::network::Network;
-use crate::record_key::RecordKey;
-use crate::records::{ClusterRecords, Store, store_unavailable};
-use crate::report::{self, Written};
+use crate::reconcile::findings::FindingEvents;
+use crate::reconcile::local::LocalReplica;
+use crate::reconcile::report::Written;
 use crate::state::{ClusterSnapshot, READ_TIMEOUT, SharedState, Wakeup};
-use crate::{events, files, members, replica_id};
+use crate::store::record_key::RecordKey;
+use crate::store::records::{ClusterRecords, Store, store_unavailable};
+use crate::store::{events, replica_id};
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::{HEARTBEAT_TTL, Revision};
 use pollux_cluster::{
@@ -76,14 +85,15 @@ impl<S: Store> Daemon<S> {
     pub(crate) fn new(
         config: Config,
         dir: HostDir,
-        (store, key): (S, RecordKey),
+        store: S,
+        key: RecordKey,
         shared: SharedState,
         network: Network,
     ) -> Self {
         let (records, view, replicas, claims, trusted_hosts, trust_error, findings) = Default::default();
         Self {
             reconciler: Reconciler::new(config.name.clone()),
-            facts: report::host_facts(&config),
+            facts: host_facts(&config),
             written: Written::load(&dir, store.id().to_string()),
             started: Instant::now(),
             alive: BTreeSet::from([config.name.clone()]),
@@ -113,7 +123,8 @@ impl<S: Store> Daemon<S> {
                 self.shared.wait_for_wakeup(if rescanned_at.is_some() { interval } else { Duration::ZERO });
             let started_at = Instant::now();
             let runners = pollux_native::runner::RunnerStore::get().list();
-            wakeup.must_read_store |= std::mem::replace(&mut self.facts.runners, runners) != self.facts.runners;
+            wakeup.must_read_store |= runners != self.facts.runners;
+            self.facts.runners = runners;
             // `pollux volume rm` may have deleted one.
             self.facts.set_aside.retain(|copy| std::path::Path::new(&copy.directory).exists());
             if wakeup.must_read_store || !wakeup.replicas.is_empty() {
@@ -129,9 +140,10 @@ impl<S: Store> Daemon<S> {
             match self.reconcile(wakeup, started_at) {
                 Ok(()) => last_error = None,
                 Err(error) => {
-                    if last_error.replace(error.clone()).as_ref() != Some(&error) {
+                    if last_error.as_ref() != Some(&error) {
                         tracing::warn!("{error}; the workloads on this host keep running");
                     }
+                    last_error = Some(error.clone());
                     self.shared.update(|state| {
                         (state.snapshot.error, state.snapshot.started_at) = (Some(error), Some(started_at))
                     });
@@ -150,10 +162,11 @@ impl<S: Store> Daemon<S> {
     }
 
     fn reconcile(&mut self, mut wakeup: Wakeup, started_at: Instant) -> Result<(), Error> {
-        let previously_alive = wakeup.alive.map(|mut alive| {
+        let mut previously_alive = None;
+        if let Some(mut alive) = wakeup.alive {
             alive.insert(self.config.name.clone());
-            std::mem::replace(&mut self.alive, alive)
-        });
+            previously_alive = Some(std::mem::replace(&mut self.alive, alive));
+        }
         // A report that is written into a restored store would hide the restore.
         let must_read = wakeup.must_read_store || !wakeup.replicas.is_empty() || previously_alive.is_some();
         if must_read {
@@ -165,7 +178,8 @@ impl<S: Store> Daemon<S> {
         if must_read {
             self.check_claims()?;
         }
-        if self.write_report(false)? || must_read {
+        let has_written = self.write_report(false)?;
+        if has_written || must_read {
             self.view = self.records.to_view();
             self.view.alive.clone_from(&self.alive);
             self.view.index();
@@ -182,7 +196,9 @@ impl<S: Store> Daemon<S> {
         if !self.view.hosts.contains_key(&self.config.name) {
             return Ok(());
         }
-        previously_alive.map(|previous| self.log_host_changes(&previous)).transpose()?;
+        if let Some(previous) = previously_alive {
+            self.log_host_changes(&previous)?;
+        }
         self.apply_settings();
         self.execute_steps()?;
         self.fetch_files();
@@ -232,8 +248,8 @@ impl<S: Store> Daemon<S> {
     fn update_trust(&mut self, hosts: &[Host]) {
         let trust = self.dir.trust();
         let local_record = hosts.iter().find(|host| host.name == self.config.name);
-        if let Some(Err(error)) =
-            local_record.map(|local_record| members::publish_key(&trust, &mut self.store, local_record))
+        if let Some(local_record) = local_record
+            && let Err(error) = members::publish_key(&trust, &mut self.store, local_record)
         {
             tracing::warn!(%error, "cannot publish this host's new key");
         }

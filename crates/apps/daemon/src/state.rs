@@ -1,7 +1,7 @@
 //! What the daemon's threads share: the latest cluster state that the reconcile loop has read, and the reasons to wake
 //! that loop.
 
-use crate::records::{ClusterRecords, store_unavailable};
+use crate::store::records::{ClusterRecords, store_unavailable};
 use pollux_api::{Error, Histogram};
 use pollux_cluster::{ClusterView, HostName, WorkloadName};
 use std::collections::{BTreeMap, BTreeSet};

@@ -21,7 +21,7 @@ use pollux_observer::{Kernel, KernelInfo, MemoryView, Record, Registers, Snapsho
 use pollux_replay::Timeline;
 use pollux_replay::gdb::{GdbTarget, GuestInfo};
 use pollux_types::Icount;
-use pollux_vmm::recording::{self, RecordingReader};
+use pollux_vmm::history::recording::{self, RecordingReader};
 use std::io::{self, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;

@@ -14,7 +14,7 @@ use pollux_observer::{Kernel, MemoryView, Registers, SnapshotView};
 use pollux_replay::{Hit, StopReason, Timeline};
 use pollux_riscv::TriggerHit;
 use pollux_types::GuestAddr;
-use pollux_vmm::recording::RecordingReader;
+use pollux_vmm::history::recording::RecordingReader;
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};

@@ -9,7 +9,8 @@ use pollux_native::{DebugStops, NativeMachine, RunningThread, Stepped};
 use pollux_replica::Divergence;
 use pollux_replica::replay::{Replay, ReplayProgress};
 use pollux_types::{Icount, Record};
-use pollux_vmm::recording::{self, RESTORE_CONTEXT, RecordingReader};
+use pollux_vmm::history::recording::{self, RESTORE_CONTEXT, RecordingReader};
+use pollux_vmm::machine::snapshot_file::load_machine;
 use std::io::Read;
 use std::path::PathBuf;
 
@@ -72,7 +73,7 @@ impl NativeTimeline {
     /// Opens a snapshot, or a recording at its start.
     pub(crate) fn open(path: &PathBuf) -> Result<Self> {
         if recording::is_snapshot(path)? {
-            return recording::load_machine(path).map(Self::of_machine);
+            return load_machine(path).map(Self::of_machine);
         }
         let mut builder = NativeMachine::builder(Box::new(HeapMemory));
         let mut log = RecordingReader::open(path, |chunk| builder.push(chunk).context(RESTORE_CONTEXT))?;

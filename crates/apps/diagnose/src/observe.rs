@@ -16,8 +16,9 @@ use pollux_api::spec::Engine;
 use pollux_api::{ReplicaStatus, WorkloadClient, paths};
 use pollux_machine::CowSnapshot;
 use pollux_observer::{CachedKernelInfo, Kernel, KernelInfo, MemoryView, SnapshotView};
+use pollux_vmm::history::recording;
 use pollux_vmm::inspect::InspectClient;
-use pollux_vmm::recording;
+use pollux_vmm::machine::load::load_vm;
 use pollux_vmm::sandbox::{self, SandboxScope};
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -98,7 +99,7 @@ pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
             )
         }
         (Command::View(view), None) => {
-            let mut machine = recording::load_vm(path)?;
+            let mut machine = load_vm(path)?;
             machine.begin_snapshot();
             let machine = machine.inspector().ok_or_else(|| unsupported_error("its memory cannot be read"))?;
             sandbox::enter(SandboxScope::Process, view.file())?;

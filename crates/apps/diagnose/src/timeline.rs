@@ -13,7 +13,7 @@ use pollux_observer::{Kernel, MemoryView, Registers, SnapshotView};
 use pollux_replay::{Hit, StopReason, Timeline, Traffic};
 use pollux_riscv::TriggerHit;
 use pollux_types::VirtTime;
-use pollux_vmm::recording::RecordingReader;
+use pollux_vmm::history::recording::RecordingReader;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::ops::ControlFlow;

@@ -16,10 +16,10 @@ use pollux_api::{Interval, ReplicaRequest, Side, WorkloadClient, describe, spec}
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, STALE_VIEW};
 use pollux_view::{FINDING_NAMES, is_finding_name};
+use pollux_vmm::control::termination::Cancellation;
+use pollux_vmm::history::snapshot::{self, SnapshotOptions};
 use pollux_vmm::inspect::InspectClient;
 use pollux_vmm::sandbox::{self, SandboxScope};
-use pollux_vmm::snapshot::{self, SnapshotOptions};
-use pollux_vmm::termination::Cancellation;
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -195,7 +195,8 @@ pub trait Arbiter {
     /// not be running.
     fn reassign(
         &mut self,
-        (vm, latest): (&str, Option<&Claim>),
+        vm: &str,
+        latest: Option<&Claim>,
         generation: Generation,
         holder: &str,
     ) -> Result<Decision, Self::Error> {

@@ -6,6 +6,17 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use pollux_types::Digest;
 
+/// What replays a primary's log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LogReaders {
+    /// Nothing does, so a preemption needs no record.
+    None,
+    /// A recording, or a backup that is still joining or receives checkpoints.
+    Deferred,
+    /// A backup, which can also hash its memory on request.
+    Backup,
+}
+
 /// A deterministic machine: the same inputs at the same logical times produce the same state. Replicas verify this by
 /// comparing digests (state hashes). A free-running machine is not deterministic, and its digests verify checkpoints.
 pub trait Replayable: Machine {

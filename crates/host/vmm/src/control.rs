@@ -3,13 +3,16 @@
 //!
 //! A *join* copies the running workload to a new backup or to a snapshot.
 
+pub(crate) mod exec;
+pub(crate) mod shutdown;
+pub mod termination;
 mod volumes;
 
-use crate::exec::ExecSessions;
+use crate::control::exec::ExecSessions;
+use crate::control::shutdown::Shutdown;
+use crate::host_io::join_state::{JoinRequest, JoinState};
 use crate::inspect::{InspectSessions, Purpose};
-use crate::join::{JoinRequest, JoinState};
 use crate::settings::to_protocol;
-use crate::shutdown::Shutdown;
 use crate::status::SharedStatus;
 use pollux_api::server::{self, HandlerResult};
 use pollux_api::spec::{Console, Strategy};
@@ -407,7 +410,7 @@ impl RequestHandler {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::arbiter::ArbiterProbe;
+    use crate::election::arbiter::ArbiterProbe;
     use crate::inspect::Inspector;
     use pollux_io::events::{Inbox, inbox};
 

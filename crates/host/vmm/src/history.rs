@@ -13,13 +13,16 @@
 //! - A recording continues until the next one's snapshot is complete, so a crash in between loses nothing.
 //! - The machine has a single copy-on-write snapshot. New backups and inspection sessions have priority for it.
 //!
-//! [`crate::recorder`] writes the files, and `pollux-replay` replays them.
+//! [`crate::host_io::recorder`] writes the files, and `pollux-replay` replays them.
 
+pub mod recording;
+pub mod restore;
 pub(crate) mod schedule;
+pub mod snapshot;
 
 use crate::host_io::SystemIo;
+use crate::host_io::recorder::Recorder;
 use crate::memory;
-use crate::recorder::Recorder;
 use anyhow::Context;
 use pollux_api::Spec;
 use pollux_api::spec::History;

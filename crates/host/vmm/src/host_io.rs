@@ -6,16 +6,21 @@
 //! A *generation* is a failover number, which a replica *claims* in the shared store to become primary. A *fence*
 //! blocks writes to a NIC or shared disk while the peer may have taken over.
 
+mod compression;
+pub(crate) mod devices;
+pub(crate) mod join_state;
 mod network;
+pub(crate) mod orbit_port;
+pub(crate) mod recorder;
 mod reporting;
 #[cfg(test)]
 mod tests;
 
-use crate::arbiter::{ArbiterProbe, Claimant};
-use crate::compression::Compressor;
-use crate::join::JoinState;
-use crate::orbit_port::{Replies, RequestBuffer};
-use crate::recorder::{Recorder, Recorders};
+use crate::election::arbiter::{ArbiterProbe, Claimant};
+use crate::host_io::compression::Compressor;
+use crate::host_io::join_state::JoinState;
+use crate::host_io::orbit_port::{Replies, RequestBuffer};
+use crate::host_io::recorder::{Recorder, Recorders};
 use crate::status::SharedStatus;
 use crate::sys::file_memory::FileMemory;
 use pollux_api::{ReplicaStatus, Role};

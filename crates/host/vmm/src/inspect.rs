@@ -19,8 +19,10 @@
 mod age;
 mod client;
 mod queries;
+mod session;
 
 pub use client::InspectClient;
+pub(crate) use session::Purpose;
 
 use crate::machine::AnyMachine;
 use crate::memory;
@@ -33,10 +35,11 @@ use pollux_machine::{CowSnapshot, Inspect};
 use pollux_replica::{Event, HostTime, Replicator};
 use pollux_types::{GuestAddr, Icount, PAGE_BYTES};
 use queries::QuerySessions;
+use session::{InspectSession, Reply};
 use std::collections::VecDeque;
 use std::io::BufReader;
 use std::os::unix::net::UnixStream;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, TryRecvError, channel, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel, sync_channel};
 use std::time::Duration;
 
 /// How long an observer may hold a snapshot, and how long a client that copies it may take for each chunk.
@@ -62,34 +65,6 @@ const MEMORY_CHECK_INTERVAL_NS: u64 = 50_000_000;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often requests are polled after the replication loop has finished.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_micros(50);
-
-/// Why a client opens a session.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Purpose {
-    /// It needs a snapshot, whatever the kind of machine.
-    Copy,
-    Observe,
-    /// It observes the last state before the guest's next reboot or exit.
-    AwaitExit,
-}
-
-/// A reply from the VM's thread.
-#[derive(Debug)]
-enum Reply {
-    SnapshotStarted(InspectSnapshotInfo),
-    /// `None` if part of the range is not RAM.
-    Bytes(Option<Vec<u8>>),
-    Page(Option<u64>),
-    Rejected(ErrorCode, &'static str),
-}
-
-/// The VM thread's channels to one observer. One request is outstanding at a time.
-#[derive(Debug)]
-pub(crate) struct InspectSession {
-    purpose: Purpose,
-    requests: Receiver<StreamRequest>,
-    replies: SyncSender<Reply>,
-}
 
 #[derive(Debug, Default)]
 enum Stage {
@@ -193,7 +168,7 @@ impl Inspector {
             self.awaiting_exit.retain(|session| session.requests.try_recv() == Err(TryRecvError::Empty));
             match session.purpose {
                 Purpose::AwaitExit => self.awaiting_exit.push(session),
-                Purpose::Observe if machine.as_queried().is_some() => self.start_queries(session, machine),
+                Purpose::Observe if machine.guest_process().is_some() => self.start_queries(session, machine),
                 _ => self.queued.push_back(session),
             }
         }
@@ -202,7 +177,7 @@ impl Inspector {
     /// Starts the sessions that wait for the guest's exit, and ends any other that holds the snapshot.
     fn show_last_state(&mut self, machine: &mut AnyMachine) {
         let sessions = std::mem::take(&mut self.awaiting_exit);
-        if machine.as_queried().is_some() {
+        if machine.guest_process().is_some() {
             sessions.into_iter().for_each(|session| self.start_queries(session, machine));
         } else if !sessions.is_empty() {
             machine.begin_snapshot();
@@ -259,7 +234,10 @@ impl Inspector {
     /// Advances the sessions between iterations. `is_preempted` means that another job holds or has requested
     /// the snapshot. Returns the time of the next call, if work remains.
     pub(crate) fn poll(&mut self, replicator: &mut Replicator<AnyMachine>, is_preempted: bool) -> Option<HostTime> {
-        let has_queries = replicator.machine().as_queried().is_some_and(|machine| self.queries.poll(machine));
+        let has_queries = match replicator.machine().guest_process() {
+            Some(process) => self.queries.poll(process),
+            None => false,
+        };
         let snapshot_at = self.poll_snapshot(replicator, is_preempted);
         has_queries.then(clock::now).or(snapshot_at)
     }

@@ -1,54 +1,42 @@
 //! The life cycle of a replica (a workload's primary or backup process), as a library: startup, connecting to the peer,
 //! role changes, adding a new backup, snapshots, recorded history, exec and shutdown.
 //!
-//! [`Replica::run`] is the entry point. [`machine`] is the interface that each type of machine (RISC-V VM, native
-//! workload) implements. [`snapshot`] and [`restore`] copy a workload from outside its process. `unsafe` is confined to
-//! `sys`.
+//! [`Replica::run`] is the entry point. Each module imports only modules that follow it in this list:
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `replica` | starts a primary or a backup, and runs its main loop |
+//! | [`history`] | records a workload, and copies or restores it from outside its process |
+//! | [`control`] | serves the replica's API, and stops the guest |
+//! | [`inspect`] | lets observers read the guest |
+//! | `join` | copies the workload to a new backup |
+//! | [`machine`] | the interface that each type of machine implements |
+//! | `orbit` | runs guest functions in a forked copy |
+//! | [`host_io`] | the devices and links of a replica |
+//! | `election` | the replica's claims in the store |
+//!
+//! The remaining modules are shared by these. `unsafe` is confined to `sys`.
 
-mod arbiter;
-mod auth;
-mod backup;
-mod claim;
-mod compression;
-mod context;
-mod control;
-mod devices;
-pub mod engine;
+pub mod control;
+mod election;
 mod error_code;
-mod exec;
 pub mod exit;
 pub mod history;
 pub mod host_io;
+mod host_settings;
 pub mod inspect;
 mod join;
-mod listener;
 pub mod machine;
-mod machine_copy;
 mod memory;
 mod orbit;
-mod orbit_port;
-mod pairing;
-mod primary;
 pub mod publish;
-pub mod readonly_disks;
-mod receiver;
-mod recorder;
-pub mod recording;
 mod replica;
-mod reprotect;
-pub mod restore;
-mod run_loop;
 pub mod sandbox;
 mod settings;
-mod shutdown;
-pub mod snapshot;
-mod stall_monitor;
 mod status;
 mod sys;
-pub mod termination;
-mod throttle;
 
-pub use context::HostSettings;
 pub use error_code::error_code;
+pub use host_settings::HostSettings;
 pub use machine::{PackedFiles, pack_files};
 pub use replica::{Replica, StartAs};

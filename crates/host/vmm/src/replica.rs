@@ -13,9 +13,17 @@
 //! Every change of role happens within one call of [`Replica::run`], with the same specification and the same
 //! resources.
 
-use crate::context::{HostSettings, ReplicaContext};
+mod backup;
+mod context;
+mod primary;
+mod run_loop;
+mod stall_monitor;
+
 use crate::exit::ReplicaExit;
-use crate::{backup, machine, primary, stall_monitor};
+use crate::host_settings::HostSettings;
+use crate::machine;
+use crate::replica::context::ReplicaContext;
+use crate::replica::{backup, primary, stall_monitor};
 use anyhow::{Context as _, Result};
 use pollux_api::Spec;
 use std::path::PathBuf;
@@ -65,8 +73,8 @@ impl Replica {
                 None => return Ok(ReplicaExit::with_status(0)),
             },
         };
-        if let Some(probe) = replicator.machine().progress_probe() {
-            stall_monitor::spawn(probe, &context, claim.clone()).context("cannot spawn the stall monitor")?;
+        if let Some(process) = replicator.machine().guest_process() {
+            stall_monitor::spawn(process.probe(), &context, claim.clone()).context("cannot spawn the stall monitor")?;
         }
         let (outcome, exit) = context.run(&mut replicator);
         if let Some(claim) = &mut claim {

@@ -62,7 +62,6 @@ pub use model::CpuModel;
 pub use native::serve::runner_main;
 #[cfg(target_arch = "x86_64")]
 use native::sys::launcher::launch;
-pub use preemption::LogReaders;
 pub use process::{find_guest_process, run_if_guest_process};
 pub use progress::ProgressProbe;
 pub use snapshot::{NativeBuilder, PROBE_BYTES, RootLoader, RunnerExtractor, SnapshotError, is_native};

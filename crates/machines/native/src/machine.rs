@@ -23,7 +23,7 @@ use crate::memory_file;
 use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent, ResidentSizeCache};
 use crate::model::CpuModel;
 use crate::output_hash::OutputHasher;
-use crate::preemption::{LogReaders, PREEMPTION_CONSOLE, PreemptionEvent, PreemptionPolicy};
+use crate::preemption::{PREEMPTION_CONSOLE, PreemptionEvent, PreemptionPolicy};
 use crate::process::{PoolKind, WorkerFiles, WorkerPool};
 use crate::progress::ProgressProbe;
 use crate::runner::{RunnerError, RunnerId, RunnerStore};
@@ -32,6 +32,7 @@ use crate::volume_resize::VolumeResize;
 use crate::watchdog::Watchdog;
 use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
 use pollux_libos::{LibosConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
+use pollux_machine::LogReaders;
 use pollux_machine::{
     CowSnapshot, Difference, Inspect, Machine, MachineLayout, MemorySource, Preempt, Replayable, Restore, StopReason,
     TrackChanges,

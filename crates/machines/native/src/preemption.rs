@@ -11,6 +11,7 @@
 //!
 //! This module defines the logged events and the policy.
 
+use pollux_machine::LogReaders;
 use pollux_types::{ConsoleId, Input};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -49,17 +50,6 @@ const HASHED_BYTES_PER_NS: u64 = 8;
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);
 /// A counter has not helped if the state is logged again within this time.
 const REPEAT_WINDOW: Duration = Duration::from_secs(1);
-
-/// What replays a primary's log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum LogReaders {
-    /// Nothing does, so a preemption needs no record.
-    None,
-    /// A recording, or a backup that is still joining or receives checkpoints.
-    Deferred,
-    /// A backup, which can also hash its memory ([`crate::NativeMachine::take_reply`]).
-    Backup,
-}
 
 /// The state of a thread between two steps, except for its memory.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

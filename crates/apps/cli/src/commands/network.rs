@@ -3,7 +3,7 @@
 use crate::errors::invalid_argument;
 use anyhow::Result;
 use clap::Args;
-use pollux_daemon::network::NetworkConfig;
+use pollux_daemon::NetworkConfig;
 use pollux_io::net::{Link, Uplink, UplinkMode};
 use std::net::{IpAddr, UdpSocket};
 use std::path::PathBuf;

@@ -9,7 +9,8 @@ use pollux_api::{Error, ErrorCode};
 use pollux_io::files::{read_chunks, read_file};
 use pollux_native::RunnerExtractor;
 use pollux_native::runner::{MAX_RUNNER_BYTES, Runner, RunnerStore};
-use pollux_vmm::recording::{self, MAX_SNAPSHOT_BYTES, RecordingReader};
+use pollux_vmm::history::recording::{self, RecordingReader};
+use pollux_vmm::machine::snapshot_file::MAX_SNAPSHOT_BYTES;
 use serde::Serialize;
 use std::path::PathBuf;
 

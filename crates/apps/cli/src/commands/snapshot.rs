@@ -6,11 +6,11 @@ use anyhow::{Context, Result};
 use clap::Subcommand;
 use pollux_api::spec::Engine;
 use pollux_api::{ByteSize, WorkloadClient};
-use pollux_vmm::restore::cluster::ClusterHistory;
-use pollux_vmm::restore::spans::{self, Span};
-use pollux_vmm::restore::{self, RestoreOptions, Restored};
-use pollux_vmm::snapshot::{self, SnapshotOptions};
-use pollux_vmm::termination::Cancellation;
+use pollux_vmm::control::termination::Cancellation;
+use pollux_vmm::history::restore::cluster::ClusterHistory;
+use pollux_vmm::history::restore::spans::{self, Span};
+use pollux_vmm::history::restore::{self, RestoreOptions, Restored};
+use pollux_vmm::history::snapshot::{self, SnapshotOptions};
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 

@@ -13,9 +13,9 @@ use pollux_api::{
     VolumeUsage, WorkloadClient,
 };
 use pollux_storage::volume::{self, Volume, VolumeError};
-use pollux_vmm::restore::cluster::{download, temporary_directory};
-use pollux_vmm::snapshot;
-use pollux_vmm::termination::Cancellation;
+use pollux_vmm::control::termination::Cancellation;
+use pollux_vmm::history::restore::cluster::{download, temporary_directory};
+use pollux_vmm::history::snapshot;
 use serde::Serialize;
 use serde_json::json;
 use std::io::{self, BufReader, BufWriter, IsTerminal};

@@ -5,8 +5,8 @@ use crate::common::{CounterClient, PublishedPort, Signal, eventually, free_port,
 use pollux_api::StorageRequest;
 use pollux_api::spec::MachineKind;
 use pollux_testbed::LocalCluster;
+use pollux_vmm::history::recording::RecordingReader;
 use pollux_vmm::history::recordings;
-use pollux_vmm::recording::RecordingReader;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

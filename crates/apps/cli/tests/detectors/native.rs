@@ -141,6 +141,6 @@ fn every_action_has_its_effect() {
     let finding = &serde_json::from_str::<Value>(&json).expect("parse the JSON")["finding"];
     let recording = record.join(pollux_vmm::history::recordings(&record, "vm").pop().expect("a recording was kept"));
     let replayed = observe(dir, &recording.display().to_string(), &["check", "--at", &finding["icount"].to_string()]);
-    let saved = observe(dir, &path_in(&snapshot, pollux_vmm::snapshot::MACHINE_FILE), &["check"]);
+    let saved = observe(dir, &path_in(&snapshot, pollux_vmm::machine::snapshot_file::MACHINE_FILE), &["check"]);
     assert_eq!([&replayed[0]["evidence"], &saved[0]["evidence"]], [&finding["evidence"]; 2]);
 }

@@ -5,21 +5,17 @@
 //! - A web page of another origin can neither read a response nor cause a change. No response has a CORS header, and a
 //!   browser never sends the token by itself, because it is no cookie.
 
+use super::caller::{Caller, Peer, denied};
 use super::{ApiError, App, audit, dashboard};
-use crate::tokens;
+use crate::requests::tokens;
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use pollux_api::{Error, ErrorCode, TokenInfo, TokenRole};
-use std::net::SocketAddr;
-use std::sync::Arc;
+use pollux_api::{Error, ErrorCode};
 use std::time::Duration;
-use tokio::sync::OwnedSemaphorePermit;
 
-/// How often an open stream checks that its token is still valid.
-const REVOCATION_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client may take to send a JSON body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_REJECTION_BYTES: usize = 4096;
@@ -30,49 +26,6 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
     ("referrer-policy", "no-referrer"),
     ("cache-control", "no-store"),
 ];
-
-/// The other end of a connection.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Peer {
-    /// A process with this user ID. The permissions of the state directory have admitted it.
-    Unix(u32),
-    Tcp(SocketAddr),
-}
-
-/// Counts a connection against its listener's limit for as long as any clone exists.
-pub(super) type ConnectionPermit = Arc<OwnedSemaphorePermit>;
-
-/// The authenticated sender of a request.
-#[derive(Clone, Debug)]
-pub(super) struct Caller {
-    pub(super) peer: Peer,
-    /// The token and its digest; `None` on the Unix socket.
-    pub(super) token: Option<(TokenInfo, Vec<u8>)>,
-}
-
-impl Caller {
-    pub(super) fn is_admin(&self) -> bool {
-        self.token.as_ref().is_none_or(|(token, _)| token.role == TokenRole::Admin)
-    }
-
-    /// Fails unless the request came through the Unix socket.
-    pub(super) fn require_local(&self) -> Result<(), Error> {
-        let refused = || denied("only the daemon's Unix socket serves it").hint("run the command on that host");
-        if self.token.is_none() { Ok(()) } else { Err(refused()) }
-    }
-
-    /// Completes when the caller's token has been revoked.
-    pub(super) async fn revoked(self, app: App) {
-        let Some((_, digest)) = &self.token else { return std::future::pending().await };
-        while app.handler().shared.find_token(digest).is_some() {
-            tokio::time::sleep(REVOCATION_INTERVAL).await;
-        }
-    }
-}
-
-fn denied(cause: &str) -> Error {
-    Error::new(ErrorCode::PermissionDenied, format!("cannot serve the request: {cause}"))
-}
 
 /// Whether a browser has sent the request for a page of another origin (RFC 6454, 7; W3C Fetch Metadata).
 fn is_cross_origin(headers: &HeaderMap) -> bool {

@@ -2,8 +2,9 @@
 //! change something. It has no bodies, because they may have secrets.
 
 use super::App;
-use super::access::{Caller, Peer};
-use crate::{files, records};
+use super::caller::{Caller, Peer};
+use crate::host::files;
+use crate::store::records;
 use axum::extract::Request;
 use axum::response::Response;
 use pollux_api::Error;
@@ -61,7 +62,7 @@ impl Entry {
                 None => {}
             }
             let line = serde_json::to_string(&self).unwrap_or_default() + "\n";
-            let append = move |handler: &mut crate::handler::Handler<_>| {
+            let append = move |handler: &mut crate::requests::handler::Handler<_>| {
                 let path = handler.dir.path().join(FILE);
                 files::rotate_log(&path);
                 let file = File::options().create(true).append(true).mode(0o600).open(path);

@@ -3,8 +3,8 @@
 //! Browsers and Prometheus need X.509, so the raw keys of the hosts (RFC 7250) are not used here. The CA is the
 //! encrypted entry `api-ca` in the store, so that a client trusts all hosts with one certificate.
 
-use crate::handler::Handler;
-use crate::records::{self, Store, store_unavailable};
+use crate::requests::handler::Handler;
+use crate::store::records::{self, Store, store_unavailable};
 use pollux_api::{Certificate, Error, ErrorCode};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,

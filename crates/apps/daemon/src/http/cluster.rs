@@ -1,9 +1,10 @@
 //! The routes for a cluster's hosts, events, checks and metrics, and for this daemon's jobs.
 
-use super::access::Caller;
+use super::caller::Caller;
 use super::{Accepted, ApiError, App, Reply};
-use crate::jobs::{Goal, Undo, job_not_found};
-use crate::{events, metrics};
+use crate::requests::jobs::{Goal, Undo, job_not_found};
+use crate::requests::metrics;
+use crate::store::events;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
@@ -69,7 +70,7 @@ async fn remove_host(
 async fn drain_host(State(app): State<App>, Path(host): Path<String>) -> Accepted {
     app.accept(move |handler| {
         handler.set_draining(&HostName(host.clone()), true)?;
-        Ok(handler.jobs.submit(("drain", &host), Goal::Drained(Default::default()), Some(Undo::Drain)))
+        Ok(handler.jobs.submit("drain", &host, Goal::Drained(Default::default()), Some(Undo::Drain)))
     })
     .await
 }

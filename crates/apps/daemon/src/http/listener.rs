@@ -1,9 +1,9 @@
 //! Accepts the connections of the HTTP API: always on the daemon's Unix socket, and on TCP with TLS if `api.json` in the
 //! state directory says so.
 
-use super::access::{ConnectionPermit, Peer};
+use super::caller::{ConnectionPermit, Peer};
 use super::{App, AppState, certificates};
-use crate::handler::Handler;
+use crate::requests::handler::Handler;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};

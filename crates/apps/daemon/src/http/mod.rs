@@ -5,6 +5,7 @@
 
 mod access;
 mod audit;
+mod caller;
 mod certificates;
 mod cluster;
 mod dashboard;
@@ -15,7 +16,7 @@ mod workloads;
 
 pub(crate) use listener::serve;
 
-use crate::handler::Handler;
+use crate::requests::handler::Handler;
 use axum::extract::DefaultBodyLimit;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};

@@ -2,10 +2,10 @@
 //!
 //! A *session* is an HTTP upgrade (RFC 9110, 7.8) to the framing of `pollux_api::wire`. The daemon relays it unparsed.
 
-use super::access::{Caller, ConnectionPermit};
 use super::audit::Detail;
+use super::caller::{Caller, ConnectionPermit};
 use super::{ApiError, App, Reply};
-use crate::forward::Destination;
+use crate::requests::forward::Destination;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::request::Parts;

@@ -1,7 +1,7 @@
 //! The routes for the API itself: its description, its tokens and its listener; and for the exit of the daemon.
 
-use super::access::{Caller, ConnectionPermit};
 use super::audit::Detail;
+use super::caller::{Caller, ConnectionPermit};
 use super::listener::SavedSettings;
 use super::{ApiError, App, Reply};
 use axum::extract::{Path, Query, State};

@@ -1,13 +1,14 @@
 //! The routes that list, create and change workloads. The doc comments of the handlers are their descriptions in the
 //! OpenAPI document.
 
-use super::access::Caller;
 use super::audit::Detail;
+use super::caller::Caller;
 use super::{Accepted, ApiError, App, Reply};
-use crate::handler::find_record;
-use crate::info;
-use crate::jobs::Goal;
-use crate::upload::Upload;
+use crate::requests::handler::IfRunning;
+use crate::requests::handler::find_record;
+use crate::requests::info;
+use crate::requests::jobs::Goal;
+use crate::requests::upload::Upload;
 use axum::body::{BodyDataStream, Bytes};
 use axum::extract::{Path, Query, Request, State};
 use axum::http::{StatusCode, header};
@@ -165,7 +166,7 @@ async fn apply_workload(
             return Ok(Applied { changes, job: None });
         }
         let goal = if handler.is_meant_to_run(&name)? { Goal::Running } else { Goal::Configured };
-        Ok(Applied { changes, job: Some(handler.jobs.submit(("run", &name), goal, None)) })
+        Ok(Applied { changes, job: Some(handler.jobs.submit("run", &name, goal, None)) })
     });
     applied.await.map(Json)
 }
@@ -193,7 +194,7 @@ async fn remove_workload(
 /// Cancelling the job stops the workload.
 #[utoipa::path(post, path = "/v1/workloads/{name}/start", tag = "workloads", responses((status = 202, description = "Accepted.", body = Job)))]
 async fn start_workload(State(app): State<App>, Path(name): Path<String>) -> Accepted {
-    app.accept(move |handler| handler.start(&name, None)).await
+    app.accept(move |handler| handler.start(&name, IfRunning::Keep)).await
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -216,7 +217,7 @@ async fn restart_workload(
     Path(name): Path<String>,
     Query(query): Query<StopQuery>,
 ) -> Accepted {
-    app.accept(move |handler| handler.start(&name, Some(query.timeout))).await
+    app.accept(move |handler| handler.start(&name, IfRunning::Restart { stop_timeout: query.timeout })).await
 }
 
 /// Enable or disable a workload's protection, or change its strategy.
@@ -285,7 +286,7 @@ async fn recover_workload(
 ) -> Accepted {
     app.accept(move |handler| {
         handler.recover(&name, &request.from, &request.accepted_losses)?;
-        Ok(handler.jobs.submit(("recover", &name), Goal::Recovered, None))
+        Ok(handler.jobs.submit("recover", &name, Goal::Recovered, None))
     })
     .await
 }

@@ -4,9 +4,9 @@
 //! first adds its claim to the record `network` by compare-and-swap, then writes the workload's record, and then removes
 //! the claim. Every request reads `network` before the workloads, and so sees each earlier request in one of the two.
 
-use super::settings::Subnet;
+use super::subnet::Subnet;
 use crate::RecordKey;
-use crate::records::{self, ClusterRecords, Store, WorkloadRecord, store_unavailable};
+use crate::store::records::{self, ClusterRecords, Store, WorkloadRecord, store_unavailable};
 use pollux_api::spec::{InterfaceAddress, Port};
 use pollux_api::{Error, ErrorCode, Spec};
 use pollux_arbiter::kv::WriteOutcome;
@@ -45,7 +45,7 @@ struct Claim {
 
 impl Claim {
     fn new(spec: &Spec, address: Option<Ipv4Addr>, at_s: u64) -> Self {
-        let floating = super::floating_interface(spec).map(|(address, mac)| (address.ip, mac));
+        let floating = super::plan::floating_interface(spec).map(|(address, mac)| (address.ip, mac));
         Self { name: spec.name.clone(), address, floating, ports: spec.ports.clone(), at_s }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::plan::{self, PLAN_FILE};
 use super::{devices, supervisor};
-use crate::config::{Config, HostDir};
+use crate::host::config::{Config, HostDir};
 use rustix::fs::{Access, access};
 use rustix::process::{Resource, getrlimit};
 use std::path::Path;
@@ -35,7 +35,7 @@ fn gateway(dir: &HostDir) -> CheckResult {
     let status = supervisor::gateway_status(dir).map_err(|error| (error.message, hint()))?;
     let found =
         format!("{} links, {} of {} connections", status.links.len(), status.connections, status.max_connections);
-    supervisor::faults_of(status).into_iter().next().map_or(Ok(found), |(_, cause, hint)| Err((cause, hint)))
+    supervisor::faults_of(status).into_iter().next().map_or(Ok(found), |fault| Err((fault.cause, fault.hint)))
 }
 
 /// A low limit is no problem until the gateway reaches it, which is a fault.

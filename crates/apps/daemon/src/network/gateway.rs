@@ -5,9 +5,9 @@
 
 use super::lock;
 use super::plan::{self, API_SOCKET, PLAN_FILE, PORT_SOCKET, Peer, Plan};
-use super::settings::Subnet;
-use crate::config::{Config, HostDir};
-use crate::remote;
+use super::subnet::Subnet;
+use crate::host::config::{Config, HostDir};
+use crate::host::remote;
 use pollux_api::server::{self, HandlerResult};
 use pollux_api::{Error, ErrorCode, GatewayStatus, Request, Response, wire};
 use pollux_switch::{Control, StopHandle, Switch};

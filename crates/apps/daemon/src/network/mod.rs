@@ -9,23 +9,23 @@ mod checks;
 mod devices;
 mod gateway;
 mod plan;
-mod settings;
+mod subnet;
 mod supervisor;
 
 pub use allocation::allocate_gateway;
 pub(crate) use allocation::reserve;
 pub(crate) use checks::checks;
 pub use gateway::run_gateway;
-pub use settings::{NetworkConfig, Subnet};
+pub use subnet::Subnet;
 pub(crate) use supervisor::gateway_status;
 
-use crate::config::{Config, HostDir};
-use crate::records::WorkloadRecord;
+use crate::host::config::{Config, HostDir};
+use crate::store::records::WorkloadRecord;
 use devices::Device;
-use plan::{API_SOCKET, PORT_SOCKET, Plan};
+use plan::{API_SOCKET, PORT_SOCKET, Plan, floating_interface};
 use pollux_api::spec::InterfaceAddress;
 use pollux_api::{Error, ErrorCode, FloatingDevice, Request, Response, Spec, wire};
-use pollux_cluster::{Host, WorkloadName};
+use pollux_cluster::{Host, HostFault, WorkloadName};
 use pollux_io::net::{Link, Uplink, UplinkMode};
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
@@ -43,9 +43,6 @@ const DEVICE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a new device waits for its replica's process.
 const DEVICE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 const DEVICES_FILE: &str = "devices.json";
-
-/// The affected workload (`None`: all on the cluster network), the cause and a hint.
-pub type Fault = (Option<WorkloadName>, String, String);
 
 /// A TCP connection to a workload.
 pub trait GuestStream: Read + Write + Send {}
@@ -70,21 +67,21 @@ struct Shared {
     config: Config,
     dir: HostDir,
     /// The newest plan, until the supervisor has it.
-    pending_plan: Mutex<Option<Option<Plan>>>,
+    pending_plan: Mutex<Option<PlanUpdate>>,
     supervisor: Mutex<Supervisor>,
     /// Each workload's device, and when it was created.
     devices: Mutex<BTreeMap<WorkloadName, (Device, Instant)>>,
-    faults: Mutex<Vec<Fault>>,
+    faults: Mutex<Vec<HostFault>>,
+}
+
+#[derive(Debug)]
+struct PlanUpdate {
+    /// `None` if no workload needs the gateway.
+    plan: Option<Plan>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Returns the floating address and its interface's MAC address.
-fn floating_interface(spec: &Spec) -> Option<(InterfaceAddress, [u8; 6])> {
-    let (index, net) = spec.nets.iter().enumerate().find(|(_, net)| net.is_floating())?;
-    Some((net.ip?, net.mac(&spec.name, index)))
 }
 
 /// Returns the address that the workload's name resolves to.
@@ -120,8 +117,15 @@ impl Network {
         let known = std::fs::read(plan::path(&dir, DEVICES_FILE)).unwrap_or_default();
         let known: BTreeMap<WorkloadName, Device> = serde_json::from_slice(&known).unwrap_or_default();
         let devices = Mutex::new(known.into_iter().map(|(name, device)| (name, (device, Instant::now()))).collect());
-        let (supervisor, (pending_plan, faults)) = (Mutex::new(Supervisor::new(dir.clone())), Default::default());
-        let shared = Arc::new(Shared { config, dir, pending_plan, supervisor, devices, faults });
+        let supervisor = Mutex::new(Supervisor::new(dir.clone()));
+        let shared = Arc::new(Shared {
+            config,
+            dir,
+            pending_plan: Mutex::default(),
+            supervisor,
+            devices,
+            faults: Mutex::default(),
+        });
         let network = Self(shared.clone());
         std::thread::Builder::new().name("network".into()).spawn(move || shared.run()).map(|_| network)
     }
@@ -132,7 +136,8 @@ impl Network {
         hosts: impl IntoIterator<Item = &'a Host>,
         records: impl IntoIterator<Item = &'a WorkloadRecord>,
     ) {
-        *lock(&self.0.pending_plan) = Some(Plan::new(&self.0.config, hosts.into_iter(), records.into_iter()));
+        let plan = Plan::new(&self.0.config, hosts.into_iter(), records.into_iter());
+        *lock(&self.0.pending_plan) = Some(PlanUpdate { plan });
     }
 
     /// Prepares this host for a replica of `record`, whose specification is `spec`. [`Network::reconcile`] must have seen
@@ -168,7 +173,7 @@ impl Network {
 
     /// Returns this host's current problems. Performs no I/O.
     #[must_use]
-    pub fn faults(&self) -> Vec<Fault> {
+    pub fn faults(&self) -> Vec<HostFault> {
         lock(&self.0.faults).clone()
     }
 
@@ -212,10 +217,10 @@ impl Shared {
     fn run(&self) {
         let (mut device_faults, mut check_at, mut had_carrier) = (Vec::new(), Instant::now(), false);
         loop {
-            let hint = || format!("check {}", plan::path(&self.dir, "").display());
-            let gateway_faults = self
-                .poll_gateway()
-                .unwrap_or_else(|error| vec![(None, format!("cannot start the gateway: {error}"), hint())]);
+            let gateway_faults = self.poll_gateway().unwrap_or_else(|error| {
+                let hint = format!("check {}", plan::path(&self.dir, "").display());
+                vec![HostFault { workload: None, cause: format!("cannot start the gateway: {error}"), hint }]
+            });
             if Instant::now() >= check_at
                 && let Ok(Some(uplink)) = self.config.network.uplink()
             {
@@ -224,19 +229,24 @@ impl Shared {
             }
             let faults = [gateway_faults, device_faults.clone()].concat();
             let known = std::mem::replace(&mut *lock(&self.faults), faults.clone());
-            for (workload, cause, _) in faults.iter().filter(|fault| !known.contains(fault)) {
+            for HostFault { workload, cause, .. } in faults.iter().filter(|fault| !known.contains(fault)) {
                 tracing::warn!(workload = workload.as_ref().map(|name| &name.0), "{cause}");
             }
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    fn poll_gateway(&self) -> io::Result<Vec<Fault>> {
+    fn poll_gateway(&self) -> io::Result<Vec<HostFault>> {
         let mut supervisor = lock(&self.supervisor);
-        let plan = lock(&self.pending_plan).take();
+        let update = lock(&self.pending_plan).take();
+        let written = match update {
+            Some(update) => supervisor.set_plan(update.plan),
+            None => Ok(()),
+        };
         // A full disk must not keep the gateway from being restarted with the old plan.
-        let written = plan.map_or(Ok(()), |plan| supervisor.set_plan(plan));
-        supervisor.poll().and(written).map(|()| supervisor.faults.clone())
+        supervisor.poll()?;
+        written?;
+        Ok(supervisor.faults.clone())
     }
 
     fn save_devices(&self, devices: &BTreeMap<WorkloadName, (Device, Instant)>) -> Result<(), String> {
@@ -267,9 +277,10 @@ impl Shared {
     }
 
     /// Repairs the devices of running replicas, and removes the others.
-    fn check_devices(&self, uplink: &Uplink, had_carrier: &mut bool) -> Vec<Fault> {
+    fn check_devices(&self, uplink: &Uplink, had_carrier: &mut bool) -> Vec<HostFault> {
         let has_carrier = Link::by_name(&uplink.device).is_ok_and(|link| link.has_carrier);
-        let has_returned = !std::mem::replace(had_carrier, has_carrier) && has_carrier;
+        let has_returned = has_carrier && !*had_carrier;
+        *had_carrier = has_carrier;
         let (mut devices, mut faults) = (lock(&self.devices), Vec::new());
         let count = devices.len();
         devices.retain(|name, (device, created_at)| {
@@ -281,9 +292,11 @@ impl Shared {
                 true => device.ensure(uplink),
                 false => device.remove(uplink),
             };
+            let Err(cause) = result else { return is_needed };
             let hint = format!("check {} with `ip link`", uplink.device);
-            faults.extend(result.clone().err().map(|cause| (Some(name.clone()), cause, hint)));
-            is_needed || result.is_err()
+            faults.push(HostFault { workload: Some(name.clone()), cause, hint });
+            // Try again later, also to remove the device.
+            true
         });
         if devices.len() != count
             && let Err(cause) = self.save_devices(&devices)

@@ -1,9 +1,10 @@
 //! The file through which the daemon configures its host's gateway. The gateway needs no store, and exits when the file
 //! is gone.
 
-use crate::config::{Config, HostDir};
-use crate::records::WorkloadRecord;
-use pollux_api::spec::Port;
+use crate::host::config::{Config, HostDir};
+use crate::store::records::WorkloadRecord;
+use pollux_api::Spec;
+use pollux_api::spec::{InterfaceAddress, Port};
 use pollux_cluster::{DesiredState, Host};
 use pollux_switch::{Directory, Forward};
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,12 @@ use std::path::PathBuf;
 /// Returns the path of one of the gateway's files.
 pub(super) fn path(dir: &HostDir, file: &str) -> PathBuf {
     dir.path().join("network").join(file)
+}
+
+/// Returns the floating address and its interface's MAC address.
+pub(super) fn floating_interface(spec: &Spec) -> Option<(InterfaceAddress, [u8; 6])> {
+    let (index, net) = spec.nets.iter().enumerate().find(|(_, net)| net.is_floating())?;
+    Some((net.ip?, net.mac(&spec.name, index)))
 }
 
 pub(super) const PLAN_FILE: &str = "plan.json";
@@ -66,7 +73,7 @@ impl Plan {
             for port in ports.iter_mut().filter(|port| port.host.ip().is_unspecified()) {
                 port.host.set_ip(config.network.publish_address.unwrap_or(port.host.ip()));
             }
-            let floating = super::floating_interface(spec).map(|(address, _)| address.ip);
+            let floating = floating_interface(spec).map(|(address, _)| address.ip);
             plan.workloads.insert(
                 spec.name.clone(),
                 Workload {

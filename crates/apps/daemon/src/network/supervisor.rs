@@ -2,11 +2,10 @@
 //!
 //! Like a replica, the gateway outlives the daemon and holds a lock while it runs.
 
-use super::Fault;
 use super::plan::{self, API_SOCKET, PLAN_FILE, Plan};
-use crate::config::HostDir;
+use crate::host::config::HostDir;
 use pollux_api::{Endpoint, Error, GatewayStatus, Request, Response};
-use pollux_cluster::WorkloadName;
+use pollux_cluster::{HostFault, WorkloadName};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, DirBuilder, File};
@@ -44,7 +43,7 @@ pub(super) struct Supervisor {
     started_at: Option<Instant>,
     status_at: Instant,
     misses: u32,
-    pub(super) faults: Vec<Fault>,
+    pub(super) faults: Vec<HostFault>,
 }
 
 impl Supervisor {
@@ -109,7 +108,7 @@ impl Supervisor {
         self.misses += 1;
         if self.misses > MISSES_UNTIL_FAULT {
             let hint = format!("see {}", plan::path(&self.dir, "log").display());
-            self.faults = vec![(None, format!("the gateway is down: {cause}"), hint)];
+            self.faults = vec![HostFault { workload: None, cause: format!("the gateway is down: {cause}"), hint }];
         }
     }
 
@@ -130,20 +129,21 @@ impl Supervisor {
     }
 }
 
-pub(super) fn faults_of(status: GatewayStatus) -> Vec<Fault> {
+pub(super) fn faults_of(status: GatewayStatus) -> Vec<HostFault> {
     let port_hint = "stop the program that has the port, or publish another; hosts on one machine need --publish-address, \
         and ports without an IP address";
-    let ports = status.unpublished.into_iter().map(|(name, cause)| (Some(WorkloadName(name)), cause, port_hint.into()));
-    let links = status.unreachable.into_iter().map(|(host, cause)| {
-        (
-            None,
-            format!("cannot connect to the gateway of {host}: {cause}"),
-            "allow all TCP traffic between the hosts".into(),
-        )
-    });
-    let full = (status.connections >= status.max_connections).then(|| {
+    let mut faults = Vec::new();
+    for (name, cause) in status.unpublished {
+        faults.push(HostFault { workload: Some(WorkloadName(name)), cause, hint: port_hint.into() });
+    }
+    for (host, cause) in status.unreachable {
+        let cause = format!("cannot connect to the gateway of {host}: {cause}");
+        faults.push(HostFault { workload: None, cause, hint: "allow all TCP traffic between the hosts".into() });
+    }
+    if status.connections >= status.max_connections {
         let cause = format!("the gateway has reached its limit of {} connections", status.max_connections);
-        (None, cause, "spread the clients over the hosts, or raise the daemon's limit of open files".into())
-    });
-    ports.chain(links).chain(full).collect()
+        let hint = "spread the clients over the hosts, or raise the daemon's limit of open files".into();
+        faults.push(HostFault { workload: None, cause, hint });
+    }
+    faults
 }

@@ -295,7 +295,7 @@ impl SimCluster {
         let latest = MemoryArbiter::latest_claim(&self.store.arbiter, &workload.0).cloned();
         let generation = Generation(recovery.generation);
         let holder = holder(&recovery.host, recovery.number);
-        assert_eq!(self.store.arbiter.reassign((&workload.0, latest.as_ref()), generation, &holder), Ok(Decision::Won));
+        assert_eq!(self.store.arbiter.reassign(&workload.0, latest.as_ref(), generation, &holder), Ok(Decision::Won));
     }
 
     fn set_aside(&mut self, name: &HostName, workload: &WorkloadName) {

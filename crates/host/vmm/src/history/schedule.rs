@@ -3,8 +3,8 @@
 //! A replica takes its first one soon after it has become the primary, and another after a gap, so that its directory
 //! alone can restore what follows. A child process receives the copy, because it holds a second machine.
 
-use crate::context::HostSettings;
-use crate::snapshot::INDEX_FILE;
+use crate::history::snapshot::INDEX_FILE;
+use crate::host_settings::HostSettings;
 use crate::status::SharedStatus;
 use pollux_api::spec::History;
 use pollux_api::{ProtectionState, Role};

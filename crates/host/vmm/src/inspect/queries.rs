@@ -1,8 +1,8 @@
 //! The sessions of a native workload's observers. They hold no snapshot: each query sees its own instant.
 
-use super::{InspectSession, Reply};
+use super::session::{InspectSession, Reply};
+use crate::machine::GuestProcess;
 use pollux_api::StreamRequest;
-use pollux_native::NativeMachine;
 use std::collections::VecDeque;
 use std::sync::mpsc::TryRecvError;
 
@@ -20,9 +20,9 @@ impl QuerySessions {
     }
 
     /// Advances at most one query. Returns whether more work may be ready.
-    pub(super) fn poll(&mut self, machine: &mut NativeMachine) -> bool {
+    pub(super) fn poll(&mut self, process: &mut dyn GuestProcess) -> bool {
         let Some(query) = self.current.take().or_else(|| self.next_query()) else { return false };
-        match machine.poll_query(&query).zip(self.sessions.back()) {
+        match process.poll_query(&query).zip(self.sessions.back()) {
             Some((response, session)) => _ = session.replies.try_send(Reply::Bytes(Some(response))),
             None => self.current = Some(query),
         }

@@ -1,24 +1,22 @@
 //! The traits that each type of machine implements, and helpers for their implementations.
 
-use crate::context::HostSettings;
 use crate::host_io::SystemIo;
+use crate::host_settings::HostSettings;
 use crate::orbit::Runner;
 use anyhow::{Context, Result};
-use pollux_api::Spec;
+use pollux_api::spec::MachineKind;
+use pollux_api::{Error, ErrorCode, Spec};
 use pollux_io::files::read_and_keep_open;
-use pollux_machine::{CowSnapshot, MachineLayout, MemorySource, RestoreBuilder};
-use pollux_native::runner::RunnerStore;
-use pollux_native::{Image, LogReaders, ProgressProbe};
+use pollux_machine::{CowSnapshot, LogReaders, MachineLayout, MemorySource, RestoreBuilder};
 use pollux_types::{ConsoleId, SlotId};
 use rustix::fs::{FlockOperation, flock};
 use std::any::Any;
 use std::fs::File;
-use std::io::Read;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
-const MAX_BOOT_FILE_BYTES: u64 = 4 << 30;
+pub(super) const MAX_BOOT_FILE_BYTES: u64 = 4 << 30;
 
 /// A machine of any type.
 pub type AnyMachine = Box<dyn HostedMachine>;
@@ -38,33 +36,36 @@ pub trait HostedMachine: CowSnapshot + Any {
         Ok(())
     }
 
-    /// Tells the machine that the receiver of its next snapshot has its boot files, which the snapshot may then omit.
-    fn omit_boot_files_from_next_snapshot(&mut self) {}
-    /// Exchanges what the machine needs beyond the log with the host and the other replicas, between two iterations of
-    /// the replication loop. `readers` is `None` on a backup. Returns whether it has more such work.
-    fn poll_host(&mut self, _io: &mut SystemIo, _readers: Option<LogReaders>) -> bool {
-        false
-    }
-
-    /// Returns the digest of the machine's runner in hexadecimal, if it has one.
-    fn runner(&self) -> Option<String> {
-        None
-    }
-
-    /// Returns the machine if observers query its library OS, instead of reading its memory.
-    fn as_queried(&mut self) -> Option<&mut pollux_native::NativeMachine> {
-        None
-    }
-
+    /// Returns the process in which the guest runs. `None` if the guest runs in the replica's own process.
+    fn guest_process(&mut self) -> Option<&mut dyn GuestProcess>;
     /// Returns whether the guest has requested a reboot, and still has the memory of its last boot.
-    fn is_reboot_pending(&self) -> bool {
-        false
-    }
-
-    /// Returns a probe for stalls, if the guest runs in a process of its own.
-    fn progress_probe(&self) -> Option<ProgressProbe>;
+    fn is_reboot_pending(&self) -> bool;
     /// Logs diagnostics after the machine has exited. Returns its last output, if the machine keeps that itself.
     fn log_exit(&mut self) -> Option<Vec<u8>>;
+}
+
+/// A guest that runs in a process of its own, on a library OS.
+pub trait GuestProcess {
+    /// Returns the digest, in hexadecimal, of the *runner*: the program that contains the library OS.
+    fn runner_digest(&self) -> String;
+    /// Returns a probe with which another thread can detect a stall.
+    fn probe(&self) -> Box<dyn StallProbe>;
+    /// Exchanges what the process needs beyond the log with the host and the other replicas, between two iterations of
+    /// the replication loop. `readers` is `None` on a backup. Returns whether it has more such work.
+    fn poll_host(&mut self, io: &mut SystemIo, readers: Option<LogReaders>) -> bool;
+    /// Starts or continues an observer's encoded query, and returns the untrusted response once it is complete. The
+    /// caller must pass the same query until then.
+    fn poll_query(&mut self, query: &[u8]) -> Option<Vec<u8>>;
+    /// Says that the receiver of the next snapshot has the boot files, which the snapshot may then omit.
+    fn omit_boot_files_from_next_snapshot(&mut self);
+}
+
+/// Samples the progress of a [`GuestProcess`].
+pub trait StallProbe: Send {
+    /// Returns whether the process has been stalled since the previous call. Calls must be at least 100 ms apart.
+    fn poll_stalled(&mut self) -> bool;
+    /// Kills the process. A stalled one would not notice that the replica has exited.
+    fn kill(&self);
 }
 
 /// Creates machines; implemented by each machine type's config.
@@ -130,8 +131,18 @@ impl RestoreBuilder for AnyBuilder {
     }
 }
 
+/// Fails unless machines of this kind are deterministic. `action` is the `VERB OBJECT` of the error.
+pub fn require_replay(kind: MachineKind, action: &str) -> Result<(), Error> {
+    if kind.can_replay() {
+        return Ok(());
+    }
+    let error =
+        Error::new(ErrorCode::Unsupported, format!("cannot {action}: a VM on KVM cannot be replayed or emulated"));
+    Err(error.hint("use `pollux observe`, run a snapshot by its spec.toml, or use a native workload or a RISC-V VM"))
+}
+
 /// Locks a boot file until the process exits, so that `pollux image rm` keeps it for the next start.
-fn keep_locked(file: File) {
+pub(super) fn keep_locked(file: File) {
     static LOCKED: Mutex<Vec<File>> = Mutex::new(Vec::new());
     // Ignore errors: the file system may not support locks.
     let _ = flock(&file, FlockOperation::NonBlockingLockShared);
@@ -143,17 +154,6 @@ pub(super) fn read_boot_file(path: &Path, description: &str) -> Result<Vec<u8>> 
     let (bytes, file) = read_and_keep_open(path, description, MAX_BOOT_FILE_BYTES)?;
     keep_locked(file);
     Ok(bytes)
-}
-
-/// Opens and locks a boot file. One in the daemon's directory or in the user's image cache never changes, and is mapped.
-/// Any other is copied, because its owner may overwrite it while the workload runs.
-pub(super) fn open_boot_image(path: &Path, description: &str) -> Result<Arc<Image>> {
-    let (file, len) = pollux_io::files::open(path, description, MAX_BOOT_FILE_BYTES)?;
-    let stores = [RunnerStore::get().host_dir(), &pollux_image::default_cache()].map(Path::canonicalize);
-    let is_stored = path.canonicalize().is_ok_and(|path| stores.iter().flatten().any(|store| path.starts_with(store)));
-    let image = if is_stored { file.try_clone().and_then(Image::map) } else { Image::copy((&file).take(len)) };
-    keep_locked(file);
-    image.with_context(|| format!("cannot read the {description} {}", path.display()))
 }
 
 /// Returns the message for a snapshot whose `description` has the value `found`, and not that of the specification.

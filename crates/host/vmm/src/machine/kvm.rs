@@ -1,11 +1,12 @@
 //! Creates and hosts the x86-64 virtual machine on KVM.
 
-use super::interface::{AnyBuilder, AnyMachine, HostedMachine, boot_time_ns, read_boot_file};
-use super::vm::{self, Hardware};
-use crate::context::HostSettings;
+use super::hardware::{self, Hardware};
+use super::interface::{AnyBuilder, AnyMachine, GuestProcess, HostedMachine, boot_time_ns, read_boot_file};
+use super::snapshot_file::load_machine;
 use crate::host_io::SystemIo;
+use crate::host_settings::HostSettings;
 use crate::orbit::Runner;
-use crate::{recording, sandbox};
+use crate::sandbox;
 use anyhow::{Context, Result};
 use pollux_api::spec::{OnExit, VmSpec};
 use pollux_api::{Error, ErrorCode, Spec};
@@ -38,7 +39,7 @@ pub(crate) fn is_snapshot(prefix: &[u8]) -> bool {
 
 pub(super) fn boot(vm: &VmSpec, spec: &Spec, hardware: Hardware) -> Result<AnyMachine> {
     if let Some(path) = &vm.snapshot {
-        let machine: KvmMachine = recording::load_machine(path)?;
+        let machine: KvmMachine = load_machine(path)?;
         let Config { ram_bytes, vcpus: cpus, devices, .. } = machine.config().clone();
         hardware.check_snapshot(&Hardware { ram_bytes, cpus, devices }, path, spec)?;
         return Ok(Box::new(machine));
@@ -66,7 +67,7 @@ impl HostedMachine for KvmMachine {
     }
 
     fn nics(&self) -> Vec<(SlotId, [u8; 6])> {
-        vm::nics(&self.config().devices)
+        hardware::nics(&self.config().devices)
     }
 
     fn orbit_runner(&self, _: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)> {
@@ -90,7 +91,7 @@ impl HostedMachine for KvmMachine {
         Self::is_reboot_pending(self)
     }
 
-    fn progress_probe(&self) -> Option<pollux_native::ProgressProbe> {
+    fn guest_process(&mut self) -> Option<&mut dyn GuestProcess> {
         None
     }
 

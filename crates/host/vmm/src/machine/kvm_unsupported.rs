@@ -1,8 +1,8 @@
 //! Replaces `kvm.rs` on hosts that are not x86-64. Every operation fails.
 
+use super::hardware::Hardware;
 use super::interface::{AnyBuilder, AnyMachine};
-use super::vm::Hardware;
-use crate::context::HostSettings;
+use crate::host_settings::HostSettings;
 use anyhow::Result;
 use pollux_api::spec::VmSpec;
 use pollux_api::{Error, ErrorCode, Spec};

@@ -4,20 +4,25 @@
 //! [`HostedMachine`] for its machine, and gets an arm in [`factory`].
 
 pub mod check;
+pub mod engine;
+mod hardware;
 mod interface;
 #[cfg_attr(not(target_arch = "x86_64"), path = "kvm_unsupported.rs")]
-pub(crate) mod kvm;
+mod kvm;
+pub mod load;
 mod native;
 mod orbit;
+pub mod readonly_disks;
 mod riscv;
+pub mod snapshot_file;
 mod vm;
 
-pub use interface::{AnyBuilder, AnyMachine, HostedMachine, MachineFactory};
+pub use interface::{AnyBuilder, AnyMachine, GuestProcess, HostedMachine, MachineFactory, StallProbe, require_replay};
 pub use kvm::check_kvm;
 
 use anyhow::{Context, Result};
-use pollux_api::spec::{DiskMode, Machine, MachineKind};
-use pollux_api::{Error, ErrorCode, Spec};
+use pollux_api::Spec;
+use pollux_api::spec::{DiskMode, Machine};
 use pollux_storage::image::DiskImage;
 use std::os::unix::fs::PermissionsExt;
 use tempfile::TempDir;
@@ -29,16 +34,6 @@ pub fn factory(spec: &Spec) -> &dyn MachineFactory {
         Machine::Native(native) => native,
         Machine::Riscv(vm) | Machine::Kvm(vm) => vm,
     }
-}
-
-/// Fails unless machines of this kind are deterministic. `action` is the `VERB OBJECT` of the error.
-pub fn require_replay(kind: MachineKind, action: &str) -> Result<(), Error> {
-    if kind.can_replay() {
-        return Ok(());
-    }
-    let error =
-        Error::new(ErrorCode::Unsupported, format!("cannot {action}: a VM on KVM cannot be replayed or emulated"));
-    Err(error.hint("use `pollux observe`, run a snapshot by its spec.toml, or use a native workload or a RISC-V VM"))
 }
 
 /// A workload all of whose files are regular files, as [`pollux_api::archive::Archive`] requires.
@@ -53,7 +48,7 @@ pub struct PackedFiles {
 
 /// Locks the disks at the absolute paths in `spec`, packs its directories, and creates the volumes that do not exist.
 pub fn pack_files(spec: &Spec) -> Result<PackedFiles> {
-    crate::snapshot::check_disks(spec)?;
+    snapshot_file::check_disks(spec)?;
     let mut disks = Vec::new();
     for disk in spec.machine.disks() {
         if disk.mode == DiskMode::Replicated && disk.path.is_absolute() && disk.path.exists() {

@@ -1,23 +1,24 @@
 //! [`MachineFactory`] and [`HostedMachine`] for a native workload: an x86-64 program sandboxed on the library OS.
 
 use super::interface::{
-    AnyBuilder, AnyMachine, HostedMachine, MachineFactory, boot_time_ns, open_boot_image, read_boot_file, rng_seed,
-    snapshot_mismatch,
+    AnyBuilder, AnyMachine, GuestProcess, HostedMachine, MAX_BOOT_FILE_BYTES, MachineFactory, StallProbe, boot_time_ns,
+    keep_locked, read_boot_file, rng_seed, snapshot_mismatch,
 };
+use super::snapshot_file::load_machine;
 use crate::host_io::SystemIo;
 use crate::orbit::Runner;
-use crate::recording::load_machine;
 use anyhow::{Context, Result, ensure};
 use pollux_api::Spec;
 use pollux_api::spec::{Console, CpuModel, Native, Secret, Volume};
 use pollux_codec::message::WireMessage;
 use pollux_image::{ImageConfig, rootfs};
 use pollux_libos::{LibosConfig, NicConfig, ORBIT_CONSOLE};
-use pollux_machine::{Machine, MachineLayout, MemorySource, Restore};
-use pollux_native::{EventFds, Image, LogReaders, NativeMachine, ProgressProbe};
+use pollux_machine::{LogReaders, Machine, MachineLayout, MemorySource, Restore};
+use pollux_native::runner::RunnerStore;
+use pollux_native::{EventFds, Image, NativeMachine, ProgressProbe};
 use pollux_storage::volume;
 use pollux_types::{ConsoleId, Input, SlotId};
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -121,6 +122,17 @@ pub(super) fn pack_files(native: &mut Native, directory: &Path) -> Result<()> {
         volume.source = image;
     }
     Ok(())
+}
+
+/// Opens and locks a boot file. One in the daemon's directory or in the user's image cache never changes, and is mapped.
+/// Any other is copied, because its owner may overwrite it while the workload runs.
+fn open_boot_image(path: &Path, description: &str) -> Result<Arc<Image>> {
+    let (file, len) = pollux_io::files::open(path, description, MAX_BOOT_FILE_BYTES)?;
+    let stores = [RunnerStore::get().host_dir(), &pollux_image::default_cache()].map(Path::canonicalize);
+    let is_stored = path.canonicalize().is_ok_and(|path| stores.iter().flatten().any(|store| path.starts_with(store)));
+    let image = if is_stored { file.try_clone().and_then(Image::map) } else { Image::copy((&file).take(len)) };
+    keep_locked(file);
+    image.with_context(|| format!("cannot read the {description} {}", path.display()))
 }
 
 fn write_private_file(path: PathBuf, bytes: &[u8]) -> Result<PathBuf> {
@@ -294,32 +306,12 @@ impl HostedMachine for NativeMachine {
             .then(|| (ORBIT_CONSOLE, super::orbit::native_runner(spec.machine.disks())))
     }
 
-    fn omit_boot_files_from_next_snapshot(&mut self) {
-        self.omit_root_from_next_snapshot();
-    }
-
-    fn poll_host(&mut self, io: &mut SystemIo, readers: Option<LogReaders>) -> bool {
-        readers.into_iter().for_each(|readers| self.set_log_readers(readers));
-        self.watch_events(|| {
-            let fds = io.event_fds();
-            EventFds { control: Box::new(fds.control), nic: Box::new(fds.nic) }
-        });
-        while let Some(reply) = io.take_machine_reply() {
-            self.receive_reply(&reply);
-        }
-        self.take_reply().map(|bytes| io.send_to_all(&WireMessage::MachineReply { bytes })).is_some()
-    }
-
-    fn runner(&self) -> Option<String> {
-        Some(Self::runner(self).to_string())
-    }
-
-    fn as_queried(&mut self) -> Option<&mut Self> {
+    fn guest_process(&mut self) -> Option<&mut dyn GuestProcess> {
         Some(self)
     }
 
-    fn progress_probe(&self) -> Option<ProgressProbe> {
-        Some(Self::progress_probe(self))
+    fn is_reboot_pending(&self) -> bool {
+        false
     }
 
     fn log_exit(&mut self) -> Option<Vec<u8>> {
@@ -330,6 +322,50 @@ impl HostedMachine for NativeMachine {
         }
         self.unsupported_features().iter().for_each(|feature| tracing::warn!("{feature}"));
         Some(self.recent_output())
+    }
+}
+
+impl GuestProcess for NativeMachine {
+    fn runner_digest(&self) -> String {
+        self.runner().to_string()
+    }
+
+    fn probe(&self) -> Box<dyn StallProbe> {
+        Box::new(self.progress_probe())
+    }
+
+    fn poll_host(&mut self, io: &mut SystemIo, readers: Option<LogReaders>) -> bool {
+        if let Some(readers) = readers {
+            self.set_log_readers(readers);
+        }
+        self.watch_events(|| {
+            let fds = io.event_fds();
+            EventFds { control: Box::new(fds.control), nic: Box::new(fds.nic) }
+        });
+        while let Some(reply) = io.take_machine_reply() {
+            self.receive_reply(&reply);
+        }
+        let Some(bytes) = self.take_reply() else { return false };
+        io.send_to_all(&WireMessage::MachineReply { bytes });
+        true
+    }
+
+    fn poll_query(&mut self, query: &[u8]) -> Option<Vec<u8>> {
+        Self::poll_query(self, query)
+    }
+
+    fn omit_boot_files_from_next_snapshot(&mut self) {
+        self.omit_root_from_next_snapshot();
+    }
+}
+
+impl StallProbe for ProgressProbe {
+    fn poll_stalled(&mut self) -> bool {
+        Self::poll_stalled(self)
+    }
+
+    fn kill(&self) {
+        Self::kill(self);
     }
 }
 

@@ -3,14 +3,15 @@
 //! `crate::orbit` decides when to fork, and `pollux_replay::orbit` runs the task.
 
 use super::interface::AnyMachine;
-use crate::engine;
+use crate::machine::engine;
+use crate::machine::readonly_disks::ReadOnlyDisks;
 use crate::orbit::{Job, Runner, Turn};
-use crate::readonly_disks::ReadOnlyDisks;
 use crate::sandbox::{self, SandboxScope};
 use anyhow::{Context, Result, anyhow};
 use pollux_api::spec::{Disk, VmSpec};
 use pollux_libos::ORBIT_CONSOLE;
 use pollux_machine::{CowSnapshot, TrackChanges};
+use pollux_native::NativeMachine;
 use pollux_replay::isolated::IsolatedVm;
 use pollux_replay::orbit;
 use pollux_riscv::{Boot, Config, RiscvMachine};
@@ -34,7 +35,8 @@ pub(super) fn riscv_runner(port: ConsoleId, riscv: VmSpec) -> Runner<AnyMachine>
 /// The task runs in a sandboxed worker, which is killed with the forked child.
 pub(super) fn native_runner(disks: Vec<Disk>) -> Runner<AnyMachine> {
     Box::new(move |machine| {
-        let source = machine.as_queried().ok_or(std::io::ErrorKind::Unsupported)?.pause_for_fork()?;
+        let native = (&mut **machine as &mut dyn Any).downcast_mut::<NativeMachine>();
+        let source = native.ok_or(std::io::ErrorKind::Unsupported)?.pause_for_fork()?;
         let (kept_fds, disks) = (source.fds(), disks.clone());
         let run = move |turn: Turn<'_>| {
             let start = source.copy()?;

@@ -1,10 +1,10 @@
 //! Creates and hosts the RISC-V virtual machine.
 
-use super::interface::{AnyBuilder, AnyMachine, HostedMachine, boot_time_ns, read_boot_file, rng_seed};
-use super::vm::{self, Hardware};
-use crate::engine;
+use super::hardware::{self, Hardware};
+use super::interface::{AnyBuilder, AnyMachine, GuestProcess, HostedMachine, boot_time_ns, read_boot_file, rng_seed};
+use super::load::load_snapshot;
+use crate::machine::engine;
 use crate::orbit::Runner;
-use crate::recording;
 use anyhow::{Result, anyhow, bail, ensure};
 use pollux_api::Spec;
 use pollux_api::spec::{Engine, Machine as MachineSpec, OnExit, VmSpec};
@@ -63,7 +63,7 @@ fn cold_boot(riscv: &VmSpec, config: &Config) -> Result<RiscvMachine> {
 
 /// Restores the machine from a snapshot, with fresh entropy. Fails if the specification describes a different machine.
 fn restore(path: &Path, spec: &Spec, expected: &Hardware) -> Result<RiscvMachine> {
-    let mut riscv_machine = recording::load_snapshot(path)?;
+    let mut riscv_machine = load_snapshot(path)?;
     let found = riscv_machine.config();
     expected.check_snapshot(
         &Hardware { ram_bytes: found.ram_bytes, cpus: found.harts, devices: found.devices.clone() },
@@ -95,7 +95,7 @@ impl HostedMachine for RiscvMachine {
     }
 
     fn nics(&self) -> Vec<(SlotId, [u8; 6])> {
-        vm::nics(&self.config().devices)
+        hardware::nics(&self.config().devices)
     }
 
     fn orbit_runner(&self, spec: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)> {
@@ -110,7 +110,7 @@ impl HostedMachine for RiscvMachine {
         Self::is_reboot_pending(self)
     }
 
-    fn progress_probe(&self) -> Option<pollux_native::ProgressProbe> {
+    fn guest_process(&mut self) -> Option<&mut dyn GuestProcess> {
         None
     }
 

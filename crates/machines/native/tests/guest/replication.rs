@@ -1,8 +1,9 @@
 //! Runs programs that compute without syscalls on a primary, and replays its log on a backup.
 
 use super::{END, compile, create_machine, digest, run};
+use pollux_machine::LogReaders;
 use pollux_machine::{CowSnapshot, HeapMemory, Machine, Preempt, Restore, RestoreBuilder, StopReason};
-use pollux_native::{LogReaders, NativeMachine};
+use pollux_native::NativeMachine;
 use pollux_types::{ClockRate, Icount, Input, Output, VirtTime};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};

@@ -1,0 +1,10 @@
+//! This host: its configuration, its state directory, its replica processes, and its connections to other daemons.
+
+pub(crate) mod cleanup;
+pub(crate) mod config;
+pub(crate) mod facts;
+pub(crate) mod files;
+pub(crate) mod images;
+pub(crate) mod members;
+pub(crate) mod process;
+pub(crate) mod remote;

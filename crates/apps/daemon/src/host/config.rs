@@ -1,0 +1,185 @@
+//! The daemon's configuration, and the layout of its state directory:
+//!
+//! ```text
+//!  host.json     the host's name, address and store
+//!  record.key    the key with which specifications are encrypted in the store
+//!  store.json    what this host has last written to the store
+//!  api.json      where and how the HTTP API is served on TCP
+//!  audit.log     the requests that would change something
+//!  trust/        the host's key and its known peers
+//!  vms/NAME/     a workload's files and log, and the lock that its replica holds
+//!  set-aside/    copies of disks that were replaced by a recovery, or kept by `pollux rm`
+//!  network/      the gateway's plan, sockets and log
+//!  run/          the sockets of the replicas
+//!  daemon.sock   the socket of the daemon
+//! ```
+
+use crate::store::record_key::RecordKey;
+use pollux_api::spec::InterfaceAddress;
+use pollux_api::{ByteSize, paths};
+use pollux_cluster::{HostName, WorkloadName};
+use pollux_io::net::Uplink;
+use pollux_trust::{Policy, Trust};
+use serde::{Deserialize, Serialize};
+use std::fs::DirBuilder;
+use std::io;
+use std::net::IpAddr;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+/// Maximum length of the state directory's path. A socket path has at most 107 bytes, and must also fit a workload's
+/// name.
+const MAX_PATH_BYTES: usize = 60;
+
+/// A file system with less free space counts as full.
+const MIN_FREE_BYTES: u64 = 16 << 20;
+/// One with less free space, in percent, counts as nearly full.
+const MIN_FREE_PERCENT: u64 = 10;
+
+/// The size and the free space of a file system.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Space {
+    pub(crate) free: ByteSize,
+    total: ByteSize,
+}
+
+impl Space {
+    pub(crate) fn is_full(self) -> bool {
+        self.free.0 < MIN_FREE_BYTES
+    }
+
+    pub(crate) fn is_nearly_full(self) -> bool {
+        self.free.0 < self.total.0 / 100 * MIN_FREE_PERCENT
+    }
+}
+
+/// The content of `host.json`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Config {
+    /// This host's name in its cluster.
+    pub name: HostName,
+    /// `IP:PORT` of the daemon. Backups listen on the same IP address.
+    pub address: String,
+    /// The URL of the cluster's shared store.
+    pub store: String,
+    /// The failure domain. The replicas of a workload never share one.
+    pub rack: Option<String>,
+    /// Memory for workloads. The default is 90 % of the host's.
+    pub memory_bytes: Option<u64>,
+    #[serde(default)]
+    pub network: NetworkConfig,
+}
+
+/// The network part of `host.json`. No other host can change it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NetworkConfig {
+    /// The address of this host's gateway on the cluster network.
+    pub gateway: Option<InterfaceAddress>,
+    /// Where ports are published whose specification names no IP address.
+    pub publish_address: Option<IpAddr>,
+    /// The device for floating addresses, as the text of an [`Uplink`].
+    pub uplink: Option<String>,
+    /// The program that a primary with a floating address runs at its start and after a takeover.
+    pub address_hook: Option<PathBuf>,
+}
+
+impl NetworkConfig {
+    pub(crate) fn uplink(&self) -> Result<Option<Uplink>, String> {
+        self.uplink.as_deref().map(str::parse).transpose()
+    }
+}
+
+/// The state directory of a host.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct HostDir(pub PathBuf);
+
+impl HostDir {
+    /// The path of the directory.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// Creates the directory and its subdirectories with mode 0700.
+    pub fn create(&self) -> io::Result<()> {
+        if self.0.as_os_str().len() > MAX_PATH_BYTES {
+            let cause = format!("{} is longer than {MAX_PATH_BYTES} bytes", self.0.display());
+            return Err(io::Error::new(io::ErrorKind::InvalidFilename, cause));
+        }
+        let directories = [paths::host_run_dir(&self.0), self.0.join("vms")];
+        directories.iter().try_for_each(|path| DirBuilder::new().recursive(true).mode(0o700).create(path))
+    }
+
+    /// The configuration; `None` if the host is in no cluster.
+    pub fn read_config(&self) -> io::Result<Option<Config>> {
+        match std::fs::read(self.0.join("host.json")) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => Ok(Some(serde_json::from_slice(&read?)?)),
+        }
+    }
+
+    /// Replaces the configuration, or removes it.
+    pub fn set_config(&self, config: Option<&Config>) -> io::Result<()> {
+        let path = self.0.join("host.json");
+        match config {
+            Some(config) => pollux_fs::replace(&path, 0o600, &serde_json::to_vec_pretty(config)?),
+            None => std::fs::remove_file(path),
+        }
+    }
+
+    /// The cluster's key for the workloads' records.
+    pub fn record_key(&self) -> io::Result<RecordKey> {
+        let path = self.0.join("record.key");
+        let key =
+            std::fs::read(&path).and_then(|bytes| bytes.try_into().map_err(|_| io::ErrorKind::InvalidData.into()));
+        key.map(RecordKey).map_err(|error| {
+            let hint = "copy the file from another host of the cluster";
+            io::Error::new(error.kind(), format!("cannot read {}: {error}\nhint: {hint}", path.display()))
+        })
+    }
+
+    /// Replaces the cluster's key for the workloads' records.
+    pub fn set_record_key(&self, key: RecordKey) -> io::Result<()> {
+        pollux_fs::replace(&self.0.join("record.key"), 0o600, &key.0)
+    }
+
+    /// The space of the directory's file system.
+    pub(crate) fn space(&self) -> io::Result<Space> {
+        let stat = rustix::fs::statvfs(&self.0)?;
+        let free = ByteSize(stat.f_bavail.saturating_mul(stat.f_frsize));
+        let total = ByteSize(stat.f_blocks.saturating_mul(stat.f_frsize));
+        Ok(Space { free, total })
+    }
+
+    /// The host's key and known peers.
+    #[must_use]
+    pub fn trust(&self) -> Trust {
+        Trust::at(self.0.join("trust"))
+    }
+
+    /// Returns the policy for authenticating TCP connections. It also applies on loopback.
+    #[must_use]
+    pub fn auth_policy(&self) -> Policy {
+        Policy::new(Some(self.trust().directory().into()))
+    }
+
+    /// The directory of a workload's files.
+    #[must_use]
+    pub fn workload_dir(&self, name: &str) -> PathBuf {
+        self.0.join("vms").join(name)
+    }
+
+    /// Creates a temporary directory for the files of a new workload. The daemon's next start removes leftovers.
+    pub(crate) fn create_staging_dir(&self) -> io::Result<tempfile::TempDir> {
+        DirBuilder::new().recursive(true).mode(0o700).create(self.0.join("staging"))?;
+        tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o700)).tempdir_in(self.0.join("staging"))
+    }
+
+    /// The workloads that have a directory on this host.
+    pub(crate) fn list_workloads(&self) -> io::Result<Vec<WorkloadName>> {
+        let entries = std::fs::read_dir(self.0.join("vms"))?;
+        let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+        Ok(names.filter(|name| pollux_arbiter::validate_name(name).is_ok()).map(WorkloadName).collect())
+    }
+}

@@ -1,0 +1,286 @@
+//! The files in a workload's directory: its disks and their labels, its boot files, and the output of earlier runs.
+//!
+//! Invariant: disks are deleted only at an operator's request. In every other case they are *set aside*: moved to a
+//! directory of their own, which only `pollux volume rm` deletes.
+
+use crate::host::cleanup::warn_unless_missing;
+use crate::host::config::HostDir;
+use crate::host::process::{ReplicaProcess, run_log_name};
+use crate::host::remote;
+use crate::store::records::{self, WorkloadRecord};
+use pollux_api::archive::copy_with_digest;
+use pollux_api::{Error, Request, Response};
+use pollux_cluster::{DiskCopy, SetAsideCopy, WorkloadName};
+use pollux_storage::label;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufReader, Read};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+/// The host's own copy of the workload's record, from which a restored store is repaired.
+const RECORD_FILE: &str = "record.json";
+/// Exists while the disks may have a generation that a restored store does not know.
+const RESTORE_MARKER: &str = "predates-restore";
+/// Describes the disks in a directory that was set aside.
+const COPY_FILE: &str = "copy.json";
+/// How many copies that were set aside a host reports.
+const MAX_REPORTED_COPIES: usize = 200;
+/// A log file is rotated at this size. One old file is kept.
+const MAX_LOG_BYTES: u64 = 8 << 20;
+
+/// Copies a large log to `NAME.1`, and empties it. Its writer must have opened it for appending.
+pub(crate) fn rotate_log(path: &Path) {
+    if path.metadata().is_ok_and(|metadata| metadata.len() > MAX_LOG_BYTES) {
+        // The log is emptied even if the copy fails, because the disk may be full.
+        warn_unless_missing("copy", path, fs::copy(path, path.with_extension("1")).map(drop));
+        warn_unless_missing("empty", path, File::options().write(true).truncate(true).open(path).map(drop));
+    }
+}
+
+impl WorkloadRecord {
+    /// The files that every host with the workload's directory keeps, apart from the disks, with their sizes.
+    pub(crate) fn shared_files(&self) -> Vec<(PathBuf, u64)> {
+        let boot_files = self.spec.machine.boot_files().into_iter();
+        let logs =
+            self.state.runs.iter().filter_map(|run| Some((run_log_name(run.number).into(), run.exit?.log_bytes)));
+        let boot_files = boot_files.filter_map(|file| Some((file.into(), *self.files.get(file)?)));
+        boot_files.chain(logs.filter(|(_, bytes)| *bytes > 0)).collect()
+    }
+}
+
+impl ReplicaProcess {
+    /// The host's own copy of the record that the directory belongs to.
+    pub(crate) fn saved_record(&self) -> Option<WorkloadRecord> {
+        self.read_json(RECORD_FILE)
+    }
+
+    /// Whether the directory belongs to the record with this `id`.
+    pub(crate) fn belongs_to(&self, id: u64) -> bool {
+        self.saved_record().is_some_and(|record| record.id == id)
+    }
+
+    /// Replaces the host's copy of the record, and removes the boot files that only the old one names.
+    pub(crate) fn save_record(&self, record: &WorkloadRecord) -> io::Result<()> {
+        let old = self.saved_record().unwrap_or_default();
+        self.write_json(RECORD_FILE, record)?;
+        let unused = old.digests.keys().filter(|file| !record.files.contains_key(*file));
+        for file in unused.filter_map(|file| file.file_name()) {
+            let path = self.directory().join(file);
+            warn_unless_missing("remove", &path, fs::remove_file(&path));
+        }
+        Ok(())
+    }
+
+    /// Removes the output of the runs that the record no longer lists.
+    pub(crate) fn remove_old_run_logs(&self, record: &WorkloadRecord) {
+        let oldest = record.state.runs.first().map_or(0, |run| run.number);
+        for entry in fs::read_dir(self.directory()).into_iter().flatten().flatten() {
+            let number = |name: &str| name.strip_prefix("run-")?.strip_suffix(".log")?.parse::<u64>().ok();
+            if entry.file_name().to_str().and_then(number).is_some_and(|number| number < oldest) {
+                warn_unless_missing("remove", &entry.path(), fs::remove_file(entry.path()));
+            }
+        }
+    }
+
+    /// Makes the directory belong to `record`. A new directory gets the files in `staged`. The directory of an earlier
+    /// workload is set aside, because it may hold the only copy of a disk.
+    pub(crate) fn prepare_directory(
+        &self,
+        dir: &HostDir,
+        record: &WorkloadRecord,
+        staged: Option<&Path>,
+    ) -> io::Result<()> {
+        if self.belongs_to(record.id) {
+            return Ok(());
+        }
+        if !self.is_dead() {
+            return Err(io::Error::other("a replica of an earlier workload with this name is still running"));
+        }
+        let empty = dir.create_staging_dir()?;
+        let staged = staged.unwrap_or(empty.path());
+        pollux_fs::replace(&staged.join(RECORD_FILE), 0o600, &serde_json::to_vec(record)?)?;
+        if self.directory().exists() {
+            let copy = self.saved_record().and_then(|old| self.read_copy(&old, true)).unwrap_or_default();
+            self.write_json(COPY_FILE, &copy)?;
+            let target = dir.new_set_aside_path(self.name())?;
+            tracing::warn!(directory = %target.display(), "keeping the files of an earlier workload");
+            fs::rename(self.directory(), &target)?;
+            pollux_fs::sync_parent(&target)?;
+        }
+        fs::rename(staged, self.directory())?;
+        pollux_fs::sync_parent(self.directory())
+    }
+
+    /// Reads the labels of the disks. Returns `None` if the workload has no data, or if a disk is missing.
+    pub(crate) fn read_copy(&self, record: &WorkloadRecord, is_dead: bool) -> Option<DiskCopy> {
+        let predates_restore = self.directory().join(RESTORE_MARKER).exists();
+        let read = |file: PathBuf| {
+            let path = self.directory().join(&file);
+            let modified =
+                path.metadata().ok().filter(|_| record.has_file(self.directory(), &file))?.modified().ok()?;
+            let written_ms = modified.duration_since(SystemTime::UNIX_EPOCH).ok().map(|since| since.as_millis() as u64);
+            let (generation, is_from_primary, is_incomplete) = match label::read(&path) {
+                Ok(Some(label)) => (label.generation, label.primary, label.unfinished),
+                // A backup creates an empty image before it labels it.
+                _ => (0, false, self.was_backup()),
+            };
+            Some(DiskCopy {
+                generation,
+                is_from_primary,
+                is_incomplete,
+                predates_restore,
+                written_ms: written_ms.filter(|_| is_dead),
+            })
+        };
+        let copies = records::data_files(&record.spec).into_iter().map(read).collect::<Option<Vec<_>>>()?;
+        copies.into_iter().reduce(|a, b| DiskCopy {
+            generation: a.generation.min(b.generation),
+            is_from_primary: a.is_from_primary && b.is_from_primary,
+            is_incomplete: a.is_incomplete || b.is_incomplete,
+            written_ms: a.written_ms.max(b.written_ms),
+            ..a
+        })
+    }
+
+    /// Records that the disks may lack the last writes of their generation, so that no cold start uses them.
+    pub(crate) fn label_as_backup(&self) -> Result<(), Error> {
+        for file in self.saved_record().iter().flat_map(|record| records::data_files(&record.spec)) {
+            let image = self.directory().join(file);
+            if let Ok(Some(mut label)) = label::read(&image) {
+                label.primary = false;
+                label::write(&image, &label).map_err(|error| Error::from_chain(&error))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records whether the disks may have a generation that the store does not know.
+    pub(crate) fn set_predates_restore(&self, predates_restore: bool) -> io::Result<()> {
+        let path = self.directory().join(RESTORE_MARKER);
+        if predates_restore {
+            pollux_fs::replace(&path, 0o600, b"")?;
+        } else if path.exists() {
+            fs::remove_file(&path)?;
+            pollux_fs::sync_parent(&path)?;
+        }
+        Ok(())
+    }
+
+    /// Sets the disks aside with their labels, unless they are an incomplete clone. Returns their new directory.
+    pub(crate) fn set_aside(&self, dir: &HostDir, record: &WorkloadRecord) -> io::Result<Option<PathBuf>> {
+        let (files, copy) = (records::data_files(&record.spec), self.read_copy(record, true));
+        let images: Vec<_> = files.iter().filter(|file| self.directory().join(file).exists()).collect();
+        if images.is_empty() || copy.is_some_and(|copy| copy.is_incomplete && !copy.is_from_primary) {
+            return Ok(None);
+        }
+        let target = dir.new_set_aside_path(self.name())?;
+        DirBuilder::new().mode(0o700).create(&target)?;
+        pollux_fs::sync_parent(&target)?;
+        pollux_fs::replace(&target.join(COPY_FILE), 0o600, &serde_json::to_vec(&copy.unwrap_or_default())?)?;
+        for entry in fs::read_dir(self.directory())? {
+            let name = entry?.file_name();
+            // The label and the dirty map have the image's name with a suffix.
+            if images.iter().any(|image| name.as_encoded_bytes().starts_with(image.as_os_str().as_encoded_bytes())) {
+                fs::rename(self.directory().join(&name), target.join(&name))?;
+            }
+        }
+        pollux_fs::sync_parent(&target.join(COPY_FILE))?;
+        self.set_predates_restore(false)?;
+        Ok(Some(target))
+    }
+}
+
+impl HostDir {
+    /// Returns the unused path `set-aside/NAME@TIME`.
+    fn new_set_aside_path(&self, name: &WorkloadName) -> io::Result<PathBuf> {
+        DirBuilder::new().recursive(true).mode(0o700).create(self.path().join("set-aside"))?;
+        Ok(self.set_aside_path(name, records::now_ms()))
+    }
+
+    pub(crate) fn set_aside_path(&self, name: &WorkloadName, time_ms: u64) -> PathBuf {
+        self.path().join(format!("set-aside/{name}@{time_ms}"))
+    }
+
+    /// The newest copies that were set aside.
+    pub(crate) fn list_set_aside(&self) -> Vec<SetAsideCopy> {
+        let read = |path: PathBuf| {
+            let (workload, time) = path.file_name()?.to_str()?.split_once('@')?;
+            let copy = serde_json::from_slice(&fs::read(path.join(COPY_FILE)).ok()?).ok()?;
+            let (workload, directory) = (WorkloadName(workload.into()), path.display().to_string());
+            Some((time.parse::<u64>().ok()?, SetAsideCopy { workload, directory, copy }))
+        };
+        let entries = fs::read_dir(self.path().join("set-aside")).into_iter().flatten().flatten();
+        let mut copies: Vec<_> = entries.filter_map(|entry| read(entry.path())).collect();
+        copies.sort_by(|(a, a_copy), (b, b_copy)| (b, &b_copy.directory).cmp(&(a, &a_copy.directory)));
+        copies.into_iter().take(MAX_REPORTED_COPIES).map(|(_, copy)| copy).collect()
+    }
+}
+
+/// Requests a shared file of `bytes` bytes from the daemon at `from`, and returns a reader for it.
+pub(crate) fn request(
+    dir: &HostDir,
+    from: &str,
+    name: &WorkloadName,
+    file: &Path,
+    bytes: u64,
+) -> io::Result<impl Read + use<>> {
+    let request = Request::File { name: name.0.clone(), file: file.to_string_lossy().into_owned() };
+    let mut reader = BufReader::new(remote::send(dir, from, &request)?);
+    if remote::receive(&mut reader)? != (Response::File { bytes }) {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("the file on {from} has another size")));
+    }
+    Ok(reader.take(bytes))
+}
+
+/// Copies a shared file from the first of the daemons at `sources` that has it with this `digest`, if one is given. A
+/// partial file is never visible.
+pub(crate) fn fetch(
+    dir: &HostDir,
+    sources: &[String],
+    name: &WorkloadName,
+    file: &Path,
+    bytes: u64,
+    digest: Option<&str>,
+) -> io::Result<()> {
+    let mut result = Err(io::Error::other("no other host is up"));
+    for from in sources {
+        result = request(dir, from, name, file, bytes).and_then(|reader| {
+            pollux_fs::replace_with(&dir.replica(name).directory().join(file), 0o600, |copy| {
+                let found = copy_with_digest(reader, &mut *copy)?;
+                let is_intact = copy.metadata()?.len() == bytes && digest.is_none_or(|digest| digest == found);
+                if !is_intact {
+                    return Err(io::Error::other(format!("the file from {from} is damaged")));
+                }
+                if digest.is_some() {
+                    crate::host::images::mark_verified(copy);
+                }
+                Ok(())
+            })
+        });
+        if result.is_ok() {
+            break;
+        }
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct InterruptedOnce(bool);
+
+    impl Read for InterruptedOnce {
+        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+            if std::mem::take(&mut self.0) { Err(io::ErrorKind::Interrupted.into()) } else { Ok(0) }
+        }
+    }
+
+    #[test]
+    fn copy_continues_after_a_partial_tls_record() {
+        let mut copy = Vec::new();
+        let digest = copy_with_digest(b"ima".chain(InterruptedOnce(true)).chain(&b"ge"[..]), &mut copy).unwrap();
+        assert_eq!((&copy[..], digest), (&b"image"[..], copy_with_digest(&b"image"[..], io::sink()).unwrap()));
+    }
+}

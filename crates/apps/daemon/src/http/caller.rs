@@ -1,0 +1,54 @@
+//! The sender of a request, and what it may do.
+
+use super::App;
+use pollux_api::{Error, ErrorCode, TokenInfo, TokenRole};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::OwnedSemaphorePermit;
+
+/// How often an open stream checks that its token is still valid.
+const REVOCATION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The other end of a connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Peer {
+    /// A process with this user ID. The permissions of the state directory have admitted it.
+    Unix(u32),
+    Tcp(SocketAddr),
+}
+
+/// Counts a connection against its listener's limit for as long as any clone exists.
+pub(super) type ConnectionPermit = Arc<OwnedSemaphorePermit>;
+
+/// The authenticated sender of a request.
+#[derive(Clone, Debug)]
+pub(super) struct Caller {
+    pub(super) peer: Peer,
+    /// The token and its digest; `None` on the Unix socket.
+    pub(super) token: Option<(TokenInfo, Vec<u8>)>,
+}
+
+impl Caller {
+    pub(super) fn is_admin(&self) -> bool {
+        self.token.as_ref().is_none_or(|(token, _)| token.role == TokenRole::Admin)
+    }
+
+    /// Fails unless the request came through the Unix socket.
+    pub(super) fn require_local(&self) -> Result<(), Error> {
+        let refused = || denied("only the daemon's Unix socket serves it").hint("run the command on that host");
+        if self.token.is_none() { Ok(()) } else { Err(refused()) }
+    }
+
+    /// Completes when the caller's token has been revoked.
+    pub(super) async fn revoked(self, app: App) {
+        let Some((_, digest)) = &self.token else { return std::future::pending().await };
+        while app.handler().shared.find_token(digest).is_some() {
+            tokio::time::sleep(REVOCATION_INTERVAL).await;
+        }
+    }
+}
+
+pub(super) fn denied(cause: &str) -> Error {
+    Error::new(ErrorCode::PermissionDenied, format!("cannot serve the request: {cause}"))
+}

@@ -1,0 +1,305 @@
+//! What the daemon knows about each workload that has a directory on this host. It is refreshed when a watch reports a
+//! change, when the workload's record changes, and twice a minute.
+
+use crate::host::config::HostDir;
+use crate::host::files;
+use crate::host::process::ReplicaProcess;
+use crate::reconcile::Daemon;
+use crate::reconcile::health::HealthMonitor;
+use crate::reconcile::watch::ReplicaWatch;
+use crate::store::records::{self, Store, WorkloadRecord, store_unavailable};
+use crate::store::replica_id::ReplicaId;
+use pollux_api::{Error, ProtectionState, ReplicaRequest, ReplicaStatus};
+use pollux_cluster::{DesiredState, RECORD_FORMAT, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
+use pollux_types::Generation;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+/// How long to wait after no host could supply a file.
+const FETCH_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A process that could not be started.
+#[derive(Clone, Debug)]
+pub(crate) struct StartFailure {
+    pub(crate) number: u64,
+    pub(crate) cause: String,
+}
+
+/// The result of comparing a primary's claim with the store.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClaimCheck {
+    number: u64,
+    generation: u64,
+    pub(crate) fault: Option<ReplicaFault>,
+}
+
+impl ClaimCheck {
+    /// Whether the check was made for process `number` as the primary of `generation`.
+    pub(crate) fn applies_to(&self, number: u64, generation: u64) -> bool {
+        self.number == number && self.generation == generation
+    }
+}
+
+/// Process `number` has received the settings of the record with the change time `changed_ms`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct AppliedSettings {
+    number: u64,
+    changed_ms: u64,
+}
+
+/// One workload on this host.
+#[derive(Debug, Default)]
+pub(crate) struct LocalReplica {
+    /// The host's own copy of the record that the directory belongs to.
+    pub(crate) saved: Option<WorkloadRecord>,
+    pub(crate) report: ReplicaReport,
+    pub(crate) status: Option<ReplicaStatus>,
+    /// The last start that has failed. It is not on disk, because the disk may be full.
+    pub(crate) start_failure: Option<StartFailure>,
+    pub(crate) claim_check: Option<ClaimCheck>,
+    applied: Option<AppliedSettings>,
+    missing_files: Vec<(PathBuf, u64)>,
+    fetch: Option<(JoinHandle<()>, Instant)>,
+    /// Set once no host could supply a boot file, until this host has them all.
+    has_fetch_failed: Arc<AtomicBool>,
+    watch: Option<ReplicaWatch>,
+    health: Option<HealthMonitor>,
+}
+
+impl LocalReplica {
+    /// Whether the last observation may be out of date although no watch will say so.
+    pub(crate) fn needs_observation(&self) -> bool {
+        let is_watched = self.watch.as_ref().is_some_and(|watch| !watch.is_finished());
+        let has_responded = self.watch.as_ref().is_some_and(ReplicaWatch::is_connected);
+        self.report.state.has_process() && (!is_watched || has_responded && self.status.is_none())
+    }
+
+    /// Reads the directory and asks the process. `record` is the store's.
+    fn observe(&mut self, dir: &HostDir, process: &ReplicaProcess, record: Option<&WorkloadRecord>) {
+        self.saved = process.saved_record();
+        (self.report, self.status) = process.observe();
+        let is_dead = !self.report.state.has_process();
+        if let Some(failure) = &self.start_failure
+            && is_dead
+            && failure.number >= self.report.number
+        {
+            self.report.number = failure.number;
+            self.report.state = ReplicaState::Failed { cause: failure.cause.clone() };
+            self.report.exit = None;
+        }
+        files::rotate_log(&process.directory().join("log"));
+        self.report.copy = self.saved.as_ref().and_then(|saved| process.read_copy(saved, is_dead));
+        let has_data = self.saved.as_ref().is_some_and(|saved| !records::data_files(&saved.spec).is_empty());
+        let uses_disks = matches!(self.report.state, ReplicaState::Primary { .. } | ReplicaState::Backup { .. });
+        if has_data && uses_disks && self.report.copy.is_none() {
+            self.report.faults.push(ReplicaFault::DiskMissing);
+        }
+        let Some((record, saved)) = record.zip(self.saved.as_ref()).filter(|(record, saved)| record.id == saved.id)
+        else {
+            return self.missing_files.clear();
+        };
+        if record.state.changed_ms > saved.state.changed_ms {
+            match process.save_record(record) {
+                Ok(()) => self.saved = Some(record.clone()),
+                Err(error) => tracing::warn!(workload = %process.name(), %error, "cannot save a copy of the record"),
+            }
+        }
+        process.remove_old_run_logs(record);
+        dir.add_images(record, process.directory());
+        self.missing_files = record.shared_files();
+        self.missing_files
+            .retain(|(file, bytes)| !process.directory().join(file).metadata().is_ok_and(|own| own.len() == *bytes));
+        // Only the first start, on the host that has created the workload, uses a snapshot.
+        self.missing_files.retain(|(file, _)| record.spec.machine.snapshot() != Some(file));
+        self.report.lacks_boot_files = self.missing_files.iter().any(|(file, _)| record.files.contains_key(file));
+        let has_failed = self.has_fetch_failed.fetch_and(self.report.lacks_boot_files, Ordering::AcqRel);
+        self.report.is_fetching = self.report.lacks_boot_files && !has_failed;
+    }
+}
+
+/// Returns what is wrong with the claim by which process `own` is the primary of `generation`.
+fn claim_fault(
+    store: &mut impl Store,
+    name: &WorkloadName,
+    own: &ReplicaId,
+    generation: Generation,
+) -> Result<Option<ReplicaFault>, Error> {
+    let is_own = |claim: &pollux_arbiter::Claim| ReplicaId::from_claim(claim).as_ref() == Some(own);
+    let latest = store.latest_claim(&name.0).map_err(store_unavailable)?;
+    let Some(latest) = latest.filter(|latest| latest.generation >= generation) else {
+        return Ok(Some(ReplicaFault::ClaimMissing));
+    };
+    if is_own(&latest) {
+        return Ok(None);
+    }
+    let claim = store.get_claim(&name.0, generation).map_err(store_unavailable)?;
+    if claim.as_ref().is_some_and(is_own) {
+        Ok(Some(ReplicaFault::ClaimSuperseded))
+    } else {
+        Ok(Some(ReplicaFault::ClaimMissing))
+    }
+}
+
+impl<S: Store> Daemon<S> {
+    /// Observes the given workloads in parallel, so that a replica that hangs delays no other.
+    pub(crate) fn observe_replicas(&mut self, names: &BTreeSet<WorkloadName>) {
+        names.iter().for_each(|name| _ = self.replicas.entry(name.clone()).or_default());
+        let (dir, records) = (&self.dir, &self.records);
+        std::thread::scope(|scope| {
+            for (name, local) in self.replicas.iter_mut().filter(|(name, _)| names.contains(name)) {
+                let record = records.workload(name).filter(|record| record.state.format <= RECORD_FORMAT);
+                let observe = move || local.observe(dir, &dir.replica(name), record.map(|record| &**record));
+                if let Err(error) = std::thread::Builder::new().name("observe".into()).spawn_scoped(scope, observe) {
+                    tracing::warn!(workload = %name, %error, "cannot observe a replica");
+                }
+            }
+        });
+        for name in names {
+            let is_assigned = |record: &WorkloadRecord| {
+                record.state.backup_on(&self.config.name).is_some() || record.state.start.is_some()
+            };
+            let is_needed = self.records.workload(name).is_some_and(|record| is_assigned(record));
+            if !is_needed && !self.dir.replica(name).directory().exists() {
+                self.replicas.remove(name);
+            } else if let Err(error) = self.update_threads(name) {
+                tracing::warn!(workload = %name, %error, "cannot start a thread");
+            }
+        }
+    }
+
+    /// Starts and ends the watch and the health check of a replica.
+    fn update_threads(&mut self, name: &WorkloadName) -> std::io::Result<()> {
+        let Some(local) = self.replicas.get_mut(name) else { return Ok(()) };
+        let (process, ReplicaReport { number, state, .. }) = (self.dir.replica(name), &local.report);
+        if state.has_process() && local.watch.as_ref().is_none_or(ReplicaWatch::is_finished) {
+            local.watch = Some(ReplicaWatch::spawn(process.clone(), self.shared.clone())?);
+        }
+        let record = self.records.workload(name).filter(|_| state.has_process());
+        let subject = record.and_then(|record| Some((*number, record.spec.health_check()?.clone())));
+        local.health.take_if(|monitor| Some(&monitor.subject) != subject.as_ref());
+        let is_primary = matches!(state, ReplicaState::Primary { .. });
+        if let Some((subject, record)) = subject.zip(record).filter(|_| is_primary && local.health.is_none()) {
+            let (network, record) = (self.network.clone(), record.clone());
+            let dial = Box::new(move |port, timeout| network.dial(&record, port, timeout));
+            local.health = Some(HealthMonitor::spawn(subject, process, dial, self.shared.clone())?);
+        }
+        local.report.health = local.health.as_ref().filter(|_| is_primary).map(HealthMonitor::health);
+        Ok(())
+    }
+
+    /// Checks that the store has the claim of each local primary, once per generation. Without that claim, the store
+    /// would decide no failover.
+    pub(crate) fn check_claims(&mut self) -> Result<(), Error> {
+        for (name, local) in &mut self.replicas {
+            let ReplicaState::Primary { generation, .. } = local.report.state else { continue };
+            let number = local.report.number;
+            let own = ReplicaId { host: self.config.name.clone(), number };
+            let has_rival = self
+                .view
+                .replicas(name)
+                .any(|(host, other)| *host != own.host && matches!(other.state, ReplicaState::Primary { .. }));
+            let is_handing_over = local.status.as_ref().is_some_and(|status| !status.role.is_primary());
+            let is_checked = local.claim_check.is_some_and(|check| check.applies_to(number, generation));
+            if is_handing_over || (is_checked && !has_rival) {
+                continue;
+            }
+            let fault = claim_fault(&mut self.store, name, &own, Generation(generation))?;
+            local.claim_check = Some(ClaimCheck { number, generation, fault });
+            if fault.is_none()
+                && let Some(copy) = &mut local.report.copy
+            {
+                match self.dir.replica(name).set_predates_restore(false) {
+                    Ok(()) => copy.predates_restore = false,
+                    Err(error) => {
+                        tracing::warn!(workload = %name, %error, "cannot remove the mark of a restored store")
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Fetches missing files in the background, because any host with a workload's disks may have to start it later.
+    pub(crate) fn fetch_files(&mut self) {
+        for (name, local) in self.replicas.iter_mut().filter(|(_, local)| !local.missing_files.is_empty()) {
+            let is_due = local
+                .fetch
+                .as_ref()
+                .is_none_or(|(thread, at)| thread.is_finished() && at.elapsed() > FETCH_RETRY_INTERVAL);
+            if !is_due || self.view.workloads.get(name).is_none_or(|state| state.desired == DesiredState::Deleted) {
+                continue;
+            }
+            let mut sources: Vec<_> = self
+                .view
+                .hosts
+                .values()
+                .filter(|host| host.name != self.config.name && self.view.is_alive(&host.name))
+                .collect();
+            sources.retain(|host| local.report.lacks_boot_files || self.view.replica(&host.name, name).is_some());
+            // The host of a replica that was just lost still counts as alive, and would cost a timeout.
+            let primary = self.view.primary_host(name);
+            sources.sort_by_key(|host| (Some(&host.name) != primary, self.view.replica(&host.name, name).is_none()));
+            let sources: Vec<_> = sources.into_iter().map(|host| host.address.clone()).collect();
+            let (dir, shared, workload, missing) =
+                (self.dir.clone(), self.shared.clone(), name.clone(), local.missing_files.clone());
+            let record = self.records.workload(name).cloned().unwrap_or_default();
+            let has_failed = local.has_fetch_failed.clone();
+            let fetch = move || {
+                for (file, bytes) in missing {
+                    let digest = record.digests.get(&file).map(String::as_str);
+                    if !dir.link_image(&record, dir.replica(&workload).directory(), &file)
+                        && let Err(error) = files::fetch(&dir, &sources, &workload, &file, bytes, digest)
+                    {
+                        if digest.is_some() && !has_failed.swap(true, Ordering::AcqRel) {
+                            tracing::warn!(%workload, ?file, %error, "cannot fetch a file; retrying");
+                        } else {
+                            tracing::debug!(%workload, ?file, %error, "cannot fetch a file");
+                        }
+                    }
+                    // A clone waits for the boot files, but not for the logs that follow them.
+                    shared.notify_replica_changed(&workload);
+                }
+            };
+            local.fetch = std::thread::Builder::new()
+                .name("fetch".into())
+                .spawn(fetch)
+                .ok()
+                .map(|thread| (thread, Instant::now()));
+        }
+        for local in self.replicas.values_mut().filter(|local| local.missing_files.is_empty()) {
+            local.fetch.take_if(|(thread, _)| thread.is_finished());
+        }
+    }
+
+    /// Sends the replicas the settings that can change at run time. A refused request is repeated later.
+    pub(crate) fn apply_settings(&mut self) {
+        for (name, local) in &mut self.replicas {
+            let record = self.records.workload(name).filter(|record| record.state.format <= RECORD_FORMAT);
+            let Some((WorkloadRecord { spec, state, .. }, status)) =
+                record.map(|record| &**record).zip(local.status.as_ref())
+            else {
+                continue;
+            };
+            let strategy = spec.protection.strategy().with_defaults();
+            let current = AppliedSettings { number: local.report.number, changed_ms: state.changed_ms };
+            let request = match status.protection {
+                _ if !status.role.is_primary() => continue,
+                ProtectionState::AwaitingBackup if state.requirements.backups == 0 => ReplicaRequest::Unprotect,
+                _ if local.applied != Some(current) => {
+                    ReplicaRequest::SetStopPolicy { signal: spec.stop_signal, timeout: spec.stop_timeout }
+                }
+                _ if status.strategy != strategy => ReplicaRequest::SetStrategy { strategy },
+                _ => continue,
+            };
+            match self.dir.replica(name).call(request.clone()) {
+                Ok(()) if matches!(request, ReplicaRequest::SetStopPolicy { .. }) => local.applied = Some(current),
+                Ok(()) => {}
+                Err(error) => tracing::debug!(workload = status.name, "{}", error.message),
+            }
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Writes this host's report to the store, and recognises a store that was restored from a backup.
+//!
+//! Each report has a sequence number, which the host also keeps in `store.json`. A store with a lower number is older
+//! than what this host has seen. The host then marks its disks, so that no clone overwrites them, and writes back what
+//! it knows about hosts and workloads. A host with a lower number than it has once kept was restored itself, and its
+//! disks may lack writes.
+
+use crate::host::config::HostDir;
+use crate::host::config::Space;
+use crate::host::process::ReplicaProcess;
+use crate::reconcile::Daemon;
+use crate::reconcile::local::StartFailure;
+use crate::store::events;
+use crate::store::records::{self, Store, WorkloadRecord, store_unavailable};
+use pollux_api::{Error, ErrorCode};
+use pollux_arbiter::kv::{Entry, WriteOutcome};
+use pollux_cluster::{Event, EventKind, Host, HostReport, ReplicaReport};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Instant;
+
+const WRITTEN_FILE: &str = "store.json";
+
+/// What this host has last written to the store, and read from it.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Written {
+    store_id: String,
+    sequence: u64,
+    hosts: Vec<Host>,
+    /// The sequence number in the file, which is behind while the disk is full.
+    #[serde(skip)]
+    saved_sequence: u64,
+}
+
+impl Written {
+    /// Reads `store.json`, unless it describes another store.
+    pub(crate) fn load(dir: &HostDir, store_id: String) -> Self {
+        let written = std::fs::read(dir.path().join(WRITTEN_FILE))
+            .ok()
+            .and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
+        let own = written.filter(|written| written.store_id == store_id);
+        own.map_or(Self { store_id, ..Self::default() }, |own| Self { saved_sequence: own.sequence, ..own })
+    }
+}
+
+impl<S: Store> Daemon<S> {
+    fn report_key(&self) -> String {
+        format!("reports/{}", self.config.name)
+    }
+
+    fn stored_sequence(&self) -> u64 {
+        self.records.reports.get(&self.config.name).map_or(0, |(_, report)| report.sequence)
+    }
+
+    fn stored_saved_sequence(&self) -> u64 {
+        self.records.reports.get(&self.config.name).map_or(0, |(_, report)| report.saved_sequence)
+    }
+
+    /// Labels the disks as a backup's if this host's state directory is older than its last report.
+    pub(crate) fn check_rollback(&self) -> Result<(), Error> {
+        if !(1..self.stored_saved_sequence()).contains(&self.written.sequence) {
+            return Ok(());
+        }
+        tracing::warn!("this host's state directory was restored from an older copy");
+        let processes = self.dir.list_workloads().unwrap_or_default().into_iter().map(|name| self.dir.replica(&name));
+        processes.filter(ReplicaProcess::is_dead).try_for_each(|process| process.label_as_backup())
+    }
+
+    fn build_report(&self) -> HostReport {
+        // The directory of an earlier workload with the same name says nothing about the current one.
+        let replicas = self.replicas.iter().filter_map(|(name, local)| {
+            let id = self.records.workload(name).map(|record| record.id);
+            let is_current = local.saved.as_ref().is_some_and(|saved| id.is_none_or(|id| id == saved.id));
+            let mut report = match &local.start_failure {
+                _ if is_current => {
+                    ReplicaReport { failures: self.reconciler.failed_attempts(name), ..local.report.clone() }
+                }
+                Some(StartFailure { number, cause }) => {
+                    let state = pollux_cluster::ReplicaState::Failed { cause: cause.clone() };
+                    ReplicaReport { number: *number, state, ..ReplicaReport::default() }
+                }
+                None => return None,
+            };
+            if let pollux_cluster::ReplicaState::Primary { generation, .. } = report.state
+                && let Some(check) = local.claim_check
+                && check.applies_to(report.number, generation)
+            {
+                report.faults.extend(check.fault);
+            }
+            Some((name.clone(), report))
+        });
+        let state = self.shared.lock();
+        let (is_shutting_down, api_url) = (state.is_shutting_down, state.api_url.clone());
+        drop(state);
+        HostReport {
+            sequence: self.stored_sequence(),
+            saved_sequence: self.stored_saved_sequence(),
+            is_disk_full: self.dir.space().is_ok_and(Space::is_full),
+            is_shutting_down,
+            api_url,
+            faults: self.network.faults(),
+            replicas: replicas.collect(),
+            ..self.facts.clone()
+        }
+    }
+
+    /// Writes this host's report if it has changed, or if `is_forced`. Returns whether it has written one.
+    pub(crate) fn write_report(&mut self, is_forced: bool) -> Result<bool, Error> {
+        let (mut report, key) = (self.build_report(), self.report_key());
+        let stored = self.records.reports.get(&self.config.name);
+        let is_current = self.written.hosts == self.records.hosts && report.sequence >= self.written.sequence;
+        let must_write = is_forced || !is_current || stored.is_none_or(|(_, stored)| **stored != report);
+        if must_write {
+            report.sequence = report.sequence.max(self.written.sequence).saturating_add(1);
+            report.saved_sequence = self.written.saved_sequence;
+            let value = serde_json::to_vec(&report).unwrap_or_default();
+            // A stored report that cannot be decoded is replaced.
+            let expected = match stored {
+                Some((entry, _)) => Some(entry.clone()),
+                None => self.store.get(&key).map_err(store_unavailable)?,
+            };
+            let outcome =
+                self.store.compare_and_swap(&key, expected.as_ref(), Some(&value)).map_err(store_unavailable)?;
+            let WriteOutcome::Committed(revision) = outcome else {
+                return Err(store_unavailable("another daemon has written this host's report"));
+            };
+            (self.written.sequence, self.written.hosts) = (report.sequence, self.records.hosts.clone());
+            let bytes = serde_json::to_vec(&self.written).unwrap_or_default();
+            match pollux_fs::replace(&self.dir.path().join(WRITTEN_FILE), 0o600, &bytes) {
+                Ok(()) => self.written.saved_sequence = report.sequence,
+                Err(error) => tracing::debug!(%error, "cannot record the report's sequence number"),
+            }
+            let entry = Entry { key, value, revision };
+            self.records.reports.insert(self.config.name.clone(), (entry, Arc::new(report)));
+        }
+        self.shared.lock().reported_at = Some(Instant::now());
+        Ok(must_write)
+    }
+
+    /// Checks whether the store is older than this host's last report, and repairs it if so. Returns true in that case.
+    pub(crate) fn check_restore(&mut self) -> Result<bool, Error> {
+        if self.stored_sequence() >= self.written.sequence {
+            return Ok(false);
+        }
+        // A listing may be stale, and a report may be damaged.
+        let entry = self.store.get(&self.report_key()).map_err(store_unavailable)?;
+        let sequence = entry.map_or(Ok(0), |entry| records::decode(&entry).map(|report: HostReport| report.sequence));
+        if !sequence.is_ok_and(|sequence| sequence < self.written.sequence) {
+            return Ok(false);
+        }
+        for name in self.dir.list_workloads().unwrap_or_default() {
+            let process = self.dir.replica(&name);
+            process.set_predates_restore(true).map_err(|error| {
+                Error::new(
+                    ErrorCode::Failed,
+                    format!("cannot mark the disks of {name} after a restore of the store: {error}"),
+                )
+            })?;
+            if let Some(saved) = process.saved_record() {
+                self.repair_record(&saved)?;
+            }
+        }
+        for known in self.written.hosts.clone() {
+            match self.records.hosts.iter().find(|host| host.name == known.name) {
+                None => _ = records::create(&mut self.store, &format!("hosts/{}", known.name), &known)?,
+                Some(stored) if known.is_removed && stored.key == known.key => {
+                    records::modify_host(&mut self.store, &known.name, |host| host.is_removed = true)?;
+                }
+                Some(_) => {}
+            }
+        }
+        self.replicas.values_mut().for_each(|local| local.claim_check = None);
+        let text = format!("{} has found that the store was restored from an older copy", self.config.name);
+        events::log(&mut self.store, &self.config.name.0, &Event::new(EventKind::StoreRestored, text))?;
+        Ok(true)
+    }
+
+    /// Writes back this host's copy of a record, if the store has lost the record or an operator's change to it.
+    fn repair_record(&mut self, saved: &WorkloadRecord) -> Result<(), Error> {
+        let name = &saved.state.name;
+        let is_outdated =
+            |stored: &WorkloadRecord| stored.id == saved.id && stored.state.changed_ms < saved.state.changed_ms;
+        match self.records.workload(name) {
+            None => records::create_workload(&mut self.store, &self.key, saved).map(drop),
+            // The stored workload was removed, and its name was used again.
+            Some(stored) if stored.id != saved.id && stored.created_ms < saved.created_ms => {
+                let entry = self.records.workloads[name].0.clone();
+                self.replace_record(&entry, saved)
+            }
+            Some(stored) if is_outdated(stored) => {
+                let (entry, stored) = self.records.workloads[name].clone();
+                let mut repaired = WorkloadRecord { state: stored.state.clone(), ..saved.clone() };
+                repaired.state.restore_requests(&saved.state);
+                self.replace_record(&entry, &repaired)
+            }
+            Some(_) => Ok(()),
+        }
+    }
+
+    fn replace_record(&mut self, entry: &Entry, record: &WorkloadRecord) -> Result<(), Error> {
+        let is_replaced = records::replace(&mut self.store, entry, &record.encode(&self.key)?)?;
+        if !is_replaced {
+            return Err(store_unavailable("another host is repairing it"));
+        }
+        Ok(())
+    }
+}

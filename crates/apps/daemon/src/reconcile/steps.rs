@@ -1,0 +1,249 @@
+//! Executes the steps of the reconciler. A step that fails is returned again, so none needs to be retried here.
+
+use crate::host::process::ReplicaProcess;
+use crate::network::Attachment;
+use crate::reconcile::Daemon;
+use crate::reconcile::local::StartFailure;
+use crate::store::records::{self, Store, WorkloadRecord, store_unavailable};
+use crate::store::replica_id::{self, ReplicaId};
+use crate::store::{events, recovery};
+use pollux_api::{Error, ErrorCode, Interval, LabelId, Launch, LaunchHost, LaunchRole, ReplicaRequest, Spec, Takeover};
+use pollux_arbiter::Claim;
+use pollux_cluster::{Event, EventKind, Step, WorkloadName, WorkloadState};
+use pollux_storage::label;
+use std::{fs, io};
+
+fn to_api_error(error: io::Error) -> Error {
+    Error::from_chain(&error)
+}
+
+impl<S: Store> Daemon<S> {
+    pub(crate) fn execute(&mut self, name: &WorkloadName, step: Step) -> Result<(), Error> {
+        let Some((entry, record)) = self.records.workloads.get(name).cloned() else { return Ok(()) };
+        let (state, process) = (&record.state, self.dir.replica(name));
+        match step {
+            Step::Update(new_state, event) => {
+                self.shared.notify_store_changed();
+                let updated = WorkloadRecord { state: *new_state, ..WorkloadRecord::clone(&record) };
+                if records::replace(&mut self.store, &entry, &updated.encode(&self.key)?)? {
+                    let is_requested = updated.state.failovers == state.failovers;
+                    self.view.set_workload(updated.state);
+                    if let Some(event) = event {
+                        self.log_event(name, &event, is_requested)?;
+                    }
+                }
+                return Ok(());
+            }
+            Step::DeleteRecord => {
+                self.shared.notify_store_changed();
+                return self.store.remove(&entry).map(drop).map_err(store_unavailable);
+            }
+            Step::ReleaseClaim => _ = self.release_claim(state, &process)?,
+            Step::Recover(recovery) => {
+                let claim = self.view.claims.get(name).cloned().unwrap_or_default();
+                self.forget_claim(name);
+                recovery::execute(&mut self.store, &self.key, state, &claim, &recovery)?;
+            }
+            Step::Start(number) => {
+                let is_released = self.release_claim(state, &process)?;
+                if is_released {
+                    let result = self.start_primary(&record, &process, number);
+                    self.record_start(name, number, result);
+                }
+            }
+            Step::StartBackup { number, sets_aside } => {
+                let result = self.start_backup(&record, &process, number, sets_aside);
+                self.record_start(name, number, result);
+            }
+            Step::AddBackup { address, replaces, has_boot_files } => {
+                self.write_report(true)?;
+                // A workload that runs from a snapshot has no image.
+                let has_boot_files = has_boot_files && !record.spec.machine.image_files().is_empty();
+                let result = process.call(ReplicaRequest::AddBackup { address, replaces, has_boot_files });
+                if let Err(error) = result
+                    && let Some(backup) = state.pending_backup()
+                {
+                    self.reconciler.record_failure(name, &backup.host, error.message);
+                }
+            }
+            Step::CancelClone => return call(&process, ReplicaRequest::CancelJoin),
+            Step::RemoveBackup(address) => call(&process, ReplicaRequest::RemoveBackup { address })?,
+            Step::Unprotect => call(&process, ReplicaRequest::Unprotect)?,
+            Step::SwitchOver(address) => call(&process, ReplicaRequest::Switchover { to: Some(address) })?,
+            Step::Stop => {
+                // After an error, either the replica has already exited, or the step is repeated.
+                if let Err(error) = process.call(ReplicaRequest::Stop { timeout: Interval(state.stop_timeout()) }) {
+                    tracing::debug!(workload = %name, "{}", error.message);
+                }
+                return Ok(());
+            }
+            Step::StopReplica(number) => process.request_exit(number),
+            Step::Kill(number) => process.kill(number),
+            Step::RemoveFiles { sets_aside } => self.remove_files(&record, &process, sets_aside)?,
+        }
+        self.shared.notify_replica_changed(name);
+        Ok(())
+    }
+
+    /// Logs an event of the reconciler. If a local backup has taken over, also records how long that took.
+    fn log_event(&mut self, name: &WorkloadName, event: &Event, is_requested: bool) -> Result<(), Error> {
+        let status =
+            self.replicas.get(name).and_then(|local| local.status.as_ref()).filter(|_| event.kind == EventKind::Moved);
+        let takeover = status.and_then(|status| Takeover::from_timeline(&status.timeline, is_requested));
+        if let Some(takeover) = takeover {
+            self.shared.lock().takeover_gaps.entry(name.clone()).or_default()[usize::from(is_requested)]
+                .observe(takeover.gap_ns());
+        }
+        events::log_with_takeover(&mut self.store, &name.0, event, takeover)
+    }
+
+    fn remove_files(
+        &mut self,
+        record: &WorkloadRecord,
+        process: &ReplicaProcess,
+        sets_aside: bool,
+    ) -> Result<(), Error> {
+        if process.is_dead() && process.belongs_to(record.id) {
+            if sets_aside {
+                self.set_aside(record, process)?;
+            }
+            // One rename, so that a crash leaves no directory with only some of the files.
+            let moved = self.dir.create_staging_dir().and_then(|trash| fs::rename(process.directory(), trash.path()));
+            if moved.is_err() {
+                fs::remove_dir_all(process.directory()).map_err(to_api_error)?;
+            }
+        }
+        self.replicas.remove(process.name());
+        Ok(())
+    }
+
+    /// Releases the newest claim if a dead process of this host, or a removed workload, holds it. Returns whether the
+    /// claim is released, and is the one that the reconciler has seen.
+    fn release_claim(&mut self, state: &WorkloadState, process: &ReplicaProcess) -> Result<bool, Error> {
+        let (name, seen) = (&state.name, self.view.claims.get(&state.name).cloned());
+        self.forget_claim(name);
+        let latest = self.store.latest_claim(&name.0).map_err(store_unavailable)?;
+        if seen != Some(replica_id::claim_state(latest.as_ref(), state)) {
+            return Ok(false);
+        }
+        let Some(claim @ Claim { generation, holder, .. }) = latest.as_ref().filter(|claim| !claim.is_tombstone())
+        else {
+            return Ok(true);
+        };
+        let is_dead =
+            |id: ReplicaId| id.belongs_to_removed_workload(state) || id.host == self.config.name && process.is_dead();
+        if !ReplicaId::from_claim(claim).is_some_and(is_dead) {
+            return Ok(false);
+        }
+        let decision = self.store.retire(&name.0, *generation, holder).map_err(store_unavailable)?;
+        Ok(decision == pollux_arbiter::Decision::Won)
+    }
+
+    fn record_start(&mut self, name: &WorkloadName, number: u64, result: Result<(), Error>) {
+        let failure = result.err().map(|error| StartFailure { number, cause: error.message });
+        if let Some(failure) = &failure {
+            tracing::warn!(workload = %name, "{}", failure.cause);
+        }
+        self.replicas.entry(name.clone()).or_default().start_failure = failure;
+    }
+
+    fn set_aside(&mut self, record: &WorkloadRecord, process: &ReplicaProcess) -> Result<(), Error> {
+        let Some(directory) = process.set_aside(&self.dir, record).map_err(to_api_error)? else { return Ok(()) };
+        self.facts.set_aside = self.dir.list_set_aside();
+        let (name, host) = (&record.state.name, &self.config.name);
+        let text = format!("{host} has set its copy of {name} aside in {}", directory.display());
+        events::log(&mut self.store, &name.0, &Event::new(EventKind::SetAside, text))
+    }
+
+    fn start_backup(
+        &mut self,
+        record: &WorkloadRecord,
+        process: &ReplicaProcess,
+        number: u64,
+        sets_aside: bool,
+    ) -> Result<(), Error> {
+        process.prepare_directory(&self.dir, record, None).map_err(to_api_error)?;
+        // The reconciler cannot judge disks of which some are missing, or have another size.
+        if process.is_dead() && (sets_aside || process.read_copy(record, true).is_none()) {
+            self.set_aside(record, process)?;
+        }
+        process.set_predates_restore(false).map_err(to_api_error)?;
+        let ip = self.config.address.rsplit_once(':').map_or("127.0.0.1", |(ip, _)| ip);
+        let role = LaunchRole::Backup { listen: format!("{ip}:0") };
+        let launch = self.prepare_launch(record, record.spec.clone(), number, role)?;
+        process.launch(number, &launch)
+    }
+
+    fn start_primary(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
+        let (state, mut spec) = (&record.state, record.spec.clone());
+        let generation = self.view.claims.get(&state.name).map_or(0, |claim| claim.generation);
+        if generation > 0 {
+            spec.machine.clear_snapshot();
+        }
+        process.prepare_directory(&self.dir, record, None).map_err(to_api_error)?;
+        // Refuse to start if a file is missing, because the replica would create an empty volume in its place.
+        if let Some(file) = records::local_files(&spec).iter().find(|file| !record.has_file(process.directory(), file))
+        {
+            let message = format!("{} is missing or has the wrong size", process.directory().join(file).display());
+            return Err(Error::new(ErrorCode::DiskError, message));
+        }
+        // The reconciler has compared this copy with all others, so its labels may be older than the claim. The label of
+        // a shared disk is accepted only after a recovery.
+        let reported = self.view.replica(&self.config.name, &state.name).and_then(|replica| replica.copy);
+        let is_compared =
+            process.read_copy(record, true).map(|copy| copy.generation) == reported.map(|copy| copy.generation);
+        let is_recovered = generation > 0 && generation == state.recovered_generation;
+        let disks =
+            spec.machine.disks().into_iter().filter(|disk| is_recovered || is_compared && disk.path.is_relative());
+        let labels = disks.filter_map(|disk| label::read(&process.directory().join(disk.path)).ok()?);
+        let is_unusual = |label: &label::DiskLabel| label.generation != generation || label.unfinished;
+        let allowed = labels
+            .filter(is_unusual)
+            .map(|label| LabelId { vm: state.name.to_string(), generation: label.generation })
+            .collect();
+        let role = LaunchRole::Primary { await_backup: state.awaits_backup && state.requirements.backups > 0 };
+        let mut launch = self.prepare_launch(record, spec, number, role)?;
+        launch.host.allow_stale_disks = allowed;
+        process.launch(number, &launch)
+    }
+
+    /// Sets up this host's network for replica `number` of a workload, and returns the replica's settings.
+    fn prepare_launch(
+        &self,
+        record: &WorkloadRecord,
+        spec: Spec,
+        number: u64,
+        role: LaunchRole,
+    ) -> Result<Launch, Error> {
+        let Attachment { mut spec, gateway_socket, floating } = self.network.attach(record, spec)?;
+        if let Some(history) = &mut spec.history {
+            // Several hosts may share the history directory.
+            history.dir.push(&self.config.name.0);
+        }
+        let process = self.dir.replica(&record.state.name);
+        let host = LaunchHost {
+            socket: process.socket().into(),
+            store: self.config.store.clone(),
+            host_dir: self.dir.path().into(),
+            trust_dir: Some(self.dir.trust().directory().into()),
+            id: Some(ReplicaId { host: self.config.name.clone(), number }.to_string()),
+            state_dir: Some(process.directory().into()),
+            allow_stale_disks: Vec::new(),
+            gateway_socket: Some(gateway_socket),
+            floating,
+        };
+        Ok(Launch { spec, role, host })
+    }
+}
+
+/// Sends a request to a replica. Its own failure to reach the store is not a failure of this daemon's store client.
+fn call(process: &ReplicaProcess, request: ReplicaRequest) -> Result<(), Error> {
+    match process.call(request) {
+        // A step repeats until the view shows its effect, by which time the replica may have another role, or have exited.
+        Err(error) if matches!(error.code, ErrorCode::WrongState | ErrorCode::Unreachable) => {
+            tracing::debug!(workload = %process.name(), "{}", error.message);
+            Ok(())
+        }
+        result => result.map_err(|error| Error { code: ErrorCode::Failed, ..error }),
+    }
+}

@@ -1,0 +1,250 @@
+//! `pollux apply`: replaces a workload's specification, and restarts the workload only if a changed key requires that.
+//!
+//! The disks stay as they are. A boot file is compared by its digest, and a changed one gets a new name, so that the
+//! running workload and the other hosts keep the old one until they have the new record.
+
+use crate::requests::handler::{Handler, find_record};
+use crate::requests::upload::{Upload, missing_file_error};
+use crate::store::events;
+use crate::store::record_key::RecordKey;
+use crate::store::records::{self, Store, WorkloadRecord};
+use pollux_api::spec::{DiskMode, Machine};
+use pollux_api::{Change, Error, ErrorCode, Spec};
+use pollux_cluster::{ClusterView, DesiredState, Event, EventKind};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+
+/// The keys and tables that take effect while the workload runs.
+const LIVE_KEYS: [&str; 14] = [
+    "labels",
+    "ports",
+    "aliases",
+    "restart",
+    "stop-signal",
+    "stop-timeout",
+    "health",
+    "watch",
+    "protection.enabled",
+    "protection.backups",
+    "protection.prefer",
+    "protection.strategy",
+    "protection.epoch-length",
+    "protection.checkpoint-interval",
+];
+const ENV_KEY: &str = "machine.native.env";
+
+fn apply_error(name: &str, code: ErrorCode, cause: impl std::fmt::Display) -> Error {
+    Error::new(code, format!("cannot apply the change to {name}: {cause}"))
+}
+
+/// Adds each value that is set to `keys`, under its dotted path.
+fn flatten(prefix: &str, value: &Value, keys: &mut BTreeMap<String, String>) {
+    match value {
+        Value::Object(table) => table
+            .iter()
+            .for_each(|(key, value)| flatten(format!("{prefix}.{key}").trim_start_matches('.'), value, keys)),
+        Value::Array(entries) if prefix == ENV_KEY => {
+            let variables = entries.iter().filter_map(|entry| entry.as_str()?.split_once('='));
+            keys.extend(variables.map(|(name, value)| (format!("{prefix}.{name}"), value.into())));
+        }
+        Value::Null => {}
+        Value::Array(entries) if entries.is_empty() => {}
+        _ => _ = keys.insert(prefix.into(), value.to_string()),
+    }
+}
+
+/// Lists the keys that differ.
+fn changes(old: &Spec, new: &Spec) -> Vec<Change> {
+    let [old, new] = [old, new].map(|spec| {
+        let (mut keys, memory) = (BTreeMap::new(), Some(pollux_api::ByteSize(spec.memory_bytes())));
+        flatten("", &serde_json::to_value(Spec { memory, ..spec.clone() }).unwrap_or_default(), &mut keys);
+        keys
+    });
+    let keys: BTreeSet<_> = old.keys().chain(new.keys()).filter(|key| old.get(*key) != new.get(*key)).collect();
+    let change = |key: &String| {
+        let is_within =
+            |table: &&str| key.strip_prefix(table).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
+        let is_secret = [ENV_KEY, "machine.native.secret"].iter().any(is_within);
+        let show = |value: &String| if is_secret { "(hidden)".into() } else { value.clone() };
+        Change {
+            key: key.clone(),
+            old: old.get(key).map(show),
+            new: new.get(key).map(show),
+            needs_restart: !LIVE_KEYS.iter().any(is_within),
+        }
+    };
+    keys.into_iter().map(change).collect()
+}
+
+/// Makes `new` refer to the disks of `old`. Fails if it has other disks.
+fn keep_disks(old: &Spec, new: &mut Spec) -> Result<(), &'static str> {
+    match (&old.machine, &mut new.machine) {
+        (Machine::Native(old), Machine::Native(new)) => {
+            let is_same = |(old, new): (&pollux_api::spec::Volume, &pollux_api::spec::Volume)| {
+                old.mount_point() == new.mount_point() && (new.size.is_none() || old.capacity() == new.capacity())
+            };
+            if old.volumes.len() != new.volumes.len() || !old.volumes.iter().zip(&new.volumes).all(is_same) {
+                return Err("volumes cannot be added, removed or moved, and only `pollux volume resize` resizes them");
+            }
+            new.volumes.clone_from(&old.volumes);
+            if old.snapshot.is_some() != new.snapshot.is_some() {
+                return Err("a snapshot cannot be added or removed");
+            }
+            new.snapshot.clone_from(&old.snapshot);
+        }
+        (Machine::Riscv(old), Machine::Riscv(new)) | (Machine::Kvm(old), Machine::Kvm(new)) => {
+            if !old.disks.iter().map(|disk| disk.mode).eq(new.disks.iter().map(|disk| disk.mode)) {
+                return Err("disks cannot be added or removed, or change their mode");
+            }
+            for (old, new) in old.disks.iter().zip(&mut new.disks) {
+                if old.readonly != new.readonly || old.mode == DiskMode::Shared && new.path != old.path {
+                    return Err("a disk cannot be replaced, or change whether it is read-only");
+                }
+                new.path.clone_from(&old.path);
+            }
+            if old.snapshot.is_none() && new.snapshot.is_some() {
+                return Err("a snapshot cannot be added");
+            }
+            new.snapshot.clone_from(&old.snapshot);
+        }
+        _ => return Err("the kind of machine cannot change"),
+    }
+    Ok(())
+}
+
+/// Gives the uploaded boot files that differ from those of `old` new names, and makes `new` name them.
+fn import_boot_files(
+    old: &WorkloadRecord,
+    new: &mut WorkloadRecord,
+    upload: &Upload,
+    key: &RecordKey,
+) -> Result<(), Error> {
+    let staged = upload.directory.path();
+    for path in new.spec.machine.paths_mut().0 {
+        let Some(digest) = upload.digests.get(path).filter(|_| old.spec.machine.snapshot() != Some(path)) else {
+            old.digests.get(path).ok_or_else(|| missing_file_error(path))?;
+            continue;
+        };
+        let copy = staged.join(&*path);
+        let is_version_of_path = |name: &Path| name == path || name.with_extension("") == *path;
+        *path = match old.digests.iter().find(|(name, old)| *old == digest && is_version_of_path(name)) {
+            Some((unchanged, _)) => unchanged.clone(),
+            // A token with the role `read` sees the name, and must not be able to check a guess of a secret.
+            None => path.with_added_extension(format!("{:016x}", key.tag(digest.as_bytes()))),
+        };
+        let size = copy.metadata().and_then(|found| std::fs::rename(&copy, staged.join(&*path)).map(|()| found.len()));
+        new.files.insert(path.clone(), size.map_err(|error| Error::from_chain(&error))?);
+        new.digests.insert(path.clone(), digest.clone());
+    }
+    let used = records::local_files(&new.spec);
+    new.files.retain(|file, _| used.contains(file));
+    new.digests.retain(|file, _| used.contains(file));
+    Ok(())
+}
+
+impl<S: Store> Handler<S> {
+    /// Moves the boot files of `new` that this host needs from `staged` to the workload's directory.
+    fn install_boot_files(
+        &self,
+        view: &ClusterView,
+        old: &WorkloadRecord,
+        new: &WorkloadRecord,
+        staged: &Path,
+    ) -> io::Result<()> {
+        let process = self.dir.replica(&old.state.name);
+        // The only host that had the files of an earlier change may have failed.
+        let may_be_lost = process.belongs_to(old.id)
+            || view.last_reports(&old.state.name).any(|(_, replica)| replica.lacks_boot_files);
+        let is_needed = |file: &Path| {
+            let is_missing = staged.join(file).exists() && !old.has_file(process.directory(), file);
+            !old.digests.contains_key(file) || may_be_lost && is_missing
+        };
+        for file in new.digests.keys().filter(|file| is_needed(file)) {
+            process.prepare_directory(&self.dir, old, None)?;
+            self.dir.link_image(new, staged, file);
+            let target = process.directory().join(file);
+            std::fs::rename(staged.join(file), &target).and_then(|()| pollux_fs::sync_parent(&target))?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn apply(&mut self, name: &str, upload: Upload, is_dry_run: bool) -> Result<Vec<Change>, Error> {
+        let (snapshot, mut spec) = (self.shared.wait_fresh()?, upload.spec.clone());
+        let old = find_record(&snapshot, name)?;
+        if spec.name != name {
+            return Err(apply_error(
+                name,
+                ErrorCode::InvalidSpec,
+                format_args!("the specification is for {:?}", spec.name),
+            ));
+        }
+        spec.protection.enabled = spec.protection.enabled.or(old.spec.protection.enabled);
+        if spec.protection.enabled == Some(false) && spec.protection.backups > old.spec.protection.backups {
+            let error = apply_error(name, ErrorCode::InvalidSpec, "it is unprotected, and so gets no backups");
+            return Err(error.hint("add --protect"));
+        }
+        keep_disks(&old.spec, &mut spec).map_err(|cause| {
+            apply_error(name, ErrorCode::InvalidSpec, cause).hint("run another workload, and copy the data into it")
+        })?;
+        self.complete_spec(&snapshot, &mut spec)?;
+        let io_error = |error: io::Error| apply_error(name, Error::from_chain(&error).code, error);
+        let mut new = WorkloadRecord { spec, ..old.clone() };
+        import_boot_files(old, &mut new, &upload, &self.key)?;
+        let reservation = crate::network::reserve(&self.store, &self.key, &mut new.spec)?;
+        new.address = reservation.address;
+        let changes = changes(&old.spec, &new.spec);
+        let needs_restart = changes.iter().any(|change| change.needs_restart);
+        let mut bootable = new.spec.clone();
+        bootable.machine.clear_snapshot();
+        if needs_restart && bootable.validate().is_err() {
+            return Err(apply_error(name, ErrorCode::WrongState, "it runs from a snapshot, and could not start again"));
+        }
+        if is_dry_run {
+            return Ok(changes);
+        }
+        self.install_boot_files(&snapshot.view, old, &new, upload.directory.path()).map_err(io_error)?;
+        if changes.is_empty() {
+            self.shared.notify_replica_changed(&old.state.name);
+            return Ok(changes);
+        }
+        records::modify_workload(&mut self.store, &self.key, name, |record| {
+            if (record.id, &record.spec) != (old.id, &old.spec) || record.state.desired == DesiredState::Deleted {
+                return Err(
+                    apply_error(name, ErrorCode::WrongState, "another command has just changed it").hint("try again")
+                );
+            }
+            *record = WorkloadRecord { state: snapshot.view.with_current_number(&record.state), ..new.clone() };
+            if needs_restart && record.state.desired == DesiredState::Running {
+                record.state.request_start();
+                // The restart must not wait for a host that the running workload did not need.
+                record.state.awaits_backup = record.state.is_protected;
+            }
+            Ok(())
+        })?;
+        let keys: Vec<_> = changes.iter().map(|change| &*change.key).collect();
+        let event = Event::new(EventKind::Applied, format!("{name} has a new specification: {}", keys.join(", ")));
+        events::log(&mut self.store, name, &event).map(|()| changes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pollux_api::spec::Native;
+
+    #[test]
+    fn changes_hide_variables_and_name_what_needs_a_restart() {
+        let spec = |env: &[&str]| {
+            let native = Native { env: env.iter().map(|entry| (*entry).into()).collect(), ..Native::default() };
+            Spec { machine: Machine::Native(native), ..Spec::default() }
+        };
+        let mut new = Spec { memory: Some(pollux_api::ByteSize(2 << 30)), ..spec(&["A=0", "A=1", "B=secret"]) };
+        new.protection.backups = 2;
+        let found = changes(&spec(&["A=1", "B=old"]), &new);
+        let found: Vec<_> =
+            found.iter().map(|change| (&*change.key, change.new.as_deref(), change.needs_restart)).collect();
+        assert_eq!(found, [("machine.native.env.B", Some("(hidden)"), true), ("protection.backups", Some("2"), false)]);
+    }
+}

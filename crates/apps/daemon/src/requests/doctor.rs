@@ -1,0 +1,252 @@
+//! `pollux doctor`: checks a host and its cluster for conditions that stop workloads now, or would after one failure.
+
+use crate::host::config::HostDir;
+use crate::host::remote;
+use crate::requests::handler::Handler;
+use crate::store::records::{self, Store};
+use pollux_api::spec::{CpuModel, Machine};
+use pollux_api::{Check, CheckResult, Request, State};
+use pollux_cluster::{ClusterView, DesiredState, HostName};
+use std::time::{Duration, Instant};
+
+/// The oldest kernel with `close_range(2)`, which the sandbox needs.
+const MIN_KERNEL: (u32, u32) = (5, 9);
+/// Less free quota in the store causes a warning.
+const MIN_FREE_PERCENT: u64 = 10;
+/// A slower write to the store causes a warning, because each failover needs one.
+const MAX_STORE_LATENCY: Duration = Duration::from_millis(100);
+/// Returns a check that has passed.
+#[must_use]
+pub fn passed(name: &str, detail: impl Into<String>) -> Check {
+    Check { name: name.into(), result: CheckResult::Ok, detail: detail.into(), hint: None }
+}
+
+/// Returns a check with a warning or an error.
+#[must_use]
+pub fn failed(name: &str, result: CheckResult, detail: impl Into<String>, hint: impl Into<String>) -> Check {
+    Check { name: name.into(), result, detail: detail.into(), hint: Some(hint.into()) }
+}
+
+/// Checks this host. It need not be in a cluster.
+#[must_use]
+pub fn check_host(dir: &HostDir) -> Vec<Check> {
+    let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    let mut numbers = release.split(['.', '-']).map(|number| number.parse().unwrap_or(0));
+    let kernel = match (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= MIN_KERNEL {
+        true => passed("kernel", format!("Linux {release}")),
+        false => failed(
+            "kernel",
+            CheckResult::Error,
+            format!("Linux {release} cannot run native workloads"),
+            "use Linux 5.9 or later",
+        ),
+    };
+    let existing = dir.path().ancestors().find(|path| path.exists()).unwrap_or(dir.path());
+    let space = HostDir(existing.into()).space().map(|space| {
+        let detail = format!("{} MiB are free in {}", space.free.0 >> 20, existing.display());
+        let hint = "free some space there";
+        if space.is_full() {
+            failed("disk", CheckResult::Error, detail, hint)
+        } else if space.is_nearly_full() {
+            failed("disk", CheckResult::Warning, detail, hint)
+        } else {
+            passed("disk", detail)
+        }
+    });
+    let space = space
+        .unwrap_or_else(|error| failed("disk", CheckResult::Error, error.to_string(), "check the state directory"));
+    // Only one kind of workload needs KVM, so its absence is no fault of the host.
+    let kvm = match pollux_vmm::machine::check_kvm() {
+        Ok(()) => passed("kvm", "x86-64 VMs can run here"),
+        Err(error) => {
+            Check { hint: error.hint, ..passed("kvm", format!("only x86-64 VMs need it; {}", error.message)) }
+        }
+    };
+    vec![kernel, space, kvm]
+}
+
+impl<S: Store> Handler<S> {
+    pub(crate) fn check_cluster(&mut self) -> Vec<Check> {
+        let network_checks =
+            crate::network::checks(&self.config, &self.dir).into_iter().map(|(name, result)| match result {
+                Ok(detail) => passed(name, detail),
+                Err((cause, hint)) => failed(name, CheckResult::Error, cause, hint),
+            });
+        let mut checks: Vec<_> = network_checks.chain(self.check_store()).collect();
+        let Ok((view, snapshot)) = self.current_view() else { return checks };
+        checks.extend(self.check_hosts(&view));
+        let uses_host_cpu = |record: &records::WorkloadRecord| matches!(&record.spec.machine, Machine::Native(native) if native.cpu == CpuModel::Host);
+        checks.push(check_cpus(&view, snapshot.records.workloads.values().any(|(_, record)| uses_host_cpu(record))));
+        if view.workloads.values().any(|workload| workload.requirements.needs_kvm) {
+            checks.extend(view.reports.iter().filter(|(_, report)| !report.has_kvm).map(|(host, _)| {
+                let hint = "give its daemon access to /dev/kvm, and restart the daemon";
+                failed("kvm", CheckResult::Warning, format!("{host} cannot run the cluster's x86-64 VMs"), hint)
+            }));
+        }
+        for workload in view.workloads.values().filter(|workload| workload.desired == DesiredState::Running) {
+            let diagnosis = view.diagnose(workload);
+            let result = match diagnosis.state {
+                State::Degraded | State::Down | State::Blocked | State::Restarting => CheckResult::Error,
+                _ => continue,
+            };
+            let detail = format!("{} is {}: {}", workload.name, diagnosis.state, diagnosis.cause);
+            checks.push(Check { name: "workload".into(), result, detail, hint: diagnosis.hint });
+        }
+        checks.extend(view.hosts.keys().filter(|host| view.is_alive(host)).map(|host| check_loss_of(&view, host)));
+        for (host, report) in view.reports.iter().filter(|(_, report)| !report.set_aside.is_empty()) {
+            let names: std::collections::BTreeSet<_> = report.set_aside.iter().map(|copy| &*copy.workload.0).collect();
+            let detail = format!("{host} keeps old copies of {}", Vec::from_iter(names).join(", "));
+            let hint = "`pollux cluster recover NAME` lists their directories; deleting one loses its data for good";
+            checks.push(failed("set aside", CheckResult::Warning, detail, hint));
+        }
+        checks
+    }
+
+    fn check_store(&mut self) -> Vec<Check> {
+        let health = self.store.health();
+        let (key, started) = (format!("doctor/{}", self.config.name), Instant::now());
+        let write = self.store.get(&key).and_then(|old| self.store.compare_and_swap(&key, old.as_ref(), Some(b"")));
+        let latency = format!("a read and a write take {:.0?}", started.elapsed());
+        let mut checks = vec![match (&health.fault, write) {
+            (Some(fault), _) => failed(
+                "store",
+                CheckResult::Error,
+                fault,
+                "for etcd: compact and defragment it, and disarm the alarm with etcdctl",
+            ),
+            (_, Err(error)) => failed(
+                "store",
+                CheckResult::Error,
+                format!("no failover can be decided: {}", error.to_string().replace("\nhint: ", "; ")),
+                "bring the store back",
+            ),
+            _ if started.elapsed() > MAX_STORE_LATENCY => failed(
+                "store",
+                CheckResult::Warning,
+                latency,
+                "each failover waits that long; give the store a faster disk",
+            ),
+            _ => passed("store", latency),
+        }];
+        checks.extend(health.usage.map(|(used, limit)| {
+            let detail = format!("{} of {} MiB are used", used >> 20, limit >> 20);
+            match used > limit / 100 * (100 - MIN_FREE_PERCENT) {
+                true => failed(
+                    "store quota",
+                    CheckResult::Warning,
+                    detail,
+                    "free some space, or raise the quota; a full store decides no failover",
+                ),
+                false => passed("store quota", detail),
+            }
+        }));
+        let down = health.members.iter().filter(|(_, is_up)| !is_up);
+        checks.extend(down.map(|(member, _)| {
+            failed("store", CheckResult::Error, format!("its member {member} is down"), "bring it back")
+        }));
+        checks
+    }
+
+    /// Checks that each member is up, reachable from this host, and has no fault.
+    fn check_hosts(&self, view: &ClusterView) -> Vec<Check> {
+        let mut checks = Vec::new();
+        let own_versions = view.reports.get(&self.config.name).map(|own| own.versions);
+        for (name, host) in &view.hosts {
+            let error =
+                |detail: String, hint: &str| failed("hosts", CheckResult::Error, format!("{name} {detail}"), hint);
+            let Some(report) = view.reports.get(name).filter(|_| view.is_alive(name)) else {
+                checks.push(error("is down".into(), "bring it back, or start its daemon"));
+                continue;
+            };
+            if *name != self.config.name
+                && let Err(cause) = remote::send(&self.dir, &host.address, &Request::GatewayStatus)
+            {
+                checks.push(error(
+                    format!("is unreachable at {}: {cause}", host.address),
+                    "allow all TCP traffic between the hosts",
+                ));
+            }
+            if own_versions.is_some_and(|own| !own.overlaps(report.versions)) {
+                checks.push(error(
+                    format!("runs {}, which cannot replicate with this host", report.software),
+                    "upgrade the older one",
+                ));
+            }
+            checks.extend(report.is_disk_full.then(|| error("has a full disk".into(), "free some space there")));
+            checks.extend(report.faults.iter().map(|fault| error(format!("reports: {}", fault.cause), &fault.hint)));
+        }
+        if checks.is_empty() {
+            vec![passed("hosts", format!("all {} are up and reachable", view.hosts.len()))]
+        } else {
+            checks
+        }
+    }
+}
+
+/// Checks that a native workload from any host could have its backup on any other.
+fn check_cpus(view: &ClusterView, uses_host_cpu: bool) -> Check {
+    let pairs = view.reports.iter().flat_map(|first| view.reports.iter().map(move |second| (first, second)));
+    for ((name, report), (other_name, other)) in pairs {
+        let lacking: Vec<_> =
+            report.cpu_features.iter().filter(|own| !other.cpu_features.contains(own)).map(String::as_str).collect();
+        if report.cpu_features.first() != other.cpu_features.first() {
+            let detail =
+                format!("{name} and {other_name} have CPUs of different vendors, and cannot share a native workload");
+            return failed("cpu", CheckResult::Warning, detail, "keep each workload on one kind of host with --prefer");
+        }
+        if !lacking.is_empty() {
+            let result = if uses_host_cpu { CheckResult::Error } else { CheckResult::Warning };
+            let detail = format!("{other_name} lacks features of {name}: {}", lacking.join(" "));
+            return failed("cpu", result, detail, "run native workloads with --cpu x86-64-v3 or x86-64-v2");
+        }
+    }
+    passed("cpu", "all hosts have the same vendor and features")
+}
+
+/// Reports which workloads would stop if `host` failed now.
+fn check_loss_of(view: &ClusterView, host: &HostName) -> Check {
+    let loss = crate::requests::info::host_loss(view, host);
+    let (name, has_store, stopped) = ("single failure", !loss.stops_store, loss.stops.join(", "));
+    match (has_store, stopped.is_empty()) {
+        (true, true) => passed(name, format!("the loss of {host} stops nothing")),
+        (true, false) => failed(
+            name,
+            CheckResult::Warning,
+            format!("the loss of {host} stops {stopped}"),
+            "`pollux status NAME` says why it has no usable backup",
+        ),
+        (false, _) => {
+            let detail = format!(
+                "the loss of {host} stops the store{}{stopped}",
+                if stopped.is_empty() { "" } else { ", and with it " }
+            );
+            failed(
+                name,
+                CheckResult::Warning,
+                detail,
+                "run the store on another host, or as three members of etcd that are all up",
+            )
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pollux_cluster::HostReport;
+
+    #[test]
+    fn cpu_differences_are_named() {
+        let check = |features: [&str; 2]| {
+            let mut view = ClusterView::default();
+            for (name, features) in ["a", "b"].into_iter().zip(features) {
+                let cpu_features = features.split(' ').map(Into::into).collect();
+                view.reports.insert(HostName(name.into()), HostReport { cpu_features, ..HostReport::default() });
+            }
+            check_cpus(&view, true)
+        };
+        assert_eq!(check(["Intel avx", "Intel avx"]).result, CheckResult::Ok);
+        assert_eq!(check(["Intel avx", "Intel avx avx2"]).detail, "a lacks features of b: avx2");
+        assert!(check(["Intel avx", "AMD avx"]).detail.contains("vendors"));
+    }
+}

@@ -1,0 +1,401 @@
+//! What the requests of the HTTP API do.
+//!
+//! A request that changes something writes the desired state to the store and returns. The hosts then converge on it, so
+//! every request is safe at any moment, and a client that wants the result waits for its job.
+
+use crate::host::cleanup::warn_unless_missing;
+use crate::host::config::{Config, HostDir};
+use crate::requests::info;
+use crate::requests::jobs::{Goal, Jobs, Undo};
+use crate::requests::upload::Upload;
+use crate::state::{ClusterSnapshot, SharedState};
+use crate::store::events;
+use crate::store::record_key::RecordKey;
+use crate::store::records::{self, Store, WorkloadRecord};
+use crate::store::replica_id::ReplicaId;
+use pollux_api::spec::{Console, Strategy};
+use pollux_api::{Error, ErrorCode, HostList, Interval, Job, Side, Spec, Task};
+use pollux_cluster::{
+    ClusterView, DesiredState, Event, EventKind, HostName, RECORD_FORMAT, StoreStatus, TaskKind, WorkloadState,
+};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// The longest path of a Unix socket, in bytes (unix(7)).
+const SOCKET_PATH_MAX: usize = 107;
+/// How long the condition of the store's servers is cached. Asking a server that is down takes most of a second.
+const STORE_STATUS_MAX_AGE: Duration = Duration::from_secs(2);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Debug)]
+pub(crate) struct Handler<S> {
+    pub(crate) config: Config,
+    pub(crate) dir: HostDir,
+    pub(crate) store: S,
+    pub(crate) key: RecordKey,
+    pub(crate) shared: SharedState,
+    pub(crate) jobs: Jobs,
+    /// The last known condition of the store's servers, and when it was requested.
+    pub(crate) store_status: Arc<Mutex<Option<(Instant, StoreStatus)>>>,
+}
+
+/// What a start does to a workload that already runs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum IfRunning {
+    Keep,
+    /// It is stopped first. Without a timeout, that of its specification applies.
+    Restart {
+        stop_timeout: Option<Interval>,
+    },
+}
+
+pub(crate) fn wrong_state(message: String) -> Error {
+    Error::new(ErrorCode::WrongState, message)
+}
+
+pub(crate) fn find_record<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Result<&'a WorkloadRecord, Error> {
+    snapshot.records.workload(&records::name(name)?).map(|record| &**record).ok_or_else(|| records::not_found(name))
+}
+
+pub(crate) fn require_known_host(view: &ClusterView, host: &HostName) -> Result<(), Error> {
+    let unknown = || {
+        Error::new(ErrorCode::NotFound, format!("cannot find host {:?}", host.0))
+            .hint("`pollux cluster hosts` lists the hosts")
+    };
+    view.hosts.get(host).map(drop).ok_or_else(unknown)
+}
+
+impl<S: Store> Handler<S> {
+    pub(crate) fn hosts(&mut self) -> HostList {
+        let view = self.current_view().map(|(view, _)| view);
+        let stale = view.as_ref().map_or_else(|error| Some(error.message.clone()), |view| view.store.fault.clone());
+        let hosts = view.iter().flat_map(|view| view.hosts.values().map(|host| info::host(view, host))).collect();
+        let age_ms = self.shared.lock().read_at.map_or(0, |at| at.elapsed().as_millis() as u64);
+        HostList { local: self.config.name.clone(), hosts, stale, age_ms }
+    }
+
+    pub(crate) fn set_draining(&mut self, host: &HostName, is_draining: bool) -> Result<(), Error> {
+        require_known_host(&self.shared.wait_fresh()?.view, host)?;
+        records::modify_host(&mut self.store, host, |host| host.draining = is_draining)
+    }
+
+    pub(crate) fn remove_host(&mut self, host: &HostName, force: bool) -> Result<(), Error> {
+        check_removable(&self.shared.wait_fresh()?.view, host, force)?;
+        records::modify_host(&mut self.store, host, |host| host.is_removed = true)
+    }
+
+    /// Returns the current view, with the condition of the store. If the store fails, the view is the last one that was
+    /// read, and says so.
+    pub(crate) fn current_view(&mut self) -> Result<(ClusterView, ClusterSnapshot), Error> {
+        let snapshot = self.shared.wait_fresh_or_stale();
+        if let Some(error) = snapshot.error.clone().filter(|_| snapshot.records.hosts.is_empty()) {
+            return Err(error);
+        }
+        let mut view = ClusterView::clone(&snapshot.view);
+        let mut cached = self.store_status.lock().unwrap_or_else(PoisonError::into_inner);
+        cached.take_if(|(at, _)| at.elapsed() > STORE_STATUS_MAX_AGE);
+        view.store = match &snapshot.error {
+            Some(error) => StoreStatus { fault: Some(error.message.replace("\nhint: ", "; ")), members: Vec::new() },
+            None => {
+                cached.get_or_insert_with(|| (Instant::now(), info::store_status(&view, self.store.health()))).1.clone()
+            }
+        };
+        Ok((view, snapshot))
+    }
+
+    /// Hands this host's workloads over or stops them, and waits until their replicas have exited.
+    pub(crate) fn stop_replicas(&self) {
+        self.shared.update(|state| state.is_shutting_down = true);
+        // The loop starts no replica after it has seen the flag, and the other hosts learn of it.
+        self.shared.wait_fresh_or_stale();
+        let replicas: Vec<_> =
+            self.dir.list_workloads().unwrap_or_default().iter().map(|name| self.dir.replica(name)).collect();
+        replicas.iter().for_each(|replica| replica.signal(None, rustix::process::Signal::TERM));
+        // Each replica exits after its stop timeout at the latest.
+        while !replicas.iter().all(crate::host::process::ReplicaProcess::is_dead) {
+            std::thread::sleep(EXIT_POLL_INTERVAL);
+        }
+    }
+
+    pub(crate) fn is_meant_to_run(&mut self, name: &str) -> Result<bool, Error> {
+        Ok(records::get(&mut self.store, &self.key, name)?.state.desired == DesiredState::Running)
+    }
+
+    /// Applies an operator's change to the state of a workload that is not being removed.
+    pub(crate) fn change_state<O>(
+        &mut self,
+        name: &str,
+        snapshot: &ClusterSnapshot,
+        mut change: impl FnMut(&mut WorkloadState) -> Result<O, Error>,
+    ) -> Result<O, Error> {
+        records::modify_workload(&mut self.store, &self.key, name, |WorkloadRecord { state, .. }| {
+            if state.desired == DesiredState::Deleted {
+                return Err(wrong_state(format!("cannot change {name}: it is being removed")));
+            }
+            *state = snapshot.view.with_current_number(state);
+            change(state)
+        })
+    }
+
+    /// Starts or restarts a workload.
+    pub(crate) fn start(&mut self, name: &str, if_running: IfRunning) -> Result<Job, Error> {
+        let is_restart = matches!(if_running, IfRunning::Restart { .. });
+        let snapshot = self.shared.wait_fresh()?;
+        let is_running = snapshot.view.primary_host(&records::name(name)?).is_some();
+        let was_stopped = self.change_state(name, &snapshot, |state| {
+            let was_stopped = state.desired == DesiredState::Stopped;
+            // A start also ends the back-off of a pending restart.
+            let is_delayed = !is_running && state.start.is_some() && state.recent_failures > 0;
+            if is_restart || was_stopped || is_delayed {
+                state.request_start();
+                // A restart must not wait for a host that the running workload did not need.
+                state.awaits_backup = !is_running || state.is_protected;
+            }
+            if let IfRunning::Restart { stop_timeout } = if_running {
+                state.stop_timeout_ms = stop_timeout.map(|timeout| timeout.0.as_millis() as u64);
+            }
+            Ok(was_stopped)
+        })?;
+        let action = if is_restart { "restart" } else { "start" };
+        Ok(self.jobs.submit(action, name, Goal::Running, was_stopped.then_some(Undo::Start)))
+    }
+
+    pub(crate) fn stop(&mut self, name: &str, timeout: Option<Interval>) -> Result<Job, Error> {
+        records::modify_workload(&mut self.store, &self.key, name, |record| {
+            record.state.stop_timeout_ms = timeout.map(|timeout| timeout.0.as_millis() as u64);
+            record.state.request_stop();
+            Ok(())
+        })?;
+        Ok(self.jobs.submit("stop", name, Goal::Stopped, None))
+    }
+
+    pub(crate) fn remove(&mut self, name: &str, delete_data: bool) -> Result<Job, Error> {
+        let is_running = self.shared.wait_fresh()?.view.primary_host(&records::name(name)?).is_some();
+        records::modify_workload(&mut self.store, &self.key, name, |WorkloadRecord { state, .. }| {
+            if is_running || state.desired == DesiredState::Running {
+                let error = wrong_state(format!("cannot remove {name}: it is not stopped"));
+                return Err(error.hint(format!("run `pollux stop {name}` first, or use `pollux rm --force`")));
+            }
+            (state.desired, state.keeps_data) = (DesiredState::Deleted, !delete_data);
+            Ok(())
+        })?;
+        Ok(self.jobs.submit("remove", name, Goal::Removed, None))
+    }
+
+    pub(crate) fn protect(&mut self, name: &str, enabled: bool, strategy: Option<Strategy>) -> Result<Job, Error> {
+        if strategy.is_some() && self.replica_status(name, Side::Primary).is_ok_and(|status| status.paused) {
+            let error = wrong_state(format!("cannot change the strategy of {name}: it is paused"));
+            return Err(error.hint("use `pollux vm resume`"));
+        }
+        let was_enabled =
+            records::modify_workload(&mut self.store, &self.key, name, |WorkloadRecord { spec, .. }| {
+                let was_enabled = spec.protection.enabled.replace(enabled) == Some(true);
+                strategy.into_iter().for_each(|strategy| spec.protection.set_strategy(strategy));
+                Ok(spec.validate_managed().map(|()| was_enabled)?)
+            })?;
+        let (action, undo) =
+            (if enabled { "protect" } else { "unprotect" }, (enabled && !was_enabled).then_some(Undo::Protect));
+        Ok(self.jobs.submit(action, name, Goal::Configured, undo))
+    }
+
+    /// Fills in the cluster's defaults, and checks the specification against the cluster.
+    pub(crate) fn complete_spec(&mut self, snapshot: &ClusterSnapshot, spec: &mut Spec) -> Result<(), Error> {
+        spec.protection.enabled.get_or_insert(snapshot.view.hosts.len() > 1 || spec.protection.backups > 1);
+        spec.console.get_or_insert(Console::Attach);
+        spec.add_default_net();
+        spec.validate_managed()?;
+        crate::network::check_health_path(&self.config, spec)?;
+        spec.protection.prefer.iter().try_for_each(|host| require_known_host(&snapshot.view, &HostName(host.clone())))
+    }
+
+    pub(crate) fn create(&mut self, mut upload: Upload) -> Result<(), Error> {
+        upload.spec.validate_managed()?;
+        let (snapshot, name) = (self.shared.wait_fresh()?, records::name(&upload.spec.name)?);
+        let create_error = |code, cause: &str| Error::new(code, format!("cannot create {name}: {cause}"));
+        if snapshot.records.workloads.contains_key(&name) {
+            let error = create_error(ErrorCode::AlreadyExists, "a workload has this name");
+            return Err(error.hint("choose another --name, or change the workload with `pollux apply`"));
+        }
+        self.complete_spec(&snapshot, &mut upload.spec)?;
+        let replica = self.dir.replica(&name);
+        if replica.socket().with_extension("ports").as_os_str().len() > SOCKET_PATH_MAX {
+            let cause = format!("the path {} is too long for a socket", replica.socket().display());
+            return Err(create_error(ErrorCode::InvalidSpec, &cause).hint("choose a shorter --name"));
+        }
+        upload.complete()?;
+        self.import_workload(upload)?;
+        let text = format!("{name} was created on {}", self.config.name);
+        events::log(&mut self.store, &name.0, &Event::new(EventKind::Created, text))
+    }
+
+    fn import_workload(&mut self, upload: Upload) -> Result<(), Error> {
+        let Upload { spec, directory: staged, digests, .. } = upload;
+        let name = &spec.name.clone();
+        let create_error = |cause: String| Error::new(ErrorCode::Failed, format!("cannot create {name}: {cause}"));
+        // Process numbers continue after those of a removed workload with this name, because its primary-election
+        // records are still in the store.
+        let latest_claim = self.store.latest_claim(name).map_err(|error| create_error(error.to_string()))?;
+        let base_number = latest_claim.as_ref().and_then(ReplicaId::from_claim).map_or(0, |id| id.number);
+        let state = WorkloadState {
+            format: RECORD_FORMAT,
+            name: records::name(name)?,
+            home: self.config.name.clone(),
+            base_number,
+            last_number: base_number,
+            ended_number: base_number,
+            changed_ms: records::now_ms(),
+            ..WorkloadState::default()
+        };
+        let (replica, io_error) =
+            (self.dir.replica(&state.name), |error: std::io::Error| create_error(error.to_string()));
+        let mut record = WorkloadRecord::new(state, spec, staged.path(), digests).map_err(io_error)?;
+        record.digests.keys().for_each(|file| _ = self.dir.link_image(&record, staged.path(), file));
+        // Serialise creation. Otherwise a concurrent request would mistake this request's directory for that of an
+        // earlier workload.
+        static CREATING: Mutex<()> = Mutex::new(());
+        let _creating = CREATING.lock().unwrap_or_else(PoisonError::into_inner);
+        if records::get(&mut self.store, &self.key, name).err().map(|error| error.code) == Some(ErrorCode::NotFound) {
+            let reservation = crate::network::reserve(&self.store, &self.key, &mut record.spec)?;
+            record.address = reservation.address;
+            replica.prepare_directory(&self.dir, &record, Some(staged.path())).map_err(io_error)?;
+            // On a store error the record may still have been created, so the files must stay.
+            if records::create_workload(&mut self.store, &self.key, &record)? {
+                return Ok(());
+            }
+            if replica.belongs_to(record.id) {
+                warn_unless_missing("remove", replica.directory(), std::fs::remove_dir_all(replica.directory()));
+            }
+        }
+        records::get(&mut self.store, &self.key, name)?;
+        Err(Error::new(ErrorCode::AlreadyExists, format!("cannot create {name}: another command has just created it")))
+    }
+
+    pub(crate) fn queue_task(&mut self, name: &str, task: &Task) -> Result<Job, Error> {
+        let snapshot = self.shared.wait_fresh()?;
+        let (view, workload) = (&snapshot.view, &find_record(&snapshot, name)?.state);
+        let diagnosis = view.diagnose(workload);
+        let wrong_state_error = || Error {
+            hint: diagnosis.hint.clone(),
+            ..wrong_state(format!("cannot move {name}: it is {}: {}", diagnosis.state, diagnosis.cause))
+        };
+        let from = view.primary_host(&workload.name).cloned().ok_or_else(wrong_state_error)?;
+        match task {
+            Task::Migrate { side: Side::Backup, .. } if workload.requirements.backups == 0 => {
+                return Err(wrong_state_error());
+            }
+            Task::Migrate { to, .. } => {
+                require_known_host(view, to)?;
+                // A migration needs a temporary backup, so the specification must be valid with protection enabled.
+                let mut spec = find_record(&snapshot, name)?.spec.clone();
+                spec.protection.enabled = Some(true);
+                spec.validate_managed()?;
+            }
+            _ if view.backup_hosts(workload).is_empty() => return Err(wrong_state_error()),
+            _ => {}
+        }
+        let number = self.change_state(name, &snapshot, |state| {
+            if let Some(other) = &state.task {
+                return Err(wrong_state(format!("cannot move {name}: task {} is in progress", other.number)));
+            }
+            let (from, backup_number) = (from.clone(), state.backups.first().map_or(0, |backup| backup.number));
+            let kind = match task.clone() {
+                Task::Switchover => TaskKind::SwitchOver { from },
+                Task::Migrate { side: Side::Primary, to } => TaskKind::MovePrimary { to },
+                Task::Migrate { side: Side::Backup, to } => TaskKind::MoveBackup { to },
+                Task::Kill { side: Side::Primary } => TaskKind::TestFailover { from },
+                Task::Kill { side: Side::Backup } => TaskKind::TestBackupLoss { number: backup_number },
+            };
+            state.is_pinned |= matches!(task, Task::Switchover | Task::Migrate { side: Side::Primary, .. });
+            let number = state.allocate_number();
+            state.task = Some(pollux_cluster::Task { number, kind });
+            Ok(number)
+        })?;
+        let (action, undo) = match task {
+            Task::Switchover => ("switch over", None),
+            Task::Migrate { .. } => ("migrate", Some(Undo::Task(number))),
+            Task::Kill { .. } => ("test", None),
+        };
+        Ok(self.jobs.submit(action, name, Goal::Task(number), undo))
+    }
+}
+
+/// Checks that removing `host` loses no replica or disk. `force` declares that the host will never return.
+fn check_removable(view: &ClusterView, host: &HostName, force: bool) -> Result<(), Error> {
+    require_known_host(view, host)?;
+    let refuse = |cause: String, hint: String| Err(wrong_state(format!("cannot remove {host}: {cause}")).hint(hint));
+    let drain_hint = format!("`pollux cluster drain {host}` moves its replicas without loss");
+    if force {
+        return if view.is_alive(host) { refuse("it is up".into(), drain_hint) } else { Ok(()) };
+    }
+    let has_replica = |workload: &&WorkloadState| {
+        workload.backup_on(host).is_some() || view.primary_host(&workload.name) == Some(host)
+    };
+    if let Some(workload) = view.workloads.values().find(has_replica) {
+        return refuse(format!("{} has a replica there", workload.name), drain_hint);
+    }
+    let has_newest_disks = |workload: &&WorkloadState| {
+        view.disk_host(workload) == host || view.newest_copy(workload).is_some_and(|(newest, _)| newest == host)
+    };
+    match view.workloads.values().find(has_newest_disks) {
+        Some(WorkloadState { name, .. }) => refuse(
+            format!("it has the newest disks of {name}"),
+            format!(
+                "start or recover {name}, and drain {host}; if {host} never returns, --force removes it, and the writes that only these disks have are lost"
+            ),
+        ),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pollux_cluster::{BackupAssignment, Host, HostReport, ReplicaReport, ReplicaState, WorkloadName};
+
+    fn host(name: &str) -> HostName {
+        HostName(name.into())
+    }
+
+    /// Returns a cluster in which the workload runs on `a` and is still protected by `b`, while `c` has been chosen for
+    /// its next backup.
+    fn sample_cluster() -> (ClusterView, WorkloadRecord) {
+        let backups = vec![BackupAssignment { host: host("c"), number: 3, address: None }];
+        let workload = WorkloadState {
+            name: WorkloadName("vm".into()),
+            desired: DesiredState::Running,
+            home: host("a"),
+            backups,
+            ..WorkloadState::default()
+        };
+        let mut view = ClusterView::default();
+        let primary = ReplicaState::Primary { generation: 1, backups: vec!["b:1".into()], clone: None, failure: None };
+        for (name, state) in
+            [("a", primary), ("b", ReplicaState::Backup { generation: 1 }), ("c", ReplicaState::Absent)]
+        {
+            let replica = (workload.name.clone(), ReplicaReport { state, ..ReplicaReport::default() });
+            view.hosts.insert(host(name), Host { name: host(name), ..Host::default() });
+            view.reports.insert(host(name), HostReport { replicas: [replica].into(), ..HostReport::default() });
+            view.alive.insert(host(name));
+        }
+        view.workloads.insert(workload.name.clone(), workload.clone());
+        view.index();
+        (view, WorkloadRecord { state: workload, ..WorkloadRecord::default() })
+    }
+
+    #[test]
+    fn workload_is_on_a_host_until_its_process_exits() {
+        let (view, record) = sample_cluster();
+        let info = info::workload_info(&view, &record);
+        assert_eq!(["a", "b", "c", "d"].map(|name| info.uses_host(&host(name))), [true, true, true, false]);
+    }
+
+    #[test]
+    fn host_with_newest_disks_needs_force_and_must_be_down() {
+        let (mut view, _) = sample_cluster();
+        let is_removable =
+            |view: &ClusterView| [false, true].map(|force| check_removable(view, &host("a"), force).is_ok());
+        assert_eq!(is_removable(&view), [false, false]);
+        view.alive.remove(&host("a"));
+        assert_eq!(is_removable(&view), [false, true]);
+    }
+}

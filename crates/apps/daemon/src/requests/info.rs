@@ -1,0 +1,105 @@
+//! Converts the cluster's records into the status types of the API.
+
+use crate::store::records::WorkloadRecord;
+use pollux_api::{HostInfo, HostLoss, HostState, WorkloadInfo};
+use pollux_arbiter::kv::StoreHealth;
+use pollux_cluster::{ClusterView, Host, HostName, StoreMember, StoreStatus};
+use std::net::{SocketAddr, ToSocketAddrs};
+
+pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> WorkloadInfo {
+    let state = &record.state;
+    let (primary, backups) = (view.primary_host(&state.name), view.backup_hosts(state));
+    let runner = primary.and_then(|host| view.replica(host, &state.name)?.runner.as_ref());
+    let current_runner = primary.and_then(|host| view.reports.get(host)?.current_runner.as_ref());
+    WorkloadInfo {
+        name: state.name.0.clone(),
+        kind: record.spec.machine.kind(),
+        desired: state.desired,
+        diagnosis: view.diagnose(state),
+        primary: primary.cloned(),
+        is_changing: state.start.is_some()
+            || state.task.is_some()
+            || state.backups.len() != backups.len()
+            || state.awaits_backup,
+        is_stale: view.store.fault.is_some(),
+        backups: backups.into_iter().cloned().collect(),
+        processes: view.hosts_in_use(state).into_iter().cloned().collect(),
+        task: state.task.as_ref().map(|task| task.number),
+        address: crate::network::address_of(record),
+        done: state.done.clone(),
+        health: primary.and_then(|host| view.replica(host, &state.name)?.health.clone()),
+        runner: runner.cloned(),
+        has_old_runner: runner.is_some() && runner != current_runner,
+        restarts: state.restarts,
+        failovers: state.failovers,
+        runs: state.runs.clone(),
+        created_ms: Some(record.created_ms),
+        spec: record.spec.clone(),
+    }
+}
+
+/// Converts the condition of the store's servers, and finds the cluster hosts that run them.
+pub(crate) fn store_status(view: &ClusterView, health: StoreHealth) -> StoreStatus {
+    let member = |(address, is_up): (String, bool)| {
+        // Hosts that share the loopback interface are not separate machines.
+        let ips: Vec<_> = address
+            .to_socket_addrs()
+            .into_iter()
+            .flatten()
+            .map(|own| own.ip())
+            .filter(|ip| !ip.is_loopback())
+            .collect();
+        let host = view
+            .hosts
+            .values()
+            .find(|host| host.address.parse::<SocketAddr>().is_ok_and(|own| ips.contains(&own.ip())));
+        StoreMember { host: host.map(|host| host.name.clone()), address, is_up }
+    };
+    StoreStatus { fault: health.fault, members: health.members.into_iter().map(member).collect() }
+}
+
+/// Returns what would happen if `host` failed now.
+pub(crate) fn host_loss(view: &ClusterView, host: &HostName) -> HostLoss {
+    let mut loss = HostLoss { stops_store: !view.store.survives_loss_of(&[host]), ..HostLoss::default() };
+    for (name, workload) in &view.workloads {
+        let (is_primary, backups) = (view.primary_host(name) == Some(host), view.backup_hosts(workload));
+        let could_serve =
+            |backup: &&HostName| view.replica(backup, name).is_some_and(|replica| replica.faults.is_empty());
+        let list = match (is_primary, backups.contains(&host)) {
+            (false, false) => continue,
+            _ if loss.stops_store => &mut loss.stops,
+            (false, true) => &mut loss.loses_backup,
+            _ if backups.iter().any(could_serve) => &mut loss.fails_over,
+            _ => &mut loss.stops,
+        };
+        list.push(name.0.clone());
+    }
+    loss
+}
+
+pub(crate) fn host(view: &ClusterView, host: &Host) -> HostInfo {
+    let live_report = |name| view.reports.get(name).filter(|_| view.is_alive(name));
+    let report = live_report(&host.name);
+    let replicas = report.into_iter().flat_map(|report| &report.replicas);
+    let mut others = view.hosts.keys().filter_map(live_report);
+    HostInfo {
+        name: host.name.clone(),
+        address: host.address.clone(),
+        rack: host.rack.clone(),
+        state: match report {
+            None => HostState::Down,
+            Some(_) if host.draining => HostState::Draining,
+            Some(_) => HostState::Up,
+        },
+        software: report.map(|report| report.software.clone()),
+        compatible: report.is_none_or(|own| others.all(|other| own.versions.overlaps(other.versions))),
+        memory_bytes: report.map(|report| report.memory_bytes),
+        cpus: report.map(|report| report.cpus),
+        if_lost: report.map(|_| host_loss(view, &host.name)).unwrap_or_default(),
+        api_url: view.reports.get(&host.name).and_then(|last| last.api_url.clone()),
+        workloads: replicas
+            .filter(|(_, replica)| replica.state.has_process())
+            .map(|(name, _)| name.0.clone())
+            .collect(),
+    }
+}

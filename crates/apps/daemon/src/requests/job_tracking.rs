@@ -1,0 +1,209 @@
+//! The thread that compares each running job's goal with the cluster's state, and the cancellation of jobs.
+
+use crate::requests::handler::{Handler, find_record};
+use crate::requests::info;
+use crate::requests::jobs::{Goal, SubmittedJob, Undo, job_not_found};
+use crate::state::ClusterSnapshot;
+use crate::store::events;
+use crate::store::records::{self, Store, WorkloadRecord};
+use pollux_api::{Diagnosis, Error, ErrorCode, Job, JobState, Side, State, WorkloadInfo};
+use pollux_cluster::{ClusterView, DesiredState, Event, EventKind, HostName, TaskResult};
+use std::collections::BTreeMap;
+use std::sync::mpsc::Receiver;
+use std::time::{Duration, Instant};
+
+/// The pause between two reads of the store while a job runs.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long, in total, a workload may stay in states that need an operator. The daemon retries failed attempts every
+/// 10 s.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long the diagnosis may stay unchanged. It is long because comparing large disks reports no progress.
+const STALLED_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long the hosts may take to remove a workload's files.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The working state of a running job.
+#[derive(Debug)]
+struct Tracker {
+    job: Job,
+    goal: Goal,
+    started: Instant,
+    checked_at: Instant,
+    blocked_for: Duration,
+    last_diagnosis: Option<(Diagnosis, Instant)>,
+    /// The restart count of each workload when it was first seen restarting.
+    first_restarts: BTreeMap<String, u64>,
+}
+
+impl Tracker {
+    fn new(submitted: SubmittedJob) -> Self {
+        Self {
+            job: submitted.job,
+            goal: submitted.goal,
+            started: submitted.at,
+            checked_at: submitted.at,
+            blocked_for: Duration::ZERO,
+            last_diagnosis: None,
+            first_restarts: BTreeMap::new(),
+        }
+    }
+
+    fn error(&self, cause: impl std::fmt::Display) -> Error {
+        Error::new(ErrorCode::StateNotReached, format!("cannot {} {}: {cause}", self.job.action, self.job.subject))
+    }
+
+    /// Records the state of a workload that has not reached the goal. Fails with the cause if further waiting is futile.
+    fn check_progress(&mut self, info: &WorkloadInfo, elapsed: Duration) -> Result<bool, Error> {
+        let Diagnosis { state, cause, hint } = &info.diagnosis;
+        // An unprotected workload has a hint even while it is being moved.
+        let is_moving = info.task.is_some() && info.processes.len() > 1;
+        let may_be_blocked =
+            matches!(state, State::Down | State::Blocked | State::Unprotected | State::Degraded | State::Stopping);
+        if may_be_blocked && hint.is_some() && !is_moving {
+            self.blocked_for += elapsed;
+        }
+        self.last_diagnosis.take_if(|(last, _)| *last != info.diagnosis);
+        let since = self.last_diagnosis.get_or_insert_with(|| (info.diagnosis.clone(), Instant::now())).1;
+        // A workload that has failed after the request would only fail again.
+        let has_failed = *state == State::Restarting
+            && info.restarts > *self.first_restarts.entry(info.name.clone()).or_insert(info.restarts);
+        let is_stopped = has_failed || *state == State::Stopped && info.desired != DesiredState::Running;
+        let subject = if info.name == self.job.subject { "it" } else { &info.name };
+        self.job.progress = format!("{subject} is {state}: {cause}");
+        if is_stopped || self.blocked_for > BLOCKED_TIMEOUT || since.elapsed() > STALLED_TIMEOUT {
+            return Err(Error { hint: hint.clone(), ..self.error(&self.job.progress) });
+        }
+        Ok(false)
+    }
+
+    /// Returns whether the goal is reached.
+    fn check<S: Store>(
+        &mut self,
+        handler: &Handler<S>,
+        view: &ClusterView,
+        snapshot: &ClusterSnapshot,
+    ) -> Result<bool, Error> {
+        let elapsed = std::mem::replace(&mut self.checked_at, Instant::now()).elapsed();
+        if let Goal::Drained(moved) = &mut self.goal {
+            let host = HostName(self.job.subject.clone());
+            let all: Vec<_> =
+                snapshot.records.workloads.values().map(|(_, record)| info::workload_info(view, record)).collect();
+            moved.extend(all.iter().filter(|info| info.uses_host(&host)).map(|info| info.name.clone()));
+            let is_converging =
+                |info: &WorkloadInfo| info.desired == DesiredState::Running && !info.has_requested_backups();
+            let pending =
+                all.iter().find(|info| info.uses_host(&host) || moved.contains(&info.name) && is_converging(info));
+            return pending.map_or(Ok(true), |info| self.check_progress(info, elapsed));
+        }
+        let info = match (find_record(snapshot, &self.job.subject), &self.goal) {
+            (Ok(record), _) => info::workload_info(view, record).with_hidden_env(),
+            (Err(_), Goal::Removed) if snapshot.error.is_none() => return Ok(true),
+            (Err(error), _) => return Err(snapshot.error.clone().unwrap_or(error)),
+        };
+        self.job.workload = Some(info.clone());
+        let is_reached = match self.goal {
+            _ if info.is_stale => false,
+            Goal::Running | Goal::Drained(_) => info.has_requested_backups(),
+            Goal::Configured => {
+                let strategy = info.spec.protection.strategy().with_defaults();
+                let has_strategy =
+                    || handler.replica_status(&info.name, Side::Primary).is_ok_and(|own| own.strategy == strategy);
+                info.desired != DesiredState::Running || info.has_requested_backups() && has_strategy()
+            }
+            Goal::Recovered => info.has_requested_backups() || info.diagnosis.state == State::Unprotected,
+            Goal::Stopped if info.desired == DesiredState::Running => {
+                return Err(self.error("another command has started it again"));
+            }
+            Goal::Stopped => info.diagnosis.state == State::Stopped,
+            // Another workload has the name now.
+            Goal::Removed if info.desired != DesiredState::Deleted => true,
+            Goal::Removed if self.started.elapsed() < REMOVE_TIMEOUT => return Ok(false),
+            Goal::Removed => {
+                let hint = "they are removed when that host returns, or after `pollux cluster remove HOST --force`, which \
+                    gives up the data on it";
+                return Err(self.error("a host that is down still has its files").hint(hint));
+            }
+            Goal::Task(number) => {
+                self.job.is_cancellable &= info.task == Some(number);
+                if let Some(cause) = info.done.clone().filter(|done| done.task == number).and_then(|done| done.failure)
+                {
+                    return Err(self.error(cause));
+                }
+                info.has_finished_task(number) && info.has_requested_backups()
+            }
+        };
+        if is_reached { Ok(true) } else { self.check_progress(&info, elapsed) }
+    }
+
+    fn end(&mut self, result: Result<(), Error>) {
+        let job = &mut self.job;
+        // A task that waits for an operator keeps other tasks out until it is cancelled.
+        job.is_cancellable &= result.is_err() && matches!(self.goal, Goal::Task(_));
+        match result {
+            Ok(()) => (job.state, job.progress) = (JobState::Succeeded, "done".into()),
+            Err(error) => (job.state, job.error) = (JobState::Failed, Some(error)),
+        }
+    }
+}
+
+impl<S: Store> Handler<S> {
+    /// Updates the running jobs until the process exits.
+    pub(crate) fn track_jobs(mut self, submitted: &Receiver<SubmittedJob>) {
+        let mut trackers = Vec::new();
+        loop {
+            if trackers.is_empty() {
+                let Ok(first) = submitted.recv() else { return };
+                trackers.push(Tracker::new(first));
+            }
+            // The view must be newer than each request.
+            trackers.extend(submitted.try_iter().map(Tracker::new));
+            let view = self.current_view();
+            for mut tracker in std::mem::take(&mut trackers) {
+                let is_reached = match &view {
+                    Ok((view, snapshot)) => tracker.check(&self, view, snapshot),
+                    Err(error) => Err(error.clone()),
+                };
+                let waits_for_store = tracker.started.elapsed() < BLOCKED_TIMEOUT;
+                match is_reached {
+                    Ok(false) => {}
+                    Ok(true) => tracker.end(Ok(())),
+                    Err(error) if error.code == ErrorCode::StoreUnavailable && waits_for_store => {}
+                    Err(error) => tracker.end(Err(error)),
+                }
+                let is_running = self.jobs.update(&tracker.job);
+                if is_running {
+                    trackers.push(tracker);
+                }
+            }
+            if !trackers.is_empty() {
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+    }
+
+    /// Withdraws the request of a job.
+    pub(crate) fn cancel_job(&mut self, id: u64) -> Result<Job, Error> {
+        let (mut job, undo) = self.jobs.table.borrow().get(&id).cloned().ok_or_else(|| job_not_found(id))?;
+        let refuse = |cause: &str| Error::new(ErrorCode::WrongState, format!("cannot cancel job {id}: {cause}"));
+        let name = job.subject.clone();
+        match undo.filter(|_| job.is_cancellable) {
+            None if job.state == JobState::Running => return Err(refuse("its request cannot be withdrawn any more")),
+            None => return Err(refuse("it has ended")),
+            Some(Undo::Start) => _ = self.stop(&name, None)?,
+            Some(Undo::Protect) => _ = self.protect(&name, false, None)?,
+            Some(Undo::Drain) => self.set_draining(&HostName(name), false)?,
+            Some(Undo::Task(task)) => {
+                records::modify_workload(&mut self.store, &self.key, &name, |WorkloadRecord { state, .. }| {
+                    state.task.take_if(|own| own.number == task).ok_or_else(|| refuse("its task is done"))?;
+                    state.done = Some(TaskResult { task, failure: Some("an operator has cancelled it".into()) });
+                    Ok(())
+                })?;
+                let text = format!("task {task} of {name} was cancelled");
+                events::log(&mut self.store, &name, &Event::new(EventKind::TaskFailed, text))?;
+            }
+        }
+        (job.state, job.is_cancellable, job.error) = (JobState::Cancelled, false, None);
+        self.jobs.table.send_modify(|table| _ = table.insert(id, (job.clone(), None)));
+        Ok(job)
+    }
+}

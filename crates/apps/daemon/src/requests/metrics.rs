@@ -1,0 +1,269 @@
+//! The daemon's metrics, in the text format of OpenMetrics 1.0.
+//!
+//! Every host has the series of all hosts and workloads, so they remain while a workload or its host is down. The series
+//! of a replica come from its own host. No label contains text from a guest, which could create unlimited series.
+
+use crate::requests::handler::Handler;
+use crate::requests::info;
+use crate::store::records::Store;
+use pollux_api::{DesiredState, Health, Histogram, HostInfo, HostState, ReplicaStatus, State, WorkloadInfo};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
+use std::fmt;
+
+pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// The type of a metric, and the function that returns its value, if it has one.
+enum Value<T> {
+    Gauge(fn(&T) -> Option<f64>),
+    Counter(fn(&T) -> Option<u64>),
+    Histogram(fn(&T) -> Option<Histogram>),
+}
+use Value::{Counter, Gauge};
+
+/// The name without the prefix `pollux_` and a counter's suffix `_total`, the help text, and the value.
+type Metric<T> = (&'static str, &'static str, Value<T>);
+
+/// A workload, with the gaps of its failovers and its switchovers to this host.
+type Workload = (WorkloadInfo, [Histogram; 2]);
+/// `None` if the process does not respond.
+type Replica = Option<ReplicaStatus>;
+
+fn flag(is_set: bool) -> Option<f64> {
+    Some(is_set.into())
+}
+
+const DAEMON: [Metric<bool>; 1] = [(
+    "store_up",
+    "1 if the store could decide a failover; otherwise the series of hosts and workloads are old",
+    Gauge(|up| flag(*up)),
+)];
+
+const HOSTS: [Metric<HostInfo>; 3] = [
+    ("host_up", "1 if the host's daemon sends heartbeats", Gauge(|h| flag(h.state != HostState::Down))),
+    ("host_draining", "1 if the host is up and accepts no replicas", Gauge(|h| flag(h.state == HostState::Draining))),
+    (
+        "host_workloads_at_risk",
+        "The workloads that would stop if the host failed",
+        Gauge(|h| Some(h.if_lost.stops.len() as f64)),
+    ),
+];
+
+const WORKLOADS: [Metric<Workload>; 10] = [
+    ("workload_desired", "1 if the workload should run", Gauge(|(w, _)| flag(w.desired == DesiredState::Running))),
+    ("workload_running", "1 if the workload has a primary", Gauge(|(w, _)| flag(w.primary.is_some()))),
+    (
+        "workload_protected",
+        "1 if the workload serves, and would survive the loss of any one host",
+        Gauge(|(w, _)| flag(w.diagnosis.state == State::Protected)),
+    ),
+    (
+        "workload_desired_backups",
+        "The backups that the specification asks for",
+        Gauge(|(w, _)| Some(w.desired_backups() as f64)),
+    ),
+    ("workload_backups", "The backups that could take over", Gauge(|(w, _)| Some(w.backups.len() as f64))),
+    (
+        "workload_healthy",
+        "1 if the health check passes; absent without a check",
+        Gauge(|(w, _)| flag(w.spec.health_check().map(|_| w.health == Some(Health::Healthy))?)),
+    ),
+    ("workload_restarts", "Automatic restarts", Counter(|(w, _)| Some(w.restarts))),
+    ("workload_failovers", "Takeovers that no operator has requested", Counter(|(w, _)| Some(w.failovers))),
+    (
+        "failover_gap_seconds",
+        "For each failover to this host, the time from the old primary's last message until the guest ran again",
+        Value::Histogram(|(_, gaps)| Some(gaps[0])),
+    ),
+    (
+        "switchover_gap_seconds",
+        "The same for each switchover to this host",
+        Value::Histogram(|(_, gaps)| Some(gaps[1])),
+    ),
+];
+
+const REPLICAS: [Metric<Replica>; 15] = [
+    ("up", "1 if the replica responds", Gauge(|s| flag(s.is_some()))),
+    (
+        "primary",
+        "1 if the replica is the primary, with or without a backup",
+        Gauge(|s| flag(s.as_ref()?.role.is_primary())),
+    ),
+    (
+        "paired",
+        "1 if the replica is a backup, or a primary that has one",
+        Gauge(|s| flag(s.as_ref()?.role.is_paired())),
+    ),
+    ("paused", "1 if an operator has paused the guest", Gauge(|s| flag(s.as_ref()?.paused))),
+    (
+        "generation",
+        "The workload's generation, which increases with each failover",
+        Gauge(|s| Some(s.as_ref()?.generation as f64)),
+    ),
+    (
+        "findings",
+        "Faults detected in the guest; absent unless `pollux observe watch` runs",
+        Gauge(|s| Some(s.as_ref()?.findings.as_ref()?.len() as f64)),
+    ),
+    (
+        "lag_seconds",
+        "Periodic samples of how far the backup's execution is behind this primary's",
+        Value::Histogram(|s| Some(s.as_ref()?.log.lag_histogram)),
+    ),
+    (
+        "output_delay_seconds",
+        "How long each output has waited for the backup's acknowledgement",
+        Value::Histogram(|s| Some(s.as_ref()?.outputs.hold_histogram)),
+    ),
+    (
+        "held_outputs",
+        "Outputs that wait for the backup's acknowledgement",
+        Gauge(|s| Some(s.as_ref()?.outputs.held as f64)),
+    ),
+    (
+        "hung_disks",
+        "Disks with a request older than disk-timeout",
+        Gauge(|s| Some(s.as_ref()?.devices.disks_hung.len() as f64)),
+    ),
+    (
+        "interfaces_down",
+        "Network interfaces that are disconnected",
+        Gauge(|s| Some(s.as_ref()?.devices.nets_down.len() as f64)),
+    ),
+    ("steps", "Instructions of a VM, or syscalls of a native workload", Counter(|s| Some(s.as_ref()?.machine.icount))),
+    ("sent_bytes", "Bytes sent to the other replicas", Counter(|s| Some(s.as_ref()?.log.sent_bytes))),
+    ("dropped_packets", "Packets dropped on this host", Counter(|s| Some(s.as_ref()?.devices.packets_dropped))),
+    ("guest_reboots", "Reboots of the guest", Counter(|s| Some(s.as_ref()?.machine.reboots))),
+];
+
+impl<T> Value<T> {
+    fn metric_type(&self) -> MetricType {
+        match self {
+            Gauge(_) => MetricType::Gauge,
+            Counter(_) => MetricType::Counter,
+            Self::Histogram(_) => MetricType::Histogram,
+        }
+    }
+}
+
+/// Returns the name, the type and the meaning of each metric, grouped by what its series describe.
+#[must_use]
+pub fn describe_metrics() -> [(&'static str, Vec<[String; 3]>); 4] {
+    fn rows<T>(metrics: &[Metric<T>]) -> Vec<[String; 3]> {
+        let row = |(name, help, value): &Metric<T>| {
+            let suffix = if matches!(value, Counter(_)) { "_total" } else { "" };
+            [format!("pollux_{name}{suffix}"), value.metric_type().as_str().into(), (*help).into()]
+        };
+        metrics.iter().map(row).collect()
+    }
+    [
+        ("The daemon", rows(&DAEMON)),
+        ("Each host of the cluster, with the label `host`", rows(&HOSTS)),
+        ("Each workload of the cluster, with the label `name`", rows(&WORKLOADS)),
+        ("Each replica on this host, with the label `name`", rows(&REPLICAS)),
+    ]
+}
+
+/// The state at one scrape. Each subject has the value of its label.
+#[derive(Debug, Default)]
+struct Scrape {
+    is_store_up: bool,
+    hosts: Vec<(String, HostInfo)>,
+    workloads: Vec<(String, Workload)>,
+    replicas: Vec<(String, Replica)>,
+}
+
+fn encode<T>(
+    encoder: &mut DescriptorEncoder<'_>,
+    metrics: &[Metric<T>],
+    label: Option<&str>,
+    subjects: &[(String, T)],
+) -> fmt::Result {
+    for (name, help, value) in metrics {
+        let name = format!("pollux_{name}");
+        let mut family = encoder.encode_descriptor(&name, help, None, value.metric_type())?;
+        for (subject_name, subject) in subjects {
+            // Names of hosts and workloads have no character that needs an escape.
+            let labels = Vec::from_iter(label.map(|label| (label, subject_name.as_str())));
+            let mut series = family.encode_family(&labels)?;
+            match value {
+                Gauge(value) => value(subject).map(|value| series.encode_gauge(&value)),
+                Counter(value) => value(subject).map(|value| series.encode_counter::<NoLabelSet, _, u64>(&value, None)),
+                Value::Histogram(value) => value(subject).map(|histogram| {
+                    let (sum, count) = (histogram.sum_ns as f64 / 1e9, histogram.counts.iter().sum());
+                    series.encode_histogram::<NoLabelSet>(sum, count, &histogram.buckets(), None)
+                }),
+            }
+            .transpose()?;
+        }
+    }
+    Ok(())
+}
+
+impl Collector for Scrape {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        encode(&mut encoder, &DAEMON, None, &[(String::new(), self.is_store_up)])?;
+        encode(&mut encoder, &HOSTS, Some("host"), &self.hosts)?;
+        encode(&mut encoder, &WORKLOADS, Some("name"), &self.workloads)?;
+        encode(&mut encoder, &REPLICAS, Some("name"), &self.replicas)
+    }
+}
+
+impl<S: Store> Handler<S> {
+    /// Returns the metrics. It takes up to 4 s if the store hangs, and 1 s more if a replica does.
+    pub(crate) fn metrics(&mut self) -> String {
+        let mut scrape = Scrape::default();
+        if let Ok((view, snapshot)) = self.current_view() {
+            let mut state = self.shared.lock();
+            state.takeover_gaps.retain(|name, _| view.workloads.contains_key(name));
+            let gaps = state.takeover_gaps.clone();
+            drop(state);
+            scrape.is_store_up = view.store.fault.is_none();
+            scrape.hosts = view.hosts.values().map(|host| (host.name.0.clone(), info::host(&view, host))).collect();
+            for (name, (_, record)) in &snapshot.records.workloads {
+                let gaps = gaps.get(name).copied().unwrap_or_default();
+                scrape.workloads.push((name.0.clone(), (info::workload_info(&view, record), gaps)));
+            }
+        }
+        let processes = self.dir.list_workloads().unwrap_or_default().into_iter().map(|name| self.dir.replica(&name));
+        let processes: Vec<_> = processes.filter(|process| !process.is_dead()).collect();
+        std::thread::scope(|scope| {
+            let query = |process| {
+                std::thread::Builder::new()
+                    .spawn_scoped(scope, move || crate::host::process::ReplicaProcess::status(process).ok())
+            };
+            let threads: Vec<_> = processes.iter().map(query).collect();
+            let statuses = threads.into_iter().map(|thread| thread.ok()?.join().ok()?);
+            scrape.replicas = processes.iter().map(|process| process.name().0.clone()).zip(statuses).collect();
+        });
+        render(scrape)
+    }
+}
+
+fn render(scrape: Scrape) -> String {
+    let (mut registry, mut text) = (Registry::default(), String::new());
+    registry.register_collector(Box::new(scrape));
+    // Writing to a string cannot fail.
+    let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unwatched_guest_has_no_findings_series_and_hung_replica_is_down() {
+        let watched = ReplicaStatus { findings: Some(vec!["hung".into()]), ..ReplicaStatus::default() };
+        let replicas = [("watched", Some(watched)), ("other", Some(ReplicaStatus::default())), ("hangs", None)];
+        let text = render(Scrape {
+            replicas: replicas.map(|(name, status)| (name.into(), status)).into(),
+            ..Scrape::default()
+        });
+        let lines = |word| text.lines().filter(|line| line.contains(word)).collect::<Vec<_>>();
+        assert_eq!(lines("findings{"), [r#"pollux_findings{name="watched"} 1.0"#]);
+        assert_eq!(lines("hangs"), [r#"pollux_up{name="hangs"} 0.0"#]);
+    }
+}

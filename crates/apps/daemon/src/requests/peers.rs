@@ -1,0 +1,89 @@
+//! The requests that a daemon serves to other hosts: the cluster configuration for a new host, boot files and logs, and requests
+//! for this host's replicas and stored files.
+//!
+//! Invariant: only a peer that authenticates as a host gets a response.
+
+use crate::host::{members, remote};
+use crate::requests::forward;
+use crate::requests::handler::Handler;
+use crate::store::records::{self, Store};
+use pollux_api::server::HandlerResult;
+use pollux_api::{Error, ErrorCode, Request, Response, wire};
+use pollux_trust::{Accepted, ConnectionLimit, HANDSHAKE_TIMEOUT, Role, Service, Stream};
+use std::fs::File;
+use std::io::{self, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::time::Duration;
+
+/// Maximum number of concurrent connections, including streaming sessions.
+const MAX_CONNECTIONS: usize = 128;
+
+/// Serves `listener` on background threads.
+pub(crate) fn serve(listener: TcpListener, handler: Handler<impl Store>) -> io::Result<()> {
+    let limit = ConnectionLimit::new(MAX_CONNECTIONS);
+    let accept = move || {
+        loop {
+            let Ok((socket, peer_address)) = listener.accept() else {
+                // Errors such as `EMFILE` are temporary.
+                std::thread::sleep(Duration::from_millis(100));
+                continue;
+            };
+            let (Some(permit), mut handler) = (limit.try_acquire(), handler.clone()) else { continue };
+            // If no thread can be spawned, the peer is disconnected and may retry.
+            let _ = std::thread::Builder::new().name("peer".into()).spawn(move || {
+                let _permit = permit;
+                if let Err(error) = respond(socket, &mut handler) {
+                    tracing::info!(%peer_address, %error, "cannot respond to a peer");
+                }
+            });
+        }
+    };
+    std::thread::Builder::new().name("peers".into()).spawn(accept).map(drop)
+}
+
+fn respond(socket: TcpStream, handler: &mut Handler<impl Store>) -> io::Result<()> {
+    let stream =
+        match handler.dir.trust().accept(socket, Service::Daemon, HANDSHAKE_TIMEOUT).map_err(io::Error::other)? {
+            Accepted::Stream(stream) if stream.peer().has_any_role(&[Role::Host]) => stream,
+            Accepted::Joined(peer) if peer.has_any_role(&[Role::Host]) => {
+                tracing::info!(host = peer.name, key = %peer.key, "a host has joined with its token");
+                return members::register_peer(&mut handler.store, peer);
+            }
+            Accepted::Stream(_) | Accepted::Joined(_) => return Ok(()),
+        };
+    remote::set_timeouts(&stream, Some(remote::TIMEOUT))?;
+    let (request, _) = wire::receive(&mut BufReader::new(&stream))?;
+    let response = handle(&request, &stream, handler).unwrap_or_else(|error| Some(Response::Error(error)));
+    response.map_or(Ok(()), |response| wire::send(&stream, &response, &[]))
+}
+
+fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>) -> HandlerResult {
+    let Handler { config, dir, store, key, .. } = handler;
+    let to_api_error = |error: io::Error| Error::from_chain(&error);
+    match request {
+        Request::Membership => Ok(Some(Response::Membership(
+            members::membership_for(config, dir, store, stream.peer()).map_err(to_api_error)?,
+        ))),
+        Request::File { name, file } => {
+            let record = records::get(store, key, name)?;
+            // Disks change, so this request does not serve them.
+            let replica = dir.replica(&record.state.name);
+            if record.shared_files().iter().all(|(shared, _)| shared.as_os_str() != &**file)
+                || !replica.belongs_to(record.id)
+            {
+                return Err(Error::new(ErrorCode::NotFound, format!("{name} has no shared file {file:?}")));
+            }
+            let mut file = File::open(replica.directory().join(file)).map_err(to_api_error)?;
+            let bytes = file.metadata().map_err(to_api_error)?.len();
+            // After a failure the receiver sees a short file.
+            let _ = wire::send(stream, &Response::File { bytes }, &[])
+                .and_then(|()| io::copy(&mut file, &mut &*stream))
+                .and_then(|_| (&mut &*stream).flush());
+            Ok(None)
+        }
+        Request::Storage { name, request } => handler.serve_storage(name, request, stream).map(|()| None),
+        Request::GatewayStatus => Ok(Some(Response::Gateway(crate::network::gateway_status(dir)?))),
+        Request::Replica { name, .. } => forward::to_local(dir, &records::name(name)?, request, stream).map(|()| None),
+        _ => Err(Error::new(ErrorCode::InvalidRequest, "this request is allowed only from the local host")),
+    }
+}

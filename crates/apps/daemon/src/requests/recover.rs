@@ -1,0 +1,81 @@
+//! `pollux cluster recover`: lists the copies of a workload's disks, and continues the workload from one of them.
+//!
+//! `pollux-cluster` decides what each copy would lose. The other copies are set aside before a clone replaces them.
+
+use crate::requests::handler::{Handler, find_record};
+use crate::store::records::{self, Store, store_unavailable};
+use crate::store::recovery::{self, recover_error};
+use crate::store::replica_id;
+use pollux_api::{CopyInfo, Error};
+use pollux_cluster::{ClaimState, HostName, WorkloadState};
+
+impl<S: Store> Handler<S> {
+    pub(crate) fn current_claim(&mut self, workload: &WorkloadState) -> Result<ClaimState, Error> {
+        let latest = self.store.latest_claim(&workload.name.0).map_err(store_unavailable)?;
+        Ok(replica_id::claim_state(latest.as_ref(), workload))
+    }
+
+    /// Lists the copies in use, newest first, and then those that were set aside.
+    pub(crate) fn copies(&mut self, name: &str) -> Result<Vec<CopyInfo>, Error> {
+        let (snapshot, workload) = (self.shared.wait_fresh()?, records::name(name)?);
+        let (view, mut copies) = (&snapshot.view, Vec::new());
+        if let Some(state) = view.workloads.get(&workload) {
+            let claim = self.current_claim(state)?;
+            for (host, replica) in view
+                .last_reports(&workload)
+                .filter(|(_, replica)| replica.copy.is_some() || !state.requirements.has_data)
+            {
+                let plan = view.plan_recovery(state, &claim, host);
+                let (losses, unusable) =
+                    plan.map_or_else(|cause| (Vec::new(), Some(cause)), |plan| (plan.losses, None));
+                let copy =
+                    replica.copy.map(|copy| pollux_cluster::DiskCopy { generation: replica.generation(), ..copy });
+                copies.push(CopyInfo {
+                    host: host.clone(),
+                    is_up: view.is_alive(host),
+                    copy,
+                    set_aside: None,
+                    losses,
+                    unusable,
+                });
+            }
+        }
+        for (host, report) in &view.reports {
+            copies.extend(report.set_aside.iter().filter(|own| own.workload == workload).map(|own| CopyInfo {
+                host: host.clone(),
+                is_up: view.is_alive(host),
+                copy: Some(own.copy),
+                set_aside: Some(own.directory.clone()),
+                losses: Vec::new(),
+                unusable: Some("it was set aside".into()),
+            }));
+        }
+        if copies.is_empty() && !view.workloads.contains_key(&workload) {
+            return Err(records::not_found(name));
+        }
+        let age = |info: &CopyInfo| std::cmp::Reverse(info.copy.map(|copy| (copy.generation, copy.is_from_primary)));
+        copies.sort_by_key(|info| (info.set_aside.is_some(), age(info)));
+        Ok(copies)
+    }
+
+    pub(crate) fn recover(&mut self, name: &str, from: &HostName, accepted_losses: &[String]) -> Result<(), Error> {
+        let snapshot = self.shared.wait_fresh()?;
+        let (view, state) = (&snapshot.view, &find_record(&snapshot, name)?.state);
+        crate::requests::handler::require_known_host(view, from)?;
+        let claim = self.current_claim(state)?;
+        let recovery = view.plan_recovery(state, &claim, from).map_err(|cause| {
+            recover_error(name, cause)
+                .hint(format!("stop it if it runs; `pollux cluster recover {name}` lists the copies"))
+        })?;
+        if !recovery.losses.iter().all(|loss| accepted_losses.contains(loss)) {
+            return Err(recover_error(name, recovery.losses.join("; ")).hint("add --yes to accept this loss"));
+        }
+        recovery::execute(&mut self.store, &self.key, state, &claim, &recovery)?;
+        self.change_state(name, &snapshot, |state| {
+            state.request_start();
+            // The workload may need its only host urgently.
+            (state.home, state.awaits_backup) = (from.clone(), false);
+            Ok(())
+        })
+    }
+}

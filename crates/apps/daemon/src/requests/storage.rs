@@ -1,0 +1,185 @@
+//! Serves [`StorageRequest`]s: the volumes of a workload that does not run, the disks that were set aside, and this
+//! host's part of a history.
+//!
+//! Invariant: only the copy that the next start would use is read or changed, and a change excludes that start. The copy
+//! keeps its label and loses its dirty map, so the next backup compares its whole image with it.
+
+use crate::requests::forward::{self, Duplex};
+use crate::requests::handler::{Handler, find_record, require_known_host, wrong_state};
+use crate::store::records::{self, Store, WorkloadRecord};
+use pollux_api::spec::MachineKind;
+use pollux_api::{Error, ErrorCode, Request, Response, StorageRequest, VolumeRequest, receive_file, send_file, wire};
+use pollux_cluster::{DesiredState, HostName};
+use pollux_storage::volume::{self, Volume, VolumeError};
+use pollux_vmm::history::restore::cluster;
+use std::fs::{self, File};
+use std::io::{self, BufReader};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+/// An error of the API, of a volume or of the host. [`Error::from_chain`] keeps its code and its hint.
+type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
+
+impl<S: Store> Handler<S> {
+    /// Serves `request`, or relays it to the host that has the files.
+    pub(crate) fn forward_storage(
+        &mut self,
+        name: &str,
+        request: StorageRequest,
+        client: &dyn Duplex,
+    ) -> Result<(), Error> {
+        let host = match &request {
+            StorageRequest::RemoveSetAside { host, .. }
+            | StorageRequest::ListHistory { host }
+            | StorageRequest::ReadHistory { host, .. } => host.clone(),
+            _ => self.locate_volumes(name, request.is_write())?.0,
+        };
+        if host == self.config.name {
+            return self.serve_storage(name, &request, client);
+        }
+        let view = self.shared.wait_fresh_or_stale().view;
+        require_known_host(&view, &host)?;
+        forward::to_host(&self.dir, &view.hosts[&host], &Request::Storage { name: name.into(), request }, client)
+    }
+
+    /// Serves `request` from this host's files. The caller sends an error to `client`.
+    pub(crate) fn serve_storage(
+        &mut self,
+        name: &str,
+        request: &StorageRequest,
+        client: &dyn Duplex,
+    ) -> Result<(), Error> {
+        self.respond(name, request, client).map_err(|error| match Error::from_chain(&*error) {
+            found if error.is::<VolumeError>() => {
+                // The error's own hint names a path, which may be on another host.
+                let is_damaged = matches!(error.downcast_ref(), Some(VolumeError::Damaged { .. }));
+                let hint = "`pollux volume cp --damaged` copies what is left; `volume import --size` replaces it";
+                Error { code: ErrorCode::DiskError, ..if is_damaged { found.hint(hint) } else { found } }
+            }
+            found => found,
+        })
+    }
+
+    fn respond(&mut self, name: &str, request: &StorageRequest, client: &dyn Duplex) -> Result<()> {
+        client.disable_timeouts()?;
+        let response = match *request {
+            StorageRequest::Volume { slot, request: VolumeRequest::Usage } => {
+                Response::Volume(Volume::open(&self.local_volume(name, slot, false)?.0)?.usage())
+            }
+            StorageRequest::Volume { slot, request: VolumeRequest::List { ref path, ref after } } => {
+                let entries = Volume::open(&self.local_volume(name, slot, false)?.0)?.list_part(path, after.as_ref());
+                Response::Entries(entries.ok_or_else(|| not_found(name, "no such file"))?)
+            }
+            StorageRequest::Volume { slot, request: VolumeRequest::Resize { capacity } } => {
+                self.change_volume(name, slot, |image, _| Ok(volume::resize(image, capacity)?))?
+            }
+            StorageRequest::ReadVolume { slot } => return self.send_volume(name, slot, client),
+            StorageRequest::ReplaceVolume { slot } => self.replace_volume(name, slot, client)?,
+            StorageRequest::RemoveSetAside { time_ms, .. } => {
+                fs::remove_dir_all(self.dir.set_aside_path(&records::name(name)?, time_ms))?;
+                Response::Ok
+            }
+            StorageRequest::ListHistory { .. } => {
+                Response::History(cluster::list_part(&self.history_dir(name)?, name)?)
+            }
+            StorageRequest::ReadHistory { ref path, .. } => {
+                let file = cluster::open_file(&self.history_dir(name)?, name, path)?;
+                wire::send(client, &Response::Attached, &[])?;
+                return Ok(send_file(&file, client, || Ok(()))?);
+            }
+        };
+        Ok(wire::send(client, &response, &[])?)
+    }
+
+    fn history_dir(&self, name: &str) -> Result<PathBuf, Error> {
+        let snapshot = self.shared.wait_fresh_or_stale();
+        let record = find_record(&snapshot, name)?;
+        let history = record.spec.history.as_ref();
+        let history =
+            history.ok_or_else(|| wrong_state(format!("cannot read the history of {name}: it keeps none")))?;
+        Ok(self.dir.replica(&record.state.name).directory().join(&history.dir).join(&self.config.name.0))
+    }
+
+    /// Returns the host whose disks the next start would use.
+    fn locate_volumes(&mut self, name: &str, is_write: bool) -> Result<(HostName, WorkloadRecord), Error> {
+        let (snapshot, record) = (self.shared.wait_fresh()?, records::get(&mut self.store, &self.key, name)?);
+        let claim = self.current_claim(&record.state)?;
+        let refusal = |cause: &str| wrong_state(format!("cannot use a volume of {name}: {cause}"));
+        if is_write && record.state.desired != DesiredState::Stopped {
+            return Err(refusal("it is not stopped").hint(format!("run `pollux stop {name}` first")));
+        }
+        if is_write && claim.generation == 0 && record.spec.machine.snapshot().is_some() {
+            return Err(refusal("it will start from a snapshot, whose memory must match the volume"));
+        }
+        let host = snapshot.view.idle_disk_host(&record.state, &claim).cloned();
+        let hint = format!("`pollux cluster recover {name}` lists the copies");
+        Ok((host.map_err(|cause| refusal(&cause).hint(hint))?, record))
+    }
+
+    /// Returns the image of a volume, and the least length in bytes that a start accepts for it.
+    fn local_volume(&mut self, name: &str, slot: u8, is_write: bool) -> Result<(PathBuf, u64), Error> {
+        let (host, record) = self.locate_volumes(name, is_write)?;
+        let replica = self.dir.replica(&record.state.name);
+        if host != self.config.name || !replica.belongs_to(record.id) || !replica.is_dead() {
+            return Err(has_started(name));
+        }
+        let disk = record.spec.machine.disks().into_iter().nth(slot.into());
+        let disk = disk.filter(|_| record.spec.machine.kind() == MachineKind::Native);
+        let found = disk.and_then(|disk| Some((replica.directory().join(&disk.path), *record.files.get(&disk.path)?)));
+        found.ok_or_else(|| not_found(name, "no such volume"))
+    }
+
+    /// Takes no lock, so that a slow client cannot delay a start. The transfer fails instead.
+    fn send_volume(&mut self, name: &str, slot: u8, client: &dyn Duplex) -> Result<()> {
+        let file = File::open(self.local_volume(name, slot, false)?.0)?;
+        let (modified, replica) = (file.metadata()?.modified()?, self.dir.replica(&records::name(name)?));
+        wire::send(client, &Response::Attached, &[])?;
+        let check = || match replica.is_dead() && file.metadata()?.modified()? == modified {
+            true => Ok(()),
+            false => Err(io::Error::other(has_started(name))),
+        };
+        Ok(send_file(&file, client, check)?)
+    }
+
+    fn replace_volume(&mut self, name: &str, slot: u8, client: &dyn Duplex) -> Result<Response> {
+        let identify = |image: &Path| image.metadata()?.modified();
+        let confirmed = identify(&self.local_volume(name, slot, true)?.0)?;
+        let (staging, mut reader) = (self.dir.create_staging_dir()?, BufReader::new(client));
+        let new = tempfile::NamedTempFile::new_in(staging.path())?;
+        wire::send(client, &Response::Attached, &[])?;
+        receive_file(new.as_file(), || wire::receive(&mut reader).map_err(|error| Error::from_chain(&error)))?;
+        Volume::open(new.path())?;
+        new.as_file().sync_all()?;
+        self.change_volume(name, slot, |image, min_bytes| {
+            // The operator has not agreed to lose what was written during the upload.
+            if identify(image)? != confirmed {
+                return Err(has_started(name).into());
+            }
+            let file = new.as_file();
+            file.set_len(file.metadata()?.len().max(min_bytes)).and_then(|()| file.sync_all())?;
+            Ok(volume::replace(image, new.path())?)
+        })
+    }
+
+    /// Calls `change` with the result of [`Self::local_volume`], while no replica can start on this host.
+    fn change_volume(
+        &mut self,
+        name: &str,
+        slot: u8,
+        change: impl FnOnce(&Path, u64) -> Result<()>,
+    ) -> Result<Response> {
+        static CHANGING: Mutex<()> = Mutex::new(());
+        let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _no_start = self.dir.replica(&records::name(name)?).prevent_start()?.ok_or_else(|| has_started(name))?;
+        let (image, min_bytes) = self.local_volume(name, slot, true)?;
+        change(&image, min_bytes).map(|()| Response::Ok)
+    }
+}
+
+fn not_found(name: &str, cause: &str) -> Error {
+    Error::new(ErrorCode::NotFound, format!("cannot read a volume of {name}: {cause}"))
+}
+
+fn has_started(name: &str) -> Error {
+    wrong_state(format!("cannot use a volume of {name}: it has started or changed meanwhile")).hint("try again")
+}

@@ -1,0 +1,51 @@
+//! The tokens of the HTTP API: the entries `tokens/NAME` in the store.
+//!
+//! An entry has only the digest of its token. It is encrypted with the cluster's key, so write access to the store is
+//! not enough to add one.
+
+use crate::requests::handler::Handler;
+use crate::state::SharedState;
+use crate::store::records::{self, Store, TOKEN_PREFIX, TokenRecord, store_unavailable};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use pollux_api::{Error, ErrorCode, NewToken, TokenInfo};
+
+pub(crate) fn digest(token: &[u8]) -> Vec<u8> {
+    ring::digest::digest(&ring::digest::SHA256, token).as_ref().into()
+}
+
+impl SharedState {
+    /// Finds a token among those that were last read from the store, so that it also works while the store is down.
+    pub(crate) fn find_token(&self, digest: &[u8]) -> Option<TokenInfo> {
+        let records = self.lock().snapshot.records.clone();
+        records.tokens.values().find(|(_, record)| record.digest == digest).map(|(_, record)| record.info.clone())
+    }
+}
+
+impl<S: Store> Handler<S> {
+    pub(crate) fn create_token(&mut self, info: TokenInfo) -> Result<NewToken, Error> {
+        let error = |code, cause: String| Error::new(code, format!("cannot create the token {:?}: {cause}", info.name));
+        pollux_arbiter::validate_name(&info.name).map_err(|cause| error(ErrorCode::InvalidSpec, cause.to_string()))?;
+        let secret: [u8; 32] = pollux_store::random::random_bytes().map_err(|cause| Error::from_chain(&cause))?;
+        let token = format!("pollux_{}", URL_SAFE_NO_PAD.encode(secret));
+        let record = TokenRecord { info: info.clone(), digest: digest(token.as_bytes()) };
+        if !records::create_encrypted(&mut self.store, &self.key, &format!("{TOKEN_PREFIX}{}", info.name), &record)? {
+            return Err(error(ErrorCode::AlreadyExists, "a token has this name".into()).hint("revoke it first"));
+        }
+        self.shared.wait_fresh_or_stale();
+        Ok(NewToken { token })
+    }
+
+    pub(crate) fn revoke_token(&mut self, name: &str) -> Result<(), Error> {
+        let not_found = || {
+            Error::new(ErrorCode::NotFound, format!("cannot find the token {name:?}"))
+                .hint("`pollux api tokens` lists them")
+        };
+        pollux_arbiter::validate_name(name).map_err(|_| not_found())?;
+        let entry =
+            self.store.get(&format!("{TOKEN_PREFIX}{name}")).map_err(store_unavailable)?.ok_or_else(not_found)?;
+        self.store.remove(&entry).map_err(store_unavailable)?;
+        self.shared.wait_fresh_or_stale();
+        Ok(())
+    }
+}

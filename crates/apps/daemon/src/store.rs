@@ -1,0 +1,7 @@
+//! The cluster's records and events in its shared store.
+
+pub(crate) mod events;
+pub(crate) mod record_key;
+pub(crate) mod records;
+pub(crate) mod recovery;
+pub(crate) mod replica_id;

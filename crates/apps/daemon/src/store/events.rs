@@ -1,0 +1,61 @@
+//! The cluster's event log: the entries `events/NUMBER` in the store. It is bounded.
+
+use crate::store::records::{MAX_ATTEMPTS, Store, create, decode, now_ms, ok_or_warn, store_unavailable};
+use pollux_api::{Error, ErrorCode, LoggedEvent, Takeover};
+use pollux_cluster::Event;
+
+/// Minimum number of events that are retained.
+const MIN_EVENTS_RETAINED: u64 = 1000;
+/// Old events are removed each time this many new ones have been logged.
+const PRUNE_INTERVAL_EVENTS: u64 = 50;
+
+fn event_key(number: u64) -> String {
+    format!("events/{number:012}")
+}
+
+/// The retained events with numbers above `after`, oldest first.
+pub(crate) fn list(store: &mut impl Store, after: u64) -> Result<Vec<LoggedEvent>, Error> {
+    // A client that follows the log usually has the newest event, which two reads can confirm.
+    let mut exists = |number| store.get(&event_key(number)).map(|entry| entry.is_some()).map_err(store_unavailable);
+    if after > 0 && exists(after)? && !exists(after.saturating_add(1))? {
+        return Ok(Vec::new());
+    }
+    let entries = store.list("events/").map_err(store_unavailable)?.0;
+    let newer = entries.iter().filter(|entry| *entry.key > *event_key(after));
+    Ok(newer.filter_map(|entry| ok_or_warn(entry, decode(entry))).collect())
+}
+
+/// Appends an event about the workload or host `subject`.
+pub(crate) fn log(store: &mut impl Store, subject: &str, event: &Event) -> Result<(), Error> {
+    log_with_takeover(store, subject, event, None)
+}
+
+/// Like [`log`], with the phases of the takeover that has caused the event.
+pub(crate) fn log_with_takeover(
+    store: &mut impl Store,
+    subject: &str,
+    event: &Event,
+    takeover: Option<Takeover>,
+) -> Result<(), Error> {
+    tracing::info!("{}", event.text);
+    let entries = store.list("events/").map_err(store_unavailable)?.0;
+    let newest: u64 = entries.last().and_then(|entry| entry.key.rsplit('/').next()?.parse().ok()).unwrap_or(0);
+    let at_ms = now_ms();
+    for number in (1..=MAX_ATTEMPTS).map(|step| newest.saturating_add(step.into())) {
+        if !create(
+            store,
+            &event_key(number),
+            &LoggedEvent { number, at_ms, subject: subject.into(), event: event.clone(), takeover },
+        )? {
+            continue;
+        }
+        if number.is_multiple_of(PRUNE_INTERVAL_EVENTS) {
+            let oldest_kept = event_key(number.saturating_sub(MIN_EVENTS_RETAINED));
+            for entry in entries.iter().filter(|entry| entry.key < oldest_kept) {
+                store.remove(entry).map_err(store_unavailable)?;
+            }
+        }
+        return Ok(());
+    }
+    Err(Error::new(ErrorCode::Failed, "cannot log an event: other hosts keep taking the next number"))
+}

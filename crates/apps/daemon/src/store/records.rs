@@ -1,0 +1,420 @@
+//! The cluster's records in its shared store, as JSON: `hosts/NAME`, `reports/NAME` and `vms/NAME`. A workload's record
+//! is encrypted, except for its state.
+//!
+//! Invariant: a record is written only by compare-and-swap on the revision that it was derived from. A request without
+//! a response may have been applied, so the caller reads again.
+
+use crate::store::record_key::RecordKey;
+use pollux_api::spec::{DiskMode, Restart};
+use pollux_api::{Error, ErrorCode, Spec, TokenInfo};
+use pollux_arbiter::Arbiter;
+use pollux_arbiter::kv::{Entry, KvStore, WriteOutcome};
+use pollux_cluster::{
+    ClusterView, Host, HostName, HostReport, RECORD_FORMAT, Requirements, RestartPolicy, WorkloadName, WorkloadState,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+/// Maximum number of attempts of a compare-and-swap.
+pub(crate) const MAX_ATTEMPTS: u32 = 20;
+const UNDECRYPTABLE: &str = "it is damaged, or this host has another record.key";
+
+/// The shared store: a key-value store that also provides primary election.
+pub trait Store: KvStore<Error: Display> + Arbiter<Error: Display> + Clone + Send + 'static {}
+
+impl<S: KvStore<Error: Display> + Arbiter<Error: Display> + Clone + Send + 'static> Store for S {}
+
+pub(crate) fn store_unavailable(error: impl Display) -> Error {
+    Error::new(ErrorCode::StoreUnavailable, format!("cannot reach the cluster's store: {error}"))
+}
+
+pub(crate) fn not_found(name: &str) -> Error {
+    Error::new(ErrorCode::NotFound, format!("cannot find workload {name:?}")).hint("`pollux ls` lists the workloads")
+}
+
+/// Validates a workload name from a request, because it becomes part of keys and paths.
+pub(crate) fn name(name: &str) -> Result<WorkloadName, Error> {
+    pollux_arbiter::validate_name(name).map(|()| WorkloadName(name.into())).map_err(|_| not_found(name))
+}
+
+/// Milliseconds since 1970.
+pub(crate) fn now_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
+
+/// The start of the key of each [`TokenRecord`].
+pub(crate) const TOKEN_PREFIX: &str = "tokens/";
+
+/// The record of a token of the HTTP API.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct TokenRecord {
+    pub(crate) info: TokenInfo,
+    /// The SHA-256 digest of the token.
+    pub(crate) digest: Vec<u8>,
+}
+
+impl TokenRecord {
+    fn decode(entry: &Entry, key: &RecordKey) -> Result<Self, String> {
+        decode_encrypted(entry, key)
+    }
+}
+
+/// The record of a workload.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct WorkloadRecord {
+    /// A random number that distinguishes this workload's directories from those of an earlier one with its name.
+    pub(crate) id: u64,
+    /// Milliseconds since 1970.
+    pub(crate) created_ms: u64,
+    /// The desired state and the reconciler's decisions.
+    #[serde(default)]
+    pub(crate) state: WorkloadState,
+    /// Relative paths name files in the workload's directory, which are the same on every host.
+    pub(crate) spec: Spec,
+    /// The size in bytes of each of those files.
+    pub(crate) files: BTreeMap<PathBuf, u64>,
+    /// The address on the cluster network.
+    #[serde(default)]
+    pub(crate) address: Option<std::net::Ipv4Addr>,
+    /// The SHA-256 digest of each boot file, in hexadecimal.
+    pub(crate) digests: BTreeMap<PathBuf, String>,
+}
+
+/// A workload's record as the store has it.
+#[derive(Serialize, Deserialize)]
+struct StoredRecord<State> {
+    state: State,
+    /// All other fields of [`WorkloadRecord`].
+    #[serde(default)]
+    encrypted: String,
+}
+
+impl WorkloadRecord {
+    /// The record of a workload whose files are in `directory`.
+    pub(crate) fn new(
+        state: WorkloadState,
+        spec: Spec,
+        directory: &Path,
+        digests: BTreeMap<PathBuf, String>,
+    ) -> io::Result<Self> {
+        let size = |file: PathBuf| Ok((file.clone(), directory.join(file).metadata()?.len()));
+        let files = local_files(&spec).into_iter().map(size).collect::<io::Result<_>>()?;
+        let id = u64::from_le_bytes(pollux_store::random::random_bytes()?);
+        Ok(Self { id, created_ms: now_ms(), state, spec, files, address: None, digests })
+    }
+
+    /// Whether `file` is in `directory` with the recorded size.
+    pub(crate) fn has_file(&self, directory: &Path, file: &Path) -> bool {
+        // A resize extends the image of a volume.
+        let may_grow =
+            self.spec.machine.kind() == pollux_api::spec::MachineKind::Native && !self.digests.contains_key(file);
+        let sizes = directory.join(file).metadata().ok().map(|metadata| metadata.len()).zip(self.files.get(file));
+        sizes.is_some_and(|(found, &created)| found == created || may_grow && found > created)
+    }
+
+    pub(crate) fn encode(&self, key: &RecordKey) -> Result<Vec<u8>, Error> {
+        let mut fields = serde_json::to_value(self).map_err(encode_error)?;
+        if let Some(fields) = fields.as_object_mut() {
+            fields.remove("state");
+        }
+        let encrypted = key.encrypt(&self.state.name.0, encode(&fields)?).map_err(encode_error)?;
+        encode(&StoredRecord { state: &self.state, encrypted })
+    }
+
+    /// Parses an entry. A record of a newer format keeps only its format and name.
+    fn decode(entry: &Entry, key: &RecordKey) -> Result<Self, String> {
+        #[derive(Deserialize)]
+        struct Header {
+            format: u32,
+            name: WorkloadName,
+        }
+        let Header { format, name } = decode::<StoredRecord<Header>>(entry)?.state;
+        check_key(entry, &name.0)?;
+        if format > RECORD_FORMAT {
+            return Ok(Self { state: WorkloadState { format, name, ..WorkloadState::default() }, ..Self::default() });
+        }
+        let StoredRecord { state, encrypted } = decode(entry)?;
+        let fields = key.decrypt(&name.0, &encrypted).ok_or(UNDECRYPTABLE)?;
+        let mut record = Self { state, ..serde_json::from_slice(&fields).map_err(|error| error.to_string())? };
+        let Self { state, spec, .. } = &mut record;
+        // These files are written and removed on every host, so none may lie outside the workload's directory.
+        let is_simple_file_name =
+            |file: &PathBuf| file.to_str().is_some_and(|file| pollux_arbiter::validate_name(file).is_ok());
+        if spec.name != name.0 || !local_files(spec).iter().all(is_simple_file_name) {
+            return Err("its specification names another workload, or a file outside its directory".into());
+        }
+        state.requirements = requirements(spec);
+        Ok(record)
+    }
+}
+
+fn requirements(spec: &Spec) -> Requirements {
+    Requirements {
+        memory_bytes: spec.memory_bytes(),
+        backups: if spec.protection.enabled == Some(true) { spec.protection.backups.into() } else { 0 },
+        needs_kvm: spec.machine.kind() == pollux_api::spec::MachineKind::Kvm,
+        has_data: !data_files(spec).is_empty(),
+        restart: match spec.restart.unwrap_or_default() {
+            Restart::No => RestartPolicy::No,
+            Restart::OnFailure => RestartPolicy::OnFailure,
+            Restart::Always => RestartPolicy::Always,
+        },
+        stop_timeout: spec.stop_timeout.0,
+        preferred_hosts: spec.protection.prefer.iter().cloned().map(HostName).collect(),
+    }
+}
+
+/// Returns the replicated disks that the workload can write to.
+pub(crate) fn data_files(spec: &Spec) -> Vec<PathBuf> {
+    let disks = spec.machine.disks().into_iter();
+    disks.filter(|disk| disk.mode == DiskMode::Replicated && !disk.readonly).map(|disk| disk.path).collect()
+}
+
+/// Returns the files that each host keeps in the workload's directory: the boot files and the replicated disks.
+pub(crate) fn local_files(spec: &Spec) -> Vec<PathBuf> {
+    let disks = spec.machine.disks().into_iter().filter(|disk| disk.mode == DiskMode::Replicated);
+    spec.machine.boot_files().into_iter().map(Into::into).chain(disks.map(|disk| disk.path)).collect()
+}
+
+/// Checks that `name` is valid and matches the entry's key, because it is also used as a directory name on each host.
+fn check_key(entry: &Entry, name: &str) -> Result<(), String> {
+    let matches = entry.key.rsplit_once('/').is_some_and(|(_, key)| key == name);
+    let is_valid = matches && pollux_arbiter::validate_name(name).is_ok();
+    if is_valid { Ok(()) } else { Err(format!("it has the name {name:?}")) }
+}
+
+fn decode_host(entry: &Entry) -> Result<Host, String> {
+    let host: Host = decode(entry)?;
+    check_key(entry, &host.name.0).map(|()| host)
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(entry: &Entry) -> Result<T, String> {
+    serde_json::from_slice(&entry.value).map_err(|error| error.to_string())
+}
+
+fn encode_error(error: impl Display) -> Error {
+    Error::new(ErrorCode::InvalidSpec, format!("cannot store the record: {error}"))
+}
+
+fn encode(value: &impl Serialize) -> Result<Vec<u8>, Error> {
+    serde_json::to_vec(value).map_err(encode_error)
+}
+
+/// Logs and skips an invalid record, so that it does not hide the others.
+pub(crate) fn ok_or_warn<T>(entry: &Entry, decoded: Result<T, String>) -> Option<T> {
+    decoded.inspect_err(|error| tracing::warn!(key = entry.key, error, "cannot use a record of the cluster")).ok()
+}
+
+/// The records of one kind by name, each with the entry that it was read from.
+pub(crate) type Decoded<K, T> = BTreeMap<K, (Entry, Arc<T>)>;
+
+/// All records except the events.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClusterRecords {
+    /// Includes removed hosts.
+    pub(crate) hosts: Vec<Host>,
+    pub(crate) workloads: Decoded<WorkloadName, WorkloadRecord>,
+    pub(crate) reports: Decoded<HostName, HostReport>,
+    pub(crate) tokens: Decoded<String, TokenRecord>,
+}
+
+impl ClusterRecords {
+    /// Reads the store, and decodes the entries that have changed.
+    pub(crate) fn refresh(&mut self, store: &mut impl Store, key: &RecordKey) -> Result<(), Error> {
+        // A report must not be older than the record that was derived from it.
+        refresh(store, "vms/", &mut self.workloads, WorkloadName, |entry| WorkloadRecord::decode(entry, key))?;
+        refresh(store, "reports/", &mut self.reports, HostName, decode)?;
+        refresh(store, TOKEN_PREFIX, &mut self.tokens, |name| name, |entry| TokenRecord::decode(entry, key))?;
+        self.hosts = hosts(store)?;
+        Ok(())
+    }
+
+    pub(crate) fn workload(&self, name: &WorkloadName) -> Option<&Arc<WorkloadRecord>> {
+        self.workloads.get(name).map(|(_, record)| record)
+    }
+
+    /// Returns a view of the members, their reports and the workloads.
+    pub(crate) fn to_view(&self) -> ClusterView {
+        let mut view = ClusterView::default();
+        view.hosts =
+            self.hosts.iter().filter(|host| !host.is_removed).map(|host| (host.name.clone(), host.clone())).collect();
+        let reports = self.reports.iter().filter(|(host, _)| view.hosts.contains_key(host));
+        view.reports = reports.map(|(host, (_, report))| (host.clone(), HostReport::clone(report))).collect();
+        view.workloads =
+            self.workloads.iter().map(|(name, (_, record))| (name.clone(), record.state.clone())).collect();
+        view
+    }
+}
+
+fn refresh<K: Ord, T>(
+    store: &mut impl Store,
+    prefix: &str,
+    records: &mut Decoded<K, T>,
+    to_name: fn(String) -> K,
+    decode: impl Fn(&Entry) -> Result<T, String>,
+) -> Result<(), Error> {
+    let entries = store.list(prefix).map_err(store_unavailable)?.0;
+    let mut previous = std::mem::take(records);
+    for entry in entries {
+        let name = to_name(entry.key.strip_prefix(prefix).unwrap_or_default().into());
+        let unchanged = previous.remove(&name).filter(|(old, _)| *old == entry).map(|(_, record)| record);
+        let record = unchanged.or_else(|| ok_or_warn(&entry, decode(&entry)).map(Arc::new));
+        records.extend(record.map(|record| (name, (entry, record))));
+    }
+    Ok(())
+}
+
+/// The members, and removed hosts.
+pub(crate) fn hosts(store: &mut impl Store) -> Result<Vec<Host>, Error> {
+    let entries = store.list("hosts/").map_err(store_unavailable)?.0;
+    Ok(entries.iter().filter_map(|entry| ok_or_warn(entry, decode_host(entry))).collect())
+}
+
+/// The record of one workload.
+pub(crate) fn get(store: &mut impl Store, key: &RecordKey, workload: &str) -> Result<WorkloadRecord, Error> {
+    let entry = store.get(&format!("vms/{}", name(workload)?)).map_err(store_unavailable)?;
+    entry.and_then(|entry| ok_or_warn(&entry, WorkloadRecord::decode(&entry, key))).ok_or_else(|| not_found(workload))
+}
+
+/// Adds `host`, or updates its record.
+pub(crate) fn register_host(store: &mut impl Store, host: &Host) -> Result<(), Error> {
+    let (name, key) = (&host.name, format!("hosts/{}", host.name));
+    if create(store, &key, host)? {
+        return Ok(());
+    }
+    modify_record(store, &key, (decode_host, encode), |old| {
+        if !old.is_removed && old.key != host.key {
+            return Err(Error::new(
+                ErrorCode::AlreadyExists,
+                format!("cannot add host {name}: another host has this name"),
+            )
+            .hint(format!("choose another name, or run `pollux cluster remove {name}`")));
+        }
+        *old = host.clone();
+        Ok(())
+    })
+}
+
+/// Replaces `expected`. Returns false if the entry has changed since it was read.
+pub(crate) fn replace(store: &mut impl Store, expected: &Entry, value: &[u8]) -> Result<bool, Error> {
+    Ok(matches!(store.replace(expected, value).map_err(store_unavailable)?, WriteOutcome::Committed(_)))
+}
+
+/// Creates an entry. Returns false if the key exists.
+pub(crate) fn create(store: &mut impl Store, key: &str, value: &impl Serialize) -> Result<bool, Error> {
+    Ok(matches!(store.create(key, &encode(value)?).map_err(store_unavailable)?, WriteOutcome::Committed(_)))
+}
+
+/// Like [`create`], for a value that is encrypted as a whole.
+pub(crate) fn create_encrypted(
+    store: &mut impl Store,
+    key: &RecordKey,
+    name: &str,
+    value: &impl Serialize,
+) -> Result<bool, Error> {
+    create(store, name, &key.encrypt(name, encode(value)?).map_err(encode_error)?)
+}
+
+pub(crate) fn decode_encrypted<T: DeserializeOwned>(entry: &Entry, key: &RecordKey) -> Result<T, String> {
+    let json = key.decrypt(&entry.key, &decode::<String>(entry)?).ok_or(UNDECRYPTABLE)?;
+    serde_json::from_slice(&json).map_err(|error| error.to_string())
+}
+
+/// Creates a workload's record. Returns false if the name is taken.
+pub(crate) fn create_workload(store: &mut impl Store, key: &RecordKey, record: &WorkloadRecord) -> Result<bool, Error> {
+    let outcome = store.create(&format!("vms/{}", record.state.name), &record.encode(key)?);
+    Ok(matches!(outcome.map_err(store_unavailable)?, WriteOutcome::Committed(_)))
+}
+
+/// Applies an operator's change to the current record until the compare-and-swap succeeds.
+pub(crate) fn modify_workload<O>(
+    store: &mut impl Store,
+    key: &RecordKey,
+    workload: &str,
+    mut modify: impl FnMut(&mut WorkloadRecord) -> Result<O, Error>,
+) -> Result<O, Error> {
+    let codec = (|entry: &Entry| WorkloadRecord::decode(entry, key), |record: &WorkloadRecord| record.encode(key));
+    let changed = modify_record(store, &format!("vms/{}", name(workload)?), codec, |record| {
+        if record.state.format > RECORD_FORMAT {
+            let message = format!("cannot change {workload}: its record has a newer format");
+            return Err(Error::new(ErrorCode::Unsupported, message).hint("upgrade Pollux on this host"));
+        }
+        record.state.changed_ms = now_ms().max(record.state.changed_ms.saturating_add(1));
+        modify(record)
+    });
+    changed.map_err(|error| if error.code == ErrorCode::NotFound { not_found(workload) } else { error })
+}
+
+/// Like [`modify_workload`], for a host.
+pub(crate) fn modify_host(store: &mut impl Store, host: &HostName, modify: impl Fn(&mut Host)) -> Result<(), Error> {
+    modify_record(store, &format!("hosts/{host}"), (decode_host, encode), |host| {
+        modify(host);
+        Ok(())
+    })
+}
+
+fn modify_record<T, O>(
+    store: &mut impl Store,
+    key: &str,
+    (decode, encode): (impl Fn(&Entry) -> Result<T, String>, impl Fn(&T) -> Result<Vec<u8>, Error>),
+    mut modify: impl FnMut(&mut T) -> Result<O, Error>,
+) -> Result<O, Error> {
+    let change_error = |code, cause: &str| Error::new(code, format!("cannot change the record {key}: {cause}"));
+    for _ in 0..MAX_ATTEMPTS {
+        let entry = store
+            .get(key)
+            .map_err(store_unavailable)?
+            .ok_or_else(|| change_error(ErrorCode::NotFound, "it does not exist"))?;
+        let mut record = decode(&entry).map_err(|cause| change_error(ErrorCode::Failed, &cause))?;
+        let outcome = modify(&mut record)?;
+        if replace(store, &entry, &encode(&record)?)? {
+            return Ok(outcome);
+        }
+    }
+    Err(change_error(ErrorCode::Failed, "other hosts keep changing it").hint("try again"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pollux_api::spec::{Disk, Machine, VmSpec};
+    use pollux_store::DirectoryStore;
+
+    #[test]
+    fn record_with_a_path_outside_its_directory_is_ignored() {
+        let directory = tempfile::tempdir().unwrap();
+        DirectoryStore::init(directory.path()).unwrap();
+        let mut store = DirectoryStore::open(directory.path()).unwrap();
+        for (key, name, kernel, disk) in [
+            ("a", "a", "kernel", "disk0.img"),
+            ("b", "a", "kernel", "disk0.img"),
+            ("c", "../../..", "kernel", "disk0.img"),
+            ("d", "d", "/etc/passwd", "disk0.img"),
+            ("e", "e", "kernel", "../a/disk0.img"),
+        ] {
+            let disks = vec![Disk { path: disk.into(), ..Disk::default() }];
+            let machine = Machine::Riscv(VmSpec { kernel: Some(kernel.into()), disks, ..VmSpec::default() });
+            let spec = Spec { name: name.into(), machine, ..Spec::default() };
+            let record = WorkloadRecord {
+                state: WorkloadState { name: WorkloadName(name.into()), ..WorkloadState::default() },
+                spec,
+                ..WorkloadRecord::default()
+            };
+            store.create(&format!("vms/{key}"), &record.encode(&RecordKey([0; 32])).unwrap()).unwrap();
+            assert!(
+                create(&mut store, &format!("hosts/{key}"), &Host { name: HostName(name.into()), ..Host::default() })
+                    .unwrap()
+            );
+        }
+        let mut records = ClusterRecords::default();
+        records.refresh(&mut store, &RecordKey([0; 32])).unwrap();
+        assert_eq!(records.workloads.into_keys().collect::<Vec<_>>(), [WorkloadName("a".into())]);
+        assert_eq!(records.hosts.into_iter().map(|host| host.name.0).collect::<Vec<_>>(), ["a", "d", "e"]);
+    }
+}

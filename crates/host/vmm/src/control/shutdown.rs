@@ -1,0 +1,173 @@
+//! Shuts a guest down gracefully, and records how its run has ended for the daemon.
+
+use crate::control::exec::ExecSessions;
+use crate::status::SharedStatus;
+use pollux_api::spec::OnTerm;
+use pollux_api::{Exit, ExitReason, ExitRecord, ProtectionState, Role, paths};
+use pollux_io::clock;
+use pollux_io::events::EventSender;
+use pollux_replica::{Event, HandoverCause};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// The exit status of a guest that was stopped without its cooperation: 128 plus SIGKILL, as in Docker.
+const KILLED: u8 = 137;
+/// How long a terminating primary waits for a handover or an election, in addition to the failure timeout.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The shutdown of one replica. Clones share the state.
+#[derive(Clone)]
+pub(crate) struct Shutdown {
+    status: SharedStatus,
+    events: EventSender,
+    exec: Option<ExecSessions>,
+    /// The workload's directory, if a daemon runs this replica.
+    state_dir: Option<PathBuf>,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    reason: ExitReason,
+    /// When the guest is stopped, once it was asked to shut down.
+    deadline: Option<Instant>,
+    is_forced: bool,
+}
+
+fn exiting<E>(_: E) -> io::Error {
+    io::Error::other("the replica is exiting")
+}
+
+impl Shutdown {
+    pub(crate) fn new(
+        status: SharedStatus,
+        events: EventSender,
+        exec: Option<ExecSessions>,
+        state_dir: Option<PathBuf>,
+    ) -> Self {
+        Self { status, events, exec, state_dir, state: Arc::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Asks the guest to shut down, and stops it after `timeout`. A repeated request can only make the deadline earlier.
+    /// A backup exits at once.
+    pub(crate) fn request(&self, reason: ExitReason, timeout: Duration) -> io::Result<()> {
+        let (status, mut state) = (self.status.report(), self.state());
+        state.reason = reason;
+        let has_guest = status.role.is_primary() || matches!(status.role, Role::Claiming | Role::HandingOver);
+        if timeout.is_zero() || !has_guest || status.protection == ProtectionState::AwaitingBackup {
+            state.is_forced = true;
+            return self.events.send(Event::Stop).map_err(exiting);
+        }
+        let deadline = Instant::now() + timeout;
+        if state.deadline.is_some_and(|earlier| earlier <= deadline) {
+            return Ok(());
+        }
+        let shutdown = self.clone();
+        std::thread::Builder::new().name("stop".into()).spawn(move || {
+            std::thread::sleep(timeout);
+            tracing::warn!("the guest has not shut down within {timeout:?}; stopping it");
+            shutdown.state().is_forced = true;
+            let _ = shutdown.events.send(Event::Stop);
+        })?;
+        match (state.deadline.replace(deadline), self.status.spec().stop_signal, &self.exec) {
+            (Some(_), ..) => Ok(()),
+            (None, Some(signal), Some(exec)) => {
+                exec.signal_first_process(signal.0);
+                self.events.send(Event::Pause(false)).map_err(exiting)
+            }
+            (None, ..) => self.events.send(Event::PowerButton).map_err(exiting),
+        }
+    }
+
+    /// Handles the first termination signal. Returns true if the workload may go on running here for a while.
+    pub(crate) fn handle_signal(&self, is_interrupt: bool) -> bool {
+        let hands_over = !is_interrupt && self.status.spec().protection.on_term == OnTerm::Handover;
+        if self.state_dir.is_none() || is_interrupt {
+            return hands_over && self.events.send(Event::HandOver(HandoverCause::Terminate)).is_ok();
+        }
+        let shutdown = self.clone();
+        std::thread::Builder::new().name("terminate".into()).spawn(move || shutdown.terminate(hands_over)).is_ok()
+    }
+
+    /// Starts a thread that makes this process exit if the workload's directory is deleted or moved. The daemon then
+    /// neither sees nor reaches the process, and the disks would not keep what the guest writes.
+    pub(crate) fn watch_directory(&self) -> io::Result<()> {
+        let Some(path) = self.state_dir.clone() else { return Ok(()) };
+        // While the directory is open, a new one cannot get its inode number.
+        let (directory, shutdown) = (std::fs::File::open(&path)?, self.clone());
+        let is_gone = move || match path.metadata() {
+            Ok(found) => directory.metadata().is_ok_and(|own| (own.dev(), own.ino()) != (found.dev(), found.ino())),
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        };
+        let watch = move || {
+            while !is_gone() {
+                std::thread::sleep(DIRECTORY_CHECK_INTERVAL);
+            }
+            tracing::error!("the workload's directory is gone; exiting as at a shutdown of the host");
+            shutdown.terminate(true);
+        };
+        std::thread::Builder::new().name("directory".into()).spawn(watch).map(drop)
+    }
+
+    /// Records that a signal stops the guest at once.
+    pub(crate) fn handle_forced_stop(&self) {
+        let mut state = self.state();
+        state.is_forced = true;
+        if state.reason == ExitReason::Guest {
+            state.reason = ExitReason::Requested;
+        }
+    }
+
+    /// Makes this process exit because its host shuts down. A backup leaves, a primary hands over, and a replica that
+    /// remains as the last one shuts the guest down.
+    fn terminate(&self, hands_over: bool) {
+        let reason = if hands_over { ExitReason::HostShutdown } else { ExitReason::Requested };
+        // The guest may exit in any of the following states.
+        self.state().reason = reason;
+        let _ = self.events.send(Event::Leave);
+        let (started, mut has_tried) = (Instant::now(), !hands_over);
+        let limit = HANDOVER_TIMEOUT + self.status.spec().protection.failure_timeout.0;
+        while started.elapsed() < limit {
+            let role = self.status.lock().role;
+            match role {
+                Role::Primary if !has_tried => {
+                    has_tried = self.events.send(Event::HandOver(HandoverCause::Operator(None))).is_ok()
+                }
+                Role::Primary if !hands_over => break,
+                Role::Starting | Role::Waiting | Role::Unprotected => break,
+                _ => {}
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        let timeout = self.status.spec().stop_timeout.0;
+        let _ = self.request(reason, timeout);
+        // A primary cannot finish while the store does not decide its claim, and the store may be shutting down too.
+        std::thread::sleep(timeout + HANDOVER_TIMEOUT);
+        self.record_exit(KILLED, &[]);
+        std::process::exit(crate::exit::FAILED.into());
+    }
+
+    /// Saves the guest's exit status and last output, if a daemon runs this replica. Returns false otherwise.
+    pub(crate) fn record_exit(&self, status: u8, output: &[u8]) -> bool {
+        let Some(directory) = &self.state_dir else { return false };
+        let State { reason, is_forced, .. } = *self.state();
+        let status = if is_forced && status == 0 { KILLED } else { status };
+        let save = |directory: &Path| {
+            // On a full disk, the status may still fit.
+            let is_saved = pollux_fs::replace(&directory.join(paths::OUTPUT_FILE), 0o600, output).is_ok();
+            let log_bytes = if is_saved { output.len() as u64 } else { 0 };
+            let exit = Exit { status, reason, at_ms: clock::wall_ms(clock::now()), log_bytes };
+            ExitRecord::Exited(exit).write(directory)
+        };
+        save(directory).inspect_err(|error| tracing::warn!(%error, "cannot record the exit")).is_ok()
+    }
+}

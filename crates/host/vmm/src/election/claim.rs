@@ -1,0 +1,170 @@
+//! This process's state in the primary election of one workload, and the disk labels that record it.
+//!
+//! A generation is a failover number. A process claims a generation in the shared store, and the winner, its holder, is
+//! the primary. On an orderly exit the holder retires the generation, so that the workload can be started again.
+//!
+//! Invariant: with a store, a workload runs only in a generation that this process has won. A process retires only a
+//! generation that it holds, so its exit never stops a workload that runs elsewhere.
+
+use crate::election::arbiter::Claimant;
+use anyhow::{Context, Result};
+use pollux_api::LabelId;
+use pollux_api::{Error, ErrorCode, Spec};
+use pollux_arbiter::{Arbiter, Decision, Secret};
+use pollux_codec::message::Greet;
+use pollux_protocol::shutdown::{ReplicaRole, generation_to_retire};
+use pollux_replica::Outcome;
+use pollux_storage::label::{self, DiskLabel, ImageUse, LabelError, Labeler};
+use pollux_store::random::random_bytes;
+use pollux_store::{AnyStore, StoreUrl};
+use pollux_trust::Policy;
+use pollux_types::Generation;
+use std::path::PathBuf;
+
+/// This process's election state for one workload.
+#[derive(Clone, Debug)]
+pub(crate) struct ElectionState {
+    pub(crate) arbiter: AnyStore,
+    /// The generation that this process starts in, or joins.
+    pub(crate) generation: Generation,
+    pub(crate) secret: Secret,
+    name: String,
+    store: StoreUrl,
+    /// The name of this process.
+    holder: String,
+    /// The holder of `generation`.
+    primary: String,
+    /// The holder of the previous generation, if this process is going to claim `generation`.
+    predecessor: Option<String>,
+}
+
+impl ElectionState {
+    /// Finds the generation in which workload `name` may start, without claiming it. Fails with `HeldElsewhere`.
+    pub(crate) fn find(store: &StoreUrl, policy: &Policy, name: &str, holder: String) -> Result<Self> {
+        let mut arbiter = store.open(policy)?;
+        let newest = arbiter.latest_claim(name)?;
+        let generation = pollux_arbiter::first_generation(newest.as_ref()).map_err(|held_error| {
+            Error::new(ErrorCode::HeldElsewhere, format!("cannot start {name}: {held_error}")).hint(format!(
+                "if it is not running on any host, run `pollux cluster store forget {name} --store \
+                     {store}`"
+            ))
+        })?;
+        let (primary, predecessor) = (holder.clone(), newest.map(|claim| claim.holder));
+        let (name, store) = (name.into(), store.clone());
+        Ok(Self { arbiter, generation, secret: random_secret()?, name, store, holder, primary, predecessor })
+    }
+
+    /// Creates the state for a backup whose primary has authenticated as `greet`.
+    pub(crate) fn for_backup(arbiter: AnyStore, store: &StoreUrl, holder: String, greet: &Greet) -> Result<Self> {
+        let (name, primary, generation) = (greet.vm.clone(), greet.holder.clone(), greet.generation);
+        let store = store.clone();
+        Ok(Self { arbiter, generation, secret: random_secret()?, name, store, holder, primary, predecessor: None })
+    }
+
+    /// Claims the generation that [`ElectionState::find`] has found.
+    pub(crate) fn acquire(&mut self) -> Result<Decision> {
+        let (vm, holder, previous_holder) = (self.name.clone(), self.holder.clone(), self.predecessor.clone());
+        let claim = pollux_arbiter::Claim {
+            vm,
+            generation: self.generation,
+            holder,
+            predecessor: previous_holder,
+            secret: self.secret,
+        };
+        Ok(self.arbiter.claim(&claim)?)
+    }
+
+    /// Returns the first handshake message for this process as the primary.
+    pub(crate) fn greet(&self) -> Greet {
+        let (vm, holder) = (self.name.clone(), self.holder.clone());
+        Greet { vm, generation: self.generation, arbiter: self.arbiter.id().0, holder, nonce: [0; 32] }
+    }
+
+    /// Returns the state for the thread that claims later generations.
+    pub(crate) fn claimant(&self) -> Claimant {
+        let (vm, holder) = (self.name.clone(), self.holder.clone());
+        Claimant { vm, holder, secret: self.secret, known_holders: vec![(self.generation, self.primary.clone())] }
+    }
+
+    /// Records that the workload has stopped, if this process holds `generation`.
+    pub(crate) fn retire(&mut self, generation: Generation) {
+        let Self { name, store, .. } = self;
+        if let Err(error) = self.arbiter.retire(name, generation, &self.holder) {
+            tracing::warn!(
+                %error,
+                "the store still lists {name} as running; run `pollux cluster store forget {name} \
+                 --store {store}` to correct this"
+            );
+        }
+    }
+
+    /// Calls [`ElectionState::retire`] if `outcome` means that the workload has stopped on this replica and runs
+    /// nowhere else.
+    pub(crate) fn retire_after(&mut self, role: ReplicaRole, outcome: &Outcome, generation: Generation) {
+        if let Some(generation) = generation_to_retire(role, outcome.exit_kind(), generation) {
+            self.retire(generation);
+        }
+    }
+
+    /// Returns whether the store shows another process as the holder of a generation after `generation`.
+    pub(crate) fn is_superseded(&mut self, generation: Generation) -> bool {
+        let newest = self.arbiter.latest_claim(&self.name).ok().flatten();
+        newest.is_some_and(|claim| claim.generation > generation && claim.holder != self.holder)
+    }
+
+    /// Refuses images that were not written in the workload's last generation.
+    pub(crate) fn check_labels(&self, spec: &Spec, allowed: &[LabelId]) -> Result<()> {
+        let arbiter = &self.arbiter.id().to_string();
+        check_labels(spec, ImageUse::Primary { vm: &self.name, generation: self.generation, arbiter }, allowed)
+    }
+
+    /// Starts the thread that labels the images whenever the generation changes.
+    pub(crate) fn spawn_labeler(&self, spec: &Spec) -> Result<Labeler> {
+        let label = DiskLabel::new(&self.name, self.generation, &self.arbiter.id().to_string(), &self.store);
+        Labeler::spawn(writable_images(spec), label).context("cannot spawn the labeler thread")
+    }
+}
+
+/// Returns the images that need a label. A read-only image cannot become stale.
+fn writable_images(spec: &Spec) -> Vec<PathBuf> {
+    spec.machine.disks().into_iter().filter(|disk| !disk.readonly).map(|disk| disk.path).collect()
+}
+
+/// Refuses images whose labels forbid this use, unless they are `allowed`. Fails with `HeldElsewhere`.
+pub(crate) fn check_labels(spec: &Spec, usage: ImageUse<'_>, allowed: &[LabelId]) -> Result<()> {
+    writable_images(spec).iter().try_for_each(|image| match label::check(image, usage, allowed) {
+        Err(error @ LabelError::Refused { .. }) => Err(Error::new(ErrorCode::HeldElsewhere, error.to_string()).into()),
+        checked => Ok(checked?),
+    })
+}
+
+/// Prepares a start without a store: rejects labeled images, and removes the labels that are `allowed`.
+pub(crate) fn remove_labels(spec: &Spec, allowed: &[LabelId]) -> Result<()> {
+    check_labels(spec, ImageUse::Standalone, allowed)?;
+    Ok(writable_images(spec).iter().try_for_each(|image| label::remove(image))?)
+}
+
+fn random_secret() -> Result<Secret> {
+    Ok(Secret(random_bytes().context("cannot read random bytes")?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_holder_retires_generation() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = StoreUrl::Directory(directory.path().into());
+        store.init(&Policy::default()).unwrap();
+        let find = |holder: &str| ElectionState::find(&store, &Policy::default(), "vm", holder.into());
+        let (mut first, mut second) = (find("a").unwrap(), find("b").unwrap());
+        assert_eq!(first.acquire().unwrap(), Decision::Won);
+        assert_ne!(second.acquire().unwrap(), Decision::Won);
+        let exited = Outcome::PoweredOff { status: 0 };
+        second.retire_after(ReplicaRole::Active, &exited, Generation(1));
+        assert_eq!(find("b").unwrap_err().downcast::<Error>().unwrap().code, ErrorCode::HeldElsewhere);
+        first.retire_after(ReplicaRole::Active, &exited, Generation(1));
+        assert_eq!(find("b").unwrap().generation, Generation(3));
+    }
+}

@@ -1,0 +1,366 @@
+//! Point-in-time restore: reconstructs a workload at any instant after a snapshot.
+//!
+//! The history (`crate::history`) records all inputs of the machine, so replaying it repeats every disk write. The
+//! writes are applied to copies of the snapshot's disks, and the machine state comes from the replay. Each replica
+//! records only while it runs, so the replay follows a chain of overlapping recordings:
+//!
+//! ```text
+//! snapshot         ▼                          ▼ instant
+//! host1      ├─────────────┤ fails
+//! host2        ├───────────────────┤ fails
+//! host3                        ├──────────────────┤
+//! ```
+//!
+//! Invariant: the disks and the recordings belong to one execution. The replayed machine must equal the snapshot's, and
+//! that at the start of each further recording. Icounts alone do not show that: they start at zero with each run, and a
+//! failed primary's recording can end with inputs that its backup never received.
+
+pub mod cluster;
+mod recordings;
+pub mod spans;
+
+use crate::control::termination::Cancellation;
+use crate::history::recording::{RESTORE_CONTEXT, RecordingReader};
+use crate::history::snapshot;
+use crate::machine::snapshot_file;
+use crate::machine::snapshot_file::MAX_SNAPSHOT_BYTES;
+use crate::machine::{self, AnyBuilder, AnyMachine};
+use anyhow::{Context, Result, anyhow, ensure};
+use pollux_api::Spec;
+use pollux_api::spec::{Engine, Machine, SpecFile};
+use pollux_io::files::read_chunks;
+use pollux_machine::{HeapMemory, RestoreBuilder};
+use pollux_replica::Divergence;
+use pollux_replica::replay::{Replay, ReplayProgress};
+use pollux_storage::image::DiskImage;
+use pollux_types::{Digest, DiskOp, DiskRequest, Icount, Output, Record, RecordBody, SlotId, WALL_CLOCK_PERIOD_NS};
+use recordings::{Recording, wall_clock_ns};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::PathBuf;
+
+/// Steps between two checks for a cancellation.
+const SLICE_STEPS: u64 = 1_000_000;
+
+/// The parameters of a restore.
+#[derive(Clone, Debug)]
+pub struct RestoreOptions {
+    /// The new directory for the machine, its disks and its specification.
+    pub directory: PathBuf,
+    /// The directory of a snapshot from before the instant.
+    pub snapshot: PathBuf,
+    /// The history directories of the replicas that have run since the snapshot, or their parents.
+    pub histories: Vec<PathBuf>,
+    pub at: RestorePoint,
+    /// The workload, if the history has recordings of several.
+    pub name: Option<String>,
+    pub engine: Option<Engine>,
+}
+
+/// The instant to restore.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub enum RestorePoint {
+    /// Includes all inputs at this icount.
+    Icount(Icount),
+    /// A time on the wall clock of the primary's host, in nanoseconds since 1970.
+    Clock(u64),
+}
+
+impl std::str::FromStr for RestorePoint {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let steps = || text.parse().ok().map(|steps| Self::Icount(Icount(steps)));
+        let clock = |seconds: &str| {
+            let seconds = seconds.parse::<f64>().ok().filter(|seconds| (0.0..1e10).contains(seconds))?;
+            Some(Self::Clock((seconds * 1e9) as u64))
+        };
+        let instant = text.strip_prefix('@').map_or_else(steps, clock);
+        let date = || {
+            humantime::parse_rfc3339(text).ok()?.duration_since(std::time::UNIX_EPOCH).ok()?.as_nanos().try_into().ok()
+        };
+        let expected = "expected a time in UTC such as 2026-01-01T12:00:00Z, @SECONDS since 1970, or an icount";
+        instant.or_else(|| date().map(Self::Clock)).ok_or_else(|| expected.into())
+    }
+}
+
+/// The instant that a restore has reached.
+#[derive(Clone, Copy, Debug)]
+pub struct Restored {
+    pub icount: Icount,
+    /// For a [`RestorePoint::Clock`], when the workload had this state: at that time, or less than
+    /// [`WALL_CLOCK_PERIOD_NS`] earlier.
+    pub wall_clock_ns: Option<u64>,
+}
+
+/// Identifies the state of a machine.
+#[derive(Clone, PartialEq)]
+struct State {
+    boot_time_ns: Option<u64>,
+    icount: Icount,
+    digest: Digest,
+}
+
+impl State {
+    fn of(machine: &mut AnyMachine) -> Self {
+        // The list of changed pages depends on earlier digests.
+        let digest = Digest { changed: Vec::new(), ..machine.digest() };
+        Self { boot_time_ns: machine.boot_time_ns(), icount: machine.icount(), digest }
+    }
+}
+
+/// Restores the workload. A failure removes the new directory.
+pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Restored> {
+    let [spec_path, path] = [snapshot::SPEC_FILE, snapshot_file::MACHINE_FILE].map(|file| options.snapshot.join(file));
+    let mut spec = SpecFile::read(&spec_path)?.parse()?;
+    machine::require_replay(spec.machine.kind(), "restore the workload")?;
+    match &mut spec.machine {
+        Machine::Riscv(vm) | Machine::Kvm(vm) => vm.engine = options.engine,
+        Machine::Native(_) => ensure!(options.engine.is_none(), "cannot use --engine for a native workload"),
+    }
+    let (mut builder, invalid) = (builder(&spec)?, || format!("cannot load snapshot {}", path.display()));
+    read_chunks(&path, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| builder.push(chunk).with_context(invalid))?;
+    let base = State::of(&mut builder.finish().with_context(invalid)?);
+    let recordings = recordings::find(&options.histories, options.name.as_deref())?;
+    let (disks, rejected, furthest) = Default::default();
+    let mut restorer = Restorer { options, spec, base, recordings: &recordings, cancel, disks, rejected, furthest };
+    if matches!(options.at, RestorePoint::Icount(at) if at < restorer.base.icount) {
+        return Err(restorer.too_early());
+    }
+    snapshot::in_new_directory(&options.directory, || {
+        fs::copy(&spec_path, options.directory.join(snapshot::SPEC_FILE))
+            .with_context(|| format!("cannot copy {}", spec_path.display()))?;
+        loop {
+            if let Some(restored) = restorer.try_chain()? {
+                return Ok(restored);
+            }
+        }
+    })
+}
+
+fn builder(spec: &Spec) -> Result<AnyBuilder> {
+    machine::factory(spec).builder(spec, Box::new(HeapMemory))
+}
+
+/// Copies the snapshot's disks into the new directory, verifies their checksums, and returns them by slot.
+fn copy_disks(options: &RestoreOptions) -> Result<BTreeMap<SlotId, (PathBuf, DiskImage)>> {
+    let path = options.snapshot.join(snapshot_file::CHECKSUMS_FILE);
+    let checksums = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    let mut disks = BTreeMap::new();
+    for slot in 0..=SlotId::MAX {
+        let name = snapshot::disk_name(slot);
+        let (from, to) = (options.snapshot.join(&name), options.directory.join(&name));
+        if from.exists() || checksums.lines().any(|line| line.ends_with(&name)) {
+            pollux_image::copy_disk_image(&from, &to)
+                .with_context(|| format!("cannot copy the disk {} to {}", from.display(), to.display()))?;
+            let checksum = snapshot_file::checksum(&to)?;
+            ensure!(
+                checksums.lines().any(|line| line == checksum),
+                "{} has been written to since the snapshot, perhaps by a workload started from it\n\
+                 hint: restore from an unmodified snapshot",
+                from.display()
+            );
+            disks.insert(slot, (to.clone(), DiskImage::open(&to, false, true)?));
+        }
+    }
+    Ok(disks)
+}
+
+/// A link of a chain: the indices of a recording, or `None` for the snapshot, and of the recording that continues it.
+type Link = (Option<usize>, usize);
+
+/// The search for a chain of recordings from the snapshot to the instant.
+struct Restorer<'a> {
+    options: &'a RestoreOptions,
+    spec: Spec,
+    base: State,
+    recordings: &'a [Recording],
+    cancel: &'a Cancellation,
+    disks: BTreeMap<SlotId, (PathBuf, DiskImage)>,
+    rejected: BTreeSet<Link>,
+    /// The greatest [`Recording::end`] that a chain has reached.
+    furthest: Option<(Icount, u64)>,
+}
+
+/// A recording that is being replayed.
+struct Cursor {
+    replay: Replay<AnyMachine>,
+    log: RecordingReader,
+    /// The next record. It is `None` at the end, and after a damaged block.
+    next: Option<Record>,
+}
+
+impl Restorer<'_> {
+    fn too_early(&self) -> anyhow::Error {
+        anyhow!(
+            "cannot restore an instant before the snapshot (icount {})\nhint: use an earlier snapshot",
+            self.base.icount
+        )
+    }
+
+    /// Explains why no chain reaches the instant.
+    fn no_chain(&self) -> anyhow::Error {
+        let damage = self.recordings.iter().filter_map(|recording| recording.damage.as_ref());
+        let damage = String::from_iter(damage.map(|cause| format!("; {cause}")));
+        let Some((end, ns)) = self.furthest else {
+            return anyhow!(
+                "no recording passes through the snapshot (icount {}){damage}\nhint: use a later snapshot",
+                self.base.icount
+            );
+        };
+        // A workload with a virtual clock logs no times.
+        let time = if ns == 0 { "without wall-clock times".into() } else { format!("at @{:.2}", ns as f64 / 1e9) };
+        let has_later = self.recordings.iter().any(|recording| recording.start > end && recording.end.1 >= ns);
+        let is_icount = matches!(self.options.at, RestorePoint::Icount(_));
+        let syntax = if is_icount { " (a number without @ is an icount)" } else { "" };
+        anyhow!(
+            "the history {} before the requested instant, at icount {end} and {time}{damage}\n\
+             hint: choose an earlier instant{syntax}, or give --history for each host that has run a replica",
+            if has_later { "has a gap" } else { "ends" }
+        )
+    }
+
+    /// Opens the recording that continues `previous`, or the snapshot, and reaches furthest.
+    fn open_successor(&mut self, previous: Option<usize>) -> Result<Option<(usize, Cursor)>> {
+        let (base, current) = (self.base.icount, previous.map(|index| &self.recordings[index]));
+        for (index, recording) in self.recordings.iter().enumerate() {
+            let continues = match current {
+                None => (recording.start..=recording.end.0).contains(&base),
+                Some(it) => (it.start.max(base)..=it.end.0).contains(&recording.start) && recording.end > it.end,
+            };
+            if !continues || self.rejected.contains(&(previous, index)) {
+                continue;
+            }
+            match self.open(recording) {
+                Ok((machine, mut log)) if machine.boot_time_ns() == self.base.boot_time_ns => {
+                    let (replay, next) = (Replay::new(machine).with_slice_steps(SLICE_STEPS), log.next_record()?);
+                    return Ok(Some((index, Cursor { replay, log, next })));
+                }
+                Ok(_) => {}
+                // An earlier run may have been recorded by another build.
+                Err(error) => tracing::warn!("skipping {}: {error:#}", recording.path.display()),
+            }
+            self.cancel.check()?;
+            self.rejected.insert((previous, index));
+        }
+        Ok(None)
+    }
+
+    fn open(&self, recording: &Recording) -> Result<(AnyMachine, RecordingReader)> {
+        let mut builder = builder(&self.spec)?;
+        let log = recording.read(|chunk| builder.push(chunk).context(RESTORE_CONTEXT))?;
+        Ok((builder.finish().context(RESTORE_CONTEXT)?, log))
+    }
+
+    /// Replays the best chain without a rejected link, and saves the result. Returns `None` after it has rejected one.
+    fn try_chain(&mut self) -> Result<Option<Restored>> {
+        let Some((first, mut cursor)) = self.open_successor(None)? else { return Err(self.no_chain()) };
+        std::mem::take(&mut self.disks).values().try_for_each(|(path, _)| fs::remove_file(path))?;
+        self.disks = copy_disks(self.options)?;
+        let (mut link, mut is_linked) = ((None, first), self.replay(&mut cursor, self.base.icount, Some(&self.base))?);
+        if !is_linked && matches!(self.options.at, RestorePoint::Clock(_)) && self.reached(&cursor).is_some() {
+            return Err(self.too_early());
+        }
+        while is_linked {
+            let recording = &self.recordings[link.1];
+            tracing::info!(recording = %recording.path.display(), "replaying");
+            self.furthest = self.furthest.max(Some(recording.end));
+            let mut successor = self.open_successor(Some(link.1))?;
+            let state = successor.as_mut().map(|(_, next)| State::of(next.replay.machine()));
+            let until = state.as_ref().map_or(Icount(u64::MAX), |state| state.icount);
+            is_linked = self.replay(&mut cursor, until, state.as_ref())?;
+            // An equal digest does not show that the machine has emitted all disk writes of this icount.
+            self.replay(&mut cursor, until, None)?;
+            if let Some(restored) = self.reached(&cursor) {
+                return self.save(cursor.replay.machine()).map(|()| Some(restored));
+            }
+            match successor {
+                Some((index, next)) => (link, cursor) = ((Some(link.1), index), next),
+                // Without a mismatch so far, no other chain reaches further.
+                None if self.rejected.iter().all(|rejected| rejected.0 != Some(link.1)) => return Err(self.no_chain()),
+                None => {}
+            }
+        }
+        self.rejected.insert(link);
+        Ok(None)
+    }
+
+    /// Replays all records up to `until`, but not beyond the instant. Stops and returns true if the machine has `state`,
+    /// which may lie between any two records of its icount.
+    fn replay(&self, cursor: &mut Cursor, until: Icount, state: Option<&State>) -> Result<bool> {
+        let until = if let RestorePoint::Icount(at) = self.options.at { until.min(at) } else { until };
+        loop {
+            if let Some(record) = &cursor.next {
+                while !self.advance(|outputs| cursor.replay.run_towards(record.icount.min(until), record, outputs))? {}
+            }
+            let expected = state.filter(|state| state.icount == cursor.replay.icount());
+            if expected.is_some_and(|state| *state == State::of(cursor.replay.machine())) {
+                return Ok(true);
+            }
+            let is_due = |record: &&Record| record.icount <= until && self.reached(cursor).is_none();
+            let Some(record) = cursor.next.as_ref().filter(is_due) else { return Ok(false) };
+            cursor.next = match self.advance(|outputs| cursor.replay.step(record, outputs))? {
+                ReplayProgress::Ended => None,
+                ReplayProgress::Applied | ReplayProgress::Running => cursor.log.next_record().ok().flatten(),
+            };
+        }
+    }
+
+    /// Returns the instant, if the replay has reached it.
+    fn reached(&self, cursor: &Cursor) -> Option<Restored> {
+        let icount = cursor.replay.icount();
+        let next = cursor.next.as_ref().filter(|record| record.icount == icount);
+        match self.options.at {
+            RestorePoint::Icount(at) => {
+                (icount == at && next.is_none()).then_some(Restored { icount, wall_clock_ns: None })
+            }
+            RestorePoint::Clock(at) => {
+                let ns = wall_clock_ns(next?).filter(|ns| ns.saturating_add(WALL_CLOCK_PERIOD_NS) > at)?;
+                Some(Restored { icount, wall_clock_ns: Some(ns.min(at)) })
+            }
+        }
+    }
+
+    /// Runs `step` and applies the machine's writes to the disks. Writes from before the snapshot are applied
+    /// too; each block still ends with its latest write.
+    fn advance<T>(&self, step: impl FnOnce(&mut Vec<Output>) -> Result<T, Divergence>) -> Result<T> {
+        self.cancel.check()?;
+        let mut outputs = Vec::new();
+        let result = step(&mut outputs);
+        for output in outputs {
+            let Output::Disk(DiskRequest { slot, op, .. }) = output else { continue };
+            if matches!(op, DiskOp::Read { .. } | DiskOp::ReadChecked { .. } | DiskOp::Flush) {
+                continue;
+            }
+            let disk = self.disks.get(&slot);
+            let (path, image) = disk.with_context(|| format!("the snapshot has no disk {slot}"))?;
+            image.perform(&op).with_context(|| format!("cannot write to {}", path.display()))?;
+        }
+        result.map_err(|divergence| {
+            anyhow!("the replay differs from the history at icount {}: {}", divergence.icount, divergence.difference)
+        })
+    }
+
+    fn save(&mut self, machine: &mut AnyMachine) -> Result<()> {
+        let mut paths = Vec::new();
+        for (path, image) in std::mem::take(&mut self.disks).into_values() {
+            image.perform(&DiskOp::Flush).with_context(|| format!("cannot write to {}", path.display()))?;
+            paths.push(path);
+        }
+        snapshot::save(machine, &paths, &self.options.directory, self.cancel).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_icount_and_clock_time() {
+        assert_eq!("734120418833".parse(), Ok(RestorePoint::Icount(Icount(734_120_418_833))));
+        assert_eq!("@1766596800.5".parse(), Ok(RestorePoint::Clock(1_766_596_800_500_000_000)));
+        for invalid in ["", "@", "@-1", "@1e300", "yesterday", "-5", "@NaN"] {
+            assert!(invalid.parse::<RestorePoint>().is_err(), "{invalid}");
+        }
+    }
+}

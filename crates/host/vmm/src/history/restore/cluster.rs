@@ -1,0 +1,189 @@
+//! The history of a cluster's workload, of which each host keeps a part.
+//!
+//! Each daemon lists its own part. A restore then downloads one snapshot, and the recordings from there to the instant.
+//! The path of a host's snapshot or recording is `HOST:NAME`.
+
+use super::{RestoreOptions, RestorePoint, Restored, spans};
+use crate::control::termination::Cancellation;
+use crate::history::parse_name;
+use crate::history::snapshot::{self, SPEC_FILE};
+use crate::machine::snapshot_file::{CHECKSUMS_FILE, MACHINE_FILE};
+use anyhow::{Context, Result, ensure};
+use pollux_api::spec::SpecFile;
+use pollux_api::{
+    DaemonClient, Error, ErrorCode, HistoryListing, HostName, RecordingInfo, Response, SnapshotIndex, StorageRequest,
+};
+use pollux_types::SlotId;
+use rustix::fs::{CWD, Mode, OFlags, openat};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// How long a host may take to read all its recordings.
+const LIST_TIMEOUT: Duration = Duration::from_secs(600);
+
+fn is_file_name(name: &str) -> bool {
+    Path::new(name).file_name() == Some(name.as_ref())
+}
+
+/// Lists a host's own history `directory`, with relative paths. A host that has had no replica lacks the directory.
+pub fn list_part(directory: &Path, workload: &str) -> Result<HistoryListing> {
+    let mut listing = spans::read(directory.try_exists()?.then(|| directory.into()).as_slice(), workload)?;
+    let make_relative = |path: &mut PathBuf| {
+        *path = path.strip_prefix(directory).map(Into::into).unwrap_or_default();
+        path.to_str().is_some_and(is_file_name)
+    };
+    listing.snapshots.retain_mut(|(path, _)| make_relative(path));
+    listing.recordings.retain_mut(|recording| make_relative(&mut recording.path));
+    Ok(listing)
+}
+
+/// Opens a recording of `workload` in `directory`, or `SNAPSHOT/FILE`. Refuses all other paths, and symbolic links.
+pub fn open_file(directory: &Path, workload: &str, path: &str) -> Result<File, Error> {
+    let is_own = path.split('/').all(is_file_name)
+        && match path.split_once('/') {
+            None => parse_name(path).is_some_and(|(name, ..)| name == workload),
+            Some((snapshot, _)) => spans::read_index(&directory.join(snapshot)).is_ok_and(|it| it.workload == workload),
+        };
+    if !is_own {
+        return Err(Error::new(ErrorCode::NotFound, format!("the history of {workload} has no file {path:?}")));
+    }
+    let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
+    let opened = openat(CWD, directory, flags, Mode::empty()).and_then(|root| {
+        path.split('/').try_fold(root, |parent, name| openat(parent, name, flags | OFlags::NOFOLLOW, Mode::empty()))
+    });
+    opened.map(File::from).map_err(|error| Error::from_chain(&std::io::Error::from(error)))
+}
+
+/// The parts of a workload's history that the reachable hosts and some local directories have.
+#[derive(Debug)]
+pub struct ClusterHistory {
+    daemon: DaemonClient,
+    workload: String,
+    pub listing: HistoryListing,
+    /// The host and the file name for each path in `listing` that is not local.
+    sources: BTreeMap<PathBuf, (HostName, String)>,
+    /// The hosts whose parts could not be listed.
+    pub missing_hosts: Vec<String>,
+}
+
+impl ClusterHistory {
+    /// Asks all hosts, and logs a warning for each that fails. Fails if the workload is unknown or keeps no history.
+    pub fn list(daemon: DaemonClient, workload: &str, directories: &[PathBuf]) -> Result<Self> {
+        let none = Error::new(ErrorCode::WrongState, format!("cannot read the history of {workload}: it keeps none"));
+        let hint = format!("start one with `pollux apply --name {workload} --history-dir DIR --snapshot-interval 6h`");
+        ensure!(daemon.workload(workload)?.spec.history.is_some(), none.hint(hint));
+        let (hosts, client) = (daemon.hosts()?.hosts, daemon.clone().with_timeout(Some(LIST_TIMEOUT)));
+        let list =
+            |host: &HostName| match client.storage(workload, &StorageRequest::ListHistory { host: host.clone() })? {
+                (Response::History(part), _) => Ok(part),
+                (other, _) => Err(other.into_unexpected_error()),
+            };
+        let parts = std::thread::scope(|scope| {
+            let threads = Vec::from_iter(hosts.iter().map(|host| scope.spawn(|| list(&host.name))));
+            Vec::from_iter(threads.into_iter().map(|thread| thread.join().expect("a request does not panic")))
+        });
+        let (listing, (sources, missing_hosts)) = (spans::read(directories, workload)?, Default::default());
+        let mut history = Self { daemon, workload: workload.into(), listing, sources, missing_hosts };
+        for (host, part) in hosts.into_iter().zip(parts) {
+            match part {
+                Ok(part) => history.add(&host.name, part),
+                Err(error) => {
+                    tracing::warn!("the history on {} is left out: {}", host.name, error.message);
+                    history.missing_hosts.push(host.name.0);
+                }
+            }
+        }
+        Ok(history)
+    }
+
+    fn add(&mut self, host: &HostName, part: HistoryListing) {
+        // The names become local paths.
+        let mut locate = |path: &Path| {
+            let name = path.to_str().filter(|name| is_file_name(name) && is_file_name(&host.0))?;
+            let path = PathBuf::from(format!("{host}:{name}"));
+            self.sources.insert(path.clone(), (host.clone(), name.into())).is_none().then_some(path)
+        };
+        let snapshots = part.snapshots.into_iter().filter(|(_, index)| index.is_valid());
+        self.listing.snapshots.extend(snapshots.filter_map(|(path, index)| Some((locate(&path)?, index))));
+        let recordings = part.recordings.into_iter();
+        self.listing
+            .recordings
+            .extend(recordings.filter_map(|it| Some(RecordingInfo { path: locate(&it.path)?, ..it })));
+    }
+
+    /// Like [`super::restore`], after a download to a temporary directory beside the new one.
+    pub fn restore(&self, options: &RestoreOptions, cancel: &Cancellation) -> Result<Restored> {
+        let (mut options, target) = (options.clone(), &options.directory);
+        let cannot_create = || format!("cannot create the directory {}", target.display());
+        ensure!(!target.exists(), Error::new(ErrorCode::AlreadyExists, cannot_create() + ": it exists"));
+        let temporary = temporary_directory(target.parent().unwrap_or(target))?;
+        let download = |host: &HostName, path: String| {
+            let (to, context) = (temporary.path().join(&host.0).join(&path), format!("cannot copy {host}:{path}"));
+            fs::create_dir_all(to.parent().unwrap_or(&to))?;
+            let request = StorageRequest::ReadHistory { host: host.clone(), path };
+            download(&self.daemon, (&self.workload, &request), &to, cancel).context(context).map(|()| to)
+        };
+        if let Some((host, name)) = self.sources.get(&options.snapshot) {
+            let spec = SpecFile::read(&download(host, format!("{name}/{SPEC_FILE}"))?)?.parse()?;
+            let disks = (0..=SlotId::MAX).take(spec.machine.disks().len()).map(snapshot::disk_name);
+            for file in [snapshot::INDEX_FILE, CHECKSUMS_FILE, MACHINE_FILE].map(String::from).into_iter().chain(disks)
+            {
+                download(host, format!("{name}/{file}"))?;
+            }
+            options.snapshot = temporary.path().join(&host.0).join(name);
+        }
+        // The result of a restore is a snapshot without an index.
+        let index = spans::read_index(&options.snapshot).ok();
+        ensure!(options.snapshot.exists(), "cannot find the snapshot {}", options.snapshot.display());
+        let needed = needed(&self.listing.recordings, index.as_ref(), options.at);
+        for (host, name) in needed.filter_map(|recording| self.sources.get(&recording.path)) {
+            // Another host may have recorded the same time.
+            if let Err(error) = download(host, name.clone()) {
+                cancel.check()?;
+                tracing::warn!("{error:#}");
+            }
+        }
+        options.histories.push(temporary.path().into());
+        super::restore(&options, cancel)
+    }
+}
+
+/// Returns the recordings that a chain from the snapshot to `at` may use.
+fn needed<'a>(
+    recordings: &'a [RecordingInfo],
+    snapshot: Option<&'a SnapshotIndex>,
+    at: RestorePoint,
+) -> impl Iterator<Item = &'a RecordingInfo> {
+    let later =
+        recordings.iter().filter(move |it| snapshot.is_none_or(|from| it.run == from.run && it.end.0 >= from.icount));
+    let passes_instant = |it: &&RecordingInfo| match at {
+        RestorePoint::Icount(at) => it.end.0 > at.0,
+        RestorePoint::Clock(ns) => it.end.1 > ns,
+    };
+    let last = later.clone().filter(passes_instant).map(|it| it.end.0).min().filter(|_| snapshot.is_some());
+    later.filter(move |it| last.is_none_or(|last| it.start <= last))
+}
+
+/// Creates a directory in `parent` that only this user can read, and that is removed on drop.
+pub fn temporary_directory(parent: &Path) -> Result<tempfile::TempDir> {
+    let created =
+        tempfile::Builder::new().prefix(".pollux-").permissions(PermissionsExt::from_mode(0o700)).tempdir_in(parent);
+    created.context("cannot create a temporary directory")
+}
+
+/// Creates the file `to` from the response to `ReadHistory` or `ReadVolume`. A failure may leave a part of it.
+pub fn download(
+    daemon: &DaemonClient,
+    (workload, request): (&str, &StorageRequest),
+    to: &Path,
+    cancel: &Cancellation,
+) -> Result<()> {
+    let (_, mut connection) = daemon.storage(workload, request)?;
+    let next = || cancel.check().map_err(|error| Error::from_chain(error.as_ref())).and_then(|()| connection.receive());
+    let file = File::create_new(to)?;
+    file.set_permissions(PermissionsExt::from_mode(0o600))?;
+    Ok(pollux_api::receive_file(&file, next)?)
+}

@@ -1,0 +1,106 @@
+//! Which instants the snapshots and recordings in some directories can restore.
+//!
+//! This compares runs and icounts, and replays nothing. A restore also compares states, so it may end earlier.
+
+use super::RestorePoint;
+use super::recordings;
+use crate::history::snapshot::INDEX_FILE;
+use anyhow::{Context, Result};
+use pollux_api::{HistoryListing, RecordingInfo, SnapshotIndex};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+/// A snapshot, and the instants that can be restored from it.
+#[derive(Clone, Debug, serde::Serialize)]
+pub struct Span {
+    pub snapshot: PathBuf,
+    #[serde(flatten)]
+    pub index: SnapshotIndex,
+    /// The last instant, or `None` if no recording passes through the snapshot.
+    pub until_icount: Option<u64>,
+    /// Its time in milliseconds since 1970. A workload with a virtual clock has none.
+    pub until_ms: Option<u64>,
+    /// The same run has later recordings, which this snapshot cannot reach.
+    pub ends_at_gap: bool,
+}
+
+pub(super) fn read_index(snapshot: &Path) -> Result<SnapshotIndex> {
+    let bytes = pollux_io::files::read_file(&snapshot.join(INDEX_FILE), "snapshot index", 4096)?;
+    SnapshotIndex::decode(&bytes).map_err(anyhow::Error::msg)
+}
+
+/// Returns the snapshots in `directories` and up to two levels below. Logs a warning for a damaged index.
+pub fn snapshots(directories: &[PathBuf], name: Option<&str>) -> Result<Vec<(PathBuf, SnapshotIndex)>> {
+    let mut found = Vec::new();
+    for directory in recordings::paths(directories)?.into_iter().filter(|path| path.join(INDEX_FILE).exists()) {
+        let path = directory.join(INDEX_FILE);
+        match read_index(&directory) {
+            Ok(index) if name.is_some_and(|name| name != index.workload) => {}
+            Ok(index) => found.push((directory, index)),
+            Err(error) => tracing::warn!("skipping {}: {error:#}", path.display()),
+        }
+    }
+    Ok(found)
+}
+
+fn span(snapshot: PathBuf, index: SnapshotIndex, recordings: &[RecordingInfo]) -> Span {
+    let (mut end, run) = (None::<(u64, u64)>, recordings.iter().filter(|recording| recording.run == index.run));
+    let reached = |end: Option<(u64, u64)>| end.map_or(index.icount, |end| end.0);
+    while let Some(next) = run.clone().find(|it| (it.start..=it.end.0).contains(&reached(end)) && Some(it.end) > end) {
+        end = Some(next.end);
+    }
+    let ends_at_gap = run.clone().any(|recording| recording.start > reached(end) && recording.end.0 >= recording.start);
+    let until_ms = end.map(|end| end.1 / 1_000_000).filter(|&ms| ms > 0);
+    Span { snapshot, until_icount: end.map(|end| end.0), until_ms, ends_at_gap, index }
+}
+
+fn read_recordings(directories: &[PathBuf], workload: &str) -> Result<Vec<RecordingInfo>> {
+    let found = recordings::find(directories, Some(workload))?.into_iter();
+    Ok(Vec::from_iter(found.map(|recordings::Recording { path, run, start, end, damage, .. }| RecordingInfo {
+        path,
+        run,
+        start: start.0,
+        end: (end.0.0, end.1),
+        damage,
+    })))
+}
+
+pub(super) fn read(directories: &[PathBuf], workload: &str) -> Result<HistoryListing> {
+    Ok(HistoryListing {
+        snapshots: snapshots(directories, Some(workload))?,
+        recordings: read_recordings(directories, workload)?,
+    })
+}
+
+/// Returns the span of each snapshot, oldest first. Logs a warning for each damaged recording.
+#[must_use]
+pub fn of(HistoryListing { mut snapshots, recordings }: HistoryListing) -> Vec<Span> {
+    recordings.iter().filter_map(|recording| recording.damage.as_ref()).for_each(|cause| tracing::warn!("{cause}"));
+    snapshots.sort_by_key(|(_, index)| index.time_ms);
+    snapshots.into_iter().map(|(path, index)| span(path, index, &recordings)).collect()
+}
+
+/// Lists the snapshots in `directories` and up to two levels below, by workload and age. Reads all recordings.
+pub fn list(directories: &[PathBuf], name: Option<&str>) -> Result<Vec<Span>> {
+    let (snapshots, mut spans) = (snapshots(directories, name)?, Vec::new());
+    for workload in BTreeSet::from_iter(snapshots.iter().map(|(_, index)| &index.workload)) {
+        let own = snapshots.iter().filter(|(_, index)| index.workload == *workload).cloned();
+        spans.extend(of(HistoryListing {
+            snapshots: own.collect(),
+            recordings: read_recordings(directories, workload)?,
+        }));
+    }
+    Ok(spans)
+}
+
+/// Returns the latest of `snapshots` from before `at`.
+pub fn latest_snapshot(snapshots: &[(PathBuf, SnapshotIndex)], at: RestorePoint) -> Result<PathBuf> {
+    let is_earlier = |index: &SnapshotIndex| match at {
+        RestorePoint::Icount(at) => index.icount <= at.0,
+        RestorePoint::Clock(ns) => index.time_ms <= ns / 1_000_000,
+    };
+    let found = snapshots.iter().filter(|(_, index)| is_earlier(index)).max_by_key(|(_, index)| index.time_ms);
+    found
+        .map(|(path, _)| path.clone())
+        .context("the history has no snapshot from before the instant\nhint: name one with --snapshot")
+}

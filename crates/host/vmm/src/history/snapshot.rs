@@ -1,0 +1,240 @@
+//! Copies a running workload, machine and disks as of one instant, into a directory.
+//!
+//! The caller poses as a new backup, receives the state and disconnects. The guest pauses only briefly, keeps its
+//! current backup, and keeps running even if the copy fails.
+
+use crate::control::termination::Cancellation;
+use crate::join::listener::{AuthenticatedPeer, Listener};
+use crate::join::pairing::{self, BackupRequirements, ClaimLookup};
+use crate::join::receiver::Receiver;
+use crate::join::reprotect::SNAPSHOT_RECEIVED;
+use crate::machine::AnyMachine;
+use crate::machine::snapshot_file::{CHECKSUMS_FILE, MACHINE_FILE, checksum};
+use anyhow::{Context, Result, bail, ensure};
+use pollux_api::spec::{DiskMode, Machine, Native, Net, Protection, VmSpec};
+use pollux_api::{ByteSize, Error, ErrorCode, ReplicaRequest, ReplicaStatus, SnapshotIndex, Spec, WorkloadClient};
+use pollux_arbiter::Secret;
+use pollux_codec::message::Greet;
+use pollux_io::outfile::{self, Content};
+use pollux_machine::{CowSnapshot, HeapMemory, SnapshotChunks};
+use pollux_replica::Event;
+use pollux_storage::image::DiskImage;
+use pollux_storage::label;
+use pollux_store::StoreUrl;
+use pollux_store::random::random_bytes;
+use pollux_trust::Policy;
+use pollux_types::{Icount, SlotId};
+use std::fs;
+use std::io::Write;
+use std::net::{IpAddr, TcpListener};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The file with the specification that starts a workload from the snapshot.
+pub const SPEC_FILE: &str = "spec.toml";
+/// The [`SnapshotIndex`], which is written last.
+pub(crate) const INDEX_FILE: &str = "index.json";
+
+/// How long the primary may take to connect, and how often that is checked.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Returns the file name of a disk in a snapshot.
+#[must_use]
+pub fn disk_name(slot: SlotId) -> String {
+    format!("disk{slot}.img")
+}
+
+/// Options for receiving a snapshot.
+#[derive(Clone, Debug)]
+pub struct SnapshotOptions {
+    /// An address of this host that the primary can connect to.
+    pub listen: IpAddr,
+    /// Must admit the primary's host.
+    pub policy: Policy,
+    /// The bandwidth limit in bytes per second. The default is the workload's `clone-bandwidth`.
+    pub bandwidth: Option<ByteSize>,
+}
+
+impl SnapshotOptions {
+    /// The options for a primary on this host, with the trust directory in `POLLUX_TRUST` if it needs one.
+    #[must_use]
+    pub fn loopback() -> Self {
+        Self { listen: std::net::Ipv4Addr::LOCALHOST.into(), policy: Policy::from_environment(), bandwidth: None }
+    }
+}
+
+/// Copies `workload` into `directory`, which must not exist, and returns the instruction count at which the snapshot
+/// was taken. A failure removes the directory.
+pub fn create(
+    workload: &WorkloadClient,
+    directory: &Path,
+    options: &SnapshotOptions,
+    cancel: &Cancellation,
+) -> Result<Icount> {
+    let spec = spec_for_snapshot(workload.spec()?)?;
+    in_new_directory(directory, || {
+        let mut local = spec.clone();
+        local.resolve_paths(directory);
+        let mut machine = receive(workload, &local, directory, options, cancel)?;
+        // A restore to this time must not end before the snapshot.
+        let time_ms = pollux_io::clock::wall_ms(pollux_io::clock::now().after(2 * pollux_types::WALL_CLOCK_PERIOD_NS));
+        pollux_fs::replace(&directory.join(SPEC_FILE), 0o600, spec.to_toml()?.as_bytes())?;
+        let disks: Vec<PathBuf> = local.machine.disks().into_iter().map(|disk| disk.path).collect();
+        let (icount, run) = (save(&mut machine, &disks, directory, cancel)?, machine.boot_time_ns().unwrap_or(0));
+        let index = SnapshotIndex { workload: spec.name.clone(), run, icount: icount.0, time_ms };
+        pollux_fs::replace(&directory.join(INDEX_FILE), 0o600, &serde_json::to_vec(&index)?)?;
+        Ok(icount)
+    })
+    .with_context(|| format!("cannot snapshot {}", workload.name))
+}
+
+/// Copies the disks of `workload`, as of one instant, into the empty `directory`. [`disk_name`] gives their names.
+pub fn copy_disks(
+    workload: &WorkloadClient,
+    directory: &Path,
+    options: &SnapshotOptions,
+    cancel: &Cancellation,
+) -> Result<()> {
+    let mut spec = spec_for_snapshot(workload.spec()?)?;
+    spec.resolve_paths(directory);
+    receive(workload, &spec, directory, options, cancel).map(drop)
+}
+
+/// Creates `directory` for this user only, and removes it again if `fill` fails.
+pub(crate) fn in_new_directory<T>(directory: &Path, fill: impl FnOnce() -> Result<T>) -> Result<T> {
+    let created = fs::DirBuilder::new().mode(0o700).create(directory);
+    created.with_context(|| format!("cannot create the directory {}", directory.display()))?;
+    fill().inspect_err(|_| drop(fs::remove_dir_all(directory)))
+}
+
+/// Returns the specification of a workload that continues from the snapshot. Its NICs are unconnected, because the
+/// original still uses their addresses.
+fn spec_for_snapshot(spec: Spec) -> Result<Spec, Error> {
+    let mut machine = spec.machine.clone();
+    if machine.disks().iter().any(|disk| disk.mode == DiskMode::Shared) {
+        let error = Error::new(ErrorCode::Unsupported, format!("cannot snapshot {}: it has a shared disk", spec.name));
+        return Err(error.hint("copy that disk with the tools of its storage"));
+    }
+    (0..=SlotId::MAX).zip(machine.paths_mut().1).for_each(|(slot, path)| *path = disk_name(slot).into());
+    let snapshot = Some(MACHINE_FILE.into());
+    match &mut machine {
+        Machine::Native(native) => *native = Native { snapshot, volumes: native.volumes.clone(), ..Native::default() },
+        Machine::Riscv(vm) | Machine::Kvm(vm) => {
+            *vm = VmSpec { kernel: None, initrd: None, bios: None, engine: None, snapshot, ..vm.clone() };
+        }
+    }
+    let nets = vec![Net::default(); spec.interface_count()];
+    let protection = Protection { enabled: None, backups: 1, prefer: Vec::new(), ..spec.protection };
+    let Spec { name, memory, clock, boot_time, stop_signal, stop_timeout, .. } = spec;
+    Ok(Spec { name, memory, clock, boot_time, stop_signal, stop_timeout, nets, machine, protection, ..Spec::default() })
+}
+
+fn receive(
+    workload: &WorkloadClient,
+    spec: &Spec,
+    directory: &Path,
+    options: &SnapshotOptions,
+    cancel: &Cancellation,
+) -> Result<AnyMachine> {
+    // The secret is sent over the API, which only the workload's owner can use. It replaces the secret that a backup
+    // would read from the store.
+    let secret = Secret(random_bytes().context("cannot read random bytes")?);
+    let socket = TcpListener::bind((options.listen, 0)).context("cannot listen for the primary")?;
+    let address = socket.local_addr()?.to_string();
+    let listener = Listener::open(socket, options.policy.clone(), move |link, reader| {
+        let accept_any_claim = |greet: &Greet| {
+            Ok((
+                ClaimLookup { arbiter: greet.arbiter, holder: Some(greet.holder.clone()), is_superseded: false },
+                Some(secret),
+            ))
+        };
+        Ok(pairing::authenticate(link, reader, BackupRequirements::default(), accept_any_claim)?)
+    })?;
+    let request = ReplicaRequest::Snapshot { address, secret: secret.0, bandwidth: options.bandwidth };
+    let generation = start_copy(workload, &request, cancel)?;
+    let _watchdog = cancel_on_new_generation(workload.clone(), generation, cancel)?;
+    let started = Instant::now();
+    let AuthenticatedPeer { mut session, .. } = loop {
+        if let Some(peer) = listener.next_peer(POLL_INTERVAL) {
+            break peer;
+        }
+        cancel.check()?;
+        if let Some(cause) = workload.status()?.join_error {
+            bail!(cause);
+        }
+        ensure!(started.elapsed() < CONNECT_TIMEOUT, "the primary has not connected within {CONNECT_TIMEOUT:?}");
+    };
+    listener.set_busy(true);
+    let (store, stop) = (&StoreUrl::Directory(directory.into()), &cancel.events);
+    let (mut machine, _) =
+        Receiver { spec, store, allow_stale: &[], stop }.receive(&mut session, Box::new(HeapMemory))?;
+    // This refusal is the expected end of the handshake.
+    let _ = session.ready(&mut machine, Err(SNAPSHOT_RECEIVED.into()), stop);
+    Ok(machine)
+}
+
+/// Sends `request`, and returns the generation before it. The primary serves one copy at a time, so this waits for other
+/// snapshots: the caller cannot know when a scheduled one runs.
+fn start_copy(workload: &WorkloadClient, request: &ReplicaRequest, cancel: &Cancellation) -> Result<u64> {
+    let is_busy = |status: &ReplicaStatus| status.join.as_ref().is_some_and(|join| join.for_snapshot);
+    let mut has_logged = false;
+    loop {
+        let status = workload.status()?;
+        if !is_busy(&status) {
+            match workload.call(request.clone()) {
+                Err(error) if error.code == ErrorCode::WrongState && is_busy(&workload.status()?) => {}
+                result => return Ok(result.map(|_| status.generation)?),
+            }
+        }
+        if !std::mem::replace(&mut has_logged, true) {
+            tracing::info!("waiting for another snapshot of {}", workload.name);
+        }
+        cancel.check()?;
+        std::thread::sleep(5 * POLL_INTERVAL);
+    }
+}
+
+/// Cancels the copy if the generation (failover number) changes: the primary then needs a new backup, and this copy can
+/// no longer succeed. The check runs until the returned guard is dropped.
+fn cancel_on_new_generation(workload: WorkloadClient, generation: u64, cancel: &Cancellation) -> Result<Arc<()>> {
+    let (guard, events) = (Arc::new(()), cancel.events.clone());
+    let is_copying = Arc::downgrade(&guard);
+    std::thread::Builder::new().name("watchdog".into()).spawn(move || {
+        while is_copying.strong_count() > 0 && workload.status().is_ok_and(|status| status.generation == generation) {
+            std::thread::sleep(10 * POLL_INTERVAL);
+        }
+        if is_copying.strong_count() > 0 {
+            let _ = events.send(Event::Stop);
+        }
+    })?;
+    Ok(guard)
+}
+
+/// Writes the machine state and the disk checksums into `directory`. `disks` must be complete and closed.
+pub(crate) fn save(
+    machine: &mut impl CowSnapshot,
+    disks: &[PathBuf],
+    directory: &Path,
+    cancel: &Cancellation,
+) -> Result<Icount> {
+    let path = directory.join(MACHINE_FILE);
+    let error_context = || format!("cannot write {}", path.display());
+    let mut file = outfile::create(&path, Content::Snapshot)?;
+    for chunk in SnapshotChunks::new(machine) {
+        cancel.check()?;
+        file.write_all(&chunk).with_context(error_context)?;
+    }
+    file.sync_all().with_context(error_context)?;
+    let checksums = disks.iter().map(|disk| Ok(checksum(disk)? + "\n")).collect::<Result<String>>()?;
+    pollux_fs::replace(&directory.join(CHECKSUMS_FILE), 0o600, checksums.as_bytes()).with_context(error_context)?;
+    for disk in disks {
+        // Receiving the disk images marked them as owned by a new backup. Remove that ownership label: a snapshot's
+        // disks belong to no workload.
+        label::remove(disk)?;
+        let _ = fs::remove_file(format!("{}.pollux-changes", disk.display()));
+    }
+    Ok(machine.icount())
+}

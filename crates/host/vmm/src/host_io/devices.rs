@@ -1,0 +1,122 @@
+//! Opens the disks, NICs and console that a specification names, and attaches them to the host I/O.
+//!
+//! Disks take the first slots, in order, and NICs the following ones.
+
+use crate::host_io::SystemIo;
+use crate::host_settings::HostSettings;
+use anyhow::{Context, Result};
+use pollux_api::Spec;
+use pollux_api::spec::{Console as ConsoleSpec, DiskMode, MachineKind, Net};
+use pollux_io::console::{Console, ConsoleTarget};
+use pollux_io::console_clients::ConsoleClients;
+use pollux_io::net::{Addressing, NetTarget, Nic, TapConfig};
+use pollux_io::outfile::InputFiles;
+use pollux_replica::Event;
+use pollux_storage::image::DiskImage;
+use pollux_switch::{StaticLease, Translation};
+use pollux_types::{ConsoleId, SlotId};
+
+/// Open images by slot.
+pub(crate) type Images = Vec<(SlotId, DiskImage)>;
+
+/// Opens every disk. A replicated image is locked against other processes.
+pub(crate) fn open_disks(spec: &Spec) -> Result<Images> {
+    let disks = (0..=SlotId::MAX).zip(spec.machine.disks());
+    disks
+        .map(|(slot, disk)| Ok((slot, DiskImage::open(&disk.path, disk.readonly, disk.mode == DiskMode::Replicated)?)))
+        .collect()
+}
+
+pub(crate) fn attach_disks(spec: &Spec, images: Images, io: &mut SystemIo) -> Result<()> {
+    for (slot, image) in images {
+        let mut disk = image.serve(slot, io.sender())?;
+        disk.set_hang_timeout(spec.protection.disk_timeout.0);
+        io.add_disk(slot, disk);
+    }
+    Ok(())
+}
+
+/// Connects the machine's interfaces, given as slot and MAC address, to those of `spec` in order.
+pub(crate) fn attach_nets(
+    nics: Vec<(SlotId, [u8; 6])>,
+    spec: &Spec,
+    host: &HostSettings,
+    io: &mut SystemIo,
+) -> Result<()> {
+    let (expected, given) = (nics.len(), spec.nets.len() - usize::from(spec.shares_interface()));
+    anyhow::ensure!(
+        expected == given,
+        "the machine has {expected} network interfaces, but the specification has {given}"
+    );
+    let has_offloads = spec.machine.kind() == MachineKind::Native;
+    let mut nets: Vec<_> = spec.nets.iter().map(|net| (net, lease(net))).collect();
+    if let Some((slot, mac)) = nics.first().copied().filter(|_| spec.shares_interface()) {
+        // The guest has the other entry's address. The first port that carries a frame gets it.
+        let (cluster, cluster_lease) = nets.remove(usize::from(spec.nets[1].cluster));
+        let leases =
+            nets[0].1.as_mut().zip(cluster_lease).context("cannot attach to the cluster network without a daemon")?;
+        let addressing = Addressing::Translated(Translation::new(leases.0, &leases.1, mac));
+        io.add_net(Nic { slot, mac, has_offloads }, &target(cluster, slot, host)?, addressing)?;
+    }
+    for ((slot, mac), (net, lease)) in nics.into_iter().zip(nets) {
+        let addressing = lease.map_or(Addressing::ByNetwork, Addressing::Lease);
+        io.add_net(Nic { slot, mac, has_offloads }, &target(net, slot, host)?, addressing)?;
+    }
+    Ok(())
+}
+
+fn target(net: &Net, slot: SlotId, host: &HostSettings) -> Result<NetTarget> {
+    if let Some(name) = &net.tap {
+        // The host's settings describe the device that the daemon has created, and no other.
+        let floating = host.floating.clone().filter(|floating| floating.name == *name);
+        return Ok(NetTarget::Tap(
+            floating.unwrap_or_else(|| TapConfig { name: name.clone(), ..TapConfig::default() }),
+        ));
+    }
+    match &host.gateway_socket {
+        Some(socket) if net.cluster => Ok(NetTarget::Switch(socket.clone())),
+        _ if net.cluster || net.is_floating() => anyhow::bail!("cannot attach slot {slot} without a daemon"),
+        _ => Ok(NetTarget::None),
+    }
+}
+
+fn lease(net: &Net) -> Option<StaticLease> {
+    let (address, router, dns) = (net.ip?, net.gateway, net.dns.clone());
+    Some(StaticLease { address: address.ip, prefix: address.prefix, router, dns, in_cluster: net.cluster })
+}
+
+/// Opens the console. `on_eof` tells the guest that no more input follows, if the machine has a way to do so.
+pub(crate) fn open_console(
+    spec: &Spec,
+    console_clients: ConsoleClients,
+    on_eof: Option<Event>,
+    io: &mut SystemIo,
+) -> Result<()> {
+    let (target, has_input) = match spec.console.clone().unwrap_or(ConsoleSpec::Stdio) {
+        ConsoleSpec::Stdio => (ConsoleTarget::Stdio, true),
+        ConsoleSpec::Attach => (ConsoleTarget::None, true),
+        ConsoleSpec::Socket(path) => (ConsoleTarget::Socket(path), true),
+        ConsoleSpec::File(path) => {
+            input_files(spec).check_output(&path).context("cannot open the console")?;
+            (ConsoleTarget::File(path), false)
+        }
+        ConsoleSpec::None => (ConsoleTarget::None, false),
+    };
+    if let Some(event) = on_eof.clone().filter(|_| !has_input) {
+        let _ = io.sender().send(event);
+    }
+    let console = Console::open(&target, console_clients, &io.sender(), on_eof);
+    let name = spec.console.as_ref().map(|console| format!(" {console}")).unwrap_or_default();
+    io.add_console(ConsoleId::Uart, console.with_context(|| format!("cannot open the console{name}"))?);
+    Ok(())
+}
+
+/// Returns the workload's input files, which no output file may overwrite.
+pub(crate) fn input_files(spec: &Spec) -> InputFiles {
+    let mut inputs = InputFiles::default();
+    for (slot, disk) in spec.machine.disks().iter().enumerate() {
+        inputs.add(&format!("image of disk {slot}"), &disk.path);
+    }
+    spec.machine.boot_files().into_iter().for_each(|path| inputs.add("boot file", path));
+    inputs
+}

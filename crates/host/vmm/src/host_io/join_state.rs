@@ -1,0 +1,61 @@
+//! The shared state of a join: copying the running workload to a new backup or to a snapshot. The guest's thread, the
+//! `reprotect` thread and the API server share it.
+
+use crate::election::arbiter::ArbiterProbe;
+use pollux_arbiter::Secret;
+use pollux_protocol::{JoinFailure, PeerId};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// A request to copy the workload to another process.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct JoinRequest {
+    /// The receiver's listening address, as `HOST:PORT`.
+    pub(crate) address: String,
+    /// The backup to release once the new one has caught up.
+    pub(crate) replaces: Option<PeerId>,
+    /// Whether the receiver has the files from which this run has started.
+    pub(crate) has_boot_files: bool,
+    /// Overrides `clone-bandwidth`.
+    pub(crate) bytes_per_s: Option<u64>,
+    /// Set if the receiver takes a snapshot and does not join. It authenticates the primary by this secret.
+    pub(crate) snapshot_secret: Option<Secret>,
+}
+
+/// A replica that has restored its copy, and joins as a backup.
+#[derive(Clone, Debug)]
+pub(crate) struct NewBackup {
+    pub(crate) id: PeerId,
+    pub(crate) address: String,
+    pub(crate) replaces: Option<PeerId>,
+}
+
+/// The shared state of the current join. Clones refer to the same state.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct JoinState {
+    /// The join in progress has been cancelled.
+    pub(crate) cancelled: Arc<AtomicBool>,
+    /// The new backup has caught up, and waits for the old one to be released.
+    pub(crate) is_replacement_ready: Arc<AtomicBool>,
+    probe: Arc<Mutex<Option<ArbiterProbe>>>,
+    outcome: Arc<Mutex<Option<Result<(), JoinFailure>>>>,
+}
+
+impl JoinState {
+    /// Locks the outcome of the join, which the guest's thread sets.
+    pub(crate) fn outcome(&self) -> MutexGuard<'_, Option<Result<(), JoinFailure>>> {
+        self.outcome.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn set_probe(&self, probe: ArbiterProbe) {
+        *self.probe.lock().unwrap_or_else(PoisonError::into_inner) = Some(probe);
+    }
+
+    /// Checks that the store responds. A primary that releases its backup holds all output until the store has
+    /// confirmed it as primary.
+    pub(crate) fn probe_arbiter(&self, timeout: Duration) -> Result<(), String> {
+        let mut probe = self.probe.lock().unwrap_or_else(PoisonError::into_inner);
+        probe.as_mut().map_or(Ok(()), |probe| probe.check(timeout))
+    }
+}

@@ -1,0 +1,242 @@
+//! The backup's listener for primaries. It handles several connections concurrently, so an idle or slow peer blocks no
+//! other.
+//!
+//! Invariants: a remote peer must authenticate as a known host (`pollux_trust`). Until a peer has proven that it uses
+//! the same store, it is limited to a few seconds and to one of a bounded number of threads. A peer that arrives while
+//! the backup is busy gets a busy response.
+
+use crate::join::pairing;
+use crate::join::pairing::PairingSession;
+use anyhow::{Context, Result};
+use pollux_api::describe;
+use pollux_io::link;
+use pollux_io::link::{LinkReader, LinkSender};
+use pollux_trust::{Policy, Service};
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// Maximum number of connections being handled or rejected. Further ones wait in the kernel's backlog.
+const MAX_CONNECTIONS: usize = 32;
+/// Connections beyond this number are rejected without authentication.
+const MAX_UNAUTHENTICATED: usize = 24;
+/// Delay after a failed `accept` (such as `EMFILE`), or while the connection limit is reached.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// An authenticated peer that has sent its `Hello`.
+#[derive(Debug)]
+pub(crate) struct AuthenticatedPeer {
+    pub address: SocketAddr,
+    /// The handshake result and the connection.
+    pub session: PairingSession,
+}
+
+/// A listening socket and its threads.
+#[derive(Debug)]
+pub(crate) struct Listener {
+    is_busy: Arc<Mutex<bool>>,
+    peers: Receiver<AuthenticatedPeer>,
+}
+
+impl Listener {
+    /// Starts accepting the peers that `policy` admits. `authenticate` runs the pairing handshake up to the
+    /// peer's `Hello`.
+    pub(crate) fn open<M>(listener: TcpListener, policy: Policy, authenticate: M) -> Result<Self>
+    where
+        M: Fn(LinkSender, LinkReader) -> Result<PairingSession> + Send + Sync + 'static,
+    {
+        let (sender, peers) = channel();
+        let is_busy = Arc::<Mutex<bool>>::default();
+        let (connections, authenticate) = (Arc::default(), Arc::new(authenticate));
+        let acceptor = Acceptor { is_busy: is_busy.clone(), policy, connections, authenticate, sender };
+        listener.set_nonblocking(false).context("cannot listen")?;
+        std::thread::Builder::new().name("listener".into()).spawn(move || acceptor.serve(&listener))?;
+        Ok(Self { is_busy, peers })
+    }
+
+    /// Waits up to `timeout` for the next authenticated peer.
+    pub(crate) fn next_peer(&self, timeout: Duration) -> Option<AuthenticatedPeer> {
+        self.peers.recv_timeout(timeout).ok()
+    }
+
+    /// Sets whether new peers are rejected as busy. Setting it also rejects the peers that are already
+    /// queued.
+    pub(crate) fn set_busy(&self, is_busy: bool) {
+        // Handlers queue their peer while holding this lock, so every peer that saw `false` is in the channel
+        // by now.
+        *lock(&self.is_busy) = is_busy;
+        while is_busy && let Ok(accepted) = self.peers.try_recv() {
+            accepted.session.reject_busy();
+        }
+    }
+}
+
+fn lock(is_busy: &Mutex<bool>) -> MutexGuard<'_, bool> {
+    is_busy.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+struct Acceptor<M> {
+    is_busy: Arc<Mutex<bool>>,
+    policy: Policy,
+    connections: Arc<AtomicUsize>,
+    authenticate: Arc<M>,
+    sender: Sender<AuthenticatedPeer>,
+}
+
+/// One of the [`MAX_CONNECTIONS`] slots, released on drop.
+struct ConnectionPermit(Arc<AtomicUsize>);
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl<M> Acceptor<M>
+where
+    M: Fn(LinkSender, LinkReader) -> Result<PairingSession> + Send + Sync + 'static,
+{
+    fn serve(&self, listener: &TcpListener) {
+        loop {
+            while self.connections.load(Ordering::Acquire) >= MAX_CONNECTIONS {
+                std::thread::sleep(ACCEPT_RETRY_INTERVAL);
+            }
+            match listener.accept() {
+                Ok((stream, peer)) => self.spawn_handler(stream, peer),
+                Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::ConnectionAborted) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a connection");
+                    std::thread::sleep(ACCEPT_RETRY_INTERVAL);
+                }
+            }
+        }
+    }
+
+    /// Spawns a thread for a connection. The connection is dropped if that fails.
+    fn spawn_handler(&self, stream: TcpStream, peer: SocketAddr) {
+        let open_connections = self.connections.fetch_add(1, Ordering::AcqRel);
+        let permit = ConnectionPermit(self.connections.clone());
+        let is_overloaded = open_connections >= MAX_UNAUTHENTICATED;
+        let (is_busy, authenticate, sender) = (self.is_busy.clone(), self.authenticate.clone(), self.sender.clone());
+        let policy = self.policy.clone();
+        let spawned = std::thread::Builder::new().name("peer-handshake".into()).spawn(move || {
+            let _permit = permit;
+            if is_overloaded && !policy.is_plaintext(peer.ip()) {
+                // A busy response would require a TLS handshake, for which there is no capacity.
+                return tracing::debug!(%peer, "connection closed: too many unauthenticated peers");
+            }
+            let channel = match policy.accept(stream, Service::Replication, pairing::AUTH_TIMEOUT) {
+                Ok(Some(channel)) => channel,
+                Ok(None) => return,
+                Err(error) => return tracing::warn!(%peer, "peer rejected: {error}"),
+            };
+            let (link, reader) = match link::split(channel) {
+                Ok(halves) => halves,
+                Err(error) => return tracing::warn!(%peer, %error, "cannot set up the link to a peer"),
+            };
+            if is_overloaded || *lock(&is_busy) {
+                tracing::debug!(%peer, "peer rejected: busy");
+                return pairing::reject_busy(link, reader);
+            }
+            match authenticate(link, reader) {
+                Ok(session) => {
+                    let is_busy = lock(&is_busy);
+                    if *is_busy {
+                        drop(is_busy);
+                        tracing::debug!(%peer, "peer rejected: another peer authenticated first");
+                        return session.reject_busy();
+                    }
+                    let _ = sender.send(AuthenticatedPeer { address: peer, session });
+                }
+                Err(error) => tracing::warn!(%peer, "pairing failed: {}", describe(&error)),
+            }
+        });
+        if let Err(error) = spawned {
+            tracing::warn!(%peer, %error, "cannot spawn a thread for a peer");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::join::auth::{Side, prove};
+    use crate::join::pairing::{BackupRequirements, ClaimLookup};
+    use pollux_arbiter::Secret;
+    use pollux_codec::message::{Greet, Hello, WireMessage};
+    use pollux_io::link::Deadline;
+
+    const SECRET: Secret = Secret([9; 32]);
+
+    fn greet() -> Greet {
+        let (vm, holder) = ("vm".into(), "a".into());
+        let generation = pollux_types::Generation(1);
+        Greet { vm, generation, arbiter: [0; 16], holder, nonce: [0; 32] }
+    }
+
+    fn deadline() -> Deadline {
+        Deadline::new(Duration::from_secs(10), None)
+    }
+
+    /// Sends the first handshake message and returns the nonce of the challenge.
+    fn request_challenge(link: &mut LinkSender, reader: &mut LinkReader) -> [u8; 32] {
+        link.send(&WireMessage::Greet(greet()));
+        let response = reader.receive_within(&deadline()).expect("receive the message");
+        let WireMessage::Challenge { nonce, .. } = response else { panic!("{}", response.name()) };
+        nonce
+    }
+
+    /// Sends a valid proof and a `Hello`.
+    fn send_proof_and_hello(link: &mut LinkSender, nonce: [u8; 32]) {
+        let hello = Hello {
+            software: String::new(),
+            vm: "vm".into(),
+            generation: pollux_types::Generation(1),
+            harts: 1,
+            ram_bytes: 1,
+            disks: Vec::new(),
+            heartbeat_ns: 1,
+            failure_ns: 2,
+            snapshot_bytes: 0,
+            machine: String::new(),
+            spec: Vec::new(),
+        };
+        link.send(&WireMessage::Proof { proof: prove(&SECRET, Side::Primary, &greet(), &nonce) });
+        link.send(&WireMessage::Hello(hello));
+    }
+
+    #[test]
+    fn idle_peers_do_not_block_and_late_peers_get_busy() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
+        let address = listener.local_addr().expect("get the local address");
+        let listener = Listener::open(listener, Policy::default(), move |link, reader| {
+            let found = ClaimLookup { arbiter: [0; 16], holder: Some("a".into()), is_superseded: false };
+            Ok(pairing::authenticate(link, reader, BackupRequirements::default(), |_| Ok((found, Some(SECRET))))?)
+        })
+        .expect("start the listener");
+        let connect =
+            || link::split(TcpStream::connect(address).expect("connect to the listener")).expect("split the link");
+        let idle_connections: Vec<_> =
+            (0..5).map(|_| TcpStream::connect(address).expect("connect to the listener")).collect();
+        let (mut late, mut late_reader) = connect();
+        // A completed connect does not mean that the handler thread has started, so wait for its challenge.
+        let late_nonce = request_challenge(&mut late, &mut late_reader);
+        let (mut link, mut reader) = connect();
+        let nonce = request_challenge(&mut link, &mut reader);
+        send_proof_and_hello(&mut link, nonce);
+        let accepted = listener.next_peer(Duration::from_secs(10)).expect("accept the authenticated peer");
+        assert_eq!(accepted.session.hello.vm, "vm");
+        listener.set_busy(true);
+        let (_link, mut reader) = connect();
+        let response = reader.receive_within(&deadline()).expect("receive the message");
+        assert!(matches!(&response, WireMessage::Refuse { reason } if reason.contains("busy")), "{response:?}");
+        // This peer connected before the listener became busy, but authenticates only now.
+        send_proof_and_hello(&mut late, late_nonce);
+        let response = late_reader.receive_within(&deadline()).expect("receive the message");
+        assert!(matches!(&response, WireMessage::Refuse { reason } if reason.contains("busy")), "{response:?}");
+        drop(idle_connections);
+    }
+}

@@ -1,0 +1,163 @@
+//! Receives the machine and the disks of a running workload, for a backup or for a snapshot.
+
+use crate::election::claim::check_labels;
+use crate::host_io::devices::{self, Images};
+use crate::join::pairing::{BackupHost, LocalDisk, PairingSession};
+use crate::machine::{self, AnyMachine};
+use anyhow::{Context, Result, bail, ensure};
+use pollux_api::LabelId;
+use pollux_api::Spec;
+use pollux_api::spec::{DiskMode, Machine};
+use pollux_arbiter::ArbiterId;
+use pollux_codec::message::{Greet, Hello};
+use pollux_io::events::EventSender;
+use pollux_machine::MemorySource;
+use pollux_storage::image::DiskImage;
+use pollux_storage::label::{self, DiskLabel, ImageUse};
+use pollux_storage::resync::ResyncTarget;
+use pollux_store::StoreUrl;
+use pollux_types::SlotId;
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
+
+/// How often a wait for the disks checks for a stop request.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Parses the specification in the primary's `Hello`.
+pub(crate) fn offered_spec(hello: &Hello) -> Result<Spec> {
+    let spec: Spec = serde_json::from_slice(&hello.spec).context("cannot parse the primary's specification")?;
+    // Validate only the protection settings: the primary's boot files are not needed here, and may have been
+    // omitted.
+    spec.protection.validate().map_err(pollux_api::Error::from)?;
+    Ok(spec)
+}
+
+/// The receiving end of a copy.
+pub(crate) struct Receiver<'a> {
+    /// Names this host's images. Replicated images that do not exist are created.
+    pub(crate) spec: &'a Spec,
+    /// Written into the labels of the images.
+    pub(crate) store: &'a StoreUrl,
+    pub(crate) allow_stale: &'a [LabelId],
+    /// A stop request on this sender aborts the copy.
+    pub(crate) stop: &'a EventSender,
+}
+
+impl Receiver<'_> {
+    /// Receives the copy. The caller then attaches the devices and calls `PairingSession::ready`.
+    pub(crate) fn receive(
+        &self,
+        session: &mut PairingSession,
+        memory: Box<dyn MemorySource>,
+    ) -> Result<(AnyMachine, Images)> {
+        let (hello, is_running) = (session.hello.clone(), session.is_running());
+        let mut transfer =
+            Transfer { receiver: self, hello, is_running, images: Vec::new(), label: None, target: None };
+        let builder = machine::factory(self.spec).builder(self.spec, memory)?;
+        let kind = self.spec.machine.kind().to_string();
+        let machine =
+            session.receive_machine(&mut transfer, (builder, &kind, |machine| machine.layout()), self.stop)?;
+        ensure!(transfer.images.iter().all(|(_, image)| image.is_shared()), "the primary has not sent its disks");
+        let resynced_images = transfer.target.map(ResyncTarget::into_images).transpose()?.unwrap_or_default();
+        Ok((machine, transfer.images.into_iter().chain(resynced_images).collect()))
+    }
+}
+
+struct Transfer<'a> {
+    receiver: &'a Receiver<'a>,
+    hello: Hello,
+    is_running: bool,
+    images: Images,
+    label: Option<DiskLabel>,
+    /// Owns the replicated images from the first frame on.
+    target: Option<ResyncTarget>,
+}
+
+impl Transfer<'_> {
+    /// Returns the size of a volume that was resized while this host had no replica. `check_offer` checks the label.
+    fn new_size(&self, slot: SlotId, image: &DiskImage) -> Option<u64> {
+        let offered = self.hello.disks.iter().find(|disk| disk.slot == slot && disk.bytes != image.bytes())?;
+        let is_volume = matches!(self.receiver.spec.machine, Machine::Native(_));
+        let is_replaceable = image.is_blank() || matches!(label::read(image.path()), Ok(Some(_)));
+        (is_volume && is_replaceable).then_some(offered.bytes)
+    }
+
+    /// Opens the disks on a thread that can be abandoned, because a disk may hang.
+    fn open_images(&self) -> Result<Images> {
+        let spec = self.receiver.spec.clone();
+        ensure!(self.is_running, "the primary offers a workload that has not started");
+        ensure!(spec.name == self.hello.vm, "this backup is for {}, not for {}", spec.name, self.hello.vm);
+        offered_spec(&self.hello)?;
+        let (sender, opened) = channel();
+        let sizes: Vec<u64> = self.hello.disks.iter().map(|disk| disk.bytes).collect();
+        let open = move || sender.send(create_images(&spec, &sizes).and_then(|()| devices::open_disks(&spec)));
+        std::thread::Builder::new().name("disks".into()).spawn(open)?;
+        loop {
+            match opened.recv_timeout(POLL_INTERVAL) {
+                Ok(opened) => return opened,
+                Err(RecvTimeoutError::Timeout) if !self.receiver.stop.is_stopping() => {}
+                Err(_) => bail!("interrupted"),
+            }
+        }
+    }
+}
+
+/// Creates sparse images with the sizes of the primary's disks.
+fn create_images(spec: &Spec, sizes: &[u64]) -> Result<()> {
+    for (disk, bytes) in spec.machine.disks().iter().zip(sizes) {
+        let is_empty = disk.path.metadata().map_or(true, |found| found.is_file() && found.len() == 0);
+        if disk.mode == DiskMode::Replicated && is_empty {
+            let file = File::options().create(true).append(true).mode(0o600).open(&disk.path);
+            file.and_then(|file| file.set_len(*bytes))
+                .and_then(|()| pollux_fs::sync_parent(&disk.path))
+                .with_context(|| format!("cannot create {}", disk.path.display()))?;
+        }
+    }
+    Ok(())
+}
+
+impl BackupHost for Transfer<'_> {
+    fn open_disks(&mut self) -> Result<Vec<LocalDisk>, String> {
+        self.images = self.open_images().map_err(|error| refusal_message(&error))?;
+        let disks = self.images.iter().zip(self.receiver.spec.machine.disks());
+        let local_disks = disks.map(|((slot, image), disk)| LocalDisk {
+            slot: *slot,
+            shared: disk.mode == DiskMode::Shared,
+            read_only: disk.readonly,
+            bytes: self.new_size(*slot, image).unwrap_or(image.bytes()),
+            content_hash: None,
+        });
+        Ok(local_disks.collect())
+    }
+
+    fn check_offer(&mut self, greet: &Greet, _: &Hello) -> Result<(), String> {
+        let Receiver { spec, store, allow_stale, .. } = self.receiver;
+        let (vm, arbiter) = (&greet.vm, &ArbiterId(greet.arbiter).to_string());
+        self.label = Some(DiskLabel::new(vm, greet.generation, arbiter, store));
+        let usage = ImageUse::ResyncTarget { vm, generation: greet.generation, arbiter };
+        check_labels(spec, usage, allow_stale).map_err(|error| refusal_message(&error))
+    }
+
+    fn handle_resync_frame(&mut self, frame: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+        let label = self.label.as_ref().ok_or("the primary sent disk data before its offer was accepted")?;
+        for (image, bytes) in self.images.iter().filter_map(|(slot, image)| Some((image, self.new_size(*slot, image)?)))
+        {
+            label::write(image.path(), &label.unfinished()).map_err(|error| error.to_string())?;
+            image.set_bytes(bytes).map_err(|error| format!("cannot resize {}: {error}", image.path().display()))?;
+        }
+        let target = self.target.get_or_insert_with(|| {
+            let replicated = self.images.extract_if(.., |(_, image)| !image.is_shared()).collect();
+            // The label stays unfinished until this replica has become the backup.
+            ResyncTarget::new(replicated, label.unfinished())
+        });
+        target.handle_frame(frame).map_err(|error| error.to_string())?;
+        Ok(std::iter::from_fn(|| target.poll_frame()).collect())
+    }
+}
+
+/// Formats an error for the primary on one line. It keeps the hint, because the operator reads the primary's status.
+fn refusal_message(error: &impl AsRef<dyn std::error::Error + 'static>) -> String {
+    pollux_api::Error::from_chain(error.as_ref()).to_string().replace("\nhint: ", "; ")
+}

@@ -1,0 +1,468 @@
+//! Copies a running workload to a new backup (a *join*), or to a snapshot.
+//!
+//! ```text
+//!  preflight ──► disks ──► snapshot ──► stream ──► catch-up ──► protected
+//!      └──────────── fails, or is cancelled ───────────┴──► the workload continues as before
+//! ```
+//!
+//! Invariant: the guest never waits for this thread. The thread requests a copy of the machine from the guest's thread
+//! ([`crate::join::machine_copy`]), sends it, and releases all resources on failure. `pollux-protocol` decides when the new
+//! replica counts as the backup.
+
+mod handshake;
+
+use crate::election::claim::ElectionState;
+use crate::host_io::SystemIo;
+use crate::host_io::join_state::{JoinRequest, JoinState, NewBackup};
+use crate::join::machine_copy::{CopyHandle, CopyMessage};
+use crate::join::pairing::{self, Offer, StateSource};
+use crate::join::throttle::Throttle;
+use crate::memory::max_snapshot_bytes;
+use crate::status::SharedStatus;
+use handshake::Handshake;
+use pollux_api::spec::DiskMode;
+use pollux_api::{JoinProgress, JoinStage, Spec};
+use pollux_arbiter::Secret;
+use pollux_codec::message::{DiskInfo, Greet, Hello, WireMessage, machine_name};
+use pollux_codec::resync::ResyncMessage;
+use pollux_io::clock;
+use pollux_io::events::EventSender;
+use pollux_io::link::{Deadline, LinkError, LinkReader, LinkSender};
+use pollux_machine::MachineLayout;
+use pollux_protocol::pairing::HANDSHAKE_TIMEOUT_NS;
+use pollux_replica::{Event, JoinSnapshot, PeerId};
+use pollux_storage::resync::{ResyncProgress, ResyncSource, SourceAction, WriteTracker};
+use pollux_trust::Policy;
+use pollux_types::{Digest, Generation};
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::time::{Duration, Instant};
+
+/// How often a wait checks for completion or cancellation.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A longer estimate of the remaining time only means that the transfer has paused.
+const MAX_ESTIMATE_S: u64 = 24 * 3600;
+/// Timeout of the store check that must succeed before the old backup is dropped.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A receiver that only wants a snapshot ends the handshake with a `Refuse` message. This reason means that it
+/// succeeded.
+pub(crate) const SNAPSHOT_RECEIVED: &str = "the snapshot has been received";
+
+/// The credentials with which a primary authenticates to a backup.
+pub(crate) struct Identity {
+    /// Template of the first handshake message. Its `generation` (failover number) is overwritten with the current one
+    /// before each handshake.
+    greet: Greet,
+    /// `None` without a store; then only snapshots are possible.
+    secret: Option<Secret>,
+}
+
+impl Identity {
+    pub(crate) fn from_claim(claim: &ElectionState) -> Self {
+        Self { greet: claim.greet(), secret: Some(claim.secret) }
+    }
+
+    pub(crate) fn without_store(name: &str, holder: String) -> Self {
+        let greet = Greet { vm: name.into(), generation: Generation(0), arbiter: [0; 16], holder, nonce: [0; 32] };
+        Self { greet, secret: None }
+    }
+}
+
+/// Starts the thread that serves `requests`. The disks must be attached to `io`.
+pub(crate) fn spawn(
+    io: &SystemIo,
+    identity: Identity,
+    layout: MachineLayout,
+    requests: Receiver<JoinRequest>,
+    copy_handle: CopyHandle,
+    policy: Policy,
+) -> io::Result<()> {
+    let (status, join, disks) = (io.status.clone(), io.join.clone(), io.disk_trackers());
+    let mut worker = Worker { identity, layout, policy, disks, status, copy_handle, join, last_peer: 0 };
+    let serve = move || requests.iter().for_each(|request| worker.serve(&request));
+    std::thread::Builder::new().name("reprotect".into()).spawn(serve).map(drop)
+}
+
+struct Worker {
+    identity: Identity,
+    layout: MachineLayout,
+    policy: Policy,
+    /// The replicated disks.
+    disks: Vec<WriteTracker>,
+    status: SharedStatus,
+    copy_handle: CopyHandle,
+    join: JoinState,
+    /// The last peer ID that was assigned. ID 0 is reserved for this replica's former primary.
+    last_peer: u16,
+}
+
+impl Worker {
+    fn serve(&mut self, request: &JoinRequest) {
+        let address = &request.address;
+        let history = self.status.lock().history.clone();
+        let mut error = self.copy(request).err();
+        if request.snapshot_secret.is_some() && error.take_if(|cause| cause.ends_with(SNAPSHOT_RECEIVED)).is_some() {
+            tracing::info!("the workload has been copied for a snapshot");
+            self.status.lock().history.gap_ms.take_if(|gap_ms| history.is_recording && history.gap_ms == Some(*gap_ms));
+        }
+        error.iter().for_each(|cause| tracing::info!(%address, "the copy has failed: {cause}"));
+        let mut status = self.status.lock();
+        // The guest's thread may already have ended this join, and the next request may have arrived.
+        if status.join.take_if(|join| join.backup == *address).is_some() || status.join.is_none() {
+            status.join_error = error.map(|cause| format!("{address}: {cause}"));
+        }
+    }
+
+    fn hello(&self, spec: &Spec, generation: Generation) -> Result<Hello, String> {
+        let disks = self.layout.disks.iter().zip(spec.machine.disks()).map(|(disk_layout, disk)| DiskInfo {
+            slot: disk_layout.slot,
+            shared: disk.mode == DiskMode::Shared,
+            // A volume may have been resized.
+            bytes: self
+                .disks
+                .iter()
+                .find(|own| own.slot() == disk_layout.slot)
+                .map_or(disk_layout.bytes, WriteTracker::bytes),
+            content_hash: None,
+        });
+        let hello = Hello {
+            software: format!("pollux {}", env!("CARGO_PKG_VERSION")),
+            vm: spec.name.clone(),
+            generation,
+            harts: self.layout.harts,
+            ram_bytes: self.layout.memory_bytes,
+            disks: disks.collect(),
+            heartbeat_ns: spec.protection.heartbeat_interval.nanos(),
+            failure_ns: spec.protection.failure_timeout.nanos(),
+            snapshot_bytes: 0,
+            machine: machine_name(&spec.machine.kind().to_string()),
+            spec: serde_json::to_vec(spec).map_err(|error| error.to_string())?,
+        };
+        Ok(Hello { snapshot_bytes: max_snapshot_bytes(&hello), ..hello })
+    }
+
+    /// Chooses the next peer ID. IDs wrap around, so it skips those of the current backups.
+    fn advance_peer_id(&mut self) {
+        let backups = self.status.backups();
+        let is_free = |id: &u16| backups.iter().all(|(backup, _)| backup.0 != *id);
+        self.last_peer = (self.last_peer..=u16::MAX).skip(1).chain(1..=u16::MAX).find(is_free).unwrap_or(1);
+    }
+
+    fn copy(&mut self, request: &JoinRequest) -> Result<(), String> {
+        let JoinRequest { address, replaces, has_boot_files, bytes_per_s, snapshot_secret } = request;
+        let secret = snapshot_secret.or(self.identity.secret).ok_or("the workload has no store")?;
+        let (spec, generation) = (self.status.spec(), Generation(self.status.lock().generation));
+        let (backup, total_bytes, for_snapshot) =
+            (address.clone(), self.layout.memory_bytes, snapshot_secret.is_some());
+        self.status.lock().join = Some(JoinProgress {
+            backup,
+            total_bytes,
+            since_ns: clock::now().0,
+            for_snapshot,
+            ..JoinProgress::default()
+        });
+        *self.join.outcome() = None;
+        let greet = Greet { generation, ..self.identity.greet.clone() };
+        let hello = self.hello(&spec, generation)?;
+        self.advance_peer_id();
+        let (copy_handle, status, disks) = (&self.copy_handle, self.status.clone(), self.disks.clone());
+        let backup = (!for_snapshot).then(|| NewBackup {
+            id: PeerId(self.last_peer),
+            address: address.clone(),
+            replaces: *replaces,
+        });
+        let mut host = Handshake { policy: &self.policy, address, copy_handle, backup, connect_error: None };
+        let stop = &copy_handle.events().with_cancellation(&self.join.cancelled);
+        let throttle =
+            Throttle::new(Instant::now(), bytes_per_s.or(spec.protection.clone_bandwidth.map(|size| size.0)));
+        let has_boot_files = *has_boot_files;
+        let source =
+            &mut LiveSource { copy_handle, disks, status, stop, throttle, generation, has_boot_files, snapshot: None };
+        let pairing_result =
+            pairing::start((&greet, secret), Some(Offer { hello, is_running: true, source }), &mut host, stop);
+        if let Err((cause, host_error)) = pairing_result {
+            let outcome = *self.join.outcome();
+            copy_handle.cancel();
+            return Err(match (outcome, host.connect_error, host_error) {
+                _ if stop.is_stopping() => "cancelled".into(),
+                (Some(Err(cause)), ..) => cause.to_string(),
+                (_, Some(cause), _) => format!("cannot connect: {cause}"),
+                (_, _, Some(cause)) => cause.to_string(),
+                _ => cause.to_string(),
+            });
+        }
+        self.wait_for_catch_up(stop)
+    }
+
+    /// Waits until the guest's thread has made the replica its backup, or has dropped it.
+    fn wait_for_catch_up(&self, stop: &EventSender) -> Result<(), String> {
+        set_stage(&self.status, JoinStage::CatchUp);
+        loop {
+            std::thread::sleep(POLL_INTERVAL);
+            let outcome = *self.join.outcome();
+            let error = match outcome {
+                Some(Ok(())) => return Ok(()),
+                Some(Err(cause)) => cause.to_string(),
+                None if stop.is_stopping() => "cancelled".into(),
+                None => {
+                    self.replace_backup_if_ready();
+                    continue;
+                }
+            };
+            // The outcome may belong to the previous join. Cancel the current one, so that it cannot block
+            // the next.
+            self.copy_handle.cancel();
+            return Err(error);
+        }
+    }
+
+    /// Releases the old backup once the new one has caught up. Dropping the old backup needs an election at the store,
+    /// which blocks all output until it is decided, so check first that the store responds.
+    fn replace_backup_if_ready(&self) {
+        if !self.join.is_replacement_ready.load(Ordering::Acquire) {
+            return;
+        }
+        match self.join.probe_arbiter(PROBE_TIMEOUT) {
+            Ok(()) => _ = self.copy_handle.events().send(Event::ReplaceBackup),
+            Err(cause) => {
+                tracing::debug!(cause, "the new backup waits until the store responds");
+                set_stage(&self.status, JoinStage::Arbiter);
+            }
+        }
+    }
+}
+
+fn set_stage(status: &SharedStatus, stage: JoinStage) {
+    if let Some(join) = &mut status.lock().join {
+        (join.stage, join.left_s) = (stage, None);
+    }
+}
+
+/// Sends the disks and the machine of a running workload.
+struct LiveSource<'a> {
+    copy_handle: &'a CopyHandle,
+    disks: Vec<WriteTracker>,
+    status: SharedStatus,
+    /// Reports cancellation or a stop request.
+    stop: &'a EventSender,
+    /// One bandwidth limit for the machine and its disks together.
+    throttle: Throttle,
+    generation: Generation,
+    has_boot_files: bool,
+    snapshot: Option<JoinSnapshot>,
+}
+
+impl LiveSource<'_> {
+    fn send_message(&self, link: &mut LinkSender, message: &WireMessage) -> Result<(), LinkError> {
+        let timeout = Duration::from_nanos(HANDSHAKE_TIMEOUT_NS);
+        link.send_within(message, &Deadline::new(timeout, Some(self.stop)))
+    }
+
+    fn check_stop(&self) -> Result<(), LinkError> {
+        if self.stop.is_stopping() { Err(LinkError::Stopped) } else { Ok(()) }
+    }
+
+    /// Waits until the throttle allows more data.
+    fn wait_for_bandwidth(&self) -> Result<(), LinkError> {
+        while let Some(wait) = self.throttle.delay(Instant::now()) {
+            self.check_stop()?;
+            std::thread::sleep(wait.min(POLL_INTERVAL));
+        }
+        Ok(())
+    }
+
+    /// Updates the join's progress in the status, at the throttle's sampling interval.
+    fn update_progress(&mut self, disks: Option<&ResyncSource>, machine: Option<&MachineTransfer>) {
+        let Some(bytes_per_s) = self.throttle.sample_rate(Instant::now()) else { return };
+        let disks = disks.map(ResyncSource::progress);
+        if let Some(join) = &mut self.status.lock().join {
+            join.bytes_per_s = bytes_per_s;
+            if let Some(machine) = machine {
+                join.sent_bytes = machine.sent;
+                join.total_bytes = machine.bytes.unwrap_or(join.total_bytes);
+            }
+            if let Some(ResyncProgress { sent_bytes, remaining_bytes, .. }) = disks {
+                (join.disk_sent_bytes, join.disk_left_bytes) = (sent_bytes, remaining_bytes);
+            }
+            let remaining_bytes = join.total_bytes.saturating_sub(join.sent_bytes) + join.disk_left_bytes;
+            let is_known = bytes_per_s > 0 && disks.is_none_or(|disks| disks.is_compared);
+            join.left_s =
+                is_known.then(|| remaining_bytes.div_ceil(bytes_per_s)).filter(|left_s| *left_s < MAX_ESTIMATE_S);
+        }
+    }
+}
+
+/// The progress of the machine snapshot's transfer.
+struct MachineTransfer {
+    messages: Receiver<CopyMessage>,
+    /// The total size, once it is known.
+    bytes: Option<u64>,
+    sent: u64,
+    is_complete: bool,
+}
+
+impl LiveSource<'_> {
+    /// Sends the disks and the machine. `responses` delivers the peer's resync frames.
+    fn send_all(
+        &mut self,
+        link: &mut LinkSender,
+        mut disks: Option<ResyncSource>,
+        responses: &Receiver<Result<Vec<u8>, LinkError>>,
+    ) -> Result<(), LinkError> {
+        let mut machine = None;
+        loop {
+            self.check_stop()?;
+            let wait = match &mut disks {
+                Some(source) => self.send_disks(link, source, responses)?,
+                None => Some(POLL_INTERVAL),
+            };
+            let has_converged = disks.as_ref().is_none_or(ResyncSource::has_converged);
+            if machine.is_none() && has_converged {
+                set_stage(&self.status, JoinStage::Snapshot);
+                let messages = self.copy_handle.start_copy(self.has_boot_files);
+                machine = Some(MachineTransfer { messages, bytes: None, sent: 0, is_complete: false });
+            }
+            self.update_progress(disks.as_ref(), machine.as_ref());
+            let disks_pending = wait.is_none_or(|wait| !wait.is_zero());
+            match &mut machine {
+                Some(machine) if !machine.is_complete => self.send_machine(link, machine, wait)?,
+                Some(machine) if disks.is_none() || !disks_pending => {
+                    return self.send_message(link, &WireMessage::StateEnd { total: machine.sent });
+                }
+                _ => std::thread::sleep(wait.unwrap_or_default()),
+            }
+        }
+    }
+
+    /// Sends the next resync frame. Returns `None` if a frame was sent, a zero duration if the resync is
+    /// complete, and otherwise the time to wait.
+    fn send_disks(
+        &mut self,
+        link: &mut LinkSender,
+        source: &mut ResyncSource,
+        responses: &Receiver<Result<Vec<u8>, LinkError>>,
+    ) -> Result<Option<Duration>, LinkError> {
+        while let Ok(response) = responses.try_recv() {
+            source.handle_frame(&response?).map_err(io::Error::other)?;
+        }
+        if let Some(wait) = self.throttle.delay(Instant::now()) {
+            return Ok(Some(wait.min(POLL_INTERVAL)));
+        }
+        match source.poll().map_err(io::Error::other)? {
+            SourceAction::Send(frame) => {
+                self.throttle.record(Instant::now(), frame.len());
+                self.send_message(link, &WireMessage::Disks { frame })?;
+                Ok(None)
+            }
+            SourceAction::Wait(wait) => Ok(Some(wait.max(Duration::from_micros(100)))),
+            SourceAction::Done => Ok(Some(Duration::ZERO)),
+        }
+    }
+
+    /// Sends the next part of the machine snapshot, if one arrives within `wait`.
+    fn send_machine(
+        &mut self,
+        link: &mut LinkSender,
+        machine: &mut MachineTransfer,
+        wait: Option<Duration>,
+    ) -> Result<(), LinkError> {
+        let wait = wait.map_or(Duration::ZERO, |wait| if wait.is_zero() { POLL_INTERVAL } else { wait });
+        match machine.messages.recv_timeout(wait) {
+            Ok(CopyMessage::SnapshotStarted(snapshot)) => {
+                if snapshot.generation != self.generation {
+                    return Err(io::Error::other(
+                        "a failover or backup loss changed the workload's generation during the copy",
+                    )
+                    .into());
+                }
+                self.send_message(link, &WireMessage::SnapshotLsn { lsn: snapshot.lsn })?;
+                self.snapshot = Some(snapshot);
+                set_stage(&self.status, JoinStage::Stream);
+            }
+            Ok(CopyMessage::Size(bytes)) => machine.bytes = Some(bytes),
+            Ok(CopyMessage::Bytes(bytes)) => {
+                self.wait_for_bandwidth()?;
+                let len = bytes.len();
+                self.throttle.record(Instant::now(), len);
+                self.send_message(link, &WireMessage::State { offset: machine.sent, bytes })?;
+                machine.sent += len as u64;
+                // Wait here, so that bandwidth is available for the disks. They would starve if the machine
+                // always used it first.
+                self.wait_for_bandwidth()?;
+            }
+            Ok(CopyMessage::End) => machine.is_complete = true,
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => {
+                return Err(io::Error::other("the workload cannot accept a backup now").into());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Forwards the peer's resync frames until the last one arrives, an error occurs, or `is_done` is set.
+fn receive_resync_frames(
+    reader: &mut LinkReader,
+    is_done: &AtomicBool,
+    responses: &Sender<Result<Vec<u8>, LinkError>>,
+) {
+    while !is_done.load(Ordering::Acquire) {
+        let result = match reader.receive_within(&Deadline::new(POLL_INTERVAL, None)) {
+            Ok(WireMessage::Disks { frame }) => Ok(frame),
+            Ok(WireMessage::Refuse { reason }) => Err(io::Error::other(reason).into()),
+            Ok(other) => Err(LinkError::Protocol(format!("unexpected {} during the disk resync", other.name()))),
+            Err(LinkError::TimedOut) => continue,
+            Err(error) => Err(error),
+        };
+        let is_last = result.as_ref().map_or(true, |frame| {
+            matches!(ResyncMessage::decode(frame), Ok(ResyncMessage::Complete | ResyncMessage::Failed { .. }) | Err(_))
+        });
+        if responses.send(result).is_err() || is_last {
+            return;
+        }
+    }
+}
+
+impl StateSource for LiveSource<'_> {
+    fn send(&mut self, link: &mut LinkSender, reader: &mut LinkReader, _: &Deadline) -> Result<(), LinkError> {
+        let (sender, responses) = channel();
+        if self.disks.is_empty() {
+            return self.send_all(link, None, &responses);
+        }
+        set_stage(&self.status, JoinStage::Disks);
+        let source = ResyncSource::new(self.disks.clone()).map_err(io::Error::other)?;
+        let is_done = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            scope.spawn(|| receive_resync_frames(reader, &is_done, &sender));
+            let sent = self.send_all(link, Some(source), &responses);
+            is_done.store(true, Ordering::Release);
+            sent
+        })
+    }
+
+    fn compare(&mut self, remote: &Digest) -> Option<String> {
+        let local = &self.snapshot.as_ref()?.digest;
+        pollux_replica::divergence::compare(local, remote).map(|difference| difference.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pollux_protocol::JoinFailure;
+    use pollux_replica::HostIo;
+
+    #[test]
+    fn cancelled_join_does_not_end_next_join() {
+        let mut io = SystemIo::new().expect("create the poller");
+        let next = || Some(JoinProgress { backup: "b:1".into(), ..JoinProgress::default() });
+        io.status.lock().join = next();
+        io.finish_join(Err(JoinFailure::Cancelled));
+        assert_eq!(*io.join.outcome(), None);
+        assert_eq!(io.status.lock().join, next(), "the next join must be unaffected");
+        io.finish_join(Err(JoinFailure::Left));
+        assert_eq!(*io.join.outcome(), Some(Err(JoinFailure::Left)));
+    }
+}

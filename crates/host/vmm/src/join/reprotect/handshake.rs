@@ -1,0 +1,66 @@
+//! The primary's side of the handshake with a new backup. This replica is already the primary, so the election and disk
+//! label operations of [`PrimaryHost`] do nothing here. (A label records which primary last wrote a disk.)
+
+use crate::host_io::join_state::NewBackup;
+use crate::join::machine_copy::CopyHandle;
+use crate::join::pairing::PrimaryHost;
+use pollux_io::link::{self, LinkReader, LinkSender};
+use pollux_protocol::ClaimResult;
+
+use pollux_trust::{HANDSHAKE_TIMEOUT, Policy, Service};
+use pollux_types::Generation;
+use std::io;
+use std::net::ToSocketAddrs;
+
+pub(super) struct Handshake<'a> {
+    pub(super) policy: &'a Policy,
+    /// `HOST:PORT` of the backup.
+    pub(super) address: &'a str,
+    pub(super) copy_handle: &'a CopyHandle,
+    /// `None` if the receiver takes a snapshot.
+    pub(super) backup: Option<NewBackup>,
+    /// The error of the last connection attempt.
+    pub(super) connect_error: Option<io::Error>,
+}
+
+fn connect(address: &str, policy: &Policy) -> io::Result<(LinkSender, LinkReader)> {
+    let mut error = io::Error::new(io::ErrorKind::NotFound, "no such host");
+    for address in address.to_socket_addrs()? {
+        match policy.connect(address, Service::Replication, HANDSHAKE_TIMEOUT) {
+            Ok(channel) => return link::split(channel),
+            Err(cause) => error = io::Error::other(cause),
+        }
+    }
+    Err(error)
+}
+
+impl PrimaryHost for Handshake<'_> {
+    type Error = io::Error;
+
+    fn connect(&mut self) -> io::Result<Option<(LinkSender, LinkReader)>> {
+        let (link, error) =
+            connect(self.address, self.policy).map_or_else(|error| (None, Some(error)), |link| (Some(link), None));
+        self.connect_error = error;
+        Ok(link)
+    }
+
+    fn claim(&mut self, _: Generation) -> io::Result<ClaimResult> {
+        Ok(ClaimResult::Unreachable)
+    }
+
+    fn write_labels(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn attach_link(&mut self, link: LinkSender, reader: LinkReader) -> io::Result<()> {
+        // The receiver of a snapshot has not proven that it uses the same store, so it must never become a backup.
+        let backup = self
+            .backup
+            .take()
+            .ok_or_else(|| io::Error::other("the receiver of a snapshot tried to join as a backup"))?;
+        self.copy_handle.attach_peer(backup, link, reader);
+        Ok(())
+    }
+
+    fn retire(&mut self, _: Generation) {}
+}

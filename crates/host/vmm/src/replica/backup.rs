@@ -1,0 +1,183 @@
+//! Starts a backup: waits for a running primary, receives a copy of its workload, and begins replaying its log.
+
+use crate::election::claim::ElectionState;
+use crate::host_io::devices::{self, Images};
+use crate::join::listener::{AuthenticatedPeer, Listener};
+use crate::join::pairing::{self, BackupRequirements, ClaimLookup, PairingSession};
+use crate::join::receiver::{Receiver, offered_spec};
+use crate::machine::AnyMachine;
+use crate::replica::context::ReplicaContext;
+use crate::settings::settings;
+use crate::sys::file_memory::FileMemory;
+use crate::sys::merged_memory::MergeableMemory;
+use anyhow::{Context as _, Result};
+use pollux_api::spec::{Machine, StrategyKind};
+use pollux_api::{Role, Spec, describe};
+use pollux_arbiter::{Arbiter, MAX_GENERATION, Secret};
+use pollux_codec::message::Greet;
+use pollux_io::clock;
+use pollux_machine::MemorySource;
+use pollux_protocol::{Backup, Strategy};
+use pollux_replica::{HostIo, PeerId, Replicator, Standby};
+use pollux_store::{AnyStore, StoreUrl};
+use std::net::TcpListener;
+use std::time::Duration;
+
+/// How often a waiting backup checks for a stop request.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The peer ID that a backup uses for its primary.
+const PRIMARY_PEER_ID: PeerId = PeerId(0);
+
+/// A received copy of the workload. The primary is waiting for this replica to report that it is ready.
+struct ReceivedWorkload {
+    session: PairingSession,
+    machine: AnyMachine,
+    images: Images,
+    memory: Option<FileMemory>,
+}
+
+/// Waits at `listen` until a primary has sent the workload. Returns `None` if the replica is stopped before that.
+pub(crate) fn join(
+    context: &mut ReplicaContext,
+    listen: &str,
+) -> Result<Option<(Replicator<AnyMachine>, ElectionState)>> {
+    let store = context.host.store.clone().context("cannot start a backup without a store")?;
+    let socket = TcpListener::bind(listen).with_context(|| format!("cannot listen on {listen}"))?;
+    let address = socket.local_addr()?;
+    let arbiter = store.open(&context.host.policy)?;
+    context.open_console()?;
+    let lookup_store = arbiter.clone();
+    let listener = Listener::open(socket, context.host.policy.clone(), move |link, reader| {
+        Ok(pairing::authenticate(link, reader, BackupRequirements::default(), |greet| {
+            lookup_claim(greet, &mut lookup_store.clone())
+        })?)
+    })?;
+    let mut status = context.io.status.lock();
+    (status.role, status.listen) = (Role::Waiting, Some(address.to_string()));
+    drop(status);
+    tracing::info!(%address, "waiting for a primary");
+    let received = loop {
+        // Discard other events: there is no machine yet.
+        while context.io.poll_event().is_some() {}
+        if context.io.sender().is_stopping() {
+            return Ok(None);
+        }
+        let Some(AuthenticatedPeer { address, session }) = listener.next_peer(POLL_INTERVAL) else { continue };
+        listener.set_busy(true);
+        match receive(context, &store, session) {
+            Ok(received) => {
+                context.io.status.lock().peer = Some(address.to_string());
+                break received;
+            }
+            Err(error) => tracing::warn!(peer = %address, "pairing failed: {}", describe(&error)),
+        }
+        listener.set_busy(false);
+    };
+    let claim = ElectionState::for_backup(arbiter, &store, context.host.new_process_name(), &received.session.greet)?;
+    let replicator = start_replay(context, received, &claim)?;
+    tracing::info!(name = context.spec.name, generation = %claim.generation, "joining as the backup");
+    Ok(Some((replicator, claim)))
+}
+
+/// Receives the workload, and adopts the primary's settings.
+fn receive(context: &mut ReplicaContext, store: &StoreUrl, mut session: PairingSession) -> Result<ReceivedWorkload> {
+    // If the offered specification is invalid, the receiver rejects it and reports the reason to the primary.
+    let offered = offered_spec(&session.hello);
+    let memory_dir = context.host.state_dir.as_deref().filter(|_| offered.as_ref().is_ok_and(keeps_memory_on_disk));
+    let memory = memory_dir.map(FileMemory::new);
+    let source: Box<dyn MemorySource> = match &memory {
+        Some(memory) => Box::new(memory.clone()),
+        None => Box::new(MergeableMemory),
+    };
+    let (allow_stale, stop) = (&context.host.allow_stale, &context.io.sender());
+    let (machine, images) = Receiver { spec: &context.spec, store, allow_stale, stop }.receive(&mut session, source)?;
+    context.spec = context.spec.clone().with_settings_of(offered?);
+    context.io.status.set_spec(&context.spec);
+    Ok(ReceivedWorkload { session, machine, images, memory })
+}
+
+fn keeps_memory_on_disk(spec: &Spec) -> bool {
+    // An orbit task (a guest function run in a copy of the VM) is a forked process, which would share file-backed
+    // memory with its parent. A native workload's memory file is too sparse for a file system on disk.
+    let can_use_file = matches!(&spec.machine, Machine::Riscv(riscv) if !riscv.orbit);
+    spec.protection.strategy == StrategyKind::Journal && can_use_file
+}
+
+/// Attaches the devices, and only then reports to the primary that this replica is ready.
+fn start_replay(
+    context: &mut ReplicaContext,
+    received: ReceivedWorkload,
+    claim: &ElectionState,
+) -> Result<Replicator<AnyMachine>> {
+    let ReceivedWorkload { mut session, mut machine, images, memory } = received;
+    let snapshot_lsn = session.snapshot_lsn().context("the primary did not send the log position of its snapshot")?;
+    let reader = session.take_reader().context("the link is closed")?;
+    let attach = || -> Result<()> {
+        let ReplicaContext { spec, host, io, .. } = &mut *context;
+        machine.attach(io)?;
+        memory.into_iter().for_each(|memory| io.set_memory(memory));
+        io.set_labeler(claim.spawn_labeler(spec)?);
+        devices::attach_disks(spec, images, io)?;
+        io.track_disk_changes();
+        devices::attach_nets(machine.nics(), spec, host, io)?;
+        io.set_arbiter(claim.arbiter.clone(), claim.claimant())?;
+        io.add_link_reader(PRIMARY_PEER_ID, reader)?;
+        context.accept_joins(&machine, Some(claim))
+    };
+    let attach_result = attach();
+    let link = session.ready(&mut machine, attach_result.as_ref().copied().map_err(describe), &context.io.sender());
+    attach_result?;
+    let address = context.io.status.lock().peer.clone().unwrap_or_default();
+    context.io.set_link(PRIMARY_PEER_ID, address, link?, &[]);
+    let mut settings = settings(&context.spec);
+    // A backup learns the strategy from the log, at the point where it takes effect.
+    settings.protocol.strategy = Strategy::default();
+    let protocol =
+        Backup::new_joining(settings.protocol.clone(), claim.generation, clock::now(), PRIMARY_PEER_ID, snapshot_lsn);
+    let mut standby = Standby::new(machine, protocol, settings);
+    standby.submit_pending(&mut context.io);
+    Ok(Replicator::Standby(Box::new(standby)))
+}
+
+/// Looks up in the store who won the election that the peer claims to have won, and the winner's secret.
+/// `pollux_protocol::pairing` evaluates the result.
+fn lookup_claim(greet: &Greet, arbiter: &mut AnyStore) -> Result<(ClaimLookup, Option<Secret>), String> {
+    let Greet { vm, generation, .. } = greet;
+    pollux_arbiter::validate_name(vm).map_err(|error| format!("invalid workload name {vm:?}: {error}"))?;
+    if *generation >= MAX_GENERATION {
+        return Err(format!("the primary's generation {generation} is out of range"));
+    }
+    let mut get_claim = |generation| arbiter.get_claim(vm, generation).map_err(|error| error.to_string());
+    let active_claim = get_claim(*generation)?.filter(|claim| !claim.is_tombstone());
+    let is_retired = get_claim(generation.next())?.is_some();
+    let (holder, secret) = active_claim.map(|claim| (claim.holder, claim.secret)).unzip();
+    Ok((ClaimLookup { arbiter: arbiter.id().0, holder, is_superseded: is_retired }, secret))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pollux_trust::Policy;
+    use pollux_types::Generation;
+
+    #[test]
+    fn lookup_reports_holder_and_retirement() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = StoreUrl::Directory(directory.path().into());
+        store.init(&Policy::default()).unwrap();
+        let mut claim = ElectionState::find(&store, &Policy::default(), "vm", "a".into()).unwrap();
+        let (greet, arbiter) = (claim.greet(), claim.arbiter.clone());
+        let lookup = |generation| {
+            let found =
+                lookup_claim(&Greet { generation: Generation(generation), ..greet.clone() }, &mut arbiter.clone());
+            found.map(|(found, secret)| (found.holder, found.is_superseded, secret))
+        };
+        assert_eq!(lookup(1), Ok((None, false, None)));
+        claim.acquire().unwrap();
+        assert_eq!(lookup(1), Ok((Some("a".into()), false, Some(claim.secret))));
+        claim.retire(Generation(1));
+        assert_eq!(lookup(1), Ok((Some("a".into()), true, Some(claim.secret))));
+        assert_eq!(lookup(2), Ok((None, false, None)));
+        assert!(lookup(u64::MAX).is_err());
+    }
+}

@@ -1,0 +1,148 @@
+//! The main loop of the guest's thread: one step of the replication loop, then a bounded amount of work for
+//! each background job.
+
+use crate::history::HistoryWriter;
+use crate::host_io::SystemIo;
+use crate::inspect::Inspector;
+use crate::join::machine_copy::MachineCopier;
+use crate::machine::AnyMachine;
+use crate::orbit::Orbits;
+use crate::settings;
+use pollux_api::{CheckpointStats, DeviceStats, Histogram, Latency, OutputStats, ProtectionState};
+use pollux_io::clock;
+use pollux_io::net::NetPort;
+use pollux_io::rate::RateLimiter;
+use pollux_machine::LogReaders;
+use pollux_protocol::{HoldSummary, Role, Strategy};
+use pollux_replica::{HostTime, NextStep, Outcome, Replicator};
+use pollux_types::CheckpointConfig;
+
+/// An iteration normally takes well under a millisecond. One that exceeds this threshold is logged.
+const STALL_NS: u64 = 100_000_000;
+/// How often the status is updated.
+const STATUS_INTERVAL_NS: u64 = 100_000_000;
+/// How long an update waits for an iteration that happens anyway, such as that of a heartbeat.
+const STATUS_DELAY_NS: u64 = 60_000_000;
+
+/// The jobs that run between two iterations. A machine has only one copy-on-write snapshot; a machine copy has priority
+/// for it, then an inspection, then the history.
+pub(crate) struct RunLoop {
+    pub(crate) copier: MachineCopier,
+    pub(crate) inspector: Inspector,
+    pub(crate) history: Option<HistoryWriter>,
+    pub(crate) orbits: Option<Orbits<AnyMachine>>,
+}
+
+impl RunLoop {
+    /// Runs `replicator` until it finishes.
+    pub(crate) fn run(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) -> Outcome {
+        let Self { copier, inspector, history, orbits } = self;
+        let (mut status_at, mut stall_log_limiter) = (0, RateLimiter::default());
+        loop {
+            let iteration_start = clock::now().0;
+            io.begin_iteration(matches!(replicator, Replicator::Active(_)));
+            let readers = log_readers(replicator, io);
+            let has_work = match replicator.machine().guest_process() {
+                Some(process) => process.poll_host(io, readers),
+                None => false,
+            };
+            let next = replicator.step(io);
+            io.links.set_monitored(|peer| replicator.is_monitored_by(peer));
+            if let Some(orbits) = orbits {
+                orbits.poll(replicator, io);
+            }
+            let copy_at = copier.poll(replicator, io);
+            inspector.track(replicator, HostTime(io.heard_ns), copier.is_active());
+            let is_snapshot_busy = copier.is_active() || inspector.is_active();
+            let history_at = history.as_mut().map(|history| history.poll(replicator, io, is_snapshot_busy));
+            let is_snapshot_needed = copier.is_active() || history.as_ref().is_some_and(HistoryWriter::is_active);
+            let inspect_at = inspector.poll(replicator, is_snapshot_needed);
+            let now = clock::now().0;
+            if now - iteration_start > STALL_NS
+                && let Some(suppressed) = stall_log_limiter.try_acquire()
+            {
+                let ms = (now - iteration_start) / 1_000_000;
+                tracing::warn!(ms, suppressed, "the replication loop was delayed, and so were the guest's outputs");
+            }
+            if now >= status_at {
+                status_at = now + STATUS_INTERVAL_NS;
+                update_status(replicator, io);
+            }
+            match next {
+                NextStep::Continue => {}
+                NextStep::WaitUntil(_) if has_work => {}
+                NextStep::WaitUntil(at) => {
+                    let deadlines = [copy_at, inspect_at, history_at, Some(HostTime(status_at + STATUS_DELAY_NS))];
+                    io.wait(deadlines.into_iter().flatten().fold(at, HostTime::min));
+                }
+                NextStep::Finished(outcome) => {
+                    update_status(replicator, io);
+                    io.close(!matches!(outcome, Outcome::Halted(_)));
+                    if let Some(history) = history {
+                        history.close(replicator.machine().icount(), io);
+                    }
+                    return outcome;
+                }
+            }
+        }
+    }
+}
+
+/// Returns what replays the log of a primary, or `None` on a backup.
+fn log_readers(replicator: &Replicator<AnyMachine>, io: &SystemIo) -> Option<LogReaders> {
+    let is_recorded = io.recorders.current.is_some() || io.recorders.next.is_some();
+    matches!(replicator, Replicator::Active(_)).then(|| match replicator.backups().is_empty() {
+        false if replicator.strategy().backup_executes() => LogReaders::Backup,
+        false => LogReaders::Deferred,
+        true if is_recorded || replicator.join_backlog_bytes().is_some() => LogReaders::Deferred,
+        true => LogReaders::None,
+    })
+}
+
+fn latency(summary: HoldSummary) -> Latency {
+    Latency { p50_ns: summary.p50_ns, p99_ns: summary.p99_ns, max_ns: summary.max_ns }
+}
+
+fn histogram(summary: &HoldSummary) -> Histogram {
+    let mut histogram = Histogram { sum_ns: summary.sum_ns, ..Histogram::default() };
+    (3..).zip(summary.octaves).for_each(|(exponent, count)| histogram.count(1 << exponent, count));
+    histogram
+}
+
+fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
+    let (report, strategy, checkpoints) = (replicator.status(), replicator.strategy(), replicator.checkpoint_stats());
+    if matches!(strategy, Strategy::Checkpoint(CheckpointConfig { cold: true, .. })) && report.role == Role::Backup {
+        io.page_out(report.acked);
+    }
+    let (icount, time) = (replicator.machine().icount(), replicator.machine().time());
+    let (nets_down, disks_hung) = (io.nets_down(), io.hung_disks());
+    let net_faults = io.net_ports().filter_map(NetPort::fault).collect();
+    let hook_error = io.net_ports().find_map(NetPort::hook_error);
+    let devices = DeviceStats { packets_dropped: io.packets_dropped(), nets_down, net_faults, hook_error, disks_hung };
+    let mut status = io.status.lock();
+    (status.role, status.generation) = (settings::role(report.role), report.generation.0);
+    if status.role.is_paired() {
+        status.protection = ProtectionState::Protected;
+    }
+    status.paused = replicator.is_paused();
+    status.strategy = settings::from_protocol(strategy);
+    let (count, bytes, pause) = (checkpoints.count, checkpoints.bytes, latency(checkpoints.pauses));
+    status.checkpoints = CheckpointStats { count, bytes, pause };
+    (status.machine.icount, status.machine.time_ns) = (icount.0, time.0);
+    status.machine.steps_per_s = replicator.steps_per_s();
+    let is_protected_primary = status.role == pollux_api::Role::Primary;
+    let log = &mut status.log;
+    (log.lsn, log.acked, log.sent_bytes) = (report.lsn.0, report.acked.0, io.sent_bytes());
+    (log.lag_ns, log.lag_max_ns) = (report.lag_ns, log.lag_max_ns.max(report.lag_ns));
+    log.share_permille = report.share_permille;
+    if is_protected_primary {
+        log.lag_histogram.observe(report.lag_ns);
+    }
+    status.outputs = OutputStats {
+        held: report.held_outputs as u64,
+        released: report.released_outputs,
+        hold: latency(report.hold_times),
+        hold_histogram: histogram(&report.hold_times),
+    };
+    status.devices = devices;
+}
