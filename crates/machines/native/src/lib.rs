@@ -64,7 +64,7 @@ pub use native::serve::runner_main;
 use native::sys::launcher::launch;
 pub use process::{find_guest_process, run_if_guest_process};
 pub use progress::ProgressProbe;
-pub use snapshot::{NativeBuilder, PROBE_BYTES, RootLoader, RunnerExtractor, SnapshotError, is_native};
+pub use snapshot::{NativeBuilder, PROBE_BYTES, RootLoader, RunnerExtractor, SnapshotError, SnapshotReader, is_native};
 pub use stepping::{DebugStops, RunningThread, Stepped};
 pub use volume_resize::VolumeResize;
 

@@ -154,6 +154,7 @@ impl Part {
 }
 
 /// Streams a copy-on-write snapshot.
+#[derive(Clone)]
 pub(crate) struct SnapshotStream {
     metadata: Vec<u8>,
     files: WorkerFiles,
@@ -242,6 +243,25 @@ impl SnapshotStream {
             self.parts.pop_front();
         }
         Ok(!self.parts.is_empty())
+    }
+}
+
+/// Reads a machine's snapshot on any thread, without the machine.
+///
+/// The bytes are valid only if the machine keeps the snapshot until the last one has been read.
+pub struct SnapshotReader(pub(crate) SnapshotStream);
+
+impl SnapshotReader {
+    /// Checksums up to `max_pages` more pages, and returns the total size in bytes once it is known. The first call for
+    /// a root image also reads that whole image.
+    pub fn compute_size(&mut self, max_pages: usize) -> io::Result<Option<u64>> {
+        self.0.files.root.checksum()?;
+        self.0.compute_size(max_pages)
+    }
+
+    /// Appends up to `max_pages` pages to `out`. Returns `false` at the end.
+    pub fn read(&mut self, max_pages: usize, out: &mut Vec<u8>) -> io::Result<bool> {
+        self.0.read(max_pages, out)
     }
 }
 

@@ -8,6 +8,10 @@
 //!     CopyRequest::AttachPeer ────────────────►  sends the log since the snapshot to the new replica
 //! ```
 //!
+//! A guest in a process of its own can make an iteration last many milliseconds, so a few pages per iteration would take
+//! minutes. The reprotect thread therefore reads such a snapshot itself. Only the guest's thread sends `End`, which
+//! confirms that the machine has kept the snapshot for that long.
+//!
 //! Invariants: the workload never waits for the consumer, the queue is bounded, and a cancelled copy releases all its
 //! resources.
 //!
@@ -15,7 +19,7 @@
 
 use crate::host_io::SystemIo;
 use crate::host_io::join_state::NewBackup;
-use crate::machine::AnyMachine;
+use crate::machine::{AnyMachine, SnapshotReader};
 use crate::memory;
 use pollux_api::{CopyStats, Latency};
 use pollux_io::clock;
@@ -23,18 +27,20 @@ use pollux_io::events::EventSender;
 use pollux_io::link::{LinkReader, LinkSender};
 use pollux_protocol::{HoldStats, JoinFailure};
 use pollux_replica::{Event, HostTime, JoinSnapshot, JoinStart, Replicator};
+use std::io;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, channel, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, TrySendError, channel, sync_channel};
+use std::time::Duration;
 
 /// Minimum and maximum time spent on the copy per iteration. The minimum is a quarter of a time slice. If
-/// iterations take longer, because the host is busy or the guest is a separate process, the budget is a
-/// quarter of the last iteration.
+/// iterations take longer, because the host is busy, the budget is a quarter of the last iteration.
 const TIME_BUDGET_NS: u64 = 50_000;
 const MAX_TIME_BUDGET_NS: u64 = 1_000_000;
 /// Pages processed between two reads of the clock.
 const PAGES_PER_BATCH: usize = 8;
 /// Approximate size of one chunk.
 const CHUNK_BYTES: usize = 256 << 10;
+const PAGES_PER_CHUNK: usize = CHUNK_BYTES / pollux_types::PAGE_BYTES as usize;
 const MAX_QUEUED_CHUNKS: usize = 16;
 /// Delay before retrying when the queue is full.
 const RETRY_DELAY_NS: u64 = 1_000_000;
@@ -43,7 +49,7 @@ const MEMORY_CHECK_INTERVAL_NS: u64 = 50_000_000;
 /// Shorter pauses are left out of the statistics.
 const MIN_PAUSE_NS: u64 = 10_000;
 
-/// A message from the guest's thread to the consumer of a copy.
+/// A part of a copy.
 #[derive(Debug)]
 pub(crate) enum CopyMessage {
     /// The snapshot has begun. Carries the generation, log position and state hash at that moment.
@@ -56,10 +62,62 @@ pub(crate) enum CopyMessage {
     End,
 }
 
+/// What the guest's thread sends to the consumer of a copy.
+enum Delivery {
+    Message(CopyMessage),
+    /// The consumer reads the size and the bytes itself, and then sends [`CopyRequest::Finish`].
+    Reader(Box<dyn SnapshotReader>),
+}
+
+/// The consumer's side of one copy.
+pub(crate) struct CopyStream {
+    deliveries: Receiver<Delivery>,
+    handle: CopyHandle,
+    reader: Option<Box<dyn SnapshotReader>>,
+    has_size: bool,
+}
+
+impl CopyStream {
+    /// Returns the next message, or `None` if there is none yet after at most `wait` or one chunk's work. Fails if the
+    /// replica cannot accept a backup now, or has ended the copy.
+    pub(crate) fn next(&mut self, wait: Duration) -> io::Result<Option<CopyMessage>> {
+        let wait = if self.reader.is_some() { Duration::ZERO } else { wait };
+        match self.deliveries.recv_timeout(wait) {
+            Ok(Delivery::Message(message)) => return Ok(Some(message)),
+            Ok(Delivery::Reader(reader)) => self.reader = Some(reader),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => {
+                return Err(io::Error::other("the workload cannot accept a backup now"));
+            }
+        }
+        let Some(reader) = &mut self.reader else { return Ok(None) };
+        if !self.has_size {
+            let size = reader.compute_size(PAGES_PER_CHUNK)?;
+            self.has_size = size.is_some();
+            return Ok(size.map(CopyMessage::Size));
+        }
+        let mut bytes = Vec::new();
+        let mut has_more = true;
+        while has_more && bytes.len() < CHUNK_BYTES {
+            has_more = reader.read(PAGES_PER_BATCH, &mut bytes)?;
+        }
+        if !has_more {
+            self.reader = None;
+            self.handle.send(CopyRequest::Finish);
+        }
+        if bytes.is_empty() { Ok(None) } else { Ok(Some(CopyMessage::Bytes(bytes))) }
+    }
+}
+
 /// A request to the guest's thread.
 #[derive(Debug)]
-pub(crate) enum CopyRequest {
-    Start { messages: SyncSender<CopyMessage>, omits_boot_files: bool },
+enum CopyRequest {
+    Start {
+        messages: SyncSender<Delivery>,
+        omits_boot_files: bool,
+    },
+    /// The consumer has read the whole snapshot.
+    Finish,
     AttachPeer(NewBackup, LinkSender, Box<LinkReader>),
     Cancel,
 }
@@ -78,13 +136,12 @@ impl CopyHandle {
         let _ = self.events.send(Event::Wakeup);
     }
 
-    /// Starts a copy and returns its messages. The channel disconnects early if the replica cannot accept a
-    /// backup now.
+    /// Starts a copy.
     #[must_use]
-    pub(crate) fn start_copy(&self, omits_boot_files: bool) -> Receiver<CopyMessage> {
-        let (messages, receiver) = sync_channel(MAX_QUEUED_CHUNKS);
+    pub(crate) fn start_copy(&self, omits_boot_files: bool) -> CopyStream {
+        let (messages, deliveries) = sync_channel(MAX_QUEUED_CHUNKS);
         self.send(CopyRequest::Start { messages, omits_boot_files });
-        receiver
+        CopyStream { deliveries, handle: self.clone(), reader: None, has_size: false }
     }
 
     /// Hands over the link to a new replica that has restored the copy.
@@ -109,10 +166,12 @@ enum Stage {
     #[default]
     Idle,
     /// A snapshot has been requested. The number is this thread's CPU time at the request.
-    Requested(u64, SyncSender<CopyMessage>),
+    Requested(u64, SyncSender<Delivery>),
     /// The snapshot's size is being computed. The next stage reads its content.
-    Sizing(SyncSender<CopyMessage>),
-    Reading(SyncSender<CopyMessage>),
+    Sizing(SyncSender<Delivery>),
+    Reading(SyncSender<Delivery>),
+    /// The consumer reads the snapshot on its own thread.
+    ReadByConsumer(SyncSender<Delivery>),
 }
 
 /// The guest thread's side of a machine copy.
@@ -155,21 +214,24 @@ impl MachineCopier {
 
     /// Advances the copy. Call this between iterations. Returns the time of the next call, if work remains.
     pub(crate) fn poll(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) -> Option<HostTime> {
-        let started = (!matches!(self.stage, Stage::Idle)).then(|| (clock::now(), clock::thread_cpu_time_ns()));
-        let next_poll = self.step(replicator, io);
+        self.handle_requests(replicator, io);
         io.join.is_replacement_ready.store(replicator.is_replacement_ready(), Ordering::Release);
-        if let Some((started, cpu_ns)) = started {
-            self.last_run_at = clock::now();
-            let (paused_ns, cpu_ns) = (clock::now().since(started), clock::thread_cpu_time_ns() - cpu_ns);
-            // Most iterations have nothing to do, and would dominate the percentiles.
-            if paused_ns >= MIN_PAUSE_NS {
-                self.pauses.add_sample(paused_ns);
-            }
-            self.max_cpu_ns = self.max_cpu_ns.max(cpu_ns);
-            let pauses = self.pauses.summary();
-            let pause = Latency { p50_ns: pauses.p50_ns, p99_ns: pauses.p99_ns, max_ns: pauses.max_ns };
-            io.status.lock().copy = CopyStats { pause, work_max_ns: self.max_cpu_ns };
+        if !self.is_active() {
+            return None;
         }
+        let started = clock::now();
+        let cpu_before_ns = clock::thread_cpu_time_ns();
+        let next_poll = self.step(replicator, io);
+        self.last_run_at = clock::now();
+        let paused_ns = self.last_run_at.since(started);
+        // Most iterations have nothing to do, and would dominate the percentiles.
+        if paused_ns >= MIN_PAUSE_NS {
+            self.pauses.add_sample(paused_ns);
+        }
+        self.max_cpu_ns = self.max_cpu_ns.max(clock::thread_cpu_time_ns() - cpu_before_ns);
+        let pauses = self.pauses.summary();
+        let pause = Latency { p50_ns: pauses.p50_ns, p99_ns: pauses.p99_ns, max_ns: pauses.max_ns };
+        io.status.lock().copy = CopyStats { pause, work_max_ns: self.max_cpu_ns };
         next_poll
     }
 
@@ -178,7 +240,7 @@ impl MachineCopier {
         !matches!(self.stage, Stage::Idle)
     }
 
-    fn step(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) -> Option<HostTime> {
+    fn handle_requests(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
         while let Ok(request) = self.requests.try_recv() {
             match request {
                 CopyRequest::Start { messages, omits_boot_files } => {
@@ -196,25 +258,37 @@ impl MachineCopier {
                         replicator.abort_join(JoinFailure::LinkLost);
                     }
                 }
+                CopyRequest::Finish => {
+                    if let Stage::ReadByConsumer(messages) = &self.stage {
+                        // The queue is empty. A consumer that is gone cancels the copy.
+                        let _ = messages.try_send(Delivery::Message(CopyMessage::End));
+                        self.finish(replicator);
+                    }
+                }
                 CopyRequest::Cancel => {
                     replicator.cancel_join();
                     self.finish(replicator);
                 }
             }
         }
+    }
+
+    fn step(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) -> Option<HostTime> {
         match core::mem::take(&mut self.stage) {
             Stage::Idle => None,
             Stage::Requested(requested_cpu_ns, messages) => {
                 self.try_begin_snapshot(replicator, io, requested_cpu_ns, messages)
             }
             // The protocol has dropped the joining backup.
-            Stage::Sizing(_) | Stage::Reading(_) if replicator.join_backlog_bytes().is_none() => {
+            Stage::Sizing(_) | Stage::Reading(_) | Stage::ReadByConsumer(_)
+                if replicator.join_backlog_bytes().is_none() =>
+            {
                 self.finish(replicator);
                 None
             }
             // The snapshot can grow as large as the machine's RAM. Abort the copy before the host runs out of memory
             // and kills the workload.
-            Stage::Sizing(_) | Stage::Reading(_) if self.is_short_of_memory() => {
+            Stage::Sizing(_) | Stage::Reading(_) | Stage::ReadByConsumer(_) if self.is_short_of_memory() => {
                 replicator.abort_join(JoinFailure::NoMemory);
                 self.finish(replicator);
                 None
@@ -225,12 +299,20 @@ impl MachineCopier {
                 while snapshot_size.is_none() && clock::now() < deadline {
                     snapshot_size = replicator.machine().compute_snapshot_size(PAGES_PER_BATCH);
                 }
-                // The queue has space, because it holds at most the `SnapshotStarted` message.
-                let _ = snapshot_size.map(|bytes| messages.try_send(CopyMessage::Size(bytes)));
-                self.stage = if snapshot_size.is_some() { Stage::Reading(messages) } else { Stage::Sizing(messages) };
+                if let Some(bytes) = snapshot_size {
+                    // The queue has space, because it holds at most the `SnapshotStarted` message.
+                    let _ = messages.try_send(Delivery::Message(CopyMessage::Size(bytes)));
+                    self.stage = Stage::Reading(messages);
+                } else {
+                    self.stage = Stage::Sizing(messages);
+                }
                 Some(clock::now())
             }
             Stage::Reading(messages) => self.read(replicator, messages),
+            stage @ Stage::ReadByConsumer(_) => {
+                self.stage = stage;
+                Some(self.next_memory_check)
+            }
         }
     }
 
@@ -239,7 +321,7 @@ impl MachineCopier {
         replicator: &mut Replicator<AnyMachine>,
         io: &mut SystemIo,
         requested_cpu_ns: u64,
-        messages: SyncSender<CopyMessage>,
+        messages: SyncSender<Delivery>,
     ) -> Option<HostTime> {
         // Measure the wait since the request in CPU time, so that time during which this thread was descheduled does
         // not count.
@@ -255,8 +337,15 @@ impl MachineCopier {
                 // Begin both snapshots within one iteration, so that the machine and its disks are consistent.
                 replicator.machine().begin_snapshot();
                 io.begin_disk_snapshots();
-                let _ = messages.try_send(CopyMessage::SnapshotStarted(snapshot));
-                self.stage = Stage::Sizing(messages);
+                // The queue is empty. A consumer that is gone cancels the copy.
+                let _ = messages.try_send(Delivery::Message(CopyMessage::SnapshotStarted(snapshot)));
+                if let Some(reader) = replicator.machine().guest_process().and_then(|process| process.snapshot_reader())
+                {
+                    let _ = messages.try_send(Delivery::Reader(reader));
+                    self.stage = Stage::ReadByConsumer(messages);
+                } else {
+                    self.stage = Stage::Sizing(messages);
+                }
                 Some(clock::now())
             }
             JoinStart::Retry => {
@@ -267,7 +356,7 @@ impl MachineCopier {
         }
     }
 
-    fn read(&mut self, replicator: &mut Replicator<AnyMachine>, messages: SyncSender<CopyMessage>) -> Option<HostTime> {
+    fn read(&mut self, replicator: &mut Replicator<AnyMachine>, messages: SyncSender<Delivery>) -> Option<HostTime> {
         let deadline = self.budget_deadline();
         let mut has_more = true;
         while has_more && self.bytes.len() < CHUNK_BYTES && clock::now() < deadline {
@@ -278,9 +367,10 @@ impl MachineCopier {
             return Some(clock::now());
         }
         if !self.bytes.is_empty() {
-            match messages.try_send(CopyMessage::Bytes(core::mem::take(&mut self.bytes))) {
+            let chunk = CopyMessage::Bytes(core::mem::take(&mut self.bytes));
+            match messages.try_send(Delivery::Message(chunk)) {
                 Ok(()) => {}
-                Err(TrySendError::Full(CopyMessage::Bytes(bytes))) => {
+                Err(TrySendError::Full(Delivery::Message(CopyMessage::Bytes(bytes)))) => {
                     self.bytes = bytes;
                     self.stage = Stage::Reading(messages);
                     return Some(clock::now().after(RETRY_DELAY_NS));
@@ -292,9 +382,13 @@ impl MachineCopier {
                 }
             }
         }
-        if has_more || messages.try_send(CopyMessage::End).is_err() {
+        if has_more {
             self.stage = Stage::Reading(messages);
-            return Some(clock::now().after(if has_more { 0 } else { RETRY_DELAY_NS }));
+            return Some(clock::now());
+        }
+        if messages.try_send(Delivery::Message(CopyMessage::End)).is_err() {
+            self.stage = Stage::Reading(messages);
+            return Some(clock::now().after(RETRY_DELAY_NS));
         }
         self.finish(replicator);
         None

@@ -14,7 +14,7 @@ mod handshake;
 use crate::election::claim::ElectionState;
 use crate::host_io::SystemIo;
 use crate::host_io::join_state::{JoinRequest, JoinState, NewBackup};
-use crate::join::machine_copy::{CopyHandle, CopyMessage};
+use crate::join::machine_copy::{CopyHandle, CopyMessage, CopyStream};
 use crate::join::pairing::{self, Offer, StateSource};
 use crate::join::throttle::Throttle;
 use crate::memory::max_snapshot_bytes;
@@ -36,7 +36,7 @@ use pollux_trust::Policy;
 use pollux_types::{Digest, Generation};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 /// How often a wait checks for completion or cancellation.
@@ -296,7 +296,7 @@ impl LiveSource<'_> {
 
 /// The progress of the machine snapshot's transfer.
 struct MachineTransfer {
-    messages: Receiver<CopyMessage>,
+    messages: CopyStream,
     /// The total size, once it is known.
     bytes: Option<u64>,
     sent: u64,
@@ -369,8 +369,9 @@ impl LiveSource<'_> {
         wait: Option<Duration>,
     ) -> Result<(), LinkError> {
         let wait = wait.map_or(Duration::ZERO, |wait| if wait.is_zero() { POLL_INTERVAL } else { wait });
-        match machine.messages.recv_timeout(wait) {
-            Ok(CopyMessage::SnapshotStarted(snapshot)) => {
+        let Some(message) = machine.messages.next(wait)? else { return Ok(()) };
+        match message {
+            CopyMessage::SnapshotStarted(snapshot) => {
                 if snapshot.generation != self.generation {
                     return Err(io::Error::other(
                         "a failover or backup loss changed the workload's generation during the copy",
@@ -381,8 +382,8 @@ impl LiveSource<'_> {
                 self.snapshot = Some(snapshot);
                 set_stage(&self.status, JoinStage::Stream);
             }
-            Ok(CopyMessage::Size(bytes)) => machine.bytes = Some(bytes),
-            Ok(CopyMessage::Bytes(bytes)) => {
+            CopyMessage::Size(bytes) => machine.bytes = Some(bytes),
+            CopyMessage::Bytes(bytes) => {
                 self.wait_for_bandwidth()?;
                 let len = bytes.len();
                 self.throttle.record(Instant::now(), len);
@@ -392,11 +393,7 @@ impl LiveSource<'_> {
                 // always used it first.
                 self.wait_for_bandwidth()?;
             }
-            Ok(CopyMessage::End) => machine.is_complete = true,
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => {
-                return Err(io::Error::other("the workload cannot accept a backup now").into());
-            }
+            CopyMessage::End => machine.is_complete = true,
         }
         Ok(())
     }

@@ -58,6 +58,18 @@ pub trait GuestProcess {
     fn poll_query(&mut self, query: &[u8]) -> Option<Vec<u8>>;
     /// Says that the receiver of the next snapshot has the boot files, which the snapshot may then omit.
     fn omit_boot_files_from_next_snapshot(&mut self);
+    /// Returns a reader for the snapshot that has just begun, or `None` if the machine has none.
+    fn snapshot_reader(&self) -> Option<Box<dyn SnapshotReader>>;
+}
+
+/// Reads the snapshot of a [`GuestProcess`] on any thread, with the methods of [`CowSnapshot`].
+///
+/// The bytes are valid only if the machine keeps the snapshot until the last one has been read.
+pub trait SnapshotReader: Send {
+    /// Processes up to `max_pages` more pages, and returns the total size in bytes once it is known.
+    fn compute_size(&mut self, max_pages: usize) -> std::io::Result<Option<u64>>;
+    /// Appends up to `max_pages` pages to `out`. Returns `false` at the end.
+    fn read(&mut self, max_pages: usize, out: &mut Vec<u8>) -> std::io::Result<bool>;
 }
 
 /// Samples the progress of a [`GuestProcess`].

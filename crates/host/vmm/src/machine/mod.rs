@@ -17,7 +17,9 @@ mod riscv;
 pub mod snapshot_file;
 mod vm;
 
-pub use interface::{AnyBuilder, AnyMachine, GuestProcess, HostedMachine, MachineFactory, StallProbe, require_replay};
+pub use interface::{
+    AnyBuilder, AnyMachine, GuestProcess, HostedMachine, MachineFactory, SnapshotReader, StallProbe, require_replay,
+};
 pub use kvm::check_kvm;
 
 use anyhow::{Context, Result};

@@ -1,8 +1,8 @@
 //! [`MachineFactory`] and [`HostedMachine`] for a native workload: an x86-64 program sandboxed on the library OS.
 
 use super::interface::{
-    AnyBuilder, AnyMachine, GuestProcess, HostedMachine, MAX_BOOT_FILE_BYTES, MachineFactory, StallProbe, boot_time_ns,
-    keep_locked, read_boot_file, rng_seed, snapshot_mismatch,
+    AnyBuilder, AnyMachine, GuestProcess, HostedMachine, MAX_BOOT_FILE_BYTES, MachineFactory, SnapshotReader,
+    StallProbe, boot_time_ns, keep_locked, read_boot_file, rng_seed, snapshot_mismatch,
 };
 use super::snapshot_file::load_machine;
 use crate::host_io::SystemIo;
@@ -356,6 +356,20 @@ impl GuestProcess for NativeMachine {
 
     fn omit_boot_files_from_next_snapshot(&mut self) {
         self.omit_root_from_next_snapshot();
+    }
+
+    fn snapshot_reader(&self) -> Option<Box<dyn SnapshotReader>> {
+        Some(Box::new(Self::snapshot_reader(self)?))
+    }
+}
+
+impl SnapshotReader for pollux_native::SnapshotReader {
+    fn compute_size(&mut self, max_pages: usize) -> std::io::Result<Option<u64>> {
+        Self::compute_size(self, max_pages)
+    }
+
+    fn read(&mut self, max_pages: usize, out: &mut Vec<u8>) -> std::io::Result<bool> {
+        Self::read(self, max_pages, out)
     }
 }
 

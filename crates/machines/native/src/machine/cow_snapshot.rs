@@ -9,6 +9,12 @@ impl NativeMachine {
         self.omits_root = true;
     }
 
+    /// Returns a reader for the snapshot that has just begun, or `None` if the machine has none.
+    #[must_use]
+    pub fn snapshot_reader(&self) -> Option<crate::SnapshotReader> {
+        self.snapshot.as_deref().cloned().map(crate::SnapshotReader)
+    }
+
     pub(super) fn metadata(&self) -> SnapshotMetadata {
         let config = MachineConfig::new(&self.libos_config, &self.hardware);
         let (pending_requests, output_hash) = (self.pending_requests.clone(), self.output_hasher.current());
