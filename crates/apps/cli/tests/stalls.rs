@@ -18,10 +18,14 @@ struct Setup {
 impl Setup {
     /// Starts `guests/linux/counter.c`.
     fn start(digest_interval: &str) -> Self {
+        Self::with_stall_timeout(digest_interval, "2s")
+    }
+
+    fn with_stall_timeout(digest_interval: &str, stall_timeout: &str) -> Self {
         let temp = tempfile::tempdir().expect("create a temporary directory");
         let program = compile_guest_program(temp.path(), "counter").display().to_string();
         let switch = Switch::start(temp.path(), &["7000"]);
-        let timeouts = ["--stall-timeout", "2s", "--digest-interval", digest_interval];
+        let timeouts = ["--stall-timeout", stall_timeout, "--digest-interval", digest_interval];
         let flags = strings(&[&timeouts[..], &["--net", "cluster", "--", &program, "7000"]].concat());
         let primary = HostConfig::default().start_unprotected_primary(temp.path(), "vm", &flags);
         Self { primary, client: CounterClient::connect(switch.published[0]), flags, _switch: switch, temp }
@@ -51,6 +55,24 @@ fn primary_with_stopped_guest_process_gives_way() {
         assert!(setup.primary.wait(TIMEOUT).is_some(), "{}", setup.primary.log());
         let state = || std::fs::read_to_string(format!("/proc/{}/status", guest.as_raw_nonzero())).unwrap_or_default();
         eventually("the guest process is gone", || (!state().contains("stopped")).then_some(()));
+    }
+}
+
+/// The replication loop blocks for several failure timeouts, as it does when a guest or its host is busy.
+#[test]
+fn stopped_guest_process_causes_no_failover_before_the_stall_timeout() {
+    let mut setup = Setup::with_stall_timeout("20ms", "60s");
+    let _backup = setup.add_backup();
+    let dir = setup.temp.path();
+    let generation = status(dir, "vm").expect("query the status").generation;
+    for instance in ["vm", "backup"] {
+        setup.client.assert_increments(20, &setup.primary);
+        signal_guest_process(dir, instance, Signal::STOP);
+        wait_for(dir, instance, "the stall is reported", |status| status.machine.stalled);
+        signal_guest_process(dir, instance, Signal::CONT);
+        setup.client.assert_increments(20, &setup.primary);
+        let status = status(dir, "vm").expect("query the status");
+        assert_eq!((status.role, status.generation), (Role::Primary, generation), "after a stall of {instance}");
     }
 }
 

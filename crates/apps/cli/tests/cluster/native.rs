@@ -1,7 +1,7 @@
 //! A native workload with a root file system and a volume in a cluster.
 
 use super::gateway::{Session, run_service};
-use crate::common::cluster::{Cluster, ServiceClient};
+use crate::common::cluster::{Cluster, ServiceClient, signal_process};
 use crate::common::free_port;
 use crate::common::{ErrorCode, Signal, eventually, path_in, spawn, strings};
 use pollux_api::spec::MachineKind;
@@ -33,6 +33,35 @@ fn volume_survives_failover_and_restart_on_another_host() {
         ErrorCode::WrongState,
         "deleting the last copy needs a confirmation"
     );
+}
+
+#[test]
+fn needless_failover_keeps_the_files_of_the_old_primary() {
+    use std::os::unix::fs::MetadataExt;
+    let cluster = Cluster::start(2);
+    let mut service = cluster.run_workload(MachineKind::Native);
+    service.check();
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let machine = cluster.info(primary).spec.machine;
+    let directory = cluster.host_dir(primary).join("vms/vm");
+    // An open file keeps its inode, so no replacement can get the same number.
+    let mut files = Vec::new();
+    for name in [machine.image_files()[0], &machine.disks()[0].path] {
+        let path = directory.join(name);
+        files.push((std::fs::File::open(&path).expect("open a file of the workload"), path));
+    }
+    let pid = cluster.status(primary).pid;
+    let hosts = cluster.wait_for_new_pair_after(|| {
+        signal_process(pid, Signal::STOP);
+        eventually("the backup takes over", || cluster.status(backup).role.is_primary().then_some(()));
+        service.check();
+        signal_process(pid, Signal::CONT);
+    });
+    assert_eq!(hosts, [backup, primary]);
+    for (file, path) in files {
+        assert_eq!(file.metadata().unwrap().ino(), path.metadata().unwrap().ino(), "{path:?} was replaced");
+    }
+    service.check();
 }
 
 #[test]
