@@ -1,21 +1,24 @@
 //! Rule: the dependencies between the workspace's crates are exactly the edges that
-//! `docs/internals/layout.md` lists.
+//! `docs/internals/layout.md` lists, and no crate depends on one in a higher layer.
 //!
 //! Dev-dependencies are not restricted.
 
 use super::Problems;
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::{Path, PathBuf};
 
 /// The page that lists the edges.
 const PAGE: &str = "docs/internals/layout.md";
 /// Crates that are not part of the product, and may depend on any crate.
 const EXEMPT: [&str; 2] = ["tests", "xtask"];
 
-/// For each crate, the crates that it depends on.
-type Edges = BTreeMap<String, BTreeSet<String>>;
+/// The directories below `crates/`, from the lowest layer to the highest.
+const LAYERS: [&str; 6] = ["core", "base", "machines", "host", "apps", "dev"];
+
+/// For each crate or module, those that it depends on.
+pub(super) type Edges = BTreeMap<String, BTreeSet<String>>;
 
 /// The relevant part of the output of `cargo metadata`.
 #[derive(Debug, Deserialize)]
@@ -28,6 +31,7 @@ pub(crate) struct Metadata {
 #[derive(Debug, Deserialize)]
 pub(crate) struct Package {
     pub(crate) name: String,
+    pub(crate) manifest_path: PathBuf,
     pub(crate) dependencies: Vec<Dependency>,
 }
 
@@ -53,8 +57,8 @@ pub(crate) fn metadata(root: &Path) -> Result<Metadata> {
 pub(crate) fn check(metadata: &Metadata, page: &str) -> Result<Problems> {
     let documented = parse_edges(page)?;
     let mut problems = Problems::new();
-    if let Some(name) = find_cycle(&documented) {
-        problems.push(format!("{PAGE}: the graph has a cycle through {name}"));
+    if let Some(cycle) = find_cycle(&documented) {
+        problems.push(format!("{PAGE}: the graph has a cycle: {}", cycle.join(" -> ")));
     }
     let mut missing = documented.clone();
     for package in metadata.packages.iter().filter(|p| !EXEMPT.contains(&short_name(&p.name))) {
@@ -78,6 +82,35 @@ pub(crate) fn check(metadata: &Metadata, page: &str) -> Result<Problems> {
     Ok(problems)
 }
 
+/// Returns the index in [`LAYERS`] of the directory that contains the crate.
+fn layer(package: &Package) -> Option<usize> {
+    let directory = package.manifest_path.parent()?.parent()?;
+    LAYERS.iter().position(|layer| directory.ends_with(Path::new("crates").join(layer)))
+}
+
+/// Finds crates that are in no layer, and dependencies on a higher layer.
+pub(crate) fn check_layers(metadata: &Metadata) -> Problems {
+    let mut problems = Problems::new();
+    for package in metadata.packages.iter().filter(|package| !EXEMPT.contains(&short_name(&package.name))) {
+        let Some(own_layer) = layer(package) else {
+            problems.push(format!("{}: move the crate to one of the layers {LAYERS:?}", package.name));
+            continue;
+        };
+        for dependency in package.dependencies.iter().filter(|dependency| dependency.kind.as_deref() != Some("dev")) {
+            let other = metadata.packages.iter().find(|other| other.name == dependency.name);
+            if let Some(other_layer) = other.and_then(layer)
+                && other_layer > own_layer
+            {
+                problems.push(format!(
+                    "{}: a crate in `{}` must not depend on {}, which is in the higher layer `{}`",
+                    package.name, LAYERS[own_layer], dependency.name, LAYERS[other_layer]
+                ));
+            }
+        }
+    }
+    problems
+}
+
 /// Reads the block of the page that is fenced as `edges`.
 fn parse_edges(page: &str) -> Result<Edges> {
     let block = page.split_once("```edges\n").and_then(|(_, rest)| rest.split_once("```"));
@@ -89,22 +122,24 @@ fn parse_edges(page: &str) -> Result<Edges> {
     block.lines().map(line).collect()
 }
 
-/// Returns a crate that is part of a cycle.
-fn find_cycle(edges: &Edges) -> Option<&str> {
-    edges.keys().map(String::as_str).find(|name| {
-        let (mut stack, mut visited) = (vec![*name], BTreeSet::new());
-        while let Some(current) = stack.pop() {
-            for next in edges.get(current).into_iter().flatten() {
-                if next == name {
-                    return true;
+/// Returns the names along a shortest cycle through one of the nodes. The first and the last are equal.
+pub(super) fn find_cycle(edges: &Edges) -> Option<Vec<&str>> {
+    for start in edges.keys() {
+        let mut paths = VecDeque::from([vec![start.as_str()]]);
+        let mut visited = BTreeSet::new();
+        while let Some(path) = paths.pop_front() {
+            for next in edges.get(path[path.len() - 1]).into_iter().flatten() {
+                let longer = [&path[..], &[next.as_str()]].concat();
+                if next == start {
+                    return Some(longer);
                 }
-                if visited.insert(next.as_str()) {
-                    stack.push(next);
+                if visited.insert(next) {
+                    paths.push_back(longer);
                 }
             }
         }
-        false
-    })
+    }
+    None
 }
 
 /// Returns a crate's name without the prefix `pollux-`.
@@ -118,7 +153,7 @@ mod tests {
 
     fn metadata(from: &str, to: &str, kind: Option<&str>) -> Metadata {
         let dependency = Dependency { name: to.into(), source: None, kind: kind.map(Into::into) };
-        Metadata { packages: vec![Package { name: from.into(), dependencies: vec![dependency] }] }
+        Metadata { packages: vec![Package { name: from.into(), manifest_path: PathBuf::new(), dependencies: vec![dependency] }] }
     }
 
     const PAGE: &str = "text\n```edges\nreplica -> machine\nmachine ->\n```\nmore";
@@ -143,9 +178,25 @@ mod tests {
     }
 
     #[test]
+    fn dependency_on_a_higher_layer_is_found() {
+        let count = |from_layer: &str, to_layer: &str, kind| {
+            let mut all = metadata("a", "b", kind);
+            all.packages.extend(metadata("b", "serde", None).packages);
+            all.packages[0].manifest_path = format!("/x/crates/{from_layer}/a/Cargo.toml").into();
+            all.packages[1].manifest_path = format!("/x/crates/{to_layer}/b/Cargo.toml").into();
+            check_layers(&all).len()
+        };
+        assert_eq!(count("host", "base", None), 0);
+        assert_eq!(count("host", "host", None), 0);
+        assert_eq!(count("base", "host", None), 1);
+        assert_eq!(count("base", "host", Some("dev")), 0);
+        assert_eq!(count("misc", "core", None), 1);
+    }
+
+    #[test]
     fn cycle_is_found() {
         let page = "```edges\na -> b\nb -> c\nc -> b\n```";
-        assert_eq!(find_cycle(&parse_edges(page).expect("parse the edges")), Some("b"));
+        assert_eq!(find_cycle(&parse_edges(page).expect("parse the edges")), Some(vec!["b", "c", "b"]));
         assert_eq!(find_cycle(&parse_edges(PAGE).expect("parse the edges")), None);
     }
 

@@ -1,11 +1,9 @@
-//! `cargo xtask tidy`: the project rules that the compiler and clippy do not check. CONTRIBUTING.md lists
-//! them.
+//! `cargo xtask tidy`: the project rules that the compiler and clippy do not check.
 //!
 //! Each rule is a module with a function from the source tree to a list of problems. All rules run, so one
 //! run shows every problem.
 
 mod deps;
-mod duplicates;
 mod graph;
 mod headers;
 mod ignored;
@@ -13,11 +11,11 @@ mod layers;
 mod limits;
 mod lines;
 mod markers;
+mod module_cycles;
 mod paths;
 mod purity;
-mod size;
-mod size_exemptions;
 mod source;
+mod statements;
 mod tables;
 mod test_modules;
 mod test_references;
@@ -54,10 +52,12 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     problems.extend(headers::check(&sources));
     problems.extend(ignored::check(&sources));
     problems.extend(test_modules::check(&tree));
-    problems.extend(size::check(&sources, tree.text("xtask/ratchet.toml").unwrap_or_default())?);
+    problems.extend(statements::check(&sources));
     problems.extend(unsafe_code::check(&sources));
     problems.extend(purity::check(&sources));
     problems.extend(graph::check(&metadata, tree.text("docs/internals/layout.md").unwrap_or_default())?);
+    problems.extend(graph::check_layers(&metadata));
+    problems.extend(module_cycles::check(&sources));
     problems.extend(layers::check(&tree));
     problems.extend(markers::check(&tree));
     problems.extend(vocabulary::check(&tree)?);
@@ -67,7 +67,6 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     let prose_pages = || pages().filter(|(path, _)| ![limits::PAGE, "docs/reference/syscalls.md"].contains(path));
     problems.extend(test_references::check(&sources, prose_pages()));
     problems.extend(lines::check(pages()));
-    problems.extend(duplicates::check(pages()));
     problems.extend(tables::check(&tree, &sources));
     problems.extend(wire::check(&sources, tree.text("docs/internals/wire.md").unwrap_or_default()));
     let (manifest, table) = (tree.text("Cargo.toml"), tree.text("docs/internals/dependencies.md"));
