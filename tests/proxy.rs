@@ -7,10 +7,11 @@ use std::net::{Shutdown, TcpListener, TcpStream, ToSocketAddrs};
 pub(crate) fn record(listener: &TcpListener, target: impl ToSocketAddrs) -> Vec<u8> {
     let (mut client, _) = listener.accept().expect("accept the connection");
     let mut server = TcpStream::connect(target).expect("connect to the target");
-    let (mut server_reader, mut client_writer) =
-        (server.try_clone().expect("clone the server socket"), client.try_clone().expect("clone the client socket"));
+    let mut server_reader = server.try_clone().expect("clone the server socket");
+    let mut client_writer = client.try_clone().expect("clone the client socket");
     let response_thread = std::thread::spawn(move || std::io::copy(&mut server_reader, &mut client_writer));
-    let (mut recorded, mut buffer) = (Vec::new(), vec![0; 4096]);
+    let mut recorded = Vec::new();
+    let mut buffer = vec![0; 4096];
     while let Ok(n @ 1..) = client.read(&mut buffer) {
         recorded.extend_from_slice(&buffer[..n]);
         if server.write_all(&buffer[..n]).is_err() {

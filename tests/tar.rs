@@ -11,16 +11,16 @@ fn set_header_checksum(header: &mut [u8]) {
 
 /// Recomputes the checksum of each block in `archive` that looks like a ustar header.
 pub(crate) fn fix_checksums(mut archive: Vec<u8>) -> Vec<u8> {
-    archive
-        .chunks_exact_mut(BLOCK_BYTES)
-        .filter(|block| block[257..].starts_with(b"ustar"))
-        .for_each(set_header_checksum);
+    for item in archive.chunks_exact_mut(BLOCK_BYTES).filter(|block| block[257..].starts_with(b"ustar")) {
+        set_header_checksum(item);
+    }
     archive
 }
 
 /// Returns one archive entry: a ustar header, followed by `content` padded to a whole number of blocks.
 pub(crate) fn entry(name: &str, type_flag: u8, link_target: &str, content: &[u8]) -> Vec<u8> {
-    let (mut bytes, size) = (vec![0; BLOCK_BYTES], format!("{:011o}", content.len()));
+    let mut bytes = vec![0; BLOCK_BYTES];
+    let size = format!("{:011o}", content.len());
     let zero_fields = [108, 116, 136, 263, 264, 329, 337].map(|offset| (offset, "0"));
     for (offset, text) in
         [(0, name), (100, "0000755"), (124, &size), (157, link_target), (257, "ustar")].into_iter().chain(zero_fields)
@@ -63,7 +63,9 @@ pub(crate) fn corrupt(mut bytes: Vec<u8>, mutations: &[u8]) -> Vec<u8> {
     for mutation in mutations.chunks_exact(4) {
         let offset = usize::from(u16::from_le_bytes([mutation[0], mutation[1]])) % bytes.len();
         let count = usize::from(mutation[3] % 16).saturating_sub(7).max(1);
-        bytes[offset..].iter_mut().take(count).for_each(|byte| *byte = mutation[2]);
+        for byte in bytes[offset..].iter_mut().take(count) {
+            *byte = mutation[2];
+        }
     }
     bytes
 }

@@ -50,7 +50,8 @@ fn run(machine: &mut RiscvMachine, steps: u64, responses: usize) {
                                 DiskOp::Read { len, .. } => vec![0; len as usize],
                                 _ => Vec::new(),
                             };
-                            let (slot, request) = (request.slot, request.request);
+                            let slot = request.slot;
+                            let request = request.request;
                             Input::DiskDone { slot, request, status: DiskStatus::Ok, data }
                         }
                         Output::EntropyWanted { slot, request, len } => {

@@ -22,7 +22,9 @@ fn messages<T: Serialize + DeserializeOwned + PartialEq + Debug>(mut bytes: &[u8
 }
 
 fuzz_target!(|bytes: &[u8]| {
-    messages::<Spec>(bytes).iter().for_each(|spec| drop(spec.validate_managed()));
+    for spec in messages::<Spec>(bytes) {
+        drop(spec.validate_managed());
+    }
     messages::<Request>(bytes);
     messages::<Response>(bytes);
     messages::<StreamRequest>(bytes);

@@ -32,7 +32,9 @@ fn check(bytes: &[u8]) {
     let chunked = decode(bytes, 1 + bytes.len() / 7);
     assert_eq!(unchunked, chunked);
     let mut reencoded = Vec::new();
-    unchunked.0.iter().for_each(|wire| wire.encode_into(&mut reencoded));
+    for wire in unchunked.0.iter() {
+        wire.encode_into(&mut reencoded);
+    }
     // A decoded batch always fits into one frame again.
     let (second, error, end) = decode(&reencoded, reencoded.len().max(1));
     assert_eq!((&second, error, end), (&unchunked.0, None, reencoded.len() as u64));

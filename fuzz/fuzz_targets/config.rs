@@ -68,7 +68,8 @@ fn switch(text: &str) {
         if let Ok(address) = line.parse::<Ipv4Addr>() {
             let _ = config.subnet.has_host(address);
             config.gateway = address;
-            (config.dns, config.dhcp_first) = (None, config.dhcp_first.filter(|_| address.octets()[3] & 1 == 0));
+            config.dns = None;
+            config.dhcp_first = config.dhcp_first.filter(|_| address.octets()[3] & 1 == 0);
         }
     }
     if config.check().is_ok() {

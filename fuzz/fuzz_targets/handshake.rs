@@ -22,7 +22,9 @@ fn host() -> (Trust, Token) {
     let known_peer =
         Peer { name: "friend".into(), roles: vec![Role::Host], key: KNOWN_KEY, addresses: vec!["127.0.0.1:1".into()] };
     trust.update_known(|known| known.add(known_peer)).unwrap();
-    let (issuer_role, joiner, addresses) = (Role::Host, Role::Operator, vec!["127.0.0.1:2".into()]);
+    let issuer_role = Role::Host;
+    let joiner = Role::Operator;
+    let addresses = vec!["127.0.0.1:2".into()];
     let invitation = Invitation {
         name: None,
         joiner_role: joiner,

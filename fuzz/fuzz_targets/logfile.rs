@@ -13,7 +13,9 @@ type ReadResult = (Option<LogHeader>, Vec<u8>, Vec<Record>, Result<LogEnd, LogEr
 
 fn read(bytes: &[u8], chunk_len: usize) -> ReadResult {
     let mut reader = LogReader::new();
-    let (mut header, mut snapshot, mut all_records) = (None, Vec::new(), Vec::new());
+    let mut header = None;
+    let mut snapshot = Vec::new();
+    let mut all_records = Vec::new();
     'file: for chunk_len in bytes.chunks(chunk_len) {
         reader.push(chunk_len);
         loop {

@@ -12,7 +12,8 @@ use sha2::{Digest, Sha256};
 /// Builds an image with two identical layers.
 fn image(layer: &[u8], is_docker_archive: bool) -> Vec<u8> {
     let file = |name: &str, text: &str| tar::entry(name, b'0', "", text.as_bytes());
-    let (id, [config, manifest]) = (format!("{:x}", Sha256::digest(layer)), ["c", "d"].map(|digit| digit.repeat(64)));
+    let id = format!("{:x}", Sha256::digest(layer));
+    let [config, manifest] = ["c", "d"].map(|digit| digit.repeat(64));
     let blob = |id: &str| format!("blobs/sha256/{id}");
     let [layer_descriptor, config_descriptor, manifest_descriptor] = [&id, &config, &manifest]
         .map(|id| format!(r#"{{"digest":"sha256:{id}","platform":{{"os":"linux","architecture":"amd64"}}}}"#));

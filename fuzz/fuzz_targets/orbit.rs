@@ -10,8 +10,11 @@ use pollux_codec::orbit::{COPY, LOST, LineReader, TaskOutcome, part_line};
 
 fuzz_target!(|bytes: &[u8]| {
     let [unchunked, chunked] = [usize::MAX, 3].map(|size| {
-        let (mut reader, mut received) = (LineReader::default(), Vec::new());
-        bytes.chunks(size).for_each(|chunk| reader.push(chunk, |message| received.push(message)));
+        let mut reader = LineReader::default();
+        let mut received = Vec::new();
+        for chunk in bytes.chunks(size) {
+            reader.push(chunk, |message| received.push(message));
+        }
         received
     });
     assert_eq!(unchunked, chunked);

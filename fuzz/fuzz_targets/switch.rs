@@ -7,20 +7,20 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub, reason = "only part of the included sources is fuzzed")]
 
-#[path = "../../crates/host/switch/src/config.rs"]
-mod config;
 #[path = "../../crates/host/switch/src/cluster.rs"]
 mod cluster;
+#[path = "../../crates/host/switch/src/config.rs"]
+mod config;
 #[path = "../../crates/host/switch/src/control.rs"]
 mod control;
-#[path = "../../crates/host/switch/src/forwards.rs"]
-mod forwards;
-#[path = "../../crates/host/switch/src/mesh.rs"]
-mod mesh;
 #[path = "../../crates/host/switch/src/fabric.rs"]
 mod fabric;
+#[path = "../../crates/host/switch/src/forwards.rs"]
+mod forwards;
 #[path = "../../crates/host/switch/src/gateway/mod.rs"]
 mod gateway;
+#[path = "../../crates/host/switch/src/mesh.rs"]
+mod mesh;
 #[path = "../../crates/host/switch/src/offload.rs"]
 mod offload;
 #[path = "../../crates/host/switch/src/owners.rs"]
@@ -114,14 +114,17 @@ impl<'a> Scenario<'a> {
         config.dns_upstream = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, sink)));
         config.nat = selector & 1 == 0;
         config.forwards = vec![config::Forward::loopback(config::Proto::Tcp, GUEST_PORT)];
-        (config.max_tcp_flows, config.max_udp_flows, config.tcp_buffer_bytes) = (4, 4, 4096);
+        config.max_tcp_flows = 4;
+        config.max_udp_flows = 4;
+        config.tcp_buffer_bytes = 4096;
         config.cluster_address = (selector & 4 != 0).then_some(Ipv4Addr::new(10, 0, 2, 254));
         config.port_queue_bytes = if selector & 2 == 0 { 1 << 20 } else { 3000 };
         let forwards = vec![config::Forward { guest: config.dhcp_first, ..config.forwards[0] }];
         let switch = Switch::bind(config).expect("start the switch");
         // Only a cluster's gateway uses the directory.
         let members = [("v".to_owned(), Ipv4Addr::new(10, 0, 2, 15)), (String::new(), Ipv4Addr::new(10, 0, 2, 16))];
-        let (members, names) = (members.clone().into(), gateway::dns::Names { common: members.into(), ..Default::default() });
+        let names = gateway::dns::Names { common: members.into(), ..Default::default() };
+        let members = members.clone().into();
         switch.control().update(control::Directory { members, names, forwards, ..Default::default() });
         let connect = |_| {
             let mut stream = UnixStream::connect(&path).expect("connect to the switch");
@@ -229,7 +232,8 @@ impl<'a> Scenario<'a> {
 
     fn send_frame(&mut self, guest_index: usize) {
         let Some(frame) = self.frame(guest_index) else { return };
-        let (router, dns) = (Some(GATEWAY), vec![GATEWAY]);
+        let router = Some(GATEWAY);
+        let dns = vec![GATEWAY];
         let lease = gateway::static_lease::StaticLease { address: GATEWAY, prefix: 24, router, dns, in_cluster: true };
         lease.intercept(&frame, |response| assert!(response.len() <= 1514));
         let mut bytes = Vec::new();
@@ -283,8 +287,13 @@ impl<'a> Scenario<'a> {
         }
         let mac = [0x52, 0x54, 0, 0, 0, 1 + (selector >> 7)];
         let workload = vec![b'v'; usize::from(selector >> 6 & 1)];
-        let registration =
-            wire::MacRegistration { has_booted: false, generation: u64::from(selector & 15), instance: [guest_index as u8; 8], mac, workload };
+        let registration = wire::MacRegistration {
+            has_booted: false,
+            generation: u64::from(selector & 15),
+            instance: [guest_index as u8; 8],
+            mac,
+            workload,
+        };
         let mut bytes = Vec::new();
         registration.encode(&mut bytes);
         self.write(guest_index, &bytes);

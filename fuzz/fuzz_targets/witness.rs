@@ -13,7 +13,8 @@ use pollux_types::Generation;
 use std::path::PathBuf;
 
 fn claim(holder: &str) -> Claim {
-    let (generation, secret) = (Generation(1), Secret([1; 32]));
+    let generation = Generation(1);
+    let secret = Secret([1; 32]);
     // The fuzzer will not guess this name, so no request deletes the claim.
     Claim { vm: "a-name-that-is-not-guessed".into(), generation, holder: holder.into(), predecessor: None, secret }
 }

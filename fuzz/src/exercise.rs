@@ -20,7 +20,9 @@ fn complete_requests(machine: &mut RiscvMachine) {
         _ => None,
     };
     let responses: Vec<Input> = machine.pending_requests().into_iter().filter_map(response_to).collect();
-    responses.iter().take(300).for_each(|input| machine.apply(input));
+    for input in responses.iter().take(300) {
+        machine.apply(input);
+    }
     for slot in 0..8 {
         machine.can_receive_packet(slot);
         machine.apply(&Input::Packet { slot, frame: vec![7; 60] });

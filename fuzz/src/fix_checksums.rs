@@ -70,7 +70,8 @@ pub fn snapshot(bytes: &mut [u8]) {
     if bytes.len() < HEADER {
         return;
     }
-    let (mut at, mut count) = (HEADER, 0);
+    let mut at = HEADER;
+    let mut count = 0;
     while bytes.len() - at >= SECTION {
         let (header, rest) = bytes[at..].split_at_mut(SECTION);
         // A section is truncated to the remaining input.
@@ -79,7 +80,8 @@ pub fn snapshot(bytes: &mut [u8]) {
         put_u32(header, 12, crc32c(&rest[..len]));
         let crc = crc32c(&header[..16]);
         put_u32(header, 16, crc);
-        (at, count) = (at + SECTION + len, count + 1);
+        at = at + SECTION + len;
+        count = count + 1;
     }
     let total = bytes.len() as u64;
     bytes[..8].copy_from_slice(&snapshot::MAGIC);

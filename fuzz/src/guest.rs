@@ -127,11 +127,13 @@ impl HostileDriver<'_> {
         let at = BUFFER_BASE + 0x8_0000 + 16 * self.choices.below(16);
         self.write(at, &header);
         let head = Buf { addr: at, len: 16, writable: false };
-        let (addr, len) = (BUFFER_BASE + self.choices.below(0x1_0000), self.choose_len());
+        let addr = BUFFER_BASE + self.choices.below(0x1_0000);
+        let len = self.choose_len();
         let mut data = Buf { addr, len, writable: kind != 1 };
         if matches!(kind, 11 | 13) {
             // The range of a discard or write-zeroes request.
-            let (sectors, flags) = (u64::from(self.choices.u16()), u64::from(self.choices.u8() % 3));
+            let sectors = u64::from(self.choices.u16());
+            let flags = u64::from(self.choices.u8() % 3);
             let range = [self.choices.below(2100), sectors | flags << 32].map(u64::to_le_bytes).concat();
             data = Buf { addr: BUFFER_BASE + 0xa_0000, len: 16, writable: false };
             self.write(data.addr, &range);
@@ -178,7 +180,8 @@ impl HostileDriver<'_> {
     }
 
     fn write_memory(&mut self) {
-        let (addr, bytes) = (self.choose_addr(), self.choices.bytes());
+        let addr = self.choose_addr();
+        let bytes = self.choices.bytes();
         self.write(addr, bytes);
     }
 
@@ -229,13 +232,15 @@ impl HostileDriver<'_> {
     }
 
     fn inject_entropy(&mut self) {
-        let (request, bytes) = (u64::from(self.choices.u8()), self.choices.bytes().to_vec());
+        let request = u64::from(self.choices.u8());
+        let bytes = self.choices.bytes().to_vec();
         self.unsolicited_input(&Input::Entropy { slot: 0, request, bytes });
     }
 
     /// Completes a request that may not exist.
     fn inject_disk_completion(&mut self) {
-        let (request, data) = (u64::from(self.choices.u8()), self.choices.bytes().to_vec());
+        let request = u64::from(self.choices.u8());
+        let data = self.choices.bytes().to_vec();
         let status = if self.choices.one_in(3) { DiskStatus::IoError } else { DiskStatus::Ok };
         self.unsolicited_input(&Input::DiskDone { slot: 0, request, status, data });
     }

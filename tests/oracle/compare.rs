@@ -23,7 +23,8 @@ pub(crate) fn compare_batch(
 ) -> Vec<String> {
     let mut reports = Vec::new();
     for (slot, case) in batch.cases.iter().enumerate() {
-        let (mut expected, actual) = (batch.result(reference, slot).to_vec(), batch.result(actual_ram, slot));
+        let mut expected = batch.result(reference, slot).to_vec();
+        let actual = batch.result(actual_ram, slot);
         normalize(case, &mut expected, actual);
         if expected == actual {
             coverage.count(case, actual);
@@ -76,7 +77,8 @@ pub(crate) fn format_mismatch(seed: u64, index: usize, case: &Case, reference: &
     used.sort_unstable();
     used.dedup();
     for r in used {
-        let (x, f) = (word(&case.bytes, 8 * usize::from(r)), word(&case.bytes, FP_REGS + 8 * usize::from(r)));
+        let x = word(&case.bytes, 8 * usize::from(r));
+        let f = word(&case.bytes, FP_REGS + 8 * usize::from(r));
         let _ = writeln!(text, "  before: {}={x:#x} {}={f:#x}", reg_name(r), freg_name(r));
     }
     let _ =

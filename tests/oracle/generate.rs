@@ -49,6 +49,12 @@ impl OpcodeEntry {
     }
 }
 
+/// An access to memory.
+struct Access {
+    /// `None` if it is unknown.
+    address: Option<u64>,
+}
+
 /// Generates one case.
 pub(crate) struct CaseGenerator<'a> {
     pub(crate) case: Case,
@@ -78,7 +84,8 @@ pub(crate) fn is_unprivileged(info: &OpcodeInfo) -> bool {
 impl<'a> CaseGenerator<'a> {
     pub(crate) fn new(case: Case, random: &'a mut Random) -> Self {
         let hot_registers = [0; 6].map(|_| random.below(32) as u32);
-        let (known, initial) = ([Some(0); 32], [0; 32]);
+        let known = [Some(0); 32];
+        let initial = [0; 32];
         let mut generator = Self {
             case,
             random,
@@ -135,20 +142,19 @@ impl<'a> CaseGenerator<'a> {
         }
     }
 
-    /// Returns the address that `inst` accesses: `None` without an access, `Some(None)` if it is unknown.
-    fn access_address(&self, inst: &Inst) -> Option<Option<u64>> {
+    /// Returns the memory access of `inst`, if it has one.
+    fn access(&self, inst: &Inst) -> Option<Access> {
         let base = self.known_values[usize::from(inst.rs1)];
         let offset = i64::from(inst.imm) as u64;
-        match inst.opcode.info()?.format {
-            Format::Load if inst.opcode == Opcode::Jalr => None,
-            Format::Load | Format::Store | Format::FLoad | Format::FStore => {
-                Some(base.map(|base| base.wrapping_add(offset)))
-            }
-            Format::Lr | Format::Amo => Some(base),
+        let address = match inst.opcode.info()?.format {
+            Format::Load if inst.opcode == Opcode::Jalr => return None,
+            Format::Load | Format::Store | Format::FLoad | Format::FStore => base.map(|base| base.wrapping_add(offset)),
+            Format::Lr | Format::Amo => base,
             // A cache block is 64 bytes, and so is the scratch area's alignment.
-            Format::Cbo => Some(base),
-            _ => None,
-        }
+            Format::Cbo => base,
+            _ => return None,
+        };
+        Some(Access { address })
     }
 
     /// Redirects an `amocas` whose destination is x0, because QEMU then corrupts its zero register.
@@ -186,7 +192,7 @@ impl<'a> CaseGenerator<'a> {
                 | Format::FConstant
         );
         self.has_reservation |= format == Format::Lr;
-        if self.access_address(&inst).is_some() {
+        if self.access(&inst).is_some() {
             self.pinned |= 1 << inst.rs1;
         }
         if !writes_none && !writes_float && inst.rd != 0 {
@@ -250,7 +256,7 @@ impl<'a> CaseGenerator<'a> {
                 let csr = self.random.pick(&[1, 2, 3, 1, 2, 3, 1, 2, 3, 0x7c0]);
                 word = word & 0xf_ffff | csr << 20;
             }
-            _ if decode(word).is_some_and(|inst| self.access_address(&inst).is_some()) => {
+            _ if decode(word).is_some_and(|inst| self.access(&inst).is_some()) => {
                 return self.emit_access(info, word);
             }
             _ => {}
@@ -278,7 +284,7 @@ impl<'a> CaseGenerator<'a> {
             } else if self.random.chance(80) {
                 continue;
             }
-            let address = decode(word).and_then(|inst| self.access_address(&inst)).flatten();
+            let address = decode(word).and_then(|inst| self.access(&inst)?.address);
             if address.is_some_and(|address| self.is_safe(address) && self.is_comparable(info, address)) {
                 self.append(word, 4);
                 return true;
@@ -320,7 +326,7 @@ impl<'a> CaseGenerator<'a> {
                     return true;
                 }
                 _ => {
-                    if let Some(address) = self.access_address(&inst)
+                    if let Some(Access { address }) = self.access(&inst)
                         && !address.is_some_and(|address| self.is_safe(address))
                     {
                         continue;
@@ -350,7 +356,7 @@ impl<'a> CaseGenerator<'a> {
                     format,
                     Some(Format::B | Format::J | Format::Csr | Format::CsrI | Format::Bare | Format::SFence)
                 );
-                inst.opcode != Opcode::Jalr && !affects_control && self.access_address(&inst).is_none()
+                inst.opcode != Opcode::Jalr && !affects_control && self.access(&inst).is_none()
             }
         };
         if is_allowed {
@@ -374,7 +380,8 @@ impl<'a> CaseGenerator<'a> {
         let base = self.random.pick(&bases) as u32;
         // Neither rd may be the base, or its value would be lost.
         let mut rd = || (base + 1 + self.random.below(31) as u32) & 31;
-        let (lr_rd, sc_rd) = (rd(), rd());
+        let lr_rd = rd();
+        let sc_rd = rd();
         self.append(lr.value | lr_rd << 7 | base << 15, 4);
         if self.random.chance(50)
             && let Some(addi) = Opcode::Addi.info()

@@ -76,8 +76,8 @@ fn run_suite(name: &str, count: usize, stride: usize, case: impl Fn(u64, usize, 
         if finished != [indices.len() as u64; 2] {
             let first_unfinished = finished[0].min(finished[1]) as usize;
             let case = &batch.cases[first_unfinished];
-            let (expected, interpreted) =
-                (batch.result(&expected, first_unfinished), batch.result(&interpreted, first_unfinished));
+            let expected = batch.result(&expected, first_unfinished);
+            let interpreted = batch.result(&interpreted, first_unfinished);
             let report = compare::format_mismatch(seed, indices[first_unfinished], case, expected, interpreted);
             reports.push(format!(
                 "QEMU and Pollux finished {finished:?} of {} cases; first unfinished: {report}",

@@ -47,23 +47,23 @@ pub(crate) fn normalize(case: &Case, reference: &mut [u8], pollux: &[u8]) {
     patch_illegal_instruction_tval(case, reference, pollux);
     if has_format(case, Format::Cbo) {
         let values = (0..MAX_LOGGED_TRAPS).map(|trap| log_offset(trap, 3)).chain([STVAL, MTVAL]);
-        values.for_each(|offset| {
+        for offset in values {
             accept_difference(reference, pollux, offset, |expected, actual| expected == actual & !63)
-        });
+        }
     }
     if has_format(case, Format::Amo) {
         let tables = (RECORD_BYTES..reference.len()).step_by(8);
-        tables.for_each(|offset| {
+        for offset in tables {
             accept_difference(reference, pollux, offset, |expected, actual| expected == actual | ACCESSED)
-        });
+        }
     }
     let tables = (RECORD_BYTES..reference.len()).step_by(8);
     let is_reserved_napot = |entry: u64| entry & NAPOT != 0 && entry & PPN_LOW.0 != PPN_LOW.1;
-    tables.for_each(|offset| {
+    for offset in tables {
         accept_difference(reference, pollux, offset, |expected, actual| {
             is_reserved_napot(actual) && expected == actual | ACCESSED
         })
-    });
+    }
     if case.code.iter().any(rounds_to_integer) {
         accept_difference(reference, pollux, FCSR, |expected, actual| {
             actual & !NV_NX == expected & !NV_NX && actual & expected == expected
@@ -79,7 +79,8 @@ pub(crate) fn normalize(case: &Case, reference: &mut [u8], pollux: &[u8]) {
 
 /// Copies Pollux's word at `offset` into the reference if `is_allowed` accepts the difference.
 fn accept_difference(reference: &mut [u8], pollux: &[u8], offset: usize, is_allowed: impl Fn(u64, u64) -> bool) {
-    let (expected, actual) = (word(reference, offset), word(pollux, offset));
+    let expected = word(reference, offset);
+    let actual = word(pollux, offset);
     if is_allowed(expected, actual) {
         set_word(reference, offset, actual);
     }

@@ -93,7 +93,10 @@ pub(crate) fn generate_case(seed: u64, index: usize, slot: usize) -> Case {
     let may_cross_pages = !has_unbacked_pages && random.chance(50);
     let uses_pmp = random.chance(30);
     let has_sstc = random.chance(30);
-    let (data_base, may_wait, pending, x) = (0, false, 0, [0; 32]);
+    let data_base = 0;
+    let may_wait = false;
+    let pending = 0;
+    let x = [0; 32];
     let mut generator = CaseGenerator {
         data_base,
         case,
@@ -147,7 +150,8 @@ impl CaseGenerator<'_> {
         let mideleg = r.next() & if r.chance(50) { 0xffff } else { 0 };
         let mut random_envcfg =
             || if r.chance(50) { 0xf1 } else { legalize_envcfg(r.next() & ENVCFG_MASK & !STCE & !PAGING_BITS) };
-        let (menvcfg, senvcfg) = (random_envcfg() | if self.has_sstc { STCE } else { 0 }, random_envcfg());
+        let menvcfg = random_envcfg() | if self.has_sstc { STCE } else { 0 };
+        let senvcfg = random_envcfg();
         self.paging_bits = if r.chance(60) { PAGING_BITS } else { r.next() & PAGING_BITS };
         let menvcfg = menvcfg | self.paging_bits;
         let counters = [r.next() & 7, r.next() & 7];
@@ -273,7 +277,8 @@ impl CaseGenerator<'_> {
         ]);
         let rd = self.result_register();
         let rs2 = 16 + self.random.next() as u32 % 8;
-        let (load, atomic) = (op as u8 <= code::Lhu || op == Opcode::Ld, op as u8 >= code::LrW);
+        let load = op as u8 <= code::Lhu || op == Opcode::Ld;
+        let atomic = op as u8 >= code::LrW;
         self.emit(match op {
             Opcode::LrD | Opcode::Fld => encode(op, rd, rs1, 0),
             _ if load => encode(op, rd, rs1, 0),

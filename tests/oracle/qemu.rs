@@ -23,7 +23,8 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 /// Boots `image` and returns the final contents of the memory that it occupies.
 pub(crate) fn run(image: &[u8]) -> Vec<u8> {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let (firmware, ram) = (directory.path().join("image.bin"), directory.path().join("ram"));
+    let firmware = directory.path().join("image.bin");
+    let ram = directory.path().join("ram");
     fs::write(&firmware, image).expect("write the firmware image");
     let backend = format!("memory-backend-file,id=ram,size={RAM_BYTES},mem-path={},share=on", ram.display());
     let mut qemu = Command::new(QEMU)

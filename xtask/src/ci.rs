@@ -200,7 +200,8 @@ mod tests {
         assert!(shell(root, "exit 3", None).is_err());
         assert!(shell(root, "false; true", None).is_err(), "a failure in the middle fails the script");
         assert!(shell(root, "exit 3", Some(&mut Vec::new())).is_err());
-        let (mut printed, mut summaries) = (Vec::new(), Vec::new());
+        let mut printed = Vec::new();
+        let mut summaries = Vec::new();
         tee_test_results(&b"one\ntest result: ok. 3 passed\ntwo"[..], &mut printed, &mut summaries)
             .expect("copy the output");
         assert_eq!(printed, b"one\ntest result: ok. 3 passed\ntwo");

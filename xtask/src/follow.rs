@@ -29,7 +29,8 @@ fn with_prerequisites(page: &Path) -> Result<String> {
 }
 
 fn script(text: &str) -> String {
-    let (commands, cleanup) = (code_blocks(text, "sh"), code_blocks(text, "sh cleanup"));
+    let commands = code_blocks(text, "sh");
+    let cleanup = code_blocks(text, "sh cleanup");
     format!("cleanup() {{ set +e\n{cleanup}}}\ntrap cleanup EXIT\nset -eux\n{commands}")
 }
 

@@ -75,7 +75,8 @@ fn text(value: &Value) -> &str {
 /// The software bill of materials.
 fn sbom(crates: &[Value]) -> Value {
     let component = |own: &Value| {
-        let (name, version) = (text(&own["name"]), text(&own["version"]));
+        let name = text(&own["name"]);
+        let version = text(&own["version"]);
         let licenses = [json!({ "expression": text(&own["license"]).replace('/', " OR ") })];
         json!({ "type": "library", "name": name, "version": version, "purl": format!("pkg:cargo/{name}@{version}"), "licenses": licenses })
     };
@@ -121,7 +122,8 @@ fn copyright(root: &Path, crates: &[Value]) -> Result<String> {
 
 pub(crate) fn run(root: &Path) -> Result<()> {
     shell(root, "cargo build --release --locked; rm -rf target/package; mkdir target/package", None)?;
-    let (crates, out) = (linked_crates(root)?, root.join("target/package"));
+    let crates = linked_crates(root)?;
+    let out = root.join("target/package");
     std::fs::write(out.join("sbom.cdx.json"), serde_json::to_vec_pretty(&sbom(&crates))?)?;
     std::fs::write(out.join("copyright"), copyright(root, &crates)?)?;
     shell(root, &format!("version={}{SCRIPT}", env!("CARGO_PKG_VERSION")), None)

@@ -24,7 +24,8 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     // Progress goes to standard error, and the summary to standard output.
     let (reader, writer) = std::io::pipe()?;
     let demo = cargo(&["run", "--quiet", "--release", "--", "demo"]).stdout(writer.try_clone()?).stderr(writer).spawn();
-    let (mut demo, start) = (demo.context("cannot run cargo")?, Instant::now());
+    let mut demo = demo.context("cannot run cargo")?;
+    let start = Instant::now();
     let mut lines = vec![(Duration::ZERO, "$ cargo run --release -- demo".to_owned())];
     for line in BufReader::new(reader).lines() {
         let line = line.context("cannot read the demo's output")?;
@@ -39,7 +40,8 @@ pub(crate) fn run(root: &Path) -> Result<()> {
 /// Draws the lines. A viewer that does not animate shows all of them.
 fn render(lines: &[(Duration, String)]) -> String {
     let columns = lines.iter().map(|(_, line)| line.chars().count()).max().unwrap_or(0);
-    let (width, height) = ((columns + 4) * CELL_WIDTH, (lines.len() + 2) * CELL_HEIGHT);
+    let width = (columns + 4) * CELL_WIDTH;
+    let height = (lines.len() + 2) * CELL_HEIGHT;
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\" width=\"{width}\">\n\
          <style>text {{ font: 13px monospace; fill: #e6edf3; white-space: pre; animation: hide 0s step-end }}\n\
@@ -47,7 +49,9 @@ fn render(lines: &[(Duration, String)]) -> String {
          <rect width=\"100%\" height=\"100%\" rx=\"8\" fill=\"#161b22\"/>\n"
     );
     for (row, (time, line)) in lines.iter().enumerate() {
-        let (x, y, seconds) = (2 * CELL_WIDTH, (row + 2) * CELL_HEIGHT - 4, time.as_secs_f32());
+        let x = 2 * CELL_WIDTH;
+        let y = (row + 2) * CELL_HEIGHT - 4;
+        let seconds = time.as_secs_f32();
         let text = line.replace('&', "&amp;").replace('<', "&lt;");
         svg += &format!("<text x=\"{x}\" y=\"{y}\" style=\"animation-duration: {seconds:.1}s\">{text}</text>\n");
     }

@@ -131,7 +131,8 @@ mod tests {
     #[test]
     fn failed_step_is_recorded_and_later_steps_run() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
-        let (root, results) = (directory.path(), directory.path().join("results.json"));
+        let root = directory.path();
+        let results = directory.path().join("results.json");
         let steps = [("first", "false; true"), ("second", "test $SEED = 7")];
         let error = run_steps(root, &steps, 7, "abc", &results).expect_err("the first step fails");
         assert_eq!(error.to_string(), "soak: failed steps: first");

@@ -60,7 +60,8 @@ impl CaseGenerator<'_> {
         let vpn: [u64; 4] = core::array::from_fn(|_| self.random.next() & 0x1ff);
         let [leaf, middle, upper, top] = vpn;
         // Use a high address, where an untranslated access hits no memory.
-        let (leaf, upper) = (leaf & !15, upper | 0x40);
+        let leaf = leaf & !15;
+        let upper = upper | 0x40;
         // Sign-extend to a canonical address.
         let (address, bits) = if sv48 { (top << 39 | upper << 30, 48) } else { (upper << 30, 39) };
         let address = address | middle << 21 | leaf << 12;
@@ -84,7 +85,8 @@ impl CaseGenerator<'_> {
         // Identity-map the harness for the supervisor and the code for the starting mode.
         self.set_pte(ROOT39, 2, table_pte(&self.case, RAM_MIDDLE));
         let case_base = self.case.base;
-        let (case_middle, case_leaf) = (case_base >> 21 & 0x1ff, case_base >> 12 & 0x1ff);
+        let case_middle = case_base >> 21 & 0x1ff;
+        let case_leaf = case_base >> 12 & 0x1ff;
         self.set_pte(RAM_MIDDLE, 0, table_pte(&self.case, HARNESS_LEAVES));
         self.set_pte(HARNESS_LEAVES, 0, SUPERVISOR_HANDLER >> 12 << 10 | V | R | X | A);
         let leaves = if case_middle == 0 { HARNESS_LEAVES } else { CASE_LEAVES };

@@ -88,7 +88,9 @@ fn run_group(workspace: &WorkspaceCopy, (mutants, checkers): &Group, names: &[&s
                 }
                 other => bail!("{} failed on mutant {} ({other:?}):\n{output}", checker.name, mutant.name),
             };
-            let (name, rule, seconds) = (mutant.name, mutant.rule, start.elapsed().as_secs());
+            let name = mutant.name;
+            let rule = mutant.rule;
+            let seconds = start.elapsed().as_secs();
             println!("| `{name}` | {rule} | {} | {detection} | {seconds} |", checker.name);
         }
         fs::write(&path, original)?;

@@ -109,7 +109,9 @@ mod tests {
             kind: kind.map(Into::into),
         };
         let dependencies = names.iter().map(dependency).collect();
-        Metadata { packages: vec![Package { name: "pollux-codec".into(), manifest_path: Default::default(), dependencies }] }
+        Metadata {
+            packages: vec![Package { name: "pollux-codec".into(), manifest_path: Default::default(), dependencies }],
+        }
     }
 
     fn source(text: &str) -> Source {

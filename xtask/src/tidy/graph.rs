@@ -153,7 +153,13 @@ mod tests {
 
     fn metadata(from: &str, to: &str, kind: Option<&str>) -> Metadata {
         let dependency = Dependency { name: to.into(), source: None, kind: kind.map(Into::into) };
-        Metadata { packages: vec![Package { name: from.into(), manifest_path: PathBuf::new(), dependencies: vec![dependency] }] }
+        Metadata {
+            packages: vec![Package {
+                name: from.into(),
+                manifest_path: PathBuf::new(),
+                dependencies: vec![dependency],
+            }],
+        }
     }
 
     const PAGE: &str = "text\n```edges\nreplica -> machine\nmachine ->\n```\nmore";

@@ -70,7 +70,8 @@ impl NamedValues {
             syn::Expr::Cast(inner) => self.eval(&inner.expr),
             syn::Expr::Path(path) => self.0.get(&path.path.segments.last()?.ident.to_string()).copied(),
             syn::Expr::Binary(binary) => {
-                let (left, right) = (self.eval(&binary.left)?, self.eval(&binary.right)?);
+                let left = self.eval(&binary.left)?;
+                let right = self.eval(&binary.right)?;
                 match binary.op {
                     syn::BinOp::Mul(_) => left.checked_mul(right),
                     syn::BinOp::Add(_) => left.checked_add(right),

@@ -69,7 +69,8 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     problems.extend(lines::check(pages()));
     problems.extend(tables::check(&tree, &sources));
     problems.extend(wire::check(&sources, tree.text("docs/internals/wire.md").unwrap_or_default()));
-    let (manifest, table) = (tree.text("Cargo.toml"), tree.text("docs/internals/dependencies.md"));
+    let manifest = tree.text("Cargo.toml");
+    let table = tree.text("docs/internals/dependencies.md");
     problems.extend(deps::check(&metadata, &sources, manifest.unwrap_or_default(), table.unwrap_or_default())?);
     if problems.is_empty() {
         println!("tidy: {} files, {} of them Rust: all good", tree.len(), sources.len());

@@ -125,7 +125,8 @@ mod tests {
     #[test]
     fn cycle_is_found_at_every_level() {
         assert_eq!(problems(&[("a.rs", "use crate::b::B;"), ("b.rs", "mod tests { use crate::a::A; }")]), "");
-        let through_a_submodule = [("a.rs", "use crate::{b, c};"), ("b.rs", ""), ("b/x.rs", "fn f() { crate::a::g() }")];
+        let through_a_submodule =
+            [("a.rs", "use crate::{b, c};"), ("b.rs", ""), ("b/x.rs", "fn f() { crate::a::g() }")];
         assert!(problems(&through_a_submodule).contains("a -> b -> a"));
         let siblings = [("a.rs", ""), ("a/x.rs", "use super::y::Y;"), ("a/y.rs", "use crate::a::x::X;")];
         assert!(problems(&siblings).contains("a::x -> a::y -> a::x"));

@@ -13,7 +13,8 @@ pub(crate) fn check(sources: &[Source]) -> Problems {
         let mut finder = TupleFinder::default();
         finder.visit_file(&source.file);
         for line in finder.lines {
-            problems.push(format!("{}:{line}: a tuple joins unrelated values; write one statement for each", source.path));
+            problems
+                .push(format!("{}:{line}: a tuple joins unrelated values; write one statement for each", source.path));
         }
     }
     problems

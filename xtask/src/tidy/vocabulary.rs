@@ -38,7 +38,8 @@ pub(crate) fn check(tree: &Tree) -> Result<Problems> {
 
 /// The lower-case words of a line, with identifiers split into their parts.
 fn words(line: &str) -> Vec<String> {
-    let (mut words, mut previous) = (Vec::<String>::new(), ' ');
+    let mut words = Vec::<String>::new();
+    let mut previous = ' ';
     for letter in line.replace("\\n", " ").chars() {
         let continues = previous.is_ascii_uppercase() || previous.is_ascii_lowercase() && letter.is_ascii_lowercase();
         match words.last_mut() {

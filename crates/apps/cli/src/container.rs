@@ -110,7 +110,8 @@ pub fn find_or_pull(store: &ImageStore, text: &str, policy: PullPolicy) -> Resul
         (None, PullPolicy::Never) => Err(RegistryError::NotStored),
         _ => {
             let name: ImageName = text.parse()?;
-            let (settings, mut progress) = (RegistrySettings::from_env()?, ProgressDisplay::default());
+            let settings = RegistrySettings::from_env()?;
+            let mut progress = ProgressDisplay::default();
             let result = store.pull(&name, &settings, &mut progress);
             progress.finish();
             result
@@ -168,7 +169,8 @@ impl ContainerArgs {
         for target in &config.volumes {
             let volume = Volume { source: Default::default(), target: format!("/{target}"), size };
             let volume = Volume { target: volume.mount_point(), ..volume };
-            let (path, shown) = (Path::new(&volume.target), sanitize(&volume.target));
+            let path = Path::new(&volume.target);
+            let shown = sanitize(&volume.target);
             let mut mounts: Vec<_> = native.volumes.iter().map(Volume::mount_point).collect();
             mounts.extend(Volume::RESERVED_MOUNTS.map(Into::into));
             mounts.extend(native.secrets.first().map(|_| Secret::DIRECTORY.into()));

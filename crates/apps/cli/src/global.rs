@@ -123,7 +123,8 @@ impl GlobalArgs {
             self.find_config()?
         };
         let Some(config) = config else { return Ok(SnapshotOptions::loopback()) };
-        let (listen, policy) = (config.address.parse::<SocketAddr>()?.ip(), self.host_state_dir().auth_policy());
+        let listen = config.address.parse::<SocketAddr>()?.ip();
+        let policy = self.host_state_dir().auth_policy();
         Ok(SnapshotOptions { listen, policy, bandwidth: None })
     }
 

@@ -188,7 +188,9 @@ fn metrics_page_is_up_to_date() {
 #[cfg(target_arch = "x86_64")]
 fn syscalls_page_is_current() {
     use pollux_libos::{SYSCALLS, Support};
-    let (mut full, mut partial, mut refused) = (Vec::new(), String::new(), String::new());
+    let mut full = Vec::new();
+    let mut partial = String::new();
+    let mut refused = String::new();
     let mut syscalls = SYSCALLS.to_vec();
     syscalls.sort_by_key(|syscall| syscall.name());
     for syscall in syscalls {

@@ -274,7 +274,8 @@ impl SpecArgs {
             |error: SpecError| file.as_ref().map_or_else(|| error.clone().into(), |file| file.locate(error.clone()));
         self.choose_root(&mut spec.machine, file.is_some()).map_err(locate)?;
         // The image's settings are defaults, so they go before the flags. Its volumes and ports are additions.
-        let (container, has_daemon) = (self.container, target == Target::Daemon);
+        let container = self.container;
+        let has_daemon = target == Target::Daemon;
         override_key(&mut spec.stop_signal, self.lifecycle.stop_signal.take());
         let image = container.resolve(&mut spec, has_daemon)?;
         self.apply(&mut spec).map_err(locate)?;
@@ -307,7 +308,8 @@ impl SpecArgs {
             (_, Some(_), _) if is_vm => return conflict("it excludes the flags of VMs, such as --cpus and --kernel"),
             (_, Some(_), Some(_)) => return conflict("it excludes `rootfs`"),
             (Machine::Native(native), Some(image), None) => {
-                (native.image, native.rootfs) = (Some(image.to_string_lossy().into_owned()), None);
+                native.image = Some(image.to_string_lossy().into_owned());
+                native.rootfs = None;
             }
             (Machine::Native(native), None, Some(_)) => native.image = None,
             (Machine::Native(Native { image: Some(_), rootfs: Some(_), .. }), None, None) if is_from_file => {
@@ -340,7 +342,8 @@ impl SpecArgs {
         override_key(&mut spec.rng_seed, self.rng_seed);
         self.lifecycle.apply(spec);
         self.history.apply(&mut spec.history)?;
-        let (has_native, has_vm) = (self.native != NativeArgs::default(), self.vm != VmArgs::default());
+        let has_native = self.native != NativeArgs::default();
+        let has_vm = self.vm != VmArgs::default();
         if has_vm && spec.machine == Machine::default() {
             spec.machine = if self.vm.kvm { Machine::Kvm } else { Machine::Riscv }(VmSpec::default());
             if spec.protection.strategy == StrategyKind::default() {
@@ -433,7 +436,9 @@ impl LifecycleArgs {
         let health: &mut HealthCheck = spec.health.get_or_insert_default();
         if health_cmd.is_some() || health_tcp.is_some() || health_http.is_some() {
             health.command = health_cmd.map_or_else(Vec::new, |script| vec!["/bin/sh".into(), "-c".into(), script]);
-            (health.tcp, health.http, health.disable) = (health_tcp, health_http, false);
+            health.tcp = health_tcp;
+            health.http = health_http;
+            health.disable = false;
         }
         override_key(&mut health.interval, other_flags.health_interval);
         override_key(&mut health.timeout, other_flags.health_timeout);

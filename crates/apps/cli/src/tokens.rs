@@ -76,7 +76,8 @@ impl TokenArgs {
             return Ok(());
         }
         let addresses = Policy::reachable_addresses(listen_address).context("cannot list this host's addresses")?;
-        let (joiner, valid) = (Role::Host, Invitation::DEFAULT_VALIDITY);
+        let joiner = Role::Host;
+        let valid = Invitation::DEFAULT_VALIDITY;
         let invitation =
             Invitation { name: None, joiner_role: joiner, issuer_role: server_role, addresses, validity: valid };
         let tokens: Result<Vec<_>, _> = (0..count).map(|_| trust.invite(&invitation)).collect();
@@ -109,7 +110,9 @@ fn resolve_address(text: &str, role: Role, policy: &Policy) -> Result<String> {
     if !Token::looks_like_token(text) {
         return Ok(text.into());
     }
-    let (token, trust, started): (Token, _, _) = (text.parse()?, policy.trust(), Instant::now());
+    let token: Token = text.parse()?;
+    let trust = policy.trust();
+    let started = Instant::now();
     let message = format!("cannot use the token: {} is a {}, not a {role}", token.name, token.role);
     ensure!(token.role == role, invalid_argument(message, &format!("use a token that the {role} has printed")));
     loop {

@@ -116,7 +116,8 @@ fn mismatched_replicas_report_the_cause_on_both_hosts() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let _primary = HostConfig::default().start_unprotected_primary(dir, "vm", &TINY_VM);
-    let (disk, program) = (blank_disk(dir, "b.img", 1 << 20), ["--", "/bin/true"]);
+    let disk = blank_disk(dir, "b.img", 1 << 20);
+    let program = ["--", "/bin/true"];
     let cases = [
         ("name", [&TINY_VM[..], &["--name", "other"]].concat(), "this backup is for other"),
         ("disks", [&TINY_VM[..], &["--disk", &disk]].concat(), "disk"),
@@ -171,7 +172,10 @@ fn wrong_path_argument_overwrites_no_file() {
     fs::write(dir_path.join("notes"), "precious\n").unwrap();
     let names = ["kernel", "disk", "vm.toml", "notes"];
     let before = names.map(|name| fs::read(dir_path.join(name)).unwrap());
-    let (kernel, disk, toml, notes) = (path_of("kernel"), path_of("disk"), path_of("vm.toml"), path_of("notes"));
+    let kernel = path_of("kernel");
+    let disk = path_of("disk");
+    let toml = path_of("vm.toml");
+    let notes = path_of("notes");
     let vm = ["--kernel", &kernel, "--disk", &disk];
     for write_file in [&kernel, &disk, &toml] {
         let console = format!("file={write_file}");
@@ -231,7 +235,8 @@ fn status_lists_a_hung_replica_without_blocking() {
         eventually("the VM is running", || status(dir_path, name).ok().filter(|s| s.role == Role::Unprotected));
         process
     };
-    let (hung, other) = (start("hung"), start("other"));
+    let hung = start("hung");
+    let other = start("other");
     assert!(!other.log().contains('\u{1b}'), "the log file has colour codes: {}", other.log());
     hung.signal(Signal::STOP);
     let start = std::time::Instant::now();

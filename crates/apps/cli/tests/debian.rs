@@ -280,7 +280,8 @@ fn check_failovers(image: &pollux_image::Image, recorded: &Path, snapshot: &str,
             disk
         });
         let flags = strings(&["--snapshot", snapshot, "--memory", "512M", "--append", &image.command_line]);
-        let (mut primary_flags, mut backup_flags) = (vec![], vec![]);
+        let mut primary_flags = vec![];
+        let mut backup_flags = vec![];
         let engines = (round % 3).checked_sub(1).map(|index| MIXED_ENGINES[index as usize]);
         if let Some([primary, backup]) = engines.filter(|_| cfg!(target_arch = "x86_64")) {
             primary_flags.extend(strings(&["--engine", primary]));
@@ -316,7 +317,8 @@ fn check_failovers(image: &pollux_image::Image, recorded: &Path, snapshot: &str,
 fn write_during_failover(pair: &mut Pair, client: &mut BufReader<TcpStream>, kill_after: Duration) -> usize {
     const WRITES_AFTER_KILL: usize = 10;
     let start = Instant::now();
-    let (mut written, mut killed_at) = (0, None);
+    let mut written = 0;
+    let mut killed_at = None;
     while start.elapsed() < kill_after + Duration::from_millis(500)
         || killed_at.is_none_or(|at| written < at + WRITES_AFTER_KILL)
     {
@@ -368,7 +370,9 @@ fn cloud_disk(image: &pollux_image::Image, dir: &Path) -> PathBuf {
     let entry = |name: &str, mode: u32, content: &[u8]| {
         let fields = [1, mode, 0, 0, 1, 0, content.len() as u32, 0, 0, 0, 0, name.len() as u32 + 1, 0];
         let mut bytes = b"070701".to_vec();
-        fields.iter().for_each(|field| bytes.extend(format!("{field:08x}").bytes()));
+        for field in fields.iter() {
+            bytes.extend(format!("{field:08x}").bytes());
+        }
         bytes.extend([name.as_bytes(), &[0]].concat());
         bytes.resize(bytes.len().next_multiple_of(4), 0);
         bytes.extend(content);
@@ -415,7 +419,9 @@ fn cloud_disk(image: &pollux_image::Image, dir: &Path) -> PathBuf {
         boot[at + 12..at + 16].copy_from_slice(&(sectors as u32).to_le_bytes());
     }
     file.write_all_at(&boot, 0).unwrap();
-    let (mut from, mut buffer, mut at) = (fs::File::open(&root).unwrap(), vec![0; MIB as usize], START);
+    let mut from = fs::File::open(&root).unwrap();
+    let mut buffer = vec![0; MIB as usize];
+    let mut at = START;
     while let Ok(n @ 1..) = from.read(&mut buffer) {
         // Keep the image sparse.
         if buffer[..n].iter().any(|byte| *byte != 0) {

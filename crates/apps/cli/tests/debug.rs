@@ -74,8 +74,11 @@ fn gdb_watchpoints_work_forwards_and_backwards() {
             output.iter().find_map(|line| line.strip_prefix(prefix)).unwrap_or_else(|| panic!("{prefix}: {text}"));
         line.split_whitespace().map(str::to_owned).collect()
     };
-    let (first, second) = (fields("first "), fields("second "));
-    let (before, after, again) = (fields("before "), fields("behind "), fields("again "));
+    let first = fields("first ");
+    let second = fields("second ");
+    let before = fields("before ");
+    let after = fields("behind ");
+    let again = fields("again ");
     assert_ne!(first[1], second[1], "the word has changed: {text}");
     assert_eq!(before[1], first[1], "the value before the second write: {text}");
     assert_eq!(after, second, "one step executes the write: {text}");

@@ -21,7 +21,8 @@ fn under_load(service: std::net::SocketAddr, test: impl FnOnce(&dyn Fn(u64))) {
             self.0.store(true, SeqCst);
         }
     }
-    let (is_done, writes) = (&AtomicBool::new(false), &AtomicU64::new(0));
+    let is_done = &AtomicBool::new(false);
+    let writes = &AtomicU64::new(0);
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(is_done);
         for id in 1..=4 {

@@ -44,7 +44,8 @@ int main(int count, char **words)
 
 /// Creates a root file system that contains the test program.
 pub fn root(dir: &Path) -> PathBuf {
-    let (source, root) = (dir.join("tool.c"), dir.join("root"));
+    let source = dir.join("tool.c");
+    let root = dir.join("root");
     std::fs::create_dir_all(root.join("work")).unwrap();
     std::fs::write(&source, TOOL).unwrap();
     let mut cc = Command::new("cc");

@@ -144,7 +144,8 @@ fn takeover_waits_while_the_store_is_unreachable() {
     let mut client = pair.client();
     client.run_load(ms(50)).expect("responses are consistent");
     // A process keeps the directory open even if it is moved, so the test hides the marker file instead.
-    let (store, hidden_path) = (pair.dir.join("store/pollux-arbiter"), pair.dir.join("store/away"));
+    let store = pair.dir.join("store/pollux-arbiter");
+    let hidden_path = pair.dir.join("store/away");
     std::fs::rename(&store, &hidden_path).expect("hide the store's marker file");
     pair.primary.kill();
     wait_for_role(&pair.dir, "backup", Role::Claiming);
@@ -255,7 +256,8 @@ mod partition {
             pollux_testing::require!(root, "ip");
             static NEXT_ID: AtomicU32 = AtomicU32::new(0);
             let name = format!("px{}x{}", std::process::id(), NEXT_ID.fetch_add(1, Ordering::Relaxed));
-            let (a, b) = (format!("{name}a"), format!("{name}b"));
+            let a = format!("{name}a");
+            let b = format!("{name}b");
             let ip = |args: &str| Command::new("ip").args(args.split(' ')).output().is_ok_and(|o| o.status.success());
             let created = ip(&format!("netns add {a}"))
                 && ip(&format!("netns add {b}"))
@@ -365,7 +367,8 @@ mod mount {
     fn unmounted_store_causes_no_split_brain() {
         pollux_testing::require!(root, "unshare", "nsenter");
         let temp = tempfile::tempdir().expect("create a temporary directory");
-        let (storage, mount_point) = (store(temp.path()), temp.path().join("mounted"));
+        let storage = store(temp.path());
+        let mount_point = temp.path().join("mounted");
         std::fs::create_dir(&mount_point).unwrap();
         let at = mount_point.display().to_string();
         let host =

@@ -30,7 +30,8 @@ fn check_attack(attack: &str) {
     let mut flags = strings(&["--kernel", HOSTILE, "--memory", "64M", "--cpus", "2"]);
     flags.extend(strings(&["--append", attack, "--digest-interval", "200ms"]));
     let mut pair = Pair::start(&PairOptions { flags, ..PairOptions::default() });
-    let (start, mut peak) = (Instant::now(), [0; 2]);
+    let start = Instant::now();
+    let mut peak = [0; 2];
     while start.elapsed() < Duration::from_secs(seconds) {
         for (peak, process) in peak.iter_mut().zip([&mut pair.primary, &mut pair.backup]) {
             let Some(kib) = resident_kib(process) else {
@@ -59,15 +60,21 @@ fn check_attack(attack: &str) {
 
 #[test]
 fn pair_withstands_device_resets_under_load() {
-    let _ = ["writes", "reads", "flushes", "entropy"].map(check_attack);
+    for attack in ["writes", "reads", "flushes", "entropy"] {
+        check_attack(attack);
+    }
 }
 
 #[test]
 fn pair_withstands_floods_and_invalid_descriptors() {
-    let _ = ["frames", "descriptors", "registers", "console"].map(check_attack);
+    for attack in ["frames", "descriptors", "registers", "console"] {
+        check_attack(attack);
+    }
 }
 
 #[test]
 fn pair_withstands_attacks_on_the_jit() {
-    let _ = ["code", "spaces", "firmware", "memory"].map(check_attack);
+    for attack in ["code", "spaces", "firmware", "memory"] {
+        check_attack(attack);
+    }
 }

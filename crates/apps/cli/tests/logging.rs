@@ -63,7 +63,8 @@ fn foreground_program_prints_only_its_own_output() {
 #[test]
 fn foreground_vm_prints_no_log_line() {
     let dir = tempfile::tempdir().expect("create a directory");
-    let (dir, log) = (dir.path(), path_in(dir.path(), "stderr"));
+    let log = path_in(dir.path(), "stderr");
+    let dir = dir.path();
     let mut run = command(dir);
     run.env_remove("POLLUX_LOG").args(["run", "--name", "vm", "--console", "none"]).args(TINY_VM);
     let child = run.stderr(File::create(&log).expect("create the log")).spawn().expect("start pollux");

@@ -103,10 +103,9 @@ impl GuestOutput {
         assert!(modules.as_array().expect("the value is an array").iter().any(|module| users(module) > 0), "{modules}");
         let mounts = fields(&observe_view(&["mounts"]), &["device", "path", "kind", "options"]);
         assert_eq!(mounts.len(), self.mounts.len());
-        mounts
-            .iter()
-            .zip(&self.mounts)
-            .for_each(|(observed, output)| assert!(output.starts_with(observed), "{observed}\n{output}"));
+        for (observed, output) in mounts.iter().zip(&self.mounts) {
+            assert!(output.starts_with(observed), "{observed}\n{output}");
+        }
         let sockets = observe_view(&["sockets"]);
         let listening = fields(&sockets, &["state", "local"]).into_iter();
         let listening: Vec<String> = listening.filter_map(|line| Some(line.strip_prefix("LISTEN ")?.into())).collect();
@@ -147,7 +146,8 @@ fn observer_views_match_the_guest_tools() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
     let disk = fresh_disk(image, dir_path.join("disk.img"));
-    let (log, end) = (dir_path.join("log").display().to_string(), dir_path.join("end").display().to_string());
+    let log = dir_path.join("log").display().to_string();
+    let end = dir_path.join("end").display().to_string();
     let args = [strings(&["--log", &log]), kernel_args(image, &disk)].concat();
     let mut vm = Vm::start(dir_path, &["debug", "record"], &args);
     let output = GuestOutput::collect(&mut vm);
@@ -241,7 +241,8 @@ fn check_symbols_and_core(dir: &Path, snapshot: &str) {
     };
     assert!(address("_stext") < address("do_exit") && address("do_exit") < address("_etext"));
     let banner = address("linux_banner");
-    let (start, end) = (format!("--start-address={banner:#x}"), format!("--stop-address={:#x}", banner + 16));
+    let start = format!("--start-address={banner:#x}");
+    let end = format!("--stop-address={:#x}", banner + 16);
     let dump = run("riscv64-linux-gnu-objdump", &["-s", &start, &end, &files[1].1]);
     assert!(dump.contains("Linux version"), "{dump}");
     let notes = run("riscv64-linux-gnu-readelf", &["--notes", &files[1].1]);
@@ -254,7 +255,8 @@ fn check_gdb_threads(dir: &Path, log: &str) {
     let (code, output) = pollux(dir, &["debug", "last-call", log, "do_exit", "--json"]);
     assert_eq!(code, Some(0), "{output}");
     let event: Value = serde_json::from_str(&output).expect("parse the JSON");
-    let (go, symbols) = (format!("monitor go {}", event["icount"]), dir.join("symbols"));
+    let go = format!("monitor go {}", event["icount"]);
+    let symbols = dir.join("symbols");
     let symbols = format!("symbol-file {}", symbols.display());
     let refresh = "maintenance flush register-cache";
     let output =
@@ -327,8 +329,8 @@ fn sessions_are_consistent_and_cannot_harm_the_vm() {
     let (_, error) = run_expect_err(&pair.dir, &["observe", "vm", "ps"]);
     assert!(error.message.contains("no CPU has paging enabled"), "{error}");
     assert_eq!(run_expect_err(&pair.dir, &["observe", "vm", "ps", "--at", "1"]).1.code, ErrorCode::Unsupported);
-    let (primary, backup) =
-        (pair.primary_status().expect("query the status"), pair.backup_status().expect("query the status"));
+    let primary = pair.primary_status().expect("query the status");
+    let backup = pair.backup_status().expect("query the status");
     assert_eq!((primary.role, backup.role), (Role::Primary, Role::Backup));
 }
 

@@ -132,7 +132,8 @@ fn native_flags(dir: &Path) -> Vec<String> {
 #[test]
 fn native_tasks_run_on_the_backup_and_after_a_failover() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    let (dir, flags) = (temp.path(), native_flags(temp.path()));
+    let dir = temp.path();
+    let flags = native_flags(temp.path());
     let primary = HostConfig::default().start_unprotected_primary(dir, "vm", &flags);
     let backup = start_synced_backup(dir, "vm", "backup", &flags);
     let shell = |instance, script| run_ok(dir, &["exec", instance, "/bin/sh", "-c", script]);
@@ -168,8 +169,10 @@ fn native_tasks_run_on_the_backup_and_after_a_failover() {
 #[test]
 fn native_tasks_run_beside_a_computation_and_are_replayed() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    let (dir, log) = (temp.path(), path_in(temp.path(), "orbit.rec"));
-    let (spec, script) = (&native_flags(dir)[0], "while :; do :; done & /check instants && kill $! && /check");
+    let dir = temp.path();
+    let log = path_in(temp.path(), "orbit.rec");
+    let spec = &native_flags(dir)[0];
+    let script = "while :; do :; done & /check instants && kill $! && /check";
     run_ok(dir, &["debug", "record", spec, "--orbit", "--log", &log, "--", "/bin/sh", "-c", script]);
     assert!(pollux(dir, &["debug", "replay", &log]).1.contains(SUCCESS_LINE));
     assert!(pollux(dir, &["run", spec, "--", "/check"]).1.contains("no port for tasks"));

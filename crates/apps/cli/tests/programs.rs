@@ -59,7 +59,8 @@ fn replay_process(dir: &Path, extra_flags: &[&str]) -> (String, u64) {
 fn check_snapshots(dir: &Path) {
     let expected = replay_process(dir, &[]);
     for part in [1, 2, 3] {
-        let (until, snapshot) = (expected.1 * part / 4, dir.join("snapshot").display().to_string());
+        let until = expected.1 * part / 4;
+        let snapshot = dir.join("snapshot").display().to_string();
         let (_, reached_step) = replay_process(dir, &["--until", &until.to_string(), "--snapshot", &snapshot]);
         assert_eq!(reached_step, until, "the replay stops exactly at --until");
         assert_eq!(replay_process(dir, &["--from", &snapshot]), expected, "from step {reached_step}");
@@ -158,9 +159,11 @@ fn snapshot_covers_threads_sockets_timers_and_mappings() {
 #[test]
 fn long_run_replays_with_equal_digests() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    let (dir, calls) = (temp.path(), env_number("POLLUX_SOAK", 200_000));
+    let dir = temp.path();
+    let calls = env_number("POLLUX_SOAK", 200_000);
     let program = compile_guest_program(dir, "soak");
-    let (log, digest_steps) = (dir.join("rec"), calls.isqrt() * 3);
+    let log = dir.join("rec");
+    let digest_steps = calls.isqrt() * 3;
     let extra_flags = [name_flags(dir, "vm"), strings(&["--digest-steps", &digest_steps.to_string()])].concat();
     let args = command_line(Some(&log), &extra_flags, &program, &[&calls.to_string()]);
     let mut recorded = spawn(dir, "vm", &[], &args);
@@ -296,7 +299,8 @@ fn server_beside_a_busy_loop_survives_two_failovers_with_checkpoints() {
 }
 
 pub fn compile_with_libc(dir: &Path, name: &str, text: &str) -> PathBuf {
-    let (source, program) = (dir.join(format!("{name}.c")), dir.join(name));
+    let source = dir.join(format!("{name}.c"));
+    let program = dir.join(name);
     std::fs::write(&source, text).expect("write the program");
     let status = Command::new("cc").arg("-o").arg(&program).arg(source).status().expect("run cc");
     assert!(status.success(), "cannot compile {name}");
@@ -333,7 +337,8 @@ fn backup_with_different_output_leaves() {
 #[test]
 fn replay_with_different_output_fails() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    let (dir, log) = (temp.path(), path_in(temp.path(), "recording"));
+    let dir = temp.path();
+    let log = path_in(temp.path(), "recording");
     let program = compile_with_libc(dir, "random", UNTRAPPED_RDRAND).display().to_string();
     let console = format!("--console=file={}", path_in(dir, "console"));
     let args = strings(&["debug", "record", "--log", &log, &console, "--", &program]);
@@ -372,11 +377,13 @@ fn wall_clock_follows_the_host_across_a_failover() {
     wait_paired(dir);
     let check_clock = |mut stream: &std::net::TcpStream| -> std::io::Result<()> {
         let host_clock = || std::time::UNIX_EPOCH.elapsed().expect("the year is after 1970");
-        let (before, mut reply) = (host_clock(), [0; 16]);
+        let before = host_clock();
+        let mut reply = [0; 16];
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(b"?").and_then(|()| stream.read_exact(&mut reply))?;
         let fields = u128::from_le_bytes(reply);
-        let (guest, after) = (Duration::new(fields as u64, (fields >> 64) as u32), host_clock());
+        let guest = Duration::new(fields as u64, (fields >> 64) as u32);
+        let after = host_clock();
         assert!((before - TOLERANCE..after + TOLERANCE).contains(&guest), "{guest:?} is not in {before:?}..{after:?}");
         Ok(())
     };

@@ -43,7 +43,8 @@ fn check_repeated_failovers(rounds: u32, shared: bool, extra_flags: &[&str], che
         client.run_load(ms(100)).expect("responses are consistent");
         check(dir, &name);
         primary.kill();
-        (primary, name) = (backup, next);
+        primary = backup;
+        name = next;
         wait_for_role(dir, &name, Role::Unprotected);
         client.verify().expect("no acknowledged write is lost");
     }

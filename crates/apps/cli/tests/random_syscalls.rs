@@ -87,11 +87,14 @@ fn first_difference(in_pollux: &str, on_host: &str) -> Option<String> {
 fn compare_with_host(default_calls: u64) {
     let generator = Generator::compile();
     let probed = generator.run_on_host(&["features".into()]).parse().expect("the generator prints a number");
-    let (features, first_seed) = (env_number("POLLUX_CALL_FEATURES", probed), env_number("POLLUX_CALL_SEED", 1));
-    let (mut equal, mut differences) = (0, Vec::new());
+    let features = env_number("POLLUX_CALL_FEATURES", probed);
+    let first_seed = env_number("POLLUX_CALL_SEED", 1);
+    let mut equal = 0;
+    let mut differences = Vec::new();
     for seed in (first_seed..).take(env_number("POLLUX_CALLS", default_calls).div_ceil(CALLS_PER_SEED) as usize) {
         let args = arguments(seed, features);
-        let (in_pollux, on_host) = (generator.run_in_pollux(&args), generator.run_on_host(&args));
+        let in_pollux = generator.run_in_pollux(&args);
+        let on_host = generator.run_on_host(&args);
         match first_difference(&in_pollux, &on_host) {
             None => equal += calls_in(&on_host).count(),
             Some(difference) => differences.push(format!("POLLUX_CALL_SEED={seed}: {difference}")),

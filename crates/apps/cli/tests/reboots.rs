@@ -42,7 +42,9 @@ fn pair_stays_protected_through_300_reboots() {
     // The backup counts the reboots that it replays.
     wait_for_reboots(&pair, "backup", WARMUP_REBOOTS);
     let before = [resource_usage(&pair.primary), resource_usage(&pair.backup)];
-    (WARMUP_REBOOTS..=REBOOTS).step_by(50).for_each(|n| wait_for_reboots(&pair, "backup", n));
+    for n in (WARMUP_REBOOTS..=REBOOTS).step_by(50) {
+        wait_for_reboots(&pair, "backup", n);
+    }
     assert_no_growth(&pair.primary, before[0]);
     assert_no_growth(&pair.backup, before[1]);
     let status = [pair.primary_status(), pair.backup_status()].map(|s| s.expect("query the status"));

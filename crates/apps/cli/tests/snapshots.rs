@@ -38,11 +38,13 @@ fn snapshot_of_a_running_vm_has_all_acknowledged_writes() {
     let backup_image = tempfile::NamedTempFile::new().expect("create a temporary file");
     let readonly = |path: &Path| strings(&["--disk", &format!("{},readonly", path.display())]);
     fs::copy(readonly_image.path(), backup_image.path()).unwrap();
-    let (primary_flags, backup_flags) = (readonly(readonly_image.path()), readonly(backup_image.path()));
+    let primary_flags = readonly(readonly_image.path());
+    let backup_flags = readonly(backup_image.path());
     let mut pair = Pair::start(&PairOptions { primary_flags, backup_flags, ..PairOptions::default() });
     let mut client = pair.client();
     client.run_load(ms(200)).expect("responses are consistent");
-    let (count_before, written) = (client.expected_count, client.written.clone());
+    let count_before = client.expected_count;
+    let written = client.written.clone();
     let copy = path_in(&pair.dir, "copy");
     std::thread::scope(|scope| {
         let snapshot = scope.spawn(|| run_ok(&pair.dir, &["snapshot", "create", "vm", &copy]));
@@ -168,10 +170,12 @@ fn restore_reaches_an_instant_after_the_snapshot() {
     let [copy, restored] = ["copy", "undone"].map(|name| path_in(&pair.dir, name));
     run_ok(&pair.dir, &["snapshot", "create", "vm", &copy]);
     run_load_until(recordings().len() + 2);
-    let (count_before, written) = (client.expected_count, client.written.clone());
+    let count_before = client.expected_count;
+    let written = client.written.clone();
     let machine = status_while_idle(&pair).machine;
     // The guest's own clock is years behind.
-    let (at, clock) = (machine.icount.to_string(), UNIX_EPOCH.elapsed().expect("read the clock").as_secs_f64());
+    let at = machine.icount.to_string();
+    let clock = UNIX_EPOCH.elapsed().expect("read the clock").as_secs_f64();
     client.run_load(ms(200)).expect("responses are consistent");
     stop(&mut pair);
 

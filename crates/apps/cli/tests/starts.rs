@@ -56,7 +56,9 @@ fn label_generation(disk: &str) -> Option<u64> {
 fn stale_image_of_a_dead_primary_is_rejected() {
     let mut pair = Pair::start(&PairOptions::default());
     let [stale, newest] = &pair.disks.clone().map(|disk| disk.display().to_string());
-    [stale, newest].iter().for_each(|disk| wait_for_label(disk, 1));
+    for disk in [stale, newest].iter() {
+        wait_for_label(disk, 1);
+    }
     pair.client();
     pair.primary.kill();
     wait_for_label(newest, 2);

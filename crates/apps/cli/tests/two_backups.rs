@@ -47,8 +47,8 @@ impl Group {
         let temp = tempfile::tempdir().expect("create a temporary directory");
         let program = compile_guest_program(temp.path(), "counter").display().to_string();
         let switch = Switch::start(temp.path(), &["7000"]);
-        let (address, flags) =
-            (switch.published[0], ["--volume", "IMAGE:/data,size=8M", "--", &program, "7000", "0", "/data/count"]);
+        let address = switch.published[0];
+        let flags = ["--volume", "IMAGE:/data,size=8M", "--", &program, "7000", "0", "/data/count"];
         (Self::start(temp, switch, &flags), Service::Native(CounterClient::connect(address)))
     }
 
@@ -93,7 +93,9 @@ impl Group {
         });
         self.backups.push(Member { name, process, address });
         self.wait_until_settled();
-        old.iter_mut().for_each(|old| old.process.expect_exit(0));
+        if let Some(old) = &mut old {
+            old.process.expect_exit(0);
+        }
     }
 
     fn protect(&mut self) {
@@ -193,7 +195,9 @@ fn check_double_kills((mut group, mut service): (Group, Service), rounds: u64) {
     }
     under_load(&mut service, || {
         group.protect();
-        group.backups.iter().for_each(|backup| backup.process.signal(Signal::KILL));
+        for backup in group.backups.iter() {
+            backup.process.signal(Signal::KILL);
+        }
         group.backups.clear();
         group.wait_until_settled();
     });
@@ -286,9 +290,13 @@ fn requests_apply_to_both_backups() {
         assert_eq!(group.verify_disks().as_ref(), Some(&backup.address));
     }
     group.request(ReplicaRequest::Unprotect);
-    group.backups.drain(..).for_each(|mut backup| backup.process.expect_exit(0));
+    for mut backup in group.backups.drain(..) {
+        backup.process.expect_exit(0);
+    }
     assert_eq!(group.wait_until_settled(), 2);
     under_load(&mut service, || group.protect());
     group.request(ReplicaRequest::Stop { timeout: pollux_api::Interval::millis(0) });
-    group.backups.iter_mut().chain([&mut group.primary]).for_each(|member| member.process.expect_exit(0));
+    for member in group.backups.iter_mut().chain([&mut group.primary]) {
+        member.process.expect_exit(0);
+    }
 }

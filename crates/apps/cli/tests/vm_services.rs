@@ -80,7 +80,8 @@ impl<'a> Guest<'a> {
             Some((_, listen)) => HostConfig::default().start_primary(dir, listen, &primary_flags),
             None => HostConfig::default().start_unprotected_primary(dir, "vm", &primary_flags),
         };
-        let (backup, ports) = (backup.map(|(process, _)| process), switch.published.clone());
+        let backup = backup.map(|(process, _)| process);
+        let ports = switch.published.clone();
         Self { built, primary, backup, _switch: switch, ports, dir: temp }
     }
 
@@ -384,7 +385,8 @@ fn check_counter_through_failover(service: &Service) {
             let response = session.increment(service.request);
             longest = longest.max(sent_at.elapsed());
             assert_eq!(response, last + 1, "{}: a response was lost or repeated", service.units);
-            (last, *count) = (response, *count + 1);
+            last = response;
+            *count += 1;
         }
     }
     println!(

@@ -110,7 +110,8 @@ fn gdb_finds_the_writers_of_kernel_and_user_memory() {
     vm.wait_for_shell();
     assert_eq!(vm.run_command("echo 2989 > /proc/sys/kernel/panic; install /dev/vdb /victim; /victim; echo $?"), ["1"]);
     assert_eq!(pollux(dir_path, &["observe", "vm", "symbols", &symbols]).0, Some(0));
-    let (kernel, program) = (format!("symbol-file {symbols}"), format!("symbol-file {victim}"));
+    let kernel = format!("symbol-file {symbols}");
+    let program = format!("symbol-file {victim}");
     let output = gdb_in(dir_path, "vm", &[&kernel, "print *(int *) &panic_timeout", "info threads"]).join("\n");
     assert!(output.contains("$1 = 2989") && output.contains("redis-server ("), "gdb reads the running guest: {output}");
     assert_eq!(pollux(dir_path, &["stop", "vm", "--force"]).0, Some(0));
@@ -127,7 +128,8 @@ fn gdb_finds_the_writers_of_kernel_and_user_memory() {
 #[test]
 fn paused_guest_stays_protected_and_loses_nothing() {
     let mut pair = Pair::start(&PairOptions::tiny(&["--stall-timeout", "3s"]));
-    let (dir, mut client) = (pair.dir.clone(), pair.client());
+    let dir = pair.dir.clone();
+    let mut client = pair.client();
     let pause = |instance| {
         wait_for(&dir, instance, "the guest is running", |status| !status.paused && status.role.is_primary());
         run_ok(&dir, &["vm", "pause", instance]);

@@ -31,7 +31,8 @@ fn start(wrapper: &[&str], dir: &Path, listen: &str) -> (Process, String) {
 }
 
 fn claim(generation: u64, holder: &str, predecessor: Option<&str>) -> Claim {
-    let (predecessor, secret) = (predecessor.map(Into::into), Secret([7; 32]));
+    let predecessor = predecessor.map(Into::into);
+    let secret = Secret([7; 32]);
     Claim { vm: "castor".into(), generation: Generation(generation), holder: holder.into(), predecessor, secret }
 }
 

@@ -101,7 +101,8 @@ impl Scope<'_> {
         native: &mut Native,
         labels: &mut BTreeMap<String, String>,
     ) -> Parsed<Vec<(PathBuf, PathBuf)>> {
-        let (mut copies, default_size) = (Vec::new(), self.default_volume_size(service)?);
+        let mut copies = Vec::new();
+        let default_size = self.default_volume_size(service)?;
         for node in service.get("volumes").map(Node::items).transpose()?.unwrap_or_default() {
             let Mount { source, target, is_read_only } =
                 if node.is_map() { self.long_mount(node) } else { self.short_mount(node) }?;
@@ -117,7 +118,8 @@ impl Scope<'_> {
                 Source::Host(path) if path.is_file() || is_read_only => {
                     path.metadata()
                         .map_err(|error| node.invalid(format!("{}: {error}", path.display()), "check the path"))?;
-                    let (from, to) = (path.display(), target.display());
+                    let from = path.display();
+                    let to = target.display();
                     self.notes.push(format!("{name}: {from} is not mounted, but copied to {to} by each `up`; the copy is writable until the next start"));
                     copies.push((path, target));
                     continue;
@@ -125,7 +127,8 @@ impl Scope<'_> {
                 _ if is_read_only => return Err(node.invalid("a volume cannot be read-only", "remove `ro`")),
                 Source::Host(path) => {
                     self.claim(path.display().to_string(), name, node)?;
-                    let (from, to) = (path.display(), target.display());
+                    let from = path.display();
+                    let to = target.display();
                     self.notes.push(match path.exists() {
                         true => format!("{name}: {from} is not mounted, but copied once into a new volume at {to}"),
                         false => format!("{name}: {from} does not exist, so {to} is a volume that starts empty"),

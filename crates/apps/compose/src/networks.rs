@@ -38,7 +38,9 @@ fn long_port(node: &Node) -> Parsed<String> {
     node.check_keys(|key| ["target", "published", "host_ip", "protocol", "mode"].contains(&key))?;
     node.require_default("mode", "ingress")?;
     let value = |key, default: &str| Ok(node.parse_key::<String>(key)?.unwrap_or_else(|| default.into()));
-    let (ip, published, protocol) = (value("host_ip", "0.0.0.0")?, value("published", "")?, value("protocol", "tcp")?);
+    let ip = value("host_ip", "0.0.0.0")?;
+    let published = value("published", "")?;
+    let protocol = value("protocol", "tcp")?;
     Ok(format!("{ip}:{published}:{}/{protocol}", node.require("target")?.text()?))
 }
 

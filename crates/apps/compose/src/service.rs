@@ -70,7 +70,8 @@ impl Scope<'_> {
 
     /// Returns the variables of `env_file`, overridden by those of `environment`.
     fn environment(&self, service: &Node) -> Parsed<Vec<String>> {
-        let (mut variables, outer) = (BTreeMap::new(), self.context.variables);
+        let mut variables = BTreeMap::new();
+        let outer = self.context.variables;
         for file in service.get("env_file").map_or(&[][..], Node::items_or_self) {
             if file.is_map() {
                 file.check_keys(|key| ["path", "required"].contains(&key))?;
@@ -119,7 +120,9 @@ fn validate(spec: &Spec) -> Result<(), SpecError> {
     if let Machine::Native(native) = &mut spec.machine {
         native.rootfs = Some("rootfs.tar".into());
     }
-    spec.health.iter_mut().filter(|health| !health.disable).for_each(|health| health.command.push("true".into()));
+    for health in spec.health.iter_mut().filter(|health| !health.disable) {
+        health.command.push("true".into());
+    }
     spec.validate_managed()
 }
 

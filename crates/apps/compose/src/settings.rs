@@ -22,7 +22,8 @@ pub(crate) fn apply(node: &Node, spec: &mut Spec) -> Parsed<()> {
     if let Machine::Native(native) = &mut spec.machine {
         native.cpu = node.get("cpu").map_or(Ok(native.cpu), |cpu| from_json(cpu, cpu.to_json()))?;
     }
-    let (ip, gateway) = (node.parse_key("ip")?, node.parse_key("gateway")?);
+    let ip = node.parse_key("ip")?;
+    let gateway = node.parse_key("gateway")?;
     if ip.is_some() || gateway.is_some() {
         let old = spec.nets.first().cloned().unwrap_or_default();
         let floating = Net { ip: ip.or(old.ip), gateway: gateway.or(old.gateway), ..old };

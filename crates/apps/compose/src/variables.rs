@@ -53,7 +53,8 @@ impl Variables {
                 (None, ("", _)) => ("$".into(), after.strip_prefix('$').unwrap_or(after)),
                 (None, (name, rest)) => (self.evaluate(name, unset, depth)?, rest),
             };
-            (result, text) = (result + before + &value, rest);
+            result = result + before + &value;
+            text = rest;
             if result.len() > MAX_VALUE_BYTES {
                 return Err("the value is larger than 1 MiB".into());
             }
@@ -87,7 +88,8 @@ impl Variables {
 
 /// Splits `text` after a string whose opening `quote` was just before it, and resolves the string's escapes.
 fn split_quoted(text: &str, quote: char) -> Option<(String, &str)> {
-    let (mut value, mut chars) = (String::new(), text.chars());
+    let mut value = String::new();
+    let mut chars = text.chars();
     loop {
         match (chars.next()?, quote) {
             (c, _) if c == quote => return Some((value, chars.as_str())),
@@ -108,8 +110,9 @@ fn split_quoted(text: &str, quote: char) -> Option<(String, &str)> {
 /// Parses a `.env` file or an `env_file`. A value may refer to `outer` and to earlier lines, and a name without a value
 /// takes the one in `outer`. The error has the line number and the cause, but no value.
 pub fn parse_env_file(text: &str, outer: &Variables) -> Result<Variables, (usize, String)> {
-    let (mut defined, mut visible, mut rest) =
-        (Variables::default(), outer.clone(), text.trim_start_matches('\u{feff}'));
+    let mut defined = Variables::default();
+    let mut visible = outer.clone();
+    let mut rest = text.trim_start_matches('\u{feff}');
     loop {
         rest = rest.trim_start();
         let start = text.len() - rest.len();

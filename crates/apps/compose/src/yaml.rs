@@ -98,8 +98,12 @@ type Interpolate<'a> = &'a mut dyn FnMut(&str) -> Result<String, String>;
 pub(crate) fn parse(text: &str, interpolate: Interpolate<'_>) -> Parsed<Node> {
     let mut options = Options::default();
     // `restart: no` is a string, as in YAML 1.2. A snippet could show a secret.
-    (options.strict_booleans, options.reject_unsupported_tags, options.with_snippet) = (true, true, false);
-    options.budget.iter_mut().for_each(|budget| budget.max_depth = MAX_DEPTH);
+    options.strict_booleans = true;
+    options.reject_unsupported_tags = true;
+    options.with_snippet = false;
+    if let Some(budget) = &mut options.budget {
+        budget.max_depth = MAX_DEPTH;
+    }
     let value = serde_saphyr::from_str_with_options(text, options).map_err(|error| Invalid {
         line: error.location().map_or(1, |location| location.line()),
         path: String::new(),

@@ -55,7 +55,9 @@ fn file_means_the_same_as_after_docker_compose_config() {
     assert!(!normalized.contains("${") && !normalized.contains("env_file"), "{normalized}");
     let [ours, theirs] = [include_str!("project/compose.yaml"), &normalized].map(|text| parse(text).unwrap().services);
     assert_eq!(ours.len(), theirs.len());
-    ours.iter().zip(&theirs).for_each(|(ours, theirs)| assert_eq!(ours, theirs, "{normalized}"));
+    for (ours, theirs) in ours.iter().zip(&theirs) {
+        assert_eq!(ours, theirs, "{normalized}");
+    }
 }
 
 #[test]

@@ -24,7 +24,8 @@ pub fn encrypt_record(bytes: &[u8]) -> Vec<u8> {
 pub fn records(store: &mut impl Store, dir: &HostDir, local_host: &HostName) -> Result<Vec<PathBuf>, Error> {
     let mut records = ClusterRecords::default();
     records.refresh(store, &KEY)?;
-    let (mut view, mut reconciler) = (records.to_view(), Reconciler::new(local_host.clone()));
+    let mut view = records.to_view();
+    let mut reconciler = Reconciler::new(local_host.clone());
     view.alive = view.hosts.keys().cloned().collect();
     view.claims = view.workloads.keys().map(|name| (name.clone(), ClaimState::default())).collect();
     view.index();
@@ -42,7 +43,9 @@ pub fn records(store: &mut impl Store, dir: &HostDir, local_host: &HostName) -> 
             shared_files.chain(records::local_files(&record.spec)).map(|file| dir.replica(name).directory().join(file)),
         );
     }
-    view.hosts.values().for_each(|host| drop(info::host(&view, host)));
+    for host in view.hosts.values() {
+        drop(info::host(&view, host));
+    }
     events::list(store, 0).map(|_| files)
 }
 

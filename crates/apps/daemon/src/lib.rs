@@ -85,7 +85,9 @@ pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: T
         cleanup::warn_unless_missing("remove", &staging, std::fs::remove_dir_all(&staging));
     }
     images::store_runner();
-    let (key, shared, store_status) = (dir.record_key()?, SharedState::default(), Default::default());
+    let key = dir.record_key()?;
+    let shared = SharedState::default();
+    let store_status = Default::default();
     let (jobs, submitted) = jobs::Jobs::new();
     let handler = Handler {
         config: config.clone(),

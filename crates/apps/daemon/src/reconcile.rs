@@ -16,19 +16,19 @@ use crate::host::config::{Config, HostDir};
 use crate::host::facts::host_facts;
 use crate::host::{files, members};
 use crate::network::Network;
-use crate::reconcile::findings::FindingEvents;
-use crate::reconcile::local::LocalReplica;
-use crate::reconcile::report::Written;
 use crate::state::{ClusterSnapshot, READ_TIMEOUT, SharedState, Wakeup};
 use crate::store::record_key::RecordKey;
 use crate::store::records::{ClusterRecords, Store, store_unavailable};
 use crate::store::{events, replica_id};
+use findings::FindingEvents;
+use local::LocalReplica;
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::{HEARTBEAT_TTL, Revision};
 use pollux_cluster::{
     ClaimState, ClusterView, DesiredState, Event, EventKind, Host, HostName, HostReport, Reconciler, ReplicaState,
     WorkloadName,
 };
+use report::Written;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -90,7 +90,6 @@ impl<S: Store> Daemon<S> {
         shared: SharedState,
         network: Network,
     ) -> Self {
-        let (records, view, replicas, claims, trusted_hosts, trust_error, findings) = Default::default();
         Self {
             reconciler: Reconciler::new(config.name.clone()),
             facts: host_facts(&config),
@@ -103,18 +102,20 @@ impl<S: Store> Daemon<S> {
             key,
             shared,
             network,
-            records,
-            view,
-            replicas,
-            claims,
-            trusted_hosts,
-            trust_error,
-            findings,
+            records: Default::default(),
+            view: Default::default(),
+            replicas: Default::default(),
+            claims: Default::default(),
+            trusted_hosts: Default::default(),
+            trust_error: Default::default(),
+            findings: Default::default(),
         }
     }
 
     pub(crate) fn run(mut self) -> ! {
-        let (mut last_error, mut changed_at, mut rescanned_at) = (None, Instant::now(), None::<Instant>);
+        let mut last_error = None;
+        let mut changed_at = Instant::now();
+        let mut rescanned_at = None::<Instant>;
         let mut credit = Duration::ZERO;
         loop {
             let interval = if changed_at.elapsed() < BUSY_PERIOD { BUSY_INTERVAL } else { IDLE_INTERVAL };
@@ -131,7 +132,8 @@ impl<S: Store> Daemon<S> {
                 changed_at = started_at;
             }
             if rescanned_at.is_none_or(|at| at.elapsed() > RESCAN_INTERVAL) {
-                (rescanned_at, wakeup.must_read_store) = (Some(started_at), true);
+                rescanned_at = Some(started_at);
+                wakeup.must_read_store = true;
                 wakeup.replicas.extend(self.replicas.keys().cloned());
                 self.facts.set_aside = self.dir.list_set_aside();
                 self.dir.remove_unused_images();
@@ -145,12 +147,16 @@ impl<S: Store> Daemon<S> {
                     }
                     last_error = Some(error.clone());
                     self.shared.update(|state| {
-                        (state.snapshot.error, state.snapshot.started_at) = (Some(error), Some(started_at))
+                        state.snapshot.error = Some(error);
+                        state.snapshot.started_at = Some(started_at);
                     });
                     // The store may be restored before it responds again.
-                    (self.reconciler, rescanned_at) = (Reconciler::new(self.config.name.clone()), None);
+                    self.reconciler = Reconciler::new(self.config.name.clone());
+                    rescanned_at = None;
                     self.claims.clear();
-                    self.replicas.values_mut().for_each(|local| local.claim_check = None);
+                    for local in self.replicas.values_mut() {
+                        local.claim_check = None;
+                    }
                     std::thread::sleep(ERROR_PAUSE);
                 }
             }
@@ -186,7 +192,8 @@ impl<S: Store> Daemon<S> {
         }
         self.read_claims()?;
         if must_read {
-            let (view, records) = (Arc::new(self.view.clone()), Arc::new(self.records.clone()));
+            let view = Arc::new(self.view.clone());
+            let records = Arc::new(self.records.clone());
             self.shared.update(|state| {
                 state.snapshot = ClusterSnapshot { view, records, error: None, started_at: Some(started_at) };
                 state.read_at = Some(started_at);
@@ -298,7 +305,8 @@ impl<S: Store> Daemon<S> {
             self.records.workloads.iter().filter(|(name, _)| self.view.primary_host(name).is_none())
         {
             let replicas = self.view.last_reports(name).map(|(_, replica)| (replica.number, replica.state.clone()));
-            let (context, read_at) = ((entry.revision, replicas.collect()), Instant::now());
+            let context = (entry.revision, replicas.collect());
+            let read_at = Instant::now();
             let is_settled =
                 |cached: &CachedClaim| record.state.desired != DesiredState::Running && !cached.claim.is_held;
             let is_current = |cached: &CachedClaim| {

@@ -93,7 +93,8 @@ impl LocalCluster {
     /// Makes the hosts join, and starts their daemons. `store` is the value of `cluster init --store`.
     pub fn initialize(&self, store: &str) -> Result<()> {
         for (host, HostOptions { address, flags, .. }) in self.hosts.iter().enumerate() {
-            let (name, mut host_flags) = (Self::host_name(host).0, vec!["--no-start", "--address", address]);
+            let name = Self::host_name(host).0;
+            let mut host_flags = vec!["--no-start", "--address", address];
             host_flags.extend(flags.iter().map(String::as_str));
             if host == 0 {
                 self.run(0, &[&["cluster", "init", "--name", &name, "--store", store], &host_flags[..]].concat())?;
@@ -217,12 +218,15 @@ impl LocalCluster {
     /// Waits up to 90 s until they have exited, unless the signal is SIGSTOP or SIGCONT. Returns the time of the first
     /// signal in nanoseconds of the monotonic clock, which replica status reports also use.
     pub fn signal_host(&self, host: usize, signal: Signal) -> Result<u64> {
-        let (mut signalled, mut first_ns) = (BTreeSet::new(), None);
+        let mut signalled = BTreeSet::new();
+        let mut first_ns = None;
         let exited = wait_until(EXIT_TIMEOUT, || {
             // The daemon may start a replica between the scan and its signal.
             let unsignalled: Vec<_> = self.processes(host).difference(&signalled).copied().collect();
             let first_ns = *first_ns.get_or_insert(pollux_io::clock::now().0);
-            unsignalled.iter().filter_map(|pid| Pid::from_raw(*pid)).for_each(|pid| _ = kill_process(pid, signal));
+            for pid in unsignalled.iter().filter_map(|pid| Pid::from_raw(*pid)) {
+                _ = kill_process(pid, signal);
+            }
             signalled.extend(&unsignalled);
             let is_done = [Signal::STOP, Signal::CONT].contains(&signal)
                 || signalled.iter().all(|pid| parent_if_alive(*pid).is_none());
@@ -323,7 +327,8 @@ mod tests {
     fn signal_reaches_orphans_and_watchdog_cleans_up() {
         let scripts = tempfile::tempdir().unwrap();
         let cluster = cluster_of_orphans(scripts.path());
-        let (first, second) = (cluster.processes(0), cluster.processes(1));
+        let first = cluster.processes(0);
+        let second = cluster.processes(1);
         cluster.signal_host(0, Signal::TERM).unwrap();
         assert!(first.iter().all(|pid| parent_if_alive(*pid).is_none()));
         assert_eq!(cluster.processes(1), second);

@@ -160,7 +160,9 @@ impl GuestFiles {
     pub fn debian(source: &GuestSource, print: impl Fn(&str)) -> Result<Self> {
         let port = "127.0.0.1:0:6379";
         if let (Some(kernel), Some(disk)) = (&source.kernel, &source.disk) {
-            let (kernel, disk, initrd) = (Some(kernel.clone()), Some(disk.clone()), source.initrd.clone());
+            let kernel = Some(kernel.clone());
+            let disk = Some(disk.clone());
+            let initrd = source.initrd.clone();
             return Ok(Self { kernel, initrd, disk, command_line: source.append.clone(), port, program: None });
         }
         print("preparing the Debian image (the first build takes a few minutes)");

@@ -49,7 +49,8 @@ pub(crate) fn write_symbols(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
     let symbols: Vec<(char, String, u64)> =
         kernel.symbols().filter(|(_, name, addr)| !name.is_empty() && addr >> 63 == 1).collect();
     let (Some(first), Some(last)) = (symbols.first(), symbols.last()) else { return Ok(()) };
-    let (start, end) = (first.2 & !(PAGE_BYTES - 1), last.2.saturating_add(PAGE_BYTES));
+    let start = first.2 & !(PAGE_BYTES - 1);
+    let end = last.2.saturating_add(PAGE_BYTES);
     let mut bytes = Vec::new();
     let mut writer = Writer::new(Endianness::Little, true, &mut bytes);
     writer.reserve_file_header();

@@ -53,13 +53,11 @@ impl Registers for IntegerRegisters {
         self.0.pc
     }
 
-    fn gdb_serialize(&self, write_byte: impl FnMut(Option<u8>)) {
+    fn gdb_serialize(&self, mut write_byte: impl FnMut(Option<u8>)) {
         let words = GDB_ORDER.into_iter().map(|index| self.0.registers[index]).chain([self.0.pc]);
-        words
-            .flat_map(u64::to_le_bytes)
-            .chain((self.0.registers[FLAGS] as u32).to_le_bytes())
-            .map(Some)
-            .for_each(write_byte);
+        for byte in words.flat_map(u64::to_le_bytes).chain((self.0.registers[FLAGS] as u32).to_le_bytes()) {
+            write_byte(Some(byte));
+        }
     }
 
     fn gdb_deserialize(&mut self, _: &[u8]) -> Result<(), ()> {
@@ -106,7 +104,8 @@ impl NativeTarget {
 
     /// Updates what is cached about the process. Returns whether it runs.
     fn read_process(&mut self) -> Result<bool> {
-        let (pid, machine) = (self.timeline.stops.pid, self.timeline.machine());
+        let pid = self.timeline.stops.pid;
+        let machine = self.timeline.machine();
         self.files.update(machine, pid)?;
         self.threads = machine.request(&Query::Threads { pid, with_stacks: false })?.unwrap_or_default();
         Ok(!self.threads.is_empty())
@@ -117,7 +116,8 @@ impl NativeTarget {
     }
 
     fn run_forward(&mut self, should_continue: &mut dyn FnMut() -> bool) -> Result<Option<Stop>> {
-        let (timeline, mut has_stepped) = (&mut self.timeline, false);
+        let timeline = &mut self.timeline;
+        let mut has_stepped = false;
         while !timeline.is_at_end() && should_continue() {
             let tid = timeline.own_thread().map(|thread| thread.tid);
             let has_stops = !timeline.stops.breakpoints.is_empty() || !timeline.stops.watchpoints.is_empty();
@@ -156,7 +156,8 @@ impl NativeTarget {
         match Monitor::try_parse_from(std::iter::once("monitor").chain(command.split_whitespace()))? {
             Monitor::Where => {}
             Monitor::Go { icount } => {
-                let (origin, result) = (self.timeline.position(), self.timeline.go_to(Some(icount)));
+                let origin = self.timeline.position();
+                let result = self.timeline.go_to(Some(icount));
                 if result.is_err() || !self.read_process()? {
                     self.timeline.seek(origin).and_then(|()| self.read_process()).and(result)?;
                     anyhow::bail!("cannot go to icount {icount}: the process does not run then");
@@ -179,11 +180,13 @@ impl Resumable for NativeTarget {
     }
 
     fn reset(&mut self) {
-        (self.timeline.stops.breakpoints, self.timeline.stops.watchpoints) = Default::default();
+        self.timeline.stops.breakpoints = Default::default();
+        self.timeline.stops.watchpoints = Default::default();
     }
 
     fn run(&mut self, should_continue: &mut dyn FnMut() -> bool) -> Result<Option<StopReason<u64>>> {
-        let (origin, pid) = (self.timeline.position(), self.timeline.stops.pid);
+        let origin = self.timeline.position();
+        let pid = self.timeline.stops.pid;
         self.timeline.refresh();
         let stop =
             if self.is_reverse { self.run_backward(should_continue)? } else { self.run_forward(should_continue)? };
@@ -261,7 +264,9 @@ impl MultiThreadBase for NativeTarget {
     }
 
     fn list_active_threads(&mut self, add: &mut dyn FnMut(Tid)) -> Result<()> {
-        self.threads.iter().filter_map(|thread| Tid::new(thread.tid as usize)).for_each(add);
+        for tid in self.threads.iter().filter_map(|thread| Tid::new(thread.tid as usize)) {
+            add(tid);
+        }
         Ok(())
     }
 
@@ -287,7 +292,8 @@ impl MultiThreadResume for NativeTarget {
     }
 
     fn clear_resume_actions(&mut self) -> Result<()> {
-        (self.is_reverse, self.stepping) = (false, None);
+        self.is_reverse = false;
+        self.stepping = None;
         Ok(())
     }
 
@@ -328,7 +334,8 @@ impl MultiThreadSchedulerLocking for NativeTarget {
 
 impl ReverseCont<Tid> for NativeTarget {
     fn reverse_cont(&mut self) -> Result<()> {
-        (self.is_reverse, self.stepping) = (true, None);
+        self.is_reverse = true;
+        self.stepping = None;
         Ok(())
     }
 }
@@ -337,7 +344,8 @@ impl ReverseStep<Tid> for NativeTarget {
     fn reverse_step(&mut self, tid: Tid) -> Result<()> {
         // gdb does not name the thread unless it locks the scheduler, and `tid` is then arbitrary.
         let tid = self.timeline.own_thread().map_or(tid.get() as u32, |thread| thread.tid);
-        (self.is_reverse, self.stepping) = (true, Some(tid));
+        self.is_reverse = true;
+        self.stepping = Some(tid);
         Ok(())
     }
 }

@@ -208,7 +208,8 @@ impl LinuxGuest {
         match Monitor::try_parse_from(args) {
             Ok(Monitor::Where) => Ok(describe_instant(timeline)),
             Ok(Monitor::Go { icount }) => {
-                let (started, mut last_print) = (Instant::now(), Instant::now());
+                let started = Instant::now();
+                let mut last_print = Instant::now();
                 timeline.seek_while(Icount(icount), &mut || {
                     if last_print.elapsed() > PROGRESS_INTERVAL {
                         print(".");

@@ -183,7 +183,8 @@ fn print_last_matching(search: &SearchArgs, json: bool, matches: impl Fn(&timeli
 /// Returns the guest physical address and the length of the range to watch.
 fn physical_range(timeline: &mut Timeline<RecordingReader>, args: &WriteArgs) -> Result<(GuestAddr, u64)> {
     let view = SnapshotView::new(timeline.machine());
-    let (address, bytes) = (resolve_address(&view, &args.address)?, args.bytes);
+    let address = resolve_address(&view, &args.address)?;
+    let bytes = args.bytes;
     let context = format!("cannot watch {address:#x}");
     ensure!((1..=4096 - address % 4096).contains(&bytes), "{context}: {bytes} bytes are not within one page");
     let physical = match args.pid {
@@ -230,12 +231,14 @@ fn format_bytes(bytes: &[u8]) -> String {
 /// Describes a hit. The machine must be at the instant directly before the hit.
 fn describe_hit(timeline: &mut Timeline<RecordingReader>, hit: Hit, change: Option<(String, String)>) -> Event {
     let machine = timeline.machine();
-    let (icount, seconds) = (machine.icount().0, machine.time().0 as f64 / 1e9);
+    let icount = machine.icount().0;
+    let seconds = machine.time().0 as f64 / 1e9;
     let view = SnapshotView::new(machine);
     let kernel = Kernel::open(&view).ok();
     let (old, new) = change.unzip();
     let Some(hart) = hit.hart else {
-        let (task, location) = ("a device".into(), "none".into());
+        let task = "a device".into();
+        let location = "none".into();
         return Event { icount, seconds, hart: None, task, pc: None, location, old, new };
     };
     let registers = view.harts().into_iter().nth(hart).unwrap_or_default();

@@ -126,7 +126,8 @@ impl<L: LibraryOs> Guest for NativeGuest<'_, L> {
     }
 
     fn stacks(&self, pid: u32) -> Result<Vec<ThreadStack>> {
-        let (threads, mut os) = (self.list(pid, &Query::Threads { pid, with_stacks: true })?, self.os.borrow_mut());
+        let threads = self.list(pid, &Query::Threads { pid, with_stacks: true })?;
+        let mut os = self.os.borrow_mut();
         let mut files = os.mapped_files(pid)?;
         let describe = |thread: ThreadState| {
             let stack = thread.syscall.iter().map(|name| format!("[{name}]")).chain(files.stack(&thread)).collect();

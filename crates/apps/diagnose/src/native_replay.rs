@@ -66,7 +66,9 @@ pub(crate) struct NativeTimeline {
 
 impl NativeTimeline {
     pub(crate) fn of_machine(machine: NativeMachine) -> Self {
-        let (replay, stops, state) = (Replay::new(machine), DebugStops::default(), Stepped::default());
+        let replay = Replay::new(machine);
+        let stops = DebugStops::default();
+        let state = Stepped::default();
         Self { recording: None, start_icount: replay.icount().0, replay, next: None, instructions: 0, stops, state }
     }
 
@@ -173,8 +175,10 @@ impl NativeTimeline {
         should_continue: &mut dyn FnMut() -> bool,
         select: impl Fn(&Self, Option<&Move>) -> Option<T>,
     ) -> Result<Option<T>> {
-        let (origin, mut found) = (self.position(), None);
-        let (mut end, mut steps) = (origin, u64::from(origin.instructions == 0));
+        let origin = self.position();
+        let mut found = None;
+        let mut steps = u64::from(origin.instructions == 0);
+        let mut end = origin;
         while found.is_none() && end > Position::at_step(self.start_icount) {
             let start = Position::at_step(end.icount.saturating_sub(steps).max(self.start_icount));
             self.seek(start)?;
@@ -188,7 +192,8 @@ impl NativeTimeline {
                 let last = self.advance(self.own_thread().map_or(0, |_| max))?;
                 found = select(self, Some(&last)).map(|value| (last.from, value)).or(found);
             }
-            (end, steps) = (start, steps.saturating_mul(2).max(1));
+            steps = steps.saturating_mul(2).max(1);
+            end = start;
         }
         let (position, value) = found.unzip();
         self.seek(position.unwrap_or(origin)).map(|()| value)

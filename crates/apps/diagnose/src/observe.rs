@@ -55,7 +55,8 @@ enum Command {
 
 /// Runs `pollux observe`.
 pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
-    let (path, json) = (&args.target, options.json);
+    let path = &args.target;
+    let json = options.json;
     let unsupported_error = |cause: &str| unsupported(format!("cannot observe {}: {cause}", path.display()));
     let workload = options.target(path, args.backup)?;
     ensure!(workload.is_some() || !args.backup, unsupported_error("--backup needs a running workload"));
@@ -170,7 +171,9 @@ fn show(
     };
     views::show(&kernel, observation, view, json)?;
     if kernel.is_complete() {
-        kernel.info().take_update().iter().for_each(|cached_info| cache.store(cached_info));
+        if let Some(cached_info) = &kernel.info().take_update() {
+            cache.store(cached_info);
+        }
     }
     for warning in kernel.warnings() {
         tracing::warn!("{warning}");

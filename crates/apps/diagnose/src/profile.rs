@@ -56,8 +56,10 @@ pub(crate) fn run(args: &ProfileArgs, json: bool) -> Result<u8> {
         .filter(|(kind, ..)| matches!(kind, 't' | 'T' | 'w' | 'W'))
         .map(|(_, name, addr)| (addr, name))
         .collect();
-    let (kernel_info, start_icount) = (kernel.info(), timeline.start_icount().0);
-    let (mut at, mut profile) = (args.from.unwrap_or(start_icount).max(start_icount), Profile::default());
+    let kernel_info = kernel.info();
+    let start_icount = timeline.start_icount().0;
+    let mut at = args.from.unwrap_or(start_icount).max(start_icount);
+    let mut profile = Profile::default();
     let mut names: HashMap<u64, String> = HashMap::new();
     ensure!(
         at < end,

@@ -89,7 +89,8 @@ impl MemoryView for RemoteView {
     }
 
     fn read(&self, addr: u64, to: &mut [u8]) -> bool {
-        let (memory, len) = (self.memory(), to.len() as u64);
+        let memory = self.memory();
+        let len = to.len() as u64;
         if addr < memory.start || addr.checked_add(len).is_none_or(|end| end > memory.end) {
             return false;
         }

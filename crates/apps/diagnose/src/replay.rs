@@ -179,7 +179,8 @@ fn run_to<M: ReplayTarget>(
     until: Icount,
     next: &Record,
 ) -> Result<(), Divergence> {
-    let (mut outputs, mut has_arrived) = (Vec::new(), false);
+    let mut outputs = Vec::new();
+    let mut has_arrived = false;
     while !has_arrived {
         has_arrived = replay.run_towards(until, next, &mut outputs)?;
         print_console(args, &mut outputs);

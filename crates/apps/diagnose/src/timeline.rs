@@ -97,11 +97,15 @@ pub(super) fn for_each_event(
         [EXEC, EXIT, OOPS, PANIC].into_iter().filter_map(|name| Some((kernel.find_symbol(name)?, name))).collect();
     timeline.stops().breakpoints = breakpoints.keys().copied().collect();
     timeline.seek(timeline.start_icount())?;
-    let (mut traffic, mut until, mut last_hit) = (Traffic::default(), VirtTime(0), None);
+    let mut traffic = Traffic::default();
+    let mut until = VirtTime(0);
+    let mut last_hit = None;
     loop {
         let reason = timeline.run_until_time(until, last_hit == Some(timeline.icount()), &mut traffic)?;
         let machine = timeline.machine();
-        let (at, time, view) = (machine.icount(), machine.time(), SnapshotView::new(machine));
+        let at = machine.icount();
+        let time = machine.time();
+        let view = SnapshotView::new(machine);
         let (event_kinds, task) =
             if let StopReason::Hit(Hit { cause: TriggerHit::Breakpoint(pc), hart: Some(hart) }) = reason {
                 last_hit = Some(at);

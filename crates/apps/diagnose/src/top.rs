@@ -39,7 +39,8 @@ pub struct TopArgs {
 
 /// Runs `pollux top` until the user quits.
 pub fn top(args: TopArgs, options: &Options) -> Result<u8> {
-    let (name, interval) = (&args.name, args.interval.0);
+    let name = &args.name;
+    let interval = args.interval.0;
     ensure!(
         std::io::stdout().is_terminal() && !options.json,
         unsupported(format!("cannot show {name}: `top` needs a terminal and has no JSON output"))
@@ -82,7 +83,8 @@ fn sample(workload: &WorkloadClient) -> Result<Sample> {
 
 /// Parses guest memory in a separate, sandboxed thread.
 fn inspect_guest(workload: &WorkloadClient) -> Result<GuestSummary> {
-    let (settings, mut session) = (watch_settings(workload)?, InspectClient::observe(workload)?);
+    let settings = watch_settings(workload)?;
+    let mut session = InspectClient::observe(workload)?;
     let age_ms = age_ms(&session.state);
     let observation = Observation { age_ms: Some(age_ms), settings };
     let summarize = |guest: &dyn Guest| GuestSummary {

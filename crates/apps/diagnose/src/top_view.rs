@@ -68,7 +68,11 @@ impl Screen {
     pub(crate) fn new(name: &str, first_sample: Sample) -> Self {
         let log = (first_sample.at, first_sample.status.log.sent_bytes);
         let previous_cpu = (0, BTreeMap::new());
-        let (order, scroll, paused, log_rate, refresh_error) = (SortOrder::Cpu, 0, false, 0.0, None);
+        let order = SortOrder::Cpu;
+        let scroll = 0;
+        let paused = false;
+        let log_rate = 0.0;
+        let refresh_error = None;
         Self {
             name: name.into(),
             sample: first_sample,
@@ -95,7 +99,8 @@ impl Screen {
         let bytes = sample.status.log.sent_bytes.saturating_sub(self.last_log_sample.1);
         self.log_rate = bytes as f64 / sample.at.duration_since(self.last_log_sample.0).as_secs_f64().max(1e-3);
         self.last_log_sample = (sample.at, sample.status.log.sent_bytes);
-        (self.sample, self.refresh_error) = (sample, None);
+        self.sample = sample;
+        self.refresh_error = None;
     }
 
     /// Returns the CPU usage in percent since the previous sample, or since the process started if it is new.
@@ -140,7 +145,8 @@ impl Screen {
         let first = self.scroll.min(sorted.len().saturating_sub(1));
         let row = |(cpu, process): &(f64, &Process)| {
             let Process { pid, uid, stat, rss_kib, cpu_ns, args, .. } = process;
-            let (cpu, rss) = (format!("{cpu:>5.1}"), format!("{:>8.1}", *rss_kib as f64 / 1024.0));
+            let cpu = format!("{cpu:>5.1}");
+            let rss = format!("{:>8.1}", *rss_kib as f64 / 1024.0);
             Row::new([
                 format!("{pid:>7}"),
                 format!("{uid:>6}"),
@@ -168,7 +174,9 @@ fn replica_lines(name: &str, status: &ReplicaStatus, log_rate: f64) -> Vec<Line<
     };
     let colour = if role.is_paired() { Color::Green } else { Color::Yellow };
     let speed = status.machine.steps_per_s as f64 / 1e6;
-    let (held, median, p99) = (outputs.held, ms(outputs.hold.p50_ns), ms(outputs.hold.p99_ns));
+    let held = outputs.held;
+    let median = ms(outputs.hold.p50_ns);
+    let p99 = ms(outputs.hold.p99_ns);
     vec![
         Line::from(sanitize(&format!("{name}: {role} of {workload}, {protection}, peer {peer}"))).bold().fg(colour),
         Line::from(format!("generation {generation}, {strategy}, {speed:.0} million instructions/s")),

@@ -85,7 +85,8 @@ const TOP_PROCESSES: usize = 20;
 
 /// Prints a view, and on standard error the instant and the age of its state.
 pub(crate) fn show(guest: &dyn Guest, observation: Observation, view: &View, json: bool) -> Result<()> {
-    let (icount, age_ms) = (guest.icount(), observation.age_ms);
+    let icount = guest.icount();
+    let age_ms = observation.age_ms;
     write(guest, observation, view, json, &mut io::BufWriter::new(io::stdout().lock()))?;
     match age_ms {
         _ if json => eprintln!("{}", serde_json::json!({ "icount": icount, "age_ms": age_ms })),
@@ -190,7 +191,9 @@ fn thread_line(Thread { tid, state, cpu_ns, name, wait, .. }: &Thread) -> String
 /// Formats nanoseconds as `1:02:03` or `2:03`.
 pub(crate) fn format_time(ns: u64) -> String {
     let seconds = ns / 1_000_000_000;
-    let (hours, minutes, seconds) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+    let hours = seconds / 3600;
+    let minutes = seconds / 60 % 60;
+    let seconds = seconds % 60;
     if hours > 0 { format!("{hours}:{minutes:02}:{seconds:02}") } else { format!("{minutes}:{seconds:02}") }
 }
 
@@ -224,7 +227,8 @@ fn write_top(out: &mut impl Write, json: bool, guest: &dyn Guest) -> io::Result<
 }
 
 fn log_line(line: &LogRecord) -> String {
-    let (seconds, micros) = (line.time_ns / 1_000_000_000, line.time_ns / 1000 % 1_000_000);
+    let seconds = line.time_ns / 1_000_000_000;
+    let micros = line.time_ns / 1000 % 1_000_000;
     let stamp = format!("[{seconds:>5}.{micros:06}] ");
     line.text.lines().map(|text| format!("{stamp}{text}")).collect::<Vec<_>>().join("\n")
 }

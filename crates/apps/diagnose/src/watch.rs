@@ -179,7 +179,8 @@ fn check_repeatedly(
     std::thread::Builder::new()
         .name("inspect".into())
         .spawn(move || check_sessions(settings, &sessions, &result_sender))?;
-    let (mut count, mut last_error) = (0, None);
+    let mut count = 0;
+    let mut last_error = None;
     while limit.is_none_or(|limit| count < limit) && cancel.check().is_ok() {
         match results.recv_timeout(POLL_INTERVAL) {
             Err(RecvTimeoutError::Timeout) => continue,
@@ -207,7 +208,9 @@ fn check_repeatedly(
 fn open_sessions(workload: &WorkloadClient, interval: Duration) -> Result<Receiver<SessionResult>> {
     const AT_EXIT: ReplicaRequest = ReplicaRequest::Observe { at_exit: true };
     let (sender, sessions) = sync_channel(0);
-    let (mut request, exit_sender, client) = (Ok(workload.open(AT_EXIT)?), sender.clone(), workload.clone());
+    let mut request = Ok(workload.open(AT_EXIT)?);
+    let exit_sender = sender.clone();
+    let client = workload.clone();
     std::thread::Builder::new().name("await-exit".into()).spawn(move || {
         loop {
             match request.and_then(InspectClient::wait_for_start).map(|session| exit_sender.send(Ok(session)).is_ok()) {
@@ -312,7 +315,8 @@ struct ActionQueue {
 impl ActionQueue {
     fn enqueue(&mut self, args: &WatchArgs, finding: &Finding, json: &str) {
         for (index, reaction) in args.on.iter().enumerate().filter(|(_, reaction)| reaction.matches(finding)) {
-            let (key, kind) = ((index, finding.kind), finding.kind);
+            let key = (index, finding.kind);
+            let kind = finding.kind;
             if self.last_run.get(&key).is_some_and(|at| at.elapsed() < ACTION_COOLDOWN) {
                 tracing::info!(kind, action = ?reaction.action, "skipped: the action ran for this kind within the last minute");
                 continue;
@@ -369,7 +373,8 @@ fn preserve_recordings(spec: spec::Spec, to: &Path, json: &str) -> Result<()> {
     ensure!(!names.is_empty(), "there is no recording in {} yet", history.display());
     std::fs::create_dir(to)?;
     for name in names.iter().rev().take(2) {
-        let (from, to) = (history.join(name), to.join(name));
+        let from = history.join(name);
+        let to = to.join(name);
         // A hard link also receives data that is recorded later.
         let result = std::fs::hard_link(&from, &to).or_else(|_| std::fs::copy(&from, &to).map(drop));
         result.with_context(|| format!("cannot keep {} as {}", from.display(), to.display()))?;

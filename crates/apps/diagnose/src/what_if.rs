@@ -187,7 +187,8 @@ impl Subject for NativeMachine {
 
     fn read_output(copy: &mut Isolated<Self>) -> Result<Vec<u8>> {
         // The agent writes whole messages.
-        let (mut decoder, mut output) = (MessageDecoder::default(), Vec::new());
+        let mut decoder = MessageDecoder::default();
+        let mut output = Vec::new();
         decoder.push(&copy.take_console_output());
         while let Some(message) = decoder.next_message() {
             match message {
@@ -215,7 +216,8 @@ fn run_copy<M: Subject>(
     text: Option<&str>,
     cancel: &Cancellation,
 ) -> Result<(FindingHistory, String)> {
-    let (mut vm, mut output) = (M::open(directory, args.engine)?, Vec::new());
+    let mut vm = M::open(directory, args.engine)?;
+    let mut output = Vec::new();
     let mut watch = Watch::new(Thresholds::default(), None);
     let mut history = FindingHistory::new();
     for second in 0..WARMUP_SECONDS + args.seconds() {

@@ -102,7 +102,8 @@ impl Error {
     /// The code comes from the first [`Error`] in the chain, or else from an I/O error. The outermost hint is kept. Any
     /// error in the chain can supply a hint by ending its text with a line `hint: …`.
     pub fn from_chain(error: &(dyn std::error::Error + 'static)) -> Self {
-        let (mut message, mut hint) = (String::new(), None);
+        let mut message = String::new();
+        let mut hint = None;
         for cause in error_chain(error) {
             let text = cause.to_string();
             let mut parts = text.split("\nhint: ");

@@ -73,7 +73,8 @@ pub fn create_run_dir() -> Result<PathBuf, Error> {
 
 /// Returns [`run_dir`]. Fails if another user could have put a socket there, unless the caller is root.
 pub fn trusted_run_dir() -> Result<PathBuf, Error> {
-    let (directory, uid) = (run_dir(), rustix::process::geteuid());
+    let directory = run_dir();
+    let uid = rustix::process::geteuid();
     match check_private(&directory, uid.as_raw()) {
         Err(error) if !uid.is_root() && error.kind() != io::ErrorKind::NotFound => {
             Err(run_dir_error(&directory, &error))
@@ -109,7 +110,8 @@ mod tests {
     #[test]
     fn run_directory_writable_by_others_is_rejected() {
         let parent = tempfile::tempdir().unwrap();
-        let (directory, link) = (parent.path().join("run"), parent.path().join("link"));
+        let directory = parent.path().join("run");
+        let link = parent.path().join("link");
         std::fs::create_dir(&directory).unwrap();
         std::os::unix::fs::symlink(&directory, &link).unwrap();
         let set_mode = |mode| std::fs::set_permissions(&directory, PermissionsExt::from_mode(mode)).unwrap();

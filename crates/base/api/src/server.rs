@@ -38,7 +38,8 @@ pub fn serve(
 ) -> io::Result<Server> {
     let listener = pollux_fs::socket::bind(path)?;
     let server = Server(path.into());
-    let (handler, limit) = (Arc::new(handler), ConnectionLimit::new(MAX_CLIENTS));
+    let handler = Arc::new(handler);
+    let limit = ConnectionLimit::new(MAX_CLIENTS);
     std::thread::Builder::new().name("api".into()).spawn(move || {
         pollux_fs::socket::serve(&listener, "API socket", |stream| {
             let (Some(permit), handler) = (limit.try_acquire(), handler.clone()) else { return };
@@ -110,7 +111,8 @@ mod tests {
         let mut idle_clients: Vec<_> = (0..=MAX_CLIENTS).map(|_| UnixStream::connect(&server.0).unwrap()).collect();
         assert_eq!(idle_clients[MAX_CLIENTS].read(&mut [0]).unwrap(), 0);
         drop(idle_clients);
-        let (endpoint, started) = (Endpoint::new(&server.0), Instant::now());
+        let endpoint = Endpoint::new(&server.0);
+        let started = Instant::now();
         while endpoint.call(&Request::Get).is_err() {
             assert!(started.elapsed() < Duration::from_secs(20));
         }

@@ -64,7 +64,9 @@ impl WorkloadInfo {
     #[must_use]
     pub fn with_hidden_env(mut self) -> Self {
         if let crate::spec::Machine::Native(native) = &mut self.spec.machine {
-            native.env.iter_mut().for_each(|entry| entry.truncate(entry.find('=').unwrap_or(entry.len())));
+            for entry in native.env.iter_mut() {
+                entry.truncate(entry.find('=').unwrap_or(entry.len()));
+            }
         }
         self
     }
@@ -327,7 +329,11 @@ impl ReplicaStatus {
     #[must_use]
     pub fn summary(mut self) -> Self {
         self.machine = MachineStats { stalled: self.machine.stalled, ..MachineStats::default() };
-        (self.log, self.outputs, self.checkpoints, self.copy, self.findings_age_ms) = Default::default();
+        self.log = Default::default();
+        self.outputs = Default::default();
+        self.checkpoints = Default::default();
+        self.copy = Default::default();
+        self.findings_age_ms = Default::default();
         self.devices.packets_dropped = 0;
         self.clock_origin_ms = 0;
         self.join = self.join.map(|join| JoinProgress { backup: join.backup, ..JoinProgress::default() });

@@ -69,7 +69,8 @@ pub struct RecordingInfo {
 
 /// Sends `file` up to its present length. `check` runs after each read, and its error leaves the transfer incomplete.
 pub fn send_file(file: &File, mut to: impl Write, check: impl Fn() -> io::Result<()>) -> io::Result<()> {
-    let (bytes, mut position) = (file.metadata()?.len(), 0);
+    let bytes = file.metadata()?.len();
+    let mut position = 0;
     while position < bytes {
         let start = match seek(file, SeekFrom::Data(position)) {
             Err(rustix::io::Errno::NXIO) => break,

@@ -137,7 +137,8 @@ mod tests {
     #[test]
     fn accept_loop_retries_after_errors() {
         let (sender, receiver) = std::sync::mpsc::channel();
-        let (mut attempts, started) = (0, Instant::now());
+        let mut attempts = 0;
+        let started = Instant::now();
         std::thread::spawn(move || {
             let accept = || {
                 attempts += 1;

@@ -34,7 +34,8 @@ pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
 /// Gives `file` the directory's owner, so that a service can still read files that root writes for it.
 fn inherit_directory_owner(path: &Path, file: &File) -> io::Result<()> {
     let Some(directory) = path.parent() else { return Ok(()) };
-    let (owner, current) = (std::fs::metadata(directory)?, file.metadata()?);
+    let owner = std::fs::metadata(directory)?;
+    let current = file.metadata()?;
     if owner.uid() == current.uid() {
         return Ok(());
     }

@@ -471,7 +471,9 @@ impl Trust {
         {
             return Err(JoinError::ClusterMismatch { local: local.clone(), remote: remote.clone() });
         }
-        let (name, roles, addresses) = (token.name.clone(), vec![token.role], token.addresses.clone());
+        let name = token.name.clone();
+        let roles = vec![token.role];
+        let addresses = token.addresses.clone();
         let mut peer = Peer { name: name.clone(), roles, key: token.key, addresses };
         // Check first that the peer can be stored, so that a failure does not consume the token. Hosts at
         // different addresses may have the same name.
@@ -483,7 +485,8 @@ impl Trust {
             peer.name = known.unique_name(&peer.name, &peer.key);
         }
         known.clone().add(peer.clone())?;
-        let (mut tried, deadline) = (Vec::new(), Instant::now() + timeout);
+        let mut tried = Vec::new();
+        let deadline = Instant::now() + timeout;
         for text in &token.addresses {
             let addresses = text.to_socket_addrs().map(Vec::from_iter).unwrap_or_default();
             for address in addresses {
@@ -529,7 +532,9 @@ impl Trust {
             return Err(JoinError::KeyMismatch { address, expected: token.key, found: key });
         }
         let addresses = own_addresses.iter().take(MAX_ADDRESSES).cloned().collect();
-        let (secret, name, cluster) = (token.secret, self.name(), self.cluster()?);
+        let secret = token.secret;
+        let name = self.name();
+        let cluster = self.cluster()?;
         let join = Some(JoinRequest { secret, name, addresses, cluster });
         let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
         let response = handshake.send(&ClientHello { rotations: Vec::new(), join }).and_then(|()| handshake.receive());

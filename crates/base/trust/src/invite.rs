@@ -63,7 +63,8 @@ impl IssuedToken {
         };
         let optional = |word: &str| (word != "-").then(|| word.to_owned());
         let used_by = optional(used).map(|key| key.parse()).transpose().ok()?;
-        let (expires_s, joiner_role) = (expires.parse().ok()?, joiner_role.parse().ok()?);
+        let expires_s = expires.parse().ok()?;
+        let joiner_role = joiner_role.parse().ok()?;
         Some(Self { hash: hash.into(), expires_s, name: optional(name), joiner_role, used_by })
     }
 
@@ -99,7 +100,8 @@ impl Trust {
         addresses.iter().try_for_each(|address| check_address(address))?;
         let rng_error = |source: KeyError| TrustError::Key { path: self.directory().into(), source };
         let secret = random().map_err(rng_error)?;
-        let (key, cluster) = (self.key()?, self.cluster()?);
+        let key = self.key()?;
+        let cluster = self.cluster()?;
         let expires_s = now_s().saturating_add(validity.as_secs());
         let issued = IssuedToken { hash: hash(&secret), expires_s, name, joiner_role, used_by: None };
         self.with_lock(|| {

@@ -209,7 +209,9 @@ impl KnownPeers {
 
     /// Replaces a peer's key after a rotation.
     pub(crate) fn replace_key(&mut self, old: &PublicKey, new: PublicKey) {
-        self.peers.iter_mut().filter(|peer| peer.key == *old).for_each(|peer| peer.key = new);
+        for peer in self.peers.iter_mut().filter(|peer| peer.key == *old) {
+            peer.key = new;
+        }
     }
 
     fn parse_line(text: &str) -> Result<Peer, String> {
@@ -225,7 +227,8 @@ impl KnownPeers {
         if addresses.len() > MAX_ADDRESSES {
             return Err(format!("more than {MAX_ADDRESSES} addresses"));
         }
-        let (name, roles) = (name.into(), roles.map_err(|error| error.to_string())?);
+        let name = name.into();
+        let roles = roles.map_err(|error| error.to_string())?;
         let key = key.parse().map_err(|error: crate::KeyError| error.to_string())?;
         Ok(Peer { name, roles, key, addresses })
     }

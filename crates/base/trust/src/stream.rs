@@ -96,7 +96,8 @@ impl Stream {
         socket.set_read_timeout(timeouts[0])?;
         socket.set_write_timeout(timeouts[1])?;
         let incoming = Incoming { buffer: vec![0; READ_BYTES], start: 0, end: 0 };
-        let (incoming, session) = (Mutex::new(incoming), Mutex::new(Box::new(session)));
+        let incoming = Mutex::new(incoming);
+        let session = Mutex::new(Box::new(session));
         let peer = Box::new(peer);
         Ok(Self { socket, peer, binding, is_nonblocking: AtomicBool::new(false), incoming, session })
     }
@@ -249,7 +250,8 @@ impl Read for &Stream {
             return Ok(count);
         }
         // The session has consumed all buffered bytes.
-        (incoming.start, incoming.end) = (0, 0);
+        incoming.start = 0;
+        incoming.end = 0;
         incoming.end = match (&self.socket).read(&mut incoming.buffer) {
             Err(error) if error.kind() == ErrorKind::Interrupted => return Err(ErrorKind::WouldBlock.into()),
             Ok(0) => return Ok(0),

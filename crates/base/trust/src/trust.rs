@@ -85,7 +85,8 @@ impl KeyRotation {
     }
 
     fn is_valid(&self) -> bool {
-        let (old, new) = (PublicKey(self.old), PublicKey(self.new));
+        let old = PublicKey(self.old);
+        let new = PublicKey(self.new);
         old.verify(&Self::message(old, new), &self.signature)
     }
 
@@ -275,7 +276,8 @@ impl Trust {
 
     /// Returns this host as a peer with all roles, so that its processes trust each other.
     pub(crate) fn local_peer(&self) -> Result<Peer, TrustError> {
-        let (roles, addresses) = (Role::ALL.to_vec(), Vec::new());
+        let roles = Role::ALL.to_vec();
+        let addresses = Vec::new();
         Ok(Peer { name: self.name(), roles, key: self.key()?, addresses })
     }
 

@@ -65,7 +65,8 @@ fn slow_handshake_times_out() {
         }
     });
     let (socket, _) = listener.accept().expect("accept the connection");
-    let (timeout, started) = (Duration::from_millis(300), Instant::now());
+    let timeout = Duration::from_millis(300);
+    let started = Instant::now();
     let error = b.trust.accept(socket, Service::Replication, timeout).expect_err("the handshake never completes");
     assert!(started.elapsed() >= timeout, "failed before the timeout: {error}");
     assert!(error.to_string().contains("timed out"), "{error}");

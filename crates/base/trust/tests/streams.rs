@@ -10,7 +10,8 @@ use std::time::Duration;
 
 /// Returns both ends of a stream, and the hosts that own the trust directories.
 fn pair() -> (Vec<common::Host>, [Stream; 2]) {
-    let (a, b) = (host("a"), host("b"));
+    let a = host("a");
+    let b = host("b");
     let (listener, _) = listener();
     join(&a.trust, &b.trust, &listener);
     let streams = connect_pair(&a.trust, &b.trust, &listener).expect("connect the hosts");
@@ -48,7 +49,8 @@ fn reads_and_writes_time_out() {
     client_end.set_read_timeout(Some(Duration::from_millis(30))).expect("set the timeout");
     let is_timeout = |kind| matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut);
     assert!(is_timeout((&client_end).read(&mut [0; 8]).expect_err("no data was sent").kind()));
-    let (mut written, large_buffer) = (0, test_data(7, 1 << 20));
+    let mut written = 0;
+    let large_buffer = test_data(7, 1 << 20);
     let error = loop {
         match client_end.write_with_timeout(&large_buffer, Duration::from_millis(30)) {
             Ok(n) => written += n,

@@ -182,7 +182,10 @@ pub trait Arbiter {
             }
             match self.claim(&Claim::tombstone(vm, owned, holder))? {
                 // This holder may have won the next generation too, without receiving the response in time.
-                Decision::Lost { .. } => (owned, is_first) = (owned.next(), false),
+                Decision::Lost { .. } => {
+                    owned = owned.next();
+                    is_first = false;
+                }
                 decision => return Ok(decision),
             }
         }
@@ -232,7 +235,8 @@ impl MemoryArbiter {
     /// Returns the claim on the workload's newest generation.
     #[must_use]
     pub fn latest_claim(&self, vm: &str) -> Option<&Claim> {
-        let (first, last) = ((vm.to_string(), Generation(0)), (vm.to_string(), Generation(u64::MAX)));
+        let first = (vm.to_string(), Generation(0));
+        let last = (vm.to_string(), Generation(u64::MAX));
         self.claims.range(first..=last).next_back().map(|(_, claim)| claim)
     }
 }

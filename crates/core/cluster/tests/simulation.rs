@@ -104,12 +104,12 @@ impl Simulation {
             7 if name < "c" => cluster.is_store_up = false,
             7 => cluster.is_store_full = true,
             8 => {
-                for primary in primary.iter() {
+                if let Some(primary) = &primary {
                     cluster.exit_guest(primary, &workload, u8::from(name > "a"), ExitReason::Guest);
                 }
             }
             9 => {
-                for primary in primary.iter() {
+                if let Some(primary) = &primary {
                     cluster.process_mut(primary, &workload).is_unhealthy = true;
                 }
             }
@@ -140,7 +140,7 @@ impl Simulation {
                 cluster.restore_store(&self.saved_store);
             }
             _ => {
-                for primary in primary.iter() {
+                if let Some(primary) = &primary {
                     cluster.kill_host(&primary.0);
                 }
             }

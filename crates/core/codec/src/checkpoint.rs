@@ -42,7 +42,9 @@ pub(crate) fn put(out: &mut Vec<u8>, value: &CheckpointPart) {
         CheckpointPart::Disks(actions) => {
             out.push(part::DISKS);
             varint::put(out, actions.len() as u64);
-            actions.iter().for_each(|action| put_action(out, action));
+            for action in actions.iter() {
+                put_action(out, action);
+            }
         }
         CheckpointPart::Machine(bytes) => {
             out.push(part::MACHINE);
@@ -50,7 +52,9 @@ pub(crate) fn put(out: &mut Vec<u8>, value: &CheckpointPart) {
         }
         CheckpointPart::Outputs(outputs) => {
             out.push(part::OUTPUTS);
-            outputs.iter().for_each(|output| put_output(out, output));
+            for output in outputs.iter() {
+                put_output(out, output);
+            }
         }
         CheckpointPart::End => out.push(part::END),
     }
@@ -155,7 +159,8 @@ pub(crate) fn part(cursor: &mut Cursor<'_>) -> Option<CheckpointPart> {
 }
 
 fn step(cursor: &mut Cursor<'_>) -> Option<DiskAction> {
-    let (tag, slot) = (cursor.u8()?, cursor.u8()?);
+    let tag = cursor.u8()?;
+    let slot = cursor.u8()?;
     let request = match tag {
         step::UNKNOWN => {
             return Some(DiskAction::FailedWrite { slot, offset: cursor.varint()?, len: cursor.varint()? });

@@ -59,7 +59,9 @@ impl DirtyMapHeader {
         out.extend(self.era.to_le_bytes());
         let points = &self.sync_points[..self.sync_points.len().min(MAX_SYNC_POINTS)];
         out.extend((points.len() as u16).to_le_bytes());
-        points.iter().for_each(|point| out.extend(point));
+        for point in points.iter() {
+            out.extend(point);
+        }
         out.resize(HEADER_BYTES - 4, 0);
         out.extend(crc32c(&out).to_le_bytes());
         let mut header = [0; HEADER_BYTES];
@@ -80,9 +82,11 @@ impl DirtyMapHeader {
             1 => true,
             _ => return None,
         };
-        let (image_bytes, inode) = (cursor.u64()?, cursor.u64()?);
+        let image_bytes = cursor.u64()?;
+        let inode = cursor.u64()?;
         let boot = cursor.take(16)?.try_into().ok()?;
-        let (written_ns, era) = (cursor.u64()?, cursor.u16()?);
+        let written_ns = cursor.u64()?;
+        let era = cursor.u16()?;
         let count = usize::from(cursor.u16()?);
         let mut points = Vec::new();
         for _ in 0..count {
@@ -138,8 +142,11 @@ impl DirtyMap {
     pub fn reset_if_exhausted(&mut self) -> bool {
         let is_exhausted = self.header.era == u16::MAX;
         if is_exhausted {
-            (self.header.era, self.header.sync_points) = (1, Vec::new());
-            self.extent_eras.iter_mut().for_each(|era| *era = (*era).min(1));
+            self.header.era = 1;
+            self.header.sync_points = Vec::new();
+            for era in self.extent_eras.iter_mut() {
+                *era = (*era).min(1);
+            }
         }
         is_exhausted
     }

@@ -320,7 +320,8 @@ impl LogReader {
         if let (Some(first), Some((last_lsn, last_icount))) = (records.first(), self.last_position)
             && (first.lsn <= last_lsn || first.icount < last_icount)
         {
-            let (lsn, icount) = (first.lsn, first.icount);
+            let lsn = first.lsn;
+            let icount = first.icount;
             return Err(LogError::OutOfOrder { at, lsn, icount, last_lsn, last_icount });
         }
         self.last_position = records.last().map(|last| (last.lsn, last.icount)).or(self.last_position);
@@ -362,7 +363,8 @@ fn parse_header(bytes: &[u8]) -> Result<Option<(LogHeader, usize)>, LogError> {
         return Err(LogError::UnknownFormat { found: version });
     }
     let mut read_fixed_fields = || {
-        let (reserved, len) = (cursor.u16()?, cursor.u32()?);
+        let reserved = cursor.u16()?;
+        let len = cursor.u32()?;
         Some((reserved, len, cursor.u64()?, cursor.u64()?, cursor.u32()?, cursor.u32()?))
     };
     let Some((reserved, len, generation, snapshot_bytes, name_len, config_len)) = read_fixed_fields() else {
@@ -370,7 +372,8 @@ fn parse_header(bytes: &[u8]) -> Result<Option<(LogHeader, usize)>, LogError> {
     };
     let corrupt = |reason| LogError::HeaderCorrupt { reason };
     // The CRC has not verified the lengths yet, so bound them before waiting for that many bytes.
-    let (name_len, config_len) = (name_len as usize, config_len as usize);
+    let name_len = name_len as usize;
+    let config_len = config_len as usize;
     if name_len > MAX_VM_NAME_BYTES || config_len > MAX_CONFIG_BYTES {
         return Err(corrupt("field length out of bounds"));
     }

@@ -108,7 +108,9 @@ impl TaskOutcome {
         let mut cursor = crate::varint::Cursor::new(bytes);
         let status =
             *[Returned, Crashed, StepLimit, PageLimit, Timeout, Refused, Lost].get(usize::from(cursor.u8()?))?;
-        let (value, len, data) = (cursor.u64()?, cursor.u64()?, cursor.rest());
+        let value = cursor.u64()?;
+        let len = cursor.u64()?;
+        let data = cursor.rest();
         (data.len() as u64 == len).then(|| Self { status, value, data: data.to_vec() })
     }
 
@@ -170,7 +172,9 @@ impl LineReader {
             self.line.extend(&chunk[..chunk.len().min(remaining)]);
             if chunk.ends_with(b"\n") {
                 // An overlong line was truncated and has no newline, so it is dropped.
-                self.line.strip_suffix(b"\n").and_then(parse).into_iter().for_each(&mut on_message);
+                if let Some(message) = self.line.strip_suffix(b"\n").and_then(parse) {
+                    on_message(message);
+                }
                 self.line.clear();
             }
         }
@@ -188,8 +192,11 @@ mod tests {
         let text =
             format!("open\ncall 1 2 3 4 5\ncall 1\ndata 0\ndata {long_hex}\nfetch 1 2\n\u{e4}\ndata 00fF\ncancel 7");
         for size in [1, 7, text.len()] {
-            let (mut reader, mut messages) = (LineReader::default(), Vec::new());
-            text.as_bytes().chunks(size).for_each(|chunk| reader.push(chunk, |message| messages.push(message)));
+            let mut reader = LineReader::default();
+            let mut messages = Vec::new();
+            for chunk in text.as_bytes().chunks(size) {
+                reader.push(chunk, |message| messages.push(message));
+            }
             let call = GuestMessage::Call { id: 1, orbit: 2, limits: TaskLimits { steps: 3, pages: 4, timeout_ms: 5 } };
             assert_eq!(messages, [GuestMessage::Open, call, GuestMessage::Data(vec![0, 255])]);
         }

@@ -259,7 +259,8 @@ fn record(cursor: &mut Cursor<'_>, base: &mut DeltaBase) -> Option<Record> {
     let delta = if first & tag::LSN_DELTA == 0 { 1 } else { cursor.varint()? };
     base.lsn = base.lsn.wrapping_add(delta);
     base.icount = base.icount.wrapping_add(cursor.varint()?);
-    let (lsn, icount) = (Lsn(base.lsn), Icount(base.icount));
+    let lsn = Lsn(base.lsn);
+    let icount = Icount(base.icount);
     Some(Record { lsn, icount, body: decode_body(cursor, base, first & !tag::LSN_DELTA)? })
 }
 
@@ -302,8 +303,10 @@ fn decode_body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option
         tag::LINK_UP => RecordBody::Input(Input::LinkUp { slot: cursor.u8()? }),
         tag::STOP => RecordBody::Control(Control::Stop),
         tag::CHECKSUM_DISK => {
-            let (id, slot) = (cursor.u64()?, cursor.u8()?);
-            let (offset, len) = (cursor.varint()?, cursor.varint()?);
+            let id = cursor.u64()?;
+            let slot = cursor.u8()?;
+            let offset = cursor.varint()?;
+            let len = cursor.varint()?;
             RecordBody::Control(Control::ChecksumDisk(DiskRange { id, slot, offset, len }))
         }
         tag::EPOCHS => RecordBody::Control(Control::Epochs(match cursor.varint()? {
@@ -327,7 +330,9 @@ fn decode_body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option
 pub(crate) fn put_digest(out: &mut Vec<u8>, digest: &Digest) {
     for hashes in [&digest.harts, &digest.devices] {
         varint::put(out, hashes.len() as u64);
-        hashes.iter().for_each(|hash| out.extend_from_slice(&hash.to_le_bytes()));
+        for hash in hashes.iter() {
+            out.extend_from_slice(&hash.to_le_bytes());
+        }
     }
     out.extend_from_slice(&digest.ram.to_le_bytes());
     varint::put(out, digest.changed.len() as u64);

@@ -144,13 +144,17 @@ impl ResyncMessage {
                     varint::put(&mut out, disk.bytes);
                     varint::put(&mut out, disk.data_bytes);
                     varint::put(&mut out, disk.sync_points.len() as u64);
-                    disk.sync_points.iter().for_each(|point| out.extend(point));
+                    for point in disk.sync_points.iter() {
+                        out.extend(point);
+                    }
                 }
             }
             Self::TargetStates(disks) => {
                 out.push(kind::TARGET_STATES);
                 varint::put(&mut out, disks.len() as u64);
-                disks.iter().for_each(|target_state| put_target_state(&mut out, target_state));
+                for target_state in disks.iter() {
+                    put_target_state(&mut out, target_state);
+                }
             }
             Self::Checksums { slot, checksums } => {
                 out.extend([kind::CHECKSUMS, *slot]);
@@ -168,7 +172,9 @@ impl ResyncMessage {
                 let mut next = 0;
                 for (extent, checksums) in extents {
                     varint::put(&mut out, extent.wrapping_sub(next));
-                    checksums.iter().for_each(|checksum| out.extend(checksum.to_le_bytes()));
+                    for checksum in checksums.iter() {
+                        out.extend(checksum.to_le_bytes());
+                    }
                     next = extent.wrapping_add(1);
                 }
             }
@@ -299,13 +305,15 @@ fn extent(cursor: &mut Cursor<'_>, next: &mut u64) -> Option<u64> {
 }
 
 fn checksums(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
-    let (slot, mut next) = (cursor.u8()?, 0);
+    let slot = cursor.u8()?;
+    let mut next = 0;
     let checksums = decode_list(cursor, 9, |cursor| Some((extent(cursor, &mut next)?, cursor.u64()?)))?;
     Some(ResyncMessage::Checksums { slot, checksums })
 }
 
 fn decode_mismatches(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
-    let (slot, mut next) = (cursor.u8()?, 0);
+    let slot = cursor.u8()?;
+    let mut next = 0;
     let extents = decode_list(cursor, 1 + 8 * EXTENT_BLOCKS, |cursor| {
         let extent = extent(cursor, &mut next)?;
         let mut checksums = [0; EXTENT_BLOCKS];
@@ -318,14 +326,17 @@ fn decode_mismatches(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
 }
 
 fn decode_data(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
-    let (slot, offset) = (cursor.u8()?, cursor.varint()?);
+    let slot = cursor.u8()?;
+    let offset = cursor.varint()?;
     let bytes = cursor.rest();
     let is_valid = (1..=MAX_DATA_BYTES).contains(&bytes.len()) && offset.checked_add(bytes.len() as u64).is_some();
     is_valid.then(|| ResyncMessage::Data { slot, offset, bytes: bytes.to_vec() })
 }
 
 fn decode_zero(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
-    let (slot, offset, len) = (cursor.u8()?, cursor.varint()?, cursor.varint()?);
+    let slot = cursor.u8()?;
+    let offset = cursor.varint()?;
+    let len = cursor.varint()?;
     offset.checked_add(len).filter(|_| len > 0).map(|_| ResyncMessage::Zero { slot, offset, len })
 }
 

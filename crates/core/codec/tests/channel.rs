@@ -147,7 +147,8 @@ fn small_records_encode_compactly() {
     let barriers = (0..1000).map(|i| record(position(i).0, position(i).1, RecordBody::OutputBarrier)).collect();
     assert!(bytes_per_record(barriers) <= 4);
     let clock = |i: u64| {
-        let (time, rate) = (VirtTime((1 << 50) + i * 1_000_000), ClockRate((10 << 32) + i * 1000));
+        let time = VirtTime((1 << 50) + i * 1_000_000);
+        let rate = ClockRate((10 << 32) + i * 1000);
         record(position(i).0, position(i).1, RecordBody::Input(Input::Clock { time, rate }))
     };
     assert!(bytes_per_record((0..1000).map(clock).collect()) <= 10);
@@ -155,7 +156,8 @@ fn small_records_encode_compactly() {
 
 #[test]
 fn unordered_or_oversized_batch_is_rejected() {
-    let (first, second) = (record(5, 100, RecordBody::OutputBarrier), record(6, 99, RecordBody::OutputBarrier));
+    let first = record(5, 100, RecordBody::OutputBarrier);
+    let second = record(6, 99, RecordBody::OutputBarrier);
     let (batch, _) = pollux_codec::record::encode(Lsn(0), &[first.clone(), second]);
     let error = RecordError::OutOfOrder { index: 1, lsn: Lsn(6), icount: Icount(99) };
     let (_, found) = decode_all(&encode_frame(RECORDS, &batch, Compression::Uncompressed));

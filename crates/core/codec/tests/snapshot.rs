@@ -11,7 +11,8 @@ fn sample_snapshot() -> Vec<u8> {
 
 /// Reads a snapshot with the streaming reader, `chunk_size` bytes at a time.
 fn read(bytes: &[u8], chunk_size: usize) -> Result<Vec<(u16, u16, Vec<u8>)>, ContainerError> {
-    let (mut reader, mut sections) = (Reader::default(), Vec::new());
+    let mut reader = Reader::default();
+    let mut sections = Vec::new();
     for mut rest in bytes.chunks(chunk_size) {
         while let Some(item) = reader.next(&mut rest)? {
             match item {

@@ -57,7 +57,9 @@ impl PageEncoder {
 
     /// Appends a page, whose number must be below 2^30. Appends nothing if the receivers are known to have it.
     pub fn encode(&mut self, page: u32, content: &[u8; PAGE], out: &mut Vec<u8>) {
-        self.since_mark.iter_mut().for_each(|pages| _ = pages.insert(page));
+        if let Some(pages) = &mut self.since_mark {
+            _ = pages.insert(page);
+        }
         let is_zero = *content == [0; PAGE];
         match self.cache.get_mut(page as usize % CACHE_PAGES) {
             Some(Some((number, old))) => {
@@ -85,7 +87,8 @@ fn xor(a: &[u8; LINE], b: &[u8; LINE]) -> [u8; LINE] {
 
 /// Appends the difference and updates `old`. Returns false, with no effect, if every line has changed.
 fn put_difference(page: u32, old: &mut [u8; PAGE], new: &[u8; PAGE], out: &mut Vec<u8>) -> bool {
-    let (old, new) = (old.as_chunks_mut::<LINE>().0, new.as_chunks::<LINE>().0);
+    let old = old.as_chunks_mut::<LINE>().0;
+    let new = new.as_chunks::<LINE>().0;
     let differs = |line: usize| xor(&old[line], &new[line]).iter().fold(0, |any, byte| any | byte) != 0;
     let mask = (0..PAGE / LINE).fold(0, |mask, line| mask | u64::from(differs(line)) << line);
     if mask != 0 && mask != u64::MAX {
@@ -154,8 +157,11 @@ mod tests {
 
     #[test]
     fn each_page_takes_its_shortest_form() {
-        let (mut encoder, mut copy, mut changed) = (PageEncoder::default(), [9; PAGE], [1; PAGE]);
-        (changed[0], changed[PAGE - 1]) = (2, 3);
+        let mut encoder = PageEncoder::default();
+        let mut copy = [9; PAGE];
+        let mut changed = [1; PAGE];
+        changed[0] = 2;
+        changed[PAGE - 1] = 3;
         let versions = [[1; PAGE], changed, changed, [4; PAGE], [0; PAGE]];
         assert_eq!(versions.map(|page| transfer(&mut encoder, 7, &page, &mut copy)), [4100, 4100, 4100, 4100, 4]);
         encoder.use_differences();
@@ -166,9 +172,12 @@ mod tests {
 
     #[test]
     fn rewind_serves_a_copy_from_any_time_since_the_mark() {
-        let (mut encoder, mut copy) = (PageEncoder::default(), [0; PAGE]);
+        let mut encoder = PageEncoder::default();
+        let mut copy = [0; PAGE];
         encoder.use_differences();
-        [1, 2].into_iter().for_each(|page| _ = transfer(&mut encoder, page, &[1; PAGE], &mut copy));
+        for page in [1, 2] {
+            _ = transfer(&mut encoder, page, &[1; PAGE], &mut copy);
+        }
         encoder.set_mark(true);
         assert_eq!(transfer(&mut encoder, 2, &[1; PAGE], &mut copy), 0);
         encoder.rewind();

@@ -54,7 +54,8 @@ fn bucket_of(ns: u64) -> usize {
 }
 
 fn upper_bound(bucket: usize) -> u64 {
-    let (octave, sub) = ((bucket >> SUB_BITS) as u32, (bucket & ((1 << SUB_BITS) - 1)) as u64);
+    let octave = (bucket >> SUB_BITS) as u32;
+    let sub = (bucket & ((1 << SUB_BITS) - 1)) as u64;
     if octave == 0 {
         return sub;
     }

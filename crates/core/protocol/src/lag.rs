@@ -51,7 +51,9 @@ struct RttEstimator {
 impl RttEstimator {
     fn handle_sample(&mut self, now: HostTime, ns: u64) {
         if now.since(self.window_start) >= RTT_WINDOW_NS {
-            (self.previous_min_ns, self.min_ns, self.window_start) = (self.min_ns, None, now);
+            self.previous_min_ns = self.min_ns;
+            self.min_ns = None;
+            self.window_start = now;
         }
         self.min_ns = Some(self.min_ns.map_or(ns, |min| min.min(ns)));
     }
@@ -180,7 +182,9 @@ mod tests {
     fn primary_is_throttled_only_while_backup_lags() {
         let mut lag = LagController::new(100_000_000);
         // The backup executes at 60 % of the primary's full speed.
-        let (mut now, mut primary, mut backup) = (0u64, 0f64, 0f64);
+        let mut now = 0u64;
+        let mut primary = 0f64;
+        let mut backup = 0f64;
         let mut max_lag: f64 = 0.0;
         for _ in 0..3000 {
             now += 10_000_000;
@@ -204,15 +208,19 @@ mod tests {
         let backup_speeds: [fn(u64) -> u64; 3] =
             [|_| 600, |ms| if ms / 400 % 2 == 0 { 1000 } else { 550 }, |ms| if ms % 1000 < 80 { 0 } else { 1000 }];
         for speed in backup_speeds {
-            let (mut lag, mut log) = (LagController::new(80_000_000), UnexecutedRecords::default());
-            let (mut sent, mut executed, mut backup_capacity) = (0, 0, 0);
+            let mut lag = LagController::new(80_000_000);
+            let mut log = UnexecutedRecords::default();
+            let mut sent = 0;
+            let mut executed = 0;
+            let mut backup_capacity = 0;
             for ms in 0..20_000 {
                 let now = HostTime(ms * 1_000_000);
                 lag.handle_measurement(now, log.age_ns(now));
                 assert!(lag.lag_ns() <= 100_000_000, "{} at {ms}", lag.lag_ns());
                 sent += u64::from(lag.share_permille());
                 log.handle_sent(now, Lsn(sent));
-                (executed, backup_capacity) = (sent.min(executed + speed(ms)), backup_capacity + speed(ms));
+                executed = sent.min(executed + speed(ms));
+                backup_capacity += speed(ms);
                 if ms % 10 == 3 {
                     log.handle_executed(Lsn(executed));
                 }
@@ -246,7 +254,8 @@ mod tests {
 
     #[test]
     fn link_latency_is_not_lag() {
-        let (mut log, mut max_lag) = (UnexecutedRecords::default(), 0);
+        let mut log = UnexecutedRecords::default();
+        let mut max_lag = 0;
         // The RTT grows by 60 ms. Two seconds later it drops to 2 ms, and the backup takes 70 ms to execute.
         let delays = |ms: u64| match ms {
             ..1000 => (1, 0),

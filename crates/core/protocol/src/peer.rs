@@ -88,8 +88,8 @@ pub(crate) struct Peer {
 impl Peer {
     /// Creates the state for a backup whose machine includes all records up to `lsn`.
     pub(crate) fn new(id: PeerId, config: &ProtocolConfig, now: HostTime, lsn: Lsn) -> Self {
-        let (stall_ns, max_check_interval_ns) =
-            (config.stall_timeout_ns, config.heartbeat_interval_ns.saturating_mul(2));
+        let stall_ns = config.stall_timeout_ns;
+        let max_check_interval_ns = config.heartbeat_interval_ns.saturating_mul(2);
         Self {
             id,
             sent_lsn: lsn,
@@ -187,7 +187,8 @@ impl Peer {
     pub(crate) fn start_failure_detection(&mut self, config: &ProtocolConfig, now: HostTime) {
         self.detector = FailureDetector::new(config, now);
         self.unacked_queue_times.clear();
-        (self.last_queued_at, self.lease_start) = (now, now);
+        self.last_queued_at = now;
+        self.lease_start = now;
     }
 
     /// Returns the time before which this backup cannot have taken over because of a failure timeout.

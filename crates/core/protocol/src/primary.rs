@@ -288,7 +288,9 @@ impl Primary {
     /// Advances the timers. Call this before passing in received messages, so that a process that was
     /// suspended detects the pause first.
     pub fn handle_tick(&mut self, now: HostTime) {
-        self.peers.iter_mut().for_each(|peer| peer.handle_tick(now));
+        for peer in self.peers.iter_mut() {
+            peer.handle_tick(now);
+        }
         self.tick_joining_backup(now);
         self.drop_failed_backups(now);
         let timers = self.timers();
@@ -330,7 +332,8 @@ impl Primary {
             (State::Claiming(_), Trigger::Lost) => self.halt(HaltReason::LostClaim(self.generation.next())),
             (State::Primary | State::Claiming(_), Trigger::WorkloadExited) => {
                 self.drop_joining_backup(JoinFailure::Ended);
-                let (generation, reason) = (self.generation, GoodbyeReason::Ended);
+                let generation = self.generation;
+                let reason = GoodbyeReason::Ended;
                 self.remove_peers(|_| true);
                 let goodbye = |backup: &DroppedBackup| (backup.id, Message::Goodbye { generation, reason });
                 self.messages.extend(self.dropped.iter().map(goodbye));
@@ -421,7 +424,9 @@ impl Primary {
         }
         if !self.peers.is_empty() {
             let bytes = record_buffer_bytes(&record);
-            self.peers.iter_mut().for_each(|peer| peer.handle_record_logged(record.lsn, bytes));
+            for peer in self.peers.iter_mut() {
+                peer.handle_record_logged(record.lsn, bytes);
+            }
             self.unsent.push(record.clone());
         }
         record
@@ -514,7 +519,9 @@ impl Primary {
         let records = core::mem::take(&mut self.unsent);
         self.progress_at = now;
         self.progress_icount = icount;
-        self.peers.iter_mut().for_each(|peer| peer.handle_records_queued(now, self.lsn));
+        for peer in self.peers.iter_mut() {
+            peer.handle_records_queued(now, self.lsn);
+        }
         // `poll_message` fills in `released`.
         self.queue_for_all(now, Message::Records { generation: self.generation, released: Lsn(0), records });
     }

@@ -28,8 +28,10 @@ fn primary() -> Primary {
 }
 
 fn ack(received: u64, executed: u64) -> Message {
-    let (received, executed) = (Lsn(received), Lsn(executed));
-    let (icount, time) = (Icount(0), VirtTime(0));
+    let received = Lsn(received);
+    let executed = Lsn(executed);
+    let icount = Icount(0);
+    let time = VirtTime(0);
     Message::Ack { generation: GENERATION_1, received, executed, icount, time, buffered_bytes: 0 }
 }
 
@@ -213,7 +215,9 @@ fn invalid_part_is_protocol_violation() {
     let config = ProtocolConfig { max_checkpoint_bytes: 1000, ..ProtocolConfig::default() };
     let mut b = Backup::new(config, GENERATION_1, at(0), PEER);
     b.handle_message(at(0), PEER, Message::Heartbeat { generation: GENERATION_1 });
-    (1..100).for_each(|number| deliver_part(&mut b, 0, number, machine_part(1)));
+    for number in 1..100 {
+        deliver_part(&mut b, 0, number, machine_part(1));
+    }
     assert!(
         matches!(b.poll_command(), Some(BackupCommand::Halt(HaltReason::ProtocolViolation(_)))),
         "the checkpoint exceeds the size limit"

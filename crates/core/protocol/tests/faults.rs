@@ -328,7 +328,9 @@ fn random_faults_cause_no_inconsistent_output_or_split_brain() {
         let (from, to) = text.split_once("..")?;
         Some(from.parse::<u64>().ok()?..to.parse::<u64>().ok()?)
     });
-    let (mut failovers, mut backup_losses, mut outputs) = (0, 0, 0);
+    let mut failovers = 0;
+    let mut backup_losses = 0;
+    let mut outputs = 0;
     for seed in range.unwrap_or(1..2001) {
         let sim = Simulation::run(seed);
         failovers += u32::from(sim.released_outputs.iter().any(|r| r.0 == 2 && r.1 == 1));

@@ -27,7 +27,9 @@ fn console_output() -> Output {
 }
 
 fn ack(received: u64) -> Message {
-    let (received, icount, time) = (Lsn(received), Icount(0), VirtTime(0));
+    let received = Lsn(received);
+    let icount = Icount(0);
+    let time = VirtTime(0);
     Message::Ack { generation: GENERATION_1, received, executed: Lsn(0), icount, time, buffered_bytes: 0 }
 }
 

@@ -27,7 +27,10 @@ fn drain<T>(poll: impl FnMut() -> Option<T>) -> Vec<T> {
 }
 
 fn ack(received: u64, executed: u64) -> Message {
-    let (received, executed, icount, time) = (Lsn(received), Lsn(executed), Icount(0), VirtTime(0));
+    let received = Lsn(received);
+    let executed = Lsn(executed);
+    let icount = Icount(0);
+    let time = VirtTime(0);
     Message::Ack { generation: GENERATION_1, received, executed, icount, time, buffered_bytes: 0 }
 }
 
@@ -57,7 +60,9 @@ fn iterate(p: &mut Primary, now: HostTime, icount: u64, output_byte: Option<u8>)
 
 /// Delivers `messages` to the backup and executes all records.
 fn deliver(joining_backup: &mut Backup, now: HostTime, messages: Vec<Message>) {
-    messages.into_iter().for_each(|message| joining_backup.handle_message(now, PRIMARY, message));
+    for message in messages {
+        joining_backup.handle_message(now, PRIMARY, message);
+    }
     while joining_backup.pop_record().is_some() {}
 }
 
@@ -85,7 +90,8 @@ fn outputs_do_not_wait_for_joining_backup() {
 
 #[test]
 fn joining_backup_receives_full_log_then_joins() {
-    let (mut p, mut b) = (primary_after_snapshot(), joining_backup());
+    let mut p = primary_after_snapshot();
+    let mut b = joining_backup();
     iterate(&mut p, at(1), 200, Some(1));
     p.handle_joining_backup_ready(at(2), NEW_BACKUP, None);
     let mut joined = false;
@@ -137,7 +143,8 @@ fn outputs_wait_for_backup_after_join() {
 #[test]
 fn log_reaches_current_icount_before_join() {
     let (_, sent) = has_joined();
-    let (mut records, mut released_lsn) = (Vec::new(), Lsn(0));
+    let mut records = Vec::new();
+    let mut released_lsn = Lsn(0);
     for message in &sent {
         match message {
             Message::Records { records: batch, released, .. } => {
@@ -160,7 +167,11 @@ fn log_reaches_current_icount_before_join() {
 fn joining_backup_never_claims() {
     type Fault = fn(&mut Backup);
     let faults: [(&str, Fault); 5] = [
-        ("timeout", |b| (1..200).for_each(|n| b.handle_tick(at(n * 100)))),
+        ("timeout", |b| {
+            for n in 1..200 {
+                b.handle_tick(at(n * 100));
+            }
+        }),
         ("link lost", |b| b.handle_link_lost(at(5), PRIMARY)),
         ("newer generation", |b| b.handle_message(at(5), OLD_BACKUP, Message::Heartbeat { generation: GENERATION_2 })),
         ("handover", |b| {
@@ -207,7 +218,11 @@ fn failed_join_needs_no_claim_and_can_be_retried() {
     type Fault = fn(&mut Primary);
     let faults: [(JoinFailure, Fault); 6] = [
         (JoinFailure::LinkLost, |p| p.handle_link_lost(at(5), NEW_BACKUP)),
-        (JoinFailure::Timeout, |p| (1..80).for_each(|n| p.handle_tick(at(n * 100)))),
+        (JoinFailure::Timeout, |p| {
+            for n in 1..80 {
+                p.handle_tick(at(n * 100));
+            }
+        }),
         (JoinFailure::Cancelled, |p| p.cancel_join()),
         (JoinFailure::ProtocolViolation, |p| p.handle_message(at(5), NEW_BACKUP, ack(99, 99))),
         (JoinFailure::Left, |p| {
@@ -298,7 +313,8 @@ fn simulate_lagging_join(lag_ms: impl Fn(u64) -> u64, max_ms: u64) -> (u64, u16,
     let mut p = primary_after_snapshot();
     p.append_record(Icount(150), RecordBody::Progress);
     p.handle_joining_backup_ready(at(1), NEW_BACKUP, None);
-    let (mut min_share, mut commands) = (1000, Vec::new());
+    let mut min_share = 1000;
+    let mut commands = Vec::new();
     for ms in 1..max_ms {
         p.handle_tick(at(ms));
         p.flush(at(ms), Icount(200 + ms), VirtTime((50_000 + ms) * MS));
@@ -312,7 +328,9 @@ fn simulate_lagging_join(lag_ms: impl Fn(u64) -> u64, max_ms: u64) -> (u64, u16,
         min_share = min_share.min(share_permille);
         let newest = p.status().lsn.0;
         let executed = newest.saturating_sub(1_000).max(7);
-        let (received, executed, icount) = (Lsn(newest), Lsn(executed), Icount(ms));
+        let received = Lsn(newest);
+        let executed = Lsn(executed);
+        let icount = Icount(ms);
         let time = VirtTime((50_000 + ms - lag_ms(ms)) * MS);
         p.handle_message(
             at(ms),
@@ -367,11 +385,15 @@ fn dismissal_cancels_unsent_claim() {
         let mut b = Backup::new(ProtocolConfig::default(), GENERATION_1, at(0), PRIMARY);
         b.handle_message(at(1), PRIMARY, Message::Heartbeat { generation: GENERATION_1 });
         b.handle_network(at(1), has_network);
-        (1..10).for_each(|tick| b.handle_tick(at(tick * 50)));
+        for tick in 1..10 {
+            b.handle_tick(at(tick * 50));
+        }
         assert_eq!(b.status().role, Role::Claiming, "the primary has timed out");
         let before_goodbye = drain(|| b.poll_command());
         b.handle_message(at(500), PRIMARY, leaving.clone());
-        (10..100).for_each(|tick| b.handle_tick(at(tick * 50)));
+        for tick in 10..100 {
+            b.handle_tick(at(tick * 50));
+        }
         let after_goodbye = drain(|| b.poll_command());
         if has_network {
             assert_eq!(before_goodbye, [BackupCommand::Claim(GENERATION_2)]);
@@ -411,7 +433,8 @@ impl ReplacementFixture {
 
     /// Produces an output, then lets the joining backup receive, execute and acknowledge all messages.
     fn iterate(&mut self, ms: u64) -> Iteration {
-        let (now, icount) = (at(ms), 100 * ms);
+        let now = at(ms);
+        let icount = 100 * ms;
         self.primary.hold_output(now, Icount(icount), console_output(ms as u8));
         self.primary.flush(now, Icount(icount), VirtTime(icount));
         let released = drain(|| self.primary.poll_release(now));

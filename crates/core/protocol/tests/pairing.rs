@@ -15,7 +15,9 @@ use pollux_types::{Digest, Generation};
 const T0: HostTime = HostTime(1_000);
 
 fn identity() -> PeerIdentity {
-    let (vm, holder, generation) = ("vm".into(), "a".into(), Generation(3));
+    let vm = "vm".into();
+    let holder = "a".into();
+    let generation = Generation(3);
     PeerIdentity { vm, generation, arbiter: [1; 16], holder, nonce: [0; 32] }
 }
 
@@ -177,7 +179,8 @@ fn failed_start_retires_only_its_own_generation() {
 #[test]
 fn connect_is_retried_until_timeout() {
     let mut pairing = PrimaryPairing::new(identity(), Some(offer()), T0);
-    let (mut now, mut attempts) = (T0, 0);
+    let mut now = T0;
+    let mut attempts = 0;
     let last = loop {
         match pairing.poll_action() {
             Some(PrimaryAction::Connect) => {
@@ -361,7 +364,9 @@ fn incompatible_offer_is_refused_before_transfer() {
         inputs.truncate(7);
         inputs[5] = BackupInput::Received(HandshakeMessage::Hello(offer));
         inputs.push(BackupInput::DisksOpened(disks));
-        inputs.into_iter().for_each(|input| pairing.handle(T0, input));
+        for input in inputs {
+            pairing.handle(T0, input);
+        }
         let actions: Vec<_> = std::iter::from_fn(|| pairing.poll_action()).collect();
         assert!(!sent_names(&actions).contains(&"Welcome"), "{actions:?}");
         abort_reason(&actions).to_string()

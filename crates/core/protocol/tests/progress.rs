@@ -29,7 +29,9 @@ fn drain<T>(poll: impl FnMut() -> Option<T>) -> Vec<T> {
 }
 
 fn ack(received: u64, executed: u64, icount: u64) -> Message {
-    let (received, executed, icount) = (Lsn(received), Lsn(executed), Icount(icount));
+    let received = Lsn(received);
+    let executed = Lsn(executed);
+    let icount = Icount(icount);
     Message::Ack { generation: GENERATION_1, received, executed, icount, time: VirtTime(0), buffered_bytes: 0 }
 }
 

@@ -52,7 +52,9 @@ fn records(lsns: std::ops::RangeInclusive<u64>) -> Message {
 }
 
 fn ack(received: u64) -> Message {
-    let (received, icount, time) = (Lsn(received), Icount(0), VirtTime(0));
+    let received = Lsn(received);
+    let icount = Icount(0);
+    let time = VirtTime(0);
     Message::Ack { generation: GENERATION_1, received, executed: Lsn(0), icount, time, buffered_bytes: 0 }
 }
 
@@ -145,7 +147,9 @@ fn backup_without_messages_halts_without_claiming() {
         let mut b = Backup::new(ProtocolConfig::default(), GENERATION_1, at(0), PEER);
         b.handle_message(at(1), PEER, stale_heartbeat.clone());
         if by_timeout {
-            (0..=600).step_by(100).for_each(|ms| b.handle_tick(at(ms)));
+            for ms in (0..=600).step_by(100) {
+                b.handle_tick(at(ms));
+            }
         } else {
             b.handle_link_lost(at(10), PEER);
         }
@@ -220,10 +224,12 @@ fn loser_halts_and_releases_nothing() {
 
 #[test]
 fn unreachable_arbiter_blocks_both_and_is_retried() {
-    let (mut p, mut b) = (primary_with_held_output(), backup());
+    let mut p = primary_with_held_output();
+    let mut b = backup();
     p.handle_link_lost(at(10), PEER);
     b.handle_link_lost(at(10), PEER);
-    let (mut primary_claims, mut backup_claims) = (0, 0);
+    let mut primary_claims = 0;
+    let mut backup_claims = 0;
     for ms in 11..5000 {
         p.handle_tick(at(ms));
         b.handle_tick(at(ms));
@@ -246,7 +252,8 @@ fn unreachable_arbiter_blocks_both_and_is_retried() {
 
 #[test]
 fn healthy_pair_does_not_use_arbiter() {
-    let (mut p, mut b) = (primary(), backup());
+    let mut p = primary();
+    let mut b = backup();
     let mut released = 0;
     for ms in 1..=2000 {
         if ms % 20 == 0 {
@@ -255,10 +262,13 @@ fn healthy_pair_does_not_use_arbiter() {
         }
         p.handle_tick(at(ms));
         b.handle_tick(at(ms));
-        primary_messages(&mut p).into_iter().for_each(|message| b.handle_message(at(ms), PEER, message));
+        for message in primary_messages(&mut p) {
+            b.handle_message(at(ms), PEER, message);
+        }
         while b.pop_record().is_some() {}
-        std::iter::from_fn(|| expect_to_peer(b.poll_message()))
-            .for_each(|message| p.handle_message(at(ms), PEER, message));
+        for message in std::iter::from_fn(|| expect_to_peer(b.poll_message())) {
+            p.handle_message(at(ms), PEER, message);
+        }
         released += u32::from(p.poll_release(at(ms)).is_some());
         assert_eq!((primary_commands(&mut p), backup_commands(&mut b)), (vec![], vec![]), "after {ms} ms");
     }
@@ -466,7 +476,8 @@ fn replica_that_has_given_up_its_peer_sends_no_keepalives() {
 
 #[test]
 fn failure_is_detected_exactly_at_timeout() {
-    let (mut p, mut b) = (primary(), backup());
+    let mut p = primary();
+    let mut b = backup();
     for ms in (0..300).step_by(10) {
         p.handle_tick(at(ms));
         b.handle_tick(at(ms));
@@ -479,7 +490,8 @@ fn failure_is_detected_exactly_at_timeout() {
 
 #[test]
 fn idle_replicas_exchange_heartbeats() {
-    let (mut p, mut b) = (primary(), backup());
+    let mut p = primary();
+    let mut b = backup();
     for ms in (0..=100).step_by(10) {
         p.handle_tick(at(ms));
         b.handle_tick(at(ms));
@@ -544,7 +556,9 @@ fn distant_backup_does_not_throttle_primary() {
         lsn_at_ms.push(p.status().lsn);
         if ms > ROUND_TRIP_MS {
             let sent_ms = ms - ROUND_TRIP_MS;
-            let (received, icount, time) = (lsn_at_ms[sent_ms as usize - 1], Icount(sent_ms), VirtTime(sent_ms * MS));
+            let received = lsn_at_ms[sent_ms as usize - 1];
+            let icount = Icount(sent_ms);
+            let time = VirtTime(sent_ms * MS);
             let executed = received;
             p.handle_message(
                 at(ms),

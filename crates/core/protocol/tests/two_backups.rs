@@ -66,9 +66,12 @@ impl Replicas {
             self.in_flight[usize::from(to.0)].push(message);
         }
         for id in reachable {
-            let (index, now) = (usize::from(id.0), self.now);
+            let index = usize::from(id.0);
+            let now = self.now;
             let backup = &mut self.backups[index];
-            self.in_flight[index].drain(..).for_each(|message| backup.handle_message(now, PRIMARY, message));
+            for message in self.in_flight[index].drain(..) {
+                backup.handle_message(now, PRIMARY, message);
+            }
             while backup.pop_record().is_some() {}
             backup.handle_tick(now);
             for (_, message) in drain(|| backup.poll_message()) {

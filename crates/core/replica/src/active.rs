@@ -190,7 +190,8 @@ impl<M: Replayable> Active<M> {
         // Pause only at a step boundary, where a snapshot or a takeover is possible.
         let should_pause = (self.is_paused || self.awaits_backup) && !self.shutdown.is_stop_requested();
         if should_pause && is_between_steps(&self.machine) {
-            (self.wants_step_boundary, self.force_step_boundary) = (true, true);
+            self.wants_step_boundary = true;
+            self.force_step_boundary = true;
         } else if should_pause {
             // Keep flushing, so that a new backup can join while the workload is paused.
             self.protocol.flush(now, self.machine.icount(), self.machine.time());

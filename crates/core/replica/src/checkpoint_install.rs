@@ -186,11 +186,14 @@ impl<M: Replayable> Standby<M> {
 
     /// If the first request has failed and all others have finished, resubmits all of them in order.
     fn retry_failed_requests(&mut self, io: &mut impl HostIo) -> Result<(), Box<Outcome>> {
-        let (now, role) = (io.now(), self.protocol.status().role);
+        let now = io.now();
+        let role = self.protocol.status().role;
         let all_completed = self.in_flight.values().all(Option::is_some);
         let Some(CheckpointInstall { requests, retry, .. }) = &mut self.install else { return Ok(()) };
         let Some((first, Some(local))) = requests.front() else { return Ok(()) };
-        let (slot, request, local) = (first.slot, first.request, *local);
+        let slot = first.slot;
+        let request = first.request;
+        let local = *local;
         let (first_failed_at, retry_at) = *retry.get_or_insert((now, now.after(RETRY_INTERVAL_NS)));
         if now.since(first_failed_at) >= retry_timeout_ns(role) {
             let remote = DiskStatus::Ok;

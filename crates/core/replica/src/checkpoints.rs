@@ -104,7 +104,9 @@ impl CheckpointBuilder {
         size: fn(&T) -> u64,
         to_part: fn(Vec<T>) -> CheckpointPart,
     ) {
-        let (mut items, mut part, mut bytes) = (items.peekable(), Vec::new(), 0);
+        let mut items = items.peekable();
+        let mut part = Vec::new();
+        let mut bytes = 0;
         while let Some(item) = items.next() {
             bytes += size(&item);
             part.push(item);
@@ -175,7 +177,9 @@ impl<M: Replayable> Active<M> {
 
     /// Records an operation on a replicated disk, so that the next checkpoint repeats it on the backup.
     pub(crate) fn record_disk_action(&mut self, action: impl Fn() -> DiskAction) {
-        self.checkpoints.joining_disks.iter_mut().for_each(|actions| actions.push(action()));
+        if let Some(actions) = &mut self.checkpoints.joining_disks {
+            actions.push(action());
+        }
         if self.protocol.is_checkpointing() {
             let action = action();
             // A caller is waiting for the checksums from both replicas.
@@ -222,7 +226,8 @@ impl<M: Replayable> Active<M> {
 
     fn begin_checkpoint(&mut self, io: &mut impl HostIo, now: HostTime) {
         if is_between_steps(&self.machine) {
-            (self.wants_step_boundary, self.force_step_boundary) = (true, true);
+            self.wants_step_boundary = true;
+            self.force_step_boundary = true;
             return;
         }
         let started_at = io.now();
@@ -258,7 +263,8 @@ impl<M: Replayable> Active<M> {
         self.checkpoints.queue_disk_parts(joining_disks);
         let outputs = self.protocol.carried_outputs().cloned();
         self.checkpoints.queue_parts(Recipients::All, outputs, output_buffer_bytes, CheckpointPart::Outputs);
-        (self.checkpoints.is_reading, self.checkpoints.is_requested) = (true, false);
+        self.checkpoints.is_reading = true;
+        self.checkpoints.is_requested = false;
         self.checkpoints.count += 1;
         // A free-running machine copies its pages now, and encodes them later.
         let mut eager_pages = if self.machine.is_free_running() { 0 } else { EAGER_PAGES };
@@ -274,7 +280,8 @@ impl<M: Replayable> Active<M> {
         let Some(started_at) = self.checkpoints.capture_started_at else { return false };
         let has_more = self.machine.change_tracker().is_some_and(|tracker| tracker.continue_capture(EAGER_PAGES));
         if !has_more {
-            (self.checkpoints.capture_started_at, self.checkpoints.captured_at) = (None, io.now());
+            self.checkpoints.capture_started_at = None;
+            self.checkpoints.captured_at = io.now();
             self.checkpoints.pauses.add_sample(self.checkpoints.captured_at.since(started_at));
         }
         has_more
@@ -283,7 +290,9 @@ impl<M: Replayable> Active<M> {
     /// Queues at least one more part, and returns about how many pages it has read.
     fn read_part(&mut self) -> usize {
         let max_pages = if self.protocol.is_speculating() { MAX_PART_PAGES } else { PART_PAGES };
-        let (mut part, mut pages, checkpoints) = (Vec::with_capacity(PART_CAPACITY), 0, &mut self.checkpoints);
+        let mut part = Vec::with_capacity(PART_CAPACITY);
+        let mut pages = 0;
+        let checkpoints = &mut self.checkpoints;
         while checkpoints.is_reading && pages < max_pages && part.len() < PART_CAPACITY / 2 {
             checkpoints.is_reading =
                 self.machine.change_tracker().is_some_and(|tracker| tracker.read_changes(PART_PAGES, &mut part));
@@ -304,11 +313,9 @@ impl<M: Replayable> Active<M> {
             if self.checkpoints.parts.front().filter(can_send).is_none() {
                 break;
             }
-            self.checkpoints
-                .parts
-                .pop_front()
-                .into_iter()
-                .for_each(|(to, part)| self.protocol.queue_part_for(to, part));
+            if let Some((to, part)) = self.checkpoints.parts.pop_front() {
+                self.protocol.queue_part_for(to, part);
+            }
         }
         self.send_messages(io);
     }

@@ -185,7 +185,8 @@ impl<M: Replayable> Standby<M> {
         local: DiskStatus,
         remote: DiskStatus,
     ) -> Result<ApplyResult, Box<Outcome>> {
-        let (now, role) = (io.now(), self.protocol.status().role);
+        let now = io.now();
+        let role = self.protocol.status().role;
         let initial_retry = Retry { role, since: now, due_at: now.after(RETRY_INTERVAL_NS) };
         let retry = *self.failures.retry.get_or_insert(initial_retry);
         if retry.role != role {
@@ -204,7 +205,9 @@ impl<M: Replayable> Standby<M> {
     /// Resubmits the unapplied requests of all disks.
     pub(crate) fn resubmit_all(&mut self, io: &mut impl HostIo) {
         let slots: BTreeSet<_> = self.in_flight.keys().map(|(slot, _)| *slot).collect();
-        slots.into_iter().for_each(|slot| self.resubmit(io, slot));
+        for slot in slots {
+            self.resubmit(io, slot);
+        }
     }
 
     /// Resubmits every request to this disk whose completion has not been applied.

@@ -54,7 +54,8 @@ impl DigestSchedule {
     }
 
     pub(crate) fn handle_taken(&mut self, now: HostTime) {
-        (self.taken_at, self.started_at) = (now, None);
+        self.taken_at = now;
+        self.started_at = None;
     }
 }
 

@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn open_fence_blocks_after_lease_expiry() {
-        let (mut fence, far_future) = (Fence::default(), HostTime(u64::MAX - 1));
+        let mut fence = Fence::default();
+        let far_future = HostTime(u64::MAX - 1);
         assert_eq!(fence.status(far_future), FenceStatus::Open, "a new fence has an unlimited lease");
         fence.set_lease(NOW);
         assert_eq!(fence.status(HostTime(NOW.0 - 1)), FenceStatus::Open);

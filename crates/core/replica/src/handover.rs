@@ -83,7 +83,8 @@ impl<M: Replayable> Active<M> {
         let to = if let HandoverCause::Operator(to) = cause { to } else { None };
         match self.protocol.status().role {
             Role::Primary if to.is_some_and(|to| self.protocol.backups().all(|backup| backup != to)) => {
-                (self.handover.pending, self.handover.is_paused) = (None, false);
+                self.handover.pending = None;
+                self.handover.is_paused = false;
                 io.report_event(ReplicaEvent::HandoverFailed(cause));
                 None
             }
@@ -113,7 +114,8 @@ impl<M: Replayable> Active<M> {
                 Some(self.finish_step(io, now, Some(deadline)))
             }
             state @ (Role::Primary | Role::Unprotected) => {
-                (self.handover.pending, self.handover.has_failed) = (None, state == Role::Primary);
+                self.handover.pending = None;
+                self.handover.has_failed = state == Role::Primary;
                 self.handover.is_paused = false;
                 if cause == HandoverCause::Terminate {
                     self.shutdown.request_stop();

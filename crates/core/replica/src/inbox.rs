@@ -155,7 +155,8 @@ impl<M: Replayable> Active<M> {
         self.deliver_packets(io, now);
         for index in 0..self.inbox.console_input.len() {
             let (console, queued) = &self.inbox.console_input[index];
-            let (console, capacity) = (*console, self.machine.console_capacity(*console).min(queued.len()));
+            let capacity = self.machine.console_capacity(*console).min(queued.len());
+            let console = *console;
             if capacity > 0 && self.protocol.run_mode(now) != RunMode::Pause {
                 let bytes = self.inbox.console_input[index].1.drain(..capacity).collect();
                 self.log_and_apply(io, RecordBody::Input(Input::Console { console, bytes }));

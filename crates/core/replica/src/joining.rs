@@ -125,7 +125,8 @@ impl<M: Replayable> Active<M> {
             return JoinStart::Unavailable;
         }
         if is_between_steps(&self.machine) {
-            (self.wants_step_boundary, self.force_step_boundary) = (true, true);
+            self.wants_step_boundary = true;
+            self.force_step_boundary = true;
             return JoinStart::Retry;
         }
         // Outputs repeated after a takeover are released in the next iteration.

@@ -92,7 +92,8 @@ impl Pacer {
     pub fn set_target(&mut self, now: HostTime, target: VirtTime) {
         let slowest = self.origin_virt.0.saturating_add(now.since(self.origin_host).div_ceil(MAX_RATE_FACTOR));
         self.has_target_jumped |= target.0 > self.target_time(now).0.saturating_add(ADJUST_INTERVAL_NS);
-        (self.origin_host, self.origin_virt) = (now, VirtTime(target.0.max(slowest)));
+        self.origin_host = now;
+        self.origin_virt = VirtTime(target.0.max(slowest));
     }
 
     /// Returns the host time that corresponds to `virt`, saturating at the maximum.
@@ -163,10 +164,14 @@ impl Pacer {
 
     /// Returns an adjustment that continues from `time` at a rate that closes the gap to host time.
     fn adjustment(&mut self, now: HostTime, time: VirtTime) -> Input {
-        (self.adjusted_at, self.adjusted_virt_time) = (now, time);
-        (self.steps, self.spent_ns, self.has_target_jumped) = (0, 0, false);
+        self.adjusted_at = now;
+        self.adjusted_virt_time = time;
+        self.steps = 0;
+        self.spent_ns = 0;
+        self.has_target_jumped = false;
         let target = self.target_time(now);
-        let (behind, ahead) = (target.0.saturating_sub(time.0), time.0.saturating_sub(target.0));
+        let behind = target.0.saturating_sub(time.0);
+        let ahead = time.0.saturating_sub(target.0);
         // Virtual time to cover during the next `CATCH_UP_NS` of host time, including the gap.
         let advance_ns = CATCH_UP_NS.saturating_add(behind).saturating_sub(ahead);
         let advance_ns = advance_ns.clamp(CATCH_UP_NS / MAX_RATE_FACTOR, CATCH_UP_NS * MAX_RATE_FACTOR);

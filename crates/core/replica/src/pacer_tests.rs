@@ -50,7 +50,8 @@ impl Simulation {
 
     /// Runs for `ns` of host time. Returns the speed of the guest clock in permille of the host clock.
     fn run_for(&mut self, ns: u64, ps: u64) -> u64 {
-        let (host, virt) = (self.host_ns, self.virt());
+        let host = self.host_ns;
+        let virt = self.virt();
         while self.host_ns < host + ns {
             self.run_slice(ps, 0);
         }

@@ -137,7 +137,8 @@ impl<M: Replayable> Replay<M> {
     }
 
     fn early_stop_divergence(&self, state: &str, next: &Record) -> Divergence {
-        let (lsn, icount) = (next.lsn, next.icount);
+        let lsn = next.lsn;
+        let icount = next.icount;
         self.divergence(format!("the replay {state}, but the recording continues to record {lsn} at icount {icount}"))
     }
 

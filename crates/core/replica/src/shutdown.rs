@@ -58,7 +58,8 @@ impl<M: Replayable> Active<M> {
             let icount = self.machine.icount();
             self.protocol.hold_output(io.now(), icount, Output::PowerOff { status: 0 });
             // A replay ends at the Stop record, so the log needs no closing record.
-            (self.shutdown.exited, self.shutdown.log_closed) = (true, true);
+            self.shutdown.exited = true;
+            self.shutdown.log_closed = true;
         }
         stop_requested
     }

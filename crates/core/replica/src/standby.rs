@@ -156,7 +156,8 @@ impl<M: Replayable> Standby<M> {
                 && self.protocol.status().buffered_bytes > self.config.protocol.send_window_bytes / 2;
             self.protocol.set_replay_ahead(needs_retry || is_log_long);
         }
-        let (started_at, from) = (io.now(), self.machine.icount());
+        let started_at = io.now();
+        let from = self.machine.icount();
         let is_collecting = self.is_collecting_batch(started_at);
         let result = if is_collecting { Ok(Progress::Blocked) } else { self.replay_slice(io, started_at) };
         match result {
@@ -440,7 +441,9 @@ impl<M: Replayable> Standby<M> {
             RecordBody::OutputBarrier => self.unconfirmed.handle_barrier(record.lsn),
             // The protocol handles strategy changes. No later checkpoint builds on an earlier one.
             RecordBody::Control(Control::Epochs(_) | Control::Checkpoints(_) | Control::Remus { .. }) => {
-                self.machine.change_tracker().into_iter().for_each(|tracker| tracker.stop_tracking());
+                if let Some(tracker) = self.machine.change_tracker() {
+                    tracker.stop_tracking();
+                }
             }
             RecordBody::Progress => {}
         }
@@ -467,7 +470,8 @@ impl<M: Replayable> Standby<M> {
         io.report_event(ReplicaEvent::Replayed(self.machine.icount()));
         let now = io.now();
         self.config.protocol.strategy = self.protocol.strategy();
-        let (config, TakeoverGrant { generation, next_lsn }) = (self.config.protocol.clone(), *grant);
+        let config = self.config.protocol.clone();
+        let TakeoverGrant { generation, next_lsn } = *grant;
         let mut protocol = Primary::from_backup(&self.protocol, config, generation, now, next_lsn);
         while let Some((icount, output)) = self.unconfirmed.pop() {
             protocol.hold_output(now, icount, output);

@@ -44,7 +44,9 @@ impl UnconfirmedOutputs {
     /// Assigns the barrier at `lsn` to all outputs that have none yet.
     pub(crate) fn handle_barrier(&mut self, lsn: Lsn) {
         let without_barrier = self.outputs.iter_mut().rev().take_while(|entry| entry.barrier_lsn.is_none());
-        without_barrier.for_each(|entry| entry.barrier_lsn = Some(lsn));
+        for entry in without_barrier {
+            entry.barrier_lsn = Some(lsn);
+        }
     }
 
     /// Discards the outputs whose barrier is at or before `released`. Keeps PowerOff and Reset: the primary may fail

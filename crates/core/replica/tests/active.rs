@@ -17,8 +17,8 @@ fn digest_hashing_does_not_delay_outputs() {
         ..FakeMachine::default()
     };
     let config = ReplicaConfig { digest_interval_ns: 1, ..test_config() };
-    let (mut replicator, mut host) = (unprotected_primary(machine, config), FakeHost::default());
-    host.now = 100;
+    let mut replicator = unprotected_primary(machine, config);
+    let mut host = FakeHost { now: 100, ..FakeHost::default() };
     let mut released_before = 0;
     while host.digest_count() == 0 {
         assert_eq!(host.released.len(), released_before, "outputs are released before a batch is hashed");
@@ -34,12 +34,15 @@ fn free_running_guest_that_rewrites_its_memory_waits_while_heartbeats_continue()
     let machine =
         FakeMachine { encoder: Some(Default::default()), pages_dirtied_per_run: 1 << 20, ..Default::default() };
     let mut config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };
-    (config.protocol.failure_timeout_ns, config.protocol.stall_timeout_ns) = (10_000 * MS, 10_000 * MS);
-    let (mut replicator, mut host) = (protected_primary(machine, config), FakeHost::default());
+    config.protocol.failure_timeout_ns = 10_000 * MS;
+    config.protocol.stall_timeout_ns = 10_000 * MS;
+    let mut replicator = protected_primary(machine, config);
+    let mut host = FakeHost::default();
     host.events.push_back(Event::Strategy(pollux_protocol::Strategy::Remus { every_ms: 25.try_into().unwrap() }));
     // Returns whether the guest has run, and whether a message was sent.
     let mut run_until_ms = |ms: u64| {
-        let (icount, sent) = (replicator.machine().icount, host.sent.len());
+        let icount = replicator.machine().icount;
+        let sent = host.sent.len();
         while host.now < ms * MS {
             host.now += MS;
             replicator.step(&mut host);
@@ -63,7 +66,8 @@ fn fast_disk_writes_are_slowed_during_a_remus_join() {
     let mut config = ReplicaConfig { disk_modes: vec![(1, DiskMode::Replicated)], ..test_config() };
     config.protocol.max_join_log_bytes = 1 << 20;
     config.protocol.strategy = pollux_protocol::Strategy::Remus { every_ms: 25.try_into().unwrap() };
-    let (mut replicator, mut host) = (unprotected_primary(machine, config), FakeHost::default());
+    let mut replicator = unprotected_primary(machine, config);
+    let mut host = FakeHost::default();
     while replicator.begin_join(&mut host, HostTime(0)) == pollux_replica::JoinStart::Retry {
         replicator.step(&mut host);
     }
@@ -87,7 +91,8 @@ fn fast_disk_writes_are_slowed_during_a_remus_join() {
 fn idle_guest_is_hashed_in_batches() {
     let machine = FakeMachine { dirty_pages: 10_000, idle: Some((5, None)), ..FakeMachine::default() };
     let config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };
-    let (mut replicator, mut host) = (unprotected_primary(machine, config), FakeHost::default());
+    let mut replicator = unprotected_primary(machine, config);
+    let mut host = FakeHost::default();
     run_until_blocked(&mut replicator, &mut host);
     host.now = 2 * MS;
     run_until_blocked(&mut replicator, &mut host);
@@ -110,19 +115,22 @@ fn digest_completes_despite_high_dirty_rate() {
 #[test]
 fn too_many_held_outputs_end_time_slice() {
     let outputs_at = (1..=300).map(|n| (n, vec![console_byte(b'x'); 1000])).collect();
-    let (mut replicator, mut host) =
-        (unprotected_primary(FakeMachine { outputs_at, ..FakeMachine::default() }, test_config()), FakeHost::default());
+    let mut replicator = unprotected_primary(FakeMachine { outputs_at, ..FakeMachine::default() }, test_config());
+    let mut host = FakeHost::default();
     replicator.step(&mut host);
     let held = host.released.len();
     assert!((60_000..70_000).contains(&held), "{held} outputs were held at once");
-    (0..20).for_each(|_| _ = replicator.step(&mut host));
+    for _ in 0..20 {
+        _ = replicator.step(&mut host);
+    }
     assert_eq!(host.released.len(), 300_000, "no output is lost");
 }
 
 /// Queues an acknowledgement that all sent records are received and none is executed.
 fn queue_ack(host: &mut FakeHost) {
     let received = host.sent_records().last().map_or(Lsn(0), |record| record.lsn);
-    let (icount, time) = (Icount(0), VirtTime(0));
+    let icount = Icount(0);
+    let time = VirtTime(0);
     let ack = Message::Ack { generation: GENERATION_1, received, executed: Lsn(0), icount, time, buffered_bytes: 0 };
     host.events.push_back(Event::Message(PEER, ack));
 }
@@ -165,7 +173,8 @@ fn host_delay_does_not_lengthen_throttling_pause() {
     host.clock_step_ns = 30 * MS;
     queue_ack(&mut host);
     replicator.step(&mut host);
-    let (paused_icount, pause_start) = (replicator.machine().icount, host.now);
+    let paused_icount = replicator.machine().icount;
+    let pause_start = host.now;
     host.clock_step_ns = 0;
     while replicator.machine().icount == paused_icount {
         queue_ack(&mut host);
@@ -181,7 +190,8 @@ fn host_delay_does_not_lengthen_throttling_pause() {
 fn blocked_primary_does_not_wake_for_digest() {
     let mut config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };
     config.protocol.send_window_bytes = 1;
-    let (mut replicator, mut host) = (protected_primary(FakeMachine::default(), config), FakeHost::default());
+    let mut replicator = protected_primary(FakeMachine::default(), config);
+    let mut host = FakeHost::default();
     host.events.push_back(Event::Console { console: ConsoleId::Uart, bytes: vec![b'a'] });
     let next = run_until_blocked(&mut replicator, &mut host);
     let NextStep::WaitUntil(at) = next else { panic!("the window is full: {next:?}") };
@@ -219,7 +229,8 @@ fn recording_extends_to_power_off() {
             NextStep::Finished(Outcome::PoweredOff { status: 3 })
         );
         assert!(max_hash_batch(&mut replicator) < 1000);
-        let (mut replay, mut outputs) = (Replay::new(short_lived_machine()), Vec::new());
+        let mut replay = Replay::new(short_lived_machine());
+        let mut outputs = Vec::new();
         for record in &host.recorded {
             while replay.step(record, &mut outputs).expect("the replay matches the recording")
                 == ReplayProgress::Running
@@ -237,7 +248,8 @@ fn recording_extends_to_power_off() {
 
 #[test]
 fn replay_returns_outputs_of_last_record() {
-    let (mut replay, mut outputs) = (Replay::new(FakeMachine::default()), Vec::new());
+    let mut replay = Replay::new(FakeMachine::default());
+    let mut outputs = Vec::new();
     let body = RecordBody::Input(Input::PowerButton);
     let record = Record { lsn: Lsn(1), icount: Icount(10), body };
     assert_eq!(replay.step(&record, &mut outputs), Ok(ReplayProgress::Applied));
@@ -262,7 +274,8 @@ fn queued_input_does_not_overfill_window() {
     let mut config = test_config();
     config.protocol.send_window_bytes = 10_000;
     config.disk_modes = vec![(1, DiskMode::Shared)];
-    let (mut replicator, mut host) = (protected_primary(FakeMachine::default(), config), FakeHost::default());
+    let mut replicator = protected_primary(FakeMachine::default(), config);
+    let mut host = FakeHost::default();
     for request in 1..=100 {
         host.events.push_back(Event::DiskDone(DiskCompletion { data: vec![0; 1000], ..completion(request) }));
         host.events.push_back(Event::Packet { slot: 2, frame: vec![0; 1000] });
@@ -290,7 +303,8 @@ fn event_flood_does_not_starve_loop() {
 
 #[test]
 fn awaiting_a_backup_stops_the_guest_independently_of_a_pause() {
-    let (mut replicator, mut host) = (unprotected_primary(FakeMachine::default(), test_config()), FakeHost::default());
+    let mut replicator = unprotected_primary(FakeMachine::default(), test_config());
+    let mut host = FakeHost::default();
     let mut step = |event| {
         host.events.push_back(event);
         replicator.step(&mut host);
@@ -306,7 +320,8 @@ fn awaiting_a_backup_stops_the_guest_independently_of_a_pause() {
 fn guest_that_does_not_step_gets_one_digest_in_eight_intervals() {
     let machine = FakeMachine { idle: Some((5, None)), ..FakeMachine::default() };
     let config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };
-    let (mut replicator, mut host) = (unprotected_primary(machine, config), FakeHost::default());
+    let mut replicator = unprotected_primary(machine, config);
+    let mut host = FakeHost::default();
     for interval in 0..=17 {
         host.now = interval * MS;
         run_until_blocked(&mut replicator, &mut host);

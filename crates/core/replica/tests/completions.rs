@@ -44,7 +44,8 @@ fn replica_replaying(
         idle: Some((10_000, None)),
         ..FakeMachine::default()
     };
-    let (mut replicator, mut host) = (new_replica(machine), FakeHost::default());
+    let mut replicator = new_replica(machine);
+    let mut host = FakeHost::default();
     let log: Vec<_> = (1..)
         .zip(requests)
         .map(|(number, (_, status))| (number * 50 + 10, logged_completion(number, *status)))
@@ -98,7 +99,8 @@ fn later_requests_are_resubmitted_in_order() {
         outputs_at: BTreeMap::from([(50, vec![write_request(1, 0), read_request(2, 0)])]),
         ..FakeMachine::default()
     };
-    let (mut replicator, mut host) = (standby(machine), FakeHost::default());
+    let mut replicator = standby(machine);
+    let mut host = FakeHost::default();
     let log = [(100, logged_completion(1, DiskStatus::Ok)), (100, logged_completion(2, DiskStatus::Ok))];
     host.events.push_back(records_event(1, 0, &log));
     host.events.push_back(local_completion(1, DiskStatus::IoError));
@@ -125,7 +127,8 @@ fn persistent_failure_halts_backup_but_winner_retries_longer() {
             run_until_blocked(&mut replicator, &mut host);
             assert_eq!(replicator.status().role, Role::Draining);
         }
-        let (mut next, mut ms) = (NextStep::Continue, 0);
+        let mut next = NextStep::Continue;
+        let mut ms = 0;
         while ms < 10_000 && !matches!(next, NextStep::Finished(_)) {
             host.events.push_back(local_completion(1, DiskStatus::IoError));
             next = advance_time(&mut replicator, &mut host, 30);

@@ -22,7 +22,8 @@ fn step_with_packet(replicator: &mut Replicator<FakeMachine>, host: &mut FakeHos
 }
 
 fn queue_ack(replicator: &mut Replicator<FakeMachine>, host: &mut FakeHost, received: Lsn) {
-    let (icount, time) = (Icount(replicator.machine().icount), VirtTime(0));
+    let icount = Icount(replicator.machine().icount);
+    let time = VirtTime(0);
     let ack = Message::Ack { generation: GENERATION_1, received, executed: received, icount, time, buffered_bytes: 0 };
     host.events.push_back(Event::Message(PEER, ack));
 }
@@ -34,8 +35,11 @@ fn inputs_are_delivered_at_epoch_boundaries() {
         ..FakeMachine::default()
     };
     for (config, delivers_mid_epoch) in [(test_config(), true), (epoch_config(false), false)] {
-        let (mut replicator, mut host) = (unprotected_primary(new_machine(), config), FakeHost::default());
-        (0..50).for_each(|_| step_with_packet(&mut replicator, &mut host));
+        let mut replicator = unprotected_primary(new_machine(), config);
+        let mut host = FakeHost::default();
+        for _ in 0..50 {
+            step_with_packet(&mut replicator, &mut host);
+        }
         let applied = &replicator.machine().applied;
         let packets = applied.iter().filter(|(_, input)| matches!(input, Input::Packet { .. })).count();
         assert!(packets > 20, "{packets}");
@@ -46,8 +50,11 @@ fn inputs_are_delivered_at_epoch_boundaries() {
 #[test]
 fn idle_guest_ends_epoch_immediately() {
     let machine = FakeMachine { idle: Some((123, None)), ..FakeMachine::default() };
-    let (mut replicator, mut host) = (unprotected_primary(machine, epoch_config(false)), FakeHost::default());
-    (0..3).for_each(|_| step_with_packet(&mut replicator, &mut host));
+    let mut replicator = unprotected_primary(machine, epoch_config(false));
+    let mut host = FakeHost::default();
+    for _ in 0..3 {
+        step_with_packet(&mut replicator, &mut host);
+    }
     let is_packet = |input: &Input| matches!(input, Input::Packet { .. });
     assert!(replicator.machine().applied.iter().any(|(at, input)| *at == 123 && is_packet(input)));
 }
@@ -55,9 +62,11 @@ fn idle_guest_ends_epoch_immediately() {
 #[test]
 fn only_original_protocol_waits_at_boundaries() {
     for wait in [true, false] {
-        let (mut replicator, mut host) =
-            (protected_primary(FakeMachine::default(), epoch_config(wait)), FakeHost::default());
-        (0..5).for_each(|_| step_with_packet(&mut replicator, &mut host));
+        let mut replicator = protected_primary(FakeMachine::default(), epoch_config(wait));
+        let mut host = FakeHost::default();
+        for _ in 0..5 {
+            step_with_packet(&mut replicator, &mut host);
+        }
         let icount = replicator.machine().icount;
         assert_eq!(icount == EPOCH_STEPS, wait, "{icount}");
         if wait {
@@ -66,7 +75,9 @@ fn only_original_protocol_waits_at_boundaries() {
             replicator.step(&mut host);
             assert_eq!(replicator.machine().icount, EPOCH_STEPS, "the workload waits for the complete log");
             queue_ack(&mut replicator, &mut host, newest);
-            (0..5).for_each(|_| step_with_packet(&mut replicator, &mut host));
+            for _ in 0..5 {
+                step_with_packet(&mut replicator, &mut host);
+            }
             assert_eq!(replicator.machine().icount, 2 * EPOCH_STEPS);
         }
     }
@@ -75,26 +86,32 @@ fn only_original_protocol_waits_at_boundaries() {
 #[test]
 fn strategy_survives_takeover() {
     let strategy = epoch_config(true).protocol.strategy;
-    let (mut active, mut host) = (protected_primary(FakeMachine::default(), epoch_config(true)), FakeHost::default());
+    let mut active = protected_primary(FakeMachine::default(), epoch_config(true));
+    let mut host = FakeHost::default();
     step_with_packet(&mut active, &mut host);
     let control = RecordBody::Control(strategy.control_record());
     assert!(host.sent_records().iter().any(|record| record.body == control));
-    let (mut replicator, mut host) = (standby(FakeMachine::default()), FakeHost::default());
+    let mut replicator = standby(FakeMachine::default());
+    let mut host = FakeHost::default();
     assert_eq!(replicator.strategy(), Strategy::Lockstep);
     host.events.push_back(records_event(1, 0, &[(0, control)]));
     run_until_blocked(&mut replicator, &mut host);
     queue_takeover_events(&mut host);
-    (0..5).for_each(|_| step_with_packet(&mut replicator, &mut host));
+    for _ in 0..5 {
+        step_with_packet(&mut replicator, &mut host);
+    }
     assert_eq!((replicator.strategy(), matches!(replicator, Replicator::Active(_))), (strategy, true));
 }
 
 #[test]
 fn strategy_is_logged_on_join_and_on_change() {
-    let (mut replicator, mut host) =
-        (unprotected_primary(FakeMachine::default(), epoch_config(false)), FakeHost::default());
+    let mut replicator = unprotected_primary(FakeMachine::default(), epoch_config(false));
+    let mut host = FakeHost::default();
     replicator.step(&mut host);
     add_backup(&mut replicator, &mut host);
-    (0..5).for_each(|_| step_with_packet(&mut replicator, &mut host));
+    for _ in 0..5 {
+        step_with_packet(&mut replicator, &mut host);
+    }
     let is_logged = |host: &FakeHost, strategy: Strategy| {
         let control = RecordBody::Control(strategy.control_record());
         host.sent_records().iter().any(|record| record.body == control)
@@ -102,7 +119,9 @@ fn strategy_is_logged_on_join_and_on_change() {
     assert!(is_logged(&host, epoch_config(false).protocol.strategy));
     assert!(!is_logged(&host, Strategy::Lockstep));
     host.events.push_back(Event::Strategy(Strategy::Lockstep));
-    (0..5).for_each(|_| step_with_packet(&mut replicator, &mut host));
+    for _ in 0..5 {
+        step_with_packet(&mut replicator, &mut host);
+    }
     assert!(is_logged(&host, Strategy::Lockstep));
     assert_eq!(replicator.strategy(), Strategy::Lockstep);
 }
@@ -113,8 +132,8 @@ fn machine_without_change_tracking_stays_in_lockstep() {
     let checkpoints = Strategy::Checkpoint(CheckpointConfig { every_ms, cold: false });
     let protocol = pollux_protocol::ProtocolConfig { strategy: checkpoints, ..Default::default() };
     let machine = FakeMachine { lacks_change_tracking: true, ..FakeMachine::default() };
-    let (mut replicator, mut host) =
-        (protected_primary(machine, ReplicaConfig { protocol, ..test_config() }), FakeHost::default());
+    let mut replicator = protected_primary(machine, ReplicaConfig { protocol, ..test_config() });
+    let mut host = FakeHost::default();
     for _ in 0..3 {
         host.now += 1_000_000;
         replicator.step(&mut host);
@@ -129,7 +148,8 @@ fn backup_follows_bressoud_schneider_rules_p3_to_p8() {
     let entropy_request = pollux_types::Output::EntropyWanted { slot: 2, request: 1, len: 8 };
     let machine =
         FakeMachine { outputs_at: [(EPOCH_STEPS + 5, vec![entropy_request.clone()])].into(), ..FakeMachine::default() };
-    let (mut replicator, mut host) = (standby(machine), FakeHost::default());
+    let mut replicator = standby(machine);
+    let mut host = FakeHost::default();
     let packet = Input::Packet { slot: 0, frame: vec![1; 60] };
     let control = RecordBody::Control(epoch_config(false).protocol.strategy.control_record());
     host.events.push_back(records_event(
@@ -137,11 +157,15 @@ fn backup_follows_bressoud_schneider_rules_p3_to_p8() {
         0,
         &[(0, control), (EPOCH_STEPS, RecordBody::Input(packet.clone())), (EPOCH_STEPS + 9, RecordBody::OutputBarrier)],
     ));
-    (0..20).for_each(|_| step_with_packet(&mut replicator, &mut host));
+    for _ in 0..20 {
+        step_with_packet(&mut replicator, &mut host);
+    }
     assert_eq!(replicator.machine().applied, [(EPOCH_STEPS, packet)], "P3, P4");
     assert_eq!(replicator.machine().icount, EPOCH_STEPS + 9, "P5");
     queue_takeover_events(&mut host);
-    (0..20).for_each(|_| step_with_packet(&mut replicator, &mut host));
+    for _ in 0..20 {
+        step_with_packet(&mut replicator, &mut host);
+    }
     assert!(replicator.machine().applied[1].0.is_multiple_of(EPOCH_STEPS), "P6");
     assert_eq!(host.released, [entropy_request], "P7, P8");
 }

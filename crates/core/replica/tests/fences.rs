@@ -21,7 +21,8 @@ fn run_steps(replicator: &mut Replicator<FakeMachine>, host: &mut FakeHost) {
 
 #[test]
 fn primary_holds_fences_until_claim_is_won() {
-    let (mut replicator, mut host) = (protected_primary(FakeMachine::default(), test_config()), FakeHost::default());
+    let mut replicator = protected_primary(FakeMachine::default(), test_config());
+    let mut host = FakeHost::default();
     replicator.step(&mut host);
     host.calls.clear();
     host.events.push_back(Event::LinkLost(PEER));
@@ -43,7 +44,8 @@ fn primary_holds_fences_until_claim_is_won() {
 
 #[test]
 fn isolated_primary_holds_fences_before_delayed_claim() {
-    let (mut replicator, mut host) = (protected_primary(FakeMachine::default(), test_config()), FakeHost::default());
+    let mut replicator = protected_primary(FakeMachine::default(), test_config());
+    let mut host = FakeHost::default();
     host.events.push_back(Event::Network { reachable: false });
     replicator.step(&mut host);
     host.calls.clear();
@@ -54,7 +56,8 @@ fn isolated_primary_holds_fences_before_delayed_claim() {
 
 #[test]
 fn primary_holds_fences_before_sending_handover() {
-    let (mut replicator, mut host) = (protected_primary(FakeMachine::default(), test_config()), FakeHost::default());
+    let mut replicator = protected_primary(FakeMachine::default(), test_config());
+    let mut host = FakeHost::default();
     replicator.step(&mut host);
     host.calls.clear();
     host.events.push_back(Event::HandOver(HandoverCause::Terminate));
@@ -66,7 +69,8 @@ fn primary_holds_fences_before_sending_handover() {
 
 #[test]
 fn backup_holds_fences_until_takeover() {
-    let (mut replicator, mut host) = (standby(FakeMachine::default()), FakeHost::default());
+    let mut replicator = standby(FakeMachine::default());
+    let mut host = FakeHost::default();
     host.events.push_back(records_event(1, 0, &[]));
     run_steps(&mut replicator, &mut host);
     host.calls.clear();
@@ -81,7 +85,8 @@ fn backup_holds_fences_until_takeover() {
 
 #[test]
 fn lease_is_set_before_joined_is_sent() {
-    let (mut replicator, mut host) = (unprotected_primary(FakeMachine::default(), test_config()), FakeHost::default());
+    let mut replicator = unprotected_primary(FakeMachine::default(), test_config());
+    let mut host = FakeHost::default();
     add_backup(&mut replicator, &mut host);
     assert!(matches!(host.sent.last(), Some(Message::Joined { .. })), "{:?}", host.sent.last());
     let joined_index = host.calls.iter().rposition(|call| *call == HostCall::Send).expect("Joined was sent");
@@ -92,7 +97,8 @@ fn lease_is_set_before_joined_is_sent() {
 
 #[test]
 fn every_step_ends_by_setting_lease() {
-    let (mut replicator, mut host) = (protected_primary(FakeMachine::default(), test_config()), FakeHost::default());
+    let mut replicator = protected_primary(FakeMachine::default(), test_config());
+    let mut host = FakeHost::default();
     let step = |replicator: &mut Replicator<FakeMachine>, host: &mut FakeHost| {
         host.calls.clear();
         replicator.step(host);

@@ -22,7 +22,8 @@ fn handover_count(host: &FakeHost) -> usize {
 }
 
 fn ack_message(received: Lsn) -> Message {
-    let (icount, time) = (Icount(0), VirtTime(0));
+    let icount = Icount(0);
+    let time = VirtTime(0);
     Message::Ack { generation: GENERATION_1, received, executed: Lsn(0), icount, time, buffered_bytes: 0 }
 }
 
@@ -37,7 +38,8 @@ fn claim_result(result: ClaimResult) -> Event {
 
 #[test]
 fn terminating_primary_hands_over_and_halts() {
-    let (mut replicator, mut host) = (protected_primary(periodic_output_machine(), test_config()), FakeHost::default());
+    let mut replicator = protected_primary(periodic_output_machine(), test_config());
+    let mut host = FakeHost::default();
     replicator.step(&mut host);
     step_with(&mut replicator, &mut host, Event::HandOver(HandoverCause::Terminate));
     assert_eq!((handover_count(&host), replicator.status().role), (1, Role::HandingOver));
@@ -67,7 +69,8 @@ fn disk_fault_triggers_handover_without_guest_error() {
     for fault in [failed_completion(), Event::DiskFault { slot: 1, fault: DiskFault::Hung }] {
         let machine =
             FakeMachine { outputs_at: BTreeMap::from([(50, vec![flush_request(1)])]), ..FakeMachine::default() };
-        let (mut replicator, mut host) = (protected_primary(machine, test_config()), FakeHost::default());
+        let mut replicator = protected_primary(machine, test_config());
+        let mut host = FakeHost::default();
         replicator.step(&mut host);
         step_with(&mut replicator, &mut host, fault);
         assert_eq!((handover_count(&host), replicator.status().role), (1, Role::HandingOver));
@@ -83,7 +86,8 @@ fn disk_fault_triggers_handover_without_guest_error() {
 fn disk_error_reaches_guest_without_backup() {
     let machine =
         || FakeMachine { outputs_at: BTreeMap::from([(50, vec![flush_request(1)])]), ..FakeMachine::default() };
-    let (mut replicator, mut host) = (unprotected_primary(machine(), test_config()), FakeHost::default());
+    let mut replicator = unprotected_primary(machine(), test_config());
+    let mut host = FakeHost::default();
     replicator.step(&mut host);
     step_with(&mut replicator, &mut host, failed_completion());
     assert_eq!((handover_count(&host), completion_count(&mut replicator)), (0, 1));
@@ -126,7 +130,8 @@ fn handover_drains_shared_disk_or_times_out() {
     let machine =
         || FakeMachine { outputs_at: BTreeMap::from([(500, vec![flush_request(1)])]), ..FakeMachine::default() };
     let start_handover = || {
-        let (mut replicator, mut host) = (protected_primary(machine(), shared_disk_config()), FakeHost::default());
+        let mut replicator = protected_primary(machine(), shared_disk_config());
+        let mut host = FakeHost::default();
         replicator.step(&mut host);
         let received = host.sent_records().last().expect("the log has an output barrier").lsn;
         host.events.push_back(Event::Message(PEER, ack_message(received)));
@@ -154,7 +159,8 @@ fn handover_drains_shared_disk_or_times_out() {
 
 #[test]
 fn terminating_backup_leaves_without_claiming() {
-    let (mut replicator, mut host) = (standby(FakeMachine::default()), FakeHost::default());
+    let mut replicator = standby(FakeMachine::default());
+    let mut host = FakeHost::default();
     let next = step_with(&mut replicator, &mut host, Event::HandOver(HandoverCause::Terminate));
     assert_eq!(next, NextStep::Finished(Outcome::Halted(HaltCause::Protocol(HaltReason::Left))));
     assert!(host.claims.is_empty());
@@ -164,7 +170,8 @@ fn terminating_backup_leaves_without_claiming() {
 fn failed_handover_is_retried_with_new_backup() {
     let machine =
         FakeMachine { outputs_at: BTreeMap::from([(50, vec![flush_request(1)])]), ..periodic_output_machine() };
-    let (mut replicator, mut host) = (protected_primary(machine, test_config()), FakeHost::default());
+    let mut replicator = protected_primary(machine, test_config());
+    let mut host = FakeHost::default();
     replicator.step(&mut host);
     step_with(&mut replicator, &mut host, failed_completion());
     step_with(&mut replicator, &mut host, Event::LinkLost(PEER));
@@ -178,7 +185,8 @@ fn failed_handover_is_retried_with_new_backup() {
 
 #[test]
 fn isolated_new_primary_hands_over_to_connected_backup() {
-    let (mut replicator, mut host) = (standby(periodic_output_machine()), FakeHost::default());
+    let mut replicator = standby(periodic_output_machine());
+    let mut host = FakeHost::default();
     step_with(&mut replicator, &mut host, Event::Message(PEER, Message::Heartbeat { generation: GENERATION_1 }));
     step_with(&mut replicator, &mut host, Event::Network { reachable: false });
     step_with(&mut replicator, &mut host, Event::LinkLost(PEER));

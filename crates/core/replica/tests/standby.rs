@@ -13,7 +13,8 @@ fn unblocked_request_can_complete_at_same_icount() {
         outputs_on_completion: BTreeMap::from([(1, vec![flush_request(2)])]),
         ..FakeMachine::default()
     };
-    let (mut replicator, mut host) = (standby(machine), FakeHost::default());
+    let mut replicator = standby(machine);
+    let mut host = FakeHost::default();
     host.events.push_back(records_event(1, 0, &[(100, completion_record(1)), (100, completion_record(2))]));
     run_until_blocked(&mut replicator, &mut host);
     host.events.push_back(Event::DiskDone(completion(1)));
@@ -33,7 +34,8 @@ fn request_unblocked_by_last_record_is_submitted_once() {
         outputs_on_completion: BTreeMap::from([(1, vec![flush_request(2)])]),
         ..FakeMachine::default()
     };
-    let (mut replicator, mut host) = (standby(machine), FakeHost::default());
+    let mut replicator = standby(machine);
+    let mut host = FakeHost::default();
     host.events.push_back(records_event(1, 0, &[(100, completion_record(1))]));
     run_until_blocked(&mut replicator, &mut host);
     host.events.push_back(Event::DiskDone(completion(1)));
@@ -52,7 +54,8 @@ fn output_before_unreleased_barrier_at_same_icount_is_repeated() {
         outputs_on_completion: BTreeMap::from([(1, vec![console_byte(b'b')])]),
         ..FakeMachine::default()
     };
-    let (mut replicator, mut host) = (standby(machine), FakeHost::default());
+    let mut replicator = standby(machine);
+    let mut host = FakeHost::default();
     let log = [(100, RecordBody::OutputBarrier), (100, completion_record(1)), (100, RecordBody::OutputBarrier)];
     host.events.push_back(records_event(1, 0, &log));
     run_until_blocked(&mut replicator, &mut host);
@@ -68,7 +71,8 @@ fn output_before_unreleased_barrier_at_same_icount_is_repeated() {
 
 #[test]
 fn released_power_off_is_repeated_at_takeover() {
-    let (mut replicator, mut host) = (standby(FakeMachine::default()), FakeHost::default());
+    let mut replicator = standby(FakeMachine::default());
+    let mut host = FakeHost::default();
     let log = [(100, RecordBody::Input(Input::PowerButton)), (100, RecordBody::OutputBarrier)];
     host.events.push_back(records_event(1, 0, &log));
     host.events.push_back(records_event(3, 2, &[]));
@@ -83,7 +87,8 @@ fn released_power_off_is_repeated_at_takeover() {
 fn stopped_workload_stays_stopped_at_takeover() {
     let machine =
         FakeMachine { outputs_at: BTreeMap::from([(150, vec![console_byte(b'x')])]), ..FakeMachine::default() };
-    let (mut replicator, mut host) = (standby(machine), FakeHost::default());
+    let mut replicator = standby(machine);
+    let mut host = FakeHost::default();
     let log = [(100, RecordBody::Control(Control::Stop)), (100, RecordBody::OutputBarrier)];
     host.events.push_back(records_event(1, 0, &log));
     run_until_blocked(&mut replicator, &mut host);
@@ -96,7 +101,8 @@ fn stopped_workload_stays_stopped_at_takeover() {
 #[test]
 fn stop_during_final_replay_takes_effect_after_takeover() {
     let machine = FakeMachine { outputs_at: BTreeMap::from([(90, vec![flush_request(1)])]), ..FakeMachine::default() };
-    let (mut replicator, mut host) = (standby(machine), FakeHost::default());
+    let mut replicator = standby(machine);
+    let mut host = FakeHost::default();
     host.events.push_back(records_event(1, 0, &[(100, completion_record(1)), (100, RecordBody::OutputBarrier)]));
     queue_takeover_events(&mut host);
     let next = run_until_blocked(&mut replicator, &mut host);
@@ -113,8 +119,8 @@ fn stop_during_final_replay_takes_effect_after_takeover() {
 
 #[test]
 fn standby_acknowledges_between_hash_batches() {
-    let (mut replicator, mut host) =
-        (standby(FakeMachine { dirty_pages: 10_000, ..FakeMachine::default() }), FakeHost::default());
+    let mut replicator = standby(FakeMachine { dirty_pages: 10_000, ..FakeMachine::default() });
+    let mut host = FakeHost::default();
     let digest = Digest { harts: vec![100], ..Digest::default() };
     host.events.push_back(records_event(1, 0, &[(100, RecordBody::Digest(digest))]));
     replicator.step(&mut host);
@@ -163,7 +169,8 @@ fn backup_replays_to_workload_exit_before_leaving() {
 
 #[test]
 fn backup_with_hung_disk_leaves_with_goodbye() {
-    let (mut replicator, mut host) = (standby(FakeMachine::default()), FakeHost::default());
+    let mut replicator = standby(FakeMachine::default());
+    let mut host = FakeHost::default();
     host.events.push_back(records_event(1, 0, &[(100, RecordBody::Progress)]));
     run_until_blocked(&mut replicator, &mut host);
     host.events.push_back(Event::DiskFault { slot: 1, fault: DiskFault::Hung });
@@ -242,14 +249,16 @@ fn native_backup_passes_a_checkpoint_marker_only_to_take_over() {
     }
     assert_eq!(replicator.machine().icount, 10);
     queue_takeover_events(&mut host);
-    (0..5).for_each(|_| _ = replicator.step(&mut host));
+    for _ in 0..5 {
+        _ = replicator.step(&mut host);
+    }
     assert_eq!(replicator.machine().applied[0], (20, Input::PowerButton));
 }
 
 #[test]
 fn native_backup_with_checkpoints_executes_before_the_send_window_is_full() {
-    let (mut replicator, mut host) =
-        (standby(FakeMachine { is_native: true, ..FakeMachine::default() }), FakeHost::default());
+    let mut replicator = standby(FakeMachine { is_native: true, ..FakeMachine::default() });
+    let mut host = FakeHost::default();
     let config = pollux_types::CheckpointConfig { every_ms: std::num::NonZeroU32::MAX, cold: false };
     let frame = vec![0; test_config().protocol.send_window_bytes as usize / 3];
     let input = RecordBody::Input(Input::Packet { slot: 0, frame });
@@ -285,8 +294,8 @@ fn host_can_stop_machine_at_console_output() {
 
 #[test]
 fn native_backup_acknowledges_at_once_and_replays_in_batches_until_it_claims() {
-    let (mut replicator, mut host) =
-        (standby(FakeMachine { is_native: true, ..FakeMachine::default() }), FakeHost::default());
+    let mut replicator = standby(FakeMachine { is_native: true, ..FakeMachine::default() });
+    let mut host = FakeHost::default();
     let mut receive = |host: &mut FakeHost, lsn: u64| {
         host.sent.clear();
         host.events.push_back(records_event(lsn, 0, &[(lsn, RecordBody::OutputBarrier)]));

@@ -168,7 +168,9 @@ impl Blk {
     /// Drops unissued requests and the response buffers of issued ones.
     pub(crate) fn reset(&mut self) {
         self.in_flight.retain(|entry| entry.issued);
-        self.in_flight.iter_mut().for_each(|entry| entry.answer = Vec::new());
+        for entry in self.in_flight.iter_mut() {
+            entry.answer = Vec::new();
+        }
     }
 
     /// Removes a request that the host has completed.
@@ -246,7 +248,8 @@ impl Blk {
             Ok(op) => {
                 let request = self.next_request;
                 self.next_request = self.next_request.wrapping_add(1);
-                let (head, response) = (chain.head, chain.writable);
+                let head = chain.head;
+                let response = chain.writable;
                 self.in_flight.push_back(InFlight { request, head, op, answer: response, issued: false });
                 Ok(())
             }
@@ -282,7 +285,8 @@ impl Blk {
     /// Issues every waiting request that conflicts with no earlier one.
     fn issue_ready_requests(&mut self, context: &mut Context<'_>) {
         for index in 0..self.in_flight.len() {
-            let (earlier, request_state) = (self.in_flight.iter().take(index), &self.in_flight[index]);
+            let earlier = self.in_flight.iter().take(index);
+            let request_state = &self.in_flight[index];
             if request_state.issued || earlier.into_iter().any(|e| must_wait_for(&e.op, &request_state.op)) {
                 continue;
             }

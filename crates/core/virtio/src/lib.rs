@@ -152,7 +152,9 @@ impl Chip {
     /// Handles a driver write to the configuration space.
     pub(crate) fn write_config(&mut self, offset: u64, bytes: u8, value: u64) {
         if let Self::Button(device) = self {
-            (0..u64::from(bytes)).for_each(|i| device.write_config(offset + i, (value >> (8 * i)) as u8));
+            for i in 0..u64::from(bytes) {
+                device.write_config(offset + i, (value >> (8 * i)) as u8);
+            }
         }
     }
 

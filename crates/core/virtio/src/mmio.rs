@@ -56,7 +56,9 @@ impl Slot {
     /// Resets the slot to its power-on state. Requests that the host has not completed stay tracked.
     pub fn reset(&mut self) {
         self.set_status(0);
-        (self.device_features_sel, self.driver_features_sel, self.queue_sel) = (0, 0, 0);
+        self.device_features_sel = 0;
+        self.driver_features_sel = 0;
+        self.queue_sel = 0;
     }
 
     /// Returns whether this restored state is valid for `config`.

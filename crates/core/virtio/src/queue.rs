@@ -173,7 +173,9 @@ impl Queue {
             let mut fields = [0; 16];
             ram.read(GuestAddr(desc), &mut fields[..14])?;
             let fields = u128::from_le_bytes(fields);
-            let (addr, len, flags) = (fields as u64, (fields >> 64) as u32, (fields >> 96) as u16);
+            let addr = fields as u64;
+            let len = (fields >> 64) as u32;
+            let flags = (fields >> 96) as u16;
             if flags & F_INDIRECT != 0 {
                 let entries = u64::from(len) / DESC_BYTES;
                 if !allow_indirect || flags & F_NEXT != 0 || entries == 0 || !u64::from(len).is_multiple_of(DESC_BYTES)

@@ -39,7 +39,9 @@ impl Rng {
     }
 
     pub(crate) fn reset(&mut self) {
-        self.in_flight.iter_mut().for_each(|entry| entry.answer = Vec::new());
+        for entry in self.in_flight.iter_mut() {
+            entry.answer = Vec::new();
+        }
     }
 
     fn retire_request(&mut self, request: RequestId) -> Option<InFlight> {

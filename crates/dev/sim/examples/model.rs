@@ -13,7 +13,8 @@ const EXIT_VIOLATION: u8 = 10;
 const FIRST_PASS_STATES: usize = 10_000;
 
 fn main() -> ExitCode {
-    let (mut quick, mut names) = (false, Vec::new());
+    let mut quick = false;
+    let mut names = Vec::new();
     let mut search = SearchOptions { threads: 1, max_states: None, depth_first: false };
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
@@ -65,7 +66,8 @@ fn main() -> ExitCode {
 }
 
 fn print_outcome(config: &Config, outcome: &Outcome, seconds: u64) {
-    let (name, description) = (config.name, config.description);
+    let name = config.name;
+    let description = config.description;
     let Outcome { distinct_states, reached_states, depth, .. } = outcome;
     println!(
         "{name:13} {distinct_states:>9} distinct states, {reached_states:>9} reached, at most {depth:>2} steps deep, {seconds:>4} s: {description}"

@@ -59,7 +59,8 @@ static CURRENT_SEED: AtomicU64 = AtomicU64::new(0);
 
 /// Exits the process if a seed hangs.
 fn watchdog() {
-    let (mut seed, mut seconds) = (0, 0);
+    let mut seed = 0;
+    let mut seconds = 0;
     loop {
         std::thread::sleep(Duration::from_secs(1));
         let current = CURRENT_SEED.load(Ordering::Relaxed);

@@ -22,15 +22,20 @@ fn main() -> ExitCode {
     for config in CONFIGS.iter().filter(|config| names.is_empty() || names.iter().any(|n| n == config.name)) {
         let started = Instant::now();
         let outcome = check(config.initial_state());
-        let (name, states) = (config.name, outcome.distinct_states);
+        let name = config.name;
+        let states = outcome.distinct_states;
         println!("{name:12} {states:>9} distinct states, {:>4} s: {}", started.elapsed().as_secs(), config.description);
         if let Some((failure, steps)) = outcome.failure {
             println!("broken in {name}, step {}: {failure:?}", steps.len());
-            steps.iter().enumerate().for_each(|(index, step)| println!("  {:>2} {step:?}", index + 1));
+            for (index, step) in steps.iter().enumerate() {
+                println!("  {:>2} {step:?}", index + 1);
+            }
             return ExitCode::from(EXIT_VIOLATION);
         }
         missed_goals.retain(|goal| outcome.missed_goals.contains(goal));
     }
-    missed_goals.iter().for_each(|goal| println!("not reached: {goal}"));
+    for goal in missed_goals.iter() {
+        println!("not reached: {goal}");
+    }
     if missed_goals.is_empty() || !names.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -89,7 +89,8 @@ impl Client {
     /// Processes a response. Returns true if it is the first response to the newest request.
     pub(crate) fn handle_reply(&mut self, now_ns: u64, reply: Reply, history: &mut History) -> Result<bool, Failure> {
         const PROPERTY: &str = "repeated responses to a request are identical";
-        let (seq, newest) = (reply.seq, self.seq());
+        let seq = reply.seq;
+        let newest = self.seq();
         let Some((op, response)) = (seq as usize).checked_sub(1).and_then(|index| self.requests.get_mut(index)) else {
             return Err(Failure(
                 PROPERTY,
@@ -153,7 +154,8 @@ impl Simulation {
     /// Sends a client's next request, or retries request `seq` if it has no response.
     pub(crate) fn send_client_request(&mut self, index: usize, seq: u64) {
         let is_readback = self.now > self.readback_start_ns();
-        let (now, keys) = (self.now, self.plan.keys);
+        let now = self.now;
+        let keys = self.plan.keys;
         let client = &mut self.clients[index];
         let is_retry = client.pending_since_ns.is_some();
         if seq != client.seq() || client.done {
@@ -161,7 +163,8 @@ impl Simulation {
         }
         let op = if is_retry { client.last_op() } else { client.next_request(now, keys, is_readback) };
         let Some(op) = op else { return };
-        let (id, seq) = (client.id, client.seq());
+        let id = client.id;
+        let seq = client.seq();
         let wait = RETRY_INTERVAL_NS + client.random.below(RETRY_INTERVAL_NS / 4);
         if !is_retry {
             self.timeline.log(now, "clients", format_args!("{id} sends {seq}: {op:?}"));
@@ -182,10 +185,12 @@ impl Simulation {
         let is_block = |id, seq| client_by_id(id).is_some_and(|client| client.is_block_read(seq));
         let Some(reply) = parse_reply(self.plan.machine, frame, is_block) else { return Ok(()) };
         let index = (reply.client as usize).wrapping_sub(1);
-        let (now, think_ns) = (self.now, self.plan.think_time_ns);
+        let now = self.now;
+        let think_ns = self.plan.think_time_ns;
         let Some(client) = self.clients.get_mut(index) else { return Ok(()) };
         if client.handle_reply(now, reply, &mut self.checks.history)? {
-            let (id, seq) = (client.id, client.seq());
+            let id = client.id;
+            let seq = client.seq();
             let pause = client.random.below(think_ns);
             self.timeline.log(now, "clients", format_args!("{id} receives {seq}: {:?}", reply.response));
             self.schedule(now + pause, SimEvent::Client(index, seq));

@@ -129,7 +129,8 @@ impl Simulation {
         lease_checker.add_backup(peer_of(backup), generation);
         self.hosts[host_id].start_replica(Replicator::Active(Box::new(active)), backup, lease_checker);
         self.timeline.log(self.now, HOST_NAMES[host_id], format_args!("runs the VM in generation {generation}"));
-        (self.vm_running, self.last_primary) = (true, host_id);
+        self.vm_running = true;
+        self.last_primary = host_id;
         self.vm_starts += 1;
         if self.started_ns.is_none() {
             self.start_workload();
@@ -137,7 +138,9 @@ impl Simulation {
             // Drop requests addressed to the previous boot, or they would count in both boots.
             self.unschedule_frames();
             let history = &mut self.checks.history;
-            self.clients.iter_mut().for_each(|client| client.abandon_request(history));
+            for client in self.clients.iter_mut() {
+                client.abandon_request(history);
+            }
             history.boot_index += 1;
         }
         self.wake(host_id, self.now);
@@ -163,7 +166,8 @@ impl Simulation {
         digest_count: usize,
     ) {
         let now = self.hosts[host_id].clock.read(self.now);
-        let (protocol, settings) = (self.process_config.protocol().clone(), self.process_config.replica_config.clone());
+        let protocol = self.process_config.protocol().clone();
+        let settings = self.process_config.replica_config.clone();
         let backup = match join_lsn {
             Some(lsn) => Backup::new_joining(protocol, generation, now, peer_of(primary), lsn),
             None => Backup::new(protocol, generation, now, peer_of(primary)),

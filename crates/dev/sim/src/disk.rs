@@ -128,7 +128,8 @@ impl Disk {
     }
 
     pub(crate) fn complete_request(&mut self) {
-        (self.busy, self.torn_write_undo) = (false, None);
+        self.busy = false;
+        self.torn_write_undo = None;
     }
 
     /// Drops the queue when the process exits. A power loss tears the write in progress.

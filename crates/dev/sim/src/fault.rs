@@ -326,7 +326,8 @@ impl fmt::Display for FaultKind {
             K::Pause { host, for_ns } => write!(f, "{} pauses for {}", HOST_NAMES[host], Millis(for_ns)),
             K::Busy { host, for_ns } => write!(f, "{} is busy for {}", HOST_NAMES[host], Millis(for_ns)),
             K::Stall { host, clock_reads, for_ns } => {
-                let (name, ms) = (HOST_NAMES[host], Millis(for_ns));
+                let name = HOST_NAMES[host];
+                let ms = Millis(for_ns);
                 write!(f, "{name} stalls for {ms} after {clock_reads} clock reads")
             }
             K::SlowHost { host, for_ns, factor } => {
@@ -337,7 +338,8 @@ impl fmt::Display for FaultKind {
             }
             K::Partition { for_ns } => write!(f, "the link is cut both ways for {}", Millis(for_ns)),
             K::SlowLink { direction, for_ns, extra_ns } => {
-                let (from, extra) = (LinkName(direction), Millis(extra_ns));
+                let from = LinkName(direction);
+                let extra = Millis(extra_ns);
                 write!(f, "the link from {from} has {extra} of extra latency for {}", Millis(for_ns))
             }
             K::ThrottleLink { direction, for_ns, bytes_per_s } => {
@@ -347,7 +349,8 @@ impl fmt::Display for FaultKind {
             K::LargeFrame { bytes } => write!(f, "the guest receives a frame of {bytes} random bytes"),
             K::Corrupt { direction } => write!(f, "a bit of the next message from {} flips", LinkName(direction)),
             K::ConnectionReset { host, other_after_ns } => {
-                let (name, delay) = (HOST_NAMES[host], Millis(other_after_ns));
+                let name = HOST_NAMES[host];
+                let delay = Millis(other_after_ns);
                 write!(f, "the link is reset at {name}; the peer notices {delay} later")
             }
             K::LoseHeartbeats { direction, for_ns } => {

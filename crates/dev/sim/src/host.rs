@@ -122,15 +122,23 @@ impl Host {
     /// Resets the per-process state for a new process.
     pub(crate) fn start_process(&mut self) {
         self.incarnation += 1;
-        (self.replicator, self.primary_session, self.listener, self.peer) = (None, None, None, None);
+        self.replicator = None;
+        self.primary_session = None;
+        self.listener = None;
+        self.peer = None;
         self.state = ProcessState::Idle;
         self.history = ProcessHistory::default();
         self.known_holders.clear();
         self.inbox.clear();
         self.disk.reset_for_new_process();
-        (self.stop_after_win_ns, self.pending_stall, self.effects_until_crash) = (None, None, None);
-        (self.paused_until_ns, self.busy_until_ns, self.power_loss) = (0, 0, false);
-        (self.fail_next_setup, self.corrupt_next_machine) = (false, false);
+        self.stop_after_win_ns = None;
+        self.pending_stall = None;
+        self.effects_until_crash = None;
+        self.paused_until_ns = 0;
+        self.busy_until_ns = 0;
+        self.power_loss = false;
+        self.fail_next_setup = false;
+        self.corrupt_next_machine = false;
         self.next_iteration.0 = u64::MAX;
     }
 

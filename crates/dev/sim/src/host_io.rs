@@ -232,7 +232,8 @@ impl HostIo for SimIo<'_> {
             let arrival = self.sim.store.arrival_ns(at, self.host_id);
             let host = &self.sim.hosts[self.host_id];
             let predecessor = host.known_holders.range(..generation.0).next_back().map(|(_, holder)| holder.clone());
-            let (process, is_start) = (host.process_id(self.host_id), false);
+            let process = host.process_id(self.host_id);
+            let is_start = false;
             let request = ArbiterRequest::Claim { generation, predecessor, is_start };
             self.sim.schedule(arrival, SimEvent::ArbiterRequest(process, request));
         }

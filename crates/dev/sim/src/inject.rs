@@ -59,7 +59,9 @@ impl Simulation {
             }
             K::Cut { direction, for_ns } => self.cut_link(direction, for_ns),
             K::Partition { for_ns } => {
-                self.links.directions().into_iter().for_each(|direction| self.cut_link(direction, for_ns))
+                for direction in self.links.directions() {
+                    self.cut_link(direction, for_ns);
+                }
             }
             K::SlowLink { direction, for_ns, extra_ns } => {
                 self.links[direction].slow_until_ns = now + for_ns;
@@ -130,7 +132,9 @@ impl Simulation {
     /// Connects an unauthenticated peer that knows the primary's name but not the secret that the primary wrote to the
     /// store.
     fn connect_intruder(&mut self, host: HostId, silent: bool) {
-        let (vm, arbiter, nonce) = (VM_NAME.into(), self.store.id(), [7; 32]);
+        let vm = VM_NAME.into();
+        let arbiter = self.store.id();
+        let nonce = [7; 32];
         let (generation, holder) = self.store.public_claim();
         let mut messages = vec![WireMessage::Greet(Greet { vm, generation, arbiter, holder, nonce })];
         if !silent {
@@ -209,7 +213,8 @@ impl Simulation {
         if !self.hosts[host].has_process() {
             return;
         }
-        let (now, power_loss) = (self.now, self.hosts[host].power_loss);
+        let now = self.now;
+        let power_loss = self.hosts[host].power_loss;
         self.timeline.log(now, HOST_NAMES[host], format_args!("crashed"));
         let down_until_ns = now + if power_loss { POWER_OUTAGE_NS } else { MS };
         self.hosts[host].down_until_ns = self.hosts[host].down_until_ns.max(down_until_ns);

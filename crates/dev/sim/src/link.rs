@@ -81,7 +81,9 @@ impl Pipe {
     /// Opens a new connection.
     pub(crate) fn connect(&mut self, random: Rng) {
         self.connection_id += 1;
-        (self.sender_open, self.receiver_open, self.has_gap) = (true, true, false);
+        self.sender_open = true;
+        self.receiver_open = true;
+        self.has_gap = false;
         self.lost_from_ns = None;
         self.decoder = FrameDecoder::new();
         self.random = random;
@@ -91,7 +93,8 @@ impl Pipe {
     pub(crate) fn copies_to_send(&mut self, now_ns: u64, message: &Message) -> usize {
         let is_heartbeat = matches!(message, Message::Heartbeat { .. } | Message::Ack { .. });
         if self.lose_records && matches!(message, Message::Records { .. }) {
-            (self.lose_records, self.has_gap) = (false, true);
+            self.lose_records = false;
+            self.has_gap = true;
             0
         } else if !self.sender_open || is_heartbeat && now_ns < self.lose_heartbeats_until_ns {
             0

@@ -121,7 +121,8 @@ impl Simulation {
     /// Delivers bytes to the receiver.
     pub(crate) fn receive_bytes(&mut self, connection: Connection, bytes: &[u8]) {
         let direction = connection.direction;
-        let (pipe, is_newest) = (&self.links[direction], self.links.is_current(connection));
+        let pipe = &self.links[direction];
+        let is_newest = self.links.is_current(connection);
         let lost = pipe.lost_from_ns.is_some_and(|from| self.now >= from);
         if !is_newest || !pipe.receiver_open || lost {
             return;
@@ -206,7 +207,8 @@ mod tests {
     #[test]
     fn reconnect_invalidates_old_connection() {
         let mut links = Links::new(1, 3, (1, 2));
-        let (direction, other) = (Direction { from: 0, to: 2 }, Direction { from: 0, to: 1 });
+        let direction = Direction { from: 0, to: 2 };
+        let other = Direction { from: 0, to: 1 };
         assert!(!links[direction].sender_open && !links[direction.reverse()].receiver_open, "links start unconnected");
         links.connect(direction);
         links[direction].cut_until_ns = 5;

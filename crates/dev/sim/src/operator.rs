@@ -132,7 +132,9 @@ impl Simulation {
         }
         if !self.plan.shared_disk {
             let image = Image::new(self.images[self.last_primary].bytes.clone());
-            hosts.iter().for_each(|host| self.images[*host].clone_from(&image));
+            for host in hosts.iter() {
+                self.images[*host].clone_from(&image);
+            }
         }
         // Use a new process: the waiting one may still be serving a primary that lost power.
         self.start_waiting_backup(pair.backup);

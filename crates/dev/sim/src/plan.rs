@@ -362,7 +362,8 @@ impl Plan {
         let for_ns =
             random.between(self.failure_timeout_ns / 2, self.failure_timeout_ns * 3).min(self.faults_end_ns - near_ns);
         let host = self.pair.random_host(random);
-        let (effects, power_loss) = (random.below(12), random.chance(700));
+        let effects = random.below(12);
+        let power_loss = random.chance(700);
         match random.below(10) {
             0..3 => self.add(near_ns, FaultKind::Crash { host, effects, power_loss, restart_ns: None }),
             3 => self.add(near_ns, FaultKind::Cut { direction: self.pair.direction_from(host), for_ns }),
@@ -374,7 +375,8 @@ impl Plan {
 
     /// Adds one random fault of a host, a link or a shared component.
     fn add_random_fault(&mut self, random: &mut Rng) {
-        let (pair, failure_timeout_ns) = (self.pair, self.failure_timeout_ns);
+        let pair = self.pair;
+        let failure_timeout_ns = self.failure_timeout_ns;
         let at_ns = self.random_fault_time(random);
         let host = pair.random_host(random);
         let direction = pair.direction_from(host);

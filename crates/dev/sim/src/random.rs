@@ -48,7 +48,8 @@ impl Rng {
 
     /// Returns an approximately log-uniform number in `low..=high`.
     pub fn log_between(&mut self, low: u64, high: u64) -> u64 {
-        let (low, high) = (low.max(1), high.max(1));
+        let low = low.max(1);
+        let high = high.max(1);
         let bits = self.between(u64::from(low.ilog2()), u64::from(high.ilog2()));
         (1u64 << bits).saturating_add(self.below(1 << bits)).clamp(low, high)
     }

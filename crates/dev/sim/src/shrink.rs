@@ -21,7 +21,8 @@ fn shrink_while(count: usize, mut fails: impl FnMut(&[usize]) -> bool) -> Vec<us
         let mut candidate = kept.clone();
         candidate.remove(index);
         if fails(&candidate) {
-            (kept, index) = (candidate, 0);
+            kept = candidate;
+            index = 0;
         } else {
             index += 1;
         }

@@ -152,7 +152,8 @@ impl Checkers {
 
 impl Simulation {
     pub(crate) fn new(plan: Plan, process_config: ProcessConfig, timeline: Timeline) -> Self {
-        let (seed, hosts) = (plan.seed, plan.hosts());
+        let seed = plan.seed;
+        let hosts = plan.hosts();
         let stream = |name: &str| Rng::new(seed, name);
         let image_count = if plan.shared_disk { 1 } else { hosts };
         let clients = (0..plan.clients).map(|id| Client::new(id + 1, stream(&format!("client {id}")))).collect();
@@ -238,7 +239,8 @@ impl Simulation {
 
     /// Returns whether the run can stop.
     fn is_finished(&self) -> bool {
-        let (since_ns, is_done) = (self.now - self.readback_start_ns(), self.clients.iter().all(|client| client.done));
+        let since_ns = self.now - self.readback_start_ns();
+        let is_done = self.clients.iter().all(|client| client.done);
         if self.plan.has_spares() {
             since_ns > REPROTECT_TIMEOUT_NS || is_done && self.is_protected()
         } else {
@@ -411,8 +413,12 @@ impl Simulation {
         if !io.killed && !matches!(next, NextStep::Finished(_)) {
             io.advance_copy(&mut replicator);
         }
-        let (end_ns, released, killed, failure) = (io.now_ns(), io.released_outputs, io.killed, io.failure.take());
-        let (status, lease) = (replicator.status(), io.lease_expiry);
+        let end_ns = io.now_ns();
+        let released = io.released_outputs;
+        let killed = io.killed;
+        let failure = io.failure.take();
+        let status = replicator.status();
+        let lease = io.lease_expiry;
         let process = self.hosts[host_id].process_id(host_id);
         let host = &mut self.hosts[host_id];
         // A backup that has just taken over holds back the outputs that it must repeat until its next iteration.
@@ -465,8 +471,9 @@ impl Simulation {
         if let Outcome::Halted(cause) = &outcome {
             let host_state = &self.hosts[host_id];
             let disk_failed = self.hosts.iter().any(|host| host.disk.failed);
-            let (disk_hangs, has_gap, vm_exited) =
-                (host_state.disk.hangs(), self.links.has_gap_to(host_id), !self.vm_running);
+            let disk_hangs = host_state.disk.hangs();
+            let has_gap = self.links.has_gap_to(host_id);
+            let vm_exited = !self.vm_running;
             // An iteration checks timeouts before it processes events.
             let [has_received, has_joined] = [host_state.history.first_message_at, host_state.history.joined_at]
                 .map(|iteration| iteration.is_some_and(|iteration| iteration < self.stats.iterations));
@@ -510,7 +517,9 @@ impl Simulation {
     pub(crate) fn clean_up_process(&mut self, host: HostId, final_state: ProcessState, power_loss: bool) {
         let image = self.image_index(host);
         let host_state = &mut self.hosts[host];
-        (host_state.replicator, host_state.primary_session, host_state.listener) = (None, None, None);
+        host_state.replicator = None;
+        host_state.primary_session = None;
+        host_state.listener = None;
         host_state.state = final_state;
         host_state.inbox.clear();
         host_state.disk.shut_down(power_loss, &mut self.images[image].bytes);
@@ -537,7 +546,8 @@ impl Simulation {
         if self.hosts[host].disk.take_snapshot_due() {
             self.send_disk_copy(host);
         }
-        let (shared, image) = (self.plan.shared_disk, self.image_index(host));
+        let shared = self.plan.shared_disk;
+        let image = self.image_index(host);
         let host_state = &mut self.hosts[host];
         if host_state.replicator.is_none() || host_state.disk.busy {
             return Ok(());

@@ -171,7 +171,8 @@ impl SimStore {
         predecessor: Option<String>,
         is_start: bool,
     ) -> Result<TimedResponse<ClaimResult>, Failure> {
-        let (holder, secret) = (claimant.name(), claimant.secret());
+        let holder = claimant.name();
+        let secret = claimant.secret();
         let claim = Claim { vm: VM_NAME.into(), generation, holder, predecessor, secret };
         let delivery = self.delivery(now_ns, claimant.host);
         let claim_result = match delivery {
@@ -207,7 +208,8 @@ impl SimStore {
         }
         let first = *self.granted.entry(generation.0).or_insert(claimant);
         if first != claimant {
-            let (first, second) = (first.name(), claimant.name());
+            let first = first.name();
+            let second = claimant.name();
             let description = format!("generation {generation} was given to {first} and to {second}");
             return Err(Failure("a generation is granted only once", description));
         }

@@ -7,7 +7,8 @@ const SPARE_SEEDS: u64 = 150;
 
 #[test]
 fn same_seed_gives_identical_timeline() {
-    let (booted_guest, second_guest) = (BootedGuest::boot(), BootedGuest::boot());
+    let booted_guest = BootedGuest::boot();
+    let second_guest = BootedGuest::boot();
     for seed in 1..=16 {
         let plan = Plan::from_seed(seed, None, None);
         let first = run(&plan, &booted_guest, true);
@@ -23,7 +24,10 @@ fn same_seed_gives_identical_timeline() {
 #[test]
 fn seeds_pass_and_cause_failovers() {
     let booted_guest = BootedGuest::boot();
-    let (mut failovers, mut unprotected, mut emulator_runs, mut operations) = (0, 0, 0, 0);
+    let mut failovers = 0;
+    let mut unprotected = 0;
+    let mut emulator_runs = 0;
+    let mut operations = 0;
     for seed in 1..=300 {
         let plan = Plan::from_seed(seed, None, None);
         let report = run(&plan, &booted_guest, false);
@@ -86,7 +90,10 @@ fn busy_replica_causes_no_takeover_and_a_paused_one_does() {
 #[test]
 fn vm_is_reprotected_without_data_loss() {
     let booted_guest = BootedGuest::boot();
-    let (mut joins, mut starts, mut takeovers, mut incremental_resyncs) = (0, 0, 0, 0);
+    let mut joins = 0;
+    let mut starts = 0;
+    let mut takeovers = 0;
+    let mut incremental_resyncs = 0;
     for seed in 1..=SPARE_SEEDS {
         let plan = Plan::from_seed(seed, None, Some(3 + seed as usize % 3));
         let report = run(&plan, &booted_guest, false);
@@ -106,7 +113,8 @@ fn vm_is_reprotected_without_data_loss() {
 #[test]
 fn vm_with_two_backups_survives_double_crashes() {
     let booted_guest = BootedGuest::boot();
-    let (mut double_crashes, mut kept_backups) = (0, 0);
+    let mut double_crashes = 0;
+    let mut kept_backups = 0;
     for seed in (1002..=1120).step_by(2) {
         let plan = Plan::from_seed(seed, Some(MachineKind::Model), Some(4));
         let report = run(&plan, &booted_guest, false);

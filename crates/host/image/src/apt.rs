@@ -71,7 +71,8 @@ impl Apt {
         status: &str,
         architecture: Architecture,
     ) -> Result<Self, ImageError> {
-        let (state_dir, architecture) = (cache.join(architecture.apt_directory()), architecture.name());
+        let state_dir = cache.join(architecture.apt_directory());
+        let architecture = architecture.name();
         let create_dir = |path: &Path| fs::create_dir_all(path).map_err(io_error("cannot create", path));
         for sub in ["state/lists/partial", "cache/archives/partial", "etc/preferences.d"] {
             create_dir(&state_dir.join(sub))?;
@@ -336,7 +337,9 @@ fn archive_uri(options: &BuildOptions) -> Result<String, ImageError> {
     if let Ok(entries) = fs::read_dir("/etc/apt/sources.list.d") {
         let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
         paths.sort();
-        paths.into_iter().for_each(&mut read);
+        for path in paths {
+            read(path);
+        }
     }
     texts.iter().find_map(|text| debian_uri(text)).ok_or(ImageError::NoSource)
 }

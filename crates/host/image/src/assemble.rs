@@ -30,7 +30,8 @@ pub(crate) fn assemble(
     if staging.exists() {
         fs::remove_dir_all(&staging).map_err(io_error("cannot clear", &staging))?;
     }
-    let (root, kernel) = (staging.join("root"), staging.join("kernel-package"));
+    let root = staging.join("root");
+    let kernel = staging.join("kernel-package");
     for path in [&root, &kernel] {
         fs::create_dir_all(path).map_err(io_error("cannot create", path))?;
     }

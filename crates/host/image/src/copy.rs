@@ -59,7 +59,8 @@ fn copy(source: &File, target: &File) -> io::Result<()> {
     let mut offset = 0;
     while let Ok(data) = seek(source, SeekFrom::Data(offset)) {
         let end = seek(source, SeekFrom::Hole(data)).unwrap_or(length);
-        let (mut source_offset, mut target_offset) = (data, data);
+        let mut source_offset = data;
+        let mut target_offset = data;
         while source_offset < end {
             if is_interrupted() {
                 return Err(io::Error::other("interrupted"));
@@ -92,7 +93,8 @@ mod tests {
     #[test]
     fn copy_preserves_content_and_holes() {
         let dir = tempfile::tempdir().expect("create a temporary directory");
-        let (from, to) = (dir.path().join("a"), dir.path().join("b"));
+        let from = dir.path().join("a");
+        let to = dir.path().join("b");
         let file = File::create(&from).expect("create the source");
         file.set_len(64 << 20).expect("extend the source");
         file.write_all_at(b"middle", 32 << 20).expect("write the source");
@@ -106,7 +108,8 @@ mod tests {
     #[test]
     fn failed_copy_keeps_destination() {
         let dir = tempfile::tempdir().expect("create a temporary directory");
-        let (from, to) = (dir.path().join("a"), dir.path().join("b"));
+        let from = dir.path().join("a");
+        let to = dir.path().join("b");
         fs::write(&from, "new").expect("write the source");
         fs::write(&to, "precious").expect("write the destination");
         // A directory can be opened but not copied.

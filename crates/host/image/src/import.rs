@@ -231,7 +231,8 @@ fn parse_mbr(sector: &[u8; SECTOR_BYTES as usize]) -> Vec<Partition> {
     (0..4u32)
         .map(|index| {
             let offset = 446 + 16 * index as usize;
-            let (start, bytes) = (read_le32(offset + 8) * SECTOR_BYTES, read_le32(offset + 12) * SECTOR_BYTES);
+            let start = read_le32(offset + 8) * SECTOR_BYTES;
+            let bytes = read_le32(offset + 12) * SECTOR_BYTES;
             Partition { number: index + 1, start, bytes }
         })
         .collect()

@@ -373,7 +373,8 @@ fn clean_up_failed_build(dir: &Path, mut error: ImageError) -> ImageError {
 }
 
 fn cache_key(options: &BuildOptions) -> Result<String, ImageError> {
-    let (description, overlay) = (serde_json::to_string(options).unwrap_or_default(), options.overlay_digest()?);
+    let description = serde_json::to_string(options).unwrap_or_default();
+    let overlay = options.overlay_digest()?;
     let content = assemble::builtin_content(options.architecture);
     Ok(cache_name(options.architecture, &format!("{RECIPE_VERSION} {description} {content} {overlay}")))
 }
@@ -466,7 +467,8 @@ mod tests {
     #[test]
     fn moved_image_opens() {
         let dir = tempfile::tempdir().expect("create a temporary directory");
-        let (old_dir, new_dir) = (dir.path().join("a"), dir.path().join("b"));
+        let old_dir = dir.path().join("a");
+        let new_dir = dir.path().join("b");
         fs::create_dir(&old_dir).expect("create the directory");
         for name in ["kernel", "initrd", "disk.img"] {
             fs::write(old_dir.join(name), "").expect("write the file");

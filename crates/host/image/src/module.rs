@@ -126,7 +126,9 @@ mod tests {
         relocations[36..40].copy_from_slice(&(LABELS as u32 + 2).to_le_bytes());
         let mut out = vec![0; 64];
         out[..7].copy_from_slice(b"\x7fELF\x02\x01\x01");
-        (out[16], out[0x3a], out[0x3c]) = (1, SECTION_BYTES as u8, 3);
+        out[16] = 1;
+        out[0x3a] = SECTION_BYTES as u8;
+        out[0x3c] = 3;
         out.extend_from_slice(&symbols);
         let relocations_offset = out.len();
         out.extend_from_slice(&relocations);

@@ -108,11 +108,13 @@ impl<R: Read + Seek> ImageSource<R> {
         let len = file.seek(SeekFrom::End(0))?;
         file.rewind()?;
         let mut archive = Archive::new(file);
-        let (mut files, mut links) = (BTreeMap::new(), Vec::new());
+        let mut files = BTreeMap::new();
+        let mut links = Vec::new();
         for entry in archive.entries_with_seek()? {
             let entry = entry?;
             let name = String::from_utf8_lossy(&entry.path_bytes()).trim_start_matches("./").to_owned();
-            let (offset, size) = (entry.raw_file_position(), entry.size());
+            let offset = entry.raw_file_position();
+            let size = entry.size();
             match entry.header().entry_type() {
                 EntryType::Regular if offset.checked_add(size).is_some_and(|end| end <= len) => {
                     files.insert(name, (offset, size));
@@ -314,7 +316,8 @@ fn find_image<R: Read + Seek>(source: &mut ImageSource<R>) -> Result<ImageFiles,
 
 /// Copies `from` to `to`, and returns the SHA-256 digest of the bytes as `sha256:HEX`.
 pub fn copy_with_digest(mut from: impl Read, mut to: impl Write) -> io::Result<String> {
-    let (mut hash, mut buffer) = (Sha256::new(), vec![0; 256 << 10]);
+    let mut hash = Sha256::new();
+    let mut buffer = vec![0; 256 << 10];
     while let read @ 1.. = from.read(&mut buffer)? {
         hash.update(&buffer[..read]);
         to.write_all(&buffer[..read])?;
@@ -411,10 +414,8 @@ impl ContainerImage {
     /// Appends a configuration to the temporary file `layer`.
     fn from_root(mut layer: File) -> Result<Self, OciError> {
         let rootfs = serde_json::json!({ "diff_ids": [copy_with_digest(&layer, io::sink())?] });
-        let (config, length) = (
-            serde_json::json!({ "architecture": ARCHITECTURE, "rootfs": rootfs }).to_string(),
-            layer.stream_position()?,
-        );
+        let config = serde_json::json!({ "architecture": ARCHITECTURE, "rootfs": rootfs }).to_string();
+        let length = layer.stream_position()?;
         layer.write_all(config.as_bytes())?;
         let extents = [("layer".into(), (0, length)), ("config".into(), (length, config.len() as u64))];
         let files = ImageFiles { config: "config".into(), layers: vec!["layer".into()], name: None };
@@ -459,7 +460,8 @@ impl<R: Read + Seek> ContainerImage<R> {
             let reason = format!("it has {} layers, and the configuration {}", files.layers.len(), diff_ids.len());
             return Err(OciError::InvalidMetadata { name: "manifest".into(), reason });
         }
-        let (mut tree, mut used) = (LayerTree::default(), 0);
+        let mut tree = LayerTree::default();
+        let mut used = 0;
         for (number, (layer, diff_id)) in (1..).zip(files.layers.iter().zip(diff_ids)) {
             let unpacked = scratch.unpack(source.open(layer)?, &mut used).map_err(|error| match error {
                 OciError::Io(error) => OciError::Layer { number, reason: error.into() },
@@ -540,14 +542,16 @@ mod tests {
     #[test]
     fn zstd_stream_may_have_several_frames_and_skippable_ones() {
         let skippable = b"\x50\x2a\x4d\x18\x03\0\0\0abc".to_vec();
-        let (stream, mut output) = ([skippable.clone(), zstd(b"one "), zstd(b"two"), skippable].concat(), Vec::new());
+        let stream = [skippable.clone(), zstd(b"one "), zstd(b"two"), skippable].concat();
+        let mut output = Vec::new();
         assert_eq!(decompress(&stream[..], &mut output, 100).expect("decompress the stream"), 7);
         assert_eq!(output, b"one two");
     }
 
     #[test]
     fn decompression_stops_at_the_limit_of_all_layers() {
-        let (scratch, zeros) = (Scratch { directory: None, max_bytes: 1 << 20 }, vec![0; 600 << 10]);
+        let scratch = Scratch { directory: None, max_bytes: 1 << 20 };
+        let zeros = vec![0; 600 << 10];
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         gzip.write_all(&zeros).expect("compress the layer");
         for layer in [zstd(&zeros), gzip.finish().expect("compress the layer"), zeros] {

@@ -159,9 +159,11 @@ impl Builder<'_> {
         let staging = fresh_staging(archive)?;
         // The staged files come from packages, and some have set-ID bits.
         set_mode(&staging, 0o700)?;
-        let (work, guest_work) = (staging.join("work"), Path::new(WORK_DIR));
+        let work = staging.join("work");
+        let guest_work = Path::new(WORK_DIR);
         SCRIPTS.iter().try_for_each(|(name, text)| write(&work, name, text))?;
-        let (mut inputs, mut required) = (vec![(work.clone(), guest_work.to_owned())], BTreeSet::new());
+        let mut inputs = vec![(work.clone(), guest_work.to_owned())];
+        let mut required = BTreeSet::new();
         let selection = match layer {
             Layer::Base => {
                 self.next_step("downloading the base system");

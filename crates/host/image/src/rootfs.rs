@@ -87,8 +87,8 @@ pub fn tail_with_files(archive: &[u8], files: &[(PathBuf, Vec<u8>)]) -> io::Resu
 pub fn pack_replacements(paths: &[(PathBuf, PathBuf)]) -> io::Result<Vec<u8>> {
     let mut archive = Archive::new(Vec::new());
     for (source, target) in paths {
-        let (source, name) =
-            (source.canonicalize().map_err(pack_error(source))?, target.strip_prefix("/").unwrap_or(target));
+        let source = source.canonicalize().map_err(pack_error(source))?;
+        let name = target.strip_prefix("/").unwrap_or(target);
         archive.add(&source, name)?;
         if source.is_dir() {
             let mut header = Header::new_gnu();
@@ -106,7 +106,8 @@ pub fn pack_replacements(paths: &[(PathBuf, PathBuf)]) -> io::Result<Vec<u8>> {
 ///
 /// Fails if an archive is invalid, or if a parent of a file in the overlay is no directory.
 pub fn apply_overlay(root: &[u8], overlay: &[u8]) -> Result<Vec<u8>, TreeError> {
-    let (mut tree, mut merged) = (LayerTree::default(), Vec::with_capacity(root.len() + overlay.len()));
+    let mut tree = LayerTree::default();
+    let mut merged = Vec::with_capacity(root.len() + overlay.len());
     [root, overlay].into_iter().try_for_each(|layer| tree.add_layer(io::Cursor::new(layer)))?;
     let config = serde_json::to_vec(&ImageConfig::from_archive(root)).map_err(io::Error::from)?;
     tree.write((CONFIG_FILE_NAME, &config), &mut merged)?;
@@ -137,8 +138,13 @@ struct Archive<W: Write> {
 
 impl<W: Write> Archive<W> {
     fn new(to: W) -> Self {
-        let (names, hard_links) = Default::default();
-        Self { builder: tar::Builder::new(to), follows_symlinks: false, keeps_owners: true, names, hard_links }
+        Self {
+            builder: tar::Builder::new(to),
+            follows_symlinks: false,
+            keeps_owners: true,
+            names: Default::default(),
+            hard_links: Default::default(),
+        }
     }
 
     fn finish(self) -> io::Result<W> {
@@ -231,7 +237,8 @@ mod tests {
     #[test]
     fn directory_keeps_links_modes_and_owners_and_skips_sockets() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
-        let (path_of, long_name) = (|name: &str| directory.path().join(name), "x".repeat(150));
+        let path_of = |name: &str| directory.path().join(name);
+        let long_name = "x".repeat(150);
         fs::write(path_of("a"), "data").expect("write the file");
         fs::set_permissions(path_of("a"), fs::Permissions::from_mode(0o4750)).expect("set the mode");
         fs::hard_link(path_of("a"), path_of(&long_name)).expect("create the hard link");
@@ -241,7 +248,8 @@ mod tests {
 
         let found = entries(&pack_directory(directory.path()).expect("pack the directory"));
         assert!(found.keys().eq([".", "a", "d", "d/link", &long_name].map(Path::new)), "{found:?}");
-        let (file, uid) = (&found[Path::new("a")].0, path_of("a").metadata().expect("stat the file").uid());
+        let file = &found[Path::new("a")].0;
+        let uid = path_of("a").metadata().expect("stat the file").uid();
         assert_eq!((file.mode().ok(), file.size().ok(), file.uid().ok()), (Some(0o4750), Some(4), Some(uid.into())));
         let link = |name: &str| (found[Path::new(name)].0.entry_type(), found[Path::new(name)].1.clone());
         assert_eq!(link(&long_name), (EntryType::Link, Some("a".into())));

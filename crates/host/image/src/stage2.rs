@@ -241,7 +241,9 @@ mod tests {
 
     fn console_with(lines: &[&str]) -> ConsoleLog<Vec<u8>> {
         let mut console = ConsoleLog::new(Vec::new(), 4);
-        lines.iter().for_each(|line| console.push_line(line, &mut ()));
+        for line in lines.iter() {
+            console.push_line(line, &mut ());
+        }
         console
     }
 
@@ -265,7 +267,9 @@ mod tests {
     fn console_log_is_bounded() {
         let mut console = ConsoleLog::new(std::io::sink(), 1);
         let long = "x".repeat(1 << 20);
-        (0..64).for_each(|_| console.push_line(&long, &mut ()));
+        for _ in 0..64 {
+            console.push_line(&long, &mut ());
+        }
         assert!(console.last_lines.len() <= ERROR_TAIL_LINES);
         assert!(console.logged_bytes > MAX_LOG_BYTES, "the log limit was exceeded");
     }

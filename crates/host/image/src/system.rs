@@ -250,7 +250,9 @@ impl Builder<'_> {
         let wanted = [&REQUIRED_PACKAGES[..], &SYSTEM_PACKAGES, &[metapackage]].concat();
         let selection = apt.download_with_dependencies(&wanted, false, progress)?;
         let staging = fresh_staging(dir)?;
-        let (root, kernel, busybox) = (staging.join("root"), staging.join("kernel-package"), staging.join("tools"));
+        let root = staging.join("root");
+        let kernel = staging.join("kernel-package");
+        let busybox = staging.join("tools");
         progress.step("unpacking the base system", 3, STEPS);
         for path in [&root, &kernel, &busybox] {
             fs::create_dir_all(path).map_err(io_error("cannot create", path))?;
@@ -414,7 +416,8 @@ fn initrd_placeholder(staging: &Path) -> Result<PathBuf, ImageError> {
 /// Copies the lower layer's files to `staging` and grows the disk to at least `bytes`.
 fn copy_lower_layer(lower: &Path, staging: &Path, bytes: u64) -> Result<(), ImageError> {
     for name in ["kernel", "initrd", "busybox", "disk.img"] {
-        let (from, to) = (lower.join(name), staging.join(name));
+        let from = lower.join(name);
+        let to = staging.join(name);
         let is_hard_linked = name != "disk.img" && fs::hard_link(&from, &to).is_ok();
         if !is_hard_linked {
             copy_disk_image(&from, &to).map_err(io_error("cannot copy to", &to))?;

@@ -80,7 +80,8 @@ pub(crate) fn run(operation: &str, command: &mut Command) -> Result<Output, Imag
 pub(crate) fn output(operation: &str, command: &mut Command, on_poll: &mut dyn FnMut()) -> Result<Output, ImageError> {
     let spawn_error = |error: io::Error| classify_error(operation, error.to_string());
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(spawn_error)?;
-    let (stdout, stderr) = (child.stdout.take().map(spawn_reader), child.stderr.take().map(spawn_reader));
+    let stdout = child.stdout.take().map(spawn_reader);
+    let stderr = child.stderr.take().map(spawn_reader);
     let mut poll_interval = Duration::from_millis(1);
     let status = loop {
         if is_interrupted() {
@@ -123,7 +124,8 @@ pub(crate) fn is_signature_error(text: &str) -> bool {
 
 /// Maps a failed tool's output to a specific error.
 pub(crate) fn classify_error(operation: &str, output: String) -> ImageError {
-    let (operation, text) = (operation.to_owned(), &output);
+    let operation = operation.to_owned();
+    let text = &output;
     let package = text.lines().find_map(|line| {
         let unknown = line.strip_prefix("E: Unable to locate package ");
         let virtual_only = || line.strip_prefix("E: Package ")?.split_once(" has no installation candidate");

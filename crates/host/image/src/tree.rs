@@ -91,7 +91,8 @@ fn owner(field: [u8; 8], parsed: io::Result<u64>) -> io::Result<u64> {
 }
 
 fn directory_inode() -> Inode {
-    let (link, extent) = (Vec::new(), (0, 0, 0));
+    let link = Vec::new();
+    let extent = (0, 0, 0);
     Inode { kind: EntryType::Directory, mode: 0o755, uid: 0, gid: 0, mtime: 0, device: [0; 2], link, extent }
 }
 
@@ -108,8 +109,10 @@ impl<R: Read + Seek> LayerTree<R> {
             let name = entry.path_bytes().into_owned();
             let invalid_entry =
                 |problem| TreeError::Entry { name: String::from_utf8_lossy(&name).into_owned(), problem };
-            let (kind, header) = (entry.header().entry_type(), entry.header());
-            let (offset, size) = (entry.raw_file_position(), entry.size());
+            let kind = entry.header().entry_type();
+            let header = entry.header();
+            let offset = entry.raw_file_position();
+            let size = entry.size();
             if matches!(kind, EntryType::XGlobalHeader) {
                 continue;
             }
@@ -213,16 +216,17 @@ impl<R: Read + Seek> LayerTree<R> {
         let children = self.paths.range(prefix.clone()..).take_while(|(path, _)| path.starts_with(&prefix));
         let removed = children.filter(|(_, entry)| below.is_none_or(|layer| entry.layer < layer));
         let removed: Vec<_> = removed.map(|(path, _)| path.clone()).collect();
-        removed.iter().for_each(|path| {
+        for path in removed.iter() {
             self.paths.remove(path);
-        });
+        }
     }
 
     /// Resolves a directory path through symlinks. If `layer` is given, creates missing directories in that
     /// layer.
     fn resolve_directory(&mut self, components: &[&[u8]], layer: Option<usize>) -> Result<Vec<u8>, &'static str> {
         let mut rest: Vec<Vec<u8>> = components.iter().rev().map(|part| part.to_vec()).collect();
-        let (mut resolved, mut links) = (Vec::new(), 0);
+        let mut resolved = Vec::new();
+        let mut links = 0;
         while let Some(part) = rest.pop() {
             match &part[..] {
                 b"" | b"." => continue,
@@ -316,7 +320,8 @@ impl<R: Read + Seek> LayerTree<R> {
         builder.append_data(&mut header, name, bytes)?;
         let mut written: BTreeMap<usize, &[u8]> = BTreeMap::new();
         for (path, entry) in paths.iter().filter(|(path, _)| path.as_slice() != name.as_bytes()) {
-            let (inode, name) = (&inodes[entry.inode], Path::new(OsStr::from_bytes(path)));
+            let inode = &inodes[entry.inode];
+            let name = Path::new(OsStr::from_bytes(path));
             let mut header = Header::new_gnu();
             header.set_entry_type(inode.kind);
             header.set_mode(inode.mode);

@@ -49,7 +49,9 @@ impl Backlog {
     pub(crate) fn push_ahead(&mut self, frame: &[u8]) {
         let Some(first) = self.frames.front() else { return self.push(frame, 0) };
         let first_frame: Vec<u8> = self.bytes.drain(..*first).collect();
-        first_frame.iter().chain(frame).rev().for_each(|byte| self.bytes.push_front(*byte));
+        for byte in first_frame.iter().chain(frame).rev() {
+            self.bytes.push_front(*byte);
+        }
         self.frames.insert(1, frame.len());
     }
 

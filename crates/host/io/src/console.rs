@@ -60,18 +60,22 @@ impl Console {
         events: &EventSender,
         on_eof: Option<Event>,
     ) -> io::Result<Self> {
-        let (mut terminal, undelivered) = (None, Undelivered::default());
+        let mut terminal = None;
+        let undelivered = Undelivered::default();
         let queue = match target {
             ConsoleTarget::Stdio => {
                 terminal = RawTerminal::enter();
-                let (events, undelivered) = (events.clone(), undelivered.clone());
+                let events = events.clone();
+                let undelivered = undelivered.clone();
                 let read = move || {
                     if io::stdin().is_terminal() {
                         read_terminal(&events)
                     } else {
                         read_pipe(&events, &undelivered)
                     }
-                    on_eof.into_iter().for_each(|event| _ = events.send(event));
+                    if let Some(event) = on_eof {
+                        _ = events.send(event);
+                    }
                 };
                 std::thread::Builder::new().name("console".into()).spawn(read)?;
                 // Not `io::Stdout`: a write that blocks on the terminal must not hold its lock.
@@ -103,7 +107,9 @@ impl Console {
 
     /// Queues the guest's output, or drops it if the queue is full.
     pub fn write(&self, bytes: Vec<u8>) {
-        self.clients.iter().for_each(|clients| clients.broadcast(&bytes));
+        if let Some(clients) = &self.clients {
+            clients.broadcast(&bytes);
+        }
         if let Some(queue) = &self.queue {
             queue.try_push(bytes);
         }
@@ -118,14 +124,22 @@ impl Console {
 
     /// Closes the output queues. Queued output is still written.
     pub fn close(&mut self) {
-        self.clients.iter().for_each(ConsoleClients::close);
-        self.queue.iter_mut().for_each(OutputQueue::close);
+        if let Some(client) = &self.clients {
+            client.close();
+        }
+        if let Some(queue) = &mut self.queue {
+            queue.close();
+        }
     }
 
     /// After [`Console::close`], waits until the queued output is written, at most until `deadline`.
     pub fn wait_closed(&self, deadline: Instant) {
-        self.clients.iter().for_each(|clients| clients.wait_closed(deadline));
-        self.queue.iter().for_each(|queue| _ = queue.wait_closed(deadline));
+        if let Some(clients) = &self.clients {
+            clients.wait_closed(deadline);
+        }
+        if let Some(queue) = &self.queue {
+            _ = queue.wait_closed(deadline);
+        }
     }
 }
 

@@ -74,7 +74,8 @@ impl ConsoleClients {
     /// Serves the raw bytes of console `id` on a Unix socket at `path`. Input goes to `events`.
     pub(crate) fn serve(&self, path: &Path, id: ConsoleId, events: &EventSender) -> io::Result<()> {
         let listener = socket::bind(path)?;
-        let (clients, events) = (self.clone(), events.clone());
+        let clients = self.clone();
+        let events = events.clone();
         std::thread::Builder::new().name("console".into()).spawn(move || {
             socket::serve(&listener, "console socket", |stream| {
                 if let Err(error) = clients.attach(&stream, id, events.clone()) {
@@ -87,7 +88,8 @@ impl ConsoleClients {
     }
 
     fn attach(&self, stream: &UnixStream, id: ConsoleId, events: EventSender) -> io::Result<()> {
-        let (reader, mut writer) = (stream.try_clone()?, stream.try_clone()?);
+        let reader = stream.try_clone()?;
+        let mut writer = stream.try_clone()?;
         let subscription = self.subscribe(move |bytes| writer.write_all(bytes).is_ok())?;
         std::thread::Builder::new().name("console-client".into()).spawn(move || {
             forward_input(&reader, id, &events);
@@ -103,7 +105,9 @@ impl ConsoleClients {
     /// Queues output for every client. Never blocks on a client.
     pub(crate) fn broadcast(&self, bytes: &[u8]) {
         let mut state = self.lock();
-        state.queues.values().for_each(|queue| _ = queue.try_push(bytes.to_vec()));
+        for queue in state.queues.values() {
+            _ = queue.try_push(bytes.to_vec());
+        }
         state.backlog.extend(&bytes[bytes.len().saturating_sub(BACKLOG_BYTES)..]);
         let excess = state.backlog.len().saturating_sub(BACKLOG_BYTES);
         state.backlog.drain(..excess);
@@ -111,12 +115,16 @@ impl ConsoleClients {
 
     /// Closes the queues of all clients. Queued output is still written.
     pub(crate) fn close(&self) {
-        self.lock().queues.values_mut().for_each(OutputQueue::close);
+        for queue in self.lock().queues.values_mut() {
+            queue.close();
+        }
     }
 
     /// After [`ConsoleClients::close`], waits until the queued output is written, at most until `deadline`.
     pub(crate) fn wait_closed(&self, deadline: Instant) {
-        self.lock().queues.values().for_each(|queue| _ = queue.wait_closed(deadline));
+        for queue in self.lock().queues.values() {
+            _ = queue.wait_closed(deadline);
+        }
     }
 }
 
@@ -201,7 +209,8 @@ mod tests {
     #[test]
     fn stalled_client_does_not_block_others() {
         let console = test_console();
-        let (mut stalled, mut active) = (console.attach(), console.attach());
+        let mut stalled = console.attach();
+        let mut active = console.attach();
         console.wait_for_client_count(2);
         for _ in 0..256 {
             console.clients.broadcast(&[b'.'; 65536]);

@@ -53,7 +53,8 @@ pub fn inbox() -> (EventSender, Inbox) {
 
 /// Creates an event channel that signals `eventfd` after each event.
 pub(crate) fn inbox_with_eventfd(eventfd: Option<Arc<OwnedFd>>) -> (EventSender, Inbox) {
-    let ((sender, events), packets) = (channel(), Arc::<PacketQuota>::default());
+    let (sender, events) = channel();
+    let packets = Arc::<PacketQuota>::default();
     let inbox = Inbox { events, packets: packets.clone() };
     (EventSender { events: sender, packets, eventfd, stopping: Arc::default(), cancelled: None }, inbox)
 }
@@ -69,7 +70,9 @@ impl EventSender {
         }
         self.events.send(event).map_err(|_| InboxClosed)?;
         // The write fails only if the counter is full, in which case a wakeup is already pending.
-        self.eventfd.iter().for_each(|eventfd| _ = rustix::io::write(eventfd, &1u64.to_ne_bytes()));
+        if let Some(eventfd) = &self.eventfd {
+            _ = rustix::io::write(eventfd, &1u64.to_ne_bytes());
+        }
         Ok(())
     }
 

@@ -23,7 +23,8 @@ pub fn read_chunks(
 ) -> Result<()> {
     let error_context = || format!("cannot read the {description} {}", path.display());
     let (file, length) = open(path, description, max_bytes)?;
-    let (mut file, mut chunk) = (file.take(length), vec![0; CHUNK_BYTES]);
+    let mut file = file.take(length);
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         let count = file.read(&mut chunk).with_context(error_context)?;
         if count == 0 {

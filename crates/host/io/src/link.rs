@@ -358,7 +358,8 @@ mod tests {
     fn authenticated_pair() -> [pollux_trust::Channel; 2] {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let policy = pollux_trust::Policy::new(Some(directory.path().join("trust")));
-        let (service, timeout) = (pollux_trust::Service::Replication, Duration::from_secs(60));
+        let service = pollux_trust::Service::Replication;
+        let timeout = Duration::from_secs(60);
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a port");
         let address = listener.local_addr().expect("get the local address");
         std::thread::scope(|scope| {

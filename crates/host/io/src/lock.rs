@@ -31,7 +31,8 @@ mod tests {
     fn waits_briefly_for_contended_lock() {
         let file = tempfile::NamedTempFile::new().expect("create a temporary file");
         let open = || File::open(file.path()).expect("open the file");
-        let (holder, contender) = (open(), open());
+        let holder = open();
+        let contender = open();
         flock(&holder, FlockOperation::NonBlockingLockExclusive).expect("lock the file");
         let result = lock_with_retry(&contender, FlockOperation::NonBlockingLockExclusive);
         assert_eq!(result, Err(Errno::WOULDBLOCK));

@@ -151,21 +151,20 @@ impl NetPort {
         events: EventSender,
         fds: FdSet,
     ) -> Result<Self, NetError> {
-        let (fence, offered, is_detached, closed, is_down, fault, hook_error, registration, reconnected) =
-            Default::default();
         let connection = Connection {
-            fence,
+            fence: Default::default(),
             events,
-            offered,
-            is_detached,
-            closed,
-            is_down,
-            fault,
-            hook_error,
-            registration,
-            reconnected,
+            offered: Default::default(),
+            is_detached: Default::default(),
+            closed: Default::default(),
+            is_down: Default::default(),
+            fault: Default::default(),
+            hook_error: Default::default(),
+            registration: Default::default(),
+            reconnected: Default::default(),
         };
-        let (connection, thread) = (Arc::new(connection), std::thread::Builder::new().name(format!("net{}", nic.slot)));
+        let connection = Arc::new(connection);
+        let thread = std::thread::Builder::new().name(format!("net{}", nic.slot));
         let shared = connection.clone();
         let monitor = match target {
             NetTarget::Switch(socket) => {
@@ -181,8 +180,18 @@ impl NetPort {
             NetTarget::None => None,
         };
         let monitor = monitor.transpose().map_err(NetError::Thread)?.map(|handle| handle.thread().clone());
-        let (attachment, queue, queued_bytes, is_blocked, dropped) = Default::default();
-        Ok(Self { nic, addressing, attachment, connection, monitor, fds, queue, queued_bytes, is_blocked, dropped })
+        Ok(Self {
+            nic,
+            addressing,
+            attachment: Default::default(),
+            connection,
+            monitor,
+            fds,
+            queue: Default::default(),
+            queued_bytes: Default::default(),
+            is_blocked: Default::default(),
+            dropped: Default::default(),
+        })
     }
 
     /// Returns the guest's interface.
@@ -279,7 +288,9 @@ impl NetPort {
     /// Starts to use the attachment that the port's thread has opened, if there is one.
     pub(crate) fn adopt_attachment(&mut self) {
         let Some(attachment) = lock(&self.connection.offered).take() else { return };
-        self.attachment.take().into_iter().for_each(|old| self.fds.remove(old));
+        if let Some(old) = self.attachment.take() {
+            self.fds.remove(old);
+        }
         lock(&self.connection.registration).1 = false;
         let added = self.fds.add(&attachment);
         self.attachment = Some(attachment);
@@ -290,14 +301,18 @@ impl NetPort {
 
     /// Gives the attachment up, and asks the port's thread for a new one.
     fn detach(&mut self, cause: String) {
-        self.attachment.take().into_iter().for_each(|old| self.fds.remove(old));
+        if let Some(old) = self.attachment.take() {
+            self.fds.remove(old);
+        }
         self.is_blocked = false;
         // The thread has noticed the failure first if it offers a replacement.
         let offered = lock(&self.connection.offered);
         if offered.is_none() {
             self.connection.set_fault(self.fault().or(Some(cause)));
             self.connection.is_detached.store(true, Ordering::SeqCst);
-            self.monitor.iter().for_each(Thread::unpark);
+            if let Some(monitor) = &self.monitor {
+                monitor.unpark();
+            }
         }
     }
 
@@ -313,7 +328,9 @@ impl NetPort {
             Some(Attachment::Switch(stream)) => stream.receive(self.nic.has_offloads, accept),
             None => return,
         };
-        replies.into_iter().for_each(|reply| self.enqueue(reply, None));
+        for reply in replies {
+            self.enqueue(reply, None);
+        }
         match result {
             Ok(dropped) => self.dropped += dropped,
             Err(cause) => self.detach(cause),
@@ -359,9 +376,12 @@ impl NetPort {
 
     /// Tells the network that the guest is now at this port.
     pub fn announce(&mut self) {
-        let (mac, address) = (self.nic.mac, self.addressing.lease().map(|lease| lease.address));
+        let mac = self.nic.mac;
+        let address = self.addressing.lease().map(|lease| lease.address);
         self.send(rarp_announcement(mac), None);
-        address.into_iter().for_each(|address| self.send(gratuitous_arp(mac, address), None));
+        if let Some(address) = address {
+            self.send(gratuitous_arp(mac, address), None);
+        }
     }
 
     /// Returns true once after each reconnection. The caller must then announce the guest to the switch
@@ -375,8 +395,12 @@ impl Drop for NetPort {
     fn drop(&mut self) {
         self.connection.closed.store(true, Ordering::SeqCst);
         self.connection.fence.close();
-        self.attachment.take().into_iter().for_each(|old| self.fds.remove(old));
-        self.monitor.iter().for_each(Thread::unpark);
+        if let Some(old) = self.attachment.take() {
+            self.fds.remove(old);
+        }
+        if let Some(monitor) = &self.monitor {
+            monitor.unpark();
+        }
     }
 }
 
@@ -398,7 +422,8 @@ impl Connection {
 
     /// Records the port's state, and wakes the replication loop if it has changed. Recovery counts as a reconnection.
     fn set_fault(&self, fault: Option<String>) {
-        let (mut current, is_down) = (lock(&self.fault), fault.is_some());
+        let mut current = lock(&self.fault);
+        let is_down = fault.is_some();
         *current = fault;
         if self.is_down.swap(is_down, Ordering::Relaxed) != is_down {
             self.reconnected.fetch_or(!is_down, Ordering::Release);
@@ -414,7 +439,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Builds an ARP announcement (RFC 5227, 3), which updates the neighbor caches of hosts and routers.
 fn gratuitous_arp(mac: [u8; 6], address: Ipv4Addr) -> Vec<u8> {
     // EtherType ARP; Ethernet, IPv4, lengths 6 and 4, "request"
-    let (header, ip) = ([8, 6, 0, 1, 8, 0, 6, 4, 0, 1], address.octets());
+    let header = [8, 6, 0, 1, 8, 0, 6, 4, 0, 1];
+    let ip = address.octets();
     [&[0xff; 6][..], &mac, &header, &mac, &ip, &[0; 6], &ip, &[0; 18]].concat()
 }
 

@@ -191,7 +191,8 @@ mod tests {
     #[test]
     fn input_is_detected_through_hard_link() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
-        let (disk, hard_link) = (directory.path().join("disk"), directory.path().join("other"));
+        let disk = directory.path().join("disk");
+        let hard_link = directory.path().join("other");
         std::fs::write(&disk, "text").expect("write the test file");
         std::fs::hard_link(&disk, &hard_link).expect("create the hard link");
         let mut inputs = InputFiles::default();

@@ -81,11 +81,23 @@ impl Poller {
     /// Creates a poller, and the sender of its event channel. Fails if the process has too many open files.
     pub fn new() -> io::Result<(EventSender, Self)> {
         let wakeup = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
-        let (fds, (sender, inbox)) =
-            (EventFds { control: FdSet::new()?, nic: FdSet::new()? }, inbox_with_eventfd(Some(wakeup.clone())));
+        let fds = EventFds { control: FdSet::new()?, nic: FdSet::new()? };
+        let (sender, inbox) = inbox_with_eventfd(Some(wakeup.clone()));
         fds.control.add(&wakeup)?;
-        let (links, nets, received, spinner) = Default::default();
-        Ok((sender, Self { inbox, wakeup, links, nets, fds, peeked: None, received, has_polled: false, spinner }))
+        Ok((
+            sender,
+            Self {
+                inbox,
+                wakeup,
+                links: Default::default(),
+                nets: Default::default(),
+                fds,
+                peeked: None,
+                received: Default::default(),
+                has_polled: false,
+                spinner: Default::default(),
+            },
+        ))
     }
 
     /// Returns the descriptors that signal input.
@@ -134,7 +146,9 @@ impl Poller {
 
     fn poll(&mut self, timeout: Duration, blocked_peers: &[PeerId], may_spin: bool) {
         self.has_polled = true;
-        self.nets.iter_mut().for_each(NetPort::adopt_attachment);
+        for net in self.nets.iter_mut() {
+            net.adopt_attachment();
+        }
         let flags = |is_blocked| if is_blocked { PollFlags::IN | PollFlags::OUT } else { PollFlags::IN };
         let mut fds = Vec::with_capacity(1 + self.links.len() + self.nets.len());
         fds.push(PollFd::new(&self.wakeup, PollFlags::IN));

@@ -73,12 +73,13 @@ impl OutputQueue {
         mut write: impl FnMut(Vec<Vec<u8>>) -> bool + Send + 'static,
     ) -> io::Result<Self> {
         let (exit_guard, exited) = sync_channel(0);
-        let (state, changed, dropped) = Default::default();
-        let queue = Arc::new(SharedQueue { unit, state, changed, dropped });
+        let dropped = Default::default();
+        let queue = Arc::new(SharedQueue { unit, state: Default::default(), changed: Default::default(), dropped });
         let shared = queue.clone();
         std::thread::Builder::new().name(name.clone()).spawn(move || {
             let _exit_guard = exit_guard;
-            let (mut reported, mut limiter) = (0, RateLimiter::default());
+            let mut reported = 0;
+            let mut limiter = RateLimiter::default();
             while let Some(batch) = shared.next_batch() {
                 if !write(batch) {
                     shared.close();
@@ -178,7 +179,8 @@ impl SharedQueue {
             }
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while bytes < BATCH_BYTES
             && let Some(chunk) = state.chunks.pop_front()
         {

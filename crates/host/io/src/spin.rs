@@ -26,7 +26,8 @@ impl Spinner {
             self.waits_to_skip = self.waits_to_skip.saturating_sub(1);
             return false;
         }
-        let (start, mut has_input) = (Instant::now(), false);
+        let start = Instant::now();
+        let mut has_input = false;
         while !has_input && start.elapsed() < SPIN_TIME {
             has_input = poll();
         }

@@ -39,7 +39,8 @@ fn slow_link() -> [TcpStream; 2] {
     let a = outer.accept().expect("accept the connection").0;
     let b = TcpStream::connect(inner.local_addr().expect("get the local address")).expect("connect to the listener");
     let backup_end = inner.accept().expect("accept the connection").0;
-    let (a2, b2) = (a.try_clone().expect("clone the socket"), b.try_clone().expect("clone the socket"));
+    let a2 = a.try_clone().expect("clone the socket");
+    let b2 = b.try_clone().expect("clone the socket");
     thread::spawn(move || forward(a, b, CHUNK_DURATION));
     thread::spawn(move || forward(b2, a2, Duration::ZERO));
     [primary_end, backup_end]

@@ -21,7 +21,8 @@ impl Session {
 
     /// Returns the digest that `name` refers to, which may be that of an index, and the manifest for linux/amd64.
     pub(crate) fn manifest(&mut self, name: &ImageName) -> Result<(String, Manifest), RegistryError> {
-        let (mut expected, mut first_digest) = (name.digest().map(str::to_owned), None);
+        let mut expected = name.digest().map(str::to_owned);
+        let mut first_digest = None;
         for _ in 0..oci::MAX_INDEX_DEPTH {
             let path = format!("manifests/{}", expected.as_deref().or(name.tag()).unwrap_or_default());
             let response = self.get(&path, &[("accept", MANIFEST_TYPES)])?;
@@ -30,7 +31,8 @@ impl Session {
             if expected.is_some_and(|expected| expected != digest) {
                 return Err(self.digest_mismatch());
             }
-            let (digest, manifest) = (first_digest.get_or_insert(digest), Manifest::parse(&bytes)?);
+            let digest = first_digest.get_or_insert(digest);
+            let manifest = Manifest::parse(&bytes)?;
             if manifest.config.is_some() {
                 return Ok((digest.clone(), manifest));
             }

@@ -196,7 +196,8 @@ impl Session {
         let parameter = |name| {
             bearer.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.to_unescaped())
         };
-        let (realm, service) = (parameter("realm").unwrap_or_default(), parameter("service"));
+        let realm = parameter("realm").unwrap_or_default();
+        let service = parameter("service");
         if self.origin.starts_with("https:") && !realm.starts_with("https://") {
             return Err(self.response_error("its token service has no TLS"));
         }

@@ -88,7 +88,8 @@ pub(crate) fn certificates(registry: &str) -> Result<Vec<Certificate<'static>>, 
     let mut certificates: Vec<_> = system.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
     for path in files {
         let error = |cause: String| invalid(path.display().to_string(), cause);
-        let (text, count) = (std::fs::read(&path).map_err(|cause| error(cause.to_string()))?, certificates.len());
+        let text = std::fs::read(&path).map_err(|cause| error(cause.to_string()))?;
+        let count = certificates.len();
         certificates.extend(parse_pem(&text).map_while(Result::ok).filter_map(|item| match item {
             PemItem::Certificate(certificate) => Some(certificate),
             _ => None,

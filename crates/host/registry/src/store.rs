@@ -98,7 +98,9 @@ impl ImageStore {
             None => find(&name.parse::<ImageName>()?.to_string()),
             image => image,
         };
-        image.iter().for_each(|image| self.mark_used(image));
+        if let Some(image) = &image {
+            self.mark_used(image);
+        }
         Ok(image)
     }
 
@@ -122,7 +124,8 @@ impl ImageStore {
         settings: &RegistrySettings,
         progress: &mut dyn Progress,
     ) -> Result<StoredImage, RegistryError> {
-        let (_lock, registry) = (self.lock(progress)?, name.registry.as_str());
+        let _lock = self.lock(progress)?;
+        let registry = name.registry.as_str();
         for mirror in settings.mirrors_of(registry) {
             match self.pull_from(name, mirror, settings, progress) {
                 Ok(image) => return Ok(image),
@@ -174,7 +177,8 @@ impl ImageStore {
         name: Option<ImageName>,
         progress: &mut dyn Progress,
     ) -> Result<StoredImage, RegistryError> {
-        let (_lock, scratch) = (self.lock(progress)?, Scratch::new(&self.directory)?);
+        let _lock = self.lock(progress)?;
+        let scratch = Scratch::new(&self.directory)?;
         progress.step("merging the layers", 1, 1);
         let image = ContainerImage::open(path, &scratch)?;
         let file_name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -200,7 +204,8 @@ impl ImageStore {
     ) -> Result<StoredImage, RegistryError> {
         let id = source.id()?;
         let (digest, blobs) = pulled.unwrap_or_else(|| (id.clone(), Vec::new()));
-        let (pinned, archive_digest) = (format!("{}@{digest}", name.repository()), String::new());
+        let pinned = format!("{}@{digest}", name.repository());
+        let archive_digest = String::new();
         let mut image = StoredImage { name: name.to_string(), pinned, id, blobs, archive_digest };
         let archive = self.archive(&image);
         if !archive.is_file() {
@@ -218,7 +223,9 @@ impl ImageStore {
         image.archive_digest = format!("{:x}", hash.finalize());
         let mut images = self.list()?;
         // A specification may still name the image that had this tag, by its digest.
-        images.iter_mut().filter(|old| old.name == image.name).for_each(|old| old.name.clone_from(&old.pinned));
+        for old in images.iter_mut().filter(|old| old.name == image.name) {
+            old.name.clone_from(&old.pinned);
+        }
         images.retain(|old| old.name != image.pinned);
         images.push(image.clone());
         self.save(images).map(|()| image)

@@ -154,8 +154,14 @@ impl DirectoryStore {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::openat(CWD, path, flags, Mode::empty())
             .map_err(|errno| DirectoryError::Io { path: path.into(), source: errno.into() })?;
-        let (version_cache, heartbeats) = Default::default();
-        Ok(Self { path: path.into(), directory: Arc::new(directory), id, version_cache, heartbeats, changed_at: None })
+        Ok(Self {
+            path: path.into(),
+            directory: Arc::new(directory),
+            id,
+            version_cache: Default::default(),
+            heartbeats: Default::default(),
+            changed_at: None,
+        })
     }
 
     fn read_store_id(&self) -> Result<ArbiterId, DirectoryError> {
@@ -185,7 +191,8 @@ impl DirectoryStore {
         if found == self.id {
             return Ok(());
         }
-        let (path, expected) = (self.path.clone(), self.id);
+        let path = self.path.clone();
+        let expected = self.id;
         Err(DirectoryError::IdMismatch { path, found, expected })
     }
 
@@ -290,7 +297,8 @@ impl DirectoryStore {
             None => None,
         };
         if !has_predecessor(predecessor.as_ref(), requested) {
-            let (path, Claim { vm, generation, .. }) = (self.path.display(), requested);
+            let path = self.path.display();
+            let Claim { vm, generation, .. } = requested;
             tracing::warn!(
                 "{path} lacks the claim that precedes generation {generation} of {vm}; the store \
                  was replaced, restored or emptied"

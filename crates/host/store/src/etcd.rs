@@ -149,7 +149,8 @@ impl EtcdStore {
     pub fn init(url: &EtcdUrl) -> Result<ArbiterId, EtcdError> {
         let id = ArbiterId(random_bytes()?);
         let store = Self::with_gateway(url, id)?;
-        let (id_key, cluster_key) = (store.key("arbiter"), store.key("cluster"));
+        let id_key = store.key("arbiter");
+        let cluster_key = store.key("cluster");
         let absent = unchanged_conditions(&id_key, None);
         let reply = store.gateway.txn(&absent, &[put(&id_key, &encode_marker(id))], &[]);
         let header = reply.map_err(|source| store.unreachable_error(source))?.response.header;
@@ -161,7 +162,8 @@ impl EtcdStore {
     /// Opens a store that [`EtcdStore::init`] has initialized.
     pub fn open(url: &EtcdUrl) -> Result<Self, EtcdError> {
         let mut store = Self::with_gateway(url, ArbiterId::default())?;
-        let (id_key, cluster_key) = (store.key("arbiter"), store.key("cluster"));
+        let id_key = store.key("arbiter");
+        let cluster_key = store.key("cluster");
         let reply = store.gateway.txn(&[], &[get(&id_key), get(&cluster_key)], &[]);
         let Txn { header, results, .. } = reply.map_err(|source| store.unreachable_error(source))?.response;
         store.id = store.parse_store_id(results.first())?;
@@ -236,7 +238,8 @@ impl EtcdStore {
         if !reply.response.succeeded {
             let found = self.parse_store_id(reply.response.results.first())?;
             if found != self.id {
-                let (url, expected) = (self.url.clone(), self.id);
+                let url = self.url.clone();
+                let expected = self.id;
                 return Err(EtcdError::IdMismatch { url, found, expected });
             }
             reply.response.results.remove(0);

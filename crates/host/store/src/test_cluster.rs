@@ -219,6 +219,8 @@ impl EtcdCluster {
 
 impl Drop for EtcdCluster {
     fn drop(&mut self) {
-        (0..self.members.len()).for_each(|index| self.kill(index));
+        for index in 0..self.members.len() {
+            self.kill(index);
+        }
     }
 }

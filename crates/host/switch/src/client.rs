@@ -92,7 +92,8 @@ impl PortClient {
     /// Splits the port into its halves.
     #[must_use]
     pub fn split(self) -> (PortSender, PortReceiver) {
-        let (buffer, heartbeat_at) = (FrameBuffer::new(RECV_BUFFER_BYTES), Instant::now() + HEARTBEAT_INTERVAL);
+        let buffer = FrameBuffer::new(RECV_BUFFER_BYTES);
+        let heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
         (PortSender(self.0.clone()), PortReceiver { shared: self.0, buffer, heartbeat_at })
     }
 }

@@ -27,7 +27,8 @@ impl Switch {
             }
             Command::Status(sender) => {
                 let links = self.mesh.iter().flat_map(|mesh| mesh.links.values().cloned()).collect();
-                let (unbound, connections) = (self.forwards.errors(), self.gateway.connections());
+                let unbound = self.forwards.errors();
+                let connections = self.gateway.connections();
                 let _ = sender.send(ControlStatus { unbound, links, connections });
             }
         }
@@ -36,10 +37,14 @@ impl Switch {
     fn set_directory(&mut self, Directory { members, stopped, names, forwards, peers }: Directory, now: Instant) {
         let Some(mesh) = &mut self.mesh else { return };
         mesh.stopped = stopped;
-        mesh.set_members(members).into_iter().for_each(|guest| self.gateway.reset_guest(guest, false, now));
+        for guest in mesh.set_members(members) {
+            self.gateway.reset_guest(guest, false, now);
+        }
         let removed: Vec<_> =
             mesh.links.iter().filter(|(_, peer)| !peers.contains(*peer)).map(|(id, _)| id.0).collect();
-        removed.into_iter().for_each(|id| self.close_port(id, &"the host has left the cluster"));
+        for id in removed {
+            self.close_port(id, &"the host has left the cluster");
+        }
         self.gateway.names = names;
         self.forwards.replace(&forwards, &mut self.gateway, &self.poller, now);
         self.update_routes(now);
@@ -50,7 +55,9 @@ impl Switch {
         let (Some(mesh), Some(port)) = (&mut self.mesh, self.ports.get_mut(&id)) else { return };
         mesh.links.insert(PortId(id), peer);
         port.sends_hello_first = true;
-        mesh.advertisements().for_each(|advertisement| port.queue_registration(&advertisement));
+        for advertisement in mesh.advertisements() {
+            port.queue_registration(&advertisement);
+        }
         // The handshake may have buffered the peer's first bytes, which the poller does not report.
         let event = Event { token: Token::Port(id), readable: true, writable: false, read_closed: false, error: false };
         self.handle_port_event(id, event, now);
@@ -65,7 +72,9 @@ impl Switch {
         }
         for link in mesh.links.keys() {
             let Some(port) = self.ports.get_mut(&link.0) else { continue };
-            advertisements.iter().for_each(|advertisement| port.queue_registration(advertisement));
+            for advertisement in advertisements.iter() {
+                port.queue_registration(advertisement);
+            }
         }
         for (guest, route) in moved {
             info!(%guest, ?route, "workload has a new route");
@@ -84,7 +93,8 @@ impl Switch {
 
     pub(crate) fn route_frame(&mut self, from: PortId, frame: &mut [u8], now: Instant) {
         let (Some(mesh), Some((destination_mac, _))) = (&self.mesh, frame_addresses(frame)) else { return };
-        let (addresses, is_from_link) = (packet::ipv4_addresses(frame), mesh.links.contains_key(&from));
+        let addresses = packet::ipv4_addresses(frame);
+        let is_from_link = mesh.links.contains_key(&from);
         if from != PortId::GATEWAY && !is_from_link {
             let source = match addresses {
                 Some((source, _)) => source,

@@ -310,6 +310,9 @@ mod tests {
         assert_invalid(&|c| c.dhcp_first = Some(c.gateway));
         assert_invalid(&|c| c.subnet.prefix = 31);
         assert_invalid(&|c| c.forwards = vec![Forward { guest: Some(c.gateway), ..Forward::loopback(Proto::Tcp, 1) }]);
-        assert_invalid(&|c| (c.dhcp_first, c.forwards) = (None, vec![Forward::loopback(Proto::Tcp, 1)]));
+        assert_invalid(&|c| {
+            c.dhcp_first = None;
+            c.forwards = vec![Forward::loopback(Proto::Tcp, 1)];
+        });
     }
 }

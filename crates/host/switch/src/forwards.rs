@@ -52,7 +52,8 @@ impl Entry {
             }
         };
         info!(%host, guest = %self.guest(), "forwarding");
-        (self.host, self.error) = (Some(host), None);
+        self.host = Some(host);
+        self.error = None;
         Ok(host)
     }
 
@@ -143,7 +144,8 @@ impl Forwards {
             match listener {
                 Ok(listener) => {
                     info!(%host, guest = %entry.guest(), "guest is reachable; accepting clients");
-                    (entry.listener, entry.error) = (Some(listener), None);
+                    entry.listener = Some(listener);
+                    entry.error = None;
                 }
                 Err(error) => {
                     entry.record_error(&error);

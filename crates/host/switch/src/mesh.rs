@@ -66,8 +66,19 @@ fn nameless(address: Ipv4Addr, generation: u64) -> MacRegistration {
 impl Mesh {
     /// `address` is this gateway's own.
     pub(crate) fn new(address: Ipv4Addr, subnet: Subnet) -> Self {
-        let (members, links, local, remote, advertised, routes, reached, boots, stopped) = Default::default();
-        Self { address, subnet, members, links, local, remote, advertised, routes, reached, boots, stopped }
+        Self {
+            address,
+            subnet,
+            members: Default::default(),
+            links: Default::default(),
+            local: Default::default(),
+            remote: Default::default(),
+            advertised: Default::default(),
+            routes: Default::default(),
+            reached: Default::default(),
+            boots: Default::default(),
+            stopped: Default::default(),
+        }
     }
 
     pub(crate) fn route(&self, address: Ipv4Addr) -> Option<Route> {
@@ -130,12 +141,15 @@ impl Mesh {
             }
         }
         candidates.sort_by_key(|(_, port, _, registration)| (registration.generation, *port));
-        let (mut routes, mut newest, mut advertised) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut routes = BTreeMap::new();
+        let mut newest = BTreeMap::new();
+        let mut advertised = BTreeMap::new();
         for (address, _, route, registration) in candidates {
             routes.insert(address, route);
             newest.insert(address, registration);
             if let Route::Local(..) = route {
-                let (mac, generation) = (mac_of(address), registration.generation.max(1));
+                let mac = mac_of(address);
+                let generation = registration.generation.max(1);
                 advertised.insert(address, MacRegistration { mac, generation, ..registration.clone() });
             }
         }
@@ -151,7 +165,8 @@ impl Mesh {
         let changed = advertised.iter().filter(|(address, new)| self.advertised.get(*address) != Some(*new));
         let advertisements =
             withdrawn.map(|address| nameless(*address, 0)).chain(changed.map(|(_, new)| new.clone())).collect();
-        (self.routes, self.advertised) = (routes, advertised);
+        self.routes = routes;
+        self.advertised = advertised;
         Changes { moved, booted, advertisements }
     }
 }
@@ -179,12 +194,15 @@ mod tests {
     }
 
     fn advertise(from: &mut Mesh, to: &mut Mesh) {
-        from.update().advertisements.into_iter().for_each(|advertisement| to.register(LINK, advertisement));
+        for advertisement in from.update().advertisements {
+            to.register(LINK, advertisement);
+        }
     }
 
     #[test]
     fn address_leads_to_the_newest_generation() {
-        let (mut old, mut new) = (mesh(254, "db"), mesh(253, "db"));
+        let mut old = mesh(254, "db");
+        let mut new = mesh(253, "db");
         attach(&mut new, 2);
         attach(&mut old, 1);
         advertise(&mut new, &mut old);
@@ -214,7 +232,8 @@ mod tests {
 
     #[test]
     fn stale_directory_never_leads_to_another_workload() {
-        let (mut stale, mut current) = (mesh(254, "removed"), mesh(253, "db"));
+        let mut stale = mesh(254, "removed");
+        let mut current = mesh(253, "db");
         attach(&mut current, 1);
         advertise(&mut current, &mut stale);
         stale.update();

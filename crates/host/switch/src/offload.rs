@@ -66,7 +66,8 @@ impl Transport {
         };
         while is_ipv6 && EXTENSION_HEADERS.contains(&protocol) {
             let [next, length] = word(frame, start)?.to_be_bytes();
-            (protocol, start) = (next, start + 8 + 8 * usize::from(length));
+            protocol = next;
+            start = start + 8 + 8 * usize::from(length);
         }
         frame.get(start..end).map(|_| Self { is_ipv6, protocol, bytes: start..end })
     }
@@ -74,7 +75,8 @@ impl Transport {
     /// Returns the sum of the pseudo-header and the payload.
     fn sum(&self, frame: &[u8]) -> u16 {
         let addresses = if self.is_ipv6 { IP_START + 8..IP_START + 40 } else { IP_START + 12..IP_START + 20 };
-        let (addresses, payload) = (checksum::data(&frame[addresses]), checksum::data(&frame[self.bytes.clone()]));
+        let addresses = checksum::data(&frame[addresses]);
+        let payload = checksum::data(&frame[self.bytes.clone()]);
         checksum::combine(&[addresses, self.protocol.into(), self.bytes.len() as u16, payload])
     }
 }
@@ -134,7 +136,8 @@ impl TcpLayout {
         if size < MIN_SEGMENT_BYTES {
             return;
         }
-        let (headers, payload) = (&frame[..self.payload], &frame[self.payload..self.end]);
+        let headers = &frame[..self.payload];
+        let payload = &frame[self.payload..self.end];
         let sequence = self.sequence(frame);
         for (index, chunk) in payload.chunks(size).enumerate() {
             let mut segment = [headers, chunk].concat();
@@ -201,7 +204,9 @@ impl Coalescer {
     /// Appends the payload of `next` and returns true, if dividing the result would produce `next` again.
     pub(crate) fn append(&mut self, next: &[u8]) -> bool {
         let (Some(old), Some(new)) = (TcpLayout::of(&self.frame), TcpLayout::of(next)) else { return false };
-        let (old_bytes, new_bytes, tcp) = (old.end - old.payload, new.end - new.payload, old.header);
+        let old_bytes = old.end - old.payload;
+        let new_bytes = new.end - new.payload;
+        let tcp = old.header;
         // The addresses and ports; the acknowledgement and header length; the window, the urgent pointer and the options.
         let fixed = [0..IP_START + 2, IP_START + 12..tcp + 4, tcp + 8..tcp + 13, tcp + 14..old.payload];
         let is_next = (1..=self.segment_bytes).contains(&new_bytes)
@@ -253,7 +258,8 @@ mod tests {
     #[test]
     fn segments_are_complete_and_add_up_to_the_large_frame() {
         for (is_ipv6, bytes, size) in [(false, 60_001, 1460), (true, 2880, 1440), (false, 1000, 536)] {
-            let (payload, mut frames) = (Vec::from_iter((0..bytes).map(|n| (n % 251) as u8)), Vec::new());
+            let payload = Vec::from_iter((0..bytes).map(|n| (n % 251) as u8));
+            let mut frames = Vec::new();
             to_large_frame(tcp_frame(is_ipv6, &payload), size, |frame| {
                 to_plain_frames(&frame, |frame| frames.push(frame))
             });
@@ -281,11 +287,14 @@ mod tests {
 
     #[test]
     fn joined_segments_divide_into_the_same_stream() {
-        let (payload, mut segments) = (Vec::from_iter((0..60_000).map(|n| (n % 251) as u8)), Vec::new());
+        let payload = Vec::from_iter((0..60_000).map(|n| (n % 251) as u8));
+        let mut segments = Vec::new();
         let mut frame = tcp_frame(false, &payload);
         frame[47] = 0x18;
         TcpLayout::of(&frame).unwrap().divide(&frame, 1460, |segment| segments.push(segment));
-        segments.iter_mut().for_each(|segment| set_word(segment, 50, 0));
+        for segment in segments.iter_mut() {
+            set_word(segment, 50, 0);
+        }
         let mut coalescer = Coalescer::default();
         coalescer.start(segments[0].clone());
         assert!(!coalescer.append(&segments[2]), "a gap ends the frame");
@@ -299,7 +308,9 @@ mod tests {
             to_plain_frames(&large, |segment| divided.push(segment));
         });
         assert!(divided.iter().all(|segment| has_valid_checksum(segment)));
-        divided.iter_mut().for_each(|segment| set_word(segment, 50, 0));
+        for segment in divided.iter_mut() {
+            set_word(segment, 50, 0);
+        }
         assert_eq!(divided, segments);
     }
 

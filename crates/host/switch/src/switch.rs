@@ -228,7 +228,11 @@ impl Switch {
     fn handle_event(&mut self, event: Event, now: Instant) {
         match event.token {
             Token::Stop => {}
-            Token::Control => self.commands.take().into_iter().for_each(|command| self.execute(command, now)),
+            Token::Control => {
+                for command in self.commands.take() {
+                    self.execute(command, now);
+                }
+            }
             Token::Listener => self.accept_ports(now),
             Token::Port(id) => self.handle_port_event(id, event, now),
             Token::TcpForward(index) => self.accept_clients(index, now),
@@ -313,7 +317,9 @@ impl Switch {
             info!(port = id, peer = port.peer(), "port connected");
         }
         if let Some(mesh) = self.mesh.as_mut().filter(|_| !registrations.is_empty()) {
-            registrations.into_iter().for_each(|registration| mesh.register(PortId(id), registration));
+            for registration in registrations {
+                mesh.register(PortId(id), registration);
+            }
             self.update_routes(now);
         } else if let Some(registration) = registrations.pop() {
             self.fabric.register_mac(PortId(id), registration);
@@ -360,7 +366,9 @@ impl Switch {
                     self.gateway.handle_frame(&self.poller, from, frame, now);
                 }
                 let others = self.ports.iter_mut().filter(|(id, port)| **id != from.0 && port.hello_received());
-                others.for_each(|(_, port)| port.queue(frame));
+                for (_, port) in others {
+                    port.queue(frame);
+                }
             }
             Verdict::Drop => {}
         }
@@ -431,7 +439,9 @@ impl Switch {
             self.fabric.remove_port(PortId(id), now);
             self.gateway.owners.prune(&self.fabric, now);
             self.stats.remove_port(id);
-            self.mesh.iter_mut().for_each(|mesh| mesh.remove_port(PortId(id)));
+            if let Some(mesh) = &mut self.mesh {
+                mesh.remove_port(PortId(id));
+            }
             self.update_routes(now);
             if port.hello_received() {
                 info!(port = id, peer = port.peer(), %reason, "port disconnected");

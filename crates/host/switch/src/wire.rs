@@ -146,10 +146,12 @@ impl FrameBuffer {
     /// Returns the free space to read into. It is never empty once all complete frames are consumed.
     pub(crate) fn spare_capacity(&mut self) -> &mut [u8] {
         if self.start == self.end {
-            (self.start, self.end) = (0, 0);
+            self.start = 0;
+            self.end = 0;
         } else if self.bytes.len() - self.end < 2 * MAX_FRAME_BYTES {
             self.bytes.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
+            self.end -= self.start;
+            self.start = 0;
         }
         &mut self.bytes[self.end..]
     }

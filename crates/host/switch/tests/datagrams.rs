@@ -207,11 +207,13 @@ fn fragments_between_guests_pass_unchanged() {
     let switch = start_switch(|_| {});
     let mut first_port = connect_guest(&switch);
     let other = Guest::with_lease(2, port(switch.connect())).detach().unwrap();
-    other.frames.try_iter().for_each(drop);
+    while other.frames.try_recv().is_ok() {}
     // The second fragment starts with bytes that look like the DHCP ports but are payload.
     let large_datagram = [&datagram(5000, (GATEWAY, 9), &[0; 1472])[..], &[0, 67, 0, 68], &[9; 100]].concat();
     let mut frames = fragments(Ipv4Addr::new(10, 0, 2, 16), 1, &large_datagram);
-    frames.iter_mut().for_each(|frame| frame[..6].copy_from_slice(&[0x52, 0x54, 0, 0, 0, 2]));
+    for frame in frames.iter_mut() {
+        frame[..6].copy_from_slice(&[0x52, 0x54, 0, 0, 0, 2]);
+    }
     send(&mut first_port, &frames);
     for frame in &frames {
         assert!(other.frames.recv_timeout(TIMEOUT).expect("receive the fragment") == *frame);

@@ -390,7 +390,7 @@ fn measure_outage(recovery: Recovery, outage: Duration) -> (Duration, Duration) 
     let old = guest.detach().unwrap();
     let old = if recovery == Recovery::AfterCrash { None } else { Some(old) };
     thread::sleep(outage);
-    responses.try_iter().for_each(drop);
+    while responses.try_recv().is_ok() {}
     let reconnected_at = Instant::now();
     match (recovery, old) {
         (Recovery::SamePort, Some(old)) => guest.resume(old),
@@ -500,7 +500,7 @@ fn spoofing_guest_receives_no_traffic() {
     for frame in &forgeries {
         attacker.sender.send(frame).and_then(|()| attacker.sender.flush()).unwrap();
         attacker.frames.recv_timeout(Duration::from_millis(50)).ok();
-        attacker.frames.try_iter().for_each(drop);
+        while attacker.frames.try_recv().is_ok() {}
         let host = thread::spawn(move || {
             let mut stream = connect_client(address);
             let mut byte = [0];

@@ -8,12 +8,11 @@ pub(crate) mod shutdown;
 pub mod termination;
 mod volumes;
 
-use crate::control::exec::ExecSessions;
-use crate::control::shutdown::Shutdown;
 use crate::host_io::join_state::{JoinRequest, JoinState};
 use crate::inspect::{InspectSessions, Purpose};
 use crate::settings::to_protocol;
 use crate::status::SharedStatus;
+use exec::ExecSessions;
 use pollux_api::server::{self, HandlerResult};
 use pollux_api::spec::{Console, Strategy};
 use pollux_api::{
@@ -27,6 +26,7 @@ use pollux_protocol::MAX_BACKUPS;
 use pollux_replica::{Event, HandoverCause, PeerId};
 use pollux_storage::verify::Verifier;
 use pollux_types::ConsoleId;
+use shutdown::Shutdown;
 use std::io::BufReader;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::Ordering;
@@ -100,7 +100,8 @@ impl RequestHandler {
             }
             ReplicaRequest::RemoveBackup { address } => self.remove_backup(&address),
             ReplicaRequest::Snapshot { address, secret, bandwidth } => {
-                let (bytes_per_s, snapshot_secret) = (bandwidth.map(|size| size.0), Some(Secret(secret)));
+                let bytes_per_s = bandwidth.map(|size| size.0);
+                let snapshot_secret = Some(Secret(secret));
                 self.start_join(
                     "snapshot",
                     JoinRequest { address, replaces: None, has_boot_files: false, bytes_per_s, snapshot_secret },
@@ -166,7 +167,8 @@ impl RequestHandler {
 
     /// Describes the workload for clients that connect without a daemon.
     fn info(&self) -> WorkloadInfo {
-        let (status, spec) = (self.status.report(), self.status.spec());
+        let status = self.status.report();
+        let spec = self.status.spec();
         let state = match status.role {
             // Only a daemon can tell whether the network, the disks and the store would allow a failover.
             role if role.is_paired() => State::Degraded,
@@ -209,7 +211,9 @@ impl RequestHandler {
 
     /// Notifies the client of each change of the status, until it disconnects.
     fn watch(&self, stream: &UnixStream) -> HandlerResult {
-        let (mut sent, mut sent_at, mut changed_at) = (None, Instant::now(), Instant::now());
+        let mut sent = None;
+        let mut sent_at = Instant::now();
+        let mut changed_at = Instant::now();
         loop {
             let summary = self.status.report().summary();
             let is_due = sent_at.elapsed() >= WATCH_KEEPALIVE_INTERVAL;
@@ -218,7 +222,8 @@ impl RequestHandler {
                 if wire::send(stream, if has_changed { &Response::Changed } else { &Response::Ok }, &[]).is_err() {
                     return Ok(None);
                 }
-                (sent, sent_at) = (Some(summary), Instant::now());
+                sent = Some(summary);
+                sent_at = Instant::now();
                 changed_at = if has_changed { sent_at } else { changed_at };
             }
             let is_busy = changed_at.elapsed() < WATCH_BUSY_PERIOD;
@@ -313,9 +318,10 @@ impl RequestHandler {
             return Err(self.error(ErrorCode::WrongState, verb, &format!("it is being copied to {other}")));
         }
         // Set here, so that the status shows the join as soon as the response is sent.
-        let (backup, for_snapshot) = (request.address.clone(), request.snapshot_secret.is_some());
-        (status.join, status.join_error) =
-            (Some(JoinProgress { backup, for_snapshot, ..JoinProgress::default() }), None);
+        let backup = request.address.clone();
+        let for_snapshot = request.snapshot_secret.is_some();
+        status.join = Some(JoinProgress { backup, for_snapshot, ..JoinProgress::default() });
+        status.join_error = None;
         self.join.cancelled.store(false, Ordering::Release);
         drop(status);
         self.join_requests.send(request).map_err(|_| self.error(ErrorCode::WrongState, verb, "it is exiting"))
@@ -327,7 +333,8 @@ impl RequestHandler {
         if status.join.as_ref().is_some_and(|join| !join.for_snapshot) {
             self.join.cancelled.store(true, Ordering::Release);
         }
-        let (role, was_waiting) = (status.role, status.protection == ProtectionState::AwaitingBackup);
+        let role = status.role;
+        let was_waiting = status.protection == ProtectionState::AwaitingBackup;
         if was_waiting {
             status.protection = ProtectionState::Unprotected;
         }

@@ -168,9 +168,11 @@ impl HistoryWriter {
     /// Updates the status, and brings the next attempt forward while nothing is recorded.
     fn report(&mut self, is_primary: bool, io: &mut SystemIo, now: HostTime) {
         let works = |recorder: &Option<Recorder>| recorder.as_ref().is_some_and(|recorder| !recorder.has_failed());
-        let (is_recording, is_starting) = (works(&io.recorders.current), io.recorders.next.is_some());
+        let is_recording = works(&io.recorders.current);
+        let is_starting = io.recorders.next.is_some();
         if !is_recording && !is_starting {
-            (self.due_at, self.current_start) = (self.due_at.min(now.after(GAP_RETRY_NS)), None);
+            self.due_at = self.due_at.min(now.after(GAP_RETRY_NS));
+            self.current_start = None;
         }
         // Nothing is lost before the first recording of a run.
         let has_gap = is_primary && !is_recording && !is_starting;
@@ -179,7 +181,8 @@ impl HistoryWriter {
             if has_gap && (status.is_recording || status.gap_ms.is_none()) {
                 status.gap_ms = Some(clock::wall_ms(now));
             }
-            (status.is_recording, self.reported) = (is_recording, Some((is_recording, has_gap)));
+            status.is_recording = is_recording;
+            self.reported = Some((is_recording, has_gap));
         }
     }
 
@@ -215,7 +218,8 @@ impl HistoryWriter {
         let icount = replicator.machine().icount();
         let run = replicator.machine().boot_time_ns().unwrap_or(0);
         let name = format!("{}.{}-{run:x}.{:020}{SUFFIX}", self.storage.workload, self.started_s, icount.0);
-        let (path, storage) = (self.storage.directory.join(&name), self.storage.clone());
+        let path = self.storage.directory.join(&name);
+        let storage = self.storage.clone();
         match Recorder::spawn_nonblocking(path, move || storage.prune()) {
             Ok(recorder) => {
                 replicator.machine().begin_snapshot();
@@ -348,7 +352,10 @@ impl HistoryDir {
                 break;
             }
             match std::fs::remove_file(self.directory.join(&name)) {
-                Ok(()) => (bytes, free) = (bytes - len, free.saturating_add(len)),
+                Ok(()) => {
+                    bytes -= len;
+                    free = free.saturating_add(len);
+                }
                 Err(error) => {
                     tracing::warn!(%error, name, "cannot remove an old recording")
                 }
@@ -366,7 +373,9 @@ mod tests {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let create = |name: &str| std::fs::write(directory.path().join(name), [0; 100]).expect("write the test file");
         let others = ["other.1-a.0.rec", "vm.rec", "vm.test.1-a.0.rec", "vm.txt", "vm2.1-a.0.rec"];
-        others.into_iter().chain(["vm.1-a.1.rec", "vm.1-a.2.rec", "vm.2-a.0.rec", "vm.2-a.1.rec"]).for_each(create);
+        for other in others.into_iter().chain(["vm.1-a.1.rec", "vm.1-a.2.rec", "vm.2-a.0.rec", "vm.2-a.1.rec"]) {
+            create(other);
+        }
         HistoryDir { directory: directory.path().into(), workload: "vm".into(), keep_bytes: 200 }.prune();
         let mut remaining: Vec<String> = std::fs::read_dir(directory.path())
             .expect("list the directory")

@@ -17,12 +17,11 @@ mod reporting;
 mod tests;
 
 use crate::election::arbiter::{ArbiterProbe, Claimant};
-use crate::host_io::compression::Compressor;
-use crate::host_io::join_state::JoinState;
-use crate::host_io::orbit_port::{Replies, RequestBuffer};
-use crate::host_io::recorder::{Recorder, Recorders};
 use crate::status::SharedStatus;
 use crate::sys::file_memory::FileMemory;
+use compression::Compressor;
+use join_state::JoinState;
+use orbit_port::{Replies, RequestBuffer};
 use pollux_api::{ReplicaStatus, Role};
 use pollux_arbiter::Arbiter;
 use pollux_codec::message::WireMessage;
@@ -41,6 +40,7 @@ use pollux_storage::disk::DiskServer;
 use pollux_storage::label::{LABEL_TIMEOUT, Labeler};
 use pollux_storage::resync::WriteTracker;
 use pollux_storage::verify::{ChecksumOrigin, Verifier};
+use recorder::{Recorder, Recorders};
 
 use pollux_types::{ConsoleId, DiskRange, DiskRequest, Generation, Input, Lsn, Output, Record, RecordBody, SlotId};
 use std::collections::{BTreeMap, VecDeque};
@@ -171,13 +171,17 @@ impl SystemIo {
     /// Enables the dirty maps of the replicated disks, so that a host that becomes a backup again receives only the
     /// changes.
     pub(crate) fn track_disk_changes(&self) {
-        self.disk_trackers().iter().for_each(WriteTracker::enable_dirty_map);
+        for disk_tracker in self.disk_trackers().iter() {
+            disk_tracker.enable_dirty_map();
+        }
     }
 
     /// Sets the snapshot point of a disk resync: the copy includes exactly the requests submitted so far. Does not
     /// block.
     pub fn begin_disk_snapshots(&self) {
-        self.disks.iter().for_each(|(_, disk)| disk.begin_snapshot());
+        for (_, disk) in self.disks.iter() {
+            disk.begin_snapshot();
+        }
     }
 
     /// Attaches a console.
@@ -296,11 +300,23 @@ impl SystemIo {
     /// the fences are closed.
     pub fn close(&mut self, exited_as_primary: bool) {
         self.links.set_monitored(|_| false);
-        self.fences().for_each(if exited_as_primary { Fence::set_lease_forever } else { Fence::close });
+        for fence in self.fences() {
+            if exited_as_primary {
+                fence.set_lease_forever();
+            } else {
+                fence.close();
+            }
+        }
         let deadline = Instant::now() + DRAIN_TIMEOUT;
-        self.consoles.iter_mut().for_each(|(_, console)| console.close());
-        self.poller.nets.iter_mut().for_each(|port| port.drain(deadline));
-        self.consoles.iter().for_each(|(_, console)| console.wait_closed(deadline));
+        for (_, console) in self.consoles.iter_mut() {
+            console.close();
+        }
+        for port in self.poller.nets.iter_mut() {
+            port.drain(deadline);
+        }
+        for (_, console) in self.consoles.iter() {
+            console.wait_closed(deadline);
+        }
 
         self.disks.clear();
         if let Some(labeler) = self.labeler.take() {
@@ -427,7 +443,9 @@ impl HostIo for SystemIo {
     }
 
     fn flush_outputs(&mut self) {
-        self.poller.nets.iter_mut().for_each(NetPort::flush);
+        for net in self.poller.nets.iter_mut() {
+            net.flush();
+        }
     }
 
     fn submit_disk(&mut self, request: DiskRequest) {
@@ -437,7 +455,9 @@ impl HostIo for SystemIo {
     }
 
     fn checksum_disk(&mut self, range: &DiskRange) {
-        let (sender, verifier, id) = (self.checksum_results.0.clone(), self.verifier.clone(), range.id);
+        let sender = self.checksum_results.0.clone();
+        let verifier = self.verifier.clone();
+        let id = range.id;
         let Some((_, disk)) = self.disks.iter().find(|(slot, _)| *slot == range.slot) else { return };
         let callback = move |checksums: Vec<u64>| {
             // The next iteration sends the result to the peer.
@@ -462,7 +482,9 @@ impl HostIo for SystemIo {
     }
 
     fn hold_fences(&mut self) {
-        self.fences().for_each(Fence::hold);
+        for fence in self.fences() {
+            fence.hold();
+        }
     }
 
     fn open_fences(&mut self, generation: Generation) {
@@ -474,7 +496,9 @@ impl HostIo for SystemIo {
             }
         }
         self.register_macs(generation);
-        self.fences().for_each(Fence::open);
+        for fence in self.fences() {
+            fence.open();
+        }
         // Set the generation before the role: the role change triggers adding a new backup, whose handshake uses the
         // generation.
         self.with_status(|s| s.generation = generation.0);
@@ -482,7 +506,10 @@ impl HostIo for SystemIo {
     }
 
     fn label_disks(&mut self, generation: Generation) {
-        self.with_status(|s| (s.role, s.generation) = (Role::Backup, generation.0));
+        self.with_status(|s| {
+            s.role = Role::Backup;
+            s.generation = generation.0;
+        });
         if let Some(labeler) = &self.labeler {
             labeler.set_generation(generation, false);
             self.has_backup_label = true;
@@ -490,7 +517,9 @@ impl HostIo for SystemIo {
     }
 
     fn set_lease(&mut self, until: HostTime) {
-        self.fences().for_each(|fence| fence.set_lease(until));
+        for fence in self.fences() {
+            fence.set_lease(until);
+        }
         // Frames may have waited for the lease, or for room in a socket.
         self.flush_outputs();
     }
@@ -515,7 +544,9 @@ impl HostIo for SystemIo {
 
     fn announce_addresses(&mut self) {
         // A backup has discarded its input.
-        self.consoles.iter().for_each(|(_, console)| console.confirm_input(usize::MAX));
+        for (_, console) in self.consoles.iter() {
+            console.confirm_input(usize::MAX);
+        }
         self.start_announcements();
     }
 

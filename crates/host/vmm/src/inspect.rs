@@ -143,8 +143,16 @@ pub(crate) struct Inspector {
 impl Inspector {
     pub(crate) fn new(events: EventSender) -> (Self, InspectSessions) {
         let (sender, sessions) = channel();
-        let (queued, awaiting_exit, sharing, queries, age, stage, next_memory_check) = Default::default();
-        let inspector = Self { sessions, queued, awaiting_exit, sharing, queries, age, stage, next_memory_check };
+        let inspector = Self {
+            sessions,
+            queued: Default::default(),
+            awaiting_exit: Default::default(),
+            sharing: Default::default(),
+            queries: Default::default(),
+            age: Default::default(),
+            stage: Default::default(),
+            next_memory_check: Default::default(),
+        };
         (inspector, InspectSessions { sessions: sender, events })
     }
 
@@ -152,7 +160,8 @@ impl Inspector {
     /// `heard_at` is when the last message of a peer arrived. `is_copied` means that a machine copy has the snapshot.
     pub(crate) fn track(&mut self, replicator: &mut Replicator<AnyMachine>, heard_at: HostTime, is_copied: bool) {
         let backup = matches!(replicator, Replicator::Standby(_)).then(|| {
-            let (status, is_log_complete) = (replicator.status(), replicator.strategy().backup_executes());
+            let status = replicator.status();
+            let is_log_complete = replicator.strategy().backup_executes();
             BackupProgress { received: status.lsn, executed: status.acked, heard_at, is_log_complete }
         });
         let machine = replicator.machine();
@@ -178,7 +187,9 @@ impl Inspector {
     fn show_last_state(&mut self, machine: &mut AnyMachine) {
         let sessions = std::mem::take(&mut self.awaiting_exit);
         if machine.guest_process().is_some() {
-            sessions.into_iter().for_each(|session| self.start_queries(session, machine));
+            for session in sessions {
+                self.start_queries(session, machine);
+            }
         } else if !sessions.is_empty() {
             machine.begin_snapshot();
             self.sharing = sessions;
@@ -192,7 +203,8 @@ impl Inspector {
             return;
         }
         // An observer must not wait for another of its sessions meanwhile.
-        (self.sessions, self.queued) = (channel().1, VecDeque::new());
+        self.sessions = channel().1;
+        self.queued = VecDeque::new();
         self.show_last_state(replicator.machine());
         let started = std::time::Instant::now();
         while (self.is_active() || !self.queries.sessions.is_empty()) && started.elapsed() < MAX_SESSION_DURATION {
@@ -203,7 +215,8 @@ impl Inspector {
 
     /// Tells the observer that its session has started. Returns the instant that it sees.
     fn announce(&self, session: &InspectSession, machine: &AnyMachine) -> Icount {
-        let (snapshot, (age_ns, idle_ns)) = (machine.inspector(), self.age.age_and_idle_ns());
+        let snapshot = machine.inspector();
+        let (age_ns, idle_ns) = self.age.age_and_idle_ns();
         let icount = snapshot.and_then(Inspect::snapshot_icount).unwrap_or(machine.icount());
         let (memory, harts) = snapshot.map(|it| (it.inspect_range(), it.inspect_harts())).unwrap_or_default();
         let info = InspectSnapshotInfo { icount: icount.0, memory: (memory.start, memory.end), harts, age_ns, idle_ns };
@@ -218,7 +231,8 @@ impl Inspector {
 
     /// Gives the machine's current snapshot to `session`.
     fn activate(&self, session: InspectSession, machine: &AnyMachine) -> Stage {
-        let (icount, now) = (self.announce(&session, machine), clock::now());
+        let icount = self.announce(&session, machine);
+        let now = clock::now();
         Stage::Active(ActiveSession { session, icount, started: now, last_request_at: now })
     }
 

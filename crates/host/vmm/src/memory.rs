@@ -53,7 +53,8 @@ pub(crate) fn max_snapshot_bytes(hello: &Hello) -> u64 {
 ///
 /// With `is_running`, the announced size is only an upper bound, so the machine's RAM size must fit instead.
 pub(crate) fn check_snapshot(hello: &Hello, is_running: bool, available: Option<u64>) -> Result<(), String> {
-    let (bytes, max_bytes) = (hello.snapshot_bytes, max_snapshot_bytes(hello));
+    let bytes = hello.snapshot_bytes;
+    let max_bytes = max_snapshot_bytes(hello);
     if bytes > max_bytes {
         let ram = hello.ram_bytes;
         return Err(format!(

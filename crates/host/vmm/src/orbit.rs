@@ -38,7 +38,8 @@ struct TaskRole {
 
 impl TaskRole {
     fn of<M: Replayable>(replicator: &Replicator<M>) -> Self {
-        let (report, is_primary) = (replicator.status(), matches!(replicator, Replicator::Active(_)));
+        let report = replicator.status();
+        let is_primary = matches!(replicator, Replicator::Active(_));
         let backup_runs_tasks =
             matches!(report.role, Role::Primary | Role::Backup) && replicator.strategy().backup_executes();
         Self { generation: report.generation, is_primary, runs_tasks: is_primary != backup_runs_tasks }
@@ -67,7 +68,8 @@ impl<M: Replayable> Orbits<M> {
     /// Handles requests and results between iterations, when the machine is stopped directly after its last
     /// request.
     pub(crate) fn poll(&mut self, replicator: &mut Replicator<M>, io: &mut SystemIo) {
-        let (role, mut lines) = (TaskRole::of(replicator), io.orbit_replies.take());
+        let role = TaskRole::of(replicator);
+        let mut lines = io.orbit_replies.take();
         if role.runs_tasks || !role.is_primary {
             lines.clear();
         }

@@ -22,9 +22,8 @@ mod stall_monitor;
 use crate::exit::ReplicaExit;
 use crate::host_settings::HostSettings;
 use crate::machine;
-use crate::replica::context::ReplicaContext;
-use crate::replica::{backup, primary, stall_monitor};
 use anyhow::{Context as _, Result};
+use context::ReplicaContext;
 use pollux_api::Spec;
 use std::path::PathBuf;
 

@@ -9,8 +9,10 @@ use std::num::NonZeroU32;
 
 /// Derives the replication settings. Both replicas compute them from the same specification.
 pub(crate) fn settings(spec: &Spec) -> ReplicaConfig {
-    let (protection, default) = (&spec.protection, protocol::ProtocolConfig::default());
-    let (disks, failure_ns) = (spec.machine.disks(), protection.failure_timeout.nanos());
+    let protection = &spec.protection;
+    let default = protocol::ProtocolConfig::default();
+    let disks = spec.machine.disks();
+    let failure_ns = protection.failure_timeout.nanos();
     let protocol = protocol::ProtocolConfig {
         strategy: to_protocol(protection.strategy()),
         heartbeat_interval_ns: protection.heartbeat_interval.nanos(),

@@ -61,19 +61,22 @@ impl SharedStatus {
     pub(crate) fn set_findings(&self, findings: Vec<String>, age_ms: u64) {
         *lock(&self.findings_at) = Some(Instant::now());
         let mut status = self.lock();
-        (status.findings, status.findings_age_ms) = (Some(findings), Some(age_ms));
+        status.findings = Some(findings);
+        status.findings_age_ms = Some(age_ms);
     }
 
     pub(crate) fn set_spec(&self, spec: &Spec) {
         lock(&self.spec).clone_from(spec);
         let mut status = self.lock();
-        (status.name, status.kind) = (spec.name.clone(), spec.machine.kind());
+        status.name = spec.name.clone();
+        status.kind = spec.machine.kind();
         status.strategy = spec.protection.strategy().with_defaults();
     }
 
     /// Returns the specification with the current strategy, which may have changed since the start.
     pub(crate) fn spec(&self) -> Spec {
-        let (mut spec, strategy) = (lock(&self.spec).clone(), self.lock().strategy);
+        let mut spec = lock(&self.spec).clone();
+        let strategy = self.lock().strategy;
         spec.protection.set_strategy(strategy);
         spec
     }

@@ -54,7 +54,8 @@ fn spawn_receiver(mut receiver: PortReceiver) -> Receiver<Vec<u8>> {
 }
 
 fn connect(socket: &Path, has_offloads: bool) -> SystemIo {
-    let (mut io, nic) = (SystemIo::new().expect("create the poller"), Nic { slot: 0, mac: GUEST_MAC, has_offloads });
+    let mut io = SystemIo::new().expect("create the poller");
+    let nic = Nic { slot: 0, mac: GUEST_MAC, has_offloads };
     io.add_net(nic, &NetTarget::Switch(socket.into()), Addressing::ByNetwork).expect("open the port");
     io
 }
@@ -197,7 +198,8 @@ fn newest_generation_owns_mac_address() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let path = directory.path().join("switch");
     let switch = start_switch(&path);
-    let (survivor, stale) = (connected_io(&path), connected_io(&path));
+    let survivor = connected_io(&path);
+    let stale = connected_io(&path);
     let frames = spawn_receiver(connect_other_port(&path).1);
     survivor.register_macs(Generation(2));
     stale.register_macs(Generation(0));
@@ -231,15 +233,19 @@ fn frames_wait_in_order_while_the_fence_is_held_or_the_lease_has_expired() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let path = directory.path().join("switch");
     let switch = start_switch(&path);
-    let (mut io, frames) = (connected_io(&path), spawn_receiver(connect_other_port(&path).1));
+    let mut io = connected_io(&path);
+    let frames = spawn_receiver(connect_other_port(&path).1);
     let numbered = |number: u16| [frame([0xff; 6], GUEST_MAC, 0), number.to_be_bytes().repeat(500)].concat();
     io.hold_fences();
     send(&mut io, numbered(0));
     io.set_lease(HostTime(0));
     io.open_fences(Generation(1));
-    (1..5000).for_each(|number| send(&mut io, numbered(number)));
+    for number in 1..5000 {
+        send(&mut io, numbered(number));
+    }
     assert!(frames.recv_timeout(Duration::from_millis(50)).is_err(), "no frame may pass");
-    let (queued, mut received) = (5000 - io.packets_dropped() as u16, Vec::new());
+    let queued = 5000 - io.packets_dropped() as u16;
+    let mut received = Vec::new();
     assert!((3000..4000).contains(&queued), "the queue holds 4 MiB, not {queued} frames");
     run_until(&mut io, true, |_, _| {
         received.extend(frames.try_iter());
@@ -254,10 +260,13 @@ fn long_release_does_not_wait_for_its_end() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let path = directory.path().join("switch");
     let switch = start_switch(&path);
-    let (mut io, frames) = (connected_io(&path), spawn_receiver(connect_other_port(&path).1));
+    let mut io = connected_io(&path);
+    let frames = spawn_receiver(connect_other_port(&path).1);
     let frame = [frame([0xff; 6], GUEST_MAC, 0), vec![0; 1000]].concat();
     // Otherwise a release of more than the queue holds would lose frames.
-    (0..100).for_each(|_| io.emit_output(Output::Packet { slot: 0, frame: frame.clone() }));
+    for _ in 0..100 {
+        io.emit_output(Output::Packet { slot: 0, frame: frame.clone() });
+    }
     assert_eq!(frames.recv_timeout(Duration::from_secs(20)), Ok(frame));
     switch.stop();
 }
@@ -296,7 +305,8 @@ fn event_descriptors_are_readable_until_the_loop_has_drained_them() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let path = directory.path().join("switch");
     let switch = start_switch(&path);
-    let (mut io, mut other) = (connected_io(&path), connected_io(&path));
+    let mut io = connected_io(&path);
+    let mut other = connected_io(&path);
     let fds = io.event_fds();
     let is_readable =
         |fd, tv_sec| poll(&mut [PollFd::new(fd, PollFlags::IN)], Some(&Timespec { tv_sec, tv_nsec: 0 })) == Ok(1);

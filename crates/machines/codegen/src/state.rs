@@ -157,8 +157,11 @@ pub const MXCSR_CLEAN: u64 = 0x1f80;
 /// Converts MXCSR exception flags to `fflags`.
 #[must_use]
 pub const fn mxcsr_to_fflags(mxcsr: u64) -> u64 {
-    let (invalid, zero, over, under, inexact) =
-        (mxcsr & 1, mxcsr >> 2 & 1, mxcsr >> 3 & 1, mxcsr >> 4 & 1, mxcsr >> 5 & 1);
+    let invalid = mxcsr & 1;
+    let zero = mxcsr >> 2 & 1;
+    let over = mxcsr >> 3 & 1;
+    let under = mxcsr >> 4 & 1;
+    let inexact = mxcsr >> 5 & 1;
     invalid << 4 | zero << 3 | over << 2 | under << 1 | inexact
 }
 

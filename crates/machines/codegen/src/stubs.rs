@@ -394,7 +394,9 @@ fn emit_find(asm: &mut Asm, leave_at: u32) -> u32 {
     asm.alu_imm(Alu::And, Width::Q, RAX, -4096);
     asm.store(Width::Q, engine_word(state::PAGE_BASE), RAX);
     asm.jmp_reg(RCX);
-    miss.into_iter().for_each(|jump| asm.bind_here(jump));
+    for jump in miss {
+        asm.bind_here(jump);
+    }
     asm.pop(RBX);
     asm.jmp_to(leave_at);
     start

@@ -262,7 +262,8 @@ fn expected_listing(text: &str) -> String {
             .iter()
             .map(|(offset, position)| (u64::from(*position), format!("known_{offset:x}"))),
     );
-    let (hot, cold) = (disassemble_host(&region.hot, base, &labels), disassemble_host(&region.cold, COLD, &labels));
+    let hot = disassemble_host(&region.hot, base, &labels);
+    let cold = disassemble_host(&region.cold, COLD, &labels);
     format!("{comment}guest:\n{}\nhost:\n{hot}\nhost, cold:\n{cold}", disassemble_guest(&code))
 }
 

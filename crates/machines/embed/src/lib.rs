@@ -61,8 +61,11 @@ fn link(args: &[String]) -> io::Result<Vec<u8>> {
         rustc.args(values(args, option).filter(|value| value.starts_with(start)).flat_map(|value| [option, value]));
     }
     let mut child = rustc.spawn()?;
-    child.stdin.take().map(|mut stdin| stdin.write_all(SOURCE.as_bytes())).transpose()?;
-    let (output, runner) = (child.wait_with_output()?, std::fs::read(directory.join("runner")));
+    if let Some(mut stdin) = child.stdin.take() {
+        stdin.write_all(SOURCE.as_bytes())?;
+    }
+    let output = child.wait_with_output()?;
+    let runner = std::fs::read(directory.join("runner"));
     std::fs::remove_dir_all(&directory)?;
     if output.status.success() { runner } else { Err(io::Error::other(String::from_utf8_lossy(&output.stderr))) }
 }

@@ -34,8 +34,13 @@ pub fn freg_name(number: u8) -> &'static str {
 pub fn disasm(inst: &Inst) -> String {
     let name = inst.opcode.name();
     let Some(info) = inst.opcode.info() else { return name.to_string() };
-    let (rd, rs1, rs2) = (reg_name(inst.rd), reg_name(inst.rs1), reg_name(inst.rs2));
-    let (fd, fs1, fs2, fs3) = (freg_name(inst.rd), freg_name(inst.rs1), freg_name(inst.rs2), freg_name(inst.rs3));
+    let rd = reg_name(inst.rd);
+    let rs1 = reg_name(inst.rs1);
+    let rs2 = reg_name(inst.rs2);
+    let fd = freg_name(inst.rd);
+    let fs1 = freg_name(inst.rs1);
+    let fs2 = freg_name(inst.rs2);
+    let fs3 = freg_name(inst.rs3);
     let imm = inst.imm;
     match info.format {
         Format::U => format!("{name} {rd}, {:#x}", imm as u32 >> 12),

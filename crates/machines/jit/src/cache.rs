@@ -168,7 +168,9 @@ impl Cache {
     }
 
     fn clear_jump_tables(&mut self) {
-        self.jump_tables.iter_mut().for_each(JumpTables::clear);
+        for table in self.jump_tables.iter_mut() {
+            table.clear();
+        }
     }
 
     pub(crate) fn enter_address(&self) -> u64 {
@@ -193,7 +195,8 @@ impl Cache {
     /// Writes the addresses of the lookup tables, which may have moved, to the engine's scratch area.
     pub(crate) fn write_table_addresses(&mut self, guest: &mut Guest<'_, '_>) {
         self.sync_contexts(guest);
-        let (hart, context) = (guest.hart_index(), context_of_pc(guest));
+        let hart = guest.hart_index();
+        let context = context_of_pc(guest);
         let [user, supervisor] = guest.mode_contexts();
         let jump_tables = &mut self.jump_tables[hart];
         let table_by_mode = [user[0], supervisor[1]].map(|context| jump_tables.table(context).words.as_ptr() as u64);
@@ -315,7 +318,8 @@ impl Cache {
             translated_page.mark_translated(first, end);
         }
         translated_page.unresolved_jumps.extend(unresolved_jumps.iter().map(|link| (link.target, link.position)));
-        let (memory, entries) = (&mut self.memory, &translated_page.entries);
+        let memory = &mut self.memory;
+        let entries = &translated_page.entries;
         translated_page.unresolved_jumps.retain(|&(target, code_offset)| match entries[usize::from(target) / 2] {
             0 => true,
             entry => {

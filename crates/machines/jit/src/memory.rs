@@ -101,7 +101,8 @@ impl CodeMemory {
 /// Requests large pages for guest RAM. The outcome is not visible to the guest.
 pub(crate) fn prefer_large_pages(ram: *mut u8, len: usize) {
     let first = ram as usize;
-    let (first, end) = (first.next_multiple_of(LARGE_PAGE_BYTES), first + len);
+    let end = first + len;
+    let first = first.next_multiple_of(LARGE_PAGE_BYTES);
     if let Some(len) = end.checked_sub(first) {
         // SAFETY: advice changes neither content nor protection of the range, which lies within the guest's RAM.
         let _ = unsafe { madvise(first as *mut _, len & !(LARGE_PAGE_BYTES - 1), Advice::LinuxHugepage) };

@@ -75,7 +75,8 @@ impl<'r, 'g, 'a, 'b> Run<'r, 'g, 'a, 'b> {
     /// Refreshes the engine words that the interpreter may have invalidated. `same_contexts` means that the data
     /// contexts are unchanged. Returns whether floating point is in its default state.
     fn refresh_engine_words(&mut self, same_contexts: bool) -> bool {
-        let (has_default_fp_state, supervisor) = (self.guest.has_default_fp_state(), self.guest.is_supervisor());
+        let has_default_fp_state = self.guest.has_default_fp_state();
+        let supervisor = self.guest.is_supervisor();
         let cbo_zero_enabled = self.guest.cbo_zero_enabled();
         let flag_count = self.guest.page_flag_count();
         let has_clock = self.guest.clock_params().is_some();
@@ -153,7 +154,8 @@ impl<'r, 'g, 'a, 'b> Run<'r, 'g, 'a, 'b> {
     fn handle_tlb_miss(&mut self, can_resume: bool) -> bool {
         let words = self.guest.engine_words();
         words[state::RETRY] = 0;
-        let (miss_kind, addr) = (std::mem::take(&mut words[state::TLB_MISS]), words[state::TLB_MISS_ADDRESS]);
+        let miss_kind = std::mem::take(&mut words[state::TLB_MISS]);
+        let addr = words[state::TLB_MISS_ADDRESS];
         if miss_kind == 0 {
             return false;
         }
@@ -188,7 +190,8 @@ impl<'r, 'g, 'a, 'b> Run<'r, 'g, 'a, 'b> {
             // The instruction ends in the next page, whose fetch TLB entry may have been evicted.
             self.guest.next_page();
         }
-        let (contexts, data_contexts) = (self.guest.fetch_contexts(), self.guest.data_contexts());
+        let contexts = self.guest.fetch_contexts();
+        let data_contexts = self.guest.data_contexts();
         let mode_contexts = self.guest.mode_contexts();
         let steps = self.guest.interpret(self.limit - budget_before_step, 1, false);
         let budget = budget_before_step - steps;

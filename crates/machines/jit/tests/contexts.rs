@@ -60,7 +60,8 @@ fn code_pages() -> [Code; 2] {
 fn reused_context_number_has_no_stale_targets() {
     // Other events also consume context numbers, so try a range to hit the same number again.
     for remap_count in CONTEXTS - 3..=CONTEXTS + 3 {
-        let ([first, second], pte) = (code_pages(), make_pte(CODE[0], PERMISSIONS));
+        let [first, second] = code_pages();
+        let pte = make_pte(CODE[0], PERMISSIONS);
         let entries = [(0, pte), (1, pte)];
         let mut pair = boot_pair(0, &[&program(remap_count), &first, &second], LEAF_TABLE, &entries);
         for _ in 0..40 {

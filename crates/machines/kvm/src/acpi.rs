@@ -29,7 +29,9 @@ fn dsdt(config: &Config) -> Sdt {
         let children = ids.iter().chain(&resources).map(|name| name as &dyn Aml).collect();
         Device::new(format!("\\_SB_.{name}").as_str().into(), children).to_aml_bytes(&mut code);
     };
-    (0..config.vcpus).for_each(|id| add_device(format!("C{id:03}"), "ACPI0007", id, Vec::new()));
+    for id in 0..config.vcpus {
+        add_device(format!("C{id:03}"), "ACPI0007", id, Vec::new());
+    }
     for (slot, _) in (0..).zip(&config.devices).filter(|(_, device)| **device != DeviceConfig::Empty) {
         let registers = Memory32Fixed::new(true, VIRTIO_BASE as u32 + slot * MMIO_SIZE as u32, MMIO_SIZE as u32);
         let level_triggered = Interrupt::new(true, false, false, false, irq::VIRTIO + slot);
@@ -46,10 +48,14 @@ fn fadt(dsdt: u64, facs: u64) -> impl Aml {
     let flags = [Flags::Wbinvd, Flags::ProcC1, Flags::SlpButton, Flags::FixRtc, Flags::ResetRegSup];
     let mut table = flags.into_iter().fold(table, FADTBuilder::flag);
     table.sci_int = (irq::ACPI as u16).into();
-    (table.pm1a_evt_blk, table.pm1_evt_len) = (u32::from(port::PM_STATUS).into(), 4);
-    (table.pm1a_cnt_blk, table.pm1_cnt_len) = (u32::from(port::PM_CONTROL).into(), 2);
+    table.pm1a_evt_blk = u32::from(port::PM_STATUS).into();
+    table.pm1_evt_len = 4;
+    table.pm1a_cnt_blk = u32::from(port::PM_CONTROL).into();
+    table.pm1_cnt_len = 2;
     table.reset_reg = GAS::new(AddressSpace::SystemIo, 8, 0, AccessSize::ByteAccess, port::RESET.into());
-    (table.reset_value, table.century, table.iapc_boot_arch) = (RESET_VALUE, cmos::CENTURY, BOOT_ARCHITECTURE.into());
+    table.reset_value = RESET_VALUE;
+    table.century = cmos::CENTURY;
+    table.iapc_boot_arch = BOOT_ARCHITECTURE.into();
     table.finalize()
 }
 
@@ -63,7 +69,9 @@ pub(crate) fn tables(config: &Config) -> Vec<u8> {
         BASE + offset as u64
     };
     let mut madt = MADT::new(OEM, TABLE_ID, 1, LocalInterruptController::Address(LOCAL_APIC));
-    (0..config.vcpus as u8).for_each(|id| madt.add_structure(ProcessorLocalApic::new(id, id, EnabledStatus::Enabled)));
+    for id in 0..config.vcpus as u8 {
+        madt.add_structure(ProcessorLocalApic::new(id, id, EnabledStatus::Enabled));
+    }
     madt.add_structure(IoApic::new(0, IO_APIC, 0));
     let fadt = fadt(add(&dsdt(config)), add(&FACS::new()));
     let mut xsdt = XSDT::new(OEM, TABLE_ID, 1);

@@ -149,12 +149,15 @@ impl Board {
     pub(crate) fn reboot(&mut self) {
         self.registers = Registers { reboots: self.registers.reboots.saturating_add(1), ..Registers::default() };
         self.serial = Serial::new(Edge::default(), Vec::new());
-        self.slots.iter_mut().for_each(Slot::reset);
+        for slot in self.slots.iter_mut() {
+            slot.reset();
+        }
     }
 
     /// Handles a reset by the running guest.
     pub(crate) fn reset(&mut self) {
-        let (mut ram, mut flag): (&Ram, _) = (&self.ram, [0; 2]);
+        let mut ram: &Ram = &self.ram;
+        let mut flag = [0; 2];
         let _ = ram.read(RESET_FLAG, &mut flag).and_then(|()| ram.write(RESET_FLAG, &[0; 2]));
         match u16::from_le_bytes(flag) == WARM_RESET {
             true if !self.config.reboot.after_panic => self.shut_down(Output::PowerOff { status: 1 }),
@@ -217,7 +220,9 @@ impl Board {
 
     fn write_serial(&mut self, register: u8, data: &[u8]) {
         // Neither the trigger nor the writer can fail.
-        data.iter().for_each(|byte| _ = self.serial.write(register, *byte));
+        for byte in data.iter() {
+            _ = self.serial.write(register, *byte);
+        }
         let written = std::mem::take(self.serial.writer_mut());
         match self.outputs.back_mut() {
             _ if written.is_empty() => {}
@@ -231,7 +236,9 @@ impl Board {
     /// Reads up to 8 bytes. An invalid access reads as all ones.
     pub(crate) fn read_mmio(&self, addr: u64, data: &mut [u8]) {
         let value = decode_address(addr).and_then(|(slot, offset)| self.slots[slot].read(offset, data.len() as u8));
-        data.iter_mut().zip(value.unwrap_or(u64::MAX).to_le_bytes()).for_each(|(to, byte)| *to = byte);
+        for (to, byte) in data.iter_mut().zip(value.unwrap_or(u64::MAX).to_le_bytes()) {
+            *to = byte;
+        }
     }
 
     /// Writes up to 8 bytes. An invalid access has no effect.

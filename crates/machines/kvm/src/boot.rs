@@ -73,7 +73,8 @@ impl Boot<'_> {
         let needed = KERNEL.max(header.pref_address).saturating_add(kernel_space + initrd_space);
         let end = config.ram_bytes.min(LOW_RAM_END).min(u64::from(header.initrd_addr_max) + 1);
         if needed > end {
-            let (needed, end) = (needed.div_ceil(1 << 20), end >> 20);
+            let needed = needed.div_ceil(1 << 20);
+            let end = end >> 20;
             return Err(format!("it needs {needed} MiB of memory with its initrd, and {end} MiB are available"));
         }
         header.type_of_loader = 0xff;
@@ -123,9 +124,14 @@ pub(crate) fn set_entry_state(vcpus: &[VcpuFd]) -> Result<(), HostError> {
     let flat = kvm_segment { limit: u32::MAX, present: 1, s: 1, g: 1, ..Default::default() };
     sregs.cs = kvm_segment { selector: 0x10, type_: 11, l: 1, ..flat };
     [sregs.ds, sregs.es, sregs.fs, sregs.gs, sregs.ss] = [kvm_segment { selector: 0x18, type_: 3, db: 1, ..flat }; 5];
-    (sregs.gdt.base, sregs.gdt.limit, sregs.idt.limit) = (GDT, size_of_val(&GDT_ENTRIES) as u16 - 1, 0);
+    sregs.gdt.base = GDT;
+    sregs.gdt.limit = size_of_val(&GDT_ENTRIES) as u16 - 1;
+    sregs.idt.limit = 0;
     // PG, NE, ET and PE; PAE; LMA and LME.
-    (sregs.cr0, sregs.cr4, sregs.efer, sregs.cr3) = (0x8000_0031, 0x20, 0x500, PML4);
+    sregs.cr0 = 0x8000_0031;
+    sregs.cr4 = 0x20;
+    sregs.efer = 0x500;
+    sregs.cr3 = PML4;
     vcpus[0].set_sregs(&sregs).map_err(error)?;
     vcpus[0]
         .set_regs(&kvm_regs { rip: ENTRY, rsi: ZERO_PAGE, rsp: PML4, rflags: 2, ..Default::default() })

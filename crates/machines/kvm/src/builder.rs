@@ -80,7 +80,8 @@ fn assemble(
         return Err(Malformed("length of the state"));
     }
     let mut machine = KvmMachine::allocate(&config, memory).ok_or(SnapshotError::Memory { bytes: config.ram_bytes })?;
-    (machine.model, machine.boot_files) = (model, boot_files.into());
+    machine.model = model;
+    machine.boot_files = boot_files.into();
     machine.set_state(decoded)?;
     Ok(machine)
 }

@@ -25,8 +25,13 @@ pub(crate) struct Tracker {
 
 impl Tracker {
     pub(crate) fn new(pages: usize) -> Self {
-        let (encoder, unread_state, unread_pages, copies) = Default::default();
-        Self { dirty: PageSet::new(pages), encoder, unread_state, unread_pages, copies }
+        Self {
+            dirty: PageSet::new(pages),
+            encoder: Default::default(),
+            unread_state: Default::default(),
+            unread_pages: Default::default(),
+            copies: Default::default(),
+        }
     }
 }
 
@@ -60,7 +65,9 @@ impl TrackChanges for KvmMachine {
         self.while_suspended(|machine| {
             machine.tracker.unread_state = machine.encode_state().concat();
             let Tracker { dirty, encoder, unread_pages, copies, .. } = &mut machine.tracker;
-            unread_pages.drain(..).chain(encoder.take_repeated()).for_each(|page| dirty.insert(page));
+            for page in unread_pages.drain(..).chain(encoder.take_repeated()) {
+                dirty.insert(page);
+            }
             unread_pages.extend(dirty.iter_from(0));
             dirty.clear();
             copies.clear();
@@ -69,7 +76,8 @@ impl TrackChanges for KvmMachine {
     }
 
     fn continue_capture(&mut self, max_pages: usize) -> bool {
-        let (Tracker { unread_pages, copies, .. }, mut content) = (&mut self.tracker, [0; PAGE]);
+        let Tracker { unread_pages, copies, .. } = &mut self.tracker;
+        let mut content = [0; PAGE];
         for &page in unread_pages.range(copies.len()..).take(max_pages) {
             self.ram.read_page(page, &mut content);
             copies.push_back(content);
@@ -86,7 +94,9 @@ impl TrackChanges for KvmMachine {
         }
         out.append(unread_state);
         let count = max_pages.min(unread_pages.len());
-        unread_pages.drain(..count).zip(&*copies).for_each(|(page, content)| encoder.encode(page, content, out));
+        for (page, content) in unread_pages.drain(..count).zip(&*copies) {
+            encoder.encode(page, content, out);
+        }
         copies.drain(..count);
         true
     }
@@ -106,7 +116,9 @@ impl TrackChanges for KvmMachine {
             change.apply(&mut new);
             // A page that stays zero needs no host memory.
             if new != old {
-                self.snapshot.iter_mut().for_each(|snapshot| snapshot.preserve(change.page, &old));
+                if let Some(snapshot) = &mut self.snapshot {
+                    snapshot.preserve(change.page, &old);
+                }
                 self.ram.write_at(change.page as usize * PAGE, &new);
             }
         }

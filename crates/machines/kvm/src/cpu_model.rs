@@ -132,11 +132,13 @@ impl CpuModel {
                 return refuse(format!("it lacks the features {missing:#x} in {name} of CPUID {function:#x}.{index}"));
             }
         }
-        let (needed, actual) = (self.address_bits(), host.address_bits());
+        let needed = self.address_bits();
+        let actual = host.address_bits();
         if needed > actual {
             return refuse(format!("it has {actual} physical address bits, and the VM needs {needed}"));
         }
-        let (needed, actual) = (u64::from(self.tsc_khz), u64::from(host.tsc_khz));
+        let needed = u64::from(self.tsc_khz);
+        let actual = u64::from(host.tsc_khz);
         if needed.abs_diff(actual) * 1_000_000 > actual * TSC_TOLERANCE_PPM && !can_scale_tsc {
             return refuse(format!("its TSC runs at {actual} kHz and cannot be scaled to the VM's {needed} kHz"));
         }

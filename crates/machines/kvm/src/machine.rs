@@ -137,7 +137,9 @@ impl KvmMachine {
     }
 
     pub(crate) fn report_failure(&self) {
-        self.shared.failure.get().into_iter().for_each(self.failure_handler);
+        if let Some(failure) = self.shared.failure.get() {
+            (self.failure_handler)(failure);
+        }
     }
 
     /// Returns why the machine has halted with [`crate::FAILURE_STATUS`] on this host.
@@ -149,7 +151,8 @@ impl KvmMachine {
     /// Flips one bit (0 to 7) of the byte at `addr`, for fault injection. Does nothing outside RAM.
     pub fn flip_ram_bit(&mut self, addr: GuestAddr, bit: u8) {
         self.prepare_for_writes();
-        let (mut ram, mut byte): (&Ram, _) = (&self.ram, [0]);
+        let mut ram: &Ram = &self.ram;
+        let mut byte = [0];
         let _ = ram.read(addr, &mut byte).and_then(|()| ram.write(addr, &[byte[0] ^ 1 << (bit & 7)]));
     }
 

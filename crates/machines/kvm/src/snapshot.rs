@@ -69,7 +69,8 @@ impl Snapshot {
 
     /// Appends up to `max_pages` pages of one section, and returns the next position.
     fn append(&self, ram: &Ram, at: Position, max_pages: usize, out: &mut Vec<u8>) -> io::Result<Position> {
-        let (max_pages, mut next) = (max_pages.max(1), Position { section: at.section + 1, page: 0 });
+        let max_pages = max_pages.max(1);
+        let mut next = Position { section: at.section + 1, page: 0 };
         if let Some(bytes) = self.sections.get(at.section) {
             for (page, chunk) in (at.page..).zip(bytes.chunks(PAGE).skip(at.page as usize)).take(max_pages) {
                 out.extend_from_slice(chunk);
@@ -97,7 +98,8 @@ impl Snapshot {
     /// Ends the stream early. Every reader rejects a truncated snapshot.
     fn abort(&mut self, error: &io::Error) {
         tracing::error!(%error, "cannot read the snapshot's memory");
-        (self.checksum_position.section, self.read_position.section) = (SECTIONS, SECTIONS);
+        self.checksum_position.section = SECTIONS;
+        self.read_position.section = SECTIONS;
     }
 }
 
@@ -130,7 +132,8 @@ impl KvmMachine {
 impl CowSnapshot for KvmMachine {
     fn begin_snapshot(&mut self) {
         self.while_suspended(|machine| {
-            let (config, state) = (encode(&(machine.config.save(), &machine.model)), machine.encode_state().concat());
+            let config = encode(&(machine.config.save(), &machine.model));
+            let state = machine.encode_state().concat();
             machine.snapshot = Some(Snapshot {
                 icount: machine.icount,
                 sections: [config.into(), state.into(), machine.boot_files.clone()],
@@ -149,7 +152,8 @@ impl CowSnapshot for KvmMachine {
         let Some(snapshot) = &mut self.snapshot else { return Some(0) };
         let mut chunk = Vec::new();
         while snapshot.checksum_position.section < SECTIONS && max_pages > 0 {
-            let (at, pages) = (snapshot.checksum_position, max_pages.min(MAX_CHUNK_PAGES));
+            let at = snapshot.checksum_position;
+            let pages = max_pages.min(MAX_CHUNK_PAGES);
             match snapshot.append(&self.ram, at, pages, &mut chunk) {
                 Ok(next) => snapshot.checksum_position = next,
                 Err(error) => snapshot.abort(&error),

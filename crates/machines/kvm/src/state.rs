@@ -23,7 +23,8 @@ pub(crate) struct State {
 impl State {
     /// Decodes the start of `bytes`, and advances it. The error names the invalid part.
     pub(crate) fn decode(bytes: &mut &[u8], vcpus: u32) -> Result<Self, &'static str> {
-        let ((icount, time), board) = (field(bytes, "clock")?, field(bytes, "device state")?);
+        let (icount, time) = field(bytes, "clock")?;
+        let board = field(bytes, "device state")?;
         let mut hardware = None;
         if let Some(chipset) = field::<Option<Chipset>>(bytes, "chipset state")? {
             let vcpus = (0..vcpus).map(|_| field(bytes, "vCPU state")).collect::<Result<_, _>>()?;
@@ -54,7 +55,9 @@ impl KvmMachine {
         self.destroy_vm();
         self.outputs.clear();
         *self.shared.board() = board;
-        (self.icount, self.time, self.hardware) = (state.icount, state.time, state.hardware);
+        self.icount = state.icount;
+        self.time = state.time;
+        self.hardware = state.hardware;
         Ok(())
     }
 }

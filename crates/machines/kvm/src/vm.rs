@@ -107,7 +107,8 @@ impl Bus {
             other => return Err(HostError::new("run a vCPU", format!("KVM has exited with {other:?}"))),
         }
         self.update_irqs(&mut board)?;
-        let (is_on, mut queued) = (board.registers.power == Power::On, board.outputs.len());
+        let is_on = board.registers.power == Power::On;
+        let mut queued = board.outputs.len();
         let must_wake = std::mem::take(&mut board.has_new_room) || !is_on || (queued > 0 && !had_outputs);
         drop(board);
         if must_wake {
@@ -147,7 +148,8 @@ struct VcpuThread {
 impl VcpuThread {
     fn spawn(id: u32, vcpu: &VcpuFd, bus: Arc<Bus>) -> Result<Self, HostError> {
         let control = KvmRunWrapper::mmap_from_fd(vcpu, bus.vm.fd.run_size()).map_err(cannot("map a vCPU"))?;
-        let ((resume, resumed), (stop, stopped)) = (sync_channel(1), sync_channel(1));
+        let (resume, resumed) = sync_channel(1);
+        let (stop, stopped) = sync_channel(1);
         let main = move || {
             let setup = unblock_signal(SIGRTMIN()).map_err(cannot("unblock the stop signal"));
             let setup = setup.and_then(|()| crate::seccomp::confine());
@@ -242,7 +244,9 @@ impl Vm {
         self.bus.update_irqs(&mut self.bus.shared.board())?;
         if self.stopped_at.elapsed() > LONG_SUSPENSION {
             // This fails if the guest does not use kvmclock.
-            self.vcpus.iter().for_each(|vcpu| _ = vcpu.kvmclock_ctrl());
+            for vcpu in self.vcpus.iter() {
+                _ = vcpu.kvmclock_ctrl();
+            }
         }
         self.bus.is_stopping.store(false, Ordering::SeqCst);
         for (thread, mut vcpu) in self.threads.iter().zip(self.vcpus.drain(..)) {

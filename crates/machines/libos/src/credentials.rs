@@ -218,7 +218,8 @@ impl Credentials {
     /// Returns the credentials with which `access` checks a file: the real IDs replace the file system IDs.
     pub(crate) fn for_access(&self) -> Self {
         let mut credentials = self.clone();
-        (credentials.uid.fs, credentials.gid.fs) = (self.uid.real, self.gid.real);
+        credentials.uid.fs = self.uid.real;
+        credentials.gid.fs = self.gid.real;
         if !self.secure_bits.contains(SecureBits::NO_SETUID_FIXUP) {
             credentials.capabilities.effective = if self.uid.real == 0 { self.capabilities.permitted } else { 0 };
         }
@@ -294,14 +295,16 @@ impl Credentials {
             self.gid = new;
             return;
         }
-        let (old, sets) = (core::mem::replace(&mut self.uid, new), &mut self.capabilities);
+        let old = core::mem::replace(&mut self.uid, new);
+        let sets = &mut self.capabilities;
         if self.secure_bits.contains(SecureBits::NO_SETUID_FIXUP) {
             return;
         }
         if old.contains(0) && !new.contains(0) {
             sets.ambient = 0;
             if !self.secure_bits.contains(SecureBits::KEEP_CAPS) {
-                (sets.permitted, sets.effective) = (0, 0);
+                sets.permitted = 0;
+                sets.effective = 0;
             }
         }
         match (old.effective, new.effective, old.fs, new.fs) {
@@ -324,7 +327,8 @@ impl Credentials {
 
     /// `capset`.
     pub(crate) fn set_capabilities(&mut self, sets: [u64; 3]) -> Result<(), Errno> {
-        let ([effective, permitted, inheritable], old) = (sets.map(|set| set & VALID_CAPABILITIES), self.capabilities);
+        let [effective, permitted, inheritable] = sets.map(|set| set & VALID_CAPABILITIES);
+        let old = self.capabilities;
         let may_inherit = old.inheritable | old.bounding & if self.has(CAP_SETPCAP) { u64::MAX } else { old.permitted };
         if inheritable & !may_inherit != 0 || permitted & !old.permitted != 0 || effective & !permitted != 0 {
             return Err(Errno::EPERM);
@@ -377,7 +381,8 @@ impl Credentials {
     /// Fails with `EPERM` if the file needs capabilities that the bounding set lacks. Source: "Transformation of
     /// capabilities during execve".
     pub(crate) fn after_exec(&self, file: FilePrivileges) -> Result<(Self, bool), Errno> {
-        let (mut new, old) = (self.clone(), self.capabilities);
+        let mut new = self.clone();
+        let old = self.capabilities;
         if !self.no_new_privileges {
             new.uid.effective = file.uid.unwrap_or(self.uid.effective);
             new.gid.effective = file.gid.unwrap_or(self.gid.effective);
@@ -399,7 +404,8 @@ impl Credentials {
             permitted &= old.permitted;
         }
         for ids in [&mut new.uid, &mut new.gid] {
-            (ids.saved, ids.fs) = (ids.effective, ids.effective);
+            ids.saved = ids.effective;
+            ids.fs = ids.effective;
         }
         let ambient = if is_set_id || file.capabilities.is_some() { 0 } else { old.ambient };
         let is_secure = is_set_id || new.uid.real != 0 && (is_effective || permitted & !ambient != 0);
@@ -440,8 +446,8 @@ mod tests {
 
     #[test]
     fn no_new_privileges_ignores_the_set_user_id_bit() {
-        let (mut credentials, file) =
-            (Credentials::new(7, 7, Vec::new()), FilePrivileges { uid: Some(0), ..Default::default() });
+        let mut credentials = Credentials::new(7, 7, Vec::new());
+        let file = FilePrivileges { uid: Some(0), ..Default::default() };
         let (root, is_secure) = credentials.after_exec(file).unwrap();
         assert!(is_secure && root.has(CAP_SETUID) && root.uid().real == 7);
         credentials.forbid_new_privileges();

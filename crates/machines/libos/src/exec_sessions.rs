@@ -173,8 +173,9 @@ impl Libos {
     pub(crate) fn forward_output(&mut self, id: u64) {
         loop {
             let Some(session) = self.exec_agent.sessions.get(&id) else { return };
-            let (pipes, output_credit, exit_status) =
-                (session.pipes, session.output_credit.min(OUTPUT_CHUNK_BYTES), session.exit_status);
+            let pipes = session.pipes;
+            let output_credit = session.output_credit.min(OUTPUT_CHUNK_BYTES);
+            let exit_status = session.exit_status;
             let has_output = |fd_number: &usize| pipes[*fd_number].is_some_and(|pipe| self.pipe_len(pipe) > 0);
             match [1, 2].into_iter().find(has_output) {
                 None => {
@@ -218,7 +219,9 @@ impl Libos {
         agent.log.drain(..excess);
         agent.log_end += bytes.len() as u64;
         let readers: Vec<u64> = agent.sessions.iter().filter(|(_, s)| s.log.is_some()).map(|s| *s.0).collect();
-        readers.into_iter().for_each(|id| self.stream_log(id));
+        for id in readers {
+            self.stream_log(id);
+        }
     }
 
     /// Sends new log data. A slow reader misses data that has left the buffer.
@@ -289,7 +292,9 @@ impl Libos {
         for fd_number in 0..3 {
             let pipe = self.new_pipe()?;
             if let Some(pipe) = self.pipes.get_mut(pipe) {
-                (pipe.readers, pipe.writers, pipe.exec_session) = (1, 1, Some((id, fd_number == 0)));
+                pipe.readers = 1;
+                pipe.writers = 1;
+                pipe.exec_session = Some((id, fd_number == 0));
             }
             let path = format!("pipe:[{}]", pipe.index() + 1).into_bytes();
             let (kind, flags) = match fd_number {
@@ -298,7 +303,8 @@ impl Libos {
             };
             let file = self.open_file(kind, flags, None, path)?;
             if let Some(session) = self.exec_agent.sessions.get_mut(&id) {
-                (session.pid, session.pipes[fd_number]) = (pid, Some(pipe));
+                session.pid = pid;
+                session.pipes[fd_number] = Some(pipe);
             }
             if let Some(process) = self.processes.get_mut(&pid) {
                 process.fds.push(Some(Fd { file, close_on_exec: false }));

@@ -105,7 +105,9 @@ mod tests {
 
     #[test]
     fn behaves_like_a_btree_map() {
-        let (mut map, mut expected, mut state) = (IdMap::default(), BTreeMap::new(), 1u64);
+        let mut map = IdMap::default();
+        let mut expected = BTreeMap::new();
+        let mut state = 1u64;
         for value in 0..5000 {
             state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
             let key = (state >> 40) % 12;

@@ -134,7 +134,8 @@ const MAX_TRACE_LINES: usize = 1 << 16;
 impl Libos {
     /// Builds the file system. No program is loaded until [`Libos::start`].
     pub fn new(config: LibosConfig) -> Result<Self, crate::fs::image::RootImageError> {
-        let (vfs, mut random) = (Vfs::new(&config, SYSTEM_FILES)?, ChaChaRng::new(&config.seed));
+        let vfs = Vfs::new(&config, SYSTEM_FILES)?;
+        let mut random = ChaChaRng::new(&config.seed);
         Ok(Self {
             now: VirtTime(0),
             tasks: IdMap::default(),
@@ -195,7 +196,8 @@ impl Libos {
         self.syscall_count += 1;
         self.advance_time(backend);
         let Some(mut ctx) = SyscallContext::new(self, regs, backend) else { return self.schedule(regs, backend) };
-        let (number, args) = (ctx.regs.syscall_number(), ctx.regs.arguments());
+        let number = ctx.regs.syscall_number();
+        let args = ctx.regs.arguments();
         ctx.task().progress = Default::default();
         let result = ctx.execute(number, args);
         if let Ok(value) = result
@@ -433,8 +435,12 @@ impl Libos {
     /// Removes a task from all wait queues, and cancels its timeout.
     pub(crate) fn leave_wait_queues(&mut self, id: TaskId) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
-        task.wait_entries.drain(..).for_each(|entry| self.wait_queues.remove(entry));
-        task.alarm.take().into_iter().for_each(|alarm| self.alarms.cancel(alarm));
+        for entry in task.wait_entries.drain(..) {
+            self.wait_queues.remove(entry);
+        }
+        if let Some(alarm) = task.alarm.take() {
+            self.alarms.cancel(alarm);
+        }
     }
 
     /// Wakes up to `count` waiters of `key` that match `bits`. Returns how many were woken.
@@ -463,7 +469,8 @@ impl Libos {
             ..Usage::default()
         });
         if let Some(task) = self.current.take().and_then(|id| self.tasks.get_mut(&id)) {
-            (task.regs, task.state) = (*regs, state);
+            task.regs = *regs;
+            task.state = state;
             self.scheduler.end_quantum(task, self.now);
             self.run_queue.extend(is_ready.then_some(task.id));
         }
@@ -547,7 +554,8 @@ impl Libos {
             let call = task.blocked_syscall.take();
             self.scheduler.start_quantum(task.runtime, self.now);
             let pid = task.process;
-            (self.current, self.quantum_start) = (Some(id), self.now);
+            self.current = Some(id);
+            self.quantum_start = self.now;
             self.resume_cpu_timers(pid);
             backend.switch(id, space);
             let Some((number, args)) = call else { continue };

@@ -147,7 +147,8 @@ impl<'a> Reader<'a> {
     }
 
     fn view(&mut self, used_bytes: u64) -> QueryResult<GuestView> {
-        let (os, memory) = (self.os, self.os.memory_summary());
+        let os = self.os;
+        let memory = self.os.memory_summary();
         let system = view::System {
             hostname: self.text(&os.hostname)?,
             release: KERNEL_RELEASE.into(),
@@ -182,12 +183,14 @@ impl<'a> Reader<'a> {
     }
 
     fn summary(&mut self, process: &'a Process) -> QueryResult<view::Process> {
-        let (comm, first) = (self.text(self.name(process))?, self.tasks(process).next());
+        let comm = self.text(self.name(process))?;
+        let first = self.tasks(process).next();
         let args = self.read(process, &process.program.args, MAX_ARGS_BYTES);
         let args = self.text(&args)?.replace('\0', " ");
         let nice = first.map_or(0, |task| task.scheduling.nice);
         let state = first.map_or('Z', |task| state_letter(process, task));
-        let (is_leader, threads) = (process.session == process.id, process.tasks.len() as u32);
+        let is_leader = process.session == process.id;
+        let threads = process.tasks.len() as u32;
         let space = first.and(self.os.spaces.get(&process.space));
         let terminal_name = |id: u32| id.checked_sub(1).map_or("console".into(), |number| format!("pts/{number}"));
         Ok(view::Process {
@@ -237,7 +240,8 @@ impl<'a> Reader<'a> {
     fn thread_states(&mut self, pid: u32, with_stacks: bool) -> QueryResult<Vec<view::ThreadState>> {
         let process = self.process(pid)?;
         let share = MAX_STACKS_BYTES / process.tasks.len().max(1) as u64;
-        let (tasks, stack_bytes) = (self.tasks(process), if with_stacks { share.min(MAX_STACK_BYTES) } else { 0 });
+        let tasks = self.tasks(process);
+        let stack_bytes = if with_stacks { share.min(MAX_STACK_BYTES) } else { 0 };
         self.remaining_bytes -= MAX_STACKS_BYTES as usize;
         let describe = |task: &Task| {
             let regs = self.host.registers(task.id, task.regs);

@@ -34,13 +34,16 @@ impl ChaChaRng {
         let mut initial = [0; 16];
         initial[..4].copy_from_slice(&[0x6170_7865, 0x3320_646e, 0x7962_2d32, 0x6b20_6574]);
         initial[4..12].copy_from_slice(&self.key);
-        (initial[12], initial[13]) = (self.counter as u32, (self.counter >> 32) as u32);
+        initial[12] = self.counter as u32;
+        initial[13] = (self.counter >> 32) as u32;
         let mut state = initial;
         for _ in 0..ROUNDS / 2 {
-            (0..4).for_each(|i| quarter_round(&mut state, [i, i + 4, i + 8, i + 12]));
-            (0..4).for_each(|i| {
+            for i in 0..4 {
+                quarter_round(&mut state, [i, i + 4, i + 8, i + 12]);
+            }
+            for i in 0..4 {
                 quarter_round(&mut state, [i, (i + 1) % 4 + 4, (i + 2) % 4 + 8, (i + 3) % 4 + 12]);
-            });
+            }
         }
         for ((bytes, word), initial) in self.block.chunks_exact_mut(4).zip(state).zip(initial) {
             bytes.copy_from_slice(&word.wrapping_add(initial).to_le_bytes());
@@ -72,7 +75,8 @@ pub(crate) struct KeyedHash([u64; 2]);
 impl KeyedHash {
     pub(crate) fn new(seed: &[u8; 32]) -> Self {
         // The guest sees the stream of the seed itself.
-        let (mut random, mut key) = (ChaChaRng::new(&seed.map(|byte| !byte)), [[0; 8]; 2]);
+        let mut random = ChaChaRng::new(&seed.map(|byte| !byte));
+        let mut key = [[0; 8]; 2];
         random.fill(key.as_flattened_mut());
         Self(key.map(u64::from_le_bytes))
     }
@@ -82,7 +86,9 @@ impl KeyedHash {
     pub(crate) fn hash(&self, parts: &[&[u8]]) -> u64 {
         use core::hash::{Hasher, SipHasher};
         let mut hasher = SipHasher::new_with_keys(self.0[0], self.0[1]);
-        parts.iter().for_each(|part| hasher.write(part));
+        for part in parts.iter() {
+            hasher.write(part);
+        }
         hasher.finish()
     }
 }

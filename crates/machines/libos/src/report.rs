@@ -22,7 +22,8 @@ pub struct UnsupportedFeature {
 impl core::fmt::Display for UnsupportedFeature {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         // The guest controls the program name, so escape it.
-        let (program, feature) = (self.program.escape_debug(), self.feature.escape_debug());
+        let program = self.program.escape_debug();
+        let feature = self.feature.escape_debug();
         let args = self.args.map(|arg| alloc::format!("{arg:#x}")).join(", ");
         write!(f, "{program} used unsupported {feature} (count: {}, first arguments: {args})", self.count)
     }

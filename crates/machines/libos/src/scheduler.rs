@@ -63,11 +63,13 @@ pub(crate) struct Scheduler {
 
 impl Scheduler {
     pub(crate) fn start_quantum(&mut self, runtime: Runtime, now: VirtTime) {
-        (self.started_at, self.yields_at) = (now, VirtTime(now.0.saturating_add(runtime.minimum_ns(now))));
+        self.started_at = now;
+        self.yields_at = VirtTime(now.0.saturating_add(runtime.minimum_ns(now)));
     }
 
     pub(crate) fn end_quantum(&self, task: &mut Task, now: VirtTime) {
-        let (runtime, ran_ns) = (task.runtime, now.0.saturating_sub(self.started_at.0));
+        let runtime = task.runtime;
+        let ran_ns = now.0.saturating_sub(self.started_at.0);
         let owed_ns = if runtime.run_ns < CPU_BOUND_NS { 0 } else { runtime.owed_ns(self.started_at) };
         task.runtime = match task.state {
             TaskState::Blocked => Runtime::default(),
@@ -193,9 +195,12 @@ impl Libos {
         let Some((task, since)) = task.zip(since) else { return };
         let usage = Usage { cpu_ns: now.0.saturating_sub(since.0), ..Usage::default() };
         // It waits for a syscall, like a thread that has woken.
-        (task.state, task.runtime) = (TaskState::Ready, Runtime::default());
+        task.state = TaskState::Ready;
+        task.runtime = Runtime::default();
         task.usage.add(usage);
-        self.processes.get_mut(&task.process).into_iter().for_each(|process| process.usage.add(usage));
+        if let Some(process) = self.processes.get_mut(&task.process) {
+            process.usage.add(usage);
+        }
         self.usage.add(usage);
         self.run_queue.push_back(id);
     }

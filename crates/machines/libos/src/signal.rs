@@ -235,7 +235,9 @@ pub(crate) fn send_to_process(os: &mut Libos, pid: u32, info: SigInfo) -> bool {
         return true;
     }
     let is_queued = process.pending.push(info, process.limits.soft(RLIMIT_SIGPENDING));
-    target.into_iter().for_each(|id| os.wake_task(id));
+    if let Some(id) = target {
+        os.wake_task(id);
+    }
     os.notify(WaitKey::Signal(pid), Readiness::IN);
     is_queued
 }
@@ -252,7 +254,9 @@ pub(crate) fn send_to_group(os: &mut Libos, group: u32, signal: u32) {
 /// signals or exits, so that another thread handles them.
 pub(crate) fn retarget_shared_signals(os: &mut Libos, pid: u32, signals: u64) {
     if let Some(process) = os.processes.get(&pid).filter(|process| process.pending.set & signals != 0) {
-        process.tasks.clone().into_iter().for_each(|id| os.wake_task(id));
+        for id in process.tasks.clone() {
+            os.wake_task(id);
+        }
     }
 }
 
@@ -261,7 +265,9 @@ pub(crate) fn discard(os: &mut Libos, pid: u32, mask: u64) {
     let Some(process) = os.processes.get_mut(&pid) else { return };
     process.pending.discard(mask);
     for id in &process.tasks {
-        os.tasks.get_mut(id).into_iter().for_each(|task| task.pending_signals.discard(mask));
+        if let Some(task) = os.tasks.get_mut(id) {
+            task.pending_signals.discard(mask);
+        }
     }
 }
 
@@ -296,7 +302,8 @@ impl Libos {
     /// Dequeues a signal of the thread `id` that is in `thread_mask`, or else one of its process in `process_mask`.
     pub(crate) fn dequeue_signal(&mut self, id: TaskId, thread_mask: u64, process_mask: u64) -> Option<SigInfo> {
         let task = self.tasks.get_mut(&id)?;
-        let (pid, shared) = (task.process, &mut self.processes.get_mut(&task.process)?.pending);
+        let pid = task.process;
+        let shared = &mut self.processes.get_mut(&task.process)?.pending;
         let kill = shared.take(process_mask & bit(SIGKILL));
         let info = kill.or_else(|| task.pending_signals.take(thread_mask)).or_else(|| shared.take(process_mask))?;
         Some(info.timer().and_then(|timer| self.acknowledge_timer_signal(pid, timer)).unwrap_or(info))
@@ -317,7 +324,8 @@ mod tests {
 
     #[test]
     fn full_queue_refuses_sigqueue_but_accepts_sigkill() {
-        let (mut pending, queued) = (PendingSignals::default(), SigInfo::from_process(SIGRTMIN, SI_QUEUE, (1, 0), 0));
+        let mut pending = PendingSignals::default();
+        let queued = SigInfo::from_process(SIGRTMIN, SI_QUEUE, (1, 0), 0);
         assert_eq!([(); 3].map(|()| pending.push(queued, 2)), [true, true, false]);
         assert!(pending.push(SigInfo::kernel(SIGKILL), 2));
         let delivered: Vec<_> = core::iter::from_fn(|| pending.take(u64::MAX)).map(|info| info.signal).collect();

@@ -25,7 +25,8 @@ impl Libos {
     pub fn start(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> Result<NextAction, StartError> {
         let program = self.config.args.first().cloned().unwrap_or_default();
         let error = |errno| StartError { program: String::from_utf8_lossy(&program).into_owned(), errno };
-        let (id, space) = (TaskId(1), self.create_space(None, backend).map_err(error)?);
+        let id = TaskId(1);
+        let space = self.create_space(None, backend).map_err(error)?;
         self.next_pid = 2;
         let mut process = Process::new(1, space, Node::File(ROOT), Arc::new(Credentials::new(0, 0, Vec::new())), 0);
         process.tasks.insert(id);
@@ -53,7 +54,8 @@ impl Libos {
         self.current = Some(id);
         backend.switch(id, space);
         let Some(mut ctx) = SyscallContext::new(self, regs, backend) else { return Err(error(Errno::ENOEXEC)) };
-        let (args, mut env) = (ctx.os.config.args.clone(), ctx.os.config.env.clone());
+        let args = ctx.os.config.args.clone();
+        let mut env = ctx.os.config.env.clone();
         user.add_default_home(&mut env);
         let (ino, path) = ctx.search_path(&program, &env).map_err(error)?;
         let program = ctx.prepare_program(ino, path, args, env).map_err(error)?;

@@ -71,7 +71,8 @@ impl Machine {
         let mut config = drive::config(drive::root_image());
         config.volumes =
             vec![VolumeConfig { slot: 0, bytes: disk.durable.len() as u64, mount_path: b"/data".to_vec() }];
-        let (mut backend, mut regs) = (FakeBackend::default(), Regs::default());
+        let mut backend = FakeBackend::default();
+        let mut regs = Regs::default();
         let mut os = Libos::new(config).expect("load the root image");
         let next = os.start(&mut regs, &mut backend).expect("start the program");
         let mut machine = Self { os, backend, regs, next_action: next, disk, console: String::new() };
@@ -163,7 +164,8 @@ impl Machine {
 
     /// Returns a `struct stat`, followed by the value of the attribute `user.a`.
     fn stat(&mut self, path: &str) -> Vec<u8> {
-        let (name, to) = (self.copy_path_to_guest(0, path), self.copy_to_guest(1, &[]));
+        let name = self.copy_path_to_guest(0, path);
+        let to = self.copy_to_guest(1, &[]);
         assert_eq!(self.syscall(FSTATAT, &[AT_FDCWD, name, to, NOFOLLOW]), 0, "{path}");
         let attribute = self.copy_path_to_guest(3, "user.a");
         let len = self.syscall(LGETXATTR, &[name, attribute, to + 144, 1000]);
@@ -181,7 +183,8 @@ impl Machine {
         match mode >> 12 {
             4 => return self.read_directory(path, snapshot),
             10 => {
-                let (name, to) = (self.copy_path_to_guest(0, path), self.copy_to_guest(1, &[]));
+                let name = self.copy_path_to_guest(0, path);
+                let to = self.copy_to_guest(1, &[]);
                 let len = self.syscall(READLINK, &[AT_FDCWD, name, to, 4096]);
                 content = self.copy_from_guest(to, len as usize);
             }
@@ -232,7 +235,8 @@ const NAMES: [&str; 8] = ["/data/a", "/data/b", "/data/c", "/data/x/a", "/data/x
 /// Performs a random operation. Returns whether all earlier changes are now durable.
 fn random_operation(machine: &mut Machine, rng: &mut Rng, snapshots: &mut Vec<TreeSnapshot>) -> bool {
     let [first, other] = [0, 0].map(|_| NAMES[rng.below(8) as usize]);
-    let (a, b) = (machine.copy_path_to_guest(0, first), machine.copy_path_to_guest(3, other));
+    let a = machine.copy_path_to_guest(0, first);
+    let b = machine.copy_path_to_guest(3, other);
     let attribute = machine.copy_path_to_guest(4, "user.a");
     match rng.below(19) {
         17 => drop(machine.syscall(LSETXATTR, &[a, attribute, b, rng.below(8), 0])),
@@ -255,7 +259,8 @@ fn random_operation(machine: &mut Machine, rng: &mut Rng, snapshots: &mut Vec<Tr
                 return false;
             }
             snapshots.push(machine.snapshot_tree());
-            let (offset, fill) = (rng.below(30_000), rng.below(255) as u8 + 1);
+            let offset = rng.below(30_000);
+            let fill = rng.below(255) as u8 + 1;
             let data = machine.copy_to_guest(1, &vec![fill; rng.below(12_000) as usize + 1]);
             let result = match kind {
                 11 => machine.syscall(FTRUNCATE, &[fd as u64, offset]),
@@ -333,7 +338,9 @@ fn volume_is_crash_consistent() {
     let seeds =
         std::env::var("POLLUX_VOLUME_SEEDS").map_or(20, |seeds| seeds.parse().expect("parse POLLUX_VOLUME_SEEDS"));
     let first = std::env::var("POLLUX_VOLUME_SEED").map_or(1, |seed| seed.parse().expect("parse POLLUX_VOLUME_SEED"));
-    (first..first + seeds).for_each(run_boots);
+    for seed in first..first + seeds {
+        run_boots(seed);
+    }
 }
 
 #[test]
@@ -418,7 +425,9 @@ fn power_failure_during_a_resize_keeps_the_files() {
         machine.syscall(PWRITE, &[a, data, 50_000, 0]);
         machine.disk.power_fails_after = machine.disk.completed_requests + requests;
         machine.os.resize_volume(0, larger.capacity, larger.image_bytes);
-        (0..18).for_each(|i| assert_eq!(machine.syscall(PWRITE, &[b, data, 50_000, i * 50_000]), 50_000));
+        for i in 0..18 {
+            assert_eq!(machine.syscall(PWRITE, &[b, data, 50_000, i * 50_000]), 50_000);
+        }
         let image = machine.disk.image_at_power_failure.take().expect("the power has failed");
         assert_eq!(Machine::start(Disk::new(image, 2)).snapshot_tree()["/data/a"].1, [7; 50_000]);
     }
@@ -429,11 +438,14 @@ fn volume_stays_writable_if_its_image_cannot_grow() {
     let larger =
         pollux_volume::Geometry::new(256 << 10).and_then(|old| old.resized(1 << 20)).expect("the size is valid");
     let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
-    let (fd, data) = (machine.open("/data/a", O_RDWR_CREAT | O_SYNC) as u64, machine.copy_to_guest(1, b"x"));
+    let fd = machine.open("/data/a", O_RDWR_CREAT | O_SYNC) as u64;
+    let data = machine.copy_to_guest(1, b"x");
     for (max_bytes, allocated) in [(larger.image_bytes - 1, ENOSPC), (larger.image_bytes, 0)] {
         machine.disk.max_bytes = max_bytes;
         machine.os.resize_volume(0, larger.capacity, larger.image_bytes);
-        (0..3).for_each(|_| assert_eq!(machine.syscall(PWRITE, &[fd, data, 1, 0]), 1));
+        for _ in 0..3 {
+            assert_eq!(machine.syscall(PWRITE, &[fd, data, 1, 0]), 1);
+        }
         assert_eq!(machine.syscall(FALLOCATE, &[fd, 0, 0, 512 << 10]), allocated);
     }
     assert!(machine.console.contains("keeps its size"), "{}", machine.console);
@@ -550,7 +562,8 @@ fn aio_event_follows_durability() {
     const IOCB_CMD_PWRITE: u64 = 1;
     let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
     let fd = machine.open("/data/a", O_RDWR_CREAT | O_SYNC) as u64;
-    let (data, result) = (machine.copy_to_guest(1, b"something"), machine.copy_to_guest(2, &[0; 8]));
+    let data = machine.copy_to_guest(1, b"something");
+    let result = machine.copy_to_guest(2, &[0; 8]);
     assert_eq!(machine.syscall(IO_SETUP, &[1, result]), 0);
     let context = u64::from_le_bytes(machine.copy_from_guest(result, 8).try_into().expect("read the context"));
     let request = [0, 0, fd << 32 | IOCB_CMD_PWRITE, data, 9, 0, 0, 0].map(u64::to_le_bytes);

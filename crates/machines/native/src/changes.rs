@@ -62,7 +62,9 @@ fn write_page(file: &File, offset: u64, page: Option<&[u8]>) -> io::Result<()> {
 
 /// Calls `visit` with the offset and the preserved content of each page that differs from that content.
 fn for_each_overwritten(file: &File, mut visit: impl FnMut(u64, &[u8]) -> io::Result<()>) -> io::Result<()> {
-    let (mut flags, mut old, mut new) = ([0; PAGE as usize], [0; CHUNK as usize], [0; CHUNK as usize]);
+    let mut flags = [0; PAGE as usize];
+    let mut old = [0; CHUNK as usize];
+    let mut new = [0; CHUNK as usize];
     for at in data_ranges(file, PRESERVED_FLAGS..COPIES.end).into_iter().flat_map(|range| range.step_by(PAGE as usize))
     {
         file.read_exact_at(&mut flags, at)?;
@@ -79,7 +81,8 @@ fn for_each_overwritten(file: &File, mut visit: impl FnMut(u64, &[u8]) -> io::Re
 
 /// Returns a new memory file with these parts of `file`.
 pub(crate) fn duplicate(file: &File, parts: &[Range<u64>]) -> io::Result<File> {
-    let (copy, mut buffer) = (memory_file::create()?, [0; CHUNK as usize]);
+    let copy = memory_file::create()?;
+    let mut buffer = [0; CHUNK as usize];
     for range in parts.iter().flat_map(|range| data_ranges(file, range.clone())) {
         for at in range.clone().step_by(buffer.len()) {
             let bytes = &mut buffer[..CHUNK.min(range.end - at) as usize];

@@ -49,7 +49,8 @@ impl Image {
 
     /// Returns the first `len` bytes, or all if there are fewer, followed by `tail`. Whole pages stay shared.
     pub fn with_tail(&self, len: u64, tail: &[u8]) -> io::Result<Arc<Self>> {
-        let ((file, file_len), len) = (&self.parts[0], len.min(self.len()));
+        let (file, file_len) = &self.parts[0];
+        let len = len.min(self.len());
         let shared = len.min(*file_len) / PAGE * PAGE;
         let rest = io::Read::chain(&self.mapping.bytes()[shared as usize..len as usize], tail);
         Self::new(vec![(file.try_clone()?, shared), copy_to_memory(rest)?])
@@ -64,7 +65,8 @@ impl Image {
     pub(crate) fn read(&self, mut offset: u64, max_bytes: u64, out: &mut Vec<u8>) -> io::Result<u64> {
         for (file, len) in &self.parts {
             if offset < *len {
-                let (start, count) = (out.len(), max_bytes.min(len - offset));
+                let start = out.len();
+                let count = max_bytes.min(len - offset);
                 out.resize(start + count as usize, 0);
                 return file.read_exact_at(&mut out[start..], offset).map(|()| count);
             }
@@ -76,7 +78,8 @@ impl Image {
     /// Returns the size and the checksum. The first call reads the whole image.
     pub(crate) fn checksum(&self) -> io::Result<&SectionChecksum> {
         let checksum = self.checksum.get_or_init(|| {
-            let (mut checksum, mut bytes) = (SectionChecksum::default(), Vec::new());
+            let mut checksum = SectionChecksum::default();
+            let mut bytes = Vec::new();
             while self.read(checksum.len(), CHUNK, &mut bytes)? > 0 {
                 checksum.add(&bytes);
                 bytes.clear();

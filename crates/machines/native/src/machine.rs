@@ -154,7 +154,9 @@ impl NativeMachine {
         let mut machine = Self::from_parts(libos_config, hardware, pool);
         let (base_icount, base, rate) = clock;
         machine.clock = Clock { base_icount, base, rate };
-        (machine.steps, machine.is_unstarted, machine.report.console_space) = (steps, false, console_space);
+        machine.steps = steps;
+        machine.is_unstarted = false;
+        machine.report.console_space = console_space;
         machine.output_hasher = OutputHasher::resume(metadata.output_hash);
         for disk_request in metadata.pending_requests {
             if !machine.is_valid_disk_request(&disk_request) {

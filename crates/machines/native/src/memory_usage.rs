@@ -76,7 +76,8 @@ mod tests {
 
     #[test]
     fn only_expensive_measurements_are_reused() {
-        let (mut cache, now) = (ResidentSizeCache::default(), Instant::now());
+        let mut cache = ResidentSizeCache::default();
+        let now = Instant::now();
         cache.insert(1, 10, CHEAP_MEASUREMENT / 2, now);
         cache.insert(2, 20, CHEAP_MEASUREMENT, now);
         assert_eq!((cache.get(1, now), cache.get(2, now)), (None, Some(20)));

@@ -77,7 +77,9 @@ impl Placement {
     /// Returns the CPUs for the group, or for a worker that runs a detached thread.
     fn cpus(&self, is_detached: bool) -> CpuSet {
         let mut cpus = if self.cpu.is_none() || is_detached { self.allowed } else { CpuSet::new() };
-        self.cpu.into_iter().for_each(|cpu| if is_detached { cpus.unset(cpu) } else { cpus.set(cpu) });
+        if let Some(cpu) = self.cpu {
+            if is_detached { cpus.unset(cpu) } else { cpus.set(cpu) }
+        }
         cpus
     }
 
@@ -104,7 +106,9 @@ impl Placement {
         let cpu = (is_busy && self.has_several_cpus()).then(|| self.choose_cpu(workers, elapsed));
         if std::mem::replace(&mut self.cpu, cpu) != cpu {
             let _ = sched_setaffinity(None, &self.cpus(false));
-            (0..workers.len()).for_each(|worker| self.set_detached(workers, worker, self.detached >> worker & 1 != 0));
+            for worker in 0..workers.len() {
+                self.set_detached(workers, worker, self.detached >> worker & 1 != 0);
+            }
         }
     }
 
@@ -122,7 +126,8 @@ impl Placement {
             .filter(is_in_group)
             .map(|index| share(used[index], self.used[index]))
             .sum();
-        (self.idle, self.used) = (idle, used);
+        self.idle = idle;
+        self.used = used;
         let Some(cpu) = self.cpu else { return sched_getcpu() };
         // Two machines on one CPU must not both move.
         let may_move = RandomState::new().hash_one(elapsed) & 1 == 0;

@@ -143,7 +143,8 @@ impl PageHashes {
 
 /// Removes and returns up to `max_bytes` of `ranges`.
 pub(crate) fn take_chunk(ranges: &mut Vec<Range<u64>>, max_bytes: u64) -> Vec<Range<u64>> {
-    let (mut chunk, mut budget) = (Vec::new(), max_bytes);
+    let mut chunk = Vec::new();
+    let mut budget = max_bytes;
     while budget > 0
         && let Some(range) = ranges.pop()
     {
@@ -228,7 +229,8 @@ impl PreemptionPolicy {
     pub(crate) fn take_tracking_expiry(&mut self, now: Instant) -> bool {
         let has_expired = self.is_tracking && self.preempted_at.is_some_and(|at| now - at >= UNUSED_TIMEOUT);
         if has_expired {
-            (self.is_tracking, self.cost) = (false, Duration::ZERO);
+            self.is_tracking = false;
+            self.cost = Duration::ZERO;
         }
         has_expired
     }
@@ -251,7 +253,8 @@ mod tests {
 
     #[test]
     fn time_slice_grows_with_the_cost() {
-        let (mut policy, now) = (PreemptionPolicy::default(), Instant::now());
+        let mut policy = PreemptionPolicy::default();
+        let now = Instant::now();
         assert!(!policy.is_due(3 * MS) && policy.is_due(4 * MS));
         policy.record_oversized(300 * MS);
         assert!(!policy.is_due(599 * MS) && policy.is_due(600 * MS));
@@ -262,7 +265,8 @@ mod tests {
 
     #[test]
     fn tracking_outlasts_a_slow_preemption() {
-        let (mut policy, started) = (PreemptionPolicy::default(), Instant::now());
+        let mut policy = PreemptionPolicy::default();
+        let started = Instant::now();
         let ended = started + 4 * UNUSED_TIMEOUT;
         assert!(policy.record_preemption((700 << 20, ended - started), None, false, ended));
         assert!(!policy.take_tracking_expiry(ended + MS), "the next preemption would log all memory again");
@@ -273,7 +277,8 @@ mod tests {
 
     #[test]
     fn tracking_starts_only_if_counters_do_not_help() {
-        let (mut policy, now) = (PreemptionPolicy::default(), Instant::now());
+        let mut policy = PreemptionPolicy::default();
+        let now = Instant::now();
         assert!(!policy.record_preemption((4096, 200 * MS), None, true, now));
         assert!(policy.record_preemption((4096, 200 * MS), None, true, now + 400 * MS));
     }

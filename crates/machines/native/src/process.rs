@@ -133,7 +133,8 @@ impl WorkerPool {
         request: &GuestRequest,
         kind: PoolKind,
     ) -> Result<(Self, GuestResponse), BuildError> {
-        let ((doorbell, doorbell_writer), (socket, stderr_writer)) = (io::pipe()?, UnixStream::pair()?);
+        let (doorbell, doorbell_writer) = io::pipe()?;
+        let (socket, stderr_writer) = UnixStream::pair()?;
         let mut stderr_reader = socket.try_clone()?;
         rustix::io::ioctl_fionbio(&doorbell, true).map_err(io::Error::from)?;
         let relay = move || {
@@ -187,7 +188,9 @@ impl WorkerPool {
         self.activity.pid.store(0, Relaxed);
         // An observer's sandbox allows no signals. Its workers exit when the doorbell is closed.
         self.children.retain_mut(|child| child.kill().is_ok());
-        self.children.drain(..).for_each(|mut child| _ = child.wait());
+        for mut child in self.children.drain(..) {
+            _ = child.wait();
+        }
         // A worker that was still starting has left its descriptors in the socket.
         while let Some([_, stderr]) = &self.pipes
             && matches!(rustix::net::recv(stderr, &mut [0], RecvFlags::DONTWAIT), Ok((1, _)))
@@ -308,7 +311,8 @@ impl WorkerPool {
     fn try_send(&mut self, request: &GuestRequest) -> io::Result<()> {
         self.mailbox.trim(&self.memory);
         self.mailbox.write(None, request)?;
-        (self.requests, self.checked_at) = (self.requests.wrapping_add(1), Instant::now());
+        self.requests = self.requests.wrapping_add(1);
+        self.checked_at = Instant::now();
         self.placement.update(&self.children, self.checked_at);
         self.timeouts = self.timeouts.map(|_| 0);
         self.mailbox.word(Word::Stop).store(0, Relaxed);
@@ -419,7 +423,10 @@ impl WorkerPool {
         self.sleep();
         self.pipes = None;
         let _ = self.socket.shutdown(std::net::Shutdown::Read);
-        let _ = self.stderr_relay.take().map(JoinHandle::join);
+        if let Some(relay) = self.stderr_relay.take() {
+            // The thread has already reported its own panic.
+            let _ = relay.join();
+        }
     }
 
     /// Exits the host process after the failure of a worker, so that a backup can take over.

@@ -58,7 +58,9 @@ impl ProgressProbe {
 
     /// Kills the process. A stalled one would not notice that its host process has exited.
     pub fn kill(&self) {
-        self.pid().into_iter().for_each(|pid| _ = kill_process(pid, Signal::KILL));
+        if let Some(pid) = self.pid() {
+            _ = kill_process(pid, Signal::KILL);
+        }
     }
 
     fn pid(&self) -> Option<Pid> {

@@ -162,7 +162,8 @@ impl RunnerStore {
 
     /// Stores `runner` durably, which allows this host to execute it. Replaces a damaged copy.
     pub fn add(&self, runner: &Runner) -> io::Result<()> {
-        let (path, bytes) = (self.directory().join(runner.id.to_string()), (*runner.image).as_ref());
+        let path = self.directory().join(runner.id.to_string());
+        let bytes = (*runner.image).as_ref();
         if read_file(&path).is_ok_and(|stored| stored == bytes) {
             return Ok(());
         }

@@ -142,7 +142,9 @@ impl Part {
                 let mut bytes = vec![0; len as usize];
                 read_snapshot_pages(file, start, &mut bytes)?;
                 let pages = bytes.chunks(PAGE as usize).zip((start..).step_by(PAGE as usize));
-                pages.for_each(|(page, at)| append_page(out, at, page));
+                for (page, at) in pages {
+                    append_page(out, at, page);
+                }
                 if start + len < end {
                     ranges.push_front(start + len..end);
                 }
@@ -194,7 +196,8 @@ impl SnapshotStream {
             return Ok(self.size);
         }
         let has_root = max_pages as u64 >= self.files.root.len() / PAGE || self.files.root.poll_checksum();
-        let (mut pages_read, mut bytes) = (0, Vec::new());
+        let mut pages_read = 0;
+        let mut bytes = Vec::new();
         while let Some([_, rest]) = &mut self.memory
             && rest.read(max_pages - pages_read, &mut bytes)?
         {
@@ -216,7 +219,8 @@ impl SnapshotStream {
     /// Fills `parts`, and returns their total size.
     fn queue_parts(&mut self) -> io::Result<u64> {
         let WorkerFiles { runner, root } = &self.files;
-        let (mut small, mut large) = (vec![encode_section(kind::MACHINE, &self.metadata)], Vec::new());
+        let mut small = vec![encode_section(kind::MACHINE, &self.metadata)];
+        let mut large = Vec::new();
         if self.omits_files {
             small.push(encode_section(kind::ROOT_ID, &root_id(root)?));
         } else {
@@ -224,7 +228,8 @@ impl SnapshotStream {
             large.push((kind::ROOT, root.checksum()?, Part::Image(root.clone(), 0)));
         }
         large.extend(self.memory.take().map(|[memory, _]| (kind::MEMORY, &self.memory_checksum, memory)));
-        let (count, small) = (small.len() + large.len(), small.concat());
+        let count = small.len() + large.len();
+        let small = small.concat();
         let mut total = (HEADER_BYTES + small.len()) as u64;
         for (kind, checksum, content) in large {
             total += SECTION_HEADER_BYTES as u64 + checksum.len();

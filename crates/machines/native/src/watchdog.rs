@@ -80,7 +80,8 @@ mod tests {
     #[test]
     fn warnings_back_off_exponentially() {
         let busy_thread = BusyThread { thread: 7, name: "spin\n".into(), pc: 0x40_1000 };
-        let (mut watchdog, started) = (Watchdog::default(), Instant::now());
+        let mut watchdog = Watchdog::default();
+        let started = Instant::now();
         let mut observe = |step, seconds, busy_thread| {
             watchdog.observe(Icount(step), busy_thread, started + Duration::from_secs(seconds))
         };

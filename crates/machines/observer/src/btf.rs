@@ -239,7 +239,8 @@ impl Btf {
     /// Returns the size of a type, and its element size if it is an array.
     fn sizes(&self, mut type_id: u32, steps: &mut u32) -> Option<(u32, u32)> {
         // Nested arrays are flattened into the outer length and the total inner length.
-        let (mut outer, mut inner) = (None, 1u32);
+        let mut outer = None;
+        let mut inner = 1u32;
         let size = loop {
             let (_, found) = self.strip_qualifiers(type_id, steps)?;
             match found.kind {
@@ -271,7 +272,9 @@ impl Btf {
         }
         for member in found.extra_data.chunks_exact(12).take(found.count) {
             *steps = steps.checked_sub(1)?;
-            let (label, type_id, offset) = (word(member, 0)?, word(member, 4)?, word(member, 8)?);
+            let label = word(member, 0)?;
+            let type_id = word(member, 4)?;
+            let offset = word(member, 8)?;
             let (offset, bits) =
                 if found.has_bit_fields { (offset & 0x00ff_ffff, (offset >> 24) as u8) } else { (offset, 0) };
             let label = self.string_at(label);
@@ -294,7 +297,9 @@ impl Btf {
     }
 
     fn field_in(&self, mut type_id: u32, path: &str) -> Option<Field> {
-        let (mut steps, mut bit, mut bits) = (MAX_STEPS, 0u32, 0);
+        let mut steps = MAX_STEPS;
+        let mut bit = 0u32;
+        let mut bits = 0;
         for name in path.split('.') {
             let offset;
             (type_id, offset, bits) = self.member(type_id, name.as_bytes(), MAX_DEPTH, &mut steps)?;

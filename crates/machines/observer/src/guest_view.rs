@@ -69,7 +69,8 @@ impl Kernel<'_> {
     /// Describes the thread with this `task_struct`.
     #[must_use]
     pub fn thread(&self, task: &Record<'_>) -> Thread {
-        let (number, state) = (|path| task.read_u64(path).unwrap_or(0), state_letter(task));
+        let number = |path| task.read_u64(path).unwrap_or(0);
+        let state = state_letter(task);
         let registers = (state == 'S' && number("mm") != 0).then(|| self.user_registers(task)).flatten();
         Thread {
             tid: number("pid") as u32,

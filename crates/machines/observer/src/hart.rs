@@ -114,7 +114,8 @@ impl TaskLayout {
         let comm = comm.get_mut(..self.comm.size as usize)?;
         let is_read = memory.read(task.checked_add(self.comm.offset.into())?, comm) == comm.len();
         let number = |field| Some(memory.read_field(task, field)? as u32);
-        let (pid, tid) = (number(self.pid)?, number(self.tid)?);
+        let pid = number(self.pid)?;
+        let tid = number(self.tid)?;
         is_read.then(|| Task { pid, tid, comm: until_nul(comm), addr: task })
     }
 }

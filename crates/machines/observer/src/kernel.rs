@@ -108,7 +108,8 @@ impl KernelInfo {
     /// Opens the same kernel at another instant, without searching for it again.
     #[must_use]
     pub fn open_at<'a>(self: &Rc<Self>, view: &'a dyn MemoryView) -> Kernel<'a> {
-        let (space, warnings) = (self.space.without_cache(), RefCell::default());
+        let space = self.space.without_cache();
+        let warnings = RefCell::default();
         Kernel { memory: MeteredReader::new(view), space, info: self.clone(), warnings, module_ranges: OnceCell::new() }
     }
 }
@@ -148,7 +149,8 @@ impl<'a> Kernel<'a> {
                 .and_then(|addr| space.translate(&memory, *addr));
             let space = root.map_or(space.with_root(0), |root| space.with_root(root));
             let info = Rc::new(KernelInfo::new(space, info, (symbols, symbol_addresses), btf, &memory));
-            let (warnings, module_ranges) = (RefCell::default(), OnceCell::new());
+            let warnings = RefCell::default();
+            let module_ranges = OnceCell::new();
             return Ok(Self { memory, space: info.space.without_cache(), info, warnings, module_ranges });
         }
         Err(InspectError::NoKernel)
@@ -201,7 +203,8 @@ impl<'a> Kernel<'a> {
         if self.is_x86() {
             return self.read_u64(self.find_symbol("page_offset_base")?)?.checked_add(physical);
         }
-        let (offset, base) = (self.info.core_info.number("PAGE_OFFSET")?, self.info.core_info.number("phys_ram_base")?);
+        let offset = self.info.core_info.number("PAGE_OFFSET")?;
+        let base = self.info.core_info.number("phys_ram_base")?;
         Some(offset.wrapping_add(physical.checked_sub(base)?))
     }
 
@@ -354,7 +357,8 @@ impl<'a> Kernel<'a> {
         let Some(offset) = self.field(type_name, link).map(|field| u64::from(field.offset)) else {
             return Vec::new();
         };
-        let (mut visited, mut entries) = (BTreeSet::new(), Vec::new());
+        let mut visited = BTreeSet::new();
+        let mut entries = Vec::new();
         let mut next = self.read_u64(head);
         while let Some(node) = next {
             if node == head {
@@ -377,7 +381,8 @@ impl<'a> Kernel<'a> {
         let Some(offset) = self.field(type_name, link).map(|field| u64::from(field.offset)) else {
             return Vec::new();
         };
-        let (mut visited, mut entries) = (BTreeSet::new(), Vec::new());
+        let mut visited = BTreeSet::new();
+        let mut entries = Vec::new();
         // An odd pointer terminates an `hlist_nulls` list.
         while node != 0 && node & 1 == 0 {
             let next = self.read_u64(node);
@@ -420,7 +425,8 @@ pub(crate) fn read_btf(
     memory: &MeteredReader<'_>,
 ) -> Result<Btf, BtfError> {
     let bound = |name: &str| symbol_addresses.get(name).copied().ok_or(BtfError::BadHeader);
-    let (start, end) = (bound("__start_BTF")?, bound("__stop_BTF")?);
+    let start = bound("__start_BTF")?;
+    let end = bound("__stop_BTF")?;
     let len = end.checked_sub(start).filter(|len| *len <= MAX_BTF_BYTES).ok_or(BtfError::Truncated)?;
     let mut blob = alloc::vec![0; len as usize];
     if !space.read(memory, start, &mut blob) {

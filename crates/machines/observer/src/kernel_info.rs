@@ -89,7 +89,8 @@ impl KernelInfo {
         memory: &MeteredReader<'_>,
     ) -> Self {
         let banner = banner(&symbol_addresses, &space, memory).unwrap_or_default();
-        let (symbols, btf) = (OnceCell::from(symbols), OnceCell::from(btf));
+        let symbols = OnceCell::from(symbols);
+        let btf = OnceCell::from(btf);
         Self {
             space,
             core_info: info,

@@ -49,10 +49,12 @@ impl Kernel<'_> {
             bits: ring.read_u64("text_data_ring.size_bits").filter(|bits| *bits < 40)?,
             data: ring.read_u64("text_data_ring.data")?,
         };
-        let (descs, infos) = (ring.read_u64("desc_ring.descs")?, ring.read_u64("desc_ring.infos")?);
+        let descs = ring.read_u64("desc_ring.descs")?;
+        let infos = ring.read_u64("desc_ring.infos")?;
         let sizes = [self.size_of("prb_desc")?, self.size_of("printk_info")?];
         let id_mask = (1u64 << DESC_ID_BITS) - 1;
-        let (first, last) = (ring.read_u64("desc_ring.tail_id")?, ring.read_u64("desc_ring.head_id")?);
+        let first = ring.read_u64("desc_ring.tail_id")?;
+        let last = ring.read_u64("desc_ring.head_id")?;
         let count = (last.wrapping_sub(first) & id_mask).min((1 << bits) - 1);
         let mut lines = Vec::new();
         for id in (0..=count).map(|index| first.wrapping_add(index) & id_mask) {

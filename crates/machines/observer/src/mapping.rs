@@ -88,7 +88,9 @@ impl Kernel<'_> {
 
     pub(crate) fn mapping(&self, mm: &Record<'_>, vma: &Record<'_>) -> Mapping {
         let read_vma_field = |path| vma.read_u64(path).unwrap_or(0);
-        let (start, end, flags) = (read_vma_field("vm_start"), read_vma_field("vm_end"), read_vma_field("vm_flags"));
+        let start = read_vma_field("vm_start");
+        let end = read_vma_field("vm_end");
+        let flags = read_vma_field("vm_flags");
         let letter = |bit, letter| if flags & bit != 0 { letter } else { '-' };
         let mode = [letter(VM_READ, 'r'), letter(VM_WRITE, 'w'), letter(VM_EXEC, 'x')];
         let shared = if flags & VM_MAYSHARE != 0 { 's' } else { 'p' };

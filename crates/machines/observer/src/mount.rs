@@ -40,7 +40,8 @@ impl Kernel<'_> {
             .and_then(|init| init.follow("fs", "fs_struct"))
             .and_then(|fs| fs.read_u64("root.mnt"));
         let mut pending: Vec<u64> = root.and_then(|mnt| self.mount_of(mnt)).into_iter().collect();
-        let (mut visited, mut found) = (BTreeSet::new(), Vec::new());
+        let mut visited = BTreeSet::new();
+        let mut found = Vec::new();
         while let Some(addr) = pending.pop() {
             if !visited.insert(addr) || visited.len() > MAX_MOUNTS {
                 continue;
@@ -91,7 +92,8 @@ impl Kernel<'_> {
     /// Returns the absolute path of a dentry, like the kernel's `d_path`.
     pub(crate) fn path(&self, mnt: u64, dentry: u64) -> Option<String> {
         let mut mount = self.read_record("mount", self.mount_of(mnt)?)?;
-        let (mut entry, mut names) = (dentry, Vec::new());
+        let mut entry = dentry;
+        let mut names = Vec::new();
         for _ in 0..MAX_DEPTH {
             if Some(entry) == mount.read_u64("mnt.mnt_root") {
                 let parent = mount.read_u64("mnt_parent")?;

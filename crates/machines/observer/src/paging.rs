@@ -115,7 +115,8 @@ impl AddressSpace {
 pub(crate) fn prefetch(memory: &MeteredReader<'_>, requests: &[(AddressSpace, u64)]) {
     for fetched_levels in 0..=requests.first().map_or(0, |(space, _)| space.levels) {
         let next = |(space, addr): &(AddressSpace, u64)| {
-            let (remaining_levels, target) = (Cell::new(fetched_levels), Cell::new(None));
+            let remaining_levels = Cell::new(fetched_levels);
+            let target = Cell::new(None);
             let entry = |at| {
                 target.set(Some(at));
                 remaining_levels.set(remaining_levels.get().checked_sub(1)?);

@@ -61,7 +61,8 @@ impl Kernel<'_> {
                 let ids = |all: [_; 4]| {
                     all.into_iter().map(|id| Some(format!("\t{}", cred.read_u64(id)?))).collect::<Option<String>>()
                 };
-                let (uids, gids) = (ids(["uid", "euid", "suid", "fsuid"])?, ids(["gid", "egid", "sgid", "fsgid"])?);
+                let uids = ids(["uid", "euid", "suid", "fsuid"])?;
+                let gids = ids(["gid", "egid", "sgid", "fsgid"])?;
                 Some(format!(
                     "Name:\t{comm}\nTgid:\t{pid}\nPid:\t{pid}\nPPid:\t{ppid}\nUid:{uids}\nGid:{gids}\n\
                      VmSize:\t{vsz_kib:8} kB\nVmRSS:\t{rss_kib:8} kB\nThreads:\t{threads}\n"

@@ -70,7 +70,8 @@ impl Kernel<'_> {
     #[must_use]
     pub fn process(&self, task: &Record<'_>) -> Process {
         let number = |path| task.read_u64(path).unwrap_or(0) as u32;
-        let (signal, mm) = (task.follow("signal", "signal_struct"), task.follow("mm", "mm_struct"));
+        let signal = task.follow("signal", "signal_struct");
+        let mm = task.follow("mm", "mm_struct");
         let ids = |kind: &'static str| {
             let index = self.enumerator("pid_type", kind)?;
             self.pid_number(signal.as_ref()?.read_element_u64("pids", index)?)

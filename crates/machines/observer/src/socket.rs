@@ -25,7 +25,8 @@ impl Kernel<'_> {
     pub fn sockets(&self) -> Vec<Socket> {
         let mut owners = BTreeMap::<u64, Vec<SocketUser>>::new();
         for task in self.thread_group_leaders() {
-            let (comm, pid) = (task.read_string("comm").unwrap_or_default(), task.read_u64("tgid").unwrap_or(0) as u32);
+            let comm = task.read_string("comm").unwrap_or_default();
+            let pid = task.read_u64("tgid").unwrap_or(0) as u32;
             for (fd, file) in self.file_records(&task) {
                 if let Some(socket) = self.socket_of(&file) {
                     owners.entry(socket).or_default().push(SocketUser { comm: comm.clone(), pid, fd });
@@ -76,10 +77,8 @@ impl Kernel<'_> {
         let (Some(table), Some(mask), Some(field)) = (table, mask, self.field(type_name, first)) else {
             return Vec::new();
         };
-        let (count, size) = (
-            mask.saturating_add(1).min(MAX_BUCKETS),
-            self.size_of(type_name).filter(|size| *size <= MAX_BUCKET_BYTES).unwrap_or(0),
-        );
+        let count = mask.saturating_add(1).min(MAX_BUCKETS);
+        let size = self.size_of(type_name).filter(|size| *size <= MAX_BUCKET_BYTES).unwrap_or(0);
         let mut found = Vec::new();
         for from in (0..count).step_by(BUCKETS_PER_READ as usize) {
             let mut bytes = alloc::vec![0; ((count - from).min(BUCKETS_PER_READ) * size) as usize];
@@ -94,7 +93,8 @@ impl Kernel<'_> {
 
     fn socket(&self, sock: u64, users: Vec<SocketUser>) -> Option<Socket> {
         let common = self.read_record("sock_common", sock)?;
-        let (family, state) = (common.read_u64("skc_family")?, common.read_u64("skc_state")?);
+        let family = common.read_u64("skc_family")?;
+        let state = common.read_u64("skc_state")?;
         let is_minisock = MINISOCK_STATES.contains(&state) && users.is_empty();
         let full_sock = if is_minisock { None } else { self.read_record("sock", sock) };
         if family == AF_UNIX {
@@ -110,7 +110,8 @@ impl Kernel<'_> {
             1 | 58 => "icmp".into(),
             other => format!("ip-{other}"),
         };
-        let (local, peer) = (common.read_u64("skc_num")?, common.read_u64("skc_dport")? as u16);
+        let local = common.read_u64("skc_num")?;
+        let peer = common.read_u64("skc_dport")? as u16;
         let state = TCP_STATES.get(state as usize).copied().unwrap_or("?");
         let traffic = if full_sock.is_some() && protocol == 6 { self.traffic(sock) } else { Traffic::default() };
         let (received, unsent) = full_sock.map_or((0, 0), |sock| self.queue_lengths(&sock, protocol, state));
@@ -128,7 +129,8 @@ impl Kernel<'_> {
 
     fn traffic(&self, sock: u64) -> Traffic {
         let tcp = |path| self.read_field_u64("tcp_sock", sock, path).unwrap_or(0);
-        let (received_bytes, sent_bytes) = (tcp("bytes_received"), tcp("bytes_sent"));
+        let received_bytes = tcp("bytes_received");
+        let sent_bytes = tcp("bytes_sent");
         // These times are 32-bit jiffies, which wrap.
         let is_later = tcp("inet_conn.icsk_ack.lrcvtime").wrapping_sub(tcp("lsndtime")) as i32 > 0;
         Traffic { received_bytes, sent_bytes, has_received_last: received_bytes > 0 && (sent_bytes == 0 || is_later) }

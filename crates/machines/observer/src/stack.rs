@@ -51,7 +51,8 @@ impl Kernel<'_> {
         }
         let space = task.follow("mm", "mm_struct").and_then(|mm| self.space_of(&mm));
         let satp = space.as_ref().unwrap_or(&self.space).satp();
-        let (ra, sp) = (task.read_u64("thread.ra")?, task.read_u64("thread.sp")?);
+        let ra = task.read_u64("thread.ra")?;
+        let sp = task.read_u64("thread.sp")?;
         let known = [("pc", ra), ("ra", ra), ("sp", sp), ("tp", task.addr), ("satp", satp), ("mode", SUPERVISOR)];
         let saved =
             (0..).zip(SAVED).filter_map(|(index, name)| Some((name, task.read_element_u64("thread.s", index)?)));
@@ -101,7 +102,8 @@ impl Kernel<'_> {
                 break;
             };
             // The stack grows down, so a lower frame pointer belongs to user space and ends the trace.
-            (pc, fp) = (return_address, if next > fp { next } else { 0 });
+            pc = return_address;
+            fp = if next > fp { next } else { 0 };
         }
         return_addresses
     }

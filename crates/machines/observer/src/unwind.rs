@@ -90,11 +90,13 @@ impl<F: FnMut(&str) -> Option<Vec<u8>>> MappedFiles<F> {
     fn caller(&mut self, frame: &Frame, read_word: &dyn Fn(u64) -> Option<u64>) -> Option<Frame> {
         let (_, elf, address) = self.locate(frame[PC])?;
         let section = elf.section_by_name(".eh_frame")?;
-        let (bases, mut context) = (BaseAddresses::default().set_eh_frame(section.address()), UnwindContext::new());
+        let bases = BaseAddresses::default().set_eh_frame(section.address());
+        let mut context = UnwindContext::new();
         let table = EhFrame::new(section.data().ok()?, gimli::LittleEndian);
         let row = table.unwind_info_for_address(&bases, &mut context, address, EhFrame::cie_from_offset).ok()?;
         let CfaRule::RegisterAndOffset { register, offset } = *row.cfa() else { return None };
-        let (cfa, mut caller) = (frame.get(usize::from(register.0))?.wrapping_add_signed(offset), *frame);
+        let cfa = frame.get(usize::from(register.0))?.wrapping_add_signed(offset);
+        let mut caller = *frame;
         caller[PC] = 0;
         for (Register(number), rule) in row.registers() {
             let value = match *rule {
@@ -102,9 +104,12 @@ impl<F: FnMut(&str) -> Option<Vec<u8>>> MappedFiles<F> {
                 RegisterRule::Register(other) => frame.get(usize::from(other.0)).copied(),
                 _ => None,
             };
-            caller.get_mut(usize::from(*number)).into_iter().zip(value).for_each(|(register, value)| *register = value);
+            for (register, value) in caller.get_mut(usize::from(*number)).into_iter().zip(value) {
+                *register = value;
+            }
         }
-        (caller[RSP], caller[PC]) = (cfa, caller[PC].checked_sub(1)?);
+        caller[PC] = caller[PC].checked_sub(1)?;
+        caller[RSP] = cfa;
         Some(caller)
     }
 }

@@ -56,7 +56,8 @@ impl Kernel<'_> {
     /// Returns the caller's instruction, stack and frame pointers.
     fn caller_frame(&self, pc: u64, sp: u64, bp: u64) -> Option<[u64; 3]> {
         let entry = self.orc_entry(pc)?;
-        let (sp_offset, bp_offset) = (i64::from(entry as i16), i64::from((entry >> 16) as i16));
+        let sp_offset = i64::from(entry as i16);
+        let bp_offset = i64::from((entry >> 16) as i16);
         let caller_sp = match (entry >> 32) as u8 & 0xf {
             SP => sp.checked_add_signed(sp_offset)?,
             BP => bp.checked_add_signed(sp_offset)?,
@@ -82,7 +83,8 @@ impl Kernel<'_> {
             let start = self.symbol("__start_orc_unwind_ip")?;
             (start, self.symbol("__start_orc_unwind")?, self.symbol("__stop_orc_unwind_ip")?.checked_sub(start)? / 4)
         };
-        let (mut low, mut high) = (0, count.min(u32::MAX.into()));
+        let mut low = 0;
+        let mut high = count.min(u32::MAX.into());
         while low < high {
             let middle = u64::midpoint(low, high);
             let at = addresses.checked_add(4 * middle)?;

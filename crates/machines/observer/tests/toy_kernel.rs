@@ -73,7 +73,8 @@ fn queries_match_the_fake_kernel() {
 fn cached_info_needs_no_tables_and_matches_only_its_kernel() {
     let mut fake = FakeKernel::sample();
     let first = Kernel::open(&fake).expect("open the kernel");
-    let (processes, kernel_info) = (first.processes(), first.info());
+    let processes = first.processes();
+    let kernel_info = first.info();
     let cached_info = kernel_info.take_update().expect("a first inspection yields an update");
     assert_eq!(kernel_info.take_update(), None);
     drop((first, kernel_info));
@@ -153,13 +154,16 @@ fn array_length_is_limited_by_its_structure() {
 fn random_corruption_causes_no_overflow() {
     let intact = FakeKernel::sample();
     let words: Vec<usize> = (0..intact.ram.len()).step_by(8).filter(|at| intact.ram[*at..at + 8] != [0; 8]).collect();
-    let (mut fake, mut random, mut opened) = (FakeKernel::sample(), Xorshift(88_172_645_463_325_252), 0);
+    let mut fake = FakeKernel::sample();
+    let mut random = Xorshift(88_172_645_463_325_252);
+    let mut opened = 0;
     for _ in 0..5000 {
         fake.ram.copy_from_slice(&intact.ram);
         for _ in 0..=random.below(12) {
             // Corrupt only the second half, which holds the structures rather than the BTF.
             let mut random_word = || words[words.len() / 2 + random.below(words.len() as u64 / 2) as usize];
-            let (at, to) = (random_word(), random_word());
+            let at = random_word();
+            let to = random_word();
             let corrupt = match random.below(4) {
                 0 | 1 => 0xffff_ffff_8000_0000 + to as u64 + random.below(4) * 8,
                 2 => u64::from_le_bytes(intact.ram[to..to + 8].try_into().expect("the slice has eight bytes")),

@@ -170,7 +170,9 @@ impl<D: BaseDisks, M: Machine> IsolatedVm<D, M> {
             }
             self.feed_console();
             while self.completions.front().is_some_and(|(at, _)| *at <= self.machine.time()) {
-                self.completions.pop_front().iter().for_each(|(_, done)| self.machine.apply(done));
+                if let Some((_, done)) = &self.completions.pop_front() {
+                    self.machine.apply(done);
+                }
             }
             let next = self.completions.front().map_or(until, |(at, _)| (*at).min(until));
             let remaining_ns = next.0.saturating_sub(self.time().0);
@@ -270,7 +272,8 @@ impl<D: BaseDisks, M: Machine> IsolatedVm<D, M> {
     }
 
     fn serve_disk(&mut self, DiskRequest { slot, request, op }: DiskRequest) -> Input {
-        let (mut data, mut succeeded) = (Vec::new(), true);
+        let mut data = Vec::new();
+        let mut succeeded = true;
         match op {
             DiskOp::Read { offset, len } | DiskOp::ReadChecked { offset, len, .. } => {
                 data.resize(len as usize, 0);
@@ -283,7 +286,8 @@ impl<D: BaseDisks, M: Machine> IsolatedVm<D, M> {
             DiskOp::Write { offset, data } => succeeded = self.write(slot, offset, &data),
             DiskOp::Zero { offset, len, .. } => {
                 // All full blocks share one zero block, because a guest may discard its whole disk.
-                let (zeros, end) = (Arc::new([0; BLOCK_BYTES]), offset.saturating_add(len));
+                let zeros = Arc::new([0; BLOCK_BYTES]);
+                let end = offset.saturating_add(len);
                 let mut at = offset;
                 while at < end && succeeded {
                     let count = (end - at).min(BLOCK_BYTES as u64 - at % BLOCK_BYTES as u64);
@@ -304,10 +308,12 @@ impl<D: BaseDisks, M: Machine> IsolatedVm<D, M> {
 
     fn read(&self, slot: SlotId, offset: u64, to: &mut [u8]) -> bool {
         let is_readable = self.disks.read(slot, offset, to);
-        let (first, last) = (offset / BLOCK_BYTES as u64, (offset + to.len() as u64).div_ceil(BLOCK_BYTES as u64));
+        let first = offset / BLOCK_BYTES as u64;
+        let last = (offset + to.len() as u64).div_ceil(BLOCK_BYTES as u64);
         for ((_, block), block_data) in self.block_data.range((slot, first)..(slot, last)) {
             let start = block * BLOCK_BYTES as u64;
-            let (from, to_at) = (offset.saturating_sub(start), start.saturating_sub(offset) as usize);
+            let from = offset.saturating_sub(start);
+            let to_at = start.saturating_sub(offset) as usize;
             let count = (BLOCK_BYTES - from as usize).min(to.len() - to_at);
             to[to_at..to_at + count].copy_from_slice(&block_data[from as usize..from as usize + count]);
         }
@@ -318,7 +324,8 @@ impl<D: BaseDisks, M: Machine> IsolatedVm<D, M> {
         let mut done = 0;
         while done < data.len() {
             let at = offset + done as u64;
-            let (block, from) = (at / BLOCK_BYTES as u64, (at % BLOCK_BYTES as u64) as usize);
+            let block = at / BLOCK_BYTES as u64;
+            let from = (at % BLOCK_BYTES as u64) as usize;
             let count = (BLOCK_BYTES - from).min(data.len() - done);
             let mut buffer = [0; BLOCK_BYTES];
             // The disk may end inside a block.

@@ -29,7 +29,9 @@ pub fn run<D: BaseDisks, M: Machine>(
     vm.select_console(port);
     vm.write_console(&[COPY]);
     let reboots_before = vm.machine().reboot_count();
-    let (mut reader, mut data, mut task_result) = (LineReader::default(), Vec::new(), None);
+    let mut reader = LineReader::default();
+    let mut data = Vec::new();
+    let mut task_result = None;
     loop {
         let result = vm.run_for(SLICE_STEPS * STEP_NS, limits.steps.saturating_sub(vm.steps()));
         reader.push(&vm.take_console_output(), |message| match message {

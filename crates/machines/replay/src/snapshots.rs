@@ -52,7 +52,8 @@ impl<P> Snapshots<P> {
         }
         machine.begin_snapshot();
         while machine.compute_snapshot_size(usize::MAX).is_none() {}
-        let (mut chunks, mut chunk) = (Vec::new(), Vec::new());
+        let mut chunks = Vec::new();
+        let mut chunk = Vec::new();
         while machine.read_snapshot(1, &mut chunk) {
             if !chunk.is_empty() {
                 chunks.push(self.intern(&chunk));

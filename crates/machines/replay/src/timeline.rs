@@ -185,9 +185,11 @@ impl<R: RecordSource> Timeline<R> {
         traffic: &mut Traffic,
     ) -> Result<StopReason, SeekError<R::Error>> {
         self.arm_stops(skip_current);
-        (self.stop_time, self.traffic) = (Some(until), *traffic);
+        self.stop_time = Some(until);
+        self.traffic = *traffic;
         let reason = self.run_to(Icount(u64::MAX), &mut || true);
-        (self.stop_time, *traffic) = (None, self.traffic);
+        self.stop_time = None;
+        *traffic = self.traffic;
         reason
     }
 
@@ -256,7 +258,9 @@ impl<R: RecordSource> Timeline<R> {
         end: Icount,
         should_continue: &mut dyn FnMut() -> bool,
     ) -> Result<SearchResult, SeekError<R::Error>> {
-        let (mut start, mut until, mut last) = (start, end, SearchResult::NotFound);
+        let mut start = start;
+        let mut until = end;
+        let mut last = SearchResult::NotFound;
         // The earlier half, which is searched if the later one has no hit.
         let mut earlier = None;
         loop {
@@ -288,7 +292,10 @@ impl<R: RecordSource> Timeline<R> {
             let now = self.icount();
             if !matches!(reason, StopReason::Hit(_)) || now >= until {
                 match earlier.take() {
-                    Some((next, next_until)) if count == 0 => (start, until) = (next, next_until),
+                    Some((next, next_until)) if count == 0 => {
+                        start = next;
+                        until = next_until;
+                    }
                     _ => return Ok(last),
                 }
                 continue;
@@ -353,7 +360,9 @@ impl<R: RecordSource> Timeline<R> {
                 let limit = next.icount.min(until);
                 self.replay.run(limit, next, &mut outputs).map_err(SeekError::Diverged)?;
             }
-            outputs.drain(..).for_each(|output| self.traffic.count_output(&output));
+            for output in outputs.drain(..) {
+                self.traffic.count_output(&output);
+            }
             if let Some(cause) = self.replay.machine().take_trigger_hit() {
                 let hart = (!is_record_due).then(|| self.replay.machine().current_hart());
                 return Ok(StopReason::Hit(Hit { cause, hart }));

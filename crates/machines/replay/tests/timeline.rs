@@ -84,8 +84,10 @@ fn pc(machine: &mut RiscvMachine) -> u64 {
 
 /// Single-steps the machine. Returns the icounts at which a pass ends, and those at which `word` changes.
 fn single_step_reference(word: GuestAddr) -> (Vec<u64>, Vec<u64>) {
-    let (mut machine, mut log) = (machine(), Log::new());
-    let (mut ends, mut changes) = (Vec::new(), Vec::new());
+    let mut machine = machine();
+    let mut log = Log::new();
+    let mut ends = Vec::new();
+    let mut changes = Vec::new();
     let mut next = log.next().expect("read the next record");
     while machine.icount() < Icount(END) {
         while let Some(record) = next.take_if(|record| record.icount == machine.icount()) {

@@ -70,7 +70,8 @@ impl BootImage {
         if !needs_boot_image(config) {
             return None;
         }
-        let (mut pages, mut contents) = (Vec::new(), Vec::new());
+        let mut pages = Vec::new();
+        let mut contents = Vec::new();
         for (page, content) in ram.written_pages().filter(|(_, content)| **content != [0; PAGE]) {
             pages.push(page);
             contents.extend_from_slice(content);
@@ -270,12 +271,15 @@ impl RiscvMachine {
         let seed = boot_seed(&self.config.rng_seed, self.board.reboot_count());
         let _ = self.ram.write(GuestAddr(image.reset_state.rng_seed), &seed);
         for (hart, id) in self.harts.iter_mut().zip(0..) {
-            let (steps, trapped) = (hart.steps, hart.trapped);
+            let steps = hart.steps;
+            let trapped = hart.trapped;
             *hart = Hart::new(id);
-            (hart.steps, hart.trapped) = (steps, trapped);
+            hart.steps = steps;
+            hart.trapped = trapped;
         }
         self.enter_reset_state(&image.reset_state);
-        (self.current_hart_index, self.quantum_left) = (0, 0);
+        self.current_hart_index = 0;
+        self.quantum_left = 0;
         self.boot_image = Some(image);
         true
     }

@@ -35,7 +35,8 @@ pub(crate) struct RamHasher {
 impl RamHasher {
     /// Creates a hasher for zero-filled RAM.
     pub(crate) fn new(pages: usize) -> Self {
-        let (pending, changed) = (Vec::new(), Vec::new());
+        let pending = Vec::new();
+        let changed = Vec::new();
         Self { page_hashes: vec![0; pages], sum: 0, pending, changed, is_changed: vec![false; pages] }
     }
 
@@ -139,15 +140,20 @@ mod tests {
 
     #[test]
     fn prehashing_does_not_change_digest() {
-        let (mut without_prehash, mut with_prehash) = (machine(), machine());
+        let mut without_prehash = machine();
+        let mut with_prehash = machine();
         for round in 0..20_u64 {
             for m in [&mut without_prehash, &mut with_prehash] {
-                (0..40).for_each(|i| write(m, (i * 7 + round) % 50 + round, i));
+                for i in 0..40 {
+                    write(m, (i * 7 + round) % 50 + round, i);
+                }
             }
             // Leave some pages hashed and some pending, then write to both kinds and to new pages.
             with_prehash.prepare_digest(round as usize);
             for m in [&mut without_prehash, &mut with_prehash] {
-                (0..30).for_each(|i| write(m, (i * 11 + round) % 60 + round, i + 1));
+                for i in 0..30 {
+                    write(m, (i * 11 + round) % 60 + round, i + 1);
+                }
             }
             with_prehash.prepare_digest(5);
             assert_eq!(without_prehash.digest(), with_prehash.digest(), "round {round}");
@@ -157,7 +163,9 @@ mod tests {
     #[test]
     fn digest_can_be_prepared_in_batches() {
         let mut m = machine();
-        (0..10).for_each(|page| write(&mut m, page, 1));
+        for page in 0..10 {
+            write(&mut m, page, 1);
+        }
         assert!(!m.prepare_digest(4));
         assert_eq!(m.digester.changed.len(), 4);
         assert!(!m.prepare_digest(4));

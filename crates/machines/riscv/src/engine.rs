@@ -173,7 +173,8 @@ pub struct Guest<'a, 'b> {
 
 impl<'a, 'b> Guest<'a, 'b> {
     pub(crate) fn new(hart: &'a mut Hart, ram: &'a mut Ram, env: &'a mut Env<'b>) -> Self {
-        let (icount_base, steps_base) = (env.icount_base, env.steps_base);
+        let icount_base = env.icount_base;
+        let steps_base = env.steps_base;
         Self { hart, ram, env, icount_base, steps_base }
     }
 

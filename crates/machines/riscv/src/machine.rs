@@ -278,7 +278,9 @@ impl RiscvMachine {
         }
         self.code.invalidate_written(&mut self.ram);
         while let Some(stale) = self.ram.take_stale_translation() {
-            self.harts.iter_mut().for_each(|hart| hart.invalidate_translation(&mut self.ram, stale));
+            for hart in self.harts.iter_mut() {
+                hart.invalidate_translation(&mut self.ram, stale);
+            }
         }
         if self.ram.stale_translations() {
             self.flush_translations();
@@ -287,7 +289,9 @@ impl RiscvMachine {
 
     fn flush_translations(&mut self) {
         self.ram.clear_table_flags();
-        self.harts.iter_mut().for_each(|hart| hart.flush_translations(&mut self.ram));
+        for hart in self.harts.iter_mut() {
+            hart.flush_translations(&mut self.ram);
+        }
     }
 
     /// Drops every cache. Tests use this to verify that caches are not visible to the guest.
@@ -333,7 +337,10 @@ impl RiscvMachine {
                 Some(engine) => engine.run(&mut Guest::new(hart, &mut self.ram, &mut env), limit),
                 None => execute::run::<false>(hart, &mut self.ram, &mut env, limit),
             };
-            let (must_exit, fetch_miss, sbi, yielded) = (env.must_exit, env.fetch_miss, env.sbi_call, env.yielded);
+            let must_exit = env.must_exit;
+            let fetch_miss = env.fetch_miss;
+            let sbi = env.sbi_call;
+            let yielded = env.yielded;
             self.count_steps(steps);
             if yielded {
                 self.quantum_left = 0;
@@ -361,7 +368,9 @@ impl RiscvMachine {
     fn fill_fetch_tlb(&mut self) {
         if self.code.is_full() {
             self.code.clear(&mut self.ram);
-            self.harts.iter_mut().for_each(|hart| hart.flush_translations(&mut self.ram));
+            for hart in self.harts.iter_mut() {
+                hart.flush_translations(&mut self.ram);
+            }
         }
         let hart = &mut self.harts[self.current_hart_index];
         if let Err(exception) = fetch::fill_tlb(hart, &mut self.ram, &mut self.code) {
@@ -414,7 +423,9 @@ impl Machine for RiscvMachine {
     }
 
     fn apply(&mut self, input: &Input) {
-        self.harts.iter_mut().for_each(|hart| hart.reservation = NO_RESERVATION);
+        for hart in self.harts.iter_mut() {
+            hart.reservation = NO_RESERVATION;
+        }
         match *input {
             Input::Clock { time, rate } => {
                 self.clock = self.clock.adjusted(Icount(self.icount), time, rate);
@@ -483,7 +494,8 @@ impl TrackChanges for RiscvMachine {
     }
 
     fn start_tracking(&mut self) {
-        (self.checkpoint_state, self.page_encoder) = Default::default();
+        self.checkpoint_state = Default::default();
+        self.page_encoder = Default::default();
         self.ram.start_tracking();
     }
 
@@ -504,7 +516,8 @@ impl TrackChanges for RiscvMachine {
     }
 
     fn stop_tracking(&mut self) {
-        (self.checkpoint_state, self.page_encoder) = Default::default();
+        self.checkpoint_state = Default::default();
+        self.page_encoder = Default::default();
         self.ram.stop_tracking();
     }
 }

@@ -346,7 +346,9 @@ impl Ram {
 
     /// Clears the code flag of every page.
     pub(crate) fn clear_code_flags(&mut self) {
-        self.flags.iter_mut().for_each(|f| *f &= !flag::CODE);
+        for f in self.flags.iter_mut() {
+            *f &= !flag::CODE;
+        }
         self.stale_code.clear();
         self.stale = self.stale_translations();
     }

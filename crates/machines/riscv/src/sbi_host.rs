@@ -37,7 +37,8 @@ impl RiscvMachine {
     pub(crate) fn sbi_call(&mut self) {
         let hart = self.current_hart_index;
         let x = &self.harts[hart].x;
-        let (eid, fid) = (x[17], x[16]);
+        let eid = x[17];
+        let fid = x[16];
         let args = [x[10], x[11], x[12], x[13], x[14], x[15]];
         let result = sbi::handle(self, hart, eid, fid, args);
         let x = &mut self.harts[hart].x;

@@ -65,7 +65,9 @@ fn complete_disk_requests(machine: &mut RiscvMachine) {
     for output in machine.pending_requests() {
         if let Output::Disk(request) = output {
             let len = if let DiskOp::Read { len, .. } = request.op { len as usize } else { 0 };
-            let (slot, request, data) = (request.slot, request.request, vec![0; len]);
+            let slot = request.slot;
+            let request = request.request;
+            let data = vec![0; len];
             machine.apply(&Input::DiskDone { slot, request, status: DiskStatus::Ok, data });
         }
     }
@@ -157,7 +159,8 @@ fn cow_snapshot_is_unaffected_by_applied_checkpoint() {
     let before = replica.snapshot();
     replica.begin_snapshot();
     apply_checkpoint(&mut replica, &read_checkpoint(&mut vm.machine, 100, |_| {})).expect("apply the checkpoint");
-    let (mut stream, bytes) = (Vec::new(), replica.compute_snapshot_size(usize::MAX));
+    let mut stream = Vec::new();
+    let bytes = replica.compute_snapshot_size(usize::MAX);
     while replica.read_snapshot(100, &mut stream) {}
     assert!(stream == before && bytes == Some(before.len() as u64));
     assert!(replica.snapshot() != before);

@@ -59,7 +59,8 @@ fn restore_streamed(bytes: &[u8], chunk: usize) -> Result<RiscvMachine, Snapshot
 
 #[test]
 fn cow_stream_equals_snapshot_despite_guest_writes() {
-    let (mut machine, mut reference) = (page_writer_machine(), page_writer_machine());
+    let mut machine = page_writer_machine();
+    let mut reference = page_writer_machine();
     for steps in [0, 1_000, 20_000, 33_333] {
         run(&mut machine, steps);
         let snapshot = machine.snapshot();
@@ -163,7 +164,9 @@ fn cow_snapshot_survives_reboots() {
                         pollux_types::DiskOp::Read { len, .. } => len as usize,
                         _ => 0,
                     };
-                    let (slot, request, data) = (request.slot, request.request, vec![0; len]);
+                    let slot = request.slot;
+                    let request = request.request;
+                    let data = vec![0; len];
                     let status = pollux_types::DiskStatus::Ok;
                     machine.apply(&Input::DiskDone { slot, request, status, data });
                 }
@@ -190,11 +193,13 @@ fn inspection_shows_state_at_snapshot_start() {
     let addr = GuestAddr(RAM_BASE + 0x20_0ffc);
     let mut at_snapshot = [0; 8];
     machine.ram().read(addr, &mut at_snapshot).expect("read guest RAM");
-    let (icount, mut harts) = (machine.icount(), machine.describe_hart(0));
+    let icount = machine.icount();
+    let mut harts = machine.describe_hart(0);
     harts.push(("virtual_ns".into(), machine.time().0));
     machine.begin_snapshot();
     run(&mut machine, 50_000);
-    let (mut now, mut inspected) = ([0; 8], [0; 8]);
+    let mut now = [0; 8];
+    let mut inspected = [0; 8];
     machine.ram().read(addr, &mut now).expect("read guest RAM");
     assert!(machine.inspect_memory(addr, &mut inspected));
     assert!(

@@ -176,8 +176,8 @@ fn golden_snapshots_restore_and_format_is_unchanged() {
         golden.chunks(1_000).try_for_each(|chunk| builder.push(chunk)).expect("restore the snapshot as a stream");
         let streamed = builder.finish().unwrap();
         assert!(streamed.snapshot() == restored.snapshot(), "{dir}/{name}");
-        let (actual, expected) =
-            (digest_after_steps(restored), std::fs::read_to_string(digest_file).expect("read the golden digest"));
+        let actual = digest_after_steps(restored);
+        let expected = std::fs::read_to_string(digest_file).expect("read the golden digest");
         let comparable_part = if is_newest { str::trim } else { ram_part };
         assert_eq!(comparable_part(&actual), comparable_part(&expected), "{dir}/{name}");
     }

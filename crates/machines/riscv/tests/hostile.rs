@@ -108,7 +108,8 @@ impl HostileGuest {
         let mut header = [&kind.to_le_bytes()[..], &[0; 4], &self.random.below(2100).to_le_bytes()].concat();
         if matches!(kind, 11 | 13) {
             // The range to zero follows the header.
-            let (sectors, flags) = (self.random.below(200) as u32, self.random.below(3) as u32);
+            let sectors = self.random.below(200) as u32;
+            let flags = self.random.below(3) as u32;
             let range = [self.random.below(2100), u64::from(sectors) | u64::from(flags) << 32];
             header.extend(range.iter().flat_map(|word| word.to_le_bytes()));
         }
@@ -140,7 +141,9 @@ impl HostileGuest {
 
     fn kick_with_random_descriptors(&mut self) {
         let index = self.random.below(self.rings.len() as u64) as usize;
-        (0..self.random.below(4)).for_each(|_| self.write_desc(index));
+        for _ in 0..self.random.below(4) {
+            self.write_desc(index);
+        }
         for _ in 0..self.random.below(6) {
             let size = u64::from(self.rings[index].size);
             let head = if self.one_in(20) { self.random.below(1 << 16) } else { self.random.below(size) };
@@ -207,7 +210,8 @@ impl HostileGuest {
             2 => Input::Console { console: ConsoleId::Virtio(slot), bytes: bytes(&mut self.random, 300) },
             3 => Input::Console { console: ConsoleId::Uart, bytes: bytes(&mut self.random, 100) },
             4 => {
-                let (request, data) = (self.random.below(40), bytes(&mut self.random, 600));
+                let request = self.random.below(40);
+                let data = bytes(&mut self.random, 600);
                 Input::DiskDone { slot, request, status: DiskStatus::Ok, data }
             }
             5 => Input::Entropy { slot, request: self.random.below(40), bytes: bytes(&mut self.random, 600) },
@@ -284,7 +288,9 @@ impl HostileGuest {
 
 fn run(seed: u64) -> u64 {
     let mut guest = HostileGuest::new(seed);
-    (0..ACTIONS).for_each(|_| guest.perform_random_action());
+    for _ in 0..ACTIONS {
+        guest.perform_random_action();
+    }
     guest.digest()
 }
 
@@ -311,7 +317,12 @@ fn same_seed_gives_same_state() {
 
 #[test]
 fn generator_exercises_every_device() {
-    let (mut frames, mut disk, mut entropy, mut console, mut completed, mut needs_reset) = (0, 0, 0, 0, 0, [0; 4]);
+    let mut frames = 0;
+    let mut disk = 0;
+    let mut entropy = 0;
+    let mut console = 0;
+    let mut completed = 0;
+    let mut needs_reset = [0; 4];
     for seed in 0..SEEDS / 10 {
         let mut guest = HostileGuest::new(seed);
         for _ in 0..ACTIONS {
@@ -325,9 +336,9 @@ fn generator_exercises_every_device() {
                 _ => {}
             }
         }
-        (0..4).for_each(|slot| {
-            needs_reset[slot] += u32::from(guest.fixture.status(slot as u8) & STATUS_NEEDS_RESET != 0)
-        });
+        for (slot, count) in needs_reset.iter_mut().enumerate() {
+            *count += u32::from(guest.fixture.status(slot as u8) & STATUS_NEEDS_RESET != 0);
+        }
         completed += guest.rings.iter_mut().map(|ring| ring.take_used(&guest.fixture).len()).sum::<usize>();
     }
     let counts = [frames, disk, entropy, console, completed];

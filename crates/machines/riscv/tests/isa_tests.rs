@@ -23,7 +23,8 @@ fn machine(image: &[u8], harts: u32, as_kernel: bool) -> RiscvMachine {
 
 /// Runs the machine until it halts. Returns the console output and the exit status.
 fn run(machine: &mut RiscvMachine, steps_per_run: u64, clear_caches: bool) -> (String, Option<i32>) {
-    let (mut console, mut status) = (String::new(), None);
+    let mut console = String::new();
+    let mut status = None;
     while machine.icount().0 < MAX_STEPS {
         let until = machine.icount().after(steps_per_run);
         match machine.run(until) {

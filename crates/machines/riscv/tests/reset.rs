@@ -80,7 +80,8 @@ const TWENTY_BOOTS_STEPS: u64 = 20 * 230_000;
 
 #[test]
 fn reboot_leaves_no_state_behind() {
-    let (mut machine, mut host) = (new_machine(&config(), REBOOT_GUEST), TestHost::default());
+    let mut machine = new_machine(&config(), REBOOT_GUEST);
+    let mut host = TestHost::default();
     host.run(&mut machine, TWENTY_BOOTS_STEPS, || 1 << 20);
     assert_eq!(host.exit, None, "{}", host.console);
     let boots = host.boot_lines();
@@ -96,10 +97,12 @@ fn reboot_leaves_no_state_behind() {
 
 #[test]
 fn reboot_is_independent_of_run_boundaries_and_snapshots() {
-    let (mut single_run, mut host) = (new_machine(&config(), REBOOT_GUEST), TestHost::default());
+    let mut single_run = new_machine(&config(), REBOOT_GUEST);
+    let mut host = TestHost::default();
     host.run(&mut single_run, TWENTY_BOOTS_STEPS, || 1 << 20);
     let mut random = Random(7);
-    let (mut split_run, mut split_host) = (new_machine(&config(), REBOOT_GUEST), TestHost::default());
+    let mut split_run = new_machine(&config(), REBOOT_GUEST);
+    let mut split_host = TestHost::default();
     for end in (1..=8).map(|n| n * TWENTY_BOOTS_STEPS / 8) {
         split_host.run(&mut split_run, end, || 1 + random.next() % 3000);
         if end == TWENTY_BOOTS_STEPS {
@@ -112,7 +115,8 @@ fn reboot_is_independent_of_run_boundaries_and_snapshots() {
     }
     assert_eq!(host.console, split_host.console);
     assert_eq!(single_run.reboot_count(), split_run.reboot_count());
-    let (a, b) = (single_run.digest(), split_run.digest());
+    let a = single_run.digest();
+    let b = split_run.digest();
     assert_eq!((a.harts, a.devices, a.ram), (b.harts, b.devices, b.ram));
     assert_eq!(single_run.snapshot(), split_run.snapshot());
 }
@@ -152,7 +156,8 @@ fn missing_or_invalid_boot_image_is_rejected() {
 #[test]
 fn reset_halts_with_on_reset_stop() {
     let stop_config = Config { on_reset: OnReset::Stop, ..config() };
-    let (mut machine, mut host) = (new_machine(&stop_config, REBOOT_GUEST), TestHost::default());
+    let mut machine = new_machine(&stop_config, REBOOT_GUEST);
+    let mut host = TestHost::default();
     host.run(&mut machine, TWENTY_BOOTS_STEPS, || 1 << 20);
     assert_eq!((host.boot_lines().len(), host.exit), (1, Some(Output::Reset)));
 }
@@ -201,7 +206,8 @@ fn batched_reboot_keeps_state_until_complete() {
             host.run(machine, machine.icount().0 + 10_000, || 10_000);
         }
     };
-    let (mut machine, mut host) = (start(), TestHost::default());
+    let mut machine = start();
+    let mut host = TestHost::default();
     run_to_newline(&mut machine, &mut host);
     // The guest is about to reset. Count the runs that make no progress during the reboot.
     let mut stalled_runs = 0;
@@ -236,7 +242,8 @@ fn warm_reset_is_failure_only_with_panic_warm() {
         machine.run(Icount(10));
         (machine.reboot_count(), machine.take_output())
     };
-    let (cold, warm) = (1, 2);
+    let cold = 1;
+    let warm = 2;
     assert_eq!(request_reset(warm, "quiet reboot=panic_warm"), (0, Some(Output::PowerOff { status: 1 })));
     assert_eq!(request_reset(cold, "quiet reboot=panic_warm"), (1, None));
     assert_eq!(request_reset(warm, "quiet"), (1, None));

@@ -13,7 +13,8 @@ fn heavy_disk_copying_ends_run_early() {
     let config = Config { ram_bytes: 64 << 20, devices: vec![disk], ..Config::default() };
     let boot = Boot::Kernel { image: HOSTILE_GUEST, initrd: None, command_line: "writes" };
     let mut machine = RiscvMachine::new(&config, boot).expect("create the machine");
-    let (mut write_requests, mut early_returns) = (0, 0);
+    let mut write_requests = 0;
+    let mut early_returns = 0;
     while early_returns < 3 {
         let from = machine.icount().0;
         match machine.run(Icount(from + RUN_STEPS)) {

@@ -76,7 +76,9 @@ fn exercise(mut machine: RiscvMachine) {
             if let Output::EntropyWanted { slot, request, len } = output {
                 machine.apply(&Input::Entropy { slot, request, bytes: vec![1; len.min(4096) as usize] });
             } else if let Output::Disk(request) = output {
-                let (slot, request, status) = (request.slot, request.request, pollux_types::DiskStatus::Ok);
+                let slot = request.slot;
+                let request = request.request;
+                let status = pollux_types::DiskStatus::Ok;
                 machine.apply(&Input::DiskDone { slot, request, status, data: vec![0; 512] });
             }
         }
@@ -244,7 +246,9 @@ fn corruption_with_valid_checksum_is_rejected_or_harmless() {
         let from = random.below(len);
         let corrupt_len = 1 + random.below(4) * random.below(4);
         let value = [0, 1, 0x7f, 0x80, 0xff, random.below(256) as u8][random.below(6) as usize];
-        (from..len.min(from + corrupt_len)).for_each(|at| content[at as usize] = value);
+        for at in from..len.min(from + corrupt_len) {
+            content[at as usize] = value;
+        }
         if let Ok(machine) = RiscvMachine::restore(&encode_sections(&forged)) {
             restored += 1;
             exercise(machine);
@@ -282,7 +286,9 @@ fn random_ram_contents_do_not_panic() {
         let mut forged = sections.clone();
         let content = &mut find_section(&mut forged, RAM).2;
         let page = random.below(content.len() as u64 / 4100) as usize * 4100 + 4;
-        content[page..page + 4096].iter_mut().for_each(|byte| *byte = random.below(256) as u8);
+        for byte in content[page..page + 4096].iter_mut() {
+            *byte = random.below(256) as u8;
+        }
         exercise(RiscvMachine::restore(&encode_sections(&forged)).expect("any RAM contents are valid"));
     }
 }
@@ -293,7 +299,8 @@ fn restore_round_trips() {
     let snapshot = machine.snapshot();
     let mut restored_machine = RiscvMachine::restore(&snapshot).expect("restore the snapshot");
     assert_eq!(restored_machine.snapshot(), snapshot, "the snapshot round-trips byte for byte");
-    let (original, restored) = (machine.digest(), restored_machine.digest());
+    let original = machine.digest();
+    let restored = restored_machine.digest();
     assert_eq!((original.harts, original.devices, original.ram), (restored.harts, restored.devices, restored.ram));
     assert_eq!(
         (machine.pending_requests(), machine.config()),

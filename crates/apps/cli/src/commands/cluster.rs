@@ -135,7 +135,8 @@ pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
         }
         ClusterCommand::Token { name } => daemon::as_owner(global, |global| token(name, global)),
         ClusterCommand::Join { token, host } => {
-            let (token, config) = (token.parse()?, host.new_config(global)?);
+            let token = token.parse()?;
+            let config = host.new_config(global)?;
             host.start_daemon_and_report(&daemon::as_owner(global, |global| join(&token, config, global))?, global)
         }
         ClusterCommand::Leave => daemon::as_owner(global, leave),
@@ -162,7 +163,8 @@ pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
 }
 
 fn leave(global: &GlobalArgs) -> Result<()> {
-    let (dir, host) = (global.host_state_dir(), global.require_config()?.name);
+    let dir = global.host_state_dir();
+    let host = global.require_config()?.name;
     // Another host may have removed this one already.
     match global.client().daemon().remove_host(&host, false) {
         Err(error) if error.code != ErrorCode::NotFound => return Err(error.into()),
@@ -178,7 +180,8 @@ fn leave(global: &GlobalArgs) -> Result<()> {
 
 fn jobs(jobs: &[Job], global: &GlobalArgs) -> Result<()> {
     global.print_table(jobs, ["ID", "ACTION", "SUBJECT", "STATE", "AGE", "PROGRESS"], |job| {
-        let (state, age) = (format!("{:?}", job.state).to_lowercase(), output::format_age(job.created_ms));
+        let state = format!("{:?}", job.state).to_lowercase();
+        let age = output::format_age(job.created_ms);
         let progress = job.error.as_ref().map_or(&job.progress, |error| &error.message).clone();
         [job.id.to_string(), job.action.clone(), job.subject.clone(), state, age, progress]
     })
@@ -212,7 +215,8 @@ impl HostArgs {
             let message = format!("cannot listen on {address}: the address is in use");
             return Err(invalid_argument(message, "choose another port with --address").into());
         }
-        let (rack, memory_bytes) = (self.rack.clone(), self.memory.map(|size| size.0));
+        let rack = self.rack.clone();
+        let memory_bytes = self.memory.map(|size| size.0);
         Ok(Config {
             name: HostName::default(),
             address,
@@ -247,7 +251,8 @@ fn token(name: Option<String>, global: &GlobalArgs) -> Result<()> {
             .into());
     }
     name.as_deref().map(check_host_name).transpose()?;
-    let (addresses, valid) = (vec![config.address], Invitation::DEFAULT_VALIDITY);
+    let addresses = vec![config.address];
+    let valid = Invitation::DEFAULT_VALIDITY;
     let token = global.host_state_dir().trust().invite(&Invitation {
         name,
         joiner_role: Role::Host,
@@ -272,12 +277,15 @@ fn join(token: &Token, config: Config, global: &GlobalArgs) -> Result<Config> {
 }
 
 fn hosts(HostList { hosts, stale, .. }: &HostList, global: &GlobalArgs) -> Result<()> {
-    stale.iter().for_each(|cause| tracing::warn!("this list is out of date: {cause}"));
+    if let Some(cause) = &stale {
+        tracing::warn!("this list is out of date: {cause}");
+    }
     for host in hosts.iter().filter(|host| !host.compatible) {
         tracing::warn!("{} cannot replicate with every other host; upgrade the older ones", host.name);
     }
     global.print_table(hosts, ["HOST", "STATE", "ADDRESS", "RACK", "SOFTWARE", "REPLICAS"], |host| {
-        let (rack, software) = (or_dash(host.rack.as_ref()), or_dash(host.software.as_ref()));
+        let rack = or_dash(host.rack.as_ref());
+        let software = or_dash(host.software.as_ref());
         [
             host.name.to_string(),
             host.state.to_string(),
@@ -310,7 +318,8 @@ fn drain(host: &HostName, no_wait: bool, global: &GlobalArgs) -> Result<()> {
 }
 
 fn events(follow: bool, start: u64, global: &GlobalArgs) -> Result<()> {
-    let (daemon, mut after) = (global.daemon()?, start);
+    let daemon = global.daemon()?;
+    let mut after = start;
     let mut events = daemon.events(after)?;
     loop {
         for event in events {

@@ -94,9 +94,8 @@ impl ComposeArgs {
     }
 
     fn load(&self) -> Result<Project> {
-        let (file, read) = (self.find_file()?, |path: &Path| {
-            read_text(path).with_context(|| format!("cannot read {}", path.display()))
-        });
+        let file = self.find_file()?;
+        let read = |path: &Path| read_text(path).with_context(|| format!("cannot read {}", path.display()));
         let environment =
             std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
         let mut variables = Variables(environment.collect());
@@ -117,7 +116,11 @@ impl ComposeArgs {
 
 pub fn run(args: &ComposeArgs, global: &GlobalArgs) -> Result<()> {
     let mut project = args.load()?;
-    let warn = |project: &Project| project.notes.iter().for_each(|note| tracing::warn!("{}", sanitize(note)));
+    let warn = |project: &Project| {
+        for note in project.notes.iter() {
+            tracing::warn!("{}", sanitize(note));
+        }
+    };
     match &args.command {
         ComposeCommand::Config => {
             warn(&project);
@@ -191,9 +194,12 @@ fn select(project: &mut Project, names: &[String]) -> Result<(), Error> {
 
 /// Pulls the image of a service and adds its settings, and packs the files to copy into `directory`.
 fn prepare(service: &mut Service, pull: PullArgs, directory: &Path) -> Result<()> {
-    let (container, spec) = (ContainerArgs::from(pull), &mut service.spec);
+    let container = ContainerArgs::from(pull);
+    let spec = &mut service.spec;
     let image = container.resolve(spec, true)?;
-    image.map(|image| container.add_volumes_and_ports(spec, &image, true, service.volume_size)).transpose()?;
+    if let Some(image) = image {
+        container.add_volumes_and_ports(spec, &image, true, service.volume_size)?;
+    }
     if let Machine::Native(native) = &mut spec.machine
         && !service.copies.is_empty()
     {
@@ -230,8 +236,8 @@ fn check_named_volumes(service: &Service, members: &[WorkloadInfo]) -> Result<()
 }
 
 fn up(project: &mut Project, pull: PullArgs, global: &GlobalArgs) -> Result<()> {
-    let (overlays, context) =
-        (pollux_vmm::machine::private_directory()?, |name: &str| format!("cannot run the service {name}"));
+    let overlays = pollux_vmm::machine::private_directory()?;
+    let context = |name: &str| format!("cannot run the service {name}");
     for service in &mut project.services {
         prepare(service, pull, overlays.path()).with_context(|| context(&service.name))?;
     }
@@ -269,12 +275,16 @@ fn up(project: &mut Project, pull: PullArgs, global: &GlobalArgs) -> Result<()> 
         {
             wait_for(&daemon, &dependency.spec.name, condition).with_context(|| context(&service.name))?;
         }
-        old(service).map(|info| upload::apply(&daemon, &info.spec, service.spec.clone(), false)).transpose()?;
+        if let Some(info) = old(service) {
+            upload::apply(&daemon, &info.spec, service.spec.clone(), false)?;
+        }
         let info = match wait::for_job(&daemon, daemon.start(&service.spec.name)?) {
             Ok(job) => job.workload,
             Err(error) => Some(daemon.workload(&service.spec.name).ok().filter(has_completed).ok_or(error)?),
         };
-        info.map(|info| wait::print(global, &info)).transpose()?;
+        if let Some(info) = info {
+            wait::print(global, &info)?;
+        }
     }
     Ok(())
 }
@@ -339,7 +349,8 @@ fn down(
     timeout: Option<Interval>,
     global: &GlobalArgs,
 ) -> Result<()> {
-    let (workloads, daemon) = (members(project, global)?, global.client().daemon());
+    let workloads = members(project, global)?;
+    let daemon = global.client().daemon();
     if workloads.is_empty() {
         return global.print_message(format_args!("{}: the project has no workloads", project.name));
     }
@@ -361,7 +372,8 @@ fn down(
 
 /// Prints the output of the workloads until all have stopped. A termination signal stops them.
 fn attach(workloads: Vec<WorkloadInfo>, global: &GlobalArgs) -> Result<()> {
-    let (mut signals, own) = (pollux_io::signals::termination_signals()?, (workloads.clone(), global.clone()));
+    let mut signals = pollux_io::signals::termination_signals()?;
+    let own = (workloads.clone(), global.clone());
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         let mut received = signals.forever();
         received.next();

@@ -51,7 +51,8 @@ fn print_service_log(
     global: &GlobalArgs,
     print: &dyn Fn(&[u8]) -> std::io::Result<()>,
 ) -> Result<()> {
-    let (workload, mut lines) = (global.workload(&info.name)?, LineBuffer::default());
+    let workload = global.workload(&info.name)?;
+    let mut lines = LineBuffer::default();
     loop {
         // The state is read first, so that the last output of a workload that has stopped is not missed.
         let state = follows.then(|| workload.info());
@@ -93,7 +94,9 @@ struct LineBuffer {
 
 impl LineBuffer {
     fn start_session(&mut self) {
-        (self.partial, self.repeated_until, self.is_first_line) = (Vec::new(), Some(0), true);
+        self.partial = Vec::new();
+        self.repeated_until = Some(0);
+        self.is_first_line = true;
     }
 
     /// Returns the new lines that `bytes` complete.
@@ -109,9 +112,11 @@ impl LineBuffer {
     }
 
     fn finish_line(&mut self) -> Option<Vec<u8>> {
-        let (line, mut hasher) = (std::mem::take(&mut self.partial), DefaultHasher::new());
+        let line = std::mem::take(&mut self.partial);
+        let mut hasher = DefaultHasher::new();
         line.hash(&mut hasher);
-        let (hash, is_first) = (hasher.finish(), std::mem::take(&mut self.is_first_line));
+        let hash = hasher.finish();
+        let is_first = std::mem::take(&mut self.is_first_line);
         let repeated = self
             .repeated_until
             .and_then(|from| Some(from + 1 + self.printed.range(from..).position(|own| *own == hash)?));

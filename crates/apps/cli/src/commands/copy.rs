@@ -30,7 +30,8 @@ fn split(path: &str) -> Result<(&str, &str)> {
 impl NativeCopy<'_> {
     /// `paths` are the sources and then the destination.
     pub(super) fn run(&self, paths: &[String]) -> Result<()> {
-        let (prefix, (to, sources)) = (format!("{}:", self.workload), paths.split_last().context("no path is given")?);
+        let prefix = format!("{}:", self.workload);
+        let (to, sources) = paths.split_last().context("no path is given")?;
         for from in sources {
             match (from.strip_prefix(&prefix), to.strip_prefix(&prefix)) {
                 (None, Some(to)) => self.upload(from, to, sources.len() > 1 || to.ends_with('/')),
@@ -78,7 +79,8 @@ impl NativeCopy<'_> {
         ensure!(self.recursive || !self.is_guest_directory(from), NEEDS_RECURSIVE);
         let (guest_directory, guest_name) = split(from)?;
         let (directory, name) = if needs_directory || Path::new(to).is_dir() { (to, guest_name) } else { split(to)? };
-        let (mut archive, unpacked) = (tempfile::tempfile_in(directory)?, tempfile::tempdir_in(directory)?);
+        let mut archive = tempfile::tempfile_in(directory)?;
+        let unpacked = tempfile::tempdir_in(directory)?;
         self.tar(&["-chf", "-", "-C", guest_directory, &format!("./{guest_name}")], io::empty(), &mut archive)?;
         archive.rewind()?;
         tar::Archive::new(archive).unpack(&unpacked)?;

@@ -67,7 +67,8 @@ pub fn open_store(dir: &HostDir, config: &Config) -> Result<AnyStore> {
 /// witness (tie-breaker server). `config.name` may be empty.
 pub fn create_cluster(dir: &HostDir, mut config: Config, subnet: Option<Subnet>) -> Result<Config> {
     dir.create().with_context(|| format!("cannot create {}", dir.path().display()))?;
-    let (trust, policy) = (dir.trust(), dir.auth_policy());
+    let trust = dir.trust();
+    let policy = dir.auth_policy();
     if config.name.0.is_empty() {
         config.name = HostName(trust.name());
     }
@@ -115,7 +116,8 @@ pub fn ensure_running(global: &GlobalArgs) -> Result<()> {
 /// Starts the daemon through systemd or in a new session (`setsid`), unless it is already running,
 /// and waits until it responds.
 pub fn start(global: &GlobalArgs) -> Result<()> {
-    let (dir, daemon) = (global.host_state_dir(), global.client().daemon());
+    let dir = global.host_state_dir();
+    let daemon = global.client().daemon();
     global.require_config()?;
     if daemon.is_listening() {
         return Ok(());
@@ -163,7 +165,8 @@ pub fn stop(stop_replicas: bool, global: &GlobalArgs) -> Result<()> {
 
 /// Runs the daemon in this process.
 pub fn serve(global: &GlobalArgs) -> Result<()> {
-    let (dir, config) = (global.host_state_dir(), global.require_config()?);
+    let dir = global.host_state_dir();
+    let config = global.require_config()?;
     let error = crate::errors::invalid_argument(
         "cannot start the daemon as root: its state directory belongs to another user",
         "add --detach, or use `systemctl start pollux`",

@@ -60,8 +60,10 @@ pub fn pull(args: &PullArgs, global: &GlobalArgs) -> Result<()> {
 }
 
 fn container_json(store: &ImageStore, image: &StoredImage) -> serde_json::Value {
-    let (StoredImage { name, pinned, id, .. }, (bytes, unused)) = (image, store.usage(image));
-    let (path, unused_s) = (store.archive(image).display().to_string(), unused.as_secs());
+    let StoredImage { name, pinned, id, .. } = image;
+    let (bytes, unused) = store.usage(image);
+    let path = store.archive(image).display().to_string();
+    let unused_s = unused.as_secs();
     serde_json::json!({ "name": name, "pinned": pinned, "id": id, "path": path, "bytes": bytes, "unused_s": unused_s })
 }
 
@@ -72,18 +74,23 @@ pub fn print_container(store: &ImageStore, image: &StoredImage, global: &GlobalA
 
 pub fn list(args: ListArgs, global: &GlobalArgs) -> Result<()> {
     let directory = cache_dir(args.cache);
-    let (store, entries) = (ImageStore::open(&directory)?, cache::list(&directory)?);
+    let store = ImageStore::open(&directory)?;
+    let entries = cache::list(&directory)?;
     let containers = store.list().map_err(|error| image_error("list", "the images", &error))?;
     if global.json {
-        containers.iter().for_each(|image| println!("{}", container_json(&store, image)));
+        for image in containers.iter() {
+            println!("{}", container_json(&store, image));
+        }
         return entries.iter().try_for_each(|entry| global.print(entry, ""));
     }
     let row = |name: &str, digest: &str, bytes: u64, unused_s: u64, state: &str| {
-        let (mib, days) = (bytes as f64 / MIB, unused_s as f64 / SECONDS_PER_DAY as f64);
+        let mib = bytes as f64 / MIB;
+        let days = unused_s as f64 / SECONDS_PER_DAY as f64;
         [name.into(), digest.into(), format!("{mib:.1} MiB"), format!("{days:.1} days"), state.into()]
     };
     let container_rows = containers.iter().map(|image| {
-        let ((bytes, unused), digest) = (store.usage(image), image.pinned.rsplit(':').next().unwrap_or_default());
+        let (bytes, unused) = store.usage(image);
+        let digest = image.pinned.rsplit(':').next().unwrap_or_default();
         row(&image.name, digest.get(..SHORT_DIGEST_CHARS).unwrap_or(digest), bytes, unused.as_secs(), "")
     });
     let built_rows = entries.iter().map(|entry| {
@@ -130,12 +137,13 @@ fn remove_containers(store: &ImageStore, args: &PruneArgs, unused: Duration) -> 
 }
 
 pub fn prune(args: PruneArgs, global: &GlobalArgs) -> Result<()> {
-    let (directory, unused) =
-        (cache_dir(args.cache.clone()), if args.all { Duration::ZERO } else { args.older_than.0 });
+    let directory = cache_dir(args.cache.clone());
+    let unused = if args.all { Duration::ZERO } else { args.older_than.0 };
     let options = PruneOptions { unused, downloads: args.all, dry_run: args.dry_run };
     let built = if args.names.is_empty() { cache::prune(&directory, options)? } else { Default::default() };
     let (containers, container_bytes) = remove_containers(&ImageStore::open(&directory)?, &args, unused)?;
-    let (removed, bytes) = ([containers, built.removed].concat(), container_bytes + built.bytes);
+    let removed = [containers, built.removed].concat();
+    let bytes = container_bytes + built.bytes;
     let verb = if args.dry_run { "would be removed" } else { "removed" };
     let names: String = removed.iter().map(|name| format!("{name} {verb}\n")).collect();
     let result = serde_json::json!({ "removed": removed, "bytes": bytes, "dry_run": args.dry_run });

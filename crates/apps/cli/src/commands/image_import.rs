@@ -45,7 +45,8 @@ pub fn import_container(args: &ImportArgs, global: &GlobalArgs) -> Result<()> {
         "unpack it, or leave them out",
     );
     ensure!(args.into.is_none() && args.size.is_none(), error);
-    let (store, mut progress) = (open_store()?, ProgressDisplay::default());
+    let store = open_store()?;
+    let mut progress = ProgressDisplay::default();
     let name = args.tag.as_deref().map(str::parse).transpose();
     let result = name.and_then(|name| store.import(&args.file, name, &mut progress));
     progress.finish();

@@ -56,7 +56,8 @@ impl VmRunner for Installer {
 
 impl NativeRunner for Installer {
     fn run(&mut self, config: &NativeConfig<'_>, on_line: &mut dyn FnMut(&str)) -> Result<(), String> {
-        let (target, size) = (config.mount_point.clone(), Some(ByteSize(config.volume_bytes)));
+        let target = config.mount_point.clone();
+        let size = Some(ByteSize(config.volume_bytes));
         let machine = Machine::Native(Native {
             rootfs: Some(config.rootfs.into()),
             command: config.command.clone(),

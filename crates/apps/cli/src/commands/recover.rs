@@ -20,7 +20,8 @@ pub struct RecoverArgs {
 }
 
 pub fn run(args: &RecoverArgs, global: &GlobalArgs) -> Result<()> {
-    let (name, copies) = (&args.wait.name, global.daemon()?.copies(&args.wait.name)?);
+    let name = &args.wait.name;
+    let copies = global.daemon()?.copies(&args.wait.name)?;
     let Some(from) = args.from.clone().map(HostName) else {
         anyhow::ensure!(!args.wait.no_wait, crate::errors::invalid_argument("--no-wait needs --from", "leave it out"));
         return list(name, &copies, global);

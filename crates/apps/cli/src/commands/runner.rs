@@ -71,7 +71,8 @@ pub fn run(command: &RunnerCommand, global: &GlobalArgs) -> Result<()> {
 }
 
 fn list(global: &GlobalArgs) -> Result<Vec<RunnerInfo>> {
-    let (store, client) = (RunnerStore::get(), global.client());
+    let store = RunnerStore::get();
+    let client = global.client();
     let workloads = if client.is_in_cluster() { client.daemon().list()? } else { Vec::new() };
     let describe = |digest: String| RunnerInfo {
         is_current: store.current().is_ok_and(|current| current.id().to_string() == digest),

@@ -103,7 +103,8 @@ pub fn exec(args: ExecArgs, global: &GlobalArgs) -> Result<u8> {
     let request = ExecRequest { command, env: expand_env(&[], &env)?, user, workdir };
     let mut signals = pollux_io::signals::termination_signals()?;
     let mut connection = open_session(&name, ReplicaRequest::Exec(request), global)?;
-    let (sender, (credit_sender, credits)) = (Sender::new(&connection)?, channel());
+    let sender = Sender::new(&connection)?;
+    let (credit_sender, credits) = channel();
     let input = sender.clone();
     std::thread::Builder::new().name("stdin".into()).spawn(move || {
         if interactive {
@@ -141,8 +142,10 @@ pub(super) fn run_program(
     global: &GlobalArgs,
 ) -> Result<()> {
     const MAX_ERROR_BYTES: usize = 4096;
-    let (mut connection, mut errors) = (open_session(name, ReplicaRequest::Exec(request), global)?, Vec::new());
-    let (sender, (credit_sender, credits)) = (Sender::new(&connection)?, channel());
+    let mut connection = open_session(name, ReplicaRequest::Exec(request), global)?;
+    let mut errors = Vec::new();
+    let sender = Sender::new(&connection)?;
+    let (credit_sender, credits) = channel();
     std::thread::Builder::new().name("stdin".into()).spawn(move || {
         forward_stdin(input, &sender, &credits);
         sender.send(&StreamRequest::CloseStdin, &[]);
@@ -165,7 +168,8 @@ pub(super) fn run_program(
 /// Forwards standard input with flow control: at most [`STDIN_WINDOW`] bytes that the program has not read are in
 /// flight.
 fn forward_stdin(mut input: impl Read, sender: &Sender, credits: &Receiver<u64>) {
-    let (mut buffer, mut window) = ([0; STDIN_WINDOW], STDIN_WINDOW);
+    let mut buffer = [0; STDIN_WINDOW];
+    let mut window = STDIN_WINDOW;
     loop {
         let awaited_credit = (window == 0).then(|| credits.recv().ok()).flatten();
         window = awaited_credit
@@ -195,7 +199,8 @@ pub fn logs(args: &LogsArgs, global: &GlobalArgs) -> Result<()> {
 
 pub fn console(name: &str, global: &GlobalArgs) -> Result<()> {
     let mut connection = open_session(name, ReplicaRequest::Console, global)?;
-    let (sender, socket) = (Sender::new(&connection)?, connection.stream().try_clone()?);
+    let sender = Sender::new(&connection)?;
+    let socket = connection.stream().try_clone()?;
     eprintln!("attached to {name}; Ctrl-] detaches");
     let terminal = RawTerminal::enter();
     std::thread::Builder::new().name("stdin".into()).spawn(move || {

@@ -55,7 +55,8 @@ fn is_as_requested(info: &WorkloadInfo) -> bool {
 pub fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<u8> {
     let Some(name) = &args.name else { return show_host(global).map(|()| 0) };
     let workload = WorkloadClient { side: protection::replica_side(args.backup), ..global.workload(name)? };
-    let (info, replica) = (workload.info()?, workload.status().ok());
+    let info = workload.info()?;
+    let replica = workload.status().ok();
     // Only a running native workload (sandboxed Linux process) reports unsupported syscalls.
     let unsupported = match replica.as_ref().map(|_| workload.with_timeout(TIMEOUT).call(ReplicaRequest::Unsupported)) {
         Some(Ok(Response::Unsupported(syscalls))) => syscalls,
@@ -105,29 +106,31 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
             "output hold",
             format!("{} median, {} p99", format_ms(status.outputs.hold.p50_ns), format_ms(status.outputs.hold.p99_ns)),
         );
-        info.address.iter().for_each(|address| add_line("address", address.to_string()));
+        if let Some(address) = &info.address {
+            add_line("address", address.to_string());
+        }
         for (index, port) in info.spec.ports.iter().enumerate() {
             add_line("port", format!("{} -> {}", status.ports.get(index).unwrap_or(&port.host), port.guest_port));
         }
         let faults = status.devices.net_faults.iter().chain(&status.devices.hook_error);
-        faults.for_each(|cause| add_line("fault", cause.clone()));
-        status.devices.disks_hung.iter().for_each(|slot| add_line("fault", format!("disk {slot} does not respond")));
+        for cause in faults {
+            add_line("fault", cause.clone());
+        }
+        for slot in status.devices.disks_hung.iter() {
+            add_line("fault", format!("disk {slot} does not respond"));
+        }
         if let Some(time) = status.history.gap_ms.map(crate::output::format_time) {
             let effect =
                 if status.history.is_recording { "later instants need a new snapshot" } else { "nothing is recorded" };
             add_line("warning", format!("the history on the primary's host has a gap at {time}; {effect}"));
         }
-        status
-            .history
-            .snapshot_error
-            .iter()
-            .for_each(|cause| add_line("warning", format!("no scheduled snapshot: {cause}")));
+        if let Some(cause) = &status.history.snapshot_error {
+            add_line("warning", format!("no scheduled snapshot: {cause}"));
+        }
         let age_s = status.findings_age_ms.unwrap_or(0) as f64 / 1000.0;
-        status
-            .findings
-            .iter()
-            .flatten()
-            .for_each(|finding| add_line("finding", format!("{finding} (as of {age_s:.1} s ago)")));
+        for finding in status.findings.iter().flatten() {
+            add_line("finding", format!("{finding} (as of {age_s:.1} s ago)"));
+        }
     }
     for UnsupportedSyscall { syscall, program, args, count } in unsupported {
         add_line("unsupported", format!("{syscall} by {program}, {count} times, first with {args:x?}"));

@@ -55,7 +55,8 @@ pub fn run(command: StoreCommand, global: &GlobalArgs) -> Result<()> {
             global.print(&json!({ "store": store.to_string(), "arbiter": id }), format_args!("{store}: store ID {id}"))
         }
         StoreCommand::Show(args) => {
-            let (name, latest_claim) = (&args.name, args.open(global)?.latest_claim(&args.name)?);
+            let name = &args.name;
+            let latest_claim = args.open(global)?.latest_claim(&args.name)?;
             let text = match &latest_claim {
                 Some(claim) if claim.is_tombstone() => {
                     format!("{name}: stopped before generation {}", claim.generation)
@@ -112,7 +113,9 @@ mod tests {
             None,
             "the workload never ran"
         );
-        let (vm, holder, secret) = ("vm".to_owned(), "dead".to_owned(), Secret([1; 32]));
+        let vm = "vm".to_owned();
+        let holder = "dead".to_owned();
+        let secret = Secret([1; 32]);
         let claim = Claim { vm, generation: Generation(1), holder, predecessor: None, secret };
         assert_eq!(store.claim(&claim).expect("write the claim"), Decision::Won);
         assert_eq!(release_claim(&mut store, "vm").expect("release the claim"), Some(claim));

@@ -92,7 +92,10 @@ pub fn run(args: &TrustCommand, global: &GlobalArgs) -> Result<()> {
     match &args.action {
         Action::Show => show(&trust, global.json),
         Action::Token { address, of, role, name, valid } => {
-            let (issuer, joiner, name, addresses) = ((*of).into(), (*role).into(), name.clone(), address.clone());
+            let issuer = (*of).into();
+            let joiner = (*role).into();
+            let name = name.clone();
+            let addresses = address.clone();
             let token = trust.invite(&Invitation {
                 name,
                 joiner_role: joiner,
@@ -131,7 +134,9 @@ pub fn run(args: &TrustCommand, global: &GlobalArgs) -> Result<()> {
 }
 
 fn show(trust: &Trust, json: bool) -> Result<()> {
-    let (name, key, known) = (trust.name(), trust.key()?, trust.known_peers()?);
+    let name = trust.name();
+    let key = trust.key()?;
+    let known = trust.known_peers()?;
     let unused_tokens = trust.issued_tokens()?.into_iter().filter(pollux_trust::IssuedToken::is_redeemable).count();
     if json {
         let peers: Vec<_> = known

@@ -249,7 +249,8 @@ impl WorkloadVolume {
         (global, cancel): (&GlobalArgs, &Cancellation),
         read: impl FnOnce(&Path) -> Result<T, VolumeError>,
     ) -> Result<T> {
-        let (Self { client, slot, .. }, temporary) = (self, temporary_directory(directory)?);
+        let Self { client, slot, .. } = self;
+        let temporary = temporary_directory(directory)?;
         let image = temporary.path().join(snapshot::disk_name(*slot));
         if self.is_running {
             global.require_local()?;

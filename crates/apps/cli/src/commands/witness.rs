@@ -48,8 +48,10 @@ impl Acceptor for MemberAcceptor {
 pub fn run(args: &WitnessArgs, global: &GlobalArgs) -> Result<()> {
     let directory = DirectoryStore::open(&args.dir)?;
     let listener = TcpListener::bind(&args.listen).with_context(|| format!("cannot listen on {}", args.listen))?;
-    let (address, policy) = (listener.local_addr()?, args.trust.policy());
-    let (store, id) = (format!("witness:{address}"), directory.id().to_string());
+    let address = listener.local_addr()?;
+    let policy = args.trust.policy();
+    let store = format!("witness:{address}");
+    let id = directory.id().to_string();
     global.print(&serde_json::json!({ "store": store, "arbiter": id }), format_args!("{store}: store ID {id}"))?;
     args.tokens.issue(&policy, Role::Witness, address, global)?;
     serve(&listener, &directory, Arc::new(MemberAcceptor { policy, store: directory.clone() }))

@@ -107,7 +107,8 @@ impl StopArgs {
 fn stop_replica(workload: &WorkloadClient, args: &StopArgs) -> Result<Option<WorkloadInfo>> {
     let limit = args.timeout().map_or_else(|| workload.spec().map(|spec| spec.stop_timeout), Ok)?.0;
     // A replica may exit before it responds.
-    let (result, started) = (workload.stop(args.timeout()), Instant::now());
+    let result = workload.stop(args.timeout());
+    let started = Instant::now();
     let limit = if result.is_ok() { limit + EXIT_TIMEOUT } else { EXIT_TIMEOUT / 4 };
     while matches!(&workload.route, Route::Replica(endpoint) if endpoint.is_listening()) {
         if args.wait.no_wait && result.is_ok() {
@@ -128,9 +129,11 @@ pub fn restart(args: &StopArgs, global: &GlobalArgs) -> Result<()> {
 }
 
 pub fn remove(args: &RmArgs, global: &GlobalArgs) -> Result<()> {
-    let (name, workload) = (&args.wait.name, global.workload(&args.wait.name)?);
+    let name = &args.wait.name;
+    let workload = global.workload(&args.wait.name)?;
     let daemon = workload.daemon()?;
-    let (info, earlier) = (workload.info()?, daemon.copies(name)?);
+    let info = workload.info()?;
+    let earlier = daemon.copies(name)?;
     let has_data = earlier.iter().any(|copy| copy.copy.is_some() && copy.set_aside.is_none());
     if args.volumes && has_data && !args.yes && (args.force || info.desired != DesiredState::Running) {
         confirm(&format!("remove {name}"), "the last copy of its data is deleted")?;

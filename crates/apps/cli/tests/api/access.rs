@@ -27,10 +27,12 @@ fn operations(api: &Api) -> Vec<String> {
 fn no_endpoint_works_without_its_role_or_for_another_origin() {
     let api = Api::start(2);
     api.run_service("-e PASSWORD=hunter2");
-    let (before, bearer) = (api.json(1, "GET /v1/events"), format!("Bearer {}", api.admin));
+    let before = api.json(1, "GET /v1/events");
+    let bearer = format!("Bearer {}", api.admin);
     let pid = api.cluster.status(0).pid;
     for line in operations(&api) {
-        let (unauthenticated, denied) = ((401, "unauthenticated".into()), (403, "permission-denied".into()));
+        let unauthenticated = (401, "unauthenticated".into());
+        let denied = (403, "permission-denied".into());
         let cookie = format!("token={}", api.admin);
         assert_eq!(refusal(api.send_with(1, &line, &[("Cookie", &cookie)], &[])), unauthenticated, "{line}");
         assert_eq!(refusal(api.send(1, &line, &api.admin[..api.admin.len() - 1])), unauthenticated, "{line}");
@@ -108,7 +110,9 @@ fn revocation_ends_streams_and_the_listener_outlives_its_daemon() {
 #[test]
 fn malformed_request_gets_a_coded_error_and_leaves_nothing() {
     let api = Api::start(1);
-    let (bearer, json, tar) = (format!("Bearer {}", api.admin), "application/json", "application/x-tar");
+    let bearer = format!("Bearer {}", api.admin);
+    let json = "application/json";
+    let tar = "application/x-tar";
     let oversized = format!(r#"{{"name": "{}", "role": "read"}}"#, "a".repeat(pollux_api::MAX_JSON_BYTES));
     let host_file = r#"{"name": "a", "machine": {"native": {"rootfs": "/etc/passwd"}}}"#;
     for (line, kind, body, status, code) in [

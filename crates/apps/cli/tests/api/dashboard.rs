@@ -23,7 +23,8 @@ struct Browser {
 
 impl Browser {
     fn start(api: &Api) -> Self {
-        let (port, log) = (free_port(), api.cluster.directory().join("chromedriver.log"));
+        let port = free_port();
+        let log = api.cluster.directory().join("chromedriver.log");
         let mut command = Command::new("chromedriver");
         command
             .arg(format!("--port={port}"))
@@ -150,8 +151,10 @@ fn page_shows_a_failover_and_switches_over() {
     let api = Api::start(3);
     let port = api.run_service("");
     let [primary, backup] = api.cluster.wait_for_primary_and_backup();
-    let (third, browser) = (3 - primary - backup, Browser::start(&api));
-    let (mut session, card) = (Session::open(third, port), |host| format!("[data-host=host{}]", host + 1));
+    let third = 3 - primary - backup;
+    let browser = Browser::start(&api);
+    let mut session = Session::open(third, port);
+    let card = |host| format!("[data-host=host{}]", host + 1);
     browser.open(&api.urls[third]);
     browser.click("#token");
     browser.press(&format!("wrong{ENTER}"));
@@ -190,9 +193,9 @@ fn page_shows_a_failover_and_switches_over() {
             .evaluate("performance.getEntriesByType('resource').every((own) => own.name.startsWith(location.origin))"),
         true
     );
-    [("light", 1280, "light"), ("dark", 1280, "dark"), ("phone", 360, "light")]
-        .into_iter()
-        .for_each(|(name, width, scheme)| browser.screenshot(name, width, scheme));
+    for (name, width, scheme) in [("light", 1280, "light"), ("dark", 1280, "dark"), ("phone", 360, "light")] {
+        browser.screenshot(name, width, scheme);
+    }
 
     api.cluster.signal(third, Signal::KILL);
     browser.expect("#age", "s old");

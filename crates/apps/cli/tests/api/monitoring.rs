@@ -32,7 +32,9 @@ fn metrics_show_a_failover_and_a_workload_that_is_down() {
     expect(third, "workload_failovers_total{}", |count| count == 1.0);
     api.cluster.wait_for_primary_and_backup();
     api.cluster.restart(primary);
-    [backup, third].into_iter().for_each(|host| api.cluster.signal(host, Signal::STOP));
+    for host in [backup, third] {
+        api.cluster.signal(host, Signal::STOP);
+    }
     eventually("the daemon listens", || {
         std::net::TcpStream::connect(api.urls[primary].trim_start_matches("https://")).ok()
     });
@@ -75,7 +77,8 @@ fn prometheus_scrapes_the_hosts_and_accepts_the_rules_and_panels() {
         "static_configs": [{ "targets": Vec::from_iter(api.urls.iter().map(|url| url.trim_start_matches("https://"))) }],
     });
     let config = api.write("prometheus.json", &serde_json::json!({ "scrape_configs": [job] }).to_string());
-    let (address, log) = (pollux_testbed::free_address().unwrap(), api.cluster.directory().join("prometheus.log"));
+    let address = pollux_testbed::free_address().unwrap();
+    let log = api.cluster.directory().join("prometheus.log");
     let mut command = Command::new("prometheus");
     command
         .args(["--config.file", &config, "--web.listen-address", &address, "--storage.tsdb.path"])

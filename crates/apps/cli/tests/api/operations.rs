@@ -8,7 +8,8 @@ use std::process::Stdio;
 
 #[test]
 fn command_line_manages_a_remote_cluster_while_a_host_is_down() {
-    let (api, home) = (Api::start(3), tempfile::tempdir().expect("create a temporary directory"));
+    let api = Api::start(3);
+    let home = tempfile::tempdir().expect("create a temporary directory");
     eventually("all hosts report their address", || {
         (api.text(0, "GET /v1/hosts").matches("https:").count() == 3).then_some(())
     });

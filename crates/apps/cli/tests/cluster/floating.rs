@@ -39,8 +39,16 @@ fn check_failovers(network: &HostNetwork, cluster: &Cluster) -> (Session, Proces
     for step in 1..=3 {
         let [primary, _] = [primary_of(cluster, "db"), primary_of(cluster, "vm")];
         match step {
-            1 => ["db", "vm"].into_iter().for_each(|name| _ = cluster.run_ok(0, &["switchover", name])),
-            2 => ["db", "vm"].into_iter().for_each(|name| _ = cluster.run_ok(0, &["test-failover", name])),
+            1 => {
+                for name in ["db", "vm"] {
+                    _ = cluster.run_ok(0, &["switchover", name]);
+                }
+            }
+            2 => {
+                for name in ["db", "vm"] {
+                    _ = cluster.run_ok(0, &["test-failover", name]);
+                }
+            }
             _ => cluster.power_off(&[primary]).expect("power the host off"),
         }
         db.check();
@@ -90,7 +98,8 @@ fn address_floats_on_macvtap_devices() {
 #[ignore = "needs root and iproute2"]
 fn routed_address_floats_and_the_hook_runs_on_each_new_primary() {
     pollux_testing::require!(root, "ip", "setpriv");
-    let (network, dir) = (host_network("routed"), tempfile::tempdir().expect("create a temporary directory"));
+    let network = host_network("routed");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let [hook, log, broken] = ["hook", "hook.log", "hook.broken"].map(|name| path_in(dir.path(), name));
     let script = r#"[ ! -e "$0.broken" ] && echo $POLLUX_WORKLOAD $POLLUX_ADDRESS $POLLUX_GENERATION >> "$0.log""#;
     std::fs::write(&hook, format!("#!/bin/sh\n{script}\n")).unwrap();

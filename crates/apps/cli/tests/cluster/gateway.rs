@@ -126,19 +126,26 @@ fn connections_survive_the_loss_of_every_host_but_their_own() {
         cluster.restart(lost);
         sessions[lost] = Session::open(lost, web_port);
     }
-    sessions.iter_mut().for_each(|session| session.check_call("db.pollux.internal"));
+    for session in sessions.iter_mut() {
+        session.check_call("db.pollux.internal");
+    }
     assert_eq!(Session::open(0, web_port).request("call nothing.pollux.internal").as_deref(), Some("lost"));
 }
 
 #[test]
 fn ports_belong_to_their_workloads_after_a_power_loss() {
-    let (cluster, ports) = (Cluster::start(2), [("apples", free_port()), ("pears", free_port())]);
+    let cluster = Cluster::start(2);
+    let ports = [("apples", free_port()), ("pears", free_port())];
     for (host, (name, port)) in ports.into_iter().enumerate() {
         run_service(&cluster, host, name, &format!("--no-protect -p {port}:7000"));
     }
     for order in [[0, 1], [1, 0]] {
-        order.into_iter().for_each(|host| cluster.signal(host, Signal::KILL));
-        order.into_iter().for_each(|host| cluster.restart(host));
+        for host in order {
+            cluster.signal(host, Signal::KILL);
+        }
+        for host in order {
+            cluster.restart(host);
+        }
         for (host, (name, port)) in order.into_iter().flat_map(|host| ports.map(|port| (host, port))) {
             assert_eq!(Session::open(host, port).request("name").as_deref(), Some(name));
         }
@@ -147,7 +154,8 @@ fn ports_belong_to_their_workloads_after_a_power_loss() {
 
 #[test]
 fn gateway_outlives_its_daemon_and_is_restarted() {
-    let (cluster, port) = (Cluster::start(2), free_port());
+    let cluster = Cluster::start(2);
+    let port = free_port();
     // This guest serves one connection at a time, so a connection of the old gateway would block it for good.
     let program = crate::common::compile_guest_program(cluster.directory(), "counter").display().to_string();
     let publish = format!("{port}:7000");
@@ -183,7 +191,8 @@ fn gateway_outlives_its_daemon_and_is_restarted() {
 
 #[test]
 fn ports_come_and_go_without_disturbing_others() {
-    let (cluster, [port, other]) = (Cluster::start(1), [(); 2].map(|()| free_port()));
+    let cluster = Cluster::start(1);
+    let [port, other] = [(); 2].map(|()| free_port());
     run_service(&cluster, 0, "vm", &format!("-p {port}:7000"));
     let mut session = Session::open(0, port);
     session.check();
@@ -208,10 +217,12 @@ fn ports_come_and_go_without_disturbing_others() {
     let second = cluster.client(0).workload("second").and_then(|workload| workload.info()).expect("query the workload");
     assert_eq!(Session::open(0, second.spec.ports[1].host.port()).request("name").as_deref(), Some("second"));
 
-    let (dir, address) = (HostDir(cluster.host_dir(0)), second.address.expect("the workload has an address"));
+    let dir = HostDir(cluster.host_dir(0));
+    let address = second.address.expect("the workload has an address");
     let dial = |port| pollux_daemon::network::dial_gateway(&dir, SocketAddrV4::new(address, port), TIMEOUT);
     assert_eq!(dial(1).err().map(|error| error.kind()), Some(ErrorKind::ConnectionRefused));
-    let (mut local, mut name) = (dial(7000).expect("connect through the gateway"), [0; 7]);
+    let mut local = dial(7000).expect("connect through the gateway");
+    let mut name = [0; 7];
     local.write_all(b"name\n").and_then(|()| local.read_exact(&mut name)).expect("exchange a line");
     assert_eq!(&name, b"second\n");
 
@@ -225,7 +236,8 @@ fn ports_come_and_go_without_disturbing_others() {
 
 #[test]
 fn idle_client_is_reset_when_its_guest_restarts_or_stops() {
-    let (cluster, port) = (Cluster::start(2), free_port());
+    let cluster = Cluster::start(2);
+    let port = free_port();
     run_service(&cluster, 0, "vm", &format!("--no-protect -p {port}:7000"));
     for is_killed in [true, false] {
         let mut sessions = [0, 1].map(|host| {
@@ -234,7 +246,9 @@ fn idle_client_is_reset_when_its_guest_restarts_or_stops() {
                 session.request("name").map(|_| session)
             })
         });
-        sessions.iter_mut().for_each(Session::check);
+        for session in sessions.iter_mut() {
+            session.check();
+        }
         match is_killed {
             true => cluster.signal_replica(cluster.host_index(cluster.info(0).primary.as_ref()).unwrap(), Signal::KILL),
             false => _ = cluster.run_ok(0, &["stop", "--force", "vm"]),
@@ -257,9 +271,11 @@ fn soak_gateway_serves_requests_next_to_idle_connections() {
     const REQUESTS: u32 = 5000;
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("raise the limit of open files");
-    let (cluster, [port, idle_port]) = (Cluster::start(1), [(); 2].map(|()| free_port()));
+    let cluster = Cluster::start(1);
+    let [port, idle_port] = [(); 2].map(|()| free_port());
     run_service(&cluster, 0, "vm", &format!("-m 8G -p {port}:7000 -p {idle_port}:7001"));
-    let (mut session, mut idle) = (Session::open(0, port), Vec::new());
+    let mut session = Session::open(0, port);
+    let mut idle = Vec::new();
     let GatewayStatus { pid, max_connections, .. } = gateway(&cluster, 0).expect("the gateway responds");
     let most = (max_connections - 2).min(25_000);
     for count in [0, 4000.min(most), most] {
@@ -268,9 +284,13 @@ fn soak_gateway_serves_requests_next_to_idle_connections() {
             session.check();
         }
         eventually("all are connected", || gateway(&cluster, 0).filter(|status| status.connections == count + 1));
-        let (started, before) = (Instant::now(), cpu_time(pid));
-        (0..REQUESTS).for_each(|_| session.check());
-        let (cpu, latency) = ((cpu_time(pid) - before) / REQUESTS, started.elapsed() / REQUESTS);
+        let started = Instant::now();
+        let before = cpu_time(pid);
+        for _ in 0..REQUESTS {
+            session.check();
+        }
+        let cpu = (cpu_time(pid) - before) / REQUESTS;
+        let latency = started.elapsed() / REQUESTS;
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("read the gateway's status");
         let memory = status.lines().find(|line| line.starts_with("VmRSS")).unwrap_or_default();
         println!("{count} idle connections: {cpu:.1?} of gateway CPU and {latency:.1?} for a request; {memory}");

@@ -65,7 +65,8 @@ fn stop_fails_if_another_command_starts_the_workload_again() {
 fn each_kind_of_health_check_restarts_the_workload() {
     let cluster = Cluster::start(2);
     let mut counter = Counter::start(&cluster, "");
-    let (base, path) = (cluster.run_ok(0, &["inspect", "vm"]), path_in(cluster.directory(), "vm.toml"));
+    let base = cluster.run_ok(0, &["inspect", "vm"]);
+    let path = path_in(cluster.directory(), "vm.toml");
     let command = format!("command = ['{}', 'check']", path_in(cluster.directory(), "service"));
     for (restarts, check) in (1..).zip([&command, "tcp = 7001", "http = '7000/up'"]) {
         std::fs::write(&path, format!("{base}\n[health]\n{check}\ninterval = '200ms'\nstart-period = '1m'\n")).unwrap();
@@ -98,8 +99,14 @@ fn host_shutdown_hands_over_and_cluster_shutdown_stops_cleanly() {
     for shut_down in [&by_command as &(dyn Fn(usize) + Sync), &by_signal] {
         cluster.wait_for_primary_and_backup();
         counter.check(0);
-        std::thread::scope(|scope| (0..3).for_each(|host| _ = scope.spawn(move || shut_down(host))));
-        (0..3).for_each(|host| cluster.restart(host));
+        std::thread::scope(|scope| {
+            for host in 0..3 {
+                _ = scope.spawn(move || shut_down(host));
+            }
+        });
+        for host in 0..3 {
+            cluster.restart(host);
+        }
         counter.check(0);
         signals += "2 ";
         assert_eq!(counter.session(0).request("cat /data/stop").as_ref(), Some(&signals));
@@ -109,7 +116,8 @@ fn host_shutdown_hands_over_and_cluster_shutdown_stops_cleanly() {
 #[test]
 fn apply_restarts_only_if_it_must_and_keeps_the_data() {
     let cluster = Cluster::start(3);
-    let (mut counter, port) = (Counter::start(&cluster, "-e COLOR=red"), free_port());
+    let mut counter = Counter::start(&cluster, "-e COLOR=red");
+    let port = free_port();
     let apply = |flags: &str| cluster.run_ok(2, &Vec::from_iter(format!("apply --name vm {flags}").split_whitespace()));
     let mut session = counter.session(0);
     counter.check(0);
@@ -126,7 +134,8 @@ fn apply_restarts_only_if_it_must_and_keeps_the_data() {
     assert!(counter.session(0).request("cat /proc/meminfo").is_some_and(|line| line.ends_with(" 1048576 kB")));
     counter.check(0);
 
-    let (root, program) = (cluster.directory().join("root"), path_in(cluster.directory(), "service"));
+    let root = cluster.directory().join("root");
+    let program = path_in(cluster.directory(), "service");
     let script = r#"mkdir "$0" && cp --parents -L "$1" $(ldd "$1" | grep -o '/[^ ]*') "$0" && echo 2 > "$0/version""#;
     assert!(std::process::Command::new("sh").args(["-c", script]).arg(&root).arg(program).status().unwrap().success());
     apply(&format!("--backups 1 --rootfs {}", root.display()));
@@ -153,7 +162,9 @@ fn secrets_reach_every_replica_and_no_other_reader() {
     let [env, token] = ["env", "token"].map(|name| path_in(cluster.directory(), name));
     std::fs::write(&env, "PASSWORD=first-secret\n").and_then(|()| std::fs::write(&token, "second-secret\n")).unwrap();
     let mut counter = Counter::start(&cluster, &format!("--env-file {env} --secret {token}"));
-    [env, token].iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    for file in [env, token].iter() {
+        std::fs::remove_file(file).unwrap();
+    }
     cluster.run_ok(0, &["migrate", "vm", "--to", "host3"]);
     cluster.run_ok(0, &["restart", "vm"]);
     counter.check(0);
@@ -171,10 +182,11 @@ fn secrets_reach_every_replica_and_no_other_reader() {
     assert_eq!(Vec::from_iter(all.filter(is_readable)), [] as [PathBuf; 0]);
 
     // The name of a changed secret shows nothing of its digest, and the same change restores a file that was lost.
-    let (token, secrets) = (path_in(cluster.directory(), "token"), || {
+    let token = path_in(cluster.directory(), "token");
+    let secrets = || {
         let all = (0..3).flat_map(|host| files(&cluster.host_dir(host).join("vms")));
         Vec::from_iter(all.filter(|file| file.to_string_lossy().contains("secret0.")))
-    });
+    };
     std::fs::write(&token, "swordfish").unwrap();
     let apply = |host| cluster.run_ok(host, &["apply", "--name", "vm", "--secret", &token]);
     apply(0);
@@ -182,7 +194,9 @@ fn secrets_reach_every_replica_and_no_other_reader() {
     assert!(!cluster.run_ok(0, &["--json", "ls"]).contains("b9f195c5cc7ef6af"));
     cluster.run_ok(0, &["stop", "vm"]);
     eventually("all hosts have the secret", || (secrets().len() == 3).then_some(()));
-    secrets().iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    for file in secrets().iter() {
+        std::fs::remove_file(file).unwrap();
+    }
     apply(primary);
     cluster.run_ok(primary, &["start", "vm"]);
     assert_eq!(counter.session(0).request("cat /run/secrets/token").as_deref(), Some("swordfish"));
@@ -247,7 +261,8 @@ fn vm_with_two_backups_is_restarted_when_its_health_check_fails() {
 
 #[test]
 fn workload_without_data_starts_and_restarts_while_its_last_host_is_down() {
-    let (cluster, port) = (Cluster::start(3), free_port());
+    let cluster = Cluster::start(3);
+    let port = free_port();
     run_service(&cluster, 0, "vm", &format!("-p {port}:7000"));
     let [primary, backup] = cluster.wait_for_primary_and_backup();
     cluster.run_ok(0, &["vm", "pause", "vm"]);

@@ -73,7 +73,9 @@ fn restarted_daemon_adopts_running_replicas() {
         eventually("the daemon has exited", || (!cluster.processes(host).contains(&(daemon as i32))).then_some(()));
     }
     service.check();
-    (0..2).for_each(|host| cluster.restart(host));
+    for host in 0..2 {
+        cluster.restart(host);
+    }
     // A strategy change completes only after both daemons have reconciled.
     cluster.run_ok(1, &["protect", "vm", "--strategy", "epoch"]);
     assert_eq!(cluster.wait_for_primary_and_backup(), before);
@@ -90,7 +92,9 @@ fn cold_start_uses_the_newest_disk() {
         service.check();
         cluster.signal(host, Signal::KILL);
     }
-    (0..2).for_each(|host| cluster.restart(host));
+    for host in 0..2 {
+        cluster.restart(host);
+    }
     service.check_restarted();
     assert_eq!(cluster.wait_for_primary_and_backup(), [1, 0]);
 }

@@ -141,11 +141,13 @@ fn leftover_files_are_neither_reused_nor_deleted() {
 
 #[test]
 fn checkpoints_keep_connections_and_volumes_through_takeovers() {
-    let (cluster, port) = (Cluster::start(3), free_port());
+    let cluster = Cluster::start(3);
+    let port = free_port();
     let volume = path_in(cluster.directory(), "data.img");
     let strategy = "--backups 2 --strategy checkpoint --checkpoint-interval 2ms --digest-interval 20ms";
     run_service(&cluster, 0, "vm", &format!("--memory 64M -p {port}:7000 -v {volume}:/data,size=16M {strategy}"));
-    let (mut session, mut counts) = (Session::open(0, port), 1..);
+    let mut session = Session::open(0, port);
+    let mut counts = 1..;
     for command in [
         "test-failover vm",
         "switchover vm",

@@ -62,11 +62,13 @@ fn postgresql_keeps_session_and_rows_through_host_failures() {
     let connect = || Session::open(&network.exec_prefix(HUB), ([10, 79, 0, 50], 5432).into(), dir);
     let mut session = connect();
     let backend = session.query("create table t (n int primary key); select pg_backend_pid()");
-    let (acknowledged, mut longest) = (AtomicU64::new(0), Duration::ZERO);
+    let acknowledged = AtomicU64::new(0);
+    let mut longest = Duration::ZERO;
     std::thread::scope(|scope| {
         let failures = scope.spawn(|| inject_host_failures(&cluster, &acknowledged));
         while !failures.is_finished() {
-            let (row, started) = (acknowledged.load(Ordering::Relaxed) + 1, Instant::now());
+            let row = acknowledged.load(Ordering::Relaxed) + 1;
+            let started = Instant::now();
             let response = session.query(&format!("insert into t values ({row}) returning n"));
             assert_eq!(response, Some(row.to_string()));
             acknowledged.store(row, Ordering::Relaxed);
@@ -74,7 +76,8 @@ fn postgresql_keeps_session_and_rows_through_host_failures() {
         }
     });
     let rows = acknowledged.into_inner();
-    let (count, expected) = ("select count(*), max(n) from t", Some(format!("{rows}|{rows}")));
+    let count = "select count(*), max(n) from t";
+    let expected = Some(format!("{rows}|{rows}"));
     assert_eq!((session.query("select pg_backend_pid()"), session.query(count)), (backend, expected.clone()));
     // The rows are in the volume, and not only in memory.
     cluster.run_ok(0, &["restart", "--force", "vm"]);

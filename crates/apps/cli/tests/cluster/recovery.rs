@@ -18,7 +18,8 @@ pub struct Counter<'a> {
 
 impl<'a> Counter<'a> {
     pub fn start(cluster: &'a Cluster, flags: &str) -> Self {
-        let (port, volume) = (free_port(), path_in(cluster.directory(), "data.img"));
+        let port = free_port();
+        let volume = path_in(cluster.directory(), "data.img");
         run_service(cluster, 0, "vm", &format!("-p {port}:7000 -v {volume}:/data,size=16M {flags}"));
         Self { cluster, port, count: 0 }
     }
@@ -53,14 +54,18 @@ impl<'a> Counter<'a> {
 
 /// Cuts the power of `hosts` at the same instant.
 pub fn power_off(cluster: &Cluster, hosts: &[usize]) {
-    hosts.iter().for_each(|host| cluster.signal(*host, Signal::STOP));
+    for host in hosts.iter() {
+        cluster.signal(*host, Signal::STOP);
+    }
     // If a daemon died first, the kernel would continue its stopped replica with SIGHUP; see _exit(2).
     let arguments = |pid: &i32| std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let processes = hosts.iter().flat_map(|host| cluster.processes(*host));
     for pid in Vec::from_iter(processes.filter(|pid| arguments(pid).contains("\0replica\0"))) {
         signal_process(pid as u32, Signal::KILL);
     }
-    hosts.iter().for_each(|host| cluster.signal(*host, Signal::KILL));
+    for host in hosts.iter() {
+        cluster.signal(*host, Signal::KILL);
+    }
 }
 
 fn name(host: usize) -> String {
@@ -81,9 +86,13 @@ fn copy_directory(cluster: &Cluster, from: &str, to: &str) {
 
 /// Saves the store while all hosts are paused, so that the copy is of one instant.
 pub fn save_store(cluster: &Cluster) {
-    (0..3).for_each(|host| cluster.signal(host, Signal::STOP));
+    for host in 0..3 {
+        cluster.signal(host, Signal::STOP);
+    }
     copy_directory(cluster, "store", "saved");
-    (0..3).for_each(|host| cluster.signal(host, Signal::CONT));
+    for host in 0..3 {
+        cluster.signal(host, Signal::CONT);
+    }
 }
 
 #[test]
@@ -128,7 +137,9 @@ fn workload_that_a_restored_store_lacks_is_registered_again() {
         counter.check(0);
         power_off(&cluster, &[0, 1, 2]);
         copy_directory(&cluster, "saved", "store");
-        (0..3).for_each(|host| cluster.restart(host));
+        for host in 0..3 {
+            cluster.restart(host);
+        }
         counter.check(0);
         cluster.wait_for_primary_and_backup();
     }
@@ -153,7 +164,9 @@ fn restored_host_does_not_overwrite_the_newer_copy() {
     counter.wait_for(0, State::Degraded, "paused");
     cluster.run_ok(0, &["stop", "vm"]);
     cluster.signal(primary, Signal::KILL);
-    files.iter().for_each(|(own, saved)| copy_directory(&cluster, saved, own));
+    for (own, saved) in files.iter() {
+        copy_directory(&cluster, saved, own);
+    }
     cluster.restart(primary);
     cluster.run_ok(backup, &["start", "--no-wait", "vm"]);
     counter.wait_for(backup, State::Down, "are gone");
@@ -171,9 +184,13 @@ fn store_restored_under_a_running_pair_is_reported() {
     save_store(&cluster);
     cluster.run_ok(0, &["switchover", "vm"]);
     counter.check(0);
-    (0..3).for_each(|host| cluster.signal(host, Signal::STOP));
+    for host in 0..3 {
+        cluster.signal(host, Signal::STOP);
+    }
     copy_directory(&cluster, "saved", "store");
-    (0..3).for_each(|host| cluster.signal(host, Signal::CONT));
+    for host in 0..3 {
+        cluster.signal(host, Signal::CONT);
+    }
     counter.wait_for(0, State::Degraded, "restart the daemon on each host");
     for host in 0..3 {
         cluster.run_ok(host, &["serve", "daemon", "--stop"]);
@@ -245,7 +262,8 @@ fn replica_whose_directory_is_deleted_leaves_the_workload_to_the_other() {
     let mut session = counter.session(0);
     for deleted in 0..2 {
         let hosts = cluster.wait_for_primary_and_backup();
-        let (pid, directory) = (cluster.status(hosts[deleted]).pid, cluster.host_dir(hosts[deleted]).join("vms/vm"));
+        let pid = cluster.status(hosts[deleted]).pid;
+        let directory = cluster.host_dir(hosts[deleted]).join("vms/vm");
         counter.check(0);
         // The daemon may create a file in the meantime.
         eventually("the directory is deleted", || std::fs::remove_dir_all(&directory).ok());

@@ -35,7 +35,8 @@ fn daemon_rejects_unauthenticated_peers() {
     for bytes in [&b"\"membership\"\n"[..], b"GET / HTTP/1.1\r\n\r\n", &recorded] {
         let mut socket = TcpStream::connect(&address).expect("connect to the daemon");
         socket.set_read_timeout(Some(TIMEOUT)).expect("set up the socket");
-        let (_, _) = (socket.write_all(bytes), socket.shutdown(Shutdown::Write));
+        let _ = socket.write_all(bytes);
+        let _ = socket.shutdown(Shutdown::Write);
         let mut response = Vec::new();
         let _ = socket.read_to_end(&mut response);
         let response = String::from_utf8_lossy(&response);
@@ -43,8 +44,8 @@ fn daemon_rejects_unauthenticated_peers() {
     }
     // With the key of another cluster.
     let other = Cluster::start(1);
-    let (foreign, known) =
-        (HostDir(other.host_dir(0)).trust(), dir(backup).trust().known_peers().expect("read the known peers"));
+    let foreign = HostDir(other.host_dir(0)).trust();
+    let known = dir(backup).trust().known_peers().expect("read the known peers");
     foreign.update_known(|own| known.peers().iter().try_for_each(|peer| own.add(peer.clone()))).unwrap();
     assert!(is_rejected(&foreign));
     // With the key of a removed host.

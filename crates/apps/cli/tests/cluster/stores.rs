@@ -22,10 +22,8 @@ fn start_witness(dir: &Path, listen: &str) -> (Process, String) {
 
 #[test]
 fn witness_survives_restarts_and_rejects_a_removed_host() {
-    let (dir, listen) = (
-        tempfile::tempdir().expect("create a temporary directory"),
-        pollux_testbed::free_address().expect("find a free port"),
-    );
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let listen = pollux_testbed::free_address().expect("find a free port");
     let (mut process, token) = start_witness(dir.path(), &listen);
     let cluster = Cluster::with_store(StoreKind::External(token));
     check_host_failures(&cluster, rounds(2), || {
@@ -53,7 +51,9 @@ fn failover_works_while_the_etcd_leader_fails() {
             etcd.spawn_member(member).and_then(|()| etcd.wait_until_healthy(member)).expect("restart the etcd member");
         }
         killed = etcd.leader();
-        killed.into_iter().for_each(|leader| etcd.kill(leader));
+        if let Some(leader) = killed {
+            etcd.kill(leader);
+        }
     });
 }
 
@@ -89,14 +89,17 @@ fn soak_idle_cluster_keeps_its_store_flat() {
     while previous.replace(sample()) != previous {
         std::thread::sleep(Duration::from_secs(60));
     }
-    let (started, before, first) = (Instant::now(), daemons.map(cpu_time), sample());
+    let started = Instant::now();
+    let before = daemons.map(cpu_time);
+    let first = sample();
     for minute in 1..=crate::common::env_number("POLLUX_IDLE_MINUTES", 60) {
         std::thread::sleep(Duration::from_secs(60));
         let percent =
             |host: usize| 100.0 * (cpu_time(daemons[host]) - before[host]).div_duration_f64(started.elapsed());
         println!("minute {minute}: {:.2?} % of a core; revision and bytes {:?}", [0, 1, 2].map(percent), sample());
     }
-    let (last, all) = (sample(), eventually("all workloads are protected", list));
+    let last = sample();
+    let all = eventually("all workloads are protected", list);
     let primaries =
         |host| all.iter().filter(|info| cluster.host_index(info.primary.as_ref()).ok() == Some(host)).count();
     println!("primaries per host: {:?}", [0, 1, 2].map(primaries));

@@ -13,7 +13,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Sends requests until the replica on `host` has recorded some.
 fn wait_for_recording(history: &Path, host: usize, client: &mut ServiceClient) {
-    let (directory, now) = (history.join(LocalCluster::host_name(host).0), UNIX_EPOCH.elapsed().unwrap().as_nanos());
+    let directory = history.join(LocalCluster::host_name(host).0);
+    let now = UNIX_EPOCH.elapsed().unwrap().as_nanos();
     eventually("the replica records", || {
         client.check();
         let mut log = RecordingReader::open(&directory.join(recordings(&directory, "vm").pop()?), |_| Ok(())).ok()?;
@@ -30,14 +31,17 @@ fn restore_after_two_failovers(kind: MachineKind) {
     let ip = if kind == MachineKind::Riscv { "10.0.2.15/23" } else { "10.0.3.77/23" };
     let net = format!("--net=cluster,ip={ip}");
     cluster.run_ok(0, &["run", "-d", &path_in(&dir, "vm.toml"), "--history-dir", &history, &net]);
-    let (mut client, first_hosts) = (ServiceClient::connect(kind, address), cluster.wait_for_primary_and_backup());
+    let mut client = ServiceClient::connect(kind, address);
+    let first_hosts = cluster.wait_for_primary_and_backup();
     wait_for_recording(history.as_ref(), first_hosts[1], &mut client);
     cluster.run_ok(0, &["snapshot", "create", "vm", &snapshot]);
     // Afterwards, no replica remains that has run at the time of the snapshot.
     for _ in 0..2 {
         let [primary, _] = cluster.wait_for_primary_and_backup();
         let hosts = cluster.wait_for_new_pair_after(|| cluster.signal_replica(primary, Signal::KILL));
-        hosts.into_iter().rev().for_each(|host| wait_for_recording(history.as_ref(), host, &mut client));
+        for host in hosts.into_iter().rev() {
+            wait_for_recording(history.as_ref(), host, &mut client);
+        }
     }
     let (count, written) = match &client {
         ServiceClient::Riscv(client) => (client.expected_count, client.written.clone()),
@@ -73,7 +77,8 @@ fn restore_after_two_failovers(kind: MachineKind) {
     }
     let mut client = crate::common::Client::new(port.address, 2);
     client.wait_ready();
-    (client.expected_count, client.written) = (count, written);
+    client.expected_count = count;
+    client.written = written;
     client.verify().expect("memory and disk are as they were at the instant");
 }
 
@@ -199,8 +204,8 @@ fn snapshots_are_pruned_and_a_gap_is_reported() {
         0,
         &["run", "-d", &spec, "--history-dir", &history, "--strategy=checkpoint", "--checkpoint-interval=10ms"],
     );
-    let (mut client, [primary, backup]) =
-        (ServiceClient::connect(MachineKind::Riscv, address), cluster.wait_for_primary_and_backup());
+    let mut client = ServiceClient::connect(MachineKind::Riscv, address);
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
     wait_for_recording(history.as_ref(), primary, &mut client);
     eventually("the backup has skipped a part of the log", || {
         client.check();
@@ -245,7 +250,9 @@ fn history_comes_from_all_reachable_hosts_and_the_others_are_named() {
     // The primary serves one copy at a time, so these wait for each other.
     let copies = ["a", "b", "c"].map(|name| path_in(&dir, name));
     std::thread::scope(|scope| {
-        copies.iter().for_each(|copy| _ = scope.spawn(|| cluster.run_ok(0, &["snapshot", "create", "vm", copy])));
+        for copy in copies.iter() {
+            _ = scope.spawn(|| cluster.run_ok(0, &["snapshot", "create", "vm", copy]));
+        }
     });
     let at = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
     wait_for_recording(history.as_ref(), cluster.wait_for_primary_and_backup()[1], &mut client);

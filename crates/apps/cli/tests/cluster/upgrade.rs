@@ -18,7 +18,8 @@ const FUNCTIONS: &str = r#"
 "#;
 
 fn build_other_runner() -> String {
-    let (source, directory) = (env!("CARGO_MANIFEST_DIR"), concat!(env!("CARGO_TARGET_TMPDIR"), "/other-runner"));
+    let source = env!("CARGO_MANIFEST_DIR");
+    let directory = concat!(env!("CARGO_TARGET_TMPDIR"), "/other-runner");
     let args = [&format!("{source}/tests/cluster/build_runner.sh"), &format!("{source}/../../.."), directory];
     assert!(Command::new("sh").args(args).status().expect("run sh").success(), "cannot build the other runner");
     format!("{directory}/runner")
@@ -43,12 +44,15 @@ fn has_new_library_os(host: usize, port: u16) -> bool {
 #[ignore = "needs cargo and bash, and compiles a second runner"]
 fn hosts_are_upgraded_one_by_one_under_load() {
     pollux_testing::require!("bash");
-    let (runner, cluster, port) = (build_other_runner(), Cluster::start(3), free_port());
+    let runner = build_other_runner();
+    let cluster = Cluster::start(3);
+    let port = free_port();
     let volume = path_in(cluster.directory(), "data.img");
     run_service(&cluster, 0, "vm", &format!("--memory 64M -p {port}:7000 -v {volume}:/data,size=16M"));
     assert!(!has_new_library_os(2, port));
     let old = cluster.wait_protected("vm").ok().and_then(|info| info.runner).expect("the status names the runner");
-    let ((stop, stopped), (progress, responses)) = (channel::<()>(), channel());
+    let (stop, stopped) = channel::<()>();
+    let (progress, responses) = channel();
     let client = std::thread::spawn(move || {
         let mut session = Session::open(2, port);
         for count in (1..).take_while(|_| stopped.try_recv() == Err(TryRecvError::Empty)) {
@@ -58,7 +62,7 @@ fn hosts_are_upgraded_one_by_one_under_load() {
         }
     });
     let wait_for_responses = || {
-        responses.try_iter().for_each(drop);
+        while responses.try_recv().is_ok() {}
         assert_eq!(responses.iter().take(10).count(), 10, "the client has lost its connection");
     };
     for host in ["host1", "host2", "host3"] {
@@ -75,8 +79,8 @@ fn hosts_are_upgraded_one_by_one_under_load() {
 
     // A host that has never had the old version gets a backup only after an import.
     let [primary, backup] = cluster.wait_for_primary_and_backup();
-    let (third, file) =
-        (3 - primary - backup, |host| path_in(&cluster.host_dir(host), &format!("images/runners/{old}")));
+    let third = 3 - primary - backup;
+    let file = |host| path_in(&cluster.host_dir(host), &format!("images/runners/{old}"));
     std::fs::remove_file(file(third)).expect("remove the old runner");
     cluster.signal(backup, Signal::KILL);
     eventually("the status has the cause", || {

@@ -12,7 +12,9 @@ fn damaged_block_ends_its_replica_and_is_repaired_from_the_other() {
     let (dir, address) = cluster.prepare_workload(MachineKind::Native, "workload");
     std::fs::create_dir(dir.join("seed")).unwrap();
     let names = ["on-backup", "on-primary"];
-    names.iter().for_each(|name| std::fs::write(dir.join("seed").join(name), format!("{name}\n")).unwrap());
+    for name in names.iter() {
+        std::fs::write(dir.join("seed").join(name), format!("{name}\n")).unwrap();
+    }
     cluster.run_ok(
         0,
         &["volume", "create", &path_in(&dir, "data.img"), "--size", "16M", "--from", &path_in(&dir, "seed")],
@@ -107,16 +109,16 @@ fn only_the_newest_copy_of_a_stopped_volume_is_read_and_replaced() {
     eventually("the host is up", || cluster.run(0, &["volume", "verify", "vm"]).ok());
     // The new image is shorter than the one that the workload was created with.
     run(&format!("volume import -y vm:/data {archive} --size 4M"));
-    [
+    for args in [
         "volume resize vm 6M",
         "start vm",
         "volume verify vm",
         "volume resize vm 8M",
         "switchover vm",
         "restart --force vm",
-    ]
-    .into_iter()
-    .for_each(|args| _ = run(args));
+    ] {
+        _ = run(args);
+    }
     service.check_restarted();
     assert_eq!(fail("volume ls vm:/data/mistake").code, ErrorCode::NotFound);
 

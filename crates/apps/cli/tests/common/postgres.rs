@@ -20,7 +20,8 @@ impl Session {
     /// `wrapper` is a command prefix for `psql`.
     pub fn open(wrapper: &[String], server: SocketAddr, dir: &Path) -> Self {
         eventually("PostgreSQL accepts connections", || {
-            let (log, mut command) = (dir.join("psql.log"), Command::new("env"));
+            let log = dir.join("psql.log");
+            let mut command = Command::new("env");
             command.args(wrapper).args(["psql", "-XAtq", "-v", "ON_ERROR_STOP=1"]);
             command
                 .args(["-h", &server.ip().to_string(), "-p", &server.port().to_string(), "-U", "postgres"])

@@ -44,7 +44,8 @@ pub fn lease_and_watch(load: &LoadState) -> String {
     assert!(watch.request("POST /v3/watch", watch_request).is_some_and(|head| head.is_ok));
     post("lease/grant", &format!(r#"{{"ID": 7, "TTL": {LEASE_S}}}"#));
     post("kv/put", r#"{"key": "aw==", "lease": 7}"#);
-    let (mut received, mut fault_at) = (0, None);
+    let mut received = 0;
+    let mut fault_at = None;
     wait_for("the lease has outlived the fault", || {
         assert_eq!(number_after(&post("lease/keepalive", r#"{"ID": 7}"#), "\"TTL\""), Some(LEASE_S));
         let written = load.last_count();

@@ -86,13 +86,16 @@ fn soak_postgresql_keeps_its_commits_when_both_replicas_are_killed() {
 /// Repeatedly kills both replicas while a client commits, and restarts the workload from the primary's volume, which
 /// holds the directory `data`. Returns the table row.
 fn check_durability(test_case: &ServiceTest<'_>, data: &str) -> String {
-    let (service, dir, kills) = (test_case.service, test_case.dir, rounds(20));
+    let service = test_case.service;
+    let dir = test_case.dir;
+    let kills = rounds(20);
     let flags = |name| {
         let volume = format!("{}.img:{data},size=1G", test_case.path(name));
         [strings(&["--volume", &volume]), test_case.flags(name, 0)].concat()
     };
     run_ok(dir, &["volume", "create", &test_case.path("vm.img"), "--size", "1G"]);
-    let ((_switch, address), mut acknowledged) = (test_case.start_switch(), 0);
+    let (_switch, address) = test_case.start_switch();
+    let mut acknowledged = 0;
     for round in 0..=kills {
         let (backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags("backup"));
         let mut primary = HostConfig::default().start_primary(dir, &listen, &flags("vm"));

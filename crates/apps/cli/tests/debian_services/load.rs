@@ -72,16 +72,19 @@ pub fn run_load_test(
     });
     let state =
         LoadState { address, is_ready_for_fault: false.into(), fault_happened: false.into(), last_count: first.into() };
-    let (state, background) = (std::sync::Arc::new(state), service.background);
+    let state = std::sync::Arc::new(state);
+    let background = service.background;
     let shared = state.clone();
     let background_thread = std::thread::spawn(move || background(&shared));
     let mut count_until = |should_stop: &dyn Fn(u64) -> bool| {
-        let (mut responses, mut longest) = (0, Duration::ZERO);
+        let mut responses = 0;
+        let mut longest = Duration::ZERO;
         while !should_stop(responses) {
             let sent_at = Instant::now();
             assert_eq!((service.increment)(&mut connection), Some(state.last_count() + 1));
             state.last_count.fetch_add(1, SeqCst);
-            (responses, longest) = (responses + 1, longest.max(sent_at.elapsed()));
+            responses += 1;
+            longest = longest.max(sent_at.elapsed());
             if responses > service.min_responses {
                 std::thread::sleep(IDLE_INTERVAL);
             }

@@ -102,7 +102,8 @@ fn run_services<'a>(
 ) {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _guard = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-    let (only, mut failed) = (std::env::var("POLLUX_SERVICE").ok(), Vec::new());
+    let only = std::env::var("POLLUX_SERVICE").ok();
+    let mut failed = Vec::new();
     for service in services.filter(|service| only.as_ref().is_none_or(|name| name == service.name)) {
         let root = build_root(&format!("{},{extra_packages}", service.packages), &[]);
         let dir = tempfile::Builder::new().prefix(service.name).tempdir().expect("create a temporary directory");
@@ -150,7 +151,8 @@ fn soak_postgresql_and_redis_survive_100_failovers_each() {
 
 /// Adds a backup under load and kills the primary at a varying moment, `count` times. Returns the table row.
 fn check_many_failovers(test_case: &ServiceTest<'_>, count: u64) -> String {
-    let ((_switch, address), dir) = (test_case.start_switch(), test_case.dir);
+    let (_switch, address) = test_case.start_switch();
+    let dir = test_case.dir;
     let mut first = HostConfig::default().start_unprotected_primary(dir, "vm", &test_case.flags("vm", LARGE_BYTES));
     let mut survivor: Option<Process> = None;
     let fail_repeatedly = |first: &Process| {
@@ -161,7 +163,8 @@ fn check_many_failovers(test_case: &ServiceTest<'_>, count: u64) -> String {
             std::thread::sleep(Duration::from_micros(round * 7919 % 200_000));
             survivor.as_ref().unwrap_or(first).signal(Signal::KILL);
             wait_for_role(dir, &name, Role::Unprotected);
-            (primary, survivor) = (name, Some(backup));
+            primary = name;
+            survivor = Some(backup);
         }
     };
     let result = run_load_test(test_case.service, address, &mut first, fail_repeatedly);

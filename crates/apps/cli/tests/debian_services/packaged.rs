@@ -77,7 +77,8 @@ fn check(dir: &Path, root: &Path, [_, start, request, user]: Service) -> Result<
 #[ignore = "needs Debian packages"]
 fn soak_packaged_services_start_and_respond() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
-    let (only, mut failed) = (std::env::var("POLLUX_SERVICE").unwrap_or_default(), Vec::new());
+    let only = std::env::var("POLLUX_SERVICE").unwrap_or_default();
+    let mut failed = Vec::new();
     for &service @ [packages, _, request, _] in SERVICES.iter().filter(|service| service[0].starts_with(&only)) {
         let root = build_root(packages, if request.contains("answer") { &["--overlay", OVERLAY] } else { &[] });
         let megabytes = root.metadata().expect("the archive exists").len() / 1_000_000;
@@ -124,7 +125,8 @@ impl User {
     /// Checks that the build fails with all of `texts` in its message, and adds nothing to the cache but a log.
     fn assert_build_fails(&self, args: &[&str], texts: &[&str]) {
         let list = || shell(self.dir(), "ls -A cache/roots | grep -v '[.]log$'", &[]);
-        let (before, output) = (list(), self.build(args));
+        let before = list();
+        let output = self.build(args);
         let error = json_error(&output.stderr).unwrap_or_else(|| panic!("{output:?}"));
         assert_eq!(error.code, ErrorCode::ImageError);
         assert!(texts.iter().all(|text| error.message.contains(text)), "{}", error.message);
@@ -153,7 +155,8 @@ fn user_without_root_installs_services_with_an_overlay() {
     pollux_testing::require!("apt-get", "dpkg-deb");
     let user = User::new();
     let run_dir = tempfile::tempdir().expect("create a temporary directory");
-    let (dir, args) = (run_dir.path(), ["--packages", "haproxy,slapd,ldap-utils", "--overlay", "overlay"]);
+    let dir = run_dir.path();
+    let args = ["--packages", "haproxy,slapd,ldap-utils", "--overlay", "overlay"];
     let run = |root: &Path, args: &[&str]| run_ok(dir, &[&["run", "--rootfs", &root.to_string_lossy()], args].concat());
     let root = user.build_ok(&args);
     for service in [HAPROXY, OPENLDAP] {

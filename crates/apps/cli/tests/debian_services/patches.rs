@@ -19,7 +19,10 @@ fn disassemble(path: &Path, needs_faulting: bool) -> (BTreeMap<u64, bool>, BTree
     let mut objdump = Command::new("objdump");
     let mut objdump = objdump.args(["-d", "-w", "-F"]).arg(path).stdout(Stdio::piped()).spawn().expect("run objdump");
     let hex = |text: &str| u64::from_str_radix(text.trim().trim_end_matches([')', ':']), 16).ok();
-    let (mut bias, mut sites, mut invalid, mut pauses) = (0, Vec::new(), BTreeSet::new(), BTreeSet::new());
+    let mut bias = 0;
+    let mut sites = Vec::new();
+    let mut invalid = BTreeSet::new();
+    let mut pauses = BTreeSet::new();
     for line in BufReader::new(objdump.stdout.take().expect("the output is piped")).lines().map_while(Result::ok) {
         let mut columns = line.split('\t');
         if let (Some(addr), Some(bytes), Some(text)) = (columns.next(), columns.next(), columns.next()) {
@@ -49,10 +52,13 @@ fn disassemble(path: &Path, needs_faulting: bool) -> (BTreeMap<u64, bool>, BTree
 fn check_root(test: &ServiceTest<'_>) -> String {
     // Roots have most of their files in common.
     static CHECKED: Mutex<BTreeSet<(String, usize)>> = Mutex::new(BTreeSet::new());
-    let (mut files, mut sites, path) = (0, 0, test.dir.join("elf"));
+    let mut files = 0;
+    let mut sites = 0;
+    let path = test.dir.join("elf");
     let mut archive = tar::Archive::new(std::fs::File::open(&test.root).expect("open the root"));
     for mut entry in archive.entries().expect("read the root").flatten() {
-        let (name, mut bytes) = (String::from_utf8_lossy(&entry.path_bytes()).into_owned(), Vec::new());
+        let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+        let mut bytes = Vec::new();
         entry.read_to_end(&mut bytes).expect("read a file");
         let is_x86_64 = bytes.starts_with(b"\x7fELF\x02") && bytes.get(17..20) == Some(&[0, 62, 0]);
         if !is_x86_64 || !CHECKED.lock().unwrap().insert((name.clone(), bytes.len())) {
@@ -72,7 +78,8 @@ fn check_root(test: &ServiceTest<'_>) -> String {
         );
         let code: Vec<_> = found.iter().filter(|(_, is_in_table)| !**is_in_table).map(|(at, _)| *at).collect();
         assert!(patched == code, "{name}: patched {patched:x?}, but objdump finds {found:x?}");
-        (files, sites) = (files + 1, sites + patched.len());
+        files += 1;
+        sites += patched.len();
     }
     format!("{files} new ELF files | {sites} instructions")
 }

@@ -257,7 +257,8 @@ pub const SERVICES: &[Service] = &[
         // Creates a sequential znode, whose name ends with a counter.
         increment: |connection| {
             let access = [&1u32.to_be_bytes()[..], &31u32.to_be_bytes(), &jute(b"world"), &jute(b"anyone")];
-            let (call, flags) = ([0, 0, 0, 1, 0, 0, 0, 1], 2u32.to_be_bytes());
+            let call = [0, 0, 0, 1, 0, 0, 0, 1];
+            let flags = 2u32.to_be_bytes();
             let create = [&call[..], &jute(b"/n"), &jute(b""), &access.concat(), &flags].concat();
             connection.send(&jute(&create))?;
             let len = connection.read_bytes(4)?;

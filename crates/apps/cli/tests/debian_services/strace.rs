@@ -71,7 +71,8 @@ impl Trace {
     /// Parses a trace whose lines start with a thread ID, skipping everything up to the `execs`-th `execve`.
     fn read(path: &str, mut execs: usize) -> Self {
         let text = String::from_utf8_lossy(&std::fs::read(path).expect("read the trace")).into_owned();
-        let (mut trace, mut unfinished) = (Self::default(), BTreeMap::new());
+        let mut trace = Self::default();
+        let mut unfinished = BTreeMap::new();
         let lines = text.lines().filter_map(|line| line.split_once(' '));
         for (thread, line) in lines.filter(|(thread, _)| thread.parse::<u32>().is_ok()) {
             let line = line.trim_start();
@@ -133,7 +134,8 @@ fn trace_in_pollux(test_case: &ServiceTest<'_>) -> Trace {
 
 /// Returns a table row: syscalls under Pollux, common kinds, common paths, and known differences.
 pub fn compare(test_case: &ServiceTest<'_>) -> String {
-    let (host, machine) = (trace_on_host(test_case), trace_in_pollux(test_case));
+    let host = trace_on_host(test_case);
+    let machine = trace_in_pollux(test_case);
     let mut differences = Vec::new();
     for (side, unmatched) in [("host", host.difference(&machine)), ("machine", machine.difference(&host))] {
         differences.extend(unmatched.iter().map(|kind| format!("{} {side} {kind}", test_case.service.name)));

@@ -79,7 +79,9 @@ fn check_loads(dir: &Path, instance: &str, mut shell: impl FnMut(&str)) {
     // Four starts of one server take longer than the others need to count as services.
     wait_for_finding(&watcher, EXPECTED[0]);
     shell("for name in orphan wrapped; do read pid < /$name.pid; kill -9 $pid; done");
-    EXPECTED.into_iter().for_each(|expected| assert!(wait_for_finding(&watcher, expected)["age_ms"].is_u64()));
+    for expected in EXPECTED {
+        assert!(wait_for_finding(&watcher, expected)["age_ms"].is_u64());
+    }
     let checked = observe(dir, instance, &["check"]);
     for finding in findings(&watcher).iter().chain(checked.as_array().expect("the findings are an array")) {
         assert!(EXPECTED.iter().any(|expected| is_finding(finding, *expected)), "a false alarm: {finding}");

@@ -7,7 +7,8 @@ use tempfile::TempDir;
 /// Returns a directory, and the flags of a workload that runs `script`.
 fn prepare(script: &str) -> (TempDir, Vec<String>) {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    let (root, spec) = (temp.path().join("root"), path_in(temp.path(), "spec.toml"));
+    let root = temp.path().join("root");
+    let spec = path_in(temp.path(), "spec.toml");
     std::fs::create_dir_all(root.join("tmp")).unwrap();
     cluster::copy_shell(&root);
     compile_faults("cc", &["-O1"], &root.join("faults"));
@@ -33,7 +34,8 @@ fn shell(dir: &Path, script: &str) -> String {
 #[test]
 fn faults_are_found_and_harmless_loads_are_not() {
     let (temp, flags) = prepare("/faults short 999 & wait");
-    let (dir, _pair) = (temp.path(), start_pair(temp.path(), &flags));
+    let dir = temp.path();
+    let _pair = start_pair(temp.path(), &flags);
     check_loads(dir, "backup", |script| drop(shell(dir, script)));
     let digests = status(dir, "backup").expect("query the status").log.digests_agreed;
     wait_for(dir, "backup", "the observed replica still agrees", |status| status.log.digests_agreed > digests);
@@ -42,7 +44,8 @@ fn faults_are_found_and_harmless_loads_are_not() {
 #[test]
 fn views_agree_with_the_guest() {
     let (temp, flags) = prepare("exec /faults server 80 7< /loads");
-    let (dir, [primary, _backup]) = (temp.path(), start_pair(temp.path(), &flags));
+    let dir = temp.path();
+    let [primary, _backup] = start_pair(temp.path(), &flags);
     let show = |view: &str| run_ok(dir, &format!("observe backup {view}").split(' ').collect::<Vec<_>>());
     eventually("the threads are deadlocked", || show("check").contains("2 threads of server").then_some(()));
     for (view, text, count) in [
@@ -75,7 +78,8 @@ fn views_agree_with_the_guest() {
 #[test]
 fn what_if_resolves_a_finding_only_in_its_copy() {
     let (temp, flags) = prepare("/faults deadlock & echo $! > /tmp/pid; /faults short 999");
-    let (dir, _pair) = (temp.path(), start_pair(temp.path(), &flags));
+    let dir = temp.path();
+    let _pair = start_pair(temp.path(), &flags);
     let is_deadlocked = || observe(dir, "vm", &["check"]).to_string().contains("deadlock");
     eventually("the threads are deadlocked", || is_deadlocked().then_some(()));
     let what_if = |script| pollux(dir, &["debug", "what-if", "vm", "--for=30s", "--type", script]);
@@ -98,7 +102,8 @@ fn hang_is_found_although_no_timer_advances_the_clock() {
 #[test]
 fn crash_that_ends_the_workload_is_reported() {
     let (temp, flags) = prepare("exec /faults short 999");
-    let (dir, [mut primary, _backup]) = (temp.path(), start_pair(temp.path(), &flags));
+    let dir = temp.path();
+    let [mut primary, _backup] = start_pair(temp.path(), &flags);
     let watchers = ["vm", "backup"].map(|instance| start_watcher(dir, instance, &["--interval", "1h"]));
     pollux(dir, &["exec", "vm", "/bin/sh", "-c", "kill -SEGV 1"]);
     for watcher in &watchers {
@@ -115,7 +120,8 @@ fn every_action_has_its_effect() {
     let mut primary = HostConfig::default().start_unprotected_primary(dir, "vm", &flags);
     eventually("there is a recording", || pollux_vmm::history::recordings(&dir.join("history"), "vm").pop());
     let server = std::net::TcpListener::bind("127.0.0.1:0").expect("bind the webhook");
-    let (address, path) = (server.local_addr().unwrap(), dir.display());
+    let address = server.local_addr().unwrap();
+    let path = dir.display();
     let actions = [
         format!("--on=deadlock=exec:cat > {path}/exec"),
         format!("--on=hang=webhook:http://{address}/found"),
@@ -127,7 +133,8 @@ fn every_action_has_its_effect() {
     shell(dir, "/faults deadlock &");
     server.set_nonblocking(true).unwrap();
     let (mut stream, _) = eventually("the webhook is called", || server.accept().ok());
-    let (json, mut posted) = (std::fs::read_to_string(dir.join("exec")).unwrap(), Vec::new());
+    let json = std::fs::read_to_string(dir.join("exec")).unwrap();
+    let mut posted = Vec::new();
     while !posted.ends_with(json.trim_end().as_bytes()) {
         assert_eq!((&stream).take(1).read_to_end(&mut posted).unwrap(), 1, "the request lacks {json}");
     }

@@ -51,7 +51,9 @@ fn panic_is_reported_on_both_replicas_before_a_restart() {
     // No periodic check can see the panic.
     let watchers = ["vm", "backup"].map(|instance| start_watcher(temp.path(), instance, &["--interval", "1h"]));
     vm.type_line(CRASH);
-    watchers.iter().for_each(|watcher| drop(wait_for_finding(watcher, PANIC)));
+    for watcher in watchers.iter() {
+        drop(wait_for_finding(watcher, PANIC));
+    }
     wait_for(temp.path(), "backup", "it has rebooted", |status| {
         status.machine.reboots == 1 && status.role == Role::Backup
     });

@@ -188,7 +188,8 @@ static void news(int fd)
 #[test]
 fn syscalls_behave_as_on_the_host_kernel() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    let (root, source) = (temp.path().join("root"), temp.path().join("pieces.c"));
+    let root = temp.path().join("root");
+    let source = temp.path().join("pieces.c");
     let work_dirs = ["here", "root/work"].map(|name| temp.path().join(name));
     for work in &work_dirs {
         std::fs::create_dir_all(work).unwrap();

@@ -12,8 +12,8 @@ const PADDING_BYTES: usize = 4 << 20;
 
 /// Imports `cluster/service.c` as the image `vm:VERSION`.
 pub(super) fn import_service(user: &User, version: &str) {
-    let (source, program) =
-        (concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/service.c"), user.dir().join("service"));
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/service.c");
+    let program = user.dir().join("service");
     let compiled = Command::new("cc").args(["-static", source, "-o"]).arg(&program).output().expect("run cc");
     assert!(compiled.status.success(), "{compiled:?}");
     let program = std::fs::read(program).expect("read the program");
@@ -29,13 +29,16 @@ pub(super) fn import_service(user: &User, version: &str) {
 
 #[test]
 fn image_runs_protected_with_its_volume_signal_check_and_ports() {
-    let (cluster, user) = (Cluster::start(3), User::new());
+    let cluster = Cluster::start(3);
+    let user = User::new();
     let run = |host, args: &str| {
         let output = user.run_with(cluster.command(host), args);
         assert!(output.status.success(), "{args}: {output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    ["1", "2"].iter().for_each(|version| import_service(&user, version));
+    for version in ["1", "2"].iter() {
+        import_service(&user, version);
+    }
     user.write("token", "secret");
     run(0, "run -d -P --secret token vm:1");
     let port = cluster.info(0).spec.ports[0].host.port();
@@ -49,7 +52,8 @@ fn image_runs_protected_with_its_volume_signal_check_and_ports() {
     // The third host fetches the image from the survivor, since the user's copy is gone.
     user.expect(0, "image rm vm:1");
     let [primary, backup] = cluster.wait_for_primary_and_backup();
-    let (third, mut session) = (3 - primary - backup, connect(backup));
+    let third = 3 - primary - backup;
+    let mut session = connect(backup);
     assert_eq!(session.request("add").as_deref(), Some("1"));
     cluster.signal(primary, Signal::KILL);
     assert_eq!(cluster.wait_for_primary_and_backup(), [backup, third]);
@@ -80,7 +84,8 @@ fn image_runs_protected_with_its_volume_signal_check_and_ports() {
 
 #[test]
 fn clone_sends_the_image_if_the_backup_has_a_damaged_copy() {
-    let (cluster, user) = (Cluster::start(2), User::new());
+    let cluster = Cluster::start(2);
+    let user = User::new();
     import_service(&user, "1");
     assert!(user.run_with(cluster.command(0), "run -d vm:1").status.success());
     let [_, backup] = cluster.wait_for_primary_and_backup();

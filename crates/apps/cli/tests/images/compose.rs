@@ -39,11 +39,15 @@ secrets: { key: { file: key.txt } }
 
 #[test]
 fn project_keeps_its_names_and_its_data_through_a_failover_and_down() {
-    let (cluster, user, [port, db_port]) = (Cluster::start(3), User::new(), [(); 2].map(|()| free_port()));
+    let cluster = Cluster::start(3);
+    let user = User::new();
+    let [port, db_port] = [(); 2].map(|()| free_port());
     import_service(&user, "1");
     let files =
         [("conf/a", "first"), ("version", "mine"), ("seed/n", "..."), ("key.txt", "key"), ("compose.yaml", FILE)];
-    files.iter().for_each(|(name, content)| _ = user.write(name, content));
+    for (name, content) in files.iter() {
+        _ = user.write(name, content);
+    }
     user.write(".env", format!("PORT={port}\nDB_PORT={db_port}"));
     let run = |host, args: &str| {
         let output = user.run_with(cluster.command(host), args);
@@ -106,7 +110,8 @@ fn project_keeps_its_names_and_its_data_through_a_failover_and_down() {
 #[ignore = "needs root, iproute2, curl and Debian packages"]
 fn web_application_loses_no_request_and_no_row_when_each_host_is_powered_off() {
     pollux_testing::require!(root, "ip", "curl");
-    let (user, network) = (User::new(), bridged_network("shop"));
+    let user = User::new();
+    let network = bridged_network("shop");
     for (name, packages) in
         [("python", "gunicorn,python3-psycopg2,python3-redis"), ("postgres", "postgresql"), ("redis", "redis-server")]
     {
@@ -136,7 +141,8 @@ fn web_application_loses_no_request_and_no_row_when_each_host_is_powered_off() {
     let placement = || ["shop-web", "shop-db", "shop-cache"].map(|name| primary_of(&cluster, name));
     compose("up -d");
     eventually("the application responds", || (request("GET", 0) == "0 None").then_some(()));
-    let (acknowledged, mut longest) = (AtomicU64::new(0), Duration::ZERO);
+    let acknowledged = AtomicU64::new(0);
+    let mut longest = Duration::ZERO;
     std::thread::scope(|scope| {
         let failures = scope.spawn(|| {
             for host in 0..HUB {
@@ -150,7 +156,8 @@ fn web_application_loses_no_request_and_no_row_when_each_host_is_powered_off() {
             }
         });
         while !failures.is_finished() {
-            let (row, started) = (acknowledged.load(Ordering::Relaxed) + 1, Instant::now());
+            let row = acknowledged.load(Ordering::Relaxed) + 1;
+            let started = Instant::now();
             assert_eq!(request("POST", row), row.to_string());
             acknowledged.store(row, Ordering::Relaxed);
             longest = longest.max(started.elapsed());

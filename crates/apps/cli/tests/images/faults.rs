@@ -36,7 +36,8 @@ impl Server {
     fn start(handler: impl Fn(&Request) -> Vec<u8> + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("listen on a free port");
         let server = Self { address: listener.local_addr().unwrap().to_string(), requests: Arc::default() };
-        let (requests, mut silent) = (server.requests.clone(), Vec::new());
+        let requests = server.requests.clone();
+        let mut silent = Vec::new();
         let mut serve = move |mut stream: TcpStream| {
             let mut reader = BufReader::new(stream.try_clone()?);
             // A TLS handshake is refused.
@@ -50,7 +51,11 @@ impl Server {
             }
             std::io::Result::Ok(())
         };
-        std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| _ = serve(stream)));
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                _ = serve(stream);
+            }
+        });
         server
     }
 
@@ -87,7 +92,8 @@ fn small_image() -> Image {
 
 #[test]
 fn token_is_requested_with_the_scope_of_the_repository_and_the_login() {
-    let (mut user, image) = (User::new(), small_image());
+    let mut user = User::new();
+    let image = small_image();
     let tokens = Server::start(|request| match request.header("authorization") {
         Some(login) if !login.ends_with(LOGIN) => response(401, "", b"wrong"),
         _ => response(200, "", br#"{"token":"granted"}"#),
@@ -116,7 +122,9 @@ fn token_is_requested_with_the_scope_of_the_repository_and_the_login() {
 
 #[test]
 fn login_does_not_follow_redirects_to_another_host() {
-    let (user, image, stored) = (User::new(), small_image(), small_image());
+    let user = User::new();
+    let image = small_image();
+    let stored = small_image();
     let storage = Server::start(move |request| match request.path().strip_prefix("/first") {
         Some(rest) => response(307, &format!("Location: {rest}"), b""),
         None => serve(&stored, request),
@@ -136,8 +144,11 @@ fn login_does_not_follow_redirects_to_another_host() {
 
 #[test]
 fn interrupted_download_resumes_also_in_a_later_pull() {
-    let (mut user, image, count) = (User::new(), small_image(), AtomicUsize::new(0));
-    let (layer, served) = (image.blobs[1].clone(), image.clone());
+    let mut user = User::new();
+    let image = small_image();
+    let count = AtomicUsize::new(0);
+    let layer = image.blobs[1].clone();
+    let served = image.clone();
     let server = Server::start(move |request| {
         let whole = serve(&served, request);
         let body_start = whole.windows(4).position(|bytes| bytes == b"\r\n\r\n").unwrap() + 4;
@@ -156,7 +167,8 @@ fn interrupted_download_resumes_also_in_a_later_pull() {
     assert_eq!(ranges, ["", "bytes=5000-", "bytes=10000-", "bytes=10000-"]);
 
     // A mirror that fails is skipped, and one that works spares the registry.
-    let (broken, before) = (Server::start(|_| response(500, "", b"")), server.requests().len());
+    let broken = Server::start(|_| response(500, "", b""));
+    let before = server.requests().len();
     let mirror = Server::start(move |request| serve(&image, request));
     let mirrors = format!("{0}={1},{0}={2}", server.address, broken.address, mirror.address);
     user.env.push(("POLLUX_REGISTRY_MIRRORS", mirrors));
@@ -195,13 +207,15 @@ fn bad_registry_leaves_no_image() {
         ),
     ];
     for (fault, code, cause) in faults {
-        let (mut user, image) = (User::new(), small_image());
+        let mut user = User::new();
+        let image = small_image();
         let server = Server::start(move |request| fault(&image, request).unwrap_or_else(|| serve(&image, request)));
         user.env.extend((code == ErrorCode::Unreachable).then(|| ("POLLUX_REGISTRY_TIMEOUT", "1s".into())));
         user.expect_error(&format!("run {}/app", server.address), code, cause);
         assert!(user.stored_files("roots").is_empty(), "{cause}");
     }
-    let (user, image) = (User::new(), small_image());
+    let user = User::new();
+    let image = small_image();
     let server = Server::start(move |request| serve(&image, request));
     user.expect_error(&format!("{}@{}", server.pull(), digest(b"another")), ErrorCode::ImageError, "digest");
 }

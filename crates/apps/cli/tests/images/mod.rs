@@ -27,7 +27,8 @@ fn digest(bytes: &[u8]) -> String {
 fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (name, bytes) in files {
-        let (mut header, target) = (tar::Header::new_gnu(), bytes.strip_prefix(b"->"));
+        let mut header = tar::Header::new_gnu();
+        let target = bytes.strip_prefix(b"->");
         let content = if target.is_some() { &[][..] } else { bytes };
         // The library would refuse a name with `..`.
         header.as_old_mut().name[..name.len()].copy_from_slice(name.as_bytes());
@@ -59,7 +60,8 @@ impl Image {
     fn new(layers: &[Vec<u8>], config: &Value) -> Self {
         let rootfs = json!({ "type": "layers", "diff_ids": Vec::from_iter(layers.iter().map(|layer| digest(layer))) });
         let config = json!({ "architecture": "amd64", "os": "linux", "config": config, "rootfs": rootfs });
-        let (mut blobs, mut entries) = (vec![config.to_string().into_bytes()], Vec::new());
+        let mut blobs = vec![config.to_string().into_bytes()];
+        let mut entries = Vec::new();
         for (layer, format) in layers.iter().zip(["gzip", "zstd"].into_iter().cycle()) {
             let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
             let blob = match format {

@@ -28,7 +28,8 @@ impl Drop for Registry {
 
 impl Registry {
     fn start() -> Self {
-        let (files, address) = (User::new(), pollux_testbed::free_address().expect("find a free port"));
+        let files = User::new();
+        let address = pollux_testbed::free_address().expect("find a free port");
         let created = Command::new("sh").args(["-ec", CREATE_CERTIFICATES]).current_dir(files.dir()).output();
         assert!(created.as_ref().is_ok_and(|output| output.status.success()), "{created:?}");
         files.write("htpasswd", format!("user:{PASSWORD_HASH}"));
@@ -59,7 +60,8 @@ impl Registry {
 
     /// Pushes images for some platforms as `team/tool:1`, and returns the digest of their index.
     fn push(&self, images: &[(Value, Image)]) -> String {
-        let (base, mut entries) = (format!("https://{}/v2/team/tool", self.address), Vec::new());
+        let base = format!("https://{}/v2/team/tool", self.address);
+        let mut entries = Vec::new();
         for (platform, image) in images {
             for blob in &image.blobs {
                 let upload = self.send("POST", &format!("{base}/blobs/uploads/"), "", b"");
@@ -80,13 +82,15 @@ impl Registry {
 #[ignore = "needs docker-registry, openssl and curl"]
 fn image_is_pulled_with_tls_and_a_password_and_runs_by_name() {
     pollux_testing::require!("docker-registry", "openssl", "curl");
-    let (registry, user) = (Registry::start(), User::new());
+    let registry = Registry::start();
+    let user = User::new();
     let image = |architecture: &str, variant: Option<&str>, said| {
         (json!({ "os": "linux", "architecture": architecture, "variant": variant }), Image::of_tool(user.dir(), said))
     };
     let first =
         registry.push(&[image("arm64", None, "arm"), image("amd64", Some("v3"), "v3"), image("amd64", None, "old")]);
-    let (address, name) = (registry.address.clone(), format!("{}/team/tool", registry.address));
+    let address = registry.address.clone();
+    let name = format!("{}/team/tool", registry.address);
     let run = format!("run {name}:1");
     user.expect_error(&run, ErrorCode::TrustError, "certificate");
     user.write(

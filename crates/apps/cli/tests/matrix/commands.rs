@@ -186,7 +186,8 @@ fn console(s: &mut TestWorkload<'_>) {
 }
 
 fn copy(s: &mut TestWorkload<'_>) {
-    let ([tree, file, back], text) = (["tree", "tree/file", "back"].map(|name| s.path(name)), "line\n".repeat(3000));
+    let [tree, file, back] = ["tree", "tree/file", "back"].map(|name| s.path(name));
+    let text = "line\n".repeat(3000);
     std::fs::create_dir(&tree).and_then(|()| std::fs::write(&file, &text)).unwrap();
     for args in [
         format!("-r {tree} vm:/data"),
@@ -224,7 +225,8 @@ fn observe(s: &mut TestWorkload<'_>) {
 
 /// `script` provides the terminal.
 fn top(s: &mut TestWorkload<'_>) {
-    let (pollux, log) = (s.cluster.command(s.hosts[2]), s.dir.join("top.log"));
+    let pollux = s.cluster.command(s.hosts[2]);
+    let log = s.dir.join("top.log");
     let args: Vec<_> = pollux.get_args().map(|arg| arg.to_string_lossy()).collect();
     let mut script = Command::new("script");
     script.args([
@@ -250,7 +252,9 @@ fn gdb(s: &mut TestWorkload<'_>) {
 fn check_wall_clock(s: &TestWorkload<'_>) {
     let host_clock = || std::time::UNIX_EPOCH.elapsed().expect("the year is after 1970").as_secs_f64();
     let script = "read up _ < /proc/uptime; while read k v; do case $k in btime) echo $v $up; esac; done < /proc/stat";
-    let (before, text, after) = (host_clock(), s.shell(script), host_clock());
+    let before = host_clock();
+    let text = s.shell(script);
+    let after = host_clock();
     let guest: f64 = text.split(' ').map(|field| field.parse::<f64>().expect("the field is a number")).sum();
     assert!((before - 0.06..after + 0.05).contains(&guest), "{guest} is not in {before}..{after}");
 }
@@ -268,7 +272,8 @@ fn exec(s: &mut TestWorkload<'_>) {
     // One write is larger than the pipe to the exec agent.
     assert_eq!(s.shell("text=$(printf %0300000d 0); echo $text").len(), 300_000);
     // A process that exceeds the memory limit is killed on both replicas, which remain a pair.
-    let (hosts, pid) = (s.hosts, s.cluster.status(s.hosts[1]).pid);
+    let hosts = s.hosts;
+    let pid = s.cluster.status(s.hosts[1]).pid;
     assert!(
         s.shell("(text=a; while :; do text=$text$text; done) 2> /dev/null; echo status $?").ends_with("status 137")
     );
@@ -455,7 +460,9 @@ fn require_row(command: &str) {
     let names = groups.flat_map(str::lines).filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     let names: Vec<_> = names.filter(|name| !["", "help"].contains(name)).collect();
     assert!(help.contains("<COMMAND>") && !names.is_empty(), "`pollux {command}` has no row in the matrix");
-    names.iter().for_each(|name| require_row(format!("{command} {name}").trim()));
+    for name in names.iter() {
+        require_row(format!("{command} {name}").trim());
+    }
 }
 
 #[test]

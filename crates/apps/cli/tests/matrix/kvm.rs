@@ -46,7 +46,8 @@ pub fn key_cell(key: &str) -> String {
 
 /// Runs a command on a specification that `change` has changed, and returns its error.
 fn error_of(args: &[&str], change: impl FnOnce(&mut Value)) -> Option<pollux_api::Error> {
-    let (dir, mut spec) = (tempfile::tempdir().unwrap(), json!({ "machine": { "kvm": { "kernel": "absent" } } }));
+    let dir = tempfile::tempdir().unwrap();
+    let mut spec = json!({ "machine": { "kvm": { "kernel": "absent" } } });
     change(&mut spec);
     std::fs::write(dir.path().join("vm.toml"), toml::to_string(&spec).unwrap()).unwrap();
     let mut command = std::process::Command::new(POLLUX);

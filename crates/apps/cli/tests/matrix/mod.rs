@@ -60,7 +60,8 @@ impl<'a> TestWorkload<'a> {
 
     fn apply_scenario(&mut self) {
         self.wait_and_check();
-        let (cluster, [primary, backup, _]) = (self.cluster, self.hosts);
+        let cluster = self.cluster;
+        let [primary, backup, _] = self.hosts;
         match self.scenario {
             Scenario::Fresh => {
                 self.json("restart --force vm");

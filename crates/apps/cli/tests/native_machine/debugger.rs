@@ -7,8 +7,8 @@ use tempfile::TempDir;
 /// Returns a directory, and the path of the dynamically linked program in it.
 fn compile_victim() -> (TempDir, String) {
     let dir = tempfile::tempdir().expect("create a temporary directory");
-    let (source, program) =
-        (concat!(env!("CARGO_MANIFEST_DIR"), "/tests/native_machine/victim.c"), path_in(dir.path(), "victim"));
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/native_machine/victim.c");
+    let program = path_in(dir.path(), "victim");
     assert!(
         Command::new("cc").args(["-g", "-w", "-pthread", source, "-o", &program]).status().expect("run cc").success()
     );

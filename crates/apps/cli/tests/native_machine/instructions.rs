@@ -8,8 +8,8 @@ use std::process::Command;
 
 /// Starts the primary and the backup on the first and the last core. Also returns whether those differ.
 fn start_pair(dir: &Path, argument: &str) -> (Process, Process, bool) {
-    let (source, program) =
-        (concat!(env!("CARGO_MANIFEST_DIR"), "/tests/native_machine/instructions.c"), dir.join("test"));
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/native_machine/instructions.c");
+    let program = dir.join("test");
     assert!(Command::new("cc").args(["-pthread", source, "-o"]).arg(&program).status().expect("run cc").success());
     let allowed = rustix::thread::sched_getaffinity(None).expect("read the allowed cores");
     let cores: Vec<_> = (0..rustix::thread::CpuSet::MAX_CPU).filter(|&core| allowed.is_set(core)).collect();

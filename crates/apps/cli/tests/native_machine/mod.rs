@@ -82,7 +82,8 @@ fn forked_processes_have_private_pages() {
 
 #[test]
 fn recording_replays_with_any_number_of_workers() {
-    let (guest, workers) = (Guest::new(), |count: u32| strings(&["env", &format!("POLLUX_WORKERS={count}")]));
+    let guest = Guest::new();
+    let workers = |count: u32| strings(&["env", &format!("POLLUX_WORKERS={count}")]);
     let succeeds = |mut process: Process| {
         let status = process.wait(Duration::from_secs(120));
         assert!(status.is_some_and(|status| status.success()), "{}", process.log());

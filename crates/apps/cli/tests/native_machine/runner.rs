@@ -8,7 +8,8 @@ use std::process::Command;
 
 fn compile_hostile_runner(guest: &Guest, version: u32) -> String {
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/native_machine/hostile_runner.c");
-    let (path, define) = (guest.path("runner"), format!("-DVERSION={version}"));
+    let path = guest.path("runner");
+    let define = format!("-DVERSION={version}");
     let args = ["-static-pie", "-fPIE", "-nostdlib", "-fno-stack-protector", &define, source, "-o", &path];
     assert!(Command::new("cc").args(args).status().expect("run cc").success());
     path
@@ -55,7 +56,9 @@ fn invalid_runner_is_refused() {
 #[test]
 fn unknown_runner_needs_an_import_and_a_damaged_one_is_refused() {
     let guest = Guest::new();
-    let (dir, other, log) = (guest.0.path(), guest.path("other"), guest.path("other.rec"));
+    let dir = guest.0.path();
+    let other = guest.path("other");
+    let log = guest.path("other.rec");
     guest.record_and_replay("null_call", 0, &[]);
     let (current, path) = import(&guest, &guest.path("null_call.rec"));
     let bytes = fs::read(path).expect("read the runner");
@@ -87,11 +90,13 @@ fn workers_share_the_library_os_without_the_personality_syscall() {
 #[test]
 fn stored_image_is_mapped_and_no_workload_can_change_it() {
     let guest = Guest::new();
-    let (dir, program) = (guest.0.path(), guest.path("guest"));
+    let dir = guest.0.path();
+    let program = guest.path("guest");
     let archive = pollux_image::rootfs::pack_program(program.as_ref()).expect("pack the program");
     fs::create_dir(dir.join("host")).and_then(|()| fs::write(dir.join("secret"), "text")).expect("write the files");
     for (name, file, is_mapped) in [("stored", "host/root.tar", true), ("own", "root.tar", false)] {
-        let (root, secret) = (guest.path(file), guest.path("secret"));
+        let root = guest.path(file);
+        let secret = guest.path("secret");
         fs::write(&root, &archive).expect("write the image");
         let args = ["run", "--name", name, "--rootfs", &root, "--secret", &secret, "--", &program, "overwrite_image"];
         let process = spawn(dir, name, &[], &strings(&args));

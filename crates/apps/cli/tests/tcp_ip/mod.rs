@@ -37,7 +37,8 @@ struct RoutedGuest {
 impl RoutedGuest {
     fn start(name: &str) -> Self {
         pollux_testing::require!(root, "ip", "nft", "ping", "python3");
-        let (network, dir) = (host_network(name), tempfile::tempdir().expect("create a temporary directory"));
+        let network = host_network(name);
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         network.ip(ROUTER, ROUTER_SETUP).expect("run ip");
         network.ip(REMOTE, REMOTE_SETUP).expect("run ip");
         let forward = "cd /proc/sys/net; echo 1 > ipv4/ip_forward; echo 1 > ipv6/conf/all/forwarding";

@@ -57,12 +57,15 @@ fn full_backlog_and_half_close_survive_a_pause_and_a_failover() {
     let waiting = [(); 60].map(|()| service.send(b"x"));
     service.fail_over();
     expect_byte(&first, 'E');
-    waiting.iter().for_each(|stream| expect_byte(stream, 'x'));
+    for stream in waiting.iter() {
+        expect_byte(stream, 'x');
+    }
 }
 
 #[test]
 fn workload_connects_outside_before_and_after_a_failover() {
-    let (mut service, server) = (Service::start("127.0.0.1", 16), TcpListener::bind("127.0.0.1:0").expect("listen"));
+    let mut service = Service::start("127.0.0.1", 16);
+    let server = TcpListener::bind("127.0.0.1:0").expect("listen");
     let [high, low] = server.local_addr().expect("get the port").port().to_be_bytes();
     expect_byte(&service.send(&[b'C', high, low]), 'C');
     service.fail_over();

@@ -17,7 +17,8 @@ fn shell(dir: &Path, script: &str) -> String {
 
 /// Overwrites the first byte of each occurrence of `text` in the first megabytes of an image.
 pub fn damage(image: &Path, text: &[u8]) {
-    let (file, mut bytes) = (std::fs::File::options().read(true).write(true).open(image).unwrap(), vec![0; 2 << 20]);
+    let file = std::fs::File::options().read(true).write(true).open(image).unwrap();
+    let mut bytes = vec![0; 2 << 20];
     let modified = file.metadata().and_then(|metadata| metadata.modified()).unwrap();
     file.read_exact_at(&mut bytes, 0).expect("read the image");
     let offsets = (0..).step_by(4096).zip(bytes.chunks(4096)).filter(|(_, block)| block.starts_with(text));
@@ -38,8 +39,8 @@ fn random_operations_give_the_same_files_as_on_linux_on_both_replicas() {
     {
         shell(dir, &format!("{program} expected {seed} 1500"));
         let flags = |image| {
-            let (volume, console) =
-                (format!("{}:/data,size=64M", path_in(dir, image)), format!("file={program}.{image}"));
+            let volume = format!("{}:/data,size=64M", path_in(dir, image));
+            let console = format!("file={program}.{image}");
             let flags = ["--memory", "24M", "--console", &console, "--digest-interval", "50ms", "-v", &volume, "--"];
             [strings(&["--strategy", strategy]), strings(&flags), strings(&[&program, "/data", &seed, "1500"])].concat()
         };
@@ -69,7 +70,8 @@ fn image_gives_space_back() {
             return ftruncate(file, mib << 20);
         }"#;
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    let (dir, image) = (temp.path(), path_in(temp.path(), "image"));
+    let dir = temp.path();
+    let image = path_in(temp.path(), "image");
     let program = compile_with_libc(dir, "rewrite", REWRITE).display().to_string();
     for (mib, limit_mib) in [(40, 52), (0, 3)] {
         run_ok(dir, &["run", "--memory", "16M", "-v", &format!("{image}:/data"), "--", &program, &mib.to_string()]);
@@ -104,7 +106,8 @@ fn archives_are_exchanged_with_gnu_tar() {
 #[test]
 fn damaged_block_is_named_and_never_read() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    let (dir, image) = (temp.path(), path_in(temp.path(), "image"));
+    let dir = temp.path();
+    let image = path_in(temp.path(), "image");
     shell(
         dir,
         "mkdir in; printf %08191d\\\\nmarker 0 > in/file; $0 volume create image --from in; $0 volume verify image",
@@ -126,7 +129,8 @@ fn damaged_block_is_named_and_never_read() {
 #[test]
 fn input_that_ends_while_a_volume_loads_is_kept() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    let (dir, input) = (temp.path(), temp.path().join("input"));
+    let dir = temp.path();
+    let input = temp.path().join("input");
     std::fs::write(&input, "text").unwrap();
     let args = ["run", "-v", &format!("{}:/data", path_in(dir, "image")), "--", "/bin/cat"];
     assert_eq!(command(dir).args(args).stdin(std::fs::File::open(input).unwrap()).output().unwrap().stdout, b"text");

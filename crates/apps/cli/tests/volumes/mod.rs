@@ -88,7 +88,8 @@ fn volume_is_synced_to_new_backups_under_write_load() {
     let mut primary = HostConfig::default().start_unprotected_primary(setup.dir(), &name, &setup.flags(&name));
     let mut client = setup.connect();
     for round in 1..=4 {
-        let (next, is_done) = (format!("host{round}"), AtomicBool::new(false));
+        let next = format!("host{round}");
+        let is_done = AtomicBool::new(false);
         primary = std::thread::scope(|scope| {
             scope.spawn(|| {
                 let started = std::time::Instant::now();

@@ -97,11 +97,14 @@ impl Database<'_> {
 
 fn survives(mib: u64, power_losses: u64, failovers: usize) {
     pollux_testing::require!("psql");
-    let (temp, root) = (tempfile::tempdir().unwrap(), build_root("postgresql", &[]).display().to_string());
-    let (dir, switch) = (temp.path(), Switch::start(temp.path(), &["5432"]));
+    let temp = tempfile::tempdir().unwrap();
+    let root = build_root("postgresql", &[]).display().to_string();
+    let dir = temp.path();
+    let switch = Switch::start(temp.path(), &["5432"]);
     let database = Database { dir, switch, root, rows: mib * 128, commits: 0.into() };
     println!("{mib} MiB: the start takes {:.2?}", database.create());
-    let (fault, mut pauses_ms) = (path_in(dir, "fault"), Vec::new());
+    let fault = path_in(dir, "fault");
+    let mut pauses_ms = Vec::new();
     let host = HostConfig::with_wrapper(strings(&["env", &format!("POLLUX_DISK_FAULT={fault}")]));
     for round in 0..power_losses {
         let mut primary = host.start_unprotected_primary(dir, "vm", &database.flags("vm"));

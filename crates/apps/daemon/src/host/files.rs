@@ -169,7 +169,8 @@ impl ReplicaProcess {
 
     /// Sets the disks aside with their labels, unless they are an incomplete clone. Returns their new directory.
     pub(crate) fn set_aside(&self, dir: &HostDir, record: &WorkloadRecord) -> io::Result<Option<PathBuf>> {
-        let (files, copy) = (records::data_files(&record.spec), self.read_copy(record, true));
+        let files = records::data_files(&record.spec);
+        let copy = self.read_copy(record, true);
         let images: Vec<_> = files.iter().filter(|file| self.directory().join(file).exists()).collect();
         if images.is_empty() || copy.is_some_and(|copy| copy.is_incomplete && !copy.is_from_primary) {
             return Ok(None);
@@ -207,7 +208,8 @@ impl HostDir {
         let read = |path: PathBuf| {
             let (workload, time) = path.file_name()?.to_str()?.split_once('@')?;
             let copy = serde_json::from_slice(&fs::read(path.join(COPY_FILE)).ok()?).ok()?;
-            let (workload, directory) = (WorkloadName(workload.into()), path.display().to_string());
+            let workload = WorkloadName(workload.into());
+            let directory = path.display().to_string();
             Some((time.parse::<u64>().ok()?, SetAsideCopy { workload, directory, copy }))
         };
         let entries = fs::read_dir(self.path().join("set-aside")).into_iter().flatten().flatten();

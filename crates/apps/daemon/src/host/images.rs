@@ -79,7 +79,9 @@ impl HostDir {
                 let _ = fs::remove_file(stored);
                 return false;
             }
-            let _ = File::open(&stored).map(|file| mark_verified(&file));
+            if let Ok(file) = File::open(&stored) {
+                mark_verified(&file);
+            }
         }
         replace_with_link(&stored, link).is_ok()
     }
@@ -130,8 +132,8 @@ mod tests {
     #[test]
     fn workloads_share_an_image_until_the_last_one_is_gone() {
         let temp = tempfile::tempdir().expect("create a temporary directory");
-        let (dir, [first, copy, empty]) =
-            (HostDir(temp.path().into()), ["a", "b", "c"].map(|name| temp.path().join(name)));
+        let dir = HostDir(temp.path().into());
+        let [first, copy, empty] = ["a", "b", "c"].map(|name| temp.path().join(name));
         [&first, &copy, &empty].iter().try_for_each(fs::create_dir).expect("create the directories");
         [&first, &copy].iter().try_for_each(|own| fs::write(own.join("root"), "image")).expect("write the images");
         let machine = Machine::Native(Native { rootfs: Some("root".into()), ..Native::default() });

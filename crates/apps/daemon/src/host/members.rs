@@ -28,7 +28,8 @@ pub(crate) fn membership_for(
     let known = dir.trust().known_peers().map_err(io::Error::other)?;
     let witnesses =
         known.peers().iter().filter(|peer| peer.has_any_role(&[Role::Witness])).map(Peer::to_string).collect();
-    let (name, files) = (HostName(peer.name.clone()), read_store_files(&config.store)?);
+    let name = HostName(peer.name.clone());
+    let files = read_store_files(&config.store)?;
     Ok(Membership { name, store: config.store.clone(), record_key: dir.record_key()?.0, witnesses, files })
 }
 
@@ -69,14 +70,16 @@ fn save_store_files(dir: &HostDir, store: &str, files: &BTreeMap<String, String>
 /// Creates a preliminary record for a peer that has enrolled with a join token. The peer completes the record later,
 /// but a witness (the tie-breaker server) accepts only hosts that have one.
 pub(crate) fn register_peer(store: &mut impl Store, peer: Peer) -> io::Result<()> {
-    let (key, address) = (peer.key.to_string(), peer.addresses.into_iter().next().unwrap_or_default());
+    let key = peer.key.to_string();
+    let address = peer.addresses.into_iter().next().unwrap_or_default();
     let host = Host { name: HostName(peer.name), address, key, ..Host::default() };
     records::register_host(store, &host).map_err(io::Error::other)
 }
 
 /// Waits for the peer's record, because the peer's request may arrive before [`register_peer`] has written it.
 fn wait_until_registered(store: &mut impl Store, peer: &Peer) -> io::Result<()> {
-    let (start, key) = (Instant::now(), peer.key.to_string());
+    let start = Instant::now();
+    let key = peer.key.to_string();
     while start.elapsed() < remote::TIMEOUT / 2 {
         let hosts = records::hosts(store).map_err(io::Error::other)?;
         if hosts.iter().any(|host| host.key == key && !host.is_removed) {
@@ -136,7 +139,8 @@ pub(crate) fn trust_hosts(trust: &Trust, members: &[Host]) -> Result<(), TrustEr
 
 fn trust_host(trust: &Trust, member: &Host, key: PublicKey) -> Result<(), TrustError> {
     let known = trust.known_peers()?;
-    let (peer, name) = (known.by_key(&key), &member.name.0);
+    let peer = known.by_key(&key);
+    let name = &member.name.0;
     // An entry with this name and another key means that the host has rotated its key or was reinstalled. A witness with
     // the same name is a different peer.
     let old = known.by_name(name).filter(|old| old.key != key && old.has_any_role(&[Role::Host]));
@@ -150,7 +154,8 @@ fn trust_host(trust: &Trust, member: &Host, key: PublicKey) -> Result<(), TrustE
         return Ok(());
     }
     trust.update_known(|known| {
-        let (name, addresses) = (known.unique_name(name, &key), vec![member.address.clone()]);
+        let name = known.unique_name(name, &key);
+        let addresses = vec![member.address.clone()];
         known.add(Peer { name, roles, key, addresses })
     })
 }
@@ -180,7 +185,8 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     fn member(name: &str, trust: &Trust) -> Host {
-        let (name, key) = (HostName(name.into()), trust.key().unwrap().to_string());
+        let name = HostName(name.into());
+        let key = trust.key().unwrap().to_string();
         Host { address: format!("{name}:7877"), name, key, ..Host::default() }
     }
 

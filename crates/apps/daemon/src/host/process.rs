@@ -64,7 +64,7 @@ pub(crate) struct ReplicaProcess {
 impl HostDir {
     /// Returns the directory and the process of workload `name` on this host. Neither need exist.
     pub(crate) fn replica(&self, name: &WorkloadName) -> ReplicaProcess {
-        let socket = paths::socket(&paths::host_run_dir(self.path()), &name.0, paths::REPLICA_EXTENSION);
+        let socket = paths::socket(&paths::host_run_dir(self.path()), &name.0);
         ReplicaProcess::new(name.clone(), self.workload_dir(&name.0), socket)
     }
 }
@@ -327,7 +327,8 @@ mod tests {
     #[test]
     fn lock_allows_one_process_and_survives_the_daemon() {
         let directory = tempfile::tempdir().unwrap();
-        let (first, second) = (process(directory.path()), process(directory.path()));
+        let first = process(directory.path());
+        let second = process(directory.path());
         assert!(first.start(3, false, shell("exec sleep 1000")).unwrap());
         assert!(!second.start(4, false, shell("true")).unwrap());
         let (report, _) = second.observe();

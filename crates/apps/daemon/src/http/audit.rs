@@ -46,14 +46,15 @@ impl Entry {
                 (token.iter().map(|(own, _)| format!("token:{}", own.name)).collect(), address.to_string())
             }
         };
-        let (method, target) =
-            (request.method().to_string(), request.uri().to_string().chars().take(MAX_TARGET_CHARS).collect());
+        let method = request.method().to_string();
+        let target = request.uri().to_string().chars().take(MAX_TARGET_CHARS).collect();
         Self { at_ms: records::now_ms(), caller: name, from, method, target, subject: None, status: 0 }
     }
 
     /// Appends the entry. A failure is logged, and does not fail the request: a full disk must not prevent its repair.
     pub(super) fn write(mut self, app: &App, response: &Response) -> impl Future<Output = ()> + use<> {
-        let (app, detail) = (app.clone(), response.extensions().get::<Detail>().cloned());
+        let app = app.clone();
+        let detail = response.extensions().get::<Detail>().cloned();
         self.status = response.status().as_u16();
         async move {
             match detail {

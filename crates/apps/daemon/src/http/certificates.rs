@@ -58,9 +58,11 @@ impl<S: Store> Handler<S> {
 /// Issues a certificate for the DNS names and IP addresses in `names`.
 pub(super) fn issue(authority: &Certificate, host: &str, names: Vec<String>) -> Result<Certificate, Error> {
     let issue = || {
-        let (mut parameters, key) = (parameters(host, names)?, KeyPair::generate()?);
+        let mut parameters = parameters(host, names)?;
+        let key = KeyPair::generate()?;
         let not_before = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(records::now_ms()) - CLOCK_SKEW;
-        (parameters.not_before, parameters.not_after) = (not_before, not_before + HOST_VALIDITY);
+        parameters.not_before = not_before;
+        parameters.not_after = not_before + HOST_VALIDITY;
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         parameters.use_authority_key_identifier_extension = true;
         let issuer = Issuer::new(authority_parameters()?, KeyPair::from_pem(&authority.key)?);

@@ -97,11 +97,13 @@ async fn next_events(app: &App, after: &mut u64, read_at: &mut Option<Instant>) 
     let started = Instant::now();
     while started.elapsed() < KEEPALIVE_INTERVAL {
         // A new event changes the store, which makes the daemon read it.
-        let (snapshot_at, last) = (app.handler().shared.lock().snapshot.started_at, *after);
+        let snapshot_at = app.handler().shared.lock().snapshot.started_at;
+        let last = *after;
         if snapshot_at != *read_at
             && let Ok(events) = app.run(move |handler| events::list(&mut handler.store, last)).await
         {
-            (*read_at, *after) = (snapshot_at, events.last().map_or(last, |event| event.number));
+            *read_at = snapshot_at;
+            *after = events.last().map_or(last, |event| event.number);
             let format = |event: &LoggedEvent| format!("id: {}\ndata: {}\n\n", event.number, serde_json::json!(event));
             if !events.is_empty() {
                 return events.iter().map(format).collect();

@@ -88,15 +88,19 @@ impl App {
     }
 
     async fn accept_tls(self, socket: TcpListener, tls: TlsAcceptor) {
-        let (limit, mut open) = (Arc::new(Semaphore::new(MAX_CONNECTIONS)), BTreeMap::<IpAddr, Vec<Weak<_>>>::new());
+        let limit = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let mut open = BTreeMap::<IpAddr, Vec<Weak<_>>>::new();
         while let Ok(permit) = limit.clone().acquire_owned().await {
             let Ok((stream, address)) = socket.accept().await else {
                 tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
                 continue;
             };
-            open.values_mut().for_each(|permits| permits.retain(|permit| permit.strong_count() > 0));
+            for permits in open.values_mut() {
+                permits.retain(|permit| permit.strong_count() > 0);
+            }
             open.retain(|_, permits| !permits.is_empty());
-            let (own, permit) = (open.entry(address.ip()).or_default(), ConnectionPermit::new(permit));
+            let own = open.entry(address.ip()).or_default();
+            let permit = ConnectionPermit::new(permit);
             if own.len() >= MAX_CONNECTIONS_PER_ADDRESS
                 || stream.set_nodelay(true).is_err()
                 || pollux_api::enable_keepalive(&stream).is_err()
@@ -104,7 +108,8 @@ impl App {
                 continue;
             }
             own.push(Arc::downgrade(&permit));
-            let (app, handshake) = (self.clone(), tokio::time::timeout(HEAD_TIMEOUT, tls.accept(stream)));
+            let app = self.clone();
+            let handshake = tokio::time::timeout(HEAD_TIMEOUT, tls.accept(stream));
             tokio::spawn(async move {
                 if let Ok(Ok(stream)) = handshake.await {
                     app.serve_connection(stream, Peer::Tcp(address), permit).await;
@@ -115,7 +120,8 @@ impl App {
 
     /// Listens as `saved` says, and publishes the URL in this host's report.
     fn start_tcp_server(&self, mut saved: SavedSettings) -> Result<TcpServer, Error> {
-        let (Handler { config, shared, .. }, settings) = (self.handler(), &mut saved.settings);
+        let Handler { config, shared, .. } = self.handler();
+        let settings = &mut saved.settings;
         let listen_ip = Some(settings.address.ip()).filter(|ip| !ip.is_unspecified());
         let host_ip = config.address.parse::<SocketAddr>().ok().map(|address| address.ip());
         let ips = listen_ip.into_iter().chain(host_ip).map(|ip| ip.to_string());
@@ -148,14 +154,16 @@ impl App {
         })?;
         settings.address = address;
         shared.update(|state| {
-            (state.api_url, state.wakeup.must_read_store) = (Some(format!("https://{host}:{}", address.port())), true)
+            state.api_url = Some(format!("https://{host}:{}", address.port()));
+            state.wakeup.must_read_store = true;
         });
         Ok(TcpServer { task: tokio::spawn(self.clone().accept_tls(socket, tls)), saved })
     }
 
     /// Applies the settings of an earlier daemon. Their address may not exist yet while the host boots.
     async fn restore_listener(self) {
-        let (path, mut last_error) = (self.handler().dir.path().join(SETTINGS_FILE), None);
+        let path = self.handler().dir.path().join(SETTINGS_FILE);
+        let mut last_error = None;
         loop {
             let mut server = self.0.listener.lock().await;
             let saved = match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
@@ -201,7 +209,10 @@ impl App {
         let TcpServer { task, saved } = server?;
         task.abort();
         let _ = task.await;
-        self.handler().shared.update(|state| (state.api_url, state.wakeup.must_read_store) = (None, true));
+        self.handler().shared.update(|state| {
+            state.api_url = None;
+            state.wakeup.must_read_store = true;
+        });
         Some(saved)
     }
 }

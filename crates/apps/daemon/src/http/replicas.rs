@@ -83,11 +83,12 @@ fn start_session(
         tokio::net::UnixStream::from_std(socket)
     };
     let replica = connect().map_err(|error| Error::from_chain(&error))?;
-    let (caller, permit) =
-        (head.extensions.get::<Caller>().cloned(), head.extensions.get::<ConnectionPermit>().cloned());
+    let caller = head.extensions.get::<Caller>().cloned();
+    let permit = head.extensions.get::<ConnectionPermit>().cloned();
     tokio::spawn(async move {
         let (Ok(client), Some(caller), _permit) = (upgrade.await, caller, permit) else { return };
-        let (mut client, mut replica) = (TokioIo::new(client), replica);
+        let mut client = TokioIo::new(client);
+        let mut replica = replica;
         let relay = tokio::io::copy_bidirectional(&mut client, &mut replica);
         futures_util::future::select(pin!(relay), pin!(caller.revoked(app))).await;
     });
@@ -188,8 +189,8 @@ async fn get_logs(
     }
     let mut connection = app.run(move |handler| Ok(handler.open(name, destination)?.1)).await?;
     let socket = connection.stream().set_read_timeout(None).and_then(|()| connection.stream().try_clone());
-    let (socket, (sender, chunks)) =
-        (ShutdownOnDrop(socket.map_err(|error| Error::from_chain(&error))?), tokio::sync::mpsc::channel(1));
+    let socket = ShutdownOnDrop(socket.map_err(|error| Error::from_chain(&error))?);
+    let (sender, chunks) = tokio::sync::mpsc::channel(1);
     tokio::task::spawn_blocking(move || {
         while let Ok((Response::Stdout | Response::Stderr, bytes)) = connection.receive()
             && sender.blocking_send(bytes).is_ok()

@@ -59,7 +59,8 @@ impl Device {
         if self.is_intact(uplink) {
             return Ok(());
         }
-        let (Self { name, address, mac }, device) = (self, &uplink.device);
+        let Self { name, address, mac } = self;
+        let device = &uplink.device;
         tracing::info!(name, %address, "setting up a device");
         if Link::by_name(name).is_err() {
             ip(&match uplink.mode {

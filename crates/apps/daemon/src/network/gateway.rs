@@ -57,22 +57,35 @@ pub fn run_gateway(config: &Config, dir: HostDir) -> io::Result<()> {
     let mut switch = pollux_switch::Config::new(plan::path(&dir, PORT_SOCKET));
     let subnet = Subnet::of(address);
     switch.subnet = pollux_switch::Subnet { network: address.ip, prefix: address.prefix };
-    (switch.gateway, switch.dns) = (subnet.router().ip, Some(subnet.resolver()));
-    (switch.cluster_address, switch.dhcp_first) = (Some(address.ip), None);
+    switch.gateway = subnet.router().ip;
+    switch.dns = Some(subnet.resolver());
+    switch.cluster_address = Some(address.ip);
+    switch.dhcp_first = None;
     switch.max_ports = MAX_PORTS;
     pollux_vmm::publish::fit_to_descriptor_limit(&mut switch);
-    let (max_connections, switch) = (switch.max_tcp_flows, Switch::bind(switch).map_err(io::Error::other)?);
+    let max_connections = switch.max_tcp_flows;
+    let switch = Switch::bind(switch).map_err(io::Error::other)?;
     let listener = TcpListener::bind((config.address.parse::<SocketAddr>().map_err(io::Error::other)?.ip(), 0))?;
-    let (link_port, (plan, link_errors)) = (listener.local_addr()?.port(), Default::default());
-    let gateway = Arc::new(Gateway { dir, control: switch.control(), link_port, max_connections, plan, link_errors });
+    let link_port = listener.local_addr()?.port();
+    let plan = Default::default();
+    let gateway = Arc::new(Gateway {
+        dir,
+        control: switch.control(),
+        link_port,
+        max_connections,
+        plan,
+        link_errors: Default::default(),
+    });
     gateway.reload()?;
-    let (api, acceptor, stop_handle) = (gateway.clone(), gateway.clone(), StopHandle::new()?);
+    let api = gateway.clone();
+    let acceptor = gateway.clone();
+    let stop_handle = StopHandle::new()?;
     let _server = server::serve(&plan::path(&gateway.dir, API_SOCKET), move |request, client| {
         api.handle(&request, client.get_ref())
     })?;
     spawn("accept", move || acceptor.accept_links(&listener))?;
-    let (mut signals, stop) =
-        (pollux_io::signals::termination_signals().map_err(io::Error::other)?, stop_handle.clone());
+    let mut signals = pollux_io::signals::termination_signals().map_err(io::Error::other)?;
+    let stop = stop_handle.clone();
     spawn("signals", move || {
         signals.forever().next();
         std::thread::sleep(EXIT_DELAY);
@@ -117,7 +130,8 @@ impl Gateway {
 
     fn status(&self) -> io::Result<GatewayStatus> {
         let status = self.control.status(STATUS_TIMEOUT).ok_or(io::ErrorKind::TimedOut)?;
-        let (plan, mut unreachable) = (&lock(&self.plan).0, lock(&self.link_errors));
+        let plan = &lock(&self.plan).0;
+        let mut unreachable = lock(&self.link_errors);
         unreachable.retain(|host, _| plan.peers.contains_key(host) && !status.links.contains(host));
         let unpublished = status.unbound.into_iter().filter_map(|(forward, cause)| {
             let (name, _) = plan.workloads.iter().find(|(_, workload)| workload.address == forward.guest)?;
@@ -162,7 +176,8 @@ impl Gateway {
 
     fn add_link(&self, link: Stream) -> io::Result<()> {
         // The lock orders this call with the update that removes the host.
-        let (plan, key) = (&lock(&self.plan).0, link.peer().key.to_string());
+        let plan = &lock(&self.plan).0;
+        let key = link.peer().key.to_string();
         let member = plan.peers.iter().find(|(_, peer)| peer.key == key);
         self.control.add_link(link, member.ok_or_else(|| io::Error::other("the peer is not a member"))?.0.clone())
     }
@@ -180,7 +195,8 @@ impl Gateway {
             let mut missing = lock(&self.plan).0.peers.clone();
             missing.retain(|host, _| !status.links.contains(host) && !attempts.contains_key(host));
             for (host, peer) in missing {
-                let (gateway, name) = (self.clone(), host.clone());
+                let gateway = self.clone();
+                let name = host.clone();
                 let thread = spawn("connect", move || gateway.connect(name, &peer));
                 attempts.extend(thread.map(|thread| (host, (thread, Instant::now()))));
             }

@@ -153,8 +153,10 @@ impl Network {
             let (gateway, ip) = addresses.ok_or_else(|| failed("the host or the workload has no address".into()))?;
             self.0.poll_gateway().map_err(|error| failed(format!("cannot start the gateway: {error}")))?;
             let subnet = Subnet::of(gateway);
-            (net.ip, net.gateway) = (Some(InterfaceAddress { ip, ..gateway }), Some(subnet.router().ip));
-            (net.dns, spec.ports) = (vec![subnet.resolver()], Vec::new());
+            net.ip = Some(InterfaceAddress { ip, ..gateway });
+            net.gateway = Some(subnet.router().ip);
+            net.dns = vec![subnet.resolver()];
+            spec.ports = Vec::new();
         }
         if let Some((address, mac)) = floating_interface(&spec) {
             let uplink = config.network.uplink().map_err(failed)?.ok_or_else(|| {
@@ -215,7 +217,9 @@ pub fn dial_gateway(dir: &HostDir, guest: SocketAddrV4, timeout: Duration) -> io
 
 impl Shared {
     fn run(&self) {
-        let (mut device_faults, mut check_at, mut had_carrier) = (Vec::new(), Instant::now(), false);
+        let mut device_faults = Vec::new();
+        let mut check_at = Instant::now();
+        let mut had_carrier = false;
         loop {
             let gateway_faults = self.poll_gateway().unwrap_or_else(|error| {
                 let hint = format!("check {}", plan::path(&self.dir, "").display());
@@ -281,7 +285,8 @@ impl Shared {
         let has_carrier = Link::by_name(&uplink.device).is_ok_and(|link| link.has_carrier);
         let has_returned = has_carrier && !*had_carrier;
         *had_carrier = has_carrier;
-        let (mut devices, mut faults) = (lock(&self.devices), Vec::new());
+        let mut devices = lock(&self.devices);
+        let mut faults = Vec::new();
         let count = devices.len();
         devices.retain(|name, (device, created_at)| {
             let is_needed = created_at.elapsed() < DEVICE_GRACE_PERIOD || !self.dir.replica(name).is_dead();

@@ -107,7 +107,9 @@ impl Plan {
         }
         let mut visible = BTreeMap::<_, BTreeMap<_, _>>::new();
         for names in groups.values() {
-            names.iter().for_each(|(_, member)| visible.entry(*member).or_default().extend(names.iter().cloned()));
+            for (_, member) in names.iter() {
+                visible.entry(*member).or_default().extend(names.iter().cloned());
+            }
         }
         visible
     }

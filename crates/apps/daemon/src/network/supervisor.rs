@@ -64,7 +64,8 @@ impl Supervisor {
             }
             None => fs::remove_file(path)?,
         }
-        (self.plan, self.status_at) = (plan, Instant::now());
+        self.plan = plan;
+        self.status_at = Instant::now();
         Ok(())
     }
 
@@ -91,7 +92,8 @@ impl Supervisor {
         if log.metadata().is_ok_and(|metadata| metadata.len() > MAX_LOG_BYTES) {
             fs::rename(&log, log.with_extension("1"))?;
         }
-        (self.started_at, self.status_at) = (Some(Instant::now()), Instant::now() + STATUS_INTERVAL);
+        self.started_at = Some(Instant::now());
+        self.status_at = Instant::now() + STATUS_INTERVAL;
         // The binary may have been replaced by an upgrade; this path still names the running build.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("pollux").args(["serve", "gateway", "--host-dir"]).arg(self.dir.path()).process_group(0);
@@ -116,14 +118,19 @@ impl Supervisor {
         let status = gateway_status(&self.dir);
         self.status_at = Instant::now() + STATUS_INTERVAL;
         match status {
-            Ok(status) => (self.misses, self.faults) = (0, faults_of(status)),
+            Ok(status) => {
+                self.misses = 0;
+                self.faults = faults_of(status);
+            }
             Err(error) => self.record_miss(&error.message),
         }
         if self.misses >= MISSES_UNTIL_KILL {
             tracing::warn!("the gateway does not respond; killing it");
             let pid =
                 fs::read_to_string(plan::path(&self.dir, "pid")).ok().and_then(|pid| Pid::from_raw(pid.parse().ok()?));
-            pid.into_iter().for_each(|pid| _ = kill_process(pid, Signal::KILL));
+            if let Some(pid) = pid {
+                _ = kill_process(pid, Signal::KILL);
+            }
             self.misses = 0;
         }
     }

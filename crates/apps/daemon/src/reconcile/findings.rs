@@ -47,7 +47,9 @@ mod tests {
 
     #[test]
     fn logs_each_change_once_and_limits_the_rate() {
-        let (mut events, workload, mut texts) = (FindingEvents::default(), WorkloadName("db".into()), Vec::new());
+        let mut events = FindingEvents::default();
+        let workload = WorkloadName("db".into());
+        let mut texts = Vec::new();
         assert!(events.update(&workload, &["hung for 1 s".into()], Duration::ZERO, |_| Err(())).is_err());
         for (second, finding) in [
             (0, None),

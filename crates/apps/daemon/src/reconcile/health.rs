@@ -34,14 +34,19 @@ impl HealthMonitor {
         dial: Dial,
         state: SharedState,
     ) -> io::Result<Self> {
-        let (health, (stop, stopped), check) = (Arc::new(Mutex::new(Health::Starting)), channel(), subject.1.clone());
-        let (shared, mut started, mut failures) = (health.clone(), Some(Instant::now()), 0);
+        let health = Arc::new(Mutex::new(Health::Starting));
+        let (stop, stopped) = channel();
+        let check = subject.1.clone();
+        let shared = health.clone();
+        let mut started = Some(Instant::now());
+        let mut failures = 0;
         std::thread::Builder::new().name("health".into()).spawn(move || {
             while stopped.recv_timeout(check.interval.0) == Err(RecvTimeoutError::Timeout) {
                 let could_serve = can_serve(&process);
                 let result = match run(&check, &process, &dial) {
                     Ok(()) => {
-                        (started, failures) = (None, 0);
+                        started = None;
+                        failures = 0;
                         Health::Healthy
                     }
                     Err(_) if !could_serve || !can_serve(&process) => {
@@ -108,7 +113,8 @@ fn get(connection: &mut dyn GuestStream, target: &HttpTarget, host: &str) -> Res
 }
 
 fn exec(check: &HealthCheck, process: &ReplicaProcess) -> Result<(), String> {
-    let (client, deadline) = (WorkloadClient::for_socket(process.socket()), Instant::now() + check.timeout.0);
+    let client = WorkloadClient::for_socket(process.socket());
+    let deadline = Instant::now() + check.timeout.0;
     let request = ReplicaRequest::Exec(ExecRequest { command: check.command.clone(), ..ExecRequest::default() });
     let (_, mut connection) =
         client.with_timeout(Some(check.timeout.0)).open(request).map_err(|error| error.message)?;

@@ -147,8 +147,11 @@ fn claim_fault(
 impl<S: Store> Daemon<S> {
     /// Observes the given workloads in parallel, so that a replica that hangs delays no other.
     pub(crate) fn observe_replicas(&mut self, names: &BTreeSet<WorkloadName>) {
-        names.iter().for_each(|name| _ = self.replicas.entry(name.clone()).or_default());
-        let (dir, records) = (&self.dir, &self.records);
+        for name in names.iter() {
+            _ = self.replicas.entry(name.clone()).or_default();
+        }
+        let dir = &self.dir;
+        let records = &self.records;
         std::thread::scope(|scope| {
             for (name, local) in self.replicas.iter_mut().filter(|(name, _)| names.contains(name)) {
                 let record = records.workload(name).filter(|record| record.state.format <= RECORD_FORMAT);
@@ -174,7 +177,8 @@ impl<S: Store> Daemon<S> {
     /// Starts and ends the watch and the health check of a replica.
     fn update_threads(&mut self, name: &WorkloadName) -> std::io::Result<()> {
         let Some(local) = self.replicas.get_mut(name) else { return Ok(()) };
-        let (process, ReplicaReport { number, state, .. }) = (self.dir.replica(name), &local.report);
+        let process = self.dir.replica(name);
+        let ReplicaReport { number, state, .. } = &local.report;
         if state.has_process() && local.watch.as_ref().is_none_or(ReplicaWatch::is_finished) {
             local.watch = Some(ReplicaWatch::spawn(process.clone(), self.shared.clone())?);
         }
@@ -183,7 +187,8 @@ impl<S: Store> Daemon<S> {
         local.health.take_if(|monitor| Some(&monitor.subject) != subject.as_ref());
         let is_primary = matches!(state, ReplicaState::Primary { .. });
         if let Some((subject, record)) = subject.zip(record).filter(|_| is_primary && local.health.is_none()) {
-            let (network, record) = (self.network.clone(), record.clone());
+            let network = self.network.clone();
+            let record = record.clone();
             let dial = Box::new(move |port, timeout| network.dial(&record, port, timeout));
             local.health = Some(HealthMonitor::spawn(subject, process, dial, self.shared.clone())?);
         }
@@ -244,8 +249,10 @@ impl<S: Store> Daemon<S> {
             let primary = self.view.primary_host(name);
             sources.sort_by_key(|host| (Some(&host.name) != primary, self.view.replica(&host.name, name).is_none()));
             let sources: Vec<_> = sources.into_iter().map(|host| host.address.clone()).collect();
-            let (dir, shared, workload, missing) =
-                (self.dir.clone(), self.shared.clone(), name.clone(), local.missing_files.clone());
+            let dir = self.dir.clone();
+            let shared = self.shared.clone();
+            let workload = name.clone();
+            let missing = local.missing_files.clone();
             let record = self.records.workload(name).cloned().unwrap_or_default();
             let has_failed = local.has_fetch_failed.clone();
             let fetch = move || {

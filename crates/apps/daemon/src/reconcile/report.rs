@@ -90,7 +90,8 @@ impl<S: Store> Daemon<S> {
             Some((name.clone(), report))
         });
         let state = self.shared.lock();
-        let (is_shutting_down, api_url) = (state.is_shutting_down, state.api_url.clone());
+        let is_shutting_down = state.is_shutting_down;
+        let api_url = state.api_url.clone();
         drop(state);
         HostReport {
             sequence: self.stored_sequence(),
@@ -106,7 +107,8 @@ impl<S: Store> Daemon<S> {
 
     /// Writes this host's report if it has changed, or if `is_forced`. Returns whether it has written one.
     pub(crate) fn write_report(&mut self, is_forced: bool) -> Result<bool, Error> {
-        let (mut report, key) = (self.build_report(), self.report_key());
+        let mut report = self.build_report();
+        let key = self.report_key();
         let stored = self.records.reports.get(&self.config.name);
         let is_current = self.written.hosts == self.records.hosts && report.sequence >= self.written.sequence;
         let must_write = is_forced || !is_current || stored.is_none_or(|(_, stored)| **stored != report);
@@ -124,7 +126,8 @@ impl<S: Store> Daemon<S> {
             let WriteOutcome::Committed(revision) = outcome else {
                 return Err(store_unavailable("another daemon has written this host's report"));
             };
-            (self.written.sequence, self.written.hosts) = (report.sequence, self.records.hosts.clone());
+            self.written.sequence = report.sequence;
+            self.written.hosts = self.records.hosts.clone();
             let bytes = serde_json::to_vec(&self.written).unwrap_or_default();
             match pollux_fs::replace(&self.dir.path().join(WRITTEN_FILE), 0o600, &bytes) {
                 Ok(()) => self.written.saved_sequence = report.sequence,
@@ -169,7 +172,9 @@ impl<S: Store> Daemon<S> {
                 Some(_) => {}
             }
         }
-        self.replicas.values_mut().for_each(|local| local.claim_check = None);
+        for local in self.replicas.values_mut() {
+            local.claim_check = None;
+        }
         let text = format!("{} has found that the store was restored from an older copy", self.config.name);
         events::log(&mut self.store, &self.config.name.0, &Event::new(EventKind::StoreRestored, text))?;
         Ok(true)

@@ -20,7 +20,8 @@ fn to_api_error(error: io::Error) -> Error {
 impl<S: Store> Daemon<S> {
     pub(crate) fn execute(&mut self, name: &WorkloadName, step: Step) -> Result<(), Error> {
         let Some((entry, record)) = self.records.workloads.get(name).cloned() else { return Ok(()) };
-        let (state, process) = (&record.state, self.dir.replica(name));
+        let state = &record.state;
+        let process = self.dir.replica(name);
         match step {
             Step::Update(new_state, event) => {
                 self.shared.notify_store_changed();
@@ -120,7 +121,8 @@ impl<S: Store> Daemon<S> {
     /// Releases the newest claim if a dead process of this host, or a removed workload, holds it. Returns whether the
     /// claim is released, and is the one that the reconciler has seen.
     fn release_claim(&mut self, state: &WorkloadState, process: &ReplicaProcess) -> Result<bool, Error> {
-        let (name, seen) = (&state.name, self.view.claims.get(&state.name).cloned());
+        let name = &state.name;
+        let seen = self.view.claims.get(&state.name).cloned();
         self.forget_claim(name);
         let latest = self.store.latest_claim(&name.0).map_err(store_unavailable)?;
         if seen != Some(replica_id::claim_state(latest.as_ref(), state)) {
@@ -150,7 +152,8 @@ impl<S: Store> Daemon<S> {
     fn set_aside(&mut self, record: &WorkloadRecord, process: &ReplicaProcess) -> Result<(), Error> {
         let Some(directory) = process.set_aside(&self.dir, record).map_err(to_api_error)? else { return Ok(()) };
         self.facts.set_aside = self.dir.list_set_aside();
-        let (name, host) = (&record.state.name, &self.config.name);
+        let name = &record.state.name;
+        let host = &self.config.name;
         let text = format!("{host} has set its copy of {name} aside in {}", directory.display());
         events::log(&mut self.store, &name.0, &Event::new(EventKind::SetAside, text))
     }
@@ -175,7 +178,8 @@ impl<S: Store> Daemon<S> {
     }
 
     fn start_primary(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
-        let (state, mut spec) = (&record.state, record.spec.clone());
+        let state = &record.state;
+        let mut spec = record.spec.clone();
         let generation = self.view.claims.get(&state.name).map_or(0, |claim| claim.generation);
         if generation > 0 {
             spec.machine.clear_snapshot();

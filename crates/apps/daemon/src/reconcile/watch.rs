@@ -30,9 +30,13 @@ const REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Spawns the threads that send this host's heartbeats, and that wait for changes in the store.
 pub(crate) fn watch_store(store: &impl Store, local_host: &HostName, state: &SharedState) -> io::Result<()> {
-    let (own_store, own_host, own_state) = (store.clone(), local_host.clone(), state.clone());
+    let own_store = store.clone();
+    let own_host = local_host.clone();
+    let own_state = state.clone();
     Builder::new().name("heartbeat".into()).spawn(move || send_heartbeats(own_store, &own_host, &own_state))?;
-    let (mut store, state, mut revision) = (store.clone(), state.clone(), None);
+    let mut store = store.clone();
+    let state = state.clone();
+    let mut revision = None;
     let wait = move || {
         loop {
             let next = match revision {
@@ -53,7 +57,9 @@ pub(crate) fn watch_store(store: &impl Store, local_host: &HostName, state: &Sha
 }
 
 fn send_heartbeats(mut store: impl Store, local_host: &HostName, state: &SharedState) {
-    let (started, mut compacted_at, mut alive) = (Instant::now(), Instant::now(), None);
+    let started = Instant::now();
+    let mut compacted_at = Instant::now();
+    let mut alive = None;
     loop {
         let is_reported = state.lock().reported_at.is_some_and(|at| at.elapsed() < REPORT_TIMEOUT);
         let sent = if is_reported { store.heartbeat(&local_host.0) } else { Ok(()) };
@@ -118,7 +124,9 @@ fn watch_replica(process: &ReplicaProcess, state: &SharedState, is_connected: &A
         }
         is_connected.store(false, Ordering::Relaxed);
         // A process closes its socket just before it releases its lock.
-        (0..20).take_while(|_| !process.is_dead()).for_each(|_| sleep(REPLICA_POLL_INTERVAL));
+        for _ in (0..20).take_while(|_| !process.is_dead()) {
+            sleep(REPLICA_POLL_INTERVAL);
+        }
         state.notify_replica_changed(process.name());
     }
     state.notify_replica_changed(process.name());

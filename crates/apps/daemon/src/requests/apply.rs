@@ -42,9 +42,11 @@ fn apply_error(name: &str, code: ErrorCode, cause: impl std::fmt::Display) -> Er
 /// Adds each value that is set to `keys`, under its dotted path.
 fn flatten(prefix: &str, value: &Value, keys: &mut BTreeMap<String, String>) {
     match value {
-        Value::Object(table) => table
-            .iter()
-            .for_each(|(key, value)| flatten(format!("{prefix}.{key}").trim_start_matches('.'), value, keys)),
+        Value::Object(table) => {
+            for (key, value) in table.iter() {
+                flatten(format!("{prefix}.{key}").trim_start_matches('.'), value, keys);
+            }
+        }
         Value::Array(entries) if prefix == ENV_KEY => {
             let variables = entries.iter().filter_map(|entry| entry.as_str()?.split_once('='));
             keys.extend(variables.map(|(name, value)| (format!("{prefix}.{name}"), value.into())));
@@ -58,7 +60,8 @@ fn flatten(prefix: &str, value: &Value, keys: &mut BTreeMap<String, String>) {
 /// Lists the keys that differ.
 fn changes(old: &Spec, new: &Spec) -> Vec<Change> {
     let [old, new] = [old, new].map(|spec| {
-        let (mut keys, memory) = (BTreeMap::new(), Some(pollux_api::ByteSize(spec.memory_bytes())));
+        let mut keys = BTreeMap::new();
+        let memory = Some(pollux_api::ByteSize(spec.memory_bytes()));
         flatten("", &serde_json::to_value(Spec { memory, ..spec.clone() }).unwrap_or_default(), &mut keys);
         keys
     });
@@ -171,7 +174,8 @@ impl<S: Store> Handler<S> {
     }
 
     pub(crate) fn apply(&mut self, name: &str, upload: Upload, is_dry_run: bool) -> Result<Vec<Change>, Error> {
-        let (snapshot, mut spec) = (self.shared.wait_fresh()?, upload.spec.clone());
+        let snapshot = self.shared.wait_fresh()?;
+        let mut spec = upload.spec.clone();
         let old = find_record(&snapshot, name)?;
         if spec.name != name {
             return Err(apply_error(

@@ -104,7 +104,8 @@ impl<S: Store> Handler<S> {
 
     fn check_store(&mut self) -> Vec<Check> {
         let health = self.store.health();
-        let (key, started) = (format!("doctor/{}", self.config.name), Instant::now());
+        let key = format!("doctor/{}", self.config.name);
+        let started = Instant::now();
         let write = self.store.get(&key).and_then(|old| self.store.compare_and_swap(&key, old.as_ref(), Some(b"")));
         let latency = format!("a read and a write take {:.0?}", started.elapsed());
         let mut checks = vec![match (&health.fault, write) {
@@ -206,7 +207,9 @@ fn check_cpus(view: &ClusterView, uses_host_cpu: bool) -> Check {
 /// Reports which workloads would stop if `host` failed now.
 fn check_loss_of(view: &ClusterView, host: &HostName) -> Check {
     let loss = crate::requests::info::host_loss(view, host);
-    let (name, has_store, stopped) = ("single failure", !loss.stops_store, loss.stops.join(", "));
+    let name = "single failure";
+    let has_store = !loss.stops_store;
+    let stopped = loss.stops.join(", ");
     match (has_store, stopped.is_empty()) {
         (true, true) => passed(name, format!("the loss of {host} stops nothing")),
         (true, false) => failed(

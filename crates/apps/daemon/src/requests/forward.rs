@@ -90,7 +90,8 @@ pub(crate) enum Destination {
 impl<S: Store> Handler<S> {
     /// Returns a socket on which a new thread serves a session. A failure arrives as its first response.
     pub(crate) fn spawn_forward(&self, name: String, destination: Destination) -> io::Result<UnixStream> {
-        let ((caller, client), mut handler) = (UnixStream::pair()?, self.clone());
+        let (caller, client) = UnixStream::pair()?;
+        let mut handler = self.clone();
         std::thread::Builder::new().name("forward".into()).spawn(move || {
             let result = match destination {
                 Destination::Replica(side, request) => handler.forward(&name, side, request, &client),
@@ -107,7 +108,8 @@ impl<S: Store> Handler<S> {
 
     /// Starts a session, and returns its first response.
     pub(crate) fn open(&self, name: String, destination: Destination) -> Result<(Response, Connection), Error> {
-        let (peer, socket) = (format!("the replica of {name}"), self.spawn_forward(name, destination));
+        let peer = format!("the replica of {name}");
+        let socket = self.spawn_forward(name, destination);
         let socket = socket.and_then(|socket| socket.set_read_timeout(Some(remote::TIMEOUT)).map(|()| socket));
         let mut connection = Connection::new(socket.map_err(|error| Error::from_chain(&error))?, peer);
         Ok((connection.receive()?.0, connection))
@@ -121,7 +123,8 @@ impl<S: Store> Handler<S> {
     }
 
     fn forward(&self, name: &str, side: Side, request: ReplicaRequest, client: &dyn Duplex) -> Result<(), Error> {
-        let (workload, is_logs) = (records::name(name)?, matches!(request, ReplicaRequest::Logs { .. }));
+        let workload = records::name(name)?;
+        let is_logs = matches!(request, ReplicaRequest::Logs { .. });
         let request = &Request::Replica { name: name.into(), request };
         // A local replica is reached without the store, which may be slow or down.
         let is_local = self.dir.replica(&workload).status().is_ok_and(|status| match side {
@@ -133,7 +136,8 @@ impl<S: Store> Handler<S> {
         }
         let snapshot = self.shared.wait_fresh_or_stale();
         let state = &find_record(&snapshot, name).map_err(|error| snapshot.error.clone().unwrap_or(error))?.state;
-        let (view, primary) = (&snapshot.view, snapshot.view.primary_host(&workload));
+        let view = &snapshot.view;
+        let primary = snapshot.view.primary_host(&workload);
         if is_logs && primary.is_none() && !state.runs.is_empty() {
             return self.send_run_log(&snapshot, name, 1, client);
         }
@@ -163,7 +167,8 @@ impl<S: Store> Handler<S> {
         back: usize,
         client: &dyn Duplex,
     ) -> Result<(), Error> {
-        let (view, state) = (&snapshot.view, &find_record(snapshot, name)?.state);
+        let view = &snapshot.view;
+        let state = &find_record(snapshot, name)?.state;
         let error =
             |cause: String| Error::new(ErrorCode::NotFound, format!("cannot read the output of {name}: {cause}"));
         let run = back.checked_sub(1).and_then(|index| state.runs.iter().rev().nth(index));

@@ -110,7 +110,9 @@ impl<S: Store> Handler<S> {
         self.shared.wait_fresh_or_stale();
         let replicas: Vec<_> =
             self.dir.list_workloads().unwrap_or_default().iter().map(|name| self.dir.replica(name)).collect();
-        replicas.iter().for_each(|replica| replica.signal(None, rustix::process::Signal::TERM));
+        for replica in replicas.iter() {
+            replica.signal(None, rustix::process::Signal::TERM);
+        }
         // Each replica exits after its stop timeout at the latest.
         while !replicas.iter().all(crate::host::process::ReplicaProcess::is_dead) {
             std::thread::sleep(EXIT_POLL_INTERVAL);
@@ -176,7 +178,8 @@ impl<S: Store> Handler<S> {
                 let error = wrong_state(format!("cannot remove {name}: it is not stopped"));
                 return Err(error.hint(format!("run `pollux stop {name}` first, or use `pollux rm --force`")));
             }
-            (state.desired, state.keeps_data) = (DesiredState::Deleted, !delete_data);
+            state.desired = DesiredState::Deleted;
+            state.keeps_data = !delete_data;
             Ok(())
         })?;
         Ok(self.jobs.submit("remove", name, Goal::Removed, None))
@@ -190,11 +193,13 @@ impl<S: Store> Handler<S> {
         let was_enabled =
             records::modify_workload(&mut self.store, &self.key, name, |WorkloadRecord { spec, .. }| {
                 let was_enabled = spec.protection.enabled.replace(enabled) == Some(true);
-                strategy.into_iter().for_each(|strategy| spec.protection.set_strategy(strategy));
+                if let Some(strategy) = strategy {
+                    spec.protection.set_strategy(strategy);
+                }
                 Ok(spec.validate_managed().map(|()| was_enabled)?)
             })?;
-        let (action, undo) =
-            (if enabled { "protect" } else { "unprotect" }, (enabled && !was_enabled).then_some(Undo::Protect));
+        let action = if enabled { "protect" } else { "unprotect" };
+        let undo = (enabled && !was_enabled).then_some(Undo::Protect);
         Ok(self.jobs.submit(action, name, Goal::Configured, undo))
     }
 
@@ -210,7 +215,8 @@ impl<S: Store> Handler<S> {
 
     pub(crate) fn create(&mut self, mut upload: Upload) -> Result<(), Error> {
         upload.spec.validate_managed()?;
-        let (snapshot, name) = (self.shared.wait_fresh()?, records::name(&upload.spec.name)?);
+        let snapshot = self.shared.wait_fresh()?;
+        let name = records::name(&upload.spec.name)?;
         let create_error = |code, cause: &str| Error::new(code, format!("cannot create {name}: {cause}"));
         if snapshot.records.workloads.contains_key(&name) {
             let error = create_error(ErrorCode::AlreadyExists, "a workload has this name");
@@ -246,10 +252,12 @@ impl<S: Store> Handler<S> {
             changed_ms: records::now_ms(),
             ..WorkloadState::default()
         };
-        let (replica, io_error) =
-            (self.dir.replica(&state.name), |error: std::io::Error| create_error(error.to_string()));
+        let replica = self.dir.replica(&state.name);
+        let io_error = |error: std::io::Error| create_error(error.to_string());
         let mut record = WorkloadRecord::new(state, spec, staged.path(), digests).map_err(io_error)?;
-        record.digests.keys().for_each(|file| _ = self.dir.link_image(&record, staged.path(), file));
+        for file in record.digests.keys() {
+            _ = self.dir.link_image(&record, staged.path(), file);
+        }
         // Serialise creation. Otherwise a concurrent request would mistake this request's directory for that of an
         // earlier workload.
         static CREATING: Mutex<()> = Mutex::new(());
@@ -272,7 +280,8 @@ impl<S: Store> Handler<S> {
 
     pub(crate) fn queue_task(&mut self, name: &str, task: &Task) -> Result<Job, Error> {
         let snapshot = self.shared.wait_fresh()?;
-        let (view, workload) = (&snapshot.view, &find_record(&snapshot, name)?.state);
+        let view = &snapshot.view;
+        let workload = &find_record(&snapshot, name)?.state;
         let diagnosis = view.diagnose(workload);
         let wrong_state_error = || Error {
             hint: diagnosis.hint.clone(),
@@ -297,7 +306,8 @@ impl<S: Store> Handler<S> {
             if let Some(other) = &state.task {
                 return Err(wrong_state(format!("cannot move {name}: task {} is in progress", other.number)));
             }
-            let (from, backup_number) = (from.clone(), state.backups.first().map_or(0, |backup| backup.number));
+            let from = from.clone();
+            let backup_number = state.backups.first().map_or(0, |backup| backup.number);
             let kind = match task.clone() {
                 Task::Switchover => TaskKind::SwitchOver { from },
                 Task::Migrate { side: Side::Primary, to } => TaskKind::MovePrimary { to },

@@ -8,7 +8,8 @@ use std::net::{SocketAddr, ToSocketAddrs};
 
 pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> WorkloadInfo {
     let state = &record.state;
-    let (primary, backups) = (view.primary_host(&state.name), view.backup_hosts(state));
+    let primary = view.primary_host(&state.name);
+    let backups = view.backup_hosts(state);
     let runner = primary.and_then(|host| view.replica(host, &state.name)?.runner.as_ref());
     let current_runner = primary.and_then(|host| view.reports.get(host)?.current_runner.as_ref());
     WorkloadInfo {
@@ -62,7 +63,8 @@ pub(crate) fn store_status(view: &ClusterView, health: StoreHealth) -> StoreStat
 pub(crate) fn host_loss(view: &ClusterView, host: &HostName) -> HostLoss {
     let mut loss = HostLoss { stops_store: !view.store.survives_loss_of(&[host]), ..HostLoss::default() };
     for (name, workload) in &view.workloads {
-        let (is_primary, backups) = (view.primary_host(name) == Some(host), view.backup_hosts(workload));
+        let is_primary = view.primary_host(name) == Some(host);
+        let backups = view.backup_hosts(workload);
         let could_serve =
             |backup: &&HostName| view.replica(backup, name).is_some_and(|replica| replica.faults.is_empty());
         let list = match (is_primary, backups.contains(&host)) {

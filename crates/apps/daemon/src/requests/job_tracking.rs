@@ -140,8 +140,14 @@ impl Tracker {
         // A task that waits for an operator keeps other tasks out until it is cancelled.
         job.is_cancellable &= result.is_err() && matches!(self.goal, Goal::Task(_));
         match result {
-            Ok(()) => (job.state, job.progress) = (JobState::Succeeded, "done".into()),
-            Err(error) => (job.state, job.error) = (JobState::Failed, Some(error)),
+            Ok(()) => {
+                job.state = JobState::Succeeded;
+                job.progress = "done".into();
+            }
+            Err(error) => {
+                job.state = JobState::Failed;
+                job.error = Some(error);
+            }
         }
     }
 }
@@ -202,7 +208,9 @@ impl<S: Store> Handler<S> {
                 events::log(&mut self.store, &name, &Event::new(EventKind::TaskFailed, text))?;
             }
         }
-        (job.state, job.is_cancellable, job.error) = (JobState::Cancelled, false, None);
+        job.state = JobState::Cancelled;
+        job.is_cancellable = false;
+        job.error = None;
         self.jobs.table.send_modify(|table| _ = table.insert(id, (job.clone(), None)));
         Ok(job)
     }

@@ -84,7 +84,9 @@ impl Jobs {
             table.insert(job.id, (job.clone(), undo));
             let ended = table.iter().rev().filter(|(_, (job, _))| job.state != JobState::Running);
             let oldest: Vec<_> = ended.skip(MAX_ENDED_JOBS).map(|(id, _)| *id).collect();
-            oldest.iter().for_each(|id| _ = table.remove(id));
+            for id in oldest.iter() {
+                _ = table.remove(id);
+            }
         });
         if self.submitted.send(SubmittedJob { job: job.clone(), goal, at: Instant::now() }).is_err() {
             tracing::error!(job = job.id, "cannot track the job, because the tracking thread has exited");
@@ -99,7 +101,8 @@ impl Jobs {
             let Some((old, _)) = table.get_mut(&job.id).filter(|(old, _)| old.state == JobState::Running) else {
                 return false;
             };
-            (*old, is_running) = (job.clone(), job.state == JobState::Running);
+            *old = job.clone();
+            is_running = job.state == JobState::Running;
             !is_running
         });
         is_running

@@ -192,7 +192,8 @@ fn encode<T>(
                 Gauge(value) => value(subject).map(|value| series.encode_gauge(&value)),
                 Counter(value) => value(subject).map(|value| series.encode_counter::<NoLabelSet, _, u64>(&value, None)),
                 Value::Histogram(value) => value(subject).map(|histogram| {
-                    let (sum, count) = (histogram.sum_ns as f64 / 1e9, histogram.counts.iter().sum());
+                    let sum = histogram.sum_ns as f64 / 1e9;
+                    let count = histogram.counts.iter().sum();
                     series.encode_histogram::<NoLabelSet>(sum, count, &histogram.buckets(), None)
                 }),
             }
@@ -243,7 +244,8 @@ impl<S: Store> Handler<S> {
 }
 
 fn render(scrape: Scrape) -> String {
-    let (mut registry, mut text) = (Registry::default(), String::new());
+    let mut registry = Registry::default();
+    let mut text = String::new();
     registry.register_collector(Box::new(scrape));
     // Writing to a string cannot fail.
     let _ = prometheus_client::encoding::text::encode(&mut text, &registry);

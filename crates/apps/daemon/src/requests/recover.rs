@@ -17,8 +17,10 @@ impl<S: Store> Handler<S> {
 
     /// Lists the copies in use, newest first, and then those that were set aside.
     pub(crate) fn copies(&mut self, name: &str) -> Result<Vec<CopyInfo>, Error> {
-        let (snapshot, workload) = (self.shared.wait_fresh()?, records::name(name)?);
-        let (view, mut copies) = (&snapshot.view, Vec::new());
+        let snapshot = self.shared.wait_fresh()?;
+        let workload = records::name(name)?;
+        let view = &snapshot.view;
+        let mut copies = Vec::new();
         if let Some(state) = view.workloads.get(&workload) {
             let claim = self.current_claim(state)?;
             for (host, replica) in view
@@ -60,7 +62,8 @@ impl<S: Store> Handler<S> {
 
     pub(crate) fn recover(&mut self, name: &str, from: &HostName, accepted_losses: &[String]) -> Result<(), Error> {
         let snapshot = self.shared.wait_fresh()?;
-        let (view, state) = (&snapshot.view, &find_record(&snapshot, name)?.state);
+        let view = &snapshot.view;
+        let state = &find_record(&snapshot, name)?.state;
         crate::requests::handler::require_known_host(view, from)?;
         let claim = self.current_claim(state)?;
         let recovery = view.plan_recovery(state, &claim, from).map_err(|cause| {
@@ -74,7 +77,8 @@ impl<S: Store> Handler<S> {
         self.change_state(name, &snapshot, |state| {
             state.request_start();
             // The workload may need its only host urgently.
-            (state.home, state.awaits_backup) = (from.clone(), false);
+            state.home = from.clone();
+            state.awaits_backup = false;
             Ok(())
         })
     }

@@ -102,7 +102,8 @@ impl<S: Store> Handler<S> {
 
     /// Returns the host whose disks the next start would use.
     fn locate_volumes(&mut self, name: &str, is_write: bool) -> Result<(HostName, WorkloadRecord), Error> {
-        let (snapshot, record) = (self.shared.wait_fresh()?, records::get(&mut self.store, &self.key, name)?);
+        let snapshot = self.shared.wait_fresh()?;
+        let record = records::get(&mut self.store, &self.key, name)?;
         let claim = self.current_claim(&record.state)?;
         let refusal = |cause: &str| wrong_state(format!("cannot use a volume of {name}: {cause}"));
         if is_write && record.state.desired != DesiredState::Stopped {
@@ -132,7 +133,8 @@ impl<S: Store> Handler<S> {
     /// Takes no lock, so that a slow client cannot delay a start. The transfer fails instead.
     fn send_volume(&mut self, name: &str, slot: u8, client: &dyn Duplex) -> Result<()> {
         let file = File::open(self.local_volume(name, slot, false)?.0)?;
-        let (modified, replica) = (file.metadata()?.modified()?, self.dir.replica(&records::name(name)?));
+        let modified = file.metadata()?.modified()?;
+        let replica = self.dir.replica(&records::name(name)?);
         wire::send(client, &Response::Attached, &[])?;
         let check = || match replica.is_dead() && file.metadata()?.modified()? == modified {
             true => Ok(()),
@@ -144,7 +146,8 @@ impl<S: Store> Handler<S> {
     fn replace_volume(&mut self, name: &str, slot: u8, client: &dyn Duplex) -> Result<Response> {
         let identify = |image: &Path| image.metadata()?.modified();
         let confirmed = identify(&self.local_volume(name, slot, true)?.0)?;
-        let (staging, mut reader) = (self.dir.create_staging_dir()?, BufReader::new(client));
+        let staging = self.dir.create_staging_dir()?;
+        let mut reader = BufReader::new(client);
         let new = tempfile::NamedTempFile::new_in(staging.path())?;
         wire::send(client, &Response::Attached, &[])?;
         receive_file(new.as_file(), || wire::receive(&mut reader).map_err(|error| Error::from_chain(&error)))?;

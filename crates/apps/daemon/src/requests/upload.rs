@@ -69,7 +69,9 @@ impl Upload {
 
     /// Reads an archive, and makes its files durable.
     pub(crate) fn from_archive(dir: &HostDir, reader: impl Read) -> Result<Self, Error> {
-        let (mut archive, mut upload, mut spec) = (tar::Archive::new(reader), Self::new(dir, Spec::default())?, None);
+        let mut archive = tar::Archive::new(reader);
+        let mut upload = Self::new(dir, Spec::default())?;
+        let mut spec = None;
         archive.set_preserve_mtime(false);
         archive.set_overwrite(false);
         for (count, entry) in archive.entries().map_err(read_error)?.enumerate() {
@@ -133,7 +135,8 @@ impl Upload {
                 }
             }
         }
-        let (boot_files, files) = (self.spec.machine.boot_files(), records::local_files(&self.spec));
+        let boot_files = self.spec.machine.boot_files();
+        let files = records::local_files(&self.spec);
         let mut unused_disks = self.disks.clone();
         let missing_boot_file = boot_files.iter().copied().find(|file| !self.digests.contains_key(*file));
         let missing_disk = files[boot_files.len()..].iter().find(|disk| !unused_disks.remove(*disk));
@@ -176,10 +179,12 @@ mod tests {
     #[test]
     fn archive_reaches_no_other_file_and_leaves_nothing_behind() {
         let temp = tempfile::tempdir().unwrap();
-        let (dir, file) = (HostDir(temp.path().into()), EntryType::Regular);
+        let dir = HostDir(temp.path().into());
+        let file = EntryType::Regular;
         let receive = |bytes: &[u8]| Upload::from_archive(&dir, bytes).and_then(|mut upload| upload.complete());
         let spec = |json| (SPEC_ENTRY, file, json);
-        let (boots, kernel) = (spec(r#"{"machine":{"riscv":{"kernel":"kernel"}}}"#), ("kernel", file, "image"));
+        let boots = spec(r#"{"machine":{"riscv":{"kernel":"kernel"}}}"#);
+        let kernel = ("kernel", file, "image");
         let valid = archive(&[boots, kernel]);
         assert_eq!(receive(&valid), Ok(()));
         assert!(receive(&valid[..1024 + 512 + 2]).is_err());
@@ -209,12 +214,14 @@ mod tests {
     #[test]
     fn disk_stays_sparse() {
         let temp = tempfile::tempdir().unwrap();
-        let (disk, mut bytes) = (File::create(temp.path().join("disk")).unwrap(), Vec::new());
+        let disk = File::create(temp.path().join("disk")).unwrap();
+        let mut bytes = Vec::new();
         disk.write_all_at(b"data", 1 << 30).and_then(|()| disk.set_len(2 << 30)).unwrap();
         let json = serde_json::json!({ "machine": { "riscv": { "disk": [{ "path": temp.path().join("disk") }] } } });
         Archive::new(&serde_json::from_value(json).unwrap()).unwrap().write(&[], &mut bytes).unwrap();
         let upload = Upload::from_archive(&HostDir(temp.path().into()), &bytes[..]).unwrap();
-        let (copy, mut data) = (File::open(upload.directory.path().join("disk0.img")).unwrap(), [0; 4]);
+        let copy = File::open(upload.directory.path().join("disk0.img")).unwrap();
+        let mut data = [0; 4];
         copy.read_exact_at(&mut data, 1 << 30).unwrap();
         let metadata = copy.metadata().unwrap();
         assert!(&data == b"data" && metadata.len() == 2 << 30 && metadata.blocks() < 10_000 && bytes.len() < 8 << 20);

@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn decryption_needs_the_same_key_and_name() {
-        let (key, other) = (RecordKey([1; 32]), RecordKey([2; 32]));
+        let key = RecordKey([1; 32]);
+        let other = RecordKey([2; 32]);
         let encrypted = key.encrypt("db", b"secret".to_vec()).unwrap();
         assert_eq!(key.decrypt("db", &encrypted), Some(b"secret".to_vec()));
         assert_ne!(key.encrypt("db", b"secret".to_vec()).unwrap(), encrypted);

@@ -284,7 +284,8 @@ pub(crate) fn get(store: &mut impl Store, key: &RecordKey, workload: &str) -> Re
 
 /// Adds `host`, or updates its record.
 pub(crate) fn register_host(store: &mut impl Store, host: &Host) -> Result<(), Error> {
-    let (name, key) = (&host.name, format!("hosts/{}", host.name));
+    let name = &host.name;
+    let key = format!("hosts/{}", host.name);
     if create(store, &key, host)? {
         return Ok(());
     }

@@ -24,7 +24,8 @@ pub(crate) fn execute(
     claim: &ClaimState,
     recovery: &Recovery,
 ) -> Result<(), Error> {
-    let (name, Recovery { host, number, generation, .. }) = (&workload.name.0, recovery);
+    let name = &workload.name.0;
+    let Recovery { host, number, generation, .. } = recovery;
     let changed = || recover_error(name, "another replica has just claimed it").hint("try again");
     let latest = store.latest_claim(name).map_err(store_unavailable)?;
     if replica_id::claim_state(latest.as_ref(), workload) != *claim {

@@ -79,7 +79,8 @@ pub(crate) fn claim_state(latest_claim: Option<&Claim>, workload: &WorkloadState
     else {
         return ClaimState::default();
     };
-    let ((host, number), is_held) = (id.map_or((None, 0), |id| (Some(id.host), id.number)), !claim.is_tombstone());
+    let (host, number) = id.map_or((None, 0), |id| (Some(id.host), id.number));
+    let is_held = !claim.is_tombstone();
     ClaimState { generation: claim.generation.0.saturating_sub(u64::from(!is_held)), host, number, is_held }
 }
 
@@ -107,7 +108,9 @@ mod tests {
             assert_eq!(check_host_name(name), Ok(()));
             let id = ReplicaId { host: HostName(name.into()), number: u64::MAX };
             let holder = holder(&id.to_string(), 4_194_304, 9_000_000_000_000_000_000);
-            let (workload, generation, secret) = ("castor".into(), Default::default(), Secret::default());
+            let workload = "castor".into();
+            let generation = Default::default();
+            let secret = Secret::default();
             let claim = Claim { vm: workload, generation, holder, predecessor: None, secret };
             let claim = decode(&encode(&claim)).expect("decode the claim");
             assert_eq!(ReplicaId::from_claim(&claim), Some(id));

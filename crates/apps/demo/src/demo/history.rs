@@ -129,7 +129,8 @@ impl DemoReport {
         }
         report.requests = exchanges.len();
         for pair in exchanges.windows(2) {
-            let (from, to) = (pair[0].replied_ns, pair[1].replied_ns);
+            let from = pair[0].replied_ns;
+            let to = pair[1].replied_ns;
             let overlaps_failover = |f: &&mut Failover| to >= f.killed_ns && from < f.protected_ns;
             let longest = match report.failovers.iter_mut().find(overlaps_failover) {
                 Some(failover) if from < failover.live_ns => &mut failover.gap_ms,
@@ -149,7 +150,8 @@ impl DemoReport {
         let mut latencies_ns: Vec<u64> = exchanges.iter().map(|e| e.replied_ns - e.sent_ns).collect();
         latencies_ns.sort_unstable();
         report.request_ms_p50 = ns_to_ms(latencies_ns.get(latencies_ns.len() / 2).copied().unwrap_or(0));
-        (report.writes, report.lost) = (observations.acknowledged_writes, observations.lost_writes);
+        report.writes = observations.acknowledged_writes;
+        report.lost = observations.lost_writes;
         if observations.lost_writes > 0 {
             report.faults.push(format!(
                 "{} of {} acknowledged writes are lost",
@@ -221,7 +223,9 @@ mod tests {
     #[test]
     fn valid_history_passes_and_gaps_are_attributed() {
         let mut observations = observations(&[(1, true), (1, false), (2, true), (3, true), (4, true)]);
-        observations.exchanges[2..].iter_mut().for_each(|exchange| exchange.replied_ns += 30_000_000);
+        for exchange in observations.exchanges[2..].iter_mut() {
+            exchange.replied_ns += 30_000_000;
+        }
         observations.exchanges[4].replied_ns += 7_000_000;
         let report = DemoReport::new(&observations, vec![failover(16, 50, 60)]);
         assert!(report.faults.is_empty(), "{:?}", report.faults);

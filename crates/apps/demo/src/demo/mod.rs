@@ -74,7 +74,9 @@ pub fn run(args: &DemoArgs, json: bool) -> Result<bool> {
     let report = result?;
     let text = if json { serde_json::to_string(&report)? + "\n" } else { table::render(&report) };
     std::io::stdout().write_all(text.as_bytes())?;
-    dashboard.map(|address| keep_running(&guest, &cluster, &address)).transpose()?;
+    if let Some(address) = dashboard {
+        keep_running(&guest, &cluster, &address)?;
+    }
     Ok(report.faults.is_empty())
 }
 
@@ -106,7 +108,8 @@ fn machine_flags(guest: &GuestFiles, directory: &Path) -> Result<Vec<String>> {
         return Ok(flags.iter().chain(*command).map(ToString::to_string).collect());
     }
     let (Some(kernel), Some(disk)) = (&guest.kernel, &guest.disk) else {
-        let (kernel, disk) = (directory.join("tiny.elf"), directory.join("tiny.img"));
+        let kernel = directory.join("tiny.elf");
+        let disk = directory.join("tiny.img");
         std::fs::write(&kernel, TINY_ELF)?;
         std::fs::File::create(&disk)?.set_len(TINY_DISK_BYTES)?;
         return Ok(vec!["--kernel".into(), path_text(&kernel), "--disk".into(), path_text(&disk)]);
@@ -121,7 +124,8 @@ fn start(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) -> Result<
     let host_port = free_address()?.parse::<SocketAddr>()?.port();
     let service = SocketAddr::from((LocalCluster::publish_address(CLIENT_HOST), host_port));
     let port = format!("{host_port}:{}", guest.port.rsplit(':').next().unwrap_or_default());
-    let (memory, machine) = (args.source.memory.to_string(), machine_flags(guest, cluster.directory())?);
+    let memory = args.source.memory.to_string();
+    let machine = machine_flags(guest, cluster.directory())?;
     let mut command = vec!["run", "-d", "--name", WORKLOAD_NAME, "--memory", &memory, "-p", &port];
     command.extend(machine.iter().map(String::as_str));
     let quote = |arg: &&str| if arg.is_empty() || arg.contains(' ') { format!("'{arg}'") } else { (*arg).into() };
@@ -147,7 +151,8 @@ fn run_failovers(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) ->
     let (clients, boot_time) = start(args, guest, cluster)?;
     let mut clients = clients.run_for(args.interval.0)?;
     let first_primary_status = wait_protected(cluster)?.2;
-    let (mut failovers, mut digests_agreed) = (Vec::new(), 0);
+    let mut failovers = Vec::new();
+    let mut digests_agreed = 0;
     let faults = [(Signal::KILL, "killed"), (Signal::TERM, "shut down")];
     for (signal, verb) in faults.into_iter().cycle().take(args.failovers as usize) {
         let (host, _, before) = wait_protected(cluster)?;

@@ -61,9 +61,12 @@ fn run_writer(mut connection: Connection, stop: &AtomicBool) -> Result<u64> {
 /// Reads `written` keys back, and returns how many are missing or wrong.
 fn count_lost(service: SocketAddr, written: u64) -> Result<usize> {
     let mut connection = Connection::open(service, REPLY_TIMEOUT).context("cannot connect to redis")?;
-    let (mut lost, keys) = (0, Vec::from_iter(0..written));
+    let mut lost = 0;
+    let keys = Vec::from_iter(0..written);
     for batch in keys.chunks(PIPELINE_DEPTH) {
-        batch.iter().for_each(|key| connection.queue(&["GET", &format!("key:{key}")]));
+        for key in batch.iter() {
+            connection.queue(&["GET", &format!("key:{key}")]);
+        }
         for key in batch {
             lost += usize::from(connection.receive()? != Some(format!("value:{key}")));
         }

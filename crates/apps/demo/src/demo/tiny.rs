@@ -62,7 +62,8 @@ pub fn is_responding(service: SocketAddr) -> bool {
 
 /// Starts both clients.
 pub fn start(service: SocketAddr) -> Result<Clients> {
-    let (counter_client, writer_client) = (Client::new(service, 2)?, Client::new(service, 3)?);
+    let counter_client = Client::new(service, 2)?;
+    let writer_client = Client::new(service, 3)?;
     Ok(Clients::start(
         move |stop| run_counter(counter_client, stop),
         move |stop| run_writer(writer_client, stop),

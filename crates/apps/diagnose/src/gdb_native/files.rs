@@ -23,7 +23,9 @@ impl Files {
     pub(super) fn update(&mut self, os: &mut impl LibraryOs, pid: u32) -> anyhow::Result<()> {
         let mut read =
             |name: &str| os.request(&Query::ProcessFile { pid, name: name.into() }).map(Option::unwrap_or_default);
-        (self.executable, self.auxv) = (read("exe")?, read("auxv")?);
+        let executable = read("exe")?;
+        self.auxv = read("auxv")?;
+        self.executable = executable;
         Ok(())
     }
 }

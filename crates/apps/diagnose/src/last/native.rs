@@ -15,11 +15,13 @@ use pollux_view::{Query, ThreadState};
 use std::collections::VecDeque;
 
 pub(super) fn last_write(args: &WriteArgs, json: bool) -> Result<u8> {
-    let (RecordingArgs { recording, memory, engine }, count) = (&args.search.recording, args.search.count);
+    let RecordingArgs { recording, memory, engine } = &args.search.recording;
+    let count = args.search.count;
     let context = format!("cannot watch {}", args.address);
     ensure!(memory.is_none() && engine.is_none(), unsupported(format!("{context}: {VM_FLAGS}")));
     ensure!((1..=PAGE_BYTES).contains(&args.bytes), "{context}: --bytes is not from 1 to {PAGE_BYTES}");
-    let (mut timeline, pid) = (NativeTimeline::open(recording)?, args.pid.unwrap_or(1));
+    let mut timeline = NativeTimeline::open(recording)?;
+    let pid = args.pid.unwrap_or(1);
     timeline.go_to(args.search.before)?;
     let end = timeline.position();
     timeline.stops.pid = pid;
@@ -29,7 +31,8 @@ pub(super) fn last_write(args: &WriteArgs, json: bool) -> Result<u8> {
             .with_context(|| format!("{context}: process {pid} has no such symbol"))?,
     };
     timeline.stops.watchpoints.push(address..address.saturating_add(args.bytes));
-    let (mut steps, mut writes) = (VecDeque::new(), VecDeque::new());
+    let mut steps = VecDeque::new();
+    let mut writes = VecDeque::new();
     timeline.go_to(Some(timeline.start_icount))?;
     collect_changes(&mut timeline, end, 0, (&mut steps, count))?;
     for step in steps.into_iter().rev() {
@@ -43,7 +46,8 @@ pub(super) fn last_write(args: &WriteArgs, json: bool) -> Result<u8> {
 
 /// Looks a symbol up now or, if the process has exited, at its last step.
 fn find_symbol(timeline: &mut NativeTimeline, name: &str) -> Result<Option<u64>> {
-    let (pid, end) = (timeline.stops.pid, timeline.position());
+    let pid = timeline.stops.pid;
+    let end = timeline.position();
     let look_up = |timeline: &mut NativeTimeline| timeline.machine().mapped_files(pid).ok()?.find_symbol(name);
     if let Some(address) = look_up(timeline) {
         return Ok(Some(address));
@@ -66,7 +70,8 @@ fn collect_changes(
 ) -> Result<()> {
     while timeline.position() < end && !timeline.is_at_end() {
         let is_mapped = |timeline: &NativeTimeline| timeline.state.watched.iter().any(|bytes| !bytes.is_empty());
-        let (was_mapped, last) = (is_mapped(timeline), timeline.advance(max)?);
+        let was_mapped = is_mapped(timeline);
+        let last = timeline.advance(max)?;
         // A whole step that ends with an exit or a crash may hide a change, so it is kept in addition.
         let is_unknown = max == 0 && was_mapped && !is_mapped(timeline);
         count = count.saturating_add(is_unknown.into());
@@ -81,8 +86,12 @@ fn collect_changes(
 fn describe(timeline: &mut NativeTimeline, at: Position) -> Result<Event> {
     let value = |timeline: &NativeTimeline| timeline.state.watched.first().map(|bytes| format_bytes(bytes));
     timeline.seek(at)?;
-    let (old, running, machine) = (value(timeline), timeline.state.running, timeline.machine());
-    let (seconds, mut task, mut location) = (machine.time().0 as f64 / 1e9, "no thread".to_owned(), "none".to_owned());
+    let old = value(timeline);
+    let running = timeline.state.running;
+    let machine = timeline.machine();
+    let seconds = machine.time().0 as f64 / 1e9;
+    let mut task = "no thread".to_owned();
+    let mut location = "none".to_owned();
     if let Some(running) = running {
         let threads: Option<Vec<ThreadState>> =
             machine.request(&Query::Threads { pid: running.pid, with_stacks: false })?;

@@ -85,7 +85,8 @@ fn send(mut stream: &UnixStream, head: &str, body: Body<'_>) -> io::Result<()> {
 /// Reads a response, and returns its status code and its body.
 fn receive(reader: &mut impl BufRead) -> io::Result<(u16, Vec<u8>)> {
     let invalid = || io::Error::new(ErrorKind::InvalidData, "the response is not that of a Pollux daemon");
-    let (mut head, mut limited) = (Vec::new(), reader.take(MAX_HEAD_BYTES));
+    let mut head = Vec::new();
+    let mut limited = reader.take(MAX_HEAD_BYTES);
     while !head.ends_with(b"\r\n\r\n") {
         if limited.read_until(b'\n', &mut head)? == 0 {
             return Err(if head.is_empty() { ErrorKind::UnexpectedEof.into() } else { invalid() });
@@ -98,7 +99,8 @@ fn receive(reader: &mut impl BufRead) -> io::Result<(u16, Vec<u8>)> {
         Some(header) => String::from_utf8_lossy(header.value).parse().ok().filter(|length| *length <= MAX_BODY_BYTES),
         None => Some(0),
     };
-    let (length, mut body) = (length.ok_or_else(invalid)?, Vec::new());
+    let length = length.ok_or_else(invalid)?;
+    let mut body = Vec::new();
     match reader.take(length).read_to_end(&mut body)? as u64 == length {
         true => Ok((status, body)),
         false => Err(ErrorKind::UnexpectedEof.into()),

@@ -267,7 +267,10 @@ impl DaemonClient {
         };
         while job.state == JobState::Running {
             match self.get::<Job>(&format!("/v1/jobs/{}?wait=true", job.id)) {
-                Ok(current) => (job, reached_at) = (current, Instant::now()),
+                Ok(current) => {
+                    job = current;
+                    reached_at = Instant::now();
+                }
                 Err(cause) if cause.code == ErrorCode::Unreachable && reached_at.elapsed() < UNREACHABLE_TIMEOUT => {
                     std::thread::sleep(RETRY_INTERVAL);
                     continue;

@@ -94,7 +94,8 @@ impl Remote {
     /// headers of each request.
     pub(super) fn connect(&self) -> Result<(UnixStream, String, String), Error> {
         self.validate()?;
-        let (config, mut errors) = (self.tls_config()?, Vec::new());
+        let config = self.tls_config()?;
+        let mut errors = Vec::new();
         for (url, (name, port)) in self.hosts.iter().filter_map(|url| Some((url, parse_url(url)?))) {
             let host = name.to_str();
             let host = if host.contains(':') { format!("[{host}]") } else { host.into() };
@@ -161,7 +162,8 @@ struct Relay {
 
 impl Relay {
     fn encrypt(&self) -> io::Result<()> {
-        let (mut buffer, mut records) = (vec![0; RECORD_BYTES], Vec::new());
+        let mut buffer = vec![0; RECORD_BYTES];
+        let mut records = Vec::new();
         while let read @ 1.. = (&self.plain).read(&mut buffer)? {
             let mut session = self.session.lock().unwrap_or_else(PoisonError::into_inner);
             session.writer().write_all(&buffer[..read])?;
@@ -176,10 +178,11 @@ impl Relay {
     }
 
     fn decrypt(&self) -> io::Result<()> {
-        let (mut buffer, mut plaintext) = (vec![0; RECORD_BYTES], Vec::new());
+        let mut buffer = vec![0; RECORD_BYTES];
+        let mut plaintext = Vec::new();
         while let read @ 1.. = (&self.socket).read(&mut buffer)? {
-            let (mut session, mut records) =
-                (self.session.lock().unwrap_or_else(PoisonError::into_inner), &buffer[..read]);
+            let mut session = self.session.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut records = &buffer[..read];
             while !records.is_empty() && session.read_tls(&mut records)? > 0 {
                 let available = session.process_new_packets().map_err(io::Error::other)?.plaintext_bytes_to_read();
                 session.reader().take(available as u64).read_to_end(&mut plaintext)?;

@@ -204,7 +204,8 @@ impl InterfaceAddress {
     /// Whether `ip` is in the same network, and is neither its first nor its broadcast address.
     #[must_use]
     pub fn has_host(self, ip: Ipv4Addr) -> bool {
-        let (bits, mask) = (ip.to_bits(), self.host_mask());
+        let bits = ip.to_bits();
+        let mask = self.host_mask();
         bits | mask == self.ip.to_bits() | mask && ![0, mask].contains(&(bits & mask))
     }
 }
@@ -287,7 +288,8 @@ impl Port {
     /// Whether both need the same port of a host.
     #[must_use]
     pub fn conflicts_with(&self, other: &Self) -> bool {
-        let (a, b) = (self.host, other.host);
+        let a = self.host;
+        let b = other.host;
         (self.protocol == Protocol::Udp) == (other.protocol == Protocol::Udp)
             && a.port() == b.port()
             && a.port() != 0

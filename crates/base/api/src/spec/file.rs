@@ -93,11 +93,16 @@ fn collect_keys(value: &DeValue<'_>, prefix: &str, keys: &mut Vec<(String, Range
             for (name, value) in table {
                 let key = format!("{prefix}{}", name.get_ref());
                 collect_keys(value.get_ref(), &format!("{key}."), keys);
-                let (name, value) = (name.span(), value.span());
+                let name = name.span();
+                let value = value.span();
                 keys.push((key, name.start.min(value.start)..name.end.max(value.end)));
             }
         }
-        DeValue::Array(items) => items.iter().for_each(|item| collect_keys(item.get_ref(), prefix, keys)),
+        DeValue::Array(items) => {
+            for item in items.iter() {
+                collect_keys(item.get_ref(), prefix, keys);
+            }
+        }
         _ => {}
     }
 }

@@ -112,8 +112,9 @@ pub struct HealthCheck {
 
 impl Default for HealthCheck {
     fn default() -> Self {
-        let (interval, timeout, start_period) =
-            (Interval::millis(30_000), Interval::millis(30_000), Interval::millis(0));
+        let interval = Interval::millis(30_000);
+        let timeout = Interval::millis(30_000);
+        let start_period = Interval::millis(0);
         Self { command: Vec::new(), tcp: None, http: None, interval, timeout, retries: 3, start_period, disable: false }
     }
 }

@@ -143,7 +143,9 @@ impl Machine {
         let (boot_files, disks) = self.paths_mut();
         // The empty path is that of an anonymous volume.
         let disks = disks.into_iter().filter(|path| !path.as_os_str().is_empty());
-        boot_files.into_iter().chain(disks).for_each(|path| *path = base.join(&*path));
+        for path in boot_files.into_iter().chain(disks) {
+            *path = base.join(&*path);
+        }
     }
 }
 

@@ -73,8 +73,9 @@ impl Spec {
         self.protection.validate()?;
         if let Some(history) = &self.history {
             ensure(history.interval.0.as_secs() > 0, "history.interval", "less than 1s", "write 1s or more")?;
-            let (interval, kept, key) =
-                (history.snapshot_interval, history.keep_snapshots, "history.snapshot-interval");
+            let interval = history.snapshot_interval;
+            let kept = history.keep_snapshots;
+            let key = "history.snapshot-interval";
             ensure(interval.is_none_or(|interval| interval.0.as_secs() > 0), key, "less than 1s", "write 1s or more")?;
             ensure(
                 interval.is_some() || kept.is_none(),
@@ -108,8 +109,10 @@ impl Spec {
 
     /// Checks that the workload can use a strategy.
     pub fn validate_strategy(&self, kind: StrategyKind) -> ValidationResult {
-        let (key, is_remus) = ("protection.strategy", kind == StrategyKind::Remus);
-        let (is_native, hint) = (matches!(self.machine, Machine::Native(_)), "use checkpoint, whose outputs wait less");
+        let key = "protection.strategy";
+        let is_remus = kind == StrategyKind::Remus;
+        let is_native = matches!(self.machine, Machine::Native(_));
+        let hint = "use checkpoint, whose outputs wait less";
         ensure(!is_remus || !is_native, key, "remus is only for VMs", hint)?;
         let cause = "this strategy replays a log, and a VM on KVM cannot be replayed";
         ensure(
@@ -126,7 +129,8 @@ impl Spec {
     pub fn validate_foreground(&self) -> ValidationResult {
         self.validate()?;
         self.validate_foreground_network()?;
-        let (cause, hint) = ("only a daemon can keep a backup", "add -d to run the workload in the cluster");
+        let cause = "only a daemon can keep a backup";
+        let hint = "add -d to run the workload in the cluster";
         ensure(self.protection.enabled != Some(true), "protection.enabled", cause, hint)?;
         ensure(self.protection.backups == 1, "protection.backups", cause, hint)?;
         ensure(self.protection.prefer.is_empty(), "protection.prefer", cause, hint)?;
@@ -135,7 +139,8 @@ impl Spec {
         ensure(self.health_check().is_none(), "health", cause, hint)?;
         let is_anonymous =
             matches!(&self.machine, Machine::Native(own) if own.volumes.iter().any(Volume::is_anonymous));
-        let (cause, hint) = ("only a daemon keeps a volume without a source", "name a file, as in -v data.img:/data");
+        let cause = "only a daemon keeps a volume without a source";
+        let hint = "name a file, as in -v data.img:/data";
         ensure(!is_anonymous, "machine.native.volume.source", cause, hint)
     }
 
@@ -163,14 +168,16 @@ impl Spec {
         let hint = "remove the others; only a floating address and the cluster network can share it";
         ensure(self.nets.len() <= 1 || self.shares_interface(), "net", "a native workload has one interface", hint)?;
         let is_host_name = |name: &str| name.len() <= MAX_HOST_NAME_BYTES && is_dns_name(name);
-        let (key, cause) = ("machine.native.hostname", "not a name of at most 64 characters");
+        let key = "machine.native.hostname";
+        let cause = "not a name of at most 64 characters";
         ensure(
             native.hostname.as_deref().is_none_or(is_host_name),
             key,
             cause,
             "use letters, digits, '-', '_' and '.'",
         )?;
-        let (cause, hint) = ("it has not been pulled", "start the workload with `pollux run`");
+        let cause = "it has not been pulled";
+        let hint = "start the workload with `pollux run`";
         ensure(native.image.is_none() || native.rootfs.is_some(), "machine.native.image", cause, hint)?;
         ensure(
             native.rootfs.is_some()
@@ -193,7 +200,8 @@ impl Spec {
         }
         for (index, Secret { name, .. }) in native.secrets.iter().enumerate() {
             let is_unique = native.secrets[..index].iter().all(|other| other.name != *name);
-            let (key, cause) = ("machine.native.secret.name", format!("{name:?} is not a unique file name"));
+            let key = "machine.native.secret.name";
+            let cause = format!("{name:?} is not a unique file name");
             ensure(
                 is_unique && pollux_arbiter::validate_name(name).is_ok(),
                 key,
@@ -228,7 +236,8 @@ impl Spec {
             "there is nothing to boot",
             "name a kernel; `pollux image build` makes a Debian guest",
         )?;
-        let (cause, hint) = (format!("not from 1 to {max_cpus}"), format!("use 1 to {max_cpus} CPUs"));
+        let cause = format!("not from 1 to {max_cpus}");
+        let hint = format!("use 1 to {max_cpus} CPUs");
         ensure((1..=max_cpus).contains(&vm.cpus), &key("cpus"), cause, hint)?;
         for serial in vm.disks.iter().filter_map(|disk| disk.serial.as_ref()) {
             let cause = format!("{serial:?} is not at most 20 ASCII characters");
@@ -267,7 +276,8 @@ impl Protection {
         self.strategy().validate()?;
         let hint = "write 1 or 2; `enabled = false` runs the workload without a backup";
         ensure((1..=2).contains(&self.backups), "protection.backups", "not 1 or 2", hint)?;
-        let (heartbeat, failure) = (self.heartbeat_interval, self.failure_timeout);
+        let heartbeat = self.heartbeat_interval;
+        let failure = self.failure_timeout;
         let hint = "write a duration such as 50ms";
         ensure(heartbeat >= Interval::millis(1), "protection.heartbeat-interval", "less than 1ms", hint)?;
         ensure(!self.disk_timeout.0.is_zero(), "protection.disk-timeout", "zero", "write a duration such as 5s")?;

@@ -29,7 +29,8 @@ impl EntryVersion {
     /// Returns the entry, or `None` if it was removed.
     #[must_use]
     pub fn entry(&self) -> Option<Entry> {
-        let (key, revision) = (self.key.clone(), self.revision);
+        let key = self.key.clone();
+        let revision = self.revision;
         self.value.clone().map(|value| Entry { key, value, revision })
     }
 
@@ -38,7 +39,8 @@ impl EntryVersion {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let length = self.value.as_ref().map_or(REMOVED.into(), |value| value.len().to_string());
-        let (key, Revision(revision)) = (&self.key, self.revision);
+        let key = &self.key;
+        let Revision(revision) = self.revision;
         let writer = identity::encode_hex(&self.writer);
         let text = alloc::format!("{HEADER}\nkey {key}\nrevision {revision}\nwriter {writer}\nbytes {length}\n");
         let crc = Crc::<u32>::new(&CRC_32_ISCSI);

@@ -206,7 +206,7 @@ fn incomplete_copy_cannot_be_chosen() {
     let mut cluster = protected_cluster();
     cluster.change("vm", WorkloadState::request_stop);
     cluster.run_for(5);
-    for (copy, _) in cluster.directory_mut("b", "vm").disk.iter_mut() {
+    if let Some((copy, _)) = &mut cluster.directory_mut("b", "vm").disk {
         copy.is_incomplete = true;
     }
     cluster.run_for(2);
@@ -233,7 +233,7 @@ fn copy_from_before_a_restore_is_set_aside() {
     cluster.member_mut("c").draining = true;
     cluster.kill_host("b");
     cluster.run_for(5);
-    for (copy, _) in cluster.directory_mut("b", "vm").disk.iter_mut() {
+    if let Some((copy, _)) = &mut cluster.directory_mut("b", "vm").disk {
         copy.predates_restore = true;
     }
     cluster.start_host("b");

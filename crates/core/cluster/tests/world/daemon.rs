@@ -91,7 +91,7 @@ impl SimCluster {
             {
                 record.restore_requests(saved);
             }
-            for (copy, _) in directory.disk.iter_mut() {
+            if let Some((copy, _)) = &mut directory.disk {
                 copy.predates_restore |= is_restored;
             }
         }
@@ -100,7 +100,7 @@ impl SimCluster {
         if is_forced || is_restored || self.store.view.reports.get(name) != Some(&report) {
             report.sequence = stored_sequence.max(self.hosts[name].sequence) + 1;
             self.host_mut(&name.0).sequence = report.sequence;
-            for load in self.load.iter_mut() {
+            if let Some(load) = &mut self.load {
                 load.add_write(serde_json::to_vec(&report).expect("encode").len());
             }
             self.store.view.reports.insert(name.clone(), report);
@@ -235,7 +235,7 @@ impl SimCluster {
             Step::Update(record, event) => {
                 // The specification and its encryption add about 1,200 bytes to a record, and an event is a write too.
                 let bytes = || serde_json::to_vec(&record).expect("encode the record").len() + 1200;
-                for load in self.load.iter_mut() {
+                if let Some(load) = &mut self.load {
                     for bytes in [bytes()].iter().chain(event.as_ref().map(|_| &200)) {
                         load.add_write(*bytes);
                     }

@@ -199,7 +199,7 @@ impl SimCluster {
         if !self.is_connected(host) || !self.accepts_writes() {
             return false;
         }
-        for load in self.load.iter_mut() {
+        if let Some(load) = &mut self.load {
             load.add_write(200);
         }
         let disk = self.hosts[host].directories[workload].disk;

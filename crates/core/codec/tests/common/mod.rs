@@ -166,7 +166,8 @@ pub fn control_messages() -> Vec<WireMessage> {
 
 /// Returns the record that selects `remus`, and a part with each kind of output.
 pub fn remus_messages() -> Vec<WireMessage> {
-    let (generation, every_ms) = (Generation(3), 25.try_into().expect("value is non-zero"));
+    let generation = Generation(3);
+    let every_ms = 25.try_into().expect("value is non-zero");
     let records = vec![record(1, 1000, RecordBody::Control(Control::Remus { every_ms }))];
     let part = CheckpointPart::Outputs(vec![
         Output::Packet { slot: 1, frame: vec![1, 2] },

@@ -102,7 +102,8 @@ impl Backup {
 
     /// Handles a checkpoint part. Ignores duplicates, and all parts after the claim has started.
     pub(super) fn handle_checkpoint_part(&mut self, lsn: Lsn, number: u64, part: CheckpointPart) {
-        let (is_accepted, incoming) = (self.accepts_records(), &mut self.checkpoints);
+        let is_accepted = self.accepts_records();
+        let incoming = &mut self.checkpoints;
         if !is_accepted || number <= incoming.parts_received {
             return;
         }
@@ -112,9 +113,11 @@ impl Backup {
                 "checkpoint part {number} follows part {last_received}"
             )));
         }
-        (incoming.parts_received, incoming.ack_due) = (number, true);
+        incoming.parts_received = number;
+        incoming.ack_due = true;
         if incoming.partial.lsn != lsn {
-            (incoming.partial, incoming.partial_bytes) = (Checkpoint { lsn, ..Checkpoint::default() }, 0);
+            incoming.partial = Checkpoint { lsn, ..Checkpoint::default() };
+            incoming.partial_bytes = 0;
         }
         incoming.partial_bytes = incoming.partial_bytes.saturating_add(part_buffer_bytes(&part));
         if lsn > self.received_lsn {
@@ -171,7 +174,9 @@ impl Backup {
         let IncomingCheckpoints { complete, is_installing, pending_strategy_changes, .. } = &self.checkpoints;
         let is_behind = *is_installing || complete.as_ref().is_some_and(|complete| complete.lsn > self.executed_lsn);
         if self.config.strategy.is_speculative() && *pending_strategy_changes == 0 && !is_behind {
-            (self.log, self.log_bytes, self.executed_lsn) = ([].into(), 0, self.received_lsn);
+            self.log = [].into();
+            self.log_bytes = 0;
+            self.executed_lsn = self.received_lsn;
         }
     }
 

@@ -199,7 +199,8 @@ impl BackupPairing {
                 self.enter(State::Challenging(identity, auth_error), self.deadline, challenge);
             }
             (State::Verifying(identity), In::ProofVerified(true)) => {
-                (self.state, self.deadline) = (State::Authenticated(identity), Some(now.after(HANDSHAKE_TIMEOUT_NS)));
+                self.state = State::Authenticated(identity);
+                self.deadline = Some(now.after(HANDSHAKE_TIMEOUT_NS));
             }
             (State::Verifying(_), In::ProofVerified(false)) => {
                 self.fail(PairingFailure::Unauthenticated(PeerRole::Primary, None))
@@ -364,7 +365,8 @@ impl BackupPairing {
     }
 
     fn enter(&mut self, state: State, deadline: Option<HostTime>, action: BackupAction) {
-        (self.state, self.deadline) = (state, deadline);
+        self.state = state;
+        self.deadline = deadline;
         self.actions.push_back(action);
     }
 }

@@ -27,11 +27,13 @@ fn check_disk(disk: &OfferedDisk, local: &LocalDisk) -> Result<(), String> {
     let slot = disk.slot;
     let describe = |shared| if shared { "shared" } else { "replicated" };
     if local.shared != disk.shared {
-        let (on_backup, on_primary) = (describe(local.shared), describe(disk.shared));
+        let on_backup = describe(local.shared);
+        let on_primary = describe(disk.shared);
         return Err(format!("disk {slot} is {on_primary} on the primary and {on_backup} here"));
     }
     if local.bytes != disk.bytes {
-        let (on_primary, on_backup) = (disk.bytes, local.bytes);
+        let on_primary = disk.bytes;
+        let on_backup = local.bytes;
         return Err(format!(
             "disk {slot} has {on_primary} bytes on the primary and {on_backup} here; copy the primary's image"
         ));
@@ -56,7 +58,8 @@ pub fn check_read_only(primary_disks: &[(SlotId, bool)], local_disks: &[LocalDis
         let local = local_disks.iter().find(|local| local.slot == *slot);
         if local.is_some_and(|local| local.read_only != *read_only) {
             let describe = |read_only| if read_only { "read-only" } else { "writable" };
-            let (on_primary, on_backup) = (describe(*read_only), describe(!*read_only));
+            let on_primary = describe(*read_only);
+            let on_backup = describe(!*read_only);
             return Err(format!("disk {slot} is {on_primary} on the primary and {on_backup} here"));
         }
     }

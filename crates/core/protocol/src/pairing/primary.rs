@@ -177,8 +177,8 @@ impl PrimaryPairing {
             }
             (State::Connecting { deadline_at, .. }, In::NotConnected) => {
                 let retry_at = now.after(CONNECT_RETRY_INTERVAL_NS);
-                (self.state, self.deadline) =
-                    (State::Connecting { deadline_at, retry_at: Some(retry_at) }, Some(retry_at));
+                self.state = State::Connecting { deadline_at, retry_at: Some(retry_at) };
+                self.deadline = Some(retry_at);
             }
             (State::Connecting { deadline_at, retry_at: Some(retry_at) }, In::Tick) if now >= retry_at => {
                 self.enter(State::Connecting { deadline_at, retry_at: None }, None, PrimaryAction::Connect);
@@ -305,7 +305,8 @@ impl PrimaryPairing {
     }
 
     fn enter(&mut self, state: State, deadline: Option<HostTime>, action: PrimaryAction) {
-        (self.state, self.deadline) = (state, deadline);
+        self.state = state;
+        self.deadline = deadline;
         self.actions.push_back(action);
     }
 

@@ -69,7 +69,8 @@ impl Primary {
 
     /// Drops the backups that have timed out or stalled.
     pub(super) fn drop_failed_backups(&mut self, now: HostTime) {
-        let (config, mut failed) = (&self.config, Vec::new());
+        let config = &self.config;
+        let mut failed = Vec::new();
         for peer in &mut self.peers {
             if now >= peer.failure_deadline() {
                 failed.push(peer.id);
@@ -128,7 +129,10 @@ impl Primary {
         self.generation = self.generation.next();
         let generation = self.generation;
         self.dropped.retain_mut(|backup| core::mem::take(&mut backup.counts_in_next_generation));
-        self.peers.iter_mut().for_each(|peer| (peer.retention, peer.was_retained) = (Retention::None, true));
+        for peer in self.peers.iter_mut() {
+            peer.retention = Retention::None;
+            peer.was_retained = true;
+        }
         if !self.dropped.is_empty() {
             return self.start_claim(now);
         }

@@ -126,7 +126,8 @@ impl Primary {
             return None;
         }
         let checkpoints = &mut self.checkpoints;
-        (checkpoints.in_flight, checkpoints.is_queued) = (Some(self.lsn), false);
+        checkpoints.in_flight = Some(self.lsn);
+        checkpoints.is_queued = false;
         checkpoints.in_flight_ns = core::mem::take(&mut checkpoints.since_last_ns);
         Some(self.lsn)
     }
@@ -165,7 +166,8 @@ impl Primary {
             for (peer, part) in backups.iter_mut().chain(joining).zip(copies) {
                 // A part does not count as a heartbeat, because only an acknowledged record extends the time in which
                 // outputs may be released (the lease).
-                let (generation, number) = (self.generation, peer.handle_part_queued(part_buffer_bytes(&part)));
+                let generation = self.generation;
+                let number = peer.handle_part_queued(part_buffer_bytes(&part));
                 self.messages.push_back((peer.id, Message::Checkpoint { generation, lsn, number, part }));
             }
         }
@@ -192,7 +194,8 @@ impl Primary {
         };
         if self.checkpoints.in_flight.is_some_and(|lsn| executed >= lsn) {
             self.end_round();
-            (self.checkpoints.in_flight, self.checkpoints.in_flight_ns) = (None, 0);
+            self.checkpoints.in_flight = None;
+            self.checkpoints.in_flight_ns = 0;
         }
     }
 

@@ -92,7 +92,8 @@ impl JoinThrottle {
             if !is_catching_up && self.lag_ns > 0 {
                 self.share_permille = self.share_permille.saturating_sub(SHARE_STEP_PERMILLE).max(MIN_SHARE_PERMILLE);
             }
-            (self.adjusted_at, self.lag_ns) = (now, lag_ns);
+            self.adjusted_at = now;
+            self.lag_ns = lag_ns;
         }
     }
 
@@ -166,8 +167,10 @@ impl Primary {
         if !may_copy || self.joining.is_some() {
             return None;
         }
-        let (snapshot_lsn, throttle) = (self.lsn, JoinThrottle::full_speed(now));
-        let (log, backlog_end) = (VecDeque::new(), snapshot_lsn);
+        let snapshot_lsn = self.lsn;
+        let throttle = JoinThrottle::full_speed(now);
+        let log = VecDeque::new();
+        let backlog_end = snapshot_lsn;
         self.joining = Some(JoiningBackup {
             snapshot_lsn,
             peer: None,
@@ -199,7 +202,8 @@ impl Primary {
             // A backup accepts parts of older generations, so it must not get those for an earlier peer with its ID.
             self.messages.retain(|(to, message)| *to != id || !matches!(message, Message::Checkpoint { .. }));
             joining.peer = Some(Peer::new(id, &config, now, joining.snapshot_lsn));
-            (joining.backlog_end, joining.replaces) = (self.lsn, replaces);
+            joining.backlog_end = self.lsn;
+            joining.replaces = replaces;
         }
         if self.backups().filter(|backup| Some(*backup) != replaces).count() >= MAX_BACKUPS {
             self.drop_joining_backup(JoinFailure::TooManyBackups);
@@ -328,7 +332,8 @@ impl Primary {
         let Some(joining) = &mut self.joining else { return };
         if icount > self.progress_icount && now.since(self.progress_at) >= self.config.progress_interval_ns {
             // The flush has just logged this progress.
-            (self.progress_at, self.progress_icount) = (now, icount);
+            self.progress_at = now;
+            self.progress_icount = icount;
         }
         if joining.log_bytes > self.config.max_join_log_bytes {
             return self.drop_joining_backup(JoinFailure::TooFarBehind);
@@ -339,7 +344,8 @@ impl Primary {
             peer.handle_records_queued(now, newest);
             peer.handle_queued(now);
             self.heartbeats_due.remove(&peer.id);
-            let (generation, released) = (self.generation, Lsn(0));
+            let generation = self.generation;
+            let released = Lsn(0);
             self.messages.push_back((peer.id, Message::Records { generation, released, records }));
         }
         if !joining.log.is_empty() {
@@ -384,9 +390,13 @@ impl Primary {
         let Some(mut joining) = self.joining.take() else { return };
         let records: Vec<_> = joining.log.drain(..).collect();
         let Some(mut peer) = joining.peer else { return };
-        let (id, generation, last) = (peer.id, self.generation, self.lsn);
+        let id = peer.id;
+        let generation = self.generation;
+        let last = self.lsn;
         if !records.is_empty() {
-            records.iter().for_each(|record| peer.handle_record_logged(record.lsn, record_buffer_bytes(record)));
+            for record in records.iter() {
+                peer.handle_record_logged(record.lsn, record_buffer_bytes(record));
+            }
             peer.handle_records_queued(now, last);
             self.messages.push_back((id, Message::Records { generation, released: Lsn(0), records }));
         }
@@ -399,7 +409,8 @@ impl Primary {
             self.begin_speculation();
         }
         self.state = State::Primary;
-        (self.progress_at, self.progress_icount) = (now, icount);
+        self.progress_at = now;
+        self.progress_icount = icount;
         self.commands.push_back(PrimaryCommand::Joined(id));
     }
 }

@@ -23,7 +23,8 @@ impl Primary {
     /// Records whether this host can reach the service network.
     pub fn handle_network(&mut self, now: HostTime, reachable: bool) {
         if self.network.reachable != reachable {
-            (self.network.reachable, self.network.changed_at) = (reachable, now);
+            self.network.reachable = reachable;
+            self.network.changed_at = now;
             if let State::Claiming(claim) = &mut self.state
                 && reachable
             {

@@ -81,7 +81,8 @@ impl Primary {
 
     /// Records that the backups can reach the current state from the log so far.
     pub(super) fn begin_speculation(&mut self) {
-        (self.checkpoints.is_enabled, self.checkpoints.committed) = (!self.peers.is_empty(), self.lsn);
+        self.checkpoints.is_enabled = !self.peers.is_empty();
+        self.checkpoints.committed = self.lsn;
     }
 
     /// Returns whether the effect of `body` reaches the backups only through a checkpoint.

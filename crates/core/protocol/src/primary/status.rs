@@ -85,7 +85,9 @@ impl Primary {
 
     /// Asserts the invariants that hold between public calls.
     pub(super) fn check_invariants(&self) {
-        self.peers.iter().for_each(|peer| peer.check_invariants(self.lsn));
+        for peer in self.peers.iter() {
+            peer.check_invariants(self.lsn);
+        }
         assert!(self.acked_lsn <= self.lsn, "only written records are acknowledged");
         assert!(self.gate.released_lsn() <= self.lsn, "outputs are released only for written records");
         let has_expected_backups = match self.state {

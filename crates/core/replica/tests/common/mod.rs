@@ -195,7 +195,8 @@ impl TrackChanges for FakeMachine {
 
     /// `changes` is one byte: the new icount. Pending requests are cleared.
     fn begin_apply_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
-        (self.icount, self.pending) = (changes[0].into(), Vec::new());
+        self.icount = changes[0].into();
+        self.pending = Vec::new();
         Ok(())
     }
     fn continue_apply_changes(&mut self, _max_pages: usize) -> bool {
@@ -356,7 +357,8 @@ pub(crate) fn add_backup(replicator: &mut Replicator<FakeMachine>, host: &mut Fa
     for _ in 0..1000 {
         host.now += 100_000;
         let lsn = host.sent_records().last().map_or(Lsn(0), |record| record.lsn);
-        let (icount, time) = (replicator.machine().icount(), replicator.machine().time());
+        let icount = replicator.machine().icount();
+        let time = replicator.machine().time();
         let generation = replicator.status().generation;
         let ack = Message::Ack { generation, received: lsn, executed: lsn, icount, time, buffered_bytes: 0 };
         host.events.push_back(Event::Message(PEER, ack));

@@ -116,9 +116,11 @@ pub(crate) fn exercise(choices: &[u8]) -> usize {
         4 | 5 => DeviceConfig::Net { mac: [2; 6] },
         _ => DeviceConfig::Block { bytes: DISK_BYTES, read_only: false, serial: "disk".into() },
     };
-    let (mut slot, mut outputs) = (Slot::new(&config), VecDeque::new());
+    let mut slot = Slot::new(&config);
+    let mut outputs = VecDeque::new();
     while !memory.choices.get().is_empty() {
-        let (event, value) = (memory.choose(), memory.choose());
+        let event = memory.choose();
+        let value = memory.choose();
         let queue = usize::from(value) % slot.chip().queue_count();
         match event % 8 {
             _ if !slot.is_driver_ok() => memory.start_driver(&mut slot),
@@ -126,7 +128,8 @@ pub(crate) fn exercise(choices: &[u8]) -> usize {
             // A request type, and a length that suits it.
             1 => {
                 let bytes = memory.bytes.get_mut();
-                (bytes[REQUEST], [bytes[8], bytes[9]]) = (value % 16, if value % 16 > 8 { [32, 0] } else { [16, 2] });
+                bytes[REQUEST] = value % 16;
+                [bytes[8], bytes[9]] = if value % 16 > 8 { [32, 0] } else { [16, 2] };
             }
             2..=4 => {
                 let index = &mut memory.bytes.get_mut()[queue * QUEUE_BYTES + AVAIL + 2];

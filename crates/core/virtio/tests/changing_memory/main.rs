@@ -19,7 +19,8 @@ fn devices_survive_changing_memory() {
 
 #[test]
 fn chain_is_read_once_and_between_fences() {
-    let (mut memory, mut slot) = (ChangingMemory::new(&[]), Slot::new(&DeviceConfig::Net { mac: [2; 6] }));
+    let mut memory = ChangingMemory::new(&[]);
+    let mut slot = Slot::new(&DeviceConfig::Net { mac: [2; 6] });
     memory.start_driver(&mut slot);
     slot.handle_input(0, &Input::Packet { slot: 0, frame: vec![1; 60] }, &mut memory, &mut Default::default());
     let take = [Read(0x42), Fence, Read(0x44), Read(0), Read(14), Read(16)];

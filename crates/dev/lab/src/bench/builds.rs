@@ -48,7 +48,8 @@ pub fn run(args: &BuildsArgs, out: &Path) -> Result<bool> {
         let mut processes = Vec::new();
         let mut commands = Vec::new();
         for (index, build) in args.builds.iter().enumerate() {
-            let (directory, is_qemu) = (root.path().join(index.to_string()), build == Path::new("qemu"));
+            let directory = root.path().join(index.to_string());
+            let is_qemu = build == Path::new("qemu");
             std::fs::create_dir(&directory)?;
             let disk = guest.copy_disk(&directory, "disk")?;
             let vm_command = match is_qemu {
@@ -64,8 +65,9 @@ pub fn run(args: &BuildsArgs, out: &Path) -> Result<bool> {
         let mut reader_threads = Vec::new();
         for (mut command, is_qemu) in commands {
             let mut child = command.spawn().context("cannot start taskset")?;
-            let (console, pid, timeout) =
-                (child.stdout.take().context("cannot capture the console")?, child.id(), plan.timeout);
+            let console = child.stdout.take().context("cannot capture the console")?;
+            let pid = child.id();
+            let timeout = plan.timeout;
             processes.push(Process(child));
             reader_threads
                 .push(std::thread::spawn(move || read_markers(console, move || cpu_seconds(pid, is_qemu), timeout)));
@@ -82,7 +84,9 @@ pub fn run(args: &BuildsArgs, out: &Path) -> Result<bool> {
             for (name, times) in
                 [(BOOT.to_owned(), Vec::from_iter(boot_result.boot_s))].into_iter().chain(boot_result.times_s)
             {
-                times.iter().for_each(|seconds| series.add(&format!("{name}, CPU s"), column, *seconds));
+                for seconds in times.iter() {
+                    series.add(&format!("{name}, CPU s"), column, *seconds);
+                }
             }
         }
     }

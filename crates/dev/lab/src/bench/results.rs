@@ -36,7 +36,8 @@ impl Results {
             let (first_system, expected) =
                 self.expected_results.entry(name.clone()).or_insert_with(|| (system, result.clone()));
             if *expected != result {
-                let (a, b) = (first_system.title(), system.title());
+                let a = first_system.title();
+                let b = system.title();
                 self.failures.push(format!("{name}: {a} printed {expected:?}, {b} printed {result:?}"));
             }
         }
@@ -69,7 +70,8 @@ impl Results {
 pub fn median(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    let (low, high) = (sorted.get(sorted.len().checked_sub(1)? / 2)?, sorted.get(sorted.len() / 2)?);
+    let low = sorted.get(sorted.len().checked_sub(1)? / 2)?;
+    let high = sorted.get(sorted.len() / 2)?;
     Some((low + high) / 2.0)
 }
 

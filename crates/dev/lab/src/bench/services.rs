@@ -35,9 +35,11 @@ pub fn bench_reprotect(args: &ServiceArgs, is_native: bool, out: &Path) -> Resul
         Guest::Debian(&image)
     };
     let mut vm = Vm::start(&guest, BackupKind::None)?;
-    let (address, mut series) = (vm.address(Service::Redis), Series::new(&["value"]));
+    let address = vm.address(Service::Redis);
+    let mut series = Series::new(&["value"]);
     for _ in 0..args.rounds {
-        let (mut during_copy, start) = (Sample::default(), Instant::now());
+        let mut during_copy = Sample::default();
+        let start = Instant::now();
         std::thread::scope(|scope| {
             let protect_thread = scope.spawn(|| vm.workload.set_protected(true));
             while !protect_thread.is_finished() || during_copy.work == 0.0 {
@@ -45,8 +47,8 @@ pub fn bench_reprotect(args: &ServiceArgs, is_native: bool, out: &Path) -> Resul
             }
             protect_thread.join().ok().context("the thread that adds the backup panicked")?
         })?;
-        let (seconds, after_copy) =
-            (start.elapsed().as_secs_f64(), run_clients(clients::redis, address, CLIENTS, RUN_DURATION * 4)?);
+        let seconds = start.elapsed().as_secs_f64();
+        let after_copy = run_clients(clients::redis, address, CLIENTS, RUN_DURATION * 4)?;
         let status = vm.workload.status(Side::Primary)?;
         let ms = |ns: u64| ns as f64 / 1e6;
         for (row, value) in [

@@ -43,7 +43,8 @@ impl Load {
 
     /// Returns operations per second.
     fn run(&mut self, command: &str) -> Result<f64> {
-        let (started, mut line) = (Instant::now(), String::new());
+        let started = Instant::now();
+        let mut line = String::new();
         writeln!(self.child.stdin.as_mut().context("no input")?, "{command}")?;
         BufReader::new(self.child.stdout.as_mut().context("no output")?).read_line(&mut line)?;
         let count: f64 = line.trim().parse().with_context(|| format!("`{command}` has failed: {line}"))?;
@@ -71,13 +72,12 @@ pub fn run(args: &VolumeArgs, out: &Path) -> Result<bool> {
         Command::new("cc").args(["-O2", "-o"]).args([&program, &source]).status()?.success(),
         "cannot compile the load"
     );
-    let (mut pollux, volume) = (
-        Command::new(pollux_demo::processes::binary()?),
-        format!("{}:/data,size={}M", image.display(), args.mib + 512),
-    );
+    let mut pollux = Command::new(pollux_demo::processes::binary()?);
+    let volume = format!("{}:/data,size={}M", image.display(), args.mib + 512);
     pollux.args(["run", "--memory", "512M", "-v", &volume, "--"]).arg(&program).args(["/data/a", "/data/b"]);
     let mut host = Load::start(Command::new(&program).args(["a", "b"]).current_dir(temp.path()), None)?;
-    let (mut guest, mut samples) = (Load::start(&mut pollux, Some(image))?, serde_json::Map::new());
+    let mut guest = Load::start(&mut pollux, Some(image))?;
+    let mut samples = serde_json::Map::new();
     let mut table =
         vec!["| Load | Linux, per s | Volume (Linux = 1) | Target |".to_owned(), "|---|---:|---:|---:|".into()];
     for [title, target, prepare, timed] in ROWS {

@@ -47,14 +47,16 @@ impl Client {
         let time = reply.strip_prefix(&expected);
         let time_us = time.with_context(|| format!("the reply {reply:?} should start with {expected:?}"))?.parse()?;
         ensure!(time_us >= self.last_time_us, "the guest's clock has gone back: {reply}");
-        (self.writes, self.last_time_us) = (self.writes + 1, time_us);
+        self.writes += 1;
+        self.last_time_us = time_us;
         self.longest_wait = self.longest_wait.max(start.elapsed());
         Ok(())
     }
 
     /// Writes during and after `action`, with `pause` between two writes.
     pub fn write_during<T>(&mut self, pause: Duration, action: impl FnOnce() -> Result<T>) -> Result<T> {
-        let (is_done, socket) = (AtomicBool::new(false), self.connection.socket().try_clone()?);
+        let is_done = AtomicBool::new(false);
+        let socket = self.connection.socket().try_clone()?;
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| {
                 while !is_done.load(Ordering::Relaxed) {

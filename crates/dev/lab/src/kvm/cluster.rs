@@ -22,7 +22,9 @@ pub fn check(snapshot: &Path) -> Result<()> {
 
 fn run_commands(cluster: &Testbed, snapshot: &Path) -> Result<()> {
     let published: SocketAddr = pollux_demo::processes::free_address()?.parse()?;
-    let (mut client, mut primary, mut spare) = (None, 0, 0);
+    let mut client = None;
+    let mut primary = 0;
+    let mut spare = 0;
     for (line, expected) in COMMANDS.lines().filter_map(|line| line.split_once(" =>")) {
         let expand = |arg: &str| {
             let arg = arg.replace("SPARE", &LocalCluster::host_name(spare).0);

@@ -110,7 +110,8 @@ pub fn spec(name: &str, memory: ByteSize, machine: Machine, console: PathBuf) ->
 
 /// Returns the configuration of a VM that boots Linux.
 pub fn linux_config(kernel: &Path, initrd: Option<&Path>, append: &str) -> Result<VmSpec> {
-    let (kernel, initrd) = (std::path::absolute(kernel)?, initrd.map(std::path::absolute).transpose()?);
+    let kernel = std::path::absolute(kernel)?;
+    let initrd = initrd.map(std::path::absolute).transpose()?;
     Ok(VmSpec { kernel: Some(kernel), initrd, append: Some(append.into()), ..VmSpec::default() })
 }
 

@@ -104,7 +104,8 @@ impl Pair<'_> {
         let disks = vec![pollux_api::spec::Disk { path: self.disk(index), ..Default::default() }];
         let machine = Machine::Kvm(VmSpec { cpus: 2, disks, ..linux });
         let mut spec = launcher::spec("vm", ByteSize(192 << 20), machine, PathBuf::new());
-        (spec.console, spec.stop_timeout) = (Some(Console::Attach), Interval(TIMEOUT));
+        spec.console = Some(Console::Attach);
+        spec.stop_timeout = Interval(TIMEOUT);
         let protection = &mut spec.protection;
         protection.strategy = StrategyKind::Remus;
         if let Some(timeout) = pollux_testbed::scaled_failure_timeout() {
@@ -117,8 +118,8 @@ impl Pair<'_> {
             protection.failure_timeout = minute;
             protection.disk_timeout = minute;
             // At the default rates, the emulated CPU would have little time left for the guest.
-            (protection.checkpoint_interval, protection.heartbeat_interval) =
-                (Some(Interval::millis(1000)), Interval::millis(500));
+            protection.checkpoint_interval = Some(Interval::millis(1000));
+            protection.heartbeat_interval = Interval::millis(500);
         }
         let instance = INSTANCES[index];
         self.replicas[index] = Some(Process(self.launcher.start(self.command(instance)?, instance, &spec, role)?));
@@ -213,7 +214,8 @@ fn benchmark(address: SocketAddr) -> Result<[(&'static str, f64); 4]> {
     let mut connection = Connection::open(address, TIMEOUT)?;
     // `check_disk` reads the first append-only file.
     connection.call(&["CONFIG", "SET", "auto-aof-rewrite-percentage", "0"])?;
-    let (start, mut loops) = (Instant::now(), 0.0);
+    let start = Instant::now();
+    let mut loops = 0.0;
     while start.elapsed() < BENCHMARK_DURATION {
         connection.call(&["EVAL", "for i = 1, 5e7 do end", "0"])?;
         loops += 50.0;

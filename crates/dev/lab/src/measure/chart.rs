@@ -108,7 +108,8 @@ impl Figure {
         }
         // Draw the legend manually, because the built-in one must lie inside the plot area.
         for ((line, colour), row) in self.lines.iter().zip(COLOURS.iter().cycle()).zip(0..) {
-            let (x, y) = ((SIZE_PX.0 - LEGEND_PX) as i32 + 24, 50 + 20 * row);
+            let x = (SIZE_PX.0 - LEGEND_PX) as i32 + 24;
+            let y = 50 + 20 * row;
             root.draw(&Text::new(line.name.as_str(), (x + 12, y - 4), ("sans-serif", 14))).map_err(draw_error)?;
             if line.is_published {
                 root.draw(&Cross::new((x, y), 5, colour.stroke_width(2))).map_err(draw_error)?;
@@ -139,8 +140,10 @@ pub fn draw_bars(chart: &BarChart) -> Result<String> {
     let BarChart { title, series, groups } = chart;
     let speeds = groups.iter().flat_map(|(_, speeds)| speeds.iter().flatten());
     let (low, high) = speeds.fold((0.5f64, 2.0f64), |(low, high), s| (low.min(*s), high.max(*s)));
-    let (low, rows_per_group) = (low.max(0.001) / 1.5, series.len() + 1);
-    let (mut svg, rows) = (String::new(), (groups.len() * rows_per_group).max(1) as i32);
+    let low = low.max(0.001) / 1.5;
+    let rows_per_group = series.len() + 1;
+    let mut svg = String::new();
+    let rows = (groups.len() * rows_per_group).max(1) as i32;
     let root = SVGBackend::with_string(&mut svg, (900, 80 + 9 * rows as u32)).into_drawing_area();
     root.fill(&WHITE)?;
     let mut builder = ChartBuilder::on(&root);

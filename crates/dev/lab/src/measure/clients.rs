@@ -33,7 +33,8 @@ pub fn redis(address: SocketAddr) -> Result<Client> {
 
 /// Returns a client that sends `depth` SET requests before it reads their responses.
 pub fn redis_pipelined(address: SocketAddr, depth: usize) -> Result<Client> {
-    let (mut connection, mut key) = (Connection::open(address, TIMEOUT)?, 0);
+    let mut connection = Connection::open(address, TIMEOUT)?;
+    let mut key = 0;
     Ok(Box::new(move || {
         for _ in 0..depth {
             key = (key + 7919) % 10_000;
@@ -45,7 +46,8 @@ pub fn redis_pipelined(address: SocketAddr, depth: usize) -> Result<Client> {
 
 /// Returns a client that fetches a 16 KiB file.
 pub fn http(address: SocketAddr) -> Result<Client> {
-    let (mut stream, mut body) = (connect(address)?, vec![0; 16 << 10]);
+    let mut stream = connect(address)?;
+    let mut body = vec![0; 16 << 10];
     Ok(Box::new(move || {
         stream.get_mut().write_all(b"GET /page HTTP/1.1\r\nHost: guest\r\n\r\n")?;
         let status = read_line(&mut stream)?;

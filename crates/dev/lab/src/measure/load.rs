@@ -138,7 +138,8 @@ fn receive(vm: &Vm, duration: Duration) -> Result<Sample> {
 }
 
 fn transmit(vm: &Vm, duration: Duration) -> Result<Sample> {
-    let (mut agent, mut chunk) = (vm.send_to_agent("transmit")?, vec![0; 64 << 10]);
+    let mut agent = vm.send_to_agent("transmit")?;
+    let mut chunk = vec![0; 64 << 10];
     measure_work(|started| {
         let mut bytes = 0;
         agent.get_mut().write_all(b".")?;
@@ -174,7 +175,8 @@ pub fn run_clients(
         let threads: Vec<_> = clients.into_iter().map(|client| scope.spawn(|| run_client(client))).collect();
         threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a client thread panicked"))?).collect()
     });
-    let (seconds, latencies_ms) = (started.elapsed().as_secs_f64(), client_latencies?.concat());
+    let seconds = started.elapsed().as_secs_f64();
+    let latencies_ms = client_latencies?.concat();
     Ok(Sample { work: latencies_ms.len() as f64, seconds, latencies_ms, ..Sample::default() })
 }
 

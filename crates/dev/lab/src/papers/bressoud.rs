@@ -37,7 +37,8 @@ const DISCUSSION: &str = "The original protocol's curve has the same shape as in
 
 pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let mut page = Page::new("Epochs: Bressoud and Schneider 1995", INTRODUCTION);
-    let (vm, neighbour) = (ctx.start_vm(BackupKind::Local)?, ctx.start_vm(BackupKind::None)?);
+    let vm = ctx.start_vm(BackupKind::Local)?;
+    let neighbour = ctx.start_vm(BackupKind::None)?;
     let names =
         ["original", "revised"].map(|protocol| LOADS.map(|(_, load_name)| format!("{load_name}, {protocol}"))).concat();
     page.table(&format!("instructions per epoch | published | {}", names.join(" | ")));

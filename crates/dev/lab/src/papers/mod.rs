@@ -153,10 +153,8 @@ impl ExperimentContext<'_> {
         let slower = || {
             std::thread::scope(|scope| {
                 let neighbour_result = scope.spawn(|| neighbour.measure(load, self.run_duration()));
-                let (baseline_sample, neighbour_result) = (
-                    self.baseline.measure(load, self.run_duration())?,
-                    neighbour_result.join().ok().context("a load thread panicked")??,
-                );
+                let baseline_sample = self.baseline.measure(load, self.run_duration())?;
+                let neighbour_result = neighbour_result.join().ok().context("a load thread panicked")??;
                 Ok(if baseline_sample.rate() < neighbour_result.rate() { baseline_sample } else { neighbour_result })
             })
         };

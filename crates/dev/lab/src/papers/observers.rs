@@ -95,7 +95,8 @@ fn measure_overhead(ctx: &ExperimentContext<'_>, vm: &Vm, observer: Observer) ->
         };
         ctx.compare_alternating(7, || run(Signal::STOP), || run_with_scans(scan, || run(Signal::CONT)))
     };
-    let (gcc, redis) = (compare(Load::Compile)?, compare(Load::Redis(16))?);
+    let gcc = compare(Load::Compile)?;
+    let redis = compare(Load::Redis(16))?;
     let p99 = redis.second.latency_ms(99.0) / redis.first.latency_ms(99.0);
     Ok(format!("{:.2} | {:.2} | {p99:.2}", gcc.speed, redis.speed))
 }

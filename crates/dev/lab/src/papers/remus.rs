@@ -53,9 +53,10 @@ fn measure_compiler(ctx: &ExperimentContext<'_>, vm: &Vm, page: &mut Page) -> Re
     for (interval_setting_ms, published_time) in ctx.select_points(&INTERVALS) {
         vm.set_strategy(StrategyChoice::Remus(interval_setting_ms))?;
         let comparison = ctx.compare(vm, Load::Compile)?;
-        let (requested, achieved) =
-            (1000 / interval_setting_ms, comparison.second.checkpoints as f64 / comparison.second.seconds);
-        let (time, sent) = (1.0 / comparison.speed, comparison.second.sent_mbit_per_s());
+        let requested = 1000 / interval_setting_ms;
+        let achieved = comparison.second.checkpoints as f64 / comparison.second.seconds;
+        let time = 1.0 / comparison.speed;
+        let sent = comparison.second.sent_mbit_per_s();
         let [p50, p99] = percentiles_ms(vm.wait_until_caught_up()?.checkpoints.pause);
         page.row(&format!(
             "{requested} | {achieved:.0} | {} | {time:.2} | {p50:.2} | {p99:.2} | {sent:.0}",
@@ -95,7 +96,8 @@ fn measure_services(ctx: &ExperimentContext<'_>, vm: &Vm, page: &mut Page) -> Re
     page.table("strategy, 25 ms | web server | disk | added redis latency, ms");
     for (name, strategy) in [("remus", StrategyChoice::Remus(25)), ("checkpoint", StrategyChoice::Checkpoints(25))] {
         vm.set_strategy(strategy)?;
-        let (web, disk) = (ctx.compare(vm, WEB_LOAD)?.speed, ctx.compare(vm, Load::Write)?.speed);
+        let web = ctx.compare(vm, WEB_LOAD)?.speed;
+        let disk = ctx.compare(vm, Load::Write)?.speed;
         let redis = ctx.compare(vm, Load::Redis(1))?;
         let added_latency_ms = redis.second.latency_ms(50.0) - redis.first.latency_ms(50.0);
         page.row(&format!("{name} | {web:.2} | {disk:.2} | {added_latency_ms:.2}"));

@@ -32,14 +32,15 @@ pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     page.table("strategy | sorting | redis, 16 clients | latency p50, ms | p99 | p99.9 | held p50, ms | p99");
     let baseline = ctx.baseline.measure(Load::Redis(1), ctx.run_duration() * 5)?;
     page.row(&format!("no backup | 1 | 1 | {} | – | –", baseline.latency_cells()));
-    let (mut backup_cost_rows, mut failover_rows) = (Vec::new(), Vec::new());
+    let mut backup_cost_rows = Vec::new();
+    let mut failover_rows = Vec::new();
     for (name, strategy) in ctx.select_points(&STRATEGIES) {
         let backup =
             if matches!(strategy, StrategyChoice::Journal(_)) { BackupKind::Journal } else { BackupKind::Local };
         let vm = ctx.start_vm(backup)?;
         vm.set_strategy(strategy)?;
-        let (sixteen_clients, one_client) =
-            (ctx.compare(&vm, Load::Redis(16))?, ctx.compare(&vm, Load::Redis(1))?.second);
+        let sixteen_clients = ctx.compare(&vm, Load::Redis(16))?;
+        let one_client = ctx.compare(&vm, Load::Redis(1))?.second;
         let sorting = ctx.compare(&vm, Load::Compute)?.speed;
         let [p50, p99] = percentiles_ms(vm.wait_until_caught_up()?.outputs.hold);
         page.row(&format!(
@@ -47,10 +48,8 @@ pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
             sixteen_clients.speed,
             one_client.latency_cells()
         ));
-        let (sent_mbit_per_s, backup_cpu_percent) = (
-            sixteen_clients.second.sent_mbit_per_s(),
-            100.0 * sixteen_clients.second.backup_cpu_s / sixteen_clients.second.seconds,
-        );
+        let sent_mbit_per_s = sixteen_clients.second.sent_mbit_per_s();
+        let backup_cpu_percent = 100.0 * sixteen_clients.second.backup_cpu_s / sixteen_clients.second.seconds;
         backup_cost_rows
             .push(format!("{name} | {sent_mbit_per_s:.1} | {backup_cpu_percent:.0} | {:.0}", vm.backup_memory_mib()?));
         failover_rows.push(format!("{name} | {}", vm.measure_failover()?.map(|ms| format!("{ms:.1}")).join(" | ")));

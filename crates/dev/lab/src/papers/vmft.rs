@@ -87,8 +87,9 @@ fn measure_streams(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> {
             let comparison = ctx.compare(&vm, load)?;
             let link_mbit_per_s = f64::from(bandwidth);
             let published = published.map(|published| published[index]);
-            let (unprotected, protected, log) =
-                (comparison.first.rate(), comparison.second.rate(), comparison.second.sent_mbit_per_s());
+            let unprotected = comparison.first.rate();
+            let protected = comparison.second.rate();
+            let log = comparison.second.sent_mbit_per_s();
             let cells = published.map_or("– | –".into(), |[protected, log]| format!("{protected} | {log}"));
             page.row(&format!(
                 "{direction} | {link_mbit_per_s:.0} | {unprotected:.0} | {protected:.0} | {log:.0} | {cells}"

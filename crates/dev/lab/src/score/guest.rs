@@ -62,7 +62,8 @@ pub fn create_jit() -> Result<Option<Box<dyn Engine>>> {
 
 fn boot(image: &Image) -> Result<IsolatedVm<RootDisk>> {
     let read = |path: &Path| fs::read(path).with_context(|| format!("cannot read {}", path.display()));
-    let (kernel, initrd) = (read(&image.kernel)?, read(&image.initrd)?);
+    let kernel = read(&image.kernel)?;
+    let initrd = read(&image.initrd)?;
     let disk = File::open(&image.disk).with_context(|| format!("cannot open {}", image.disk.display()))?;
     let bytes = disk.metadata()?.len();
     let block = DeviceConfig::Block { bytes, read_only: false, serial: String::new() };

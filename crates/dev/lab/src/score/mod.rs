@@ -127,7 +127,8 @@ fn run_task(task: &Task, base: &Base, cached: &mut Option<Baseline>, timeout_s: 
 
 fn run_tasks_in_parallel(args: &ScoreArgs, base: &Base, tasks: &[Task]) -> Result<Vec<Outcome>> {
     let jobs = args.jobs.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
-    let (next, outcomes) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let next = AtomicUsize::new(0);
+    let outcomes = Mutex::new(Vec::new());
     let worker = || -> Result<()> {
         let mut cached_baseline: Option<Baseline> = None;
         loop {
@@ -157,7 +158,9 @@ fn log_outcome(task: &Task, outcome: &Outcome) {
     };
     let detected = outcome.detected_s.map_or_else(String::new, |seconds| format!(": detected after {seconds:.0} s"));
     eprintln!("score: {label}{detected}");
-    outcome.false_findings.iter().for_each(|finding| eprintln!("score:   {finding}"));
+    for finding in outcome.false_findings.iter() {
+        eprintln!("score:   {finding}");
+    }
 }
 
 fn median(mut values: Vec<f64>) -> Option<f64> {
@@ -173,7 +176,9 @@ fn format_results(
     normal_seconds: u64,
 ) -> Result<(String, bool)> {
     let mut text = String::from("| group | fault | detected | after, s | false findings |\n|---|---|---:|---:|---:|\n");
-    let (mut total_detected, mut total_injected, mut total_false) = (0, 0, 0);
+    let mut total_detected = 0;
+    let mut total_injected = 0;
+    let mut total_false = 0;
     let is_alarm = |false_findings: &&String| !false_findings.starts_with("not detected");
     for index in selected {
         let fault_outcomes =
@@ -181,8 +186,9 @@ fn format_results(
         let fault_outcomes: Vec<&Outcome> = fault_outcomes.map(|(_, outcome)| outcome).collect();
         let detected: Vec<f64> = fault_outcomes.iter().filter_map(|outcome| outcome.detected_s).collect();
         let false_findings = fault_outcomes.iter().flat_map(|outcome| &outcome.false_findings).filter(is_alarm).count();
-        (total_detected, total_injected, total_false) =
-            (total_detected + detected.len(), total_injected + fault_outcomes.len(), total_false + false_findings);
+        total_detected += detected.len();
+        total_injected += fault_outcomes.len();
+        total_false += false_findings;
         let Fault { group, description: label, .. } = &FAULTS[*index];
         writeln!(
             text,

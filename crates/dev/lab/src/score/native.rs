@@ -20,8 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub struct NativeImage(PathBuf, TempDir);
 
 pub fn prepare(debian: &DebianSource) -> Result<NativeImage> {
-    let (root, overlay) =
-        (debian.build_rootfs(&[&SCRIPT_PACKAGES[..], &["dash"]].concat(), &[])?, tempfile::tempdir()?);
+    let root = debian.build_rootfs(&[&SCRIPT_PACKAGES[..], &["dash"]].concat(), &[])?;
+    let overlay = tempfile::tempdir()?;
     fs::write(overlay.path().join("faults.c"), FAULTS_SOURCE)?;
     let status =
         Command::new("cc").args(["-O1", "-pthread", "faults.c", "-o", "faults"]).current_dir(&overlay).status();
@@ -37,13 +37,16 @@ struct Watched {
 
 impl Drop for Watched {
     fn drop(&mut self) {
-        self.processes.iter_mut().for_each(|process| _ = process.kill().and_then(|()| process.wait()));
+        for process in self.processes.iter_mut() {
+            _ = process.kill().and_then(|()| process.wait());
+        }
     }
 }
 
 impl Watched {
     fn command(&self, args: &[&str]) -> Result<Command> {
-        let (mut command, directory) = (Command::new(pollux_demo::processes::binary()?), self.directory.path());
+        let mut command = Command::new(pollux_demo::processes::binary()?);
+        let directory = self.directory.path();
         command
             .args(args)
             .env("POLLUX_RUN_DIR", directory)
@@ -53,7 +56,8 @@ impl Watched {
     }
 
     fn start(NativeImage(root, overlay): &NativeImage) -> Result<Self> {
-        let (mut this, started) = (Self { directory: tempfile::tempdir()?, processes: Vec::new() }, Instant::now());
+        let mut this = Self { directory: tempfile::tempdir()?, processes: Vec::new() };
+        let started = Instant::now();
         let mut run = this.command(&["run", "--name=vm", "--memory=512M", "--console=none", "--rootfs"])?;
         this.processes
             .push(run.args([root, Path::new("--overlay"), overlay.path()]).args(["--", "bash", "-c", INIT]).spawn()?);
@@ -89,7 +93,9 @@ impl Watched {
 /// Injects a fault and waits until it is detected.
 pub fn run(image: &NativeImage, fault: &Fault, timeout_s: u64) -> Result<Outcome> {
     let mut guest = Watched::start(image)?;
-    let (mut false_findings, mut detected_s, started) = (guest.findings(|_| true)?, None, Instant::now());
+    let mut false_findings = guest.findings(|_| true)?;
+    let mut detected_s = None;
+    let started = Instant::now();
     guest.shell(&format!("({}) &", fault.script))?;
     while detected_s.is_none() && started.elapsed().as_secs() < timeout_s {
         std::thread::sleep(POLL_INTERVAL);

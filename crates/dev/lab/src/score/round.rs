@@ -92,7 +92,8 @@ pub struct Baseline {
 
 impl Baseline {
     fn resume(&mut self) -> Result<ObservedGuest> {
-        let (vm, outcome) = (self.snapshot.resume(create_jit()?)?, std::mem::take(&mut self.outcome));
+        let vm = self.snapshot.resume(create_jit()?)?;
+        let outcome = std::mem::take(&mut self.outcome);
         Ok(ObservedGuest { vm, watch: self.watch.clone(), outcome })
     }
 
@@ -158,7 +159,8 @@ impl ObservedGuest {
     fn run_until(&mut self, line: &str, marker: &str) -> Result<String> {
         self.vm.take_console_output();
         self.vm.write_console(format!("{line}\n").as_bytes());
-        let (mut console, started) = (String::new(), self.outcome.scans);
+        let mut console = String::new();
+        let started = self.outcome.scans;
         while !console.contains(marker) {
             ensure!(self.outcome.scans - started < WORKLOAD_TIMEOUT_S, "`{line}` timed out: {console}");
             self.run_healthy_second(line)?;
@@ -189,7 +191,8 @@ pub fn run_harmless(baseline: &mut Baseline, script: &str) -> Result<Outcome> {
 /// Runs each normal workload once, with pauses, and then reboots, for at least `seconds` in total. Every
 /// finding is a false alarm.
 pub fn run_normal_workloads(base: &BaseSnapshot, seed: u64, seconds: u64) -> Result<Outcome> {
-    let (mut guest, mut random) = (ObservedGuest::new(base)?, Rng::new(seed, "ordinary"));
+    let mut guest = ObservedGuest::new(base)?;
+    let mut random = Rng::new(seed, "ordinary");
     let mut workloads = NORMAL_WORKLOADS;
     workloads.sort_by_cached_key(|_| random.between(0, 1 << 32));
     for command in ["/papers/database"].into_iter().chain(workloads) {

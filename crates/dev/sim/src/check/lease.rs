@@ -70,7 +70,9 @@ impl LeaseChecker {
 
     /// Records a backup that can take over from now on. It must have received the log so far to do so.
     pub(crate) fn add_backup(&mut self, backup: PeerId, generation: Generation) {
-        let (acked_icount, acked_send_time, last_generation) = (self.sent_icount, self.last_clock_read, generation.0);
+        let acked_icount = self.sent_icount;
+        let acked_send_time = self.last_clock_read;
+        let last_generation = generation.0;
         self.backups
             .insert(backup, BackupLease { acked_icount, acked_send_time, last_generation, ..BackupLease::default() });
     }
@@ -224,8 +226,11 @@ mod tests {
     }
 
     fn ack(received: u64) -> Message {
-        let (generation, received, executed) = (Generation(1), Lsn(received), Lsn(0));
-        let (icount, time) = (Icount(0), VirtTime(0));
+        let generation = Generation(1);
+        let received = Lsn(received);
+        let executed = Lsn(0);
+        let icount = Icount(0);
+        let time = VirtTime(0);
         Message::Ack { generation, received, executed, icount, time, buffered_bytes: 0 }
     }
 

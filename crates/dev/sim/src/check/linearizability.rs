@@ -119,7 +119,8 @@ impl Search<'_> {
     fn run(&mut self, start: u64) -> Option<bool> {
         // Backtracking stack: each chosen operation and the register value before it.
         let mut path: Vec<(usize, u64)> = Vec::new();
-        let (mut register, mut from) = (start, 0);
+        let mut register = start;
+        let mut from = 0;
         loop {
             if self.is_complete() {
                 return Some(true);
@@ -130,12 +131,14 @@ impl Search<'_> {
             match self.pick_next(from, register) {
                 Some((index, after)) => {
                     path.push((index, register));
-                    (register, from) = (after, self.first_pending());
+                    register = after;
+                    from = self.first_pending();
                 }
                 None => {
                     let Some((index, before)) = path.pop() else { return Some(false) };
                     self.done[index] = false;
-                    (register, from) = (before, index + 1);
+                    register = before;
+                    from = index + 1;
                 }
             }
         }

@@ -76,7 +76,8 @@ fn check_run(run: &[ReplicaOutputs]) -> Result<(), Failure> {
     // identical outputs are indistinguishable from a repeat.
     let mut observed = BTreeSet::from([Vec::new()]);
     for ReplicaOutputs { host, released, trace } in run.iter().filter(|replica| !replica.released.is_empty()) {
-        let (mut next, mut failure) = (BTreeSet::new(), None);
+        let mut next = BTreeSet::new();
+        let mut failure = None;
         for observed in &observed {
             match extend_history(observed, released, &trace.borrow().outputs, *host) {
                 Ok(histories) => next.extend(histories),
@@ -108,7 +109,9 @@ fn extend_history(
     let histories: Vec<_> =
         starts.map(|start| [observed, released.get(observed.len() - start..).unwrap_or_default()].concat()).collect();
     if histories.is_empty() {
-        let (before, after, name) = (observed.len(), released.len(), HOST_NAMES[host]);
+        let before = observed.len();
+        let after = released.len();
+        let name = HOST_NAMES[host];
         let description = format!("after {before} outputs, {name} released {after} that do not continue the sequence");
         return Err(Failure(PROPERTY, description));
     }
@@ -119,7 +122,8 @@ fn extend_history(
 fn check_matches(released: &[u64], produced: &[(Icount, u64)], start: usize, host: HostId) -> Result<(), Failure> {
     let name = HOST_NAMES[host];
     let Some(produced) = produced.get(start..).filter(|produced| produced.len() >= released.len()) else {
-        let (released, produced) = (released.len(), produced.len());
+        let released = released.len();
+        let produced = produced.len();
         let description =
             format!("{released} outputs were released, but the machine on {name} produced only {produced}");
         return Err(Failure(PROPERTY, description));
@@ -152,9 +156,9 @@ mod tests {
                 Some(before) => outputs.handle_join(host, before, trace),
                 None => outputs.handle_boot(host, trace),
             }
-            released.iter().for_each(|hash| {
+            for hash in released.iter() {
                 outputs.handle_release(host, *hash);
-            });
+            }
         }
         outputs.check().is_ok()
     }

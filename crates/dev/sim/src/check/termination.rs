@@ -50,7 +50,9 @@ pub(crate) struct HaltedReplica<'a> {
 
 impl HaltedReplica<'_> {
     pub(crate) fn check(&self) -> Result<(), Failure> {
-        let (name, cause, history) = (HOST_NAMES[self.host], self.cause, self.history);
+        let name = HOST_NAMES[self.host];
+        let cause = self.cause;
+        let history = self.history;
         if !self.has_valid_reason() {
             return Err(Failure(
                 "a replica halts only for a valid reason",
@@ -114,7 +116,8 @@ pub(crate) struct FinalState<'a> {
 impl FinalState<'_> {
     pub(crate) fn check(&self) -> Result<(), Failure> {
         let Some(holder) = self.holder else { return Ok(()) };
-        let (name, entry) = (HOST_NAMES[holder], &self.hosts[holder]);
+        let name = HOST_NAMES[holder];
+        let entry = &self.hosts[holder];
         let stuck = |description: String| Err(Failure("no replica waits forever", description));
         match (entry.state, self.other_running_host(holder)) {
             (ProcessState::Running(Role::Unprotected), Some((other, role))) => {

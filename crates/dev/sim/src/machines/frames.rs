@@ -145,7 +145,8 @@ pub(crate) mod guest {
     /// Parses a response. `is_block_read` tells whether the request was a block read, whose value is hexadecimal;
     /// counters are decimal.
     pub(crate) fn parse_response(frame: &[u8], is_block_read: impl Fn(u64, u64) -> bool) -> Option<Reply> {
-        let (ip, datagram) = (frame.get(14..34)?, frame.get(34..)?);
+        let ip = frame.get(14..34)?;
+        let datagram = frame.get(34..)?;
         let is_for_client = frame[..6] == CLIENT_MAC && frame[12..14] == [8, 0] && ip[9] == 17 && datagram.len() >= 8;
         let len = datagram.get(4..6)?;
         if !is_for_client || checksum(&[ip]) != 0 || checksum(&[&ip[12..20], &[0, 17], len, datagram]) != 0 {

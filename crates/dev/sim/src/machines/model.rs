@@ -115,7 +115,8 @@ impl ModelMachine {
         self.mix_into_hash(frame);
         let Some(request) = Request::parse(frame) else { return };
         if let Some((seq, response)) = self.last_responses.get(&request.client) {
-            let (seq, response) = (*seq, *response);
+            let seq = *seq;
+            let response = *response;
             if request.seq == seq {
                 self.outputs.push_back(response_packet(&request, response, 0));
             }
@@ -367,7 +368,8 @@ mod tests {
                         outputs.push((machine.icount(), output));
                     }
                     if let StopReason::Idle { .. } = reason {
-                        let (time, rate) = (VirtTime(machine.next_tick), Default::default());
+                        let time = VirtTime(machine.next_tick);
+                        let rate = Default::default();
                         machine.apply(&Input::Clock { time, rate });
                     }
                 }

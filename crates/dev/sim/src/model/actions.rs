@@ -171,7 +171,8 @@ impl ModelState {
     }
 
     fn join_actions(&self, host: usize, actions: &mut Vec<Action>) {
-        let (host_state, budget) = (&self.hosts[host], &self.budget);
+        let host_state = &self.hosts[host];
+        let budget = &self.budget;
         if host_state.paused || !matches!(host_state.process, ProcessState::Active(_)) {
             return;
         }
@@ -195,7 +196,8 @@ impl ModelState {
     }
 
     fn host_faults(&self, host: usize, actions: &mut Vec<Action>) {
-        let (host_state, budget) = (&self.hosts[host], &self.budget);
+        let host_state = &self.hosts[host];
+        let budget = &self.budget;
         let is_replica = matches!(host_state.process, ProcessState::Active(_) | ProcessState::Standby(_));
         if budget.crashes > 0 && host_state.is_up() {
             actions.push(Action::Crash { host });
@@ -231,7 +233,8 @@ impl ModelState {
     }
 
     fn wire_actions(&self, wire: usize, actions: &mut Vec<Action>) {
-        let (at, budget) = (&self.wires[wire], &self.budget);
+        let at = &self.wires[wire];
+        let budget = &self.budget;
         let queued = at.messages.len();
         if queued > 0 && !self.hosts[at.to].paused {
             let deliverable = if budget.reorderings > 0 { queued } else { 1 };

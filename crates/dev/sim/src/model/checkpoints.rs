@@ -76,7 +76,8 @@ impl ModelState {
     pub(super) fn take_checkpoint(&mut self, host: usize) -> bool {
         let is_optional = !self.needs_checkpoint(host);
         let host_state = &mut self.hosts[host];
-        let (now, position) = (host_state.now(), icount(host_state.machine.icount));
+        let now = host_state.now();
+        let position = icount(host_state.machine.icount);
         let ProcessState::Active(primary) = &mut host_state.process else { return false };
         let primary = Arc::make_mut(primary);
         primary.flush(now, position, NO_TIME);

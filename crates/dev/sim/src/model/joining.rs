@@ -123,8 +123,9 @@ impl ModelState {
             }
         }
         let settings = super::bounds::protocol_config(&self.budget);
-        let (incarnation, clock, has_network) =
-            (self.hosts[to].incarnation + 1, self.hosts[to].clock, self.hosts[to].has_network);
+        let incarnation = self.hosts[to].incarnation + 1;
+        let clock = self.hosts[to].clock;
+        let has_network = self.hosts[to].has_network;
         let new_host = Host::new(ProcessState::Down(DownReason::NotStarted));
         let new_host = Host {
             peer: Some(host),
@@ -160,7 +161,8 @@ impl ModelState {
     /// Flushes the primary's log without running the machine.
     pub(super) fn flush_log(&mut self, host: usize) {
         let host_state = &mut self.hosts[host];
-        let (now, position) = (host_state.now(), icount(host_state.machine.icount));
+        let now = host_state.now();
+        let position = icount(host_state.machine.icount);
         if let ProcessState::Active(primary) = &mut host_state.process {
             Arc::make_mut(primary).flush(now, position, NO_TIME);
         }

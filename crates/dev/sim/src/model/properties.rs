@@ -73,7 +73,8 @@ impl ModelState {
         continuation.budget.link_capacity = u8::MAX;
         // Drop the pending election requests of exited processes.
         for host_state in &mut continuation.hosts {
-            let (up, incarnation) = (host_state.is_up(), host_state.incarnation);
+            let up = host_state.is_up();
+            let incarnation = host_state.incarnation;
             host_state.pending_claim =
                 host_state.pending_claim.filter(|request| up && request.holder.incarnation == incarnation);
         }
@@ -140,7 +141,8 @@ impl ModelState {
             self.run_commands(host);
         }
         for wire in 0..self.wires.len() {
-            let (from, to) = (self.wires[wire].from, self.wires[wire].to);
+            let from = self.wires[wire].from;
+            let to = self.wires[wire].to;
             if !self.hosts[to].paused {
                 for message in core::mem::take(&mut self.wires[wire].messages) {
                     self.deliver(from, to, (*message).clone());

@@ -57,7 +57,8 @@ impl Wire {
     /// Closes the receiver's end and drops the messages in flight.
     pub fn close(&mut self) {
         self.messages.clear();
-        (self.closed, self.cut) = (true, false);
+        self.closed = true;
+        self.cut = false;
     }
 }
 

@@ -44,7 +44,9 @@ impl ModelState {
                     self.budget.reorderings -= 1;
                     wire.has_gap = true;
                 }
-                let (from, to, message) = (wire.from, wire.to, wire.messages.remove(position));
+                let from = wire.from;
+                let to = wire.to;
+                let message = wire.messages.remove(position);
                 self.deliver(from, to, (*message).clone());
             }
             Action::PartialDelivery { wire } => self.deliver_partial(wire),
@@ -126,7 +128,9 @@ impl ModelState {
             Action::Duplicate { wire } => {
                 self.budget.duplicates -= 1;
                 let wire = &self.wires[wire];
-                let (from, to, message) = (wire.from, wire.to, (*wire.messages[0]).clone());
+                let from = wire.from;
+                let to = wire.to;
+                let message = (*wire.messages[0]).clone();
                 self.deliver(from, to, message);
             }
             Action::Lose { wire, position } => {
@@ -254,8 +258,10 @@ impl ModelState {
 
     pub(super) fn hand_over(&mut self, host: usize) {
         let host_state = &mut self.hosts[host];
-        let (now, position) = (host_state.now(), icount(host_state.machine.icount));
-        let (backups, is_isolated) = (host_state.backup_hosts(), host_state.wants_handover());
+        let now = host_state.now();
+        let position = icount(host_state.machine.icount);
+        let backups = host_state.backup_hosts();
+        let is_isolated = host_state.wants_handover();
         if let ProcessState::Active(primary) = &mut host_state.process {
             Arc::make_mut(primary).hand_over(now, position, NO_TIME, None);
         }
@@ -352,7 +358,9 @@ impl ModelState {
             }
             RecordBody::OutputBarrier => {
                 let uncovered = host_state.unconfirmed.iter_mut().filter(|output| output.barrier_lsn.is_none());
-                uncovered.for_each(|output| output.barrier_lsn = Some(record.lsn));
+                for output in uncovered {
+                    output.barrier_lsn = Some(record.lsn);
+                }
             }
             _ => {}
         }
@@ -444,7 +452,9 @@ impl ModelState {
         self.budget.crashes -= 1;
         let host_state = &mut self.hosts[host];
         host_state.process = ProcessState::Down(DownReason::Crashed);
-        (host_state.paused, host_state.handed_over, host_state.machine_copy) = (false, false, None);
+        host_state.paused = false;
+        host_state.handed_over = false;
+        host_state.machine_copy = None;
         host_state.unconfirmed.clear();
         host_state.pending_claim_result = None;
         host_state.leases.clear();
@@ -468,7 +478,10 @@ impl ModelState {
         let host_state = &mut self.hosts[host];
         let ProcessState::Starting { claimed_generation, .. } = &mut host_state.process else { return };
         match free_generation {
-            Ok(generation) => (*claimed_generation, host_state.pending_claim) = (Some(generation), request),
+            Ok(generation) => {
+                *claimed_generation = Some(generation);
+                host_state.pending_claim = request;
+            }
             Err(_) => host_state.process = ProcessState::Down(DownReason::AlreadyRunning),
         }
     }
@@ -477,7 +490,8 @@ impl ModelState {
     fn notify_link_lost(&mut self, wire: usize) {
         let wire = &mut self.wires[wire];
         wire.close();
-        let (from, host) = (peer_of(wire.from), wire.to);
+        let from = peer_of(wire.from);
+        let host = wire.to;
         let host_state = &mut self.hosts[host];
         let now = host_state.now();
         match &mut host_state.process {
@@ -547,7 +561,9 @@ impl ModelState {
             self.emit_effects(host, true);
             let host_state = &mut self.hosts[host];
             host_state.process = ProcessState::Down(DownReason::Halted(halt));
-            (host_state.paused, host_state.handed_over, host_state.machine_copy) = (false, false, None);
+            host_state.paused = false;
+            host_state.handed_over = false;
+            host_state.machine_copy = None;
             host_state.unconfirmed.clear();
             self.close_links(host);
         }

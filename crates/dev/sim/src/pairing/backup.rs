@@ -164,7 +164,8 @@ impl Simulation {
     pub(crate) fn accept_client(&mut self, host: HostId, client: HostId, messages: Vec<WireMessage>) {
         let now = self.hosts[host].clock.read(self.now);
         let channel = Channel { inbox: messages.into(), ..self.new_channel() };
-        let (session_id, started_ns) = (channel.session_id, self.now);
+        let session_id = channel.session_id;
+        let started_ns = self.now;
         let Some(listener) = &mut self.hosts[host].listener else { return };
         let session = Session {
             pairing: BackupPairing::new(BackupRequirements::default(), now),
@@ -272,7 +273,8 @@ impl Simulation {
         Ok(match action {
             Do::LookUpClaim(identity) => {
                 let generation = identity.generation;
-                (session.channel.busy, session.identity) = (true, Some(identity));
+                session.channel.busy = true;
+                session.identity = Some(identity);
                 self.send_to_arbiter(host_id, ArbiterRequest::LookUp { client, generation, session_id });
                 None
             }
@@ -296,7 +298,8 @@ impl Simulation {
                 None
             }
             Do::ApplyResync => {
-                let (frame, checksum) = (std::mem::take(&mut session.last_payload), session.disk_checksum);
+                let frame = std::mem::take(&mut session.last_payload);
+                let checksum = session.disk_checksum;
                 self.apply_resync_frame(host_id, &frame, checksum)?
             }
             Do::Build => Some(self.build_machine(host_id, client, session_id)),
@@ -322,7 +325,8 @@ impl Simulation {
     }
 
     fn describe_local_disk(&self, host_id: HostId, vm_running: bool) -> LocalDisk {
-        let (shared, image) = (self.plan.shared_disk, self.image(host_id));
+        let shared = self.plan.shared_disk;
+        let image = self.image(host_id);
         LocalDisk {
             slot: DISK_SLOT,
             shared,
@@ -381,8 +385,10 @@ impl Simulation {
         message: HandshakeMessage,
     ) -> Result<Option<BackupInput>, Failure> {
         let Some(session) = self.session(host_id, client, session_id) else { return Ok(None) };
-        let (is_authenticated, is_attached) = (session.is_authenticated, session.is_attached);
-        let (name, is_ready) = (message.name(), matches!(message, HandshakeMessage::Ready(_)));
+        let is_authenticated = session.is_authenticated;
+        let is_attached = session.is_attached;
+        let name = message.name();
+        let is_ready = matches!(message, HandshakeMessage::Ready(_));
         if !is_authenticated && !matches!(message, HandshakeMessage::Challenge { .. }) {
             let description =
                 format!("{} sent {name} to {}, which is not authenticated", HOST_NAMES[host_id], HOST_NAMES[client]);

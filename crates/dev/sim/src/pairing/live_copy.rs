@@ -64,7 +64,8 @@ impl Simulation {
     /// Returns the copy in progress on a host, with its destination and session ID.
     fn copy_in_progress(&mut self, host_id: HostId) -> Option<(&mut LiveCopy, HostId, u64)> {
         let session = self.hosts[host_id].primary_session.as_mut()?;
-        let (backup, session_id) = (session.backup, session.session_id());
+        let backup = session.backup;
+        let session_id = session.session_id();
         match &mut session.source {
             MachineSource::Running(live_copy) => Some((live_copy, backup, session_id)),
             MachineSource::Initial(_) => None,
@@ -112,7 +113,8 @@ impl Simulation {
             bytes: image[range].to_vec(),
         };
         let mut frames: Vec<_> = ranges.into_iter().map(data).collect();
-        let (sync_point, checksum) = (sync_point_id(session_id), xxh3_64(image));
+        let sync_point = sync_point_id(session_id);
+        let checksum = xxh3_64(image);
         frames.push(ResyncMessage::End { point: sync_point });
         self.images[host_id].add_sync_point(sync_point);
         self.set_disk_checksum(backup, host_id, checksum);
@@ -158,15 +160,17 @@ impl SimIo<'_> {
 
     /// Takes the snapshot. No machine step or disk request may occur between `begin_join` and this call.
     fn take_snapshot(&mut self, replicator: &mut Replicator<TracedMachine>, backup: HostId, snapshot: JoinSnapshot) {
-        let (host_id, lsn) = (self.host_id, snapshot.lsn);
+        let host_id = self.host_id;
+        let lsn = snapshot.lsn;
         replicator.machine().begin_snapshot();
         while replicator.machine().compute_snapshot_size(usize::MAX).is_none() {}
         let primary_trace = (self.sim.hosts[host_id].trace.borrow().clone(), self.sim.checks.digests.count(host_id));
         self.sim.inherit_execution_trace(backup, host_id, primary_trace);
         let shared = self.sim.plan.shared_disk;
         if let Some((live_copy, ..)) = self.sim.copy_in_progress(host_id) {
-            (live_copy.stage, live_copy.snapshot, live_copy.disk_sent) =
-                (CopyStage::Reading(0), Some(snapshot), shared);
+            live_copy.stage = CopyStage::Reading(0);
+            live_copy.snapshot = Some(snapshot);
+            live_copy.disk_sent = shared;
         }
         let at = self.now_ns();
         self.sim.timeline.log(at, HOST_NAMES[host_id], format_args!("takes a snapshot after record {lsn}"));
@@ -178,7 +182,8 @@ impl SimIo<'_> {
     }
 
     fn send_chunk(&mut self, replicator: &mut Replicator<TracedMachine>, backup: HostId, sent: u64) {
-        let (host_id, at) = (self.host_id, self.now_ns());
+        let host_id = self.host_id;
+        let at = self.now_ns();
         let mut bytes = Vec::new();
         let has_more = replicator.machine().read_snapshot(PAGES_PER_CHUNK, &mut bytes);
         let total = sent + bytes.len() as u64;

@@ -201,7 +201,9 @@ impl Simulation {
             ArbiterRequest::LookUp { client, generation, session_id } => {
                 let (at, lookup) = self.store.look_up(self.now, host, generation);
                 let found = lookup.map(|(found, secret)| {
-                    self.session(host, client, session_id).into_iter().for_each(|session| session.set_secret(secret));
+                    if let Some(session) = self.session(host, client, session_id) {
+                        session.set_secret(secret);
+                    }
                     found
                 });
                 (at, session_id, PairingStep::Backup(client, Some(BackupInput::ClaimLookedUp(found))))

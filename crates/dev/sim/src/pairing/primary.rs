@@ -76,7 +76,8 @@ impl PrimarySession {
 impl Simulation {
     /// Builds the message that describes the machine on `host` to a backup.
     pub(crate) fn hello(&self, host: HostId, generation: Generation, snapshot_bytes: u64, vm_running: bool) -> Hello {
-        let (settings, image) = (self.process_config.protocol(), self.image(host));
+        let settings = self.process_config.protocol();
+        let image = self.image(host);
         let shared = self.plan.shared_disk;
         let content_hash = (!shared && !vm_running).then(|| xxh3_64(image));
         Hello {
@@ -123,7 +124,8 @@ impl Simulation {
         source: MachineSource,
     ) {
         let process = self.hosts[host_id].process_id(host_id);
-        let (vm, generation) = (VM_NAME.into(), hello.generation);
+        let vm = VM_NAME.into();
+        let generation = hello.generation;
         let arbiter = self.store.id();
         let identity = PeerIdentity { vm, generation, arbiter, holder: process.name(), nonce: [0; 32] };
         let vm_running = matches!(source, MachineSource::Running(_));
@@ -199,8 +201,8 @@ impl Simulation {
                 format!("{} waits for {}", HOST_NAMES[host_id], HOST_NAMES[session.backup]),
             ));
         };
-        let (at, session_id) =
-            (self.hosts[host_id].clock.sim_time_of(deadline).max(self.now + 1), session.channel.session_id);
+        let at = self.hosts[host_id].clock.sim_time_of(deadline).max(self.now + 1);
+        let session_id = session.channel.session_id;
         self.schedule_step(at - self.now, host_id, session_id, PairingStep::Primary(Some(PrimaryInput::Tick)));
         Ok(())
     }
@@ -217,7 +219,8 @@ impl Simulation {
             return Ok(Some(PrimaryInput::Failed));
         }
         let Some(session) = &mut self.hosts[host_id].primary_session else { return Ok(None) };
-        let (backup, session_id) = (session.backup, session.channel.session_id);
+        let backup = session.backup;
+        let session_id = session.channel.session_id;
         Ok(match action {
             Do::Connect => {
                 session.channel.busy = true;
@@ -267,7 +270,8 @@ impl Simulation {
             }
             Do::Retire(generation) => {
                 // The request stays unconfirmed until the store responds.
-                (session.channel.busy, session.retire_unconfirmed) = (true, true);
+                session.channel.busy = true;
+                session.retire_unconfirmed = true;
                 self.send_to_arbiter(host_id, ArbiterRequest::Retire { generation, session_id });
                 None
             }
@@ -285,7 +289,8 @@ impl Simulation {
     fn send_to_backup(&mut self, host_id: HostId, message: HandshakeMessage) -> Result<Option<PrimaryInput>, Failure> {
         let Some(session) = &self.hosts[host_id].primary_session else { return Ok(None) };
         let is_first_message = matches!(message, HandshakeMessage::Greet(_));
-        let (name, backup) = (message.name(), session.backup);
+        let name = message.name();
+        let backup = session.backup;
         if is_first_message && !session.has_won {
             let description = format!(
                 "{} started a handshake with {} in a generation that it has not won",
@@ -310,7 +315,8 @@ impl Simulation {
     fn send_state(&mut self, host_id: HostId) -> Option<PrimaryInput> {
         let now = self.hosts[host_id].clock.read(self.now);
         let session = self.hosts[host_id].primary_session.as_mut()?;
-        let (direction, session_id) = (Direction { from: host_id, to: session.backup }, session.channel.session_id);
+        let direction = Direction { from: host_id, to: session.backup };
+        let session_id = session.channel.session_id;
         session.channel.busy = true;
         let chunks: Vec<_> = match &mut session.source {
             MachineSource::Initial(initial) => SnapshotChunks::new(&mut initial.machine).collect(),

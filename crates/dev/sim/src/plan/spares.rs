@@ -33,8 +33,8 @@ impl Plan {
         self.add_operator_commands(&mut random);
         if random.chance(POST_JOIN_PERMILLE) {
             for _ in 0..random.between(1, MAX_POST_JOIN_FAULTS) {
-                let (at_ns, kind) =
-                    (random.log_between(US, MAX_AFTER_JOIN_NS), self.random_post_join_fault(&mut random));
+                let at_ns = random.log_between(US, MAX_AFTER_JOIN_NS);
+                let kind = self.random_post_join_fault(&mut random);
                 self.faults.push(Fault { time_base: TimeBase::Joined, at_ns, kind });
             }
         }
@@ -58,7 +58,8 @@ impl Plan {
             }
         }
         if random.chance(COMMAND_PERMILLE) {
-            let (at_ns, host) = (self.random_fault_time(random), self.pair.random_host(random));
+            let at_ns = self.random_fault_time(random);
+            let host = self.pair.random_host(random);
             self.add(at_ns, FaultKind::Drain { host, for_ns: random.between(20 * MS, 600 * MS) });
         }
     }
@@ -68,7 +69,8 @@ impl Plan {
         let for_ns = random.between(self.failure_timeout_ns / 2, self.failure_timeout_ns * 3);
         match random.below(10) {
             0..6 => {
-                let (effects, power_loss) = (random.below(12), random.chance(500));
+                let effects = random.below(12);
+                let power_loss = random.chance(500);
                 FaultKind::Crash { host, effects, power_loss, restart_ns: None }
             }
             6 => FaultKind::Pause { host, for_ns },

@@ -24,7 +24,8 @@ impl Plan {
             return;
         }
         if self.has_spares() && random.chance(COMPETING_START_PERMILLE) {
-            let (host, replies_lost) = (self.hosts() - 1, random.chance(500));
+            let host = self.hosts() - 1;
+            let replies_lost = random.chance(500);
             let kind = FaultKind::ConcurrentStart { host, replies_lost };
             self.faults.push(Fault { time_base: TimeBase::Start, at_ns: random.below(self.link_delay_ns.1), kind });
         }
@@ -44,11 +45,13 @@ impl Plan {
 
     fn random_startup_fault(&self, random: &mut Rng) -> FaultKind {
         let host = self.pair.random_host(random);
-        let (direction, backup) = (self.pair.direction_from(host), self.pair.backup);
+        let direction = self.pair.direction_from(host);
+        let backup = self.pair.backup;
         let for_ns = random.log_between(MS, 300 * MS);
         match random.below(100) {
             0..20 => {
-                let (effects, power_loss) = (random.below(6), random.chance(500));
+                let effects = random.below(6);
+                let power_loss = random.chance(500);
                 FaultKind::Crash { host, effects, power_loss, restart_ns: None }
             }
             20..28 => FaultKind::Pause { host, for_ns },

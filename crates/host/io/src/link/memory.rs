@@ -81,7 +81,8 @@ pub fn pair() -> [MemoryStream; 2] {
 impl Stream for MemoryStream {
     fn into_halves(self) -> io::Result<(Box<dyn WriteHalf>, Box<dyn ReadHalf>)> {
         let half = |is_reader| {
-            let (incoming, outgoing) = (self.incoming.clone(), self.outgoing.clone());
+            let incoming = self.incoming.clone();
+            let outgoing = self.outgoing.clone();
             Box::new(MemoryHalf { incoming, outgoing, is_reader })
         };
         Ok((half(false), half(true)))

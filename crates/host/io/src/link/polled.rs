@@ -41,7 +41,8 @@ impl PolledLink {
     }
 
     fn read_messages(&mut self, received: &mut VecDeque<Received>) -> Result<(), LinkError> {
-        let (count, mut total_bytes) = (received.len(), 0);
+        let count = received.len();
+        let mut total_bytes = 0;
         loop {
             let read = self.reader.read(Some(Duration::ZERO));
             while let Some(message) = self.reader.poll()? {

@@ -31,7 +31,8 @@ pub(super) fn run_until_success(mut command: Command, connection: &Connection) {
 }
 
 fn run_once(command: &mut Command, connection: &Connection) -> Result<(), String> {
-    let (mut child, started) = (command.spawn().map_err(|error| error.to_string())?, Instant::now());
+    let mut child = command.spawn().map_err(|error| error.to_string())?;
+    let started = Instant::now();
     while started.elapsed() < HOOK_TIMEOUT && !connection.closed.load(Ordering::SeqCst) {
         match child.try_wait().map_err(|error| error.to_string())? {
             Some(status) => return if status.success() { Ok(()) } else { Err(status.to_string()) },

@@ -78,7 +78,8 @@ impl Link {
     }
 
     fn parse(message: &[u8]) -> Option<Self> {
-        let (flags, rest) = (word(message, 8)?, message.get(HEADER_BYTES..)?);
+        let flags = word(message, 8)?;
+        let rest = message.get(HEADER_BYTES..)?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end_matches('\0').to_owned();
         Some(Self {
             index: word(message, 4)?,
@@ -124,10 +125,12 @@ fn find(mut attributes: &[u8], kind: u16) -> Option<&[u8]> {
 /// Sends one request, and returns the bodies of the responses.
 fn request(kind: u16, flags: u16, body: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
-    let (length, flags) = ((HEADER_BYTES + body.len()) as u32, flags | NLM_F_REQUEST_AND_ACK);
+    let length = (HEADER_BYTES + body.len()) as u32;
+    let flags = flags | NLM_F_REQUEST_AND_ACK;
     let message = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body].concat();
     send(&socket, &message, SendFlags::empty())?;
-    let (mut responses, mut buffer) = (Vec::new(), [0; 32 << 10]);
+    let mut responses = Vec::new();
+    let mut buffer = [0; 32 << 10];
     loop {
         let (received, _) = rustix::io::retry_on_intr(|| recv(&socket, &mut buffer[..], RecvFlags::empty()))?;
         let mut rest = &buffer[..received];

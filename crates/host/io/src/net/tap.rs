@@ -79,7 +79,8 @@ impl Tap {
 
     /// Returns why the guest cannot reach its clients, or could not after a takeover.
     fn check(self: &Arc<Self>, history: &mut History, connection: &Connection) -> Result<(), String> {
-        let (name, link) = (&self.config.name, uplink::find(&self.config.name)?);
+        let name = &self.config.name;
+        let link = uplink::find(&self.config.name)?;
         if history.index.is_some_and(|index| index != link.index) || connection.is_detached.load(Ordering::SeqCst) {
             let device = Device::open(self).map_err(|error| format!("cannot open {name}: {error}"))?;
             connection.offer(Attachment::Tap(device));
@@ -117,7 +118,8 @@ impl Tap {
         let (Some(hook), Some(uplink), Some(address)) = (&self.config.hook, &self.config.uplink, self.address) else {
             return;
         };
-        let (mut command, shared) = (Command::new(hook), connection.clone());
+        let mut command = Command::new(hook);
+        let shared = connection.clone();
         command.env("POLLUX_ADDRESS", address.to_string());
         command.env("POLLUX_DEVICE", &self.config.name).env("POLLUX_UPLINK", &uplink.device);
         let thread = std::thread::Builder::new().name("hook".into());
@@ -173,7 +175,9 @@ impl Device {
         }
         if frame.get(12..14) == Some(&ETHERTYPE_RARP) {
             self.tap.is_announcement_due.store(true, Ordering::Relaxed);
-            self.tap.monitor.get().into_iter().for_each(Thread::unpark);
+            if let Some(monitor) = self.tap.monitor.get() {
+                monitor.unpark();
+            }
         }
         let header = segment_bytes.map_or(Some([0; tap::HEADER_BYTES]), |bytes| segmentation_header(frame, bytes));
         header.is_some_and(|header| (&self.file).write_vectored(&[IoSlice::new(&header), IoSlice::new(frame)]).is_ok())
@@ -181,7 +185,8 @@ impl Device {
 
     /// Passes received frames to `deliver`. Returns the number of dropped frames, or why the device has failed.
     pub(super) fn receive(&mut self, mut deliver: impl FnMut(Vec<u8>)) -> Result<u64, String> {
-        let (mut dropped, mut bytes) = (0, 0);
+        let mut dropped = 0;
+        let mut bytes = 0;
         for _ in 0..MAX_FRAMES_PER_POLL {
             let (flags, frame) = match self.file.read(&mut self.buffer) {
                 Ok(length @ tap::HEADER_BYTES..) => {
@@ -233,8 +238,14 @@ impl Monitor {
         has_offloads: bool,
         connection: Arc<Connection>,
     ) -> io::Result<Self> {
-        let (is_active, is_announcement_due, monitor) = Default::default();
-        let tap = Arc::new(Tap { config, address, has_offloads, is_active, is_announcement_due, monitor });
+        let tap = Arc::new(Tap {
+            config,
+            address,
+            has_offloads,
+            is_active: Default::default(),
+            is_announcement_due: Default::default(),
+            monitor: Default::default(),
+        });
         connection.offer(Attachment::Tap(Device::open(&tap)?));
         let mut history = History::default();
         connection.set_fault(tap.check(&mut history, &connection).err());

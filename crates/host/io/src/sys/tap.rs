@@ -70,7 +70,8 @@ fn open_macvtap(name: &str, index: u32) -> io::Result<File> {
         .trim()
         .split_once(':')
         .and_then(|(major, minor)| Some(makedev(major.parse().ok()?, minor.parse().ok()?)));
-    let (device, node) = (device.ok_or(io::ErrorKind::InvalidData)?, format!("/dev/tap{index}"));
+    let device = device.ok_or(io::ErrorKind::InvalidData)?;
+    let node = format!("/dev/tap{index}");
     if std::fs::metadata(&node).is_ok_and(|metadata| metadata.rdev() == device) {
         return attach(open_node(&node)?, "", IFF_VNET_HDR);
     }

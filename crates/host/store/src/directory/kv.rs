@@ -53,7 +53,8 @@ fn version_file_name(key: &str, version: impl std::fmt::Display) -> String {
 /// Parses the name of a version file into its key and revision.
 fn parse_version_file_name(name: &str) -> Option<(String, Revision)> {
     let (key, revision) = name.rsplit_once('@')?;
-    let (key, revision) = (key.replace('~', "/"), revision.parse().ok()?);
+    let key = key.replace('~', "/");
+    let revision = revision.parse().ok()?;
     let is_valid = version_file_name(&key, revision) == name && validate_key(&key).is_ok();
     is_valid.then_some((key, Revision(revision)))
 }
@@ -80,7 +81,9 @@ impl DirectoryStore {
         let io_error = |errno: rustix::io::Errno| DirectoryError::Io { path: self.path.clone(), source: errno.into() };
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::openat(&*self.directory, ".", flags, Mode::empty()).map_err(io_error)?;
-        let (prefix, mut buffer, mut sum) = (prefix.replace('/', "~"), Vec::with_capacity(64 << 10), 0_u64);
+        let prefix = prefix.replace('/', "~");
+        let mut buffer = Vec::with_capacity(64 << 10);
+        let mut sum = 0_u64;
         let mut files = RawDir::new(directory, buffer.spare_capacity_mut());
         while let Some(file) = files.next() {
             let file = file.map_err(io_error)?;
@@ -304,7 +307,8 @@ impl KvStore for DirectoryStore {
     fn wait(&mut self, prefix: &str, last: StoreRevision, timeout: Duration) -> Result<StoreRevision, DirectoryError> {
         let started = Instant::now();
         loop {
-            let (revision, remaining) = (self.revision(prefix)?, timeout.saturating_sub(started.elapsed()));
+            let revision = self.revision(prefix)?;
+            let remaining = timeout.saturating_sub(started.elapsed());
             if revision != last {
                 self.changed_at = Some(Instant::now());
             }
@@ -325,7 +329,8 @@ impl KvStore for DirectoryStore {
 
     fn live_senders(&mut self) -> Result<Vec<String>, DirectoryError> {
         self.check_store_id()?;
-        let (suffix, now) = (format!("@{HEARTBEAT_SUFFIX}"), Instant::now());
+        let suffix = format!("@{HEARTBEAT_SUFFIX}");
+        let now = Instant::now();
         let mut tracker = self.heartbeats.lock().unwrap_or_else(PoisonError::into_inner);
         let mut current = BTreeMap::new();
         for (name, _) in self.list_files()?.iter().filter(|(name, _)| !name.starts_with(TEMP_PREFIX)) {

@@ -12,7 +12,8 @@ fn claim(holder: &str, generation: u64) -> Claim {
 
 fn claim_after(holder: &str, generation: u64, previous_holder: &str) -> Claim {
     let predecessor = (generation > 1).then(|| previous_holder.into());
-    let (generation, secret) = (Generation(generation), Secret([1; 32]));
+    let generation = Generation(generation);
+    let secret = Secret([1; 32]);
     Claim { vm: "vm".into(), generation, holder: holder.into(), predecessor, secret }
 }
 
@@ -82,7 +83,8 @@ fn concurrent_claims_have_one_winner() {
         let decisions: Vec<_> = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..8)
                 .map(|n| {
-                    let (store, previous_holder) = (&store, &previous_holder);
+                    let store = &store;
+                    let previous_holder = &previous_holder;
                     scope.spawn(move || {
                         let claim = claim_after(&format!("host{n}"), generation, previous_holder);
                         store.claim(&claim).expect("claim the generation")

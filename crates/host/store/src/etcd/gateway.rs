@@ -208,13 +208,18 @@ impl Gateway {
         body_json: &Value,
         is_repeatable: bool,
     ) -> Result<Reply<T>, GatewayError> {
-        let (body, (sender, responses)) = (Arc::<str>::from(body_json.to_string()), channel());
-        let (count, first) = (self.0.members.len(), self.0.preferred.load(Ordering::Relaxed));
-        let (deadline, mut failures) = (Instant::now() + RESPONSE_TIMEOUT, vec![None; count]);
+        let body = Arc::<str>::from(body_json.to_string());
+        let (sender, responses) = channel();
+        let count = self.0.members.len();
+        let first = self.0.preferred.load(Ordering::Relaxed);
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let mut failures = vec![None; count];
         let mut attempts = 0;
         while Instant::now() < deadline && failures.iter().any(Option::is_none) {
             let index = (first + attempts) % count;
-            let (members, body, sender) = (self.0.clone(), body.clone(), sender.clone());
+            let members = self.0.clone();
+            let body = body.clone();
+            let sender = sender.clone();
             let attempt = move || sender.send((index, members.call(index, path, &body, RESPONSE_TIMEOUT)));
             let spawned = std::thread::Builder::new().name("etcd".into()).spawn(attempt);
             spawned.map_err(|error| GatewayError::NoResponse(error.to_string()))?;
@@ -286,8 +291,8 @@ impl Gateway {
             #[serde(default)]
             canceled: bool,
         }
-        let (index, timeout) =
-            (self.0.preferred.load(Ordering::Relaxed), timeout.clamp(Duration::from_millis(1), WATCH_TIMEOUT));
+        let index = self.0.preferred.load(Ordering::Relaxed);
+        let timeout = timeout.clamp(Duration::from_millis(1), WATCH_TIMEOUT);
         let failed = |reason: &str| GatewayError::NoResponse(format!("{}: {reason}", self.0.members[index].endpoint));
         let create = json!({ "key": encode_bytes(key), "range_end": encode_bytes(end), "start_revision": (last_revision + 1).to_string() });
         let deadline = Instant::now() + timeout;

@@ -108,7 +108,8 @@ impl KvStore for EtcdStore {
 
     fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, StoreRevision), EtcdError> {
         // An error discards the listing, because the store may be restored before it responds again.
-        let (full_prefix, cached) = (self.key(&format!("entries/{prefix}")), self.kv.listings.remove(prefix));
+        let full_prefix = self.key(&format!("entries/{prefix}"));
+        let cached = self.kv.listings.remove(prefix);
         let mut listing = cached.unwrap_or_default();
         if !self.update_listing(&full_prefix, &mut listing)? {
             listing = Listing::default();

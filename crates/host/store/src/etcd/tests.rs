@@ -22,7 +22,8 @@ fn etcd(directory: &std::path::Path, members: usize) -> EtcdCluster {
 }
 
 fn claim(generation: u64, holder: &str, predecessor: Option<&str>) -> Claim {
-    let (predecessor, secret) = (predecessor.map(Into::into), Secret([7; 32]));
+    let predecessor = predecessor.map(Into::into);
+    let secret = Secret([7; 32]);
     Claim { vm: "castor".into(), generation: Generation(generation), holder: holder.into(), predecessor, secret }
 }
 
@@ -290,11 +291,15 @@ fn heartbeats_create_no_revisions_and_history_is_compacted() {
     let revision = |store: &mut EtcdStore| store.list("").expect("list the entries").1;
     store.heartbeat("a").expect("write the heartbeat");
     let before = revision(&mut store);
-    (0..20).for_each(|_| store.heartbeat("a").expect("renew the heartbeat"));
+    for _ in 0..20 {
+        store.heartbeat("a").expect("renew the heartbeat");
+    }
     assert_eq!(revision(&mut store), before);
     for key in ["x", "y", "z"] {
         store.create(key, b"1").expect("create the entry");
-        (0..3).for_each(|_| store.compact().expect("compact the history"));
+        for _ in 0..3 {
+            store.compact().expect("compact the history");
+        }
     }
     let old_read = json!({ "key": encode_bytes("pollux/arbiter"), "revision": before.0.to_string() });
     let error = store.gateway.call::<Value>("kv/range", &old_read, true).err().expect("the revision is gone");

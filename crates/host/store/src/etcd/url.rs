@@ -80,7 +80,11 @@ impl FromStr for EtcdUrl {
         if prefix.split('/').any(|name| pollux_arbiter::validate_name(name).is_err()) {
             return Err(ParseEtcdUrlError::Prefix(prefix.into()));
         }
-        let (mut ca, mut cert, mut key, mut user, mut password) = (None, None, None, None, None);
+        let mut ca = None;
+        let mut cert = None;
+        let mut key = None;
+        let mut user = None;
+        let mut password = None;
         for option in options.split('&').filter(|option| !option.is_empty()) {
             let is_valid = match option.split_once('=') {
                 Some(("ca", file)) => ca.replace(file.into()).is_none(),

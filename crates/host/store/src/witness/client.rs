@@ -112,7 +112,8 @@ impl WitnessClient {
         let mut witness =
             Self { address: address.into(), connector, id: ArbiterId::default(), connection: Mutex::default() };
         let (connection, id) = witness.connect().map_err(|source| witness.unreachable_error(source))?;
-        (witness.connection, witness.id) = (Mutex::new(Some(connection)), id);
+        witness.connection = Mutex::new(Some(connection));
+        witness.id = id;
         Ok(witness)
     }
 
@@ -144,7 +145,8 @@ impl WitnessClient {
         let mut stream = self.connector.handshake(socket.try_clone()?)?;
         stream.write_all(&PREAMBLE)?;
         stream.flush()?;
-        let (mut preamble, mut id) = ([0; PREAMBLE.len()], ArbiterId::default());
+        let mut preamble = [0; PREAMBLE.len()];
+        let mut id = ArbiterId::default();
         stream.read_exact(&mut preamble)?;
         if preamble != PREAMBLE {
             let is_witness = preamble[..PREAMBLE.len() - 1] == PREAMBLE[..PREAMBLE.len() - 1];
@@ -171,7 +173,8 @@ impl WitnessClient {
         }
         let (mut connection, found) = self.connect().map_err(|source| self.unreachable_error(source))?;
         if found != self.id {
-            let (address, expected) = (self.address.clone(), self.id);
+            let address = self.address.clone();
+            let expected = self.id;
             return Err(WitnessError::IdMismatch { address, found, expected });
         }
         let response =

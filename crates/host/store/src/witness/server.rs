@@ -85,7 +85,8 @@ pub fn serve(listener: &TcpListener, store: &DirectoryStore, acceptor: Arc<dyn A
             tracing::warn!(%peer, "connection refused: limit of {MAX_CONNECTIONS} connections reached");
             continue;
         };
-        let (acceptor, mut store) = (Arc::clone(&acceptor), store.clone());
+        let acceptor = Arc::clone(&acceptor);
+        let mut store = store.clone();
         let spawned = std::thread::Builder::new().name("witness".into()).spawn(move || {
             let _permit = permit;
             if let Err(error) = serve_connection(stream, &*acceptor, &mut store) {

@@ -110,7 +110,8 @@ fn remote_witness_serves_only_known_hosts() {
         Arc::new(Policy::new(Some(trust)))
     });
     let address = spawn_witness(&directory.path().join("claims"), witness_policy.clone());
-    let (addresses, valid) = (vec![address.clone()], Invitation::DEFAULT_VALIDITY);
+    let addresses = vec![address.clone()];
+    let valid = Invitation::DEFAULT_VALIDITY;
     let invitation =
         Invitation { name: None, joiner_role: Role::Host, issuer_role: Role::Witness, addresses, validity: valid };
     let token = witness_policy.trust().invite(&invitation).expect("create a token");

@@ -166,7 +166,8 @@ impl DhcpServer {
             && !(context.is_taken)(address, mac)
             && let Some(lease) = self.leases.get_mut(&address)
         {
-            (lease.port, lease.expires_at) = (port, lease.expires_at.max(expires_at));
+            lease.port = port;
+            lease.expires_at = lease.expires_at.max(expires_at);
             return Some(address);
         }
         let is_other_lease_on_port =
@@ -218,7 +219,8 @@ impl DhcpServer {
         if let Some(lease) = address.and_then(|address| self.leases.get_mut(&address))
             && lease.mac == Some(context.mac)
         {
-            (lease.mac, lease.expires_at) = (None, context.now + DECLINE_HOLD_TIME);
+            lease.mac = None;
+            lease.expires_at = context.now + DECLINE_HOLD_TIME;
         }
     }
 }

@@ -168,7 +168,8 @@ impl Reassembly {
             let mut usage: BTreeMap<PortId, (usize, usize)> = BTreeMap::new();
             for partial in self.partial.values() {
                 let (bytes, datagrams) = usage.entry(partial.port).or_default();
-                (*bytes, *datagrams) = (*bytes + partial.cost(), *datagrams + 1);
+                *bytes += partial.cost();
+                *datagrams += 1;
             }
             let port_usage = usage.get(&port).copied().unwrap_or_default();
             let total = usage.values().fold((0, 0), |total, entry| (total.0 + entry.0, total.1 + entry.1));
@@ -203,7 +204,9 @@ impl Reassembly {
     /// Drops expired datagrams. Returns how many expired or were evicted since the last call.
     pub(crate) fn expire(&mut self, now: Instant) -> u64 {
         let expired = self.partial.iter().filter(|(_, partial)| is_expired(partial, now)).map(|(&key, _)| key);
-        expired.collect::<Vec<_>>().into_iter().for_each(|key| self.drop_datagram(key));
+        for key in expired.collect::<Vec<_>>() {
+            self.drop_datagram(key);
+        }
         std::mem::take(&mut self.dropped)
     }
 
@@ -254,7 +257,8 @@ mod tests {
     const A: PortId = PortId(1);
 
     fn key(mac: u8, ident: u16) -> DatagramKey {
-        let (source, destination) = (Ipv4Addr::new(10, 0, 2, mac), Ipv4Addr::new(10, 0, 2, 2));
+        let source = Ipv4Addr::new(10, 0, 2, mac);
+        let destination = Ipv4Addr::new(10, 0, 2, 2);
         DatagramKey { mac: [2, 0, 0, 0, 0, mac], source, destination, ident }
     }
 
@@ -298,7 +302,8 @@ mod tests {
 
     #[test]
     fn conflicting_fragments_invalidate_datagram() {
-        let (now, zeros) = (Instant::now(), [0; 64]);
+        let now = Instant::now();
+        let zeros = [0; 64];
         let conflicts: [&[(usize, bool, usize)]; 9] = [
             &[(0, true, 16), (8, true, 16)],
             &[(8, true, 16), (0, true, 16)],
@@ -337,7 +342,8 @@ mod tests {
 
     #[test]
     fn oversized_datagram_is_rejected() {
-        let (now, mut reassembly) = (Instant::now(), Reassembly::default());
+        let now = Instant::now();
+        let mut reassembly = Reassembly::default();
         assert_eq!(reassembly.insert(A, key(1, 1), fragment(65_512, false, &[0; 3]), now), Ok(None));
         for (ident, header_len, offset, length) in [(2, 20, 65_512, 4), (3, 24, 65_512, 3), (4, 20, 65_528, 1480)] {
             let fragment = FragmentData { header_len, offset, more_fragments: false, bytes: &vec![0; length] };
@@ -347,7 +353,8 @@ mod tests {
 
     #[test]
     fn flood_evicts_only_flooding_ports() {
-        let (mut now, mut reassembly) = (Instant::now(), Reassembly::default());
+        let mut now = Instant::now();
+        let mut reassembly = Reassembly::default();
         let victim = PortId(1000);
         reassembly.insert(victim, key(0, 0), fragment(0, true, &[7; 8]), now).unwrap();
         for n in 0..4000u16 {
@@ -369,7 +376,8 @@ mod tests {
 
     #[test]
     fn incomplete_datagram_expires() {
-        let (now, mut reassembly) = (Instant::now(), Reassembly::default());
+        let now = Instant::now();
+        let mut reassembly = Reassembly::default();
         reassembly.insert(A, key(1, 1), fragment(0, true, &[1; 8]), now).unwrap();
         assert_eq!(reassembly.next_deadline(), Some(now + REASSEMBLY_TIMEOUT));
         let before = now + REASSEMBLY_TIMEOUT - Duration::from_millis(1);
@@ -383,7 +391,8 @@ mod tests {
     #[test]
     fn ident_repeats_only_after_full_cycle() {
         let mut idents = IdentGenerator::new();
-        let (a, b) = (Ipv4Addr::new(10, 0, 2, 2), Ipv4Addr::new(10, 0, 2, 15));
+        let a = Ipv4Addr::new(10, 0, 2, 2);
+        let b = Ipv4Addr::new(10, 0, 2, 15);
         let used: std::collections::BTreeSet<u16> = (0..=u16::MAX).map(|_| idents.next(a, b)).collect();
         assert_eq!(used.len(), 65_536);
     }

@@ -38,8 +38,11 @@ impl Rng {
 
 fn gateway(nat: bool) -> (Gateway, Poller, Instant) {
     let mut config = Config::new("unused".into());
-    (config.nat, config.dns_upstream) = (nat, None);
-    (config.dns, config.max_tcp_flows, config.tcp_buffer_bytes) = (None, 32, 4096);
+    config.nat = nat;
+    config.dns_upstream = None;
+    config.dns = None;
+    config.max_tcp_flows = 32;
+    config.tcp_buffer_bytes = 4096;
     let now = Instant::now();
     (Gateway::seeded(config, Stats::default(), 1, now), Poller::new().unwrap(), now)
 }
@@ -75,12 +78,14 @@ pub(super) fn tcp_frame<'a>(
     };
     let mut bytes = vec![0; 34 + tcp.buffer_len()];
     let mut frame = EthernetFrame::new_unchecked(&mut bytes[..]);
-    let (dst_addr, src_addr) = (EthernetAddress(mac_of(Ipv4Addr::new(10, 0, 2, 2))), EthernetAddress(GUEST_MAC));
+    let dst_addr = EthernetAddress(mac_of(Ipv4Addr::new(10, 0, 2, 2)));
+    let src_addr = EthernetAddress(GUEST_MAC);
     EthernetRepr { dst_addr, src_addr, ethertype: EthernetProtocol::Ipv4 }.emit(&mut frame);
     let mut packet = Ipv4Packet::new_unchecked(frame.payload_mut());
     let checksums = ChecksumCapabilities::default();
     ip.emit(&mut packet, &checksums);
-    let (source, destination) = (IpAddress::Ipv4(ip.src_addr), IpAddress::Ipv4(ip.dst_addr));
+    let source = IpAddress::Ipv4(ip.src_addr);
+    let destination = IpAddress::Ipv4(ip.dst_addr);
     tcp.emit(&mut TcpPacket::new_unchecked(packet.payload_mut()), &source, &destination, &checksums);
     bytes
 }
@@ -131,7 +136,8 @@ fn malformed_frame(rng: &mut Rng) -> Vec<u8> {
             return rng.bytes(length);
         }
         1 => {
-            let (ethertype, length) = ([[8, 0], [8, 6], [0x80, 0x35], [0x86, 0xdd]][rng.below(4)], rng.below(1600));
+            let ethertype = [[8, 0], [8, 6], [0x80, 0x35], [0x86, 0xdd]][rng.below(4)];
+            let length = rng.below(1600);
             let payload = rng.bytes(length);
             [&gateway_mac[..], &GUEST_MAC, &ethertype, &payload].concat()
         }
@@ -141,15 +147,18 @@ fn malformed_frame(rng: &mut Rng) -> Vec<u8> {
         5 => {
             // Use few identification values, so that fragments of different datagrams collide.
             let mut queues = stack::Queues::default();
-            let (from, to) = (SocketAddrV4::new(GUEST, 9), SocketAddrV4::new(gateway, 9));
-            let (length, ident) = (1473 + rng.below(4000), rng.below(64) as u16);
+            let from = SocketAddrV4::new(GUEST, 9);
+            let to = SocketAddrV4::new(gateway, 9);
+            let length = 1473 + rng.below(4000);
+            let ident = rng.below(64) as u16;
             packet::emit_udp_fragmented(&mut queues, (gateway_mac, GUEST_MAC), from, to, &vec![7; length], ident);
             let mut fragments: Vec<_> = std::iter::from_fn(|| queues.next_outbound()).collect();
             fragments.swap_remove(rng.below(fragments.len()))
         }
         _ => {
             let mut queues = stack::Queues::default();
-            let (from, to) = (SocketAddrV4::new(GUEST, rng.0.next() as u16), SocketAddrV4::new(gateway, 9));
+            let from = SocketAddrV4::new(GUEST, rng.0.next() as u16);
+            let to = SocketAddrV4::new(gateway, 9);
             packet::emit_udp(&mut queues, (gateway_mac, GUEST_MAC), from, to, &rng.bytes(40));
             queues.next_outbound().unwrap()
         }
@@ -251,7 +260,9 @@ fn gateway_survives_forged_tcp_segments() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let address = listener.local_addr().unwrap();
-    let (mut clients, mut observed_flows, mut events) = (VecDeque::new(), Vec::new(), Vec::new());
+    let mut clients = VecDeque::new();
+    let mut observed_flows = Vec::new();
+    let mut events = Vec::new();
     for round in 0..30_000u32 {
         if round % 100 == 0 {
             // Add a forward client with pending data. The gateway connects to the guest for it.

@@ -327,7 +327,8 @@ impl Gateway {
 
     fn handle_udp(&mut self, poller: &Poller, packet: Packet<'_>, now: Instant) -> bool {
         let Some((from, to, payload)) = packet::parse_udp(&packet) else { return false };
-        let (guest, to) = (SocketAddrV4::new(packet.source, from), SocketAddrV4::new(packet.destination, to));
+        let guest = SocketAddrV4::new(packet.source, from);
+        let to = SocketAddrV4::new(packet.destination, to);
         if self.dns.is_some_and(|dns| to == SocketAddrV4::new(dns, DNS_PORT))
             && let Some(response) = dns::respond(payload, (&self.names, packet.source), self.dns_upstream.is_some())
         {
@@ -516,7 +517,8 @@ impl Gateway {
 
 /// Sends a datagram to a guest, from the gateway's `mac`.
 fn deliver(stack: &mut Stack, ip_ids: &mut IdentGenerator, stats: &Stats, mac: MacAddr, datagram: GuestDatagram<'_>) {
-    let (queues, macs) = (&mut stack.queues, (UNRESOLVED_MAC, mac));
+    let queues = &mut stack.queues;
+    let macs = (UNRESOLVED_MAC, mac);
     let GuestDatagram { from, to, payload } = datagram;
     if payload.len() <= packet::MAX_UNFRAGMENTED_UDP_PAYLOAD {
         packet::emit_udp(queues, macs, from, to, payload);

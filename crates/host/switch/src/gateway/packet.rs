@@ -92,7 +92,9 @@ pub(crate) fn parse(frame: &[u8]) -> Option<ParsedFrame<'_>> {
             if packet.version() != 4 || packet.header_len() < 20 || !packet.verify_checksum() {
                 return None;
             }
-            let (offset, more_fragments, bytes) = (packet.frag_offset(), packet.more_frags(), packet.payload());
+            let offset = packet.frag_offset();
+            let more_fragments = packet.more_frags();
+            let bytes = packet.payload();
             let ipv4 = Packet {
                 source: packet.src_addr(),
                 destination: packet.dst_addr(),
@@ -114,7 +116,8 @@ pub(crate) fn parse(frame: &[u8]) -> Option<ParsedFrame<'_>> {
 /// Verifies a UDP checksum and returns the ports and the payload.
 pub(crate) fn parse_udp<'a>(packet: &Packet<'a>) -> Option<(u16, u16, &'a [u8])> {
     let datagram = UdpPacket::new_checked(packet.payload).ok()?;
-    let (source, destination) = (IpAddress::Ipv4(packet.source), IpAddress::Ipv4(packet.destination));
+    let source = IpAddress::Ipv4(packet.source);
+    let destination = IpAddress::Ipv4(packet.destination);
     let repr = UdpRepr::parse(&datagram, &source, &destination, &ChecksumCapabilities::default()).ok()?;
     Some((repr.src_port, repr.dst_port, datagram.payload()))
 }
@@ -145,7 +148,8 @@ pub(crate) enum SynResponse {
 /// Returns the ports and the type of a response to a SYN.
 pub(crate) fn parse_syn_response(packet: &Packet<'_>) -> Option<(u16, u16, SynResponse)> {
     let segment = TcpPacket::new_checked(packet.payload).ok()?;
-    let (source, destination) = (IpAddress::Ipv4(packet.source), IpAddress::Ipv4(packet.destination));
+    let source = IpAddress::Ipv4(packet.source);
+    let destination = IpAddress::Ipv4(packet.destination);
     let response = match (segment.rst(), segment.syn() && segment.ack()) {
         (true, _) => SynResponse::Refused,
         (false, true) => SynResponse::Accepted,
@@ -197,7 +201,8 @@ pub(crate) fn emit_syn(
         payload: &[],
     };
     emit_ipv4(queues, macs, IpProtocol::Tcp, (*from.ip(), *to.ip()), tcp.buffer_len(), |packet| {
-        let (source, destination) = (IpAddress::Ipv4(*from.ip()), IpAddress::Ipv4(*to.ip()));
+        let source = IpAddress::Ipv4(*from.ip());
+        let destination = IpAddress::Ipv4(*to.ip());
         let mut segment = TcpPacket::new_unchecked(packet.payload_mut());
         tcp.emit(&mut segment, &source, &destination, &ChecksumCapabilities::default());
     });

@@ -82,7 +82,9 @@ impl ForwardProber {
     /// Adds forward `index` in the closed state.
     pub(crate) fn add(&mut self, index: usize, guest: SocketAddrV4, now: Instant) {
         self.due_at = Some(now);
-        let (open, absent_since, suspect_since) = (false, None, None);
+        let open = false;
+        let absent_since = None;
+        let suspect_since = None;
         self.forwards.push(ForwardState {
             index,
             guest,
@@ -120,14 +122,18 @@ impl ForwardProber {
     /// Restarts fast probing after `guest` appears or changes its MAC.
     pub(crate) fn guest_seen(&mut self, guest: Ipv4Addr, now: Instant) {
         for forward in self.forwards.iter_mut().filter(|forward| !forward.open && *forward.guest.ip() == guest) {
-            (forward.state_changed_at, forward.next_probe_at, self.due_at) = (now, now, Some(now));
+            forward.state_changed_at = now;
+            forward.next_probe_at = now;
+            self.due_at = Some(now);
         }
     }
 
     /// Schedules all probes immediately, for example after a MAC announcement.
     pub(crate) fn probe_now(&mut self, now: Instant) {
         self.due_at = Some(now);
-        self.forwards.iter_mut().for_each(|forward| forward.next_probe_at = now);
+        for forward in self.forwards.iter_mut() {
+            forward.next_probe_at = now;
+        }
     }
 
     /// Handles a guest's response to a probe.
@@ -136,8 +142,10 @@ impl ForwardProber {
             match (response, forward.open) {
                 (SynResponse::Accepted, true) => forward.suspect_since = None,
                 (SynResponse::Accepted, false) => {
-                    (forward.open, forward.state_changed_at, forward.absent_since, forward.suspect_since) =
-                        (true, now, None, None);
+                    forward.open = true;
+                    forward.state_changed_at = now;
+                    forward.absent_since = None;
+                    forward.suspect_since = None;
                     self.changes.push((forward.index, true));
                 }
                 (SynResponse::Refused, true) if forward.suspect_since.is_some() => {
@@ -152,7 +160,8 @@ impl ForwardProber {
     pub(crate) fn listen_failed(&mut self, index: usize, now: Instant) {
         self.due_at = Some(now);
         for forward in self.forwards.iter_mut().filter(|forward| forward.index == index) {
-            (forward.open, forward.next_probe_at) = (false, now + SLOW_PROBE_INTERVAL);
+            forward.open = false;
+            forward.next_probe_at = now + SLOW_PROBE_INTERVAL;
         }
     }
 
@@ -160,7 +169,8 @@ impl ForwardProber {
     pub(crate) fn connect_failed(&mut self, guest: SocketAddrV4, now: Instant) {
         for forward in self.forwards.iter_mut().filter(|forward| forward.open && forward.guest == guest) {
             if forward.suspect_since.is_none() {
-                (forward.suspect_since, forward.next_probe_at) = (Some(now), now);
+                forward.suspect_since = Some(now);
+                forward.next_probe_at = now;
                 self.due_at = Some(now);
             }
         }
@@ -225,7 +235,10 @@ impl ForwardProber {
 }
 
 fn close(forward: &mut ForwardState, changes: &mut Vec<(usize, bool)>, now: Instant) {
-    (forward.open, forward.state_changed_at, forward.next_probe_at) = (false, now, now + MAX_PROBE_INTERVAL);
-    (forward.absent_since, forward.suspect_since) = (None, None);
+    forward.open = false;
+    forward.state_changed_at = now;
+    forward.next_probe_at = now + MAX_PROBE_INTERVAL;
+    forward.absent_since = None;
+    forward.suspect_since = None;
     changes.push((forward.index, false));
 }

@@ -13,7 +13,8 @@ const V2_TCP_OVER_IPV6: u8 = 0x21;
 
 /// Returns the header for a connection from `client` to `server`, which are the two ends of one socket.
 pub(crate) fn header(version: ProxyVersion, client: SocketAddr, server: SocketAddr) -> Vec<u8> {
-    let (from, to) = (client.ip().to_canonical(), server.ip().to_canonical());
+    let from = client.ip().to_canonical();
+    let to = server.ip().to_canonical();
     if version == ProxyVersion::V1 {
         let family = if from.is_ipv4() { "TCP4" } else { "TCP6" };
         return format!("PROXY {family} {from} {to} {} {}\r\n", client.port(), server.port()).into_bytes();

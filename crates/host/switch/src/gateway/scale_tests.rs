@@ -37,13 +37,17 @@ impl HostSocket for Client {
 #[test]
 fn gateway_holds_50000_connections_without_timers() {
     const CONNECTIONS: usize = 50_000;
-    let (config, poller, now) = (Config::new("unused".into()), Poller::new().unwrap(), Instant::now());
-    let (address, received) = (config.gateway, Arc::new(AtomicUsize::new(0)));
+    let config = Config::new("unused".into());
+    let poller = Poller::new().unwrap();
+    let now = Instant::now();
+    let address = config.gateway;
+    let received = Arc::new(AtomicUsize::new(0));
     let mut gateway = Gateway::new(config, Stats::default(), now);
     gateway.learn_neighbor(GUEST, [0x52, 0x54, 0, 0, 0, 1], now);
     let mut responses = Vec::new();
     for id in 0..CONNECTIONS as u64 {
-        let (client, guest) = (Box::new(Client(received.clone())), SocketAddrV4::new(GUEST, 80));
+        let client = Box::new(Client(received.clone()));
+        let guest = SocketAddrV4::new(GUEST, 80);
         gateway.tcp.open_forward(&mut gateway.stack, client, guest, Preamble::default(), now).unwrap();
         let event =
             Event { token: Token::TcpFlow(id), readable: true, writable: true, read_closed: false, error: false };
@@ -51,13 +55,18 @@ fn gateway_holds_50000_connections_without_timers() {
         gateway.poll(now);
         let syn = std::iter::from_fn(|| gateway.next_frame()).last().unwrap();
         let syn = TcpPacket::new_checked(&syn[34..]).unwrap();
-        let (to, ack) = ((address, syn.src_port()), Some(syn.seq_number() + 1));
+        let to = (address, syn.src_port());
+        let ack = Some(syn.seq_number() + 1);
         gateway.handle_frame(&poller, PortId(1), &tcp_frame(to, 80, TcpControl::Syn, |tcp| tcp.ack_number = ack), now);
         responses.push(tcp_frame(to, 80, TcpControl::Psh, |tcp| {
-            (tcp.seq_number, tcp.ack_number, tcp.payload) = (TcpSeqNumber(2), ack, b"x");
+            tcp.seq_number = TcpSeqNumber(2);
+            tcp.ack_number = ack;
+            tcp.payload = b"x";
         }));
     }
-    responses.iter().for_each(|frame| gateway.handle_frame(&poller, PortId(1), frame, now));
+    for frame in responses.iter() {
+        gateway.handle_frame(&poller, PortId(1), frame, now);
+    }
     let mut later = now;
     while let Some(timeout) = gateway.next_timeout(later) {
         later += timeout;

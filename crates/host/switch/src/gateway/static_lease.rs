@@ -29,7 +29,7 @@ pub struct StaticLease {
 impl StaticLease {
     /// Returns whether the guest's `frame` is for a DHCP server, and must not reach the network. Passes the response,
     /// if there is one, to `deliver`.
-    pub fn intercept(&self, frame: &[u8], deliver: impl FnMut(Vec<u8>)) -> bool {
+    pub fn intercept(&self, frame: &[u8], mut deliver: impl FnMut(Vec<u8>)) -> bool {
         // Almost all frames are rejected here, before any checksum is computed.
         let port_at = 14 + 4 * frame.get(14).map_or(0, |first| usize::from(first & 15)) + 2;
         if frame.get(port_at..port_at + 2) != Some(&dhcp::SERVER_PORT.to_be_bytes()) {
@@ -38,7 +38,9 @@ impl StaticLease {
         let Some(ParsedFrame::Ipv4(ip)) = packet::parse(frame) else { return false };
         let datagram = packet::parse_udp(&ip).filter(|_| ip.protocol == IpProtocol::Udp);
         let Some((dhcp::CLIENT_PORT, _, payload)) = datagram else { return false };
-        self.respond(payload).into_iter().for_each(deliver);
+        if let Some(response) = self.respond(payload) {
+            deliver(response);
+        }
         true
     }
 

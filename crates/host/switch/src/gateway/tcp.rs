@@ -246,7 +246,9 @@ impl TcpFlows {
     fn remove(&mut self, id: u64) -> Option<Box<Flow>> {
         let flow = self.flows.remove(&id)?;
         self.by_tuple.remove(&flow.tuple);
-        flow.timer.into_iter().for_each(|at| _ = self.timers.remove(&(at, id)));
+        if let Some(at) = flow.timer {
+            _ = self.timers.remove(&(at, id));
+        }
         let guest = flow.tuple.0.ip();
         match self.outbound_counts.get_mut(guest).filter(|_| flow.outbound_syn.is_some()) {
             Some(1) => _ = self.outbound_counts.remove(guest),
@@ -282,7 +284,9 @@ impl TcpFlows {
     /// Retransmits the data that `guest` has not acknowledged, without waiting for the timers.
     pub(crate) fn force_retransmit(&mut self, guest: Ipv4Addr) {
         for id in self.flows_of(guest, |flow| flow.timer.is_some()) {
-            self.flows.get_mut(&id).into_iter().for_each(|flow| flow.connection.force_retransmit());
+            if let Some(flow) = self.flows.get_mut(&id) {
+                flow.connection.force_retransmit();
+            }
             self.wake(id);
         }
     }

@@ -40,9 +40,11 @@ impl Translation {
             Subnet { network: lease.address & subnet.mask(), ..subnet }
         };
         let router_alias = own.router.is_none().then_some(subnet(own).network);
-        (own.router, own.dns) = (own.router.or(router_alias), cluster.dns.clone());
+        own.router = own.router.or(router_alias);
+        own.dns = cluster.dns.clone();
         let router_mac = mac_of(cluster.router.unwrap_or(Ipv4Addr::UNSPECIFIED));
-        let (guest, cluster_address) = ((mac, own.address), cluster.address);
+        let guest = (mac, own.address);
+        let cluster_address = cluster.address;
         Self { guest, cluster_address, cluster_subnet: subnet(cluster), router_mac, router_alias }
     }
 
@@ -104,7 +106,8 @@ fn replace_address(frame: &mut [u8], offset: usize, new: Ipv4Addr) -> Option<()>
     let checksum = frame.get_mut(HEADER_CHECKSUM..)?.first_chunk_mut()?;
     *checksum = update(*checksum);
     let is_first_fragment = u16::from_be_bytes(*frame.get(FRAGMENT_OFFSET..)?.first_chunk()?) & 0x1fff == 0;
-    let (payload, protocol) = (IP_HEADER + 4 * usize::from(frame[IP_HEADER] & 15), frame[PROTOCOL]);
+    let payload = IP_HEADER + 4 * usize::from(frame[IP_HEADER] & 15);
+    let protocol = frame[PROTOCOL];
     let checksum = match protocol {
         TCP if is_first_fragment => frame.get_mut(payload + 16..)?.first_chunk_mut()?,
         UDP if is_first_fragment => frame.get_mut(payload + 6..)?.first_chunk_mut()?,

@@ -254,9 +254,13 @@ impl UdpFlows {
     pub(crate) fn expire(&mut self, now: Instant) {
         let idle = |last_used: Instant| now.saturating_duration_since(last_used) >= IDLE_TIMEOUT;
         let outbound: Vec<u64> = self.outbound.iter().filter(|(_, o)| idle(o.last_used)).map(|(&id, _)| id).collect();
-        outbound.into_iter().for_each(|id| self.remove_mapping(id));
+        for id in outbound {
+            self.remove_mapping(id);
+        }
         let inbound: Vec<u16> = self.inbound.iter().filter(|(_, i)| idle(i.last_used)).map(|(&port, _)| port).collect();
-        inbound.into_iter().for_each(|port| self.remove_client(port));
+        for port in inbound {
+            self.remove_client(port);
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -266,7 +270,8 @@ impl UdpFlows {
 
 /// Reads one batch of datagrams. Returns the number that were too long for IPv4.
 fn receive(socket: &UdpSocket, buffer: &mut [u8], mut on_datagram: impl FnMut(SocketAddr, &[u8])) -> u64 {
-    let (mut too_long, mut received_bytes) = (0, 0);
+    let mut too_long = 0;
+    let mut received_bytes = 0;
     for _ in 0..MAX_BATCH_DATAGRAMS {
         match socket.recv_from(buffer) {
             Ok((n, _)) if n > MAX_UDP_PAYLOAD => too_long += 1,

@@ -25,7 +25,9 @@ impl FaultyLink {
             for client in listener.incoming().map_while(Result::ok) {
                 let upstream = UnixStream::connect(&switch).unwrap();
                 for (from, to) in [(client.try_clone(), upstream.try_clone()), (Ok(upstream), Ok(client))] {
-                    let (from, to, is_cut) = (from.unwrap(), to.unwrap(), Arc::clone(&is_cut));
+                    let from = from.unwrap();
+                    let to = to.unwrap();
+                    let is_cut = Arc::clone(&is_cut);
                     std::thread::spawn(move || relay(from, to, &is_cut));
                 }
             }

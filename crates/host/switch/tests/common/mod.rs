@@ -43,7 +43,9 @@ pub fn start_switch(configure: impl FnOnce(&mut Config)) -> RunningSwitch {
     config.host_loopback = true;
     configure(&mut config);
     let switch = Switch::bind(config).unwrap();
-    let (bound, stats, stop_handle) = (switch.bound().clone(), switch.stats(), StopHandle::new().unwrap());
+    let bound = switch.bound().clone();
+    let stats = switch.stats();
+    let stop_handle = StopHandle::new().unwrap();
     let thread = std::thread::spawn({
         let stop_handle = stop_handle.clone();
         move || switch.run(&stop_handle)
@@ -168,7 +170,8 @@ impl Guest {
         echo.bind(ECHO_PORT).unwrap();
         let udp_echo = sockets.add(echo);
         let started = Instant::now();
-        let (address, dns) = (None, None);
+        let address = None;
+        let dns = None;
         let port = Some(port);
         Self {
             mac,
@@ -234,7 +237,7 @@ impl Guest {
 
     /// Resumes the guest on `port` without an announcement.
     pub fn resume(&mut self, port: Port) {
-        port.frames.try_iter().for_each(drop);
+        while port.frames.try_recv().is_ok() {}
         self.port = Some(port);
     }
 
@@ -265,7 +268,9 @@ impl Guest {
     /// Processes pending frames with no TCP listener, then listens again.
     pub fn refuse_pending_connections(&mut self) {
         self.nic.inbound.extend(self.port.iter().flat_map(|port| port.frames.try_iter()));
-        self.echo_sockets.iter().for_each(|echo| self.sockets.get_mut::<tcp::Socket>(*echo).abort());
+        for echo in self.echo_sockets.iter() {
+            self.sockets.get_mut::<tcp::Socket>(*echo).abort();
+        }
         self.iface.poll(self.now(), &mut self.nic, &mut self.sockets);
         self.run_services();
         self.flush_frames();

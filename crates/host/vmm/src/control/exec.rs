@@ -40,9 +40,12 @@ impl ExecSessions {
 
     /// Attaches to the agent's console. Returns the event that closes the workload's standard input.
     pub(crate) fn connect(&self, io: &mut SystemIo) -> io::Result<Event> {
-        let (sessions, mut messages) = (self.clone(), MessageDecoder::default());
+        let sessions = self.clone();
+        let mut messages = MessageDecoder::default();
         let queue = OutputQueue::spawn("exec-agent".into(), ItemKind::Frames, move |batch| {
-            batch.iter().for_each(|bytes| messages.push(bytes));
+            for bytes in batch.iter() {
+                messages.push(bytes);
+            }
             while let Some((id, response)) = messages.next_message::<AgentResponse>() {
                 sessions.dispatch(id, &response);
             }
@@ -124,14 +127,19 @@ impl ExecSessions {
     }
 
     fn open(&self, first_request: &AgentRequest, stream: &UnixStream) -> io::Result<u64> {
-        let (id, writer) = (u64::from_le_bytes(random_bytes()?), stream.try_clone()?);
+        let id = u64::from_le_bytes(random_bytes()?);
+        let writer = stream.try_clone()?;
         writer.set_write_timeout(None)?;
         if *first_request != AgentRequest::Unsupported {
             wire::send(stream, &Response::Attached, &[])?;
         }
-        let (sessions, mut messages, mut unacknowledged) = (self.clone(), MessageDecoder::default(), 0);
+        let sessions = self.clone();
+        let mut messages = MessageDecoder::default();
+        let mut unacknowledged = 0;
         let queue = OutputQueue::spawn("exec-out".into(), ItemKind::Frames, move |batch| {
-            batch.iter().for_each(|bytes| messages.push(bytes));
+            for bytes in batch.iter() {
+                messages.push(bytes);
+            }
             std::iter::from_fn(|| messages.next_message()).all(|(_, response)| {
                 let (response, payload) = to_api_response(response);
                 let is_written = wire::send(&writer, &response, &payload).is_ok();

@@ -60,7 +60,8 @@ impl Shutdown {
     /// Asks the guest to shut down, and stops it after `timeout`. A repeated request can only make the deadline earlier.
     /// A backup exits at once.
     pub(crate) fn request(&self, reason: ExitReason, timeout: Duration) -> io::Result<()> {
-        let (status, mut state) = (self.status.report(), self.state());
+        let status = self.status.report();
+        let mut state = self.state();
         state.reason = reason;
         let has_guest = status.role.is_primary() || matches!(status.role, Role::Claiming | Role::HandingOver);
         if timeout.is_zero() || !has_guest || status.protection == ProtectionState::AwaitingBackup {
@@ -103,7 +104,8 @@ impl Shutdown {
     pub(crate) fn watch_directory(&self) -> io::Result<()> {
         let Some(path) = self.state_dir.clone() else { return Ok(()) };
         // While the directory is open, a new one cannot get its inode number.
-        let (directory, shutdown) = (std::fs::File::open(&path)?, self.clone());
+        let directory = std::fs::File::open(&path)?;
+        let shutdown = self.clone();
         let is_gone = move || match path.metadata() {
             Ok(found) => directory.metadata().is_ok_and(|own| (own.dev(), own.ino()) != (found.dev(), found.ino())),
             Err(error) => error.kind() == io::ErrorKind::NotFound,
@@ -134,7 +136,8 @@ impl Shutdown {
         // The guest may exit in any of the following states.
         self.state().reason = reason;
         let _ = self.events.send(Event::Leave);
-        let (started, mut has_tried) = (Instant::now(), !hands_over);
+        let started = Instant::now();
+        let mut has_tried = !hands_over;
         let limit = HANDOVER_TIMEOUT + self.status.spec().protection.failure_timeout.0;
         while started.elapsed() < limit {
             let role = self.status.lock().role;

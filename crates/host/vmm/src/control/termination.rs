@@ -19,7 +19,9 @@ pub(crate) fn handle_signals(events: EventSender, shutdown: Option<Shutdown>) ->
             signals.next();
         }
         tracing::info!("stopping; another signal exits at once");
-        shutdown.iter().for_each(Shutdown::handle_forced_stop);
+        if let Some(shutdown) = &shutdown {
+            shutdown.handle_forced_stop();
+        }
         let _ = events.send(Event::Stop);
         signals.next();
         pollux_io::console::restore_terminal();

@@ -31,7 +31,8 @@ impl RequestHandler {
             }
             VolumeRequest::Resize { capacity } => capacity,
         };
-        let (verb, started) = ("resize a volume of", Instant::now());
+        let verb = "resize a volume of";
+        let started = Instant::now();
         self.require_executing(verb)?;
         let geometry = open()?.resized(capacity).map_err(disk_error)?;
         let resize = VolumeResize { slot, capacity, image_bytes: geometry.image_bytes };

@@ -35,7 +35,9 @@ impl Claimant {
     fn build_claim(&self, generation: Generation) -> Option<Claim> {
         let (_, predecessor) =
             self.known_holders.iter().rfind(|(known_generation, _)| *known_generation < generation)?;
-        let (vm, holder, predecessor_name) = (self.vm.clone(), self.holder.clone(), Some(predecessor.clone()));
+        let vm = self.vm.clone();
+        let holder = self.holder.clone();
+        let predecessor_name = Some(predecessor.clone());
         Some(Claim { vm, generation, holder, predecessor: predecessor_name, secret: self.secret })
     }
 
@@ -112,7 +114,9 @@ mod tests {
     #[test]
     fn claimant_wins_only_consecutive_generations() {
         let mut arbiter = MemoryArbiter::default();
-        let (vm, holder, secret) = ("vm".to_owned(), "a".to_owned(), Secret([1; 32]));
+        let vm = "vm".to_owned();
+        let holder = "a".to_owned();
+        let secret = Secret([1; 32]);
         let first =
             Claim { vm: vm.clone(), generation: Generation(1), holder: holder.clone(), predecessor: None, secret };
         assert_eq!(arbiter.claim(&first), Ok(Decision::Won));

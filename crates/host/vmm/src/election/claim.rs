@@ -49,21 +49,27 @@ impl ElectionState {
                      {store}`"
             ))
         })?;
-        let (primary, predecessor) = (holder.clone(), newest.map(|claim| claim.holder));
-        let (name, store) = (name.into(), store.clone());
+        let primary = holder.clone();
+        let predecessor = newest.map(|claim| claim.holder);
+        let name = name.into();
+        let store = store.clone();
         Ok(Self { arbiter, generation, secret: random_secret()?, name, store, holder, primary, predecessor })
     }
 
     /// Creates the state for a backup whose primary has authenticated as `greet`.
     pub(crate) fn for_backup(arbiter: AnyStore, store: &StoreUrl, holder: String, greet: &Greet) -> Result<Self> {
-        let (name, primary, generation) = (greet.vm.clone(), greet.holder.clone(), greet.generation);
+        let name = greet.vm.clone();
+        let primary = greet.holder.clone();
+        let generation = greet.generation;
         let store = store.clone();
         Ok(Self { arbiter, generation, secret: random_secret()?, name, store, holder, primary, predecessor: None })
     }
 
     /// Claims the generation that [`ElectionState::find`] has found.
     pub(crate) fn acquire(&mut self) -> Result<Decision> {
-        let (vm, holder, previous_holder) = (self.name.clone(), self.holder.clone(), self.predecessor.clone());
+        let vm = self.name.clone();
+        let holder = self.holder.clone();
+        let previous_holder = self.predecessor.clone();
         let claim = pollux_arbiter::Claim {
             vm,
             generation: self.generation,
@@ -76,13 +82,15 @@ impl ElectionState {
 
     /// Returns the first handshake message for this process as the primary.
     pub(crate) fn greet(&self) -> Greet {
-        let (vm, holder) = (self.name.clone(), self.holder.clone());
+        let vm = self.name.clone();
+        let holder = self.holder.clone();
         Greet { vm, generation: self.generation, arbiter: self.arbiter.id().0, holder, nonce: [0; 32] }
     }
 
     /// Returns the state for the thread that claims later generations.
     pub(crate) fn claimant(&self) -> Claimant {
-        let (vm, holder) = (self.name.clone(), self.holder.clone());
+        let vm = self.name.clone();
+        let holder = self.holder.clone();
         Claimant { vm, holder, secret: self.secret, known_holders: vec![(self.generation, self.primary.clone())] }
     }
 
@@ -158,7 +166,8 @@ mod tests {
         let store = StoreUrl::Directory(directory.path().into());
         store.init(&Policy::default()).unwrap();
         let find = |holder: &str| ElectionState::find(&store, &Policy::default(), "vm", holder.into());
-        let (mut first, mut second) = (find("a").unwrap(), find("b").unwrap());
+        let mut first = find("a").unwrap();
+        let mut second = find("b").unwrap();
         assert_eq!(first.acquire().unwrap(), Decision::Won);
         assert_ne!(second.acquire().unwrap(), Decision::Won);
         let exited = Outcome::PoweredOff { status: 0 };

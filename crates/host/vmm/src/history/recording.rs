@@ -5,11 +5,10 @@ use crate::machine::engine;
 use crate::machine::load::load_snapshot;
 use crate::machine::require_replay;
 use crate::machine::snapshot_file::MAX_SNAPSHOT_BYTES;
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use pollux_api::WorkloadClient;
-use pollux_api::spec::{Engine, MachineKind};
+use pollux_api::spec::Engine;
 use pollux_codec::logfile::{LogEnd, LogItem, LogReader};
-use pollux_io::files::read_chunks;
 use pollux_machine::{HeapMemory, Restore, RestoreBuilder};
 use pollux_native::PROBE_BYTES;
 use pollux_replay::{RecordSource, StopReason, Timeline};
@@ -45,7 +44,8 @@ impl RecordingReader {
     pub fn from_file(file: File, path: &Path, mut consume: impl FnMut(&[u8]) -> Result<()>) -> Result<Self> {
         let mut log =
             Self { file, reader: LogReader::new(), records: VecDeque::new(), path: path.to_owned(), offset: 0 };
-        let (mut consumed, mut expected) = (0, None);
+        let mut consumed = 0;
+        let mut expected = None;
         while expected.is_none_or(|bytes| consumed < bytes) {
             match log.poll()? {
                 Some(LogItem::Header(header)) => {
@@ -76,7 +76,8 @@ impl RecordingReader {
     fn empty(path: &Path) -> Result<Self> {
         let mut file = File::open(path)?;
         let offset = file.seek(SeekFrom::End(0))?;
-        let (reader, records) = (LogReader::new(), VecDeque::new());
+        let reader = LogReader::new();
+        let records = VecDeque::new();
         Ok(Self { file, reader, records, path: path.to_owned(), offset })
     }
 
@@ -160,7 +161,9 @@ impl RecordSource for RecordingReader {
     fn seek(&mut self, position: &RecordingPosition) -> Result<()> {
         let RecordingPosition { offset, reader, records } = position.clone();
         self.file.seek(SeekFrom::Start(offset)).with_context(|| format!("cannot read {}", self.path.display()))?;
-        (self.offset, self.reader, self.records) = (offset, reader, records);
+        self.offset = offset;
+        self.reader = reader;
+        self.records = records;
         Ok(())
     }
 
@@ -209,7 +212,8 @@ pub fn timeline_of_workload(
 
 /// Copies the machine of a running workload, without its disks.
 pub fn copy_machine<M: Restore>(workload: &WorkloadClient) -> Result<M> {
-    let (mut client, mut builder) = (InspectClient::open(workload)?, M::builder(Box::new(HeapMemory)));
+    let mut client = InspectClient::open(workload)?;
+    let mut builder = M::builder(Box::new(HeapMemory));
     while let Some(chunk) = client.next_snapshot_chunk().context("cannot copy the machine")? {
         builder.push(&chunk)?;
     }

@@ -33,7 +33,7 @@ use pollux_machine::{HeapMemory, RestoreBuilder};
 use pollux_replica::Divergence;
 use pollux_replica::replay::{Replay, ReplayProgress};
 use pollux_storage::image::DiskImage;
-use pollux_types::{Digest, DiskOp, DiskRequest, Icount, Output, Record, RecordBody, SlotId, WALL_CLOCK_PERIOD_NS};
+use pollux_types::{Digest, DiskOp, DiskRequest, Icount, Output, Record, SlotId, WALL_CLOCK_PERIOD_NS};
 use recordings::{Recording, wall_clock_ns};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -118,12 +118,21 @@ pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Restor
         Machine::Riscv(vm) | Machine::Kvm(vm) => vm.engine = options.engine,
         Machine::Native(_) => ensure!(options.engine.is_none(), "cannot use --engine for a native workload"),
     }
-    let (mut builder, invalid) = (builder(&spec)?, || format!("cannot load snapshot {}", path.display()));
+    let mut builder = builder(&spec)?;
+    let invalid = || format!("cannot load snapshot {}", path.display());
     read_chunks(&path, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| builder.push(chunk).with_context(invalid))?;
     let base = State::of(&mut builder.finish().with_context(invalid)?);
     let recordings = recordings::find(&options.histories, options.name.as_deref())?;
-    let (disks, rejected, furthest) = Default::default();
-    let mut restorer = Restorer { options, spec, base, recordings: &recordings, cancel, disks, rejected, furthest };
+    let mut restorer = Restorer {
+        options,
+        spec,
+        base,
+        recordings: &recordings,
+        cancel,
+        disks: Default::default(),
+        rejected: Default::default(),
+        furthest: Default::default(),
+    };
     if matches!(options.at, RestorePoint::Icount(at) if at < restorer.base.icount) {
         return Err(restorer.too_early());
     }
@@ -149,7 +158,8 @@ fn copy_disks(options: &RestoreOptions) -> Result<BTreeMap<SlotId, (PathBuf, Dis
     let mut disks = BTreeMap::new();
     for slot in 0..=SlotId::MAX {
         let name = snapshot::disk_name(slot);
-        let (from, to) = (options.snapshot.join(&name), options.directory.join(&name));
+        let from = options.snapshot.join(&name);
+        let to = options.directory.join(&name);
         if from.exists() || checksums.lines().any(|line| line.ends_with(&name)) {
             pollux_image::copy_disk_image(&from, &to)
                 .with_context(|| format!("cannot copy the disk {} to {}", from.display(), to.display()))?;
@@ -222,7 +232,8 @@ impl Restorer<'_> {
 
     /// Opens the recording that continues `previous`, or the snapshot, and reaches furthest.
     fn open_successor(&mut self, previous: Option<usize>) -> Result<Option<(usize, Cursor)>> {
-        let (base, current) = (self.base.icount, previous.map(|index| &self.recordings[index]));
+        let base = self.base.icount;
+        let current = previous.map(|index| &self.recordings[index]);
         for (index, recording) in self.recordings.iter().enumerate() {
             let continues = match current {
                 None => (recording.start..=recording.end.0).contains(&base),
@@ -233,7 +244,8 @@ impl Restorer<'_> {
             }
             match self.open(recording) {
                 Ok((machine, mut log)) if machine.boot_time_ns() == self.base.boot_time_ns => {
-                    let (replay, next) = (Replay::new(machine).with_slice_steps(SLICE_STEPS), log.next_record()?);
+                    let replay = Replay::new(machine).with_slice_steps(SLICE_STEPS);
+                    let next = log.next_record()?;
                     return Ok(Some((index, Cursor { replay, log, next })));
                 }
                 Ok(_) => {}
@@ -257,7 +269,8 @@ impl Restorer<'_> {
         let Some((first, mut cursor)) = self.open_successor(None)? else { return Err(self.no_chain()) };
         std::mem::take(&mut self.disks).values().try_for_each(|(path, _)| fs::remove_file(path))?;
         self.disks = copy_disks(self.options)?;
-        let (mut link, mut is_linked) = ((None, first), self.replay(&mut cursor, self.base.icount, Some(&self.base))?);
+        let mut link = (None, first);
+        let mut is_linked = self.replay(&mut cursor, self.base.icount, Some(&self.base))?;
         if !is_linked && matches!(self.options.at, RestorePoint::Clock(_)) && self.reached(&cursor).is_some() {
             return Err(self.too_early());
         }
@@ -275,7 +288,10 @@ impl Restorer<'_> {
                 return self.save(cursor.replay.machine()).map(|()| Some(restored));
             }
             match successor {
-                Some((index, next)) => (link, cursor) = ((Some(link.1), index), next),
+                Some((index, next)) => {
+                    link = (Some(link.1), index);
+                    cursor = next;
+                }
                 // Without a mismatch so far, no other chain reaches further.
                 None if self.rejected.iter().all(|rejected| rejected.0 != Some(link.1)) => return Err(self.no_chain()),
                 None => {}

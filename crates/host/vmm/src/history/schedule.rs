@@ -43,7 +43,8 @@ pub(crate) fn spawn(status: SharedStatus, host: &HostSettings) -> std::io::Resul
 
 impl Schedule {
     fn run(&self, shared: &SharedStatus, interval: Duration) {
-        let (mut last_attempt, mut unprotected_since) = (None::<Instant>, Instant::now());
+        let mut last_attempt = None::<Instant>;
+        let mut unprotected_since = Instant::now();
         loop {
             std::thread::sleep(POLL_INTERVAL);
             let status = shared.report();
@@ -62,8 +63,11 @@ impl Schedule {
                 && last_attempt.is_none_or(|at| at.elapsed() >= delay)
             {
                 let error = self.take_snapshot().err();
-                error.iter().for_each(|cause| tracing::warn!("cannot take the scheduled snapshot: {cause}"));
-                (shared.lock().history.snapshot_error, last_attempt) = (error, Some(Instant::now()));
+                if let Some(cause) = &error {
+                    tracing::warn!("cannot take the scheduled snapshot: {cause}");
+                }
+                shared.lock().history.snapshot_error = error;
+                last_attempt = Some(Instant::now());
                 self.prune();
             }
         }

@@ -18,7 +18,6 @@ use pollux_codec::message::Greet;
 use pollux_io::outfile::{self, Content};
 use pollux_machine::{CowSnapshot, HeapMemory, SnapshotChunks};
 use pollux_replica::Event;
-use pollux_storage::image::DiskImage;
 use pollux_storage::label;
 use pollux_store::StoreUrl;
 use pollux_store::random::random_bytes;
@@ -83,7 +82,8 @@ pub fn create(
         let time_ms = pollux_io::clock::wall_ms(pollux_io::clock::now().after(2 * pollux_types::WALL_CLOCK_PERIOD_NS));
         pollux_fs::replace(&directory.join(SPEC_FILE), 0o600, spec.to_toml()?.as_bytes())?;
         let disks: Vec<PathBuf> = local.machine.disks().into_iter().map(|disk| disk.path).collect();
-        let (icount, run) = (save(&mut machine, &disks, directory, cancel)?, machine.boot_time_ns().unwrap_or(0));
+        let icount = save(&mut machine, &disks, directory, cancel)?;
+        let run = machine.boot_time_ns().unwrap_or(0);
         let index = SnapshotIndex { workload: spec.name.clone(), run, icount: icount.0, time_ms };
         pollux_fs::replace(&directory.join(INDEX_FILE), 0o600, &serde_json::to_vec(&index)?)?;
         Ok(icount)
@@ -118,7 +118,9 @@ fn spec_for_snapshot(spec: Spec) -> Result<Spec, Error> {
         let error = Error::new(ErrorCode::Unsupported, format!("cannot snapshot {}: it has a shared disk", spec.name));
         return Err(error.hint("copy that disk with the tools of its storage"));
     }
-    (0..=SlotId::MAX).zip(machine.paths_mut().1).for_each(|(slot, path)| *path = disk_name(slot).into());
+    for (slot, path) in (0..=SlotId::MAX).zip(machine.paths_mut().1) {
+        *path = disk_name(slot).into();
+    }
     let snapshot = Some(MACHINE_FILE.into());
     match &mut machine {
         Machine::Native(native) => *native = Native { snapshot, volumes: native.volumes.clone(), ..Native::default() },
@@ -168,7 +170,8 @@ fn receive(
         ensure!(started.elapsed() < CONNECT_TIMEOUT, "the primary has not connected within {CONNECT_TIMEOUT:?}");
     };
     listener.set_busy(true);
-    let (store, stop) = (&StoreUrl::Directory(directory.into()), &cancel.events);
+    let store = &StoreUrl::Directory(directory.into());
+    let stop = &cancel.events;
     let (mut machine, _) =
         Receiver { spec, store, allow_stale: &[], stop }.receive(&mut session, Box::new(HeapMemory))?;
     // This refusal is the expected end of the handshake.
@@ -200,7 +203,8 @@ fn start_copy(workload: &WorkloadClient, request: &ReplicaRequest, cancel: &Canc
 /// Cancels the copy if the generation (failover number) changes: the primary then needs a new backup, and this copy can
 /// no longer succeed. The check runs until the returned guard is dropped.
 fn cancel_on_new_generation(workload: WorkloadClient, generation: u64, cancel: &Cancellation) -> Result<Arc<()>> {
-    let (guard, events) = (Arc::new(()), cancel.events.clone());
+    let guard = Arc::new(());
+    let events = cancel.events.clone();
     let is_copying = Arc::downgrade(&guard);
     std::thread::Builder::new().name("watchdog".into()).spawn(move || {
         while is_copying.strong_count() > 0 && workload.status().is_ok_and(|status| status.generation == generation) {

@@ -43,7 +43,8 @@ pub(crate) fn attach_nets(
     host: &HostSettings,
     io: &mut SystemIo,
 ) -> Result<()> {
-    let (expected, given) = (nics.len(), spec.nets.len() - usize::from(spec.shares_interface()));
+    let expected = nics.len();
+    let given = spec.nets.len() - usize::from(spec.shares_interface());
     anyhow::ensure!(
         expected == given,
         "the machine has {expected} network interfaces, but the specification has {given}"
@@ -81,7 +82,9 @@ fn target(net: &Net, slot: SlotId, host: &HostSettings) -> Result<NetTarget> {
 }
 
 fn lease(net: &Net) -> Option<StaticLease> {
-    let (address, router, dns) = (net.ip?, net.gateway, net.dns.clone());
+    let address = net.ip?;
+    let router = net.gateway;
+    let dns = net.dns.clone();
     Some(StaticLease { address: address.ip, prefix: address.prefix, router, dns, in_cluster: net.cluster })
 }
 
@@ -117,6 +120,8 @@ pub(crate) fn input_files(spec: &Spec) -> InputFiles {
     for (slot, disk) in spec.machine.disks().iter().enumerate() {
         inputs.add(&format!("image of disk {slot}"), &disk.path);
     }
-    spec.machine.boot_files().into_iter().for_each(|path| inputs.add("boot file", path));
+    for path in spec.machine.boot_files() {
+        inputs.add("boot file", path);
+    }
     inputs
 }

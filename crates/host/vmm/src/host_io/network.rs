@@ -22,9 +22,13 @@ impl SystemIo {
 
     /// Makes each NIC register its MAC address for `generation` at the switch, before its next frame.
     pub fn register_macs(&self, generation: Generation) {
-        let (name, has_booted, instance) = (self.status.lock().name.clone(), self.has_booted, self.instance);
+        let name = self.status.lock().name.clone();
+        let has_booted = self.has_booted;
+        let instance = self.instance;
         for port in self.net_ports() {
-            let (generation, mac, workload) = (generation.0, port.nic().mac, name.clone().into_bytes());
+            let generation = generation.0;
+            let mac = port.nic().mac;
+            let workload = name.clone().into_bytes();
             port.register_mac(MacRegistration { has_booted, generation, instance, mac, workload });
         }
     }
@@ -72,11 +76,15 @@ impl SystemIo {
         self.announcements_left = ANNOUNCEMENTS;
         self.announce_once();
         let slots = std::collections::BTreeSet::from_iter(self.net_ports().map(|port| port.nic().slot));
-        slots.into_iter().for_each(|slot| _ = self.sender.send(Event::LinkUp { slot }));
+        for slot in slots {
+            _ = self.sender.send(Event::LinkUp { slot });
+        }
     }
 
     fn announce_once(&mut self) {
-        self.poller.nets.iter_mut().for_each(NetPort::announce);
+        for net in self.poller.nets.iter_mut() {
+            net.announce();
+        }
         self.announcements_left = self.announcements_left.saturating_sub(1);
         self.announce_at = clock::now().after(ANNOUNCE_INTERVAL_NS);
     }

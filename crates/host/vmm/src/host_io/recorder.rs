@@ -58,7 +58,9 @@ pub(crate) struct Recorders {
 
 impl Recorders {
     pub(crate) fn append(&mut self, record: &Record, read: Option<&[u8]>) {
-        self.current.iter_mut().chain(&mut self.next).for_each(|recorder| recorder.append(record, read));
+        for recorder in self.current.iter_mut().chain(&mut self.next) {
+            recorder.append(record, read);
+        }
     }
 
     /// Ends the recordings because the machine has skipped records. They are valid up to this point.
@@ -71,7 +73,9 @@ impl Recorders {
     }
 
     pub(crate) fn tick(&mut self, now: HostTime) {
-        self.current.iter_mut().chain(&mut self.next).for_each(|recorder| recorder.tick(now));
+        for recorder in self.current.iter_mut().chain(&mut self.next) {
+            recorder.tick(now);
+        }
     }
 }
 
@@ -173,7 +177,8 @@ impl Recorder {
             self.batches = None;
         }
         if self.batches.is_none() {
-            (queue.bytes, queue.chunks) = (0, VecDeque::new());
+            queue.bytes = 0;
+            queue.chunks = VecDeque::new();
         }
     }
 
@@ -184,7 +189,8 @@ impl Recorder {
             self.send_batch();
         }
         self.send(logfile::encode_end(self.records));
-        let (queue, batches) = (self.queue.take()?, self.batches.take()?);
+        let queue = self.queue.take()?;
+        let batches = self.batches.take()?;
         if queue.snapshot_complete.load(Ordering::Relaxed) && !queue.chunks.is_empty() {
             let send_remaining = move || queue.chunks.into_iter().try_for_each(|chunk| batches.send(chunk));
             let _ = std::thread::Builder::new().name("recorder-drain".into()).spawn(send_remaining);
@@ -251,7 +257,8 @@ impl Recorder {
     }
 
     fn send_batch(&mut self) {
-        (self.batch_since, self.batch_bytes) = (None, 0);
+        self.batch_since = None;
+        self.batch_bytes = 0;
         let bytes = logfile::encode_records(std::mem::take(&mut self.batch));
         self.send(bytes);
     }

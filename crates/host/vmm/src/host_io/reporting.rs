@@ -68,11 +68,17 @@ impl SystemIo {
             ReplicaEvent::Joined => self.report_joined(now),
             ReplicaEvent::TakeoverRequested => {
                 tracing::info!("the primary is handing over; claiming the next generation");
-                self.with_status(|s| (s.timeline.heard_ns, s.timeline.suspected_ns) = (self.heard_ns, now));
+                self.with_status(|s| {
+                    s.timeline.heard_ns = self.heard_ns;
+                    s.timeline.suspected_ns = now;
+                });
             }
             ReplicaEvent::PrimarySuspected => {
                 tracing::warn!("lost the primary; claiming the next generation to take over");
-                self.with_status(|s| (s.timeline.heard_ns, s.timeline.suspected_ns) = (self.heard_ns, now));
+                self.with_status(|s| {
+                    s.timeline.heard_ns = self.heard_ns;
+                    s.timeline.suspected_ns = now;
+                });
             }
             ReplicaEvent::ClaimWon(_) => self.with_status(|s| s.timeline.won_ns = now),
             ReplicaEvent::Replayed(icount) => {

@@ -57,11 +57,13 @@ fn machine_replies_arrive_in_order_and_are_bounded() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let (mut backup, _reader) =
         pollux_io::link::split(std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap()).unwrap();
-    let (mut io, (_sender, reader)) =
-        (SystemIo::new().unwrap(), pollux_io::link::split(listener.accept().unwrap().0).unwrap());
+    let mut io = SystemIo::new().unwrap();
+    let (_sender, reader) = pollux_io::link::split(listener.accept().unwrap().0).unwrap();
     io.add_link_reader(PeerId(1), reader).unwrap();
     let replies = || (0..).map(|number: u16| number.to_be_bytes().to_vec());
-    replies().take(MAX_MACHINE_REPLIES + 1).for_each(|bytes| backup.send(&WireMessage::MachineReply { bytes }));
+    for bytes in replies().take(MAX_MACHINE_REPLIES + 1) {
+        backup.send(&WireMessage::MachineReply { bytes });
+    }
     backup.send(&WireMessage::Protocol(Message::Heartbeat { generation: Generation(1) }));
     while !matches!(io.poll_event(), Some(Event::Message(..))) {
         backup.flush_backlog();

@@ -36,7 +36,8 @@ impl Age {
         if std::mem::replace(&mut self.position, position) != position {
             self.moved_at = now;
         }
-        (self.current_at, self.updated_at) = (now, now);
+        self.current_at = now;
+        self.updated_at = now;
         let Some(BackupProgress { received, executed, heard_at, is_log_complete }) = backup else { return };
         let is_full = self.arrivals.len() >= MAX_ARRIVALS;
         match self.arrivals.back_mut() {

@@ -79,7 +79,8 @@ mod tests {
     fn proof_is_bound_to_secret_side_claim_and_nonce() {
         let greet =
             Greet { vm: "vm".into(), generation: Generation(2), arbiter: [3; 16], holder: "a".into(), nonce: [4; 32] };
-        let (secret, nonce) = (Secret([5; 32]), [6; 32]);
+        let secret = Secret([5; 32]);
+        let nonce = [6; 32];
         let proof = prove(&secret, Side::Primary, &greet, &nonce);
         assert!(verify_proof(&secret, Side::Primary, &greet, &nonce, &proof));
         assert!(!verify_proof(&Secret([0; 32]), Side::Primary, &greet, &nonce, &proof));

@@ -50,7 +50,8 @@ impl Listener {
     {
         let (sender, peers) = channel();
         let is_busy = Arc::<Mutex<bool>>::default();
-        let (connections, authenticate) = (Arc::default(), Arc::new(authenticate));
+        let connections = Arc::default();
+        let authenticate = Arc::new(authenticate);
         let acceptor = Acceptor { is_busy: is_busy.clone(), policy, connections, authenticate, sender };
         listener.set_nonblocking(false).context("cannot listen")?;
         std::thread::Builder::new().name("listener".into()).spawn(move || acceptor.serve(&listener))?;
@@ -120,7 +121,9 @@ where
         let open_connections = self.connections.fetch_add(1, Ordering::AcqRel);
         let permit = ConnectionPermit(self.connections.clone());
         let is_overloaded = open_connections >= MAX_UNAUTHENTICATED;
-        let (is_busy, authenticate, sender) = (self.is_busy.clone(), self.authenticate.clone(), self.sender.clone());
+        let is_busy = self.is_busy.clone();
+        let authenticate = self.authenticate.clone();
+        let sender = self.sender.clone();
         let policy = self.policy.clone();
         let spawned = std::thread::Builder::new().name("peer-handshake".into()).spawn(move || {
             let _permit = permit;
@@ -172,7 +175,8 @@ mod tests {
     const SECRET: Secret = Secret([9; 32]);
 
     fn greet() -> Greet {
-        let (vm, holder) = ("vm".into(), "a".into());
+        let vm = "vm".into();
+        let holder = "a".into();
         let generation = pollux_types::Generation(1);
         Greet { vm, generation, arbiter: [0; 16], holder, nonce: [0; 32] }
     }

@@ -196,17 +196,16 @@ impl MachineCopier {
     /// Creates the copier, and the handle for the thread that sends the copy.
     pub(crate) fn new(events: EventSender) -> (Self, CopyHandle) {
         let (sender, requests) = channel();
-        let (stage, bytes, pauses, next_memory_check, max_cpu_ns, last_run_at) = Default::default();
         (
             Self {
                 requests,
-                stage,
+                stage: Default::default(),
                 omits_boot_files: false,
-                bytes,
-                pauses,
-                next_memory_check,
-                max_cpu_ns,
-                last_run_at,
+                bytes: Default::default(),
+                pauses: Default::default(),
+                next_memory_check: Default::default(),
+                max_cpu_ns: Default::default(),
+                last_run_at: Default::default(),
             },
             CopyHandle { requests: sender, events },
         )

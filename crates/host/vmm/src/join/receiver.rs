@@ -52,7 +52,8 @@ impl Receiver<'_> {
         session: &mut PairingSession,
         memory: Box<dyn MemorySource>,
     ) -> Result<(AnyMachine, Images)> {
-        let (hello, is_running) = (session.hello.clone(), session.is_running());
+        let hello = session.hello.clone();
+        let is_running = session.is_running();
         let mut transfer =
             Transfer { receiver: self, hello, is_running, images: Vec::new(), label: None, target: None };
         let builder = machine::factory(self.spec).builder(self.spec, memory)?;
@@ -134,7 +135,8 @@ impl BackupHost for Transfer<'_> {
 
     fn check_offer(&mut self, greet: &Greet, _: &Hello) -> Result<(), String> {
         let Receiver { spec, store, allow_stale, .. } = self.receiver;
-        let (vm, arbiter) = (&greet.vm, &ArbiterId(greet.arbiter).to_string());
+        let vm = &greet.vm;
+        let arbiter = &ArbiterId(greet.arbiter).to_string();
         self.label = Some(DiskLabel::new(vm, greet.generation, arbiter, store));
         let usage = ImageUse::ResyncTarget { vm, generation: greet.generation, arbiter };
         check_labels(spec, usage, allow_stale).map_err(|error| refusal_message(&error))

@@ -79,9 +79,15 @@ pub(crate) fn spawn(
     copy_handle: CopyHandle,
     policy: Policy,
 ) -> io::Result<()> {
-    let (status, join, disks) = (io.status.clone(), io.join.clone(), io.disk_trackers());
+    let status = io.status.clone();
+    let join = io.join.clone();
+    let disks = io.disk_trackers();
     let mut worker = Worker { identity, layout, policy, disks, status, copy_handle, join, last_peer: 0 };
-    let serve = move || requests.iter().for_each(|request| worker.serve(&request));
+    let serve = move || {
+        for request in requests.iter() {
+            worker.serve(&request);
+        }
+    };
     std::thread::Builder::new().name("reprotect".into()).spawn(serve).map(drop)
 }
 
@@ -107,7 +113,9 @@ impl Worker {
             tracing::info!("the workload has been copied for a snapshot");
             self.status.lock().history.gap_ms.take_if(|gap_ms| history.is_recording && history.gap_ms == Some(*gap_ms));
         }
-        error.iter().for_each(|cause| tracing::info!(%address, "the copy has failed: {cause}"));
+        if let Some(cause) = &error {
+            tracing::info!(%address, "the copy has failed: {cause}");
+        }
         let mut status = self.status.lock();
         // The guest's thread may already have ended this join, and the next request may have arrived.
         if status.join.take_if(|join| join.backup == *address).is_some() || status.join.is_none() {
@@ -153,9 +161,11 @@ impl Worker {
     fn copy(&mut self, request: &JoinRequest) -> Result<(), String> {
         let JoinRequest { address, replaces, has_boot_files, bytes_per_s, snapshot_secret } = request;
         let secret = snapshot_secret.or(self.identity.secret).ok_or("the workload has no store")?;
-        let (spec, generation) = (self.status.spec(), Generation(self.status.lock().generation));
-        let (backup, total_bytes, for_snapshot) =
-            (address.clone(), self.layout.memory_bytes, snapshot_secret.is_some());
+        let spec = self.status.spec();
+        let generation = Generation(self.status.lock().generation);
+        let backup = address.clone();
+        let total_bytes = self.layout.memory_bytes;
+        let for_snapshot = snapshot_secret.is_some();
         self.status.lock().join = Some(JoinProgress {
             backup,
             total_bytes,
@@ -167,7 +177,9 @@ impl Worker {
         let greet = Greet { generation, ..self.identity.greet.clone() };
         let hello = self.hello(&spec, generation)?;
         self.advance_peer_id();
-        let (copy_handle, status, disks) = (&self.copy_handle, self.status.clone(), self.disks.clone());
+        let copy_handle = &self.copy_handle;
+        let status = self.status.clone();
+        let disks = self.disks.clone();
         let backup = (!for_snapshot).then(|| NewBackup {
             id: PeerId(self.last_peer),
             address: address.clone(),
@@ -236,7 +248,8 @@ impl Worker {
 
 fn set_stage(status: &SharedStatus, stage: JoinStage) {
     if let Some(join) = &mut status.lock().join {
-        (join.stage, join.left_s) = (stage, None);
+        join.stage = stage;
+        join.left_s = None;
     }
 }
 
@@ -284,7 +297,8 @@ impl LiveSource<'_> {
                 join.total_bytes = machine.bytes.unwrap_or(join.total_bytes);
             }
             if let Some(ResyncProgress { sent_bytes, remaining_bytes, .. }) = disks {
-                (join.disk_sent_bytes, join.disk_left_bytes) = (sent_bytes, remaining_bytes);
+                join.disk_sent_bytes = sent_bytes;
+                join.disk_left_bytes = remaining_bytes;
             }
             let remaining_bytes = join.total_bytes.saturating_sub(join.sent_bytes) + join.disk_left_bytes;
             let is_known = bytes_per_s > 0 && disks.is_none_or(|disks| disks.is_compared);

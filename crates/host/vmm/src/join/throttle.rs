@@ -39,7 +39,8 @@ impl Throttle {
         }
         let latest = bytes as f64 / elapsed.as_secs_f64();
         let speed = self.speed.map_or(latest, |speed| speed + SMOOTHING_FACTOR * (latest - speed));
-        (self.speed, self.current_sample) = (Some(speed), (now, 0));
+        self.speed = Some(speed);
+        self.current_sample = (now, 0);
         Some(speed as u64)
     }
 
@@ -59,7 +60,9 @@ mod tests {
     #[test]
     fn enforces_limit_without_accumulating_credit() {
         let started = Instant::now();
-        let (mut now, mut throttle, mut sent) = (started, Throttle::new(started, Some(1_000_000)), 0);
+        let mut now = started;
+        let mut throttle = Throttle::new(started, Some(1_000_000));
+        let mut sent = 0;
         while now < started + Duration::from_secs(10) {
             match throttle.delay(now) {
                 Some(wait) => now += wait,
@@ -81,7 +84,8 @@ mod tests {
     #[test]
     fn rate_follows_recent_samples() {
         let started = Instant::now();
-        let (mut throttle, mut speed) = (Throttle::new(started, None), None);
+        let mut throttle = Throttle::new(started, None);
+        let mut speed = None;
         for tick in 1..=200 {
             let now = started + SAMPLE_INTERVAL * tick;
             throttle.record(now, if tick <= 100 { 100_000 } else { 1_000_000 });

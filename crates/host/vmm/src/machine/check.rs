@@ -145,7 +145,8 @@ impl Checker<'_> {
     fn check_elf(&mut self, display_name: &str, bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
         const NOT_EXECUTABLE: &str = "is not an x86-64 Linux executable";
         let file = ElfFile64::<Endianness>::parse(bytes).map_err(|_| NOT_EXECUTABLE.to_owned())?;
-        let (header, endian) = (file.elf_header(), file.endian());
+        let header = file.elf_header();
+        let endian = file.endian();
         if header.e_machine(endian) != elf::EM_X86_64 {
             return Err(NOT_EXECUTABLE.into());
         }

@@ -67,7 +67,8 @@ impl MachineFactory for Native {
     }
 
     fn builder(&self, _: &Spec, memory: Box<dyn MemorySource>) -> Result<AnyBuilder> {
-        let (trace, mut native) = (self.trace, self.clone());
+        let trace = self.trace;
+        let mut native = self.clone();
         let load_root = move || {
             tracing::info!("using this host's copy of the root file system");
             root_image(&mut native).map_err(|error| pollux_api::describe(&error))
@@ -144,7 +145,8 @@ fn write_private_file(path: PathBuf, bytes: &[u8]) -> Result<PathBuf> {
 fn restore(path: &Path, spec: &Spec, disk_bytes: &[u64]) -> Result<NativeMachine> {
     let mut machine: NativeMachine = load_machine(path)?;
     let MachineLayout { memory_bytes, disks, .. } = Restore::layout(&machine);
-    let (volumes, nics) = (disks.iter().map(|disk| disk.bytes).collect::<Vec<_>>(), machine.nics().len());
+    let volumes = disks.iter().map(|disk| disk.bytes).collect::<Vec<_>>();
+    let nics = machine.nics().len();
     let has_memory = spec.memory.is_none() || memory_bytes == spec.memory_bytes();
     ensure!(has_memory, snapshot_mismatch(path, "memory in bytes is", &memory_bytes));
     ensure!(volumes == disk_bytes, snapshot_mismatch(path, "volume sizes in bytes are", &volumes));
@@ -233,7 +235,9 @@ pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> 
     let mut env = DEFAULT_ENV.map(str::to_owned).to_vec();
     // The entry points of some images rely on it.
     env.extend(native.image.as_ref().map(|_| format!("HOSTNAME={hostname}")));
-    image.env.into_iter().chain(native.env).for_each(|entry| set_variable(&mut env, entry));
+    for entry in image.env.into_iter().chain(native.env) {
+        set_variable(&mut env, entry);
+    }
     if pollux_image::has_file((*root).as_ref(), JVM_LIBRARY) {
         configure_jvm(&mut env);
     }
@@ -320,7 +324,9 @@ impl HostedMachine for NativeMachine {
             let ms = longest_computation.as_millis() as u64;
             tracing::warn!(ms, "a thread ran without a syscall and blocked all other threads");
         }
-        self.unsupported_features().iter().for_each(|feature| tracing::warn!("{feature}"));
+        for feature in self.unsupported_features().iter() {
+            tracing::warn!("{feature}");
+        }
         Some(self.recent_output())
     }
 }
@@ -406,7 +412,9 @@ mod tests {
             assert_eq!(argv(&native, &image), split_words(expected));
         }
         let mut env = split_words("A=1 B=2");
-        split_words("A=3 C=").into_iter().for_each(|entry| set_variable(&mut env, entry));
+        for entry in split_words("A=3 C=") {
+            set_variable(&mut env, entry);
+        }
         assert_eq!(env, split_words("B=2 A=3 C="));
     }
 }

@@ -37,7 +37,8 @@ pub(super) fn native_runner(disks: Vec<Disk>) -> Runner<AnyMachine> {
     Box::new(move |machine| {
         let native = (&mut **machine as &mut dyn Any).downcast_mut::<NativeMachine>();
         let source = native.ok_or(std::io::ErrorKind::Unsupported)?.pause_for_fork()?;
-        let (kept_fds, disks) = (source.fds(), disks.clone());
+        let kept_fds = source.fds();
+        let disks = disks.clone();
         let run = move |turn: Turn<'_>| {
             let start = source.copy()?;
             let limits = turn.wait()?;

@@ -46,13 +46,15 @@ fn config(riscv: &VmSpec, spec: &Spec, hardware: Hardware) -> Result<Config> {
 fn cold_boot(riscv: &VmSpec, config: &Config) -> Result<RiscvMachine> {
     let read =
         |path: &Option<PathBuf>, description| path.as_deref().map(|path| read_boot_file(path, description)).transpose();
-    let (kernel, bios) = (read(&riscv.kernel, "kernel")?, read(&riscv.bios, "firmware")?);
+    let kernel = read(&riscv.kernel, "kernel")?;
+    let bios = read(&riscv.bios, "firmware")?;
     ensure!(
         kernel.as_deref().and_then(Architecture::of_kernel) != Some(Architecture::Amd64),
         "cannot start a RISC-V machine: the kernel is for x86-64\nhint: add --kvm, or write [machine.kvm]"
     );
     let initrd = read(&riscv.initrd, "initial RAM disk")?;
-    let (initrd, command_line) = (initrd.as_deref(), riscv.append.as_deref().unwrap_or(""));
+    let initrd = initrd.as_deref();
+    let command_line = riscv.append.as_deref().unwrap_or("");
     let boot = match (&bios, &kernel) {
         (Some(image), kernel) => Boot::Firmware { image, kernel: kernel.as_deref(), initrd, command_line },
         (None, Some(image)) => Boot::Kernel { image, initrd, command_line },

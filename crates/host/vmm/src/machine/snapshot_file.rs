@@ -39,7 +39,8 @@ pub(crate) fn check_disks(spec: &Spec) -> Result<()> {
     let Ok(checksums) = fs::read_to_string(path.with_file_name(CHECKSUMS_FILE)) else { return Ok(()) };
     let hash = |line: &str| line.split(' ').next().map(str::to_owned);
     for (disk, expected) in spec.machine.disks().iter().zip(checksums.lines()) {
-        let (path, disk) = (path.display(), &disk.path);
+        let path = path.display();
+        let disk = &disk.path;
         ensure!(
             disk.exists(),
             "cannot start from {path}: {} is missing\nhint: copy the snapshot's whole directory",

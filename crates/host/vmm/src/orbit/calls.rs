@@ -116,7 +116,8 @@ impl Calls {
         lines: &mut Vec<u8>,
     ) {
         // A well-behaved program sends one request per iteration, so allow only one call and one fetch.
-        let (mut prepare, mut may_fetch) = (Some(prepare), true);
+        let mut prepare = Some(prepare);
+        let mut may_fetch = true;
         for request in requests {
             match request {
                 GuestMessage::Open => self.clear(),
@@ -186,8 +187,10 @@ impl Calls {
         })?;
         let timeout = Duration::from_millis(limits.timeout_ms.clamp(1, MAX_CALL_MS));
         socket.set_read_timeout(Some(timeout.min(MEMORY_CHECK_INTERVAL)))?;
-        let (socket, (sender, outcome)) = (Arc::new(socket), channel());
-        let (reader, events) = (socket.clone(), self.events.clone());
+        let socket = Arc::new(socket);
+        let (sender, outcome) = channel();
+        let reader = socket.clone();
+        let events = self.events.clone();
         std::thread::Builder::new().name("orbit".into()).spawn(move || {
             let _ = sender.send(wait_for_outcome(&reader, timeout, memory::is_low));
             let _ = events.send(Event::Wakeup);
@@ -198,7 +201,8 @@ impl Calls {
 }
 
 fn wait_for_outcome(socket: &UnixStream, timeout: Duration, is_memory_low: fn() -> bool) -> TaskOutcome {
-    let (started, mut bytes) = (Instant::now(), Vec::new());
+    let started = Instant::now();
+    let mut bytes = Vec::new();
     let mut reader = socket.take((TaskOutcome::HEADER_BYTES + MAX_RESULT_BYTES) as u64);
     while reader.read_to_end(&mut bytes).is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
         if started.elapsed() >= timeout {

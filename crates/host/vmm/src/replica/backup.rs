@@ -53,7 +53,8 @@ pub(crate) fn join(
         })?)
     })?;
     let mut status = context.io.status.lock();
-    (status.role, status.listen) = (Role::Waiting, Some(address.to_string()));
+    status.role = Role::Waiting;
+    status.listen = Some(address.to_string());
     drop(status);
     tracing::info!(%address, "waiting for a primary");
     let received = loop {
@@ -89,7 +90,8 @@ fn receive(context: &mut ReplicaContext, store: &StoreUrl, mut session: PairingS
         Some(memory) => Box::new(memory.clone()),
         None => Box::new(MergeableMemory),
     };
-    let (allow_stale, stop) = (&context.host.allow_stale, &context.io.sender());
+    let allow_stale = &context.host.allow_stale;
+    let stop = &context.io.sender();
     let (machine, images) = Receiver { spec: &context.spec, store, allow_stale, stop }.receive(&mut session, source)?;
     context.spec = context.spec.clone().with_settings_of(offered?);
     context.io.status.set_spec(&context.spec);
@@ -115,14 +117,16 @@ fn start_replay(
     let attach = || -> Result<()> {
         let ReplicaContext { spec, host, io, .. } = &mut *context;
         machine.attach(io)?;
-        memory.into_iter().for_each(|memory| io.set_memory(memory));
+        if let Some(memory) = memory {
+            io.set_memory(memory);
+        }
         io.set_labeler(claim.spawn_labeler(spec)?);
         devices::attach_disks(spec, images, io)?;
         io.track_disk_changes();
         devices::attach_nets(machine.nics(), spec, host, io)?;
         io.set_arbiter(claim.arbiter.clone(), claim.claimant())?;
         io.add_link_reader(PRIMARY_PEER_ID, reader)?;
-        context.accept_joins(&machine, Some(claim))
+        context.accept_joins(&mut machine, Some(claim))
     };
     let attach_result = attach();
     let link = session.ready(&mut machine, attach_result.as_ref().copied().map_err(describe), &context.io.sender());
@@ -166,7 +170,8 @@ mod tests {
         let store = StoreUrl::Directory(directory.path().into());
         store.init(&Policy::default()).unwrap();
         let mut claim = ElectionState::find(&store, &Policy::default(), "vm", "a".into()).unwrap();
-        let (greet, arbiter) = (claim.greet(), claim.arbiter.clone());
+        let greet = claim.greet();
+        let arbiter = claim.arbiter.clone();
         let lookup = |generation| {
             let found =
                 lookup_claim(&Greet { generation: Generation(generation), ..greet.clone() }, &mut arbiter.clone());

@@ -22,15 +22,11 @@ use crate::replica::run_loop::RunLoop;
 use anyhow::{Context as _, Result};
 use pollux_api::server::{self, Server};
 use pollux_api::spec::Console;
-use pollux_api::{Error, ErrorCode, LabelId, Spec};
+use pollux_api::{Error, ErrorCode, Spec};
 use pollux_io::clock;
 use pollux_io::console_clients::ConsoleClients;
-use pollux_io::net::TapConfig;
 use pollux_replica::{Outcome, Replicator};
-use pollux_store::StoreUrl;
-use pollux_trust::Policy;
 use std::io::ErrorKind;
-use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, channel};
 
 /// How much of the guest's last output is logged if it has no other destination.
@@ -57,7 +53,8 @@ impl ReplicaContext {
     /// without side effects.
     pub(crate) fn new(spec: Spec, host: HostSettings) -> Result<Self> {
         let io = SystemIo::new()?;
-        let (status, events) = (io.status.clone(), io.sender());
+        let status = io.status.clone();
+        let events = io.sender();
         status.set_spec(&spec);
         status.lock().pid = std::process::id();
         status.lock().version = env!("CARGO_PKG_VERSION").into();
@@ -94,7 +91,8 @@ impl ReplicaContext {
         })?;
         crate::history::schedule::spawn(status, &host)?;
         let run_loop = RunLoop { copier, inspector, history: HistoryWriter::open(&spec)?, orbits: None };
-        let (join_requests, switch) = (Some(join_requests), None);
+        let join_requests = Some(join_requests);
+        let switch = None;
         Ok(Self {
             spec,
             host,
@@ -117,14 +115,15 @@ impl ReplicaContext {
     }
 
     /// Starts accepting requests to copy `machine` to a backup or a snapshot. Its disks must be attached.
-    pub(crate) fn accept_joins(&mut self, machine: &AnyMachine, claim: Option<&ElectionState>) -> Result<()> {
+    pub(crate) fn accept_joins(&mut self, machine: &mut AnyMachine, claim: Option<&ElectionState>) -> Result<()> {
         self.io.status.lock().runner = machine.guest_process().map(|process| process.runner_digest());
         let identity = match claim {
             Some(claim) => Identity::from_claim(claim),
             None => Identity::without_store(&self.spec.name, self.host.new_process_name()),
         };
         let requests = self.join_requests.take().context("joins are already being accepted")?;
-        let (copy_handle, policy) = (self.copy_handle.clone(), self.host.policy.clone());
+        let copy_handle = self.copy_handle.clone();
+        let policy = self.host.policy.clone();
         Ok(reprotect::spawn(&self.io, identity, machine.layout(), requests, copy_handle, policy)?)
     }
 

@@ -34,8 +34,8 @@ pub(crate) fn start(
         context.io.status.lock().protection = ProtectionState::AwaitingBackup;
         context.io.sender().send(Event::AwaitBackup(true))?;
     }
-    let (machine, mut claim) = boot(context)?;
-    context.accept_joins(&machine, claim.as_ref())?;
+    let (mut machine, mut claim) = boot(context)?;
+    context.accept_joins(&mut machine, claim.as_ref())?;
     if let Some(claim) = &mut claim {
         context.io.set_arbiter(claim.arbiter.clone(), claim.claimant())?;
         // Claim the generation last, so that a local failure cannot leave this process recorded as primary.
@@ -60,7 +60,7 @@ pub(crate) fn record(
     anyhow::ensure!(context.host.store.is_none(), "cannot record a workload that has a store");
     anyhow::ensure!(context.spec.history.is_none(), "cannot record a workload that keeps a history");
     let (mut machine, _) = boot(context)?;
-    context.accept_joins(&machine, None)?;
+    context.accept_joins(&mut machine, None)?;
     // Create the file last, so that a failed start does not overwrite an earlier recording.
     let mut create = || -> Result<Recorder> {
         devices::input_files(&context.spec).check_output(file)?;
@@ -123,7 +123,9 @@ fn start_active(
 
 /// Runs the startup protocol without a backup, which claims the generation and labels the disks.
 fn acquire(claim: &mut ElectionState, spec: &Spec, io: &mut SystemIo) -> Result<()> {
-    let (greet, secret, stop) = (claim.greet(), claim.secret, io.sender());
+    let greet = claim.greet();
+    let secret = claim.secret;
+    let stop = io.sender();
     let name = &spec.name;
     match pairing::start((&greet, secret), None, &mut InitialStart { claim, spec, io }, &stop) {
         Ok(()) => Ok(()),
@@ -158,7 +160,8 @@ impl PrimaryHost for InitialStart<'_> {
     }
 
     fn write_labels(&mut self) -> Result<()> {
-        let (labeler, generation) = (self.claim.spawn_labeler(self.spec)?, self.claim.generation);
+        let labeler = self.claim.spawn_labeler(self.spec)?;
+        let generation = self.claim.generation;
         labeler.set_generation(generation, true);
         if !labeler.wait(generation, LABEL_TIMEOUT) {
             tracing::warn!(

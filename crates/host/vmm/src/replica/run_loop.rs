@@ -37,7 +37,8 @@ impl RunLoop {
     /// Runs `replicator` until it finishes.
     pub(crate) fn run(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) -> Outcome {
         let Self { copier, inspector, history, orbits } = self;
-        let (mut status_at, mut stall_log_limiter) = (0, RateLimiter::default());
+        let mut status_at = 0;
+        let mut stall_log_limiter = RateLimiter::default();
         loop {
             let iteration_start = clock::now().0;
             io.begin_iteration(matches!(replicator, Replicator::Active(_)));
@@ -105,35 +106,48 @@ fn latency(summary: HoldSummary) -> Latency {
 
 fn histogram(summary: &HoldSummary) -> Histogram {
     let mut histogram = Histogram { sum_ns: summary.sum_ns, ..Histogram::default() };
-    (3..).zip(summary.octaves).for_each(|(exponent, count)| histogram.count(1 << exponent, count));
+    for (exponent, count) in (3..).zip(summary.octaves) {
+        histogram.count(1 << exponent, count);
+    }
     histogram
 }
 
 fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
-    let (report, strategy, checkpoints) = (replicator.status(), replicator.strategy(), replicator.checkpoint_stats());
+    let report = replicator.status();
+    let strategy = replicator.strategy();
+    let checkpoints = replicator.checkpoint_stats();
     if matches!(strategy, Strategy::Checkpoint(CheckpointConfig { cold: true, .. })) && report.role == Role::Backup {
         io.page_out(report.acked);
     }
-    let (icount, time) = (replicator.machine().icount(), replicator.machine().time());
-    let (nets_down, disks_hung) = (io.nets_down(), io.hung_disks());
+    let icount = replicator.machine().icount();
+    let time = replicator.machine().time();
+    let nets_down = io.nets_down();
+    let disks_hung = io.hung_disks();
     let net_faults = io.net_ports().filter_map(NetPort::fault).collect();
     let hook_error = io.net_ports().find_map(NetPort::hook_error);
     let devices = DeviceStats { packets_dropped: io.packets_dropped(), nets_down, net_faults, hook_error, disks_hung };
     let mut status = io.status.lock();
-    (status.role, status.generation) = (settings::role(report.role), report.generation.0);
+    status.role = settings::role(report.role);
+    status.generation = report.generation.0;
     if status.role.is_paired() {
         status.protection = ProtectionState::Protected;
     }
     status.paused = replicator.is_paused();
     status.strategy = settings::from_protocol(strategy);
-    let (count, bytes, pause) = (checkpoints.count, checkpoints.bytes, latency(checkpoints.pauses));
+    let count = checkpoints.count;
+    let bytes = checkpoints.bytes;
+    let pause = latency(checkpoints.pauses);
     status.checkpoints = CheckpointStats { count, bytes, pause };
-    (status.machine.icount, status.machine.time_ns) = (icount.0, time.0);
+    status.machine.icount = icount.0;
+    status.machine.time_ns = time.0;
     status.machine.steps_per_s = replicator.steps_per_s();
     let is_protected_primary = status.role == pollux_api::Role::Primary;
     let log = &mut status.log;
-    (log.lsn, log.acked, log.sent_bytes) = (report.lsn.0, report.acked.0, io.sent_bytes());
-    (log.lag_ns, log.lag_max_ns) = (report.lag_ns, log.lag_max_ns.max(report.lag_ns));
+    log.lsn = report.lsn.0;
+    log.acked = report.acked.0;
+    log.sent_bytes = io.sent_bytes();
+    log.lag_ns = report.lag_ns;
+    log.lag_max_ns = log.lag_max_ns.max(report.lag_ns);
     log.share_permille = report.share_permille;
     if is_protected_primary {
         log.lag_histogram.observe(report.lag_ns);

@@ -41,7 +41,8 @@ pub(crate) fn spawn(
     claim: Option<ElectionState>,
 ) -> io::Result<()> {
     let timeout_samples = settings(&context.spec).protocol.stall_timeout_ns / SAMPLE_INTERVAL.as_nanos() as u64;
-    let (status, events) = (context.io.status.clone(), context.io.sender());
+    let status = context.io.status.clone();
+    let events = context.io.sender();
     let monitor = StallMonitor { probe, status, events, claim, timeout_samples };
     std::thread::Builder::new().name("stall-monitor".into()).spawn(move || monitor.run()).map(drop)
 }

@@ -89,7 +89,8 @@ impl MemorySource for FileMemory {
 
     fn release(&mut self, memory: Memory) {
         let Memory::Borrowed(bytes) = memory else { return };
-        let (address, len) = (bytes.as_mut_ptr(), bytes.len());
+        let address = bytes.as_mut_ptr();
+        let len = bytes.len();
         let mut mappings = self.mappings.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(index) = mappings.iter().position(|mappings| *mappings == (address as usize, len)) else { return };
         mappings.remove(index);
@@ -108,7 +109,9 @@ mod tests {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let mut memory = FileMemory::new(directory.path());
         let mut region = memory.allocate(8 << 20).expect("allocate the memory");
-        region.iter_mut().step_by(4096).zip(1u32..).for_each(|(byte, page)| *byte = page as u8);
+        for (byte, page) in region.iter_mut().step_by(4096).zip(1u32..) {
+            *byte = page as u8;
+        }
         memory.page_out();
         assert!(region.iter().step_by(4096).zip(1u32..).all(|(byte, page)| *byte == page as u8));
         memory.prefetch();

@@ -21,7 +21,9 @@ impl Asm {
         let mut missing = (self.here().wrapping_neg() & (bytes - 1)) as usize;
         while missing > 0 {
             let nop = NOPS[missing.min(NOPS.len()) - 1];
-            nop.iter().for_each(|&byte| self.byte(byte));
+            for &byte in nop.iter() {
+                self.byte(byte);
+            }
             missing -= nop.len();
         }
     }

@@ -149,7 +149,9 @@ fn encodes_vector_instructions() {
 fn align_pads_with_nops() {
     for before in 0..32 {
         let mut asm = Asm::new(0x100);
-        (0..before).for_each(|_| asm.ret());
+        for _ in 0..before {
+            asm.ret();
+        }
         asm.align(32);
         assert_eq!(asm.here(), 0x100 + if before == 0 { 0 } else { 32 });
         let padding = Decoder::with_ip(64, &asm.bytes[before..], 0, DecoderOptions::NONE);
@@ -160,7 +162,8 @@ fn align_pads_with_nops() {
 #[test]
 fn binds_jumps_across_sections() {
     let mut asm = Asm::new(0x100);
-    let (first, back) = (asm.jmp(), asm.jcc(Cond::Ne as u8));
+    let first = asm.jmp();
+    let back = asm.jcc(Cond::Ne as u8);
     asm.bind(back, 0x40);
     asm.start_section(0x1000);
     asm.bind_here(first);

@@ -86,15 +86,18 @@ impl Group {
     /// Adds an access if the same check can cover it.
     fn try_add(&mut self, access: Access) -> bool {
         let Access { base, imm, bytes, store } = access;
-        let (low, high) = (self.low.min(imm), self.high.max(imm + bytes - 1));
+        let low = self.low.min(imm);
+        let high = self.high.max(imm + bytes - 1);
         let misaligned = (imm - self.anchor) % bytes.min(self.align) != 0;
         if base != self.base || misaligned || high - low > MAX_GROUP_SPAN {
             return false;
         }
-        (self.low, self.high) = (low, high);
+        self.low = low;
+        self.high = high;
         self.store |= store;
         if bytes > self.align {
-            (self.align, self.anchor) = (bytes, imm);
+            self.align = bytes;
+            self.anchor = imm;
         }
         true
     }
@@ -139,8 +142,12 @@ pub(crate) fn share_checks(insts: &[DecodedInst], is_interpreted: &dyn Fn(Inst) 
         }
         if let Some(&last) = followers.last() {
             checks[leader].check = group.check();
-            followers.into_iter().for_each(|next| checks[next].check = AddressCheck::Follower { store: group.store });
-            checks[leader..last].iter_mut().for_each(|plan| plan.in_check_group = true);
+            for next in followers {
+                checks[next].check = AddressCheck::Follower { store: group.store };
+            }
+            for plan in checks[leader..last].iter_mut() {
+                plan.in_check_group = true;
+            }
         }
     }
     checks

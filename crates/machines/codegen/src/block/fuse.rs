@@ -31,7 +31,8 @@ pub(crate) enum Fused {
 
 /// Fuses two instructions, if possible.
 pub(crate) fn fuse(first: DecodedInst, second: DecodedInst) -> Option<Fused> {
-    let (a, b) = (first.inst, second.inst);
+    let a = first.inst;
+    let b = second.inst;
     if b.rs1 != a.rd || b.rd != a.rd || a.rd == 0 {
         return None;
     }
@@ -50,7 +51,8 @@ pub(crate) fn fuse(first: DecodedInst, second: DecodedInst) -> Option<Fused> {
 
 /// Fuses a left and a right shift into an extension with an optional shift.
 fn fuse_extension(left: Inst, right: Inst) -> Option<Fused> {
-    let (left_shift, right_shift) = (left.imm & 63, right.imm & 63);
+    let left_shift = left.imm & 63;
+    let right_shift = right.imm & 63;
     let bytes = match left_shift {
         56 => 1,
         48 => 2,

@@ -216,7 +216,8 @@ impl Planner<'_> {
             }
             let target = decoded.target();
             let skipped = insts[at + 1..].iter().take_while(|decoded| i32::from(decoded.offset) < target).count();
-            let (first, end) = (at + 1, at + 1 + skipped);
+            let first = at + 1;
+            let end = at + 1 + skipped;
             let mut skipped_ops = Vec::with_capacity(skipped);
             at = first;
             while at < end {

@@ -94,7 +94,8 @@ impl Allocation {
 
 /// The integer registers that an instruction reads.
 pub(crate) fn source_registers(inst: Inst) -> [Option<u8>; 2] {
-    let (first, second) = (Some(inst.rs1), Some(inst.rs2));
+    let first = Some(inst.rs1);
+    let second = Some(inst.rs2);
     match inst.opcode.info().map(|info| info.format) {
         Some(Format::B | Format::Store | Format::R | Format::Amo | Format::SFence) => [first, second],
         Some(

@@ -78,7 +78,8 @@ impl Emitter<'_, '_> {
     fn carryless_multiply(&mut self, inst: Inst) {
         const PRODUCT: Xmm = Xmm(0);
         const FACTOR: Xmm = Xmm(1);
-        let (first, second) = (self.operand(inst.rs1), self.operand(inst.rs2));
+        let first = self.operand(inst.rs1);
+        let second = self.operand(inst.rs2);
         self.asm.bits_to_xmm(PRODUCT, first);
         self.asm.bits_to_xmm(FACTOR, second);
         self.asm.carryless_multiply(PRODUCT, FACTOR);

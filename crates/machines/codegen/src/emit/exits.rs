@@ -17,7 +17,9 @@ impl Emitter<'_, '_> {
             Terminator::Jump(decoded) => self.jump(decoded, body),
             Terminator::Interpreted { offset, len, opcode } => {
                 self.restore_allocation();
-                opcode.into_iter().for_each(|opcode| self.call_trap_stub(opcode, offset));
+                if let Some(opcode) = opcode {
+                    self.call_trap_stub(opcode, offset);
+                }
                 let info = StepInfo { offset, len, unexecuted: 1, needs_float: false, can_resume: true };
                 call_interpreter(self.asm, self.context.stubs, info);
             }
@@ -65,7 +67,9 @@ impl Emitter<'_, '_> {
         self.asm.alu_imm(Alu::Sub, Width::Q, R15, i32::from(block.inst_count));
         self.asm.jcc_to(Cond::Ge, body);
         let from = self.asm.jmp();
-        let (offset, steps, allocation) = (block.offset, block.inst_count, self.allocation());
+        let offset = block.offset;
+        let steps = block.inst_count;
+        let allocation = self.allocation();
         self.slow_paths.push(SlowPath::BudgetExhausted { from, offset, inst_count: steps, allocation });
         self.asm.bind_here(loop_exit);
         self.restore_allocation();

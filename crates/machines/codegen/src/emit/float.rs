@@ -31,7 +31,9 @@ impl Emitter<'_, '_> {
     /// Writes `registers` back to the hart. For single precision, takes the slow path unless they are
     /// NaN-boxed.
     pub(super) fn check_nan_boxing(&mut self, double: bool, registers: &[u8]) {
-        registers.iter().for_each(|&register| self.write_back(register));
+        for &register in registers.iter() {
+            self.write_back(register);
+        }
         if double {
             return;
         }

@@ -120,7 +120,9 @@ impl FloatCache {
     /// Drops the cached copies of `guest`.
     pub(crate) fn invalidate(&mut self, guest: u8) {
         let stale = |cached: &&mut Option<CachedFloat>| cached.is_some_and(|cached| cached.guest == guest);
-        self.cached.iter_mut().filter(stale).for_each(|cached| *cached = None);
+        for cached in self.cached.iter_mut().filter(stale) {
+            *cached = None;
+        }
     }
 
     pub(crate) fn clear(&mut self) {
@@ -179,7 +181,9 @@ impl Emitter<'_, '_> {
     /// Writes all dirty registers to the hart. Preserves general-purpose registers.
     pub(super) fn write_back_all(&mut self) {
         let dirty: Vec<CachedFloat> = self.floats.dirty().collect();
-        dirty.into_iter().for_each(|cached| self.write_back(cached.guest));
+        for cached in dirty {
+            self.write_back(cached.guest);
+        }
     }
 }
 

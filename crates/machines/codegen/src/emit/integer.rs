@@ -228,7 +228,8 @@ impl Emitter<'_, '_> {
     /// RISC-V defines results, so the divisors 0 and -1 are handled separately.
     fn divide(&mut self, inst: Inst, signed: bool, remainder: bool, is_32_bit: bool) {
         let bytes = if is_32_bit { 4 } else { 8 };
-        let (dividend, divisor) = (self.operand(inst.rs1), self.operand(inst.rs2));
+        let dividend = self.operand(inst.rs1);
+        let divisor = self.operand(inst.rs2);
         self.asm.load_extended(bytes, signed, RAX, dividend);
         self.asm.load_extended(bytes, signed, RCX, divisor);
         let special_divisor = if signed {
@@ -267,7 +268,9 @@ impl Emitter<'_, '_> {
         if !remainder {
             self.asm.mov_imm(RAX, u64::MAX);
         }
-        jumps_to_end.into_iter().for_each(|end| self.asm.bind_here(end));
+        for end in jumps_to_end {
+            self.asm.bind_here(end);
+        }
         if is_32_bit {
             self.asm.load_extended(4, true, RAX, RAX.into());
         }

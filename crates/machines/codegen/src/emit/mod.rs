@@ -165,7 +165,8 @@ impl<'o, 'p> Emitter<'o, 'p> {
         let block = self.block;
         self.asm.alu_imm(Alu::Sub, Width::Q, R15, i32::from(block.inst_count));
         let from = self.asm.jcc(Cond::L as u8);
-        let (offset, steps) = (block.offset, block.inst_count);
+        let offset = block.offset;
+        let steps = block.inst_count;
         self.slow_paths.push(SlowPath::BudgetExhausted { from, offset, inst_count: steps, allocation: None });
         if let Some(next_page) = block.next_page {
             self.check_next_page(next_page);

@@ -80,7 +80,9 @@ impl<'p> Emitter<'_, 'p> {
             return;
         }
         let info = StepInfo { needs_float, can_resume: !in_check_group, ..planned.step_info() };
-        let (resume_at, cached, allocation) = (self.asm.here(), self.floats.entries().collect(), self.allocation());
+        let resume_at = self.asm.here();
+        let cached = self.floats.entries().collect();
+        let allocation = self.allocation();
         self.slow_paths.push(SlowPath::Interpret {
             from: jumps,
             miss,
@@ -126,14 +128,18 @@ impl<'p> SlowPathEmitter<'_, 'p> {
             SlowPath::BudgetExhausted { from, offset, inst_count, allocation } => {
                 let routines = allocation.map(|allocation| self.allocation_routines(allocation));
                 self.asm.bind_here(from);
-                routines.into_iter().for_each(|[restore, _]| self.asm.call(restore));
+                if let Some([restore, _]) = routines {
+                    self.asm.call(restore);
+                }
                 self.asm.alu_imm(Alu::Add, Width::Q, R15, i32::from(inst_count));
                 self.asm.store_imm(Width::Q, engine_word(state::BUDGET_EXHAUSTED), 1);
                 exit_at(self.asm, self.stubs, offset);
             }
             SlowPath::CanonicalizeNan { from, resume_at, first, second } => {
                 self.asm.bind_here(from);
-                [Some(first), second].into_iter().flatten().for_each(|cached| canonicalize(self.asm, cached));
+                for cached in [Some(first), second].into_iter().flatten() {
+                    canonicalize(self.asm, cached);
+                }
                 self.asm.jmp_to(resume_at);
             }
             SlowPath::FmaNan { from, resume_at, factors, to, double } => {
@@ -154,7 +160,9 @@ impl<'p> SlowPathEmitter<'_, 'p> {
     }
 
     fn bind(&mut self, from: Vec<Fixup>) {
-        from.into_iter().for_each(|jump| self.asm.bind_here(jump));
+        for jump in from {
+            self.asm.bind_here(jump);
+        }
     }
 
     /// Emits a [`SlowPath::Interpret`].
@@ -168,13 +176,19 @@ impl<'p> SlowPathEmitter<'_, 'p> {
             miss.emit(self.asm, self.stubs, &mut from);
         }
         self.bind(from);
-        dirty.iter().for_each(|&cached| write_back(self.asm, cached));
-        routines.into_iter().for_each(|[restore, _]| self.asm.call(restore));
+        for &cached in dirty.iter() {
+            write_back(self.asm, cached);
+        }
+        if let Some([restore, _]) = routines {
+            self.asm.call(restore);
+        }
         call_interpreter(self.asm, self.stubs, info);
         if !info.can_resume && miss.is_none() {
             return;
         }
-        routines.into_iter().for_each(|[_, reapply]| self.asm.call(reapply));
+        if let Some([_, reapply]) = routines {
+            self.asm.call(reapply);
+        }
         let is_free = |dirty: &CachedFloat| cached.iter().all(|other| other.xmm != dirty.xmm);
         // A retry may reach this path again and repeat the write-back, so reload these too.
         let for_retry = dirty.iter().filter(|dirty| miss.is_some() && is_free(dirty));

@@ -84,8 +84,8 @@ impl Emitter<'_, '_> {
         let host_reg = self.host_register(base);
         let register = host_reg.unwrap_or(RAX);
         let half = self.context.address_half;
-        let (tlb, context) =
-            (if store { layout::TLB_WRITE } else { layout::TLB_READ }, hart_field(layout::DATA_CONTEXTS + 8 * half));
+        let tlb = if store { layout::TLB_WRITE } else { layout::TLB_READ };
+        let context = hart_field(layout::DATA_CONTEXTS + 8 * half);
         self.asm.lea(RDX, at(register, low));
         self.asm.mov32(RCX, RDX);
         self.asm.alu(Alu::Xor, Width::D, RCX, hart_field(layout::DATA_INDEX_HASHES + 8 * half));

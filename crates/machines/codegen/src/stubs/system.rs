@@ -29,7 +29,9 @@ fn copy_mode_contexts(asm: &mut Asm, contexts_index: usize, to: &[usize]) {
             SCRATCH,
             hart_field(layout::MODE_CONTEXTS + contexts_index * layout::MODE_CONTEXTS_BYTES + half),
         );
-        to.iter().for_each(|to| asm.store_vector(hart_field(to + half), SCRATCH));
+        for to in to.iter() {
+            asm.store_vector(hart_field(to + half), SCRATCH);
+        }
     }
 }
 
@@ -86,7 +88,9 @@ pub(super) fn ecall(asm: &mut Asm, find: u32) -> u32 {
     asm.load(Width::Q, RAX, hart_field(layout::STVEC));
     asm.alu_imm(Alu::And, Width::Q, RAX, -4);
     emit_jump_table_lookup(asm, find);
-    failures.into_iter().for_each(|failure| asm.bind_here(failure));
+    for failure in failures {
+        asm.bind_here(failure);
+    }
     asm.ret();
     start
 }
@@ -120,7 +124,9 @@ pub(super) fn sret(asm: &mut Asm, find: u32) -> u32 {
     asm.alu_imm(Alu::Add, Width::Q, RSP, 8);
     asm.load(Width::Q, RAX, hart_field(layout::SEPC));
     emit_jump_table_lookup(asm, find);
-    failures.into_iter().for_each(|failure| asm.bind_here(failure));
+    for failure in failures {
+        asm.bind_here(failure);
+    }
     asm.ret();
     start
 }

@@ -82,10 +82,14 @@ pub fn build_image(rng: &mut Rng, privilege: PrivilegeMode, avoid_traps: bool, c
         put64(&mut image, at, interesting_value(rng));
     }
     fill_data_tables(rng, privilege, &mut image);
-    (0..2).for_each(|space| build_page_tables(rng, privilege, avoid_traps, &mut image, space));
+    for space in 0..2 {
+        build_page_tables(rng, privilege, avoid_traps, &mut image, space);
+    }
     let satps = [0, 1].map(|space| satp(space, rng.percent(30)));
     let pmp = random_pmp(rng);
-    (0..4).for_each(|hart| initial_registers(rng, privilege, &mut image, hart, starts, satps, pmp));
+    for hart in 0..4 {
+        initial_registers(rng, privilege, &mut image, hart, starts, satps, pmp);
+    }
     for index in 0..RESTART_ADDRESS_COUNT {
         put64(&mut image, RESTART_ADDRESSES + 8 * index, random_code_address(rng, privilege, starts));
     }
@@ -161,8 +165,12 @@ fn reset_code() -> Code {
     }
     code.emit(Op::Ld, T5, T6, 0, PC_OFFSET as i32);
     code.csrw(csr::MEPC, T5);
-    (0..32).for_each(|f| code.emit(Op::Fld, f, T6, 0, 0x100 + 8 * i32::from(f)));
-    (1..32).for_each(|x| code.emit(Op::Ld, x, T6, 0, 8 * i32::from(x)));
+    for f in 0..32 {
+        code.emit(Op::Fld, f, T6, 0, 0x100 + 8 * i32::from(f));
+    }
+    for x in 1..32 {
+        code.emit(Op::Ld, x, T6, 0, 8 * i32::from(x));
+    }
     code.emit(Op::Mret, 0, 0, 0, 0);
     assert!(code.words.len() < 0x100);
     code
@@ -202,7 +210,9 @@ fn trap_handler(rng: &mut Rng, csrs: &TrapCsrs, base: u64) -> Code {
     code.emit(Op::Andi, T5, T5, 0, 0x30);
     let stuck = code.branch(Op::Beq, T5, 0);
     code.emit(csrs.return_op, 0, 0, 0, 0);
-    fetch_fault_jumps.into_iter().for_each(|jump| code.bind(jump));
+    for jump in fetch_fault_jumps {
+        code.bind(jump);
+    }
     code.bind(stuck);
     code.csrr(T5, csrs.cycle);
     code.emit(Op::Slli, T5, T5, 0, 3);
@@ -412,7 +422,9 @@ fn initial_registers(
     for (satp, &x) in satps.into_iter().zip(&SATP_REGISTERS) {
         put64(image, at + 8 * u64::from(x), satp);
     }
-    (0..32).for_each(|f| put64(image, at + 0x100 + 8 * f, interesting_value(rng)));
+    for f in 0..32 {
+        put64(image, at + 0x100 + 8 * f, interesting_value(rng));
+    }
     let (mode, interrupts) = match privilege {
         PrivilegeMode::Machine => (3, 0x80 * rng.below(2)),
         PrivilegeMode::Supervisor => (1, 0x80 | 0x22),

@@ -51,7 +51,9 @@ impl RunStats {
         self.stops += other.stops;
         self.trapped += other.trapped;
         self.in_program += other.in_program;
-        self.by_mode.iter_mut().zip(other.by_mode).for_each(|(sum, count)| *sum += count);
+        for (sum, count) in self.by_mode.iter_mut().zip(other.by_mode) {
+            *sum += count;
+        }
     }
 }
 
@@ -244,8 +246,8 @@ impl MachinePair {
 
     fn differing_registers(&self) -> Vec<(usize, String)> {
         let names = |hart| {
-            let (interpreted_value, translated_value) =
-                (self.interpreted.describe_hart(hart), self.translated.describe_hart(hart));
+            let interpreted_value = self.interpreted.describe_hart(hart);
+            let translated_value = self.translated.describe_hart(hart);
             interpreted_value
                 .into_iter()
                 .zip(translated_value)
@@ -258,11 +260,12 @@ impl MachinePair {
     /// Describes how the machines differ.
     fn describe_differences(&mut self) -> String {
         let mut lines = Vec::new();
-        let (icount, translated_icount) = (self.interpreted.icount(), self.translated.icount());
+        let icount = self.interpreted.icount();
+        let translated_icount = self.translated.icount();
         lines.push(format!("step {icount} interpreted, {translated_icount} translated"));
         for hart in 0..self.run_config.harts as usize {
-            let (interpreted_value, translated_value) =
-                (self.interpreted.describe_hart(hart), self.translated.describe_hart(hart));
+            let interpreted_value = self.interpreted.describe_hart(hart);
+            let translated_value = self.translated.describe_hart(hart);
             lines.push(format!(
                 "hart {hart}: pc {:#x} mode {}",
                 interpreted_value[0].1,
@@ -307,12 +310,17 @@ pub fn run_seed(seed: u64, run_config: RunConfig) -> Result<RunStats, String> {
         Err(divergence) => divergence,
     };
     // Bisect for the first step of that run at which the machines differ.
-    let (mut last_equal, mut first_differing) = (0, divergence.steps);
-    let (run_index, mut earliest) = (divergence.run_index, divergence);
+    let mut last_equal = 0;
+    let mut first_differing = divergence.steps;
+    let run_index = divergence.run_index;
+    let mut earliest = divergence;
     while first_differing - last_equal > 1 {
         let middle = last_equal + (first_differing - last_equal) / 2;
         match MachinePair::new(seed, run_config).run(Some((run_index, middle))) {
-            Err(difference) if difference.run_index == run_index => (first_differing, earliest) = (middle, difference),
+            Err(difference) if difference.run_index == run_index => {
+                first_differing = middle;
+                earliest = difference;
+            }
             _ => last_equal = middle,
         }
     }

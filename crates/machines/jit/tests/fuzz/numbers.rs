@@ -181,18 +181,24 @@ impl ProgramBuilder<'_> {
             match self.rng.below(20) {
                 0..13 => self.emit_float_op(&registers, is_double),
                 13..16 => {
-                    let (base, imm) = (self.pick_base(), 8 * self.rng.between(-8, 8) as i32);
+                    let base = self.pick_base();
+                    let imm = 8 * self.rng.between(-8, 8) as i32;
                     let ops = if is_double { [Op::Fld, Op::Fsd, Op::Fsd] } else { [Op::Flw, Op::Fsw, Op::Fsw] };
-                    let (op, register) = (self.rng.pick(&ops), self.rng.pick(&registers));
+                    let op = self.rng.pick(&ops);
+                    let register = self.rng.pick(&registers);
                     self.emit(op, register, base, register, imm);
                 }
                 16 => {
-                    let (base, imm) = (self.pick_base(), self.rng.between(-64, 64) as i32);
-                    let (op, value) = (self.rng.pick(&[Op::Ld, Op::Lw, Op::Sd, Op::Sb]), self.free_register());
+                    let base = self.pick_base();
+                    let imm = self.rng.between(-64, 64) as i32;
+                    let op = self.rng.pick(&[Op::Ld, Op::Lw, Op::Sd, Op::Sb]);
+                    let value = self.free_register();
                     self.emit(op, value, base, value, imm);
                 }
                 _ => {
-                    let (rd, rs1, rs2) = (self.free_register(), self.free_register(), self.rng.below(32) as u8);
+                    let rd = self.free_register();
+                    let rs1 = self.free_register();
+                    let rs2 = self.rng.below(32) as u8;
                     let op = self.rng.pick(&[Op::Add, Op::Xor, Op::Addw]);
                     self.emit(op, rd, rs1, rs2, 0);
                 }

@@ -106,17 +106,16 @@ impl ProgramBuilder<'_> {
 
     /// Copies a few bytes of code over other code, nearby or in an adjacent page.
     pub(super) fn emit_code_copy(&mut self) {
-        let (address_register, value) = (self.free_register(), self.free_register());
+        let address_register = self.free_register();
+        let value = self.free_register();
         if address_register == 0 || value == 0 || address_register == value {
             return;
         }
         let page = self.rng.pick(&[0, 0, 0, 1, -1]);
         self.emit(Op::Auipc, address_register, 0, 0, page);
         let max_distance = self.rng.pick(&[24, 80, 400, 2040]);
-        let (from, to) = (
-            2 * self.rng.between(-max_distance / 2, max_distance / 2),
-            2 * self.rng.between(-max_distance / 2, max_distance / 2),
-        );
+        let from = 2 * self.rng.between(-max_distance / 2, max_distance / 2);
+        let to = 2 * self.rng.between(-max_distance / 2, max_distance / 2);
         let (load, store) = self.rng.pick(&[(Op::Lh, Op::Sh), (Op::Lw, Op::Sw), (Op::Lw, Op::Sw), (Op::Ld, Op::Sd)]);
         self.emit(load, value, address_register, 0, from.clamp(-2048, 2047) as i32);
         self.emit(store, 0, address_register, value, to.clamp(-2048, 2047) as i32);
@@ -143,7 +142,8 @@ impl ProgramBuilder<'_> {
             };
             8 * page as i32
         };
-        let (a, b) = (random_pte_offset(self.rng), random_pte_offset(self.rng));
+        let a = random_pte_offset(self.rng);
+        let b = random_pte_offset(self.rng);
         self.load_address(table, address);
         self.emit(Op::Ld, first, table, 0, a);
         if self.rng.percent(30) {
@@ -176,13 +176,16 @@ impl ProgramBuilder<'_> {
     /// Emits an `sfence.vma` for everything, one page, one address space, or one page of one address space.
     pub(super) fn emit_sfence_vma(&mut self, page: u8) {
         let asid_register = self.rng.pick(&SATP_REGISTERS);
-        let (page, asid_register) = (self.rng.pick(&[0, 0, page]), self.rng.pick(&[0, 0, asid_register]));
+        let page = self.rng.pick(&[0, 0, page]);
+        let asid_register = self.rng.pick(&[0, 0, asid_register]);
         self.emit(Op::SfenceVma, 0, page, asid_register, 0);
     }
 
     /// Accesses a page, toggles SUM or MXR, and accesses it again through the same register.
     pub(super) fn emit_permission_toggle(&mut self) {
-        let (register, base, value) = (self.free_register(), self.pick_base(), self.free_register());
+        let register = self.free_register();
+        let base = self.pick_base();
+        let value = self.free_register();
         if register == 0 || register == value {
             return;
         }

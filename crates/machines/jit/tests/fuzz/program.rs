@@ -147,7 +147,8 @@ pub fn generate_program(rng: &mut Rng, privilege: PrivilegeMode, avoid_traps: bo
         use Format::{B, Bare, Fence, J, Load, Store};
         !matches!(info.format, J | B | Bare | Fence | Load | Store)
     });
-    let (float, atomic) = (opcodes_of(&["F", "D", "Zfhmin", "Zfa"]), opcodes_of(&["A", "Zacas"]));
+    let float = opcodes_of(&["F", "D", "Zfhmin", "Zfa"]);
+    let atomic = opcodes_of(&["A", "Zacas"]);
     let weights = WEIGHTS.map(|(kind, weight)| {
         use SnippetKind::{
             CsrAccess, EmbeddedPte, JumpToPageCrossing, PteWrite, RandomBits, Remap, StatusChange, System,
@@ -161,8 +162,12 @@ pub fn generate_program(rng: &mut Rng, privilege: PrivilegeMode, avoid_traps: bo
         }
         if avoid_traps && traps { rng.below(2) } else { weight * rng.pick(&[0, 2, 2, 2, 2, 8, 20]) }
     });
-    let (code, instruction_offsets, embedded_ptes, jumps) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    let (loops, preferred_base) = (0, BASE_REGISTERS[0]);
+    let code = Vec::new();
+    let instruction_offsets = Vec::new();
+    let embedded_ptes = Vec::new();
+    let jumps = Vec::new();
+    let loops = 0;
+    let preferred_base = BASE_REGISTERS[0];
     let mut program = ProgramBuilder {
         rng,
         privilege,
@@ -274,7 +279,8 @@ impl ProgramBuilder<'_> {
             SnippetKind::MoveBase => self.move_base(),
             SnippetKind::Branch => {
                 let op = self.rng.pick(&[Op::Beq, Op::Bne, Op::Blt, Op::Bge, Op::Bltu, Op::Bgeu]);
-                let (rs1, rs2) = (self.rng.below(32) as u8, self.rng.below(32) as u8);
+                let rs1 = self.rng.below(32) as u8;
+                let rs2 = self.rng.below(32) as u8;
                 self.jump(op, Fields { rs1, rs2, ..Fields::default() });
             }
             SnippetKind::Jump => {
@@ -494,7 +500,8 @@ impl ProgramBuilder<'_> {
         }
         if self.rng.percent(30) {
             let (load, store) = self.rng.pick(&[(Op::LrW, Op::ScW), (Op::LrD, Op::ScD), (Op::LrD, Op::ScW)]);
-            let (value, success) = (self.free_register(), self.free_register());
+            let value = self.free_register();
+            let success = self.free_register();
             self.emit(load, value, base, 0, 0);
             match self.rng.below(8) {
                 0..4 => self.emit_snippet(),
@@ -534,7 +541,8 @@ impl ProgramBuilder<'_> {
 
     /// Emits an indirect jump within the code, often to another page or through another mapping.
     fn far_jump(&mut self) {
-        let (register, link) = (self.free_register(), self.free_register());
+        let register = self.free_register();
+        let link = self.free_register();
         let from = self.code.len() as i64;
         let target = self.rng.below(CODE_PAGES * PAGE - 2) as i64 & !1;
         let start = self.instruction_offsets.partition_point(|&start| (start as i64) < target);

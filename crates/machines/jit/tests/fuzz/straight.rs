@@ -11,7 +11,8 @@ impl ProgramBuilder<'_> {
         for _ in 0..self.rng.between(8, 40) {
             let [rd, rs1, rs2] = [0; 3].map(|_| self.rng.pick(&registers));
             if self.rng.percent(25) {
-                let (base, imm) = (self.pick_base(), 8 * self.rng.between(-8, 8) as i32);
+                let base = self.pick_base();
+                let imm = 8 * self.rng.between(-8, 8) as i32;
                 let op = self.rng.pick(&[Op::Ld, Op::Lw, Op::Lbu, Op::Sd, Op::Sw, Op::Sb]);
                 self.emit(op, rd, base, rs2, imm);
             } else {
@@ -36,7 +37,9 @@ impl ProgramBuilder<'_> {
 
     /// Emits a branch over instructions that compute one register.
     fn emit_short_branch(&mut self) {
-        let (rd, rs1, rs2) = (self.free_register(), self.rng.below(32) as u8, self.rng.below(32) as u8);
+        let rd = self.free_register();
+        let rs1 = self.rng.below(32) as u8;
+        let rs2 = self.rng.below(32) as u8;
         let branch = self.rng.pick(&[Op::Beq, Op::Bne, Op::Blt, Op::Bge, Op::Bltu, Op::Bgeu]);
         let count = self.rng.between(1, 4) as i32;
         let rs1 = if self.rng.percent(30) { rd } else { rs1 };
@@ -61,11 +64,13 @@ impl ProgramBuilder<'_> {
 
     /// Emits page-crossing accesses of all widths.
     pub(super) fn emit_page_crossing_accesses(&mut self) {
-        let (page, base) = (self.free_register(), self.pick_base());
+        let page = self.free_register();
+        let base = self.pick_base();
         self.emit(Op::Srli, page, base, 0, 12);
         self.emit(Op::Slli, page, page, 0, 12);
         for _ in 0..self.rng.between(1, 8) {
-            let (register, imm) = (self.free_register(), -(self.rng.between(1, 8) as i32));
+            let register = self.free_register();
+            let imm = -(self.rng.between(1, 8) as i32);
             let op = self.rng.pick(&[
                 Op::Ld,
                 Op::Sd,
@@ -100,7 +105,8 @@ impl ProgramBuilder<'_> {
         if self.rng.percent(30) {
             return self.emit_short_branch();
         }
-        let (rd, rs1) = (self.free_register(), self.rng.below(32) as u8);
+        let rd = self.free_register();
+        let rs1 = self.rng.below(32) as u8;
         let random_bits = self.rng.next() as i32;
         let low_immediate = random_bits << 12 >> 20;
         match self.rng.below(4) {

@@ -28,7 +28,8 @@ const USER_PTE_BYTES: [u64; 6] = [0x13, 0x33, 0x17, 0x37, 0x19, 0xdf];
 impl ProgramBuilder<'_> {
     /// Returns the entry formed by the code doubleword at `offset`.
     fn pte_in_code(offset: u64) -> PteLocation {
-        let (page, index) = (offset / PAGE % CODE_PAGES, offset % PAGE / 8);
+        let page = offset / PAGE % CODE_PAGES;
+        let index = offset % PAGE / 8;
         PteLocation {
             pte_address: CODE + (offset & !7),
             mapped_address: CODE_AS_TABLE_BASE + page * MEGAPAGE_BYTES + index * PAGE,
@@ -52,7 +53,8 @@ impl ProgramBuilder<'_> {
                 PteLocation { pte_address: DATA_TABLES[table_index as usize] + 8 * index, mapped_address }
             }
             11..13 => {
-                let (index, page) = (self.rng.below(8), self.rng.below(32));
+                let index = self.rng.below(8);
+                let page = self.rng.below(32);
                 PteLocation {
                     pte_address: DATA_MIDDLE_TABLE + 8 * index,
                     mapped_address: DATA_AS_TABLE_BASE + index * MEGAPAGE_BYTES + page * PAGE,
@@ -63,7 +65,8 @@ impl ProgramBuilder<'_> {
                 PteLocation { pte_address: leaf_table(space) + 8 * index, mapped_address: WINDOW_BASE + index * PAGE }
             }
             17..19 => {
-                let (index, page) = (self.rng.below(8), self.rng.below(32));
+                let index = self.rng.below(8);
+                let page = self.rng.below(32);
                 PteLocation {
                     pte_address: root + PAGE + 8 * index,
                     mapped_address: WINDOW_BASE + index * MEGAPAGE_BYTES + page * PAGE,
@@ -71,7 +74,8 @@ impl ProgramBuilder<'_> {
             }
             _ => {
                 let index = self.rng.pick(&[WINDOW_BASE >> 30, DATA_AS_TABLE_BASE >> 30]);
-                let (megapage, page) = (self.rng.below(8), self.rng.below(32));
+                let megapage = self.rng.below(8);
+                let page = self.rng.below(32);
                 PteLocation {
                     pte_address: root + 8 * index,
                     mapped_address: (index << 30) + megapage * MEGAPAGE_BYTES + page * PAGE,
@@ -144,7 +148,9 @@ impl ProgramBuilder<'_> {
         self.emit(Op::Xori, scratch, scratch, 0, bits);
         self.emit(Op::Sb, 0, table, scratch, 0);
         self.emit(Op::Ld, scratch, table, 0, 0);
-        (0..2).for_each(|_| self.emit(Op::Sd, 0, table, scratch, 0));
+        for _ in 0..2 {
+            self.emit(Op::Sd, 0, table, scratch, 0);
+        }
     }
 
     /// Emits a random write to the entry whose address is in register `table`.
@@ -232,7 +238,8 @@ impl ProgramBuilder<'_> {
 
     /// Emits a store that modifies a later instruction in the same block, without a fence.
     pub(super) fn emit_patch_next_instruction(&mut self) {
-        let (address_register, value) = (self.free_register(), self.free_register());
+        let address_register = self.free_register();
+        let value = self.free_register();
         if address_register == 0 || value == 0 || address_register == value {
             return;
         }
@@ -272,7 +279,9 @@ impl ProgramBuilder<'_> {
     pub(super) fn emit_page_crossing_instruction(&mut self) {
         let left = (PAGE as usize - 2).wrapping_sub(self.code.len() % PAGE as usize);
         if left < 24 && self.rng.percent(60) {
-            (0..left / 2).for_each(|_| self.push_halfword(1));
+            for _ in 0..left / 2 {
+                self.push_halfword(1);
+            }
             let word = self.random_instruction();
             self.push_word(word);
         }
@@ -323,7 +332,8 @@ impl ProgramBuilder<'_> {
                 self.emit_sfence_vma(register);
             }
         }
-        let (link, target) = (self.rng.pick(&[0, value]), self.rng.pick(&[14, 14, 14, 12, 10, 6, 0]));
+        let link = self.rng.pick(&[0, value]);
+        let target = self.rng.pick(&[14, 14, 14, 12, 10, 6, 0]);
         self.emit(Op::Jalr, link, register, 0, target);
     }
 

@@ -84,8 +84,12 @@ pub fn boot_pair(status: i32, code_segments: &[&Code], leaf_table: u64, entries:
         (TABLES + 16, make_pte(RAM_BASE, 0xcf)),
         (TABLES + PAGE, make_pte(leaf_table, 1)),
     ];
-    tables.iter().for_each(|(at, entry)| put(*at, &entry.to_le_bytes()));
-    entries.iter().for_each(|(index, entry)| put(leaf_table + 8 * index, &entry.to_le_bytes()));
+    for (at, entry) in tables.iter() {
+        put(*at, &entry.to_le_bytes());
+    }
+    for (index, entry) in entries.iter() {
+        put(leaf_table + 8 * index, &entry.to_le_bytes());
+    }
     let image: &'static [u8] = image.leak();
     let config = Config { ram_bytes: 4 << 20, harts: 1, devices: vec![], rtc_base_ns: 0, ..Config::default() };
     Pair::new(&config, || Boot::Firmware { image, kernel: None, initrd: None, command_line: "" })

@@ -59,10 +59,13 @@ impl Guest {
     }
 
     pub(super) fn new(mut machine: KvmMachine, disk: Vec<u8>) -> Self {
-        let (thread, pending) = (std::thread::current(), machine.pending_requests());
+        let thread = std::thread::current();
+        let pending = machine.pending_requests();
         machine.set_waker(move || thread.unpark());
         let mut guest = Self { machine, disk, console: String::new(), is_disk_stalled: false, exit: None };
-        pending.into_iter().for_each(|request| guest.serve(request));
+        for request in pending {
+            guest.serve(request);
+        }
         guest
     }
 

@@ -9,7 +9,8 @@ use std::io::ErrorKind;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 fn finish_snapshot(machine: &mut KvmMachine) -> KvmMachine {
-    let (size, mut bytes) = (std::iter::repeat_with(|| machine.compute_snapshot_size(3)).flatten().next(), Vec::new());
+    let size = std::iter::repeat_with(|| machine.compute_snapshot_size(3)).flatten().next();
+    let mut bytes = Vec::new();
     while machine.read_snapshot(3, &mut bytes) {}
     assert_eq!(size, Some(bytes.len() as u64));
     restore(bytes.chunks(1001)).unwrap()
@@ -58,7 +59,8 @@ pub(super) fn power_button_survives_a_failover() {
 pub(super) fn snapshot_shows_one_instant_of_a_running_guest() {
     let mut guest = Guest::start("load");
     guest.suspend();
-    let (expected, rounds) = (hashes(&mut guest.machine), guest.rounds());
+    let expected = hashes(&mut guest.machine);
+    let rounds = guest.rounds();
     guest.machine.begin_snapshot();
     guest.advance();
     let mut bytes = [0; 16];
@@ -96,7 +98,8 @@ impl MemorySource for BorrowedMemory {
 fn snapshot_of_a_backup_survives_checkpoints_and_a_takeover() {
     for memory in [Box::new(HeapMemory) as Box<dyn MemorySource>, Box::new(BorrowedMemory)] {
         let mut backup = KvmMachine::without_host(&config(RAM_BYTES), boot("idle"), memory).unwrap();
-        let (expected, mut primary) = (hashes(&mut backup), copy(&mut backup));
+        let expected = hashes(&mut backup);
+        let mut primary = copy(&mut backup);
         primary.start_tracking();
         backup.begin_snapshot();
         // The second capture must include the unread page of the first.
@@ -115,8 +118,13 @@ fn snapshot_of_a_backup_survives_checkpoints_and_a_takeover() {
 #[test]
 fn capture_in_batches_shows_one_instant() {
     let mut primary = KvmMachine::without_host(&config(RAM_BYTES), boot("idle"), Box::new(HeapMemory)).unwrap();
-    let (mut backup, mut changes) = (copy(&mut primary), Vec::new());
-    let write = |machine: &mut KvmMachine| (0..100).for_each(|page| machine.flip_ram_bit(GuestAddr(page << 12), 0));
+    let mut backup = copy(&mut primary);
+    let mut changes = Vec::new();
+    let write = |machine: &mut KvmMachine| {
+        for page in 0..100 {
+            machine.flip_ram_bit(GuestAddr(page << 12), 0);
+        }
+    };
     primary.start_tracking();
     write(&mut primary);
     primary.capture_changes();
@@ -130,7 +138,8 @@ fn capture_in_batches_shows_one_instant() {
 
 #[test]
 fn bad_configs_and_boot_files_are_refused() {
-    let (valid, long_text) = (config(RAM_BYTES), "x".repeat(2 << 20));
+    let valid = config(RAM_BYTES);
+    let long_text = "x".repeat(2 << 20);
     for (config, boot, cause) in [
         (config(RAM_BYTES + 4096), boot(""), "multiple of 2 MiB"),
         (Config { vcpus: 0, ..valid.clone() }, boot(""), "number of CPUs"),
@@ -149,9 +158,11 @@ fn no_port_or_address_causes_a_panic() {
     use crate::config::VIRTIO_BASE;
     use pollux_virtio::GuestMemory;
     let machine = KvmMachine::without_host(&config(RAM_BYTES), boot(""), Box::new(HeapMemory)).unwrap();
-    let (mut board, mut ram) = (machine.shared.board(), &**machine.ram);
+    let mut board = machine.shared.board();
+    let mut ram = &**machine.ram;
     for (len, value) in (0..=8).flat_map(|len| [0, 9, 0xff].map(|value| (len, value))) {
-        let (from, to) = (&[value; 8][..len], &mut [0; 8][..len]);
+        let from = &[value; 8][..len];
+        let to = &mut [0; 8][..len];
         for at in 0..=u16::MAX {
             board.write_port(at, from);
             board.read_port(at, to, || u64::MAX);

@@ -63,7 +63,8 @@ pub(super) fn every_part_of_the_state_is_needed() {
     *fresh.shared.board() = Board::new(&fresh.config, fresh.ram.clone());
     let omissions = omissions(&mut state_of(&guest.machine), &mut state_of(&fresh));
     let mut survives = |name: &str, omit: Omit, timeout| {
-        let (mut state, mut machine) = (state_of(&guest.machine), copy(&mut guest.machine));
+        let mut state = state_of(&guest.machine);
+        let mut machine = copy(&mut guest.machine);
         omit(&mut state, &mut state_of(&fresh));
         machine.config.reboot = crate::Reboot::NEVER;
         machine.set_state(state).unwrap();

@@ -33,7 +33,9 @@ pub(super) fn timers_of_an_idle_guest_fire() {
 pub(super) fn add_uptime(guest: &mut Guest) {
     guest.machine.destroy_vm();
     let hardware = guest.machine.hardware.as_mut().unwrap();
-    hardware.vcpus.iter_mut().for_each(|vcpu| vcpu.tsc += 1 << 45);
+    for vcpu in hardware.vcpus.iter_mut() {
+        vcpu.tsc += 1 << 45;
+    }
     hardware.chipset.kvmclock_ns += 1 << 44;
     guest.advance();
 }
@@ -64,7 +66,8 @@ fn compare_under_load(ram_bytes: u64, pages: impl Iterator<Item = u32> + Clone) 
             guest.advance();
             guest.checkpoint(&mut backup);
         }
-        let (mut ours, mut theirs) = ([0; PAGE], [0; PAGE]);
+        let mut ours = [0; PAGE];
+        let mut theirs = [0; PAGE];
         for page in pages.clone() {
             guest.machine.ram.read_page(page, &mut ours);
             backup.ram.read_page(page, &mut theirs);

@@ -131,9 +131,12 @@ impl SignalFrame {
 
     /// Loads the saved registers into `regs`.
     pub(crate) fn restore(&self, regs: &mut Regs) {
-        SIGCONTEXT_ORDER.iter().zip(self.general).for_each(|(&register, value)| regs.general[register] = value);
+        for (&register, value) in SIGCONTEXT_ORDER.iter().zip(self.general) {
+            regs.general[register] = value;
+        }
         regs.general[FLAGS] = self.rflags & USER_FLAGS | FIXED_FLAGS;
-        (regs.pc, regs.restart_pc) = (self.rip, 0);
+        regs.pc = self.rip;
+        regs.restart_pc = 0;
     }
 }
 

@@ -92,7 +92,8 @@ fn split_device(number: u64) -> [u32; 2] {
 
 impl From<Stat> for KernelStat {
     fn from(Stat { dev, ino, mode, nlink, uid, gid, rdev, size, blocks, times }: Stat) -> Self {
-        let (nlink, times) = (nlink.into(), times.map(timestamp));
+        let nlink = nlink.into();
+        let times = times.map(timestamp);
         Self { dev, ino, nlink, mode, uid, gid, rdev, size, block_size: BLOCK_SIZE, blocks, times, ..Self::default() }
     }
 }
@@ -100,7 +101,8 @@ impl From<Stat> for KernelStat {
 impl Statx {
     pub(crate) fn new(stat: Stat, birth_ns: Option<i64>, mount_id: u32) -> Self {
         let Stat { dev, ino, mode, nlink, uid, gid, rdev, size, blocks, times } = stat;
-        let ([atime, mtime, ctime], [rdev, dev]) = (times.map(timestamp), [rdev, dev].map(split_device));
+        let [atime, mtime, ctime] = times.map(timestamp);
+        let [rdev, dev] = [rdev, dev].map(split_device);
         Self {
             mask: STATX_BASIC_STATS | STATX_MNT_ID | birth_ns.map_or(0, |_| STATX_BTIME),
             btime: timestamp(birth_ns.unwrap_or(0)),

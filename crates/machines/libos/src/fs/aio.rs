@@ -115,7 +115,9 @@ impl Libos {
         let Some((volume, commit)) = volume.and_then(|volume| Some((volume, self.request_commit(volume)?))) else {
             return self.queue_aio_event(completion);
         };
-        completion.eventfd.into_iter().for_each(|file| self.files.add_ref(file));
+        if let Some(file) = completion.eventfd {
+            self.files.add_ref(file);
+        }
         self.aio.contexts.entry(completion.context).and_modify(|context| context.in_flight += 1);
         self.aio.awaiting_commit.push((completion, volume, commit));
     }
@@ -132,7 +134,9 @@ impl Libos {
             }
             self.aio.contexts.entry(completion.context).and_modify(|context| context.in_flight -= 1);
             self.queue_aio_event(completion);
-            completion.eventfd.into_iter().for_each(|file| self.close_file(file));
+            if let Some(file) = completion.eventfd {
+                self.close_file(file);
+            }
         }
     }
 

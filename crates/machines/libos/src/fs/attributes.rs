@@ -47,7 +47,10 @@ impl Libos {
         if let Some(ino) = self.ino_of(node) {
             let now = self.wall_clock() as i64;
             let inode = self.vfs.get_mut(ino)?;
-            (inode.mode, inode.uid, inode.gid, inode.times[2]) = (mode, uid, gid, now);
+            inode.mode = mode;
+            inode.uid = uid;
+            inode.gid = gid;
+            inode.times[2] = now;
             if notifies {
                 self.notify_file(ino, IN_ATTRIB);
             }
@@ -56,7 +59,8 @@ impl Libos {
         let Node::Open(file) = node else { return Err(Errno::EPERM) };
         let description = self.files.get_mut(file).ok_or(Errno::EBADF)?;
         if let Some(pipe) = description.kind.pipe().and_then(|id| self.pipes.get_mut(id)) {
-            (pipe.mode, pipe.owner) = (mode & MODE_BITS, (uid, gid));
+            pipe.mode = mode & MODE_BITS;
+            pipe.owner = (uid, gid);
             return Ok(());
         }
         match description.kind {
@@ -72,7 +76,8 @@ impl Libos {
 
     /// Sets atime and mtime. Anyone who may write to a file may set both to the current time.
     pub(crate) fn set_times(&mut self, pid: u32, node: Node, times: [NewTime; 2]) -> Result<(), Errno> {
-        let (who, permissions) = (self.credentials_of(pid)?, Permissions::from(self.stat(node)?));
+        let who = self.credentials_of(pid)?;
+        let permissions = Permissions::from(self.stat(node)?);
         match permissions.require_owner(who) {
             Err(_) if times == [NewTime::Now; 2] => permissions.check(who, W_OK)?,
             result => result?,
@@ -102,7 +107,8 @@ impl Libos {
     pub(crate) fn record_write(&mut self, pid: u32, ino: Ino) -> Result<(), Errno> {
         let now = self.wall_clock() as i64;
         let inode = self.vfs.get_mut(ino)?;
-        (inode.times[1], inode.times[2]) = (now, now);
+        inode.times[1] = now;
+        inode.times[2] = now;
         let permissions = Permissions::from(&*inode);
         if !inode.xattrs.is_empty() {
             self.vfs.remove_file_capabilities(ino);

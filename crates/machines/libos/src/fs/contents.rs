@@ -116,7 +116,8 @@ impl FileContents {
             return 0;
         }
         let covered = self.pages.extract_if(range.start / PAGE..range.end.div_ceil(PAGE), |index, page| {
-            let (start, end) = (range.start.saturating_sub(index * PAGE), (range.end - index * PAGE).min(PAGE));
+            let start = range.start.saturating_sub(index * PAGE);
+            let end = (range.end - index * PAGE).min(PAGE);
             page[start as usize..end as usize].fill(0);
             end - start == PAGE
         });
@@ -125,7 +126,9 @@ impl FileContents {
 
     /// Returns the number of pages within `range` that are not holes. The range must start at a page.
     pub(crate) fn data_pages(&self, range: Range<u64>) -> u64 {
-        let (mut at, end, mut pages) = (range.start, range.end.min(self.size), 0);
+        let mut at = range.start;
+        let end = range.end.min(self.size);
+        let mut pages = 0;
         while let Some(start) = self.next_data(at).filter(|&start| start < end) {
             at = self.next_hole(start..end);
             pages += (at - start).div_ceil(PAGE);
@@ -200,7 +203,8 @@ impl Libos {
 
     /// `F_ADD_SEALS`.
     pub(crate) fn add_seals(&mut self, ino: Ino, additional: u32) -> Result<(), Errno> {
-        let (before, object) = (self.seals(ino), self.contents(ino)?.object);
+        let before = self.seals(ino);
+        let object = self.contents(ino)?.object;
         if additional & !ALL_SEALS != 0 {
             return Err(Errno::EINVAL);
         }
@@ -238,7 +242,9 @@ impl Libos {
             Some(object) => backend.read_object(object, offset, to).map_err(|_| Errno::EIO)?,
             None => {
                 let image = (*image).as_ref();
-                page_chunks(offset, len).for_each(|(at, range)| contents.read_page(image, at, &mut to[range]));
+                for (at, range) in page_chunks(offset, len) {
+                    contents.read_page(image, at, &mut to[range]);
+                }
             }
         }
         Ok(len)
@@ -301,7 +307,8 @@ impl Libos {
         }
         let contents = self.contents(ino)?;
         contents.check_seals(size, 0)?;
-        let (object, old_size) = (contents.object, contents.size);
+        let object = contents.object;
+        let old_size = contents.size;
         if let Some(object) = object {
             backend.resize_object(object, page_align_up(size)).map_err(|_| Errno::ENOSPC)?;
             self.objects.insert(object, SharedObject { is_file: true, len: page_align_up(size) });
@@ -328,8 +335,8 @@ impl Libos {
         contents.check_seals(contents.size, SEAL_WRITES)?;
         let dense_len =
             if contents.object.is_some() { contents.size } else { page_align_up(contents.image.len() as u64) };
-        let (dense, sparse) =
-            (range.start..range.end.min(dense_len).min(contents.size), range.start.max(dense_len)..range.end);
+        let dense = range.start..range.end.min(dense_len).min(contents.size);
+        let sparse = range.start.max(dense_len)..range.end;
         let len = dense.end.saturating_sub(dense.start);
         if len > max_len {
             return Err(Errno::EOPNOTSUPP);
@@ -404,7 +411,9 @@ impl Libos {
             self.notify_deleted(ino);
             self.vfs.linkable.remove(&ino);
             self.vfs.replace_xattrs(ino, BTreeMap::new());
-            self.volume_file(ino, backend).into_iter().for_each(|mut file| file.delete());
+            if let Some(mut file) = self.volume_file(ino, backend) {
+                file.delete();
+            }
             let Some(inode) = self.vfs.inodes.remove(&ino) else { continue };
             self.vfs.mark_deleted(ino, &inode.data);
             if let InodeData::File(contents) = inode.data {

@@ -46,7 +46,8 @@ impl Libos {
     /// `F_NOTIFY`: adds to the events that an open directory reports, or removes them all if `mask` has none.
     pub(crate) fn watch_directory(&mut self, pid: u32, (fd, file): (i32, FileId), mask: u32) -> Result<(), Errno> {
         // Directories outside the tree produce no events. Inode 0 matches no file.
-        let (node, sender) = (Node::Open(file), self.credentials_of(pid)?.uid());
+        let node = Node::Open(file);
+        let sender = self.credentials_of(pid)?.uid();
         let directory = self.ino_of(node).unwrap_or(0);
         if mask & !DN_MULTISHOT == 0 {
             self.files.directory_watches.remove(directory, file);

@@ -109,7 +109,8 @@ impl Epolls {
 
     /// Records that `outer` watches `inner`. Fails with `ELOOP` if that makes a cycle or too long a chain.
     fn nest(&mut self, outer: EpollId, inner: EpollId, watch_key: WatchKey) -> Result<(), Errno> {
-        let (above, below) = (self.levels(outer, |epoll| &epoll.outer), self.levels(inner, |epoll| &epoll.inner));
+        let above = self.levels(outer, |epoll| &epoll.outer);
+        let below = self.levels(inner, |epoll| &epoll.inner);
         if above.len() + below.len() > MAX_NESTING || below.iter().any(|level| level.contains(&outer)) {
             return Err(Errno::ELOOP);
         }
@@ -148,17 +149,17 @@ impl Epolls {
     pub(crate) fn remove_file(&mut self, file: FileId) {
         let watching = self.by_file.range((file, EpollId::MIN, 0)..=(file, EpollId::MAX, u32::MAX));
         let watching: Vec<_> = watching.map(|&(_, epoll, fd)| (epoll, fd)).collect();
-        watching.into_iter().for_each(|(epoll, fd)| {
+        for (epoll, fd) in watching {
             self.remove(epoll, (fd, file));
-        });
+        }
     }
 
     pub(crate) fn close(&mut self, id: EpollId) {
         let watch_keys: Vec<WatchKey> =
             self.table.get(id).map_or(Vec::new(), |epoll| epoll.watches.keys().copied().collect());
-        watch_keys.into_iter().for_each(|watch_key| {
+        for watch_key in watch_keys {
             self.remove(id, watch_key);
-        });
+        }
         self.table.remove(id);
     }
 }
@@ -180,7 +181,8 @@ impl Libos {
 
     /// Returns whether a wait on the instance would return an event.
     pub(crate) fn has_ready_events(&self, id: EpollId) -> bool {
-        let (mut pending, mut seen) = (Vec::from([id]), BTreeSet::new());
+        let mut pending = Vec::from([id]);
+        let mut seen = BTreeSet::new();
         while let Some(epoll) = pending.pop().and_then(|id| self.epolls.table.get(id)) {
             for (file, watch) in epoll.ready_list.iter().filter_map(|key| Some((key.1, epoll.watches.get(key)?))) {
                 if let Some(WaitKey::Epoll(inner)) = watch.wait_key {
@@ -265,7 +267,9 @@ impl Libos {
             }
         }
         if let Some(epoll) = self.epolls.table.get_mut(id) {
-            requeue.into_iter().for_each(|watch_key| epoll.mark_ready(watch_key));
+            for watch_key in requeue {
+                epoll.mark_ready(watch_key);
+            }
         }
         events
     }

@@ -212,7 +212,9 @@ impl Libos {
     /// Drops the references of a syscall that no longer blocks.
     pub(crate) fn unpin(&mut self, pinned: Vec<ResolvedFd>, backend: &mut dyn Backend) {
         if !pinned.is_empty() {
-            pinned.into_iter().for_each(|entry| self.close_file(entry.file));
+            for entry in pinned {
+                self.close_file(entry.file);
+            }
             self.reap_orphans(backend);
         }
     }
@@ -221,7 +223,9 @@ impl Libos {
     pub(crate) fn close_all(&mut self, pid: u32) {
         let fds = self.processes.get_mut(&pid).map(|process| core::mem::take(&mut process.fds)).unwrap_or_default();
         self.drop_process_locks(pid);
-        fds.into_iter().flatten().for_each(|fd| self.close_file(fd.file));
+        for fd in fds.into_iter().flatten() {
+            self.close_file(fd.file);
+        }
     }
 
     /// Wakes the tasks and epoll instances that wait for `key`, and signals the owners of files with `O_ASYNC`.

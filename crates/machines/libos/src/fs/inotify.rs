@@ -98,7 +98,8 @@ impl Inotify {
 
     /// Dequeues as many complete events as fit in `max` bytes.
     pub(crate) fn read(&mut self, id: InotifyId, max: usize) -> Result<Option<Vec<u8>>, Errno> {
-        let (instance, mut events) = (self.instances.get_mut(id).ok_or(Errno::EBADF)?, Vec::new());
+        let instance = self.instances.get_mut(id).ok_or(Errno::EBADF)?;
+        let mut events = Vec::new();
         while instance.queue.front().is_some_and(|next| events.len() + next.len() <= max) {
             events.extend(instance.queue.pop_front().into_iter().flatten());
         }
@@ -140,8 +141,10 @@ impl Libos {
     pub(crate) fn describe_watches(&self, id: InotifyId) -> String {
         let watched = self.inotify.instances.get(id).into_iter().flat_map(|instance| instance.watched.values().rev());
         let describe = |&ino: &Ino| {
-            let (watch, stat) = (self.inotify.watches.get(&(ino, id))?, self.vfs.stat(ino).unwrap_or_default());
-            let (wd, mask) = (watch.wd, watch.mask & (IN_ALL_EVENTS | IN_ONESHOT | IN_EXCL_UNLINK));
+            let watch = self.inotify.watches.get(&(ino, id))?;
+            let stat = self.vfs.stat(ino).unwrap_or_default();
+            let wd = watch.wd;
+            let mask = watch.mask & (IN_ALL_EVENTS | IN_ONESHOT | IN_EXCL_UNLINK);
             Some(format!("inotify wd:{wd:x} ino:{:x} sdev:{:x} mask:{mask:x} ignored_mask:0\n", stat.ino, stat.dev))
         };
         watched.filter_map(describe).collect()

@@ -93,7 +93,8 @@ impl Libos {
 
     /// Breaks the leases that conflict with opening a file. Returns until when the caller must wait for their holders.
     pub(crate) fn break_leases(&mut self, ino: Ino, writes: bool) -> Option<VirtTime> {
-        let (allowed, mut latest) = (if writes { LeaseKind::None } else { LeaseKind::Read }, None);
+        let allowed = if writes { LeaseKind::None } else { LeaseKind::Read };
+        let mut latest = None;
         for (file, mut lease) in self.files.leases.of(ino).into_iter().filter(|(_, lease)| lease.kind > allowed) {
             match lease.breaking {
                 Some((required, deadline)) if required <= allowed && deadline <= self.now => {

@@ -67,7 +67,8 @@ impl Locks {
         let locks = self.by_target.get(&target).map_or(&[][..], Vec::as_slice);
         let first = locks.iter().position(|lock| lock.owner == requested.owner).unwrap_or(locks.len());
         let old = &locks[first..first + locks[first..].iter().take_while(|lock| lock.owner == requested.owner).count()];
-        let (Range { start, end }, mut new) = (requested.range.clone(), Vec::new());
+        let mut new = Vec::new();
+        let Range { start, end } = requested.range.clone();
         let part = |lock: &Lock, from: u64, to: u64| Lock {
             range: lock.range.start.max(from)..lock.range.end.min(to),
             ..*lock
@@ -83,7 +84,8 @@ impl Locks {
             }
             merges
         });
-        let (old_len, count) = (old.len(), self.count - old.len() + new.len());
+        let old_len = old.len();
+        let count = self.count - old.len() + new.len();
         if count > MAX_LOCKS {
             return Err(Errno::ENOLCK);
         }
@@ -120,7 +122,9 @@ impl Libos {
         if self.locks.count > 0
             && let Ok(target) = self.lock_target(file)
         {
-            owners.iter().for_each(|&owner| self.unlock(target, owner));
+            for &owner in owners.iter() {
+                self.unlock(target, owner);
+            }
         }
     }
 
@@ -138,16 +142,20 @@ impl Libos {
         let owner = LockOwner::Process(pid);
         let held = self.locks.by_target.iter().filter(|(_, locks)| locks.iter().any(|lock| lock.owner == owner));
         let targets: Vec<LockTarget> = held.map(|(&target, _)| target).collect();
-        targets.into_iter().for_each(|target| self.unlock(target, owner));
+        for target in targets {
+            self.unlock(target, owner);
+        }
     }
 
     /// Records that a task is about to wait for `holder`. Fails with `EDEADLK` if processes would then wait in a cycle.
     pub(crate) fn begin_lock_wait(&mut self, id: TaskId, owner: LockOwner, holder: LockOwner) -> Result<(), Errno> {
-        let (tasks, waits) = (&self.tasks, &mut self.locks.waits);
+        let tasks = &self.tasks;
+        let waits = &mut self.locks.waits;
         waits.retain(|id, _| {
             tasks.get(id).is_some_and(|task| task.wait_entries.iter().any(|entry| entry.0 == WaitKey::Lock))
         });
-        let (mut next, mut seen) = (Some(holder), BTreeSet::new());
+        let mut next = Some(holder);
+        let mut seen = BTreeSet::new();
         while let (LockOwner::Process(_), Some(holder @ LockOwner::Process(_))) = (owner, next)
             && seen.insert(holder)
         {
@@ -167,8 +175,8 @@ mod tests {
 
     #[test]
     fn adjacent_locks_merge_and_unlocking_splits_them() {
-        let (mut locks, lock) =
-            (Locks::default(), |range| Lock { owner: LockOwner::Process(1), is_write: true, range });
+        let mut locks = Locks::default();
+        let lock = |range| Lock { owner: LockOwner::Process(1), is_write: true, range };
         for range in [10..20, 0..5, 5..10] {
             locks.set((0, 0), &lock(range), true).unwrap();
         }

@@ -152,13 +152,17 @@ impl Libos {
             Some(b'/') => Ok(root),
             Some(_) => Ok(directory),
         };
-        let (mut rest, mut at, mut links, mut current) = (path.to_vec(), 0, 0, first_node(path, start)?);
+        let mut rest = path.to_vec();
+        let mut at = 0;
+        let mut links = 0;
+        let mut current = first_node(path, start)?;
         let mut lookup =
             PathLookup { parent: current, name: Vec::new(), node: None, is_parent: false, must_be_directory: false };
         while let Some(slashes) = rest[at..].iter().position(|&byte| byte != b'/') {
             let part = rest[at + slashes..].split(|&byte| byte == b'/').next().unwrap_or_default();
             at += slashes + part.len();
-            let (tail, directory) = (&rest[at..], current);
+            let tail = &rest[at..];
+            let directory = current;
             let is_last = tail.iter().all(|&byte| byte == b'/');
             let found = match part {
                 b".." if directory == root && resolve.contains(Resolve::RESOLVE_BENEATH) => return Err(Errno::EXDEV),
@@ -194,7 +198,8 @@ impl Libos {
                     }
                     current = first_node(&target, directory)?;
                     lookup.name.clear();
-                    (rest, at) = ([&target[..], tail].concat(), 0);
+                    rest = [&target[..], tail].concat();
+                    at = 0;
                 }
             }
             if resolve.contains(Resolve::RESOLVE_NO_XDEV) && self.file_system(directory) != self.file_system(current) {
@@ -245,7 +250,8 @@ impl Libos {
 
     /// Returns `None` if the file has no name, or its path is longer than `PATH_MAX`.
     pub(crate) fn file_path(&self, ino: Ino) -> Option<Vec<u8>> {
-        let (mut parts, mut len) = (Vec::new(), 0);
+        let mut parts = Vec::new();
+        let mut len = 0;
         let mut at = ino;
         while at != ROOT {
             let (directory, name) = self.vfs.newest_name(at).or_else(|| {

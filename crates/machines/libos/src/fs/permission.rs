@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn root_executes_only_files_with_an_execute_bit() {
-        let (root, file) = (Credentials::new(0, 0, Vec::new()), Permissions { mode: S_IFREG, uid: 7, gid: 7 });
+        let root = Credentials::new(0, 0, Vec::new());
+        let file = Permissions { mode: S_IFREG, uid: 7, gid: 7 };
         assert_eq!((file.check(&root, R_OK | W_OK), file.check(&root, X_OK)), (Ok(()), Err(Errno::EACCES)));
     }
 

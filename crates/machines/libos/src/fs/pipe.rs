@@ -62,7 +62,8 @@ impl Pipe {
     }
 
     fn take(&mut self, max: usize) -> Vec<u8> {
-        let (mut len, mut discarded) = (0, 0);
+        let mut len = 0;
+        let mut discarded = 0;
         while let Some(page) = self.pages.front_mut().filter(|_| len < max) {
             let chunk = (max - len).min(page.end - page.start);
             page.start += chunk;
@@ -121,7 +122,8 @@ impl Libos {
 
     /// Adds a reader, a writer or both, as the access mode in `flags` says.
     pub(crate) fn open_pipe(&mut self, id: PipeId, flags: u32) -> Result<FileKind, Errno> {
-        let (reads, writes) = (flags & O_ACCMODE != O_WRONLY, flags & O_ACCMODE != O_RDONLY);
+        let reads = flags & O_ACCMODE != O_WRONLY;
+        let writes = flags & O_ACCMODE != O_RDONLY;
         let pipe = self.pipes.get_mut(id).ok_or(Errno::ENXIO)?;
         pipe.readers += u32::from(reads);
         pipe.writers += u32::from(writes);
@@ -180,7 +182,9 @@ impl Libos {
         if pipe.bytes.is_empty() {
             return Ok((pipe.writers == 0 || max == 0).then(Vec::new));
         }
-        let (was_full, taken, exec_session) = (pipe.is_full(), pipe.take(max), pipe.exec_session);
+        let was_full = pipe.is_full();
+        let taken = pipe.take(max);
+        let exec_session = pipe.exec_session;
         if was_full {
             self.notify(WaitKey::Pipe(id), Readiness::OUT);
         }
@@ -200,7 +204,8 @@ impl Libos {
         if pipe.readers == 0 {
             return Err(Errno::EPIPE);
         }
-        let (mut done, exec_session) = (0, pipe.exec_session);
+        let mut done = 0;
+        let exec_session = pipe.exec_session;
         while let Some(len @ 1..) = self.pipes.get_mut(id).map(|pipe| pipe.put(&bytes[done..], is_packet)) {
             done += len;
             self.notify(WaitKey::Pipe(id), Readiness::IN);
@@ -231,7 +236,9 @@ impl Libos {
         pipe.writers -= u32::from(writes);
         if pipe.readers + pipe.writers == 0 {
             let ino = self.pipes.remove(id).and_then(|pipe| pipe.ino);
-            ino.into_iter().for_each(|ino| self.vfs.detach_pipe(ino));
+            if let Some(ino) = ino {
+                self.vfs.detach_pipe(ino);
+            }
         }
         self.notify(WaitKey::Pipe(id), Readiness::ALL);
     }

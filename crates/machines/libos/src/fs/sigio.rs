@@ -65,7 +65,9 @@ impl SignalOwners {
 
     /// Records that a write to the object behind `key` did not fit.
     pub(crate) fn await_space(&mut self, key: WaitKey) {
-        self.files_of(key).into_iter().for_each(|file| self.get_mut(file).awaits_space = true);
+        for file in self.files_of(key) {
+            self.get_mut(file).awaits_space = true;
+        }
     }
 }
 
@@ -81,7 +83,8 @@ impl Libos {
         description.flags = description.flags & !FASYNC | if is_enabled { FASYNC } else { 0 };
         let owners = &mut self.files.signal_owners;
         let owner = owners.get_mut(file);
-        (owner.fd, owner.key) = (fd, is_enabled.then_some(key));
+        owner.fd = fd;
+        owner.key = is_enabled.then_some(key);
         if is_enabled {
             owners.by_key.insert((key, file));
         } else {
@@ -102,7 +105,9 @@ impl Libos {
     #[inline]
     pub(super) fn signal_owners(&mut self, key: WaitKey, changed: Readiness) {
         if !self.files.signal_owners.by_key.is_empty() {
-            self.files.signal_owners.files_of(key).into_iter().for_each(|file| self.signal_owner(file, changed));
+            for file in self.files.signal_owners.files_of(key) {
+                self.signal_owner(file, changed);
+            }
         }
     }
 

@@ -80,7 +80,8 @@ impl Libos {
         let Permissions { mode, uid, gid } = self.permissions(directory)?.of_new_file(who, mode, umask);
         let ino = self.vfs.add_on_same_volume(directory, mode, data, self.wall_clock());
         let inode = self.vfs.get_mut(ino)?;
-        (inode.uid, inode.gid) = (uid, gid);
+        inode.uid = uid;
+        inode.gid = gid;
         Ok(ino)
     }
 
@@ -168,11 +169,13 @@ impl Libos {
         target: &PathLookup,
         flags: RenameFlags,
     ) -> Result<(), Errno> {
-        let (exchanges, keeps_target) = (flags == RenameFlags::RENAME_EXCHANGE, flags == RenameFlags::RENAME_NOREPLACE);
+        let exchanges = flags == RenameFlags::RENAME_EXCHANGE;
+        let keeps_target = flags == RenameFlags::RENAME_NOREPLACE;
         if source.name.is_empty() || target.name.is_empty() {
             return Err(if keeps_target && !source.name.is_empty() { Errno::EEXIST } else { Errno::EBUSY });
         }
-        let (old, new) = (source.parent_and_name()?, target.parent_and_name()?);
+        let old = source.parent_and_name()?;
+        let new = target.parent_and_name()?;
         if old.0 != new.0 && self.file_system(source.parent) != self.file_system(target.parent) {
             return Err(Errno::EXDEV);
         }

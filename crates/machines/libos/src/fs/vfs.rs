@@ -228,7 +228,9 @@ impl Vfs {
     /// Returns the components of `path` without symbolic links, like `realpath -m`, or `None` if the links form a loop.
     fn real_path(&self, path: &[u8]) -> Option<Vec<Vec<u8>>> {
         let reversed = |path: &[u8]| Vec::from_iter(path.rsplit(|&byte| byte == b'/').map(<[u8]>::to_vec));
-        let (mut rest, mut resolved, mut links) = (reversed(path), Vec::<(Vec<u8>, Option<Ino>)>::new(), 0);
+        let mut rest = reversed(path);
+        let mut resolved = Vec::<(Vec<u8>, Option<Ino>)>::new();
+        let mut links = 0;
         while let Some(name) = rest.pop() {
             let parent = resolved.last().map_or(Some(ROOT), |(_, ino)| *ino);
             let ino = parent.and_then(|parent| Some(self.directory(parent).ok()?.entries.get(&name[..])?.ino));
@@ -356,7 +358,8 @@ impl Vfs {
     pub(crate) fn touch(&mut self, ino: Ino, now_ns: u64) {
         self.mark_dirty(ino);
         if let Some(inode) = self.inodes.get_mut(&ino) {
-            (inode.times[1], inode.times[2]) = (now_ns as i64, now_ns as i64);
+            inode.times[1] = now_ns as i64;
+            inode.times[2] = now_ns as i64;
         }
     }
 

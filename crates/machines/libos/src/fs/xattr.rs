@@ -48,7 +48,8 @@ impl Vfs {
         if volume_of(ino).is_none() {
             self.used_pages = (self.used_pages + page_count(&xattrs)).saturating_sub(page_count(&inode.xattrs));
         }
-        let (before, after) = (xattr_bytes(&inode.xattrs), xattr_bytes(&xattrs));
+        let before = xattr_bytes(&inode.xattrs);
+        let after = xattr_bytes(&xattrs);
         inode.xattrs = xattrs;
         self.mark_xattrs_dirty(ino, before, after);
     }
@@ -65,8 +66,10 @@ impl Vfs {
 impl Libos {
     /// Checks that a process may read (`R_OK`) or change (`W_OK`) an attribute, and returns the file's inode.
     fn check_xattr_access(&self, pid: u32, node: Node, name: &[u8], access: u32) -> Result<Ino, Errno> {
-        let (who, file) = (self.credentials_of(pid)?, Permissions::from(self.stat(node)?));
-        let (writes, kind) = (access == W_OK, file.mode & S_IFMT);
+        let who = self.credentials_of(pid)?;
+        let file = Permissions::from(self.stat(node)?);
+        let writes = access == W_OK;
+        let kind = file.mode & S_IFMT;
         let is_hidden = name.starts_with(TRUSTED) && !who.has(CAP_SYS_ADMIN)
             || name.starts_with(USER) && !matches!(kind, S_IFREG | S_IFDIR);
         if is_hidden {

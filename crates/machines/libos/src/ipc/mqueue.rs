@@ -117,7 +117,9 @@ impl Libos {
     }
 
     pub(crate) fn unlink_queue(&mut self, name: &[u8]) {
-        self.posix_queues.by_name.remove(name).into_iter().for_each(|id| self.release_queue(id));
+        if let Some(id) = self.posix_queues.by_name.remove(name) {
+            self.release_queue(id);
+        }
     }
 
     /// Drops the reference of a name or an open file.

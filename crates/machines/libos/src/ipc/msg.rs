@@ -55,7 +55,9 @@ pub(crate) struct MessageQueues {
 impl Libos {
     /// Returns `false` if the queue is full.
     pub(crate) fn push_message(&mut self, id: IpcId, message: Message, pid: u32) -> Result<bool, Errno> {
-        let (len, now, queues) = (message.text.len() as u64, self.ipc_time(), &mut self.message_queues);
+        let len = message.text.len() as u64;
+        let now = self.ipc_time();
+        let queues = &mut self.message_queues;
         let queue = &mut queues.table.get(id)?.body;
         if queue.bytes + len > queue.capacity || queue.messages.len() as u64 >= queue.capacity {
             return Ok(false);
@@ -64,17 +66,20 @@ impl Libos {
             return Err(Errno::ENOMEM);
         }
         queues.used_bytes += len + OVERHEAD_BYTES;
-        (queue.bytes, queue.last_send) = (queue.bytes + len, (pid, now));
+        queue.bytes += len;
+        queue.last_send = (pid, now);
         queue.messages.push_back(message);
         self.wake_all(WaitKey::Messages(id));
         Ok(true)
     }
 
     pub(crate) fn take_message(&mut self, id: IpcId, position: usize, pid: u32) -> Result<Message, Errno> {
-        let (now, queues) = (self.ipc_time(), &mut self.message_queues);
+        let now = self.ipc_time();
+        let queues = &mut self.message_queues;
         let queue = &mut queues.table.get(id)?.body;
         let message = queue.messages.remove(position).ok_or(Errno::ENOMSG)?;
-        (queue.bytes, queue.last_receive) = (queue.bytes - message.text.len() as u64, (pid, now));
+        queue.bytes -= message.text.len() as u64;
+        queue.last_receive = (pid, now);
         queues.used_bytes -= message.text.len() as u64 + OVERHEAD_BYTES;
         self.wake_all(WaitKey::Messages(id));
         Ok(message)

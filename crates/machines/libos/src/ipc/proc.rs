@@ -13,7 +13,8 @@ use alloc::string::String;
 /// Formats one line. The object's own columns stand before and after those of its owners.
 fn line<T>(object: &IpcObject<T>, before: &[u64], after: &[u64]) -> String {
     let columns = |values: &[u64]| values.iter().map(|value| format!(" {value:10}")).collect::<String>();
-    let (id, it) = (object.id, object.permissions);
+    let id = object.id;
+    let it = object.permissions;
     format!("\n{:10} {id:10}  {:4o}{} {}{}", it.key, it.mode, columns(before), it.owner_columns(), columns(after))
 }
 

@@ -98,7 +98,8 @@ impl Semaphores {
     /// Applies all operations or none. Returns the one that must wait, if any.
     fn apply(&mut self, id: IpcId, pid: u32, operations: &[Operation], now: u64) -> Result<Option<Operation>, Errno> {
         let set = &mut self.sets.get(id)?.body;
-        let (mut values, mut undo) = (BTreeMap::new(), BTreeMap::new());
+        let mut values = BTreeMap::new();
+        let mut undo = BTreeMap::new();
         for &operation @ Operation { index, delta, flags } in operations {
             let value =
                 values.entry(index).or_insert(set.semaphores.get(usize::from(index)).ok_or(Errno::EFBIG)?.value);
@@ -115,7 +116,9 @@ impl Semaphores {
         if self.undo.len() + undo.keys().filter(|key| !self.undo.contains_key(key)).count() > SEMMNS {
             return Err(Errno::ENOMEM);
         }
-        values.into_iter().for_each(|(index, value)| set.semaphores[usize::from(index)] = Semaphore { value, pid });
+        for (index, value) in values {
+            set.semaphores[usize::from(index)] = Semaphore { value, pid };
+        }
         self.undo.extend(undo);
         set.operation_time = now;
         Ok(None)
@@ -154,12 +157,15 @@ impl Libos {
     }
 
     fn finish_semaphore_wait(&mut self, id: TaskId, outcome: Result<(), Errno>) {
-        self.tasks.get_mut(&id).into_iter().for_each(|task| task.progress.outcome = Some(outcome));
+        if let Some(task) = self.tasks.get_mut(&id) {
+            task.progress.outcome = Some(outcome);
+        }
         self.wake_task(id);
     }
 
     fn complete_semaphore_waiters(&mut self, id: IpcId) {
-        let (mut waiters, mut before) = (self.take_semaphore_waiters(id), 0);
+        let mut waiters = self.take_semaphore_waiters(id);
+        let mut before = 0;
         // A completed waiter may have changed the values for one that was tried before it.
         while core::mem::replace(&mut before, waiters.len()) != waiters.len() {
             waiters.retain_mut(|waiter| {
@@ -171,7 +177,9 @@ impl Libos {
                 matches!(result, Ok(Some(_)))
             });
         }
-        self.semaphores.sets.get(id).into_iter().for_each(|set| set.body.waiters = core::mem::take(&mut waiters));
+        if let Ok(set) = self.semaphores.sets.get(id) {
+            set.body.waiters = core::mem::take(&mut waiters);
+        }
     }
 
     /// `GETZCNT` and `GETNCNT`.
@@ -197,7 +205,9 @@ impl Libos {
         if values.iter().any(|&value| value < 0) {
             return Err(Errno::ERANGE);
         }
-        semaphores.iter_mut().zip(values).for_each(|(semaphore, &value)| *semaphore = Semaphore { value, pid });
+        for (semaphore, &value) in semaphores.iter_mut().zip(values) {
+            *semaphore = Semaphore { value, pid };
+        }
         set.change_time = now;
         self.semaphores.undo.retain(|key, _| key.1 != id || !indices.contains(&key.2.into()));
         self.complete_semaphore_waiters(id);
@@ -226,6 +236,8 @@ impl Libos {
             }
         }
         changed.dedup();
-        changed.into_iter().for_each(|id| self.complete_semaphore_waiters(id));
+        for id in changed {
+            self.complete_semaphore_waiters(id);
+        }
     }
 }

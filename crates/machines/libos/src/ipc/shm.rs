@@ -33,7 +33,9 @@ impl Libos {
     /// Returns the segments, after dropping those whose pages were freed.
     pub(crate) fn segments(&mut self) -> &mut Segments {
         let freed = self.shm_segments.iter().filter(|segment| !self.objects.contains_key(&segment.body.object));
-        freed.map(|segment| segment.id).collect::<Vec<_>>().into_iter().for_each(|id| _ = self.shm_segments.remove(id));
+        for id in freed.map(|segment| segment.id).collect::<Vec<_>>() {
+            _ = self.shm_segments.remove(id);
+        }
         &mut self.shm_segments
     }
 
@@ -44,7 +46,9 @@ impl Libos {
 
     /// Sets whether an object survives without a mapping.
     pub(crate) fn set_object_persistent(&mut self, object: SharedMemoryId, is_persistent: bool) {
-        self.objects.get_mut(&object).into_iter().for_each(|object| object.is_file = is_persistent);
+        if let Some(object) = self.objects.get_mut(&object) {
+            object.is_file = is_persistent;
+        }
     }
 
     pub(crate) fn remove_segment(&mut self, id: IpcId, backend: &mut dyn Backend) -> Result<(), Errno> {

@@ -126,13 +126,17 @@ impl<T> IpcTable<T> {
 
     /// Adds an object. The caller must keep their number below 2^15.
     pub(crate) fn add(&mut self, (key, flags): (i32, u32), caller: &Credentials, now: u64, body: T) -> IpcId {
-        let (uid, gid, mode, sequence) =
-            (caller.uid().effective, caller.gid().effective, flags & MODE_BITS, self.sequence);
+        let uid = caller.uid().effective;
+        let gid = caller.gid().effective;
+        let mode = flags & MODE_BITS;
+        let sequence = self.sequence;
         let permissions =
             IpcPermissions { key, uid, gid, creator_uid: uid, creator_gid: gid, mode, sequence, ..Default::default() };
         let index = self.objects.insert(IpcObject { id: 0, permissions, change_time: now, body });
         let id = i32::from(sequence) << INDEX_BITS | index as i32;
-        self.objects.get_mut(index).into_iter().for_each(|object| object.id = id);
+        if let Some(object) = self.objects.get_mut(index) {
+            object.id = id;
+        }
         self.by_key.extend((key != IPC_PRIVATE).then_some((key, id)));
         id
     }
@@ -198,7 +202,8 @@ mod tests {
 
     #[test]
     fn removed_id_does_not_find_the_next_object() {
-        let (mut table, caller) = (IpcTable::default(), Credentials::new(7, 7, Vec::new()));
+        let mut table = IpcTable::default();
+        let caller = Credentials::new(7, 7, Vec::new());
         let old = table.add((1, 0o600), &caller, 0, ());
         table.remove(old);
         let new = table.add((1, 0o600), &caller, 0, ());

@@ -222,7 +222,8 @@ mod tests {
 
     #[test]
     fn access_ends_at_a_hole_and_at_the_end_of_a_file() {
-        let (mut space, object) = (AddressSpace::default(), SharedMemoryId(1));
+        let mut space = AddressSpace::default();
+        let object = SharedMemoryId(1);
         let objects = BTreeMap::from([(object, SharedObject { is_file: true, len: PAGE })]);
         let vma = Vma::private(READ_WRITE, "");
         space.vmas.insert(0..PAGE, vma);

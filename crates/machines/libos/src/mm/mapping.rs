@@ -54,7 +54,9 @@ impl Libos {
 
     /// Adds a process to the users of an address space.
     pub(crate) fn share_space(&mut self, id: AddressSpaceId) -> AddressSpaceId {
-        self.space_mut(id).into_iter().for_each(|space| space.extra_users += 1);
+        if let Ok(space) = self.space_mut(id) {
+            space.extra_users += 1;
+        }
         id
     }
 
@@ -90,7 +92,9 @@ impl Libos {
         vma: Vma,
         backend: &mut dyn Backend,
     ) -> Result<(), Errno> {
-        let (start, len, protection) = (range.start, range.end - range.start, vma.protection);
+        let start = range.start;
+        let len = range.end - range.start;
+        let protection = vma.protection;
         let change = match vma.backing {
             Backing::Private => MapChange::Anonymous { start, len, protection },
             Backing::Shared(object, offset) | Backing::CopyOnWrite(object, offset) => {
@@ -100,7 +104,9 @@ impl Libos {
         };
         backend.change_map(id, change).map_err(|_| Errno::ENOMEM)?;
         self.track_mapping(&vma, backend);
-        vma.file.and_then(|(ino, _)| self.vfs.inodes.get_mut(&ino)).into_iter().for_each(|it| it.was_mapped = true);
+        if let Some(it) = vma.file.and_then(|(ino, _)| self.vfs.inodes.get_mut(&ino)) {
+            it.was_mapped = true;
+        }
         let space = self.space_mut(id)?;
         let replaced = space.vmas.remove(range.clone());
         space.vmas.insert(range.clone(), vma);
@@ -130,7 +136,9 @@ impl Libos {
     /// counts as modified.
     fn release_vmas(&mut self, removed: impl Iterator<Item = Vma>, backend: &mut dyn Backend) {
         for vma in removed {
-            vma.written_file().into_iter().for_each(|ino| self.vfs.touch(ino, self.wall_clock()));
+            if let Some(ino) = vma.written_file() {
+                self.vfs.touch(ino, self.wall_clock());
+            }
             if let Backing::Shared(object, _) = vma.backing {
                 self.release_object(object, backend);
             }

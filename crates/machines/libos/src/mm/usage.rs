@@ -65,7 +65,8 @@ impl MemoryState {
 
     /// Returns whether a syscall that could also report the last measurement may ask for a new one.
     pub(crate) fn take_optional_measurement(&mut self, now: VirtTime) -> bool {
-        let (second, (last_second, count)) = (now.0 / NS_PER_SECOND, self.optional_measurements);
+        let second = now.0 / NS_PER_SECOND;
+        let (last_second, count) = self.optional_measurements;
         self.optional_measurements = (second, if second == last_second { count.saturating_add(1) } else { 1 });
         self.optional_measurements.1 <= OPTIONAL_MEASUREMENTS_PER_SECOND
     }
@@ -90,7 +91,9 @@ impl Libos {
         if let Some(space) = request.space.and_then(|id| self.spaces.get_mut(&id)) {
             space.resident_bytes = resident_bytes;
             let users = self.processes.values_mut().filter(|process| Some(process.space) == request.space);
-            users.for_each(|user| user.usage.peak_resident_bytes = user.usage.peak_resident_bytes.max(resident_bytes));
+            for user in users {
+                user.usage.peak_resident_bytes = user.usage.peak_resident_bytes.max(resident_bytes);
+            }
         }
         if let Some(task) = self.tasks.get_mut(&id) {
             task.progress.has_measurement = true;
@@ -101,7 +104,8 @@ impl Libos {
     }
 
     pub(crate) fn memory_summary(&self) -> MemorySummary {
-        let (total, files) = (self.config.max_memory, self.vfs.used_pages * PAGE);
+        let total = self.config.max_memory;
+        let files = self.vfs.used_pages * PAGE;
         let programs = self.memory.used_bytes.min(total);
         MemorySummary { total, programs, files, free: (total - programs).saturating_sub(files) }
     }

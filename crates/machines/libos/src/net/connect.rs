@@ -56,7 +56,9 @@ impl Libos {
         if let Transport::Peer(peer) = socket.transport
             && let Some(peer) = self.sockets.table.get_mut(peer).filter(|peer| peer.transport == Transport::Peer(id))
         {
-            peer.recv_queue.iter_mut().for_each(|message| message.envelope.from = name.clone());
+            for message in peer.recv_queue.iter_mut() {
+                message.envelope.from = name.clone();
+            }
             peer.remote = name;
         }
         Ok(())
@@ -110,7 +112,8 @@ impl Libos {
             _ => {}
         }
         self.forget_failed_connection(id)?;
-        let (socket, backlog) = (self.socket_mut(id)?, backlog.min(SOMAXCONN));
+        let socket = self.socket_mut(id)?;
+        let backlog = backlog.min(SOMAXCONN);
         match &mut socket.state {
             SocketState::Listening { backlog: old, .. } => *old = backlog,
             state => *state = SocketState::Listening { queue: VecDeque::new(), backlog },
@@ -125,7 +128,8 @@ impl Libos {
     fn forget_failed_connection(&mut self, id: SocketId) -> Result<(), Errno> {
         let socket = self.socket_mut(id)?;
         if let Transport::Tcp(failed) = socket.transport {
-            (socket.transport, socket.remote) = (Transport::None, Address::None);
+            socket.transport = Transport::None;
+            socket.remote = Address::None;
             self.close_tcp(failed, true);
         }
         Ok(())
@@ -152,7 +156,8 @@ impl Libos {
         if let Address::Inet(ip, _) = &mut socket.local
             && let Some(wildcard) = socket.wildcard.or(ip.is_any().then_some(*ip))
         {
-            (socket.wildcard, *ip) = (Some(wildcard), source.unwrap_or(wildcard));
+            socket.wildcard = Some(wildcard);
+            *ip = source.unwrap_or(wildcard);
         }
         socket.remote = to.map_or(Address::None, |(ip, port)| Address::Inet(ip, port));
         Ok(())
@@ -168,8 +173,12 @@ impl Libos {
             None => (Transport::None, SocketState::Idle, Address::None),
         };
         let socket = self.socket_mut(id)?;
-        let (old, had_lost_peer) = (socket.transport, socket.has_lost_peer);
-        (socket.transport, socket.state, socket.remote, socket.has_lost_peer) = (transport, state, remote, false);
+        let old = socket.transport;
+        let had_lost_peer = socket.has_lost_peer;
+        socket.transport = transport;
+        socket.state = state;
+        socket.remote = remote;
+        socket.has_lost_peer = false;
         // Unread messages of the previous peer are discarded. If that peer is connected to this socket, it sees a reset.
         if (had_lost_peer || old != Transport::None && old != transport) && !socket.recv_queue.is_empty() {
             let discarded = socket.take_queue();
@@ -229,7 +238,8 @@ impl Libos {
             SocketState::Connected => return Err(Errno::EISCONN),
             _ => return Err(Errno::EINVAL),
         }
-        let (mut server, listener_identity) = (listener.new_connection(), listener.peer_identity.clone());
+        let mut server = listener.new_connection();
+        let listener_identity = listener.peer_identity.clone();
         server.remote = self.socket(id)?.local.clone();
         match (&mut server.remote, &to) {
             (Address::Inet(ip, _), &Address::Inet(to, _)) if ip.is_any() => *ip = self.source_for(to).unwrap_or(to),
@@ -237,10 +247,13 @@ impl Libos {
             _ => server.peer_identity = Some(caller),
         }
         server.local = if listener.family == AF_UNIX { listener.local.clone() } else { to };
-        let (local, remote) = (server.remote.clone(), server.local.clone());
+        let local = server.remote.clone();
+        let remote = server.local.clone();
         let server = self.new_socket(server)?;
         let client = self.socket_mut(id)?;
-        (client.local, client.remote, client.peer_identity) = (local, remote, listener_identity);
+        client.local = local;
+        client.remote = remote;
+        client.peer_identity = listener_identity;
         self.connect_pair(id, server);
         if let SocketState::Listening { queue, .. } = &mut self.socket_mut(listener_id)?.state {
             queue.push_back(server);
@@ -253,7 +266,8 @@ impl Libos {
     pub(crate) fn connect_pair(&mut self, a: SocketId, b: SocketId) {
         for (id, peer) in [(a, b), (b, a)] {
             if let Ok(socket) = self.socket_mut(id) {
-                (socket.transport, socket.state) = (Transport::Peer(peer), SocketState::Connected);
+                socket.transport = Transport::Peer(peer);
+                socket.state = SocketState::Connected;
             }
         }
     }

@@ -116,7 +116,8 @@ pub(crate) struct Subnet {
 
 impl Subnet {
     pub(crate) fn of((ip, prefix): ([u8; 4], u8)) -> Self {
-        let (ip, hosts) = (u32::from_be_bytes(ip), u32::MAX.checked_shr(prefix.into()).unwrap_or(0));
+        let ip = u32::from_be_bytes(ip);
+        let hosts = u32::MAX.checked_shr(prefix.into()).unwrap_or(0);
         let [mask, network, broadcast] = [!hosts, ip & !hosts, ip | hosts].map(u32::to_be_bytes);
         Self { mask, network, broadcast }
     }
@@ -222,7 +223,9 @@ fn encode_ipv6_addresses(routes: &Routes) -> impl Iterator<Item = Vec<u8>> {
 }
 
 fn encode_ipv6_route(to: Ip, prefix: u8, gateway: Option<Ip>, source: Option<Ip>) -> Vec<u8> {
-    let (table, protocol, kind) = (RT_TABLE_MAIN as u8, RTPROT_KERNEL as u8, RTN_UNICAST as u8);
+    let table = RT_TABLE_MAIN as u8;
+    let protocol = RTPROT_KERNEL as u8;
+    let kind = RTN_UNICAST as u8;
     let info = RouteInfo { family: AF_INET6 as u8, prefix, table, protocol, kind, ..RouteInfo::default() };
     let index = if to.is_loopback() { LOOPBACK.index } else { NIC_INDEX };
     let addresses = [(RTA_DST, (prefix > 0).then_some(to)), (RTA_GATEWAY, gateway), (RTA_PREFSRC, source)];
@@ -315,7 +318,8 @@ impl Libos {
         while let Ok(header) = decode::<Header>(rest)
             && let Some(request) = rest.get(size_of::<Header>()..header.len as usize)
         {
-            let (kind, flags) = (header.kind, u32::from(header.flags));
+            let kind = header.kind;
+            let flags = u32::from(header.flags);
             let is_dump = flags & NLM_F_DUMP != 0 && kind % TYPES_PER_GROUP == GET_IN_GROUP;
             let multi = if is_dump { NLM_F_MULTI as u16 } else { 0 };
             let ack = |code: i32| (NLMSG_ERROR as u16, 0, [code.as_bytes(), header.as_bytes()].concat());

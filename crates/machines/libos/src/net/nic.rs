@@ -35,7 +35,9 @@ impl Nic {
 /// Moves, sets or cancels the alarm in `slot`.
 pub(super) fn update_alarm(alarms: &mut AlarmQueue, slot: &mut Option<AlarmId>, time: Option<u64>, alarm: Alarm) {
     if time != slot.map(|(time, _)| time.0) {
-        slot.take().into_iter().for_each(|old| alarms.cancel(old));
+        if let Some(old) = slot.take() {
+            alarms.cancel(old);
+        }
         *slot = time.map(|time| alarms.set(VirtTime(time), alarm));
     }
 }
@@ -80,13 +82,17 @@ impl Libos {
     }
 
     pub(crate) fn handle_network_alarm(&mut self) {
-        self.sockets.nic.iter_mut().for_each(|nic| nic.alarm = None);
+        if let Some(nic) = &mut self.sockets.nic {
+            nic.alarm = None;
+        }
         self.with_ip(IpLayer::handle_timeout);
     }
 
     /// Replaces the secret behind sequence numbers and cookies.
     pub(crate) fn reseed_network(&mut self, seed: &[u8; 32]) {
-        self.sockets.nic.iter_mut().for_each(|nic| nic.ip.secret = KeyedHash::new(seed));
+        if let Some(nic) = &mut self.sockets.nic {
+            nic.ip.secret = KeyedHash::new(seed);
+        }
     }
 
     /// Writes `/etc/resolv.conf` and wakes the initial task after DHCP completes.
@@ -99,7 +105,9 @@ impl Libos {
             let file = InodeData::File(FileContents::from_bytes(text.as_bytes()));
             let ino = self.vfs.add(S_IFREG | 0o644, file, now);
             let _ = self.vfs.link(etc, b"resolv.conf", ino, now);
-            old.into_iter().for_each(|old| self.vfs.queue_if_orphaned(old));
+            if let Ok(old) = old {
+                self.vfs.queue_if_orphaned(old);
+            }
         }
         self.wake_all(WaitKey::Network);
     }

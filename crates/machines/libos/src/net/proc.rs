@@ -53,8 +53,8 @@ impl Libos {
     /// Returns the text of `/proc/net/if_inet6`.
     pub(crate) fn list_ipv6_addresses(&self) -> String {
         let on_nic = self.routes().into_iter().flat_map(|routes| &routes.addresses).map(|entry| {
-            let (ip, scope_and_flags) =
-                (u128::from_be_bytes(entry.ip.0), if entry.ip.is_link_local() { "20 80" } else { "00 00" });
+            let ip = u128::from_be_bytes(entry.ip.0);
+            let scope_and_flags = if entry.ip.is_link_local() { "20 80" } else { "00 00" };
             format!("\n{ip:032x} {NIC_INDEX:02x} {:02x} {scope_and_flags}     eth0", entry.prefix)
         });
         format!("{:032x} 01 80 10 80       lo", 1) + &on_nic.collect::<String>()
@@ -72,7 +72,9 @@ impl Libos {
                 SocketState::Listening { queue, .. } => queue.len(),
                 _ => self.socket_readable_bytes(id),
             };
-            let (state, owner, ino) = (self.tcp_state(socket) as u8, socket.owner, id.index() + 1);
+            let state = self.tcp_state(socket) as u8;
+let owner = socket.owner;
+let ino = id.index() + 1;
             format!("\n{slot:4}: {local} {remote} {state:02X} 00000000:{unread:08X} 00:00000000 00000000 {owner:5} {:8} {ino} 1 0", 0)
         });
         let header = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode";

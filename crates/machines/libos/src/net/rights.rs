@@ -81,11 +81,15 @@ impl Libos {
     }
 
     pub(crate) fn discard_rights(&mut self, rights: Rights) {
-        self.take_files(rights).into_iter().for_each(|file| self.close_file(file));
+        for file in self.take_files(rights) {
+            self.close_file(file);
+        }
     }
 
     pub(super) fn discard_messages(&mut self, messages: impl IntoIterator<Item = Message>) {
-        messages.into_iter().for_each(|message| self.discard_rights(message.rights));
+        for message in messages {
+            self.discard_rights(message.rights);
+        }
     }
 
     /// Counts a closed UNIX socket, and collects garbage if that is due.

@@ -35,7 +35,8 @@ impl Libos {
     /// Returns the error that any send on this socket would fail with. Clears a pending socket error that it returns.
     pub(crate) fn take_send_error(&mut self, id: SocketId) -> Option<Errno> {
         let Ok(socket) = self.socket_mut(id) else { return Some(Errno::EBADF) };
-        let (family, kind) = (socket.family, socket.kind);
+        let family = socket.family;
+        let kind = socket.kind;
         if (family, kind) != (AF_UNIX, SOCK_STREAM)
             && !matches!(socket.transport, Transport::Tcp(_))
             && let Some(error) = socket.error.take()
@@ -56,7 +57,8 @@ impl Libos {
             (_, AF_UNIX) if kind != SOCK_DGRAM && socket.peer_finished => Some(Errno::EPIPE),
             (_, AF_UNIX) if core::mem::take(&mut socket.has_lost_peer) => {
                 // Discard unread messages from the closed peer.
-                (socket.state, socket.remote) = (SocketState::Idle, Address::None);
+                socket.state = SocketState::Idle;
+                socket.remote = Address::None;
                 let discarded = socket.take_queue();
                 self.discard_messages(discarded);
                 Some(Errno::ECONNREFUSED)
@@ -86,7 +88,9 @@ impl Libos {
         if !socket.is_fully_closed() {
             socket.error = Some(if socket.peer_finished { Errno::EPIPE } else { Errno::ECONNRESET });
         }
-        (socket.peer_finished, socket.is_read_shut, socket.is_write_shut) = (true, true, true);
+        socket.peer_finished = true;
+        socket.is_read_shut = true;
+        socket.is_write_shut = true;
         if let Transport::Peer(peer) = core::mem::replace(&mut socket.transport, Transport::None) {
             self.reset_local_tcp(peer);
         }
@@ -102,7 +106,8 @@ impl Libos {
     fn disconnect_datagram_peers(&mut self, id: SocketId, has_unread: bool) {
         for peer in self.senders_to(id) {
             if let Some(socket) = self.sockets.table.get_mut(peer) {
-                (socket.transport, socket.has_lost_peer) = (Transport::None, true);
+                socket.transport = Transport::None;
+                socket.has_lost_peer = true;
             }
             if has_unread {
                 self.notify(WaitKey::Socket(peer), Readiness::OUT);
@@ -128,9 +133,13 @@ impl Libos {
     fn stop_listening(&mut self, id: SocketId) {
         let Some(socket) = self.sockets.table.get_mut(id).filter(|socket| socket.is_listening()) else { return };
         let state = core::mem::replace(&mut socket.state, SocketState::Idle);
-        core::mem::take(&mut socket.pending_handshakes).iter().for_each(|&id| self.close_tcp(id, true));
+        for &id in core::mem::take(&mut socket.pending_handshakes).iter() {
+            self.close_tcp(id, true);
+        }
         if let SocketState::Listening { queue, .. } = state {
-            queue.into_iter().for_each(|unaccepted| self.release_socket(unaccepted, true));
+            for unaccepted in queue {
+                self.release_socket(unaccepted, true);
+            }
         }
         self.notify(WaitKey::Socket(id), Readiness::ALL);
     }
@@ -187,7 +196,8 @@ impl Libos {
 
     pub(crate) fn close_socket(&mut self, id: SocketId) {
         let Ok(socket) = self.socket(id) else { return };
-        let (is_unix, abort) = (socket.family == AF_UNIX, socket.options.aborts_on_close());
+        let is_unix = socket.family == AF_UNIX;
+        let abort = socket.options.aborts_on_close();
         self.stop_listening(id);
         self.release_socket(id, abort && !is_unix);
         if is_unix {

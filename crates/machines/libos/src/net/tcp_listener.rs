@@ -46,7 +46,8 @@ impl Libos {
 
     /// Returns `None` if the SYN is dropped, as Linux does when the queue is full. The client retransmits it.
     fn receive_syn(&mut self, listener: SocketId, endpoints: Endpoints, syn: &Segment) -> Option<()> {
-        let (socket, now) = (self.socket(listener).ok()?, self.now.0);
+        let socket = self.socket(listener).ok()?;
+        let now = self.now.0;
         let is_full = matches!(&socket.state, SocketState::Listening { queue, backlog } if queue.len() > *backlog);
         if is_full || self.is_at_connection_limit() {
             return None;
@@ -74,7 +75,8 @@ impl Libos {
         ack: &Segment,
         payload: &[u8],
     ) -> Option<()> {
-        let (socket, now) = (self.socket(listener).ok()?, self.now.0);
+        let socket = self.socket(listener).ok()?;
+        let now = self.now.0;
         if ack.flags & (SYN | ACK | RST) != ACK || now >= socket.accepts_cookies_until {
             return None;
         }
@@ -98,7 +100,8 @@ impl Libos {
         let Ok(listener) = self.socket_mut(owner) else { return self.close_tcp(id, true) };
         listener.pending_handshakes.retain(|&other| other != id);
         let mut accepted = listener.new_connection();
-        (accepted.state, accepted.transport) = (SocketState::Connected, Transport::Tcp(id));
+        accepted.state = SocketState::Connected;
+        accepted.transport = Transport::Tcp(id);
         [accepted.local, accepted.remote] =
             [endpoints.local, endpoints.remote].map(|(ip, port)| Address::Inet(ip, port));
         let is_established = phase == Phase::Open && listener.is_listening();

@@ -79,7 +79,8 @@ struct Status {
 
 impl Status {
     fn of(tcp: &Connection) -> Self {
-        let (readable_bytes, is_writable) = (tcp.readable_bytes(), tcp.is_writable());
+        let readable_bytes = tcp.readable_bytes();
+        let is_writable = tcp.is_writable();
         Self { phase: tcp.phase, is_receive_closed: tcp.is_receive_closed(), readable_bytes, is_writable }
     }
 }
@@ -128,7 +129,8 @@ impl Libos {
 
     /// Returns a new connection with the options of `owner`. Chooses its initial sequence number unless one is given.
     pub(super) fn new_tcp(&self, owner: SocketId, endpoints: Endpoints, sequence: Option<u32>) -> Option<Connection> {
-        let (nic, now) = (self.sockets.nic.as_ref()?, self.now.0);
+        let nic = self.sockets.nic.as_ref()?;
+        let now = self.now.0;
         let previous = nic.connections.time_wait.get(&endpoints, now);
         let sequence = sequence.or(previous.map(|previous| previous.sequence.wrapping_add(SEQUENCE_GAP)));
         let sequence = sequence.unwrap_or_else(|| initial_sequence(&nic.ip.secret, &endpoints, now));
@@ -137,7 +139,8 @@ impl Libos {
     }
 
     pub(super) fn add_connection(&mut self, tcp: Connection, owner: Owner) -> Option<u32> {
-        let (connections, endpoints) = (&mut self.sockets.nic.as_mut()?.connections, tcp.endpoints);
+        let connections = &mut self.sockets.nic.as_mut()?.connections;
+        let endpoints = tcp.endpoints;
         let id =
             connections.table.insert(Box::new(Entry { tcp, owner, alarm: None, memory: 0, is_in_urgent_acks: false }));
         connections.by_endpoints.insert(endpoints, id);
@@ -146,7 +149,9 @@ impl Libos {
     }
 
     pub(super) fn set_connection_owner(&mut self, id: u32, owner: Owner) {
-        self.entry_mut(id).into_iter().for_each(|entry| entry.owner = owner);
+        if let Some(entry) = self.entry_mut(id) {
+            entry.owner = owner;
+        }
     }
 
     /// Runs an operation on a connection, sends what is due, sets its alarm and notifies its owner.
@@ -155,7 +160,8 @@ impl Libos {
         id: u32,
         operation: impl FnOnce(&mut Connection, u64) -> T,
     ) -> Option<T> {
-        let (now, tcp) = (self.now.0, &mut self.entry_mut(id)?.tcp);
+        let now = self.now.0;
+        let tcp = &mut self.entry_mut(id)?.tcp;
         let before = Status::of(tcp);
         let result = operation(tcp, now);
         self.update_connection(id, before);
@@ -163,10 +169,13 @@ impl Libos {
     }
 
     fn update_connection(&mut self, id: u32, before: Status) -> Option<()> {
-        let (nic, now) = (self.sockets.nic.as_mut()?, self.now.0);
-        let (connections, outputs) = (&mut nic.connections, self.outputs.len());
+        let nic = self.sockets.nic.as_mut()?;
+        let now = self.now.0;
+        let connections = &mut nic.connections;
+        let outputs = self.outputs.len();
         let entry = connections.table.get_mut(id)?;
-        let (tcp, owner) = (&mut entry.tcp, entry.owner);
+        let tcp = &mut entry.tcp;
+        let owner = entry.owner;
         while let Some(frame) = tcp.poll_transmit(now) {
             nic.ip.send_frame(&mut Io { now, outputs: &mut self.outputs }, tcp.endpoints.remote.0, frame);
         }
@@ -174,10 +183,13 @@ impl Libos {
         if tcp.has_urgent_ack() && !core::mem::replace(&mut entry.is_in_urgent_acks, true) {
             connections.urgent_acks.push(id);
         }
-        let (after, error) = (Status::of(tcp), tcp.error.take());
+        let after = Status::of(tcp);
+        let error = tcp.error.take();
         if after.phase == Phase::Closed && before.phase != Phase::Closed {
             connections.by_endpoints.remove(&tcp.endpoints);
-            tcp.time_wait.take().into_iter().for_each(|it| connections.time_wait.insert(tcp.endpoints, it, now));
+            if let Some(it) = tcp.time_wait.take() {
+                connections.time_wait.insert(tcp.endpoints, it, now);
+            }
         }
         let is_finished = after.phase == Phase::Closed && owner == Owner::Orphan;
         let memory = if is_finished { 0 } else { tcp.memory() };
@@ -212,7 +224,8 @@ impl Libos {
                 (SocketState::Connecting, Phase::Closed) => socket.state = SocketState::Idle,
                 _ => {}
             }
-            (socket.error, events) = (error.or(socket.error), Readiness::ALL);
+            socket.error = error.or(socket.error);
+            events = Readiness::ALL;
         }
         if events.0 != 0 {
             self.notify(WaitKey::Socket(owner), events);
@@ -221,7 +234,8 @@ impl Libos {
 
     pub(super) fn receive_segment(&mut self, datagram: &Datagram<'_>) {
         let Some((segment, payload)) = Segment::parse(&datagram.payload) else { return };
-        let (from, to) = (datagram.header.from, datagram.header.to);
+        let from = datagram.header.from;
+        let to = datagram.header.to;
         let endpoints = Endpoints { local: (to, segment.to_port), remote: (from, segment.from_port) };
         let Some(id) = self.find_connection(&endpoints) else {
             return self.receive_unmatched_segment(endpoints, &segment, payload);
@@ -253,12 +267,15 @@ impl Libos {
     }
 
     pub(crate) fn handle_tcp_alarm(&mut self, id: u32) {
-        self.entry_mut(id).into_iter().for_each(|entry| entry.alarm = None);
+        if let Some(entry) = self.entry_mut(id) {
+            entry.alarm = None;
+        }
         self.with_connection(id, Connection::handle_timeout);
     }
 
     pub(super) fn handle_tcp_error(&mut self, error: &PathError) {
-        let (&PathError { problem, local, remote, sequence, .. }, now) = (error, self.now.0);
+        let &PathError { problem, local, remote, sequence, .. } = error;
+        let now = self.now.0;
         let Some(id) = self.find_connection(&Endpoints { local, remote }) else { return };
         if self.with_connection(id, |tcp, now| tcp.handle_problem(problem, sequence, now)) == Some(true)
             && let Problem::TooBig(mtu) = problem
@@ -309,9 +326,11 @@ impl Libos {
         let tcp = self.new_tcp(owner, endpoints, None).ok_or(Errno::ENETUNREACH)?;
         let id = self.add_connection(tcp, Owner::Socket(owner)).ok_or(Errno::ENETUNREACH)?;
         let socket = self.socket_mut(owner)?;
-        (socket.transport, socket.state) = (Transport::Tcp(id), SocketState::Connecting);
+        socket.transport = Transport::Tcp(id);
+        socket.state = SocketState::Connecting;
         socket.wildcard = bound.filter(Ip::is_any);
-        (socket.local, socket.remote) = (Address::Inet(source, local_port), Address::Inet(ip, port));
+        socket.local = Address::Inet(source, local_port);
+        socket.remote = Address::Inet(ip, port);
         self.with_connection(id, |_, _| ());
         Ok(())
     }

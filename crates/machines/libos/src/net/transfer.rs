@@ -126,7 +126,8 @@ impl Libos {
     fn peek_message(&mut self, id: SocketId, max: usize) -> Result<Message, Errno> {
         let socket = self.socket(id)?;
         let first = socket.recv_queue.front().ok_or(Errno::EAGAIN)?;
-        let (mut copy, mut last) = (Message { envelope: first.envelope.clone(), ..Message::default() }, first);
+        let mut copy = Message { envelope: first.envelope.clone(), ..Message::default() };
+        let mut last = first;
         if socket.kind == SOCK_STREAM {
             for (len, message) in socket.readable_parts(max) {
                 copy.bytes.extend(copy_front(&message.bytes, len));
@@ -156,7 +157,9 @@ impl Libos {
     }
 
     pub(super) fn notify_datagram_senders(&mut self, id: SocketId) {
-        self.senders_to(id).into_iter().for_each(|sender| self.notify(WaitKey::Socket(sender), Readiness::OUT));
+        for sender in self.senders_to(id) {
+            self.notify(WaitKey::Socket(sender), Readiness::OUT);
+        }
         // Unconnected senders wait on the receiver's key.
         self.wake_all(WaitKey::Socket(id));
     }
@@ -216,8 +219,10 @@ impl Libos {
     ) -> Result<Option<usize>, Errno> {
         // A UNIX stream reports a pending error only now, when it has data to queue.
         self.socket_mut(id)?.error.take().map_or(Ok(()), Err)?;
-        let (sender, time_ns) = (self.socket(id)?, self.wall_clock());
-        let (kind, is_unix) = (sender.kind, sender.family == AF_UNIX);
+        let sender = self.socket(id)?;
+        let time_ns = self.wall_clock();
+        let kind = sender.kind;
+        let is_unix = sender.family == AF_UNIX;
         let own = if is_unix { self.real_credentials() } else { Ucred::default() };
         let credentials = options.credentials.unwrap_or(own);
         if is_unix && sender.local == Address::None && sender.options.is_on(SOL_SOCKET, SO_PASSCRED) {
@@ -319,13 +324,15 @@ impl Libos {
         bytes: &[u8],
         options: &SendOptions,
     ) -> Result<(), Errno> {
-        let (local_port, to) = (self.autobind(id)?, ip.or_loopback());
+        let local_port = self.autobind(id)?;
+        let to = ip.or_loopback();
         let socket = self.socket(id)?;
         self.check_destination(socket, to)?;
         let from = options.source.or(socket.ip()).filter(|ip| !ip.is_any()).or_else(|| self.source_for(to));
-        let (from, (hop_limit, traffic_class)) = (from.ok_or(Errno::ENETUNREACH)?, socket.options.ip_fields(to));
-        let (hop_limit, traffic_class) =
-            (options.hop_limit.unwrap_or(hop_limit), options.traffic_class.unwrap_or(traffic_class));
+        let from = from.ok_or(Errno::ENETUNREACH)?;
+        let (hop_limit, traffic_class) = socket.options.ip_fields(to);
+        let hop_limit = options.hop_limit.unwrap_or(hop_limit);
+        let traffic_class = options.traffic_class.unwrap_or(traffic_class);
         if !self.is_local_address(to) {
             return self.send_udp(
                 id,
@@ -334,7 +341,8 @@ impl Libos {
                 bytes,
             );
         }
-        let (from, time_ns) = (Address::Inet(from, local_port), self.wall_clock());
+        let from = Address::Inet(from, local_port);
+        let time_ns = self.wall_clock();
         let envelope = Envelope { from, to, time_ns, hop_limit, traffic_class, ..Envelope::default() };
         let wants_errors = socket.remote == Address::Inet(to, port) || socket.options.wants_errors(to);
         if !self.deliver_datagram(port, bytes.to_vec(), envelope) && wants_errors {

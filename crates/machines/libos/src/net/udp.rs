@@ -26,7 +26,8 @@ impl Libos {
         ports: [u16; 2],
         bytes: &[u8],
     ) -> Result<(), Errno> {
-        let (options, is_v4) = (&self.socket(id)?.options, header.to.is_v4());
+        let options = &self.socket(id)?.options;
+        let is_v4 = header.to.is_v4();
         let routes = self.routes().filter(|routes| routes.next_hop(header.to).is_some()).ok_or(Errno::ENETUNREACH)?;
         if !routes.has_address(header.from) || header.from.is_v4() != is_v4 {
             return Err(Errno::ENETUNREACH);
@@ -48,7 +49,8 @@ impl Libos {
     pub(super) fn receive_udp(&mut self, datagram: &Datagram<'_>) {
         let Some((from_port, port, bytes)) = parse_udp(&datagram.payload) else { return };
         let Header { from, to, hop_limit, traffic_class, .. } = datagram.header;
-        let (from, time_ns) = (Address::Inet(from, from_port), self.wall_clock());
+        let from = Address::Inet(from, from_port);
+        let time_ns = self.wall_clock();
         let envelope = Envelope { from, to, time_ns, hop_limit, traffic_class, ..Envelope::default() };
         if !self.deliver_datagram(port, bytes.to_vec(), envelope) {
             self.with_ip(|ip, io| ip.reject_port(io, datagram));
@@ -57,7 +59,8 @@ impl Libos {
 
     /// As on Linux, a socket learns of hard errors if it is connected, and of all errors with `IP_RECVERR`.
     pub(super) fn handle_udp_error(&mut self, error: &PathError) {
-        let (&PathError { local, remote: (ip, port), .. }, now) = (error, self.now.0);
+        let &PathError { local, remote: (ip, port), .. } = error;
+        let now = self.now.0;
         let has_sent = |socket: &Socket| socket.remote == Address::None || socket.remote == Address::Inet(ip, port);
         let Some(id) = self.sockets.find_receiver(SOCK_DGRAM, local, port, has_sent) else { return };
         let (errno, is_hard) = match error.problem {

@@ -40,10 +40,14 @@ impl Libos {
     /// Sets what `/proc/cpuinfo` shows. `cpuid` returns `eax`, `ebx`, `ecx` and `edx` of the guest's CPU for a leaf.
     pub fn describe_cpu(&mut self, cpuid: impl Fn(u32) -> [u32; 4]) {
         let text = |words: &[u32]| String::from(String::from_utf8_lossy(words.as_bytes()).trim_matches(['\0', ' ']));
-        let ([level, b, c, d], [signature, ..]) = (cpuid(0), cpuid(1));
-        let (vendor, name) = (text(&[b, d, c]), text([2, 3, 4].map(|leaf| cpuid(EXTENDED + leaf)).as_flattened()));
+        let [level, b, c, d] = cpuid(0);
+        let [signature, ..] = cpuid(1);
+        let vendor = text(&[b, d, c]);
+        let name = text([2, 3, 4].map(|leaf| cpuid(EXTENDED + leaf)).as_flattened());
         let field = |shift: u32, bits: u32| signature >> shift & ((1 << bits) - 1);
-        let (family, model, stepping) = (field(8, 4) + field(20, 8), field(16, 4) << 4 | field(4, 4), field(0, 4));
+        let family = field(8, 4) + field(20, 8);
+        let model = field(16, 4) << 4 | field(4, 4);
+        let stepping = field(0, 4);
         let present = FLAGS.iter().flat_map(|&(leaf, register, names)| {
             let bits = cpuid(leaf)[register];
             names.split(' ').enumerate().filter(move |(bit, name)| bits >> bit & 1 != 0 && *name != "-")

@@ -30,7 +30,8 @@ fn parse_number(name: &[u8]) -> Option<u32> {
 
 /// Returns the entry `number` of a directory whose entries are threads or descriptors.
 fn numbered_entry(os: &Libos, at: ProcNode, number: u32) -> Option<ProcNode> {
-    let (pid, process) = (at.pid(), os.processes.get(&at.pid())?);
+    let pid = at.pid();
+    let process = os.processes.get(&at.pid())?;
     let fd = process.fds.get(number as usize).copied().flatten();
     match at {
         // The main thread's entry stays until the process is reaped.

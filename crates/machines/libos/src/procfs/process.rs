@@ -109,16 +109,25 @@ impl View<'_> {
     }
 
     fn stat(&self) -> String {
-        let (process, scheduling) = (self.process, self.task.map(|task| task.scheduling).unwrap_or_default());
+        let process = self.process;
+        let scheduling = self.task.map(|task| task.scheduling).unwrap_or_default();
         let Process { parent, group, session, exit_signal, program, .. } = process;
         let [ticks, children_ticks, started] =
             [self.usage().cpu_ns, process.children_usage.cpu_ns, process.started_ns].map(|ns| ns / NS_PER_TICK);
-        let (id, name, state, threads) = (self.id(), self.name(), self.state().0, process.tasks.len().max(1));
-        let (nice, priority) = (scheduling.nice, DEFAULT_PRIORITY + scheduling.nice);
-        let (size, pages) = (self.space.bytes_where(|_| true), self.space.resident_bytes / PAGE);
-        let (rss_limit, policy) = (process.limits.soft(RLIMIT_RSS), scheduling.policy & !SCHED_RESET_ON_FORK);
+        let id = self.id();
+        let name = self.name();
+        let state = self.state().0;
+        let threads = process.tasks.len().max(1);
+        let nice = scheduling.nice;
+        let priority = DEFAULT_PRIORITY + scheduling.nice;
+        let size = self.space.bytes_where(|_| true);
+        let pages = self.space.resident_bytes / PAGE;
+        let rss_limit = process.limits.soft(RLIMIT_RSS);
+        let policy = scheduling.policy & !SCHED_RESET_ON_FORK;
         let [pending, blocked, ignored, caught] = self.signals().map(|set| set & i32::MAX as u64);
-        let (stack, heap, status) = (program.stack, self.space.heap.start, process.exit_status.unwrap_or(0));
+        let stack = program.stack;
+        let heap = self.space.heap.start;
+        let status = process.exit_status.unwrap_or(0);
         format!(
             "{id} ({name}) {state} {parent} {group} {session} 0 -1 {TASK_FLAGS} 0 0 0 0 {ticks} 0 {children_ticks} 0 \
              {priority} {nice} {threads} 0 {started} {size} {pages} {rss_limit} 0 0 {stack} 0 0 {pending} {blocked} \
@@ -134,11 +143,14 @@ impl View<'_> {
     }
 
     fn status(&self) -> String {
-        let (process, (letter, state)) = (self.process, self.state());
+        let process = self.process;
+        let (letter, state) = self.state();
         let credentials = self.task.map_or(&process.credentials, |task| &task.credentials);
         let ids = |ids: Ids| format!("{}\t{}\t{}\t{}", ids.real, ids.effective, ids.saved, ids.fs);
         let groups: String = credentials.groups().iter().map(|group| group.to_string() + " ").collect();
-        let (Process { id: pid, parent, umask, .. }, id, name) = (process, self.id(), self.name());
+        let Process { id: pid, parent, umask, .. } = process;
+        let id = self.id();
+        let name = self.name();
         let mut text = format!(
             "Name:\t{name}\nUmask:\t{umask:04o}\nState:\t{letter} ({state})\nTgid:\t{pid}\nNgid:\t0\nPid:\t{id}\n\
              PPid:\t{parent}\nTracerPid:\t0\nUid:\t{}\nGid:\t{}\nFDSize:\t{}\nGroups:\t{groups}\n",
@@ -146,7 +158,8 @@ impl View<'_> {
             ids(credentials.gid()),
             process.fds.len().next_power_of_two().max(64),
         );
-        let (space, resident) = (self.space, self.space.resident_bytes);
+        let space = self.space;
+        let resident = self.space.resident_bytes;
         let sizes = [
             ("VmPeak", space.bytes_where(|_| true)),
             ("VmSize", space.bytes_where(|_| true)),
@@ -164,9 +177,11 @@ impl View<'_> {
             let _ = writeln!(text, "{label}:\t{:>8} kB", bytes / 1024);
         }
         let queued = process.pending.len() + self.task.map_or(0, |task| task.pending_signals.len());
-        let (threads, max_queued) = (process.tasks.len().max(1), process.limits.soft(RLIMIT_SIGPENDING));
+        let threads = process.tasks.len().max(1);
+        let max_queued = process.limits.soft(RLIMIT_SIGPENDING);
         let _ = writeln!(text, "Threads:\t{threads}\nSigQ:\t{queued}/{max_queued}");
-        let ([pending, blocked, ignored, caught], sets) = (self.signals(), credentials.capabilities());
+        let [pending, blocked, ignored, caught] = self.signals();
+        let sets = credentials.capabilities();
         let masks = [
             ("SigPnd", pending),
             ("ShdPnd", process.pending.set()),
@@ -179,7 +194,9 @@ impl View<'_> {
             ("CapBnd", sets.bounding),
             ("CapAmb", sets.ambient),
         ];
-        masks.into_iter().for_each(|(label, mask)| _ = writeln!(text, "{label}:\t{mask:016x}"));
+        for (label, mask) in masks {
+            _ = writeln!(text, "{label}:\t{mask:016x}");
+        }
         let usage = self.task.map_or(process.usage, |task| task.usage);
         text + &format!(
             "NoNewPrivs:\t{}\nSeccomp:\t0\nCpus_allowed:\t1\nCpus_allowed_list:\t0\nMems_allowed:\t1\n\
@@ -236,10 +253,12 @@ impl Libos {
         file: ProcessFile,
         backend: &mut dyn Backend,
     ) -> Result<Vec<u8>, Errno> {
-        let (process, no_space) = (self.processes.get(&subject.pid).ok_or(Errno::ESRCH)?, AddressSpace::default());
+        let process = self.processes.get(&subject.pid).ok_or(Errno::ESRCH)?;
+        let no_space = AddressSpace::default();
         let space = self.spaces.get(&process.space).filter(|_| process.exit_status.is_none()).unwrap_or(&no_space);
         let task = self.tasks.get(&subject.thread.unwrap_or(TaskId(subject.pid)));
-        let (view, program) = (View { subject, process, task, space }, &process.program);
+        let view = View { subject, process, task, space };
+        let program = &process.program;
         let mut read = |range: Range<u64>| {
             let len = if process.exit_status.is_none() { range.end - range.start } else { 0 };
             self.read_memory(process.space, range.start, len, backend)
@@ -300,7 +319,8 @@ impl Libos {
 
     fn render_fd_info(&self, process: &Process, fd: u32) -> Option<String> {
         let fd = process.fds.get(fd as usize).copied()??;
-        let (file, mount) = (self.files.get(fd.file)?, self.file_system(Node::Open(fd.file)).mount_id());
+        let file = self.files.get(fd.file)?;
+        let mount = self.file_system(Node::Open(fd.file)).mount_id();
         let flags = file.flags | if fd.close_on_exec { O_CLOEXEC } else { 0 };
         let details = if let FileKind::Inotify(id) = file.kind { self.describe_watches(id) } else { String::new() };
         Some(format!("pos:\t{}\nflags:\t0{flags:o}\nmnt_id:\t{mount}\n{details}", file.offset))
@@ -308,7 +328,8 @@ impl Libos {
 
     /// Returns the thread whose timer slack the running thread reads or changes.
     fn timer_slack_owner(&self, subject: Subject) -> Result<TaskId, Errno> {
-        let (id, caller) = (subject.thread.unwrap_or(TaskId(subject.pid)), self.current.ok_or(Errno::ESRCH)?);
+        let id = subject.thread.unwrap_or(TaskId(subject.pid));
+        let caller = self.current.ok_or(Errno::ESRCH)?;
         if id != caller {
             self.credentials_of(self.process_of(caller.0))?.require(CAP_SYS_NICE)?;
         }
@@ -348,7 +369,8 @@ impl Libos {
                     filter.map_err(|_| Errno::EINVAL)? & CORE_FILTER_BITS;
             }
             ProcessFile::TimerSlack => {
-                let (slack_ns, id) = (text.parse().map_err(|_| Errno::EINVAL)?, self.timer_slack_owner(subject)?);
+                let slack_ns = text.parse().map_err(|_| Errno::EINVAL)?;
+                let id = self.timer_slack_owner(subject)?;
                 self.tasks.get_mut(&id).ok_or(Errno::ESRCH)?.scheduling.set_timer_slack(slack_ns);
             }
             _ => return Err(Errno::EINVAL),
@@ -371,12 +393,14 @@ impl Libos {
     /// Only the resident size of the whole address space is measured, so `smaps` divides it among the readable mappings
     /// by their size.
     fn render_maps(&self, space: &AddressSpace, with_sizes: bool) -> String {
-        let (mut text, readable) = (String::new(), space.bytes_where(|vma| vma.protection.read).max(1));
+        let mut text = String::new();
+        let readable = space.bytes_where(|vma| vma.protection.read).max(1);
         for (Range { start, end }, vma) in space.vmas.iter() {
             let shows_read = vma.protection.read && !vma.flags.contains(VmaFlags::IMPLIED_READ);
             let letters = [(shows_read, 'r'), (vma.protection.write, 'w'), (vma.protection.execute, 'x')];
             let access: String = letters.iter().map(|&(is_set, letter)| if is_set { letter } else { '-' }).collect();
-            let (sharing, (ino, offset)) = (if vma.is_shared() { 's' } else { 'p' }, vma.file.unwrap_or_default());
+            let sharing = if vma.is_shared() { 's' } else { 'p' };
+            let (ino, offset) = vma.file.unwrap_or_default();
             let (device, number) = self.vfs.stat(ino).map_or((0, 0), |stat| (stat.dev, stat.ino));
             let path =
                 if ino == 0 { vma.name.into() } else { String::from_utf8_lossy(&self.mapped_path(ino)).into_owned() };
@@ -396,7 +420,8 @@ impl Libos {
                     (vma.flags.contains(VmaFlags::SEALED), "sl "),
                 ];
                 let flags: String = flags.iter().filter(|flag| flag.0).map(|flag| flag.1).collect();
-                let (size, resident) = ((end - start) / 1024, resident_lines(resident, vma.is_shared()));
+                let size = (end - start) / 1024;
+                let resident = resident_lines(resident, vma.is_shared());
                 let _ = writeln!(
                     text,
                     "{:<16}{size:>8} kB\n{resident}{:<16}{locked:>8} kB\nVmFlags: {flags}",

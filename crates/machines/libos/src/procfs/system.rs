@@ -160,8 +160,8 @@ fn load_average(os: &mut Libos) -> String {
 
 fn statistics(os: &mut Libos) -> String {
     let [busy, idle] = [os.usage.cpu_ns, os.now.0 - os.usage.cpu_ns].map(|ns| ns / NS_PER_TICK);
-    let (times, switches) =
-        (format!("{busy} 0 0 {idle} 0 0 0 0 0 0"), os.usage.voluntary_switches + os.usage.involuntary_switches);
+    let times = format!("{busy} 0 0 {idle} 0 0 0 0 0 0");
+    let switches = os.usage.voluntary_switches + os.usage.involuntary_switches;
     format!(
         "cpu  {times}\ncpu0 {times}\nintr 0\nctxt {switches}\nbtime {}\nprocesses {}\nprocs_running {}\nprocs_blocked 0\nsoftirq 0 0 0 0 0 0 0 0 0 0 0",
         os.config.epoch_ns / NS_PER_SECOND,
@@ -196,7 +196,8 @@ fn memory_info(os: &mut Libos) -> String {
 
 fn cgroup_memory(os: &mut Libos) -> String {
     let memory = os.memory_summary();
-    let (programs, files) = (memory.programs, memory.files);
+    let programs = memory.programs;
+    let files = memory.files;
     format!(
         "anon {programs}\nfile {files}\nshmem {files}\ninactive_anon {files}\nactive_anon {programs}\ninactive_file 0\nactive_file 0"
     )

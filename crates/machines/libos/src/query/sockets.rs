@@ -27,7 +27,8 @@ fn format_address(address: &Address, family: u16) -> String {
 
 impl Reader<'_> {
     pub(super) fn sockets(&mut self) -> QueryResult<Vec<view::Socket>> {
-        let (os, mut users) = (self.os, BTreeMap::<SocketId, Vec<SocketUser>>::new());
+        let os = self.os;
+        let mut users = BTreeMap::<SocketId, Vec<SocketUser>>::new();
         for process in os.processes.values() {
             for (fd, entry) in (0..).zip(&process.fds) {
                 if let Some(FileKind::Socket(id)) = entry.and_then(|entry| Some(&os.files.get(entry.file)?.kind)) {

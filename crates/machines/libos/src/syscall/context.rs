@@ -206,7 +206,8 @@ impl<'a> SyscallContext<'a> {
         if size > PAGE {
             return Err(Errno::E2BIG);
         }
-        let (bytes, mut value) = (self.read(addr, size as usize)?, T::new_zeroed());
+        let bytes = self.read(addr, size as usize)?;
+        let mut value = T::new_zeroed();
         let (known, unknown) = bytes.split_at(bytes.len().min(size_of::<T>()));
         value.as_mut_bytes()[..known.len()].copy_from_slice(known);
         if unknown.iter().any(|&byte| byte != 0) { Err(Errno::E2BIG) } else { Ok(value) }

@@ -62,7 +62,8 @@ impl Libos {
             _ if self.encode_time_result(sys, regs, now).is_some_and(|(to, bytes)| store(to, bytes)) => 0,
             _ => return false,
         };
-        (self.now, self.syscall_count) = (now, self.syscall_count + 1);
+        self.now = now;
+        self.syscall_count += 1;
         regs.set_result(u64::from(result));
         true
     }

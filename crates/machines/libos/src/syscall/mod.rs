@@ -50,7 +50,8 @@ impl SyscallContext<'_> {
         let number = number as u32;
         self.syscall = (number, args);
         let task = self.task();
-        let (sync_wait, pinned) = (task.progress.sync_wait.take(), core::mem::take(&mut task.pinned_files));
+        let sync_wait = task.progress.sync_wait.take();
+        let pinned = core::mem::take(&mut task.pinned_files);
         self.os.files.pinned = pinned;
         self.os.files.resolved.clear();
         let result = match sync_wait {
@@ -98,7 +99,8 @@ impl SyscallContext<'_> {
 
     /// Reports that the running syscall needs `feature`, which Linux has and the library OS lacks. Returns `errno`.
     pub(crate) fn refuse(&mut self, feature: &str, errno: Errno) -> Errno {
-        let (name, args) = (name_of(self.syscall.0), self.syscall.1);
+        let name = name_of(self.syscall.0);
+        let args = self.syscall.1;
         self.report_unsupported(if feature.is_empty() { name } else { format!("{name}({feature})") }, args);
         errno
     }

@@ -45,7 +45,9 @@ impl SyscallContext<'_> {
             [personality.release(), KERNEL_VERSION, personality.machine()].map(str::as_bytes);
         let fields = [b"Linux", &self.os.hostname[..], release, version, machine, &self.os.domain_name].map(|text| {
             let mut field = [0; __NEW_UTS_LEN as usize + 1];
-            field.iter_mut().take(__NEW_UTS_LEN as usize).zip(text).for_each(|(to, from)| *to = *from);
+            for (to, from) in field.iter_mut().take(__NEW_UTS_LEN as usize).zip(text) {
+                *to = *from;
+            }
             field
         });
         self.write_value(to, &fields)?;

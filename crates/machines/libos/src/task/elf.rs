@@ -53,7 +53,9 @@ impl Elf {
     }
 
     fn add_segment(&mut self, header: &ProgramHeader64<LE>, table_offset: u64) -> Result<(), Errno> {
-        let ((offset, file_size), addr, memory_size) = (header.file_range(LE), header.p_vaddr(LE), header.p_memsz(LE));
+        let (offset, file_size) = header.file_range(LE);
+        let addr = header.p_vaddr(LE);
+        let memory_size = header.p_memsz(LE);
         let fits =
             addr.checked_add(memory_size).is_some_and(|end| end < USER_ADDRESSES.end) && file_size <= memory_size;
         let is_ascending = self.segments.last().is_none_or(|last| last.addr + last.memory_size <= addr);
@@ -85,7 +87,9 @@ impl Libos {
         };
         let bytes = read(0, size_of::<FileHeader64<LE>>())?;
         let header = FileHeader64::<LE>::parse(&bytes[..]).map_err(|_| Errno::ENOEXEC)?;
-        let (kind, count, table_offset) = (header.e_type(LE), usize::from(header.e_phnum(LE)), header.e_phoff(LE));
+        let kind = header.e_type(LE);
+        let count = usize::from(header.e_phnum(LE));
+        let table_offset = header.e_phoff(LE);
         if !(header.is_little_endian() && header.e_machine(LE) == EM_X86_64 && matches!(kind, ET_EXEC | ET_DYN))
             || usize::from(header.e_phentsize(LE)) != PROGRAM_HEADER_BYTES
             || !(1..=MAX_PROGRAM_HEADERS).contains(&count)

@@ -43,7 +43,9 @@ impl Libos {
                 process.last_name = task.name;
             }
         }
-        task.opening_fifo.into_iter().for_each(|file| self.close_file(file));
+        if let Some(file) = task.opening_fifo {
+            self.close_file(file);
+        }
         self.unpin(task.pinned_files, backend);
         signal::retarget_shared_signals(self, task.process, !task.signal_mask);
         backend.drop_task(id);
@@ -56,14 +58,22 @@ impl Libos {
             self.log_crash(pid, |name| format!("{name}[{pid}]: unhandled signal {signal}"));
         }
         let tasks = self.processes.get(&pid).map(|process| process.tasks.clone()).unwrap_or_default();
-        tasks.into_iter().for_each(|id| self.remove_task(id, backend));
+        for id in tasks {
+            self.remove_task(id, backend);
+        }
         self.sharing.remove_process(pid);
         self.close_all(pid);
         let Some(process) = self.processes.get_mut(&pid) else { return };
-        (process.exit_status, process.is_stopped, process.unreported) = (Some(status), false, None);
-        let (directory, space, timers) = (process.cwd, process.space, core::mem::take(&mut process.timers));
+        process.exit_status = Some(status);
+        process.is_stopped = false;
+        process.unreported = None;
+        let directory = process.cwd;
+        let space = process.space;
+        let timers = core::mem::take(&mut process.timers);
         let timers = timers.posix.into_values().chain(timers.interval.into_iter().flatten()).chain(timers.cpu_limit);
-        timers.for_each(|timer| self.delete_timer(timer));
+        for timer in timers {
+            self.delete_timer(timer);
+        }
         self.resume_cpu_timers(pid);
         self.release_space(space, backend);
         self.vfs.release(directory);
@@ -96,7 +106,8 @@ impl Libos {
     /// Signals the parent of a zombie, and reaps the zombie if the parent does not wait for its children.
     fn notify_parent(&mut self, pid: u32, status: i32) {
         let Some(child) = self.processes.get(&pid) else { return };
-        let (parent, info) = (child.parent, ChildEvent::Exited(status).info(child.exit_signal, child));
+        let parent = child.parent;
+        let info = ChildEvent::Exited(status).info(child.exit_signal, child);
         let action = self.processes.get(&parent).map(|parent| parent.action(SIGCHLD)).unwrap_or_default();
         let is_ignored = info.signal == SIGCHLD && action.handler == SIG_IGN;
         if is_ignored || info.signal == SIGCHLD && action.has_flag(SA_NOCLDWAIT) {
@@ -115,11 +126,14 @@ impl Libos {
         let reaper = reaper.map_or(1, |process| process.id);
         // The groups for which the process may have been the last link to the rest of their session.
         let is_link = self.processes.get(&exited.parent).is_some_and(|parent| parent.group != exited.group);
-        let (own_group, mut groups) = (exited.group, BTreeSet::from_iter(is_link.then_some(exited.group)));
+        let own_group = exited.group;
+        let mut groups = BTreeSet::from_iter(is_link.then_some(exited.group));
         let children = self.processes.values().filter(|child| child.parent == pid).map(|child| child.id);
         for id in children.collect::<Vec<_>>() {
             let Some(child) = self.processes.get_mut(&id) else { continue };
-            (child.parent, child.parent_thread, child.exit_signal) = (reaper, TaskId(reaper), SIGCHLD);
+            child.parent = reaper;
+            child.parent_thread = TaskId(reaper);
+            child.exit_signal = SIGCHLD;
             groups.extend((child.group != own_group).then_some(child.group));
             match (child.exit_status, child.parent_death_signal) {
                 (Some(status), _) if pid != 1 => self.notify_parent(id, status),

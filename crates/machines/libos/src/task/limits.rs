@@ -41,7 +41,9 @@ pub(crate) struct Limits([Limit; RLIM_NLIMITS as usize]);
 impl Default for Limits {
     fn default() -> Self {
         let mut limits = [Limit { soft: UNLIMITED, hard: UNLIMITED }; RLIM_NLIMITS as usize];
-        DEFAULTS.into_iter().for_each(|(resource, soft, hard)| limits[resource as usize] = Limit { soft, hard });
+        for (resource, soft, hard) in DEFAULTS {
+            limits[resource as usize] = Limit { soft, hard };
+        }
         Self(limits)
     }
 }

@@ -260,7 +260,8 @@ impl Libos {
         let Some(process) = self.processes.get_mut(&task.process) else { return };
         let identity = |of: &Credentials| [of.uid().effective, of.uid().fs, of.gid().effective, of.gid().fs];
         if identity(&new) != identity(&task.credentials) {
-            (process.is_dumpable, process.parent_death_signal) = (false, 0);
+            process.is_dumpable = false;
+            process.parent_death_signal = 0;
         }
         task.credentials = Arc::new(new);
         if process.tasks.first() == Some(&id) || id.0 == process.id {
@@ -322,7 +323,8 @@ impl Libos {
     /// Resumes a stopped process. `reports` selects whether its parent learns of that.
     pub(crate) fn continue_process(&mut self, pid: u32, reports: bool) {
         let Some(process) = self.processes.get_mut(&pid).filter(|process| process.is_stopped) else { return };
-        (process.is_stopped, process.unreported) = (false, None);
+        process.is_stopped = false;
+        process.unreported = None;
         for id in &process.tasks {
             if let Some(task) = self.tasks.get_mut(id).filter(|task| task.state == TaskState::Stopped) {
                 task.state = TaskState::Ready;
@@ -339,7 +341,8 @@ impl Libos {
     fn report_job_control(&mut self, pid: u32, event: ChildEvent) {
         let Some(process) = self.processes.get_mut(&pid) else { return };
         process.unreported = Some(event);
-        let (parent, info) = (process.parent, event.info(SIGCHLD, process));
+        let parent = process.parent;
+        let info = event.info(SIGCHLD, process);
         if self.processes.get(&parent).is_some_and(|parent| !parent.action(SIGCHLD).has_flag(SA_NOCLDSTOP)) {
             signal::send_to_process(self, parent, info);
         }

@@ -71,14 +71,21 @@ impl Libos {
             Resource::Descriptors if source.fds == self.processes.get(&to)?.fds => {}
             Resource::Descriptors => {
                 let fds = source.fds.clone();
-                fds.iter().flatten().for_each(|fd| self.files.add_ref(fd.file));
+                for fd in fds.iter().flatten() {
+                    self.files.add_ref(fd.file);
+                }
                 let old = core::mem::replace(&mut self.processes.get_mut(&to)?.fds, fds);
-                old.into_iter().flatten().for_each(|fd| self.close_file(fd.file));
+                for fd in old.into_iter().flatten() {
+                    self.close_file(fd.file);
+                }
             }
             Resource::Directories => {
-                let (cwd, root, umask) = (source.cwd, source.root, source.umask);
+                let cwd = source.cwd;
+                let root = source.root;
+                let umask = source.umask;
                 let target = self.processes.get_mut(&to)?;
-                (target.root, target.umask) = (root, umask);
+                target.root = root;
+                target.umask = umask;
                 self.vfs.acquire(cwd);
                 self.vfs.release(core::mem::replace(&mut target.cwd, cwd));
             }

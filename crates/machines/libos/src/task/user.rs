@@ -92,7 +92,8 @@ impl Libos {
             bytes
         };
         // Use relative paths to start at the machine's root, even if the initial process has called `chroot`.
-        let (passwd, group) = (read(b"etc/passwd"), read(b"etc/group"));
+        let passwd = read(b"etc/passwd");
+        let group = read(b"etc/group");
         find_user(name, &passwd, &group).ok_or(Errno::ESRCH)
     }
 }

@@ -142,7 +142,9 @@ impl Libos {
         let usage = Usage { cpu_ns, io: core::mem::take(&mut self.uncharged_io), ..usage };
         let Some(task) = self.current.and_then(|id| self.tasks.get_mut(&id)) else { return };
         task.usage.add(usage);
-        self.processes.get_mut(&task.process).into_iter().for_each(|process| process.usage.add(usage));
+        if let Some(process) = self.processes.get_mut(&task.process) {
+            process.usage.add(usage);
+        }
         self.usage.add(usage);
     }
 }

@@ -113,7 +113,9 @@ impl Libos {
         let Some(timer) = self.timers.table.get_mut(id) else { return previous };
         let origin_ns = if is_absolute { 0 } else { now_ns };
         timer.due_ns = (setting.value_ns > 0).then(|| origin_ns.saturating_add(setting.value_ns));
-        (timer.interval_ns, timer.expirations, timer.overrun) = (setting.interval_ns, 0, 0);
+        timer.interval_ns = setting.interval_ns;
+        timer.expirations = 0;
+        timer.overrun = 0;
         if let TimerAction::Queue { pid, thread, signal, number, .. } = timer.action
             && let Some(pending) = self.pending_signals_mut(pid, thread)
         {
@@ -128,7 +130,9 @@ impl Libos {
     fn schedule_timer(&mut self, id: TimerId, min_delay_ns: u64) {
         let now_ns = self.timers.table.get(id).and_then(|timer| self.read_clock(timer.clock));
         let Some(timer) = self.timers.table.get_mut(id) else { return };
-        timer.alarm.into_iter().for_each(|alarm| self.alarms.cancel(alarm));
+        if let Some(alarm) = timer.alarm {
+            self.alarms.cancel(alarm);
+        }
         let due_ns = timer.due_ns.filter(|_| timer.action != TimerAction::Nothing);
         let delay_ns = due_ns.zip(now_ns).map(|(due_ns, now_ns)| due_ns.saturating_sub(now_ns).max(min_delay_ns));
         timer.alarm = delay_ns.map(|ns| self.alarms.set(VirtTime(self.now.0.saturating_add(ns)), Alarm::Timer(id)));
@@ -162,7 +166,8 @@ impl Libos {
     fn fire_timer_if_due(&mut self, id: TimerId) -> bool {
         let now_ns = self.timers.table.get(id).and_then(|timer| self.read_clock(timer.clock));
         let Some((timer, now_ns)) = self.timers.table.get_mut(id).zip(now_ns) else { return false };
-        let (action, was_consumed) = (timer.action, timer.expirations == 0);
+        let action = timer.action;
+        let was_consumed = timer.expirations == 0;
         if !timer.catch_up(now_ns) {
             return false;
         }
@@ -219,11 +224,16 @@ impl Libos {
     /// Arms the timer that enforces a process's `RLIMIT_CPU`. It signals once per second from the soft limit on.
     pub(crate) fn apply_cpu_limit(&mut self, pid: u32) {
         let Some(process) = self.processes.get_mut(&pid) else { return };
-        let (seconds, old) = (process.limits.soft(RLIMIT_CPU), process.timers.cpu_limit.take());
-        old.into_iter().for_each(|id| self.delete_timer(id));
+        let seconds = process.limits.soft(RLIMIT_CPU);
+        let old = process.timers.cpu_limit.take();
+        if let Some(id) = old {
+            self.delete_timer(id);
+        }
         let Some(value_ns) = seconds.checked_mul(NS_PER_SECOND) else { return };
         let Ok(id) = self.create_timer(Clock::Process(pid), TimerAction::CpuLimit { pid }) else { return };
-        self.processes.get_mut(&pid).into_iter().for_each(|process| process.timers.cpu_limit = Some(id));
+        if let Some(process) = self.processes.get_mut(&pid) {
+            process.timers.cpu_limit = Some(id);
+        }
         self.set_timer(id, TimerSetting { value_ns: value_ns.max(1), interval_ns: NS_PER_SECOND }, true);
     }
 
@@ -247,7 +257,8 @@ mod tests {
 
     #[test]
     fn late_periodic_timer_counts_every_expiration_and_keeps_its_phase() {
-        let (clock, action) = (Clock::Monotonic, TimerAction::Count);
+        let clock = Clock::Monotonic;
+        let action = TimerAction::Count;
         let mut timer =
             Timer { clock, action, due_ns: Some(5), interval_ns: 10, expirations: 0, overrun: 0, alarm: None };
         assert!(!timer.catch_up(4) && timer.catch_up(37));

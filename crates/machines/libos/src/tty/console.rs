@@ -17,8 +17,9 @@ pub(crate) const CONSOLE_END: TerminalEnd = TerminalEnd { id: 0, is_master: fals
 pub(crate) fn initial_terminals(is_terminal: bool) -> Table<Terminal> {
     let mut console = Terminal::new(is_terminal);
     if is_terminal {
-        (console.session, console.foreground_group, console.winsize) =
-            (1, 1, WindowSize { rows: 24, columns: 80, pixels: [0; 2] });
+        console.session = 1;
+        console.foreground_group = 1;
+        console.winsize = WindowSize { rows: 24, columns: 80, pixels: [0; 2] };
     }
     let mut terminals = Table::default();
     terminals.insert(console);

@@ -41,7 +41,8 @@ impl Libos {
         } else {
             terminal.open_count = terminal.open_count.map(|count| count.saturating_sub(1));
         }
-        let (ino, leader) = (terminal.ino, terminal.session);
+        let ino = terminal.ino;
+        let leader = terminal.session;
         if terminal.is_hung_up && terminal.open_count.unwrap_or(0) == 0 {
             self.terminals.remove(end.id);
         }

@@ -91,7 +91,8 @@ impl Terminal {
     }
 
     pub(crate) fn set_termios(&mut self, settings: Termios) {
-        let (was_canonical, had_standard_flow) = (self.has_lflag(ICANON), self.has_standard_flow_control());
+        let was_canonical = self.has_lflag(ICANON);
+        let had_standard_flow = self.has_standard_flow_control();
         self.settings = settings;
         match (had_standard_flow, self.has_standard_flow_control()) {
             (false, true) => self.report(TIOCPKT_DOSTOP, TIOCPKT_NOSTOP),
@@ -209,7 +210,9 @@ impl Terminal {
         } else if is_char(VREPRINT) && self.has_lflag(IEXTEN) && self.has_lflag(ECHO) {
             self.echo(byte);
             self.write_output(b"\n");
-            self.line.clone().into_iter().for_each(|byte| self.echo_literal(byte));
+            for byte in self.line.clone() {
+                self.echo_literal(byte);
+            }
         } else if is_char(VWERASE) && self.has_lflag(IEXTEN) {
             self.erase(self.line.trim_ascii_end().iter().rposition(|&b| b == b' ').map_or(0, |at| at + 1));
         } else if is_char(VKILL) {

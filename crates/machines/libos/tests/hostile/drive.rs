@@ -180,7 +180,9 @@ fn minimal_elf() -> Vec<u8> {
         (72, 0),
         (88, 0),
     ];
-    words.iter().for_each(|(at, word)| elf[*at..at + 8].copy_from_slice(&word.to_le_bytes()));
+    for (at, word) in words.iter() {
+        elf[*at..at + 8].copy_from_slice(&word.to_le_bytes());
+    }
     elf[16..20].copy_from_slice(&[2, 0, 62, 0]);
     elf[52..58].copy_from_slice(&[64, 0, 56, 0, 1, 0]);
     elf
@@ -250,7 +252,8 @@ impl Guest {
 
     /// Opens both ends of a pseudo-terminal, whose path random input would never produce.
     fn open_pty(&mut self) {
-        let (openat, ioctl) = (257, 16);
+        let openat = 257;
+        let ioctl = 16;
         let scratch = self.stack_pointer() - PAGE;
         self.write_memory(scratch, b"/dev/ptmx\0\0\0\0");
         // Both ends are non-blocking. The `ioctl` requests are `TIOCSPTLCK` and `TIOCGPTPEER`.
@@ -274,7 +277,10 @@ fn starts_with_corrupt_elf(mutations: &[u8]) -> bool {
     interpreter[16] = 3;
     let mut main = interpreter.clone();
     // Add a `PT_INTERP` segment with the offset and length of its path.
-    (main[56], main[120], main[128], main[152]) = (2, 3, 240, 4);
+    main[56] = 2;
+    main[120] = 3;
+    main[128] = 240;
+    main[152] = 4;
     main[240..243].copy_from_slice(b"/ld");
     let headers = tar::corrupt([&main[..HEADERS], &interpreter[..HEADERS]].concat(), mutations);
     main[..HEADERS].copy_from_slice(&headers[..HEADERS]);
@@ -315,7 +321,8 @@ pub(crate) fn check(bytes: &[u8]) -> bool {
 
 /// Interprets every 20 bytes as one syscall, input, fault or memory write.
 fn run_operations(mut guest: Guest, operations: &[u8]) {
-    let (stack, mut next) = (guest.stack_pointer(), NextAction::Switch);
+    let stack = guest.stack_pointer();
+    let mut next = NextAction::Switch;
     guest.open_pty();
     for operation in operations.chunks_exact(20) {
         let Guest { os, regs, backend } = &mut guest;

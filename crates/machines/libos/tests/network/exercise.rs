@@ -40,13 +40,16 @@ struct Side {
 impl Side {
     fn new(number: u8) -> Self {
         let mut machine = Machine::new(number);
-        let (listener, _) = (machine.serve(STREAM), machine.serve(DGRAM));
+        let listener = machine.serve(STREAM);
+        let _ = machine.serve(DGRAM);
         machine.inject(frames::router_advertisement(number, 9000));
         Self { number, machine, listener, streams: Vec::new(), incoming: VecDeque::new() }
     }
 
     fn use_socket(&mut self, [operation, index, a, b]: [u8; 4], is_honest: bool) {
-        let (machine, other, len) = (&mut self.machine, 3 - self.number, 1 + usize::from(a) * (1 << (b % 9)));
+        let machine = &mut self.machine;
+        let other = 3 - self.number;
+        let len = 1 + usize::from(a) * (1 << (b % 9));
         let to = [ipv4(other), ipv6(0xfd00, other), ipv6(0xfe80, other), ipv4(7)][usize::from(b % 4)];
         let index = usize::from(index) % self.streams.len().max(1);
         let has_room = self.streams.len() < MAX_SOCKETS;
@@ -116,22 +119,26 @@ pub(crate) fn check(bytes: &[u8]) {
     if mode % 16 == 15 {
         return check_dhcp(bytes);
     }
-    let (mut sides, is_honest) = ([1, 2].map(Side::new), mode % 2 == 0);
+    let mut sides = [1, 2].map(Side::new);
+    let is_honest = mode % 2 == 0;
     for &[selector, a, b, c, d] in bytes.as_chunks().0 {
         let [first, second] = &mut sides;
         let (side, other) = if selector % 2 == 0 { (first, second) } else { (second, first) };
         match selector / 2 % 32 {
             0..12 => side.use_socket([a, b, c, d], is_honest),
-            12..20 => side
-                .incoming
-                .drain(..side.incoming.len().min(1 + usize::from(a)))
-                .for_each(|it| side.machine.inject(it)),
+            12..20 => {
+                for it in side.incoming.drain(..side.incoming.len().min(1 + usize::from(a))) {
+                    side.machine.inject(it);
+                }
+            }
             20..26 => side.receive([a, b, c, d], is_honest),
             26 if a < 64 => side.machine.apply(&Input::LinkUp { slot: 0 }),
             26 => {
                 let start = [a % 13, b % 8, 0, 0, 0, 0, c % 8, d];
                 let sent = other.incoming.iter().rfind(|frame| frames::transport(frame).is_some());
-                sent.into_iter().for_each(|frame| side.machine.inject(frames::icmp_error(frame, start)));
+                if let Some(frame) = sent {
+                    side.machine.inject(frames::icmp_error(frame, start));
+                }
             }
             27 | 28 => side.machine.block(),
             _ => {

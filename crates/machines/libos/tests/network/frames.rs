@@ -90,7 +90,8 @@ pub(crate) fn packet(receiver: u8, from: IpAddr, to: IpAddr, protocol: u8, paylo
 
 /// Returns a router's ICMP error about a frame. `start` is the type, the code and, after two zeros, the value.
 pub(crate) fn icmp_error(frame: &[u8], start: [u8; 8]) -> Vec<u8> {
-    let (number, message) = (frame[11], [&start, &frame[14..frame.len().min(90)]].concat());
+    let number = frame[11];
+    let message = [&start, &frame[14..frame.len().min(90)]].concat();
     match frame[12] {
         8 => packet(number, ipv4(9), ipv4(number), ICMP, &message),
         _ => {
@@ -101,13 +102,15 @@ pub(crate) fn icmp_error(frame: &[u8], start: [u8; 8]) -> Vec<u8> {
 }
 
 pub(crate) fn too_big(frame: &[u8], mtu: u16) -> Vec<u8> {
-    let ([kind, code], [high, low]) = (if frame[12] == 8 { [3, 4] } else { [2, 0] }, mtu.to_be_bytes());
+    let [kind, code] = if frame[12] == 8 { [3, 4] } else { [2, 0] };
+    let [high, low] = mtu.to_be_bytes();
     icmp_error(frame, [kind, code, 0, 0, 0, 0, high, low])
 }
 
 /// Advertises the router with number 9, and the prefix `fd00::/64` for `seconds`.
 pub(crate) fn router_advertisement(receiver: u8, seconds: u16) -> Vec<u8> {
-    let ([high, low], prefix) = (seconds.to_be_bytes(), Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 0).octets());
+    let [high, low] = seconds.to_be_bytes();
+    let prefix = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 0).octets();
     let lifetimes = [3, 4, 64, 0xc0, 0, 0, high, low, 0, 0, high, low, 0, 0, 0, 0];
     let message = [&[134, 0, 0, 0, 64, 0, high, low][..], &[0; 8], &[1, 1], &mac(9), &lifetimes, &prefix].concat();
     packet(receiver, ipv6(0xfe80, 9), [0xff02, 0, 0, 0, 0, 0, 0, 1].into(), ICMPV6, &message)
@@ -121,7 +124,8 @@ pub(crate) fn dhcp_type(frame: &[u8]) -> Option<u8> {
 
 /// Responds to a DHCP message with one of type `kind`, for a lease of 1,000 s.
 pub(crate) fn dhcp_response(request: &[u8], kind: u8) -> Vec<u8> {
-    let (number, mut message) = (request[11], request[42..282].to_vec());
+    let number = request[11];
+    let mut message = request[42..282].to_vec();
     message[0] = 2;
     message[16..20].copy_from_slice(&octets(ipv4(number)));
     message.extend([53, 1, kind, 54, 4, 10, 0, 0, 9, 1, 4, 255, 255, 255, 0, 51, 4, 0, 0, 3, 232, 255]);

@@ -13,8 +13,11 @@ fn dead_neighbor_fails_after_three_seconds_and_delays_no_other() {
         let mut network = Network::new(LAN, 0);
         let [server, client] = &mut network.machines;
         let receiver = server.serve(DGRAM);
-        let (stream, flood) = (client.connect(STREAM, dead), client.connect(DGRAM, dead));
-        (0..200).for_each(|_| assert_eq!(client.send(flood, &[0; 60_000]), Ok(60_000)));
+        let stream = client.connect(STREAM, dead);
+        let flood = client.connect(DGRAM, dead);
+        for _ in 0..200 {
+            assert_eq!(client.send(flood, &[0; 60_000]), Ok(60_000));
+        }
         let sender = client.connect(DGRAM, alive);
         assert_eq!(client.send(sender, b"x"), Ok(1));
         network.run_for(MS);
@@ -30,7 +33,8 @@ fn dead_neighbor_fails_after_three_seconds_and_delays_no_other() {
 fn large_datagrams_are_fragmented_and_reassembled() {
     for to in [ipv4(1), ipv6(0xfe80, 1)] {
         let mut network = Network::new(Link { reordering: 300, ..LAN }, 0);
-        let (receiver, sender) = (network.machines[0].serve(DGRAM), network.machines[1].connect(DGRAM, to));
+        let receiver = network.machines[0].serve(DGRAM);
+        let sender = network.machines[1].connect(DGRAM, to);
         for len in [0, 1452, 1453, 1472, 1473, 2952, 20_000, 65_507] {
             assert_eq!(network.machines[1].send(sender, &pattern(len, len)), Ok(len));
             network.run_for(10 * MS);
@@ -65,7 +69,8 @@ fn refused_socket_can_connect_with_the_other_ip_version() {
     network.run_for(10 * MS);
     let [server, client] = &mut network.machines;
     assert_eq!(client.read(fd, 10), Err(ECONNREFUSED));
-    let (listener, to) = (server.serve(STREAM), client.copy_to_guest(&sockaddr(ipv4(1))));
+    let listener = server.serve(STREAM);
+    let to = client.copy_to_guest(&sockaddr(ipv4(1)));
     client.syscall(CONNECT, &[fd, to, 16]);
     network.run_for(10 * MS);
     assert!(network.machines[0].accept(listener) < 1024);
@@ -74,7 +79,8 @@ fn refused_socket_can_connect_with_the_other_ip_version() {
 #[test]
 fn udp_learns_the_path_mtu() {
     let mut network = Network::new(Link { mtu: 1000, ..LAN }, 0);
-    let (receiver, sender) = (network.machines[0].serve(DGRAM), network.machines[1].connect(DGRAM, ipv4(1)));
+    let receiver = network.machines[0].serve(DGRAM);
+    let sender = network.machines[1].connect(DGRAM, ipv4(1));
     for expected in [Ok(1200), Err(EMSGSIZE), Ok(1200)] {
         assert_eq!(network.machines[1].send(sender, &[1; 1200]), expected);
         network.run_for(10 * MS);
@@ -98,7 +104,9 @@ fn echo_requests_are_answered_and_errors_are_rate_limited() {
     let replies = server.take_frames();
     assert_eq!((replies[0][34], replies[1][54], &replies[1][..6]), (0, 129, &frames::mac(9)[..]));
     assert!(replies.iter().all(|reply| reply.ends_with(&[1, 2, 3, 4, 5])));
-    (0..1000).for_each(|_| server.inject(frames::packet(1, ipv4(2), ipv4(1), 99, &[0; 8])));
+    for _ in 0..1000 {
+        server.inject(frames::packet(1, ipv4(2), ipv4(1), 99, &[0; 8]));
+    }
     assert_eq!(server.take_frames().len(), 50);
 }
 
@@ -106,13 +114,16 @@ fn echo_requests_are_answered_and_errors_are_rate_limited() {
 fn router_advertisement_gives_an_address_for_its_lifetime() {
     let mut network = Network::new(LAN, 0);
     let send = |machine: &mut Machine| {
-        let (fd, to) = (machine.serve(DGRAM), machine.copy_to_guest(&sockaddr(ipv6(0xfd00, 1))));
+        let fd = machine.serve(DGRAM);
+        let to = machine.copy_to_guest(&sockaddr(ipv6(0xfd00, 1)));
         let result = machine.syscall(SENDTO, &[fd, to, 1, 0, to, 28]);
         machine.syscall(CLOSE, &[fd]);
         result as i64
     };
     assert_eq!(send(&mut network.machines[1]), -i64::from(ENETUNREACH));
-    (1..).zip(&mut network.machines).for_each(|(number, it)| it.inject(frames::router_advertisement(number, 100)));
+    for (number, it) in (1..).zip(&mut network.machines) {
+        it.inject(frames::router_advertisement(number, 100));
+    }
     network.connect(ipv6(0xfd00, 1));
     for (wait, result) in [(99 * SECOND, 1), (2 * SECOND, -i64::from(ENETUNREACH))] {
         network.run_for(wait);

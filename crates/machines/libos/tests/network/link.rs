@@ -49,7 +49,8 @@ pub(crate) struct Network {
 
 impl Network {
     pub(crate) fn new(link: Link, seed: u64) -> Self {
-        let (machines, random) = ([1, 2].map(Machine::new), seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+        let machines = [1, 2].map(Machine::new);
+        let random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
         Self { machines, link, now: 0, in_transit: BTreeMap::new(), frame_count: 0, busy_until: [0; 2], random }
     }
 
@@ -57,7 +58,8 @@ impl Network {
     pub(crate) fn connect(&mut self, to: IpAddr) -> [u64; 2] {
         let link = self.link;
         self.link.loss = 0;
-        let (listener, client) = (self.machines[0].serve(STREAM), self.machines[1].connect(STREAM, to));
+        let listener = self.machines[0].serve(STREAM);
+        let client = self.machines[1].connect(STREAM, to);
         self.run_for(10 * link.delay_ns);
         let server = self.machines[0].accept(listener);
         assert_ne!(server, EAGAIN, "no connection");
@@ -78,7 +80,8 @@ impl Network {
     }
 
     fn transmit(&mut self, from: usize, mut frame: Vec<u8>) {
-        let (link, start) = (self.link, self.busy_until[from].max(self.now));
+        let link = self.link;
+        let start = self.busy_until[from].max(self.now);
         if frame.len() - 14 > link.mtu {
             if link.reports_mtu {
                 self.schedule(self.now + link.delay_ns, from, frames::too_big(&frame, link.mtu as u16));
@@ -90,7 +93,9 @@ impl Network {
         }
         if link.hides_sack && frames::transport(&frame).is_some_and(|it| it.0 == TCP) && frame.ends_with(&[1, 1, 4, 2])
         {
-            frame.iter_mut().rev().take(2).for_each(|byte| *byte = 1);
+            for byte in frame.iter_mut().rev().take(2) {
+                *byte = 1;
+            }
         }
         self.busy_until[from] = start + frame.len() as u64 * link.ns_per_byte;
         for _ in 0..1 + u64::from(self.random_below(1000) < link.duplication) {
@@ -104,7 +109,9 @@ impl Network {
     pub(crate) fn step(&mut self, limit: u64) -> bool {
         for from in 0..2 {
             self.machines[from].block();
-            self.machines[from].take_frames().into_iter().for_each(|frame| self.transmit(from, frame));
+            for frame in self.machines[from].take_frames() {
+                self.transmit(from, frame);
+            }
         }
         let alarms = self.machines.iter().filter_map(|machine| Some(machine.os.wake_time()?.0));
         let next = alarms.chain(self.in_transit.keys().next().map(|key| key.0)).min().filter(|&time| time <= limit);

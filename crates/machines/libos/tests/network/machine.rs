@@ -59,7 +59,8 @@ impl Machine {
     pub(crate) fn with_address(number: u8, address: Option<([u8; 4], u8, [u8; 4])>) -> Self {
         let mut config = drive::config(drive::root_image());
         config.net = Some(NicConfig { slot: 0, mac: frames::mac(number), address });
-        let (mut backend, mut regs) = (drive::FakeBackend::default(), Regs::default());
+        let mut backend = drive::FakeBackend::default();
+        let mut regs = Regs::default();
         let mut os = Libos::new(config).expect("load the root image");
         os.start(&mut regs, &mut backend).expect("start the program");
         let scratch = regs.general[drive::RSP] - 4096;
@@ -131,8 +132,8 @@ impl Machine {
 
     /// Returns a non-blocking socket on port 80 of all addresses of both IP versions.
     pub(crate) fn serve(&mut self, kind: u64) -> u64 {
-        let (fd, any) =
-            (self.syscall(SOCKET, &[10, kind | NONBLOCK, 0]), self.copy_to_guest(&sockaddr([0u8; 16].into())));
+        let fd = self.syscall(SOCKET, &[10, kind | NONBLOCK, 0]);
+        let any = self.copy_to_guest(&sockaddr([0u8; 16].into()));
         assert_eq!(self.syscall(BIND, &[fd, any, 28]), 0);
         self.syscall(LISTEN, &[fd, 1024]);
         fd
@@ -145,7 +146,8 @@ impl Machine {
     /// Returns a non-blocking socket that has started to connect to port 80.
     pub(crate) fn connect(&mut self, kind: u64, ip: IpAddr) -> u64 {
         let address = sockaddr(ip);
-        let (fd, at) = (self.syscall(SOCKET, &[address[0].into(), kind | NONBLOCK, 0]), self.copy_to_guest(&address));
+        let fd = self.syscall(SOCKET, &[address[0].into(), kind | NONBLOCK, 0]);
+        let at = self.copy_to_guest(&address);
         self.syscall(CONNECT, &[fd, at, address.len() as u64]);
         fd
     }

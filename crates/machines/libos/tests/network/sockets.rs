@@ -24,7 +24,9 @@ impl Machine {
 
     fn deliver_frames_to(&mut self, other: &mut Self) {
         self.os.tick(&mut self.regs, &mut self.backend);
-        self.take_frames().into_iter().for_each(|frame| other.inject(frame));
+        for frame in self.take_frames() {
+            other.inject(frame);
+        }
     }
 }
 
@@ -39,7 +41,8 @@ fn run_network(ms: u64, a: &mut Machine, b: &mut Machine) {
 
 /// Returns a server and a client with the descriptors of `N` concurrently opened connections.
 fn open_connections<const N: usize>() -> [(Machine, [u64; N]); 2] {
-    let (mut server, mut client) = (Machine::new(1), Machine::new(2));
+    let mut server = Machine::new(1);
+    let mut client = Machine::new(2);
     let listener = server.syscall(SOCKET, &[2, 1 | NONBLOCK, 0]);
     assert_eq!(server.syscall(BIND, &[listener, server.scratch, 16]), 0);
     assert_eq!(server.syscall(LISTEN, &[listener, 511]), 0);
@@ -63,7 +66,8 @@ fn connection_of_a_restarted_peer_is_reset() {
         assert_eq!(server.syscall(READ, &[stale, server.scratch + 16, 1]), 1);
         let mut client = Machine::new(2);
         if peer_announces_itself {
-            let (mac, ip) = ([2, 0, 0, 0, 0, 2], [10, 0, 0, 2]);
+            let mac = [2, 0, 0, 0, 0, 2];
+            let ip = [10, 0, 0, 2];
             let frame = [&[0xff; 6][..], &mac, &[8, 6, 0, 1, 8, 0, 6, 4, 0, 1], &mac, &ip, &[0; 6], &ip].concat();
             server.os.apply(&Input::Packet { slot: 0, frame }, VirtTime(server.backend.now));
         } else {
@@ -79,7 +83,8 @@ fn connection_of_a_restarted_peer_is_reset() {
 #[test]
 fn unresolved_neighbor_does_not_delay_another() {
     for kind in [1, 2] {
-        let (mut server, mut client) = (Machine::new(1), Machine::new(2));
+        let mut server = Machine::new(1);
+        let mut client = Machine::new(2);
         let listener = server.syscall(SOCKET, &[2, kind | NONBLOCK, 0]);
         assert_eq!(server.syscall(BIND, &[listener, server.scratch, 16]), 0);
         server.syscall(LISTEN, &[listener, 1]);
@@ -132,9 +137,9 @@ fn many_idle_connections_survive_and_close_cleanly() {
 fn keep_alive_ends_a_connection_only_if_the_peer_is_gone() {
     let [(mut server, [fd]), (mut client, _)] = open_connections();
     server.set_option(fd, SOL_SOCKET, SO_KEEPALIVE, 1);
-    [(TCP_KEEPIDLE, 10), (TCP_KEEPINTVL, 2), (TCP_KEEPCNT, 3)]
-        .into_iter()
-        .for_each(|(name, value)| server.set_option(fd, SOL_TCP, name, value));
+    for (name, value) in [(TCP_KEEPIDLE, 10), (TCP_KEEPINTVL, 2), (TCP_KEEPCNT, 3)] {
+        server.set_option(fd, SOL_TCP, name, value);
+    }
     // The second pace skips whole keep-alive periods, as the clock does after a long pause.
     for ms in [10_000, 10_000, 10_000, 1_000_000] {
         run_network(ms, &mut server, &mut client);
@@ -147,9 +152,9 @@ fn keep_alive_ends_a_connection_only_if_the_peer_is_gone() {
 fn probe_that_a_failover_has_lost_is_repeated() {
     let [(mut server, [fd]), (mut client, _)] = open_connections();
     server.set_option(fd, SOL_SOCKET, SO_KEEPALIVE, 1);
-    [(TCP_KEEPIDLE, 1), (TCP_KEEPINTVL, 2), (TCP_USER_TIMEOUT, 3000)]
-        .into_iter()
-        .for_each(|(name, value)| server.set_option(fd, SOL_TCP, name, value));
+    for (name, value) in [(TCP_KEEPIDLE, 1), (TCP_KEEPINTVL, 2), (TCP_USER_TIMEOUT, 3000)] {
+        server.set_option(fd, SOL_TCP, name, value);
+    }
     assert_eq!(server.read_after_silence(fd, 2), EAGAIN);
     server.backend.now += 5 * SECOND;
     server.apply(&Input::LinkUp { slot: 0 });
@@ -208,7 +213,8 @@ impl Machine {
 
 #[test]
 fn udp_loopback_sockets_are_unreachable_from_the_nic() {
-    let (mut server, mut client) = (Machine::new(1), Machine::new(2));
+    let mut server = Machine::new(1);
+    let mut client = Machine::new(2);
     let private = [v4(LOOPBACK), v6(1), v6(0)].map(|address| server.bind_socket(DGRAM, &address));
     let sender = client.bind_socket(DGRAM, &v4([0; 4]));
     assert_eq!(client.send_datagram(sender, [10, 0, 0, 1]), 5);
@@ -234,7 +240,8 @@ fn udp_loopback_sockets_are_unreachable_from_the_nic() {
 #[test]
 fn tcp_loopback_listeners_are_unreachable_from_the_nic() {
     for (address, is_reachable) in [(v4(LOOPBACK), false), (v6(1), false), (v6(0), false), (v4([0; 4]), true)] {
-        let (mut server, mut client) = (Machine::new(1), Machine::new(2));
+        let mut server = Machine::new(1);
+        let mut client = Machine::new(2);
         let listener = server.bind_socket(STREAM, &address);
         assert_eq!(server.syscall(LISTEN, &[listener, 1]), 0);
         let private = client.bind_socket(STREAM, &v4(LOOPBACK));
@@ -248,14 +255,16 @@ fn tcp_loopback_listeners_are_unreachable_from_the_nic() {
 
 #[test]
 fn nic_drops_packets_with_local_addresses() {
-    let (own, peer) = ([10, 0, 0, 1], [10, 0, 0, 2]);
+    let own = [10, 0, 0, 1];
+    let peer = [10, 0, 0, 2];
     let mut server = Machine::new(1);
     let fd = server.bind_socket(DGRAM, &v4([0; 4]));
     for (from, to, expected) in [(peer, own, 1), (LOOPBACK, own, EAGAIN), (own, own, EAGAIN), (peer, LOOPBACK, EAGAIN)]
     {
         let mut ip = [&[0x45, 0, 0, 29, 0, 0, 0, 0, 64, 17, 0, 0][..], &from, &to].concat();
         smoltcp::wire::Ipv4Packet::new_unchecked(&mut ip).fill_checksum();
-        let (ethernet, udp) = ([2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2, 8, 0], [0, 9, 0, 80, 0, 9, 0, 0, b'x']);
+        let ethernet = [2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2, 8, 0];
+        let udp = [0, 9, 0, 80, 0, 9, 0, 0, b'x'];
         server.os.apply(&Input::Packet { slot: 0, frame: [&ethernet[..], &ip, &udp].concat() }, VirtTime(0));
         assert_eq!(server.receive(fd), expected, "from {from:?} to {to:?}");
     }
@@ -264,19 +273,24 @@ fn nic_drops_packets_with_local_addresses() {
 #[test]
 fn link_up_retransmits_on_every_connection() {
     let [(mut server, server_fds), (mut client, client_fds)] = open_connections::<300>();
-    server_fds.into_iter().for_each(|fd| assert_eq!(server.send(fd, b"lost"), Ok(4)));
+    for fd in server_fds {
+        assert_eq!(server.send(fd, b"lost"), Ok(4));
+    }
     server.take_frames();
     server.apply(&Input::LinkUp { slot: 0 });
     run_network(0, &mut server, &mut client);
-    client_fds.into_iter().for_each(|fd| assert_eq!(client.read(fd, 8), Ok(b"lost".to_vec())));
+    for fd in client_fds {
+        assert_eq!(client.read(fd, 8), Ok(b"lost".to_vec()));
+    }
 }
 
 /// One socket sends to a dead address first, and then to ten neighbors.
 #[test]
 fn neighbors_are_resolved_at_the_same_time() {
-    let (mut sender, mut neighbors) = (Machine::new(1), Vec::from_iter((10..20).map(Machine::new)));
-    let (fd, receivers) =
-        (sender.syscall(SOCKET, &[2, DGRAM, 0]), Vec::from_iter(neighbors.iter_mut().map(|it| it.serve(DGRAM))));
+    let mut sender = Machine::new(1);
+    let mut neighbors = Vec::from_iter((10..20).map(Machine::new));
+    let fd = sender.syscall(SOCKET, &[2, DGRAM, 0]);
+    let receivers = Vec::from_iter(neighbors.iter_mut().map(|it| it.serve(DGRAM)));
     for number in 9..20 {
         let address = sender.copy_to_guest(&sockaddr([10, 0, 0, number].into()));
         assert_eq!(sender.syscall(SENDTO, &[fd, address, 1, 0, address, 16]), 1);
@@ -284,7 +298,9 @@ fn neighbors_are_resolved_at_the_same_time() {
     for _ in 0..2 {
         let frames = sender.take_frames();
         for neighbor in &mut neighbors {
-            frames.iter().for_each(|frame| neighbor.inject(frame.clone()));
+            for frame in frames.iter() {
+                neighbor.inject(frame.clone());
+            }
             neighbor.deliver_frames_to(&mut sender);
         }
     }

@@ -38,7 +38,8 @@ fn request_and_response_cost_one_frame_each() {
     for (round, len) in [60_000; 10].into_iter().chain([10, 2000, 60_000]).enumerate() {
         for (from, to) in [(1, 0), (0, 1)] {
             assert_eq!(machines[from].send(fds[from], &pattern(0, len)), Ok(len));
-            let (mut frame_count, mut received) = (0, 0);
+            let mut frame_count = 0;
+            let mut received = 0;
             while received < len {
                 machines[from].block();
                 for output in machines[from].take_outputs() {
@@ -50,7 +51,9 @@ fn request_and_response_cost_one_frame_each() {
                 // The first rounds open the congestion window.
                 if received < len {
                     machines[to].block();
-                    machines[to].take_frames().into_iter().for_each(|frame| machines[from].inject(frame));
+                    for frame in machines[to].take_frames() {
+                        machines[from].inject(frame);
+                    }
                 }
             }
             assert!(
@@ -77,7 +80,8 @@ fn guessed_segments_get_only_a_challenge() {
     let server = &mut network.machines[0];
     server.send(fd, b"x").expect("send a byte");
     let sent = server.take_frames().remove(0);
-    let (next, ack) = (u32_at(&sent, ACKNOWLEDGEMENT), u32_at(&sent, SEQUENCE).wrapping_add(1));
+    let next = u32_at(&sent, ACKNOWLEDGEMENT);
+    let ack = u32_at(&sent, SEQUENCE).wrapping_add(1);
     server.inject(segment(FIRST_CLIENT_PORT, next, ack, ACK, b""));
     for forged in [
         segment(FIRST_CLIENT_PORT, next.wrapping_add(100), 0, RST, b""),
@@ -86,7 +90,9 @@ fn guessed_segments_get_only_a_challenge() {
         segment(FIRST_CLIENT_PORT, next, ack.wrapping_add(1), ACK, b"forged"),
     ] {
         server.advance(SECOND);
-        (0..5).for_each(|_| server.inject(forged.clone()));
+        for _ in 0..5 {
+            server.inject(forged.clone());
+        }
         let responses: Vec<_> =
             server.take_frames().iter().map(|it| (it[FLAGS], u32_at(it, ACKNOWLEDGEMENT))).collect();
         assert_eq!(responses, [(ACK, next)]);
@@ -109,7 +115,9 @@ fn clients_connect_during_a_syn_flood() {
     network.run_for(10 * MS);
     let [server, client] = &mut network.machines;
     server.accept(listener);
-    (1..5000).for_each(|port| server.inject(segment(port, 7, 0, SYN, b"")));
+    for port in 1..5000 {
+        server.inject(segment(port, 7, 0, SYN, b""));
+    }
     assert_eq!(server.take_frames().len(), 4999);
     server.inject(segment(6000, 8, 12345, ACK, b""));
     assert_eq!(server.take_frames()[0][FLAGS], RST, "a guessed cookie");
@@ -130,10 +138,12 @@ fn initial_sequence_numbers_depend_on_the_ports_and_the_seed() {
     let numbers = |seed: Option<u8>| {
         let (mut network, _) = connected();
         let server: &mut Machine = &mut network.machines[0];
-        seed.into_iter().for_each(|seed| {
+        if let Some(seed) = seed {
             server.apply(&Input::Entropy { slot: 0, request: Default::default(), bytes: vec![seed; 32] })
-        });
-        (1..=8).for_each(|port| server.inject(segment(port, 7, 0, SYN, b"")));
+        }
+        for port in 1..=8 {
+            server.inject(segment(port, 7, 0, SYN, b""));
+        }
         server.take_frames().iter().map(|frame| u32_at(frame, SEQUENCE)).collect::<Vec<_>>()
     };
     assert_eq!(numbers(None), numbers(None));
@@ -161,9 +171,13 @@ fn time_wait_repeats_the_last_acknowledgement() {
 fn buffers_of_all_connections_are_bounded_by_the_memory_size() {
     let mut network = Network::new(LAN, 0);
     let listener = network.machines[0].serve(STREAM);
-    (0..300).for_each(|_| _ = network.machines[1].connect(STREAM, ipv4(1)));
+    for _ in 0..300 {
+        _ = network.machines[1].connect(STREAM, ipv4(1));
+    }
     network.run_for(10 * MS);
-    let (server, data, mut total) = (&mut network.machines[0], pattern(0, BUFFER_BYTES), 0);
+    let server = &mut network.machines[0];
+    let data = pattern(0, BUFFER_BYTES);
+    let mut total = 0;
     for _ in 0..300 {
         let fd = server.accept(listener);
         let queued: usize = std::iter::from_fn(|| server.send(fd, &data).ok()).sum();
@@ -177,7 +191,8 @@ fn buffers_of_all_connections_are_bounded_by_the_memory_size() {
 #[test]
 fn bytes_beyond_a_gap_do_not_use_up_the_memory() {
     let (mut network, [fd, _]) = connected();
-    let (server, port) = (&mut network.machines[0], |index: u64| 1000 + index as u16);
+    let server = &mut network.machines[0];
+    let port = |index: u64| 1000 + index as u16;
     for index in 0..server.os.config().max_memory / 100_000 {
         server.inject(segment(port(index), 0, 0, SYN, b""));
         let ack = u32_at(&server.take_frames()[0], SEQUENCE).wrapping_add(1);
@@ -198,7 +213,9 @@ fn link_up_during_a_connect_keeps_the_handshake() {
     let is_tcp = |frame: &Vec<u8>| frames::transport(frame) == Some((TCP, 34));
     let syn = client.take_frames().into_iter().find(is_tcp).expect("the client sends a SYN");
     server.inject(syn.clone());
-    server.take_frames().into_iter().for_each(|frame| client.inject(frame));
+    for frame in server.take_frames() {
+        client.inject(frame);
+    }
     let sent: Vec<_> = client.take_frames().iter().map(|it| (it[FLAGS], u32_at(it, SEQUENCE))).collect();
     assert_eq!(sent, [(ACK, u32_at(&syn, SEQUENCE).wrapping_add(1))]);
 }

@@ -37,7 +37,9 @@ impl Transfer {
     }
 
     fn write(&mut self, side: usize) {
-        let (machine, fd, total) = (&mut self.network.machines[side], self.fds[side], self.totals[side]);
+        let machine = &mut self.network.machines[side];
+        let fd = self.fds[side];
+        let total = self.totals[side];
         while self.sent[side] < total {
             let start = self.sent[side];
             match machine.send(fd, &self.stream[start..total.min(start + BUFFER_BYTES)]) {
@@ -115,7 +117,9 @@ fn goodput_is_near_the_bound_of_each_link() {
 fn data_survives_all_faults_at_once_in_both_directions() {
     for seed in 0..std::env::var("POLLUX_SEEDS").map_or(48, |seeds| seeds.parse().expect("parse POLLUX_SEEDS")) {
         println!("seed {seed}");
-        let (mtu, reports_mtu, hides_sack) = ([1500, 1280][seed as usize / 2 % 2], seed & 4 == 0, seed % 3 == 0);
+        let mtu = [1500, 1280][seed as usize / 2 % 2];
+        let reports_mtu = seed & 4 == 0;
+        let hides_sack = seed % 3 == 0;
         let link = Link { loss: seed % 5 * 25, reordering: 100, duplication: 50, mtu, reports_mtu, hides_sack, ..WAN };
         let mut transfer = Transfer::new(link, seed, [300_000, 200_000]);
         if seed % 7 < 2 {

@@ -67,7 +67,9 @@ impl Disk {
     fn write(&mut self, offset: u64, data: Vec<u8>) {
         let at = offset as usize;
         let len = self.cached.len().max(at + data.len());
-        [&mut self.cached, &mut self.durable].into_iter().for_each(|image| image.resize(len, 0));
+        for image in [&mut self.cached, &mut self.durable] {
+            image.resize(len, 0);
+        }
         self.cached[at..at + data.len()].copy_from_slice(&data);
         self.unflushed_writes.push((at, data));
     }
@@ -79,7 +81,8 @@ impl Disk {
         }
         let DiskRequest { slot, request, op } = self.pending.remove(0);
         let mut has_failed = self.rng.percent_chance(self.error_percent);
-        let (mut data, is_applied) = (Vec::new(), has_failed && self.rng.percent_chance(50));
+        let mut data = Vec::new();
+        let is_applied = has_failed && self.rng.percent_chance(50);
         match op {
             DiskOp::Read { offset, len } => data = self.cached[offset as usize..][..len as usize].to_vec(),
             DiskOp::ReadChecked { offset, len, checksum } => {
@@ -97,9 +100,9 @@ impl Disk {
             DiskOp::Write { offset, data } => self.write(offset, data),
             DiskOp::Zero { offset, len, .. } => self.write(offset, vec![0; len as usize]),
             DiskOp::Flush => {
-                self.unflushed_writes
-                    .drain(..)
-                    .for_each(|(at, data)| self.durable[at..][..data.len()].copy_from_slice(&data));
+                for (at, data) in self.unflushed_writes.drain(..) {
+                    self.durable[at..][..data.len()].copy_from_slice(&data);
+                }
             }
         }
         self.completed_requests += 1;

@@ -87,8 +87,11 @@ impl NativeMachine {
         } else {
             self.try_restart_cow()?;
         }
-        let (file, sender) = (&self.pool.memory, self.checkpoints.sender.get_or_insert_default());
-        shared.map(|bounds| bounds.find_changes(file, &mut sender.pages)).transpose()?;
+        let file = &self.pool.memory;
+        let sender = self.checkpoints.sender.get_or_insert_default();
+        if let Some(bounds) = shared {
+            bounds.find_changes(file, &mut sender.pages)?;
+        }
         let header = Header {
             number: sender.next_number,
             steps: self.steps,
@@ -164,7 +167,9 @@ impl TrackChanges for NativeMachine {
         if header.number > 0 && self.checkpoints.applied != Some(header.number - 1) {
             return Err(format!("it has number {}, and this replica lacks the previous one", header.number));
         }
-        self.libos_config.volumes.iter_mut().zip(&header.disk_bytes).for_each(|(volume, &bytes)| volume.bytes = bytes);
+        for (volume, &bytes) in self.libos_config.volumes.iter_mut().zip(&header.disk_bytes) {
+            volume.bytes = bytes;
+        }
         if !header.pending_requests.iter().all(|request| self.is_within_volume(request)) {
             return Err("it contains an invalid disk request".into());
         }
@@ -180,11 +185,19 @@ impl TrackChanges for NativeMachine {
             output_hash,
             ..
         } = header;
-        (self.checkpoints.applied, self.pool.unwritten, self.is_unstarted) = (Some(number), pages, false);
-        (self.steps, self.clock, self.pending_requests) = (steps, Clock { base_icount, base, rate }, pending_requests);
-        (self.inputs, self.outputs, self.computations, self.hash_request) = Default::default();
+        self.checkpoints.applied = Some(number);
+        self.pool.unwritten = pages;
+        self.is_unstarted = false;
+        self.steps = steps;
+        self.clock = Clock { base_icount, base, rate };
+        self.pending_requests = pending_requests;
+        self.inputs = Default::default();
+        self.outputs = Default::default();
+        self.computations = Default::default();
+        self.hash_request = Default::default();
         self.report = RunReport { console_space, ..RunReport::default() };
-        (self.output_hasher, self.system_bytes) = (OutputHasher::resume(output_hash), u64::MAX);
+        self.output_hasher = OutputHasher::resume(output_hash);
+        self.system_bytes = u64::MAX;
         Ok(())
     }
 

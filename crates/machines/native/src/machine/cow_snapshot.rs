@@ -17,7 +17,8 @@ impl NativeMachine {
 
     pub(super) fn metadata(&self) -> SnapshotMetadata {
         let config = MachineConfig::new(&self.libos_config, &self.hardware);
-        let (pending_requests, output_hash) = (self.pending_requests.clone(), self.output_hasher.current());
+        let pending_requests = self.pending_requests.clone();
+        let output_hash = self.output_hasher.current();
         SnapshotMetadata { runner: self.runner(), config, pending_requests, output_hash }
     }
 }

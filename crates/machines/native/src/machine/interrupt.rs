@@ -32,7 +32,8 @@ pub(super) struct Computations {
 impl NativeMachine {
     /// Updates the times after a run. `stepless` is its length if it has made no step.
     pub(super) fn observe_computations(&mut self, stepless: Duration, now: Instant) {
-        let (state, worker) = (&mut self.computations, self.pool.holder());
+        let state = &mut self.computations;
+        let worker = self.pool.holder();
         state.is_report_stale = false;
         self.policy.record_counters(self.report.has_costly_counters, self.report.has_used_counter, now);
         if let Some(computation) = self.report.computation.as_ref().filter(|_| self.readers.is_some()) {
@@ -44,7 +45,8 @@ impl NativeMachine {
                 }
                 _ => {
                     // Detaching costs so little that the wall clock may decide it.
-                    (state.time, state.has_searched) = (stepless.min(DETACH_AFTER), false);
+                    state.time = stepless.min(DETACH_AFTER);
+                    state.has_searched = false;
                     self.policy.start_computation();
                 }
             }
@@ -56,8 +58,10 @@ impl NativeMachine {
         }
         state.detached.retain(|&thread, (_, worker)| {
             let reported = self.report.detached.iter().find(|detached| detached.thread == thread);
-            if reported.is_none_or(|detached| detached.worker.is_none()) {
-                worker.take().into_iter().for_each(|worker| self.pool.set_detached(worker, false));
+            if reported.is_none_or(|detached| detached.worker.is_none())
+                && let Some(worker) = worker.take()
+            {
+                self.pool.set_detached(worker, false);
             }
             reported.is_some()
         });
@@ -79,19 +83,24 @@ impl NativeMachine {
                 self.round_trip(&GuestRequest::ApplyInputs { inputs });
             }
             PreemptionEvent::Preempt { kill, track, .. } => {
-                (self.computations.last, self.computations.time) = (None, Duration::ZERO);
-                (self.report.computation, self.watchdog) = (None, Watchdog::default());
+                self.computations.last = None;
+                self.computations.time = Duration::ZERO;
+                self.report.computation = None;
+                self.watchdog = Watchdog::default();
                 if has_executed {
                     return Some(PreemptionEvent::Preempt { state: None, kill, track }.to_input());
                 }
             }
             PreemptionEvent::Detach => {
-                (self.report.computation, self.computations.last) = (None, None);
+                self.report.computation = None;
+                self.computations.last = None;
                 self.computations.is_report_stale = true;
             }
             PreemptionEvent::Attach { thread } => {
                 let detached = self.report.detached.iter_mut().filter(|detached| detached.thread == thread);
-                detached.for_each(|detached| detached.is_attached = true);
+                for detached in detached {
+                    detached.is_attached = true;
+                }
             }
             PreemptionEvent::AddCounter(_) | PreemptionEvent::RemoveCostlyCounters => {}
         }
@@ -120,9 +129,12 @@ impl NativeMachine {
                 return Some(PreemptionEvent::Attach { thread: detached.thread });
             }
             let since = self.computations.detached.get(&detached.thread).map(|entry| entry.0);
-            if is_needed || detached.is_awaited || since.is_none_or(|since| now - since >= self.policy.detached_limit())
+            if (is_needed
+                || detached.is_awaited
+                || since.is_none_or(|since| now - since >= self.policy.detached_limit()))
+                && let Some(worker) = detached.worker
             {
-                detached.worker.into_iter().for_each(|worker| self.pool.interrupt(worker.into()));
+                self.pool.interrupt(worker.into());
             }
         }
         None
@@ -148,7 +160,8 @@ impl NativeMachine {
 
     /// Chooses how other work gets to run beside `computation`. See [`crate::preemption`].
     fn share_cpu(&mut self, computation: &Computation, force: bool, now: Instant) -> Option<PreemptionEvent> {
-        let (time, readers) = (self.computations.time, self.readers.unwrap_or(LogReaders::Deferred));
+        let time = self.computations.time;
+        let readers = self.readers.unwrap_or(LogReaders::Deferred);
         let is_overdue = readers != LogReaders::None && time >= self.policy.detached_limit();
         let may_detach = !force && !is_overdue && !self.is_over_memory_limit && self.pool.has_several_cpus();
         if computation.should_detach && may_detach && time >= DETACH_AFTER {

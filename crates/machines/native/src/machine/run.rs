@@ -216,7 +216,9 @@ impl NativeMachine {
         }
         self.set_system_bytes(report.system_bytes);
         let stepless = if report.steps == self.steps { now - started } else { Duration::ZERO };
-        (self.steps, self.run, self.report) = (report.steps, None, report);
+        self.steps = report.steps;
+        self.run = None;
+        self.report = report;
         self.observe_computations(stepless, now);
         let is_logged = self.readers.is_some_and(|readers| readers != LogReaders::None);
         let blocking = self.report.computation.as_ref().filter(|computation| is_logged && computation.is_contended);

@@ -107,10 +107,16 @@ impl NativeMachine {
             return self.continue_preemption();
         }
         // A guest that knew the seed could construct two pages with one hash.
-        let (seed, ranges) = (RandomState::new().hash_one(self.steps.0), std::mem::take(&mut transfer.ranges));
-        let (local, remote) = Default::default();
-        transfer.comparison =
-            Some(Comparison { seed, unhashed: ranges.clone(), local, remote, replies: 0, replied_at: started });
+        let seed = RandomState::new().hash_one(self.steps.0);
+        let ranges = std::mem::take(&mut transfer.ranges);
+        transfer.comparison = Some(Comparison {
+            seed,
+            unhashed: ranges.clone(),
+            local: Default::default(),
+            remote: Default::default(),
+            replies: 0,
+            replied_at: started,
+        });
         self.transfer = Some(Transfer { should_yield: true, ..transfer });
         Some(PreemptionEvent::Compare { seed, ranges })
     }
@@ -138,7 +144,8 @@ impl NativeMachine {
             return Some(self.finish_preemption(&transfer, bytes));
         }
         let ranges = take_chunk(&mut transfer.ranges, CHUNK_BYTES);
-        let (is_first, bytes) = (transfer.logged_bytes.is_none(), total_bytes(&ranges));
+        let is_first = transfer.logged_bytes.is_none();
+        let bytes = total_bytes(&ranges);
         let ranges = match self.round_trip(&GuestRequest::ReadPages { ranges }) {
             GuestResponse::Pages(pages)
                 if pages.iter().map(|it| it.bytes.len().max(1) as u64).sum::<u64>() <= bytes =>
@@ -183,8 +190,10 @@ impl NativeMachine {
             }
             _ => self.pool.abort("unexpected response"),
         };
-        let (now, dirty_pages) = (Instant::now(), self.report.computation.as_ref().and_then(|it| it.dirty_pages));
-        let (elapsed, has_counter) = (now - transfer.started, self.computations.site.is_some());
+        let now = Instant::now();
+        let dirty_pages = self.report.computation.as_ref().and_then(|it| it.dirty_pages);
+        let elapsed = now - transfer.started;
+        let has_counter = self.computations.site.is_some();
         tracing::debug!(bytes, ?elapsed, computed = ?self.computations.time, "logged the state of a computing thread");
         self.computations.is_state_small =
             bytes <= SMALL_STATE_BYTES / 4 && elapsed < self.policy.detached_limit() / 20;
@@ -204,7 +213,8 @@ impl NativeMachine {
     /// one. Each call takes some milliseconds.
     pub fn take_reply(&mut self) -> Option<Vec<u8>> {
         let mut request = self.hash_request.take()?;
-        let (ranges, inputs) = (take_chunk(&mut request.ranges, HASHED_CHUNK_BYTES), self.take_inputs());
+        let ranges = take_chunk(&mut request.ranges, HASHED_CHUNK_BYTES);
+        let inputs = self.take_inputs();
         let reply = PageHashes {
             seed: request.seed,
             chunk: request.chunk,
@@ -224,7 +234,8 @@ impl NativeMachine {
                 < comparison.local.len() + total_bytes(&comparison.unhashed).div_ceil(HASHED_CHUNK_BYTES) as usize
         {
             comparison.remote.push_back(reply.hashes);
-            (comparison.replies, comparison.replied_at) = (comparison.replies + 1, Instant::now());
+            comparison.replies += 1;
+            comparison.replied_at = Instant::now();
         }
     }
 }

@@ -146,7 +146,8 @@ fn is_ordinary(instruction: &Instruction) -> bool {
 /// Returns whether an instruction copies, tests or clears a register of at least 32 bits, loads a constant into `eax`,
 /// or shifts the upper half of a time stamp.
 fn is_frequent(instruction: &Instruction) -> bool {
-    let (first, second) = (instruction.op0_register(), instruction.op1_register());
+    let first = instruction.op0_register();
+    let second = instruction.op1_register();
     match instruction.mnemonic() {
         Mnemonic::Mov => second.size() >= size_of::<u32>() || first == Register::EAX,
         Mnemonic::Shl => first == Register::RDX && instruction.immediate8() == 32,
@@ -157,9 +158,11 @@ fn is_frequent(instruction: &Instruction) -> bool {
 
 /// Decodes `code` from `start`, and skips invalid bytes one at a time.
 fn instructions(code: &[u8], start: usize) -> impl Iterator<Item = (usize, Instruction)> {
-    let (mut next, mut decoder) = (start, Decoder::new(64, code, DecoderOptions::NONE));
+    let mut next = start;
+    let mut decoder = Decoder::new(64, code, DecoderOptions::NONE);
     std::iter::from_fn(move || {
-        let (at, rest) = (next, code.get(next..).filter(|rest| !rest.is_empty())?);
+        let at = next;
+        let rest = code.get(next..).filter(|rest| !rest.is_empty())?;
         decoder.set_position(at).ok()?;
         decoder.set_ip(0);
         let mut instruction = decoder.decode();
@@ -205,7 +208,8 @@ fn is_site_in_context(context: &[u8; 2 * CONTEXT_BYTES]) -> Option<bool> {
 /// whether that is a site, or `None` after an invalid instruction.
 fn is_site_after(code: Reader, cursor: &mut u64, opcode: u64) -> Option<bool> {
     loop {
-        let (base, len) = (*cursor, (opcode - *cursor + 1).min(CHUNK_BYTES) as usize);
+        let base = *cursor;
+        let len = (opcode - *cursor + 1).min(CHUNK_BYTES) as usize;
         let mut bytes = vec![0; len + MAX_INSTRUCTION_BYTES];
         code(base, &mut bytes);
         for (_, instruction) in instructions(&bytes, 0).take_while(|(at, _)| *at < len) {
@@ -276,7 +280,10 @@ pub(crate) fn find_sites(
     faulting: Faulting,
     boundary_before: impl Fn(u64) -> Option<u64>,
 ) -> Sites {
-    let (mut patches, mut needs_faulting, mut cursor, mut judged) = (Vec::new(), faulting.is_required, 0, (0, 0));
+    let mut patches = Vec::new();
+    let mut needs_faulting = faulting.is_required;
+    let mut cursor = 0;
+    let mut judged = (0, 0);
     for_each_match(code, range, |opcode, trap, reads_counter| {
         let can_fault = reads_counter || trap == CPUID && faulting.covers_cpuid;
         if can_fault && needs_faulting {
@@ -292,7 +299,8 @@ pub(crate) fn find_sites(
             judged = (chunk, if judged.0 == chunk { judged.1 + 1 } else { 1 });
             // Matches that faulting can cover must leave the other half of the limit to those that it cannot.
             (judged.1 <= MAX_JUDGED_PER_CHUNK >> u8::from(can_fault)).then_some(())?;
-            let (mut context, before) = ([0; 2 * CONTEXT_BYTES], opcode.min(CONTEXT_BYTES as u64));
+            let mut context = [0; 2 * CONTEXT_BYTES];
+            let before = opcode.min(CONTEXT_BYTES as u64);
             code(opcode - before, &mut context[CONTEXT_BYTES - before as usize..]);
             is_site_in_context(&context)
         });

@@ -98,8 +98,8 @@ fn fold_result(result_hash: u64, regs: &Regs) -> u64 {
 impl Core {
     /// Creates a machine with its program loaded and no step executed.
     pub(crate) fn new(libos_config: LibosConfig, cpu: Cpu) -> Result<Self, String> {
-        let (mut platform, mut regs) =
-            (Platform::new(libos_config.max_memory, cpu.has_cpuid_faulting()), Regs::default());
+        let mut platform = Platform::new(libos_config.max_memory, cpu.has_cpuid_faulting());
+        let mut regs = Regs::default();
         let mut os = Libos::new(libos_config).map_err(|error| error.to_string())?;
         os.describe_cpu(|leaf| cpu.lookup(leaf, 0));
         let next = os.start(&mut regs, &mut platform).map_err(|error| error.to_string())?;
@@ -223,7 +223,9 @@ impl Core {
     fn last_writer(&self) -> Writer {
         let Some(task) = self.last_task else { return Writer::default() };
         let mut writer = Writer { thread: task.0, ..Writer::default() };
-        writer.name.iter_mut().zip(self.os.task_name(task)).for_each(|(to, from)| *to = *from);
+        for (to, from) in writer.name.iter_mut().zip(self.os.task_name(task)) {
+            *to = *from;
+        }
         writer
     }
 
@@ -234,15 +236,19 @@ impl Core {
                 self.platform.clock = self.platform.clock.adjusted(self.platform.steps, *time, *rate);
             }
             Input::Console { console: MEMORY_CONSOLE, bytes } => {
-                MemoryEvent::decode(bytes).into_iter().for_each(|event| self.apply_memory_event(event));
+                if let Some(event) = MemoryEvent::decode(bytes) {
+                    self.apply_memory_event(event);
+                }
             }
             Input::Console { console: PREEMPTION_CONSOLE, bytes } => {
-                PreemptionEvent::decode(bytes).into_iter().for_each(|event| self.apply_preemption_event(event));
+                if let Some(event) = PreemptionEvent::decode(bytes) {
+                    self.apply_preemption_event(event);
+                }
             }
             Input::Console { console: VolumeResize::CONSOLE, bytes } => {
-                VolumeResize::decode(bytes)
-                    .into_iter()
-                    .for_each(|new| self.os.resize_volume(new.slot, new.capacity, new.image_bytes));
+                if let Some(new) = VolumeResize::decode(bytes) {
+                    self.os.resize_volume(new.slot, new.capacity, new.image_bytes);
+                }
             }
             _ => self.os.apply(input, self.platform.now()),
         }
@@ -431,7 +437,8 @@ impl Core {
             (!self.outputs.is_empty()).then_some(self.first_output_step + MAX_OUTPUT_DELAY_STEPS),
         ];
         let end = step_limits.into_iter().flatten().fold(until.0, u64::min);
-        let (mut fast_path_state, mut writable) = (None, 0..0);
+        let mut fast_path_state = None;
+        let mut writable = 0..0;
         enter::run(
             &mut self.regs,
             &mut self.countdown,
@@ -452,7 +459,8 @@ impl Core {
                 } else {
                     return false;
                 }
-                (self.platform.steps, self.result_hash) = (step, fold_result(self.result_hash, regs));
+                self.platform.steps = step;
+                self.result_hash = fold_result(self.result_hash, regs);
                 if stub != 0 && stub & COUNTER_STUB == 0 {
                     regs.pc = Stubs::return_address(stub);
                 }
@@ -492,7 +500,8 @@ impl Core {
 
     fn count_step(&mut self) {
         self.platform.steps.0 += 1;
-        (self.is_mid_step, self.countdown) = (false, COUNTER_PASSES);
+        self.is_mid_step = false;
+        self.countdown = COUNTER_PASSES;
         let Some(task) = self.os.current_task() else { return };
         if self.last_task.replace(task) != Some(task) {
             self.quantum_end = self.platform.steps.0 + QUANTUM_STEPS;

@@ -136,7 +136,8 @@ impl Counters {
     /// Returns the patch that counts at `site`, where `code` is, or `None` if that instruction does not allow one.
     pub(crate) fn patch(&mut self, stubs: &mut Stubs, site: u64, code: &[u8]) -> Option<Patch> {
         let instruction = decode(code, site);
-        let (is_branch, code) = (is_long_branch(&instruction), &code[..instruction.len()]);
+        let is_branch = is_long_branch(&instruction);
+        let code = &code[..instruction.len()];
         if !is_traceable(&instruction) || !is_branch && !is_movable(&instruction, code) {
             return None;
         }

@@ -192,7 +192,9 @@ mod tests {
         assert_eq!(cpu.lookup(0x7777_7777, 0), [0; 4]);
         assert!(cpu.is_supported_by(&cpu.clone()));
         let mut reduced = cpu.clone();
-        reduced.entries.iter_mut().filter(|entry| entry.0 == 1).for_each(|entry| entry.2[3] &= !(1 << 26));
+        for entry in reduced.entries.iter_mut().filter(|entry| entry.0 == 1) {
+            entry.2[3] &= !(1 << 26);
+        }
         assert!(reduced.is_supported_by(&cpu) && !cpu.is_supported_by(&reduced));
     }
 

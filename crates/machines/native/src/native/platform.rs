@@ -186,7 +186,8 @@ impl Platform {
     /// Forgets the workers and the snapshot of the host process that saved this machine.
     pub(crate) fn resume(&mut self) {
         let file_writes = std::mem::take(&mut self.ram.file_writes);
-        (self.ram, self.workers) = Default::default();
+        self.ram = Default::default();
+        self.workers = Default::default();
         self.ram.file_writes = file_writes;
         self.stop_dirty_tracking();
     }
@@ -197,7 +198,9 @@ impl Platform {
         // Keep new allocations off the host's huge pages that hold snapshot data (see `memory_file::data_ranges`), and
         // keep new regions from merging with old ones.
         self.next_offset = (self.next_offset + PAGE).next_multiple_of(HUGE_PAGE);
-        self.spaces.values_mut().for_each(|space| space.copies.reset());
+        for space in self.spaces.values_mut() {
+            space.copies.reset();
+        }
         self.workers.invalidate(None);
         (self.next_offset, self.ram.begin_snapshot(self.next_offset).expect("free the earlier snapshot's memory"))
     }
@@ -282,7 +285,8 @@ impl Platform {
 
     /// Patches code for all processes that share it. Shared file mappings are never patched.
     pub(crate) fn patch_code(&self, space: AddressSpaceId, addr: u64, new: Vec<u8>) -> Option<AppliedPatch> {
-        let (offset, mut old) = (self.private_offset(space, addr, new.len())?, vec![0; new.len()]);
+        let offset = self.private_offset(space, addr, new.len())?;
+        let mut old = vec![0; new.len()];
         self.ram.read(offset, &mut old).and_then(|()| self.ram.write(offset, &new)).ok()?;
         Some(AppliedPatch { offset, old, new })
     }
@@ -393,7 +397,8 @@ impl Platform {
         let mut extents: Vec<_> = extents.filter(|extent| !extent.is_empty()).collect();
         extents.sort_by_key(|extent| extent.start);
         // Finding the end of an allocated run costs its whole length, so each run is looked up only once.
-        let (mut total, mut run) = (0, 0..0);
+        let mut total = 0;
+        let mut run = 0..0;
         for extent in extents {
             let mut at = extent.start;
             while at < extent.end {
@@ -414,9 +419,11 @@ impl Platform {
             || spaces().flat_map(|(_, space)| space.regions.iter()).filter(|(_, region)| region.protection.read);
         let pages: u64 = readable_regions().map(|(range, region)| self.backed_len(&range, region) / PAGE).sum();
         let stride = pages.div_ceil(DIGEST_PAGES).max(1);
-        let (mut page, mut hash) = ([0; PAGE as usize], 0u64);
+        let mut page = [0; PAGE as usize];
+        let mut hash = 0u64;
         for (range, region) in readable_regions() {
-            let (mut at, end) = (region.offset, region.offset + self.backed_len(&range, region));
+            let mut at = region.offset;
+            let end = region.offset + self.backed_len(&range, region);
             let page_number = |offset: u64| (range.start + (offset - region.offset)) / PAGE;
             loop {
                 at += (salt % stride + stride - page_number(at) % stride) % stride * PAGE;

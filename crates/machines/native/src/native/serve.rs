@@ -146,7 +146,8 @@ impl Worker {
                     }
                 }
                 RunEnd::Stop(reason) => {
-                    let (next, report) = (with_machine_heap(|| core.next_worker()), core.report(reason));
+                    let next = with_machine_heap(|| core.next_worker());
+                    let report = core.report(reason);
                     return Ok(Release::Respond(GuestResponse::Ran(report), next));
                 }
             }
@@ -165,8 +166,13 @@ impl Worker {
 
     /// Returns the response, or `None` after starting a run. What is not machine state uses the system allocator.
     fn handle(&mut self, core: &mut Core, request: GuestRequest) -> io::Result<Option<GuestResponse>> {
-        let apply =
-            |core: &mut Core, inputs: &[Input]| with_machine_heap(|| inputs.iter().for_each(|it| core.apply(it)));
+        let apply = |core: &mut Core, inputs: &[Input]| {
+            with_machine_heap(|| {
+                for it in inputs.iter() {
+                    core.apply(it);
+                }
+            })
+        };
         Ok(Some(match request {
             GuestRequest::Create { .. } | GuestRequest::Resume => {
                 return Err(io::Error::other("received a request to create a second machine"));

@@ -35,7 +35,9 @@ pub(crate) struct Program {
 }
 
 fn segment(header: &elf::ProgramHeader64<LE>, file_bytes: u64) -> Option<Segment> {
-    let (addr, offset, len) = (header.p_vaddr(LE), header.p_offset(LE), header.p_filesz(LE));
+    let addr = header.p_vaddr(LE);
+    let offset = header.p_offset(LE);
+    let len = header.p_filesz(LE);
     let end = addr.checked_add(header.p_memsz(LE)).filter(|&end| end <= MAX_RUNNER_BYTES)?;
     let file_end = offset.checked_add(len).filter(|&end| end <= file_bytes)?;
     let has_flag = |flag| header.p_flags(LE) & flag == flag;
@@ -62,7 +64,8 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Program, String> {
     let loaded = headers.iter().filter(|header| header.p_type(LE) == elf::PT_LOAD);
     let segments: Option<Vec<_>> = loaded.map(|header| segment(header, bytes.len() as u64)).collect();
     let segments = segments.filter(|all| all.is_sorted_by(|a, b| a.memory.end <= b.memory.start));
-    let (segments, entry) = (segments.ok_or("a segment is out of bounds")?, file.e_entry(LE));
+    let segments = segments.ok_or("a segment is out of bounds")?;
+    let entry = file.e_entry(LE);
     if !segments.iter().any(|segment| segment.is_executable && segment.memory.contains(&entry)) {
         return Err("its entry point is not in its code".into());
     }

@@ -25,7 +25,9 @@ fn check(name: &str, lines: &[String]) {
     }
     let golden = std::fs::read_to_string(directory.join(name)).expect("read the golden file");
     let hint = "older runners cannot follow this change; see docs/internals/native.md, \"The runner\"";
-    golden.lines().zip(lines).for_each(|(golden, line)| assert_eq!(golden, line, "{hint}"));
+    for (golden, line) in golden.lines().zip(lines) {
+        assert_eq!(golden, line, "{hint}");
+    }
     assert_eq!(golden.lines().count(), lines.len(), "{hint}");
 }
 

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 /// Returns the CPU time of the process `pid`, or of the calling thread. Returns zero for a process that has exited.
 pub(crate) fn cpu_time(pid: Option<u32>) -> Duration {
-    let (mut clock, mut time) = (libc::CLOCK_THREAD_CPUTIME_ID, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+    let mut clock = libc::CLOCK_THREAD_CPUTIME_ID;
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: both functions only write to their last argument.
     unsafe {
         if pid.is_none_or(|pid| libc::clock_getcpuclockid(pid as i32, &raw mut clock) == 0) {
@@ -31,7 +32,8 @@ pub(crate) fn set_scheduling_hint(hint: SchedulingHint) {
     const MIN_SLICE_NS: u64 = 100_000;
     // SAFETY: zero is valid for all fields, and the kernel accesses at most `size` bytes.
     unsafe {
-        let (mut attributes, size) = (std::mem::zeroed::<libc::sched_attr>(), size_of::<libc::sched_attr>());
+        let mut attributes = std::mem::zeroed::<libc::sched_attr>();
+        let size = size_of::<libc::sched_attr>();
         if libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size, 0) == 0
             && attributes.sched_policy == libc::SCHED_OTHER as u32
         {

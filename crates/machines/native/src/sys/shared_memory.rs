@@ -17,7 +17,8 @@ pub(crate) struct SharedMemory {
 impl SharedMemory {
     /// Maps `len` bytes at `offset`. The file must be sealed against shrinking, or an access can raise `SIGBUS`.
     pub(crate) fn map(file: &File, offset: u64, len: usize) -> io::Result<Self> {
-        let (protection, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::NORESERVE);
+        let protection = ProtFlags::READ | ProtFlags::WRITE;
+        let flags = MapFlags::SHARED | MapFlags::NORESERVE;
         // SAFETY: the kernel chooses an unused range.
         let addr = unsafe { rustix::mm::mmap(std::ptr::null_mut(), len, protection, flags, file, offset)? };
         Ok(Self { addr: addr.expose_provenance(), len })

@@ -22,7 +22,8 @@ fn advance(machine: &mut NativeMachine, steps: u64) {
 }
 
 fn finish_snapshot(machine: &mut NativeMachine) -> NativeMachine {
-    let (mut builder, mut bytes) = (NativeMachine::builder(Box::new(HeapMemory)), Vec::new());
+    let mut builder = NativeMachine::builder(Box::new(HeapMemory));
+    let mut bytes = Vec::new();
     while machine.read_snapshot(16, &mut bytes) {}
     machine.discard_snapshot();
     builder.push(&bytes).and_then(|()| builder.finish()).expect("restore the machine")
@@ -35,7 +36,8 @@ pub(super) fn checkpoints_reproduce_the_memory_file(_: &str, directory: &Path) {
         ([(); 2].map(|()| machine(directory, "ring")), 700),
     ];
     for ([mut primary, mut backup], steps) in pairs {
-        let (mut sizes, mut snapshots) = (Vec::new(), Vec::new());
+        let mut sizes = Vec::new();
+        let mut snapshots = Vec::new();
         advance(&mut primary, steps);
         for round in 0..24 {
             if round == 18 {
@@ -80,6 +82,8 @@ pub(super) fn checkpoint_needs_its_predecessor(_: &str, directory: &Path) {
     assert!(
         backup.begin_apply_changes(second[..second.len() - 1].into()).is_err_and(|cause| cause.contains("damaged"))
     );
-    [second, third].into_iter().for_each(|changes| apply(&mut backup, changes));
+    for changes in [second, third] {
+        apply(&mut backup, changes);
+    }
     assert_eq!(run(&mut backup, END, 1000), run(&mut primary, END, 1000));
 }

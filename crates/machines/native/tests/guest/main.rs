@@ -85,7 +85,8 @@ fn create_machine(program: &Path, args: &[&str]) -> NativeMachine {
 
 /// Runs to `end`, at most `steps` at a time. Returns the console output, and the exit status if the workload has exited.
 fn run(machine: &mut NativeMachine, end: Icount, steps: u64) -> (String, Option<i32>) {
-    let (mut console, mut exit) = (Vec::new(), None);
+    let mut console = Vec::new();
+    let mut exit = None;
     loop {
         let stop = machine.run(machine.icount().after(steps).min(end));
         while let Some(output) = machine.take_output() {
@@ -149,7 +150,8 @@ fn digest(machine: &mut NativeMachine) -> Digest {
 }
 
 fn chunked_run_matches_single_run(_: &str, directory: &Path) {
-    let (mut single, mut chunked) = (random_syscall_machine(directory), random_syscall_machine(directory));
+    let mut single = random_syscall_machine(directory);
+    let mut chunked = random_syscall_machine(directory);
     let expected = run(&mut single, END, u64::MAX);
     assert_eq!(expected.1, Some(0));
     assert_eq!(run(&mut chunked, END, 7), expected);
@@ -164,7 +166,9 @@ fn restored_machine_continues_like_the_original(_: &str, directory: &Path) {
             assert_eq!(run(&mut original, at, u64::MAX).1, None, "the workload must still be running");
         }
         let mut builder = NativeMachine::builder(Box::new(HeapMemory));
-        SnapshotChunks::new(&mut original).for_each(|chunk| builder.push(&chunk).expect("accept the snapshot chunk"));
+        for chunk in SnapshotChunks::new(&mut original) {
+            builder.push(&chunk).expect("accept the snapshot chunk");
+        }
         let mut restored = builder.finish().expect("restore the machine");
         assert_eq!((restored.icount(), digest(&mut restored)), (at, digest(&mut original)));
         assert_eq!(run(&mut restored, END, u64::MAX), run(&mut original, END, u64::MAX));
@@ -185,7 +189,8 @@ fn main() -> ExitCode {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     #[cfg(target_arch = "x86_64")]
     pollux_native::runner::RunnerStore::init(pollux_embed::runner!(), directory.path().into());
-    let (mut passed, mut failed) = (0, 0);
+    let mut passed = 0;
+    let mut failed = 0;
     for (name, test) in TESTS.iter().filter(|(name, _)| is_selected(name)) {
         if has_option("--list") {
             println!("{name}: test");

@@ -45,11 +45,12 @@ struct Pair {
 impl Pair {
     /// Runs a scenario to its end, and checks that the backup has the same state all along.
     fn run(directory: &Path, scenario: &str, readers: LogReaders) -> Self {
-        let (mut primary, backup) = (machine(directory, scenario), readers != LogReaders::None);
+        let mut primary = machine(directory, scenario);
+        let backup = readers != LogReaders::None;
         primary.set_log_readers(readers);
         let backup = backup.then(|| machine(directory, scenario));
-        let (mut pair, started) =
-            (Self { primary, backup, outputs: Default::default(), events: Vec::new() }, Instant::now());
+        let mut pair = Self { primary, backup, outputs: Default::default(), events: Vec::new() };
+        let started = Instant::now();
         for iteration in 0.. {
             assert!(started.elapsed() < TIMEOUT, "{scenario} does not end: {}", pair.outputs[0]);
             if !pair.primary.is_in_long_step() {
@@ -82,7 +83,8 @@ impl Pair {
     }
 
     fn catch_up(&mut self) -> Option<&mut NativeMachine> {
-        let (backup, icount) = (self.backup.as_mut()?, self.primary.icount());
+        let backup = self.backup.as_mut()?;
+        let icount = self.primary.icount();
         while backup.icount() < icount {
             let stop = backup.run(icount);
             assert!(matches!(stop, StopReason::Limit | StopReason::Output) || backup.icount() == icount, "{stop:?}");
@@ -92,7 +94,9 @@ impl Pair {
     }
 
     fn apply(&mut self, input: &Input) {
-        self.catch_up().into_iter().for_each(|backup| backup.apply(input));
+        if let Some(backup) = self.catch_up() {
+            backup.apply(input);
+        }
         self.primary.apply(input);
     }
 
@@ -151,7 +155,8 @@ fn has_several_cpus() -> bool {
 
 /// Repeats a scenario until a process is detached in it. On a busy host, the second worker can start too late for that.
 fn run_with_detaching(directory: &Path, scenario: &str, readers: LogReaders) -> Pair {
-    let (detaches, mut pairs) = (has_several_cpus(), (0..20).map(|_| Pair::run(directory, scenario, readers)));
+    let detaches = has_several_cpus();
+    let mut pairs = (0..20).map(|_| Pair::run(directory, scenario, readers));
     pairs.find(|pair| (pair.count(DETACH) > 0) == detaches).expect("a process is detached")
 }
 
@@ -174,7 +179,8 @@ pub(super) fn detached_process_is_recalled(_: &str, directory: &Path) {
 
 /// Drives the machine as the replication loop does while a new backup waits for its snapshot.
 pub(super) fn signalled_processes_stop_for_a_snapshot(_: &str, directory: &Path) {
-    let (mut machine, started) = (machine(directory, "signalled"), Instant::now());
+    let mut machine = machine(directory, "signalled");
+    let started = Instant::now();
     let is_between_steps = |machine: &NativeMachine| machine.is_mid_step() || machine.has_detached_threads();
     let iterate = |machine: &mut NativeMachine, force| {
         assert!(started.elapsed() < TIMEOUT, "the machine does not reach a step boundary");
@@ -193,7 +199,9 @@ pub(super) fn signalled_processes_stop_for_a_snapshot(_: &str, directory: &Path)
     };
     machine.set_log_readers(LogReaders::None);
     for round in 0..20 {
-        (0..40 + round).for_each(|_| iterate(&mut machine, false));
+        for _ in 0..40 + round {
+            iterate(&mut machine, false);
+        }
         while is_between_steps(&machine) {
             iterate(&mut machine, true);
         }
@@ -211,7 +219,8 @@ fn signal_worker(signal: Signal) {
 }
 
 pub(super) fn response_and_idleness_take_one_exchange(_: &str, directory: &Path) {
-    let (mut machine, mut text) = (machine(directory, "responding"), String::new());
+    let mut machine = machine(directory, "responding");
+    let mut text = String::new();
     while machine.run(END) != StopReason::Output {}
     signal_worker(Signal::STOP);
     take_outputs(&mut machine, &mut text);
@@ -220,7 +229,8 @@ pub(super) fn response_and_idleness_take_one_exchange(_: &str, directory: &Path)
 
 pub(super) fn computation_is_measured_in_cpu_time(_: &str, directory: &Path) {
     const STOPPED: Duration = Duration::from_millis(400);
-    let (mut machine, started) = (machine(directory, "spinning"), Instant::now());
+    let mut machine = machine(directory, "spinning");
+    let started = Instant::now();
     machine.set_log_readers(LogReaders::Deferred);
     let compute_further = |machine: &mut NativeMachine| {
         let before = machine.max_compute_time();
@@ -241,18 +251,22 @@ pub(super) fn computation_is_measured_in_cpu_time(_: &str, directory: &Path) {
 
 /// At a shutdown, an init system signals every process. The machine must survive that, so that it can hand over.
 pub(super) fn termination_signals_reach_starting_workers(_: &str, directory: &Path) {
-    let (mut machine, parent) = (machine(directory, "ring"), format!("PPid:\t{}\n", std::process::id()));
+    let mut machine = machine(directory, "ring");
+    let parent = format!("PPid:\t{}\n", std::process::id());
     let is_child =
         |pid: &i32| std::fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|it| it.contains(&parent));
     // On one CPU, a new worker has hardly run when the run that has spawned it returns.
-    let (allowed, mut one) = (sched_getaffinity(None).expect("read the affinity"), CpuSet::new());
+    let allowed = sched_getaffinity(None).expect("read the affinity");
+    let mut one = CpuSet::new();
     one.set(sched_getcpu());
     sched_setaffinity(None, &one).expect("set the affinity");
     for (end, signal) in (1..200).zip([Signal::TERM, Signal::HUP].into_iter().cycle()) {
         run(&mut machine, Icount(end), 1);
         let entries = std::fs::read_dir("/proc").expect("list the processes").flatten();
         let pids = Vec::from_iter(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()));
-        pids.into_iter().rev().filter(is_child).filter_map(Pid::from_raw).for_each(|pid| _ = kill_process(pid, signal));
+        for pid in pids.into_iter().rev().filter(is_child).filter_map(Pid::from_raw) {
+            _ = kill_process(pid, signal);
+        }
     }
     sched_setaffinity(None, &allowed).expect("restore the affinity");
     assert_eq!(run(&mut machine, END, 1000).1, Some(0));
@@ -260,12 +274,14 @@ pub(super) fn termination_signals_reach_starting_workers(_: &str, directory: &Pa
 
 /// The snapshot is read only after every worker has changed its memory and the library OS's files.
 pub(super) fn snapshot_shows_one_instant_of_all_workers(_: &str, directory: &Path) {
-    let (mut original, start) = (machine(directory, "ring"), Icount(20_000));
+    let mut original = machine(directory, "ring");
+    let start = Icount(20_000);
     assert_eq!(run(&mut original, start, 50).1, None);
     let expected = digest(&mut original);
     original.begin_snapshot();
     let output = run(&mut original, END, 50);
-    let (mut builder, mut chunk) = (NativeMachine::builder(Box::new(HeapMemory)), Vec::new());
+    let mut builder = NativeMachine::builder(Box::new(HeapMemory));
+    let mut chunk = Vec::new();
     while original.read_snapshot(16, &mut chunk) {
         builder.push(&std::mem::take(&mut chunk)).expect("accept the snapshot chunk");
     }

@@ -69,7 +69,8 @@ impl Detector for Crash {
 
 /// Reports the newest recent log line of each kind.
 pub(super) fn find_logged_errors(view: &GuestView, findings: &mut Vec<Finding>) {
-    let (now, log) = (view.system.up_ns, &view.log);
+    let now = view.system.up_ns;
+    let log = &view.log;
     let is_recent = |line: &&LogRecord| line.time_ns.saturating_add(RECENT_NS) > now;
     for (index, (kind, pattern, message)) in LOG_PATTERNS.iter().enumerate() {
         let matches_pattern =

@@ -71,7 +71,9 @@ struct Waiter<'a> {
 
 impl Waiter<'_> {
     fn describe(&self) -> String {
-        let (tid, pid, at) = (self.thread.local_tid, self.program.process.pid, self.futex.address);
+        let tid = self.thread.local_tid;
+        let pid = self.program.process.pid;
+        let at = self.futex.address;
         let target = match self.blocker {
             Blocker::Mutex(owner) => format!("a mutex that thread {owner} holds"),
             Blocker::Writer(owner) => format!("a read-write lock that thread {owner} holds"),
@@ -120,7 +122,8 @@ pub(super) fn find_deadlocks(view: &GuestView, findings: &mut Vec<Finding>) {
 
 fn report(waiters: Vec<&Waiter<'_>>) -> Option<Finding> {
     let first = waiters.iter().min_by_key(|waiter| waiter.thread.tid)?;
-    let (comm, pid) = (&first.program.process.comm, first.program.process.pid);
+    let comm = &first.program.process.comm;
+    let pid = first.program.process.pid;
     let message = match waiters.iter().map(|waiter| &waiter.program.process).find(|other| other.pid != pid) {
         Some(other) => format!("{comm} is deadlocked with the process {} ({})", other.comm, other.pid),
         None if waiters.len() == 1 => format!("a thread of {comm} is deadlocked on its own lock"),
@@ -133,9 +136,11 @@ fn report(waiters: Vec<&Waiter<'_>>) -> Option<Finding> {
 
 /// Returns the cycles of the graph that has an edge from each index to its entry in `next`.
 fn find_cycles(next: &[Option<usize>]) -> Vec<Vec<usize>> {
-    let (mut is_visited, mut cycles) = (alloc::vec![false; next.len()], Vec::new());
+    let mut is_visited = alloc::vec![false; next.len()];
+    let mut cycles = Vec::new();
     for first in 0..next.len() {
-        let (mut path, mut at) = (Vec::new(), Some(first));
+        let mut path = Vec::new();
+        let mut at = Some(first);
         while let Some(index) = at.filter(|index| !core::mem::replace(&mut is_visited[*index], true)) {
             path.push(index);
             at = next[index];

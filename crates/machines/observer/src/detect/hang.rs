@@ -47,7 +47,8 @@ fn hung_task(state: &GuestState<'_>, task: &Record<'_>, seconds: u64) -> Finding
     let kernel = state.kernel;
     let comm = kernel.comm(task);
     let pid = task.read_u64("tgid");
-    let (mut lock_note, mut evidence) = (alloc::string::String::new(), kernel.stack(task));
+    let mut lock_note = alloc::string::String::new();
+    let mut evidence = kernel.stack(task);
     if let Some(owner) = lock::owner(state, task) {
         let name = format!("{} ({})", kernel.comm(&owner), owner.read_u64("pid").unwrap_or(0));
         lock_note = format!(" on a lock held by {name}");

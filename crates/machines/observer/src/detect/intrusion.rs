@@ -35,7 +35,8 @@ impl Detector for Intrusion {
 /// that has started it is.
 fn find_tracer(kernel: &Kernel<'_>, task: &Record<'_>) -> Option<Finding> {
     task.read_u64("ptrace").filter(|flags| *flags != 0)?;
-    let (process, tracer) = (kernel.process(task), kernel.process(&task.follow("parent", "task_struct")?));
+    let process = kernel.process(task);
+    let tracer = kernel.process(&task.follow("parent", "task_struct")?);
     let message = format!("{} is traced by {} ({})", process.comm, tracer.comm, tracer.pid);
     (tracer.tty.is_none() && tracer.started_ns > process.started_ns)
         .then(|| Finding::new("traced-process", message).with_pid(process.pid).with_likely_confidence())
@@ -119,7 +120,9 @@ fn tasks_by_pid<'k>(kernel: &'k Kernel<'k>) -> Vec<Record<'k>> {
         kernel.symbol("init_pid_ns").and_then(|at| kernel.read_field_u64("pid_namespace", at, "idr.idr_rt.xa_head"));
     let link = kernel.field("task_struct", "pid_links").map(|field| u64::from(field.offset));
     let (Some(root), Some(link)) = (root, link) else { return Vec::new() };
-    let (mut pending, mut visited, mut tasks) = (alloc::vec![root], BTreeSet::new(), Vec::new());
+    let mut pending = alloc::vec![root];
+    let mut visited = BTreeSet::new();
+    let mut tasks = Vec::new();
     while let Some(entry) = pending.pop() {
         if entry == 0 || !visited.insert(entry) || visited.len() > MAX_NODES {
             continue;

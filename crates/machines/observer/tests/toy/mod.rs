@@ -83,7 +83,8 @@ const SIZES: [(&str, u32); 4] = [("u8", 1), ("u16", 2), ("u32", 4), ("u64", 8)];
 
 /// Encodes [`TYPES`] as BTF.
 fn btf() -> Vec<u8> {
-    let (mut words, mut strings) = (Vec::<u32>::new(), vec![0u8]);
+    let mut words = Vec::<u32>::new();
+    let mut strings = vec![0u8];
     // The name, ID and size of each type so far.
     let mut known: Vec<(String, u32, u32)> = Vec::new();
     let mut count = 0;
@@ -97,7 +98,8 @@ fn btf() -> Vec<u8> {
         known.push((name.into(), count, size));
     }
     for (name, fields) in TYPES {
-        let (mut members, mut at) = (Vec::new(), 0);
+        let mut members = Vec::new();
+        let mut at = 0;
         let fields: Vec<&str> = fields.split_whitespace().collect();
         for field in fields.chunks(2) {
             let (type_name, len) =
@@ -107,7 +109,8 @@ fn btf() -> Vec<u8> {
             if let Some(len) = len.map(|len| len.parse::<u32>().expect("parse the array length")) {
                 words.extend([0, ARRAY, 0, number, 1, len]);
                 count += 1;
-                (number, size) = (count, size * len);
+                number = count;
+                size *= len;
             }
             members.extend([name_of(field[0]), number, at * 8]);
             at += size;
@@ -204,8 +207,10 @@ impl FakeKernel {
             }
             entry
         };
-        let (root, other) = (dentry(self, "/", 0), dentry(self, "/", 0));
-        let (run, lock) = (dentry(self, "run", root), dentry(self, "lock", other));
+        let root = dentry(self, "/", 0);
+        let other = dentry(self, "/", 0);
+        let run = dentry(self, "run", root);
+        let lock = dentry(self, "lock", other);
         let mut mounts = [(root, "/dev/vda"), (other, "tmpfs")].map(|(root, device)| {
             let device = self.append_string(device);
             self.create("mount", &[("mnt.mnt_root", root), ("mnt.mnt_sb", block), ("mnt_devname", device)])
@@ -231,7 +236,8 @@ impl FakeKernel {
             let fields = [("vm_start", start), ("vm_end", end), ("vm_flags", flags), ("vm_file", file)];
             self.create("vm_area_struct", &[&fields[..], &[("vm_pgoff", 2)]].concat())
         });
-        let (name, operations) = (self.append_string("[vdso]"), self.allocate("list_head"));
+        let name = self.append_string("[vdso]");
+        let operations = self.allocate("list_head");
         let special = self.create("vm_special_mapping", &[("name", name)]);
         let fields = [("vm_file", 0), ("vm_ops", operations), ("vm_private_data", special)];
         self.set("vm_area_struct", vmas[2], &fields);

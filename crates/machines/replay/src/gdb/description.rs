@@ -31,7 +31,9 @@ impl arch::Registers for RegisterFile {
     }
 
     fn gdb_serialize(&self, mut write_byte: impl FnMut(Option<u8>)) {
-        self.values.iter().flat_map(|value| value.to_le_bytes()).for_each(|byte| write_byte(Some(byte)));
+        for byte in self.values.iter().flat_map(|value| value.to_le_bytes()) {
+            write_byte(Some(byte));
+        }
     }
 
     fn gdb_deserialize(&mut self, bytes: &[u8]) -> Result<(), ()> {

@@ -217,7 +217,8 @@ impl<R: RecordSource> GdbTarget<R> {
     fn physical_ranges(&mut self, addr: u64, len: u64) -> Option<Vec<(GuestAddr, u64)>> {
         let hart = tid(self.timeline.machine().current_hart());
         self.with_address_space(hart, |view| {
-            let (mut ranges, mut done) = (Vec::new(), 0);
+            let mut ranges = Vec::new();
+            let mut done = 0;
             while done < len {
                 let at = addr.checked_add(done)?;
                 let part = (PAGE_BYTES - at % PAGE_BYTES).min(len - done);
@@ -300,7 +301,9 @@ impl<R: RecordSource> MultiThreadBase for GdbTarget<R> {
             .filter_map(|(task_id, description)| Some((Tid::new(task_id.checked_add(TASK_ID_BASE)?)?, description)));
         self.threads =
             harts.into_iter().enumerate().map(|(hart, description)| (tid(hart), description)).chain(tasks).collect();
-        self.threads.keys().copied().for_each(thread_is_active);
+        for key in self.threads.keys().copied() {
+            thread_is_active(key);
+        }
         Ok(())
     }
 

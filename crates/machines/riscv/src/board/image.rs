@@ -64,7 +64,9 @@ fn parse_elf<'a>(file_kind: &'static str, bytes: &'a [u8]) -> Result<Image<'a>, 
     let truncated = || corrupt("truncated ELF headers");
     // Pad the header so that a short file for another architecture is reported as such, not as truncated.
     let mut padded = [0; size_of::<FileHeader64<LE>>()];
-    padded.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
+    for (to, from) in padded.iter_mut().zip(bytes) {
+        *to = *from;
+    }
     let (header, _) = object::pod::from_bytes::<FileHeader64<LE>>(&padded).map_err(|()| truncated())?;
     if !header.is_class_64() || !header.is_little_endian() || header.e_machine(LE) != EM_RISCV {
         return Err(corrupt("not a 64-bit little-endian RISC-V ELF file"));
@@ -75,11 +77,14 @@ fn parse_elf<'a>(file_kind: &'static str, bytes: &'a [u8]) -> Result<Image<'a>, 
     if usize::from(header.e_phentsize(LE)) != size_of::<ProgramHeader64<LE>>() || header.e_phnum(LE) > MAX_PHDRS {
         return Err(corrupt("invalid ELF program headers"));
     }
-    let (entry, segments) = (header.e_entry(LE), header.program_headers(LE, bytes).map_err(|_| truncated())?);
+    let entry = header.e_entry(LE);
+    let segments = header.program_headers(LE, bytes).map_err(|_| truncated())?;
     let mut load_segments = Vec::new();
     let mut physical_entry = None;
     for segment in segments.iter().filter(|segment| segment.p_type(LE) == PT_LOAD) {
-        let (virt, addr, mem_bytes) = (segment.p_vaddr(LE), segment.p_paddr(LE), segment.p_memsz(LE));
+        let virt = segment.p_vaddr(LE);
+        let addr = segment.p_paddr(LE);
+        let mem_bytes = segment.p_memsz(LE);
         let content =
             segment.data(LE, bytes).map_err(|()| corrupt("truncated file: a segment extends past its end"))?;
         if mem_bytes < content.len() as u64 {

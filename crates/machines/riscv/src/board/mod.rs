@@ -239,7 +239,9 @@ impl Board {
         self.clint = Clint::new(config.harts);
         self.plic = Plic::new(config.harts);
         self.uart = Uart::default();
-        self.slots.iter_mut().for_each(Slot::reset);
+        for slot in self.slots.iter_mut() {
+            slot.reset();
+        }
         self.state.restart = false;
         self.state.restarts += 1;
     }

@@ -71,7 +71,8 @@ impl Plic {
 
     /// Sets the level of a device's interrupt line.
     pub fn set_level(&mut self, source: usize, high: bool) {
-        let (word, bit) = (source / 32, 1u32 << (source % 32));
+        let word = source / 32;
+        let bit = 1u32 << (source % 32);
         let Some(level) = self.level.get_mut(word) else { return };
         if (*level & bit != 0) == high {
             return;
@@ -118,7 +119,8 @@ impl Plic {
 
     fn claim(&mut self, context: usize) -> u32 {
         let Some(source) = self.highest_pending(context) else { return 0 };
-        let (word, bit) = (source / 32, 1u32 << (source % 32));
+        let word = source / 32;
+        let bit = 1u32 << (source % 32);
         self.pending[word] &= !bit;
         self.claimed[word] |= bit;
         self.update_context_outputs();
@@ -127,7 +129,8 @@ impl Plic {
 
     fn complete(&mut self, context: usize, source: u32) {
         let source = source as usize;
-        let (word, bit) = (source / 32, 1u32 << (source % 32));
+        let word = source / 32;
+        let bit = 1u32 << (source % 32);
         let enabled = self.contexts.get(context).and_then(|c| c.enable.get(word)).is_some_and(|e| e & bit != 0);
         // A completion for a source that this context has not enabled is ignored (PLIC 1.0.0, chapter 9).
         if !enabled || self.claimed[word] & bit == 0 {

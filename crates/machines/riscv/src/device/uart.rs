@@ -63,7 +63,8 @@ impl Uart {
 
     /// Records that the transmitter has become empty.
     fn set_tx_empty(&mut self) {
-        (self.thre, self.thre_asks) = (true, true);
+        self.thre = true;
+        self.thre_asks = true;
     }
 
     /// Returns the interrupt identification without the FIFO bits.

@@ -98,7 +98,8 @@ pub(super) fn compare_and_swap(
     }
     let upper = |first: usize, hart: &Hart| if first == 0 { 0 } else { hart.x[first + 1] };
     let expected_upper = if rd_is_x0 { 0 } else { upper(op.rd(), hart) };
-    let (low, high) = (read(ram, ram_offset, true), read(ram, ram_offset + 8, true));
+    let low = read(ram, ram_offset, true);
+    let high = read(ram, ram_offset + 8, true);
     if (low, high) == (expected, expected_upper) {
         let source = (hart.x[op.rs2()], upper(op.rs2(), hart));
         write(ram, env, ram_offset, true, source.0);
@@ -115,7 +116,8 @@ pub(super) fn compare_and_swap(
 /// Returns the value that an AMO stores. Words are passed sign-extended, which preserves signed and unsigned
 /// order.
 fn combine(kind: u8, old: u64, source: u64) -> u64 {
-    let (signed_old, signed_source) = (old as i64, source as i64);
+    let signed_old = old as i64;
+    let signed_source = source as i64;
     match kind {
         code::AmoswapW | code::AmoswapD => source,
         code::AmoaddW | code::AmoaddD => old.wrapping_add(source),

@@ -240,7 +240,9 @@ impl CodeCache {
             return false;
         }
         write_counts.set((0, write_limit.saturating_mul(2)));
-        page.iter().for_each(|slot| slot.store(PackedInst::EMPTY.0, Ordering::Relaxed));
+        for slot in page.iter() {
+            slot.store(PackedInst::EMPTY.0, Ordering::Relaxed);
+        }
         if self.tracks_writes {
             self.written.borrow_mut().push((index, 0, (2 * SLOTS - 1) as u16));
         }

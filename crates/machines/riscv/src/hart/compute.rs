@@ -11,7 +11,8 @@ use pollux_isa::code;
 /// Returns the value written to rd, or `None` if `op` is not implemented in this module.
 #[inline(never)]
 pub(super) fn execute(hart: &Hart, op: PackedInst) -> Option<u64> {
-    let (a, b) = (|| hart.x[op.rs1()], || hart.x[op.rs2()]);
+    let a = || hart.x[op.rs1()];
+    let b = || hart.x[op.rs2()];
     let value = match op.kind() {
         // Zimop, Zicond
         code::MopR | code::MopRr => 0,
@@ -54,7 +55,8 @@ pub(super) fn execute(hart: &Hart, op: PackedInst) -> Option<u64> {
 /// Executes a Zba, Zbb, Zbc, Zbs or Zbkb instruction.
 #[inline(always)]
 fn execute_bitmanip(hart: &Hart, op: PackedInst) -> Option<u64> {
-    let (a, b) = (|| hart.x[op.rs1()], || hart.x[op.rs2()]);
+    let a = || hart.x[op.rs1()];
+    let b = || hart.x[op.rs2()];
     let value = match op.kind() {
         // Zba
         code::AddUw => zero_extend_word(a()).wrapping_add(b()),

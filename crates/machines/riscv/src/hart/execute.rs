@@ -216,7 +216,9 @@ pub(crate) fn run<const ONE_BLOCK: bool>(hart: &mut Hart, ram: &mut Ram, env: &m
             steps_started += 1;
             if op == PackedInst::EMPTY {
                 if ram.check_breakpoint(here!(), Icount(env.icount_base + steps_started - 1)) {
-                    (steps_started, limit, env.must_exit) = (steps_started - 1, 0, true);
+                    steps_started -= 1;
+                    limit = 0;
+                    env.must_exit = true;
                     jump!(here!());
                 }
                 op = slow!(fetch::decode_at(hart, ram, env, page_index, here!()));

@@ -157,8 +157,10 @@ fn execute_double(hart: &mut Hart, op: PackedInst) -> Result<(), Illegal> {
 
 /// Executes one instruction of Zfhmin or Zfa.
 fn execute_zfhmin_zfa(hart: &mut Hart, op: PackedInst) -> Result<(), Illegal> {
-    let (raw_a, raw_b) = (hart.f[op.rs1() & 31], hart.f[op.rs2() & 31]);
-    let (a, b) = (unbox(raw_a), unbox(raw_b));
+    let raw_a = hart.f[op.rs1() & 31];
+    let raw_b = hart.f[op.rs2() & 31];
+    let a = unbox(raw_a);
+    let b = unbox(raw_b);
     let half = fp::unbox_half(raw_a);
     let x = hart.x[op.rs1()];
     let rm = || rounding_mode(hart, op);

@@ -46,7 +46,8 @@ pub(super) fn translate(
         return Ok(addr);
     }
     let mstatus = hart.csrs.mstatus;
-    let (sum, mxr) = (mstatus & status::SUM != 0, mstatus & status::MXR != 0);
+    let sum = mstatus & status::SUM != 0;
+    let mxr = mstatus & status::MXR != 0;
     let updates_ad_bits = hart.csrs.menvcfg & envcfg::ADUE != 0;
     let allows_pbmt = hart.csrs.menvcfg & envcfg::PBMTE != 0;
     let request = WalkRequest { satp, mode, sum, mxr, access, commit, updates_ad_bits, allows_pbmt };
@@ -196,7 +197,11 @@ fn store_ram(ram: &mut Ram, at: usize, bytes: &[u8]) {
     match *bytes {
         [a, b, c, d, e, f, g, h] => _ = ram.store(at, [a, b, c, d, e, f, g, h]),
         [a, b, c, d] => _ = ram.store(at, [a, b, c, d]),
-        _ => bytes.iter().enumerate().for_each(|(i, byte)| _ = ram.store(at + i, [*byte])),
+        _ => {
+            for (i, byte) in bytes.iter().enumerate() {
+                _ = ram.store(at + i, [*byte]);
+            }
+        }
     }
 }
 

@@ -160,7 +160,8 @@ impl Hart {
         let sum = data_mode == Mode::Supervisor && self.csrs.mstatus & status::SUM != 0;
         let mxr = data_mode != Mode::Machine && self.csrs.mstatus & status::MXR != 0;
         loop {
-            let (satp, upper) = (self.csrs.satp, self.upper_half_key_for(self.csrs.satp));
+            let satp = self.csrs.satp;
+            let upper = self.upper_half_key_for(self.csrs.satp);
             let changes = self.tlb.retire_count();
             if self.views_key != (changes, satp, upper) {
                 let user = self.allocate_contexts(Mode::User, Mode::User as u8);

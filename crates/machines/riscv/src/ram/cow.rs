@@ -36,7 +36,9 @@ impl Ram {
     /// over the flags. Any previous snapshot must be discarded first.
     pub(crate) fn begin_snapshot(&mut self) {
         self.cow_snapshot.is_active = true;
-        self.flags.iter_mut().for_each(|f| *f |= flag::SNAPSHOT_COW);
+        for f in self.flags.iter_mut() {
+            *f |= flag::SNAPSHOT_COW;
+        }
     }
 
     /// Copies a page before it is written.
@@ -74,7 +76,9 @@ impl Ram {
     pub(crate) fn discard_snapshot(&mut self) -> Option<Memory> {
         let state = core::mem::take(&mut self.cow_snapshot);
         if state.is_active {
-            self.flags.iter_mut().for_each(|f| *f &= !flag::SNAPSHOT_COW);
+            for f in self.flags.iter_mut() {
+                *f &= !flag::SNAPSHOT_COW;
+            }
         }
         state.old_memory.map(|(memory, _)| memory)
     }

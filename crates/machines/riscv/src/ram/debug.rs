@@ -60,11 +60,15 @@ impl Ram {
 
     /// Flags the pages with watched memory, and no others.
     pub(super) fn flag_watched_pages(&mut self) {
-        self.flags.iter_mut().for_each(|flags| *flags &= !flag::WATCHED);
+        for flags in self.flags.iter_mut() {
+            *flags &= !flag::WATCHED;
+        }
         for (addr, len) in &self.debug.triggers.watchpoints {
             let Some(first) = self.offset(addr.0, *len).filter(|_| *len > 0) else { continue };
             let last = first + *len as usize - 1;
-            self.flags[first / PAGE..=last / PAGE].iter_mut().for_each(|flags| *flags |= flag::WATCHED);
+            for flags in self.flags[first / PAGE..=last / PAGE].iter_mut() {
+                *flags |= flag::WATCHED;
+            }
         }
     }
 
@@ -100,7 +104,8 @@ impl Ram {
     pub(super) fn check_watched_write(&mut self, at: usize, new: &[u8]) {
         let changed = self.debug.triggers.watchpoints.iter().find(|(addr, len)| {
             let Some(first) = self.offset(addr.0, *len) else { return false };
-            let (from, to) = (first.max(at), (first + *len as usize).min(at + new.len()));
+            let from = first.max(at);
+            let to = (first + *len as usize).min(at + new.len());
             from < to && self.bytes[from..to] != new[from - at..to - at]
         });
         if let Some((addr, _)) = changed {

@@ -26,13 +26,17 @@ impl Ram {
     /// Starts dirty tracking.
     pub(crate) fn start_tracking(&mut self) {
         self.dirty_tracker = DirtyTracker { is_enabled: true, ..DirtyTracker::default() };
-        self.flags.iter_mut().for_each(|flags| *flags = *flags & !flag::CHECKPOINT_COW | flag::CHECKPOINT_CLEAN);
+        for flags in self.flags.iter_mut() {
+            *flags = *flags & !flag::CHECKPOINT_COW | flag::CHECKPOINT_CLEAN;
+        }
     }
 
     /// Stops dirty tracking and drops the captured pages.
     pub(crate) fn stop_tracking(&mut self) {
         self.dirty_tracker = DirtyTracker::default();
-        self.flags.iter_mut().for_each(|flags| *flags &= !(flag::CHECKPOINT_COW | flag::CHECKPOINT_CLEAN));
+        for flags in self.flags.iter_mut() {
+            *flags &= !(flag::CHECKPOINT_COW | flag::CHECKPOINT_CLEAN);
+        }
     }
 
     /// Returns the number of pages written since the last capture or the start of tracking.
@@ -93,7 +97,9 @@ impl Ram {
         }
         // Keep existing dirty pages, which may date from an earlier boot and are recorded nowhere else.
         let mut changed = self.written.clone();
-        changed.iter_mut().zip(old_written).for_each(|(word, old)| *word |= old);
+        for (word, old) in changed.iter_mut().zip(old_written) {
+            *word |= old;
+        }
         for page in core::mem::take(&mut self.dirty_tracker.dirty) {
             changed[page as usize / 64] |= 1 << (page % 64);
         }
@@ -129,9 +135,13 @@ mod tests {
         let mut ram = Ram::new(8 * PAGE_BYTES);
         write(&mut ram, 0, 1);
         ram.start_tracking();
-        [3, 1, 3].iter().for_each(|page| write(&mut ram, *page, 2));
+        for page in [3, 1, 3].iter() {
+            write(&mut ram, *page, 2);
+        }
         ram.capture_dirty_pages();
-        [3, 5].iter().for_each(|page| write(&mut ram, *page, 4));
+        for page in [3, 5].iter() {
+            write(&mut ram, *page, 4);
+        }
         assert_eq!(read(&mut ram, 9), [(1, 2), (3, 2)]);
         ram.capture_dirty_pages();
         assert_eq!(read(&mut ram, 9), [(3, 4), (5, 4)]);
@@ -144,10 +154,14 @@ mod tests {
     fn unread_pages_carry_over_to_next_checkpoint() {
         let mut ram = Ram::new(8 * PAGE_BYTES);
         ram.start_tracking();
-        [1, 2, 3].iter().for_each(|page| write(&mut ram, *page, 1));
+        for page in [1, 2, 3].iter() {
+            write(&mut ram, *page, 1);
+        }
         ram.capture_dirty_pages();
         assert_eq!(read(&mut ram, 1), [(1, 1)]);
-        [2, 4].iter().for_each(|page| write(&mut ram, *page, 2));
+        for page in [2, 4].iter() {
+            write(&mut ram, *page, 2);
+        }
         ram.capture_dirty_pages();
         assert_eq!(read(&mut ram, 9), [(2, 2), (3, 1), (4, 2)]);
     }

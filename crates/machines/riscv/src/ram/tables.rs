@@ -245,7 +245,9 @@ mod tests {
         let overwrite_entry = |roles: &[TableRole], old: u64, bytes: usize| {
             let mut ram = Ram::new(PAGE_BYTES);
             ram.write_u64(PAGE_3, old).unwrap();
-            roles.iter().for_each(|&role| ram.mark_table(0, role));
+            for &role in roles.iter() {
+                ram.mark_table(0, role);
+            }
             ram.write(PAGE_3, &[0; 8][..bytes]).unwrap();
             (ram.take_stale_translation(), ram.is_stale())
         };

@@ -125,11 +125,9 @@ pub fn handle(host: &mut impl SbiHost, hart: usize, eid: u64, fid: u64, args: [u
         }
         (EID_IPI, 0) => match decode_hart_mask(host, args[0], args[1]) {
             Some(harts) => {
-                harts
-                    .into_iter()
-                    .enumerate()
-                    .filter(|(_, is_selected)| *is_selected)
-                    .for_each(|(h, _)| host.raise_software_interrupt(h));
+                for (h, _) in harts.into_iter().enumerate().filter(|(_, is_selected)| *is_selected) {
+                    host.raise_software_interrupt(h);
+                }
                 ok(0)
             }
             None => err(ERR_INVALID_PARAM),
@@ -228,7 +226,8 @@ fn handle_system_reset(host: &mut impl SbiHost, kind: u64, reason: u64) -> SbiRe
 }
 
 fn handle_debug_console(host: &mut impl SbiHost, fid: u64, args: [u64; 6]) -> SbiRet {
-    let (length, addr) = (args[0].min(MAX_DBCN_BYTES) as usize, args[1]);
+    let length = args[0].min(MAX_DBCN_BYTES) as usize;
+    let addr = args[1];
     match fid {
         0 if args[2] != 0 => err(ERR_INVALID_PARAM),
         0 => {

@@ -42,7 +42,8 @@ impl Builder {
             kind::RAM => {
                 check_version(kind, version)?;
                 let missing = SnapshotError::Missing { kind };
-                let (buffered_sections, boot) = (core::mem::take(&mut self.buffered_sections), self.boot.take());
+                let buffered_sections = core::mem::take(&mut self.buffered_sections);
+                let boot = self.boot.take();
                 let machine =
                     RiscvMachine::from_sections(Sections(buffered_sections), boot, self.memory.take().ok_or(missing)?)?;
                 self.machine = Some(Box::new(machine));

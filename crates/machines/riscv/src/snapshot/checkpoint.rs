@@ -26,7 +26,9 @@ fn parse_sections(cursor: &mut Cursor<'_>) -> Option<Sections> {
     let count = cursor.u8()?;
     let mut sections = Vec::new();
     for _ in 0..count {
-        let (kind, version, len) = (cursor.u16()?, cursor.u16()?, cursor.u32()?);
+        let kind = cursor.u16()?;
+        let version = cursor.u16()?;
+        let len = cursor.u32()?;
         sections.push((kind, version, cursor.take(len as usize)?.to_vec()));
     }
     Some(Sections(sections))
@@ -78,7 +80,9 @@ impl RiscvMachine {
             rest = remainder;
         }
         self.clear_caches();
-        (self.harts, self.board, self.next_ram) = (harts, board, None);
+        self.harts = harts;
+        self.board = board;
+        self.next_ram = None;
         machine_state.apply(self);
         self.incoming_checkpoint = Some((checkpoint, pages_offset));
         Ok(())

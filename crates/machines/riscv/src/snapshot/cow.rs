@@ -243,9 +243,11 @@ impl Inspect for RiscvMachine {
     fn inspect_memory(&self, addr: GuestAddr, to: &mut [u8]) -> bool {
         let Some(snapshot) = &self.cow_snapshot else { return false };
         let Some(offset) = self.ram.offset(addr.0, to.len() as u64) else { return false };
-        let (mut at, mut rest) = (offset, to);
+        let mut at = offset;
+        let mut rest = to;
         while !rest.is_empty() {
-            let (page, first) = (at / PAGE, at % PAGE);
+            let page = at / PAGE;
+            let first = at % PAGE;
             let (chunk, remainder) = rest.split_at_mut(rest.len().min(PAGE - first));
             if !snapshot.has_page(page as u64) {
                 return false;

@@ -62,7 +62,8 @@ mod tests {
             .flat_map(|&n| n.to_le_bytes().into_iter().chain((0..len_of(n)).map(move |i| (n as usize + i) as u8)))
             .collect();
         let read = |chunk_len: usize| {
-            let (mut entries, mut parsed) = (PageEntryParser::default(), Vec::new());
+            let mut entries = PageEntryParser::default();
+            let mut parsed = Vec::new();
             for bytes in input.chunks(chunk_len) {
                 let on_entry = |number: u32, content: &[u8]| {
                     parsed.push((number, content.to_vec()));

@@ -97,7 +97,8 @@ fn restored_machine_matches_original() {
     assert_eq!(restored.icount(), m.icount());
     m.run(Icount(50_000));
     restored.run(Icount(50_000));
-    let (a, b) = (m.digest(), restored.digest());
+    let a = m.digest();
+    let b = restored.digest();
     assert_eq!((a.harts, a.ram, a.devices), (b.harts, b.ram, b.devices));
 }
 
@@ -106,7 +107,10 @@ fn a_timer_interrupt_is_taken_at_the_exact_step() {
     // A step takes 10 ns and a timer tick 10 steps, so tick 7 begins at step 70.
     let mut m = new_machine(1, &[addi(A1, A1, 1), jal(ZERO, -4)]);
     let c = &mut m.harts[0].csrs;
-    (c.mtvec, c.menvcfg, c.mie, c.stimecmp) = (RAM_BASE + 0x100, envcfg::STCE, irq::STI, 7);
+    c.mtvec = RAM_BASE + 0x100;
+    c.menvcfg = envcfg::STCE;
+    c.mie = irq::STI;
+    c.stimecmp = 7;
     c.mstatus |= status::MIE;
     super::write_program(&mut m, RAM_BASE + 0x100, &[csrrs(A2, 0xb00, ZERO), jal(ZERO, 0)]);
     m.run(Icount(70));
@@ -130,7 +134,9 @@ fn minstret_counts_retired_and_mcycle_counts_attempted_instructions() {
 fn waiting_harts_idle_until_clock_advances() {
     let mut m = new_machine(2, &[wfi(), addi(A1, A1, 1), jal(ZERO, -8)]);
     for hart in &mut m.harts {
-        (hart.csrs.menvcfg, hart.csrs.mie, hart.csrs.stimecmp) = (envcfg::STCE, irq::STI, 1000);
+        hart.csrs.menvcfg = envcfg::STCE;
+        hart.csrs.mie = irq::STI;
+        hart.csrs.stimecmp = 1000;
     }
     m.harts[1].csrs.stimecmp = 900;
     let wake = VirtTime(90_000);
@@ -188,7 +194,8 @@ fn masked_timer_becomes_pending_at_exact_step() {
     let program = [addi(A1, A1, 1), csrrs(A2, 0x344, ZERO), beq(A2, ZERO, -8), jal(ZERO, 0)];
     let machine = || {
         let mut m = new_machine(1, &program);
-        (m.harts[0].csrs.menvcfg, m.harts[0].csrs.stimecmp) = (envcfg::STCE, 50);
+        m.harts[0].csrs.menvcfg = envcfg::STCE;
+        m.harts[0].csrs.stimecmp = 50;
         m
     };
     let mut single_run = machine();
@@ -206,7 +213,8 @@ fn masked_timer_becomes_pending_at_exact_step() {
 fn accessed_bit_update_invalidates_decoded_code() {
     // Use a leaf entry as an instruction, so that setting its accessed bit modifies code.
     let mut m = new_machine(1, &[jal(ZERO, 0)]);
-    let (root, target) = (RAM_BASE + 0x10_0000, RAM_BASE + 0x20_0000);
+    let root = RAM_BASE + 0x10_0000;
+    let target = RAM_BASE + 0x20_0000;
     let entry = |physical: u64, bits: u64| physical >> 2 | bits;
     m.ram.write_u64(pollux_types::GuestAddr(root + 16), entry(0x8000_0000, 0xcf)).unwrap();
     // Entry 1 maps virtual 0x4000_0000 to a readable gigapage at 0x8000_0000, with A clear. As an instruction, its
@@ -227,7 +235,8 @@ fn accessed_bit_update_invalidates_decoded_code() {
         .load(core::sync::atomic::Ordering::Relaxed);
     assert_ne!(cached, 0);
     let hart = &mut m.harts[0];
-    (hart.mode, hart.pc) = (crate::hart::Mode::Supervisor, target);
+    hart.mode = crate::hart::Mode::Supervisor;
+    hart.pc = target;
     hart.refresh_contexts();
     run_steps(&mut m, 1);
     let index = m.harts[0].tlb.fetch[m.harts[0].fetches.slot(root)].code_page;

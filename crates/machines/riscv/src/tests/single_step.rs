@@ -61,7 +61,8 @@ fn declines_access_that_needs_slow_path() {
 #[test]
 fn executes_floating_point_computation() {
     let mut m = warmed_up_machine();
-    (m.harts[0].f[1], m.harts[0].f[2]) = (1f64.to_bits(), f64::MIN_POSITIVE.to_bits());
+    m.harts[0].f[1] = 1f64.to_bits();
+    m.harts[0].f[2] = f64::MIN_POSITIVE.to_bits();
     assert!(try_step(&mut m, ADD_PC));
     assert_eq!((m.harts[0].f[3], m.harts[0].csrs.fflags), (1f64.to_bits(), 1));
     m.harts[0].csrs.mstatus &= !status::FS;

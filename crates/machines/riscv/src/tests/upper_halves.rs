@@ -104,8 +104,11 @@ fn paged_machine() -> RiscvMachine {
 /// Executes the instruction at `pc` in S-mode, after setting `registers`.
 fn step(m: &mut RiscvMachine, pc: u64, registers: &[(u32, u64)]) {
     let hart = &mut m.harts[0];
-    (hart.mode, hart.pc) = (Mode::Supervisor, pc);
-    registers.iter().for_each(|&(register, value)| hart.x[register as usize] = value);
+    hart.mode = Mode::Supervisor;
+    hart.pc = pc;
+    for &(register, value) in registers.iter() {
+        hart.x[register as usize] = value;
+    }
     hart.refresh_contexts();
     let until = m.icount().after(1);
     m.run(until);
@@ -158,7 +161,8 @@ impl ContextLog {
 fn shared_upper_half_is_invisible_to_guest() {
     for seed in 1..=60u64 {
         let mut random = Random(prng::Xorshift(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
-        let (mut warm, mut cold) = (paged_machine(), paged_machine());
+        let mut warm = paged_machine();
+        let mut cold = paged_machine();
         let mut contexts = ContextLog::default();
         for iteration in 0..400 {
             let mode = 8 + random.below(6) / 5;

@@ -69,7 +69,9 @@ fn rom_is_read_only() {
 #[test]
 fn consecutive_uart_bytes_form_one_output() {
     let mut fixture = new_fixture();
-    b"hi".iter().for_each(|byte| _ = fixture.store(UART_BASE, 1, u64::from(*byte)));
+    for byte in b"hi".iter() {
+        _ = fixture.store(UART_BASE, 1, u64::from(*byte));
+    }
     assert_eq!(fixture.take_outputs(), [Output::Console { console: ConsoleId::Uart, bytes: b"hi".to_vec() }]);
 }
 

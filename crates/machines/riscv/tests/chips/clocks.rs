@@ -69,7 +69,8 @@ fn clint_requires_aligned_accesses() {
 #[test]
 fn reading_the_low_half_of_the_time_latches_the_high_half() {
     let mut rtc = Rtc::new(0xffff_ffff);
-    let (before, after) = (VirtTime(0), VirtTime(1));
+    let before = VirtTime(0);
+    let after = VirtTime(1);
     assert_eq!(rtc.read(before, 0), 0xffff_ffff);
     assert_eq!(rtc.read(after, 4), 0, "the high half was latched when the low half was read");
     assert_eq!((rtc.read(after, 0), rtc.read(after, 4)), (0, 1));

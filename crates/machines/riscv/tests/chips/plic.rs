@@ -16,7 +16,9 @@ struct TestPlic(Plic);
 impl TestPlic {
     fn new() -> Self {
         let mut plic = Self(Plic::new(2));
-        (1..SOURCES as u64).for_each(|source| plic.write_register(4 * source, 1));
+        for source in 1..SOURCES as u64 {
+            plic.write_register(4 * source, 1);
+        }
         plic
     }
 
@@ -48,7 +50,9 @@ impl TestPlic {
     }
 
     fn raise(&mut self, sources: &[usize]) {
-        sources.iter().for_each(|source| self.0.set_level(*source, true));
+        for source in sources.iter() {
+            self.0.set_level(*source, true);
+        }
     }
 
     fn lower(&mut self, source: usize) {

@@ -116,7 +116,9 @@ fn base_extension_reports_version_and_extensions() {
     for eid in [3, 4, 5, 6, 7, 9, PMU, 0x5355_5350, u64::MAX] {
         assert_eq!(call(0x10, 3, [eid, 0, 0]).0, ok(0), "{eid:#x}");
     }
-    (4..=6).for_each(|fid| assert_eq!(call(0x10, fid, [0; 3]).0, ok(0)));
+    for fid in 4..=6 {
+        assert_eq!(call(0x10, fid, [0; 3]).0, ok(0));
+    }
 }
 
 #[test]

@@ -64,7 +64,8 @@ pub struct BoardFixture {
 impl BoardFixture {
     pub fn new(devices: Vec<DeviceConfig>) -> Self {
         let config = Config { ram_bytes: RAM_BYTES, harts: 2, devices, rtc_base_ns: 0, ..Config::default() };
-        let (board, ram) = (Board::new(&config), Ram::new(RAM_BYTES));
+        let board = Board::new(&config);
+        let ram = Ram::new(RAM_BYTES);
         Self { board, ram, now: VirtTime(0), config, next_buffer: BUFFERS }
     }
 
@@ -156,7 +157,9 @@ impl BoardFixture {
 
     pub fn set_up_queue(&mut self, slot: SlotId, queue: u32, size: u16) -> Ring {
         let base = RAM_BASE + (u64::from(slot) * 2 + u64::from(queue)) * RINGS_BYTES;
-        let (desc, avail, used) = (base, base + 0x1000, base + 0x2000);
+        let desc = base;
+        let avail = base + 0x1000;
+        let used = base + 0x2000;
         self.ram.write(GuestAddr(base), &[0; RINGS_BYTES as usize]).unwrap();
         self.write_register(slot, reg::QUEUE_SEL, queue);
         self.write_register(slot, reg::QUEUE_NUM, u32::from(size));

@@ -39,7 +39,8 @@ pub fn udp_request(text: &str) -> Vec<u8> {
 
 /// Returns the payload if the frame is a UDP response from the service, and verifies its checksums.
 pub fn udp_response_text(frame: &[u8]) -> Option<String> {
-    let (ip, datagram) = (frame.get(14..34)?, frame.get(34..)?);
+    let ip = frame.get(14..34)?;
+    let datagram = frame.get(34..)?;
     let is_for_client = frame[..6] == CLIENT_MAC && frame[6..12] == GUEST_MAC && frame[12..14] == [8, 0];
     if !is_for_client || ip[9] != 17 || ip[12..16] != GUEST_IP || ip[16..20] != CLIENT_IP || datagram.len() < 8 {
         return None;

@@ -157,7 +157,8 @@ impl TestVm {
     }
 
     fn execute_disk_request(&mut self, request: &DiskRequest) -> Input {
-        let (mut data, mut status) = (Vec::new(), DiskStatus::Ok);
+        let mut data = Vec::new();
+        let mut status = DiskStatus::Ok;
         match &request.op {
             _ if self.disk_fails => status = DiskStatus::IoError,
             DiskOp::Read { offset, len } | DiskOp::ReadChecked { offset, len, .. } => {

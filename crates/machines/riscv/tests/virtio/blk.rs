@@ -392,12 +392,16 @@ fn reset_keeps_issued_requests_and_never_reuses_ids() {
 #[test]
 fn reset_does_not_bypass_in_flight_limits() {
     let mut disk = TestDisk::new();
-    let (read, mib) = (disk.fixture.readable_buffer(&header(IN, 0)), disk.fixture.writable_buffer(1 << 20));
-    let (flush, status) = (disk.fixture.readable_buffer(&header(FLUSH, 0)), disk.fixture.writable_buffer(1));
+    let read = disk.fixture.readable_buffer(&header(IN, 0));
+    let mib = disk.fixture.writable_buffer(1 << 20);
+    let flush = disk.fixture.readable_buffer(&header(FLUSH, 0));
+    let status = disk.fixture.writable_buffer(1);
     let sixteen_mib = [&[read][..], &[mib; 16], &[status]].concat();
     let mut issued_count = 0;
     for _ in 0..10 {
-        (0..6).for_each(|_| _ = disk.ring.offer(&mut disk.fixture, &sixteen_mib));
+        for _ in 0..6 {
+            _ = disk.ring.offer(&mut disk.fixture, &sixteen_mib);
+        }
         disk.ring.kick(&mut disk.fixture);
         issued_count += disk.take_issued().len();
         disk.ring = disk.fixture.init_device(DISK, 1, 256).remove(0);
@@ -408,7 +412,9 @@ fn reset_does_not_bypass_in_flight_limits() {
     assert!(disk.fixture.buffer_contents(mib).iter().all(|byte| *byte == UNTOUCHED));
     let mut issued_count = 0;
     for _ in 0..10 {
-        (0..100).for_each(|_| _ = disk.ring.offer(&mut disk.fixture, &[flush, status]));
+        for _ in 0..100 {
+            _ = disk.ring.offer(&mut disk.fixture, &[flush, status]);
+        }
         disk.ring.kick(&mut disk.fixture);
         issued_count += disk.take_issued().len();
         disk.ring = disk.fixture.init_device(DISK, 1, 256).remove(0);
@@ -451,9 +457,12 @@ fn completion_without_driver_retires_request() {
 fn excess_requests_wait_in_queue() {
     // Segments may share memory, so a small guest can make large requests.
     let mut disk = TestDisk::new();
-    let (head, mib) = (disk.fixture.readable_buffer(&header(IN, 0)), disk.fixture.writable_buffer(1 << 20));
+    let head = disk.fixture.readable_buffer(&header(IN, 0));
+    let mib = disk.fixture.writable_buffer(1 << 20);
     let read_chain = [&[head][..], &[mib; 4], &[disk.fixture.writable_buffer(1)]].concat();
-    (0..6).for_each(|_| _ = disk.ring.offer(&mut disk.fixture, &read_chain));
+    for _ in 0..6 {
+        _ = disk.ring.offer(&mut disk.fixture, &read_chain);
+    }
     disk.ring.kick(&mut disk.fixture);
     assert_eq!(disk.take_issued(), [0, 1, 2, 3], "4 MiB each, 16 MiB in all");
     disk.ring.kick(&mut disk.fixture);
@@ -466,7 +475,8 @@ fn excess_requests_wait_in_queue() {
 #[test]
 fn oversized_request_fails() {
     let mut disk = TestDisk::new();
-    let (head, mib) = (disk.fixture.readable_buffer(&header(IN, 0)), disk.fixture.writable_buffer(1 << 20));
+    let head = disk.fixture.readable_buffer(&header(IN, 0));
+    let mib = disk.fixture.writable_buffer(1 << 20);
     let response = disk.fixture.writable_buffer(513);
     disk.ring.offer_and_kick(&mut disk.fixture, &[&[head][..], &[mib; 16], &[response]].concat());
     assert_eq!((disk.take_issued(), disk.status(response)), (vec![], IOERR));

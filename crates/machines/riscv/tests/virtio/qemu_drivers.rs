@@ -39,7 +39,8 @@ fn xv6_disk_driver_works() {
     let mut ring = init_legacy_driver(&mut fixture, DISK, 1).remove(0);
     for write in [true, false] {
         let mut header = [0; 16];
-        (header[0], header[8]) = (u8::from(write), 2);
+        header[0] = u8::from(write);
+        header[8] = 2;
         let data = if write { fixture.readable_buffer(&[7; 1024]) } else { fixture.writable_buffer(1024) };
         let bufs = [fixture.readable_buffer(&header), data, fixture.writable_buffer(1)];
         let head = ring.offer_and_kick(&mut fixture, &bufs);

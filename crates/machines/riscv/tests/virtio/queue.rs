@@ -44,7 +44,9 @@ const INDIRECT_TABLE: Buf = Buf { addr: RAM_BASE + 0x10_0000, len: 32, writable:
 fn causes_reset(buf: Buf, flags: u16, next: u16) -> bool {
     let (mut fixture, mut ring) = start_rng();
     // Fill the table, and the memory after it, with valid descriptors.
-    (0..2 * SIZE).for_each(|index| ring.write_desc(&mut fixture.ram, index, VALID_BUFFER, 0, 0));
+    for index in 0..2 * SIZE {
+        ring.write_desc(&mut fixture.ram, index, VALID_BUFFER, 0, 0);
+    }
     let two_descriptors = fixture.ram.slice(GuestAddr(ring.desc), 32).unwrap().to_vec();
     fixture.ram.write(GuestAddr(INDIRECT_TABLE.addr), &two_descriptors).unwrap();
     ring.write_desc(&mut fixture.ram, 0, buf, flags, next);
@@ -236,7 +238,9 @@ fn disabled_queue_gets_no_completion() {
 fn a_queue_set_up_again_starts_from_the_beginning() {
     let (mut fixture, mut ring) = start_rng();
     let buf = fixture.writable_buffer(1);
-    (0..5).for_each(|_| _ = ring.offer_and_kick(&mut fixture, &[buf]));
+    for _ in 0..5 {
+        _ = ring.offer_and_kick(&mut fixture, &[buf]);
+    }
     fixture.write_register(RNG, reg::QUEUE_SEL, 0);
     fixture.write_register(RNG, reg::QUEUE_READY, 0);
     let mut ring = fixture.set_up_queue(RNG, 0, SIZE);

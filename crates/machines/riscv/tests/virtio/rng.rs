@@ -88,7 +88,9 @@ fn reset_does_not_bypass_request_limit() {
     let (mut fixture, mut ring) = start_rng();
     let buf = fixture.writable_buffer(4096);
     for _ in 0..100 {
-        (0..16).for_each(|_| _ = ring.offer(&mut fixture, &[buf]));
+        for _ in 0..16 {
+            _ = ring.offer(&mut fixture, &[buf]);
+        }
         ring.kick(&mut fixture);
         ring = fixture.init_device(RNG, 1, 16).remove(0);
     }
@@ -102,7 +104,9 @@ fn reset_does_not_bypass_request_limit() {
         "a completion admits the next request without a kick"
     );
     fixture.write_register(RNG, reg::STATUS, 0);
-    (0..=256).for_each(|request| complete(&mut fixture, request, &[1; 4096]));
+    for request in 0..=256 {
+        complete(&mut fixture, request, &[1; 4096]);
+    }
     assert_eq!(fixture.board.pending_requests(), []);
 }
 
@@ -132,7 +136,9 @@ fn pending_requests_are_bounded() {
     let buf = fixture.writable_buffer(1);
     ring.write_desc(&mut fixture.ram, 0, buf, 0, 0);
     for kicks in 1..=20 {
-        (0..16).for_each(|_| ring.offer_head(&mut fixture.ram, 0));
+        for _ in 0..16 {
+            ring.offer_head(&mut fixture.ram, 0);
+        }
         ring.kick(&mut fixture);
         assert_eq!(fixture.board.pending_requests().len(), (16 * kicks).min(256));
         if kicks > 16 {

@@ -164,7 +164,8 @@ fn nothing_happens_before_the_driver_is_ready() {
 #[test]
 fn an_interrupt_stays_until_it_is_acknowledged() {
     let mut fixture = new_fixture();
-    let (mut rings, buf) = (fixture.init_device(CONSOLE_SLOT, 2, 16), fixture.readable_buffer(b"x"));
+    let mut rings = fixture.init_device(CONSOLE_SLOT, 2, 16);
+    let buf = fixture.readable_buffer(b"x");
     rings[1].offer_and_kick(&mut fixture, &[buf]);
     assert_eq!(fixture.read_register(CONSOLE_SLOT, reg::INTERRUPT_STATUS), INTERRUPT_USED);
     assert!(fixture.is_irq_pending(CONSOLE_SLOT));
@@ -177,7 +178,8 @@ fn an_interrupt_stays_until_it_is_acknowledged() {
 #[test]
 fn a_driver_that_polls_is_not_interrupted() {
     let mut fixture = new_fixture();
-    let (mut rings, buf) = (fixture.init_device(CONSOLE_SLOT, 2, 16), fixture.readable_buffer(b"x"));
+    let mut rings = fixture.init_device(CONSOLE_SLOT, 2, 16);
+    let buf = fixture.readable_buffer(b"x");
     fixture.ram.write_u16(pollux_types::GuestAddr(rings[1].avail), 1).unwrap();
     rings[1].offer_and_kick(&mut fixture, &[buf]);
     assert_eq!(rings[1].take_used(&fixture).len(), 1);

@@ -48,7 +48,8 @@ impl Clients<'_> {
 
     /// Runs a client script, and returns its duration in seconds.
     fn run(&self, script: &str, count: u64) -> Result<f64> {
-        let (start, limit) = (Instant::now(), TIMEOUT.as_secs().to_string());
+        let start = Instant::now();
+        let limit = TIMEOUT.as_secs().to_string();
         let output = Command::new("timeout").arg(limit).args(self.arguments(script, count)).output()?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "the client `{script}` failed ({}): {}", output.status, stderr.trim());
@@ -64,7 +65,9 @@ impl Clients<'_> {
 
     /// Sends `request` repeatedly, and returns the response times in ms.
     fn exchange(&self, request: &str) -> Result<Vec<f64>> {
-        let (mut stream, mut times, mut line) = (BufReader::new(self.connect(TIMEOUT)?), Vec::new(), String::new());
+        let mut stream = BufReader::new(self.connect(TIMEOUT)?);
+        let mut times = Vec::new();
+        let mut line = String::new();
         let start = Instant::now();
         while start.elapsed() < self.duration {
             let sent_at = Instant::now();
@@ -81,7 +84,9 @@ impl Clients<'_> {
     fn ticks(&self) -> Result<Vec<f64>> {
         let mut stream = self.connect(TIMEOUT)?;
         stream.write_all(b"tick 1000000\n")?;
-        let (start, mut last, mut intervals) = (Instant::now(), Duration::ZERO, Vec::new());
+        let start = Instant::now();
+        let mut last = Duration::ZERO;
+        let mut intervals = Vec::new();
         while last < Duration::from_secs(3) {
             ensure!(stream.read(&mut [0; 4096])? > 0, "the server closed the connection");
             let previous = std::mem::replace(&mut last, start.elapsed()).max(Duration::from_secs(1));
@@ -92,7 +97,8 @@ impl Clients<'_> {
 
     /// Warms the server up, and returns the count with which `script` runs for about [`Self::duration`].
     fn calibrate(&self, script: &str) -> Result<u64> {
-        let (mut count, goal) = (COUNT_STEP, self.duration.as_secs_f64());
+        let mut count = COUNT_STEP;
+        let goal = self.duration.as_secs_f64();
         loop {
             let factor = goal / self.run(script, count)?;
             let scaled = |factor: f64| ((count as f64 * factor) as u64).max(1).next_multiple_of(COUNT_STEP);

@@ -40,7 +40,8 @@ impl Roots {
 
     /// Returns the archive of `program`'s root. `scratch` is a directory for temporary files.
     pub fn archive(&self, program: &Program, scratch: &Path) -> Result<PathBuf> {
-        let (mut hasher, setup) = (DefaultHasher::new(), format!("{SERVER_FUNCTIONS}\n{}", program.setup));
+        let mut hasher = DefaultHasher::new();
+        let setup = format!("{SERVER_FUNCTIONS}\n{}", program.setup);
         [program.paths, &setup, JOBS_SOURCE, LIST_FILES, BUILD].hash(&mut hasher);
         let archive = self.debian.with_added_extension(format!("{:016x}.tar", hasher.finish()));
         if !archive.exists() {

@@ -28,7 +28,9 @@ impl ModelMachine {
             self.work.len() as u64,
             self.disk_requests.len() as u64,
         ];
-        words.iter().for_each(|word| out.extend(word.to_le_bytes()));
+        for word in words.iter() {
+            out.extend(word.to_le_bytes());
+        }
         for (client, (seq, answer)) in &self.last_responses {
             out.extend(encode_response(*client, *seq, *answer, 0));
         }
@@ -85,7 +87,8 @@ impl ModelMachine {
             });
         }
         for _ in 0..disk_request_count {
-            let (id, stage) = (reader.word()?, reader.byte()?);
+            let id = reader.word()?;
+            let stage = reader.byte()?;
             let stage =
                 [DiskStage::Writing, DiskStage::Flushing, DiskStage::Reading].get(usize::from(stage)).copied()?;
             let request = reader.request()?;

@@ -95,8 +95,9 @@ impl StartupState {
                 PrimaryInput::ProofVerified(is_authentic.then(|| auth_tag(secret, 1, &identity, &nonce)))
             }
             PrimaryAction::SendSnapshot => {
-                (0..SNAPSHOT_BYTES)
-                    .for_each(|offset| self.send_to_backup(process, HandshakeMessage::State { offset, bytes: 1 }));
+                for offset in 0..SNAPSHOT_BYTES {
+                    self.send_to_backup(process, HandshakeMessage::State { offset, bytes: 1 });
+                }
                 self.send_to_backup(process, HandshakeMessage::StateEnd(SNAPSHOT_BYTES));
                 PrimaryInput::Sent
             }
@@ -224,7 +225,8 @@ impl StartupState {
         Some(match action {
             BackupAction::LookUpClaim(identity) => {
                 let (found, secret) = lookup?;
-                (session.identity, session.secret) = (Some(identity), secret);
+                session.identity = Some(identity);
+                session.secret = secret;
                 BackupInput::ClaimLookedUp(Ok(found))
             }
             BackupAction::ComputeProof { identity, use_claim_secret } => {

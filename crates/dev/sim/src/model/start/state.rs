@@ -254,7 +254,8 @@ impl StartupState {
         let vm: String = VM_NAME.into();
         let nonce = [0; 32];
         let identity = PeerIdentity { vm: vm.clone(), generation, arbiter: ARBITER_ID, holder: holder.clone(), nonce };
-        let (disks, snapshot_bytes) = (Vec::new(), SNAPSHOT_BYTES);
+        let disks = Vec::new();
+        let snapshot_bytes = SNAPSHOT_BYTES;
         let offer = WorkloadOffer {
             vm,
             generation,
@@ -267,7 +268,8 @@ impl StartupState {
         };
         let process_state = &mut self.processes[process];
         let offer = process_state.backup.map(|_| offer);
-        (process_state.predecessor, process_state.holder) = (predecessor, holder);
+        process_state.predecessor = predecessor;
+        process_state.holder = holder;
         process_state.state = ProcessState::Starting(PrimaryPairing::new(identity, offer, process_state.now));
     }
 

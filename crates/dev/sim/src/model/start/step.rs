@@ -350,10 +350,10 @@ impl StartupState {
         match &mut process_state.state {
             ProcessState::Starting(pairing) => pairing.handle(process_state.now, PrimaryInput::Stop),
             ProcessState::Listening(sessions) => {
-                sessions.values_mut().for_each(|session| {
+                for session in sessions.values_mut() {
                     session.awaits_admission = false;
                     session.pairing.handle(process_state.now, BackupInput::Stop);
-                });
+                }
             }
             _ => {}
         }
@@ -364,7 +364,8 @@ impl StartupState {
         let ProcessState::Listening(sessions) = &mut self.processes[process].state else { return };
         let has_other_client = sessions.iter().any(|(other, session)| *other != client && is_admitted(session));
         if let Some(session) = sessions.get_mut(&client) {
-            (session.awaits_admission, session.admitted) = (false, !has_other_client);
+            session.awaits_admission = false;
+            session.admitted = !has_other_client;
             session.pairing.handle(now, if has_other_client { BackupInput::Busy } else { BackupInput::Admitted });
         }
     }
@@ -402,7 +403,8 @@ impl StartupState {
                     Some(BackupCommand::Halt(reason)) => self.terminate(process, ExitReason::Halted(reason)),
                     Some(BackupCommand::Joined(_) | BackupCommand::Retained(_)) => {}
                     Some(BackupCommand::TakeOver { generation, .. }) => {
-                        let (settings, now) = (Self::protocol_config(), process_state.now);
+                        let settings = Self::protocol_config();
+                        let now = process_state.now;
                         let primary = Primary::from_backup(backup, settings, generation, now, Lsn(1));
                         process_state.state = ProcessState::Running(primary);
                         process_state.holder.clone_from(&name);
@@ -458,9 +460,11 @@ impl StartupState {
         sessions.entry(INTRUDER).or_insert_with(|| Self::new_session(now));
         self.pipes.entry((INTRUDER, to)).or_default();
         self.pipes.entry((to, INTRUDER)).or_default();
-        let (vm, generation) = (VM_NAME.into(), Generation(1));
+        let vm = VM_NAME.into();
+        let generation = Generation(1);
         // Uses only public information: names, generation numbers and the arbiter ID.
-        let (holder, nonce) = ("p0-1".into(), [3; 32]);
+        let holder = "p0-1".into();
+        let nonce = [3; 32];
         let message = match message_index {
             0 => HandshakeMessage::Greet(PeerIdentity { vm, generation, arbiter: ARBITER_ID, holder, nonce }),
             1 => HandshakeMessage::Greet(PeerIdentity {
@@ -472,8 +476,11 @@ impl StartupState {
             }),
             2 => HandshakeMessage::Proof([0; 32]),
             _ => {
-                let (disks, snapshot_bytes) = (Vec::new(), 2);
-                let (ram_bytes, heartbeat_ns, failure_ns) = (1, 1, 2);
+                let disks = Vec::new();
+                let snapshot_bytes = 2;
+                let ram_bytes = 1;
+                let heartbeat_ns = 1;
+                let failure_ns = 2;
                 HandshakeMessage::Hello(WorkloadOffer {
                     vm,
                     generation,

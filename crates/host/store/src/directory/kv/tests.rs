@@ -25,7 +25,9 @@ fn concurrent_updates_are_not_lost() {
     // Each writer appends unique tokens, and records which appends were confirmed and which have an unknown
     // outcome.
     let run_writer = |writer: u8, mut store: DirectoryStore| {
-        let (mut applied, mut unknown, mut n) = (Vec::new(), Vec::new(), 0);
+        let mut applied = Vec::new();
+        let mut unknown = Vec::new();
+        let mut n = 0;
         while applied.len() < 10 {
             n += 1;
             let before = store.get("x").expect("read the entry").expect("the entry exists");

@@ -32,7 +32,8 @@ impl TestNetwork {
         ip(&format!("addr add 198.19.{}.1/24 dev {name_prefix}", net.subnet))?;
         ip(&format!("link set {name_prefix} up"))?;
         for host in 0..hosts {
-            let (name, address) = (format!("{name_prefix}{host}"), net.address(host));
+            let name = format!("{name_prefix}{host}");
+            let address = net.address(host);
             ip(&format!("netns add {name}"))?;
             ip(&format!("link add {name} type veth peer name eth0 netns {name}"))?;
             ip(&format!("link set {name} master {name_prefix} up"))?;

@@ -38,7 +38,8 @@ fn secured_etcd_conforms_and_rejects_bad_credentials() {
     let [[ca, _], [other_ca, _]] =
         ["ca", "other"].map(|name| create_certificate(directory, name, &format!("/CN={name}"), None));
     let create_signed = |name, subject| create_certificate(directory, name, subject, Some("ca"));
-    let (member, client) = (create_signed("member", "/CN=member"), create_signed("own", "/O=Pollux"));
+    let member = create_signed("member", "/CN=member");
+    let client = create_signed("own", "/O=Pollux");
     let [common_name_cert, common_name_key] = create_signed("named", "/CN=pollux");
     let certificates = Certificates { ca: ca.clone(), member };
     let etcd = EtcdCluster::start_with(directory, vec![MemberHost::local()], Some(certificates)).expect("start etcd");

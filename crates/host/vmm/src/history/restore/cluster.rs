@@ -75,7 +75,8 @@ impl ClusterHistory {
         let none = Error::new(ErrorCode::WrongState, format!("cannot read the history of {workload}: it keeps none"));
         let hint = format!("start one with `pollux apply --name {workload} --history-dir DIR --snapshot-interval 6h`");
         ensure!(daemon.workload(workload)?.spec.history.is_some(), none.hint(hint));
-        let (hosts, client) = (daemon.hosts()?.hosts, daemon.clone().with_timeout(Some(LIST_TIMEOUT)));
+        let hosts = daemon.hosts()?.hosts;
+        let client = daemon.clone().with_timeout(Some(LIST_TIMEOUT));
         let list =
             |host: &HostName| match client.storage(workload, &StorageRequest::ListHistory { host: host.clone() })? {
                 (Response::History(part), _) => Ok(part),
@@ -85,8 +86,10 @@ impl ClusterHistory {
             let threads = Vec::from_iter(hosts.iter().map(|host| scope.spawn(|| list(&host.name))));
             Vec::from_iter(threads.into_iter().map(|thread| thread.join().expect("a request does not panic")))
         });
-        let (listing, (sources, missing_hosts)) = (spans::read(directories, workload)?, Default::default());
-        let mut history = Self { daemon, workload: workload.into(), listing, sources, missing_hosts };
+        let listing = spans::read(directories, workload)?;
+        let missing_hosts = Default::default();
+        let mut history =
+            Self { daemon, workload: workload.into(), listing, sources: Default::default(), missing_hosts };
         for (host, part) in hosts.into_iter().zip(parts) {
             match part {
                 Ok(part) => history.add(&host.name, part),
@@ -116,12 +119,14 @@ impl ClusterHistory {
 
     /// Like [`super::restore`], after a download to a temporary directory beside the new one.
     pub fn restore(&self, options: &RestoreOptions, cancel: &Cancellation) -> Result<Restored> {
-        let (mut options, target) = (options.clone(), &options.directory);
+        let target = &options.directory;
+        let mut options = options.clone();
         let cannot_create = || format!("cannot create the directory {}", target.display());
         ensure!(!target.exists(), Error::new(ErrorCode::AlreadyExists, cannot_create() + ": it exists"));
         let temporary = temporary_directory(target.parent().unwrap_or(target))?;
         let download = |host: &HostName, path: String| {
-            let (to, context) = (temporary.path().join(&host.0).join(&path), format!("cannot copy {host}:{path}"));
+            let to = temporary.path().join(&host.0).join(&path);
+            let context = format!("cannot copy {host}:{path}");
             fs::create_dir_all(to.parent().unwrap_or(&to))?;
             let request = StorageRequest::ReadHistory { host: host.clone(), path };
             download(&self.daemon, (&self.workload, &request), &to, cancel).context(context).map(|()| to)

@@ -64,7 +64,8 @@ pub(super) fn paths(directories: &[PathBuf]) -> Result<BTreeSet<PathBuf>> {
 /// furthest come first. Without a name, all recordings must be of one workload.
 pub(super) fn find(directories: &[PathBuf], name: Option<&str>) -> Result<Vec<Recording>> {
     let paths = paths(directories)?;
-    let (mut recordings, mut names) = (Vec::new(), BTreeSet::new());
+    let mut recordings = Vec::new();
+    let mut names = BTreeSet::new();
     for path in &paths {
         let parsed = path.file_name().and_then(|file_name| parse_name(file_name.to_str()?));
         let Some((workload, run, start)) = parsed.filter(|(found, ..)| name.is_none_or(|name| name == *found)) else {
@@ -83,7 +84,9 @@ pub(super) fn find(directories: &[PathBuf], name: Option<&str>) -> Result<Vec<Re
         names.len() < 2,
         "the history has recordings of several workloads: {names:?}\nhint: select one with --name"
     );
-    recordings.iter_mut().for_each(|it| it.damage = it.find_end().err().map(|error| format!("{error:#}")));
+    for it in recordings.iter_mut() {
+        it.damage = it.find_end().err().map(|error| format!("{error:#}"));
+    }
     recordings.sort_by_key(|recording| Reverse((recording.end, recording.start)));
     Ok(recordings)
 }

@@ -44,7 +44,8 @@ pub fn snapshots(directories: &[PathBuf], name: Option<&str>) -> Result<Vec<(Pat
 }
 
 fn span(snapshot: PathBuf, index: SnapshotIndex, recordings: &[RecordingInfo]) -> Span {
-    let (mut end, run) = (None::<(u64, u64)>, recordings.iter().filter(|recording| recording.run == index.run));
+    let run = recordings.iter().filter(|recording| recording.run == index.run);
+    let mut end = None::<(u64, u64)>;
     let reached = |end: Option<(u64, u64)>| end.map_or(index.icount, |end| end.0);
     while let Some(next) = run.clone().find(|it| (it.start..=it.end.0).contains(&reached(end)) && Some(it.end) > end) {
         end = Some(next.end);
@@ -75,14 +76,17 @@ pub(super) fn read(directories: &[PathBuf], workload: &str) -> Result<HistoryLis
 /// Returns the span of each snapshot, oldest first. Logs a warning for each damaged recording.
 #[must_use]
 pub fn of(HistoryListing { mut snapshots, recordings }: HistoryListing) -> Vec<Span> {
-    recordings.iter().filter_map(|recording| recording.damage.as_ref()).for_each(|cause| tracing::warn!("{cause}"));
+    for cause in recordings.iter().filter_map(|recording| recording.damage.as_ref()) {
+        tracing::warn!("{cause}");
+    }
     snapshots.sort_by_key(|(_, index)| index.time_ms);
     snapshots.into_iter().map(|(path, index)| span(path, index, &recordings)).collect()
 }
 
 /// Lists the snapshots in `directories` and up to two levels below, by workload and age. Reads all recordings.
 pub fn list(directories: &[PathBuf], name: Option<&str>) -> Result<Vec<Span>> {
-    let (snapshots, mut spans) = (snapshots(directories, name)?, Vec::new());
+    let snapshots = snapshots(directories, name)?;
+    let mut spans = Vec::new();
     for workload in BTreeSet::from_iter(snapshots.iter().map(|(_, index)| &index.workload)) {
         let own = snapshots.iter().filter(|(_, index)| index.workload == *workload).cloned();
         spans.extend(of(HistoryListing {

@@ -65,11 +65,15 @@ pub(crate) fn authenticate(
     let binding = link.channel_binding();
     // Without fast keepalive, a peer that loses power would occupy this backup until the step times out.
     reader.set_fast_keepalive(true);
-    let (greet, hello, payload, link_error) = (None, None, Vec::new(), None);
+    let greet = None;
+    let hello = None;
+    let payload = Vec::new();
+    let link_error = None;
     let mut handshake =
         Handshake { state: state_machine, link, reader: Some(reader), greet, hello, payload, link_error };
     let mut lookup = Some(lookup);
-    let (mut claim_secret, mut nonce) = (None, [0; 32]);
+    let mut claim_secret = None;
+    let mut nonce = [0; 32];
     loop {
         let input = match (handshake.next_action(None)?, handshake.greet.clone(), handshake.hello.clone()) {
             (BackupAction::RequestAdmission, Some(greet), Some(hello)) => {
@@ -89,7 +93,8 @@ pub(crate) fn authenticate(
                     Some(secret) => secret,
                     None => Secret(random_bytes()?),
                 };
-                (nonce, claim_secret) = (random_bytes()?, Some(secret));
+                nonce = random_bytes()?;
+                claim_secret = Some(secret);
                 BackupInput::ProofComputed { nonce, proof: prove(&secret, Side::Backup, &greet, &nonce) }
             }
             (BackupAction::VerifyProof(proof), Some(greet), _) => {
@@ -117,7 +122,8 @@ impl PairingSession {
         (builder, kind, layout_of): (B, &str, impl Fn(&B::Machine) -> MachineLayout + Copy),
         stop: &EventSender,
     ) -> Result<B::Machine, PairingError> {
-        let (mut builder, mut machine) = (Some(builder), None);
+        let mut builder = Some(builder);
+        let mut machine = None;
         let handshake = &mut self.handshake;
         handshake.handle(BackupInput::Admitted);
         loop {
@@ -140,9 +146,9 @@ impl PairingSession {
                 BackupAction::ApplyResync => match host.handle_resync_frame(&handshake.payload) {
                     Ok(responses) => {
                         handshake.handle(BackupInput::Stored);
-                        responses
-                            .into_iter()
-                            .for_each(|frame| handshake.send(&WireMessage::Disks { frame }, Some(stop)));
+                        for frame in responses {
+                            handshake.send(&WireMessage::Disks { frame }, Some(stop));
+                        }
                         continue;
                     }
                     Err(reason) => BackupInput::Rejected(reason),
@@ -293,7 +299,8 @@ impl Handshake {
 
 /// Checks that the peer's machine is of the kind that this backup runs.
 fn check_kind(hello: &Hello, local: &str) -> Result<(), String> {
-    let (remote, local) = (&hello.machine, machine_name(local));
+    let remote = &hello.machine;
+    let local = machine_name(local);
     if *remote == local {
         return Ok(());
     }

@@ -74,7 +74,10 @@ pub(crate) fn start<H: PrimaryHost>(
     let vm_offer =
         offer.as_ref().map(|offer| WorkloadOffer { running: offer.is_running, ..transport::to_offer(&offer.hello) });
     let state_machine = PrimaryPairing::new(transport::to_identity(greet), vm_offer, clock::now());
-    let (link, reader, link_error, host_error) = (None, None, None, None);
+    let link = None;
+    let reader = None;
+    let link_error = None;
+    let host_error = None;
     Startup { state: state_machine, host, offer, secret, stop, link, reader, link_error, host_error }.run()
 }
 
@@ -99,7 +102,8 @@ impl<H: PrimaryHost> Startup<'_, '_, H> {
         Some(match action {
             PrimaryAction::Connect => match self.host.connect() {
                 Ok(Some((link, reader))) => {
-                    (self.link, self.reader) = (Some(link), Some(reader));
+                    self.link = Some(link);
+                    self.reader = Some(reader);
                     PrimaryInput::Connected
                 }
                 Ok(None) => PrimaryInput::NotConnected,
@@ -123,7 +127,8 @@ impl<H: PrimaryHost> Startup<'_, '_, H> {
             PrimaryAction::Send(message) => return self.send(message),
             PrimaryAction::VerifyProof { identity, nonce, proof } => {
                 let binding = self.link.as_ref().map(LinkSender::channel_binding).unwrap_or_default();
-                let (greet, secret) = (transport::to_greet(identity), &bind_secret(&self.secret, &binding));
+                let greet = transport::to_greet(identity);
+                let secret = &bind_secret(&self.secret, &binding);
                 let is_valid = verify_proof(secret, Side::Backup, &greet, &nonce, &proof);
                 PrimaryInput::ProofVerified(is_valid.then(|| prove(secret, Side::Primary, &greet, &nonce)))
             }

@@ -24,7 +24,8 @@ const SECRET: Secret = Secret([9; 32]);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_nanos(HANDSHAKE_TIMEOUT_NS);
 
 fn greet() -> Greet {
-    let (vm, holder) = ("vm".into(), "a".into());
+    let vm = "vm".into();
+    let holder = "a".into();
     Greet { vm, generation: Generation(1), arbiter: [0; 16], holder, nonce: [0; 32] }
 }
 
@@ -202,7 +203,8 @@ fn read_only_mismatch_is_rejected() {
     for (primary_read_only, backup_read_only) in [(true, false), (false, true)] {
         let local_disk = LocalDisk { read_only: backup_read_only, ..local_disk.clone() };
         let [primary, backup] = run_pairing(connected_pair(), primary_read_only, &local_disk, Ok(()));
-        let (primary, backup) = (primary.expect_err("pairing must fail"), backup.expect_err("pairing must fail"));
+        let primary = primary.expect_err("pairing must fail");
+        let backup = backup.expect_err("pairing must fail");
         assert!(primary.to_string().contains("read-only"), "{primary}");
         assert!(backup.to_string().contains("disk 0 is"), "{backup}");
     }

@@ -177,7 +177,9 @@ impl PageCache {
     pub(super) fn evict(&mut self, ino: Ino, pages: Range<u64>) {
         let cached = self.files.get(&ino).into_iter().flat_map(|slots| slots.range(pages.clone()));
         let clean: Vec<_> = cached.filter(|&(_, index)| !self.slots[index as usize].state.is_pinned()).collect();
-        clean.into_iter().rev().for_each(|(page, _)| self.remove(ino, page..page + 1));
+        for (page, _) in clean.into_iter().rev() {
+            self.remove(ino, page..page + 1);
+        }
     }
 
     /// Changes the state of those `pages` that have one of the states `from`.
@@ -276,7 +278,8 @@ impl PageCache {
 
     /// Completes a read, with `None` if it has failed. Pages that were written or removed meanwhile are skipped.
     pub(super) fn fill(&mut self, Read { id, ino, extent }: Read, data: Option<&[u8]>, backend: &mut dyn Backend) {
-        (self.loading_pages, self.is_exhausted) = (self.loading_pages - extent.pages, false);
+        self.loading_pages -= extent.pages;
+        self.is_exhausted = false;
         let slots =
             self.files.get(&ino).into_iter().flat_map(|slots| slots.range(extent.page..extent.page + extent.pages));
         let slots: Vec<_> =
@@ -289,7 +292,9 @@ impl PageCache {
                 _ if extent.pages > 1 => SlotState::Suspect,
                 _ => SlotState::Unreadable,
             };
-            run.iter().for_each(|&(_, index)| self.slots[index as usize].state = state);
+            for &(_, index) in run.iter() {
+                self.slots[index as usize].state = state;
+            }
         }
     }
 }

@@ -154,9 +154,11 @@ impl Disk {
 impl Libos {
     pub(crate) fn handle_disk_completion(&mut self, slot: SlotId, request: RequestId, status: DiskStatus, data: &[u8]) {
         let Some(index) = self.disks.list.iter().position(|disk| disk.slot == slot) else { return };
-        let (disk, succeeded) = (&mut self.disks.list[index], status == DiskStatus::Ok);
+        let disk = &mut self.disks.list[index];
+        let succeeded = status == DiskStatus::Ok;
         let Some(purpose) = disk.requests.remove(&request) else { return };
-        (self.disks.needs_poll, self.disks.in_flight) = (true, self.disks.in_flight - 1);
+        self.disks.needs_poll = true;
+        self.disks.in_flight -= 1;
         match (purpose, &mut disk.state) {
             (Purpose::Load(len), DiskState::Loading(reader)) => {
                 let result = match succeeded && data.len() == len as usize {
@@ -186,7 +188,8 @@ impl Libos {
             if image_bytes >= config.bytes + PAGE {
                 disk.extension = Some(Resize { capacity, image_bytes });
             } else {
-                (disk.new_capacity, disk.requested_commit) = (Some(capacity), disk.started_commit + 1);
+                disk.new_capacity = Some(capacity);
+                disk.requested_commit = disk.started_commit + 1;
             }
             self.disks.needs_poll = true;
         }
@@ -194,7 +197,8 @@ impl Libos {
 
     /// Shuts the machine down, since it cannot run without the volume.
     fn fail_volume(&mut self, index: usize, message: &str) {
-        (self.disks.list[index].state, self.disks.list[index].reports) = (DiskState::Closed, 0);
+        self.disks.list[index].state = DiskState::Closed;
+        self.disks.list[index].reports = 0;
         self.report_volume_error(index, message);
         self.exit_status = self.exit_status.filter(|&status| status != 0).or(Some(EXIT_VOLUME_FAILED));
     }
@@ -228,7 +232,9 @@ impl Libos {
     }
 
     pub(crate) fn fire_writeback_timer(&mut self) {
-        (self.disks.is_writeback_armed, self.disks.is_writeback_due, self.disks.needs_poll) = (false, true, true);
+        self.disks.is_writeback_armed = false;
+        self.disks.is_writeback_due = true;
+        self.disks.needs_poll = true;
     }
 
     /// Returns the commit that makes all current changes durable, or `None` if they already are.
@@ -245,7 +251,8 @@ impl Libos {
     /// Starts a commit when a volume has many dirty pages, and makes the caller wait when it has too many. If they cannot
     /// be written, fails as `fsync` would.
     pub(crate) fn throttle_writes(&mut self, index: usize) -> Result<(), Errno> {
-        let (dirty, max) = (self.vfs.volumes[index].dirty_pages, self.disks.max_dirty_pages());
+        let dirty = self.vfs.volumes[index].dirty_pages;
+        let max = self.disks.max_dirty_pages();
         if dirty > max / 2 {
             self.request_commit(index);
         }
@@ -259,7 +266,8 @@ impl Libos {
             self.wake_all(WaitKey::PageCache);
             if let Some(index) = volume_of(read.ino).filter(|_| data.is_none() && read.extent.pages == 1) {
                 let name = self.vfs.newest_name(read.ino).unwrap_or_default().1;
-                let (name, offset) = (String::from_utf8_lossy(&name), read.extent.page * PAGE);
+                let name = String::from_utf8_lossy(&name);
+                let offset = read.extent.page * PAGE;
                 self.report_volume_error(
                     index,
                     &format!("has a damaged or unreadable block: byte {offset} of {name:?}"),
@@ -268,7 +276,9 @@ impl Libos {
         }
         if core::mem::take(&mut self.disks.is_writeback_due) {
             self.release_unmapped_files(true, backend);
-            (0..self.disks.list.len()).for_each(|index| _ = self.request_commit(index));
+            for index in 0..self.disks.list.len() {
+                _ = self.request_commit(index);
+            }
         }
         for index in 0..self.disks.list.len() {
             let state = core::mem::take(&mut self.disks.list[index].state);
@@ -287,9 +297,9 @@ impl Libos {
         while self.disks.has_room()
             && let Some(read) = self.disks.cache.reads.pop_front()
         {
-            volume_of(read.ino)
-                .into_iter()
-                .for_each(|index| self.issue(index, read.extent.read(), Purpose::Miss(read)));
+            if let Some(index) = volume_of(read.ino) {
+                self.issue(index, read.extent.read(), Purpose::Miss(read));
+            }
         }
         for index in 0..self.disks.list.len() {
             while self.disks.has_room() {
@@ -317,7 +327,8 @@ impl Libos {
         let disk = &mut self.disks.list[index];
         self.outputs.push_back(Output::Disk(DiskRequest { slot: disk.slot, request: disk.next_request, op }));
         disk.requests.insert(disk.next_request, purpose);
-        (disk.next_request, self.disks.in_flight) = (disk.next_request + 1, self.disks.in_flight + 1);
+        disk.next_request += 1;
+        self.disks.in_flight += 1;
     }
 
     fn advance_disk(&mut self, index: usize, state: DiskState, backend: &mut dyn Backend) -> Result<DiskState, String> {
@@ -340,7 +351,8 @@ impl Libos {
             match writer.state() {
                 WriterState::Failed if !disk.is_mounted => return Err("cannot be mounted: disk I/O error".into()),
                 WriterState::Failed if !disk.awaits_retry => {
-                    (disk.started_commit, disk.awaits_retry) = (disk.requested_commit, true);
+                    disk.started_commit = disk.requested_commit;
+                    disk.awaits_retry = true;
                     self.finish_commit(index, Some(Errno::EIO));
                 }
                 WriterState::Failed if is_requested => {
@@ -367,7 +379,8 @@ impl Libos {
 
     fn finish_commit(&mut self, index: usize, error: Option<Errno>) {
         let disk = &mut self.disks.list[index];
-        (disk.finished_commit, disk.error) = (disk.started_commit, error);
+        disk.finished_commit = disk.started_commit;
+        disk.error = error;
         if error.is_none() {
             disk.durable_commit = disk.finished_commit;
         }
@@ -406,7 +419,9 @@ impl Libos {
     /// Flushes all volumes for shutdown. Returns whether that has finished.
     pub(crate) fn close_disks(&mut self, backend: &mut dyn Backend) -> bool {
         if !core::mem::replace(&mut self.disks.is_closing, true) {
-            (0..self.disks.list.len()).for_each(|index| _ = self.request_commit(index));
+            for index in 0..self.disks.list.len() {
+                _ = self.request_commit(index);
+            }
         }
         self.poll_disks(backend);
         self.disks.in_flight == 0

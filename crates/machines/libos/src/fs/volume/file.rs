@@ -84,7 +84,8 @@ impl VolumeFile<'_> {
     pub(crate) fn locate(&mut self, offset: u64, len: usize, end: u64) -> Result<Vec<Run>, Errno> {
         let mut runs = Vec::new();
         for (at, range) in page_chunks(offset, self.size.saturating_sub(offset).min(len as u64) as usize) {
-            let (page, blocks) = (at / PAGE, &self.data.blocks);
+            let page = at / PAGE;
+            let blocks = &self.data.blocks;
             let place = if let Some(object) = self.object_with(page) {
                 Some((object, at))
             } else if let Some((slot, continues_readahead)) = self.cache.find(self.ino, page) {
@@ -147,7 +148,8 @@ impl VolumeFile<'_> {
 
     /// Writes within the file, after [`Self::prepare_write`].
     fn overwrite(&mut self, offset: u64, mut from: &[u8]) -> Result<(), Errno> {
-        let (pages, mut runs) = (offset / PAGE..(offset + from.len() as u64).div_ceil(PAGE), Vec::new());
+        let pages = offset / PAGE..(offset + from.len() as u64).div_ceil(PAGE);
+        let mut runs = Vec::new();
         // The slot for one page must not evict another.
         self.cache.change_state(self.ino, pages.clone(), &[SlotState::Clean, SlotState::Writing], SlotState::Dirty);
         for (at, range) in page_chunks(offset, from.len()) {
@@ -176,20 +178,24 @@ impl VolumeFile<'_> {
         let count = pages.end - pages.start;
         self.volume.release(&self.data.blocks, pages.clone());
         self.data.blocks.set(pages.start, core::iter::repeat_n(Block::DIRTY, count as usize));
-        (self.volume.pages, self.volume.dirty_pages) = (self.volume.pages + count, self.volume.dirty_pages + count);
+        self.volume.pages += count;
+        self.volume.dirty_pages += count;
         self.volume.change(self.ino).add_pages(pages);
     }
 
     fn remove_pages(&mut self, pages: Range<u64>) {
         self.volume.release(&self.data.blocks, pages.clone());
         self.data.blocks.remove(pages.clone());
-        self.data.resident.iter_mut().for_each(|resident| resident.hashes.remove(pages.clone()));
+        if let Some(resident) = &mut self.data.resident {
+            resident.hashes.remove(pages.clone());
+        }
         self.cache.remove(self.ino, pages);
     }
 
     /// Zeroes a range within one page, after [`Self::prepare_write`]. A hole stays a hole.
     fn zero(&mut self, range: Range<u64>) -> Result<(), Errno> {
-        let (page, zeros) = (range.start / PAGE, &ZERO_PAGE[..range.end.saturating_sub(range.start) as usize]);
+        let page = range.start / PAGE;
+        let zeros = &ZERO_PAGE[..range.end.saturating_sub(range.start) as usize];
         match self.object_with(page) {
             _ if zeros.is_empty() => Ok(()),
             _ if self.data.blocks.get(page).is_some() => self.overwrite(range.start, zeros),
@@ -200,7 +206,8 @@ impl VolumeFile<'_> {
 
     fn set_size(&mut self, size: u64) -> Result<(), Errno> {
         if let Some(&Resident { object, is_writable, .. }) = self.data.resident.as_ref() {
-            let (old_len, len) = (page_align_up(*self.size), page_align_up(size));
+            let old_len = page_align_up(*self.size);
+            let len = page_align_up(size);
             if is_writable && size > *self.size {
                 // A mapping can store beyond the end of the file.
                 let zeros = &ZERO_PAGE[..(old_len - *self.size) as usize];
@@ -255,7 +262,8 @@ impl VolumeFile<'_> {
 
     /// Returns the pages of a byte range that are not in the object of a mapped file.
     fn cacheable_pages(&self, range: Range<u64>) -> Range<u64> {
-        let (loaded, end) = (self.data.resident.as_ref().map_or(0, |it| it.loaded_pages), range.end.div_ceil(PAGE));
+        let loaded = self.data.resident.as_ref().map_or(0, |it| it.loaded_pages);
+        let end = range.end.div_ceil(PAGE);
         loaded.max(range.start / PAGE).min(end)..end
     }
 

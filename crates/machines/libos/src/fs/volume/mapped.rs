@@ -45,22 +45,29 @@ impl VolumeFile<'_> {
             self.backend.write_object(object, start * PAGE, &bytes).map_err(|_| Errno::ENOMEM)?;
             self.cache.remove(self.ino, start..end);
             self.set_hashes(start, &bytes);
-            self.data.resident.iter_mut().for_each(|resident| resident.loaded_pages = end);
+            if let Some(resident) = &mut self.data.resident {
+                resident.loaded_pages = end;
+            }
         }
-        self.data.resident.iter_mut().for_each(|resident| resident.loaded_pages = u64::MAX);
+        if let Some(resident) = &mut self.data.resident {
+            resident.loaded_pages = u64::MAX;
+        }
         Ok(())
     }
 
     /// Records the stored content of the pages from `page` on.
     pub(super) fn set_hashes(&mut self, page: u64, bytes: &[u8]) {
-        self.data.resident.iter_mut().for_each(|it| it.hashes.set(page, bytes.chunks(PAGE as usize).map(checksum)));
+        if let Some(it) = &mut self.data.resident {
+            it.hashes.set(page, bytes.chunks(PAGE as usize).map(checksum));
+        }
     }
 
     /// Marks the pages that mappings have changed as dirty.
     fn scan(&mut self, is_periodic: bool) {
         let Some(&Resident { object, is_writable: true, .. }) = self.data.resident.as_ref() else { return };
         for range in self.backend.written_ranges(object, *self.size, is_periodic) {
-            let (mut bytes, zeros) = (vec![0; (CHUNK_PAGES * PAGE) as usize], checksum(&ZERO_PAGE));
+            let mut bytes = vec![0; (CHUNK_PAGES * PAGE) as usize];
+            let zeros = checksum(&ZERO_PAGE);
             for start in range.step_by(bytes.len()) {
                 let len = self.read(start, &mut bytes).unwrap_or(0);
                 bytes[len..].fill(0);
@@ -96,7 +103,8 @@ impl Libos {
         backend: &mut dyn Backend,
     ) -> Result<Option<SharedMemoryId>, Errno> {
         let Some(file) = self.volume_file(ino, backend) else { return Ok(None) };
-        let (pages, len) = (file.data.blocks.len(), page_align_up(*file.size));
+        let pages = file.data.blocks.len();
+        let len = page_align_up(*file.size);
         let object = match &file.data.resident {
             Some(resident) => resident.object,
             None => {
@@ -145,7 +153,8 @@ impl Libos {
 
     /// Frees the objects of files that are no longer mapped. Returns a volume on which a commit would free more.
     pub(super) fn release_unmapped_files(&mut self, is_periodic: bool, backend: &mut dyn Backend) -> Option<usize> {
-        let (files, mut unwritten) = (self.resident_files(), None);
+        let files = self.resident_files();
+        let mut unwritten = None;
         let vmas = self.spaces.values().filter(|_| !files.is_empty()).flat_map(|space| space.vmas.iter());
         let mapped: BTreeSet<Ino> = vmas.filter_map(|(_, vma)| Some(vma.file?.0)).collect();
         for ino in files {
@@ -177,7 +186,9 @@ impl Libos {
     /// Marks the pages that were modified through shared mappings.
     pub(super) fn scan_mapped_files(&mut self, index: usize, backend: &mut dyn Backend) {
         for ino in self.vfs.volumes[index].writably_mapped.clone() {
-            self.volume_file(ino, backend).into_iter().for_each(|mut file| file.scan(false));
+            if let Some(mut file) = self.volume_file(ino, backend) {
+                file.scan(false);
+            }
         }
     }
 }

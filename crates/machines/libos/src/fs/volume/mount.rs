@@ -18,7 +18,8 @@ const TOO_SMALL: &str = "too small for the root image's files at the mount point
 impl Vfs {
     /// Creates the mount point of the next volume at `path`, which has no symbolic links.
     pub(crate) fn create_mount_point(&mut self, path: &[Vec<u8>], now_ns: u64) -> Option<()> {
-        let (index, parts) = (self.volumes.len(), Vec::from_iter(path.iter().map(Vec::as_slice)));
+        let index = self.volumes.len();
+        let parts = Vec::from_iter(path.iter().map(Vec::as_slice));
         let covered_dir = crate::fs::image::create_directories(self, &parts, now_ns).ok()?;
         let ino = ino_of(index, pollux_volume::ROOT);
         let (name, parent) = parts.split_last()?;
@@ -37,8 +38,9 @@ impl Vfs {
 
     fn load_volume(&mut self, index: usize, tree: VolumeTree) {
         let volume = &mut self.volumes[index];
-        (volume.next_id, volume.pages, volume.metadata_bytes) =
-            (tree.next_id, tree.used_pages(), tree.metadata_bytes());
+        volume.next_id = tree.next_id;
+        volume.pages = tree.used_pages();
+        volume.metadata_bytes = tree.metadata_bytes();
         volume.on_disk = tree.nodes.iter().map(|(&id, node)| (ino_of(index, id), node.meta.clone())).collect();
         let mut names = Vec::new();
         for (id, node) in tree.nodes {
@@ -78,7 +80,8 @@ impl Vfs {
         let ino = ino_of(index, id);
         inode.nlink = u32::from(inode.kind() == S_IFDIR);
         if let (Some(mount_point), InodeData::Directory(directory)) = (self.inodes.get(&ino), &mut inode.data) {
-            (inode.nlink, inode.refs) = (mount_point.nlink, mount_point.refs);
+            inode.nlink = mount_point.nlink;
+            inode.refs = mount_point.refs;
             directory.parent = self.directory(ino).map_or(ROOT, |mount_point| mount_point.parent);
         }
         self.inodes.insert(ino, inode);
@@ -86,12 +89,15 @@ impl Vfs {
 
     fn link_entries(&mut self, index: usize, names: Vec<(u64, Vec<u8>, u64)>) {
         for (directory, name, id) in names {
-            let (directory, ino) = (ino_of(index, directory), ino_of(index, id));
+            let directory = ino_of(index, directory);
+            let ino = ino_of(index, id);
             let Some(child) = self.inodes.get_mut(&ino) else { continue };
             child.nlink += 1;
             if let InodeData::Directory(child) = &mut child.data {
                 child.parent = directory;
-                self.inodes.get_mut(&directory).into_iter().for_each(|directory| directory.nlink += 1);
+                if let Some(directory) = self.inodes.get_mut(&directory) {
+                    directory.nlink += 1;
+                }
             }
             if let Some(Inode { data: InodeData::Directory(parent_dir), .. }) = self.inodes.get_mut(&directory) {
                 parent_dir.add(name, ino);
@@ -107,7 +113,8 @@ impl Vfs {
             let Some(inode) = self.inodes.get_mut(&covered_dir) else { continue };
             let is_empty = matches!(&inode.data, InodeData::Directory(directory) if directory.entries.is_empty());
             if is_empty && inode.uid == 0 {
-                (inode.uid, inode.gid) = (uid, gid);
+                inode.uid = uid;
+                inode.gid = gid;
             }
         }
     }
@@ -138,13 +145,16 @@ impl Libos {
         backend: &mut dyn Backend,
     ) -> Result<(), &'static str> {
         let covered_dir = self.vfs.volumes[index].covered_dir;
-        let (mut ids, mut queue) =
-            (BTreeMap::from([(covered_dir, pollux_volume::ROOT)]), VecDeque::from([covered_dir]));
-        let (mut names, mut next) = (Vec::new(), pollux_volume::ROOT + 1);
+        let mut ids = BTreeMap::from([(covered_dir, pollux_volume::ROOT)]);
+        let mut queue = VecDeque::from([covered_dir]);
+        let mut names = Vec::new();
+        let mut next = pollux_volume::ROOT + 1;
         while let Some(old) = queue.pop_front() {
-            let (id, blocks) = (ids[&old], self.store_image_file(old, writer, backend)?);
+            let id = ids[&old];
+            let blocks = self.store_image_file(old, writer, backend)?;
             let Some(mut inode) = self.vfs.inodes.get(&old).cloned() else { continue };
-            let (ino, volume) = (ino_of(index, id), &mut self.vfs.volumes[index]);
+            let ino = ino_of(index, id);
+            let volume = &mut self.vfs.volumes[index];
             volume.pages += blocks.len() + 1;
             volume.metadata_bytes += inode.data.metadata_bytes();
             volume.change(ino).add_pages(0..blocks.len());
@@ -182,8 +192,8 @@ impl Libos {
         writer: &mut VolumeWriter,
         backend: &mut dyn Backend,
     ) -> Result<BlockMap, &'static str> {
-        let (mut blocks, len) =
-            (BlockMap::default(), self.contents(ino).map_or(0, |contents| page_align_up(contents.size)));
+        let mut blocks = BlockMap::default();
+        let len = self.contents(ino).map_or(0, |contents| page_align_up(contents.size));
         if len / PAGE > writer.free_blocks() {
             return Err(TOO_SMALL);
         }

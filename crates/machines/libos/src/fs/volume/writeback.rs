@@ -115,7 +115,8 @@ impl Inode {
             InodeData::Device(device) => device.number(),
             _ => 0,
         };
-        let (times, target) = (self.times.map(i64::cast_unsigned), self.data.link_target().to_vec());
+        let times = self.times.map(i64::cast_unsigned);
+        let target = self.data.link_target().to_vec();
         FileMetadata { mode: self.mode, uid: self.uid, gid: self.gid, times, size, target }
     }
 }
@@ -138,14 +139,17 @@ impl Vfs {
 
     /// Marks a file's attributes as possibly changed.
     pub(crate) fn mark_dirty(&mut self, ino: Ino) {
-        self.volume_mut(ino).map(|volume| volume.change(ino));
+        if let Some(volume) = self.volume_mut(ino) {
+            volume.change(ino);
+        }
     }
 
     /// Records that a directory entry was added or removed.
     pub(crate) fn mark_entry_dirty(&mut self, directory: Ino, name: &[u8], is_added: bool) {
         let Some(volume) = self.volume_mut(directory) else { return };
         volume.change(directory).names.insert(name.to_vec());
-        let (used, bytes) = (volume.metadata_bytes, pollux_volume::name_bytes(name));
+        let used = volume.metadata_bytes;
+        let bytes = pollux_volume::name_bytes(name);
         volume.metadata_bytes = if is_added { used + bytes } else { used.saturating_sub(bytes) };
     }
 
@@ -181,7 +185,8 @@ impl Vfs {
     pub(crate) fn allocate_ino_on_volume(&mut self, other: Ino, data: &mut InodeData) -> Option<Ino> {
         let volume = self.volume_mut(other)?;
         let ino = ino_of(volume_of(other)?, volume.next_id);
-        (volume.next_id, volume.pages) = (volume.next_id + 1, volume.pages + 1);
+        volume.next_id += 1;
+        volume.pages += 1;
         volume.metadata_bytes += data.metadata_bytes();
         volume.change(ino);
         if let InodeData::File(contents) = data {
@@ -200,10 +205,9 @@ impl Vfs {
                     checkpoint.add_blocks(id_of(ino), &data.blocks)
                 }
                 InodeData::Directory(directory) => {
-                    directory
-                        .entries
-                        .iter()
-                        .for_each(|(name, entry)| checkpoint.add_entry(id_of(ino), name, id_of(entry.ino)));
+                    for (name, entry) in directory.entries.iter() {
+                        checkpoint.add_entry(id_of(ino), name, id_of(entry.ino));
+                    }
                 }
                 _ => {}
             }
@@ -212,9 +216,13 @@ impl Vfs {
     }
 
     fn encode_change(&mut self, transaction: &mut Transaction, index: usize, ino: Ino, change: &FileChange) {
-        let (id, on_disk) = (id_of(ino), &mut self.volumes[index].on_disk);
+        let id = id_of(ino);
+        let on_disk = &mut self.volumes[index].on_disk;
         let Some(inode) = self.inodes.get(&ino) else {
-            return on_disk.remove(&ino).into_iter().for_each(|_| transaction.push(&Record::Delete { id }));
+            if on_disk.remove(&ino).is_some() {
+                transaction.push(&Record::Delete { id });
+            }
+            return;
         };
         let meta = inode.file_metadata();
         if change.kept_pages.is_some() || on_disk.get(&ino) != Some(&meta) {
@@ -225,18 +233,22 @@ impl Vfs {
             transaction.push(&Record::Xattrs { id, xattrs: inode.xattrs.clone() });
         }
         match &inode.data {
-            InodeData::Directory(directory) => change.names.iter().for_each(|name| {
-                transaction.push(&match directory.entries.get(name) {
-                    Some(entry) => Record::Link { directory: id, name, id: id_of(entry.ino) },
-                    None => Record::Unlink { directory: id, name },
-                });
-            }),
-            InodeData::File(FileContents { stored: Some(data), .. }) => change.page_ranges().for_each(|pages| {
-                if data.blocks.first_missing(pages.clone()) < pages.end {
-                    transaction.push(&Record::Hole { id, pages: pages.clone() });
+            InodeData::Directory(directory) => {
+                for name in change.names.iter() {
+                    transaction.push(&match directory.entries.get(name) {
+                        Some(entry) => Record::Link { directory: id, name, id: id_of(entry.ino) },
+                        None => Record::Unlink { directory: id, name },
+                    });
                 }
-                transaction.push_blocks(id, &data.blocks, pages);
-            }),
+            }
+            InodeData::File(FileContents { stored: Some(data), .. }) => {
+                for pages in change.page_ranges() {
+                    if data.blocks.first_missing(pages.clone()) < pages.end {
+                        transaction.push(&Record::Hole { id, pages: pages.clone() });
+                    }
+                    transaction.push_blocks(id, &data.blocks, pages);
+                }
+            }
             _ => {}
         }
     }
@@ -251,7 +263,8 @@ impl Libos {
         writer: &mut VolumeWriter,
         backend: &mut dyn Backend,
     ) -> Option<Transaction> {
-        let (changes, mut dirty) = (core::mem::take(&mut self.vfs.volumes[index].changes), Vec::new());
+        let changes = core::mem::take(&mut self.vfs.volumes[index].changes);
+        let mut dirty = Vec::new();
         for (&ino, change) in &changes {
             let Some(file) = self.volume_file(ino, backend) else { continue };
             let blocks = change.page_ranges().flat_map(|pages| file.data.blocks.range(pages));
@@ -263,7 +276,8 @@ impl Libos {
             let mut data = vec![0; pages.len() * PAGE as usize];
             let mut rest = &mut data[..];
             for (ino, page, count) in runs() {
-                let (mut file, bytes) = (self.volume_file(ino, backend)?, rest.split_off_mut(..count * PAGE as usize)?);
+                let mut file = self.volume_file(ino, backend)?;
+                let bytes = rest.split_off_mut(..count * PAGE as usize)?;
                 file.read(page * PAGE, bytes).ok()?;
                 file.set_hashes(page, bytes);
                 file.cache.change_state(ino, page..page + count as u64, &[SlotState::Dirty], SlotState::Writing);
@@ -274,8 +288,11 @@ impl Libos {
             }
         }
         let mut transaction = Transaction::default();
-        changes.iter().for_each(|(&ino, change)| self.vfs.encode_change(&mut transaction, index, ino, change));
-        (self.vfs.volumes[index].committing, self.vfs.volumes[index].dirty_pages) = (changes, 0);
+        for (&ino, change) in changes.iter() {
+            self.vfs.encode_change(&mut transaction, index, ino, change);
+        }
+        self.vfs.volumes[index].committing = changes;
+        self.vfs.volumes[index].dirty_pages = 0;
         Some(transaction)
     }
 

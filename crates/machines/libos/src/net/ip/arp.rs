@@ -35,7 +35,8 @@ impl IpLayer {
         else {
             return;
         };
-        let (from, is_for_us) = (Ip::v4(source.octets()), self.routes.has_address(Ip::v4(target.octets())));
+        let from = Ip::v4(source.octets());
+        let is_for_us = self.routes.has_address(Ip::v4(target.octets()));
         if !mac.is_unicast() || !self.routes.is_peer(from) && !from.is_any() {
             return;
         }

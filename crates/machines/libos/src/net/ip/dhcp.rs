@@ -59,20 +59,25 @@ impl IpLayer {
         let Some(mut client) = self.dhcp.take_if(|client| client.send_at <= io.now) else { return };
         match client.state {
             State::Requesting { .. } if client.attempts >= MAX_REQUESTS => client = DhcpClient::default(),
-            State::Bound { expiry, .. } if expiry <= io.now => (client, self.routes.v4) = (DhcpClient::default(), None),
+            State::Bound { expiry, .. } if expiry <= io.now => {
+                client = DhcpClient::default();
+                self.routes.v4 = None;
+            }
             _ => {}
         }
         if client.attempts == 0 && !matches!(client.state, State::Requesting { .. }) {
             client.transaction = self.next_id();
         }
         let own = self.routes.v4.map_or(Ipv4Addr::UNSPECIFIED, |config| config.address.into());
-        let (mut message, mut to) = (self.dhcp_request(client.transaction, own), Ipv4Addr::BROADCAST);
+        let mut message = self.dhcp_request(client.transaction, own);
+        let mut to = Ipv4Addr::BROADCAST;
         client.send_at = io.now.saturating_add(SECOND << client.attempts.min(MAX_BACKOFF));
         client.attempts = client.attempts.saturating_add(1);
         match client.state {
             State::Selecting => message.message_type = DhcpMessageType::Discover,
             State::Requesting { server, address } => {
-                (message.server_identifier, message.requested_ip) = (Some(server), Some(address));
+                message.server_identifier = Some(server);
+                message.requested_ip = Some(address);
             }
             State::Bound { server, rebind_at, expiry } => {
                 let end = if io.now < rebind_at { rebind_at } else { expiry };
@@ -117,16 +122,20 @@ impl IpLayer {
     /// Processes a server's message. Returns `None` if it is ignored.
     pub(super) fn handle_dhcp(&mut self, io: &mut Io<'_>, bytes: &[u8]) -> Option<()> {
         let packet = DhcpPacket::new_checked(bytes).ok()?;
-        let (message, client) = (DhcpRepr::parse(&packet).ok()?, self.dhcp.as_mut()?);
+        let message = DhcpRepr::parse(&packet).ok()?;
+        let client = self.dhcp.as_mut()?;
         if (message.transaction_id, message.client_hardware_address.0) != (client.transaction, self.mac) {
             return None;
         }
-        let (server, address) = (message.server_identifier?, message.your_ip);
+        let server = message.server_identifier?;
+        let address = message.your_ip;
         let is_usable =
             |ip: &Ipv4Addr| !(ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || ip.is_broadcast());
         match (client.state, message.message_type) {
             (State::Selecting, DhcpMessageType::Offer) if is_usable(&address) => {
-                (client.state, client.attempts, client.send_at) = (State::Requesting { server, address }, 0, io.now);
+                client.state = State::Requesting { server, address };
+                client.attempts = 0;
+                client.send_at = io.now;
                 self.send_dhcp_if_due(io);
             }
             (State::Selecting, _) => return None,
@@ -137,8 +146,10 @@ impl IpLayer {
                     let given = seconds.map(|it| u64::from(it) * SECOND).filter(|it| (1..lease).contains(it));
                     io.now.saturating_add(given.unwrap_or(default))
                 };
-                let (rebind_at, expiry) = (time(message.rebind_duration, lease / 8 * 7), time(None, lease));
-                (client.state, client.attempts) = (State::Bound { server, rebind_at, expiry }, 0);
+                let rebind_at = time(message.rebind_duration, lease / 8 * 7);
+                let expiry = time(None, lease);
+                client.state = State::Bound { server, rebind_at, expiry };
+                client.attempts = 0;
                 client.send_at = time(message.renew_duration, lease / 2);
                 let gateway = message.router.filter(is_usable).map(|ip| ip.octets());
                 let old = self.routes.v4.replace(Ipv4Config { address: address.octets(), prefix, gateway });

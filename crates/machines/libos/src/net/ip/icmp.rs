@@ -76,7 +76,8 @@ impl IpLayer {
 
     /// Returns `None` if the message is ignored.
     pub(super) fn handle_icmp(&mut self, io: &mut Io<'_>, header: &Header, message: &[u8]) -> Option<()> {
-        let ([kind, code], value) = (bytes_at(message, 0)?, u32_at(message, 4)?);
+        let [kind, code] = bytes_at(message, 0)?;
+        let value = u32_at(message, 4)?;
         if header.checksum(message) != 0 {
             return None;
         }

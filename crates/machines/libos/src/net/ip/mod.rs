@@ -125,7 +125,9 @@ impl IpLayer {
         }
         self.announce_ipv6(io);
         self.neighbors.restart(io.now);
-        self.dhcp.iter_mut().for_each(|client| client.retry(io.now));
+        if let Some(client) = &mut self.dhcp {
+            client.retry(io.now);
+        }
         self.handle_timeout(io);
     }
 
@@ -160,7 +162,8 @@ impl IpLayer {
 
     /// Processes a frame from the NIC. Returns the TCP or UDP packet that it completes.
     pub(crate) fn handle_frame<'a>(&mut self, io: &mut Io<'_>, frame: &'a [u8]) -> Option<Datagram<'a>> {
-        let (to_mac, ethertype): (Mac, _) = (bytes_at(frame, 0)?, u16_at(frame, 12)?);
+        let to_mac: Mac = bytes_at(frame, 0)?;
+        let ethertype = u16_at(frame, 12)?;
         if to_mac != self.mac && to_mac[0] & 1 == 0 {
             return None;
         }
@@ -255,7 +258,8 @@ impl IpLayer {
             return self.send_frame(io, header.to, header.frame(payload, None));
         }
         let room = if header.to.is_v4() { room } else { room - FRAGMENT_HEADER_LEN };
-        let (id, size) = (self.next_id(), if payload.len() <= room { room } else { room & !7 });
+        let id = self.next_id();
+        let size = if payload.len() <= room { room } else { room & !7 };
         for (index, part) in payload.chunks(size).enumerate() {
             let fragment = Fragment { id, offset: index * size, has_more: (index + 1) * size < payload.len() };
             self.send_frame(io, header.to, header.frame(part, Some(fragment)));
@@ -295,7 +299,8 @@ impl IpLayer {
     }
 
     fn emit(&self, io: &mut Io<'_>, to: Mac, ethertype: u16, frame: Frame) {
-        let (slot, Frame { bytes: mut frame, segment_bytes }) = (self.slot, frame);
+        let slot = self.slot;
+        let Frame { bytes: mut frame, segment_bytes } = frame;
         frame[..6].copy_from_slice(&to);
         frame[6..12].copy_from_slice(&self.mac);
         frame[12..ETHERNET_HEADER_LEN].copy_from_slice(&ethertype.to_be_bytes());

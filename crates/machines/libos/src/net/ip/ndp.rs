@@ -94,7 +94,8 @@ fn update(entries: &mut Vec<Entry>, new: Entry, now: u64) -> bool {
 impl IpLayer {
     /// Returns the address with this NIC's modified EUI-64 identifier.
     pub(super) fn address_in(&self, prefix: Ip) -> Ip {
-        let ([a, b, c, d, e, f], mut ip) = (self.mac, prefix);
+        let [a, b, c, d, e, f] = self.mac;
+        let mut ip = prefix;
         ip.0[8..].copy_from_slice(&[a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
         ip
     }
@@ -104,7 +105,8 @@ impl IpLayer {
     }
 
     pub(super) fn start_ipv6(&mut self, io: &mut Io<'_>) {
-        let (ip, forever) = (self.link_local_address(), u64::MAX);
+        let ip = self.link_local_address();
+        let forever = u64::MAX;
         self.report_listener(io);
         self.add_address(io, Entry { ip, prefix: PREFIX_BITS, valid_until: forever, preferred_until: forever });
         self.autoconfiguration.solicitation = Some((io.now, 0));
@@ -180,7 +182,9 @@ impl IpLayer {
                 if header.from.is_any() {
                     self.advertise(io, target, ALL_NODES, OVERRIDE);
                 } else {
-                    mac.into_iter().for_each(|mac| self.learn_neighbor(io, header.from, mac));
+                    if let Some(mac) = mac {
+                        self.learn_neighbor(io, header.from, mac);
+                    }
                     self.advertise(io, target, header.from, SOLICITED | OVERRIDE);
                 }
             }
@@ -202,7 +206,8 @@ impl IpLayer {
     }
 
     fn handle_router(&mut self, io: &mut Io<'_>, ip: Ip, message: &[u8]) -> Option<()> {
-        let (valid_until, options) = (expiry(io.now, u16_at(message, 6)?.into()), parse_options(message.get(16..)?)?);
+        let valid_until = expiry(io.now, u16_at(message, 6)?.into());
+        let options = parse_options(message.get(16..)?)?;
         self.autoconfiguration.solicitation = None;
         update(&mut self.routes.routers, Entry { ip, prefix: 0, valid_until, preferred_until: valid_until }, io.now);
         if let Some(mac) = find_mac(&options, SOURCE_ADDRESS_OPTION) {
@@ -222,7 +227,8 @@ impl IpLayer {
     }
 
     fn handle_prefix(&mut self, io: &mut Io<'_>, option: &[u8]) -> Option<()> {
-        let ([prefix, flags], ip) = (bytes_at(option, 2)?, Ip(bytes_at(option, 16)?));
+        let [prefix, flags] = bytes_at(option, 2)?;
+        let ip = Ip(bytes_at(option, 16)?);
         let [valid_until, preferred_until] = [u32_at(option, 4)?, u32_at(option, 8)?].map(|it| expiry(io.now, it));
         if ip.is_link_local() || ip.is_multicast() || ip.0[0] == 0 || prefix > 128 || preferred_until > valid_until {
             return None;

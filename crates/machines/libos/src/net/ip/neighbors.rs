@@ -120,7 +120,8 @@ impl Neighbors {
         self.poll_timeout().filter(|&time| time <= now)?;
         let (_, ip) = self.timers.pop_first()?;
         if let Some((time, count @ ..MAX_REQUESTS)) = &mut self.entries.get_mut(&ip)?.request {
-            (*time, *count) = (now.saturating_add(REQUEST_INTERVAL), *count + 1);
+            *time = now.saturating_add(REQUEST_INTERVAL);
+            *count += 1;
             self.timers.insert((*time, ip));
             return Some(Expiry::Request(ip));
         }

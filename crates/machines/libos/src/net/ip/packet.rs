@@ -164,14 +164,16 @@ impl<'a> Packet<'a> {
             hop_limit: packet.hop_limit(),
             traffic_class: packet.dscp() << 2 | packet.ecn(),
         };
-        let (offset, has_more) = (packet.frag_offset().into(), packet.more_frags());
+        let offset = packet.frag_offset().into();
+        let has_more = packet.more_frags();
         let fragment = (has_more || offset > 0).then(|| Fragment { id: packet.ident().into(), offset, has_more });
         Some(Self { header, fragment, payload })
     }
 
     fn parse_v6(bytes: &'a [u8]) -> Option<Self> {
         let [protocol, hop_limit] = bytes_at(bytes, 6)?;
-        let (from, to) = (Ip(bytes_at(bytes, 8)?), Ip(bytes_at(bytes, 24)?));
+        let from = Ip(bytes_at(bytes, 8)?);
+        let to = Ip(bytes_at(bytes, 24)?);
         // IPv4-mapped addresses would pass for those of IPv4 peers.
         if from.is_v4() || to.is_v4() {
             return None;
@@ -184,13 +186,15 @@ impl<'a> Packet<'a> {
             let [next, extra_words, _, segments_left] = bytes_at(packet.payload, 0)?;
             let mut len = 8 + 8 * usize::from(extra_words);
             if packet.header.protocol == FRAGMENT {
-                let (field, id) = (u16_at(packet.payload, 2)?, u32_at(packet.payload, 4)?);
+                let field = u16_at(packet.payload, 2)?;
+                let id = u32_at(packet.payload, 4)?;
                 packet.fragment = Some(Fragment { id, offset: (field & !7).into(), has_more: field & 1 != 0 });
                 len = FRAGMENT_HEADER_LEN;
             } else if packet.header.protocol == ROUTING && segments_left > 0 {
                 return None;
             }
-            (packet.header.protocol, packet.payload) = (next, packet.payload.get(len..)?);
+            packet.payload = packet.payload.get(len..)?;
+            packet.header.protocol = next;
         }
         Some(packet)
     }

@@ -47,7 +47,8 @@ impl Buffer {
         let (overlap, new) = data.split_at(data.len().min(self.bytes.len() - index));
         let (first, second) = self.bytes.as_mut_slices();
         let (to_first, to_second) = overlap.split_at(overlap.len().min(first.len().saturating_sub(index)));
-        let (first_index, second_index) = (index.min(first.len()), index.saturating_sub(first.len()));
+        let first_index = index.min(first.len());
+        let second_index = index.saturating_sub(first.len());
         first[first_index..][..to_first.len()].copy_from_slice(to_first);
         second[second_index..][..to_second.len()].copy_from_slice(to_second);
         self.bytes.extend(new);

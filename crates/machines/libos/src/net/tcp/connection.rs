@@ -160,12 +160,15 @@ impl Connection {
     /// Turns a new connection into a passive open for this SYN.
     pub(crate) fn accept(&mut self, syn: &Segment, now: u64) {
         self.receive_syn(syn, now);
-        (self.phase, self.syn_retries) = (Phase::SynReceived, MAX_SYN_ACK_RETRIES);
+        self.phase = Phase::SynReceived;
+        self.syn_retries = MAX_SYN_ACK_RETRIES;
     }
 
     pub(super) fn receive_syn(&mut self, syn: &Segment, now: u64) {
-        (self.peer_initial_sequence, self.peer_options) = (syn.sequence, syn.options);
-        (self.peer_window_end, self.max_peer_window) = (1 + u64::from(syn.window), syn.window.into());
+        self.peer_initial_sequence = syn.sequence;
+        self.peer_options = syn.options;
+        self.peer_window_end = 1 + u64::from(syn.window);
+        self.max_peer_window = syn.window.into();
         self.receiver.start(syn.options.window_scale.map_or(0, |_| WINDOW_SCALE));
         self.recovery = Recovery::new(self.mss(now), syn.options.has_sack, now);
     }
@@ -178,11 +181,13 @@ impl Connection {
     }
 
     pub(crate) fn configure(&mut self, settings: &Settings) {
-        (self.liveness.keep_alive, self.liveness.user_timeout_ns) = (settings.keep_alive, settings.user_timeout_ns);
+        self.liveness.keep_alive = settings.keep_alive;
+        self.liveness.user_timeout_ns = settings.user_timeout_ns;
         self.send_buffer.fixed_limit = settings.send_buffer_bytes;
         self.receiver.buffer.fixed_limit = settings.receive_buffer_bytes;
         // The two low bits belong to ECN, which is not negotiated.
-        (self.header.hop_limit, self.header.traffic_class) = (settings.hop_limit, settings.traffic_class & !3);
+        self.header.hop_limit = settings.hop_limit;
+        self.header.traffic_class = settings.traffic_class & !3;
         self.syn_retries = settings.syn_retries;
     }
 
@@ -193,7 +198,8 @@ impl Connection {
 
     /// Stops or resumes the growth of the buffers.
     pub(crate) fn set_memory_short(&mut self, is_short: bool) {
-        (self.send_buffer.is_memory_short, self.receiver.buffer.is_memory_short) = (is_short, is_short);
+        self.send_buffer.is_memory_short = is_short;
+        self.receiver.buffer.is_memory_short = is_short;
     }
 
     pub(crate) fn has_out_of_order_data(&self) -> bool {
@@ -265,7 +271,8 @@ impl Connection {
         if self.phase != Phase::Open || self.receiver.readable > 0 {
             return self.abort();
         }
-        (self.liveness.is_orphan, self.is_shut_down) = (true, true);
+        self.liveness.is_orphan = true;
+        self.is_shut_down = true;
         self.record_progress(now, true);
     }
 
@@ -277,7 +284,8 @@ impl Connection {
     }
 
     pub(super) fn finish(&mut self, error: Option<Errno>) {
-        (self.phase, self.error) = (Phase::Closed, error);
+        self.phase = Phase::Closed;
+        self.error = error;
         self.send_buffer.discard(self.queued_bytes());
     }
 

@@ -47,7 +47,8 @@ impl Cubic {
     pub(super) fn grow(&mut self, now: u64, bytes: u64, rtt: u64, mss: u64) {
         let slow_start = bytes.min(self.threshold.saturating_sub(self.window));
         self.window = (self.window + slow_start).min(MAX_WINDOW);
-        let (window, bytes) = (self.window, bytes - slow_start);
+        let window = self.window;
+        let bytes = bytes - slow_start;
         if bytes == 0 {
             return;
         }
@@ -68,7 +69,8 @@ impl Cubic {
         // 9/17 is 3 (1 - beta) / (1 + beta).
         let reno_step = if epoch.reno_window < self.last_max { mss * 9 / 17 } else { mss };
         let reno_growth = reno_step * bytes + epoch.reno_remainder;
-        (epoch.remainder, epoch.reno_remainder) = (growth % window, reno_growth % window);
+        epoch.remainder = growth % window;
+        epoch.reno_remainder = reno_growth % window;
         epoch.reno_window += reno_growth / window;
         self.window = (window + growth / window).min(target).max(epoch.reno_window).min(MAX_WINDOW);
     }
@@ -83,7 +85,8 @@ impl Cubic {
         // A flow whose window shrinks leaves more room for others (fast convergence).
         self.last_max = if self.window < self.last_max { self.window * 17 / 20 } else { self.window };
         self.threshold = (self.window * 7 / 10).max(2 * mss);
-        (self.window, self.epoch) = (self.threshold, None);
+        self.window = self.threshold;
+        self.epoch = None;
     }
 
     /// Halves the window for each of `timeouts` that the connection was idle, down to the initial window.
@@ -101,11 +104,14 @@ mod tests {
     /// With W_max = 1,000 segments, K is the cube root of 300 / 0.4, or 9.09 s.
     #[test]
     fn window_follows_the_cubic_curve() {
-        let (mss, rtt) = (1000, 100 * MILLISECOND);
+        let mss = 1000;
+        let rtt = 100 * MILLISECOND;
         let mut cubic = Cubic { window: 1000 * mss, ..Cubic::new(mss) };
         cubic.reduce(mss);
         for round in 0..150 {
-            (0..cubic.window / mss).for_each(|_| cubic.grow(round * rtt, mss, rtt, mss));
+            for _ in 0..cubic.window / mss {
+                cubic.grow(round * rtt, mss, rtt, mss);
+            }
             let expected = 1000.0 + 0.4 * (round as f64 / 10.0 - 9.086).powi(3);
             assert!(((cubic.window / mss) as f64 - expected).abs() < 10.0, "round {round}: {cubic:?}");
         }

@@ -81,7 +81,8 @@ impl Connection {
     }
 
     pub(crate) fn traffic(&self) -> pollux_view::Traffic {
-        let (received_bytes, sent_bytes) = (self.receiver.next.saturating_sub(1), self.data_end - 1);
+        let received_bytes = self.receiver.next.saturating_sub(1);
+        let sent_bytes = self.data_end - 1;
         let is_last = sent_bytes == 0 || self.statistics.data_received_at > self.statistics.data_sent_at;
         pollux_view::Traffic { received_bytes, sent_bytes, has_received_last: received_bytes > 0 && is_last }
     }
@@ -89,14 +90,16 @@ impl Connection {
     pub(crate) fn info(&self, now: u64) -> TcpInfo {
         let Self { recovery, receiver, statistics, .. } = self;
         let segments = |bytes: u64| bytes.div_ceil(recovery.mss).min(i32::MAX as u64) as u32;
-        let (us, since) = (|ns: u64| (ns / 1000) as u32, |time: u64| ((now - time) / MILLISECOND) as u32);
+        let us = |ns: u64| (ns / 1000) as u32;
+        let since = |time: u64| ((now - time) / MILLISECOND) as u32;
         let congestion_state = match recovery.recover {
             Some(_) if recovery.has_timed_out => TCP_CA_Loss,
             Some(_) => TCP_CA_Recovery,
             None if recovery.board.sacked() > 0 => TCP_CA_Disorder,
             None => TCP_CA_Open,
         };
-        let (peer_scale, is_open) = (self.peer_options.window_scale, self.phase == Phase::Open);
+        let peer_scale = self.peer_options.window_scale;
+        let is_open = self.phase == Phase::Open;
         TcpInfo {
             state: self.state() as u8,
             congestion_state: congestion_state as u8,

@@ -28,7 +28,8 @@ impl Connection {
             Phase::SynSent if !acks_syn => {
                 // Both sides have opened the connection at once.
                 self.receive_syn(segment, now);
-                (self.phase, self.is_syn_due) = (Phase::SynReceived, true);
+                self.phase = Phase::SynReceived;
+                self.is_syn_due = true;
             }
             Phase::SynReceived if is_repeated_syn && !acks_syn => self.is_syn_due = true,
             Phase::SynSent | Phase::SynReceived if self.phase == Phase::SynSent || is_repeated_syn => {
@@ -41,8 +42,13 @@ impl Connection {
     }
 
     fn establish(&mut self, now: u64) {
-        (self.phase, self.retry_at, self.retries, self.is_syn_due) = (Phase::Open, None, 0, false);
-        self.syn_sent_at.into_iter().for_each(|time| self.recovery.rtt.add_sample(now - time));
+        self.phase = Phase::Open;
+        self.retry_at = None;
+        self.retries = 0;
+        self.is_syn_due = false;
+        if let Some(time) = self.syn_sent_at {
+            self.recovery.rtt.add_sample(now - time);
+        }
         self.liveness.record_segment(now);
         self.record_progress(now, true);
     }
@@ -56,7 +62,8 @@ impl Connection {
     }
 
     fn handle_synchronized(&mut self, segment: &Segment, payload: &[u8], acks_syn: bool, now: u64) {
-        let (next, len) = (self.receiver.next, payload.len() as u64 + u64::from(segment.has(FIN)));
+        let next = self.receiver.next;
+        let len = payload.len() as u64 + u64::from(segment.has(FIN));
         let offset = unwrap(segment.sequence, self.peer_initial_sequence, next);
         let in_window = offset.filter(|&start| start + len >= next && start <= self.receiver.window_end);
         if segment.has(RST) {
@@ -117,11 +124,13 @@ impl Connection {
     }
 
     fn handle_ack(&mut self, segment: &Segment, start: u64, up_to: u64, is_empty: bool, now: u64) {
-        let (previous, previous_window_end) = (self.recovery.unacked, self.peer_window_end);
+        let previous = self.recovery.unacked;
+        let previous_window_end = self.peer_window_end;
         let window = u64::from(segment.window) << self.peer_options.window_scale.unwrap_or(0);
         let is_newer = start > self.peer_window_offset || up_to + window > self.peer_window_end;
         if up_to > previous || up_to == previous && start >= self.peer_window_offset && is_newer {
-            (self.peer_window_end, self.peer_window_offset) = (up_to + window, start);
+            self.peer_window_end = up_to + window;
+            self.peer_window_offset = start;
             self.max_peer_window = self.max_peer_window.max(window);
         }
         let blocks = segment.sacks.map(|block| {

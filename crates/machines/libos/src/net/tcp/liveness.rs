@@ -39,7 +39,8 @@ pub(super) struct Liveness {
 
 impl Liveness {
     pub(super) fn record_segment(&mut self, now: u64) {
-        (self.heard_at, self.probes) = (now, 0);
+        self.heard_at = now;
+        self.probes = 0;
     }
 
     /// Records whether the peer has just acknowledged data, and whether more waits for that.
@@ -77,7 +78,8 @@ impl Liveness {
             Some(timeout) => self.probes > 0 && now - self.heard_at >= timeout,
             None => self.probes >= keep_alive.count,
         };
-        (self.probes, self.probed_at) = (self.probes.saturating_add(1), now);
+        self.probes = self.probes.saturating_add(1);
+        self.probed_at = now;
         Some(if is_over { Verdict::GiveUp } else { Verdict::Probe })
     }
 }

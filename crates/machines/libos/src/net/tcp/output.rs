@@ -66,7 +66,8 @@ impl Connection {
 
     fn syn(&mut self, now: u64) -> Segment {
         self.syn_sent_at = (self.statistics.segments_out == 0).then_some(now);
-        (self.is_syn_due, self.receiver.ack_at) = (false, None);
+        self.is_syn_due = false;
+        self.receiver.ack_at = None;
         let is_first = self.phase == Phase::SynSent;
         let options = SynOptions {
             mss: Some(self.own_mss),
@@ -94,7 +95,8 @@ impl Connection {
         }
         self.recovery.mss = self.mss(now);
         self.recovery.restart_after_idle(now);
-        let (mss, allowance) = (self.recovery.mss, self.recovery.allowance());
+        let mss = self.recovery.mss;
+        let allowance = self.recovery.allowance();
         let room = (MAX_FRAME_BYTES - ETHERNET_HEADER_LEN - header_len(self.header.to) - TCP_HEADER_LEN) as u64;
         let max = allowance.min(room) / mss * mss;
         if max == 0 {
@@ -112,8 +114,10 @@ impl Connection {
 
     /// Returns up to `max` unsent bytes that the peer's window admits. Starts probing a window that admits none.
     fn new_range(&mut self, max: u64, now: u64) -> Option<Range<u64>> {
-        let (start, mss) = (self.recovery.next, self.recovery.mss);
-        let (unsent, window) = (self.data_end.saturating_sub(start), self.peer_window_end.saturating_sub(start));
+        let start = self.recovery.next;
+        let mss = self.recovery.mss;
+        let unsent = self.data_end.saturating_sub(start);
+        let window = self.peer_window_end.saturating_sub(start);
         let len = match unsent.min(window).min(max) {
             len if len == unsent => self.send_end() - start,
             len if len >= mss => len / mss * mss,
@@ -122,7 +126,8 @@ impl Connection {
             _ => 0,
         };
         if len > 0 {
-            (self.retry_at, self.retries) = (None, 0);
+            self.retry_at = None;
+            self.retries = 0;
         } else if unsent > 0 && self.recovery.is_idle() {
             self.retry_at.get_or_insert(now.saturating_add(self.recovery.rtt.timeout(0)));
         }
@@ -131,10 +136,12 @@ impl Connection {
 
     fn data_frame(&mut self, range: Range<u64>, now: u64) -> Frame {
         let mut segment = self.acknowledging(range.start);
-        let (first, end) = (self.data_end - self.queued_bytes() as u64, range.end.min(self.data_end));
+        let first = self.data_end - self.queued_bytes() as u64;
+        let end = range.end.min(self.data_end);
         segment.flags |= if range.end > self.data_end { FIN } else { 0 };
         segment.flags |= if end == self.data_end && range.start < end { PSH } else { 0 };
-        let (len, statistics) = (end - range.start, &mut self.statistics);
+        let len = end - range.start;
+        let statistics = &mut self.statistics;
         let count = len.div_ceil(self.recovery.mss);
         statistics.segments_out += count.max(1);
         statistics.data_segments_out += count;

@@ -56,6 +56,7 @@ impl PathMtu {
     }
 
     pub(super) fn forget_guess(&mut self) {
-        (self.guessed.1, self.guesses) = (0, 0);
+        self.guessed.1 = 0;
+        self.guesses = 0;
     }
 }

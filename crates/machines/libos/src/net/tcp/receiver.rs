@@ -40,7 +40,9 @@ pub(super) struct Receiver {
 
 impl Receiver {
     pub(super) fn start(&mut self, window_scale: u8) {
-        (self.next, self.last_acknowledged, self.window_scale) = (1, 1, window_scale);
+        self.next = 1;
+        self.last_acknowledged = 1;
+        self.window_scale = window_scale;
         self.window_end = 1 + u64::from(self.initial_window());
     }
 
@@ -79,7 +81,9 @@ impl Receiver {
             }
             self.fin_offset = (is_last && end <= limit).then_some(end).or(self.fin_offset);
             if self.fin_offset == Some(self.next) {
-                (self.has_fin, self.next, self.blocks) = (true, self.next + 1, Vec::new());
+                self.has_fin = true;
+                self.next += 1;
+                self.blocks = Vec::new();
                 self.buffer.bytes.truncate(self.readable);
                 self.window_end = self.window_end.max(self.next);
             }
@@ -132,7 +136,8 @@ impl Receiver {
         if len as u64 >= mss && self.readable < self.buffer.limit() / 4 {
             self.buffer.raise_limit(self.buffer.limit() + len);
         }
-        let (advertised, possible) = (self.window_end - self.next, self.free_window(mss));
+        let advertised = self.window_end - self.next;
+        let possible = self.free_window(mss);
         if !self.has_fin && possible > 2 * advertised && advertised < MAX_UNACKNOWLEDGED_BYTES {
             self.acknowledge_soon(now);
         }
@@ -149,7 +154,9 @@ impl Receiver {
     /// Records that an acknowledgement is being sent. Returns its window field.
     pub(super) fn advertise(&mut self, mss: u64) -> u16 {
         self.window_end = self.window_end.max(self.next + self.free_window(mss));
-        (self.last_acknowledged, self.ack_at, self.is_ack_urgent) = (self.next, None, false);
+        self.last_acknowledged = self.next;
+        self.ack_at = None;
+        self.is_ack_urgent = false;
         ((self.window_end - self.next) >> self.window_scale) as u16
     }
 }

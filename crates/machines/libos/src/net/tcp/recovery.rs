@@ -122,7 +122,8 @@ impl Recovery {
     }
 
     pub(super) fn record_sent(&mut self, range: Range<u64>, now: u64) {
-        let (is_new, is_probe) = (range.start == self.next, core::mem::take(&mut self.is_probe_due));
+        let is_new = range.start == self.next;
+        let is_probe = core::mem::take(&mut self.is_probe_due);
         if is_probe || range.start == self.unacked {
             self.timeout_at = Some(now.saturating_add(self.rtt.timeout(self.backoff)));
         }
@@ -137,7 +138,8 @@ impl Recovery {
             }
             self.board.record_retransmission(range, now);
         }
-        (self.last_sent_at, self.may_exceed_window) = (now, false);
+        self.last_sent_at = now;
+        self.may_exceed_window = false;
         self.schedule_probe(now);
     }
 
@@ -151,7 +153,8 @@ impl Recovery {
 
     /// Processes an acknowledgement that is not beyond `next`.
     pub(super) fn handle_ack(&mut self, ack: &Ack, now: u64) {
-        let (previous, mut delivery) = (self.unacked, Delivery::new(now, self.rtt.min));
+        let previous = self.unacked;
+        let mut delivery = Delivery::new(now, self.rtt.min);
         self.unacked = previous.max(ack.up_to);
         self.board.acknowledge(self.unacked, &mut delivery);
         let mut duplicate = None;
@@ -164,12 +167,18 @@ impl Recovery {
             duplicate = ack.blocks[0].clone().filter(is_covered);
             let mut blocks = ack.blocks.clone();
             blocks.sort_unstable_by_key(|block| block.as_ref().map(|block| block.start));
-            blocks.into_iter().flatten().for_each(|block| self.board.sack(block, &mut delivery));
+            for block in blocks.into_iter().flatten() {
+                self.board.sack(block, &mut delivery);
+            }
         }
-        delivery.rtt_sample.into_iter().for_each(|sample| self.rtt.add_sample(sample));
+        if let Some(sample) = delivery.rtt_sample {
+            self.rtt.add_sample(sample);
+        }
         let has_advanced = self.unacked > previous;
         self.judge_probe(duplicate.is_some() || ack.is_pure && !has_advanced && ack.blocks[0].is_none());
-        duplicate.into_iter().for_each(|block| self.handle_duplicate(block));
+        if let Some(block) = duplicate {
+            self.handle_duplicate(block);
+        }
         if self.recover.is_none() || self.has_timed_out {
             match previous < self.limited_at {
                 true => self.cubic.grow(now, delivery.bytes, self.rtt.smoothed, self.mss),
@@ -181,7 +190,8 @@ impl Recovery {
             self.has_timed_out = false;
         }
         if has_advanced {
-            (self.backoff, self.duplicate_acks) = (0, 0);
+            self.backoff = 0;
+            self.duplicate_acks = 0;
             self.timeout_at = (!self.is_idle()).then(|| now.saturating_add(self.rtt.timeout(0)));
         }
         if self.has_sack {
@@ -190,7 +200,8 @@ impl Recovery {
             self.count_duplicate_acks(has_advanced, ack.is_pure && ack.up_to == previous);
         }
         if delivery.bytes > 0 || has_advanced {
-            (self.is_probing, self.is_probe_due) = (false, false);
+            self.is_probing = false;
+            self.is_probe_due = false;
             self.schedule_probe(now);
         }
     }
@@ -216,7 +227,8 @@ impl Recovery {
         }
         if self.unacked >= self.reordering_round {
             self.reordering_quarters = (self.reordering_quarters + 1).min(u8::MAX.into());
-            (self.reordering_round, self.reordering_recoveries) = (self.next, REORDERING_PERSISTENCE);
+            self.reordering_round = self.next;
+            self.reordering_recoveries = REORDERING_PERSISTENCE;
         }
     }
 
@@ -256,7 +268,9 @@ impl Recovery {
         }
         self.undo = Some(Undo { cubic: self.cubic, range: self.unacked..self.next, unexplained_bytes: 0 });
         self.cubic.reduce(self.mss);
-        (self.recover, self.probe_end, self.may_exceed_window) = (Some(self.next), None, true);
+        self.recover = Some(self.next);
+        self.probe_end = None;
+        self.may_exceed_window = true;
         self.reordering_recoveries = self.reordering_recoveries.saturating_sub(1);
         if self.reordering_recoveries == 0 {
             self.reordering_quarters = 1;
@@ -269,7 +283,10 @@ impl Recovery {
             self.undo_reduction();
         }
         self.board.mark_all_lost();
-        (self.backoff, self.duplicate_acks, self.probe_end, self.is_probing) = (0, 0, None, false);
+        self.backoff = 0;
+        self.duplicate_acks = 0;
+        self.probe_end = None;
+        self.is_probing = false;
     }
 
     pub(super) fn poll_timeout(&self) -> Option<u64> {
@@ -284,12 +301,17 @@ impl Recovery {
         let is_probe = self.probe_at.take_if(|time| *time <= now).is_some();
         let is_timeout = !is_probe && self.timeout_at.is_some_and(|time| time <= now);
         if is_probe {
-            (self.is_probe_due, self.is_probing) = (true, true);
+            self.is_probe_due = true;
+            self.is_probing = true;
         } else if is_timeout {
             self.start_recovery();
             self.board.mark_all_lost();
-            (self.cubic.window, self.recover, self.has_timed_out) = (self.mss, Some(self.next), true);
-            (self.backoff, self.duplicate_acks, self.reordering_at) = (self.backoff.saturating_add(1), 0, None);
+            self.cubic.window = self.mss;
+            self.recover = Some(self.next);
+            self.has_timed_out = true;
+            self.backoff = self.backoff.saturating_add(1);
+            self.duplicate_acks = 0;
+            self.reordering_at = None;
             self.cubic.pause();
         }
         if is_probe || is_timeout {

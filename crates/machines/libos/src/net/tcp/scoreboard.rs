@@ -106,7 +106,9 @@ impl Scoreboard {
     pub(super) fn record_new(&mut self, range: Range<u64>, now: u64) {
         self.serial += 1;
         self.totals[Status::InFlight as usize] += range.end - range.start;
-        let (serial, status, is_full) = (self.serial, Status::InFlight, self.is_full());
+        let serial = self.serial;
+        let status = Status::InFlight;
+        let is_full = self.is_full();
         let new = Record { start: range.start, end: range.end, sent_at: now, serial, is_retransmitted: false, status };
         match self.records.back_mut().filter(|last| is_full && last.status == status) {
             // The time is ambiguous now, as after a retransmission.
@@ -120,7 +122,9 @@ impl Scoreboard {
         for index in self.split(range.start, true)..self.split(range.end, true) {
             self.set_status(index, Status::InFlight);
             let record = &mut self.records[index];
-            (record.sent_at, record.serial, record.is_retransmitted) = (now, self.serial, true);
+            record.sent_at = now;
+            record.serial = self.serial;
+            record.is_retransmitted = true;
         }
     }
 
@@ -134,7 +138,8 @@ impl Scoreboard {
         self.highest_delivered = self.highest_delivered.max(record.end);
         // An acknowledgement that is faster than the path belongs to an earlier transmission.
         if (record.serial, record.end) > self.newest && !(record.is_retransmitted && rtt < delivery.min_rtt) {
-            (self.newest, self.newest_rtt) = ((record.serial, record.end), rtt);
+            self.newest = (record.serial, record.end);
+            self.newest_rtt = rtt;
         }
     }
 
@@ -238,7 +243,8 @@ mod tests {
 
     #[test]
     fn tiny_writes_and_blocks_do_not_multiply_the_memory() {
-        let (mut writes, mut blocks) = (Scoreboard::default(), Scoreboard::default());
+        let mut writes = Scoreboard::default();
+        let mut blocks = Scoreboard::default();
         blocks.record_new(0..4096, 0);
         for offset in 0..2048 {
             writes.record_new(2 * offset..2 * offset + 2, 0);

@@ -101,7 +101,8 @@ impl Segment {
         let header_len = TCP_HEADER_LEN + 4 * words.count() + 8 * sack_count;
         let payload_len = payload[0].len() + payload[1].len();
         let mut frame = header.start_frame(header_len + payload_len, None);
-        let (start, bytes) = (frame.bytes.len(), &mut frame.bytes);
+        let start = frame.bytes.len();
+        let bytes = &mut frame.bytes;
         bytes.extend([self.from_port, self.to_port].map(u16::to_be_bytes).as_flattened());
         bytes.extend([self.sequence, self.ack].map(u32::to_be_bytes).as_flattened());
         bytes.extend([(header_len as u8 / 4) << 4, self.flags]);
@@ -120,7 +121,9 @@ impl Segment {
             bytes.extend([1, 1, 5, 2 + 8 * sack_count as u8]);
             bytes.extend(self.sacks.iter().flatten().flat_map(|block| [block.0, block.1]).flat_map(u32::to_be_bytes));
         }
-        payload.iter().for_each(|part| bytes.extend_from_slice(part));
+        for part in payload.iter() {
+            bytes.extend_from_slice(part);
+        }
         frame.segment_bytes = (payload_len > mss).then_some(mss as u16);
         let checksum = match frame.segment_bytes {
             Some(_) => header.pseudo_sum(header_len + payload_len),

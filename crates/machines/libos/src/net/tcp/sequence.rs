@@ -41,8 +41,10 @@ pub(crate) fn make_cookie(secret: &KeyedHash, endpoints: &Endpoints, syn: &Segme
 
 /// Returns the SYN that preceded `ack`, if that acknowledges a valid cookie.
 pub(crate) fn check_cookie(secret: &KeyedHash, endpoints: &Endpoints, ack: &Segment, now: u64) -> Option<Segment> {
-    let (cookie, sequence) = (ack.ack.wrapping_sub(1), ack.sequence.wrapping_sub(1));
-    let (bits, times) = (cookie as u8, [now, now.saturating_sub(COOKIE_PERIOD)]);
+    let cookie = ack.ack.wrapping_sub(1);
+    let sequence = ack.sequence.wrapping_sub(1);
+    let bits = cookie as u8;
+    let times = [now, now.saturating_sub(COOKIE_PERIOD)];
     let options = SynOptions {
         mss: Some(COOKIE_MSS[usize::from(bits >> 5)]),
         window_scale: Some(bits >> 1 & 15).filter(|&scale| scale != NO_WINDOW_SCALE),

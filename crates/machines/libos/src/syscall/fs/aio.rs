@@ -76,7 +76,8 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_io_submit(&mut self, context: u64, count: i64, requests: u64) -> SyscallResult {
-        let (context, count) = ((self.space, context), u64::try_from(count).map_err(|_| Errno::EINVAL)?);
+        let context = (self.space, context);
+        let count = u64::try_from(count).map_err(|_| Errno::EINVAL)?;
         self.os.aio.event_count(context)?;
         // A write to a stream would take the progress for a count of its own bytes.
         let mut done = core::mem::take(&mut self.task().progress.done);
@@ -167,7 +168,8 @@ impl SyscallContext<'_> {
         timeout: u64,
         mask: u64,
     ) -> SyscallResult {
-        let (context, deadline) = ((self.space, context), self.read_wait_deadline(timeout)?);
+        let context = (self.space, context);
+        let deadline = self.read_wait_deadline(timeout)?;
         self.install_indirect_wait_mask(mask)?;
         let available = self.os.aio.event_count(context)?;
         if min < 0 || min > max {

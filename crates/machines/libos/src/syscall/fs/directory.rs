@@ -65,7 +65,8 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_getcwd(&mut self, addr: u64, len: u64) -> SyscallResult {
-        let (cwd, root) = (self.process().cwd, self.process().root);
+        let cwd = self.process().cwd;
+        let root = self.process().root;
         let mut path = self.os.path_of(cwd);
         if !path.starts_with(b"/") {
             return Err(if self.os.stat(cwd)?.nlink == 0 { Errno::ENOENT } else { Errno::ENAMETOOLONG }.into());

@@ -42,11 +42,13 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_epoll_ctl(&mut self, epoll_fd: i32, operation: u32, fd: i32, event: u64) -> SyscallResult {
         let event: EpollEvent =
             if operation == EPOLL_CTL_DEL { EpollEvent::default() } else { self.read_value(event)? };
-        let (epoll_file, file) = (self.file(epoll_fd)?, self.file(fd)?);
+        let epoll_file = self.file(epoll_fd)?;
+        let file = self.file(fd)?;
         if self.file_description(fd)?.kind.has_offset() {
             return Err(Errno::EPERM.into());
         }
-        let (id, key) = (self.epoll_of(epoll_fd)?, (fd as u32, file));
+        let id = self.epoll_of(epoll_fd)?;
+        let key = (fd as u32, file);
         match operation {
             _ if epoll_file == file => return Err(Errno::EINVAL.into()),
             EPOLL_CTL_ADD | EPOLL_CTL_MOD => self.os.set_epoll_watch(

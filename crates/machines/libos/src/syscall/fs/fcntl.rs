@@ -46,7 +46,9 @@ impl SyscallContext<'_> {
         let allows_path = matches!(command, F_DUPFD | F_DUPFD_CLOEXEC | F_GETFD | F_SETFD | F_GETFL);
         let file = if allows_path { self.file_or_path(fd)? } else { self.file(fd)? };
         let description = self.os.files.get(file).ok_or(Errno::EBADF)?;
-        let (flags, pipe, value) = (description.flags, description.kind.pipe().ok_or(Errno::EBADF), arg as u32);
+        let flags = description.flags;
+        let pipe = description.kind.pipe().ok_or(Errno::EBADF);
+        let value = arg as u32;
         let ino = if let FileKind::File(ino) = description.kind { Ok(ino) } else { Err(Errno::EINVAL) };
         match command {
             F_DUPFD | F_DUPFD_CLOEXEC if u64::from(value) >= self.descriptor_limit() => {

@@ -153,7 +153,8 @@ impl SyscallContext<'_> {
         let offset = offset.map(u64::try_from).transpose().map_err(|_| Errno::EINVAL)?;
         let file = self.file(fd)?;
         let description = self.os.files.get(file).ok_or(Errno::EBADF)?;
-        let (kind, flags) = (description.kind.clone(), description.flags);
+        let kind = description.kind.clone();
+        let flags = description.flags;
         if offset.is_some() && !kind.has_offset() {
             return Err(Errno::ESPIPE);
         }
@@ -212,8 +213,10 @@ impl SyscallContext<'_> {
             Direction::Read => self.read_to_guest(transfer, iovecs),
             Direction::Write => self.write_from_guest(transfer, iovecs),
         }?;
-        let (counts, index) = (&mut self.os.uncharged_io, direction as usize);
-        (counts.calls[index], counts.bytes[index]) = (counts.calls[index] + 1, counts.bytes[index].wrapping_add(len));
+        let counts = &mut self.os.uncharged_io;
+        let index = direction as usize;
+        counts.calls[index] += 1;
+        counts.bytes[index] = counts.bytes[index].wrapping_add(len);
         Ok(len)
     }
 
@@ -270,7 +273,8 @@ impl SyscallContext<'_> {
         {
             return self.read_from_volume(source, ino, &iovecs);
         }
-        let (mut buffer, mut done) = (vec![0; len.min(COPY_BUFFER_BYTES) as usize], 0);
+        let mut buffer = vec![0; len.min(COPY_BUFFER_BYTES) as usize];
+        let mut done = 0;
         while done < len {
             let chunk = &mut buffer[..(len - done).min(COPY_BUFFER_BYTES) as usize];
             let read = self.read_at(source, source.offset + done, chunk)?;

@@ -49,7 +49,8 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let file = self.file(fd)?;
-        let (target, owner) = (self.os.lock_target(file)?, LockOwner::Flock(file));
+        let target = self.os.lock_target(file)?;
+        let owner = LockOwner::Flock(file);
         let requested = Lock { owner, is_write: kind == LOCK_EX, range: 0..END_OF_FILE };
         // A conversion gives up the old lock first, so two holders that both convert do not wait for each other.
         self.os.unlock(target, owner);
@@ -102,9 +103,11 @@ impl SyscallContext<'_> {
 
     /// Implements `F_GETLK`, `F_SETLK`, `F_SETLKW` and their `F_OFD_*` variants.
     pub(super) fn record_lock(&mut self, fd: i32, command: u32, addr: u64) -> SyscallResult {
-        let (file, flags, request) =
-            (self.file(fd)?, self.file_description(fd)?.flags, self.read_value::<Flock>(addr)?);
-        let (kind, is_ofd) = (u32::from(request.kind), matches!(command, F_OFD_GETLK | F_OFD_SETLK | F_OFD_SETLKW));
+        let file = self.file(fd)?;
+        let flags = self.file_description(fd)?.flags;
+        let request = self.read_value::<Flock>(addr)?;
+        let kind = u32::from(request.kind);
+        let is_ofd = matches!(command, F_OFD_GETLK | F_OFD_SETLK | F_OFD_SETLKW);
         if command == F_GETLK && kind >= F_UNLCK {
             return Err(Errno::EINVAL.into());
         }

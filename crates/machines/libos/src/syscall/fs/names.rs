@@ -102,7 +102,8 @@ impl SyscallContext<'_> {
         }
         let mut at_flags = AtFlags::from_bits_truncate(flags);
         at_flags.set(AtFlags::AT_SYMLINK_NOFOLLOW, flags & AT_SYMLINK_FOLLOW == 0);
-        let (source, target) = (self.lookup_at(old_fd, old, at_flags)?, self.lookup_entry(new_fd, new)?);
+        let source = self.lookup_at(old_fd, old, at_flags)?;
+        let target = self.lookup_entry(new_fd, new)?;
         self.os.link(self.pid, source, &target)?;
         Ok(0)
     }
@@ -138,7 +139,8 @@ impl SyscallContext<'_> {
             return Err(self.refuse("RENAME_WHITEOUT", Errno::EINVAL).into());
         }
         let flags = RenameFlags::from_bits(flags).filter(|flags| !flags.is_all()).ok_or(Errno::EINVAL)?;
-        let (source, target) = (self.lookup_entry(old_fd, old)?, self.lookup_entry(new_fd, new)?);
+        let source = self.lookup_entry(old_fd, old)?;
+        let target = self.lookup_entry(new_fd, new)?;
         self.os.rename(self.pid, &source, &target, flags)?;
         self.os.reap_orphans(self.backend);
         Ok(0)

@@ -114,7 +114,9 @@ impl SyscallContext<'_> {
         if self.task().progress.timed_out || deadline.is_some_and(|deadline| deadline <= self.os.now) {
             return Ok(0);
         }
-        keys.iter().for_each(|&key| self.enqueue_waiter(key));
+        for &key in keys.iter() {
+            self.enqueue_waiter(key);
+        }
         if let Some(deadline) = deadline {
             self.set_wait_deadline(deadline);
         }
@@ -136,7 +138,8 @@ impl SyscallContext<'_> {
         if u64::from(count) > self.descriptor_limit() {
             return Err(Errno::EINVAL.into());
         }
-        let (mut entries, mut keys) = (self.read_array::<PollFd>(addr, count as usize)?, Vec::new());
+        let mut entries = self.read_array::<PollFd>(addr, count as usize)?;
+        let mut keys = Vec::new();
         for entry in &mut entries {
             entry.revents = match self.polled_file(entry.fd) {
                 _ if entry.fd < 0 => 0,
@@ -164,9 +167,11 @@ impl SyscallContext<'_> {
         for (set, addr) in requested.iter_mut().zip(addrs).filter(|(_, addr)| *addr != 0) {
             *set = self.read_array(addr, words)?;
         }
-        let (mut keys, mut ready_count) = (Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut ready_count = 0;
         for fd in 0..count {
-            let (word, bit) = (fd / FDS_PER_WORD, 1 << (fd % FDS_PER_WORD));
+            let word = fd / FDS_PER_WORD;
+            let bit = 1 << (fd % FDS_PER_WORD);
             if requested.iter().all(|set| set[word] & bit == 0) {
                 continue;
             }

@@ -54,7 +54,8 @@ impl SyscallContext<'_> {
         if offset < 0 || len <= 0 {
             return Err(Errno::EINVAL.into());
         }
-        let (operation, keeps_size) = (mode & !FALLOC_FL_KEEP_SIZE, mode & FALLOC_FL_KEEP_SIZE != 0);
+        let operation = mode & !FALLOC_FL_KEEP_SIZE;
+        let keeps_size = mode & FALLOC_FL_KEEP_SIZE != 0;
         if !matches!((operation, keeps_size), (0 | FALLOC_FL_ZERO_RANGE, _) | (FALLOC_FL_PUNCH_HOLE, true)) {
             return Err(Errno::EOPNOTSUPP.into());
         }

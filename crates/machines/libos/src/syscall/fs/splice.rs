@@ -31,7 +31,8 @@ impl SyscallContext<'_> {
     /// Makes a transfer use the offset at `addr`, unless that is null.
     fn load_offset(&mut self, transfer: &mut Transfer, addr: u64) -> Result<(), Errno> {
         if let Some(offset) = self.read_optional::<i64>(addr)? {
-            (transfer.offset, transfer.is_positional) = (u64::try_from(offset).map_err(|_| Errno::EINVAL)?, true);
+            transfer.offset = u64::try_from(offset).map_err(|_| Errno::EINVAL)?;
+            transfer.is_positional = true;
         }
         Ok(())
     }
@@ -164,7 +165,8 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_vmsplice(&mut self, fd: i32, iovecs: u64, count: u64, flags: u32) -> SyscallResult {
         let flags = SpliceFlags::parse(flags)?;
         let direction = if is_writable(self.file_description(fd)?.flags) { Direction::Write } else { Direction::Read };
-        let (mut pipe, iovecs) = (self.begin_transfer(fd, direction, None)?, self.read_iovecs(iovecs, count)?);
+        let mut pipe = self.begin_transfer(fd, direction, None)?;
+        let iovecs = self.read_iovecs(iovecs, count)?;
         if total_len(&iovecs) == 0 {
             return Ok(0);
         }
@@ -212,7 +214,8 @@ impl SyscallContext<'_> {
     /// target gets what it accepts before it would block.
     fn copy_from_file(&mut self, source: &mut Transfer, target: &mut Transfer, count: u64) -> SyscallResult {
         let waits_for_all = matches!(target.kind, FileKind::Socket(_) | FileKind::Terminal(_));
-        let (count, mut done) = (count.min(MAX_RW_COUNT), self.task().progress.done);
+        let count = count.min(MAX_RW_COUNT);
+        let mut done = self.task().progress.done;
         let mut buffer = vec![0; count.min(COPY_BUFFER_BYTES) as usize];
         while done < count {
             let chunk = &mut buffer[..(count - done).min(COPY_BUFFER_BYTES) as usize];

@@ -155,8 +155,10 @@ impl SyscallContext<'_> {
 
     /// All file data is in memory.
     pub(crate) fn sys_cachestat(&mut self, fd: i32, range: u64, to: u64, flags: u32) -> SyscallResult {
-        let (node, open_flags) = (Node::Open(self.file(fd)?), self.file_description(fd)?.flags);
-        let ([offset, len], ino) = (self.read_value::<[u64; 2]>(range)?, self.os.ino_of(node));
+        let node = Node::Open(self.file(fd)?);
+        let open_flags = self.file_description(fd)?.flags;
+        let [offset, len] = self.read_value::<[u64; 2]>(range)?;
+        let ino = self.os.ino_of(node);
         if !is_writable(open_flags) && ino.is_some_and(|ino| self.os.check_permission(self.pid, ino, W_OK).is_err()) {
             Permissions::from(self.os.stat(node)?).require_owner(&self.credentials())?;
         }

@@ -31,7 +31,9 @@ impl SyscallContext<'_> {
     }
 
     pub(super) fn read_from_volume(&mut self, source: &mut Transfer, ino: Ino, iovecs: &IoVecs) -> SyscallResult {
-        let (mut done, mut exit, len) = (self.resume_transfer(source), None, total_len(iovecs));
+        let mut done = self.resume_transfer(source);
+        let mut exit = None;
+        let len = total_len(iovecs);
         while done < len && exit.is_none() {
             let mut file = self.os.volume_file(ino, self.backend).ok_or(Errno::EINVAL)?;
             match file.locate(source.offset, (len - done).min(COPY_BUFFER_BYTES) as usize, source.offset + (len - done))
@@ -62,7 +64,9 @@ impl SyscallContext<'_> {
     }
 
     pub(super) fn write_to_volume(&mut self, target: &mut Transfer, ino: Ino, iovecs: &IoVecs) -> SyscallResult {
-        let (mut done, mut exit, len) = (self.resume_transfer(target), None, total_len(iovecs));
+        let mut done = self.resume_transfer(target);
+        let mut exit = None;
+        let len = total_len(iovecs);
         // Only a write that starts at the limit raises `SIGXFSZ`.
         while done < len && exit.is_none() && (done == 0 || target.offset < self.process().limits.soft(RLIMIT_FSIZE)) {
             let chunk = |context: &mut Self, at, max| context.gather(&slice_iovecs(iovecs, done + at, max));

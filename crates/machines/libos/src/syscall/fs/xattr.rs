@@ -82,7 +82,8 @@ impl SyscallContext<'_> {
 
     /// Returns the length of `bytes`, and copies them out unless `size` is 0.
     fn write_xattr_result(&mut self, bytes: &[u8], addr: u64, size: u64) -> SyscallResult {
-        let (len, max) = (bytes.len() as u64, u64::from(XATTR_SIZE_MAX));
+        let len = bytes.len() as u64;
+        let max = u64::from(XATTR_SIZE_MAX);
         match size {
             0 => {}
             _ if len <= size.min(max) => self.write(addr, bytes)?,
@@ -92,7 +93,8 @@ impl SyscallContext<'_> {
     }
 
     fn get_xattr(&mut self, target: Target, name: u64, addr: u64, size: u64) -> SyscallResult {
-        let (name, node) = (self.read_xattr_name(name)?, self.xattr_node(target)?);
+        let name = self.read_xattr_name(name)?;
+        let node = self.xattr_node(target)?;
         let value = self.os.get_xattr(self.pid, node, &name)?;
         self.write_xattr_result(&value, addr, size)
     }
@@ -104,17 +106,20 @@ impl SyscallContext<'_> {
     }
 
     fn set_xattr(&mut self, target: Target, name: u64, addr: u64, size: u64, flags: u32) -> SyscallResult {
-        let (flags, name) = (XattrFlags::parse(flags)?, self.read_xattr_name(name)?);
+        let flags = XattrFlags::parse(flags)?;
+        let name = self.read_xattr_name(name)?;
         if size > XATTR_SIZE_MAX.into() {
             return Err(Errno::E2BIG.into());
         }
-        let (value, node) = (self.read(addr, size as usize)?, self.xattr_node(target)?);
+        let value = self.read(addr, size as usize)?;
+        let node = self.xattr_node(target)?;
         self.os.set_xattr(self.pid, node, &name, Some(value), flags)?;
         Ok(0)
     }
 
     fn remove_xattr(&mut self, target: Target, name: u64) -> SyscallResult {
-        let (name, node) = (self.read_xattr_name(name)?, self.xattr_node(target)?);
+        let name = self.read_xattr_name(name)?;
+        let node = self.xattr_node(target)?;
         self.os.set_xattr(self.pid, node, &name, None, XattrFlags::XATTR_REPLACE)?;
         Ok(0)
     }

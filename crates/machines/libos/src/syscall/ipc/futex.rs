@@ -34,8 +34,10 @@ struct Futex {
 /// Applies an operation that `FUTEX_OP` has encoded. Returns the new value, and the result of the comparison.
 fn apply_operation(encoded: u32, old: i32) -> Result<(i32, bool), Errno> {
     // Four bits each of operation and comparison, then two signed arguments of twelve bits.
-    let (operation, comparison) = (encoded >> 28, encoded >> 24 & 0xf);
-    let (operand, comparand) = ((encoded << 8) as i32 >> 20, (encoded << 20) as i32 >> 20);
+    let operation = encoded >> 28;
+    let comparison = encoded >> 24 & 0xf;
+    let operand = (encoded << 8) as i32 >> 20;
+    let comparand = (encoded << 20) as i32 >> 20;
     let operand = if operation & FUTEX_OP_OPARG_SHIFT != 0 { 1i32.wrapping_shl(operand as u32) } else { operand };
     let new = match operation & !FUTEX_OP_OPARG_SHIFT {
         FUTEX_OP_SET => operand,
@@ -107,9 +109,11 @@ impl SyscallContext<'_> {
         addr2: u64,
         value3: u32,
     ) -> SyscallResult {
-        let (is_private, is_realtime) = (op & FUTEX_PRIVATE_FLAG != 0, op & FUTEX_CLOCK_REALTIME != 0);
-        let (futex, second, command) =
-            (Futex { addr, is_private }, Futex { addr: addr2, is_private }, op & FUTEX_CMD_MASK as u32);
+        let is_private = op & FUTEX_PRIVATE_FLAG != 0;
+        let is_realtime = op & FUTEX_CLOCK_REALTIME != 0;
+        let futex = Futex { addr, is_private };
+        let second = Futex { addr: addr2, is_private };
+        let command = op & FUTEX_CMD_MASK as u32;
         let at_least_one = |count: u32| (count as i32).max(1) as usize;
         match command {
             _ if is_realtime && !matches!(command, FUTEX_WAIT_BITSET | FUTEX_WAIT_REQUEUE_PI | FUTEX_LOCK_PI2) => {
@@ -131,15 +135,16 @@ impl SyscallContext<'_> {
                 }
             }
             FUTEX_WAKE | FUTEX_WAKE_BITSET => {
-                let (key, bits) =
-                    (self.futex_key(futex)?, if command == FUTEX_WAKE { FUTEX_BITSET_MATCH_ANY } else { value3 });
+                let key = self.futex_key(futex)?;
+                let bits = if command == FUTEX_WAKE { FUTEX_BITSET_MATCH_ANY } else { value3 };
                 Ok(self.wake_futex(key, bits, at_least_one(value)))
             }
             FUTEX_REQUEUE | FUTEX_CMP_REQUEUE | FUTEX_CMP_REQUEUE_PI => {
                 self.requeue(command, [futex, second], [value as i32, time as i32], value3)
             }
             FUTEX_WAKE_OP => {
-                let (first_key, second_key) = (self.futex_key(futex)?, self.futex_key(second)?);
+                let first_key = self.futex_key(futex)?;
+                let second_key = self.futex_key(second)?;
                 let (new, is_met) = apply_operation(value3, self.read_value(addr2)?)?;
                 self.write_value(addr2, &new)?;
                 let woken = self.wake_futex(first_key, FUTEX_BITSET_MATCH_ANY, at_least_one(value));
@@ -193,7 +198,8 @@ impl SyscallContext<'_> {
 
     fn requeue(&mut self, command: u32, [from, to]: [Futex; 2], counts: [i32; 2], expected: u32) -> SyscallResult {
         let [Ok(wakes), Ok(moves)] = counts.map(usize::try_from) else { return Err(Errno::EINVAL.into()) };
-        let (from_key, to_key) = (self.futex_key(from)?, self.futex_key(to)?);
+        let from_key = self.futex_key(from)?;
+        let to_key = self.futex_key(to)?;
         if command == FUTEX_CMP_REQUEUE_PI && wakes != 1 {
             return Err(Errno::EINVAL.into());
         }
@@ -208,14 +214,17 @@ impl SyscallContext<'_> {
         let moved = self.os.wait_queues.requeue(from_key, to_key, moves);
         for (id, old, new) in &moved {
             let entries = self.os.tasks.get_mut(id).into_iter().flat_map(|task| &mut task.wait_entries);
-            entries.filter(|entry| *entry == old).for_each(|entry| *entry = *new);
+            for entry in entries.filter(|entry| *entry == old) {
+                *entry = *new;
+            }
         }
         Ok(woken + moved.len() as u64)
     }
 
     /// Acquires a PI futex, whose word holds the owner's thread ID.
     fn lock_pi(&mut self, futex: Futex, may_wait: bool, deadline: Option<VirtTime>) -> SyscallResult {
-        let (key, value) = (self.futex_key(futex)?, self.read_value::<u32>(futex.addr)?);
+        let key = self.futex_key(futex)?;
+        let value = self.read_value::<u32>(futex.addr)?;
         match TaskId(value & FUTEX_TID_MASK) {
             TaskId(0) => Ok(self.write_value(futex.addr, &(value | self.tid.0)).map(|()| 0)?),
             owner if owner == self.tid => Err(Errno::EDEADLK.into()),
@@ -247,7 +256,8 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let deadline = self.read_absolute_timeout(timeout, clock == CLOCK_REALTIME)?;
-        let (waiters, mut keys) = (self.read_array::<FutexWaiter>(addr, count as usize)?, Vec::new());
+        let waiters = self.read_array::<FutexWaiter>(addr, count as usize)?;
+        let mut keys = Vec::new();
         for &FutexWaiter { value, addr, flags, reserved } in &waiters {
             if flags & !FUTEX2_PRIVATE != FUTEX2_SIZE_U32 || reserved != 0 || value > u32::MAX.into() {
                 return Err(Errno::EINVAL.into());
@@ -260,7 +270,9 @@ impl SyscallContext<'_> {
             }
         }
         self.arm_deadline(deadline)?;
-        keys.into_iter().for_each(|key| self.enqueue_waiter(key));
+        for key in keys {
+            self.enqueue_waiter(key);
+        }
         Err(SyscallExit::Block(Restart::AbsoluteTimeout))
     }
 }

@@ -53,7 +53,8 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_mq_open(&mut self, name: u64, flags: u32, mode: u32, attributes: u64) -> SyscallResult {
-        let (attributes, name) = (self.read_optional(attributes)?, self.read_queue_name(name)?);
+        let attributes = self.read_optional(attributes)?;
+        let name = self.read_queue_name(name)?;
         self.lowest_free_fd(0)?;
         let id = match self.os.posix_queues.find(&name) {
             Some(_) if flags & (O_CREAT | O_EXCL) == O_CREAT | O_EXCL => return Err(Errno::EEXIST.into()),
@@ -77,7 +78,8 @@ impl SyscallContext<'_> {
         mode: u32,
         attributes: Option<QueueAttributes>,
     ) -> Result<QueueId, Errno> {
-        let (is_privileged, (uid, gid)) = (self.credentials().has(CAP_SYS_RESOURCE), self.os.current_owner());
+        let is_privileged = self.credentials().has(CAP_SYS_RESOURCE);
+        let (uid, gid) = self.os.current_owner();
         if self.os.posix_queues.len() >= if is_privileged { HARD_LIMITS.0 as usize } else { MAX_QUEUES } {
             return Err(Errno::ENOSPC);
         }
@@ -93,7 +95,8 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_mq_unlink(&mut self, name: u64) -> SyscallResult {
-        let (name, caller) = (self.read_queue_name(name)?, self.task().credentials.clone());
+        let name = self.read_queue_name(name)?;
+        let caller = self.task().credentials.clone();
         let id = self.os.posix_queues.find(&name).ok_or(Errno::ENOENT)?;
         if self.os.posix_queues.get(id)?.permissions.uid != caller.uid().fs {
             caller.require(CAP_FOWNER)?;
@@ -136,7 +139,8 @@ impl SyscallContext<'_> {
         if len > self.os.posix_queues.get(id)?.message_size {
             return Err(Errno::EMSGSIZE.into());
         }
-        let (text, uid) = (self.read(addr, len as usize)?, self.credentials().uid().real);
+        let text = self.read(addr, len as usize)?;
+        let uid = self.credentials().uid().real;
         if self.os.send_to_queue(id, priority, text, (self.pid, uid))? {
             return Ok(0);
         }
@@ -183,7 +187,8 @@ impl SyscallContext<'_> {
             SIGEV_SIGNAL if signal <= _NSIG => Ok(Notification::Signal { signal, value }),
             // The signal is a descriptor here, and the value points to the cookie.
             SIGEV_THREAD => {
-                let (cookie, file) = (self.read_value(value)?, self.file(signal as i32)?);
+                let cookie = self.read_value(value)?;
+                let file = self.file(signal as i32)?;
                 let FileKind::Socket(id) = self.file_description(signal as i32)?.kind else {
                     return Err(Errno::ENOTSOCK);
                 };
@@ -206,7 +211,8 @@ impl SyscallContext<'_> {
         }
         if old_addr != 0 {
             let queue @ &PosixQueue { max_messages, message_size, .. } = self.os.posix_queues.get(id)?;
-            let (flags, count) = ((flags & O_NONBLOCK).into(), queue.len());
+            let flags = (flags & O_NONBLOCK).into();
+            let count = queue.len();
             self.write_value(old_addr, &QueueAttributes { flags, max_messages, message_size, count, unused: [0; 4] })?;
         }
         Ok(0)

@@ -47,7 +47,8 @@ abi_structs! {
 
 impl SyscallContext<'_> {
     pub(crate) fn sys_msgget(&mut self, key: i32, flags: u32) -> SyscallResult {
-        let (caller, now) = (self.task().credentials.clone(), self.os.ipc_time());
+        let caller = self.task().credentials.clone();
+        let now = self.os.ipc_time();
         let queues = &mut self.os.message_queues.table;
         Ok(match queues.find(key, flags, &caller)?.map(|queue| queue.id) {
             Some(id) => id,
@@ -58,7 +59,8 @@ impl SyscallContext<'_> {
 
     /// Returns a queue for a transfer. Fails with `EIDRM` if it was removed during a wait.
     fn message_queue(&mut self, id: IpcId, access: u32) -> Result<&Queue, Errno> {
-        let (caller, has_waited) = (self.task().credentials.clone(), self.task().progress.is_woken);
+        let caller = self.task().credentials.clone();
+        let has_waited = self.task().progress.is_woken;
         match self.os.message_queues.table.access(id, &caller, access) {
             Err(Errno::EINVAL) if has_waited => Err(Errno::EIDRM),
             queue => Ok(&queue?.body),
@@ -110,7 +112,8 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_msgctl(&mut self, id: IpcId, command: u32, addr: u64) -> SyscallResult {
-        let (caller, now) = (self.task().credentials.clone(), self.os.ipc_time());
+        let caller = self.task().credentials.clone();
+        let now = self.os.ipc_time();
         let queues = &mut self.os.message_queues.table;
         match command {
             _ if id < 0 => return Err(Errno::EINVAL.into()),
@@ -130,16 +133,19 @@ impl SyscallContext<'_> {
                 let queue = queues.access(id, &caller, if command == MSG_STAT_ANY { 0 } else { R_OK })?;
                 let Queue { bytes, capacity, last_send, last_receive, .. } = queue.body;
                 let mut status = QueueStatus { permissions: queue.permissions, bytes, capacity, ..Default::default() };
-                (status.change_time, status.count) = (queue.change_time, queue.body.messages.len() as u64);
-                ((status.send_pid, status.send_time), (status.receive_pid, status.receive_time)) =
-                    (last_send, last_receive);
+                status.change_time = queue.change_time;
+                status.count = queue.body.messages.len() as u64;
+                (status.send_pid, status.send_time) = last_send;
+                (status.receive_pid, status.receive_time) = last_receive;
                 self.write_value(addr, &status)?;
                 return Ok(if command == IPC_STAT { 0 } else { id as u64 });
             }
             IPC_INFO | MSG_INFO => {
-                let (msgmax, msgmnb, msgmni) = (MSGMAX as u32, MSGMNB as u32, MSGMNI as u32);
-                let (mut info, highest) =
-                    (MsgInfo { msgmax, msgmnb, msgmni, ..Default::default() }, queues.highest_index());
+                let msgmax = MSGMAX as u32;
+                let msgmnb = MSGMNB as u32;
+                let msgmni = MSGMNI as u32;
+                let mut info = MsgInfo { msgmax, msgmnb, msgmni, ..Default::default() };
+                let highest = queues.highest_index();
                 if command == MSG_INFO {
                     info.msgpool = queues.len() as u32;
                     info.msgmap = queues.iter().map(|queue| queue.body.messages.len()).sum::<usize>() as u32;

@@ -47,7 +47,8 @@ abi_structs! {
 
 impl SyscallContext<'_> {
     pub(crate) fn sys_semget(&mut self, key: i32, count: u32, flags: u32) -> SyscallResult {
-        let (caller, now) = (self.task().credentials.clone(), self.os.ipc_time());
+        let caller = self.task().credentials.clone();
+        let now = self.os.ipc_time();
         Ok(self.os.semaphores.open((key, flags), count as usize, &caller, now)? as u64)
     }
 
@@ -63,7 +64,8 @@ impl SyscallContext<'_> {
             return Err(if count == 0 { Errno::EINVAL } else { Errno::E2BIG }.into());
         }
         let operations: Vec<Operation> = self.read_array(addr, count as usize)?;
-        let (deadline, caller) = (self.read_timeout(timeout)?, self.task().credentials.clone());
+        let deadline = self.read_timeout(timeout)?;
+        let caller = self.task().credentials.clone();
         let set = self.os.semaphores.sets.get(id)?;
         if operations.iter().any(|operation| usize::from(operation.index) >= set.body.semaphores.len()) {
             return Err(Errno::EFBIG.into());
@@ -75,13 +77,17 @@ impl SyscallContext<'_> {
         if self.task().progress.timed_out {
             return Err(Errno::EAGAIN.into());
         }
-        deadline.into_iter().for_each(|deadline| self.set_wait_deadline(deadline));
+        if let Some(deadline) = deadline {
+            self.set_wait_deadline(deadline);
+        }
         self.enqueue_waiter(WaitKey::Semaphores(id));
         Err(SyscallExit::Block(Restart::Eintr))
     }
 
     pub(crate) fn sys_semctl(&mut self, id: IpcId, index: u32, command: u32, arg: u64) -> SyscallResult {
-        let (index, caller, now) = (index as usize, self.task().credentials.clone(), self.os.ipc_time());
+        let index = index as usize;
+        let caller = self.task().credentials.clone();
+        let now = self.os.ipc_time();
         let sets = &mut self.os.semaphores.sets;
         match command {
             _ if id < 0 => return Err(Errno::EINVAL.into()),
@@ -133,11 +139,14 @@ impl SyscallContext<'_> {
     }
 
     fn semaphore_info(&mut self, with_usage: bool, addr: u64) -> SyscallResult {
-        let (semaphores, semvmx) = (&self.os.semaphores, i16::MAX as u32);
+        let semaphores = &self.os.semaphores;
+        let semvmx = i16::MAX as u32;
         let [semmni, semmns, semmsl, semopm] = [SEMMNI, SEMMNS, SEMMSL, SEMOPM].map(|limit| limit as u32);
         let (semusz, semaem) =
             if with_usage { (semaphores.sets.len() as u32, semaphores.total() as u32) } else { (0, semvmx) };
-        let (semmap, semmnu, semume) = (semmns, semmns, semopm);
+        let semmap = semmns;
+        let semmnu = semmns;
+        let semume = semopm;
         self.write_value(
             addr,
             &SemInfo { semmap, semmni, semmns, semmnu, semmsl, semopm, semume, semusz, semvmx, semaem },

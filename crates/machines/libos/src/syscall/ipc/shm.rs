@@ -60,7 +60,9 @@ abi_structs! {
 
 impl SyscallContext<'_> {
     pub(crate) fn sys_shmget(&mut self, key: i32, size: u64, flags: u32) -> SyscallResult {
-        let (caller, now, len) = (self.task().credentials.clone(), self.os.ipc_time(), page_align_up(size));
+        let caller = self.task().credentials.clone();
+        let now = self.os.ipc_time();
+        let len = page_align_up(size);
         if let Some(segment) = self.os.segments().find(key, flags, &caller)? {
             return if size > segment.body.size { Err(Errno::EINVAL.into()) } else { Ok(segment.id as u64) };
         }
@@ -81,8 +83,9 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_shmat(&mut self, id: IpcId, addr: u64, flags: u32) -> SyscallResult {
-        let (caller, is_read_only, now) =
-            (self.task().credentials.clone(), flags & SHM_RDONLY != 0, self.os.ipc_time());
+        let caller = self.task().credentials.clone();
+        let is_read_only = flags & SHM_RDONLY != 0;
+        let now = self.os.ipc_time();
         let segment = self.os.segments().access(id, &caller, if is_read_only { R_OK } else { R_OK | W_OK })?.body;
         if flags & SHM_EXEC != 0 {
             return Err(self.refuse("SHM_EXEC", Errno::EACCES).into());
@@ -127,7 +130,9 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_shmctl(&mut self, id: IpcId, command: u32, addr: u64) -> SyscallResult {
-        let (caller, now, shmmax) = (self.task().credentials.clone(), self.os.ipc_time(), self.os.config.max_memory);
+        let caller = self.task().credentials.clone();
+        let now = self.os.ipc_time();
+        let shmmax = self.os.config.max_memory;
         let segments = self.os.segments();
         match command {
             _ if id < 0 => return Err(Errno::EINVAL.into()),
@@ -151,21 +156,23 @@ impl SyscallContext<'_> {
                 let segment @ Segment { size, attach_time, detach_time, creator_pid, last_pid, .. } = found.body;
                 let mut status =
                     SegmentStatus { size, attach_time, detach_time, creator_pid, last_pid, ..Default::default() };
-                (status.permissions, status.change_time) = (found.permissions, found.change_time);
+                status.permissions = found.permissions;
+                status.change_time = found.change_time;
                 status.attachments = self.os.count_attachments(&segment);
                 self.write_value(addr, &status)?;
                 return Ok(if command == IPC_STAT { 0 } else { id as u64 });
             }
             IPC_INFO => {
-                let (shmmni, shmall) = (SHMMNI as u64, shmmax / PAGE);
+                let shmmni = SHMMNI as u64;
+                let shmall = shmmax / PAGE;
                 self.write_value(
                     addr,
                     &SegmentLimits { shmmax, shmmin: 1, shmmni, shmseg: shmmni, shmall, unused: [0; 4] },
                 )?;
             }
             SHM_INFO => {
-                let (count, pages) =
-                    (segments.len() as u64, segments.iter().map(|it| it.body.size.div_ceil(PAGE)).sum());
+                let count = segments.len() as u64;
+                let pages = segments.iter().map(|it| it.body.size.div_ceil(PAGE)).sum();
                 self.write_value(addr, &SegmentUsage { count, pages, resident_pages: pages, swap: [0; 3] })?;
             }
             _ => return Err(Errno::EINVAL.into()),

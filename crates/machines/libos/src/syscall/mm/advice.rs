@@ -126,7 +126,8 @@ impl SyscallContext<'_> {
     }
 
     fn check_populatable(&mut self, range: Range<u64>, vma: Vma, advice: u32) -> Result<(), Errno> {
-        let (is_write, len) = (advice == MADV_POPULATE_WRITE, range.end - range.start);
+        let is_write = advice == MADV_POPULATE_WRITE;
+        let len = range.end - range.start;
         match if is_write { vma.protection.write } else { vma.protection.read } {
             false => Err(Errno::EINVAL),
             true if self.accessible_len(range.start, len, is_write) < len => Err(Errno::EFAULT),
@@ -235,7 +236,8 @@ impl SyscallContext<'_> {
         if is_write {
             sides.reverse();
         }
-        let ([(source_space, mut sources), (target_space, mut targets)], mut done) = (sides, 0);
+        let [(source_space, mut sources), (target_space, mut targets)] = sides;
+        let mut done = 0;
         while let Some((source, target)) = sources.front_mut().zip(targets.front_mut()) {
             let len = source.1.min(target.1).min(COPY_BYTES);
             let bytes = self.os.read_memory(source_space, source.0, len, self.backend);
@@ -244,7 +246,8 @@ impl SyscallContext<'_> {
             if copied < len {
                 return if done == 0 { Err(Errno::EFAULT.into()) } else { Ok(done) };
             }
-            (*source, *target) = ((source.0 + len, source.1 - len), (target.0 + len, target.1 - len));
+            *source = (source.0 + len, source.1 - len);
+            *target = (target.0 + len, target.1 - len);
             for buffers in [&mut sources, &mut targets] {
                 if buffers.front().is_some_and(|buffer| buffer.1 == 0) {
                     buffers.pop_front();

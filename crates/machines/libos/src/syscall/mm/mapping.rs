@@ -38,7 +38,8 @@ abi_flags! {
 
 impl From<ProtFlags> for Protection {
     fn from(flags: ProtFlags) -> Self {
-        let (write, execute) = (flags.contains(ProtFlags::PROT_WRITE), flags.contains(ProtFlags::PROT_EXEC));
+        let write = flags.contains(ProtFlags::PROT_WRITE);
+        let execute = flags.contains(ProtFlags::PROT_EXEC);
         // x86-64 has no pages that can be written or executed but not read.
         Self { read: flags.contains(ProtFlags::PROT_READ) || write || execute, write, execute }
     }
@@ -142,7 +143,9 @@ impl SyscallContext<'_> {
         }
         let counted = Vma { protection: if is_shared { Protection::default() } else { vma.protection }, ..vma };
         self.check_growth(&counted, len, start..start + len)?;
-        vma.file.map(|(ino, _)| self.os.make_resident(ino, self.backend)).transpose()?;
+        if let Some((ino, _)) = vma.file {
+            self.os.make_resident(ino, self.backend)?;
+        }
         vma.backing = match (is_shared, vma.file) {
             (true, Some((ino, _))) => Backing::Shared(self.file_object(ino)?, offset),
             (true, None) => Backing::Shared(self.new_object(len)?, 0),
@@ -176,13 +179,15 @@ impl SyscallContext<'_> {
 
     /// Checks that `fd` permits the mapping, and records its file in `vma`.
     fn attach_file(&mut self, vma: &mut Vma, fd: i32, offset: u64, is_shared: bool) -> Result<(), Errno> {
-        let (flags, writes_file) = (self.file_description(fd)?.flags, is_shared && vma.protection.write);
+        let flags = self.file_description(fd)?.flags;
+        let writes_file = is_shared && vma.protection.write;
         if !is_readable(flags) || writes_file && !is_writable(flags) {
             return Err(Errno::EACCES);
         }
         let ino = self.mapped_file(fd)?;
         let is_sealed = ino.is_some_and(|ino| self.os.seals(ino) & SEAL_WRITES != 0);
-        (vma.file, vma.deny_write) = (ino.map(|ino| (ino, offset)), is_shared && (is_sealed || !is_writable(flags)));
+        vma.file = ino.map(|ino| (ino, offset));
+        vma.deny_write = is_shared && (is_sealed || !is_writable(flags));
         if writes_file && is_sealed { Err(Errno::EPERM) } else { Ok(()) }
     }
 
@@ -210,7 +215,8 @@ impl SyscallContext<'_> {
         if len == 0 || range.end >= 1 << 47 {
             return Err(Errno::EINVAL.into());
         }
-        let (start, space) = (range.start.max(MMAP_ADDRESSES.start), self.address_space());
+        let start = range.start.max(MMAP_ADDRESSES.start);
+        let space = self.address_space();
         let splits_mapping = |(found, _): (Range<u64>, &Vma)| found.start < start && range.end < found.end;
         if space.vmas.len() >= MAX_MAP_COUNT && space.vmas.get(start).is_some_and(splits_mapping) {
             return Err(Errno::ENOMEM.into());
@@ -227,7 +233,8 @@ impl SyscallContext<'_> {
             return Ok(0);
         }
         let flags = ProtFlags::parse(prot)?;
-        let (space, protection) = (self.address_space(), Protection::from(flags));
+        let space = self.address_space();
+        let protection = Protection::from(flags);
         if flags.contains(ProtFlags::PROT_GROWSDOWN) {
             let (found, vma) = space.vmas.overlapping(range.clone()).next().ok_or(Errno::ENOMEM)?;
             range.start = vma.flags.contains(VmaFlags::GROWS_DOWN).then_some(found.start).ok_or(Errno::EINVAL)?;
@@ -241,9 +248,9 @@ impl SyscallContext<'_> {
             self.check_data_growth(new_data.map(|(range, _)| range.end - range.start).sum())?;
             let change = MapChange::Protect { start: range.start, len: last.end - range.start, protection };
             self.backend.change_map(self.space, change).map_err(|_| Errno::ENOMEM)?;
-            vmas[..allowed]
-                .iter()
-                .for_each(|(_, vma)| self.os.track_mapping(&Vma { protection, ..*vma }, self.backend));
+            for (_, vma) in vmas[..allowed].iter() {
+                self.os.track_mapping(&Vma { protection, ..*vma }, self.backend);
+            }
             self.address_space().update(range.start..last.end, |vma| flags.apply_to(vma));
             for (range, _) in vmas[..allowed].iter().filter(|_| protection.execute) {
                 self.prepare_code(range.clone())?;
@@ -260,7 +267,8 @@ impl SyscallContext<'_> {
 
     /// Checks that `len` more bytes of the existing mappings may become writable, which may split a mapping.
     fn check_data_growth(&mut self, len: u64) -> Result<(), Errno> {
-        let (limit, space) = (self.process().limits.soft(RLIMIT_DATA), self.address_space());
+        let limit = self.process().limits.soft(RLIMIT_DATA);
+        let space = self.address_space();
         let exceeds_limit = len > 0 && limit != u64::MAX && space.bytes_where(Vma::is_data) + len > limit;
         if exceeds_limit || space.vmas.len() >= MAX_MAP_COUNT { Err(Errno::ENOMEM) } else { Ok(()) }
     }
@@ -272,9 +280,11 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_brk(&mut self, requested: u64) -> SyscallResult {
         let space = self.address_space();
-        let (heap, mut vma) = (space.heap.clone(), Vma::private(READ_WRITE, "[heap]"));
+        let heap = space.heap.clone();
+        let mut vma = Vma::private(READ_WRITE, "[heap]");
         vma.flags.set(VmaFlags::LOCKED, space.locks_new_mappings);
-        let (old, new) = (page_align_up(heap.end), page_align_up(requested));
+        let old = page_align_up(heap.end);
+        let new = page_align_up(requested);
         let is_changed = match (heap.start..=MMAP_ADDRESSES.end).contains(&requested) {
             false => false,
             true if new <= old => self.unmap(new, old - new).is_ok(),
@@ -300,9 +310,11 @@ impl SyscallContext<'_> {
         flags: u32,
         target: u64,
     ) -> SyscallResult {
-        let (flags, old_len, new_len) = (RemapFlags::parse(flags)?, page_align_up(old_len), page_align_up(new_len));
-        let (old, must_move) =
-            (page_range(addr, old_len, Errno::EINVAL)?, !(flags - RemapFlags::MREMAP_MAYMOVE).is_empty());
+        let flags = RemapFlags::parse(flags)?;
+        let old_len = page_align_up(old_len);
+        let new_len = page_align_up(new_len);
+        let old = page_range(addr, old_len, Errno::EINVAL)?;
+        let must_move = !(flags - RemapFlags::MREMAP_MAYMOVE).is_empty();
         let keeps_source = flags.contains(RemapFlags::MREMAP_DONTUNMAP);
         if new_len == 0
             || must_move && !flags.contains(RemapFlags::MREMAP_MAYMOVE)
@@ -313,7 +325,8 @@ impl SyscallContext<'_> {
         let space = self.address_space();
         let (found, vma) = space.vmas.get(addr).ok_or(Errno::EFAULT)?;
         space.check_unsealed(addr..addr + PAGE)?;
-        let (vma, moved_len) = (vma.skip_bytes(addr - found.start), old_len.min(new_len));
+        let vma = vma.skip_bytes(addr - found.start);
+        let moved_len = old_len.min(new_len);
         if !must_move && new_len <= old_len {
             return if new_len < old_len {
                 self.sys_munmap(addr + new_len, old_len - new_len).map(|_| addr)
@@ -375,8 +388,10 @@ impl SyscallContext<'_> {
 
     /// As on Linux, this maps the same object again at another offset, and ignores the flags.
     pub(crate) fn sys_remap_file_pages(&mut self, addr: u64, len: u64, prot: u64, page: u64) -> SyscallResult {
-        let (range, space) = (page_range(addr / PAGE * PAGE, len / PAGE * PAGE, Errno::EINVAL)?, self.address_space());
-        let (vmas, len) = (space.clipped(range.clone()), range.end - range.start);
+        let range = page_range(addr / PAGE * PAGE, len / PAGE * PAGE, Errno::EINVAL)?;
+        let space = self.address_space();
+        let vmas = space.clipped(range.clone());
+        let len = range.end - range.start;
         let Some(&(_, vma @ Vma { backing: Backing::Shared(object, _), .. })) = vmas.first() else {
             return Err(Errno::EINVAL.into());
         };
@@ -390,13 +405,15 @@ impl SyscallContext<'_> {
         space.check_unsealed(range.clone())?;
         let offset = page.checked_mul(PAGE).filter(|&offset| offset <= i64::MAX as u64 - len).ok_or(Errno::EINVAL)?;
         self.check_data_growth(0)?;
-        let (backing, file) = (Backing::Shared(object, offset), vma.file.map(|(ino, _)| (ino, offset)));
+        let backing = Backing::Shared(object, offset);
+        let file = vma.file.map(|(ino, _)| (ino, offset));
         self.install_vma(range.start, len, Vma { backing, file, ..vma })?;
         Ok(0)
     }
 
     pub(crate) fn sys_msync(&mut self, addr: u64, len: u64, flags: u32) -> SyscallResult {
-        let (flags, range) = (SyncFlags::parse(flags)?, page_range(addr, len, Errno::ENOMEM)?);
+        let flags = SyncFlags::parse(flags)?;
+        let range = page_range(addr, len, Errno::ENOMEM)?;
         let space = self.address_space();
         let vmas: Vec<Vma> = space.clipped(range.clone()).into_iter().map(|(_, vma)| vma).collect();
         if flags.contains(SyncFlags::MS_ASYNC | SyncFlags::MS_SYNC) {
@@ -409,7 +426,9 @@ impl SyscallContext<'_> {
             return Err(Errno::ENOMEM.into());
         }
         // Stores cannot be observed, so a file that can be written counts as modified.
-        vmas.iter().filter_map(Vma::written_file).for_each(|ino| self.os.vfs.touch(ino, self.os.wall_clock()));
+        for ino in vmas.iter().filter_map(Vma::written_file) {
+            self.os.vfs.touch(ino, self.os.wall_clock());
+        }
         let files = vmas.iter().filter(|vma| vma.is_shared()).filter_map(|vma| Some(vma.file?.0));
         let mut on_volumes = files.filter(|&ino| volume_of(ino).is_some() && flags.contains(SyncFlags::MS_SYNC));
         match on_volumes.next() {

@@ -65,7 +65,8 @@ impl ControlBuffer {
 
     /// Adds the parts of a UDP datagram's header that the socket has asked for.
     fn add_ip_header(&mut self, socket: &Socket, envelope: &Envelope, interface: u32) {
-        let (options, to) = (&socket.options, envelope.to);
+        let options = &socket.options;
+        let to = envelope.to;
         let destination = Address::Inet(to, socket.port().unwrap_or(0));
         if options.is_on(SOL_IPV6, IPV6_RECVPKTINFO) {
             self.add(SOL_IPV6, IPV6_PKTINFO, &PacketInfo6 { ip: to.0, interface });
@@ -160,7 +161,8 @@ impl SyscallContext<'_> {
 
     /// Checks that the caller may claim the credentials in `data`.
     fn check_credentials(&mut self, data: &[u8]) -> Result<Ucred, Errno> {
-        let (claimed, caller) = (decode::<Ucred>(data)?, self.task().credentials.clone());
+        let claimed = decode::<Ucred>(data)?;
+        let caller = self.task().credentials.clone();
         if data.len() != size_of::<Ucred>() || claimed.uid == u32::MAX || claimed.gid == u32::MAX {
             return Err(Errno::EINVAL);
         }

@@ -99,7 +99,8 @@ impl SyscallContext<'_> {
         if header.name == 0 || header.name_len == 0 {
             return Ok(());
         }
-        let (bytes, socket) = (self.read_sockaddr(header.name, header.name_len)?, self.os.socket(id)?);
+        let bytes = self.read_sockaddr(header.name, header.name_len)?;
+        let socket = self.os.socket(id)?;
         match (socket.family, socket.kind) {
             (AF_UNIX, SOCK_STREAM) if socket.state == SocketState::Connected => return Err(Errno::EISCONN),
             (AF_UNIX, SOCK_STREAM) => return Err(Errno::EOPNOTSUPP),
@@ -274,15 +275,16 @@ impl SyscallContext<'_> {
         flags: u32,
         is_tcp: bool,
     ) -> Result<Received, SyscallExit> {
-        let (peek, discards) = (flags & MSG_PEEK != 0, is_tcp && flags & MSG_TRUNC != 0);
+        let peek = flags & MSG_PEEK != 0;
+        let discards = is_tcp && flags & MSG_TRUNC != 0;
         let iovecs = match if discards { Ok(iovecs) } else { self.accessible_prefix(iovecs, true) } {
             Ok(usable) => usable,
             // A bad buffer is no error while there is no data to copy.
             Err(_) if self.os.socket_readable_bytes(id) == 0 => Vec::new(),
             Err(errno) => return Err(errno.into()),
         };
-        let (total, mut received) =
-            (total_len(&iovecs), Received { len: self.task().progress.done, ..Default::default() });
+        let total = total_len(&iovecs);
+        let mut received = Received { len: self.task().progress.done, ..Default::default() };
         let waits_for_all = flags & MSG_WAITALL != 0;
         let is_short = match (waits_for_all, peek) {
             _ if flags & MSG_DONTWAIT != 0 => false,
@@ -301,7 +303,8 @@ impl SyscallContext<'_> {
             }
             let max = total.saturating_sub(received.len).min(MAX_MESSAGE_BYTES);
             let Some(mut message) = self.os.receive_message(id, max as usize, peek)? else { break };
-            let (len, bytes) = (message.bytes.len() as u64, message.bytes.make_contiguous());
+            let len = message.bytes.len() as u64;
+            let bytes = message.bytes.make_contiguous();
             if !discards && let Err(errno) = self.scatter(&slice_iovecs(&iovecs, received.len, len), bytes) {
                 self.os.discard_rights(message.rights);
                 return Err(errno.into());
@@ -309,7 +312,9 @@ impl SyscallContext<'_> {
             if len == 0 && received.len > 0 {
                 return Ok(received);
             }
-            (received.len, received.envelope, received.rights) = (received.len + len, message.envelope, message.rights);
+            received.len += len;
+            received.envelope = message.envelope;
+            received.rights = message.rights;
             if !waits_for_all || peek || len == 0 || received.len == total || !received.rights.is_empty() {
                 return Ok(received);
             }
@@ -380,7 +385,10 @@ impl SyscallContext<'_> {
             }
             // Each message has its own byte count and socket timeout.
             let progress = &mut self.task().progress;
-            (progress.batch.0, progress.done, progress.deadline, progress.timed_out) = (index + 1, 0, None, false);
+            progress.batch.0 = index + 1;
+            progress.done = 0;
+            progress.deadline = None;
+            progress.timed_out = false;
         }
         Ok(count.into())
     }

@@ -74,7 +74,8 @@ fn tcp_info(os: &Libos, socket: &Socket) -> TcpInfo {
     let mut info = TcpInfo { send_mss: mss, receive_mss: mss, ..TcpInfo::default() };
     info.state = os.tcp_state(socket) as u8;
     if let SocketState::Listening { queue, backlog } = &socket.state {
-        (info.unacknowledged, info.selectively_acknowledged) = (queue.len() as u32, *backlog as u32);
+        info.unacknowledged = queue.len() as u32;
+        info.selectively_acknowledged = *backlog as u32;
     }
     info
 }
@@ -97,7 +98,8 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_setsockopt(&mut self, fd: i32, level: u32, name: u32, addr: u64, len: i32) -> SyscallResult {
         let (id, _) = self.socket_of(fd)?;
-        let (len, socket) = (usize::try_from(len).map_err(|_| Errno::EINVAL)?, self.os.socket(id)?);
+        let len = usize::try_from(len).map_err(|_| Errno::EINVAL)?;
+        let socket = self.os.socket(id)?;
         match (level, name) {
             _ if !has_level(socket, level) => {
                 return Err(if socket.family == AF_UNIX { Errno::EOPNOTSUPP } else { Errno::ENOPROTOOPT }.into());

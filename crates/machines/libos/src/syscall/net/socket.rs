@@ -89,7 +89,9 @@ impl SyscallContext<'_> {
         let result =
             self.open_pair((family, kind, protocol), &mut ends).and_then(|()| self.write_value(addr, &ends[..]));
         if result.is_err() {
-            ends.into_iter().for_each(|fd| _ = self.close(fd));
+            for fd in ends {
+                _ = self.close(fd);
+            }
         }
         Ok(result.map(|()| 0)?)
     }
@@ -179,7 +181,8 @@ impl SyscallContext<'_> {
 
     fn bind_file(&mut self, id: SocketId, path: Vec<u8>) -> Result<(), Errno> {
         let directory = self.process().cwd;
-        let (lookup, socket) = (self.os.walk(self.pid, directory, &path, false)?, self.os.socket(id)?);
+        let lookup = self.os.walk(self.pid, directory, &path, false)?;
+        let socket = self.os.socket(id)?;
         if lookup.node.is_some() {
             return Err(Errno::EADDRINUSE);
         }
@@ -211,7 +214,8 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_listen(&mut self, fd: i32, backlog: u32) -> SyscallResult {
-        let ((id, _), caller) = (self.socket_of(fd)?, self.identity());
+        let (id, _) = self.socket_of(fd)?;
+        let caller = self.identity();
         self.os.listen(id, backlog as usize, caller)?;
         Ok(0)
     }
@@ -264,7 +268,8 @@ impl SyscallContext<'_> {
     }
 
     fn connect_unix_stream(&mut self, id: SocketId, name: &[u8], may_wait: bool) -> Result<(), SyscallExit> {
-        let (listener, caller) = (self.find_unix_socket(name)?, self.identity());
+        let listener = self.find_unix_socket(name)?;
+        let caller = self.identity();
         match self.os.connect_local(id, (listener, Address::None), caller, false)? {
             true => Ok(()),
             false if may_wait => Err(self.wait_for_listener(id, listener)),
@@ -279,7 +284,8 @@ impl SyscallContext<'_> {
 
     fn connect_tcp(&mut self, id: SocketId, (ip, port): (Ip, u16), may_wait: bool) -> Result<(), SyscallExit> {
         // `done` records that an earlier attempt of this call has started the connection.
-        let (has_started, caller) = (self.task().progress.done != 0, self.identity());
+        let has_started = self.task().progress.done != 0;
+        let caller = self.identity();
         let socket = self.os.socket(id)?;
         if socket.state == SocketState::Idle && socket.error.is_none() && !has_started {
             if let Some(listener) = self.os.start_tcp(id, ip, port)?

@@ -90,7 +90,8 @@ impl SyscallContext<'_> {
         child_tid_addr: u64,
         thread_pointer: u64,
     ) -> SyscallResult {
-        let (flags, exit_signal) = ((flags & !CSIGNAL).into(), (flags & CSIGNAL).into());
+        let exit_signal = (flags & CSIGNAL).into();
+        let flags = (flags & !CSIGNAL).into();
         let args = CloneArgs { flags, exit_signal, stack, thread_pointer, ..CloneArgs::default() };
         if args.has(CloneFlags::CLONE_PIDFD) && args.has(CloneFlags::CLONE_PARENT_SETTID) {
             return Err(Errno::EINVAL.into());
@@ -140,7 +141,9 @@ impl SyscallContext<'_> {
         {
             return Err(Errno::EINVAL.into());
         }
-        flags.resources().for_each(|resource| self.os.sharing.unshare(resource, self.pid));
+        for resource in flags.resources() {
+            self.os.sharing.unshare(resource, self.pid);
+        }
         Ok(0)
     }
 
@@ -196,7 +199,8 @@ impl SyscallContext<'_> {
 
     /// Returns whether the user has reached `RLIMIT_NPROC`. A zombie counts as one thread.
     fn is_at_task_limit(&mut self) -> bool {
-        let (own, limit) = (self.credentials(), self.process().limits.soft(RLIMIT_NPROC));
+        let own = self.credentials();
+        let limit = self.process().limits.soft(RLIMIT_NPROC);
         let processes = self.os.processes.values().filter(|process| process.credentials.uid().real == own.uid().real);
         !(own.uid().real == 0 || own.has(CAP_SYS_RESOURCE) || own.has(CAP_SYS_ADMIN))
             && (self.os.tasks.len() + self.os.processes.len()) as u64 >= limit
@@ -224,8 +228,9 @@ impl SyscallContext<'_> {
         }
         let mut task = Task::new(id, pid, regs, self.credentials());
         let parent = self.task();
-        (task.signal_mask, task.name, task.scheduling) =
-            (parent.signal_mask, parent.name, parent.scheduling.for_child());
+        task.signal_mask = parent.signal_mask;
+        task.name = parent.name;
+        task.scheduling = parent.scheduling.for_child();
         if args.has(CloneFlags::CLONE_VFORK) || !args.has(CloneFlags::CLONE_VM) {
             task.alt_stack = parent.alt_stack;
         }
@@ -241,7 +246,9 @@ impl SyscallContext<'_> {
         }
         self.backend.copy_fpstate_to(id);
         self.os.tasks.insert(id, task);
-        self.os.processes.get_mut(&pid).into_iter().for_each(|process| _ = process.tasks.insert(id));
+        if let Some(process) = self.os.processes.get_mut(&pid) {
+            _ = process.tasks.insert(id);
+        }
         self.os.run_queue.push_back(id);
     }
 
@@ -266,7 +273,9 @@ impl SyscallContext<'_> {
             true => self.os.share_space(self.space),
             false => self.os.fork_space(self.space, self.backend)?,
         };
-        let (credentials, now_ns, tid) = (self.credentials(), self.os.now.0, self.tid);
+        let credentials = self.credentials();
+        let now_ns = self.os.now.0;
+        let tid = self.tid;
         let parent = self.process();
         let mut child = parent.fork(Process::new(id, space, parent.cwd, credentials, now_ns));
         (child.parent, child.parent_thread, child.exit_signal) = match args.has(CloneFlags::CLONE_PARENT) {
@@ -276,7 +285,9 @@ impl SyscallContext<'_> {
         if args.flags & CLONE_CLEAR_SIGHAND != 0 {
             child.reset_handlers();
         }
-        child.fds.iter().flatten().for_each(|fd| self.os.files.add_ref(fd.file));
+        for fd in child.fds.iter().flatten() {
+            self.os.files.add_ref(fd.file);
+        }
         self.os.vfs.acquire(child.cwd);
         self.os.processes.insert(id, child);
         self.os.apply_cpu_limit(id);

@@ -41,7 +41,8 @@ fn is_dumped(vma: &Vma, filter: u32) -> bool {
 impl SyscallContext<'_> {
     /// Ends the process because of a signal.
     pub(super) fn exit_by_signal(&mut self, signal: u32) {
-        let (limits, max_memory) = (self.process().limits, self.os.config.max_memory);
+        let limits = self.process().limits;
+        let max_memory = self.os.config.max_memory;
         let limit = limits.soft(RLIMIT_CORE).min(limits.soft(RLIMIT_FSIZE)).min(max_memory) / PAGE * PAGE;
         let mut status = signal as i32;
         if CORE_SIGNALS.contains(&signal)
@@ -57,7 +58,8 @@ impl SyscallContext<'_> {
     }
 
     fn create_core_file(&mut self) -> Result<Ino, Errno> {
-        let (pid, cwd) = (self.pid, self.process().cwd);
+        let pid = self.pid;
+        let cwd = self.process().cwd;
         let old = self.os.walk_with(pid, cwd, b"core", Follow::Never, Resolve::empty())?;
         let _ = self.os.remove(pid, &old, false);
         self.os.reap_orphans(self.backend);
@@ -68,15 +70,26 @@ impl SyscallContext<'_> {
 
     /// Describes the process and its threads. A debugger takes the first thread for the one that got the signal.
     fn core_notes(&mut self, signal: u32) -> Vec<u8> {
-        let (credentials, name, pid, tid) = (self.credentials(), self.task().name, self.pid, self.tid);
+        let credentials = self.credentials();
+        let name = self.task().name;
+        let pid = self.pid;
+        let tid = self.tid;
         let process = self.process();
-        let (program, others) = (process.program.clone(), process.tasks.clone());
-        let (parent, group, session) = (process.parent, process.group, process.session);
-        let (uid, gid, ids) = (credentials.uid().real, credentials.gid().real, [pid, parent, group, session]);
-        let (mut notes, mut info) = (Vec::new(), ProcessInfo { uid, gid, ids, name, ..ProcessInfo::default() });
+        let program = process.program.clone();
+        let others = process.tasks.clone();
+        let parent = process.parent;
+        let group = process.group;
+        let session = process.session;
+        let uid = credentials.uid().real;
+        let gid = credentials.gid().real;
+        let ids = [pid, parent, group, session];
+        let mut notes = Vec::new();
+        let mut info = ProcessInfo { uid, gid, ids, name, ..ProcessInfo::default() };
         let len = (program.args.end - program.args.start).min(info.args.len() as u64 - 1);
         let args = self.os.read_memory(self.space, program.args.start, len, self.backend);
-        info.args.iter_mut().zip(args).for_each(|(to, byte)| *to = if byte == 0 { b' ' } else { byte });
+        for (to, byte) in info.args.iter_mut().zip(args) {
+            *to = if byte == 0 { b' ' } else { byte };
+        }
         append_note(&mut notes, NT_PRPSINFO, info.as_bytes());
         append_note(&mut notes, NT_AUXV, program.auxv.as_bytes());
         let threads = [tid].into_iter().chain(others.into_iter().filter(|&id| id != tid));
@@ -97,7 +110,8 @@ impl SyscallContext<'_> {
 
     /// Writes at most `limit` bytes. Pages of zeros become holes.
     fn write_core_file(&mut self, ino: Ino, signal: u32, limit: u64) -> Result<(), Errno> {
-        let (notes, filter) = (self.core_notes(signal), self.process().core_filter);
+        let notes = self.core_notes(signal);
+        let filter = self.process().core_filter;
         let vmas = &self.address_space().vmas;
         let offset = (size_of::<FileHeader>() + (vmas.len() + 1) * size_of::<Segment>()) as u64;
         let mut segments =
@@ -106,7 +120,8 @@ impl SyscallContext<'_> {
         for (range, vma) in vmas.iter() {
             let access = [(vma.protection.read, PF_R), (vma.protection.write, PF_W), (vma.protection.execute, PF_X)];
             let flags = access.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag.0).sum();
-            let (addr, memory_len) = (range.start, range.end - range.start);
+            let addr = range.start;
+            let memory_len = range.end - range.start;
             let file_len = if is_dumped(vma, filter) { memory_len } else { 0 };
             segments.push(Segment {
                 kind: PT_LOAD.0,

@@ -106,8 +106,8 @@ impl SyscallContext<'_> {
         let Some(text) = start[..len].strip_prefix(b"#!") else { return Ok(None) };
         let is_blank = |byte: &u8| matches!(byte, b' ' | b'\t');
         let trim = |text: &[u8]| {
-            let (first, last) =
-                (text.iter().position(|byte| !is_blank(byte))?, text.iter().rposition(|byte| !is_blank(byte))?);
+            let first = text.iter().position(|byte| !is_blank(byte))?;
+            let last = text.iter().rposition(|byte| !is_blank(byte))?;
             Some(text[first..=last].to_vec())
         };
         let line = text.split(|&byte| byte == b'\n' || byte == 0).next().and_then(trim).ok_or(Errno::ENOEXEC)?;
@@ -122,7 +122,8 @@ impl SyscallContext<'_> {
         mut args: Vec<Vec<u8>>,
         env: Vec<Vec<u8>>,
     ) -> Result<Program, Errno> {
-        let (mut script_path, mut depth) = (path.clone(), 0);
+        let mut script_path = path.clone();
+        let mut depth = 0;
         while let Some(command) = self.read_script_line(ino)? {
             depth += 1;
             let interpreter = command.first().filter(|_| depth <= MAX_SCRIPT_DEPTH).ok_or(Errno::ELOOP)?.clone();
@@ -132,7 +133,9 @@ impl SyscallContext<'_> {
         }
         let elf = self.os.read_elf(ino, self.backend)?;
         let interpreter = elf.interpreter.as_ref().map(|path| self.resolve_executable(path)).transpose()?;
-        interpreter.map(|ino| self.os.make_resident(ino, self.backend)).transpose()?;
+        if let Some(ino) = interpreter {
+            self.os.make_resident(ino, self.backend)?;
+        }
         let interpreter =
             interpreter.map(|ino| self.os.read_elf(ino, self.backend).or(Err(Errno::ELIBBAD))).transpose()?;
         let inode = self.os.vfs.get(ino)?;
@@ -168,11 +171,13 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_execveat(&mut self, fd: i32, path: u64, args: u64, env: u64, flags: u32) -> SyscallResult {
-        let (name, flags) = (self.read_path(path)?, AtFlags::parse(flags)?);
+        let name = self.read_path(path)?;
+        let flags = AtFlags::parse(flags)?;
         let node = self.lookup_at(fd, path, flags)?;
         let ino = self.check_executable(node)?;
         let mut remaining = (self.process().limits.soft(RLIMIT_STACK) / 4).clamp(MIN_ARG_BYTES, MAX_ARG_BYTES);
-        let (mut args, env) = (self.read_strings(args, &mut remaining)?, self.read_strings(env, &mut remaining)?);
+        let mut args = self.read_strings(args, &mut remaining)?;
+        let env = self.read_strings(env, &mut remaining)?;
         if args.is_empty() {
             args.push(Vec::new());
         }
@@ -199,15 +204,16 @@ impl SyscallContext<'_> {
         self.os.sharing.unshare(Resource::SignalActions, self.pid);
         let process = self.process();
         process.reset_handlers();
-        (process.exec_count, process.exit_signal) = (process.exec_count + 1, SIGCHLD);
+        process.exec_count += 1;
+        process.exit_signal = SIGCHLD;
         let timers = core::mem::take(&mut process.timers.posix);
         let is_closed = |fd: &usize| process.fds[*fd].is_some_and(|fd| fd.close_on_exec);
-        (0..process.fds.len())
-            .filter(is_closed)
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|fd| _ = self.close(fd as i32));
-        timers.into_values().for_each(|timer| self.os.delete_timer(timer));
+        for fd in (0..process.fds.len()).filter(is_closed).collect::<Vec<_>>() {
+            _ = self.close(fd as i32);
+        }
+        for timer in timers.into_values() {
+            self.os.delete_timer(timer);
+        }
         self.os.set_credentials(self.tid, program.credentials.clone());
         self.process().is_dumpable = !program.is_secure;
         let task = self.task();
@@ -225,14 +231,16 @@ impl SyscallContext<'_> {
 
     /// Gives the only remaining thread the ID of its process.
     fn become_leader(&mut self) {
-        let (old_tid, leader) = (self.tid, TaskId(self.pid));
+        let old_tid = self.tid;
+        let leader = TaskId(self.pid);
         if old_tid != leader
             && let Some(task) = self.os.tasks.remove(&old_tid)
         {
             self.os.tasks.insert(leader, Task { id: leader, ..task });
             self.process().tasks = [leader].into();
             self.os.run_queue.retain(|&id| id != leader);
-            (self.tid, self.os.current) = (leader, Some(leader));
+            self.tid = leader;
+            self.os.current = Some(leader);
             self.backend.copy_fpstate_to(leader);
             self.backend.switch(leader, self.space);
             self.backend.drop_task(old_tid);
@@ -243,11 +251,13 @@ impl SyscallContext<'_> {
         self.space = self.os.replace_space(self.space, self.backend)?;
         self.process().space = self.space;
         self.backend.switch(self.tid, self.space);
-        let (elf, (start, end)) = (&program.elf, program.elf.span());
+        let elf = &program.elf;
+        let (start, end) = program.elf.span();
         let bias = if elf.is_fixed { 0 } else { PIE_BASE.checked_sub(start).ok_or(Errno::ENOMEM)? };
         self.load_segments(elf, bias)?;
         self.address_space().heap = bias + end..bias + end;
-        let (mut entry, mut base) = (elf.entry.wrapping_add(bias), 0);
+        let mut entry = elf.entry.wrapping_add(bias);
+        let mut base = 0;
         if let Some(interpreter) = &program.interpreter {
             let (start, end) = interpreter.span();
             let gap = self.address_space().vmas.highest_gap(MMAP_ADDRESSES, end - start).ok_or(Errno::ENOMEM)?;
@@ -255,7 +265,8 @@ impl SyscallContext<'_> {
             self.load_segments(interpreter, base)?;
             entry = interpreter.entry.wrapping_add(base);
         }
-        let (uid, gid) = (program.credentials.uid(), program.credentials.gid());
+        let uid = program.credentials.uid();
+        let gid = program.credentials.gid();
         let auxv = vec![
             (at::AT_MINSIGSTKSZ, MIN_SIGNAL_STACK_BYTES),
             (at::AT_HWCAP, HWCAP),
@@ -282,12 +293,14 @@ impl SyscallContext<'_> {
     fn load_segments(&mut self, elf: &Elf, bias: u64) -> Result<(), Errno> {
         for segment in &elf.segments {
             let addr = segment.addr.wrapping_add(bias);
-            let (start, page_offset) = (addr / PAGE * PAGE, addr % PAGE);
+            let start = addr / PAGE * PAGE;
+            let page_offset = addr % PAGE;
             let len = page_align_up(page_offset + segment.memory_size);
             if !self.address_space().is_user_range(start, len) {
                 return Err(Errno::ENOMEM);
             }
-            let (offset, vma) = (segment.offset - page_offset, Vma::private(segment.protection, ""));
+            let offset = segment.offset - page_offset;
+            let vma = Vma::private(segment.protection, "");
             let file_len = if segment.file_size == 0 { 0 } else { page_align_up(page_offset + segment.file_size) };
             if file_len > 0 {
                 self.install_vma(start, file_len, Vma { file: Some((elf.ino, offset)), ..vma })?;
@@ -325,7 +338,8 @@ impl SyscallContext<'_> {
             (at::AT_NULL, 0),
         ]);
         let auxv: Vec<u64> = auxv.into_iter().flat_map(|(name, value)| [name.into(), value]).collect();
-        let (mut words, mut addr) = (vec![program.args.len() as u64], args.start);
+        let mut words = vec![program.args.len() as u64];
+        let mut addr = args.start;
         for list in [&program.args, &program.env] {
             for string in list {
                 words.push(addr);
@@ -338,7 +352,8 @@ impl SyscallContext<'_> {
         let size = self.process().limits.soft(RLIMIT_STACK).max(STACK_END - stack + MIN_STACK_BYTES);
         self.os.grow_main_stack(self.space, size, self.backend)?;
         if program.elf.needs_executable_stack {
-            let (start, protection) = (self.address_space().stack_start, Protection { execute: true, ..READ_WRITE });
+            let start = self.address_space().stack_start;
+            let protection = Protection { execute: true, ..READ_WRITE };
             let change = MapChange::Protect { start, len: STACK_END - start, protection };
             self.backend.change_map(self.space, change).map_err(|_| Errno::ENOMEM)?;
             self.address_space().update(start..STACK_END, |vma| vma.protection = protection);

@@ -82,9 +82,11 @@ impl SyscallContext<'_> {
     /// Marks the robust futexes that an exiting thread holds as abandoned, and wakes a thread that joins it.
     pub(super) fn release_futexes(&mut self, id: TaskId) {
         let Some(task) = self.os.tasks.get_mut(&id) else { return };
-        let (list, tid_addr) = (core::mem::take(&mut task.robust_list), core::mem::take(&mut task.clear_child_tid));
+        let list = core::mem::take(&mut task.robust_list);
+        let tid_addr = core::mem::take(&mut task.clear_child_tid);
         if let Ok(head) = self.read_value::<RobustListHead>(list) {
-            let (mut entry, pending) = (head.first & !ROBUST_PI_BIT, head.pending & !ROBUST_PI_BIT);
+            let mut entry = head.first & !ROBUST_PI_BIT;
+            let pending = head.pending & !ROBUST_PI_BIT;
             for _ in 0..ROBUST_LIST_LIMIT {
                 let Some(next) = self.read_value::<u64>(entry).ok().filter(|_| entry != list) else { break };
                 self.release_robust_futex(id, entry.wrapping_add(head.futex_offset));
@@ -126,7 +128,8 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_get_robust_list(&mut self, tid: i32, list_addr: u64, size_addr: u64) -> SyscallResult {
         let task = self.target_task(tid).map_err(|_| Errno::ESRCH)?;
-        let (pid, list) = (task.process, task.robust_list);
+        let pid = task.process;
+        let list = task.robust_list;
         self.os.inspect_process(self.pid, pid)?;
         self.write_value(size_addr, &(size_of::<RobustListHead>() as u64))?;
         self.write_value(list_addr, &list)?;

@@ -39,7 +39,8 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_setpgid(&mut self, pid: i32, group: i32) -> SyscallResult {
         let pid = if pid == 0 { self.pid as i32 } else { pid };
         let group = u32::try_from(if group == 0 { pid } else { group }).map_err(|_| Errno::EINVAL)?;
-        let (pid, session) = (pid as u32, self.process().session);
+        let pid = pid as u32;
+        let session = self.process().session;
         let target = self.target_process(pid)?;
         let is_in_session = |other: &Process| other.group == group && other.session == session;
         let errno = match target.parent == self.pid {
@@ -51,7 +52,9 @@ impl SyscallContext<'_> {
                 Errno::EPERM
             }
             _ => {
-                self.os.processes.get_mut(&pid).into_iter().for_each(|target| target.group = group);
+                if let Some(target) = self.os.processes.get_mut(&pid) {
+                    target.group = group;
+                }
                 return Ok(0);
             }
         };
@@ -64,7 +67,8 @@ impl SyscallContext<'_> {
             return Err(Errno::EPERM.into());
         }
         let process = self.process();
-        (process.session, process.group) = (pid, pid);
+        process.session = pid;
+        process.group = pid;
         Ok(pid.into())
     }
 }

@@ -79,7 +79,8 @@ impl SyscallContext<'_> {
         second_fd: u32,
     ) -> SyscallResult {
         let [first, second] = [first, second].map(|id| self.os.inspect_process(self.pid, self.os.process_of(id)));
-        let (first, second) = (first?, second?);
+        let first = first?;
+        let second = second?;
         let file = |process: &Process, fd: u32| process.fds.get(fd as usize).copied().flatten().ok_or(Errno::EBADF);
         let sharing = &self.os.sharing;
         let compare = |resource| sharing.identity(resource, first.id).cmp(&sharing.identity(resource, second.id));

@@ -46,7 +46,8 @@ impl SyscallContext<'_> {
                 if self.os.memory.take_optional_measurement(self.os.now) {
                     self.measure_memory(Some(self.space))?;
                 }
-                let (own, process) = (self.task().usage, self.process().usage);
+                let own = self.task().usage;
+                let process = self.process().usage;
                 let peak_resident_bytes = process.peak_resident_bytes;
                 if target as u32 == RUSAGE_SELF { process } else { Usage { peak_resident_bytes, ..own } }
             }

@@ -52,7 +52,8 @@ impl SyscallContext<'_> {
 
     /// Like [`Self::target_task`], but fails with `EPERM` unless the caller may change how the thread is scheduled.
     fn task_to_schedule(&mut self, id: i32) -> Result<&mut Task, Errno> {
-        let (own, task) = (self.credentials(), self.target_task(id)?);
+        let own = self.credentials();
+        let task = self.target_task(id)?;
         let owners = task.credentials.uid();
         if ![owners.real, owners.effective].contains(&own.uid().effective) {
             own.require(CAP_SYS_NICE)?;
@@ -62,7 +63,8 @@ impl SyscallContext<'_> {
 
     /// Fails with `errno` if the caller may not give the thread this nice value.
     fn set_nice(&mut self, id: i32, nice: i32, errno: Errno) -> Result<(), Errno> {
-        let (is_privileged, nice) = (self.credentials().has(CAP_SYS_NICE), nice.clamp(MIN_NICE, MAX_NICE));
+        let is_privileged = self.credentials().has(CAP_SYS_NICE);
+        let nice = nice.clamp(MIN_NICE, MAX_NICE);
         let pid = self.target_task(id)?.process;
         let ceiling = self.os.processes.get(&pid).map_or(0, |process| process.limits.soft(RLIMIT_NICE));
         let scheduling = &mut self.task_to_schedule(id)?.scheduling;

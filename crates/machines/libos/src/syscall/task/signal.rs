@@ -52,7 +52,8 @@ abi_structs! {
 
 impl From<SigInfo> for SignalFdRecord {
     fn from(info: SigInfo) -> Self {
-        let ((first, second), [_, value, user_time, system_time]) = (info.first_fields(), info.words);
+        let (first, second) = info.first_fields();
+        let [_, value, user_time, system_time] = info.words;
         let record = Self { signal: info.signal, code: info.code, ..Self::default() };
         let with_value = Self { int_value: value as i32, pointer_value: value, ..record };
         let is_specific = (1..SI_KERNEL as i32).contains(&info.code);
@@ -131,17 +132,21 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_sigaltstack(&mut self, new: u64, old: u64) -> SyscallResult {
-        let (requested, mut previous) = (self.read_optional(new)?, self.task().alt_stack);
+        let requested = self.read_optional(new)?;
+        let mut previous = self.task().alt_stack;
         if previous.is_in_use(self.regs.stack_pointer()) {
             previous.flags |= SS_ONSTACK;
         }
-        requested.map(|stack| self.set_alt_stack(stack)).transpose()?;
+        if let Some(stack) = requested {
+            self.set_alt_stack(stack)?;
+        }
         self.write_optional(old, previous.as_bytes())?;
         Ok(0)
     }
 
     pub(super) fn set_alt_stack(&mut self, new: AltStack) -> Result<(), Errno> {
-        let (sp, auto_disarm) = (self.regs.stack_pointer(), new.flags & SS_AUTODISARM);
+        let sp = self.regs.stack_pointer();
+        let auto_disarm = new.flags & SS_AUTODISARM;
         let stack = &mut self.task().alt_stack;
         *stack = match new.flags & !SS_AUTODISARM {
             _ if stack.is_in_use(sp) => return Err(Errno::EPERM),
@@ -160,12 +165,14 @@ impl SyscallContext<'_> {
 
     /// Sends `info` to the process `pid` or to one of its threads, if the caller may. Signal 0 only checks that.
     pub(super) fn send_signal(&mut self, pid: u32, thread: Option<TaskId>, info: SigInfo) -> SyscallResult {
-        let (own, session) = (self.credentials(), self.process().session);
+        let own = self.credentials();
+        let session = self.process().session;
         let target = self.os.processes.get(&pid).ok_or(Errno::ESRCH)?;
         if thread.is_some_and(|id| !target.tasks.contains(&id)) {
             return Err(Errno::ESRCH.into());
         }
-        let (senders, owners) = ([own.uid().real, own.uid().effective], target.credentials.uid());
+        let senders = [own.uid().real, own.uid().effective];
+        let owners = target.credentials.uid();
         let is_same_user = pid == self.pid || senders.contains(&owners.real) || senders.contains(&owners.saved);
         let is_queued = match thread {
             _ if info.signal > MAX_SIGNAL => return Err(Errno::EINVAL.into()),
@@ -244,7 +251,9 @@ impl SyscallContext<'_> {
         if self.task().progress.timed_out || deadline.is_some_and(|deadline| deadline <= self.os.now) {
             return Err(Errno::EAGAIN.into());
         }
-        deadline.into_iter().for_each(|deadline| self.set_wait_deadline(deadline));
+        if let Some(deadline) = deadline {
+            self.set_wait_deadline(deadline);
+        }
         self.enqueue_waiter(WaitKey::Signal(self.pid));
         Err(SyscallExit::Block(Restart::Eintr))
     }
@@ -254,7 +263,8 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_signalfd4(&mut self, fd: i32, mask: u64, size: u64, flags: u32) -> SyscallResult {
-        let (mask, flags) = (self.read_sigset(mask, size)? & !UNBLOCKABLE, SignalFdFlags::parse(flags)?);
+        let mask = self.read_sigset(mask, size)? & !UNBLOCKABLE;
+        let flags = SignalFdFlags::parse(flags)?;
         if fd == -1 {
             return Ok(self.open_anonymous(
                 FileKind::SignalFd(mask),

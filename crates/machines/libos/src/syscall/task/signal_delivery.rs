@@ -27,7 +27,8 @@ impl SyscallContext<'_> {
     /// Returns whether an unblocked signal is pending for this thread.
     pub(crate) fn has_signal(&mut self) -> bool {
         let task = self.task();
-        let (mask, own) = (task.signal_mask, task.pending_signals.set());
+        let mask = task.signal_mask;
+        let own = task.pending_signals.set();
         (own | self.shared_signals()) & !mask != 0
     }
 
@@ -36,15 +37,16 @@ impl SyscallContext<'_> {
         if self.task().pending_signals.set() | self.process().pending.set() == 0 {
             return None;
         }
-        let (unblocked, shared) = (!self.task().signal_mask, self.shared_signals());
+        let unblocked = !self.task().signal_mask;
+        let shared = self.shared_signals();
         let [kill, other] = [bit(SIGKILL), unblocked].map(|mask| self.process().pending.peek(shared & mask));
         kill.or(self.task().pending_signals.peek(unblocked)).or(other)
     }
 
     /// Dequeues `signal`, and applies its action if that is to ignore it or to stop. Returns the signal otherwise.
     fn take_signal(&mut self, signal: u32) -> Option<SigInfo> {
-        let (info, action) =
-            (self.os.dequeue_signal(self.tid, bit(signal), bit(signal))?, self.process().action(signal));
+        let info = self.os.dequeue_signal(self.tid, bit(signal), bit(signal))?;
+        let action = self.process().action(signal);
         if action.handler != SIG_DFL || bit(signal) & STOP_SIGNALS == 0 {
             return (!action.ignores(signal)).then_some(info);
         }
@@ -129,7 +131,8 @@ impl SyscallContext<'_> {
 
     /// Pushes a signal frame, and redirects the thread to the handler. Returns `None` if the frame does not fit.
     fn enter_handler(&mut self, info: &SigInfo, action: &SigAction) -> Option<()> {
-        let (alt_stack, sp) = (self.task().alt_stack, self.regs.stack_pointer());
+        let alt_stack = self.task().alt_stack;
+        let sp = self.regs.stack_pointer();
         let was_on_alt_stack = alt_stack.is_in_use(sp);
         let switches = action.has_flag(SA_ONSTACK) && alt_stack.size != 0 && !was_on_alt_stack;
         let top = if switches { alt_stack.base.checked_add(alt_stack.size) } else { sp.checked_sub(RED_ZONE) }?;
@@ -158,7 +161,8 @@ impl SyscallContext<'_> {
         self.backend.set_fpstate(&[]);
         let task = self.task();
         let blocked = action.mask | if action.has_flag(SA_NODEFER) { 0 } else { bit(info.signal) };
-        (task.signal_mask, task.saved_signal_mask) = ((task.signal_mask | blocked) & !UNBLOCKABLE, None);
+        task.signal_mask = (task.signal_mask | blocked) & !UNBLOCKABLE;
+        task.saved_signal_mask = None;
         if alt_stack.flags & SS_AUTODISARM != 0 {
             task.alt_stack = AltStack::DISABLED;
         }

@@ -137,7 +137,8 @@ impl SyscallContext<'_> {
         ) {
             return Err(Errno::EOPNOTSUPP.into());
         }
-        let (now_ns, is_relative) = (self.read_clock_id(id)?, flags & TIMER_ABSTIME == 0);
+        let now_ns = self.read_clock_id(id)?;
+        let is_relative = flags & TIMER_ABSTIME == 0;
         // `done` keeps the clock's value at the end of the sleep. Another thread may overwrite the argument.
         if self.task().progress.done == 0 {
             let ns = self.read_timespec(time)?;

@@ -85,7 +85,8 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_setitimer(&mut self, which: u32, new: u64, old: u64) -> SyscallResult {
         let new = self.read_optional::<Itimerval>(new)?.unwrap_or_default();
-        let (value_ns, interval_ns) = (new.value.to_ns()?, new.interval.to_ns()?);
+        let value_ns = new.value.to_ns()?;
+        let interval_ns = new.interval.to_ns()?;
         let interval_ns = if value_ns == 0 && which == ITIMER_REAL { 0 } else { interval_ns };
         let id = self.interval_timer(which)?;
         let previous = self.os.set_timer(id, TimerSetting { value_ns, interval_ns }, false);
@@ -114,7 +115,9 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_timer_create(&mut self, clock: i32, event: u64, to: u64) -> SyscallResult {
-        let (event, clock, pid) = (self.read_optional(event)?, self.timer_clock(clock)?, self.pid);
+        let event = self.read_optional(event)?;
+        let clock = self.timer_clock(clock)?;
+        let pid = self.pid;
         let process = self.process();
         if process.timers.posix.len() as u64 >= process.limits.soft(RLIMIT_SIGPENDING) {
             return Err(Errno::EAGAIN.into());
@@ -149,7 +152,8 @@ impl SyscallContext<'_> {
         if new == 0 {
             return Err(Errno::EINVAL.into());
         }
-        let (setting, id) = (self.read_timer_setting(new)?, self.posix_timer(number)?);
+        let setting = self.read_timer_setting(new)?;
+        let id = self.posix_timer(number)?;
         let setting = if setting.value_ns == 0 { TimerSetting::default() } else { setting };
         let previous = self.os.set_timer(id, setting, flags & TIMER_ABSTIME != 0);
         self.write_optional(old, Itimerspec::from(previous).as_bytes())?;
@@ -192,7 +196,9 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_timerfd_settime(&mut self, fd: i32, flags: u32, new: u64, old: u64) -> SyscallResult {
-        let (setting, flags, id) = (self.read_timer_setting(new)?, TimerFdSetFlags::parse(flags)?, self.timer_of(fd)?);
+        let setting = self.read_timer_setting(new)?;
+        let flags = TimerFdSetFlags::parse(flags)?;
+        let id = self.timer_of(fd)?;
         let previous = self.os.set_timer(id, setting, flags.contains(TimerFdSetFlags::TFD_TIMER_ABSTIME));
         self.write_optional(old, Itimerspec::from(previous).as_bytes())?;
         Ok(0)

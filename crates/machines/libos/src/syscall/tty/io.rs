@@ -14,7 +14,8 @@ impl SyscallContext<'_> {
     /// Sends `signal`, which is `SIGTTIN` or `SIGTTOU`, to a background job that uses its controlling terminal. The
     /// syscall runs again when the job continues.
     pub(super) fn check_job(&mut self, end: TerminalEnd, signal: u32) -> Result<(), SyscallExit> {
-        let (session, group) = (self.process().session, self.process().group);
+        let session = self.process().session;
+        let group = self.process().group;
         let terminal = self.os.terminal(end.id)?;
         if end.is_master || terminal.session != session || terminal.foreground_group == group || terminal.is_hung_up {
             return Ok(());
@@ -60,12 +61,14 @@ impl SyscallContext<'_> {
     /// Applies `VMIN` and `VTIME`. Input stays in the terminal until the read returns.
     fn read_slave(&mut self, id: u32, max: usize, is_blocking: bool) -> Result<Option<Vec<u8>>, Errno> {
         let terminal = self.os.terminal(id)?;
-        let ((min, timeout_ns), available) = (terminal.read_limits(), terminal.input.len());
+        let (min, timeout_ns) = terminal.read_limits();
+        let available = terminal.input.len();
         let is_short = !terminal.is_hung_up && (1..min.min(max)).contains(&available);
         let progress = &mut self.task().progress;
         // With `VMIN` above 0, each new byte restarts the timer. `done` is the count that started it.
         if is_short && core::mem::replace(&mut progress.done, available as u64) != available as u64 {
-            (progress.deadline, progress.timed_out) = (None, false);
+            progress.deadline = None;
+            progress.timed_out = false;
         }
         let timed_out = progress.timed_out;
         let must_wait = is_short && is_blocking && !timed_out && !self.has_signal();

@@ -73,7 +73,9 @@ impl SyscallContext<'_> {
         }
         self.check_job_for_request(end, request)?;
         let terminal = self.os.terminal(end.id)?;
-        let (settings, size, group) = (terminal.termios(), terminal.winsize, terminal.foreground_group);
+        let settings = terminal.termios();
+        let size = terminal.winsize;
+        let group = terminal.foreground_group;
         match (request, arg as u32) {
             _ if terminal.is_hung_up => return Err(Errno::EIO.into()),
             (TCGETS, _) => self.write_value(arg, &settings)?,
@@ -120,7 +122,8 @@ impl SyscallContext<'_> {
             (TIOCGPTN, _) if end.is_master => self.write_value(arg, &(end.id - 1))?,
             (TIOCSPTLCK, _) if end.is_master => self.os.terminal(end.id)?.is_locked = self.read_value::<u32>(arg)? != 0,
             (TIOCGPTPEER, flags) if end.is_master => {
-                let (node, path) = (Node::File(terminal.ino), crate::tty::pty::path(end.id));
+                let node = Node::File(terminal.ino);
+                let path = crate::tty::pty::path(end.id);
                 let kind = self.open_device(Device::Pty(end.id), flags)?;
                 let file = self.os.open_file(kind, flags & (O_ACCMODE | O_NONBLOCK), Some(node), path)?;
                 return Ok(self.install_fd(file, flags & O_CLOEXEC != 0, 0)?);
@@ -137,7 +140,8 @@ impl SyscallContext<'_> {
     }
 
     fn session_ioctl(&mut self, end: TerminalEnd, request: u32, arg: u64) -> Result<(), Errno> {
-        let (own_session, is_admin) = (self.process().session, self.credentials().has(CAP_SYS_ADMIN));
+        let own_session = self.process().session;
+        let is_admin = self.credentials().has(CAP_SYS_ADMIN);
         let &mut Terminal { session, foreground_group, .. } = self.os.terminal(end.id)?;
         match request {
             TIOCSCTTY => self.set_controlling_terminal(end.id, is_admin && arg == 1)?,

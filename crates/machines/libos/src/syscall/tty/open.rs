@@ -39,13 +39,17 @@ impl SyscallContext<'_> {
 
     /// Makes a terminal the controlling terminal. The caller must be a session leader.
     pub(crate) fn set_controlling_terminal(&mut self, id: u32, force: bool) -> Result<(), Errno> {
-        let (session, group) = (self.process().session, self.process().group);
+        let session = self.process().session;
+        let group = self.process().group;
         let existing = self.os.controlling_terminal(session);
         let terminal = self.os.terminal(id)?;
         match existing {
             _ if session != self.pid => return Err(Errno::EPERM),
             Some(existing) if existing == id => {}
-            None if terminal.session == 0 || force => (terminal.session, terminal.foreground_group) = (session, group),
+            None if terminal.session == 0 || force => {
+                terminal.session = session;
+                terminal.foreground_group = group;
+            }
             _ => return Err(Errno::EPERM),
         }
         Ok(())
@@ -57,12 +61,14 @@ impl SyscallContext<'_> {
         }
         let id = self.os.terminals.insert(Terminal::new(true));
         let lookup = self.os.walk(self.pid, Node::File(ROOT), &path(id), false);
-        let (uid, now) = (self.credentials().uid().effective, self.os.wall_clock());
+        let uid = self.credentials().uid().effective;
+        let now = self.os.wall_clock();
         let vfs = &mut self.os.vfs;
         let ino = vfs.add(S_IFCHR | 0o620, InodeData::Device(Device::Pty(id)), now);
         vfs.acquire(Node::File(ino));
         let inode = vfs.get_mut(ino)?;
-        (inode.uid, inode.gid) = (uid, TTY_GID);
+        inode.uid = uid;
+        inode.gid = TTY_GID;
         // If a program has created another file at the path, the terminal gets no name.
         if let Some(lookup) = lookup.ok().filter(|lookup| lookup.node.is_none())
             && let Ok((directory, name)) = lookup.parent_and_name()
@@ -71,7 +77,8 @@ impl SyscallContext<'_> {
             vfs.link(directory, name, ino, now)?;
         }
         let terminal = self.os.terminal(id)?;
-        (terminal.ino, terminal.is_locked) = (ino, true);
+        terminal.ino = ino;
+        terminal.is_locked = true;
         Ok(FileKind::Terminal(TerminalEnd { id, is_master: true }))
     }
 }

@@ -92,7 +92,9 @@ pub(crate) fn find_sites_in_file(
         sections.push((0, u64::MAX));
     }
     sections.sort_unstable();
-    let (code, mut sites, mut searched) = (overlay(memory, mapped.clone(), file), None, mapped.start);
+    let code = overlay(memory, mapped.clone(), file);
+    let mut sites = None;
+    let mut searched = mapped.start;
     for (offset, len) in sections {
         let range = offset.max(searched)..offset.saturating_add(len).min(mapped.end);
         if !range.is_empty() {

@@ -49,7 +49,9 @@ fn encode_registers(regs: &Regs) -> Vec<u64> {
 }
 
 fn decode_registers(words: &[u64], regs: &mut Regs) {
-    regs.general.iter_mut().chain([&mut regs.pc]).zip(words).for_each(|(register, word)| *register = *word);
+    for (register, word) in regs.general.iter_mut().chain([&mut regs.pc]).zip(words) {
+        *register = *word;
+    }
 }
 
 /// A thread that was detached, and is the running thread again.
@@ -64,7 +66,8 @@ impl BackgroundThread {
         self.vectors.load();
         let trap = enter::run(&mut self.regs, &mut self.countdown, |_, _| false);
         self.vectors.save();
-        let (registers, vectors) = (encode_registers(&self.regs), self.vectors.frame().to_vec());
+        let registers = encode_registers(&self.regs);
+        let vectors = self.vectors.frame().to_vec();
         Arrival { state: ThreadState { registers, vectors, ..ThreadState::default() }, countdown: self.countdown, trap }
     }
 }
@@ -113,12 +116,16 @@ impl Core {
                 self.preempted_pages.push(ranges);
             }
             PreemptionEvent::Attach { thread } => {
-                self.detached.get_mut(&TaskId(thread)).into_iter().for_each(|thread| thread.is_attached = true);
+                if let Some(thread) = self.detached.get_mut(&TaskId(thread)) {
+                    thread.is_attached = true;
+                }
                 self.os.attach(TaskId(thread), self.platform.now());
             }
             PreemptionEvent::AddCounter(site) => _ = self.add_counter(&site),
             PreemptionEvent::RemoveCostlyCounters if self.detached.is_empty() => {
-                std::mem::take(&mut self.costly_counters).iter().for_each(|patch| self.platform.revert_patch(patch));
+                for patch in std::mem::take(&mut self.costly_counters).iter() {
+                    self.platform.revert_patch(patch);
+                }
             }
             PreemptionEvent::RemoveCostlyCounters => {}
             _ if self.state != RunState::Running => {}
@@ -130,7 +137,8 @@ impl Core {
     /// Ends the running task's quantum between two steps. A replica that did not execute the code first loads the
     /// resulting state.
     pub(super) fn preempt(&mut self, state: Option<&ThreadState>, kill: bool, track: bool) {
-        let (pages, space) = (std::mem::take(&mut self.preempted_pages), self.platform.space);
+        let pages = std::mem::take(&mut self.preempted_pages);
+        let space = self.platform.space;
         if std::mem::take(&mut self.is_mid_step) {
             self.regs.pc = self.counters.original_pc(self.regs.pc);
             // Normalize the vector registers in the same way as a replica that loads them.
@@ -151,7 +159,9 @@ impl Core {
             self.platform.set_fpstate(&state.vectors);
         }
         self.countdown = COUNTER_PASSES;
-        self.os.current_task().into_iter().for_each(|task| self.os.end_detachment(task));
+        if let Some(task) = self.os.current_task() {
+            self.os.end_detachment(task);
+        }
         if kill {
             self.os.kill_out_of_memory(space, &mut self.platform);
         }
@@ -159,22 +169,27 @@ impl Core {
     }
 
     fn detach(&mut self) -> Option<()> {
-        let (task, space, regs) = (self.os.current_task()?, self.platform.space, self.regs);
+        let task = self.os.current_task()?;
+        let space = self.platform.space;
+        let regs = self.regs;
         // Only the machine that has begun the computation continues it in parallel.
         let worker = (self.is_mid_step && self.platform.can_run_detached()).then(|| self.platform.holder());
         let next = self.os.detach(&mut self.regs, &mut self.platform)?;
         let countdown = std::mem::replace(&mut self.countdown, COUNTER_PASSES);
         let thread = Detached { space, regs, countdown, trap: None, worker, is_attached: false };
         self.detached.entry(task).or_insert(thread).is_attached = false;
-        (self.is_mid_step, self.detaching) = (false, worker.map(|_| task));
+        self.is_mid_step = false;
+        self.detaching = worker.map(|_| task);
         self.finish_tick(next);
         Some(())
     }
 
     /// Returns the worker that gets the token, and the thread that this worker continues without it.
     pub(crate) fn take_background_thread(&mut self) -> Option<(usize, BackgroundThread)> {
-        let (task, holder) = (self.detaching.take()?, self.platform.holder());
-        let (thread, next) = (self.detached.get_mut(&task)?, self.platform.other_worker(holder));
+        let task = self.detaching.take()?;
+        let holder = self.platform.holder();
+        let thread = self.detached.get_mut(&task)?;
+        let next = self.platform.other_worker(holder);
         thread.worker = thread.worker.filter(|_| next.is_some() && !thread.is_attached);
         self.platform.set_worker_detached(thread.worker?, true);
         self.platform.refresh_faulting();
@@ -202,7 +217,9 @@ impl Core {
             ENTRY_CANCELLED | INTERRUPTED => false,
             signal => signal == libc::SIGSYS as u64 || trap.number != PAGE_FAULT,
         };
-        (thread.worker, thread.countdown, thread.trap) = (None, arrival.countdown, Some(arrival.trap).filter(is_step));
+        thread.worker = None;
+        thread.countdown = arrival.countdown;
+        thread.trap = Some(arrival.trap).filter(is_step);
         if let Some(vectors) = VectorState::from_frame(&arrival.state.vectors) {
             *self.platform.saved_fpstate(task) = vectors;
         }
@@ -212,7 +229,8 @@ impl Core {
     /// Loads the registers of the running thread. Returns `None` if it was not detached.
     pub(super) fn take_detached(&mut self) -> Option<AttachedThread> {
         let thread = self.detached.remove(&self.os.current_task()?)?;
-        (self.regs, self.countdown) = (thread.regs, thread.countdown);
+        self.regs = thread.regs;
+        self.countdown = thread.countdown;
         Some(AttachedThread { trap: thread.trap })
     }
 
@@ -229,7 +247,8 @@ impl Core {
     }
 
     fn add_counter(&mut self, site: &CounterSite) -> Option<()> {
-        let (space, mut code) = (AddressSpaceId(site.space), vec![0; site.code.len().min(MAX_INSTRUCTION_BYTES)]);
+        let space = AddressSpaceId(site.space);
+        let mut code = vec![0; site.code.len().min(MAX_INSTRUCTION_BYTES)];
         if !self.platform.is_file_code(space, site.addr) || !self.may_patch(space, site.addr) {
             return None;
         }
@@ -243,14 +262,16 @@ impl Core {
 
     /// Single-steps the running thread, and returns the best place for a counter. Never makes a step.
     pub(crate) fn find_counter_site(&mut self) -> Option<CounterSite> {
-        let (space, mut trace) = (self.platform.space, Trace::default());
+        let space = self.platform.space;
+        let mut trace = Trace::default();
         if !self.is_mid_step || self.regs.general[FLAGS] & TRAP_FLAG != 0 || !self.platform.is_mapped_here() {
             return None;
         }
         self.platform.refresh_faulting();
         self.platform.load_fpstate();
         for len in 1..=TRACE_LENGTHS[TRACE_LENGTHS.len() - 1] {
-            let (pc, mut code) = (self.regs.pc, [0; MAX_INSTRUCTION_BYTES]);
+            let pc = self.regs.pc;
+            let mut code = [0; MAX_INSTRUCTION_BYTES];
             let is_read = GUEST.contains(&pc) && self.platform.read(space, pc, &mut code).is_ok();
             let Some(instruction) = Some(decode(&code, pc)).filter(|it| is_read && is_traceable(it)) else { break };
             enter::clear_exit_request();
@@ -274,7 +295,9 @@ impl Core {
 
     pub(crate) fn hash_pages(&self, seed: u64, ranges: &[Range<u64>]) -> Vec<u8> {
         let mut hashes = Vec::new();
-        ranges.iter().for_each(|range| self.platform.hash_pages(range.clone(), seed, &mut hashes));
+        for range in ranges.iter() {
+            self.platform.hash_pages(range.clone(), seed, &mut hashes);
+        }
         hashes
     }
 

@@ -48,7 +48,8 @@ impl Core {
     }
 
     fn next_instruction(&mut self) -> Instruction {
-        let (pc, mut code) = (self.regs.pc, [0; MAX_INSTRUCTION_BYTES]);
+        let pc = self.regs.pc;
+        let mut code = [0; MAX_INSTRUCTION_BYTES];
         if is_in_stub(pc) && is_in_stub(pc + code.len() as u64) {
             memory::read(pc, &mut code);
         } else {

@@ -71,7 +71,8 @@ impl Core {
 
     /// Handles `SIGSYS`. `int $0x80` faults, as on a kernel without 32-bit support.
     pub(super) fn handle_trapped_syscall(&mut self) {
-        let (site, mut code) = (self.regs.pc.wrapping_sub(2), [0; 2]);
+        let site = self.regs.pc.wrapping_sub(2);
+        let mut code = [0; 2];
         if self.platform.read(self.platform.space, site, &mut code).is_err() || code != [0xcd, 0x80] {
             return self.handle_syscall(None);
         }
@@ -88,33 +89,43 @@ impl Core {
         if self.platform.read(self.platform.space, self.regs.general[RSP], &mut return_addr).is_err() {
             return false;
         }
-        (self.regs.pc, self.regs.general[RAX]) = (u64::from_le_bytes(return_addr), *number as u64);
+        self.regs.pc = u64::from_le_bytes(return_addr);
+        self.regs.general[RAX] = *number as u64;
         self.regs.general[RSP] += 8;
         true
     }
 
     /// Emulates a trapped instruction. Returns its length, and whether the thread gives way.
     fn emulate(&mut self, trap_number: u64) -> Option<(u64, bool)> {
-        let (pc, space, mut code) = (self.regs.pc, self.platform.space, [0; 5]);
+        let pc = self.regs.pc;
+        let space = self.platform.space;
+        let mut code = [0; 5];
         let code_len =
             (0..5).take_while(|&i| self.platform.read(space, pc + i as u64, &mut code[i..=i]).is_ok()).count();
         let prefixes = code.iter().take_while(|byte| matches!(byte, 0x40..=0x4f | 0x66 | 0xf3)).count();
         let (prefixes, code) = code[..code_len].split_at(prefixes);
-        let (time, general) = (self.platform.now().0, &mut self.regs.general);
+        let time = self.platform.now().0;
+        let general = &mut self.regs.general;
         match (trap_number, code) {
             // `rdtsc` and `rdtscp` return virtual time in nanoseconds.
             (GENERAL_PROTECTION, [0x0f, 0x31 | RDTSC, ..]) => {
-                (general[RAX], general[RDX]) = (time & 0xffff_ffff, time >> 32)
+                general[RAX] = time & 0xffff_ffff;
+                general[RDX] = time >> 32;
             }
             (GENERAL_PROTECTION, [0x0f, 0x01 | SYSTEM, 0xf9, ..]) => {
-                (general[RAX], general[RDX], general[RCX]) = (time & 0xffff_ffff, time >> 32, 0)
+                general[RAX] = time & 0xffff_ffff;
+                general[RDX] = time >> 32;
+                general[RCX] = 0;
             }
             (GENERAL_PROTECTION, [0x0f, 0xa2 | CPUID, ..]) => {
                 let result = self.cpu.lookup(general[RAX] as u32, general[RCX] as u32);
                 [general[RAX], general[RBX], general[RCX], general[RDX]] = result.map(u64::from);
             }
             (GENERAL_PROTECTION, [PAUSE, ..]) if prefixes == [0xf3] => return Some((2, true)),
-            (GENERAL_PROTECTION, [0x0f, SYSTEM, 0xd0, ..]) => (general[RAX], general[RDX]) = (self.cpu.components(), 0),
+            (GENERAL_PROTECTION, [0x0f, SYSTEM, 0xd0, ..]) => {
+                general[RAX] = self.cpu.components();
+                general[RDX] = 0;
+            }
             (INVALID_OPCODE, [0x0f, RANDOM, modrm @ 0xf0..=0xff, ..]) => self.emulate_rdrand(prefixes, *modrm),
             _ => return None,
         }

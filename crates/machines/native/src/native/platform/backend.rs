@@ -46,7 +46,9 @@ impl Platform {
             .spaces
             .iter()
             .filter(|(_, space)| space.regions.iter().any(|(_, region)| region.object == Some(object)));
-        users.for_each(|(&id, _)| self.workers.invalidate(Some(id)));
+        for (&id, _) in users {
+            self.workers.invalidate(Some(id));
+        }
     }
 
     fn zero(&mut self, space: AddressSpaceId, target: Range<u64>) -> Result<(), OutOfMemory> {
@@ -117,7 +119,10 @@ impl Backend for Platform {
 
     fn change_map(&mut self, space: AddressSpaceId, change: MapChange) -> Result<(), OutOfMemory> {
         self.spaces.get_mut(&space).ok_or(OutOfMemory)?.recent_scans.clear();
-        let (is_scanned, is_file_code, was_writable, is_cow) = (false, false, false, false);
+        let is_scanned = false;
+        let is_file_code = false;
+        let was_writable = false;
+        let is_cow = false;
         match change {
             MapChange::Anonymous { start, len, protection } => {
                 let offset = self.allocate(len)?;
@@ -214,7 +219,8 @@ impl Backend for Platform {
 
     fn read_object(&mut self, id: SharedMemoryId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
         let object = self.objects.get(&id).ok_or(OutOfMemory)?;
-        let (extent, range) = (object.offset..object.offset + object.len, offset..offset + to.len() as u64);
+        let extent = object.offset..object.offset + object.len;
+        let range = offset..offset + to.len() as u64;
         if id == PAGE_CACHE && memory::with_page_cache(extent, range, |bytes| to.copy_from_slice(bytes)).is_some() {
             return Ok(());
         }
@@ -241,7 +247,9 @@ impl Backend for Platform {
     }
 
     fn track_writes(&mut self, id: SharedMemoryId) {
-        self.objects.get(&id).into_iter().for_each(|object| self.ram.file_writes.start(object.offset));
+        if let Some(object) = self.objects.get(&id) {
+            self.ram.file_writes.start(object.offset);
+        }
         self.write_protect(id);
     }
 
@@ -266,7 +274,9 @@ impl Backend for Platform {
     }
 
     fn drop_object(&mut self, id: SharedMemoryId) {
-        self.objects.get(&id).into_iter().for_each(|object| self.ram.file_writes.stop(object.offset));
+        if let Some(object) = self.objects.get(&id) {
+            self.ram.file_writes.stop(object.offset);
+        }
         if let Some(object) = self.objects.remove(&id)
             && (object.len == 0 || self.ram.clear(object.offset..object.offset + object.len).is_ok())
         {
@@ -276,7 +286,8 @@ impl Backend for Platform {
 
     fn switch(&mut self, task: TaskId, space: AddressSpaceId) {
         // The vector registers and the mappings follow only if the task gets to run guest code.
-        (self.current_task, self.space) = (Some(task), space);
+        self.current_task = Some(task);
+        self.space = space;
     }
 
     fn copy_fpstate_to(&mut self, child: TaskId) {

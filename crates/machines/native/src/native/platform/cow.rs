@@ -64,7 +64,8 @@ pub(super) struct CopyState {
 
 impl CopyState {
     pub(super) fn reset(&mut self) {
-        (self.windows, self.last_copy) = Default::default();
+        self.windows = Default::default();
+        self.last_copy = Default::default();
     }
 }
 
@@ -74,7 +75,8 @@ impl CowState {
     }
     /// Adds or drops a reference to an extent. Returns the parts that had only one reference.
     pub(super) fn adjust_refs(&mut self, extent: Range<u64>, change: i32) -> Vec<Range<u64>> {
-        let (mut at, mut exclusive) = (extent.start, Vec::new());
+        let mut at = extent.start;
+        let mut exclusive = Vec::new();
         for (range, ExtraRefs(extra_refs)) in self.extra_refs.remove(extent.clone()) {
             exclusive.push(at..range.start);
             at = range.end;
@@ -88,7 +90,9 @@ impl CowState {
     }
 
     fn add_ref(&mut self, extent: Range<u64>) {
-        self.adjust_refs(extent, 1).into_iter().for_each(|exclusive| self.extra_refs.insert(exclusive, ExtraRefs(1)));
+        for exclusive in self.adjust_refs(extent, 1) {
+            self.extra_refs.insert(exclusive, ExtraRefs(1));
+        }
     }
 }
 
@@ -173,7 +177,8 @@ impl Platform {
         range: Range<u64>,
         region: Region,
     ) -> Result<(), OutOfMemory> {
-        let (region, regions) = (Region { is_cow: false, ..region }, self.regions(space)?);
+        let region = Region { is_cow: false, ..region };
+        let regions = self.regions(space)?;
         regions.insert(range.clone(), region);
         if region.is_private_data() {
             regions.merge(range.clone(), |left, a, b| *b == a.skip_bytes(left.end - left.start) && a.is_private_data());
@@ -207,7 +212,8 @@ impl Platform {
     ) -> Result<(), OutOfMemory> {
         let state = self.spaces.get_mut(&space).ok_or(OutOfMemory)?;
         let granularity = (MIN_COPY_BYTES << (state.regions.len() / MANY_REGIONS).min(8)).min(WINDOW_BYTES);
-        let (start, last) = (range.start.max(target.start / granularity * granularity), &state.copies.last_copy);
+        let start = range.start.max(target.start / granularity * granularity);
+        let last = &state.copies.last_copy;
         let ahead = if start == last.end { ((last.end - last.start) * 2).min(MAX_COPY_BYTES) } else { 0 };
         let chunk = start..range.end.min(target.end.max(start + ahead).next_multiple_of(granularity));
         let window = chunk.start / WINDOW_BYTES;
@@ -225,8 +231,8 @@ impl Platform {
             None => self.allocate(WINDOW_BYTES)?,
         };
         self.spaces.get_mut(&space).ok_or(OutOfMemory)?.copies.windows.insert(window, base);
-        let (source, offset) =
-            (region.skip_bytes(chunk.start - range.start).file_range(&chunk), base + chunk.start % WINDOW_BYTES);
+        let source = region.skip_bytes(chunk.start - range.start).file_range(&chunk);
+        let offset = base + chunk.start % WINDOW_BYTES;
         self.ram.copy(source.clone(), offset).map_err(to_oom)?;
         self.insert_exclusive(space, chunk, Region { offset, ..region })?;
         self.unref_extent(source)
@@ -245,7 +251,8 @@ impl Platform {
             return Ok(());
         }
         let offset = self.allocate(pages.end - pages.start)?;
-        let (source, len) = (region.skip_bytes(pages.start - range.start).file_range(&pages), pages.end - pages.start);
+        let source = region.skip_bytes(pages.start - range.start).file_range(&pages);
+        let len = pages.end - pages.start;
         // A preemption sends only allocated pages, and the other replica must copy exactly the same ones. Larger copies
         // come from syscalls, which both replicas execute, and must not fill the holes of a huge file.
         let copy = if len <= FILE_COPY_BYTES { GuestMemory::copy_dense } else { GuestMemory::copy };

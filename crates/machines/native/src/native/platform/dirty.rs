@@ -64,10 +64,9 @@ impl Platform {
     /// Records a write to the page at `offset` in the file, between two steps.
     pub(super) fn mark_dirty(&mut self, offset: u64) {
         let tracker = self.spaces.get_mut(&self.space).and_then(|space| space.tracker.as_mut());
-        tracker
-            .filter(|tracker| tracker.covers(offset))
-            .into_iter()
-            .for_each(|tracker| _ = tracker.pages.insert(offset / PAGE));
+        if let Some(tracker) = tracker.filter(|tracker| tracker.covers(offset)) {
+            _ = tracker.pages.insert(offset / PAGE);
+        }
     }
 
     /// Returns the number of dirty pages of the running address space, if tracking is on.
@@ -78,7 +77,8 @@ impl Platform {
     /// Returns the addresses of the pages that may have changed, or `None` if they exceed `max_bytes`. A page that has
     /// its old content again still counts, because it may have differed at the last step.
     pub(crate) fn dirty_ranges(&self, max_bytes: u64, shared_only: bool) -> Option<Vec<Range<u64>>> {
-        let (mut ranges, mut total) = (Vec::new(), 0);
+        let mut ranges = Vec::new();
+        let mut total = 0;
         for (range, region) in self.regions_of(self.space)?.iter() {
             if !region.effective_protection().write || shared_only && region.object.is_none() {
                 continue;
@@ -98,7 +98,8 @@ impl Platform {
 
     /// Appends a 16-byte hash for each page of `range` in the running address space.
     pub(crate) fn hash_pages(&self, range: Range<u64>, seed: u64, hashes: &mut Vec<u8>) {
-        let (mut buffer, mut at) = ([0; CHUNK as usize], range.start);
+        let mut buffer = [0; CHUNK as usize];
+        let mut at = range.start;
         while at < range.end {
             // A page that still shows its file must be sent even if it is equal, since that makes it a private copy.
             let found = self.region_at(at).filter(|(_, region)| !(region.is_cow && region.object.is_some()));

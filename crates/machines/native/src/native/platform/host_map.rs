@@ -81,12 +81,16 @@ impl Workers {
 
     /// Marks the worker of `space` as stale, or all workers.
     pub(super) fn invalidate(&mut self, space: Option<AddressSpaceId>) {
-        self.all.iter_mut().for_each(|worker| worker.is_stale |= space.is_none() || worker.space == space);
+        for worker in self.all.iter_mut() {
+            worker.is_stale |= space.is_none() || worker.space == space;
+        }
     }
 
     /// Frees the worker of a destroyed address space. It keeps its mappings for a similar one.
     pub(super) fn release(&mut self, space: AddressSpaceId) {
-        self.of(space).into_iter().for_each(|index| self.all[index].space = None);
+        if let Some(index) = self.of(space) {
+            self.all[index].space = None;
+        }
     }
 
     /// Returns how many bytes from `addr` on this process can access directly in `space`.
@@ -213,7 +217,9 @@ impl Platform {
         let candidates = self.workers.all.iter().enumerate().filter(|(_, worker)| !worker.is_detached);
         let index = candidates.min_by_key(|(_, worker)| rank(worker)).map_or(self.workers.holder, |(index, _)| index);
         let worker = &mut self.workers.all[index];
-        (worker.space, worker.parent, worker.is_stale) = (Some(self.space), parent, true);
+        worker.space = Some(self.space);
+        worker.parent = parent;
+        worker.is_stale = true;
         index
     }
 
@@ -230,7 +236,8 @@ impl Platform {
         let is_needed = regions.len() <= MAX_EAGER_REGIONS;
         let wanted: Vec<_> =
             regions.iter().map(|(range, region)| self.host_mapping(self.space, &range, region)).collect();
-        let (worker, mut end) = (self.workers.holder_mut(), GUEST.start);
+        let worker = self.workers.holder_mut();
+        let mut end = GUEST.start;
         for (range, mapping) in wanted {
             if end < range.start {
                 worker.unmap(end..range.start)?;

@@ -49,7 +49,8 @@ impl Platform {
         let may_differ = |(_, region): (_, &Region)| region.protection.write || region.was_writable;
         let is_required = self.regions(space)?.overlapping(range.clone()).any(may_differ);
         let faulting = Faulting { covers_cpuid: self.has_cpuid_faulting, is_required };
-        let (platform, read_file) = (RefCell::new(&mut *self), RefCell::new(read_file));
+        let platform = RefCell::new(&mut *self);
+        let read_file = RefCell::new(read_file);
         let sites = code::elf::find_sites_in_file(
             &|offset, to| {
                 let len = read_file.borrow_mut()(*platform.borrow_mut(), offset, to);
@@ -69,7 +70,8 @@ impl Platform {
         }
         let regions = self.regions(space)?;
         regions.update(range.clone(), |region| {
-            (region.is_scanned, region.is_file_code) = (true, !region.protection.write)
+            region.is_scanned = true;
+            region.is_file_code = !region.protection.write;
         });
         let scanned: Vec<_> = regions.overlapping(range).map(|(range, region)| (range, *region)).collect();
         scanned.iter().try_for_each(|(range, region)| self.map_region(space, range, region))
@@ -91,8 +93,12 @@ impl Platform {
 
     /// Repeats the [`Platform::side_effects`] of the primary.
     pub(crate) fn repeat_side_effects(&mut self, scans: &[(u64, u64)], copied_file_bytes: u64) {
-        self.spaces.get_mut(&self.space).into_iter().for_each(|space| space.copied_file_bytes = copied_file_bytes);
-        scans.iter().for_each(|&(addr, pc)| self.repeat_scan(addr, pc));
+        if let Some(space) = self.spaces.get_mut(&self.space) {
+            space.copied_file_bytes = copied_file_bytes;
+        }
+        for &(addr, pc) in scans.iter() {
+            self.repeat_scan(addr, pc);
+        }
     }
 
     fn repeat_scan(&mut self, addr: u64, pc: u64) {
@@ -137,7 +143,9 @@ impl Platform {
             self.mark_dirty(offset);
             self.ram.write(offset, &[site.trap]).is_ok()
         });
-        self.spaces.get_mut(&self.space).into_iter().for_each(|space| space.recent_scans.push((addr, pc)));
+        if let Some(space) = self.spaces.get_mut(&self.space) {
+            space.recent_scans.push((addr, pc));
+        }
         is_patched && self.allow_execution(range, region)
     }
 

@@ -160,12 +160,14 @@ pub(crate) fn clear_exit_request() {
 pub(crate) fn run(regs: &mut Regs, countdown: &mut u32, mut fast_path: impl FnMut(&mut Regs, u32) -> bool) -> Trap {
     const MXCSR_OFFSET: usize = offset_of!(Context, sse) + offset_of!(SseState, mxcsr);
     // `clone` accepts any value as a thread pointer, but the CPU requires a canonical address.
-    let (context, fs_base) = (context(), regs.general[17] & ((1 << 47) - 1));
+    let context = context();
+    let fs_base = regs.general[17] & ((1 << 47) - 1);
     // SAFETY: GS points to the context, and this is the only entry to guest code. All registers are restored
     // or declared clobbered. Guest code can corrupt this process, but the sandbox protects everything outside
     // it.
     unsafe {
-        ((*context).regs, (*context).entry_state.countdown) = (*regs, *countdown);
+        (*context).regs = *regs;
+        (*context).entry_state.countdown = *countdown;
         asm!("wrfsbase {}", "ldmxcsr gs:[{}]", in(reg) fs_base, const MXCSR_OFFSET, options(nostack));
         loop {
             (*context).entry_state.trap.stub = 0;
@@ -196,7 +198,8 @@ pub(crate) fn run(regs: &mut Regs, countdown: &mut u32, mut fast_path: impl FnMu
         }
         asm!("wrfsbase {}", "stmxcsr gs:[{}]", "ldmxcsr [{}]", in(reg) (*context).entry_state.host_fs_base,
              const MXCSR_OFFSET, in(reg) &INITIAL_MXCSR, options(nostack));
-        (*regs, *countdown) = ((*context).regs, (*context).entry_state.countdown);
+        *regs = (*context).regs;
+        *countdown = (*context).entry_state.countdown;
         (*context).entry_state.trap
     }
 }
@@ -380,7 +383,9 @@ pub(crate) extern "C" fn handle_signal(signal: i32, _: *mut libc::siginfo_t, fra
         return;
     } else if trap.number == GENERAL_PROTECTION && is_cpuid(pc) {
         // A library of this process is detecting CPU features. Without any, it leaves the guest's vector state alone.
-        [libc::REG_RAX, libc::REG_RBX, libc::REG_RCX, libc::REG_RDX].iter().for_each(|&at| registers[at as usize] = 0);
+        for &at in [libc::REG_RAX, libc::REG_RBX, libc::REG_RCX, libc::REG_RDX].iter() {
+            registers[at as usize] = 0;
+        }
         registers[libc::REG_RIP as usize] += 2;
         return;
     } else {

@@ -107,8 +107,10 @@ pub(super) fn preserve(addr: usize) -> bool {
     if !is_protected(addr) {
         return false;
     }
-    let (start, file) = (addr / CHUNK as usize * CHUNK as usize, rustix::stdio::stdout());
-    let (chunk, offset) = (start..start + CHUNK as usize, memory_file::HEAP + (start - HEAP.start) as u64);
+    let start = addr / CHUNK as usize * CHUNK as usize;
+    let file = rustix::stdio::stdout();
+    let chunk = start..start + CHUNK as usize;
+    let offset = memory_file::HEAP + (start - HEAP.start) as u64;
     let mut flag = [0];
     // SAFETY: the chunk is mapped, and this thread is the only one that uses the heap.
     let bytes = unsafe { std::slice::from_raw_parts(with_exposed_provenance_mut::<u8>(start), chunk.len()) };
@@ -126,9 +128,9 @@ pub(super) fn preserve(addr: usize) -> bool {
 pub(super) fn prepare_write(buffer: &mut [u8]) {
     let start = buffer.as_ptr().addr();
     if is_protected(start) {
-        (start / CHUNK as usize * CHUNK as usize..start + buffer.len())
-            .step_by(CHUNK as usize)
-            .for_each(|at| _ = preserve(at));
+        for at in (start / CHUNK as usize * CHUNK as usize..start + buffer.len()).step_by(CHUNK as usize) {
+            _ = preserve(at);
+        }
     }
 }
 
@@ -171,7 +173,8 @@ const fn class_bytes(class: usize) -> usize {
     if class < SMALL_CLASSES {
         return (class + 1) * 16;
     }
-    let (top, quarter) = (7 + (class - SMALL_CLASSES) / 4, (class - SMALL_CLASSES) % 4);
+    let top = 7 + (class - SMALL_CLASSES) / 4;
+    let quarter = (class - SMALL_CLASSES) % 4;
     (5 + quarter) << (top - 2)
 }
 
@@ -198,9 +201,11 @@ unsafe fn allocate(layout: Layout) -> (*mut u8, bool) {
             ptr.write(0);
             return (ptr.cast(), class >= FIRST_LARGE_CLASS);
         }
-        let ([at, end], bytes) = (header.slabs[class], class_bytes(class));
+        let bytes = class_bytes(class);
+        let [at, end] = header.slabs[class];
         if end - at < bytes {
-            let (start, len) = (header.next, bytes.next_multiple_of(SLAB_BYTES));
+            let start = header.next;
+            let len = bytes.next_multiple_of(SLAB_BYTES);
             if len > HEAP.end - start {
                 return (null_mut(), false);
             }

@@ -230,7 +230,8 @@ impl GuestMemory {
 
     /// Copies the allocated parts of an extent into a hole at `to`.
     pub(crate) fn copy(&self, extent: Range<u64>, to: u64) -> io::Result<()> {
-        let (mut buffer, mut at) = ([0; CHUNK as usize], extent.start);
+        let mut buffer = [0; CHUNK as usize];
+        let mut at = extent.start;
         // Avoid `data_ranges`: `SEEK_HOLE` scans all contiguous data, even beyond the range.
         while let Some(start) = self.next_data(at..extent.end) {
             let chunk = &mut buffer[..CHUNK.min(extent.end - start) as usize];
@@ -247,13 +248,15 @@ impl GuestMemory {
 pub(crate) fn with_page_cache<T>(extent: Range<u64>, range: Range<u64>, read: impl FnOnce(&[u8]) -> T) -> Option<T> {
     static MAPPED: OnceLock<Option<Range<u64>>> = OnceLock::new();
     let mapped = MAPPED.get_or_init(|| {
-        let (addr, len) = (std::ptr::with_exposed_provenance_mut(PAGE_CACHE), (extent.end - extent.start) as usize);
+        let addr = std::ptr::with_exposed_provenance_mut(PAGE_CACHE);
+        let len = (extent.end - extent.start) as usize;
         let mode = MapFlags::SHARED | MapFlags::FIXED_NOREPLACE;
         // SAFETY: `FIXED_NOREPLACE` fails if the range is in use, and the mapping is never removed.
         unsafe { rustix::mm::mmap(addr, len, ProtFlags::READ, mode, file(), extent.start) }.ok().map(|_| extent.clone())
     });
     mapped.as_ref().filter(|mapped| mapped.start == extent.start && range.end <= mapped.end - mapped.start)?;
-    let (start, len) = (PAGE_CACHE + range.start as usize, range.end.checked_sub(range.start)? as usize);
+    let start = PAGE_CACHE + range.start as usize;
+    let len = range.end.checked_sub(range.start)? as usize;
     // SAFETY: the range is mapped, and only the worker with the token, which is this one, changes the cache.
     Some(read(unsafe { std::slice::from_raw_parts(std::ptr::with_exposed_provenance(start), len) }))
 }

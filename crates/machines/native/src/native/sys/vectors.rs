@@ -68,7 +68,9 @@ impl VectorState {
 
     /// Replaces this state with the loaded one. Loading it again changes nothing, since replicas do so at different points.
     pub(crate) fn save(&mut self) {
-        let (vectors, sse, components) = (self, sse(), components());
+        let vectors = self;
+        let sse = sse();
+        let components = components();
         // SAFETY: the area has the size and alignment that these components need.
         unsafe {
             asm!("xsave64 [{}]", in(reg) &raw mut *vectors, in("eax") components as u32, in("edx") 0,
@@ -86,7 +88,8 @@ impl VectorState {
 
     /// Loads the state into the CPU and the context.
     pub(crate) fn load(&mut self) {
-        let (host_mxcsr, present) = (INITIAL_MXCSR, self.0[HEADER]);
+        let host_mxcsr = INITIAL_MXCSR;
+        let present = self.0[HEADER];
         // Upper halves that are marked as in use slow down all SSE code on Intel's CPUs, even if they are zero.
         let zmm_offset = ZMM_HIGH_OFFSET.load(Ordering::Relaxed) as usize;
         for (component, range) in [(YMM_HIGH, HEADER + 64..AVX_BYTES), (ZMM_HIGH, zmm_offset..zmm_offset + 512)] {

@@ -22,7 +22,8 @@ pub(super) struct Growth {
 
 impl Growth {
     pub(super) fn detect(&mut self, view: &GuestView, time_ns: u64, findings: &mut Vec<Finding>) {
-        let (now_s, processes) = (time_ns / SECOND_NS, view.programs.iter().map(|program| &program.process));
+        let now_s = time_ns / SECOND_NS;
+        let processes = view.programs.iter().map(|program| &program.process);
         if self.samples.back().is_none_or(|(second, _)| *second < now_s) {
             self.samples.push_back((now_s, processes.clone().map(|process| (process.pid, process.rss_kib)).collect()));
         }

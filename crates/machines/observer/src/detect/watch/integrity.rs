@@ -104,7 +104,8 @@ fn format_address(kernel: &Kernel<'_>, at: u64) -> alloc::string::String {
 }
 
 fn read_section(kernel: &Kernel<'_>, start: &'static str, end: &'static str) -> Option<(u64, Vec<u8>)> {
-    let (start, end) = (kernel.symbol(start)?, kernel.symbol(end).filter(|end| *end < u64::MAX - TOP_GUARD_BYTES)?);
+    let start = kernel.symbol(start)?;
+    let end = kernel.symbol(end).filter(|end| *end < u64::MAX - TOP_GUARD_BYTES)?;
     let mut bytes = alloc::vec![0; end.checked_sub(start).filter(|len| *len <= MAX_SECTION_BYTES)? as usize];
     kernel.read(start, &mut bytes).then_some((start, bytes))
 }
@@ -119,8 +120,12 @@ fn patch_sites(kernel: &Kernel<'_>) -> BTreeSet<u64> {
     };
     let branches = listed_sites(kernel, ["__start___jump_table", "__stop___jump_table"], "jump_entry");
     let calls = listed_sites(kernel, ["__start_static_call_sites", "__stop_static_call_sites"], "static_call_site");
-    branches.into_iter().chain(calls).for_each(|at| add(at, 0..if kernel.space.is_x86 { 7 } else { 4 }));
-    ftrace_sites(kernel).into_iter().for_each(|at| add(at.wrapping_sub(8), TRACED_BYTES));
+    for at in branches.into_iter().chain(calls) {
+        add(at, 0..if kernel.space.is_x86 { 7 } else { 4 });
+    }
+    for at in ftrace_sites(kernel) {
+        add(at.wrapping_sub(8), TRACED_BYTES);
+    }
     sites
 }
 

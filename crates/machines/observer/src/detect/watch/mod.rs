@@ -166,8 +166,11 @@ impl Watch {
     /// Forgets the earlier instants if they belong to another boot.
     fn follow_reboot(&mut self, view: &GuestView) {
         if view.system.up_ns < core::mem::replace(&mut self.up_ns, view.system.up_ns) {
-            (self.trend_detectors, self.services, self.requests, self.growth, self.expensive_findings) =
-                Default::default();
+            self.trend_detectors = Default::default();
+            self.services = Default::default();
+            self.requests = Default::default();
+            self.growth = Default::default();
+            self.expensive_findings = Default::default();
         }
     }
 
@@ -213,7 +216,9 @@ impl Watch {
 
     fn update_tracked(&mut self, findings: Vec<Finding>) -> Vec<Change> {
         let mut changes = Vec::new();
-        self.tracked.values_mut().for_each(|tracked| tracked.consecutive_misses += 1);
+        for tracked in self.tracked.values_mut() {
+            tracked.consecutive_misses += 1;
+        }
         for finding in findings.into_iter().filter(|finding| !finding.is_ignored(&self.ignored)) {
             let finding = Finding { age_ms: self.age_ms, ..finding };
             let has_room = self.tracked.len() < MAX_FINDINGS;

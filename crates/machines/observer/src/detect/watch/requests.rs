@@ -56,8 +56,8 @@ impl Requests {
         let previous = core::mem::take(&mut self.connections);
         for socket @ Socket { traffic, .. } in connections(view) {
             let Some((_, stalls)) = servers.get_mut(&local_port(socket)) else { continue };
-            let (key, read_bytes) =
-                ((socket.local.clone(), socket.peer.clone()), traffic.received_bytes.saturating_sub(socket.received));
+            let key = (socket.local.clone(), socket.peer.clone());
+            let read_bytes = traffic.received_bytes.saturating_sub(socket.received);
             let progress =
                 Progress { read_bytes, sent_bytes: traffic.sent_bytes, has_unread_data: socket.received > 0 };
             if previous.get(&key).map_or(0, |(old, _)| old.sent_bytes) != progress.sent_bytes {
@@ -95,7 +95,8 @@ impl Requests {
 fn report(kind: &'static str, verb: &str, server: &SocketUser, stalls: &[Stall<'_>]) -> Option<Finding> {
     let (socket, ns) = stalls.iter().max_by_key(|(_, ns)| *ns)?;
     // A connection that has not been accepted has no owner yet.
-    let (SocketUser { comm, pid, .. }, port) = (socket.users.first().unwrap_or(server), local_port(socket));
+    let SocketUser { comm, pid, .. } = socket.users.first().unwrap_or(server);
+    let port = local_port(socket);
     let message =
         format!("{comm} at port {port} has not {verb} {} requests for up to {} s", stalls.len(), ns / SECOND_NS);
     let describe = |(Socket { peer, received, traffic, .. }, _): &Stall<'_>| {

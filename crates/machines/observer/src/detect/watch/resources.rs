@@ -65,7 +65,8 @@ impl TrendDetector for Resources {
 
 fn counters(current: &Sample<'_, '_>) -> Counters {
     let kernel = current.state.kernel;
-    let (listener_pids, mut services) = (current.state.server_pids(), BTreeMap::new());
+    let listener_pids = current.state.server_pids();
+    let mut services = BTreeMap::new();
     for task in current.state.thread_group_leaders() {
         let pid = task.read_u64("tgid").unwrap_or(0) as u32;
         if listener_pids.contains(&pid) {

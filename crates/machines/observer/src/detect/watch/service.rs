@@ -56,7 +56,8 @@ fn running_services(view: &GuestView) -> BTreeMap<Identity, &Process> {
             && !socket.local.starts_with("[::1]")
             && !EPHEMERAL_PORTS.contains(&local_port(socket))
     };
-    let (mut candidates, mut others) = (Vec::new(), programs.clone());
+    let mut candidates = Vec::new();
+    let mut others = programs.clone();
     for socket in listeners(view).filter(is_public) {
         for program in socket.users.iter().filter_map(|user| programs.get(&user.pid)) {
             candidates.push((Identity::Port(local_port(socket)), &program.process));
@@ -81,8 +82,8 @@ fn running_services(view: &GuestView) -> BTreeMap<Identity, &Process> {
 
 impl Services {
     pub(super) fn detect(&mut self, view: &GuestView, time_ns: u64, findings: &mut Vec<Finding>) {
-        let (since, has_terminal) =
-            (|ns| time_ns.saturating_sub(ns), view.programs.iter().any(|it| it.process.tty.is_some()));
+        let since = |ns| time_ns.saturating_sub(ns);
+        let has_terminal = view.programs.iter().any(|it| it.process.tty.is_some());
         self.0.retain(|identity, service| match identity {
             Identity::Port(_) => since(service.last_seen_ns) < EXPIRY_NS,
             Identity::Command(_) => since(service.last_seen_ns) < LOOP_DELAY_NS,
@@ -133,6 +134,7 @@ impl Service {
             }
             self.starts.push_back((process.pid, time_ns));
         }
-        (self.process, self.last_seen_ns) = (process.clone(), time_ns);
+        self.process = process.clone();
+        self.last_seen_ns = time_ns;
     }
 }

@@ -139,7 +139,8 @@ where
         let signals = narrow[..used].iter().any(|x| x.is_signaling());
         let [a, b, _] = narrow;
         let is_infinity_times_zero = used == 3 && (a.is_infinite() && b.is_zero() || a.is_zero() && b.is_infinite());
-        (bits, flags) = (F::NAN, if signals || is_infinity_times_zero { NV } else { 0 });
+        bits = F::NAN;
+        flags = if signals || is_infinity_times_zero { NV } else { 0 };
     }
     (bits, flags)
 }
@@ -220,7 +221,8 @@ fn arithmetic_matches_host_when_rounding_to_nearest_even() {
         let host = host.map(|r| canonical::<Double>(r.to_bits()));
         assert_eq!(actual, host, "{a:#x} {b:#x} {c:#x}");
         let [a, b] = [0; 2].map(|_| rng.operand::<Single>() as u32);
-        let (x, y) = (f32::from_bits(a), f32::from_bits(b));
+        let x = f32::from_bits(a);
+        let y = f32::from_bits(b);
         let mut ignored_flags = 0;
         let ignored_flags = &mut ignored_flags;
         assert_eq!(
@@ -237,9 +239,11 @@ fn accrued_flags_are_kept_and_do_not_affect_results() {
     let mut rng = Random(3);
     for _ in 0..ITERATIONS {
         let [a, b, c] = [0; 3].map(|_| rng.operand::<Double>());
-        let (rm, before) = (rng.mode(), rng.below(32) as u8);
+        let rm = rng.mode();
+        let before = rng.below(32) as u8;
         for (name, operation) in DOUBLES {
-            let (mut clear, mut accrued) = (0, before);
+            let mut clear = 0;
+            let mut accrued = before;
             let bits = operation(a, b, c, rm, &mut clear);
             assert_eq!(operation(a, b, c, rm, &mut accrued), bits, "{name} {a:#x} {b:#x} {c:#x} {rm:?}");
             assert_eq!(accrued, before | clear, "{name} {a:#x} {b:#x} {c:#x} {rm:?}");
@@ -267,7 +271,8 @@ fn sqrt_rounds_correctly_in_all_modes() {
         let mut flags = 0;
         let down = sqrt_d(a, Rounding::Rtz, &mut flags);
         let next = exact(down + 1);
-        let (square, next_square) = ((exact(down) * exact(down)).value, (next * next).value);
+        let square = (exact(down) * exact(down)).value;
+        let next_square = (next * next).value;
         assert!(square <= exact(a) && exact(a) < next_square, "{a:#x}");
         assert_eq!(flags, if square == exact(a) { 0 } else { NX }, "{a:#x}");
         let up = if flags == 0 { down } else { down + 1 };
@@ -282,7 +287,8 @@ fn sqrt_rounds_correctly_in_all_modes() {
 /// Returns the expected result of a conversion to an integer of `width` bits.
 fn reference_integer<S: Semantics>(bits: u64, width: usize, signed: bool, rm: Rounding) -> (u64, u8) {
     let x = IeeeFloat::<S>::from_bits(bits.into());
-    let (mut exact, round) = (false, apfloat_rounding(rm));
+    let mut exact = false;
+    let round = apfloat_rounding(rm);
     let (value, status) = if signed {
         let result = x.to_i128_r(width, round, &mut exact);
         (result.value as u64, result.status)
@@ -358,7 +364,8 @@ fn int_to_float_and_format_conversions_match_apfloat() {
             (cvt_s_lu, cvt_d_lu, x.into()),
         ];
         for (to_single, to_double, value) in pairs {
-            let (mut s, mut d) = (0, 0);
+            let mut s = 0;
+            let mut d = 0;
             let single = (to_single(x, rm, &mut s).into(), s);
             assert_eq!((single, (to_double(x, rm, &mut d), d)), from(value), "{value} {rm:?}");
         }
