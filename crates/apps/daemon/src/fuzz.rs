@@ -1,10 +1,10 @@
 //! Entry points for fuzzing: they interpret a store or an upload as a daemon would, without acting on it.
 
-use crate::RecordKey;
 use crate::host::config::HostDir;
 use crate::requests::info;
 use crate::requests::upload::Upload;
 use crate::store::events;
+use crate::store::record_key::RecordKey;
 use crate::store::records::{self, ClusterRecords, Store, WorkloadRecord};
 use pollux_api::Error;
 use pollux_cluster::{ClaimState, HostName, Reconciler};

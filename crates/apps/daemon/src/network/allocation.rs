@@ -5,7 +5,7 @@
 //! the claim. Every request reads `network` before the workloads, and so sees each earlier request in one of the two.
 
 use super::subnet::Subnet;
-use crate::RecordKey;
+use crate::store::record_key::RecordKey;
 use crate::store::records::{self, ClusterRecords, Store, WorkloadRecord, store_unavailable};
 use pollux_api::spec::{InterfaceAddress, Port};
 use pollux_api::{Error, ErrorCode, Spec};
