@@ -17,7 +17,8 @@ use pollux_protocol::{HoldSummary, Role, Strategy};
 use pollux_replica::{HostTime, NextStep, Outcome, Replicator};
 use pollux_types::CheckpointConfig;
 
-/// An iteration normally takes well under a millisecond. One that exceeds this threshold is logged.
+/// An iteration normally takes well under a millisecond. One that exceeds this threshold is logged, but
+/// not as a warning, because keepalives continue meanwhile.
 const STALL_NS: u64 = 100_000_000;
 /// How often the status is updated.
 const STATUS_INTERVAL_NS: u64 = 100_000_000;
@@ -63,7 +64,7 @@ impl RunLoop {
                 && let Some(suppressed) = stall_log_limiter.try_acquire()
             {
                 let ms = (now - iteration_start) / 1_000_000;
-                tracing::warn!(ms, suppressed, "the replication loop was delayed, and so were the guest's outputs");
+                tracing::info!(ms, suppressed, "the replication loop was delayed, and so were the guest's outputs");
             }
             if now >= status_at {
                 status_at = now + STATUS_INTERVAL_NS;
