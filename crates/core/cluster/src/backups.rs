@@ -20,9 +20,6 @@ use core::time::Duration;
 const BACKUP_START_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long placement waits for a more suitable host to report that its earlier replica has exited.
 const EXIT_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The same for a workload with disks. The host of a needlessly replaced primary reports late because it is overloaded,
-/// but needs only the changed blocks, while any other host needs all of them.
-const EXIT_REPORT_TIMEOUT_WITH_DATA: Duration = Duration::from_secs(2);
 /// How long the result of a clone may take to appear in the primary's status.
 const CLONE_RESULT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a host is not chosen again after a failure on it.
@@ -194,9 +191,7 @@ impl Reconciler {
                         && check_eligible(view, workload, replicas, other) == Err(RejectReason::HasProcess)
                 };
                 let mut others = view.replicas(&workload.name).map(|(other, _)| other);
-                let timeout =
-                    if workload.requirements.has_data { EXIT_REPORT_TIMEOUT_WITH_DATA } else { EXIT_REPORT_TIMEOUT };
-                if missing_for < timeout && others.any(is_about_to_be_better) {
+                if missing_for < EXIT_REPORT_TIMEOUT && others.any(is_about_to_be_better) {
                     return None;
                 }
                 host

@@ -115,17 +115,6 @@ fn clone_waits_for_the_image_and_omits_it_only_if_the_backup_has_it() {
 }
 
 #[test]
-fn replaced_primary_whose_host_reports_late_becomes_the_backup() {
-    let mut cluster = protected_cluster();
-    let reconciler = cluster.host_mut("a").reconciler.take();
-    cluster.kill_process(&host("a"), &workload_name("vm"));
-    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm") == Some(host("b"))));
-    cluster.run_for(1);
-    cluster.host_mut("a").reconciler = reconciler;
-    assert!(converges_to(&mut cluster, "b", "a"), "{}", cluster.describe());
-}
-
-#[test]
 fn backup_without_a_network_is_replaced() {
     let mut cluster = protected_cluster();
     cluster.host_mut("b").is_network_down = true;
