@@ -45,6 +45,8 @@ fn faults_are_found_and_harmless_loads_are_not() {
 fn views_agree_with_the_guest() {
     let (temp, flags) = prepare("exec /faults server 80 7< /loads");
     let dir = temp.path();
+    // A backup's state can age only until the failure timeout, after which the backup takes over.
+    let flags = [flags, strings(&["--failure-timeout", "60s"])].concat();
     let [primary, _backup] = start_pair(temp.path(), &flags);
     let show = |view: &str| run_ok(dir, &format!("observe backup {view}").split(' ').collect::<Vec<_>>());
     eventually("the threads are deadlocked", || show("check").contains("2 threads of server").then_some(()));

@@ -209,7 +209,7 @@ fn measure_protected(guest: &Guest, plan: &Plan) -> Result<BootResult> {
 
 /// The guest starts when its backup has joined. The console is followed from before that, so no marker is read late.
 fn follow_console(workload: &Workload, plan: &Plan) -> Result<BootResult> {
-    wait_until(plan.timeout, || Ok(workload.status(Side::Primary).ok()))?;
+    wait_until(plan.timeout, || Ok(workload.status(Side::Primary).ok().filter(|status| status.role.is_primary())))?;
     let mut command = workload.command(Side::Primary);
     let mut logs = Process::spawn(command.args(["logs", "--follow", NAME]).stdout(Stdio::piped()))?;
     workload.wait_until_running()?;
