@@ -5,7 +5,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_storage::label::{self, ImageUse, LabelId};
+use pollux_api::LabelId;
+use pollux_storage::label::{self, ImageUse};
 use pollux_types::Generation;
 use std::path::PathBuf;
 

@@ -123,8 +123,8 @@ impl<'a> Scenario<'a> {
         let switch = Switch::bind(config).expect("start the switch");
         // Only a cluster's gateway uses the directory.
         let members = [("v".to_owned(), Ipv4Addr::new(10, 0, 2, 15)), (String::new(), Ipv4Addr::new(10, 0, 2, 16))];
-        let names = gateway::dns::Names { common: members.into(), ..Default::default() };
-        let members = members.clone().into();
+        let names = gateway::dns::Names { common: members.clone().into(), ..Default::default() };
+        let members = members.into();
         switch.control().update(control::Directory { members, names, forwards, ..Default::default() });
         let connect = |_| {
             let mut stream = UnixStream::connect(&path).expect("connect to the switch");
