@@ -170,10 +170,10 @@ fn show(
         None => Kernel::open(memory)?,
     };
     views::show(&kernel, observation, view, json)?;
-    if kernel.is_complete() {
-        if let Some(cached_info) = &kernel.info().take_update() {
-            cache.store(cached_info);
-        }
+    if kernel.is_complete()
+        && let Some(cached_info) = &kernel.info().take_update()
+    {
+        cache.store(cached_info);
     }
     for warning in kernel.warnings() {
         tracing::warn!("{warning}");
