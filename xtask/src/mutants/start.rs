@@ -82,8 +82,8 @@ pub(super) const MUTANTS: [Mutant; 13] = [
         name: "handshake-without-deadline",
         rule: "an unauthenticated peer has a deadline",
         file: BACKUP,
-        old: "let deadline = Some(now.after(AUTH_TIMEOUT_NS));",
-        new: "let deadline = Some(now.after(AUTH_TIMEOUT_NS)).filter(|_| false);",
+        old: "let deadline = Some(now.after(AUTH_TIMEOUT));",
+        new: "let deadline = Some(now.after(AUTH_TIMEOUT)).filter(|_| false);",
     },
     Mutant {
         name: "accepts-unauthenticated-primary",

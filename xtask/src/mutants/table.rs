@@ -269,8 +269,8 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         name: "sent-renews-lease",
         rule: "only an acknowledgement renews the lease",
         file: PEER,
-        old: "self.lease_start.after(self.detector.failure_timeout_ns())",
-        new: "self.last_queued_at.after(self.detector.failure_timeout_ns())",
+        old: "self.lease_start.after(self.detector.failure_timeout())",
+        new: "self.last_queued_at.after(self.detector.failure_timeout())",
     },
     Mutant {
         name: "receipt-renews-lease",
@@ -332,8 +332,8 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         name: "stalled-backup-is-kept",
         rule: "a backup that makes no progress within the stall timeout counts as lost",
         file: STALL,
-        old: "self.stalled_ns >= self.timeout_ns",
-        new: "self.stalled_ns >= self.timeout_ns && false",
+        old: "self.stalled >= self.timeout",
+        new: "self.stalled >= self.timeout && false",
     },
     Mutant {
         name: "isolated-primary-claims-at-once",

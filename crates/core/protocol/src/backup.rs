@@ -40,10 +40,11 @@ use alloc::collections::VecDeque;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::time::Duration;
 use pollux_types::{Generation, Icount, Lsn, Record, VirtTime};
 
 /// Maximum interval between acknowledgements while the backup makes progress.
-const PROGRESS_ACK_INTERVAL_NS: u64 = 5_000_000;
+const PROGRESS_ACK_INTERVAL: Duration = Duration::from_millis(5);
 /// Limit on buffered log, as a multiple of the send window. The primary can exceed the window by the inputs
 /// of one time slice.
 const MAX_BUFFERED_WINDOWS: u64 = 2;
@@ -155,8 +156,8 @@ impl Backup {
     #[must_use]
     pub fn new(config: ProtocolConfig, generation: Generation, now: HostTime, primary: PeerId) -> Self {
         // Detect a stall earlier than the primary does, so that the backup can leave with a goodbye message.
-        let stall_ns = config.stall_timeout_ns / 4 * 3;
-        let stall_detector = StallDetector::new(stall_ns, config.heartbeat_interval_ns.saturating_mul(2), now);
+        let stall_timeout = config.stall_timeout / 4 * 3;
+        let stall_detector = StallDetector::new(stall_timeout, config.heartbeat_interval.saturating_mul(2), now);
         Self {
             detector: FailureDetector::new(&config, now),
             // A control record in the log sets the actual strategy.
@@ -336,12 +337,12 @@ impl Backup {
     /// Returns when the next unsolicited acknowledgement is due: soon after progress, otherwise after about the
     /// heartbeat interval.
     fn next_ack_at(&self) -> HostTime {
-        let interval_ns = self.config.heartbeat_interval_ns;
+        let interval = self.config.heartbeat_interval;
         self.ack_queued_at.after(if self.has_unreported_progress {
-            interval_ns.min(PROGRESS_ACK_INTERVAL_NS)
+            interval.min(PROGRESS_ACK_INTERVAL)
         } else {
             // The margin lets an idle primary's next record arrive first, so that one wakeup serves both.
-            interval_ns.saturating_add(interval_ns / 16)
+            interval.saturating_add(interval / 16)
         })
     }
 

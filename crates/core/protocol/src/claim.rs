@@ -12,7 +12,11 @@
 //! because the winner wins again.
 
 use crate::types::{ClaimResult, HostTime, ProtocolConfig};
+use core::time::Duration;
 use pollux_types::Generation;
+
+/// A delay of zero could not double.
+const MIN_RETRY: Duration = Duration::from_nanos(1);
 
 /// The arbiter's decision on the requested generation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,8 +31,8 @@ pub(crate) enum ClaimOutcome {
 #[derive(Clone, Hash, Debug)]
 pub(crate) struct PendingClaim {
     requested: Generation,
-    retry_ns: u64,
-    max_retry_ns: u64,
+    retry: Duration,
+    max_retry: Duration,
     next_attempt_at: HostTime,
     is_sent: bool,
 }
@@ -39,10 +43,10 @@ impl PendingClaim {
     /// If `has_network` is false, the first attempt is delayed, so that a replica that clients can reach
     /// claims first.
     pub(crate) fn new(config: &ProtocolConfig, now: HostTime, requested: Generation, has_network: bool) -> Self {
-        let max_retry_ns = config.max_claim_retry_ns.max(1);
-        let retry_ns = config.claim_retry_ns.clamp(1, max_retry_ns);
-        let next_attempt_at = if has_network { now } else { now.after(config.isolated_claim_delay_ns) };
-        Self { requested, retry_ns, max_retry_ns, next_attempt_at, is_sent: false }
+        let max_retry = config.max_claim_retry.max(MIN_RETRY);
+        let retry = config.claim_retry.clamp(MIN_RETRY, max_retry);
+        let next_attempt_at = if has_network { now } else { now.after(config.isolated_claim_delay) };
+        Self { requested, retry, max_retry, next_attempt_at, is_sent: false }
     }
 
     /// Cancels the delay because clients can reach this host again.
@@ -55,7 +59,7 @@ impl PendingClaim {
     pub(crate) fn poll_request(&mut self, now: HostTime) -> Option<Generation> {
         let due = now >= self.next_attempt_at;
         if due {
-            self.next_attempt_at = now.after(self.max_retry_ns);
+            self.next_attempt_at = now.after(self.max_retry);
         }
         due.then_some(self.requested)
     }
@@ -73,8 +77,8 @@ impl PendingClaim {
             ClaimResult::Lost | ClaimResult::LostToPrimary => Some(ClaimOutcome::Lost),
             // Neither replica may proceed while the arbiter is unreachable. Retry with backoff.
             ClaimResult::Unreachable => {
-                self.next_attempt_at = now.after(self.retry_ns);
-                self.retry_ns = self.retry_ns.saturating_mul(2).min(self.max_retry_ns);
+                self.next_attempt_at = now.after(self.retry);
+                self.retry = self.retry.saturating_mul(2).min(self.max_retry);
                 None
             }
         }
@@ -112,9 +116,9 @@ mod tests {
 
     fn new_claim(has_network: bool) -> PendingClaim {
         let config = ProtocolConfig {
-            claim_retry_ns: 10,
-            max_claim_retry_ns: 40,
-            isolated_claim_delay_ns: 100,
+            claim_retry: Duration::from_nanos(10),
+            max_claim_retry: Duration::from_nanos(40),
+            isolated_claim_delay: Duration::from_nanos(100),
             ..ProtocolConfig::default()
         };
         PendingClaim::new(&config, HostTime(0), REQUESTED_GENERATION, has_network)

@@ -12,6 +12,7 @@
 //! timed out (see `peer`).
 
 use crate::types::{HostTime, ProtocolConfig};
+use core::time::Duration;
 
 /// How many pauses of this process may postpone the failure of a silent peer.
 const MAX_PAUSES: u8 = 3;
@@ -19,11 +20,11 @@ const MAX_PAUSES: u8 = 3;
 /// Monitors incoming traffic from one peer, and detects pauses of this process.
 #[derive(Clone, Hash, Debug)]
 pub(crate) struct FailureDetector {
-    failure_timeout_ns: u64,
+    failure_timeout: Duration,
     /// How long after the last complete message other signs of life still count.
-    stall_timeout_ns: u64,
+    stall_timeout: Duration,
     /// A longer time between two ticks is a pause of this process.
-    max_tick_interval_ns: u64,
+    max_tick_interval: Duration,
     /// Time of the peer's last sign of life, moved forward by the pauses since then.
     last_activity_at: HostTime,
     /// When the last complete message was received, moved forward in the same way.
@@ -37,11 +38,11 @@ impl FailureDetector {
     /// Creates a detector for a peer that was last heard at `now`. The caller must tick once per heartbeat interval.
     pub(crate) fn new(config: &ProtocolConfig, now: HostTime) -> Self {
         // A backup's heartbeat timer runs slightly longer than the interval.
-        let timer_interval_ns = config.heartbeat_interval_ns.saturating_add(config.heartbeat_interval_ns / 8);
+        let timer_interval = config.heartbeat_interval.saturating_add(config.heartbeat_interval / 8);
         Self {
-            failure_timeout_ns: config.failure_timeout_ns,
-            stall_timeout_ns: config.stall_timeout_ns,
-            max_tick_interval_ns: timer_interval_ns.max(config.failure_timeout_ns / 3),
+            failure_timeout: config.failure_timeout,
+            stall_timeout: config.stall_timeout,
+            max_tick_interval: timer_interval.max(config.failure_timeout / 3),
             last_activity_at: now,
             last_message_at: now,
             last_tick_at: now,
@@ -58,7 +59,7 @@ impl FailureDetector {
 
     /// Records a keepalive or a part of a message. Has no effect after the stall timeout without a complete message.
     pub(crate) fn handle_sign_of_life(&mut self, now: HostTime) {
-        if now.since(self.last_message_at) < self.stall_timeout_ns {
+        if now.since(self.last_message_at) < self.stall_timeout {
             self.last_activity_at = self.last_activity_at.max(now);
             self.pauses = 0;
         }
@@ -66,19 +67,19 @@ impl FailureDetector {
 
     /// Detects a pause of this process, and postpones the peer's deadline by its length.
     pub(crate) fn handle_tick(&mut self, now: HostTime) {
-        let interval_ns = now.since(self.last_tick_at);
+        let interval = now.since(self.last_tick_at);
         self.last_tick_at = now;
-        if interval_ns > self.max_tick_interval_ns && self.pauses < MAX_PAUSES {
+        if interval > self.max_tick_interval && self.pauses < MAX_PAUSES {
             self.pauses += 1;
-            self.last_activity_at = self.last_activity_at.after(interval_ns).min(now);
-            self.last_message_at = self.last_message_at.after(interval_ns).min(now);
+            self.last_activity_at = self.last_activity_at.after(interval).min(now);
+            self.last_message_at = self.last_message_at.after(interval).min(now);
         }
     }
 
     /// Returns the latest possible expiry of the peer's lease, which starts no later than the last message
     /// received.
     pub(crate) fn peer_lease_expiry(&self) -> HostTime {
-        self.last_message_at.after(self.failure_timeout_ns)
+        self.last_message_at.after(self.failure_timeout)
     }
 
     /// Returns the time of the last tick.
@@ -87,12 +88,12 @@ impl FailureDetector {
     }
 
     /// Returns the failure timeout.
-    pub(crate) fn failure_timeout_ns(&self) -> u64 {
-        self.failure_timeout_ns
+    pub(crate) fn failure_timeout(&self) -> Duration {
+        self.failure_timeout
     }
 
     /// Returns when the peer counts as failed if nothing more is received.
     pub(crate) fn deadline(&self) -> HostTime {
-        self.last_activity_at.after(self.failure_timeout_ns)
+        self.last_activity_at.after(self.failure_timeout)
     }
 }

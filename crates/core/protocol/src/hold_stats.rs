@@ -2,6 +2,8 @@
 //! per power of two.
 
 use core::hash::{Hash, Hasher};
+use core::time::Duration;
+use pollux_types::nanos;
 
 const SUB_BITS: u32 = 3;
 const BUCKETS: usize = 64 << SUB_BITS;
@@ -64,7 +66,8 @@ fn upper_bound(bucket: usize) -> u64 {
 
 impl HoldStats {
     /// Adds one sample.
-    pub fn add_sample(&mut self, ns: u64) {
+    pub fn add_sample(&mut self, sample: Duration) {
+        let ns = nanos(sample);
         let bucket = &mut self.buckets[bucket_of(ns).min(BUCKETS - 1)];
         *bucket = bucket.saturating_add(1);
         self.count += 1;
@@ -127,8 +130,8 @@ mod tests {
     #[test]
     fn percentiles_match_uniform_samples() {
         let mut stats = HoldStats::default();
-        for ns in 1..=1000 {
-            stats.add_sample(ns * 1000);
+        for micros in 1..=1000 {
+            stats.add_sample(Duration::from_micros(micros));
         }
         let summary = stats.summary();
         assert_eq!(summary.octaves.iter().sum::<u64>(), stats.len());

@@ -8,10 +8,11 @@
 
 use crate::types::HostTime;
 use alloc::collections::VecDeque;
-use pollux_types::Lsn;
+use core::time::Duration;
+use pollux_types::{Lsn, nanos};
 
 /// Interval between adjustments of the CPU share.
-const ADJUST_INTERVAL_NS: u64 = 10_000_000;
+const ADJUST_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum CPU share of the primary, in permille.
 pub const MIN_SHARE_PERMILLE: u16 = 50;
 /// Increase of the CPU share per adjustment when there is no lag, in permille of full speed.
@@ -21,13 +22,13 @@ const MAX_CUT_PERMILLE: u64 = 200;
 /// Approximate number of adjustments in the moving average of the CPU share.
 const AVERAGE_WINDOW: u16 = 32;
 /// Records sent within this interval form one batch.
-const BATCH_GRANULARITY_NS: u64 = 1_000_000;
+const BATCH_GRANULARITY: Duration = Duration::from_millis(1);
 /// Maximum number of tracked batches. Further records are merged into the last batch, which overestimates
 /// their age.
 const MAX_BATCHES: usize = 4096;
 
 /// The RTT is the minimum over the current and the previous window of this length.
-const RTT_WINDOW_NS: u64 = 500_000_000;
+const RTT_WINDOW: Duration = Duration::from_millis(500);
 
 /// Send times of the records that the backup has not executed.
 #[derive(Clone, Hash, Debug, Default)]
@@ -44,22 +45,22 @@ struct RttEstimator {
     /// Prevents a repeated acknowledgement from producing another sample.
     last_sampled_lsn: Lsn,
     window_start: HostTime,
-    min_ns: Option<u64>,
-    previous_min_ns: Option<u64>,
+    min: Option<Duration>,
+    previous_min: Option<Duration>,
 }
 
 impl RttEstimator {
-    fn handle_sample(&mut self, now: HostTime, ns: u64) {
-        if now.since(self.window_start) >= RTT_WINDOW_NS {
-            self.previous_min_ns = self.min_ns;
-            self.min_ns = None;
+    fn handle_sample(&mut self, now: HostTime, sample: Duration) {
+        if now.since(self.window_start) >= RTT_WINDOW {
+            self.previous_min = self.min;
+            self.min = None;
             self.window_start = now;
         }
-        self.min_ns = Some(self.min_ns.map_or(ns, |min| min.min(ns)));
+        self.min = Some(self.min.map_or(sample, |min| min.min(sample)));
     }
 
-    fn rtt_ns(&self) -> u64 {
-        self.min_ns.into_iter().chain(self.previous_min_ns).min().unwrap_or(0)
+    fn rtt(&self) -> Duration {
+        self.min.into_iter().chain(self.previous_min).min().unwrap_or_default()
     }
 }
 
@@ -67,7 +68,7 @@ impl UnexecutedRecords {
     pub(crate) fn handle_sent(&mut self, now: HostTime, newest: Lsn) {
         let full = self.batches.len() >= MAX_BATCHES;
         match self.batches.back_mut() {
-            Some((last, sent_at)) if full || now.since(*sent_at) < BATCH_GRANULARITY_NS => *last = newest,
+            Some((last, sent_at)) if full || now.since(*sent_at) < BATCH_GRANULARITY => *last = newest,
             _ => self.batches.push_back((newest, now)),
         }
     }
@@ -90,11 +91,11 @@ impl UnexecutedRecords {
         }
     }
 
-    /// Returns the host nanoseconds since the oldest unexecuted record was sent, minus the RTT. Returns 0 if
+    /// Returns the host time since the oldest unexecuted record was sent, minus the RTT. Returns zero if
     /// all records are executed.
-    pub(crate) fn age_ns(&self, now: HostTime) -> u64 {
-        let age = self.batches.front().map_or(0, |(_, sent_at)| now.since(*sent_at));
-        age.saturating_sub(self.rtt.rtt_ns())
+    pub(crate) fn age(&self, now: HostTime) -> Duration {
+        let age = self.batches.front().map_or(Duration::ZERO, |(_, sent_at)| now.since(*sent_at));
+        age.saturating_sub(self.rtt.rtt())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -106,8 +107,8 @@ impl UnexecutedRecords {
 #[derive(Clone, Hash, Debug)]
 pub struct LagController {
     /// Lag above which the primary is throttled.
-    threshold_ns: u64,
-    lag_ns: u64,
+    threshold: Duration,
+    lag: Duration,
     share_permille: u16,
     /// Moving average of the CPU share, multiplied by [`AVERAGE_WINDOW`]. It estimates the speed that the
     /// backup can sustain.
@@ -116,13 +117,13 @@ pub struct LagController {
 }
 
 impl LagController {
-    /// Creates a controller that keeps the lag below `target_ns`. Throttling starts at half the target,
+    /// Creates a controller that keeps the lag below `target`. Throttling starts at half the target,
     /// because measurements arrive late.
     #[must_use]
-    pub fn new(target_ns: u64) -> Self {
+    pub fn new(target: Duration) -> Self {
         Self {
-            threshold_ns: (target_ns / 2).max(1),
-            lag_ns: 0,
+            threshold: (target / 2).max(Duration::from_nanos(1)),
+            lag: Duration::ZERO,
             share_permille: 1000,
             scaled_average: 1000 * AVERAGE_WINDOW,
             adjusted_at: HostTime(0),
@@ -130,45 +131,50 @@ impl LagController {
     }
 
     /// Records a lag measurement, and adjusts the CPU share if an adjustment is due.
-    pub fn handle_measurement(&mut self, now: HostTime, lag_ns: u64) {
-        self.lag_ns = lag_ns;
-        if now.since(self.adjusted_at) < ADJUST_INTERVAL_NS {
+    pub fn handle_measurement(&mut self, now: HostTime, lag: Duration) {
+        self.lag = lag;
+        if now.since(self.adjusted_at) < ADJUST_INTERVAL {
             return;
         }
         self.adjusted_at = now;
         self.scaled_average = self.scaled_average - self.scaled_average / AVERAGE_WINDOW + self.share_permille();
-        self.share_permille = if self.lag_ns > self.threshold_ns {
+        self.share_permille = if self.lag > self.threshold {
             // Cut in proportion to the excess, so that a small excess causes a small correction.
-            let excess = (self.lag_ns - self.threshold_ns).saturating_mul(MAX_CUT_PERMILLE) / self.threshold_ns;
+            let excess = self.scale(MAX_CUT_PERMILLE, self.lag - self.threshold);
             let cut = u64::from(self.share_permille) * excess.min(MAX_CUT_PERMILLE) / 1000;
             self.share_permille.saturating_sub((cut as u16).max(1)).max(MIN_SHARE_PERMILLE)
         } else {
             // Recover in proportion too, so that the CPU share is stable near the threshold.
-            let increase = RECOVER_PERMILLE.saturating_mul(self.threshold_ns - self.lag_ns) / self.threshold_ns;
+            let increase = self.scale(RECOVER_PERMILLE, self.threshold - self.lag);
             // Cuts overshoot, because they affect the lag only after a delay. Jump back to the average;
             // recovering in small steps would leave both replicas idle.
             (self.share_permille + (increase as u16).max(1)).max(self.scaled_average / AVERAGE_WINDOW).min(1000)
         };
     }
 
+    /// Multiplies `permille` by the ratio of `part` to the threshold.
+    fn scale(&self, permille: u64, part: Duration) -> u64 {
+        permille.saturating_mul(nanos(part)) / nanos(self.threshold)
+    }
+
     /// Returns the last measured lag.
     #[must_use]
-    pub fn lag_ns(&self) -> u64 {
-        self.lag_ns
+    pub fn lag(&self) -> Duration {
+        self.lag
     }
 
     /// Returns the primary's CPU share in permille. To react to fast-growing lag, the share is also capped by
     /// a limit that falls as the lag approaches the target.
     #[must_use]
     pub fn share_permille(&self) -> u16 {
-        let excess = self.lag_ns.saturating_sub(self.threshold_ns).min(self.threshold_ns);
-        let cut = u64::from(1000 - MIN_SHARE_PERMILLE).saturating_mul(excess) / self.threshold_ns;
+        let excess = self.lag.saturating_sub(self.threshold).min(self.threshold);
+        let cut = self.scale(u64::from(1000 - MIN_SHARE_PERMILLE), excess);
         self.share_permille.min(1000 - cut as u16)
     }
 
     /// Restores full speed after the primary has lost its backup.
     pub fn reset(&mut self) {
-        self.lag_ns = 0;
+        self.lag = Duration::ZERO;
         self.share_permille = 1000;
         self.scaled_average = 1000 * AVERAGE_WINDOW;
     }
@@ -180,7 +186,7 @@ mod tests {
 
     #[test]
     fn primary_is_throttled_only_while_backup_lags() {
-        let mut lag = LagController::new(100_000_000);
+        let mut lag = LagController::new(Duration::from_millis(100));
         // The backup executes at 60 % of the primary's full speed.
         let mut now = 0u64;
         let mut primary = 0f64;
@@ -190,14 +196,14 @@ mod tests {
             now += 10_000_000;
             primary += 10e6 * f64::from(lag.share_permille()) / 1000.0;
             backup = (backup + 6e6).min(primary);
-            lag.handle_measurement(HostTime(now), (primary - backup) as u64);
+            lag.handle_measurement(HostTime(now), Duration::from_nanos((primary - backup) as u64));
             max_lag = max_lag.max(primary - backup);
         }
         assert!(max_lag < 100e6, "the lag stays below its target: {max_lag}");
         assert!(primary / (now as f64) > 0.5, "the primary is not over-throttled: {}", primary / now as f64);
         for _ in 0..200 {
             now += 10_000_000;
-            lag.handle_measurement(HostTime(now), 0);
+            lag.handle_measurement(HostTime(now), Duration::ZERO);
         }
         assert_eq!(lag.share_permille(), 1000, "the primary returns to full speed");
     }
@@ -208,15 +214,15 @@ mod tests {
         let backup_speeds: [fn(u64) -> u64; 3] =
             [|_| 600, |ms| if ms / 400 % 2 == 0 { 1000 } else { 550 }, |ms| if ms % 1000 < 80 { 0 } else { 1000 }];
         for speed in backup_speeds {
-            let mut lag = LagController::new(80_000_000);
+            let mut lag = LagController::new(Duration::from_millis(80));
             let mut log = UnexecutedRecords::default();
             let mut sent = 0;
             let mut executed = 0;
             let mut backup_capacity = 0;
             for ms in 0..20_000 {
                 let now = HostTime(ms * 1_000_000);
-                lag.handle_measurement(now, log.age_ns(now));
-                assert!(lag.lag_ns() <= 100_000_000, "{} at {ms}", lag.lag_ns());
+                lag.handle_measurement(now, log.age(now));
+                assert!(lag.lag() <= Duration::from_millis(100), "{:?} at {ms}", lag.lag());
                 sent += u64::from(lag.share_permille());
                 log.handle_sent(now, Lsn(sent));
                 executed = sent.min(executed + speed(ms));
@@ -231,9 +237,9 @@ mod tests {
 
     #[test]
     fn lag_near_target_throttles_immediately() {
-        let mut lag = LagController::new(100_000_000);
+        let mut lag = LagController::new(Duration::from_millis(100));
         let share_at = |lag: &mut LagController, ms: u64| {
-            lag.handle_measurement(HostTime(1), ms * 1_000_000);
+            lag.handle_measurement(HostTime(1), Duration::from_millis(ms));
             lag.share_permille()
         };
         assert_eq!([0, 50, 75, 100, 1000].map(|ms| share_at(&mut lag, ms)), [1000, 1000, 525, 50, 50]);
@@ -245,17 +251,17 @@ mod tests {
         let mut log = UnexecutedRecords::default();
         log.handle_sent(at(1), Lsn(1));
         log.handle_sent(at(5), Lsn(2));
-        assert_eq!(log.age_ns(at(10)), 9_000_000);
+        assert_eq!(log.age(at(10)), Duration::from_millis(9));
         log.handle_executed(Lsn(1));
-        assert_eq!(log.age_ns(at(10)), 5_000_000);
+        assert_eq!(log.age(at(10)), Duration::from_millis(5));
         log.handle_executed(Lsn(2));
-        assert_eq!(log.age_ns(at(10)), 0);
+        assert_eq!(log.age(at(10)), Duration::ZERO);
     }
 
     #[test]
     fn link_latency_is_not_lag() {
         let mut log = UnexecutedRecords::default();
-        let mut max_lag = 0;
+        let mut max_lag = Duration::ZERO;
         // The RTT grows by 60 ms. Two seconds later it drops to 2 ms, and the backup takes 70 ms to execute.
         let delays = |ms: u64| match ms {
             ..1000 => (1, 0),
@@ -269,11 +275,11 @@ mod tests {
             log.handle_received(now, Lsn(ms.saturating_sub(rtt_ms)));
             log.handle_executed(Lsn(ms.saturating_sub(rtt_ms + execute_ms)));
             if (2100..3000).contains(&ms) {
-                max_lag = max_lag.max(log.age_ns(now));
+                max_lag = max_lag.max(log.age(now));
             }
         }
-        assert!(max_lag <= 2_000_000, "the backup has executed every received record: {max_lag}");
-        assert_eq!(log.age_ns(HostTime(5_999_000_000)), 69_000_000, "slow execution counts as lag");
+        assert!(max_lag <= Duration::from_millis(2), "the backup has executed every received record: {max_lag:?}");
+        assert_eq!(log.age(HostTime(5_999_000_000)), Duration::from_millis(69), "slow execution counts as lag");
     }
 
     #[test]
@@ -287,17 +293,17 @@ mod tests {
             log.handle_received(at(ms), Lsn(1));
             log.handle_executed(Lsn(0));
         }
-        assert_eq!(log.age_ns(at(3000)), 2_997_000_000);
+        assert_eq!(log.age(at(3000)), Duration::from_millis(2997));
     }
 
     #[test]
     fn batch_list_is_bounded() {
         let mut log = UnexecutedRecords::default();
         for n in 1..20_000 {
-            log.handle_sent(HostTime(n * BATCH_GRANULARITY_NS), Lsn(n));
+            log.handle_sent(HostTime(n * nanos(BATCH_GRANULARITY)), Lsn(n));
         }
         assert_eq!(log.batches.len(), MAX_BATCHES);
         log.handle_executed(Lsn(19_999));
-        assert_eq!(log.age_ns(HostTime(u64::MAX)), 0);
+        assert_eq!(log.age(HostTime(u64::MAX)), Duration::ZERO);
     }
 }

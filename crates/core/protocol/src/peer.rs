@@ -18,11 +18,12 @@ use crate::timer::{Timer, TimerTable};
 use crate::types::{HostTime, ProtocolConfig};
 use alloc::collections::VecDeque;
 use core::fmt;
+use core::time::Duration;
 use pollux_types::{Icount, Lsn, VirtTime};
 
 /// Queue times are sampled, so the lease may be shorter than necessary by the failure timeout divided by this
 /// value.
-const LEASE_GRANULARITY: u64 = 32;
+const LEASE_GRANULARITY: u32 = 32;
 
 /// Identifies another replica. Assigned by the local host.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -88,8 +89,8 @@ pub(crate) struct Peer {
 impl Peer {
     /// Creates the state for a backup whose machine includes all records up to `lsn`.
     pub(crate) fn new(id: PeerId, config: &ProtocolConfig, now: HostTime, lsn: Lsn) -> Self {
-        let stall_ns = config.stall_timeout_ns;
-        let max_check_interval_ns = config.heartbeat_interval_ns.saturating_mul(2);
+        let stall_timeout = config.stall_timeout;
+        let max_check_interval = config.heartbeat_interval.saturating_mul(2);
         Self {
             id,
             sent_lsn: lsn,
@@ -111,8 +112,8 @@ impl Peer {
             unacked_queue_times: VecDeque::new(),
             lease_start: now,
             unexecuted: UnexecutedRecords::default(),
-            execution_stall: StallDetector::new(stall_ns, max_check_interval_ns, now),
-            window_stall: StallDetector::new(stall_ns, max_check_interval_ns, now),
+            execution_stall: StallDetector::new(stall_timeout, max_check_interval, now),
+            window_stall: StallDetector::new(stall_timeout, max_check_interval, now),
         }
     }
 
@@ -171,8 +172,8 @@ impl Peer {
     /// Records that all records up to and including `newest` are queued.
     pub(crate) fn handle_records_queued(&mut self, now: HostTime, newest: Lsn) {
         self.sent_lsn = newest;
-        let granularity_ns = self.detector.failure_timeout_ns() / LEASE_GRANULARITY;
-        if self.unacked_queue_times.back().is_none_or(|(_, queued_at)| now.since(*queued_at) > granularity_ns) {
+        let granularity = self.detector.failure_timeout() / LEASE_GRANULARITY;
+        if self.unacked_queue_times.back().is_none_or(|(_, queued_at)| now.since(*queued_at) > granularity) {
             self.unacked_queue_times.push_back((newest, now));
         }
         self.unexecuted.handle_sent(now, newest);
@@ -193,7 +194,7 @@ impl Peer {
 
     /// Returns the time before which this backup cannot have taken over because of a failure timeout.
     pub(crate) fn lease_expiry(&self) -> HostTime {
-        self.lease_start.after(self.detector.failure_timeout_ns())
+        self.lease_start.after(self.detector.failure_timeout())
     }
 
     /// Updates the stall detectors. Returns whether the backup has made no execution progress, or kept the window full,
@@ -208,9 +209,9 @@ impl Peer {
         self.execution_stall.check(now, position) | self.window_stall.check(now, full_window_position)
     }
 
-    /// Returns whether the backup has left `Retain` unconfirmed for `timeout_ns`.
-    pub(crate) fn is_confirmation_overdue(&self, now: HostTime, timeout_ns: u64) -> bool {
-        matches!(self.retention, Retention::Announced(at) if now.since(at) >= timeout_ns)
+    /// Returns whether the backup has left `Retain` unconfirmed for `timeout`.
+    pub(crate) fn is_confirmation_overdue(&self, now: HostTime, timeout: Duration) -> bool {
+        matches!(self.retention, Retention::Announced(at) if now.since(at) >= timeout)
     }
 
     /// Returns whether the backup's backlog exceeds the send window.
@@ -252,13 +253,13 @@ impl Peer {
 
     /// Returns the backup's lag behind virtual time `time`, capped at the age of its oldest unexecuted
     /// record.
-    pub(crate) fn lag_ns(&self, now: HostTime, time: VirtTime) -> u64 {
-        self.virtual_lag_ns(time).min(self.unexecuted.age_ns(now))
+    pub(crate) fn lag(&self, now: HostTime, time: VirtTime) -> Duration {
+        self.virtual_lag(time).min(self.unexecuted.age(now))
     }
 
     /// Returns the uncapped lag in virtual time, according to the last report.
-    pub(crate) fn virtual_lag_ns(&self, time: VirtTime) -> u64 {
-        time.0.saturating_sub(self.time.0)
+    pub(crate) fn virtual_lag(&self, time: VirtTime) -> Duration {
+        time.since(self.time)
     }
 
     /// Returns the lag in steps, according to the last report.
@@ -268,7 +269,7 @@ impl Peer {
 
     /// Returns when a heartbeat is due if nothing else is sent.
     pub(crate) fn next_heartbeat_at(&self, config: &ProtocolConfig) -> HostTime {
-        self.last_queued_at.after(config.heartbeat_interval_ns)
+        self.last_queued_at.after(config.heartbeat_interval)
     }
 
     /// Returns when the backup counts as failed if nothing more is received.

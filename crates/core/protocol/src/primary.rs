@@ -56,6 +56,7 @@ use crate::types::{
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
+use core::time::Duration;
 use pollux_types::{Generation, Icount, Lsn, Output, Record, RecordBody, VirtTime};
 
 /// Maximum number of held outputs. The workload pauses above this limit.
@@ -162,7 +163,7 @@ impl Primary {
     fn new(config: ProtocolConfig, generation: Generation, now: HostTime, next_lsn: Lsn, state: State) -> Self {
         let lsn = Lsn(next_lsn.0.saturating_sub(1));
         Self {
-            lag: LagController::new(config.lag_target_ns),
+            lag: LagController::new(config.lag_target),
             config,
             state,
             generation,
@@ -493,7 +494,7 @@ impl Primary {
             }
         } else if self.unsent.is_empty()
             && icount > self.progress_icount
-            && now.since(self.progress_at) >= self.config.progress_interval_ns
+            && now.since(self.progress_at) >= self.config.progress_interval
         {
             self.append_record(icount, RecordBody::Progress);
         }
@@ -501,15 +502,14 @@ impl Primary {
 
     /// Feeds the lag of the slowest backup to the lag controller.
     fn measure_lag(&mut self, now: HostTime, icount: Icount, time: VirtTime) {
-        let max_over_peers = |metric: &dyn Fn(&Peer) -> u64| self.peers.iter().map(metric).max().unwrap_or(0);
-        self.lag_steps = max_over_peers(&|peer| peer.lag_steps(icount));
-        let lag_ns = match self.config.strategy.checkpoint_interval_ns() {
+        self.lag_steps = self.peers.iter().map(|peer| peer.lag_steps(icount)).max().unwrap_or(0);
+        let lag = match self.config.strategy.checkpoint_interval() {
             // A takeover replays nothing, so there is no lag. The caller pauses the guest for a late checkpoint.
-            Some(_) if self.is_speculating() => 0,
-            Some(interval_ns) => self.checkpoint_lag_ns(interval_ns),
-            None => max_over_peers(&|peer| peer.lag_ns(now, time)),
+            Some(_) if self.is_speculating() => Duration::ZERO,
+            Some(interval) => self.checkpoint_lag(interval),
+            None => self.peers.iter().map(|peer| peer.lag(now, time)).max().unwrap_or_default(),
         };
-        self.lag.handle_measurement(now, lag_ns);
+        self.lag.handle_measurement(now, lag);
     }
 
     fn send_records(&mut self, now: HostTime, icount: Icount) {

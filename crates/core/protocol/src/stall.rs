@@ -2,34 +2,35 @@
 //! example when its disk hangs.
 
 use crate::types::HostTime;
+use core::time::Duration;
 
 /// Watches a value that must keep changing while there is work.
 #[derive(Clone, Hash, Debug)]
 pub(crate) struct StallDetector<T> {
-    timeout_ns: u64,
+    timeout: Duration,
     /// Maximum time counted between two checks, so that a pause of this process does not count as a stall.
-    max_check_interval_ns: u64,
+    max_check_interval: Duration,
     checked_at: HostTime,
     last_position: Option<T>,
-    stalled_ns: u64,
+    stalled: Duration,
 }
 
 impl<T: PartialEq> StallDetector<T> {
-    pub(crate) fn new(timeout_ns: u64, max_check_interval_ns: u64, now: HostTime) -> Self {
-        Self { timeout_ns, max_check_interval_ns, checked_at: now, last_position: None, stalled_ns: 0 }
+    pub(crate) fn new(timeout: Duration, max_check_interval: Duration, now: HostTime) -> Self {
+        Self { timeout, max_check_interval, checked_at: now, last_position: None, stalled: Duration::ZERO }
     }
 
     /// Records the current `position`, which is `None` if there is no work. Returns true if it has been
     /// unchanged for the timeout.
     pub(crate) fn check(&mut self, now: HostTime, position: Option<T>) -> bool {
-        let elapsed_ns = now.since(self.checked_at).min(self.max_check_interval_ns);
+        let elapsed = now.since(self.checked_at).min(self.max_check_interval);
         self.checked_at = now;
-        self.stalled_ns = match &position {
-            Some(_) if self.last_position == position => self.stalled_ns.saturating_add(elapsed_ns),
-            _ => 0,
+        self.stalled = match &position {
+            Some(_) if self.last_position == position => self.stalled.saturating_add(elapsed),
+            _ => Duration::ZERO,
         };
         self.last_position = position;
-        self.stalled_ns >= self.timeout_ns
+        self.stalled >= self.timeout
     }
 }
 
@@ -39,7 +40,7 @@ mod tests {
 
     #[test]
     fn only_observed_time_without_progress_counts() {
-        let mut detector = StallDetector::new(100, 50, HostTime(0));
+        let mut detector = StallDetector::new(Duration::from_nanos(100), Duration::from_nanos(50), HostTime(0));
         assert!(!detector.check(HostTime(40), Some(1)), "first observation");
         assert!(!detector.check(HostTime(80), Some(1)));
         assert!(!detector.check(HostTime(130), Some(2)), "progress");

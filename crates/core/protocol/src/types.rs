@@ -9,8 +9,9 @@ use crate::hold_stats::HoldSummary;
 use crate::strategy::Strategy;
 use alloc::string::String;
 use core::fmt;
+use core::time::Duration;
 use pollux_types::{
-    CheckpointPart, DiskAction, DiskOp, DiskRequest, Generation, Input, Lsn, Output, Record, RecordBody,
+    CheckpointPart, DiskAction, DiskOp, DiskRequest, Generation, Input, Lsn, Output, Record, RecordBody, nanos,
 };
 pub use pollux_types::{GoodbyeReason, Message};
 
@@ -19,15 +20,15 @@ pub use pollux_types::{GoodbyeReason, Message};
 pub struct HostTime(pub u64);
 
 impl HostTime {
-    /// Returns the time `ns` nanoseconds later, saturating.
+    /// Returns the time `duration` later, saturating.
     #[must_use]
-    pub const fn after(self, ns: u64) -> Self {
-        Self(self.0.saturating_add(ns))
+    pub const fn after(self, duration: Duration) -> Self {
+        Self(self.0.saturating_add(nanos(duration)))
     }
-    /// Returns the nanoseconds since `earlier`, or 0 if `earlier` is later.
+    /// Returns the time since `earlier`, or zero if `earlier` is later.
     #[must_use]
-    pub const fn since(self, earlier: Self) -> u64 {
-        self.0.saturating_sub(earlier.0)
+    pub const fn since(self, earlier: Self) -> Duration {
+        Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
@@ -37,57 +38,57 @@ pub struct ProtocolConfig {
     /// The replication strategy.
     pub strategy: Strategy,
     /// Interval between heartbeats when there is no other traffic.
-    pub heartbeat_interval_ns: u64,
+    pub heartbeat_interval: Duration,
     /// Time without traffic after which the peer counts as failed.
-    pub failure_timeout_ns: u64,
+    pub failure_timeout: Duration,
     /// Maximum bytes of unacknowledged or unexecuted log. The primary pauses above this limit.
     pub send_window_bytes: u64,
     /// Upper target for the execution lag. The primary is throttled from half of this value. The default is
     /// below the design limit of 100 ms, because measurements arrive late.
-    pub lag_target_ns: u64,
+    pub lag_target: Duration,
     /// Maximum interval between Progress records while the workload executes.
-    pub progress_interval_ns: u64,
-    /// Initial delay before retrying an unreachable arbiter. Doubles up to `max_claim_retry_ns`.
-    pub claim_retry_ns: u64,
+    pub progress_interval: Duration,
+    /// Initial delay before retrying an unreachable arbiter. Doubles up to `max_claim_retry`.
+    pub claim_retry: Duration,
     /// Maximum delay between claim attempts.
-    pub max_claim_retry_ns: u64,
+    pub max_claim_retry: Duration,
     /// How long the primary waits after a handover before it tries to win the primary role back.
-    pub handover_timeout_ns: u64,
+    pub handover_timeout: Duration,
     /// Time after which a peer that is alive counts as failed: without a complete message, or for a backup also without
     /// execution progress or with a full window.
-    pub stall_timeout_ns: u64,
+    pub stall_timeout: Duration,
     /// Whether a backup whose link broke waits until the old primary can no longer release outputs (its lease has
     /// expired). Needed when a late output is harmful rather than a duplicate, such as a write to a shared disk.
     pub wait_for_lease_expiry: bool,
     /// Delay before a replica claims if it cannot reach the clients' network (the service network).
-    pub isolated_claim_delay_ns: u64,
+    pub isolated_claim_delay: Duration,
     /// Maximum bytes of log buffered for a joining backup. Above this limit the join fails.
     pub max_join_log_bytes: u64,
     /// Maximum size of a checkpoint in bytes, including memory and disk writes.
     pub max_checkpoint_bytes: u64,
     /// Time without the service network after which the primary hands over to a backup that can reach it.
     /// `None` disables this.
-    pub network_loss_timeout_ns: Option<u64>,
+    pub network_loss_timeout: Option<Duration>,
 }
 
 impl Default for ProtocolConfig {
     fn default() -> Self {
         Self {
             strategy: Strategy::default(),
-            heartbeat_interval_ns: 50_000_000,
-            failure_timeout_ns: 300_000_000,
+            heartbeat_interval: Duration::from_millis(50),
+            failure_timeout: Duration::from_millis(300),
             send_window_bytes: 64 << 20,
-            lag_target_ns: 80_000_000,
-            progress_interval_ns: 1_000_000,
-            claim_retry_ns: 100_000_000,
-            max_claim_retry_ns: 1_000_000_000,
-            handover_timeout_ns: 2_000_000_000,
-            stall_timeout_ns: 5_000_000_000,
+            lag_target: Duration::from_millis(80),
+            progress_interval: Duration::from_millis(1),
+            claim_retry: Duration::from_millis(100),
+            max_claim_retry: Duration::from_secs(1),
+            handover_timeout: Duration::from_secs(2),
+            stall_timeout: Duration::from_secs(5),
             wait_for_lease_expiry: false,
-            isolated_claim_delay_ns: 2_000_000_000,
+            isolated_claim_delay: Duration::from_secs(2),
             max_join_log_bytes: 512 << 20,
             max_checkpoint_bytes: 8 << 30,
-            network_loss_timeout_ns: Some(1_000_000_000),
+            network_loss_timeout: Some(Duration::from_secs(1)),
         }
     }
 }
@@ -270,8 +271,8 @@ pub struct ProtocolStatus {
     pub released_outputs: u64,
     /// How long outputs were held.
     pub hold_times: HoldSummary,
-    /// Execution lag of the backup in nanoseconds, as defined in [`crate::lag`].
-    pub lag_ns: u64,
+    /// Execution lag of the backup, as defined in [`crate::lag`].
+    pub lag: Duration,
     /// Lag of the backup in steps, according to its last acknowledgement.
     pub lag_steps: u64,
     /// The primary's CPU share in permille.

@@ -2,6 +2,7 @@
 
 use pollux_protocol::*;
 use pollux_types::*;
+use std::time::Duration;
 
 const GENERATION_1: Generation = Generation(1);
 /// The other replica.
@@ -50,12 +51,12 @@ fn machine_part(byte: u8) -> CheckpointPart {
 #[test]
 fn checkpoint_is_due_after_interval_one_at_a_time() {
     let mut p = primary();
-    p.add_run_time(9 * MS);
+    p.add_run_time(Duration::from_millis(9));
     assert!(!p.is_checkpoint_due());
-    p.add_run_time(MS);
+    p.add_run_time(Duration::from_millis(1));
     assert!(p.is_checkpoint_due());
     let lsn = begin_checkpoint(&mut p, at(10), 100).expect("begin the checkpoint");
-    p.add_run_time(20 * MS);
+    p.add_run_time(Duration::from_millis(20));
     assert!(
         !p.is_checkpoint_due() && begin_checkpoint(&mut p, at(20), 200).is_none(),
         "the first checkpoint is in flight"
@@ -133,7 +134,7 @@ fn late_checkpoints_throttle_workload() {
     };
     begin_checkpoint(&mut p, at(10), 100).expect("begin the checkpoint");
     for ms in 10..300 {
-        p.add_run_time(MS);
+        p.add_run_time(Duration::from_millis(1));
         p.flush(at(ms), Icount(100 + ms), VirtTime(ms * MS));
         p.handle_message(at(ms), PEER, ack(2, 1));
     }

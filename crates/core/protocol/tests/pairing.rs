@@ -5,12 +5,13 @@
 //! as ended) if the start fails.
 
 use pollux_protocol::pairing::{
-    AUTH_TIMEOUT_NS, BackupAction, BackupInput, BackupPairing, BackupRequirements, CONNECT_TIMEOUT_NS, ClaimLookup,
-    HANDSHAKE_TIMEOUT_NS, HandshakeMessage, LocalDisk, OfferedDisk, PairingFailure, PeerIdentity, PeerRole,
-    PrimaryAction, PrimaryInput, PrimaryPairing, WorkloadOffer,
+    AUTH_TIMEOUT, BackupAction, BackupInput, BackupPairing, BackupRequirements, CONNECT_TIMEOUT, ClaimLookup,
+    HANDSHAKE_TIMEOUT, HandshakeMessage, LocalDisk, OfferedDisk, PairingFailure, PeerIdentity, PeerRole, PrimaryAction,
+    PrimaryInput, PrimaryPairing, WorkloadOffer,
 };
 use pollux_protocol::{ClaimResult, HostTime};
 use pollux_types::{Digest, Generation};
+use std::time::Duration;
 
 const T0: HostTime = HostTime(1_000);
 
@@ -195,7 +196,7 @@ fn connect_is_retried_until_timeout() {
         }
     };
     assert_eq!(last, PrimaryAction::Abort(PairingFailure::Unreachable), "nothing was claimed");
-    assert!(now.since(T0) >= CONNECT_TIMEOUT_NS && now.since(T0) < 2 * CONNECT_TIMEOUT_NS);
+    assert!(now.since(T0) >= CONNECT_TIMEOUT && now.since(T0) < 2 * CONNECT_TIMEOUT);
     assert!(attempts > 100, "{attempts}");
 }
 
@@ -264,7 +265,7 @@ fn every_wait_for_peer_times_out() {
             continue;
         }
         let deadline = pairing.deadline().expect("waiting for the peer has a deadline");
-        assert!(deadline.since(T0) <= HANDSHAKE_TIMEOUT_NS);
+        assert!(deadline.since(T0) <= HANDSHAKE_TIMEOUT);
         pairing.handle(HostTime(deadline.0 - 1), PrimaryInput::Tick);
         assert_eq!(pairing.poll_action(), None, "no timeout before the deadline");
         pairing.handle(deadline, PrimaryInput::Tick);
@@ -278,7 +279,7 @@ fn every_wait_for_peer_times_out() {
             continue;
         }
         let deadline = pairing.deadline().expect("waiting for the peer has a deadline");
-        let limit = if steps < 5 { AUTH_TIMEOUT_NS } else { HANDSHAKE_TIMEOUT_NS };
+        let limit = if steps < 5 { AUTH_TIMEOUT } else { HANDSHAKE_TIMEOUT };
         assert!(deadline.since(T0) <= limit, "after {steps} steps");
         pairing.handle(deadline, BackupInput::Tick);
         assert_eq!(pairing.poll_action(), Some(BackupAction::Abort(PairingFailure::Timeout)), "after {steps} steps");
@@ -294,7 +295,7 @@ fn disk_size_does_not_extend_deadline_of_running_workload() {
     for input in &primary_inputs()[3..6] {
         pairing.handle(T0, input.clone());
     }
-    assert_eq!(pairing.deadline(), Some(T0.after(HANDSHAKE_TIMEOUT_NS)));
+    assert_eq!(pairing.deadline(), Some(T0.after(HANDSHAKE_TIMEOUT)));
 }
 
 #[test]
@@ -305,9 +306,9 @@ fn local_processing_does_not_count_against_peer() {
     inputs.push(BackupInput::Received(HandshakeMessage::Disks));
     let (mut pairing, actions) = run_backup(&inputs);
     assert_eq!(actions.last(), Some(&BackupAction::ApplyResync));
-    let late = T0.after(3 * HANDSHAKE_TIMEOUT_NS);
+    let late = T0.after(3 * HANDSHAKE_TIMEOUT);
     pairing.handle(late, BackupInput::Stored);
-    assert_eq!(pairing.deadline(), Some(late.after(HANDSHAKE_TIMEOUT_NS)));
+    assert_eq!(pairing.deadline(), Some(late.after(HANDSHAKE_TIMEOUT)));
     pairing.handle(late, BackupInput::Tick);
     assert_eq!(pairing.poll_action(), None, "a slow local disk does not time out the peer");
 }
@@ -316,7 +317,7 @@ fn local_processing_does_not_count_against_peer() {
 fn unauthenticated_peer_cannot_extend_deadline() {
     let mut pairing = BackupPairing::new(BackupRequirements::default(), T0);
     let deadline = pairing.deadline();
-    let later = T0.after(AUTH_TIMEOUT_NS - 1);
+    let later = T0.after(AUTH_TIMEOUT - Duration::from_nanos(1));
     for input in &backup_inputs()[..4] {
         pairing.handle(later, input.clone());
         assert_eq!(pairing.deadline(), deadline, "{input:?}");

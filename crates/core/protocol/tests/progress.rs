@@ -214,7 +214,7 @@ fn isolated_primary_hands_over_only_to_connected_backup() {
     assert!(p.wants_handover(at(9_000)));
     p.handle_network(at(4), true);
     assert!(!p.wants_handover(at(9_000)), "the network is reachable again");
-    let disabled = isolated_primary(ProtocolConfig { network_loss_timeout_ns: None, ..ProtocolConfig::default() });
+    let disabled = isolated_primary(ProtocolConfig { network_loss_timeout: None, ..ProtocolConfig::default() });
     assert!(!disabled.wants_handover(at(9_000)));
 }
 

@@ -8,6 +8,7 @@ mod leaving;
 
 use pollux_protocol::*;
 use pollux_types::*;
+use std::time::Duration;
 
 const GENERATION_1: Generation = Generation(1);
 const GENERATION_2: Generation = Generation(2);
@@ -541,7 +542,7 @@ fn lagging_backup_throttles_primary() {
     }
     let RunMode::Run { share_permille } = p.run_mode(at(2000)) else { panic!("the primary must not be paused") };
     assert!(share_permille < 300, "{share_permille}");
-    assert!(p.status().lag_ns > 1_000 * MS);
+    assert!(p.status().lag > Duration::from_millis(1_000));
 }
 
 #[test]
@@ -568,7 +569,7 @@ fn distant_backup_does_not_throttle_primary() {
         }
     }
     assert_eq!(p.run_mode(at(2000)), RunMode::Run { share_permille: 1000 });
-    assert!(p.status().lag_ns <= 5 * MS, "link latency is not lag: {}", p.status().lag_ns);
+    assert!(p.status().lag <= Duration::from_millis(5), "link latency is not lag: {:?}", p.status().lag);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 
 use pollux_protocol::*;
 use pollux_types::*;
+use std::time::Duration;
 
 const PRIMARY: PeerId = PeerId(9);
 const A: PeerId = PeerId(0);
@@ -82,7 +83,7 @@ impl Replicas {
 
     fn pass_time(&mut self, ms: u64, reachable: &[PeerId]) {
         for _ in 0..ms / 10 {
-            self.now = self.now.after(10 * MS);
+            self.now = self.now.after(Duration::from_millis(10));
             self.primary.handle_tick(self.now);
             self.exchange(reachable);
         }

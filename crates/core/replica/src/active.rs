@@ -24,23 +24,24 @@ use crate::shutdown::ShutdownState;
 use crate::{HaltCause, MAX_EVENTS_PER_STEP, NextStep, Outcome, ReplicaConfig};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
+use core::time::Duration;
 use pollux_machine::{Replayable, StopReason};
 use pollux_protocol::{HostTime, Message, Primary, PrimaryCommand, RunMode, Strategy};
 use pollux_types::{
     DiskAction, DiskStatus, Generation, Icount, Output, RecordBody, RequestId, SlotId, VirtTime, WALL_CLOCK_PERIOD_NS,
 };
 
-/// Host nanoseconds of execution between polls for events.
-const SLICE_NS: u64 = 200_000;
+/// Host time of execution between polls for events.
+const SLICE: Duration = Duration::from_micros(200);
 /// The time slice for a native workload. It is longer because each run wakes two processes.
-const NATIVE_SLICE_NS: u64 = 1_000_000;
+const NATIVE_SLICE: Duration = Duration::from_millis(1);
 /// Minimum steps per time slice, however slow the host is.
 const MIN_SLICE_STEPS: u64 = 1_000;
 /// Maximum run time charged for one time slice. A longer slice was delayed by the host, and must not lengthen
 /// the throttling pause.
-const MAX_COUNTED_SLICE_NS: u64 = 2_000_000;
+const MAX_COUNTED_SLICE: Duration = Duration::from_millis(2);
 /// The same for a native workload, in which one syscall, such as `execve`, can take that long.
-const MAX_COUNTED_NATIVE_SLICE_NS: u64 = 20_000_000;
+const MAX_COUNTED_NATIVE_SLICE: Duration = Duration::from_millis(20);
 
 /// A machine's wait for an interrupt.
 #[derive(Clone, Copy, Debug)]
@@ -81,7 +82,7 @@ pub struct Active<M> {
     /// End of the current throttling pause.
     run_not_before: HostTime,
     /// Run time since the last throttling pause. A pause cannot begin while the machine still runs.
-    unthrottled_ns: u64,
+    unthrottled: Duration,
     /// Limits the next run to one step, because a caller needs the machine at a step boundary.
     pub(crate) wants_step_boundary: bool,
     /// Also preempts a long computation to reach the step boundary.
@@ -107,10 +108,10 @@ impl<M: Replayable> Active<M> {
             pacer,
             protocol,
             machine,
-            digests: DigestSchedule::new(config.digest_interval_ns, now),
+            digests: DigestSchedule::new(config.digest_interval, now),
             checkpoints: CheckpointBuilder::default(),
             run_not_before: now,
-            unthrottled_ns: 0,
+            unthrottled: Duration::ZERO,
             wants_step_boundary: false,
             force_step_boundary: false,
             config,
@@ -185,7 +186,7 @@ impl<M: Replayable> Active<M> {
     fn step_machine(&mut self, io: &mut impl HostIo, now: HostTime) -> NextStep {
         let share = match self.protocol.run_mode(now) {
             RunMode::Pause => return self.wait_until(now, [None, None]),
-            RunMode::Run { share_permille } => u64::from(share_permille.clamp(1, 1000)),
+            RunMode::Run { share_permille } => u32::from(share_permille.clamp(1, 1000)),
         };
         // Pause only at a step boundary, where a snapshot or a takeover is possible.
         let should_pause = (self.is_paused || self.awaits_backup) && !self.shutdown.is_stop_requested();
@@ -211,11 +212,11 @@ impl<M: Replayable> Active<M> {
         }
         self.log_wall_clock(io);
         self.deliver_pending_input(io);
-        let max_ns =
-            if self.machine.preemption().is_some() { MAX_COUNTED_NATIVE_SLICE_NS } else { MAX_COUNTED_SLICE_NS };
+        let max_run_time =
+            if self.machine.preemption().is_some() { MAX_COUNTED_NATIVE_SLICE } else { MAX_COUNTED_SLICE };
         let from = self.machine.icount();
-        let run_ns = self.run_slice(io).min(max_ns);
-        self.count_run_time(run_ns, from);
+        let run_time = self.run_slice(io).min(max_run_time);
+        self.count_run_time(run_time, from);
         let now = io.now();
         if self.shutdown.has_exited() {
             return self.step_shutdown(io, now);
@@ -233,19 +234,19 @@ impl<M: Replayable> Active<M> {
                 return self.wait_until(now, [None, None]);
             }
         }
-        self.throttle(now, run_ns, share)
+        self.throttle(now, run_time, share)
     }
 
-    /// Starts the pause that limits the guest to `share` permille of the time, after it has run for `run_ns`.
-    fn throttle(&mut self, now: HostTime, run_ns: u64, share: u64) -> NextStep {
-        self.unthrottled_ns =
-            if share < 1000 { (self.unthrottled_ns + run_ns).min(MAX_COUNTED_NATIVE_SLICE_NS) } else { 0 };
-        if self.unthrottled_ns == 0 || self.is_in_long_step() {
+    /// Starts the pause that limits the guest to `share` permille of the time, after it has run for `run_time`.
+    fn throttle(&mut self, now: HostTime, run_time: Duration, share: u32) -> NextStep {
+        self.unthrottled =
+            if share < 1000 { (self.unthrottled + run_time).min(MAX_COUNTED_NATIVE_SLICE) } else { Duration::ZERO };
+        if self.unthrottled.is_zero() || self.is_in_long_step() {
             return NextStep::Continue;
         }
         assert!((1..1000).contains(&share), "a throttled guest has a part of the time");
-        self.run_not_before = now.after(self.unthrottled_ns * (1000 - share) / share);
-        self.unthrottled_ns = 0;
+        self.run_not_before = now.after(self.unthrottled * (1000 - share) / share);
+        self.unthrottled = Duration::ZERO;
         self.wait_until(now, [Some(self.run_not_before), None])
     }
 
@@ -451,11 +452,11 @@ impl<M: Replayable> Active<M> {
         }
     }
 
-    /// Runs about one time slice, or less after a latency-sensitive output. Returns the host nanoseconds
+    /// Runs about one time slice, or less after a latency-sensitive output. Returns the host time
     /// spent.
-    fn run_slice(&mut self, io: &mut impl HostIo) -> u64 {
+    fn run_slice(&mut self, io: &mut impl HostIo) -> Duration {
         if self.shutdown.has_exited() {
-            return 0;
+            return Duration::ZERO;
         }
         let started_at = io.now();
         self.has_run = true;
@@ -470,7 +471,7 @@ impl<M: Replayable> Active<M> {
             let was_preempted = self.preempt_step(io, force_step_boundary);
             if was_preempted && force_step_boundary && !is_between_steps(&self.machine) {
                 // The machine is now at the requested step boundary.
-                return 0;
+                return Duration::ZERO;
             }
         }
         if self.is_in_long_step()
@@ -480,8 +481,8 @@ impl<M: Replayable> Active<M> {
             preemption.request_stop();
         }
         let from = self.machine.icount();
-        let slice_ns = if self.machine.preemption().is_some() { NATIVE_SLICE_NS } else { SLICE_NS };
-        let steps = self.pacer.steps_in(slice_ns).max(MIN_SLICE_STEPS);
+        let slice = if self.machine.preemption().is_some() { NATIVE_SLICE } else { SLICE };
+        let steps = self.pacer.steps_in(slice).max(MIN_SLICE_STEPS);
         let slice_end = from.after(if self.wants_step_boundary { 1 } else { steps });
         self.wants_step_boundary = false;
         let slice_end = self.next_digest_icount().map_or(slice_end, |at| at.clamp(from.after(1), slice_end));
@@ -516,9 +517,9 @@ impl<M: Replayable> Active<M> {
             self.reboot_count = self.machine.reboot_count();
             io.report_event(ReplicaEvent::Rebooted(self.reboot_count));
         }
-        let spent_ns = io.now().0.saturating_sub(started_at.0);
-        self.pacer.handle_sample(self.machine.icount().since(from), spent_ns);
-        spent_ns
+        let spent = io.now().since(started_at);
+        self.pacer.handle_sample(self.machine.icount().since(from), spent);
+        spent
     }
 
     /// Preempts a long computation if the machine or `force_step_boundary` requires it, and logs the resulting inputs.

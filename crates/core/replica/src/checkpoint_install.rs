@@ -7,7 +7,7 @@
 //!
 //! `checkpoints` is the sending side. `pollux-protocol` decides when a checkpoint may be used.
 
-use crate::completions::{RETRY_INTERVAL_NS, retry_timeout_ns};
+use crate::completions::{RETRY_INTERVAL, retry_timeout};
 use crate::divergence::compare;
 use crate::host_io::{DiskCompletion, HostIo, ReplicaEvent};
 use crate::standby::Standby;
@@ -194,13 +194,13 @@ impl<M: Replayable> Standby<M> {
         let slot = first.slot;
         let request = first.request;
         let local = *local;
-        let (first_failed_at, retry_at) = *retry.get_or_insert((now, now.after(RETRY_INTERVAL_NS)));
-        if now.since(first_failed_at) >= retry_timeout_ns(role) {
+        let (first_failed_at, retry_at) = *retry.get_or_insert((now, now.after(RETRY_INTERVAL)));
+        if now.since(first_failed_at) >= retry_timeout(role) {
             let remote = DiskStatus::Ok;
             return Err(Outcome::Halted(HaltCause::DiskMismatch { slot, request, local, remote }).into());
         }
         if now >= retry_at && all_completed && requests.iter().all(|(_, status)| status.is_some()) {
-            *retry = Some((first_failed_at, now.after(RETRY_INTERVAL_NS)));
+            *retry = Some((first_failed_at, now.after(RETRY_INTERVAL)));
             for (request, status) in requests {
                 *status = None;
                 io.submit_disk(request.clone());

@@ -13,6 +13,7 @@ use crate::host_io::{HostIo, ReplicaEvent};
 use crate::joining::is_between_steps;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
+use core::time::Duration;
 use pollux_machine::Replayable;
 use pollux_protocol::{HoldStats, HoldSummary, HostTime, Recipients, Strategy, output_buffer_bytes};
 use pollux_types::{CheckpointPart, DiskAction, DiskOp, DiskRequest, Icount, RecordBody, RequestId, SlotId};
@@ -130,7 +131,7 @@ impl<M: Replayable> Active<M> {
         self.stop_checkpointing();
         // Pause times from another checkpoint interval are not comparable.
         self.checkpoints.pauses = HoldStats::default();
-        let is_supported = strategy.checkpoint_interval_ns().is_none() || self.start_tracking(strategy);
+        let is_supported = strategy.checkpoint_interval().is_none() || self.start_tracking(strategy);
         if !is_supported {
             io.report_event(ReplicaEvent::StrategyUnsupported(strategy));
         }
@@ -166,12 +167,12 @@ impl<M: Replayable> Active<M> {
     }
 
     /// Counts `ns` of execution since step `from` towards the next checkpoint.
-    pub(crate) fn count_run_time(&mut self, ns: u64, from: Icount) {
+    pub(crate) fn count_run_time(&mut self, time: Duration, from: Icount) {
         // A long computation can make a checkpoint due, but not late: throttling would only delay its preemption.
         let is_computing =
             self.machine.preemption().is_some() && self.machine.icount() == from && is_between_steps(&self.machine);
         if !(is_computing && self.protocol.is_checkpoint_due()) {
-            self.protocol.add_run_time(ns);
+            self.protocol.add_run_time(time);
         }
     }
 

@@ -20,16 +20,17 @@ use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
+use core::time::Duration;
 use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, Role};
 use pollux_types::{DiskOp, DiskRequest, DiskStatus, Input, Output, Record, RequestId, SlotId};
 
-/// Delay before a failed disk request is retried, in host nanoseconds.
-pub(crate) const RETRY_INTERVAL_NS: u64 = 20_000_000;
+/// Delay before a failed disk request is retried.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a backup retries before it leaves the pair.
-const BACKUP_RETRY_TIMEOUT_NS: u64 = 1_000_000_000;
+const BACKUP_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a replica retries after winning the primary election. This is longer because no other replica remains.
-const TAKEOVER_RETRY_TIMEOUT_NS: u64 = 60_000_000_000;
+const TAKEOVER_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of tracked undefined ranges. Beyond that, a disk's ranges are merged into one.
 const MAX_UNDEFINED_RANGES: usize = 1024;
 
@@ -52,11 +53,11 @@ struct Retry {
 }
 
 /// Returns how long a replica in `role` retries a failed disk request.
-pub(crate) fn retry_timeout_ns(role: Role) -> u64 {
+pub(crate) fn retry_timeout(role: Role) -> Duration {
     match role {
-        Role::Joining | Role::Backup => BACKUP_RETRY_TIMEOUT_NS,
-        Role::Claiming => u64::MAX,
-        _ => TAKEOVER_RETRY_TIMEOUT_NS,
+        Role::Joining | Role::Backup => BACKUP_RETRY_TIMEOUT,
+        Role::Claiming => Duration::from_nanos(u64::MAX),
+        _ => TAKEOVER_RETRY_TIMEOUT,
     }
 }
 
@@ -187,16 +188,16 @@ impl<M: Replayable> Standby<M> {
     ) -> Result<ApplyResult, Box<Outcome>> {
         let now = io.now();
         let role = self.protocol.status().role;
-        let initial_retry = Retry { role, since: now, due_at: now.after(RETRY_INTERVAL_NS) };
+        let initial_retry = Retry { role, since: now, due_at: now.after(RETRY_INTERVAL) };
         let retry = *self.failures.retry.get_or_insert(initial_retry);
         if retry.role != role {
             self.failures.retry = Some(initial_retry);
-        } else if now.since(retry.since) >= retry_timeout_ns(role) {
+        } else if now.since(retry.since) >= retry_timeout(role) {
             return Err(Outcome::Halted(HaltCause::DiskMismatch { slot, request, local, remote }).into());
         } else if now >= retry.due_at
             && self.in_flight.iter().all(|((other_slot, _), completion)| *other_slot != slot || completion.is_some())
         {
-            self.failures.retry = Some(Retry { due_at: now.after(RETRY_INTERVAL_NS), ..retry });
+            self.failures.retry = Some(Retry { due_at: now.after(RETRY_INTERVAL), ..retry });
             self.resubmit(io, slot);
         }
         Ok(ApplyResult::WaitingForDisk)

@@ -7,6 +7,7 @@
 use crate::MAX_DIGEST_PAGES_PER_STEP;
 use crate::active::Active;
 use crate::host_io::HostIo;
+use core::time::Duration;
 use pollux_machine::Replayable;
 use pollux_protocol::HostTime;
 use pollux_types::{Icount, RecordBody};
@@ -17,8 +18,8 @@ const IDLE_INTERVALS: u32 = 8;
 /// Timing state of periodic digests.
 #[derive(Debug)]
 pub(crate) struct DigestSchedule {
-    /// Host nanoseconds between two digests; 0 disables them.
-    pub(crate) interval_ns: u64,
+    /// Host time between two digests; zero disables them.
+    pub(crate) interval: Duration,
     taken_at: HostTime,
     /// When hashing for the next digest started.
     started_at: Option<HostTime>,
@@ -29,13 +30,13 @@ pub(crate) struct DigestSchedule {
 }
 
 impl DigestSchedule {
-    pub(crate) fn new(interval_ns: u64, now: HostTime) -> Self {
-        Self { interval_ns, taken_at: now, started_at: None, last_digest_icount: Icount(0), idle: None }
+    pub(crate) fn new(interval: Duration, now: HostTime) -> Self {
+        Self { interval, taken_at: now, started_at: None, last_digest_icount: Icount(0), idle: None }
     }
 
     /// Returns when the next digest is due.
     pub(crate) fn next_due(&self) -> Option<HostTime> {
-        (self.interval_ns > 0).then_some(self.taken_at.after(self.interval_ns))
+        (!self.interval.is_zero()).then_some(self.taken_at.after(self.interval))
     }
 
     pub(crate) fn is_due(&self, now: HostTime) -> bool {
@@ -45,7 +46,7 @@ impl DigestSchedule {
     /// Returns whether the digest is a full interval late, which happens if the guest dirties pages faster
     /// than they are hashed.
     pub(crate) fn is_overdue(&self, now: HostTime) -> bool {
-        self.next_due().is_some_and(|at| now >= at.after(self.interval_ns))
+        self.next_due().is_some_and(|at| now >= at.after(self.interval))
     }
 
     /// Makes the next digest due even if the machine stays idle, so that a new backup is compared soon.
@@ -101,7 +102,7 @@ impl<M: Replayable> Active<M> {
             self.digests.handle_taken(now);
             return false;
         }
-        let overdue = now.since(*self.digests.started_at.get_or_insert(now)) >= self.digests.interval_ns;
+        let overdue = now.since(*self.digests.started_at.get_or_insert(now)) >= self.digests.interval;
         if !self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) && !overdue {
             return true;
         }

@@ -104,6 +104,7 @@ impl Fence {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use core::time::Duration;
 
     const NOW: HostTime = HostTime(1_000);
 
@@ -127,7 +128,7 @@ mod tests {
         fence.set_lease(NOW);
         assert_eq!(fence.status(HostTime(NOW.0 - 1)), FenceStatus::Open);
         assert_eq!(fence.status(NOW), FenceStatus::LeaseExpired);
-        fence.set_lease(NOW.after(1));
+        fence.set_lease(NOW.after(Duration::from_nanos(1)));
         assert_eq!(fence.status(NOW), FenceStatus::Open, "a renewed lease unblocks the fence");
         fence.set_unlimited_lease();
         assert_eq!(fence.status(far_future), FenceStatus::Open);

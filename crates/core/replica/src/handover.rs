@@ -10,14 +10,15 @@ use crate::NextStep;
 use crate::active::Active;
 use crate::host_io::{DiskCompletion, HandoverCause, HostIo, ReplicaEvent};
 use alloc::collections::BTreeSet;
+use core::time::Duration;
 use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, Role};
 use pollux_types::{RequestId, SlotId};
 
-/// Host nanoseconds to wait for requests to shared disks before the handover is abandoned.
-const DRAIN_TIMEOUT_NS: u64 = 1_000_000_000;
+/// Host time to wait for requests to shared disks before the handover is abandoned.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// A checkpoint that covers at most this much execution time counts as small.
-const SMALL_CHECKPOINT_NS: u64 = 5_000_000;
+const SMALL_CHECKPOINT: Duration = Duration::from_millis(5);
 
 /// A pending handover request and the conditions that block it.
 #[derive(Debug, Default)]
@@ -41,7 +42,7 @@ impl HandoverState {
     /// Requests a handover. `Terminate` overrides the cause of a pending request, because the process must
     /// exit in any case.
     pub(crate) fn request(&mut self, now: HostTime, cause: HandoverCause) {
-        let deadline = now.after(DRAIN_TIMEOUT_NS);
+        let deadline = now.after(DRAIN_TIMEOUT);
         match &mut self.pending {
             Some(pending) if cause == HandoverCause::Terminate => pending.cause = cause,
             Some(_) => {}
@@ -130,11 +131,10 @@ impl<M: Replayable> Active<M> {
     /// Sends a checkpoint of the state in which the workload stops, so that the backup has nothing to replay. The
     /// workload keeps running until that checkpoint is small. Returns true once the backup is up to date.
     fn prepare_final_checkpoint(&mut self, io: &mut impl HostIo, now: HostTime, deadline: HostTime) -> bool {
-        if self.protocol.is_checkpointed_within(0) {
+        if self.protocol.is_checkpointed_within(Duration::ZERO) {
             return true;
         }
-        let is_last =
-            self.protocol.is_checkpointed_within(SMALL_CHECKPOINT_NS) || deadline.since(now) < DRAIN_TIMEOUT_NS / 2;
+        let is_last = self.protocol.is_checkpointed_within(SMALL_CHECKPOINT) || deadline.since(now) < DRAIN_TIMEOUT / 2;
         // A machine that is paused between two steps would never get to the checkpoint.
         self.handover.is_paused |= is_last && !crate::joining::is_between_steps(&self.machine);
         self.advance_checkpoint(io, now, true);

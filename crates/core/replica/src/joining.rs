@@ -14,12 +14,13 @@ use crate::active::Active;
 use crate::host_io::HostIo;
 use crate::{MAX_DIGEST_PAGES_PER_STEP, Replicator};
 use alloc::vec::Vec;
+use core::time::Duration;
 use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, JoinFailure, PeerId, Role};
 use pollux_types::{Digest, Generation, Lsn, RecordBody};
 
-/// Host nanoseconds to spend hashing pages in advance. After that, the guest pauses while the rest is hashed.
-const PREHASH_TIMEOUT_NS: u64 = 500_000_000;
+/// Host time to spend hashing pages in advance. After that, the guest pauses while the rest is hashed.
+const PREHASH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Describes the snapshot for a joining backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -134,7 +135,7 @@ impl<M: Replayable> Active<M> {
             return JoinStart::Retry;
         }
         let now = io.now();
-        let timed_out = now.since(requested_at) >= PREHASH_TIMEOUT_NS;
+        let timed_out = now.since(requested_at) >= PREHASH_TIMEOUT;
         if !self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) && !timed_out {
             return JoinStart::Retry;
         }

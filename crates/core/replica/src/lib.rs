@@ -40,6 +40,7 @@ pub use active::Active;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 pub use checkpoints::CheckpointStats;
+use core::time::Duration;
 pub use disks::DiskMode;
 pub use host_io::{DiskCompletion, DiskFault, Divergence, Event, HandoverCause, HostIo, ReplicaEvent};
 pub use joining::{JoinSnapshot, JoinStart};
@@ -68,9 +69,9 @@ pub struct ReplicaConfig {
     pub follow_wall_clock: bool,
     /// The mode of each disk. Unlisted disks are replicated.
     pub disk_modes: Vec<(SlotId, DiskMode)>,
-    /// Host nanoseconds between state digests in the log; 0 disables them.
-    pub digest_interval_ns: u64,
-    /// Guest steps (instructions or syscalls) between additional digests, which pause the machine; 0 disables them.
+    /// Host time between state digests in the log; zero disables them.
+    pub digest_interval: Duration,
+    /// Guest steps (instructions or syscalls) between additional digests, which pause the machine; zero disables them.
     pub digest_interval_steps: u64,
 }
 

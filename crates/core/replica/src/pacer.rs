@@ -11,17 +11,18 @@
 //! The guest's speed is measured between adjustments. Host interference can only make the guest look slower, so a
 //! faster sample is used immediately and a slower one only after a second sample confirms it.
 
+use core::time::Duration;
 use pollux_protocol::HostTime;
-use pollux_types::{ClockRate, Input, VirtTime};
+use pollux_types::{ClockRate, Input, VirtTime, nanos};
 
-/// Minimum interval between adjustments for a busy guest, in nanoseconds of host or virtual time.
-pub const ADJUST_INTERVAL_NS: u64 = 1_000_000;
-/// Approximate time in nanoseconds over which a gap is closed.
-const CATCH_UP_NS: u64 = 20_000_000;
-/// A clock that is behind by more than this many nanoseconds jumps forward.
-const JUMP_THRESHOLD_NS: u64 = 100_000_000;
+/// Minimum interval between adjustments for a busy guest, in host or virtual time.
+pub const ADJUST_INTERVAL: Duration = Duration::from_millis(1);
+/// Approximate time over which a gap is closed.
+const CATCH_UP: Duration = Duration::from_millis(20);
+/// A clock that is behind by more than this jumps forward.
+const JUMP_THRESHOLD: Duration = Duration::from_millis(100);
 /// Maximum factor by which the clock runs faster or slower than nominal while it closes a gap.
-const MAX_RATE_FACTOR: u64 = 2;
+const MAX_RATE_FACTOR: u32 = 2;
 /// Weight of the newest sample in the moving average that sizes time slices, in sixteenths.
 const SAMPLE_WEIGHT: u64 = 2;
 /// Minimum steps for a usable speed sample.
@@ -54,9 +55,9 @@ pub struct Pacer {
     ps_per_step: u64,
     /// Picoseconds per step including overhead between steps, for the last three adjustment intervals.
     samples: [u64; 3],
-    /// Steps since the last adjustment. `spent_ns` is the host time that they took.
+    /// Steps since the last adjustment. `spent` is the host time that they took.
     steps: u64,
-    spent_ns: u64,
+    spent: Duration,
     adjusted_at: HostTime,
     adjusted_virt_time: VirtTime,
     /// An adjustment is due at once.
@@ -74,7 +75,7 @@ impl Pacer {
             ps_per_step: INITIAL_PS_PER_STEP,
             samples: [INITIAL_PS_PER_STEP; 3],
             steps: 0,
-            spent_ns: 0,
+            spent: Duration::ZERO,
             adjusted_at: host,
             adjusted_virt_time: virt,
             has_target_jumped: false,
@@ -84,29 +85,30 @@ impl Pacer {
     /// Returns the virtual time that corresponds to `now`.
     #[must_use]
     pub fn target_time(&self, now: HostTime) -> VirtTime {
-        VirtTime(self.origin_virt.0.saturating_add(now.since(self.origin_host)))
+        self.origin_virt.after(now.since(self.origin_host))
     }
 
     /// Makes `target` the virtual time that corresponds to `now`. An earlier target is approached at half speed, so that
     /// the guest's timers keep running on a host whose clock is behind.
     pub fn set_target(&mut self, now: HostTime, target: VirtTime) {
-        let slowest = self.origin_virt.0.saturating_add(now.since(self.origin_host).div_ceil(MAX_RATE_FACTOR));
-        self.has_target_jumped |= target.0 > self.target_time(now).0.saturating_add(ADJUST_INTERVAL_NS);
+        let min_advance = Duration::from_nanos(nanos(now.since(self.origin_host)).div_ceil(MAX_RATE_FACTOR.into()));
+        let slowest = self.origin_virt.after(min_advance);
+        self.has_target_jumped |= target > self.target_time(now).after(ADJUST_INTERVAL);
         self.origin_host = now;
-        self.origin_virt = VirtTime(target.0.max(slowest));
+        self.origin_virt = target.max(slowest);
     }
 
     /// Returns the host time that corresponds to `virt`, saturating at the maximum.
     #[must_use]
     pub fn host_time_of(&self, virt: VirtTime) -> HostTime {
-        self.origin_host.after(virt.0.saturating_sub(self.origin_virt.0))
+        self.origin_host.after(virt.since(self.origin_virt))
     }
 
-    /// Records that `steps` steps took `host_ns` nanoseconds.
-    pub fn handle_sample(&mut self, steps: u64, host_ns: u64) {
+    /// Records that `steps` steps took `host_time`.
+    pub fn handle_sample(&mut self, steps: u64, host_time: Duration) {
         self.steps = self.steps.saturating_add(steps);
-        self.spent_ns = self.spent_ns.saturating_add(host_ns);
-        if let Some(sample) = ps_per_step(steps, host_ns) {
+        self.spent = self.spent.saturating_add(host_time);
+        if let Some(sample) = ps_per_step(steps, host_time) {
             self.ps_per_step = (self.ps_per_step * (16 - SAMPLE_WEIGHT) + sample * SAMPLE_WEIGHT) / 16;
         }
     }
@@ -114,19 +116,19 @@ impl Pacer {
     /// Returns a clock adjustment if one is due for a busy guest whose clock shows `virt`. `has_variable_steps` is set
     /// if a step can take unbounded time, as in a native workload.
     pub fn poll_adjustment(&mut self, now: HostTime, virt: VirtTime, has_variable_steps: bool) -> Option<Input> {
-        let spent_ns = now.since(self.adjusted_at);
-        let virt_elapsed_ns = virt.0.saturating_sub(self.adjusted_virt_time.0);
-        let is_due = self.has_target_jumped || spent_ns.max(virt_elapsed_ns) >= ADJUST_INTERVAL_NS;
+        let spent = now.since(self.adjusted_at);
+        let virt_elapsed = virt.since(self.adjusted_virt_time);
+        let is_due = self.has_target_jumped || spent.max(virt_elapsed) >= ADJUST_INTERVAL;
         if self.pacing == Pacing::Virtual || !is_due {
             return None;
         }
-        self.add_speed_sample(spent_ns);
+        self.add_speed_sample(spent);
         if has_variable_steps && self.steps < MIN_SAMPLE_STEPS {
             self.samples = [SPARSE_PS_PER_STEP; 3];
         }
         let target = self.target_time(now);
         // A computing native workload takes no steps, so no rate could close the gap.
-        let should_jump = has_variable_steps || target.0.saturating_sub(virt.0) > JUMP_THRESHOLD_NS;
+        let should_jump = has_variable_steps || target.since(virt) > JUMP_THRESHOLD;
         let time = if should_jump { target.max(virt) } else { virt };
         Some(self.adjustment(now, time))
     }
@@ -137,7 +139,7 @@ impl Pacer {
         if self.pacing == Pacing::Virtual {
             return Input::Clock { time: wake.unwrap_or(virt).max(virt), rate: ClockRate::default() };
         }
-        self.add_speed_sample(self.spent_ns);
+        self.add_speed_sample(self.spent);
         self.adjustment(now, self.target_time(now).max(virt))
     }
 
@@ -147,9 +149,9 @@ impl Pacer {
         self.pacing == Pacing::Virtual || self.target_time(now) >= wake
     }
 
-    /// Adds a speed sample for the steps since the last adjustment, which took `ns` nanoseconds.
-    fn add_speed_sample(&mut self, ns: u64) {
-        if let Some(sample) = ps_per_step(self.steps, ns) {
+    /// Adds a speed sample for the steps since the last adjustment, which took `host_time`.
+    fn add_speed_sample(&mut self, host_time: Duration) {
+        if let Some(sample) = ps_per_step(self.steps, host_time) {
             self.samples = [sample, self.samples[0], self.samples[1]];
         }
     }
@@ -167,23 +169,23 @@ impl Pacer {
         self.adjusted_at = now;
         self.adjusted_virt_time = time;
         self.steps = 0;
-        self.spent_ns = 0;
+        self.spent = Duration::ZERO;
         self.has_target_jumped = false;
         let target = self.target_time(now);
-        let behind = target.0.saturating_sub(time.0);
-        let ahead = time.0.saturating_sub(target.0);
-        // Virtual time to cover during the next `CATCH_UP_NS` of host time, including the gap.
-        let advance_ns = CATCH_UP_NS.saturating_add(behind).saturating_sub(ahead);
-        let advance_ns = advance_ns.clamp(CATCH_UP_NS / MAX_RATE_FACTOR, CATCH_UP_NS * MAX_RATE_FACTOR);
+        let behind = target.since(time);
+        let ahead = time.since(target);
+        // Virtual time to cover during the next `CATCH_UP` of host time, including the gap.
+        let advance = CATCH_UP.saturating_add(behind).saturating_sub(ahead);
+        let advance = advance.clamp(CATCH_UP / MAX_RATE_FACTOR, CATCH_UP * MAX_RATE_FACTOR);
         let nominal_rate = (u128::from(self.expected_ps_per_step()) << 32) / 1000;
-        let rate = (nominal_rate * u128::from(advance_ns) / u128::from(CATCH_UP_NS)).max(1) as u64;
+        let rate = (nominal_rate * advance.as_nanos() / CATCH_UP.as_nanos()).max(1) as u64;
         Input::Clock { time, rate: ClockRate(rate) }
     }
 
-    /// Returns how many steps take about `host_ns` at the current speed.
+    /// Returns how many steps take about `host_time` at the current speed.
     #[must_use]
-    pub fn steps_in(&self, host_ns: u64) -> u64 {
-        ((u128::from(host_ns) * 1000) / u128::from(self.ps_per_step.max(1))).min(u128::from(u64::MAX)) as u64
+    pub fn steps_in(&self, host_time: Duration) -> u64 {
+        ((host_time.as_nanos() * 1000) / u128::from(self.ps_per_step.max(1))).min(u128::from(u64::MAX)) as u64
     }
 
     /// Returns the guest's measured speed in steps per second.
@@ -194,8 +196,8 @@ impl Pacer {
 }
 
 /// Returns picoseconds per step, or `None` if there are too few steps for a sample.
-fn ps_per_step(steps: u64, host_ns: u64) -> Option<u64> {
-    let sample = (u128::from(host_ns) * 1000) / u128::from(steps.max(1));
+fn ps_per_step(steps: u64, host_time: Duration) -> Option<u64> {
+    let sample = (host_time.as_nanos() * 1000) / u128::from(steps.max(1));
     (steps >= MIN_SAMPLE_STEPS)
         .then(|| sample.clamp(u128::from(*PS_PER_STEP_RANGE.start()), u128::from(*PS_PER_STEP_RANGE.end())) as u64)
 }

@@ -41,11 +41,11 @@ impl Simulation {
     fn run_slice(&mut self, ps: u64, pause_ns: u64) {
         let adjustment = self.pacer.poll_adjustment(HostTime(self.host_ns), VirtTime(self.virt()), false);
         self.apply_adjustment(adjustment, true);
-        let steps = self.pacer.steps_in(200_000).max(1000);
+        let steps = self.pacer.steps_in(Duration::from_micros(200)).max(1000);
         let spent_ns = pause_ns + steps * ps / 1000;
         self.host_ns += spent_ns;
         self.virt += u128::from(steps) * u128::from(self.rate);
-        self.pacer.handle_sample(steps, spent_ns);
+        self.pacer.handle_sample(steps, Duration::from_nanos(spent_ns));
     }
 
     /// Runs for `ns` of host time. Returns the speed of the guest clock in permille of the host clock.
@@ -151,7 +151,7 @@ fn rate_stays_within_factor_two_of_nominal() {
                 has_initial_rate || !adjusted || (nominal_rate / 2 <= rate + 1 && rate <= nominal_rate * 2),
                 "rate {rate}, nominal rate {nominal_rate}"
             );
-            assert!(sim.max_jump_ns == 0 || sim.max_jump_ns > JUMP_THRESHOLD_NS);
+            assert!(sim.max_jump_ns == 0 || sim.max_jump_ns > nanos(JUMP_THRESHOLD));
         }
     }
 }

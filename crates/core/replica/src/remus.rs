@@ -8,26 +8,28 @@
 use crate::NextStep;
 use crate::active::Active;
 use crate::host_io::HostIo;
+use core::time::Duration;
 use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, JoinFailure};
+use pollux_types::nanos;
 
 /// How long a guest runs beyond the interval before it waits for the checkpoint in flight.
-const MAX_OVERRUN_NS: u64 = 100_000_000;
+const MAX_OVERRUN: Duration = Duration::from_millis(100);
 /// The most pages (64 MiB) that an overdue digest of a free-running guest hashes at once.
 const MAX_FORCED_DIGEST_PAGES: usize = 16384;
 /// The writes that are buffered for a joining backup may reach a quarter of their limit at once, and the limit after this
 /// time. The join fails if its copy takes longer, and the guest keeps writing at that rate.
-const JOIN_BUFFER_TIME_NS: u64 = 120_000_000_000;
+const JOIN_BUFFER_TIME: Duration = Duration::from_secs(120);
 
 impl<M: Replayable> Active<M> {
     /// Returns whether the guest must pause for its backups. If it dirtied memory faster than the link carries it, each
     /// checkpoint would be larger than the last.
     pub(crate) fn is_ahead_of_checkpoint(&self, now: HostTime) -> bool {
-        let is_late = |interval_ns| now.since(self.checkpoints.captured_at) > interval_ns + MAX_OVERRUN_NS;
+        let is_late = |interval: Duration| now.since(self.checkpoints.captured_at) > interval + MAX_OVERRUN;
         self.protocol.is_speculating()
             && self.protocol.backups().next().is_some()
             && self.protocol.has_checkpoint_in_flight()
-            && self.protocol.strategy().checkpoint_interval_ns().is_some_and(is_late)
+            && self.protocol.strategy().checkpoint_interval().is_some_and(is_late)
     }
 
     /// Returns false if a digest could delay the heartbeats, because a free-running guest has changed too much memory.
@@ -56,7 +58,7 @@ impl<M: Replayable> Active<M> {
         } else if self.protocol.is_checkpoint_due() {
             Some(HostTime(0))
         } else {
-            let at = self.checkpoints.captured_at.after(self.protocol.strategy().checkpoint_interval_ns()?);
+            let at = self.checkpoints.captured_at.after(self.protocol.strategy().checkpoint_interval()?);
             self.protocol.has_speculative_changes().then_some(at)
         }
     }
@@ -81,8 +83,9 @@ impl<M: Replayable> Active<M> {
     pub(crate) fn throttle_disks(&mut self, now: HostTime) {
         let quarter = self.config.protocol.max_join_log_bytes / 4;
         self.inbox.completions_held_until = self.checkpoints.joining_disks.as_mut().and_then(|disks| {
-            let delay_ns = disks.bytes.checked_sub(quarter)?.saturating_mul(JOIN_BUFFER_TIME_NS / (3 * quarter).max(1));
-            Some(disks.throttled_since.get_or_insert(now).after(delay_ns)).filter(|until| now < *until)
+            let ns_per_byte = nanos(JOIN_BUFFER_TIME) / (3 * quarter).max(1);
+            let delay = Duration::from_nanos(disks.bytes.checked_sub(quarter)?.saturating_mul(ns_per_byte));
+            Some(disks.throttled_since.get_or_insert(now).after(delay)).filter(|until| now < *until)
         });
     }
 

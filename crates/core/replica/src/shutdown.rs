@@ -82,7 +82,7 @@ impl<M: Replayable> Active<M> {
     /// Writes a final record at the current icount, so that a replay reaches the exit. Returns false if the final state
     /// digest needs more hashing.
     fn close_log(&mut self, io: &mut impl HostIo) -> bool {
-        if self.digests.interval_ns == 0 || self.machine.is_mid_step() || self.machine.is_free_running() {
+        if self.digests.interval.is_zero() || self.machine.is_mid_step() || self.machine.is_free_running() {
             self.log_and_apply(io, RecordBody::Progress);
         } else if self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) {
             self.take_digest(io);

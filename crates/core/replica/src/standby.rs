@@ -20,20 +20,21 @@ use crate::shutdown::ShutdownState;
 use crate::unconfirmed::UnconfirmedOutputs;
 use crate::{HaltCause, MAX_DIGEST_PAGES_PER_STEP, MAX_EVENTS_PER_STEP, NextStep, Outcome, ReplicaConfig};
 use alloc::collections::{BTreeMap, BTreeSet};
+use core::time::Duration;
 use pollux_machine::{Difference, Replayable, StopReason};
 use pollux_protocol::{Backup, BackupCommand, HaltReason, HostTime, Message, Primary, Role};
 use pollux_types::{Control, Generation, Icount, Lsn, Output, Record, RecordBody, RequestId, SlotId};
 
-/// Target host nanoseconds of replay between polls for events. Polling is cheap, and a short slice keeps
+/// Target host time of replay between polls for events. Polling is cheap, and a short slice keeps
 /// acknowledgements prompt.
-const SLICE_NS: u64 = 100_000;
-/// Bounds on the steps per time slice. The steps that fit in [`SLICE_NS`] vary a hundredfold with guest and
+const SLICE: Duration = Duration::from_micros(100);
+/// Bounds on the steps per time slice. The steps that fit in [`SLICE`] vary a hundredfold with guest and
 /// engine. The upper bound limits the delay when execution suddenly slows down.
 const SLICE_STEPS_RANGE: core::ops::RangeInclusive<u64> = 10_000..=1_000_000;
 
 /// How long a native workload's records collect after the backup has caught up. Each replay wakes the guest's process,
 /// so a batch costs far less than its records would one by one.
-const BATCH_INTERVAL_NS: u64 = 1_000_000;
+const BATCH_INTERVAL: Duration = Duration::from_millis(1);
 /// The buffered log that ends this interval early, in bytes.
 const BATCH_BYTES: u64 = 1 << 20;
 
@@ -62,7 +63,7 @@ pub struct Standby<M> {
     exited: bool,
     /// Steps in the next time slice.
     slice_steps: u64,
-    /// The end of the current [`BATCH_INTERVAL_NS`].
+    /// The end of the current [`BATCH_INTERVAL`].
     next_batch_at: HostTime,
     /// A local disk fault that makes this replica unusable.
     disk_fault: Option<(SlotId, DiskFault)>,
@@ -345,8 +346,8 @@ impl<M: Replayable> Standby<M> {
             if self.machine.preemption().is_some() {
                 let now = io.now();
                 if self.protocol.next_record().is_none() {
-                    self.next_batch_at = now.after(BATCH_INTERVAL_NS);
-                } else if now.since(started_at) >= SLICE_NS {
+                    self.next_batch_at = now.after(BATCH_INTERVAL);
+                } else if now.since(started_at) >= SLICE {
                     break;
                 }
             }
@@ -488,12 +489,12 @@ impl<M: Replayable> Standby<M> {
     }
 }
 
-/// Returns the size of the next time slice, given that `steps` of `slice` steps ran in `spent_ns`. A slice
+/// Returns the size of the next time slice, given that `steps` of `slice` steps ran in `spent`. A slice
 /// that executed few steps is ignored, because its time may have been spent on hashing.
-fn next_slice_steps(slice: u64, steps: u64, spent_ns: u64) -> u64 {
-    if spent_ns > SLICE_NS && steps >= slice / 4 {
+fn next_slice_steps(slice: u64, steps: u64, spent: Duration) -> u64 {
+    if spent > SLICE && steps >= slice / 4 {
         (slice / 2).max(*SLICE_STEPS_RANGE.start())
-    } else if spent_ns < SLICE_NS / 2 && steps >= slice {
+    } else if spent < SLICE / 2 && steps >= slice {
         (slice * 2).min(*SLICE_STEPS_RANGE.end())
     } else {
         slice
@@ -515,16 +516,12 @@ mod tests {
 
     #[test]
     fn slice_size_adapts_to_execution_speed_only() {
-        let slow = |slice: u64| next_slice_steps(slice, slice, slice * 10);
-        let fast = |slice: u64| next_slice_steps(slice, slice, slice / 4);
+        let slow = |slice: u64| next_slice_steps(slice, slice, Duration::from_nanos(slice * 10));
+        let fast = |slice: u64| next_slice_steps(slice, slice, Duration::from_nanos(slice / 4));
         let converge = |next_size: &dyn Fn(u64) -> u64, first: u64| (0..20).fold(first, |slice, _| next_size(slice));
         assert_eq!(converge(&slow, 1_000_000), 10_000, "10 ns per step");
         assert_eq!(converge(&fast, 10_000), 320_000, "0.25 ns per step: between half a time slice and a full one");
-        assert_eq!(
-            next_slice_steps(80_000, 100, 5 * SLICE_NS),
-            80_000,
-            "time spent on hashing does not shrink the slice"
-        );
-        assert_eq!(next_slice_steps(80_000, 100, 10), 80_000, "a record ended the slice early");
+        assert_eq!(next_slice_steps(80_000, 100, 5 * SLICE), 80_000, "time spent on hashing does not shrink the slice");
+        assert_eq!(next_slice_steps(80_000, 100, Duration::from_nanos(10)), 80_000, "a record ended the slice early");
     }
 }

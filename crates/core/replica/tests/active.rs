@@ -6,6 +6,7 @@ use pollux_replica::replay::{Replay, ReplayProgress};
 use pollux_replica::{DiskCompletion, DiskMode, Event, HostTime, NextStep, Outcome, ReplicaConfig};
 use pollux_types::{ConsoleId, Icount, Input, Lsn, Output, Record, RecordBody, VirtTime};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 const MS: u64 = 1_000_000;
 
@@ -16,7 +17,7 @@ fn digest_hashing_does_not_delay_outputs() {
         outputs_at: (1..10_000_u64).map(|n| (n * 10_000, vec![console_byte(n as u8)])).collect(),
         ..FakeMachine::default()
     };
-    let config = ReplicaConfig { digest_interval_ns: 1, ..test_config() };
+    let config = ReplicaConfig { digest_interval: Duration::from_nanos(1), ..test_config() };
     let mut replicator = unprotected_primary(machine, config);
     let mut host = FakeHost { now: 100, ..FakeHost::default() };
     let mut released_before = 0;
@@ -33,9 +34,9 @@ fn digest_hashing_does_not_delay_outputs() {
 fn free_running_guest_that_rewrites_its_memory_waits_while_heartbeats_continue() {
     let machine =
         FakeMachine { encoder: Some(Default::default()), pages_dirtied_per_run: 1 << 20, ..Default::default() };
-    let mut config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };
-    config.protocol.failure_timeout_ns = 10_000 * MS;
-    config.protocol.stall_timeout_ns = 10_000 * MS;
+    let mut config = ReplicaConfig { digest_interval: Duration::from_millis(1), ..test_config() };
+    config.protocol.failure_timeout = Duration::from_millis(10_000);
+    config.protocol.stall_timeout = Duration::from_millis(10_000);
     let mut replicator = protected_primary(machine, config);
     let mut host = FakeHost::default();
     host.events.push_back(Event::Strategy(pollux_protocol::Strategy::Remus { every_ms: 25.try_into().unwrap() }));
@@ -90,7 +91,7 @@ fn fast_disk_writes_are_slowed_during_a_remus_join() {
 #[test]
 fn idle_guest_is_hashed_in_batches() {
     let machine = FakeMachine { dirty_pages: 10_000, idle: Some((5, None)), ..FakeMachine::default() };
-    let config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };
+    let config = ReplicaConfig { digest_interval: Duration::from_millis(1), ..test_config() };
     let mut replicator = unprotected_primary(machine, config);
     let mut host = FakeHost::default();
     run_until_blocked(&mut replicator, &mut host);
@@ -102,7 +103,7 @@ fn idle_guest_is_hashed_in_batches() {
 
 #[test]
 fn digest_completes_despite_high_dirty_rate() {
-    let config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };
+    let config = ReplicaConfig { digest_interval: Duration::from_millis(1), ..test_config() };
     let mut replicator =
         unprotected_primary(FakeMachine { pages_dirtied_per_run: 5_000, ..FakeMachine::default() }, config);
     let mut host = FakeHost { clock_step_ns: MS / 20, ..FakeHost::default() };
@@ -138,7 +139,7 @@ fn queue_ack(host: &mut FakeHost) {
 #[test]
 fn events_do_not_bypass_throttling() {
     let mut config = test_config();
-    config.protocol.lag_target_ns = 1;
+    config.protocol.lag_target = Duration::from_nanos(1);
     let mut replicator = protected_primary(FakeMachine::default(), config);
     let mut host = FakeHost { clock_step_ns: 50_000, ..FakeHost::default() };
     let mut next = NextStep::Continue;
@@ -162,7 +163,7 @@ fn events_do_not_bypass_throttling() {
 #[test]
 fn host_delay_does_not_lengthen_throttling_pause() {
     let mut config = test_config();
-    config.protocol.lag_target_ns = 1;
+    config.protocol.lag_target = Duration::from_nanos(1);
     let mut replicator = protected_primary(FakeMachine::default(), config);
     let mut host = FakeHost { clock_step_ns: 50_000, ..FakeHost::default() };
     while replicator.status().share_permille > 100 {
@@ -188,7 +189,7 @@ fn host_delay_does_not_lengthen_throttling_pause() {
 
 #[test]
 fn blocked_primary_does_not_wake_for_digest() {
-    let mut config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };
+    let mut config = ReplicaConfig { digest_interval: Duration::from_millis(1), ..test_config() };
     config.protocol.send_window_bytes = 1;
     let mut replicator = protected_primary(FakeMachine::default(), config);
     let mut host = FakeHost::default();
@@ -220,9 +221,9 @@ fn short_lived_machine() -> FakeMachine {
 
 #[test]
 fn recording_extends_to_power_off() {
-    for digest_interval_ns in [0, MS] {
+    for digest_interval in [Duration::ZERO, Duration::from_millis(1)] {
         let mut replicator =
-            unprotected_primary(short_lived_machine(), ReplicaConfig { digest_interval_ns, ..test_config() });
+            unprotected_primary(short_lived_machine(), ReplicaConfig { digest_interval, ..test_config() });
         let mut host = FakeHost { clock_step_ns: 1000, ..FakeHost::default() };
         assert_eq!(
             run_until_blocked(&mut replicator, &mut host),
@@ -240,7 +241,7 @@ fn recording_extends_to_power_off() {
         assert_eq!(outputs.last(), Some(&Output::PowerOff { status: 3 }));
         assert_eq!(
             replay.counts().digests,
-            u64::from(digest_interval_ns > 0),
+            u64::from(!digest_interval.is_zero()),
             "the final digest is verified if digests are enabled"
         );
     }
@@ -258,8 +259,10 @@ fn replay_returns_outputs_of_last_record() {
 
 #[test]
 fn exited_primary_does_not_wake_for_digest() {
-    let mut replicator =
-        protected_primary(short_lived_machine(), ReplicaConfig { digest_interval_ns: MS, ..test_config() });
+    let mut replicator = protected_primary(
+        short_lived_machine(),
+        ReplicaConfig { digest_interval: Duration::from_millis(1), ..test_config() },
+    );
     let mut host = FakeHost::default();
     let next = run_until_blocked(&mut replicator, &mut host);
     assert!(host.sent_records().iter().any(|record| matches!(record.body, RecordBody::Digest(_))));
@@ -319,7 +322,7 @@ fn awaiting_a_backup_stops_the_guest_independently_of_a_pause() {
 #[test]
 fn guest_that_does_not_step_gets_one_digest_in_eight_intervals() {
     let machine = FakeMachine { idle: Some((5, None)), ..FakeMachine::default() };
-    let config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };
+    let config = ReplicaConfig { digest_interval: Duration::from_millis(1), ..test_config() };
     let mut replicator = unprotected_primary(machine, config);
     let mut host = FakeHost::default();
     for interval in 0..=17 {

@@ -6,6 +6,7 @@
 use crate::common::*;
 use pollux_protocol::{ClaimResult, Message};
 use pollux_replica::{Event, HandoverCause, HostTime, Replicator};
+use pollux_types::nanos;
 
 /// Returns the safety-relevant host calls, except lease updates.
 fn calls_without_lease_updates(host: &FakeHost) -> Vec<HostCall> {
@@ -91,7 +92,7 @@ fn lease_is_set_before_joined_is_sent() {
     assert!(matches!(host.sent.last(), Some(Message::Joined { .. })), "{:?}", host.sent.last());
     let joined_index = host.calls.iter().rposition(|call| *call == HostCall::Send).expect("Joined was sent");
     let last_lease_update = host.calls[..joined_index].iter().rev().find(|call| matches!(call, HostCall::SetLease(_)));
-    let expiry = HostTime(host.now + test_config().protocol.failure_timeout_ns);
+    let expiry = HostTime(host.now + nanos(test_config().protocol.failure_timeout));
     assert_eq!(last_lease_update, Some(&HostCall::SetLease(expiry)), "{:?}", host.calls);
 }
 
@@ -106,7 +107,7 @@ fn every_step_ends_by_setting_lease() {
         assert_eq!(leases, 1, "one lease update per step");
         host.calls.last().copied()
     };
-    let failure_ns = test_config().protocol.failure_timeout_ns;
+    let failure_ns = nanos(test_config().protocol.failure_timeout);
     assert_eq!(step(&mut replicator, &mut host), Some(HostCall::SetLease(HostTime(failure_ns))), "protected primary");
     host.events.push_back(Event::LinkLost(PEER));
     assert_eq!(step(&mut replicator, &mut host), Some(HostCall::SetLease(HostTime(0))), "claiming primary");

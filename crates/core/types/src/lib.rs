@@ -21,7 +21,7 @@ pub use digest::{Digest, OutputHash, PageHash};
 pub use io::{ConsoleId, DiskOp, DiskRequest, DiskStatus, Input, Output, RequestId, SlotId};
 pub use message::{GoodbyeReason, Message};
 pub use record::{Control, DiskRange, EpochConfig, Record, RecordBody, WALL_CLOCK_PERIOD_NS};
-pub use units::{Clock, ClockRate, Generation, GuestAddr, Icount, Lsn, VirtTime};
+pub use units::{Clock, ClockRate, Generation, GuestAddr, Icount, Lsn, VirtTime, nanos};
 
 /// Version of guest-visible machine behaviour. Increment it for every change that makes a machine react
 /// differently to the same input, including a change to a device limit. Builds with different revisions

@@ -4,6 +4,7 @@
 //! host computes the same result.
 
 use core::fmt;
+use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
 macro_rules! unit {
@@ -57,6 +58,25 @@ impl Icount {
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
+}
+
+impl VirtTime {
+    /// Returns the time `duration` later, saturating.
+    #[must_use]
+    pub const fn after(self, duration: Duration) -> Self {
+        Self(self.0.saturating_add(nanos(duration)))
+    }
+    /// Returns the time since `earlier`, or zero if `earlier` is later.
+    #[must_use]
+    pub const fn since(self, earlier: Self) -> Duration {
+        Duration::from_nanos(self.0.saturating_sub(earlier.0))
+    }
+}
+
+/// Returns `duration` in nanoseconds, as the formats store it. It saturates at 584 years.
+#[must_use]
+pub const fn nanos(duration: Duration) -> u64 {
+    duration.as_secs().saturating_mul(1_000_000_000).saturating_add(duration.subsec_nanos() as u64)
 }
 
 impl Lsn {

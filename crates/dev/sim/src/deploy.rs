@@ -21,6 +21,7 @@ use pollux_types::{Generation, Lsn};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
 /// Process configuration, identical on all hosts.
 #[derive(Debug)]
@@ -48,15 +49,15 @@ impl ProcessConfig {
     pub(crate) fn new(plan: &Plan, booted_guest: &BootedGuest) -> Self {
         let protocol = pollux_protocol::ProtocolConfig {
             strategy: plan.strategy,
-            heartbeat_interval_ns: plan.heartbeat_ns,
-            failure_timeout_ns: plan.failure_timeout_ns,
+            heartbeat_interval: Duration::from_nanos(plan.heartbeat_ns),
+            failure_timeout: Duration::from_nanos(plan.failure_timeout_ns),
             send_window_bytes: plan.send_window_bytes,
-            claim_retry_ns: plan.max_claim_retry_ns / 4,
-            max_claim_retry_ns: plan.max_claim_retry_ns,
-            handover_timeout_ns: 2 * plan.failure_timeout_ns,
-            stall_timeout_ns: 4 * plan.failure_timeout_ns,
-            isolated_claim_delay_ns: 3 * plan.failure_timeout_ns,
-            network_loss_timeout_ns: Some(2 * plan.failure_timeout_ns),
+            claim_retry: Duration::from_nanos(plan.max_claim_retry_ns / 4),
+            max_claim_retry: Duration::from_nanos(plan.max_claim_retry_ns),
+            handover_timeout: Duration::from_nanos(2 * plan.failure_timeout_ns),
+            stall_timeout: Duration::from_nanos(4 * plan.failure_timeout_ns),
+            isolated_claim_delay: Duration::from_nanos(3 * plan.failure_timeout_ns),
+            network_loss_timeout: Some(Duration::from_nanos(2 * plan.failure_timeout_ns)),
             wait_for_lease_expiry: plan.shared_disk,
             ..pollux_protocol::ProtocolConfig::default()
         };
@@ -66,7 +67,7 @@ impl ProcessConfig {
             protocol,
             pacing: Pacing::RealTime,
             disk_modes: vec![(DISK_SLOT, mode)],
-            digest_interval_ns: plan.digest_interval_ns,
+            digest_interval: Duration::from_nanos(plan.digest_interval_ns),
             digest_interval_steps: 0,
         };
         let image = match plan.machine {

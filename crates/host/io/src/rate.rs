@@ -2,11 +2,12 @@
 
 use crate::clock;
 use pollux_replica::HostTime;
+use std::time::Duration;
 
 const MAX_LINES_PER_WINDOW: u32 = 10;
-const WINDOW_NS: u64 = 10_000_000_000;
+const WINDOW: Duration = Duration::from_secs(10);
 
-/// Limits one source of log messages to [`MAX_LINES_PER_WINDOW`] lines per [`WINDOW_NS`].
+/// Limits one source of log messages to [`MAX_LINES_PER_WINDOW`] lines per [`WINDOW`].
 #[derive(Debug, Default)]
 pub struct RateLimiter {
     window_start: HostTime,
@@ -22,7 +23,7 @@ impl RateLimiter {
     }
 
     fn try_acquire_at(&mut self, now: HostTime) -> Option<u64> {
-        if now.since(self.window_start) >= WINDOW_NS {
+        if now.since(self.window_start) >= WINDOW {
             self.window_start = now;
             self.logged = 0;
         }
@@ -38,14 +39,15 @@ impl RateLimiter {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pollux_types::nanos;
 
     #[test]
     fn flood_is_limited_and_counted() {
         let mut rate = RateLimiter::default();
-        let start = HostTime(WINDOW_NS);
+        let start = HostTime(nanos(WINDOW));
         let logged = (0..1000).filter(|_| rate.try_acquire_at(start).is_some()).count();
         assert_eq!(logged, MAX_LINES_PER_WINDOW as usize);
-        assert_eq!(rate.try_acquire_at(HostTime(2 * WINDOW_NS)), Some(1000 - u64::from(MAX_LINES_PER_WINDOW)));
-        assert_eq!(rate.try_acquire_at(HostTime(2 * WINDOW_NS + 1)), Some(0));
+        assert_eq!(rate.try_acquire_at(HostTime(2 * nanos(WINDOW))), Some(1000 - u64::from(MAX_LINES_PER_WINDOW)));
+        assert_eq!(rate.try_acquire_at(HostTime(2 * nanos(WINDOW) + 1)), Some(0));
     }
 }

@@ -100,9 +100,6 @@ fn slow_transfer_does_not_trigger_failure_detection() {
         thread::sleep(Duration::from_millis(5));
     }
     let transfer_time = transfer_time.expect("the backup must receive the record");
-    assert!(
-        transfer_time.as_nanos() > u128::from(3 * settings.failure_timeout_ns),
-        "the transfer took only {transfer_time:?}"
-    );
+    assert!(transfer_time > 3 * settings.failure_timeout, "the transfer took only {transfer_time:?}");
     assert_eq!((primary.status().role, backup.status().role), (Role::Primary, Role::Backup));
 }

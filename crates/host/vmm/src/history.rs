@@ -37,19 +37,19 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 /// Time spent on a snapshot per iteration of the replication loop.
-const TIME_BUDGET_NS: u64 = 50_000;
+const TIME_BUDGET: Duration = Duration::from_micros(50);
 /// Pages processed between two reads of the clock.
 const PAGES_PER_BATCH: usize = 8;
 /// Size of the chunks that are passed to the recorder.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Delay before a blocked step is retried.
-const RETRY_DELAY_NS: u64 = 10_000_000;
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// How often the host's available memory is checked.
-const MEMORY_CHECK_INTERVAL_NS: u64 = 50_000_000;
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum duration of a snapshot, which retains copies of guest pages until it ends.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How soon a recording that has failed is followed by another.
-const GAP_RETRY_NS: u64 = 10_000_000_000;
+const GAP_RETRY: Duration = Duration::from_secs(10);
 /// How long an exiting workload waits for the last recording to be written.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -132,12 +132,12 @@ impl HistoryWriter {
             Stage::Idle if now < self.due_at && (now < self.not_before || !self.is_recording_large(io)) => self.due_at,
             // A backup that only applies checkpoints has nothing to record until it takes over.
             Stage::Idle if matches!(replicator, Replicator::Standby(_)) && !replicator.strategy().backup_executes() => {
-                now.after(10 * RETRY_DELAY_NS)
+                now.after(10 * RETRY_DELAY)
             }
-            Stage::Idle if is_preempted || memory::is_low() => now.after(10 * RETRY_DELAY_NS),
-            Stage::Idle if !replicator.request_step_boundary() => now.after(RETRY_DELAY_NS),
+            Stage::Idle if is_preempted || memory::is_low() => now.after(10 * RETRY_DELAY),
+            Stage::Idle if !replicator.request_step_boundary() => now.after(RETRY_DELAY),
             // The new file would replace the current one, and a machine that has not stepped needs no new snapshot.
-            Stage::Idle if self.current_start == Some(replicator.machine().icount()) => now.after(10 * RETRY_DELAY_NS),
+            Stage::Idle if self.current_start == Some(replicator.machine().icount()) => now.after(10 * RETRY_DELAY),
             Stage::Idle => self.start_snapshot(replicator, io, now),
             Stage::Sizing(icount, started_at) | Stage::Reading(icount, started_at, _)
                 if is_preempted
@@ -145,10 +145,10 @@ impl HistoryWriter {
                     || self.should_abort(started_at, now, io) =>
             {
                 self.abort_snapshot(replicator, io, is_preempted);
-                now.after(RETRY_DELAY_NS)
+                now.after(RETRY_DELAY)
             }
             Stage::Sizing(icount, started_at) => {
-                let deadline = now.after(TIME_BUDGET_NS);
+                let deadline = now.after(TIME_BUDGET);
                 let mut snapshot_size = None;
                 while snapshot_size.is_none() && clock::now() < deadline {
                     snapshot_size = replicator.machine().compute_snapshot_size(PAGES_PER_BATCH);
@@ -171,7 +171,7 @@ impl HistoryWriter {
         let is_recording = works(&io.recorders.current);
         let is_starting = io.recorders.next.is_some();
         if !is_recording && !is_starting {
-            self.due_at = self.due_at.min(now.after(GAP_RETRY_NS));
+            self.due_at = self.due_at.min(now.after(GAP_RETRY));
             self.current_start = None;
         }
         // Nothing is lost before the first recording of a run.
@@ -195,13 +195,13 @@ impl HistoryWriter {
     fn is_short_of_memory(&mut self, now: HostTime) -> bool {
         let is_due = now >= self.next_memory_check;
         if is_due {
-            self.next_memory_check = now.after(MEMORY_CHECK_INTERVAL_NS);
+            self.next_memory_check = now.after(MEMORY_CHECK_INTERVAL);
         }
         is_due && memory::is_low()
     }
 
     fn should_abort(&mut self, started_at: HostTime, now: HostTime, io: &mut SystemIo) -> bool {
-        now.since(started_at) > SNAPSHOT_TIMEOUT.as_nanos() as u64
+        now.since(started_at) > SNAPSHOT_TIMEOUT
             || self.is_short_of_memory(now)
             || io.recorders.next.as_ref().is_none_or(Recorder::has_failed)
     }
@@ -214,7 +214,7 @@ impl HistoryWriter {
         io: &mut SystemIo,
         now: HostTime,
     ) -> HostTime {
-        self.due_at = now.after(self.interval.as_nanos() as u64);
+        self.due_at = now.after(self.interval);
         let icount = replicator.machine().icount();
         let run = replicator.machine().boot_time_ns().unwrap_or(0);
         let name = format!("{}.{}-{run:x}.{:020}{SUFFIX}", self.storage.workload, self.started_s, icount.0);
@@ -241,7 +241,7 @@ impl HistoryWriter {
         (icount, started_at): (Icount, HostTime),
         mut bytes: Vec<u8>,
     ) -> HostTime {
-        let deadline = clock::now().after(TIME_BUDGET_NS);
+        let deadline = clock::now().after(TIME_BUDGET);
         let mut has_more = true;
         while has_more && bytes.len() < CHUNK_BYTES && clock::now() < deadline {
             has_more = replicator.machine().read_snapshot(PAGES_PER_BATCH, &mut bytes);
@@ -255,7 +255,7 @@ impl HistoryWriter {
         }
         if let Err(bytes) = recorder.try_write_snapshot(bytes) {
             self.stage = Stage::Reading(icount, started_at, bytes);
-            return now.after(RETRY_DELAY_NS);
+            return now.after(RETRY_DELAY);
         }
         if has_more {
             self.stage = Stage::Reading(icount, started_at, Vec::new());
@@ -279,7 +279,7 @@ impl HistoryWriter {
         is_preempted: bool,
     ) {
         if is_preempted {
-            self.due_at = self.due_at.min(clock::now().after(1_000_000_000));
+            self.due_at = self.due_at.min(clock::now().after(Duration::from_secs(1)));
         } else {
             self.not_before = self.due_at;
             self.reported.get_or_insert_default();

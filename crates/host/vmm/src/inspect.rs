@@ -53,13 +53,13 @@ pub const GATHER_BYTES: usize = 256;
 /// Maximum number of addresses in a gather request, chosen so that they fit into one message.
 pub const MAX_GATHER_ADDRESSES: usize = 160;
 /// Time spent on a search per iteration of the replication loop.
-const TIME_BUDGET_NS: u64 = 50_000;
+const TIME_BUDGET: Duration = Duration::from_micros(50);
 /// Pages processed between two reads of the clock.
 const PAGES_PER_BATCH: u64 = 64;
 /// How long a snapshot waits for an instant at which no CPU is in the middle of kernel work.
-const QUIESCE_TIMEOUT_NS: u64 = 20_000_000;
+const QUIESCE_TIMEOUT: Duration = Duration::from_millis(20);
 /// How often the host's available memory is checked.
-const MEMORY_CHECK_INTERVAL_NS: u64 = 50_000_000;
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How often an observer that waits for the guest's exit is told that the replica still runs.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -103,7 +103,7 @@ impl ActiveSession {
             StreamRequest::Snapshot => match next_snapshot_chunk(machine) {
                 // A copy is finite, so each chunk renews the session for its whole duration.
                 chunk @ Some(_) => {
-                    let busy_until = now.after(MAX_SESSION_DURATION.as_nanos() as u64);
+                    let busy_until = now.after(MAX_SESSION_DURATION);
                     return (Self { started: now, ..self }.reply(Reply::Bytes(chunk), busy_until), false);
                 }
                 None => None,
@@ -120,8 +120,7 @@ impl ActiveSession {
 
     /// Returns when the session expires, by total duration or by idle time.
     fn deadline(&self) -> HostTime {
-        let after = |time: HostTime, duration: Duration| time.after(duration.as_nanos() as u64);
-        after(self.started, MAX_SESSION_DURATION).min(after(self.last_request_at, IDLE_TIMEOUT))
+        self.started.after(MAX_SESSION_DURATION).min(self.last_request_at.after(IDLE_TIMEOUT))
     }
 }
 
@@ -296,7 +295,7 @@ impl Inspector {
                 Err(TryRecvError::Disconnected) => (self.pass_snapshot_on(replicator.machine()), true),
             },
             Stage::Searching(active, from, text) => {
-                let find = |snapshot| search(snapshot, from, text.as_bytes(), now.after(TIME_BUDGET_NS));
+                let find = |snapshot| search(snapshot, from, text.as_bytes(), now.after(TIME_BUDGET));
                 match replicator.machine().inspector().map_or(Ok(None), find) {
                     Ok(found) => (active.reply(Reply::Page(found), now), false),
                     // An observer that waits for a reply is not idle.
@@ -307,7 +306,7 @@ impl Inspector {
         self.stage = stage;
         // A request wakes this thread, but a hung observer does not, so schedule a call at the deadline.
         match &self.stage {
-            Stage::Active(active) if !has_more => Some(active.deadline().after(1)),
+            Stage::Active(active) if !has_more => Some(active.deadline().after(Duration::from_nanos(1))),
             _ => Some(now),
         }
     }
@@ -320,17 +319,17 @@ impl Inspector {
     fn is_short_of_memory(&mut self, now: HostTime) -> bool {
         let is_due = now >= self.next_memory_check;
         if is_due {
-            self.next_memory_check = now.after(MEMORY_CHECK_INTERVAL_NS);
+            self.next_memory_check = now.after(MEMORY_CHECK_INTERVAL);
         }
         is_due && memory::is_low()
     }
 }
 
-/// Returns whether a snapshot for which a session has waited `waited_ns` should be taken now.
-fn is_consistent(replicator: &mut Replicator<AnyMachine>, waited_ns: u64) -> bool {
+/// Returns whether a snapshot for which a session has waited `waited` should be taken now.
+fn is_consistent(replicator: &mut Replicator<AnyMachine>, waited: Duration) -> bool {
     match replicator.machine().inspector() {
         // A backup in the middle of applying a checkpoint has no consistent state.
-        Some(machine) => !machine.is_mid_step() && (machine.is_quiescent() || waited_ns > QUIESCE_TIMEOUT_NS),
+        Some(machine) => !machine.is_mid_step() && (machine.is_quiescent() || waited > QUIESCE_TIMEOUT),
         None => replicator.request_step_boundary(),
     }
 }

@@ -12,18 +12,16 @@ pub(crate) fn settings(spec: &Spec) -> ReplicaConfig {
     let protection = &spec.protection;
     let default = protocol::ProtocolConfig::default();
     let disks = spec.machine.disks();
-    let failure_ns = protection.failure_timeout.nanos();
+    let failure_timeout = protection.failure_timeout.0;
     let protocol = protocol::ProtocolConfig {
         strategy: to_protocol(protection.strategy()),
-        heartbeat_interval_ns: protection.heartbeat_interval.nanos(),
-        failure_timeout_ns: failure_ns,
-        stall_timeout_ns: protection.stall_timeout.map_or(default.stall_timeout_ns.max(failure_ns), Interval::nanos),
-        handover_timeout_ns: default.handover_timeout_ns.max(failure_ns),
+        heartbeat_interval: protection.heartbeat_interval.0,
+        failure_timeout,
+        stall_timeout: protection.stall_timeout.map_or(default.stall_timeout.max(failure_timeout), |timeout| timeout.0),
+        handover_timeout: default.handover_timeout.max(failure_timeout),
         // Longer than the peer needs to detect the failure and to request the primary role.
-        isolated_claim_delay_ns: default.isolated_claim_delay_ns.max(failure_ns.saturating_mul(3)),
-        network_loss_timeout_ns: default
-            .network_loss_timeout_ns
-            .filter(|_| protection.on_net_loss == OnNetLoss::Handover),
+        isolated_claim_delay: default.isolated_claim_delay.max(failure_timeout.saturating_mul(3)),
+        network_loss_timeout: default.network_loss_timeout.filter(|_| protection.on_net_loss == OnNetLoss::Handover),
         wait_for_lease_expiry: disks.iter().any(|disk| disk.mode == DiskMode::Shared),
         ..default
     };
@@ -39,7 +37,7 @@ pub(crate) fn settings(spec: &Spec) -> ReplicaConfig {
         },
         follow_wall_clock: spec.boot_time.is_none(),
         disk_modes: (0..=SlotId::MAX).zip(modes).collect(),
-        digest_interval_ns: protection.digest_interval.nanos(),
+        digest_interval: protection.digest_interval.0,
         digest_interval_steps: 0,
     }
 }

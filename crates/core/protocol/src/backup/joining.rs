@@ -29,7 +29,7 @@ impl Backup {
         snapshot_lsn: Lsn,
     ) -> Self {
         // Nothing depends on a joining backup, so it can use the longer stall timeout for failure detection.
-        let joining_config = ProtocolConfig { failure_timeout_ns: config.stall_timeout_ns, ..config.clone() };
+        let joining_config = ProtocolConfig { failure_timeout: config.stall_timeout, ..config.clone() };
         let detector = FailureDetector::new(&joining_config, now);
         let backup = Self::new(config, generation, now, primary);
         Self {

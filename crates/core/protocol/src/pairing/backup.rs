@@ -11,7 +11,7 @@ use super::disks::{check_disks, check_read_only};
 use super::types::{
     BackupRequirements, ClaimLookup, HandshakeMessage, LocalDisk, PairingFailure, PeerIdentity, PeerRole, WorkloadOffer,
 };
-use super::{AUTH_TIMEOUT_NS, HANDSHAKE_TIMEOUT_NS, step_deadline};
+use super::{AUTH_TIMEOUT, HANDSHAKE_TIMEOUT, step_deadline};
 use crate::types::HostTime;
 use alloc::collections::VecDeque;
 use alloc::format;
@@ -143,7 +143,7 @@ impl BackupPairing {
     /// Starts the handshake with a peer that has just connected.
     #[must_use]
     pub fn new(requirements: BackupRequirements, now: HostTime) -> Self {
-        let deadline = Some(now.after(AUTH_TIMEOUT_NS));
+        let deadline = Some(now.after(AUTH_TIMEOUT));
         let actions = VecDeque::new();
         Self { state: State::AwaitingGreet, requirements, vm_running: false, snapshot_lsn: None, deadline, actions }
     }
@@ -200,7 +200,7 @@ impl BackupPairing {
             }
             (State::Verifying(identity), In::ProofVerified(true)) => {
                 self.state = State::Authenticated(identity);
-                self.deadline = Some(now.after(HANDSHAKE_TIMEOUT_NS));
+                self.deadline = Some(now.after(HANDSHAKE_TIMEOUT));
             }
             (State::Verifying(_), In::ProofVerified(false)) => {
                 self.fail(PairingFailure::Unauthenticated(PeerRole::Primary, None))
@@ -234,7 +234,7 @@ impl BackupPairing {
             }
             (State::ComputingDigest, In::DigestComputed(digest)) => {
                 // Ready is the last message. Everything that can fail on this host has already succeeded.
-                let deadline = Some(now.after(HANDSHAKE_TIMEOUT_NS));
+                let deadline = Some(now.after(HANDSHAKE_TIMEOUT));
                 self.enter(State::SendingReady, deadline, BackupAction::Send(HandshakeMessage::Ready(digest)));
             }
             (State::SendingReady, In::Sent) => self.enter(State::Finished, None, BackupAction::StartBackup),
@@ -252,7 +252,7 @@ impl BackupPairing {
     /// Local processing time is excluded, because a disk can be slow.
     fn extend_deadline(&mut self, now: HostTime) {
         if self.vm_running && matches!(self.state, State::Receiving(..)) {
-            self.deadline = Some(now.after(HANDSHAKE_TIMEOUT_NS));
+            self.deadline = Some(now.after(HANDSHAKE_TIMEOUT));
         }
     }
 

@@ -46,22 +46,23 @@ pub use types::{
 };
 
 use crate::types::HostTime;
+use core::time::Duration;
 
 /// Total time that a peer has to authenticate.
-pub const AUTH_TIMEOUT_NS: u64 = 5_000_000_000;
+pub const AUTH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that an authenticated peer has for one step, in addition to the transfer time.
-pub const HANDSHAKE_TIMEOUT_NS: u64 = 120_000_000_000;
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Minimum throughput for hashing a disk or sending a snapshot, in bytes per second. A slower peer times out.
 pub const MIN_BYTES_PER_S: u64 = 4 << 20;
 /// Time that a rejected peer has to read the reason.
-pub const REFUSAL_TIMEOUT_NS: u64 = 1_000_000_000;
+pub const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a primary keeps trying to connect to its backup.
-pub const CONNECT_TIMEOUT_NS: u64 = 30_000_000_000;
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between connection attempts.
-pub const CONNECT_RETRY_INTERVAL_NS: u64 = 100_000_000;
+pub const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the deadline of a step that reads or sends `bytes` bytes.
 fn step_deadline(now: HostTime, bytes: u64) -> HostTime {
-    let transfer_ns = (bytes / MIN_BYTES_PER_S).saturating_mul(1_000_000_000);
-    now.after(HANDSHAKE_TIMEOUT_NS.saturating_add(transfer_ns))
+    let transfer = Duration::from_secs(bytes / MIN_BYTES_PER_S);
+    now.after(HANDSHAKE_TIMEOUT.saturating_add(transfer))
 }

@@ -9,7 +9,7 @@
 //! claiming retires the generation before it aborts. [`super::backup`] is the other side.
 
 use super::types::{HandshakeMessage, PairingFailure, PeerIdentity, PeerRole, WorkloadOffer};
-use super::{CONNECT_RETRY_INTERVAL_NS, CONNECT_TIMEOUT_NS, HANDSHAKE_TIMEOUT_NS, step_deadline};
+use super::{CONNECT_RETRY_INTERVAL, CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT, step_deadline};
 use crate::types::{ClaimResult, HostTime};
 use alloc::collections::VecDeque;
 use alloc::string::String;
@@ -132,7 +132,7 @@ impl PrimaryPairing {
             actions: VecDeque::new(),
         };
         if pairing.offer.is_some() {
-            let deadline_at = now.after(CONNECT_TIMEOUT_NS);
+            let deadline_at = now.after(CONNECT_TIMEOUT);
             pairing.enter(State::Connecting { deadline_at, retry_at: None }, None, PrimaryAction::Connect);
         } else {
             pairing.claim();
@@ -176,7 +176,7 @@ impl PrimaryPairing {
                 self.fail(PairingFailure::Unreachable);
             }
             (State::Connecting { deadline_at, .. }, In::NotConnected) => {
-                let retry_at = now.after(CONNECT_RETRY_INTERVAL_NS);
+                let retry_at = now.after(CONNECT_RETRY_INTERVAL);
                 self.state = State::Connecting { deadline_at, retry_at: Some(retry_at) };
                 self.deadline = Some(retry_at);
             }
@@ -200,7 +200,7 @@ impl PrimaryPairing {
             (State::SendingSnapshot, In::Sent) => {
                 self.state = State::AwaitingReady;
                 if self.vm_running() {
-                    self.deadline = Some(now.after(HANDSHAKE_TIMEOUT_NS));
+                    self.deadline = Some(now.after(HANDSHAKE_TIMEOUT));
                 }
             }
             (State::Comparing, In::DigestsCompared(None)) => {
@@ -269,7 +269,7 @@ impl PrimaryPairing {
 
     fn send_greet(&mut self, now: HostTime, nonce: [u8; 32]) {
         let identity = PeerIdentity { nonce, ..self.identity.clone() };
-        let deadline_at = now.after(HANDSHAKE_TIMEOUT_NS);
+        let deadline_at = now.after(HANDSHAKE_TIMEOUT);
         self.enter(
             State::AwaitingChallenge(identity.clone()),
             Some(deadline_at),

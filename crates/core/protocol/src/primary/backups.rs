@@ -75,7 +75,7 @@ impl Primary {
             if now >= peer.failure_deadline() {
                 failed.push(peer.id);
             } else if peer.check_stalled(now, config.send_window_bytes, config.strategy.backup_executes())
-                || peer.is_confirmation_overdue(now, config.stall_timeout_ns)
+                || peer.is_confirmation_overdue(now, config.stall_timeout)
             {
                 self.commands.push_back(PrimaryCommand::BackupStalled);
                 failed.push(peer.id);

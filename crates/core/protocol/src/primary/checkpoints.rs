@@ -17,6 +17,7 @@ use super::{Primary, Recipients};
 use crate::peer::Peer;
 use crate::strategy::Strategy;
 use crate::types::{HostTime, Message, part_buffer_bytes};
+use core::time::Duration;
 use pollux_types::{CheckpointPart, Control, Input, Lsn, Record, RecordBody};
 
 /// Maximum size of unacknowledged parts in bytes. A single larger part may be sent alone.
@@ -26,7 +27,7 @@ const MAX_PART_BYTES_IN_FLIGHT: u64 = 512 << 10;
 const BACKLOG_TRIGGER_DIVISOR: u64 = 4;
 /// Number of checkpoint intervals that the workload may run ahead of the last installed checkpoint before it is
 /// throttled.
-const MAX_UNCHECKPOINTED_INTERVALS: u64 = 2;
+const MAX_UNCHECKPOINTED_INTERVALS: u32 = 2;
 
 /// The primary's checkpoint state.
 #[derive(Clone, Hash, Debug, Default)]
@@ -41,16 +42,16 @@ pub(super) struct CheckpointState {
     /// the newest checkpoint began.
     pub(super) committed: Lsn,
     pub(super) has_changes: bool,
-    /// Execution time since the newest checkpoint began, in nanoseconds.
-    since_last_ns: u64,
-    /// Execution time that the in-flight checkpoint covers, in nanoseconds.
-    in_flight_ns: u64,
+    /// Execution time since the newest checkpoint began.
+    since_last: Duration,
+    /// Execution time that the in-flight checkpoint covers.
+    in_flight_time: Duration,
 }
 
 impl CheckpointState {
     /// Returns the execution time since the last installed checkpoint.
-    fn uncheckpointed_ns(&self) -> u64 {
-        self.since_last_ns.saturating_add(self.in_flight_ns)
+    fn uncheckpointed(&self) -> Duration {
+        self.since_last.saturating_add(self.in_flight_time)
     }
 }
 
@@ -84,19 +85,19 @@ impl Primary {
         self.checkpoints.is_enabled || self.joining_rounds().is_some()
     }
 
-    /// Adds `ns` nanoseconds of the workload's execution time.
-    pub fn add_run_time(&mut self, ns: u64) {
-        self.checkpoints.since_last_ns = self.checkpoints.since_last_ns.saturating_add(ns);
+    /// Adds `time` to the workload's execution time.
+    pub fn add_run_time(&mut self, time: Duration) {
+        self.checkpoints.since_last = self.checkpoints.since_last.saturating_add(time);
         self.checkpoints.has_changes = true;
     }
 
     /// Returns whether the execution time or the backups' backlog makes a checkpoint due.
     #[must_use]
     pub fn is_checkpoint_due(&self) -> bool {
-        let interval_ns = self.config.strategy.checkpoint_interval_ns().unwrap_or(u64::MAX);
+        let interval = self.config.strategy.checkpoint_interval().unwrap_or(Duration::MAX);
         let backlog = self.peers.iter().map(Peer::backlog_bytes).max().unwrap_or(0);
         self.may_begin_checkpoint()
-            && (self.checkpoints.since_last_ns >= interval_ns
+            && (self.checkpoints.since_last >= interval
                 || self.is_checkpoint_awaited()
                 || backlog > self.config.send_window_bytes / BACKLOG_TRIGGER_DIVISOR)
     }
@@ -128,7 +129,7 @@ impl Primary {
         let checkpoints = &mut self.checkpoints;
         checkpoints.in_flight = Some(self.lsn);
         checkpoints.is_queued = false;
-        checkpoints.in_flight_ns = core::mem::take(&mut checkpoints.since_last_ns);
+        checkpoints.in_flight_time = core::mem::take(&mut checkpoints.since_last);
         Some(self.lsn)
     }
 
@@ -195,20 +196,20 @@ impl Primary {
         if self.checkpoints.in_flight.is_some_and(|lsn| executed >= lsn) {
             self.end_round();
             self.checkpoints.in_flight = None;
-            self.checkpoints.in_flight_ns = 0;
+            self.checkpoints.in_flight_time = Duration::ZERO;
         }
     }
 
-    /// Returns whether at most `ns` of execution is missing from the backups' checkpoint. Always true without
+    /// Returns whether at most `time` of execution is missing from the backups' checkpoint. Always true without
     /// checkpoints.
     #[must_use]
-    pub fn is_checkpointed_within(&self, ns: u64) -> bool {
-        !self.checkpoints.is_enabled || self.checkpoints.uncheckpointed_ns() <= ns
+    pub fn is_checkpointed_within(&self, time: Duration) -> bool {
+        !self.checkpoints.is_enabled || self.checkpoints.uncheckpointed() <= time
     }
 
     /// Returns the lag to use for throttling: the execution time since the last installed checkpoint, minus the allowed
     /// number of intervals.
-    pub(super) fn checkpoint_lag_ns(&self, interval_ns: u64) -> u64 {
-        self.checkpoints.uncheckpointed_ns().saturating_sub(interval_ns.saturating_mul(MAX_UNCHECKPOINTED_INTERVALS))
+    pub(super) fn checkpoint_lag(&self, interval: Duration) -> Duration {
+        self.checkpoints.uncheckpointed().saturating_sub(interval.saturating_mul(MAX_UNCHECKPOINTED_INTERVALS))
     }
 }

@@ -69,7 +69,7 @@ impl Primary {
         self.heartbeats_due.remove(&to);
         self.messages.push_back((to, handover));
         self.handed_over = true;
-        self.state = State::HandingOver(PendingHandover { to, deadline: now.after(self.config.handover_timeout_ns) });
+        self.state = State::HandingOver(PendingHandover { to, deadline: now.after(self.config.handover_timeout) });
     }
 
     pub(super) fn is_handing_over_to(&self, id: PeerId) -> bool {

@@ -31,19 +31,20 @@ use crate::timer::{Timer, TimerTable};
 use crate::types::{GoodbyeReason, HostTime, JoinFailure, Message, ProtocolConfig, record_buffer_bytes};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
+use core::time::Duration;
 use pollux_types::{Icount, Lsn, Record, RecordBody, VirtTime};
 
 /// Maximum bytes of log sent to a joining backup per flush, because queued records delay later messages.
 const MAX_SEND_BYTES_PER_FLUSH: u64 = 4 << 20;
 /// Interval between adjustments of the workload's CPU share during a join.
-const THROTTLE_INTERVAL_NS: u64 = 100_000_000;
+const THROTTLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum CPU share of the workload during a join, in permille.
 const MIN_SHARE_PERMILLE: u16 = 400;
 const SHARE_STEP_PERMILLE: u16 = 100;
 /// Interval between checks that the backup catches up at the minimum CPU share. The projected catch-up time
 /// may be at most [`MAX_CONVERGENCE_INTERVALS`] such intervals.
-const CONVERGENCE_CHECK_INTERVAL_NS: u64 = 5_000_000_000;
-const MAX_CONVERGENCE_INTERVALS: u64 = 24;
+const CONVERGENCE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_CONVERGENCE_INTERVALS: u32 = 24;
 
 /// The primary's state for a joining backup.
 #[derive(Clone, Hash, Debug)]
@@ -71,29 +72,29 @@ pub(super) struct JoiningBackup {
 struct JoinThrottle {
     share_permille: u16,
     adjusted_at: HostTime,
-    lag_ns: u64,
+    lag: Duration,
     /// When the share reached its minimum.
     throttled_at: Option<HostTime>,
     /// Time and lag of the last convergence check.
-    last_check: Option<(HostTime, u64)>,
+    last_check: Option<(HostTime, Duration)>,
 }
 
 impl JoinThrottle {
     fn full_speed(now: HostTime) -> Self {
-        Self { share_permille: 1000, adjusted_at: now, lag_ns: 0, throttled_at: None, last_check: None }
+        Self { share_permille: 1000, adjusted_at: now, lag: Duration::ZERO, throttled_at: None, last_check: None }
     }
 
     /// Lowers the CPU share by one step, to no less than 40 %, unless the lag shrank by at least a quarter of
     /// the elapsed time.
-    fn adjust(&mut self, now: HostTime, lag_ns: u64) {
-        let elapsed_ns = now.since(self.adjusted_at);
-        if elapsed_ns >= THROTTLE_INTERVAL_NS {
-            let is_catching_up = lag_ns.saturating_add(elapsed_ns / 4) <= self.lag_ns;
-            if !is_catching_up && self.lag_ns > 0 {
+    fn adjust(&mut self, now: HostTime, lag: Duration) {
+        let elapsed = now.since(self.adjusted_at);
+        if elapsed >= THROTTLE_INTERVAL {
+            let is_catching_up = lag.saturating_add(elapsed / 4) <= self.lag;
+            if !is_catching_up && !self.lag.is_zero() {
                 self.share_permille = self.share_permille.saturating_sub(SHARE_STEP_PERMILLE).max(MIN_SHARE_PERMILLE);
             }
             self.adjusted_at = now;
-            self.lag_ns = lag_ns;
+            self.lag = lag;
         }
     }
 
@@ -104,17 +105,17 @@ impl JoinThrottle {
             return false;
         }
         // Throttling cannot reduce the lag while the backup still replays what the workload has done at full speed.
-        let throttled_ns = now.since(*self.throttled_at.get_or_insert(now));
-        if throttled_ns < self.lag_ns.min(MAX_CONVERGENCE_INTERVALS * CONVERGENCE_CHECK_INTERVAL_NS) {
+        let throttled = now.since(*self.throttled_at.get_or_insert(now));
+        if throttled < self.lag.min(MAX_CONVERGENCE_INTERVALS * CONVERGENCE_CHECK_INTERVAL) {
             return false;
         }
-        let (since, previous_lag_ns) = *self.last_check.get_or_insert((now, self.lag_ns));
-        let elapsed_ns = now.since(since);
-        if elapsed_ns < CONVERGENCE_CHECK_INTERVAL_NS {
+        let (since, previous_lag) = *self.last_check.get_or_insert((now, self.lag));
+        let elapsed = now.since(since);
+        if elapsed < CONVERGENCE_CHECK_INTERVAL {
             return false;
         }
-        self.last_check = Some((now, self.lag_ns));
-        previous_lag_ns.saturating_sub(self.lag_ns) < self.lag_ns / MAX_CONVERGENCE_INTERVALS
+        self.last_check = Some((now, self.lag));
+        previous_lag.saturating_sub(self.lag) < self.lag / MAX_CONVERGENCE_INTERVALS
     }
 }
 
@@ -196,7 +197,7 @@ impl Primary {
         // `remus`, the workload can come to wait for it.
         let mut config = self.config.clone();
         if !self.is_speculating() {
-            config.failure_timeout_ns = config.stall_timeout_ns;
+            config.failure_timeout = config.stall_timeout;
         }
         if let Some(joining) = &mut self.joining {
             // A backup accepts parts of older generations, so it must not get those for an earlier peer with its ID.
@@ -330,7 +331,7 @@ impl Primary {
     /// after a flush at `icount`.
     pub(super) fn send_log_to_joining_backup(&mut self, now: HostTime, icount: Icount, time: VirtTime) {
         let Some(joining) = &mut self.joining else { return };
-        if icount > self.progress_icount && now.since(self.progress_at) >= self.config.progress_interval_ns {
+        if icount > self.progress_icount && now.since(self.progress_at) >= self.config.progress_interval {
             // The flush has just logged this progress.
             self.progress_at = now;
             self.progress_icount = icount;
@@ -361,11 +362,11 @@ impl Primary {
         // The backup has caught up when its lag is within the normal range. The lag measurement is valid only
         // for records that were sent without buffering.
         let has_caught_up =
-            peer.executed_lsn >= joining.backlog_end && peer.lag_ns(now, time) <= self.config.lag_target_ns / 2;
+            peer.executed_lsn >= joining.backlog_end && peer.lag(now, time) <= self.config.lag_target / 2;
         let outputs_released = self.gate.released_lsn() >= joining.snapshot_lsn;
         joining.is_ready = joining.log.is_empty() && has_caught_up && outputs_released;
         if !joining.is_ready {
-            joining.throttle.adjust(now, peer.virtual_lag_ns(time));
+            joining.throttle.adjust(now, peer.virtual_lag(time));
             if joining.throttle.check_not_converging(now) {
                 self.drop_joining_backup(JoinFailure::TooSlow);
             }

@@ -39,10 +39,7 @@ impl Primary {
     #[must_use]
     pub fn wants_handover(&self, now: HostTime) -> bool {
         let lost = !self.network.reachable
-            && self
-                .config
-                .network_loss_timeout_ns
-                .is_some_and(|timeout_ns| now.since(self.network.changed_at) >= timeout_ns);
+            && self.config.network_loss_timeout.is_some_and(|timeout| now.since(self.network.changed_at) >= timeout);
         lost && self.peers.iter().any(|peer| peer.has_network) && matches!(self.state, State::Primary)
     }
 }

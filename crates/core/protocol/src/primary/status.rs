@@ -76,7 +76,7 @@ impl Primary {
             held_outputs: self.gate.len(),
             released_outputs: self.hold_stats.len(),
             hold_times: self.hold_stats.summary(),
-            lag_ns: self.lag.lag_ns(),
+            lag: self.lag.lag(),
             lag_steps: self.lag_steps,
             share_permille: self.lag.share_permille(),
             buffered_bytes: self.peers.iter().map(Peer::in_flight_bytes).max().unwrap_or(0),

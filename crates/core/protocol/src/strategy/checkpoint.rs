@@ -8,6 +8,7 @@
 //!
 //! `primary/checkpoints` schedules checkpoints and `backup/checkpoints` receives them.
 
+use core::time::Duration;
 use pollux_types::CheckpointConfig;
 
 /// The backup does not execute during normal operation.
@@ -15,14 +16,15 @@ pub(super) fn backup_executes() -> bool {
     false
 }
 
-/// Returns the execution time between two checkpoints in nanoseconds.
-pub(super) fn interval_ns(checkpoints: CheckpointConfig) -> u64 {
-    u64::from(checkpoints.every_ms.get()) * 1_000_000
+/// Returns the execution time between two checkpoints.
+pub(super) fn interval(checkpoints: CheckpointConfig) -> Duration {
+    Duration::from_millis(checkpoints.every_ms.get().into())
 }
 
 #[cfg(test)]
 mod tests {
     use crate::Strategy;
+    use core::time::Duration;
     use pollux_types::{CheckpointConfig, Icount};
 
     #[test]
@@ -31,7 +33,7 @@ mod tests {
         let strategy = Strategy::Checkpoint(CheckpointConfig { every_ms, cold: false });
         assert!(strategy.can_deliver_at(Icount(7)) && !strategy.waits_at(Icount(7)) && !strategy.backup_executes());
         assert_eq!(strategy.barrier_record(Icount(7)), Strategy::Lockstep.barrier_record(Icount(7)));
-        assert_eq!(strategy.checkpoint_interval_ns(), Some(25_000_000));
+        assert_eq!(strategy.checkpoint_interval(), Some(Duration::from_millis(25)));
         assert_eq!(Strategy::from_control(&strategy.control_record()), Some(strategy));
     }
 }

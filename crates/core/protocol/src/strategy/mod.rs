@@ -21,6 +21,7 @@ pub mod lockstep;
 
 use core::fmt;
 use core::num::NonZeroU32;
+use core::time::Duration;
 use pollux_types::{CheckpointConfig, Control, EpochConfig, Icount, Record, RecordBody};
 
 /// The replication strategy of a pair. Both replicas use the same one.
@@ -69,13 +70,13 @@ impl Strategy {
         }
     }
 
-    /// Returns the execution time between two checkpoints in nanoseconds, or `None` without checkpoints.
+    /// Returns the execution time between two checkpoints, or `None` without checkpoints.
     #[must_use]
-    pub fn checkpoint_interval_ns(self) -> Option<u64> {
+    pub fn checkpoint_interval(self) -> Option<Duration> {
         match self {
             Self::Lockstep | Self::Epoch(_) => None,
-            Self::Remus { every_ms } => Some(u64::from(every_ms.get()) * 1_000_000),
-            Self::Checkpoint(checkpoints) => Some(checkpoint::interval_ns(checkpoints)),
+            Self::Remus { every_ms } => Some(Duration::from_millis(every_ms.get().into())),
+            Self::Checkpoint(checkpoints) => Some(checkpoint::interval(checkpoints)),
         }
     }
 

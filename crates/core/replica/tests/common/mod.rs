@@ -11,6 +11,7 @@ use pollux_replica::{
 };
 use pollux_types::*;
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 pub(crate) const GENERATION_1: Generation = Generation(1);
 pub(crate) const GENERATION_2: Generation = Generation(2);
@@ -319,7 +320,7 @@ pub(crate) fn test_config() -> ReplicaConfig {
         protocol: pollux_protocol::ProtocolConfig::default(),
         pacing: Pacing::RealTime,
         disk_modes: Vec::new(),
-        digest_interval_ns: 0,
+        digest_interval: Duration::ZERO,
         digest_interval_steps: 0,
     }
 }

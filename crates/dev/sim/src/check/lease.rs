@@ -20,6 +20,7 @@ use pollux_protocol::Message;
 use pollux_replica::{HostTime, PeerId};
 use pollux_types::{CheckpointPart, Generation, Icount, RecordBody};
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 const PROPERTY: &str = "output requires a lease or a won claim";
 
@@ -145,7 +146,10 @@ impl LeaseChecker {
 
     /// Returns the host time before which no backup's failure timeout can expire.
     fn lease_expiry(&self) -> u64 {
-        let expiries = self.backups.values().map(|backup| backup.acked_send_time.after(self.failure_timeout_ns).0);
+        let expiries = self
+            .backups
+            .values()
+            .map(|backup| backup.acked_send_time.after(Duration::from_nanos(self.failure_timeout_ns)).0);
         expiries.min().filter(|_| !self.has_claimed()).unwrap_or(0)
     }
 

@@ -3,6 +3,7 @@
 //! See `configs` for the configurations.
 
 use pollux_protocol::ProtocolConfig;
+use std::time::Duration;
 
 /// Heartbeat interval.
 pub const HEARTBEAT_UNITS: u64 = 1;
@@ -102,15 +103,15 @@ pub fn protocol_config(bounds: &Bounds) -> ProtocolConfig {
     };
     ProtocolConfig {
         strategy: if bounds.use_remus { super::checkpoints::REMUS } else { defaults.strategy },
-        heartbeat_interval_ns: HEARTBEAT_UNITS,
-        failure_timeout_ns: FAILURE_TIMEOUT_UNITS,
-        claim_retry_ns: 1,
-        max_claim_retry_ns: 1,
-        handover_timeout_ns: FAILURE_TIMEOUT_UNITS,
-        stall_timeout_ns: STALL_TIMEOUT_UNITS,
-        isolated_claim_delay_ns: ISOLATED_CLAIM_DELAY_UNITS,
-        network_loss_timeout_ns: Some(NETWORK_LOSS_TIMEOUT_UNITS),
-        progress_interval_ns: u64::MAX,
+        heartbeat_interval: Duration::from_nanos(HEARTBEAT_UNITS),
+        failure_timeout: Duration::from_nanos(FAILURE_TIMEOUT_UNITS),
+        claim_retry: Duration::from_nanos(1),
+        max_claim_retry: Duration::from_nanos(1),
+        handover_timeout: Duration::from_nanos(FAILURE_TIMEOUT_UNITS),
+        stall_timeout: Duration::from_nanos(STALL_TIMEOUT_UNITS),
+        isolated_claim_delay: Duration::from_nanos(ISOLATED_CLAIM_DELAY_UNITS),
+        network_loss_timeout: Some(Duration::from_nanos(NETWORK_LOSS_TIMEOUT_UNITS)),
+        progress_interval: Duration::from_nanos(u64::MAX),
         send_window_bytes: window,
         wait_for_lease_expiry: bounds.shared_disk,
         ..defaults

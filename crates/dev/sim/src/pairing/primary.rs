@@ -22,7 +22,7 @@ use pollux_protocol::pairing::{
 use pollux_replica::Event;
 use pollux_replica::divergence::compare;
 use pollux_replica::handshake::{from_wire, to_offer, to_wire};
-use pollux_types::{Digest, Generation};
+use pollux_types::{Digest, Generation, nanos};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Duration of one setup step.
@@ -87,8 +87,8 @@ impl Simulation {
             harts: 1,
             ram_bytes: self.plan.machine.ram_bytes(),
             disks: vec![DiskInfo { slot: DISK_SLOT, shared, bytes: image.len() as u64, content_hash }],
-            heartbeat_ns: settings.heartbeat_interval_ns,
-            failure_ns: settings.failure_timeout_ns,
+            heartbeat_ns: nanos(settings.heartbeat_interval),
+            failure_ns: nanos(settings.failure_timeout),
             snapshot_bytes,
             machine: format!("{:?}", self.plan.machine),
             spec: Vec::new(),

@@ -1,10 +1,10 @@
 //! The limits that make every resync terminate: it is aborted if the peer does not respond, or if the guest
 //! dirties blocks as fast as they are sent.
 
-use pollux_protocol::pairing::HANDSHAKE_TIMEOUT_NS;
+use pollux_protocol::pairing::HANDSHAKE_TIMEOUT;
 use std::time::{Duration, Instant};
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_nanos(HANDSHAKE_TIMEOUT_NS);
+const RESPONSE_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 /// Number of rounds without progress after which the guest's write rate is assumed not to drop.
 pub(super) const MAX_STALLED_ROUNDS: u32 = 8;
 

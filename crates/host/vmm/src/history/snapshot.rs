@@ -79,7 +79,9 @@ pub fn create(
         local.resolve_paths(directory);
         let mut machine = receive(workload, &local, directory, options, cancel)?;
         // A restore to this time must not end before the snapshot.
-        let time_ms = pollux_io::clock::wall_ms(pollux_io::clock::now().after(2 * pollux_types::WALL_CLOCK_PERIOD_NS));
+        let time_ms = pollux_io::clock::wall_ms(
+            pollux_io::clock::now().after(Duration::from_nanos(2 * pollux_types::WALL_CLOCK_PERIOD_NS)),
+        );
         pollux_fs::replace(&directory.join(SPEC_FILE), 0o600, spec.to_toml()?.as_bytes())?;
         let disks: Vec<PathBuf> = local.machine.disks().into_iter().map(|disk| disk.path).collect();
         let icount = save(&mut machine, &disks, directory, cancel)?;

@@ -6,11 +6,12 @@ use pollux_io::net::{Addressing, NetError, NetPort, NetTarget, Nic};
 use pollux_replica::{Event, HostTime};
 use pollux_switch::MacRegistration;
 use pollux_types::{Generation, SlotId};
+use std::time::Duration;
 
 /// Number and spacing of the announcements of the guest's address after a takeover. They are repeated because
 /// one may be lost.
 const ANNOUNCEMENTS: u32 = 3;
-const ANNOUNCE_INTERVAL_NS: u64 = 30_000_000;
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(30);
 
 impl SystemIo {
     /// Connects `nic` to `target`. Of two ports of one NIC, the first that carries a frame sends it.
@@ -86,6 +87,6 @@ impl SystemIo {
             net.announce();
         }
         self.announcements_left = self.announcements_left.saturating_sub(1);
-        self.announce_at = clock::now().after(ANNOUNCE_INTERVAL_NS);
+        self.announce_at = clock::now().after(ANNOUNCE_INTERVAL);
     }
 }

@@ -1,7 +1,7 @@
 //! Writes a recording: all inputs of a workload, including disk data, so that it replays without the disks.
 //!
 //! A recording is most useful after a crash, so inputs reach the file quickly: a partial batch is sent after
-//! [`MAX_BATCH_AGE_NS`], and the writer thread flushes whenever it is idle.
+//! [`MAX_BATCH_AGE`], and the writer thread flushes whenever it is idle.
 //!
 //! The writer thread keeps a slow disk from slowing the workload. When its queue is full, a standalone recording blocks
 //! the workload, and a recording of the rolling history (`crate::history`) ends. A write error is logged and ends the
@@ -18,11 +18,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, TrySendError, sync_channel};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 /// Maximum number of records in one frame.
 const BATCH_RECORDS: usize = 256;
 /// A partial batch is sent when it reaches this age.
-const MAX_BATCH_AGE_NS: u64 = 100_000_000;
+const MAX_BATCH_AGE: Duration = Duration::from_millis(100);
 /// Capacity of the writer's channel for a standalone recording.
 const MAX_QUEUED_BATCHES: usize = 256;
 /// A batch is sent when it contains this much disk data.
@@ -244,14 +245,14 @@ impl Recorder {
         }
     }
 
-    /// Sends the current batch if it has reached [`MAX_BATCH_AGE_NS`]. Call this once per iteration.
+    /// Sends the current batch if it has reached [`MAX_BATCH_AGE`]. Call this once per iteration.
     pub(crate) fn tick(&mut self, now: HostTime) {
         self.drain_queue();
         if self.batch.is_empty() {
             return;
         }
         let since = *self.batch_since.get_or_insert(now);
-        if now.since(since) >= MAX_BATCH_AGE_NS {
+        if now.since(since) >= MAX_BATCH_AGE {
             self.send_batch();
         }
     }
@@ -312,6 +313,7 @@ fn write_batches(inbox: &Receiver<Vec<u8>>, file: &mut impl Write) -> io::Result
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pollux_types::nanos;
     use pollux_types::{Icount, Lsn};
     use std::sync::mpsc::{Sender, channel};
     use std::time::Duration;
@@ -349,11 +351,11 @@ mod tests {
         let mut recorder = Recorder::new(Some(batches), None);
         recorder.append(&Record { lsn: Lsn(1), icount: Icount(1), body: RecordBody::Progress }, None);
         recorder.tick(HostTime(1_000));
-        recorder.tick(HostTime(999 + MAX_BATCH_AGE_NS));
+        recorder.tick(HostTime(999 + nanos(MAX_BATCH_AGE)));
         assert!(inbox.try_recv().is_err(), "a recent batch must be kept");
-        recorder.tick(HostTime(1_000 + MAX_BATCH_AGE_NS));
+        recorder.tick(HostTime(1_000 + nanos(MAX_BATCH_AGE)));
         assert!(inbox.try_recv().is_ok(), "an old batch must be sent");
-        recorder.tick(HostTime(1_000 + 3 * MAX_BATCH_AGE_NS));
+        recorder.tick(HostTime(1_000 + 3 * nanos(MAX_BATCH_AGE)));
         assert!(inbox.try_recv().is_err(), "an empty batch must not be sent");
     }
 }

@@ -1,11 +1,12 @@
 //! Estimates how old the state of a replica's machine is. It uses only this host's monotonic clock.
 
 use pollux_replica::HostTime;
-use pollux_types::{Icount, Lsn, VirtTime};
+use pollux_types::{Icount, Lsn, VirtTime, nanos};
 use std::collections::VecDeque;
+use std::time::Duration;
 
 /// Records that arrive within this time count as having arrived with the first of them.
-const RESOLUTION_NS: u64 = 50_000_000;
+const RESOLUTION: Duration = Duration::from_millis(50);
 const MAX_ARRIVALS: usize = 1 << 16;
 
 /// What a backup knows about its primary.
@@ -41,7 +42,7 @@ impl Age {
         let Some(BackupProgress { received, executed, heard_at, is_log_complete }) = backup else { return };
         let is_full = self.arrivals.len() >= MAX_ARRIVALS;
         match self.arrivals.back_mut() {
-            Some((lsn, at)) if is_full || *lsn == received || now.since(*at) < RESOLUTION_NS => *lsn = received,
+            Some((lsn, at)) if is_full || *lsn == received || now.since(*at) < RESOLUTION => *lsn = received,
             _ => self.arrivals.push_back((received, now)),
         }
         while self.arrivals.front().is_some_and(|(lsn, _)| *lsn <= executed) {
@@ -53,7 +54,7 @@ impl Age {
 
     /// Returns the two durations of `InspectSnapshotInfo`.
     pub(super) fn age_and_idle_ns(&self) -> (u64, u64) {
-        (self.updated_at.since(self.current_at), self.current_at.since(self.moved_at))
+        (nanos(self.updated_at.since(self.current_at)), nanos(self.current_at.since(self.moved_at)))
     }
 }
 

@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use pollux_api::describe;
 use pollux_io::link;
 use pollux_io::link::{LinkReader, LinkSender};
+use pollux_protocol::pairing::AUTH_TIMEOUT;
 use pollux_trust::{Policy, Service};
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -131,7 +132,7 @@ where
                 // A busy response would require a TLS handshake, for which there is no capacity.
                 return tracing::debug!(%peer, "connection closed: too many unauthenticated peers");
             }
-            let channel = match policy.accept(stream, Service::Replication, pairing::AUTH_TIMEOUT) {
+            let channel = match policy.accept(stream, Service::Replication, AUTH_TIMEOUT) {
                 Ok(Some(channel)) => channel,
                 Ok(None) => return,
                 Err(error) => return tracing::warn!(%peer, "peer rejected: {error}"),

@@ -34,8 +34,8 @@ use std::time::Duration;
 
 /// Minimum and maximum time spent on the copy per iteration. The minimum is a quarter of a time slice. If
 /// iterations take longer, because the host is busy, the budget is a quarter of the last iteration.
-const TIME_BUDGET_NS: u64 = 50_000;
-const MAX_TIME_BUDGET_NS: u64 = 1_000_000;
+const TIME_BUDGET: Duration = Duration::from_micros(50);
+const MAX_TIME_BUDGET: Duration = Duration::from_millis(1);
 /// Pages processed between two reads of the clock.
 const PAGES_PER_BATCH: usize = 8;
 /// Approximate size of one chunk.
@@ -43,11 +43,11 @@ const CHUNK_BYTES: usize = 256 << 10;
 const PAGES_PER_CHUNK: usize = CHUNK_BYTES / pollux_types::PAGE_BYTES as usize;
 const MAX_QUEUED_CHUNKS: usize = 16;
 /// Delay before retrying when the queue is full.
-const RETRY_DELAY_NS: u64 = 1_000_000;
+const RETRY_DELAY: Duration = Duration::from_millis(1);
 /// How often the host's available memory is checked.
-const MEMORY_CHECK_INTERVAL_NS: u64 = 50_000_000;
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Shorter pauses are left out of the statistics.
-const MIN_PAUSE_NS: u64 = 10_000;
+const MIN_PAUSE: Duration = Duration::from_micros(10);
 
 /// A part of a copy.
 #[derive(Debug)]
@@ -222,10 +222,10 @@ impl MachineCopier {
         let cpu_before_ns = clock::thread_cpu_time_ns();
         let next_poll = self.step(replicator, io);
         self.last_run_at = clock::now();
-        let paused_ns = self.last_run_at.since(started);
+        let paused = self.last_run_at.since(started);
         // Most iterations have nothing to do, and would dominate the percentiles.
-        if paused_ns >= MIN_PAUSE_NS {
-            self.pauses.add_sample(paused_ns);
+        if paused >= MIN_PAUSE {
+            self.pauses.add_sample(paused);
         }
         self.max_cpu_ns = self.max_cpu_ns.max(clock::thread_cpu_time_ns() - cpu_before_ns);
         let pauses = self.pauses.summary();
@@ -372,7 +372,7 @@ impl MachineCopier {
                 Err(TrySendError::Full(Delivery::Message(CopyMessage::Bytes(bytes)))) => {
                     self.bytes = bytes;
                     self.stage = Stage::Reading(messages);
-                    return Some(clock::now().after(RETRY_DELAY_NS));
+                    return Some(clock::now().after(RETRY_DELAY));
                 }
                 Err(_) => {
                     replicator.cancel_join();
@@ -387,7 +387,7 @@ impl MachineCopier {
         }
         if messages.try_send(Delivery::Message(CopyMessage::End)).is_err() {
             self.stage = Stage::Reading(messages);
-            return Some(clock::now().after(RETRY_DELAY_NS));
+            return Some(clock::now().after(RETRY_DELAY));
         }
         self.finish(replicator);
         None
@@ -396,14 +396,14 @@ impl MachineCopier {
     /// Returns when this iteration's time budget ends.
     fn budget_deadline(&self) -> HostTime {
         let now = clock::now();
-        now.after((now.since(self.last_run_at) / 4).clamp(TIME_BUDGET_NS, MAX_TIME_BUDGET_NS))
+        now.after((now.since(self.last_run_at) / 4).clamp(TIME_BUDGET, MAX_TIME_BUDGET))
     }
 
     fn is_short_of_memory(&mut self) -> bool {
         let now = clock::now();
         let is_due = now >= self.next_memory_check;
         if is_due {
-            self.next_memory_check = now.after(MEMORY_CHECK_INTERVAL_NS);
+            self.next_memory_check = now.after(MEMORY_CHECK_INTERVAL);
         }
         is_due && memory::is_low()
     }

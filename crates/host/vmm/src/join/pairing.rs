@@ -20,13 +20,7 @@ pub(crate) use pollux_protocol::pairing::{BackupRequirements, ClaimLookup, Local
 pub(crate) use primary::{Offer, PrimaryHost, StateSource, start};
 
 use pollux_io::link::LinkError;
-use pollux_protocol::pairing::{AUTH_TIMEOUT_NS, PeerRole, REFUSAL_TIMEOUT_NS};
-use std::time::Duration;
-
-/// Total time that a peer has to authenticate.
-pub(crate) const AUTH_TIMEOUT: Duration = Duration::from_nanos(AUTH_TIMEOUT_NS);
-/// How long a rejected peer may take to read the reason.
-const REFUSAL_TIMEOUT: Duration = Duration::from_nanos(REFUSAL_TIMEOUT_NS);
+use pollux_protocol::pairing::{PeerRole, REFUSAL_TIMEOUT};
 
 /// A failure to pair two hosts.
 #[derive(Debug, thiserror::Error)]

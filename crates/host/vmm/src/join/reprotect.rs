@@ -29,7 +29,7 @@ use pollux_io::clock;
 use pollux_io::events::EventSender;
 use pollux_io::link::{Deadline, LinkError, LinkReader, LinkSender};
 use pollux_machine::MachineLayout;
-use pollux_protocol::pairing::HANDSHAKE_TIMEOUT_NS;
+use pollux_protocol::pairing::HANDSHAKE_TIMEOUT;
 use pollux_replica::{Event, JoinSnapshot, PeerId};
 use pollux_storage::resync::{ResyncProgress, ResyncSource, SourceAction, WriteTracker};
 use pollux_trust::Policy;
@@ -269,7 +269,7 @@ struct LiveSource<'a> {
 
 impl LiveSource<'_> {
     fn send_message(&self, link: &mut LinkSender, message: &WireMessage) -> Result<(), LinkError> {
-        let timeout = Duration::from_nanos(HANDSHAKE_TIMEOUT_NS);
+        let timeout = HANDSHAKE_TIMEOUT;
         link.send_within(message, &Deadline::new(timeout, Some(self.stop)))
     }
 

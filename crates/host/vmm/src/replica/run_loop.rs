@@ -15,7 +15,7 @@ use pollux_io::rate::RateLimiter;
 use pollux_machine::LogReaders;
 use pollux_protocol::{HoldSummary, Role, Strategy};
 use pollux_replica::{HostTime, NextStep, Outcome, Replicator};
-use pollux_types::CheckpointConfig;
+use pollux_types::{CheckpointConfig, nanos};
 
 /// An iteration normally takes well under a millisecond. One that exceeds this threshold is logged, but
 /// not as a warning, because keepalives continue meanwhile.
@@ -147,11 +147,11 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
     log.lsn = report.lsn.0;
     log.acked = report.acked.0;
     log.sent_bytes = io.sent_bytes();
-    log.lag_ns = report.lag_ns;
-    log.lag_max_ns = log.lag_max_ns.max(report.lag_ns);
+    log.lag_ns = nanos(report.lag);
+    log.lag_max_ns = log.lag_max_ns.max(nanos(report.lag));
     log.share_permille = report.share_permille;
     if is_protected_primary {
-        log.lag_histogram.observe(report.lag_ns);
+        log.lag_histogram.observe(nanos(report.lag));
     }
     status.outputs = OutputStats {
         held: report.held_outputs as u64,

@@ -40,7 +40,7 @@ pub(crate) fn spawn(
     context: &ReplicaContext,
     claim: Option<ElectionState>,
 ) -> io::Result<()> {
-    let timeout_samples = settings(&context.spec).protocol.stall_timeout_ns / SAMPLE_INTERVAL.as_nanos() as u64;
+    let timeout_samples = settings(&context.spec).protocol.stall_timeout.div_duration_f64(SAMPLE_INTERVAL) as u64;
     let status = context.io.status.clone();
     let events = context.io.sender();
     let monitor = StallMonitor { probe, status, events, claim, timeout_samples };

@@ -12,6 +12,7 @@ use pollux_types::{Digest, Generation};
 use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
+use std::time::Duration;
 
 /// Name of the VM.
 pub(super) const VM_NAME: &str = "castor";
@@ -329,12 +330,12 @@ impl StartupState {
     #[must_use]
     pub fn protocol_config() -> ProtocolConfig {
         ProtocolConfig {
-            heartbeat_interval_ns: 1,
-            failure_timeout_ns: u64::MAX / 8,
-            claim_retry_ns: 1,
-            max_claim_retry_ns: 1,
-            stall_timeout_ns: u64::MAX / 4,
-            progress_interval_ns: u64::MAX,
+            heartbeat_interval: Duration::from_nanos(1),
+            failure_timeout: Duration::from_nanos(u64::MAX / 8),
+            claim_retry: Duration::from_nanos(1),
+            max_claim_retry: Duration::from_nanos(1),
+            stall_timeout: Duration::from_nanos(u64::MAX / 4),
+            progress_interval: Duration::from_nanos(u64::MAX),
             ..ProtocolConfig::default()
         }
     }

@@ -6,9 +6,8 @@ use pollux_io::clock;
 use pollux_io::events::EventSender;
 use pollux_io::link::{Deadline, LinkError, LinkReader, LinkSender};
 use pollux_protocol::HostTime;
-use pollux_protocol::pairing::HANDSHAKE_TIMEOUT_NS;
+use pollux_protocol::pairing::HANDSHAKE_TIMEOUT;
 pub(super) use pollux_replica::handshake::{from_wire, to_greet, to_identity, to_offer, to_wire};
-use std::time::Duration;
 
 /// The result of sending or receiving a message.
 pub(super) enum Transfer<T> {
@@ -32,8 +31,8 @@ impl<T> From<Result<T, LinkError>> for Transfer<T> {
 
 /// Converts the state machine's deadline. Without one, the default handshake timeout applies.
 pub(super) fn deadline_at(at: Option<HostTime>, stop: Option<&EventSender>) -> Deadline {
-    let remaining_ns = at.map_or(HANDSHAKE_TIMEOUT_NS, |at| at.since(clock::now()));
-    Deadline::new(Duration::from_nanos(remaining_ns), stop)
+    let remaining = at.map_or(HANDSHAKE_TIMEOUT, |at| at.since(clock::now()));
+    Deadline::new(remaining, stop)
 }
 
 pub(super) fn send(link: &mut LinkSender, message: &WireMessage, deadline: &Deadline) -> Transfer<()> {
