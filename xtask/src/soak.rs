@@ -19,8 +19,9 @@ const STEPS: &[Step] = &[
     (
         "tests",
         "python3 -m venv target/python; . target/python/bin/activate; pip install 'schemathesis==4.*'; \
-         cargo test --workspace --tests --no-fail-fast -- --ignored --test-threads 1 soak",
+         cargo test --workspace --tests --no-fail-fast -- --ignored --test-threads 1 --skip soak_idle soak",
     ),
+    ("idle", "POLLUX_TEST_TIME_SCALE=400 cargo test -p pollux --test all -- --ignored --nocapture soak_idle"),
     (
         "faults",
         "POLLUX_FAULT_SEED=$SEED POLLUX_FAULT_ROUNDS=50 cargo test -p pollux --test all faults:: -- --include-ignored",

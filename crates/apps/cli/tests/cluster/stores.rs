@@ -72,12 +72,13 @@ fn soak_idle_cluster_keeps_its_store_flat() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let etcd = EtcdCluster::start(dir.path(), vec![MemberHost::local(); 3]).expect("start etcd");
     let cluster = Cluster::with_store(StoreKind::External(StoreUrl::Etcd(etcd.url("pollux")).to_string()));
-    // All 200 replicas share this machine's cores, so their timers are slow. The daemons have their defaults.
-    let flags =
-        "-m 32M --net none --failure-timeout 2m --stall-timeout 2m --heartbeat-interval 10s --digest-interval 1m";
+    // All 200 replicas share this machine's cores, so their timers follow the time scale. The daemons' timers do not.
+    let timeout_flags = pollux_testbed::timeout_flags().join(" ");
+    let heartbeat_ms = 25 * pollux_testbed::time_scale();
+    let flags = format!("-m 32M --net none --heartbeat-interval {heartbeat_ms}ms --digest-interval 1m {timeout_flags}");
     for number in 0..100 {
         let args = format!("run -d --name w{number} {flags} -- sleep 1d");
-        cluster.run_ok(0, &Vec::from_iter(args.split(' ')));
+        cluster.run_ok(0, &Vec::from_iter(args.split_whitespace()));
     }
     let is_settled = |info: &pollux_api::WorkloadInfo| info.has_requested_backups();
     let list = || cluster.client(0).daemon().list().ok().filter(|all| all.iter().all(is_settled));

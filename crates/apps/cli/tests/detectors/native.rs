@@ -45,9 +45,7 @@ fn faults_are_found_and_harmless_loads_are_not() {
 fn views_agree_with_the_guest() {
     let (temp, flags) = prepare("exec /faults server 80 7< /loads");
     let dir = temp.path();
-    // A backup's state can age only until the failure timeout, after which the backup takes over.
-    let flags = [flags, strings(&["--failure-timeout", "60s"])].concat();
-    let [primary, _backup] = start_pair(temp.path(), &flags);
+    let _pair = start_pair(temp.path(), &flags);
     let show = |view: &str| run_ok(dir, &format!("observe backup {view}").split(' ').collect::<Vec<_>>());
     eventually("the threads are deadlocked", || show("check").contains("2 threads of server").then_some(()));
     for (view, text, count) in [
@@ -70,11 +68,20 @@ fn views_agree_with_the_guest() {
     assert_eq!(show("maps 1"), shell(dir, "while read a b c _ _ d; do echo $a $b $c $d; done < /proc/1/maps"));
     assert_eq!(run_expect_err(dir, &["observe", "backup", "modules"]).1.code, ErrorCode::Unsupported);
     assert!(run_expect_err(dir, &["observe", "backup", "files", "99"]).1.message.contains("process 99"));
-    // The primary takes no part, and its silence ages the state.
+}
+
+#[test]
+fn backup_is_observed_and_ages_without_its_primary_until_the_failure_timeout() {
+    let (temp, flags) = prepare("exec /faults server 80");
+    let dir = temp.path();
+    let flags = [flags, strings(&["--failure-timeout", "60s"])].concat();
+    let [primary, _backup] = start_pair(temp.path(), &flags);
+    eventually("the backup has the finding", || observe(dir, "backup", &["check"]).get(0).cloned());
     primary.signal(Signal::STOP);
     eventually("the state is old", || {
         (observe(dir, "backup", &["check"])[0]["age_ms"].as_u64() > Some(500)).then_some(())
     });
+    assert_eq!(status(dir, "backup").expect("query the status").role, pollux_api::Role::Backup);
 }
 
 #[test]

@@ -110,13 +110,9 @@ impl Pair<'_> {
         protection.strategy = StrategyKind::Remus;
         if let Some(timeout) = pollux_testbed::scaled_failure_timeout() {
             protection.failure_timeout = timeout;
+            protection.disk_timeout = Interval(protection.disk_timeout.0.max(timeout.0));
         }
         if pollux_testing::is_emulated() {
-            // The emulator stops the whole host at times. A killed replica is still noticed at once, by its closed
-            // connection.
-            let minute = Interval::millis(60_000);
-            protection.failure_timeout = minute;
-            protection.disk_timeout = minute;
             // At the default rates, the emulated CPU would have little time left for the guest.
             protection.checkpoint_interval = Some(Interval::millis(1000));
             protection.heartbeat_interval = Interval::millis(500);
