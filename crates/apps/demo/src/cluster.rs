@@ -218,11 +218,17 @@ impl LocalCluster {
     /// Waits up to 90 s until they have exited, unless the signal is SIGSTOP or SIGCONT. Returns the time of the first
     /// signal in nanoseconds of the monotonic clock, which replica status reports also use.
     pub fn signal_host(&self, host: usize, signal: Signal) -> Result<u64> {
+        self.signal_hosts(&[host], signal)
+    }
+
+    /// Like [`Self::signal_host`] for several hosts at once, so that none has time to notice the others.
+    pub fn signal_hosts(&self, hosts: &[usize], signal: Signal) -> Result<u64> {
+        let processes = || hosts.iter().flat_map(|host| self.processes(*host)).collect::<BTreeSet<_>>();
         let mut signalled = BTreeSet::new();
         let mut first_ns = None;
         let exited = wait_until(EXIT_TIMEOUT, || {
             // The daemon may start a replica between the scan and its signal.
-            let unsignalled: Vec<_> = self.processes(host).difference(&signalled).copied().collect();
+            let unsignalled: Vec<_> = processes().difference(&signalled).copied().collect();
             let first_ns = *first_ns.get_or_insert(pollux_io::clock::now().0);
             for pid in unsignalled.iter().filter_map(|pid| Pid::from_raw(*pid)) {
                 _ = kill_process(pid, signal);
@@ -232,7 +238,7 @@ impl LocalCluster {
                 || signalled.iter().all(|pid| parent_if_alive(*pid).is_none());
             Ok((unsignalled.is_empty() && is_done).then_some(first_ns))
         });
-        exited.with_context(|| format!("cannot stop the processes {:?} of host{}", self.processes(host), host + 1))
+        exited.with_context(|| format!("cannot stop the processes {:?}", processes()))
     }
 
     /// The ids of a host's live processes.

@@ -131,15 +131,13 @@ impl Testbed {
         if let Some(network) = &self.layout.network {
             // A host without links still reaches a directory, where it could win an election before it is killed.
             if self.layout.store == StoreKind::Directory {
-                for &host in hosts {
-                    self.signal_host(host, Signal::STOP)?;
-                }
+                self.signal_hosts(hosts, Signal::STOP)?;
             }
             network.set_links(hosts, &HostNetwork::SEGMENTS, false)?;
         }
+        self.signal_hosts(hosts, Signal::KILL)?;
         for &host in hosts {
             self.is_on[host].store(false, Ordering::Relaxed);
-            self.signal_host(host, Signal::KILL)?;
             if self.store.has_member_on(host) {
                 self.store.etcd()?.kill(host);
             }

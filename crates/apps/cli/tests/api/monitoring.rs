@@ -32,9 +32,7 @@ fn metrics_show_a_failover_and_a_workload_that_is_down() {
     expect(third, "workload_failovers_total{}", |count| count == 1.0);
     api.cluster.wait_for_primary_and_backup();
     api.cluster.restart(primary);
-    for host in [backup, third] {
-        api.cluster.signal(host, Signal::STOP);
-    }
+    api.cluster.signal_all(&[backup, third], Signal::STOP);
     eventually("the daemon listens", || {
         std::net::TcpStream::connect(api.urls[primary].trim_start_matches("https://")).ok()
     });

@@ -54,18 +54,14 @@ impl<'a> Counter<'a> {
 
 /// Cuts the power of `hosts` at the same instant.
 pub fn power_off(cluster: &Cluster, hosts: &[usize]) {
-    for host in hosts.iter() {
-        cluster.signal(*host, Signal::STOP);
-    }
+    cluster.signal_all(hosts, Signal::STOP);
     // If a daemon died first, the kernel would continue its stopped replica with SIGHUP; see _exit(2).
     let arguments = |pid: &i32| std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let processes = hosts.iter().flat_map(|host| cluster.processes(*host));
     for pid in Vec::from_iter(processes.filter(|pid| arguments(pid).contains("\0replica\0"))) {
         signal_process(pid as u32, Signal::KILL);
     }
-    for host in hosts.iter() {
-        cluster.signal(*host, Signal::KILL);
-    }
+    cluster.signal_all(hosts, Signal::KILL);
 }
 
 fn name(host: usize) -> String {
@@ -86,13 +82,9 @@ fn copy_directory(cluster: &Cluster, from: &str, to: &str) {
 
 /// Saves the store while all hosts are paused, so that the copy is of one instant.
 pub fn save_store(cluster: &Cluster) {
-    for host in 0..3 {
-        cluster.signal(host, Signal::STOP);
-    }
+    cluster.signal_all(&[0, 1, 2], Signal::STOP);
     copy_directory(cluster, "store", "saved");
-    for host in 0..3 {
-        cluster.signal(host, Signal::CONT);
-    }
+    cluster.signal_all(&[0, 1, 2], Signal::CONT);
 }
 
 #[test]
@@ -184,13 +176,9 @@ fn store_restored_under_a_running_pair_is_reported() {
     save_store(&cluster);
     cluster.run_ok(0, &["switchover", "vm"]);
     counter.check(0);
-    for host in 0..3 {
-        cluster.signal(host, Signal::STOP);
-    }
+    cluster.signal_all(&[0, 1, 2], Signal::STOP);
     copy_directory(&cluster, "saved", "store");
-    for host in 0..3 {
-        cluster.signal(host, Signal::CONT);
-    }
+    cluster.signal_all(&[0, 1, 2], Signal::CONT);
     counter.wait_for(0, State::Degraded, "restart the daemon on each host");
     for host in 0..3 {
         cluster.run_ok(host, &["serve", "daemon", "--stop"]);

@@ -130,6 +130,11 @@ impl Cluster {
     }
 
     #[track_caller]
+    pub fn signal_all(&self, hosts: &[usize], signal: Signal) {
+        _ = self.signal_hosts(hosts, signal).expect("the hosts' processes exit");
+    }
+
+    #[track_caller]
     pub fn restart(&self, host: usize) {
         self.restart_host(host).expect("the daemon starts");
     }
