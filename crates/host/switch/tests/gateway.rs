@@ -200,12 +200,17 @@ fn one_refused_client_keeps_forward_open() {
     assert!(guest.run_until(TIMEOUT, |_| TcpStream::connect(address).is_ok()));
     guest.run_until(Duration::from_millis(100), |_| false);
     let mut refused = connect_client(address);
-    let host = thread::spawn(move || refused.read(&mut [0; 8]).unwrap_err().kind());
-    while !host.is_finished() {
+    refused.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
+    // The gateway probes the guest after it has reset the client. That probe must not be refused too.
+    loop {
+        guest.receive_frames(Duration::from_millis(5));
+        let error = refused.read(&mut [0; 8]).unwrap_err().kind();
+        if error != ErrorKind::WouldBlock {
+            assert_eq!(error, ErrorKind::ConnectionReset);
+            break;
+        }
         guest.refuse_pending_connections();
-        thread::sleep(Duration::from_millis(5));
     }
-    assert_eq!(host.join().unwrap(), ErrorKind::ConnectionReset);
     for _ in 0..20 {
         TcpStream::connect(address).expect("the forward is open");
         guest.run_until(Duration::from_millis(10), |_| false);

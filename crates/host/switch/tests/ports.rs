@@ -101,6 +101,8 @@ fn slow_port_drops_frames_without_delaying_others() {
     non_reader.write_all(b"PLXP\x04\0\0\0").unwrap();
     std::thread::sleep(QUIET_PERIOD);
     for _ in 0..2000 {
+        // A heartbeat, without which the switch would disconnect the port.
+        non_reader.write_all(&[0; 4]).unwrap();
         send(&mut a, &frame([0xff; 6], MAC_A, 1514));
         // Drain the other ports in step, so that they drop nothing.
         for listener in [&b, &c] {

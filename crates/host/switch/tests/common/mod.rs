@@ -265,9 +265,8 @@ impl Guest {
         }
     }
 
-    /// Processes pending frames with no TCP listener, then listens again.
+    /// Processes the frames from [`Self::receive_frames`] with no TCP listener, then listens again.
     pub fn refuse_pending_connections(&mut self) {
-        self.nic.inbound.extend(self.port.iter().flat_map(|port| port.frames.try_iter()));
         for echo in self.echo_sockets.iter() {
             self.sockets.get_mut::<tcp::Socket>(*echo).abort();
         }
@@ -276,7 +275,8 @@ impl Guest {
         self.flush_frames();
     }
 
-    fn receive_frames(&mut self, time: Duration) {
+    /// Waits up to `time` for frames, and queues them unprocessed.
+    pub fn receive_frames(&mut self, time: Duration) {
         let Some(port) = &self.port else { return std::thread::sleep(time) };
         if let Ok(frame) = port.frames.recv_timeout(time) {
             self.nic.inbound.push_back(frame);
