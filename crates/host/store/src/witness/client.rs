@@ -224,6 +224,9 @@ impl Arbiter for WitnessClient {
     }
 
     fn claim(&mut self, requested: &Claim) -> Result<Decision, WitnessError> {
+        // A host that can send but not receive must not win. It would never learn of that, and the other replica would
+        // halt. So the claim follows a request whose response has arrived.
+        self.get_claim(&requested.vm, requested.generation)?;
         match self.call(&Request::Claim(encode(requested)))? {
             Response::Won => Ok(Decision::Won),
             Response::Lost { holder } => Ok(Decision::Lost { holder }),

@@ -102,6 +102,25 @@ fn witness_passes_conformance_suites() {
 }
 
 #[test]
+fn host_that_receives_nothing_does_not_win() {
+    use conformance::TestStore;
+    let mut fixture = Fixture::new(DROP_RESPONSES);
+    let claim = |generation, holder: &str, predecessor: Option<&str>| Claim {
+        vm: "vm".into(),
+        generation: Generation(generation),
+        holder: holder.into(),
+        predecessor: predecessor.map(Into::into),
+        secret: Secret([1; 32]),
+    };
+    let mut primary = fixture.connect();
+    assert_eq!(primary.claim(&claim(1, "primary", None)).unwrap(), Decision::Won);
+    fixture.set_reachable(false);
+    assert!(primary.claim(&claim(2, "primary", Some("primary"))).is_err());
+    fixture.set_reachable(true);
+    assert_eq!(fixture.connect().claim(&claim(2, "backup", Some("primary"))).unwrap(), Decision::Won);
+}
+
+#[test]
 fn remote_witness_serves_only_known_hosts() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     // A policy with an explicit trust directory never uses plain text, even on loopback.
