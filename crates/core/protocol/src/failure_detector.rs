@@ -27,7 +27,7 @@ pub(crate) struct FailureDetector {
     max_tick_interval: Duration,
     /// Time of the peer's last sign of life, moved forward by the pauses since then.
     last_activity_at: HostTime,
-    /// When the last complete message was received, moved forward in the same way.
+    /// When the last complete message was received, moved forward by the time by which ticks were late.
     last_message_at: HostTime,
     last_tick_at: HostTime,
     /// The pauses since the peer's last sign of life.
@@ -72,7 +72,8 @@ impl FailureDetector {
         if interval > self.max_tick_interval && self.pauses < MAX_PAUSES {
             self.pauses += 1;
             self.last_activity_at = self.last_activity_at.after(interval).min(now);
-            self.last_message_at = self.last_message_at.after(interval).min(now);
+            // Each keepalive allows more pauses, so a part of each must count, or a hung peer would never fail.
+            self.last_message_at = self.last_message_at.after(interval - self.max_tick_interval).min(now);
         }
     }
 

@@ -152,6 +152,18 @@ fn peer_without_complete_messages_fails_after_stall_timeout() {
 }
 
 #[test]
+fn slow_backup_detects_a_primary_that_sends_only_keepalives() {
+    let mut b = Backup::new(ProtocolConfig::default(), GENERATION_1, at(0), PEER);
+    b.handle_message(at(0), PEER, Message::Heartbeat { generation: GENERATION_1 });
+    let claim_time_ms = (0..60_000).step_by(130).find(|ms| {
+        b.handle_tick(at(*ms));
+        b.handle_sign_of_life(at(*ms), PEER);
+        b.poll_command().is_some()
+    });
+    assert!(claim_time_ms.is_some_and(|ms| (5_000..8_000).contains(&ms)), "{claim_time_ms:?}");
+}
+
+#[test]
 fn signs_of_life_grant_no_lease_or_takeover() {
     let mut p = Primary::new_protected(ProtocolConfig::default(), GENERATION_1, at(0), PEER);
     for ms in (0..=400).step_by(40) {
