@@ -145,7 +145,9 @@ impl<M: Replayable> Standby<M> {
         self.protocol.handle_tick(now);
         for _ in 0..MAX_EVENTS_PER_STEP {
             let Some(event) = io.poll_event() else { break };
-            self.handle_event(io, now, event);
+            // The primary's lease starts before a message is received, but may start after an earlier reading.
+            let received_at = io.now();
+            self.handle_event(io, received_at, event);
         }
         if let Some(outcome) = self.process_protocol_effects(io)? {
             return Ok(NextStep::Finished(outcome));

@@ -312,3 +312,18 @@ fn native_backup_acknowledges_at_once_and_replays_in_batches_until_it_claims() {
     run_until_blocked(&mut replicator, &mut host);
     assert_eq!(replicator.machine().icount, 4);
 }
+
+/// The primary's lease may start as late as the moment at which the message is read.
+#[test]
+fn failure_timeout_starts_when_a_message_was_read() {
+    const MS: u64 = 1_000_000;
+    let mut replicator = standby(FakeMachine::default());
+    let mut host = FakeHost { poll_delay_ns: 80 * MS, ..FakeHost::default() };
+    host.events.push_back(records_event(1, 0, &[]));
+    replicator.step(&mut host);
+    while host.claims.is_empty() && host.now < 1000 * MS {
+        host.now += 10 * MS;
+        replicator.step(&mut host);
+    }
+    assert_eq!(host.now, 380 * MS);
+}

@@ -213,6 +213,8 @@ pub(crate) struct FakeHost {
     pub(crate) now: u64,
     /// Each clock read advances the time by this many nanoseconds.
     pub(crate) clock_step_ns: u64,
+    /// The time that passes while the next event is polled.
+    pub(crate) poll_delay_ns: u64,
     pub(crate) events: VecDeque<Event>,
     /// Returned endlessly once `events` is empty, to detect a step that polls without a limit.
     pub(crate) repeated_event: Option<Event>,
@@ -247,6 +249,7 @@ impl HostIo for FakeHost {
         HostTime(self.now)
     }
     fn poll_event(&mut self) -> Option<Event> {
+        self.now += std::mem::take(&mut self.poll_delay_ns);
         let event = self.events.pop_front().or_else(|| self.repeated_event.clone());
         self.repeated_event_polls += usize::from(self.repeated_event.is_some());
         assert!(self.repeated_event_polls < 100_000, "a step polls events without a limit");
