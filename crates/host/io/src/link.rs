@@ -13,7 +13,7 @@ pub mod stream;
 mod tls;
 
 pub(crate) use polled::PolledLink;
-pub use set::LinkSet;
+pub use set::{KeepaliveControl, LinkSet};
 
 use crate::backlog::Backlog;
 use crate::events::EventSender;

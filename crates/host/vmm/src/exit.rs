@@ -1,8 +1,11 @@
 //! The exit statuses of a process that runs a replica. They are stable, so that scripts and supervisors can rely on them.
 
-use pollux_api::{Error, ErrorCode};
+use pollux_api::{Error, ErrorCode, ExitRecord};
 use pollux_protocol::HaltReason;
 use pollux_replica::{DiskFault, HaltCause, Outcome};
+use std::io::Write;
+use std::path::PathBuf;
+use std::sync::OnceLock;
 
 /// A failure outside the guest; the message gives the cause.
 pub const FAILED: u8 = 1;
@@ -14,6 +17,28 @@ pub const DIVERGED: u8 = 71;
 pub const DISK: u8 = 72;
 /// The guest has requested a reset, and `on-reset` is `stop`.
 pub const RESET: u8 = 73;
+
+/// The workload's directory, if a daemon runs this process.
+static STATE_DIR: OnceLock<PathBuf> = OnceLock::new();
+
+/// Makes [`abort`] record its error in `state_dir`. A process runs one replica, so only the first call counts.
+pub(crate) fn record_aborts_in(state_dir: PathBuf) {
+    STATE_DIR.get_or_init(|| state_dir);
+}
+
+/// Ends the process from any thread, and tells the daemon why, unless the workload's exit is already recorded.
+pub(crate) fn abort(status: u8, error: Error) -> ! {
+    // Bypass the logger, whose thread would not run before the exit. A failed write cannot be reported anywhere.
+    _ = writeln!(std::io::stderr(), "error: {}", error.message);
+    if let Some(state_dir) = STATE_DIR.get()
+        && matches!(ExitRecord::read(state_dir), Ok(None))
+        && let Err(error) = ExitRecord::Failed(error).write(state_dir)
+    {
+        _ = writeln!(std::io::stderr(), "error: cannot record the failure: {error}");
+    }
+    pollux_io::console::restore_terminal();
+    std::process::exit(status.into())
+}
 
 /// How a replica has ended.
 #[derive(Clone, Debug)]

@@ -62,6 +62,9 @@ impl Replica {
         if matches!(role, StartAs::Recorder { .. }) {
             machine::require_replay(spec.machine.kind(), "record the workload")?;
         }
+        if let Some(state_dir) = &host.state_dir {
+            crate::exit::record_aborts_in(state_dir.clone());
+        }
         machine::factory(&spec).prepare_process(&spec, &host)?;
         let mut context = ReplicaContext::new(spec, host)?;
         let (mut replicator, mut claim) = match &role {

@@ -62,7 +62,7 @@ pub use model::CpuModel;
 pub use native::serve::runner_main;
 #[cfg(target_arch = "x86_64")]
 use native::sys::launcher::launch;
-pub use process::{find_guest_process, run_if_guest_process};
+pub use process::{find_guest_process, run_if_guest_process, set_failure_handler};
 pub use progress::ProgressProbe;
 pub use snapshot::{NativeBuilder, PROBE_BYTES, RootLoader, RunnerExtractor, SnapshotError, SnapshotReader, is_native};
 pub use stepping::{DebugStops, RunningThread, Stepped};

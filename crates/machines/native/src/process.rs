@@ -28,6 +28,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -432,10 +433,21 @@ impl WorkerPool {
     /// Exits the host process after the failure of a worker, so that a backup can take over.
     pub(crate) fn abort(&mut self, reason: &str) -> ! {
         self.terminate();
-        // Bypass the logger, whose thread would not run before the exit.
-        let _ = writeln!(io::stderr(), "error: the guest process failed: {reason}");
+        let message = format!("the guest process failed: {reason}");
+        if let Some(handler) = FAILURE_HANDLER.get() {
+            handler(message);
+        }
+        let _ = writeln!(io::stderr(), "error: {message}");
         std::process::exit(1)
     }
+}
+
+static FAILURE_HANDLER: OnceLock<fn(String) -> !> = OnceLock::new();
+
+/// Sets the function that ends this process, with a message, once a guest process has failed. Without one, the message
+/// is printed and the status is 1. Only the first call counts.
+pub fn set_failure_handler(handler: fn(String) -> !) {
+    FAILURE_HANDLER.get_or_init(|| handler);
 }
 
 impl Drop for WorkerPool {

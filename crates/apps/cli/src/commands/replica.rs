@@ -9,13 +9,16 @@ use pollux_native::runner::RunnerStore;
 use pollux_trust::Policy;
 use pollux_vmm::exit::ReplicaExit;
 use pollux_vmm::{HostSettings, Replica, StartAs};
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 /// Runs the replica that the [`Launch`] in `file` describes. Records a failure in the workload's directory.
 pub fn run(file: &Path) -> Result<u8> {
     let launch = Launch::read(file)?;
     let state_dir = launch.host.state_dir.clone();
-    let result = run_launch(launch);
+    let result =
+        catch_unwind(AssertUnwindSafe(|| run_launch(launch))).unwrap_or_else(|panic| Err(panic_error(&*panic)));
     let failure = match &result {
         Ok(exit) => exit.failure.clone(),
         Err(error) => Some(errors::from_command(error, "run the replica")),
@@ -27,6 +30,12 @@ pub fn run(file: &Path) -> Result<u8> {
         tracing::warn!(%error, "cannot record the failure");
     }
     Ok(result?.status)
+}
+
+fn panic_error(panic: &(dyn Any + Send)) -> anyhow::Error {
+    let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+    let message = format!("the replica has panicked: {}", text.unwrap_or("there is no message"));
+    Error::new(ErrorCode::Failed, message).hint("this is a bug in Pollux; report it with the replica's log").into()
 }
 
 fn run_launch(launch: Launch) -> Result<ReplicaExit> {

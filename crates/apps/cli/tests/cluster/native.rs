@@ -66,6 +66,17 @@ fn needless_failover_keeps_the_files_of_the_old_primary() {
 
 #[test]
 #[cfg(target_arch = "x86_64")]
+fn killed_guest_process_is_reported_with_its_cause() {
+    let cluster = Cluster::start(1);
+    run_service(&cluster, 0, "vm", "--no-protect --restart no");
+    let guest = eventually("the guest runs", || pollux_native::find_guest_process(cluster.status(0).pid.into()));
+    signal_process(guest, Signal::KILL);
+    let describe = || cluster.run_ok(0, &["--json", "ls"]);
+    eventually("the cause is reported", || describe().contains("the guest process failed").then_some(()));
+}
+
+#[test]
+#[cfg(target_arch = "x86_64")]
 fn diverged_backup_is_replaced() {
     use crate::programs::{UNTRAPPED_RDRAND, compile_with_libc};
     let cluster = Cluster::start(2);

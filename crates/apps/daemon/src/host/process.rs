@@ -183,7 +183,7 @@ impl ReplicaProcess {
             Ok(None) => {}
             Err(error) => tracing::debug!(workload = %self.name, %error, "cannot read the exit record of a replica"),
         }
-        // A process that has panicked has only its status.
+        // A process that could not write a record has only its status.
         let waited: WaitRecord = self.read_json("end");
         match waited.status {
             Some(status) if waited.number == number && status != 0 => {

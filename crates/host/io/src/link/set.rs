@@ -28,12 +28,12 @@ struct Link {
 
 impl Link {
     /// Writes to the link if it has been silent for too long. Returns the time until the next check.
-    fn keep_alive(&mut self, keepalive: &EncodedMessage) -> Duration {
+    fn keep_alive(&mut self, keepalive: &EncodedMessage, is_muted: bool) -> Duration {
         let silence = Instant::now().saturating_duration_since(self.sender.written_at);
         if silence < self.keepalive_interval {
             return self.keepalive_interval - silence;
         }
-        if self.is_monitored {
+        if self.is_monitored && !is_muted {
             // If data remains, the peer is not reading, and will find that data when it does.
             let has_unsent_data = self.sender.flush_backlog();
             if !has_unsent_data {
@@ -48,6 +48,7 @@ impl Link {
 struct State {
     links: Vec<Link>,
     is_closed: bool,
+    is_muted: bool,
 }
 
 #[derive(Debug, Default)]
@@ -66,11 +67,23 @@ impl Shared {
         let mut state = self.lock();
         while !state.is_closed {
             let mut timeout = Duration::MAX;
+            let is_muted = state.is_muted;
             for link in state.links.iter_mut().filter(|link| !link.sender.broken) {
-                timeout = timeout.min(link.keep_alive(&keepalive));
+                timeout = timeout.min(link.keep_alive(&keepalive, is_muted));
             }
             state = self.changed.wait_timeout(state, timeout).unwrap_or_else(PoisonError::into_inner).0;
         }
+    }
+}
+
+/// Lets another thread stop the keepalives of a [`LinkSet`].
+#[derive(Debug)]
+pub struct KeepaliveControl(Arc<Shared>);
+
+impl KeepaliveControl {
+    /// While the keepalives are muted, a blocked replication loop counts as failed after the failure timeout.
+    pub fn set_muted(&self, is_muted: bool) {
+        self.0.lock().is_muted = is_muted;
     }
 }
 
@@ -105,6 +118,11 @@ impl LinkSet {
     pub fn remove_except(&self, needed: &[PeerId]) -> Vec<LinkSender> {
         let mut state = self.0.lock();
         state.links.extract_if(.., |link| !needed.contains(&link.peer)).map(|link| link.sender).collect()
+    }
+
+    #[must_use]
+    pub fn keepalive_control(&self) -> KeepaliveControl {
+        KeepaliveControl(self.0.clone())
     }
 
     /// Selects the peers that get keepalives.
@@ -207,6 +225,20 @@ mod tests {
         assert_eq!(next_message(&mut link.peer_reader), last);
         let received = link.peer_reader.receive_within(&Deadline::new(HEARTBEAT_INTERVAL * 50, None));
         assert!(matches!(received, Err(LinkError::TimedOut)), "{received:?}");
+    }
+
+    #[test]
+    fn muted_link_is_silent_until_it_is_unmuted() {
+        let mut link = connect();
+        link.links.keepalive_control().set_muted(true);
+        let last = WireMessage::Protocol(Message::Retain { generation: Generation(1) });
+        link.links.send(PEER, &EncodedMessage::new(&last));
+        assert_eq!(next_message(&mut link.peer_reader), last);
+        let received = link.peer_reader.receive_within(&Deadline::new(HEARTBEAT_INTERVAL * 50, None));
+        assert!(matches!(received, Err(LinkError::TimedOut)), "{received:?}");
+        link.links.keepalive_control().set_muted(false);
+        let received = link.peer_reader.receive_within(&Deadline::new(Duration::from_secs(60), None));
+        assert_eq!(received.expect("receive a keepalive"), WireMessage::Keepalive);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use super::hardware::{self, Hardware};
 use super::interface::{AnyBuilder, AnyMachine, GuestProcess, HostedMachine, boot_time_ns, read_boot_file};
 use super::snapshot_file::load_machine;
+use crate::exit;
 use crate::host_io::SystemIo;
 use crate::host_settings::HostSettings;
 use crate::orbit::Runner;
@@ -14,7 +15,6 @@ use pollux_kvm::{Boot, Config, KvmMachine, Reboot};
 use pollux_machine::{HeapMemory, MachineLayout, MemorySource, Restore};
 use pollux_replica::Event;
 use pollux_types::{ConsoleId, SlotId};
-use std::io::Write;
 
 /// Checks that this process can run VMs on KVM.
 pub fn check_kvm() -> Result<(), Error> {
@@ -77,12 +77,7 @@ impl HostedMachine for KvmMachine {
     fn attach(&mut self, io: &SystemIo) -> Result<()> {
         let events = io.sender();
         self.set_waker(move || _ = events.send(Event::Wakeup));
-        self.set_failure_handler(|error| {
-            // Bypass the logger, whose thread would not run before the exit.
-            let _ = writeln!(std::io::stderr(), "error: {error}");
-            pollux_io::console::restore_terminal();
-            std::process::exit(crate::exit::HALTED.into())
-        });
+        self.set_failure_handler(|error| exit::abort(exit::HALTED, Error::new(ErrorCode::Failed, error.to_string())));
         let hint = "use a host with the same kind of CPU as the one on which the VM has booted";
         Ok(self.check_host().map_err(|error| Error::new(ErrorCode::Unsupported, error.to_string()).hint(hint))?)
     }

@@ -7,9 +7,10 @@ use super::interface::{
 use super::snapshot_file::load_machine;
 use crate::host_io::SystemIo;
 use crate::orbit::Runner;
+use crate::{HostSettings, exit};
 use anyhow::{Context, Result, ensure};
-use pollux_api::Spec;
 use pollux_api::spec::{Console, CpuModel, Native, Secret, Volume};
+use pollux_api::{Error, ErrorCode, Spec};
 use pollux_codec::message::WireMessage;
 use pollux_image::{ImageConfig, rootfs};
 use pollux_libos::{LibosConfig, NicConfig, ORBIT_CONSOLE};
@@ -34,6 +35,11 @@ const MAX_SECRET_BYTES: u64 = 1 << 20;
 const LONG_COMPUTATION: Duration = Duration::from_millis(200);
 
 impl MachineFactory for Native {
+    fn prepare_process(&self, _: &Spec, _: &HostSettings) -> Result<()> {
+        pollux_native::set_failure_handler(|message| exit::abort(exit::FAILED, Error::new(ErrorCode::Failed, message)));
+        Ok(())
+    }
+
     fn create_disks(&self) -> Result<()> {
         self.volumes.iter().try_for_each(|volume| {
             let image = volume.image_path();

@@ -2,8 +2,8 @@
 //! replicas.
 //!
 //! The replication loop normally keeps running, and is asked to hand over or to leave. It may also be blocked in a
-//! request to the guest process. The replica then sends only keepalives, the other replicas continue without it after
-//! the stall timeout, and this thread ends the process.
+//! request to the guest process. This thread therefore stops the keepalives too, so that the other replicas continue
+//! without this one, and then ends the process.
 //!
 //! Invariant: a replica exits only if it is not needed, so a guest process that resumes can continue as the last copy.
 
@@ -13,11 +13,12 @@ use crate::machine::StallProbe;
 use crate::replica::context::ReplicaContext;
 use crate::settings::settings;
 use crate::status::SharedStatus;
-use pollux_api::Role;
+use pollux_api::{Error, ErrorCode, Role};
 use pollux_io::events::EventSender;
+use pollux_io::link::KeepaliveControl;
 use pollux_replica::{Event, HandoverCause};
 use pollux_types::Generation;
-use std::io::{self, Write};
+use std::io;
 use std::time::Duration;
 
 /// Stalls are measured in samples, so that a pause of this whole process does not count.
@@ -29,6 +30,7 @@ struct StallMonitor {
     probe: Box<dyn StallProbe>,
     status: SharedStatus,
     events: EventSender,
+    keepalives: KeepaliveControl,
     claim: Option<ElectionState>,
     /// The stall timeout in samples.
     timeout_samples: u64,
@@ -43,7 +45,8 @@ pub(crate) fn spawn(
     let timeout_samples = settings(&context.spec).protocol.stall_timeout.div_duration_f64(SAMPLE_INTERVAL) as u64;
     let status = context.io.status.clone();
     let events = context.io.sender();
-    let monitor = StallMonitor { probe, status, events, claim, timeout_samples };
+    let keepalives = context.io.links.keepalive_control();
+    let monitor = StallMonitor { probe, status, events, keepalives, claim, timeout_samples };
     std::thread::Builder::new().name("stall-monitor".into()).spawn(move || monitor.run()).map(drop)
 }
 
@@ -57,7 +60,10 @@ impl StallMonitor {
             let was_stalled = std::mem::replace(&mut self.status.lock().machine.stalled, is_stalled);
             match (was_stalled, is_stalled) {
                 (false, true) => tracing::error!("the guest process is stopped, frozen or blocked"),
-                (true, false) => tracing::info!("the guest process runs again"),
+                (true, false) => {
+                    tracing::info!("the guest process runs again");
+                    self.keepalives.set_muted(false);
+                }
                 _ => {}
             }
             if is_stalled && samples.is_multiple_of(SAMPLES_PER_SECOND) {
@@ -81,18 +87,14 @@ impl StallMonitor {
             self.exit();
         }
         if should_give_up {
+            self.keepalives.set_muted(true);
             let _ = self.events.send(Event::HandOver(HandoverCause::Stalled));
         }
     }
 
     fn exit(&self) -> ! {
-        // Bypass the logger, whose thread would not run before the exit.
-        let _ = writeln!(
-            io::stderr(),
-            "error: the guest process makes no progress; the workload continues without this replica"
-        );
-        pollux_io::console::restore_terminal();
         self.probe.kill();
-        std::process::exit(exit::HALTED.into())
+        let message = "the guest process makes no progress; the workload continues without this replica";
+        exit::abort(exit::HALTED, Error::new(ErrorCode::Failed, message))
     }
 }

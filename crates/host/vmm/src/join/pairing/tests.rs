@@ -12,7 +12,7 @@ use pollux_io::link::{self, Deadline, LinkReader, LinkSender, memory};
 use pollux_machine::{CowSnapshot, HeapMemory, MachineLayout, Restore, SnapshotChunks};
 use pollux_protocol::ClaimResult;
 use pollux_protocol::pairing::disks::check_disks;
-use pollux_protocol::pairing::{HANDSHAKE_TIMEOUT, OfferedDisk};
+use pollux_protocol::pairing::{AUTH_TIMEOUT, HANDSHAKE_TIMEOUT, OfferedDisk};
 use pollux_replica::Event;
 use pollux_riscv::{Boot, Config, DeviceConfig, RiscvMachine};
 use pollux_types::{Generation, SlotId};
