@@ -243,7 +243,7 @@ impl MachineCopier {
         while let Ok(request) = self.requests.try_recv() {
             match request {
                 CopyRequest::Start { messages, omits_boot_files } => {
-                    self.finish(replicator);
+                    self.abandon(replicator);
                     self.omits_boot_files = omits_boot_files;
                     self.stage = Stage::Requested(clock::thread_cpu_time_ns(), messages);
                 }
@@ -266,7 +266,7 @@ impl MachineCopier {
                 }
                 CopyRequest::Cancel => {
                     replicator.cancel_join();
-                    self.finish(replicator);
+                    self.abandon(replicator);
                 }
             }
         }
@@ -328,6 +328,8 @@ impl MachineCopier {
         let requested_at = HostTime(clock::now().0.saturating_sub(cpu_ns));
         match replicator.begin_join(io, requested_at) {
             JoinStart::Ready(snapshot) => {
+                // The history or an observer may have a snapshot. They give it up because the copy is active.
+                replicator.machine().discard_snapshot();
                 if self.omits_boot_files
                     && let Some(process) = replicator.machine().guest_process()
                 {
@@ -348,6 +350,7 @@ impl MachineCopier {
                 Some(clock::now())
             }
             JoinStart::Retry => {
+                replicator.machine().discard_snapshot();
                 self.stage = Stage::Requested(requested_cpu_ns, messages);
                 Some(clock::now())
             }
@@ -408,10 +411,52 @@ impl MachineCopier {
         is_due && memory::is_low()
     }
 
+    /// Ends the copy, if there is one. Without one that has begun, the machine's snapshot belongs to someone else.
+    fn abandon(&mut self, replicator: &mut Replicator<AnyMachine>) {
+        match self.stage {
+            Stage::Idle | Stage::Requested(..) => self.stage = Stage::Idle,
+            Stage::Sizing(_) | Stage::Reading(_) | Stage::ReadByConsumer(_) => self.finish(replicator),
+        }
+    }
+
     /// Ends the copy and releases the snapshot.
     fn finish(&mut self, replicator: &mut Replicator<AnyMachine>) {
         self.stage = Stage::Idle;
         self.bytes = Vec::new();
         replicator.machine().discard_snapshot();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pollux_api::spec::{Machine, VmSpec};
+    use pollux_api::{ByteSize, Spec};
+    use pollux_protocol::Primary;
+    use pollux_replica::Active;
+    use pollux_types::{Generation, Lsn};
+
+    const TINY_KERNEL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../guests/tiny/tiny.elf");
+
+    /// A copy for a snapshot is cancelled after it has ended. The history may have begun its own snapshot by then.
+    #[test]
+    fn late_cancellation_keeps_the_snapshot_of_another_job() {
+        let machine = Machine::Riscv(VmSpec { kernel: Some(TINY_KERNEL.into()), ..VmSpec::default() });
+        let spec = Spec { machine, memory: Some(ByteSize(16 << 20)), ..Spec::default() };
+        let machine = crate::machine::factory(&spec).boot(&spec, &[]).expect("boot the machine");
+        let settings = crate::settings::settings(&spec);
+        let now = clock::now();
+        let protocol = Primary::new_unprotected(settings.protocol.clone(), Generation(1), now, Lsn(1));
+        let mut replicator = Replicator::Active(Box::new(Active::new(machine, protocol, settings, now, Vec::new())));
+        let mut io = SystemIo::new().expect("create the poller");
+        let (mut copier, handle) = MachineCopier::new(io.sender());
+
+        replicator.machine().begin_snapshot();
+        let _stream = handle.start_copy(false);
+        handle.cancel();
+        handle.cancel();
+        copier.poll(&mut replicator, &mut io);
+        assert!(!copier.is_active());
+        assert!(replicator.machine().inspector().expect("a VM has an inspector").snapshot_icount().is_some());
     }
 }
