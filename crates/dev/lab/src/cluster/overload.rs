@@ -10,6 +10,7 @@ use super::{Report, summarize};
 use crate::process::{Process, output_of};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
+use pollux_api::EventKind;
 use pollux_demo::guest_files::DebianSource;
 use pollux_testbed::Testbed;
 use serde_json::{Value, json};
@@ -148,15 +149,22 @@ fn incidents(testbed: &Testbed, name: &str) -> Result<Vec<String>> {
     let primary = testbed.host_index(info.primary.as_ref())?;
     let generation = testbed.replica(primary, name).status()?.generation;
     let mut incidents = Vec::new();
-    if generation != FIRST_GENERATION {
-        incidents.push(format!("{name} is in generation {generation}, after {} failovers", info.failovers));
-    }
+    let mut planned_moves = 0;
     for line in testbed.run(primary, &["--json", "cluster", "events"])?.lines() {
         let event: pollux_api::LoggedEvent = serde_json::from_str(line).context("cannot parse an event")?;
-        // A backup that is lost while it joins does not change the generation.
-        if event.subject == name && event.event.kind == pollux_api::EventKind::BackupFailed {
-            incidents.push(format!("{name} has lost a joining backup: {line}"));
+        if event.subject != name {
+            continue;
         }
+        match event.event.kind {
+            // A backup that is lost while it joins does not change the generation.
+            EventKind::BackupFailed => incidents.push(format!("{name} has lost a joining backup: {line}")),
+            // The daemons move a primary from a host that has far more than another, as after concurrent starts.
+            EventKind::TaskDone => planned_moves += 1,
+            _ => {}
+        }
+    }
+    if generation > FIRST_GENERATION + planned_moves {
+        incidents.push(format!("{name} is in generation {generation}, after {planned_moves} planned moves"));
     }
     Ok(incidents)
 }
