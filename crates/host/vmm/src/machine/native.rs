@@ -5,9 +5,10 @@ use super::interface::{
     StallProbe, boot_time_ns, keep_locked, read_boot_file, rng_seed, snapshot_mismatch,
 };
 use super::snapshot_file::load_machine;
+use crate::exit;
 use crate::host_io::SystemIo;
+use crate::host_settings::HostSettings;
 use crate::orbit::Runner;
-use crate::{HostSettings, exit};
 use anyhow::{Context, Result, ensure};
 use pollux_api::spec::{Console, CpuModel, Native, Secret, Volume};
 use pollux_api::{Error, ErrorCode, Spec};
