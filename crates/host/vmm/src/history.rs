@@ -79,6 +79,8 @@ pub(crate) struct HistoryWriter {
     /// The icount of the last complete snapshot.
     current_start: Option<Icount>,
     stage: Stage,
+    /// The thread of the last abandoned recording. It removes its file, whose name the next recording may have too.
+    aborted_writer: Option<std::thread::JoinHandle<std::io::Result<()>>>,
     /// Whether a recording was complete, and whether inputs were lost, at the last poll. `None` before the first attempt.
     reported: Option<(bool, bool)>,
 }
@@ -109,6 +111,7 @@ impl HistoryWriter {
             next_memory_check: HostTime(0),
             current_start: None,
             stage: Stage::Idle,
+            aborted_writer: None,
             reported: None,
         }))
     }
@@ -135,6 +138,9 @@ impl HistoryWriter {
                 now.after(10 * RETRY_DELAY)
             }
             Stage::Idle if is_preempted || memory::is_low() => now.after(10 * RETRY_DELAY),
+            Stage::Idle if self.aborted_writer.as_ref().is_some_and(|writer| !writer.is_finished()) => {
+                now.after(RETRY_DELAY)
+            }
             Stage::Idle if !replicator.request_step_boundary() => now.after(RETRY_DELAY),
             // The new file would replace the current one, and a machine that has not stepped needs no new snapshot.
             Stage::Idle if self.current_start == Some(replicator.machine().icount()) => now.after(10 * RETRY_DELAY),
@@ -286,7 +292,7 @@ impl HistoryWriter {
             tracing::warn!("cannot write a history snapshot; continuing the current recording");
             replicator.machine().discard_snapshot();
         }
-        io.recorders.next = None;
+        self.aborted_writer = io.recorders.next.take().and_then(Recorder::finish_in_background);
     }
 
     /// Ends the history at `icount`, and waits up to [`CLOSE_TIMEOUT`] for the disk.
