@@ -31,7 +31,7 @@ const STEPS: &[Step] = &[
     ("seeds", ".ci/lab simulate --seeds 2000 --from $SEED"),
     (
         "reconciler",
-        "POLLUX_CLUSTER_SEEDS=10000 cargo test --release -p pollux-cluster --test simulation -- --include-ignored",
+        "POLLUX_CLUSTER_SEEDS=100000 cargo test --release -p pollux-cluster --test simulation -- --include-ignored",
     ),
     ("model", "cargo run --release -p pollux-sim --example model"),
     ("model-start", "cargo run --release -p pollux-sim --example start"),

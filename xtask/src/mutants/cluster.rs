@@ -12,11 +12,12 @@ pub(super) const CHECKER: Checker = Checker {
 const BACKUPS: &str = "crates/core/cluster/src/backups.rs";
 const COPIES: &str = "crates/core/cluster/src/copies.rs";
 const DIAGNOSIS: &str = "crates/core/cluster/src/diagnosis.rs";
+const LINEAGE: &str = "crates/core/cluster/src/lineage.rs";
 const PLACEMENT: &str = "crates/core/cluster/src/placement.rs";
 const RECONCILER: &str = "crates/core/cluster/src/reconciler.rs";
 const START: &str = "crates/core/cluster/src/start.rs";
 
-pub(super) const MUTANTS: [Mutant; 34] = [
+pub(super) const MUTANTS: [Mutant; 44] = [
     Mutant {
         name: "start-after-interrupted-takeover",
         rule: "no cold start from the copy of a backup that has not replayed its whole log",
@@ -49,8 +50,8 @@ pub(super) const MUTANTS: [Mutant; 34] = [
         name: "start-while-copy-is-down",
         rule: "no cold start while a host that may have a newer copy is down",
         file: COPIES,
-        old: "if down.is_empty() { Ok(())",
-        new: "if down.len() < usize::MAX { Ok(())",
+        old: "if !down.is_empty() {",
+        new: "if down.len() == usize::MAX {",
     },
     Mutant {
         name: "only-backups-may-have-copies",
@@ -100,20 +101,6 @@ pub(super) const MUTANTS: [Mutant; 34] = [
         file: COPIES,
         old: ".filter(|other| !self.is_alive(other));",
         new: ".filter(|_| false);",
-    },
-    Mutant {
-        name: "clone-overwrites-abandoned-copy",
-        rule: "a copy that a recovery has abandoned is set aside",
-        file: COPIES,
-        old: "self.predates_restore || is_abandoned ||",
-        new: "self.predates_restore || is_abandoned && false ||",
-    },
-    Mutant {
-        name: "clone-overwrites-unknown-copy",
-        rule: "a copy from before a restore is set aside",
-        file: COPIES,
-        old: "(self.predates_restore || is_abandoned",
-        new: "(is_abandoned",
     },
     Mutant {
         name: "restart-during-takeover",
@@ -193,13 +180,6 @@ pub(super) const MUTANTS: [Mutant; 34] = [
         new: "_ if false =>",
     },
     Mutant {
-        name: "lost-disk-blocks-store-repair",
-        rule: "a restored store is repaired although its last primary has lost its disks",
-        file: COPIES,
-        old: "copies.all(|copy| copy.predates_restore)",
-        new: "copies.all(|_| false)",
-    },
-    Mutant {
         name: "clone-before-image",
         rule: "a clone waits while its target fetches the image",
         file: BACKUPS,
@@ -254,5 +234,96 @@ pub(super) const MUTANTS: [Mutant; 34] = [
         file: DIAGNOSIS,
         old: "if backups.len() < wanted {",
         new: "if backups.len() < wanted.min(1) {",
+    },
+    Mutant {
+        name: "start-from-copy-that-is-behind",
+        rule: "no cold start while another copy has writes that this one lacks",
+        file: COPIES,
+        old: "copy.containment_in(own) > Containment::Ahead(1)",
+        new: "copy.containment_in(own) > Containment::Forked",
+    },
+    Mutant {
+        name: "start-from-damaged-metadata",
+        rule: "no cold start from damaged metadata while another copy is intact",
+        file: COPIES,
+        old: "own.is_damaged && others",
+        new: "own.is_damaged && false && others",
+    },
+    Mutant {
+        name: "interrupted-commit-is-dropped",
+        rule: "the backup that has finished the last commit continues",
+        file: COPIES,
+        old: "if is_ahead && has_all",
+        new: "if false && is_ahead && has_all",
+    },
+    Mutant {
+        name: "recovery-hides-other-writes",
+        rule: "a recovery names the copies that have other writes",
+        file: COPIES,
+        old: "other_copy.containment_in(copy) > Containment::Unproven",
+        new: "other_copy.containment_in(copy) > Containment::Forked",
+    },
+    Mutant {
+        name: "refused-copy-is-not-set-aside",
+        rule: "a copy that a clone has refused to overwrite is set aside",
+        file: COPIES,
+        old: "if self.must_be_kept &&",
+        new: "if false &&",
+    },
+    Mutant {
+        name: "commits-are-not-compared",
+        rule: "two copies of one branch are ordered by their commits",
+        file: LINEAGE,
+        old: "if own > other =>",
+        new: "if own > other && false =>",
+    },
+    Mutant {
+        name: "start-contains-later-commits",
+        rule: "a start contains only the commits before it",
+        file: LINEAGE,
+        old: "let Some(end) = ancestor.commit else",
+        new: "let Some(end) = ancestor.commit.filter(|_| false) else",
+    },
+    Mutant {
+        name: "takeover-contains-later-generations",
+        rule: "a takeover contains only the generation that it has followed",
+        file: LINEAGE,
+        old: "self.generation > ancestor.generation",
+        new: "self.generation > u64::MAX - 1",
+    },
+    Mutant {
+        name: "unknown-branch-is-contained",
+        rule: "a branch outside the lineage is not contained",
+        file: LINEAGE,
+        old: "else { Containment::Forked }",
+        new: "else { Containment::Contained }",
+    },
+    Mutant {
+        name: "forked-copy-stays",
+        rule: "a forked copy is set aside at once",
+        file: RECONCILER,
+        old: "(pending.is_some() || is_forked)",
+        new: "(pending.is_some() || is_forked && false)",
+    },
+    Mutant {
+        name: "lost-claim-is-not-restored",
+        rule: "a running replica writes a lost claim again",
+        file: RECONCILER,
+        old: "if self.may_restore_claim(",
+        new: "if false && self.may_restore_claim(",
+    },
+    Mutant {
+        name: "old-claim-is-restored",
+        rule: "a claim is restored only if no host has a later generation",
+        file: RECONCILER,
+        old: "|| !is_newest {",
+        new: "|| !is_newest && false {",
+    },
+    Mutant {
+        name: "claim-is-restored-without-all-hosts",
+        rule: "a waiting replica restores its claim only if all hosts have reported",
+        file: RECONCILER,
+        old: "view.hosts.keys().all(|host| view.is_alive(host))",
+        new: "true",
     },
 ];

@@ -102,6 +102,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("cluster jobs", "list the jobs", &["cluster jobs"]),
     ("cluster cancel", "cancel the job", &["cluster cancel 1798300000000"]),
     ("cluster recover", "recover the workload", &["cluster recover db", "cluster recover db --from host2"]),
+    ("cluster rebuild", "rebuild the store", &["cluster rebuild"]),
     ("cluster trust show", "read the trust directory", &["cluster trust show"]),
     ("cluster trust token", "create a token", &["cluster trust token --of witness 10.0.0.9:7879"]),
     ("cluster trust join", "use the token", &["cluster trust join TOKEN"]),

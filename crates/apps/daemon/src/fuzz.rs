@@ -3,6 +3,7 @@
 use crate::host::config::HostDir;
 use crate::requests::info;
 use crate::requests::upload::Upload;
+use crate::store::authenticated::Authenticated;
 use crate::store::events;
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, ClusterRecords, Store, WorkloadRecord};
@@ -23,6 +24,8 @@ pub fn encrypt_record(bytes: &[u8]) -> Vec<u8> {
 /// Returns the files that the daemon of `local_host` would read or write for the records in `store`.
 pub fn records(store: &mut impl Store, dir: &HostDir, local_host: &HostName) -> Result<Vec<PathBuf>, Error> {
     let mut records = ClusterRecords::default();
+    // The input has no valid tags. The records are therefore decoded again below, as if a member had written them.
+    records.refresh(&mut Authenticated::new(store.clone(), KEY), &KEY)?;
     records.refresh(store, &KEY)?;
     let mut view = records.to_view();
     let mut reconciler = Reconciler::new(local_host.clone());

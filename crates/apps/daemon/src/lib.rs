@@ -40,11 +40,12 @@ pub use host::members::{fetch_membership, trust_members};
 pub use http::openapi_document;
 pub use requests::doctor;
 pub use requests::metrics::describe_metrics;
+pub use store::authenticated::Authenticated;
 pub use store::record_key::RecordKey;
 pub use store::records::Store;
 pub use store::replica_id::{HostNameError, check_host_name};
 
-use host::{cleanup, images};
+use host::{cleanup, images, members};
 use pollux_api::{Error, ErrorCode};
 use pollux_cluster::{Host, HostName};
 use reconcile::Daemon;
@@ -58,7 +59,9 @@ use store::records;
 
 /// Creates the key of a new cluster. Fails if `store` already has other members, because they have another key.
 pub fn create_record_key(dir: &HostDir, local_host: &HostName, mut store: impl Store) -> Result<(), Error> {
-    if let Some(other) = records::hosts(&mut store)?.iter().find(|host| !host.is_removed && host.name != *local_host) {
+    if let Some(other) =
+        records::unverified_hosts(&mut store)?.iter().find(|host| !host.is_removed && host.name != *local_host)
+    {
         let message = format!("cannot create a cluster in this store: it belongs to the cluster of {}", other.name);
         let hint = "use another store, or run `pollux cluster token` on that host and `pollux cluster join` here";
         return Err(Error::new(ErrorCode::AlreadyExists, message).hint(hint));
@@ -76,8 +79,12 @@ pub fn register_host(config: &Config, key: &str, mut store: impl Store) -> Resul
 
 /// Runs this host's daemon until the process exits. Other hosts connect to `peers`. Returns only if it cannot start.
 pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: TcpListener) -> io::Result<()> {
+    let key = dir.record_key()?;
+    let store = Authenticated::new(store, key);
     // A host that was removed while this daemon was down must lose its access before any connection is accepted.
-    if let Err(error) = trust_members(&dir.trust(), &mut store.clone()) {
+    let trust =
+        |hosts: Vec<Host>| members::trust_hosts(&dir.trust(), &hosts).map_err(|error| Error::from_chain(&error));
+    if let Err(error) = records::hosts(&mut store.clone()).and_then(trust) {
         tracing::warn!(%error, "cannot read the list of members");
     }
     if !pollux_api::DaemonClient::local(dir.path()).is_listening() {
@@ -85,7 +92,6 @@ pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: T
         cleanup::warn_unless_missing("remove", &staging, std::fs::remove_dir_all(&staging));
     }
     images::store_runner();
-    let key = dir.record_key()?;
     let shared = SharedState::default();
     let store_status = Default::default();
     let (jobs, submitted) = jobs::Jobs::new();

@@ -218,9 +218,10 @@ impl<S: Store> Daemon<S> {
             |daemon: &Self, name: &WorkloadName| daemon.records.workloads.get(name).map(|(entry, _)| entry.revision);
         let before: BTreeMap<_, _> = self.replicas.keys().map(|name| (name.clone(), version(self, name))).collect();
         self.records.refresh(&mut self.store, &self.key)?;
+        self.check_clone()?;
         self.check_rollback()?;
         let is_restored = self.check_restore()?;
-        if is_restored {
+        if is_restored || self.repair_tampering()? {
             self.records.refresh(&mut self.store, &self.key)?;
             self.reconciler = Reconciler::new(self.config.name.clone());
             self.claims.clear();

@@ -1,5 +1,6 @@
 //! The cluster's records and events in its shared store.
 
+pub(crate) mod authenticated;
 pub(crate) mod events;
 pub(crate) mod record_key;
 pub(crate) mod records;

@@ -117,6 +117,12 @@ pub enum ReplicaRequest {
         secret: [u8; 32],
         bandwidth: Option<ByteSize>,
     },
+    /// Writes the claim of the replica's `generation` into a store that has lost it. `placeholder` becomes the holder of
+    /// the lost generations before it.
+    RestoreClaim {
+        generation: u64,
+        placeholder: String,
+    },
     /// Cancels the copy to a new backup or snapshot that is in progress.
     CancelJoin,
     /// Releases all backups, or stops waiting for the first backup.

@@ -301,6 +301,8 @@ pub struct ReplicaStatus {
     #[schema(value_type = Vec<String>)]
     pub ports: Vec<SocketAddr>,
     pub strategy: Strategy,
+    /// Why this replica could not write a claim to the store now. It checks that every few seconds.
+    pub store_fault: Option<StoreFault>,
     /// Whether an operator has paused the guest.
     pub paused: bool,
     /// The copy to a new backup, while one is in progress.
@@ -424,6 +426,16 @@ pub struct CopyStats {
     pub work_max_ns: u64,
 }
 
+/// Why a replica could not continue without its peer.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum StoreFault {
+    /// The store does not respond to this replica, or refuses its writes, with this error.
+    Unusable(String),
+    /// The store lacks the claim of this replica's generation.
+    ClaimMissing,
+}
+
 /// Faults of the host's devices.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct DeviceStats {
@@ -437,6 +449,10 @@ pub struct DeviceStats {
     pub hook_error: Option<String>,
     /// Slots of disks with a request older than `disk-timeout`.
     pub disks_hung: Vec<u8>,
+    /// Files in volumes that are damaged and that no other replica could repair; at most ten.
+    pub damaged_files: Vec<String>,
+    /// Damaged blocks of 4096 bytes that this process has replaced with another replica's.
+    pub repaired_blocks: u64,
 }
 
 /// The time of the last occurrence of each event, in nanoseconds of the host's monotonic clock; 0 if it has not
@@ -511,6 +527,8 @@ pub struct DiskReport {
     pub differs_at: Option<u64>,
     /// The address of the backup whose block differs.
     pub differs_on: Option<String>,
+    /// The files whose data did not match its checksums on the primary's host.
+    pub damaged_files: Vec<String>,
 }
 
 /// A syscall, or an option of one, that a native workload used and the library OS lacks.

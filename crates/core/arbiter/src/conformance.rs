@@ -61,6 +61,31 @@ pub fn check<P: ArbiterTestStore>(mut new_store: impl FnMut() -> P) {
     only_holder_can_retire(&mut new_store());
     retire_handles_claim_with_lost_response(&mut new_store());
     unreachable_store_makes_no_decision(&mut new_store());
+    probe_needs_the_store_and_changes_nothing(&mut new_store());
+    lost_claim_is_restored(&mut new_store());
+}
+
+fn probe_needs_the_store_and_changes_nothing<P: ArbiterTestStore>(store: &mut P) {
+    let mut a = store.connect();
+    assert_ok_eq("first claim", a.claim(&claim(1, "a", None)), Decision::Won);
+    assert_ok_eq("probe", a.probe(VM), ());
+    assert_ok_eq("a probe writes no claim", a.latest_claim(VM), Some(claim(1, "a", None)));
+    store.set_reachable(false);
+    assert!(a.probe(VM).is_err(), "a probe of an unreachable store fails");
+    store.set_reachable(true);
+}
+
+fn lost_claim_is_restored<P: ArbiterTestStore>(store: &mut P) {
+    let [mut a, mut b] = [store.connect(), store.connect()];
+    assert_ok_eq("a claim that the store has kept", a.claim(&claim(1, "a", None)), Decision::Won);
+    assert_ok_eq("restore", a.restore(&claim(4, "a", None), "lost"), Decision::Won);
+    assert_ok_eq("it has its secret", b.latest_claim(VM), Some(claim(4, "a", Some("lost"))));
+    let without_secret = Claim { secret: Secret::default(), ..claim(4, "a", None) };
+    assert_ok_eq("restore by the backup", b.restore(&without_secret, "other"), Decision::Won);
+    assert_ok_eq("a replica that was left behind", b.claim(&claim(3, "b", Some("a"))), Decision::WrongStore);
+    let rival = b.restore(&claim(4, "b", None), "other");
+    assert!(rival.is_ok_and(|decision| Ok::<_, ()>(decision) == lost_to("a")), "a restore replaces no claim");
+    assert_ok_eq("takeover", b.claim(&claim(5, "b", Some("a"))), Decision::Won);
 }
 
 fn id_is_stable_and_unique<P: ArbiterTestStore>(store: &mut P, other: &mut P) {
@@ -264,6 +289,10 @@ mod tests {
         fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, Self::Error> {
             self.request(|arbiter| arbiter.get_claim(vm, generation))
         }
+
+        fn probe(&mut self, vm: &str) -> Result<(), Self::Error> {
+            self.request(|arbiter| arbiter.probe(vm))
+        }
     }
 
     #[test]
@@ -293,6 +322,10 @@ mod tests {
             let Ok(decision) = replacement.claim(requested);
             *self.0.borrow_mut() = replacement;
             Ok(decision)
+        }
+
+        fn probe(&mut self, _: &str) -> Result<(), ()> {
+            Ok(())
         }
 
         fn latest_claim(&mut self, vm: &str) -> Result<Option<Claim>, ()> {

@@ -23,6 +23,14 @@ impl fmt::Display for ArbiterId {
     }
 }
 
+impl ArbiterId {
+    /// Parses the 32 hexadecimal digits that `Display` writes.
+    #[must_use]
+    pub fn from_hex(text: &str) -> Option<Self> {
+        decode_hex(text).map(Self)
+    }
+}
+
 /// A secret that the primary writes to the store with its claim. A peer that knows the secret has read access to the
 /// same store.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]

@@ -166,6 +166,10 @@ pub trait Arbiter {
     /// Returns the claim on `generation`, if any.
     fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, Self::Error>;
 
+    /// Checks that a claim for `vm` could be written now: connects anew, and takes a write through every check that a
+    /// claim must pass. It changes no claim and no entry.
+    fn probe(&mut self, vm: &str) -> Result<(), Self::Error>;
+
     /// Records the clean exit of a workload that `holder` ran in generation `owned`. Writes a tombstone in the next
     /// generation, so that a suspended replica cannot win it.
     ///
@@ -203,19 +207,55 @@ pub trait Arbiter {
         generation: Generation,
         holder: &str,
     ) -> Result<Decision, Self::Error> {
-        let first = latest.map_or(1, |claim| claim.generation.0 + 1);
-        let mut predecessor = latest.map(|claim| claim.holder.clone());
-        for generation in (first..=generation.0).map(Generation) {
-            let predecessor = predecessor.replace(holder.into());
-            let claim =
-                Claim { vm: vm.into(), generation, holder: holder.into(), predecessor, secret: Secret::default() };
-            match self.claim(&claim)? {
-                Decision::Won => {}
-                decision => return Ok(decision),
-            }
+        match claim_all(self, vm, latest, generation, holder)? {
+            Decision::Won => self.retire(vm, generation, holder),
+            decision => Ok(decision),
         }
-        self.retire(vm, generation, holder)
     }
+
+    /// Writes the claim `lost` again, whose predecessor is ignored, into a store that has lost it.
+    /// `placeholder` becomes the
+    /// holder of the lost generations before it. It must differ from every real holder, so that a replica which was left
+    /// behind in one of them finds no predecessor.
+    ///
+    /// Returns `Won` if its holder has its generation afterwards. The caller must know that no later one was granted.
+    fn restore(&mut self, lost: &Claim, placeholder: &str) -> Result<Decision, Self::Error> {
+        let Claim { vm, generation, .. } = lost;
+        let mut latest = self.latest_claim(vm)?;
+        if latest.as_ref().is_none_or(|latest| latest.generation < *generation) {
+            let previous = Generation(generation.0.saturating_sub(1));
+            claim_all(self, vm, latest.as_ref(), previous, placeholder)?;
+            latest = self.get_claim(vm, previous)?;
+            self.claim(&Claim { predecessor: latest.map(|claim| claim.holder), ..lost.clone() })?;
+        }
+        // Both replicas may restore the claim of their primary, and only the primary knows its secret.
+        Ok(match self.get_claim(vm, *generation)? {
+            Some(claim) if claim.holder == lost.holder => Decision::Won,
+            Some(claim) => Decision::Lost { holder: claim.holder },
+            None => Decision::WrongStore,
+        })
+    }
+}
+
+/// Claims each generation after `latest` up to `last` for `holder`, until one is not won.
+fn claim_all<A: Arbiter + ?Sized>(
+    arbiter: &mut A,
+    vm: &str,
+    latest: Option<&Claim>,
+    last: Generation,
+    holder: &str,
+) -> Result<Decision, A::Error> {
+    let first = latest.map_or(1, |claim| claim.generation.0 + 1);
+    let mut predecessor = latest.map(|claim| claim.holder.clone());
+    for generation in (first..=last.0).map(Generation) {
+        let predecessor = predecessor.replace(holder.into());
+        let claim = Claim { vm: vm.into(), generation, holder: holder.into(), predecessor, secret: Secret::default() };
+        match arbiter.claim(&claim)? {
+            Decision::Won => {}
+            decision => return Ok(decision),
+        }
+    }
+    Ok(Decision::Won)
 }
 
 /// An in-memory arbiter, used by the witness and the simulator.
@@ -264,6 +304,10 @@ impl Arbiter for MemoryArbiter {
 
     fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, Self::Error> {
         Ok(self.claims.get(&(vm.to_string(), generation)).cloned())
+    }
+
+    fn probe(&mut self, _: &str) -> Result<(), Self::Error> {
+        Ok(())
     }
 }
 

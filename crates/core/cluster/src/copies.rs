@@ -1,13 +1,15 @@
 //! Decides which host's copy of a workload's disks may be used or overwritten, and what a recovery from another loses.
 //!
 //! The store's newest claim names the host with the newest disks, but a store that was restored from a backup names an
-//! older one. The disks' labels are therefore compared too.
+//! older one. A host or a disk can go back in time too. The copies are therefore compared by what they hold
+//! ([`crate::lineage`]).
 //!
 //! Invariants:
 //! - No cold start uses a copy while a newer one is known, or while a host that may have one is down.
-//! - No clone overwrites a copy that may have data which its source lacks. The host sets that copy aside.
+//! - No clone overwrites a copy unless its source is proved to contain it. The host sets any other copy aside.
 
 use crate::desired::{DesiredState, HostName, WorkloadState};
+use crate::lineage::Containment;
 use crate::report::DiskCopy;
 use crate::view::{ClaimState, ClusterView};
 use alloc::format;
@@ -24,8 +26,22 @@ pub(crate) enum StartBlock {
     /// Its backup has won the claim, but has exited before it had written its whole log to its disks. The previous
     /// primary's host has all acknowledged writes.
     TakeoverInterrupted { previous: HostName },
+    /// The metadata of one of its volumes is damaged, and another host has a copy.
+    CopyDamaged,
+    /// The power has failed during a commit that only the backup on `complete` has finished. That backup has all
+    /// acknowledged writes.
+    CommitInterrupted { complete: HostName },
+    /// The copy on `other` has writes that its own lacks: its disk has gone back in time, or the histories have forked.
+    CopyBehind { other: HostName },
     /// These hosts are down, and may have newer disks.
     HostsDown(Vec<HostName>),
+}
+
+impl StartBlock {
+    /// Whether the cluster looks for a recovery that loses nothing, instead of waiting for an operator.
+    pub(crate) fn allows_automatic_recovery(&self) -> bool {
+        matches!(self, Self::StoreBehind { .. } | Self::TakeoverInterrupted { .. } | Self::CommitInterrupted { .. })
+    }
 }
 
 /// The decision to continue a workload from the copy on `host`.
@@ -43,7 +59,7 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Records the decision, which makes the other hosts set their copies aside.
+    /// Records the decision, after which the other hosts' copies no longer prevent a start.
     pub fn apply(&self, workload: &mut WorkloadState) {
         workload.recovered_generation = workload.recovered_generation.max(self.generation);
         workload.last_number = workload.last_number.max(self.number);
@@ -54,11 +70,57 @@ impl Recovery {
 }
 
 impl DiskCopy {
-    /// Returns whether the copy may have data that the primary of `generation` lacks.
-    pub(crate) fn may_have_unique_data(&self, workload: &WorkloadState, generation: u64) -> bool {
-        let is_abandoned = self.generation <= workload.recovered_generation;
-        let is_usable = self.generation > 0 && !self.is_incomplete;
-        is_usable && (self.predates_restore || is_abandoned || self.generation > generation)
+    /// Returns whether `other` contains this copy: the worst result of any disk.
+    #[must_use]
+    pub fn containment_in(&self, other: &Self) -> Containment {
+        if self.is_incomplete || self.generation == 0 {
+            return Containment::Contained;
+        }
+        if self.versions.len() != other.versions.len() {
+            return Containment::Unproven;
+        }
+        let disks = self.versions.iter().zip(&other.versions).map(|(own, other)| own.containment_in(other));
+        disks.max().unwrap_or(Containment::Unproven)
+    }
+
+    /// Orders copies by how much they are likely to hold: by generation, then by commits, then the primary's first.
+    #[must_use]
+    pub fn rank(&self) -> impl Ord + use<> {
+        // The last report of a host that has failed has no commit numbers.
+        let commits = self.versions.iter().map(|version| version.commit.unwrap_or(u64::MAX));
+        (self.generation, commits.fold(0, u64::saturating_add), self.is_from_primary)
+    }
+
+    /// Returns the commit number of each disk, such as `41, 7`, unless one is unknown.
+    #[must_use]
+    pub fn commits(&self) -> Option<String> {
+        let commits = self.versions.iter().map(|version| version.commit.map(|commit| format!("{commit}")));
+        Some(commits.collect::<Option<Vec<_>>>()?.join(", "))
+    }
+
+    /// Describes the content for an operator, such as `commit 41 of generation 3`.
+    pub(crate) fn describe(&self) -> String {
+        match self.commits() {
+            Some(commits) => format!("commit {commits} of generation {}", self.generation),
+            None => format!("generation {}", self.generation),
+        }
+    }
+
+    /// Returns why the copy must be set aside before a clone from `source` replaces it.
+    pub(crate) fn reason_to_keep(&self, source: Option<&Self>) -> Option<String> {
+        let containment = self.containment_in(source.unwrap_or(&Self::default()));
+        let own = self.describe();
+        let theirs = source.map_or_else(|| "an unknown generation".into(), Self::describe);
+        match containment {
+            Containment::Ahead(_) | Containment::Forked => {
+                Some(format!("it has {own}, with writes that the primary's copy of {theirs} lacks"))
+            }
+            Containment::Unproven => Some(format!("it has {own}, which the primary's copy of {theirs} may lack")),
+            Containment::Contained if self.must_be_kept && !self.is_incomplete => {
+                Some(format!("it has {own}, and the primary's copy is damaged or has lost writes"))
+            }
+            Containment::Contained => None,
+        }
     }
 }
 
@@ -98,8 +160,42 @@ impl ClusterView {
     }
 
     /// Returns the copy that `host` has reported last, even if the host is down.
-    fn last_copy(&self, host: &HostName, workload: &WorkloadState) -> Option<DiskCopy> {
-        self.last_report(host, &workload.name)?.copy
+    pub(crate) fn last_copy(&self, host: &HostName, workload: &WorkloadState) -> Option<&DiskCopy> {
+        self.last_report(host, &workload.name)?.copy.as_ref()
+    }
+
+    /// Returns the complete copies that the hosts other than `host` have reported last, unless a recovery has abandoned
+    /// them.
+    fn other_copies<'a>(&'a self, workload: &'a WorkloadState, host: &HostName) -> Vec<(&'a HostName, &'a DiskCopy)> {
+        let mut copies = Vec::new();
+        for (other, replica) in self.last_reports(&workload.name) {
+            let Some(copy) = &replica.copy else { continue };
+            if other != host && !copy.is_incomplete && copy.generation > workload.recovered_generation {
+                copies.push((other, copy));
+            }
+        }
+        copies
+    }
+
+    /// Checks that no other copy shows that `own`, the copy of the last primary, lacks acknowledged writes.
+    fn compare_copies(&self, workload: &WorkloadState, own: &DiskCopy) -> Result<(), StartBlock> {
+        let others = self.other_copies(workload, self.disk_host(workload));
+        if own.is_damaged && others.iter().any(|(_, copy)| !copy.is_damaged) {
+            return Err(StartBlock::CopyDamaged);
+        }
+        // A backup starts a commit only after the primary has finished the previous one.
+        if let Some((other, _)) = others.iter().find(|(_, copy)| copy.containment_in(own) > Containment::Ahead(1)) {
+            return Err(StartBlock::CopyBehind { other: (*other).clone() });
+        }
+        for (host, candidate) in &others {
+            let is_ahead = candidate.containment_in(own) == Containment::Ahead(1);
+            let has_all = own.containment_in(candidate) == Containment::Contained
+                && others.iter().all(|(_, copy)| copy.containment_in(candidate) <= Containment::Unproven);
+            if is_ahead && has_all && !candidate.is_damaged && self.is_alive(host) {
+                return Err(StartBlock::CommitInterrupted { complete: (*host).clone() });
+            }
+        }
+        Ok(())
     }
 
     /// Checks that the host which ran `workload` last according to `claim` has its newest disks.
@@ -120,7 +216,8 @@ impl ClusterView {
         if !is_from_last_run {
             return Err(StartBlock::CopyLost);
         }
-        let DiskCopy { generation, is_from_primary, .. } = own.copy.ok_or(StartBlock::CopyLost)?;
+        let own = own.copy.as_ref().ok_or(StartBlock::CopyLost)?;
+        let DiskCopy { generation, is_from_primary, .. } = *own;
         if newest.is_some_and(|(newest, _)| newest > generation.max(workload.recovered_generation)) {
             return Err(StartBlock::CopyLost);
         }
@@ -135,7 +232,10 @@ impl ClusterView {
         }
         let possible = self.hosts_with_possible_copies(workload, claim).into_iter();
         let down: Vec<_> = possible.filter(|host| !self.is_alive(host)).cloned().collect();
-        if down.is_empty() { Ok(()) } else { Err(StartBlock::HostsDown(down)) }
+        if !down.is_empty() {
+            return Err(StartBlock::HostsDown(down));
+        }
+        self.compare_copies(workload, own)
     }
 
     /// Returns the host whose copy the next start of `workload` would use. `claim` is its newest claim. Fails with the
@@ -158,8 +258,8 @@ impl ClusterView {
         Ok(host)
     }
 
-    /// Returns the recovery that is needed after a restore of the store, after an interrupted takeover, or to start a
-    /// workload without data whose host is down, if it is certain to lose nothing.
+    /// Returns the recovery that is needed after a restore of the store, after an interrupted takeover or commit, or to
+    /// start a workload without data whose host is down, if it is certain to lose nothing.
     pub(crate) fn automatic_recovery(&self, workload: &WorkloadState, claim: &ClaimState) -> Option<Recovery> {
         if !workload.requirements.has_data {
             let is_requested = workload.start > Some(claim.number) && workload.desired == DesiredState::Running;
@@ -169,28 +269,21 @@ impl ClusterView {
             let (host, _) = self.replicas(&workload.name).find(|(_, replica)| !replica.lacks_boot_files)?;
             return self.plan_recovery(workload, claim, host).ok();
         }
-        if let Err(StartBlock::TakeoverInterrupted { previous }) = self.check_start(workload, claim) {
-            return self.plan_recovery(workload, claim, &previous).ok().filter(|recovery| recovery.losses.is_empty());
-        }
-        // If the store's last primary has run since the restore, generations do not show which copy is newer. If it has
-        // lost its disks, only a backup's copy can still have the writes of such a run.
-        let mut copies = self.last_reports(&workload.name).filter_map(|(_, replica)| replica.copy);
-        let has_one_branch = match self.last_copy(self.disk_host(workload), workload) {
-            Some(own) => own.predates_restore,
-            None => copies.all(|copy| copy.predates_restore),
+        let block = self.check_start(workload, claim);
+        let host = match &block {
+            Err(StartBlock::TakeoverInterrupted { previous }) => previous,
+            Err(StartBlock::CommitInterrupted { complete }) => complete,
+            _ => self.newest_copy(workload)?.0,
         };
-        if !has_one_branch {
-            return None;
-        }
-        let (host, _) = self.newest_copy(workload)?;
         self.plan_recovery(workload, claim, host).ok().filter(|recovery| recovery.losses.is_empty())
     }
 
-    /// Returns the complete copy with the highest generation, preferring the primary's.
+    /// Returns the usable copy with the highest [`DiskCopy::rank`].
     #[must_use]
-    pub fn newest_copy<'a>(&'a self, workload: &'a WorkloadState) -> Option<(&'a HostName, DiskCopy)> {
-        let copies = self.last_reports(&workload.name).filter_map(|(host, replica)| Some((host, replica.copy?)));
-        copies.filter(|(_, copy)| !copy.is_incomplete).max_by_key(|(_, copy)| (copy.generation, copy.is_from_primary))
+    pub fn newest_copy<'a>(&'a self, workload: &'a WorkloadState) -> Option<(&'a HostName, &'a DiskCopy)> {
+        let reports = self.last_reports(&workload.name);
+        let copies = reports.filter_map(|(host, replica)| Some((host, replica.copy.as_ref()?)));
+        copies.filter(|(_, copy)| !copy.is_incomplete && !copy.is_damaged).max_by_key(|(_, copy)| copy.rank())
     }
 
     /// Plans to continue `workload` from the copy on `host`. `claim` is its newest claim. Fails with the reason if that
@@ -216,15 +309,19 @@ impl ClusterView {
             losses.push(format!("it may still run on {last_host}, which is unreachable: switch that host off first"));
         }
         if workload.requirements.has_data {
-            let copy = own.and_then(|own| own.copy).ok_or_else(|| format!("{host} has no copy of its disks"))?;
+            let copy = self.last_copy(host, workload).ok_or_else(|| format!("{host} has no copy of its disks"))?;
             if copy.is_incomplete {
                 return Err(format!("the copy on {host} is incomplete, because a clone into it was interrupted"));
+            }
+            if copy.is_damaged {
+                return Err(format!("the metadata of the copy on {host} is damaged"));
             }
             losses.extend(self.data_losses(workload, claim, host, copy, newest));
         }
         let number = own.map_or(0, |own| own.number).max(workload.base_number.saturating_add(1));
         // A released claim uses up one more generation.
-        Ok(Recovery { host: host.clone(), number, generation: newest.saturating_add(2), losses })
+        let generation = newest.max(workload.recovered_generation).saturating_add(2);
+        Ok(Recovery { host: host.clone(), number, generation, losses })
     }
 
     /// Describes the writes that `copy` on `host` may lack. `newest` is the highest known generation.
@@ -233,14 +330,15 @@ impl ClusterView {
         workload: &WorkloadState,
         claim: &ClaimState,
         host: &HostName,
-        copy: DiskCopy,
+        copy: &DiskCopy,
         newest: u64,
     ) -> Vec<String> {
         let mut losses = Vec::new();
         let is_restored = newest > claim.generation;
         let is_last_primary = !is_restored && self.disk_host(workload) == host;
         let is_current = match self.check_start(workload, claim) {
-            Err(StartBlock::CopyLost) => false,
+            Err(StartBlock::CopyLost | StartBlock::CopyDamaged | StartBlock::CopyBehind { .. }) => false,
+            Err(StartBlock::CommitInterrupted { complete }) => complete == *host,
             // The last report of a host that is down may predate the end of its takeover.
             Err(StartBlock::TakeoverInterrupted { previous }) => {
                 previous == *host && self.is_alive(self.disk_host(workload))
@@ -254,16 +352,10 @@ impl ClusterView {
                 "the copy is a backup's or was restored, and may lack the last writes that clients have seen".into(),
             );
         }
-        for (other, replica) in self.last_reports(&workload.name) {
-            let Some(other_copy) = replica.copy else { continue };
-            if other == host || !copy.is_from_primary || !other_copy.is_from_primary {
-                continue;
-            }
-            let has_run_after_recovery = (1..other_copy.generation).contains(&workload.recovered_generation);
-            let has_run_after_restore = has_run_after_recovery && copy.predates_restore && !other_copy.predates_restore;
-            if other_copy.generation == copy.generation || has_run_after_restore {
-                losses.push(format!("the workload has run independently on {other}, and those writes are lost"));
-                break;
+        for (other, other_copy) in self.other_copies(workload, host) {
+            if other_copy.containment_in(copy) > Containment::Unproven {
+                let content = other_copy.describe();
+                losses.push(format!("the copy on {other} has {content}, with writes that this one lacks"));
             }
         }
         let possible = match is_restored {

@@ -220,7 +220,7 @@ pub struct WorkloadState {
     pub recent_failures: u32,
     /// The number of takeovers that no task or drain has requested.
     pub failovers: u64,
-    /// The generation of the last recovery. Copies up to this generation are set aside before they are replaced.
+    /// The generation of the last recovery. Copies up to this generation no longer prevent a start.
     pub recovered_generation: u64,
     /// The task in progress.
     pub task: Option<Task>,
@@ -318,6 +318,10 @@ pub enum EventKind {
     SetAside,
     /// A host has found that the store is older than what the host has written to it.
     StoreRestored,
+    /// A host has written back a record that was forged, deleted or replaced by an older one.
+    RecordRepaired,
+    /// A second daemon has started with the name of a running one.
+    HostCloned,
     /// The primary is on another host, after a failover or a switchover.
     Moved,
     /// A host was chosen for the backup.

@@ -7,7 +7,7 @@
 use crate::copies::StartBlock;
 use crate::desired::{DesiredState, HostName, RECORD_FORMAT, RestartPolicy, WorkloadState};
 use crate::placement::{MAX_CLONES_PER_HOST, RejectReason, Replicas, choose_host};
-use crate::report::{CloneProgress, Health, ReplicaFault, ReplicaReport, ReplicaState};
+use crate::report::{CloneProgress, DiskCopy, Health, ReplicaFault, ReplicaReport, ReplicaState};
 use crate::start::restart_delay;
 use crate::view::{ClaimState, ClusterView, PrimaryInfo};
 use alloc::format;
@@ -196,6 +196,23 @@ impl ClusterView {
                 format!("a disk image of its {role} on {host} was deleted"),
                 format!("do not stop it, which may lose its data; first move the {role} with `pollux migrate {name}`"),
             ),
+            (Some(ReplicaFault::DiskDamaged), _) => degraded(
+                format!(
+                    "{} is damaged in the volume of its {role} on {host}, and no replica has an intact copy",
+                    replica.damaged_file.as_deref().unwrap_or("a file")
+                ),
+                format!(
+                    "replace or delete the file inside the workload, and check the disk of {host}; `pollux cluster \
+                     recover {name}` lists the older copies"
+                ),
+            ),
+            (Some(ReplicaFault::StoreUnusable), _) => degraded(
+                format!(
+                    "its {role} on {host} cannot write to the store, and so could not continue alone: {}",
+                    replica.store_error.as_deref().unwrap_or("the cause is unknown")
+                ),
+                format!("check the store, and the route and the credentials with which {host} reaches it"),
+            ),
             (Some(ReplicaFault::Paused), _) => degraded("it is paused".into(), format!("pollux vm resume {name}")),
             (None, Some(Health::NotReady(cause))) => {
                 degraded(format!("its health check has not passed yet: {cause}"), NO_HINT)
@@ -206,7 +223,10 @@ impl ClusterView {
             ),
             (Some(ReplicaFault::ClaimMissing | ReplicaFault::ClaimSuperseded), _) => degraded(
                 "the store does not list its primary, and would decide no failover; it was restored or replaced".into(),
-                format!("run `pollux restart {name}`, which closes its connections and keeps its disks"),
+                format!(
+                    "the primary writes its claim again within seconds; if this persists, run `pollux restart {name}`, \
+                     which closes its connections and keeps its disks"
+                ),
             ),
             (None, Some(Health::Unhealthy(cause))) => {
                 let restarts = workload.requirements.restart != RestartPolicy::No;
@@ -316,7 +336,8 @@ impl ClusterView {
                 State::Starting,
                 format!("its replica on {host} has lost its peer, and asks the store to continue"),
                 format!(
-                    "if this persists, check that {host} can reach the store; if that was restored, `pollux restart` it"
+                    "if this persists, check that {host} can reach the store; if that was restored or rebuilt, bring all \
+                     hosts back, or `pollux restart` it"
                 ),
             ),
         }
@@ -348,14 +369,28 @@ impl ClusterView {
                 format!("bring all hosts back. Otherwise {recover}"),
             ),
             Err(StartBlock::CopyLost) => (format!("its newest disks were on {host}, and are gone"), recover),
+            Err(StartBlock::CopyDamaged) => (format!("the metadata of its newest disks on {host} is damaged"), recover),
+            Err(StartBlock::CommitInterrupted { complete }) => {
+                (format!("its last commit is complete only on {complete}"), recover)
+            }
+            Err(StartBlock::CopyBehind { other }) => {
+                let content = |host| self.last_copy(host, workload).map_or_else(String::new, DiskCopy::describe);
+                let cause = format!(
+                    "it ran last on {host}, which has {}, but {other} has {}, with writes that {host} lacks; a host \
+                     or a disk has gone back in time",
+                    content(host),
+                    content(&other)
+                );
+                (cause, recover)
+            }
             Err(StartBlock::HostsDown(hosts)) => (
                 format!("it waits for {}, which may have newer disks than {host}", join(&hosts)),
                 format!("bring {} back. Otherwise {recover}", join(&hosts)),
             ),
             Ok(()) => return None,
         };
-        let is_automatic = !workload.requirements.has_data
-            || matches!(block, Err(StartBlock::StoreBehind { .. } | StartBlock::TakeoverInterrupted { .. }));
+        let is_automatic =
+            !workload.requirements.has_data || block.is_err_and(|block| block.allows_automatic_recovery());
         Some(match self.automatic_recovery(workload, claim).filter(|_| is_automatic) {
             Some(recovery) => {
                 new_diagnosis(State::Starting, format!("{cause}; it continues on {}", recovery.host), NO_HINT)

@@ -38,12 +38,16 @@ pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &W
             assert_eq!(view.disk_host(workload), local_host, "a start uses the last primary's disks");
             assert_eq!(view.check_start(workload, claim), Ok(()), "no newer copy is known");
         }
-        Step::StartBackup { number, .. } => {
+        Step::StartBackup(number) => {
             let assigned = workload.backup_on(local_host).map(|backup| backup.number);
             assert_eq!(assigned, Some(*number), "a backup is recorded before it starts");
             assert!(!has_local_process, "a host has one replica of a workload");
             assert!(primary_host.is_some(), "disks are overwritten only from a running primary");
         }
+        Step::SetAside(_) => {
+            assert!(!has_local_process && primary_host.is_some(), "only an idle copy of a running workload is moved");
+        }
+        Step::RestoreClaim { .. } => assert!(has_local_process, "only a running replica knows its claim"),
         Step::AddBackup { .. } => {
             assert_eq!(primary_host, Some(local_host), "the primary's host manages the backups");
             assert!(workload.pending_backup().is_some(), "a backup is recorded before its clone starts");

@@ -25,6 +25,7 @@ mod copies;
 mod desired;
 mod diagnosis;
 mod invariants;
+mod lineage;
 mod placement;
 mod reconciler;
 mod report;
@@ -39,6 +40,7 @@ pub use desired::{
     RestartPolicy, Run, Task, TaskKind, TaskResult, WorkloadName, WorkloadState,
 };
 pub use diagnosis::{Diagnosis, State};
+pub use lineage::{BranchId, Containment, DiskVersion, Lineage, MAX_ANCESTORS};
 pub use placement::{MAX_CLONES_PER_HOST, MAX_REPLICAS_PER_CPU, RejectReason, Replicas, check_eligible, choose_host};
 pub use reconciler::{Reconciler, Step};
 pub use report::{

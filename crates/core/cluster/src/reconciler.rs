@@ -22,8 +22,10 @@ use crate::desired::{
     DesiredState, Event, EventKind, HostName, RECORD_FORMAT, RestartPolicy, Task, TaskKind, WorkloadName, WorkloadState,
 };
 use crate::invariants;
+use crate::lineage::Containment;
 use crate::placement::less_loaded_host;
 use crate::report::{FailedAttempt, Health, ReplicaFault, ReplicaReport, ReplicaState};
+use crate::start::REPORT_DELAY;
 use crate::view::{ClusterView, PrimaryInfo};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -51,11 +53,11 @@ pub enum Step {
     /// Start the workload from this host's disks, if the newest claim is unchanged.
     Start(u64),
     /// Start a backup process that waits for the primary.
-    StartBackup {
-        number: u64,
-        /// Whether to set this host's disks aside first, so that the clone does not overwrite them.
-        sets_aside: bool,
-    },
+    StartBackup(u64),
+    /// Move this host's disks to where no clone overwrites them, for this reason.
+    SetAside(String),
+    /// Tell the local replica to write the claim of this generation, which the store has lost, again.
+    RestoreClaim { generation: u64 },
     /// Write this host's report, and then tell the local primary to clone itself to the backup at `address`. The report
     /// lets the host recognise every copy of the store that lacks the backup's assignment.
     AddBackup {
@@ -99,6 +101,8 @@ pub(crate) enum Timer {
     BackupPending,
     BackupFaulty,
     CloneRequested,
+    ClaimMissing,
+    Forked,
 }
 
 /// A running [`Timer`].
@@ -258,10 +262,53 @@ impl Reconciler {
         if is_replaced || is_test_target || is_stuck {
             return Some(Step::Kill(*number));
         }
-        let pending = assignment.filter(|backup| backup.number > *number && !state.has_process())?;
-        let source_generation = primary?.generation;
-        let sets_aside = replica.copy.is_some_and(|copy| copy.may_have_unique_data(workload, source_generation));
-        Some(Step::StartBackup { number: pending.number, sets_aside })
+        if self.may_restore_claim(view, workload, replica) {
+            return Some(Step::RestoreClaim { generation: replica.generation() });
+        }
+        let Some(primary) = primary.filter(|_| !state.has_process()) else {
+            self.stop_timer(workload, Timer::Forked);
+            return None;
+        };
+        let pending = assignment.filter(|backup| backup.number > *number);
+        let is_forked = self.is_copy_forked(workload, replica, primary);
+        if (pending.is_some() || is_forked)
+            && let Some(copy) = &replica.copy
+            && let Some(reason) = copy.reason_to_keep(primary.replica.copy.as_ref())
+        {
+            return Some(Step::SetAside(reason));
+        }
+        Some(Step::StartBackup(pending?.number))
+    }
+
+    /// Returns whether this host's idle copy has left the history on which the primary runs. Setting it aside at once
+    /// tells the operator, and keeps it from blocking the next start.
+    fn is_copy_forked(&mut self, workload: &WorkloadState, local: &ReplicaReport, primary: PrimaryInfo<'_>) -> bool {
+        let copies = local.copy.as_ref().zip(primary.replica.copy.as_ref());
+        let is_forked = copies.is_some_and(|(own, source)| own.containment_in(source) == Containment::Forked);
+        // A report from before this copy was written, or was chosen in a recovery, says nothing about it.
+        let is_current = primary.generation >= local.generation() && primary.generation > workload.recovered_generation;
+        if !is_forked || !is_current || primary.replica.lacks_claim() {
+            self.stop_timer(workload, Timer::Forked);
+            return false;
+        }
+        self.elapsed(workload, Timer::Forked, primary.replica.number) > REPORT_DELAY
+    }
+
+    /// Returns whether the store has lost the claim of the local replica's generation, and no later one was granted.
+    fn may_restore_claim(&mut self, view: &ClusterView, workload: &WorkloadState, local: &ReplicaReport) -> bool {
+        // A primary that serves has not been replaced, or it would have lost a backup and be waiting for the store. Of
+        // a replica that is waiting, only the reports of all hosts show that.
+        let is_proven = match local.state {
+            ReplicaState::Primary { .. } => true,
+            ReplicaState::TakingOver { .. } => view.hosts.keys().all(|host| view.is_alive(host)),
+            _ => false,
+        };
+        let is_newest = view.last_reports(&workload.name).all(|(_, other)| other.generation() <= local.generation());
+        if !local.faults.contains(&ReplicaFault::ClaimMissing) || !is_proven || !is_newest {
+            self.stop_timer(workload, Timer::ClaimMissing);
+            return false;
+        }
+        self.elapsed(workload, Timer::ClaimMissing, local.number) > REPORT_DELAY
     }
 
     fn is_stop_overdue(&mut self, workload: &WorkloadState, number: u64) -> bool {

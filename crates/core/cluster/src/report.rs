@@ -4,6 +4,7 @@
 //! A *clone* is the initial sync of a new backup. A *generation* is the workload's failover number.
 
 use crate::desired::{HostName, WorkloadName};
+use crate::lineage::DiskVersion;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -36,6 +37,8 @@ pub struct HostReport {
     pub sequence: u64,
     /// The last sequence number that the host is known to have kept. With a lower one, the host itself was restored.
     pub saved_sequence: u64,
+    /// The sequence number of the running daemon's first report. Two daemons with one name differ in it.
+    pub first_sequence: u64,
     /// The host's version of Pollux.
     pub software: String,
     /// Where the host serves the HTTP API on TCP.
@@ -96,6 +99,10 @@ pub struct ReplicaReport {
     /// Whether the host is copying those files from another host, and has not failed to.
     pub is_fetching: bool,
     pub faults: Vec<ReplicaFault>,
+    /// The error of a [`ReplicaFault::StoreUnusable`].
+    pub store_error: Option<String>,
+    /// The first file of a [`ReplicaFault::DiskDamaged`].
+    pub damaged_file: Option<String>,
     /// The result of the health check, on the primary's host.
     pub health: Option<Health>,
     /// This primary's recent failed attempts to start a backup, at most one per host.
@@ -129,9 +136,10 @@ pub enum ExitReason {
     HostShutdown,
 }
 
-/// One host's copy of a workload's replicated disks, according to their labels.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+/// One host's copy of a workload's replicated disks, according to their labels and their content.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
 pub struct DiskCopy {
     /// The generation in which the disks were last written; 0 before the first start.
     pub generation: u64,
@@ -141,6 +149,12 @@ pub struct DiskCopy {
     pub is_incomplete: bool,
     /// Whether the store was restored after the disks were written, so that it may not know their generation.
     pub predates_restore: bool,
+    /// Whether the metadata of a volume is damaged, so that no workload can start from it.
+    pub is_damaged: bool,
+    /// Whether a clone has refused to overwrite the disks, because its source lacks something that they have.
+    pub must_be_kept: bool,
+    /// What each disk holds.
+    pub versions: Vec<DiskVersion>,
     /// The time of the last write by the host's clock, in milliseconds since 1970. `None` while a process runs.
     pub written_ms: Option<u64>,
 }
@@ -165,11 +179,15 @@ pub enum ReplicaFault {
     DiskHung,
     /// A disk image was deleted or truncated under the process.
     DiskMissing,
+    /// A volume has damaged data that no other replica could supply.
+    DiskDamaged,
+    /// The replica could not write a claim to the store now.
+    StoreUnusable,
     /// An operator has paused the guest.
     Paused,
     /// The machine makes no progress although it is not idle.
     Stalled,
-    /// The store lacks this primary's claim, and so would decide no failover.
+    /// The store lacks the claim of this replica's generation, and so decides no failover.
     ClaimMissing,
     /// The store has granted a later generation to another process.
     ClaimSuperseded,
@@ -270,7 +288,7 @@ impl ReplicaReport {
     /// Returns the newest generation that this host is known to have taken part in.
     #[must_use]
     pub fn generation(&self) -> u64 {
-        let labeled = self.copy.map_or(0, |copy| copy.generation);
+        let labeled = self.copy.as_ref().map_or(0, |copy| copy.generation);
         match self.state {
             ReplicaState::Backup { generation }
             | ReplicaState::TakingOver { generation }
@@ -279,7 +297,8 @@ impl ReplicaReport {
         }
     }
 
-    /// Returns whether this is a primary that the store does not list as the current one.
+    /// Returns whether this is a primary, or a replica that is taking over, whose generation the store does not list
+    /// as the current one.
     #[must_use]
     pub fn lacks_claim(&self) -> bool {
         self.faults.iter().any(|fault| matches!(fault, ReplicaFault::ClaimMissing | ReplicaFault::ClaimSuperseded))

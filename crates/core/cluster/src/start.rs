@@ -21,6 +21,9 @@ pub const PARTITION_TIMEOUT: Duration = Duration::from_secs(7);
 /// How long a host must have read the store before it relies on other hosts' reports about their disks. A store that
 /// was just restored may still have heartbeats of hosts that are down.
 pub const REPORT_DELAY: Duration = Duration::from_secs(5);
+/// How long a daemon must have read the store before it takes this host's primary for dead. If this host is a clone of
+/// one that runs, the original replaces this host's report in that time, and this daemon then stops acting.
+const CLONED_HOST_DELAY: Duration = Duration::from_secs(1);
 /// The delay of the first restart. It doubles with each further one, up to [`MAX_RESTART_DELAY`].
 const FIRST_RESTART_DELAY: Duration = Duration::from_millis(250);
 pub const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
@@ -60,7 +63,7 @@ impl Reconciler {
         }
         let block = view.check_start(workload, claim).err();
         let can_move = !workload.requirements.has_data && !view.is_alive(view.disk_host(workload));
-        if can_move || matches!(block, Some(StartBlock::StoreBehind { .. } | StartBlock::TakeoverInterrupted { .. })) {
+        if can_move || block.as_ref().is_some_and(StartBlock::allows_automatic_recovery) {
             let recovery = view.automatic_recovery(workload, claim).filter(|_| self.connected_for() > REPORT_DELAY);
             return recovery.filter(|recovery| recovery.host == self.local_host).map(Step::Recover);
         }
@@ -71,7 +74,8 @@ impl Reconciler {
             return None;
         }
         if claim.is_held {
-            return (claim.host.is_some() && !self.may_be_taken_over(view, workload)).then_some(Step::ReleaseClaim);
+            let is_dead = claim.host.is_some() && self.connected_for() > CLONED_HOST_DELAY;
+            return (is_dead && !self.may_be_taken_over(view, workload)).then_some(Step::ReleaseClaim);
         }
         if claim.number > workload.ended_number {
             return Some(self.end_run(view, workload, claim, local));

@@ -1,14 +1,15 @@
 //! Simulates clusters under random faults and operator commands, and checks the invariants of `world::checks`. After the
-//! faults end, every workload becomes protected and the reconcilers become idle. Only a lost disk or a restored store
+//! faults end, every workload becomes protected and the reconcilers become idle. Only a wrong disk or a wrong store
 //! may require an operator for that.
 //!
-//! `POLLUX_CLUSTER_SEEDS=N` sets the number of seeds. `POLLUX_CLUSTER_SEED=N` repeats one seed, and prints its events.
+//! `POLLUX_CLUSTER_SEEDS=N` sets the number of seeds, which start at `POLLUX_CLUSTER_FIRST_SEED`.
+//! `POLLUX_CLUSTER_SEED=N` repeats one seed, and prints its events.
 
 mod world;
 
 use pollux_cluster::*;
 use std::time::Duration;
-use world::{HEARTBEAT_TICKS, Role, SimCluster, Store, StoreLoad, TICK, host, workload_name};
+use world::{HEARTBEAT_TICKS, HostSnapshot, Role, SimCluster, Store, StoreLoad, TICK, host, workload_name};
 
 const HOSTS: [&str; 4] = ["a", "b", "c", "d"];
 const WORKLOADS: [&str; 2] = ["castor", "redis"];
@@ -21,7 +22,10 @@ fn env_number(name: &str) -> Option<u64> {
 fn random_faults_end_in_a_protected_cluster() {
     let seeds = match env_number("POLLUX_CLUSTER_SEED") {
         Some(seed) => seed..=seed,
-        None => 1..=env_number("POLLUX_CLUSTER_SEEDS").unwrap_or(40),
+        None => {
+            let first = env_number("POLLUX_CLUSTER_FIRST_SEED").unwrap_or(1);
+            first..=first + env_number("POLLUX_CLUSTER_SEEDS").unwrap_or(40) - 1
+        }
     };
     let fails = |seed: &u64| std::panic::catch_unwind(|| Simulation::new(*seed).run()).is_err();
     let failed: Vec<_> = seeds.filter(fails).take(20).collect();
@@ -31,6 +35,7 @@ fn random_faults_end_in_a_protected_cluster() {
 struct Simulation {
     cluster: SimCluster,
     saved_store: Store,
+    saved_hosts: [HostSnapshot; HOSTS.len()],
     /// Whether faults may destroy disks and restore the store.
     is_destructive: bool,
 }
@@ -43,18 +48,21 @@ impl Simulation {
         for (n, workload) in WORKLOADS.iter().enumerate() {
             cluster.create_workload(workload, HOSTS[n]);
         }
+        cluster.daemons_sleep = !seed.is_multiple_of(16);
         cluster.stale_read_percent = if seed.is_multiple_of(2) { 10 } else { 0 };
         if seed.is_multiple_of(7) {
             cluster.store_hosts = HOSTS[..3].iter().map(|name| host(name)).collect();
         }
-        Self { saved_store: cluster.save_store(), cluster, is_destructive: !seed.is_multiple_of(5) }
+        let saved_hosts = HOSTS.map(|name| cluster.save_host(name));
+        Self { saved_store: cluster.save_store(), saved_hosts, cluster, is_destructive: !seed.is_multiple_of(5) }
     }
 
     fn run(mut self) {
         for _ in 0..40 {
             let name = HOSTS[self.cluster.random.below(4) as usize];
             let workload = WORKLOADS[self.cluster.random.below(2) as usize];
-            let kind = self.cluster.random.below(32);
+            let kind = self.cluster.random.below(39);
+            self.cluster.steps.clear();
             if env_number("POLLUX_CLUSTER_SEED").is_some() {
                 for event in self.cluster.events.drain(..) {
                     println!("  {}", event.text);
@@ -64,13 +72,13 @@ impl Simulation {
             match kind {
                 0..=6 => self.repair(name),
                 7..=22 => self.inject_fault(kind - 7, name, workload),
-                _ if self.cluster.accepts_writes() => self.command(kind - 23, name, workload),
+                23..=31 if self.cluster.accepts_writes() => self.command(kind - 23, name, workload),
+                32 => self.repair(name),
+                33.. => self.make_wrong(name, workload),
                 _ => {}
             }
             let idle_ticks = self.cluster.random.below(80);
-            for _ in 0..idle_ticks {
-                self.cluster.step();
-            }
+            self.cluster.run_until(TICK * idle_ticks as u32, |_| false);
             if idle_ticks > HEARTBEAT_TICKS + 10 {
                 self.cluster.assert_diagnoses();
             }
@@ -84,6 +92,7 @@ impl Simulation {
         sim_host.is_partitioned = false;
         sim_host.is_network_down = false;
         sim_host.is_disk_full = false;
+        sim_host.has_bad_credentials = false;
         self.cluster.is_store_up = true;
         self.cluster.is_store_full = false;
     }
@@ -129,16 +138,7 @@ impl Simulation {
                 cluster.restore_store(&self.saved_store);
                 self.start_some_hosts();
             }
-            // A rollback under a replica that has lost its peer could grant a generation twice, as the documents say.
-            14 if HOSTS.iter().all(|name| cluster.is_daemon_connected(&host(name)))
-                && cluster
-                    .hosts
-                    .values()
-                    .flat_map(|host| host.processes.values())
-                    .all(|own| own.role != Role::Claiming) =>
-            {
-                cluster.restore_store(&self.saved_store);
-            }
+            14 => cluster.restore_store(&self.saved_store),
             _ => {
                 if let Some(primary) = &primary {
                     cluster.kill_host(&primary.0);
@@ -147,10 +147,47 @@ impl Simulation {
         }
     }
 
-    fn start_some_hosts(&mut self) {
-        for _ in 0..5 {
-            self.cluster.step();
+    /// Injects a fault after which a disk, the store or a host's credentials are wrong instead of missing.
+    fn make_wrong(&mut self, name: &str, workload: &str) {
+        let cluster = &mut self.cluster;
+        let index = HOSTS.iter().position(|host| *host == name).expect("find the host");
+        let primary = cluster.primary_host(workload).unwrap_or(host(name));
+        let kind = cluster.random.below(10);
+        if env_number("POLLUX_CLUSTER_SEED").is_some() {
+            println!("  wrong {kind}");
         }
+        match kind {
+            0 => cluster.host_mut(name).has_bad_credentials = true,
+            1 => {
+                cluster.interrupt_commit(workload, name);
+                self.start_some_hosts();
+            }
+            2 => self.saved_hosts = HOSTS.map(|name| cluster.save_host(name)),
+            _ if !self.is_destructive => {}
+            3 => cluster.damage_block(name, workload),
+            4 => cluster.rebuild_store(),
+            5 => cluster.clone_disk(&primary.0, name, workload),
+            _ => {
+                // The primary's disk matters most, and only if no backup takes over.
+                let is_total = cluster.random.below(2) == 0;
+                if is_total {
+                    for host in HOSTS {
+                        cluster.kill_host(host);
+                    }
+                }
+                let writes = 1 << cluster.random.below(8);
+                match kind {
+                    6 => cluster.damage_metadata(name, workload),
+                    7 => cluster.lose_writes(if is_total { &primary.0 } else { name }, workload, writes),
+                    _ => cluster.restore_host(name, &self.saved_hosts[index]),
+                }
+                self.start_some_hosts();
+            }
+        }
+    }
+
+    fn start_some_hosts(&mut self) {
+        self.cluster.run_until(5 * TICK, |_| false);
         for name in HOSTS {
             if self.cluster.random.below(4) > 0 {
                 self.cluster.start_host(name);
@@ -199,7 +236,10 @@ impl Simulation {
         for name in HOSTS {
             cluster.member_mut(name).draining = false;
         }
-        let is_protected = |cluster: &SimCluster, name: &str| cluster.diagnose(name).state == State::Protected;
+        let is_protected = |cluster: &SimCluster, name: &str| {
+            let diagnosis = cluster.diagnose(name);
+            diagnosis.state == State::Protected || diagnosis.cause.contains("no replica has an intact copy")
+        };
         for name in WORKLOADS {
             cluster.change(name, |record| {
                 record.requirements.backups = 1;

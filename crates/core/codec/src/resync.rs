@@ -1,4 +1,4 @@
-//! Messages for copying a disk to a new backup while the workload runs.
+//! Messages for copying a disk to a new backup while the workload runs, and for repairing one replica's from another.
 //!
 //! The source is the primary's host and the target is the new backup's host. The transport must preserve message order
 //! and boundaries and provide checksums. Data is sent in *blocks* of 4 KiB. Change tracking and the first checksum
@@ -15,7 +15,7 @@ use alloc::vec::Vec;
 use pollux_types::SlotId;
 
 /// Version of the resync protocol, sent in the first message.
-pub const VERSION: u8 = 1;
+pub const VERSION: u8 = 2;
 /// Bytes in a block.
 pub const BLOCK_BYTES: u64 = 4096;
 /// Blocks in an extent.
@@ -40,6 +40,16 @@ pub struct SourceDisk {
     pub data_bytes: u64,
     /// Sync points since which the source has tracked writes, newest first.
     pub sync_points: Vec<SyncPoint>,
+    /// The disk's lineage and commit number, as the JSON of a `pollux_cluster::DiskVersion`.
+    pub version: Vec<u8>,
+}
+
+/// The flushes that a VM's disk has performed. Both replicas count the same ones.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct FlushCount {
+    pub count: u64,
+    /// A flush with a lower request ID is repeated, and does not count.
+    pub next_request: u64,
 }
 
 /// The content of the target's copy of a disk.
@@ -96,7 +106,11 @@ pub enum ResyncMessage {
         len: u64,
     },
     /// Last message from the source: the copy is complete and consistent as of sync point `point`.
-    End { point: SyncPoint },
+    End {
+        point: SyncPoint,
+        /// Those of each disk at that point, in the order of `Begin`.
+        flushes: Vec<FlushCount>,
+    },
     /// Last message from the target: all data is on stable storage.
     Complete,
     /// From either side: the resync failed.
@@ -104,6 +118,12 @@ pub enum ResyncMessage {
         /// Human-readable cause and remedy.
         reason: String,
     },
+    /// From a replica that has a damaged block: requests the block at byte `offset`. The response is `Data`, with zeros
+    /// if the block cannot be read.
+    Fetch { slot: SlotId, offset: u64 },
+    /// The sender's metadata is damaged. A primary responds by rewriting it on all replicas. In a resync, the source
+    /// also sends this for damaged data that it could not repair, and a target with a usable copy then fails.
+    Damaged { slot: SlotId },
 }
 
 mod kind {
@@ -116,6 +136,8 @@ mod kind {
     pub(super) const END: u8 = 7;
     pub(super) const COMPLETE: u8 = 8;
     pub(super) const FAILED: u8 = 9;
+    pub(super) const FETCH: u8 = 10;
+    pub(super) const DAMAGED: u8 = 11;
 }
 
 /// Why a resync message cannot be decoded.
@@ -147,6 +169,8 @@ impl ResyncMessage {
                     for point in disk.sync_points.iter() {
                         out.extend(point);
                     }
+                    varint::put(&mut out, disk.version.len() as u64);
+                    out.extend_from_slice(&disk.version);
                 }
             }
             Self::TargetStates(disks) => {
@@ -189,10 +213,20 @@ impl ResyncMessage {
                 varint::put(&mut out, *offset);
                 varint::put(&mut out, *len);
             }
-            Self::End { point } => {
+            Self::End { point, flushes } => {
                 out.push(kind::END);
                 out.extend(point);
+                varint::put(&mut out, flushes.len() as u64);
+                for disk in flushes {
+                    varint::put(&mut out, disk.count);
+                    varint::put(&mut out, disk.next_request);
+                }
             }
+            Self::Fetch { slot, offset } => {
+                out.extend([kind::FETCH, *slot]);
+                varint::put(&mut out, *offset);
+            }
+            Self::Damaged { slot } => out.extend([kind::DAMAGED, *slot]),
             Self::Complete => out.push(kind::COMPLETE),
             Self::Failed { reason } => {
                 out.push(kind::FAILED);
@@ -220,7 +254,9 @@ impl ResyncMessage {
             kind::MISMATCHES => decode_mismatches(&mut cursor),
             kind::DATA => decode_data(&mut cursor),
             kind::ZERO => decode_zero(&mut cursor),
-            kind::END => point(&mut cursor).map(|point| Self::End { point }),
+            kind::END => decode_end(&mut cursor),
+            kind::FETCH => decode_fetch(&mut cursor),
+            kind::DAMAGED => cursor.u8().map(|slot| Self::Damaged { slot }),
             kind::COMPLETE => Some(Self::Complete),
             kind::FAILED => core::str::from_utf8(cursor.rest()).ok().map(|text| Self::Failed { reason: text.into() }),
             _ => None,
@@ -273,9 +309,21 @@ fn decode_begin(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
             bytes: cursor.varint()?,
             data_bytes: cursor.varint()?,
             sync_points: decode_list(cursor, 16, point)?,
+            version: decode_list(cursor, 1, |cursor| cursor.u8())?,
         })
     })?;
     (disks.len() <= MAX_DISKS).then_some(ResyncMessage::Begin { seed, disks })
+}
+
+fn decode_end(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
+    let point = point(cursor)?;
+    let flushes =
+        decode_list(cursor, 2, |cursor| Some(FlushCount { count: cursor.varint()?, next_request: cursor.varint()? }))?;
+    Some(ResyncMessage::End { point, flushes })
+}
+
+fn decode_fetch(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
+    Some(ResyncMessage::Fetch { slot: cursor.u8()?, offset: cursor.varint()? })
 }
 
 fn target_state(cursor: &mut Cursor<'_>) -> Option<TargetState> {
@@ -347,7 +395,13 @@ mod tests {
     use proptest::prelude::*;
 
     fn examples() -> Vec<ResyncMessage> {
-        let disk = SourceDisk { slot: 3, bytes: 1 << 33, data_bytes: 5 << 20, sync_points: vec![[7; 16], [8; 16]] };
+        let disk = SourceDisk {
+            slot: 3,
+            bytes: 1 << 33,
+            data_bytes: 5 << 20,
+            sync_points: vec![[7; 16], [8; 16]],
+            version: b"{}".to_vec(),
+        };
         vec![
             ResyncMessage::Begin { seed: 9, disks: vec![disk] },
             ResyncMessage::TargetStates(vec![
@@ -359,7 +413,9 @@ mod tests {
             ResyncMessage::Mismatches { slot: 3, extents: vec![(0, [1; 16]), (77, [2; 16])] },
             ResyncMessage::Data { slot: 3, offset: 1 << 32, bytes: vec![5; 4096] },
             ResyncMessage::Zero { slot: 3, offset: 512, len: 1 << 30 },
-            ResyncMessage::End { point: [1; 16] },
+            ResyncMessage::End { point: [1; 16], flushes: vec![FlushCount { count: 300, next_request: 9000 }] },
+            ResyncMessage::Fetch { slot: 3, offset: 1 << 32 },
+            ResyncMessage::Damaged { slot: 3 },
             ResyncMessage::Complete,
             ResyncMessage::Failed { reason: "no room".into() },
         ]
@@ -387,7 +443,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn encoding_is_canonical(start in 0usize..9, at: u16, byte: u8, cut: u16) {
+        fn encoding_is_canonical(start in 0usize..11, at: u16, byte: u8, cut: u16) {
             let mut bytes = examples()[start].encode();
             let len = bytes.len();
             bytes[at as usize % len] = byte;

@@ -6,8 +6,9 @@ use pollux_store::directory::ID_FILE_NAME;
 use pollux_store::test_cluster::{self, EtcdCluster, MemberHost};
 use pollux_store::{DirectoryStore, StoreUrl};
 use rustix::process::{Pid, kill_process};
+use serde_json::json;
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -43,7 +44,7 @@ pub struct Store {
 #[derive(Debug)]
 enum Backend {
     Directory(PathBuf),
-    Witness(Child),
+    Witness { process: Child, directory: PathBuf },
     Etcd { cluster: Mutex<EtcdCluster>, members: usize },
     External,
 }
@@ -91,7 +92,8 @@ impl Store {
         command.current_dir(&directory).env("POLLUX_RUN_DIR", &directory);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let process = command.spawn().context("cannot start the witness")?;
-        let mut store = Self { url: String::new(), backend: Backend::Witness(process) };
+        let mut store =
+            Self { url: String::new(), backend: Backend::Witness { process, directory: directory.join("store") } };
         let first_token = || {
             let tokens = fs::read_to_string(directory.join("tokens")).unwrap_or_default();
             Ok(tokens.split_once('\n').map(|(first, _)| first.to_owned()))
@@ -133,6 +135,29 @@ impl Store {
         matches!(self.backend, Backend::Etcd { members: ETCD_MEMBERS, .. }) && host < ETCD_MEMBERS
     }
 
+    /// Raises or clears the alarm with which etcd refuses writes when it has reached its quota. Fails for another store.
+    pub fn set_full(&self, is_full: bool) -> Result<()> {
+        let action = if is_full { "ACTIVATE" } else { "DEACTIVATE" };
+        Ok(self.etcd()?.post("maintenance/alarm", &json!({ "action": action, "memberID": "1", "alarm": "NOSPACE" }))?)
+    }
+
+    /// Deletes the whole content, as if the store's disk were replaced. Fails for an external store.
+    pub fn erase(&self) -> Result<()> {
+        match &self.backend {
+            Backend::Directory(directory) => erase_directory(directory),
+            Backend::Witness { directory, .. } => {
+                erase_directory(directory)?;
+                DirectoryStore::init(directory)?;
+                Ok(())
+            }
+            // From the key 0 to the end 0 is every key.
+            Backend::Etcd { .. } => {
+                Ok(self.etcd()?.post("kv/deleterange", &json!({ "key": "AA==", "range_end": "AA==" }))?)
+            }
+            Backend::External => bail!("cannot control an external store"),
+        }
+    }
+
     /// Starts an outage for all hosts, or ends it. Fails for an external store.
     pub fn set_available(&self, is_available: bool) -> Result<()> {
         match &self.backend {
@@ -146,7 +171,7 @@ impl Store {
                     fs::rename(id_file, hidden)?;
                 }
             }
-            Backend::Witness(process) => {
+            Backend::Witness { process, .. } => {
                 let signal = if is_available { Signal::CONT } else { Signal::STOP };
                 kill_process(Pid::from_child(process), signal).context("cannot signal the witness")?;
             }
@@ -164,12 +189,27 @@ impl Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        if let Backend::Witness(process) = &mut self.backend
+        if let Backend::Witness { process, .. } = &mut self.backend
             && let Err(error) = process.kill().and_then(|()| process.wait())
         {
             eprintln!("cannot kill the witness: {error}");
         }
     }
+}
+
+fn erase_directory(directory: &Path) -> Result<()> {
+    // Without this file, no host starts another write.
+    fs::remove_file(directory.join(ID_FILE_NAME))?;
+    let remove_files = || {
+        let mut is_empty = true;
+        for entry in fs::read_dir(directory)? {
+            is_empty = false;
+            // A temporary file may be gone already, and the next pass finds any other that is left.
+            _ = fs::remove_file(entry?.path());
+        }
+        Ok(is_empty.then_some(()))
+    };
+    wait_until(WITNESS_START_TIMEOUT, remove_files)
 }
 
 /// The address at which the hosts reach a host or the hub.

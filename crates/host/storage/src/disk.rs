@@ -23,7 +23,7 @@ use pollux_io::events::EventSender;
 use pollux_io::fence::Fence;
 use pollux_io::rate::RateLimiter;
 use pollux_replica::{DiskCompletion, Event, HostTime};
-use pollux_types::{DiskOp, DiskRange, DiskRequest, DiskStatus, SlotId};
+use pollux_types::{DiskOp, DiskRange, DiskRequest, DiskStatus, RequestId, SlotId};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -158,9 +158,12 @@ impl Worker {
             if self.fence.as_deref().is_some_and(|fence| !fence.wait_until_open()) {
                 return;
             }
-            let (status, data) = match self.monitor.timed(|| self.perform(&op)) {
+            let (status, data) = match self.monitor.timed(|| self.perform(request, &op)) {
                 Ok(data) => (DiskStatus::Ok, data),
                 Err(error) => {
+                    if matches!(op, DiskOp::ReadChecked { .. }) {
+                        self.tracker.request_scrub();
+                    }
                     if let Some(suppressed) = limiter.try_acquire() {
                         self.log_error(&op, &error, suppressed);
                     }
@@ -189,14 +192,18 @@ impl Worker {
         }
     }
 
-    fn perform(&self, op: &DiskOp) -> io::Result<Vec<u8>> {
+    fn perform(&self, request: RequestId, op: &DiskOp) -> io::Result<Vec<u8>> {
         #[cfg(any(test, feature = "fault-injection"))]
         if let Some(faults) = &self.faults
             && !faults.inject(op, &self.image)?
         {
             return Ok(Vec::new());
         }
+        if *op == DiskOp::Flush {
+            self.image.count_flush(request)?;
+        }
         let Some(written) = written_range(op) else { return self.image.perform(op) };
+        self.tracker.damage().before_write(&written);
         self.tracker.before_write(&written);
         let result = self.image.perform(op);
         self.tracker.after_write(&written);

@@ -8,14 +8,17 @@
 //! Invariant: a discarded or zeroed range reads as zeros on every file system and device, so that both replicas read
 //! the same data. Space is freed where the file system supports it.
 
+use crate::commit::{DiskFormat, FlushCounter};
 use crate::dirty_map::{self, DirtyMapFile};
+use pollux_codec::resync::{BLOCK_BYTES, FlushCount};
 use pollux_io::lock::lock_with_retry;
-use pollux_types::{DiskOp, SECTOR_BYTES};
+use pollux_types::{DiskOp, RequestId, SECTOR_BYTES};
 use rustix::fs::{FallocateFlags, FlockOperation, OFlags, SeekFrom, fallocate};
 use rustix::io::{Errno, ReadWriteFlags};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -91,6 +94,9 @@ pub struct DiskImage {
     block_size: Option<u64>,
     /// `Some` after [`DiskImage::enable_dirty_map`], unless the map has failed.
     dirty_map: Mutex<Option<DirtyMapFile>>,
+    format: DiskFormat,
+    /// `Some` for a raw image after [`DiskImage::enable_flush_counter`].
+    flush_counter: Mutex<Option<FlushCounter>>,
 }
 
 /// Returns the byte range that `op` modifies.
@@ -103,20 +109,20 @@ pub(crate) fn written_range(op: &DiskOp) -> Option<Range<u64>> {
 }
 
 /// A buffer that is aligned for direct I/O.
-struct AlignedBuffer {
+pub(crate) struct AlignedBuffer {
     bytes: Vec<u8>,
     start: usize,
     len: usize,
 }
 
 impl AlignedBuffer {
-    fn new(len: usize) -> Self {
+    pub(crate) fn new(len: usize) -> Self {
         let bytes = vec![0; len + MEMORY_ALIGN];
         let start = bytes.as_ptr().align_offset(MEMORY_ALIGN).min(MEMORY_ALIGN);
         Self { bytes, start, len }
     }
 
-    fn as_mut_slice(&mut self) -> &mut [u8] {
+    pub(crate) fn as_mut_slice(&mut self) -> &mut [u8] {
         &mut self.bytes[self.start..][..self.len]
     }
 }
@@ -147,6 +153,8 @@ impl DiskImage {
             read_only,
             block_size: None,
             dirty_map: Mutex::default(),
+            format: DiskFormat::Raw,
+            flush_counter: Mutex::default(),
         };
         if write_through {
             image.block_size = Some(image.probe_block_size()?);
@@ -167,6 +175,60 @@ impl DiskImage {
             // Ignore other errors: the file system may not support locks.
             _ => Ok(image),
         }
+    }
+
+    /// Declares what the image contains. The default is [`DiskFormat::Raw`].
+    #[must_use]
+    pub fn with_format(self, format: DiskFormat) -> Self {
+        Self { format, ..self }
+    }
+
+    pub(crate) fn format(&self) -> DiskFormat {
+        self.format
+    }
+
+    /// Opens the image once more for reading, even if it was deleted. With `is_direct`, reads bypass the page cache if the
+    /// file system allows that, and must be aligned.
+    pub(crate) fn reopen(&self, is_direct: bool) -> io::Result<File> {
+        let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
+        let direct = || File::options().read(true).custom_flags(OFlags::DIRECT.bits() as i32).open(&path);
+        if is_direct && let Ok(file) = direct() {
+            return Ok(file);
+        }
+        self.file.try_clone()
+    }
+
+    /// Starts to count the flushes of a raw image that only this host writes. See [`crate::commit`].
+    pub(crate) fn enable_flush_counter(&self) -> io::Result<()> {
+        let mut counter = self.flush_counter();
+        if counter.is_none() && self.format == DiskFormat::Raw && !self.shared && !self.read_only {
+            *counter = FlushCounter::open(&self.path)?;
+        }
+        Ok(())
+    }
+
+    fn flush_counter(&self) -> MutexGuard<'_, Option<FlushCounter>> {
+        self.flush_counter.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn flushes(&self) -> FlushCount {
+        self.flush_counter().as_ref().map(|counter| counter.flushes).unwrap_or_default()
+    }
+
+    /// Adopts the count of the disk that this image is a copy of.
+    pub(crate) fn set_flushes(&self, flushes: FlushCount) -> io::Result<()> {
+        self.enable_flush_counter()?;
+        self.flush_counter().as_mut().map_or(Ok(()), |counter| counter.set(flushes))
+    }
+
+    /// Counts the flush `request`, which is about to be performed.
+    pub(crate) fn count_flush(&self, request: RequestId) -> io::Result<()> {
+        self.flush_counter().as_mut().map_or(Ok(()), |counter| counter.count(request))
+    }
+
+    /// Returns the block at byte `offset` for another replica, which checks it.
+    pub(crate) fn read_block_or_zeros(&self, offset: u64) -> Vec<u8> {
+        self.read(offset, BLOCK_BYTES as usize).unwrap_or_else(|_| vec![0; BLOCK_BYTES as usize])
     }
 
     /// Finds the smallest block size for which a direct read succeeds.

@@ -1,5 +1,5 @@
-//! Disk labels: a small file that records which workload an image belongs to, and in which generation (failover number)
-//! the image was last written.
+//! Disk labels: a small file that records which workload an image belongs to, in which generation (failover number) the
+//! image was last written, and its lineage.
 //!
 //! A failed host leaves behind an image that is bootable but stale, because the workload has continued elsewhere.
 //! Starting it would create a second instance with the same addresses. Every writable image of a workload that uses a
@@ -15,7 +15,7 @@
 //! for that before it releases an output, so a backup's label proves that the previous primary has all acknowledged writes.
 //! Any other late update only makes the image look older, which causes a rejection that the operator can override.
 
-use pollux_api::LabelId;
+use pollux_api::{BranchId, LabelId, Lineage};
 use pollux_store::StoreUrl;
 use pollux_types::Generation;
 use serde::{Deserialize, Serialize};
@@ -42,7 +42,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DiskLabel {
-    version: u32,
+    pub(crate) version: u32,
     /// The name of the workload.
     pub vm: String,
     /// The generation in which the image was last written.
@@ -58,6 +58,12 @@ pub struct DiskLabel {
     /// A resync ([`crate::resync`]) into the image is incomplete, so its content is inconsistent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfinished: bool,
+    /// A resync has refused to overwrite the image, because its source lacks something that the image has.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep: bool,
+    /// The primaries whose writes the image has.
+    #[serde(default)]
+    pub lineage: Lineage,
 }
 
 /// The intended use of an image.
@@ -105,7 +111,18 @@ impl DiskLabel {
         let vm = vm.into();
         let arbiter = arbiter.into();
         let generation = generation.0;
-        Self { version: VERSION, vm, generation, arbiter, store, primary: false, unfinished: false }
+        let lineage = Lineage::default();
+        Self {
+            version: VERSION,
+            vm,
+            generation,
+            arbiter,
+            store,
+            primary: false,
+            unfinished: false,
+            keep: false,
+            lineage,
+        }
     }
 
     /// Returns a copy that marks a resync as in progress.
@@ -222,13 +239,17 @@ fn overwrite(path: &Path, mut bytes: Vec<u8>) -> io::Result<()> {
     file.write_all(&bytes).and_then(|()| file.sync_all())
 }
 
-/// Removes the label of `image`, if it has one.
+/// Removes the label of `image` and its count of flushes, if it has them.
 pub fn remove(image: &Path) -> Result<(), LabelError> {
-    let Some(path) = sidecar_path(image, SUFFIX).map_err(io_error("locate", image))? else { return Ok(()) };
-    match fs::remove_file(&path).and_then(|()| pollux_fs::sync_parent(&path)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("remove", &path)(error)),
-        _ => Ok(()),
+    for suffix in [SUFFIX, crate::commit::SUFFIX] {
+        let Some(path) = sidecar_path(image, suffix).map_err(io_error("locate", image))? else { return Ok(()) };
+        if let Err(error) = fs::remove_file(&path).and_then(|()| pollux_fs::sync_parent(&path))
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(io_error("remove", &path)(error));
+        }
     }
+    Ok(())
 }
 
 /// Fails if the label shows that `image` is stale or belongs to another workload, unless the label is in `allowed`.
@@ -242,50 +263,81 @@ pub fn check(image: &Path, usage: ImageUse<'_>, allowed: &[LabelId]) -> Result<(
     Err(LabelError::Refused { image: image.into(), label: Box::new(label), reason, hint })
 }
 
+/// An image that a replica writes.
+#[derive(Clone, Debug)]
+pub struct LabeledImage {
+    pub path: PathBuf,
+    /// The image's lineage. If its branch is another process's, this replica is that process's backup.
+    pub lineage: Lineage,
+}
+
+/// The new labels of all images.
+#[derive(Debug)]
+struct Update {
+    generation: Generation,
+    labels: Vec<(PathBuf, DiskLabel)>,
+}
+
 /// A thread that updates the labels of a workload's images, so that a hung disk does not block the caller.
 #[derive(Debug)]
 pub struct Labeler {
-    requests: Sender<(Generation, bool)>,
+    images: Vec<LabeledImage>,
+    template: DiskLabel,
+    /// The branch that this process writes as the primary.
+    branch: BranchId,
+    requests: Sender<Update>,
     completions: Receiver<Generation>,
 }
 
 impl Labeler {
-    /// Starts the thread. `label` is the template in which each update replaces the generation.
-    pub fn spawn(images: Vec<PathBuf>, label: DiskLabel) -> io::Result<Self> {
-        let (requests, inbox) = channel::<(Generation, bool)>();
+    /// Starts the thread. Each update replaces the generation, the role and the lineage in `template`.
+    pub fn spawn(images: Vec<LabeledImage>, template: DiskLabel, branch: BranchId) -> io::Result<Self> {
+        let (requests, inbox) = channel::<Update>();
         let (outbox, completions) = channel();
         std::thread::Builder::new().name("labeler".into()).spawn(move || {
-            let mut label = label;
             let mut failed = Vec::new();
             loop {
                 let request = inbox.recv_timeout(if failed.is_empty() { Duration::MAX } else { RETRY_INTERVAL });
-                if let Ok((generation, primary)) = request {
-                    label.generation = generation.0;
-                    label.primary = primary;
-                    failed = images.clone();
+                if let Ok(update) = &request {
+                    failed.clone_from(&update.labels);
                 }
-                failed.retain(|image| {
-                    let result = update_label(image, &label);
-                    if let (Err(error), Ok(_)) = (&result, request) {
+                failed.retain(|(image, label)| {
+                    let result = update_label(image, label);
+                    if let (Err(error), Ok(_)) = (&result, &request) {
                         tracing::warn!(%error, "cannot label the disk image; retrying");
                     }
                     result.is_err()
                 });
                 match request {
                     // No caller waits for the result after the labeler was dropped.
-                    Ok((generation, _)) => _ = outbox.send(generation),
+                    Ok(update) => _ = outbox.send(update.generation),
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
             }
         })?;
-        Ok(Self { requests, completions })
+        Ok(Self { images, template, branch, requests, completions })
     }
 
     /// Requests that the images be labeled with `generation`, and with the role of this replica. Does not block.
-    pub fn set_generation(&self, generation: Generation, is_primary: bool) {
+    pub fn set_generation(&mut self, generation: Generation, is_primary: bool) {
+        let mut labels = Vec::new();
+        for LabeledImage { path, lineage } in &mut self.images {
+            if is_primary && lineage.branch != self.branch {
+                *lineage = lineage.after_takeover(self.branch, generation.0.saturating_sub(1));
+            }
+            let lineage = lineage.clone();
+            let label = DiskLabel { generation: generation.0, primary: is_primary, lineage, ..self.template.clone() };
+            labels.push((path.clone(), label));
+        }
         // The thread runs until this sender is dropped.
-        let _ = self.requests.send((generation, is_primary));
+        let _ = self.requests.send(Update { generation, labels });
+    }
+
+    /// Returns the lineage of `image` as of the last request, which may not be on the disk yet.
+    #[must_use]
+    pub fn lineage(&self, image: &Path) -> Option<&Lineage> {
+        self.images.iter().find(|labeled| labeled.path == image).map(|labeled| &labeled.lineage)
     }
 
     /// Waits until the update for `generation` has been processed. Returns false on timeout.
@@ -434,11 +486,16 @@ mod tests {
         }
     }
 
+    fn labeler(image: &Path) -> Labeler {
+        let images = vec![LabeledImage { path: image.into(), lineage: Lineage::default() }];
+        Labeler::spawn(images, label(0), BranchId(7)).expect("start the labeler")
+    }
+
     #[test]
     fn labeler_never_lowers_generation() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let image = image(directory.path());
-        let labeler = Labeler::spawn(vec![image.clone()], label(0)).expect("start the labeler");
+        let mut labeler = labeler(&image);
         labeler.set_generation(Generation(2), false);
         assert!(labeler.wait(Generation(2), Duration::from_secs(20)));
         labeler.set_generation(Generation(1), false);
@@ -456,7 +513,7 @@ mod tests {
         let image = image(directory.path());
         let obstacle = sidecar_path(&image, SUFFIX).unwrap().unwrap();
         fs::create_dir(&obstacle).unwrap();
-        let labeler = Labeler::spawn(vec![image.clone()], label(1)).unwrap();
+        let mut labeler = labeler(&image);
         labeler.set_generation(Generation(2), true);
         assert!(labeler.wait(Generation(2), Duration::from_secs(60)));
         fs::remove_dir(obstacle).unwrap();

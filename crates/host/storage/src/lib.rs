@@ -2,11 +2,14 @@
 //!
 //! - [`image`]: raw disk images, served by the threads of [`disk`].
 //! - [`label`]: records which workload last wrote to an image.
+//! - [`commit`]: how far an image is along its history.
 //! - [`resync`]: copies disks to a new backup.
+//! - [`scrub`]: finds and repairs damaged blocks.
 //! - [`verify`]: compares the disks of two replicas.
 //! - [`volume`]: volume images of native workloads (sandboxed processes).
 #![forbid(unsafe_code)]
 
+pub mod commit;
 mod dirty_map;
 pub mod disk;
 #[cfg(any(test, feature = "fault-injection"))]
@@ -14,5 +17,6 @@ pub mod fault;
 pub mod image;
 pub mod label;
 pub mod resync;
+pub mod scrub;
 pub mod verify;
 pub mod volume;

@@ -4,10 +4,15 @@
 //! ([`crate::resync::checksum`]). Each backup sends its checksums to the primary. The first differing chunk becomes the
 //! next range, until the difference is narrowed down to one block.
 //!
+//! The primary also checks a volume's data against its checksums, since two copies can be equal and both damaged.
+//!
 //! Invariant: replication does not depend on a comparison, and the workload never waits for one.
 
+use crate::commit::DiskFormat;
 use crate::resync::WriteTracker;
 use crate::resync::checksum::chunk_bytes;
+use crate::scrub::{Caching, Scan};
+use crate::volume::VolumeError;
 use pollux_api::DiskReport;
 use pollux_codec::resync::BLOCK_BYTES;
 use pollux_io::events::EventSender;
@@ -101,8 +106,9 @@ impl Verifier {
             let bytes = disk.bytes();
             let fetch = |range| self.fetch_checksums(events, backups, &has_backups, range);
             let difference = first_difference(fetch, slot, bytes)?;
+            let damaged_files = find_damage(&disk)?;
             let (differs_at, differs_on) = difference.map(|(at, index)| (at, backups[index].1.clone())).unzip();
-            Ok(DiskReport { slot, image, bytes, differs_at, differs_on })
+            Ok(DiskReport { slot, image, bytes, differs_at, differs_on, damaged_files })
         };
         let reports = disks.into_iter().map(compare).collect();
         self.lock().request_id = None;
@@ -139,6 +145,25 @@ impl Verifier {
             state = result.unwrap_or_else(PoisonError::into_inner).0;
         }
     }
+}
+
+/// Returns the damaged files of a volume, and makes its scrubber repair them.
+fn find_damage(disk: &WriteTracker) -> Result<Vec<String>, VerifyError> {
+    if disk.format() != DiskFormat::Volume {
+        return Ok(Vec::new());
+    }
+    let files = match Scan::start(disk, Caching::Direct, |_| true).and_then(Scan::run) {
+        Ok(()) => disk.damage().files(),
+        Err(VolumeError::Damaged { .. }) => vec![crate::scrub::METADATA.into()],
+        Err(error) => {
+            tracing::error!("{error}");
+            return Err(VerifyError::ReadFailed { slot: disk.slot(), is_local: true });
+        }
+    };
+    if !files.is_empty() {
+        disk.request_scrub();
+    }
+    Ok(files)
 }
 
 /// The checksums of a range's chunks, on this host and on each backup.

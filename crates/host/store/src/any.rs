@@ -70,6 +70,10 @@ impl Arbiter for AnyStore {
     fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, StoreError> {
         dispatch!(self, one => one.get_claim(vm, generation))
     }
+
+    fn probe(&mut self, vm: &str) -> Result<(), StoreError> {
+        dispatch!(self, one => one.probe(vm))
+    }
 }
 
 impl KvStore for AnyStore {

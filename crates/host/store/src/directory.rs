@@ -10,9 +10,9 @@
 //! by *reading* the file. A running workload never removes a claim, so no generation is won twice.
 //!
 //! Invariants:
-//! - The directory is opened once, so later mounts and unmounts cannot redirect the store. It decides nothing while
-//!   its path leads to a copy of it, because a process that starts then would use the copy.
-//! - Only [`DirectoryStore::init`] creates the ID file. A directory without one is not a store.
+//! - The directory is opened once, so later mounts and unmounts cannot redirect the store. It is opened again only if
+//!   its path leads to another directory with the same store ID, which a process that starts then would use.
+//! - Only [`DirectoryStore::init`] and [`DirectoryStore::adopt_id`] create the ID file. A directory without one is not a store.
 //! - A claim is decided only if the store ID is unchanged and the previous generation has the holder that the claimant
 //!   expects (`has_predecessor`). Otherwise the store counts as unreachable.
 //!
@@ -33,7 +33,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The name of the file that identifies a directory as a store.
@@ -54,14 +54,20 @@ const DIRECTORY_MODE: u32 = 0o770;
 pub struct DirectoryStore {
     /// The path at the time of opening, used only in messages.
     path: PathBuf,
-    directory: Arc<OwnedFd>,
-    id: ArbiterId,
+    /// Shared between clones, so that they all follow a store that was restored or rebuilt.
+    opened: Arc<Mutex<OpenDirectory>>,
     /// Entry versions from the last listing.
     version_cache: kv::VersionCache,
     /// Shared between clones, so that a witness gives all its clients the same answer.
     heartbeats: Arc<Mutex<kv::HeartbeatTracker>>,
     /// When `wait` last found a change.
     changed_at: Option<std::time::Instant>,
+}
+
+#[derive(Debug)]
+struct OpenDirectory {
+    fd: Arc<OwnedFd>,
+    id: ArbiterId,
 }
 
 /// An error of the directory back end.
@@ -83,17 +89,17 @@ pub enum DirectoryError {
     #[error(
         "store {path} is not initialized\n\
          hint: if the shared storage is mounted and the store is new, run `pollux cluster store init \
-         {path}` once, on one host"
+         {path}` once, on one host; if its content was lost, run `pollux cluster rebuild`"
     )]
     NotInitialized { path: PathBuf },
-    /// The path leads to a copy of the directory that was opened.
-    #[error(
-        "store {path} was replaced by a copy while this process was using it\n\
-         hint: put the original back; if it was restored from a backup, restart the daemon on each host"
-    )]
-    Moved { path: PathBuf },
+    /// A store that is to get another ID has content.
+    #[error("store {path} belongs to another cluster\nhint: use an empty directory")]
+    InUse { path: PathBuf },
     /// The store's ID has changed since it was opened.
-    #[error("store {path} was replaced: its ID is {found}, expected {expected}")]
+    #[error(
+        "store {path} was replaced: its ID is {found}, expected {expected}\n\
+         hint: if the old store is lost, run `pollux cluster rebuild`"
+    )]
     IdMismatch {
         path: PathBuf,
         /// The ID that is now stored.
@@ -130,10 +136,15 @@ fn parse_generation(name: &str, vm: &str) -> Option<Generation> {
 impl DirectoryStore {
     /// Initializes `directory` as a store and returns its ID. An existing store keeps its ID.
     pub fn init(directory: &Path) -> Result<ArbiterId, DirectoryError> {
+        let id = random_bytes().map_err(|source| DirectoryError::Io { path: directory.into(), source })?;
+        Self::init_as(directory, ArbiterId(id))
+    }
+
+    /// Like [`DirectoryStore::init`], with the ID that a new store gets.
+    pub(crate) fn init_as(directory: &Path, id: ArbiterId) -> Result<ArbiterId, DirectoryError> {
         use std::os::unix::fs::DirBuilderExt;
         let io_error = |source| DirectoryError::Io { path: directory.into(), source };
         std::fs::DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(directory).map_err(io_error)?;
-        let id = ArbiterId(random_bytes().map_err(io_error)?);
         let store = Self::open_directory(directory, id)?;
         match store.create_file(ID_FILE_NAME, &encode_marker(id)) {
             Err(DirectoryError::Io { source, .. }) if source.kind() == io::ErrorKind::AlreadyExists => {}
@@ -145,9 +156,35 @@ impl DirectoryStore {
 
     /// Opens a store that [`DirectoryStore::init`] has initialized.
     pub fn open(directory: &Path) -> Result<Self, DirectoryError> {
-        let mut store = Self::open_directory(directory, ArbiterId::default())?;
-        store.id = store.read_store_id()?;
+        let store = Self::open_directory(directory, ArbiterId::default())?;
+        let id = store.read_store_id()?;
+        store.opened().id = id;
         Ok(store)
+    }
+
+    /// Gives the store the ID of one that was lost. Fails if it has another ID, and any claim or entry.
+    pub fn adopt_id(&self, id: ArbiterId) -> Result<(), DirectoryError> {
+        if self.read_store_id()? != id {
+            let has_content = |name: &String| name.contains(".generation-") || name.contains('@');
+            if self.file_names()?.iter().any(has_content) {
+                return Err(DirectoryError::InUse { path: self.path.clone() });
+            }
+            self.write_via_temp_file(ID_FILE_NAME, &encode_marker(id), |file, directory, temp_name| {
+                file.sync_all()?;
+                Ok(rustix::fs::renameat(directory, temp_name, directory, ID_FILE_NAME)?)
+            })?;
+            self.sync_directory()?;
+        }
+        self.opened().id = id;
+        Ok(())
+    }
+
+    fn opened(&self) -> MutexGuard<'_, OpenDirectory> {
+        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn directory(&self) -> Arc<OwnedFd> {
+        self.opened().fd.clone()
     }
 
     fn open_directory(path: &Path, id: ArbiterId) -> Result<Self, DirectoryError> {
@@ -156,8 +193,7 @@ impl DirectoryStore {
             .map_err(|errno| DirectoryError::Io { path: path.into(), source: errno.into() })?;
         Ok(Self {
             path: path.into(),
-            directory: Arc::new(directory),
-            id,
+            opened: Arc::new(Mutex::new(OpenDirectory { fd: Arc::new(directory), id })),
             version_cache: Default::default(),
             heartbeats: Default::default(),
             changed_at: None,
@@ -177,22 +213,22 @@ impl DirectoryStore {
         }
     }
 
-    /// Fails if the store's directory or its ID has changed since it was opened.
+    /// Follows a store that was restored or rebuilt at the same path. Fails if the store's ID has changed.
     fn check_store_id(&self) -> Result<(), DirectoryError> {
-        // A file system that is mounted again may have another device number.
-        let is_moved = Self::open_directory(&self.path, self.id).is_ok_and(|other| {
-            let inode = |store: &Self| rustix::fs::fstat(&*store.directory).map(|stat| stat.st_ino).ok();
-            inode(&other) != inode(self) && other.read_store_id().is_ok_and(|id| id == self.id)
-        });
-        if is_moved {
-            return Err(DirectoryError::Moved { path: self.path.clone() });
+        let expected = self.id();
+        if let Ok(at_path) = Self::open_directory(&self.path, expected) {
+            // A file system that is mounted again may have another device number.
+            let inode = |store: &Self| rustix::fs::fstat(&*store.directory()).map(|stat| stat.st_ino).ok();
+            if inode(&at_path) != inode(self) && at_path.read_store_id().is_ok_and(|id| id == expected) {
+                tracing::warn!(path = %self.path.display(), "the store's directory was replaced by a copy");
+                self.opened().fd = at_path.directory();
+            }
         }
         let found = self.read_store_id()?;
-        if found == self.id {
+        if found == expected {
             return Ok(());
         }
         let path = self.path.clone();
-        let expected = self.id;
         Err(DirectoryError::IdMismatch { path, found, expected })
     }
 
@@ -200,7 +236,7 @@ impl DirectoryStore {
     fn list_files(&self) -> Result<Vec<(String, u64)>, DirectoryError> {
         let io_error = |errno: Errno| DirectoryError::Io { path: self.path.clone(), source: errno.into() };
         let mut files = Vec::new();
-        for entry in Dir::read_from(&*self.directory).map_err(io_error)? {
+        for entry in Dir::read_from(&*self.directory()).map_err(io_error)? {
             let entry = entry.map_err(io_error)?;
             files.extend(entry.file_name().to_str().map(|name| (name.to_owned(), entry.ino())));
         }
@@ -249,7 +285,7 @@ impl DirectoryStore {
 
     fn read_file(&self, name: &str, max_bytes: u64) -> io::Result<Vec<u8>> {
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-        let file = File::from(rustix::fs::openat(&*self.directory, name, flags, Mode::empty())?);
+        let file = File::from(rustix::fs::openat(&*self.directory(), name, flags, Mode::empty())?);
         let mut bytes = Vec::new();
         file.take(max_bytes).read_to_end(&mut bytes)?;
         Ok(bytes)
@@ -281,11 +317,12 @@ impl DirectoryStore {
         // The random suffix keeps two processes, even of the same holder, from writing to one temporary file.
         let temp_name = format!("{TEMP_PREFIX}{name}.{salt:016x}");
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let file = rustix::fs::openat(&*self.directory, &temp_name, flags, FILE_MODE);
+        let directory = self.directory();
+        let file = rustix::fs::openat(&*directory, &temp_name, flags, FILE_MODE);
         let mut file = File::from(file.map_err(|errno| io_error(errno.into()))?);
         let written = file.write_all(bytes);
-        let result = written.and_then(|()| publish(&file, &self.directory, &temp_name));
-        let _ = rustix::fs::unlinkat(&*self.directory, &temp_name, AtFlags::empty());
+        let result = written.and_then(|()| publish(&file, &directory, &temp_name));
+        let _ = rustix::fs::unlinkat(&*directory, &temp_name, AtFlags::empty());
         result.map_err(io_error)
     }
 
@@ -324,11 +361,11 @@ impl DirectoryStore {
 
     fn sync_directory(&self) -> Result<(), DirectoryError> {
         let io_error = |errno: Errno| DirectoryError::Io { path: self.path.clone(), source: errno.into() };
-        rustix::fs::fsync(&*self.directory).map_err(io_error)
+        rustix::fs::fsync(&*self.directory()).map_err(io_error)
     }
 
     fn unlink(&self, name: &str) -> Result<(), DirectoryError> {
-        match rustix::fs::unlinkat(&*self.directory, name, AtFlags::empty()) {
+        match rustix::fs::unlinkat(&*self.directory(), name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
             Err(errno) => Err(DirectoryError::Io { path: self.path.join(name), source: errno.into() }),
         }
@@ -362,7 +399,7 @@ impl DirectoryStore {
     /// Returns whether a file was last modified more than [`MAX_TEMP_AGE`] ago, by this host's clock.
     fn is_expired(&self, name: &str) -> Result<bool, DirectoryError> {
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime).tv_sec;
-        match rustix::fs::statat(&*self.directory, name, AtFlags::SYMLINK_NOFOLLOW) {
+        match rustix::fs::statat(&*self.directory(), name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) => Ok(now.saturating_sub(stat.st_mtime) > MAX_TEMP_AGE.as_secs() as i64),
             Err(Errno::NOENT) => Ok(false),
             Err(errno) => Err(DirectoryError::Io { path: self.path.join(name), source: errno.into() }),
@@ -374,7 +411,7 @@ impl Arbiter for DirectoryStore {
     type Error = DirectoryError;
 
     fn id(&self) -> ArbiterId {
-        self.id
+        self.opened().id
     }
 
     fn claim(&mut self, requested: &Claim) -> Result<Decision, DirectoryError> {
@@ -387,6 +424,16 @@ impl Arbiter for DirectoryStore {
 
     fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, DirectoryError> {
         Self::get_claim(self, vm, generation)
+    }
+
+    fn probe(&mut self, vm: &str) -> Result<(), DirectoryError> {
+        self.check_store_id()?;
+        let salt = random_bytes().map_err(|source| DirectoryError::Io { path: self.path.clone(), source })?;
+        let name = format!("{TEMP_PREFIX}{vm}.probe-{:016x}", u64::from_le_bytes(salt));
+        self.create_file(&name, b"probe\n")?;
+        let synced = self.sync_directory();
+        self.unlink(&name)?;
+        synced
     }
 }
 

@@ -56,11 +56,15 @@ pub enum EtcdError {
     /// The store ID record is missing.
     #[error(
         "store etcd:{0} is not initialized\n\
-         hint: if it is new, run `pollux cluster store init etcd:{0}` once"
+         hint: if it is new, run `pollux cluster store init etcd:{0}` once; if its content was lost, run \
+         `pollux cluster rebuild`"
     )]
     NotInitialized(EtcdUrl),
     /// The store's ID has changed since it was opened.
-    #[error("store etcd:{url} was replaced: its ID is {found}, expected {expected}")]
+    #[error(
+        "store etcd:{url} was replaced: its ID is {found}, expected {expected}\n\
+         hint: if the old store is lost, run `pollux cluster rebuild`"
+    )]
     IdMismatch {
         url: EtcdUrl,
         /// The ID that is now stored.
@@ -75,6 +79,9 @@ pub enum EtcdError {
          then run `pollux cluster store init etcd:{0}`"
     )]
     Restored(EtcdUrl),
+    /// A store that is to get another ID has content.
+    #[error("store etcd:{0} belongs to another cluster\nhint: delete the keys under its prefix")]
+    InUse(EtcdUrl),
     /// A key has an invalid value.
     #[error("key {key} in etcd:{url} is damaged ({reason}); workloads cannot run until it is repaired")]
     Damaged { url: EtcdUrl, key: String, reason: ClaimError },
@@ -147,7 +154,11 @@ impl EtcdStore {
     /// On a restored cluster, this call is the operator's confirmation that no primary is still running whose claim was
     /// lost.
     pub fn init(url: &EtcdUrl) -> Result<ArbiterId, EtcdError> {
-        let id = ArbiterId(random_bytes()?);
+        Self::init_as(url, ArbiterId(random_bytes()?))
+    }
+
+    /// Like [`EtcdStore::init`], with the ID that a new store gets.
+    pub(crate) fn init_as(url: &EtcdUrl, id: ArbiterId) -> Result<ArbiterId, EtcdError> {
         let store = Self::with_gateway(url, id)?;
         let id_key = store.key("arbiter");
         let cluster_key = store.key("cluster");
@@ -169,6 +180,28 @@ impl EtcdStore {
         store.id = store.parse_store_id(results.first())?;
         store.cluster_id = store.verify_cluster_id(header, results.get(1))?;
         Ok(store)
+    }
+
+    /// Gives the store the ID of one that was lost. Fails if it has another ID, and any claim or entry.
+    pub fn adopt_id(mut self, id: ArbiterId) -> Result<(), EtcdError> {
+        if self.id == id {
+            return Ok(());
+        }
+        let is_empty = |name| {
+            let prefix = self.key(name);
+            json!({
+                "key": encode_bytes(&prefix), "range_end": encode_bytes(range_end(&prefix)),
+                "target": "CREATE", "result": "EQUAL", "create_revision": "0",
+            })
+        };
+        let conditions = vec![is_empty("claims/"), is_empty("entries/")];
+        let write = put(&self.key("arbiter"), &encode_marker(id));
+        match self.transact(conditions, vec![write], Vec::new()) {
+            Ok(reply) if !reply.response.succeeded => Err(EtcdError::InUse(self.url)),
+            // Another member has applied the same request.
+            Err(EtcdError::IdMismatch { found, .. }) if found == id => Ok(()),
+            result => result.map(drop),
+        }
     }
 
     /// Returns the responding cluster's ID if it matches the stored one.
@@ -340,6 +373,16 @@ impl Arbiter for EtcdStore {
     fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, EtcdError> {
         let (_, found) = self.read(vec![get(&self.claim_key(vm, generation))])?;
         self.parse_claim(found.first().and_then(|found| found.first()))
+    }
+
+    fn probe(&mut self, vm: &str) -> Result<(), EtcdError> {
+        // An open connection would hide a certificate that has expired.
+        self.gateway.close_connections();
+        // No revision is negative, so the condition fails and the store does not grow. etcd still writes the transaction
+        // to its log, and checks its permissions and the quota.
+        let key = self.claim_key(vm, Generation(0));
+        let never = json!({ "key": encode_bytes(&key), "target": "CREATE", "result": "LESS", "create_revision": "0" });
+        self.transact(vec![never], vec![put(&key, b"probe")], Vec::new()).map(drop)
     }
 }
 

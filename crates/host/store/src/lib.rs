@@ -122,6 +122,22 @@ impl StoreUrl {
         }
     }
 
+    /// Makes a new or empty store the successor of the lost store `id`, so that the replicas which still run accept it.
+    /// Fails if the store has the content of another cluster.
+    pub fn rebuild(&self, policy: &Policy, id: ArbiterId) -> Result<(), StoreError> {
+        match self {
+            Self::Directory(path) => {
+                DirectoryStore::init_as(path, id)?;
+                Ok(DirectoryStore::open(path)?.adopt_id(id)?)
+            }
+            Self::Witness(address) => Ok(WitnessClient::open(address, Arc::new(policy.clone()))?.adopt_id(id)?),
+            Self::Etcd(url) => {
+                EtcdStore::init_as(url, id)?;
+                Ok(EtcdStore::open(url)?.adopt_id(id)?)
+            }
+        }
+    }
+
     /// Opens an initialized store. `policy` authenticates the connection to a witness.
     pub fn open(&self, policy: &Policy) -> Result<AnyStore, StoreError> {
         match self {

@@ -68,6 +68,24 @@ pub fn unavailable_reason() -> Option<String> {
     (!is_installed).then(|| "etcd is not installed (Debian package etcd-server; see .ci/install-tools)".into())
 }
 
+/// Creates `NAME.pem` and `NAME.key` in `directory` with `openssl`, and returns their paths. With the name of a `ca` in
+/// that directory, the certificate is for the loopback address. Otherwise it is a self-signed CA.
+pub fn create_certificate(directory: &Path, name: &str, subject: &str, ca: Option<&str>) -> io::Result<[PathBuf; 2]> {
+    let [certificate, key] = ["pem", "key"].map(|kind| format!("{name}.{kind}"));
+    let mut command = Command::new("openssl");
+    command.args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]);
+    command.args(["-days", "2", "-subj", subject, "-out", &certificate, "-keyout", &key]);
+    if let Some(ca) = ca {
+        command.args(["-CA", &format!("{ca}.pem"), "-CAkey", &format!("{ca}.key")]);
+        command.args(["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]);
+    }
+    let output = command.current_dir(directory).output()?;
+    if !output.status.success() {
+        return Err(io::Error::other(String::from_utf8_lossy(&output.stderr)));
+    }
+    Ok([certificate, key].map(|name| directory.join(name)))
+}
+
 /// Picks three free ports. Another process may take them before they are used.
 fn pick_free_ports() -> io::Result<[u16; 3]> {
     let bind = || TcpListener::bind("127.0.0.1:0");
@@ -196,6 +214,14 @@ impl EtcdCluster {
             status
                 .is_some_and(|status| status["leader"].is_string() && status["leader"] == status["header"]["member_id"])
         })
+    }
+
+    /// Sends `request` to `/v3/PATH` of the first member, which must not need TLS.
+    pub fn post(&self, path: &str, request: &serde_json::Value) -> io::Result<()> {
+        let agent: ureq::Agent =
+            ureq::Agent::config_builder().proxy(None).timeout_global(Some(START_TIMEOUT)).build().into();
+        let url = format!("http://{}/v3/{path}", self.endpoint(0));
+        agent.post(&url).send(request.to_string()).map(drop).map_err(io::Error::other)
     }
 
     /// Kills a member with SIGKILL.

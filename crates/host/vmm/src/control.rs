@@ -25,7 +25,7 @@ use pollux_io::events::EventSender;
 use pollux_protocol::MAX_BACKUPS;
 use pollux_replica::{Event, HandoverCause, PeerId};
 use pollux_storage::verify::Verifier;
-use pollux_types::ConsoleId;
+use pollux_types::{ConsoleId, Generation};
 use shutdown::Shutdown;
 use std::io::BufReader;
 use std::os::unix::net::UnixStream;
@@ -107,6 +107,7 @@ impl RequestHandler {
                     JoinRequest { address, replaces: None, has_boot_files: false, bytes_per_s, snapshot_secret },
                 )
             }
+            ReplicaRequest::RestoreClaim { generation, placeholder } => self.restore_claim(generation, &placeholder),
             ReplicaRequest::CancelJoin => {
                 self.join.cancelled.store(true, Ordering::Release);
                 Ok(())
@@ -289,6 +290,15 @@ impl RequestHandler {
         })
     }
 
+    fn restore_claim(&self, generation: u64, placeholder: &str) -> Result<(), Error> {
+        let verb = "restore the claim of";
+        let is_current = self.status.lock().generation == generation;
+        let probe = self.join.probe().filter(|_| is_current);
+        let probe = probe.ok_or_else(|| self.error(ErrorCode::WrongState, verb, "it has another generation"))?;
+        let result = probe.clone().restore_claim(Generation(generation), placeholder);
+        result.map_err(|cause| self.error(ErrorCode::StoreUnavailable, verb, &cause))
+    }
+
     fn add_backup(&self, address: String, replaces: Option<&str>, has_boot_files: bool) -> Result<(), Error> {
         if !self.has_store {
             return Err(self.error(ErrorCode::NotInCluster, "protect", "it runs without a store"));
@@ -417,7 +427,8 @@ impl RequestHandler {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::election::arbiter::ArbiterProbe;
+    use crate::election::claim::ElectionState;
+    use crate::election::probe::StoreProbe;
     use crate::inspect::Inspector;
     use pollux_io::events::{Inbox, inbox};
 
@@ -474,10 +485,19 @@ mod tests {
     #[test]
     fn unprotect_fails_while_arbiter_is_unreachable() {
         let (control, inbox) = control(Role::Primary);
-        let mut responses = vec![Ok(()), Err("timed out".to_owned())];
-        control.join.set_probe(ArbiterProbe(Box::new(move || responses.pop().unwrap())));
+        let directory = tempfile::tempdir().unwrap();
+        let store = pollux_store::StoreUrl::Directory(directory.path().into());
+        store.init(&Default::default()).unwrap();
+        let election = ElectionState::find(&store, &Default::default(), "vm", "a".into()).unwrap();
+        let probe =
+            StoreProbe::spawn(election.arbiter.clone(), election.claimant(), || (Role::Starting, Generation(0)));
+        control.join.set_probe(probe.unwrap());
+        let [id_file, hidden] =
+            [pollux_store::directory::ID_FILE_NAME, "hidden"].map(|name| directory.path().join(name));
+        std::fs::rename(&id_file, &hidden).unwrap();
         assert_eq!(control.unprotect().unwrap_err().code, ErrorCode::StoreUnavailable);
         assert_eq!(inbox.try_next(), None);
+        std::fs::rename(&hidden, &id_file).unwrap();
         control.unprotect().unwrap();
         assert_eq!(inbox.try_next(), Some(Event::Unprotect));
     }

@@ -2,3 +2,4 @@
 
 pub(crate) mod arbiter;
 pub(crate) mod claim;
+pub(crate) mod probe;

@@ -12,19 +12,21 @@ pub(crate) mod join_state;
 mod network;
 pub(crate) mod orbit_port;
 pub(crate) mod recorder;
+mod repair;
 mod reporting;
 #[cfg(test)]
 mod tests;
 
-use crate::election::arbiter::{ArbiterProbe, Claimant};
+use crate::election::arbiter::Claimant;
+use crate::election::probe::StoreProbe;
 use crate::status::SharedStatus;
 use crate::sys::file_memory::FileMemory;
 use compression::Compressor;
 use join_state::JoinState;
 use orbit_port::{Replies, RequestBuffer};
 use pollux_api::{ReplicaStatus, Role};
-use pollux_arbiter::Arbiter;
 use pollux_codec::message::WireMessage;
+use pollux_codec::resync::BLOCK_BYTES;
 use pollux_io::clock;
 use pollux_io::console::Console;
 use pollux_io::events::EventSender;
@@ -39,12 +41,14 @@ use pollux_replica::{DiskFault, Event, HostIo, HostTime, PeerId, ReplicaEvent};
 use pollux_storage::disk::DiskServer;
 use pollux_storage::label::{LABEL_TIMEOUT, Labeler};
 use pollux_storage::resync::WriteTracker;
+use pollux_storage::resync::checksum::MAX_CHECKSUMS;
+use pollux_storage::scrub::Scrubber;
 use pollux_storage::verify::{ChecksumOrigin, Verifier};
+use pollux_store::AnyStore;
 use recorder::{Recorder, Recorders};
 
 use pollux_types::{ConsoleId, DiskRange, DiskRequest, Generation, Input, Lsn, Output, Record, RecordBody, SlotId};
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
@@ -79,6 +83,8 @@ pub struct SystemIo {
     pub(crate) orbit_requests: RequestBuffer,
     pub(crate) orbit_replies: Replies,
     pub(crate) verifier: Verifier,
+    /// `None` if the machine has no volume.
+    pub(crate) scrubber: Option<Scrubber>,
     /// The machine's memory, if it is file-backed.
     memory: Option<FileMemory>,
     /// The log sequence number at which the memory was last paged out.
@@ -127,6 +133,7 @@ impl SystemIo {
             orbit_requests: RequestBuffer::default(),
             orbit_replies: Replies::default(),
             verifier: Verifier::default(),
+            scrubber: None,
             memory: None,
             paged_out_lsn: Lsn(0),
             status: SharedStatus::default(),
@@ -174,6 +181,11 @@ impl SystemIo {
         for disk_tracker in self.disk_trackers().iter() {
             disk_tracker.enable_dirty_map();
         }
+    }
+
+    /// Starts to count the flushes of a VM's replicated disks. A backup continues its primary's count instead.
+    pub(crate) fn count_flushes(&self) -> std::io::Result<()> {
+        self.disk_trackers().iter().try_for_each(WriteTracker::enable_flush_counter)
     }
 
     /// Sets the snapshot point of a disk resync: the copy includes exactly the requests submitted so far. Does not
@@ -225,6 +237,11 @@ impl SystemIo {
             WireMessage::DiskChecksums { id, checksums, .. } => {
                 self.verifier.submit_checksums(ChecksumOrigin::Remote(peer), id, checksums)
             }
+            WireMessage::Disks { frame } => {
+                if let Some(scrubber) = &self.scrubber {
+                    scrubber.handle_frame(frame);
+                }
+            }
             // Every backup runs the tasks, and the guest must get each result once.
             WireMessage::Orbit { lines } if self.status.backups().first().is_some_and(|(id, _)| *id == peer) => {
                 self.orbit_replies.push(&lines, &self.sender)
@@ -240,19 +257,31 @@ impl SystemIo {
         }
     }
 
-    /// Starts the thread that claims generations at `arbiter` as `claimant`.
-    pub(crate) fn set_arbiter<A>(&mut self, arbiter: A, claimant: Claimant) -> std::io::Result<()>
-    where
-        A: Arbiter<Error: Display> + Clone + Send + 'static,
-    {
-        self.join.set_probe(ArbiterProbe::new(arbiter.clone(), claimant.vm.clone()));
+    /// Starts the threads that claim generations at `arbiter` as `claimant`, and that check that they could.
+    pub(crate) fn set_arbiter(&mut self, arbiter: AnyStore, claimant: Claimant) -> std::io::Result<()> {
+        let status = self.status.clone();
+        let state = move || {
+            let status = status.lock();
+            (status.role, Generation(status.generation))
+        };
+        self.join.set_probe(StoreProbe::spawn(arbiter.clone(), claimant.clone(), state)?);
         self.arbiter = Some(claimant.spawn(arbiter, self.sender())?);
         Ok(())
     }
 
-    /// Sets the labeler that updates the disk labels when the generation changes.
+    /// Sets the labeler that updates the disk labels when the generation changes. The disks must be attached.
     pub(crate) fn set_labeler(&mut self, labeler: Labeler) {
         self.labeler = Some(labeler);
+        self.update_lineages();
+    }
+
+    /// Makes the next resync pass on the lineages that the labeler has, even if it cannot write them.
+    fn update_lineages(&self) {
+        for tracker in self.disk_trackers() {
+            if let Some(lineage) = self.labeler.as_ref().and_then(|labeler| labeler.lineage(tracker.path())) {
+                tracker.set_lineage(lineage.clone());
+            }
+        }
     }
 
     /// Sets the recorder that receives all admitted inputs.
@@ -357,6 +386,7 @@ impl SystemIo {
         while let Ok((id, checksums)) = self.checksum_results.1.try_recv() {
             self.send_to_all(&WireMessage::DiskChecksums { generation: Generation(0), id, checksums });
         }
+        self.poll_repairs(is_primary);
         let now = clock::now();
         self.recorders.tick(now);
         self.poll_nets(is_primary, now);
@@ -459,7 +489,13 @@ impl HostIo for SystemIo {
         let verifier = self.verifier.clone();
         let id = range.id;
         let Some((_, disk)) = self.disks.iter().find(|(slot, _)| *slot == range.slot) else { return };
+        // A comparison gets down to single blocks if the replicas differ, and this one may be the damaged one.
+        let is_narrowed = range.len <= MAX_CHECKSUMS * BLOCK_BYTES;
+        let suspect = disk.tracker().filter(|_| is_narrowed && self.has_backup_label).cloned();
         let callback = move |checksums: Vec<u64>| {
+            if let Some(tracker) = suspect {
+                tracker.request_scrub();
+            }
             // The next iteration sends the result to the peer.
             let _ = sender.send((id, checksums.clone()));
             verifier.submit_checksums(ChecksumOrigin::Local, id, checksums);
@@ -488,13 +524,14 @@ impl HostIo for SystemIo {
     }
 
     fn open_fences(&mut self, generation: Generation) {
-        if let Some(labeler) = &self.labeler {
+        if let Some(labeler) = &mut self.labeler {
             labeler.set_generation(generation, true);
             // While the label is a backup's, a cold start uses the previous primary's disks, which lack new writes.
             if std::mem::take(&mut self.has_backup_label) && !labeler.wait(generation, LABEL_TIMEOUT) {
                 tracing::warn!("the disks still have a backup's label after {LABEL_TIMEOUT:?}");
             }
         }
+        self.update_lineages();
         self.register_macs(generation);
         for fence in self.fences() {
             fence.open();
@@ -510,7 +547,7 @@ impl HostIo for SystemIo {
             s.role = Role::Backup;
             s.generation = generation.0;
         });
-        if let Some(labeler) = &self.labeler {
+        if let Some(labeler) = &mut self.labeler {
             labeler.set_generation(generation, false);
             self.has_backup_label = true;
         }

@@ -18,6 +18,12 @@ impl VolumeResize {
     pub const CONSOLE: ConsoleId = ConsoleId::Virtio(12);
     pub(crate) const BYTES: usize = 17;
 
+    /// Returns the input that keeps the size, and only makes the library OS write all metadata again from its memory.
+    #[must_use]
+    pub fn compaction(slot: SlotId) -> Self {
+        Self { slot, capacity: 0, image_bytes: 0 }
+    }
+
     /// Returns the fields in order, as little-endian integers.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {

@@ -53,6 +53,12 @@ impl LogPosition {
     pub fn geometry(&self) -> Geometry {
         self.superblock.geometry
     }
+
+    /// Returns how many commits and compactions the volume has had.
+    #[must_use]
+    pub fn commit_number(&self) -> u64 {
+        self.superblock.commit_number(self.tail.sequence_number)
+    }
 }
 
 /// The latest transaction that has been read. It is applied once it is known to be complete.
@@ -103,6 +109,7 @@ pub struct VolumeReader {
     unchecked: Vec<Extent>,
     /// The last invalid transaction that was read a second time.
     reread_offset: Option<u64>,
+    is_live: bool,
 }
 
 impl VolumeReader {
@@ -123,7 +130,15 @@ impl VolumeReader {
             unapplied: None,
             unchecked: Vec::new(),
             reread_offset: None,
+            is_live: false,
         }
+    }
+
+    /// Creates a reader for an image that a workload is writing. No power failure has interrupted its last transaction,
+    /// so that one is kept even if its data is damaged.
+    #[must_use]
+    pub fn for_live_image(image_bytes: u64) -> Self {
+        Self { is_live: true, ..Self::new(image_bytes) }
     }
 
     /// Returns the offset and length of the next read, or `None` when done.
@@ -296,7 +311,9 @@ impl VolumeReader {
         self.buffer = Vec::new();
         self.stage = ReadStage::Data;
         let mut blocks = Vec::new();
-        if let Some(last) = self.unapplied.as_ref().filter(|last| last.start.sequence_number > superblock.last_durable)
+        if let Some(last) = &self.unapplied
+            && last.start.sequence_number > superblock.last_durable
+            && !self.is_live
         {
             last.for_each_record(|record| {
                 if let Record::Blocks { entries, .. } = record {

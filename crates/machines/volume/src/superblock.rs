@@ -11,9 +11,9 @@ pub const CAPACITY_BYTES: RangeInclusive<u64> = 256 << 10..=4 << 40;
 const MAX_DATA_BLOCKS: u64 = 1 << 32;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"PXVOLUME");
-const VERSION: u64 = 2;
+const VERSION: u64 = 3;
 /// Number of 64-bit fields in a superblock, excluding the checksum.
-const FIELD_COUNT: usize = 13;
+const FIELD_COUNT: usize = 14;
 
 /// The sizes of a volume and its parts, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -96,9 +96,16 @@ pub(crate) struct Superblock {
     pub(crate) max_generation: u64,
     /// No data block from this number on had been written.
     pub(crate) high_water_mark: u64,
+    /// The commit number minus the number of transactions in the log, modulo 2^64.
+    pub(crate) commit_offset: u64,
 }
 
 impl Superblock {
+    /// Returns the volume's commit number if its log ends before the transaction `next_transaction`.
+    pub(crate) fn commit_number(&self, next_transaction: u64) -> u64 {
+        self.commit_offset.wrapping_add(next_transaction - 1)
+    }
+
     /// Returns the byte range of the area that holds the log.
     pub(crate) fn log_area(&self) -> Range<u64> {
         let start = self.geometry.image_bytes - (2 - self.area) * self.geometry.area_bytes;
@@ -107,8 +114,18 @@ impl Superblock {
 
     /// Returns the fields that follow the magic number and the version, in their order on disk.
     fn fields(&mut self) -> [&mut u64; FIELD_COUNT - 2] {
-        let Self { id, geometry, sequence, generation, area, last_durable, horizon, max_generation, high_water_mark } =
-            self;
+        let Self {
+            id,
+            geometry,
+            sequence,
+            generation,
+            area,
+            last_durable,
+            horizon,
+            max_generation,
+            high_water_mark,
+            commit_offset,
+        } = self;
         let Geometry { capacity, image_bytes, area_bytes } = geometry;
         [
             id,
@@ -122,6 +139,7 @@ impl Superblock {
             horizon,
             max_generation,
             high_water_mark,
+            commit_offset,
         ]
     }
 

@@ -291,6 +291,9 @@ impl VolumeWriter {
         self.job.released = released;
         self.job.added = old.geometry.data_blocks().end..geometry.data_blocks().end;
         self.superblock = Superblock { geometry, area: 1 - old.area, generation: old.max_generation, ..old };
+        // A compaction is one commit, however many transactions it has.
+        let commit_number = old.commit_number(self.tail.sequence_number).wrapping_add(1);
+        self.superblock.commit_offset = commit_number.wrapping_sub(transactions.len() as u64);
         let area = self.superblock.log_area();
         self.tail = LogTail { sequence_number: 1, offset: area.start };
         self.written_end = area.start;

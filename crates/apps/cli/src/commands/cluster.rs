@@ -90,6 +90,12 @@ pub enum ClusterCommand {
     },
     /// List the copies of a workload's disks and what each lacks, or continue from one
     Recover(recover::RecoverArgs),
+    /// Rebuild a store that is lost for good from what the hosts know; running workloads keep running
+    Rebuild {
+        /// Confirm without a question that no host can still reach the old store
+        #[arg(short, long)]
+        yes: bool,
+    },
     /// Show and change this host's key, known peers and tokens
     Trust(trust::TrustCommand),
     /// Initialise a store, and show or release the claims in it
@@ -120,7 +126,13 @@ impl ClusterCommand {
     pub fn is_local(&self) -> bool {
         matches!(
             self,
-            Self::Init { .. } | Self::Token { .. } | Self::Join { .. } | Self::Leave | Self::Trust(_) | Self::Store(_)
+            Self::Init { .. }
+                | Self::Token { .. }
+                | Self::Join { .. }
+                | Self::Leave
+                | Self::Rebuild { .. }
+                | Self::Trust(_)
+                | Self::Store(_)
         )
     }
 }
@@ -154,6 +166,7 @@ pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
         ClusterCommand::Jobs => jobs(&global.daemon()?.jobs()?, global),
         ClusterCommand::Cancel { id } => jobs(&[global.daemon()?.cancel_job(id)?], global),
         ClusterCommand::Recover(args) => recover::run(&args, global),
+        ClusterCommand::Rebuild { yes } => rebuild(yes, global),
         ClusterCommand::Trust(command) if command.uses_host_dir(global) => {
             daemon::as_owner(global, |global| trust::run(&command, global))
         }
@@ -176,6 +189,20 @@ fn leave(global: &GlobalArgs) -> Result<()> {
     dir.trust().set_cluster(None)?;
     dir.set_config(None)?;
     global.print_message(format_args!("{host} has left the cluster"))
+}
+
+fn rebuild(is_confirmed: bool, global: &GlobalArgs) -> Result<()> {
+    let config = global.require_config()?;
+    if !is_confirmed {
+        let loss = "events and API tokens are lost; if a host can still reach the old store, a workload may run twice";
+        output::confirm(&format!("rebuild the store {}", config.store), loss)?;
+    }
+    daemon::as_owner(global, |global| daemon::rebuild_store(&global.host_state_dir(), &config))?;
+    daemon::start(global)?;
+    global.print_message(format_args!(
+        "the hosts are writing their records to {}; start the daemons that have exited, and watch `pollux ls`",
+        config.store
+    ))
 }
 
 fn jobs(jobs: &[Job], global: &GlobalArgs) -> Result<()> {

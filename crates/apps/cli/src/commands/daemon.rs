@@ -4,9 +4,10 @@ use crate::global::GlobalArgs;
 use crate::tokens;
 use crate::wait::POLL_INTERVAL;
 use anyhow::{Context, Result, ensure};
-use pollux_api::{HostName, paths};
+use pollux_api::{Error, ErrorCode, HostName, paths};
+use pollux_arbiter::{Arbiter, ArbiterId};
 use pollux_daemon::network::{Subnet, allocate_gateway};
-use pollux_daemon::{Config, HostDir, check_host_name};
+use pollux_daemon::{Authenticated, Config, HostDir, check_host_name};
 use pollux_store::{AnyStore, StoreUrl};
 use rustix::process::{Gid, Uid};
 use std::fs::File;
@@ -42,8 +43,8 @@ pub fn as_owner<T: Send>(global: &GlobalArgs, work: impl FnOnce(&GlobalArgs) -> 
         rustix::thread::set_thread_groups(&[gid])?;
         rustix::thread::set_thread_res_gid(gid, gid, gid)?;
         rustix::thread::set_thread_res_uid(uid, uid, uid)?;
-        work(global).map_err(|error| match pollux_api::Error::from_chain(error.as_ref()) {
-            found if found.code == pollux_api::ErrorCode::PermissionDenied => {
+        work(global).map_err(|error| match Error::from_chain(error.as_ref()) {
+            found if found.code == ErrorCode::PermissionDenied => {
                 found.hint(format!("the daemon runs as user {}, which needs access to this path", uid.as_raw())).into()
             }
             _ => error,
@@ -59,8 +60,23 @@ fn has_unit(dir: &HostDir) -> bool {
     dir.path() == Path::new(paths::SYSTEM_HOST_DIR) && Path::new("/run/systemd/system").exists() && is_installed()
 }
 
+/// Opens the cluster's store. Fails if another one has taken its place.
 pub fn open_store(dir: &HostDir, config: &Config) -> Result<AnyStore> {
-    Ok(config.store.parse::<StoreUrl>()?.open(&dir.auth_policy())?)
+    let store = config.store.parse::<StoreUrl>()?.open(&dir.auth_policy())?;
+    let found = store.id().to_string();
+    if let Some(expected) = dir.trust().cluster()?.filter(|expected| *expected != found) {
+        let message = format!("cannot use the store {}: its ID is {found}, expected {expected}", config.store);
+        let hint = "check that it is the right one; if the old store is lost, run `pollux cluster rebuild`";
+        return Err(Error::new(ErrorCode::StoreUnavailable, message).hint(hint).into());
+    }
+    Ok(store)
+}
+
+/// Makes the empty store at the cluster's URL the successor of the lost one. The daemons then write back what they know.
+pub fn rebuild_store(dir: &HostDir, config: &Config) -> Result<()> {
+    let id = dir.trust().cluster()?.as_deref().and_then(ArbiterId::from_hex);
+    let id = id.context("cannot rebuild the store: this host does not know its ID\nhint: run this on another host")?;
+    config.store.parse::<StoreUrl>()?.rebuild(&dir.auth_policy(), id).context("cannot rebuild the store")
 }
 
 /// Creates a cluster with this host in it. `config.store` is the URL of the shared store, or the join token of a
@@ -84,7 +100,7 @@ pub fn create_cluster(dir: &HostDir, mut config: Config, subnet: Option<Subnet>)
 
 /// Records the membership in the store, and then on this host.
 pub fn register(dir: &HostDir, config: &mut Config, subnet: Option<Subnet>) -> Result<()> {
-    let mut store = open_store(dir, config)?;
+    let mut store = Authenticated::new(open_store(dir, config)?, dir.record_key()?);
     config.network.gateway = Some(allocate_gateway(&mut store, &config.name, subnet)?);
     pollux_daemon::register_host(config, &dir.trust().key()?.to_string(), store)?;
     Ok(dir.set_config(Some(config))?)

@@ -5,13 +5,13 @@ use crate::output::{confirm, format_time, or_dash, sanitize};
 use crate::wait::WaitArgs;
 use anyhow::Result;
 use clap::Args;
-use pollux_api::{CopyInfo, HostName, RecoveryRequest};
+use pollux_api::{CopyInfo, DiskCopy, HostName, RecoveryRequest};
 
 #[derive(Args, Debug)]
 pub struct RecoverArgs {
     #[command(flatten)]
     wait: WaitArgs,
-    /// Start the workload from the copy on this host; the other copies are set aside
+    /// Start the workload from the copy on this host; a copy that has other writes is set aside
     #[arg(long, value_name = "HOST")]
     from: Option<String>,
     /// Accept the loss of data without a question
@@ -35,17 +35,20 @@ pub fn run(args: &RecoverArgs, global: &GlobalArgs) -> Result<()> {
 }
 
 fn list(name: &str, copies: &[CopyInfo], global: &GlobalArgs) -> Result<()> {
-    global.print_table(copies, ["HOST", "GENERATION", "WRITTEN BY", "LAST WRITE", "IF CHOSEN"], |info| {
+    global.print_table(copies, ["HOST", "GENERATION", "COMMIT", "WRITTEN BY", "LAST WRITE", "IF CHOSEN"], |info| {
         let outcome = match (&info.set_aside, &info.unusable) {
             (Some(directory), _) => format!("set aside in {directory}"),
             (_, Some(cause)) => format!("not possible: {cause}"),
             _ if info.losses.is_empty() => "nothing is lost".into(),
             _ => info.losses.join("; "),
         };
-        let writer = info.copy.map(|copy| if copy.is_from_primary { "primary" } else { "backup" });
+        let copy = info.copy.as_ref();
+        let generation = copy.map(|copy| copy.generation);
+        let commits = copy.and_then(DiskCopy::commits);
+        let writer = copy.map(|copy| if copy.is_from_primary { "primary" } else { "backup" });
         let in_use = if info.is_up { "in use" } else { "when its host failed" };
-        let time = info.copy.map(|copy| copy.written_ms.map_or_else(|| in_use.into(), format_time));
-        [info.host.to_string(), or_dash(info.copy.map(|copy| copy.generation)), or_dash(writer), or_dash(time), outcome]
+        let time = copy.map(|copy| copy.written_ms.map_or_else(|| in_use.into(), format_time));
+        [info.host.to_string(), or_dash(generation), or_dash(commits), or_dash(writer), or_dash(time), outcome]
     })?;
     if let Some(best) = copies.iter().find(|copy| copy.unusable.is_none()).filter(|_| !global.json) {
         let warning = if best.losses.is_empty() { "" } else { ", and may lose data as listed" };

@@ -80,7 +80,7 @@ pub enum VolumeCommand {
         /// The uncompressed archive, or - for standard input
         archive: PathBuf,
     },
-    /// Compare the disks of a workload's replicas, or check all data in a stopped volume; exits with 1 for a fault
+    /// Compare the disks of a workload's replicas, and check all data in its volumes; exits with 1 for a fault
     Verify {
         /// A workload, with the mount point if it is stopped and has several volumes; or an image that is not in use
         name: String,
@@ -446,16 +446,19 @@ fn compare_replicas(name: &str, global: &GlobalArgs) -> Result<u8> {
         Response::Disks(disks) => disks,
         other => return Err(other.into_unexpected_error().into()),
     };
-    let describe = |DiskReport { slot, image, bytes, differs_at, differs_on }: &DiskReport| match differs_at
-        .zip(differs_on.as_ref())
-    {
-        None => format!("disk {slot} ({}): equal on both sides, {bytes} bytes", image.display()),
-        Some((at, backup)) => {
-            format!("disk {slot} ({}): DIFFERS on {backup}, first in the 4096 bytes at {at}", image.display())
+    let mut lines = Vec::new();
+    for DiskReport { slot, image, bytes, differs_at, differs_on, damaged_files } in &disks {
+        let disk = format!("disk {slot} ({})", image.display());
+        if let Some((at, backup)) = differs_at.zip(differs_on.as_ref()) {
+            lines.push(format!("{disk}: DIFFERS on {backup}, first in the 4096 bytes at {at}"));
+        } else if damaged_files.is_empty() {
+            lines.push(format!("{disk}: equal on both sides, {bytes} bytes"));
         }
-    };
-    let lines: Vec<_> = disks.iter().map(describe).collect();
+        for file in damaged_files {
+            lines.push(format!("{disk}: {file:?} is DAMAGED on the primary, which repairs it if a backup has it"));
+        }
+    }
     let text = if disks.is_empty() { format!("{name} has no replicated disk") } else { lines.join("\n") };
     global.print(&json!({ "disks": disks }), text)?;
-    Ok(u8::from(disks.iter().any(|disk| disk.differs_at.is_some())))
+    Ok(u8::from(disks.iter().any(|disk| disk.differs_at.is_some() || !disk.damaged_files.is_empty())))
 }

@@ -23,6 +23,10 @@ mod undo;
 mod upgrade;
 #[cfg(target_arch = "x86_64")]
 mod volumes;
+#[cfg(target_arch = "x86_64")]
+mod wrong_disks;
+#[cfg(target_arch = "x86_64")]
+mod wrong_stores;
 
 use crate::common::cluster::{Cluster, ServiceClient, signal_process};
 use crate::common::{ErrorCode, Signal, eventually, path_in, rounds};

@@ -64,17 +64,17 @@ pub fn power_off(cluster: &Cluster, hosts: &[usize]) {
     cluster.signal_all(hosts, Signal::KILL);
 }
 
-fn name(host: usize) -> String {
+pub fn name(host: usize) -> String {
     LocalCluster::host_name(host).0
 }
 
-fn copies(cluster: &Cluster, host: usize) -> Vec<CopyInfo> {
+pub fn copies(cluster: &Cluster, host: usize) -> Vec<CopyInfo> {
     let lines = cluster.run_ok(host, &["--json", "cluster", "recover", "vm"]);
     lines.lines().map(|line| serde_json::from_str(line).expect("parse the copy")).collect()
 }
 
-/// Replaces the directory `to` with a copy of `from`. Both are in the cluster's directory.
-fn copy_directory(cluster: &Cluster, from: &str, to: &str) {
+/// Replaces the file or directory `to` with a copy of `from`. Both are in the cluster's directory.
+pub fn copy_directory(cluster: &Cluster, from: &str, to: &str) {
     let script = r#"rm -rf "$1" && cp -a "$0" "$1""#;
     let status = Command::new("sh").args(["-c", script, from, to]).current_dir(cluster.directory()).status();
     assert!(status.expect("run sh").success());
@@ -170,24 +170,26 @@ fn restored_host_does_not_overwrite_the_newer_copy() {
 }
 
 #[test]
-fn store_restored_under_a_running_pair_is_reported() {
+fn running_pair_is_protected_again_in_a_restored_store() {
     let cluster = Cluster::start(3);
     let mut counter = Counter::start(&cluster, "");
     save_store(&cluster);
     cluster.run_ok(0, &["switchover", "vm"]);
     counter.check(0);
-    cluster.signal_all(&[0, 1, 2], Signal::STOP);
-    copy_directory(&cluster, "saved", "store");
-    cluster.signal_all(&[0, 1, 2], Signal::CONT);
-    counter.wait_for(0, State::Degraded, "restart the daemon on each host");
-    for host in 0..3 {
-        cluster.run_ok(host, &["serve", "daemon", "--stop"]);
-        cluster.restart(host);
+    let mut session = counter.session(0);
+    let daemons = [0, 1, 2].map(|host| cluster.daemon_pid(host));
+    for daemon in daemons {
+        signal_process(daemon, Signal::STOP);
     }
-    let hint = counter.wait_for(0, State::Degraded, "does not list its primary").diagnosis.hint;
-    assert!(hint.is_some_and(|hint| hint.contains("pollux restart vm")));
-    counter.check(0);
-    cluster.run_ok(0, &["restart", "vm"]);
+    std::fs::rename(cluster.directory().join("store"), cluster.directory().join("lost")).unwrap();
+    std::fs::rename(cluster.directory().join("saved"), cluster.directory().join("store")).unwrap();
+    for daemon in daemons {
+        signal_process(daemon, Signal::CONT);
+    }
+    counter.wait_for(0, State::Degraded, "does not list its primary");
+    let [primary, _] = cluster.wait_for_primary_and_backup();
+    cluster.signal_replica(primary, Signal::KILL);
+    session.check();
     counter.check(0);
 }
 
@@ -204,8 +206,16 @@ fn recover_continues_from_the_backup_and_sets_the_other_copy_aside() {
         cluster.run_expect_err(0, &["cluster", "recover", "vm", "--from", &name(backup), "-y"]).code,
         ErrorCode::WrongState
     );
-    power_off(&cluster, &[primary, backup]);
+    // The primary goes on alone, with writes that the operator will give up.
+    let third = 3 - primary - backup;
+    cluster.run_ok(0, &["cluster", "drain", &name(third)]);
+    power_off(&cluster, &[backup]);
+    let count = counter.count;
+    counter.check(primary);
+    counter.count = count;
+    power_off(&cluster, &[primary]);
     cluster.restart(backup);
+    cluster.run_ok(backup, &["cluster", "drain", "--undo", &name(third)]);
     let hint = counter.wait_for(backup, State::Down, "which is down").diagnosis.hint.expect("a hint");
     assert!(hint.contains("pollux cluster recover vm") && !hint.contains("pollux rm"), "{hint}");
     let listed = copies(&cluster, backup);

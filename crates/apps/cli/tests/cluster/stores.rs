@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Starts a witness with its files in `dir`, and returns it with the token for `cluster init --store`.
-fn start_witness(dir: &Path, listen: &str) -> (Process, String) {
+pub fn start_witness(dir: &Path, listen: &str) -> (Process, String) {
     let [trust, tokens] = ["trust", "tokens"].map(|name| path_in(dir, name));
     let files = ["--dir", &store(dir), "--trust", &trust, "--token-file", &tokens];
     let process =

@@ -85,6 +85,8 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("cluster events", [KeepsPair(events); 2]),
     ("cluster jobs", [KeepsPair(|s| _ = start_again(s)); 2]),
     ("cluster cancel", [KeepsPair(ended_job_cannot_be_cancelled); 2]),
+    // The store is intact, so this changes nothing. `cluster::wrong_stores` loses it first.
+    ("cluster rebuild", [KeepsPair(|s| _ = s.json("cluster rebuild --yes")); 2]),
     ("cluster store show", [KeepsPair(store_show); 2]),
     ("protect", [KeepsPair(change_strategy); 2]),
     ("unprotect", [ChangesPair(unprotect); 2]),

@@ -10,11 +10,13 @@ use crate::host::remote;
 use crate::store::records::{self, WorkloadRecord};
 use pollux_api::archive::copy_with_digest;
 use pollux_api::{Error, Request, Response};
-use pollux_cluster::{DiskCopy, SetAsideCopy, WorkloadName};
+use pollux_cluster::{DiskCopy, Lineage, SetAsideCopy, WorkloadName};
+use pollux_storage::commit::{self, DiskFormat};
 use pollux_storage::label;
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufReader, Read};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -35,6 +37,34 @@ pub(crate) fn rotate_log(path: &Path) {
         // The log is emptied even if the copy fails, because the disk may be full.
         warn_unless_missing("copy", path, fs::copy(path, path.with_extension("1")).map(drop));
         warn_unless_missing("empty", path, File::options().write(true).truncate(true).open(path).map(drop));
+    }
+}
+
+/// Identifies the content of a file, until the file is written or replaced.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct FileVersion {
+    inode: u64,
+    changed_s: i64,
+    changed_ns: i64,
+}
+
+/// The commit numbers of volumes that have not changed since their logs were read.
+#[derive(Debug, Default)]
+pub(crate) struct CommitCache(BTreeMap<PathBuf, (FileVersion, u64)>);
+
+impl CommitCache {
+    fn read(&mut self, image: PathBuf, format: DiskFormat) -> Option<u64> {
+        let found = image.metadata().ok()?;
+        let version = FileVersion { inode: found.ino(), changed_s: found.ctime(), changed_ns: found.ctime_nsec() };
+        if let Some((cached, number)) = self.0.get(&image)
+            && *cached == version
+            && format == DiskFormat::Volume
+        {
+            return Some(*number);
+        }
+        let number = commit::read(&image, format)?;
+        self.0.insert(image, (version, number));
+        Some(number)
     }
 }
 
@@ -101,7 +131,7 @@ impl ReplicaProcess {
         let staged = staged.unwrap_or(empty.path());
         pollux_fs::replace(&staged.join(RECORD_FILE), 0o600, &serde_json::to_vec(record)?)?;
         if self.directory().exists() {
-            let copy = self.saved_record().and_then(|old| self.read_copy(&old, true)).unwrap_or_default();
+            let copy = self.saved_record().and_then(|old| self.describe_old_copy(&old)).unwrap_or_default();
             self.write_json(COPY_FILE, &copy)?;
             let target = dir.new_set_aside_path(self.name())?;
             tracing::warn!(directory = %target.display(), "keeping the files of an earlier workload");
@@ -120,17 +150,19 @@ impl ReplicaProcess {
             let modified =
                 path.metadata().ok().filter(|_| record.has_file(self.directory(), &file))?.modified().ok()?;
             let written_ms = modified.duration_since(SystemTime::UNIX_EPOCH).ok().map(|since| since.as_millis() as u64);
-            let (generation, is_from_primary, is_incomplete) = match label::read(&path) {
-                Ok(Some(label)) => (label.generation, label.primary, label.unfinished),
+            let written_ms = written_ms.filter(|_| is_dead);
+            let unlabeled = DiskCopy { predates_restore, written_ms, ..DiskCopy::default() };
+            Some(match label::read(&path) {
+                Ok(Some(label)) => DiskCopy {
+                    generation: label.generation,
+                    is_from_primary: label.primary,
+                    is_incomplete: label.unfinished,
+                    must_be_kept: label.keep,
+                    versions: vec![label.disk_version(None)],
+                    ..unlabeled
+                },
                 // A backup creates an empty image before it labels it.
-                _ => (0, false, self.was_backup()),
-            };
-            Some(DiskCopy {
-                generation,
-                is_from_primary,
-                is_incomplete,
-                predates_restore,
-                written_ms: written_ms.filter(|_| is_dead),
+                _ => DiskCopy { is_incomplete: self.was_backup(), versions: vec![Default::default()], ..unlabeled },
             })
         };
         let copies = records::data_files(&record.spec).into_iter().map(read).collect::<Option<Vec<_>>>()?;
@@ -138,9 +170,34 @@ impl ReplicaProcess {
             generation: a.generation.min(b.generation),
             is_from_primary: a.is_from_primary && b.is_from_primary,
             is_incomplete: a.is_incomplete || b.is_incomplete,
+            must_be_kept: a.must_be_kept || b.must_be_kept,
             written_ms: a.written_ms.max(b.written_ms),
+            versions: [a.versions, b.versions].concat(),
             ..a
         })
+    }
+
+    /// Like [`Self::read_copy`], with the commit numbers. No process may be running.
+    pub(crate) fn read_idle_copy(&self, record: &WorkloadRecord, cache: &mut CommitCache) -> Option<DiskCopy> {
+        let mut copy = self.read_copy(record, true)?;
+        if copy.is_incomplete {
+            return Some(copy);
+        }
+        let format = DiskFormat::of(record.spec.machine.kind());
+        for (file, version) in records::data_files(&record.spec).into_iter().zip(&mut copy.versions) {
+            version.commit = cache.read(self.directory().join(file), format);
+            copy.is_damaged |= version.commit.is_none();
+        }
+        Some(copy)
+    }
+
+    /// Describes disks that are about to be set aside. A host reports many of those, so it omits their lineages.
+    fn describe_old_copy(&self, record: &WorkloadRecord) -> Option<DiskCopy> {
+        let mut copy = self.read_idle_copy(record, &mut CommitCache::default())?;
+        for version in &mut copy.versions {
+            version.lineage = Lineage::default();
+        }
+        Some(copy)
     }
 
     /// Records that the disks may lack the last writes of their generation, so that no cold start uses them.
@@ -170,9 +227,9 @@ impl ReplicaProcess {
     /// Sets the disks aside with their labels, unless they are an incomplete clone. Returns their new directory.
     pub(crate) fn set_aside(&self, dir: &HostDir, record: &WorkloadRecord) -> io::Result<Option<PathBuf>> {
         let files = records::data_files(&record.spec);
-        let copy = self.read_copy(record, true);
+        let copy = self.describe_old_copy(record);
         let images: Vec<_> = files.iter().filter(|file| self.directory().join(file).exists()).collect();
-        if images.is_empty() || copy.is_some_and(|copy| copy.is_incomplete && !copy.is_from_primary) {
+        if images.is_empty() || copy.as_ref().is_some_and(|copy| copy.is_incomplete && !copy.is_from_primary) {
             return Ok(None);
         }
         let target = dir.new_set_aside_path(self.name())?;
@@ -181,7 +238,7 @@ impl ReplicaProcess {
         pollux_fs::replace(&target.join(COPY_FILE), 0o600, &serde_json::to_vec(&copy.unwrap_or_default())?)?;
         for entry in fs::read_dir(self.directory())? {
             let name = entry?.file_name();
-            // The label and the dirty map have the image's name with a suffix.
+            // The label, the dirty map and the count of flushes have the image's name with a suffix.
             if images.iter().any(|image| name.as_encoded_bytes().starts_with(image.as_os_str().as_encoded_bytes())) {
                 fs::rename(self.directory().join(&name), target.join(&name))?;
             }

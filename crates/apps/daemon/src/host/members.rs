@@ -123,9 +123,10 @@ fn trust_witnesses(trust: &Trust, lines: &[String]) -> Result<(), TrustError> {
     })
 }
 
-/// Updates `trust` from the host records in `store`: adds the members, and removes hosts that were removed.
+/// Updates a witness's `trust` from the host records in its own `store`: adds the members, and removes hosts that were
+/// removed. The witness cannot check the records' tags, but only members can write to it.
 pub fn trust_members(trust: &Trust, store: &mut impl Store) -> Result<(), Error> {
-    trust_hosts(trust, &records::hosts(store)?).map_err(|error| Error::from_chain(&error))
+    trust_hosts(trust, &records::unverified_hosts(store)?).map_err(|error| Error::from_chain(&error))
 }
 
 /// Updates `trust` from `members`. A failure for one host does not prevent the update of the others.

@@ -10,6 +10,7 @@
 
 use crate::host::cleanup::warn_unless_missing;
 use crate::host::config::HostDir;
+use pollux_api::StoreFault;
 use pollux_api::{
     Error, ErrorCode, ExitRecord, Launch, LaunchRole, ReplicaRequest, ReplicaStatus, Role, WorkloadClient, paths,
 };
@@ -228,6 +229,8 @@ impl ReplicaProcess {
                     address: status.listen.clone(),
                     runner: status.runner.clone(),
                     faults: faults_of(&status),
+                    store_error: store_error(&status),
+                    damaged_file: status.devices.damaged_files.first().cloned(),
                     ..replica(state_of(&status))
                 };
                 (report, Some(status))
@@ -266,13 +269,27 @@ impl ReplicaProcess {
     }
 }
 
+/// Returns why the replica could not write a claim, unless that is a [`ReplicaFault::ClaimMissing`].
+fn store_error(status: &ReplicaStatus) -> Option<String> {
+    match status.store_fault.as_ref()? {
+        StoreFault::Unusable(error) => Some(error.clone()),
+        // The primary restores the claim.
+        StoreFault::ClaimMissing => (status.role == Role::Backup).then(|| "it lacks the primary's claim".into()),
+    }
+}
+
 fn faults_of(status: &ReplicaStatus) -> Vec<ReplicaFault> {
+    // The daemon checks the claim of a primary itself, because it must also tell whether that was superseded.
+    let is_stuck = status.role == Role::Claiming && status.store_fault == Some(StoreFault::ClaimMissing);
     let faults = [
         (!status.devices.nets_down.is_empty(), ReplicaFault::NetworkDown),
         (!status.devices.disks_hung.is_empty(), ReplicaFault::DiskHung),
         (status.devices.hook_error.is_some(), ReplicaFault::HookFailed),
         (status.paused, ReplicaFault::Paused),
         (status.machine.stalled, ReplicaFault::Stalled),
+        (!status.devices.damaged_files.is_empty(), ReplicaFault::DiskDamaged),
+        (store_error(status).is_some(), ReplicaFault::StoreUnusable),
+        (is_stuck, ReplicaFault::ClaimMissing),
     ];
     faults.into_iter().filter_map(|(is_present, fault)| is_present.then_some(fault)).collect()
 }

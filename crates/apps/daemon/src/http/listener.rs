@@ -4,6 +4,7 @@
 use super::caller::{ConnectionPermit, Peer};
 use super::{App, AppState, certificates};
 use crate::requests::handler::Handler;
+use crate::store::authenticated::Authenticated;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -48,7 +49,7 @@ pub(super) struct TcpServer {
 }
 
 /// Serves the API on a background thread until the process exits. Fails with `AddrInUse` if another daemon runs.
-pub(crate) fn serve(handler: Handler<AnyStore>) -> io::Result<()> {
+pub(crate) fn serve(handler: Handler<Authenticated<AnyStore>>) -> io::Result<()> {
     let socket = pollux_fs::socket::bind(&paths::daemon_socket(handler.dir.path()))?;
     socket.set_nonblocking(true)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().thread_name("request").build()?;

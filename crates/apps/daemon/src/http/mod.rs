@@ -17,6 +17,7 @@ mod workloads;
 pub(crate) use listener::serve;
 
 use crate::requests::handler::Handler;
+use crate::store::authenticated::Authenticated;
 use axum::extract::DefaultBodyLimit;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -33,20 +34,20 @@ use utoipa_axum::router::OpenApiRouter;
 struct App(Arc<AppState>);
 
 struct AppState {
-    handler: Handler<AnyStore>,
+    handler: Handler<Authenticated<AnyStore>>,
     router: OnceLock<Router>,
     listener: tokio::sync::Mutex<Option<listener::TcpServer>>,
 }
 
 impl App {
-    fn handler(&self) -> &Handler<AnyStore> {
+    fn handler(&self) -> &Handler<Authenticated<AnyStore>> {
         &self.0.handler
     }
 
     /// Runs `work` on a thread that may block. The work is finished even if the client disconnects.
     async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Handler<AnyStore>) -> Result<T, Error> + Send + 'static,
+        work: impl FnOnce(&mut Handler<Authenticated<AnyStore>>) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, ApiError> {
         let mut handler = self.handler().clone();
         let result = tokio::task::spawn_blocking(move || work(&mut handler)).await;
@@ -56,7 +57,7 @@ impl App {
     /// Like [`App::run`], for a request that starts a job.
     async fn accept(
         &self,
-        work: impl FnOnce(&mut Handler<AnyStore>) -> Result<Job, Error> + Send + 'static,
+        work: impl FnOnce(&mut Handler<Authenticated<AnyStore>>) -> Result<Job, Error> + Send + 'static,
     ) -> Accepted {
         Ok((StatusCode::ACCEPTED, Json(self.run(work).await?)))
     }

@@ -58,8 +58,7 @@ fn modify<S: Store, T>(
     let failed = |cause: String| Error::new(ErrorCode::Failed, format!("cannot change the record {KEY}: {cause}"));
     for _ in 0..MAX_ATTEMPTS {
         let entry = store.get(KEY).map_err(store_unavailable)?;
-        let old = entry.as_ref().map(|entry| serde_json::from_slice(&entry.value)).transpose();
-        let mut record = old.map_err(|error| failed(error.to_string()))?.unwrap_or_default();
+        let mut record = entry.as_ref().map(records::decode).transpose().map_err(failed)?.unwrap_or_default();
         let result = modify(store, &mut record)?;
         let value = serde_json::to_vec(&record).map_err(|error| failed(error.to_string()))?;
         let outcome = match &entry {
@@ -80,6 +79,7 @@ pub fn allocate_gateway(
     host: &HostName,
     subnet: Option<Subnet>,
 ) -> Result<InterfaceAddress, Error> {
+    records::remove_if_forged(store, KEY)?;
     modify(store, |store, record| {
         let error = |cause: String| Error::new(ErrorCode::WrongState, format!("cannot add host {host}: {cause}"));
         if let Some(subnet) = subnet.filter(|subnet| *subnet != record.subnet) {
@@ -97,6 +97,21 @@ pub fn allocate_gateway(
         let address = address.ok_or_else(|| error(format!("{} has no address for its gateway", record.subnet)))?;
         record.gateways.insert(host.clone(), address);
         Ok(address)
+    })
+}
+
+/// Records again that `host` has the gateway `address`, if the store has lost that.
+pub(crate) fn restore_gateway(store: &mut impl Store, host: &HostName, address: InterfaceAddress) -> Result<(), Error> {
+    records::remove_if_forged(store, KEY)?;
+    let entry = store.get(KEY).map_err(store_unavailable)?;
+    let stored = entry.and_then(|entry| records::decode::<NetworkRecord>(&entry).ok());
+    if stored.is_some_and(|record| record.gateways.get(host) == Some(&address)) {
+        return Ok(());
+    }
+    modify(store, |_, record| {
+        record.subnet = Subnet::of(address);
+        record.gateways.insert(host.clone(), address);
+        Ok(())
     })
 }
 

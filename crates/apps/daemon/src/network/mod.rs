@@ -14,6 +14,7 @@ mod supervisor;
 
 pub use allocation::allocate_gateway;
 pub(crate) use allocation::reserve;
+pub(crate) use allocation::restore_gateway;
 pub(crate) use checks::checks;
 pub use gateway::run_gateway;
 pub use subnet::Subnet;

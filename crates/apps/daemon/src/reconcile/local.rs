@@ -2,14 +2,14 @@
 //! change, when the workload's record changes, and twice a minute.
 
 use crate::host::config::HostDir;
-use crate::host::files;
+use crate::host::files::{self, CommitCache};
 use crate::host::process::ReplicaProcess;
 use crate::reconcile::Daemon;
 use crate::reconcile::health::HealthMonitor;
 use crate::reconcile::watch::ReplicaWatch;
 use crate::store::records::{self, Store, WorkloadRecord, store_unavailable};
 use crate::store::replica_id::ReplicaId;
-use pollux_api::{Error, ProtectionState, ReplicaRequest, ReplicaStatus};
+use pollux_api::{Error, ProtectionState, ReplicaRequest, ReplicaStatus, StoreFault};
 use pollux_cluster::{DesiredState, RECORD_FORMAT, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
 use pollux_types::Generation;
 use std::collections::BTreeSet;
@@ -61,6 +61,7 @@ pub(crate) struct LocalReplica {
     /// The last start that has failed. It is not on disk, because the disk may be full.
     pub(crate) start_failure: Option<StartFailure>,
     pub(crate) claim_check: Option<ClaimCheck>,
+    commits: CommitCache,
     applied: Option<AppliedSettings>,
     missing_files: Vec<(PathBuf, u64)>,
     fetch: Option<(JoinHandle<()>, Instant)>,
@@ -92,7 +93,10 @@ impl LocalReplica {
             self.report.exit = None;
         }
         files::rotate_log(&process.directory().join("log"));
-        self.report.copy = self.saved.as_ref().and_then(|saved| process.read_copy(saved, is_dead));
+        self.report.copy = self.saved.as_ref().and_then(|saved| match is_dead {
+            true => process.read_idle_copy(saved, &mut self.commits),
+            false => process.read_copy(saved, false),
+        });
         let has_data = self.saved.as_ref().is_some_and(|saved| !records::data_files(&saved.spec).is_empty());
         let uses_disks = matches!(self.report.state, ReplicaState::Primary { .. } | ReplicaState::Backup { .. });
         if has_data && uses_disks && self.report.copy.is_none() {
@@ -196,8 +200,8 @@ impl<S: Store> Daemon<S> {
         Ok(())
     }
 
-    /// Checks that the store has the claim of each local primary, once per generation. Without that claim, the store
-    /// would decide no failover.
+    /// Checks that the store has the claim of each local primary, once per generation and whenever there is a doubt. Without
+    /// that claim, the store would decide no failover.
     pub(crate) fn check_claims(&mut self) -> Result<(), Error> {
         for (name, local) in &mut self.replicas {
             let ReplicaState::Primary { generation, .. } = local.report.state else { continue };
@@ -208,8 +212,10 @@ impl<S: Store> Daemon<S> {
                 .replicas(name)
                 .any(|(host, other)| *host != own.host && matches!(other.state, ReplicaState::Primary { .. }));
             let is_handing_over = local.status.as_ref().is_some_and(|status| !status.role.is_primary());
-            let is_checked = local.claim_check.is_some_and(|check| check.applies_to(number, generation));
-            if is_handing_over || (is_checked && !has_rival) {
+            let is_valid = |check: ClaimCheck| check.applies_to(number, generation) && check.fault.is_none();
+            let probe_fault = local.status.as_ref().and_then(|status| status.store_fault.as_ref());
+            let is_doubtful = has_rival || probe_fault == Some(&StoreFault::ClaimMissing);
+            if is_handing_over || (local.claim_check.is_some_and(is_valid) && !is_doubtful) {
                 continue;
             }
             let fault = claim_fault(&mut self.store, name, &own, Generation(generation))?;

@@ -1,9 +1,9 @@
 //! Writes this host's report to the store, and recognises a store that was restored from a backup.
 //!
 //! Each report has a sequence number, which the host also keeps in `store.json`. A store with a lower number is older
-//! than what this host has seen. The host then marks its disks, so that no clone overwrites them, and writes back what
+//! than what this host has seen. The host then marks its disks, so that a start waits for all hosts, and writes back what
 //! it knows about hosts and workloads. A host with a lower number than it has once kept was restored itself, and its
-//! disks may lack writes.
+//! disks may lack writes. If another daemon writes reports under this host's name, the one that started later stops.
 
 use crate::host::config::HostDir;
 use crate::host::config::Space;
@@ -14,7 +14,7 @@ use crate::store::events;
 use crate::store::records::{self, Store, WorkloadRecord, store_unavailable};
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::{Entry, WriteOutcome};
-use pollux_cluster::{Event, EventKind, Host, HostReport, ReplicaReport};
+use pollux_cluster::{DesiredState, Event, EventKind, Host, HostReport, ReplicaReport};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Instant;
@@ -30,6 +30,12 @@ pub(crate) struct Written {
     /// The sequence number in the file, which is behind while the disk is full.
     #[serde(skip)]
     saved_sequence: u64,
+    /// The sequence number of this process's first report.
+    #[serde(skip)]
+    first_sequence: Option<u64>,
+    /// Another daemon with this host's name has run for longer.
+    #[serde(skip)]
+    is_clone: bool,
 }
 
 impl Written {
@@ -58,12 +64,37 @@ impl<S: Store> Daemon<S> {
 
     /// Labels the disks as a backup's if this host's state directory is older than its last report.
     pub(crate) fn check_rollback(&self) -> Result<(), Error> {
-        if !(1..self.stored_saved_sequence()).contains(&self.written.sequence) {
+        let has_reported = self.written.first_sequence.is_some();
+        if has_reported || !(1..self.stored_saved_sequence()).contains(&self.written.sequence) {
             return Ok(());
         }
         tracing::warn!("this host's state directory was restored from an older copy");
         let processes = self.dir.list_workloads().unwrap_or_default().into_iter().map(|name| self.dir.replica(&name));
         processes.filter(ReplicaProcess::is_dead).try_for_each(|process| process.label_as_backup())
+    }
+
+    /// Fails for good once a daemon that has started earlier has replaced this one's report. Both would otherwise start
+    /// the same workloads.
+    pub(crate) fn check_clone(&mut self) -> Result<(), Error> {
+        let name = &self.config.name;
+        if let Some(own_start) = self.written.first_sequence
+            && let Some((_, stored)) = self.records.reports.get(name)
+            && stored.sequence > self.written.sequence
+            && stored.first_sequence != own_start
+        {
+            self.written.is_clone |= stored.first_sequence < own_start;
+            if !self.written.is_clone {
+                let text = format!("a second daemon has started as {name}, and is ignored; that host was cloned");
+                events::log(&mut self.store, &name.0, &Event::new(EventKind::HostCloned, text))?;
+            }
+        }
+        if self.written.is_clone {
+            let message = format!("cannot act as {name}: another daemon with this name is running");
+            let hint =
+                "this host is a clone; stop its daemon, delete its state directory, and join it under a new name";
+            return Err(Error::new(ErrorCode::AlreadyExists, message).hint(hint));
+        }
+        Ok(())
     }
 
     fn build_report(&self) -> HostReport {
@@ -96,6 +127,7 @@ impl<S: Store> Daemon<S> {
         HostReport {
             sequence: self.stored_sequence(),
             saved_sequence: self.stored_saved_sequence(),
+            first_sequence: self.written.first_sequence.unwrap_or(u64::MAX),
             is_disk_full: self.dir.space().is_ok_and(Space::is_full),
             is_shutting_down,
             api_url,
@@ -115,6 +147,7 @@ impl<S: Store> Daemon<S> {
         if must_write {
             report.sequence = report.sequence.max(self.written.sequence).saturating_add(1);
             report.saved_sequence = self.written.saved_sequence;
+            report.first_sequence = self.written.first_sequence.unwrap_or(report.sequence);
             let value = serde_json::to_vec(&report).unwrap_or_default();
             // A stored report that cannot be decoded is replaced.
             let expected = match stored {
@@ -127,6 +160,7 @@ impl<S: Store> Daemon<S> {
                 return Err(store_unavailable("another daemon has written this host's report"));
             };
             self.written.sequence = report.sequence;
+            self.written.first_sequence = Some(report.first_sequence);
             self.written.hosts = self.records.hosts.clone();
             let bytes = serde_json::to_vec(&self.written).unwrap_or_default();
             match pollux_fs::replace(&self.dir.path().join(WRITTEN_FILE), 0o600, &bytes) {
@@ -163,21 +197,72 @@ impl<S: Store> Daemon<S> {
                 self.repair_record(&saved)?;
             }
         }
-        for known in self.written.hosts.clone() {
-            match self.records.hosts.iter().find(|host| host.name == known.name) {
-                None => _ = records::create(&mut self.store, &format!("hosts/{}", known.name), &known)?,
-                Some(stored) if known.is_removed && stored.key == known.key => {
-                    records::modify_host(&mut self.store, &known.name, |host| host.is_removed = true)?;
-                }
-                Some(_) => {}
-            }
-        }
+        self.repair_members()?;
         for local in self.replicas.values_mut() {
             local.claim_check = None;
         }
         let text = format!("{} has found that the store was restored from an older copy", self.config.name);
         events::log(&mut self.store, &self.config.name.0, &Event::new(EventKind::StoreRestored, text))?;
         Ok(true)
+    }
+
+    /// Writes back the members that this host knows, and its gateway.
+    fn repair_members(&mut self) -> Result<(), Error> {
+        for known in self.written.hosts.clone() {
+            let key = format!("hosts/{}", known.name);
+            match self.records.hosts.iter().find(|host| host.name == known.name) {
+                None => {
+                    records::remove_if_forged(&mut self.store, &key)?;
+                    records::create(&mut self.store, &key, &known)?;
+                }
+                Some(stored) if known.is_removed && !stored.is_removed && stored.key == known.key => {
+                    records::modify_host(&mut self.store, &known.name, |host| host.is_removed = true)?;
+                }
+                Some(_) => {}
+            }
+        }
+        match self.config.network.gateway {
+            Some(address) => crate::network::restore_gateway(&mut self.store, &self.config.name, address),
+            None => Ok(()),
+        }
+    }
+
+    /// Writes back the records that were forged, deleted or replaced by older ones, without a restore of the whole
+    /// store. Returns whether it has found one.
+    pub(crate) fn repair_tampering(&mut self) -> Result<bool, Error> {
+        let mut tampered = Vec::new();
+        let is_current = |known: &Host| {
+            let stored = self.records.hosts.iter().find(|host| host.name == known.name);
+            stored.is_some_and(|stored| stored.is_removed || !known.is_removed || stored.key != known.key)
+        };
+        if let Some(known) = self.written.hosts.iter().find(|known| !is_current(known)) {
+            tampered.push(known.name.0.clone());
+            self.repair_members()?;
+        }
+        for name in self.replicas.keys().cloned().collect::<Vec<_>>() {
+            let local = &self.replicas[&name];
+            let Some(saved) = local.saved.clone() else { continue };
+            let is_tampered = match self.records.workload(&name) {
+                Some(stored) => stored.id == saved.id && stored.state.changed_ms < saved.state.changed_ms,
+                // A record is deleted only after every host has stopped reporting the workload.
+                None => {
+                    let is_running = local.report.state.has_process() && saved.state.desired == DesiredState::Running;
+                    records::remove_if_forged(&mut self.store, &format!("vms/{name}"))? || is_running
+                }
+            };
+            // A listing may be stale.
+            let is_confirmed = |stored: WorkloadRecord| stored.state.changed_ms >= saved.state.changed_ms;
+            if is_tampered && !records::get(&mut self.store, &self.key, &name.0).is_ok_and(is_confirmed) {
+                self.repair_record(&saved)?;
+                tampered.push(name.0);
+            }
+        }
+        for subject in &tampered {
+            let host = &self.config.name;
+            let text = format!("the record of {subject} was changed outside the cluster; {host} has written it back");
+            events::log(&mut self.store, subject, &Event::new(EventKind::RecordRepaired, text))?;
+        }
+        Ok(!tampered.is_empty())
     }
 
     /// Writes back this host's copy of a record, if the store has lost the record or an operator's change to it.

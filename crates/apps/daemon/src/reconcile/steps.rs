@@ -52,9 +52,17 @@ impl<S: Store> Daemon<S> {
                     self.record_start(name, number, result);
                 }
             }
-            Step::StartBackup { number, sets_aside } => {
-                let result = self.start_backup(&record, &process, number, sets_aside);
+            Step::StartBackup(number) => {
+                let result = self.start_backup(&record, &process, number);
                 self.record_start(name, number, result);
+            }
+            Step::SetAside(reason) => self.set_aside(&record, &process, &reason)?,
+            Step::RestoreClaim { generation } => {
+                let number = self.replicas.get(name).map_or(0, |local| local.report.number);
+                // No process has the ID 0, so no replica takes this holder for its predecessor.
+                let placeholder = format!("{}-0-0", ReplicaId { host: self.config.name.clone(), number });
+                self.forget_claim(name);
+                call(&process, ReplicaRequest::RestoreClaim { generation, placeholder })?;
             }
             Step::AddBackup { address, replaces, has_boot_files } => {
                 self.write_report(true)?;
@@ -106,7 +114,7 @@ impl<S: Store> Daemon<S> {
     ) -> Result<(), Error> {
         if process.is_dead() && process.belongs_to(record.id) {
             if sets_aside {
-                self.set_aside(record, process)?;
+                self.set_aside(record, process, "the workload was removed")?;
             }
             // One rename, so that a crash leaves no directory with only some of the files.
             let moved = self.dir.create_staging_dir().and_then(|trash| fs::rename(process.directory(), trash.path()));
@@ -149,26 +157,23 @@ impl<S: Store> Daemon<S> {
         self.replicas.entry(name.clone()).or_default().start_failure = failure;
     }
 
-    fn set_aside(&mut self, record: &WorkloadRecord, process: &ReplicaProcess) -> Result<(), Error> {
+    fn set_aside(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, reason: &str) -> Result<(), Error> {
+        if !process.is_dead() || !process.belongs_to(record.id) {
+            return Ok(());
+        }
         let Some(directory) = process.set_aside(&self.dir, record).map_err(to_api_error)? else { return Ok(()) };
         self.facts.set_aside = self.dir.list_set_aside();
         let name = &record.state.name;
         let host = &self.config.name;
-        let text = format!("{host} has set its copy of {name} aside in {}", directory.display());
+        let text = format!("{host} has set its copy of {name} aside in {}: {reason}", directory.display());
         events::log(&mut self.store, &name.0, &Event::new(EventKind::SetAside, text))
     }
 
-    fn start_backup(
-        &mut self,
-        record: &WorkloadRecord,
-        process: &ReplicaProcess,
-        number: u64,
-        sets_aside: bool,
-    ) -> Result<(), Error> {
+    fn start_backup(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
         process.prepare_directory(&self.dir, record, None).map_err(to_api_error)?;
         // The reconciler cannot judge disks of which some are missing, or have another size.
-        if process.is_dead() && (sets_aside || process.read_copy(record, true).is_none()) {
-            self.set_aside(record, process)?;
+        if process.read_copy(record, true).is_none() {
+            self.set_aside(record, process, "a disk is missing, or has another size")?;
         }
         process.set_predates_restore(false).map_err(to_api_error)?;
         let ip = self.config.address.rsplit_once(':').map_or("127.0.0.1", |(ip, _)| ip);
@@ -193,7 +198,7 @@ impl<S: Store> Daemon<S> {
         }
         // The reconciler has compared this copy with all others, so its labels may be older than the claim. The label of
         // a shared disk is accepted only after a recovery.
-        let reported = self.view.replica(&self.config.name, &state.name).and_then(|replica| replica.copy);
+        let reported = self.view.replica(&self.config.name, &state.name).and_then(|replica| replica.copy.as_ref());
         let is_compared =
             process.read_copy(record, true).map(|copy| copy.generation) == reported.map(|copy| copy.generation);
         let is_recovered = generation > 0 && generation == state.recovered_generation;

@@ -84,7 +84,7 @@ const WORKLOADS: [Metric<Workload>; 10] = [
     ),
 ];
 
-const REPLICAS: [Metric<Replica>; 15] = [
+const REPLICAS: [Metric<Replica>; 18] = [
     ("up", "1 if the replica responds", Gauge(|s| flag(s.is_some()))),
     (
         "primary",
@@ -126,6 +126,21 @@ const REPLICAS: [Metric<Replica>; 15] = [
         "hung_disks",
         "Disks with a request older than disk-timeout",
         Gauge(|s| Some(s.as_ref()?.devices.disks_hung.len() as f64)),
+    ),
+    (
+        "damaged_files",
+        "Files in volumes that are damaged and that no replica could repair; at most 10",
+        Gauge(|s| Some(s.as_ref()?.devices.damaged_files.len() as f64)),
+    ),
+    (
+        "repaired_blocks",
+        "Damaged blocks that were replaced with another replica's",
+        Counter(|s| Some(s.as_ref()?.devices.repaired_blocks)),
+    ),
+    (
+        "claim_possible",
+        "1 if the replica could write a claim to the store, as a failover needs",
+        Gauge(|s| Some(f64::from(s.as_ref()?.store_fault.is_none()))),
     ),
     (
         "interfaces_down",

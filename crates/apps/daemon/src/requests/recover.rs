@@ -1,6 +1,6 @@
 //! `pollux cluster recover`: lists the copies of a workload's disks, and continues the workload from one of them.
 //!
-//! `pollux-cluster` decides what each copy would lose. The other copies are set aside before a clone replaces them.
+//! `pollux-cluster` decides what each copy would lose. A copy that the chosen one does not contain is set aside.
 
 use crate::requests::handler::{Handler, find_record};
 use crate::store::records::{self, Store, store_unavailable};
@@ -30,8 +30,10 @@ impl<S: Store> Handler<S> {
                 let plan = view.plan_recovery(state, &claim, host);
                 let (losses, unusable) =
                     plan.map_or_else(|cause| (Vec::new(), Some(cause)), |plan| (plan.losses, None));
-                let copy =
-                    replica.copy.map(|copy| pollux_cluster::DiskCopy { generation: replica.generation(), ..copy });
+                let copy = replica
+                    .copy
+                    .clone()
+                    .map(|copy| pollux_cluster::DiskCopy { generation: replica.generation(), ..copy });
                 copies.push(CopyInfo {
                     host: host.clone(),
                     is_up: view.is_alive(host),
@@ -46,7 +48,7 @@ impl<S: Store> Handler<S> {
             copies.extend(report.set_aside.iter().filter(|own| own.workload == workload).map(|own| CopyInfo {
                 host: host.clone(),
                 is_up: view.is_alive(host),
-                copy: Some(own.copy),
+                copy: Some(own.copy.clone()),
                 set_aside: Some(own.directory.clone()),
                 losses: Vec::new(),
                 unusable: Some("it was set aside".into()),
@@ -55,7 +57,7 @@ impl<S: Store> Handler<S> {
         if copies.is_empty() && !view.workloads.contains_key(&workload) {
             return Err(records::not_found(name));
         }
-        let age = |info: &CopyInfo| std::cmp::Reverse(info.copy.map(|copy| (copy.generation, copy.is_from_primary)));
+        let age = |info: &CopyInfo| std::cmp::Reverse(info.copy.as_ref().map(pollux_cluster::DiskCopy::rank));
         copies.sort_by_key(|info| (info.set_aside.is_some(), age(info)));
         Ok(copies)
     }

@@ -1,4 +1,5 @@
-//! Encrypts the specifications of workloads in the store, because environment variables and arguments often are secrets.
+//! Encrypts the specifications of workloads in the store, because environment variables and arguments often are secrets,
+//! and authenticates all records.
 //!
 //! The cluster has one key. A host receives it when it joins, and keeps it in its state directory, so the store and its
 //! backups never contain it. The cipher is ChaCha20-Poly1305 (RFC 8439) with a random nonce, and the workload's name is
@@ -8,6 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use pollux_store::random::random_bytes;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::hmac;
 use std::{fmt, io};
 
 /// The key for the workloads' records.
@@ -20,11 +22,33 @@ impl fmt::Debug for RecordKey {
     }
 }
 
+/// A key contains no newline, so the result is unambiguous.
+fn signed_bytes(key: &str, value: &[u8]) -> Vec<u8> {
+    [key.as_bytes(), b"\n", value].concat()
+}
+
 impl RecordKey {
     /// Returns 64 bits that identify `message`, and reveal nothing about it without this key (RFC 2104).
     pub(crate) fn tag(&self, message: &[u8]) -> u64 {
-        let tag = ring::hmac::sign(&ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &self.0), message);
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), message);
         tag.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes)
+    }
+
+    /// The key for tags, which differs from the one that [`RecordKey::tag`] uses.
+    fn signing_key(&self) -> hmac::Key {
+        let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), b"pollux record authentication");
+        hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref())
+    }
+
+    /// Returns the tag of the entry `key` with `value`, in base64.
+    pub(crate) fn sign(&self, key: &str, value: &[u8]) -> String {
+        STANDARD.encode(hmac::sign(&self.signing_key(), &signed_bytes(key, value)))
+    }
+
+    /// Checks a result of [`RecordKey::sign`] in constant time.
+    pub(crate) fn verify(&self, key: &str, value: &[u8], tag: &[u8]) -> bool {
+        let Ok(tag) = STANDARD.decode(tag) else { return false };
+        hmac::verify(&self.signing_key(), &signed_bytes(key, value), &tag).is_ok()
     }
 
     /// Returns a random key.

@@ -1,9 +1,10 @@
 //! The cluster's records in its shared store, as JSON: `hosts/NAME`, `reports/NAME` and `vms/NAME`. A workload's record
-//! is encrypted, except for its state.
+//! is encrypted, except for its state. All records are authenticated ([`super::authenticated`]).
 //!
 //! Invariant: a record is written only by compare-and-swap on the revision that it was derived from. A request without
 //! a response may have been applied, so the caller reads again.
 
+use crate::store::authenticated::{is_forged, strip_tag};
 use crate::store::record_key::RecordKey;
 use pollux_api::spec::{DiskMode, Restart};
 use pollux_api::{Error, ErrorCode, Spec, TokenInfo};
@@ -195,6 +196,9 @@ fn decode_host(entry: &Entry) -> Result<Host, String> {
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(entry: &Entry) -> Result<T, String> {
+    if is_forged(entry) {
+        return Err("no member of this cluster has written it, or this host has another record.key".into());
+    }
     serde_json::from_slice(&entry.value).map_err(|error| error.to_string())
 }
 
@@ -276,6 +280,24 @@ pub(crate) fn hosts(store: &mut impl Store) -> Result<Vec<Host>, Error> {
     Ok(entries.iter().filter_map(|entry| ok_or_warn(entry, decode_host(entry))).collect())
 }
 
+/// Like [`hosts`], for a caller without the cluster's key. `store` returns the entries with their tags.
+pub(crate) fn unverified_hosts(store: &mut impl Store) -> Result<Vec<Host>, Error> {
+    let mut hosts = Vec::new();
+    for entry in store.list("hosts/").map_err(store_unavailable)?.0 {
+        let entry = Entry { value: strip_tag(&entry.value).into(), ..entry };
+        hosts.extend(ok_or_warn(&entry, decode_host(&entry)));
+    }
+    Ok(hosts)
+}
+
+/// Removes the entry `key` if no member has written it. Returns whether there was such an entry.
+pub(crate) fn remove_if_forged(store: &mut impl Store, key: &str) -> Result<bool, Error> {
+    let Some(entry) = store.get(key).map_err(store_unavailable)?.filter(is_forged) else { return Ok(false) };
+    tracing::warn!(key, "removing a record that no member of this cluster has written");
+    store.remove(&entry).map_err(store_unavailable)?;
+    Ok(true)
+}
+
 /// The record of one workload.
 pub(crate) fn get(store: &mut impl Store, key: &RecordKey, workload: &str) -> Result<WorkloadRecord, Error> {
     let entry = store.get(&format!("vms/{}", name(workload)?)).map_err(store_unavailable)?;
@@ -286,6 +308,7 @@ pub(crate) fn get(store: &mut impl Store, key: &RecordKey, workload: &str) -> Re
 pub(crate) fn register_host(store: &mut impl Store, host: &Host) -> Result<(), Error> {
     let name = &host.name;
     let key = format!("hosts/{}", host.name);
+    remove_if_forged(store, &key)?;
     if create(store, &key, host)? {
         return Ok(());
     }

@@ -8,6 +8,20 @@ fn is_protected(cluster: &SimCluster) -> bool {
     cluster.diagnose("vm").state == State::Protected && cluster.backup_host("vm").is_some()
 }
 
+fn data(cluster: &SimCluster, name: &str) -> world::Data {
+    cluster.disk(name, "vm").expect("the host has a disk").data
+}
+
+fn set_aside_copies(cluster: &SimCluster) -> [usize; 3] {
+    ALL.map(|name| cluster.hosts[&host(name)].set_aside.len())
+}
+
+fn start_all(cluster: &mut SimCluster) {
+    for name in ALL {
+        cluster.start_host(name);
+    }
+}
+
 fn assert_down(cluster: &mut SimCluster, text: &str) {
     cluster.run_for(30);
     let diagnosis = cluster.diagnose("vm");
@@ -65,10 +79,8 @@ fn host_that_cannot_notice_a_restore_waits_for_its_backup() {
     for name in ALL.iter() {
         cluster.start_host(name);
     }
-    assert_down(&mut cluster, "was restored");
-    assert!(!cluster.recover("vm", "a", false) && !cluster.recover("vm", "b", false));
-    assert!(cluster.recover("vm", "c", false));
     assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
+    assert_eq!(cluster.primary_host("vm"), Some(host("c")));
 }
 
 #[test]
@@ -130,7 +142,7 @@ fn replaced_primary_is_killed_when_its_host_returns() {
 fn lost_or_older_disk_is_not_replaced_silently() {
     for is_lost in [true, false] {
         let mut cluster = protected_cluster();
-        let old_disk = cluster.directory_mut("a", "vm").disk;
+        let old_disk = cluster.directory_mut("a", "vm").disk.clone();
         cluster.change("vm", WorkloadState::request_start);
         cluster.run_for(10);
         cluster.change("vm", WorkloadState::request_stop);
@@ -153,7 +165,7 @@ fn removal_keeps_the_disks_unless_told_otherwise() {
         workload.keeps_data = true;
     });
     assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| !cluster.has_workload_record("vm")));
-    assert_eq!(ALL.map(|name| cluster.hosts[&host(name)].set_aside.len()), [1, 1, 0]);
+    assert_eq!(set_aside_copies(&cluster), [1, 1, 0]);
 }
 
 #[test]
@@ -174,8 +186,7 @@ fn cold_start_waits_only_for_backups_of_the_last_generation() {
 #[test]
 fn interrupted_takeover_continues_from_the_previous_primary() {
     let mut cluster = protected_cluster();
-    let disk = |cluster: &SimCluster, name| cluster.hosts[&host(name)].directories[&workload_name("vm")].disk;
-    let lags = |cluster: &SimCluster| disk(cluster, "a").map(|own| own.1) != disk(cluster, "b").map(|own| own.1);
+    let lags = |cluster: &SimCluster| data(cluster, "a") != data(cluster, "b");
     assert!(cluster.run_until(SHORT_TIMEOUT, lags));
     cluster.interrupts_takeover = true;
     cluster.kill_host("a");
@@ -206,8 +217,8 @@ fn incomplete_copy_cannot_be_chosen() {
     let mut cluster = protected_cluster();
     cluster.change("vm", WorkloadState::request_stop);
     cluster.run_for(5);
-    if let Some((copy, _)) = &mut cluster.directory_mut("b", "vm").disk {
-        copy.is_incomplete = true;
+    if let Some(disk) = &mut cluster.directory_mut("b", "vm").disk {
+        disk.copy.is_incomplete = true;
     }
     cluster.run_for(2);
     assert!(!cluster.recover("vm", "b", true));
@@ -228,15 +239,144 @@ fn waiting_backup_does_not_block_a_recovery() {
 }
 
 #[test]
-fn copy_from_before_a_restore_is_set_aside() {
+fn ordinary_failovers_and_restarts_set_nothing_aside() {
+    let mut cluster = protected_cluster();
+    for round in 0..12 {
+        let primary = cluster.primary_host("vm").expect("find the primary");
+        match round % 3 {
+            0 => cluster.kill_host(&primary.0),
+            1 => cluster.interrupt_commit("vm", &primary.0),
+            _ => cluster.change("vm", WorkloadState::request_start),
+        }
+        cluster.run_for(4);
+        start_all(&mut cluster);
+        assert!(cluster.run_until(Duration::from_secs(30), is_protected), "{}", cluster.describe());
+    }
+    assert_eq!(set_aside_copies(&cluster), [0; 3]);
+}
+
+#[test]
+fn restored_host_and_disk_with_lost_writes_wait_for_an_operator() {
+    for is_restored in [true, false] {
+        let mut cluster = protected_cluster();
+        let saved: world::HostSnapshot = cluster.save_host("a");
+        cluster.run_for(5);
+        cluster.kill_host("b");
+        if is_restored {
+            cluster.restore_host("a", &saved)
+        } else {
+            cluster.lose_writes("a", "vm", 3)
+        }
+        start_all(&mut cluster);
+        assert_down(&mut cluster, "has gone back in time");
+        assert!(!cluster.recover("vm", "a", false) && !cluster.recover("vm", "b", false));
+        assert!(cluster.recover("vm", "b", true));
+        assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
+        assert_eq!(set_aside_copies(&cluster), [0; 3], "the chosen copy contains the other one");
+    }
+}
+
+#[test]
+fn commit_that_only_the_backup_has_finished_needs_no_operator() {
+    let mut cluster = protected_cluster();
+    cluster.interrupt_commit("vm", "b");
+    start_all(&mut cluster);
+    assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
+    assert_eq!((cluster.primary_host("vm"), set_aside_copies(&cluster)), (Some(host("b")), [0; 3]));
+}
+
+#[test]
+fn damaged_metadata_is_not_started_from() {
+    let mut cluster = protected_cluster();
+    cluster.kill_host("b");
+    cluster.damage_metadata("a", "vm");
+    start_all(&mut cluster);
+    assert_down(&mut cluster, "is damaged");
+    assert!(!cluster.recover("vm", "a", true) && cluster.recover("vm", "b", true));
+    assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
+}
+
+#[test]
+fn forked_copy_is_set_aside_without_waiting_for_a_backup() {
+    let mut cluster = protected_cluster();
+    cluster.kill_host("b");
+    cluster.run_for(5);
+    cluster.kill_host("c");
+    cluster.kill_host("a");
+    cluster.start_host("b");
+    cluster.run_for(10);
+    assert!(cluster.recover("vm", "b", true));
+    cluster.change("vm", |workload| workload.requirements.backups = 0);
+    start_all(&mut cluster);
+    cluster.run_for(20);
+    assert_eq!(set_aside_copies(&cluster), [1, 0, 1]);
+}
+
+#[test]
+fn copy_that_a_clone_has_refused_to_overwrite_is_set_aside() {
     let mut cluster = protected_cluster();
     cluster.member_mut("c").draining = true;
     cluster.kill_host("b");
     cluster.run_for(5);
-    if let Some((copy, _)) = &mut cluster.directory_mut("b", "vm").disk {
-        copy.predates_restore = true;
+    if let Some(disk) = &mut cluster.directory_mut("b", "vm").disk {
+        disk.copy.must_be_kept = true;
     }
     cluster.start_host("b");
     assert!(converges_to(&mut cluster, "a", "b"), "{}", cluster.describe());
-    assert_eq!(cluster.hosts[&host("b")].set_aside.len(), 1);
+    assert_eq!(set_aside_copies(&cluster), [0, 1, 0]);
+}
+
+#[test]
+fn running_workload_is_protected_again_in_a_rebuilt_store() {
+    let mut cluster = protected_cluster();
+    cluster.kill_host("a");
+    assert!(converges_to(&mut cluster, "b", "c"));
+    cluster.rebuild_store();
+    cluster.run_for(2);
+    assert_eq!(cluster.diagnose("vm").state, State::Degraded);
+    assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
+    cluster.assert_diagnoses();
+    assert_eq!(cluster.histories[&workload_name("vm")].cold_starts, 1);
+}
+
+#[test]
+fn backup_takes_over_in_a_rebuilt_store_once_all_hosts_have_reported() {
+    let mut cluster = protected_cluster();
+    cluster.kill_host("a");
+    cluster.rebuild_store();
+    cluster.run_for(20);
+    assert_eq!(cluster.primary_host("vm"), None, "`a` may have continued alone");
+    cluster.start_host("a");
+    assert!(cluster.run_until(Duration::from_secs(30), is_protected), "{}", cluster.describe());
+    assert_eq!(cluster.histories[&workload_name("vm")].cold_starts, 1);
+}
+
+#[test]
+fn replica_that_was_left_behind_does_not_restore_its_claim() {
+    let mut cluster = protected_cluster();
+    cluster.member_mut("c").draining = true;
+    cluster.host_mut("b").has_bad_credentials = true;
+    cluster.host_mut("b").is_partitioned = true;
+    cluster.run_for(5);
+    cluster.kill_host("a");
+    cluster.rebuild_store();
+    cluster.host_mut("b").has_bad_credentials = false;
+    cluster.host_mut("b").is_partitioned = false;
+    cluster.start_host("a");
+    cluster.run_for(30);
+    assert_ne!(cluster.primary_host("vm"), Some(host("b")), "{}", cluster.describe());
+}
+
+#[test]
+fn replica_that_cannot_claim_and_unrepaired_damage_are_reported() {
+    let mut cluster = protected_cluster();
+    cluster.member_mut("c").draining = true;
+    cluster.host_mut("b").has_bad_credentials = true;
+    cluster.run_for(2);
+    assert!(cluster.diagnose("vm").cause.contains("its backup on b cannot write to the store"));
+    cluster.host_mut("b").has_bad_credentials = false;
+    cluster.damage_block("a", "vm");
+    cluster.damage_block("b", "vm");
+    cluster.run_for(2);
+    assert!(cluster.diagnose("vm").cause.contains("no replica has an intact copy"));
 }

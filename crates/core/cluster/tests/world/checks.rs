@@ -1,7 +1,9 @@
 //! The invariants of the simulation:
 //!
-//! - At most one primary serves a workload, and its replicas share no host and no rack.
-//! - Acknowledged data is neither destroyed nor rolled back, unless an operator has confirmed that.
+//! - At most one primary serves a workload, unless the store went back during a failover. Its replicas
+//!   share no host and no rack.
+//! - An acknowledged write that any copy still holds is never destroyed, unless an operator deletes the workload.
+//! - Acknowledged data is not rolled back without an operator while a copy that has it can be seen.
 //! - A workload that is called protected serves, and survives the loss of any one host.
 
 use super::*;
@@ -10,20 +12,33 @@ use super::*;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Data {
     branch: usize,
-    writes: u64,
+    pub writes: u64,
+}
+
+/// A sequence of writes.
+#[derive(Clone, Copy, Debug, Default)]
+struct Branch {
+    /// The data from which it has started.
+    base: Data,
+    last_write: u64,
+    /// Whether its one write was interrupted, so that no client has seen it yet.
+    is_unacknowledged: bool,
 }
 
 /// All writes of a workload. A start from older data begins a new branch.
 #[derive(Clone, Debug)]
 pub struct History {
-    /// The data from which each branch has started, and its last write.
-    branches: Vec<(Data, u64)>,
+    branches: Vec<Branch>,
     /// The last write that a client has seen.
     pub acknowledged: Data,
     /// Whether an operator has confirmed the removal of all copies.
     pub is_deletion_confirmed: bool,
     /// How often the store was restored.
     pub restores: u32,
+    /// Whether a disk has gone back in time, or was damaged.
+    pub has_wrong_disks: bool,
+    /// Whether the store was restored under a replica that it could not see, and may have granted a generation twice.
+    pub may_be_split: bool,
     pub cold_starts: u32,
 }
 
@@ -34,6 +49,8 @@ impl Default for History {
             acknowledged: Default::default(),
             is_deletion_confirmed: Default::default(),
             restores: Default::default(),
+            has_wrong_disks: false,
+            may_be_split: false,
             cold_starts: Default::default(),
         }
     }
@@ -42,26 +59,49 @@ impl Default for History {
 impl History {
     /// Returns `data` with one more acknowledged write.
     pub(super) fn append(&mut self, data: Data) -> Data {
-        assert!(self.contains(data, self.acknowledged), "a primary serves without acknowledged writes");
+        let is_newest = self.contains(data, self.acknowledged);
+        assert!(is_newest || self.may_be_split, "a primary serves without acknowledged writes");
         let mut branch = data.branch;
-        if self.branches[branch].1 != data.writes {
+        if self.branches[branch].last_write != data.writes || self.branches[branch].is_unacknowledged {
             branch = self.branches.len();
-            self.branches.push((data, data.writes));
+            self.branches.push(Branch { base: data, last_write: data.writes, is_unacknowledged: false });
         }
-        self.branches[branch].1 += 1;
+        self.branches[branch].last_write += 1;
         self.acknowledged = Data { branch, writes: data.writes + 1 };
         self.acknowledged
     }
 
+    /// Returns `data` with one more write that no client has seen.
+    pub(super) fn append_unacknowledged(&mut self, data: Data) -> Data {
+        self.branches.push(Branch { base: data, last_write: data.writes + 1, is_unacknowledged: true });
+        Data { branch: self.branches.len() - 1, writes: data.writes + 1 }
+    }
+
+    fn acknowledged_part(&self, mut data: Data) -> Data {
+        while self.branches[data.branch].is_unacknowledged {
+            data = self.branches[data.branch].base;
+        }
+        data
+    }
+
+    /// Returns `data` as it was this many `writes` ago.
+    pub(super) fn rewind(&self, mut data: Data, writes: u64) -> Data {
+        let writes = data.writes.saturating_sub(writes);
+        while data.branch > 0 && self.branches[data.branch].base.writes >= writes {
+            data = self.branches[data.branch].base;
+        }
+        Data { writes, ..data }
+    }
+
     pub fn contains(&self, mut data: Data, part: Data) -> bool {
         while data.branch > part.branch {
-            data = self.branches[data.branch].0;
+            data = self.branches[data.branch].base;
         }
         data.branch == part.branch && data.writes >= part.writes
     }
 
     pub(super) fn accept_loss(&mut self, remaining: Data) {
-        self.acknowledged = remaining;
+        self.acknowledged = self.acknowledged_part(remaining);
     }
 }
 
@@ -71,7 +111,8 @@ impl SimCluster {
         for (name, sim_host) in &self.hosts {
             for (workload, process) in sim_host.processes.iter().filter(|(_, process)| process.role == Role::Primary) {
                 // A primary with a backup releases no output without it, and notices its loss in the next tick.
-                assert!(!process.backups.is_empty() || running.insert(workload), "{workload} runs twice");
+                let is_only_one = !process.backups.is_empty() || running.insert(workload);
+                assert!(is_only_one || self.histories[workload].may_be_split, "{workload} runs twice");
                 let racks = process
                     .backups
                     .iter()
@@ -87,11 +128,11 @@ impl SimCluster {
         }
     }
 
-    /// Checks that the disk on `host` has no write that `replacement` lacks.
+    /// Checks that the disk on `host` has no acknowledged write that `replacement` lacks.
     pub(super) fn assert_may_overwrite(&self, host: &HostName, workload: &WorkloadName, replacement: Data) {
         let history = &self.histories[workload];
-        let disk = self.hosts[host].directories[workload].disk;
-        let is_redundant = disk.is_none_or(|(_, data)| history.contains(replacement, data));
+        let disk = self.disk(&host.0, &workload.0).filter(|disk| !disk.copy.is_damaged);
+        let is_redundant = disk.is_none_or(|disk| history.contains(replacement, history.acknowledged_part(disk.data)));
         assert!(
             is_redundant || history.is_deletion_confirmed,
             "{host} destroys data of {workload}: {}",
@@ -102,25 +143,44 @@ impl SimCluster {
     pub(super) fn assert_may_start(&mut self, host: &HostName, workload: &WorkloadName, data: Data) {
         let history = &self.histories[workload];
         let is_newest = history.contains(data, history.acknowledged);
-        let disks = self.hosts.values().filter_map(|sim_host| sim_host.directories.get(workload)?.disk);
-        // If a fault has destroyed the newest disk and a restore has erased its claim, no trace of it is left.
-        let is_traceless =
-            history.restores > 0 && !disks.into_iter().any(|(_, other)| history.contains(other, history.acknowledged));
+        let is_better = |name: &HostName| {
+            let disk = self.disk(&name.0, &workload.0).filter(|disk| !disk.copy.is_damaged);
+            disk.is_some_and(|disk| history.contains(disk.data, history.acknowledged))
+        };
+        let is_traceless = match history.has_wrong_disks || history.may_be_split {
+            // A start after a clean stop waits for no other host, so it can compare only the copies that were reported.
+            true => !self.hosts.keys().any(|name| is_better(name) && self.has_reported_disk(name, workload)),
+            // If a fault has destroyed the newest disk and a restore has erased its claim, no trace of it is left.
+            false => history.restores > 0 && !self.hosts.keys().any(is_better),
+        };
         assert!(is_newest || is_traceless, "{workload} starts on {host} from an old disk: {}", self.describe());
         let history = self.histories.get_mut(workload).expect("find the history");
-        history.acknowledged = data;
+        history.accept_loss(data);
         history.cold_starts += 1;
+    }
+
+    /// Returns whether the store shows that the disk on `host` is on the newest branch, and what it has.
+    fn has_reported_disk(&self, host: &HostName, workload: &WorkloadName) -> bool {
+        let view = &self.store.view;
+        let reported = view.replica(host, workload).and_then(|replica| replica.copy.as_ref());
+        let Some((disk, reported)) = self.disk(&host.0, &workload.0).zip(reported) else { return false };
+        let last = self.disk(&view.disk_host(&view.workloads[workload]).0, &workload.0);
+        reported.versions == [disk.version(true)]
+            && disk.copy.generation > view.workloads[workload].recovered_generation
+            && last.is_some_and(|last| last.lineage.branch == disk.lineage.branch)
     }
 
     /// Checks each diagnosis. Call it only if no fault is younger than a heartbeat, since detection takes that long.
     pub fn assert_diagnoses(&self) {
+        // A task or a drain may be about to change the replicas, and the reports follow a moment later.
+        let mut settled = self.clone();
+        settled.steps.clear();
+        settled.events.clear();
+        settled.update_reports(&self.hosts.keys().cloned().collect::<Vec<_>>());
         for workload in self.store.view.workloads.values() {
             let diagnosis = self.store.view.diagnose(workload);
             let needs_hint = matches!(diagnosis.state, State::Down | State::Blocked);
             assert!(!diagnosis.cause.is_empty() && (diagnosis.hint.is_some() || !needs_hint), "{diagnosis:?}");
-            // A task or a drain may be about to change the replicas, and the reports follow a moment later.
-            let mut settled = self.clone();
-            settled.update_reports(&self.hosts.keys().cloned().collect::<Vec<_>>());
             if settled.store.view.diagnose(workload).state == State::Protected {
                 for lost in self.hosts.keys() {
                     settled.assert_survives(&workload.name, lost);

@@ -22,13 +22,21 @@ impl StoreLoad {
 }
 
 impl SimCluster {
-    pub(super) fn step_daemons(&mut self) {
+    /// Returns whether all daemons have run, and none had anything to do.
+    pub(super) fn step_daemons(&mut self) -> bool {
+        let work = |cluster: &Self| {
+            let reports: u64 = cluster.hosts.values().map(|sim_host| sim_host.sequence).sum();
+            reports + cluster.steps.len() as u64
+        };
+        let before = work(self);
+        // The daemons' timers are not aligned in reality, but one round in which all run shows that they are idle.
+        let runs_all = self.daemons_sleep && (self.idle_until > 0 || self.random.below(3) == 0);
         let mut active = Vec::new();
         for name in self.hosts.keys().cloned().collect::<Vec<_>>() {
             if !self.is_daemon_connected(&name) {
                 let sim_host = self.host_mut(&name.0);
                 sim_host.reconciler = sim_host.reconciler.as_ref().map(|_| Reconciler::new(name.clone()));
-            } else if self.random.below(self.daemon_period) == 0 {
+            } else if runs_all || self.random.below(self.daemon_period) == 0 {
                 active.push(name);
             }
         }
@@ -46,6 +54,7 @@ impl SimCluster {
                 self.reconcile(name);
             }
         }
+        runs_all && work(self) == before
     }
 
     /// Writes the reports and heartbeats of `hosts`, and derives the rest of the view.
@@ -80,6 +89,8 @@ impl SimCluster {
         }
         let stored_sequence = self.store.view.reports.get(name).map_or(0, |report| report.sequence);
         let is_restored = stored_sequence < self.hosts[name].sequence;
+        // The host's own number is one behind if it has failed right after a report.
+        let is_rolled_back = (1..stored_sequence.saturating_sub(1)).contains(&self.hosts[name].sequence);
         let sim_host = self.hosts.get_mut(name).expect("find the host");
         for (workload, directory) in &mut sim_host.directories {
             let Some(record) = self.store.view.workloads.get_mut(workload) else { continue };
@@ -91,13 +102,14 @@ impl SimCluster {
             {
                 record.restore_requests(saved);
             }
-            if let Some((copy, _)) = &mut directory.disk {
+            if let Some(Disk { copy, .. }) = &mut directory.disk {
                 copy.predates_restore |= is_restored;
+                copy.is_from_primary &= !is_rolled_back;
             }
         }
         let mut report = self.report(name);
         report.sequence = stored_sequence;
-        if is_forced || is_restored || self.store.view.reports.get(name) != Some(&report) {
+        if is_forced || is_restored || is_rolled_back || self.store.view.reports.get(name) != Some(&report) {
             report.sequence = stored_sequence.max(self.hosts[name].sequence) + 1;
             self.host_mut(&name.0).sequence = report.sequence;
             if let Some(load) = &mut self.load {
@@ -129,7 +141,7 @@ impl SimCluster {
         let claim_fault = self.claim_fault(name, workload);
         let is_primary = self.process(name, workload).is_some_and(|process| process.role == Role::Primary);
         if is_primary && claim_fault.is_none() {
-            self.disk_mut(name, workload).0.predates_restore = false;
+            self.disk_mut(name, workload).copy.predates_restore = false;
         }
         let sim_host = &self.hosts[name];
         let process = sim_host.processes.get(workload);
@@ -151,15 +163,22 @@ impl SimCluster {
         };
         let network_fault =
             (sim_host.is_network_down && state.may_become_primary()).then_some(ReplicaFault::NetworkDown);
+        let is_running = state.may_become_primary();
+        let store_fault = (sim_host.has_bad_credentials && is_running).then_some(ReplicaFault::StoreUnusable);
+        let has_bad_block = directory.disk.as_ref().is_some_and(|disk| disk.has_bad_block);
+        let disk_fault = (has_bad_block && is_running).then_some(ReplicaFault::DiskDamaged);
+        let to_copy = |disk: &Disk| DiskCopy { versions: vec![disk.version(process.is_none())], ..disk.copy.clone() };
         ReplicaReport {
             runner: None,
+            store_error: None,
+            damaged_file: None,
             number: directory.number,
             address: process.and_then(|_| address(name)),
             exit: directory.exit,
-            copy: directory.disk.map(|(copy, _)| copy),
+            copy: directory.disk.as_ref().map(to_copy),
             lacks_boot_files: directory.lacks_boot_files,
             is_fetching: directory.is_fetching,
-            faults: network_fault.into_iter().chain(claim_fault).collect(),
+            faults: [network_fault, store_fault, disk_fault, claim_fault].into_iter().flatten().collect(),
             health: process.filter(|process| process.is_unhealthy).map(|_| Health::Unhealthy("timed out".into())),
             failures: sim_host.reconciler.as_ref().map(|own| own.failed_attempts(workload)).unwrap_or_default(),
             state,
@@ -167,12 +186,18 @@ impl SimCluster {
     }
 
     fn claim_fault(&mut self, name: &HostName, workload: &WorkloadName) -> Option<ReplicaFault> {
-        let process = self.hosts[name].processes.get(workload).filter(|process| process.role == Role::Primary)?;
+        let process = self.hosts[name].processes.get(workload)?;
+        let is_primary = process.role == Role::Primary;
+        let is_taking_over = process.role == Role::Claiming && !process.primary_holder.starts_with('.');
+        if !is_primary && !is_taking_over || process.generation == 0 {
+            return None;
+        }
         let own = self.store.arbiter.get_claim(&workload.0, Generation(process.generation)).ok()?;
         match own.filter(|own| own.holder == process.primary_holder) {
             None => Some(ReplicaFault::ClaimMissing),
             Some(own) => {
-                (self.store.arbiter.latest_claim(&workload.0) != Some(&own)).then_some(ReplicaFault::ClaimSuperseded)
+                let is_superseded = is_primary && self.store.arbiter.latest_claim(&workload.0) != Some(&own);
+                is_superseded.then_some(ReplicaFault::ClaimSuperseded)
             }
         }
     }
@@ -250,10 +275,23 @@ impl SimCluster {
             }
             Step::Recover(recovery) => self.execute_recovery(workload, &recovery),
             Step::Start(number) => self.start(name, workload, number),
-            Step::StartBackup { number, sets_aside } => {
-                if sets_aside {
-                    self.set_aside(name, workload);
+            Step::SetAside(_) => self.set_aside(name, workload),
+            Step::RestoreClaim { generation } => {
+                let process = self.process(name, workload).expect("find the process");
+                let lost = Claim {
+                    vm: workload.0.clone(),
+                    generation: Generation(generation),
+                    holder: process.primary_holder.clone(),
+                    predecessor: None,
+                    secret: Secret::default(),
+                };
+                // It names the same process, and differs from its holder.
+                let placeholder = format!("{name}-0{}", process.number);
+                if !self.hosts[name].has_bad_credentials {
+                    let Ok(_) = self.store.arbiter.restore(&lost, &placeholder);
                 }
+            }
+            Step::StartBackup(number) => {
                 let until = self.tick + self.random.below(MAX_DELAY_TICKS);
                 self.spawn(name, workload, Process::new(number, Role::Starting { until }));
             }
@@ -300,11 +338,13 @@ impl SimCluster {
 
     fn set_aside(&mut self, name: &HostName, workload: &WorkloadName) {
         let disk = self.directory_mut(&name.0, &workload.0).disk.take();
-        self.host_mut(&name.0).set_aside.extend(disk.map(|(_, data)| (workload.clone(), data)));
+        self.host_mut(&name.0).set_aside.extend(disk.map(|disk| (workload.clone(), disk.data)));
     }
 
     /// Returns whether the process has started.
-    fn spawn(&mut self, name: &HostName, workload: &WorkloadName, process: Process) -> bool {
+    fn spawn(&mut self, name: &HostName, workload: &WorkloadName, mut process: Process) -> bool {
+        self.last_branch += 1;
+        process.branch = BranchId(self.last_branch);
         assert!(self.process(name, workload).is_none(), "{workload} has a process on {name} already");
         let failure = self.hosts[name].is_disk_full.then(|| "No space left on device".to_owned());
         let directory = self.directory_mut(&name.0, &workload.0);
@@ -316,7 +356,13 @@ impl SimCluster {
     }
 
     fn start(&mut self, name: &HostName, workload: &WorkloadName, number: u64) {
-        let (_, data) = self.hosts[name].directories[workload].disk.expect("a start needs a disk");
+        let Disk { data, ref copy, .. } = *self.disk(&name.0, &workload.0).expect("a start needs a disk");
+        if copy.is_damaged {
+            let directory = self.directory_mut(&name.0, &workload.0);
+            directory.number = number;
+            directory.failure = Some("cannot read the volume".into());
+            return;
+        }
         let latest = MemoryArbiter::latest_claim(&self.store.arbiter, &workload.0);
         assert!(latest.is_none_or(Claim::is_tombstone), "{workload} starts although its claim is held");
         let (generation, primary_holder) =
@@ -324,7 +370,7 @@ impl SimCluster {
         if self.spawn(
             name,
             workload,
-            Process { generation, primary_holder, data, ..Process::new(number, Role::Claiming) },
+            Process { generation, primary_holder, data, is_start: true, ..Process::new(number, Role::Claiming) },
         ) {
             self.assert_may_start(name, workload, data);
             self.claim(name, workload);

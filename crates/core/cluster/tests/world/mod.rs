@@ -2,7 +2,7 @@
 //! the real ones.
 //!
 //! This file has the state, the faults and the operator's commands. `replicas` models the replication protocol, `daemon`
-//! executes the reconciler's steps, and `checks` has the invariants.
+//! executes the reconciler's steps, `wrong_disks` has the faults that leave wrong data, and `checks` has the invariants.
 
 #![allow(dead_code, unreachable_pub, reason = "each test file uses only some of these helpers")]
 
@@ -10,6 +10,7 @@ use pollux_arbiter::{Arbiter, Claim, Decision, MemoryArbiter, Secret};
 use pollux_cluster::*;
 use pollux_types::Generation;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 mod checks;
@@ -18,10 +19,12 @@ mod daemon;
 mod prng;
 mod queries;
 mod replicas;
+mod wrong_disks;
 pub use checks::{Data, History};
 pub use daemon::StoreLoad;
 pub use prng::Xorshift;
 pub use replicas::{Process, Role};
+pub use wrong_disks::HostSnapshot;
 
 pub const TICK: Duration = Duration::from_millis(100);
 /// The most ticks that a process takes to start, or a clone to complete.
@@ -29,12 +32,33 @@ const MAX_DELAY_TICKS: u64 = 6;
 /// How long a heartbeat lasts, in ticks.
 pub const HEARTBEAT_TICKS: u64 = 30;
 
+/// How long idle daemons sleep, as real ones do.
+const IDLE_TICKS: u64 = 10;
+
+/// One host's copy of a workload's disk.
+#[derive(Clone, Debug, Default)]
+pub struct Disk {
+    /// The label. Its `versions` are derived for each report.
+    pub copy: DiskCopy,
+    pub lineage: Lineage,
+    pub data: Data,
+    pub has_bad_block: bool,
+}
+
+impl Disk {
+    /// The commit number is known only if no process writes the disk.
+    fn version(&self, is_idle: bool) -> DiskVersion {
+        let commit = (is_idle && !self.copy.is_damaged).then_some(self.data.writes);
+        DiskVersion { generation: self.copy.generation, lineage: self.lineage.clone(), commit }
+    }
+}
+
 /// A workload's directory on one host.
 #[derive(Clone, Debug, Default)]
 pub struct Directory {
     /// The number of the last process that was started here.
     pub number: u64,
-    pub disk: Option<(DiskCopy, Data)>,
+    pub disk: Option<Disk>,
     pub exit: Option<Exit>,
     pub failure: Option<String>,
     pub lacks_boot_files: bool,
@@ -51,6 +75,8 @@ pub struct SimHost {
     /// The host does not reach the clients.
     pub is_network_down: bool,
     pub is_disk_full: bool,
+    /// The store refuses the replicas of this host, and accepts its daemon.
+    pub has_bad_credentials: bool,
     pub is_shutting_down: bool,
     pub reconciler: Option<Reconciler>,
     pub processes: BTreeMap<WorkloadName, Process>,
@@ -90,6 +116,11 @@ pub struct SimCluster {
     /// A daemon runs once in this many ticks on average.
     pub daemon_period: u64,
     pub histories: BTreeMap<WorkloadName, History>,
+    /// Whether the daemons sleep while nothing changes. The caller must then change the cluster only between runs.
+    pub daemons_sleep: bool,
+    /// The tick until which they sleep, unless a process changes its role.
+    idle_until: u64,
+    last_branch: u32,
     pub steps: Vec<(HostName, Step)>,
     pub events: Vec<Event>,
     pub load: Option<StoreLoad>,
@@ -118,6 +149,9 @@ impl SimCluster {
             stale_read_percent: 0,
             daemon_period: 2,
             histories: BTreeMap::new(),
+            daemons_sleep: false,
+            idle_until: 0,
+            last_branch: 0,
             steps: Vec::new(),
             events: Vec::new(),
             load: None,
@@ -199,7 +233,7 @@ impl SimCluster {
             for name in unreachable.collect::<Vec<_>>().iter() {
                 self.kill_host(&name.0);
             }
-            let (_, data) = self.directory_mut(from, name).disk.expect("the chosen host has a disk");
+            let data = self.disk(from, name).expect("the chosen host has a disk").data;
             self.histories.get_mut(&workload).expect("find the history").accept_loss(data);
         }
         self.execute_recovery(&workload, &recovery);
@@ -250,8 +284,15 @@ impl SimCluster {
         for until in self.store.heartbeats.values_mut() {
             *until = self.tick + HEARTBEAT_TICKS;
         }
-        for history in self.histories.values_mut() {
+        let has_silent_host = self.hosts.keys().any(|name| !self.is_daemon_connected(name) && self.hosts[name].is_up);
+        for (workload, history) in &mut self.histories {
             history.restores += 1;
+            let mut processes = self.hosts.values().filter_map(|sim_host| sim_host.processes.get(workload));
+            let has_lost_peer = |process: &Process| match process.role {
+                Role::Backup { silent_ticks, .. } => silent_ticks > 0,
+                _ => process.role == Role::Claiming,
+            };
+            history.may_be_split |= has_silent_host || processes.any(has_lost_peer);
         }
         // The store was unavailable while it was restored.
         for (name, sim_host) in &mut self.hosts {
@@ -261,8 +302,9 @@ impl SimCluster {
 
     /// Advances time until `until` holds or the timeout expires. Returns whether it holds.
     pub fn run_until(&mut self, timeout: Duration, mut until: impl FnMut(&Self) -> bool) -> bool {
+        self.idle_until = 0;
         for _ in 0..timeout.as_millis() / TICK.as_millis() {
-            if until(self) {
+            if self.tick >= self.idle_until && until(self) {
                 return true;
             }
             self.step();
@@ -276,9 +318,24 @@ impl SimCluster {
 
     pub fn step(&mut self) {
         self.tick += 1;
+        let before = self.process_fingerprint();
         self.step_processes();
-        self.step_daemons();
-        self.assert_one_primary();
+        let has_changed = self.process_fingerprint() != before;
+        if has_changed || self.tick >= self.idle_until {
+            let is_idle = self.step_daemons() && !has_changed && self.daemons_sleep;
+            self.idle_until = if is_idle { self.tick + IDLE_TICKS } else { 0 };
+            self.assert_one_primary();
+        }
+    }
+
+    /// Changes whenever a process exits, or changes its role or its generation.
+    fn process_fingerprint(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        for process in self.hosts.values().flat_map(|sim_host| sim_host.processes.values()) {
+            let Process { number, role, generation, clone, .. } = process;
+            (number, std::mem::discriminant(role), generation, clone.is_some()).hash(&mut hasher);
+        }
+        hasher.finish()
     }
 
     fn is_connected(&self, name: &HostName) -> bool {

@@ -20,6 +20,10 @@ impl SimCluster {
         self.backup_hosts(name).pop()
     }
 
+    pub fn disk(&self, name: &str, workload: &str) -> Option<&Disk> {
+        self.hosts[&host(name)].directories.get(&workload_name(workload))?.disk.as_ref()
+    }
+
     pub fn workload(&self, name: &str) -> &WorkloadState {
         &self.store.view.workloads[&workload_name(name)]
     }
@@ -45,7 +49,7 @@ impl SimCluster {
             let diagnosis = self.store.view.diagnose(workload);
             text += &format!("{workload:?}\n  {claim:?}\n  {diagnosis:?}\n  {:?}\n", self.histories[name].acknowledged);
             for (host, sim_host) in &self.hosts {
-                let directory = sim_host.directories.get(name).map(|directory| (directory.number, directory.disk));
+                let directory = sim_host.directories.get(name).map(|directory| (directory.number, &directory.disk));
                 text += &format!("  {host}: {directory:?} {:?}\n", sim_host.processes.get(name));
             }
         }

@@ -37,6 +37,10 @@ pub struct Process {
     pub primary_holder: String,
     /// The writes that this process has received or made.
     pub data: Data,
+    /// The branch that this process writes as the primary.
+    pub branch: BranchId,
+    /// Whether it has started the workload from its disk, instead of joining as a backup.
+    pub is_start: bool,
     pub backups: Vec<HostName>,
     /// The target of the clone, and the backup that it replaces.
     pub clone: Option<(HostName, Option<HostName>)>,
@@ -52,6 +56,8 @@ impl Process {
             generation: 0,
             primary_holder: Default::default(),
             data: Default::default(),
+            branch: Default::default(),
+            is_start: false,
             backups: Default::default(),
             clone: Default::default(),
             clone_failure: Default::default(),
@@ -166,24 +172,36 @@ impl SimCluster {
         for replica in backups.iter().chain([host]) {
             let previous = std::mem::replace(&mut self.process_mut(replica, workload).data, data);
             let written = if replica == host || self.random.below(2) == 0 { data } else { previous };
-            self.disk_mut(replica, workload).1 = written;
+            self.disk_mut(replica, workload).data = written;
+        }
+        // The scrubbers repair a block that any replica has.
+        let replicas = Vec::from_iter(backups.iter().chain([host]));
+        if replicas.iter().any(|replica| !self.disk_mut(replica, workload).has_bad_block) {
+            for replica in replicas {
+                self.disk_mut(replica, workload).has_bad_block = false;
+            }
         }
     }
 
-    pub(super) fn disk_mut(&mut self, host: &HostName, workload: &WorkloadName) -> &mut (DiskCopy, Data) {
+    pub(super) fn disk_mut(&mut self, host: &HostName, workload: &WorkloadName) -> &mut Disk {
         let directory = self.host_mut(&host.0).directories.get_mut(workload).expect("find the directory");
         directory.disk.get_or_insert_default()
     }
 
     /// Labels the disk of a process with its generation, and writes its whole log to the disk.
     pub(super) fn label(&mut self, host: &HostName, workload: &WorkloadName) {
-        let Process { generation, data, ref role, .. } = self.hosts[host].processes[workload];
+        let Process { generation, data, branch, is_start, ref role, .. } = self.hosts[host].processes[workload];
         let is_from_primary = *role == Role::Primary;
-        let (copy, disk_data) = self.disk_mut(host, workload);
-        copy.generation = generation;
-        copy.is_from_primary = is_from_primary;
-        copy.is_incomplete = false;
-        *disk_data = data;
+        let disk = self.disk_mut(host, workload);
+        if is_from_primary && disk.lineage.branch != branch {
+            disk.lineage = match is_start {
+                true => disk.lineage.after_start(branch, disk.copy.generation, disk.data.writes),
+                false => disk.lineage.after_takeover(branch, generation - 1),
+            };
+        }
+        let predates_restore = disk.copy.predates_restore;
+        disk.copy = DiskCopy { generation, is_from_primary, predates_restore, ..DiskCopy::default() };
+        disk.data = data;
     }
 
     /// Claims the next generation for a process. The winner is the primary, and the loser exits. Returns false if the
@@ -196,15 +214,15 @@ impl SimCluster {
         let vm = workload.0.clone();
         let secret = Secret::default();
         let claim = Claim { vm, generation: Generation(generation), holder: own.clone(), predecessor, secret };
-        if !self.is_connected(host) || !self.accepts_writes() {
+        if !self.is_connected(host) || !self.accepts_writes() || self.hosts[host].has_bad_credentials {
             return false;
         }
         if let Some(load) = &mut self.load {
             load.add_write(200);
         }
-        let disk = self.hosts[host].directories[workload].disk;
+        let copy = self.disk(&host.0, &workload.0).map(|disk| &disk.copy);
         let is_backup =
-            disk.is_some_and(|(copy, _)| !copy.is_from_primary && copy.generation + 1 == generation && generation > 1);
+            copy.is_some_and(|copy| !copy.is_from_primary && copy.generation + 1 == generation && generation > 1);
         match self.store.arbiter.claim(&claim) {
             Ok(Decision::Won) if is_backup && std::mem::take(&mut self.interrupts_takeover) => {
                 self.kill_process(host, workload)
@@ -261,16 +279,35 @@ impl SimCluster {
         if !is_waiting || process.clone.is_some() {
             return;
         }
-        process.clone = Some((to.clone(), replaces));
         let generation = process.generation;
         let data = process.data;
+        if !self.may_overwrite(host, &to, workload) {
+            self.disk_mut(&to, workload).copy.must_be_kept = true;
+            self.process_mut(host, workload).clone_failure = Some("cannot overwrite the disk".into());
+            return;
+        }
+        self.process_mut(host, workload).clone = Some((to.clone(), replaces));
         self.process_mut(&to, workload).role = Role::Joining { primary: host.clone(), until };
         self.assert_may_overwrite(&to, workload, data);
-        let (copy, disk_data) = self.disk_mut(&to, workload);
-        copy.generation = generation;
-        copy.is_from_primary = false;
-        copy.is_incomplete = true;
-        *disk_data = Data::default();
+        let Disk { lineage, has_bad_block, .. } = self.disk_mut(host, workload).clone();
+        let disk = self.disk_mut(&to, workload);
+        let predates_restore = disk.copy.predates_restore;
+        let copy = DiskCopy { generation, is_incomplete: true, predates_restore, ..DiskCopy::default() };
+        *disk = Disk { copy, lineage, data: Data::default(), has_bad_block };
+    }
+
+    /// The checks of a resync: the source contains the target's copy, and has no damage that the target cannot repair.
+    fn may_overwrite(&mut self, from: &HostName, to: &HostName, workload: &WorkloadName) -> bool {
+        let is_usable = |disk: &&Disk| disk.copy.generation > 0 && !disk.copy.is_incomplete;
+        let Some(target) = self.disk(&to.0, &workload.0).filter(is_usable).cloned() else { return true };
+        // An older copy may have an earlier version of the block.
+        let has_same_block = self.random.below(2) == 0;
+        let source = self.disk_mut(from, workload);
+        if target.version(true).containment_in(&source.version(true)) != Containment::Contained {
+            return false;
+        }
+        source.has_bad_block &= target.has_bad_block || !has_same_block;
+        !source.has_bad_block || target.has_bad_block
     }
 
     fn complete_join(&mut self, primary_host: &HostName, host: &HostName, workload: &WorkloadName) {

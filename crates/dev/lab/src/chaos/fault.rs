@@ -35,6 +35,18 @@ pub enum Fault {
     HungDisk,
     /// A host returns without its workloads' directories
     LostDisk,
+    /// A cold block in one replica's volume is damaged
+    DamagedBlock,
+    /// Both superblocks in one replica's volume are damaged
+    DamagedMetadata,
+    /// A stopped workload's image loses its last writes on one host, and keeps its label
+    LostWrites,
+    /// A stopped workload's image and label are replaced on one host by an older copy, or by a clone of another host's
+    OlderCopy,
+    /// etcd has reached its quota
+    FullStore,
+    /// The store loses its whole content, and is rebuilt
+    EmptyStore,
     /// No host reaches the store
     StoreOutage,
     /// A replica is killed while no host reaches the store
@@ -58,7 +70,10 @@ impl Fault {
             Self::RestoreStore => args.store == StoreChoice::Etcd,
             // A host that is cut off would still reach the test bed's directory, and could win the election.
             Self::Partition | Self::OneWayCut => args.store != StoreChoice::Directory,
-            Self::CrashGuest => args.workloads.iter().all(|service| service.is_native()),
+            Self::FullStore => matches!(args.store, StoreChoice::Etcd | StoreChoice::SingleEtcd),
+            Self::CrashGuest | Self::DamagedBlock | Self::DamagedMetadata | Self::LostWrites => {
+                args.workloads.iter().all(|service| service.is_native())
+            }
             _ => true,
         }
     }
@@ -66,6 +81,17 @@ impl Fault {
     /// Whether all replicas are lost, so that every workload restarts from its disk.
     pub fn stops_all_hosts(self) -> bool {
         matches!(self, Self::PowerOffAll | Self::TerminateAll | Self::ShutDownAll | Self::RestoreStore)
+    }
+
+    /// Whether the workload that the fault hits is started again from its disk.
+    pub fn restarts_its_workload(self) -> bool {
+        matches!(self, Self::CrashGuest | Self::LostWrites | Self::OlderCopy)
+    }
+
+    /// Whether the fault is tolerated only by a workload that has its backup, which a command may take away.
+    pub fn needs_backup(self) -> bool {
+        use Fault::{DamagedBlock, DamagedMetadata, EmptyStore, FullStore, LostDisk, LostWrites, OlderCopy};
+        matches!(self, LostDisk | DamagedBlock | DamagedMetadata | LostWrites | OlderCopy | FullStore | EmptyStore)
     }
 
     /// Whether the fault can end at any moment, such as in the middle of the takeover that it causes.

@@ -86,6 +86,12 @@ impl Chaos<'_> {
                 }
             }
             Fault::HungDisk => deployment.set_disk_speed(host, DiskSpeed::Hung)?,
+            Fault::DamagedBlock => self.damage_volume(target, any_replica, false)?,
+            Fault::DamagedMetadata => self.damage_volume(target, any_replica, true)?,
+            Fault::LostWrites => self.restore_older_copy(target, any_replica, true)?,
+            Fault::OlderCopy => self.restore_older_copy(target, any_replica, false)?,
+            Fault::FullStore => self.fill_store()?,
+            Fault::EmptyStore => testbed.store().erase()?,
             Fault::StoreOutage => testbed.store().set_available(false)?,
             Fault::KillWithoutStore => {
                 testbed.store().set_available(false)?;
@@ -169,6 +175,8 @@ impl Chaos<'_> {
                 }
             }
             Fault::StoreOutage | Fault::KillWithoutStore => testbed.store().set_available(true)?,
+            Fault::FullStore => testbed.store().set_full(false)?,
+            Fault::EmptyStore => _ = testbed.run(host, &["cluster", "rebuild", "--yes"])?,
             Fault::RestoreStore => self.restore_store()?,
             _ => {}
         }

@@ -2,12 +2,14 @@
 //! needs root.
 //!
 //! Each fault is repaired as a machine would come back. The workloads must then be protected again without a command of
-//! an operator. No acknowledged write may be lost. A connection may end, and a workload may stop serving, only where
+//! an operator, unless the store is lost or the newest copy has gone back in time.
+//! No acknowledged write may be lost. A connection may end, and a workload may stop serving, only where
 //! `docs/explanation/guarantees.md` allows it. All settings are the defaults.
 //!
 //! - [`fault`]: the faults, and which guarantees hold during each.
 //! - [`round`]: one fault with its checks.
 //! - [`inject`], [`operator`]: start and repair a fault, and run an operator's command.
+//! - [`wrong_data`]: the faults that leave a disk or the store with wrong content.
 //! - [`history`], [`checker`]: concurrent redis clients, and the linearizability of what they saw.
 
 mod checker;
@@ -16,6 +18,7 @@ mod history;
 mod inject;
 mod operator;
 mod round;
+mod wrong_data;
 
 use crate::cluster::deployment::{Deployment, Plan, StoreChoice};
 use crate::cluster::workload::{Access, Service, Workload};

@@ -60,7 +60,7 @@ impl Chaos<'_> {
         // A command may leave one disk with the only copy of the data, which must then not be lost.
         let adds_command = self.choose(4) == 0;
         let mut undo = None;
-        if fault == Fault::Command || (adds_command && fault != Fault::LostDisk) {
+        if fault == Fault::Command || (adds_command && !fault.needs_backup()) {
             let outcome = self.run_command(workload);
             for (index, observer) in observers.iter_mut().enumerate() {
                 observer.may_be_interrupted |= match outcome.effect {
@@ -100,7 +100,7 @@ impl Chaos<'_> {
             };
             observers.push(Observer {
                 disconnects_before: client.observations()?.disconnects,
-                may_be_interrupted: fault.stops_all_hosts() || (fault == Fault::CrashGuest && index == workload),
+                may_be_interrupted: fault.stops_all_hosts() || (fault.restarts_its_workload() && index == workload),
                 history,
             });
         }

@@ -344,7 +344,7 @@ impl Simulation {
     ) -> Result<Option<BackupInput>, Failure> {
         match ResyncMessage::decode(frame) {
             Ok(ResyncMessage::Data { offset, bytes, .. }) => self.images[host_id].write(offset, &bytes),
-            Ok(ResyncMessage::End { point }) => {
+            Ok(ResyncMessage::End { point, .. }) => {
                 self.images[host_id].add_sync_point(point);
                 if checksum.is_some_and(|checksum| checksum != xxh3_64(self.image(host_id))) {
                     return Err(Failure(

@@ -115,7 +115,7 @@ impl Simulation {
         let mut frames: Vec<_> = ranges.into_iter().map(data).collect();
         let sync_point = sync_point_id(session_id);
         let checksum = xxh3_64(image);
-        frames.push(ResyncMessage::End { point: sync_point });
+        frames.push(ResyncMessage::End { point: sync_point, flushes: Vec::new() });
         self.images[host_id].add_sync_point(sync_point);
         self.set_disk_checksum(backup, host_id, checksum);
         for frame in frames {

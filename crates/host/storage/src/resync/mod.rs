@@ -12,8 +12,9 @@
 //!                               poll until SourceAction::Done       until is_complete; then into_images
 //! ```
 //!
-//! 1. The target reports the state of its images. Unless an image is blank, extents that may differ are compared by
-//!    checksum, and only differing blocks are sent.
+//! 1. The target checks that the source contains its copy, and reports the state of its images. Unless an image is
+//!    blank, extents that may differ are compared by checksum. The source checks the differing blocks of a volume
+//!    against its log, repairs damaged ones from the target, and sends them.
 //! 2. Blocks that the guest has rewritten are sent again, in rounds, until few remain.
 //! 3. A snapshot marker passes through each disk's queue. The copy includes exactly the requests before the marker.
 //!    After the marker, the old content of an unsent block is saved before the block is overwritten ([`tracker`]).
@@ -22,6 +23,8 @@
 //!
 //! Invariant: a resync never blocks the workload, and its failure does not affect the workload. Errors are returned by
 //! [`ResyncSource`] or [`ResyncTarget`], and dropping them releases all state.
+//!
+//! Invariant: a usable copy is overwritten only if the source is proved to contain it, and what it sends is intact.
 //!
 //! Holes are not sent, and zero blocks become holes. Shared disks need no resync.
 
@@ -32,8 +35,9 @@ mod priority_mutex;
 mod source;
 mod target;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 pub mod tracker;
+mod verification;
 
 pub use source::{ResyncProgress, ResyncSource, SourceAction};
 pub use target::ResyncTarget;
@@ -72,6 +76,9 @@ pub enum ResyncError {
     /// The target's disks do not match the source's.
     #[error("{0}")]
     DiskMismatch(String),
+    /// The target's copy has data that the resync would destroy.
+    #[error("cannot overwrite disk image {path}: {reason}\nhint: a cluster sets the image aside, and tries again")]
+    MustKeep { path: PathBuf, reason: &'static str },
     /// The disk thread has exited.
     #[error("the disk was closed; the workload may have exited")]
     DiskClosed,

@@ -4,7 +4,9 @@
 use super::blocks::BlockSet;
 use super::limits::{ConvergenceMonitor, MAX_STALLED_ROUNDS, ResponseTimer};
 use super::tracker::DiskProgress;
+use super::verification::Verification;
 use super::{Checksummer, ResyncError, WriteTracker, extent_count};
+use crate::commit::DiskFormat;
 use pollux_codec::resync::{
     BLOCK_BYTES, EXTENT_BYTES, MismatchedExtent, ResyncMessage, SourceDisk, SyncPoint, TargetState,
 };
@@ -56,6 +58,8 @@ enum Phase {
     AwaitingTargetStates,
     /// Comparing the extents that may differ.
     Comparing,
+    /// Checking that the blocks that differ are intact.
+    Verifying,
     /// Sending the blocks that differ.
     Copying,
     /// All data is sent, and the target has not confirmed it yet.
@@ -79,8 +83,11 @@ pub struct ResyncSource {
     disks: Vec<DiskState>,
     phase: Phase,
     checksummer: Checksummer,
-    /// Number of checksum frames that await a response.
+    /// Number of checksum frames and requests for blocks that await a response.
     pending_frames: usize,
+    /// The volumes that have yet to be verified, and the one that is.
+    unverified: Vec<WriteTracker>,
+    verification: Option<Verification>,
     response_timer: ResponseTimer,
     convergence: ConvergenceMonitor,
     outbox: VecDeque<Vec<u8>>,
@@ -101,7 +108,9 @@ impl ResyncSource {
             let sync_points =
                 image.with_dirty_map(|dirty_map| Ok(dirty_map.sync_points().to_vec())).unwrap_or_default();
             let data_bytes = image.allocated_bytes();
-            source_disks.push(SourceDisk { slot: tracker.slot(), bytes: tracker.bytes(), data_bytes, sync_points });
+            let version = serde_json::to_vec(&tracker.version()?).unwrap_or_default();
+            let slot = tracker.slot();
+            source_disks.push(SourceDisk { slot, bytes: tracker.bytes(), data_bytes, sync_points, version });
         }
         let begin = ResyncMessage::Begin { seed, disks: source_disks }.encode();
         let disk = |tracker: WriteTracker| DiskState {
@@ -110,6 +119,8 @@ impl ResyncSource {
             tracker,
         };
         Ok(Self {
+            unverified: disks.iter().filter(|disk| disk.format() == DiskFormat::Volume).cloned().collect(),
+            verification: None,
             disks: disks.into_iter().map(disk).collect(),
             phase: Phase::AwaitingTargetStates,
             checksummer: Checksummer::new(seed),
@@ -132,7 +143,7 @@ impl ResyncSource {
 
     #[must_use]
     pub fn progress(&self) -> ResyncProgress {
-        let is_compared = self.phase > Phase::Comparing;
+        let is_compared = self.phase >= Phase::Copying;
         let mut progress = ResyncProgress { sent_bytes: self.sent_bytes, is_compared, ..ResyncProgress::default() };
         for disk in &self.disks {
             let DiskProgress { remaining_bytes, rounds, .. } = disk.tracker.progress();
@@ -155,6 +166,7 @@ impl ResyncSource {
                 Phase::Done => return Ok(SourceAction::Done),
                 Phase::AwaitingTargetStates | Phase::AwaitingAck => false,
                 Phase::Comparing => self.compare()?,
+                Phase::Verifying => self.verify()?,
                 Phase::Copying => self.copy()?,
             };
             if !has_progressed {
@@ -173,7 +185,7 @@ impl ResyncSource {
         }
         let Some(disk) = self.disks.iter_mut().find(|disk| disk.to_compare.count() > 0) else {
             if self.pending_frames == 0 {
-                self.phase = Phase::Copying;
+                self.phase = Phase::Verifying;
             }
             return Ok(self.pending_frames == 0);
         };
@@ -190,6 +202,32 @@ impl ResyncSource {
         }
         self.outbox.push_back(ResyncMessage::Checksums { slot: disk.tracker.slot(), checksums }.encode());
         self.pending_frames += 1;
+        Ok(true)
+    }
+
+    /// Continues the verification of the volumes. Returns false if a response must arrive first.
+    fn verify(&mut self) -> Result<bool, ResyncError> {
+        if self.pending_frames >= MAX_PENDING_FRAMES {
+            return Ok(false);
+        }
+        let Some(verification) = &mut self.verification else {
+            match self.unverified.pop() {
+                Some(tracker) => self.verification = Some(Verification::start(&tracker)?),
+                None => self.phase = Phase::Copying,
+            }
+            return Ok(true);
+        };
+        if let Some(request) = verification.next_request()? {
+            self.outbox.push_back(request.encode());
+            self.pending_frames += 1;
+            return Ok(true);
+        }
+        if self.pending_frames > 0 {
+            return Ok(false);
+        }
+        if let Some(report) = self.verification.take().and_then(Verification::finish) {
+            self.outbox.push_back(report.encode());
+        }
         Ok(true)
     }
 
@@ -219,7 +257,8 @@ impl ResyncSource {
             }
         }
         if all_have_snapshot {
-            self.outbox.push_back(ResyncMessage::End { point: self.sync_point }.encode());
+            let flushes = self.disks.iter().map(|disk| disk.tracker.flushes_at_snapshot()).collect();
+            self.outbox.push_back(ResyncMessage::End { point: self.sync_point, flushes }.encode());
             self.phase = Phase::AwaitingAck;
         }
         Ok(all_have_snapshot)
@@ -239,9 +278,16 @@ impl ResyncSource {
                 self.phase = Phase::Comparing;
                 Ok(())
             }
-            (ResyncMessage::Mismatches { slot, extents }, Phase::Comparing) if self.pending_frames > 0 => {
+            (ResyncMessage::Mismatches { slot, extents }, Phase::Comparing | Phase::Verifying)
+                if self.pending_frames > 0 =>
+            {
                 self.pending_frames -= 1;
                 self.handle_mismatches(slot, &extents)
+            }
+            (ResyncMessage::Data { slot, offset, bytes }, Phase::Verifying) if self.pending_frames > 0 => {
+                self.pending_frames -= 1;
+                self.tracker(slot)?.repair(offset, bytes);
+                Ok(())
             }
             (ResyncMessage::Complete, Phase::AwaitingAck) => {
                 let ResyncProgress { disk_bytes, sent_bytes, .. } = self.progress();
@@ -253,9 +299,13 @@ impl ResyncSource {
         }
     }
 
-    fn handle_mismatches(&self, slot: SlotId, extents: &[MismatchedExtent]) -> Result<(), ResyncError> {
+    fn tracker(&self, slot: SlotId) -> Result<&WriteTracker, ResyncError> {
         let disk = self.disks.iter().find(|disk| disk.tracker.slot() == slot);
-        let tracker = &disk.ok_or(ResyncError::Protocol("unknown disk slot"))?.tracker;
+        Ok(&disk.ok_or(ResyncError::Protocol("unknown disk slot"))?.tracker)
+    }
+
+    fn handle_mismatches(&self, slot: SlotId, extents: &[MismatchedExtent]) -> Result<(), ResyncError> {
+        let tracker = self.tracker(slot)?;
         let image = tracker.image()?;
         for (extent, remote) in extents {
             if *extent >= extent_count(tracker.bytes()) {

@@ -2,15 +2,19 @@
 //!
 //! Invariants:
 //! - When the target reports completion, its images are on stable storage and equal the source's disks at one instant.
+//! - A usable image is changed only if the source contains it, and sends no damaged block. Otherwise its label says that
+//!   it must be kept.
 //! - An image is labeled as unfinished before its first byte changes, so that no workload starts from an incomplete
 //!   copy.
 //! - A read-only image is only compared, unless it is blank or left over from an interrupted resync.
 
 use super::{Checksummer, ResyncError, extent_count};
+use crate::commit::{self, DiskFormat};
 #[cfg(any(test, feature = "fault-injection"))]
 use crate::fault::DiskFaults;
 use crate::image::DiskImage;
 use crate::label::{self, DiskLabel};
+use pollux_api::{Containment, DiskVersion, LabelId};
 use pollux_codec::resync::{EXTENT_BYTES, ResyncMessage, SourceDisk, SyncPoint, TargetState};
 use pollux_types::{DiskOp, SlotId};
 use std::collections::VecDeque;
@@ -35,6 +39,10 @@ pub struct ResyncTarget {
     checksummer: Checksummer,
     outbox: VecDeque<Vec<u8>>,
     label: DiskLabel,
+    /// The slot and the content of each disk of the source, in its order.
+    source_versions: Vec<(SlotId, DiskVersion)>,
+    /// The labels of images that an operator has given up.
+    allow_stale: Vec<LabelId>,
     /// The images have been modified, and are labeled as unfinished.
     has_written: bool,
     /// Bytes written since the last sync.
@@ -46,8 +54,8 @@ pub struct ResyncTarget {
 }
 
 impl ResyncTarget {
-    /// Creates a target for `disks`, which must be opened exclusively and have the sizes of the source's
-    /// disks. `label` is written on completion.
+    /// Creates a target for `disks`, which must be opened exclusively. Only a volume may have another size than the
+    /// source's disk. `label` is written on completion, with the source's lineage.
     #[must_use]
     pub fn new(disks: Vec<(SlotId, DiskImage)>, label: DiskLabel) -> Self {
         for (_, image) in disks.iter() {
@@ -59,12 +67,20 @@ impl ResyncTarget {
             checksummer: Checksummer::new(0),
             outbox: VecDeque::new(),
             label,
+            source_versions: Vec::new(),
+            allow_stale: Vec::new(),
             has_written: false,
             unsynced_bytes: 0,
             temporarily_writable: Vec::new(),
             #[cfg(any(test, feature = "fault-injection"))]
             faults: DiskFaults::from_env(),
         }
+    }
+
+    /// Lets the resync overwrite the images with these labels, whatever they have.
+    #[must_use]
+    pub fn with_allowed_stale(self, allow_stale: &[LabelId]) -> Self {
+        Self { allow_stale: allow_stale.to_vec(), ..self }
     }
 
     #[cfg(test)]
@@ -123,10 +139,81 @@ impl ResyncTarget {
     /// Overwrites the labels of all writable images, even those of a later generation, because the old
     /// content is being replaced.
     fn write_labels(&self, label: &DiskLabel) -> Result<(), ResyncError> {
-        for (_, image) in self.disks.iter().filter(|(_, image)| !image.is_read_only()) {
-            label::write(image.path(), label).map_err(|error| ResyncError::DiskLabel(Arc::new(error)))?;
+        for (slot, version) in &self.source_versions {
+            let image = self.image(*slot)?;
+            if !image.is_read_only() {
+                write_label(image, &DiskLabel { lineage: version.lineage.clone(), ..label.clone() })?;
+            }
         }
         Ok(())
+    }
+
+    /// Labels the images as unfinished, before the first one changes.
+    fn begin_writing(&mut self) -> Result<(), ResyncError> {
+        if !self.has_written {
+            self.write_labels(&self.label.unfinished())?;
+            self.has_written = true;
+        }
+        Ok(())
+    }
+
+    /// Returns the label of an image that a workload could start from, unless an operator has given the image up.
+    fn usable_label(&self, image: &DiskImage) -> Option<DiskLabel> {
+        // The caller has refused a label that cannot be read.
+        let label = label::read(image.path()).ok()??;
+        let is_allowed = self.allow_stale.iter().any(|id| id.vm == label.vm && id.generation == label.generation);
+        (!label.unfinished && !is_allowed && !image.is_blank()).then_some(label)
+    }
+
+    /// Fails if the source's disk in `slot` is not proved to contain this host's.
+    fn check_containment(&self, slot: SlotId, source: &DiskVersion) -> Result<(), ResyncError> {
+        let image = self.image(slot)?;
+        let Some(label) = self.usable_label(image) else { return Ok(()) };
+        let own = label.disk_version(commit::read(image.path(), image.format()));
+        match own.containment_in(source) {
+            Containment::Contained => Ok(()),
+            Containment::Unproven => keep(image, label, "the primary's disk may lack some of its writes"),
+            _ => keep(image, label, "it has writes that the primary's disk lacks"),
+        }
+    }
+
+    fn begin(&mut self, source_disks: &[SourceDisk]) -> Result<(), ResyncError> {
+        self.reopen_fillable_images()?;
+        if source_disks.len() != self.disks.len() {
+            let remote = source_disks.len();
+            let local = self.disks.len();
+            let message = format!("the VM has {remote} replicated disks, but this host has {local}");
+            return Err(ResyncError::DiskMismatch(message));
+        }
+        for SourceDisk { slot, version, .. } in source_disks {
+            if self.image(*slot).is_err() {
+                let message = format!("this host has no image for the VM's replicated disk {slot}");
+                return Err(ResyncError::DiskMismatch(message));
+            }
+            let version = serde_json::from_slice(version).map_err(|_| ResyncError::Protocol("invalid lineage"))?;
+            self.check_containment(*slot, &version)?;
+            self.source_versions.push((*slot, version));
+        }
+        for SourceDisk { slot, bytes, .. } in source_disks {
+            self.resize_volume(*slot, *bytes)?;
+        }
+        let states = self.target_states(source_disks)?;
+        self.outbox.push_back(ResyncMessage::TargetStates(states).encode());
+        Ok(())
+    }
+
+    /// Follows a volume that was resized while this host had no replica.
+    fn resize_volume(&mut self, slot: SlotId, bytes: u64) -> Result<(), ResyncError> {
+        let image = self.image(slot)?;
+        if image.format() != DiskFormat::Volume || image.bytes() == bytes {
+            return Ok(());
+        }
+        // A volume stays usable in a longer image.
+        if bytes < image.bytes() {
+            self.begin_writing()?;
+        }
+        let image = self.image(slot)?;
+        image.set_bytes(bytes).map_err(read_error(image, bytes))
     }
 
     /// Handles a frame from the source. Writes to the disks, and may block on them.
@@ -145,10 +232,18 @@ impl ResyncTarget {
             (ResyncMessage::Failed { reason }, _) => return Err(ResyncError::Peer(reason)),
             (ResyncMessage::Begin { seed, disks }, Phase::Waiting) => {
                 self.checksummer = Checksummer::new(seed);
-                self.reopen_fillable_images()?;
-                let states = self.target_states(&disks)?;
-                self.outbox.push_back(ResyncMessage::TargetStates(states).encode());
+                self.begin(&disks)?;
                 self.phase = Phase::Copying;
+            }
+            (ResyncMessage::Fetch { slot, offset }, Phase::Copying) => {
+                let bytes = self.image(slot)?.read_block_or_zeros(offset);
+                self.outbox.push_back(ResyncMessage::Data { slot, offset, bytes }.encode());
+            }
+            (ResyncMessage::Damaged { slot }, Phase::Copying) => {
+                let image = self.image(slot)?;
+                if let Some(label) = self.usable_label(image) {
+                    keep(image, label, "the primary's volume is damaged")?;
+                }
             }
             (ResyncMessage::Checksums { slot, checksums }, Phase::Copying) => {
                 let image = self.image(slot)?;
@@ -169,8 +264,14 @@ impl ResyncTarget {
             (ResyncMessage::Zero { slot, offset, len }, Phase::Copying) => {
                 self.write(slot, offset, len, &DiskOp::Zero { offset, len, unmap: true })?;
             }
-            (ResyncMessage::End { point: sync_point }, Phase::Copying) => {
+            (ResyncMessage::End { point: sync_point, flushes }, Phase::Copying) => {
                 self.sync()?;
+                // A count of flushes says nothing under the old label.
+                self.begin_writing()?;
+                for ((slot, _), flushes) in self.source_versions.iter().zip(flushes) {
+                    let image = self.image(*slot)?;
+                    image.set_flushes(flushes).map_err(read_error(image, 0))?;
+                }
                 for (_, image) in self.disks.iter() {
                     image.with_dirty_map(|dirty_map| dirty_map.add_sync_point(sync_point));
                 }
@@ -204,10 +305,7 @@ impl ResyncTarget {
         if image.is_read_only() {
             return verify_read_only_image(image, offset, len, op);
         }
-        if !self.has_written {
-            self.write_labels(&self.label.unfinished())?;
-            self.has_written = true;
-        }
+        self.begin_writing()?;
         let image = self.image(slot)?;
         #[cfg(any(test, feature = "fault-injection"))]
         if let Some(faults) = &self.faults {
@@ -221,16 +319,9 @@ impl ResyncTarget {
     /// Checks the local disks against `source_disks`, and returns the state of each image.
     fn target_states(&self, source_disks: &[SourceDisk]) -> Result<Vec<TargetState>, ResyncError> {
         let mismatch = |message: String| Err(ResyncError::DiskMismatch(message));
-        if source_disks.len() != self.disks.len() {
-            let remote = source_disks.len();
-            let local = self.disks.len();
-            return mismatch(format!("the VM has {remote} replicated disks, but this host has {local}"));
-        }
         let mut states = Vec::new();
-        for SourceDisk { slot, bytes, data_bytes, sync_points } in source_disks {
-            let Some((_, image)) = self.disks.iter().find(|(other, _)| other == slot) else {
-                return mismatch(format!("this host has no image for the VM's replicated disk {slot}"));
-            };
+        for SourceDisk { slot, bytes, data_bytes, sync_points, .. } in source_disks {
+            let image = self.image(*slot)?;
             let path = image.path().display();
             let local = image.bytes();
             if local != *bytes {
@@ -253,6 +344,16 @@ impl ResyncTarget {
         }
         Ok(states)
     }
+}
+
+fn write_label(image: &DiskImage, label: &DiskLabel) -> Result<(), ResyncError> {
+    label::write(image.path(), label).map(drop).map_err(|error| ResyncError::DiskLabel(Arc::new(error)))
+}
+
+/// Records in the label that the image must be kept, and fails the resync.
+fn keep(image: &DiskImage, label: DiskLabel, reason: &'static str) -> Result<(), ResyncError> {
+    write_label(image, &DiskLabel { keep: true, ..label })?;
+    Err(ResyncError::MustKeep { path: image.path().into(), reason })
 }
 
 /// Checks that a read-only image already contains the data that `op` would write.

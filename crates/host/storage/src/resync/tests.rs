@@ -177,7 +177,7 @@ fn target_matches_snapshot_despite_writes() {
 }
 
 /// Runs a resync while the guest is idle. The returned `sent_bytes` counts both directions.
-fn resync_idle(server: &DiskServer, target: &mut ResyncTarget) -> Result<ResyncProgress, ResyncError> {
+pub(crate) fn resync_idle(server: &DiskServer, target: &mut ResyncTarget) -> Result<ResyncProgress, ResyncError> {
     let mut source = ResyncSource::new(vec![server.tracker().expect("the disk is replicated").clone()])?;
     let started = Instant::now();
     let mut has_snapshot = false;
@@ -326,8 +326,9 @@ fn image_is_labeled_unfinished_before_first_write() {
     std::fs::remove_dir(&label_path).expect("remove the directory");
     // A label of a later generation, which remains after an operator has deleted the workload's records from the store.
     crate::label::write(&target_path, &label(9)).expect("write the label");
-    let mut target = target(&target_path);
-    let disks = vec![SourceDisk { slot: 0, bytes: DISK_BYTES as u64, data_bytes: 0, sync_points: Vec::new() }];
+    let mut target = target(&target_path).with_allowed_stale(&["vm@9".parse().expect("parse the label ID")]);
+    let version = serde_json::to_vec(&pollux_api::DiskVersion::default()).expect("encode the version");
+    let disks = vec![SourceDisk { slot: 0, bytes: DISK_BYTES as u64, data_bytes: 0, sync_points: Vec::new(), version }];
     target.handle_frame(&ResyncMessage::Begin { seed: 1, disks }.encode()).expect("handle the frame");
     target
         .handle_frame(&ResyncMessage::Data { slot: 0, offset: 0, bytes: vec![7; 4096] }.encode())

@@ -12,15 +12,20 @@ use super::ResyncError;
 use super::blocks::BlockSet;
 use super::checksum::{ChecksumCallback, ChecksumJob};
 use super::priority_mutex::PriorityMutex;
+use crate::commit::DiskFormat;
 use crate::image::DiskImage;
-use pollux_codec::resync::{BLOCK_BYTES, EXTENT_BLOCKS, ResyncMessage, SyncPoint};
-use pollux_types::{DiskRange, SlotId};
+use crate::scrub::DamageMap;
+use crate::volume::Volume;
+use pollux_api::{DiskVersion, Lineage};
+use pollux_codec::resync::{BLOCK_BYTES, EXTENT_BLOCKS, FlushCount, ResyncMessage, SyncPoint};
+use pollux_types::{DiskOp, DiskRange, SlotId};
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 /// Maximum amount of saved old content that waits to be sent.
 pub(crate) const MAX_SAVED_BYTES: u64 = 256 << 20;
@@ -42,6 +47,11 @@ struct TrackerState {
     /// Set during a checksum job, for the same reason.
     is_checksumming: AtomicBool,
     checksum_job: PriorityMutex<Option<ChecksumJob>>,
+    format: DiskFormat,
+    lineage: Mutex<Lineage>,
+    damage: DamageMap,
+    /// Wakes the thread that scrubs this volume.
+    scrub_requests: OnceLock<SyncSender<()>>,
 }
 
 /// The state of a resync in progress.
@@ -57,6 +67,8 @@ struct ResyncState {
     has_snapshot: bool,
     /// The ID under which both hosts' dirty maps record the snapshot point.
     sync_point: SyncPoint,
+    /// The flushes before the snapshot point.
+    flushes: FlushCount,
     /// Saved old content that needs to be sent, with the number of its first block.
     saved: VecDeque<(u64, Vec<u8>)>,
     saved_bytes: u64,
@@ -87,6 +99,88 @@ impl WriteTracker {
         }
     }
 
+    /// Starts to count the flushes of a VM's disk, which are its commit number. See [`crate::commit`].
+    pub fn enable_flush_counter(&self) -> io::Result<()> {
+        self.image().map_or(Ok(()), |image| image.enable_flush_counter())
+    }
+
+    /// Sets the lineage that a resync passes on to its target.
+    pub fn set_lineage(&self, lineage: Lineage) {
+        *self.0.lineage.lock().unwrap_or_else(PoisonError::into_inner) = lineage;
+    }
+
+    /// Returns what the disk holds now, without its generation. Reads the log of a volume.
+    pub(crate) fn version(&self) -> Result<DiskVersion, ResyncError> {
+        let image = self.image()?;
+        let commit = match self.format() {
+            DiskFormat::Volume => Volume::open_live(&image, false).ok().and_then(|volume| volume.commit_number()),
+            DiskFormat::Raw => Some(image.flushes().count),
+        };
+        let lineage = self.0.lineage.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        Ok(DiskVersion { lineage, commit, ..DiskVersion::default() })
+    }
+
+    #[must_use]
+    pub fn format(&self) -> DiskFormat {
+        self.0.format
+    }
+
+    pub(crate) fn damage(&self) -> &DamageMap {
+        &self.0.damage
+    }
+
+    /// Returns the receiver of [`Self::request_scrub`]. A volume has one scrubber.
+    pub(crate) fn scrub_requests(&self) -> Receiver<()> {
+        let (sender, requests) = sync_channel(1);
+        let is_first = self.0.scrub_requests.set(sender).is_ok();
+        assert!(is_first, "disk {} has a scrubber already", self.slot());
+        requests
+    }
+
+    /// Makes the scrubber of a volume start a pass now.
+    pub fn request_scrub(&self) {
+        if let Some(requests) = self.0.scrub_requests.get() {
+            // If the queue is full, a pass is about to start anyway.
+            _ = requests.try_send(());
+        }
+    }
+
+    /// Replaces the damaged block at byte `offset`, if `data` matches its checksum. Returns whether it has.
+    pub(crate) fn repair(&self, offset: u64, data: Vec<u8>) -> bool {
+        // The lock keeps the disk thread from reusing the block during the write.
+        let mut blocks = self.damage().lock();
+        let Some(block) = blocks.get(&offset) else { return false };
+        let (Some(file), Ok(image)) = (block.file.clone(), self.image()) else { return false };
+        if data.len() as u64 != BLOCK_BYTES || pollux_volume::checksum(&data) as u32 != block.checksum {
+            return false;
+        }
+        let bytes = offset..offset + BLOCK_BYTES;
+        self.before_write(&bytes);
+        let written = image.perform(&DiskOp::Write { offset, data });
+        self.after_write(&bytes);
+        let path = self.path().display();
+        if let Err(error) = written {
+            tracing::error!(%path, offset, %error, "cannot repair a damaged block");
+            return false;
+        }
+        blocks.remove(&offset);
+        drop(blocks);
+        tracing::warn!(%path, offset, file = %file.display(), "repaired a damaged block from another replica");
+        self.damage().repaired_blocks.fetch_add(1, Ordering::Relaxed);
+        true
+    }
+
+    /// Returns whether the running resync has yet to send any of `bytes`.
+    pub(crate) fn is_pending(&self, bytes: &Range<u64>) -> bool {
+        let resync = self.0.resync.lock_low();
+        resync.as_ref().is_some_and(|state| state.pending.first_run(overlapping_blocks(bytes), 1).is_some())
+    }
+
+    /// Returns the flushes before the snapshot point of the running resync.
+    pub(crate) fn flushes_at_snapshot(&self) -> FlushCount {
+        self.0.resync.lock_low().as_ref().map(|state| state.flushes).unwrap_or_default()
+    }
+
     pub(crate) fn new(slot: SlotId, image: &Arc<DiskImage>) -> Self {
         Self(Arc::new(TrackerState {
             slot,
@@ -97,6 +191,10 @@ impl WriteTracker {
             resync: PriorityMutex::default(),
             is_checksumming: AtomicBool::new(false),
             checksum_job: PriorityMutex::default(),
+            format: image.format(),
+            lineage: Mutex::default(),
+            damage: DamageMap::default(),
+            scrub_requests: OnceLock::new(),
         }))
     }
 
@@ -132,6 +230,7 @@ impl WriteTracker {
             rounds: 0,
             has_snapshot: false,
             sync_point,
+            flushes: FlushCount::default(),
             saved: VecDeque::new(),
             saved_bytes: 0,
             error: None,
@@ -169,6 +268,7 @@ impl WriteTracker {
         if let Some(state) = &mut *self.0.resync.lock_high() {
             state.has_snapshot = true;
             if let Ok(image) = self.image() {
+                state.flushes = image.flushes();
                 image.with_dirty_map(|dirty_map| dirty_map.add_sync_point(state.sync_point));
             }
         }

@@ -25,7 +25,7 @@ pub(super) fn build(path: &Path, capacity: u64, fill: impl FnOnce(&mut Builder<'
     let result = pollux_fs::replace_with(path, 0o600, |file| {
         file.set_len(geometry.image_bytes)?;
         file.write_all_at(&geometry.initial_superblocks(), 0)?;
-        let (tree, position) = scan(file)?;
+        let (tree, position) = scan(file, pollux_volume::VolumeReader::new)?;
         let mut builder =
             Builder { file, path, writer: new_writer(position.map_err(io::Error::other)?), tree, data_bytes: 0 };
         fill(&mut builder).and_then(|()| builder.finish()).map_err(io::Error::other)

@@ -10,8 +10,8 @@ mod directory;
 pub use archive::import;
 pub use directory::{CopySummary, create};
 
-use crate::image::{DiskError, DiskImage};
-use pollux_api::{ByteSize, VolumeEntry, VolumeUsage};
+use crate::image::{AlignedBuffer, DiskError, DiskImage};
+use pollux_api::{BranchId, ByteSize, VolumeEntry, VolumeUsage};
 use pollux_types::DiskOp;
 use pollux_volume::{
     BLOCK_BYTES, CAPACITY_BYTES, Corruption, Extent, Geometry, LogPosition, ROOT, VolumeInode, VolumeReader,
@@ -71,16 +71,26 @@ fn file_error(path: &Path) -> impl Fn(io::Error) -> VolumeError + '_ {
     move |source| VolumeError::File { path: path.into(), source }
 }
 
-/// Reads the log. Returns the files before the first corruption, and the log's end or that corruption.
-fn scan(file: &File) -> io::Result<(VolumeTree, std::result::Result<LogPosition, Corruption>)> {
-    let mut reader = VolumeReader::new(file.metadata()?.len());
+/// Reads `len` bytes in a way that also suits a file that was opened for direct I/O.
+fn read_aligned(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+    let mut buffer = AlignedBuffer::new(len);
+    file.read_exact_at(buffer.as_mut_slice(), offset)?;
+    Ok(buffer.as_mut_slice().to_vec())
+}
+
+/// Reads the log with the reader that `new_reader` returns for the image's length. Returns the files before the first
+/// corruption, and the log's end or that corruption.
+fn scan(
+    file: &File,
+    new_reader: fn(u64) -> VolumeReader,
+) -> io::Result<(VolumeTree, std::result::Result<LogPosition, Corruption>)> {
+    let mut reader = new_reader(file.metadata()?.len());
     let mut corruption = Corruption { offset: 0, reason: "file is too short to be a volume" };
     while let Some((offset, len)) = reader.next_read() {
-        let mut chunk = vec![0; len as usize];
-        match file.read_exact_at(&mut chunk, offset) {
+        let chunk = match read_aligned(file, offset, len as usize) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
             result => result?,
-        }
+        };
         if let Err(found) = reader.feed(&chunk) {
             corruption = found;
             break;
@@ -119,14 +129,24 @@ pub struct Volume {
 impl Volume {
     /// Reads the metadata of an image.
     pub fn open(path: &Path) -> Result<Self> {
-        let file = File::open(path).map_err(file_error(path))?;
+        Self::read_metadata(path, File::open(path).map_err(file_error(path))?, VolumeReader::new)
+    }
+
+    /// Reads the metadata of an image that this process is writing. With `is_direct`, all reads bypass the page cache.
+    pub(crate) fn open_live(image: &DiskImage, is_direct: bool) -> Result<Self> {
+        let path = image.path();
+        Self::read_metadata(path, image.reopen(is_direct).map_err(file_error(path))?, VolumeReader::for_live_image)
+    }
+
+    fn read_metadata(path: &Path, file: File, new_reader: fn(u64) -> VolumeReader) -> Result<Self> {
         let superblocks = || {
-            let mut bytes = vec![0; 2 * BLOCK_BYTES as usize];
-            file.read_at(&mut bytes, 0).map(|_| bytes).map_err(file_error(path))
+            let mut buffer = AlignedBuffer::new(2 * BLOCK_BYTES as usize);
+            file.read_at(buffer.as_mut_slice(), 0).map_err(file_error(path))?;
+            Ok::<_, VolumeError>(buffer.as_mut_slice().to_vec())
         };
         for _ in 0..READ_ATTEMPTS {
             let before = superblocks()?;
-            match scan(&file).map_err(file_error(path))? {
+            match scan(&file, new_reader).map_err(file_error(path))? {
                 // A compaction may have discarded the log while it was read.
                 _ if superblocks()? != before => {}
                 (tree, Ok(position)) => {
@@ -150,7 +170,7 @@ impl Volume {
     pub fn salvage(path: &Path) -> Result<Self> {
         let file = File::open(path).map_err(file_error(path))?;
         Ok(Self {
-            tree: scan(&file).map_err(file_error(path))?.0,
+            tree: scan(&file, VolumeReader::new).map_err(file_error(path))?.0,
             path: path.into(),
             file,
             position: None,
@@ -160,6 +180,12 @@ impl Volume {
 
     fn geometry(&self) -> Geometry {
         self.position.as_ref().map(LogPosition::geometry).unwrap_or_default()
+    }
+
+    /// Returns how many commits the volume has had; `None` after [`Volume::salvage`].
+    #[must_use]
+    pub fn commit_number(&self) -> Option<u64> {
+        self.position.as_ref().map(LogPosition::commit_number)
     }
 
     /// Returns the capacity and the space in use.
@@ -209,18 +235,22 @@ impl Volume {
     }
 
     /// Returns the data of an extent, and whether it is intact.
-    fn read(&self, extent: Extent) -> Result<(Vec<u8>, bool)> {
+    pub(crate) fn read(&self, extent: Extent) -> Result<(Vec<u8>, bool)> {
         if (self.is_cancelled)() {
             return Err(VolumeError::Cancelled);
         }
-        let mut data = vec![0; extent.bytes() as usize];
-        self.file.read_exact_at(&mut data, extent.offset).map_err(file_error(&self.path))?;
+        let data = self.read_bytes(extent.offset, extent.bytes() as usize)?;
         let is_intact = extent_checksum(&data) == extent.checksum;
         Ok((data, is_intact))
     }
 
+    /// Reads whole blocks of the image.
+    pub(crate) fn read_bytes(&self, offset: u64, len: usize) -> Result<Vec<u8>> {
+        read_aligned(&self.file, offset, len).map_err(file_error(&self.path))
+    }
+
     /// Returns inode `id` with the path `path`, and everything below it. A directory precedes its entries.
-    fn walk(&self, id: u64, path: PathBuf) -> impl Iterator<Item = (PathBuf, u64, &VolumeInode)> {
+    pub(crate) fn walk(&self, id: u64, path: PathBuf) -> impl Iterator<Item = (PathBuf, u64, &VolumeInode)> {
         let mut stack = vec![(path, id)];
         std::iter::from_fn(move || {
             let (path, id) = stack.pop()?;
@@ -291,9 +321,16 @@ pub fn resize(path: &Path, capacity: u64) -> Result<()> {
     run_job(&mut writer, perform).map_err(file_error(path))
 }
 
-/// Renames the synced image `new` over an image that no workload uses. The label stays.
+/// Renames the synced image `new` over an image that no workload uses. The label stays, with a new branch that
+/// supersedes the old content on all hosts.
 pub fn replace(path: &Path, new: &Path) -> Result<()> {
     let _lock = lock(path, false)?;
+    let label_error = |error| file_error(path)(io::Error::other(error));
+    if let Some(mut label) = crate::label::read(path).map_err(label_error)? {
+        let branch = u32::from_le_bytes(pollux_store::random::random_bytes().map_err(file_error(path))?);
+        label.lineage = label.lineage.after_takeover(BranchId(branch.max(1)), label.generation);
+        crate::label::write(path, &label).map_err(label_error)?;
+    }
     crate::dirty_map::remove(path);
     std::fs::rename(new, path).and_then(|()| pollux_fs::sync_parent(path)).map_err(file_error(path))
 }

@@ -80,7 +80,7 @@ impl DirectoryStore {
         self.check_store_id()?;
         let io_error = |errno: rustix::io::Errno| DirectoryError::Io { path: self.path.clone(), source: errno.into() };
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let directory = rustix::fs::openat(&*self.directory, ".", flags, Mode::empty()).map_err(io_error)?;
+        let directory = rustix::fs::openat(&*self.directory(), ".", flags, Mode::empty()).map_err(io_error)?;
         let prefix = prefix.replace('/', "~");
         let mut buffer = Vec::with_capacity(64 << 10);
         let mut sum = 0_u64;
@@ -353,7 +353,7 @@ impl KvStore for DirectoryStore {
     }
 
     fn health(&mut self) -> StoreHealth {
-        let usage = rustix::fs::fstatvfs(&*self.directory).ok().map(|stat| {
+        let usage = rustix::fs::fstatvfs(&*self.directory()).ok().map(|stat| {
             let used = stat.f_blocks.saturating_sub(stat.f_bfree);
             (used.saturating_mul(stat.f_frsize), used.saturating_add(stat.f_bavail).saturating_mul(stat.f_frsize))
         });

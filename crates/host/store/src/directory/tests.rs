@@ -247,11 +247,15 @@ fn directory_passes_kv_conformance() {
 }
 
 #[test]
-fn copy_at_the_same_path_fails_claims() {
+fn rebuilt_store_at_the_same_path_is_followed() {
     let parent = tempfile::tempdir().expect("create a temporary directory");
-    let [path, old] = ["store", "old"].map(|name| parent.path().join(name));
+    let path = parent.path().join("store");
     let store = init_and_open(&path);
-    std::fs::rename(&path, &old).and_then(|()| std::fs::create_dir(&path)).expect("replace the directory");
-    std::fs::copy(old.join(ID_FILE_NAME), path.join(ID_FILE_NAME)).expect("copy the ID");
-    assert!(matches!(store.claim(&claim("a", 1)), Err(DirectoryError::Moved { .. })));
+    std::fs::remove_dir_all(&path).expect("remove the directory");
+    let new = init_and_open(&path);
+    assert!(store.claim(&claim("a", 1)).is_err(), "a store with another ID decides nothing");
+    new.adopt_id(store.id()).expect("adopt the ID");
+    assert_eq!(store.claim(&claim("a", 1)).expect("claim the generation"), Decision::Won);
+    assert_eq!(new.newest("vm").expect("read the newest claim"), Some(claim("a", 1)));
+    assert!(matches!(new.adopt_id(ArbiterId([1; 16])), Err(DirectoryError::InUse { .. })));
 }

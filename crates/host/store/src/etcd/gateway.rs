@@ -7,6 +7,8 @@
 //! After an error the outcome is unknown, because a member may have applied a request without responding. See
 //! [`Reply::maybe_applied`].
 //!
+//! The certificates and the key are loaded again whenever one of their files has changed.
+//!
 //! Source: etcd API v3 (etcdserverpb), as mapped by the gateway: bytes are base64, 64-bit numbers are
 //! strings, and zero or empty fields are omitted.
 
@@ -18,6 +20,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
@@ -157,31 +160,68 @@ struct Members {
     members: Vec<Member>,
     /// The index of the member that responded last.
     preferred: AtomicUsize,
-    agent: ureq::Agent,
-    user: Option<(String, PathBuf)>,
+    url: EtcdUrl,
+    connections: Mutex<Connections>,
     /// The cached authentication token.
     token: Mutex<Option<String>>,
 }
 
+/// The pool of connections, and the TLS settings with which it opens new ones.
+#[derive(Debug)]
+struct Connections {
+    agent: ureq::Agent,
+    /// The state of the TLS files when they were last read.
+    files: Vec<Option<FileVersion>>,
+}
+
+/// Changes whenever a file is written or replaced.
+#[derive(PartialEq, Eq, Debug)]
+struct FileVersion {
+    inode: u64,
+    bytes: u64,
+    changed_s: i64,
+    changed_ns: i64,
+}
+
+fn file_versions(url: &EtcdUrl) -> Vec<Option<FileVersion>> {
+    let version = |path: &Path| {
+        let found = path.metadata().ok()?;
+        let inode = found.ino();
+        Some(FileVersion { inode, bytes: found.len(), changed_s: found.ctime(), changed_ns: found.ctime_nsec() })
+    };
+    url.files().into_iter().map(|(_, path)| version(path)).collect()
+}
+
+fn new_agent(tls: TlsConfig) -> ureq::Agent {
+    let config = ureq::Agent::config_builder()
+        .http_status_as_error(false)
+        .max_redirects(0)
+        // Connect directly, ignoring proxy settings in the environment.
+        .proxy(None)
+        .timeout_connect(Some(CONNECT_TIMEOUT))
+        .tls_config(tls);
+    config.build().into()
+}
+
 impl Gateway {
     pub(super) fn new(url: &EtcdUrl) -> Result<Self, GatewayError> {
-        let agent = ureq::Agent::config_builder()
-            .http_status_as_error(false)
-            .max_redirects(0)
-            // Connect directly, ignoring proxy settings in the environment.
-            .proxy(None)
-            .timeout_connect(Some(CONNECT_TIMEOUT))
-            .tls_config(tls_config(url)?)
-            .build();
+        let files = file_versions(url);
+        let agent = new_agent(tls_config(url)?);
         let member = |endpoint: &String| Member { endpoint: endpoint.clone(), is_version_checked: false.into() };
         Ok(Self(Arc::new(Members {
             scheme: if url.ca.is_some() { "https" } else { "http" },
             members: url.endpoints.iter().map(member).collect(),
             preferred: 0.into(),
-            agent: agent.into(),
-            user: url.user.clone(),
+            url: url.clone(),
+            connections: Mutex::new(Connections { agent, files }),
             token: Mutex::default(),
         })))
+    }
+
+    /// Makes the next request open a new connection. Requests in progress keep theirs.
+    pub(super) fn close_connections(&self) {
+        let mut connections = self.0.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        connections.agent = new_agent(connections.agent.config().tls_config().clone());
     }
 
     /// Runs a transaction: `then` if all conditions in `compare` hold, and `otherwise` if not.
@@ -325,6 +365,21 @@ impl Gateway {
 }
 
 impl Members {
+    /// Returns the pool of connections, or a new one if the TLS files have changed.
+    fn agent(&self) -> ureq::Agent {
+        let files = file_versions(&self.url);
+        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        if connections.files != files {
+            connections.files = files;
+            match tls_config(&self.url) {
+                Ok(tls) => connections.agent = new_agent(tls),
+                // The operator may be in the middle of replacing the files.
+                Err(error) => tracing::warn!(%error, "keeping the earlier certificates for etcd"),
+            }
+        }
+        connections.agent.clone()
+    }
+
     fn token(&self) -> std::sync::MutexGuard<'_, Option<String>> {
         self.token.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -333,7 +388,7 @@ impl Members {
     fn call(&self, index: usize, path: &str, body: &str, timeout: Duration) -> Result<Vec<u8>, String> {
         self.check_version(index, timeout)?;
         for _ in 0..2 {
-            if self.user.is_some() && self.token().is_none() {
+            if self.url.user.is_some() && self.token().is_none() {
                 let token = self.authenticate(index, timeout)?;
                 *self.token() = Some(token);
             }
@@ -343,7 +398,7 @@ impl Members {
             }
             // A token expires after some minutes, or when the member restarts.
             let reason = error_message(status, &response);
-            if self.user.is_none() || !(reason.contains("auth token") || reason.contains("user name is empty")) {
+            if self.url.user.is_none() || !(reason.contains("auth token") || reason.contains("user name is empty")) {
                 return Err(reason);
             }
             *self.token() = None;
@@ -379,12 +434,12 @@ impl Members {
     }
 
     fn get(&self, index: usize, path: &str, timeout: Duration) -> Result<Vec<u8>, String> {
-        let request = self.agent.get(self.url(index, path)).config().timeout_global(Some(timeout)).build();
+        let request = self.agent().get(self.url(index, path)).config().timeout_global(Some(timeout)).build();
         request.call().and_then(|mut response| response.body_mut().read_to_vec()).map_err(|error| error.to_string())
     }
 
     fn request(&self, index: usize, path: &str, timeout: Duration) -> ureq::RequestBuilder<ureq::typestate::WithBody> {
-        let mut request = self.agent.post(self.url(index, &format!("v3/{path}")));
+        let mut request = self.agent().post(self.url(index, &format!("v3/{path}")));
         if let Some(token) = &*self.token() {
             request = request.header("Authorization", token);
         }
@@ -402,7 +457,7 @@ impl Members {
         struct AuthResponse {
             token: String,
         }
-        let Some((name, file)) = &self.user else { return Err("no user is configured".into()) };
+        let Some((name, file)) = &self.url.user else { return Err("no user is configured".into()) };
         let password = std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
         let body_json = json!({ "name": name, "password": password.trim_end_matches('\n') });
         let (status, body) = self.post(index, "auth/authenticate", &body_json.to_string(), timeout)?;

@@ -83,7 +83,10 @@ pub enum WitnessError {
     )]
     Unreachable { address: String, source: io::Error },
     /// The store's ID has changed since it was opened.
-    #[error("the store of witness {address} was replaced: its ID is {found}, expected {expected}")]
+    #[error(
+        "the store of witness {address} was replaced: its ID is {found}, expected {expected}\n\
+         hint: if the old store is lost, run `pollux cluster rebuild`"
+    )]
     IdMismatch {
         address: String,
         /// The ID that the witness reports.
@@ -200,6 +203,14 @@ impl WitnessClient {
         claim.map_err(|source| WitnessError::InvalidClaim { address: self.address.clone(), source })
     }
 
+    /// Gives the store the ID of one that was lost. Fails if it has another ID, and any claim or entry.
+    pub fn adopt_id(mut self, id: ArbiterId) -> Result<(), WitnessError> {
+        match self.call(&Request::AdoptId(id.0))? {
+            Response::Done => Ok(()),
+            _ => Err(self.unexpected_response()),
+        }
+    }
+
     /// Deletes all claims of `vm` and returns their number. The workload must not be running anywhere; the caller must
     /// get the operator's confirmation.
     pub fn forget(&mut self, vm: &str) -> Result<usize, WitnessError> {
@@ -243,6 +254,15 @@ impl Arbiter for WitnessClient {
     fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, WitnessError> {
         let response = self.call(&Request::GetClaim { vm: vm.into(), generation: generation.0 })?;
         self.parse_claim(response)
+    }
+
+    fn probe(&mut self, vm: &str) -> Result<(), WitnessError> {
+        // An open connection would hide a key that the witness no longer accepts.
+        self.connection = Mutex::default();
+        match self.call(&Request::Probe { vm: vm.into() })? {
+            Response::Done => Ok(()),
+            _ => Err(self.unexpected_response()),
+        }
     }
 }
 

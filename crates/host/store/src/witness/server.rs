@@ -10,7 +10,7 @@
 use super::message::{MAX_REQUEST_BYTES, PREAMBLE, Request, Response, receive, send};
 use crate::directory::{DirectoryError, DirectoryStore};
 use pollux_arbiter::kv::{KvStore, StoreRevision, WriteOutcome, validate_key};
-use pollux_arbiter::{Arbiter, Decision, decode, encode, validate_name};
+use pollux_arbiter::{Arbiter, ArbiterId, Decision, decode, encode, validate_name};
 use pollux_trust::ConnectionLimit;
 use pollux_types::Generation;
 use std::io::{self, Read, Write};
@@ -182,6 +182,14 @@ fn response(store: &mut DirectoryStore, request: Request) -> Result<Response, Di
             Response::Done
         }
         Request::LiveSenders => Response::Senders(store.live_senders()?),
+        Request::Probe { vm } => {
+            store.probe(validated_name(&vm)?)?;
+            Response::Done
+        }
+        Request::AdoptId(id) => {
+            store.adopt_id(ArbiterId(id))?;
+            Response::Done
+        }
     })
 }
 

@@ -10,10 +10,10 @@ use pollux_io::events::EventSender;
 use pollux_protocol::ClaimResult;
 use pollux_replica::Event;
 use pollux_types::Generation;
-use std::fmt::{self, Debug, Display};
+use std::fmt::Display;
 use std::io;
 use std::sync::mpsc::{Sender, channel};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The identity with which this replica claims generations, and the earlier holders that it knows.
 #[derive(Clone, Debug)]
@@ -24,17 +24,30 @@ pub(crate) struct Claimant {
     pub holder: String,
     /// The secret that is stored in each claim.
     pub secret: Secret,
-    /// Generations and their holders, in ascending order.
-    pub known_holders: Vec<(Generation, String)>,
+    /// Generations and their holders, in ascending order. Never empty, and shared between clones.
+    pub known_holders: Arc<Mutex<Vec<(Generation, String)>>>,
 }
 
 impl Claimant {
+    fn known_holders(&self) -> MutexGuard<'_, Vec<(Generation, String)>> {
+        self.known_holders.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the claim that this replica's next one would follow, without its predecessor. `generation` is the last one
+    /// that the replica has learned from its primary.
+    pub(crate) fn current_claim(&self, generation: Generation) -> Claim {
+        let (known, holder) = self.known_holders().last().cloned().expect("a replica knows its first primary");
+        // A backup does not keep its primary's secret.
+        let secret = if holder == self.holder { self.secret } else { Secret::default() };
+        Claim { vm: self.vm.clone(), generation: generation.max(known), holder, predecessor: None, secret }
+    }
+
     /// Builds the claim on `generation`, or returns `None` if no earlier holder is known. The last known
     /// holder is named as the predecessor, because it may have won later generations too; the arbiter
     /// verifies this.
     fn build_claim(&self, generation: Generation) -> Option<Claim> {
-        let (_, predecessor) =
-            self.known_holders.iter().rfind(|(known_generation, _)| *known_generation < generation)?;
+        let known_holders = self.known_holders();
+        let (_, predecessor) = known_holders.iter().rfind(|(known_generation, _)| *known_generation < generation)?;
         let vm = self.vm.clone();
         let holder = self.holder.clone();
         let predecessor_name = Some(predecessor.clone());
@@ -42,7 +55,7 @@ impl Claimant {
     }
 
     /// Spawns a thread that claims each generation sent to the returned channel, and reports the result to `events`.
-    pub(crate) fn spawn<A>(mut self, mut arbiter: A, events: EventSender) -> io::Result<Sender<Generation>>
+    pub(crate) fn spawn<A>(self, mut arbiter: A, events: EventSender) -> io::Result<Sender<Generation>>
     where
         A: Arbiter<Error: Display> + Send + 'static,
     {
@@ -51,7 +64,7 @@ impl Claimant {
             while let Ok(generation) = inbox.recv() {
                 let result = self.try_claim(&mut arbiter, generation);
                 if result == ClaimResult::Won {
-                    self.known_holders.push((generation, self.holder.clone()));
+                    self.known_holders().push((generation, self.holder.clone()));
                 }
                 tracing::info!(%generation, ?result, "the store decided the primary election");
                 if events.send(Event::ClaimResult(generation, result)).is_err() {
@@ -79,37 +92,11 @@ impl Claimant {
     }
 }
 
-/// Checks that the store responds, before an operation that would block the workload's output if it does not.
-pub(crate) struct ArbiterProbe(pub(crate) Box<dyn FnMut() -> Result<(), String> + Send>);
-
-impl ArbiterProbe {
-    /// Creates a probe that reads the newest claim of `vm`.
-    pub(crate) fn new<A>(mut arbiter: A, vm: String) -> Self
-    where
-        A: Arbiter<Error: Display> + Send + 'static,
-    {
-        Self(Box::new(move || arbiter.latest_claim(&vm).map(drop).map_err(|error| error.to_string())))
-    }
-
-    /// Fails if the arbiter returns an error or takes longer than `timeout`. A hung call still blocks the
-    /// caller.
-    pub(crate) fn check(&mut self, timeout: Duration) -> Result<(), String> {
-        let started = Instant::now();
-        let result = (self.0)();
-        if started.elapsed() > timeout { Err(format!("response took longer than {timeout:?}")) } else { result }
-    }
-}
-
-impl Debug for ArbiterProbe {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ArbiterProbe")
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use pollux_arbiter::MemoryArbiter;
+    use std::time::Duration;
 
     #[test]
     fn claimant_wins_only_consecutive_generations() {
@@ -120,7 +107,7 @@ mod tests {
         let first =
             Claim { vm: vm.clone(), generation: Generation(1), holder: holder.clone(), predecessor: None, secret };
         assert_eq!(arbiter.claim(&first), Ok(Decision::Won));
-        let known_holders = vec![(Generation(1), holder.clone())];
+        let known_holders = Arc::new(Mutex::new(vec![(Generation(1), holder.clone())]));
         let (events, results) = pollux_io::events::inbox();
         let claims = Claimant { vm, holder, secret, known_holders }.spawn(arbiter, events).expect("spawn the thread");
         let request = |generation| {

@@ -8,18 +8,20 @@
 
 use crate::election::arbiter::Claimant;
 use anyhow::{Context, Result};
-use pollux_api::LabelId;
+use pollux_api::{BranchId, LabelId};
 use pollux_api::{Error, ErrorCode, Spec};
 use pollux_arbiter::{Arbiter, Decision, Secret};
 use pollux_codec::message::Greet;
 use pollux_protocol::shutdown::{ReplicaRole, generation_to_retire};
 use pollux_replica::Outcome;
-use pollux_storage::label::{self, DiskLabel, ImageUse, LabelError, Labeler};
+use pollux_storage::commit::{self, DiskFormat};
+use pollux_storage::label::{self, DiskLabel, ImageUse, LabelError, LabeledImage, Labeler};
 use pollux_store::random::random_bytes;
 use pollux_store::{AnyStore, StoreUrl};
 use pollux_trust::Policy;
 use pollux_types::Generation;
 use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
 
 /// This process's election state for one workload.
 #[derive(Clone, Debug)]
@@ -91,7 +93,8 @@ impl ElectionState {
     pub(crate) fn claimant(&self) -> Claimant {
         let vm = self.name.clone();
         let holder = self.holder.clone();
-        Claimant { vm, holder, secret: self.secret, known_holders: vec![(self.generation, self.primary.clone())] }
+        let known_holders = Arc::new(Mutex::new(vec![(self.generation, self.primary.clone())]));
+        Claimant { vm, holder, secret: self.secret, known_holders }
     }
 
     /// Records that the workload has stopped, if this process holds `generation`.
@@ -126,10 +129,20 @@ impl ElectionState {
         check_labels(spec, ImageUse::Primary { vm: &self.name, generation: self.generation, arbiter }, allowed)
     }
 
-    /// Starts the thread that labels the images whenever the generation changes.
+    /// Starts the thread that labels the images whenever the generation changes. Call it before the guest runs.
     pub(crate) fn spawn_labeler(&self, spec: &Spec) -> Result<Labeler> {
+        let branch = BranchId(u32::from_le_bytes(random_bytes().context("cannot read random bytes")?).max(1));
+        let mut images = Vec::new();
+        for path in writable_images(spec) {
+            let mut version = label::read(&path)?.map(|label| label.disk_version(None)).unwrap_or_default();
+            if self.primary == self.holder {
+                let commit = commit::read(&path, DiskFormat::of(spec.machine.kind())).unwrap_or(0);
+                version.lineage = version.lineage.after_start(branch, version.generation, commit);
+            }
+            images.push(LabeledImage { path, lineage: version.lineage });
+        }
         let label = DiskLabel::new(&self.name, self.generation, &self.arbiter.id().to_string(), &self.store);
-        Labeler::spawn(writable_images(spec), label).context("cannot spawn the labeler thread")
+        Labeler::spawn(images, label, branch).context("cannot spawn the labeler thread")
     }
 }
 

@@ -6,13 +6,15 @@ use crate::host_io::SystemIo;
 use crate::host_settings::HostSettings;
 use anyhow::{Context, Result};
 use pollux_api::Spec;
-use pollux_api::spec::{Console as ConsoleSpec, DiskMode, MachineKind, Net};
+use pollux_api::spec::{Console as ConsoleSpec, DiskMode, Machine, MachineKind, Net};
 use pollux_io::console::{Console, ConsoleTarget};
 use pollux_io::console_clients::ConsoleClients;
 use pollux_io::net::{Addressing, NetTarget, Nic, TapConfig};
 use pollux_io::outfile::InputFiles;
 use pollux_replica::Event;
+use pollux_storage::commit::DiskFormat;
 use pollux_storage::image::DiskImage;
+use pollux_storage::scrub::Scrubber;
 use pollux_switch::{StaticLease, Translation};
 use pollux_types::{ConsoleId, SlotId};
 
@@ -21,10 +23,12 @@ pub(crate) type Images = Vec<(SlotId, DiskImage)>;
 
 /// Opens every disk. A replicated image is locked against other processes.
 pub(crate) fn open_disks(spec: &Spec) -> Result<Images> {
-    let disks = (0..=SlotId::MAX).zip(spec.machine.disks());
-    disks
-        .map(|(slot, disk)| Ok((slot, DiskImage::open(&disk.path, disk.readonly, disk.mode == DiskMode::Replicated)?)))
-        .collect()
+    let mut images = Vec::new();
+    for (slot, disk) in (0..=SlotId::MAX).zip(spec.machine.disks()) {
+        let image = DiskImage::open(&disk.path, disk.readonly, disk.mode == DiskMode::Replicated)?;
+        images.push((slot, image.with_format(DiskFormat::of(spec.machine.kind()))));
+    }
+    Ok(images)
 }
 
 pub(crate) fn attach_disks(spec: &Spec, images: Images, io: &mut SystemIo) -> Result<()> {
@@ -32,6 +36,13 @@ pub(crate) fn attach_disks(spec: &Spec, images: Images, io: &mut SystemIo) -> Re
         let mut disk = image.serve(slot, io.sender())?;
         disk.set_hang_timeout(spec.protection.disk_timeout.0);
         io.add_disk(slot, disk);
+    }
+    if let Machine::Native(native) = &spec.machine
+        && !native.volumes.is_empty()
+    {
+        let mount_points = native.volumes.iter().map(|volume| volume.mount_point());
+        let volumes = io.disk_trackers().into_iter().zip(mount_points).collect();
+        io.scrubber = Some(Scrubber::spawn(volumes).context("cannot spawn the scrubber")?);
     }
     Ok(())
 }

@@ -1,11 +1,11 @@
 //! The shared state of a join: copying the running workload to a new backup or to a snapshot. The guest's thread, the
 //! `reprotect` thread and the API server share it.
 
-use crate::election::arbiter::ArbiterProbe;
+use crate::election::probe::StoreProbe;
 use pollux_arbiter::Secret;
 use pollux_protocol::{JoinFailure, PeerId};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 /// A request to copy the workload to another process.
@@ -38,7 +38,7 @@ pub(crate) struct JoinState {
     pub(crate) cancelled: Arc<AtomicBool>,
     /// The new backup has caught up, and waits for the old one to be released.
     pub(crate) is_replacement_ready: Arc<AtomicBool>,
-    probe: Arc<Mutex<Option<ArbiterProbe>>>,
+    probe: Arc<OnceLock<StoreProbe>>,
     outcome: Arc<Mutex<Option<Result<(), JoinFailure>>>>,
 }
 
@@ -48,14 +48,18 @@ impl JoinState {
         self.outcome.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn set_probe(&self, probe: ArbiterProbe) {
-        *self.probe.lock().unwrap_or_else(PoisonError::into_inner) = Some(probe);
+    pub(crate) fn set_probe(&self, probe: StoreProbe) {
+        self.probe.set(probe).expect("a replica has one store");
     }
 
-    /// Checks that the store responds. A primary that releases its backup holds all output until the store has
-    /// confirmed it as primary.
+    /// Returns the probe of the store, if the replica has a store and a machine.
+    pub(crate) fn probe(&self) -> Option<&StoreProbe> {
+        self.probe.get()
+    }
+
+    /// Checks that the store accepts a write within `timeout`. A primary that releases its backup holds all output until
+    /// the store has confirmed it as primary.
     pub(crate) fn probe_arbiter(&self, timeout: Duration) -> Result<(), String> {
-        let mut probe = self.probe.lock().unwrap_or_else(PoisonError::into_inner);
-        probe.as_mut().map_or(Ok(()), |probe| probe.check(timeout))
+        self.probe().map_or(Ok(()), |probe| probe.clone().check(timeout))
     }
 }

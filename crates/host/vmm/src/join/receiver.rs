@@ -77,7 +77,7 @@ struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
-    /// Returns the size of a volume that was resized while this host had no replica. `check_offer` checks the label.
+    /// Returns the size of a volume that was resized while this host had no replica. The resync then resizes the image.
     fn new_size(&self, slot: SlotId, image: &DiskImage) -> Option<u64> {
         let offered = self.hello.disks.iter().find(|disk| disk.slot == slot && disk.bytes != image.bytes())?;
         let is_volume = matches!(self.receiver.spec.machine, Machine::Native(_));
@@ -144,15 +144,10 @@ impl BackupHost for Transfer<'_> {
 
     fn handle_resync_frame(&mut self, frame: &[u8]) -> Result<Vec<Vec<u8>>, String> {
         let label = self.label.as_ref().ok_or("the primary sent disk data before its offer was accepted")?;
-        for (image, bytes) in self.images.iter().filter_map(|(slot, image)| Some((image, self.new_size(*slot, image)?)))
-        {
-            label::write(image.path(), &label.unfinished()).map_err(|error| error.to_string())?;
-            image.set_bytes(bytes).map_err(|error| format!("cannot resize {}: {error}", image.path().display()))?;
-        }
         let target = self.target.get_or_insert_with(|| {
             let replicated = self.images.extract_if(.., |(_, image)| !image.is_shared()).collect();
             // The label stays unfinished until this replica has become the backup.
-            ResyncTarget::new(replicated, label.unfinished())
+            ResyncTarget::new(replicated, label.unfinished()).with_allowed_stale(self.receiver.allow_stale)
         });
         target.handle_frame(frame).map_err(|error| error.to_string())?;
         Ok(std::iter::from_fn(|| target.poll_frame()).collect())

@@ -120,8 +120,8 @@ fn start_replay(
         if let Some(memory) = memory {
             io.set_memory(memory);
         }
-        io.set_labeler(claim.spawn_labeler(spec)?);
         devices::attach_disks(spec, images, io)?;
+        io.set_labeler(claim.spawn_labeler(spec)?);
         io.track_disk_changes();
         devices::attach_nets(machine.nics(), spec, host, io)?;
         io.set_arbiter(claim.arbiter.clone(), claim.claimant())?;

@@ -38,6 +38,7 @@ pub(crate) fn start(
     context.accept_joins(&mut machine, claim.as_ref())?;
     if let Some(claim) = &mut claim {
         context.io.set_arbiter(claim.arbiter.clone(), claim.claimant())?;
+        context.io.count_flushes().context("cannot count the flushes of a disk")?;
         // Claim the generation last, so that a local failure cannot leave this process recorded as primary.
         acquire(claim, &context.spec, &mut context.io)?;
         context.io.track_disk_changes();
@@ -160,7 +161,7 @@ impl PrimaryHost for InitialStart<'_> {
     }
 
     fn write_labels(&mut self) -> Result<()> {
-        let labeler = self.claim.spawn_labeler(self.spec)?;
+        let mut labeler = self.claim.spawn_labeler(self.spec)?;
         let generation = self.claim.generation;
         labeler.set_generation(generation, true);
         if !labeler.wait(generation, LABEL_TIMEOUT) {

@@ -1,6 +1,7 @@
 //! The main loop of the guest's thread: one step of the replication loop, then a bounded amount of work for
 //! each background job.
 
+use crate::election::probe::StoreProbe;
 use crate::history::HistoryWriter;
 use crate::host_io::SystemIo;
 use crate::inspect::Inspector;
@@ -15,6 +16,7 @@ use pollux_io::rate::RateLimiter;
 use pollux_machine::LogReaders;
 use pollux_protocol::{HoldSummary, Role, Strategy};
 use pollux_replica::{HostTime, NextStep, Outcome, Replicator};
+use pollux_storage::scrub::Scrubber;
 use pollux_types::{CheckpointConfig, nanos};
 
 /// An iteration normally takes well under a millisecond. One that exceeds this threshold is logged, but
@@ -126,8 +128,20 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
     let disks_hung = io.hung_disks();
     let net_faults = io.net_ports().filter_map(NetPort::fault).collect();
     let hook_error = io.net_ports().find_map(NetPort::hook_error);
-    let devices = DeviceStats { packets_dropped: io.packets_dropped(), nets_down, net_faults, hook_error, disks_hung };
+    let damaged_files = io.scrubber.as_ref().map(Scrubber::damaged_files).unwrap_or_default();
+    let repaired_blocks = io.scrubber.as_ref().map_or(0, Scrubber::repaired_blocks);
+    let devices = DeviceStats {
+        packets_dropped: io.packets_dropped(),
+        nets_down,
+        net_faults,
+        hook_error,
+        disks_hung,
+        damaged_files,
+        repaired_blocks,
+    };
+    let store_fault = io.join.probe().and_then(StoreProbe::fault);
     let mut status = io.status.lock();
+    status.store_fault = store_fault;
     status.role = settings::role(report.role);
     status.generation = report.generation.0;
     if status.role.is_paired() {

@@ -1,8 +1,8 @@
 //! Tests against an etcd with TLS and user authentication.
 
 use super::*;
-use crate::test_cluster::Certificates;
-use std::path::{Path, PathBuf};
+use crate::test_cluster::{Certificates, create_certificate};
+use std::path::Path;
 
 const PASSWORD: &str = "not a secret";
 
@@ -15,29 +15,15 @@ fn run(directory: &Path, program: &str, args: &[&str]) -> String {
     String::from_utf8_lossy(&combined).into_owned()
 }
 
-/// Creates a certificate and key for the loopback address, signed by `ca` or self-signed.
-fn create_certificate(directory: &Path, name: &str, subject: &str, ca: Option<&str>) -> [PathBuf; 2] {
-    let [certificate, key] = ["pem", "key"].map(|kind| format!("{name}.{kind}"));
-    let mut args = vec!["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"];
-    args.extend(["-days", "2", "-subj", subject, "-out", &certificate, "-keyout", &key]);
-    let signer = ca.map(|ca| [format!("{ca}.pem"), format!("{ca}.key")]);
-    if let Some([pem, key]) = &signer {
-        let alt_name = "subjectAltName=IP:127.0.0.1";
-        args.extend(["-CA", pem, "-CAkey", key, "-addext", alt_name, "-addext", "basicConstraints=CA:FALSE"]);
-    }
-    run(directory, "openssl", &args);
-    [certificate, key].map(|name| directory.join(name))
-}
-
 #[test]
 #[ignore = "needs etcd, etcdctl and openssl"]
 fn secured_etcd_conforms_and_rejects_bad_credentials() {
     pollux_testing::require!("etcd", "etcdctl", "openssl");
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let directory = temp.path();
-    let [[ca, _], [other_ca, _]] =
-        ["ca", "other"].map(|name| create_certificate(directory, name, &format!("/CN={name}"), None));
-    let create_signed = |name, subject| create_certificate(directory, name, subject, Some("ca"));
+    let [[ca, _], [other_ca, _]] = ["ca", "other"]
+        .map(|name| create_certificate(directory, name, &format!("/CN={name}"), None).expect("run openssl"));
+    let create_signed = |name, subject| create_certificate(directory, name, subject, Some("ca")).expect("run openssl");
     let member = create_signed("member", "/CN=member");
     let client = create_signed("own", "/O=Pollux");
     let [common_name_cert, common_name_key] = create_signed("named", "/CN=pollux");

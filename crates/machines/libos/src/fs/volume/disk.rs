@@ -181,7 +181,7 @@ impl Libos {
     }
 
     /// Extends the image of a volume to `image_bytes`. If that succeeds, the next commit sets `capacity`, in bytes. Files
-    /// that exceed it stay, and cannot grow.
+    /// that exceed it stay, and cannot grow. That commit rewrites all metadata, even if `capacity` is 0 and so changes nothing.
     pub fn resize_volume(&mut self, slot: SlotId, capacity: u64, image_bytes: u64) {
         let mut disks = self.disks.list.iter_mut().zip(&self.config.volumes);
         if let Some((disk, config)) = disks.find(|(disk, _)| disk.slot == slot) {
@@ -402,10 +402,11 @@ impl Libos {
         self.wake_all(WaitKey::PageCache);
         let volume = &mut self.vfs.volumes[index];
         let released = core::mem::take(&mut volume.released);
-        let resized = self.disks.list[index].new_capacity.take().and_then(|capacity| volume.geometry.resized(capacity));
+        let new_capacity = self.disks.list[index].new_capacity.take();
+        let resized = new_capacity.and_then(|capacity| volume.geometry.resized(capacity));
         let geometry =
             resized.filter(|new| new.image_bytes <= self.config.volumes[index].bytes).unwrap_or(volume.geometry);
-        if geometry != volume.geometry || writer.needs_compaction(&transaction, volume.metadata_bytes) {
+        if new_capacity.is_some() || writer.needs_compaction(&transaction, volume.metadata_bytes) {
             volume.geometry = geometry;
             if !writer.compact(self.vfs.encode_volume(index), released, geometry) {
                 return Err("cannot be written: its metadata exceeds the log".into());

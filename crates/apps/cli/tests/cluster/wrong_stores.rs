@@ -1,0 +1,158 @@
+//! Stores that are wrong instead of missing: lost for good, written by an attacker, or closed to the replicas.
+
+use super::gateway::run_service;
+use super::recovery::Counter;
+use super::stores::start_witness;
+use crate::common::cluster::Cluster;
+use crate::common::{Signal, eventually, path_in};
+use pollux_api::State;
+use pollux_arbiter::kv::KvStore;
+use pollux_store::test_cluster::{Certificates, EtcdCluster, MemberHost, create_certificate};
+use pollux_store::{DirectoryStore, StoreUrl};
+use pollux_testbed::StoreKind;
+
+/// Checks that the workload is protected again without a restart, and that the store decides a failover.
+fn check_rebuilt(cluster: &Cluster, counter: &mut Counter<'_>, lose_store: impl FnOnce()) {
+    cluster.run_ok(0, &["switchover", "vm"]);
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let idle = 3 - primary - backup;
+    let mut session = counter.session(backup);
+    counter.check(backup);
+    lose_store();
+    counter.wait_for(primary, State::Degraded, "");
+    cluster.run_ok(idle, &["serve", "daemon", "--stop"]);
+    let error = cluster.restart_host(idle).expect_err("a daemon refuses another store");
+    assert!(format!("{error:#}").contains("pollux cluster rebuild"), "{error:#}");
+    assert!(cluster.run_expect_err(backup, &["cluster", "rebuild"]).message.contains("confirmation"));
+    cluster.run_ok(backup, &["cluster", "rebuild", "--yes"]);
+    cluster.restart(idle);
+    assert_eq!(cluster.wait_for_primary_and_backup(), [primary, backup]);
+    cluster.signal(primary, Signal::KILL);
+    session.check();
+    counter.check(backup);
+    assert_eq!(cluster.wait_for_primary_and_backup(), [backup, idle]);
+}
+
+#[test]
+fn lost_witness_is_rebuilt_from_the_hosts() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let listen = pollux_testbed::free_address().expect("find a free port");
+    let (mut witness, token) = start_witness(dir.path(), &listen);
+    let cluster = Cluster::with_store(StoreKind::External(token));
+    let mut counter = Counter::start(&cluster, "");
+    check_rebuilt(&cluster, &mut counter, || {
+        witness.kill();
+        std::fs::remove_dir_all(crate::common::store(dir.path())).expect("delete the store");
+        witness = start_witness(dir.path(), &listen).0;
+    });
+}
+
+#[test]
+fn lost_directory_is_rebuilt_with_its_stopped_workloads() {
+    let cluster = Cluster::start(3);
+    let mut counter = Counter::start(&cluster, "");
+    let volume = path_in(cluster.directory(), "other.img");
+    run_service(&cluster, 1, "other", &format!("-v {volume}:/data,size=16M"));
+    cluster.run_ok(0, &["stop", "other"]);
+    let store = cluster.directory().join("store");
+    check_rebuilt(&cluster, &mut counter, || {
+        eventually("the store is deleted", || std::fs::remove_dir_all(&store).ok());
+    });
+    for host in cluster.hosts() {
+        cluster.start_daemon(host).expect("start the daemon");
+    }
+    cluster.run_ok(0, &["start", "other"]);
+}
+
+#[test]
+fn forged_and_replayed_records_command_nothing() {
+    let cluster = Cluster::start(2);
+    let mut counter = Counter::start(&cluster, "");
+    let mut store = DirectoryStore::open(&cluster.directory().join("store")).expect("open the store");
+    let mut read = |key| store.get(key).expect("read the record").expect("the record exists").value;
+    cluster.run_ok(0, &["stop", "vm"]);
+    let stopped = read("vms/vm");
+    cluster.run_ok(0, &["start", "vm"]);
+    let running = String::from_utf8(read("vms/vm")).expect("the record is text");
+    let deleted = running.replace(r#""desired":"running""#, r#""desired":"deleted""#);
+    let host = String::from_utf8(read("hosts/host2")).expect("the record is text");
+    let removed = host.replace(r#""is_removed":false"#, r#""is_removed":true"#);
+    assert!(deleted != running && removed != host);
+    let mut session = counter.session(0);
+    let attacks = [
+        ("vms/vm", Some(deleted.as_bytes())),
+        ("vms/vm", Some(&stopped)),
+        ("vms/vm", None),
+        ("hosts/host2", Some(removed.as_bytes())),
+    ];
+    for (key, value) in attacks {
+        cluster.wait_for_primary_and_backup();
+        eventually("the attacker has written the record", || {
+            let outcome = store.get(key).and_then(|old| store.compare_and_swap(key, old.as_ref(), value)).ok()?;
+            matches!(outcome, pollux_arbiter::kv::WriteOutcome::Committed(_)).then_some(())
+        });
+        eventually("a host has written it back", || store.get(key).ok()?.filter(|now| Some(&now.value[..]) != value));
+        cluster.wait_for_primary_and_backup();
+        session.check();
+        counter.check(0);
+    }
+    assert!(cluster.run_ok(0, &["cluster", "events"]).contains("was changed outside the cluster"));
+}
+
+#[test]
+#[ignore = "needs etcd and openssl"]
+fn replicas_report_a_certificate_that_fails_and_load_a_new_one() {
+    pollux_testing::require!("etcd", "openssl");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let create = |name, subject, ca| create_certificate(dir.path(), name, subject, ca).expect("run openssl");
+    let [ca, _] = create("ca", "/CN=ca", None);
+    let [cert, key] = create("own", "/O=Pollux", Some("ca"));
+    let certificates = Certificates { ca: ca.clone(), member: create("member", "/CN=member", Some("ca")) };
+    let mut etcd =
+        EtcdCluster::start_with(dir.path(), vec![MemberHost::local()], Some(certificates)).expect("start etcd");
+    let mut url = etcd.url("pollux");
+    url.ca = Some(ca.clone());
+    url.cert = Some((cert.clone(), key.clone()));
+    let cluster = Cluster::with_store(StoreKind::External(StoreUrl::Etcd(url).to_string()));
+    let mut counter = Counter::start(&cluster, "");
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let mut session = counter.session(backup);
+
+    // etcd gets a new CA. The first host uses the original files, and the others have copies.
+    etcd.kill(0);
+    create("ca", "/CN=new-ca", None);
+    create("own", "/O=Pollux", Some("ca"));
+    create("member", "/CN=member", Some("ca"));
+    etcd.spawn_member(0).and_then(|()| etcd.wait_until_healthy(0)).expect("restart etcd");
+    let holder_of_copies = if primary == 0 { backup } else { primary };
+    eventually("the replica notices it", || {
+        let fault = cluster.status(holder_of_copies).store_fault?;
+        format!("{fault:?}").contains("certificate").then_some(())
+    });
+    counter.wait_for(0, State::Degraded, "");
+    for host in 1..3 {
+        for (new, name) in [(&ca, "ca"), (&cert, "cert"), (&key, "key")] {
+            std::fs::copy(new, cluster.host_dir(host).join(format!("etcd.{name}"))).expect("replace the file");
+        }
+    }
+    assert_eq!(cluster.wait_for_primary_and_backup(), [primary, backup]);
+    cluster.signal(primary, Signal::KILL);
+    session.check();
+    counter.check(backup);
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn full_etcd_is_noticed_by_the_replicas_and_an_empty_one_is_rebuilt() {
+    pollux_testing::require!("etcd");
+    let cluster = Cluster::with_store(StoreKind::SingleEtcd);
+    let mut counter = Counter::start(&cluster, "");
+    let [_, backup] = cluster.wait_for_primary_and_backup();
+    cluster.store().set_full(true).expect("raise etcd's alarm");
+    eventually("the backup notices it", || {
+        format!("{:?}", cluster.status(backup).store_fault?).contains("space").then_some(())
+    });
+    cluster.store().set_full(false).expect("clear etcd's alarm");
+    cluster.wait_for_primary_and_backup();
+    check_rebuilt(&cluster, &mut counter, || cluster.store().erase().expect("erase the store"));
+}

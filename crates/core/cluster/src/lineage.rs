@@ -1,0 +1,217 @@
+//! Identifies the content of a copy of a disk, and decides whether one copy contains another.
+//!
+//! Each primary writes one *branch* of a disk's history, and a *commit number* counts the durable changes along it. A
+//! copy records its branch and the branches that led to it. The model is DRBD's generation identifiers (DRBD 9 User's
+//! Guide, "Generation Identifiers"), with commit numbers added, so that two copies of one branch can be ordered too.
+//!
+//! ```text
+//!  A ──────●─ ─ ─      A has failed at ●. Its later commits were never acknowledged.
+//!          └── B ───┬──── 57     B took over from A, and so has every write that A has acknowledged.
+//!                  40 └── C ──    C was started from a copy at commit 40, and lacks B's commits 41 to 57.
+//! ```
+//!
+//! Invariant: [`Containment::Contained`] is returned only if the copy has no acknowledged write that the other lacks.
+//! The store is not consulted, so the result also holds after the store, a host or a disk has gone back in time.
+
+// Only the derived schemas use it.
+#[cfg(feature = "openapi")]
+use alloc::string::String;
+use alloc::vec::Vec;
+use serde::{Deserialize, Serialize};
+
+/// How many earlier branches a copy remembers. A copy of an older branch is set aside instead of being overwritten.
+pub const MAX_ANCESTORS: usize = 16;
+
+/// Identifies the primary that has written a branch. 0 means that it is unknown.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(transparent)]
+pub struct BranchId(pub u32);
+
+/// An earlier branch, and how much of it a copy has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(from = "AncestorFields", into = "AncestorFields")]
+struct Ancestor {
+    branch: BranchId,
+    /// The last generation of the branch that the copy has seen.
+    generation: u64,
+    /// The commit from which the next branch was started. `None` if the next branch has taken over from a running
+    /// primary, and so has every write that was acknowledged up to `generation`.
+    commit: Option<u64>,
+}
+
+/// The stored form of an [`Ancestor`]. A host's report has hundreds of them, so it has no field names.
+#[derive(Serialize, Deserialize)]
+struct AncestorFields(BranchId, u64, Option<u64>);
+
+impl From<AncestorFields> for Ancestor {
+    fn from(AncestorFields(branch, generation, commit): AncestorFields) -> Self {
+        Self { branch, generation, commit }
+    }
+}
+
+impl From<Ancestor> for AncestorFields {
+    fn from(ancestor: Ancestor) -> Self {
+        Self(ancestor.branch, ancestor.generation, ancestor.commit)
+    }
+}
+
+/// The branch of a copy, and the branches that led to it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Lineage {
+    pub branch: BranchId,
+    /// Newest first, each as `[branch, generation, commit]`.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Vec<Option<u64>>>))]
+    ancestors: Vec<Ancestor>,
+}
+
+impl Lineage {
+    /// Returns the lineage of a primary that starts from a copy with this lineage, `generation` and `commit`.
+    #[must_use]
+    pub fn after_start(&self, branch: BranchId, generation: u64, commit: u64) -> Self {
+        self.with_branch(branch, Ancestor { branch: self.branch, generation, commit: Some(commit) })
+    }
+
+    /// Returns the lineage of a backup that takes over from the primary of `generation`.
+    #[must_use]
+    pub fn after_takeover(&self, branch: BranchId, generation: u64) -> Self {
+        self.with_branch(branch, Ancestor { branch: self.branch, generation, commit: None })
+    }
+
+    fn with_branch(&self, branch: BranchId, parent: Ancestor) -> Self {
+        let mut ancestors = self.ancestors.clone();
+        if parent.branch != BranchId::default() {
+            ancestors.insert(0, parent);
+        }
+        ancestors.truncate(MAX_ANCESTORS);
+        Self { branch, ancestors }
+    }
+}
+
+/// What one copy of one disk holds.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DiskVersion {
+    /// The generation in which the disk was last written; 0 before the first start.
+    pub generation: u64,
+    pub lineage: Lineage,
+    /// The commits of a volume, or the flushes of a VM's disk. `None` while a process writes the disk, and if the number
+    /// cannot be read.
+    pub commit: Option<u64>,
+}
+
+/// How a copy relates to another one that is about to be used or to replace it. Later variants are worse.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Containment {
+    /// The copy has no acknowledged write that the other one lacks.
+    Contained,
+    /// That is likely, but cannot be proved.
+    Unproven,
+    /// The copy has this many more commits of the same branch.
+    Ahead(u64),
+    /// The copy has a branch, or a part of one, that the other one has left or never seen.
+    Forked,
+}
+
+impl DiskVersion {
+    /// Returns whether `other` contains this version.
+    #[must_use]
+    pub fn containment_in(&self, other: &Self) -> Containment {
+        let branch = self.lineage.branch;
+        if self.generation == 0 {
+            return Containment::Contained;
+        }
+        if branch == BranchId::default() || other.lineage.branch == BranchId::default() {
+            return Containment::Unproven;
+        }
+        if branch == other.lineage.branch {
+            return match (self.commit, other.commit) {
+                (Some(own), Some(other)) if own > other => Containment::Ahead(own - other),
+                _ => Containment::Contained,
+            };
+        }
+        // A disk that has lost writes may have been started below the commit at which an earlier branch ended.
+        let mut lowest_start = u64::MAX;
+        for ancestor in &other.lineage.ancestors {
+            if ancestor.branch == branch {
+                return self.containment_in_ancestor(ancestor, lowest_start, other.commit);
+            }
+            lowest_start = lowest_start.min(ancestor.commit.unwrap_or(u64::MAX));
+        }
+        let oldest = other.lineage.ancestors.get(MAX_ANCESTORS - 1);
+        let is_forgotten = oldest.is_some_and(|oldest| self.generation < oldest.generation);
+        if is_forgotten { Containment::Unproven } else { Containment::Forked }
+    }
+
+    /// `lowest_start` is the lowest commit from which a later branch was started, and `current` the other copy's commit.
+    fn containment_in_ancestor(&self, ancestor: &Ancestor, lowest_start: u64, current: Option<u64>) -> Containment {
+        let Some(end) = ancestor.commit else {
+            return match self.commit {
+                // The store has granted the next generation twice.
+                _ if self.generation > ancestor.generation => Containment::Forked,
+                Some(own) if own > lowest_start => Containment::Unproven,
+                _ => Containment::Contained,
+            };
+        };
+        let Some(own) = self.commit else { return Containment::Unproven };
+        // A backup may have completed the commit that a power failure interrupted on the primary.
+        if own > end.saturating_add(1) {
+            return Containment::Forked;
+        }
+        let proven = end.min(lowest_start).min(current.unwrap_or(u64::MAX));
+        if own > proven { Containment::Unproven } else { Containment::Contained }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn version(lineage: &Lineage, generation: u64, commit: u64) -> DiskVersion {
+        DiskVersion { generation, lineage: lineage.clone(), commit: Some(commit) }
+    }
+
+    #[test]
+    fn copies_of_one_branch_are_ordered_by_their_commits() {
+        let first = Lineage::default().after_start(BranchId(1), 0, 0);
+        assert_eq!(version(&first, 1, 5).containment_in(&version(&first, 2, 5)), Containment::Contained);
+        assert_eq!(version(&first, 1, 9).containment_in(&version(&first, 2, 5)), Containment::Ahead(4));
+        assert_eq!(DiskVersion::default().containment_in(&version(&first, 1, 0)), Containment::Contained);
+        assert_eq!(version(&first, 1, 0).containment_in(&DiskVersion::default()), Containment::Unproven);
+    }
+
+    #[test]
+    fn takeover_contains_its_generation_and_no_later_one() {
+        let first = Lineage::default().after_start(BranchId(1), 0, 0);
+        let second = version(&first.after_takeover(BranchId(2), 3), 4, 10);
+        assert_eq!(version(&first, 3, 99).containment_in(&second), Containment::Contained);
+        assert_eq!(version(&first, 4, 10).containment_in(&second), Containment::Forked);
+        assert_eq!(second.containment_in(&version(&first, 4, 99)), Containment::Forked);
+        let restarted = version(&second.lineage.after_start(BranchId(3), 4, 7), 6, 50);
+        assert_eq!(version(&first, 3, 9).containment_in(&restarted), Containment::Unproven);
+    }
+
+    #[test]
+    fn start_contains_the_commits_before_it() {
+        let first = Lineage::default().after_start(BranchId(1), 0, 0);
+        let second = first.after_start(BranchId(2), 1, 40);
+        let relation = |commit, other| version(&first, 1, commit).containment_in(&version(&second, 3, other));
+        assert_eq!(relation(40, 100), Containment::Contained);
+        assert_eq!(relation(41, 100), Containment::Unproven);
+        assert_eq!(relation(57, 100), Containment::Forked);
+        assert_eq!(relation(40, 30), Containment::Unproven);
+    }
+
+    #[test]
+    fn forgotten_branch_is_not_taken_for_a_fork() {
+        let first = Lineage::default().after_start(BranchId(1), 0, 0);
+        let mut newest = first.clone();
+        for generation in 1..=MAX_ANCESTORS as u32 + 1 {
+            let relation = version(&first, 1, 0).containment_in(&version(&newest, generation.into(), 0));
+            assert_eq!(relation, Containment::Contained);
+            newest = newest.after_takeover(BranchId(generation + 1), generation.into());
+        }
+        assert_eq!(version(&first, 1, 0).containment_in(&version(&newest, 99, 0)), Containment::Unproven);
+    }
+}

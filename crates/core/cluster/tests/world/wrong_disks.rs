@@ -1,0 +1,92 @@
+//! Faults after which a disk or the store is wrong instead of missing: damage, lost writes, older copies and clones.
+
+use super::*;
+
+/// A host's state directory at one instant.
+#[derive(Clone, Debug, Default)]
+pub struct HostSnapshot {
+    directories: BTreeMap<WorkloadName, Directory>,
+    sequence: u64,
+}
+
+impl SimCluster {
+    pub fn save_host(&self, name: &str) -> HostSnapshot {
+        let sim_host = &self.hosts[&host(name)];
+        HostSnapshot { directories: sim_host.directories.clone(), sequence: sim_host.sequence }
+    }
+
+    /// Switches a host off, and replaces its state directory with an older copy.
+    pub fn restore_host(&mut self, name: &str, saved: &HostSnapshot) {
+        self.kill_host(name);
+        let sim_host = self.host_mut(name);
+        sim_host.directories.clone_from(&saved.directories);
+        sim_host.sequence = saved.sequence;
+        self.note_wrong_disks();
+    }
+
+    /// Switches a host off, and makes its disk of `workload` lose its last `writes`. The label stays.
+    pub fn lose_writes(&mut self, name: &str, workload: &str, writes: u64) {
+        self.kill_host(name);
+        let Some(data) = self.disk(name, workload).map(|disk| disk.data) else { return };
+        let older = self.histories[&workload_name(workload)].rewind(data, writes);
+        self.disk_mut(&host(name), &workload_name(workload)).data = older;
+        self.note_wrong_disks();
+    }
+
+    /// Switches the host `to` off, and replaces its disk of `workload` with a copy of the one on `from`.
+    pub fn clone_disk(&mut self, from: &str, to: &str, workload: &str) {
+        let Some(disk) = self.disk(from, workload).cloned().filter(|_| from != to) else { return };
+        self.kill_host(to);
+        self.directory_mut(to, workload).disk = Some(disk);
+        self.note_wrong_disks();
+    }
+
+    /// Switches a host off, and damages the metadata of its disk of `workload`.
+    pub fn damage_metadata(&mut self, name: &str, workload: &str) {
+        self.kill_host(name);
+        if self.disk(name, workload).is_some() {
+            self.disk_mut(&host(name), &workload_name(workload)).copy.is_damaged = true;
+        }
+        self.note_wrong_disks();
+    }
+
+    /// Damages a block that the workload has written long ago, and never reads.
+    pub fn damage_block(&mut self, name: &str, workload: &str) {
+        if self.disk(name, workload).is_some() {
+            self.disk_mut(&host(name), &workload_name(workload)).has_bad_block = true;
+        }
+    }
+
+    /// Cuts the power of all hosts during a commit of `workload`, which only the disk of `finisher` completes.
+    pub fn interrupt_commit(&mut self, workload: &str, finisher: &str) {
+        let name = workload_name(workload);
+        let is_replica = |process: &&Process| matches!(process.role, Role::Primary | Role::Backup { .. });
+        let data = self.process(&host(finisher), &name).filter(is_replica).map(|process| process.data);
+        for host in self.hosts.keys().cloned().collect::<Vec<_>>() {
+            self.kill_host(&host.0);
+        }
+        if let Some(data) = data {
+            let unacknowledged = self.histories.get_mut(&name).expect("find the history").append_unacknowledged(data);
+            self.disk_mut(&host(finisher), &name).data = unacknowledged;
+        }
+    }
+
+    /// Replaces the store with an empty one, and runs `pollux cluster rebuild`. The first host that has a workload's
+    /// record writes it back at once.
+    pub fn rebuild_store(&mut self) {
+        let mut empty = Store::default();
+        empty.view.hosts = self.store.view.hosts.clone();
+        for name in self.store.view.workloads.keys() {
+            let mut saved = self.hosts.values().filter_map(|sim_host| sim_host.directories.get(name)?.record.clone());
+            let Some(record) = saved.next() else { return };
+            empty.view.workloads.insert(name.clone(), record);
+        }
+        self.restore_store(&empty);
+    }
+
+    fn note_wrong_disks(&mut self) {
+        for history in self.histories.values_mut() {
+            history.has_wrong_disks = true;
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Proves continuously that this replica could win its next claim.
+//!
+//! A healthy replica never needs the store, so an expired certificate, a lost permission or a full store would show only
+//! in a failover. A probe therefore takes the claim's path with this process's own client: a new connection, a write,
+//! and a read of the claim that its own would follow.
+//!
+//! Invariant: a probe never delays a claim, which has its own thread.
+
+use crate::election::arbiter::Claimant;
+use pollux_api::{Role, StoreFault};
+use pollux_arbiter::{Arbiter, Decision};
+use pollux_store::AnyStore;
+use pollux_types::Generation;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How often a replica probes the store, and how often while that fails.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the thread checks whether a starting replica has its role.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A probe that takes longer counts as failed. A call to a file server may never return.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+struct ProbeResult {
+    fault: Option<StoreFault>,
+    /// When the probe in progress has started.
+    running_since: Option<Instant>,
+}
+
+/// A handle to the probe of one replica. Clones share the results.
+#[derive(Clone, Debug)]
+pub(crate) struct StoreProbe {
+    store: AnyStore,
+    claimant: Claimant,
+    result: Arc<Mutex<ProbeResult>>,
+}
+
+impl StoreProbe {
+    /// Starts to probe. `state` returns the replica's role and generation.
+    pub(crate) fn spawn(
+        store: AnyStore,
+        claimant: Claimant,
+        state: impl Fn() -> (Role, Generation) + Send + 'static,
+    ) -> io::Result<Self> {
+        let handle = Self { store, claimant, result: Arc::default() };
+        let mut probe = handle.clone();
+        std::thread::Builder::new().name("store-probe".into()).spawn(move || {
+            while Arc::strong_count(&probe.result) > 1 {
+                let pause = match state() {
+                    (Role::Starting, _) => START_POLL_INTERVAL,
+                    (_, generation) => probe.run_once(generation),
+                };
+                std::thread::sleep(pause);
+            }
+        })?;
+        Ok(handle)
+    }
+
+    fn result(&self) -> MutexGuard<'_, ProbeResult> {
+        self.result.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Probes, and records the result. Returns the pause before the next probe.
+    fn run_once(&mut self, generation: Generation) -> Duration {
+        self.result().running_since = Some(Instant::now());
+        // A claim is repeated after an error, so one error does not prevent a failover.
+        let fault = self.probe(generation).or_else(|_| self.probe(generation)).err();
+        let mut result = self.result();
+        result.running_since = None;
+        // An error's text may vary. Keeping the first one keeps this host's report from changing.
+        if result.fault.as_ref().map(std::mem::discriminant) != fault.as_ref().map(std::mem::discriminant) {
+            match &fault {
+                Some(fault) => tracing::warn!(?fault, "this replica could not write a claim now"),
+                None => tracing::info!("this replica can write a claim again"),
+            }
+            result.fault = fault;
+        }
+        if result.fault.is_some() { RETRY_INTERVAL } else { PROBE_INTERVAL }
+    }
+
+    fn probe(&mut self, generation: Generation) -> Result<(), StoreFault> {
+        let unusable = |error| StoreFault::Unusable(pollux_api::Error::from_chain(&error).message);
+        let current = self.claimant.current_claim(generation);
+        self.store.probe(&current.vm).map_err(unusable)?;
+        let stored = self.store.get_claim(&current.vm, current.generation).map_err(unusable)?;
+        if stored.is_some_and(|stored| stored.holder == current.holder) {
+            Ok(())
+        } else {
+            Err(StoreFault::ClaimMissing)
+        }
+    }
+
+    /// Returns why the last probe has failed, or that the current one hangs.
+    pub(crate) fn fault(&self) -> Option<StoreFault> {
+        let result = self.result();
+        let is_hung = result.running_since.is_some_and(|since| since.elapsed() > PROBE_TIMEOUT);
+        let timeout = || StoreFault::Unusable(format!("it has not responded for {PROBE_TIMEOUT:?}"));
+        result.fault.clone().or_else(|| is_hung.then(timeout))
+    }
+
+    /// Checks now that the store accepts a write, before an operation that would hold the workload's output if it does
+    /// not. Fails if that takes longer than `timeout`; a hung call still blocks the caller.
+    pub(crate) fn check(mut self, timeout: Duration) -> Result<(), String> {
+        let started = Instant::now();
+        let result = self.store.probe(&self.claimant.vm).map_err(|error| error.to_string());
+        if started.elapsed() > timeout { Err(format!("response took longer than {timeout:?}")) } else { result }
+    }
+
+    /// Writes the claim of this replica's `generation` into a store that has lost it; see [`Arbiter::restore`].
+    pub(crate) fn restore_claim(mut self, generation: Generation, placeholder: &str) -> Result<(), String> {
+        pollux_arbiter::validate_name(placeholder).map_err(|error| error.to_string())?;
+        let lost = self.claimant.current_claim(generation);
+        match self.store.restore(&lost, placeholder).map_err(|error| error.to_string())? {
+            Decision::Won => {
+                tracing::warn!(generation = %lost.generation, "wrote the claim again, which the store had lost");
+                self.result().fault.take_if(|fault| *fault == StoreFault::ClaimMissing);
+                Ok(())
+            }
+            Decision::Lost { holder } => Err(format!("the store has granted generation {generation} to {holder}")),
+            Decision::WrongStore => Err("the store has changed meanwhile".into()),
+        }
+    }
+}
