@@ -115,3 +115,27 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical }
             exp_annotations: { summary: "Prometheus reaches no host, so the other alerts cannot fire" }
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_claim_possible{name="db", instance="a"}', values: "1 1 0x7" }
+      - { series: 'pollux_damaged_files{name="db", instance="a"}', values: "0 0 1x7" }
+      - { series: 'pollux_repaired_blocks_total{name="db", instance="a"}', values: "0 0 1x7" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: PolluxClaimImpossible }
+      - { eval_time: 1m, alertname: PolluxVolumeDamaged }
+      - { eval_time: 1m, alertname: PolluxBlocksRepaired }
+      - eval_time: 5m
+        alertname: PolluxClaimImpossible
+        exp_alerts:
+          - exp_labels: { name: db, instance: a, severity: critical }
+            exp_annotations: { summary: "The replica of db on a could not win an election; see `pollux status db`" }
+      - eval_time: 5m
+        alertname: PolluxVolumeDamaged
+        exp_alerts:
+          - exp_labels: { name: db, severity: critical }
+            exp_annotations: { summary: "db has a damaged file that no replica can repair; see `pollux status db`" }
+      - eval_time: 5m
+        alertname: PolluxBlocksRepaired
+        exp_alerts:
+          - exp_labels: { name: db, instance: a, severity: warning }
+            exp_annotations: { summary: "The disk of a has damaged data of db, which was repaired; check that disk" }

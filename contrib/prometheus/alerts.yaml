@@ -39,6 +39,22 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} cannot use the store, and so could not take over; see `pollux doctor`"
+      - alert: PolluxClaimImpossible
+        expr: pollux_claim_possible == 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "The replica of {{ $labels.name }} on {{ $labels.instance }} could not win an election; see `pollux status {{ $labels.name }}`"
+      - alert: PolluxVolumeDamaged
+        expr: max by (job, name) (pollux_damaged_files) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.name }} has a damaged file that no replica can repair; see `pollux status {{ $labels.name }}`"
+      - alert: PolluxBlocksRepaired
+        expr: increase(pollux_repaired_blocks_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has damaged data of {{ $labels.name }}, which was repaired; check that disk"
       - alert: PolluxOutputDelayHigh
         expr: histogram_quantile(0.99, sum by (job, name, le) (rate(pollux_output_delay_seconds_bucket[5m]))) > 0.1
         for: 5m
