@@ -326,13 +326,12 @@ impl Libos {
         !self.outputs.is_empty()
     }
 
-    /// Returns the total size of the page cache and of the files whose pages the backend holds.
+    /// Returns an upper bound on the memory that holds data of volumes: the page cache, and the mapped files.
     #[must_use]
-    pub fn mapped_file_bytes(&self) -> u64 {
-        self.objects
-            .values()
-            .filter(|object| object.is_file)
-            .fold(self.disks.cache.bytes(), |total, object| total.saturating_add(object.len))
+    pub fn cache_bytes(&self) -> u64 {
+        let resident = self.vfs.volumes.iter().flat_map(|volume| &volume.resident);
+        let sizes = resident.filter_map(|&ino| Some(self.vfs.stat(ino).ok()?.size));
+        sizes.fold(self.disks.cache.bytes(), u64::saturating_add)
     }
 
     /// Returns the machine config.

@@ -17,7 +17,8 @@
 //! 3. acts on the returned [`NextAction`];
 //! 4. between these events, applies inputs ([`Libos::apply`]) and drains outputs ([`Libos::take_output`]). An input
 //!    never changes the running task's registers. Tasks that an input wakes run at the next syscall or tick;
-//! 5. answers [`Libos::memory_request`] with a measurement that is the same on all replicas.
+//! 5. answers [`Libos::memory_request`] with a measurement that is the same on all replicas;
+//! 6. enforces the memory limit, with [`Libos::set_memory_short`] and [`Libos::kill_out_of_memory`].
 //!
 //! Only this crate schedules tasks. It calls [`Backend::switch`] before it returns `Switch`, so that the backend can
 //! swap the floating-point and vector registers.

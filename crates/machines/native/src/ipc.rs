@@ -78,6 +78,8 @@ pub(crate) enum GuestRequest {
     },
     /// Executes single instructions of the running thread, but makes no step.
     SingleStep { max_instructions: u64, stops: crate::DebugStops },
+    /// Makes a worker free its page tables, unless it runs a detached thread. `holder` has the token before and after.
+    ReleaseMappings { worker: u8, holder: u8 },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -132,8 +134,12 @@ pub(crate) struct RunReport {
     pub(crate) has_costly_counters: bool,
     /// No worker is free for another address space.
     pub(crate) needs_worker: bool,
-    /// Upper bound on the memory used by the library OS and its files.
-    pub(crate) system_bytes: u64,
+    /// Upper bound on the memory that holds copies of volumes and of the root image.
+    pub(crate) cache_bytes: u64,
+    /// The memory of the objects that the guest has created in the library OS, including its files.
+    pub(crate) kernel_bytes: u64,
+    /// The value in the last `MemoryEvent::Pressure`.
+    pub(crate) is_memory_short: bool,
     /// `Some` while the guest waits for a measurement of its memory.
     pub(crate) memory_request: Option<MeasurementRequest>,
     pub(crate) outputs: Vec<(Output, Writer)>,
@@ -174,7 +180,7 @@ pub(crate) enum GuestResponse {
     Victim {
         victim: Option<Victim>,
         /// As in [`RunReport`].
-        system_bytes: u64,
+        cache_bytes: u64,
     },
     CounterSite(Option<CounterSite>),
     /// `None` if the ranges exceed the limit.

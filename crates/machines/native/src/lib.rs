@@ -40,6 +40,7 @@ mod stepping;
 mod sys;
 mod volume_resize;
 mod watchdog;
+mod worker_memory;
 
 /// Code that runs in the guest process. It requires an x86-64 host.
 #[cfg(target_arch = "x86_64")]

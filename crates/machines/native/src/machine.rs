@@ -101,8 +101,11 @@ pub struct NativeMachine {
     hash_request: Option<HashRequest>,
     watchdog: Watchdog,
 
-    /// Memory used by the library OS and its files.
-    system_bytes: u64,
+    /// The part of the caches that does not count against the limit, or `u64::MAX` before the first report.
+    cache_bytes: u64,
+    /// [`RunReport::kernel_bytes`] at the last check.
+    checked_kernel_bytes: u64,
+    shortage_logged_at: Option<Instant>,
     next_memory_check: Instant,
     is_over_memory_limit: bool,
     /// When processes were recently killed for lack of memory.
@@ -196,7 +199,9 @@ impl NativeMachine {
             hash_request: None,
             watchdog: Watchdog::default(),
 
-            system_bytes: u64::MAX,
+            cache_bytes: u64::MAX,
+            checked_kernel_bytes: 0,
+            shortage_logged_at: None,
             next_memory_check: Instant::now(),
             kill_times: Vec::new(),
             is_over_memory_limit: false,
@@ -332,11 +337,11 @@ impl Machine for NativeMachine {
             Input::Console { console: ConsoleId::Uart, bytes } => {
                 self.report.console_space = self.report.console_space.saturating_sub(bytes.len() as u64);
             }
-            Input::Console { console: MEMORY_CONSOLE, bytes } => {
-                if let Some(MemoryEvent::Measured { .. }) = MemoryEvent::decode(bytes) {
-                    self.report.memory_request = None;
-                }
-            }
+            Input::Console { console: MEMORY_CONSOLE, bytes } => match MemoryEvent::decode(bytes) {
+                Some(MemoryEvent::Measured { .. }) => self.report.memory_request = None,
+                Some(MemoryEvent::Pressure { is_short }) => self.report.is_memory_short = is_short,
+                _ => {}
+            },
             Input::Console { console: PREEMPTION_CONSOLE, bytes } => {
                 let input = PreemptionEvent::decode(bytes).and_then(|event| self.apply_preemption_event(event, input));
                 return self.inputs.extend(input);

@@ -18,7 +18,7 @@ const CHEAP_MEASUREMENT: Duration = Duration::from_millis(2);
 pub(crate) enum MemoryEvent {
     /// Answers the library OS's request for a measurement.
     Measured {
-        /// Used by all programs.
+        /// What counts against the limit.
         used_bytes: u64,
         /// The resident size of the requested address space.
         resident_bytes: u64,
@@ -27,6 +27,8 @@ pub(crate) enum MemoryEvent {
     Kill { space: u32 },
     /// Stops the machine, because no single process can be killed.
     KillAll,
+    /// Makes the library OS refuse new objects, or accept them again.
+    Pressure { is_short: bool },
 }
 
 impl MemoryEvent {

@@ -17,6 +17,7 @@ use crate::memory_file::{self, END, MAILBOX};
 use crate::placement::Placement;
 use crate::progress::{Activity, ProgressProbe};
 use crate::runner::Runner;
+use crate::worker_memory::WorkerMemory;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use rustix::process::{Pid, Signal};
@@ -124,6 +125,7 @@ pub(crate) struct WorkerPool {
     /// Timeouts of the current request. `None` while tracing, because a slow reader of the trace can stall a worker.
     pub(crate) timeouts: Option<u32>,
     placement: Placement,
+    pub(crate) worker_memory: WorkerMemory,
 }
 
 impl WorkerPool {
@@ -165,6 +167,7 @@ impl WorkerPool {
             checked_at: Instant::now(),
             timeouts: Some(0),
             placement: Placement::default(),
+            worker_memory: WorkerMemory::default(),
         };
         pool.spawn_first(request).map(|response| (pool, response))
     }
@@ -273,6 +276,10 @@ impl WorkerPool {
     /// Returns the index of the worker that holds the token.
     pub(crate) fn holder(&self) -> usize {
         self.mailbox.get(Word::Holder) as usize % self.children.len().max(1)
+    }
+
+    pub(crate) fn measure_workers(&mut self) {
+        self.worker_memory.update(&self.children);
     }
 
     /// Returns the CPU time that a worker has used.

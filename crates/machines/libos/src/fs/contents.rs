@@ -264,7 +264,7 @@ impl Libos {
             return file.write(offset, from);
         }
         let image = self.vfs.image.clone();
-        let space_left = self.vfs.free_pages(ino);
+        let space_left = if self.is_memory_short() { 0 } else { self.vfs.free_pages(ino) };
         let contents = self.contents(ino)?;
         contents.check_seals(end.max(contents.size), SEAL_WRITES)?;
         if let Some(object) = contents.object {

@@ -79,6 +79,9 @@ impl Pipe {
         }
         let taken = copy_front(&self.bytes, len);
         self.bytes.drain(..len + discarded);
+        if self.bytes.is_empty() && self.bytes.capacity() > PAGE {
+            self.bytes = VecDeque::new();
+        }
         taken
     }
 
@@ -200,9 +203,13 @@ impl Libos {
     }
 
     pub(crate) fn write_pipe_as(&mut self, id: PipeId, bytes: &[u8], is_packet: bool) -> Result<usize, Errno> {
-        let pipe = self.pipes.get_mut(id).ok_or(Errno::EBADF)?;
+        let pipe = self.pipes.get(id).ok_or(Errno::EBADF)?;
         if pipe.readers == 0 {
             return Err(Errno::EPIPE);
+        }
+        // A pipe whose reader keeps up still works, and a writer still waits for a full one.
+        if self.is_memory_short() && pipe.bytes.len() >= PAGE && !pipe.is_full() && pipe.exec_session.is_none() {
+            return Err(Errno::ENOMEM);
         }
         let mut done = 0;
         let exec_session = pipe.exec_session;

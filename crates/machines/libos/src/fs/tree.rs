@@ -72,7 +72,8 @@ impl Libos {
         if matches!(data, InodeData::Device(_)) {
             who.require(CAP_MKNOD)?;
         }
-        if self.vfs.is_full() || volume_of(directory).is_some() && self.vfs.free_pages(directory) == 0 {
+        let is_volume_full = volume_of(directory).is_some() && self.vfs.free_pages(directory) == 0;
+        if self.vfs.is_full() || is_volume_full || self.is_memory_short() {
             return Err(Errno::ENOSPC);
         }
         self.check_metadata_space(directory, data.metadata_bytes() + name_bytes(&[0; pollux_volume::NAME_MAX]))?;

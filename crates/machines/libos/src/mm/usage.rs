@@ -2,7 +2,7 @@
 //!
 //! Only the host knows which pages are in use, and two hosts may disagree. A syscall that reports usage therefore waits,
 //! with all other threads, for a measurement that the primary makes and logs as an input. The primary also chooses the
-//! victim when memory runs out.
+//! victim when memory runs out, and says when memory is *short*. New kernel objects and buffers are then refused.
 //!
 //! Source: proc_meminfo(5), proc_pid_oom_score_adj(5); Linux, `Documentation/admin-guide/cgroup-v2.rst`.
 
@@ -41,7 +41,7 @@ pub struct OomVictim {
 /// The machine's memory in bytes.
 pub(crate) struct MemorySummary {
     pub(crate) total: u64,
-    /// Used by programs, at the last measurement.
+    /// Used by programs and their kernel objects, at the last measurement.
     pub(crate) programs: u64,
     /// Used by file data.
     pub(crate) files: u64,
@@ -55,6 +55,7 @@ pub(crate) struct MemoryState {
     /// The current second of virtual time, and the optional measurements in it.
     optional_measurements: (u64, u32),
     oom_kills: u64,
+    is_short: bool,
 }
 
 impl MemoryState {
@@ -84,7 +85,7 @@ impl Libos {
         self.memory.request.map(|(_, request)| request)
     }
 
-    /// Completes the [`MemoryRequest`] with the bytes that all programs use, and the resident size of its address space.
+    /// Completes the [`MemoryRequest`] with the bytes that count against the limit, and the resident size of its address space.
     pub fn apply_measurement(&mut self, used_bytes: u64, resident_bytes: u64) {
         let Some((id, request)) = self.memory.request.take() else { return };
         self.memory.used_bytes = used_bytes;
@@ -103,10 +104,22 @@ impl Libos {
         }
     }
 
+    /// Returns whether new kernel objects and buffers are refused.
+    #[must_use]
+    #[inline]
+    pub fn is_memory_short(&self) -> bool {
+        self.memory.is_short
+    }
+
+    /// Starts or ends that refusal. All replicas must call it at the same step.
+    pub fn set_memory_short(&mut self, is_short: bool) {
+        self.memory.is_short = is_short;
+    }
+
     pub(crate) fn memory_summary(&self) -> MemorySummary {
         let total = self.config.max_memory;
         let files = self.vfs.used_pages * PAGE;
-        let programs = self.memory.used_bytes.min(total);
+        let programs = self.memory.used_bytes.saturating_sub(files).min(total);
         MemorySummary { total, programs, files, free: (total - programs).saturating_sub(files) }
     }
 

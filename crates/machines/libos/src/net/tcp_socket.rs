@@ -124,7 +124,8 @@ impl Libos {
     }
 
     fn is_connection_memory_short(&self) -> bool {
-        self.sockets.nic.as_ref().is_some_and(|nic| nic.connections.memory as u64 >= self.config.max_memory)
+        let bytes = self.sockets.nic.as_ref().map_or(0, |nic| nic.connections.memory);
+        self.is_memory_short() || bytes as u64 >= self.config.max_memory / 2
     }
 
     /// Returns a new connection with the options of `owner`. Chooses its initial sequence number unless one is given.

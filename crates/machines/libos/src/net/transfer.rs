@@ -36,7 +36,16 @@ pub(crate) struct SendOptions {
     pub(crate) has_more: bool,
 }
 
+/// What a socket may still receive while memory is short.
+const GUARANTEED_BYTES: usize = 4096;
+const GUARANTEED_MESSAGES: usize = 8;
+
 impl Socket {
+    /// Returns whether the socket gets no more data while memory is short.
+    fn has_backlog(&self) -> bool {
+        self.recv_queue_bytes >= GUARANTEED_BYTES || self.recv_queue.len() >= GUARANTEED_MESSAGES
+    }
+
     /// Returns how many bytes one read of a stream takes from each queued message.
     ///
     /// A read ends after a message that carries files, and with `SO_PASSCRED` before one from another sender.
@@ -228,6 +237,7 @@ impl Libos {
         if is_unix && sender.local == Address::None && sender.options.is_on(SOL_SOCKET, SO_PASSCRED) {
             self.bind_abstract(id, &[])?;
         }
+        let is_memory_short = self.is_memory_short();
         let receiver = self.socket_mut(to).map_err(|_| Errno::EPIPE)?;
         let len = match kind {
             SOCK_STREAM => MAX_RECV_QUEUE_BYTES.saturating_sub(receiver.recv_queue_bytes).min(bytes.len()),
@@ -238,6 +248,9 @@ impl Libos {
         if !receiver.has_space(len) || len == 0 && kind == SOCK_STREAM {
             receiver.was_full = true;
             return Ok(None);
+        }
+        if is_memory_short && receiver.has_backlog() {
+            return Err(Errno::ENOBUFS);
         }
         receiver.local_traffic.received_bytes += len as u64;
         receiver.local_traffic.has_received_last = true;
@@ -360,7 +373,8 @@ impl Libos {
         let Some(id) = self.sockets.find_receiver(SOCK_DGRAM, (envelope.to, port), source_port, accepts) else {
             return false;
         };
-        if self.socket(id).is_ok_and(|socket| socket.has_space(bytes.len())) {
+        let is_refused = |socket: &Socket| self.is_memory_short() && socket.has_backlog();
+        if self.socket(id).is_ok_and(|socket| socket.has_space(bytes.len()) && !is_refused(socket)) {
             self.deliver(id, Message { bytes: bytes.into(), envelope, ..Message::default() });
         }
         true

@@ -10,6 +10,7 @@ mod handler;
 pub(crate) mod ipc;
 pub(crate) mod mm;
 pub(crate) mod net;
+mod shortage;
 mod system;
 mod table;
 pub(crate) mod task;
@@ -54,9 +55,11 @@ impl SyscallContext<'_> {
         let pinned = core::mem::take(&mut task.pinned_files);
         self.os.files.pinned = pinned;
         self.os.files.resolved.clear();
-        let result = match sync_wait {
-            Some(sync_wait) => self.continue_sync(sync_wait),
-            None => table::call_handler(self, number, args),
+        let refusal = if self.os.is_memory_short() { shortage::refusal(number, args) } else { None };
+        let result = match (sync_wait, refusal) {
+            (Some(sync_wait), _) => self.continue_sync(sync_wait),
+            (None, Some(errno)) => Err(errno.into()),
+            (None, None) => table::call_handler(self, number, args),
         };
         let result = self.block_for_disk(result);
         let blocks = matches!(result, Err(SyscallExit::Block(_)));

@@ -92,6 +92,8 @@ pub(crate) struct SyscallProgress {
     pub(crate) done: u64,
     /// The bytes that a read or write has moved before it had to wait for a volume.
     pub(crate) file_bytes: u64,
+    /// The bytes of the slices that a large read or write has completed.
+    pub(crate) sliced_bytes: u64,
     /// The result, if another task has completed the syscall.
     pub(crate) outcome: Option<Result<(), crate::abi::Errno>>,
     /// The messages that `sendmmsg` or `recvmmsg` has completed, and the time limit of the whole batch.

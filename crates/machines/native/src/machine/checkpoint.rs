@@ -197,7 +197,7 @@ impl TrackChanges for NativeMachine {
         self.hash_request = Default::default();
         self.report = RunReport { console_space, ..RunReport::default() };
         self.output_hasher = OutputHasher::resume(output_hash);
-        self.system_bytes = u64::MAX;
+        self.cache_bytes = u64::MAX;
         Ok(())
     }
 

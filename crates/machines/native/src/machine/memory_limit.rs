@@ -1,27 +1,122 @@
-//! The primary's decisions about memory: measurements, and which process to kill at the limit.
+//! The memory limit. It applies to what the host has allocated for the machine, so no kind of object can escape it: the
+//! memory file, which contains the library OS, and the workers' page tables and private pages.
+//!
+//! The primary measures, and logs each decision that the guest can observe. As the usage grows,
+//!
+//! 1. the library OS refuses new objects, if they are a large part of it;
+//! 2. the workers free their page tables, and the library OS its unused slabs;
+//! 3. the largest process is killed;
+//! 4. the machine is aborted, if it does not get to the end of a step.
 //!
 //! Source: Linux, `Documentation/admin-guide/cgroup-v2.rst`, `memory.max`.
 
 use super::*;
 use crate::memory_usage::Victim;
-use crate::preemption::{BASE_STATE_BYTES, max_state_bytes};
+use crate::preemption::max_state_bytes;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// After this many kills within `KILL_WINDOW`, as in a fork bomb, the whole workload is killed.
 const MAX_KILLS: usize = 64;
 const KILL_WINDOW: Duration = Duration::from_secs(60);
+/// The caches may use this much beyond the limit, and a quarter of the limit.
+const BASE_CACHE_BYTES: u64 = 32 << 20;
+/// The workers may use this much beyond the limit.
+const BASE_WORKER_BYTES: u64 = 16 << 20;
+/// Beyond this fraction of the limit, page tables can be freed, and private pages keep the pool from growing.
+const WORKER_DIVISOR: u64 = 16;
+/// Smaller page tables are mostly those of the runner itself.
+const MIN_RELEASED_BYTES: u64 = 256 << 10;
+/// One step may allocate this much beyond the limit, and half the limit.
+const BASE_STEP_BYTES: u64 = 64 << 20;
+const SHORTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Returns whether the library OS should refuse new objects. Where programs use nearly all memory, a refusal would not
+/// help. The objects never get all of it, because killing a process need not free any.
+fn is_short(limit: u64, used_bytes: u64, kernel_bytes: u64) -> bool {
+    kernel_bytes > limit / 4 * 3 || kernel_bytes > limit / 8 && used_bytes > limit / 16 * 15
+}
 
 impl NativeMachine {
-    /// Records the overhead that the guest process reports, up to the memory size each for files and mapped files, twice
-    /// that for connections, and the incoming preemption state.
-    pub(super) fn set_system_bytes(&mut self, bytes: u64) {
-        self.system_bytes =
-            bytes.min(self.libos_config.max_memory.saturating_mul(4).saturating_add(4 * BASE_STATE_BYTES));
+    /// Records the size of the caches that a worker reports, as far as they are exempt from the limit.
+    pub(super) fn set_cache_bytes(&mut self, bytes: u64) {
+        self.cache_bytes = bytes.min(self.libos_config.max_memory / 4 + BASE_CACHE_BYTES);
     }
 
-    /// Returns the memory that programs use, not counting the library OS.
+    /// Returns the memory that counts against the limit.
     pub(super) fn used_bytes(&self) -> u64 {
-        self.allocated_bytes().saturating_sub(self.system_bytes)
+        let worker_bytes = self.pool.worker_memory.total_bytes().saturating_sub(BASE_WORKER_BYTES);
+        self.allocated_bytes().saturating_sub(self.cache_bytes) + worker_bytes
+    }
+
+    /// Returns the limit for [`Self::used_bytes`]. A snapshot in progress retains overwritten and unmapped pages.
+    fn limit_bytes(&self, retains_pages: bool) -> u64 {
+        self.libos_config.max_memory.saturating_mul(if retains_pages { 3 } else { 1 })
+    }
+
+    pub(super) fn can_afford_worker(&self) -> bool {
+        self.pool.worker_memory.private_bytes() < BASE_WORKER_BYTES + self.libos_config.max_memory / WORKER_DIVISOR
+    }
+
+    /// Frees the workers' page tables if they are large. The guest cannot observe that.
+    fn release_page_tables(&mut self) {
+        let sizes = Vec::from_iter(self.pool.worker_memory.page_table_bytes());
+        if sizes.iter().sum::<u64>() <= self.libos_config.max_memory / WORKER_DIVISOR {
+            return;
+        }
+        for (worker, _) in sizes.into_iter().enumerate().filter(|&(_, bytes)| bytes >= MIN_RELEASED_BYTES) {
+            let request = GuestRequest::ReleaseMappings { worker: worker as u8, holder: self.pool.holder() as u8 };
+            if !matches!(self.round_trip(&request), GuestResponse::Done) {
+                self.pool.abort("unexpected response");
+            }
+            self.pool.worker_memory.invalidate(worker);
+        }
+        self.pool.measure_workers();
+    }
+
+    /// Bounds the workers of a machine that replays a log. The primary has bounded everything else.
+    pub(super) fn limit_replay_memory(&mut self) {
+        if self.readers.is_some() || Instant::now() < self.next_memory_check {
+            return;
+        }
+        self.next_memory_check = Instant::now() + CHECK_INTERVAL;
+        self.pool.measure_workers();
+        if self.used_bytes() > self.libos_config.max_memory {
+            self.release_page_tables();
+        }
+    }
+
+    /// Ends a primary whose library OS keeps allocating in a run that should have ended.
+    pub(super) fn abort_if_far_over_limit(&mut self) {
+        if self.readers.is_none() {
+            return;
+        }
+        self.pool.measure_workers();
+        let limit = self.limit_bytes(self.pool.cow.is_some());
+        if self.used_bytes() > limit + limit / 2 + BASE_STEP_BYTES {
+            self.log_kill("all processes");
+            self.pool.abort("out of memory in a syscall");
+        }
+    }
+
+    /// Returns the input that starts or ends the refusal of new objects, if one is due.
+    fn update_pressure(&mut self, now: Instant) -> Option<Input> {
+        let limit = self.libos_config.max_memory;
+        // The pages that a snapshot retains are no reason to refuse anything.
+        let used_bytes = if self.pool.cow.is_some() { 0 } else { self.used_bytes() };
+        let is_short = is_short(limit, used_bytes, self.report.kernel_bytes);
+        if is_short == self.report.is_memory_short {
+            return None;
+        }
+        if is_short && self.shortage_logged_at.is_none_or(|time| now - time >= SHORTAGE_LOG_INTERVAL) {
+            self.shortage_logged_at = Some(now);
+            tracing::warn!(
+                "memory is short: refusing new files, pipes and sockets, which use {} MiB; the limit is {} MiB, and \
+                 --memory raises it",
+                self.report.kernel_bytes >> 20,
+                limit >> 20
+            );
+        }
+        Some(MemoryEvent::Pressure { is_short }.to_input())
     }
 
     /// Returns the measurement that the guest waits for, if any.
@@ -46,17 +141,20 @@ impl NativeMachine {
 
     /// Returns the next input that brings the guest back under its memory limit, if it exceeds the limit.
     pub(super) fn enforce_memory_limit(&mut self, now: Instant) -> Option<Input> {
-        if now < self.next_memory_check || self.report.reason == RunnerStop::Halted {
+        let has_changed =
+            self.report.kernel_bytes.abs_diff(self.checked_kernel_bytes) > self.libos_config.max_memory / 128;
+        if now < self.next_memory_check && !has_changed || self.report.reason == RunnerStop::Halted {
             return None;
         }
+        if let Some(input) = self.update_pressure(now) {
+            return Some(input);
+        }
         self.next_memory_check = now + CHECK_INTERVAL;
+        self.checked_kernel_bytes = self.report.kernel_bytes;
         self.pool.check();
-        // A snapshot in progress retains overwritten and unmapped pages.
+        self.pool.measure_workers();
         let can_restart_cow = self.is_sending_checkpoints() && !self.has_cow_reader();
-        let limit = match self.pool.cow.is_some() && !can_restart_cow {
-            true => self.libos_config.max_memory.saturating_mul(3).saturating_add(self.system_bytes),
-            false => self.libos_config.max_memory,
-        };
+        let limit = self.limit_bytes(self.pool.cow.is_some() && !can_restart_cow);
         self.is_over_memory_limit = self.used_bytes() > limit;
         // The victim may be detached, and must have stopped before its memory is freed.
         if !self.is_over_memory_limit
@@ -68,17 +166,21 @@ impl NativeMachine {
         if can_restart_cow {
             // The pages that are retained for the next checkpoint must not count.
             self.restart_cow();
-            if self.used_bytes() <= limit {
-                return None;
-            }
+        }
+        self.release_page_tables();
+        if self.used_bytes() <= limit {
+            return None;
         }
         let inputs = self.take_inputs();
-        let GuestResponse::Victim { victim, system_bytes } = self.round_trip(&GuestRequest::ChooseVictim { inputs })
+        let GuestResponse::Victim { victim, cache_bytes } = self.round_trip(&GuestRequest::ChooseVictim { inputs })
         else {
             self.pool.abort("unexpected response")
         };
-        // The inputs may have killed a process already, or have grown the library OS.
-        self.set_system_bytes(system_bytes);
+        // The inputs may have killed a process already, and the library OS has freed its unused slabs.
+        self.set_cache_bytes(cache_bytes);
+        if can_restart_cow {
+            self.restart_cow();
+        }
         let used_bytes = self.used_bytes();
         if used_bytes <= limit {
             return None;

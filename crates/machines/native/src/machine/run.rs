@@ -74,6 +74,7 @@ impl NativeMachine {
                 if !self.can_run(until) {
                     return self.stop_reason(true);
                 }
+                self.limit_replay_memory();
                 self.start_run(until);
             }
             self.wait_for_run(true);
@@ -175,6 +176,9 @@ impl NativeMachine {
         let return_at = now + RESPONSE_TIMEOUT;
         while let Some(mut run) = self.run {
             if now >= run.stop_at {
+                if run.is_stopping {
+                    self.abort_if_far_over_limit();
+                }
                 run = self.stop_run(run, StopCause::Timeout, now);
             } else if !run.is_stopping && self.has_arrival() {
                 run = self.stop_run(run, StopCause::Input, now);
@@ -211,10 +215,10 @@ impl NativeMachine {
             }
             self.outputs.push_back(output);
         }
-        if report.needs_worker {
+        if report.needs_worker && self.can_afford_worker() {
             self.pool.grow();
         }
-        self.set_system_bytes(report.system_bytes);
+        self.set_cache_bytes(report.cache_bytes);
         let stepless = if report.steps == self.steps { now - started } else { Duration::ZERO };
         self.steps = report.steps;
         self.run = None;

@@ -34,6 +34,10 @@ const QUANTUM_STEPS: u64 = 1000;
 /// A run ends at this many outputs, or `MAX_OUTPUT_DELAY_STEPS` after the first, to bound output latency.
 const MAX_OUTPUTS: usize = 64;
 const MAX_OUTPUT_DELAY_STEPS: u64 = 256;
+/// A run ends when the heap has grown by this fraction of the memory size, so that the host process can react in time.
+const HEAP_STEP_DIVISOR: u64 = 64;
+/// The heap keeps up to this fraction of the memory size on its free lists.
+const HEAP_SLACK_DIVISOR: u64 = 32;
 /// Indices into [`Regs`].
 const RAX: usize = 0;
 const RSP: usize = 4;
@@ -68,6 +72,10 @@ pub(crate) struct Core {
     state: RunState,
     /// The run in progress.
     run: Option<RunOptions>,
+    /// The size of the heap at which that run ends.
+    max_heap_bytes: u64,
+    /// The size of the heap when the program was loaded. Most of it is the directory tree of the root image.
+    initial_heap_bytes: u64,
     /// The step at which the quantum ends at the latest.
     quantum_end: u64,
     /// Guest code has run since the last step, so no other replica can reproduce the current state.
@@ -115,6 +123,8 @@ impl Core {
             has_used_counter: false,
             state: RunState::Blocked,
             run: None,
+            max_heap_bytes: u64::MAX,
+            initial_heap_bytes: heap::live_bytes(),
             quantum_end: QUANTUM_STEPS,
             is_mid_step: false,
             computation: None,
@@ -154,14 +164,20 @@ impl Core {
         &mut self.platform
     }
 
-    /// Returns an upper bound on the memory of the library OS and its files.
-    pub(crate) fn system_bytes(&self) -> u64 {
-        (heap::high_water_mark() + self.platform.cached_bytes()).saturating_add(self.os.mapped_file_bytes())
+    /// Returns an upper bound on the memory that Linux could reclaim: caches of files, and of the root image's directories.
+    pub(crate) fn cache_bytes(&self) -> u64 {
+        (self.initial_heap_bytes + self.platform.cached_bytes()).saturating_add(self.os.cache_bytes())
+    }
+
+    /// Returns whether the worker `index` has started, and can take the token between two runs.
+    pub(crate) fn is_worker_available(&self, index: usize) -> bool {
+        self.detaching.is_none() && self.platform.is_worker_available(index)
     }
 
     /// Ends the run, and returns its report.
     pub(crate) fn report(&mut self, reason: RunnerStop) -> RunReport {
         self.run = None;
+        heap::trim(self.os.config().max_memory / HEAP_SLACK_DIVISOR);
         RunReport {
             reason,
             steps: self.steps(),
@@ -172,7 +188,9 @@ impl Core {
             has_used_counter: std::mem::take(&mut self.has_used_counter),
             has_costly_counters: !self.costly_counters.is_empty(),
             needs_worker: self.platform.needs_worker(),
-            system_bytes: self.system_bytes(),
+            cache_bytes: self.cache_bytes(),
+            kernel_bytes: heap::live_bytes().saturating_sub(self.initial_heap_bytes),
+            is_memory_short: self.os.is_memory_short(),
             memory_request: self
                 .os
                 .memory_request()
@@ -260,6 +278,7 @@ impl Core {
             MemoryEvent::Measured { used_bytes, resident_bytes } => {
                 self.os.apply_measurement(used_bytes, resident_bytes)
             }
+            MemoryEvent::Pressure { is_short } => self.os.set_memory_short(is_short),
             MemoryEvent::Kill { space } => {
                 self.os.kill_out_of_memory(AddressSpaceId(space), &mut self.platform);
                 self.forget_detached(AddressSpaceId(space));
@@ -292,6 +311,7 @@ impl Core {
         if options.stop_dirty_tracking {
             self.platform.stop_dirty_tracking();
         }
+        self.max_heap_bytes = heap::live_bytes() + self.os.config().max_memory / HEAP_STEP_DIVISOR;
         self.run = Some(options);
     }
 
@@ -382,7 +402,8 @@ impl Core {
             && (self.outputs.len() >= MAX_OUTPUTS
                 || self.platform.steps.0 - self.first_output_step >= MAX_OUTPUT_DELAY_STEPS
                 || is_end_of_batch());
-        (should_flush || self.platform.steps >= until).then_some(RunnerStop::Limit)
+        let has_grown = heap::live_bytes() > self.max_heap_bytes;
+        (should_flush || has_grown || self.platform.steps >= until).then_some(RunnerStop::Limit)
     }
 
     /// Runs guest code to the next step and handles it. Returns `false` if the host process has interrupted it.

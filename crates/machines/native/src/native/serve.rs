@@ -133,8 +133,8 @@ impl Worker {
         if !core.is_running() {
             let request = self.receive()?;
             self.collect_arrivals(core)?;
-            if let Some(response) = self.handle(core, request)? {
-                return Ok(Release::Respond(response, self.index));
+            if let Some(release) = self.handle(core, request)? {
+                return Ok(release);
             }
         }
         loop {
@@ -164,8 +164,21 @@ impl Worker {
         Ok(())
     }
 
-    /// Returns the response, or `None` after starting a run. What is not machine state uses the system allocator.
-    fn handle(&mut self, core: &mut Core, request: GuestRequest) -> io::Result<Option<GuestResponse>> {
+    /// Passes the token to `worker`, which finds the same request, removes its mappings and returns the token to `holder`.
+    fn release_mappings(&self, core: &mut Core, worker: usize, holder: usize) -> Release {
+        if !core.is_worker_available(worker) {
+            return Release::Respond(GuestResponse::Done, holder);
+        }
+        let platform = with_machine_heap(|| core.saved_platform());
+        if worker != self.index {
+            return Release::Pass(worker, None);
+        }
+        with_machine_heap(|| platform.release_mappings());
+        Release::Respond(GuestResponse::Done, holder)
+    }
+
+    /// Returns `None` after starting a run. What is not machine state uses the system allocator.
+    fn handle(&mut self, core: &mut Core, request: GuestRequest) -> io::Result<Option<Release>> {
         let apply = |core: &mut Core, inputs: &[Input]| {
             with_machine_heap(|| {
                 for it in inputs.iter() {
@@ -173,7 +186,7 @@ impl Worker {
                 }
             })
         };
-        Ok(Some(match request {
+        let response = match request {
             GuestRequest::Create { .. } | GuestRequest::Resume => {
                 return Err(io::Error::other("received a request to create a second machine"));
             }
@@ -209,7 +222,11 @@ impl Worker {
             }
             GuestRequest::ChooseVictim { inputs } => {
                 apply(core, &inputs);
-                GuestResponse::Victim { victim: core.choose_victim(), system_bytes: core.system_bytes() }
+                heap::trim(0);
+                GuestResponse::Victim { victim: core.choose_victim(), cache_bytes: core.cache_bytes() }
+            }
+            GuestRequest::ReleaseMappings { worker, holder } => {
+                return Ok(Some(self.release_mappings(core, worker.into(), holder.into())));
             }
             GuestRequest::ApplyInputs { inputs } => {
                 apply(core, &inputs);
@@ -232,7 +249,8 @@ impl Worker {
             }
             GuestRequest::RecentOutput => GuestResponse::RecentOutput(core.os().recent_output().into()),
             GuestRequest::Unsupported => GuestResponse::Unsupported(core.os().report().features()),
-        }))
+        };
+        Ok(Some(Release::Respond(response, self.index)))
     }
 
     /// Creates or resumes the machine. The error is a message for the user.

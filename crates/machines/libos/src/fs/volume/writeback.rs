@@ -64,7 +64,7 @@ pub(crate) struct VolumeState {
     pub(super) dirty_pages: u64,
     /// The attributes last written for each file.
     pub(super) on_disk: BTreeMap<Ino, FileMetadata>,
-    pub(super) resident: BTreeSet<Ino>,
+    pub(crate) resident: BTreeSet<Ino>,
     pub(super) writably_mapped: BTreeSet<Ino>,
     /// The tasks that have blocked in the middle of a write, unless they have exited.
     pub(crate) writers: BTreeMap<Ino, TaskId>,

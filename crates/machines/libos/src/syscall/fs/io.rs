@@ -21,13 +21,15 @@ use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
-    O_APPEND, O_DSYNC, RWF_APPEND, RWF_DSYNC, RWF_HIPRI, RWF_NOWAIT, RWF_SYNC, SI_USER, SIGPIPE,
+    O_APPEND, O_DSYNC, RLIMIT_FSIZE, RWF_APPEND, RWF_DSYNC, RWF_HIPRI, RWF_NOWAIT, RWF_SYNC, SI_USER, SIGPIPE,
 };
 
 /// Size of the bounce buffer between a file and guest memory.
 pub(super) const COPY_BUFFER_BYTES: u64 = 64 << 10;
 /// Maximum bytes per transfer on a pipe, socket or terminal.
 const MAX_STREAM_TRANSFER: u64 = 1 << 20;
+/// A transfer on a file lets the host check the memory limit after this many bytes.
+const SLICE_BYTES: u64 = 8 << 20;
 /// The size of `signalfd_siginfo`.
 const SIGNAL_RECORD_BYTES: u64 = 128;
 const RWF_NOAPPEND: u32 = 0x20;
@@ -209,15 +211,51 @@ impl SyscallContext<'_> {
         if transfer.offset.saturating_add(total_len(&iovecs)) > i64::MAX as u64 {
             return Err(Errno::EINVAL.into());
         }
-        let len = match direction {
-            Direction::Read => self.read_to_guest(transfer, iovecs),
-            Direction::Write => self.write_from_guest(transfer, iovecs),
+        let may_allocate = match (&transfer.kind, direction) {
+            (FileKind::File(_) | FileKind::Device(_), Direction::Read) => true,
+            // A write to a volume waits for the disk instead.
+            (&FileKind::File(ino), Direction::Write) => volume_of(ino).is_none(),
+            _ => false,
+        };
+        let len = match may_allocate && total_len(&iovecs) > SLICE_BYTES {
+            true => self.transfer_next_slice(transfer, direction, &iovecs),
+            false => self.transfer_at_once(transfer, direction, iovecs),
         }?;
         let counts = &mut self.os.uncharged_io;
         let index = direction as usize;
         counts.calls[index] += 1;
         counts.bytes[index] = counts.bytes[index].wrapping_add(len);
         Ok(len)
+    }
+
+    fn transfer_at_once(&mut self, transfer: &mut Transfer, direction: Direction, iovecs: IoVecs) -> SyscallResult {
+        match direction {
+            Direction::Read => self.read_to_guest(transfer, iovecs),
+            Direction::Write => self.write_from_guest(transfer, iovecs),
+        }
+    }
+
+    /// Continues a transfer that could allocate gigabytes. After each slice it waits for a measurement, during which no
+    /// other thread runs, and the caller can be killed.
+    fn transfer_next_slice(&mut self, transfer: &mut Transfer, direction: Direction, iovecs: &IoVecs) -> SyscallResult {
+        let done = core::mem::take(&mut self.task().progress.sliced_bytes);
+        transfer.offset += if transfer.is_positional { done } else { 0 };
+        let result = self.transfer_at_once(transfer, direction, slice_iovecs(iovecs, done, SLICE_BYTES));
+        // Only a write that starts at the limit raises `SIGXFSZ`.
+        let is_at_limit = direction == Direction::Write && transfer.offset >= self.process().limits.soft(RLIMIT_FSIZE);
+        match result {
+            Ok(SLICE_BYTES) if done + SLICE_BYTES < total_len(iovecs) && !is_at_limit => {
+                self.task().progress.sliced_bytes = done + SLICE_BYTES;
+                self.os.memory.request(self.tid, None);
+                Err(SyscallExit::Block(Restart::Uninterruptible))
+            }
+            Ok(len) => Ok(done + len),
+            Err(SyscallExit::Error(_)) if done > 0 => Ok(done),
+            Err(exit) => {
+                self.task().progress.sliced_bytes = done;
+                Err(exit)
+            }
+        }
     }
 
     /// Moves the offset past `len` transferred bytes.

@@ -190,6 +190,17 @@ impl Platform {
         self.is_mapped_here() && self.other_worker(self.holder()).is_some()
     }
 
+    pub(crate) fn is_worker_available(&self, index: usize) -> bool {
+        self.workers.all.get(index).is_some_and(|worker| !worker.is_detached)
+    }
+
+    /// Removes this process's mappings, which frees its page tables.
+    pub(crate) fn release_mappings(&mut self) {
+        let worker = self.workers.holder_mut();
+        worker.unmap_all().expect("unmap the address space");
+        worker.is_stale = true;
+    }
+
     pub(crate) fn set_worker_detached(&mut self, index: usize, is_detached: bool) {
         self.workers.all[index].is_detached = is_detached;
     }

@@ -6,6 +6,9 @@
 //!
 //! All workers map the heap, and only the one that holds the token uses it. It never points into the system allocator's memory. Its pointers to code and
 //! constants are valid in any process with the same runner, because the launcher maps that at a fixed address.
+//!
+//! The heap counts against the memory limit, so it returns unused memory to the host: a large block when it is freed, and
+//! the slabs of small blocks in [`trim`].
 
 use crate::memory_file::{self, CHUNK, HEAP_ADDRESS, HEAP_BYTES, PRESERVED, PRESERVED_FLAGS};
 use rustix::mm::{Advice, MapFlags, MprotectFlags, ProtFlags};
@@ -21,7 +24,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const HEAP: Range<usize> = HEAP_ADDRESS as usize..(HEAP_ADDRESS + HEAP_BYTES) as usize;
 
 /// Size of the slabs that new blocks are carved from.
-const SLAB_BYTES: usize = 64 << 10;
+const SLAB_BYTES: usize = CHUNK as usize;
+const SLABS: usize = HEAP_BYTES as usize / SLAB_BYTES;
 /// Blocks from this class on release their pages when freed. Syscall buffers are smaller, so they do not
 /// fault on each use.
 const FIRST_LARGE_CLASS: usize = class_of(2 << 20);
@@ -40,6 +44,115 @@ struct HeapHeader {
     slabs: [[usize; 2]; CLASSES],
     /// See [`set_root`].
     root: usize,
+    /// The size of the blocks in use, and of those on the free lists.
+    live_bytes: usize,
+    idle_bytes: usize,
+    /// The value of `idle_bytes` after the last [`trim`], or any lower one that a later call has found.
+    untrimmable_bytes: usize,
+    /// The number of bits in `released`.
+    released_count: usize,
+    /// A bit for each slab below `next` that is unused and has no memory.
+    released: [u64; SLABS / 64],
+}
+
+impl HeapHeader {
+    /// Returns the index of the first of `count` consecutive released slabs.
+    fn find_released(&self, count: usize) -> Option<usize> {
+        if self.released_count < count {
+            return None;
+        }
+        let mut run = 0;
+        for (index, &word) in self.released[..slab_of(self.next).div_ceil(64)].iter().enumerate() {
+            if word == 0 {
+                run = 0;
+                continue;
+            }
+            for bit in 0..64 {
+                run = if word >> bit & 1 == 0 { 0 } else { run + 1 };
+                if run == count {
+                    return Some(index * 64 + bit + 1 - count);
+                }
+            }
+        }
+        None
+    }
+
+    /// Returns the address of `count` consecutive, zeroed slabs.
+    #[cold]
+    fn take_slabs(&mut self, count: usize) -> Option<usize> {
+        if let Some(first) = self.find_released(count) {
+            for slab in first..first + count {
+                self.released[slab / 64] &= !(1 << (slab % 64));
+            }
+            self.released_count -= count;
+            return Some(HEAP.start + first * SLAB_BYTES);
+        }
+        let start = self.next;
+        self.next = Some(start + count * SLAB_BYTES).filter(|&end| end <= HEAP.end)?;
+        Some(start)
+    }
+
+    /// Frees the memory of `count` slabs from the index `first` on.
+    ///
+    /// # Safety
+    /// No block in them may be in use or on a free list.
+    #[cold]
+    unsafe fn release_slabs(&mut self, first: usize, count: usize) {
+        let start = with_exposed_provenance_mut::<u8>(HEAP.start + first * SLAB_BYTES);
+        let mut is_preserved = true;
+        for slab in first..first + count {
+            let addr = HEAP.start + slab * SLAB_BYTES;
+            is_preserved &= !is_protected(addr) || preserve(addr);
+            self.released[slab / 64] |= 1 << (slab % 64);
+        }
+        self.released_count += count;
+        // SAFETY: the slabs are mapped and unused.
+        unsafe {
+            if !is_preserved || rustix::mm::madvise(start.cast(), count * SLAB_BYTES, Advice::LinuxRemove).is_err() {
+                start.write_bytes(0, count * SLAB_BYTES);
+            }
+        }
+    }
+
+    /// Releases the slabs of a class whose blocks are all free. `free_blocks` has a zero for each slab.
+    ///
+    /// # Safety
+    /// As for [`allocate`].
+    unsafe fn trim_class(&mut self, class: usize, free_blocks: &mut [u16]) {
+        let bytes = class_bytes(class);
+        let blocks_per_slab = (SLAB_BYTES / bytes).max(1);
+        let link_of = with_exposed_provenance_mut::<usize>;
+        let mut unused = Vec::new();
+        // SAFETY: each free block starts with the address of the next, and a slab is released after its blocks have left
+        // the list.
+        unsafe {
+            let mut block = self.free[class];
+            while block != 0 {
+                free_blocks[slab_of(block)] += 1;
+                if usize::from(free_blocks[slab_of(block)]) == blocks_per_slab {
+                    unused.push(slab_of(block));
+                }
+                block = link_of(block).read();
+            }
+            let mut link = &raw mut self.free[class];
+            while link.read() != 0 {
+                let block = link.read();
+                if usize::from(free_blocks[slab_of(block)]) == blocks_per_slab {
+                    link.write(link_of(block).read());
+                } else {
+                    link = link_of(block);
+                }
+            }
+            for slab in unused {
+                self.idle_bytes -= blocks_per_slab * bytes;
+                self.release_slabs(slab, bytes.div_ceil(SLAB_BYTES));
+            }
+        }
+    }
+}
+
+fn slab_of(addr: usize) -> usize {
+    (addr - HEAP.start) / SLAB_BYTES
 }
 
 thread_local! {
@@ -140,6 +253,34 @@ pub(crate) fn high_water_mark() -> u64 {
     unsafe { (*header()).next.saturating_sub(HEAP.start) as u64 }
 }
 
+/// Returns the size of the blocks in use. It can differ between replicas.
+#[inline]
+pub(crate) fn live_bytes() -> u64 {
+    // SAFETY: as for `set_root`.
+    unsafe { (*header()).live_bytes as u64 }
+}
+
+/// Returns unused slabs to the host, if the free lists have grown by more than `slack_bytes` since the last time. Call it
+/// outside [`with_machine_heap`].
+pub(crate) fn trim(slack_bytes: u64) {
+    assert!(!USE_MACHINE_HEAP.get(), "trimming must not allocate from the heap");
+    // SAFETY: as for `set_root`.
+    let header = unsafe { &mut *header() };
+    if header.idle_bytes < header.untrimmable_bytes {
+        header.untrimmable_bytes = header.idle_bytes;
+    }
+    if (header.idle_bytes - header.untrimmable_bytes) as u64 <= slack_bytes {
+        return;
+    }
+    // A slab belongs to one class, so the classes can share the counts.
+    let mut free_blocks = vec![0; slab_of(header.next)];
+    for class in 0..FIRST_LARGE_CLASS {
+        // SAFETY: as above.
+        unsafe { header.trim_class(class, &mut free_blocks) };
+    }
+    header.untrimmable_bytes = header.idle_bytes;
+}
+
 /// Returns the root object, which this process or another has stored.
 ///
 /// The caller must request the stored type. A forged heap gains no more
@@ -195,25 +336,23 @@ unsafe fn allocate(layout: Layout) -> (*mut u8, bool) {
     // SAFETY: the header is mapped, and each free block starts with the address of the next.
     unsafe {
         let header = &mut *header();
+        let bytes = class_bytes(class);
         if header.free[class] != 0 {
             let ptr = with_exposed_provenance_mut::<usize>(header.free[class]);
             header.free[class] = ptr.read();
-            ptr.write(0);
-            return (ptr.cast(), class >= FIRST_LARGE_CLASS);
+            header.idle_bytes -= bytes;
+            header.live_bytes += bytes;
+            return (ptr.cast(), false);
         }
-        let bytes = class_bytes(class);
         let [at, end] = header.slabs[class];
         if end - at < bytes {
-            let start = header.next;
-            let len = bytes.next_multiple_of(SLAB_BYTES);
-            if len > HEAP.end - start {
-                return (null_mut(), false);
-            }
-            header.next = start + len;
-            header.slabs[class] = [start, start + len];
+            let count = bytes.div_ceil(SLAB_BYTES);
+            let Some(start) = header.take_slabs(count) else { return (null_mut(), false) };
+            header.slabs[class] = [start, start + count * SLAB_BYTES];
         }
         let ptr = header.slabs[class][0];
         header.slabs[class][0] += bytes;
+        header.live_bytes += bytes;
         (with_exposed_provenance_mut(ptr), true)
     }
 }
@@ -226,14 +365,14 @@ unsafe fn deallocate(ptr: *mut u8, layout: Layout) {
     let class = class_for(layout);
     // SAFETY: the block is unused and large enough to hold an address.
     unsafe {
-        if class >= FIRST_LARGE_CLASS {
-            // A large block covers whole pages, which hold nothing else.
-            let bytes = class_bytes(class);
-            if is_protected(ptr.addr()) || rustix::mm::madvise(ptr.cast(), bytes, Advice::LinuxRemove).is_err() {
-                ptr.write_bytes(0, bytes);
-            }
-        }
         let header = &mut *header();
+        let bytes = class_bytes(class);
+        header.live_bytes -= bytes;
+        if class >= FIRST_LARGE_CLASS {
+            // A large block covers whole slabs, which hold nothing else.
+            return header.release_slabs(slab_of(ptr.addr()), bytes / SLAB_BYTES);
+        }
+        header.idle_bytes += bytes;
         ptr.cast::<usize>().write(header.free[class]);
         header.free[class] = ptr.expose_provenance();
     }
@@ -321,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_disjoint_and_zeroed() {
+    fn blocks_are_disjoint_and_zeroed_and_return_to_the_host() {
         let file = memory_file::create().expect("create the memory file");
         map(&file).expect("map the heap");
         let mut state = 7u64;
@@ -346,6 +485,21 @@ mod tests {
                 let (block, pattern) = blocks.swap_remove(rng(50) as usize);
                 assert!(block.iter().all(|&byte| byte == pattern));
             }
+            if round % 50 == 0 {
+                trim(0);
+            }
         }
+        drop(blocks);
+        assert_eq!(live_bytes(), 0);
+        let allocated = || rustix::fs::fstat(&file).expect("query the memory file").st_blocks as usize * 512;
+        let mut ends = Vec::new();
+        for size in [48, 5000, 100_000] {
+            drop(with_machine_heap(|| vec![vec![1u8; size]; (16 << 20) / size]));
+            assert!(allocated() > 16 << 20);
+            trim(0);
+            assert!(allocated() < FIRST_LARGE_CLASS * SLAB_BYTES, "{size}: {}", allocated());
+            ends.push(high_water_mark());
+        }
+        assert!(ends[2] < ends[0] + (16 << 20), "released slabs are reused: {ends:?}");
     }
 }

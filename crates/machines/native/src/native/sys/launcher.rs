@@ -3,8 +3,8 @@
 //!
 //! The kernel's loader would choose a random address, and the filter would have to allow `execve`.
 //!
-//! Invariant: at the runner's first instruction, every thread has the filter, and the process has only its three
-//! standard descriptors.
+//! Invariant: at the runner's first instruction, every thread has the filter and no capability, and the process has only
+//! its three standard descriptors.
 //!
 //! Source: the System V ABI for AMD64, 3.4, "Process Initialization".
 

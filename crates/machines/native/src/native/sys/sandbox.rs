@@ -11,6 +11,7 @@
 
 use super::enter::{self, STOP_SIGNAL};
 use super::memory::GUEST;
+use rustix::thread::{CapabilitySet, CapabilitySets};
 use std::io;
 use std::mem::offset_of;
 
@@ -28,7 +29,6 @@ const ALLOWED_SYSCALLS: &[i64] = &[
     libc::SYS_munmap,
     libc::SYS_mprotect,
     libc::SYS_mremap,
-    libc::SYS_madvise,
     libc::SYS_brk,
     libc::SYS_rt_sigreturn,
     libc::SYS_rt_sigprocmask,
@@ -40,6 +40,10 @@ const ALLOWED_SYSCALLS: &[i64] = &[
     libc::SYS_exit,
     libc::SYS_exit_group,
 ];
+
+/// The advice that `madvise` may give, for the C library's allocator and for the heap. Others reach beyond the process,
+/// such as `MADV_HWPOISON` and `MADV_MERGEABLE`.
+const ALLOWED_ADVICE: [i32; 2] = [libc::MADV_DONTNEED, libc::MADV_REMOVE];
 
 /// What a runner and its C library need beyond that before the guest starts. All of them affect only the caller.
 const START_SYSCALLS: &[i64] =
@@ -63,8 +67,8 @@ const ADD_FILTER: [i32; 2] = [
     (libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW | libc::SECCOMP_FILTER_FLAG_TSYNC) as i32,
 ];
 
-/// Builds a seccomp BPF program. It allows `syscalls`, and `exact` with their first two arguments. For any other syscall
-/// from this process's own code it returns `refusal`.
+/// Builds a seccomp BPF program. It allows `syscalls`, `exact` with their first two arguments, and [`ALLOWED_ADVICE`].
+/// For any other syscall from this process's own code it returns `refusal`.
 fn filter(syscalls: &[i64], exact: &[(i64, [i32; 2])], refusal: u32) -> Vec<libc::sock_filter> {
     const LOAD: u32 = libc::BPF_LD | libc::BPF_W | libc::BPF_ABS;
     const EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
@@ -96,6 +100,10 @@ fn filter(syscalls: &[i64], exact: &[(i64, [i32; 2])], refusal: u32) -> Vec<libc
         program.push(op(EQUAL, syscall as u32, 0, checks.len() as u8 + 1));
         program.extend(checks.into_iter().chain([allow]));
     }
+    program.extend([op(EQUAL, libc::SYS_madvise as u32, 1, 0), refuse]);
+    // The advice is an `int`, so the kernel ignores the upper half of the third argument.
+    program.push(field(offset_of!(libc::seccomp_data, args) + 2 * size_of::<u64>()));
+    program.extend(ALLOWED_ADVICE.iter().flat_map(|&advice| [op(EQUAL, advice as u32, 0, 1), allow]));
     program.push(refuse);
     program
 }
@@ -155,10 +163,28 @@ pub(super) fn confine_launcher() -> io::Result<()> {
     // Fail now if `enable_faulting` would.
     set_faulting((libc::SYS_prctl, [libc::PR_SET_TSC, libc::PR_TSC_ENABLE]))?;
     rustix::thread::set_no_new_privs(true)?;
+    drop_capabilities()?;
     exit_with_host_process()?;
     let exact = [FAULTING_SYSCALLS[0], (libc::SYS_seccomp, ADD_FILTER)];
     let refusal = libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32;
     install_filter(filter(&[ALLOWED_SYSCALLS, START_SYSCALLS].concat(), &exact, refusal))
+}
+
+/// Empties the capability sets of this thread, and so of those that it starts. See capabilities(7).
+fn drop_capabilities() -> io::Result<()> {
+    for capability in 0..u64::from(u64::BITS) {
+        // SAFETY: this only restricts the thread.
+        let result = check_result(unsafe { libc::prctl(libc::PR_CAPBSET_DROP, capability, 0u64, 0u64, 0u64) });
+        // The kernel knows no more capabilities, or the thread lacks `CAP_SETPCAP`. A bounding set that remains grants
+        // nothing, because the process cannot execute a program.
+        match result {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EPERM)) => break,
+            result => result?,
+        }
+    }
+    // The ambient set is a subset of the permitted one.
+    let none = CapabilitySet::empty();
+    Ok(rustix::thread::set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?)
 }
 
 /// Adds a filter to all threads.
