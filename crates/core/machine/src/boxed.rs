@@ -66,6 +66,9 @@ impl<M: Replayable + ?Sized> Replayable for Box<M> {
     fn boot_time_ns(&self) -> Option<u64> {
         (**self).boot_time_ns()
     }
+    fn wall_clock_step(&self, boot_time_ns: u64) -> Option<pollux_types::Input> {
+        (**self).wall_clock_step(boot_time_ns)
+    }
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
         (**self).change_tracker()
     }

@@ -41,6 +41,11 @@ pub trait Replayable: Machine {
     fn boot_time_ns(&self) -> Option<u64> {
         None
     }
+    /// Returns the input that changes [`Self::boot_time_ns`], which steps the guest's wall clock and no other. Returns
+    /// `None` if the guest's own kernel keeps the wall clock.
+    fn wall_clock_step(&self, _boot_time_ns: u64) -> Option<pollux_types::Input> {
+        None
+    }
     /// Returns `Some` if this kind of machine supports incremental checkpoints.
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges>;
 }

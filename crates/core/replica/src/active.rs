@@ -392,7 +392,9 @@ impl<M: Replayable> Active<M> {
             && let Some(boot_time_ns) = self.machine.boot_time_ns()
             && let Some(wall_clock_ns) = io.wall_clock_ns()
         {
-            self.pacer.set_target(io.now(), VirtTime(wall_clock_ns.saturating_sub(boot_time_ns)));
+            let can_step = self.machine.wall_clock_step(boot_time_ns).is_some();
+            let stepped = self.pacer.follow_wall_clock(io.now(), wall_clock_ns, boot_time_ns, can_step);
+            self.inbox.wall_clock_step = stepped.and_then(|boot_time_ns| self.machine.wall_clock_step(boot_time_ns));
         }
     }
 

@@ -27,6 +27,8 @@ pub(crate) struct Inbox {
     pub(crate) completions_held_until: Option<HostTime>,
     entropy: VecDeque<(SlotId, RequestId, Vec<u8>)>,
     power_button: bool,
+    /// The input that steps the guest's wall clock.
+    pub(crate) wall_clock_step: Option<Input>,
     /// The NICs whose addresses were announced.
     links_up: BTreeSet<SlotId>,
     /// Disk ranges that an operator wants compared.
@@ -101,6 +103,7 @@ impl Inbox {
 impl<M: Replayable> Active<M> {
     pub(crate) fn has_pending_input(&self) -> bool {
         self.shutdown.is_stop_requested()
+            || self.inbox.wall_clock_step.is_some()
             || self.inbox.has_deliverable_input(&self.machine)
             || self.inbox.strategy.is_some() && !self.is_switching_speculation()
     }
@@ -136,6 +139,9 @@ impl<M: Replayable> Active<M> {
             self.log_and_apply(io, RecordBody::Control(Control::ChecksumDisk(range)));
             self.record_disk_action(|| DiskAction::Checksum(range));
             io.checksum_disk(&range);
+        }
+        if let Some(step) = self.inbox.wall_clock_step.take() {
+            self.log_and_apply(io, RecordBody::Input(step));
         }
         if core::mem::take(&mut self.inbox.power_button) {
             self.log_and_apply(io, RecordBody::Input(Input::PowerButton));

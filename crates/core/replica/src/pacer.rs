@@ -21,6 +21,10 @@ pub const ADJUST_INTERVAL: Duration = Duration::from_millis(1);
 const CATCH_UP: Duration = Duration::from_millis(20);
 /// A clock that is behind by more than this jumps forward.
 const JUMP_THRESHOLD: Duration = Duration::from_millis(100);
+/// A wall clock that differs from the host's by more than this is stepped, where the machine can do that.
+const STEP_THRESHOLD: Duration = Duration::from_secs(1);
+/// Any other wall clock that is further ahead keeps its rate, because it would run at half speed for too long.
+const MAX_SLEW: Duration = Duration::from_secs(60);
 /// Maximum factor by which the clock runs faster or slower than nominal while it closes a gap.
 const MAX_RATE_FACTOR: u32 = 2;
 /// Weight of the newest sample in the moving average that sizes time slices, in sixteenths.
@@ -62,6 +66,8 @@ pub struct Pacer {
     adjusted_virt_time: VirtTime,
     /// An adjustment is due at once.
     has_target_jumped: bool,
+    /// The target has been compared with this host's wall clock.
+    is_synchronized: bool,
 }
 
 impl Pacer {
@@ -79,6 +85,7 @@ impl Pacer {
             adjusted_at: host,
             adjusted_virt_time: virt,
             has_target_jumped: false,
+            is_synchronized: false,
         }
     }
 
@@ -88,9 +95,28 @@ impl Pacer {
         self.origin_virt.after(now.since(self.origin_host))
     }
 
+    /// Aims the guest's wall clock, which is `boot_time_ns` plus virtual time, at the host's. Returns the boot time that
+    /// the machine should adopt instead, if it `can_step` and the difference is large.
+    ///
+    /// At the first call, a host that is ahead advances virtual time, because the guest has been stopped for an unknown
+    /// time. Later, a large difference means that the host's clock was set.
+    pub fn follow_wall_clock(&mut self, now: HostTime, host_ns: u64, boot_time_ns: u64, can_step: bool) -> Option<u64> {
+        let current = self.target_time(now);
+        let wanted = VirtTime(host_ns.saturating_sub(boot_time_ns));
+        let stepped_boot_time_ns = host_ns.saturating_sub(current.0);
+        let is_resuming = !core::mem::replace(&mut self.is_synchronized, true) && wanted > current;
+        if can_step && !is_resuming && stepped_boot_time_ns.abs_diff(boot_time_ns) > nanos(STEP_THRESHOLD) {
+            return Some(stepped_boot_time_ns);
+        }
+        if boot_time_ns.saturating_add(current.0).saturating_sub(host_ns) <= nanos(MAX_SLEW) {
+            self.set_target(now, wanted);
+        }
+        None
+    }
+
     /// Makes `target` the virtual time that corresponds to `now`. An earlier target is approached at half speed, so that
     /// the guest's timers keep running on a host whose clock is behind.
-    pub fn set_target(&mut self, now: HostTime, target: VirtTime) {
+    fn set_target(&mut self, now: HostTime, target: VirtTime) {
         let min_advance = Duration::from_nanos(nanos(now.since(self.origin_host)).div_ceil(MAX_RATE_FACTOR.into()));
         let slowest = self.origin_virt.after(min_advance);
         self.has_target_jumped |= target > self.target_time(now).after(ADJUST_INTERVAL);

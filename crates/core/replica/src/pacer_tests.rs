@@ -201,3 +201,18 @@ fn later_target_is_adopted_at_once_and_earlier_one_at_half_speed() {
     pacer.set_target(HostTime(100 * MS), VirtTime(0));
     assert_eq!(pacer.target_time(HostTime(100 * MS)), VirtTime(21_050 * MS));
 }
+
+#[test]
+fn wrong_host_clock_steps_the_wall_clock_and_leaves_virtual_time_alone() {
+    const YEAR: u64 = 365 * 86_400_000 * MS;
+    const BOOT: u64 = 50 * YEAR;
+    let mut pacer = Pacer::new(Pacing::RealTime, HostTime(0), VirtTime(0));
+    assert_eq!(pacer.follow_wall_clock(HostTime(0), BOOT + 5000 * MS, BOOT, true), None, "a takeover");
+    for wrong in [BOOT + YEAR, BOOT - YEAR] {
+        assert_eq!(pacer.follow_wall_clock(HostTime(0), wrong + 5000 * MS, BOOT, true), Some(wrong));
+    }
+    // No boot time fits a host that shows 1970, and a VM cannot be stepped. Neither slows the guest down.
+    assert_eq!(pacer.follow_wall_clock(HostTime(MS), 0, BOOT, false), None);
+    assert_eq!(pacer.follow_wall_clock(HostTime(MS), 0, BOOT, true), Some(0));
+    assert_eq!(pacer.target_time(HostTime(100 * MS)), VirtTime(5100 * MS));
+}

@@ -7,6 +7,8 @@ use pollux_types::{ConsoleId, SlotId};
 
 /// The console behind the port for Orbit tasks. A backend must end its run at the step that writes to it.
 pub const ORBIT_CONSOLE: ConsoleId = ConsoleId::Virtio(13);
+/// The console whose input steps the wall clock. It carries the new [`LibosConfig::epoch_ns`] as a little-endian integer.
+pub const CLOCK_CONSOLE: ConsoleId = ConsoleId::Virtio(14);
 /// The unread bytes that this port holds.
 pub const ORBIT_INPUT_BYTES: usize = 128 << 10;
 /// The most unread input that a terminal holds, in bytes.
@@ -39,7 +41,7 @@ pub struct LibosConfig {
     pub working_dir: Vec<u8>,
     /// `USER[:GROUP]`, by name or number. Empty means root.
     pub user: Vec<u8>,
-    /// Wall-clock time at boot, in nanoseconds since the Unix epoch.
+    /// Wall-clock time at boot, in nanoseconds since the Unix epoch. A step of the wall clock changes it.
     pub epoch_ns: u64,
     /// Seed for all randomness.
     pub seed: [u8; 32],

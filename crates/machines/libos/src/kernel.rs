@@ -6,7 +6,7 @@
 
 use crate::abi::Regs;
 use crate::backend::{AddressSpaceId, Backend, Fault, FaultKind, SharedMemoryId, TaskId};
-use crate::config::{LibosConfig, ORBIT_CONSOLE};
+use crate::config::{CLOCK_CONSOLE, LibosConfig, ORBIT_CONSOLE};
 use crate::exec_agent::AGENT_CONSOLE;
 use crate::exec_sessions::ExecAgent;
 use crate::fs::epoll::Epolls;
@@ -279,6 +279,11 @@ impl Libos {
             Input::Packet { frame, .. } => self.receive_frame(frame),
             Input::Console { console: AGENT_CONSOLE, bytes } => self.handle_agent_input(bytes),
             Input::Console { console: ORBIT_CONSOLE, bytes } => self.push_orbit_input(bytes),
+            Input::Console { console: CLOCK_CONSOLE, bytes } => {
+                if let Ok(bytes) = bytes[..].try_into() {
+                    self.step_wall_clock(u64::from_le_bytes(bytes));
+                }
+            }
             Input::Console { bytes, .. } => self.push_console_input(bytes),
             Input::PowerButton => {
                 signal::send_to_process(self, 1, SigInfo::kernel(signal::SIGTERM));

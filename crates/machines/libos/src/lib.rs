@@ -60,7 +60,8 @@ pub mod exec_agent;
 mod report;
 
 pub use config::{
-    CONSOLE_INPUT_BYTES, LibosConfig, NicConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES, RootImage, VolumeConfig,
+    CLOCK_CONSOLE, CONSOLE_INPUT_BYTES, LibosConfig, NicConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES, RootImage,
+    VolumeConfig,
 };
 pub use report::{UnsupportedFeature, UnsupportedReport};
 

@@ -104,6 +104,8 @@ pub(crate) struct Header {
     pub(crate) number: u64,
     pub(crate) steps: Icount,
     pub(crate) clock: (Icount, VirtTime, ClockRate),
+    /// The wall-clock time at boot, which a step of the wall clock changes.
+    pub(crate) epoch_ns: u64,
     pub(crate) console_space: u64,
     /// The size of each volume's image, which a resize changes.
     pub(crate) disk_bytes: Vec<u64>,

@@ -31,7 +31,7 @@ use crate::snapshot::{NativeBuilder, SnapshotMetadata, SnapshotStream};
 use crate::volume_resize::VolumeResize;
 use crate::watchdog::Watchdog;
 use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
-use pollux_libos::{LibosConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
+use pollux_libos::{CLOCK_CONSOLE, LibosConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
 use pollux_machine::LogReaders;
 use pollux_machine::{
     CowSnapshot, Difference, Inspect, Machine, MachineLayout, MemorySource, Preempt, Replayable, Restore, StopReason,
@@ -353,6 +353,11 @@ impl Machine for NativeMachine {
                     volume.bytes = volume.bytes.max(resize.image_bytes);
                 }
             }
+            Input::Console { console: CLOCK_CONSOLE, bytes } => {
+                if let Ok(bytes) = bytes[..].try_into() {
+                    self.libos_config.epoch_ns = u64::from_le_bytes(bytes);
+                }
+            }
             Input::DiskDone { slot, request, .. } => {
                 self.pending_requests.retain(|pending| (pending.slot, pending.request) != (*slot, *request));
             }
@@ -435,6 +440,10 @@ impl Replayable for NativeMachine {
 
     fn boot_time_ns(&self) -> Option<u64> {
         Some(self.libos_config.epoch_ns)
+    }
+
+    fn wall_clock_step(&self, boot_time_ns: u64) -> Option<Input> {
+        Some(Input::Console { console: CLOCK_CONSOLE, bytes: boot_time_ns.to_le_bytes().into() })
     }
 
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {

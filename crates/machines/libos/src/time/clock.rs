@@ -1,7 +1,7 @@
 //! Clocks, and the accounting of CPU time.
 //!
-//! Every clock is a function of virtual time. The wall clock is virtual time plus the time of boot, and cannot be set.
-//! All CPU time counts as user time.
+//! Every clock is a function of virtual time. The wall clock is virtual time plus the time of boot, and only the host
+//! can step it. All CPU time counts as user time.
 //!
 //! Source: clock_gettime(2), proc_loadavg(5).
 
@@ -9,10 +9,11 @@ use crate::abi::Errno;
 use crate::abi::time::NS_PER_SECOND;
 use crate::backend::TaskId;
 use crate::kernel::Libos;
+use alloc::vec::Vec;
 use linux_raw_sys::general::{
-    CLOCK_BOOTTIME, CLOCK_BOOTTIME_ALARM, CLOCK_MONOTONIC, CLOCK_MONOTONIC_COARSE, CLOCK_MONOTONIC_RAW,
-    CLOCK_PROCESS_CPUTIME_ID, CLOCK_REALTIME, CLOCK_REALTIME_ALARM, CLOCK_REALTIME_COARSE, CLOCK_TAI,
-    CLOCK_THREAD_CPUTIME_ID,
+    __NR_clock_nanosleep, CLOCK_BOOTTIME, CLOCK_BOOTTIME_ALARM, CLOCK_MONOTONIC, CLOCK_MONOTONIC_COARSE,
+    CLOCK_MONOTONIC_RAW, CLOCK_PROCESS_CPUTIME_ID, CLOCK_REALTIME, CLOCK_REALTIME_ALARM, CLOCK_REALTIME_COARSE,
+    CLOCK_TAI, CLOCK_THREAD_CPUTIME_ID,
 };
 use pollux_types::VirtTime;
 
@@ -101,6 +102,19 @@ impl Libos {
     /// Returns nanoseconds since the Unix epoch.
     pub(crate) fn wall_clock(&self) -> u64 {
         self.config.epoch_ns.saturating_add(self.now.0)
+    }
+
+    /// Changes the time of boot. As after `clock_settime` on Linux, absolute timers and sleeps follow the wall clock, and
+    /// relative ones keep their duration.
+    pub(crate) fn step_wall_clock(&mut self, epoch_ns: u64) {
+        let before_ns = self.wall_clock();
+        self.config.epoch_ns = epoch_ns;
+        self.adjust_realtime_timers(before_ns);
+        let sleep = u64::from(__NR_clock_nanosleep);
+        let sleepers = self.tasks.values().filter(|task| task.blocked_syscall.is_some_and(|call| call.0 == sleep));
+        for id in sleepers.map(|task| task.id).collect::<Vec<_>>() {
+            self.wake_task(id);
+        }
     }
 
     /// Resolves a `clockid_t` for the thread `caller`. Fails with `EINVAL`.

@@ -54,6 +54,8 @@ struct Timer {
     action: TimerAction,
     /// The clock's value at the next expiry that has not been counted.
     due_ns: Option<u64>,
+    /// It was set to a reading of its clock, and not to a duration.
+    is_absolute: bool,
     interval_ns: u64,
     /// Expirations since the last read or delivered signal.
     expirations: u64,
@@ -87,7 +89,16 @@ impl Libos {
         if self.timers.table.len() >= MAX_TIMERS {
             return Err(Errno::EAGAIN);
         }
-        let timer = Timer { clock, action, due_ns: None, interval_ns: 0, expirations: 0, overrun: 0, alarm: None };
+        let timer = Timer {
+            clock,
+            action,
+            due_ns: None,
+            is_absolute: false,
+            interval_ns: 0,
+            expirations: 0,
+            overrun: 0,
+            alarm: None,
+        };
         Ok(self.timers.table.insert(timer))
     }
 
@@ -113,6 +124,7 @@ impl Libos {
         let Some(timer) = self.timers.table.get_mut(id) else { return previous };
         let origin_ns = if is_absolute { 0 } else { now_ns };
         timer.due_ns = (setting.value_ns > 0).then(|| origin_ns.saturating_add(setting.value_ns));
+        timer.is_absolute = is_absolute;
         timer.interval_ns = setting.interval_ns;
         timer.expirations = 0;
         timer.overrun = 0;
@@ -124,6 +136,18 @@ impl Libos {
         self.schedule_timer(id, 0);
         self.fire_timer_if_due(id);
         previous
+    }
+
+    /// Updates the timers on the wall clock, which has just been stepped from `before_ns`.
+    pub(super) fn adjust_realtime_timers(&mut self, before_ns: u64) {
+        let now_ns = self.wall_clock();
+        let timers = self.timers.table.iter().filter(|(_, timer)| timer.clock == Clock::Realtime);
+        for id in timers.map(|(id, _)| id).collect::<Vec<_>>() {
+            if let Some(timer) = self.timers.table.get_mut(id).filter(|timer| !timer.is_absolute) {
+                timer.due_ns = timer.due_ns.map(|due_ns| now_ns.saturating_add(due_ns.saturating_sub(before_ns)));
+            }
+            self.schedule_timer(id, 0);
+        }
     }
 
     /// Replaces the timer's alarm with one that is at least `min_delay_ns` from now.
@@ -259,8 +283,16 @@ mod tests {
     fn late_periodic_timer_counts_every_expiration_and_keeps_its_phase() {
         let clock = Clock::Monotonic;
         let action = TimerAction::Count;
-        let mut timer =
-            Timer { clock, action, due_ns: Some(5), interval_ns: 10, expirations: 0, overrun: 0, alarm: None };
+        let mut timer = Timer {
+            clock,
+            action,
+            due_ns: Some(5),
+            is_absolute: false,
+            interval_ns: 10,
+            expirations: 0,
+            overrun: 0,
+            alarm: None,
+        };
         assert!(!timer.catch_up(4) && timer.catch_up(37));
         assert_eq!((timer.expirations, timer.due_ns), (4, Some(45)));
     }

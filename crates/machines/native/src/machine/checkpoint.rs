@@ -96,6 +96,7 @@ impl NativeMachine {
             number: sender.next_number,
             steps: self.steps,
             clock: (self.clock.base_icount, self.clock.base, self.clock.rate),
+            epoch_ns: self.libos_config.epoch_ns,
             console_space: self.report.console_space,
             disk_bytes: self.libos_config.volumes.iter().map(|volume| volume.bytes).collect(),
             pending_requests: self.pending_requests.clone(),
@@ -176,6 +177,7 @@ impl TrackChanges for NativeMachine {
         self.finish_run();
         let result = self.prepare_file(&header);
         self.unwrap_io(result);
+        self.libos_config.epoch_ns = header.epoch_ns;
         let Header {
             number,
             steps,

@@ -137,8 +137,9 @@ impl SyscallContext<'_> {
         ) {
             return Err(Errno::EOPNOTSUPP.into());
         }
-        let now_ns = self.read_clock_id(id)?;
         let is_relative = flags & TIMER_ABSTIME == 0;
+        // A step of the wall clock does not change a duration.
+        let now_ns = if is_relative && clock == Clock::Realtime { self.os.now.0 } else { self.read_clock_id(id)? };
         // `done` keeps the clock's value at the end of the sleep. Another thread may overwrite the argument.
         if self.task().progress.done == 0 {
             let ns = self.read_timespec(time)?;
