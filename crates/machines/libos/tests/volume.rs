@@ -10,6 +10,8 @@ mod disk;
 #[path = "hostile/drive.rs"]
 #[allow(dead_code)]
 mod drive;
+#[path = "volume/durability.rs"]
+mod durability;
 
 use disk::{Disk, Rng};
 use drive::FakeBackend;
@@ -526,50 +528,4 @@ fn corrupt_volume_stops_machine_with_error() {
         "{}",
         machine.console
     );
-}
-
-#[test]
-fn o_sync_copies_are_durable() {
-    const PIPE: u64 = 22;
-    const SENDFILE: u64 = 40;
-    const SPLICE: u64 = 275;
-    const COPY: u64 = 326;
-    for syscall in [SENDFILE, SPLICE, COPY] {
-        let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
-        let from = machine.open("/from", O_RDWR_CREAT) as u64;
-        let to = machine.open("/data/a", O_RDWR_CREAT | O_SYNC) as u64;
-        let data = machine.copy_to_guest(1, b"something");
-        machine.syscall(PWRITE, &[from, data, 9, 0]);
-        let copied = match syscall {
-            SENDFILE => machine.syscall(SENDFILE, &[to, from, 0, 9]),
-            COPY => machine.syscall(COPY, &[from, 0, to, 0, 9]),
-            _ => {
-                machine.syscall(PIPE, &[data]);
-                machine.syscall(SENDFILE, &[to + 2, from, 0, 9]);
-                machine.syscall(SPLICE, &[to + 1, 0, to, 0, 9])
-            }
-        };
-        let recovered = Machine::start(Disk::new(machine.disk.durable.clone(), 2)).snapshot_tree().remove("/data/a");
-        assert_eq!((copied, recovered.map(|file| file.1)), (9, Some(b"something".to_vec())), "syscall {syscall}");
-    }
-}
-
-#[test]
-fn aio_event_follows_durability() {
-    const IO_SETUP: u64 = 206;
-    const IO_GETEVENTS: u64 = 208;
-    const IO_SUBMIT: u64 = 209;
-    const IOCB_CMD_PWRITE: u64 = 1;
-    let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
-    let fd = machine.open("/data/a", O_RDWR_CREAT | O_SYNC) as u64;
-    let data = machine.copy_to_guest(1, b"something");
-    let result = machine.copy_to_guest(2, &[0; 8]);
-    assert_eq!(machine.syscall(IO_SETUP, &[1, result]), 0);
-    let context = u64::from_le_bytes(machine.copy_from_guest(result, 8).try_into().expect("read the context"));
-    let request = [0, 0, fd << 32 | IOCB_CMD_PWRITE, data, 9, 0, 0, 0].map(u64::to_le_bytes);
-    let request = machine.copy_to_guest(3, request.as_flattened());
-    let requests = machine.copy_to_guest(4, &request.to_le_bytes());
-    assert_eq!(machine.syscall(IO_SUBMIT, &[context, 1, requests]), 1);
-    assert_eq!(machine.syscall(IO_GETEVENTS, &[context, 1, 1, result, 0]), 1);
-    assert_eq!(Machine::start(Disk::new(machine.disk.durable, 2)).snapshot_tree()["/data/a"].1, b"something");
 }
