@@ -396,3 +396,88 @@ fn wall_clock_follows_the_host_across_a_failover() {
     wait_for_role(dir, "backup", Role::Unprotected);
     check_clock(&stream).expect("the connection survives");
 }
+
+/// Preloaded into a replica, it adds the seconds in the file `$CLOCK_OFFSET` to the host's wall clock.
+const WRONG_CLOCK: &str = r#"
+#include <fcntl.h>
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+static int fd;
+__attribute__((constructor)) static void start(void) { fd = open(getenv("CLOCK_OFFSET"), O_RDONLY | O_CLOEXEC); }
+int clock_gettime(clockid_t id, struct timespec *now) {
+    long offset = 0, result = syscall(SYS_clock_gettime, id, now);
+    if (id == CLOCK_REALTIME && pread(fd, &offset, sizeof offset, 0) > 0) now->tv_sec += offset;
+    return result;
+}"#;
+
+/// Responds with the seconds of the wall clock, of the monotonic clock, and of a relative timer of one hour.
+const CLOCKS_SERVER: &str = r#"
+#include <netinet/in.h>
+#include <sys/timerfd.h>
+#include <unistd.h>
+int main(void) {
+    int listener = socket(AF_INET, SOCK_STREAM, 0), timer = timerfd_create(CLOCK_REALTIME, 0);
+    struct itimerspec left = {{0}, {3600}};
+    timerfd_settime(timer, 0, &left, 0);
+    if (bind(listener, (void *)&(struct sockaddr_in){AF_INET, htons(7000)}, 16) || listen(listener, 8)) return 1;
+    for (struct timespec wall, uptime;;)
+        for (int fd = accept(listener, 0, 0); read(fd, &wall, 1) == 1;) {
+            clock_gettime(CLOCK_REALTIME, &wall), clock_gettime(CLOCK_MONOTONIC, &uptime), timerfd_gettime(timer, &left);
+            if (write(fd, (long[]){wall.tv_sec, uptime.tv_sec, left.it_value.tv_sec}, 24) < 0) break;
+        }
+}"#;
+
+#[test]
+fn wall_clock_recovers_from_a_host_whose_clock_was_wrong() {
+    use std::io::{Read, Write};
+    use std::os::unix::fs::FileExt;
+    const YEAR_S: i64 = 365 * 86_400;
+    for strategy in ["lockstep", "checkpoint"] {
+        let temp = tempfile::tempdir().expect("create a temporary directory");
+        let dir = temp.path();
+        std::fs::write(dir.join("wrong.c"), WRONG_CLOCK).unwrap();
+        let status =
+            Command::new("cc").args(["-shared", "-fPIC", "wrong.c", "-o", "wrong.so"]).current_dir(dir).status();
+        assert!(status.expect("run cc").success());
+        let offset_file = std::fs::File::create(dir.join("offset")).unwrap();
+        let set_offset = |seconds: i64| offset_file.write_all_at(&seconds.to_le_bytes(), 0).unwrap();
+        let variables = [("LD_PRELOAD", "wrong.so"), ("CLOCK_OFFSET", "offset")];
+        let [preload, offset] = variables.map(|(name, file)| format!("{name}={}", dir.join(file).display()));
+        let wrong_host = HostConfig::with_wrapper(strings(&["env", &preload, &offset]));
+
+        set_offset(YEAR_S);
+        let switch = Switch::start(dir, &["7000"]);
+        let program = compile_with_libc(dir, "clock", CLOCKS_SERVER).display().to_string();
+        let flags = strings(&["--net", "cluster", "--strategy", strategy, "--", &program]);
+        let (_backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags);
+        let mut primary = wrong_host.start_primary(dir, &listen, &flags);
+        wait_for_role(dir, "backup", Role::Backup);
+        let read_clocks = |mut stream: &std::net::TcpStream| {
+            let mut reply = [[0; 8]; 3];
+            stream.set_read_timeout(Some(TIMEOUT)).ok()?;
+            stream.write_all(b"?").and_then(|()| stream.read_exact(reply.as_flattened_mut())).ok()?;
+            Some(reply.map(i64::from_le_bytes))
+        };
+        let connect = || std::net::TcpStream::connect(switch.published[0]).ok().filter(|it| read_clocks(it).is_some());
+        let stream = eventually("the program responds", connect);
+        let mut last_uptime = 0;
+        let mut wait_for_offset = |seconds: i64| {
+            eventually("the guest's wall clock shows the host's time", || {
+                let [wall, uptime, timer] = read_clocks(&stream).expect("the connection survives");
+                assert!((last_uptime..600).contains(&uptime) && (3000..3600).contains(&timer), "{uptime} {timer}");
+                last_uptime = uptime;
+                let host = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() as i64 + seconds;
+                (wall.abs_diff(host) <= 1).then_some(())
+            });
+        };
+        for seconds in [YEAR_S, 0, -YEAR_S, 10 * YEAR_S] {
+            set_offset(seconds);
+            wait_for_offset(seconds);
+        }
+        primary.kill();
+        wait_for_role(dir, "backup", Role::Unprotected);
+        wait_for_offset(0);
+    }
+}

@@ -42,6 +42,8 @@ const MIN_SLICE_STEPS: u64 = 1_000;
 const MAX_COUNTED_SLICE: Duration = Duration::from_millis(2);
 /// The same for a native workload, in which one syscall, such as `execve`, can take that long.
 const MAX_COUNTED_NATIVE_SLICE: Duration = Duration::from_millis(20);
+/// A slower reading of the host's wall clock is discarded, because the delay would look like a step of that clock.
+const MAX_CLOCK_READ_TIME: Duration = Duration::from_millis(100);
 
 /// A machine's wait for an interrupt.
 #[derive(Clone, Copy, Debug)]
@@ -390,10 +392,13 @@ impl<M: Replayable> Active<M> {
     fn follow_wall_clock(&mut self, io: &mut impl HostIo) {
         if self.config.follow_wall_clock
             && let Some(boot_time_ns) = self.machine.boot_time_ns()
+            && let before = io.now()
             && let Some(wall_clock_ns) = io.wall_clock_ns()
+            && let now = io.now()
+            && now.since(before) < MAX_CLOCK_READ_TIME
         {
             let can_step = self.machine.wall_clock_step(boot_time_ns).is_some();
-            let stepped = self.pacer.follow_wall_clock(io.now(), wall_clock_ns, boot_time_ns, can_step);
+            let stepped = self.pacer.follow_wall_clock(now, wall_clock_ns, boot_time_ns, can_step);
             self.inbox.wall_clock_step = stepped.and_then(|boot_time_ns| self.machine.wall_clock_step(boot_time_ns));
         }
     }
