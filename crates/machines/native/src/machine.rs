@@ -106,6 +106,8 @@ pub struct NativeMachine {
     /// [`RunReport::kernel_bytes`] at the last check.
     checked_kernel_bytes: u64,
     shortage_logged_at: Option<Instant>,
+    /// The memory in use when the current run first failed to stop in time.
+    overdue_run_bytes: Option<u64>,
     next_memory_check: Instant,
     is_over_memory_limit: bool,
     /// When processes were recently killed for lack of memory.
@@ -202,6 +204,7 @@ impl NativeMachine {
             cache_bytes: u64::MAX,
             checked_kernel_bytes: 0,
             shortage_logged_at: None,
+            overdue_run_bytes: None,
             next_memory_check: Instant::now(),
             kill_times: Vec::new(),
             is_over_memory_limit: false,

@@ -5,6 +5,8 @@
 //! and `lifecycle` restarts, shutdowns and changes.
 
 #[cfg(target_arch = "x86_64")]
+mod containment;
+#[cfg(target_arch = "x86_64")]
 mod floating;
 #[cfg(target_arch = "x86_64")]
 pub mod gateway;

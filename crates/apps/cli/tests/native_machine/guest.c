@@ -4,6 +4,7 @@
 #include <errno.h>
 #include <linux/filter.h>
 #include <linux/seccomp.h>
+#include <fcntl.h>
 #include <pthread.h>
 #include <signal.h>
 #include <stdio.h>
@@ -114,6 +115,37 @@ static void escape(void)
 static void escape_by_prctl(void)
 {
     host_syscall(SYS_prctl, PR_SET_TSC, PR_TSC_ENABLE, 0, 0, 0, 0);
+}
+
+/* Harmless advice stands for all that the runner does not need. */
+static void escape_by_madvise(void)
+{
+    host_syscall(SYS_madvise, 0, 0, MADV_WILLNEED, 0, 0, 0);
+}
+
+/* One syscall fills 2 GiB. */
+static void syscall_bomb(void)
+{
+    int file = memfd_create("bomb", 0);
+    if (!ftruncate(file, 2L << 30) && mmap(0, 4096, PROT_READ, MAP_SHARED, file, 0) != MAP_FAILED)
+        syscall(SYS_sendfile, file, open("/dev/zero", O_RDONLY), 0, 2L << 30);
+}
+
+/* The library OS moves these in slices. */
+static void large_transfers(void)
+{
+    long size = 20 << 20, *words = malloc(size);
+    int file = memfd_create("large", 0);
+    for (long i = 0; i < size / 8; i++)
+        words[i] = i;
+    if (write(file, words, size) != size || pwrite(file, words, size, size) != size || lseek(file, 0, SEEK_CUR) != size)
+        exit(1);
+    if (pread(file, memset(words, 0, size), size, size + 8) != size - 8)
+        exit(2);
+    for (long i = 0; i < size / 8 - 1; i++)
+        if (words[i] != i + 1)
+            exit(3);
+    exit(read(file, words, size) == size && words[size / 8 - 1] == size / 8 - 1 ? 0 : 4);
 }
 
 /* Returns the index of this worker. It follows "guest-process" in the worker's arguments, at the top of its stack. */
@@ -313,14 +345,15 @@ static void moved_code(void)
     must(status_of_child() == 0 && ((long (*)(void))code)() == getpid());
 }
 
-/* Uses 40 of 64 MiB. Files that it writes, maps and deletes must not count as its memory. */
+/* Uses 32 of 64 MiB. A file that it writes and maps must count only once, and only until it is deleted. */
 static void files(void)
 {
-    char *memory = memset(map(40 << 20, PROT_READ | PROT_WRITE), 1, 40 << 20);
+    char *memory = memset(map(32 << 20, PROT_READ | PROT_WRITE), 1, 32 << 20);
     int file = memfd_create("file", 0);
-    must(write(file, memory, 30 << 20) == 30 << 20), usleep(20000);
+    must(write(file, memory, 24 << 20) == 24 << 20), usleep(20000);
     munmap(mmap(0, PAGE, PROT_READ, MAP_SHARED, file, 0), PAGE), usleep(20000);
-    close(file), usleep(20000);
+    close(file);
+    memset(map(24 << 20, PROT_READ | PROT_WRITE), 1, 24 << 20), usleep(20000);
 }
 
 static void flags(void)
@@ -378,6 +411,6 @@ int main(int, char **words)
     SCENARIO(spin); SCENARIO(large_spin); SCENARIO(cut_code); SCENARIO(moved_code); SCENARIO(files);
     SCENARIO(own_seccomp); SCENARIO(flags); SCENARIO(cpu); SCENARIO(sleeper); SCENARIO(large_map_count);
     SCENARIO(escape_from_child); SCENARIO(exit_worker); SCENARIO(forge_mailbox); SCENARIO(overwrite_image);
-    SCENARIO(move_to_another_worker);
+    SCENARIO(move_to_another_worker); SCENARIO(escape_by_madvise); SCENARIO(syscall_bomb); SCENARIO(large_transfers);
     return strcmp(words[1], "without_personality") ? 2 : without_personality(words + 2);
 }

@@ -114,11 +114,26 @@ fn out_of_memory_ends_the_workload_with_a_message() {
 }
 
 #[test]
+fn large_transfer_is_complete_and_no_syscall_allocates_without_limit() {
+    let guest = Guest::new();
+    guest.record_and_replay("large_transfers", 0, &[]);
+    let (status, output) = guest.run("syscall_bomb", &["run"]);
+    assert!(status != 0 && output.contains("out of memory"), "{status}: {output}");
+}
+
+#[test]
 fn attack_on_the_library_os_is_contained() {
     let guest = Guest::new();
-    for scenario in
-        ["wild_stores", "into_stubs", "escape", "escape_by_prctl", "escape_from_child", "forge_mailbox", "exit_worker"]
-    {
+    for scenario in [
+        "wild_stores",
+        "into_stubs",
+        "escape",
+        "escape_by_prctl",
+        "escape_by_madvise",
+        "escape_from_child",
+        "forge_mailbox",
+        "exit_worker",
+    ] {
         let (status, output) = guest.run(scenario, &["run"]);
         let is_reported = status == 1 && output.contains("the guest process failed");
         assert!(is_reported || scenario == "into_stubs" && status == 0, "{scenario}: {status}: {output}");

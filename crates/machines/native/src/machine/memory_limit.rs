@@ -22,8 +22,10 @@ const KILL_WINDOW: Duration = Duration::from_secs(60);
 const BASE_CACHE_BYTES: u64 = 32 << 20;
 /// The workers may use this much beyond the limit.
 const BASE_WORKER_BYTES: u64 = 16 << 20;
-/// Beyond this fraction of the limit, page tables can be freed, and private pages keep the pool from growing.
-const WORKER_DIVISOR: u64 = 16;
+/// The pool stops growing when the workers' private pages take that and this fraction of the limit.
+const WORKER_DIVISOR: u64 = 8;
+/// Page tables are freed only if they take more than this fraction of the limit.
+const PAGE_TABLE_DIVISOR: u64 = 16;
 /// Smaller page tables are mostly those of the runner itself.
 const MIN_RELEASED_BYTES: u64 = 256 << 10;
 /// One step may allocate this much beyond the limit, and half the limit.
@@ -60,7 +62,7 @@ impl NativeMachine {
     /// Frees the workers' page tables if they are large. The guest cannot observe that.
     fn release_page_tables(&mut self) {
         let sizes = Vec::from_iter(self.pool.worker_memory.page_table_bytes());
-        if sizes.iter().sum::<u64>() <= self.libos_config.max_memory / WORKER_DIVISOR {
+        if sizes.iter().sum::<u64>() <= self.libos_config.max_memory / PAGE_TABLE_DIVISOR {
             return;
         }
         for (worker, _) in sizes.into_iter().enumerate().filter(|&(_, bytes)| bytes >= MIN_RELEASED_BYTES) {
@@ -92,7 +94,10 @@ impl NativeMachine {
         }
         self.pool.measure_workers();
         let limit = self.limit_bytes(self.pool.cow.is_some());
-        if self.used_bytes() > limit + limit / 2 + BASE_STEP_BYTES {
+        let used_bytes = self.used_bytes();
+        // Only growth counts, because the run may still be freeing the pages of a snapshot.
+        let before_bytes = *self.overdue_run_bytes.get_or_insert(used_bytes);
+        if used_bytes > before_bytes.max(limit + limit / 2) + BASE_STEP_BYTES {
             self.log_kill("all processes");
             self.pool.abort("out of memory in a syscall");
         }

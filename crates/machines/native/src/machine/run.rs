@@ -139,6 +139,7 @@ impl NativeMachine {
     pub(super) fn start_run(&mut self, mut until: Icount) {
         self.finish_run();
         self.is_unstarted = false;
+        self.overdue_run_bytes = None;
         let started = Instant::now();
         if self.report.computation.is_some() && self.has_counter_change(started) {
             until = until.min(self.steps.after(1));

@@ -102,7 +102,7 @@ impl NativeMachine {
         };
         let mut transfer =
             Transfer { started, kill, comparison: None, ranges, logged_bytes: None, should_yield: false };
-        if kill || self.readers != Some(LogReaders::Backup) || total_bytes(&transfer.ranges) <= SMALL_STATE_BYTES {
+        if self.readers != Some(LogReaders::Backup) || total_bytes(&transfer.ranges) <= SMALL_STATE_BYTES {
             self.transfer = Some(transfer);
             return self.continue_preemption();
         }

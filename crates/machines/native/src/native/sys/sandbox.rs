@@ -34,6 +34,8 @@ const ALLOWED_SYSCALLS: &[i64] = &[
     libc::SYS_rt_sigprocmask,
     libc::SYS_sigaltstack,
     libc::SYS_sched_yield,
+    // For the message of a panic.
+    libc::SYS_gettid,
     libc::SYS_poll,
     libc::SYS_restart_syscall,
     libc::SYS_close,
