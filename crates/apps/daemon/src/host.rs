@@ -1,5 +1,6 @@
 //! This host: its configuration, its state directory, its replica processes, and its connections to other daemons.
 
+pub(crate) mod cgroup;
 pub(crate) mod cleanup;
 pub(crate) mod config;
 pub(crate) mod facts;
@@ -8,3 +9,4 @@ pub(crate) mod images;
 pub(crate) mod members;
 pub(crate) mod process;
 pub(crate) mod remote;
+pub(crate) mod revocations;

@@ -14,6 +14,7 @@ pub(crate) mod watch;
 
 use crate::host::config::{Config, HostDir};
 use crate::host::facts::host_facts;
+use crate::host::revocations::Revocations;
 use crate::host::{files, members};
 use crate::network::Network;
 use crate::state::{ClusterSnapshot, READ_TIMEOUT, SharedState, Wakeup};
@@ -63,6 +64,7 @@ pub(crate) struct Daemon<S> {
     pub(crate) store: S,
     pub(crate) key: RecordKey,
     pub(crate) shared: SharedState,
+    revocations: Revocations,
     pub(crate) network: Network,
     pub(crate) reconciler: Reconciler,
     pub(crate) records: ClusterRecords,
@@ -91,6 +93,7 @@ impl<S: Store> Daemon<S> {
         network: Network,
     ) -> Self {
         Self {
+            revocations: Revocations::load(&dir),
             reconciler: Reconciler::new(config.name.clone()),
             facts: host_facts(&config),
             written: Written::load(&dir, store.id().to_string()),
@@ -212,16 +215,25 @@ impl<S: Store> Daemon<S> {
         self.log_findings()
     }
 
+    fn refresh_records(&mut self) -> Result<(), Error> {
+        if let Err(error) = self.records.refresh(&mut self.store, &self.key) {
+            self.revocations.filter(&mut self.records);
+            return Err(error);
+        }
+        self.revocations.reconcile(&mut self.records, &mut self.store, &self.key);
+        Ok(())
+    }
+
     /// Reads the records. Returns the local workloads that must be observed again.
     fn read_store(&mut self) -> Result<BTreeSet<WorkloadName>, Error> {
         let version =
             |daemon: &Self, name: &WorkloadName| daemon.records.workloads.get(name).map(|(entry, _)| entry.revision);
         let before: BTreeMap<_, _> = self.replicas.keys().map(|name| (name.clone(), version(self, name))).collect();
-        self.records.refresh(&mut self.store, &self.key)?;
+        self.refresh_records()?;
         self.check_rollback()?;
         let is_restored = self.check_restore()?;
         if is_restored {
-            self.records.refresh(&mut self.store, &self.key)?;
+            self.refresh_records()?;
             self.reconciler = Reconciler::new(self.config.name.clone());
             self.claims.clear();
         }

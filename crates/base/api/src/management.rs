@@ -119,6 +119,9 @@ pub struct TokenInfo {
     /// Unique in the cluster, and shown in the audit log. Letters, digits, `-`, `_` and `.`.
     pub name: String,
     pub role: TokenRole,
+    /// When the token expires, in seconds since 1970. The default is never.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_s: Option<u32>,
 }
 
 /// A token that has just been created.

@@ -3,12 +3,13 @@
 use crate::global::GlobalArgs;
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
-use pollux_api::{Certificate, Error, ErrorCode, ListenerSettings, Remote, TokenInfo, TokenRole};
+use pollux_api::{Certificate, Error, ErrorCode, Interval, ListenerSettings, Remote, TokenInfo, TokenRole};
 use serde_json::json;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 #[derive(Subcommand, Debug)]
 pub enum ApiCommand {
@@ -23,6 +24,9 @@ pub enum ApiCommand {
         /// What the token allows
         #[arg(long)]
         role: TokenRole,
+        /// Refuse the token after this time, such as 90d [default: never]
+        #[arg(long, value_name = "DURATION")]
+        expires: Option<Interval>,
         /// Write a context file with the token, the hosts' addresses and the CA, instead of printing the token
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
@@ -70,19 +74,31 @@ pub fn run(command: ApiCommand, global: &GlobalArgs) -> Result<()> {
         ApiCommand::Close => {
             daemon.close_listener().map(|()| global.print_message("the daemon serves only its Unix socket"))?
         }
-        ApiCommand::Token { name, role, output: None } => {
-            let token = daemon.create_token(&TokenInfo { name, role })?;
+        ApiCommand::Token { name, role, expires, output } => {
+            let expiry = expires.map(|lifetime| UNIX_EPOCH.elapsed().unwrap_or_default() + lifetime.0);
+            let expires_s = expiry.map(|time| u32::try_from(time.as_secs())).transpose();
+            let info = TokenInfo { name, role, expires_s: expires_s.context("cannot set an expiry after 2106")? };
+            if let Some(path) = output {
+                return write_context(&info, &path, global);
+            }
+            let token = daemon.create_token(&info)?;
             global.print(&token, &token.token)
         }
-        ApiCommand::Token { name, role, output: Some(path) } => write_context(&TokenInfo { name, role }, &path, global),
-        ApiCommand::Tokens => global.print_table(&daemon.tokens()?, ["NAME", "ROLE"], |token| {
-            [token.name.clone(), format!("{:?}", token.role).to_lowercase()]
+        ApiCommand::Tokens => global.print_table(&daemon.tokens()?, ["NAME", "ROLE", "EXPIRES"], |token| {
+            [token.name.clone(), format!("{:?}", token.role).to_lowercase(), describe_expiry(token)]
         }),
         ApiCommand::Revoke { name } => {
             daemon.revoke_token(&name).map(|()| global.print_message(format_args!("{name}: revoked")))?
         }
         ApiCommand::Ca => daemon.listener().map(|info| global.print(&json!({ "ca": info.ca }), info.ca.trim_end()))?,
     }
+}
+
+fn describe_expiry(token: &TokenInfo) -> String {
+    let Some(seconds) = token.expires_s else { return "never".into() };
+    let time = UNIX_EPOCH + Duration::from_secs(seconds.into());
+    let note = if time <= SystemTime::now() { " (expired)" } else { "" };
+    format!("{}{note}", humantime::format_rfc3339_seconds(time))
 }
 
 fn write_context(token: &TokenInfo, path: &std::path::Path, global: &GlobalArgs) -> Result<()> {

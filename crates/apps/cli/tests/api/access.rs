@@ -86,6 +86,47 @@ fn no_endpoint_works_without_its_role_or_for_another_origin() {
 }
 
 #[test]
+fn token_expires_and_a_revocation_survives_a_restored_store() {
+    let api = Api::start(2);
+    let status = |host, token: &str| api.send(host, "GET /v1/role", token).status();
+    let create =
+        |args: &[&str]| api.cluster.run_ok(0, &[&["api", "token", "--role=read"], args].concat()).trim().to_owned();
+    let long = create(&["long", "--expires=1h"]);
+    let short = create(&["short", "--expires=3s"]);
+    // On a slow host the token has already expired, and the response is an error.
+    let mut stream = api.send(0, "GET /v1/events?follow=true", &short);
+    stream.body_mut().read_to_string().expect("the stream ends");
+    assert_eq!([status(0, &short), status(0, &long)], [401, 200]);
+    let list = api.cluster.run_ok(1, &["api", "tokens"]);
+    let expired = Vec::from_iter(list.lines().filter(|line| line.contains("Z (expired)")));
+    assert!(expired.len() == 1 && expired[0].starts_with("short") && list.contains("never"), "{list}");
+
+    let shell = |script| {
+        let status =
+            std::process::Command::new("sh").args(["-c", script]).current_dir(api.cluster.directory()).status();
+        assert!(status.expect("run sh").success());
+    };
+    api.cluster.signal_all(&[0, 1], Signal::STOP);
+    shell("cp -a store saved");
+    api.cluster.signal_all(&[0, 1], Signal::CONT);
+    api.cluster.run_ok(0, &["api", "revoke", "read"]);
+    let successor = create(&["read"]);
+    assert_eq!([status(0, &api.read), status(0, &successor)], [401, 200]);
+
+    // Host 1 forgets the revocation, as if it had been down, and learns it from host 0.
+    api.cluster.signal_all(&[0, 1], Signal::KILL);
+    shell("rm -r store && mv saved store");
+    let _ = std::fs::remove_file(api.cluster.host_dir(1).join("revoked-tokens.json"));
+    for host in 0..2 {
+        api.cluster.restart(host);
+        eventually("the daemon listens", || TcpStream::connect(api.urls[host].trim_start_matches("https://")).ok());
+        eventually("the host has the tokens", || (status(host, &long) == 200).then_some(()));
+        assert_eq!(status(host, &api.read), 401);
+    }
+    assert!(!api.cluster.run_ok(1, &["api", "tokens"]).lines().any(|line| line.starts_with("read")));
+}
+
+#[test]
 fn revocation_ends_streams_and_the_listener_outlives_its_daemon() {
     let api = Api::start(2);
     let mut stream = api.send(1, "GET /v1/events?follow=true", &api.read);

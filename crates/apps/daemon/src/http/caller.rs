@@ -40,7 +40,7 @@ impl Caller {
         if self.token.is_none() { Ok(()) } else { Err(refused()) }
     }
 
-    /// Completes when the caller's token has been revoked.
+    /// Completes when the caller's token has been revoked or has expired.
     pub(super) async fn revoked(self, app: App) {
         let Some((_, digest)) = &self.token else { return std::future::pending().await };
         while app.handler().shared.find_token(digest).is_some() {

@@ -3,6 +3,7 @@
 //! An entry has only the digest of its token. It is encrypted with the cluster's key, so write access to the store is
 //! not enough to add one.
 
+use crate::host::revocations;
 use crate::requests::handler::Handler;
 use crate::state::SharedState;
 use crate::store::records::{self, Store, TOKEN_PREFIX, TokenRecord, store_unavailable};
@@ -15,10 +16,13 @@ pub(crate) fn digest(token: &[u8]) -> Vec<u8> {
 }
 
 impl SharedState {
-    /// Finds a token among those that were last read from the store, so that it also works while the store is down.
+    /// Finds a token that has not expired among those that were last read from the store, so that it also works while
+    /// the store is down.
     pub(crate) fn find_token(&self, digest: &[u8]) -> Option<TokenInfo> {
         let records = self.lock().snapshot.records.clone();
-        records.tokens.values().find(|(_, record)| record.digest == digest).map(|(_, record)| record.info.clone())
+        let (_, record) = records.tokens.values().find(|(_, record)| record.digest == digest && !record.is_revoked)?;
+        let has_expired = record.info.expires_s.is_some_and(|seconds| u64::from(seconds) <= records::now_ms() / 1000);
+        (!has_expired).then(|| record.info.clone())
     }
 }
 
@@ -28,7 +32,7 @@ impl<S: Store> Handler<S> {
         pollux_arbiter::validate_name(&info.name).map_err(|cause| error(ErrorCode::InvalidSpec, cause.to_string()))?;
         let secret: [u8; 32] = pollux_store::random::random_bytes().map_err(|cause| Error::from_chain(&cause))?;
         let token = format!("pollux_{}", URL_SAFE_NO_PAD.encode(secret));
-        let record = TokenRecord { info: info.clone(), digest: digest(token.as_bytes()) };
+        let record = TokenRecord { info: info.clone(), digest: digest(token.as_bytes()), is_revoked: false };
         if !records::create_encrypted(&mut self.store, &self.key, &format!("{TOKEN_PREFIX}{}", info.name), &record)? {
             return Err(error(ErrorCode::AlreadyExists, "a token has this name".into()).hint("revoke it first"));
         }
@@ -44,6 +48,10 @@ impl<S: Store> Handler<S> {
         pollux_arbiter::validate_name(name).map_err(|_| not_found())?;
         let entry =
             self.store.get(&format!("{TOKEN_PREFIX}{name}")).map_err(store_unavailable)?.ok_or_else(not_found)?;
+        // A record that cannot be decoded admits no client.
+        if let Ok(token) = records::decode_encrypted::<TokenRecord>(&entry, &self.key) {
+            revocations::publish(&mut self.store, &self.key, &token)?;
+        }
         self.store.remove(&entry).map_err(store_unavailable)?;
         self.shared.wait_fresh_or_stale();
         Ok(())

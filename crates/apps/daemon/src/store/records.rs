@@ -57,6 +57,8 @@ pub(crate) struct TokenRecord {
     pub(crate) info: TokenInfo,
     /// The SHA-256 digest of the token.
     pub(crate) digest: Vec<u8>,
+    /// The record is a revocation (`host::revocations`).
+    pub(crate) is_revoked: bool,
 }
 
 impl TokenRecord {

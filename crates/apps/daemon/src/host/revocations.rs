@@ -1,0 +1,88 @@
+//! Makes the revocation of an API token final.
+//!
+//! A revocation is a record in the store, and each host keeps a copy. A host whose copy has more than the store, as
+//! after the store was restored, writes the records again.
+//!
+//! Invariant: a host never accepts a token whose revocation it has read.
+
+use crate::host::config::HostDir;
+use crate::store::record_key::RecordKey;
+use crate::store::records::{self, ClusterRecords, Store, TOKEN_PREFIX, TokenRecord, store_unavailable};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use pollux_api::Error;
+use std::io;
+
+const FILE: &str = "revoked-tokens.json";
+
+/// Writes the revocation of `token` to the store, unless it is there.
+pub(crate) fn publish(store: &mut impl Store, key: &RecordKey, token: &TokenRecord) -> Result<(), Error> {
+    let name = format!("{TOKEN_PREFIX}revoked.{}", URL_SAFE_NO_PAD.encode(&token.digest));
+    records::create_encrypted(store, key, &name, &TokenRecord { is_revoked: true, ..token.clone() })?;
+    Ok(())
+}
+
+/// The revocations that this host knows.
+#[derive(Debug)]
+pub(crate) struct Revocations {
+    dir: HostDir,
+    tokens: Vec<TokenRecord>,
+    /// How many of them are in the file.
+    saved: usize,
+}
+
+impl Revocations {
+    pub(crate) fn load(dir: &HostDir) -> Self {
+        let tokens: Vec<TokenRecord> = match std::fs::read(dir.path().join(FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            result => result.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)).unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot read {FILE}; using the revocations in the store");
+                Vec::new()
+            }),
+        };
+        Self { dir: dir.clone(), saved: tokens.len(), tokens }
+    }
+
+    fn contains(&self, digest: &[u8]) -> bool {
+        self.tokens.iter().any(|token| token.digest == digest)
+    }
+
+    /// Removes the revoked tokens from `records`, which a failed read may have changed in part.
+    pub(crate) fn filter(&self, records: &mut ClusterRecords) {
+        records.tokens.retain(|_, (_, token)| !token.is_revoked && !self.contains(&token.digest));
+    }
+
+    /// Exchanges revocations with the store, and leaves only the other tokens in `records`, which were just read.
+    pub(crate) fn reconcile(&mut self, records: &mut ClusterRecords, store: &mut impl Store, key: &RecordKey) {
+        let stored = std::mem::take(&mut records.tokens);
+        let published = Vec::from_iter(stored.values().map(|(_, token)| token).filter(|token| token.is_revoked));
+        for token in &published {
+            if !self.contains(&token.digest) {
+                self.tokens.push(TokenRecord::clone(token));
+            }
+        }
+        // The next call repeats whatever fails here.
+        let mut result = self.save().map_err(|error| Error::from_chain(&error));
+        for token in self.tokens.iter().filter(|token| !published.iter().any(|other| other.digest == token.digest)) {
+            result = result.and(publish(store, key, token));
+        }
+        for (name, (entry, token)) in stored.into_iter().filter(|(_, (_, token))| !token.is_revoked) {
+            if self.contains(&token.digest) {
+                result = result.and(store.remove(&entry).map(drop).map_err(store_unavailable));
+            } else {
+                records.tokens.insert(name, (entry, token));
+            }
+        }
+        if let Err(error) = result {
+            tracing::warn!(%error, "cannot record the revocation of a token");
+        }
+    }
+
+    fn save(&mut self) -> io::Result<()> {
+        if self.saved < self.tokens.len() {
+            pollux_fs::replace(&self.dir.path().join(FILE), 0o600, &serde_json::to_vec(&self.tokens)?)?;
+            self.saved = self.tokens.len();
+        }
+        Ok(())
+    }
+}
