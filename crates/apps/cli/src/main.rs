@@ -139,6 +139,9 @@ enum Command {
     Replica {
         /// The launch file, which has the specification, the role and the host's settings
         file: std::path::PathBuf,
+        /// The control group to join
+        #[arg(long, value_name = "DIR")]
+        cgroup: Option<std::path::PathBuf>,
     },
 }
 
@@ -196,7 +199,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
     }
     match command {
         Command::Run(args) => return run::run(*args, global),
-        Command::Replica { file } => return replica::run(&file),
+        Command::Replica { file, cgroup } => return replica::run(&file, cgroup.as_deref()),
         Command::Debug(DebugCommand::Record(args)) => return run::record(*args),
         Command::Debug(DebugCommand::Other(args)) => {
             return pollux_diagnose::debug(args, &global.diagnose_options()?);

@@ -7,8 +7,8 @@ use crate::protection_args::ProtectionArgs;
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::spec::{
-    Clock, Console, CpuModel, Disk, Engine, HealthCheck, History, HttpTarget, InterfaceAddress, Machine, Native, Net,
-    OnExit, Port, Restart, Secret, Seed, Signal, SpecError, SpecFile, StrategyKind, VmSpec, Volume,
+    Clock, Console, CpuModel, Cpus, Disk, Engine, HealthCheck, History, HttpTarget, InterfaceAddress, Machine, Native,
+    Net, OnExit, Port, Restart, Secret, Seed, Signal, SpecError, SpecFile, StrategyKind, VmSpec, Volume,
 };
 use pollux_api::{ByteSize, Interval, Spec};
 use pollux_io::outfile::InputFiles;
@@ -33,6 +33,9 @@ pub struct SpecArgs {
     /// Guest memory [default: 2G for a native workload, 512M for a VM]
     #[arg(short, long, value_name = "SIZE")]
     memory: Option<ByteSize>,
+    /// A native workload's CPU quota, such as 0.5, which needs -d [default: none]; a VM's CPUs, 1 to 8 or with --kvm 32 [default: 1]
+    #[arg(long, value_name = "N")]
+    cpus: Option<Cpus>,
     /// Publish a port, with -d on every host; /proxy-v1 or /proxy-v2 sends the client's address first
     #[arg(short, long, value_name = "[IP:]HOST_PORT:PORT[/udp]")]
     publish: Vec<Port>,
@@ -183,9 +186,6 @@ struct VmArgs {
     /// Resume this machine snapshot instead of booting
     #[arg(long, value_name = "FILE")]
     snapshot: Option<PathBuf>,
-    /// The number of CPUs, 1 to 8; with --kvm, up to 32 [default: 1]
-    #[arg(long, value_name = "N")]
-    cpus: Option<u32>,
     /// Add a raw disk image
     #[arg(long, value_name = "PATH[,mode=shared][,readonly][,serial=TEXT]")]
     disk: Vec<Disk>,
@@ -305,7 +305,7 @@ impl SpecArgs {
         let is_vm = self.vm != VmArgs::default();
         match (machine, &self.source, &self.native.rootfs) {
             (Machine::Riscv(_) | Machine::Kvm(_), Some(_), _) => return conflict("a VM cannot run a container image"),
-            (_, Some(_), _) if is_vm => return conflict("it excludes the flags of VMs, such as --cpus and --kernel"),
+            (_, Some(_), _) if is_vm => return conflict("it excludes the flags of VMs, such as --disk and --kernel"),
             (_, Some(_), Some(_)) => return conflict("it excludes `rootfs`"),
             (Machine::Native(native), Some(image), None) => {
                 native.image = Some(image.to_string_lossy().into_owned());
@@ -361,6 +361,14 @@ impl SpecArgs {
                 let cause = "it has settings of both a native workload and a VM";
                 return Err(conflict_error("machine", cause, "`pollux run --help-all` lists the flags of each kind"));
             }
+        }
+        match (&mut spec.machine, self.cpus) {
+            (_, None) => {}
+            (Machine::Native(native), cpus) => native.cpus = cpus,
+            (Machine::Riscv(vm) | Machine::Kvm(vm), Some(cpus)) if cpus.millis() % 1000 == 0 => {
+                vm.cpus = cpus.millis() / 1000;
+            }
+            _ => return Err(conflict_error("machine", "a VM cannot have a fraction of a CPU", "round --cpus up")),
         }
         let (Machine::Native(Native { orbit, .. })
         | Machine::Riscv(VmSpec { orbit, .. })
@@ -454,7 +462,6 @@ impl VmArgs {
         override_key(&mut vm.append, self.append);
         override_key(&mut vm.bios, self.bios);
         override_key(&mut vm.snapshot, self.snapshot);
-        override_key(&mut vm.cpus, self.cpus);
         override_list(&mut vm.disks, self.disk);
         vm.rng &= !self.no_rng;
         override_key(&mut vm.engine, self.engine);
@@ -531,7 +538,7 @@ mod tests {
     fn a_flag_that_would_have_no_effect_is_refused() {
         for (file, flags) in [
             ("", "--kernel k -v a:/b"),
-            ("", "--cpus 2 -- true"),
+            ("", "--cpus 1.5 --kernel k"),
             ("[machine.riscv]\nkernel = 'k'", "-e A=1"),
             ("", "--kernel k --history-keep 1G"),
             ("", "--kernel k --epoch-length 5000"),

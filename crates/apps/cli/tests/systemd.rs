@@ -16,5 +16,7 @@ fn systemd_accepts_the_unit_of_the_daemon() {
     let output = Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(&unit).output();
     let output = output.expect("run the command");
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && !stderr.contains("pollux.service"), "{stderr}");
+    // The unit also works with a systemd that is too old for this key.
+    let is_complaint = |line: &str| line.contains("pollux.service") && !line.contains("'DelegateSubgroup'");
+    assert!(output.status.success() && !stderr.lines().any(is_complaint), "{stderr}");
 }

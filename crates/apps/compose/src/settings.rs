@@ -5,7 +5,8 @@ use pollux_api::Spec;
 use pollux_api::spec::{Machine, Net};
 use serde::de::DeserializeOwned;
 
-const KEYS: [&str; 8] = ["memory", "cpu", "stop-signal", "stop-timeout", "volume-size", "ip", "gateway", "protection"];
+const KEYS: [&str; 9] =
+    ["memory", "cpu", "cpus", "stop-signal", "stop-timeout", "volume-size", "ip", "gateway", "protection"];
 
 fn from_json<T: DeserializeOwned>(node: &Node, json: serde_json::Value) -> Parsed<T> {
     serde_json::from_value(json).map_err(|error| {
@@ -20,6 +21,7 @@ pub(crate) fn apply(node: &Node, spec: &mut Spec) -> Parsed<()> {
     spec.stop_signal = node.parse_key("stop-signal")?.or(spec.stop_signal);
     spec.stop_timeout = node.parse_key("stop-timeout")?.unwrap_or(spec.stop_timeout);
     if let Machine::Native(native) = &mut spec.machine {
+        native.cpus = node.parse_key("cpus")?.or(native.cpus);
         native.cpu = node.get("cpu").map_or(Ok(native.cpu), |cpu| from_json(cpu, cpu.to_json()))?;
     }
     let ip = node.parse_key("ip")?;

@@ -243,6 +243,7 @@ impl Node {
         let hint = match &**key {
             "build" => "build the image with another tool, `pollux image import` it, and name it with `image`",
             "mem_limit" | "deploy" => "remove it, and limit the memory with `x-pollux: { memory: SIZE }`",
+            "cpus" => "use `x-pollux: { cpus: N }`",
             "stop_grace_period" => "use `x-pollux: { stop-timeout: DURATION }`",
             "stop_signal" => "use `x-pollux: { stop-signal: SIGNAL }`",
             _ => "remove it; the page \"Compose files\" of the reference lists the supported keys",

@@ -2,7 +2,7 @@
 
 use crate::commands::runner;
 use crate::errors;
-use anyhow::Result;
+use anyhow::{Context, Result};
 use pollux_api::{Error, ErrorCode, ExitRecord, FloatingDevice, Launch, LaunchHost, LaunchRole};
 use pollux_io::net::TapConfig;
 use pollux_native::runner::RunnerStore;
@@ -14,11 +14,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 /// Runs the replica that the [`Launch`] in `file` describes. Records a failure in the workload's directory.
-pub fn run(file: &Path) -> Result<u8> {
+/// `cgroup` is the directory of a control group to join first.
+pub fn run(file: &Path, cgroup: Option<&Path>) -> Result<u8> {
     let launch = Launch::read(file)?;
     let state_dir = launch.host.state_dir.clone();
     let result =
-        catch_unwind(AssertUnwindSafe(|| run_launch(launch))).unwrap_or_else(|panic| Err(panic_error(&*panic)));
+        catch_unwind(AssertUnwindSafe(|| run_launch(launch, cgroup))).unwrap_or_else(|panic| Err(panic_error(&*panic)));
     let failure = match &result {
         Ok(exit) => exit.failure.clone(),
         Err(error) => Some(errors::from_command(error, "run the replica")),
@@ -38,7 +39,11 @@ fn panic_error(panic: &(dyn Any + Send)) -> anyhow::Error {
     Error::new(ErrorCode::Failed, message).hint("this is a bug in Pollux; report it with the replica's log").into()
 }
 
-fn run_launch(launch: Launch) -> Result<ReplicaExit> {
+fn run_launch(launch: Launch, cgroup: Option<&Path>) -> Result<ReplicaExit> {
+    if let Some(group) = cgroup {
+        std::fs::write(group.join("cgroup.procs"), std::process::id().to_string())
+            .with_context(|| format!("cannot join the control group {}", group.display()))?;
+    }
     RunnerStore::init(runner::EMBEDDED, launch.host.host_dir.clone());
     let role = match launch.role {
         LaunchRole::Primary { await_backup } => StartAs::Primary { await_backup },

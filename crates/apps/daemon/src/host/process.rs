@@ -8,6 +8,7 @@
 //!
 //! Invariant: a host has at most one replica process of a workload.
 
+use crate::host::cgroup::DelegatedGroup;
 use crate::host::cleanup::warn_unless_missing;
 use crate::host::config::HostDir;
 use pollux_api::{
@@ -135,6 +136,14 @@ impl ReplicaProcess {
         // The binary may have been replaced by an upgrade; this path still names the running build.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("pollux").arg("replica").arg(file);
+        // The replica joins the group itself, before it starts a worker.
+        match DelegatedGroup::find().and_then(|group| group.prepare(&launch.spec).map_err(|error| error.to_string())) {
+            Ok(group) => _ = command.arg("--cgroup").arg(group),
+            Err(cause) if launch.spec.has_cpu_quota() => {
+                tracing::warn!(workload = %self.name, cause, "cannot enforce `cpus` without a control group");
+            }
+            Err(cause) => tracing::debug!(workload = %self.name, cause, "the replica gets no control group"),
+        }
         self.start(number, matches!(launch.role, LaunchRole::Backup { .. }), command).map_err(failed)?;
         Ok(())
     }
@@ -162,6 +171,9 @@ impl ReplicaProcess {
         let process = self.clone();
         std::thread::Builder::new().name("wait".into()).spawn(move || {
             process.record_exit(number, child);
+            if let Ok(group) = DelegatedGroup::find() {
+                group.remove(&process.name.0);
+            }
             drop(daemon_lock);
         })?;
         Ok(true)

@@ -1,5 +1,6 @@
 //! `pollux doctor`: checks a host and its cluster for conditions that stop workloads now, or would after one failure.
 
+use crate::host::cgroup::DelegatedGroup;
 use crate::host::config::HostDir;
 use crate::host::remote;
 use crate::requests::handler::Handler;
@@ -65,6 +66,14 @@ pub fn check_host(dir: &HostDir) -> Vec<Check> {
     vec![kernel, space, kvm]
 }
 
+/// Checks whether this daemon can give its replicas control groups. Only a CPU quota depends on that.
+fn check_cgroup(has_cpu_quota: bool) -> Check {
+    let Err(cause) = DelegatedGroup::find() else { return passed("cgroup", "each replica has a control group") };
+    let result = if has_cpu_quota { CheckResult::Warning } else { CheckResult::Ok };
+    let detail = format!("replicas have no control groups, and `cpus` sets no quota: {cause}");
+    failed("cgroup", result, detail, "run the daemon with the packaged unit, under systemd 254 or later")
+}
+
 impl<S: Store> Handler<S> {
     pub(crate) fn check_cluster(&mut self) -> Vec<Check> {
         let network_checks =
@@ -74,6 +83,7 @@ impl<S: Store> Handler<S> {
             });
         let mut checks: Vec<_> = network_checks.chain(self.check_store()).collect();
         let Ok((view, snapshot)) = self.current_view() else { return checks };
+        checks.push(check_cgroup(snapshot.records.workloads.values().any(|(_, record)| record.spec.has_cpu_quota())));
         checks.extend(self.check_hosts(&view));
         let uses_host_cpu = |record: &records::WorkloadRecord| matches!(&record.spec.machine, Machine::Native(native) if native.cpu == CpuModel::Host);
         checks.push(check_cpus(&view, snapshot.records.workloads.values().any(|(_, record)| uses_host_cpu(record))));

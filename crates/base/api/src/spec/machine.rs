@@ -183,6 +183,10 @@ pub struct Native {
     pub snapshot: Option<PathBuf>,
     /// The CPU features that the program sees. Every backup's host needs all of them.
     pub cpu: CpuModel,
+    /// The CPU time that each replica may use, in CPUs: from 0.1 to 64. The default is no limit. It needs a daemon with
+    /// a delegated control group.
+    #[schema(value_type = Option<f64>)]
+    pub cpus: Option<Cpus>,
     /// Writes each syscall to the replica's standard error.
     pub trace: bool,
     /// Adds the port for Orbit tasks.
@@ -193,6 +197,44 @@ pub struct Native {
     /// Files that the workload reads in `/run/secrets`. Hosts copy them from each other, and not through the store.
     #[serde(rename = "secret")]
     pub secrets: Vec<Secret>,
+}
+
+/// A number of CPUs with up to three decimals, as for Docker's `--cpus`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "f64", into = "f64")]
+pub struct Cpus(u32);
+
+impl Cpus {
+    /// Returns the number in thousandths.
+    #[must_use]
+    pub fn millis(self) -> u32 {
+        self.0
+    }
+}
+
+impl TryFrom<f64> for Cpus {
+    type Error = String;
+
+    fn try_from(cpus: f64) -> Result<Self, String> {
+        if !(0.1..=64.0).contains(&cpus) {
+            return Err(format!("invalid number of CPUs {cpus}: expected 0.1 to 64"));
+        }
+        Ok(Self((cpus * 1000.0).round() as u32))
+    }
+}
+
+impl From<Cpus> for f64 {
+    fn from(cpus: Cpus) -> Self {
+        Self::from(cpus.0) / 1000.0
+    }
+}
+
+impl std::str::FromStr for Cpus {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        text.parse::<f64>().map_err(|_| format!("invalid number of CPUs {text:?}"))?.try_into()
+    }
 }
 
 /// A secret file. Flag: `[NAME=]FILE`.

@@ -16,7 +16,7 @@ mod validate;
 pub use devices::{Console, Disk, DiskMode, InterfaceAddress, Mac, Net, Port, Protocol, Volume};
 pub use file::SpecFile;
 pub use lifecycle::{HealthCheck, HttpTarget, Restart, Signal};
-pub use machine::{CpuModel, Engine, Machine, MachineKind, Native, OnExit, Secret, VmSpec};
+pub use machine::{CpuModel, Cpus, Engine, Machine, MachineKind, Native, OnExit, Secret, VmSpec};
 pub use protection::{OnNetLoss, OnTerm, Protection, Strategy, StrategyKind};
 pub use validate::{SpecError, check_env};
 
@@ -108,6 +108,12 @@ impl Default for Spec {
 }
 
 impl Spec {
+    /// Whether the workload limits its CPU time, which needs a control group.
+    #[must_use]
+    pub fn has_cpu_quota(&self) -> bool {
+        matches!(&self.machine, Machine::Native(native) if native.cpus.is_some())
+    }
+
     /// Guest memory in bytes. The default is 2 GiB for a native workload and 512 MiB for a VM.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
