@@ -93,7 +93,7 @@ pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
     ("/proc/sysvipc/msg", Generated(Libos::list_message_queues)),
     ("/proc/sysvipc/sem", Generated(Libos::list_semaphore_sets)),
     ("/proc/sysvipc/shm", Generated(Libos::list_segments)),
-    ("/proc/uptime", Generated(|os| format!("{} {}", seconds(os.now.0), seconds(os.now.0 - os.usage.cpu_ns)))),
+    ("/proc/uptime", Generated(|os| format!("{} {}", seconds(os.now.0), seconds(idle_ns(os))))),
     ("/proc/version", Generated(|_| format!("Linux version {KERNEL_RELEASE} (pollux) {KERNEL_VERSION}"))),
     ("/sys/devices/system/clocksource/clocksource0/available_clocksource", Text("pollux")),
     ("/sys/devices/system/clocksource/clocksource0/current_clocksource", Text("pollux")),
@@ -158,8 +158,13 @@ fn load_average(os: &mut Libos) -> String {
     format!("{one} {five} {fifteen} {}/{} {}", os.run_queue.len() + 1, os.tasks.len(), os.next_pid - 1)
 }
 
+/// Detached threads run in parallel, so the CPU time can exceed the uptime.
+fn idle_ns(os: &Libos) -> u64 {
+    os.now.0.saturating_sub(os.usage.cpu_ns)
+}
+
 fn statistics(os: &mut Libos) -> String {
-    let [busy, idle] = [os.usage.cpu_ns, os.now.0 - os.usage.cpu_ns].map(|ns| ns / NS_PER_TICK);
+    let [busy, idle] = [os.usage.cpu_ns, idle_ns(os)].map(|ns| ns / NS_PER_TICK);
     let times = format!("{busy} 0 0 {idle} 0 0 0 0 0 0");
     let switches = os.usage.voluntary_switches + os.usage.involuntary_switches;
     format!(
