@@ -31,7 +31,7 @@ use crate::snapshot::{NativeBuilder, SnapshotMetadata, SnapshotStream};
 use crate::volume_resize::VolumeResize;
 use crate::watchdog::Watchdog;
 use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
-use pollux_libos::{LibosConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
+use pollux_libos::{CLOCK_CONSOLE, LibosConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
 use pollux_machine::LogReaders;
 use pollux_machine::{
     CowSnapshot, Difference, Inspect, Machine, MachineLayout, MemorySource, Preempt, Replayable, Restore, StopReason,
@@ -101,8 +101,13 @@ pub struct NativeMachine {
     hash_request: Option<HashRequest>,
     watchdog: Watchdog,
 
-    /// Memory used by the library OS and its files.
-    system_bytes: u64,
+    /// The part of the caches that does not count against the limit, or `u64::MAX` before the first report.
+    cache_bytes: u64,
+    /// [`RunReport::kernel_bytes`] at the last check.
+    checked_kernel_bytes: u64,
+    shortage_logged_at: Option<Instant>,
+    /// The memory in use when the current run first failed to stop in time.
+    overdue_run_bytes: Option<u64>,
     next_memory_check: Instant,
     is_over_memory_limit: bool,
     /// When processes were recently killed for lack of memory.
@@ -196,7 +201,10 @@ impl NativeMachine {
             hash_request: None,
             watchdog: Watchdog::default(),
 
-            system_bytes: u64::MAX,
+            cache_bytes: u64::MAX,
+            checked_kernel_bytes: 0,
+            shortage_logged_at: None,
+            overdue_run_bytes: None,
             next_memory_check: Instant::now(),
             kill_times: Vec::new(),
             is_over_memory_limit: false,
@@ -332,11 +340,11 @@ impl Machine for NativeMachine {
             Input::Console { console: ConsoleId::Uart, bytes } => {
                 self.report.console_space = self.report.console_space.saturating_sub(bytes.len() as u64);
             }
-            Input::Console { console: MEMORY_CONSOLE, bytes } => {
-                if let Some(MemoryEvent::Measured { .. }) = MemoryEvent::decode(bytes) {
-                    self.report.memory_request = None;
-                }
-            }
+            Input::Console { console: MEMORY_CONSOLE, bytes } => match MemoryEvent::decode(bytes) {
+                Some(MemoryEvent::Measured { .. }) => self.report.memory_request = None,
+                Some(MemoryEvent::Pressure { is_short }) => self.report.is_memory_short = is_short,
+                _ => {}
+            },
             Input::Console { console: PREEMPTION_CONSOLE, bytes } => {
                 let input = PreemptionEvent::decode(bytes).and_then(|event| self.apply_preemption_event(event, input));
                 return self.inputs.extend(input);
@@ -346,6 +354,11 @@ impl Machine for NativeMachine {
                     && let Some(volume) = self.libos_config.volumes.iter_mut().find(|volume| volume.slot == resize.slot)
                 {
                     volume.bytes = volume.bytes.max(resize.image_bytes);
+                }
+            }
+            Input::Console { console: CLOCK_CONSOLE, bytes } => {
+                if let Ok(bytes) = bytes[..].try_into() {
+                    self.libos_config.epoch_ns = u64::from_le_bytes(bytes);
                 }
             }
             Input::DiskDone { slot, request, .. } => {
@@ -430,6 +443,10 @@ impl Replayable for NativeMachine {
 
     fn boot_time_ns(&self) -> Option<u64> {
         Some(self.libos_config.epoch_ns)
+    }
+
+    fn wall_clock_step(&self, boot_time_ns: u64) -> Option<Input> {
+        Some(Input::Console { console: CLOCK_CONSOLE, bytes: boot_time_ns.to_le_bytes().into() })
     }
 
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
