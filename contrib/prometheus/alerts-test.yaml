@@ -115,3 +115,33 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical }
             exp_annotations: { summary: "Prometheus reaches no host, so the other alerts cannot fire" }
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_workload_degraded{name="db", instance="a"}', values: "0 0 1x5" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: PolluxWorkloadDegraded }
+      - eval_time: 4m
+        alertname: PolluxWorkloadDegraded
+        exp_alerts:
+          - exp_labels: { name: db, severity: warning }
+            exp_annotations: { summary: "db does not serve all clients, or might not fail over; see `pollux status db`" }
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_workload_crash_loop{name="db", instance="a"}', values: "0 0 1x5" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: PolluxWorkloadCrashLoop }
+      - eval_time: 4m
+        alertname: PolluxWorkloadCrashLoop
+        exp_alerts:
+          - exp_labels: { name: db, severity: critical }
+            exp_annotations: { summary: "db keeps crashing; see `pollux logs --previous db`" }
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_workload_reverted{name="db", instance="a"}', values: "0 0 1x5" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: PolluxChangeReverted }
+      - eval_time: 4m
+        alertname: PolluxChangeReverted
+        exp_alerts:
+          - exp_labels: { name: db, severity: info }
+            exp_annotations: { summary: "The last change of db has failed; see `pollux status db`" }

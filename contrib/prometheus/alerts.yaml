@@ -17,6 +17,22 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.name }} might not survive the loss of a host; see `pollux status {{ $labels.name }}`"
+      - alert: PolluxWorkloadDegraded
+        expr: max by (job, name) (pollux_workload_degraded) == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.name }} does not serve all clients, or might not fail over; see `pollux status {{ $labels.name }}`"
+      - alert: PolluxWorkloadCrashLoop
+        expr: max by (job, name) (pollux_workload_crash_loop) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.name }} keeps crashing; see `pollux logs --previous {{ $labels.name }}`"
+      - alert: PolluxChangeReverted
+        expr: max by (job, name) (pollux_workload_reverted) == 1
+        labels: { severity: info }
+        annotations:
+          summary: "The last change of {{ $labels.name }} has failed; see `pollux status {{ $labels.name }}`"
       - alert: PolluxWorkloadRestarted
         expr: max by (job, name) (increase(pollux_workload_restarts_total[10m])) > 0
         labels: { severity: warning }

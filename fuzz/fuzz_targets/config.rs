@@ -7,20 +7,22 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub, reason = "only part of the included source is fuzzed")]
 
+#[path = "../../crates/host/switch/src/config.rs"]
+mod config;
+#[path = "../../crates/host/switch/src/egress.rs"]
+mod egress;
 #[path = "../../crates/host/registry/src/name.rs"]
 mod image_name;
-#[path = "../../crates/host/switch/src/config.rs"]
-mod switch_config;
 
+use config::{Config, Subnet};
 use libfuzzer_sys::fuzz_target;
-use pollux_api::spec::{Console, Disk, InterfaceAddress, Mac, Machine, Net, Port, Seed, SpecFile, Volume};
+use pollux_api::spec::{Console, Destination, Disk, InterfaceAddress, Mac, Machine, Net, Port, Seed, SpecFile, Volume};
 use pollux_api::{ByteSize, Interval};
 use pollux_codec::crc32c;
 use pollux_riscv::config::{MAX_HARTS, VIRTIO_SLOTS};
 use std::fmt::{Debug, Display};
 use std::net::Ipv4Addr;
 use std::str::FromStr;
-use switch_config::{Config, Subnet};
 
 fn spec_file(text: String) {
     let open = |text| SpecFile::new("/vm/vm.toml".into(), text);
@@ -53,7 +55,7 @@ fn flag(text: &str) {
     let _ = (text.parse::<Disk>(), text.parse::<Net>(), pollux_arbiter::validate_name(text));
     let _ = text.parse::<Volume>().map(|volume| volume.mount_point());
     let _ = (round_trip::<ByteSize>(text), round_trip::<Interval>(text), round_trip::<Seed>(text));
-    let _ = round_trip::<InterfaceAddress>(text);
+    let _ = (round_trip::<InterfaceAddress>(text), round_trip::<Destination>(text));
     let _ = (round_trip::<Mac>(text), round_trip::<Port>(text), round_trip::<Console>(text));
 }
 

@@ -13,6 +13,8 @@ mod cluster;
 mod config;
 #[path = "../../crates/host/switch/src/control.rs"]
 mod control;
+#[path = "../../crates/host/switch/src/egress.rs"]
+mod egress;
 #[path = "../../crates/host/switch/src/fabric.rs"]
 mod fabric;
 #[path = "../../crates/host/switch/src/forwards.rs"]
@@ -371,6 +373,9 @@ fn fragment_frame(header: &[u8], ident: u8, offset: usize, more_fragments: bool,
 }
 
 fuzz_target!(|bytes: &[u8]| {
+    let mut filter = egress::FrameFilter::new(Default::default(), Vec::new());
+    filter.handle_inbound(bytes);
+    let _ = filter.allows(bytes);
     let mut scenario = Scenario::new(Choices(bytes));
     scenario.run();
     if std::env::var_os("POLLUX_FUZZ_STATS").is_some() {

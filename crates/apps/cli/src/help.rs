@@ -5,7 +5,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 /// The headings of `pollux --help`, and the commands under each.
 const GROUPS: [(&str, &str); 6] = [
-    ("Workloads", "run apply ls status inspect start stop restart rm logs exec console cp top"),
+    ("Workloads", "run apply rollback ls status inspect start stop restart rm logs exec console cp top"),
     ("Protection", "protect unprotect switchover migrate test-failover"),
     ("Resources", "image volume snapshot runner vm compose"),
     ("Cluster", "cluster api doctor"),
@@ -39,6 +39,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
         "run --kernel Image --disk root.img --append root=/dev/vda",
     ]),
     ("apply", "change the workload", &["apply db.toml --dry-run", "apply --name db --memory 4G postgres:17.2"]),
+    ("rollback", "roll the workload back", &["rollback db"]),
     ("ls", "list the workloads", &["ls --json"]),
     ("status", "get the status", &["status db", "status"]),
     ("inspect", "inspect the workload", &["inspect db"]),

@@ -55,8 +55,12 @@ enum Command {
     Run(Box<run::RunArgs>),
     /// Change a workload in the cluster, and restart it only if needed
     ///
+    /// The command waits until the workload has been healthy for a while. Otherwise the cluster reverts the change.
+    ///
     /// With --name and no file, omitted flags keep their values; the defaults below apply only to a file.
     Apply(Box<apply::ApplyArgs>),
+    /// Return a workload to its previous specification
+    Rollback(wait::WaitArgs),
     /// List the workloads
     Ls,
     /// Show the state of a workload and its cause, or the replicas on this host
@@ -213,6 +217,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Demo(args) => return pollux_demo::run(&args, global.json).map(|passed| u8::from(!passed)),
         Command::Ls => workload::list(global),
         Command::Apply(args) => apply::run(*args, global),
+        Command::Rollback(args) => apply::roll_back(&args, global),
         Command::Inspect(args) => workload::inspect(&args, global),
         Command::Start(args) => workload::start(&args, global),
         Command::Stop(args) => workload::stop(&args, global),

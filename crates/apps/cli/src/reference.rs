@@ -83,7 +83,7 @@ fn commands_page_is_up_to_date() {
 }
 
 /// Each TOML table, and the struct that holds it.
-const TABLES: [(&str, &str); 11] = [
+const TABLES: [(&str, &str); 12] = [
     ("Top level", "Spec"),
     ("`[[net]]`", "Net"),
     ("`[machine.native]`", "Native"),
@@ -93,6 +93,7 @@ const TABLES: [(&str, &str); 11] = [
     ("`[[machine.riscv.disk]]` and `[[machine.kvm.disk]]`", "Disk"),
     ("`[protection]`", "Protection"),
     ("`[health]`", "HealthCheck"),
+    ("`[update]`", "Update"),
     ("`[history]`", "History"),
     ("`[watch]`", "Watch"),
 ];
@@ -106,6 +107,7 @@ fn defaults(name: &str) -> serde_json::Value {
         ("VmSpec", _) => serde_json::json!(VmSpec::default()),
         ("Disk", _) => serde_json::json!(pollux_api::spec::Disk::default()),
         ("Protection", _) => serde_json::json!(spec.protection),
+        ("Update", _) => serde_json::json!(pollux_api::spec::Update::default()),
         ("HealthCheck", _) => serde_json::json!(pollux_api::spec::HealthCheck::default()),
         ("History", _) => serde_json::json!(History::new("".into())),
         _ => serde_json::Value::Null,

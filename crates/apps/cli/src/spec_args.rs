@@ -7,8 +7,8 @@ use crate::protection_args::ProtectionArgs;
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::spec::{
-    Clock, Console, CpuModel, Disk, Engine, HealthCheck, History, HttpTarget, InterfaceAddress, Machine, Native, Net,
-    OnExit, Port, Restart, Secret, Seed, Signal, SpecError, SpecFile, StrategyKind, VmSpec, Volume,
+    Clock, Console, CpuModel, Destination, Disk, Engine, HealthCheck, History, HttpTarget, InterfaceAddress, Machine,
+    Native, Net, OnExit, Port, Restart, Secret, Seed, Signal, SpecError, SpecFile, StrategyKind, VmSpec, Volume,
 };
 use pollux_api::{ByteSize, Interval, Spec};
 use pollux_io::outfile::InputFiles;
@@ -42,6 +42,12 @@ pub struct SpecArgs {
     /// A further name on the cluster network, for the workloads that have an alias in the same group
     #[arg(long, value_name = "NAME.GROUP")]
     network_alias: Vec<String>,
+    /// On the cluster network, talk only to the workloads that have an alias in one of its groups
+    #[arg(long)]
+    isolate: bool,
+    /// Let the workload reach a host's own service, a link-local address or the store
+    #[arg(long, value_name = "host|IP[/PREFIX][:PORT]")]
+    allow_egress: Vec<Destination>,
     /// An address in your network that follows the primary; needs -d, or --net tap=NAME. In the foreground with -p: the guest's address
     #[arg(long, value_name = "IP/PREFIX")]
     ip: Option<InterfaceAddress>,
@@ -68,6 +74,8 @@ pub struct SpecArgs {
     orbit: bool,
     #[command(flatten)]
     lifecycle: LifecycleArgs,
+    #[command(flatten)]
+    update: UpdateArgs,
     #[command(flatten)]
     container: ContainerArgs,
     #[command(flatten)]
@@ -116,6 +124,20 @@ struct LifecycleArgs {
     /// How long after a start failures are not counted [default: 0s]
     #[arg(long, value_name = "DURATION")]
     health_start_period: Option<Interval>,
+}
+
+#[derive(Args, Clone, PartialEq, Debug, Default)]
+#[command(next_help_heading = "Changes")]
+struct UpdateArgs {
+    /// How long a changed workload must run and be healthy [default: 5s]
+    #[arg(long, value_name = "DURATION")]
+    min_healthy_time: Option<Interval>,
+    /// How long it may take to have been healthy for that long [default: 5m]
+    #[arg(long, value_name = "DURATION")]
+    healthy_deadline: Option<Interval>,
+    /// Return to the previous specification if a change fails [default: true]
+    #[arg(long, value_name = "BOOL")]
+    auto_revert: Option<bool>,
 }
 
 #[derive(Args, Clone, PartialEq, Debug, Default)]
@@ -326,6 +348,8 @@ impl SpecArgs {
         let labels = self.label.iter().map(|label| label.split_once('=').unwrap_or((label, "")));
         spec.labels.extend(labels.map(|(name, value)| (name.into(), value.into())));
         override_list(&mut spec.aliases, self.network_alias);
+        spec.isolate |= self.isolate;
+        override_list(&mut spec.allow_egress, self.allow_egress);
         override_list(&mut spec.ports, self.publish);
         override_list(&mut spec.nets, self.net);
         if self.ip.is_some() || self.gateway.is_some() || !self.dns.is_empty() {
@@ -341,6 +365,7 @@ impl SpecArgs {
         override_key(&mut spec.boot_time, self.boot_time);
         override_key(&mut spec.rng_seed, self.rng_seed);
         self.lifecycle.apply(spec);
+        self.update.apply(spec);
         self.history.apply(&mut spec.history)?;
         let has_native = self.native != NativeArgs::default();
         let has_vm = self.vm != VmArgs::default();
@@ -444,6 +469,17 @@ impl LifecycleArgs {
         override_key(&mut health.timeout, other_flags.health_timeout);
         override_key(&mut health.retries, other_flags.health_retries);
         override_key(&mut health.start_period, other_flags.health_start_period);
+    }
+}
+
+impl UpdateArgs {
+    fn apply(self, spec: &mut Spec) {
+        if self != Self::default() {
+            let update = spec.update.get_or_insert_default();
+            override_key(&mut update.min_healthy_time, self.min_healthy_time);
+            override_key(&mut update.healthy_deadline, self.healthy_deadline);
+            override_key(&mut update.auto_revert, self.auto_revert);
+        }
     }
 }
 

@@ -131,7 +131,6 @@ impl Project {
             services.push((service, node));
         }
         let services = sort(services)?;
-        scope.notes.extend(networks::isolation_note(&services));
         Ok(Self { name: scope.project, services, notes: scope.notes })
     }
 }

@@ -1,8 +1,8 @@
 //! A service's `ports`, `expose` and `networks`. All services are on the cluster network, so a Compose network is a group
 //! of aliases there.
 
+use crate::Scope;
 use crate::yaml::{Node, Parsed};
-use crate::{Scope, Service};
 use pollux_api::spec::Port;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -103,15 +103,4 @@ impl Scope<'_> {
         }
         Ok(aliases.into_iter().collect())
     }
-}
-
-/// Returns a note if Docker would keep two of the services apart.
-pub(crate) fn isolation_note(services: &[Service]) -> Option<String> {
-    let groups = |service: &Service| -> BTreeSet<String> {
-        service.spec.aliases.iter().filter_map(|alias| Some(alias.rsplit_once('.')?.1.into())).collect()
-    };
-    let groups: Vec<_> = services.iter().map(|service| (&service.name, groups(service))).collect();
-    let pairs = groups.iter().flat_map(|first| groups.iter().map(move |second| (first, second)));
-    let ((first, _), (second, _)) = { pairs }.find(|(first, second)| first.1.is_disjoint(&second.1))?;
-    Some(format!("{first} and {second} share no network, but can reach each other: networks separate only the names"))
 }

@@ -51,6 +51,7 @@ impl Scope<'_> {
             labels,
             ports: networks::ports(node)?,
             aliases: self.aliases(name, node)?,
+            isolate: true,
             restart: Some(node.get("restart").map_or(Ok(Restart::No), restart)?),
             health: node.get("healthcheck").map(health_check).transpose()?,
             machine: Machine::Native(native),

@@ -5,7 +5,18 @@ use pollux_api::Spec;
 use pollux_api::spec::{Machine, Net};
 use serde::de::DeserializeOwned;
 
-const KEYS: [&str; 8] = ["memory", "cpu", "stop-signal", "stop-timeout", "volume-size", "ip", "gateway", "protection"];
+const KEYS: [&str; 10] = [
+    "memory",
+    "cpu",
+    "stop-signal",
+    "stop-timeout",
+    "volume-size",
+    "ip",
+    "gateway",
+    "allow-egress",
+    "update",
+    "protection",
+];
 
 fn from_json<T: DeserializeOwned>(node: &Node, json: serde_json::Value) -> Parsed<T> {
     serde_json::from_value(json).map_err(|error| {
@@ -21,6 +32,12 @@ pub(crate) fn apply(node: &Node, spec: &mut Spec) -> Parsed<()> {
     spec.stop_timeout = node.parse_key("stop-timeout")?.unwrap_or(spec.stop_timeout);
     if let Machine::Native(native) = &mut spec.machine {
         native.cpu = node.get("cpu").map_or(Ok(native.cpu), |cpu| from_json(cpu, cpu.to_json()))?;
+    }
+    if let Some(destinations) = node.get("allow-egress") {
+        spec.allow_egress = from_json(destinations, destinations.to_json())?;
+    }
+    if let Some(update) = node.get("update") {
+        spec.update = from_json(update, update.to_json())?;
     }
     let ip = node.parse_key("ip")?;
     let gateway = node.parse_key("gateway")?;

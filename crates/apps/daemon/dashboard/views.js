@@ -4,8 +4,12 @@ const SVG_TAGS = new Set(["svg", "rect", "polygon", "polyline"]);
 const TONES = {
   protected: "good", up: "good", protecting: "busy", starting: "busy", stopping: "busy", draining: "warn",
   degraded: "warn", unprotected: "warn", restarting: "warn", blocked: "bad", down: "bad", stopped: "muted",
+  "crash-loop": "bad",
 };
-const EVENT_TONES = { "host-down": "bad", "start-failed": "bad", "task-failed": "bad", finding: "bad", restarted: "warn" };
+const EVENT_TONES = {
+  "host-down": "bad", "start-failed": "bad", "task-failed": "bad", "change-failed": "bad", finding: "bad",
+  restarted: "warn",
+};
 const PHASES = ["detect", "claim", "replay", "resume"];
 // Older data is marked as such.
 export const FRESH_MS = 3000;

@@ -8,3 +8,4 @@ pub(crate) mod images;
 pub(crate) mod members;
 pub(crate) mod process;
 pub(crate) mod remote;
+pub(crate) mod space;

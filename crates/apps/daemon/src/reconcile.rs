@@ -226,7 +226,7 @@ impl<S: Store> Daemon<S> {
             self.claims.clear();
         }
         self.update_trust(&self.records.hosts.clone());
-        self.network.reconcile(&self.records.hosts, self.records.workloads.values().map(|(_, record)| &**record));
+        self.network.reconcile(&self.records, &self.alive);
         let names = self.dir.list_workloads().unwrap_or_default().into_iter().chain(self.replicas.keys().cloned());
         Ok(names.filter(|name| is_restored || before.get(name) != Some(&version(self, name))).collect())
     }

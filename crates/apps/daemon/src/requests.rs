@@ -9,6 +9,7 @@ pub(crate) mod job_tracking;
 pub(crate) mod jobs;
 pub(crate) mod metrics;
 pub(crate) mod peers;
+mod preflight;
 pub(crate) mod recover;
 pub(crate) mod storage;
 pub(crate) mod tokens;

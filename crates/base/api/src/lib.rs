@@ -31,7 +31,8 @@ pub use histogram::Histogram;
 pub use launch::{ExitRecord, FloatingDevice, LabelId, Launch, LaunchHost, LaunchRole};
 pub use management::*;
 pub use pollux_cluster::{
-    DesiredState, Diagnosis, DiskCopy, Event, EventKind, Exit, ExitReason, Health, HostName, Run, State, TaskResult,
+    DesiredState, Diagnosis, DiskCopy, Event, EventKind, Exit, ExitReason, Health, HostName, Rollout, RolloutState,
+    Run, State, TaskResult,
 };
 pub use request::{
     ExecRequest, InspectSnapshotInfo, Membership, ReplicaRequest, Request, Response, STDIN_WINDOW, Side, StreamRequest,

@@ -1,6 +1,6 @@
 //! The OpenAPI schemas of the types that JSON has as text.
 
-use crate::spec::{Console, HttpTarget, InterfaceAddress, Mac, Port, Seed, Signal};
+use crate::spec::{Console, Destination, HttpTarget, InterfaceAddress, Mac, Port, Seed, Signal};
 use crate::units::{ByteSize, Interval};
 use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{ObjectBuilder, Schema, Type};
@@ -25,6 +25,7 @@ text_schemas! {
     HttpTarget: "`PORT[/PATH]`.", "8080/healthz";
     InterfaceAddress: "`IP/PREFIX`, with a prefix of 8 to 30.", "10.1.0.50/24";
     Mac: "A unicast Ethernet address.", "02:00:00:00:00:01";
+    Destination: "`IP[/PREFIX][:PORT]` or `host[:PORT]`.", "host:5432";
     Port: "`[[HOST_IP:]HOST_PORT:]GUEST_PORT[/tcp|/udp|/proxy-v1|/proxy-v2]`.", "8080:80";
     Console: "`stdio`, `attach`, `none`, `socket=PATH` or `file=PATH`.", "attach";
 }

@@ -40,6 +40,8 @@ pub struct WorkloadInfo {
     pub address: Option<Ipv4Addr>,
     /// The outcome of the last task.
     pub done: Option<TaskResult>,
+    /// The last change of the specification while the workload was meant to run.
+    pub rollout: Option<pollux_cluster::Rollout>,
     /// The result of the health check, if the workload has one and runs.
     pub health: Option<Health>,
     /// The SHA-256 digest of a running native workload's runner, the program that contains its library OS.
@@ -92,7 +94,8 @@ impl WorkloadInfo {
     /// Whether the workload runs with as many backups as its specification asks for. It may still be degraded.
     #[must_use]
     pub fn has_requested_backups(&self) -> bool {
-        let is_running = matches!(self.diagnosis.state, State::Protected | State::Degraded | State::Unprotected);
+        let is_running =
+            matches!(self.diagnosis.state, State::Protected | State::Degraded | State::Unprotected | State::CrashLoop);
         is_running
             && self.primary.is_some()
             && self.backups.len() == self.desired_backups()
@@ -435,6 +438,8 @@ pub struct DeviceStats {
     pub net_faults: Vec<String>,
     /// Why the last run of the host's address hook failed.
     pub hook_error: Option<String>,
+    /// Why the network does not seem to deliver frames to the floating address.
+    pub address_error: Option<String>,
     /// Slots of disks with a request older than `disk-timeout`.
     pub disks_hung: Vec<u8>,
 }
@@ -533,6 +538,9 @@ pub struct GatewayStatus {
     pub link_port: u16,
     /// The hosts to whose gateways it has a link.
     pub links: Vec<String>,
+    /// The hosts that it reaches through the gateway of another host.
+    #[serde(default)]
+    pub relayed: Vec<String>,
     /// The hosts whose gateways run but cannot be reached, with the causes.
     pub unreachable: Vec<(String, String)>,
     /// The workloads with a port that cannot be published, with the causes.

@@ -3,6 +3,7 @@
 //! Each start, backup process and task of a workload is identified by a *number* from one counter per workload.
 
 use crate::report::Exit;
+use crate::rollout::{Rollout, RolloutState};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 /// The newest format of a workload's record that this version reads. A host never writes a record of a newer
 /// format, because it would drop the fields that it does not know.
-pub const RECORD_FORMAT: u32 = 3;
+pub const RECORD_FORMAT: u32 = 4;
 /// How many ended runs a workload's record lists. The hosts keep the output of these runs.
 pub const MAX_RUNS: usize = 5;
 
@@ -168,6 +169,9 @@ pub struct Requirements {
     pub restart: RestartPolicy,
     /// How long the guest may take to shut down.
     pub stop_timeout: Duration,
+    /// How long a changed workload must be healthy, and by when after its start.
+    pub min_healthy_time: Duration,
+    pub healthy_deadline: Duration,
     /// Hosts for backups, best first.
     pub preferred_hosts: Vec<HostName>,
 }
@@ -218,6 +222,10 @@ pub struct WorkloadState {
     pub restarts: u64,
     /// The number of consecutive short runs and failed starts, which determines the back-off.
     pub recent_failures: u32,
+    /// The number of restarts after an exit or a failed health check since the workload has last run for a minute.
+    pub crashes: u32,
+    /// The last change of the specification while the workload was meant to run.
+    pub rollout: Option<Rollout>,
     /// The number of takeovers that no task or drain has requested.
     pub failovers: u64,
     /// The generation of the last recovery. Copies up to this generation are set aside before they are replaced.
@@ -242,6 +250,7 @@ impl WorkloadState {
         self.desired = DesiredState::Running;
         self.note = None;
         self.recent_failures = 0;
+        self.crashes = 0;
         self.needs_restart = true;
         self.awaits_backup = true;
         self.start = Some(self.allocate_number());
@@ -249,6 +258,7 @@ impl WorkloadState {
 
     /// Requests a shutdown. The workload then stays stopped, regardless of its restart policy.
     pub fn request_stop(&mut self) {
+        self.end_rollout(RolloutState::Failed, Some("an operator has stopped it".into()));
         if self.desired == DesiredState::Running {
             self.desired = DesiredState::Stopped;
             self.note = Some("an operator has stopped it".into());
@@ -261,7 +271,15 @@ impl WorkloadState {
         self.desired = newer.desired;
         self.keeps_data = newer.keeps_data;
         self.note.clone_from(&newer.note);
+        // The copy may be older than the end of its rollout.
+        self.rollout = None;
         self.recovered_generation = self.recovered_generation.max(newer.recovered_generation);
+    }
+
+    /// Returns whether the workload should run, and has crashed repeatedly without a long run in between.
+    #[must_use]
+    pub fn is_crash_looping(&self) -> bool {
+        self.crashes > 1 && self.desired == DesiredState::Running
     }
 
     /// Returns how long the guest may take for the current shutdown.
@@ -312,6 +330,10 @@ pub enum EventKind {
     Restarted,
     /// An operator has changed the specification.
     Applied,
+    /// The workload has been healthy with that specification.
+    ChangeSucceeded,
+    /// The workload has failed with that specification.
+    ChangeFailed,
     /// The workload continues from the copy of another host, or in a generation that the store had lost.
     Recovered,
     /// A host has renamed its copy of the disks instead of overwriting or deleting it.

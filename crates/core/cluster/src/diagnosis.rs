@@ -34,6 +34,8 @@ pub enum State {
     Starting,
     /// The workload has exited or failed, and its restart policy starts it again.
     Restarting,
+    /// The workload keeps exiting or failing its health check. It may be running at this instant.
+    CrashLoop,
     /// The workload is shutting down.
     Stopping,
     /// The workload should run, but does not.
@@ -44,7 +46,10 @@ pub enum State {
 
 impl core::fmt::Display for State {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        f.pad(&format!("{self:?}").to_lowercase())
+        match self {
+            Self::CrashLoop => f.pad("crash-loop"),
+            _ => f.pad(&format!("{self:?}").to_lowercase()),
+        }
     }
 }
 
@@ -98,11 +103,20 @@ impl ClusterView {
             let cause = format!("the store cannot decide a failover, and this state may be out of date: {fault}");
             return new_diagnosis(state, cause, "repair the store; `pollux doctor` has the details");
         }
-        match self.primary(&workload.name) {
+        let diagnosis = match self.primary(&workload.name) {
             Some(primary) => self.diagnose_running(workload, primary),
             None if workload.desired != DesiredState::Running => self.diagnose_stopped(workload),
             None => self.diagnose_down(workload),
+        };
+        if !workload.is_crash_looping() || diagnosis.state == State::Down {
+            return diagnosis;
         }
+        let last = workload.note.as_ref().or(workload.runs.last().map(|run| &run.cause));
+        new_diagnosis(
+            State::CrashLoop,
+            format!("{} runs in a row have failed; the last time, {}", workload.crashes, last.map_or("", |own| own)),
+            format!("read `pollux logs --previous {0}`; `pollux rollback {0}` undoes the last change", workload.name),
+        )
     }
 
     /// Diagnoses a workload that should not run and has no primary.
@@ -188,6 +202,13 @@ impl ClusterView {
             (Some(ReplicaFault::HookFailed), _) => degraded(
                 format!("the address hook on {host} has failed, so its address may lead to another host"),
                 "correct the hook; it is run again",
+            ),
+            (Some(ReplicaFault::AddressUnreachable), _) => degraded(
+                format!("its floating address on {host} gets no reply from its router or from another host"),
+                format!(
+                    "check that the switch port of {host} accepts the workload's MAC address; \
+                     or run `pollux switchover {name}`"
+                ),
             ),
             (Some(ReplicaFault::DiskHung), _) => {
                 degraded(format!("the disk of its {role} on {host} does not respond"), doctor)

@@ -28,6 +28,7 @@ mod invariants;
 mod placement;
 mod reconciler;
 mod report;
+mod rollout;
 mod start;
 mod task;
 mod view;
@@ -45,5 +46,6 @@ pub use report::{
     CloneProgress, DiskCopy, Exit, ExitReason, FailedAttempt, Health, HostFault, HostReport, ReplicaFault,
     ReplicaReport, ReplicaState, SUPPORTED_VERSIONS, SetAsideCopy, VersionRange,
 };
+pub use rollout::{Rollout, RolloutState};
 pub use start::{MAX_RESTART_DELAY, PARTITION_TIMEOUT, REPORT_DELAY};
 pub use view::{ClaimState, ClusterView, StoreMember, StoreStatus};

@@ -34,6 +34,8 @@ use core::time::Duration;
 
 /// A run of this length resets the back-off, as in Docker.
 const STABLE_RUN: Duration = Duration::from_secs(10);
+/// A run of this length ends a crash loop.
+const CRASH_FREE_RUN: Duration = Duration::from_secs(60);
 /// How long a primary may take to exit after its stop timeout, before it is killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -99,6 +101,9 @@ pub(crate) enum Timer {
     BackupPending,
     BackupFaulty,
     CloneRequested,
+    Rollout,
+    Healthy,
+    Blocked,
 }
 
 /// A running [`Timer`].
@@ -213,6 +218,9 @@ impl Reconciler {
         if let Some(step) = self.reconcile_local_process(view, workload) {
             return Some(step);
         }
+        if let Some(step) = self.reconcile_rollout(view, workload) {
+            return Some(step);
+        }
         match view.primary(&workload.name) {
             Some(primary) if *primary.host == self.local_host => self.reconcile_primary(view, workload, primary),
             Some(_) => None,
@@ -290,8 +298,9 @@ impl Reconciler {
             let note = format!("its health check has failed: {cause}");
             let event = Event::new(EventKind::Restarted, format!("{} is restarted: {note}", workload.name));
             let restarted = crate::start::with_restart(view, workload);
+            let crashes = workload.crashes.saturating_add(1);
             return Some(update_step(
-                WorkloadState { needs_restart: true, note: Some(note), ..restarted },
+                WorkloadState { needs_restart: true, note: Some(note), crashes, ..restarted },
                 Some(event),
             ));
         }
@@ -327,6 +336,9 @@ impl Reconciler {
             let is_healthy = primary.replica.health.as_ref().is_none_or(|health| *health == Health::Healthy);
             if self.elapsed(workload, Timer::Running, number) > STABLE_RUN && is_healthy {
                 observed.recent_failures = 0;
+            }
+            if self.elapsed(workload, Timer::Running, number) > CRASH_FREE_RUN && is_healthy {
+                observed.crashes = 0;
             }
         }
         let name = &workload.name;

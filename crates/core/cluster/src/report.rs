@@ -58,7 +58,11 @@ pub struct HostReport {
     pub is_disk_full: bool,
     /// Whether the host is stopping its replicas, and starts no others.
     pub is_shutting_down: bool,
-    /// The problems of the host's network attachment.
+    /// The addresses of the host's interfaces, which workloads may not reach.
+    pub addresses: Vec<core::net::IpAddr>,
+    /// The free space of the state directory that is not promised to a disk, rounded down.
+    pub unpromised_bytes: u64,
+    /// The problems of the host's network attachment and of its space.
     pub faults: Vec<HostFault>,
     /// One entry per workload that has files on the host. A host runs at most one process per workload.
     pub replicas: BTreeMap<WorkloadName, ReplicaReport>,
@@ -161,6 +165,8 @@ pub enum ReplicaFault {
     NetworkDown,
     /// The hook that routes the floating address to this primary has failed.
     HookFailed,
+    /// No neighbor confirms the announcements of the floating address.
+    AddressUnreachable,
     /// A disk request is older than the disk timeout.
     DiskHung,
     /// A disk image was deleted or truncated under the process.

@@ -136,6 +136,7 @@ impl Reconciler {
             (EventKind::Stopped, format!("{name} has stopped: {cause}"))
         } else if is_host_shutdown || restarts {
             updated = if is_host_shutdown { with_start(view, &updated) } else { with_restart(view, &updated) };
+            updated.crashes = updated.crashes.saturating_add(u32::from(reason == Some(ExitReason::Guest)));
             // Only an operator's start waits for a backup.
             updated.note = Some(cause.clone());
             updated.awaits_backup = false;

@@ -153,6 +153,14 @@ impl ClusterView {
         running.map(|(host, _)| host).chain(assigned).chain(workload.start.map(|_| &workload.home)).collect()
     }
 
+    /// Returns the memory that `host` could give to `workload`, including what that has there now.
+    #[must_use]
+    pub fn memory_for(&self, host: &HostName, workload: &WorkloadState) -> u64 {
+        let own = if self.hosts_in_use(workload).contains(host) { workload.requirements.memory_bytes } else { 0 };
+        let total = self.reports.get(host).map_or(0, |report| report.memory_bytes);
+        total.saturating_add(own).saturating_sub(self.load(host).memory_bytes)
+    }
+
     pub(crate) fn load(&self, host: &HostName) -> HostLoad {
         self.loads.get(host).copied().unwrap_or_default()
     }

@@ -8,6 +8,7 @@
 //!  attached ── read, write or check fails ──► down ── switch or device is back ──► attached, the caller announces
 //! ```
 
+mod announcer;
 mod hook;
 mod netlink;
 mod switch;
@@ -22,20 +23,25 @@ use crate::events::EventSender;
 use crate::fence::Fence;
 use crate::poller::FdSet;
 use crate::queue::MAX_QUEUED_BYTES;
+use announcer::Announcer;
 use pollux_replica::Event;
-use pollux_switch::{MacRegistration, StaticLease, Translation};
+use pollux_switch::{EgressRule, FrameFilter, MacRegistration, SharedAddresses, StaticLease, Subnet, Translation};
 use pollux_types::SlotId;
 use std::collections::VecDeque;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::Thread;
+use std::time::Instant;
 
 /// The frames of one write to a switch, which pass the fence together, in bytes.
 const BATCH_BYTES: usize = 64 * 1024;
 /// Bytes that each queued frame counts in addition to its length.
 const FRAME_OVERHEAD_BYTES: usize = 32;
+
+/// How many other hosts an announcement asks for a reply, in addition to the router.
+const MAX_ASKED_HOSTS: usize = 2;
 
 /// The host endpoint of a NIC.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -118,6 +124,13 @@ pub struct NetPort {
     /// Whether the attachment has not accepted all frames that have passed the fence.
     is_blocked: bool,
     dropped: u64,
+    /// Set for a floating address.
+    filter: Option<FrameFilter>,
+    /// Set if the guest shares a link with its neighbors, so that they can confirm an announcement.
+    addresses: Option<SharedAddresses>,
+    /// Set once the guest was announced on a TAP device.
+    announcer: Option<Announcer>,
+    tap: Option<TapConfig>,
 }
 
 /// State shared between a port's threads and the replication loop.
@@ -191,7 +204,20 @@ impl NetPort {
             queued_bytes: Default::default(),
             is_blocked: Default::default(),
             dropped: Default::default(),
+            filter: None,
+            addresses: None,
+            announcer: None,
+            tap: if let NetTarget::Tap(config) = target { Some(config.clone()) } else { None },
         })
+    }
+
+    /// Restricts the guest's destinations as a gateway does, and lets the other hosts confirm its announcements.
+    pub fn join_cluster(&mut self, addresses: SharedAddresses, rules: Vec<EgressRule>) {
+        let uplink = self.tap.as_ref().and_then(|tap| tap.uplink.as_ref());
+        if uplink.is_some_and(|uplink| uplink.mode != UplinkMode::Routed) {
+            self.addresses = Some(addresses.clone());
+        }
+        self.filter = Some(FrameFilter::new(addresses, rules));
     }
 
     /// Returns the guest's interface.
@@ -216,7 +242,9 @@ impl NetPort {
                 Addressing::Lease(lease) => !lease.intercept(&frame, deliver),
                 Addressing::Translated(translation) => translation.outbound(&mut frame, deliver),
             };
-        if is_for_network {
+        if is_for_network && self.filter.as_ref().is_some_and(|filter| !filter.allows(&frame)) {
+            self.dropped += 1;
+        } else if is_for_network {
             self.enqueue(frame, segment_bytes);
         }
         // One release can exceed the queue, as when all connections retransmit after a takeover.
@@ -266,11 +294,11 @@ impl NetPort {
     }
 
     /// Sends the queued frames that the fence lets pass, and waits for the attachment at most until `deadline`.
-    pub fn drain(&mut self, deadline: std::time::Instant) {
+    pub fn drain(&mut self, deadline: Instant) {
         use rustix::event::{PollFd, PollFlags, poll};
         self.flush();
         while let Some(fd) = self.fd().filter(|_| self.is_blocked)
-            && let Some(remaining) = deadline.checked_duration_since(std::time::Instant::now())
+            && let Some(remaining) = deadline.checked_duration_since(Instant::now())
         {
             let _ = poll(&mut [PollFd::new(&fd, PollFlags::OUT)], remaining.try_into().ok().as_ref());
             self.flush();
@@ -321,7 +349,17 @@ impl NetPort {
         let mut replies = Vec::new();
         let accept = |mut frame: Vec<u8>| match &self.addressing {
             Addressing::Translated(translation) if !translation.inbound(&mut frame, |reply| replies.push(reply)) => {}
-            _ => deliver(frame),
+            _ => {
+                if let Some(filter) = &mut self.filter {
+                    filter.handle_inbound(&frame);
+                }
+                if let Some(announcer) = &mut self.announcer
+                    && announcer.handle_frame(&frame, self.nic.mac)
+                {
+                    self.connection.reconnected.store(true, Ordering::Release);
+                }
+                deliver(frame);
+            }
         };
         let result = match &mut self.attachment {
             Some(Attachment::Tap(device)) => device.receive(accept),
@@ -382,6 +420,53 @@ impl NetPort {
         if let Some(address) = address {
             self.send(gratuitous_arp(mac, address), None);
         }
+        if self.tap.is_some() && self.announcer.is_none() {
+            self.announcer = Some(Announcer::new(Instant::now()));
+        }
+    }
+
+    /// Returns when to call [`NetPort::repeat_announcement`].
+    #[must_use]
+    pub fn announcement_due_at(&self) -> Option<Instant> {
+        self.announcer.as_ref().map(|announcer| announcer.due_at)
+    }
+
+    /// Announces the guest again if that is due, and asks its neighbors for a reply.
+    pub fn repeat_announcement(&mut self) {
+        if self.announcement_due_at().is_none_or(|due_at| Instant::now() < due_at) {
+            return;
+        }
+        self.announce();
+        let neighbors = self.neighbors();
+        if let Some(address) = self.addressing.lease().map(|lease| lease.address) {
+            for neighbor in &neighbors {
+                self.send(arp_request(self.nic.mac, address, *neighbor), None);
+            }
+        }
+        if let Some(announcer) = &mut self.announcer {
+            announcer.handle_sent(neighbors, Instant::now());
+        }
+    }
+
+    /// Ends the announcements, because this replica is not the primary.
+    pub fn stop_announcements(&mut self) {
+        self.announcer = None;
+    }
+
+    /// Returns the router and some other hosts in the guest's network. A reply from this host would prove nothing.
+    fn neighbors(&self) -> Vec<Ipv4Addr> {
+        let (Some(addresses), Some(lease)) = (&self.addresses, self.addressing.lease()) else { return Vec::new() };
+        let addresses = addresses.read();
+        let subnet = Subnet { network: lease.address, prefix: lease.prefix };
+        let in_subnet = |ip: &IpAddr| if let IpAddr::V4(ip) = ip { subnet.has_host(*ip).then_some(*ip) } else { None };
+        let router = lease.router.filter(|ip| subnet.has_host(*ip) && !addresses.hosts.contains(&(*ip).into()));
+        addresses.neighbors.iter().filter_map(in_subnet).take(MAX_ASKED_HOSTS).chain(router).collect()
+    }
+
+    /// Returns why the network does not seem to deliver frames to the guest, although the devices work.
+    #[must_use]
+    pub fn address_error(&self) -> Option<String> {
+        self.announcer.as_ref()?.fault()
     }
 
     /// Returns true once after each reconnection. The caller must then announce the guest to the switch
@@ -438,10 +523,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Builds an ARP announcement (RFC 5227, 3), which updates the neighbor caches of hosts and routers.
 fn gratuitous_arp(mac: [u8; 6], address: Ipv4Addr) -> Vec<u8> {
+    arp_request(mac, address, address)
+}
+
+fn arp_request(mac: [u8; 6], sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
     // EtherType ARP; Ethernet, IPv4, lengths 6 and 4, "request"
     let header = [8, 6, 0, 1, 8, 0, 6, 4, 0, 1];
-    let ip = address.octets();
-    [&[0xff; 6][..], &mac, &header, &mac, &ip, &[0; 6], &ip, &[0; 18]].concat()
+    [&[0xff; 6][..], &mac, &header, &mac, &sender.octets(), &[0; 6], &target.octets(), &[0; 18]].concat()
 }
 
 /// Builds a reverse ARP request (RFC 903) from `mac`, which makes switches learn the guest's new location. It

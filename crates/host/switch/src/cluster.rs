@@ -29,12 +29,14 @@ impl Switch {
                 let links = self.mesh.iter().flat_map(|mesh| mesh.links.values().cloned()).collect();
                 let unbound = self.forwards.errors();
                 let connections = self.gateway.connections();
-                let _ = sender.send(ControlStatus { unbound, links, connections });
+                let relayed = self.mesh.iter().flat_map(|mesh| mesh.relayed_hosts()).collect();
+                let _ = sender.send(ControlStatus { unbound, links, relayed, connections });
             }
         }
     }
 
-    fn set_directory(&mut self, Directory { members, stopped, names, forwards, peers }: Directory, now: Instant) {
+    fn set_directory(&mut self, directory: Directory, now: Instant) {
+        let Directory { members, stopped, names, egress, forwards, peers } = directory;
         let Some(mesh) = &mut self.mesh else { return };
         mesh.stopped = stopped;
         for guest in mesh.set_members(members) {
@@ -42,10 +44,12 @@ impl Switch {
         }
         let removed: Vec<_> =
             mesh.links.iter().filter(|(_, peer)| !peers.contains(*peer)).map(|(id, _)| id.0).collect();
+        mesh.peers = peers;
         for id in removed {
             self.close_port(id, &"the host has left the cluster");
         }
         self.gateway.names = names;
+        self.gateway.egress = egress;
         self.forwards.replace(&forwards, &mut self.gateway, &self.poller, now);
         self.update_routes(now);
     }
@@ -61,12 +65,13 @@ impl Switch {
         // The handshake may have buffered the peer's first bytes, which the poller does not report.
         let event = Event { token: Token::Port(id), readable: true, writable: false, read_closed: false, error: false };
         self.handle_port_event(id, event, now);
+        self.update_routes(now);
     }
 
     /// Applies a change of the directory, the ports or their registrations.
     pub(crate) fn update_routes(&mut self, now: Instant) {
         let Some(mesh) = &mut self.mesh else { return };
-        let Changes { moved, booted, advertisements } = mesh.update();
+        let Changes { moved, booted, advertisements, relay_messages } = mesh.update();
         for guest in booted.iter().chain(mesh.stopped.iter().filter(|guest| mesh.route(**guest).is_none())) {
             self.gateway.reset_guest(*guest, false, now);
         }
@@ -76,12 +81,17 @@ impl Switch {
                 port.queue_registration(advertisement);
             }
         }
+        for (link, message) in relay_messages {
+            if let Some(port) = self.ports.get_mut(&link.0) {
+                port.queue_registration(&message);
+            }
+        }
         for (guest, route) in moved {
             info!(%guest, ?route, "workload has a new route");
             match route {
                 // The guest's outbound connections through another host's gateway have ended.
                 Route::Local(..) => self.gateway.announce(self.config.gateway, guest),
-                Route::Link(_) => self.gateway.reset_guest(guest, true, now),
+                Route::Link(_) | Route::Relayed(_) => self.gateway.reset_guest(guest, true, now),
             }
             // The guest may still have connections from an earlier process with this gateway's address.
             if mesh.is_first_contact(guest) {
@@ -109,6 +119,10 @@ impl Switch {
             if !matches!(mesh.route(source), Some(Route::Local(port, _)) if port == from) {
                 return self.drop_forged(from, "an address that its workload does not have", frame, now);
             }
+            // The gateway refuses the connection, as it does for an address that no workload has.
+            if addresses.is_some_and(|(_, destination)| self.gateway.names.are_separated(source, destination)) {
+                return self.gateway.handle_frame(&self.poller, from, frame, now);
+            }
             // The gateway would reset the connection. The sender retransmits until the peer's backup has taken over.
             if addresses.is_some_and(|(_, destination)| mesh.is_awaited(destination)) {
                 return;
@@ -126,7 +140,8 @@ impl Switch {
                 frame[6..12].copy_from_slice(&gateway_mac);
                 port
             }
-            Some(Route::Link(port)) if !is_from_link => port,
+            Some(Route::Link(port) | Route::Relayed(port)) if !is_from_link => port,
+            Some(Route::Link(port)) if mesh.may_relay(from, port) => port,
             None if is_from_link && destination == self.config.source() => {
                 return self.gateway.handle_frame(&self.poller, from, frame, now);
             }

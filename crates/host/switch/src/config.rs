@@ -3,6 +3,7 @@
 //! A [`Config`] that passes `check` has distinct addresses inside its subnet. The defaults match QEMU's user
 //! network (10.0.2.0/24, gateway .2, DNS .3, first guest .15), so that images built for it work unchanged.
 
+use crate::egress::{EgressRule, SharedAddresses};
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -44,6 +45,10 @@ pub struct Config {
     /// Whether guests can reach the host's loopback through the gateway's address (requires `nat`). Off by
     /// default, because loopback services often trust every client.
     pub host_loopback: bool,
+    /// The addresses that guests may reach only with a rule. By default, these are only the link-local ones.
+    pub addresses: SharedAddresses,
+    /// The rules of every guest. See also [`crate::Directory::egress`].
+    pub egress: Vec<EgressRule>,
     /// How long a forwarded connection waits for a guest that has no port, before its client is reset.
     pub connect_timeout: Duration,
     /// Maximum number of connected ports.
@@ -77,6 +82,8 @@ impl Config {
             forwards: Vec::new(),
             nat: true,
             host_loopback: false,
+            addresses: SharedAddresses::default(),
+            egress: Vec::new(),
             connect_timeout: Duration::from_secs(5),
             max_ports: 256,
             max_tcp_flows: 55_000,

@@ -1,6 +1,7 @@
 //! Changes a running gateway of a cluster from other threads.
 
 use crate::config::Forward;
+use crate::egress::EgressRule;
 use crate::gateway::dns::Names;
 use crate::stream::{self, Stream};
 use rustix::event::{EventfdFlags, eventfd};
@@ -22,6 +23,8 @@ pub struct Directory {
     pub stopped: BTreeSet<Ipv4Addr>,
     /// The addresses that the resolver returns.
     pub names: Names,
+    /// The rules of each member that has any.
+    pub egress: BTreeMap<Ipv4Addr, Vec<EgressRule>>,
     /// The published ports. Each has a guest address.
     pub forwards: Vec<Forward>,
     /// The names of the other hosts. Links to all others are closed.
@@ -35,6 +38,8 @@ pub struct ControlStatus {
     pub unbound: Vec<(Forward, String)>,
     /// The hosts to which a link is open.
     pub links: BTreeSet<String>,
+    /// The hosts without a link, to which another host relays.
+    pub relayed: BTreeSet<String>,
     /// The number of TCP connections.
     pub connections: usize,
 }

@@ -4,8 +4,13 @@
 //! advertises its own address and these registrations on its links to all other gateways, as [`MacRegistration`]s whose
 //! MAC encodes the IPv4 address; generation 0 withdraws one. Nothing is learned from traffic, and nothing is flooded.
 //!
+//! A gateway that has no link to a host asks all others to *relay* for it. Each one that has such a link confirms the
+//! request, repeats that host's advertisements, and forwards frames in both directions. These messages are registrations
+//! too, whose MAC has another prefix.
+//!
 //! Invariants: an address leads to the newest generation that is attached anywhere, and only if the directory gives
-//! that address to that workload's name. A guest can use only its own source address. A frame crosses at most one link.
+//! that address to that workload's name. A guest can use only its own source address. A relay forwards only over a
+//! direct route, and never repeats what another relay has advertised.
 
 use crate::config::{MacAddr, Subnet};
 use crate::fabric::PortId;
@@ -14,12 +19,23 @@ use crate::wire::MacRegistration;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
+/// The MAC of a request to relay for the host that the registration names, and of the confirmation.
+const RELAY_REQUEST: MacAddr = [0x52, 0x57, 0, 0, 0, 0];
+const RELAY_OFFER: MacAddr = [0x52, 0x58, 0, 0, 0, 0];
+/// The second byte of the MAC in an advertisement that a relay repeats.
+const RELAYED_PREFIX: u8 = 0x56;
+/// The most requests, and the most confirmations, that a gateway keeps from all links.
+const MAX_RELAY_ENTRIES: usize = 1 << 16;
+
 /// Where an address is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Route {
     /// At a replica on this host, whose NIC has this MAC.
     Local(PortId, MacAddr),
+    /// On the host at the other end of this link.
     Link(PortId),
+    /// On a host to which the other end of this link relays.
+    Relayed(PortId),
 }
 
 /// The result of [`Mesh::update`].
@@ -31,6 +47,8 @@ pub(crate) struct Changes {
     pub(crate) booted: Vec<Ipv4Addr>,
     /// What to send on every link.
     pub(crate) advertisements: Vec<MacRegistration>,
+    /// What to send on one link.
+    pub(crate) relay_messages: Vec<(PortId, MacRegistration)>,
 }
 
 #[derive(Debug)]
@@ -42,6 +60,15 @@ pub(crate) struct Mesh {
     pub(crate) links: BTreeMap<PortId, String>,
     local: BTreeMap<PortId, MacRegistration>,
     remote: BTreeMap<(Ipv4Addr, PortId), MacRegistration>,
+    /// Like `remote`, for the advertisements that a relay has repeated.
+    relayed: BTreeMap<(Ipv4Addr, PortId), MacRegistration>,
+    /// The names of the other hosts.
+    pub(crate) peers: BTreeSet<String>,
+    /// The hosts for which the other end of each link has requested a relay, and those for which it relays.
+    relay_requests: BTreeSet<(PortId, String)>,
+    relay_offers: BTreeSet<(PortId, String)>,
+    /// The relay messages that were sent and not withdrawn, by link, MAC and name.
+    relay_messages: BTreeMap<(PortId, MacAddr, Vec<u8>), MacRegistration>,
     advertised: BTreeMap<Ipv4Addr, MacRegistration>,
     routes: BTreeMap<Ipv4Addr, Route>,
     /// The workloads that have had a route since this process started.
@@ -73,6 +100,11 @@ impl Mesh {
             links: Default::default(),
             local: Default::default(),
             remote: Default::default(),
+            relayed: Default::default(),
+            peers: Default::default(),
+            relay_requests: Default::default(),
+            relay_offers: Default::default(),
+            relay_messages: Default::default(),
             advertised: Default::default(),
             routes: Default::default(),
             reached: Default::default(),
@@ -102,10 +134,28 @@ impl Mesh {
     pub(crate) fn register(&mut self, port: PortId, registration: MacRegistration) {
         if !self.links.contains_key(&port) {
             self.local.insert(port, registration);
-        } else if let Some(address) = address_of(registration.mac).filter(|address| self.subnet.has_host(*address)) {
+            return;
+        }
+        let mut mac = registration.mac;
+        if let RELAY_REQUEST | RELAY_OFFER = mac {
+            let entries = if mac == RELAY_REQUEST { &mut self.relay_requests } else { &mut self.relay_offers };
+            let entry = (port, String::from_utf8_lossy(&registration.workload).into_owned());
+            if registration.generation == 0 {
+                entries.remove(&entry);
+            } else if entries.len() < MAX_RELAY_ENTRIES {
+                entries.insert(entry);
+            }
+            return;
+        }
+        let mut table = &mut self.remote;
+        if mac[1] == RELAYED_PREFIX {
+            mac[1] = mac_of(self.address)[1];
+            table = &mut self.relayed;
+        }
+        if let Some(address) = address_of(mac).filter(|address| self.subnet.has_host(*address)) {
             match registration.generation {
-                0 => self.remote.remove(&(address, port)),
-                _ => self.remote.insert((address, port), registration),
+                0 => table.remove(&(address, port)),
+                _ => table.insert((address, port), registration),
             };
         }
     }
@@ -114,6 +164,57 @@ impl Mesh {
         self.local.remove(&port);
         self.links.remove(&port);
         self.remote.retain(|(_, link), _| *link != port);
+        self.relayed.retain(|(_, link), _| *link != port);
+        self.relay_requests.retain(|(link, _)| *link != port);
+        self.relay_offers.retain(|(link, _)| *link != port);
+        self.relay_messages.retain(|(link, ..), _| *link != port);
+    }
+
+    /// Returns the hosts to which another gateway relays.
+    pub(crate) fn relayed_hosts(&self) -> impl Iterator<Item = String> {
+        self.relay_offers.iter().map(|(_, host)| host.clone())
+    }
+
+    /// Returns whether the gateway at the link `from` has requested a relay to the host at the link `to`.
+    pub(crate) fn may_relay(&self, from: PortId, to: PortId) -> bool {
+        self.links.get(&to).is_some_and(|host| self.relay_requests.contains(&(from, host.clone())))
+    }
+
+    /// Returns the relay messages that each link should have received.
+    fn wanted_relay_messages(&self) -> Vec<(PortId, MacRegistration)> {
+        let about =
+            |host: &String, mac| MacRegistration { mac, workload: host.clone().into(), ..nameless(self.address, 1) };
+        let linked: BTreeSet<_> = self.links.values().collect();
+        let mut messages = Vec::new();
+        for host in self.peers.iter().filter(|host| !linked.contains(host)) {
+            messages.extend(self.links.keys().map(|link| (*link, about(host, RELAY_REQUEST))));
+        }
+        for (link, host) in self.relay_requests.iter().filter(|(_, host)| linked.contains(host)) {
+            messages.push((*link, about(host, RELAY_OFFER)));
+            for (_, remote) in self.remote.iter().filter(|((_, from), _)| self.links.get(from) == Some(host)) {
+                let mut repeated = remote.clone();
+                repeated.mac[1] = RELAYED_PREFIX;
+                messages.push((*link, repeated));
+            }
+        }
+        messages
+    }
+
+    /// Returns the withdrawals and the new relay messages since the last call.
+    fn update_relay_messages(&mut self) -> Vec<(PortId, MacRegistration)> {
+        let mut wanted = self.wanted_relay_messages();
+        // Of two hosts that advertise a workload, the one with the newer generation counts.
+        wanted.sort_by_key(|(_, message)| message.generation);
+        let wanted = wanted.into_iter().map(|(link, own)| ((link, own.mac, own.workload.clone()), own)).collect();
+        let sent = std::mem::replace(&mut self.relay_messages, wanted);
+        let mut changes = Vec::new();
+        for ((link, ..), old) in sent.iter().filter(|(key, _)| !self.relay_messages.contains_key(*key)) {
+            changes.push((*link, MacRegistration { generation: 0, ..old.clone() }));
+        }
+        for ((link, ..), new) in self.relay_messages.iter().filter(|(key, new)| sent.get(*key) != Some(*new)) {
+            changes.push((*link, new.clone()));
+        }
+        changes
     }
 
     /// Returns what to send on a new link.
@@ -126,7 +227,8 @@ impl Mesh {
         self.reached.insert(address)
     }
 
-    /// Recomputes the routes. Among equal generations the newest port wins, because an older one may be dead.
+    /// Recomputes the routes. Among equal generations a direct route wins, and then the newest port, because an older
+    /// one may be dead.
     pub(crate) fn update(&mut self) -> Changes {
         let addresses: BTreeMap<_, _> = self.members.iter().map(|(address, name)| (name, *address)).collect();
         let mut candidates = Vec::new();
@@ -134,13 +236,15 @@ impl Mesh {
             let route = Route::Local(*port, local.mac);
             candidates.extend(addresses.get(&local.workload).map(|address| (*address, *port, route, local)));
         }
-        for ((address, port), remote) in &self.remote {
+        let direct = self.remote.iter().map(|(key, remote)| (key, Route::Link(key.1), remote));
+        let relayed = self.relayed.iter().map(|(key, remote)| (key, Route::Relayed(key.1), remote));
+        for ((address, port), route, remote) in direct.chain(relayed) {
             let is_gateway = remote.workload.is_empty() && *address != self.address;
             if self.members.get(address).map_or(is_gateway, |member| *member == remote.workload) {
-                candidates.push((*address, *port, Route::Link(*port), remote));
+                candidates.push((*address, *port, route, remote));
             }
         }
-        candidates.sort_by_key(|(_, port, _, registration)| (registration.generation, *port));
+        candidates.sort_by_key(|(_, port, route, own)| (own.generation, !matches!(route, Route::Relayed(_)), *port));
         let mut routes = BTreeMap::new();
         let mut newest = BTreeMap::new();
         let mut advertised = BTreeMap::new();
@@ -167,7 +271,7 @@ impl Mesh {
             withdrawn.map(|address| nameless(*address, 0)).chain(changed.map(|(_, new)| new.clone())).collect();
         self.routes = routes;
         self.advertised = advertised;
-        Changes { moved, booted, advertisements }
+        Changes { moved, booted, advertisements, relay_messages: self.update_relay_messages() }
     }
 }
 
@@ -214,6 +318,34 @@ mod tests {
         advertise(&mut new, &mut old);
         old.update();
         assert_eq!(old.route(DB), None);
+    }
+
+    #[test]
+    fn host_without_a_link_is_reached_through_a_relay_until_that_loses_its_own() {
+        const OTHER_LINK: PortId = PortId(3);
+        let [mut client, mut relay, mut primary] = [254, 253, 252].map(|octet| mesh(octet, "db"));
+        client.peers.insert("primary".into());
+        relay.links.insert(OTHER_LINK, "primary".into());
+        attach(&mut primary, 1);
+        for advertisement in primary.update().advertisements {
+            relay.register(OTHER_LINK, advertisement);
+        }
+        let exchange = |client: &mut Mesh, relay: &mut Mesh| {
+            for (_, message) in client.update().relay_messages {
+                relay.register(LINK, message);
+            }
+            for (_, message) in relay.update().relay_messages {
+                client.register(LINK, message);
+            }
+            client.update();
+        };
+        assert!(!relay.may_relay(LINK, OTHER_LINK));
+        exchange(&mut client, &mut relay);
+        assert_eq!(client.route(DB), Some(Route::Relayed(LINK)));
+        assert!(relay.may_relay(LINK, OTHER_LINK) && client.relayed_hosts().eq(["primary"]));
+        relay.remove_port(OTHER_LINK);
+        exchange(&mut client, &mut relay);
+        assert_eq!((client.route(DB), client.relayed_hosts().count()), (None, 0));
     }
 
     #[test]

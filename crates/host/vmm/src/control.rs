@@ -193,6 +193,7 @@ impl RequestHandler {
             task: None,
             address: spec.nets.iter().find_map(|net| Some(net.ip?.ip)),
             done: None,
+            rollout: None,
             health: None,
             runner: status.runner,
             has_old_runner: false,

@@ -18,6 +18,7 @@
 //! The remaining modules are shared by these. `unsafe` is confined to `sys`.
 
 pub mod control;
+pub mod egress;
 mod election;
 mod error_code;
 pub mod exit;

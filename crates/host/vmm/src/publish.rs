@@ -1,7 +1,10 @@
 //! Published ports: the configuration of a switch, and the switch that a foreground workload runs in its own process.
 
+use crate::egress::{self, AddressSource};
 use anyhow::{Context, Result};
+use pollux_api::Spec;
 use pollux_api::spec::{InterfaceAddress, Port, Protocol};
+use pollux_native::runner::RunnerStore;
 use pollux_switch::{Config, Forward, Proto, ProxyVersion, StopHandle, Subnet, Switch};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -41,10 +44,15 @@ pub(crate) struct EmbeddedSwitch {
 }
 
 impl EmbeddedSwitch {
-    /// Publishes `ports`, and accepts the guest's interface on the Unix socket `socket`. The guest gets the address
+    /// Publishes the ports of `spec`, and accepts the guest's interface on the Unix socket `socket`. The guest gets the address
     /// `guest`, or else 10.0.2.15/24.
-    pub(crate) fn start(ports: &[Port], guest: Option<InterfaceAddress>, socket: &Path) -> Result<Self> {
+    pub(crate) fn start(spec: &Spec, guest: Option<InterfaceAddress>, socket: &Path) -> Result<Self> {
+        let ports = &spec.ports;
         let mut config = switch_config(socket.into(), ports);
+        let host_dir = RunnerStore::get().host_dir().into();
+        let source = AddressSource { host_dir, lists_interfaces: true, ports: ports.clone() };
+        config.addresses = source.watch().context("cannot read the addresses of the hosts")?;
+        config.egress = egress::rules(&spec.allow_egress);
         if let Some(guest) = guest {
             config.set_subnet(Subnet { network: guest.ip, prefix: guest.prefix });
             config.dhcp_first = Some(guest.ip);

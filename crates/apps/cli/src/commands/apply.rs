@@ -1,4 +1,4 @@
-//! `pollux apply`: changes a workload's specification, and shows the difference.
+//! `pollux apply` and `pollux rollback`: change a workload's specification, and show the difference.
 
 use super::run;
 use crate::errors::invalid_argument;
@@ -52,14 +52,23 @@ pub fn run(args: ApplyArgs, global: &GlobalArgs) -> Result<()> {
     {
         tracing::warn!("{name} keeps the data that it has; {} is not copied", path.display());
     }
-    let Applied { changes, job } = upload::apply(workload.daemon()?, &old, spec, args.dry_run)?;
+    let applied = upload::apply(workload.daemon()?, &old, spec, args.dry_run)?;
+    report(applied, &WaitArgs { name, no_wait: args.no_wait }, global)
+}
+
+pub fn roll_back(args: &WaitArgs, global: &GlobalArgs) -> Result<()> {
+    report(global.workload(&args.name)?.daemon()?.roll_back(&args.name)?, args, global)
+}
+
+/// Prints the changes, and waits for their job.
+fn report(Applied { changes, job }: Applied, wait: &WaitArgs, global: &GlobalArgs) -> Result<()> {
     for change @ Change { key, old, new, needs_restart } in &changes {
         let [old, new] = [old, new].map(|value| sanitize(value.as_deref().unwrap_or("(not set)")));
         global
             .print(change, format_args!("{key}: {old} -> {new}{}", if *needs_restart { " (restart)" } else { "" }))?;
     }
     if changes.is_empty() {
-        return global.print_message(format_args!("{name}: unchanged"));
+        return global.print_message(format_args!("{}: unchanged", wait.name));
     }
-    job.map_or(Ok(()), |job| WaitArgs { name, no_wait: args.no_wait }.submit(global, |_| Ok(job)))
+    job.map_or(Ok(()), |job| wait.submit(global, |_| Ok(job)))
 }

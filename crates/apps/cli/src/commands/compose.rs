@@ -275,8 +275,10 @@ fn up(project: &mut Project, pull: PullArgs, global: &GlobalArgs) -> Result<()> 
         {
             wait_for(&daemon, &dependency.spec.name, condition).with_context(|| context(&service.name))?;
         }
-        if let Some(info) = old(service) {
-            upload::apply(&daemon, &info.spec, service.spec.clone(), false)?;
+        if let Some(info) = old(service)
+            && let Some(job) = upload::apply(&daemon, &info.spec, service.spec.clone(), false)?.job
+        {
+            wait::for_job(&daemon, job)?;
         }
         let info = match wait::for_job(&daemon, daemon.start(&service.spec.name)?) {
             Ok(job) => job.workload,
@@ -324,7 +326,10 @@ fn wait_for(daemon: &DaemonClient, name: &str, condition: Condition) -> Result<(
         match (condition, info.diagnosis.state) {
             (Condition::Healthy, _) if info.health == Some(Health::Healthy) => return Ok(()),
             (Condition::CompletedSuccessfully, _) if has_completed(&info) => return Ok(()),
-            (_, state) if is_unhealthy || matches!(state, State::Stopped | State::Restarting | State::Down) => {
+            (_, state)
+                if is_unhealthy
+                    || matches!(state, State::Stopped | State::Restarting | State::CrashLoop | State::Down) =>
+            {
                 let error =
                     Error::new(ErrorCode::StateNotReached, format!("{name} is {state}: {}", info.diagnosis.cause));
                 return Err(error.hint(format!("see `pollux logs {name}`")));

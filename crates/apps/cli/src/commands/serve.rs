@@ -25,6 +25,15 @@ pub enum ServeCommand {
     /// Run this host's gateway of the cluster network; the daemon starts this command
     #[command(hide = true)]
     Gateway,
+    /// Build the machine of a specification without running it, and print the result; the daemon starts this command
+    #[command(hide = true)]
+    CheckBoot {
+        /// The specification as JSON
+        file: std::path::PathBuf,
+        /// The size of each disk
+        #[arg(long, value_name = "BYTES")]
+        disk_bytes: Vec<u64>,
+    },
     /// Run a witness (tie-breaker) as the store of hosts that share no storage
     Witness(witness::WitnessArgs),
 }
@@ -48,6 +57,12 @@ pub fn run(command: ServeCommand, global: &GlobalArgs) -> Result<()> {
         ServeCommand::Gateway => {
             pollux_daemon::network::run_gateway(&global.require_config()?, global.host_state_dir())
                 .context("cannot run the gateway")
+        }
+        ServeCommand::CheckBoot { file, disk_bytes } => {
+            let spec: pollux_api::Spec = serde_json::from_slice(&std::fs::read(file)?)?;
+            let result = pollux_vmm::machine::factory(&spec).boot(&spec, &disk_bytes).map(drop);
+            let result = result.map_err(|error| crate::errors::from_command(&error, "start the workload"));
+            Ok(serde_json::to_writer(std::io::stdout(), &result)?)
         }
         ServeCommand::Witness(args) => witness::run(&args, global),
     }

@@ -6,8 +6,8 @@ use crate::output::{format_time, or_dash, sanitize};
 use anyhow::Result;
 use clap::Args;
 use pollux_api::{
-    ExitReason, Health, ReplicaRequest, ReplicaStatus, Response, Run, State, UnsupportedSyscall, WorkloadClient,
-    WorkloadInfo,
+    ExitReason, Health, ReplicaRequest, ReplicaStatus, Response, RolloutState, Run, State, UnsupportedSyscall,
+    WorkloadClient, WorkloadInfo,
 };
 use serde::Serialize;
 use std::time::Duration;
@@ -83,6 +83,15 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
         add_line("restarts", info.restarts.to_string());
         add_line("failovers", info.failovers.to_string());
     }
+    if let Some(rollout) = &info.rollout {
+        let cause = rollout.cause.as_deref().unwrap_or_default();
+        match rollout.state {
+            RolloutState::Pending => add_line("last change", "not healthy for long enough yet".into()),
+            RolloutState::Reverted => add_line("last change", format!("reverted: {cause}")),
+            RolloutState::Failed => add_line("last change", format!("failed: {cause}")),
+            RolloutState::Succeeded => {}
+        }
+    }
     match &info.health {
         Some(Health::Starting) => add_line("health", "not checked yet".into()),
         Some(Health::NotReady(cause)) => add_line("health", format!("not ready: {cause}")),
@@ -112,7 +121,8 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
         for (index, port) in info.spec.ports.iter().enumerate() {
             add_line("port", format!("{} -> {}", status.ports.get(index).unwrap_or(&port.host), port.guest_port));
         }
-        let faults = status.devices.net_faults.iter().chain(&status.devices.hook_error);
+        let faults =
+            status.devices.net_faults.iter().chain(&status.devices.hook_error).chain(&status.devices.address_error);
         for cause in faults {
             add_line("fault", cause.clone());
         }

@@ -46,7 +46,7 @@ fn command_line_manages_a_remote_cluster_while_a_host_is_down() {
     assert!(first_line.is_some_and(|line| line.unwrap().starts_with("attached")));
     console.stdin.take().unwrap().write_all(&[&[b'x'; 100][..], b"\x1d"].concat()).expect("detach");
     assert!(console.wait().expect("the command exits").success());
-    run("apply --name vm --memory 64M");
+    run("apply --name vm --memory 64M --min-healthy-time 0s");
     // The command returns once the workload is protected, which may be before its program listens.
     eventually("the service responds", || Session::open(2, port).request("name"));
     assert_eq!(Session::open(2, port).request("add").as_deref(), Some("5"));

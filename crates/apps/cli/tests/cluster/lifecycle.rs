@@ -69,7 +69,7 @@ fn each_kind_of_health_check_restarts_the_workload() {
     let path = path_in(cluster.directory(), "vm.toml");
     let command = format!("command = ['{}', 'check']", path_in(cluster.directory(), "service"));
     for (restarts, check) in (1..).zip([&command, "tcp = 7001", "http = '7000/up'"]) {
-        std::fs::write(&path, format!("{base}\n[health]\n{check}\ninterval = '200ms'\nstart-period = '1m'\n")).unwrap();
+        std::fs::write(&path, format!("{base}\n[update]\nmin-healthy-time = '0s'\n[health]\n{check}\ninterval = '200ms'\nstart-period = '1m'\n")).unwrap();
         cluster.run_ok(1, &["apply", &path]);
         // The check must follow the primary.
         cluster.run_ok(0, &["switchover", "vm"]);
@@ -116,7 +116,7 @@ fn host_shutdown_hands_over_and_cluster_shutdown_stops_cleanly() {
 #[test]
 fn apply_restarts_only_if_it_must_and_keeps_the_data() {
     let cluster = Cluster::start(3);
-    let mut counter = Counter::start(&cluster, "-e COLOR=red");
+    let mut counter = Counter::start(&cluster, "-e COLOR=red --min-healthy-time 0s");
     let port = free_port();
     let apply = |flags: &str| cluster.run_ok(2, &Vec::from_iter(format!("apply --name vm {flags}").split_whitespace()));
     let mut session = counter.session(0);
@@ -161,7 +161,7 @@ fn secrets_reach_every_replica_and_no_other_reader() {
     let cluster = Cluster::start(3);
     let [env, token] = ["env", "token"].map(|name| path_in(cluster.directory(), name));
     std::fs::write(&env, "PASSWORD=first-secret\n").and_then(|()| std::fs::write(&token, "second-secret\n")).unwrap();
-    let mut counter = Counter::start(&cluster, &format!("--env-file {env} --secret {token}"));
+    let mut counter = Counter::start(&cluster, &format!("--env-file {env} --secret {token} --min-healthy-time 0s"));
     for file in [env, token].iter() {
         std::fs::remove_file(file).unwrap();
     }
@@ -247,7 +247,7 @@ fn two_backups_survive_the_loss_of_two_hosts_at_once() {
 fn vm_with_two_backups_is_restarted_when_its_health_check_fails() {
     let cluster = Cluster::start(3);
     // The embedded guest has no TCP, so both checks fail.
-    let flags = "--backups 2 --stop-timeout 0s --health-tcp 80 --health-interval 100ms \
+    let flags = "--backups 2 --stop-timeout 0s --auto-revert false --health-tcp 80 --health-interval 100ms \
         --health-timeout 100ms --health-retries 2 --health-start-period 1h";
     let run = ["run", "-d", "--name", "vm"].into_iter().chain(flags.split_whitespace()).chain(TINY_VM);
     cluster.run_ok(0, &Vec::from_iter(run));

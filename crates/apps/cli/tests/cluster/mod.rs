@@ -2,8 +2,13 @@
 //!
 //! Modules: `stores` covers the store backends, `security` attacks on a daemon, `native` volumes, `gateway` the
 //! cluster network, `floating` and `postgres` hosts in network namespaces, `recovery` the copies of a workload's data,
-//! and `lifecycle` restarts, shutdowns and changes.
+//! `lifecycle` restarts and shutdowns, `changes` changes that fail, `containment` what a workload may reach and take, and
+//! `partitions` networks that lose some frames.
 
+#[cfg(target_arch = "x86_64")]
+mod changes;
+#[cfg(target_arch = "x86_64")]
+mod containment;
 #[cfg(target_arch = "x86_64")]
 mod floating;
 #[cfg(target_arch = "x86_64")]
@@ -12,6 +17,8 @@ pub mod gateway;
 mod lifecycle;
 #[cfg(target_arch = "x86_64")]
 mod native;
+#[cfg(target_arch = "x86_64")]
+mod partitions;
 #[cfg(target_arch = "x86_64")]
 mod postgres;
 #[cfg(target_arch = "x86_64")]

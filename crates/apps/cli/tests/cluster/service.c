@@ -4,6 +4,8 @@
  *   name         the host name
  *   call HOST    the response of HOST to `count`, over one connection that the first call opens; or "lost"
  *   wait         "waiting"; and then "lost", when that connection ends
+ *   dial IP PORT "ok" if a TCP connection opens within a second, or "lost"
+ *   send IP PORT "sent", after a UDP datagram with the host name
  *   add          the number of these requests ever, which is on the volume /data before the response
  *   copy N       the N bytes that follow, at most 1 MiB, in one write
  *   env NAME     an environment variable
@@ -14,9 +16,11 @@
  *   other        the same line
  *
  * It also accepts connections on port 7001, and leaves them idle. SIGTERM and SIGINT write their number to /data/stop
- * and end it. With an argument, the program is a health check. */
+ * and end it. With an argument, the program is a health check. It crashes after CRASH_AFTER seconds if that is set. */
+#include <arpa/inet.h>
 #include <fcntl.h>
 #include <netdb.h>
+#include <poll.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -36,7 +40,7 @@ static int append(const char *path, const char *text)
 
 static void on_signal(int number)
 {
-    if (number == SIGUSR2) {
+    if (number == SIGUSR2 || number == SIGALRM) {
         dprintf(1, "crashing\n");
         *(volatile int *)0 = 0;
     }
@@ -61,6 +65,21 @@ static int connect_to(const char *host)
     return getaddrinfo(host, "7000", &hints, &found) || connect(fd, found->ai_addr, found->ai_addrlen) ? -1 : fd;
 }
 
+static const char *reach(int type, const char *ip, int port)
+{
+    struct sockaddr_in address = { .sin_family = AF_INET, .sin_port = htons(port), .sin_addr = { inet_addr(ip) } };
+    struct pollfd peer = { .fd = socket(AF_INET, type | SOCK_NONBLOCK, 0), .events = POLLOUT };
+    const char *result = "sent";
+    char name[64];
+    connect(peer.fd, (void *)&address, sizeof address);
+    if (type == SOCK_STREAM)
+        result = poll(&peer, 1, 1000) == 1 && peer.revents == POLLOUT ? "ok" : "lost";
+    else if (!gethostname(name, sizeof name))
+        dprintf(peer.fd, "%s", name);
+    close(peer.fd);
+    return result;
+}
+
 static void serve(int client)
 {
     FILE *lines = fdopen(client, "r");
@@ -76,6 +95,10 @@ static void serve(int client)
             peer = peer < 0 ? connect_to(text) : peer;
             int length = dprintf(peer, "count\n") < 0 ? -1 : read(peer, text, sizeof text);
             dprintf(client, "%.*s", length > 0 ? length : 5, length > 0 ? text : "lost\n");
+        } else if (sscanf(line, "dial %63s %d", text, &size) == 2) {
+            dprintf(client, "%s\n", reach(SOCK_STREAM, text, size));
+        } else if (sscanf(line, "send %63s %d", text, &size) == 2) {
+            dprintf(client, "%s\n", reach(SOCK_DGRAM, text, size));
         } else if (!strcmp(line, "wait\n")) {
             dprintf(client, "waiting\n");
             dprintf(client, read(peer, text, sizeof text) > 0 ? "data\n" : "lost\n");
@@ -114,8 +137,9 @@ int main(int argc, char **argv)
         for (int idle = listen_on(7001);;)
             accept(idle, 0, 0);
     }
-    for (const int *number = (int[]){ SIGTERM, SIGINT, SIGUSR1, SIGUSR2, 0 }; *number; number++)
+    for (const int *number = (int[]){ SIGTERM, SIGINT, SIGUSR1, SIGUSR2, SIGALRM, 0 }; *number; number++)
         signal(*number, on_signal);
+    alarm(atoi(getenv("CRASH_AFTER") ?: "0"));
     dprintf(1, "started\n");
     for (int listener = listen_on(7000);;) {
         int client = accept(listener, 0, 0);

@@ -66,7 +66,7 @@ fn image_runs_protected_with_its_volume_signal_check_and_ports() {
         assert!(log.contains("using this host's copy of the root file system"), "{log}");
     }
 
-    run(primary, "apply --name vm vm:2");
+    run(primary, "apply --name vm --min-healthy-time 0s vm:2");
     let mut session = connect(third);
     let responses = ["cat /version", "add", "cat /data/stop"].map(|request| session.request(request).unwrap());
     assert_eq!(responses, ["2", "3", "2 "]);

@@ -78,6 +78,17 @@ fn project_keeps_its_names_and_its_data_through_a_failover_and_down() {
     run(2, "compose up -d");
     web.check_call("db");
 
+    // A workload outside the project does not reach its services.
+    let outside_port = free_port();
+    crate::cluster::gateway::run_service(&cluster, 0, "outside", &format!("--no-protect -p {outside_port}:7000"));
+    assert_eq!(responses(outside_port, &["call shop-db.pollux.internal"]), ["lost"]);
+    cluster.run_ok(0, &["rm", "--force", "outside"]);
+
+    user.write("changed.yaml", FILE.replace("environment: {", "environment: { CRASH_AFTER: '1',"));
+    let output = user.run_with(cluster.command(0), "compose -f changed.yaml up -d");
+    let has_reverted = String::from_utf8_lossy(&output.stderr).contains("previous specification again");
+    assert!(!output.status.success() && has_reverted, "{output:?}");
+
     assert!(run(2, "compose down -t 1s").contains("shop-db: stopped, and kept for its volumes"));
     user.write("conf/a", "second");
     run(1, "compose up -d");

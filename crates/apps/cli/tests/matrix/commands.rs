@@ -96,7 +96,8 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ),
     ("cluster drain", [ChangesPair(drain); 2]),
     ("doctor", [KeepsPair(doctor); 2]),
-    ("apply", [ChangesPair(|s| restarts(s, "apply --name vm --memory 40M")); 2]),
+    ("apply", [ChangesPair(|s| restarts(s, "apply --name vm --memory 40M --min-healthy-time 0s")); 2]),
+    ("rollback", [KeepsPair(roll_back); 2]),
     ("cluster recover", [ChangesPair(recover); 2]),
     ("stop", [KeepsPair(stop); 2]),
     ("volume create", [Refused("volume create vm:/a"), KeepsPair(export_and_empty_volume)]),
@@ -424,6 +425,11 @@ fn recover(s: &mut TestWorkload<'_>) {
 fn restarts(s: &mut TestWorkload<'_>, args: &str) {
     assert_eq!(s.json(args)["state"], "protected");
     s.service.check_restarted();
+}
+
+fn roll_back(s: &mut TestWorkload<'_>) {
+    s.json("apply --name vm --label step=second");
+    assert!(s.json("rollback vm")["spec"]["labels"]["step"].is_null());
 }
 
 pub fn remove(s: &mut TestWorkload<'_>) {

@@ -44,6 +44,8 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("labels.NAME", 0, [Accepted(r#""value""#); 2]),
     ("ports", 0, [InBaseSpec; 2]),
     ("aliases", 0, [TestedIn("images/compose.rs"); 2]),
+    ("isolate", 0, [Accepted("true"), TestedIn("cluster/containment.rs")]),
+    ("allow-egress", 0, [Accepted(r#"["host:5432"]"#), TestedIn("cluster/containment.rs")]),
     ("console", 0, [Refused(r#""stdio""#, "other than `attach` or `none` under a daemon"); 2]),
     ("clock", 0, [Refused(r#""virtual""#, "`virtual` with `net` under a daemon"); 2]),
     ("boot-time", 0, [Accepted("1000000000"), Effect("1000000000", boot_time)]),
@@ -63,6 +65,9 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("health.retries", 0, [TestedIn("cluster/lifecycle.rs"), Accepted("5")]),
     ("health.start-period", 0, [TestedIn("cluster/lifecycle.rs"), Accepted(r#""1m""#)]),
     ("health.disable", 0, [Accepted("true"), TestedIn("images/cluster.rs")]),
+    ("update.min-healthy-time", 0, [Accepted(r#""1s""#), TestedIn("cluster/changes.rs")]),
+    ("update.healthy-deadline", 0, [Accepted(r#""1m""#), TestedIn("cluster/changes.rs")]),
+    ("update.auto-revert", 0, [Accepted("false"), TestedIn("cluster/changes.rs")]),
     ("net.cluster", 0, [InBaseSpec; 2]),
     ("net.ip", 0, [TestedIn("cluster/floating.rs"); 2]),
     ("net.gateway", 0, [Refused(r#""10.0.2.2""#, "without `net.ip`"); 2]),
@@ -375,7 +380,7 @@ fn every_key_has_a_row() {
         json!({ "native": { "volume": [{ "source": "", "target": "" }], "secret": [{ "name": "", "source": "" }] } }),
     ];
     let keys = machines.into_iter().flat_map(|machine| {
-        let spec = json!({ "machine": machine, "labels": { "NAME": "" }, "net": [{}], "history": { "dir": "" }, "watch": {}, "health": {} });
+        let spec = json!({ "machine": machine, "labels": { "NAME": "" }, "net": [{}], "history": { "dir": "" }, "watch": {}, "health": {}, "update": {} });
         keys_of("", &json!(serde_json::from_value::<Spec>(spec).expect("load the specification")))
     });
     assert_eq!(keys.collect::<BTreeSet<_>>(), ROWS.iter().map(|row| row.0.to_owned()).collect());

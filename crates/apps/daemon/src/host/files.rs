@@ -45,7 +45,12 @@ impl WorkloadRecord {
         let logs =
             self.state.runs.iter().filter_map(|run| Some((run_log_name(run.number).into(), run.exit?.log_bytes)));
         let boot_files = boot_files.filter_map(|file| Some((file.into(), *self.files.get(file)?)));
-        boot_files.chain(logs.filter(|(_, bytes)| *bytes > 0)).collect()
+        let mut files: Vec<_> = boot_files.chain(logs.filter(|(_, bytes)| *bytes > 0)).collect();
+        if let Some(previous) = &self.previous {
+            let only_previous = previous.files.iter().filter(|(file, _)| !self.files.contains_key(*file));
+            files.extend(only_previous.map(|(file, bytes)| (file.clone(), *bytes)));
+        }
+        files
     }
 }
 
@@ -64,7 +69,9 @@ impl ReplicaProcess {
     pub(crate) fn save_record(&self, record: &WorkloadRecord) -> io::Result<()> {
         let old = self.saved_record().unwrap_or_default();
         self.write_json(RECORD_FILE, record)?;
-        let unused = old.digests.keys().filter(|file| !record.files.contains_key(*file));
+        let used = record.all_digests();
+        let unused =
+            old.all_digests().into_keys().filter(|file| !used.contains_key(file) && !record.files.contains_key(*file));
         for file in unused.filter_map(|file| file.file_name()) {
             let path = self.directory().join(file);
             warn_unless_missing("remove", &path, fs::remove_file(&path));

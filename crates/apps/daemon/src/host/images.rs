@@ -98,9 +98,9 @@ impl HostDir {
             .collect()
     }
 
-    /// Removes the images that no workload has used for a day, or all unused ones if the disk is nearly full.
+    /// Removes the images that no workload has used for a day, or all unused ones if space is short.
     pub(crate) fn remove_unused_images(&self) {
-        let is_full = self.space().is_ok_and(Space::is_nearly_full);
+        let is_full = self.space().is_ok_and(Space::is_nearly_full) || self.budget().is_ok_and(|own| own.is_exceeded());
         self.remove_images_unused_for(if is_full { Duration::ZERO } else { UNUSED_IMAGE_AGE });
     }
 

@@ -271,6 +271,7 @@ fn faults_of(status: &ReplicaStatus) -> Vec<ReplicaFault> {
         (!status.devices.nets_down.is_empty(), ReplicaFault::NetworkDown),
         (!status.devices.disks_hung.is_empty(), ReplicaFault::DiskHung),
         (status.devices.hook_error.is_some(), ReplicaFault::HookFailed),
+        (status.devices.address_error.is_some(), ReplicaFault::AddressUnreachable),
         (status.paused, ReplicaFault::Paused),
         (status.machine.stalled, ReplicaFault::Stalled),
     ];

@@ -30,6 +30,7 @@ pub(super) fn routes() -> OpenApiRouter<App> {
     let routes = [
         routes!(list_workloads, create_workload),
         routes!(get_workload, apply_workload, remove_workload),
+        routes!(roll_back_workload),
         routes!(start_workload),
         routes!(stop_workload),
         routes!(restart_workload),
@@ -147,7 +148,7 @@ struct ApplyQuery {
 /// Replace a workload's specification.
 ///
 /// The workload restarts only if a change requires that, and keeps its disks. A file that the request lacks must be one
-/// that the workload has.
+/// that the workload has. If the workload fails with the change, the cluster reverts it, and the job fails.
 #[utoipa::path(
     put, path = "/v1/workloads/{name}", tag = "workloads", params(ApplyQuery),
     request_body(content((Spec = "application/json"), (WorkloadArchive = "application/x-tar"))),
@@ -160,15 +161,15 @@ async fn apply_workload(
     request: Request,
 ) -> Reply<Applied> {
     let upload = receive(&app, request).await?;
-    let applied = app.run(move |handler| {
-        let changes = handler.apply(&name, upload, query.dry_run)?;
-        if query.dry_run || changes.is_empty() {
-            return Ok(Applied { changes, job: None });
-        }
-        let goal = if handler.is_meant_to_run(&name)? { Goal::Running } else { Goal::Configured };
-        Ok(Applied { changes, job: Some(handler.jobs.submit("run", &name, goal, None)) })
-    });
-    applied.await.map(Json)
+    app.run(move |handler| handler.apply(&name, upload, query.dry_run)).await.map(Json)
+}
+
+/// Return a workload to its previous specification.
+///
+/// The cluster checks the change like any other. The specification that it replaces becomes the previous one.
+#[utoipa::path(post, path = "/v1/workloads/{name}/rollback", tag = "workloads", responses((status = 200, description = "The store has the change.", body = Applied)))]
+async fn roll_back_workload(State(app): State<App>, Path(name): Path<String>) -> Reply<Applied> {
+    app.run(move |handler| handler.roll_back(&name)).await.map(Json)
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -133,8 +133,11 @@ pub(crate) fn reserve<S: Store>(store: &S, key: &RecordKey, spec: &mut Spec) -> 
         record.pending.retain(|claim| claim.at_s.abs_diff(now_s) < CLAIM_LIFETIME_S);
         let mut records = ClusterRecords::default();
         records.refresh(store, key)?;
-        let claims =
-            records.workloads.values().map(|(_, record)| claim_of(record)).chain(record.pending.iter().cloned());
+        // A change that is reverted needs its old addresses and ports back.
+        let unproved = records.workloads.values().filter(|(_, record)| record.state.pending_rollout().is_some());
+        let earlier = unproved.filter_map(|(_, record)| Some(claim_of(&record.reverted()?)));
+        let claims = records.workloads.values().map(|(_, record)| claim_of(record));
+        let claims = claims.chain(earlier).chain(record.pending.iter().cloned());
         let claim = assign(Claim::new(spec, None, now_s), spec, record.subnet, claims.collect())?;
         record.pending.push(claim.clone());
         Ok(claim)

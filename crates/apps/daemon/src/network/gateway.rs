@@ -12,6 +12,7 @@ use pollux_api::server::{self, HandlerResult};
 use pollux_api::{Error, ErrorCode, GatewayStatus, Request, Response, wire};
 use pollux_switch::{Control, StopHandle, Switch};
 use pollux_trust::{Accepted, ConnectionLimit, HANDSHAKE_TIMEOUT, Service, Stream};
+use pollux_vmm::egress::AddressSource;
 use std::collections::BTreeMap;
 use std::io::{self, BufReader};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -61,6 +62,8 @@ pub fn run_gateway(config: &Config, dir: HostDir) -> io::Result<()> {
     switch.dns = Some(subnet.resolver());
     switch.cluster_address = Some(address.ip);
     switch.dhcp_first = None;
+    switch.addresses =
+        AddressSource { host_dir: dir.path().into(), lists_interfaces: true, ports: Vec::new() }.watch()?;
     switch.max_ports = MAX_PORTS;
     pollux_vmm::publish::fit_to_descriptor_limit(&mut switch);
     let max_connections = switch.max_tcp_flows;
@@ -141,6 +144,7 @@ impl Gateway {
             pid: std::process::id(),
             link_port: self.link_port,
             links: status.links.into_iter().collect(),
+            relayed: status.relayed.into_iter().collect(),
             unreachable: unreachable.clone().into_iter().collect(),
             unpublished: unpublished.collect(),
             connections: status.connections,

@@ -4,6 +4,7 @@
 //! A thread does all the work, from the last records that it was given. It needs no store, and the reconcile loop does
 //! not wait for it.
 
+mod addresses;
 mod allocation;
 mod checks;
 mod devices;
@@ -20,17 +21,18 @@ pub use subnet::Subnet;
 pub(crate) use supervisor::gateway_status;
 
 use crate::host::config::{Config, HostDir};
-use crate::store::records::WorkloadRecord;
+use crate::store::records::{ClusterRecords, WorkloadRecord};
+use addresses::Addresses;
 use devices::Device;
 use plan::{API_SOCKET, PORT_SOCKET, Plan, floating_interface};
 use pollux_api::spec::InterfaceAddress;
 use pollux_api::{Error, ErrorCode, FloatingDevice, Request, Response, Spec, wire};
-use pollux_cluster::{Host, HostFault, WorkloadName};
+use pollux_cluster::{ClusterView, HostFault, HostName, WorkloadName};
 use pollux_io::net::{Link, Uplink, UplinkMode};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::DirBuilder;
 use std::io::{self, BufReader, Read, Write};
-use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, TcpStream};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -42,6 +44,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const DEVICE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a new device waits for its replica's process.
 const DEVICE_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// How long the gateway may lack a route to a host that is up. Gateways need some seconds to start and to connect.
+const ROUTE_TIMEOUT: Duration = Duration::from_secs(5);
 const DEVICES_FILE: &str = "devices.json";
 
 /// A TCP connection to a workload.
@@ -72,6 +76,9 @@ struct Shared {
     /// Each workload's device, and when it was created.
     devices: Mutex<BTreeMap<WorkloadName, (Device, Instant)>>,
     faults: Mutex<Vec<HostFault>>,
+    addresses: Arc<Addresses>,
+    /// The hosts to which the gateway has no route, and since when each has also been up.
+    unrouted: Mutex<BTreeMap<HostName, Option<Instant>>>,
 }
 
 #[derive(Debug)]
@@ -119,6 +126,8 @@ impl Network {
         let devices = Mutex::new(known.into_iter().map(|(name, device)| (name, (device, Instant::now()))).collect());
         let supervisor = Mutex::new(Supervisor::new(dir.clone()));
         let shared = Arc::new(Shared {
+            addresses: Addresses::start(dir.clone(), config.store.clone())?,
+            unrouted: Mutex::default(),
             config,
             dir,
             pending_plan: Mutex::default(),
@@ -131,12 +140,10 @@ impl Network {
     }
 
     /// Passes on the cluster's records. Performs no I/O.
-    pub(crate) fn reconcile<'a>(
-        &self,
-        hosts: impl IntoIterator<Item = &'a Host>,
-        records: impl IntoIterator<Item = &'a WorkloadRecord>,
-    ) {
-        let plan = Plan::new(&self.0.config, hosts.into_iter(), records.into_iter());
+    pub(crate) fn reconcile(&self, records: &ClusterRecords, alive: &BTreeSet<HostName>) {
+        self.0.addresses.set_records(records, alive);
+        let workloads = records.workloads.values().map(|(_, record)| &**record);
+        let plan = Plan::new(&self.0.config, records.hosts.iter(), workloads);
         *lock(&self.0.pending_plan) = Some(PlanUpdate { plan });
     }
 
@@ -148,6 +155,9 @@ impl Network {
             Error::new(ErrorCode::NetworkError, format!("cannot set up the network on {}: {cause}", config.name))
         };
         let mut floating = None;
+        if spec.cluster_net().is_some() || spec.floating_net().is_some() {
+            self.0.addresses.write().map_err(|error| failed(format!("cannot list the hosts' addresses: {error}")))?;
+        }
         if let Some(net) = spec.nets.iter_mut().find(|net| net.cluster) {
             let addresses = config.network.gateway.zip(record.address);
             let (gateway, ip) = addresses.ok_or_else(|| failed("the host or the workload has no address".into()))?;
@@ -173,10 +183,37 @@ impl Network {
         Ok(Attachment { spec, gateway_socket: plan::path(dir, PORT_SOCKET), floating })
     }
 
+    /// Returns the addresses of this host's interfaces. Performs no I/O.
+    pub(crate) fn local_addresses(&self) -> Vec<IpAddr> {
+        self.0.addresses.local()
+    }
+
     /// Returns this host's current problems. Performs no I/O.
-    #[must_use]
-    pub fn faults(&self) -> Vec<HostFault> {
-        lock(&self.0.faults).clone()
+    pub(crate) fn faults(&self, view: &ClusterView, records: &ClusterRecords) -> Vec<HostFault> {
+        let mut faults = lock(&self.0.faults).clone();
+        let local_host = &self.0.config.name;
+        for (host, since) in lock(&self.0.unrouted).iter_mut() {
+            if !view.is_alive(host) {
+                *since = None;
+                continue;
+            }
+            if since.get_or_insert_with(Instant::now).elapsed() < ROUTE_TIMEOUT {
+                continue;
+            }
+            for (name, (_, record)) in records.workloads.iter().filter(|(_, (_, own))| own.address.is_some()) {
+                let role = match view.primary_host(name) {
+                    Some(primary) if primary == host => "primary",
+                    _ if view.backup_hosts(&record.state).contains(&host) => "backup",
+                    _ => continue,
+                };
+                faults.push(HostFault {
+                    workload: Some(name.clone()),
+                    cause: format!("the gateway cannot reach its {role} on {host}, not even through another host"),
+                    hint: format!("allow all TCP traffic between {local_host} and {host}; run `pollux doctor` on both"),
+                });
+            }
+        }
+        faults
     }
 
     /// Opens a TCP connection to `port` of a workload. `timeout` also applies to each read and write.
@@ -249,6 +286,9 @@ impl Shared {
         };
         // A full disk must not keep the gateway from being restarted with the old plan.
         supervisor.poll()?;
+        let mut unrouted = lock(&self.unrouted);
+        *unrouted =
+            supervisor.unrouted.iter().map(|host| (host.clone(), unrouted.get(host).copied().flatten())).collect();
         written?;
         Ok(supervisor.faults.clone())
     }

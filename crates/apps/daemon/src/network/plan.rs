@@ -4,11 +4,11 @@
 use crate::host::config::{Config, HostDir};
 use crate::store::records::WorkloadRecord;
 use pollux_api::Spec;
-use pollux_api::spec::{InterfaceAddress, Port};
+use pollux_api::spec::{Destination, InterfaceAddress, Port};
 use pollux_cluster::{DesiredState, Host};
 use pollux_switch::{Directory, Forward};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -51,7 +51,19 @@ pub(super) struct Workload {
     ports: Vec<Port>,
     #[serde(default)]
     aliases: Vec<String>,
+    #[serde(default)]
+    is_isolated: bool,
+    #[serde(default)]
+    allow_egress: Vec<Destination>,
     is_stopped: bool,
+}
+
+impl Workload {
+    /// Returns the groups of its aliases. The workloads that are not isolated also share the group without a name.
+    fn groups(&self) -> BTreeSet<String> {
+        let named = self.aliases.iter().filter_map(|alias| Some(alias.rsplit_once('.')?.1.to_ascii_lowercase()));
+        named.chain((!self.is_isolated).then(String::new)).collect()
+    }
 }
 
 impl Plan {
@@ -81,6 +93,8 @@ impl Plan {
                     floating,
                     ports,
                     aliases: spec.aliases.clone(),
+                    is_isolated: spec.isolate,
+                    allow_egress: spec.allow_egress.clone(),
                     is_stopped: state.desired == DesiredState::Stopped,
                 },
             );
@@ -117,7 +131,11 @@ impl Plan {
     pub(super) fn to_directory(&self) -> Directory {
         let mut directory = Directory { peers: self.peers.keys().cloned().collect(), ..Directory::default() };
         directory.names.aliases = self.aliases();
-        for (name, Workload { address, floating, ports, is_stopped, .. }) in &self.workloads {
+        for (name, workload @ Workload { address, floating, ports, is_stopped, .. }) in &self.workloads {
+            if let Some(address) = address {
+                directory.names.groups.insert(*address, workload.groups());
+                directory.egress.insert(*address, pollux_vmm::egress::rules(&workload.allow_egress));
+            }
             directory.members.extend(address.map(|address| (name.clone(), address)));
             directory.stopped.extend(address.filter(|_| *is_stopped));
             directory.names.common.extend(address.or(*floating).map(|address| (name.to_ascii_lowercase(), address)));

@@ -5,9 +5,10 @@
 use super::plan::{self, API_SOCKET, PLAN_FILE, Plan};
 use crate::host::config::HostDir;
 use pollux_api::{Endpoint, Error, GatewayStatus, Request, Response};
-use pollux_cluster::{HostFault, WorkloadName};
+use pollux_cluster::{HostFault, HostName, WorkloadName};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -44,13 +45,24 @@ pub(super) struct Supervisor {
     status_at: Instant,
     misses: u32,
     pub(super) faults: Vec<HostFault>,
+    /// The hosts that the gateway reaches neither directly nor through a relay.
+    pub(super) unrouted: BTreeSet<HostName>,
 }
 
 impl Supervisor {
     /// Continues with the last daemon's plan, so that the gateway also runs while the store is unreachable.
     pub(super) fn new(dir: HostDir) -> Self {
         let plan = Plan::read(&dir).ok();
-        Self { dir, plan, child: None, started_at: None, status_at: Instant::now(), misses: 0, faults: Vec::new() }
+        Self {
+            dir,
+            plan,
+            child: None,
+            started_at: None,
+            status_at: Instant::now(),
+            misses: 0,
+            faults: Vec::new(),
+            unrouted: BTreeSet::new(),
+        }
     }
 
     /// Writes or removes the plan's file.
@@ -74,6 +86,7 @@ impl Supervisor {
         self.child.take_if(|child| !matches!(child.try_wait(), Ok(None)));
         if self.plan.is_none() {
             self.faults.clear();
+            self.unrouted.clear();
             return Ok(());
         }
         let file = File::options().create(true).append(true).mode(0o600).open(plan::path(&self.dir, "lock"))?;
@@ -111,7 +124,13 @@ impl Supervisor {
         if self.misses > MISSES_UNTIL_FAULT {
             let hint = format!("see {}", plan::path(&self.dir, "log").display());
             self.faults = vec![HostFault { workload: None, cause: format!("the gateway is down: {cause}"), hint }];
+            self.set_routed(&[]);
         }
+    }
+
+    fn set_routed(&mut self, routed: &[String]) {
+        let peers = self.plan.iter().flat_map(|plan| plan.peers.keys());
+        self.unrouted = peers.filter(|host| !routed.contains(host)).cloned().map(HostName).collect();
     }
 
     fn check_status(&mut self) {
@@ -120,6 +139,7 @@ impl Supervisor {
         match status {
             Ok(status) => {
                 self.misses = 0;
+                self.set_routed(&[&status.links[..], &status.relayed].concat());
                 self.faults = faults_of(status);
             }
             Err(error) => self.record_miss(&error.message),
@@ -145,6 +165,10 @@ pub(super) fn faults_of(status: GatewayStatus) -> Vec<HostFault> {
     }
     for (host, cause) in status.unreachable {
         let cause = format!("cannot connect to the gateway of {host}: {cause}");
+        faults.push(HostFault { workload: None, cause, hint: "allow all TCP traffic between the hosts".into() });
+    }
+    for host in status.relayed {
+        let cause = format!("the gateway has no link to {host}, and reaches it through another host");
         faults.push(HostFault { workload: None, cause, hint: "allow all TCP traffic between the hosts".into() });
     }
     if status.connections >= status.max_connections {

@@ -14,6 +14,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 const SIGKILL: u32 = 9;
+/// Until a check has passed, further checks run this often, as with Docker's `--start-interval`. Their failures do not
+/// count.
+const START_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Connects to a port of the workload. The timeout also applies to each read and write.
 pub(crate) type Dial = Box<dyn Fn(u16, Duration) -> io::Result<Box<dyn GuestStream>> + Send>;
@@ -41,9 +44,21 @@ impl HealthMonitor {
         let mut started = Some(Instant::now());
         let mut failures = 0;
         std::thread::Builder::new().name("health".into()).spawn(move || {
-            while stopped.recv_timeout(check.interval.0) == Err(RecvTimeoutError::Timeout) {
+            let mut counted_at = Instant::now();
+            loop {
+                let remaining = check.interval.0.saturating_sub(counted_at.elapsed());
+                let is_extra = started.is_some() && remaining > START_INTERVAL;
+                let pause = if is_extra { START_INTERVAL } else { remaining };
+                if stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
+                    return;
+                }
                 let could_serve = can_serve(&process);
-                let result = match run(&check, &process, &dial) {
+                let outcome = run(&check, &process, &dial);
+                if is_extra && outcome.is_err() {
+                    continue;
+                }
+                counted_at = Instant::now();
+                let result = match outcome {
                     Ok(()) => {
                         started = None;
                         failures = 0;

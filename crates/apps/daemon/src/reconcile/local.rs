@@ -257,7 +257,7 @@ impl<S: Store> Daemon<S> {
             let has_failed = local.has_fetch_failed.clone();
             let fetch = move || {
                 for (file, bytes) in missing {
-                    let digest = record.digests.get(&file).map(String::as_str);
+                    let digest = record.all_digests().get(&file).map(|digest| digest.as_str());
                     if !dir.link_image(&record, dir.replica(&workload).directory(), &file)
                         && let Err(error) = files::fetch(&dir, &sources, &workload, &file, bytes, digest)
                     {

@@ -89,6 +89,10 @@ impl<S: Store> Daemon<S> {
             }
             Some((name.clone(), report))
         });
+        let mut faults = self.network.faults(&self.view, &self.records);
+        let saved = self.replicas.values().filter_map(|local| local.saved.as_ref());
+        let budget = self.dir.budget_of(saved).unwrap_or_default();
+        faults.extend(budget.faults(&self.config.name));
         let state = self.shared.lock();
         let is_shutting_down = state.is_shutting_down;
         let api_url = state.api_url.clone();
@@ -99,7 +103,9 @@ impl<S: Store> Daemon<S> {
             is_disk_full: self.dir.space().is_ok_and(Space::is_full),
             is_shutting_down,
             api_url,
-            faults: self.network.faults(),
+            addresses: self.network.local_addresses(),
+            unpromised_bytes: budget.rounded_unpromised_bytes(),
+            faults,
             replicas: replicas.collect(),
             ..self.facts.clone()
         }

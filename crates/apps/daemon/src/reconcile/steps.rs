@@ -25,7 +25,10 @@ impl<S: Store> Daemon<S> {
         match step {
             Step::Update(new_state, event) => {
                 self.shared.notify_store_changed();
-                let updated = WorkloadRecord { state: *new_state, ..WorkloadRecord::clone(&record) };
+                let mut updated = WorkloadRecord { state: *new_state, ..WorkloadRecord::clone(&record) };
+                if state.is_reverted_by(&updated.state) {
+                    updated = updated.reverted().unwrap_or(updated);
+                }
                 if records::replace(&mut self.store, &entry, &updated.encode(&self.key)?)? {
                     let is_requested = updated.state.failovers == state.failovers;
                     self.view.set_workload(updated.state);
@@ -165,6 +168,7 @@ impl<S: Store> Daemon<S> {
         number: u64,
         sets_aside: bool,
     ) -> Result<(), Error> {
+        self.dir.check_space(record, process.belongs_to(record.id) && !sets_aside)?;
         process.prepare_directory(&self.dir, record, None).map_err(to_api_error)?;
         // The reconciler cannot judge disks of which some are missing, or have another size.
         if process.is_dead() && (sets_aside || process.read_copy(record, true).is_none()) {

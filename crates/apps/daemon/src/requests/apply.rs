@@ -1,15 +1,18 @@
 //! `pollux apply`: replaces a workload's specification, and restarts the workload only if a changed key requires that.
 //!
 //! The disks stay as they are. A boot file is compared by its digest, and a changed one gets a new name, so that the
-//! running workload and the other hosts keep the old one until they have the new record.
+//! running workload and the other hosts keep the old one until they have the new record. The record keeps the previous
+//! version, for `pollux rollback` and for a change that fails.
 
 use crate::requests::handler::{Handler, find_record};
+use crate::requests::jobs::Goal;
 use crate::requests::upload::{Upload, missing_file_error};
+use crate::state::ClusterSnapshot;
 use crate::store::events;
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, Store, WorkloadRecord};
 use pollux_api::spec::{DiskMode, Machine};
-use pollux_api::{Change, Error, ErrorCode, Spec};
+use pollux_api::{Applied, Change, Error, ErrorCode, Spec};
 use pollux_cluster::{ClusterView, DesiredState, Event, EventKind};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,10 +20,12 @@ use std::io;
 use std::path::Path;
 
 /// The keys and tables that take effect while the workload runs.
-const LIVE_KEYS: [&str; 14] = [
+const LIVE_KEYS: [&str; 16] = [
     "labels",
     "ports",
     "aliases",
+    "isolate",
+    "update",
     "restart",
     "stop-signal",
     "stop-timeout",
@@ -162,7 +167,7 @@ impl<S: Store> Handler<S> {
             || view.last_reports(&old.state.name).any(|(_, replica)| replica.lacks_boot_files);
         let is_needed = |file: &Path| {
             let is_missing = staged.join(file).exists() && !old.has_file(process.directory(), file);
-            !old.digests.contains_key(file) || may_be_lost && is_missing
+            !old.digests.contains_key(file) && staged.join(file).exists() || may_be_lost && is_missing
         };
         for file in new.digests.keys().filter(|file| is_needed(file)) {
             process.prepare_directory(&self.dir, old, None)?;
@@ -173,7 +178,7 @@ impl<S: Store> Handler<S> {
         Ok(())
     }
 
-    pub(crate) fn apply(&mut self, name: &str, upload: Upload, is_dry_run: bool) -> Result<Vec<Change>, Error> {
+    pub(crate) fn apply(&mut self, name: &str, upload: Upload, is_dry_run: bool) -> Result<Applied, Error> {
         let snapshot = self.shared.wait_fresh()?;
         let mut spec = upload.spec.clone();
         let old = find_record(&snapshot, name)?;
@@ -193,9 +198,33 @@ impl<S: Store> Handler<S> {
             apply_error(name, ErrorCode::InvalidSpec, cause).hint("run another workload, and copy the data into it")
         })?;
         self.complete_spec(&snapshot, &mut spec)?;
-        let io_error = |error: io::Error| apply_error(name, Error::from_chain(&error).code, error);
         let mut new = WorkloadRecord { spec, ..old.clone() };
         import_boot_files(old, &mut new, &upload, &self.key)?;
+        self.change(&snapshot, new, upload.directory.path(), is_dry_run)
+    }
+
+    /// Returns a workload to its previous version. The current one becomes the previous one.
+    pub(crate) fn roll_back(&mut self, name: &str) -> Result<Applied, Error> {
+        let snapshot = self.shared.wait_fresh()?;
+        let Some(new) = find_record(&snapshot, name)?.reverted() else {
+            let message = format!("cannot roll {name} back: it has no previous specification");
+            return Err(Error::new(ErrorCode::WrongState, message).hint("change it with `pollux apply`"));
+        };
+        let empty = self.dir.create_staging_dir().map_err(|error| Error::from_chain(&error))?;
+        self.change(&snapshot, new, empty.path(), false)
+    }
+
+    /// Checks the version in `new`, whose new files are in `staged`, and makes it the current one.
+    fn change(
+        &mut self,
+        snapshot: &ClusterSnapshot,
+        mut new: WorkloadRecord,
+        staged: &Path,
+        is_dry_run: bool,
+    ) -> Result<Applied, Error> {
+        let name = &new.spec.name.clone();
+        let old = find_record(snapshot, name)?;
+        let io_error = |error: io::Error| apply_error(name, Error::from_chain(&error).code, error);
         let reservation = crate::network::reserve(&self.store, &self.key, &mut new.spec)?;
         new.address = reservation.address;
         let changes = changes(&old.spec, &new.spec);
@@ -205,31 +234,52 @@ impl<S: Store> Handler<S> {
         if needs_restart && bootable.validate().is_err() {
             return Err(apply_error(name, ErrorCode::WrongState, "it runs from a snapshot, and could not start again"));
         }
+        self.check_change(&snapshot.view, (old, &new), staged, needs_restart)
+            .map_err(|error| Error { hint: error.hint, ..apply_error(name, error.code, error.message) })?;
         if is_dry_run {
-            return Ok(changes);
+            return Ok(Applied { changes, job: None });
         }
-        self.install_boot_files(&snapshot.view, old, &new, upload.directory.path()).map_err(io_error)?;
+        self.install_boot_files(&snapshot.view, old, &new, staged).map_err(io_error)?;
         if changes.is_empty() {
             self.shared.notify_replica_changed(&old.state.name);
-            return Ok(changes);
+            return Ok(Applied { changes, job: None });
         }
-        records::modify_workload(&mut self.store, &self.key, name, |record| {
+        let may_fail = needs_restart || old.spec.health != new.spec.health;
+        let has_primary = snapshot.view.primary_host(&old.state.name).is_some();
+        let goal = records::modify_workload(&mut self.store, &self.key, name, |record| {
             if (record.id, &record.spec) != (old.id, &old.spec) || record.state.desired == DesiredState::Deleted {
                 return Err(
                     apply_error(name, ErrorCode::WrongState, "another command has just changed it").hint("try again")
                 );
             }
-            *record = WorkloadRecord { state: snapshot.view.with_current_number(&record.state), ..new.clone() };
-            if needs_restart && record.state.desired == DesiredState::Running {
-                record.state.request_start();
-                // The restart must not wait for a host that the running workload did not need.
-                record.state.awaits_backup = record.state.is_protected;
+            // A version that has not proved itself is no way back.
+            let pending = record.state.pending_rollout().cloned();
+            let previous = if pending.is_some() { record.previous.clone() } else { Some(record.version()) };
+            let has_way_back =
+                pending.as_ref().map_or(has_primary && !record.state.is_crash_looping(), |own| own.reverts);
+            let state = snapshot.view.with_current_number(&record.state);
+            *record = WorkloadRecord { state, previous, grown: record.grown.clone(), ..new.clone() };
+            let state = &mut record.state;
+            if state.desired != DesiredState::Running {
+                state.rollout = None;
+                return Ok(Goal::Configured);
             }
-            Ok(())
+            if needs_restart {
+                state.request_start();
+                // The restart must not wait for a host that the running workload did not need.
+                state.awaits_backup = state.is_protected;
+            }
+            if !may_fail && pending.is_none() {
+                state.rollout = None;
+                return Ok(Goal::Running);
+            }
+            let reverts = has_way_back && new.spec.update.unwrap_or_default().auto_revert;
+            Ok(Goal::Changed(state.start_rollout(reverts, needs_restart)))
         })?;
         let keys: Vec<_> = changes.iter().map(|change| &*change.key).collect();
         let event = Event::new(EventKind::Applied, format!("{name} has a new specification: {}", keys.join(", ")));
-        events::log(&mut self.store, name, &event).map(|()| changes)
+        events::log(&mut self.store, name, &event)?;
+        Ok(Applied { changes, job: Some(self.jobs.submit("change", name, goal, None)) })
     }
 }
 

@@ -86,7 +86,9 @@ impl<S: Store> Handler<S> {
         for workload in view.workloads.values().filter(|workload| workload.desired == DesiredState::Running) {
             let diagnosis = view.diagnose(workload);
             let result = match diagnosis.state {
-                State::Degraded | State::Down | State::Blocked | State::Restarting => CheckResult::Error,
+                State::Degraded | State::Down | State::Blocked | State::Restarting | State::CrashLoop => {
+                    CheckResult::Error
+                }
                 _ => continue,
             };
             let detail = format!("{} is {}: {}", workload.name, diagnosis.state, diagnosis.cause);

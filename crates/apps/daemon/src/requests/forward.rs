@@ -7,7 +7,9 @@ use crate::host::{files, remote};
 use crate::requests::handler::{Handler, find_record, wrong_state};
 use crate::state::ClusterSnapshot;
 use crate::store::records::{self, Store};
-use pollux_api::{Connection, Error, ErrorCode, ReplicaRequest, ReplicaStatus, Request, Response, Side, server, wire};
+use pollux_api::{
+    Connection, Error, ErrorCode, ReplicaRequest, ReplicaStatus, Request, Response, Side, VolumeRequest, server, wire,
+};
 use pollux_cluster::{Host, WorkloadName};
 use pollux_trust::Stream;
 use std::io::{self, Read, Write};
@@ -124,6 +126,9 @@ impl<S: Store> Handler<S> {
 
     fn forward(&self, name: &str, side: Side, request: ReplicaRequest, client: &dyn Duplex) -> Result<(), Error> {
         let workload = records::name(name)?;
+        if let ReplicaRequest::Volume { slot, request: VolumeRequest::Resize { capacity } } = request {
+            self.clone().promise_volume(name, slot, crate::host::space::volume_image_bytes(capacity))?;
+        }
         let is_logs = matches!(request, ReplicaRequest::Logs { .. });
         let request = &Request::Replica { name: name.into(), request };
         // A local replica is reached without the store, which may be slow or down.

@@ -119,10 +119,6 @@ impl<S: Store> Handler<S> {
         }
     }
 
-    pub(crate) fn is_meant_to_run(&mut self, name: &str) -> Result<bool, Error> {
-        Ok(records::get(&mut self.store, &self.key, name)?.state.desired == DesiredState::Running)
-    }
-
     /// Applies an operator's change to the state of a workload that is not being removed.
     pub(crate) fn change_state<O>(
         &mut self,
@@ -263,6 +259,7 @@ impl<S: Store> Handler<S> {
         static CREATING: Mutex<()> = Mutex::new(());
         let _creating = CREATING.lock().unwrap_or_else(PoisonError::into_inner);
         if records::get(&mut self.store, &self.key, name).err().map(|error| error.code) == Some(ErrorCode::NotFound) {
+            self.dir.budget().map_err(io_error)?.require(record.outstanding_bytes(Some(staged.path())), name)?;
             let reservation = crate::network::reserve(&self.store, &self.key, &mut record.spec)?;
             record.address = reservation.address;
             replica.prepare_directory(&self.dir, &record, Some(staged.path())).map_err(io_error)?;

@@ -28,6 +28,7 @@ pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> Work
         task: state.task.as_ref().map(|task| task.number),
         address: crate::network::address_of(record),
         done: state.done.clone(),
+        rollout: state.rollout.clone(),
         health: primary.and_then(|host| view.replica(host, &state.name)?.health.clone()),
         runner: runner.cloned(),
         has_old_runner: runner.is_some() && runner != current_runner,

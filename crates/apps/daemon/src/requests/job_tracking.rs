@@ -6,7 +6,7 @@ use crate::requests::jobs::{Goal, SubmittedJob, Undo, job_not_found};
 use crate::state::ClusterSnapshot;
 use crate::store::events;
 use crate::store::records::{self, Store, WorkloadRecord};
-use pollux_api::{Diagnosis, Error, ErrorCode, Job, JobState, Side, State, WorkloadInfo};
+use pollux_api::{Diagnosis, Error, ErrorCode, Job, JobState, RolloutState, Side, State, WorkloadInfo};
 use pollux_cluster::{ClusterView, DesiredState, Event, EventKind, HostName, TaskResult};
 use std::collections::BTreeMap;
 use std::sync::mpsc::Receiver;
@@ -65,7 +65,7 @@ impl Tracker {
         self.last_diagnosis.take_if(|(last, _)| *last != info.diagnosis);
         let since = self.last_diagnosis.get_or_insert_with(|| (info.diagnosis.clone(), Instant::now())).1;
         // A workload that has failed after the request would only fail again.
-        let has_failed = *state == State::Restarting
+        let has_failed = matches!(state, State::Restarting | State::CrashLoop)
             && info.restarts > *self.first_restarts.entry(info.name.clone()).or_insert(info.restarts);
         let is_stopped = has_failed || *state == State::Stopped && info.desired != DesiredState::Running;
         let subject = if info.name == self.job.subject { "it" } else { &info.name };
@@ -74,6 +74,41 @@ impl Tracker {
             return Err(Error { hint: hint.clone(), ..self.error(&self.job.progress) });
         }
         Ok(false)
+    }
+
+    /// Returns whether rollout `number` has succeeded. After a revert, fails once the previous version runs.
+    fn check_rollout(&mut self, info: &WorkloadInfo, number: u64, elapsed: Duration) -> Result<bool, Error> {
+        let Some(rollout) = info.rollout.as_ref().filter(|rollout| rollout.number == number) else {
+            return Err(self.error("another command has changed it again"));
+        };
+        let cause = rollout.cause.as_deref().unwrap_or_default();
+        let logs_hint = format!("`pollux logs --previous {}` shows the output of its last run", info.name);
+        match rollout.state {
+            RolloutState::Succeeded if info.has_requested_backups() => Ok(true),
+            RolloutState::Succeeded => self.check_progress(info, elapsed),
+            // The cluster decides nothing while the workload's host is down, or waits for the new files.
+            RolloutState::Pending if matches!(info.diagnosis.state, State::Down | State::Restarting) => {
+                self.first_restarts.clear();
+                self.check_progress(info, elapsed)
+            }
+            RolloutState::Pending => {
+                self.job.progress = "waiting until it has been healthy for `min-healthy-time`".into();
+                Ok(false)
+            }
+            RolloutState::Reverted if !info.has_requested_backups() && self.check_progress(info, elapsed).is_ok() => {
+                Ok(false)
+            }
+            RolloutState::Reverted => {
+                let state = info.diagnosis.state;
+                Err(self
+                    .error(format!("{cause}; it has its previous specification again, and is {state}"))
+                    .hint(logs_hint))
+            }
+            RolloutState::Failed => {
+                let hint = format!("{logs_hint}; `pollux rollback {}` undoes the change", info.name);
+                Err(self.error(format!("{cause}; it keeps the new specification")).hint(hint))
+            }
+        }
     }
 
     /// Returns whether the goal is reached.
@@ -104,6 +139,7 @@ impl Tracker {
         let is_reached = match self.goal {
             _ if info.is_stale => false,
             Goal::Running | Goal::Drained(_) => info.has_requested_backups(),
+            Goal::Changed(number) => return self.check_rollout(&info, number, elapsed),
             Goal::Configured => {
                 let strategy = info.spec.protection.strategy().with_defaults();
                 let has_strategy =

@@ -19,6 +19,8 @@ pub(crate) enum Goal {
     Running,
     /// The same, with its strategy; or it is not meant to run.
     Configured,
+    /// The rollout with this number has succeeded, and the workload runs with its backups.
+    Changed(u64),
     /// The workload runs, if necessary without a backup.
     Recovered,
     Stopped,

@@ -51,13 +51,28 @@ const HOSTS: [Metric<HostInfo>; 3] = [
     ),
 ];
 
-const WORKLOADS: [Metric<Workload>; 10] = [
+const WORKLOADS: [Metric<Workload>; 13] = [
     ("workload_desired", "1 if the workload should run", Gauge(|(w, _)| flag(w.desired == DesiredState::Running))),
     ("workload_running", "1 if the workload has a primary", Gauge(|(w, _)| flag(w.primary.is_some()))),
     (
         "workload_protected",
         "1 if the workload serves, and would survive the loss of any one host",
         Gauge(|(w, _)| flag(w.diagnosis.state == State::Protected)),
+    ),
+    (
+        "workload_degraded",
+        "1 if the workload runs, but some clients are not served or a takeover might fail",
+        Gauge(|(w, _)| flag(w.diagnosis.state == State::Degraded)),
+    ),
+    (
+        "workload_crash_loop",
+        "1 if the workload keeps exiting or failing its health check",
+        Gauge(|(w, _)| flag(w.diagnosis.state == State::CrashLoop)),
+    ),
+    (
+        "workload_reverted",
+        "1 if the workload's last change has failed, and was reverted",
+        Gauge(|(w, _)| flag(w.rollout.as_ref().is_some_and(|own| own.state == pollux_api::RolloutState::Reverted))),
     ),
     (
         "workload_desired_backups",

@@ -4,6 +4,7 @@
 //! Invariant: only the copy that the next start would use is read or changed, and a change excludes that start. The copy
 //! keeps its label and loses its dirty map, so the next backup compares its whole image with it.
 
+use crate::host::space::volume_image_bytes;
 use crate::requests::forward::{self, Duplex};
 use crate::requests::handler::{Handler, find_record, require_known_host, wrong_state};
 use crate::store::records::{self, Store, WorkloadRecord};
@@ -71,6 +72,7 @@ impl<S: Store> Handler<S> {
                 Response::Entries(entries.ok_or_else(|| not_found(name, "no such file"))?)
             }
             StorageRequest::Volume { slot, request: VolumeRequest::Resize { capacity } } => {
+                self.promise_volume(name, slot, volume_image_bytes(capacity))?;
                 self.change_volume(name, slot, |image, _| Ok(volume::resize(image, capacity)?))?
             }
             StorageRequest::ReadVolume { slot } => return self.send_volume(name, slot, client),
@@ -153,6 +155,7 @@ impl<S: Store> Handler<S> {
         receive_file(new.as_file(), || wire::receive(&mut reader).map_err(|error| Error::from_chain(&error)))?;
         Volume::open(new.path())?;
         new.as_file().sync_all()?;
+        self.promise_volume(name, slot, new.as_file().metadata()?.len())?;
         self.change_volume(name, slot, |image, min_bytes| {
             // The operator has not agreed to lose what was written during the upload.
             if identify(image)? != confirmed {

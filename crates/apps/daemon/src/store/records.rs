@@ -84,6 +84,21 @@ pub(crate) struct WorkloadRecord {
     pub(crate) address: Option<std::net::Ipv4Addr>,
     /// The SHA-256 digest of each boot file, in hexadecimal.
     pub(crate) digests: BTreeMap<PathBuf, String>,
+    /// What a rollback returns to. The hosts keep its boot files.
+    #[serde(default)]
+    pub(crate) previous: Option<Box<Version>>,
+    /// The length in bytes of the image of each volume that has grown.
+    #[serde(default)]
+    pub(crate) grown: BTreeMap<PathBuf, u64>,
+}
+
+/// The fields of a [`WorkloadRecord`] that `pollux apply` replaces.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct Version {
+    pub(crate) spec: Spec,
+    pub(crate) files: BTreeMap<PathBuf, u64>,
+    address: Option<std::net::Ipv4Addr>,
+    pub(crate) digests: BTreeMap<PathBuf, String>,
 }
 
 /// A workload's record as the store has it.
@@ -106,7 +121,25 @@ impl WorkloadRecord {
         let size = |file: PathBuf| Ok((file.clone(), directory.join(file).metadata()?.len()));
         let files = local_files(&spec).into_iter().map(size).collect::<io::Result<_>>()?;
         let id = u64::from_le_bytes(pollux_store::random::random_bytes()?);
-        Ok(Self { id, created_ms: now_ms(), state, spec, files, address: None, digests })
+        Ok(Self { id, created_ms: now_ms(), state, spec, files, address: None, digests, ..Self::default() })
+    }
+
+    /// Returns the current version.
+    pub(crate) fn version(&self) -> Box<Version> {
+        let Self { spec, files, address, digests, .. } = self.clone();
+        Box::new(Version { spec, files, address, digests })
+    }
+
+    /// Returns the record with its previous version as the only one.
+    pub(crate) fn reverted(&self) -> Option<Self> {
+        let Version { spec, files, address, digests } = *self.previous.clone()?;
+        let state = WorkloadState { requirements: requirements(&spec), ..self.state.clone() };
+        Some(Self { spec, files, address, digests, state, previous: None, ..self.clone() })
+    }
+
+    /// Returns the boot files of both versions, with their digests.
+    pub(crate) fn all_digests(&self) -> BTreeMap<&PathBuf, &String> {
+        self.previous.iter().flat_map(|previous| &previous.digests).chain(&self.digests).collect()
     }
 
     /// Whether `file` is in `directory` with the recorded size.
@@ -142,11 +175,12 @@ impl WorkloadRecord {
         let StoredRecord { state, encrypted } = decode(entry)?;
         let fields = key.decrypt(&name.0, &encrypted).ok_or(UNDECRYPTABLE)?;
         let mut record = Self { state, ..serde_json::from_slice(&fields).map_err(|error| error.to_string())? };
-        let Self { state, spec, .. } = &mut record;
+        let Self { state, spec, previous, .. } = &mut record;
         // These files are written and removed on every host, so none may lie outside the workload's directory.
         let is_simple_file_name =
             |file: &PathBuf| file.to_str().is_some_and(|file| pollux_arbiter::validate_name(file).is_ok());
-        if spec.name != name.0 || !local_files(spec).iter().all(is_simple_file_name) {
+        let is_valid = |spec: &Spec| spec.name == name.0 && local_files(spec).iter().all(is_simple_file_name);
+        if !is_valid(spec) || previous.as_ref().is_some_and(|previous| !is_valid(&previous.spec)) {
             return Err("its specification names another workload, or a file outside its directory".into());
         }
         state.requirements = requirements(spec);
@@ -166,6 +200,8 @@ fn requirements(spec: &Spec) -> Requirements {
             Restart::Always => RestartPolicy::Always,
         },
         stop_timeout: spec.stop_timeout.0,
+        min_healthy_time: spec.update.unwrap_or_default().min_healthy_time.0,
+        healthy_deadline: spec.update.unwrap_or_default().healthy_deadline.0,
         preferred_hosts: spec.protection.prefer.iter().cloned().map(HostName).collect(),
     }
 }

@@ -126,6 +126,11 @@ impl DaemonClient {
         self.upload("PUT", &workload_path(archive.name(), format_args!("?dry_run={is_dry_run}")), archive)
     }
 
+    /// Returns a workload to its previous specification.
+    pub fn roll_back(&self, name: &str) -> Result<Applied, Error> {
+        self.transport.call(("POST", &workload_path(name, "/rollback")), Body::None, None)
+    }
+
     /// Sends `archive` without the images that the daemon has.
     fn upload<T: DeserializeOwned>(&self, method: &str, target: &str, archive: &Archive) -> Result<T, Error> {
         let attempt = |stored_images: &[String]| {

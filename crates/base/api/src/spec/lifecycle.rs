@@ -127,6 +127,28 @@ impl HealthCheck {
     }
 }
 
+/// The conditions that a running workload must meet after `pollux apply`. The names are those of Nomad.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+pub struct Update {
+    /// How long the new version must run, and pass its health check if it has one.
+    pub min_healthy_time: Interval,
+    /// How long after its start the new version must have been healthy for that long.
+    pub healthy_deadline: Interval,
+    /// Returns to the previous specification if the new version fails.
+    pub auto_revert: bool,
+}
+
+impl Default for Update {
+    fn default() -> Self {
+        Self {
+            min_healthy_time: Interval::millis(5000),
+            healthy_deadline: Interval::millis(300_000),
+            auto_revert: true,
+        }
+    }
+}
+
 impl Spec {
     /// The health check, unless it is disabled.
     #[must_use]
@@ -138,6 +160,9 @@ impl Spec {
         let is_native = matches!(self.machine, Machine::Native(_));
         let cause = "a VM is shut down with its power button";
         ensure(is_native || self.stop_signal.is_none(), "stop-signal", cause, "remove it")?;
+        let Update { min_healthy_time, healthy_deadline, .. } = self.update.unwrap_or_default();
+        let cause = "it is not longer than `min-healthy-time`";
+        ensure(healthy_deadline > min_healthy_time, "update.healthy-deadline", cause, "raise it")?;
         let is_consistent = self.health.as_ref().is_none_or(|own| !own.disable || *own == HealthCheck::disabled());
         ensure(is_consistent, "health.disable", "the other keys would have no effect", "remove them")?;
         let Some(health) = self.health_check() else { return Ok(()) };

@@ -15,8 +15,9 @@ mod validate;
 
 pub use devices::{Console, Disk, DiskMode, InterfaceAddress, Mac, Net, Port, Protocol, Volume};
 pub use file::SpecFile;
-pub use lifecycle::{HealthCheck, HttpTarget, Restart, Signal};
+pub use lifecycle::{HealthCheck, HttpTarget, Restart, Signal, Update};
 pub use machine::{CpuModel, Engine, Machine, MachineKind, Native, OnExit, Secret, VmSpec};
+pub use network::Destination;
 pub use protection::{OnNetLoss, OnTerm, Protection, Strategy, StrategyKind};
 pub use validate::{SpecError, check_env};
 
@@ -49,6 +50,12 @@ pub struct Spec {
     /// Further names on the cluster network, each `NAME.GROUP`. Only workloads that have an alias in the same group
     /// resolve it, also as `NAME`.
     pub aliases: Vec<String>,
+    /// On the cluster network, reaches and is reached by only the workloads that have an alias in one of its groups.
+    pub isolate: bool,
+    /// Restricted destinations that the workload may reach, each `IP[/PREFIX][:PORT]`, or `host[:PORT]` for all
+    /// addresses of all hosts. Restricted are the hosts except for published ports, link-local addresses, and the store,
+    /// which needs an entry with its port.
+    pub allow_egress: Vec<Destination>,
     /// `stdio`, `attach`, `none`, `socket=PATH` or `file=PATH`. The default is `stdio`, or `attach` under a daemon.
     pub console: Option<Console>,
     /// How the guest's clock advances.
@@ -75,6 +82,8 @@ pub struct Spec {
     pub protection: Protection,
     /// A check whose failure restarts the workload. Only under a daemon.
     pub health: Option<HealthCheck>,
+    /// How a daemon checks a changed specification.
+    pub update: Option<Update>,
     /// Keeps the recent execution as recordings.
     pub history: Option<History>,
     /// Defaults for `pollux observe watch`, `check` and `pollux top`.
@@ -90,6 +99,8 @@ impl Default for Spec {
             memory: None,
             ports: Vec::new(),
             aliases: Vec::new(),
+            isolate: false,
+            allow_egress: Vec::new(),
             console: None,
             clock: Clock::default(),
             boot_time: None,
@@ -101,6 +112,7 @@ impl Default for Spec {
             machine: Machine::default(),
             protection: Protection::default(),
             health: None,
+            update: None,
             history: None,
             watch: None,
         }

@@ -2,8 +2,60 @@
 
 use super::validate::{ValidationResult, ensure};
 use super::{Clock, Machine, Net, Port, Spec};
+use crate::units::serde_as_text;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::net::Ipv4Addr;
+use std::str::FromStr;
 
 const MAX_DNS_SERVERS: usize = 3;
+
+/// Addresses and ports that a workload may reach, written as `IP[/PREFIX][:PORT]` or `host[:PORT]`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Destination {
+    /// An address and the length of its prefix. `None` stands for every address of every host.
+    pub network: Option<(Ipv4Addr, u8)>,
+    pub port: Option<u16>,
+}
+
+impl Destination {
+    fn parse(text: &str) -> Option<Self> {
+        let (network, port) = match text.split_once(':') {
+            Some((network, port)) => (network, Some(port.parse().ok().filter(|port| *port != 0)?)),
+            None => (text, None),
+        };
+        if network == "host" {
+            return Some(Self { network: None, port });
+        }
+        let (ip, prefix) = network.split_once('/').unwrap_or((network, "32"));
+        let ip = ip.parse().ok().filter(|ip: &Ipv4Addr| !ip.is_loopback())?;
+        Some(Self { network: Some((ip, prefix.parse().ok().filter(|prefix| *prefix <= 32)?)), port })
+    }
+}
+
+impl FromStr for Destination {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        Self::parse(text).ok_or_else(|| {
+            format!("invalid destination {text:?}: expected IP[/PREFIX][:PORT] outside 127.0.0.0/8, or host[:PORT]")
+        })
+    }
+}
+
+impl fmt::Display for Destination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.network {
+            None => f.write_str("host")?,
+            Some((ip, 32)) => write!(f, "{ip}")?,
+            Some((ip, prefix)) => write!(f, "{ip}/{prefix}")?,
+        }
+        self.port.map_or(Ok(()), |port| write!(f, ":{port}"))
+    }
+}
+
+serde_as_text!(Destination);
 
 /// Whether `name` fits DNS (RFC 1035, 2.3.4). Like Docker, it allows `_`.
 pub(super) fn is_dns_name(name: &str) -> bool {
@@ -68,6 +120,8 @@ impl Spec {
         }
         let is_attached = self.aliases.is_empty() || self.nets.is_empty() || self.cluster_net().is_some();
         ensure(is_attached, "aliases", "they are names on the cluster network", "add --net cluster")?;
+        let is_attached = !self.isolate || self.nets.is_empty() || self.cluster_net().is_some();
+        ensure(is_attached, "isolate", "it applies to the cluster network", "add --net cluster")?;
         let has_own_resolver =
             self.shares_interface() && self.nets.iter().any(|net| !net.cluster && !net.dns.is_empty());
         ensure(!has_own_resolver, "net.dns", "the cluster network has its own resolver", "remove it")?;
@@ -78,7 +132,9 @@ impl Spec {
     pub(super) fn validate_foreground_network(&self) -> ValidationResult {
         ensure(self.cluster_net().is_none(), "net.cluster", "only a daemon has a cluster network", "add -d")?;
         ensure(self.aliases.is_empty(), "aliases", "only a daemon has a cluster network", "add -d")?;
+        ensure(!self.isolate, "isolate", "only a daemon has a cluster network", "add -d")?;
         if self.ports.is_empty() {
+            ensure(self.allow_egress.is_empty(), "allow-egress", "the workload has no gateway", "add -p or -d")?;
             let hint = "add -d, or name a device with --net tap=NAME";
             return ensure(
                 self.floating_net().is_none(),
@@ -105,6 +161,9 @@ impl Spec {
         ensure(count(|net| net.cluster) < 2, "net.cluster", "on more than one interface", "keep one")?;
         ensure(count(|net| net.is_floating()) < 2, "net.ip", "more than one floating address", "keep one")?;
         let cluster = self.cluster_net();
+        let is_restricted = self.nets.is_empty() || cluster.is_some() || self.floating_net().is_some();
+        let cause = "it applies to the cluster network and to floating addresses";
+        ensure(is_restricted || self.allow_egress.is_empty(), "allow-egress", cause, "remove it")?;
         ensure(
             cluster.is_none_or(|net| net.gateway.is_none() && net.dns.is_empty()),
             "net.cluster",

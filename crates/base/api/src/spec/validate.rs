@@ -137,6 +137,7 @@ impl Spec {
         let cause = "only a daemon can check and restart a workload";
         ensure(self.restart.is_none_or(|restart| restart == Restart::No), "restart", cause, hint)?;
         ensure(self.health_check().is_none(), "health", cause, hint)?;
+        ensure(self.update.is_none(), "update", cause, hint)?;
         let is_anonymous =
             matches!(&self.machine, Machine::Native(own) if own.volumes.iter().any(Volume::is_anonymous));
         let cause = "only a daemon keeps a volume without a source";

@@ -3,7 +3,7 @@
 //! Source: RFC 1035, 4.1. `.internal` is reserved for private use.
 
 use crate::config::CLUSTER_DOMAIN;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 const HEADER_BYTES: usize = 12;
@@ -21,6 +21,16 @@ pub struct Names {
     pub common: BTreeMap<String, Ipv4Addr>,
     /// The names that only one guest resolves, by that guest's address. They take precedence.
     pub aliases: BTreeMap<Ipv4Addr, BTreeMap<String, Ipv4Addr>>,
+    /// The groups of each guest. Two guests without a common group neither resolve nor reach each other.
+    pub groups: BTreeMap<Ipv4Addr, BTreeSet<String>>,
+}
+
+impl Names {
+    /// Returns whether both addresses belong to guests, and these have no common group.
+    pub(crate) fn are_separated(&self, first: Ipv4Addr, second: Ipv4Addr) -> bool {
+        let groups = self.groups.get(&first).zip(self.groups.get(&second));
+        first != second && groups.is_some_and(|(first, second)| first.is_disjoint(second))
+    }
 }
 
 /// Returns the response to the `query` of `guest`, or `None` if it is malformed or for the upstream resolver.
@@ -44,7 +54,8 @@ pub(crate) fn respond(query: &[u8], (names, guest): (&Names, Ipv4Addr), has_upst
         .get(&guest)
         .into_iter()
         .chain([&names.common])
-        .find_map(|own| own.get(in_domain.unwrap_or(&name)));
+        .find_map(|own| own.get(in_domain.unwrap_or(&name)))
+        .filter(|address| !names.are_separated(guest, **address));
     let code = match (address, in_domain) {
         (Some(_), _) => NO_ERROR,
         (None, Some(_)) => NAME_ERROR,

@@ -26,7 +26,8 @@ mod tcp;
 pub(crate) mod translation;
 mod udp;
 
-use crate::config::{Config, MacAddr, ProxyVersion};
+use crate::config::{Config, MacAddr, Proto, ProxyVersion};
+use crate::egress::EgressRule;
 use crate::fabric::{PortId, frame_addresses, is_group};
 use crate::owners::AddressOwners;
 use crate::poller::{Event, Interest, Poller};
@@ -64,6 +65,8 @@ pub(crate) struct Gateway {
     dns: Option<Ipv4Addr>,
     dns_upstream: Option<SocketAddr>,
     pub(crate) names: dns::Names,
+    /// See [`crate::Directory::egress`].
+    pub(crate) egress: BTreeMap<Ipv4Addr, Vec<EgressRule>>,
     stack: Stack,
     /// Each guest's MAC, and when its last announcement forced a retransmission. Empty in a cluster, where the mesh
     /// knows the MACs.
@@ -107,6 +110,7 @@ impl Gateway {
             dns,
             dns_upstream,
             names: dns::Names::default(),
+            egress: BTreeMap::new(),
             stack: Stack::new(mac, seed, now),
             neighbors: BTreeMap::new(),
             dhcp: DhcpServer::new(&config, virtual_addresses.dns),
@@ -313,7 +317,7 @@ impl Gateway {
         };
         let tuple = (SocketAddrV4::new(packet.source, from), SocketAddrV4::new(packet.destination, to));
         if let Some(sequence) = syn
-            && let Some(server) = self.host_destination(tuple.1)
+            && let Some(server) = self.allowed_destination(packet.source, Proto::Tcp, tuple.1)
         {
             return self.tcp.handle_syn(&mut self.stack, poller, (tuple, sequence), frame, server, now);
         }
@@ -335,7 +339,7 @@ impl Gateway {
             packet::emit_udp(&mut self.stack.queues, (UNRESOLVED_MAC, self.mac), to, guest, &response);
             return true;
         }
-        let server = self.host_destination(to);
+        let server = self.allowed_destination(packet.source, Proto::Udp, to);
         match self.udp.send_from_guest(poller, (guest, to), server, payload, now) {
             Ok(()) => {
                 increment(&self.stats.gateway().udp_datagrams, 1);
@@ -360,6 +364,18 @@ impl Gateway {
             self.learn_neighbor(guest, mac, now);
         }
         true
+    }
+
+    /// Like [`Gateway::host_destination`], and also applies the egress rules of `guest`.
+    fn allowed_destination(&self, guest: Ipv4Addr, proto: Proto, to: SocketAddrV4) -> Option<SocketAddr> {
+        let server = self.host_destination(to)?;
+        let rules = self.egress.get(&guest).unwrap_or(&self.config.egress);
+        // The upstream resolver is often on the host, or link-local.
+        if self.is_gateway_address(*to.ip()) || self.config.addresses.read().allows(rules, proto, server) {
+            return Some(server);
+        }
+        debug!(%guest, %to, "refused a restricted destination");
+        None
     }
 
     /// Translates a guest's destination to a host address. Returns `None` if the destination is forbidden.

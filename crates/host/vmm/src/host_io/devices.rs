@@ -2,6 +2,7 @@
 //!
 //! Disks take the first slots, in order, and NICs the following ones.
 
+use crate::egress::{self, AddressSource};
 use crate::host_io::SystemIo;
 use crate::host_settings::HostSettings;
 use anyhow::{Context, Result};
@@ -11,10 +12,13 @@ use pollux_io::console::{Console, ConsoleTarget};
 use pollux_io::console_clients::ConsoleClients;
 use pollux_io::net::{Addressing, NetTarget, Nic, TapConfig};
 use pollux_io::outfile::InputFiles;
+use pollux_native::runner::RunnerStore;
 use pollux_replica::Event;
 use pollux_storage::image::DiskImage;
-use pollux_switch::{StaticLease, Translation};
+use pollux_switch::{EgressRule, StaticLease, Subnet, Translation};
 use pollux_types::{ConsoleId, SlotId};
+
+const DNS_PORT: u16 = 53;
 
 /// Open images by slot.
 pub(crate) type Images = Vec<(SlotId, DiskImage)>;
@@ -61,7 +65,16 @@ pub(crate) fn attach_nets(
     }
     for ((slot, mac), (net, lease)) in nics.into_iter().zip(nets) {
         let addressing = lease.map_or(Addressing::ByNetwork, Addressing::Lease);
-        io.add_net(Nic { slot, mac, has_offloads }, &target(net, slot, host)?, addressing)?;
+        let port = io.add_net(Nic { slot, mac, has_offloads }, &target(net, slot, host)?, addressing)?;
+        if host.floating.as_ref().is_some_and(|floating| net.tap.as_ref() == Some(&floating.name)) {
+            let host_dir = RunnerStore::get().host_dir().into();
+            let source = AddressSource { host_dir, lists_interfaces: false, ports: Vec::new() };
+            let mut rules = egress::rules(&spec.allow_egress);
+            for server in &net.dns {
+                rules.push(EgressRule { network: Some(Subnet { network: *server, prefix: 32 }), port: Some(DNS_PORT) });
+            }
+            port.join_cluster(source.watch().context("cannot read the addresses of the hosts")?, rules);
+        }
     }
     Ok(())
 }

@@ -15,10 +15,11 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(30);
 
 impl SystemIo {
     /// Connects `nic` to `target`. Of two ports of one NIC, the first that carries a frame sends it.
-    pub fn add_net(&mut self, nic: Nic, target: &NetTarget, addressing: Addressing) -> Result<(), NetError> {
+    pub fn add_net(&mut self, nic: Nic, target: &NetTarget, addressing: Addressing) -> Result<&mut NetPort, NetError> {
         let port = NetPort::open(target, addressing, nic, self.sender(), self.event_fds().nic)?;
+        let index = self.poller.nets.len();
         self.poller.nets.push(port);
-        Ok(())
+        Ok(&mut self.poller.nets[index])
     }
 
     /// Makes each NIC register its MAC address for `generation` at the switch, before its next frame.
@@ -69,6 +70,9 @@ impl SystemIo {
             self.start_announcements();
         } else if self.announcements_left > 0 && now >= self.announce_at {
             self.announce_once();
+        }
+        for port in &mut self.poller.nets {
+            if is_primary { port.repeat_announcement() } else { port.stop_announcements() }
         }
     }
 

@@ -91,7 +91,7 @@ fn boot(context: &mut ReplicaContext) -> Result<(AnyMachine, Option<ElectionStat
         // The switch takes the place of a host's gateway, and leases the interface's address itself.
         let socket = host.socket.with_extension("ports");
         let net = spec.nets.pop().unwrap_or_default();
-        let switch = EmbeddedSwitch::start(&spec.ports, net.ip, &socket)?;
+        let switch = EmbeddedSwitch::start(&spec, net.ip, &socket)?;
         spec.nets.push(Net { cluster: true, mac: net.mac, ..Net::default() });
         host.gateway_socket = Some(socket);
         context.io.status.lock().ports.clone_from(&switch.host_addresses);

@@ -126,7 +126,9 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
     let disks_hung = io.hung_disks();
     let net_faults = io.net_ports().filter_map(NetPort::fault).collect();
     let hook_error = io.net_ports().find_map(NetPort::hook_error);
-    let devices = DeviceStats { packets_dropped: io.packets_dropped(), nets_down, net_faults, hook_error, disks_hung };
+    let address_error = io.net_ports().find_map(NetPort::address_error);
+    let packets_dropped = io.packets_dropped();
+    let devices = DeviceStats { packets_dropped, nets_down, net_faults, hook_error, address_error, disks_hung };
     let mut status = io.status.lock();
     status.role = settings::role(report.role);
     status.generation = report.generation.0;

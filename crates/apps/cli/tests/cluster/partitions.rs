@@ -1,0 +1,72 @@
+//! A network that loses the frames between two hosts, or the announcements of an address. The clients are in the hub.
+
+use super::containment::open_from;
+use super::gateway::run_service;
+use crate::common::cluster::{Cluster, HUB, bridged_network, host_network};
+use crate::common::{Signal, eventually};
+use pollux_api::State;
+use pollux_testbed::HostNetwork;
+
+fn wait_until_degraded(cluster: &Cluster, cause: &str) {
+    let diagnosis = eventually("the workload is degraded", || {
+        Some(cluster.info(0).diagnosis).filter(|own| own.state == State::Degraded && own.cause.contains(cause))
+    });
+    assert!(diagnosis.hint.is_some(), "{diagnosis:?}");
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn gateway_goes_through_another_host_or_the_workload_is_degraded() {
+    pollux_testing::require!(root, "ip");
+    let network = host_network("relay");
+    let cluster = Cluster::in_namespaces(&network, &[]);
+    run_service(&cluster, 0, "vm", "-p 80:7000");
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let other = 3 - primary - backup;
+    let change_routes = |verb: &str, peer: usize| {
+        for (from, to) in [(other, peer), (peer, other)] {
+            network.ip(from, &format!("route {verb} blackhole {}", HostNetwork::cluster_ip(to))).expect("run ip");
+        }
+    };
+    let address = cluster.published(other, 80).to_string();
+    let mut session = open_from(&network, HUB, &address);
+    session.check();
+
+    change_routes("add", primary);
+    session.check();
+    session.check_bulk();
+    open_from(&network, HUB, &address).check();
+    assert_eq!(cluster.wait_for_primary_and_backup(), [primary, backup]);
+
+    change_routes("add", backup);
+    wait_until_degraded(&cluster, "cannot reach its primary");
+    change_routes("del", backup);
+    session.check();
+    change_routes("del", primary);
+    assert_eq!(cluster.wait_for_primary_and_backup(), [primary, backup]);
+    session.check();
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn floating_address_is_announced_until_it_works() {
+    pollux_testing::require!(root, "ip");
+    let network = bridged_network("announce");
+    let cluster = Cluster::in_namespaces(&network, &["--bridge", "br0"]);
+    // Without a router, only the other hosts can confirm an announcement.
+    run_service(&cluster, 0, "vm", "--ip 10.79.0.50/24");
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let mut session = open_from(&network, HUB, "10.79.0.50:7000");
+    session.check();
+    // The hub keeps sending to the old host, as a switch does that damps the moves of a MAC address.
+    let set_learning = |state: &str| {
+        network.ip(HUB, &format!("link set eth1-{backup} type bridge_slave learning {state}")).expect("run ip");
+    };
+    set_learning("off");
+    cluster.signal_replica(primary, Signal::KILL);
+    wait_until_degraded(&cluster, "floating address");
+    set_learning("on");
+    // No client has sent a frame yet, so only an announcement can have repaired the path.
+    assert_eq!(cluster.wait_for_primary_and_backup()[0], backup);
+    session.check();
+}

@@ -1,0 +1,119 @@
+//! Keeps the file with the addresses that workloads may not reach ([`AddressFile`]) up to date.
+
+use super::{lock, plan};
+use crate::host::config::HostDir;
+use crate::store::records::ClusterRecords;
+use pollux_cluster::{DesiredState, HostName};
+use pollux_store::StoreUrl;
+use pollux_vmm::egress::{AddressFile, local_addresses};
+use std::collections::BTreeSet;
+use std::fs::DirBuilder;
+use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::os::unix::fs::DirBuilderExt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// How often this host's interfaces are listed, and the names of the store's servers are resolved.
+const LIST_INTERVAL: Duration = Duration::from_millis(500);
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
+/// The port at which the members of etcd serve each other by default.
+const ETCD_PEER_PORT: u16 = 2380;
+
+/// The sources of the file.
+#[derive(Debug, Default)]
+struct Sources {
+    /// What the cluster's records say. `None` until they were read.
+    records: Option<AddressFile>,
+    local: BTreeSet<IpAddr>,
+    store: BTreeSet<SocketAddr>,
+}
+
+#[derive(Debug)]
+pub(super) struct Addresses {
+    dir: HostDir,
+    sources: Mutex<Sources>,
+    written: Mutex<AddressFile>,
+}
+
+/// Returns the addresses of the store's servers. A name that does not resolve is left out.
+fn resolve(store: &str) -> BTreeSet<SocketAddr> {
+    let resolve = |server: &String| server.to_socket_addrs().into_iter().flatten();
+    match store.parse() {
+        Ok(StoreUrl::Witness(server)) => resolve(&server).collect(),
+        Ok(StoreUrl::Etcd(url)) => {
+            let members = url.endpoints.iter().flat_map(resolve);
+            members.flat_map(|member| [member, SocketAddr::new(member.ip(), ETCD_PEER_PORT)]).collect()
+        }
+        Ok(StoreUrl::Directory(_)) | Err(_) => BTreeSet::new(),
+    }
+}
+
+impl Addresses {
+    /// Starts the threads that update the file. `store` is the store's URL.
+    pub(super) fn start(dir: HostDir, store: String) -> io::Result<Arc<Self>> {
+        // A damaged file is replaced.
+        let written = Mutex::new(AddressFile::read(dir.path()).unwrap_or_default());
+        let sources = Mutex::new(Sources { records: None, local: local_addresses()?, store: resolve(&store) });
+        let addresses = Arc::new(Self { dir, sources, written });
+        let shared = addresses.clone();
+        std::thread::Builder::new().name("resolve".into()).spawn(move || {
+            loop {
+                std::thread::sleep(RESOLVE_INTERVAL);
+                // Earlier addresses stay, because the resolver may be down.
+                let found = resolve(&store);
+                lock(&shared.sources).store.extend(found);
+            }
+        })?;
+        let shared = addresses.clone();
+        std::thread::Builder::new().name("addresses".into()).spawn(move || {
+            loop {
+                std::thread::sleep(LIST_INTERVAL);
+                let listed = local_addresses().map(|local| lock(&shared.sources).local = local);
+                if let Err(error) = listed.and_then(|()| shared.write()) {
+                    tracing::debug!(%error, "cannot update the list of addresses");
+                }
+            }
+        })?;
+        Ok(addresses)
+    }
+
+    /// Returns the addresses of this host's interfaces.
+    pub(super) fn local(&self) -> Vec<IpAddr> {
+        lock(&self.sources).local.iter().copied().collect()
+    }
+
+    /// Passes on the cluster's records, and the hosts that are up. Performs no I/O.
+    pub(super) fn set_records(&self, records: &ClusterRecords, alive: &BTreeSet<HostName>) {
+        let mut file = AddressFile::default();
+        for host in records.hosts.iter().filter(|host| !host.is_removed) {
+            let reported = records.reports.get(&host.name).map_or(&[][..], |(_, report)| &report.addresses);
+            file.hosts.extend(reported);
+            file.hosts.extend(host.address.parse::<SocketAddr>().ok().map(|address| address.ip()));
+            if alive.contains(&host.name) {
+                file.neighbors.extend(reported);
+            }
+        }
+        for (_, record) in records.workloads.values().filter(|(_, own)| own.state.desired != DesiredState::Deleted) {
+            file.published.extend(&record.spec.ports);
+        }
+        lock(&self.sources).records = Some(file);
+    }
+
+    /// Replaces the file if its content has changed.
+    pub(super) fn write(&self) -> io::Result<()> {
+        let mut written = lock(&self.written);
+        let sources = lock(&self.sources);
+        let Some(mut file) = sources.records.clone() else { return Ok(()) };
+        file.hosts.extend(&sources.local);
+        file.neighbors.retain(|ip| !sources.local.contains(ip));
+        file.store.clone_from(&sources.store);
+        drop(sources);
+        if file != *written {
+            DirBuilder::new().recursive(true).mode(0o700).create(plan::path(&self.dir, ""))?;
+            pollux_fs::replace(&AddressFile::path(self.dir.path()), 0o600, &serde_json::to_vec(&file)?)?;
+            *written = file;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,171 @@
+//! Decides whether a changed specification works, and returns to the previous one if it does not.
+//!
+//! ```text
+//!  pending ── healthy for the minimum time ──► succeeded
+//!     └── exit, failed start, failed check, no backup, deadline ──► reverted, or failed if there is no way back
+//! ```
+//!
+//! The rollout is part of the workload's record, so it needs no client, and continues after a failover. The rules follow
+//! Nomad's `update` block.
+
+use crate::desired::{DesiredState, Event, EventKind, WorkloadState};
+use crate::diagnosis::State;
+use crate::reconciler::{Reconciler, Step, Timer, update_step};
+use crate::report::{Health, ReplicaState};
+use crate::view::{ClusterView, PrimaryInfo};
+use alloc::format;
+use alloc::string::String;
+#[cfg(feature = "openapi")]
+use alloc::vec::Vec;
+use core::time::Duration;
+use serde::{Deserialize, Serialize};
+
+/// How long the new version may wait for a backup while no host is eligible. It does not serve meanwhile.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The last change of a running workload's specification.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Rollout {
+    /// Identifies the change.
+    pub number: u64,
+    pub state: RolloutState,
+    /// Why it has failed.
+    pub cause: Option<String>,
+    /// Whether a failure restores the previous specification.
+    pub reverts: bool,
+    /// Whether the change has restarted the workload, so that the way back does too.
+    pub has_restarted: bool,
+}
+
+/// How far a [`Rollout`] has come.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum RolloutState {
+    /// The new version has not been healthy for long enough yet.
+    Pending,
+    Succeeded,
+    /// The new version has failed, and the workload has its previous specification again.
+    Reverted,
+    /// The new version has failed or was stopped, and the workload keeps its specification.
+    Failed,
+}
+
+impl WorkloadState {
+    /// Returns the rollout, unless it has ended.
+    #[must_use]
+    pub fn pending_rollout(&self) -> Option<&Rollout> {
+        self.rollout.as_ref().filter(|rollout| rollout.state == RolloutState::Pending)
+    }
+
+    /// Starts to check a new specification. It replaces a pending rollout, and keeps that one's way back.
+    pub fn start_rollout(&mut self, reverts: bool, needs_restart: bool) -> u64 {
+        let has_restarted = needs_restart || self.pending_rollout().is_some_and(|earlier| earlier.has_restarted);
+        let number = self.allocate_number();
+        self.recent_failures = 0;
+        self.crashes = 0;
+        self.rollout = Some(Rollout { number, state: RolloutState::Pending, cause: None, reverts, has_restarted });
+        number
+    }
+
+    /// Ends a pending rollout.
+    pub(crate) fn end_rollout(&mut self, state: RolloutState, cause: Option<String>) {
+        if let Some(rollout) = self.rollout.as_mut().filter(|rollout| rollout.state == RolloutState::Pending) {
+            rollout.state = state;
+            rollout.cause = cause;
+        }
+    }
+
+    /// Returns whether the write that replaces this state by `next` must also restore the previous specification.
+    #[must_use]
+    pub fn is_reverted_by(&self, next: &Self) -> bool {
+        self.pending_rollout().is_some() && next.rollout.as_ref().is_some_and(|own| own.state == RolloutState::Reverted)
+    }
+}
+
+impl Reconciler {
+    /// Returns the step that ends the pending rollout of `workload`, if its result is known.
+    pub(crate) fn reconcile_rollout(&mut self, view: &ClusterView, workload: &WorkloadState) -> Option<Step> {
+        let rollout = workload.pending_rollout().filter(|_| workload.home == self.local_host)?;
+        let primary = view.primary(&workload.name);
+        let local = view.replica(&self.local_host, &workload.name).map(|local| &local.state);
+        // An operator's stop ends the rollout, so a stopped workload has exited on its own. One loss of all replicas
+        // says nothing about the new version.
+        let has_exited =
+            workload.crashes > 0 || workload.recent_failures > 1 || workload.desired == DesiredState::Stopped;
+        let result = if let Some(ReplicaState::Failed { cause }) = local.filter(|_| workload.recent_failures > 0) {
+            Err(cause.clone())
+        } else if has_exited {
+            Err(workload.note.clone().unwrap_or_else(|| "its process has exited before the workload ran".into()))
+        } else if let Some(primary) = primary.filter(|own| *own.host == self.local_host && workload.start.is_none()) {
+            self.check_new_version(view, workload, primary, rollout.number)?
+        } else {
+            self.stop_timer(workload, Timer::Healthy);
+            return None;
+        };
+        let name = &workload.name;
+        let mut updated = view.with_current_number(workload);
+        let event = match result {
+            Ok(()) => {
+                updated.end_rollout(RolloutState::Succeeded, None);
+                Event::new(EventKind::ChangeSucceeded, format!("{name} is healthy with its new specification"))
+            }
+            Err(cause) if rollout.reverts => {
+                if rollout.has_restarted || primary.is_none() {
+                    updated.request_start();
+                    updated.awaits_backup = false;
+                    updated.note = Some(format!("its change was reverted: {cause}"));
+                }
+                // Each host replaces its own copy of the record if this time has increased.
+                updated.changed_ms = updated.changed_ms.saturating_add(1);
+                let text = format!("{name} returns to its previous specification: {cause}");
+                updated.end_rollout(RolloutState::Reverted, Some(cause));
+                Event::new(EventKind::ChangeFailed, text)
+            }
+            Err(cause) => {
+                let text = format!("{name} has failed with its new specification: {cause}");
+                updated.end_rollout(RolloutState::Failed, Some(cause));
+                Event::new(EventKind::ChangeFailed, text)
+            }
+        };
+        Some(update_step(updated, Some(event)))
+    }
+
+    /// Returns whether the new version, whose primary is on this host, has succeeded or failed; `None` if neither.
+    fn check_new_version(
+        &mut self,
+        view: &ClusterView,
+        workload: &WorkloadState,
+        primary: PrimaryInfo<'_>,
+        number: u64,
+    ) -> Option<Result<(), String>> {
+        let requirements = &workload.requirements;
+        let diagnosis = view.diagnose(workload);
+        if diagnosis.state != State::Blocked {
+            self.stop_timer(workload, Timer::Blocked);
+        } else if self.elapsed(workload, Timer::Blocked, number) > BLOCKED_TIMEOUT {
+            return Some(Err(diagnosis.cause));
+        }
+        let problem = match &primary.replica.health {
+            Some(Health::Unhealthy(cause)) => return Some(Err(format!("its health check has failed: {cause}"))),
+            _ if workload.awaits_backup => Some("it has no backup"),
+            Some(Health::NotReady(cause)) => Some(&**cause),
+            Some(Health::Starting) => Some("its health check has not passed"),
+            Some(Health::Healthy) | None => None,
+        };
+        if problem.is_some() {
+            self.stop_timer(workload, Timer::Healthy);
+        } else if self.elapsed(workload, Timer::Healthy, number) >= requirements.min_healthy_time {
+            return Some(Ok(()));
+        }
+        let deadline = requirements.healthy_deadline;
+        if self.elapsed(workload, Timer::Rollout, number) <= deadline {
+            return None;
+        }
+        Some(Err(format!(
+            "it was not healthy within {deadline:?}: {}",
+            problem.unwrap_or("it became healthy too late")
+        )))
+    }
+}

@@ -1,0 +1,99 @@
+//! The file in which a daemon lists the addresses of its cluster, and the thread that reads it for a gateway or a NIC.
+//!
+//! The file outlives the daemon, so the restrictions need neither the daemon nor the store.
+
+use pollux_api::spec::{self, Port};
+use pollux_switch::{ClusterAddresses, EgressRule, SharedAddresses, Subnet};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The content of the file. See [`ClusterAddresses`].
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct AddressFile {
+    pub hosts: BTreeSet<IpAddr>,
+    pub neighbors: BTreeSet<IpAddr>,
+    pub store: BTreeSet<SocketAddr>,
+    pub published: Vec<Port>,
+}
+
+impl AddressFile {
+    /// Returns the path of the file in a host's state directory.
+    #[must_use]
+    pub fn path(host_dir: &Path) -> PathBuf {
+        host_dir.join("network/addresses.json")
+    }
+
+    /// Reads the file. A host that is in no cluster has none, which counts as an empty one.
+    pub fn read(host_dir: &Path) -> io::Result<Self> {
+        match std::fs::read(Self::path(host_dir)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
+            bytes => Ok(serde_json::from_slice(&bytes?)?),
+        }
+    }
+}
+
+/// Returns the addresses of this host's interfaces, except those of the loopback network.
+pub fn local_addresses() -> io::Result<BTreeSet<IpAddr>> {
+    Ok(if_addrs::get_if_addrs()?.iter().map(if_addrs::Interface::ip).filter(|ip| !ip.is_loopback()).collect())
+}
+
+/// Where the addresses come from.
+#[derive(Clone, Debug)]
+pub struct AddressSource {
+    pub host_dir: PathBuf,
+    /// Whether to add [`local_addresses`], which the file lacks if no daemon runs.
+    pub lists_interfaces: bool,
+    /// Further published ports.
+    pub ports: Vec<Port>,
+}
+
+impl AddressSource {
+    fn load(&self, file: AddressFile) -> io::Result<ClusterAddresses> {
+        let AddressFile { mut hosts, neighbors, store, published } = file;
+        if self.lists_interfaces {
+            hosts.extend(local_addresses()?);
+        }
+        let forwards = published.iter().chain(&self.ports).map(crate::publish::forward);
+        let published = forwards.map(|forward| (forward.proto, forward.host)).collect();
+        Ok(ClusterAddresses { hosts, neighbors, store, published })
+    }
+
+    /// Returns the addresses, and updates them for as long as they are in use.
+    pub fn watch(self) -> io::Result<SharedAddresses> {
+        let mut file = match AddressFile::read(&self.host_dir) {
+            // A user who is not the daemon's runs a workload in the foreground.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => AddressFile::default(),
+            file => file?,
+        };
+        let addresses = SharedAddresses::default();
+        addresses.set(self.load(file.clone())?);
+        let shared = addresses.clone();
+        std::thread::Builder::new().name("addresses".into()).spawn(move || {
+            while shared.is_shared() {
+                std::thread::sleep(RELOAD_INTERVAL);
+                // After an error, the last addresses stay restricted.
+                file = AddressFile::read(&self.host_dir).unwrap_or(file);
+                if let Ok(current) = self.load(file.clone()) {
+                    shared.set(current);
+                }
+            }
+        })?;
+        Ok(addresses)
+    }
+}
+
+/// Converts the key `allow-egress` of a specification.
+#[must_use]
+pub fn rules(destinations: &[spec::Destination]) -> Vec<EgressRule> {
+    let rule = |own: &spec::Destination| EgressRule {
+        network: own.network.map(|(network, prefix)| Subnet { network, prefix }),
+        port: own.port,
+    };
+    destinations.iter().map(rule).collect()
+}
