@@ -62,5 +62,6 @@ fn check_update(old: &WorkloadState, new: &WorkloadState) {
     assert_eq!(new.recovered_generation, old.recovered_generation, "only a recovery abandons a copy");
     assert_eq!(new.keeps_data, old.keeps_data, "only an operator decides about data");
     let has_stopped = old.desired == DesiredState::Running && new.desired == DesiredState::Stopped;
-    assert!(new.desired == old.desired || has_stopped, "only an operator starts or deletes a workload");
+    let is_revived = old.desired == DesiredState::Stopped && old.is_reverted_by(new);
+    assert!(new.desired == old.desired || has_stopped || is_revived, "only an operator starts or deletes a workload");
 }

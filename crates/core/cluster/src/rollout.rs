@@ -87,7 +87,10 @@ impl WorkloadState {
 impl Reconciler {
     /// Returns the step that ends the pending rollout of `workload`, if its result is known.
     pub(crate) fn reconcile_rollout(&mut self, view: &ClusterView, workload: &WorkloadState) -> Option<Step> {
-        let rollout = workload.pending_rollout().filter(|_| workload.home == self.local_host)?;
+        if workload.home != self.local_host || workload.desired == DesiredState::Deleted {
+            return None;
+        }
+        let rollout = workload.pending_rollout()?;
         let primary = view.primary(&workload.name);
         let local = view.replica(&self.local_host, &workload.name).map(|local| &local.state);
         // An operator's stop ends the rollout, so a stopped workload has exited on its own. One loss of all replicas

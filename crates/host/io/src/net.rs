@@ -425,15 +425,9 @@ impl NetPort {
         }
     }
 
-    /// Returns when to call [`NetPort::repeat_announcement`].
-    #[must_use]
-    pub fn announcement_due_at(&self) -> Option<Instant> {
-        self.announcer.as_ref().map(|announcer| announcer.due_at)
-    }
-
-    /// Announces the guest again if that is due, and asks its neighbors for a reply.
+    /// Announces the guest again if that is due, and asks its neighbors for a reply. Call it several times a second.
     pub fn repeat_announcement(&mut self) {
-        if self.announcement_due_at().is_none_or(|due_at| Instant::now() < due_at) {
+        if self.announcer.as_ref().is_none_or(|announcer| Instant::now() < announcer.due_at) {
             return;
         }
         self.announce();

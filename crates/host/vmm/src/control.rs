@@ -462,6 +462,20 @@ mod tests {
     }
 
     #[test]
+    fn repeated_stop_keeps_the_status_of_a_guest_that_has_exited() {
+        let directory = tempfile::tempdir().unwrap();
+        let (control, _inbox) = control(Role::Primary);
+        let shutdown = Shutdown::new(control.status.clone(), control.events, None, Some(directory.path().into()));
+        for role in [Role::Primary, Role::Halted] {
+            control.status.lock().role = role;
+            shutdown.request(ExitReason::Requested, Duration::from_secs(60)).unwrap();
+        }
+        assert!(shutdown.record_exit(0, &[]));
+        let record = pollux_api::ExitRecord::read(directory.path()).unwrap();
+        assert!(matches!(record, Some(pollux_api::ExitRecord::Exited(exit)) if exit.status == 0), "{record:?}");
+    }
+
+    #[test]
     fn only_unprotect_resumes_guest_awaiting_backup() {
         let (control, inbox) = control(Role::Unprotected);
         control.status.lock().protection = ProtectionState::AwaitingBackup;

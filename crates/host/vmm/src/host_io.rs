@@ -289,9 +289,6 @@ impl SystemIo {
         if self.announcements_left > 0 {
             remaining = remaining.min(self.announce_at.0.saturating_sub(clock::now().0));
         }
-        if let Some(due_at) = self.net_ports().filter_map(|port| port.announcement_due_at()).min() {
-            remaining = remaining.min(due_at.saturating_duration_since(std::time::Instant::now()).as_nanos() as u64);
-        }
         let blocked_peers = self.flush_links();
         self.poller.wait(Duration::from_nanos(remaining), &blocked_peers);
     }

@@ -34,7 +34,8 @@ fn workload_reaches_no_store_no_host_and_no_metadata_service_by_default() {
     let layout = Layout::namespaces(POLLUX.as_ref(), network.clone());
     let cluster =
         Cluster::start_with(Layout { store: StoreKind::Witness, flags: strings(&["--bridge=br0"]), ..layout });
-    let store = cluster.store().url().strip_prefix("witness:").expect("the store is a witness");
+    let config = pollux_daemon::HostDir(cluster.host_dir(0)).read_config().unwrap().expect("the host has joined");
+    let store = config.store.strip_prefix("witness:").expect("the store is a witness");
     // The last one is no address of the cluster's own traffic, on another host.
     let restricted = [store, "169.254.169.254:9000", "10.78.0.1:9000", "10.79.0.1:9000", "10.79.0.2:9000"];
     let allow = format!("--allow-egress host:9000 --allow-egress 169.254.0.0/16 --allow-egress {store}");

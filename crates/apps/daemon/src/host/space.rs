@@ -144,3 +144,21 @@ impl HostDir {
         budget.require(needed, "a backup")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_files_that_take_promised_space_degrade_the_workloads_that_could_still_grow() {
+        let outstanding = [("empty", 100), ("full", 0)].map(|(name, bytes)| (WorkloadName(name.into()), bytes)).into();
+        let mut budget = Budget { free_bytes: 133, outstanding };
+        let degraded = |budget: &Budget| {
+            Vec::from_iter(budget.faults(&HostName::default()).into_iter().filter_map(|fault| fault.workload))
+        };
+        assert!(budget.require(33, "").is_ok() && budget.require(34, "").is_err());
+        assert_eq!((budget.rounded_unpromised_bytes(), degraded(&budget)), (32, Vec::new()));
+        budget.free_bytes = 99;
+        assert_eq!((budget.rounded_unpromised_bytes(), degraded(&budget)), (0, vec![WorkloadName("empty".into())]));
+    }
+}

@@ -97,6 +97,45 @@ fn restart_waits_for_new_boot_files_also_across_a_failover() {
 }
 
 #[test]
+fn rollout_continues_after_a_failover_and_ends_with_its_first_result() {
+    use pollux_cluster::RolloutState::{Failed, Pending, Reverted, Succeeded};
+    let events: [fn(&mut SimCluster); 4] = [
+        |_| {},
+        |cluster| exit(cluster, 0),
+        |cluster| exit(cluster, 1),
+        |cluster| cluster.change("vm", WorkloadState::request_stop),
+    ];
+    for (event, expected) in events.into_iter().zip([Succeeded, Reverted, Reverted, Failed]) {
+        let mut cluster = protected_cluster();
+        cluster.change("vm", |workload| {
+            workload.requirements.min_healthy_time = Duration::from_secs(30);
+            workload.requirements.healthy_deadline = Duration::from_secs(60);
+            workload.start_rollout(true, false);
+        });
+        let state = |cluster: &SimCluster| cluster.workload("vm").rollout.as_ref().map(|rollout| rollout.state);
+        cluster.kill_host("a");
+        assert!(converges_to(&mut cluster, "b", "c"));
+        assert_eq!(state(&cluster), Some(Pending));
+        cluster.start_host("a");
+        event(&mut cluster);
+        cluster.run_for(35);
+        assert_eq!((state(&cluster), cluster.primary_host("vm").is_some()), (Some(expected), expected != Failed));
+    }
+}
+
+#[test]
+fn crash_loop_lasts_until_a_long_run() {
+    let mut cluster = protected_cluster();
+    for expected in [State::Protected, State::CrashLoop] {
+        exit(&mut cluster, 1);
+        cluster.run_for(30);
+        assert_eq!(cluster.diagnose("vm").state, expected);
+    }
+    cluster.run_for(40);
+    assert_eq!(cluster.diagnose("vm").state, State::Protected);
+}
+
+#[test]
 fn each_fault_makes_the_workload_degraded() {
     type Fault = fn(&mut SimCluster);
     let faults: [(Fault, &str); 7] = [

@@ -61,6 +61,10 @@ impl Shutdown {
     /// A backup exits at once.
     pub(crate) fn request(&self, reason: ExitReason, timeout: Duration) -> io::Result<()> {
         let status = self.status.report();
+        // The daemon repeats its request until the process has exited. The guest's own exit status must stay.
+        if status.role == Role::Halted {
+            return self.events.send(Event::Stop).map_err(exiting);
+        }
         let mut state = self.state();
         state.reason = reason;
         let has_guest = status.role.is_primary() || matches!(status.role, Role::Claiming | Role::HandingOver);
