@@ -85,8 +85,11 @@ mod tests {
     #[test]
     fn only_workload_names_are_answered() {
         let [db, other] = [16, 17].map(|last| Ipv4Addr::new(10, 0, 2, last));
-        let names =
-            Names { common: [("db".into(), db)].into(), aliases: [(other, [("db".into(), other)].into())].into(), ..Names::default() };
+        let names = Names {
+            common: [("db".into(), db)].into(),
+            aliases: [(other, [("db".into(), other)].into())].into(),
+            ..Names::default()
+        };
         assert!(respond(&query("db", 1), (&names, other), true).unwrap().ends_with(&other.octets()));
         let names = (&names, db);
         let code_and_answers = |name, kind| respond(&query(name, kind), names, true).map(|r| (r[3] & 15, r[7]));
