@@ -2,8 +2,8 @@
 //!
 //! The file outlives the daemon, so the restrictions need neither the daemon nor the store.
 
-use pollux_api::spec::{self, Port};
-use pollux_switch::{ClusterAddresses, EgressRule, SharedAddresses, Subnet};
+use pollux_api::spec::{self, Port, Protocol};
+use pollux_switch::{ClusterAddresses, EgressRule, Proto, SharedAddresses, Subnet};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
@@ -59,8 +59,8 @@ impl AddressSource {
         if self.lists_interfaces {
             hosts.extend(local_addresses()?);
         }
-        let forwards = published.iter().chain(&self.ports).map(crate::publish::forward);
-        let published = forwards.map(|forward| (forward.proto, forward.host)).collect();
+        let proto = |port: &Port| if port.protocol == Protocol::Udp { Proto::Udp } else { Proto::Tcp };
+        let published = published.iter().chain(&self.ports).map(|port| (proto(port), port.host)).collect();
         Ok(ClusterAddresses { hosts, neighbors, store, published })
     }
 
