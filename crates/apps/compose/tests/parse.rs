@@ -41,7 +41,7 @@ fn every_key_reaches_the_specification() {
     assert!(web.spec.shares_interface() && web.spec.protection.backups == 2 && web.spec.memory_bytes() == 512 << 20);
     let health = db.spec.health_check().unwrap();
     assert_eq!((health.command.join("|"), health.interval.0.as_secs()), ("/bin/sh|-c|pg_isready -q".into(), 90));
-    assert!(migrate.spec.health_check().is_none() && project.notes.len() == 1 && migrate.spec.isolate, "{project:?}");
+    assert!(migrate.spec.health_check().is_none() && project.notes.len() == 2 && migrate.spec.isolate, "{project:?}");
 }
 
 /// Docker resolves the variables, aliases, files and short forms. Its output must mean the same as its input.
