@@ -10,3 +10,4 @@ pub(crate) mod members;
 pub(crate) mod process;
 pub(crate) mod remote;
 pub(crate) mod revocations;
+pub(crate) mod space;

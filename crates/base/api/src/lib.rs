@@ -32,7 +32,7 @@ pub use launch::{ExitRecord, FloatingDevice, LabelId, Launch, LaunchHost, Launch
 pub use management::*;
 pub use pollux_cluster::{
     BranchId, Containment, DesiredState, Diagnosis, DiskCopy, DiskVersion, Event, EventKind, Exit, ExitReason, Health,
-    HostName, Lineage, Run, State, TaskResult,
+    HostName, Lineage, Rollout, RolloutState, Run, State, TaskResult,
 };
 pub use request::{
     ExecRequest, InspectSnapshotInfo, Membership, ReplicaRequest, Request, Response, STDIN_WINDOW, Side, StreamRequest,

@@ -194,6 +194,7 @@ impl RequestHandler {
             task: None,
             address: spec.nets.iter().find_map(|net| Some(net.ip?.ip)),
             done: None,
+            rollout: None,
             health: None,
             runner: status.runner,
             has_old_runner: false,
@@ -469,6 +470,20 @@ mod tests {
         }
         let next = || inbox.wait(Duration::from_secs(20));
         assert_eq!([next(), next()], [Some(Event::PowerButton), Some(Event::Stop)]);
+    }
+
+    #[test]
+    fn repeated_stop_keeps_the_status_of_a_guest_that_has_exited() {
+        let directory = tempfile::tempdir().unwrap();
+        let (control, _inbox) = control(Role::Primary);
+        let shutdown = Shutdown::new(control.status.clone(), control.events, None, Some(directory.path().into()));
+        for role in [Role::Primary, Role::Halted] {
+            control.status.lock().role = role;
+            shutdown.request(ExitReason::Requested, Duration::from_secs(60)).unwrap();
+        }
+        assert!(shutdown.record_exit(0, &[]));
+        let record = pollux_api::ExitRecord::read(directory.path()).unwrap();
+        assert!(matches!(record, Some(pollux_api::ExitRecord::Exited(exit)) if exit.status == 0), "{record:?}");
     }
 
     #[test]

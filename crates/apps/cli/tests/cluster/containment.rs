@@ -1,133 +1,128 @@
-//! What a hostile program (`hoard.c`) can take from its hosts.
+//! What a workload may reach on the network, and how much space it may take.
 
-use super::gateway::Session;
-use crate::common::cluster::Cluster;
-use crate::common::{Signal, free_port, ms, path_in};
-use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::process::Command;
+use super::gateway::{Session, run_service, service_args};
+use crate::common::cluster::{Cluster, HUB, bridged_network};
+use crate::common::{ErrorCode, POLLUX, TIMEOUT, eventually, free_port, path_in, spawn, strings};
+use pollux_api::State;
+use pollux_testbed::{HostNetwork, Layout, StoreKind};
+use std::net::{TcpListener, TcpStream, UdpSocket};
 
-const MEMORY_MIB: u64 = 64;
-/// The constant in `docs/reference/compatibility.md`.
-const OVERHEAD_MIB: u64 = 96;
-
-/// Each kind of object, and the responses that are right for it. Any response is right if none is listed.
-const KINDS: [(&str, &[&str]); 32] = [
-    ("pages", &["killed"]),
-    ("shared_pages", &["killed"]),
-    ("one_read", &["killed"]),
-    ("file", &["ENOSPC"]),
-    ("mapped_file", &["killed"]),
-    ("names", &["ENOSPC"]),
-    ("links", &["ENOSPC"]),
-    ("symlinks", &["ENOSPC"]),
-    ("xattrs", &["ENOSPC"]),
-    ("proc_files", &[]),
-    ("pipes", &["ENOMEM", "ENFILE"]),
-    ("unix_streams", &["ENOBUFS"]),
-    ("unix_datagrams", &["ENOBUFS"]),
-    ("tcp_backlog", &["ENOBUFS"]),
-    ("udp", &["ENOBUFS"]),
-    ("in_flight", &["ENOMEM", "ENFILE", "ENOBUFS"]),
-    ("epoll", &["ENOSPC", "ENOMEM"]),
-    ("inotify", &[]),
-    ("timers", &["EAGAIN"]),
-    ("timerfds", &[]),
-    ("signals", &[]),
-    ("locks", &[]),
-    ("aio", &[]),
-    ("terminals", &[]),
-    ("segments", &[]),
-    ("semaphores", &[]),
-    ("messages", &["ENOMEM"]),
-    ("queues", &[]),
-    ("threads", &[]),
-    ("processes", &[]),
-    ("mappings", &[]),
-    ("page_tables", &["done"]),
-];
-
-fn workers_of(replica: u32) -> Vec<u32> {
-    let mut workers = Vec::new();
-    for thread in fs::read_dir(format!("/proc/{replica}/task")).expect("the replica runs").flatten() {
-        let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-        workers.extend(children.split_whitespace().map(|pid| pid.parse::<u32>().unwrap()));
-    }
-    workers
+/// Connects from a namespace to `service.c` at `address`, once that responds.
+pub fn open_from(network: &HostNetwork, from: usize, address: &str) -> Session {
+    eventually("the service responds", || {
+        let stream = network.run_in(from, || Ok(TcpStream::connect(address)?)).ok()?;
+        let mut session = Session::new(stream.try_clone().expect("duplicate the socket"), stream);
+        session.request("hello").map(|_| session)
+    })
 }
 
-/// Returns the first word after `key` in `/proc/TASK/status`.
-fn status_field(task: &str, key: &str) -> Option<String> {
-    let status = fs::read_to_string(format!("/proc/{task}/status")).ok()?;
-    status.lines().find_map(|line| Some(line.strip_prefix(key)?.split_whitespace().next()?.into()))
-}
-
-/// Returns the MiB that a replica and its workers hold. Unlike the proportional set size, this includes the pages of
-/// the memory file that no worker maps, and counts the executable once.
-fn held_mib(replica: u32) -> u64 {
-    let kib = |pid: u32, key| status_field(&pid.to_string(), key).map_or(0, |kib| kib.parse::<u64>().unwrap());
-    let workers = workers_of(replica);
-    let mut total_kib = kib(replica, "RssFile:");
-    total_kib += fs::metadata(format!("/proc/{}/fd/1", workers[0])).expect("the worker runs").blocks() / 2;
-    for pid in workers.into_iter().chain([replica]) {
-        total_kib += kib(pid, "RssAnon:") + kib(pid, "VmPTE:");
-    }
-    total_kib >> 10
-}
-
-/// Sends a request. Returns the response, and the most MiB that each replica has held meanwhile.
-fn measure(session: &mut Session, kind: &str, replicas: [u32; 2]) -> (String, [u64; 2]) {
-    let (done, is_done) = std::sync::mpsc::channel::<()>();
-    let monitor = std::thread::spawn(move || {
-        let mut peaks = replicas.map(held_mib);
-        while is_done.recv_timeout(ms(3)) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
-            peaks = [0, 1].map(|index| peaks[index].max(held_mib(replicas[index])));
-        }
-        peaks
-    });
-    let response = session.request(kind).unwrap_or_else(|| panic!("{kind}: the workload has ended"));
-    drop(done);
-    (response, monitor.join().expect("both replicas run"))
+fn reaches(session: &mut Session, target: &str) -> bool {
+    session.request(&format!("dial {}", target.replace(':', " "))).expect("the service responds") == "ok"
 }
 
 #[test]
-fn hostile_guest_stays_within_its_memory_and_has_no_capabilities() {
+#[ignore = "needs root and iproute2"]
+fn workload_reaches_no_store_no_host_and_no_metadata_service_by_default() {
+    pollux_testing::require!(root, "ip");
+    let network = bridged_network("egress");
+    let listen = |host| network.run_in(host, || Ok(TcpListener::bind("0.0.0.0:9000")?)).expect("listen");
+    let _listeners = [0, 1, HUB].map(listen);
+    let datagrams = network.run_in(1, || Ok(UdpSocket::bind("0.0.0.0:9000")?)).expect("bind the port");
+    datagrams.set_read_timeout(Some(TIMEOUT)).unwrap();
+    network.ip(HUB, "address add 169.254.169.254/32 dev lo").expect("run ip");
+    network.ip(0, "route add 169.254.169.254 via 10.79.0.4").expect("run ip");
+    let layout = Layout::namespaces(POLLUX.as_ref(), network.clone());
+    let cluster =
+        Cluster::start_with(Layout { store: StoreKind::Witness, flags: strings(&["--bridge=br0"]), ..layout });
+    let config = pollux_daemon::HostDir(cluster.host_dir(0)).read_config().unwrap().expect("the host has joined");
+    let store = config.store.strip_prefix("witness:").expect("the store is a witness");
+    // The last one is no address of the cluster's own traffic, on another host.
+    let restricted = [store, "169.254.169.254:9000", "10.78.0.1:9000", "10.79.0.1:9000", "10.79.0.2:9000"];
+    let allow = format!("--allow-egress host:9000 --allow-egress 169.254.0.0/16 --allow-egress {store}");
+    for (name, flags) in [
+        ("closed", "-p 80:7000".to_owned()),
+        ("open", format!("-p 81:7000 {allow}")),
+        ("closed-ip", "--ip 10.79.0.50/24 --gateway 10.79.0.4".into()),
+        ("open-ip", format!("--ip 10.79.0.51/24 --gateway 10.79.0.4 {allow}")),
+    ] {
+        run_service(&cluster, 0, name, &format!("--no-protect {flags}"));
+    }
+    let args = strings(&["run", "-p", "82:7000", "--", &path_in(cluster.directory(), "service")]);
+    let _foreground = spawn(cluster.directory(), "foreground", &network.exec_prefix(0), &args);
+
+    // These clients are on a host, so the responses go to a restricted address.
+    let connect = |address| open_from(&network, 1, address);
+    for (closed, open, name) in
+        [("10.79.0.1:80", "10.79.0.1:81", "open"), ("10.79.0.50:7000", "10.79.0.51:7000", "open-ip")]
+    {
+        let [mut closed, mut open] = [closed, open].map(connect);
+        for target in ["10.79.0.4:9000", "10.79.0.2:81"] {
+            eventually(&format!("{target} is allowed"), || reaches(&mut closed, target).then_some(()));
+        }
+        // The hub does not route a floating address to a host's other segment.
+        for target in restricted.iter().filter(|target| name == "open" || **target != "10.78.0.1:9000") {
+            eventually(&format!("{name} reaches {target}"), || reaches(&mut open, target).then_some(()));
+            assert!(!reaches(&mut closed, target), "the counterpart of {name} reaches {target}");
+        }
+        for session in [&mut closed, &mut open] {
+            assert_eq!(session.request("send 10.79.0.2 9000").as_deref(), Some("sent"));
+        }
+        let mut sender = [0; 64];
+        let length = datagrams.recv(&mut sender).expect("receive a datagram");
+        assert_eq!(&sender[..length], name.as_bytes());
+    }
+    let mut foreground = connect("10.79.0.1:82");
+    eventually("the hub is allowed", || reaches(&mut foreground, "10.79.0.4:9000").then_some(()));
+    assert!(!restricted[1..4].iter().any(|target| reaches(&mut foreground, target)));
+}
+
+#[test]
+fn isolated_workloads_reach_only_their_groups() {
     let cluster = Cluster::start(2);
-    let root = path_in(cluster.directory(), "root");
-    fs::create_dir(&root).unwrap();
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/hoard.c");
-    let status = Command::new("cc").args(["-O1", "-static", "-w", source, "-o", &format!("{root}/hoard")]).status();
-    assert!(status.expect("run cc").success());
-    let port = free_port();
-    let args = format!("--name vm --memory {MEMORY_MIB}M -p {port}:7000 --rootfs {root} -- /hoard");
-    cluster.run_detached(0, &Vec::from_iter(args.split(' '))).expect("start the workload");
-    let hosts = cluster.wait_for_primary_and_backup();
-    let replicas = hosts.map(|host| cluster.status(host).pid);
-    let mut session = Session::open(hosts[1], port);
-    println!("at the start: {:?} MiB", replicas.map(held_mib));
-    let mut failures = Vec::new();
-    for (kind, expected) in KINDS {
-        let started = std::time::Instant::now();
-        let (response, peaks) = measure(&mut session, kind, replicas);
-        println!("{kind}: {response} after {:.1?}, peaks of {peaks:?} MiB", started.elapsed());
-        let is_expected = response != "EDOM" && (expected.is_empty() || expected.contains(&&*response));
-        if !is_expected || peaks.iter().any(|&mib| mib > MEMORY_MIB * 5 / 4 + OVERHEAD_MIB) {
-            failures.push((kind, response, peaks));
-        }
+    let workloads = [
+        ("a-web", "--isolate --network-alias web.a"),
+        ("a-db", "--isolate --network-alias db.a"),
+        ("b-db", "--isolate --network-alias db.b"),
+        ("plain", ""),
+    ];
+    let ports = workloads.map(|_| free_port());
+    for (index, (name, flags)) in workloads.iter().enumerate() {
+        run_service(&cluster, index % 2, name, &format!("--no-protect -p {}:7000 {flags}", ports[index]));
     }
-    assert_eq!(failures, []);
-
-    // Only a process with `CAP_SETPCAP` can change its bounding set.
-    let bounding = rustix::process::geteuid().is_root().then_some("CapBnd:");
-    let worker = workers_of(replicas[0])[0];
-    for thread in fs::read_dir(format!("/proc/{worker}/task")).expect("the worker runs").flatten() {
-        for set in ["CapInh:", "CapPrm:", "CapEff:", "CapAmb:"].into_iter().chain(bounding) {
-            let value = status_field(&thread.file_name().to_string_lossy(), set);
-            assert_eq!(value.as_deref(), Some("0000000000000000"), "{set}");
-        }
+    let address = |name: &str| cluster.client(0).daemon().workload(name).unwrap().address.unwrap().to_string();
+    let call = |from: usize, to: &str| Session::open(from % 2, ports[from]).request(&format!("call {to}")).unwrap();
+    for port in ports {
+        Session::open(0, port).check();
     }
+    for to in ["db", "a-db.pollux.internal", &address("a-db")] {
+        assert_eq!(call(0, to), "1", "{to}");
+    }
+    for (from, to) in [(0, "b-db"), (2, "a-web"), (2, "a-db"), (0, "plain"), (3, "a-db")] {
+        assert_eq!([call(from, &address(to)), call(from, &format!("{to}.pollux.internal"))], ["lost"; 2], "{to}");
+    }
+}
 
-    // The backup has replayed every refusal, and all memory is available again.
-    cluster.signal(hosts[0], Signal::KILL);
-    assert_eq!(session.request("timers").as_deref(), Some("EAGAIN"));
+#[test]
+fn volume_cannot_take_the_space_that_another_was_promised() {
+    let cluster = Cluster::start(2);
+    let space = rustix::fs::statvfs(cluster.directory()).expect("query the file system");
+    // Each host accounts for itself. One such volume is promised two thirds of the free space.
+    let size = format!("{}M", (space.f_bavail * space.f_frsize / 2) >> 20);
+    let large = format!("-v /data,size={size}");
+    run_service(&cluster, 1, "large", &format!("--no-protect {large}"));
+    let args = service_args(&cluster, "second", &format!("--no-protect {large}"));
+    let error = cluster.run_expect_err(1, &Vec::from_iter(args.iter().map(String::as_str)));
+    assert!(error.code == ErrorCode::NoSpace && error.message.contains("promised"), "{error:?}");
+
+    // Only the backup's host lacks the space.
+    run_service(&cluster, 0, "small", "-v /data,size=16M");
+    cluster.run_ok(0, &["volume", "resize", "small", "32M"]);
+    for host in 0..2 {
+        assert_eq!(cluster.run_expect_err(host, &["volume", "resize", "small", &size]).code, ErrorCode::NoSpace);
+    }
+    run_service(&cluster, 0, "vm", &format!("--no-protect {large}"));
+    cluster.run_ok(0, &["protect", "--no-wait", "vm"]);
+    eventually("the backup is refused", || {
+        Some(cluster.info(0).diagnosis).filter(|own| own.state == State::Unprotected && own.cause.contains("promised"))
+    });
 }

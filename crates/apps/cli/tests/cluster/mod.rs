@@ -2,8 +2,12 @@
 //!
 //! Modules: `stores` covers the store backends, `security` attacks on a daemon, `native` volumes, `gateway` the
 //! cluster network, `floating` and `postgres` hosts in network namespaces, `recovery` the copies of a workload's data,
-//! and `lifecycle` restarts, shutdowns and changes.
+//! `lifecycle` restarts and shutdowns, `changes` changes that fail, `containment` what a workload may reach,
+//! `hostile_guest` the memory that it can take, `partitions` networks that lose some frames, and `wrong_disks` and
+//! `wrong_stores` data that is wrong instead of missing.
 
+#[cfg(target_arch = "x86_64")]
+mod changes;
 #[cfg(target_arch = "x86_64")]
 mod containment;
 #[cfg(target_arch = "x86_64")]
@@ -11,9 +15,13 @@ mod floating;
 #[cfg(target_arch = "x86_64")]
 pub mod gateway;
 #[cfg(target_arch = "x86_64")]
+mod hostile_guest;
+#[cfg(target_arch = "x86_64")]
 mod lifecycle;
 #[cfg(target_arch = "x86_64")]
 mod native;
+#[cfg(target_arch = "x86_64")]
+mod partitions;
 #[cfg(target_arch = "x86_64")]
 mod postgres;
 #[cfg(target_arch = "x86_64")]

@@ -25,7 +25,10 @@ impl<S: Store> Daemon<S> {
         match step {
             Step::Update(new_state, event) => {
                 self.shared.notify_store_changed();
-                let updated = WorkloadRecord { state: *new_state, ..WorkloadRecord::clone(&record) };
+                let mut updated = WorkloadRecord { state: *new_state, ..WorkloadRecord::clone(&record) };
+                if state.is_reverted_by(&updated.state) {
+                    updated = updated.reverted().unwrap_or(updated);
+                }
                 if records::replace(&mut self.store, &entry, &updated.encode(&self.key)?)? {
                     let is_requested = updated.state.failovers == state.failovers;
                     self.view.set_workload(updated.state);
@@ -170,6 +173,7 @@ impl<S: Store> Daemon<S> {
     }
 
     fn start_backup(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
+        self.dir.check_space(record, process.belongs_to(record.id))?;
         process.prepare_directory(&self.dir, record, None).map_err(to_api_error)?;
         // The reconciler cannot judge disks of which some are missing, or have another size.
         if process.read_copy(record, true).is_none() {

@@ -43,6 +43,11 @@ impl SimCluster {
         self.update_reports(&active);
         if self.stale_read_percent > 0 && self.random.below(20) == 0 {
             self.stale_view = Some(self.store.view.clone());
+            self.stale_since = self.tick;
+        }
+        // The cluster relies on a read that is no older than `REPORT_DELAY`.
+        if self.tick - self.stale_since > HEARTBEAT_TICKS {
+            self.stale_view = None;
         }
         if let Some(load) = &mut self.load
             && std::mem::replace(&mut load.seen_writes, load.writes) != load.writes

@@ -104,6 +104,7 @@ pub struct SimCluster {
     pub store: Store,
     /// An earlier state of the store, for stale reads.
     stale_view: Option<ClusterView>,
+    stale_since: u64,
     pub is_store_up: bool,
     /// The store serves reads and heartbeats, but refuses writes.
     pub is_store_full: bool,
@@ -142,6 +143,7 @@ impl SimCluster {
             hosts: BTreeMap::new(),
             store: Store::default(),
             stale_view: None,
+            stale_since: 0,
             is_store_up: true,
             is_store_full: false,
             store_hosts: Vec::new(),

@@ -128,6 +128,7 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
     let disks_hung = io.hung_disks();
     let net_faults = io.net_ports().filter_map(NetPort::fault).collect();
     let hook_error = io.net_ports().find_map(NetPort::hook_error);
+    let address_error = io.net_ports().find_map(NetPort::address_error);
     let damaged_files = io.scrubber.as_ref().map(Scrubber::damaged_files).unwrap_or_default();
     let repaired_blocks = io.scrubber.as_ref().map_or(0, Scrubber::repaired_blocks);
     let devices = DeviceStats {
@@ -135,6 +136,7 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
         nets_down,
         net_faults,
         hook_error,
+        address_error,
         disks_hung,
         damaged_files,
         repaired_blocks,
