@@ -90,7 +90,14 @@ fn verify_reports_the_first_differing_block_under_load() {
     };
     let report = |differs_at: Option<u64>| {
         let differs_on = differs_at.and(pair.backup_status().and_then(|status| status.listen));
-        [DiskReport { slot: 0, image: pair.disks[0].clone(), bytes: 64 << 20, differs_at, differs_on }]
+        [DiskReport {
+            damaged_files: Vec::new(),
+            slot: 0,
+            image: pair.disks[0].clone(),
+            bytes: 64 << 20,
+            differs_at,
+            differs_on,
+        }]
     };
     under_load(pair.service, |wait_for_writes| {
         for _ in 0..2 {

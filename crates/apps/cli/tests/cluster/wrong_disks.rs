@@ -192,7 +192,7 @@ fn older_disk_of_a_vm_rolls_nothing_back() {
 #[test]
 fn clone_of_a_running_host_does_not_act() {
     let cluster = Cluster::start(1);
-    let mut counter = Counter::start(&cluster, "--backups 0");
+    let mut counter = Counter::start(&cluster, "--no-protect");
     counter.check(0);
     let mut session = counter.session(0);
     let clone = cluster.directory().join("clone");
