@@ -130,7 +130,8 @@ pub enum WireMessage {
     Running,
     /// From the primary, before the snapshot: the LSN of the last record that the snapshot includes.
     SnapshotLsn { lsn: Lsn },
-    /// From either side, while a running workload is copied: a disk resync message ([`crate::resync`]).
+    /// From either side, while a running workload is copied or a block is repaired: a disk resync message
+    /// ([`crate::resync`]).
     Disks { frame: Vec<u8> },
     /// From either side: checksums of a range of a replicated disk.
     DiskChecksums {

@@ -48,7 +48,8 @@ impl PolledLink {
             while let Some(message) = self.reader.poll()? {
                 received.push_back(match message {
                     WireMessage::Keepalive => Received::Event(Event::SignOfLife(self.peer)),
-                    WireMessage::DiskChecksums { .. }
+                    WireMessage::Disks { .. }
+                    | WireMessage::DiskChecksums { .. }
                     | WireMessage::Orbit { .. }
                     | WireMessage::MachineReply { .. } => Received::OutOfBand(self.peer, Box::new(message)),
                     WireMessage::Protocol(message) => Received::Event(Event::Message(self.peer, message)),
