@@ -43,7 +43,7 @@ pub use desired::{
 pub use diagnosis::{Diagnosis, State};
 pub use lineage::{BranchId, Containment, DiskVersion, Lineage, MAX_ANCESTORS};
 pub use placement::{MAX_CLONES_PER_HOST, MAX_REPLICAS_PER_CPU, RejectReason, Replicas, check_eligible, choose_host};
-pub use reconciler::{Reconciler, Step};
+pub use reconciler::{CRASH_FREE_RUN, Reconciler, Step};
 pub use report::{
     CloneProgress, DiskCopy, Exit, ExitReason, FailedAttempt, Health, HostFault, HostReport, ReplicaFault,
     ReplicaReport, ReplicaState, SUPPORTED_VERSIONS, SetAsideCopy, VersionRange,

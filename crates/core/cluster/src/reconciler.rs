@@ -37,7 +37,7 @@ use core::time::Duration;
 /// A run of this length resets the back-off, as in Docker.
 const STABLE_RUN: Duration = Duration::from_secs(10);
 /// A run of this length ends a crash loop.
-const CRASH_FREE_RUN: Duration = Duration::from_secs(60);
+pub const CRASH_FREE_RUN: Duration = Duration::from_secs(60);
 /// How long a primary may take to exit after its stop timeout, before it is killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -32,6 +32,19 @@ fn random_faults_end_in_a_protected_cluster() {
     assert!(failed.is_empty(), "seeds {failed:?} have failed; repeat one with POLLUX_CLUSTER_SEED");
 }
 
+/// Returns whether the workload becomes protected, or reports damage that no copy can repair. The state `crash-loop`
+/// outlasts the recovery by [`CRASH_FREE_RUN`].
+fn wait_until_protected(cluster: &mut SimCluster, name: &str, timeout: Duration) -> bool {
+    let is_protected = |cluster: &SimCluster| {
+        let diagnosis = cluster.diagnose(name);
+        diagnosis.state == State::Protected || diagnosis.cause.contains("no replica has an intact copy")
+    };
+    if cluster.run_until(timeout, is_protected) {
+        return true;
+    }
+    cluster.diagnose(name).state == State::CrashLoop && cluster.run_until(CRASH_FREE_RUN, is_protected)
+}
+
 struct Simulation {
     cluster: SimCluster,
     saved_store: Store,
@@ -236,10 +249,6 @@ impl Simulation {
         for name in HOSTS {
             cluster.member_mut(name).draining = false;
         }
-        let is_protected = |cluster: &SimCluster, name: &str| {
-            let diagnosis = cluster.diagnose(name);
-            diagnosis.state == State::Protected || diagnosis.cause.contains("no replica has an intact copy")
-        };
         for name in WORKLOADS {
             cluster.change(name, |record| {
                 record.requirements.backups = 1;
@@ -249,17 +258,17 @@ impl Simulation {
             if cluster.workload(name).desired != DesiredState::Running {
                 cluster.change(name, WorkloadState::request_start);
             }
-            if cluster.run_until(Duration::from_secs(80), |cluster| is_protected(cluster, name)) {
+            if wait_until_protected(cluster, name, Duration::from_secs(80)) {
                 continue;
             }
             assert!(self.is_destructive, "{name} needs an operator: {}", cluster.describe());
             // Follow the hints: restart it, and otherwise continue from the newest copy.
             cluster.change(name, WorkloadState::request_start);
-            cluster.run_until(Duration::from_secs(40), |cluster| is_protected(cluster, name));
+            wait_until_protected(cluster, name, Duration::from_secs(40));
             let newest = cluster.store.view.newest_copy(cluster.workload(name)).map(|(host, _)| host.clone());
             let Some(newest) = newest else { return };
             cluster.recover(name, &newest.0, true);
-            let has_recovered = cluster.run_until(Duration::from_secs(80), |cluster| is_protected(cluster, name));
+            let has_recovered = wait_until_protected(cluster, name, Duration::from_secs(80));
             assert!(has_recovered, "{name} does not recover: {}", cluster.describe());
         }
         let has_no_crashes = |cluster: &SimCluster| cluster.store.view.workloads.values().all(|own| own.crashes == 0);

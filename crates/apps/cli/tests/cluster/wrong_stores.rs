@@ -65,6 +65,29 @@ fn lost_directory_is_rebuilt_with_its_stopped_workloads() {
 }
 
 #[test]
+fn gateway_keeps_the_connections_of_a_workload_whose_record_is_lost() {
+    let cluster = Cluster::start(3);
+    let counter = Counter::start(&cluster, "");
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let idle = 3 - primary - backup;
+    let mut session = counter.session(idle);
+    for host in [primary, backup] {
+        cluster.run_ok(host, &["serve", "daemon", "--stop"]);
+    }
+    let mut store = DirectoryStore::open(&cluster.directory().join("store")).expect("open the store");
+    eventually("the record is deleted", || {
+        let outcome = store.get("vms/vm").and_then(|old| store.compare_and_swap("vms/vm", old.as_ref(), None)).ok()?;
+        matches!(outcome, pollux_arbiter::kv::WriteOutcome::Committed(_)).then_some(())
+    });
+    eventually("the idle host has missed it", || cluster.client(idle).daemon().list().ok().filter(Vec::is_empty));
+    for host in [primary, backup] {
+        cluster.restart(host);
+    }
+    assert_eq!(cluster.wait_for_primary_and_backup(), [primary, backup]);
+    session.check();
+}
+
+#[test]
 fn forged_and_replayed_records_command_nothing() {
     let cluster = Cluster::start(2);
     let mut counter = Counter::start(&cluster, "");

@@ -3,7 +3,7 @@
 use super::{lock, plan};
 use crate::host::config::HostDir;
 use crate::store::records::ClusterRecords;
-use pollux_cluster::{DesiredState, HostName};
+use pollux_cluster::{DesiredState, Host, HostName};
 use pollux_store::StoreUrl;
 use pollux_vmm::egress::{AddressFile, local_addresses};
 use std::collections::BTreeSet;
@@ -97,7 +97,15 @@ impl Addresses {
         for (_, record) in records.workloads.values().filter(|(_, own)| own.state.desired != DesiredState::Deleted) {
             file.published.extend(&record.spec.ports);
         }
-        lock(&self.sources).records = Some(file);
+        let mut sources = lock(&self.sources);
+        // A store that has lost the reports must not open the hosts' addresses to the workloads.
+        let lacks_report = |host: &Host| !host.is_removed && !records.reports.contains_key(&host.name);
+        if records.hosts.iter().any(lacks_report)
+            && let Some(previous) = &sources.records
+        {
+            file.hosts.extend(&previous.hosts);
+        }
+        sources.records = Some(file);
     }
 
     /// Replaces the file if its content has changed.

@@ -25,7 +25,7 @@ use crate::host::config::{Config, HostDir};
 use crate::store::records::{ClusterRecords, WorkloadRecord};
 use addresses::Addresses;
 use devices::Device;
-use plan::{API_SOCKET, PORT_SOCKET, Plan, floating_interface};
+use plan::{API_SOCKET, PORT_SOCKET, Plan, Planner, floating_interface};
 use pollux_api::spec::InterfaceAddress;
 use pollux_api::{Error, ErrorCode, FloatingDevice, Request, Response, Spec, wire};
 use pollux_cluster::{ClusterView, HostFault, HostName, WorkloadName};
@@ -71,6 +71,7 @@ pub struct Network(Arc<Shared>);
 struct Shared {
     config: Config,
     dir: HostDir,
+    planner: Mutex<Planner>,
     /// The newest plan, until the supervisor has it.
     pending_plan: Mutex<Option<PlanUpdate>>,
     supervisor: Mutex<Supervisor>,
@@ -129,6 +130,7 @@ impl Network {
         let shared = Arc::new(Shared {
             addresses: Addresses::start(dir.clone(), config.store.clone())?,
             unrouted: Mutex::default(),
+            planner: Mutex::new(Planner::new(Plan::read(&dir).unwrap_or_default())),
             config,
             dir,
             pending_plan: Mutex::default(),
@@ -143,8 +145,7 @@ impl Network {
     /// Passes on the cluster's records. Performs no I/O.
     pub(crate) fn reconcile(&self, records: &ClusterRecords, alive: &BTreeSet<HostName>) {
         self.0.addresses.set_records(records, alive);
-        let workloads = records.workloads.values().map(|(_, record)| &**record);
-        let plan = Plan::new(&self.0.config, records.hosts.iter(), workloads);
+        let plan = lock(&self.0.planner).update(&self.0.config, records, Instant::now());
         *lock(&self.0.pending_plan) = Some(PlanUpdate { plan });
     }
 

@@ -2,16 +2,20 @@
 //! is gone.
 
 use crate::host::config::{Config, HostDir};
-use crate::store::records::WorkloadRecord;
+use crate::store::records::{ClusterRecords, WorkloadRecord};
 use pollux_api::Spec;
 use pollux_api::spec::{Destination, InterfaceAddress, Port};
-use pollux_cluster::{DesiredState, Host};
+use pollux_cluster::{DesiredState, Host, WorkloadName};
 use pollux_switch::{Directory, Forward};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+/// How long a running workload stays in the plan without a record. This host may only have missed its removal.
+const LOST_RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the path of one of the gateway's files.
 pub(super) fn path(dir: &HostDir, file: &str) -> PathBuf {
@@ -59,6 +63,12 @@ pub(super) struct Workload {
 }
 
 impl Workload {
+    /// Returns whether both have the same address or publish the same port.
+    fn conflicts_with(&self, other: &Self) -> bool {
+        let shares_port = |port: &Port| other.ports.iter().any(|own| own.conflicts_with(port));
+        self.address.is_some() && self.address == other.address || self.ports.iter().any(shares_port)
+    }
+
     /// Returns the groups of its aliases. The workloads that are not isolated also share the group without a name.
     fn groups(&self) -> BTreeSet<String> {
         let named = self.aliases.iter().filter_map(|alias| Some(alias.rsplit_once('.')?.1.to_ascii_lowercase()));
@@ -66,9 +76,47 @@ impl Workload {
     }
 }
 
+/// Derives each plan from the records and from the plan before it.
+///
+/// A workload is stopped before its record is deleted. If the record of a running one vanishes, the store has lost it,
+/// and its hosts write it back. The workload stays in the plan meanwhile, because its connections would be reset.
+#[derive(Debug)]
+pub(super) struct Planner {
+    previous: Plan,
+    /// When each lost record was first missed.
+    lost_at: BTreeMap<String, Instant>,
+}
+
+impl Planner {
+    pub(super) fn new(previous: Plan) -> Self {
+        Self { previous, lost_at: BTreeMap::new() }
+    }
+
+    /// Returns the next plan, or `None` if this host needs no gateway.
+    pub(super) fn update(&mut self, config: &Config, records: &ClusterRecords, now: Instant) -> Option<Plan> {
+        let workloads = records.workloads.values().map(|(_, record)| &**record);
+        let mut plan = Plan::new(config, records.hosts.iter(), workloads)?;
+        let mut lost_at = BTreeMap::new();
+        for (name, workload) in &self.previous.workloads {
+            if workload.is_stopped || records.workload(&WorkloadName(name.clone())).is_some() {
+                continue;
+            }
+            let missed_at = self.lost_at.get(name).copied().unwrap_or(now);
+            let is_replaced = plan.workloads.values().any(|other| other.conflicts_with(workload));
+            if now - missed_at < LOST_RECORD_TIMEOUT && !is_replaced {
+                lost_at.insert(name.clone(), missed_at);
+                plan.workloads.insert(name.clone(), workload.clone());
+            }
+        }
+        self.lost_at = lost_at;
+        self.previous = plan.clone();
+        plan.needs_gateway().then_some(plan)
+    }
+}
+
 impl Plan {
-    /// Returns `None` if this host needs no gateway.
-    pub(super) fn new<'a>(
+    /// Returns `None` if this host is not a member.
+    fn new<'a>(
         config: &Config,
         hosts: impl Iterator<Item = &'a Host>,
         records: impl Iterator<Item = &'a WorkloadRecord>,
@@ -99,7 +147,11 @@ impl Plan {
                 },
             );
         }
-        plan.workloads.values().any(|workload| workload.address.is_some()).then_some(plan)
+        Some(plan)
+    }
+
+    fn needs_gateway(&self) -> bool {
+        self.workloads.values().any(|workload| workload.address.is_some())
     }
 
     pub(super) fn read(dir: &HostDir) -> io::Result<Self> {
