@@ -31,6 +31,9 @@ const PART_BYTES: u64 = 64 << 10;
 /// pauses.
 const DISK_TRIGGER_BYTES: u64 = 16 << 20;
 const MAX_DISK_BYTES: u64 = 64 << 20;
+/// The longest that a disk write waits for a checkpoint. An idle guest causes none, and the backup's disk must not stay
+/// behind: it is the copy from which the primary's is repaired, and repairs reach it as writes.
+const MAX_WRITE_DELAY: Duration = Duration::from_secs(3);
 
 /// Checkpoint statistics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -78,12 +81,20 @@ pub(crate) struct DiskActions {
     actions: Vec<DiskAction>,
     pub(crate) bytes: u64,
     pub(crate) throttled_since: Option<HostTime>,
+    has_writes: bool,
+    /// When [`Self::has_overdue_write`] has first seen a write.
+    written_at: Option<HostTime>,
 }
 
 impl DiskActions {
     fn push(&mut self, action: DiskAction) {
         self.bytes += action_bytes(&action);
+        self.has_writes |= matches!(action, DiskAction::Request(DiskRequest { op: DiskOp::Write { .. }, .. }));
         self.actions.push(action);
+    }
+
+    fn has_overdue_write(&mut self, now: HostTime) -> bool {
+        self.has_writes && now.since(*self.written_at.get_or_insert(now)) >= MAX_WRITE_DELAY
     }
 }
 
@@ -218,7 +229,8 @@ impl<M: Replayable> Active<M> {
             || self.checkpoints.is_requested
             || self.protocol.is_checkpoint_due()
             || self.next_checkpoint_time().is_some_and(|at| now >= at)
-            || self.checkpoints.disks.bytes > DISK_TRIGGER_BYTES;
+            || self.checkpoints.disks.bytes > DISK_TRIGGER_BYTES
+            || self.checkpoints.disks.has_overdue_write(now);
         if is_due && self.protocol.may_begin_checkpoint() {
             self.begin_checkpoint(io, now);
         }

@@ -84,12 +84,15 @@ fn damage_is_repaired_by_a_resync_and_by_the_scrub_or_else_reported() {
     eventually("the scrub has repaired both", || (is_intact(&cluster, 0) && is_intact(&cluster, 1)).then_some(()));
     eventually("the status counts it", || (cluster.status(backup).devices.repaired_blocks == 1).then_some(()));
 
-    for host in [primary, backup] {
-        damage_at(&cluster, host, 0);
-        damage_at(&cluster, host, 4096);
-        assert!(verify(&cluster).is_some());
-        eventually("the metadata is written again", || Volume::open(&image(&cluster, host)).ok());
-        eventually("the replicas are equal", || verify(&cluster).is_none().then_some(()));
+    for strategy in ["journal", "lockstep"] {
+        cluster.run_ok(0, &["protect", "vm", "--strategy", strategy]);
+        for host in [primary, backup] {
+            damage_at(&cluster, host, 0);
+            damage_at(&cluster, host, 4096);
+            assert!(verify(&cluster).is_some());
+            eventually("the metadata is written again", || Volume::open(&image(&cluster, host)).ok());
+            eventually("the replicas are equal", || verify(&cluster).is_none().then_some(()));
+        }
     }
 
     // The copies are equal, and both are wrong.
