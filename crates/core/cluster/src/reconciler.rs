@@ -270,7 +270,9 @@ impl Reconciler {
         if is_replaced || is_test_target || is_stuck {
             return Some(Step::Kill(*number));
         }
-        if self.may_restore_claim(view, workload, replica) {
+        // The attempts fail for ever if the store has granted the generation twice, and must not prevent a shutdown.
+        let is_stopping = must_stop && matches!(state, ReplicaState::Primary { .. }) && !replica.lacks_boot_files;
+        if !is_stopping && self.may_restore_claim(view, workload, replica) {
             return Some(Step::RestoreClaim { generation: replica.generation() });
         }
         let Some(primary) = primary.filter(|_| !state.has_process()) else {

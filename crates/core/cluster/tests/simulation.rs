@@ -32,12 +32,13 @@ fn random_faults_end_in_a_protected_cluster() {
     assert!(failed.is_empty(), "seeds {failed:?} have failed; repeat one with POLLUX_CLUSTER_SEED");
 }
 
-/// Returns whether the workload becomes protected, or reports damage that no copy can repair. The state `crash-loop`
-/// outlasts the recovery by [`CRASH_FREE_RUN`].
+/// Returns whether the workload becomes protected, or has a backup and damage that no copy can repair. The state
+/// `crash-loop` outlasts the recovery by [`CRASH_FREE_RUN`].
 fn wait_until_protected(cluster: &mut SimCluster, name: &str, timeout: Duration) -> bool {
     let is_protected = |cluster: &SimCluster| {
         let diagnosis = cluster.diagnose(name);
-        diagnosis.state == State::Protected || diagnosis.cause.contains("no replica has an intact copy")
+        let is_damaged = diagnosis.cause.contains("no replica has an intact copy");
+        diagnosis.state == State::Protected || is_damaged && cluster.backup_host(name).is_some()
     };
     if cluster.run_until(timeout, is_protected) {
         return true;

@@ -37,7 +37,7 @@ pub struct History {
     pub restores: u32,
     /// Whether a disk has gone back in time, or was damaged.
     pub has_wrong_disks: bool,
-    /// Whether the store was restored under a replica that it could not see, and may have granted a generation twice.
+    /// Whether the store was restored while a host could not report a later run, and may have granted a generation twice.
     pub may_be_split: bool,
     pub cold_starts: u32,
 }
