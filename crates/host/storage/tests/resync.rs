@@ -1,6 +1,7 @@
 //! Resync between two processes, one of which is killed at varying points. Each test re-executes the test
 //! binary as the peer.
 
+use pollux_api::{BranchId, Lineage};
 use pollux_io::events::{Inbox, inbox};
 use pollux_storage::disk::{DiskImage, DiskServer};
 use pollux_storage::label::{self, DiskLabel};
@@ -55,7 +56,10 @@ impl FakeGuest {
     fn new(image: &Path, seed: u64) -> Self {
         let (events, inbox) = inbox();
         let image = DiskImage::open(image, false, true).expect("open the image");
-        Self { server: image.serve(0, events).expect("start the disk thread"), inbox, rng_state: seed }
+        let server = image.serve(0, events).expect("start the disk thread");
+        let lineage = Lineage::default().after_start(BranchId(1), 0, 0);
+        server.tracker().expect("the disk is replicated").set_lineage(lineage);
+        Self { server, inbox, rng_state: seed }
     }
 
     fn random_below(&mut self, bound: u64) -> u64 {

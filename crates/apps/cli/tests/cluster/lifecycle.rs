@@ -1,7 +1,7 @@
 //! Restarts, health checks, shutdowns, changes of the specification, secrets, and the reports of problems.
 
 use super::gateway::{Session, run_service};
-use super::recovery::{Counter, power_off, save_store};
+use super::recovery::{Counter, power_off};
 use crate::common::cluster::Cluster;
 use crate::common::free_port;
 use crate::common::{ErrorCode, Signal, TINY_VM, eventually, path_in};
@@ -211,16 +211,13 @@ fn status_and_doctor_report_a_store_that_could_decide_no_failover() {
     assert!(status == Some(0) && report.contains("the loss of host2 stops alone"), "{report}");
     assert_eq!(exit_status(&cluster, 0, &["status", "alone"]).0, Some(0));
 
-    // The daemons refuse to use a copy of the store.
-    let [store, away] = ["store", "away"].map(|name| cluster.directory().join(name));
-    save_store(&cluster);
-    std::fs::rename(&store, &away).and_then(|()| std::fs::rename(store.with_file_name("saved"), &store)).unwrap();
+    cluster.store().set_available(false).unwrap();
     counter.wait_for(0, State::Degraded, "store");
     assert_eq!(exit_status(&cluster, 0, &["status", "vm"]).0, Some(3));
     let (status, report) = exit_status(&cluster, 0, &["doctor"]);
     assert!(status == Some(3) && report.contains("no failover can be decided"), "{report}");
     counter.check(0);
-    std::fs::rename(&store, store.with_extension("copy")).and_then(|()| std::fs::rename(&away, &store)).unwrap();
+    cluster.store().set_available(true).unwrap();
     cluster.wait_for_primary_and_backup();
 }
 

@@ -81,7 +81,7 @@ pub fn copy_directory(cluster: &Cluster, from: &str, to: &str) {
 }
 
 /// Saves the store while all hosts are paused, so that the copy is of one instant.
-pub fn save_store(cluster: &Cluster) {
+fn save_store(cluster: &Cluster) {
     cluster.signal_all(&[0, 1, 2], Signal::STOP);
     copy_directory(cluster, "store", "saved");
     cluster.signal_all(&[0, 1, 2], Signal::CONT);

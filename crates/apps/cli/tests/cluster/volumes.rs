@@ -7,7 +7,7 @@ use pollux_api::spec::MachineKind;
 use pollux_api::{ErrorCode, StorageRequest};
 
 #[test]
-fn damaged_block_ends_its_replica_and_is_repaired_from_the_other() {
+fn workload_reads_intact_data_from_a_block_that_is_damaged_on_one_replica() {
     let cluster = Cluster::start(2);
     let (dir, address) = cluster.prepare_workload(MachineKind::Native, "workload");
     std::fs::create_dir(dir.join("seed")).unwrap();
@@ -24,14 +24,14 @@ fn damaged_block_ends_its_replica_and_is_repaired_from_the_other() {
     for (name, side) in names.into_iter().zip([1, 0]) {
         let host = cluster.wait_for_primary_and_backup()[side];
         damage(&cluster.host_dir(host).join("vms/vm/volume0.img"), name.as_bytes());
-        assert!(cluster.run(0, &["volume", "verify", "vm"]).is_err());
-        // The session ends with the primary, so the program runs in the background.
+        // The session ends if the primary does, so the program runs in the background.
         let script = format!("trap '' HUP; {{ read line < /data/{name}; echo $line > /{name}; }} > /dev/null 2>&1 &");
-        let hosts = cluster.wait_for_new_pair_after(|| _ = cluster.run(0, &["exec", "vm", "/bin/sh", "-c", &script]));
-        assert_eq!(hosts, [1 - host, host]);
-        let read = cluster.run_ok(0, &["exec", "vm", "/bin/sh", "-c", &format!("read line < /{name}; echo $line")]);
+        _ = cluster.run(0, &["exec", "vm", "/bin/sh", "-c", &script]);
+        let script = format!("read line < /{name} && echo $line");
+        let read =
+            eventually("the program has ended", || cluster.run(0, &["exec", "vm", "/bin/sh", "-c", &script]).ok());
         assert_eq!(read.trim(), name);
-        cluster.run_ok(0, &["volume", "verify", "vm"]);
+        eventually("both copies are intact", || cluster.run(0, &["volume", "verify", "vm"]).ok());
         service.check();
     }
 }

@@ -3,6 +3,7 @@
 use super::*;
 use crate::disk::DiskServer;
 use crate::label::DiskLabel;
+use pollux_api::{BranchId, Lineage};
 use pollux_codec::resync::{ResyncMessage, SourceDisk};
 use pollux_io::events::{Inbox, inbox};
 use pollux_replica::Event;
@@ -45,6 +46,8 @@ impl FakeGuest {
             .expect("open the image")
             .serve(0, events)
             .expect("start the disk thread");
+        let lineage = Lineage::default().after_start(BranchId(1), 0, 0);
+        server.tracker().expect("the disk is replicated").set_lineage(lineage);
         Self { server, inbox, model, rng: Rng(seed), submitted: 0, completed: 0 }
     }
 
