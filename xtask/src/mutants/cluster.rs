@@ -17,7 +17,7 @@ const PLACEMENT: &str = "crates/core/cluster/src/placement.rs";
 const RECONCILER: &str = "crates/core/cluster/src/reconciler.rs";
 const START: &str = "crates/core/cluster/src/start.rs";
 
-pub(super) const MUTANTS: [Mutant; 44] = [
+pub(super) const MUTANTS: [Mutant; 45] = [
     Mutant {
         name: "start-after-interrupted-takeover",
         rule: "no cold start from the copy of a backup that has not replayed its whole log",
@@ -311,6 +311,13 @@ pub(super) const MUTANTS: [Mutant; 44] = [
         file: RECONCILER,
         old: "if self.may_restore_claim(",
         new: "if false && self.may_restore_claim(",
+    },
+    Mutant {
+        name: "restoring-a-claim-prevents-a-stop",
+        rule: "a primary is stopped on request, even if its claim cannot be restored",
+        file: RECONCILER,
+        old: "if !is_stopping && self.may_restore_claim(",
+        new: "if (is_stopping || !is_stopping) && self.may_restore_claim(",
     },
     Mutant {
         name: "old-claim-is-restored",

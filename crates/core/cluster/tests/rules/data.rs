@@ -380,3 +380,16 @@ fn replica_that_cannot_claim_and_unrepaired_damage_are_reported() {
     cluster.run_for(2);
     assert!(cluster.diagnose("vm").cause.contains("no replica has an intact copy"));
 }
+
+#[test]
+fn primary_whose_claim_cannot_be_restored_is_stopped_on_request() {
+    let mut cluster = protected_cluster();
+    let primary = cluster.primary_host("vm").expect("find the primary");
+    // A store that went back has granted its generation to another process.
+    cluster.process_mut(&primary, &workload_name("vm")).primary_holder = "a-9".into();
+    cluster.run_for(10);
+    assert_eq!(cluster.diagnose("vm").state, State::Degraded, "{}", cluster.describe());
+    cluster.change("vm", WorkloadState::request_stop);
+    let has_stopped = cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_none());
+    assert!(has_stopped, "{}", cluster.describe());
+}

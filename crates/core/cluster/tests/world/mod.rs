@@ -285,7 +285,7 @@ impl SimCluster {
             // The host that is to start the workload knows of no later run: it has gone back too, or was down.
             let repeats_start = record.start.is_some() && history.has_wrong_disks;
             let erases_recovery = self.store.view.workloads[name].recovered_generation > record.recovered_generation;
-            history.may_be_split |= repeats_start || record.start.is_some() && erases_recovery;
+            history.may_be_split |= repeats_start || erases_recovery;
         }
         self.store = saved.clone();
         self.stale_view = None;
