@@ -309,8 +309,8 @@ pub(super) const MUTANTS: [Mutant; 45] = [
         name: "lost-claim-is-not-restored",
         rule: "a running replica writes a lost claim again",
         file: RECONCILER,
-        old: "if self.may_restore_claim(",
-        new: "if false && self.may_restore_claim(",
+        old: "if !is_stopping && self.may_restore_claim(",
+        new: "if false && !is_stopping && self.may_restore_claim(",
     },
     Mutant {
         name: "restoring-a-claim-prevents-a-stop",

@@ -31,7 +31,7 @@ pub(crate) enum StartBlock {
     /// The power has failed during a commit that only the backup on `complete` has finished. That backup has all
     /// acknowledged writes.
     CommitInterrupted { complete: HostName },
-    /// The copy on `other` has writes that its own lacks: its disk has gone back in time, or the histories have forked.
+    /// The copy on `other` has writes that its own lacks: its disk was restored or has lost writes, or the histories have forked.
     CopyBehind { other: HostName },
     /// These hosts are down, and may have newer disks.
     HostsDown(Vec<HostName>),
@@ -296,7 +296,7 @@ impl ClusterView {
     ) -> Result<Recovery, String> {
         let name = &workload.name;
         if let Some((running, _)) = self.replicas(name).find(|(_, replica)| replica.state.has_process()) {
-            return Err(format!("it still runs on {running}"));
+            return Err(format!("it still has a replica on {running}"));
         }
         if !self.is_alive(host) {
             return Err(format!("{host} is down"));

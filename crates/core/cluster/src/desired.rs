@@ -186,7 +186,8 @@ pub struct WorkloadState {
     /// Derived from the specification in the same record, and not stored.
     #[serde(skip)]
     pub requirements: Requirements,
-    /// When an operator has last changed the record, in milliseconds since 1970. Each change increases it.
+    /// When an operator has last changed the record, in milliseconds since 1970. Each change increases it, and so do the
+    /// end of a rollout and the end of the last run. Each host then replaces its own copy of the record.
     pub changed_ms: u64,
     /// The state that the operator has requested.
     pub desired: DesiredState,

@@ -112,10 +112,15 @@ impl ClusterView {
             return diagnosis;
         }
         let last = workload.note.as_ref().or(workload.runs.last().map(|run| &run.cause));
+        let name = &workload.name;
+        let hint = match workload.rollout {
+            Some(_) => format!("read `pollux logs --previous {name}`; `pollux rollback {name}` undoes the last change"),
+            None => format!("read `pollux logs --previous {name}`"),
+        };
         new_diagnosis(
             State::CrashLoop,
             format!("{} runs in a row have failed; the last time, {}", workload.crashes, last.map_or("", |own| own)),
-            format!("read `pollux logs --previous {0}`; `pollux rollback {0}` undoes the last change", workload.name),
+            hint,
         )
     }
 
@@ -398,7 +403,7 @@ impl ClusterView {
                 let content = |host| self.last_copy(host, workload).map_or_else(String::new, DiskCopy::describe);
                 let cause = format!(
                     "it ran last on {host}, which has {}, but {other} has {}, with writes that {host} lacks; a host \
-                     or a disk has gone back in time",
+                     was restored, or a disk has lost writes",
                     content(host),
                     content(&other)
                 );

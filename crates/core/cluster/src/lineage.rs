@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Invariant: [`Containment::Contained`] is returned only if the copy has no acknowledged write that the other lacks.
-//! The store is not consulted, so the result also holds after the store, a host or a disk has gone back in time.
+//! The store is not consulted, so the result also holds after the store, a host or a disk was restored.
 
 // Only the derived schemas use it.
 #[cfg(feature = "openapi")]

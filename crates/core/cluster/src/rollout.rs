@@ -109,6 +109,8 @@ impl Reconciler {
         };
         let name = &workload.name;
         let mut updated = view.with_current_number(workload);
+        // A store that is rebuilt from the hosts' copies must not repeat the rollout.
+        updated.changed_ms = updated.changed_ms.saturating_add(1);
         let event = match result {
             Ok(()) => {
                 updated.end_rollout(RolloutState::Succeeded, None);
@@ -120,8 +122,6 @@ impl Reconciler {
                     updated.awaits_backup = false;
                     updated.note = Some(format!("its change was reverted: {cause}"));
                 }
-                // Each host replaces its own copy of the record if this time has increased.
-                updated.changed_ms = updated.changed_ms.saturating_add(1);
                 let text = format!("{name} returns to its previous specification: {cause}");
                 updated.end_rollout(RolloutState::Reverted, Some(cause));
                 Event::new(EventKind::ChangeFailed, text)

@@ -147,6 +147,8 @@ impl Reconciler {
             (EventKind::Restarted, format!("{name} is restarted: {cause}"))
         } else {
             updated.desired = DesiredState::Stopped;
+            // A store that is rebuilt from the hosts' copies must not run the workload again.
+            updated.changed_ms = updated.changed_ms.saturating_add(1);
             updated.start = None;
             updated.note = Some(cause.clone());
             (EventKind::Exited, format!("{name} has stopped: {cause}"))

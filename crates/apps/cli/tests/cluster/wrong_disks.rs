@@ -131,7 +131,7 @@ fn wait_for_equal_disks(cluster: &Cluster) {
 fn recover_from(cluster: &Cluster, backup: usize) {
     let cause = eventually("the workload is down", || {
         let diagnosis = cluster.client(backup).workload("vm").ok()?.info().ok()?.diagnosis;
-        Some(diagnosis.cause).filter(|cause| diagnosis.state == State::Down && cause.contains("gone back in time"))
+        Some(diagnosis.cause).filter(|cause| diagnosis.state == State::Down && cause.contains("has lost writes"))
     });
     assert_eq!(cause.matches("has commit ").count(), 2, "{cause}");
     let listed = copies(cluster, backup);

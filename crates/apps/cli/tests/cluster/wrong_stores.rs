@@ -5,7 +5,7 @@ use super::recovery::Counter;
 use super::stores::start_witness;
 use crate::common::cluster::Cluster;
 use crate::common::{Signal, eventually, path_in};
-use pollux_api::State;
+use pollux_api::{DesiredState, State};
 use pollux_arbiter::kv::KvStore;
 use pollux_store::test_cluster::{Certificates, EtcdCluster, MemberHost, create_certificate};
 use pollux_store::{DirectoryStore, StoreUrl};
@@ -54,6 +54,11 @@ fn lost_directory_is_rebuilt_with_its_stopped_workloads() {
     let volume = path_in(cluster.directory(), "other.img");
     run_service(&cluster, 1, "other", &format!("-v {volume}:/data,size=16M"));
     cluster.run_ok(0, &["stop", "other"]);
+    _ = cluster.run(0, &["run", "-d", "--name", "job", "--no-protect", "--", "/bin/true"]);
+    let info = |name| cluster.client(0).workload(name).and_then(|workload| workload.info()).ok();
+    eventually("the job has ended", || info("job").filter(|job| job.diagnosis.state == State::Stopped));
+    cluster.run_ok(0, &["api", "listen", &pollux_testbed::free_address().expect("find a free port")]);
+    let authority = cluster.run_ok(0, &["api", "ca"]);
     let store = cluster.directory().join("store");
     check_rebuilt(&cluster, &mut counter, || {
         eventually("the store is deleted", || std::fs::remove_dir_all(&store).ok());
@@ -62,6 +67,9 @@ fn lost_directory_is_rebuilt_with_its_stopped_workloads() {
         cluster.start_daemon(host).expect("start the daemon");
     }
     cluster.run_ok(0, &["start", "other"]);
+    let job = info("job").expect("the job has a record");
+    assert_eq!((job.desired, job.runs.len()), (DesiredState::Stopped, 1), "{job:?}");
+    assert_eq!(cluster.run_ok(0, &["api", "ca"]), authority);
 }
 
 #[test]

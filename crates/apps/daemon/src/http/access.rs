@@ -47,7 +47,7 @@ fn authenticate(app: &App, peer: Peer, headers: &HeaderMap) -> Result<Caller, Er
         .map(|(_, token)| tokens::digest(token.as_bytes()));
     let token = digest.and_then(|digest| Some((app.handler().shared.find_token(&digest)?, digest)));
     let unknown = || {
-        Error::new(ErrorCode::Unauthenticated, "cannot serve the request: it has no valid token")
+        Error::new(ErrorCode::Unauthenticated, "cannot serve the request: its token is missing, unknown or expired")
             .hint("create one with `pollux api token` on a host of the cluster")
     };
     Ok(Caller { peer, token: Some(token.ok_or_else(unknown)?) })

@@ -3,6 +3,7 @@
 
 use super::caller::{ConnectionPermit, Peer};
 use super::{App, AppState, certificates};
+use crate::HostDir;
 use crate::requests::handler::Handler;
 use crate::store::authenticated::Authenticated;
 use hyper::server::conn::http1;
@@ -39,6 +40,17 @@ const LISTEN_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct SavedSettings {
     pub(super) settings: ListenerSettings,
     pub(super) authority: Certificate,
+}
+
+impl SavedSettings {
+    /// Returns the settings of this host, unless it has no TCP listener.
+    pub(super) fn read(dir: &HostDir) -> io::Result<Option<Self>> {
+        match std::fs::read(dir.path().join(SETTINGS_FILE)) {
+            Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
 }
 
 /// The task that accepts TCP connections.
@@ -167,10 +179,11 @@ impl App {
         let mut last_error = None;
         loop {
             let mut server = self.0.listener.lock().await;
-            let saved = match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+            let saved = match SavedSettings::read(&self.handler().dir) {
                 _ if server.is_some() => return,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return,
-                saved => saved.map_err(|error| Error::from_chain(&error)),
+                Ok(None) => return,
+                Ok(Some(saved)) => Ok(saved),
+                Err(error) => Err(Error::from_chain(&error)),
             };
             match saved.and_then(|saved| self.start_tcp_server(saved)) {
                 Ok(started) => return *server = Some(started),

@@ -14,6 +14,7 @@ mod replicas;
 mod settings;
 mod workloads;
 
+pub(crate) use certificates::restore_authority;
 pub(crate) use listener::serve;
 
 use crate::requests::handler::Handler;

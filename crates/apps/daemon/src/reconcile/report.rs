@@ -204,10 +204,11 @@ impl<S: Store> Daemon<S> {
             }
         }
         self.repair_members()?;
+        crate::http::restore_authority(&mut self.store, &self.key, &self.dir)?;
         for local in self.replicas.values_mut() {
             local.claim_check = None;
         }
-        let text = format!("{} has found that the store was restored from an older copy", self.config.name);
+        let text = format!("{} has found that the store was restored or rebuilt", self.config.name);
         events::log(&mut self.store, &self.config.name.0, &Event::new(EventKind::StoreRestored, text))?;
         Ok(true)
     }

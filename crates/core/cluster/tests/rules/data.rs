@@ -268,7 +268,7 @@ fn restored_host_and_disk_with_lost_writes_wait_for_an_operator() {
             cluster.lose_writes("a", "vm", 3)
         }
         start_all(&mut cluster);
-        assert_down(&mut cluster, "has gone back in time");
+        assert_down(&mut cluster, "a disk has lost writes");
         assert!(!cluster.recover("vm", "a", false) && !cluster.recover("vm", "b", false));
         assert!(cluster.recover("vm", "b", true));
         assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
@@ -392,4 +392,33 @@ fn primary_whose_claim_cannot_be_restored_is_stopped_on_request() {
     cluster.change("vm", WorkloadState::request_stop);
     let has_stopped = cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_none());
     assert!(has_stopped, "{}", cluster.describe());
+}
+
+#[test]
+fn recovery_is_refused_while_it_runs_and_later_names_the_lost_generations() {
+    let mut cluster = protected_cluster();
+    assert!(converges_to(&mut cluster, "a", "b"));
+    assert!(!cluster.recover("vm", "b", true));
+    cluster.kill_host("c");
+    cluster.kill_host("b");
+    cluster.run_for(5);
+    cluster.kill_host("a");
+    cluster.start_host("b");
+    cluster.run_for(10);
+    let view = &cluster.store.view;
+    let claim = &view.claims[&workload_name("vm")];
+    let recovery = view.plan_recovery(cluster.workload("vm"), claim, &host("b")).expect("plan the recovery");
+    assert!(recovery.losses.iter().any(|loss| loss.contains("all writes after generation 1")), "{recovery:?}");
+}
+
+#[test]
+fn restart_waits_for_a_backup_that_is_taking_over() {
+    let mut cluster = protected_cluster();
+    assert!(converges_to(&mut cluster, "a", "b"));
+    cluster.host_mut("b").has_bad_credentials = true;
+    cluster.kill_process(&host("a"), &workload_name("vm"));
+    cluster.run_for(10);
+    cluster.host_mut("b").has_bad_credentials = false;
+    cluster.run_for(2);
+    assert_eq!(cluster.primary_host("vm"), Some(host("b")), "{}", cluster.describe());
 }

@@ -117,8 +117,10 @@ fn rollout_continues_after_a_failover_and_ends_with_its_first_result() {
         assert!(converges_to(&mut cluster, "b", "c"));
         assert_eq!(state(&cluster), Some(Pending));
         cluster.start_host("a");
+        let changed_ms = cluster.workload("vm").changed_ms;
         event(&mut cluster);
         cluster.run_for(35);
+        assert!(cluster.workload("vm").changed_ms > changed_ms, "the hosts' copies of the record have the result");
         assert_eq!((state(&cluster), cluster.primary_host("vm").is_some()), (Some(expected), expected != Failed));
     }
 }

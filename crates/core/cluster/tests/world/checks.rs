@@ -35,7 +35,7 @@ pub struct History {
     pub is_deletion_confirmed: bool,
     /// How often the store was restored.
     pub restores: u32,
-    /// Whether a disk has gone back in time, or was damaged.
+    /// Whether a disk was restored, has lost writes or was damaged.
     pub has_wrong_disks: bool,
     /// Whether the store was restored while a host could not report a later run, and may have granted a generation twice.
     pub may_be_split: bool,

@@ -2,7 +2,7 @@
 //! needs root.
 //!
 //! Each fault is repaired as a machine would come back. The workloads must then be protected again without a command of
-//! an operator, unless the store is lost or the newest copy has gone back in time.
+//! an operator, unless the store is lost or the newest copy has lost writes.
 //! No acknowledged write may be lost. A connection may end, and a workload may stop serving, only where
 //! `docs/explanation/guarantees.md` allows it. All settings are the defaults.
 //!
