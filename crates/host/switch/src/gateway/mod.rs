@@ -54,6 +54,8 @@ const MAX_NEIGHBORS: usize = 1024;
 const MIN_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between scans for idle UDP mappings.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The least time between two log lines about refused destinations.
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 const DNS_PORT: u16 = 53;
 
 /// The gateway and all connections through it.
@@ -83,6 +85,7 @@ pub(crate) struct Gateway {
     ip_ids: IdentGenerator,
     stats: Stats,
     expire_at: Instant,
+    log_refusal_at: Instant,
 }
 
 /// Derives a locally administered MAC from the gateway's IPv4 address, as QEMU's user network does.
@@ -122,6 +125,7 @@ impl Gateway {
             ip_ids: IdentGenerator::new(),
             stats,
             expire_at: now + EXPIRY_INTERVAL,
+            log_refusal_at: now,
 
             config,
         }
@@ -317,7 +321,7 @@ impl Gateway {
         };
         let tuple = (SocketAddrV4::new(packet.source, from), SocketAddrV4::new(packet.destination, to));
         if let Some(sequence) = syn
-            && let Some(server) = self.allowed_destination(packet.source, Proto::Tcp, tuple.1)
+            && let Some(server) = self.allowed_destination(packet.source, Proto::Tcp, tuple.1, now)
         {
             return self.tcp.handle_syn(&mut self.stack, poller, (tuple, sequence), frame, server, now);
         }
@@ -339,7 +343,7 @@ impl Gateway {
             packet::emit_udp(&mut self.stack.queues, (UNRESOLVED_MAC, self.mac), to, guest, &response);
             return true;
         }
-        let server = self.allowed_destination(packet.source, Proto::Udp, to);
+        let server = self.allowed_destination(packet.source, Proto::Udp, to, now);
         match self.udp.send_from_guest(poller, (guest, to), server, payload, now) {
             Ok(()) => {
                 increment(&self.stats.gateway().udp_datagrams, 1);
@@ -367,14 +371,23 @@ impl Gateway {
     }
 
     /// Like [`Gateway::host_destination`], and also applies the egress rules of `guest`.
-    fn allowed_destination(&self, guest: Ipv4Addr, proto: Proto, to: SocketAddrV4) -> Option<SocketAddr> {
+    fn allowed_destination(
+        &mut self,
+        guest: Ipv4Addr,
+        proto: Proto,
+        to: SocketAddrV4,
+        now: Instant,
+    ) -> Option<SocketAddr> {
         let server = self.host_destination(to)?;
         let rules = self.egress.get(&guest).unwrap_or(&self.config.egress);
         // The upstream resolver is often on the host, or link-local.
         if self.is_gateway_address(*to.ip()) || self.config.addresses.read().allows(rules, proto, server) {
             return Some(server);
         }
-        debug!(%guest, %to, "refused a restricted destination");
+        if now >= self.log_refusal_at {
+            self.log_refusal_at = now + REFUSAL_LOG_INTERVAL;
+            info!(%guest, %to, "refused a restricted destination; `allow-egress` allows it");
+        }
         None
     }
 
