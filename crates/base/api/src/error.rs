@@ -43,13 +43,13 @@ pub enum ErrorCode {
     NetworkError,
     /// A token or key was rejected, or the trust directory cannot be used.
     TrustError,
-    /// A request to the HTTP API has no token, or one that the cluster does not know.
+    /// A request to the HTTP API has no token, or one that is unknown, expired or revoked.
     Unauthenticated,
     /// The operating system denied access to a file, socket or device, or a token lacks the role for a request.
     PermissionDenied,
     /// Another process listens on the address.
     AddressInUse,
-    /// The host's file system is full.
+    /// A host's file system is full, or its free space is promised to other volumes and disks.
     NoSpace,
     /// Any other failure; the message gives the cause.
     Failed,

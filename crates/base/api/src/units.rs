@@ -45,7 +45,7 @@ impl fmt::Display for ByteSize {
 pub struct Interval(pub Duration);
 
 /// The longest accepted interval. The limit prevents overflow in deadline arithmetic.
-const MAX_INTERVAL: Duration = Duration::from_secs(365 * 24 * 3600);
+const MAX_INTERVAL: Duration = Duration::from_secs(366 * 24 * 3600);
 
 impl Interval {
     /// An interval of `ms` milliseconds.

@@ -452,7 +452,7 @@ fn compare_replicas(name: &str, global: &GlobalArgs) -> Result<u8> {
         if let Some((at, backup)) = differs_at.zip(differs_on.as_ref()) {
             lines.push(format!("{disk}: DIFFERS on {backup}, first in the 4096 bytes at {at}"));
         } else if damaged_files.is_empty() {
-            lines.push(format!("{disk}: equal on both sides, {bytes} bytes"));
+            lines.push(format!("{disk}: equal on all replicas, {bytes} bytes"));
         }
         for file in damaged_files {
             lines.push(format!("{disk}: {file:?} is DAMAGED on the primary, which repairs it if a backup has it"));
