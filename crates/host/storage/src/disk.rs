@@ -12,6 +12,7 @@
 //! A short transfer or host error is logged, and reported to the guest as an I/O error. A request that does not return
 //! is reported as a hang and does not delay shutdown.
 
+use crate::commit::DiskFormat;
 #[cfg(any(test, feature = "fault-injection"))]
 use crate::fault::DiskFaults;
 use crate::image::written_range;
@@ -158,7 +159,14 @@ impl Worker {
             if self.fence.as_deref().is_some_and(|fence| !fence.wait_until_open()) {
                 return;
             }
-            let (status, data) = match self.monitor.timed(|| self.perform(request, &op)) {
+            let result = self.monitor.timed(|| self.perform(request, &op));
+            if self.tracker.format() == DiskFormat::Volume {
+                match result {
+                    Ok(_) => self.tracker.written_log().handle_success(&op),
+                    Err(_) => self.tracker.written_log().handle_failure(),
+                }
+            }
+            let (status, data) = match result {
                 Ok(data) => (DiskStatus::Ok, data),
                 Err(error) => {
                     if matches!(op, DiskOp::ReadChecked { .. }) {

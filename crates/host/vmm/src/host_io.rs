@@ -507,6 +507,10 @@ impl HostIo for SystemIo {
         if let Some(memory) = &self.memory {
             memory.prefetch();
         }
+        // These disks are about to count as the newest copy.
+        for tracker in self.disk_trackers() {
+            tracker.request_log_check();
+        }
         match &self.arbiter {
             Some(claims) => {
                 let _ = claims.send(generation);

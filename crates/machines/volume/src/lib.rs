@@ -39,6 +39,7 @@ mod space;
 mod superblock;
 mod tree;
 mod writer;
+mod written_log;
 
 pub use block::{Block, BlockMap, Extent, MAX_REQUEST_BLOCKS, extent_checksum, extents};
 pub use page_map::PageMap;
@@ -47,6 +48,7 @@ pub use record::{Checkpoint, FileMetadata, Record, Transaction, Xattrs, inode_by
 pub use superblock::{CAPACITY_BYTES, Geometry};
 pub use tree::{MAX_FILE_SIZE, NAME_MAX, ROOT, VolumeInode, VolumeTree};
 pub use writer::{VolumeWriter, WriterState};
+pub use written_log::WrittenLog;
 
 /// Alignment of all on-disk structures, so that no write touches a block of an earlier write.
 pub const BLOCK_BYTES: u64 = 4096;

@@ -151,7 +151,7 @@ impl Superblock {
         block
     }
 
-    fn parse(block: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(block: &[u8]) -> Option<Self> {
         let mut superblock = Self::default();
         for (field, index) in superblock.fields().into_iter().zip(2..) {
             *field = read_u64(block, index * 8);

@@ -106,6 +106,41 @@ fn damage_is_repaired_by_a_resync_and_by_the_scrub_or_else_reported() {
     assert_eq!([primary, backup].map(|host| cluster.status(host).pid), pids);
 }
 
+#[test]
+fn backup_whose_disk_has_lost_writes_takes_over_and_destroys_nothing() {
+    let cluster = Cluster::start(2);
+    let mut counter = start_with_files(&cluster);
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let read_when_equal = || {
+        eventually("the replicas are equal", || verify(&cluster).is_none().then_some(()));
+        std::fs::read(image(&cluster, backup)).unwrap()
+    };
+    counter.check(backup);
+    let old = read_when_equal();
+    counter.check(backup);
+    let new = read_when_equal();
+    let file = File::options().write(true).open(image(&cluster, backup)).unwrap();
+    for (index, (old, new)) in old.chunks(4096).zip(new.chunks(4096)).enumerate() {
+        if old != new {
+            file.write_all_at(old, index as u64 * 4096).unwrap();
+        }
+    }
+    // Only a resync without the dirty map sends the older blocks. The workload writes nothing from here on.
+    power_off(&cluster, &[primary]);
+    std::fs::remove_file(cluster.host_dir(primary).join("vms/vm/volume0.img.pollux-changes")).unwrap();
+    let log = cluster.host_dir(backup).join("vms/vm/log");
+    eventually("the new primary has noticed it", || {
+        std::fs::read_to_string(&log).ok()?.contains("lacks commits that were flushed").then_some(())
+    });
+    let commit = |host| Volume::open(&image(&cluster, host)).ok()?.commit_number();
+    eventually("it has written its log again", || (commit(backup)? > commit(primary)?).then_some(()));
+    cluster.restart(primary);
+    assert_eq!(cluster.wait_for_primary_and_backup(), [backup, primary]);
+    eventually("the data is intact", || verify(&cluster).is_none().then_some(()));
+    cluster.run_ok(backup, &["restart", "vm"]);
+    counter.check(backup);
+}
+
 /// Copies `files` of the state directory of `host` beside the hosts, while its daemon is paused and its replica idle.
 fn save(cluster: &Cluster, host: usize, files: &[&str]) {
     let daemon = cluster.daemon_pid(host);

@@ -19,13 +19,14 @@ use crate::volume::Volume;
 use pollux_api::{DiskVersion, Lineage};
 use pollux_codec::resync::{BLOCK_BYTES, EXTENT_BLOCKS, FlushCount, ResyncMessage, SyncPoint};
 use pollux_types::{DiskOp, DiskRange, SlotId};
+use pollux_volume::WrittenLog;
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 /// Maximum amount of saved old content that waits to be sent.
 pub(crate) const MAX_SAVED_BYTES: u64 = 256 << 20;
@@ -50,6 +51,9 @@ struct TrackerState {
     format: DiskFormat,
     lineage: Mutex<Lineage>,
     damage: DamageMap,
+    written_log: Mutex<WrittenLog>,
+    /// Whether the next pass of the scrubber must read all data, and not only the log.
+    needs_complete_scrub: AtomicBool,
     /// Wakes the thread that scrubs this volume.
     scrub_requests: OnceLock<SyncSender<()>>,
 }
@@ -129,7 +133,17 @@ impl WriteTracker {
         &self.0.damage
     }
 
-    /// Returns the receiver of [`Self::request_scrub`]. A volume has one scrubber.
+    /// Returns what the log of a volume must contain.
+    pub(crate) fn written_log(&self) -> MutexGuard<'_, WrittenLog> {
+        self.0.written_log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether [`Self::request_scrub`] was called since the last call.
+    pub(crate) fn take_scrub_request(&self) -> bool {
+        self.0.needs_complete_scrub.swap(false, Ordering::SeqCst)
+    }
+
+    /// Returns the receiver of [`Self::request_log_check`]. A volume has one scrubber.
     pub(crate) fn scrub_requests(&self) -> Receiver<()> {
         let (sender, requests) = sync_channel(1);
         let is_first = self.0.scrub_requests.set(sender).is_ok();
@@ -139,6 +153,12 @@ impl WriteTracker {
 
     /// Makes the scrubber of a volume start a pass now.
     pub fn request_scrub(&self) {
+        self.0.needs_complete_scrub.store(true, Ordering::SeqCst);
+        self.request_log_check();
+    }
+
+    /// Makes the scrubber of a volume read the log now, and have it written again if it is damaged or ends early.
+    pub fn request_log_check(&self) {
         if let Some(requests) = self.0.scrub_requests.get() {
             // If the queue is full, a pass is about to start anyway.
             _ = requests.try_send(());
@@ -194,6 +214,8 @@ impl WriteTracker {
             format: image.format(),
             lineage: Mutex::default(),
             damage: DamageMap::default(),
+            written_log: Mutex::default(),
+            needs_complete_scrub: AtomicBool::new(false),
             scrub_requests: OnceLock::new(),
         }))
     }

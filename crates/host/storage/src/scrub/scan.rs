@@ -33,12 +33,15 @@ pub(crate) struct Scan {
 
 fn open_volume(tracker: &WriteTracker, caching: Caching) -> Result<Volume, VolumeError> {
     let closed = |error| VolumeError::File { path: tracker.path().into(), source: io::Error::other(error) };
-    Volume::open_live(&*tracker.image().map_err(closed)?, caching == Caching::Direct)
+    let written = *tracker.written_log();
+    let volume = Volume::open_live(&*tracker.image().map_err(closed)?, caching == Caching::Direct)?;
+    volume.check_contains(&written)?;
+    Ok(volume)
 }
 
 impl Scan {
     /// Reads the log, and plans to check the extents for whose bytes `is_wanted` returns true. Fails with
-    /// [`VolumeError::Damaged`] if the log is damaged.
+    /// [`VolumeError::Damaged`] if the log is damaged, or lacks a commit that this replica has flushed.
     pub(crate) fn start(
         tracker: &WriteTracker,
         caching: Caching,

@@ -135,13 +135,17 @@ impl ScrubbedVolume {
         let mut longest = MAX_FIRST_INTERVAL;
         let mut scrubbed_at = Instant::now();
         let mut has_damaged_log = false;
+        // The first pass reports a log that cannot be read.
+        if let Some(commit) = crate::commit::read(self.tracker.path(), self.tracker.format()) {
+            self.tracker.written_log().set_initial_commit(commit);
+        }
         while let Ok(bytes) = self.tracker.image().map(|image| image.allocated_bytes()) {
             let interval = Duration::from_secs(bytes / AVERAGE_BYTES_PER_S).clamp(MIN_INTERVAL, longest);
             let is_requested = requests.recv_timeout(RETRY_INTERVAL).is_ok();
-            let is_due = is_requested || has_damaged_log || scrubbed_at.elapsed() >= interval;
+            let is_due = self.tracker.take_scrub_request() || has_damaged_log || scrubbed_at.elapsed() >= interval;
             let has_damage = !self.tracker.damage().offsets().is_empty();
             let mut unrepaired = Vec::new();
-            if is_due || has_damage {
+            if is_requested || is_due || has_damage {
                 match self.scan(is_due) {
                     Ok(()) => has_damaged_log = false,
                     Err(error @ VolumeError::Damaged { .. }) => {
@@ -170,7 +174,7 @@ impl ScrubbedVolume {
         }
     }
 
-    /// Checks the blocks that are known to be damaged, and all others too if `is_complete`.
+    /// Checks the log and the blocks that are known to be damaged, and all others too if `is_complete`.
     fn scan(&self, is_complete: bool) -> Result<(), VolumeError> {
         let mut scan = Scan::start(&self.tracker, Caching::Direct, |_| is_complete)?;
         let started = Instant::now();

@@ -13,6 +13,7 @@ pub use directory::{CopySummary, create};
 use crate::image::{AlignedBuffer, DiskError, DiskImage};
 use pollux_api::{BranchId, ByteSize, VolumeEntry, VolumeUsage};
 use pollux_types::DiskOp;
+use pollux_volume::WrittenLog;
 use pollux_volume::{
     BLOCK_BYTES, CAPACITY_BYTES, Corruption, Extent, Geometry, LogPosition, ROOT, VolumeInode, VolumeReader,
     VolumeTree, VolumeWriter, extent_checksum, extents,
@@ -136,6 +137,12 @@ impl Volume {
     pub(crate) fn open_live(image: &DiskImage, is_direct: bool) -> Result<Self> {
         let path = image.path();
         Self::read_metadata(path, image.reopen(is_direct).map_err(file_error(path))?, VolumeReader::for_live_image)
+    }
+
+    /// Fails with [`VolumeError::Damaged`] if the log lacks something that was `written` before it was read.
+    pub(crate) fn check_contains(&self, written: &WrittenLog) -> Result<()> {
+        let Some(position) = &self.position else { return Ok(()) };
+        written.check(position).map_err(|cause| VolumeError::Damaged { path: self.path.clone(), cause })
     }
 
     fn read_metadata(path: &Path, file: File, new_reader: fn(u64) -> VolumeReader) -> Result<Self> {
