@@ -101,6 +101,11 @@ fn token_expires_and_a_revocation_survives_a_restored_store() {
     let expired = Vec::from_iter(list.lines().filter(|line| line.contains("Z (expired)")));
     assert!(expired.len() == 1 && expired[0].starts_with("short") && list.contains("never"), "{list}");
 
+    let admin = api.cluster.run_ok(0, &["api", "token", "temporary", "--role=admin", "--expires=1h"]);
+    let headers = [("Authorization", &*format!("Bearer {}", admin.trim())), ("Content-Type", "application/json")];
+    let response = api.send_with(0, "POST /v1/tokens", &headers, br#"{"name":"lasting","role":"admin"}"#);
+    assert_eq!(response.status(), 403, "a token cannot create one that outlasts it");
+
     let shell = |script| {
         let status =
             std::process::Command::new("sh").args(["-c", script]).current_dir(api.cluster.directory()).status();

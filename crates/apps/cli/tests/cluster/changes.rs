@@ -100,7 +100,9 @@ fn failed_change_is_reverted_with_its_files_and_rollback_returns_on_request() {
     cluster.run_ok(1, &apply_args(&format!("--secret {token} --min-healthy-time 0s")));
     assert_eq!(secret(&counter), "second");
     cluster.run_ok(0, &["switchover", "vm"]);
+    cluster.run_ok(0, &["unprotect", "vm"]);
     cluster.run_ok(0, &["rollback", "--no-wait", "vm"]);
+    assert_eq!(cluster.info(0).spec.protection.enabled, Some(false), "a rollback undoes only `apply`");
     eventually("the old secret is back", || {
         counter.session(0).request("cat /run/secrets/token").filter(|secret| secret == "first")
     });

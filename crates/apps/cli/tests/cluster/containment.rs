@@ -71,6 +71,19 @@ fn workload_reaches_no_store_no_host_and_no_metadata_service_by_default() {
         let length = datagrams.recv(&mut sender).expect("receive a datagram");
         assert_eq!(&sender[..length], name.as_bytes());
     }
+
+    // Publishing the port of a host's service does not open that service.
+    run_service(&cluster, 0, "intruder", "--no-protect -p 9000:7000");
+    eventually("the port is reported", || {
+        let info = cluster.client(0).workload("intruder").and_then(|workload| workload.info()).ok()?;
+        (info.diagnosis.state == State::Degraded).then_some(())
+    });
+    let mut closed = connect("10.79.0.1:80");
+    eventually("the port is restricted", || (!reaches(&mut closed, "10.79.0.2:9000")).then_some(()));
+    let args = service_args(&cluster, "duplicate", "--ip 10.79.0.2/24");
+    let error = cluster.run_expect_err(0, &Vec::from_iter(args.iter().map(String::as_str)));
+    assert!(error.message.contains("is an address of host2"), "{error}");
+
     let mut foreground = connect("10.79.0.1:82");
     eventually("the hub is allowed", || reaches(&mut foreground, "10.79.0.4:9000").then_some(()));
     assert!(!restricted[1..4].iter().any(|target| reaches(&mut foreground, target)));

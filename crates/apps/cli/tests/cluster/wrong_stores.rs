@@ -115,6 +115,7 @@ fn forged_and_replayed_records_command_nothing() {
         ("vms/vm", Some(&stopped)),
         ("vms/vm", None),
         ("hosts/host2", Some(removed.as_bytes())),
+        ("network", Some(b"{}")),
     ];
     for (key, value) in attacks {
         cluster.wait_for_primary_and_backup();
@@ -128,6 +129,15 @@ fn forged_and_replayed_records_command_nothing() {
         counter.check(0);
     }
     assert!(cluster.run_ok(0, &["cluster", "events"]).contains("was changed outside the cluster"));
+
+    cluster.run_ok(0, &["stop", "vm"]);
+    eventually("the attacker has deleted the record", || {
+        let outcome = store.get("vms/vm").and_then(|old| store.compare_and_swap("vms/vm", old.as_ref(), None)).ok()?;
+        matches!(outcome, pollux_arbiter::kv::WriteOutcome::Committed(_)).then_some(())
+    });
+    eventually("a host has written it back", || store.get("vms/vm").ok()?);
+    cluster.run_ok(0, &["start", "vm"]);
+    counter.check(0);
 }
 
 #[test]

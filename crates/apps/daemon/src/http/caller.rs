@@ -40,6 +40,15 @@ impl Caller {
         if self.token.is_none() { Ok(()) } else { Err(refused()) }
     }
 
+    /// Fails if the token `new` would be valid for longer than the caller's own.
+    pub(super) fn check_expiry(&self, new: &TokenInfo) -> Result<(), Error> {
+        let Some(own) = self.token.as_ref().and_then(|(token, _)| token.expires_s) else { return Ok(()) };
+        if new.expires_s.is_none_or(|expires_s| expires_s > own) {
+            return Err(denied("the new token would outlast the request's own").hint("choose an earlier expiry"));
+        }
+        Ok(())
+    }
+
     /// Completes when the caller's token has been revoked or has expired.
     pub(super) async fn revoked(self, app: App) {
         let Some((_, digest)) = &self.token else { return std::future::pending().await };

@@ -47,9 +47,16 @@ async fn list_tokens(State(app): State<App>) -> Reply<Vec<TokenInfo>> {
 
 /// Create a token that every host accepts.
 #[utoipa::path(post, path = "/v1/tokens", tag = "api", request_body = TokenInfo, responses((status = 201, description = "The token cannot be read again.", body = NewToken)))]
-async fn create_token(State(app): State<App>, Json(info): Json<TokenInfo>) -> impl IntoResponse {
+async fn create_token(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Json(info): Json<TokenInfo>,
+) -> impl IntoResponse {
     let subject = Detail::Subject(info.name.chars().take(64).collect());
-    let token: Result<NewToken, _> = app.run(|handler| handler.create_token(info)).await;
+    let token: Result<NewToken, _> = match caller.check_expiry(&info) {
+        Ok(()) => app.run(|handler| handler.create_token(info)).await,
+        Err(error) => Err(error.into()),
+    };
     (Extension(subject), token.map(|token| (StatusCode::CREATED, Json(token))))
 }
 

@@ -1,5 +1,6 @@
 //! Keeps the file with the addresses that workloads may not reach ([`AddressFile`]) up to date.
 
+use super::supervisor::PORT_HINT;
 use super::{lock, plan};
 use crate::host::config::HostDir;
 use crate::store::records::ClusterRecords;
@@ -94,8 +95,14 @@ impl Addresses {
                 file.neighbors.extend(reported);
             }
         }
-        for (_, record) in records.workloads.values().filter(|(_, own)| own.state.desired != DesiredState::Deleted) {
-            file.published.extend(&record.spec.ports);
+        // A port that a gateway could not bind belongs to a service of its host.
+        let faults = records.reports.values().flat_map(|(_, report)| &report.faults);
+        let unpublished: BTreeSet<_> =
+            faults.filter(|fault| fault.hint == PORT_HINT).filter_map(|fault| fault.workload.as_ref()).collect();
+        for (name, (_, record)) in &records.workloads {
+            if record.state.desired == DesiredState::Running && !unpublished.contains(name) {
+                file.published.extend(&record.spec.ports);
+            }
         }
         let mut sources = lock(&self.sources);
         // A store that has lost the reports must not open the hosts' addresses to the workloads.

@@ -10,10 +10,10 @@ use crate::store::records::{self, ClusterRecords, Store, WorkloadRecord, store_u
 use pollux_api::spec::{InterfaceAddress, Port};
 use pollux_api::{Error, ErrorCode, Spec};
 use pollux_arbiter::kv::WriteOutcome;
-use pollux_cluster::{DesiredState, HostName};
+use pollux_cluster::{DesiredState, HostName, WorkloadName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::ops::Range;
 use std::time::SystemTime;
 
@@ -102,12 +102,12 @@ pub fn allocate_gateway(
 
 /// Records again that `host` has the gateway `address`, if the store has lost that.
 pub(crate) fn restore_gateway(store: &mut impl Store, host: &HostName, address: InterfaceAddress) -> Result<(), Error> {
-    records::remove_if_forged(store, KEY)?;
     let entry = store.get(KEY).map_err(store_unavailable)?;
     let stored = entry.and_then(|entry| records::decode::<NetworkRecord>(&entry).ok());
     if stored.is_some_and(|record| record.gateways.get(host) == Some(&address)) {
         return Ok(());
     }
+    records::remove_if_forged(store, KEY)?;
     modify(store, |_, record| {
         record.subnet = Subnet::of(address);
         record.gateways.insert(host.clone(), address);
@@ -148,6 +148,7 @@ pub(crate) fn reserve<S: Store>(store: &S, key: &RecordKey, spec: &mut Spec) -> 
         record.pending.retain(|claim| claim.at_s.abs_diff(now_s) < CLAIM_LIFETIME_S);
         let mut records = ClusterRecords::default();
         records.refresh(store, key)?;
+        check_floating_address(&records, spec)?;
         // A change that is reverted needs its old addresses and ports back.
         let unproved = records.workloads.values().filter(|(_, record)| record.state.pending_rollout().is_some());
         let earlier = unproved.filter_map(|(_, record)| Some(claim_of(&record.reverted()?)));
@@ -159,6 +160,20 @@ pub(crate) fn reserve<S: Store>(store: &S, key: &RecordKey, spec: &mut Spec) -> 
     })?;
     spec.ports.clone_from(&claim.ports);
     Ok(Reservation { address: claim.address, claim: Some(claim), store })
+}
+
+/// Fails if `spec` has a new floating address that belongs to a host. Its announcements would disconnect that host.
+fn check_floating_address(records: &ClusterRecords, spec: &Spec) -> Result<(), Error> {
+    let address_of = |spec: &Spec| super::plan::floating_interface(spec).map(|(address, _)| IpAddr::from(address.ip));
+    let old = records.workload(&WorkloadName(spec.name.clone())).and_then(|record| address_of(&record.spec));
+    let Some(ip) = address_of(spec).filter(|ip| Some(*ip) != old) else { return Ok(()) };
+    for host in records.hosts.iter().filter(|host| !host.is_removed) {
+        if records.reports.get(&host.name).is_some_and(|(_, report)| report.addresses.contains(&ip)) {
+            let message = format!("cannot attach {} to the network: {ip} is an address of {}", spec.name, host.name);
+            return Err(Error::new(ErrorCode::AlreadyExists, message).hint("choose an address that no machine has"));
+        }
+    }
+    Ok(())
 }
 
 fn claim_of(record: &WorkloadRecord) -> Claim {

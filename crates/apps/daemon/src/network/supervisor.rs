@@ -156,12 +156,14 @@ impl Supervisor {
     }
 }
 
+/// The hint of a port that cannot be published. It also identifies that fault in the reports.
+pub(super) const PORT_HINT: &str = "stop the program that has the port, or publish another; hosts on one machine need \
+    --publish-address, and ports without an IP address";
+
 pub(super) fn faults_of(status: GatewayStatus) -> Vec<HostFault> {
-    let port_hint = "stop the program that has the port, or publish another; hosts on one machine need --publish-address, \
-        and ports without an IP address";
     let mut faults = Vec::new();
     for (name, cause) in status.unpublished {
-        faults.push(HostFault { workload: Some(WorkloadName(name)), cause, hint: port_hint.into() });
+        faults.push(HostFault { workload: Some(WorkloadName(name)), cause, hint: PORT_HINT.into() });
     }
     for (host, cause) in status.unreachable {
         let cause = format!("cannot connect to the gateway of {host}: {cause}");

@@ -56,6 +56,8 @@ struct AppliedSettings {
 pub(crate) struct LocalReplica {
     /// The host's own copy of the record that the directory belongs to.
     pub(crate) saved: Option<WorkloadRecord>,
+    /// Whether the store had that record at the last observation.
+    pub(crate) has_seen_record: bool,
     pub(crate) report: ReplicaReport,
     pub(crate) status: Option<ReplicaStatus>,
     /// The last start that has failed. It is not on disk, because the disk may be full.
@@ -102,8 +104,9 @@ impl LocalReplica {
         if has_data && uses_disks && self.report.copy.is_none() {
             self.report.faults.push(ReplicaFault::DiskMissing);
         }
-        let Some((record, saved)) = record.zip(self.saved.as_ref()).filter(|(record, saved)| record.id == saved.id)
-        else {
+        let matching = record.zip(self.saved.as_ref()).filter(|(record, saved)| record.id == saved.id);
+        self.has_seen_record = matching.is_some();
+        let Some((record, saved)) = matching else {
             return self.missing_files.clear();
         };
         if record.state.changed_ms > saved.state.changed_ms {

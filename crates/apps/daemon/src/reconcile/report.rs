@@ -228,6 +228,10 @@ impl<S: Store> Daemon<S> {
                 Some(_) => {}
             }
         }
+        self.repair_gateway()
+    }
+
+    fn repair_gateway(&mut self) -> Result<(), Error> {
         match self.config.network.gateway {
             Some(address) => crate::network::restore_gateway(&mut self.store, &self.config.name, address),
             None => Ok(()),
@@ -246,15 +250,24 @@ impl<S: Store> Daemon<S> {
             tampered.push(known.name.0.clone());
             self.repair_members()?;
         }
+        // The address of a removed host may have been given to another one.
+        if self.records.hosts.iter().any(|host| host.name == self.config.name && !host.is_removed) {
+            self.repair_gateway()?;
+        }
+        let stored_report = self.records.reports.get(&self.config.name).map(|(_, report)| report.clone());
         for name in self.replicas.keys().cloned().collect::<Vec<_>>() {
             let local = &self.replicas[&name];
             let Some(saved) = local.saved.clone() else { continue };
             let is_tampered = match self.records.workload(&name) {
-                Some(stored) => stored.id == saved.id && stored.state.changed_ms < saved.state.changed_ms,
+                Some(stored) if stored.id == saved.id => stored.state.changed_ms < saved.state.changed_ms,
+                Some(stored) => local.has_seen_record && stored.created_ms < saved.created_ms,
                 // A record is deleted only after every host has stopped reporting the workload.
                 None => {
                     let is_running = local.report.state.has_process() && saved.state.desired == DesiredState::Running;
-                    records::remove_if_forged(&mut self.store, &format!("vms/{name}"))? || is_running
+                    let is_reported = stored_report.as_ref().is_some_and(|report| report.replicas.contains_key(&name));
+                    // The directory of a new workload exists before its record.
+                    let is_kept = is_reported && local.has_seen_record && saved.state.desired != DesiredState::Deleted;
+                    records::remove_if_forged(&mut self.store, &format!("vms/{name}"))? || is_running || is_kept
                 }
             };
             // A listing may be stale.

@@ -187,10 +187,17 @@ impl<S: Store> Handler<S> {
             return Err(error.hint("use `pollux vm resume`"));
         }
         let was_enabled =
-            records::modify_workload(&mut self.store, &self.key, name, |WorkloadRecord { spec, .. }| {
+            records::modify_workload(&mut self.store, &self.key, name, |WorkloadRecord { spec, previous, .. }| {
                 let was_enabled = spec.protection.enabled.replace(enabled) == Some(true);
                 if let Some(strategy) = strategy {
                     spec.protection.set_strategy(strategy);
+                }
+                // A rollback undoes the last `apply`, and not this command.
+                if let Some(previous) = previous {
+                    previous.spec.protection.enabled = Some(enabled);
+                    if let Some(strategy) = strategy {
+                        previous.spec.protection.set_strategy(strategy);
+                    }
                 }
                 Ok(spec.validate_managed().map(|()| was_enabled)?)
             })?;
