@@ -3,10 +3,8 @@
 //! Browsers and Prometheus need X.509, so the raw keys of the hosts (RFC 7250) are not used here. The CA is the
 //! encrypted entry `api-ca` in the store, so that a client trusts all hosts with one certificate.
 
-use super::listener::SavedSettings;
 use crate::requests::handler::Handler;
 use crate::store::records::{self, Store, store_unavailable};
-use crate::{HostDir, RecordKey};
 use pollux_api::{Certificate, Error, ErrorCode};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -17,7 +15,8 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{self, ServerConfig};
 
-const KEY: &str = "api-ca";
+/// The key of the CA in the store.
+pub(super) const KEY: &str = "api-ca";
 /// The longest validity that Apple's systems accept. A daemon issues a new certificate at each start.
 const HOST_VALIDITY: Duration = Duration::from_secs(825 * 24 * 3600);
 /// A certificate is valid from this long ago, for clients whose clock is behind.
@@ -55,15 +54,6 @@ impl<S: Store> Handler<S> {
             }
         }
     }
-}
-
-/// Writes back this host's copy of the CA, if the store has lost it. Clients then keep trusting the listeners.
-pub(crate) fn restore_authority(store: &mut impl Store, key: &RecordKey, dir: &HostDir) -> Result<(), Error> {
-    // The listener reports a file that cannot be read.
-    if let Ok(Some(saved)) = SavedSettings::read(dir) {
-        records::create_encrypted(store, key, KEY, &saved.authority)?;
-    }
-    Ok(())
 }
 
 /// Issues a certificate for the DNS names and IP addresses in `names`.

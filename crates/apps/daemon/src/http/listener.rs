@@ -3,9 +3,11 @@
 
 use super::caller::{ConnectionPermit, Peer};
 use super::{App, AppState, certificates};
-use crate::HostDir;
+use crate::host::config::HostDir;
 use crate::requests::handler::Handler;
 use crate::store::authenticated::Authenticated;
+use crate::store::record_key::RecordKey;
+use crate::store::records::{self, Store};
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -44,13 +46,22 @@ pub(super) struct SavedSettings {
 
 impl SavedSettings {
     /// Returns the settings of this host, unless it has no TCP listener.
-    pub(super) fn read(dir: &HostDir) -> io::Result<Option<Self>> {
+    fn read(dir: &HostDir) -> io::Result<Option<Self>> {
         match std::fs::read(dir.path().join(SETTINGS_FILE)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
     }
+}
+
+/// Writes back this host's copy of the CA, if the store has lost it. Clients then keep trusting the listeners.
+pub(crate) fn restore_authority(store: &mut impl Store, key: &RecordKey, dir: &HostDir) -> Result<(), Error> {
+    // The listener reports a file that cannot be read.
+    if let Ok(Some(saved)) = SavedSettings::read(dir) {
+        records::create_encrypted(store, key, certificates::KEY, &saved.authority)?;
+    }
+    Ok(())
 }
 
 /// The task that accepts TCP connections.

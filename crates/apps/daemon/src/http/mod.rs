@@ -14,8 +14,7 @@ mod replicas;
 mod settings;
 mod workloads;
 
-pub(crate) use certificates::restore_authority;
-pub(crate) use listener::serve;
+pub(crate) use listener::{restore_authority, serve};
 
 use crate::requests::handler::Handler;
 use crate::store::authenticated::Authenticated;
