@@ -281,11 +281,13 @@ impl SimCluster {
     /// Replaces the store with a saved copy. As in etcd, the heartbeats of that time last for another period.
     pub fn restore_store(&mut self, saved: &Store) {
         for (name, record) in &saved.view.workloads {
-            let history = self.histories.get_mut(name).expect("find the history");
-            // The host that is to start the workload knows of no later run: it has gone back too, or was down.
-            let repeats_start = record.start.is_some() && history.has_wrong_disks;
+            // The host that is to start the workload knows of no later run: it was restored too, or is off.
+            let home = &self.hosts[&record.home];
+            let last_number = home.directories.get(name).map_or(0, |directory| directory.number);
             let erases_recovery = self.store.view.workloads[name].recovered_generation > record.recovered_generation;
-            history.may_be_split |= repeats_start || erases_recovery;
+            let history = self.histories.get_mut(name).expect("find the history");
+            let repeats_start = history.has_wrong_disks && record.start.is_some_and(|start| start > last_number);
+            history.may_be_split |= repeats_start || erases_recovery && !home.is_up;
         }
         self.store = saved.clone();
         self.stale_view = None;
