@@ -62,15 +62,32 @@ impl Database<'_> {
     }
 
     /// Starts the replica `name` as the backup of `primary`. The copy may take longer than a test usually waits.
-    fn join(&self, primary: &str, name: &str) -> Process {
+    fn try_join(&self, primary: &str, name: &str) -> Result<Process, String> {
         let (backup, address) = HostConfig::default().start_backup(self.dir, name, &self.flags(name));
         start_initial_sync(self.dir, primary, &address);
         while status(self.dir, primary).expect("the primary runs").join.is_some() {
             std::thread::sleep(ms(20));
         }
-        wait_for_initial_sync(self.dir, primary).expect("the initial sync succeeds");
+        wait_for_initial_sync(self.dir, primary)?;
         wait_for_role(self.dir, name, Role::Backup);
-        backup
+        Ok(backup)
+    }
+
+    /// Like [`Self::try_join`], after a power loss of the primary. The former backup may have completed the commit that
+    /// the loss has interrupted. Its image is then not overwritten, and must be set aside, as a cluster does.
+    fn join_after_power_loss(&self, primary: &str, name: &str) -> Process {
+        let error = match self.try_join(primary, name) {
+            Ok(backup) => return backup,
+            Err(error) => error,
+        };
+        assert!(error.contains("may lack some of its writes"), "{error}");
+        for entry in std::fs::read_dir(self.dir).unwrap() {
+            let entry = entry.unwrap();
+            if entry.file_name().to_string_lossy().starts_with(&format!("{name}.img")) {
+                std::fs::remove_file(entry.path()).unwrap();
+            }
+        }
+        self.try_join(primary, name).expect("the initial sync into a new image succeeds")
     }
 
     /// Fills the volume, and returns how long the next start takes.
@@ -110,7 +127,7 @@ fn survives(mib: u64, power_losses: u64, failovers: usize) {
         let mut primary = host.start_unprotected_primary(dir, "vm", &database.flags("vm"));
         database.under_load(|| {
             // A backup changes nothing in the primary's image, and takes most of the time.
-            let backup = (round % 10 == 0).then(|| database.join("vm", "other"));
+            let backup = (round % 10 == 0).then(|| database.join_after_power_loss("vm", "other"));
             pauses_ms.extend(backup.as_ref().map(|_| status(dir, "vm").unwrap().copy.pause.max_ns / 1_000_000));
             database.wait_for_commits(1 + round * 137 % 300);
             std::fs::write(&fault, "power-loss").unwrap();
@@ -125,8 +142,11 @@ fn survives(mib: u64, power_losses: u64, failovers: usize) {
     }
     let mut primary = HostConfig::default().start_unprotected_primary(dir, "vm", &database.flags("vm"));
     assert!(database.under_load(|| {
-        for [old, new] in [["vm", "other"], ["other", "vm"]].into_iter().cycle().take(failovers) {
-            let backup = database.join(old, new);
+        for (round, [old, new]) in [["vm", "other"], ["other", "vm"]].into_iter().cycle().take(failovers).enumerate() {
+            let backup = match round {
+                0 => database.join_after_power_loss(old, new),
+                _ => database.try_join(old, new).expect("the initial sync succeeds"),
+            };
             database.wait_for_commits(100);
             std::mem::replace(&mut primary, backup).kill();
             wait_for_role(dir, new, Role::Unprotected);
