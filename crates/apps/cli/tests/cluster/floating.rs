@@ -91,7 +91,12 @@ fn address_floats_on_a_bridge() {
 fn address_floats_on_macvtap_devices() {
     pollux_testing::require!(root, "ip", "setpriv");
     let network = host_network("macvtap");
-    check_failovers(&network, &Cluster::in_namespaces(&network, &["--interface", "eth1"]));
+    let cluster = Cluster::in_namespaces(&network, &["--interface", "eth1"]);
+    check_failovers(&network, &cluster);
+    // A host must not answer ARP requests through the device of a replica that has exited.
+    let links = network.ip(primary_of(&cluster, "db"), "link").expect("run ip");
+    let devices = Vec::from_iter(links.lines().filter(|line| line.starts_with("px")));
+    assert!(!devices.is_empty() && devices.iter().all(|line| line.contains("NOARP")), "{links}");
 }
 
 #[test]

@@ -65,7 +65,9 @@ impl Device {
         if Link::by_name(name).is_err() {
             ip(&match uplink.mode {
                 UplinkMode::Interface => {
-                    format!("link add link {device} name {name} address {mac} type macvtap mode bridge")
+                    // Once the replica has exited, the device's frames reach the host. Without `arp off`, the host would
+                    // answer requests for its own addresses with the guest's MAC address, and attract the guest's traffic.
+                    format!("link add link {device} name {name} address {mac} arp off type macvtap mode bridge")
                 }
                 UplinkMode::Bridge | UplinkMode::Routed => format!("tuntap add dev {name} mode tap"),
             })?;
