@@ -167,12 +167,12 @@ impl ContainerArgs {
     ) -> Result<()> {
         let Machine::Native(native) = &mut spec.machine else { return Ok(()) };
         for target in &config.volumes {
-            let volume = Volume { source: Default::default(), target: format!("/{target}"), size };
+            let volume = Volume { target: format!("/{target}"), size, ..Volume::default() };
             let volume = Volume { target: volume.mount_point(), ..volume };
             let path = Path::new(&volume.target);
             let shown = sanitize(&volume.target);
             let mut mounts: Vec<_> = native.volumes.iter().map(Volume::mount_point).collect();
-            mounts.extend(Volume::RESERVED_MOUNTS.map(Into::into));
+            mounts.extend(pollux_api::spec::RESERVED_MOUNTS.map(Into::into));
             mounts.extend(native.secrets.first().map(|_| Secret::DIRECTORY.into()));
             if mounts.iter().any(|mount| path.starts_with(mount)) {
                 continue;

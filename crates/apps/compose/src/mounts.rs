@@ -106,8 +106,7 @@ impl Scope<'_> {
         for node in service.get("volumes").map(Node::items).transpose()?.unwrap_or_default() {
             let Mount { source, target, is_read_only } =
                 if node.is_map() { self.long_mount(node) } else { self.short_mount(node) }?;
-            let mut volume =
-                Volume { source: PathBuf::new(), target: target.display().to_string(), size: default_size };
+            let mut volume = Volume { target: target.display().to_string(), size: default_size, ..Volume::default() };
             match source {
                 Source::Host(path) if path.exists() && !path.is_dir() && !path.is_file() => {
                     return Err(node.invalid(

@@ -27,6 +27,22 @@ pub fn pack_directory(directory: &Path) -> io::Result<Vec<u8>> {
     archive.finish()
 }
 
+/// Returns a tar archive of a directory as [`pack_directory`] does, or of a single file under its own name. A symbolic
+/// link at `path` itself is followed.
+///
+/// # Errors
+///
+/// Fails if a file cannot be read. The message names the file.
+pub fn pack_host_files(path: &Path) -> io::Result<Vec<u8>> {
+    let source = path.canonicalize().map_err(pack_error(path))?;
+    if source.is_dir() {
+        return pack_directory(&source);
+    }
+    let mut archive = Archive::new(Vec::new());
+    archive.add(&source, Path::new(path.file_name().unwrap_or_default()))?;
+    archive.finish()
+}
+
 /// Returns a tar archive in which `program` runs under its absolute path.
 ///
 /// For a dynamically linked x86-64 program the archive also has the interpreter, the libraries, `/etc/ld.so.cache` and the

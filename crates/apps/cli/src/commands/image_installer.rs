@@ -61,7 +61,7 @@ impl NativeRunner for Installer {
         let machine = Machine::Native(Native {
             rootfs: Some(config.rootfs.into()),
             command: config.command.clone(),
-            volumes: vec![Volume { source: config.volume.into(), target, size }],
+            volumes: vec![Volume { source: config.volume.into(), target, size, ..Volume::default() }],
             ..Native::default()
         });
         run_workload(machine, config.memory_bytes, on_line)?;

@@ -126,7 +126,7 @@ impl Upload {
     /// Creates the anonymous volumes of a new workload, and checks that the files are those of its specification.
     pub(crate) fn complete(&mut self) -> Result<(), Error> {
         if let Machine::Native(native) = &mut self.spec.machine {
-            for (slot, volume) in native.volumes.iter_mut().enumerate().filter(|(_, own)| own.is_anonymous()) {
+            for (slot, volume) in native.volumes.iter_mut().enumerate().filter(|(_, own)| own.has_no_source()) {
                 volume.source = format!("volume{slot}.img").into();
                 if self.disks.insert(volume.source.clone()) {
                     let image = self.directory.path().join(&volume.source);

@@ -1,8 +1,8 @@
-//! The devices of a workload: disks, volumes, network interfaces, published ports and the console.
+//! The devices of a workload: disks, network interfaces, published ports and the console.
 //!
 //! Each `FromStr` implementation parses the syntax of the corresponding command-line flag.
 
-use crate::units::{ByteSize, serde_as_text};
+use crate::units::serde_as_text;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -56,72 +56,6 @@ impl FromStr for Disk {
             }
         }
         Ok(disk)
-    }
-}
-
-/// A directory of a native workload that is kept in a disk image. Flag: `[SOURCE:]/TARGET[,size=SIZE]`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub struct Volume {
-    /// The image, which is created if it does not exist; or a directory, which is copied into `SOURCE.volume` once.
-    /// Without it, a daemon creates an empty volume.
-    #[serde(default)]
-    #[schema(value_type = String)]
-    pub source: PathBuf,
-    /// The absolute path of the mount point.
-    pub target: String,
-    /// The capacity of a new image. The default is 1G.
-    pub size: Option<ByteSize>,
-}
-
-impl Volume {
-    /// The directories that the library OS provides, where no volume can be mounted.
-    pub const RESERVED_MOUNTS: [&str; 3] = ["/dev", "/proc", "/sys"];
-
-    /// Whether the volume has no source.
-    #[must_use]
-    pub fn is_anonymous(&self) -> bool {
-        self.source.as_os_str().is_empty()
-    }
-
-    /// Returns the path of the image: `source`, or `SOURCE.volume` if `source` is currently a directory.
-    #[must_use]
-    pub fn image_path(&self) -> PathBuf {
-        if !self.source.is_dir() {
-            return self.source.clone();
-        }
-        let mut name = self.source.components().as_path().as_os_str().to_owned();
-        name.push(".volume");
-        name.into()
-    }
-
-    /// The capacity of a new image in bytes.
-    #[must_use]
-    pub fn capacity(&self) -> u64 {
-        self.size.map_or(1 << 30, |size| size.0)
-    }
-
-    /// The mount point without empty and `.` components.
-    #[must_use]
-    pub fn mount_point(&self) -> String {
-        let parts = self.target.split('/').filter(|part| !matches!(*part, "" | "."));
-        parts.flat_map(|part| ["/", part]).collect()
-    }
-}
-
-impl FromStr for Volume {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (text, size) = text.split_once(",size=").map_or((text, None), |(text, size)| (text, Some(size)));
-        let parts = text.split_once(":/").filter(|(source, _)| !source.is_empty());
-        let parts = parts.or_else(|| Some(("", text.strip_prefix('/')?)));
-        let (source, target) = parts.ok_or("expected [SOURCE:]/TARGET[,size=SIZE], such as data:/var/lib/redis")?;
-        // Docker's `:ro` must not become part of the path: the workload would write outside its volume.
-        if target.contains([':', ',']) {
-            return Err("the only option of a volume is ,size=SIZE".into());
-        }
-        Ok(Self { source: source.into(), target: format!("/{target}"), size: size.map(str::parse).transpose()? })
     }
 }
 

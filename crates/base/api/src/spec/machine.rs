@@ -1,9 +1,13 @@
 //! The part of a specification that depends on the kind of machine.
 
-use super::devices::{Disk, Volume};
+use super::container::{Container, Resolver, Runtime};
+use super::devices::Disk;
+use super::mounts::{Bind, Tmpfs, Volume};
 use super::protection::StrategyKind;
+use crate::units::ByteSize;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use utoipa::ToSchema;
@@ -191,6 +195,26 @@ pub struct Native {
     pub trace: bool,
     /// Adds the port for Orbit tasks.
     pub orbit: bool,
+    /// How much of the recent output of each container is kept, in the workload's memory. The default is 256K.
+    pub log_size: Option<ByteSize>,
+    /// Kernel parameters by their dotted names, such as `net.core.somaxconn`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub sysctls: BTreeMap<String, String>,
+    /// Name resolution.
+    #[serde(skip_serializing_if = "Resolver::is_default")]
+    pub resolver: Resolver,
+    /// Privileges and limits.
+    #[serde(skip_serializing_if = "Runtime::is_default")]
+    pub runtime: Runtime,
+    /// Read-only files of the host.
+    #[serde(rename = "bind", skip_serializing_if = "Vec::is_empty")]
+    pub binds: Vec<Bind>,
+    /// Directories in memory.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub tmpfs: Vec<Tmpfs>,
+    /// Several containers that fail over together. They exclude those keys above that a container also has.
+    #[serde(rename = "container", skip_serializing_if = "Vec::is_empty")]
+    pub containers: Vec<Container>,
     /// Persistent directories.
     #[serde(rename = "volume")]
     pub volumes: Vec<Volume>,

@@ -3,20 +3,24 @@
 //! The TOML file, the flags of `pollux run`, the record in the cluster's store and the handshake between primary and
 //! backup all use this one type. The doc comments of the fields are the source of docs/reference/specification.md.
 
+mod container;
 mod devices;
 mod file;
 mod lifecycle;
 mod machine;
+mod mounts;
 mod network;
 mod protection;
 #[cfg(test)]
 mod tests;
 mod validate;
 
-pub use devices::{Console, Disk, DiskMode, InterfaceAddress, Mac, Net, Port, Protocol, Volume};
+pub use container::{Condition, Container, Resolver, Runtime, Ulimit};
+pub use devices::{Console, Disk, DiskMode, InterfaceAddress, Mac, Net, Port, Protocol};
 pub use file::SpecFile;
 pub use lifecycle::{HealthCheck, HttpTarget, Restart, Signal, Update};
 pub use machine::{CpuModel, Cpus, Engine, Machine, MachineKind, Native, OnExit, Secret, VmSpec};
+pub use mounts::{Bind, HostFiles, RESERVED_MOUNTS, Tmpfs, Volume, VolumeMount, normalize_target};
 pub use network::Destination;
 pub use protection::{OnNetLoss, OnTerm, Protection, Strategy, StrategyKind};
 pub use validate::{SpecError, check_env};
@@ -52,6 +56,8 @@ pub struct Spec {
     pub aliases: Vec<String>,
     /// On the cluster network, reaches and is reached by only the workloads that have an alias in one of its groups.
     pub isolate: bool,
+    /// Reaches nothing outside the cluster network, except for the clients of its published ports.
+    pub internal: bool,
     /// Restricted destinations that the workload may reach, each `IP[/PREFIX][:PORT]`, or `host[:PORT]` for all
     /// addresses of all hosts. Restricted are the hosts except for published ports, link-local addresses, and the store,
     /// which needs an entry with its port.
@@ -100,6 +106,7 @@ impl Default for Spec {
             ports: Vec::new(),
             aliases: Vec::new(),
             isolate: false,
+            internal: false,
             allow_egress: Vec::new(),
             console: None,
             clock: Clock::default(),

@@ -139,7 +139,7 @@ impl Spec {
         ensure(self.health_check().is_none(), "health", cause, hint)?;
         ensure(self.update.is_none(), "update", cause, hint)?;
         let is_anonymous =
-            matches!(&self.machine, Machine::Native(own) if own.volumes.iter().any(Volume::is_anonymous));
+            matches!(&self.machine, Machine::Native(own) if own.volumes.iter().any(Volume::has_no_source));
         let cause = "only a daemon keeps a volume without a source";
         let hint = "name a file, as in -v data.img:/data";
         ensure(!is_anonymous, "machine.native.volume.source", cause, hint)
@@ -211,7 +211,7 @@ impl Spec {
             )?;
         }
         let key = "machine.native.volume.target";
-        let mut mount_points: Vec<String> = Volume::RESERVED_MOUNTS.map(Into::into).into();
+        let mut mount_points: Vec<String> = super::RESERVED_MOUNTS.map(Into::into).into();
         mount_points.extend(native.secrets.first().map(|_| Secret::DIRECTORY.into()));
         for volume in &native.volumes {
             let path = volume.mount_point();

@@ -1,0 +1,172 @@
+//! What a container of a native workload sees beside its root file system: volumes, files of the host, and tmpfs.
+//!
+//! A workload can move to another host, so nothing is mounted from a host. Files of the host are part of the
+//! specification, by content.
+//!
+//! Source: Docker's reference, "Volumes", "Bind mounts" and "tmpfs mounts".
+
+use crate::units::ByteSize;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+use std::str::FromStr;
+use utoipa::ToSchema;
+
+/// The directories that the library OS provides. Only `/dev/shm` can have another mount.
+pub const RESERVED_MOUNTS: [&str; 3] = ["/dev", "/proc", "/sys"];
+
+/// Returns the absolute path `target` without empty and `.` components.
+#[must_use]
+pub fn normalize_target(target: &str) -> String {
+    let parts = target.split('/').filter(|part| !matches!(*part, "" | "."));
+    parts.flat_map(|part| ["/", part]).collect()
+}
+
+/// A persistent file system of a native workload, which is kept in a disk image.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+pub struct Volume {
+    /// The volume of the cluster with this name, which is created if needed and outlives the workload.
+    pub name: Option<String>,
+    /// The image, which is created if it does not exist. Without it, a daemon provides one.
+    #[schema(value_type = String)]
+    #[serde(skip_serializing_if = "is_empty_path")]
+    pub source: PathBuf,
+    /// The absolute path at which the whole volume is mounted, writable. It excludes `mount`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub target: String,
+    /// The capacity of a new volume. Without it, the volume grows as needed.
+    pub size: Option<ByteSize>,
+    /// A directory or a file of the host that the volume stands for. The volume starts with its content, and each start
+    /// applies what has changed there since.
+    pub host: Option<HostFiles>,
+    /// Where the containers see the volume.
+    #[serde(rename = "mount", skip_serializing_if = "Vec::is_empty")]
+    pub mounts: Vec<VolumeMount>,
+}
+
+fn is_empty_path(path: &std::path::Path) -> bool {
+    path.as_os_str().is_empty()
+}
+
+/// One place at which a container sees a volume.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+pub struct VolumeMount {
+    /// The container's name, if the workload has `container` tables.
+    pub container: Option<String>,
+    /// The absolute path of the mount point.
+    pub target: String,
+    /// The directory or file in the volume to mount, relative to its root. A missing one is created as a directory.
+    pub subpath: Option<String>,
+    /// Makes writes fail with `EROFS`.
+    pub read_only: bool,
+    /// Does not fill a new volume with the image's files at the mount point.
+    pub no_copy: bool,
+}
+
+/// A directory or a file of the host on which the command runs.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub struct HostFiles {
+    /// Where `pollux run`, `apply` and `compose up` read the files.
+    #[schema(value_type = String)]
+    pub path: PathBuf,
+    /// The files as a tar archive, which those commands create. Its first entry is `.` for a directory; otherwise its
+    /// only entry is the file.
+    #[schema(value_type = Option<String>)]
+    pub archive: Option<PathBuf>,
+}
+
+/// Read-only files of the host in a container.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub struct Bind {
+    /// The absolute path of the mount point.
+    pub target: String,
+    /// The files.
+    pub host: HostFiles,
+}
+
+/// A directory in the workload's memory, which is empty at each start of its container.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+pub struct Tmpfs {
+    /// The absolute path of the mount point.
+    pub target: String,
+    /// The most that its files may take. They also count towards `memory`.
+    pub size: Option<ByteSize>,
+    /// The permissions of the directory. The default is 0o1777.
+    pub mode: Option<u32>,
+    /// The owner of the directory.
+    pub uid: u32,
+    /// The group of the directory.
+    pub gid: u32,
+    /// Allows the execution of its files, which Docker's default, `noexec`, forbids.
+    pub exec: bool,
+    /// Makes writes fail with `EROFS`.
+    pub read_only: bool,
+}
+
+impl Volume {
+    /// The capacity in bytes with which a volume without `size` starts.
+    pub const INITIAL_CAPACITY: u64 = 1 << 30;
+
+    /// Whether no image is named.
+    #[must_use]
+    pub fn has_no_source(&self) -> bool {
+        is_empty_path(&self.source)
+    }
+
+    /// Returns the path of the image: `source`, or `SOURCE.volume` if `source` is currently a directory.
+    #[must_use]
+    pub fn image_path(&self) -> PathBuf {
+        if !self.source.is_dir() {
+            return self.source.clone();
+        }
+        let mut name = self.source.components().as_path().as_os_str().to_owned();
+        name.push(".volume");
+        name.into()
+    }
+
+    /// The capacity of a new image in bytes.
+    #[must_use]
+    pub fn capacity(&self) -> u64 {
+        self.size.map_or(Self::INITIAL_CAPACITY, |size| size.0)
+    }
+
+    /// Returns the mounts that `target` or `mount` describe, with normalized targets.
+    #[must_use]
+    pub fn all_mounts(&self) -> Vec<VolumeMount> {
+        let mut mounts = self.mounts.clone();
+        if !self.target.is_empty() {
+            mounts.push(VolumeMount { target: self.target.clone(), ..VolumeMount::default() });
+        }
+        for mount in &mut mounts {
+            mount.target = normalize_target(&mount.target);
+        }
+        mounts
+    }
+
+    /// The first mount point, by which messages name the volume.
+    #[must_use]
+    pub fn mount_point(&self) -> String {
+        self.all_mounts().into_iter().next().unwrap_or_default().target
+    }
+}
+
+impl FromStr for Volume {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (text, size) = text.split_once(",size=").map_or((text, None), |(text, size)| (text, Some(size)));
+        let parts = text.split_once(":/").filter(|(source, _)| !source.is_empty());
+        let parts = parts.or_else(|| Some(("", text.strip_prefix('/')?)));
+        let (source, target) = parts.ok_or("expected [SOURCE:]/TARGET[,size=SIZE], such as data:/var/lib/redis")?;
+        // Docker's `:ro` must not become part of the path: the workload would write outside its volume.
+        if target.contains([':', ',']) {
+            return Err("the only option of a volume is ,size=SIZE".into());
+        }
+        let size = size.map(str::parse).transpose()?;
+        Ok(Self { source: source.into(), target: format!("/{target}"), size, ..Self::default() })
+    }
+}
