@@ -11,6 +11,9 @@ use pollux_view::{GuestView, Mapping, Query, ThreadState, decode};
 
 fuzz_target!(|bytes: &[u8]| {
     let _ = (decode::<Query>(bytes), decode::<Vec<ThreadState>>(bytes));
+    for record in pollux_view::OutputRecord::decode_all(bytes) {
+        assert!(record.end() >= record.header.offset);
+    }
     let mut watch = Watch::new(Thresholds::default(), None);
     for view in decode::<Vec<GuestView>>(bytes).unwrap_or_default() {
         watch.check_view(&view, view.system.up_ns);

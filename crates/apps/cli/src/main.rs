@@ -14,6 +14,7 @@ mod protection_args;
 #[cfg(test)]
 mod reference;
 mod spec_args;
+mod time_args;
 mod tokens;
 mod upload;
 mod wait;
@@ -76,12 +77,12 @@ enum Command {
     /// Remove a workload, and keep its volumes and disks unless told otherwise
     Rm(workload::RmArgs),
     /// Show a workload's output
-    Logs(session::LogsArgs),
+    Logs(commands::logs::LogsArgs),
     /// Run a program inside a native workload
     Exec(session::ExecArgs),
     /// Attach to a workload's console
     Console(workload::NameArgs),
-    /// Copy files to or from a VM (with scp) or a native workload (with its tar)
+    /// Copy files to or from a native workload, or with scp a VM
     Cp(ssh::CpArgs),
     /// Show the processes inside a workload
     Top(pollux_diagnose::TopArgs),
@@ -175,7 +176,7 @@ impl Command {
             Self::Status(args) => args.name.is_none(),
             Self::Cluster(command) => command.is_local(),
             Self::Snapshot(_) | Self::Debug(_) | Self::Serve(_) | Self::Demo(_) => true,
-            Self::Runner(_) | Self::Cp(_) | Self::Vm(VmCommand::Ssh(_)) => true,
+            Self::Runner(_) | Self::Vm(VmCommand::Ssh(_)) => true,
             _ => false,
         }
     }
@@ -226,7 +227,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Stop(args) => workload::stop(&args, global),
         Command::Restart(args) => workload::restart(&args, global),
         Command::Rm(args) => workload::remove(&args, global),
-        Command::Logs(args) => session::logs(&args, global),
+        Command::Logs(args) => commands::logs::run(&args, global),
         Command::Console(args) => session::console(&args.name, global),
         Command::Protect(args) => protection::protect(&args, global),
         Command::Unprotect(args) => protection::unprotect(&args, global),

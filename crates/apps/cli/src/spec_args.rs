@@ -180,6 +180,9 @@ struct NativeArgs {
     /// The CPU features that the program sees; every backup needs them [default: host]
     #[arg(long, value_name = "MODEL")]
     cpu: Option<CpuModel>,
+    /// How much of the recent output `pollux logs` can show, at most 16M [default: 256K]
+    #[arg(long, value_name = "SIZE")]
+    log_size: Option<ByteSize>,
     /// Log every syscall
     #[arg(long)]
     trace: bool,
@@ -448,6 +451,7 @@ impl NativeArgs {
         override_key(&mut native.workdir, self.workdir);
         override_key(&mut native.entrypoint, self.entrypoint.map(|program| vec![program]));
         override_key(&mut native.cpu, self.cpu);
+        override_key(&mut native.log_size, self.log_size);
         native.trace |= self.trace;
         override_list(&mut native.command, self.command);
     }

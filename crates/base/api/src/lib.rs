@@ -34,9 +34,10 @@ pub use pollux_cluster::{
     BranchId, Containment, DesiredState, Diagnosis, DiskCopy, DiskVersion, Event, EventKind, Exit, ExitReason, Health,
     HostName, Lineage, Rollout, RolloutState, Run, State, TaskResult,
 };
+pub use pollux_view::{OutputHeader, OutputLog, OutputRecord, OutputStream};
 pub use request::{
-    ExecRequest, InspectSnapshotInfo, Membership, ReplicaRequest, Request, Response, STDIN_WINDOW, Side, StreamRequest,
-    Task,
+    ExecRequest, InspectSnapshotInfo, MAX_STDIN_BYTES, Membership, ReplicaRequest, Request, Response, STDIN_WINDOW,
+    Side, StreamRequest, Task, WindowSize,
 };
 pub use snapshot_index::SnapshotIndex;
 pub use spec::Spec;

@@ -9,6 +9,7 @@ use crate::spec::{Signal, Spec, Strategy};
 use crate::status::{DiskReport, GatewayStatus, ReplicaStatus, UnsupportedSyscall, WorkloadInfo};
 use crate::units::{ByteSize, Interval};
 use pollux_cluster::HostName;
+use pollux_view::OutputHeader;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
@@ -16,7 +17,9 @@ use utoipa::ToSchema;
 
 /// Flow-control window: bytes of [`StreamRequest::Stdin`] that may be in flight to an exec session.
 /// [`Response::StdinConsumed`] reopens the window.
-pub const STDIN_WINDOW: usize = 4096;
+pub const STDIN_WINDOW: usize = 64 << 10;
+/// The largest payload of one [`StreamRequest::Stdin`] in such a session, in bytes.
+pub const MAX_STDIN_BYTES: usize = 16 << 10;
 
 /// A request to a replica, to a gateway, or from one daemon to another.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -153,12 +156,22 @@ pub enum ReplicaRequest {
     Unsupported,
     /// Returns [`Response::Attached`], then the console's output. Accepts `Stdin`.
     Console,
-    /// Returns [`Response::Attached`], then the recent output and `Exited(0)`; with `follow`, all further output.
+    /// Returns [`Response::Attached`], `LogStart`, a `Log` for each part of the recent output, and `Exited(0)`; with
+    /// `follow`, all further output.
     Logs {
         follow: bool,
     },
-    /// Returns [`Response::Attached`], then the program's output and `Exited`. Accepts `Stdin`, `CloseStdin` and `Signal`.
+    /// Returns [`Response::Attached`], then the program's output and `Exited`. Accepts `Stdin`, `CloseStdin`, `Signal`
+    /// and `Resize`.
     Exec(ExecRequest),
+    /// Like `Exec`, but the library OS copies files instead of running `command`. The input and the output are the
+    /// messages of `pollux_libos::file_transfer`.
+    TransferFiles(ExecRequest),
+    /// Sends a signal to a native workload's first process. If it is SIGKILL or `stop-signal`, the workload is not
+    /// restarted after its exit.
+    Signal {
+        signal: Signal,
+    },
     /// Starts read access to a copy-on-write snapshot of the guest. Returns [`Response::Frozen`]. Accepts `Read`,
     /// `Gather`, `Find` and `Snapshot` for up to 10 s.
     Inspect,
@@ -180,6 +193,18 @@ pub struct ExecRequest {
     /// `USER[:GROUP]`.
     pub user: Option<String>,
     pub workdir: Option<String>,
+    /// Gives the program a terminal of this size. All its output is then standard output.
+    pub terminal: Option<WindowSize>,
+    /// Reports status 0 once the program has started, and lets it run without a client.
+    #[serde(default)]
+    pub detach: bool,
+}
+
+/// The size of a terminal in characters.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct WindowSize {
+    pub rows: u16,
+    pub columns: u16,
 }
 
 /// A message from the client during a session.
@@ -191,6 +216,8 @@ pub enum StreamRequest {
     CloseStdin,
     /// A signal number for the program.
     Signal(u32),
+    /// The new size of the program's terminal.
+    Resize(WindowSize),
     /// Reads at most 256 KiB of guest physical memory. Returns [`Response::Memory`].
     Read {
         address: u64,
@@ -246,6 +273,15 @@ pub enum Response {
     Stdout,
     /// The payload is standard error.
     Stderr,
+    /// Describes the log that follows.
+    LogStart {
+        /// The offset after the output so far.
+        end: u64,
+        /// The number of the run, if it has ended. 0 stands for the messages of a replica that could not start.
+        run: Option<u64>,
+    },
+    /// The payload is a part of the log. A failover keeps the offsets of a native workload, and resets those of a VM.
+    Log(OutputHeader),
     /// The program has read this many more bytes of its input.
     StdinConsumed(u64),
     /// The session is over: the exit status, or 128 plus the signal number.

@@ -317,6 +317,8 @@ pub struct ReplicaStatus {
     /// The age of the state that `findings` describes.
     pub findings_age_ms: Option<u64>,
     pub machine: MachineStats,
+    #[serde(default)]
+    pub usage: ResourceUsage,
     pub log: LogStats,
     pub outputs: OutputStats,
     pub checkpoints: CheckpointStats,
@@ -334,6 +336,7 @@ impl ReplicaStatus {
     #[must_use]
     pub fn summary(mut self) -> Self {
         self.machine = MachineStats { stalled: self.machine.stalled, ..MachineStats::default() };
+        self.usage = Default::default();
         self.log = Default::default();
         self.outputs = Default::default();
         self.checkpoints = Default::default();
@@ -369,6 +372,25 @@ pub struct MachineStats {
     pub reboots: u64,
     /// Whether the guest process of a native workload has been stopped, frozen or blocked for over a second.
     pub stalled: bool,
+}
+
+/// What a replica uses on its host. The totals count from the start of its process.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct ResourceUsage {
+    /// When this was measured, in nanoseconds of the host's monotonic clock.
+    pub at_ns: u64,
+    /// The CPU time of the guest and of its replication.
+    pub cpu_ns: u64,
+    /// For a native workload, what counts against `memory`. For a VM, the resident size of the replica.
+    pub memory_bytes: u64,
+    /// The threads of a native workload.
+    pub threads: Option<u32>,
+    /// The frames that the guest's interfaces have received and sent while this replica was the primary.
+    pub received_bytes: u64,
+    pub sent_bytes: u64,
+    /// The guest's requests to disks and volumes.
+    pub read_bytes: u64,
+    pub written_bytes: u64,
 }
 
 /// The replication log.

@@ -15,8 +15,9 @@ use pollux_types::{ConsoleId, Control, DiskAction, DiskRange, DiskStatus, Input,
 
 /// Maximum packets waiting for guest receive buffers. Further packets are dropped, as on a NIC.
 const MAX_QUEUED_PACKETS: usize = 1024;
-/// Maximum bytes of console input waiting for the guest. Further bytes are dropped.
-const MAX_QUEUED_CONSOLE_BYTES: usize = 64 * 1024;
+/// Maximum bytes of console input waiting for the guest. Further bytes are dropped, so the input windows of all
+/// sessions of an exec agent must fit.
+const MAX_QUEUED_CONSOLE_BYTES: usize = 8 << 20;
 
 /// All pending input.
 #[derive(Debug, Default)]

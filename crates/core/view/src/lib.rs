@@ -3,15 +3,19 @@
 //! `pollux-observer` reads a [`GuestView`] from the memory of a VM. The library OS of a native workload returns one for
 //! a [`Query`]. The guest controls every value, so no reader may rely on their consistency.
 //!
+//! An [`OutputLog`] has what the guest has printed.
+//!
 //! A library OS may be of an older build than its observer. Therefore the encoding of these types never changes: new
 //! data needs a new variant at the end of [`Query`].
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
 
+mod output;
 mod query;
 mod tables;
 
+pub use output::{OutputHeader, OutputLog, OutputRecord, OutputStream};
 pub use query::{MAX_READ_BYTES, Query, QueryError, ThreadState, decode, encode};
 pub use serde_bytes::ByteBuf;
 pub use tables::{File, LogRecord, Mapping, Mount, Pressure, Process, Socket, SocketUser, System, TCP_STATES, Traffic};

@@ -22,6 +22,12 @@ pub fn now() -> HostTime {
     HostTime((t.tv_sec as u64) * 1_000_000_000 + t.tv_nsec as u64)
 }
 
+/// Returns the CPU time of this process, in nanoseconds.
+pub fn process_cpu_time_ns() -> u64 {
+    let t = clock_gettime(ClockId::ProcessCPUTime);
+    (t.tv_sec as u64) * 1_000_000_000 + t.tv_nsec as u64
+}
+
 /// Returns the CPU time of the calling thread, in nanoseconds.
 pub fn thread_cpu_time_ns() -> u64 {
     let t = clock_gettime(ClockId::ThreadCPUTime);

@@ -10,7 +10,7 @@ use crate::outfile::{self, Content};
 use crate::queue::{ItemKind, OutputQueue};
 use pollux_replica::Event;
 use pollux_types::ConsoleId;
-use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
+use rustix::termios::{OptionalActions, OutputModes, Termios, tcgetattr, tcsetattr};
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
 use std::os::fd::AsFd;
@@ -200,11 +200,21 @@ impl RawTerminal {
     /// Switches to raw mode. Returns `None` if standard input is not a terminal.
     #[must_use]
     pub fn enter() -> Option<Self> {
+        // Newlines from Pollux's own messages still need their carriage return.
+        Self::enter_with(OutputModes::OPOST | OutputModes::ONLCR)
+    }
+
+    /// Like [`Self::enter`], for the output of another terminal, which must arrive unchanged.
+    #[must_use]
+    pub fn enter_transparent() -> Option<Self> {
+        Self::enter_with(OutputModes::empty())
+    }
+
+    fn enter_with(output_modes: OutputModes) -> Option<Self> {
         let saved = tcgetattr(rustix::stdio::stdin()).ok()?;
         let mut raw = saved.clone();
         raw.make_raw();
-        // Newlines from Pollux's own messages still need their carriage return.
-        raw.output_modes |= rustix::termios::OutputModes::OPOST | rustix::termios::OutputModes::ONLCR;
+        raw.output_modes |= output_modes;
         *SAVED_TERMIOS.lock().unwrap_or_else(PoisonError::into_inner) = Some(saved);
         let this = Self(());
         tcsetattr(rustix::stdio::stdin(), OptionalActions::Now, &raw).ok()?;

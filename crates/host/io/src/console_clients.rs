@@ -7,28 +7,32 @@ use crate::queue::{ItemKind, OutputQueue};
 use pollux_fs::socket;
 use pollux_replica::Event;
 use pollux_types::ConsoleId;
+use pollux_view::{OutputLog, OutputStream};
 use rustix::event::{PollFd, PollFlags, poll};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Instant, UNIX_EPOCH};
 
-/// Bytes of output that are kept for clients that attach later.
+/// Bytes of earlier output that a client gets when it attaches.
 const BACKLOG_BYTES: usize = 64 * 1024;
 const MAX_CLIENTS: usize = 8;
 
 /// The clients of one console. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct ConsoleClients(Arc<Mutex<ClientsState>>);
+pub struct ConsoleClients {
+    state: Arc<Mutex<ClientsState>>,
+    /// Locked after `state`. The thread of a client may read it while `state` is locked.
+    log: Arc<Mutex<OutputLog>>,
+}
 
 #[derive(Debug, Default)]
 struct ClientsState {
     last_id: u64,
     queues: BTreeMap<u64, OutputQueue>,
-    backlog: VecDeque<u8>,
 }
 
 /// An attached client. Dropping it detaches the client.
@@ -45,16 +49,15 @@ impl Drop for Subscription {
 
 impl ConsoleClients {
     fn lock(&self) -> MutexGuard<'_, ClientsState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the last 64 KiB of output.
-    #[must_use]
-    pub fn backlog(&self) -> Vec<u8> {
-        self.lock().backlog.iter().copied().collect()
+    /// Returns the recent output, with the times of this host. The console waits while it is locked.
+    pub fn log(&self) -> MutexGuard<'_, OutputLog> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Passes the backlog and all further output to `write`, on a separate thread, until `write` returns
+    /// Passes the last 64 KiB and all further output to `write`, on a separate thread, until `write` returns
     /// false.
     ///
     /// Fails if eight clients are already attached.
@@ -64,7 +67,7 @@ impl ConsoleClients {
             return Err(io::Error::other(format!("{MAX_CLIENTS} clients are attached already")));
         }
         let queue = OutputQueue::spawn("client-out".into(), ItemKind::Bytes, move |batch| write(&batch.concat()))?;
-        queue.try_push(state.backlog.iter().copied().collect());
+        queue.try_push(self.log().tail(BACKLOG_BYTES));
         state.last_id += 1;
         let id = state.last_id;
         state.queues.insert(id, queue);
@@ -104,13 +107,12 @@ impl ConsoleClients {
 
     /// Queues output for every client. Never blocks on a client.
     pub(crate) fn broadcast(&self, bytes: &[u8]) {
-        let mut state = self.lock();
+        let state = self.lock();
+        let time_ns = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64;
+        self.log().append(OutputStream::Stdout, time_ns, bytes);
         for queue in state.queues.values() {
             _ = queue.try_push(bytes.to_vec());
         }
-        state.backlog.extend(&bytes[bytes.len().saturating_sub(BACKLOG_BYTES)..]);
-        let excess = state.backlog.len().saturating_sub(BACKLOG_BYTES);
-        state.backlog.drain(..excess);
     }
 
     /// Closes the queues of all clients. Queued output is still written.

@@ -11,6 +11,9 @@ pub fn termination_signals() -> Result<Signals> {
     Signals::new([SIGTERM, SIGINT].into_iter().chain(hangup)).context("cannot install signal handlers")
 }
 
+/// The signal for a change of the terminal's size, which callers may add to [`termination_signals`].
+pub const WINDOW_CHANGE: i32 = signal_hook::consts::SIGWINCH;
+
 fn read_proc_status() -> String {
     std::fs::read_to_string("/proc/self/status").unwrap_or_default()
 }

@@ -4,6 +4,7 @@
 //! A *join* copies the running workload to a new backup or to a snapshot.
 
 pub(crate) mod exec;
+mod logs;
 pub(crate) mod shutdown;
 pub mod termination;
 mod volumes;
@@ -14,10 +15,10 @@ use crate::settings::to_protocol;
 use crate::status::SharedStatus;
 use exec::ExecSessions;
 use pollux_api::server::{self, HandlerResult};
-use pollux_api::spec::{Console, Strategy};
+use pollux_api::spec::{Console, MachineKind, Signal, Strategy};
 use pollux_api::{
-    DesiredState, Diagnosis, Error, ErrorCode, ExitReason, JoinProgress, ProtectionState, ReplicaRequest, Request,
-    Response, Role, Spec, State, StreamRequest, WorkloadInfo, wire,
+    DesiredState, Diagnosis, Error, ErrorCode, ExitReason, JoinProgress, ProtectionState, ReplicaRequest,
+    ReplicaStatus, Request, Response, Role, Spec, State, StreamRequest, WorkloadInfo, wire,
 };
 use pollux_arbiter::Secret;
 use pollux_io::console_clients::ConsoleClients;
@@ -27,6 +28,7 @@ use pollux_replica::{Event, HandoverCause, PeerId};
 use pollux_storage::verify::Verifier;
 use pollux_types::{ConsoleId, Generation};
 use shutdown::Shutdown;
+use signal_hook::consts::{SIGKILL, SIGTERM};
 use std::io::BufReader;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::Ordering;
@@ -74,7 +76,7 @@ impl RequestHandler {
 
     fn serve(&self, request: ReplicaRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         match request {
-            ReplicaRequest::Status => return Ok(Some(Response::Status(Box::new(self.status.report())))),
+            ReplicaRequest::Status => return Ok(Some(Response::Status(Box::new(self.report_status())))),
             ReplicaRequest::Spec => return Ok(Some(Response::Spec(Box::new(self.status.spec())))),
             ReplicaRequest::Watch => return self.watch(connection.get_ref()),
             ReplicaRequest::Volume { slot, request } => return self.serve_volume(slot, request).map(Some),
@@ -82,9 +84,13 @@ impl RequestHandler {
             ReplicaRequest::Inspect => return self.inspect.serve(Purpose::Copy, connection),
             ReplicaRequest::Observe { at_exit: false } => return self.inspect.serve(Purpose::Observe, connection),
             ReplicaRequest::Observe { at_exit: true } => return self.inspect.serve(Purpose::AwaitExit, connection),
-            ReplicaRequest::Console => return self.attach(connection, true),
+            ReplicaRequest::Console => return self.attach(connection),
             ReplicaRequest::Logs { follow } => return self.logs(follow, connection),
             ReplicaRequest::Exec(exec) => return self.require_exec_agent("run a program in")?.exec(exec, connection),
+            ReplicaRequest::TransferFiles(exec) => {
+                return self.require_exec_agent("copy the files of")?.transfer_files(exec, connection);
+            }
+            ReplicaRequest::Signal { signal } => self.signal(signal),
             ReplicaRequest::Unsupported => {
                 return self.require_exec_agent("list the syscalls of")?.list_unsupported(connection);
             }
@@ -209,6 +215,26 @@ impl RequestHandler {
     fn stop(&self, timeout: Duration) -> Result<(), Error> {
         let result = self.shutdown.request(ExitReason::Requested, timeout);
         result.map_err(|error| self.error(ErrorCode::WrongState, "stop", &error.to_string()))
+    }
+
+    fn signal(&self, signal: Signal) -> Result<(), Error> {
+        let agent = self.require_exec_agent("signal")?;
+        let stop_signal = self.status.spec().stop_signal.unwrap_or(Signal(SIGTERM as u32));
+        if signal == stop_signal || signal == Signal(SIGKILL as u32) {
+            self.shutdown.expect_exit();
+        }
+        if !agent.signal_first_process(signal.0) {
+            return Err(self.error(ErrorCode::WrongState, "signal", "the replica is exiting"));
+        }
+        Ok(())
+    }
+
+    fn report_status(&self) -> ReplicaStatus {
+        let mut status = self.status.report();
+        if status.kind != MachineKind::Native {
+            status.usage.memory_bytes = resident_bytes().unwrap_or(0);
+        }
+        status
     }
 
     /// Notifies the client of each change of the status, until it disconnects.
@@ -385,26 +411,10 @@ impl RequestHandler {
         self.require_executing(verb).map(|()| agent)
     }
 
-    /// Streams the workload's output. An exec agent keeps it inside the machine, where it survives a
-    /// failover; otherwise this host's copy is used.
-    fn logs(&self, follow: bool, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
-        self.require_running("read the output of")?;
-        if let Ok(agent) = self.require_exec_agent("") {
-            return agent.logs(follow, connection);
-        }
-        if follow {
-            return self.attach(connection, false);
-        }
-        let stream = *connection.get_ref();
-        let _ = wire::send(stream, &Response::Attached, &[]);
-        let _ = wire::send(stream, &Response::Stdout, &self.console_clients.backlog());
-        Ok(Some(Response::Exited(0)))
-    }
-
-    fn attach(&self, connection: &mut BufReader<&UnixStream>, has_input: bool) -> HandlerResult {
+    fn attach(&self, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         let verb = "attach to";
         self.require_running(verb)?;
-        if let (true, Some(console @ (Console::None | Console::File(_)))) = (has_input, self.status.spec().console) {
+        if let Some(console @ (Console::None | Console::File(_))) = self.status.spec().console {
             let error = self.error(ErrorCode::Unsupported, verb, &format!("its console is `{console}`"));
             return Err(error.hint("use `pollux logs`"));
         }
@@ -415,7 +425,7 @@ impl RequestHandler {
         let send_output = move |bytes: &[u8]| wire::send(&writer, &Response::Stdout, bytes).is_ok();
         let _subscription = self.console_clients.subscribe(send_output).map_err(io_error)?;
         while let Ok((StreamRequest::Stdin, bytes)) = wire::receive(connection) {
-            if !has_input || self.send(Event::Console { console: ConsoleId::Uart, bytes }).is_err() {
+            if self.send(Event::Console { console: ConsoleId::Uart, bytes }).is_err() {
                 break;
             }
         }
@@ -423,6 +433,12 @@ impl RequestHandler {
         let _ = stream.shutdown(std::net::Shutdown::Both);
         Ok(None)
     }
+}
+
+/// Returns the resident size of this process (proc_pid_statm(5)).
+fn resident_bytes() -> Option<u64> {
+    let pages: u64 = std::fs::read_to_string("/proc/self/statm").ok()?.split(' ').nth(1)?.parse().ok()?;
+    Some(pages * rustix::param::page_size() as u64)
 }
 
 #[cfg(test)]

@@ -47,7 +47,9 @@ use pollux_storage::verify::{ChecksumOrigin, Verifier};
 use pollux_store::AnyStore;
 use recorder::{Recorder, Recorders};
 
-use pollux_types::{ConsoleId, DiskRange, DiskRequest, Generation, Input, Lsn, Output, Record, RecordBody, SlotId};
+use pollux_types::{
+    ConsoleId, DiskOp, DiskRange, DiskRequest, Generation, Input, Lsn, Output, Record, RecordBody, SlotId,
+};
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -91,6 +93,8 @@ pub struct SystemIo {
     paged_out_lsn: Lsn,
     /// The status that `pollux status` shows.
     pub(crate) status: SharedStatus,
+    /// The bytes of the guest's network and disk I/O.
+    pub(crate) traffic: pollux_api::ResourceUsage,
     pub(crate) join: JoinState,
     announcements_left: u32,
     announce_at: HostTime,
@@ -137,6 +141,7 @@ impl SystemIo {
             memory: None,
             paged_out_lsn: Lsn(0),
             status: SharedStatus::default(),
+            traffic: Default::default(),
             join: JoinState::default(),
             announcements_left: 0,
             announce_at: HostTime(0),
@@ -427,6 +432,9 @@ impl HostIo for SystemIo {
             }
         });
         self.heard_ns = if matches!(event, Some(Event::Message(..))) { clock::now().0 } else { self.heard_ns };
+        if let Some(Event::Packet { frame, .. }) = &event {
+            self.traffic.received_bytes += frame.len() as u64;
+        }
         event
     }
 
@@ -479,6 +487,11 @@ impl HostIo for SystemIo {
     }
 
     fn submit_disk(&mut self, request: DiskRequest) {
+        match &request.op {
+            DiskOp::Read { len, .. } | DiskOp::ReadChecked { len, .. } => self.traffic.read_bytes += u64::from(*len),
+            DiskOp::Write { data, .. } => self.traffic.written_bytes += data.len() as u64,
+            DiskOp::Flush | DiskOp::Zero { .. } => {}
+        }
         if let Some((_, disk)) = self.disks.iter().find(|(slot, _)| *slot == request.slot) {
             disk.submit(request);
         }

@@ -57,6 +57,8 @@ pub struct LibosConfig {
     pub volumes: Vec<VolumeConfig>,
     /// Whether the port for Orbit tasks exists.
     pub has_orbit_port: bool,
+    /// How much recent output the log keeps, in bytes.
+    pub log_bytes: u32,
 }
 
 impl core::fmt::Debug for LibosConfig {

@@ -1,4 +1,5 @@
-//! The exec agent: starts programs in a running workload (`pollux exec`) and serves its console log (`pollux logs`).
+//! The exec agent: starts programs in a running workload (`pollux exec`), serves its console log (`pollux logs`) and
+//! copies its files (`pollux cp`).
 //!
 //! The agent uses a dedicated console, [`AGENT_CONSOLE`]. Requests are logged and replayed like any other input, so
 //! every replica processes them identically. Responses are console output. Each client has a session with a unique ID.
@@ -8,18 +9,21 @@
 
 use alloc::string::String;
 use alloc::vec::Vec;
-use pollux_types::ConsoleId;
+use pollux_types::{ConsoleId, Output};
+use pollux_view::OutputRecord;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// The console that carries agent messages.
 pub const AGENT_CONSOLE: ConsoleId = ConsoleId::Virtio(9);
-/// Bytes that the agent accepts in one input.
-pub const AGENT_INPUT_BYTES: usize = 64 << 10;
+/// Bytes that the agent accepts in one input. That is all that a replica queues, so a failover cuts no message short.
+pub const AGENT_INPUT_BYTES: usize = 8 << 20;
 /// Maximum unacknowledged output per session, in bytes.
 pub const OUTPUT_WINDOW: u64 = 256 << 10;
 /// Maximum unacknowledged standard input per session, in bytes.
-pub const INPUT_WINDOW: usize = 4096;
+pub const INPUT_WINDOW: usize = 64 << 10;
+/// Maximum output bytes per response.
+pub const OUTPUT_CHUNK_BYTES: u64 = 16 << 10;
 /// Maximum message size, which also limits the command line.
 pub const MAX_MESSAGE_BYTES: usize = 32 << 10;
 
@@ -34,6 +38,19 @@ pub struct ExecSpec {
     pub directory: Vec<u8>,
     /// `USER[:GROUP]`. If empty, that of the initial process.
     pub user: Vec<u8>,
+    /// The size of a new pseudo-terminal that takes the place of the pipes, and controls the program's session.
+    pub terminal: Option<TerminalSize>,
+    /// Reports status 0 as soon as the program is loaded, and discards its output.
+    pub is_detached: bool,
+}
+
+/// The size of a terminal in characters.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TerminalSize {
+    /// The height.
+    pub rows: u16,
+    /// The width.
+    pub columns: u16,
 }
 
 /// A request from a client to the agent.
@@ -42,16 +59,16 @@ pub enum AgentRequest {
     /// Starts a program with its standard streams attached to the session.
     Exec(ExecSpec),
     /// Data for the program's standard input.
-    Input(Vec<u8>),
+    Input(#[serde(with = "serde_bytes")] Vec<u8>),
     /// Closes the program's standard input.
     CloseStdin,
-    /// Acknowledges this many output bytes.
+    /// Acknowledges this many output bytes. A record of the log counts as its [`OutputRecord::encoded_bytes`].
     Ack(u64),
     /// Sends a signal to the session's program or, with session ID 0, to the workload's first process.
     Signal(u32),
     /// The client has disconnected.
     Detach,
-    /// Requests the buffered console output.
+    /// Requests the log. Returns [`AgentResponse::LogStart`] and then [`AgentResponse::Log`].
     Log {
         /// Keep streaming new output until the machine exits.
         follow: bool,
@@ -60,16 +77,21 @@ pub enum AgentRequest {
     Unsupported,
     /// Signals end of input on a console that is not a terminal.
     CloseConsoleInput,
+    /// Changes the size of the session's terminal.
+    Resize(TerminalSize),
+    /// Like `Exec`, but the process serves [`crate::file_transfer`] instead of running a program.
+    TransferFiles(ExecSpec),
 }
 
 /// A response from the agent to a client.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum AgentResponse {
-    /// Program or log output.
+    /// Output of the program.
     Output {
         /// Whether the data comes from standard error.
         is_stderr: bool,
         /// Output data.
+        #[serde(with = "serde_bytes")]
         bytes: Vec<u8>,
     },
     /// Acknowledges this many input bytes.
@@ -80,6 +102,19 @@ pub enum AgentResponse {
     Rejected(String),
     /// The unsupported features that the guest has used.
     Unsupported(Vec<crate::UnsupportedFeature>),
+    /// The first response of the log.
+    LogStart {
+        /// The offset after the output so far.
+        end: u64,
+    },
+    /// The next parts of the log.
+    Log(Vec<OutputRecord>),
+}
+
+/// Returns the console output that carries a response.
+#[cfg_attr(not(target_arch = "x86_64"), allow(dead_code, reason = "only the kernel responds"))]
+pub(crate) fn response_output(session: u64, response: &AgentResponse) -> Output {
+    Output::Console { console: AGENT_CONSOLE, bytes: encode_message(session, response) }
 }
 
 /// Encodes a length-prefixed message for a session.

@@ -1,33 +1,36 @@
-//! Serves the requests of [`crate::exec_agent`]: starts programs, relays their streams, and keeps the console log.
+//! Serves the requests of [`crate::exec_agent`]: starts programs, and relays their streams.
 
 use crate::abi::Errno;
 use crate::backend::{Backend, TaskId};
 use crate::exec_agent::{
-    AGENT_CONSOLE, AgentRequest, AgentResponse, ExecSpec, INPUT_WINDOW, MessageDecoder, OUTPUT_WINDOW, encode_message,
+    AgentRequest, AgentResponse, ExecSpec, INPUT_WINDOW, MessageDecoder, OUTPUT_CHUNK_BYTES, OUTPUT_WINDOW,
+    TerminalSize, response_output,
 };
-use crate::fs::file::{Fd, FileKind, O_WRONLY};
-use crate::ids::PipeId;
+use crate::fs::file::{Fd, FileKind, O_RDWR, O_WRONLY};
+use crate::fs::vfs::Node;
+use crate::ids::{PipeId, TerminalEnd};
 use crate::kernel::Libos;
+use crate::log_sessions::ContainerLog;
 use crate::signal;
 use crate::signal::{MAX_SIGNAL, SIGHUP, SigInfo};
 use crate::syscall::EXEC_PSEUDO_SYSCALL;
+use crate::syscall::task::agent_exec::AgentTask;
 use crate::table::Key;
 use crate::task::process::Process;
 use crate::task::start_error::StartError;
 use crate::task::thread::Task;
+use crate::tty::terminal::WindowSize;
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::format;
 use alloc::string::String;
 use alloc::string::ToString;
+use alloc::vec;
 use alloc::vec::Vec;
-use pollux_types::Output;
+use pollux_view::OutputStream;
 
 /// For programs and for readers of the log each, so that readers cannot make a health check fail.
 const MAX_SESSIONS: usize = 64;
-/// Size of the buffer of recent console output.
-const MAX_LOG_BYTES: usize = 256 << 10;
-/// Maximum output bytes per response.
-const OUTPUT_CHUNK_BYTES: u64 = 16 << 10;
 
 #[derive(Default)]
 struct Session {
@@ -35,33 +38,53 @@ struct Session {
     pid: u32,
     /// Pipes for stdin, stdout and stderr, while the agent's end is open.
     pipes: [Option<PipeId>; 3],
-    /// Standard input not yet written to the pipe.
+    /// The pseudo-terminal that replaces the pipes. The agent holds its master.
+    terminal: Option<u32>,
+    /// Standard input not yet written to the program.
     input: VecDeque<u8>,
     stdin_closed: bool,
     /// Output bytes that may be sent before the next acknowledgement.
     output_credit: u64,
     exit_status: Option<i32>,
-    /// The next log offset to send, and whether to follow the log.
-    log: Option<(u64, bool)>,
+    /// See [`ExecSpec::is_detached`].
+    detaches: bool,
+    /// The program runs without a client.
+    is_detached: bool,
 }
 
-/// Arguments and environment of a program that has a task but is not loaded yet.
-type ArgsAndEnv = (Vec<Vec<u8>>, Vec<Vec<u8>>);
+/// A request whose process does not exist yet.
+struct PendingExec {
+    session: u64,
+    spec: ExecSpec,
+    transfers_files: bool,
+}
 
-#[derive(Default)]
 pub(crate) struct ExecAgent {
     decoder: MessageDecoder,
     sessions: BTreeMap<u64, Session>,
-    pending_execs: VecDeque<(u64, ExecSpec)>,
-    pub(crate) programs: BTreeMap<TaskId, ArgsAndEnv>,
-    /// Recent console output. `log_end` counts all bytes ever written.
-    log: VecDeque<u8>,
-    log_end: u64,
+    pending_execs: VecDeque<PendingExec>,
+    /// The tasks that run no program yet.
+    pub(crate) tasks: BTreeMap<TaskId, AgentTask>,
+    log: ContainerLog,
 }
 
 impl ExecAgent {
+    pub(crate) fn new(log_bytes: usize) -> Self {
+        Self {
+            decoder: MessageDecoder::default(),
+            sessions: BTreeMap::new(),
+            pending_execs: VecDeque::new(),
+            tasks: BTreeMap::new(),
+            log: ContainerLog::new(log_bytes),
+        }
+    }
+
     pub(crate) fn has_pending_exec(&self) -> bool {
         !self.pending_execs.is_empty()
+    }
+
+    fn session_of(&mut self, pid: u32) -> Option<(u64, &mut Session)> {
+        self.sessions.iter_mut().find(|(_, session)| session.pid == pid).map(|(id, session)| (*id, session))
     }
 }
 
@@ -74,65 +97,82 @@ impl Libos {
     }
 
     fn send_response(&mut self, id: u64, response: &AgentResponse) {
-        self.outputs.push_back(Output::Console { console: AGENT_CONSOLE, bytes: encode_message(id, response) });
+        self.outputs.push_back(response_output(id, response));
+    }
+
+    fn reject_session(&mut self, id: u64) {
+        self.send_response(id, &AgentResponse::Rejected(format!("too many sessions (the limit is {MAX_SESSIONS})")));
     }
 
     fn handle_agent_request(&mut self, id: u64, request: AgentRequest) {
-        let is_new = !self.exec_agent.sessions.contains_key(&id);
-        let is_log = matches!(request, AgentRequest::Log { .. });
-        let count = || self.exec_agent.sessions.values().filter(|session| session.log.is_some() == is_log).count();
         match request {
-            AgentRequest::Exec(_) | AgentRequest::Log { .. } if count() >= MAX_SESSIONS || !is_new => {
-                self.send_response(
-                    id,
-                    &AgentResponse::Rejected(format!("too many sessions (the limit is {MAX_SESSIONS})")),
-                );
+            AgentRequest::Exec(spec) => self.open_session(PendingExec { session: id, spec, transfers_files: false }),
+            AgentRequest::TransferFiles(spec) => {
+                self.open_session(PendingExec { session: id, spec, transfers_files: true });
             }
-            AgentRequest::Exec(spec) => {
-                self.exec_agent.sessions.insert(id, Session { output_credit: OUTPUT_WINDOW, ..Session::default() });
-                self.exec_agent.pending_execs.push_back((id, spec));
-            }
-            AgentRequest::Log { follow } => {
-                let log = Some((0, follow));
-                self.exec_agent
-                    .sessions
-                    .insert(id, Session { output_credit: OUTPUT_WINDOW, log, ..Session::default() });
-                self.stream_log(id);
-            }
+            AgentRequest::Log { .. } if self.exec_agent.log.reader_count() >= MAX_SESSIONS => self.reject_session(id),
+            AgentRequest::Log { follow } => self.exec_agent.log.add_reader(id, follow, &mut self.outputs),
             AgentRequest::Unsupported => {
                 let features = self.report.features();
                 self.send_response(id, &AgentResponse::Unsupported(features));
             }
-            AgentRequest::Detach => self.detach_session(id),
+            AgentRequest::Detach => {
+                self.exec_agent.log.remove_reader(id);
+                self.detach_session(id);
+            }
             AgentRequest::CloseConsoleInput => self.close_console_input(),
             AgentRequest::Signal(number) if (1..=MAX_SIGNAL).contains(&number) => {
                 let pid = if id == 0 { 1 } else { self.exec_agent.sessions.get(&id).map_or(0, |session| session.pid) };
                 signal::send_to_process(self, pid, SigInfo::kernel(number));
             }
             AgentRequest::Signal(_) => {}
-            AgentRequest::Input(_) | AgentRequest::CloseStdin | AgentRequest::Ack(_) => {
+            AgentRequest::Resize(size) => self.resize_session(id, size),
+            AgentRequest::Ack(bytes) => {
+                self.exec_agent.log.acknowledge(id, bytes, &mut self.outputs);
                 let Some(session) = self.exec_agent.sessions.get_mut(&id) else { return };
-                match request {
-                    AgentRequest::Input(bytes) => {
-                        let output_credit = (2 * INPUT_WINDOW).saturating_sub(session.input.len());
-                        session.input.extend(bytes.into_iter().take(output_credit));
-                    }
-                    AgentRequest::Ack(bytes) => {
-                        session.output_credit = session.output_credit.saturating_add(bytes).min(OUTPUT_WINDOW)
-                    }
-                    _ => session.stdin_closed = true,
-                }
-                self.forward_stdin(id);
+                session.output_credit = session.output_credit.saturating_add(bytes).min(OUTPUT_WINDOW);
                 self.forward_output(id);
-                self.stream_log(id);
             }
+            AgentRequest::Input(bytes) => {
+                let Some(session) = self.exec_agent.sessions.get_mut(&id) else { return };
+                let room = (2 * INPUT_WINDOW).saturating_sub(session.input.len());
+                session.input.extend(&bytes[..bytes.len().min(room)]);
+                self.forward_stdin(id);
+            }
+            AgentRequest::CloseStdin => {
+                let Some(session) = self.exec_agent.sessions.get_mut(&id) else { return };
+                session.stdin_closed = true;
+                self.forward_stdin(id);
+            }
+        }
+    }
+
+    fn open_session(&mut self, exec: PendingExec) {
+        let sessions = &mut self.exec_agent.sessions;
+        let clients = sessions.values().filter(|session| !session.is_detached).count();
+        if clients >= MAX_SESSIONS || sessions.contains_key(&exec.session) {
+            return self.reject_session(exec.session);
+        }
+        let detaches = exec.spec.is_detached;
+        let session = Session { output_credit: OUTPUT_WINDOW, detaches, stdin_closed: detaches, ..Session::default() };
+        sessions.insert(exec.session, session);
+        self.exec_agent.pending_execs.push_back(exec);
+    }
+
+    fn resize_session(&mut self, id: u64, size: TerminalSize) {
+        if let Some(exec) = self.exec_agent.pending_execs.iter_mut().find(|exec| exec.session == id) {
+            exec.spec.terminal = exec.spec.terminal.and(Some(size));
+        }
+        if let Some(terminal) = self.exec_agent.sessions.get(&id).and_then(|session| session.terminal) {
+            self.resize_terminal(terminal, WindowSize { rows: size.rows, columns: size.columns, pixels: [0; 2] });
         }
     }
 
     /// Closes the session of a disconnected client and sends `SIGHUP` to its program.
     fn detach_session(&mut self, id: u64) {
-        self.exec_agent.pending_execs.retain(|(session_id, _)| *session_id != id);
-        let pid = self.exec_agent.sessions.get(&id).map_or(0, |session| session.pid);
+        self.exec_agent.pending_execs.retain(|exec| exec.session != id);
+        let Some(session) = self.exec_agent.sessions.get(&id).filter(|session| !session.is_detached) else { return };
+        let pid = session.pid;
         self.close_session(id);
         if pid != 0 {
             signal::send_to_process(self, pid, SigInfo::kernel(SIGHUP));
@@ -146,112 +186,117 @@ impl Libos {
                 self.close_pipe(pipe, fd_number != 0, fd_number == 0);
             }
         }
+        if let Some(terminal) = session.terminal {
+            self.close_terminal(TerminalEnd::master(terminal));
+        }
     }
 
-    /// Moves as much buffered input as fits into the program's stdin pipe.
+    /// Moves as much buffered input as fits into the program's stdin pipe or terminal. A terminal has no end of input.
     pub(crate) fn forward_stdin(&mut self, id: u64) {
         let Some(session) = self.exec_agent.sessions.get_mut(&id) else { return };
-        let Some(pipe) = session.pipes[0] else { return };
-        let input: Vec<u8> = session.input.iter().copied().collect();
-        let written = match input.len() {
-            0 => 0,
-            // Discard the input if the program has closed its stdin.
-            len => self.write_pipe(pipe, &input).unwrap_or(len),
+        let mut input = core::mem::take(&mut session.input);
+        let result = match (session.terminal, session.pipes[0]) {
+            _ if input.is_empty() => Ok(0),
+            (Some(terminal), _) => self.write_terminal(TerminalEnd::master(terminal), input.make_contiguous()),
+            (None, Some(pipe)) => self.write_pipe(pipe, input.make_contiguous()),
+            (None, None) => Ok(0),
         };
+        // Discard the input if the program has closed its stdin.
+        let written = result.unwrap_or(input.len());
+        input.drain(..written);
         let Some(session) = self.exec_agent.sessions.get_mut(&id) else { return };
-        session.input.drain(..written);
-        if session.stdin_closed && session.input.is_empty() {
-            session.pipes[0] = None;
+        let is_at_end = session.stdin_closed && input.is_empty();
+        session.input = input;
+        if let Some(pipe) = session.pipes[0].take_if(|_| is_at_end) {
             self.close_pipe(pipe, false, true);
         }
         if written > 0 {
             self.send_response(id, &AgentResponse::Ack(written as u64));
+            // A terminal echoes.
+            self.forward_output(id);
         }
+    }
+
+    /// Returns whether the program of a session has written anything that was not sent yet.
+    fn has_unsent_output(&self, session: &Session) -> bool {
+        let terminal = session.terminal.and_then(|id| self.terminals.get(id));
+        terminal.is_some_and(|terminal| !terminal.output.is_empty())
+            || session.pipes[1..].iter().flatten().any(|&pipe| self.pipe_len(pipe) > 0)
+    }
+
+    /// Takes up to `max` bytes of a program's output, where `max` is not 0.
+    fn take_session_output(&mut self, id: u64, max: usize) -> Option<(OutputStream, Vec<u8>)> {
+        let session = self.exec_agent.sessions.get(&id)?;
+        if let Some(terminal) = session.terminal {
+            let bytes = self.terminals.get_mut(terminal)?.take_output(max)?;
+            self.notify(WaitKey::Terminal(terminal), Readiness::OUT);
+            return Some((OutputStream::Stdout, bytes));
+        }
+        let (stream, pipe) = match session.pipes {
+            [_, Some(pipe), _] if self.pipe_len(pipe) > 0 => (OutputStream::Stdout, pipe),
+            [_, _, pipe] => (OutputStream::Stderr, pipe?),
+        };
+        Some((stream, self.read_pipe(pipe, max).ok()??))
     }
 
     /// Forwards program output within the session's credit, followed by the exit status.
     pub(crate) fn forward_output(&mut self, id: u64) {
-        loop {
-            let Some(session) = self.exec_agent.sessions.get(&id) else { return };
-            let pipes = session.pipes;
-            let output_credit = session.output_credit.min(OUTPUT_CHUNK_BYTES);
-            let exit_status = session.exit_status;
-            let has_output = |fd_number: &usize| pipes[*fd_number].is_some_and(|pipe| self.pipe_len(pipe) > 0);
-            match [1, 2].into_iter().find(has_output) {
-                None => {
-                    if let Some(status) = exit_status {
-                        self.send_response(id, &AgentResponse::Exited(status));
-                        self.close_session(id);
-                    }
-                    return;
+        while let Some(session) = self.exec_agent.sessions.get(&id) {
+            let is_detached = session.is_detached;
+            if !self.has_unsent_output(session) {
+                let Some(status) = session.exit_status else { return };
+                if !is_detached {
+                    self.send_response(id, &AgentResponse::Exited(status));
                 }
-                Some(_) if output_credit == 0 => return,
-                Some(fd_number) => {
-                    let read = pipes[fd_number].map(|pipe| self.read_pipe(pipe, output_credit as usize));
-                    let Some(Ok(Some(bytes))) = read else { return };
-                    if let Some(session) = self.exec_agent.sessions.get_mut(&id) {
-                        session.output_credit -= bytes.len() as u64;
-                    }
-                    self.send_response(id, &AgentResponse::Output { is_stderr: fd_number == 2, bytes });
-                }
+                return self.close_session(id);
             }
+            let max = session.output_credit.min(OUTPUT_CHUNK_BYTES) as usize;
+            if max == 0 {
+                return;
+            }
+            let Some((stream, bytes)) = self.take_session_output(id, max) else { return };
+            if !is_detached && let Some(session) = self.exec_agent.sessions.get_mut(&id) {
+                session.output_credit -= bytes.len() as u64;
+                self.send_response(id, &AgentResponse::Output { is_stderr: stream == OutputStream::Stderr, bytes });
+            }
+        }
+    }
+
+    /// Notes that a process that the agent started has loaded its program.
+    pub(crate) fn report_exec_start(&mut self, pid: u32) {
+        if let Some((id, session)) = self.exec_agent.session_of(pid)
+            && session.detaches
+        {
+            session.is_detached = true;
+            self.send_response(id, &AgentResponse::Exited(0));
         }
     }
 
     /// Reports the shell-style exit status of a process that the agent started.
     pub(crate) fn report_exec_exit(&mut self, pid: u32, status: i32) {
-        let session = self.exec_agent.sessions.iter_mut().find(|(_, session)| session.pid == pid);
-        let Some((&id, session)) = session else { return };
+        self.exec_agent.tasks.remove(&TaskId(pid));
+        let Some((id, session)) = self.exec_agent.session_of(pid) else { return };
         session.exit_status = Some(status);
         self.forward_output(id);
     }
 
-    /// Returns the last 256 KiB of the workload's output.
+    /// Returns the log of the workload's output, as [`pollux_view::OutputLog::save`] encodes it.
     #[must_use]
     pub fn recent_output(&self) -> Vec<u8> {
-        self.exec_agent.log.iter().copied().collect()
+        self.exec_agent.log.save()
     }
 
-    pub(crate) fn append_log(&mut self, bytes: &[u8]) {
-        let agent = &mut self.exec_agent;
-        agent.log.extend(&bytes[bytes.len().saturating_sub(MAX_LOG_BYTES)..]);
-        let excess = agent.log.len().saturating_sub(MAX_LOG_BYTES);
-        agent.log.drain(..excess);
-        agent.log_end += bytes.len() as u64;
-        let readers: Vec<u64> = agent.sessions.iter().filter(|(_, s)| s.log.is_some()).map(|s| *s.0).collect();
-        for id in readers {
-            self.stream_log(id);
-        }
-    }
-
-    /// Sends new log data. A slow reader misses data that has left the buffer.
-    fn stream_log(&mut self, id: u64) {
-        loop {
-            let agent = &mut self.exec_agent;
-            let Some(session) = agent.sessions.get_mut(&id) else { return };
-            let Some((at, follow)) = session.log else { return };
-            let first = agent.log_end - agent.log.len() as u64;
-            let from = at.max(first) - first;
-            let len = (agent.log.len() as u64 - from).min(session.output_credit).min(OUTPUT_CHUNK_BYTES);
-            session.log = Some((first + from + len, follow));
-            session.output_credit -= len;
-            if len == 0 {
-                if from == agent.log.len() as u64 && !follow {
-                    self.send_response(id, &AgentResponse::Exited(0));
-                    self.close_session(id);
-                }
-                return;
-            }
-            let bytes = agent.log.range(from as usize..(from + len) as usize).copied().collect();
-            self.send_response(id, &AgentResponse::Output { is_stderr: false, bytes });
-        }
+    pub(crate) fn append_log(&mut self, stream: OutputStream, bytes: &[u8]) {
+        let time_ns = self.wall_clock();
+        self.exec_agent.log.append(stream, time_ns, bytes, &mut self.outputs);
     }
 
     /// Spawns the requested programs, each as a process without a parent.
     pub(crate) fn spawn_pending_execs(&mut self, backend: &mut dyn Backend) {
-        while let Some((id, spec)) = self.exec_agent.pending_execs.pop_front() {
-            let name = String::from_utf8_lossy(spec.args.first().map_or(&b""[..], Vec::as_slice)).into_owned();
-            if let Err(errno) = self.spawn_exec(id, spec, backend) {
+        while let Some(exec) = self.exec_agent.pending_execs.pop_front() {
+            let id = exec.session;
+            let name = String::from_utf8_lossy(exec.spec.args.first().map_or(&b""[..], Vec::as_slice)).into_owned();
+            if let Err(errno) = self.spawn_exec(exec, backend) {
                 let reason = StartError { program: name, errno }.to_string();
                 self.send_response(id, &AgentResponse::Rejected(reason));
                 self.close_session(id);
@@ -259,7 +304,8 @@ impl Libos {
         }
     }
 
-    fn spawn_exec(&mut self, id: u64, spec: ExecSpec, backend: &mut dyn Backend) -> Result<(), Errno> {
+    fn spawn_exec(&mut self, exec: PendingExec, backend: &mut dyn Backend) -> Result<(), Errno> {
+        let PendingExec { session: id, spec, transfers_files } = exec;
         let user = if spec.user.is_empty() { self.config.user.clone() } else { spec.user };
         let user = self.lookup_user(&user, backend)?;
         let directory = if spec.directory.is_empty() { self.config.working_dir.clone() } else { spec.directory };
@@ -276,8 +322,13 @@ impl Libos {
         process.tasks.insert(task);
         self.vfs.acquire(directory);
         self.processes.insert(pid, process);
-        let result = self.create_session_pipes(id, pid);
-        self.exec_agent.programs.insert(task, (spec.args, env));
+        let result = match spec.terminal {
+            Some(size) => self.create_session_terminal(id, pid, size),
+            None => self.create_session_pipes(id, pid),
+        };
+        let work =
+            if transfers_files { AgentTask::ServeFiles(Default::default()) } else { AgentTask::Load(spec.args, env) };
+        self.exec_agent.tasks.insert(task, work);
         let call = Some((EXEC_PSEUDO_SYSCALL, [0; 6]));
         self.tasks.insert(
             task,
@@ -285,6 +336,32 @@ impl Libos {
         );
         self.run_queue.push_back(task);
         result
+    }
+
+    /// Creates the controlling terminal of a session, and opens it as stdin, stdout and stderr.
+    fn create_session_terminal(&mut self, id: u64, pid: u32, size: TerminalSize) -> Result<(), Errno> {
+        let number = self.create_pty(pid)?;
+        if let Some(session) = self.exec_agent.sessions.get_mut(&id) {
+            session.pid = pid;
+            session.terminal = Some(number);
+        }
+        self.resize_session(id, size);
+        let node = Node::File(self.terminal(number)?.ino);
+        let kind = FileKind::Terminal(TerminalEnd::slave(number));
+        let file = self.open_file(kind, O_RDWR, Some(node), crate::tty::pty::path(number))?;
+        self.files.add_ref(file);
+        self.files.add_ref(file);
+        if let Some(process) = self.processes.get_mut(&pid) {
+            process.fds = vec![Some(Fd { file, close_on_exec: false }); 3];
+        }
+        let terminal = self.terminal(number)?;
+        terminal.is_locked = false;
+        terminal.open_count = Some(1);
+        terminal.session = pid;
+        terminal.foreground_group = pid;
+        terminal.exec_session = Some(id);
+        self.forward_stdin(id);
+        Ok(())
     }
 
     /// Creates the stdin, stdout and stderr pipes of a session.

@@ -47,6 +47,18 @@ pub(crate) struct TerminalEnd {
     pub(crate) id: u32,
     /// The master writes input and reads output.
     pub(crate) is_master: bool,
+    /// This end of a console is the standard error, which the log keeps apart.
+    pub(crate) is_stderr: bool,
+}
+
+impl TerminalEnd {
+    pub(crate) const fn master(id: u32) -> Self {
+        Self { id, is_master: true, is_stderr: false }
+    }
+
+    pub(crate) const fn slave(id: u32) -> Self {
+        Self { id, is_master: false, is_stderr: false }
+    }
 }
 
 /// Identifies a process even after PID reuse.

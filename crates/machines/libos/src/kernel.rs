@@ -174,7 +174,7 @@ impl Libos {
             has_wrapped_pids: false,
             terminals: crate::tty::console::initial_terminals(config.is_terminal),
             semaphores: Semaphores::default(),
-            exec_agent: ExecAgent::default(),
+            exec_agent: ExecAgent::new(config.log_bytes as usize),
             orbit_input: VecDeque::new(),
             shm_segments: Segments::default(),
             random,
@@ -349,6 +349,12 @@ impl Libos {
     #[must_use]
     pub fn report(&self) -> &UnsupportedReport {
         &self.report
+    }
+
+    /// Returns the number of threads in all processes.
+    #[must_use]
+    pub fn thread_count(&self) -> usize {
+        self.tasks.len()
     }
 
     /// Returns the running task.

@@ -56,6 +56,7 @@ extern crate std;
 
 mod config;
 pub mod exec_agent;
+pub mod file_transfer;
 #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code, reason = "only the kernel records features"))]
 mod report;
 
@@ -84,6 +85,8 @@ mod ids;
 mod ipc;
 #[cfg(target_arch = "x86_64")]
 mod kernel;
+#[cfg(target_arch = "x86_64")]
+mod log_sessions;
 #[cfg(target_arch = "x86_64")]
 mod mm;
 #[cfg(target_arch = "x86_64")]

@@ -5,15 +5,16 @@ use crate::backend::{Backend, TaskId};
 use crate::credentials::Credentials;
 use crate::fs::file::{Fd, FileKind, O_RDWR};
 use crate::fs::vfs::{Node, ROOT};
+use crate::ids::TerminalEnd;
 use crate::kernel::{Libos, NextAction};
 use crate::syscall::context::SyscallContext;
 use crate::task::process::Process;
 use crate::task::start_error::StartError;
 use crate::task::thread::{Task, TaskState};
+use crate::tty::console::CONSOLE_END;
 use crate::wait_queue::{Alarm, WaitKey};
 use alloc::string::String;
 use alloc::sync::Arc;
-use alloc::vec;
 use alloc::vec::Vec;
 use pollux_types::VirtTime;
 
@@ -30,16 +31,7 @@ impl Libos {
         self.next_pid = 2;
         let mut process = Process::new(1, space, Node::File(ROOT), Arc::new(Credentials::new(0, 0, Vec::new())), 0);
         process.tasks.insert(id);
-        let file = self.open_file(
-            FileKind::Terminal(crate::tty::console::CONSOLE_END),
-            O_RDWR,
-            self.console_node(),
-            b"/dev/console".to_vec(),
-        );
-        let file = file.map_err(error)?;
-        process.fds = vec![Some(Fd { file, close_on_exec: false }); 3];
-        self.files.add_ref(file);
-        self.files.add_ref(file);
+        process.fds = self.open_standard_streams().map_err(error)?;
         self.processes.insert(1, process);
         let directory = self.resolve_directory(&self.config.working_dir).map_err(error)?;
         self.vfs.acquire(directory);
@@ -80,6 +72,17 @@ impl Libos {
             self.vfs.directory(ino)?;
         }
         Ok(node)
+    }
+
+    /// Opens the console as descriptors 0 to 2. A terminal does not tell standard error from standard output.
+    fn open_standard_streams(&mut self) -> Result<Vec<Option<Fd>>, Errno> {
+        let error_end = TerminalEnd { is_stderr: !self.config.is_terminal, ..CONSOLE_END };
+        let mut open =
+            |end| self.open_file(FileKind::Terminal(end), O_RDWR, self.console_node(), b"/dev/console".into());
+        let file = open(CONSOLE_END)?;
+        let error_file = open(error_end)?;
+        self.files.add_ref(file);
+        Ok([file, file, error_file].map(|file| Some(Fd { file, close_on_exec: false })).into())
     }
 
     fn console_node(&self) -> Option<Node> {

@@ -35,6 +35,7 @@ pub(crate) struct MachineConfig {
     volumes: Vec<(SlotId, u64, Vec<u8>)>,
     hardware: Hardware,
     has_orbit_port: bool,
+    log_bytes: u32,
 }
 
 impl MachineConfig {
@@ -57,6 +58,7 @@ impl MachineConfig {
                 .collect(),
             hardware: hardware.clone(),
             has_orbit_port: libos_config.has_orbit_port,
+            log_bytes: libos_config.log_bytes,
         }
     }
 
@@ -75,6 +77,7 @@ impl MachineConfig {
             net: self.net.map(|(slot, mac, address)| NicConfig { slot, mac, address }),
             is_terminal: self.is_terminal,
             has_orbit_port: self.has_orbit_port,
+            log_bytes: self.log_bytes,
             volumes: self
                 .volumes
                 .into_iter()
@@ -101,7 +104,7 @@ mod tests {
     const GOLDEN: &[u8] = &[
         2, 1, 97, 1, 98, 1, 3, 67, 61, 49, 2, 47, 100, 3, 101, 58, 102, 172, 2, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7,
         7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 1, 103, 128, 128, 64, 1, 1, 2, 2, 2, 2, 2, 2, 1, 10,
-        0, 0, 2, 8, 10, 0, 0, 1, 1, 1, 3, 128, 32, 2, 47, 118, 128, 128, 64, 3, 99, 112, 117, 1,
+        0, 0, 2, 8, 10, 0, 0, 1, 1, 1, 3, 128, 32, 2, 47, 118, 128, 128, 64, 3, 99, 112, 117, 1, 9,
     ];
 
     #[test]
@@ -120,6 +123,7 @@ mod tests {
             net: Some(NicConfig { slot: 1, mac: [2; 6], address: Some(([10, 0, 0, 2], 8, [10, 0, 0, 1])) }),
             is_terminal: true,
             has_orbit_port: true,
+            log_bytes: 9,
             volumes: [VolumeConfig { slot: 3, bytes: 4096, mount_path: to_bytes("/v") }].into(),
         };
         let hardware = Hardware { ram_bytes: 1 << 20, cpu: to_bytes("cpu") };

@@ -138,6 +138,8 @@ pub(crate) struct RunReport {
     pub(crate) cache_bytes: u64,
     /// The memory of the objects that the guest has created in the library OS, including its files.
     pub(crate) kernel_bytes: u64,
+    /// The threads of all processes.
+    pub(crate) thread_count: u32,
     /// The value in the last `MemoryEvent::Pressure`.
     pub(crate) is_memory_short: bool,
     /// `Some` while the guest waits for a measurement of its memory.

@@ -261,7 +261,13 @@ impl NativeMachine {
         allocated.saturating_sub(self.pool.mailbox.used_bytes())
     }
 
-    /// Returns the most recent console output.
+    /// Returns the number of threads in all processes of the guest, as of its last run.
+    #[must_use]
+    pub fn thread_count(&self) -> u32 {
+        self.report.thread_count
+    }
+
+    /// Returns the most recent console output, as `pollux_view::OutputLog::save` encodes it.
     pub fn recent_output(&mut self) -> Vec<u8> {
         match self.round_trip(&GuestRequest::RecentOutput) {
             GuestResponse::RecentOutput(bytes) => bytes.into_vec(),

@@ -2,7 +2,7 @@
 //!
 //! The cluster knows no projects. A workload's labels say which project and service it belongs to.
 
-use super::compose_logs::{print_logs, service_of};
+use super::compose_logs::{ServiceLogOptions, print_logs, service_of};
 use super::{daemon, workload};
 use crate::container::{ContainerArgs, PullArgs};
 use crate::errors::invalid_argument;
@@ -65,9 +65,8 @@ enum ComposeCommand {
     Ps,
     /// Show the output of the services
     Logs {
-        /// Keep printing, also after a failover or a restart
-        #[arg(short, long)]
-        follow: bool,
+        #[command(flatten)]
+        options: ServiceLogOptions,
         /// Only these services
         services: Vec<String>,
     },
@@ -127,11 +126,11 @@ pub fn run(args: &ComposeArgs, global: &GlobalArgs) -> Result<()> {
             project.services.iter().try_for_each(|service| print_config(service, global))
         }
         ComposeCommand::Ps => workload::print_list(members(&project, global)?, global),
-        ComposeCommand::Logs { follow, services } => {
+        ComposeCommand::Logs { options, services } => {
             require_services(&project, services)?;
             let is_selected =
                 |info: &WorkloadInfo| services.is_empty() || services.iter().any(|name| name == service_of(info));
-            print_logs(&Vec::from_iter(members(&project, global)?.into_iter().filter(is_selected)), *follow, global)
+            print_logs(&Vec::from_iter(members(&project, global)?.into_iter().filter(is_selected)), options, global)
         }
         ComposeCommand::Down { volumes, yes, timeout } => down(&project, (*volumes, *yes), *timeout, global),
         ComposeCommand::Up { detach, pull, services } => {
@@ -389,5 +388,5 @@ fn attach(workloads: Vec<WorkloadInfo>, global: &GlobalArgs) -> Result<()> {
         let _ = std::thread::Builder::new().name("stop".into()).spawn(stop);
         std::process::exit(128 + received.next().unwrap_or_default());
     })?;
-    print_logs(&workloads, true, global)
+    print_logs(&workloads, &ServiceLogOptions::following(), global)
 }

@@ -1,92 +1,176 @@
-//! `pollux cp` for a native workload: streams an archive to or from the guest's `tar`, as `kubectl cp` does.
+//! `pollux cp` for a native workload. The library OS reads and writes the files, so the image needs no program for it.
 //!
-//! Like scp, it follows symbolic links, and the files belong to the receiving user. A guest's archive is unpacked in a
-//! temporary directory, and only the requested name leaves it.
+//! Source: Docker's reference, `docker container cp`.
 
-use super::session::run_program;
+mod download;
+mod session;
+mod upload;
+
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
-use anyhow::{Context, Result, ensure};
-use pollux_api::ExecRequest;
-use std::io::{self, Read, Seek, Write};
-use std::path::Path;
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use pollux_api::{Error, ErrorCode, WorkloadInfo};
+use pollux_libos::file_transfer::EntryKind;
+use session::FileSession;
+use std::ffi::OsStr;
+use std::io::ErrorKind;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 
-const NEEDS_RECURSIVE: &str = "it is a directory\nhint: add -r";
+/// The path that stands for a tar archive on standard input or output.
+const ARCHIVE: &str = "-";
+
+#[derive(Args, Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct CopyOptions {
+    /// Keep the owners of the files, instead of giving them to the receiving user
+    #[arg(short = 'a', long)]
+    archive: bool,
+    /// Copy what the source points to if it is a symbolic link
+    #[arg(short = 'L', long)]
+    follow_link: bool,
+}
 
 pub(super) struct NativeCopy<'a> {
-    pub workload: &'a str,
+    pub workload: &'a WorkloadInfo,
     pub user: &'a str,
-    pub recursive: bool,
+    pub options: CopyOptions,
     pub global: &'a GlobalArgs,
 }
 
-/// Returns the directory and the name of a path.
-fn split(path: &str) -> Result<(&str, &str)> {
-    let name = Path::new(path).file_name().and_then(|name| name.to_str());
-    let parent = Path::new(path).parent().and_then(Path::to_str).filter(|parent| !parent.is_empty());
-    Ok((parent.unwrap_or("."), name.with_context(|| format!("{path:?} does not end with a name"))?))
+/// What a destination path names.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Destination {
+    Missing,
+    Directory,
+    /// With its path after symbolic links.
+    Other(PathBuf),
+}
+
+/// Where the source of a copy goes.
+#[derive(PartialEq, Eq, Debug)]
+struct Target {
+    path: PathBuf,
+    /// The source is a directory of which only the contents are copied. `path` exists, and stays as it is.
+    takes_contents: bool,
+}
+
+fn to_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+/// Returns the name under which `source` is copied into a directory, or `None` if only its contents are.
+fn source_name(source: &str) -> Option<&str> {
+    source.trim_end_matches('/').rsplit('/').next().filter(|name| !["", ".", ".."].contains(name))
+}
+
+/// Applies Docker's rules for the destination.
+fn choose_target(source: &str, is_directory: bool, to: &str, destination: Destination) -> Result<Target> {
+    let path = match (destination, source_name(source)) {
+        (Destination::Directory, Some(name)) => Path::new(to).join(name),
+        (Destination::Directory, None) => return Ok(Target { path: to.into(), takes_contents: true }),
+        (Destination::Other(_), _) if is_directory => bail!("a directory cannot replace a file"),
+        (Destination::Other(path), _) => path,
+        (Destination::Missing, _) if !is_directory && (to.ends_with('/') || to.ends_with("/.")) => {
+            bail!("the destination directory does not exist")
+        }
+        (Destination::Missing, _) => Path::new(to).components().collect(),
+    };
+    Ok(Target { path, takes_contents: false })
 }
 
 impl NativeCopy<'_> {
-    /// `paths` are the sources and then the destination.
-    pub(super) fn run(&self, paths: &[String]) -> Result<()> {
-        let prefix = format!("{}:", self.workload);
+    /// `paths` are the sources and then the destination. Returns whether standard output has got an archive.
+    pub(super) fn run(&self, paths: &[String]) -> Result<bool> {
+        let name = &self.workload.name;
+        if self.workload.primary.is_none() && self.workload.created_ms.is_some() {
+            let message = format!("cannot copy the files of {name}: it is {}", self.workload.diagnosis.state);
+            let hint = format!("run `pollux start {name}`, or read its volumes with `pollux volume cp`");
+            return Err(Error::new(ErrorCode::WrongState, message).hint(hint).into());
+        }
+        let prefix = format!("{name}:");
         let (to, sources) = paths.split_last().context("no path is given")?;
+        let has_archive = paths.iter().any(|path| path == ARCHIVE);
+        ensure!(
+            sources.len() == 1 || !has_archive,
+            invalid_argument("`-` allows only one source", "copy each by itself")
+        );
+        let mut session = FileSession::open(name, self.user, self.global)?;
         for from in sources {
-            match (from.strip_prefix(&prefix), to.strip_prefix(&prefix)) {
-                (None, Some(to)) => self.upload(from, to, sources.len() > 1 || to.ends_with('/')),
-                (Some(from), None) => self.download(from, to, sources.len() > 1 || to.ends_with('/')),
+            // As in Docker, a path in the guest starts at its root.
+            let in_guest =
+                |path: &str| path.strip_prefix(&prefix).map(|path| format!("/{}", path.trim_start_matches('/')));
+            let needs_directory = sources.len() > 1;
+            match (in_guest(from), in_guest(to)) {
+                (None, Some(to)) => self.upload(&mut session, from, &to, needs_directory),
+                (Some(from), None) => self.download(&mut session, &from, to, needs_directory),
                 _ => Err(invalid_argument("both paths are on the same side", "write one of them as NAME:PATH").into()),
             }
             .with_context(|| format!("cannot copy {from} to {to}"))?;
         }
-        Ok(())
+        Ok(to == ARCHIVE)
     }
 
-    fn tar(&self, args: &[&str], input: impl Read + Send + 'static, output: &mut dyn Write) -> Result<()> {
-        let command = ["tar"].iter().chain(args).map(|arg| (*arg).into()).collect();
-        run_program(
-            self.workload,
-            ExecRequest { command, user: Some(self.user.into()), ..Default::default() },
-            input,
-            output,
-            self.global,
-        )
-    }
-
-    fn is_guest_directory(&self, path: &str) -> bool {
-        self.tar(&["-cf", "-", "-C", path, "--no-recursion", "."], io::empty(), &mut io::sink()).is_ok()
-    }
-
-    fn upload(&self, from: &str, to: &str, needs_directory: bool) -> Result<()> {
-        let to = if to.is_empty() { "." } else { to };
-        let (directory, name) =
-            if needs_directory || self.is_guest_directory(to) { (to, split(from)?.1) } else { split(to)? };
-        let mut builder = tar::Builder::new(tempfile::tempfile()?);
-        builder.sparse(false);
-        if Path::new(from).is_dir() {
-            ensure!(self.recursive, NEEDS_RECURSIVE);
-            builder.append_dir_all(name, from)?;
-        } else {
-            builder.append_path_with_name(from, name)?;
+    fn upload(&self, session: &mut FileSession, from: &str, to: &str, needs_directory: bool) -> Result<()> {
+        let destination = match session.stat(to, true)? {
+            None => Destination::Missing,
+            Some(entry) if entry.kind == EntryKind::Directory => Destination::Directory,
+            Some(entry) => Destination::Other(to_path(&entry.path).into()),
+        };
+        ensure!(destination == Destination::Directory || !needs_directory && from != ARCHIVE, NO_DIRECTORY);
+        if from == ARCHIVE {
+            return upload::send_archive(session, std::io::stdin().lock(), Path::new(to));
         }
-        let mut archive = builder.into_inner()?;
-        archive.rewind()?;
-        self.tar(&["-xof", "-", "-C", directory], archive, &mut io::sink())
+        let source = if self.options.follow_link { std::fs::canonicalize(from)? } else { from.into() };
+        let target = choose_target(from, source.symlink_metadata()?.is_dir(), to, destination)?;
+        upload::send_tree(session, &source, &target, self.options.archive)
     }
 
-    fn download(&self, from: &str, to: &str, needs_directory: bool) -> Result<()> {
-        ensure!(self.recursive || !self.is_guest_directory(from), NEEDS_RECURSIVE);
-        let (guest_directory, guest_name) = split(from)?;
-        let (directory, name) = if needs_directory || Path::new(to).is_dir() { (to, guest_name) } else { split(to)? };
-        let mut archive = tempfile::tempfile_in(directory)?;
-        let unpacked = tempfile::tempdir_in(directory)?;
-        self.tar(&["-chf", "-", "-C", guest_directory, &format!("./{guest_name}")], io::empty(), &mut archive)?;
-        archive.rewind()?;
-        tar::Archive::new(archive).unpack(&unpacked)?;
-        let copy = unpacked.path().join(guest_name);
-        // A later copy to this name would follow the link.
-        ensure!(!copy.is_symlink(), "the guest has sent a symbolic link");
-        Ok(std::fs::rename(copy, Path::new(directory).join(name))?)
+    fn download(&self, session: &mut FileSession, from: &str, to: &str, needs_directory: bool) -> Result<()> {
+        let source = session.stat(from, self.options.follow_link)?;
+        let source = source.ok_or_else(|| Error::new(ErrorCode::NotFound, "No such file or directory"))?;
+        ensure!(
+            source.kind != EntryKind::Special,
+            "it is a device, a socket or a generated file\nhint: read it with `pollux exec`"
+        );
+        if to == ARCHIVE {
+            let name = Path::new(source_name(from).unwrap_or("."));
+            return download::write_archive(session, &source, name, std::io::stdout().lock());
+        }
+        let destination = match std::fs::canonicalize(to) {
+            Ok(path) if path.is_dir() => Destination::Directory,
+            Ok(path) => Destination::Other(path),
+            Err(error) if error.kind() == ErrorKind::NotFound => Destination::Missing,
+            Err(error) => return Err(error.into()),
+        };
+        ensure!(destination == Destination::Directory || !needs_directory, NO_DIRECTORY);
+        let target = choose_target(from, source.kind == EntryKind::Directory, to, destination)?;
+        download::write_tree(session, &source, &target, self.options.archive)
+    }
+}
+
+const NO_DIRECTORY: &str = "the destination is not a directory";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn destination_follows_dockers_rules() {
+        let file = || Destination::Other("/real".into());
+        for (source, is_directory, to, destination, expected) in [
+            ("a/f", false, "/new", Destination::Missing, Some("/new")),
+            ("a/f", false, "/new/", Destination::Missing, None),
+            ("a/f", false, "/link", file(), Some("/real")),
+            ("a/f", false, "/dir", Destination::Directory, Some("/dir/f")),
+            ("a/d/", true, "/new/", Destination::Missing, Some("/new")),
+            ("a/d/.", true, "/new", Destination::Missing, Some("/new")),
+            ("a/d", true, "/link", file(), None),
+            ("a/d/", true, "/dir", Destination::Directory, Some("/dir/d")),
+            ("a/d/.", true, "/dir", Destination::Directory, Some("/dir")),
+        ] {
+            let target = choose_target(source, is_directory, to, destination).ok();
+            assert_eq!(target.as_ref().and_then(|target| target.path.to_str()), expected, "{source} {to}");
+        }
     }
 }

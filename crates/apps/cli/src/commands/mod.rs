@@ -12,6 +12,7 @@ pub mod image;
 mod image_cache;
 mod image_import;
 pub mod image_installer;
+pub mod logs;
 pub mod manual;
 mod network;
 pub mod protection;

@@ -1,16 +1,20 @@
-//! `pollux exec`, `logs` and `console`: streaming sessions with the primary, on whichever host it runs.
+//! `pollux exec` and `console`: streaming sessions with the primary, on whichever host it runs.
 
+use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use crate::spec_args::expand_env;
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Args;
 use pollux_api::{
-    Connection, Error, ErrorCode, ExecRequest, ReplicaRequest, Response, STDIN_WINDOW, StreamRequest, wire,
+    Connection, Error, ErrorCode, ExecRequest, MAX_STDIN_BYTES, ReplicaRequest, Response, STDIN_WINDOW, StreamRequest,
+    WindowSize, wire,
 };
 use pollux_io::console::RawTerminal;
+use pollux_io::signals::WINDOW_CHANGE;
 use serde_json::json;
-use std::io::{self, Read, Write};
+use std::io::{self, IsTerminal, Read, Write};
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -19,37 +23,37 @@ const MAX_FORWARDED_SIGNALS: usize = 2;
 /// Ctrl-], which detaches from a console.
 const DETACH_KEY: u8 = 0x1d;
 
+/// The size of a terminal if this process has none.
+const DEFAULT_WINDOW: WindowSize = WindowSize { rows: 24, columns: 80 };
+
 #[derive(Args, Debug)]
 pub struct ExecArgs {
     /// The workload
-    name: String,
+    pub name: String,
     /// Pass the standard input on to the program
     #[arg(short, long)]
-    interactive: bool,
+    pub interactive: bool,
+    /// Give the program a terminal, whose size follows this one
+    #[arg(short, long)]
+    pub tty: bool,
+    /// Return once the program has started, and discard its output
+    #[arg(short, long)]
+    pub detach: bool,
     /// Add an environment variable; without a value, copy it from the current environment
     #[arg(short, long, value_name = "NAME[=VALUE]")]
-    env: Vec<String>,
+    pub env: Vec<String>,
+    /// Read environment variables from a file, one per line
+    #[arg(long, value_name = "FILE")]
+    pub env_file: Vec<PathBuf>,
     /// The user, by name or number [default: the workload's]
     #[arg(short, long, value_name = "USER[:GROUP]")]
-    user: Option<String>,
+    pub user: Option<String>,
     /// The working directory [default: the workload's]
     #[arg(short, long, value_name = "DIR")]
-    workdir: Option<String>,
+    pub workdir: Option<String>,
     /// The program and its arguments
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
-    command: Vec<String>,
-}
-
-#[derive(Args, Debug)]
-pub struct LogsArgs {
-    /// The workload
-    name: String,
-    /// Keep printing until the workload exits or moves to another host
-    #[arg(short, long)]
-    follow: bool,
-    /// Show the output of the last run that has ended, or of the N-th last
-    #[arg(short, long, value_name = "N", num_args = 0..=1, require_equals = true, default_missing_value = "1", conflicts_with = "follow")]
-    previous: Option<std::num::NonZeroUsize>,
+    pub command: Vec<String>,
 }
 
 /// The sending half of a session. The lock keeps the messages of several threads from interleaving.
@@ -67,7 +71,7 @@ impl Sender {
     }
 }
 
-fn open_session(name: &str, request: ReplicaRequest, global: &GlobalArgs) -> Result<Connection> {
+pub(super) fn open_session(name: &str, request: ReplicaRequest, global: &GlobalArgs) -> Result<Connection> {
     match global.workload(name)?.open(request)? {
         (Response::Attached, connection) => Ok(connection.stream().set_read_timeout(None).map(|()| connection)?),
         (other, _) => Err(other.into_unexpected_error().into()),
@@ -98,29 +102,54 @@ fn print_output(connection: &mut Connection, json: bool, on_consumed: impl Fn(u6
     }
 }
 
+fn window_size() -> WindowSize {
+    let size = rustix::termios::tcgetwinsize(io::stdout()).or_else(|_| rustix::termios::tcgetwinsize(io::stdin()));
+    let size = size.ok().filter(|size| size.ws_row > 0 && size.ws_col > 0);
+    size.map_or(DEFAULT_WINDOW, |size| WindowSize { rows: size.ws_row, columns: size.ws_col })
+}
+
 pub fn exec(args: ExecArgs, global: &GlobalArgs) -> Result<u8> {
-    let ExecArgs { name, interactive, env, user, workdir, command } = args;
-    let request = ExecRequest { command, env: expand_env(&[], &env)?, user, workdir };
+    let ExecArgs { name, interactive, tty, detach, env, env_file, user, workdir, command } = args;
+    let reads_input = interactive && !detach;
+    ensure!(
+        !(tty && reads_input) || io::stdin().is_terminal(),
+        invalid_argument("cannot use -it: the input is not a terminal", "leave -t out")
+    );
     let mut signals = pollux_io::signals::termination_signals()?;
+    if tty {
+        signals.add_signal(WINDOW_CHANGE)?;
+    }
+    let env = expand_env(&env_file, &env)?;
+    let request = ExecRequest { command, env, user, workdir, terminal: tty.then(window_size), detach };
     let mut connection = open_session(&name, ReplicaRequest::Exec(request), global)?;
+    // The guest's terminal interprets the keys, such as Ctrl-C and Ctrl-Z.
+    let terminal = if tty && reads_input { RawTerminal::enter_transparent() } else { None };
     let sender = Sender::new(&connection)?;
     let (credit_sender, credits) = channel();
     let input = sender.clone();
     std::thread::Builder::new().name("stdin".into()).spawn(move || {
-        if interactive {
-            forward_stdin(io::stdin(), &input, &credits);
+        if reads_input {
+            forward_stdin(&input, &credits);
         }
         input.send(&StreamRequest::CloseStdin, &[]);
     })?;
     std::thread::Builder::new().name("signals".into()).spawn(move || {
-        for (count, signal) in signals.forever().enumerate() {
-            if count >= MAX_FORWARDED_SIGNALS {
+        let mut forwarded = 0;
+        for signal in signals.forever() {
+            if signal == WINDOW_CHANGE {
+                sender.send(&StreamRequest::Resize(window_size()), &[]);
+            } else if tty || forwarded == MAX_FORWARDED_SIGNALS {
+                // The end of the session hangs up the program's terminal. A shell would ignore the signal itself.
+                pollux_io::console::restore_terminal();
                 std::process::exit(128 + signal);
+            } else {
+                forwarded += 1;
+                sender.send(&StreamRequest::Signal(signal as u32), &[]);
             }
-            sender.send(&StreamRequest::Signal(signal as u32), &[]);
         }
     })?;
     let status = print_output(&mut connection, global.json, |bytes| _ = credit_sender.send(bytes))?;
+    drop(terminal);
     let status = status.ok_or_else(|| {
         Error::new(
             ErrorCode::Unreachable,
@@ -133,68 +162,21 @@ pub fn exec(args: ExecArgs, global: &GlobalArgs) -> Result<u8> {
     Ok(status as u8)
 }
 
-/// Runs a program with the given standard input and output. Fails, with its standard error, unless it exits with 0.
-pub(super) fn run_program(
-    name: &str,
-    request: ExecRequest,
-    input: impl Read + Send + 'static,
-    output: &mut dyn Write,
-    global: &GlobalArgs,
-) -> Result<()> {
-    const MAX_ERROR_BYTES: usize = 4096;
-    let mut connection = open_session(name, ReplicaRequest::Exec(request), global)?;
-    let mut errors = Vec::new();
-    let sender = Sender::new(&connection)?;
-    let (credit_sender, credits) = channel();
-    std::thread::Builder::new().name("stdin".into()).spawn(move || {
-        forward_stdin(input, &sender, &credits);
-        sender.send(&StreamRequest::CloseStdin, &[]);
-    })?;
-    loop {
-        match connection.receive()? {
-            (Response::Stdout, bytes) => output.write_all(&bytes)?,
-            (Response::Stderr, bytes) => errors.extend(bytes.into_iter().take(MAX_ERROR_BYTES - errors.len())),
-            (Response::StdinConsumed(bytes), _) => _ = credit_sender.send(bytes),
-            (Response::Exited(0), _) => return Ok(()),
-            (Response::Exited(status), _) => anyhow::bail!(
-                "{} (status {status})",
-                String::from_utf8_lossy(&errors).trim().replace(char::is_control, " ")
-            ),
-            (other, _) => return Err(other.into_unexpected_error().into()),
-        }
-    }
-}
-
 /// Forwards standard input with flow control: at most [`STDIN_WINDOW`] bytes that the program has not read are in
 /// flight.
-fn forward_stdin(mut input: impl Read, sender: &Sender, credits: &Receiver<u64>) {
-    let mut buffer = [0; STDIN_WINDOW];
+fn forward_stdin(sender: &Sender, credits: &Receiver<u64>) {
+    let mut buffer = [0; MAX_STDIN_BYTES];
     let mut window = STDIN_WINDOW;
-    loop {
-        let awaited_credit = (window == 0).then(|| credits.recv().ok()).flatten();
-        window = awaited_credit
-            .into_iter()
-            .chain(credits.try_iter())
-            .fold(window, |window, bytes| window.saturating_add(bytes as usize));
-        window = window.min(STDIN_WINDOW);
-        match input.read(&mut buffer[..window]) {
-            Ok(read @ 1..) if sender.send(&StreamRequest::Stdin, &buffer[..read]) => window -= read,
-            // The window is still closed, so this empty read is not the end of the input.
-            Ok(0) if window == 0 && awaited_credit.is_some() => {}
-            _ => return,
+    while let Ok(read @ 1..) = io::stdin().read(&mut buffer) {
+        while window < read {
+            let Ok(bytes) = credits.recv() else { return };
+            window = window.saturating_add(bytes as usize);
         }
+        if !sender.send(&StreamRequest::Stdin, &buffer[..read]) {
+            return;
+        }
+        window -= read;
     }
-}
-
-pub fn logs(args: &LogsArgs, global: &GlobalArgs) -> Result<()> {
-    let mut connection = match args.previous {
-        Some(back) => global.workload(&args.name)?.daemon()?.previous_logs(&args.name, back.get())?,
-        None => open_session(&args.name, ReplicaRequest::Logs { follow: args.follow }, global)?,
-    };
-    let is_complete = print_output(&mut connection, global.json, drop)?.is_some();
-    let message = format!("cannot read all output: {} has exited or moved to another host", args.name);
-    anyhow::ensure!(is_complete || args.follow, Error::new(ErrorCode::Unreachable, message).hint("try again"));
-    Ok(())
 }
 
 pub fn console(name: &str, global: &GlobalArgs) -> Result<()> {

@@ -3,6 +3,7 @@
 //! All guests with published ports share the host's address, so host keys are stored under the VM's name.
 //! The login key and the known hosts are in the image cache.
 
+use super::copy::{CopyOptions, NativeCopy};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use anyhow::{Context, Result, ensure};
@@ -29,7 +30,7 @@ pub struct SshOptions {
     /// A private key [default: the key from `image build --ssh`]
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
-    /// The user to log in as
+    /// The user in the guest
     #[arg(long, default_value = "root")]
     user: String,
     /// The image cache [default: the user's cache directory]
@@ -52,10 +53,15 @@ pub struct SshArgs {
 pub struct CpArgs {
     #[command(flatten)]
     options: SshOptions,
-    /// Copy directories recursively
+    #[command(flatten)]
+    native: CopyOptions,
+    /// Copy directories of a VM too, as is always done for a native workload
     #[arg(short)]
     recursive: bool,
-    /// The sources and the destination; write a path in the guest as NAME:PATH
+    /// Print no progress
+    #[arg(short, long)]
+    quiet: bool,
+    /// The sources and the destination: NAME:PATH is in the guest, DIR/. is the contents of DIR, and - is a tar archive
     #[arg(num_args = 2.., required = true)]
     paths: Vec<String>,
 }
@@ -135,7 +141,8 @@ pub fn ssh(args: SshArgs, global: &GlobalArgs) -> Result<u8> {
 
 pub fn cp(args: CpArgs, global: &GlobalArgs) -> Result<u8> {
     let (name, paths) = scp_paths(&args.paths, &args.options)?;
-    if is_native(&name, global) {
+    let workload = global.workload(&name).and_then(|workload| workload.info());
+    if let Some(workload) = workload.as_ref().ok().filter(|workload| workload.kind == MachineKind::Native) {
         let SshOptions { host, port, key, user, cache } = &args.options;
         ensure!(
             (host.as_str(), *port, key, cache) == (DEFAULT_HOST, DEFAULT_PORT, &None, &None),
@@ -144,14 +151,26 @@ pub fn cp(args: CpArgs, global: &GlobalArgs) -> Result<u8> {
                 "leave out --address, --port, --key and --cache"
             )
         );
-        super::copy::NativeCopy { workload: &name, user, recursive: args.recursive, global }.run(&args.paths)?;
-        if global.json {
+        let has_printed = NativeCopy { workload, user, options: args.native, global }.run(&args.paths)?;
+        if global.json && !has_printed {
             println!("{}", serde_json::json!({ "copied": args.paths.len() - 1 }));
         }
         return Ok(0);
     }
+    // Only a VM with an explicit address need not be known here.
+    if args.options.host == DEFAULT_HOST && args.options.port == DEFAULT_PORT {
+        workload?;
+    }
+    global.require_local()?;
     check_target(&name, global)?;
+    ensure!(
+        args.native == CopyOptions::default() && args.paths.iter().all(|path| path != "-"),
+        invalid_argument(format!("cannot use -a, -L or `-` with {name}: it is a VM"), "run tar with `pollux vm ssh`")
+    );
     let mut command = command("scp", "-P", &args.options, &name)?;
+    if args.quiet {
+        command.arg("-q");
+    }
     if args.recursive {
         command.arg("-r");
     }

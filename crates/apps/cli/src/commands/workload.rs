@@ -22,7 +22,7 @@ pub struct StopArgs {
     #[command(flatten)]
     wait: WaitArgs,
     /// How long the guest may take to shut down before it is stopped [default: its stop-timeout]
-    #[arg(short, long, value_name = "DURATION")]
+    #[arg(short, long, alias = "time", value_name = "DURATION|SECONDS", value_parser = crate::time_args::parse_timeout, allow_negative_numbers = true)]
     timeout: Option<Interval>,
     /// Stop the guest at once, like a power loss
     #[arg(short, long, conflicts_with = "timeout")]

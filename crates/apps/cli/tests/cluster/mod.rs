@@ -29,6 +29,8 @@ mod postgres;
 #[cfg(target_arch = "x86_64")]
 mod recovery;
 mod security;
+#[cfg(target_arch = "x86_64")]
+mod sessions;
 mod stores;
 mod undo;
 #[cfg(target_arch = "x86_64")]

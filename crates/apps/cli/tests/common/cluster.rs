@@ -184,10 +184,17 @@ pub fn signal_process(pid: u32, signal: Signal) {
     kill_process(Pid::from_raw(pid as i32).expect("the PID is valid"), signal).expect("send the signal");
 }
 
-/// Copies the host's `/bin/sh`, `/bin/tar` and their libraries into `root`.
+/// Copies the host's `/bin/sh` and its libraries into `root`.
 pub fn copy_shell(root: &Path) {
-    let script = r#"cp --parents -L $(ldd /bin/sh /bin/tar | grep -o '/[^ :]*' | sort -u) "$0""#;
-    assert!(std::process::Command::new("sh").args(["-c", script]).arg(root).status().expect("sh").success());
+    copy_programs(root, "/bin/sh");
+}
+
+/// Copies programs of the host, whose paths are separated by spaces, and their libraries into `root`.
+pub fn copy_programs(root: &Path, programs: &str) {
+    let script = r#"cp --parents -L $1 $(ldd $1 | grep -o '/[^ :]*' | grep '\.so' | sort -u) "$0""#;
+    assert!(
+        std::process::Command::new("sh").args(["-c", script]).arg(root).arg(programs).status().expect("sh").success()
+    );
 }
 
 /// The port that the gateways of all hosts publish for a workload from [`Cluster::prepare_workload`].

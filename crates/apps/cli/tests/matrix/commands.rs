@@ -193,7 +193,7 @@ fn copy(s: &mut TestWorkload<'_>) {
     let text = "line\n".repeat(3000);
     std::fs::create_dir(&tree).and_then(|()| std::fs::write(&file, &text)).unwrap();
     for args in [
-        format!("-r {tree} vm:/data"),
+        format!("{tree} vm:/data"),
         format!("{file} vm:/data/tree/new"),
         format!("-r vm:/data/tree {back}"),
         format!("vm:/data/tree/new {tree}"),
@@ -203,10 +203,8 @@ fn copy(s: &mut TestWorkload<'_>) {
     for name in ["back/file", "back/new", "tree/new"] {
         assert!(std::fs::read_to_string(s.path(name)).expect(name) == text, "{name}");
     }
-    for (from, cause) in [("vm:/data/tree", "is a directory"), ("vm:/absent", "No such file")] {
-        let error = s.cluster.run_expect_err(s.hosts[2], &["cp", from, &back]);
-        assert!(error.message.contains(cause), "{error:?}");
-    }
+    let error = s.cluster.run_expect_err(s.hosts[2], &["cp", "vm:/absent", &back]);
+    assert!(error.message.contains("No such file"), "{error:?}");
 }
 
 fn what_if(s: &mut TestWorkload<'_>) {

@@ -109,6 +109,7 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
         1,
         [NotApplicable, Effect("true", |s| _ = s.shell("echo open > /dev/virtio-ports/org.pollux.orbit.0"))],
     ),
+    ("machine.native.log-size", 0, [NotApplicable, TestedIn("cluster/sessions.rs")]),
     ("machine.native.trace", 1, [NotApplicable, Effect("true", trace)]),
     ("machine.native.volume.source", 0, [NotApplicable, InBaseSpec]),
     ("machine.native.volume.target", 0, [NotApplicable, InBaseSpec]),

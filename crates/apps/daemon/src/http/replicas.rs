@@ -192,9 +192,11 @@ async fn get_logs(
     let socket = ShutdownOnDrop(socket.map_err(|error| Error::from_chain(&error))?);
     let (sender, chunks) = tokio::sync::mpsc::channel(1);
     tokio::task::spawn_blocking(move || {
-        while let Ok((Response::Stdout | Response::Stderr, bytes)) = connection.receive()
-            && sender.blocking_send(bytes).is_ok()
-        {}
+        while let Ok((response @ (Response::LogStart { .. } | Response::Log(_)), bytes)) = connection.receive() {
+            if matches!(response, Response::Log(_)) && sender.blocking_send(bytes).is_err() {
+                break;
+            }
+        }
     });
     let output = futures_util::stream::unfold((chunks, socket), |(mut chunks, socket)| async {
         Some((Ok::<_, Error>(chunks.recv().await?), (chunks, socket)))

@@ -8,7 +8,8 @@ use crate::requests::handler::{Handler, find_record, wrong_state};
 use crate::state::ClusterSnapshot;
 use crate::store::records::{self, Store};
 use pollux_api::{
-    Connection, Error, ErrorCode, ReplicaRequest, ReplicaStatus, Request, Response, Side, VolumeRequest, server, wire,
+    Connection, Error, ErrorCode, OutputLog, OutputRecord, OutputStream, ReplicaRequest, ReplicaStatus, Request,
+    Response, Side, VolumeRequest, server, wire,
 };
 use pollux_cluster::{Host, WorkloadName};
 use pollux_trust::Stream;
@@ -197,16 +198,20 @@ impl<S: Store> Handler<S> {
         let output = local
             .or_else(|| peers.find_map(from_peer))
             .ok_or_else(|| error(format!("only {} has it, and is down", run.host)))?;
-        send_output(client, &output).map_err(|error| Error::from_chain(&error))
+        send_log(client, run.number, &output).map_err(|error| Error::from_chain(&error))
     }
 }
 
-/// Sends a whole session that consists of `output`.
-fn send_output(client: &dyn Duplex, output: &[u8]) -> io::Result<()> {
-    let mut bytes = Vec::new();
-    for (response, payload) in [(Response::Attached, &[][..]), (Response::Stdout, output), (Response::Exited(0), &[])] {
-        wire::send(&mut bytes, &response, payload)?;
+/// Sends a whole session with the saved [`OutputLog`] of a run that has ended.
+fn send_log(client: &dyn Duplex, run: u64, saved: &[u8]) -> io::Result<()> {
+    let records = Vec::from_iter(OutputRecord::decode_all(saved));
+    let mut bytes = wire::encode(&Response::Attached, &[])?;
+    let end = records.last().map_or(0, OutputRecord::end);
+    wire::send(&mut bytes, &Response::LogStart { end, run: Some(run) }, &[])?;
+    for record in records {
+        wire::send(&mut bytes, &Response::Log(record.header), &record.bytes)?;
     }
+    wire::send(&mut bytes, &Response::Exited(0), &[])?;
     client.transmit(&bytes)
 }
 
@@ -222,7 +227,10 @@ pub(crate) fn to_local(
         if matches!(request, Request::Replica { request: ReplicaRequest::Logs { .. }, .. })
             && dir.replica(name).is_dead()
         {
-            return send_output(client, &dir.replica(name).log_tail(LOG_TAIL_BYTES));
+            let mut log = OutputLog::default();
+            let now_ns = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64;
+            log.append(OutputStream::Stderr, now_ns, &dir.replica(name).log_tail(LOG_TAIL_BYTES));
+            return send_log(client, 0, &log.save());
         }
         let replica = pollux_fs::socket::connect_within(dir.replica(name).socket(), server::TIMEOUT)?;
         wire::send(&replica, request, &[])?;

@@ -195,7 +195,8 @@ pub struct Native {
     pub trace: bool,
     /// Adds the port for Orbit tasks.
     pub orbit: bool,
-    /// How much of the recent output of each container is kept, in the workload's memory. The default is 256K.
+    /// How much of the recent output of each container is kept, in the workload's memory: 1K to 16M. The default is
+    /// 256K.
     pub log_size: Option<ByteSize>,
     /// Kernel parameters by their dotted names, such as `net.core.somaxconn`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

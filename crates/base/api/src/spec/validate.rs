@@ -16,6 +16,7 @@ const MAX_RISCV_CPUS: u32 = 8;
 const MAX_KVM_CPUS: u32 = 32;
 /// `HOST_NAME_MAX` of Linux.
 const MAX_HOST_NAME_BYTES: usize = 64;
+const LOG_BYTES: std::ops::RangeInclusive<u64> = 1 << 10..=16 << 20;
 
 /// Why a specification is rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -196,6 +197,8 @@ impl Spec {
             "a snapshot continues the program that it holds",
             "remove the root file system, command, environment, user, working directory and CPU model",
         )?;
+        let has_log_size = native.log_size.is_none_or(|size| LOG_BYTES.contains(&size.0));
+        ensure(has_log_size, "machine.native.log-size", "not from 1K to 16M", "write a size such as 4M")?;
         if let Err(cause) = check_env(&native.env) {
             ensure(false, "machine.native.env", cause, "write NAME=VALUE")?;
         }

@@ -1,5 +1,5 @@
 //! Connects API clients to the exec agent, the service inside the library OS that implements `pollux exec`, `pollux
-//! logs` and the list of unsupported syscalls.
+//! logs`, `pollux cp` and the list of unsupported syscalls.
 //!
 //! The agent is attached as a console of the machine, so its sessions are replicated like any other input. Each session
 //! has an ID that its client cannot choose, and its own queue, so a client that stops reading blocks no other.
@@ -7,14 +7,17 @@
 use crate::host_io::SystemIo;
 use pollux_api::server::HandlerResult;
 use pollux_api::spec::check_env;
-use pollux_api::{Error, ErrorCode, ExecRequest, Response, STDIN_WINDOW, StreamRequest, UnsupportedSyscall, wire};
+use pollux_api::{
+    Error, ErrorCode, ExecRequest, MAX_STDIN_BYTES, Response, STDIN_WINDOW, StreamRequest, UnsupportedSyscall,
+    WindowSize, wire,
+};
 use pollux_io::console::Console;
 use pollux_io::events::EventSender;
 use pollux_io::queue::{ItemKind, OutputQueue};
 use pollux_libos::UnsupportedFeature;
 use pollux_libos::exec_agent::{
     AGENT_CONSOLE as AGENT, AgentRequest, AgentResponse, ExecSpec, INPUT_WINDOW, MAX_MESSAGE_BYTES, MessageDecoder,
-    OUTPUT_WINDOW, encode_message,
+    OUTPUT_WINDOW, TerminalSize, encode_message,
 };
 use pollux_replica::Event;
 use pollux_store::random::random_bytes;
@@ -24,7 +27,7 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-const _: () = assert!(STDIN_WINDOW == INPUT_WINDOW);
+const _: () = assert!(STDIN_WINDOW == INPUT_WINDOW && MAX_STDIN_BYTES <= MAX_MESSAGE_BYTES / 2);
 
 /// The open sessions. Clones share them.
 #[derive(Clone)]
@@ -79,18 +82,11 @@ impl ExecSessions {
     }
 
     pub(crate) fn exec(&self, exec: ExecRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
-        let invalid = |cause| Error::new(ErrorCode::InvalidRequest, format!("cannot run the program: {cause}"));
-        check_env(&exec.env).map_err(invalid)?;
-        let request = AgentRequest::Exec(ExecSpec {
-            args: exec.command.into_iter().map(String::into_bytes).collect(),
-            env: exec.env.into_iter().map(String::into_bytes).collect(),
-            directory: exec.workdir.unwrap_or_default().into_bytes(),
-            user: exec.user.unwrap_or_default().into_bytes(),
-        });
-        if encode_message(u64::MAX, &request).len() > MAX_MESSAGE_BYTES {
-            return Err(invalid(format!("the command line is longer than {MAX_MESSAGE_BYTES} bytes")));
-        }
-        self.run(&request, connection)
+        self.run(&AgentRequest::Exec(to_exec_spec(exec)?), connection)
+    }
+
+    pub(crate) fn transfer_files(&self, exec: ExecRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
+        self.run(&AgentRequest::TransferFiles(to_exec_spec(exec)?), connection)
     }
 
     pub(crate) fn logs(&self, follow: bool, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
@@ -109,11 +105,12 @@ impl ExecSessions {
         let mut is_open = self.send(id, first_request);
         while is_open {
             is_open = match wire::receive(connection) {
-                Ok((StreamRequest::Stdin, bytes)) if bytes.len() <= STDIN_WINDOW => {
+                Ok((StreamRequest::Stdin, bytes)) if bytes.len() <= MAX_STDIN_BYTES => {
                     self.send(id, &AgentRequest::Input(bytes))
                 }
                 Ok((StreamRequest::CloseStdin, _)) => self.send(id, &AgentRequest::CloseStdin),
                 Ok((StreamRequest::Signal(signal), _)) => self.send(id, &AgentRequest::Signal(signal)),
+                Ok((StreamRequest::Resize(size), _)) => self.send(id, &AgentRequest::Resize(to_terminal_size(size))),
                 _ => false,
             };
         }
@@ -140,24 +137,55 @@ impl ExecSessions {
             for bytes in batch.iter() {
                 messages.push(bytes);
             }
-            std::iter::from_fn(|| messages.next_message()).all(|(_, response)| {
-                let (response, payload) = to_api_response(response);
-                let is_written = wire::send(&writer, &response, &payload).is_ok();
+            while let Some((_, response)) = messages.next_message() {
                 // The agent sends at most one window of unacknowledged output, which slows the program down
                 // to the client's speed.
-                unacknowledged += payload.len() as u64;
+                unacknowledged += output_bytes(&response) as u64;
+                if send_response(&writer, response).is_err() {
+                    return false;
+                }
                 if unacknowledged >= OUTPUT_WINDOW / 4 {
                     sessions.send(id, &AgentRequest::Ack(std::mem::take(&mut unacknowledged)));
                 }
-                is_written
-            })
+            }
+            true
         })?;
         self.queues().insert(id, queue);
         Ok(id)
     }
 }
 
-fn to_api_response(response: AgentResponse) -> (Response, Vec<u8>) {
+fn to_terminal_size(size: WindowSize) -> TerminalSize {
+    TerminalSize { rows: size.rows, columns: size.columns }
+}
+
+fn to_exec_spec(exec: ExecRequest) -> Result<ExecSpec, Error> {
+    let invalid = |cause| Error::new(ErrorCode::InvalidRequest, format!("cannot run the program: {cause}"));
+    check_env(&exec.env).map_err(invalid)?;
+    let spec = ExecSpec {
+        args: exec.command.into_iter().map(String::into_bytes).collect(),
+        env: exec.env.into_iter().map(String::into_bytes).collect(),
+        directory: exec.workdir.unwrap_or_default().into_bytes(),
+        user: exec.user.unwrap_or_default().into_bytes(),
+        terminal: exec.terminal.map(to_terminal_size),
+        is_detached: exec.detach,
+    };
+    if encode_message(u64::MAX, &AgentRequest::Exec(spec.clone())).len() > MAX_MESSAGE_BYTES {
+        return Err(invalid(format!("the command line is longer than {MAX_MESSAGE_BYTES} bytes")));
+    }
+    Ok(spec)
+}
+
+/// Returns how much of the agent's output window a response takes.
+fn output_bytes(response: &AgentResponse) -> usize {
+    match response {
+        AgentResponse::Output { bytes, .. } => bytes.len(),
+        AgentResponse::Log(records) => records.iter().map(pollux_api::OutputRecord::encoded_bytes).sum(),
+        _ => 0,
+    }
+}
+
+fn send_response(client: &UnixStream, response: AgentResponse) -> io::Result<()> {
     let syscall = |UnsupportedFeature { feature, program, args, count }| UnsupportedSyscall {
         syscall: feature,
         program,
@@ -165,12 +193,18 @@ fn to_api_response(response: AgentResponse) -> (Response, Vec<u8>) {
         count,
     };
     let response = match response {
-        AgentResponse::Output { is_stderr: false, bytes } => return (Response::Stdout, bytes),
-        AgentResponse::Output { is_stderr: true, bytes } => return (Response::Stderr, bytes),
+        AgentResponse::Output { is_stderr: false, bytes } => return wire::send(client, &Response::Stdout, &bytes),
+        AgentResponse::Output { is_stderr: true, bytes } => return wire::send(client, &Response::Stderr, &bytes),
+        AgentResponse::Log(records) => {
+            return records
+                .iter()
+                .try_for_each(|record| wire::send(client, &Response::Log(record.header), &record.bytes));
+        }
+        AgentResponse::LogStart { end } => Response::LogStart { end, run: None },
         AgentResponse::Ack(bytes) => Response::StdinConsumed(bytes),
         AgentResponse::Exited(status) => Response::Exited(status),
         AgentResponse::Rejected(cause) => Response::Error(Error::new(ErrorCode::Failed, cause)),
         AgentResponse::Unsupported(features) => Response::Unsupported(features.into_iter().map(syscall).collect()),
     };
-    (response, Vec::new())
+    wire::send(client, &response, &[])
 }

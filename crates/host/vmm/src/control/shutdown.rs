@@ -93,6 +93,11 @@ impl Shutdown {
         }
     }
 
+    /// Records that an operator's signal is meant to end the guest, so that its restart policy does not apply.
+    pub(crate) fn expect_exit(&self) {
+        self.state().reason = ExitReason::Requested;
+    }
+
     /// Handles the first termination signal. Returns true if the workload may go on running here for a while.
     pub(crate) fn handle_signal(&self, is_interrupt: bool) -> bool {
         let hands_over = !is_interrupt && self.status.spec().protection.on_term == OnTerm::Handover;
@@ -163,7 +168,7 @@ impl Shutdown {
         std::process::exit(crate::exit::FAILED.into());
     }
 
-    /// Saves the guest's exit status and last output, if a daemon runs this replica. Returns false otherwise.
+    /// Saves the guest's exit status and its encoded `OutputLog`, if a daemon runs this replica. Returns false otherwise.
     pub(crate) fn record_exit(&self, status: u8, output: &[u8]) -> bool {
         let Some(directory) = &self.state_dir else { return false };
         let State { reason, is_forced, .. } = *self.state();

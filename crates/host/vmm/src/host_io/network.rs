@@ -53,6 +53,7 @@ impl SystemIo {
 
     pub(super) fn send_frame(&mut self, slot: SlotId, frame: Vec<u8>, segment_bytes: Option<u16>) {
         if let Some(port) = self.poller.nets.iter_mut().find(|port| port.nic().slot == slot && port.carries(&frame)) {
+            self.traffic.sent_bytes += frame.len() as u64;
             port.send(frame, segment_bytes);
         }
     }

@@ -40,7 +40,7 @@ pub trait HostedMachine: CowSnapshot + Any {
     fn guest_process(&mut self) -> Option<&mut dyn GuestProcess>;
     /// Returns whether the guest has requested a reboot, and still has the memory of its last boot.
     fn is_reboot_pending(&self) -> bool;
-    /// Logs diagnostics after the machine has exited. Returns its last output, if the machine keeps that itself.
+    /// Logs diagnostics after the machine has exited. Returns its saved `OutputLog`, if the machine keeps that itself.
     fn log_exit(&mut self) -> Option<Vec<u8>>;
 }
 
@@ -48,6 +48,8 @@ pub trait HostedMachine: CowSnapshot + Any {
 pub trait GuestProcess {
     /// Returns the digest, in hexadecimal, of the *runner*: the program that contains the library OS.
     fn runner_digest(&self) -> String;
+    /// Returns the CPU time, the memory and the threads of the guest.
+    fn usage(&self) -> pollux_api::ResourceUsage;
     /// Returns a probe with which another thread can detect a stall.
     fn probe(&self) -> Box<dyn StallProbe>;
     /// Exchanges what the process needs beyond the log with the host and the other replicas, between two iterations of

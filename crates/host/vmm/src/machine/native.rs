@@ -11,7 +11,7 @@ use crate::host_settings::HostSettings;
 use crate::orbit::Runner;
 use anyhow::{Context, Result, ensure};
 use pollux_api::spec::{Console, CpuModel, Native, Secret, Volume};
-use pollux_api::{Error, ErrorCode, Spec};
+use pollux_api::{Error, ErrorCode, OutputLog, ResourceUsage, Spec};
 use pollux_codec::message::WireMessage;
 use pollux_image::{ImageConfig, rootfs};
 use pollux_libos::{LibosConfig, NicConfig, ORBIT_CONSOLE};
@@ -272,6 +272,7 @@ pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> 
         is_terminal: is_on_stdio && std::io::stdin().is_terminal() && std::io::stdout().is_terminal(),
         volumes: volumes.collect(),
         has_orbit_port: native.orbit,
+        log_bytes: native.log_size.map_or(OutputLog::DEFAULT_CAPACITY as u32, |size| size.0 as u32),
     };
     Ok((config, root))
 }
@@ -341,6 +342,16 @@ impl HostedMachine for NativeMachine {
 impl GuestProcess for NativeMachine {
     fn runner_digest(&self) -> String {
         self.runner().to_string()
+    }
+
+    fn usage(&self) -> ResourceUsage {
+        let cpu_ns = pollux_types::nanos(self.cpu_time());
+        ResourceUsage {
+            cpu_ns,
+            memory_bytes: self.used_bytes(),
+            threads: Some(self.thread_count()),
+            ..Default::default()
+        }
     }
 
     fn probe(&self) -> Box<dyn StallProbe> {

@@ -22,7 +22,7 @@ use crate::replica::run_loop::RunLoop;
 use anyhow::{Context as _, Result};
 use pollux_api::server::{self, Server};
 use pollux_api::spec::Console;
-use pollux_api::{Error, ErrorCode, Spec};
+use pollux_api::{Error, ErrorCode, OutputRecord, Spec};
 use pollux_io::clock;
 use pollux_io::console_clients::ConsoleClients;
 use pollux_replica::{Outcome, Replicator};
@@ -155,7 +155,7 @@ impl ReplicaContext {
         // A stalled guest process would not respond.
         let is_stalled = self.io.status.lock().machine.stalled;
         let kept = if is_stalled { None } else { machine.log_exit() };
-        if self.shutdown.record_exit(status, kept.as_ref().unwrap_or(&self.console_clients.backlog())) {
+        if self.shutdown.record_exit(status, kept.as_ref().unwrap_or(&self.console_clients.log().save())) {
             return;
         }
         let is_unseen = match self.spec.console {
@@ -163,7 +163,8 @@ impl ReplicaContext {
             Some(Console::Attach) => true,
             Some(_) => status != 0,
         };
-        let output = kept.filter(|_| is_unseen).unwrap_or_default();
+        let saved = kept.filter(|_| is_unseen).unwrap_or_default();
+        let output = Vec::from_iter(OutputRecord::decode_all(&saved).flat_map(|record| record.bytes));
         let text = String::from_utf8_lossy(&output[output.len().saturating_sub(LOGGED_OUTPUT_BYTES)..]);
         if !text.trim().is_empty() {
             tracing::warn!("the program's last output:\n{}", text.trim_end());

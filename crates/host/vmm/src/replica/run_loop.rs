@@ -9,7 +9,7 @@ use crate::join::machine_copy::MachineCopier;
 use crate::machine::AnyMachine;
 use crate::orbit::Orbits;
 use crate::settings;
-use pollux_api::{CheckpointStats, DeviceStats, Histogram, Latency, OutputStats, ProtectionState};
+use pollux_api::{CheckpointStats, DeviceStats, Histogram, Latency, OutputStats, ProtectionState, ResourceUsage};
 use pollux_io::clock;
 use pollux_io::net::NetPort;
 use pollux_io::rate::RateLimiter;
@@ -115,6 +115,19 @@ fn histogram(summary: &HoldSummary) -> Histogram {
     histogram
 }
 
+/// Leaves out the memory of a VM, which is measured on request.
+fn measure_usage(machine: &mut AnyMachine, io: &SystemIo) -> ResourceUsage {
+    let guest = machine.guest_process().map(|process| process.usage()).unwrap_or_default();
+    let cpu_ns = guest.cpu_ns + clock::process_cpu_time_ns();
+    ResourceUsage {
+        at_ns: clock::now().0,
+        cpu_ns,
+        memory_bytes: guest.memory_bytes,
+        threads: guest.threads,
+        ..io.traffic
+    }
+}
+
 fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
     let report = replicator.status();
     let strategy = replicator.strategy();
@@ -142,7 +155,9 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
         repaired_blocks,
     };
     let store_fault = io.join.probe().and_then(StoreProbe::fault);
+    let usage = measure_usage(replicator.machine(), io);
     let mut status = io.status.lock();
+    status.usage = usage;
     status.store_fault = store_fault;
     status.role = settings::role(report.role);
     status.generation = report.generation.0;

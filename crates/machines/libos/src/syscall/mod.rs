@@ -36,14 +36,14 @@ pub(crate) fn name_of(number: u32) -> String {
     info.map_or_else(|| format!("syscall {number}"), |info| info.name().into())
 }
 
-/// Pseudo-syscall that loads the program of an exec session. Guest code cannot invoke it.
+/// Pseudo-syscall that loads the program of an exec session, or copies files. Guest code cannot invoke it.
 pub(crate) const EXEC_PSEUDO_SYSCALL: u64 = u64::MAX;
 
 impl SyscallContext<'_> {
     /// Executes one syscall.
     pub(crate) fn dispatch(&mut self, number: u64, args: [u64; 6]) -> SyscallResult {
         if number == EXEC_PSEUDO_SYSCALL
-            && let Some(result) = self.run_pending_exec()
+            && let Some(result) = self.run_agent_task()
         {
             return self.block_for_disk(result);
         }

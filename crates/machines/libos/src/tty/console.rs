@@ -9,9 +9,17 @@ use crate::tty::terminal::{Terminal, WindowSize};
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec::Vec;
 use pollux_types::Output;
+use pollux_view::OutputStream;
 
 /// The guest's end of the console.
-pub(crate) const CONSOLE_END: TerminalEnd = TerminalEnd { id: 0, is_master: false };
+pub(crate) const CONSOLE_END: TerminalEnd = TerminalEnd::slave(0);
+
+impl TerminalEnd {
+    /// Returns whether this is the guest's end of the console.
+    pub(crate) fn is_console(self) -> bool {
+        self.id == CONSOLE_END.id && !self.is_master
+    }
+}
 
 /// Returns a terminal table that contains only the console.
 pub(crate) fn initial_terminals(is_terminal: bool) -> Table<Terminal> {
@@ -34,10 +42,10 @@ impl Libos {
     }
 
     pub(crate) fn push_console_input(&mut self, bytes: &[u8]) {
-        let _ = self.write_terminal(TerminalEnd { is_master: true, ..CONSOLE_END }, bytes);
+        let _ = self.write_terminal(TerminalEnd::master(CONSOLE_END.id), bytes);
         if let Some(console) = self.terminals.get_mut(CONSOLE_END.id) {
             let echo = console.output.drain(..).collect();
-            self.emit_console_output(echo);
+            self.emit_console_output(OutputStream::Stdout, echo);
         }
     }
 
@@ -50,17 +58,18 @@ impl Libos {
     }
 
     /// Writes guest output. It never blocks or truncates.
-    pub(crate) fn write_console(&mut self, bytes: &[u8]) {
-        self.emit_console_output(match self.terminals.get(CONSOLE_END.id).is_some_and(Terminal::translates_newlines) {
+    pub(crate) fn write_console(&mut self, stream: OutputStream, bytes: &[u8]) {
+        let bytes = match self.terminals.get(CONSOLE_END.id).is_some_and(Terminal::translates_newlines) {
             true => bytes.split(|&byte| byte == b'\n').collect::<Vec<_>>().join(&b"\r\n"[..]),
             false => bytes.to_vec(),
-        });
+        };
+        self.emit_console_output(stream, bytes);
     }
 
-    fn emit_console_output(&mut self, bytes: Vec<u8>) {
+    fn emit_console_output(&mut self, stream: OutputStream, bytes: Vec<u8>) {
         if !bytes.is_empty() {
             self.outputs.push_back(Output::Console { console: CONSOLE, bytes: bytes.clone() });
-            self.append_log(&bytes);
+            self.append_log(stream, &bytes);
         }
     }
 }

@@ -6,9 +6,9 @@ use crate::abi::Errno;
 use crate::ids::TerminalEnd;
 use crate::kernel::Libos;
 use crate::signal;
-use crate::tty::console;
-use crate::tty::terminal::Terminal;
+use crate::tty::terminal::{Terminal, WindowSize};
 use crate::wait_queue::{Readiness, WaitKey};
+use pollux_view::OutputStream;
 
 impl Libos {
     pub(crate) fn terminal(&mut self, id: u32) -> Result<&mut Terminal, Errno> {
@@ -17,14 +17,14 @@ impl Libos {
 
     /// Returns the number of bytes accepted.
     pub(crate) fn write_terminal(&mut self, end: TerminalEnd, bytes: &[u8]) -> Result<usize, Errno> {
-        if end == console::CONSOLE_END {
-            self.write_console(bytes);
+        if end.is_console() {
+            self.write_console(if end.is_stderr { OutputStream::Stderr } else { OutputStream::Stdout }, bytes);
             return Ok(bytes.len());
         }
         if self.terminal(end.id)?.is_hung_up {
             return Err(Errno::EIO);
         }
-        let mut done = if end.is_master { 0 } else { self.terminal(end.id)?.write_output(bytes) };
+        let mut done = if end.is_master { 0 } else { self.write_slave(end.id, bytes)? };
         while end.is_master && done < bytes.len() && self.terminal(end.id)?.input_space() > 0 {
             let terminal = self.terminal(end.id)?;
             if let (Some(signal), group) = (terminal.receive_byte(bytes[done]), terminal.foreground_group) {
@@ -38,9 +38,36 @@ impl Libos {
         Ok(done)
     }
 
+    fn write_slave(&mut self, id: u32, bytes: &[u8]) -> Result<usize, Errno> {
+        let mut done = 0;
+        while let len @ 1.. = self.terminal(id)?.write_output(&bytes[done..]) {
+            done += len;
+            // The exec agent reads at once. A writer that waited for the space that this frees would never wake.
+            let Some(session) = self.terminal(id)?.exec_session else { break };
+            self.forward_output(session);
+        }
+        Ok(done)
+    }
+
+    /// Lets the exec agent refill a terminal whose input has been read or discarded.
+    pub(crate) fn refill_terminal(&mut self, id: u32) {
+        if let Some(session) = self.terminals.get(id).and_then(|terminal| terminal.exec_session) {
+            self.forward_stdin(session);
+        }
+    }
+
+    /// Sets the window size, and signals the foreground job if that is a change.
+    pub(crate) fn resize_terminal(&mut self, id: u32, size: WindowSize) {
+        let Some(terminal) = self.terminals.get_mut(id) else { return };
+        let group = terminal.foreground_group;
+        if core::mem::replace(&mut terminal.winsize, size) != size {
+            signal::send_to_group(self, group, signal::SIGWINCH);
+        }
+    }
+
     pub(crate) fn terminal_ready(&self, end: TerminalEnd) -> Readiness {
         let Some(terminal) = self.terminals.get(end.id) else { return Readiness::ERR };
-        let is_hung_up = terminal.is_hung_up && end != console::CONSOLE_END;
+        let is_hung_up = terminal.is_hung_up && !end.is_console();
         let has_status = end.is_master && terminal.has_packet_status();
         let (reads, writes, peer_closed) = match end.is_master {
             true => {

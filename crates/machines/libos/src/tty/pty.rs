@@ -4,15 +4,19 @@
 //!
 //! Source: pty(7), pts(4).
 
-use crate::fs::vfs::Node;
+use crate::abi::Errno;
+use crate::fs::vfs::{Device, InodeData, Node, ROOT, S_IFCHR};
 use crate::ids::TerminalEnd;
 use crate::kernel::Libos;
 use crate::signal;
 use crate::signal::{SIGCONT, SIGHUP, SigInfo};
-use crate::tty::console;
+use crate::tty::terminal::Terminal;
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::format;
 use alloc::vec::Vec;
+
+const MAX_PTYS: usize = 256;
+const TTY_GID: u32 = 5;
 
 /// The console is terminal 0, and so `/dev/pts/0` is terminal 1.
 pub(crate) fn path(id: u32) -> Vec<u8> {
@@ -20,6 +24,34 @@ pub(crate) fn path(id: u32) -> Vec<u8> {
 }
 
 impl Libos {
+    /// Creates a locked pseudo-terminal that belongs to the user of process `pid`. The caller holds its master.
+    pub(crate) fn create_pty(&mut self, pid: u32) -> Result<u32, Errno> {
+        if self.terminals.len() > MAX_PTYS || self.vfs.is_full() {
+            return Err(Errno::ENOSPC);
+        }
+        let uid = self.credentials_of(pid)?.uid().effective;
+        let id = self.terminals.insert(Terminal::new(true));
+        let lookup = self.walk(pid, Node::File(ROOT), &path(id), false);
+        let now = self.wall_clock();
+        let vfs = &mut self.vfs;
+        let ino = vfs.add(S_IFCHR | 0o620, InodeData::Device(Device::Pty(id)), now);
+        vfs.acquire(Node::File(ino));
+        let inode = vfs.get_mut(ino)?;
+        inode.uid = uid;
+        inode.gid = TTY_GID;
+        // If a program has created another file at the path, the terminal gets no name.
+        if let Some(lookup) = lookup.ok().filter(|lookup| lookup.node.is_none())
+            && let Ok((directory, name)) = lookup.parent_and_name()
+            && crate::fs::volume::volume_of(directory).is_none()
+        {
+            vfs.link(directory, name, ino, now)?;
+        }
+        let terminal = self.terminal(id)?;
+        terminal.ino = ino;
+        terminal.is_locked = true;
+        Ok(id)
+    }
+
     pub(crate) fn controlling_terminal(&self, session: u32) -> Option<u32> {
         self.terminals.iter().find(|(_, terminal)| terminal.session == session).map(|(id, _)| id)
     }
@@ -34,7 +66,7 @@ impl Libos {
     }
 
     pub(crate) fn close_terminal(&mut self, end: TerminalEnd) {
-        let Some(terminal) = self.terminals.get_mut(end.id).filter(|_| end != console::CONSOLE_END) else { return };
+        let Some(terminal) = self.terminals.get_mut(end.id).filter(|_| !end.is_console()) else { return };
         if end.is_master {
             terminal.is_hung_up = true;
             terminal.flush_input();

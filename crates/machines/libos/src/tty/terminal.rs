@@ -69,6 +69,8 @@ pub(crate) struct Terminal {
     pub(crate) ino: Ino,
     pub(crate) is_locked: bool,
     pub(crate) open_count: Option<u32>,
+    /// The `pollux exec` session that holds the master.
+    pub(crate) exec_session: Option<u64>,
 }
 
 impl Terminal {

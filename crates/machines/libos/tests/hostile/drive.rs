@@ -207,6 +207,7 @@ pub(crate) fn config(root: Vec<u8>) -> LibosConfig {
         net: None,
         is_terminal: true,
         has_orbit_port: true,
+        log_bytes: 4096,
         volumes: Vec::new(),
     }
 }

@@ -45,7 +45,8 @@ impl NativeMachine {
     }
 
     /// Returns the memory that counts against the limit.
-    pub(super) fn used_bytes(&self) -> u64 {
+    #[must_use]
+    pub fn used_bytes(&self) -> u64 {
         let worker_bytes = self.pool.worker_memory.total_bytes().saturating_sub(BASE_WORKER_BYTES);
         self.allocated_bytes().saturating_sub(self.cache_bytes) + worker_bytes
     }

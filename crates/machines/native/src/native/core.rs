@@ -190,6 +190,7 @@ impl Core {
             needs_worker: self.platform.needs_worker(),
             cache_bytes: self.cache_bytes(),
             kernel_bytes: heap::live_bytes().saturating_sub(self.initial_heap_bytes),
+            thread_count: self.os.thread_count() as u32,
             is_memory_short: self.os.is_memory_short(),
             memory_request: self
                 .os

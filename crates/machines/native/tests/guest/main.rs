@@ -78,6 +78,7 @@ fn create_machine(program: &Path, args: &[&str]) -> NativeMachine {
         net: None,
         is_terminal: false,
         has_orbit_port: false,
+        log_bytes: 4096,
         volumes: Vec::new(),
     };
     NativeMachine::new(libos_config, root, CpuModel::Host).expect("create the machine")

@@ -207,7 +207,10 @@ impl Libos {
         if self.disks.list[index].reports < MAX_REPORTS {
             self.disks.list[index].reports += 1;
             let mount_path = String::from_utf8_lossy(&self.config.volumes[index].mount_path).into_owned();
-            self.write_console(format!("pollux: the volume at {mount_path} {message}\n").as_bytes());
+            self.write_console(
+                pollux_view::OutputStream::Stderr,
+                format!("pollux: the volume at {mount_path} {message}\n").as_bytes(),
+            );
         }
     }
 

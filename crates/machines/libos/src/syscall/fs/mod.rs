@@ -7,6 +7,7 @@ mod directory;
 mod epoll;
 mod fcntl;
 pub(crate) mod fd;
+pub(super) mod file_server;
 mod inotify;
 pub(crate) mod io;
 mod locks;

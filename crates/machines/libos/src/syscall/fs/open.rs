@@ -124,6 +124,14 @@ impl SyscallContext<'_> {
     }
 
     fn open_kind(&mut self, node: Node, flags: u32) -> Result<FileKind, Errno> {
+        // `/dev/stderr` stays the standard error.
+        if let Node::Open(file) = node
+            && let Some(&FileKind::Terminal(end)) = self.os.files.get(file).map(|file| &file.kind)
+            && end.is_console()
+            && flags & O_PATH == 0
+        {
+            return Ok(FileKind::Terminal(end));
+        }
         match self.os.underlying_node(node).unwrap_or(node) {
             node if self.os.is_directory(node) => Ok(FileKind::Directory(node)),
             _ if flags & O_PATH != 0 => Ok(FileKind::Path),

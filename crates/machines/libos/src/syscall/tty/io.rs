@@ -54,6 +54,7 @@ impl SyscallContext<'_> {
         };
         if data.is_some() {
             self.os.notify(WaitKey::Terminal(end.id), Readiness::OUT);
+            self.os.refill_terminal(end.id);
         }
         Ok(data)
     }

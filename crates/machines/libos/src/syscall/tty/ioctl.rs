@@ -6,10 +6,8 @@ use crate::abi::{Errno, abi_structs};
 use crate::fs::file::{O_ACCMODE, O_CLOEXEC, O_NONBLOCK};
 use crate::fs::vfs::{Device, Node};
 use crate::ids::TerminalEnd;
-use crate::signal;
-use crate::signal::{SIGTTOU, SIGWINCH};
+use crate::signal::SIGTTOU;
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
-use crate::tty::console;
 use crate::tty::terminal::{Terminal, Termios};
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::format;
@@ -68,14 +66,13 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn terminal_ioctl(&mut self, end: TerminalEnd, request: u32, arg: u64) -> SyscallResult {
-        if end == console::CONSOLE_END && !self.os.config.is_terminal {
+        if end.is_console() && !self.os.config.is_terminal {
             return Err(Errno::ENOTTY.into());
         }
         self.check_job_for_request(end, request)?;
         let terminal = self.os.terminal(end.id)?;
         let settings = terminal.termios();
         let size = terminal.winsize;
-        let group = terminal.foreground_group;
         match (request, arg as u32) {
             _ if terminal.is_hung_up => return Err(Errno::EIO.into()),
             (TCGETS, _) => self.write_value(arg, &settings)?,
@@ -92,10 +89,8 @@ impl SyscallContext<'_> {
             }
             (TIOCGWINSZ, _) => self.write_value(arg, &size)?,
             (TIOCSWINSZ, _) => {
-                self.os.terminal(end.id)?.winsize = self.read_value(arg)?;
-                if self.os.terminal(end.id)?.winsize != size {
-                    signal::send_to_group(self.os, group, SIGWINCH);
-                }
+                let size = self.read_value(arg)?;
+                self.os.resize_terminal(end.id, size);
             }
             (TCFLSH, TCIFLUSH | TCIOFLUSH) if end.is_master => terminal.output.clear(),
             (TCFLSH, queue @ (TCIFLUSH | TCOFLUSH | TCIOFLUSH)) if !end.is_master => {
@@ -135,6 +130,7 @@ impl SyscallContext<'_> {
         }
         if matches!(request, TCSETS..=TCFLSH | TCSETS2..=TCSETSF2) {
             self.os.notify(WaitKey::Terminal(end.id), Readiness::ALL);
+            self.os.refill_terminal(end.id);
         }
         Ok(0)
     }

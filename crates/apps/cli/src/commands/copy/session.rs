@@ -1,0 +1,118 @@
+//! The client of [`pollux_libos::file_transfer`].
+
+use super::to_path;
+use crate::commands::session::open_session;
+use crate::global::GlobalArgs;
+use crate::output::sanitize;
+use anyhow::{Result, anyhow, bail, ensure};
+use pollux_api::{Connection, ExecRequest, MAX_STDIN_BYTES, ReplicaRequest, Response, STDIN_WINDOW, StreamRequest};
+use pollux_libos::exec_agent::{MessageDecoder, encode_message};
+use pollux_libos::file_transfer::{FileEntry, FileRequest, FileResponse};
+use std::io::{self, Write};
+
+pub struct FileSession {
+    connection: Connection,
+    /// Encoded requests that do not fill a message yet.
+    unsent: Vec<u8>,
+    /// The bytes that may be sent before the guest has read more.
+    window: usize,
+    responses: MessageDecoder,
+}
+
+fn failure(path: &[u8], errno: u16) -> anyhow::Error {
+    anyhow!(io::Error::from_raw_os_error(errno.into())).context(sanitize(&to_path(path).to_string_lossy()))
+}
+
+/// Returns the error that a response reports, or else one for its being out of place.
+pub fn unexpected(response: FileResponse) -> anyhow::Error {
+    match response {
+        FileResponse::Failed { path, errno } => failure(&path, errno),
+        _ => anyhow!("the guest has sent an unexpected response"),
+    }
+}
+
+impl FileSession {
+    pub fn open(name: &str, user: &str, global: &GlobalArgs) -> Result<Self> {
+        let request = ExecRequest { user: Some(user.into()), workdir: Some("/".into()), ..ExecRequest::default() };
+        let connection = open_session(name, ReplicaRequest::TransferFiles(request), global)?;
+        Ok(Self { connection, unsent: Vec::new(), window: STDIN_WINDOW, responses: MessageDecoder::default() })
+    }
+
+    /// Receives one message of the session.
+    fn poll(&mut self) -> Result<()> {
+        match self.connection.receive()? {
+            (Response::Stdout, bytes) => self.responses.push(&bytes),
+            (Response::StdinConsumed(bytes), _) => self.window = self.window.saturating_add(bytes as usize),
+            (Response::Exited(status), _) => bail!("the copy has ended with status {status}"),
+            (other, _) => return Err(other.into_unexpected_error().into()),
+        }
+        Ok(())
+    }
+
+    /// Sends the queued requests until fewer than `keep` bytes remain. Fails if an earlier request has failed.
+    fn flush(&mut self, keep: usize) -> Result<()> {
+        while self.unsent.len() >= keep {
+            let len = self.unsent.len().min(MAX_STDIN_BYTES);
+            while self.window < len {
+                self.poll()?;
+                if let Some((_, response)) = self.responses.next_message() {
+                    return Err(unexpected(response));
+                }
+            }
+            self.connection.send(&StreamRequest::Stdin, &self.unsent[..len])?;
+            self.unsent.drain(..len);
+            self.window -= len;
+        }
+        Ok(())
+    }
+
+    pub fn send(&mut self, request: &FileRequest) -> Result<()> {
+        self.unsent.extend(encode_message(0, request));
+        self.flush(MAX_STDIN_BYTES)
+    }
+
+    pub fn receive(&mut self) -> Result<FileResponse> {
+        self.flush(1)?;
+        loop {
+            if let Some((_, response)) = self.responses.next_message() {
+                return Ok(response);
+            }
+            self.poll()?;
+        }
+    }
+
+    /// Returns `None` if the file does not exist.
+    pub fn stat(&mut self, path: &str, follows: bool) -> Result<Option<FileEntry>> {
+        self.send(&FileRequest::Stat { path: path.into(), follows })?;
+        match self.receive()? {
+            FileResponse::Entry(entry) => Ok(Some(entry)),
+            FileResponse::Failed { errno, .. } if i32::from(errno) == rustix::io::Errno::NOENT.raw_os_error() => {
+                Ok(None)
+            }
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Waits until the guest has carried out all requests.
+    pub fn finish(&mut self) -> Result<()> {
+        self.send(&FileRequest::Finish)?;
+        match self.receive()? {
+            FileResponse::Done => Ok(()),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Receives the data of a regular file.
+    pub fn receive_data(&mut self, mut size: u64, to: &mut dyn Write) -> Result<()> {
+        while size > 0 {
+            let bytes = match self.receive()? {
+                FileResponse::Data(bytes) => bytes,
+                other => return Err(unexpected(other)),
+            };
+            ensure!(bytes.len() as u64 <= size, "the guest has sent too much data");
+            to.write_all(&bytes)?;
+            size -= bytes.len() as u64;
+        }
+        Ok(())
+    }
+}
