@@ -1,6 +1,5 @@
 //! Converts every error to the form that users see: a code, `cannot VERB OBJECT: cause`, and a hint.
 
-use clap::error::{ContextKind, ContextValue};
 use pollux_api::{Error, ErrorCode};
 
 /// Converts the error of a command. If the message states only a cause, it is prefixed with `cannot {action}`.
@@ -32,11 +31,9 @@ pub fn from_usage(error: &clap::Error) -> Error {
     let cause = cause.lines().map(str::trim).collect::<Vec<_>>().join(" ");
     let tip = text.lines().find_map(|line| line.trim().strip_prefix("tip: "));
     // For an unknown flag, clap suggests passing it as a value after `--`, which is rarely what the user meant.
-    let mut tip = tip.filter(|tip| !tip.starts_with("to pass"));
-    // clap suggests only similar spellings, and Docker users type `ps`.
-    if error.get(ContextKind::InvalidSubcommand) == Some(&ContextValue::String("ps".into())) {
-        tip = Some("`pollux ls` lists the workloads");
-    }
+    let tip = tip.filter(|tip| !tip.starts_with("to pass"));
+    // clap suggests only similar spellings.
+    let tip = crate::docker_commands::equivalent(error).or(tip);
     Error::new(ErrorCode::InvalidArgument, format!("cannot parse the command line: {cause}"))
         .hint(tip.unwrap_or("add --help to see the usage and an example"))
 }
@@ -55,12 +52,6 @@ pub fn render(error: &Error, json: bool) -> String {
 mod tests {
     use super::*;
     use std::io::ErrorKind;
-
-    #[test]
-    fn unknown_command_ps_suggests_ls() {
-        let error = from_usage(&crate::command().try_get_matches_from(["pollux", "ps"]).unwrap_err());
-        assert_eq!(error.hint.as_deref(), Some("`pollux ls` lists the workloads"));
-    }
 
     #[test]
     fn plain_io_error_gets_action_code_and_hint() {

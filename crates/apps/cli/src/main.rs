@@ -5,6 +5,7 @@
 
 mod commands;
 mod container;
+mod docker_commands;
 mod errors;
 mod global;
 mod help;
@@ -14,6 +15,7 @@ mod protection_args;
 #[cfg(test)]
 mod reference;
 mod spec_args;
+mod template;
 mod time_args;
 mod tokens;
 mod upload;
@@ -23,8 +25,8 @@ use anyhow::Result;
 use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use commands::{
-    api, apply, cluster, compose, doctor, image, manual, protection, replica, run, runner, serve, session, snapshot,
-    ssh, status, volume, workload,
+    api, apply, cluster, compose, doctor, events, image, image_cache, inspect, list, manual, protection, replica, run,
+    runner, serve, session, snapshot, ssh, stats, status, volume, workload,
 };
 use global::GlobalArgs;
 use pollux_api::{Error, ErrorCode};
@@ -63,19 +65,32 @@ enum Command {
     /// Return a workload to its previous specification
     Rollback(wait::WaitArgs),
     /// List the workloads
-    Ls,
+    Ls(list::ListArgs),
+    /// List the running workloads as Docker does
+    Ps(list::PsArgs),
     /// Show the state of a workload and its cause, or the replicas on this host
     Status(status::StatusArgs),
-    /// Print a workload's specification
-    Inspect(workload::NameArgs),
-    /// Start a stopped workload
-    Start(wait::WaitArgs),
-    /// Shut down a workload
-    Stop(workload::StopArgs),
-    /// Stop a workload and start it again
-    Restart(workload::StopArgs),
-    /// Remove a workload, and keep its volumes and disks unless told otherwise
-    Rm(workload::RmArgs),
+    /// Print the state and the specification of workloads
+    ///
+    /// The state is in comments, so `pollux apply` accepts the output. With --json and --format, the fields also have
+    /// Docker's names.
+    Inspect(inspect::InspectArgs),
+    /// Show the CPU time, the memory and the I/O of workloads
+    Stats(stats::StatsArgs),
+    /// List a workload's published ports
+    Port(inspect::PortArgs),
+    /// Start stopped workloads
+    Start(workload::Several<wait::WaitArgs>),
+    /// Shut down workloads
+    Stop(workload::Several<workload::StopArgs>),
+    /// Stop workloads and start them again
+    Restart(workload::Several<workload::StopArgs>),
+    /// Kill workloads, or send them a signal
+    Kill(workload::KillArgs),
+    /// Wait until workloads exit, and print their exit statuses
+    Wait(workload::NamesArgs),
+    /// Remove workloads, and keep their volumes and disks unless told otherwise
+    Rm(workload::Several<workload::RmArgs>),
     /// Show a workload's output
     Logs(commands::logs::LogsArgs),
     /// Run a program inside a native workload
@@ -99,6 +114,12 @@ enum Command {
     /// Pull, build, import, check and list images
     #[command(subcommand)]
     Image(image::ImageCommand),
+    /// List the cached images, like `image ls`
+    Images(image_cache::ListArgs),
+    /// Download a container image, like `image pull`
+    Pull(image_cache::PullArgs),
+    /// Remove container images
+    Rmi(image_cache::RemoveArgs),
     /// Create, read, resize and check volumes
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
@@ -116,6 +137,8 @@ enum Command {
     /// Set up a cluster and manage its hosts
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Follow the events of the cluster
+    Events(events::EventsArgs),
     /// Serve the HTTP API and the dashboard on TCP, and manage their tokens
     #[command(subcommand)]
     Api(api::ApiCommand),
@@ -136,6 +159,12 @@ enum Command {
         /// The shell
         shell: clap_complete::Shell,
     },
+    /// Docker's name for `vm pause`
+    #[command(hide = true)]
+    Pause(workload::NamesArgs),
+    /// Docker's name for `vm resume`
+    #[command(hide = true)]
+    Unpause(workload::NamesArgs),
     /// Write the manual pages into a directory
     #[command(hide = true)]
     Manual { directory: std::path::PathBuf },
@@ -153,9 +182,9 @@ enum Command {
 #[derive(Subcommand, Debug)]
 enum VmCommand {
     /// Stop executing the guest; it stays protected, and a failover resumes it
-    Pause(workload::NameArgs),
+    Pause(workload::NamesArgs),
     /// Continue a paused guest
-    Resume(workload::NameArgs),
+    Resume(workload::NamesArgs),
     /// Log in to a VM, or run a command there, with ssh
     Ssh(ssh::SshArgs),
 }
@@ -219,14 +248,27 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Image(command) => return image::run(command, global),
         Command::Volume(command) => return volume::run(&command, global),
         Command::Demo(args) => return pollux_demo::run(&args, global.json).map(|passed| u8::from(!passed)),
-        Command::Ls => workload::list(global),
+        Command::Inspect(args) => return inspect::inspect(&args, global),
+        Command::Start(args) => return args.run("start", workload::start, global),
+        Command::Stop(args) => return args.run("stop", workload::stop, global),
+        Command::Restart(args) => return args.run("restart", workload::restart, global),
+        Command::Rm(args) => return args.run("remove", workload::remove_if_present, global),
+        Command::Kill(args) => return workload::kill(&args, global),
+        Command::Wait(args) => return workload::wait(&args, global),
+        Command::Pause(args) | Command::Vm(VmCommand::Pause(args)) => return workload::set_paused(&args, true, global),
+        Command::Unpause(args) | Command::Vm(VmCommand::Resume(args)) => {
+            return workload::set_paused(&args, false, global);
+        }
+        Command::Rmi(args) => return image_cache::remove(&args, global),
+        Command::Ls(args) => list::list(&args, global),
         Command::Apply(args) => apply::run(*args, global),
         Command::Rollback(args) => apply::roll_back(&args, global),
-        Command::Inspect(args) => workload::inspect(&args, global),
-        Command::Start(args) => workload::start(&args, global),
-        Command::Stop(args) => workload::stop(&args, global),
-        Command::Restart(args) => workload::restart(&args, global),
-        Command::Rm(args) => workload::remove(&args, global),
+        Command::Ps(args) => list::ps(&args, global),
+        Command::Stats(args) => stats::run(&args, global),
+        Command::Port(args) => inspect::port(&args, global),
+        Command::Events(args) => events::run(&args, global),
+        Command::Images(args) => image_cache::list(args, global),
+        Command::Pull(args) => image_cache::pull(&args, global),
         Command::Logs(args) => commands::logs::run(&args, global),
         Command::Console(args) => session::console(&args.name, global),
         Command::Protect(args) => protection::protect(&args, global),
@@ -235,8 +277,6 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Migrate(args) => protection::migrate(&args, global),
         Command::TestFailover(args) => protection::test_failover(&args, global),
         Command::Snapshot(command) => snapshot::run(command, global),
-        Command::Vm(VmCommand::Pause(args)) => workload::set_paused(&args, true, global),
-        Command::Vm(VmCommand::Resume(args)) => workload::set_paused(&args, false, global),
         Command::Cluster(command) => cluster::run(command, global),
         Command::Serve(command) => serve::run(command, global),
         Command::Runner(command) => runner::run(&command, global),
@@ -275,7 +315,8 @@ fn main() -> ExitCode {
     }));
     let mut parser = command();
     parser.build();
-    let args = container::end_flags_after_image(&parser, std::env::args_os().collect());
+    let args = docker_commands::remove_container_prefix(&parser, std::env::args_os().collect());
+    let args = container::end_flags_after_image(&parser, args);
     let matches = match parser.try_get_matches_from(args) {
         Ok(matches) => matches,
         Err(error) if !error.use_stderr() || error.kind() == DisplayHelpOnMissingArgumentOrSubcommand => error.exit(),

@@ -7,10 +7,15 @@ use std::time::{Duration, UNIX_EPOCH};
 
 /// Prints rows in columns that are as wide as their widest cell.
 pub fn print_table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) {
-    let rows: Vec<[String; N]> = std::iter::once(header.map(Into::into)).chain(rows).collect();
-    let widths: [usize; N] = std::array::from_fn(|i| rows.iter().map(|row| row[i].chars().count()).max().unwrap_or(0));
+    print_columns(&Vec::from_iter(std::iter::once(header.map(Into::into)).chain(rows).map(Vec::from)));
+}
+
+/// Like [`print_table`], for rows of any length.
+pub fn print_columns(rows: &[Vec<String>]) {
+    let width = |column: usize| rows.iter().filter_map(|row| Some(row.get(column)?.chars().count())).max().unwrap_or(0);
+    let widths = Vec::from_iter((0..rows.iter().map(Vec::len).max().unwrap_or(0)).map(width));
     for row in rows {
-        let cells: Vec<_> = row.iter().zip(widths).map(|(cell, width)| format!("{:width$}", sanitize(cell))).collect();
+        let cells: Vec<_> = row.iter().zip(&widths).map(|(cell, width)| format!("{:width$}", sanitize(cell))).collect();
         println!("{}", cells.join("  ").trim_end());
     }
 }

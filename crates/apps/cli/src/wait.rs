@@ -5,6 +5,7 @@ use crate::output::sanitize;
 use anyhow::Result;
 use clap::Args;
 use pollux_api::{DaemonClient, Diagnosis, Error, Job, State, WorkloadInfo};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The pause between requests where no job reports the result.
@@ -19,13 +20,27 @@ pub struct WaitArgs {
     pub no_wait: bool,
 }
 
-/// Waits until `job` has succeeded. Logs the progress of a clone.
+/// Waits until `job` has succeeded. Logs each step of a clone once.
 pub fn for_job(daemon: &DaemonClient, job: Job) -> Result<Job, Error> {
+    let mut progress = Progress::default();
     daemon.wait(job, |job| {
-        if let Some(info) = job.workload.as_ref().filter(|info| info.diagnosis.state == State::Protecting) {
-            tracing::info!("{}: {}", info.name, sanitize(&info.diagnosis.cause));
+        if let Some(info) = &job.workload
+            && let Some(step) = progress.next_step(&info.diagnosis)
+        {
+            tracing::info!("{}: {step}", info.name);
         }
     })
+}
+
+/// The steps of a clone that were logged. The daemon repeats the current one every two seconds.
+#[derive(Default)]
+struct Progress(BTreeSet<String>);
+
+impl Progress {
+    fn next_step(&mut self, diagnosis: &Diagnosis) -> Option<String> {
+        let is_new = diagnosis.state == State::Protecting && self.0.insert(diagnosis.cause.clone());
+        is_new.then(|| sanitize(&diagnosis.cause))
+    }
 }
 
 impl WaitArgs {
@@ -42,4 +57,17 @@ impl WaitArgs {
 pub fn print(global: &GlobalArgs, info: &WorkloadInfo) -> Result<()> {
     let Diagnosis { state, cause, .. } = &info.diagnosis;
     global.print(&info.clone().with_hidden_env(), format_args!("{}: {state} ({})", info.name, sanitize(cause)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_lines_do_not_repeat() {
+        let mut progress = Progress::default();
+        let step =
+            |cause: &str| progress.next_step(&Diagnosis { state: State::Protecting, cause: cause.into(), hint: None });
+        assert_eq!(Vec::from_iter(["a", "a", "b", "a", "c"].into_iter().filter_map(step)), ["a", "b", "c"]);
+    }
 }

@@ -10,6 +10,8 @@ const INTERVAL_MS = 1000;
 const SAMPLERS = 2;
 const MAX_SAMPLED_WORKLOADS = 40;
 const SAMPLE_TIMEOUT_MS = 1500;
+// Each list of the volumes asks the hosts that have them.
+const VOLUME_INTERVAL_MS = 5000;
 const MAX_EVENTS = 300;
 const MAX_LOG_CHARS = 50_000;
 
@@ -18,7 +20,7 @@ const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const workloadPath = (name) => `workloads/${encodeURIComponent(name)}`;
 
 const state = {
-  role: null, cluster: null, workloads: [], jobs: [], events: [], samples: new Map(), log: "",
+  role: null, cluster: null, workloads: [], volumes: [], jobs: [], events: [], samples: new Map(), log: "",
   selected: null,
   // When the daemon last read the store, by this page's clock.
   readAt: 0,
@@ -44,7 +46,7 @@ function render() {
 function signOut(reason) {
   token.clear();
   Object.values(streams).forEach((own) => own.abort());
-  Object.assign(state, { role: null, cluster: null, workloads: [], events: [], log: "", fault: null, error: null });
+  Object.assign(state, { role: null, cluster: null, workloads: [], volumes: [], events: [], log: "", fault: null, error: null });
   element("login-error").textContent = reason;
   render();
   element("token").focus();
@@ -82,7 +84,9 @@ async function sample(name) {
   const [[sum, count], [lastSum, lastCount]] = [totals(status), totals(last?.pid === status.pid ? last : status)];
   const isProtected = status.role === "primary";
   const delay = isProtected && count > lastCount ? (sum - lastSum) / (count - lastCount) : null;
-  samples.push({ at: performance.now(), status, lag: isProtected ? status.log.lag_ns : null, delay });
+  const elapsed = last?.pid === status.pid ? status.usage.at_ns - last.usage.at_ns : 0;
+  const cpu = elapsed > 0 ? Math.max(0, (100 * (status.usage.cpu_ns - last.usage.cpu_ns)) / elapsed) : null;
+  samples.push({ at: performance.now(), status, cpu, lag: isProtected ? status.log.lag_ns : null, delay });
   state.samples.set(name, samples.slice(-views.HISTORY_LENGTH));
 }
 
@@ -93,6 +97,12 @@ async function sampleAll() {
     while (queue.length > 0) await sample(queue.shift()).catch(() => {});
   };
   await Promise.all(Array.from({ length: SAMPLERS }, work));
+}
+
+async function readVolumes() {
+  const pause = sleep(VOLUME_INTERVAL_MS);
+  state.volumes = await call("GET", "volumes").catch(() => state.volumes);
+  await pause;
 }
 
 function readEvents() {
@@ -187,5 +197,5 @@ if (linkedToken) {
 }
 if (localStorage.getItem("pollux-theme")) document.documentElement.dataset.theme = localStorage.getItem("pollux-theme");
 render();
-[() => refresh().then(render), sampleAll, readEvents, readLog].forEach(repeat);
+[() => refresh().then(render), sampleAll, readVolumes, readEvents, readLog].forEach(repeat);
 setInterval(render, INTERVAL_MS / 2);

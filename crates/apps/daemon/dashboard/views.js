@@ -51,6 +51,15 @@ function duration(ns) {
   return ms >= 1000 ? `${(ms / 1000).toFixed(1)} s` : `${ms.toFixed(ms >= 100 ? 0 : ms >= 1 ? 1 : 2)} ms`;
 }
 
+function size(bytes) {
+  if (bytes == null) return "–";
+  const power = Math.min(Math.floor(Math.log2(Math.max(bytes, 1)) / 10), 4);
+  const value = bytes / 1024 ** power;
+  return `${value.toFixed(value < 10 && power > 0 ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+const percentage = (value) => (value == null ? "–" : `${value.toFixed(value < 10 ? 1 : 0)} %`);
+
 function age(ms) {
   const seconds = Math.floor(ms / 1000);
   return seconds < 120 ? `${seconds} s` : seconds < 7200 ? `${Math.floor(seconds / 60)} min` : `${Math.floor(seconds / 3600)} h`;
@@ -135,6 +144,7 @@ function workloadRow(state, workload) {
   const select = { type: "button", class: "link", "data-action": "select", "data-subject": workload.name, "aria-current": isSelected };
   const cells = {
     Primary: workload.primary ?? "–", Backup: list(workload.backups) || "–", Failovers: workload.failovers,
+    CPU: percentage(sample?.cpu), Memory: size(sample?.status.usage.memory_bytes),
     Lag: duration(sample?.lag), "Output delay": duration(sample?.delay), Address: workload.address ?? "–",
   };
   return h("tr", { class: isSelected ? "selected" : null, "data-workload": workload.name },
@@ -143,25 +153,38 @@ function workloadRow(state, workload) {
     Object.entries(cells).map(([label, value]) => h("td", { "data-label": label }, value)));
 }
 
+const table = (columns, rows) => h("div", { class: "card table" }, h("table", {},
+  h("thead", {}, h("tr", {}, columns.map((name) => h("th", { scope: "col" }, name)))),
+  h("tbody", {}, rows)));
+
 function workloads(state) {
   if (state.workloads.length === 0) {
     return h("p", { class: "card muted" }, withCode("The cluster has no workloads. Start one with `pollux run -d IMAGE`."));
   }
-  const columns = ["Name", "State", "Primary", "Backup", "Failovers", "Lag", "Output delay", "Address"];
-  return h("div", { class: "card table" }, h("table", {},
-    h("thead", {}, h("tr", {}, columns.map((name) => h("th", { scope: "col" }, name)))),
-    h("tbody", {}, state.workloads.map((workload) => workloadRow(state, workload)))));
+  const columns = ["Name", "State", "Primary", "Backup", "Failovers", "CPU", "Memory", "Lag", "Output delay", "Address"];
+  return table(columns, state.workloads.map((workload) => workloadRow(state, workload)));
 }
 
-function chart(title, values, current, caption) {
-  const highest = Math.max(1, ...values.map((value) => value ?? 0));
+function volumeRow({ name, workload, targets, hosts, usage }) {
+  const meter = usage && h("meter", { value: usage.used, max: usage.capacity, high: 0.9 * usage.capacity, "aria-label": `Use of ${name}` });
+  const cells = { Workload: workload ?? "–", Hosts: list(hosts) || "–", Used: [size(usage?.used), meter], Size: size(usage?.capacity), "On disk": size(usage?.on_disk) };
+  return h("tr", { "data-volume": name },
+    h("th", { scope: "row" }, name),
+    h("td", {}, list(targets) || h("span", { class: "muted" }, "not mounted")),
+    Object.entries(cells).map(([label, value]) => h("td", { "data-label": label }, value)));
+}
+
+const volumes = (state) => table(["Name", "Mounted at", "Workload", "Hosts", "Used", "Size", "On disk"], state.volumes.map(volumeRow));
+
+function chart(title, values, current, caption, format = duration) {
+  const highest = Math.max(Number.MIN_VALUE, ...values.map((value) => value ?? 0));
   const points = values.flatMap((value, index) => (value == null ? [] : [[HISTORY_LENGTH - values.length + index, 43 - (40 * value) / highest]]));
   const area = points.length > 0 ? [[points[0][0], 44], ...points, [points.at(-1)[0], 44]] : [];
   return h("div", { class: "chart" },
-    h("div", { class: "row" }, h("span", { class: "muted" }, title), h("strong", { class: "end" }, duration(current))),
+    h("div", { class: "row" }, h("span", { class: "muted" }, title), h("strong", { class: "end" }, format(current))),
     h("svg", { viewBox: `0 0 ${HISTORY_LENGTH - 1} 44`, preserveAspectRatio: "none", "aria-hidden": true },
       h("polygon", { points: area.join(" ") }), h("polyline", { points: points.join(" ") })),
-    h("small", { class: "muted" }, points.length > 0 ? `${caption}; highest ${duration(highest)}` : "No samples yet"));
+    h("small", { class: "muted" }, points.length > 0 ? `${caption}; highest ${format(highest)}` : "No samples yet"));
 }
 
 function clone(join) {
@@ -182,6 +205,8 @@ function detail(state, workload) {
       h("span", { class: "actions end" }, button(state, "Switch over", "switchover", workload.name, reason), button(state, "Test failover", "test-failover", workload.name, reason))),
     h("div", {}, diagnosis(workload), faults.map((text) => h("p", { class: "bad" }, text)), sample?.status.join && clone(sample.status.join)),
     h("div", { class: "charts" },
+      chart("CPU", samples.map((own) => own.cpu), sample?.cpu, "Of one core", percentage),
+      chart("Memory", samples.map((own) => own.status.usage.memory_bytes), sample?.status.usage.memory_bytes, "Last minute", size),
       chart("Backup lag", samples.map((own) => own.lag), sample?.lag, "Last minute"),
       chart("Output delay", samples.map((own) => own.delay), sample?.delay, "Mean of each second")),
     h("pre", { id: "log", tabindex: 0, role: "region", "aria-label": `Output of ${workload.name}` }, state.log || "No output yet.")));
@@ -215,6 +240,7 @@ export function main(state) {
     notices(state),
     section("hosts", "Hosts", h("ul", { class: "hosts" }, state.cluster.hosts.map((own) => host(state, own)))),
     section("workloads", "Workloads", workloads(state)),
+    state.volumes.length > 0 && section("volumes", "Volumes", volumes(state)),
     selected && detail(state, selected),
     section("timeline", "Timeline", h("ol", { class: "card events", tabindex: 0, "aria-label": "Events, newest first" }, events.map(event))),
   ];

@@ -3,6 +3,7 @@
 //! Invariant: a blob gets its final name only after its digest has been verified.
 
 use crate::http::Session;
+use crate::retry::retry;
 use crate::{ImageName, RegistryError};
 use pollux_image::oci::{self, Descriptor, Manifest, OciError};
 use std::fs::{self, File};
@@ -25,8 +26,10 @@ impl Session {
         let mut first_digest = None;
         for _ in 0..oci::MAX_INDEX_DEPTH {
             let path = format!("manifests/{}", expected.as_deref().or(name.tag()).unwrap_or_default());
-            let response = self.get(&path, &[("accept", MANIFEST_TYPES)])?;
-            let bytes = self.read(response, oci::MAX_JSON_BYTES)?;
+            let bytes = retry(self.timeout, || {
+                let response = self.get(&path, &[("accept", MANIFEST_TYPES)])?;
+                self.read(response, oci::MAX_JSON_BYTES)
+            })?;
             let digest = oci::copy_with_digest(&bytes[..], io::sink())?;
             if expected.is_some_and(|expected| expected != digest) {
                 return Err(self.digest_mismatch());
@@ -42,8 +45,8 @@ impl Session {
         Err(OciError::InvalidMetadata { name: "index".into(), reason: "indexes are nested too deeply".into() }.into())
     }
 
-    /// Downloads a blob to `path`, and passes its length so far to `on_progress`. An interrupted download is resumed as
-    /// long as it makes progress, and is kept for the next pull otherwise.
+    /// Downloads a blob to `path`, and passes its length so far to `on_progress`. An interrupted download is resumed, and
+    /// is kept for the next pull if that fails repeatedly.
     pub(crate) fn download(
         &mut self,
         blob: &Descriptor,
@@ -55,10 +58,12 @@ impl Session {
         let mut longest = file.metadata()?.len();
         let is_resumed = longest > 0;
         while longest < blob.size {
-            match (self.append(blob, &mut file, on_progress), file.metadata()?.len()) {
-                (Err(RegistryError::Connection { .. }), length) if length > longest => longest = length,
-                (result, _) => longest = result.map(|()| blob.size)?,
-            }
+            // An attempt that gets further than all before it does not count as a failure.
+            longest =
+                retry(self.timeout, || match (self.append(blob, &mut file, on_progress), file.metadata()?.len()) {
+                    (Err(RegistryError::Connection { .. }), length) if length > longest => Ok(length),
+                    (result, _) => result.map(|()| blob.size),
+                })?;
         }
         if oci::copy_with_digest(File::open(&partial)?, io::sink())? == blob.digest {
             return Ok(file.sync_all().and_then(|()| fs::rename(&partial, path))?);

@@ -2,10 +2,11 @@
 //!
 //! Invariant: an `Authorization` header goes only to the origin that it is meant for, however many redirects follow.
 //!
-//! Source: RFC 9110, sections 11.6 and 15.4; the token authentication specification of CNCF Distribution.
+//! Source: RFC 9110, sections 11.6 and 15.4; the token and OAuth2 authentication specifications of CNCF Distribution.
 
 use crate::name::{DOCKER_HUB, DOCKER_HUB_HOST};
-use crate::settings::{self, RegistrySettings};
+use crate::retry::parse_retry_after;
+use crate::settings::{self, Login, RegistrySettings};
 use crate::{ImageName, RegistryError};
 
 use serde_json::Value;
@@ -37,7 +38,7 @@ pub(crate) struct Session {
     authorization: Option<String>,
     /// Describes the login for an error message.
     login: String,
-    timeout: Duration,
+    pub(crate) timeout: Duration,
 }
 
 /// Returns `SCHEME://AUTHORITY` of an absolute URL.
@@ -170,7 +171,11 @@ impl Session {
         let (response, is_own) = match (send(self), std::mem::take(&mut self.may_use_http)) {
             (Err(RegistryError::Connection { .. }), true) => {
                 self.origin = self.origin.replacen("https", "http", 1);
-                send(self)?
+                send(self).inspect_err(|_| {
+                    // The registry may be restarting, so the next attempt starts with TLS again.
+                    self.origin = self.origin.replacen("http", "https", 1);
+                    self.may_use_http = true;
+                })?
             }
             (result, _) => result?,
         };
@@ -189,9 +194,10 @@ impl Session {
         let (login, description) =
             found.unwrap_or((None, "without a login (the credential helper does not respond)".into()));
         self.login = description;
+        let basic = if let Some(Login::Basic(header)) = &login { Some(header.clone()) } else { None };
         let challenges = http_auth::parse_challenges(challenges).unwrap_or_default();
         let Some(bearer) = challenges.iter().find(|own| own.scheme.eq_ignore_ascii_case("bearer")) else {
-            return Ok(login);
+            return Ok(basic);
         };
         let parameter = |name| {
             bearer.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.to_unescaped())
@@ -204,10 +210,29 @@ impl Session {
         let scope = format!("repository:{}:pull", self.repository);
         let query: Vec<_> =
             [("scope", &*scope)].into_iter().chain(service.as_deref().map(|own| ("service", own))).collect();
-        let response = self.check_status(self.follow((&realm, &query), &[], login.as_deref())?.0)?;
+        let response = match &login {
+            Some(Login::IdentityToken(token)) => self.refresh(&realm, &query, token)?,
+            _ => self.follow((&realm, &query), &[], basic.as_deref())?.0,
+        };
+        let response = self.check_status(response)?;
         let body = self.read_json(response)?;
         let token = body["token"].as_str().or(body["access_token"].as_str());
         token.map(|token| Some(format!("Bearer {token}"))).ok_or_else(|| self.response_error("it has sent no token"))
+    }
+
+    /// Exchanges an identity token for an access token (RFC 6749, section 6). Follows no redirect, because the body has
+    /// the secret.
+    fn refresh(&self, realm: &str, parameters: Pairs<'_>, token: &str) -> Result<Response<Body>, RegistryError> {
+        let grant = [("grant_type", "refresh_token"), ("refresh_token", token), ("client_id", "pollux")];
+        let form =
+            Vec::from_iter(grant.iter().chain(parameters).map(|(name, value)| (name.to_string(), value.to_string())));
+        let request = self.agent.post(realm);
+        let response = self.with_timeout(move || request.send_form(form))?;
+        // This is the status of `invalid_grant`.
+        if response.status() == 400 {
+            return Err(RegistryError::Denied { registry: self.registry.clone(), cause: self.login.clone() });
+        }
+        Ok(response)
     }
 
     fn check_status(&self, response: Response<Body>) -> Result<Response<Body>, RegistryError> {
@@ -217,11 +242,15 @@ impl Session {
             404 => return Err(RegistryError::NotFound { registry }),
             status => status,
         };
+        let retry_after = parse_retry_after(header(&response, "retry-after"));
         let body = self.read_json(response).unwrap_or_default();
         let message =
             body["errors"][0]["message"].as_str().map(|text| format!(": {}", shorten(text))).unwrap_or_default();
         Err(match status {
             401 | 403 => RegistryError::Denied { registry, cause: format!("{}{message}", self.login) },
+            408 | 429 | 500..=599 => {
+                RegistryError::Unavailable { registry, cause: format!("HTTP status {status}{message}"), retry_after }
+            }
             _ => self.response_error(&format!("HTTP status {status}{message}")),
         })
     }

@@ -11,6 +11,7 @@
 mod client;
 mod http;
 mod name;
+mod retry;
 mod settings;
 mod store;
 
@@ -51,6 +52,9 @@ pub enum RegistryError {
          hint: try again, which resumes a download; list a registry without TLS in POLLUX_INSECURE_REGISTRIES"
     )]
     Connection { registry: String, cause: String },
+    /// The registry is overloaded, limits the rate of requests, or has an internal error.
+    #[error("{registry} is unavailable: {cause}\nhint: try again later, which resumes a download")]
+    Unavailable { registry: String, cause: String, retry_after: Option<std::time::Duration> },
     /// The registry has reported another error, or has violated the protocol.
     #[error("{registry} has failed: {cause}")]
     Response { registry: String, cause: String },

@@ -101,9 +101,17 @@ pub(crate) fn certificates(registry: &str) -> Result<Vec<Certificate<'static>>, 
     Ok(certificates)
 }
 
-/// Returns the login for `registry` as an `Authorization` header, and its description for an error message. A credential
-/// helper that fails does not prevent the pull of a public image.
-pub(crate) fn find_login(registry: &str) -> (Option<String>, String) {
+/// What `docker login` has stored.
+pub(crate) enum Login {
+    /// A user and a password, as the value of an `Authorization` header.
+    Basic(String),
+    /// An OAuth2 refresh token.
+    IdentityToken(String),
+}
+
+/// Returns the login for `registry`, and its description for an error message. A credential helper that fails does not
+/// prevent the pull of a public image.
+pub(crate) fn find_login(registry: &str) -> (Option<Login>, String) {
     use CredentialRetrievalError::{ConfigNotFound, ConfigReadError, HelperFailure, NoCredentialConfigured};
     let key = if registry == DOCKER_HUB { DOCKER_HUB_LOGIN } else { registry };
     let login = docker_credential::get_credential(key)
@@ -111,9 +119,11 @@ pub(crate) fn find_login(registry: &str) -> (Option<String>, String) {
     let cause = match login {
         Ok(DockerCredential::UsernamePassword(user, password)) => {
             let header = format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")));
-            return (Some(header), "with the stored login".into());
+            return (Some(Login::Basic(header)), "with the stored login".into());
         }
-        Ok(DockerCredential::IdentityToken(_)) => " (identity tokens are not supported)".into(),
+        Ok(DockerCredential::IdentityToken(token)) => {
+            return (Some(Login::IdentityToken(token)), "with the stored identity token".into());
+        }
         Err(ConfigNotFound | ConfigReadError | NoCredentialConfigured) => String::new(),
         // The helper's output may contain a secret.
         Err(HelperFailure { helper, .. }) => format!(" (the credential helper {helper} has none, or has failed)"),

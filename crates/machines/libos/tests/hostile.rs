@@ -27,6 +27,14 @@ fn random_syscalls_never_panic_or_hang() {
 }
 
 #[test]
+fn random_agent_requests_never_panic_or_hang() {
+    for seed in 0..200 {
+        println!("seed {seed}");
+        drive::check(&[vec![drive::AGENT_CASE], random_bytes(seed, 6 * 200)].concat());
+    }
+}
+
+#[test]
 fn corrupt_inputs_never_panic() {
     for kind in (1..8).step_by(2) {
         assert!(drive::check(&[kind]), "unmodified input of kind {kind} must be accepted");

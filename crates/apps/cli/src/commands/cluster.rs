@@ -19,7 +19,6 @@ use std::time::Duration;
 /// The default port of a daemon.
 const DEFAULT_PORT: u16 = 7877;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
-const EVENTS_POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
@@ -162,7 +161,7 @@ pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
             global.daemon()?.remove_host(&HostName(host.clone()), force)?;
             global.print_message(format_args!("{host} has been removed"))
         }
-        ClusterCommand::Events { follow, after } => events(follow, after, global),
+        ClusterCommand::Events { follow, after } => super::events::list(follow, after, global),
         ClusterCommand::Jobs => jobs(&global.daemon()?.jobs()?, global),
         ClusterCommand::Cancel { id } => jobs(&[global.daemon()?.cancel_job(id)?], global),
         ClusterCommand::Recover(args) => recover::run(&args, global),
@@ -342,26 +341,4 @@ fn drain(host: &HostName, no_wait: bool, global: &GlobalArgs) -> Result<()> {
         }
     }
     global.print_message(format_args!("{host} has no replicas"))
-}
-
-fn events(follow: bool, start: u64, global: &GlobalArgs) -> Result<()> {
-    let daemon = global.daemon()?;
-    let mut after = start;
-    let mut events = daemon.events(after)?;
-    loop {
-        for event in events {
-            let time = crate::output::format_time(event.at_ms);
-            global.print(
-                &event,
-                format_args!("{} {time} {}", event.number, crate::output::sanitize(&event.event.text)),
-            )?;
-            after = event.number;
-        }
-        if !follow {
-            return Ok(());
-        }
-        std::thread::sleep(EVENTS_POLL_INTERVAL);
-        // Ignore errors, so that following continues across a daemon restart.
-        events = daemon.events(after).unwrap_or_default();
-    }
 }

@@ -23,8 +23,10 @@ pub enum ImageCommand {
     /// Enlarge a raw disk image, and its ext4 file system if it has no partitions
     Resize(super::image_import::ResizeArgs),
     /// List the cached images
+    #[command(alias = "list")]
     Ls(super::image_cache::ListArgs),
     /// Remove container images by name, or all images that have not been used recently
+    #[command(alias = "remove")]
     Rm(super::image_cache::PruneArgs),
     /// Check whether a program can start as a native workload, and what it needs
     Check(Box<SpecArgs>),

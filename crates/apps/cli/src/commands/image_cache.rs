@@ -1,11 +1,15 @@
 //! `pollux image pull`, `ls` and `rm`: the image cache.
 
+use super::list::repository;
+use super::stats::decimal_size;
+use super::workload::for_each_name;
 use crate::container::{PullPolicy, find_or_pull, image_error, open_store};
 use crate::global::GlobalArgs;
 use crate::output::print_table;
+use crate::template::Format;
 use anyhow::Result;
 use clap::Args;
-use pollux_api::Interval;
+use pollux_api::{Error, ErrorCode, Interval};
 use pollux_demo::ProgressDisplay;
 use pollux_image::Progress;
 use pollux_image::cache::{self, PruneOptions};
@@ -22,10 +26,25 @@ pub struct PullArgs {
     /// The image
     #[arg(value_name = "[REGISTRY/]NAME[:TAG][@DIGEST]")]
     name: String,
+    /// Print only the image's name
+    #[arg(short, long)]
+    quiet: bool,
+    /// The platform; a native workload has only this one
+    #[arg(long, value_parser = ["linux/amd64"])]
+    platform: Option<String>,
 }
 
 #[derive(Args, Debug)]
 pub struct ListArgs {
+    /// List only the container images of this repository, or with this tag
+    #[arg(value_name = "NAME[:TAG]")]
+    name: Option<String>,
+    /// Print only the digests of the container images
+    #[arg(short, long)]
+    quiet: bool,
+    /// Print the container images with a Go template, such as '{{.Repository}}:{{.Tag}}', or as `json`
+    #[arg(long, value_name = "TEMPLATE", conflicts_with = "quiet")]
+    format: Option<String>,
     /// The image cache [default: the user's cache directory]
     #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
@@ -50,13 +69,27 @@ pub struct PruneArgs {
     dry_run: bool,
 }
 
+#[derive(Args, Debug)]
+pub struct RemoveArgs {
+    /// The images; workloads that have started keep their copies
+    #[arg(value_name = "IMAGE", required = true)]
+    names: Vec<String>,
+    /// Ignore images that do not exist
+    #[arg(short, long)]
+    force: bool,
+}
+
 fn cache_dir(cache: Option<PathBuf>) -> PathBuf {
     cache.unwrap_or_else(pollux_image::default_cache)
 }
 
 pub fn pull(args: &PullArgs, global: &GlobalArgs) -> Result<()> {
     let store = open_store()?;
-    print_container(&store, &find_or_pull(&store, &args.name, PullPolicy::Always)?, global)
+    let image = find_or_pull(&store, &args.name, PullPolicy::Always)?;
+    if args.quiet {
+        return global.print(&container_json(&store, &image), &image.name);
+    }
+    print_container(&store, &image, global)
 }
 
 fn container_json(store: &ImageStore, image: &StoredImage) -> serde_json::Value {
@@ -72,11 +105,45 @@ pub fn print_container(store: &ImageStore, image: &StoredImage, global: &GlobalA
     global.print(&container_json(store, image), format_args!("{} is {}", image.name, image.pinned))
 }
 
+fn short_digest(image: &StoredImage) -> &str {
+    let digest = image.pinned.rsplit(':').next().unwrap_or_default();
+    digest.get(..SHORT_DIGEST_CHARS).unwrap_or(digest)
+}
+
+/// Prints the fields of `docker images`.
+fn print_formatted(store: &ImageStore, images: &[StoredImage], format: &str) -> Result<()> {
+    let headers = serde_json::json!({
+        "Repository": "REPOSITORY", "Tag": "TAG", "ID": "IMAGE ID", "Digest": "DIGEST", "Size": "SIZE",
+    });
+    let row = |image: &StoredImage| {
+        let repository = repository(&image.name);
+        serde_json::json!({
+            "Repository": repository,
+            "Tag": image.name[repository.len()..].strip_prefix(':').unwrap_or("<none>"),
+            "ID": short_digest(image),
+            "Digest": image.pinned.rsplit('@').next(),
+            "Size": decimal_size(store.usage(image).0),
+        })
+    };
+    let format = Format::parse_list(Some(format), "{{.Repository}}\t{{.Tag}}\t{{.ID}}\t{{.Size}}")?;
+    format.print_list(&headers, &Vec::from_iter(images.iter().map(row)))
+}
+
 pub fn list(args: ListArgs, global: &GlobalArgs) -> Result<()> {
     let directory = cache_dir(args.cache);
     let store = ImageStore::open(&directory)?;
-    let entries = cache::list(&directory)?;
-    let containers = store.list().map_err(|error| image_error("list", "the images", &error))?;
+    let mut entries = cache::list(&directory)?;
+    let mut containers = store.list().map_err(|error| image_error("list", "the images", &error))?;
+    if let Some(text) = &args.name {
+        let name = text.parse::<ImageName>().map_err(|cause| image_error("list", text, &cause))?.to_string();
+        let has_tag = repository(text) != text;
+        containers
+            .retain(|image| if has_tag { image.name == name } else { repository(&image.name) == repository(&name) });
+        entries.clear();
+    }
+    if let Some(format) = args.format.as_deref().or(args.quiet.then_some("{{.ID}}")) {
+        return print_formatted(&store, &containers, format);
+    }
     if global.json {
         for image in containers.iter() {
             println!("{}", container_json(&store, image));
@@ -90,8 +157,7 @@ pub fn list(args: ListArgs, global: &GlobalArgs) -> Result<()> {
     };
     let container_rows = containers.iter().map(|image| {
         let (bytes, unused) = store.usage(image);
-        let digest = image.pinned.rsplit(':').next().unwrap_or_default();
-        row(&image.name, digest.get(..SHORT_DIGEST_CHARS).unwrap_or(digest), bytes, unused.as_secs(), "")
+        row(&image.name, short_digest(image), bytes, unused.as_secs(), "")
     });
     let built_rows = entries.iter().map(|entry| {
         let state = match (entry.complete, entry.in_use) {
@@ -148,4 +214,19 @@ pub fn prune(args: PruneArgs, global: &GlobalArgs) -> Result<()> {
     let names: String = removed.iter().map(|name| format!("{name} {verb}\n")).collect();
     let result = serde_json::json!({ "removed": removed, "bytes": bytes, "dry_run": args.dry_run });
     global.print(&result, format_args!("{names}{:.1} MiB {verb}", bytes as f64 / MIB))
+}
+
+pub fn remove(args: &RemoveArgs, global: &GlobalArgs) -> Result<u8> {
+    let is_missing =
+        |error: &anyhow::Error| error.downcast_ref::<Error>().is_some_and(|error| error.code == ErrorCode::NotFound);
+    for_each_name(&args.names, "remove", global, |name| {
+        let names = vec![name.into()];
+        match prune(
+            PruneArgs { names, cache: None, older_than: Interval::millis(0), all: false, dry_run: false },
+            global,
+        ) {
+            Err(error) if args.force && is_missing(&error) => Ok(()),
+            result => result,
+        }
+    })
 }

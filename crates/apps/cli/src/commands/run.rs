@@ -44,7 +44,7 @@ struct DockerArgs {
     /// Keep the standard input open, as Pollux always does
     #[arg(short, long)]
     interactive: bool,
-    /// Fail unless the workload gets a terminal, as it does when this command runs on one
+    /// Give the workload a terminal, which `pollux console` reaches; without -d, this command must run on one
     #[arg(short, long, conflicts_with = "console")]
     tty: bool,
     /// Keep nothing but the files of -v after the exit, as a foreground workload always does
@@ -59,11 +59,7 @@ impl DockerArgs {
             Self { rm: true, .. } if is_detached => {
                 ("--rm with -d: a cluster keeps an exited workload with its data", "remove it with `pollux rm`")
             }
-            Self { tty: true, .. } if is_detached => (
-                "-t with -d: a terminal cannot follow a workload to another host",
-                "use `pollux exec -i` or `pollux console`",
-            ),
-            Self { tty: true, .. } if !has_terminal => {
+            Self { tty: true, .. } if !has_terminal && !is_detached => {
                 ("-t: the input or the output is not a terminal", "leave -t out")
             }
             _ => return Ok(()),
@@ -98,12 +94,16 @@ impl LocalArgs {
 
 pub fn run(args: RunArgs, global: &GlobalArgs) -> Result<u8> {
     args.docker.check(args.detach)?;
-    if args.dry_run {
-        let spec = args.spec.load(if args.detach { Target::Daemon } else { Target::Undecided })?.without_image_copy();
-        return global.print(&spec, spec.to_toml()?.trim_end()).map(|()| 0);
-    }
-    if args.detach {
-        return create_and_start(args.spec.load(Target::Daemon)?, false, global).map(|()| 0);
+    if args.dry_run || args.detach {
+        let mut spec = args.spec.load(if args.detach { Target::Daemon } else { Target::Undecided })?;
+        if args.detach && args.docker.tty {
+            add_terminal(&mut spec);
+        }
+        if args.dry_run {
+            let spec = spec.without_image_copy();
+            return global.print(&spec, spec.to_toml()?.trim_end()).map(|()| 0);
+        }
+        return create_and_start(spec, false, global).map(|()| 0);
     }
     let spec = args.spec.load(Target::Foreground)?;
     let quota_error = Error::new(ErrorCode::InvalidSpec, "cannot enforce `cpus`: only a daemon creates control groups");
@@ -112,6 +112,17 @@ pub fn run(args: RunArgs, global: &GlobalArgs) -> Result<u8> {
     ensure!(!is_taken, name_taken_error(format!("cannot run {}: a workload of the cluster has this name", spec.name)));
     let host = args.local.into_host_settings(&spec)?;
     Ok(Replica::run(spec, StartAs::Primary { await_backup: false }, host)?.status)
+}
+
+/// The console of a VM is always a terminal.
+fn add_terminal(spec: &mut Spec) {
+    if let pollux_api::spec::Machine::Native(native) = &mut spec.machine {
+        let mut containers = native.all_containers();
+        for container in &mut containers {
+            container.runtime.tty = true;
+        }
+        native.set_containers(containers);
+    }
 }
 
 fn name_taken_error(message: String) -> Error {

@@ -1,15 +1,24 @@
 //! The commands that list, start, stop and remove workloads.
 
+use crate::errors;
 use crate::global::GlobalArgs;
 use crate::output::{confirm, format_age, or_dash};
 use crate::wait::{self, POLL_INTERVAL, WaitArgs};
 use anyhow::Result;
 use clap::Args;
-use pollux_api::{DesiredState, Error, ErrorCode, Interval, ReplicaRequest, Route, WorkloadClient, WorkloadInfo};
+use pollux_api::spec::{MachineKind, Signal};
+use pollux_api::{
+    DesiredState, Error, ErrorCode, Interval, ReplicaRequest, Route, Run, State, WorkloadClient, WorkloadInfo,
+};
 use std::time::{Duration, Instant};
 
 /// Timeout for a process to exit after its stop timeout.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+const SIGKILL: Signal = Signal(9);
+/// How long a killed workload may take to write its volumes back.
+const KILL_TIMEOUT: Interval = Interval::millis(60_000);
+/// How often `wait` asks for the state.
+const WAIT_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Args, Debug)]
 pub struct NameArgs {
@@ -17,7 +26,7 @@ pub struct NameArgs {
     pub name: String,
 }
 
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub struct StopArgs {
     #[command(flatten)]
     wait: WaitArgs,
@@ -29,7 +38,7 @@ pub struct StopArgs {
     force: bool,
 }
 
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub struct RmArgs {
     #[command(flatten)]
     wait: WaitArgs,
@@ -44,8 +53,79 @@ pub struct RmArgs {
     yes: bool,
 }
 
-pub fn list(global: &GlobalArgs) -> Result<()> {
-    print_list(all(global)?, global)
+#[derive(Args, Debug)]
+pub struct NamesArgs {
+    /// The workloads
+    #[arg(value_name = "NAME", required = true)]
+    names: Vec<String>,
+}
+
+#[derive(Args, Debug)]
+pub struct KillArgs {
+    #[command(flatten)]
+    workloads: NamesArgs,
+    /// The signal for the first process; after SIGKILL or the stop-signal, the workload is not restarted
+    #[arg(short, long, default_value_t = SIGKILL)]
+    signal: Signal,
+}
+
+// The arguments of a command for one workload, and the names of further workloads.
+#[derive(Args, Debug)]
+pub struct Several<T: Args> {
+    #[command(flatten)]
+    first: T,
+    /// Further workloads
+    #[arg(value_name = "NAME")]
+    others: Vec<String>,
+}
+
+impl AsMut<WaitArgs> for WaitArgs {
+    fn as_mut(&mut self) -> &mut WaitArgs {
+        self
+    }
+}
+
+impl AsMut<WaitArgs> for StopArgs {
+    fn as_mut(&mut self) -> &mut WaitArgs {
+        &mut self.wait
+    }
+}
+
+impl AsMut<WaitArgs> for RmArgs {
+    fn as_mut(&mut self) -> &mut WaitArgs {
+        &mut self.wait
+    }
+}
+
+impl<T: Args + AsMut<WaitArgs>> Several<T> {
+    /// Runs `command` for each workload; see [`for_each_name`].
+    pub fn run(mut self, verb: &str, command: fn(&T, &GlobalArgs) -> Result<()>, global: &GlobalArgs) -> Result<u8> {
+        self.others.insert(0, self.first.as_mut().name.clone());
+        for_each_name(&self.others, verb, global, |name| {
+            self.first.as_mut().name = name.into();
+            command(&self.first, global)
+        })
+    }
+}
+
+/// Calls `action` for each name, also after it has failed for one. Returns the exit status.
+pub fn for_each_name(
+    names: &[String],
+    verb: &str,
+    global: &GlobalArgs,
+    mut action: impl FnMut(&str) -> Result<()>,
+) -> Result<u8> {
+    if let [name] = names {
+        return action(name).map(|()| 0);
+    }
+    let mut status = 0;
+    for name in names {
+        if let Err(error) = action(name) {
+            eprintln!("{}", errors::render(&errors::from_command(&error, &format!("{verb} {name}")), global.json));
+            status = pollux_vmm::exit::FAILED;
+        }
+    }
+    Ok(status)
 }
 
 /// Returns the workloads of the cluster, and those in the foreground.
@@ -75,11 +155,6 @@ pub fn print_list(workloads: Vec<WorkloadInfo>, global: &GlobalArgs) -> Result<(
             or_dash(info.created_ms.map(format_age)),
         ]
     })
-}
-
-pub fn inspect(args: &NameArgs, global: &GlobalArgs) -> Result<()> {
-    let spec = global.workload(&args.name)?.info()?.spec.without_image_copy();
-    global.print(&spec, spec.to_toml()?.trim_end())
 }
 
 pub fn start(args: &WaitArgs, global: &GlobalArgs) -> Result<()> {
@@ -155,7 +230,77 @@ pub fn remove(args: &RmArgs, global: &GlobalArgs) -> Result<()> {
     global.print_message(format_args!("{name}: removed{}", place.unwrap_or_default()))
 }
 
-pub fn set_paused(args: &NameArgs, paused: bool, global: &GlobalArgs) -> Result<()> {
-    global.workload(&args.name)?.call(ReplicaRequest::Pause { paused })?;
-    global.print_message(format_args!("{}: {}", args.name, if paused { "paused" } else { "resumed" }))
+/// Like [`remove`]. With `--force`, as in Docker, a workload that does not exist is no error.
+pub fn remove_if_present(args: &RmArgs, global: &GlobalArgs) -> Result<()> {
+    let name = &args.wait.name;
+    match global.workload(name).and_then(|workload| workload.info()) {
+        Err(error) if args.force && error.code == ErrorCode::NotFound => {
+            tracing::warn!("{}", error.message);
+            Ok(())
+        }
+        _ => remove(args, global),
+    }
+}
+
+pub fn kill(args: &KillArgs, global: &GlobalArgs) -> Result<u8> {
+    for_each_name(&args.workloads.names, "kill", global, |name| {
+        let workload = global.workload(name)?;
+        let info = workload.info()?;
+        let is_stopped = info.diagnosis.state == State::Stopped;
+        anyhow::ensure!(
+            !is_stopped,
+            Error::new(ErrorCode::WrongState, format!("cannot kill {name}: it is not running"))
+        );
+        let request = ReplicaRequest::Signal { signal: args.signal };
+        if args.signal != SIGKILL {
+            workload.call(request)?;
+            return global.print_message(format_args!("{name}: {} sent", args.signal));
+        }
+        // The signal lets the library OS write its cache back, as a kernel would. A VM or a paused guest loses it.
+        let is_signalled = info.kind == MachineKind::Native && workload.call(request).is_ok();
+        let wait = WaitArgs { name: name.into(), no_wait: false };
+        match stop(&StopArgs { wait, timeout: Some(KILL_TIMEOUT), force: !is_signalled }, global) {
+            // A foreground workload has exited already.
+            Err(_) if is_signalled && workload.daemon().is_err() && workload.info().is_err() => {
+                global.print_message(format_args!("{name}: stopped"))
+            }
+            result => result,
+        }
+    })
+}
+
+/// Returns the exit status of a run. One whose replicas were all lost counts as killed.
+pub fn exit_status(run: &Run) -> u8 {
+    run.exit.map_or(128 + SIGKILL.0 as u8, |exit| exit.status)
+}
+
+/// Waits for the end of each workload's current run. A failover does not end it.
+pub fn wait(args: &NamesArgs, global: &GlobalArgs) -> Result<u8> {
+    for_each_name(&args.names, "wait for", global, |name| {
+        let workload = global.workload(name)?;
+        let daemon = workload.daemon()?;
+        let mut info = daemon.workload(name)?;
+        let earlier = info.runs.last().map(|run| run.number);
+        loop {
+            let ended = info.runs.iter().find(|run| Some(run.number) > earlier);
+            if ended.is_some() || info.diagnosis.state == State::Stopped {
+                let status = ended.or(info.runs.last()).map_or(0, exit_status);
+                return global.print(&serde_json::json!({ "name": name, "exit_status": status }), status);
+            }
+            std::thread::sleep(WAIT_INTERVAL);
+            match daemon.workload(name) {
+                Ok(new) => info = new,
+                // The daemon or the store restarts.
+                Err(error) if matches!(error.code, ErrorCode::Unreachable | ErrorCode::StoreUnavailable) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    })
+}
+
+pub fn set_paused(args: &NamesArgs, paused: bool, global: &GlobalArgs) -> Result<u8> {
+    for_each_name(&args.names, if paused { "pause" } else { "resume" }, global, |name| {
+        global.workload(name)?.call(ReplicaRequest::Pause { paused })?;
+        global.print_message(format_args!("{name}: {}", if paused { "paused" } else { "resumed" }))
+    })
 }

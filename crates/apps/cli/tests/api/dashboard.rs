@@ -186,6 +186,8 @@ fn page_shows_a_failover_and_switches_over() {
             .as_bool()?
             .then_some(())
     });
+    browser.expect("[data-workload=vm] [data-label=CPU]", "%");
+    browser.expect("[data-workload=vm] [data-label=Memory]", "iB");
     // The focus has returned from the dialog, and has survived the updates since.
     assert_eq!(browser.evaluate("document.activeElement.dataset.action"), "switchover");
     assert_eq!(

@@ -55,6 +55,11 @@ fn specification_keeps_its_image_when_the_tag_moves_until_that_is_removed() {
     user.expect_error("image rm tool other", ErrorCode::NotFound, "other");
     user.expect(0, "image rm");
     assert!(user.expect(0, "image ls").starts_with("tool:latest ") && user.stored_files("roots").len() == 1);
+    assert_eq!(user.expect(0, "images tool --format {{.Repository}}/{{.Tag}}"), "tool/latest");
+    assert_eq!(user.expect(0, "images -q tool:other"), "");
+    user.expect(1, &format!("rmi other {}", user.expect(0, "images -q")));
+    assert_eq!(user.expect(0, "images -q") + &user.expect(0, "rmi -f tool"), "");
+    user.expect(0, "image import tool.tar");
     user.expect(0, "image rm --all");
     assert!(user.stored_files("roots").is_empty());
 }
@@ -67,7 +72,6 @@ fn flags_that_cannot_mean_what_they_mean_to_docker_are_refused() {
     user.write("both.toml", "[machine.native]\nimage = 'tool'\nrootfs = 'root'");
     for (args, code, cause) in [
         ("-d --rm tool", ErrorCode::InvalidArgument, "keeps an exited workload"),
-        ("-dit tool", ErrorCode::InvalidArgument, "cannot follow"),
         ("-it tool", ErrorCode::InvalidArgument, "not a terminal"),
         ("-P -- true", ErrorCode::InvalidArgument, "need an image"),
         ("Tool", ErrorCode::InvalidArgument, "invalid image name"),
@@ -79,6 +83,8 @@ fn flags_that_cannot_mean_what_they_mean_to_docker_are_refused() {
     ] {
         user.expect_error(&format!("run {args}"), code, cause);
     }
+    let spec: Value = serde_json::from_str(&user.expect(0, "--json container run --dry-run -dit tool sh -l")).unwrap();
+    assert_eq!(spec["machine"]["native"]["runtime"]["tty"], true);
 }
 
 #[test]

@@ -1,13 +1,13 @@
 //! Pulls from a registry whose responses the test writes.
 
 use super::*;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// The line and the headers of an HTTP request.
+/// The line and the headers of an HTTP request, and then its body if it has one.
 #[derive(Clone, Debug)]
 struct Request(Vec<String>);
 
@@ -41,9 +41,12 @@ impl Server {
         let mut serve = move |mut stream: TcpStream| {
             let mut reader = BufReader::new(stream.try_clone()?);
             // A TLS handshake is refused.
-            if reader.fill_buf()?.starts_with(b"GET") {
-                let request =
-                    Request(reader.lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect());
+            if reader.fill_buf()?.first().is_some_and(u8::is_ascii_uppercase) {
+                let head = reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty());
+                let mut request = Request(head.collect());
+                if let Some(length) = request.header("content-length").and_then(|text| text.parse().ok()) {
+                    request.0.push(std::io::read_to_string(reader.take(length))?);
+                }
                 let response = handler(&request);
                 requests.lock().unwrap().push(request);
                 stream.write_all(&response)?;
@@ -121,6 +124,61 @@ fn token_is_requested_with_the_scope_of_the_repository_and_the_login() {
 }
 
 #[test]
+fn identity_token_is_exchanged_for_an_access_token() {
+    let mut user = User::new();
+    let image = small_image();
+    let form = format!(
+        "grant_type=refresh_token&refresh_token={PASSWORD}&client_id=pollux&scope=repository%3Aapp%3Apull&service=test"
+    );
+    let tokens =
+        Server::start(move |request| match request.0[0].starts_with("POST") && request.0.last() == Some(&form) {
+            true => response(200, "", br#"{"access_token":"granted"}"#),
+            false => response(400, "", br#"{"error":"invalid_grant"}"#),
+        });
+    let challenge = format!("WWW-Authenticate: Bearer realm=\"http://{}/token\",service=\"test\"", tokens.address);
+    let server = Server::start(move |request| match request.header("authorization") {
+        Some("Bearer granted") => serve(&image, request),
+        _ => response(401, &challenge, b""),
+    });
+    let config =
+        |token| json!({ "auths": { &server.address: { "auth": "MDA6", "identitytoken": token } } }).to_string();
+    user.write("docker/config.json", config("expired"));
+    user.expect_error(&server.pull(), ErrorCode::PermissionDenied, "with the stored identity token");
+    user.write("docker/config.json", config(PASSWORD));
+    user.expect(0, &server.pull());
+
+    let script = format!("#!/bin/sh\ncat > /dev/null; echo '{}'", json!({ "Username": "<token>", "Secret": PASSWORD }));
+    std::fs::set_permissions(user.write("bin/docker-credential-test", script), PermissionsExt::from_mode(0o755))
+        .unwrap();
+    user.env.push(("PATH", format!("{}/bin:/usr/bin:/bin", user.dir().display())));
+    user.write("docker/config.json", r#"{"credsStore":"test"}"#);
+    user.expect(0, &server.pull());
+    assert_eq!(tokens.requests().len(), 3);
+}
+
+#[test]
+fn pull_repeats_requests_that_may_succeed_later() {
+    let user = User::new();
+    let image = small_image();
+    let count = AtomicUsize::new(0);
+    // The manifest, the configuration and the layer each fail in turn.
+    let server = Server::start(move |request| match count.fetch_add(1, Ordering::Relaxed) {
+        0 => response(429, "Retry-After: 2", b""),
+        1 => serve(&image, request)[..100].into(),
+        3 => response(502, "", b""),
+        5 => b"HTTP/1.1 200".into(),
+        _ => serve(&image, request),
+    });
+    let started = std::time::Instant::now();
+    user.expect(0, &format!("pull {}/app", server.address));
+    assert!(started.elapsed().as_secs() >= 2 && server.requests().len() == 7, "{:?}", server.requests());
+
+    let broken = Server::start(|_| response(500, "", b""));
+    user.expect_error(&broken.pull(), ErrorCode::ImageError, "HTTP status 500");
+    assert_eq!(broken.requests().len(), 5);
+}
+
+#[test]
 fn login_does_not_follow_redirects_to_another_host() {
     let user = User::new();
     let image = small_image();
@@ -154,7 +212,7 @@ fn interrupted_download_resumes_also_in_a_later_pull() {
         let body_start = whole.windows(4).position(|bytes| bytes == b"\r\n\r\n").unwrap() + 4;
         match request.is_for(&served.blobs[1]).then(|| count.fetch_add(1, Ordering::Relaxed)) {
             Some(0 | 1) => whole[..body_start + 5000].into(),
-            Some(2) => response(503, "", b""),
+            Some(2) => response(503, "Retry-After: 3600", b""),
             _ => whole,
         }
     });
@@ -167,7 +225,7 @@ fn interrupted_download_resumes_also_in_a_later_pull() {
     assert_eq!(ranges, ["", "bytes=5000-", "bytes=10000-", "bytes=10000-"]);
 
     // A mirror that fails is skipped, and one that works spares the registry.
-    let broken = Server::start(|_| response(500, "", b""));
+    let broken = Server::start(|_| response(400, "", b""));
     let before = server.requests().len();
     let mirror = Server::start(move |request| serve(&image, request));
     let mirrors = format!("{0}={1},{0}={2}", server.address, broken.address, mirror.address);

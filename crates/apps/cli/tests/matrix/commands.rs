@@ -25,8 +25,11 @@ use Cell::{ChangesPair, KeepsPair, NeedsLinux, Refused};
 
 /// The commands that do not act on a running workload, and so need no row. A command group includes all its
 /// subcommands.
-const EXEMPT_COMMANDS: [&str; 26] = [
+const EXEMPT_COMMANDS: [&str; 29] = [
     "image",
+    "images",
+    "pull",
+    "rmi",
     "volume rm",
     // The row of the key `history.snapshot-interval` tests these two.
     "snapshot ls",
@@ -62,8 +65,14 @@ const NO_KERNEL: &str = "paging enabled";
 const ROWS: &[(&str, [Cell; 2])] = &[
     ("run", [KeepsPair(second_run_is_rejected); 2]),
     ("ls", [KeepsPair(|s| assert_eq!(s.json("ls")["primary"], host_name(s.hosts[0]))); 2]),
+    ("ps", [KeepsPair(|s| assert_eq!(s.json("ps")["Host"], host_name(s.hosts[0]))); 2]),
     ("status", [KeepsPair(status); 2]),
-    ("inspect", [KeepsPair(|s| assert_eq!(s.json("inspect vm")["memory"], "32M")); 2]),
+    ("inspect", [KeepsPair(inspect); 2]),
+    ("stats", [KeepsPair(stats); 2]),
+    (
+        "port",
+        [KeepsPair(|s| assert!(s.json("port vm")["port"].as_str().is_some_and(|port| port.starts_with("7000/")))); 2],
+    ),
     ("console", [KeepsPair(console); 2]),
     ("logs", [KeepsPair(logs); 2]),
     ("exec", [Refused("exec vm true"), KeepsPair(exec)]),
@@ -83,6 +92,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("debug what-if", [NeedsLinux("debug what-if vm --type true", NO_KERNEL), KeepsPair(what_if)]),
     ("cluster hosts", [KeepsPair(hosts); 2]),
     ("cluster events", [KeepsPair(events); 2]),
+    ("events", [KeepsPair(|s| assert_eq!(s.json("events --until 0s -f event=create")["subject"], "vm")); 2]),
     ("cluster jobs", [KeepsPair(|s| _ = start_again(s)); 2]),
     ("cluster cancel", [KeepsPair(ended_job_cannot_be_cancelled); 2]),
     // The store is intact, so this changes nothing. `cluster::wrong_stores` loses it first.
@@ -102,6 +112,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("rollback", [KeepsPair(roll_back); 2]),
     ("cluster recover", [ChangesPair(recover); 2]),
     ("stop", [KeepsPair(stop); 2]),
+    ("wait", [KeepsPair(|s| assert!(s.json("wait vm")["exit_status"].is_u64())); 2]),
     ("volume create", [Refused("volume create vm:/a"), KeepsPair(export_and_empty_volume)]),
     // The next row checks the data.
     (
@@ -113,6 +124,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ),
     ("start", [ChangesPair(|s| restarts(s, "start vm")); 2]),
     ("restart", [ChangesPair(|s| restarts(s, "restart --timeout 1s vm")); 2]),
+    ("kill", [KeepsPair(kill); 2]),
     ("rm", [KeepsPair(remove); 2]),
 ];
 
@@ -152,6 +164,24 @@ fn status(s: &mut TestWorkload<'_>) {
     for (args, host) in [("status vm", s.hosts[0]), ("status vm --backup", s.hosts[1])] {
         assert_eq!(s.json(args)["replica"]["pid"], s.cluster.status(host).pid);
     }
+}
+
+fn inspect(s: &mut TestWorkload<'_>) {
+    let object = s.json("inspect vm");
+    assert!(object["memory"] == "32M" && object["State"]["Pid"] == s.status().pid, "{object}");
+}
+
+fn stats(s: &mut TestWorkload<'_>) {
+    s.service.check();
+    let usage = s.json("stats --no-stream vm")["Usage"].take();
+    for counter in ["cpu_ns", "memory_bytes", "received_bytes", "sent_bytes"] {
+        assert!(usage[counter].as_u64() > Some(0), "{counter}: {usage}");
+    }
+}
+
+fn kill(s: &mut TestWorkload<'_>) {
+    assert_eq!(s.json("kill vm")["state"], "stopped");
+    assert_eq!(s.json("wait vm")["exit_status"], 137);
 }
 
 fn logs(s: &mut TestWorkload<'_>) {

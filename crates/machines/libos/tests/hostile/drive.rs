@@ -2,12 +2,14 @@
 //! faults and timer expiries.
 //!
 //! It checks that nothing panics or hangs. If the first byte is odd, the remaining bytes instead corrupt a root image,
-//! a program and its interpreter, or netlink requests. The `libos` fuzz target and the `hostile` test share this
+//! a program and its interpreter, or netlink requests; with 255, they are requests to the exec agent. The `libos` fuzz target and the `hostile` test share this
 //! harness.
 
 #[path = "../../../../../tests/tar.rs"]
 mod tar;
 
+use pollux_libos::exec_agent::{AGENT_CONSOLE, AgentRequest, ExecSpec, TerminalSize, encode_message};
+use pollux_libos::file_transfer::{EntryKind, FileEntry, FileRequest};
 use pollux_libos::{
     AddressSpaceId, Backend, Fault, FaultKind, Libos, LibosConfig, MapChange, NextAction, NicConfig, OutOfMemory, Regs,
     SharedMemoryId, TaskId,
@@ -304,10 +306,67 @@ fn responds_to_corrupt_netlink(mutations: &[u8]) -> bool {
     (1..=PAGE).contains(&guest.regs.general[RAX])
 }
 
+/// The first byte of a case for [`run_agent_requests`].
+pub(crate) const AGENT_CASE: u8 = 255;
+
+fn file_request([kind, first, second]: [u8; 3]) -> FileRequest {
+    const PATHS: [&str; 10] = ["/", "", "a", "a/b", "a/..", "b", "b/", "program", "proc/1/fd/0", "dev"];
+    let [path, other] = [first, second].map(|index| Vec::from(PATHS[usize::from(index) % PATHS.len()]));
+    let size = usize::from(second % 3) * 3000;
+    let kind = match kind % 16 {
+        0 => return FileRequest::Stat { path, follows: second % 2 == 0 },
+        1..=3 => return FileRequest::Read(path),
+        4 => return FileRequest::Finish,
+        5..=7 => return FileRequest::Data(vec![first; size]),
+        8 | 9 => EntryKind::File { size: size as u64 },
+        10..=12 => EntryKind::Directory,
+        13 => EntryKind::Symlink(other),
+        14 => EntryKind::HardLink(other),
+        _ => EntryKind::Fifo,
+    };
+    FileRequest::Create(FileEntry { path, kind, mode: u32::from(second) << 8, owner: None, modified_ns: i64::MIN })
+}
+
+/// Interprets every 6 bytes as one request to the exec agent, and one syscall of the task that then runs.
+fn run_agent_requests(mut guest: Guest, operations: &[u8]) {
+    for operation in operations.chunks_exact(6) {
+        let &[session, kind, a, b, c, syscall] = operation else { return };
+        let size = TerminalSize { rows: a.into(), columns: b.into() };
+        let args = vec![b"/program".to_vec()];
+        let spec =
+            ExecSpec { args, terminal: (a % 4 == 0).then_some(size), is_detached: b % 8 == 0, ..ExecSpec::default() };
+        let request = match kind % 24 {
+            0 => AgentRequest::Exec(spec),
+            1..=4 => AgentRequest::TransferFiles(spec),
+            5 => AgentRequest::Input([a, 0, b % 2, 0, 0, c].repeat(usize::from(b) * 8)),
+            6 => AgentRequest::Ack(u64::from(a) << (b % 64)),
+            7 => AgentRequest::Detach,
+            8 => AgentRequest::Resize(size),
+            9 => AgentRequest::Log { follow: a % 2 == 0 },
+            10 => AgentRequest::Signal(u32::from(a % 24)),
+            11 => AgentRequest::CloseStdin,
+            _ => AgentRequest::Input(encode_message(0, &file_request([a, b, c]))),
+        };
+        let bytes = encode_message(u64::from(session % 3) + 1, &request);
+        guest.os.apply(&Input::Console { console: AGENT_CONSOLE, bytes }, VirtTime(guest.backend.now));
+        if guest.os.tick(&mut guest.regs, &mut guest.backend) == NextAction::Switch {
+            // `read`, `write`, `close` or `exit` with a standard stream. The first process must not exit.
+            let is_first = guest.os.current_task() == Some(TaskId(1));
+            let number = if is_first { 1 } else { [0, 1, 1, 1, 3, 60][usize::from(syscall % 6)] };
+            guest.syscall(number, &[u64::from(a % 3), guest.stack_pointer() - 8 * PAGE, u64::from(b) * 128]);
+        }
+        while guest.os.take_output().is_some() {}
+    }
+}
+
 /// Runs one fuzz case. Returns whether the corrupted input was accepted.
 pub(crate) fn check(bytes: &[u8]) -> bool {
     let Some((first, rest)) = bytes.split_first() else { return false };
     match first % 8 {
+        _ if *first == AGENT_CASE => {
+            run_agent_requests(Guest::start(root_image()).expect("start the guest"), rest);
+            true
+        }
         1 => Guest::start([root_image(), tar::fix_checksums(rest.to_vec())].concat()).is_some(),
         3 => Guest::start([root_image(), tar::fix_checksums(tar::corrupt(tar::sample_archive(), rest))].concat())
             .is_some(),
