@@ -81,6 +81,8 @@ pub enum AgentRequest {
     Resize(TerminalSize),
     /// Like `Exec`, but the process serves [`crate::file_transfer`] instead of running a program.
     TransferFiles(ExecSpec),
+    /// The clients of all sessions have disconnected, because they belonged to another primary.
+    DetachAll,
 }
 
 /// A response from the agent to a client.

@@ -120,6 +120,12 @@ impl Libos {
                 self.exec_agent.log.remove_reader(id);
                 self.detach_session(id);
             }
+            AgentRequest::DetachAll => {
+                self.exec_agent.log.remove_all_readers();
+                for id in Vec::from_iter(self.exec_agent.sessions.keys().copied()) {
+                    self.detach_session(id);
+                }
+            }
             AgentRequest::CloseConsoleInput => self.close_console_input(),
             AgentRequest::Signal(number) if (1..=MAX_SIGNAL).contains(&number) => {
                 let pid = if id == 0 { 1 } else { self.exec_agent.sessions.get(&id).map_or(0, |session| session.pid) };

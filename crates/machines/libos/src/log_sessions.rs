@@ -57,6 +57,10 @@ impl ContainerLog {
         }
     }
 
+    pub(crate) fn remove_all_readers(&mut self) {
+        self.readers.clear();
+    }
+
     pub(crate) fn remove_reader(&mut self, id: u64) {
         self.readers.remove(&id);
     }

@@ -112,7 +112,17 @@ fn exec_has_a_terminal_with_job_control_and_can_detach() {
         assert_eq!(cluster.run_ok(2, &["exec", "-d", "--env-file", &env_file, "vm", "sh", "-c", &script]), "");
         assert_eq!(output_of(&cluster, 2, "exec -d vm absent").status.code(), Some(127));
         if round == 0 {
+            fs::write(
+                cluster.directory().join("idle"),
+                "trap ': > /hangup; exit' HUP; echo ready; while :; do sleep 0.02; done",
+            )
+            .unwrap();
+            cluster.run_ok(2, &["cp", &path_in(cluster.directory(), "idle"), "vm:/"]);
+            let mut idle = start(&cluster, 2, "idle.log", "exec vm sh /idle");
+            eventually("the program has started", || idle.log().find("ready"));
             fail_over(&cluster);
+            idle.expect_exit(1);
+            eventually("it is hung up", || (shell(&cluster, "echo /hangu*") == "/hangup").then_some(()));
         }
         let wait = format!(
             ": > /go{round}; until [ -s /done{round} ]; do sleep 0.02; done; read word < /done{round}; echo $word"

@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::io::{self, BufReader};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 
 const _: () = assert!(STDIN_WINDOW == INPUT_WINDOW && MAX_STDIN_BYTES <= MAX_MESSAGE_BYTES / 2);
 
@@ -34,11 +34,12 @@ const _: () = assert!(STDIN_WINDOW == INPUT_WINDOW && MAX_STDIN_BYTES <= MAX_MES
 pub(crate) struct ExecSessions {
     queues: Arc<Mutex<BTreeMap<u64, OutputQueue>>>,
     events: EventSender,
+    first_session: Arc<Once>,
 }
 
 impl ExecSessions {
     pub(crate) fn new(events: EventSender) -> Self {
-        Self { queues: Arc::default(), events }
+        Self { queues: Arc::default(), events, first_session: Arc::new(Once::new()) }
     }
 
     /// Attaches to the agent's console. Returns the event that closes the workload's standard input.
@@ -100,6 +101,8 @@ impl ExecSessions {
     /// Runs a session until the client closes the connection.
     fn run(&self, first_request: &AgentRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         let stream = *connection.get_ref();
+        // An idle session of an earlier primary would otherwise count against the limit for ever.
+        self.first_session.call_once(|| _ = self.send(0, &AgentRequest::DetachAll));
         let id = self.open(first_request, stream);
         let id = id.map_err(|error| Error::new(ErrorCode::Failed, format!("cannot open a session: {error}")))?;
         let mut is_open = self.send(id, first_request);
