@@ -1,6 +1,6 @@
-//! The commands of Docker that Pollux spells differently or lacks. docs/how-to/docker-commands.md has the same list.
+//! The commands and flags of Docker that Pollux spells differently or lacks. docs/how-to/docker-commands.md lists them.
 
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use std::ffi::OsString;
 
 /// Commands, separated by commas, and what to do instead.
@@ -42,6 +42,61 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ("version", "`pollux --version` prints it"),
 ];
 
+/// Flags of `docker run`, separated by commas, and what to do instead.
+const RUN_FLAGS: &[(&str, &str)] = &[
+    (
+        "--attach,-a,--sig-proxy,--detach-keys",
+        "leave it out: without -d, the input, the output and signals are passed on",
+    ),
+    ("--annotation,--label-file", "use --label"),
+    ("--cidfile", "a workload has no ID besides its name; use --name"),
+    (
+        "--cpu-shares,-c,--cpu-period,--cpu-quota,--cpuset-cpus,--cpuset-mems,--cgroup-parent",
+        "leave it out: the daemon sets up the control group, and --cpus limits the CPU time",
+    ),
+    (
+        "--memory-swap,--memory-swappiness,--memory-reservation,--kernel-memory,--oom-kill-disable,--oom-score-adj",
+        "leave it out: --memory is both the limit and the reservation",
+    ),
+    (
+        "--blkio-weight,--device-read-bps,--device-write-bps,--device-read-iops,--device-write-iops,--storage-opt",
+        "leave it out: Pollux does not limit the rate of I/O, and `-v NAME:/PATH,size=SIZE` limits a volume",
+    ),
+    (
+        "--device,--device-cgroup-rule,--gpus",
+        "a workload can move to another host, so it gets no device of one; run this container with Docker",
+    ),
+    ("--domainname", "give --hostname the full name"),
+    ("--expose", "leave it out: other workloads reach every port, and -p publishes one"),
+    ("--health-start-interval", "leave it out: --health-interval and --health-start-period set the times"),
+    ("--link", "leave it out: workloads reach each other by name, and --network-alias adds names"),
+    ("--log-driver,--log-opt", "leave it out: `pollux logs` reads the output, and --log-size sets how much is kept"),
+    ("--mac-address", "use `--net cluster,mac=ADDRESS`"),
+    (
+        "--network,--net,--ip6,--link-local-ip",
+        "workloads reach each other by name on the cluster network, and never use a host's; -p publishes a port, and \
+         `--network-alias NAME.GROUP --isolate` forms a group",
+    ),
+    (
+        "--pid,--ipc,--uts,--userns,--cgroupns",
+        "leave it out: a workload has its own library OS, and shares no namespace with a host or another workload",
+    ),
+    (
+        "--privileged",
+        "a workload gets no access to its host; `--cap-add ALL` gives it all capabilities in its library OS",
+    ),
+    ("--quiet,-q", "leave it out: progress goes to standard error"),
+    ("--runtime,--isolation", "leave it out: Pollux is the runtime"),
+    (
+        "--volumes-from,--volume-driver",
+        "name each volume with -v; services of a Compose file can share one, and `pollux volume ls` lists them",
+    ),
+];
+
+fn find_hint(table: &[(&str, &'static str)], name: &str) -> Option<&'static str> {
+    table.iter().find(|(names, _)| names.split(',').any(|other| other == name)).map(|(_, hint)| *hint)
+}
+
 fn unknown_command(error: &clap::Error) -> Option<&str> {
     match error.get(ContextKind::InvalidSubcommand)? {
         ContextValue::String(name) => Some(name),
@@ -49,13 +104,24 @@ fn unknown_command(error: &clap::Error) -> Option<&str> {
     }
 }
 
-/// Returns the hint for an unknown command that Docker has.
+/// Returns the hint for an unknown command or flag that Docker has.
 pub fn equivalent(error: &clap::Error) -> Option<&'static str> {
-    // The usage is that of the parent: `Usage: pollux image [OPTIONS] <COMMAND>`.
-    let usage = error.get(ContextKind::Usage)?.to_string();
-    let parents = usage.split_whitespace().skip(2).take_while(|word| !word.starts_with(['[', '<']));
-    let path = Vec::from_iter(parents.chain([unknown_command(error)?])).join(" ");
-    EQUIVALENTS.iter().find(|(names, _)| names.split(',').any(|name| name == path)).map(|(_, hint)| *hint)
+    // Such as `pollux image [OPTIONS] <COMMAND>`. An error in a value has no usage.
+    let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
+    let mut path =
+        Vec::from_iter(usage.split_whitespace().skip(2).take_while(|word| !word.starts_with(['[', '<', '-'])));
+    if let Some(name) = unknown_command(error) {
+        path.push(name);
+        return find_hint(EQUIVALENTS, &path.join(" "));
+    }
+    let flag = error.get(ContextKind::InvalidArg)?.to_string();
+    if error.kind() == ErrorKind::UnknownArgument && matches!(path[..], ["run" | "apply"]) {
+        return find_hint(RUN_FLAGS, &flag);
+    }
+    // Pollux has a flag `--net` too, whose values are lists of keys.
+    let value = error.get(ContextKind::InvalidValue)?.to_string();
+    let is_docker_network = flag.starts_with("--net ") && !value.contains(['=', ',']);
+    find_hint(RUN_FLAGS, "--net").filter(|_| is_docker_network)
 }
 
 /// Rewrites `container COMMAND` to the command that it is another name for.
@@ -77,15 +143,33 @@ pub fn remove_container_prefix(parser: &clap::Command, mut args: Vec<OsString>) 
 mod tests {
     use super::*;
 
+    const GUIDE: &str = include_str!("../../../../docs/how-to/docker-commands.md");
+
+    fn hint_for(args: &str) -> String {
+        let error = crate::command().try_get_matches_from(format!("pollux {args}").split(' ')).unwrap_err();
+        crate::errors::from_usage(&error).hint.unwrap_or_default()
+    }
+
     #[test]
     fn every_missing_command_names_its_equivalent() {
         for (names, hint) in EQUIVALENTS {
             for name in names.split(',') {
-                let error =
-                    crate::command().try_get_matches_from(format!("pollux {name} -t x").split(' ')).unwrap_err();
-                assert_eq!(crate::errors::from_usage(&error).hint.as_deref(), Some(*hint), "{name}");
+                assert_eq!(hint_for(&format!("{name} -t x")), *hint, "{name}");
+                assert!(GUIDE.contains(&format!("`{}`", name.trim_start_matches("image "))), "the guide lacks {name}");
             }
         }
+    }
+
+    #[test]
+    fn every_missing_flag_of_run_names_its_equivalent() {
+        for (flags, hint) in RUN_FLAGS {
+            for flag in flags.split(',') {
+                assert_eq!(hint_for(&format!("run -d {flag} host redis")), *hint, "{flag}");
+                assert_eq!(hint_for(&format!("run --name x {flag}=host redis")), *hint, "{flag}");
+                assert!(GUIDE.contains(&format!("`{flag}`")), "the guide lacks {flag}");
+            }
+        }
+        assert!(hint_for("stop -a x").contains("--help"));
     }
 
     #[test]

@@ -53,6 +53,20 @@ enum Command {
     Watch(WatchArgs),
 }
 
+/// Prints a view of a running workload. The process stays in the sandbox.
+pub(crate) fn show_running(workload: &WorkloadClient, view: &View, json: bool) -> Result<u8> {
+    let settings = watch_settings(workload)?;
+    let (mut session, mut cache) = KernelInfoCache::open_with_session(workload)?;
+    let observation = Observation { age_ms: Some(age_ms(&session.state)), settings };
+    sandbox::enter(SandboxScope::Process, view.file())?;
+    if session.is_native() {
+        return views::show(&NativeGuest::new(&mut session)?, observation, view, json).map(|()| 0);
+    }
+    let remote = RemoteView::new(session);
+    let result = show(view, json, observation, &remote, &mut cache);
+    remote.take_error().and(result)
+}
+
 /// Runs `pollux observe`.
 pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
     let path = &args.target;
@@ -68,18 +82,7 @@ pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
     match (args.command, workload) {
         (Command::Watch(watch), Some(workload)) => watch::run(watch, &workload, options),
         (Command::Watch(_), None) => Err(unsupported_error("`watch` needs a running workload").into()),
-        (Command::View(view), Some(workload)) => {
-            let settings = watch_settings(&workload)?;
-            let (mut session, mut cache) = KernelInfoCache::open_with_session(&workload)?;
-            let observation = Observation { age_ms: Some(age_ms(&session.state)), settings };
-            sandbox::enter(SandboxScope::Process, view.file())?;
-            if session.is_native() {
-                return views::show(&NativeGuest::new(&mut session)?, observation, &view, json).map(|()| 0);
-            }
-            let remote = RemoteView::new(session);
-            let result = show(&view, json, observation, &remote, &mut cache);
-            remote.take_error().and(result)
-        }
+        (Command::View(view), Some(workload)) => show_running(&workload, &view, json),
         (Command::View(view), None) if native_replay::is_native(path) => {
             ensure!(args.engine.is_none(), unsupported_error("--engine does not apply to a native workload"));
             let mut timeline = native_replay::NativeTimeline::open(path)?;

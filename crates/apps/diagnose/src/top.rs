@@ -6,8 +6,9 @@ use crate::guest::{Guest, Observation, age_ms, watch_settings};
 use crate::native_guest::NativeGuest;
 use crate::remote::RemoteView;
 use crate::top_view::{GuestSummary, Sample, Screen, SortOrder};
-use crate::{Options, nonzero_interval, unsupported};
-use anyhow::{Context, Result, bail, ensure};
+use crate::views::View;
+use crate::{Options, nonzero_interval, observe};
+use anyhow::{Context, Result, bail};
 use clap::Args;
 use pollux_api::{Interval, WorkloadClient, describe};
 use pollux_observer::Kernel;
@@ -41,11 +42,10 @@ pub struct TopArgs {
 pub fn top(args: TopArgs, options: &Options) -> Result<u8> {
     let name = &args.name;
     let interval = args.interval.0;
-    ensure!(
-        std::io::stdout().is_terminal() && !options.json,
-        unsupported(format!("cannot show {name}: `top` needs a terminal and has no JSON output"))
-            .hint(format!("use `pollux observe {name} top`"))
-    );
+    // A script gets one list, as from `docker top`.
+    if !std::io::stdout().is_terminal() || options.json {
+        return observe::show_running(&options.workload(name, args.backup)?, &View::Ps, options.json);
+    }
     let workload = options.workload(name, args.backup)?;
     // A missing workload is an error, not an empty screen.
     let first = sample(&workload)?;

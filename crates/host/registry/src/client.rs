@@ -26,7 +26,7 @@ impl Session {
         let mut first_digest = None;
         for _ in 0..oci::MAX_INDEX_DEPTH {
             let path = format!("manifests/{}", expected.as_deref().or(name.tag()).unwrap_or_default());
-            let bytes = retry(self.timeout, || {
+            let bytes = retry(self.retry_policy, || {
                 let response = self.get(&path, &[("accept", MANIFEST_TYPES)])?;
                 self.read(response, oci::MAX_JSON_BYTES)
             })?;
@@ -59,11 +59,12 @@ impl Session {
         let is_resumed = longest > 0;
         while longest < blob.size {
             // An attempt that gets further than all before it does not count as a failure.
-            longest =
-                retry(self.timeout, || match (self.append(blob, &mut file, on_progress), file.metadata()?.len()) {
+            longest = retry(self.retry_policy, || {
+                match (self.append(blob, &mut file, on_progress), file.metadata()?.len()) {
                     (Err(RegistryError::Connection { .. }), length) if length > longest => Ok(length),
                     (result, _) => result.map(|()| blob.size),
-                })?;
+                }
+            })?;
         }
         if oci::copy_with_digest(File::open(&partial)?, io::sink())? == blob.digest {
             return Ok(file.sync_all().and_then(|()| fs::rename(&partial, path))?);

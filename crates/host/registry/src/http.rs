@@ -1,11 +1,11 @@
-//! GET requests to one repository of a registry, with its authentication and redirects.
+//! Requests to one repository of a registry, with its authentication and redirects.
 //!
 //! Invariant: an `Authorization` header goes only to the origin that it is meant for, however many redirects follow.
 //!
 //! Source: RFC 9110, sections 11.6 and 15.4; the token and OAuth2 authentication specifications of CNCF Distribution.
 
 use crate::name::{DOCKER_HUB, DOCKER_HUB_HOST};
-use crate::retry::parse_retry_after;
+use crate::retry::{RetryPolicy, parse_retry_after};
 use crate::settings::{self, Login, RegistrySettings};
 use crate::{ImageName, RegistryError};
 
@@ -38,7 +38,8 @@ pub(crate) struct Session {
     authorization: Option<String>,
     /// Describes the login for an error message.
     login: String,
-    pub(crate) timeout: Duration,
+    timeout: Duration,
+    pub(crate) retry_policy: RetryPolicy,
 }
 
 /// Returns `SCHEME://AUTHORITY` of an absolute URL.
@@ -95,6 +96,7 @@ impl Session {
             authorization: None,
             login: "without a login".into(),
             timeout: settings.timeout,
+            retry_policy: RetryPolicy::new(settings.timeout, registry != name.registry),
         })
     }
 

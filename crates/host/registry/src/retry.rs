@@ -19,14 +19,28 @@ pub(crate) fn parse_retry_after(value: &str) -> Option<Duration> {
     Some(httpdate::parse_http_date(value).ok()?.duration_since(SystemTime::now()).unwrap_or_default())
 }
 
-/// Runs `request` until it succeeds or fails for good. The failed attempts together may take twice the `timeout` of
-/// one, so a registry that is silent is tried twice.
+/// How often a session repeats a request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RetryPolicy {
+    max_attempts: u32,
+    /// How long the failed attempts may take together, without the pauses.
+    max_time: Duration,
+}
+
+impl RetryPolicy {
+    /// A registry that is silent for the `timeout` is tried twice. A mirror is tried once, because the registry follows.
+    pub(crate) fn new(timeout: Duration, is_mirror: bool) -> Self {
+        Self { max_attempts: if is_mirror { 1 } else { MAX_ATTEMPTS }, max_time: 2 * timeout }
+    }
+}
+
+/// Runs `request` until it succeeds or fails for good.
 pub(crate) fn retry<T>(
-    timeout: Duration,
+    policy: RetryPolicy,
     mut request: impl FnMut() -> Result<T, RegistryError>,
 ) -> Result<T, RegistryError> {
     let mut spent = Duration::ZERO;
-    for attempt in 1..MAX_ATTEMPTS {
+    for attempt in 1..policy.max_attempts {
         let started = Instant::now();
         let error = match request() {
             Ok(value) => return Ok(value),
@@ -39,10 +53,10 @@ pub(crate) fn retry<T>(
             RegistryError::Unavailable { retry_after, .. } => retry_after.unwrap_or_default().max(backoff),
             _ => return Err(error),
         };
-        if delay > MAX_DELAY || spent >= 2 * timeout {
+        if delay > MAX_DELAY || spent >= policy.max_time {
             return Err(error);
         }
-        tracing::info!("{}; trying again in {delay:.1?}", error.to_string().lines().next().unwrap_or_default());
+        tracing::warn!("{}; trying again in {delay:.1?}", error.to_string().lines().next().unwrap_or_default());
         std::thread::sleep(delay);
     }
     request()

@@ -13,6 +13,15 @@ use std::str::FromStr;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// The kinds of events for which Docker has a name.
+const DOCKER_ACTIONS: [(EventKind, &str); 6] = [
+    (EventKind::Created, "create"),
+    (EventKind::Started, "start"),
+    (EventKind::Stopped, "stop"),
+    (EventKind::Exited, "die"),
+    (EventKind::Restarted, "restart"),
+    (EventKind::Applied, "update"),
+];
 
 #[derive(Args, Debug)]
 pub struct EventsArgs {
@@ -45,15 +54,11 @@ impl FromStr for Filter {
             ("workload" | "container" | "name" | "host", name) => Self::Subject(name.into()),
             ("type", "container" | "workload") => Self::Type("container"),
             ("type", "host") => Self::Type("host"),
-            ("event", "create") => Self::Kinds(vec![EventKind::Created]),
-            ("event", "start") => Self::Kinds(vec![EventKind::Started]),
-            ("event", "stop") => Self::Kinds(vec![EventKind::Stopped]),
-            ("event", "restart") => Self::Kinds(vec![EventKind::Restarted]),
-            ("event", "update") => Self::Kinds(vec![EventKind::Applied]),
             ("event", "die") => Self::Kinds(vec![EventKind::Exited, EventKind::Stopped, EventKind::Restarted]),
-            ("event", kind) => {
-                Self::Kinds(vec![serde_json::from_value(json!(kind)).map_err(|error| error.to_string())?])
-            }
+            ("event", name) => match DOCKER_ACTIONS.iter().find(|(_, action)| *action == name) {
+                Some((kind, _)) => Self::Kinds(vec![*kind]),
+                None => Self::Kinds(vec![serde_json::from_value(json!(name)).map_err(|error| error.to_string())?]),
+            },
             _ => return Err("`--help` lists the keys and the types".into()),
         })
     }
@@ -122,15 +127,17 @@ pub fn run(args: &EventsArgs, global: &GlobalArgs) -> Result<()> {
         if !is_in_range || !args.filter.iter().all(has_match) {
             return Ok(());
         }
-        let kind = json!(event.event.kind);
+        let own_name = json!(event.event.kind);
+        let docker_name = DOCKER_ACTIONS.iter().find(|(kind, _)| *kind == event.event.kind).map(|(_, action)| *action);
+        let action = docker_name.or(own_name.as_str()).unwrap_or_default();
         let Some(format) = &format else {
-            let kind = kind.as_str().unwrap_or_default();
-            return global.print(event, sanitize(&format!("{time} {kind} {}: {}", event.subject, event.event.text)));
+            let line = format!("{time} {} {action} {} ({})", subject_type(event), event.subject, event.event.text);
+            return global.print(event, sanitize(&line));
         };
         let actor = json!({ "ID": event.subject, "Attributes": { "name": event.subject } });
         let fields = json!({
-            "Type": subject_type(event), "Action": kind, "Status": kind, "ID": event.subject, "Actor": actor,
-            "Time": event.at_ms / 1000, "TimeNano": time.0, "Text": event.event.text,
+            "Type": subject_type(event), "Action": action, "Status": action, "ID": event.subject, "Actor": actor,
+            "Time": event.at_ms / 1000, "TimeNano": time.0, "Text": sanitize(&event.event.text),
         });
         println!("{}", format.render(&fields)?);
         Ok(())

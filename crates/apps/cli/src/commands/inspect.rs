@@ -9,7 +9,7 @@ use crate::template::Format;
 use crate::time_args::Timestamp;
 use anyhow::Result;
 use clap::Args;
-use pollux_api::spec::{Container, Machine, Port, Protocol};
+use pollux_api::spec::{Container, Machine, Port, Protocol, VolumeMount};
 use pollux_api::{DesiredState, Error, ErrorCode, EventKind, Health, LoggedEvent, ReplicaStatus, State, WorkloadInfo};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub struct InspectArgs {
     /// The workloads
     #[arg(value_name = "NAME", required = true)]
     names: Vec<String>,
-    /// Print with a Go template, such as '{{.State.Status}}', or as `json`
+    /// Print with a Go template, such as '{{.State.Status}}', or as a JSON array with `json`
     #[arg(short, long, value_name = "TEMPLATE")]
     format: Option<String>,
 }
@@ -121,7 +121,7 @@ impl Description {
     }
 
     pub fn health(&self) -> Option<&'static str> {
-        let has_check = self.info.spec.health.as_ref().is_some_and(|check| !check.disable);
+        let has_check = self.info.spec.health_check().is_some();
         has_check.then_some(match self.info.health {
             Some(Health::Healthy) => "healthy",
             Some(Health::Unhealthy(_)) => "unhealthy",
@@ -139,12 +139,17 @@ impl Description {
         Some(self.info.runs.last()?.exit?.at_ms)
     }
 
+    /// A VM has none.
+    pub fn containers(&self) -> Vec<Container> {
+        match &self.info.spec.machine {
+            Machine::Native(native) => native.all_containers(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Returns the first container. That of a VM is empty.
     pub fn container(&self) -> Container {
-        match &self.info.spec.machine {
-            Machine::Native(native) => native.all_containers().into_iter().next().unwrap_or_default(),
-            _ => Container::default(),
-        }
+        self.containers().into_iter().next().unwrap_or_default()
     }
 
     pub fn ports(&self) -> Vec<Port> {
@@ -162,8 +167,7 @@ impl Description {
         for volume in &native.volumes {
             let source = volume.host.as_ref().map_or(&volume.source, |host| &host.path);
             let name = volume.name.as_deref().unwrap_or_default();
-            let whole = Some((&volume.target, false)).filter(|_| volume.mounts.is_empty());
-            for (target, read_only) in volume.mounts.iter().map(|mount| (&mount.target, mount.read_only)).chain(whole) {
+            for VolumeMount { target, read_only, .. } in volume.all_mounts() {
                 mounts.push(json!({ "Type": "volume", "Name": name, "Source": source, "Destination": target, "RW": !read_only }));
             }
         }
@@ -197,7 +201,7 @@ impl Description {
     fn state_json(&self) -> Value {
         let time = |ms: Option<u64>| ms.map_or_else(|| NEVER.into(), |ms| Timestamp::from_ms(ms).to_string());
         let status = self.status();
-        let mut state = json!({
+        json!({
             "Status": status,
             "Running": self.is_running(),
             "Paused": status == "paused",
@@ -208,10 +212,9 @@ impl Description {
             "Error": if self.info.diagnosis.state == State::Down { &*self.info.diagnosis.cause } else { "" },
             "StartedAt": time(self.started_ms),
             "FinishedAt": time(self.finished_ms()),
-        });
-        // Templates test for a health check with `if .State.Health`.
-        state["Health"] = self.health().map_or(Value::Null, |health| json!({ "Status": health }));
-        state
+            // Templates test for a health check with `if .State.Health`.
+            "Health": self.health().map(|health| json!({ "Status": health })),
+        })
     }
 
     /// Returns the keys of the specification, which start with a small letter, and Docker's fields.
@@ -293,6 +296,15 @@ impl Description {
 }
 
 pub fn inspect(args: &InspectArgs, global: &GlobalArgs) -> Result<u8> {
+    if args.format.as_deref() == Some("json") {
+        let mut objects = Vec::new();
+        let status = for_each_name(&args.names, "inspect", global, |name| {
+            objects.push(Description::of(name, global)?.to_json()?);
+            Ok(())
+        })?;
+        println!("{}", Value::Array(objects));
+        return Ok(status);
+    }
     let format = args.format.as_deref().map(Format::parse).transpose()?;
     for_each_name(&args.names, "inspect", global, |name| {
         let description = Description::of(name, global)?;

@@ -11,6 +11,7 @@ use crate::template::Format;
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::State;
+use pollux_registry::StoredImage;
 use regex_lite::Regex;
 use serde_json::{Value, json};
 use std::mem::discriminant;
@@ -39,6 +40,12 @@ pub struct PsArgs {
     /// Also list those that do not run
     #[arg(short, long)]
     all: bool,
+    /// List only the workload that was created last, in any state
+    #[arg(short, long, conflicts_with = "last")]
+    latest: bool,
+    /// List only this many of the workloads that were created last, in any state
+    #[arg(short = 'n', long, value_name = "N")]
+    last: Option<usize>,
     /// Shorten neither the command nor the image
     #[arg(long)]
     no_trunc: bool,
@@ -108,6 +115,23 @@ pub fn repository(image: &str) -> &str {
     name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(repository, _)| repository)
 }
 
+/// Returns this user's images. A specification has only the digest of its image, and they supply the tag.
+fn stored_images() -> Vec<StoredImage> {
+    // Without the store, the digests are shown.
+    open_store().ok().and_then(|store| store.list().ok()).unwrap_or_default()
+}
+
+/// Returns the tag of the image `pinned`, or else its repository and the start of its digest.
+fn short_image_name(pinned: &str, images: &[StoredImage]) -> String {
+    if let Some(image) = images.iter().find(|image| image.pinned == pinned && image.name != pinned) {
+        return image.name.clone();
+    }
+    match pinned.split_once("@sha256:") {
+        Some((repository, digest)) => format!("{repository}@{digest:.12}"),
+        None => pinned.into(),
+    }
+}
+
 impl Filter {
     fn matches(&self, workload: &Description) -> bool {
         let info = &workload.info;
@@ -123,7 +147,8 @@ impl Filter {
             Self::Health(health) => workload.health().unwrap_or("none") == health,
             Self::Host(host) => info.uses_host(&pollux_api::HostName(host.clone())),
             Self::Image(name) => {
-                workload.container().image.is_some_and(|image| repository(&image) == name || image == *name)
+                let mut images = workload.containers().into_iter().filter_map(|container| container.image);
+                images.any(|image| repository(&image) == name || image == *name)
             }
             Self::Exited(status) => workload.status() == "exited" && workload.exit_code() == *status,
             Self::Volume(name) => {
@@ -145,7 +170,7 @@ fn is_selected(filters: &[Filter], workload: &Description) -> bool {
     })
 }
 
-fn to_row(workload: &Description, shortens: bool) -> Value {
+fn to_row(workload: &Description, images: &[StoredImage], shortens: bool) -> Value {
     let info = &workload.info;
     let container = workload.container();
     let mut command = sanitize(&[container.entrypoint, container.command].concat().join(" "));
@@ -164,7 +189,7 @@ fn to_row(workload: &Description, shortens: bool) -> Value {
     json!({
         "ID": info.name,
         "Names": info.name,
-        "Image": if shortens { repository(&image) } else { &image },
+        "Image": if shortens { short_image_name(&image, images) } else { image },
         "Command": format!("\"{command}\""),
         "CreatedAt": info.created_ms.map(format_time).unwrap_or_default(),
         "RunningFor": info.created_ms.map_or_else(|| "-".into(), |ms| format!("{} ago", format_age(ms))),
@@ -188,7 +213,8 @@ fn print_rows(workloads: &[Description], format: Option<&str>, shortens: bool) -
     });
     let labels = workloads.iter().flat_map(|workload| workload.info.spec.labels.keys());
     headers["LabelMap"] = labels.map(|name| (name.clone(), name.to_uppercase())).collect();
-    let rows = Vec::from_iter(workloads.iter().map(|workload| to_row(workload, shortens)));
+    let images = stored_images();
+    let rows = Vec::from_iter(workloads.iter().map(|workload| to_row(workload, &images, shortens)));
     Format::parse_list(format, COLUMNS)?.print_list(&headers, &rows)
 }
 
@@ -223,10 +249,32 @@ pub fn list(args: &ListArgs, global: &GlobalArgs) -> Result<()> {
 pub fn ps(args: &PsArgs, global: &GlobalArgs) -> Result<()> {
     let mut workloads = args.list.select(global)?;
     let has_status = args.list.filter.iter().any(|filter| matches!(filter, Filter::Status(_) | Filter::State(_)));
-    workloads.retain(|workload| args.all || has_status || workload.is_running());
+    let limit = if args.latest { Some(1) } else { args.last };
+    workloads.retain(|workload| args.all || has_status || limit.is_some() || workload.is_running());
     workloads.sort_by_key(|workload| std::cmp::Reverse(workload.info.created_ms));
+    workloads.truncate(limit.unwrap_or(usize::MAX));
     if args.list.quiet {
         return print_names(workloads.iter().map(|workload| &workload.info.name), global);
     }
     print_rows(&workloads, args.list.format.as_deref().or(global.json.then_some("json")), !args.no_trunc)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn image_has_its_tag_until_the_tag_moves() {
+        let pinned = format!("host:5000/db@sha256:{}", "ab".repeat(32));
+        let image = |name: &str| StoredImage {
+            name: name.into(),
+            pinned: pinned.clone(),
+            id: String::new(),
+            blobs: Vec::new(),
+            archive_digest: String::new(),
+        };
+        assert_eq!(short_image_name(&pinned, &[image("host:5000/db:7")]), "host:5000/db:7");
+        assert_eq!(short_image_name(&pinned, &[image(&pinned)]), "host:5000/db@abababababab");
+        assert_eq!([&pinned, "host:5000/db:7", "host:5000/db"].map(repository), ["host:5000/db"; 3]);
+    }
 }

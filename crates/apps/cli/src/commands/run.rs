@@ -50,6 +50,9 @@ struct DockerArgs {
     /// Keep nothing but the files of -v after the exit, as a foreground workload always does
     #[arg(long)]
     rm: bool,
+    /// The platform of the image; a native workload has only this one
+    #[arg(long, value_parser = ["linux/amd64"])]
+    platform: Option<String>,
 }
 
 impl DockerArgs {

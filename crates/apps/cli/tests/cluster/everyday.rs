@@ -23,6 +23,7 @@ fn check_descriptions(cluster: &Cluster, port: u16) {
     for (args, expected) in [
         ("ps -q", "vm"),
         ("container ls -aq", "done\nvm"),
+        ("ps -lq", "done"),
         ("ps -q -f status=exited", "done"),
         ("ps -aq -f exited=3", "done"),
         ("ls -q -f name=^v -f name=^/done$ -f label=tier", "vm"),
@@ -42,6 +43,7 @@ fn check_descriptions(cluster: &Cluster, port: u16) {
         "{table}"
     );
     assert!(run(cluster, "ps").contains("(healthy)"));
+    assert!(run(cluster, "top vm").contains("/bin/sh -c trap"));
     assert_eq!(cluster.run_expect_err(2, &["port", "vm", "7000/udp"]).code, ErrorCode::NotFound);
     assert_eq!(cluster.run_expect_err(2, &["ps", "-f", "colour=red"]).code, ErrorCode::InvalidArgument);
 
@@ -56,6 +58,7 @@ fn check_descriptions(cluster: &Cluster, port: u16) {
     ] {
         assert_eq!(inspect(cluster, name, format), expected);
     }
+    assert_eq!(cluster.run_json(2, &["inspect", "-f", "json", "vm", "done"])[1]["Name"], "/done");
     let text = run(cluster, "inspect vm");
     assert!(text.contains(&format!("# address: {address}\n")) && text.contains("# state: protected"), "{text}");
     let file = path_in(cluster.directory(), "vm.toml");
@@ -92,6 +95,7 @@ fn workloads_are_listed_described_signalled_and_removed_as_with_docker() {
     waiter.expect_exit(0);
     assert_eq!(waiter.log(), "3\n");
     check_descriptions(&cluster, port);
+    assert_eq!(run(&cluster, "events --until 0s -f container=done -f event=die --format {{.Action}}"), "die");
     let moves = run(&cluster, "events --until 0s -f container=vm -f event=moved").lines().count();
     fail_over(&cluster);
     check_descriptions(&cluster, port);

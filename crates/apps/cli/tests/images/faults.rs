@@ -225,13 +225,13 @@ fn interrupted_download_resumes_also_in_a_later_pull() {
     assert_eq!(ranges, ["", "bytes=5000-", "bytes=10000-", "bytes=10000-"]);
 
     // A mirror that fails is skipped, and one that works spares the registry.
-    let broken = Server::start(|_| response(400, "", b""));
+    let broken = Server::start(|_| response(500, "", b""));
     let before = server.requests().len();
     let mirror = Server::start(move |request| serve(&image, request));
     let mirrors = format!("{0}={1},{0}={2}", server.address, broken.address, mirror.address);
     user.env.push(("POLLUX_REGISTRY_MIRRORS", mirrors));
     user.expect(0, &server.pull());
-    assert!(!broken.requests().is_empty() && server.requests().len() == before);
+    assert!(broken.requests().len() == 1 && server.requests().len() == before);
 }
 
 #[test]

@@ -77,7 +77,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("logs", [KeepsPair(logs); 2]),
     ("exec", [Refused("exec vm true"), KeepsPair(exec)]),
     ("cp", [NeedsLinux("cp --port 1 vm:/a b", "ssh"), KeepsPair(copy)]),
-    ("top", [NeedsLinux("top vm", "terminal"), KeepsPair(top)]),
+    ("top", [NeedsLinux("top vm", NO_KERNEL), KeepsPair(top)]),
     ("vm ssh", [NeedsLinux("vm ssh --port 1 vm", "ssh"), Refused("vm ssh vm")]),
     ("vm pause", [KeepsPair(pause); 2]),
     ("vm resume", [KeepsPair(resume); 2]),
