@@ -14,6 +14,7 @@ mod output;
 mod protection_args;
 #[cfg(test)]
 mod reference;
+mod runtime_args;
 mod spec_args;
 mod template;
 mod time_args;

@@ -83,12 +83,20 @@ fn commands_page_is_up_to_date() {
 }
 
 /// Each TOML table, and the struct that holds it.
-const TABLES: [(&str, &str); 12] = [
+const TABLES: [(&str, &str); 20] = [
     ("Top level", "Spec"),
     ("`[[net]]`", "Net"),
     ("`[machine.native]`", "Native"),
     ("`[[machine.native.volume]]`", "Volume"),
+    ("`[[machine.native.volume.mount]]`", "VolumeMount"),
+    ("`[[machine.native.bind]]`", "Bind"),
+    ("`host` of a volume or a bind", "HostFiles"),
+    ("`[[machine.native.tmpfs]]`", "Tmpfs"),
     ("`[[machine.native.secret]]`", "Secret"),
+    ("`[machine.native.runtime]`", "Runtime"),
+    ("`[machine.native.runtime.ulimits.NAME]`", "Ulimit"),
+    ("`[machine.native.resolver]`", "Resolver"),
+    ("`[[machine.native.container]]`", "Container"),
     ("`[machine.riscv]` and `[machine.kvm]`", "VmSpec"),
     ("`[[machine.riscv.disk]]` and `[[machine.kvm.disk]]`", "Disk"),
     ("`[protection]`", "Protection"),
@@ -105,6 +113,9 @@ fn defaults(name: &str) -> serde_json::Value {
         ("Spec", _) => serde_json::json!(spec),
         ("Native", Machine::Native(native)) => serde_json::json!(native),
         ("VmSpec", _) => serde_json::json!(VmSpec::default()),
+        ("VolumeMount", _) => serde_json::json!(pollux_api::spec::VolumeMount::default()),
+        ("Tmpfs", _) => serde_json::json!(pollux_api::spec::Tmpfs::default()),
+        ("Runtime", _) => serde_json::json!(pollux_api::spec::Runtime::default()),
         ("Disk", _) => serde_json::json!(pollux_api::spec::Disk::default()),
         ("Protection", _) => serde_json::json!(spec.protection),
         ("Update", _) => serde_json::json!(pollux_api::spec::Update::default()),
@@ -138,7 +149,15 @@ fn key_row(items: &[Item], field: &syn::Field, defaults: &serde_json::Value) -> 
 
 #[test]
 fn specification_page_is_up_to_date() {
-    let items = api_items(&["spec/mod", "spec/devices", "spec/lifecycle", "spec/machine", "spec/protection"]);
+    let items = api_items(&[
+        "spec/mod",
+        "spec/devices",
+        "spec/container",
+        "spec/lifecycle",
+        "spec/machine",
+        "spec/mounts",
+        "spec/protection",
+    ]);
     let mut page = "A specification is a TOML file that describes a workload. Paths are relative to the file. Sizes and\n\
         durations are strings with a unit, such as `\"512M\"` and `\"300ms\"`. The flags of `pollux run` override the keys.\n\
         The [support table](support.md) shows which keys apply to which kind of workload.\n"

@@ -4,6 +4,7 @@
 use crate::container::{self, ContainerArgs};
 use crate::errors::invalid_argument;
 use crate::protection_args::ProtectionArgs;
+use crate::runtime_args::RuntimeArgs;
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::spec::{
@@ -13,7 +14,7 @@ use pollux_api::spec::{
 };
 use pollux_api::{ByteSize, Interval, Spec};
 use pollux_io::outfile::InputFiles;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 /// The largest `--env-file`, in bytes.
@@ -58,9 +59,9 @@ pub struct SpecArgs {
     /// With --ip: the default route
     #[arg(long, value_name = "IP")]
     gateway: Option<Ipv4Addr>,
-    /// With --ip: a DNS server
+    /// A DNS server for the names outside the cluster network; a VM needs --ip for it
     #[arg(long, value_name = "IP")]
-    dns: Vec<Ipv4Addr>,
+    dns: Vec<IpAddr>,
     /// Connect the console: stdio, attach, none, socket=PATH or file=PATH [default: stdio; attach with -d]
     #[arg(long)]
     console: Option<Console>,
@@ -84,6 +85,8 @@ pub struct SpecArgs {
     container: ContainerArgs,
     #[command(flatten)]
     native: NativeArgs,
+    #[command(flatten)]
+    runtime: RuntimeArgs,
     #[command(flatten)]
     vm: VmArgs,
     #[command(flatten)]
@@ -356,13 +359,31 @@ impl SpecArgs {
         override_list(&mut spec.allow_egress, self.allow_egress);
         override_list(&mut spec.ports, self.publish);
         override_list(&mut spec.nets, self.net);
-        if self.ip.is_some() || self.gateway.is_some() || !self.dns.is_empty() {
+        let mut interface_dns = Vec::new();
+        match &mut spec.machine {
+            Machine::Native(native) if self.vm == VmArgs::default() => {
+                override_list(&mut native.resolver.servers, self.dns)
+            }
+            _ => {
+                for server in self.dns {
+                    let IpAddr::V4(server) = server else {
+                        return Err(conflict_error(
+                            "net.dns",
+                            "DHCP gives a VM only IPv4 servers",
+                            "name another server",
+                        ));
+                    };
+                    interface_dns.push(server);
+                }
+            }
+        }
+        if self.ip.is_some() || self.gateway.is_some() || !interface_dns.is_empty() {
             // These flags describe the first interface outside the cluster network.
             let index = spec.nets.iter().position(|net| !net.cluster).unwrap_or(spec.nets.len());
             spec.nets.resize(spec.nets.len().max(index + 1), Net::default());
             override_key(&mut spec.nets[index].ip, self.ip);
             override_key(&mut spec.nets[index].gateway, self.gateway);
-            override_list(&mut spec.nets[index].dns, self.dns);
+            override_list(&mut spec.nets[index].dns, interface_dns);
         }
         override_key(&mut spec.console, self.console);
         override_key(&mut spec.clock, self.clock);
@@ -371,7 +392,7 @@ impl SpecArgs {
         self.lifecycle.apply(spec);
         self.update.apply(spec);
         self.history.apply(&mut spec.history)?;
-        let has_native = self.native != NativeArgs::default();
+        let has_native = self.native != NativeArgs::default() || self.runtime != RuntimeArgs::default();
         let has_vm = self.vm != VmArgs::default();
         if has_vm && spec.machine == Machine::default() {
             spec.machine = if self.vm.kvm { Machine::Kvm } else { Machine::Riscv }(VmSpec::default());
@@ -381,7 +402,10 @@ impl SpecArgs {
         }
         self.protection.apply(&mut spec.protection);
         match &mut spec.machine {
-            Machine::Native(native) if !has_vm => self.native.apply(native),
+            Machine::Native(native) if !has_vm => {
+                self.native.apply(native);
+                self.runtime.apply(native);
+            }
             Machine::Riscv(_) if self.vm.kvm => {
                 return Err(conflict_error("machine.riscv", "it excludes --kvm", "write [machine.kvm] instead"));
             }

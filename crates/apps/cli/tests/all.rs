@@ -9,6 +9,8 @@ mod abi;
 mod api;
 mod bad_input;
 mod cluster;
+#[cfg(target_arch = "x86_64")]
+mod containers;
 mod debian;
 #[cfg(target_arch = "x86_64")]
 mod debian_services;

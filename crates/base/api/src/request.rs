@@ -91,6 +91,21 @@ pub enum ReplicaRequest {
         signal: Option<Signal>,
         timeout: Interval,
     },
+    /// Says how much space all hosts of the workload have left, which bounds the growth of its volumes without a size.
+    SetUnpromisedSpace {
+        bytes: u64,
+    },
+    /// Starts or stops one of several containers. It returns at once; [`ReplicaStatus::containers`] shows the result.
+    Container {
+        name: String,
+        action: ContainerAction,
+    },
+    /// Reports the result of a container's health check, for its start with the number `starts`.
+    SetContainerHealth {
+        name: String,
+        starts: u32,
+        is_healthy: bool,
+    },
     /// Makes the replica exit, unless it is the primary or could take over.
     Leave,
     /// Pauses or resumes the guest, and returns once that has taken effect. A failover resumes the guest.
@@ -160,6 +175,9 @@ pub enum ReplicaRequest {
     /// `follow`, all further output.
     Logs {
         follow: bool,
+        /// Without one, the lines of all containers, each after its container's name.
+        #[serde(default)]
+        container: Option<String>,
     },
     /// Returns [`Response::Attached`], then the program's output and `Exited`. Accepts `Stdin`, `CloseStdin`, `Signal`
     /// and `Resize`.
@@ -171,6 +189,9 @@ pub enum ReplicaRequest {
     /// restarted after its exit.
     Signal {
         signal: Signal,
+        /// The container, which must be named if the workload has several.
+        #[serde(default)]
+        container: Option<String>,
     },
     /// Starts read access to a copy-on-write snapshot of the guest. Returns [`Response::Frozen`]. Accepts `Read`,
     /// `Gather`, `Find` and `Snapshot` for up to 10 s.
@@ -183,6 +204,17 @@ pub enum ReplicaRequest {
     },
 }
 
+/// What to do with a container. Its first process gets its stop signal, and is killed after `stop-timeout`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum ContainerAction {
+    /// Starts it unless it runs, regardless of its dependencies.
+    Start,
+    /// Stops it until it, or the whole workload, is started again. The workload keeps running.
+    Stop,
+    Restart,
+}
+
 /// A program to run inside a native workload (a sandboxed Linux process). Unset fields are inherited from the
 /// workload's first process.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -193,6 +225,9 @@ pub struct ExecRequest {
     /// `USER[:GROUP]`.
     pub user: Option<String>,
     pub workdir: Option<String>,
+    /// The container, which must be named if the workload has several.
+    #[serde(default)]
+    pub container: Option<String>,
     /// Gives the program a terminal of this size. All its output is then standard output.
     pub terminal: Option<WindowSize>,
     /// Reports status 0 once the program has started, and lets it run without a client.

@@ -316,6 +316,9 @@ pub struct ReplicaStatus {
     pub findings: Option<Vec<String>>,
     /// The age of the state that `findings` describes.
     pub findings_age_ms: Option<u64>,
+    /// The containers of a workload that has `container` tables.
+    #[serde(default)]
+    pub containers: Vec<ContainerStatus>,
     pub machine: MachineStats,
     #[serde(default)]
     pub usage: ResourceUsage,
@@ -346,6 +349,53 @@ impl ReplicaStatus {
         self.clock_origin_ms = 0;
         self.join = self.join.map(|join| JoinProgress { backup: join.backup, ..JoinProgress::default() });
         self
+    }
+}
+
+/// One of several containers.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct ContainerStatus {
+    pub name: String,
+    pub state: ContainerState,
+    /// The last exit status of its first process, or 128 plus the number of the fatal signal.
+    pub exit_status: Option<i32>,
+    /// How often it has started since the workload has.
+    pub starts: u32,
+    /// How often it has failed since it last ran for 10 s.
+    pub failures: u32,
+    /// The result of its health check. A failure stays across restarts, until a check passes.
+    pub is_healthy: Option<bool>,
+}
+
+/// Where a container is in its life cycle.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum ContainerState {
+    /// It waits for its dependencies, or for the delay before a restart.
+    #[default]
+    Waiting,
+    Running,
+    /// Its restart policy does not start it again.
+    Exited,
+    /// An operator has stopped it.
+    Stopped,
+}
+
+impl std::fmt::Display for ContainerStatus {
+    /// Writes the state without the name.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.state.serialize(&mut *f)?;
+        if let Some(status) = self.exit_status.filter(|_| self.state != ContainerState::Running) {
+            write!(f, " (status {status})")?;
+        }
+        if let Some(is_healthy) = self.is_healthy {
+            f.write_str(if is_healthy { ", healthy" } else { ", unhealthy" })?;
+        }
+        match self.starts {
+            0 | 1 => Ok(()),
+            2 => f.write_str(", 1 restart"),
+            starts => write!(f, ", {} restarts", starts - 1),
+        }
     }
 }
 

@@ -167,6 +167,8 @@ pub struct Requirements {
     pub has_data: bool,
     pub needs_kvm: bool,
     pub restart: RestartPolicy,
+    /// Whether the workload has several containers, which it restarts itself when they are unhealthy.
+    pub has_containers: bool,
     /// How long the guest may take to shut down.
     pub stop_timeout: Duration,
     /// How long a changed workload must be healthy, and by when after its start.

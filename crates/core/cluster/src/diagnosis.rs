@@ -255,7 +255,8 @@ impl ClusterView {
                 ),
             ),
             (None, Some(Health::Unhealthy(cause))) => {
-                let restarts = workload.requirements.restart != RestartPolicy::No;
+                let restarts =
+                    workload.requirements.restart != RestartPolicy::No && !workload.requirements.has_containers;
                 let hint = if restarts { String::new() } else { format!("pollux logs {name}; pollux restart {name}") };
                 degraded(format!("its health check has failed: {cause}"), hint)
             }

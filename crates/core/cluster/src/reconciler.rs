@@ -342,6 +342,7 @@ impl Reconciler {
         }
         if let Some(Health::Unhealthy(cause)) = &primary.replica.health
             && workload.requirements.restart != RestartPolicy::No
+            && !workload.requirements.has_containers
             && !workload.needs_restart
         {
             let note = format!("its health check has failed: {cause}");

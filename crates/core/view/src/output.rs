@@ -13,6 +13,10 @@ const TIME_RESOLUTION_NS: u64 = 1_000_000;
 const BYTES_PER_TIMESTAMP: usize = 24;
 /// The rest of a line whose start has been dropped is dropped too, up to this length.
 const MAX_DROPPED_LINE_BYTES: usize = 4096;
+/// Marks the record with the name of the next saved log.
+const NAME_HEADER: OutputHeader = OutputHeader { offset: u64::MAX, time_ns: 0, stream: OutputStream::Stdout };
+/// Marks the record with the name of the next saved log.
+const NAME_HEADER: OutputHeader = OutputHeader { offset: u64::MAX, time_ns: 0, stream: OutputStream::Stdout };
 
 /// A standard stream of a program. A terminal has only the first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -61,13 +65,19 @@ impl OutputRecord {
         self.bytes.len() + Self::OVERHEAD_BYTES
     }
 
-    /// Decodes the result of [`OutputLog::save`], up to the first malformed record.
-    pub fn decode_all(mut saved: &[u8]) -> impl Iterator<Item = Self> {
-        core::iter::from_fn(move || {
-            let (record, rest) = postcard::take_from_bytes(saved).ok()?;
+    /// Decodes the result of [`OutputLog::save`], or the one of [`OutputLog::save_as`] with this name that follows it.
+    /// Stops at the first malformed record.
+    #[must_use]
+    pub fn decode_log(mut saved: &[u8], name: Option<&str>) -> Vec<Self> {
+        let mut records = core::iter::from_fn(move || {
+            let (record, rest) = postcard::take_from_bytes::<Self>(saved).ok()?;
             saved = rest;
             Some(record)
-        })
+        });
+        if let Some(name) = name {
+            records.find(|record| record.header == NAME_HEADER && record.bytes == name.as_bytes());
+        }
+        records.take_while(|record| record.header != NAME_HEADER).collect()
     }
 }
 
@@ -166,7 +176,7 @@ impl OutputLog {
         self.bytes.range(self.bytes.len().saturating_sub(max_bytes)..).copied().collect()
     }
 
-    /// Encodes the whole log for [`OutputRecord::decode_all`], in records of at most 64 KiB.
+    /// Encodes the whole log for [`OutputRecord::decode_log`], in records of at most 64 KiB.
     #[must_use]
     pub fn save(&self) -> Vec<u8> {
         let mut saved = Vec::new();
@@ -176,6 +186,20 @@ impl OutputLog {
             saved.extend(postcard::to_allocvec(&record).expect("a vector accepts any number of bytes"));
         }
         saved
+    }
+
+    /// Like [`Self::save`], with a name, so that the result can be appended to another saved log.
+    #[must_use]
+    pub fn save_as(&self, name: &str) -> Vec<u8> {
+        let name = OutputRecord { header: NAME_HEADER, bytes: name.into() };
+        [postcard::to_allocvec(&name).expect("a vector accepts any number of bytes"), self.save()].concat()
+    }
+
+    /// Like [`Self::save`], with a name, so that the result can be appended to another saved log.
+    #[must_use]
+    pub fn save_as(&self, name: &str) -> Vec<u8> {
+        let name = OutputRecord { header: NAME_HEADER, bytes: name.into() };
+        [postcard::to_allocvec(&name).expect("a vector accepts any number of bytes"), self.save()].concat()
     }
 }
 

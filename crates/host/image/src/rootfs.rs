@@ -71,30 +71,6 @@ pub fn pack_program(program: &Path) -> io::Result<Vec<u8>> {
     archive.finish()
 }
 
-/// Returns the offset at which the entries of a tar archive end, and the bytes that add read-only `files` there. Each
-/// file is an absolute path with its content.
-///
-/// # Errors
-///
-/// Fails if `archive` is not a valid tar archive.
-pub fn tail_with_files(archive: &[u8], files: &[(PathBuf, Vec<u8>)]) -> io::Result<(u64, Vec<u8>)> {
-    let mut end = 0;
-    for entry in tar::Archive::new(io::Cursor::new(archive)).entries_with_seek()? {
-        let entry = entry?;
-        end = entry.raw_file_position().saturating_add(entry.size().div_ceil(512).saturating_mul(512));
-    }
-    let mut builder = tar::Builder::new(Vec::new());
-    for (path, content) in files {
-        let mut header = Header::new_gnu();
-        header.set_mode(0o444);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_size(content.len() as u64);
-        builder.append_data(&mut header, path.strip_prefix("/").unwrap_or(path), &content[..])?;
-    }
-    Ok((end, builder.into_inner()?))
-}
-
 /// Returns a tar archive for [`apply_overlay`] in which each host file or directory replaces the absolute path beside it.
 ///
 /// # Errors

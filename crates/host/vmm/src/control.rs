@@ -3,6 +3,7 @@
 //!
 //! A *join* copies the running workload to a new backup or to a snapshot.
 
+mod containers;
 pub(crate) mod exec;
 mod logs;
 pub(crate) mod shutdown;
@@ -23,6 +24,7 @@ use pollux_api::{
 use pollux_arbiter::Secret;
 use pollux_io::console_clients::ConsoleClients;
 use pollux_io::events::EventSender;
+use pollux_libos::container::ContainerAction;
 use pollux_protocol::MAX_BACKUPS;
 use pollux_replica::{Event, HandoverCause, PeerId};
 use pollux_storage::verify::Verifier;
@@ -85,12 +87,16 @@ impl RequestHandler {
             ReplicaRequest::Observe { at_exit: false } => return self.inspect.serve(Purpose::Observe, connection),
             ReplicaRequest::Observe { at_exit: true } => return self.inspect.serve(Purpose::AwaitExit, connection),
             ReplicaRequest::Console => return self.attach(connection),
-            ReplicaRequest::Logs { follow } => return self.logs(follow, connection),
-            ReplicaRequest::Exec(exec) => return self.require_exec_agent("run a program in")?.exec(exec, connection),
-            ReplicaRequest::TransferFiles(exec) => {
-                return self.require_exec_agent("copy the files of")?.transfer_files(exec, connection);
+            ReplicaRequest::Logs { follow, container } => return self.logs(follow, container.as_deref(), connection),
+            ReplicaRequest::Exec(exec) => {
+                let (agent, container) = self.reach_container("run a program in", exec.container.as_deref())?;
+                return agent.exec(container, exec, connection);
             }
-            ReplicaRequest::Signal { signal } => self.signal(signal),
+            ReplicaRequest::TransferFiles(exec) => {
+                let (agent, container) = self.reach_container("copy the files of", exec.container.as_deref())?;
+                return agent.transfer_files(container, exec, connection);
+            }
+            ReplicaRequest::Signal { signal, container } => self.signal(signal, container.as_deref()),
             ReplicaRequest::Unsupported => {
                 return self.require_exec_agent("list the syscalls of")?.list_unsupported(connection);
             }
@@ -98,6 +104,16 @@ impl RequestHandler {
             ReplicaRequest::SetStopPolicy { signal, timeout } => {
                 self.status.set_spec(&Spec { stop_signal: signal, stop_timeout: timeout, ..self.status.spec() });
                 Ok(())
+            }
+            ReplicaRequest::SetUnpromisedSpace { bytes } => {
+                self.status.set_unpromised_bytes(bytes);
+                Ok(())
+            }
+            ReplicaRequest::Container { name, action } => {
+                self.control_container(&name, containers::to_guest_action(action))
+            }
+            ReplicaRequest::SetContainerHealth { name, starts, is_healthy } => {
+                self.control_container(&name, ContainerAction::SetHealth { starts, is_healthy })
             }
             ReplicaRequest::Leave => self.leave(),
             ReplicaRequest::Pause { paused } => self.pause(paused),
@@ -217,13 +233,14 @@ impl RequestHandler {
         result.map_err(|error| self.error(ErrorCode::WrongState, "stop", &error.to_string()))
     }
 
-    fn signal(&self, signal: Signal) -> Result<(), Error> {
-        let agent = self.require_exec_agent("signal")?;
-        let stop_signal = self.status.spec().stop_signal.unwrap_or(Signal(SIGTERM as u32));
-        if signal == stop_signal || signal == Signal(SIGKILL as u32) {
+    fn signal(&self, signal: Signal, container: Option<&str>) -> Result<(), Error> {
+        let (agent, container) = self.reach_container("signal", container)?;
+        let spec = self.status.spec();
+        let stop_signal = spec.stop_signal.unwrap_or(Signal(SIGTERM as u32));
+        if spec.containers().is_empty() && [stop_signal, Signal(SIGKILL as u32)].contains(&signal) {
             self.shutdown.expect_exit();
         }
-        if !agent.signal_first_process(signal.0) {
+        if !agent.signal_first_process(container, signal.0) {
             return Err(self.error(ErrorCode::WrongState, "signal", "the replica is exiting"));
         }
         Ok(())

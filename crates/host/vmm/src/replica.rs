@@ -18,6 +18,7 @@ mod context;
 mod primary;
 mod run_loop;
 mod stall_monitor;
+mod volume_growth;
 
 use crate::exit::ReplicaExit;
 use crate::host_settings::HostSettings;

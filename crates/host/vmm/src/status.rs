@@ -18,6 +18,7 @@ pub(crate) struct SharedStatus {
     /// The backups that count, with their addresses, oldest first.
     backups: Arc<Mutex<Vec<(PeerId, String)>>>,
     findings_at: Arc<Mutex<Option<Instant>>>,
+    unpromised_bytes: Arc<Mutex<Option<u64>>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -63,6 +64,15 @@ impl SharedStatus {
         let mut status = self.lock();
         status.findings = Some(findings);
         status.findings_age_ms = Some(age_ms);
+    }
+
+    /// Returns the least space that a host of the workload has not promised, once a daemon has reported that.
+    pub(crate) fn unpromised_bytes(&self) -> Option<u64> {
+        *lock(&self.unpromised_bytes)
+    }
+
+    pub(crate) fn set_unpromised_bytes(&self, bytes: u64) {
+        *lock(&self.unpromised_bytes) = Some(bytes);
     }
 
     pub(crate) fn set_spec(&self, spec: &Spec) {

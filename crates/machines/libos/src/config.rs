@@ -1,9 +1,13 @@
 //! The configuration of a machine.
 
+use crate::container::ContainerConfig;
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::ops::Range;
 use pollux_types::{ConsoleId, SlotId};
+use serde::{Deserialize, Serialize};
 
 /// The console behind the port for Orbit tasks. A backend must end its run at the step that writes to it.
 pub const ORBIT_CONSOLE: ConsoleId = ConsoleId::Virtio(13);
@@ -17,30 +21,26 @@ pub const CONSOLE_INPUT_BYTES: usize = 4096;
 /// The read-only bytes of a root file system archive.
 pub type RootImage = Arc<dyn AsRef<[u8]> + Send + Sync>;
 
-/// A persistent volume and its mount point.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// A persistent volume.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VolumeConfig {
     /// Device slot of the disk.
     pub slot: SlotId,
     /// Size of the disk.
     pub bytes: u64,
-    /// Absolute path of the mount point.
+    /// The mount point by which messages name the volume.
     pub mount_path: Vec<u8>,
+    /// The archive of the host's files whose changes are applied at the start, as a range of the root image.
+    pub host_files: Option<Range<usize>>,
 }
 
 /// The machine config. Equal configs produce identical initial states.
 #[derive(Clone)]
 pub struct LibosConfig {
-    /// The root file system as a read-only `tar` archive. Changes are kept in memory.
+    /// The read-only `tar` archives and files to which the ranges in this config refer. Changes are kept in memory.
     pub root: RootImage,
-    /// The program and its arguments. The program is searched in `PATH`.
-    pub args: Vec<Vec<u8>>,
-    /// Environment entries as `NAME=value`.
-    pub env: Vec<Vec<u8>>,
-    /// Initial working directory.
-    pub working_dir: Vec<u8>,
-    /// `USER[:GROUP]`, by name or number. Empty means root.
-    pub user: Vec<u8>,
+    /// From 1 to [`crate::container::MAX_CONTAINERS`].
+    pub containers: Vec<ContainerConfig>,
     /// Wall-clock time at boot, in nanoseconds since the Unix epoch. A step of the wall clock changes it.
     pub epoch_ns: u64,
     /// Seed for all randomness.
@@ -51,9 +51,11 @@ pub struct LibosConfig {
     pub max_memory: u64,
     /// The network interface, if any.
     pub net: Option<NicConfig>,
-    /// Whether the console is a terminal rather than a pipe.
-    pub is_terminal: bool,
-    /// Persistent volumes. Their mount points must not nest.
+    /// What every container finds in `/etc/hosts` and `/etc/resolv.conf`.
+    pub resolver: ResolverConfig,
+    /// Kernel parameters by their dotted names. An invalid value has no effect.
+    pub sysctls: BTreeMap<String, String>,
+    /// Persistent volumes.
     pub volumes: Vec<VolumeConfig>,
     /// Whether the port for Orbit tasks exists.
     pub has_orbit_port: bool,
@@ -63,9 +65,21 @@ pub struct LibosConfig {
 
 impl core::fmt::Debug for LibosConfig {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        let args: Vec<_> = self.args.iter().map(|arg| String::from_utf8_lossy(arg)).collect();
+        let args = self.containers.iter().flat_map(|container| &container.args);
+        let args: Vec<_> = args.map(|arg| String::from_utf8_lossy(arg)).collect();
         f.debug_struct("LibosConfig").field("args", &args).finish_non_exhaustive()
     }
+}
+
+/// Additions to the files of the resolver.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ResolverConfig {
+    /// Lines for `/etc/hosts`.
+    pub hosts: String,
+    /// Lines for `/etc/resolv.conf`. They follow the name servers that DHCP supplies.
+    pub settings: String,
+    /// Whether those name servers are left out.
+    pub ignores_dhcp: bool,
 }
 
 /// Configuration of the network interface.

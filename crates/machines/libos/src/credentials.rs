@@ -5,6 +5,7 @@
 //! Source: credentials(7), capabilities(7), setresuid(2), setreuid(2), setfsuid(2), capset(2).
 
 use crate::abi::Errno;
+use crate::container::ContainerConfig;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
     CAP_AUDIT_CONTROL, CAP_AUDIT_READ, CAP_BPF, CAP_CHECKPOINT_RESTORE, CAP_CHOWN, CAP_DAC_OVERRIDE,
@@ -170,6 +171,16 @@ impl Credentials {
             secure_bits: SecureBits::empty(),
             no_new_privileges: false,
         }
+    }
+
+    /// Applies a container's privileges to the credentials from [`Self::new`].
+    pub(crate) fn restricted_by(mut self, container: &ContainerConfig) -> Self {
+        let kept = INITIAL_CAPABILITIES & !container.dropped_capabilities;
+        let bounding = (kept | container.added_capabilities) & VALID_CAPABILITIES;
+        let permitted = if self.uid.real == 0 { bounding } else { 0 };
+        self.capabilities = Capabilities { effective: permitted, permitted, bounding, ..Capabilities::default() };
+        self.no_new_privileges = container.no_new_privileges;
+        self
     }
 
     pub(crate) fn uid(&self) -> Ids {

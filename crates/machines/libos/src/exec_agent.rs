@@ -38,6 +38,8 @@ pub struct ExecSpec {
     pub directory: Vec<u8>,
     /// `USER[:GROUP]`. If empty, that of the initial process.
     pub user: Vec<u8>,
+    /// The index of the container.
+    pub container: usize,
     /// The size of a new pseudo-terminal that takes the place of the pipes, and controls the program's session.
     pub terminal: Option<TerminalSize>,
     /// Reports status 0 as soon as the program is loaded, and discards its output.
@@ -64,7 +66,7 @@ pub enum AgentRequest {
     CloseStdin,
     /// Acknowledges this many output bytes. A record of the log counts as its [`OutputRecord::encoded_bytes`].
     Ack(u64),
-    /// Sends a signal to the session's program or, with session ID 0, to the workload's first process.
+    /// Sends a signal to the session's program.
     Signal(u32),
     /// The client has disconnected.
     Detach,
@@ -72,6 +74,8 @@ pub enum AgentRequest {
     Log {
         /// Keep streaming new output until the machine exits.
         follow: bool,
+        /// The index of a container with a name. Otherwise, the log has the lines of all containers.
+        container: Option<usize>,
     },
     /// Requests the list of unsupported features that the guest has used.
     Unsupported,
@@ -83,6 +87,27 @@ pub enum AgentRequest {
     TransferFiles(ExecSpec),
     /// The clients of all sessions have disconnected, because they belonged to another primary.
     DetachAll,
+    /// Starts or stops a container, or reports its health. It has no response.
+    Container {
+        /// The index of the container.
+        container: usize,
+        /// What to do.
+        action: crate::container::ContainerAction,
+        /// How long its first process may take to exit.
+        timeout_ns: u64,
+    },
+    /// Sends a signal to the first process of a container.
+    SignalContainer {
+        /// The index of the container.
+        container: usize,
+        /// The number of the signal.
+        signal: u32,
+    },
+    /// Stops all containers, each after those that depend on it.
+    Shutdown {
+        /// When the host will stop the machine by force.
+        timeout_ns: u64,
+    },
 }
 
 /// A response from the agent to a client.

@@ -1,5 +1,7 @@
 //! Serves the requests of [`crate::exec_agent`]: starts programs, and relays their streams.
 
+use crate::fs::mount::INTERNAL_MOUNT;
+use crate::container::ContainerConfig;
 use crate::abi::Errno;
 use crate::backend::{Backend, TaskId};
 use crate::exec_agent::{
@@ -16,9 +18,7 @@ use crate::signal::{MAX_SIGNAL, SIGHUP, SigInfo};
 use crate::syscall::EXEC_PSEUDO_SYSCALL;
 use crate::syscall::task::agent_exec::AgentTask;
 use crate::table::Key;
-use crate::task::process::Process;
 use crate::task::start_error::StartError;
-use crate::task::thread::Task;
 use crate::tty::terminal::WindowSize;
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::{BTreeMap, VecDeque};
@@ -65,17 +65,19 @@ pub(crate) struct ExecAgent {
     pending_execs: VecDeque<PendingExec>,
     /// The tasks that run no program yet.
     pub(crate) tasks: BTreeMap<TaskId, AgentTask>,
-    log: ContainerLog,
+    /// The output of the whole workload, followed by that of each container if they have names.
+    logs: Vec<ContainerLog>,
 }
 
 impl ExecAgent {
-    pub(crate) fn new(log_bytes: usize) -> Self {
+    pub(crate) fn new(log_bytes: usize, containers: &[ContainerConfig]) -> Self {
+        let named = containers.iter().filter(|container| !container.name.is_empty()).count();
         Self {
             decoder: MessageDecoder::default(),
             sessions: BTreeMap::new(),
             pending_execs: VecDeque::new(),
             tasks: BTreeMap::new(),
-            log: ContainerLog::new(log_bytes),
+            logs: (0..=named).map(|_| ContainerLog::new(log_bytes)).collect(),
         }
     }
 
@@ -110,14 +112,13 @@ impl Libos {
             AgentRequest::TransferFiles(spec) => {
                 self.open_session(PendingExec { session: id, spec, transfers_files: true });
             }
-            AgentRequest::Log { .. } if self.exec_agent.log.reader_count() >= MAX_SESSIONS => self.reject_session(id),
-            AgentRequest::Log { follow } => self.exec_agent.log.add_reader(id, follow, &mut self.outputs),
+            AgentRequest::Log { follow, container } => self.open_log_session(id, follow, container),
             AgentRequest::Unsupported => {
                 let features = self.report.features();
                 self.send_response(id, &AgentResponse::Unsupported(features));
             }
             AgentRequest::Detach => {
-                self.exec_agent.log.remove_reader(id);
+                self.exec_agent.logs.iter_mut().for_each(|log| log.remove_reader(id));
                 self.detach_session(id);
             }
             AgentRequest::DetachAll => {
@@ -128,13 +129,22 @@ impl Libos {
             }
             AgentRequest::CloseConsoleInput => self.close_console_input(),
             AgentRequest::Signal(number) if (1..=MAX_SIGNAL).contains(&number) => {
-                let pid = if id == 0 { 1 } else { self.exec_agent.sessions.get(&id).map_or(0, |session| session.pid) };
+                let pid = self.exec_agent.sessions.get(&id).map_or(0, |session| session.pid);
                 signal::send_to_process(self, pid, SigInfo::kernel(number));
             }
-            AgentRequest::Signal(_) => {}
+            AgentRequest::SignalContainer { container, signal: number @ 1..=MAX_SIGNAL } => {
+                self.signal_container(container, number)
+            }
+            AgentRequest::Signal(_) | AgentRequest::SignalContainer { .. } => {}
+            AgentRequest::Container { container, action, timeout_ns } => {
+                self.control_container(container, action, timeout_ns)
+            }
+            AgentRequest::Shutdown { timeout_ns } => self.shut_containers_down(Some(timeout_ns)),
             AgentRequest::Resize(size) => self.resize_session(id, size),
             AgentRequest::Ack(bytes) => {
-                self.exec_agent.log.acknowledge(id, bytes, &mut self.outputs);
+                for log in &mut self.exec_agent.logs {
+                    log.acknowledge(id, bytes, &mut self.outputs);
+                }
                 let Some(session) = self.exec_agent.sessions.get_mut(&id) else { return };
                 session.output_credit = session.output_credit.saturating_add(bytes).min(OUTPUT_WINDOW);
                 self.forward_output(id);
@@ -163,6 +173,17 @@ impl Libos {
         let session = Session { output_credit: OUTPUT_WINDOW, detaches, stdin_closed: detaches, ..Session::default() };
         sessions.insert(exec.session, session);
         self.exec_agent.pending_execs.push_back(exec);
+    }
+
+    fn open_log_session(&mut self, id: u64, follows: bool, container: Option<usize>) {
+        let logs = &mut self.exec_agent.logs;
+        if logs.iter().map(ContainerLog::reader_count).sum::<usize>() >= MAX_SESSIONS {
+            return self.reject_session(id);
+        }
+        match logs.get_mut(container.map_or(0, |container| container.saturating_add(1))) {
+            Some(log) => log.add_reader(id, follows, &mut self.outputs),
+            None => self.send_response(id, &AgentResponse::Rejected("the container has no log of its own".into())),
+        }
     }
 
     fn resize_session(&mut self, id: u64, size: TerminalSize) {
@@ -286,15 +307,22 @@ impl Libos {
         self.forward_output(id);
     }
 
-    /// Returns the log of the workload's output, as [`pollux_view::OutputLog::save`] encodes it.
+    /// Returns the logs of the workload and of its containers, for [`pollux_view::OutputRecord::decode_log`].
     #[must_use]
     pub fn recent_output(&self) -> Vec<u8> {
-        self.exec_agent.log.save()
+        let mut saved = self.exec_agent.logs[0].output().save();
+        for (log, container) in self.exec_agent.logs[1..].iter().zip(&self.config.containers) {
+            saved.extend(log.output().save_as(&container.name));
+        }
+        saved
     }
 
-    pub(crate) fn append_log(&mut self, stream: OutputStream, bytes: &[u8]) {
+    /// Adds to the log of a container with a name, or else to that of the workload.
+    pub(crate) fn append_log(&mut self, container: Option<usize>, stream: OutputStream, bytes: &[u8]) {
         let time_ns = self.wall_clock();
-        self.exec_agent.log.append(stream, time_ns, bytes, &mut self.outputs);
+        if let Some(log) = self.exec_agent.logs.get_mut(container.map_or(0, |container| container + 1)) {
+            log.append(stream, time_ns, bytes, &mut self.outputs);
+        }
     }
 
     /// Spawns the requested programs, each as a process without a parent.
@@ -302,7 +330,10 @@ impl Libos {
         while let Some(exec) = self.exec_agent.pending_execs.pop_front() {
             let id = exec.session;
             let name = String::from_utf8_lossy(exec.spec.args.first().map_or(&b""[..], Vec::as_slice)).into_owned();
-            if let Err(errno) = self.spawn_exec(exec, backend) {
+            if !self.containers.list.get(exec.spec.container).is_some_and(|container| container.is_running()) {
+                self.send_response(id, &AgentResponse::Rejected("the container is not running".into()));
+                self.close_session(id);
+            } else if let Err(errno) = self.spawn_exec(exec, backend) {
                 let reason = StartError { program: name, errno }.to_string();
                 self.send_response(id, &AgentResponse::Rejected(reason));
                 self.close_session(id);
@@ -312,36 +343,33 @@ impl Libos {
 
     fn spawn_exec(&mut self, exec: PendingExec, backend: &mut dyn Backend) -> Result<(), Errno> {
         let PendingExec { session: id, spec, transfers_files } = exec;
-        let user = if spec.user.is_empty() { self.config.user.clone() } else { spec.user };
-        let user = self.lookup_user(&user, backend)?;
-        let directory = if spec.directory.is_empty() { self.config.working_dir.clone() } else { spec.directory };
-        let directory = self.resolve_directory(&directory)?;
-        let mut env = self.config.env.clone();
+        let container = spec.container;
+        let user = match self.containers.list[container].user.clone() {
+            Some(user) if spec.user.is_empty() => user,
+            None if spec.user.is_empty() => {
+                self.lookup_user(container, &self.config.containers[container].user.clone(), backend)?
+            }
+            _ => self.lookup_user(container, &spec.user, backend)?,
+        };
+        let config = &self.config.containers[container];
+        let credentials = user.credentials(config);
+        let directory = if spec.directory.is_empty() { &config.working_dir } else { &spec.directory };
+        let directory = self.vfs.find_directory(container, directory)?;
+        let mut env = config.env.clone();
         let name = |entry: &[u8]| entry.split(|&byte| byte == b'=').next().unwrap_or(&[]).to_vec();
         env.retain(|old| !spec.env.iter().any(|new| name(new) == name(old)));
         env.extend(spec.env);
         user.add_default_home(&mut env);
         let space = self.create_space(None, backend)?;
-        let pid = self.allocate_pid();
-        let task = TaskId(pid);
-        let mut process = Process::new(pid, space, directory, user.credentials(), self.now.0);
-        process.tasks.insert(task);
-        self.vfs.acquire(directory);
-        self.processes.insert(pid, process);
-        let result = match spec.terminal {
-            Some(size) => self.create_session_terminal(id, pid, size),
-            None => self.create_session_pipes(id, pid),
-        };
+        let pid = self.allocate_pid(container);
+        self.add_process(pid, space, directory, credentials, Some(EXEC_PSEUDO_SYSCALL));
         let work =
             if transfers_files { AgentTask::ServeFiles(Default::default()) } else { AgentTask::Load(spec.args, env) };
-        self.exec_agent.tasks.insert(task, work);
-        let call = Some((EXEC_PSEUDO_SYSCALL, [0; 6]));
-        self.tasks.insert(
-            task,
-            Task { blocked_syscall: call, ..Task::new(task, pid, crate::abi::Regs::default(), user.credentials()) },
-        );
-        self.run_queue.push_back(task);
-        result
+        self.exec_agent.tasks.insert(TaskId(pid), work);
+        match spec.terminal {
+            Some(size) => self.create_session_terminal(id, pid, size),
+            None => self.create_session_pipes(id, pid),
+        }
     }
 
     /// Creates the controlling terminal of a session, and opens it as stdin, stdout and stderr.
@@ -352,7 +380,7 @@ impl Libos {
             session.terminal = Some(number);
         }
         self.resize_session(id, size);
-        let node = Node::File(self.terminal(number)?.ino);
+        let node = Node::File(self.terminal(number)?.ino, INTERNAL_MOUNT);
         let kind = FileKind::Terminal(TerminalEnd::slave(number));
         let file = self.open_file(kind, O_RDWR, Some(node), crate::tty::pty::path(number))?;
         self.files.add_ref(file);

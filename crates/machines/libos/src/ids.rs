@@ -74,3 +74,46 @@ pub(crate) struct ProgramHandle {
     pub(crate) process: ProcessHandle,
     pub(crate) exec_count: u64,
 }
+
+/// A mount of any container.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct MountId(pub(crate) u16);
+
+/// `kernel.pid_max`.
+///
+/// Each container has its own PID namespace. The library OS identifies a thread, process, group or session by its *global
+/// ID*: the container's index times `PID_MAX`, plus the *local ID* that the container sees.
+pub(crate) const PID_MAX: u32 = 4 << 20;
+/// A global ID that nothing has.
+const UNUSED_ID: u32 = i32::MAX as u32;
+
+/// Returns the index of the container to which a global ID belongs.
+#[inline]
+pub(crate) fn container_of(id: u32) -> usize {
+    (id / PID_MAX) as usize
+}
+
+/// Returns the global ID of a container's first process.
+pub(crate) fn first_pid(container: usize) -> u32 {
+    container as u32 * PID_MAX + 1
+}
+
+#[inline]
+pub(crate) fn local_id(id: u32) -> u32 {
+    id % PID_MAX
+}
+
+/// Returns the number by which the process `viewer` knows a global ID, which is 0 for one of another container.
+pub(crate) fn visible_id(viewer: u32, id: u32) -> u32 {
+    if container_of(id) == container_of(viewer) { local_id(id) } else { 0 }
+}
+
+/// Returns the global ID that the process `viewer` means by `number`. 0 stays 0.
+#[inline]
+pub(crate) fn global_id(viewer: u32, number: u32) -> u32 {
+    match number {
+        0 => 0,
+        1..PID_MAX => viewer - local_id(viewer) + number,
+        _ => UNUSED_ID,
+    }
+}

@@ -34,7 +34,9 @@ use crate::scheduler::Scheduler;
 use crate::signal;
 use crate::signal::SigInfo;
 use crate::syscall::context::{SyscallContext, SyscallExit};
+use crate::sysctl::Sysctls;
 use crate::table::Table;
+use crate::task::container::Containers;
 use crate::task::process::Process;
 use crate::task::sharing::Sharing;
 use crate::task::thread::{Task, TaskState};
@@ -57,7 +59,7 @@ pub enum NextAction {
     Switch,
     /// All tasks are blocked. Call [`Libos::tick`] after an input or at [`Libos::wake_time`].
     Blocked,
-    /// The initial process has exited. The last output carries the same status.
+    /// All containers have exited. The last output carries the same status.
     Exit {
         /// The exit code, or 128 plus the number of the fatal signal.
         status: i32,
@@ -77,7 +79,7 @@ pub struct Libos {
     pub(crate) current: Option<TaskId>,
     pub(crate) scheduler: Scheduler,
     pub(crate) quantum_start: VirtTime,
-    pub(crate) next_pid: u32,
+    pub(crate) containers: Containers,
     pub(crate) next_space: u32,
     pub(crate) next_object: u32,
     /// Shared memory objects.
@@ -106,9 +108,10 @@ pub struct Libos {
     pub(crate) boot_id: String,
     /// The text of `/proc/cpuinfo`.
     pub(crate) cpu_info: String,
-    /// `next_pid` has wrapped around, so it may be in use.
-    pub(crate) has_wrapped_pids: bool,
+    pub(crate) sysctls: Sysctls,
     pub(crate) terminals: Table<Terminal>,
+    /// The container whose last console output has not ended its line.
+    pub(crate) unfinished_line: Option<(usize, pollux_view::OutputStream)>,
     pub(crate) semaphores: Semaphores,
     pub(crate) exec_agent: ExecAgent,
     pub(crate) orbit_input: VecDeque<u8>,
@@ -121,7 +124,7 @@ pub struct Libos {
     /// The most recent crashes of programs, oldest first. Only observers read it.
     pub(crate) crash_log: VecDeque<pollux_view::LogRecord>,
     pub(crate) trace: Option<VecDeque<String>>,
-    /// Exit status of the initial process.
+    /// The status with which the machine exits, once it is known.
     pub(crate) exit_status: Option<i32>,
     is_powered_off: bool,
     pub(crate) syscall_count: u64,
@@ -134,6 +137,11 @@ const MAX_TRACE_LINES: usize = 1 << 16;
 impl Libos {
     /// Builds the file system. No program is loaded until [`Libos::start`].
     pub fn new(config: LibosConfig) -> Result<Self, crate::fs::image::RootImageError> {
+        assert!(
+            (1..=crate::container::MAX_CONTAINERS).contains(&config.containers.len()),
+            "invalid number of containers"
+        );
+        let sysctls = Sysctls::new(&config);
         let vfs = Vfs::new(&config, SYSTEM_FILES)?;
         let mut random = ChaChaRng::new(&config.seed);
         Ok(Self {
@@ -146,7 +154,7 @@ impl Libos {
             current: None,
             scheduler: Scheduler::default(),
             quantum_start: VirtTime(0),
-            next_pid: 1,
+            containers: Containers::new(config.containers.len()),
             next_space: 1,
             next_object: 1,
             objects: BTreeMap::new(),
@@ -158,7 +166,7 @@ impl Libos {
             locks: Locks::default(),
             aio: Default::default(),
             pipes: Table::default(),
-            sockets: Sockets::new(config.net.as_ref(), &config.seed),
+            sockets: Sockets::new(config.net.as_ref(), &sysctls, &config.seed),
             epolls: Epolls::default(),
             inotify: Inotify::default(),
             timers: Timers::default(),
@@ -168,13 +176,14 @@ impl Libos {
             uncharged_io: IoCounts::default(),
             load: LoadAverage::default(),
             hostname: config.hostname.clone(),
-            domain_name: b"(none)".to_vec(),
+            domain_name: sysctls.domain_name.clone(),
             boot_id: random_uuid(&mut random),
             cpu_info: String::new(),
-            has_wrapped_pids: false,
-            terminals: crate::tty::console::initial_terminals(config.is_terminal),
+            sysctls,
+            terminals: crate::tty::console::initial_terminals(&config.containers),
+            unfinished_line: None,
             semaphores: Semaphores::default(),
-            exec_agent: ExecAgent::new(config.log_bytes as usize),
+            exec_agent: ExecAgent::new(config.log_bytes as usize, &config.containers),
             orbit_input: VecDeque::new(),
             shm_segments: Segments::default(),
             random,
@@ -240,7 +249,10 @@ impl Libos {
     /// woken a task.
     pub fn tick(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> NextAction {
         self.advance_time(backend);
-        if self.exit_status.is_none() && !self.disks.is_loading() {
+        if self.may_run() && self.containers.needs_poll() {
+            self.poll_containers(backend);
+        }
+        if self.may_run() {
             self.spawn_pending_execs(backend);
         }
         if !self.run_queue.is_empty() {
@@ -265,11 +277,16 @@ impl Libos {
         self.alarms.next_deadline().filter(|_| self.exit_status.is_none())
     }
 
-    /// Returns whether another task is runnable, or an exec request or disk completion awaits the next syscall or tick.
+    /// Returns whether another task is runnable, or a request or a disk completion awaits the next syscall or tick.
     #[must_use]
     pub fn has_pending_work(&self) -> bool {
-        let may_run = self.exit_status.is_none() && !self.disks.is_loading();
-        self.disks.needs_poll() || may_run && (!self.run_queue.is_empty() || self.exec_agent.has_pending_exec())
+        let has_work = !self.run_queue.is_empty() || self.exec_agent.has_pending_exec() || self.containers.needs_poll();
+        self.disks.needs_poll() || has_work && self.may_run()
+    }
+
+    /// Returns whether the machine has booted and is not exiting.
+    fn may_run(&self) -> bool {
+        self.exit_status.is_none() && !self.disks.is_loading() && !self.containers.is_waiting_for_network()
     }
 
     /// Applies an external input at virtual time `now`.
@@ -285,9 +302,10 @@ impl Libos {
                 }
             }
             Input::Console { bytes, .. } => self.push_console_input(bytes),
-            Input::PowerButton => {
-                signal::send_to_process(self, 1, SigInfo::kernel(signal::SIGTERM));
+            Input::PowerButton if self.config.containers[0].name.is_empty() => {
+                self.signal_container(0, signal::SIGTERM)
             }
+            Input::PowerButton => self.shut_containers_down(None),
             Input::DiskDone { slot, request, status, data } => {
                 self.handle_disk_completion(*slot, *request, *status, data)
             }
@@ -427,6 +445,7 @@ impl Libos {
             Alarm::Timer(id) => self.handle_timer_alarm(id),
             Alarm::Net => self.handle_network_alarm(),
             Alarm::Tcp(id) => self.handle_tcp_alarm(id),
+            Alarm::Containers => self.containers.handle_alarm(),
             Alarm::Writeback => self.fire_writeback_timer(),
         }
     }
@@ -514,7 +533,7 @@ impl Libos {
         }
     }
 
-    /// Powers off after the initial process has exited, once all volumes are flushed.
+    /// Powers off after the containers have exited, once all volumes are flushed.
     fn shut_down(&mut self, mut status: i32, backend: &mut dyn Backend) -> NextAction {
         if !self.close_disks(backend) {
             return NextAction::Blocked;
@@ -528,7 +547,7 @@ impl Libos {
     }
 
     /// Delivers pending signals and resumes the running task, or picks the next runnable one.
-    fn schedule(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> NextAction {
+    pub(crate) fn schedule(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> NextAction {
         loop {
             if let Some(status) = self.exit_status {
                 return self.shut_down(status, backend);
@@ -545,6 +564,10 @@ impl Libos {
             }
             if self.disks.is_loading() || self.memory_request().is_some() {
                 return NextAction::Blocked;
+            }
+            if self.containers.needs_poll() {
+                self.poll_containers(backend);
+                continue;
             }
             let Some(id) = self.pop_runnable() else { return NextAction::Blocked };
             let Some(task) = self.tasks.get_mut(&id).filter(|task| task.state == TaskState::Ready) else {

@@ -9,7 +9,7 @@
 //! A **backend** executes guest instructions, one task at a time; `pollux-native` does so on the host CPU. The backend
 //! owns the live registers and guest memory, and implements [`Backend`]. [`Libos`] owns all other state. The backend:
 //!
-//! 1. calls [`Libos::new`] and then [`Libos::start`], which loads the program and initializes [`Regs`];
+//! 1. calls [`Libos::new`] and then [`Libos::start`], which starts the containers that wait for nothing;
 //! 2. runs the guest until one of these events, and reports it:
 //!    - a syscall: [`Libos::syscall`], with `pc` after the instruction and `restart_pc` at its start;
 //!    - a guest fault, such as a page fault or an illegal instruction: [`Libos::fault`];
@@ -55,14 +55,15 @@ extern crate alloc;
 extern crate std;
 
 mod config;
+pub mod container;
 pub mod exec_agent;
 pub mod file_transfer;
 #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code, reason = "only the kernel records features"))]
 mod report;
 
 pub use config::{
-    CLOCK_CONSOLE, CONSOLE_INPUT_BYTES, LibosConfig, NicConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES, RootImage,
-    VolumeConfig,
+    CLOCK_CONSOLE, CONSOLE_INPUT_BYTES, LibosConfig, NicConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES, ResolverConfig,
+    RootImage, VolumeConfig,
 };
 pub use report::{UnsupportedFeature, UnsupportedReport};
 
@@ -106,6 +107,8 @@ mod start;
 #[cfg(target_arch = "x86_64")]
 mod syscall;
 #[cfg(target_arch = "x86_64")]
+mod sysctl;
+#[cfg(target_arch = "x86_64")]
 mod table;
 #[cfg(target_arch = "x86_64")]
 mod task;
@@ -125,6 +128,8 @@ pub use backend::{
 };
 #[cfg(target_arch = "x86_64")]
 pub use fs::image::RootImageError;
+#[cfg(target_arch = "x86_64")]
+pub use fs::volume::growth::GrowthRequest;
 #[cfg(target_arch = "x86_64")]
 pub use id_map::IdMap;
 #[cfg(target_arch = "x86_64")]

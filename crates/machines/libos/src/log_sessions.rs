@@ -31,9 +31,8 @@ impl ContainerLog {
         self.readers.len()
     }
 
-    /// See [`OutputLog::save`].
-    pub(crate) fn save(&self) -> Vec<u8> {
-        self.log.save()
+    pub(crate) fn output(&self) -> &OutputLog {
+        &self.log
     }
 
     pub(crate) fn append(&mut self, stream: OutputStream, time_ns: u64, bytes: &[u8], outputs: &mut VecDeque<Output>) {

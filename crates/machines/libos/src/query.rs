@@ -9,9 +9,10 @@ use crate::abi::{KERNEL_RELEASE, Regs};
 use crate::backend::{AddressSpaceId, Backend, TaskId};
 use crate::fs::file::{is_readable, is_writable};
 use crate::fs::proc::{ProcessFile, Subject};
-use crate::fs::vfs::{Node, ROOT};
+use crate::fs::vfs::Node;
 use crate::fs::volume::volume_of;
 use crate::ids::Ino;
+use crate::ids::{container_of, first_pid};
 use crate::kernel::Libos;
 use crate::mm::address_space::Vma;
 use crate::task::process::Process;
@@ -86,10 +87,13 @@ impl Libos {
         process.map(|process| self.read_memory(process.space, range.start, len, backend)).unwrap_or_default()
     }
 
-    /// Volumes are excluded, because reading one may need a disk request. The first process must be able to reach it.
+    /// Volumes are excluded, because reading one may need a disk request. The first process of the running
+    /// thread's container must be able to reach the file.
     fn peek_file(&mut self, path: &str, offset: u64, len: u32, backend: &mut dyn Backend) -> Option<ByteBuf> {
-        let node =
-            self.walk(1, Node::File(ROOT), path.trim_start_matches('/').as_bytes(), true).ok()?.existing_node().ok()?;
+        let container = self.current_container();
+        let root = self.vfs.mounts.root_of(container);
+        let lookup = self.walk(first_pid(container), root, path.trim_start_matches('/').as_bytes(), true);
+        let node = lookup.ok()?.existing_node().ok()?;
         let ino = self.ino_of(node).filter(|ino| volume_of(*ino).is_none())?;
         let mut bytes = alloc::vec![0; len.min(MAX_READ_BYTES) as usize];
         let len = self.read_file(ino, offset, &mut bytes, backend).ok()?;
@@ -171,7 +175,7 @@ impl<'a> Reader<'a> {
             executable: self.text(&self.executable(process))?,
             code: self.mappings(process.id, |vma| vma.protection.execute)?,
             preload: preload.map(|value| self.text(value.as_bytes())).transpose()?,
-            pid_namespace: 0,
+            pid_namespace: container_of(process.id) as _,
             threads,
         })
     }
@@ -192,7 +196,9 @@ impl<'a> Reader<'a> {
         let is_leader = process.session == process.id;
         let threads = process.tasks.len() as u32;
         let space = first.and(self.os.spaces.get(&process.space));
-        let terminal_name = |id: u32| id.checked_sub(1).map_or("console".into(), |number| format!("pts/{number}"));
+        let terminal_name = |id: u32| {
+            if (id as usize) < self.os.config.containers.len() { "console".into() } else { format!("pts/{}", id - 1) }
+        };
         Ok(view::Process {
             pid: process.id,
             ppid: process.parent,
@@ -227,7 +233,7 @@ impl<'a> Reader<'a> {
         });
         Ok(view::Thread {
             tid: task.id.0,
-            local_tid: task.id.0,
+            local_tid: crate::ids::local_id(task.id.0),
             name: self.text(task.name())?,
             state: state_letter(process, task),
             cpu_ns: task.usage.cpu_ns.saturating_add(self.uncharged_ns([task.id].into_iter())),
@@ -258,16 +264,16 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the path of a file. `last_path` is used if it has none, or only an older link.
-    fn file_name(&self, ino: Ino, last_path: &[u8]) -> Vec<u8> {
+    fn file_name(&self, pid: u32, ino: Ino, last_path: &[u8]) -> Vec<u8> {
         match self.os.vfs.get(ino).is_ok_and(|inode| inode.nlink > 0) {
-            true => self.os.file_path(ino).unwrap_or_else(|| last_path.into()),
+            true => self.os.vfs.path_in(container_of(pid), ino).unwrap_or_else(|| last_path.into()),
             false => [last_path.strip_suffix(b" (deleted)").unwrap_or(last_path), b" (deleted)"].concat(),
         }
     }
 
     fn executable(&self, process: &Process) -> Vec<u8> {
         let ino = process.program.ino.filter(|_| !process.tasks.is_empty());
-        ino.map(|ino| self.file_name(ino, &process.program.path)).unwrap_or_default()
+        ino.map(|ino| self.file_name(process.id, ino, &process.program.path)).unwrap_or_default()
     }
 
     fn mappings(&mut self, pid: u32, is_wanted: fn(&Vma) -> bool) -> QueryResult<Vec<view::Mapping>> {
@@ -276,7 +282,7 @@ impl<'a> Reader<'a> {
         let describe = |(Range { start, end }, vma): (Range<u64>, &Vma)| {
             let name = match vma.file {
                 Some((ino, _)) if Some(ino) == process.program.ino => self.executable(process),
-                Some((ino, _)) => self.file_name(ino, b"?"),
+                Some((ino, _)) => self.file_name(pid, ino, b"?"),
                 None => vma.name.into(),
             };
             let access = [(vma.protection.read, 'r'), (vma.protection.write, 'w'), (vma.protection.execute, 'x')];
@@ -292,8 +298,11 @@ impl<'a> Reader<'a> {
         for (fd, entry) in (0..).zip(&self.process(pid)?.fds) {
             let Some(file) = entry.and_then(|entry| self.os.files.get(entry.file)) else { continue };
             let mode = letters(&[(is_readable(file.flags), 'r'), (is_writable(file.flags), 'w')]);
-            let name =
-                if let Some(Node::File(ino)) = file.node { self.file_name(ino, &file.path) } else { file.path.clone() };
+            let name = if let Some(Node::File(ino, _)) = file.node {
+                self.file_name(pid, ino, &file.path)
+            } else {
+                file.path.clone()
+            };
             files.push(view::File { fd, mode, name: self.text(&name)?, position: file.offset as i64 });
         }
         Ok(files)
@@ -309,7 +318,7 @@ impl<'a> Reader<'a> {
                 options: fields.next()?,
             })
         };
-        self.os.render_mounts(false).lines().filter_map(parse).collect()
+        self.os.render_mounts(0, false).lines().filter_map(parse).collect()
     }
 
     fn process_file(&mut self, pid: u32, name: &str) -> QueryResult<Vec<u8>> {

@@ -88,7 +88,7 @@ impl SigInfo {
 
     /// A signal from the process `pid` of the user `uid`. `value` is `si_value`, or a child's `si_status`.
     pub(crate) fn from_process(signal: u32, code: i32, (pid, uid): (u32, u32), value: u64) -> Self {
-        Self { signal, code, words: [pair(pid, uid), value, 0, 0], fault: [0; 3] }
+        Self { signal, code, words: [pair(crate::ids::local_id(pid), uid), value, 0, 0], fault: [0; 3] }
     }
 
     /// The expiry of a POSIX timer.

@@ -1,105 +1,149 @@
-//! Starts the initial process.
+//! Starts the first process of each container.
+//!
+//! The process loads its program in a pseudo-syscall, which can wait for a volume like any other.
 
 use crate::abi::{Errno, Regs};
-use crate::backend::{Backend, TaskId};
+use crate::backend::{AddressSpaceId, Backend, TaskId};
 use crate::credentials::Credentials;
 use crate::fs::file::{Fd, FileKind, O_RDWR};
-use crate::fs::vfs::{Node, ROOT};
-use crate::ids::TerminalEnd;
+use crate::fs::vfs::Node;
+use crate::ids::{TerminalEnd, container_of, first_pid};
 use crate::kernel::{Libos, NextAction};
+use crate::syscall::START_PSEUDO_SYSCALL;
 use crate::syscall::context::SyscallContext;
+use crate::task::limits::Limits;
 use crate::task::process::Process;
 use crate::task::start_error::StartError;
-use crate::task::thread::{Task, TaskState};
-use crate::tty::console::CONSOLE_END;
-use crate::wait_queue::{Alarm, WaitKey};
-use alloc::string::String;
+use crate::task::thread::Task;
+use crate::tty::console::console_end;
+use alloc::string::ToString;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use pollux_types::VirtTime;
 
-/// How long the initial process waits for a network address.
-const DHCP_TIMEOUT_NS: u64 = 5_000_000_000;
+/// The exit status of a container whose mounts or first process cannot be created, as with `docker run`.
+const EXIT_CANNOT_CREATE: i32 = 125;
 
 impl Libos {
-    /// Creates the initial process and loads its program. Call it once, before any other entry point.
+    /// Starts the containers that wait for nothing. Call it once, before any other entry point.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a container's program cannot start, unless that depends on a volume. Such a container reports the error on
+    /// its console later, and exits with status 126 or 127.
     pub fn start(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> Result<NextAction, StartError> {
-        let program = self.config.args.first().cloned().unwrap_or_default();
-        let error = |errno| StartError { program: String::from_utf8_lossy(&program).into_owned(), errno };
-        let id = TaskId(1);
-        let space = self.create_space(None, backend).map_err(error)?;
-        self.next_pid = 2;
-        let mut process = Process::new(1, space, Node::File(ROOT), Arc::new(Credentials::new(0, 0, Vec::new())), 0);
-        process.tasks.insert(id);
-        process.fds = self.open_standard_streams().map_err(error)?;
-        self.processes.insert(1, process);
-        let directory = self.resolve_directory(&self.config.working_dir).map_err(error)?;
-        self.vfs.acquire(directory);
-        let user = self.lookup_user(&self.config.user.clone(), backend).map_err(error)?;
-        if let Some(process) = self.processes.get_mut(&1) {
-            process.cwd = directory;
-            process.credentials = user.credentials();
-            self.vfs.chown_new_volumes(process.credentials.uid().real, process.credentials.gid().real);
+        for container in 0..self.config.containers.len() {
+            match self.check_first_program(container, regs, backend) {
+                Ok(()) | Err(Errno::WAIT_FOR_DISK) => {}
+                Err(errno) => return Err(StartError::of_container(&self.config.containers[container], errno)),
+            }
         }
-        self.tasks
-            .insert(id, Task { state: TaskState::Running, ..Task::new(id, 1, Regs::default(), user.credentials()) });
-        self.current = Some(id);
-        backend.switch(id, space);
-        let Some(mut ctx) = SyscallContext::new(self, regs, backend) else { return Err(error(Errno::ENOEXEC)) };
-        let args = ctx.os.config.args.clone();
-        let mut env = ctx.os.config.env.clone();
-        user.add_default_home(&mut env);
-        let (ino, path) = ctx.search_path(&program, &env).map_err(error)?;
-        let program = ctx.prepare_program(ino, path, args, env).map_err(error)?;
-        ctx.exec_program(program).map_err(|_| error(Errno::ENOMEM))?;
         self.start_network();
         if self.routes().is_some_and(|routes| routes.v4.is_none()) {
-            self.wait_for_network(id, regs);
-            return Ok(NextAction::Blocked);
+            self.wait_for_network();
         }
-        if self.disks.is_loading() {
-            self.deschedule(regs, TaskState::Ready);
-            return Ok(NextAction::Blocked);
+        match (self.schedule(regs, backend), self.config.containers.first()) {
+            (NextAction::Exit { .. }, Some(first)) => Err(StartError::of_container(first, Errno::ENOMEM)),
+            (next, _) => Ok(next),
         }
-        Ok(NextAction::Switch)
     }
 
-    /// Resolves a directory relative to the machine's root. An empty path is the root.
-    pub(crate) fn resolve_directory(&self, path: &[u8]) -> Result<Node, Errno> {
-        let path = &[b"./", path].concat();
-        let node = self.walk(1, Node::File(ROOT), path, true)?.existing_node()?;
-        if let Node::File(ino) = node {
-            self.vfs.directory(ino)?;
-        }
-        Ok(node)
-    }
-
-    /// Opens the console as descriptors 0 to 2. A terminal does not tell standard error from standard output.
-    fn open_standard_streams(&mut self) -> Result<Vec<Option<Fd>>, Errno> {
-        let error_end = TerminalEnd { is_stderr: !self.config.is_terminal, ..CONSOLE_END };
-        let mut open =
-            |end| self.open_file(FileKind::Terminal(end), O_RDWR, self.console_node(), b"/dev/console".into());
-        let file = open(CONSOLE_END)?;
-        let error_file = open(error_end)?;
-        self.files.add_ref(file);
-        Ok([file, file, error_file].map(|file| Some(Fd { file, close_on_exec: false })).into())
-    }
-
-    fn console_node(&self) -> Option<Node> {
-        let dev = self.vfs.directory(ROOT).ok()?.entries.get(&b"dev"[..])?.ino;
-        self.vfs.directory(dev).ok()?.entries.get(&b"console"[..]).map(|entry| Node::File(entry.ino))
-    }
-
-    /// Blocks the initial task until DHCP assigns an address or times out.
-    fn wait_for_network(&mut self, id: TaskId, regs: &Regs) {
-        let wait_entry = self.wait_queues.enqueue(WaitKey::Network, id, u32::MAX);
-        let alarm = self.alarms.set(VirtTime(self.now.0 + DHCP_TIMEOUT_NS), Alarm::Task(id));
-        if let Some(task) = self.tasks.get_mut(&id) {
-            task.regs = *regs;
-            task.state = TaskState::Blocked;
-            task.wait_entries.push(wait_entry);
-            task.alarm = Some(alarm);
-        }
+    /// Looks up a container's user and program in a process that has no memory and is then removed.
+    fn check_first_program(
+        &mut self,
+        container: usize,
+        regs: &mut Regs,
+        backend: &mut dyn Backend,
+    ) -> Result<(), Errno> {
+        let pid = first_pid(container);
+        self.add_process(pid, AddressSpaceId(0), self.vfs.mounts.root_of(container), root_credentials(), None);
+        self.current = Some(TaskId(pid));
+        let result =
+            SyscallContext::new(self, regs, backend).ok_or(Errno::ESRCH).and_then(|mut ctx| ctx.check_first_program());
         self.current = None;
+        self.tasks.remove(&TaskId(pid));
+        if let Some(process) = self.processes.remove(&pid) {
+            self.vfs.release(process.cwd);
+        }
+        result
     }
+
+    /// Adds a process without a parent, with the root and the limits of its container. With `pseudo_syscall`, its thread
+    /// becomes runnable and executes that first.
+    pub(crate) fn add_process(
+        &mut self,
+        pid: u32,
+        space: AddressSpaceId,
+        cwd: Node,
+        credentials: Arc<Credentials>,
+        pseudo_syscall: Option<u64>,
+    ) {
+        let container = container_of(pid);
+        let id = TaskId(pid);
+        let mut process = Process::new(pid, space, cwd, credentials.clone(), self.now.0);
+        process.root = self.vfs.mounts.root_of(container);
+        process.limits = Limits::with(&self.config.containers[container].limits);
+        process.tasks.insert(id);
+        self.vfs.acquire(cwd);
+        self.processes.insert(pid, process);
+        let blocked_syscall = pseudo_syscall.map(|number| (number, [0; 6]));
+        self.tasks.insert(id, Task { blocked_syscall, ..Task::new(id, pid, Regs::default(), credentials) });
+        if pseudo_syscall.is_some() {
+            self.apply_cpu_limit(pid);
+            self.run_queue.push_back(id);
+        }
+    }
+
+    /// Starts and stops containers. The volumes must be loaded.
+    pub(crate) fn poll_containers(&mut self, backend: &mut dyn Backend) {
+        if !core::mem::replace(&mut self.containers.has_volumes, true) {
+            for container in 0..self.config.containers.len() {
+                let owner = self.containers.owner_of(container);
+                if let Err(error) = self.vfs.attach_volumes(container, owner, self.wall_clock()) {
+                    self.write_notice(Some(container), &error.to_string());
+                    self.exit_status = Some(EXIT_CANNOT_CREATE);
+                    return;
+                }
+            }
+        }
+        for container in self.advance_containers() {
+            if self.containers.list[container].has_run_before() {
+                self.vfs.clear_tmpfs(container, self.wall_clock());
+                self.reap_orphans(backend);
+            }
+            self.mark_container_started(container);
+            if let Err(errno) = self.spawn_first_process(container, backend) {
+                let error = StartError::of_container(&self.config.containers[container], errno);
+                self.write_notice(Some(container), &error.to_string());
+                self.mark_container_exited(container, EXIT_CANNOT_CREATE);
+            }
+        }
+    }
+
+    fn spawn_first_process(&mut self, container: usize, backend: &mut dyn Backend) -> Result<(), Errno> {
+        let pid = first_pid(container);
+        let path = b"/dev/console";
+        let node = self.vfs.find(container, path).ok();
+        let end = console_end(container);
+        // A terminal does not tell standard error from standard output.
+        let error_end = TerminalEnd { is_stderr: !self.config.containers[container].is_terminal, ..end };
+        let open = |os: &mut Self, end| os.open_file(FileKind::Terminal(end), O_RDWR, node, path.to_vec());
+        let file = open(self, end)?;
+        let error_file = open(self, error_end).inspect_err(|_| self.close_file(file))?;
+        let space = self.create_space(None, backend).inspect_err(|_| {
+            self.close_file(file);
+            self.close_file(error_file);
+        })?;
+        let root = self.vfs.mounts.root_of(container);
+        self.add_process(pid, space, root, root_credentials(), Some(START_PSEUDO_SYSCALL));
+        if let Some(process) = self.processes.get_mut(&pid) {
+            process.fds = [file, file, error_file].map(|file| Some(Fd { file, close_on_exec: false })).into();
+            self.files.add_ref(file);
+        }
+        self.attach_console(container);
+        Ok(())
+    }
+}
+
+fn root_credentials() -> Arc<Credentials> {
+    Arc::new(Credentials::new(0, 0, Vec::new()))
 }

@@ -67,8 +67,6 @@ pub(crate) enum WaitKey {
     /// A POSIX message queue changed. Its receivers wait apart, because they take precedence over notification.
     Queue(QueueId),
     QueueReceiver(QueueId),
-    /// DHCP assigned an address.
-    Network,
     Lock,
     /// A lease ended or became weaker.
     Lease,
@@ -147,6 +145,8 @@ pub(crate) enum Alarm {
     Tcp(u32),
     /// Commit dirty volumes.
     Writeback,
+    /// A container must start or be killed, or the wait for the network ends.
+    Containers,
 }
 
 /// Deadline and sequence number.

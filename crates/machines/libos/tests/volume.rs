@@ -15,6 +15,7 @@ mod durability;
 
 use disk::{Disk, Rng};
 use drive::FakeBackend;
+use pollux_libos::container::{MountConfig, MountSource};
 use pollux_libos::{AddressSpaceId, Backend, Libos, NextAction, Regs, VolumeConfig};
 use pollux_types::{Output, VirtTime};
 use std::collections::BTreeMap;
@@ -71,8 +72,10 @@ impl Machine {
     /// Boots a machine with a volume at `/data`.
     fn start(disk: Disk) -> Self {
         let mut config = drive::config(drive::root_image());
-        config.volumes =
-            vec![VolumeConfig { slot: 0, bytes: disk.durable.len() as u64, mount_path: b"/data".to_vec() }];
+        let bytes = disk.durable.len() as u64;
+        config.volumes = vec![VolumeConfig { slot: 0, bytes, mount_path: b"/data".to_vec(), host_files: None }];
+        let source = MountSource::Volume { index: 0, subpath: Vec::new(), seeds: true };
+        config.containers[0].mounts = vec![MountConfig { target: b"/data".to_vec(), source, is_read_only: false }];
         let mut backend = FakeBackend::default();
         let mut regs = Regs::default();
         let mut os = Libos::new(config).expect("load the root image");

@@ -6,14 +6,18 @@ use pollux_codec::snapshot::SectionChecksum;
 use rustix::fs::MemfdFlags;
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Once, OnceLock};
 
 /// Bytes that never change, in files that can be mapped.
 #[derive(Debug)]
 pub struct Image {
-    /// One or two files, each with the number of its bytes that count.
+    /// At most [`Image::MAX_PARTS`] files, each with the number of bytes that it takes. That is a whole number of pages
+    /// for all but the last.
     pub(crate) parts: Vec<(File, u64)>,
+    /// How many of those bytes each file has. The others are zeros.
+    file_bytes: Vec<u64>,
     mapping: FileMapping,
     checksum: OnceLock<io::Result<SectionChecksum>>,
     checksum_thread: Once,
@@ -30,9 +34,16 @@ fn copy_to_memory(mut from: impl io::Read) -> io::Result<(File, u64)> {
 }
 
 impl Image {
-    fn new(parts: Vec<(File, u64)>) -> io::Result<Arc<Self>> {
+    /// The most files of an image. A worker receives them in one message, with its runner (unix(7), `SCM_MAX_FD`).
+    pub const MAX_PARTS: usize = 250;
+
+    fn new(mut parts: Vec<(File, u64)>) -> io::Result<Arc<Self>> {
+        let file_bytes = parts.iter().map(|(_, len)| *len).collect();
+        for (_, len) in parts.iter_mut().rev().skip(1) {
+            *len = len.next_multiple_of(PAGE);
+        }
         let mapping = FileMapping::new(&parts, None)?;
-        Ok(Arc::new(Self { parts, mapping, checksum: OnceLock::new(), checksum_thread: Once::new() }))
+        Ok(Arc::new(Self { parts, file_bytes, mapping, checksum: OnceLock::new(), checksum_thread: Once::new() }))
     }
 
     /// Copies all of `from` into memory.
@@ -47,13 +58,21 @@ impl Image {
         Self::new(vec![(file, len)])
     }
 
-    /// Returns the first `len` bytes, or all if there are fewer, followed by `tail`. Whole pages stay shared.
-    pub fn with_tail(&self, len: u64, tail: &[u8]) -> io::Result<Arc<Self>> {
-        let (file, file_len) = &self.parts[0];
-        let len = len.min(self.len());
-        let shared = len.min(*file_len) / PAGE * PAGE;
-        let rest = io::Read::chain(&self.mapping.bytes()[shared as usize..len as usize], tail);
-        Self::new(vec![(file.try_clone()?, shared), copy_to_memory(rest)?])
+    /// Joins images without copying them, and returns the result with the range of each. They start at whole pages.
+    pub fn concat(images: &[Arc<Self>]) -> io::Result<(Arc<Self>, Vec<Range<usize>>)> {
+        let mut parts = Vec::new();
+        let mut ranges = Vec::<Range<usize>>::new();
+        for image in images {
+            let start = ranges.last().map_or(0, |last| last.end.next_multiple_of(PAGE as usize));
+            ranges.push(start..start + image.len() as usize);
+            for ((file, _), &len) in image.parts.iter().zip(&image.file_bytes) {
+                parts.push((file.try_clone()?, len));
+            }
+        }
+        if parts.len() > Self::MAX_PARTS {
+            return Err(io::Error::other(format!("more than {} files", Self::MAX_PARTS)));
+        }
+        Ok((Self::new(parts)?, ranges))
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -63,12 +82,13 @@ impl Image {
     /// Appends up to `max_bytes` from `offset` on, and returns their number, which is 0 only at the end. Unlike the
     /// mapping, this adds nothing to the resident size of the process.
     pub(crate) fn read(&self, mut offset: u64, max_bytes: u64, out: &mut Vec<u8>) -> io::Result<u64> {
-        for (file, len) in &self.parts {
+        for ((file, len), file_bytes) in self.parts.iter().zip(&self.file_bytes) {
             if offset < *len {
                 let start = out.len();
                 let count = max_bytes.min(len - offset);
                 out.resize(start + count as usize, 0);
-                return file.read_exact_at(&mut out[start..], offset).map(|()| count);
+                let stored = count.min(file_bytes.saturating_sub(offset)) as usize;
+                return file.read_exact_at(&mut out[start..start + stored], offset).map(|()| count);
             }
             offset -= len;
         }
@@ -112,14 +132,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn image_with_a_tail_equals_a_copy_of_its_bytes() {
+    fn joined_image_equals_a_copy_of_its_bytes() {
         let bytes = Vec::from_iter((0..3 * PAGE).map(|index| (index % 251) as u8));
         let header = |image: &Image| image.checksum().expect("read the image").header(0, 0);
-        for len in [0, 512, PAGE, PAGE + 512, u64::MAX] {
-            let expected = [&bytes[..bytes.len().min(len as usize)], b"tail"].concat();
-            let image = Image::copy(&bytes[..]).and_then(|base| base.with_tail(len, b"tail")).expect("add the tail");
-            assert_eq!((*image).as_ref(), expected);
-            assert_eq!(header(&image), header(&Image::copy(&expected[..]).expect("copy the bytes")));
-        }
+        let pieces = [0, 512, PAGE, 0, PAGE + 512, 7].map(|len| &bytes[..len as usize]);
+        let images = pieces.map(|piece| Image::copy(piece).expect("copy the bytes"));
+        let (image, ranges) = Image::concat(&images).expect("join the images");
+        let joined: &[u8] = (*image).as_ref();
+        assert_eq!(Vec::from_iter(ranges.into_iter().map(|range| &joined[range])), pieces);
+        assert_eq!(header(&image), header(&Image::copy(joined).expect("copy the bytes")));
     }
 }

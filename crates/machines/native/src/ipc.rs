@@ -147,6 +147,10 @@ pub(crate) struct RunReport {
     pub(crate) outputs: Vec<(Output, Writer)>,
     /// Bytes of input that the console can accept.
     pub(crate) console_space: u64,
+    /// The size to which a volume needs to grow.
+    pub(crate) growth_request: Option<crate::VolumeResize>,
+    /// The state of each container. It is empty for a plain workload, whose only container has no name.
+    pub(crate) containers: Vec<pollux_libos::container::ContainerReport>,
 }
 
 /// A guest's request to measure its memory.

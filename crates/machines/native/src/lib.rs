@@ -67,7 +67,7 @@ pub use process::{find_guest_process, run_if_guest_process, set_failure_handler}
 pub use progress::ProgressProbe;
 pub use snapshot::{NativeBuilder, PROBE_BYTES, RootLoader, RunnerExtractor, SnapshotError, SnapshotReader, is_native};
 pub use stepping::{DebugStops, RunningThread, Stepped};
-pub use volume_resize::VolumeResize;
+pub use volume_resize::{VolumeHeadroom, VolumeResize};
 
 /// Fuzzing entry point: overwrites a mailbox with `bytes`, and reads a response from it as the host process does.
 #[doc(hidden)]

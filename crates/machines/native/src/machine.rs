@@ -16,6 +16,7 @@ mod transfer;
 pub use fork::ForkSource;
 pub use run::EventFds;
 
+use crate::VolumeHeadroom;
 use crate::config::{Hardware, MachineConfig, disks};
 use crate::image::Image;
 use crate::ipc::{GuestRequest, GuestResponse, RunReport, RunnerStop};
@@ -30,6 +31,7 @@ use crate::runner::{RunnerError, RunnerId, RunnerStore};
 use crate::snapshot::{NativeBuilder, SnapshotMetadata, SnapshotStream};
 use crate::volume_resize::VolumeResize;
 use crate::watchdog::Watchdog;
+use pollux_libos::container::ContainerReport;
 use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
 use pollux_libos::{CLOCK_CONSOLE, LibosConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
 use pollux_machine::LogReaders;
@@ -122,7 +124,7 @@ fn unexpected_response() -> BuildError {
 }
 
 impl NativeMachine {
-    /// Creates a machine with this host's current runner, its program loaded and no step executed. `root` holds the bytes
+    /// Creates a machine with this host's current runner and no step executed. `root` holds the bytes
     /// of `libos_config.root`.
     pub fn new(libos_config: LibosConfig, root: Arc<Image>, model: CpuModel) -> Result<Self, BuildError> {
         let hardware = Hardware { ram_bytes: libos_config.max_memory, cpu: Vec::new() };
@@ -223,6 +225,20 @@ impl NativeMachine {
     #[must_use]
     pub fn nic(&self) -> Option<(SlotId, [u8; 6])> {
         self.libos_config.net.map(|nic| (nic.slot, nic.mac))
+    }
+
+    /// Returns the name and the untrusted state of each container after the last run. A plain workload has none.
+    pub fn containers(&self) -> impl Iterator<Item = (&str, ContainerReport)> {
+        let named = self.libos_config.containers.iter().filter(|container| !container.name.is_empty());
+        let reports = self.report.containers.iter().copied().chain(std::iter::repeat_with(ContainerReport::default));
+        named.map(|container| container.name.as_str()).zip(reports)
+    }
+
+    /// Returns the untrusted size to which a volume needs to grow. The guest may be waiting until the primary applies it, or
+    /// a [`VolumeHeadroom`] of 0.
+    #[must_use]
+    pub fn growth_request(&self) -> Option<VolumeResize> {
+        self.report.growth_request
     }
 
     /// Enables or disables syscall tracing to standard error.
@@ -393,6 +409,7 @@ impl Machine for NativeMachine {
             AGENT_CONSOLE => AGENT_INPUT_BYTES,
             ORBIT_CONSOLE if self.libos_config.has_orbit_port => ORBIT_INPUT_BYTES,
             VolumeResize::CONSOLE => VolumeResize::BYTES,
+            VolumeHeadroom::CONSOLE => VolumeHeadroom::BYTES,
             ConsoleId::Virtio(_) => 0,
         }
     }

@@ -236,7 +236,7 @@ impl WorkerPool {
         let [doorbell, stderr] = self.pipes.as_ref().ok_or(io::ErrorKind::BrokenPipe)?;
         let parts = self.files.runner.image.parts.iter().chain(&self.files.root.parts);
         let (fds, sizes): (Vec<_>, Vec<_>) = parts.map(|(file, len)| (file.as_fd(), len.to_string())).unzip();
-        let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
+        let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(Image::MAX_PARTS + 1))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&fds));
         rustix::net::sendmsg(&self.socket, &[IoSlice::new(&[0])], &mut control, SendFlags::DONTWAIT)?;

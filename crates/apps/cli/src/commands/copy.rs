@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 /// The path that stands for a tar archive on standard input or output.
 const ARCHIVE: &str = "-";
 
-#[derive(Args, Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Args, Clone, PartialEq, Eq, Debug, Default)]
 pub struct CopyOptions {
     /// Keep the owners of the files, instead of giving them to the receiving user
     #[arg(short = 'a', long)]
@@ -29,6 +29,9 @@ pub struct CopyOptions {
     /// Copy what the source points to if it is a symbolic link
     #[arg(short = 'L', long)]
     follow_link: bool,
+    /// The container, if the workload has several
+    #[arg(short, long, value_name = "NAME")]
+    container: Option<String>,
 }
 
 pub(super) struct NativeCopy<'a> {
@@ -95,7 +98,7 @@ impl NativeCopy<'_> {
             sources.len() == 1 || !has_archive,
             invalid_argument("`-` allows only one source", "copy each by itself")
         );
-        let mut session = FileSession::open(name, self.user, self.global)?;
+        let mut session = FileSession::open(name, self.options.container.clone(), self.user, self.global)?;
         for from in sources {
             // As in Docker, a path in the guest starts at its root.
             let in_guest =

@@ -7,7 +7,7 @@ use crate::global::GlobalArgs;
 use crate::time_args::Timestamp;
 use anyhow::Result;
 use clap::Args;
-use pollux_api::spec::MachineKind;
+use pollux_api::spec::{Machine, MachineKind};
 use pollux_api::{
     Connection, Error, ErrorCode, HostName, OutputHeader, OutputStream, ReplicaRequest, Response, Run, State,
     WorkloadClient, WorkloadInfo,
@@ -37,6 +37,9 @@ pub struct LogsArgs {
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct LogOptions {
+    /// Show only the output of this container, without its name before each line
+    #[arg(short, long, value_name = "NAME")]
+    pub container: Option<String>,
     /// Keep printing, also after a failover or a restart, until the workload has stopped
     #[arg(short, long)]
     pub follow: bool,
@@ -216,7 +219,7 @@ impl LogReader<'_> {
         let is_over = state == State::Stopped || !self.follows() && (is_settled || is_last_attempt);
         if is_over && info.runs.is_empty() {
             // The messages of the replica say why the workload has never run.
-            let session = LogSession::start(self.workload.open(ReplicaRequest::Logs { follow: false })?.1)?;
+            let session = LogSession::start(self.workload.open(ReplicaRequest::Logs { follow: false, container: None })?.1)?;
             self.read_session(session)?;
         }
         Ok(is_over)
@@ -226,7 +229,8 @@ impl LogReader<'_> {
     fn read_ended_run(&mut self, info: &WorkloadInfo, run: &Run, back: usize) -> Result<bool> {
         let since = self.lines.options.since;
         if run.exit.is_none_or(|exit| since.is_none_or(|since| Timestamp::from_ms(exit.at_ms + 1) >= since)) {
-            match self.workload.daemon()?.previous_logs(&info.name, back).and_then(LogSession::start) {
+            let container = self.lines.options.container.as_deref();
+            match self.workload.daemon()?.previous_logs(&info.name, container, back).and_then(LogSession::start) {
                 Ok(session) if session.run != Some(run.number) => return Ok(false),
                 Ok(session) => {
                     self.select_host(info, Some(&run.host));
@@ -244,7 +248,8 @@ impl LogReader<'_> {
 
     fn read_current_run(&mut self, info: &WorkloadInfo) -> Result<bool> {
         let follow = self.follows();
-        let session = LogSession::start(self.workload.open(ReplicaRequest::Logs { follow })?.1)?;
+        let container = self.lines.options.container.clone();
+        let session = LogSession::start(self.workload.open(ReplicaRequest::Logs { follow, container })?.1)?;
         // The run may have ended, and another may have started, since `info` was read.
         let is_same_run = |now: WorkloadInfo| now.runs.last() == info.runs.last() && now.primary == info.primary;
         if session.run.is_some() || self.workload.daemon().is_ok() && !is_same_run(self.workload.info()?) {
@@ -297,6 +302,19 @@ fn is_transient(error: &Error) -> bool {
     matches!(error.code, ErrorCode::Unreachable | ErrorCode::WrongState | ErrorCode::StoreUnavailable)
 }
 
+/// The saved output of a run that lacks a container is empty, which would hide a wrong name.
+fn check_container(info: &WorkloadInfo, name: Option<&str>) -> Result<(), Error> {
+    let names = Vec::from_iter(info.spec.containers().iter().map(|container| container.name.as_str()));
+    // A snapshot has containers that its specification does not list.
+    let is_restored = matches!(&info.spec.machine, Machine::Native(native) if native.snapshot.is_some());
+    let Some(name) = name.filter(|name| !is_restored && !names.contains(name)) else { return Ok(()) };
+    let message = format!("cannot read the output of {}: it has no container {name:?}", info.name);
+    Err(Error::new(ErrorCode::NotFound, message).hint(match names.is_empty() {
+        true => "leave out --container".into(),
+        false => format!("choose one with --container: {}", names.join(", ")),
+    }))
+}
+
 /// Passes the selected lines of a workload to `print`, or with `previous` those of one run that has ended.
 pub fn read_lines(
     workload: WorkloadClient,
@@ -308,9 +326,14 @@ pub fn read_lines(
     let mut reader = LogReader { workload: workload.clone(), lines, finished_run: 0, offset: 0, host: None };
     let result = match previous {
         Some(back) => {
-            reader.read_session(LogSession::start(workload.daemon()?.previous_logs(&workload.name, back.get())?)?)
+            let connection = workload.daemon()?.previous_logs(&workload.name, options.container.as_deref(), back.get())?;
+            reader.read_session(LogSession::start(connection)?)
         }
-        None => reader.read_all(workload.info()?),
+        None => {
+            let info = workload.info()?;
+            check_container(&info, options.container.as_deref())?;
+            reader.read_all(info)
+        }
     };
     reader.lines.end_lines()?;
     reader.lines.release_tail()?;
@@ -351,8 +374,8 @@ mod tests {
     fn lines_are_assembled_for_each_stream_and_then_selected() {
         let all = LogOptions::default();
         assert_eq!(filter(&all), "1:a\n2:E\n1:bb\n3:c\n4:d");
-        assert_eq!(filter(&LogOptions { tail: Some(2), ..all }), "3:c\n4:d");
-        assert_eq!(filter(&LogOptions { tail: Some(0), ..all }), "");
+        assert_eq!(filter(&LogOptions { tail: Some(2), ..all.clone() }), "3:c\n4:d");
+        assert_eq!(filter(&LogOptions { tail: Some(0), ..all.clone() }), "");
         assert_eq!(filter(&LogOptions { since: Some(Timestamp(2)), until: Some(Timestamp(3)), ..all }), "2:E\n3:c\n");
     }
 }

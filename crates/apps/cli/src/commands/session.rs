@@ -30,6 +30,9 @@ const DEFAULT_WINDOW: WindowSize = WindowSize { rows: 24, columns: 80 };
 pub struct ExecArgs {
     /// The workload
     pub name: String,
+    /// The container, if the workload has several
+    #[arg(short, long, value_name = "NAME")]
+    pub container: Option<String>,
     /// Pass the standard input on to the program
     #[arg(short, long)]
     pub interactive: bool,
@@ -109,7 +112,7 @@ fn window_size() -> WindowSize {
 }
 
 pub fn exec(args: ExecArgs, global: &GlobalArgs) -> Result<u8> {
-    let ExecArgs { name, interactive, tty, detach, env, env_file, user, workdir, command } = args;
+    let ExecArgs { name, container, interactive, tty, detach, env, env_file, user, workdir, command } = args;
     let reads_input = interactive && !detach;
     ensure!(
         !(tty && reads_input) || io::stdin().is_terminal(),
@@ -120,7 +123,7 @@ pub fn exec(args: ExecArgs, global: &GlobalArgs) -> Result<u8> {
         signals.add_signal(WINDOW_CHANGE)?;
     }
     let env = expand_env(&env_file, &env)?;
-    let request = ExecRequest { command, env, user, workdir, terminal: tty.then(window_size), detach };
+    let request = ExecRequest { command, env, user, workdir, container, terminal: tty.then(window_size), detach };
     let mut connection = open_session(&name, ReplicaRequest::Exec(request), global)?;
     // The guest's terminal interprets the keys, such as Ctrl-C and Ctrl-Z.
     let terminal = if tty && reads_input { RawTerminal::enter_transparent() } else { None };

@@ -151,7 +151,7 @@ pub fn cp(args: CpArgs, global: &GlobalArgs) -> Result<u8> {
                 "leave out --address, --port, --key and --cache"
             )
         );
-        let has_printed = NativeCopy { workload, user, options: args.native, global }.run(&args.paths)?;
+        let has_printed = NativeCopy { workload, user, options: args.native.clone(), global }.run(&args.paths)?;
         if global.json && !has_printed {
             println!("{}", serde_json::json!({ "copied": args.paths.len() - 1 }));
         }

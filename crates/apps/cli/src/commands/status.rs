@@ -104,6 +104,9 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
         add_line("earlier run", format!("ended on {host}{}: {cause}", end.unwrap_or_default()));
     }
     if let Some(status) = replica {
+        for container in &status.containers {
+            add_line("container", format!("{}: {container}", container.name));
+        }
         let paused = if status.paused { ", paused" } else { "" };
         add_line("replica", format!("{}{paused}, generation {}, pid {}", status.role, status.generation, status.pid));
         add_line("strategy", status.strategy.to_string());

@@ -29,12 +29,12 @@ fn image_settings_apply_unless_overridden() {
 }
 
 #[test]
-fn volume_is_mounted_through_a_symbolic_link_unless_it_overlaps_another() {
+fn volume_is_mounted_through_a_symbolic_link_also_within_another() {
     let user = User::new();
     user.write("tool.tar", Image::of_tool(user.dir(), "image").oci_archive());
     user.expect(0, "image import tool.tar");
     assert_eq!(user.expect(5, "run -v a.img:/bin/data,size=16M -w /opt/data tool"), "cmd 7:8 image");
-    user.expect_error("run -v a.img:/bin/data -v b.img:/opt,size=16M tool", ErrorCode::Failed, "overlaps");
+    assert_eq!(user.expect(5, "run -v a.img:/bin/data -v b.img:/opt,size=16M -w /opt/data tool"), "cmd 7:8 image");
 }
 
 #[test]

@@ -155,6 +155,8 @@ struct LogsQuery {
     /// Send the output of the N-th last run that has ended, which has no continuation to follow.
     #[param(value_type = Option<u32>, minimum = 1)]
     previous: Option<NonZeroUsize>,
+    /// Send only the output of this container, without its name before each line.
+    container: Option<String>,
 }
 
 /// Ends the reader of a session when the client has disconnected.
@@ -181,8 +183,8 @@ async fn get_logs(
     mut head: Parts,
 ) -> Result<HttpResponse, ApiError> {
     let destination = match query.previous {
-        Some(back) => Destination::EarlierRun(back.get()),
-        None => Destination::Replica(Side::Primary, ReplicaRequest::Logs { follow: query.follow }),
+        Some(back) => Destination::EarlierRun { back: back.get(), container: query.container },
+        None => Destination::Replica(Side::Primary, ReplicaRequest::Logs { follow: query.follow, container: query.container }),
     };
     if let Some(upgrade) = take_upgrade(&mut head) {
         return start_session(app, (upgrade, head), name, destination);

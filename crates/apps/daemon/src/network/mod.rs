@@ -110,7 +110,8 @@ fn direct_address(config: &Config, spec: &Spec) -> Result<Ipv4Addr, &'static str
 
 /// Checks that this host could run the TCP or HTTP health check of `spec`.
 pub(crate) fn check_health_path(config: &Config, spec: &Spec) -> Result<(), Error> {
-    if spec.health_check().is_none_or(|health| !health.command.is_empty()) || spec.cluster_net().is_some() {
+    let mut checks = spec.containers().iter().filter_map(|own| own.health_check()).chain(spec.health_check());
+    if checks.all(|health| !health.command.is_empty()) || spec.cluster_net().is_some() {
         return Ok(());
     }
     direct_address(config, spec).map(drop).map_err(|cause| {

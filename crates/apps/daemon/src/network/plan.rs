@@ -59,6 +59,9 @@ pub(super) struct Workload {
     is_isolated: bool,
     #[serde(default)]
     allow_egress: Vec<Destination>,
+    /// Resolves the names outside the cluster network, instead of the host's server.
+    #[serde(default)]
+    name_server: Option<std::net::IpAddr>,
     is_stopped: bool,
 }
 
@@ -143,6 +146,10 @@ impl Plan {
                     aliases: spec.aliases.clone(),
                     is_isolated: spec.isolate,
                     allow_egress: spec.allow_egress.clone(),
+                    name_server: match &spec.machine {
+                        pollux_api::spec::Machine::Native(native) => native.resolver.servers.first().copied(),
+                        _ => None,
+                    },
                     is_stopped: state.desired == DesiredState::Stopped,
                 },
             );
@@ -186,6 +193,7 @@ impl Plan {
         for (name, workload @ Workload { address, floating, ports, is_stopped, .. }) in &self.workloads {
             if let Some(address) = address {
                 directory.names.groups.insert(*address, workload.groups());
+                directory.names.servers.extend(workload.name_server.map(|server| (*address, server)));
                 directory.egress.insert(*address, pollux_vmm::egress::rules(&workload.allow_egress));
             }
             directory.members.extend(address.map(|address| (name.clone(), address)));

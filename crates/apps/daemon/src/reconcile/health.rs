@@ -2,11 +2,15 @@
 //!
 //! A failure does not count while the guest is paused, or while its outputs cannot reach any client, because a restart
 //! would not help.
+//!
+//! In a workload with several containers, each has its own check. The guest learns the result, and restarts the container.
+//! The workload's health is that of its worst container.
 
 use crate::host::process::ReplicaProcess;
 use crate::network::GuestStream;
 use crate::state::SharedState;
-use pollux_api::spec::{HealthCheck, HttpTarget};
+use pollux_api::spec::{Container, HealthCheck, HttpTarget};
+use pollux_api::{ContainerState, ContainerStatus, Spec};
 use pollux_api::{ExecRequest, Health, ProtectionState, ReplicaRequest, Response, StreamRequest, WorkloadClient};
 use std::io;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
@@ -18,33 +22,93 @@ const SIGKILL: u32 = 9;
 /// count.
 const START_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A container that has failed this often in quick succession is unhealthy.
+const CRASH_LOOP_FAILURES: u32 = 3;
+
+/// What a monitor checks.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Subject {
+    /// The number of the replica's process.
+    number: u64,
+    check: HealthCheck,
+    /// The name of a container, and the number of its start.
+    container: Option<(String, u32)>,
+}
+
+/// Returns the checks that apply now to the process `number`, whose containers are in these states.
+pub(crate) fn subjects(number: u64, spec: &Spec, states: &[ContainerStatus]) -> Vec<Subject> {
+    let mut subjects =
+        Vec::from_iter(spec.health_check().map(|check| Subject { number, check: check.clone(), container: None }));
+    for state in states.iter().filter(|state| state.state == ContainerState::Running) {
+        let check = spec.containers().iter().find(|own| own.name == state.name).and_then(Container::health_check);
+        let container = Some((state.name.clone(), state.starts));
+        subjects.extend(check.map(|check| Subject { number, check: check.clone(), container }));
+    }
+    subjects
+}
+
+/// Returns the health of a workload, or `None` if it has no check and no problem.
+pub(crate) fn workload_health(spec: &Spec, states: &[ContainerStatus], monitors: &[HealthMonitor]) -> Option<Health> {
+    let result_for = |name: Option<&String>| {
+        let monitor = monitors.iter().find(|own| own.subject.container.as_ref().map(|(name, _)| name) == name);
+        monitor.map(HealthMonitor::health)
+    };
+    if states.is_empty() && !spec.containers().is_empty() {
+        return Some(Health::Starting);
+    }
+    let severity = |health: &Health| match health {
+        Health::Healthy => 0,
+        Health::Starting => 1,
+        Health::NotReady(_) => 2,
+        Health::Unhealthy(_) => 3,
+    };
+    let containers = states.iter().filter_map(|state| container_health(state, result_for(Some(&state.name))));
+    containers.chain(result_for(None)).max_by_key(severity)
+}
+
+/// Combines the state of a container with the result of its check, if that runs.
+fn container_health(container: &ContainerStatus, result: Option<Health>) -> Option<Health> {
+    let ContainerStatus { name, state, failures, .. } = container;
+    let status = container.exit_status.unwrap_or(0);
+    let has_exited = format!("the container {name} has exited with status {status}");
+    Some(match (state, container.is_healthy, result) {
+        (ContainerState::Stopped, ..) => return None,
+        (ContainerState::Exited, ..) if status == 0 => return None,
+        (ContainerState::Exited, ..) => Health::Unhealthy(has_exited),
+        (_, _, Some(Health::Unhealthy(cause))) => Health::Unhealthy(format!("in the container {name}, {cause}")),
+        (_, Some(false), _) => Health::Unhealthy(format!("the container {name} is unhealthy")),
+        _ if *failures >= CRASH_LOOP_FAILURES => Health::Unhealthy(format!("the container {name} keeps exiting")),
+        _ if *failures > 0 => Health::NotReady(has_exited),
+        (ContainerState::Waiting, ..) if container.starts == 0 => Health::Starting,
+        // The guest's result also holds for a new primary, whose own check has not run yet.
+        (_, Some(true), _) => Health::Healthy,
+        (_, None, Some(Health::NotReady(cause))) => Health::NotReady(format!("in the container {name}, {cause}")),
+        (_, None, result) => return result.map(|_| Health::Starting),
+    })
+}
+
 /// Connects to a port of the workload. The timeout also applies to each read and write.
 pub(crate) type Dial = Box<dyn Fn(u16, Duration) -> io::Result<Box<dyn GuestStream>> + Send>;
 
 /// The thread that checks one run of a workload. Dropping the value ends it.
 #[derive(Debug)]
 pub(crate) struct HealthMonitor {
-    /// The number of the checked process, and the check.
-    pub(crate) subject: (u64, HealthCheck),
+    pub(crate) subject: Subject,
     health: Arc<Mutex<Health>>,
     _stop: Sender<()>,
 }
 
 impl HealthMonitor {
-    pub(crate) fn spawn(
-        subject: (u64, HealthCheck),
-        process: ReplicaProcess,
-        dial: Dial,
-        state: SharedState,
-    ) -> io::Result<Self> {
+    pub(crate) fn spawn(subject: Subject, process: ReplicaProcess, dial: Dial, state: SharedState) -> io::Result<Self> {
         let health = Arc::new(Mutex::new(Health::Starting));
         let (stop, stopped) = channel();
-        let check = subject.1.clone();
+        let Subject { check, container, .. } = subject.clone();
         let shared = health.clone();
         let mut started = Some(Instant::now());
         let mut failures = 0;
         std::thread::Builder::new().name("health".into()).spawn(move || {
             let mut counted_at = Instant::now();
+            let mut known_to_guest = None;
             loop {
                 let remaining = check.interval.0.saturating_sub(counted_at.elapsed());
                 let is_extra = started.is_some() && remaining > START_INTERVAL;
@@ -53,7 +117,7 @@ impl HealthMonitor {
                     return;
                 }
                 let could_serve = can_serve(&process);
-                let outcome = run(&check, &process, &dial);
+                let outcome = run(&check, container.as_ref().map(|(name, _)| name), &process, &dial);
                 if is_extra && outcome.is_err() {
                     continue;
                 }
@@ -80,6 +144,14 @@ impl HealthMonitor {
                         }
                     }
                 };
+                let is_healthy = result == Health::Healthy;
+                if let (Some((name, starts)), Health::Healthy | Health::Unhealthy(_)) = (container.clone(), &result)
+                    && known_to_guest != Some(is_healthy)
+                {
+                    // A request that fails is repeated after the next check.
+                    let sent = process.call(ReplicaRequest::SetContainerHealth { name, starts, is_healthy });
+                    known_to_guest = sent.ok().map(|()| is_healthy);
+                }
                 if std::mem::replace(&mut *shared.lock().unwrap_or_else(PoisonError::into_inner), result.clone())
                     != result
                 {
@@ -90,7 +162,7 @@ impl HealthMonitor {
         Ok(Self { subject, health, _stop: stop })
     }
 
-    pub(crate) fn health(&self) -> Health {
+    fn health(&self) -> Health {
         self.health.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
@@ -103,12 +175,12 @@ fn can_serve(process: &ReplicaProcess) -> bool {
 }
 
 /// Runs the check once. The cause of a failure is kept in the store, so it contains no output of the workload.
-fn run(check: &HealthCheck, process: &ReplicaProcess, dial: &Dial) -> Result<(), String> {
+fn run(check: &HealthCheck, container: Option<&String>, process: &ReplicaProcess, dial: &Dial) -> Result<(), String> {
     let connect = |port| dial(port, check.timeout.0).map_err(|error| format!("cannot connect to port {port}: {error}"));
     match (check.tcp, &check.http) {
         (Some(port), _) => connect(port).map(drop),
         (_, Some(target)) => get(&mut *connect(target.port)?, target, &process.name().0),
-        (None, None) => exec(check, process),
+        (None, None) => exec(check, container.cloned(), process),
     }
 }
 
@@ -127,10 +199,11 @@ fn get(connection: &mut dyn GuestStream, target: &HttpTarget, host: &str) -> Res
     }
 }
 
-fn exec(check: &HealthCheck, process: &ReplicaProcess) -> Result<(), String> {
+fn exec(check: &HealthCheck, container: Option<String>, process: &ReplicaProcess) -> Result<(), String> {
     let client = WorkloadClient::for_socket(process.socket());
     let deadline = Instant::now() + check.timeout.0;
-    let request = ReplicaRequest::Exec(ExecRequest { command: check.command.clone(), ..ExecRequest::default() });
+    let request =
+        ReplicaRequest::Exec(ExecRequest { command: check.command.clone(), container, ..ExecRequest::default() });
     let (_, mut connection) =
         client.with_timeout(Some(check.timeout.0)).open(request).map_err(|error| error.message)?;
     let _ = connection.send(&StreamRequest::CloseStdin, &[]);

@@ -5,7 +5,7 @@ use crate::host::config::HostDir;
 use crate::host::files::{self, CommitCache};
 use crate::host::process::ReplicaProcess;
 use crate::reconcile::Daemon;
-use crate::reconcile::health::HealthMonitor;
+use crate::reconcile::health::{self, HealthMonitor};
 use crate::reconcile::watch::ReplicaWatch;
 use crate::store::records::{self, Store, WorkloadRecord, store_unavailable};
 use crate::store::replica_id::ReplicaId;
@@ -65,12 +65,14 @@ pub(crate) struct LocalReplica {
     pub(crate) claim_check: Option<ClaimCheck>,
     commits: CommitCache,
     applied: Option<AppliedSettings>,
+    /// The number of the process, and the space that it was last told of.
+    reported_space: Option<(u64, u64)>,
     missing_files: Vec<(PathBuf, u64)>,
     fetch: Option<(JoinHandle<()>, Instant)>,
     /// Set once no host could supply a boot file, until this host has them all.
     has_fetch_failed: Arc<AtomicBool>,
     watch: Option<ReplicaWatch>,
-    health: Option<HealthMonitor>,
+    health: Vec<HealthMonitor>,
 }
 
 impl LocalReplica {
@@ -151,6 +153,10 @@ fn claim_fault(
     }
 }
 
+fn has_growing_volume(spec: &pollux_api::Spec) -> bool {
+    matches!(&spec.machine, pollux_api::spec::Machine::Native(native) if native.volumes.iter().any(|own| own.size.is_none()))
+}
+
 impl<S: Store> Daemon<S> {
     /// Observes the given workloads in parallel, so that a replica that hangs delays no other.
     pub(crate) fn observe_replicas(&mut self, names: &BTreeSet<WorkloadName>) {
@@ -190,16 +196,24 @@ impl<S: Store> Daemon<S> {
             local.watch = Some(ReplicaWatch::spawn(process.clone(), self.shared.clone())?);
         }
         let record = self.records.workload(name).filter(|_| state.has_process());
-        let subject = record.and_then(|record| Some((*number, record.spec.health_check()?.clone())));
-        local.health.take_if(|monitor| Some(&monitor.subject) != subject.as_ref());
-        let is_primary = matches!(state, ReplicaState::Primary { .. });
-        if let Some((subject, record)) = subject.zip(record).filter(|_| is_primary && local.health.is_none()) {
-            let network = self.network.clone();
-            let record = record.clone();
-            let dial = Box::new(move |port, timeout| network.dial(&record, port, timeout));
-            local.health = Some(HealthMonitor::spawn(subject, process, dial, self.shared.clone())?);
+        let states = local.status.as_ref().map_or(&[][..], |status| &status.containers);
+        let subjects = record.map(|record| health::subjects(*number, &record.spec, states)).unwrap_or_default();
+        // A replica that does not respond has not restarted its containers.
+        let is_unknown = local.status.is_none() && record.is_some_and(|record| !record.spec.containers().is_empty());
+        local.health.retain(|monitor| is_unknown || subjects.contains(&monitor.subject));
+        let Some(record) = record.filter(|_| matches!(state, ReplicaState::Primary { .. })) else {
+            local.report.health = None;
+            return Ok(());
+        };
+        for subject in subjects {
+            if local.health.iter().all(|monitor| monitor.subject != subject) {
+                let network = self.network.clone();
+                let record = record.clone();
+                let dial = Box::new(move |port, timeout| network.dial(&record, port, timeout));
+                local.health.push(HealthMonitor::spawn(subject, process.clone(), dial, self.shared.clone())?);
+            }
         }
-        local.report.health = local.health.as_ref().filter(|_| is_primary).map(HealthMonitor::health);
+        local.report.health = health::workload_health(&record.spec, states, &local.health);
         Ok(())
     }
 
@@ -302,6 +316,14 @@ impl<S: Store> Daemon<S> {
             };
             let strategy = spec.protection.strategy().with_defaults();
             let current = AppliedSettings { number: local.report.number, changed_ms: state.changed_ms };
+            let hosts = state.backups.iter().map(|backup| &backup.host).chain([&self.config.name]);
+            let reports = hosts.filter_map(|host| self.view.reports.get(host));
+            let space = reports.map(|report| report.unpromised_bytes).min().filter(|_| has_growing_volume(spec));
+            if let Some(bytes) = space.filter(|&bytes| local.reported_space != Some((current.number, bytes)))
+                && self.dir.replica(name).call(ReplicaRequest::SetUnpromisedSpace { bytes }).is_ok()
+            {
+                local.reported_space = Some((current.number, bytes));
+            }
             let request = match status.protection {
                 _ if !status.role.is_primary() => continue,
                 ProtectionState::AwaitingBackup if state.requirements.backups == 0 => ReplicaRequest::Unprotect,

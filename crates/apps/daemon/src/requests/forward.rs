@@ -86,7 +86,7 @@ impl Duplex for Stream {
 pub(crate) enum Destination {
     Replica(Side, ReplicaRequest),
     /// The saved output of the N-th last run that has ended, counted from 1.
-    EarlierRun(usize),
+    EarlierRun { back: usize, container: Option<String> },
     Storage(pollux_api::StorageRequest),
 }
 
@@ -99,10 +99,10 @@ impl<S: Store> Handler<S> {
             let result = match destination {
                 Destination::Replica(side, request) => handler.forward(&name, side, request, &client),
                 Destination::Storage(request) => handler.forward_storage(&name, request, &client),
-                Destination::EarlierRun(back) => handler
+                Destination::EarlierRun { back, container } => handler
                     .shared
                     .wait_fresh()
-                    .and_then(|snapshot| handler.send_run_log(&snapshot, &name, back, &client)),
+                    .and_then(|snapshot| handler.send_run_log(&snapshot, &name, (back, container.as_deref()), &client)),
             };
             let _ = result.or_else(|error| wire::send(&client, &Response::Error(error), &[]));
         })?;
@@ -130,7 +130,10 @@ impl<S: Store> Handler<S> {
         if let ReplicaRequest::Volume { slot, request: VolumeRequest::Resize { capacity } } = request {
             self.clone().promise_volume(name, slot, crate::host::space::volume_image_bytes(capacity))?;
         }
-        let is_logs = matches!(request, ReplicaRequest::Logs { .. });
+        let (is_logs, container) = match &request {
+            ReplicaRequest::Logs { container, .. } => (true, container.clone()),
+            _ => (false, None),
+        };
         let request = &Request::Replica { name: name.into(), request };
         // A local replica is reached without the store, which may be slow or down.
         let is_local = self.dir.replica(&workload).status().is_ok_and(|status| match side {
@@ -145,7 +148,7 @@ impl<S: Store> Handler<S> {
         let view = &snapshot.view;
         let primary = snapshot.view.primary_host(&workload);
         if is_logs && primary.is_none() && !state.runs.is_empty() {
-            return self.send_run_log(&snapshot, name, 1, client);
+            return self.send_run_log(&snapshot, name, (1, container.as_deref()), client);
         }
         let (host, role) = match side {
             Side::Primary => (primary.or(is_logs.then_some(&state.home)), "primary"),
@@ -170,7 +173,7 @@ impl<S: Store> Handler<S> {
         &self,
         snapshot: &ClusterSnapshot,
         name: &str,
-        back: usize,
+        (back, container): (usize, Option<&str>),
         client: &dyn Duplex,
     ) -> Result<(), Error> {
         let view = &snapshot.view;
@@ -198,13 +201,12 @@ impl<S: Store> Handler<S> {
         let output = local
             .or_else(|| peers.find_map(from_peer))
             .ok_or_else(|| error(format!("only {} has it, and is down", run.host)))?;
-        send_log(client, run.number, &output).map_err(|error| Error::from_chain(&error))
+        send_log(client, run.number, OutputRecord::decode_log(&output, container)).map_err(|error| Error::from_chain(&error))
     }
 }
 
 /// Sends a whole session with the saved [`OutputLog`] of a run that has ended.
-fn send_log(client: &dyn Duplex, run: u64, saved: &[u8]) -> io::Result<()> {
-    let records = Vec::from_iter(OutputRecord::decode_all(saved));
+fn send_log(client: &dyn Duplex, run: u64, records: Vec<OutputRecord>) -> io::Result<()> {
     let mut bytes = wire::encode(&Response::Attached, &[])?;
     let end = records.last().map_or(0, OutputRecord::end);
     wire::send(&mut bytes, &Response::LogStart { end, run: Some(run) }, &[])?;
@@ -230,7 +232,7 @@ pub(crate) fn to_local(
             let mut log = OutputLog::default();
             let now_ns = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64;
             log.append(OutputStream::Stderr, now_ns, &dir.replica(name).log_tail(LOG_TAIL_BYTES));
-            return send_log(client, 0, &log.save());
+            return send_log(client, 0, OutputRecord::decode_log(&log.save(), None));
         }
         let replica = pollux_fs::socket::connect_within(dir.replica(name).socket(), server::TIMEOUT)?;
         wire::send(&replica, request, &[])?;

@@ -202,6 +202,7 @@ fn requirements(spec: &Spec) -> Requirements {
             Restart::OnFailure => RestartPolicy::OnFailure,
             Restart::Always => RestartPolicy::Always,
         },
+        has_containers: !spec.containers().is_empty(),
         stop_timeout: spec.stop_timeout.0,
         min_healthy_time: spec.update.unwrap_or_default().min_healthy_time.0,
         healthy_deadline: spec.update.unwrap_or_default().healthy_deadline.0,

@@ -43,7 +43,7 @@ pub struct Container {
     pub stop_signal: Option<Signal>,
     /// The containers that must be in a condition before this one starts, by name. They stop after this one.
     pub depends_on: BTreeMap<String, Condition>,
-    /// A check whose failure restarts the container.
+    /// A check whose failure restarts the container, unless its `restart` is `no`.
     pub health: Option<HealthCheck>,
     /// Privileges and limits.
     #[serde(skip_serializing_if = "Runtime::is_default")]
@@ -74,13 +74,13 @@ pub enum Condition {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Runtime {
-    /// Reaps orphaned processes, as an init process before the program would.
+    /// Reaps orphaned processes, as an init process before the program would. The program remains PID 1.
     pub init: bool,
     /// Gives the first process a terminal.
     pub tty: bool,
     /// Makes writes to the root file system fail with `EROFS`.
     pub read_only: bool,
-    /// Capabilities to add to Docker's default set, such as `NET_ADMIN`, or `ALL`.
+    /// Capabilities to add to root's default set, which includes Docker's, such as `NET_ADMIN`, or `ALL`.
     pub cap_add: Vec<String>,
     /// Capabilities to remove from that set, or `ALL`.
     pub cap_drop: Vec<String>,
@@ -110,7 +110,7 @@ pub struct Ulimit {
 pub struct Resolver {
     /// Further entries of `/etc/hosts`, each `NAME=IP`.
     pub hosts: Vec<String>,
-    /// The DNS servers for all names other than those of the cluster network. The default is the host's.
+    /// At most three DNS servers for all names other than those of the cluster network. The default is the host's.
     #[schema(value_type = Vec<String>)]
     pub servers: Vec<std::net::IpAddr>,
     /// Search domains.

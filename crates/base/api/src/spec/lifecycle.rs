@@ -125,6 +125,27 @@ impl HealthCheck {
     pub fn disabled() -> Self {
         Self { disable: true, ..Self::default() }
     }
+
+    /// Checks the table whose dotted path is `table`.
+    pub(super) fn validate(&self, table: &str) -> ValidationResult {
+        let key = |name: &str| format!("{table}.{name}");
+        if self.disable {
+            return ensure(
+                *self == Self::disabled(),
+                &key("disable"),
+                "the other keys would have no effect",
+                "remove them",
+            );
+        }
+        let kinds = [!self.command.is_empty(), self.tcp.is_some(), self.http.is_some()];
+        let cause = "it needs exactly one of `command`, `tcp` and `http`";
+        ensure(kinds.iter().filter(|is_set| **is_set).count() == 1, table, cause, "choose one kind of check")?;
+        ensure(self.tcp != Some(0), &key("tcp"), "zero", "write a port of the workload")?;
+        let hint = "write a duration such as 10s";
+        ensure(self.interval >= Interval::millis(100), &key("interval"), "less than 100ms", hint)?;
+        ensure(self.timeout >= Interval::millis(1), &key("timeout"), "less than 1ms", hint)?;
+        ensure(self.retries > 0, &key("retries"), "zero", "write 1 or more")
+    }
 }
 
 /// The conditions that a running workload must meet after `pollux apply`. The names are those of Nomad.
@@ -163,19 +184,10 @@ impl Spec {
         let Update { min_healthy_time, healthy_deadline, .. } = self.update.unwrap_or_default();
         let cause = "it is not longer than `min-healthy-time`";
         ensure(healthy_deadline > min_healthy_time, "update.healthy-deadline", cause, "raise it")?;
-        let is_consistent = self.health.as_ref().is_none_or(|own| !own.disable || *own == HealthCheck::disabled());
-        ensure(is_consistent, "health.disable", "the other keys would have no effect", "remove them")?;
-        let Some(health) = self.health_check() else { return Ok(()) };
-        let kinds = [!health.command.is_empty(), health.tcp.is_some(), health.http.is_some()];
-        let cause = "it needs exactly one of `command`, `tcp` and `http`";
-        ensure(kinds.iter().filter(|is_set| **is_set).count() == 1, "health", cause, "choose one kind of check")?;
+        let Some(health) = &self.health else { return Ok(()) };
+        health.validate("health")?;
         let cause = "Pollux cannot run a program inside a VM";
-        ensure(is_native || health.command.is_empty(), "health.command", cause, "use `tcp` or `http`")?;
-        ensure(health.tcp != Some(0), "health.tcp", "zero", "write a port of the workload")?;
-        let hint = "write a duration such as 10s";
-        ensure(health.interval >= Interval::millis(100), "health.interval", "less than 100ms", hint)?;
-        ensure(health.timeout >= Interval::millis(1), "health.timeout", "less than 1ms", hint)?;
-        ensure(health.retries > 0, "health.retries", "zero", "write 1 or more")
+        ensure(is_native || health.command.is_empty(), "health.command", cause, "use `tcp` or `http`")
     }
 }
 

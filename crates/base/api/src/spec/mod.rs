@@ -11,9 +11,11 @@ mod machine;
 mod mounts;
 mod network;
 mod protection;
+mod runtime;
 #[cfg(test)]
 mod tests;
 mod validate;
+mod validate_containers;
 
 pub use container::{Condition, Container, Resolver, Runtime, Ulimit};
 pub use devices::{Console, Disk, DiskMode, InterfaceAddress, Mac, Net, Port, Protocol};
@@ -23,6 +25,7 @@ pub use machine::{CpuModel, Cpus, Engine, Machine, MachineKind, Native, OnExit, 
 pub use mounts::{Bind, HostFiles, RESERVED_MOUNTS, Tmpfs, Volume, VolumeMount, normalize_target};
 pub use network::Destination;
 pub use protection::{OnNetLoss, OnTerm, Protection, Strategy, StrategyKind};
+pub use runtime::{CapabilityChanges, resource_number, sysctl_has_effect};
 pub use validate::{SpecError, check_env};
 
 use crate::units::{ByteSize, Interval, serde_as_text};

@@ -39,6 +39,8 @@ fn toml_and_json_round_trip() {
 
 #[test]
 fn an_error_names_key_and_line_and_has_a_hint() {
+    let container =
+        |name: &str, keys: &str| format!("[[machine.native.container]]\nname = '{name}'\ncommand = ['x']\n{keys}\n");
     let volume = |target| format!("[[machine.native.volume]]\nsource = 'a'\ntarget = '{target}'\n");
     for (text, expected) in [
         (format!("memroy = '1G'\n{RISCV_TABLE}"), ":1: memroy:"),
@@ -56,7 +58,23 @@ fn an_error_names_key_and_line_and_has_a_hint() {
         (format!("{NATIVE_TABLE}env = ['A']"), ":3: machine.native.env:"),
         (format!("{NATIVE_TABLE}{}", volume("/proc/x")), ":5: machine.native.volume.target:"),
         (format!("{NATIVE_TABLE}{}", volume("/a/../b")), ":5: machine.native.volume.target:"),
-        (format!("{NATIVE_TABLE}{}{}", volume("/a/b"), volume("/a")), "/a overlaps /a/b"),
+        (format!("{NATIVE_TABLE}{}{}", volume("/a/."), volume("/a")), "/a has two mounts"),
+        (format!("{NATIVE_TABLE}tmpfs = [{{ target = '/dev/x' }}]"), ":3: machine.native.tmpfs.target:"),
+        (format!("{NATIVE_TABLE}runtime.cap-add = ['NET']"), ":3: machine.native.runtime.cap-add:"),
+        (format!("{NATIVE_TABLE}runtime.ulimits.files = {{ soft = 1, hard = 1 }}"), "\"files\" is no resource"),
+        (format!("{NATIVE_TABLE}runtime.ulimits.core = {{ soft = -1, hard = 1 }}"), "core is not from 0"),
+        (format!("{NATIVE_TABLE}sysctls = {{ 'vm.swappiness' = '1' }}"), ":3: machine.native.sysctls:"),
+        (format!("{NATIVE_TABLE}sysctls = {{ 'kernel.sem' = '1 2' }}"), ":3: machine.native.sysctls:"),
+        (format!("{NATIVE_TABLE}resolver.hosts = ['db']"), ":3: machine.native.resolver.hosts:"),
+        (format!("{NATIVE_TABLE}{}", container("a", "")), ":2: machine.native.command: each"),
+        (container("a", "") + &container("a", ""), "machine.native.container.name:"),
+        (container("a", "env = ['A']"), ":4: machine.native.container.env:"),
+        (container("a", "depends-on.b = 'started'"), "which is no container"),
+        (container("a", "depends-on.b = 'healthy'") + &container("b", ""), "has no health check"),
+        (container("a", "depends-on.b = 'started'") + &container("b", "depends-on.a = 'started'"), "starting: a, b"),
+        (container("a", "") + &volume("/a"), "it names no container"),
+        (format!("{NATIVE_TABLE}volume = [{{ mount = [{{ target = '/a', container = 'a' }}] }}]"), "mount.container:"),
+        (format!("{NATIVE_TABLE}volume = [{{ mount = [{{ target = '/a', subpath = '../b' }}] }}]"), "mount.subpath:"),
         (format!("ports = ['1:2', '127.0.0.1:1:3/proxy-v2']\n{NATIVE_TABLE}"), ":1: ports:"),
         (format!("[[net]]\nip = '10.1.0.0/24'\n{NATIVE_TABLE}"), ":2: net.ip:"),
         (format!("[[net]]\nip = '10.1.0.5/24'\ngateway = '10.1.1.1'\n{NATIVE_TABLE}"), ":3: net.gateway:"),

@@ -3,11 +3,10 @@
 
 use super::network::is_dns_name;
 use super::{
-    Clock, Console, Machine, Native, Protection, Restart, Secret, Spec, Strategy, StrategyKind, VERSION, VmSpec, Volume,
+    Clock, Console, Machine, Native, Protection, Restart, Spec, Strategy, StrategyKind, VERSION, VmSpec, Volume,
 };
 use crate::error::{Error, ErrorCode};
 use crate::units::Interval;
-use std::path::Path;
 use std::time::Duration;
 
 /// Number of virtio slots of a VM.
@@ -138,6 +137,8 @@ impl Spec {
         let cause = "only a daemon can check and restart a workload";
         ensure(self.restart.is_none_or(|restart| restart == Restart::No), "restart", cause, hint)?;
         ensure(self.health_check().is_none(), "health", cause, hint)?;
+        let has_checks = self.containers().iter().any(|container| container.health_check().is_some());
+        ensure(!has_checks, "machine.native.container.health", "only a daemon runs health checks", hint)?;
         ensure(self.update.is_none(), "update", cause, hint)?;
         let is_anonymous =
             matches!(&self.machine, Machine::Native(own) if own.volumes.iter().any(Volume::has_no_source));
@@ -178,18 +179,6 @@ impl Spec {
             cause,
             "use letters, digits, '-', '_' and '.'",
         )?;
-        let cause = "it has not been pulled";
-        let hint = "start the workload with `pollux run`";
-        ensure(native.image.is_none() || native.rootfs.is_some(), "machine.native.image", cause, hint)?;
-        ensure(
-            native.rootfs.is_some()
-                || native.snapshot.is_some()
-                || !native.command.is_empty()
-                || !native.entrypoint.is_empty(),
-            "machine.native.command",
-            "there is nothing to run",
-            "name an image, a program after `--`, a root file system with --rootfs, or a VM's kernel with --kernel",
-        )?;
         let Native { snapshot, trace, volumes, .. } = native.clone();
         ensure(
             snapshot.is_none() || *native == Native { snapshot, trace, volumes, ..Native::default() },
@@ -199,37 +188,7 @@ impl Spec {
         )?;
         let has_log_size = native.log_size.is_none_or(|size| LOG_BYTES.contains(&size.0));
         ensure(has_log_size, "machine.native.log-size", "not from 1K to 16M", "write a size such as 4M")?;
-        if let Err(cause) = check_env(&native.env) {
-            ensure(false, "machine.native.env", cause, "write NAME=VALUE")?;
-        }
-        for (index, Secret { name, .. }) in native.secrets.iter().enumerate() {
-            let is_unique = native.secrets[..index].iter().all(|other| other.name != *name);
-            let key = "machine.native.secret.name";
-            let cause = format!("{name:?} is not a unique file name");
-            ensure(
-                is_unique && pollux_arbiter::validate_name(name).is_ok(),
-                key,
-                cause,
-                "use letters, digits, '-', '_' and '.'",
-            )?;
-        }
-        let key = "machine.native.volume.target";
-        let mut mount_points: Vec<String> = super::RESERVED_MOUNTS.map(Into::into).into();
-        mount_points.extend(native.secrets.first().map(|_| Secret::DIRECTORY.into()));
-        for volume in &native.volumes {
-            let path = volume.mount_point();
-            let is_normalized = !path.is_empty() && !path.split('/').any(|part| part == "..");
-            let cause = format!("{:?} is not an absolute path below /", volume.target);
-            ensure(volume.target.starts_with('/') && is_normalized, key, cause, "write a path such as /data")?;
-            if let Some(other) = mount_points
-                .iter()
-                .find(|other| Path::new(&path).starts_with(other) || Path::new(other).starts_with(&path))
-            {
-                ensure(false, key, format!("{path} overlaps {other}"), "choose another mount point")?;
-            }
-            mount_points.push(path);
-        }
-        Ok(())
+        self.validate_containers(native)
     }
 
     fn validate_vm(&self, vm: &VmSpec, max_cpus: u32) -> ValidationResult {

@@ -23,6 +23,8 @@ pub struct Names {
     pub aliases: BTreeMap<Ipv4Addr, BTreeMap<String, Ipv4Addr>>,
     /// The groups of each guest. Two guests without a common group neither resolve nor reach each other.
     pub groups: BTreeMap<Ipv4Addr, BTreeSet<String>>,
+    /// The server that resolves all other names for a guest, instead of the host's.
+    pub servers: BTreeMap<Ipv4Addr, std::net::IpAddr>,
 }
 
 impl Names {

@@ -337,8 +337,9 @@ impl Gateway {
         let Some((from, to, payload)) = packet::parse_udp(&packet) else { return false };
         let guest = SocketAddrV4::new(packet.source, from);
         let to = SocketAddrV4::new(packet.destination, to);
+        let has_upstream = self.dns_upstream.is_some() || self.own_name_server(packet.source, to).is_some();
         if self.dns.is_some_and(|dns| to == SocketAddrV4::new(dns, DNS_PORT))
-            && let Some(response) = dns::respond(payload, (&self.names, packet.source), self.dns_upstream.is_some())
+            && let Some(response) = dns::respond(payload, (&self.names, packet.source), has_upstream)
         {
             packet::emit_udp(&mut self.stack.queues, (UNRESOLVED_MAC, self.mac), to, guest, &response);
             return true;
@@ -370,6 +371,12 @@ impl Gateway {
         true
     }
 
+    /// Returns the name server that `guest` has chosen, if `to` is the resolver.
+    fn own_name_server(&self, guest: Ipv4Addr, to: SocketAddrV4) -> Option<SocketAddr> {
+        let is_for_resolver = self.config.nat && self.dns == Some(*to.ip()) && to.port() == DNS_PORT;
+        is_for_resolver.then(|| self.names.servers.get(&guest)).flatten().map(|&ip| SocketAddr::new(ip, DNS_PORT))
+    }
+
     /// Like [`Gateway::host_destination`], and also applies the egress rules of `guest`.
     fn allowed_destination(
         &mut self,
@@ -378,10 +385,12 @@ impl Gateway {
         to: SocketAddrV4,
         now: Instant,
     ) -> Option<SocketAddr> {
-        let server = self.host_destination(to)?;
+        let own_name_server = self.own_name_server(guest, to);
+        let server = own_name_server.or_else(|| self.host_destination(to))?;
         let rules = self.egress.get(&guest).unwrap_or(&self.config.egress);
         // The upstream resolver is often on the host, or link-local.
-        if self.is_gateway_address(*to.ip()) || self.config.addresses.read().allows(rules, proto, server) {
+        let is_exempt = own_name_server.is_none() && self.is_gateway_address(*to.ip());
+        if is_exempt || self.config.addresses.read().allows(rules, proto, server) {
             return Some(server);
         }
         if now >= self.log_refusal_at {
@@ -589,6 +598,18 @@ mod tests {
         let text = "# comment\nsearch x\nnameserver fe80::1%eth0\nnameserver 192.0.2.1\nnameserver ::1\n";
         assert_eq!(first_nameserver(text), Some("192.0.2.1:53".parse().unwrap()));
         assert_eq!(first_nameserver("options ndots:1"), None);
+    }
+
+    #[test]
+    fn guest_may_choose_a_name_server_that_it_is_allowed_to_reach() {
+        let mut config = Config::new("unused".into());
+        config.dns_upstream = Some("127.0.0.53:53".parse().unwrap());
+        let mut gateway = Gateway::new(config, Stats::default(), Instant::now());
+        let guests = [15, 16, 17].map(|host| Ipv4Addr::new(10, 0, 2, host));
+        gateway.names.servers = [(guests[0], [192, 0, 2, 7].into()), (guests[1], [169, 254, 169, 254].into())].into();
+        let resolver = "10.0.2.3:53".parse().unwrap();
+        let servers = guests.map(|guest| gateway.allowed_destination(guest, Proto::Udp, resolver, Instant::now()));
+        assert_eq!(servers, ["192.0.2.7:53".parse().ok(), None, "127.0.0.53:53".parse().ok()]);
     }
 
     #[test]

@@ -15,17 +15,20 @@ use pollux_io::console::Console;
 use pollux_io::events::EventSender;
 use pollux_io::queue::{ItemKind, OutputQueue};
 use pollux_libos::UnsupportedFeature;
+use pollux_libos::container::ContainerAction;
 use pollux_libos::exec_agent::{
     AGENT_CONSOLE as AGENT, AgentRequest, AgentResponse, ExecSpec, INPUT_WINDOW, MAX_MESSAGE_BYTES, MessageDecoder,
     OUTPUT_WINDOW, TerminalSize, encode_message,
 };
 use pollux_replica::Event;
 use pollux_store::random::random_bytes;
+use pollux_types::nanos;
 use std::collections::BTreeMap;
 use std::io::{self, BufReader};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::time::Duration;
 
 const _: () = assert!(STDIN_WINDOW == INPUT_WINDOW && MAX_STDIN_BYTES <= MAX_MESSAGE_BYTES / 2);
 
@@ -77,21 +80,31 @@ impl ExecSessions {
         self.events.send(Event::Console { console: AGENT, bytes: encode_message(id, request) }).is_ok()
     }
 
-    /// Sends a signal to the workload's first process. Returns false if the replica is exiting.
-    pub(crate) fn signal_first_process(&self, signal: u32) -> bool {
-        self.send(0, &AgentRequest::Signal(signal))
+    /// Sends a signal to a container's first process. Returns false if the replica is exiting.
+    pub(crate) fn signal_first_process(&self, container: usize, signal: u32) -> bool {
+        self.send(0, &AgentRequest::SignalContainer { container, signal })
     }
 
-    pub(crate) fn exec(&self, exec: ExecRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
-        self.run(&AgentRequest::Exec(to_exec_spec(exec)?), connection)
+    /// Returns false if the replica is exiting. A first process that is asked to exit is killed after `timeout`.
+    pub(crate) fn control_container(&self, container: usize, action: ContainerAction, timeout: Duration) -> bool {
+        self.send(0, &AgentRequest::Container { container, action, timeout_ns: nanos(timeout) })
     }
 
-    pub(crate) fn transfer_files(&self, exec: ExecRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
-        self.run(&AgentRequest::TransferFiles(to_exec_spec(exec)?), connection)
+    /// Stops several containers in the order of their dependencies, within `timeout`.
+    pub(crate) fn shut_containers_down(&self, timeout: Duration) {
+        self.send(0, &AgentRequest::Shutdown { timeout_ns: nanos(timeout) });
     }
 
-    pub(crate) fn logs(&self, follow: bool, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
-        self.run(&AgentRequest::Log { follow }, connection)
+    pub(crate) fn exec(&self, container: usize, exec: ExecRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
+        self.run(&AgentRequest::Exec(to_exec_spec(container, exec)?), connection)
+    }
+
+    pub(crate) fn transfer_files(&self, container: usize, exec: ExecRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
+        self.run(&AgentRequest::TransferFiles(to_exec_spec(container, exec)?), connection)
+    }
+
+    pub(crate) fn logs(&self, follow: bool, container: Option<usize>, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
+        self.run(&AgentRequest::Log { follow, container }, connection)
     }
 
     pub(crate) fn list_unsupported(&self, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
@@ -162,7 +175,7 @@ fn to_terminal_size(size: WindowSize) -> TerminalSize {
     TerminalSize { rows: size.rows, columns: size.columns }
 }
 
-fn to_exec_spec(exec: ExecRequest) -> Result<ExecSpec, Error> {
+fn to_exec_spec(container: usize, exec: ExecRequest) -> Result<ExecSpec, Error> {
     let invalid = |cause| Error::new(ErrorCode::InvalidRequest, format!("cannot run the program: {cause}"));
     check_env(&exec.env).map_err(invalid)?;
     let spec = ExecSpec {
@@ -172,6 +185,7 @@ fn to_exec_spec(exec: ExecRequest) -> Result<ExecSpec, Error> {
         user: exec.user.unwrap_or_default().into_bytes(),
         terminal: exec.terminal.map(to_terminal_size),
         is_detached: exec.detach,
+        container,
     };
     if encode_message(u64::MAX, &AgentRequest::Exec(spec.clone())).len() > MAX_MESSAGE_BYTES {
         return Err(invalid(format!("the command line is longer than {MAX_MESSAGE_BYTES} bytes")));

@@ -11,14 +11,19 @@ use std::os::unix::net::UnixStream;
 const RECORD_BYTES: usize = 64 << 10;
 
 impl RequestHandler {
-    pub(super) fn logs(&self, follow: bool, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
+    pub(super) fn logs(&self, follow: bool, container: Option<&str>, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         let verb = "read the output of";
         self.require_running(verb)?;
+        let container = container.map(|name| self.find_container(verb, Some(name))).transpose()?;
         // The agent of a guest that does not execute responds later. A follower needs its offsets, and can wait.
         if let Some(agent) = &self.exec
             && (follow || self.require_executing(verb).is_ok())
         {
-            return agent.logs(follow, connection);
+            return agent.logs(follow, container, connection);
+        }
+        // The host has only the output of all containers together.
+        if container.is_some() {
+            self.require_executing(verb)?;
         }
         let result = serve_host_log(&self.console_clients, follow, connection);
         result.map_err(|error| self.error(ErrorCode::Failed, verb, &error.to_string()))

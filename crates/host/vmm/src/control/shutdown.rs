@@ -85,8 +85,12 @@ impl Shutdown {
         })?;
         match (state.deadline.replace(deadline), self.status.spec().stop_signal, &self.exec) {
             (Some(_), ..) => Ok(()),
+            (None, _, Some(exec)) if !status.containers.is_empty() => {
+                exec.shut_containers_down(timeout);
+                self.events.send(Event::Pause(false)).map_err(exiting)
+            }
             (None, Some(signal), Some(exec)) => {
-                exec.signal_first_process(signal.0);
+                exec.signal_first_process(0, signal.0);
                 self.events.send(Event::Pause(false)).map_err(exiting)
             }
             (None, ..) => self.events.send(Event::PowerButton).map_err(exiting),

@@ -10,7 +10,7 @@ use object::{Endianness, NameOrOrdinal, Object, elf};
 use pollux_api::Spec;
 use pollux_api::spec::Machine;
 use pollux_image::LayerTree;
-use pollux_libos::LibosConfig;
+use pollux_libos::container::{ContainerConfig, MountSource};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
@@ -65,7 +65,7 @@ fn lossy_string(bytes: &[u8]) -> String {
 }
 
 /// Returns the paths at which a shell would search for the program.
-fn search_paths(name: &[u8], config: &LibosConfig) -> Vec<Vec<u8>> {
+fn search_paths(name: &[u8], config: &ContainerConfig) -> Vec<Vec<u8>> {
     if name.contains(&b'/') {
         return vec![if name.starts_with(b"/") {
             name.to_vec()
@@ -77,14 +77,23 @@ fn search_paths(name: &[u8], config: &LibosConfig) -> Vec<Vec<u8>> {
     path.split(|&byte| byte == b':').map(|directory| [directory, b"/", name].concat()).collect()
 }
 
-/// Checks the initial program of `config`.
-fn check_config(config: &LibosConfig) -> Result<Report> {
-    let root: &[u8] = (*config.root).as_ref();
+/// Returns whether `path` lies in a bind of the container, and so is not in its root file system.
+fn is_in_bind(path: &[u8], config: &ContainerConfig) -> bool {
+    let mut binds = config.mounts.iter().filter(|mount| matches!(mount.source, MountSource::Archive(_)));
+    binds.any(|bind| matches!(path.strip_prefix(&bind.target[..]), Some([] | [b'/', ..])))
+}
+
+/// Checks the first program of a container, whose root file system is `root`.
+fn check_container(config: &ContainerConfig, root: &[u8]) -> Result<Report> {
     let mut checker = Checker { tree: LayerTree::default(), report: Report::default() };
     checker.tree.add_layer(Cursor::new(root)).context("cannot read the root image")?;
     let mut name = config.args.first().context("no program is specified")?.clone();
     for _ in 0..=MAX_INTERPRETER_DEPTH {
         let paths = search_paths(&name, config);
+        if matches!(&paths[..], [path] if is_in_bind(path, config)) {
+            checker.report.notes.entry("files of the host: not checked").or_default().insert(lossy_string(&name));
+            return Ok(checker.report);
+        }
         let found = paths.iter().find_map(|path| Some((path, checker.tree.real_path(path)?)));
         let Some((candidate, path)) = found else {
             let script = checker.report.files.last().map(|script| format!(" (interpreter of {script})"));
@@ -177,10 +186,22 @@ impl Checker<'_> {
     }
 }
 
-/// Checks the program that a native workload would run. It opens no volume and no network.
+/// Checks the programs that a native workload would run. It opens no volume and no network.
 pub fn check(spec: &Spec) -> Result<Report> {
     let Machine::Native(native) = &spec.machine else {
         bail!("cannot check {}: it is not a native workload", spec.name)
     };
-    check_config(&super::native::libos_config(native, spec, &[])?.0)
+    let (config, image) = super::libos_config::libos_config(native, spec, &[])?;
+    let mut total = Report::default();
+    for container in &config.containers {
+        let report = check_container(container, &(*image).as_ref()[container.root.clone()])?;
+        let prefix = if container.name.is_empty() { String::new() } else { format!("{}: ", container.name) };
+        total.files.extend(report.files);
+        total.libraries.extend(report.libraries);
+        total.missing.extend(report.missing.iter().map(|problem| format!("{prefix}{problem}")));
+        for (note, files) in report.notes {
+            total.notes.entry(note).or_default().extend(files);
+        }
+    }
+    Ok(total)
 }

@@ -55,6 +55,10 @@ pub trait GuestProcess {
     /// Exchanges what the process needs beyond the log with the host and the other replicas, between two iterations of
     /// the replication loop. `readers` is `None` on a backup. Returns whether it has more such work.
     fn poll_host(&mut self, io: &mut SystemIo, readers: Option<LogReaders>) -> bool;
+    /// Returns the containers, if they have names.
+    fn containers(&self) -> Vec<pollux_api::ContainerStatus>;
+    /// Returns the untrusted size to which a volume needs to grow.
+    fn growth_request(&self) -> Option<pollux_native::VolumeResize>;
     /// Starts or continues an observer's encoded query, and returns the untrusted response once it is complete. The
     /// caller must pass the same query until then.
     fn poll_query(&mut self, query: &[u8]) -> Option<Vec<u8>>;

@@ -9,6 +9,7 @@ mod hardware;
 mod interface;
 #[cfg_attr(not(target_arch = "x86_64"), path = "kvm_unsupported.rs")]
 mod kvm;
+mod libos_config;
 pub mod load;
 mod native;
 mod orbit;

@@ -2,35 +2,31 @@
 
 use super::interface::{
     AnyBuilder, AnyMachine, GuestProcess, HostedMachine, MAX_BOOT_FILE_BYTES, MachineFactory, SnapshotReader,
-    StallProbe, boot_time_ns, keep_locked, read_boot_file, rng_seed, snapshot_mismatch,
+    StallProbe, keep_locked, rng_seed, snapshot_mismatch,
 };
+use super::libos_config::{BootFiles, libos_config};
 use super::snapshot_file::load_machine;
 use crate::exit;
 use crate::host_io::SystemIo;
 use crate::host_settings::HostSettings;
 use crate::orbit::Runner;
 use anyhow::{Context, Result, ensure};
-use pollux_api::spec::{Console, CpuModel, Native, Secret, Volume};
-use pollux_api::{Error, ErrorCode, OutputLog, ResourceUsage, Spec};
+use pollux_api::spec::{Container, CpuModel, Native, Secret, Volume};
+use pollux_api::{ContainerState, ContainerStatus, Error, ErrorCode, ResourceUsage, Spec};
 use pollux_codec::message::WireMessage;
-use pollux_image::{ImageConfig, rootfs};
-use pollux_libos::{LibosConfig, NicConfig, ORBIT_CONSOLE};
+use pollux_image::rootfs;
+use pollux_libos::ORBIT_CONSOLE;
+use pollux_libos::container::Phase;
 use pollux_machine::{LogReaders, Machine, MachineLayout, MemorySource, Restore};
 use pollux_native::runner::RunnerStore;
-use pollux_native::{EventFds, Image, NativeMachine, ProgressProbe};
+use pollux_native::{EventFds, Image, NativeMachine, ProgressProbe, VolumeResize};
 use pollux_storage::volume;
 use pollux_types::{ConsoleId, Input, SlotId};
-use std::io::{IsTerminal, Read};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The base environment, which the image and the specification extend.
-const DEFAULT_ENV: [&str; 3] =
-    ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C.UTF-8", "TERM=xterm"];
-/// The library that identifies a Java virtual machine, and the variable from which it reads options.
-const JVM_LIBRARY: &str = "libjvm.so";
-const JVM_OPTIONS: &str = "JAVA_TOOL_OPTIONS";
 const MAX_SECRET_BYTES: u64 = 1 << 20;
 /// A computation of at least this length without a syscall is reported at exit.
 const LONG_COMPUTATION: Duration = Duration::from_millis(200);
@@ -75,10 +71,10 @@ impl MachineFactory for Native {
 
     fn builder(&self, _: &Spec, memory: Box<dyn MemorySource>) -> Result<AnyBuilder> {
         let trace = self.trace;
-        let mut native = self.clone();
+        let native = self.clone();
         let load_root = move || {
             tracing::info!("using this host's copy of the root file system");
-            root_image(&mut native).map_err(|error| pollux_api::describe(&error))
+            BootFiles::open(&native).map(|files| files.image).map_err(|error| pollux_api::describe(&error))
         };
         Ok(AnyBuilder::new(NativeMachine::builder(memory).with_local_root(Box::new(load_root)), move |mut machine| {
             if trace {
@@ -102,7 +98,9 @@ pub(super) fn pack_files(native: &mut Native, directory: &Path) -> Result<()> {
         None => !native.entrypoint.is_empty() || !native.command.is_empty(),
     };
     if needs_root {
-        let root = open_rootfs(native)?;
+        let mut containers = native.all_containers();
+        let root = open_rootfs(&mut containers[0])?;
+        native.set_containers(containers);
         native.rootfs = Some(write_private_file(directory.join("rootfs.tar"), (*root).as_ref())?);
     }
     if let Some(overlay) = &mut native.overlay
@@ -134,7 +132,7 @@ pub(super) fn pack_files(native: &mut Native, directory: &Path) -> Result<()> {
 
 /// Opens and locks a boot file. One in the daemon's directory or in the user's image cache never changes, and is mapped.
 /// Any other is copied, because its owner may overwrite it while the workload runs.
-fn open_boot_image(path: &Path, description: &str) -> Result<Arc<Image>> {
+pub(super) fn open_boot_image(path: &Path, description: &str) -> Result<Arc<Image>> {
     let (file, len) = pollux_io::files::open(path, description, MAX_BOOT_FILE_BYTES)?;
     let stores = [RunnerStore::get().host_dir(), &pollux_image::default_cache()].map(Path::canonicalize);
     let is_stored = path.canonicalize().is_ok_and(|path| stores.iter().flatten().any(|store| path.starts_with(store)));
@@ -162,7 +160,7 @@ fn restore(path: &Path, spec: &Spec, disk_bytes: &[u64]) -> Result<NativeMachine
     Ok(machine)
 }
 
-fn read_secret(secret: &Secret) -> Result<Vec<u8>> {
+pub(super) fn read_secret(secret: &Secret) -> Result<Vec<u8>> {
     pollux_io::files::read_file(&secret.source, "secret", MAX_SECRET_BYTES)
 }
 
@@ -183,12 +181,12 @@ fn create_volume(volume: &Volume, image: &Path) -> Result<()> {
 }
 
 /// Returns the root file system as a tar archive. Without `rootfs`, sets the program to its absolute path on the host.
-fn open_rootfs(native: &mut Native) -> Result<Arc<Image>> {
-    match &native.rootfs {
+pub(super) fn open_rootfs(container: &mut Container) -> Result<Arc<Image>> {
+    match &container.rootfs {
         Some(path) if path.is_dir() => Ok(Image::copy(&rootfs::pack_directory(path)?[..])?),
         Some(path) => open_boot_image(path, "root file system"),
         None => {
-            let program = native.entrypoint.iter_mut().chain(&mut native.command).next().context(NO_PROGRAM)?;
+            let program = container.entrypoint.iter_mut().chain(&mut container.command).next().context(NO_PROGRAM)?;
             let path = find_program(program).with_context(|| {
                 format!(
                     "cannot find the program {program}\n\
@@ -201,25 +199,6 @@ fn open_rootfs(native: &mut Native) -> Result<Arc<Image>> {
     }
 }
 
-/// Returns the root file system with the overlay and the secrets. Every host that has the same boot files gets the same bytes.
-fn root_image(native: &mut Native) -> Result<Arc<Image>> {
-    let mut root = open_rootfs(native)?;
-    if let Some(path) = &native.overlay {
-        let overlay = if path.is_dir() { rootfs::pack_directory(path)? } else { read_boot_file(path, "overlay")? };
-        let merged = rootfs::apply_overlay((*root).as_ref(), &overlay)
-            .with_context(|| format!("cannot use the overlay {}", path.display()))?;
-        root = Image::copy(&merged[..])?;
-    }
-    if !native.secrets.is_empty() {
-        let file = |secret: &Secret| Ok((Path::new(Secret::DIRECTORY).join(&secret.name), read_secret(secret)?));
-        let files = native.secrets.iter().map(file).collect::<Result<Vec<_>>>()?;
-        root = rootfs::tail_with_files((*root).as_ref(), &files)
-            .and_then(|(end, tail)| root.with_tail(end, &tail))
-            .context("cannot add the secrets to the root file system")?;
-    }
-    Ok(root)
-}
-
 /// Finds a program as a shell does. Resolves symbolic links in its directory path, because the archive will
 /// not contain them.
 fn find_program(name: &str) -> Option<PathBuf> {
@@ -229,80 +208,8 @@ fn find_program(name: &str) -> Option<PathBuf> {
     Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?))
 }
 
-const NO_PROGRAM: &str = "no program to run\nhint: name one after `--`, or as `command` in the specification";
-
-/// Builds the configuration of the library OS, and its root image. The specification overrides the image configuration.
-pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> Result<(LibosConfig, Arc<Image>)> {
-    let mut native = native.clone();
-    let root = root_image(&mut native)?;
-    let image = ImageConfig::from_archive((*root).as_ref());
-    let args = argv(&native, &image);
-    ensure!(!args.is_empty(), NO_PROGRAM);
-    let hostname = native.hostname.unwrap_or_else(|| spec.name.clone());
-    let mut env = DEFAULT_ENV.map(str::to_owned).to_vec();
-    // The entry points of some images rely on it.
-    env.extend(native.image.as_ref().map(|_| format!("HOSTNAME={hostname}")));
-    for entry in image.env.into_iter().chain(native.env) {
-        set_variable(&mut env, entry);
-    }
-    if pollux_image::has_file((*root).as_ref(), JVM_LIBRARY) {
-        configure_jvm(&mut env);
-    }
-    let volumes = (0..=SlotId::MAX).zip(native.volumes.iter().zip(disk_bytes)).map(|(slot, (volume, bytes))| {
-        pollux_libos::VolumeConfig { slot, bytes: *bytes, mount_path: volume.mount_point().into_bytes() }
-    });
-    let nic = |mac| NicConfig { slot: disk_bytes.len() as SlotId, mac, address: None };
-    let is_on_stdio = matches!(spec.console, None | Some(Console::Stdio));
-    let config = LibosConfig {
-        root: root.clone(),
-        args: args.into_iter().map(String::into_bytes).collect(),
-        env: env.into_iter().map(String::into_bytes).collect(),
-        working_dir: native.workdir.unwrap_or(image.workdir).into_bytes(),
-        user: native.user.unwrap_or(image.user).into_bytes(),
-        epoch_ns: boot_time_ns(spec),
-        seed: rng_seed(spec)?,
-        hostname: hostname.into_bytes(),
-        max_memory: spec.memory_bytes(),
-        net: spec
-            .nets
-            .iter()
-            .enumerate()
-            .min_by_key(|(_, net)| net.cluster)
-            .map(|(index, net)| nic(net.mac(&spec.name, index))),
-        is_terminal: is_on_stdio && std::io::stdin().is_terminal() && std::io::stdout().is_terminal(),
-        volumes: volumes.collect(),
-        has_orbit_port: native.orbit,
-        log_bytes: native.log_size.map_or(OutputLog::DEFAULT_CAPACITY as u32, |size| size.0 as u32),
-    };
-    Ok((config, root))
-}
-
-/// Combines entry point and command as Docker does: a new entry point also drops the image's command.
-fn argv(native: &Native, image: &ImageConfig) -> Vec<String> {
-    match (&native.entrypoint[..], &native.command[..]) {
-        ([], []) => [&image.entrypoint[..], &image.command].concat(),
-        ([], command) => [&image.entrypoint[..], command].concat(),
-        ([empty], command) if empty.is_empty() => command.into(),
-        (entrypoint, command) => [entrypoint, command].concat(),
-    }
-}
-
-fn set_variable(env: &mut Vec<String>, entry: String) {
-    env.retain(|old| old.split('=').next() != entry.split('=').next());
-    env.push(entry);
-}
-
-/// Adds `-Xbatch`, which makes the JVM compile in the calling thread. Its background compiler would not be
-/// scheduled next to a CPU-bound thread.
-fn configure_jvm(env: &mut Vec<String>) {
-    let old = env.iter().find_map(|entry| entry.strip_prefix(JVM_OPTIONS)?.strip_prefix('='));
-    if old.is_some_and(|options| options.contains("batch") || options.contains("BackgroundCompilation")) {
-        return;
-    }
-    let options = old.map_or_else(|| "-Xbatch".to_owned(), |old| format!("-Xbatch {old}"));
-    set_variable(env, format!("{JVM_OPTIONS}={options}"));
-    tracing::info!("the image has a Java virtual machine; adding -Xbatch to {JVM_OPTIONS}");
-}
+pub(super) const NO_PROGRAM: &str =
+    "no program to run\nhint: name one after `--`, or as `command` in the specification";
 
 impl HostedMachine for NativeMachine {
     fn layout(&self) -> MachineLayout {
@@ -374,6 +281,27 @@ impl GuestProcess for NativeMachine {
         true
     }
 
+    fn containers(&self) -> Vec<ContainerStatus> {
+        let describe = |(name, report): (&str, pollux_libos::container::ContainerReport)| ContainerStatus {
+            name: name.into(),
+            state: match report.phase {
+                Phase::Waiting => ContainerState::Waiting,
+                Phase::Running => ContainerState::Running,
+                Phase::Exited => ContainerState::Exited,
+                Phase::Stopped => ContainerState::Stopped,
+            },
+            exit_status: report.exit_status,
+            starts: report.starts,
+            failures: report.failures,
+            is_healthy: report.is_healthy,
+        };
+        Self::containers(self).map(describe).collect()
+    }
+
+    fn growth_request(&self) -> Option<VolumeResize> {
+        Self::growth_request(self)
+    }
+
     fn poll_query(&mut self, query: &[u8]) -> Option<Vec<u8>> {
         Self::poll_query(self, query)
     }
@@ -404,35 +332,5 @@ impl StallProbe for ProgressProbe {
 
     fn kill(&self) {
         Self::kill(self);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn split_words(text: &str) -> Vec<String> {
-        text.split_whitespace().map(str::to_owned).collect()
-    }
-
-    #[test]
-    fn specification_overrides_image() {
-        let image = ImageConfig {
-            entrypoint: split_words("entry"),
-            command: split_words("server --all"),
-            ..Default::default()
-        };
-        for (entrypoint, command, expected) in
-            [("", "", "entry server --all"), ("", "cli", "entry cli"), ("own", "", "own"), ("own", "-x", "own -x")]
-        {
-            let native =
-                Native { entrypoint: split_words(entrypoint), command: split_words(command), ..Native::default() };
-            assert_eq!(argv(&native, &image), split_words(expected));
-        }
-        let mut env = split_words("A=1 B=2");
-        for entry in split_words("A=3 C=") {
-            set_variable(&mut env, entry);
-        }
-        assert_eq!(env, split_words("B=2 A=3 C="));
     }
 }

@@ -89,8 +89,9 @@ impl ReplicaContext {
                 _ => Error::new(ErrorCode::Failed, message),
             }
         })?;
+        let growth = super::volume_growth::VolumeGrowth::start(&spec, status.clone())?;
         crate::history::schedule::spawn(status, &host)?;
-        let run_loop = RunLoop { copier, inspector, history: HistoryWriter::open(&spec)?, orbits: None };
+        let run_loop = RunLoop { copier, inspector, history: HistoryWriter::open(&spec)?, orbits: None, growth };
         let join_requests = Some(join_requests);
         let switch = None;
         Ok(Self {

@@ -1,6 +1,7 @@
 //! The main loop of the guest's thread: one step of the replication loop, then a bounded amount of work for
 //! each background job.
 
+use super::volume_growth::VolumeGrowth;
 use crate::election::probe::StoreProbe;
 use crate::history::HistoryWriter;
 use crate::host_io::SystemIo;
@@ -34,12 +35,13 @@ pub(crate) struct RunLoop {
     pub(crate) inspector: Inspector,
     pub(crate) history: Option<HistoryWriter>,
     pub(crate) orbits: Option<Orbits<AnyMachine>>,
+    pub(crate) growth: VolumeGrowth,
 }
 
 impl RunLoop {
     /// Runs `replicator` until it finishes.
     pub(crate) fn run(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) -> Outcome {
-        let Self { copier, inspector, history, orbits } = self;
+        let Self { copier, inspector, history, orbits, growth } = self;
         let mut status_at = 0;
         let mut stall_log_limiter = RateLimiter::default();
         loop {
@@ -55,6 +57,7 @@ impl RunLoop {
             if let Some(orbits) = orbits {
                 orbits.poll(replicator, io);
             }
+            poll_growth(growth, replicator, io);
             let copy_at = copier.poll(replicator, io);
             inspector.track(replicator, HostTime(io.heard_ns), copier.is_active());
             let is_snapshot_busy = copier.is_active() || inspector.is_active();
@@ -90,6 +93,16 @@ impl RunLoop {
             }
         }
     }
+}
+
+fn poll_growth(growth: &mut VolumeGrowth, replicator: &mut Replicator<AnyMachine>, io: &SystemIo) {
+    if !matches!(replicator, Replicator::Active(_)) {
+        return growth.reset();
+    }
+    let machine = replicator.machine();
+    let Some(request) = machine.guest_process().map(|process| process.growth_request()) else { return };
+    let image_bytes = |slot| machine.layout().disks.iter().find(|disk| disk.slot == slot).map_or(0, |disk| disk.bytes);
+    growth.poll(request, image_bytes, io);
 }
 
 /// Returns what replays the log of a primary, or `None` on a backup.
@@ -137,6 +150,7 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
     }
     let icount = replicator.machine().icount();
     let time = replicator.machine().time();
+    let containers = replicator.machine().guest_process().map(|process| process.containers()).unwrap_or_default();
     let nets_down = io.nets_down();
     let disks_hung = io.hung_disks();
     let net_faults = io.net_ports().filter_map(NetPort::fault).collect();
@@ -190,5 +204,6 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
         hold: latency(report.hold_times),
         hold_histogram: histogram(&report.hold_times),
     };
+    status.containers = containers;
     status.devices = devices;
 }

@@ -21,6 +21,7 @@ pub(crate) enum NewTime {
 
 impl Libos {
     pub(crate) fn chmod(&mut self, pid: u32, node: Node, mode: u32) -> Result<(), Errno> {
+        self.check_writable(node)?;
         let old = Permissions::from(self.stat(node)?);
         if matches!(old.mode & S_IFMT, 0 | S_IFLNK) {
             return Err(Errno::EOPNOTSUPP);
@@ -29,6 +30,7 @@ impl Libos {
     }
 
     pub(crate) fn chown(&mut self, pid: u32, node: Node, uid: Option<u32>, gid: Option<u32>) -> Result<(), Errno> {
+        self.check_writable(node)?;
         let old = Permissions::from(self.stat(node)?);
         let new = old.after_chown(self.credentials_of(pid)?, uid, gid)?;
         self.set_permissions(node, new, uid.or(gid).is_some() || new != old)?;
@@ -76,6 +78,7 @@ impl Libos {
 
     /// Sets atime and mtime. Anyone who may write to a file may set both to the current time.
     pub(crate) fn set_times(&mut self, pid: u32, node: Node, times: [NewTime; 2]) -> Result<(), Errno> {
+        self.check_writable(node)?;
         let who = self.credentials_of(pid)?;
         let permissions = Permissions::from(self.stat(node)?);
         match permissions.require_owner(who) {

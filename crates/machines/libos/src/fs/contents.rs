@@ -277,7 +277,7 @@ impl Libos {
         for (at, range) in page_chunks(offset, from.len()) {
             if !contents.pages.contains_key(&(at / PAGE)) {
                 if new_pages >= space_left {
-                    self.vfs.used_pages += new_pages;
+                    self.vfs.account_pages(ino, new_pages, 0);
                     return if at > offset { Ok(range.start) } else { Err(Errno::ENOSPC) };
                 }
                 let mut page = Box::new([0; PAGE as usize]);
@@ -293,7 +293,7 @@ impl Libos {
             }
             contents.size = contents.size.max(at + range.len() as u64);
         }
-        self.vfs.used_pages += new_pages;
+        self.vfs.account_pages(ino, new_pages, 0);
         Ok(from.len())
     }
 
@@ -319,7 +319,7 @@ impl Libos {
         }
         let contents = self.contents(ino)?;
         let freed = contents.resize(size);
-        self.vfs.used_pages = self.vfs.used_pages.saturating_sub(freed);
+        self.vfs.account_pages(ino, 0, freed);
         Ok(())
     }
 
@@ -342,7 +342,7 @@ impl Libos {
             return Err(Errno::EOPNOTSUPP);
         }
         let freed = contents.clear_pages(sparse);
-        self.vfs.used_pages = self.vfs.used_pages.saturating_sub(freed);
+        self.vfs.account_pages(ino, 0, freed);
         let mut page = [0; PAGE as usize];
         for (at, chunk) in page_chunks(dense.start, len as usize) {
             let bytes = &mut page[..chunk.len()];
@@ -383,7 +383,7 @@ impl Libos {
         contents.pages.clear();
         contents.image = 0..0;
         contents.object = Some(new_object_id);
-        self.vfs.used_pages = self.vfs.used_pages.saturating_sub(freed);
+        self.vfs.account_pages(ino, 0, freed);
         self.next_object += 1;
         Ok(new_object_id)
     }
@@ -414,14 +414,13 @@ impl Libos {
             if let Some(mut file) = self.volume_file(ino, backend) {
                 file.delete();
             }
+            let pages = self.contents(ino).map_or(0, |contents| contents.pages.len() as u64);
+            self.vfs.account_pages(ino, 0, pages);
             let Some(inode) = self.vfs.inodes.remove(&ino) else { continue };
             self.vfs.mark_deleted(ino, &inode.data);
-            if let InodeData::File(contents) = inode.data {
-                self.vfs.used_pages = self.vfs.used_pages.saturating_sub(contents.pages.len() as u64);
-                if let Some(object) = contents.object {
-                    self.objects.remove(&object);
-                    backend.drop_object(object);
-                }
+            if let InodeData::File(FileContents { object: Some(object), .. }) = inode.data {
+                self.objects.remove(&object);
+                backend.drop_object(object);
             }
         }
     }

@@ -7,7 +7,7 @@
 use crate::abi::Errno;
 use crate::fs::vfs::Node;
 use crate::fs::volume::id_of;
-use crate::ids::Ino;
+use crate::ids::{Ino, PID_MAX, container_of, first_pid, local_id};
 use crate::kernel::Libos;
 use alloc::format;
 use alloc::vec::Vec;
@@ -48,7 +48,7 @@ impl Libos {
         let mut listing =
             Vec::from([ListedEntry::directory(1, stat.ino, b"."), ListedEntry::directory(DOT_ENTRIES, parent, b"..")]);
         match node {
-            Node::File(ino) => self.list_tree_entries(ino, from, count, &mut listing)?,
+            Node::File(ino, _) => self.list_tree_entries(ino, from, count, &mut listing)?,
             Node::Proc(at) => {
                 // Offsets derive from numeric names, so they stay stable while descriptors close during a listing.
                 let parse_number = |name: &[u8]| core::str::from_utf8(name).ok()?.parse::<u64>().ok();
@@ -84,10 +84,14 @@ impl Libos {
             });
         }
         if directory.is_proc_root {
-            let first = u32::try_from(from.saturating_sub(FIRST_PID_OFFSET)).unwrap_or(u32::MAX);
-            listing.extend(self.processes.keys_from(first).take(count + 1).map(|pid| {
-                ListedEntry::directory(FIRST_PID_OFFSET + u64::from(pid), pid.into(), format!("{pid}").as_bytes())
-            }));
+            let container = self.current_container();
+            let first = from.saturating_sub(FIRST_PID_OFFSET).clamp(1, PID_MAX.into()) as u32;
+            let pids = self.processes.keys_from(first_pid(container) + first - 1);
+            listing.extend(pids.take_while(|&pid| container_of(pid) == container).take(count + 1).map(local_id).map(
+                |pid| {
+                    ListedEntry::directory(FIRST_PID_OFFSET + u64::from(pid), pid.into(), format!("{pid}").as_bytes())
+                },
+            ));
         }
         Ok(())
     }

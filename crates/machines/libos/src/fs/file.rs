@@ -164,7 +164,7 @@ impl Libos {
         if let Some(node) = node {
             self.vfs.acquire(node);
         }
-        if let (Some(Node::File(ino)), 0) = (node, flags & O_PATH) {
+        if let (Some(Node::File(ino, _)), 0) = (node, flags & O_PATH) {
             self.notify_file(ino, IN_OPEN);
         }
         let owner = self.current_owner();
@@ -197,11 +197,11 @@ impl Libos {
         self.files.signal_owners.remove(file);
         match kind {
             FileKind::File(ino) => _ = self.drop_lease(ino, file),
-            FileKind::Directory(Node::File(ino)) => self.files.directory_watches.remove(ino, file),
+            FileKind::Directory(Node::File(ino, _)) => self.files.directory_watches.remove(ino, file),
             _ => {}
         }
         self.release_object_of(&kind);
-        if let (Some(Node::File(ino)), 0) = (node, flags & O_PATH) {
+        if let (Some(Node::File(ino, _)), 0) = (node, flags & O_PATH) {
             self.notify_file(ino, if is_writable(flags) { IN_CLOSE_WRITE } else { IN_CLOSE_NOWRITE });
         }
         if let Some(node) = node {

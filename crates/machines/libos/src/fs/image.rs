@@ -7,7 +7,7 @@
 //! and base-256 numbers; star's `SCHILY.xattr` records.
 
 use crate::fs::contents::FileContents;
-use crate::fs::vfs::{Device, Directory, InodeData, ROOT, S_IFBLK, S_IFCHR, S_IFDIR, S_IFIFO, S_IFLNK, S_IFREG, Vfs};
+use crate::fs::vfs::{Device, Directory, InodeData, S_IFBLK, S_IFCHR, S_IFDIR, S_IFIFO, S_IFLNK, S_IFREG, Vfs};
 use crate::ids::Ino;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -19,18 +19,21 @@ const BLOCK: usize = 512;
 /// The error returned when a root image cannot be loaded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RootImageError {
-    /// Byte offset of the invalid entry.
-    pub offset: usize,
+    /// Byte offset of the invalid entry in its archive. `None` if a mount has failed.
+    pub offset: Option<usize>,
     /// Description of the problem.
     pub reason: &'static str,
-    /// Name of the entry, if known.
+    /// Name of the entry, if known, or the mount point.
     pub name: String,
 }
 
 impl fmt::Display for RootImageError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { offset, reason, name } = self;
-        write!(f, "cannot load the root image: {reason} at byte {offset} (entry \"{name}\")")
+        match offset {
+            Some(offset) => write!(f, "cannot load the root image: {reason} at byte {offset} (entry \"{name}\")"),
+            None => write!(f, "cannot mount {name}: {reason}"),
+        }
     }
 }
 
@@ -81,18 +84,20 @@ fn parse_pax(mut records: &[u8], overrides: &mut ExtendedHeader) {
     }
 }
 
-/// Adds all archive entries to the tree.
-pub(crate) fn load(vfs: &mut Vfs, now_ns: u64) -> Result<(), RootImageError> {
+/// Adds all entries of the archive in a range of the root image to the directory `root`. Returns whether one of them is
+/// that directory itself.
+pub(crate) fn load(vfs: &mut Vfs, root: Ino, range: Range<usize>, now_ns: u64) -> Result<bool, RootImageError> {
     let image = vfs.image.clone();
-    let bytes = (*image).as_ref();
-    let mut at = 0;
+    let bytes = (*image).as_ref().get(..range.end).unwrap_or_default();
+    let mut at = range.start;
+    let mut has_root_entry = false;
     let mut overrides = ExtendedHeader::default();
-    while let Some(header) = bytes.get(at..at + BLOCK) {
+    while let Some(header) = bytes.get(at..at.saturating_add(BLOCK)) {
         if header.iter().all(|&byte| byte == 0) {
             break;
         }
         let error = |reason| RootImageError {
-            offset: at,
+            offset: Some(at - range.start),
             reason,
             name: String::from_utf8_lossy(until_nul(&header[..100])).into_owned(),
         };
@@ -114,24 +119,30 @@ pub(crate) fn load(vfs: &mut Vfs, now_ns: u64) -> Result<(), RootImageError> {
             b'g' => {}
             _ => {
                 let entry_overrides = core::mem::take(&mut overrides);
-                add_entry(vfs, header, &entry_overrides, data.clone(), now_ns).map_err(error)?;
+                has_root_entry |=
+                    add_entry(vfs, root, header, &entry_overrides, data.clone(), now_ns).map_err(error)? == root;
             }
         }
         at = end.next_multiple_of(BLOCK);
     }
-    Ok(())
+    Ok(has_root_entry)
 }
 
 /// Splits a path into components, rejecting `..`.
-fn components(path: &[u8]) -> Result<Vec<&[u8]>, &'static str> {
+pub(super) fn components(path: &[u8]) -> Result<Vec<&[u8]>, &'static str> {
     let components = path.split(|&byte| byte == b'/').filter(|part| !part.is_empty() && *part != b".");
     let components: Vec<_> = components.collect();
     if components.contains(&&b".."[..]) { Err("path contains \"..\"") } else { Ok(components) }
 }
 
 /// Returns the directory at this path, creating missing components.
-pub(crate) fn create_directories(vfs: &mut Vfs, components: &[&[u8]], now_ns: u64) -> Result<Ino, &'static str> {
-    let mut directory = ROOT;
+pub(crate) fn create_directories(
+    vfs: &mut Vfs,
+    root: Ino,
+    components: &[&[u8]],
+    now_ns: u64,
+) -> Result<Ino, &'static str> {
+    let mut directory = root;
     for part in components {
         let found = vfs
             .directory(directory)
@@ -142,7 +153,8 @@ pub(crate) fn create_directories(vfs: &mut Vfs, components: &[&[u8]], now_ns: u6
         directory = match found {
             Some(ino) => ino,
             None => {
-                let new = vfs.add(S_IFDIR | 0o755, InodeData::Directory(Directory::default()), now_ns);
+                let new =
+                    vfs.add_beside(directory, S_IFDIR | 0o755, InodeData::Directory(Directory::default()), now_ns);
                 vfs.link(directory, part, new, now_ns).map_err(|_| "path component is not a directory")?;
                 new
             }
@@ -152,17 +164,19 @@ pub(crate) fn create_directories(vfs: &mut Vfs, components: &[&[u8]], now_ns: u6
     Ok(directory)
 }
 
-fn find(vfs: &Vfs, components: &[&[u8]]) -> Option<Ino> {
-    components.iter().try_fold(ROOT, |directory, part| Some(vfs.directory(directory).ok()?.entries.get(*part)?.ino))
+fn find(vfs: &Vfs, root: Ino, components: &[&[u8]]) -> Option<Ino> {
+    components.iter().try_fold(root, |directory, part| vfs.child(directory, part))
 }
 
+/// Returns the entry's inode.
 fn add_entry(
     vfs: &mut Vfs,
+    root: Ino,
     header: &[u8],
     overrides: &ExtendedHeader,
     data: Range<usize>,
     now_ns: u64,
-) -> Result<(), &'static str> {
+) -> Result<Ino, &'static str> {
     let mut path = Vec::new();
     if header[257..262] == *b"ustar" && header[263..265] != *b" \0" && header[345] != 0 {
         path.extend_from_slice(until_nul(&header[345..500]));
@@ -178,8 +192,11 @@ fn add_entry(
     let (kind, inode_data) = match header[156] {
         b'0' | 0 | b'7' if !path.ends_with(b"/") => (S_IFREG, InodeData::File(FileContents::from_image(data))),
         b'1' => {
-            let target = find(vfs, &self::components(link)?).ok_or("hard link target not found")?;
-            return link_at(vfs, &components, target, now_ns);
+            let target = find(vfs, root, &self::components(link)?).ok_or("hard link target not found")?;
+            if vfs.directory(target).is_ok() {
+                return Err("hard link to a directory");
+            }
+            return link_at(vfs, root, &components, target, now_ns).map(|()| target);
         }
         b'2' => (S_IFLNK, InodeData::Symlink(link.to_vec())),
         b'3' => (S_IFCHR, InodeData::Device(Device::from_number(device()))),
@@ -189,10 +206,10 @@ fn add_entry(
         _ => return Err("unknown entry type"),
     };
     let ino = match kind {
-        S_IFDIR => create_directories(vfs, &components, now_ns)?,
+        S_IFDIR => create_directories(vfs, root, &components, now_ns)?,
         _ => {
-            let ino = vfs.add(0, inode_data, now_ns);
-            link_at(vfs, &components, ino, now_ns)?;
+            let ino = vfs.add_beside(root, 0, inode_data, now_ns);
+            link_at(vfs, root, &components, ino, now_ns)?;
             ino
         }
     };
@@ -204,12 +221,12 @@ fn add_entry(
         inode.times = [i64::try_from(time).unwrap_or(i64::MAX); 3];
     }
     vfs.replace_xattrs(ino, overrides.xattrs.clone());
-    Ok(())
+    Ok(ino)
 }
 
-fn link_at(vfs: &mut Vfs, components: &[&[u8]], ino: Ino, now_ns: u64) -> Result<(), &'static str> {
+fn link_at(vfs: &mut Vfs, root: Ino, components: &[&[u8]], ino: Ino, now_ns: u64) -> Result<(), &'static str> {
     let (name, ancestors) = components.split_last().ok_or("empty file name")?;
-    let directory = create_directories(vfs, ancestors, now_ns)?;
+    let directory = create_directories(vfs, root, ancestors, now_ns)?;
     if vfs.directory(directory).is_ok_and(|directory| directory.entries.contains_key(*name)) {
         let old = vfs.unlink(directory, name, now_ns).map_err(|_| "cannot replace an existing entry")?;
         if old != ino && vfs.get(old).is_ok_and(|inode| inode.nlink == 0) {

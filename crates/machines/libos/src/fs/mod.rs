@@ -11,6 +11,8 @@ pub(crate) mod image;
 pub(crate) mod inotify;
 pub(crate) mod lease;
 pub(crate) mod locks;
+pub(crate) mod mount;
+mod namespace;
 pub(crate) mod open;
 pub(crate) mod operations;
 pub(crate) mod orbit_port;

@@ -5,11 +5,12 @@
 use crate::abi::Errno;
 use crate::fs::contents::FileContents;
 use crate::fs::file::{FileKind, O_ACCMODE, O_RDWR, O_WRONLY, is_writable};
+use crate::fs::mount::INTERNAL_MOUNT;
 use crate::fs::path::PathLookup;
 use crate::fs::permission::MODE_BITS;
 use crate::fs::permission::Permissions;
 use crate::fs::proc::{ProcNode, ProcessFile};
-use crate::fs::vfs::{InodeData, Node, S_IFREG};
+use crate::fs::vfs::{FIRST_MINOR, InodeData, Node, S_IFREG};
 use crate::fs::volume::id_of;
 use crate::ids::FileId;
 use crate::kernel::Libos;
@@ -34,8 +35,9 @@ impl Libos {
             None if flags & O_CREAT == 0 => return Err(Errno::ENOENT),
             None => {
                 let data = InodeData::File(FileContents::default());
-                let ino = self.create_file(pid, lookup.parent_and_name()?, S_IFREG | mode & MODE_BITS, data)?;
-                return Ok((Node::File(ino), true));
+                let ino = self.create_file(pid, lookup, S_IFREG | mode & MODE_BITS, data)?;
+                let Node::File(_, mount) = lookup.parent else { return Err(Errno::EPERM) };
+                return Ok((Node::File(ino, mount), true));
             }
         };
         match self.is_directory(node) {
@@ -63,6 +65,9 @@ impl Libos {
         {
             return Ok(());
         }
+        if write != 0 && self.vfs.get(ino)?.kind() == S_IFREG {
+            self.check_writable(node)?;
+        }
         self.check_permission(pid, ino, read | write)?;
         if flags & O_NOATIME != 0 {
             self.permissions(ino)?.require_owner(self.credentials_of(pid)?)?;
@@ -82,14 +87,15 @@ impl Libos {
         if !self.is_directory(directory) {
             return Err(Errno::ENOTDIR);
         }
-        let parent = self.ino_of(directory).ok_or(Errno::EOPNOTSUPP)?;
+        let Some(Node::File(parent, mount)) = self.underlying_node(directory) else { return Err(Errno::EOPNOTSUPP) };
+        self.check_writable(directory)?;
         let ino =
             self.create_inode(pid, parent, S_IFREG | mode & MODE_BITS, InodeData::File(FileContents::default()))?;
         if may_link {
             self.vfs.linkable.insert(ino);
         }
         let path = [self.path_of(directory), format!("/#{} (deleted)", id_of(ino)).into_bytes()].concat();
-        self.open_file(FileKind::File(ino), flags, Some(Node::File(ino)), path)
+        self.open_file(FileKind::File(ino), flags, Some(Node::File(ino, mount)), path)
             .inspect_err(|_| self.vfs.queue_if_orphaned(ino))
     }
 
@@ -97,13 +103,13 @@ impl Libos {
         if self.vfs.is_full() {
             return Err(Errno::ENFILE);
         }
-        let ino =
-            self.vfs.add(S_IFREG | 0o777, InodeData::File(FileContents::for_memfd(allows_seals)), self.wall_clock());
+        let data = InodeData::File(FileContents::for_memfd(allows_seals));
+        let ino = self.vfs.add(FIRST_MINOR, S_IFREG | 0o777, data, self.wall_clock());
         let owner = self.current_owner();
         let inode = self.vfs.get_mut(ino)?;
         (inode.uid, inode.gid) = owner;
         let path = [b"/memfd:", name, b" (deleted)"].concat();
-        self.open_file(FileKind::File(ino), O_RDWR | O_LARGEFILE, Some(Node::File(ino)), path)
+        self.open_file(FileKind::File(ino), O_RDWR | O_LARGEFILE, Some(Node::File(ino, INTERNAL_MOUNT)), path)
             .inspect_err(|_| self.vfs.queue_if_orphaned(ino))
     }
 }

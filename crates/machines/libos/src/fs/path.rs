@@ -8,11 +8,11 @@ use crate::abi::{Errno, abi_flags};
 use crate::fs::file::FileKind;
 use crate::fs::proc;
 use crate::fs::proc::ProcNode;
-use crate::fs::vfs::{InodeData, NAME_MAX, Node, ROOT};
+use crate::fs::vfs::{InodeData, NAME_MAX, Node};
 use crate::ids::Ino;
 use crate::kernel::Libos;
 use alloc::vec::Vec;
-use linux_raw_sys::general::{PATH_MAX, X_OK};
+use linux_raw_sys::general::X_OK;
 
 pub(super) const MAX_SYMLINKS: u32 = 40;
 
@@ -71,26 +71,30 @@ impl PathLookup {
     /// Returns the parent inode and name, for creating, renaming or removing the entry.
     pub(crate) fn parent_and_name(&self) -> Result<(Ino, &[u8]), Errno> {
         match self.parent {
-            Node::File(ino) => Ok((ino, &self.name)),
+            Node::File(ino, _) => Ok((ino, &self.name)),
             _ => Err(Errno::EPERM),
         }
     }
 }
 
 impl Libos {
-    fn root_of(&self, pid: u32) -> Ino {
-        self.processes.get(&pid).map_or(ROOT, |process| process.root)
+    fn root_of(&self, pid: u32) -> Result<Node, Errno> {
+        Ok(self.processes.get(&pid).ok_or(Errno::ESRCH)?.root)
     }
 
     fn lookup_entry(&self, pid: u32, directory: Node, name: &[u8]) -> Result<Option<Node>, Errno> {
         match directory {
-            Node::File(ino) => {
+            Node::File(ino, mount) => {
                 let dir = self.vfs.directory(ino)?;
                 self.check_permission(pid, ino, X_OK)?;
                 if name == b".." {
-                    return Ok(Some(Node::File(if ino == self.root_of(pid) { ino } else { dir.parent })));
+                    return Ok(Some(if directory == self.root_of(pid)? {
+                        directory
+                    } else {
+                        self.vfs.parent_of(directory)?
+                    }));
                 }
-                let entry = dir.entries.get(name).map(|entry| Node::File(entry.ino));
+                let entry = dir.entries.get(name).map(|entry| entry.node(mount, &self.vfs.mounts)).transpose()?;
                 if entry.is_none() && dir.is_proc_root {
                     return Ok(self.proc_process_named(pid, name).map(Node::Proc));
                 }
@@ -104,7 +108,7 @@ impl Libos {
     /// Returns the target if `node` is a symbolic link.
     pub(crate) fn link_target(&self, node: Node) -> Option<Vec<u8>> {
         match node {
-            Node::File(ino) => match &self.vfs.get(ino).ok()?.data {
+            Node::File(ino, _) => match &self.vfs.get(ino).ok()?.data {
                 InodeData::Symlink(target) => Some(target.clone()),
                 _ => None,
             },
@@ -145,7 +149,7 @@ impl Libos {
         resolve: Resolve,
     ) -> Result<PathLookup, Errno> {
         let is_scoped = resolve.intersects(Resolve::SCOPED);
-        let root = if is_scoped { start } else { Node::File(self.root_of(pid)) };
+        let root = if is_scoped { start } else { self.root_of(pid)? };
         let first_node = |path: &[u8], directory| match path.first() {
             None => Err(Errno::ENOENT),
             Some(b'/') if resolve.contains(Resolve::RESOLVE_BENEATH) => Err(Errno::EXDEV),
@@ -236,38 +240,26 @@ impl Libos {
 
     /// Returns the inode behind a node, if it is in the tree.
     pub(crate) fn ino_of(&self, node: Node) -> Option<Ino> {
-        if let Some(Node::File(ino)) = self.underlying_node(node) { Some(ino) } else { None }
+        if let Some(Node::File(ino, _)) = self.underlying_node(node) { Some(ino) } else { None }
     }
 
     /// Returns a node's path, for `getcwd`, `/proc` and error messages.
     pub(crate) fn path_of(&self, node: Node) -> Vec<u8> {
         match node {
-            Node::File(ino) => self.file_path(ino).unwrap_or_else(|| b"(deleted)".to_vec()),
+            Node::File(..) => self.vfs.path_of(node).unwrap_or_else(|| b"(deleted)".to_vec()),
             Node::Proc(at) => proc::path(at),
             Node::Open(file) => self.files.get(file).map_or(Vec::new(), |file| file.path.clone()),
         }
     }
 
-    /// Returns `None` if the file has no name, or its path is longer than `PATH_MAX`.
-    pub(crate) fn file_path(&self, ino: Ino) -> Option<Vec<u8>> {
-        let mut parts = Vec::new();
-        let mut len = 0;
-        let mut at = ino;
-        while at != ROOT {
-            let (directory, name) = self.vfs.newest_name(at).or_else(|| {
-                let parent = self.vfs.directory(at).ok()?.parent;
-                let (name, _) = self.vfs.directory(parent).ok()?.entries.iter().find(|(_, entry)| entry.ino == at)?;
-                Some((parent, name.clone()))
-            })?;
-            len += name.len() + 1;
-            if len >= PATH_MAX as usize {
-                return None;
-            }
-            parts.push(name);
-            at = directory;
-        }
-        let path: Vec<u8> = parts.iter().rev().flat_map(|part| [b"/", &part[..]].concat()).collect();
-        Some(if path.is_empty() { b"/".to_vec() } else { path })
+    /// Fails with `EROFS` if a file, or the file behind a descriptor, is on a read-only mount.
+    pub(crate) fn check_writable(&self, node: Node) -> Result<(), Errno> {
+        self.vfs.mounts.check_writable(self.underlying_node(node).unwrap_or(node))
+    }
+
+    /// Returns whether a file is on a mount without `noexec`.
+    pub(crate) fn allows_exec(&self, node: Node) -> bool {
+        !matches!(self.underlying_node(node), Some(Node::File(_, mount)) if !self.vfs.mounts.get(mount).allows_exec)
     }
 
     /// Returns the absolute path of a lookup result.
@@ -285,7 +277,7 @@ impl Libos {
 
     pub(crate) fn is_directory(&self, node: Node) -> bool {
         match node {
-            Node::File(ino) => self.vfs.directory(ino).is_ok(),
+            Node::File(ino, _) => self.vfs.directory(ino).is_ok(),
             Node::Proc(at) => proc::is_directory(at),
             Node::Open(file) => self.files.get(file).and_then(|file| file.node).is_some_and(|node| match node {
                 Node::Open(_) => false,

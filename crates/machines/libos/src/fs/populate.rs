@@ -1,4 +1,4 @@
-//! Built-in files added to the root image: devices, `/proc`, and the commonly read parts of `/sys`.
+//! Built-in files added to the root image: devices, the files of the resolver, `/proc`, and the commonly read parts of `/sys`.
 //!
 //! Hardware descriptions are identical on every host.
 
@@ -6,8 +6,13 @@ use crate::LibosConfig;
 use crate::fs::contents::FileContents;
 use crate::fs::image::create_directories;
 use crate::fs::proc::SystemFile;
-use crate::fs::vfs::{Device, InodeData, ROOT, S_IFCHR, S_IFLNK, S_IFREG, Vfs};
+use crate::fs::vfs::{Device, InodeData, S_IFCHR, S_IFLNK, S_IFREG, Vfs};
+use crate::ids::Ino;
+use crate::kernel::Libos;
+use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
+use core::net::Ipv4Addr;
 
 const DEVICES: [(&str, Device); 9] = [
     ("/dev/null", Device::Null),
@@ -42,69 +47,110 @@ const DIRECTORIES: [(&str, u32); 8] = [
     ("/var/tmp", 0o1777),
 ];
 
-fn components(path: &str) -> Vec<&[u8]> {
+pub(super) fn components(path: &str) -> Vec<&[u8]> {
     path.as_bytes().split(|&byte| byte == b'/').filter(|part| !part.is_empty()).collect()
 }
 
-/// Creates a file at `path`, replacing any entry from the image.
-fn install(vfs: &mut Vfs, path: &str, mode: u32, data: InodeData, now_ns: u64) {
+/// Creates a file at `path`, replacing any entry from the image. If the image has a file where a directory is needed, it
+/// keeps that file.
+fn install(vfs: &mut Vfs, root: Ino, path: &str, mode: u32, data: InodeData, now_ns: u64) {
     let components = components(path);
     let Some((name, ancestors)) = components.split_last() else { return };
-    // If the image has a file where a directory is needed, keep that file.
-    let Ok(directory) = create_directories(vfs, ancestors, now_ns) else { return };
+    let Ok(directory) = create_directories(vfs, root, ancestors, now_ns) else { return };
     let _ = vfs.unlink(directory, name, now_ns);
-    let ino = vfs.add(mode, data, now_ns);
+    let ino = vfs.add_beside(directory, mode, data, now_ns);
     let _ = vfs.link(directory, name, ino, now_ns);
 }
 
-/// Adds the machine's own names to `/etc/hosts`, as container engines do: programs look them up when they start.
-fn add_hosts_entries(vfs: &mut Vfs, config: &LibosConfig) -> Option<()> {
-    let find = |directory, name: &[u8]| Some(vfs.directory(directory).ok()?.entries.get(name)?.ino);
-    let existing = match find(find(ROOT, b"etc")?, b"hosts") {
-        None => &[][..],
-        Some(ino) => match &vfs.get(ino).ok()?.data {
-            InodeData::File(contents) => (*config.root).as_ref().get(contents.image.clone())?,
-            _ => return None,
-        },
-    };
-    let mut text = existing.to_vec();
-    for (address, name) in [(b"127.0.0.1 ", &b"localhost"[..]), (b"127.0.1.1 ", &config.hostname)] {
-        if !existing.split(u8::is_ascii_whitespace).any(|word| word == name) {
-            text.extend([&b"\n"[..], address, name, b"\n"].concat());
-        }
-    }
-    install(vfs, "/etc/hosts", S_IFREG | 0o644, InodeData::File(FileContents::from_bytes(&text)), config.epoch_ns);
-    Some(())
+fn text_file(text: &[u8]) -> InodeData {
+    InodeData::File(FileContents::from_bytes(text))
 }
 
-pub(crate) fn add_builtin_files(vfs: &mut Vfs, config: &LibosConfig, system_files: &[(&str, SystemFile)]) {
+/// Returns the content of a regular file in the image's `/etc`.
+fn read_etc_file(vfs: &Vfs, etc: Ino, name: &[u8]) -> Option<Vec<u8>> {
+    let InodeData::File(contents) = &vfs.get(vfs.child(etc, name)?).ok()?.data else { return None };
+    Some((*vfs.image).as_ref().get(contents.image.clone())?.to_vec())
+}
+
+/// Adds the machine's own names and the configured ones to `/etc/hosts`, as container engines do: programs look them up
+/// when they start. Returns `/etc/resolv.conf` if DHCP may have to write it.
+pub(super) fn add_resolver_files(vfs: &mut Vfs, root: Ino, config: &LibosConfig) -> Option<Ino> {
     let now = config.epoch_ns;
-    if let Ok(root) = vfs.get_mut(ROOT) {
-        root.nlink += 1;
+    let resolver = &config.resolver;
+    let needs_resolv_conf = config.net.is_some() || !resolver.settings.is_empty();
+    if needs_resolv_conf || !resolver.hosts.is_empty() {
+        create_directories(vfs, root, &[b"etc"], now).ok()?;
     }
+    let etc = vfs.child(root, b"etc")?;
+    let existing = read_etc_file(vfs, etc, b"hosts").unwrap_or_default();
+    let mut hosts = existing.clone();
+    for (address, name) in [(b"127.0.0.1 ", &b"localhost"[..]), (b"127.0.1.1 ", &config.hostname)] {
+        if !existing.split(u8::is_ascii_whitespace).any(|word| word == name) {
+            hosts.extend([&b"\n"[..], address, name, b"\n"].concat());
+        }
+    }
+    if !resolver.hosts.is_empty() {
+        hosts.extend([b"\n", resolver.hosts.as_bytes()].concat());
+    }
+    install(vfs, root, "/etc/hosts", S_IFREG | 0o644, text_file(&hosts), now);
+    if !needs_resolv_conf {
+        return None;
+    }
+    let own = read_etc_file(vfs, etc, b"resolv.conf").filter(|_| resolver.settings.is_empty());
+    let text = own.unwrap_or_else(|| resolver.settings.clone().into_bytes());
+    install(vfs, root, "/etc/resolv.conf", S_IFREG | 0o644, text_file(&text), now);
+    vfs.child(etc, b"resolv.conf")
+}
+
+pub(super) fn add_builtin_files(vfs: &mut Vfs, root: Ino, config: &LibosConfig, system_files: &[(&str, SystemFile)]) {
+    let now = config.epoch_ns;
     for (path, mode) in DIRECTORIES {
-        if let Ok(directory) = create_directories(vfs, &components(path), now)
+        if let Ok(directory) = create_directories(vfs, root, &components(path), now)
             && let Ok(inode) = vfs.get_mut(directory)
         {
             inode.mode = crate::fs::vfs::S_IFDIR | mode;
         }
     }
     for (path, device) in DEVICES {
-        install(vfs, path, S_IFCHR | 0o666, InodeData::Device(device), now);
+        install(vfs, root, path, S_IFCHR | 0o666, InodeData::Device(device), now);
     }
     if config.has_orbit_port {
-        install(vfs, super::orbit_port::PATH, S_IFCHR | 0o666, InodeData::Device(Device::OrbitPort), now);
+        install(vfs, root, super::orbit_port::PATH, S_IFCHR | 0o666, InodeData::Device(Device::OrbitPort), now);
     }
-    add_hosts_entries(vfs, config);
+    // The system files replace these where the library OS has a value of its own.
+    for (index, name) in config.sysctls.keys().enumerate() {
+        let path = format!("/proc/sys/{}", name.replace('.', "/"));
+        install(vfs, root, &path, S_IFREG | 0o444, InodeData::Synthetic(SystemFile::Sysctl(index)), now);
+    }
     for &(path, file) in system_files {
-        install(vfs, path, S_IFREG | 0o444, InodeData::Synthetic(file), now);
+        install(vfs, root, path, S_IFREG | 0o444, InodeData::Synthetic(file), now);
     }
     for (path, target) in SYMLINKS {
-        install(vfs, path, S_IFLNK | 0o777, InodeData::Symlink(target.into()), now);
+        install(vfs, root, path, S_IFLNK | 0o777, InodeData::Symlink(target.into()), now);
     }
-    if let Ok(proc) = create_directories(vfs, &[b"proc"], now)
+    if let Ok(proc) = create_directories(vfs, root, &[b"proc"], now)
         && let Ok(directory) = vfs.directory_mut(proc)
     {
         directory.is_proc_root = true;
+    }
+}
+
+impl Libos {
+    /// Writes the name servers that DHCP has supplied into `/etc/resolv.conf` of every container.
+    pub(crate) fn set_name_servers(&mut self, servers: &[Ipv4Addr]) {
+        if servers.is_empty() || self.config.resolver.ignores_dhcp {
+            return;
+        }
+        let text: String = servers.iter().map(|ip| format!("nameserver {ip}\n")).collect();
+        let text = text + &self.config.resolver.settings;
+        let now = self.wall_clock();
+        let files: Vec<Ino> = self.vfs.mounts.namespaces.iter().filter_map(|own| own.resolv_conf).collect();
+        for ino in files {
+            // The inode stays, because it may be mounted or be a mount point. A mapping keeps the old content.
+            if let Some(inode) = self.vfs.inodes.get_mut(&ino).filter(|inode| !inode.was_mapped) {
+                inode.data = text_file(text.as_bytes());
+                self.vfs.touch(ino, now);
+            }
+        }
     }
 }

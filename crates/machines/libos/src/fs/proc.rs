@@ -3,6 +3,7 @@
 //! Source: proc(5), proc_pid(5).
 
 use crate::backend::TaskId;
+use crate::ids::local_id;
 use crate::kernel::Libos;
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -16,7 +17,7 @@ pub(crate) struct Subject {
     pub(crate) thread: Option<TaskId>,
 }
 
-/// A node under `/proc/PID`, or a link to one. A number is a PID, followed by a thread ID or a descriptor.
+/// A node under `/proc/PID`, or a link to one. A number is a global PID, followed by a global thread ID or a descriptor.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum ProcNode {
     /// `/proc/self` or `/proc/thread-self`.
@@ -48,7 +49,8 @@ impl ProcNode {
 impl Subject {
     /// Returns the directory relative to `/proc`.
     pub(crate) fn directory(self) -> String {
-        self.thread.map_or_else(|| self.pid.to_string(), |thread| format!("{}/task/{}", self.pid, thread.0))
+        let pid = local_id(self.pid);
+        self.thread.map_or_else(|| pid.to_string(), |thread| format!("{pid}/task/{}", local_id(thread.0)))
     }
 }
 
@@ -128,6 +130,8 @@ pub(crate) const NAMESPACES: [(&str, u64); 8] = [
 pub(crate) enum SystemFile {
     Text(&'static str),
     Number(u64),
+    /// The value of the configured kernel parameter with this index.
+    Sysctl(usize),
     Generated(fn(&mut Libos) -> String),
     /// Like `Generated`, and needs a measurement of the memory usage.
     Measured(fn(&mut Libos) -> String),
@@ -165,19 +169,20 @@ pub(crate) fn mode(at: ProcNode) -> u32 {
 }
 
 pub(crate) fn path(at: ProcNode) -> Vec<u8> {
+    let pid = local_id(at.pid());
     let relative = match at {
         ProcNode::SelfLink(subject) => (if subject.thread.is_some() { "thread-self" } else { "self" }).into(),
-        ProcNode::Process(pid) => pid.to_string(),
-        ProcNode::Tasks(pid) => format!("{pid}/task"),
-        ProcNode::Task(pid, id) => format!("{pid}/task/{id}"),
-        ProcNode::Fds(pid) => format!("{pid}/fd"),
-        ProcNode::Fd(pid, fd) => format!("{pid}/fd/{fd}"),
-        ProcNode::FdInfos(pid) => format!("{pid}/fdinfo"),
-        ProcNode::Namespaces(pid) => format!("{pid}/ns"),
-        ProcNode::NamespaceLink(pid, index) | ProcNode::Namespace(pid, index) => {
+        ProcNode::Process(_) => pid.to_string(),
+        ProcNode::Tasks(_) => format!("{pid}/task"),
+        ProcNode::Task(_, id) => format!("{pid}/task/{}", local_id(id)),
+        ProcNode::Fds(_) => format!("{pid}/fd"),
+        ProcNode::Fd(_, fd) => format!("{pid}/fd/{fd}"),
+        ProcNode::FdInfos(_) => format!("{pid}/fdinfo"),
+        ProcNode::Namespaces(_) => format!("{pid}/ns"),
+        ProcNode::NamespaceLink(_, index) | ProcNode::Namespace(_, index) => {
             format!("{pid}/ns/{}", NAMESPACES[index].0)
         }
-        ProcNode::ProcessFile(subject, ProcessFile::FdInfo(fd)) => format!("{}/fdinfo/{fd}", subject.pid),
+        ProcNode::ProcessFile(_, ProcessFile::FdInfo(fd)) => format!("{pid}/fdinfo/{fd}"),
         ProcNode::ProcessFile(subject, _) => {
             format!(
                 "{}/{}",

@@ -5,53 +5,37 @@
 use crate::abi::stat::{BLOCK_SIZE, Statfs};
 use crate::abi::{Errno, Stat};
 use crate::fs::file::FileKind;
-use crate::fs::vfs::{MAX_FILES, NAME_MAX, Node, ROOT, S_IFCHR, S_IFIFO, S_IFSOCK};
-use crate::fs::volume::{device, ino_of, volume_of};
-use crate::ids::FileId;
+use crate::fs::mount::{FileSystemType, INTERNAL_MOUNT};
+use crate::fs::vfs::{MAX_FILES, NAME_MAX, Node, S_IFCHR, S_IFIFO, S_IFSOCK, anonymous_device};
+use crate::fs::volume::volume_of;
+use crate::ids::{FileId, MountId, container_of};
 use crate::kernel::Libos;
 use crate::table::Key;
-use linux_raw_sys::general::{
-    ANON_INODE_FS_MAGIC, CGROUP2_SUPER_MAGIC, DEVPTS_SUPER_MAGIC, PIPEFS_MAGIC, PROC_SUPER_MAGIC, SOCKFS_MAGIC,
-    SYSFS_MAGIC, TMPFS_MAGIC,
-};
+use linux_raw_sys::general::{ANON_INODE_FS_MAGIC, PIPEFS_MAGIC, PROC_SUPER_MAGIC, SOCKFS_MAGIC, TMPFS_MAGIC};
 
-/// `st_dev` of the files in `/proc/PID`.
-pub(crate) const PROC_DEVICE: u64 = 2;
+/// The minor device number of the files in `/proc`.
+pub(crate) const PROC_MINOR: u16 = 2;
 /// `st_dev` of the files that have no name.
 const PIPE_DEVICE: u64 = 3;
 const SOCKET_DEVICE: u64 = 4;
 const ANONYMOUS_DEVICE: u64 = 5;
+const ST_RDONLY: u64 = 1;
+const ST_NOEXEC: u64 = 8;
 const ST_VALID: u64 = 0x20;
 const ST_RELATIME: u64 = 0x1000;
 
-/// Directories that appear as file systems of their own. A directory precedes its ancestors.
-const PSEUDO_FILE_SYSTEMS: [(&[u8], u32); 4] = [
-    (b"/proc", PROC_SUPER_MAGIC),
-    (b"/sys/fs/cgroup", CGROUP2_SUPER_MAGIC),
-    (b"/sys", SYSFS_MAGIC),
-    (b"/dev/pts", DEVPTS_SUPER_MAGIC),
-];
-
-/// The type of a file system, and the volume that holds it.
+/// The type of a file system, and the mount through which a file is seen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct FileSystem {
     magic: u32,
-    volume: Option<usize>,
+    mount: MountId,
 }
 
 impl FileSystem {
     /// Returns the number in `/proc/self/mountinfo`. As on Linux, that file omits the file systems of unnamed files.
     pub(crate) fn mount_id(self) -> u32 {
-        const FIRST_VOLUME: u32 = 6;
         const UNLISTED: u32 = 1 << 16;
-        match (self.volume, self.magic) {
-            (Some(index), _) => FIRST_VOLUME + index as u32,
-            (_, TMPFS_MAGIC | DEVPTS_SUPER_MAGIC) => 1,
-            (_, PROC_SUPER_MAGIC) => 2,
-            (_, SYSFS_MAGIC) => 3,
-            (_, CGROUP2_SUPER_MAGIC) => 4,
-            _ => UNLISTED,
-        }
+        if self.mount == INTERNAL_MOUNT { UNLISTED } else { self.mount.0.into() }
     }
 
     /// Returns whether the file system stores files, and does not generate them.
@@ -63,7 +47,7 @@ impl FileSystem {
 impl Libos {
     pub(crate) fn stat(&self, node: Node) -> Result<Stat, Errno> {
         match self.underlying_node(node).unwrap_or(node) {
-            Node::File(ino) => self.vfs.stat(ino),
+            Node::File(ino, _) => self.vfs.stat(ino),
             Node::Proc(at) => Ok(self.proc_stat(at)),
             Node::Open(file) => self.stat_unnamed(file),
         }
@@ -97,19 +81,18 @@ impl Libos {
 
     pub(crate) fn file_system(&self, node: Node) -> FileSystem {
         let magic = match self.underlying_node(node) {
-            Some(Node::File(ino)) => {
-                let path = self.file_path(ino).unwrap_or_default();
-                let is_below = |top| path.strip_prefix(top).is_some_and(|rest: &[u8]| matches!(rest, [] | [b'/', ..]));
-                PSEUDO_FILE_SYSTEMS.iter().find(|(top, _)| is_below(*top)).map_or(TMPFS_MAGIC, |found| found.1)
-            }
-            Some(_) => PROC_SUPER_MAGIC,
-            None => match self.stat(node).map(|stat| stat.dev) {
+            Some(Node::File(_, mount)) => return FileSystem { magic: self.vfs.mounts.get(mount).kind.magic(), mount },
+            Some(Node::Proc(at)) => match self.vfs.mounts.proc_of(container_of(at.pid())) {
+                Some(root) => return self.file_system(root),
+                None => PROC_SUPER_MAGIC,
+            },
+            _ => match self.stat(node).map(|stat| stat.dev) {
                 Ok(PIPE_DEVICE) => PIPEFS_MAGIC,
                 Ok(SOCKET_DEVICE) => SOCKFS_MAGIC,
                 _ => ANON_INODE_FS_MAGIC,
             },
         };
-        FileSystem { magic, volume: self.ino_of(node).and_then(volume_of) }
+        FileSystem { magic, mount: INTERNAL_MOUNT }
     }
 
     pub(crate) fn statfs(&self, node: Node) -> Statfs {
@@ -118,40 +101,52 @@ impl Libos {
 
     /// Like [`Self::statfs`], for the file system whose files have the device number `number`.
     pub(crate) fn statfs_of_device(&self, number: u64) -> Option<Statfs> {
-        let volume = (0..self.vfs.volumes.len()).find(|&volume| device(volume) == number);
         let magic = match number {
-            _ if volume.is_some() || number == self.vfs.stat(ROOT).ok()?.dev => TMPFS_MAGIC,
-            PROC_DEVICE => PROC_SUPER_MAGIC,
             PIPE_DEVICE => PIPEFS_MAGIC,
             SOCKET_DEVICE => SOCKFS_MAGIC,
             ANONYMOUS_DEVICE => ANON_INODE_FS_MAGIC,
-            _ => return None,
+            _ => {
+                let mut mounts = self.vfs.mounts.of_container(self.current_container());
+                let (id, mount) =
+                    mounts.find(|(_, mount)| self.vfs.stat(mount.root).is_ok_and(|root| root.dev == number))?;
+                return Some(self.statfs(Node::File(mount.root, id)));
+            }
         };
-        Some(self.usage_of(FileSystem { magic, volume }))
+        Some(self.usage_of(FileSystem { magic, mount: INTERNAL_MOUNT }))
     }
 
-    fn usage_of(&self, FileSystem { magic, volume }: FileSystem) -> Statfs {
+    /// A volume that grows as needed reports the size that it could reach.
+    fn usage_of(&self, FileSystem { magic, mount }: FileSystem) -> Statfs {
+        let mount = self.vfs.mounts.get(mount);
+        let root = mount.root;
+        let minor = self.vfs.get(root).ok().map(|root| root.minor);
+        let read_only = if mount.is_read_only { ST_RDONLY } else { 0 };
+        let no_exec = if mount.allows_exec { 0 } else { ST_NOEXEC };
         let empty = Statfs {
             magic: magic.into(),
             block_size: BLOCK_SIZE,
             fragment_size: BLOCK_SIZE,
-            id: volume.map_or(magic.into(), device),
+            id: minor.map_or(magic.into(), anonymous_device),
             max_name_len: NAME_MAX as u64,
-            flags: ST_VALID | ST_RELATIME,
+            flags: ST_VALID | ST_RELATIME | read_only | no_exec,
             ..Statfs::default()
         };
-        if magic != TMPFS_MAGIC {
+        if magic != FileSystemType::Tmpfs.magic() {
             return empty;
         }
-        let root = volume.map_or(ROOT, |volume| ino_of(volume, pollux_volume::ROOT));
-        let geometry = volume.and_then(|volume| self.vfs.volumes.get(volume)).map(|state| state.geometry);
-        let blocks = geometry.map_or(self.vfs.max_pages, |geometry| geometry.capacity / pollux_volume::BLOCK_BYTES);
+        let volume = volume_of(root).and_then(|volume| self.vfs.volumes.get(volume));
+        let tmpfs = minor.and_then(|minor| self.vfs.mounts.tmpfs.get(&minor));
+        let blocks = match volume {
+            Some(volume) => volume.max_geometry().capacity / pollux_volume::BLOCK_BYTES,
+            None => tmpfs.map_or(u64::MAX, |tmpfs| tmpfs.max_pages()).min(self.vfs.max_pages),
+        };
         // Files with short names.
         let to_files = |bytes: u64| bytes / (pollux_volume::inode_bytes(&[]) + pollux_volume::name_bytes(&[0; 16]));
-        let files = to_files(geometry.map_or(u64::MAX, |geometry| geometry.max_metadata_bytes())).min(MAX_FILES as u64);
-        let free_files =
-            to_files(self.vfs.free_metadata_bytes(root)).min(MAX_FILES.saturating_sub(self.vfs.inodes.len()) as u64);
-        let free_blocks = self.vfs.free_pages(root);
+        let metadata_bytes = volume.map_or(u64::MAX, |volume| volume.max_geometry().max_metadata_bytes());
+        let free_metadata_bytes = metadata_bytes.saturating_sub(volume.map_or(0, |volume| volume.metadata_bytes));
+        let files = to_files(metadata_bytes).min(MAX_FILES as u64);
+        let free_files = to_files(free_metadata_bytes).min(MAX_FILES.saturating_sub(self.vfs.inodes.len()) as u64);
+        let free_blocks = self.vfs.obtainable_pages(root);
         Statfs { blocks, free_blocks, available_blocks: free_blocks, files, free_files, ..empty }
     }
 }

@@ -8,7 +8,7 @@ use crate::abi::{Errno, abi_flags};
 use crate::fs::path::PathLookup;
 use crate::fs::permission::Permissions;
 use crate::fs::vfs::{Inode, InodeData, Node, S_IFDIR, S_IFLNK, S_IFMT, Vfs};
-use crate::fs::volume::{is_mount_point, volume_of};
+use crate::fs::volume::volume_of;
 use crate::ids::Ino;
 use crate::kernel::Libos;
 use linux_raw_sys::general::{CAP_MKNOD, IN_CREATE, IN_DELETE, W_OK, X_OK};
@@ -62,6 +62,7 @@ impl Libos {
     }
 
     fn check_metadata_space(&self, directory: Ino, bytes: u64) -> Result<(), Errno> {
+        self.wait_for_growth(directory)?;
         if bytes > self.vfs.free_metadata_bytes(directory) { Err(Errno::ENOSPC) } else { Ok(()) }
     }
 
@@ -72,29 +73,31 @@ impl Libos {
         if matches!(data, InodeData::Device(_)) {
             who.require(CAP_MKNOD)?;
         }
+        self.check_metadata_space(directory, data.metadata_bytes() + name_bytes(&[0; pollux_volume::NAME_MAX]))?;
         let is_volume_full = volume_of(directory).is_some() && self.vfs.free_pages(directory) == 0;
         if self.vfs.is_full() || is_volume_full || self.is_memory_short() {
             return Err(Errno::ENOSPC);
         }
-        self.check_metadata_space(directory, data.metadata_bytes() + name_bytes(&[0; pollux_volume::NAME_MAX]))?;
         let umask = self.processes.get(&pid).filter(|_| mode & S_IFMT != S_IFLNK).map_or(0, |process| process.umask);
         let Permissions { mode, uid, gid } = self.permissions(directory)?.of_new_file(who, mode, umask);
-        let ino = self.vfs.add_on_same_volume(directory, mode, data, self.wall_clock());
+        let ino = self.vfs.add_beside(directory, mode, data, self.wall_clock());
         let inode = self.vfs.get_mut(ino)?;
         inode.uid = uid;
         inode.gid = gid;
         Ok(ino)
     }
 
-    /// Creates a file under an unused name.
+    /// Creates the file that `lookup` has not found.
     pub(crate) fn create_file(
         &mut self,
         pid: u32,
-        (directory, name): EntryName<'_>,
+        lookup: &PathLookup,
         mode: u32,
         data: InodeData,
     ) -> Result<Ino, Errno> {
+        let (directory, name) = lookup.new_entry(mode & S_IFMT == S_IFDIR)?;
         self.vfs.directory(directory)?;
+        self.check_writable(lookup.parent)?;
         let ino = self.create_inode(pid, directory, mode, data)?;
         self.vfs.link(directory, name, ino, self.wall_clock())?;
         self.notify_entry((directory, name), ino, IN_CREATE);
@@ -103,6 +106,7 @@ impl Libos {
 
     pub(crate) fn link(&mut self, pid: u32, source: Node, target: &PathLookup) -> Result<(), Errno> {
         let (directory, name) = target.new_entry(false)?;
+        self.check_writable(target.parent)?;
         let ino = self
             .ino_of(source)
             .filter(|_| self.file_system(source) == self.file_system(target.parent))
@@ -122,19 +126,29 @@ impl Libos {
         Ok(())
     }
 
-    /// Checks that a process may remove `ino` from `directory`, and that it is a directory exactly if one is expected.
-    fn check_removal(&self, pid: u32, directory: Ino, ino: Ino, expects_directory: bool) -> Result<(), Errno> {
+    /// Checks that a process may remove the entry of `ino`, and that it is a directory exactly if one is expected.
+    fn check_removal(
+        &self,
+        pid: u32,
+        (directory, name): EntryName<'_>,
+        ino: Ino,
+        expects_directory: bool,
+    ) -> Result<(), Errno> {
+        let is_mount_point = self.vfs.directory(directory)?.entries.get(name).is_some_and(|entry| entry.is_mount_point);
         self.permissions(directory)?.check_removal(self.credentials_of(pid)?, self.permissions(ino)?)?;
         match (self.vfs.directory(ino).is_ok(), expects_directory) {
             (true, false) => Err(Errno::EISDIR),
             (false, true) => Err(Errno::ENOTDIR),
-            _ if is_mount_point(ino) => Err(Errno::EBUSY),
+            _ if is_mount_point => Err(Errno::EBUSY),
             _ => Ok(()),
         }
     }
 
     /// `rmdir` if `is_rmdir`, and otherwise `unlink`.
     pub(crate) fn remove(&mut self, pid: u32, lookup: &PathLookup, is_rmdir: bool) -> Result<(), Errno> {
+        if !lookup.name.is_empty() {
+            self.check_writable(lookup.parent)?;
+        }
         let node = lookup.existing_node()?;
         if lookup.name.is_empty() {
             return Err(match is_rmdir {
@@ -146,8 +160,8 @@ impl Libos {
         if lookup.must_be_directory && !is_rmdir {
             return Err(if self.is_directory(node) { Errno::EISDIR } else { Errno::ENOTDIR });
         }
-        let (Node::File(ino), entry) = (node, lookup.parent_and_name()?) else { return Err(Errno::EPERM) };
-        self.check_removal(pid, entry.0, ino, is_rmdir)?;
+        let (Node::File(ino, _), entry) = (node, lookup.parent_and_name()?) else { return Err(Errno::EPERM) };
+        self.check_removal(pid, entry, ino, is_rmdir)?;
         self.remove_entry(entry, ino)?;
         self.notify_entry(entry, ino, IN_DELETE);
         Ok(())
@@ -177,10 +191,11 @@ impl Libos {
         }
         let old = source.parent_and_name()?;
         let new = target.parent_and_name()?;
-        if old.0 != new.0 && self.file_system(source.parent) != self.file_system(target.parent) {
+        if source.parent != target.parent && self.file_system(source.parent) != self.file_system(target.parent) {
             return Err(Errno::EXDEV);
         }
-        let Node::File(ino) = source.existing_node()? else { return Err(Errno::EXDEV) };
+        self.check_writable(source.parent)?;
+        let Node::File(ino, _) = source.existing_node()? else { return Err(Errno::EXDEV) };
         if target.node.is_none() {
             self.check_metadata_space(new.0, name_bytes(new.1).saturating_sub(name_bytes(old.1)))?;
         }
@@ -205,9 +220,9 @@ impl Libos {
         if existing == Some(ino) {
             return Ok(());
         }
-        self.check_removal(pid, old.0, ino, is_directory(ino))?;
+        self.check_removal(pid, old, ino, is_directory(ino))?;
         match existing {
-            Some(existing) => self.check_removal(pid, new.0, existing, is_directory(at_target))?,
+            Some(existing) => self.check_removal(pid, new, existing, is_directory(at_target))?,
             None => self.check_creation(pid, new.0)?,
         }
         // A directory that gets a new parent has its `..` entry changed.

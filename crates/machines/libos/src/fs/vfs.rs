@@ -1,4 +1,4 @@
-//! The virtual file system: an in-memory tree over the read-only root image.
+//! The virtual file system: in-memory trees over the read-only root image, which `mount` connects.
 //!
 //! Unmodified data is read from the image and uses no memory. Pages are copied on write. Directories list entries in
 //! creation order, so a reader misses no entry during concurrent deletes. An unlinked file lives while it is open or
@@ -9,11 +9,12 @@
 use crate::abi::{Errno, Stat};
 use crate::fs::contents::FileContents;
 use crate::fs::image::RootImageError;
+use crate::fs::mount::Mounts;
 use crate::fs::proc::{ProcNode, SystemFile};
-use crate::ids::{FileId, Ino, PipeId};
+use crate::fs::volume::writeback::VolumeState;
+use crate::ids::{FileId, Ino, MountId, PipeId};
 use crate::{LibosConfig, RootImage};
 use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::string::String;
 use alloc::vec::Vec;
 
 pub(crate) use linux_raw_sys::general::{S_IFBLK, S_IFCHR, S_IFDIR, S_IFIFO, S_IFLNK, S_IFMT, S_IFREG, S_IFSOCK};
@@ -22,13 +23,19 @@ pub(crate) const NAME_MAX: usize = 255;
 pub(crate) const MAX_FILES: usize = 1 << 22;
 /// An access time older than this is updated by the next access (`relatime` in mount(8)).
 const MAX_ATIME_AGE_NS: i64 = 24 * 3600 * 1_000_000_000;
-pub(crate) const ROOT: Ino = 1;
+/// The minor device number of the first container's root file system, and of the files from `memfd_create`.
+pub(crate) const FIRST_MINOR: u16 = 1;
+
+/// Returns the `st_dev` of a file system without a block device, whose major number is 0.
+pub(crate) fn anonymous_device(minor: u16) -> u64 {
+    u64::from(minor & 0xff) | u64::from(minor & !0xff) << 12
+}
 
 /// The target of a path.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Node {
-    /// An inode in the tree.
-    File(Ino),
+    /// An inode, and the mount through which the path has reached it.
+    File(Ino, MountId),
     /// An entry under `/proc/PID`.
     Proc(ProcNode),
     /// An open file, by its ID.
@@ -100,6 +107,8 @@ pub(crate) struct DirEntry {
     pub(crate) ino: Ino,
     /// Position in the directory listing.
     pub(crate) position: u64,
+    /// Whether a mount of some container covers the entry.
+    pub(crate) is_mount_point: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -107,6 +116,7 @@ pub(crate) struct Directory {
     pub(crate) entries: BTreeMap<Vec<u8>, DirEntry>,
     pub(crate) order: BTreeMap<u64, Vec<u8>>,
     pub(crate) last_position: u64,
+    /// The root of a file system is its own parent.
     pub(crate) parent: Ino,
     /// Whether this is `/proc`, which also lists processes.
     pub(crate) is_proc_root: bool,
@@ -116,7 +126,7 @@ impl Directory {
     pub(crate) fn add(&mut self, name: Vec<u8>, ino: Ino) {
         self.last_position += 1;
         self.order.insert(self.last_position, name.clone());
-        self.entries.insert(name, DirEntry { ino, position: self.last_position });
+        self.entries.insert(name, DirEntry { ino, position: self.last_position, is_mount_point: false });
     }
 }
 
@@ -141,6 +151,8 @@ pub(crate) struct Inode {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     pub(crate) nlink: u32,
+    /// The minor device number of its file system.
+    pub(crate) minor: u16,
     /// References from open files and working directories.
     pub(crate) refs: u32,
     /// The file has been mapped at some time. Otherwise no address space needs to be searched for it.
@@ -174,97 +186,71 @@ pub(crate) struct Vfs {
     pub(crate) used_pages: u64,
     pub(crate) max_pages: u64,
     /// Write-back state of each volume.
-    pub(crate) volumes: Vec<super::volume::writeback::VolumeState>,
+    pub(crate) volumes: Vec<VolumeState>,
+    pub(crate) mounts: Mounts,
 }
 
 impl Vfs {
     pub(crate) fn new(config: &LibosConfig, system_files: &[(&str, SystemFile)]) -> Result<Self, RootImageError> {
         let mut vfs = Self {
             inodes: BTreeMap::new(),
-            next_ino: ROOT,
+            next_ino: 1,
             image: config.root.clone(),
             orphans: BTreeSet::new(),
             linkable: BTreeSet::new(),
             used_pages: 0,
             max_pages: config.max_memory / 4096 / 2,
-            volumes: Vec::new(),
+            volumes: config.volumes.iter().map(|_| VolumeState::default()).collect(),
+            mounts: Mounts::new(config.volumes.len()),
         };
-        let root = Directory { parent: ROOT, ..Directory::default() };
-        vfs.add(S_IFDIR | 0o755, InodeData::Directory(root), config.epoch_ns);
-        super::image::load(&mut vfs, config.epoch_ns)?;
-        super::populate::add_builtin_files(&mut vfs, config, system_files);
-        vfs.create_configured_directories(config)?;
+        for container in &config.containers {
+            vfs.add_namespace(config, container, system_files)?;
+        }
+        vfs.load_host_files(config)?;
         Ok(vfs)
     }
 
-    /// Creates the mount points of the volumes and the working directory, as Docker does: through the image's symbolic
-    /// links, and with any missing parents.
-    fn create_configured_directories(&mut self, config: &LibosConfig) -> Result<(), RootImageError> {
-        let mut mounts = Vec::from([b"dev".as_slice(), b"proc", b"sys"].map(|name| Vec::from([name.to_vec()])));
-        for volume in &config.volumes {
-            let is_free =
-                |path: &Vec<_>| mounts.iter().all(|other| !path.starts_with(other) && !other.starts_with(path));
-            let path = self.real_path(&volume.mount_path).filter(is_free);
-            let path = path.filter(|path| self.create_mount_point(path, config.epoch_ns).is_some());
-            mounts.push(path.ok_or_else(|| RootImageError {
-                offset: 0,
-                reason: "volume mount point is a file or overlaps another volume",
-                name: String::from_utf8_lossy(&volume.mount_path).into_owned(),
-            })?);
-        }
-        if let Some(path) =
-            self.real_path(&config.working_dir).filter(|path| !mounts.iter().any(|own| path.starts_with(own)))
-        {
-            // The start of the program reports a failure.
-            let _ = super::image::create_directories(
-                self,
-                &Vec::from_iter(path.iter().map(Vec::as_slice)),
-                config.epoch_ns,
-            );
-        }
-        Ok(())
-    }
-
-    /// Returns the components of `path` without symbolic links, like `realpath -m`, or `None` if the links form a loop.
-    fn real_path(&self, path: &[u8]) -> Option<Vec<Vec<u8>>> {
-        let reversed = |path: &[u8]| Vec::from_iter(path.rsplit(|&byte| byte == b'/').map(<[u8]>::to_vec));
-        let mut rest = reversed(path);
-        let mut resolved = Vec::<(Vec<u8>, Option<Ino>)>::new();
-        let mut links = 0;
-        while let Some(name) = rest.pop() {
-            let parent = resolved.last().map_or(Some(ROOT), |(_, ino)| *ino);
-            let ino = parent.and_then(|parent| Some(self.directory(parent).ok()?.entries.get(&name[..])?.ino));
-            match (&name[..], ino.and_then(|ino| self.inodes.get(&ino)).map(|inode| &inode.data)) {
-                (b"" | b".", _) => {}
-                (b"..", _) => _ = resolved.pop(),
-                (_, Some(InodeData::Symlink(_))) if links == super::path::MAX_SYMLINKS => return None,
-                (_, Some(InodeData::Symlink(target))) => {
-                    links += 1;
-                    resolved.retain(|_| !target.starts_with(b"/"));
-                    rest.extend(reversed(target));
-                }
-                _ => resolved.push((name, ino)),
-            }
-        }
-        Some(resolved.into_iter().map(|(name, _)| name).collect())
-    }
-
-    /// Creates an unlinked inode.
-    pub(crate) fn add(&mut self, mode: u32, data: InodeData, now_ns: u64) -> Ino {
+    /// Creates an unlinked inode in memory.
+    pub(crate) fn add(&mut self, minor: u16, mode: u32, data: InodeData, now_ns: u64) -> Ino {
         let ino = self.next_ino;
         self.next_ino += 1;
-        self.insert_inode(ino, mode, data, now_ns)
+        self.insert_inode(ino, minor, mode, data, now_ns)
     }
 
-    /// Creates an unlinked inode on the same volume as `other`, if any.
-    pub(crate) fn add_on_same_volume(&mut self, other: Ino, mode: u32, mut data: InodeData, now_ns: u64) -> Ino {
+    /// Creates the root directory of a file system in memory.
+    pub(crate) fn add_root(&mut self, minor: u16, now_ns: u64) -> Ino {
+        let root = Directory { parent: self.next_ino, ..Directory::default() };
+        let ino = self.add(minor, S_IFDIR | 0o755, InodeData::Directory(root), now_ns);
+        self.inodes.entry(ino).and_modify(|root| root.nlink = 2);
+        ino
+    }
+
+    /// Creates an unlinked inode on the file system of `other`.
+    pub(crate) fn add_beside(&mut self, other: Ino, mode: u32, mut data: InodeData, now_ns: u64) -> Ino {
+        let minor = self.inodes.get(&other).map_or(FIRST_MINOR, |other| other.minor);
         match self.allocate_ino_on_volume(other, &mut data) {
-            Some(ino) => self.insert_inode(ino, mode, data, now_ns),
-            None => self.add(mode, data, now_ns),
+            Some(ino) => self.insert_inode(ino, minor, mode, data, now_ns),
+            None => self.add(minor, mode, data, now_ns),
         }
     }
 
-    fn insert_inode(&mut self, ino: Ino, mode: u32, data: InodeData, now_ns: u64) -> Ino {
+    /// Returns the inode of a directory entry, whatever is mounted on it.
+    pub(crate) fn child(&self, directory: Ino, name: &[u8]) -> Option<Ino> {
+        Some(self.directory(directory).ok()?.entries.get(name)?.ino)
+    }
+
+    /// Records that a file outside the volumes has gained and lost pages.
+    pub(crate) fn account_pages(&mut self, ino: Ino, added: u64, freed: u64) {
+        self.used_pages = (self.used_pages + added).saturating_sub(freed);
+        if added != freed
+            && !self.mounts.tmpfs.is_empty()
+            && let Some(tmpfs) = self.inodes.get(&ino).and_then(|inode| self.mounts.tmpfs.get_mut(&inode.minor))
+        {
+            tmpfs.used_pages = (tmpfs.used_pages + added).saturating_sub(freed);
+        }
+    }
+
+    fn insert_inode(&mut self, ino: Ino, minor: u16, mode: u32, data: InodeData, now_ns: u64) -> Ino {
         let nlink = if mode & S_IFMT == S_IFDIR { 1 } else { 0 };
         self.inodes.insert(
             ino,
@@ -273,6 +259,7 @@ impl Vfs {
                 uid: 0,
                 gid: 0,
                 nlink,
+                minor,
                 refs: 0,
                 was_mapped: false,
                 times: [now_ns as i64; 3],
@@ -373,27 +360,35 @@ impl Vfs {
     }
 
     pub(crate) fn acquire(&mut self, node: Node) {
-        if let Node::File(ino) = node
-            && let Some(inode) = self.inodes.get_mut(&ino)
-        {
+        if let Node::File(ino, _) = node {
+            self.acquire_inode(ino);
+        }
+    }
+
+    pub(crate) fn acquire_inode(&mut self, ino: Ino) {
+        if let Some(inode) = self.inodes.get_mut(&ino) {
             inode.refs += 1;
         }
     }
 
     pub(crate) fn release(&mut self, node: Node) {
-        if let Node::File(ino) = node {
-            if let Some(inode) = self.inodes.get_mut(&ino) {
-                inode.refs = inode.refs.saturating_sub(1);
-            }
-            self.queue_if_orphaned(ino);
+        if let Node::File(ino, _) = node {
+            self.release_inode(ino);
         }
+    }
+
+    pub(crate) fn release_inode(&mut self, ino: Ino) {
+        if let Some(inode) = self.inodes.get_mut(&ino) {
+            inode.refs = inode.refs.saturating_sub(1);
+        }
+        self.queue_if_orphaned(ino);
     }
 
     /// Queues an inode for deletion if it has no links or references.
     pub(crate) fn queue_if_orphaned(&mut self, ino: Ino) {
         let Some(inode) = self.inodes.get(&ino) else { return };
         let min_links = if inode.kind() == S_IFDIR { 1 } else { 0 };
-        if inode.nlink <= min_links && inode.refs == 0 && ino != ROOT {
+        if inode.nlink <= min_links && inode.refs == 0 {
             self.orphans.insert(ino);
         }
     }
@@ -408,7 +403,7 @@ impl Vfs {
             InodeData::Pipe(_) | InodeData::Socket | InodeData::Synthetic(_) => (0, 0, 0),
         };
         Ok(Stat {
-            dev: super::volume::volume_of(ino).map_or(1, super::volume::device),
+            dev: anonymous_device(inode.minor),
             ino: super::volume::id_of(ino),
             mode: inode.mode,
             // A removed directory keeps its link to itself, which Linux does not count.

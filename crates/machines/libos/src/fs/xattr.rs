@@ -29,6 +29,7 @@ abi_flags! {
     struct XattrFlags: general { XATTR_CREATE XATTR_REPLACE }
 }
 
+/// Returns whether guests can use the attribute. The library OS keeps others for itself.
 pub(super) fn is_supported(name: &[u8]) -> bool {
     [USER, TRUSTED, SECURITY].iter().any(|prefix| name.starts_with(prefix))
 }
@@ -36,6 +37,7 @@ pub(super) fn is_supported(name: &[u8]) -> bool {
 fn page_count(xattrs: &Xattrs) -> u64 {
     xattrs
         .iter()
+        .filter(|(name, _)| is_supported(name))
         .map(|(name, value)| (name.len() + value.len() + ENTRY_OVERHEAD_BYTES) as u64)
         .sum::<u64>()
         .div_ceil(PAGE)
@@ -45,13 +47,13 @@ impl Vfs {
     /// Replaces all attributes of a file, without checking any limit.
     pub(super) fn replace_xattrs(&mut self, ino: Ino, xattrs: Xattrs) {
         let Some(inode) = self.inodes.get_mut(&ino).filter(|inode| inode.xattrs != xattrs) else { return };
+        let pages = page_count(&xattrs);
+        let bytes = xattr_bytes(&xattrs);
+        let old = core::mem::replace(&mut inode.xattrs, xattrs);
         if volume_of(ino).is_none() {
-            self.used_pages = (self.used_pages + page_count(&xattrs)).saturating_sub(page_count(&inode.xattrs));
+            self.account_pages(ino, pages, page_count(&old));
         }
-        let before = xattr_bytes(&inode.xattrs);
-        let after = xattr_bytes(&xattrs);
-        inode.xattrs = xattrs;
-        self.mark_xattrs_dirty(ino, before, after);
+        self.mark_xattrs_dirty(ino, xattr_bytes(&old), bytes);
     }
 
     pub(super) fn remove_file_capabilities(&mut self, ino: Ino) {
@@ -98,7 +100,8 @@ impl Libos {
     pub(crate) fn list_xattrs(&self, pid: u32, node: Node) -> Result<Vec<u8>, Errno> {
         let Some(ino) = self.ino_of(node) else { return Ok(Vec::new()) };
         let sees_trusted = self.credentials_of(pid)?.has(CAP_SYS_ADMIN);
-        let names = self.vfs.get(ino)?.xattrs.keys().filter(|name| sees_trusted || !name.starts_with(TRUSTED));
+        let names = self.vfs.get(ino)?.xattrs.keys().filter(|name| is_supported(name));
+        let names = names.filter(|name| sees_trusted || !name.starts_with(TRUSTED));
         Ok(names.flat_map(|name| name.iter().copied().chain([0])).collect())
     }
 
@@ -114,7 +117,9 @@ impl Libos {
         if name == CAPABILITY && value.as_deref().is_some_and(|value| FileCapabilities::parse(value).is_none()) {
             return Err(Errno::EINVAL);
         }
+        self.check_writable(node)?;
         let ino = self.check_xattr_access(pid, node, name, W_OK)?;
+        self.wait_for_growth(ino)?;
         let mut xattrs = self.vfs.get(ino)?.xattrs.clone();
         let before = page_count(&xattrs);
         let max_bytes = xattr_bytes(&xattrs).saturating_add(self.vfs.free_metadata_bytes(ino));

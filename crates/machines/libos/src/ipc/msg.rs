@@ -9,10 +9,6 @@ use crate::wait_queue::WaitKey;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
-/// Linux's default limits on the number of queues, the size of a message, and the size of a queue.
-pub(crate) const MSGMNI: usize = 32_000;
-pub(crate) const MSGMAX: usize = 8192;
-pub(crate) const MSGMNB: u64 = 16_384;
 /// What a message costs besides its text.
 const OVERHEAD_BYTES: u64 = 64;
 /// All messages together may use this fraction of the machine's memory.

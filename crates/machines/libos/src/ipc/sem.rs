@@ -10,18 +10,13 @@ use crate::backend::TaskId;
 use crate::credentials::Credentials;
 use crate::ipc::sysv::{IPC_NOWAIT, IpcId, IpcTable};
 use crate::kernel::Libos;
+use crate::sysctl::{MAX_SEMAPHORES, SemaphoreLimits};
 use crate::wait_queue::WaitKey;
 use alloc::collections::BTreeMap;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-/// Linux's default limits on the number of sets, the size of a set, and the operations of one call.
-pub(crate) const SEMMNI: usize = 32_000;
-pub(crate) const SEMMSL: usize = 32_000;
-pub(crate) const SEMOPM: usize = 500;
-/// The limit on all semaphores, and on all undo entries.
-pub(crate) const SEMMNS: usize = 1 << 20;
 const SEM_UNDO: u32 = 0x1000;
 
 abi_structs! {
@@ -72,15 +67,18 @@ impl Semaphores {
         &mut self,
         (key, flags): (i32, u32),
         count: usize,
+        limits: SemaphoreLimits,
         caller: &Credentials,
         now: u64,
     ) -> Result<IpcId, Errno> {
-        if count > SEMMSL {
+        if count > limits.semmsl {
             return Err(Errno::EINVAL);
         }
         match self.sets.find(key, flags, caller)?.map(|set| (set.id, set.body.semaphores.len())) {
             Some((id, len)) if count <= len => Ok(id),
-            None if count > 0 && (self.total + count > SEMMNS || self.sets.len() >= SEMMNI) => Err(Errno::ENOSPC),
+            None if count > 0 && (self.total + count > limits.semmns || self.sets.len() >= limits.semmni) => {
+                Err(Errno::ENOSPC)
+            }
             None if count > 0 => {
                 self.total += count;
                 let semaphores = vec![Semaphore::default(); count];
@@ -113,7 +111,7 @@ impl Semaphores {
                 *sum = sum.checked_sub(delta).ok_or(Errno::ERANGE)?;
             }
         }
-        if self.undo.len() + undo.keys().filter(|key| !self.undo.contains_key(key)).count() > SEMMNS {
+        if self.undo.len() + undo.keys().filter(|key| !self.undo.contains_key(key)).count() > MAX_SEMAPHORES as usize {
             return Err(Errno::ENOMEM);
         }
         for (index, value) in values {

@@ -11,8 +11,6 @@ use crate::kernel::Libos;
 use crate::mm::address_space::Backing;
 use alloc::vec::Vec;
 
-/// Linux's default limit on the number of segments.
-pub(crate) const SHMMNI: usize = 4096;
 /// A bit in the mode of a removed segment.
 const SHM_DEST: u32 = 0o1000;
 

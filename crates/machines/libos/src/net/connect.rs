@@ -6,7 +6,7 @@ use crate::abi::Errno;
 use crate::ids::SocketId;
 use crate::kernel::Libos;
 use crate::net::address::{AF_INET6, AF_UNIX, Address, Ip};
-use crate::net::socket::{Identity, SOCK_DGRAM, SOCK_STREAM, SOMAXCONN, Socket, SocketState, Transport};
+use crate::net::socket::{Identity, SOCK_DGRAM, SOCK_STREAM, Socket, SocketState, Transport};
 use crate::table::Key;
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::VecDeque;
@@ -112,8 +112,8 @@ impl Libos {
             _ => {}
         }
         self.forget_failed_connection(id)?;
+        let backlog = backlog.min(self.sysctls.somaxconn);
         let socket = self.socket_mut(id)?;
-        let backlog = backlog.min(SOMAXCONN);
         match &mut socket.state {
             SocketState::Listening { backlog: old, .. } => *old = backlog,
             state => *state = SocketState::Listening { queue: VecDeque::new(), backlog },
@@ -230,7 +230,7 @@ impl Libos {
         let (SocketState::Listening { queue, backlog }, false) = (&listener.state, listener.is_read_shut) else {
             return Err(Errno::ECONNREFUSED);
         };
-        if queue.len() > if may_exceed_backlog { SOMAXCONN } else { *backlog } {
+        if queue.len() > if may_exceed_backlog { self.sysctls.somaxconn } else { *backlog } {
             return Ok(false);
         }
         match self.socket(id)?.state {

@@ -168,14 +168,16 @@ impl Interface {
         )
     }
 
-    fn encode_addresses(&self) -> Vec<Vec<u8>> {
+    fn encode_addresses(&self, has_ipv6_loopback: bool) -> Vec<Vec<u8>> {
         let Some(address @ (ip, prefix)) = self.address else { return Vec::new() };
         let scope = if self.is_loopback() { RT_SCOPE_HOST } else { RT_SCOPE_UNIVERSE } as u8;
         let v4 = AddressInfo { family: AF_INET as u8, prefix, flags: IFA_F_PERMANENT as u8, scope, index: self.index };
         let common = [(IFA_ADDRESS as u16, &ip[..]), (IFA_LOCAL as u16, &ip), (IFA_LABEL as u16, self.name)];
         if self.is_loopback() {
             let v6 = AddressInfo { family: AF_INET6 as u8, prefix: u128::BITS as u8, ..v4 };
-            vec![encode_body(v4, &common), encode_body(v6, &[(IFA_ADDRESS as u16, &Ip::default().or_loopback().0)])]
+            let v6 =
+                has_ipv6_loopback.then(|| encode_body(v6, &[(IFA_ADDRESS as u16, &Ip::default().or_loopback().0)]));
+            [encode_body(v4, &common)].into_iter().chain(v6).collect()
         } else {
             let broadcast = Subnet::of(address).broadcast;
             vec![encode_body(v4, &[&common[..], &[(IFA_BROADCAST as u16, &broadcast)]].concat())]
@@ -294,7 +296,11 @@ impl Libos {
             (RTM_GETLINK, true) => interfaces.map(|interface| interface.encode_link()).collect(),
             (RTM_GETADDR, true) => {
                 let v6 = self.routes().into_iter().flat_map(encode_ipv6_addresses);
-                interfaces.flat_map(|it| it.encode_addresses()).chain(v6).filter(matches_family).collect()
+                interfaces
+                    .flat_map(|it| it.encode_addresses(self.sysctls.has_ipv6_on_loopback))
+                    .chain(v6)
+                    .filter(matches_family)
+                    .collect()
             }
             (RTM_GETROUTE, true) => {
                 let v6 = self.routes().into_iter().flat_map(encode_ipv6_routes);

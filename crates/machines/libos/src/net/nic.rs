@@ -6,17 +6,13 @@
 //! The protocols are in `ip` and `tcp`, and local traffic is in `transfer`.
 
 use crate::NicConfig;
-use crate::fs::contents::FileContents;
-use crate::fs::vfs::{InodeData, ROOT, S_IFREG};
 use crate::kernel::Libos;
 use crate::net::ip::packet::{TCP, UDP};
 use crate::net::ip::routes::Routes;
 use crate::net::ip::{Event, Io, IpLayer};
 use crate::net::tcp_socket::Connections;
 use crate::random::KeyedHash;
-use crate::wait_queue::{Alarm, AlarmId, AlarmQueue, WaitKey};
-use alloc::format;
-use alloc::string::String;
+use crate::wait_queue::{Alarm, AlarmId, AlarmQueue};
 use core::net::Ipv4Addr;
 use pollux_types::VirtTime;
 
@@ -27,8 +23,8 @@ pub(crate) struct Nic {
 }
 
 impl Nic {
-    pub(super) fn new(config: &NicConfig, seed: &[u8; 32]) -> Self {
-        Self { ip: IpLayer::new(config, seed), connections: Connections::default(), alarm: None }
+    pub(super) fn new(config: &NicConfig, has_ipv6: bool, seed: &[u8; 32]) -> Self {
+        Self { ip: IpLayer::new(config, has_ipv6, seed), connections: Connections::default(), alarm: None }
     }
 }
 
@@ -95,20 +91,8 @@ impl Libos {
         }
     }
 
-    /// Writes `/etc/resolv.conf` and wakes the initial task after DHCP completes.
     fn handle_network_up(&mut self, resolvers: &[Ipv4Addr]) {
-        let now = self.wall_clock();
-        let text: String = resolvers.iter().map(|ip| format!("nameserver {ip}\n")).collect();
-        let etc = self.vfs.directory(ROOT).ok().and_then(|root| root.entries.get(&b"etc"[..])).map(|entry| entry.ino);
-        if let Some(etc) = etc.filter(|_| !resolvers.is_empty()) {
-            let old = self.vfs.unlink(etc, b"resolv.conf", now);
-            let file = InodeData::File(FileContents::from_bytes(text.as_bytes()));
-            let ino = self.vfs.add(S_IFREG | 0o644, file, now);
-            let _ = self.vfs.link(etc, b"resolv.conf", ino, now);
-            if let Ok(old) = old {
-                self.vfs.queue_if_orphaned(old);
-            }
-        }
-        self.wake_all(WaitKey::Network);
+        self.set_name_servers(resolvers);
+        self.containers.stop_waiting_for_network();
     }
 }

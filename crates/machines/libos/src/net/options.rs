@@ -157,6 +157,16 @@ impl Options {
         Ok(())
     }
 
+    /// Sets the idle time, the interval and the count of keep-alive probes for which a kernel parameter has a value.
+    pub(crate) fn set_keepalive_defaults(&mut self, values: [Option<i32>; 3]) {
+        for (name, value) in [TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_KEEPCNT].into_iter().zip(values) {
+            if let Some(value) = value {
+                // An invalid value leaves Linux's default.
+                let _ = self.set(SOL_TCP, name, value);
+            }
+        }
+    }
+
     /// `SO_SNDBUFFORCE` and `SO_RCVBUFFORCE`, which set the option `name` without the upper limit.
     pub(crate) fn force_buffer(&mut self, name: u32, value: i32) {
         let min = if name == SO_SNDBUF { MIN_SEND_BUFFER } else { MIN_RECEIVE_BUFFER };

@@ -57,7 +57,8 @@ impl Libos {
             let scope_and_flags = if entry.ip.is_link_local() { "20 80" } else { "00 00" };
             format!("\n{ip:032x} {NIC_INDEX:02x} {:02x} {scope_and_flags}     eth0", entry.prefix)
         });
-        format!("{:032x} 01 80 10 80       lo", 1) + &on_nic.collect::<String>()
+        let on_loopback = self.sysctls.has_ipv6_on_loopback.then(|| format!("{:032x} 01 80 10 80       lo", 1));
+        on_loopback.into_iter().chain(on_nic).collect::<String>().trim_start().into()
     }
 
     pub(crate) fn list_sockets(&self, family: u16, kind: u32) -> String {

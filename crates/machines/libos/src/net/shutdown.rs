@@ -6,7 +6,6 @@
 //! Source: shutdown(2), unix(7).
 
 use crate::abi::Errno;
-use crate::fs::vfs::Node;
 use crate::ids::SocketId;
 use crate::kernel::Libos;
 use crate::net::address::{AF_NETLINK, AF_UNIX, Address};
@@ -218,7 +217,7 @@ impl Libos {
         }
         if let Some(ino) = socket.ino {
             self.sockets.by_inode.remove(&ino);
-            self.vfs.release(Node::File(ino));
+            self.vfs.release_inode(ino);
         }
         let has_unread = !socket.recv_queue.is_empty();
         if socket.kind == SOCK_DGRAM && socket.family == AF_UNIX {

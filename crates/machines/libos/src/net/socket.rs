@@ -15,6 +15,7 @@ use crate::net::nic::Nic;
 use crate::net::options::Options;
 use crate::net::rights::{InFlight, Rights};
 use crate::net::tcp::connection::Connection;
+use crate::sysctl::Sysctls;
 use crate::table::Table;
 use crate::wait_queue::Readiness;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -31,10 +32,6 @@ const MAX_QUEUED_MESSAGES: usize = 1024;
 /// Free bytes needed for a socket to poll as writable.
 const WRITABLE_THRESHOLD: usize = 4096;
 const MAX_SOCKETS: usize = 1 << 17;
-/// Maximum listen backlog.
-pub(crate) const SOMAXCONN: usize = 4096;
-/// Linux's default `ip_local_port_range`.
-const EPHEMERAL_PORTS: RangeInclusive<u16> = 32768..=60999;
 /// 2^32 divided by the golden ratio.
 const HASH_MULTIPLIER: u32 = 0x9e37_79b9;
 
@@ -233,21 +230,23 @@ pub(crate) struct Sockets {
     pub(crate) by_abstract_name: BTreeMap<Vec<u8>, SocketId>,
     /// Port bindings as socket type, port and socket ID.
     pub(crate) ports: BTreeSet<(u32, u16, SocketId)>,
+    ephemeral_ports: RangeInclusive<u16>,
     next_port: u16,
     pub(super) in_flight: InFlight,
     pub(super) nic: Option<Nic>,
 }
 
 impl Sockets {
-    pub(crate) fn new(nic: Option<&NicConfig>, seed: &[u8; 32]) -> Self {
+    pub(crate) fn new(nic: Option<&NicConfig>, sysctls: &Sysctls, seed: &[u8; 32]) -> Self {
         Self {
             table: Table::default(),
             by_inode: BTreeMap::new(),
             by_abstract_name: BTreeMap::new(),
             ports: BTreeSet::new(),
-            next_port: *EPHEMERAL_PORTS.start(),
+            ephemeral_ports: sysctls.local_ports.clone(),
+            next_port: *sysctls.local_ports.start(),
             in_flight: InFlight::default(),
-            nic: nic.map(|nic| Nic::new(nic, seed)),
+            nic: nic.map(|nic| Nic::new(nic, sysctls.has_ipv6_on_nic, seed)),
         }
     }
 
@@ -280,9 +279,10 @@ impl Sockets {
 
     /// Returns an unused ephemeral port.
     pub(super) fn allocate_port(&mut self, kind: u32) -> Result<u16, Errno> {
-        for _ in EPHEMERAL_PORTS {
+        let ports = self.ephemeral_ports.clone();
+        for _ in ports.clone() {
             let port = self.next_port;
-            self.next_port = if port >= *EPHEMERAL_PORTS.end() { *EPHEMERAL_PORTS.start() } else { port + 1 };
+            self.next_port = if port >= *ports.end() { *ports.start() } else { port + 1 };
             if self.bound_to(kind, port).next().is_none() {
                 return Ok(port);
             }
@@ -308,13 +308,15 @@ impl Libos {
     }
 
     pub(crate) fn is_local_address(&self, ip: Ip) -> bool {
-        ip.is_loopback() || ip.is_any() || self.routes().is_some_and(|routes| routes.has_address(ip))
+        let is_on_loopback = ip.is_loopback() && (ip.is_v4() || self.sysctls.has_ipv6_on_loopback);
+        is_on_loopback || ip.is_any() || self.routes().is_some_and(|routes| routes.has_address(ip))
     }
 
     /// Returns the source address for packets to `to`.
     pub(crate) fn source_for(&self, to: Ip) -> Option<Ip> {
         if to.is_loopback() || to.is_any() {
-            return Some(Ip::any(if to.is_v4() { AF_INET } else { AF_INET6 }).or_loopback());
+            let source = Ip::any(if to.is_v4() { AF_INET } else { AF_INET6 }).or_loopback();
+            return self.is_local_address(source).then_some(source);
         }
         let routes = self.routes()?;
         if routes.has_address(to) { Some(to) } else { routes.source_for(to, self.now.0) }

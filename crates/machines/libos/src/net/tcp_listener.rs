@@ -8,7 +8,7 @@ use crate::ids::SocketId;
 use crate::kernel::Libos;
 use crate::net::address::Address;
 use crate::net::ip::packet::{Header, TCP};
-use crate::net::socket::{SOCK_STREAM, SOMAXCONN, Socket, SocketState, Transport};
+use crate::net::socket::{SOCK_STREAM, Socket, SocketState, Transport};
 use crate::net::tcp::Endpoints;
 use crate::net::tcp::connection::Phase;
 use crate::net::tcp::segment::{ACK, RST, SYN, Segment};
@@ -84,7 +84,8 @@ impl Libos {
             // Only the client's first segment proves the cookie. If that was lost, a reset would end a good connection.
             return (!payload.is_empty()).then_some(());
         };
-        let is_full = matches!(&socket.state, SocketState::Listening { queue, .. } if queue.len() > SOMAXCONN);
+        let is_full =
+            matches!(&socket.state, SocketState::Listening { queue, .. } if queue.len() > self.sysctls.somaxconn);
         if is_full || self.is_at_connection_limit() {
             return Some(());
         }

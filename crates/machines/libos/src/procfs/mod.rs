@@ -14,9 +14,9 @@ pub(crate) use system::{FILE_SYSTEM_TYPES, SYSTEM_FILES, random_uuid};
 use crate::abi::{Errno, Stat};
 use crate::backend::{AddressSpaceId, Backend, TaskId};
 use crate::fs::proc::{NAMESPACES, ProcNode, ProcessFile, Subject, is_directory, mode, named_entries, path};
-use crate::fs::stat::PROC_DEVICE;
-use crate::fs::vfs::{Node, ROOT};
-use crate::ids::{ProcessHandle, ProgramHandle};
+use crate::fs::stat::PROC_MINOR;
+use crate::fs::vfs::{Node, anonymous_device};
+use crate::ids::{ProcessHandle, ProgramHandle, container_of, global_id, local_id};
 use crate::kernel::Libos;
 use crate::task::process::Process;
 use alloc::format;
@@ -36,7 +36,8 @@ fn numbered_entry(os: &Libos, at: ProcNode, number: u32) -> Option<ProcNode> {
     match at {
         // The main thread's entry stays until the process is reaped.
         ProcNode::Tasks(_) => {
-            (number == pid || process.tasks.contains(&TaskId(number))).then_some(ProcNode::Task(pid, number))
+            let id = global_id(pid, number);
+            (id == pid || process.tasks.contains(&TaskId(id))).then_some(ProcNode::Task(pid, id))
         }
         ProcNode::Fds(_) => fd.map(|_| ProcNode::Fd(pid, number)),
         _ => fd.map(|_| ProcNode::ProcessFile(Subject { pid, thread: None }, ProcessFile::FdInfo(number))),
@@ -49,6 +50,12 @@ fn subject_of(at: ProcNode) -> Option<Subject> {
         ProcNode::Task(pid, id) => Some(Subject { pid, thread: Some(TaskId(id)) }),
         _ => None,
     }
+}
+
+/// Returns the inode number of one of a process's [`NAMESPACES`]. Containers have their own mounts and PIDs.
+fn namespace_inode(pid: u32, index: usize) -> u64 {
+    let (name, initial) = NAMESPACES[index];
+    if matches!(name, "mnt" | "pid") { initial + 16 * container_of(pid) as u64 } else { initial }
 }
 
 fn program_handle(process: &Process) -> ProgramHandle {
@@ -71,7 +78,7 @@ impl Libos {
             b"self" => Some(ProcNode::SelfLink(Subject { pid: caller, thread: None })),
             b"thread-self" => Some(ProcNode::SelfLink(Subject { pid: caller, thread: self.current })),
             _ => {
-                let id = parse_number(name)?;
+                let id = global_id(caller, parse_number(name)?);
                 let thread = || self.tasks.get(&TaskId(id)).map(|task| ProcNode::Task(task.process, id));
                 self.processes.get(&id).map(|_| ProcNode::Process(id)).or_else(thread)
             }
@@ -81,9 +88,7 @@ impl Libos {
     pub(crate) fn proc_lookup(&self, at: ProcNode, name: &[u8]) -> Result<Option<Node>, Errno> {
         let found = match (at, subject_of(at), name) {
             _ if !is_directory(at) => return Err(Errno::ENOTDIR),
-            (ProcNode::Process(_), _, b"..") => {
-                return Ok(self.vfs.directory(ROOT)?.entries.get(&b"proc"[..]).map(|entry| Node::File(entry.ino)));
-            }
+            (ProcNode::Process(pid), _, b"..") => return Ok(self.vfs.mounts.proc_of(container_of(pid))),
             (ProcNode::Task(pid, _), _, b"..") => Some(ProcNode::Tasks(pid)),
             (_, _, b"..") => Some(ProcNode::Process(at.pid())),
             _ if !self.processes.contains_key(&at.pid()) => None,
@@ -109,8 +114,8 @@ impl Libos {
         match at {
             ProcNode::SelfLink(subject) => Some(subject.directory().into_bytes()),
             ProcNode::Fd(_, fd) => Some(self.files.get(process.fds.get(fd as usize)?.as_ref()?.file)?.path.clone()),
-            ProcNode::NamespaceLink(_, index) => {
-                Some(format!("{}:[{}]", NAMESPACES[index].0, NAMESPACES[index].1).into())
+            ProcNode::NamespaceLink(pid, index) => {
+                Some(format!("{}:[{}]", NAMESPACES[index].0, namespace_inode(pid, index)).into())
             }
             ProcNode::ProcessFile(_, ProcessFile::Exe) => Some(process.program.path.clone()),
             ProcNode::ProcessFile(_, ProcessFile::Cwd) => Some(self.path_of(process.cwd)),
@@ -136,7 +141,7 @@ impl Libos {
             (_, Some(subject)) => return named_entries(subject).map(|(name, node)| entry(name, node)).collect(),
             (ProcNode::Namespaces(_), _) => return NAMESPACES.map(|(name, _)| (name.into(), DT_LNK as u8)).into(),
             (ProcNode::Tasks(pid), _) => {
-                process.tasks.iter().map(|id| id.0).filter(|&id| id != pid).chain([pid]).collect()
+                process.tasks.iter().map(|id| id.0).filter(|&id| id != pid).chain([pid]).map(local_id).collect()
             }
             _ => (0..process.fds.len() as u32).collect(),
         };
@@ -188,7 +193,7 @@ impl Libos {
     pub(crate) fn proc_stat(&self, at: ProcNode) -> Stat {
         // Any inode number that identifies the node will do.
         let ino = path(at).iter().fold(1 << 40, |hash: u64, &byte| hash.wrapping_mul(31).wrapping_add(u64::from(byte)));
-        let ino = if let ProcNode::Namespace(_, index) = at { NAMESPACES[index].1 } else { ino };
+        let ino = if let ProcNode::Namespace(pid, index) = at { namespace_inode(pid, index) } else { ino };
         let process = self.processes.get(&at.pid());
         let owner = process
             .filter(|process| process.is_dumpable || subject_of(at).is_some())
@@ -201,7 +206,7 @@ impl Libos {
         };
         let started_ns = self.config.epoch_ns.saturating_add(process.map_or(0, |process| process.started_ns));
         Stat {
-            dev: PROC_DEVICE,
+            dev: anonymous_device(PROC_MINOR),
             ino,
             uid,
             gid,

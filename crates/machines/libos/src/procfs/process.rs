@@ -10,8 +10,7 @@ use crate::credentials::Ids;
 use crate::fs::file::FileKind;
 use crate::fs::proc::{ProcessFile, Subject};
 use crate::fs::vfs::Node;
-use crate::fs::volume::device;
-use crate::ids::Ino;
+use crate::ids::{Ino, MountId, container_of, local_id};
 use crate::kernel::Libos;
 use crate::mm::address_space::{AddressSpace, PAGE, Vma, VmaFlags};
 use crate::signal::{SIG_IGN, SigAction};
@@ -29,14 +28,6 @@ use linux_raw_sys::general::{
 };
 use zerocopy::IntoBytes;
 
-/// The mounts other than volumes, in the order of `FileSystem::mount_id`: device number, mount point, options and type.
-const MOUNTS: [(u64, &str, &str, &str); 5] = [
-    (1, "/", "rw,relatime", "tmpfs"),
-    (2, "/proc", "rw,relatime", "proc"),
-    (3, "/sys", "ro,relatime", "sysfs"),
-    (4, "/sys/fs/cgroup", "ro,relatime", "cgroup2"),
-    (1, "/dev/shm", "rw,relatime", "tmpfs"),
-];
 /// The rows of `limits`, in the order of the `RLIMIT_*` numbers.
 const LIMIT_NAMES: [(&str, &str); 16] = [
     ("cpu time", "seconds"),
@@ -85,7 +76,7 @@ impl View<'_> {
     }
 
     fn id(&self) -> u32 {
-        self.subject.thread.map_or(self.subject.pid, |thread| thread.0)
+        local_id(self.subject.thread.map_or(self.subject.pid, |thread| thread.0))
     }
 
     fn state(&self) -> (char, &'static str) {
@@ -111,7 +102,10 @@ impl View<'_> {
     fn stat(&self) -> String {
         let process = self.process;
         let scheduling = self.task.map(|task| task.scheduling).unwrap_or_default();
-        let Process { parent, group, session, exit_signal, program, .. } = process;
+        let Process { exit_signal, program, .. } = process;
+        let parent = process.visible_parent();
+        let group = local_id(process.group);
+        let session = local_id(process.session);
         let [ticks, children_ticks, started] =
             [self.usage().cpu_ns, process.children_usage.cpu_ns, process.started_ns].map(|ns| ns / NS_PER_TICK);
         let id = self.id();
@@ -148,7 +142,9 @@ impl View<'_> {
         let credentials = self.task.map_or(&process.credentials, |task| &task.credentials);
         let ids = |ids: Ids| format!("{}\t{}\t{}\t{}", ids.real, ids.effective, ids.saved, ids.fs);
         let groups: String = credentials.groups().iter().map(|group| group.to_string() + " ").collect();
-        let Process { id: pid, parent, umask, .. } = process;
+        let pid = local_id(process.id);
+        let parent = process.visible_parent();
+        let umask = process.umask;
         let id = self.id();
         let name = self.name();
         let mut text = format!(
@@ -228,6 +224,12 @@ impl View<'_> {
     }
 }
 
+/// Escapes the characters that separate the fields of `mounts`, as fstab(5) does.
+fn escape_path(path: &[u8]) -> String {
+    let escape = |c: char| if matches!(c, ' ' | '\t' | '\n' | '\\') { format!("\\{:03o}", c as u8) } else { c.into() };
+    String::from_utf8_lossy(path).chars().map(escape).collect()
+}
+
 /// Returns the lines of `smaps` for resident memory.
 fn resident_lines(resident: u64, is_shared: bool) -> String {
     let [private, shared] = if is_shared { [0, resident] } else { [resident, 0] };
@@ -258,6 +260,7 @@ impl Libos {
         let space = self.spaces.get(&process.space).filter(|_| process.exit_status.is_none()).unwrap_or(&no_space);
         let task = self.tasks.get(&subject.thread.unwrap_or(TaskId(subject.pid)));
         let view = View { subject, process, task, space };
+        let container = container_of(subject.pid);
         let program = &process.program;
         let mut read = |range: Range<u64>| {
             let len = if process.exit_status.is_none() { range.end - range.start } else { 0 };
@@ -286,7 +289,7 @@ impl Libos {
                 let is_child = |child: &&Process| {
                     child.parent == subject.pid && subject.thread.is_none_or(|id| id == child.parent_thread)
                 };
-                self.processes.values().filter(is_child).map(|child| format!("{} ", child.id)).collect()
+                self.processes.values().filter(is_child).map(|child| format!("{} ", local_id(child.id))).collect()
             }
             ProcessFile::Comm => view.name() + "\n",
             ProcessFile::CoredumpFilter => format!("{:08x}\n", process.core_filter),
@@ -294,8 +297,8 @@ impl Libos {
             ProcessFile::GroupIdMap | ProcessFile::UserIdMap => format!("{0:10} {0:10} {1:10}\n", 0, u32::MAX),
             ProcessFile::Io => view.io(),
             ProcessFile::Limits => view.limits(),
-            ProcessFile::Maps => self.render_maps(space, false),
-            ProcessFile::Smaps => self.render_maps(space, true),
+            ProcessFile::Maps => self.render_maps(container, space, false),
+            ProcessFile::Smaps => self.render_maps(container, space, true),
             ProcessFile::SmapsRollup => {
                 format!(
                     "{:<73}[rollup]\n{}",
@@ -303,7 +306,9 @@ impl Libos {
                     resident_lines(space.resident_bytes, false)
                 )
             }
-            ProcessFile::MountInfo | ProcessFile::Mounts => self.render_mounts(file == ProcessFile::MountInfo),
+            ProcessFile::MountInfo | ProcessFile::Mounts => {
+                self.render_mounts(container, file == ProcessFile::MountInfo)
+            }
             ProcessFile::OomScoreAdj => format!("{}\n", process.oom_score_adj),
             ProcessFile::Stat => view.stat(),
             ProcessFile::Statm => view.statm(),
@@ -378,21 +383,30 @@ impl Libos {
         Ok(())
     }
 
-    pub(crate) fn render_mounts(&self, as_mountinfo: bool) -> String {
-        let built_in = MOUNTS.map(|(device, path, options, kind)| (device, path.into(), options, kind));
-        let volumes = self.config.volumes.iter().enumerate().map(|(index, volume)| {
-            (device(index), String::from_utf8_lossy(&volume.mount_path).replace(' ', "\\040"), "rw,relatime", "volume")
-        });
-        let line = |(id, (device, path, options, kind)): (u32, (u64, String, &str, &str))| match as_mountinfo {
-            true => format!("{id} {} 0:{device} / {path} {options} - {kind} {kind} rw\n", u32::from(id > 1)),
-            false => format!("{kind} {path} {kind} {options} 0 0\n"),
-        };
-        (1..).zip(built_in.into_iter().chain(volumes)).map(line).collect()
+    pub(crate) fn render_mounts(&self, container: usize, as_mountinfo: bool) -> String {
+        let mut text = String::new();
+        for (id @ MountId(number), mount) in self.vfs.mounts.of_container(container) {
+            let Some(path) = self.vfs.path_of(Node::File(mount.root, id)) else { continue };
+            let path = escape_path(&path);
+            let kind = mount.kind.name();
+            let access = if mount.is_read_only { "ro" } else { "rw" };
+            let no_exec = if mount.allows_exec { "" } else { ",noexec" };
+            let parent = if let Some(Node::File(_, MountId(parent))) = mount.point { parent } else { 0 };
+            let minor = self.vfs.get(mount.root).map_or(0, |root| root.minor);
+            let root = escape_path(&mount.subpath);
+            text += &match as_mountinfo {
+                true => format!(
+                    "{number} {parent} 0:{minor} /{root} {path} {access}{no_exec},relatime - {kind} {kind} rw\n"
+                ),
+                false => format!("{kind} {path} {kind} {access}{no_exec},relatime 0 0\n"),
+            };
+        }
+        text
     }
 
     /// Only the resident size of the whole address space is measured, so `smaps` divides it among the readable mappings
     /// by their size.
-    fn render_maps(&self, space: &AddressSpace, with_sizes: bool) -> String {
+    fn render_maps(&self, container: usize, space: &AddressSpace, with_sizes: bool) -> String {
         let mut text = String::new();
         let readable = space.bytes_where(|vma| vma.protection.read).max(1);
         for (Range { start, end }, vma) in space.vmas.iter() {
@@ -401,9 +415,13 @@ impl Libos {
             let access: String = letters.iter().map(|&(is_set, letter)| if is_set { letter } else { '-' }).collect();
             let sharing = if vma.is_shared() { 's' } else { 'p' };
             let (ino, offset) = vma.file.unwrap_or_default();
-            let (device, number) = self.vfs.stat(ino).map_or((0, 0), |stat| (stat.dev, stat.ino));
-            let path =
-                if ino == 0 { vma.name.into() } else { String::from_utf8_lossy(&self.mapped_path(ino)).into_owned() };
+            let (device, number) =
+                self.vfs.get(ino).map_or((0, 0), |inode| (inode.minor, crate::fs::volume::id_of(ino)));
+            let path = if ino == 0 {
+                vma.name.into()
+            } else {
+                String::from_utf8_lossy(&self.mapped_path(container, ino)).into_owned()
+            };
             let line = format!("{start:08x}-{end:08x} {access}{sharing} {offset:08x} 00:{device:02x} {number} ");
             let _ = if path.is_empty() { writeln!(text, "{line}") } else { writeln!(text, "{line:<73}{path}") };
             if with_sizes {
@@ -432,10 +450,13 @@ impl Libos {
         text
     }
 
-    fn mapped_path(&self, ino: Ino) -> Vec<u8> {
+    fn mapped_path(&self, container: usize, ino: Ino) -> Vec<u8> {
         let open = || {
-            self.files.iter().find(|(_, file)| file.node == Some(Node::File(ino))).map(|(_, file)| file.path.clone())
+            self.files
+                .iter()
+                .find(|(_, file)| matches!(file.node, Some(Node::File(other, _)) if other == ino))
+                .map(|(_, file)| file.path.clone())
         };
-        self.file_path(ino).or_else(open).unwrap_or_else(|| b"(deleted)".to_vec())
+        self.vfs.path_in(container, ino).or_else(open).unwrap_or_else(|| b"(deleted)".to_vec())
     }
 }

@@ -7,22 +7,20 @@
 
 use crate::abi::time::{NS_PER_SECOND, NS_PER_TICK};
 use crate::abi::{KERNEL_RELEASE, KERNEL_VERSION};
-use crate::fs::proc::SystemFile::{self, Generated, Measured, Number, Text};
+use crate::fs::proc::SystemFile::{self, Generated, Measured, Number, Sysctl, Text};
 use crate::fs::{aio, inotify};
-use crate::ipc::msg::{MSGMAX, MSGMNB, MSGMNI};
-use crate::ipc::sem::{SEMMNI, SEMMNS, SEMMSL, SEMOPM};
-use crate::ipc::shm::SHMMNI;
+use crate::ids::PID_MAX;
 use crate::kernel::Libos;
 use crate::mm::address_space::{MAX_MAP_COUNT, PAGE};
 use crate::net::address::{AF_INET, AF_INET6};
 use crate::net::socket::{SOCK_DGRAM, SOCK_STREAM};
 use crate::random::ChaChaRng;
-use crate::task::limits::{MAX_FDS, MAX_TASKS};
-use crate::task::process::PID_MAX;
+use crate::sysctl::SemaphoreLimits;
+use crate::task::limits::{Limits, MAX_FDS, MAX_TASKS};
 use crate::time::clock::LOAD_ONE;
 use alloc::format;
 use alloc::string::{String, ToString};
-use linux_raw_sys::general::{CAP_LAST_CAP, NGROUPS_MAX};
+use linux_raw_sys::general::{CAP_LAST_CAP, NGROUPS_MAX, RLIMIT_NOFILE};
 
 pub(crate) const FILE_SYSTEM_TYPES: [&str; 4] = ["proc", "tmpfs", "sysfs", "cgroup2"];
 
@@ -55,16 +53,16 @@ pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
     ("/proc/sys/fs/inotify/max_user_instances", Number(inotify::MAX_INSTANCES as u64)),
     ("/proc/sys/fs/inotify/max_user_watches", Number(inotify::MAX_WATCHES as u64)),
     ("/proc/sys/fs/lease-break-time", Number(45)),
-    ("/proc/sys/fs/nr_open", Number(MAX_FDS)),
+    ("/proc/sys/fs/nr_open", Generated(max_open_files)),
     ("/proc/sys/fs/pipe-max-size", Number(1 << 20)),
     ("/proc/sys/kernel/cap_last_cap", Number(CAP_LAST_CAP as u64)),
     ("/proc/sys/kernel/core_pattern", Text("core")),
     ("/proc/sys/kernel/core_uses_pid", Number(0)),
     ("/proc/sys/kernel/domainname", Generated(|os| String::from_utf8_lossy(&os.domain_name).into())),
     ("/proc/sys/kernel/hostname", Generated(|os| String::from_utf8_lossy(&os.hostname).into())),
-    ("/proc/sys/kernel/msgmax", Generated(|_| MSGMAX.to_string())),
-    ("/proc/sys/kernel/msgmnb", Generated(|_| MSGMNB.to_string())),
-    ("/proc/sys/kernel/msgmni", Generated(|_| MSGMNI.to_string())),
+    ("/proc/sys/kernel/msgmax", Generated(|os| os.sysctls.msgmax.to_string())),
+    ("/proc/sys/kernel/msgmnb", Generated(|os| os.sysctls.msgmnb.to_string())),
+    ("/proc/sys/kernel/msgmni", Generated(|os| os.sysctls.msgmni.to_string())),
     ("/proc/sys/kernel/ngroups_max", Number(NGROUPS_MAX as u64)),
     ("/proc/sys/kernel/osrelease", Text(KERNEL_RELEASE)),
     ("/proc/sys/kernel/ostype", Text("Linux")),
@@ -76,16 +74,19 @@ pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
     ("/proc/sys/kernel/random/poolsize", Number(256)),
     ("/proc/sys/kernel/random/uuid", Generated(|os| random_uuid(&mut os.random))),
     ("/proc/sys/kernel/randomize_va_space", Number(0)),
-    ("/proc/sys/kernel/sem", Generated(|_| format!("{SEMMSL}\t{SEMMNS}\t{SEMOPM}\t{SEMMNI}"))),
-    ("/proc/sys/kernel/shmall", Generated(|os| (os.config.max_memory / PAGE).to_string())),
-    ("/proc/sys/kernel/shmmax", Generated(|os| os.config.max_memory.to_string())),
-    ("/proc/sys/kernel/shmmni", Generated(|_| SHMMNI.to_string())),
+    ("/proc/sys/kernel/sem", Generated(semaphore_limits)),
+    ("/proc/sys/kernel/shmall", Generated(|os| os.sysctls.shmall.unwrap_or(os.config.max_memory / PAGE).to_string())),
+    ("/proc/sys/kernel/shmmax", Generated(|os| os.sysctls.shmmax.to_string())),
+    ("/proc/sys/kernel/shmmni", Generated(|os| os.sysctls.shmmni.to_string())),
     ("/proc/sys/kernel/tainted", Number(0)),
     ("/proc/sys/kernel/threads-max", Number(MAX_TASKS)),
     ("/proc/sys/kernel/version", Text(KERNEL_VERSION)),
-    ("/proc/sys/net/core/somaxconn", Number(4096)),
-    ("/proc/sys/net/ipv4/ip_local_port_range", Text("32768\t60999")),
-    ("/proc/sys/net/ipv4/ip_unprivileged_port_start", Number(0)),
+    ("/proc/sys/net/core/somaxconn", Generated(|os| os.sysctls.somaxconn.to_string())),
+    (
+        "/proc/sys/net/ipv4/ip_local_port_range",
+        Generated(|os| format!("{}\t{}", os.sysctls.local_ports.start(), os.sysctls.local_ports.end())),
+    ),
+    ("/proc/sys/net/ipv4/ip_unprivileged_port_start", Generated(|os| os.sysctls.unprivileged_port_start.to_string())),
     ("/proc/sys/vm/max_map_count", Number(MAX_MAP_COUNT as u64)),
     ("/proc/sys/vm/mmap_min_addr", Number(crate::abi::USER_ADDRESSES.start)),
     ("/proc/sys/vm/overcommit_memory", Number(1)),
@@ -123,8 +124,8 @@ pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
     ("/sys/fs/cgroup/memory.stat", Measured(cgroup_memory)),
     ("/sys/fs/cgroup/memory.swap.current", Number(0)),
     ("/sys/fs/cgroup/memory.swap.max", Number(0)),
-    ("/sys/fs/cgroup/pids.current", Generated(|os| os.tasks.len().to_string())),
-    ("/sys/fs/cgroup/pids.max", Number(MAX_TASKS)),
+    ("/sys/fs/cgroup/pids.current", Generated(|os| os.task_count(os.current_container()).to_string())),
+    ("/sys/fs/cgroup/pids.max", Generated(max_tasks)),
     ("/sys/kernel/mm/transparent_hugepage/enabled", Text("always madvise [never]")),
     ("/sys/kernel/mm/transparent_hugepage/hpage_pmd_size", Number(2 << 20)),
 ];
@@ -134,6 +135,7 @@ impl SystemFile {
         let text = match self {
             Text(text) => text.into(),
             Number(number) => number.to_string(),
+            Sysctl(index) => os.config.sysctls.values().nth(index).cloned().unwrap_or_default(),
             Generated(generate) | Measured(generate) => generate(os),
         };
         text + "\n"
@@ -148,6 +150,24 @@ pub(crate) fn random_uuid(random: &mut ChaChaRng) -> String {
     format!("{}-{}-4{}-8{}-{}", &hex[..8], &hex[8..12], &hex[13..16], &hex[17..20], &hex[20..])
 }
 
+fn semaphore_limits(os: &mut Libos) -> String {
+    let SemaphoreLimits { semmsl, semmns, semopm, semmni } = os.sysctls.semaphores;
+    format!("{semmsl}\t{semmns}\t{semopm}\t{semmni}")
+}
+
+fn max_open_files(os: &mut Libos) -> String {
+    let limits = Limits::with(&os.config.containers[os.current_container()].limits);
+    limits.get(RLIMIT_NOFILE).hard.max(MAX_FDS).to_string()
+}
+
+fn max_tasks(os: &mut Libos) -> String {
+    os.config.containers[os.current_container()].max_tasks.map_or(MAX_TASKS, u64::from).to_string()
+}
+
+fn last_pid(os: &Libos) -> u32 {
+    os.containers.list[os.current_container()].next_pid.saturating_sub(1)
+}
+
 fn seconds(ns: u64) -> String {
     format!("{}.{:02}", ns / NS_PER_SECOND, ns % NS_PER_SECOND / NS_PER_TICK)
 }
@@ -155,7 +175,7 @@ fn seconds(ns: u64) -> String {
 fn load_average(os: &mut Libos) -> String {
     let [one, five, fifteen] =
         os.load.get().map(|load| format!("{}.{:02}", load / LOAD_ONE, load % LOAD_ONE * 100 / LOAD_ONE));
-    format!("{one} {five} {fifteen} {}/{} {}", os.run_queue.len() + 1, os.tasks.len(), os.next_pid - 1)
+    format!("{one} {five} {fifteen} {}/{} {}", os.run_queue.len() + 1, os.tasks.len(), last_pid(os))
 }
 
 /// Detached threads run in parallel, so the CPU time can exceed the uptime.
@@ -170,7 +190,7 @@ fn statistics(os: &mut Libos) -> String {
     format!(
         "cpu  {times}\ncpu0 {times}\nintr 0\nctxt {switches}\nbtime {}\nprocesses {}\nprocs_running {}\nprocs_blocked 0\nsoftirq 0 0 0 0 0 0 0 0 0 0 0",
         os.config.epoch_ns / NS_PER_SECOND,
-        os.next_pid - 1,
+        last_pid(os),
         os.run_queue.len() + 1,
     )
 }

@@ -98,6 +98,16 @@ impl<'a> SyscallContext<'a> {
         self.os.processes.get_mut(&self.pid).expect("the calling task has a process")
     }
 
+    /// Returns the global ID of a thread, process or group that the caller names.
+    pub(crate) fn global_id(&self, number: u32) -> u32 {
+        crate::ids::global_id(self.pid, number)
+    }
+
+    /// Returns the global PID of the process or thread that the caller names.
+    pub(crate) fn process_named(&self, number: u32) -> u32 {
+        self.os.process_of(self.global_id(number))
+    }
+
     pub(crate) fn address_space(&mut self) -> &mut AddressSpace {
         self.os.spaces.get_mut(&self.space).expect("the calling task has an address space")
     }

@@ -6,6 +6,7 @@
 
 use crate::abi::Regs;
 use crate::abi::time::{Timespec, Timeval};
+use crate::ids::local_id;
 use crate::kernel::Libos;
 use linux_raw_sys::general::{__NR_clock_gettime, __NR_getpid, __NR_getppid, __NR_gettid, __NR_gettimeofday};
 use linux_raw_sys::general::{CLOCK_MONOTONIC, CLOCK_MONOTONIC_COARSE, CLOCK_REALTIME, CLOCK_REALTIME_COARSE};
@@ -29,7 +30,12 @@ impl Libos {
         let has_signal = (task.pending_signals.set() | process.pending.set()) & !task.signal_mask != 0;
         let is_eligible = !has_signal && self.trace.is_none() && self.disks_are_idle();
         let next_alarm = self.alarms.next_deadline().unwrap_or(VirtTime(u64::MAX));
-        is_eligible.then_some(FastPathState { tid: task.id.0, pid: task.process, parent: process.parent, next_alarm })
+        is_eligible.then_some(FastPathState {
+            tid: local_id(task.id.0),
+            pid: local_id(task.process),
+            parent: process.visible_parent(),
+            next_alarm,
+        })
     }
 
     /// Handles the running task's syscall at time `now` if it qualifies. Returns `false`, with no effect,

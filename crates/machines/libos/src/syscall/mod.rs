@@ -38,12 +38,15 @@ pub(crate) fn name_of(number: u32) -> String {
 
 /// Pseudo-syscall that loads the program of an exec session, or copies files. Guest code cannot invoke it.
 pub(crate) const EXEC_PSEUDO_SYSCALL: u64 = u64::MAX;
+/// Pseudo-syscall that loads the program of a container.
+pub(crate) const START_PSEUDO_SYSCALL: u64 = u64::MAX - 1;
 
 impl SyscallContext<'_> {
     /// Executes one syscall.
     pub(crate) fn dispatch(&mut self, number: u64, args: [u64; 6]) -> SyscallResult {
-        if number == EXEC_PSEUDO_SYSCALL
-            && let Some(result) = self.run_agent_task()
+        if number >= START_PSEUDO_SYSCALL
+            && let Some(result) =
+                if number == EXEC_PSEUDO_SYSCALL { self.run_agent_task() } else { self.run_first_program() }
         {
             return self.block_for_disk(result);
         }

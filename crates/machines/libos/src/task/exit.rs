@@ -1,11 +1,12 @@
 //! The exit of threads and processes.
 //!
-//! The workload stops when its initial process exits. Orphans are reparented to the nearest subreaper, or else to the
-//! initial process.
+//! Orphans are reparented to the nearest subreaper, or else to the first process of their container. If that has exited,
+//! or the container has the setting `init`, the library OS reaps them.
 //!
 //! Source: _exit(2), wait(2).
 
 use crate::backend::{Backend, TaskId};
+use crate::ids::{container_of, first_pid, local_id};
 use crate::kernel::Libos;
 use crate::signal::{self, SIG_IGN, SIGCHLD, SIGCONT, SIGHUP, SigInfo};
 use crate::task::process::ChildEvent;
@@ -82,9 +83,16 @@ impl Libos {
         self.undo_semaphores(pid);
         self.release_controlling_terminal(pid);
         self.reparent_children(pid);
-        if pid == 1 {
-            self.exit_status = Some(shell_status(status));
-        } else if self.processes.get(&pid).is_some_and(|process| process.parent == 0) {
+        if local_id(pid) == 1 {
+            self.mark_container_exited(container_of(pid), shell_status(status));
+            // Observers read the last state of a machine that exits.
+            if self.exit_status.is_none() {
+                self.processes.remove(&pid);
+            }
+            return;
+        }
+        self.mark_process_exited(pid);
+        if self.processes.get(&pid).is_some_and(|process| process.parent == 0) {
             self.processes.remove(&pid);
             self.report_exec_exit(pid, shell_status(status));
         } else {
@@ -123,7 +131,10 @@ impl Libos {
         let Some(exited) = self.processes.get(&pid) else { return };
         let mut ancestors = core::iter::successors(Some(exited), |process| self.processes.get(&process.parent));
         let reaper = ancestors.find(|process| process.is_subreaper && process.exit_status.is_none());
-        let reaper = reaper.map_or(1, |process| process.id);
+        let container = container_of(pid);
+        let first = self.processes.get(&first_pid(container)).filter(|first| first.exit_status.is_none());
+        let first = first.filter(|_| !self.config.containers[container].reaps_orphans);
+        let reaper = reaper.or(first).map_or(0, |process| process.id);
         // The groups for which the process may have been the last link to the rest of their session.
         let is_link = self.processes.get(&exited.parent).is_some_and(|parent| parent.group != exited.group);
         let own_group = exited.group;
@@ -132,11 +143,13 @@ impl Libos {
         for id in children.collect::<Vec<_>>() {
             let Some(child) = self.processes.get_mut(&id) else { continue };
             child.parent = reaper;
+            child.is_orphan = true;
             child.parent_thread = TaskId(reaper);
             child.exit_signal = SIGCHLD;
             groups.extend((child.group != own_group).then_some(child.group));
             match (child.exit_status, child.parent_death_signal) {
-                (Some(status), _) if pid != 1 => self.notify_parent(id, status),
+                (Some(_), _) if reaper == 0 => _ = self.processes.remove(&id),
+                (Some(status), _) => self.notify_parent(id, status),
                 (None, signal @ 1..) => _ = signal::send_to_process(self, id, SigInfo::kernel(signal)),
                 _ => {}
             }

@@ -3,6 +3,7 @@
 //! Source: getrlimit(2).
 
 use crate::abi::{Errno, abi_structs};
+use crate::container::ResourceLimit;
 use crate::signal::MAX_QUEUED_SIGNALS;
 use linux_raw_sys::general::{
     RLIM_NLIMITS, RLIMIT_CORE, RLIMIT_MEMLOCK, RLIMIT_MSGQUEUE, RLIMIT_NICE, RLIMIT_NOFILE, RLIMIT_NPROC,
@@ -10,8 +11,10 @@ use linux_raw_sys::general::{
 };
 
 pub(crate) const UNLIMITED: u64 = u64::MAX;
-/// The most descriptors of a process (`fs.nr_open`).
+/// The most descriptors of a process (`fs.nr_open`), unless its container is configured with more.
 pub(crate) const MAX_FDS: u64 = 1 << 16;
+/// The most that a container can be configured with.
+const MAX_CONFIGURED_FDS: u64 = 1 << 20;
 /// The most threads of a machine (`kernel.threads-max`).
 pub(crate) const MAX_TASKS: u64 = 32 << 10;
 /// Linux's defaults, as resource, soft limit and hard limit.
@@ -49,6 +52,18 @@ impl Default for Limits {
 }
 
 impl Limits {
+    /// Returns the defaults, with the limits of a container.
+    pub(crate) fn with(configured: &[ResourceLimit]) -> Self {
+        let mut limits = Self::default();
+        for &ResourceLimit { resource, soft, hard } in configured {
+            let hard = if resource == RLIMIT_NOFILE { hard.min(MAX_CONFIGURED_FDS) } else { hard };
+            if let Some(limit) = limits.0.get_mut(resource as usize) {
+                *limit = Limit { soft: soft.min(hard), hard };
+            }
+        }
+        limits
+    }
+
     /// An unknown resource has the limit 0.
     pub(crate) fn get(&self, resource: u32) -> Limit {
         self.0.get(resource as usize).copied().unwrap_or_default()
@@ -61,7 +76,7 @@ impl Limits {
     /// Fails with `EINVAL` if the soft limit exceeds the hard one, and with `EPERM` if the hard limit is too high.
     pub(crate) fn set(&mut self, resource: u32, new: Limit, may_raise: bool) -> Result<(), Errno> {
         let limit = self.0.get_mut(resource as usize).filter(|_| new.soft <= new.hard).ok_or(Errno::EINVAL)?;
-        if new.hard > limit.hard && !may_raise || resource == RLIMIT_NOFILE && new.hard > MAX_FDS {
+        if new.hard > limit.hard && !may_raise || resource == RLIMIT_NOFILE && new.hard > MAX_FDS.max(limit.hard) {
             return Err(Errno::EPERM);
         }
         *limit = new;

@@ -1,5 +1,6 @@
 //! Threads and processes.
 
+pub(crate) mod container;
 pub(crate) mod elf;
 pub(crate) mod exit;
 pub(crate) mod limits;

@@ -9,8 +9,8 @@ use crate::abi::time::NS_PER_TICK;
 use crate::backend::{AddressSpaceId, TaskId};
 use crate::credentials::Credentials;
 use crate::fs::file::Fd;
-use crate::fs::vfs::{Node, ROOT};
-use crate::ids::{Ino, TimerId};
+use crate::fs::vfs::Node;
+use crate::ids::{Ino, PID_MAX, TimerId, first_pid, global_id, local_id};
 use crate::kernel::Libos;
 use crate::signal::{self, MAX_SIGNAL, PendingSignals, SIGCHLD, SIGCONT, SigAction, SigInfo};
 use crate::task::limits::Limits;
@@ -24,8 +24,6 @@ use alloc::vec::Vec;
 use core::ops::Range;
 use linux_raw_sys::general::{CLD_CONTINUED, CLD_DUMPED, CLD_EXITED, CLD_KILLED, CLD_STOPPED, SA_NOCLDSTOP};
 
-/// `kernel.pid_max`.
-pub(crate) const PID_MAX: u32 = 4 << 20;
 /// After a wrap-around, PIDs start here.
 const RESERVED_PIDS: u32 = 300;
 /// Anonymous memory, ELF headers and private huge pages.
@@ -108,8 +106,9 @@ impl ChildEvent {
 
 pub(crate) struct Process {
     pub(crate) id: u32,
-    /// 0 for a process that the host has started.
+    /// 0 for a process that the host has started, and for an orphan that the library OS reaps.
     pub(crate) parent: u32,
+    pub(crate) is_orphan: bool,
     /// The thread that created the process.
     pub(crate) parent_thread: TaskId,
     pub(crate) group: u32,
@@ -122,7 +121,7 @@ pub(crate) struct Process {
     pub(crate) fds: Vec<Option<Fd>>,
     pub(crate) cwd: Node,
     /// The root directory (`chroot`).
-    pub(crate) root: Ino,
+    pub(crate) root: Node,
     pub(crate) umask: u32,
     /// The credentials of the main thread, which other processes see. They outlive that thread.
     pub(crate) credentials: Arc<Credentials>,
@@ -162,6 +161,7 @@ impl Process {
         Self {
             id,
             parent: 0,
+            is_orphan: false,
             parent_thread: TaskId(0),
             group: id,
             session: id,
@@ -170,7 +170,7 @@ impl Process {
             space,
             fds: Vec::new(),
             cwd,
-            root: ROOT,
+            root: cwd,
             umask: 0o22,
             credentials,
             is_dumpable: true,
@@ -215,6 +215,11 @@ impl Process {
             disables_huge_pages: self.disables_huge_pages,
             ..child
         }
+    }
+
+    /// Returns the result of `getppid`.
+    pub(crate) fn visible_parent(&self) -> u32 {
+        if self.parent == 0 { self.is_orphan.into() } else { local_id(self.parent) }
     }
 
     pub(crate) fn action(&self, signal: u32) -> SigAction {
@@ -290,13 +295,17 @@ impl Libos {
         }
     }
 
-    pub(crate) fn allocate_pid(&mut self) -> u32 {
+    /// Returns an unused global ID in a container that runs.
+    pub(crate) fn allocate_pid(&mut self, index: usize) -> u32 {
         loop {
-            let id = self.next_pid;
-            self.has_wrapped_pids |= id + 1 >= PID_MAX;
-            self.next_pid = if id + 1 >= PID_MAX { RESERVED_PIDS } else { id + 1 };
+            let container = &mut self.containers.list[index];
+            let number = container.next_pid;
+            container.has_wrapped_pids |= number + 1 >= PID_MAX;
+            container.next_pid = if number + 1 >= PID_MAX { RESERVED_PIDS } else { number + 1 };
+            let id = global_id(first_pid(index), number);
             let uses_id = |process: &Process| [process.id, process.group, process.session].contains(&id);
-            if !self.has_wrapped_pids || !self.tasks.contains_key(&TaskId(id)) && !self.processes.values().any(uses_id)
+            if !container.has_wrapped_pids
+                || !self.tasks.contains_key(&TaskId(id)) && !self.processes.values().any(uses_id)
             {
                 return id;
             }

@@ -4,8 +4,9 @@
 
 use crate::abi::Errno;
 use crate::backend::Backend;
+use crate::container::ContainerConfig;
 use crate::credentials::Credentials;
-use crate::fs::vfs::{Node, ROOT};
+use crate::fs::vfs::Node;
 use crate::kernel::Libos;
 use alloc::sync::Arc;
 use alloc::vec;
@@ -60,15 +61,23 @@ fn find_user(name: &[u8], passwd: &[u8], group: &[u8]) -> Option<User> {
         let groups = records(group).filter(is_member).filter_map(|entry| number(entry[2])).collect();
         return Some(User { uid, gid, groups, home });
     };
-    let named = records(group).find(|entry| entry.len() > 2 && entry[0] == group_name);
-    let gid = named.and_then(|entry| number(entry[2])).or_else(|| number(group_name))?;
-    Some(User { uid, gid, groups: Vec::new(), home })
+    Some(User { uid, gid: find_group(group_name, group)?, groups: Vec::new(), home })
+}
+
+/// Resolves a group's name or number.
+fn find_group(name: &[u8], group: &[u8]) -> Option<u32> {
+    let named = records(group).find(|entry| entry.len() > 2 && entry[0] == name);
+    named.and_then(|entry| number(entry[2])).or_else(|| if name == b"root" { Some(0) } else { number(name) })
 }
 
 impl User {
-    /// Returns the credentials of a new process of this user.
-    pub(crate) fn credentials(&self) -> Arc<Credentials> {
-        Arc::new(Credentials::new(self.uid, self.gid, self.groups.clone()))
+    /// Returns the credentials of a new process of this user in a container.
+    pub(crate) fn credentials(&self, container: &ContainerConfig) -> Arc<Credentials> {
+        Arc::new(Credentials::new(self.uid, self.gid, self.groups.clone()).restricted_by(container))
+    }
+
+    pub(crate) fn owner(&self) -> (u32, u32) {
+        (self.uid, self.gid)
     }
 
     /// Adds `HOME` unless the environment already sets it.
@@ -80,21 +89,36 @@ impl User {
 }
 
 impl Libos {
-    /// Resolves `name`. Fails with `ESRCH` if the user or group is unknown.
-    pub(crate) fn lookup_user(&mut self, name: &[u8], backend: &mut dyn Backend) -> Result<User, Errno> {
-        let mut read = |path: &[u8]| {
-            let lookup = self.walk(1, Node::File(ROOT), path, true);
-            let Ok(Node::File(ino)) = lookup.and_then(|lookup| lookup.existing_node()) else { return Vec::new() };
-            let size = self.vfs.stat(ino).map_or(0, |stat| stat.size).min(MAX_DATABASE_BYTES);
-            let mut bytes = vec![0; size as usize];
-            let read = self.read_file(ino, 0, &mut bytes, backend).unwrap_or(0);
-            bytes.truncate(read);
-            bytes
-        };
-        // Use relative paths to start at the machine's root, even if the initial process has called `chroot`.
-        let passwd = read(b"etc/passwd");
-        let group = read(b"etc/group");
-        find_user(name, &passwd, &group).ok_or(Errno::ESRCH)
+    /// Resolves `name` in a container, and adds that container's further groups. Fails with `ESRCH` if a user or group
+    /// is unknown.
+    pub(crate) fn lookup_user(
+        &mut self,
+        container: usize,
+        name: &[u8],
+        backend: &mut dyn Backend,
+    ) -> Result<User, Errno> {
+        let passwd = self.read_database(container, b"/etc/passwd", backend)?;
+        let group = self.read_database(container, b"/etc/group", backend)?;
+        let mut user = find_user(name, &passwd, &group).ok_or(Errno::ESRCH)?;
+        for name in &self.config.containers[container].groups {
+            let gid = find_group(name, &group).ok_or(Errno::ESRCH)?;
+            if !user.groups.contains(&gid) {
+                user.groups.push(gid);
+            }
+        }
+        Ok(user)
+    }
+
+    /// Fails only with `WAIT_FOR_DISK`. A file that cannot be read is empty.
+    fn read_database(&mut self, container: usize, path: &[u8], backend: &mut dyn Backend) -> Result<Vec<u8>, Errno> {
+        let read = self.vfs.find(container, path).and_then(|node| {
+            let Node::File(ino, _) = node else { return Err(Errno::EINVAL) };
+            let mut bytes = vec![0; self.vfs.stat(ino)?.size.min(MAX_DATABASE_BYTES) as usize];
+            let len = self.read_file(ino, 0, &mut bytes, backend)?;
+            bytes.truncate(len);
+            Ok(bytes)
+        });
+        if read == Err(Errno::WAIT_FOR_DISK) { read } else { Ok(read.unwrap_or_default()) }
     }
 }
 

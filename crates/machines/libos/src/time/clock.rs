@@ -120,7 +120,7 @@ impl Libos {
     /// Resolves a `clockid_t` for the thread `caller`. Fails with `EINVAL`.
     pub(crate) fn find_clock(&self, id: i32, caller: TaskId) -> Result<Clock, Errno> {
         let own_process = self.process_of(caller.0);
-        let target = !(id >> CPU_CLOCK_ID_SHIFT) as u32;
+        let target = crate::ids::global_id(own_process, !(id >> CPU_CLOCK_ID_SHIFT) as u32);
         let clock = match id as u32 {
             CLOCK_REALTIME | CLOCK_REALTIME_COARSE | CLOCK_REALTIME_ALARM | CLOCK_TAI => Clock::Realtime,
             CLOCK_MONOTONIC | CLOCK_MONOTONIC_RAW | CLOCK_MONOTONIC_COARSE | CLOCK_BOOTTIME | CLOCK_BOOTTIME_ALARM => {

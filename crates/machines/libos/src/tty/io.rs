@@ -17,8 +17,9 @@ impl Libos {
 
     /// Returns the number of bytes accepted.
     pub(crate) fn write_terminal(&mut self, end: TerminalEnd, bytes: &[u8]) -> Result<usize, Errno> {
-        if end.is_console() {
-            self.write_console(if end.is_stderr { OutputStream::Stderr } else { OutputStream::Stdout }, bytes);
+        if self.console_owner(end).is_some() {
+            let stream = if end.is_stderr { OutputStream::Stderr } else { OutputStream::Stdout };
+            self.write_console(end.id as usize, stream, bytes);
             return Ok(bytes.len());
         }
         if self.terminal(end.id)?.is_hung_up {
@@ -67,7 +68,7 @@ impl Libos {
 
     pub(crate) fn terminal_ready(&self, end: TerminalEnd) -> Readiness {
         let Some(terminal) = self.terminals.get(end.id) else { return Readiness::ERR };
-        let is_hung_up = terminal.is_hung_up && !end.is_console();
+        let is_hung_up = terminal.is_hung_up && self.console_owner(end).is_none();
         let has_status = end.is_master && terminal.has_packet_status();
         let (reads, writes, peer_closed) = match end.is_master {
             true => {

@@ -5,7 +5,7 @@
 //! Source: pty(7), pts(4).
 
 use crate::abi::Errno;
-use crate::fs::vfs::{Device, InodeData, Node, ROOT, S_IFCHR};
+use crate::fs::vfs::{Device, FIRST_MINOR, InodeData, S_IFCHR};
 use crate::ids::TerminalEnd;
 use crate::kernel::Libos;
 use crate::signal;
@@ -18,7 +18,7 @@ use alloc::vec::Vec;
 const MAX_PTYS: usize = 256;
 const TTY_GID: u32 = 5;
 
-/// The console is terminal 0, and so `/dev/pts/0` is terminal 1.
+/// The first console is terminal 0, and so `/dev/pts/0` is terminal 1.
 pub(crate) fn path(id: u32) -> Vec<u8> {
     format!("/dev/pts/{}", id.saturating_sub(1)).into_bytes()
 }
@@ -30,20 +30,22 @@ impl Libos {
             return Err(Errno::ENOSPC);
         }
         let uid = self.credentials_of(pid)?.uid().effective;
+        let root = self.processes.get(&pid).ok_or(Errno::ESRCH)?.root;
         let id = self.terminals.insert(Terminal::new(true));
-        let lookup = self.walk(pid, Node::File(ROOT), &path(id), false);
+        // If a program has created another file at the path, the terminal gets no name.
+        let lookup = self.walk(pid, root, &path(id), false).ok().filter(|lookup| lookup.node.is_none());
+        let entry = lookup.as_ref().and_then(|lookup| lookup.parent_and_name().ok());
+        let entry = entry.filter(|&(directory, _)| crate::fs::volume::volume_of(directory).is_none());
         let now = self.wall_clock();
         let vfs = &mut self.vfs;
-        let ino = vfs.add(S_IFCHR | 0o620, InodeData::Device(Device::Pty(id)), now);
-        vfs.acquire(Node::File(ino));
+        let minor =
+            entry.and_then(|(directory, _)| vfs.get(directory).ok()).map_or(FIRST_MINOR, |directory| directory.minor);
+        let ino = vfs.add(minor, S_IFCHR | 0o620, InodeData::Device(Device::Pty(id)), now);
+        vfs.acquire_inode(ino);
         let inode = vfs.get_mut(ino)?;
         inode.uid = uid;
         inode.gid = TTY_GID;
-        // If a program has created another file at the path, the terminal gets no name.
-        if let Some(lookup) = lookup.ok().filter(|lookup| lookup.node.is_none())
-            && let Ok((directory, name)) = lookup.parent_and_name()
-            && crate::fs::volume::volume_of(directory).is_none()
-        {
+        if let Some((directory, name)) = entry {
             vfs.link(directory, name, ino, now)?;
         }
         let terminal = self.terminal(id)?;
@@ -66,7 +68,8 @@ impl Libos {
     }
 
     pub(crate) fn close_terminal(&mut self, end: TerminalEnd) {
-        let Some(terminal) = self.terminals.get_mut(end.id).filter(|_| !end.is_console()) else { return };
+        let is_console = self.console_owner(end).is_some();
+        let Some(terminal) = self.terminals.get_mut(end.id).filter(|_| !is_console) else { return };
         if end.is_master {
             terminal.is_hung_up = true;
             terminal.flush_input();
@@ -82,7 +85,7 @@ impl Libos {
             if let Some((directory, name)) = self.vfs.newest_name(ino) {
                 let _ = self.vfs.unlink(directory, &name, self.wall_clock());
             }
-            self.vfs.release(Node::File(ino));
+            self.vfs.release_inode(ino);
             for signal in [SIGHUP, SIGCONT] {
                 signal::send_to_process(self, leader, SigInfo::kernel(signal));
             }

@@ -196,18 +196,22 @@ pub(crate) fn root_image() -> Vec<u8> {
 }
 
 pub(crate) fn config(root: Vec<u8>) -> LibosConfig {
+    let container = pollux_libos::container::ContainerConfig {
+        root: 0..root.len(),
+        args: vec![b"/program".to_vec()],
+        is_terminal: true,
+        ..Default::default()
+    };
     LibosConfig {
         root: Arc::new(root),
-        args: vec![b"/program".to_vec()],
-        env: Vec::new(),
-        working_dir: b"/".to_vec(),
-        user: Vec::new(),
+        containers: vec![container],
         epoch_ns: 0,
         seed: [0; 32],
         hostname: b"fuzz".to_vec(),
         max_memory: 16 << 20,
         net: None,
-        is_terminal: true,
+        resolver: Default::default(),
+        sysctls: Default::default(),
         has_orbit_port: true,
         log_bytes: 4096,
         volumes: Vec::new(),

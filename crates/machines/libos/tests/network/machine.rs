@@ -63,8 +63,11 @@ impl Machine {
         let mut regs = Regs::default();
         let mut os = Libos::new(config).expect("load the root image");
         os.start(&mut regs, &mut backend).expect("start the program");
-        let scratch = regs.general[drive::RSP] - 4096;
-        backend.write(AddressSpaceId(1), scratch, &SERVER).expect("write to the stack");
+        // With DHCP, the program has not been loaded yet.
+        let scratch = regs.general[drive::RSP].saturating_sub(4096);
+        if address.is_some() {
+            backend.write(AddressSpaceId(1), scratch, &SERVER).expect("write to the stack");
+        }
         Self { os, backend, regs, scratch }
     }
 

@@ -13,6 +13,7 @@ mod traps;
 
 pub(crate) use preempt::BackgroundThread;
 
+use crate::VolumeHeadroom;
 use crate::ipc::{MeasurementRequest, RunOptions, RunReport, RunnerStop};
 use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent, Victim};
 use crate::native::counter::Counters;
@@ -24,6 +25,7 @@ use crate::native::sys::heap;
 use crate::output_hash::Writer;
 use crate::preemption::{DirtyRange, PREEMPTION_CONSOLE, PreemptionEvent};
 use crate::volume_resize::VolumeResize;
+use pollux_libos::GrowthRequest;
 use pollux_libos::{AddressSpaceId, Backend, Libos, LibosConfig, NextAction, ORBIT_CONSOLE, Regs, TaskId};
 use pollux_types::{Clock, Digest, Icount, Input, Output, VirtTime};
 use std::collections::BTreeMap;
@@ -104,7 +106,7 @@ fn fold_result(result_hash: u64, regs: &Regs) -> u64 {
 }
 
 impl Core {
-    /// Creates a machine with its program loaded and no step executed.
+    /// Creates a machine with no step executed.
     pub(crate) fn new(libos_config: LibosConfig, cpu: Cpu) -> Result<Self, String> {
         let mut platform = Platform::new(libos_config.max_memory, cpu.has_cpuid_faulting());
         let mut regs = Regs::default();
@@ -178,6 +180,7 @@ impl Core {
     pub(crate) fn report(&mut self, reason: RunnerStop) -> RunReport {
         self.run = None;
         heap::trim(self.os.config().max_memory / HEAP_SLACK_DIVISOR);
+        let has_names = !self.os.config().containers[0].name.is_empty();
         RunReport {
             reason,
             steps: self.steps(),
@@ -198,6 +201,11 @@ impl Core {
                 .map(|request| MeasurementRequest { space: request.space.map(|space| space.0) }),
             outputs: std::mem::take(&mut self.outputs),
             console_space: self.os.console_input_space() as u64,
+            growth_request: self
+                .os
+                .growth_request()
+                .map(|GrowthRequest { slot, capacity, image_bytes }| VolumeResize { slot, capacity, image_bytes }),
+            containers: if has_names { self.os.container_reports().collect() } else { Vec::new() },
         }
     }
 
@@ -267,6 +275,11 @@ impl Core {
             Input::Console { console: VolumeResize::CONSOLE, bytes } => {
                 if let Some(new) = VolumeResize::decode(bytes) {
                     self.os.resize_volume(new.slot, new.capacity, new.image_bytes);
+                }
+            }
+            Input::Console { console: VolumeHeadroom::CONSOLE, bytes } => {
+                if let Some(headroom) = VolumeHeadroom::decode(bytes) {
+                    self.os.set_volume_headroom(headroom.slot, headroom.bytes);
                 }
             }
             _ => self.os.apply(input, self.platform.now()),

@@ -94,7 +94,8 @@ fn layout_matches_its_reference_file() {
                 MEMORY_CONSOLE,
                 pollux_libos::exec_agent::AGENT_CONSOLE,
                 crate::VolumeResize::CONSOLE,
-                pollux_libos::ORBIT_CONSOLE
+                pollux_libos::ORBIT_CONSOLE,
+                crate::VolumeHeadroom::CONSOLE
             ]
         )],
         vec![format!(
@@ -102,6 +103,7 @@ fn layout_matches_its_reference_file() {
             VolumeResize::CONSOLE,
             VolumeResize { slot: 1, capacity: 2, image_bytes: 3 }.encode()
         )],
+        vec![format!("headroom {:?}", crate::VolumeHeadroom { slot: 1, bytes: 2 }.encode())],
     ];
     check("layout.txt", &lines.concat());
 }

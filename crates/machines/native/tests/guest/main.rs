@@ -65,18 +65,22 @@ fn create_machine(program: &Path, args: &[&str]) -> NativeMachine {
     let program = std::fs::read(program).expect("read the compiled program");
     let root = [tar::entry("work/", b'5', "", &[]), tar::entry("program", b'0', "", &program)].concat();
     let root = Image::copy(&root[..]).expect("copy the root image");
+    let container = pollux_libos::container::ContainerConfig {
+        root: 0..(*root).as_ref().len(),
+        args: ["/program"].iter().chain(args).map(|arg| arg.as_bytes().to_vec()).collect(),
+        working_dir: b"/work".to_vec(),
+        ..Default::default()
+    };
     let libos_config = LibosConfig {
         root: root.clone(),
-        args: ["/program"].iter().chain(args).map(|arg| arg.as_bytes().to_vec()).collect(),
-        env: Vec::new(),
-        working_dir: b"/work".to_vec(),
-        user: Vec::new(),
+        containers: vec![container],
         epoch_ns: 1_700_000_000_000_000_000,
         seed: [1; 32],
         hostname: b"test".to_vec(),
         max_memory: 256 << 20,
         net: None,
-        is_terminal: false,
+        resolver: Default::default(),
+        sysctls: Default::default(),
         has_orbit_port: false,
         log_bytes: 4096,
         volumes: Vec::new(),

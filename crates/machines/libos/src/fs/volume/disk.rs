@@ -1,7 +1,7 @@
 //! The disk requests of volumes: loading, cache misses and commits.
 //!
 //! Requests are issued only during a syscall, fault or tick, never while an input is applied. Replicas thus issue the
-//! same requests however inputs are batched. The initial task starts after all volumes are loaded, and the machine exits
+//! same requests however inputs are batched. The containers start after all volumes are loaded, and the machine exits
 //! after all are flushed.
 
 use super::cache::{PageCache, Read};
@@ -146,6 +146,12 @@ impl Disk {
             .then_some(self.error.filter(|_| self.durable_commit < commit).map_or(Ok(()), Err))
     }
 
+    /// Returns whether the volume is mounted, and no resize is in progress.
+    pub(super) fn can_resize(&self) -> bool {
+        let is_extending = || self.requests.values().any(|purpose| matches!(purpose, Purpose::Resize(_)));
+        self.is_mounted && self.extension.is_none() && self.new_capacity.is_none() && !is_extending()
+    }
+
     pub(super) fn error(&self) -> Option<Errno> {
         self.error
     }
@@ -174,7 +180,10 @@ impl Libos {
                 self.config.volumes[index].bytes = self.config.volumes[index].bytes.max(image_bytes);
                 self.resize_volume(slot, capacity, image_bytes);
             }
-            (Purpose::Resize(_), _) => self.report_volume_error(index, "keeps its size: disk I/O error"),
+            (Purpose::Resize(_), _) => {
+                self.set_volume_headroom(slot, 0);
+                self.report_volume_error(index, "keeps its size: disk I/O error");
+            }
             (Purpose::Writer, DiskState::Open(writer)) => writer.handle_completion(request, succeeded),
             _ => {}
         }
@@ -207,10 +216,7 @@ impl Libos {
         if self.disks.list[index].reports < MAX_REPORTS {
             self.disks.list[index].reports += 1;
             let mount_path = String::from_utf8_lossy(&self.config.volumes[index].mount_path).into_owned();
-            self.write_console(
-                pollux_view::OutputStream::Stderr,
-                format!("pollux: the volume at {mount_path} {message}\n").as_bytes(),
-            );
+            self.write_notice(None, &format!("the volume at {mount_path} {message}"));
         }
     }
 
@@ -410,6 +416,8 @@ impl Libos {
         let geometry =
             resized.filter(|new| new.image_bytes <= self.config.volumes[index].bytes).unwrap_or(volume.geometry);
         if new_capacity.is_some() || writer.needs_compaction(&transaction, volume.metadata_bytes) {
+            let growth = geometry.capacity.saturating_sub(volume.geometry.capacity);
+            volume.headroom_bytes = volume.headroom_bytes.saturating_sub(growth);
             volume.geometry = geometry;
             if !writer.compact(self.vfs.encode_volume(index), released, geometry) {
                 return Err("cannot be written: its metadata exceeds the log".into());

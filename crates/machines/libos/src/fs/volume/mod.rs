@@ -10,6 +10,8 @@
 pub(crate) mod cache;
 pub(crate) mod disk;
 pub(crate) mod file;
+pub(crate) mod growth;
+mod host_files;
 mod mapped;
 mod mount;
 pub(crate) mod writeback;
@@ -33,11 +35,7 @@ pub(super) fn ino_of(volume: usize, id: u64) -> Ino {
     (volume as u64 + 1) << VOLUME_SHIFT | id
 }
 
-/// Returns the `st_dev` of a volume.
-pub(crate) fn device(volume: usize) -> u64 {
-    volume as u64 + 16
-}
-
-pub(crate) fn is_mount_point(ino: Ino) -> bool {
-    volume_of(ino).is_some() && id_of(ino) == pollux_volume::ROOT
+/// Returns the minor device number of a volume.
+pub(super) fn minor(volume: usize) -> u16 {
+    volume as u16 + 16
 }

@@ -1,39 +1,39 @@
-//! Mounts a volume's files in the tree, and seeds a new volume from the root image, as Docker does.
+//! Loads a volume's files into memory, and seeds a new volume from the root image, as Docker does.
 
-use super::ino_of;
-use super::writeback::VolumeState;
+use super::{ino_of, minor};
 use crate::Libos;
 use crate::backend::Backend;
 use crate::fs::contents::FileContents;
-use crate::fs::vfs::{Device, Directory, Inode, InodeData, ROOT, S_IFDIR, S_IFMT, S_IFSOCK, Vfs};
+use crate::fs::vfs::{Device, Directory, FIRST_MINOR, Inode, InodeData, S_IFDIR, S_IFMT, S_IFSOCK, Vfs};
 use crate::ids::Ino;
 use crate::mm::address_space::{PAGE, page_align_up};
 use alloc::collections::{BTreeMap, VecDeque};
+use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
 use pollux_volume::{BlockMap, FileMetadata, MAX_REQUEST_BLOCKS, VolumeTree, VolumeWriter, xattr_bytes};
 
 const TOO_SMALL: &str = "too small for the root image's files at the mount point";
 
+/// A mount from which a new volume gets its first content and its owner.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Seed {
+    container: usize,
+    /// The directory of the container's image that the mount covers.
+    directory: Option<Ino>,
+}
+
 impl Vfs {
-    /// Creates the mount point of the next volume at `path`, which has no symbolic links.
-    pub(crate) fn create_mount_point(&mut self, path: &[Vec<u8>], now_ns: u64) -> Option<()> {
-        let index = self.volumes.len();
-        let parts = Vec::from_iter(path.iter().map(Vec::as_slice));
-        let covered_dir = crate::fs::image::create_directories(self, &parts, now_ns).ok()?;
-        let ino = ino_of(index, pollux_volume::ROOT);
-        let (name, parent) = parts.split_last()?;
-        let parent = crate::fs::image::create_directories(self, parent, now_ns).ok()?;
-        let old = self.inodes.get(&covered_dir)?;
-        let inode_data = InodeData::Directory(Directory { parent, ..Directory::default() });
-        let mount_point =
-            Inode { nlink: 2, refs: 0, data: inode_data, times: old.times, xattrs: old.xattrs.clone(), ..*old };
-        self.inodes.insert(ino, mount_point);
-        self.directory_mut(parent).ok()?.entries.get_mut(*name)?.ino = ino;
-        let mut volume = VolumeState::default();
-        volume.covered_dir = covered_dir;
-        self.volumes.push(volume);
-        Some(())
+    fn has_entries(&self, directory: Option<Ino>) -> bool {
+        directory.and_then(|ino| self.directory(ino).ok()).is_some_and(|directory| !directory.entries.is_empty())
+    }
+
+    /// Proposes a mount as the seed of a volume. The first that covers any files wins, or else the first of all.
+    pub(crate) fn offer_seed(&mut self, index: usize, container: usize, directory: Option<Ino>) {
+        let is_better = |old: Seed| !self.has_entries(old.directory) && self.has_entries(directory);
+        if self.volumes[index].seed.is_none_or(is_better) {
+            self.volumes[index].seed = Some(Seed { container, directory });
+        }
     }
 
     fn load_volume(&mut self, index: usize, tree: VolumeTree) {
@@ -62,6 +62,7 @@ impl Vfs {
                     uid,
                     gid,
                     nlink: 0,
+                    minor: minor(index),
                     refs: 0,
                     was_mapped: false,
                     times: times.map(u64::cast_signed),
@@ -75,14 +76,16 @@ impl Vfs {
         self.link_entries(index, names);
     }
 
-    /// Installs a volume's inode. The mount point keeps its existing links and references.
+    /// Installs a volume's inode, without any entry that leads to it.
     fn install_inode(&mut self, index: usize, id: u64, mut inode: Inode) {
         let ino = ino_of(index, id);
         inode.nlink = u32::from(inode.kind() == S_IFDIR);
-        if let (Some(mount_point), InodeData::Directory(directory)) = (self.inodes.get(&ino), &mut inode.data) {
-            inode.nlink = mount_point.nlink;
-            inode.refs = mount_point.refs;
-            directory.parent = self.directory(ino).map_or(ROOT, |mount_point| mount_point.parent);
+        inode.minor = minor(index);
+        inode.refs = 0;
+        inode.latest_entry = (0, 0);
+        if let (pollux_volume::ROOT, InodeData::Directory(directory)) = (id, &mut inode.data) {
+            inode.nlink = 2;
+            directory.parent = ino;
         }
         self.inodes.insert(ino, inode);
     }
@@ -106,45 +109,56 @@ impl Vfs {
             }
         }
     }
-
-    /// Makes the workload's user the owner of each new, empty volume, so that the workload can write to it.
-    pub(crate) fn chown_new_volumes(&mut self, uid: u32, gid: u32) {
-        for covered_dir in self.volumes.iter().map(|state| state.covered_dir) {
-            let Some(inode) = self.inodes.get_mut(&covered_dir) else { continue };
-            let is_empty = matches!(&inode.data, InodeData::Directory(directory) if directory.entries.is_empty());
-            if is_empty && inode.uid == 0 {
-                inode.uid = uid;
-                inode.gid = gid;
-            }
-        }
-    }
 }
 
 impl Libos {
-    /// Mounts `tree`. If the volume is new, its files can be read only after the next commit.
+    /// Loads `tree`, and applies the changes of the host's files. New files can be read only after the next commit.
     pub(super) fn mount_volume(
         &mut self,
         index: usize,
         tree: VolumeTree,
         writer: &mut VolumeWriter,
         backend: &mut dyn Backend,
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), String> {
         self.vfs.volumes[index].geometry = writer.geometry();
         if tree.nodes.is_empty() {
-            return self.seed_from_image(index, writer, backend);
+            let directory = self.vfs.volumes[index].seed.and_then(|seed| seed.directory);
+            let directory = directory.unwrap_or_else(|| self.vfs.add_root(FIRST_MINOR, self.wall_clock()));
+            self.seed_from_image(index, directory, writer, backend)?;
+            self.set_owner_of_new_volume(index);
+        } else {
+            self.vfs.load_volume(index, tree);
         }
-        self.vfs.load_volume(index, tree);
-        Ok(())
+        self.apply_host_files(index, writer, backend)
     }
 
-    /// Fills a new volume with the root image's files at its mount point.
+    /// Gives a new volume the owner and the mode of the host's directory, if it stands for one. If it is empty, the
+    /// container's user must be able to write to it.
+    fn set_owner_of_new_volume(&mut self, index: usize) {
+        let root = ino_of(index, pollux_volume::ROOT);
+        let volume = &self.vfs.volumes[index];
+        let user = volume.seed.map_or((0, 0), |seed| self.containers.owner_of(seed.container));
+        let is_empty = !self.vfs.has_entries(Some(root)) && !self.vfs.has_entries(volume.host_files);
+        let on_host = volume.host_files.and_then(|ino| self.permissions(ino).ok());
+        let Ok(inode) = self.vfs.get_mut(root) else { return };
+        if let Some(on_host) = on_host {
+            inode.mode = on_host.mode;
+            inode.uid = on_host.uid;
+            inode.gid = on_host.gid;
+        }
+        if is_empty && (inode.uid == 0 || on_host.is_some() && user.0 != 0) {
+            (inode.uid, inode.gid) = user;
+        }
+    }
+
+    /// Fills a new volume with the files in `covered_dir`.
     fn seed_from_image(
         &mut self,
         index: usize,
+        covered_dir: Ino,
         writer: &mut VolumeWriter,
         backend: &mut dyn Backend,
     ) -> Result<(), &'static str> {
-        let covered_dir = self.vfs.volumes[index].covered_dir;
         let mut ids = BTreeMap::from([(covered_dir, pollux_volume::ROOT)]);
         let mut queue = VecDeque::from([covered_dir]);
         let mut names = Vec::new();
@@ -186,7 +200,8 @@ impl Libos {
         Ok(())
     }
 
-    fn store_image_file(
+    /// Copies the data of a file in memory to new blocks.
+    pub(super) fn store_image_file(
         &mut self,
         ino: Ino,
         writer: &mut VolumeWriter,

@@ -70,9 +70,13 @@ pub(crate) struct VolumeState {
     pub(crate) writers: BTreeMap<Ino, TaskId>,
     /// Pages in use, counting one extra page per file.
     pub(super) pages: u64,
-    pub(super) metadata_bytes: u64,
-    /// The root image's directory under the mount point, which seeds a new volume.
-    pub(super) covered_dir: Ino,
+    pub(crate) metadata_bytes: u64,
+    /// By how many bytes the host lets the capacity grow.
+    pub(super) headroom_bytes: u64,
+    /// What fills the volume if it is new.
+    pub(super) seed: Option<super::mount::Seed>,
+    /// The directory in memory with the host's files, if the volume stands for some.
+    pub(super) host_files: Option<Ino>,
 }
 
 impl VolumeState {
@@ -171,8 +175,12 @@ impl Vfs {
 
     /// Returns how many more pages a file may allocate.
     pub(crate) fn free_pages(&self, ino: Ino) -> u64 {
-        let volume = volume_of(ino).and_then(|volume| self.volumes.get(volume));
-        volume.map_or(self.max_pages.saturating_sub(self.used_pages), VolumeState::free_pages)
+        if let Some(volume) = volume_of(ino).and_then(|volume| self.volumes.get(volume)) {
+            return volume.free_pages();
+        }
+        let tmpfs = self.inodes.get(&ino).and_then(|inode| self.mounts.tmpfs.get(&inode.minor));
+        let own_limit = tmpfs.map_or(u64::MAX, |tmpfs| tmpfs.max_pages().saturating_sub(tmpfs.used_pages));
+        self.max_pages.saturating_sub(self.used_pages).min(own_limit)
     }
 
     /// Returns the room for inodes, names and extended attributes on a file's volume, in bytes.

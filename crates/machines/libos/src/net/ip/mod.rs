@@ -74,6 +74,7 @@ fn evict_near<T>(table: &mut BTreeMap<Ip, T>, key: Ip) -> Option<(Ip, T)> {
 pub(crate) struct IpLayer {
     slot: SlotId,
     pub(crate) mac: Mac,
+    has_ipv6: bool,
     pub(crate) routes: Routes,
     /// The source of all numbers that peers must not be able to predict.
     pub(crate) secret: KeyedHash,
@@ -89,7 +90,7 @@ pub(crate) struct IpLayer {
 }
 
 impl IpLayer {
-    pub(crate) fn new(nic: &NicConfig, seed: &[u8; 32]) -> Self {
+    pub(crate) fn new(nic: &NicConfig, has_ipv6: bool, seed: &[u8; 32]) -> Self {
         let mut routes = Routes::default();
         routes.v4 = nic.address.map(|(address, prefix, gateway)| Ipv4Config {
             address,
@@ -99,6 +100,7 @@ impl IpLayer {
         Self {
             slot: nic.slot,
             mac: nic.mac,
+            has_ipv6,
             routes,
             secret: KeyedHash::new(seed),
             neighbors: Neighbors::default(),
@@ -114,7 +116,9 @@ impl IpLayer {
     /// Starts DHCP and IPv6 autoconfiguration.
     pub(crate) fn start(&mut self, io: &mut Io<'_>) {
         self.send_dhcp_if_due(io);
-        self.start_ipv6(io);
+        if self.has_ipv6 {
+            self.start_ipv6(io);
+        }
         self.handle_timeout(io);
     }
 
@@ -123,7 +127,9 @@ impl IpLayer {
         if let Some(config) = self.routes.v4 {
             self.send_arp(io, config.address, None);
         }
-        self.announce_ipv6(io);
+        if self.has_ipv6 {
+            self.announce_ipv6(io);
+        }
         self.neighbors.restart(io.now);
         if let Some(client) = &mut self.dhcp {
             client.retry(io.now);
@@ -170,7 +176,7 @@ impl IpLayer {
         if ethertype == ETHERTYPE_ARP {
             self.handle_arp(io, &frame[ETHERNET_HEADER_LEN..]);
         }
-        if !matches!(ethertype, ETHERTYPE_IPV4 | ETHERTYPE_IPV6) {
+        if ethertype != ETHERTYPE_IPV4 && !(ethertype == ETHERTYPE_IPV6 && self.has_ipv6) {
             return None;
         }
         let Packet { header, fragment, payload } = Packet::parse(&frame[ETHERNET_HEADER_LEN..], false)?;

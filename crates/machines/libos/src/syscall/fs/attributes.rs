@@ -8,7 +8,7 @@ use crate::abi::time::{NS_PER_SECOND, Timespec, Timeval};
 use crate::credentials::KEEP_ID;
 use crate::fs::attributes::NewTime;
 use crate::fs::permission::Permissions;
-use crate::fs::vfs::Node;
+use crate::fs::vfs::{Node, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG};
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use alloc::sync::Arc;
 use linux_raw_sys::general::{AT_EACCESS, AT_FDCWD, AT_SYMLINK_NOFOLLOW, R_OK, UTIME_NOW, UTIME_OMIT, W_OK, X_OK};
@@ -41,7 +41,15 @@ impl SyscallContext<'_> {
         self.task().credentials = who.clone();
         let node = self.lookup_at(fd, path, at_flags);
         self.task().credentials = own;
-        Permissions::from(self.os.stat(node?)?).check(&who, access)?;
+        let node = node?;
+        let stat = self.os.stat(node)?;
+        if access & X_OK != 0 && stat.mode & S_IFMT == S_IFREG && !self.os.allows_exec(node) {
+            return Err(Errno::EACCES.into());
+        }
+        Permissions::from(stat).check(&who, access)?;
+        if access & W_OK != 0 && matches!(stat.mode & S_IFMT, S_IFREG | S_IFDIR | S_IFLNK) {
+            self.os.check_writable(node)?;
+        }
         Ok(0)
     }
 

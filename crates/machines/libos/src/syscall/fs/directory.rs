@@ -6,7 +6,8 @@ use super::path::AtFlags;
 use crate::abi::Errno;
 use crate::fs::directory::ListedEntry;
 use crate::fs::file::FileKind;
-use crate::fs::vfs::{Node, ROOT};
+use crate::fs::vfs::Node;
+use crate::ids::container_of;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use alloc::vec::Vec;
 use linux_raw_sys::general::{AT_FDCWD, CAP_SYS_CHROOT, X_OK};
@@ -58,7 +59,7 @@ impl SyscallContext<'_> {
         }
         self.write(addr, &records)?;
         self.file_description(fd)?.offset = offset;
-        if let Node::File(ino) = node {
+        if let Node::File(ino, _) = node {
             self.os.record_read(ino, flags, true);
         }
         Ok(records.len() as u64)
@@ -71,8 +72,8 @@ impl SyscallContext<'_> {
         if !path.starts_with(b"/") {
             return Err(if self.os.stat(cwd)?.nlink == 0 { Errno::ENOENT } else { Errno::ENAMETOOLONG }.into());
         }
-        if root != ROOT {
-            path = match path.strip_prefix(&self.os.path_of(Node::File(root))[..]) {
+        if root != self.os.vfs.mounts.root_of(container_of(self.pid)) {
+            path = match path.strip_prefix(&self.os.path_of(root)[..]) {
                 Some([]) => b"/".to_vec(),
                 Some(relative @ [b'/', ..]) => relative.to_vec(),
                 _ => [b"(unreachable)", &path[..]].concat(),
@@ -89,7 +90,7 @@ impl SyscallContext<'_> {
     /// Returns the directory behind `node`, if the caller may search it.
     fn searchable_directory(&self, node: Node) -> Result<Node, Errno> {
         let node = self.os.underlying_node(node).filter(|&node| self.os.is_directory(node)).ok_or(Errno::ENOTDIR)?;
-        if let Node::File(ino) = node {
+        if let Node::File(ino, _) = node {
             self.os.check_permission(self.pid, ino, X_OK)?;
         }
         Ok(node)
@@ -117,7 +118,8 @@ impl SyscallContext<'_> {
         let node = self.lookup_at(AT_FDCWD, path, AtFlags::empty())?;
         let node = self.searchable_directory(node)?;
         self.credentials().require(CAP_SYS_CHROOT)?;
-        self.process().root = self.os.ino_of(node).ok_or(Errno::ENOTDIR)?;
+        self.os.ino_of(node).ok_or(Errno::ENOTDIR)?;
+        self.process().root = node;
         Ok(0)
     }
 }

@@ -119,7 +119,10 @@ impl SyscallContext<'_> {
             Recipient::Process(id) => (F_OWNER_PID, id),
             Recipient::Group(id) => (F_OWNER_PGRP, id),
         };
-        OwnerEx { kind, id: if self.os.processes_of(recipient).is_empty() { 0 } else { id } }
+        OwnerEx {
+            kind,
+            id: if self.os.processes_of(recipient).is_empty() { 0 } else { crate::ids::visible_id(self.pid, id) },
+        }
     }
 
     /// As in `kill`, a negative ID names a process group.
@@ -134,6 +137,7 @@ impl SyscallContext<'_> {
     }
 
     fn set_owner_ex(&mut self, file: FileId, OwnerEx { kind, id }: OwnerEx) -> Result<(), Errno> {
+        let id = self.global_id(id);
         let recipient = match kind {
             F_OWNER_TID => Recipient::Thread(id),
             F_OWNER_PID => Recipient::Process(id),

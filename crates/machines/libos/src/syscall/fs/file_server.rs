@@ -43,6 +43,7 @@ pub(crate) struct FileServer {
 struct DataFile {
     id: FileId,
     ino: Ino,
+    node: Node,
     offset: u64,
     size: u64,
     /// For a file that is being written, the attributes that it gets at the end.
@@ -153,13 +154,13 @@ impl SyscallContext<'_> {
         if path.len() >= PATH_MAX || path.contains(&0) {
             return Err(Errno::ENAMETOOLONG);
         }
-        let root = Node::File(self.process().root);
+        let root = self.process().root;
         self.os.walk_with(self.pid, root, path, follow, Resolve::empty())
     }
 
     fn path_from_root(&self, lookup: &PathLookup) -> Vec<u8> {
         let path = self.os.lookup_path(lookup);
-        let root = self.os.processes.get(&self.pid).map(|process| self.os.path_of(Node::File(process.root)));
+        let root = self.os.processes.get(&self.pid).map(|process| self.os.path_of(process.root));
         match root.and_then(|root| path.strip_prefix(&root[..])) {
             Some([]) => b"/".to_vec(),
             Some(relative @ [b'/', ..]) => relative.to_vec(),
@@ -170,7 +171,7 @@ impl SyscallContext<'_> {
     fn describe_file(&self, node: Node, path: Vec<u8>) -> Result<FileEntry, Errno> {
         let stat = self.os.stat(node)?;
         let kind = match node {
-            Node::File(ino) => match &self.os.vfs.get(ino)?.data {
+            Node::File(ino, _) => match &self.os.vfs.get(ino)?.data {
                 InodeData::File(_) => EntryKind::File { size: stat.size },
                 InodeData::Directory(_) => EntryKind::Directory,
                 InodeData::Symlink(target) => EntryKind::Symlink(target.clone()),
@@ -183,8 +184,8 @@ impl SyscallContext<'_> {
         Ok(FileEntry { path, kind, mode: stat.mode & MODE_BITS, owner, modified_ns: stat.times[1] })
     }
 
-    fn open_data_file(&mut self, ino: Ino, flags: u32, path: &[u8]) -> Result<FileId, Errno> {
-        let id = self.os.open_file(FileKind::File(ino), flags, Some(Node::File(ino)), path.to_vec())?;
+    fn open_data_file(&mut self, (ino, node): (Ino, Node), flags: u32, path: &[u8]) -> Result<FileId, Errno> {
+        let id = self.os.open_file(FileKind::File(ino), flags, Some(node), path.to_vec())?;
         self.install_fd(id, false, DATA_FD as usize)?;
         Ok(id)
     }
@@ -215,20 +216,20 @@ impl SyscallContext<'_> {
         let node = self.find_file(&server.path, Follow::Never)?.existing_node()?;
         let mut entry = self.describe_file(node, path)?;
         match (node, &entry.kind) {
-            (Node::File(ino), EntryKind::Directory) => {
+            (Node::File(ino, _), EntryKind::Directory) => {
                 self.os.check_permission(self.pid, ino, R_OK)?;
                 tree.directories.push((entry.path.clone(), 0));
             }
-            (Node::File(ino), EntryKind::File { .. }) if tree.linked.contains_key(&ino) => {
+            (Node::File(ino, _), EntryKind::File { .. }) if tree.linked.contains_key(&ino) => {
                 entry.kind = EntryKind::HardLink(tree.linked[&ino].clone());
             }
-            (Node::File(ino), &EntryKind::File { size }) => {
+            (Node::File(ino, _), &EntryKind::File { size }) => {
                 self.os.check_permission(self.pid, ino, R_OK)?;
                 if self.os.stat(node)?.nlink > 1 {
                     tree.linked.insert(ino, entry.path.clone());
                 }
-                let id = self.open_data_file(ino, O_RDONLY, &server.path)?;
-                server.file = Some(DataFile { id, ino, offset: 0, size, new_entry: None });
+                let id = self.open_data_file((ino, node), O_RDONLY, &server.path)?;
+                server.file = Some(DataFile { id, ino, node, offset: 0, size, new_entry: None });
             }
             _ => {}
         }
@@ -255,8 +256,8 @@ impl SyscallContext<'_> {
         let is_directory = entry.kind == EntryKind::Directory;
         let mut lookup = self.find_file(&entry.path, Follow::Never)?;
         match lookup.node {
-            Some(node @ Node::File(ino)) if is_directory && self.os.is_directory(node) => {
-                return self.apply_attributes(ino, &entry);
+            Some(node @ Node::File(..)) if is_directory && self.os.is_directory(node) => {
+                return self.apply_attributes(node, &entry);
             }
             Some(_) if is_directory => return Err(Errno::ENOTDIR),
             // A new inode leaves programs that run or have mapped the old one undisturbed.
@@ -280,10 +281,10 @@ impl SyscallContext<'_> {
             }
             EntryKind::Symlink(_) | EntryKind::Special => return Err(Errno::EINVAL),
         };
-        let ino = self.os.create_file(self.pid, lookup.new_entry(is_directory)?, mode, data)?;
-        let EntryKind::File { size } = entry.kind else { return self.apply_attributes(ino, &entry) };
-        let id = self.open_data_file(ino, O_WRONLY, &entry.path)?;
-        server.file = Some(DataFile { id, ino, offset: 0, size, new_entry: Some(entry) });
+        let ino = self.os.create_file(self.pid, &lookup, mode, data)?;
+        let EntryKind::File { size } = entry.kind else { return self.apply_attributes(node, &entry) };
+        let id = self.open_data_file((ino, node), O_WRONLY, &entry.path)?;
+        server.file = Some(DataFile { id, ino, node, offset: 0, size, new_entry: Some(entry) });
         Ok(())
     }
 
@@ -309,8 +310,7 @@ impl SyscallContext<'_> {
     }
 
     /// Sets the owner first, because that clears the set-ID bits.
-    fn apply_attributes(&mut self, ino: Ino, entry: &FileEntry) -> Result<(), Errno> {
-        let node = Node::File(ino);
+    fn apply_attributes(&mut self, node: Node, entry: &FileEntry) -> Result<(), Errno> {
         if let Some((uid, gid)) = entry.owner {
             self.os.chown(self.pid, node, Some(uid), Some(gid))?;
         }

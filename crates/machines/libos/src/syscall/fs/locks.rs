@@ -28,15 +28,15 @@ abi_structs! {
 }
 
 impl Flock {
-    /// Returns the answer of `F_GETLK` to this query.
-    fn describe(self, conflict: Option<&Lock>) -> Self {
+    /// Returns the answer of `F_GETLK` to this query of the process `viewer`.
+    fn describe(self, viewer: u32, conflict: Option<&Lock>) -> Self {
         let Some(Lock { owner, is_write, range }) = conflict else { return Self { kind: F_UNLCK as u16, ..self } };
         Self {
             kind: if *is_write { F_WRLCK } else { F_RDLCK } as u16,
             whence: SEEK_SET as u16,
             start: range.start as i64,
             len: if range.end == END_OF_FILE { 0 } else { (range.end - range.start) as i64 },
-            pid: if let LockOwner::Process(pid) = *owner { pid as i32 } else { -1 },
+            pid: if let LockOwner::Process(pid) = *owner { crate::ids::visible_id(viewer, pid) as i32 } else { -1 },
             ..self
         }
     }
@@ -122,7 +122,7 @@ impl SyscallContext<'_> {
         }
         let target = self.os.lock_target(file)?;
         if is_query {
-            self.write_value(addr, &request.describe(self.os.locks.conflict(target, &requested)))?;
+            self.write_value(addr, &request.describe(self.pid, self.os.locks.conflict(target, &requested)))?;
             return Ok(0);
         }
         if kind != F_UNLCK {

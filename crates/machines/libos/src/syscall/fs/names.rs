@@ -8,7 +8,6 @@ use crate::fs::contents::FileContents;
 use crate::fs::permission::MODE_BITS;
 use crate::fs::tree::RenameFlags;
 use crate::fs::vfs::{Device, Directory, InodeData};
-use crate::ids::Ino;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use linux_raw_sys::general::{
     AT_EMPTY_PATH, AT_FDCWD, AT_REMOVEDIR, AT_SYMLINK_FOLLOW, RENAME_WHITEOUT, S_IFBLK, S_IFCHR, S_IFDIR, S_IFIFO,
@@ -16,20 +15,9 @@ use linux_raw_sys::general::{
 };
 
 impl SyscallContext<'_> {
-    /// Creates a file under an unused name, applying the umask.
-    pub(crate) fn create_node(
-        &mut self,
-        directory: Ino,
-        name: &[u8],
-        mode: u32,
-        data: InodeData,
-    ) -> Result<Ino, Errno> {
-        self.os.create_file(self.pid, (directory, name), mode, data)
-    }
-
     fn create_at(&mut self, fd: i32, path: u64, mode: u32, data: InodeData) -> SyscallResult {
         let lookup = self.lookup_entry(fd, path)?;
-        self.os.create_file(self.pid, lookup.new_entry(mode & S_IFMT == S_IFDIR)?, mode, data)?;
+        self.os.create_file(self.pid, &lookup, mode, data)?;
         Ok(0)
     }
 

@@ -127,7 +127,7 @@ impl SyscallContext<'_> {
         // `/dev/stderr` stays the standard error.
         if let Node::Open(file) = node
             && let Some(&FileKind::Terminal(end)) = self.os.files.get(file).map(|file| &file.kind)
-            && end.is_console()
+            && self.os.console_owner(end).is_some()
             && flags & O_PATH == 0
         {
             return Ok(FileKind::Terminal(end));
@@ -144,7 +144,7 @@ impl SyscallContext<'_> {
                 kind @ FileKind::Device(_) => Ok(kind),
                 kind => self.os.open_pipe(kind.pipe().ok_or(Errno::ENXIO)?, flags),
             },
-            Node::File(ino) => match self.os.vfs.get(ino)?.data {
+            Node::File(ino, _) => match self.os.vfs.get(ino)?.data {
                 InodeData::File(_) => Ok(FileKind::File(ino)),
                 InodeData::Synthetic(_) => Ok(FileKind::Synthetic(Vec::new())),
                 InodeData::Pipe(pipe) => self.os.open_fifo(ino, pipe, flags),

@@ -4,7 +4,7 @@
 
 use crate::abi::{Errno, abi_flags};
 use crate::fs::path::{Follow, PathLookup, Resolve};
-use crate::fs::vfs::{Node, ROOT};
+use crate::fs::vfs::Node;
 use crate::syscall::context::SyscallContext;
 use linux_raw_sys::general::AT_FDCWD;
 
@@ -33,7 +33,7 @@ impl SyscallContext<'_> {
         let path = self.read_path(path)?;
         let start = match path.first() {
             None => return Err(Errno::ENOENT),
-            Some(b'/') if !resolve.contains(Resolve::RESOLVE_IN_ROOT) => Node::File(ROOT),
+            Some(b'/') if !resolve.contains(Resolve::RESOLVE_IN_ROOT) => self.process().root,
             Some(_) => self.base_directory(fd)?,
         };
         self.os.walk_with(self.pid, start, &path, follow, resolve)

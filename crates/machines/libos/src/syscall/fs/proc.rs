@@ -26,7 +26,7 @@ impl SyscallContext<'_> {
                 }
                 self.os.render_process_file(subject, item, self.backend)?
             }
-            Some(Node::File(ino)) => {
+            Some(Node::File(ino, _)) => {
                 let InodeData::Synthetic(system_file) = self.os.vfs.get(ino)?.data else {
                     return Err(Errno::EIO.into());
                 };

@@ -21,6 +21,7 @@ impl SyscallContext<'_> {
         let node = self.lookup_at(AT_FDCWD, path, AtFlags::empty())?;
         let ino = self.os.ino_of(node).ok_or(if self.os.is_directory(node) { Errno::EISDIR } else { Errno::EINVAL })?;
         self.os.contents(ino)?;
+        self.os.check_writable(node)?;
         self.os.check_permission(self.pid, ino, W_OK)?;
         self.os.check_not_executing(ino)?;
         self.wait_for_leases(ino, O_TRUNC)?;
@@ -76,7 +77,8 @@ impl SyscallContext<'_> {
         self.wait_to_write(ino)?;
         let pages = offset as u64 / PAGE..end.div_ceil(PAGE);
         let allocated = self.os.contents(ino)?.data_pages(pages.start * PAGE..end);
-        if operation != FALLOC_FL_PUNCH_HOLE && pages.end - pages.start - allocated > self.os.vfs.free_pages(ino) {
+        if operation != FALLOC_FL_PUNCH_HOLE && pages.end - pages.start - allocated > self.os.vfs.obtainable_pages(ino)
+        {
             return Err(Errno::ENOSPC.into());
         }
         if !keeps_size && end > self.os.contents(ino)?.size {

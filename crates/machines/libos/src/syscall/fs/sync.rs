@@ -26,7 +26,7 @@ impl SyscallContext<'_> {
     /// Returns the inode that `fsync` of a descriptor waits for, if any.
     pub(super) fn sync_target(&mut self, fd: i32) -> Result<Option<Ino>, Errno> {
         match self.file_description(fd)?.kind {
-            FileKind::File(ino) | FileKind::Directory(Node::File(ino)) => Ok(Some(ino)),
+            FileKind::File(ino) | FileKind::Directory(Node::File(ino, _)) => Ok(Some(ino)),
             FileKind::Directory(_) | FileKind::Synthetic(_) => Ok(None),
             _ => Err(Errno::EINVAL),
         }

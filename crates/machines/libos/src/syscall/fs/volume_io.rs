@@ -95,6 +95,7 @@ impl SyscallContext<'_> {
             self.os.arm_writeback_timer();
             return Err(Errno::WAIT_FOR_DISK);
         }
+        self.os.wait_for_growth(ino)?;
         self.os.throttle_writes(index)
     }
 }

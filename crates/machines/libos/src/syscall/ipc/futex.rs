@@ -8,6 +8,7 @@
 
 use crate::abi::{Errno, USER_ADDRESSES, abi_structs};
 use crate::backend::TaskId;
+use crate::ids::local_id;
 use crate::mm::address_space::Backing;
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::wait_queue::WaitKey;
@@ -156,7 +157,9 @@ impl SyscallContext<'_> {
                 self.lock_pi(futex, true, deadline)
             }
             FUTEX_TRYLOCK_PI => self.lock_pi(futex, false, None),
-            FUTEX_UNLOCK_PI if self.read_value::<u32>(addr)? & FUTEX_TID_MASK != self.tid.0 => Err(Errno::EPERM.into()),
+            FUTEX_UNLOCK_PI if self.read_value::<u32>(addr)? & FUTEX_TID_MASK != local_id(self.tid.0) => {
+                Err(Errno::EPERM.into())
+            }
             FUTEX_UNLOCK_PI => {
                 let key = self.futex_key(futex)?;
                 self.write_value(addr, &0u32)?;
@@ -225,8 +228,8 @@ impl SyscallContext<'_> {
     fn lock_pi(&mut self, futex: Futex, may_wait: bool, deadline: Option<VirtTime>) -> SyscallResult {
         let key = self.futex_key(futex)?;
         let value = self.read_value::<u32>(futex.addr)?;
-        match TaskId(value & FUTEX_TID_MASK) {
-            TaskId(0) => Ok(self.write_value(futex.addr, &(value | self.tid.0)).map(|()| 0)?),
+        match TaskId(self.global_id(value & FUTEX_TID_MASK)) {
+            TaskId(0) => Ok(self.write_value(futex.addr, &(value | local_id(self.tid.0))).map(|()| 0)?),
             owner if owner == self.tid => Err(Errno::EDEADLK.into()),
             owner if !self.os.tasks.contains_key(&owner) => Err(Errno::ESRCH.into()),
             _ if !may_wait => Err(Errno::EAGAIN.into()),

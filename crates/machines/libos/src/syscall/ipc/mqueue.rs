@@ -141,7 +141,7 @@ impl SyscallContext<'_> {
         }
         let text = self.read(addr, len as usize)?;
         let uid = self.credentials().uid().real;
-        if self.os.send_to_queue(id, priority, text, (self.pid, uid))? {
+        if self.os.send_to_queue(id, priority, text, (crate::ids::local_id(self.pid), uid))? {
             return Ok(0);
         }
         self.wait_for_queue(WaitKey::Queue(id), flags, deadline)

@@ -3,7 +3,8 @@
 //! Source: msgget(2), msgop(2), msgctl(2); `linux/msg.h`, `asm-generic/msgbuf.h`.
 
 use crate::abi::{Errno, abi_structs};
-use crate::ipc::msg::{MSGMAX, MSGMNB, MSGMNI, Message, Queue};
+use crate::ids::local_id;
+use crate::ipc::msg::{Message, Queue};
 use crate::ipc::sysv::{IPC_INFO, IPC_NOWAIT, IPC_RMID, IPC_SET, IPC_STAT, IpcId, IpcPermissions};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::wait_queue::WaitKey;
@@ -52,8 +53,10 @@ impl SyscallContext<'_> {
         let queues = &mut self.os.message_queues.table;
         Ok(match queues.find(key, flags, &caller)?.map(|queue| queue.id) {
             Some(id) => id,
-            None if queues.len() >= MSGMNI => return Err(Errno::ENOSPC.into()),
-            None => queues.add((key, flags), &caller, now, Queue { capacity: MSGMNB, ..Queue::default() }),
+            None if queues.len() >= self.os.sysctls.msgmni => return Err(Errno::ENOSPC.into()),
+            None => {
+                queues.add((key, flags), &caller, now, Queue { capacity: self.os.sysctls.msgmnb, ..Queue::default() })
+            }
         } as u64)
     }
 
@@ -77,12 +80,12 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_msgsnd(&mut self, id: IpcId, addr: u64, len: u64, flags: u32) -> SyscallResult {
         let kind: i64 = self.read_value(addr)?;
-        if len > MSGMAX as u64 || kind < 1 {
+        if len > self.os.sysctls.msgmax || kind < 1 {
             return Err(Errno::EINVAL.into());
         }
         let text = self.read(addr + TEXT_OFFSET, len as usize)?;
         self.message_queue(id, W_OK)?;
-        if self.os.push_message(id, Message { kind, text }, self.pid)? {
+        if self.os.push_message(id, Message { kind, text }, local_id(self.pid))? {
             return Ok(0);
         }
         self.wait_for_message_queue(id, flags, Errno::EAGAIN)
@@ -103,8 +106,11 @@ impl SyscallContext<'_> {
         if queue.messages[position].text.len() > max && flags & MSG_NOERROR == 0 {
             return Err(Errno::E2BIG.into());
         }
-        let Message { kind, mut text } =
-            if is_copy { queue.messages[position].clone() } else { self.os.take_message(id, position, self.pid)? };
+        let Message { kind, mut text } = if is_copy {
+            queue.messages[position].clone()
+        } else {
+            self.os.take_message(id, position, local_id(self.pid))?
+        };
         text.truncate(max);
         self.write_value(addr, &kind)?;
         self.write(addr + TEXT_OFFSET, &text)?;
@@ -121,7 +127,7 @@ impl SyscallContext<'_> {
             IPC_SET => {
                 let new: QueueStatus = self.read_value(addr)?;
                 let queue = self.os.message_queues.table.control(id, &caller)?;
-                if new.capacity > MSGMNB {
+                if new.capacity > self.os.sysctls.msgmnb {
                     caller.require(CAP_SYS_RESOURCE)?;
                 }
                 queue.set_permissions(new.permissions, now)?;
@@ -141,9 +147,9 @@ impl SyscallContext<'_> {
                 return Ok(if command == IPC_STAT { 0 } else { id as u64 });
             }
             IPC_INFO | MSG_INFO => {
-                let msgmax = MSGMAX as u32;
-                let msgmnb = MSGMNB as u32;
-                let msgmni = MSGMNI as u32;
+                let msgmax = self.os.sysctls.msgmax as u32;
+                let msgmnb = self.os.sysctls.msgmnb as u32;
+                let msgmni = self.os.sysctls.msgmni as u32;
                 let mut info = MsgInfo { msgmax, msgmnb, msgmni, ..Default::default() };
                 let highest = queues.highest_index();
                 if command == MSG_INFO {

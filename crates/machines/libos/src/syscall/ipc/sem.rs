@@ -3,7 +3,8 @@
 //! Source: semget(2), semop(2), semctl(2); `linux/sem.h`, `asm/sembuf.h`.
 
 use crate::abi::{Errno, abi_structs};
-use crate::ipc::sem::{Operation, SEMMNI, SEMMNS, SEMMSL, SEMOPM};
+use crate::ids::visible_id;
+use crate::ipc::sem::Operation;
 use crate::ipc::sysv::{IPC_INFO, IPC_RMID, IPC_SET, IPC_STAT, IpcId, IpcPermissions};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::wait_queue::WaitKey;
@@ -49,7 +50,7 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_semget(&mut self, key: i32, count: u32, flags: u32) -> SyscallResult {
         let caller = self.task().credentials.clone();
         let now = self.os.ipc_time();
-        Ok(self.os.semaphores.open((key, flags), count as usize, &caller, now)? as u64)
+        Ok(self.os.semaphores.open((key, flags), count as usize, self.os.sysctls.semaphores, &caller, now)? as u64)
     }
 
     pub(crate) fn sys_semop(&mut self, id: IpcId, addr: u64, count: u32) -> SyscallResult {
@@ -60,7 +61,7 @@ impl SyscallContext<'_> {
         if let Some(outcome) = self.task().progress.outcome {
             return Ok(outcome.map(|()| 0)?);
         }
-        if !(1..=SEMOPM).contains(&(count as usize)) {
+        if !(1..=self.os.sysctls.semaphores.semopm).contains(&(count as usize)) {
             return Err(if count == 0 { Errno::EINVAL } else { Errno::E2BIG }.into());
         }
         let operations: Vec<Operation> = self.read_array(addr, count as usize)?;
@@ -113,7 +114,7 @@ impl SyscallContext<'_> {
             GETPID | GETVAL | GETNCNT | GETZCNT => {
                 let semaphore = *sets.access(id, &caller, R_OK)?.body.semaphores.get(index).ok_or(Errno::EINVAL)?;
                 return Ok(match command {
-                    GETPID => semaphore.pid.into(),
+                    GETPID => visible_id(self.pid, semaphore.pid).into(),
                     GETVAL => semaphore.value as u64,
                     _ => self.os.count_semaphore_waiters(id, index, command == GETZCNT)? as u64,
                 });
@@ -141,7 +142,9 @@ impl SyscallContext<'_> {
     fn semaphore_info(&mut self, with_usage: bool, addr: u64) -> SyscallResult {
         let semaphores = &self.os.semaphores;
         let semvmx = i16::MAX as u32;
-        let [semmni, semmns, semmsl, semopm] = [SEMMNI, SEMMNS, SEMMSL, SEMOPM].map(|limit| limit as u32);
+        let limits = self.os.sysctls.semaphores;
+        let [semmni, semmns, semmsl, semopm] =
+            [limits.semmni, limits.semmns, limits.semmsl, limits.semopm].map(|limit| limit as u32);
         let (semusz, semaem) =
             if with_usage { (semaphores.sets.len() as u32, semaphores.total() as u32) } else { (0, semvmx) };
         let semmap = semmns;

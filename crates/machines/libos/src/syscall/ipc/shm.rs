@@ -4,7 +4,8 @@
 
 use crate::abi::{Errno, abi_structs};
 use crate::backend::Protection;
-use crate::ipc::shm::{SHMMNI, Segment};
+use crate::ids::local_id;
+use crate::ipc::shm::Segment;
 use crate::ipc::sysv::{IPC_INFO, IPC_RMID, IPC_SET, IPC_STAT, IpcId, IpcPermissions};
 use crate::mm::address_space::{Backing, PAGE, Vma, page_align_up};
 use crate::syscall::context::{SyscallContext, SyscallResult};
@@ -66,19 +67,24 @@ impl SyscallContext<'_> {
         if let Some(segment) = self.os.segments().find(key, flags, &caller)? {
             return if size > segment.body.size { Err(Errno::EINVAL.into()) } else { Ok(segment.id as u64) };
         }
-        if len == 0 || len > self.os.config.max_memory {
+        if len == 0 || size > self.os.sysctls.shmmax {
             return Err(Errno::EINVAL.into());
         }
         // As on Linux without reserved huge pages. Databases try this first.
         if flags & SHM_HUGETLB != 0 {
             return Err(Errno::ENOMEM.into());
         }
-        if self.os.shm_segments.len() >= SHMMNI {
+        let total_pages =
+            || self.os.shm_segments.iter().map(|other| other.body.size.div_ceil(PAGE)).sum::<u64>() + len / PAGE;
+        if self.os.shm_segments.len() >= self.os.sysctls.shmmni
+            || self.os.sysctls.shmall.is_some_and(|max| total_pages() > max)
+        {
             return Err(Errno::ENOSPC.into());
         }
         let object = self.new_object(len)?;
         self.os.set_object_persistent(object, true);
-        let segment = Segment { size, object, attach_time: 0, detach_time: 0, creator_pid: self.pid, last_pid: 0 };
+        let segment =
+            Segment { size, object, attach_time: 0, detach_time: 0, creator_pid: local_id(self.pid), last_pid: 0 };
         Ok(self.os.shm_segments.add((key, flags), &caller, now, segment) as u64)
     }
 
@@ -107,7 +113,7 @@ impl SyscallContext<'_> {
         let backing = Backing::Shared(segment.object, 0);
         self.address_space().check_unsealed(start..start + len)?;
         self.install_vma(start, len, Vma { backing, deny_write: is_read_only, ..Vma::private(protection, "") })?;
-        self.os.shm_segments.get(id)?.body = Segment { attach_time: now, last_pid: self.pid, ..segment };
+        self.os.shm_segments.get(id)?.body = Segment { attach_time: now, last_pid: local_id(self.pid), ..segment };
         Ok(start)
     }
 
@@ -125,14 +131,17 @@ impl SyscallContext<'_> {
         for part in parts {
             self.unmap(part.start, part.end - part.start)?;
         }
-        self.os.shm_segments.get(id)?.body = Segment { detach_time: self.os.ipc_time(), last_pid: self.pid, ..segment };
+        self.os.shm_segments.get(id)?.body =
+            Segment { detach_time: self.os.ipc_time(), last_pid: local_id(self.pid), ..segment };
         Ok(0)
     }
 
     pub(crate) fn sys_shmctl(&mut self, id: IpcId, command: u32, addr: u64) -> SyscallResult {
         let caller = self.task().credentials.clone();
         let now = self.os.ipc_time();
-        let shmmax = self.os.config.max_memory;
+        let shmmax = self.os.sysctls.shmmax;
+        let shmmni = self.os.sysctls.shmmni as u64;
+        let shmall = self.os.sysctls.shmall.unwrap_or(self.os.config.max_memory / PAGE);
         let segments = self.os.segments();
         match command {
             _ if id < 0 => return Err(Errno::EINVAL.into()),
@@ -163,8 +172,6 @@ impl SyscallContext<'_> {
                 return Ok(if command == IPC_STAT { 0 } else { id as u64 });
             }
             IPC_INFO => {
-                let shmmni = SHMMNI as u64;
-                let shmall = shmmax / PAGE;
                 self.write_value(
                     addr,
                     &SegmentLimits { shmmax, shmmin: 1, shmmni, shmseg: shmmni, shmall, unused: [0; 4] },

@@ -227,7 +227,7 @@ impl SyscallContext<'_> {
         if is_empty(&remote) {
             return Ok(0);
         }
-        let target = self.os.inspect_process(self.pid, self.os.process_of(pid as u32))?;
+        let target = self.os.inspect_process(self.pid, self.process_named(pid as u32))?;
         let space = target.tasks.first().map(|_| target.space).ok_or(Errno::ESRCH)?;
         self.wait_for_detached(self.os.is_detached(space))?;
         let mut sides = [(space, remote), (self.space, local)].map(|(space, buffers)| {

@@ -184,6 +184,10 @@ impl SyscallContext<'_> {
         if !is_readable(flags) || writes_file && !is_writable(flags) {
             return Err(Errno::EACCES);
         }
+        let file = self.file(fd)?;
+        if vma.protection.execute && !self.os.allows_exec(crate::fs::vfs::Node::Open(file)) {
+            return Err(Errno::EPERM);
+        }
         let ino = self.mapped_file(fd)?;
         let is_sealed = ino.is_some_and(|ino| self.os.seals(ino) & SEAL_WRITES != 0);
         vma.file = ino.map(|ino| (ino, offset));

@@ -162,6 +162,7 @@ impl SyscallContext<'_> {
     /// Checks that the caller may claim the credentials in `data`.
     fn check_credentials(&mut self, data: &[u8]) -> Result<Ucred, Errno> {
         let claimed = decode::<Ucred>(data)?;
+        let claimed = Ucred { pid: self.global_id(claimed.pid), ..claimed };
         let caller = self.task().credentials.clone();
         if data.len() != size_of::<Ucred>() || claimed.uid == u32::MAX || claimed.gid == u32::MAX {
             return Err(Errno::EINVAL);
@@ -199,7 +200,8 @@ impl SyscallContext<'_> {
         }
         if matches!(socket.family, AF_UNIX | AF_NETLINK) {
             if is_on(SOL_SOCKET, SO_PASSCRED) {
-                control.add(SOL_SOCKET, SCM_CREDENTIALS, &envelope.credentials);
+                let pid = crate::ids::visible_id(self.pid, envelope.credentials.pid);
+                control.add(SOL_SOCKET, SCM_CREDENTIALS, &Ucred { pid, ..envelope.credentials });
             }
         } else if matches!(envelope.from, Address::Inet(..)) {
             control.add_ip_header(socket, envelope, self.os.interface_to(envelope.to).index);

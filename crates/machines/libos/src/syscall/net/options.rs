@@ -215,7 +215,7 @@ impl SyscallContext<'_> {
             (SOL_SOCKET, SO_PEERCRED) => {
                 let unknown = Ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
                 let peer = socket.peer_identity.as_ref().map_or(unknown, |peer| Ucred {
-                    pid: peer.pid,
+                    pid: crate::ids::visible_id(self.pid, peer.pid),
                     uid: peer.credentials.uid().effective,
                     gid: peer.credentials.gid().effective,
                 });

@@ -13,6 +13,7 @@ use crate::table::Key;
 use crate::wait_queue::WaitKey;
 use alloc::format;
 use alloc::vec::Vec;
+use linux_raw_sys::general::CAP_NET_BIND_SERVICE;
 use linux_raw_sys::general::{CAP_NET_RAW, S_IFSOCK, W_OK};
 use linux_raw_sys::net::{
     __kernel_sockaddr_storage, AF_MAX, IPPROTO_ICMP, IPPROTO_ICMPV6, IPPROTO_MAX, IPPROTO_MPTCP, IPPROTO_SCTP,
@@ -45,7 +46,11 @@ impl SyscallContext<'_> {
             (AF_INET | AF_INET6, ..) => return Err(self.refuse_protocol(kind, protocol)),
             _ => return Err(self.refuse(&format!("family {family}"), Errno::EAFNOSUPPORT)),
         };
-        Ok(Socket::new(short_family, kind, self.credentials().uid().fs))
+        let mut socket = Socket::new(short_family, kind, self.credentials().uid().fs);
+        if kind == SOCK_STREAM && short_family != AF_UNIX {
+            socket.options.set_keepalive_defaults(self.os.sysctls.keepalive);
+        }
+        Ok(socket)
     }
 
     /// Returns the error for an Internet socket other than TCP and UDP.
@@ -160,11 +165,11 @@ impl SyscallContext<'_> {
         let is_bound = socket.local != Address::None;
         match Address::parse(&bytes, socket.family)? {
             Address::Inet(..) if socket.family == AF_INET6 && decode::<u16>(&bytes)? == AF_INET => Err(Errno::EINVAL),
-            Address::Inet(ip, port) => self.os.bind_inet(id, ip, port),
+            Address::Inet(ip, port) => self.bind_inet(id, ip, port),
             // For old programs, IPv4 accepts the wildcard address without a family.
             Address::None if socket.family == AF_INET => match decode(&bytes)? {
                 SockaddrIn { ip: any @ [0, 0, 0, 0], port, .. } => {
-                    self.os.bind_inet(id, Ip::v4(any), u16::from_be_bytes(port))
+                    self.bind_inet(id, Ip::v4(any), u16::from_be_bytes(port))
                 }
                 _ => Err(Errno::EAFNOSUPPORT),
             },
@@ -179,6 +184,14 @@ impl SyscallContext<'_> {
         Ok(0)
     }
 
+    fn bind_inet(&mut self, id: SocketId, ip: Ip, port: u16) -> Result<(), Errno> {
+        if (1..self.os.sysctls.unprivileged_port_start).contains(&port) && !self.credentials().has(CAP_NET_BIND_SERVICE)
+        {
+            return Err(Errno::EACCES);
+        }
+        self.os.bind_inet(id, ip, port)
+    }
+
     fn bind_file(&mut self, id: SocketId, path: Vec<u8>) -> Result<(), Errno> {
         let directory = self.process().cwd;
         let lookup = self.os.walk(self.pid, directory, &path, false)?;
@@ -189,11 +202,10 @@ impl SyscallContext<'_> {
         if socket.local != Address::None {
             return Err(Errno::EINVAL);
         }
-        let (directory, name) = lookup.parent_and_name()?;
-        let ino = self.create_node(directory, name, S_IFSOCK | socket.mode, InodeData::Socket)?;
+        let ino = self.os.create_file(self.pid, &lookup, S_IFSOCK | socket.mode, InodeData::Socket)?;
         self.os.sockets.by_inode.insert(ino, id);
         // The inode's number must not pass to another file while it leads to this socket.
-        self.os.vfs.acquire(Node::File(ino));
+        self.os.vfs.acquire_inode(ino);
         self.os.socket_mut(id)?.ino = Some(ino);
         self.os.name_unix_socket(id, Address::Unix(path))
     }
@@ -208,7 +220,7 @@ impl SyscallContext<'_> {
         if lookup.must_be_directory && !self.os.is_directory(node) {
             return Err(Errno::ENOTDIR);
         }
-        let Node::File(ino) = node else { return Err(Errno::ECONNREFUSED) };
+        let Node::File(ino, _) = node else { return Err(Errno::ECONNREFUSED) };
         self.os.check_permission(self.pid, ino, W_OK)?;
         self.os.sockets.by_inode.get(&ino).copied().ok_or(Errno::ECONNREFUSED)
     }

@@ -6,7 +6,7 @@
 
 use crate::abi::{Errno, abi_flags, abi_structs};
 use crate::backend::{AddressSpaceId, TaskId};
-use crate::ids::ProcessHandle;
+use crate::ids::{ProcessHandle, container_of, local_id};
 use crate::signal::{MAX_SIGNAL, SIGCHLD};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::task::limits::MAX_TASKS;
@@ -163,7 +163,7 @@ impl SyscallContext<'_> {
     }
 
     fn check_clone_flags(&mut self, flags: CloneFlags) -> Result<(), Errno> {
-        if !flags.is_consistent() || flags.contains(CloneFlags::CLONE_PARENT) && self.process().parent == 0 {
+        if !flags.is_consistent() || flags.contains(CloneFlags::CLONE_PARENT) && self.process().visible_parent() == 0 {
             return Err(Errno::EINVAL);
         }
         self.refuse_namespaces(flags)?;
@@ -180,10 +180,15 @@ impl SyscallContext<'_> {
             return self.wait_for_vfork_child();
         }
         self.check_clone_flags(CloneFlags::from_bits_truncate(args.flags as u32))?;
-        if self.os.tasks.len().max(self.os.processes.len()) as u64 >= MAX_TASKS || self.is_at_task_limit() {
+        let container = container_of(self.pid);
+        let max_tasks = self.os.config.containers[container].max_tasks;
+        if self.os.tasks.len().max(self.os.processes.len()) as u64 >= MAX_TASKS
+            || max_tasks.is_some_and(|max| self.os.task_count(container) >= max as usize)
+            || self.is_at_task_limit()
+        {
             return Err(Errno::EAGAIN.into());
         }
-        let id = self.os.allocate_pid();
+        let id = self.os.allocate_pid(container);
         if args.has(CloneFlags::CLONE_THREAD) {
             self.create_task(TaskId(id), self.pid, self.space, args);
         } else {
@@ -194,7 +199,7 @@ impl SyscallContext<'_> {
             self.task().progress.done = id.into();
             return self.wait_for_vfork_child();
         }
-        Ok(id.into())
+        Ok(local_id(id).into())
     }
 
     /// Returns whether the user has reached `RLIMIT_NPROC`. A zombie counts as one thread.
@@ -210,7 +215,7 @@ impl SyscallContext<'_> {
     fn wait_for_vfork_child(&mut self) -> SyscallResult {
         let child = self.task().progress.done as u32;
         if self.os.processes.get(&child).is_none_or(|child| child.exec_count > 0 || child.exit_status.is_some()) {
-            return Ok(child.into());
+            return Ok(local_id(child).into());
         }
         self.enqueue_waiter(WaitKey::VforkDone(child));
         // Signals must wait too, because the child uses the parent's stack.
@@ -239,10 +244,10 @@ impl SyscallContext<'_> {
         }
         // As on Linux, a bad pointer does not undo the clone.
         if args.has(CloneFlags::CLONE_PARENT_SETTID) {
-            let _ = self.write_value(args.parent_tid_addr, &id.0);
+            let _ = self.write_value(args.parent_tid_addr, &local_id(id.0));
         }
         if args.has(CloneFlags::CLONE_CHILD_SETTID) {
-            let _ = self.os.write_memory(space, args.child_tid_addr, id.0.as_bytes(), self.backend);
+            let _ = self.os.write_memory(space, args.child_tid_addr, local_id(id.0).as_bytes(), self.backend);
         }
         self.backend.copy_fpstate_to(id);
         self.os.tasks.insert(id, task);
@@ -282,6 +287,7 @@ impl SyscallContext<'_> {
             true => (parent.parent, parent.parent_thread, parent.exit_signal),
             false => (parent.id, tid, args.exit_signal as u32),
         };
+        child.is_orphan = child.parent == 0;
         if args.flags & CLONE_CLEAR_SIGHAND != 0 {
             child.reset_handlers();
         }

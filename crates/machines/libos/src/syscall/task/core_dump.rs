@@ -6,6 +6,7 @@ use crate::abi::Errno;
 use crate::abi::core_file::{FileHeader, ProcessInfo, Segment, ThreadStatus, append_note, user_regs};
 use crate::fs::path::{Follow, Resolve};
 use crate::ids::Ino;
+use crate::ids::local_id;
 use crate::mm::address_space::{Backing, PAGE, Vma, VmaFlags};
 use crate::syscall::context::SyscallContext;
 use crate::task::process::CORE_DUMPED;
@@ -82,7 +83,7 @@ impl SyscallContext<'_> {
         let session = process.session;
         let uid = credentials.uid().real;
         let gid = credentials.gid().real;
-        let ids = [pid, parent, group, session];
+        let ids = [pid, parent, group, session].map(local_id);
         let mut notes = Vec::new();
         let mut info = ProcessInfo { uid, gid, ids, name, ..ProcessInfo::default() };
         let len = (program.args.end - program.args.start).min(info.args.len() as u64 - 1);
@@ -99,7 +100,7 @@ impl SyscallContext<'_> {
                 current_signal: signal,
                 pending: task.pending_signals.set(),
                 blocked: task.signal_mask,
-                ids: [task.id.0, parent, group, session],
+                ids: [task.id.0, parent, group, session].map(local_id),
                 regs: user_regs(if task.id == tid { self.regs } else { &task.regs }),
                 ..ThreadStatus::default()
             };

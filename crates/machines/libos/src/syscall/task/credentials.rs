@@ -162,7 +162,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_capset(&mut self, header: u64, data: u64) -> SyscallResult {
         let (tid, count) = self.read_capability_header(header)?;
-        if tid != 0 && TaskId(tid as u32) != self.tid {
+        if tid != 0 && TaskId(self.global_id(tid as u32)) != self.tid {
             return Err(Errno::EPERM.into());
         }
         let halves = self.read_array::<CapabilityData>(data, count)?;

@@ -11,7 +11,7 @@ use crate::backend::{MapChange, Protection, TaskId};
 use crate::credentials::{Credentials, FileCapabilities, FilePrivileges};
 use crate::fs::file::{FileKind, is_writable};
 use crate::fs::vfs::Node;
-use crate::ids::Ino;
+use crate::ids::{Ino, container_of};
 use crate::mm::address_space::{MMAP_ADDRESSES, PAGE, READ_WRITE, STACK_END, Vma, page_align_up};
 use crate::signal::{SIGCHLD, SIGKILL};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
@@ -73,7 +73,7 @@ impl SyscallContext<'_> {
         let errno = if self.os.link_target(node).is_some() { Errno::ELOOP } else { Errno::EACCES };
         let ino = self.os.ino_of(node).ok_or(errno)?;
         match self.os.vfs.get(ino)?.kind() {
-            S_IFREG => self.os.check_permission(self.pid, ino, X_OK)?,
+            S_IFREG if self.os.allows_exec(node) => self.os.check_permission(self.pid, ino, X_OK)?,
             _ => return Err(errno),
         }
         // A file without a name, such as a memfd, can be executed through the descriptor that has written it.
@@ -92,6 +92,7 @@ impl SyscallContext<'_> {
         for path in directories.split(|&byte| byte == b':').map(|directory| [directory, b"/", name].concat()) {
             match self.resolve_executable(&path) {
                 Ok(ino) => return Ok((ino, path)),
+                Err(Errno::WAIT_FOR_DISK) => return Err(Errno::WAIT_FOR_DISK),
                 Err(Errno::EACCES) => errno = Errno::EACCES,
                 Err(_) => {}
             }
@@ -360,7 +361,7 @@ impl SyscallContext<'_> {
         }
         self.write(random.start, &strings)?;
         self.write(stack, words.as_bytes())?;
-        let path = self.os.file_path(program.elf.ino).unwrap_or_else(|| program.path.clone());
+        let path = self.os.vfs.path_in(container_of(self.pid), program.elf.ino).unwrap_or_else(|| program.path.clone());
         Ok(ProgramInfo { ino: Some(program.elf.ino), path, args, env, stack, auxv })
     }
 }

@@ -6,6 +6,7 @@ use super::resources::ResourceUsage;
 use crate::abi::{Errno, abi_flags, abi_structs};
 use crate::backend::TaskId;
 use crate::fs::file::O_NONBLOCK;
+use crate::ids::local_id;
 use crate::signal::{SIGCHLD, SigInfo};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::task::process::{ChildEvent, Process};
@@ -105,7 +106,7 @@ impl SyscallContext<'_> {
         match self.read_value::<u32>(addr) {
             // The thread died between unlocking the futex and waking a waiter.
             Ok(0) => self.futex_wake(addr, 1),
-            Ok(value) if addr.is_multiple_of(4) && value & FUTEX_TID_MASK == owner.0 => {
+            Ok(value) if addr.is_multiple_of(4) && value & FUTEX_TID_MASK == local_id(owner.0) => {
                 let _ = self.write_value(addr, &(value & FUTEX_WAITERS | FUTEX_OWNER_DIED));
                 self.futex_wake(addr, 1);
             }
@@ -115,7 +116,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_set_tid_address(&mut self, addr: u64) -> SyscallResult {
         self.task().clear_child_tid = addr;
-        Ok(self.tid.0.into())
+        Ok(local_id(self.tid.0).into())
     }
 
     pub(crate) fn sys_set_robust_list(&mut self, list: u64, size: u64) -> SyscallResult {
@@ -169,7 +170,7 @@ impl SyscallContext<'_> {
         drop(children);
         match &found {
             Some(waited) if !flags.contains(WaitFlags::WNOWAIT) => {
-                self.os.consume_child_event(waited.info.first_fields().0)
+                self.os.consume_child_event(self.global_id(waited.info.first_fields().0))
             }
             None if !flags.contains(WaitFlags::WNOHANG) => return Err(self.block_on(WaitKey::Child(self.pid))),
             _ => {}
@@ -184,8 +185,8 @@ impl SyscallContext<'_> {
             i32::MIN => return Err(Errno::ESRCH.into()),
             -1 => WaitTarget::Any,
             0 => WaitTarget::Group(self.process().group),
-            _ if pid < 0 => WaitTarget::Group(pid.unsigned_abs()),
-            _ => WaitTarget::Process(pid as u32),
+            _ if pid < 0 => WaitTarget::Group(self.global_id(pid.unsigned_abs())),
+            _ => WaitTarget::Process(self.global_id(pid as u32)),
         };
         let Some(waited) = self.wait_for_child(target, flags | WaitFlags::WEXITED)? else { return Ok(0) };
         self.write_optional(status, waited.event.wait_status().as_bytes())?;
@@ -215,9 +216,9 @@ impl SyscallContext<'_> {
         }
         let target = match (kind, id) {
             (P_ALL, _) => WaitTarget::Any,
-            (P_PID, 1..) => WaitTarget::Process(id as u32),
+            (P_PID, 1..) => WaitTarget::Process(self.global_id(id as u32)),
             (P_PGID, 0) => WaitTarget::Group(self.process().group),
-            (P_PGID, 1..) => WaitTarget::Group(id as u32),
+            (P_PGID, 1..) => WaitTarget::Group(self.global_id(id as u32)),
             (P_PIDFD, 0..) => WaitTarget::Process(self.pid_of(id)?.ok_or(Errno::ECHILD)?),
             _ => return Err(Errno::EINVAL.into()),
         };

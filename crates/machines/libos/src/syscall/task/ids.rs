@@ -3,29 +3,30 @@
 //! Source: setpgid(2), setsid(2).
 
 use crate::abi::Errno;
+use crate::ids::local_id;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use crate::task::process::Process;
 
 impl SyscallContext<'_> {
     pub(crate) fn sys_getpid(&mut self) -> SyscallResult {
-        Ok(self.pid.into())
+        Ok(local_id(self.pid).into())
     }
 
     pub(crate) fn sys_gettid(&mut self) -> SyscallResult {
-        Ok(self.tid.0.into())
+        Ok(local_id(self.tid.0).into())
     }
 
     pub(crate) fn sys_getppid(&mut self) -> SyscallResult {
-        Ok(self.process().parent.into())
+        Ok(self.process().visible_parent().into())
     }
 
-    /// Returns the process that has this PID or thread ID, or the caller's for 0.
+    /// Returns the process that has this global PID or thread ID, or the caller's for 0.
     fn target_process(&self, id: u32) -> Result<&Process, Errno> {
         self.os.processes.get(&if id == 0 { self.pid } else { self.os.process_of(id) }).ok_or(Errno::ESRCH)
     }
 
     pub(crate) fn sys_getpgid(&mut self, pid: u32) -> SyscallResult {
-        Ok(self.target_process(pid)?.group.into())
+        Ok(local_id(self.target_process(self.global_id(pid))?.group).into())
     }
 
     pub(crate) fn sys_getpgrp(&mut self) -> SyscallResult {
@@ -33,13 +34,14 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_getsid(&mut self, pid: u32) -> SyscallResult {
-        Ok(self.target_process(pid)?.session.into())
+        Ok(local_id(self.target_process(self.global_id(pid))?.session).into())
     }
 
     pub(crate) fn sys_setpgid(&mut self, pid: i32, group: i32) -> SyscallResult {
-        let pid = if pid == 0 { self.pid as i32 } else { pid };
+        let pid = if pid == 0 { local_id(self.pid) as i32 } else { pid };
         let group = u32::try_from(if group == 0 { pid } else { group }).map_err(|_| Errno::EINVAL)?;
-        let pid = pid as u32;
+        let group = self.global_id(group);
+        let pid = self.global_id(pid as u32);
         let session = self.process().session;
         let target = self.target_process(pid)?;
         let is_in_session = |other: &Process| other.group == group && other.session == session;
@@ -69,6 +71,6 @@ impl SyscallContext<'_> {
         let process = self.process();
         process.session = pid;
         process.group = pid;
-        Ok(pid.into())
+        Ok(local_id(pid).into())
     }
 }

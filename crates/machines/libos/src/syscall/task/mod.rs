@@ -6,6 +6,7 @@ mod core_dump;
 pub(crate) mod credentials;
 pub(crate) mod exec;
 pub(crate) mod exit;
+mod first_process;
 mod ids;
 pub(crate) mod pidfd;
 mod prctl;

@@ -29,10 +29,10 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_pidfd_open(&mut self, pid: i32, flags: u32) -> SyscallResult {
-        if pid <= 0 || flags & !O_NONBLOCK != 0 || self.os.process_of(pid as u32) != pid as u32 {
+        if pid <= 0 || flags & !O_NONBLOCK != 0 || self.process_named(pid as u32) != self.global_id(pid as u32) {
             return Err(Errno::EINVAL.into());
         }
-        let process = self.os.processes.get(&(pid as u32)).ok_or(Errno::ESRCH)?;
+        let process = self.os.processes.get(&self.global_id(pid as u32)).ok_or(Errno::ESRCH)?;
         Ok(self.open_pidfd(ProcessHandle { pid: process.id, started_ns: process.started_ns }, flags)?)
     }
 
@@ -78,7 +78,7 @@ impl SyscallContext<'_> {
         first_fd: u32,
         second_fd: u32,
     ) -> SyscallResult {
-        let [first, second] = [first, second].map(|id| self.os.inspect_process(self.pid, self.os.process_of(id)));
+        let [first, second] = [first, second].map(|id| self.os.inspect_process(self.pid, self.process_named(id)));
         let first = first?;
         let second = second?;
         let file = |process: &Process, fd: u32| process.fds.get(fd as usize).copied().flatten().ok_or(Errno::EBADF);

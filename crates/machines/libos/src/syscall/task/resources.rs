@@ -71,7 +71,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_prlimit64(&mut self, id: u32, resource: u32, new: u64, old: u64) -> SyscallResult {
         let new = self.read_optional(new)?;
-        let previous = self.swap_limit(if id == 0 { self.pid } else { self.os.process_of(id) }, resource, new)?;
+        let previous = self.swap_limit(if id == 0 { self.pid } else { self.process_named(id) }, resource, new)?;
         self.write_optional(old, previous.as_bytes())?;
         Ok(0)
     }

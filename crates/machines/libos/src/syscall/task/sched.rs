@@ -8,6 +8,7 @@
 use crate::abi::time::Timespec;
 use crate::abi::{Errno, abi_structs};
 use crate::backend::TaskId;
+use crate::ids::{container_of, local_id};
 use crate::scheduler::QUANTUM_NS;
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::task::thread::Task;
@@ -46,7 +47,7 @@ impl SyscallContext<'_> {
         match id {
             0 => Ok(self.task()),
             ..0 => Err(Errno::EINVAL),
-            _ => self.os.tasks.get_mut(&TaskId(id as u32)).ok_or(Errno::ESRCH),
+            _ => self.os.tasks.get_mut(&TaskId(self.global_id(id as u32))).ok_or(Errno::ESRCH),
         }
     }
 
@@ -187,13 +188,18 @@ impl SyscallContext<'_> {
             PRIO_USER => self.credentials().uid().real,
             _ => return Err(Errno::EINVAL),
         };
-        let id = if id == 0 { own } else { id };
-        let tasks = self.os.tasks.values().filter(|task| match kind {
+        let id = match id {
+            0 => own,
+            _ if kind == PRIO_USER => id,
+            _ => self.global_id(id),
+        };
+        let tasks = self.os.tasks.values().filter(|task| container_of(task.process) == container_of(self.pid));
+        let tasks = tasks.filter(|task| match kind {
             PRIO_PROCESS => task.id.0 == id,
             PRIO_PGRP => self.os.processes.get(&task.process).is_some_and(|process| process.group == id),
             _ => task.credentials.uid().real == id,
         });
-        let ids: Vec<i32> = tasks.map(|task| task.id.0 as i32).collect();
+        let ids: Vec<i32> = tasks.map(|task| local_id(task.id.0) as i32).collect();
         if ids.is_empty() { Err(Errno::ESRCH) } else { Ok(ids) }
     }
 

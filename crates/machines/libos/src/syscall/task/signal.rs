@@ -7,6 +7,7 @@ use crate::abi::signal_frame::{AltStack, RawSigInfo};
 use crate::abi::{Errno, abi_flags, abi_structs};
 use crate::backend::TaskId;
 use crate::fs::file::{FileKind, O_RDWR};
+use crate::ids::{container_of, local_id};
 use crate::signal::{self, MAX_SIGNAL, SIGCHLD, SIGCONT, SigAction, SigInfo, UNBLOCKABLE, bit};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::wait_queue::WaitKey;
@@ -189,11 +190,11 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_kill(&mut self, target: i32, signal: u32) -> SyscallResult {
         let info = self.sender_info(signal, SI_USER as i32);
         if target > 0 {
-            return self.send_signal(self.os.process_of(target as u32), None, info);
+            return self.send_signal(self.process_named(target as u32), None, info);
         }
-        let group = if target == 0 { self.process().group } else { target.unsigned_abs() };
-        let members = self.os.processes.values().filter(|process| match target {
-            -1 => process.id != 1 && process.id != self.pid,
+        let group = if target == 0 { self.process().group } else { self.global_id(target.unsigned_abs()) };
+        let members = self.os.processes_in(container_of(self.pid)).filter(|process| match target {
+            -1 => local_id(process.id) != 1 && process.id != self.pid,
             _ => process.group == group,
         });
         let mut result = Err(Errno::ESRCH.into());
@@ -207,7 +208,11 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_tkill(&mut self, tid: i32, signal: u32) -> SyscallResult {
-        self.sys_tgkill(self.os.process_of(tid as u32) as i32, tid, signal)
+        if tid <= 0 {
+            return Err(Errno::EINVAL.into());
+        }
+        let info = self.sender_info(signal, SI_TKILL);
+        self.send_signal(self.process_named(tid as u32), Some(TaskId(self.global_id(tid as u32))), info)
     }
 
     pub(crate) fn sys_tgkill(&mut self, pid: i32, tid: i32, signal: u32) -> SyscallResult {
@@ -215,7 +220,7 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let info = self.sender_info(signal, SI_TKILL);
-        self.send_signal(pid as u32, Some(TaskId(tid as u32)), info)
+        self.send_signal(self.global_id(pid as u32), Some(TaskId(self.global_id(tid as u32))), info)
     }
 
     /// Reads a `siginfo_t` for the process or thread `target`. Only a signal to the caller may pretend to come from the
@@ -229,16 +234,16 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_rt_sigqueueinfo(&mut self, pid: u32, signal: u32, info: u64) -> SyscallResult {
-        let info = self.read_signal_info(info, signal, pid)?;
-        self.send_signal(self.os.process_of(pid), None, info)
+        let info = self.read_signal_info(info, signal, self.global_id(pid))?;
+        self.send_signal(self.process_named(pid), None, info)
     }
 
     pub(crate) fn sys_rt_tgsigqueueinfo(&mut self, pid: i32, tid: i32, signal: u32, info: u64) -> SyscallResult {
         if pid <= 0 || tid <= 0 {
             return Err(Errno::EINVAL.into());
         }
-        let info = self.read_signal_info(info, signal, tid as u32)?;
-        self.send_signal(pid as u32, Some(TaskId(tid as u32)), info)
+        let info = self.read_signal_info(info, signal, self.global_id(tid as u32))?;
+        self.send_signal(self.global_id(pid as u32), Some(TaskId(self.global_id(tid as u32))), info)
     }
 
     pub(crate) fn sys_rt_sigtimedwait(&mut self, set: u64, info: u64, timeout: u64, size: u64) -> SyscallResult {

@@ -125,6 +125,7 @@ impl SyscallContext<'_> {
         let number = process.timers.allocate_number();
         let default = SigEvent { value: number.into(), signal: SIGALRM, notify: SIGEV_SIGNAL, ..SigEvent::default() };
         let SigEvent { value, signal, notify, thread, .. } = event.unwrap_or(default);
+        let thread = crate::ids::global_id(pid, thread);
         let queue = |thread| TimerAction::Queue { pid, thread, signal, number, value };
         let action = match notify {
             SIGEV_NONE => TimerAction::Nothing,

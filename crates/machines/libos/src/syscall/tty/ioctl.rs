@@ -6,6 +6,7 @@ use crate::abi::{Errno, abi_structs};
 use crate::fs::file::{O_ACCMODE, O_CLOEXEC, O_NONBLOCK};
 use crate::fs::vfs::{Device, Node};
 use crate::ids::TerminalEnd;
+use crate::ids::visible_id;
 use crate::signal::SIGTTOU;
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::tty::terminal::{Terminal, Termios};
@@ -66,7 +67,7 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn terminal_ioctl(&mut self, end: TerminalEnd, request: u32, arg: u64) -> SyscallResult {
-        if end.is_console() && !self.os.config.is_terminal {
+        if self.os.console_owner(end).is_some_and(|container| !container.is_terminal) {
             return Err(Errno::ENOTTY.into());
         }
         self.check_job_for_request(end, request)?;
@@ -117,7 +118,7 @@ impl SyscallContext<'_> {
             (TIOCGPTN, _) if end.is_master => self.write_value(arg, &(end.id - 1))?,
             (TIOCSPTLCK, _) if end.is_master => self.os.terminal(end.id)?.is_locked = self.read_value::<u32>(arg)? != 0,
             (TIOCGPTPEER, flags) if end.is_master => {
-                let node = Node::File(terminal.ino);
+                let node = Node::File(terminal.ino, crate::fs::mount::INTERNAL_MOUNT);
                 let path = crate::tty::pty::path(end.id);
                 let kind = self.open_device(Device::Pty(end.id), flags)?;
                 let file = self.os.open_file(kind, flags & (O_ACCMODE | O_NONBLOCK), Some(node), path)?;
@@ -141,11 +142,16 @@ impl SyscallContext<'_> {
         let &mut Terminal { session, foreground_group, .. } = self.os.terminal(end.id)?;
         match request {
             TIOCSCTTY => self.set_controlling_terminal(end.id, is_admin && arg == 1)?,
-            TIOCGPGRP if session == own_session || end.is_master => self.write_value(arg, &foreground_group)?,
-            TIOCGSID if session == own_session || end.is_master && session != 0 => self.write_value(arg, &session)?,
+            TIOCGPGRP if session == own_session || end.is_master => {
+                self.write_value(arg, &visible_id(self.pid, foreground_group))?
+            }
+            TIOCGSID if session == own_session || end.is_master && session != 0 => {
+                self.write_value(arg, &visible_id(self.pid, session))?
+            }
             TIOCNOTTY if session == own_session => self.os.release_controlling_terminal(self.pid),
             TIOCSPGRP if session == own_session => {
                 let group = self.read_value::<u32>(arg)?;
+                let group = self.global_id(group);
                 let member = self.os.processes.values().find(|entry| entry.group == group || entry.id == group);
                 if member.ok_or(Errno::ESRCH)?.session != own_session {
                     return Err(Errno::EPERM);

@@ -5,7 +5,7 @@
 use crate::abi::Errno;
 use crate::fs::file::{FileKind, O_ACCMODE, O_NOCTTY, O_WRONLY};
 use crate::fs::vfs::Device;
-use crate::ids::TerminalEnd;
+use crate::ids::{TerminalEnd, container_of};
 use crate::syscall::context::SyscallContext;
 use crate::tty::console;
 
@@ -13,7 +13,7 @@ impl SyscallContext<'_> {
     pub(crate) fn open_device(&mut self, device: Device, flags: u32) -> Result<FileKind, Errno> {
         let session = self.process().session;
         let id = match device {
-            Device::Console => return Ok(FileKind::Terminal(console::CONSOLE_END)),
+            Device::Console => return Ok(FileKind::Terminal(console::console_end(container_of(self.pid)))),
             Device::OrbitPort => return self.os.open_orbit_port(),
             Device::Ptmx => return Ok(FileKind::Terminal(TerminalEnd::master(self.os.create_pty(self.pid)?))),
             Device::ControllingTerminal => self.os.controlling_terminal(session).ok_or(Errno::ENXIO)?,

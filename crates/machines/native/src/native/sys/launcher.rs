@@ -62,7 +62,7 @@ pub(crate) fn launch(index: u64, sizes: &[u64]) -> io::Result<Infallible> {
 
 /// Receives the descriptors that the host process has queued on standard error, which is a socket.
 fn receive_files() -> io::Result<Vec<File>> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(crate::Image::MAX_PARTS + 1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     rustix::net::recvmsg(io::stderr(), &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::DONTWAIT)?;
     match control.drain().next() {

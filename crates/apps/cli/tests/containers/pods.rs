@@ -1,0 +1,110 @@
+//! Workloads with several containers, in the foreground.
+
+use super::{Project, container};
+use crate::common::{eventually, pollux, run_ok, spawn, strings};
+use pollux_api::{ContainerAction, ContainerState, ReplicaRequest, WorkloadClient};
+
+/// Returns a volume that these containers mount at `/share`.
+fn shared_volume(containers: &[&str]) -> String {
+    let mounts = containers.iter().map(|name| format!("{{ container = '{name}', target = '/share' }}"));
+    format!(
+        "[[machine.native.volume]]\nsource = 'share.img'\nsize = '8M'\nmount = [{}]\n",
+        Vec::from_iter(mounts).join(", ")
+    )
+}
+
+#[test]
+fn containers_have_their_own_pids_and_share_sockets_locks_and_events() {
+    let project = Project::new();
+    project.compile("settings");
+    let spec = r"
+        [machine.native]
+        container = [
+            { name = 'server', rootfs = 'root', command = ['/settings', 'server'] },
+            { name = 'client', rootfs = 'root', command = ['/settings', 'client'] },
+        ]
+        volume = [{ source = 'v.img', size = '8M', mount = [
+            { container = 'server', target = '/server' },
+            { container = 'client', target = '/client' },
+        ] }]";
+    project.run(spec, "", 0);
+}
+
+#[test]
+fn containers_start_in_order_and_restart_with_their_files() {
+    let project = Project::new();
+    let setup = "put /share/ready yes; chmod 777 /share; put /own setup; printf unfinished";
+    let flaky = r#"
+        same "$$ $(cat /share/ready) $(ls -A /scratch)$(ls -A /dev/shm) $(id -u) $ROLE $PWD" "1 yes  7 flaky /tmp"
+        check test ! -e /own
+        cd /proc; same "$(echo [0-9]*)" 1
+        touch /scratch/file /dev/shm/file
+        echo run >> /tmp/runs
+        # The exit of the first process kills this one, which would keep the next run from starting.
+        sleep 1000 &
+        (echo "run $(grep -c run /tmp/runs)" > /dev/stdout)
+        [ $(grep -c run /tmp/runs) = 3 ]"#;
+    let flaky_keys = "user = 'app'\nenv = ['ROLE=flaky']\nworkdir = '/tmp'\nrestart = 'on-failure'\n\
+        tmpfs = [{ target = '/scratch' }]\ndepends-on.setup = 'completed-successfully'";
+    let spec = [
+        container("last", "depends-on.flaky = 'completed-successfully'", "(echo end > /proc/1/fd/1); exit 5"),
+        container("flaky", flaky_keys, flaky),
+        container("setup", "", setup),
+        container("never", "depends-on.last = 'completed-successfully'", "bad started"),
+        shared_volume(&["setup", "flaky"]),
+    ];
+    let expected = "setup | unfinished\nflaky | run 1\nflaky | run 2\nflaky | run 3\nlast | end\n\
+        never | pollux: cannot start: its dependency last has exited\n";
+    assert_eq!(project.run(&spec.concat(), "", 5), expected);
+    let missing = spec[2].clone() + "[[machine.native.container]]\nname = 'b'\nrootfs = 'root'\ncommand = ['/none']";
+    assert!(project.run(&missing, "", 1).contains("cannot start /none in the container b"));
+}
+
+#[test]
+fn containers_are_controlled_one_by_one_and_stop_before_their_dependencies() {
+    let project = Project::new();
+    let dir = project.0.path();
+    let serve = |signal: &str, on_exit: &str| {
+        format!(
+            "trap '{on_exit}; exit 0' {signal}; echo $NAME is up; put /up $NAME; while :; do sleep 1000 & wait; done"
+        )
+    };
+    let spec = [
+        container("db", "env = ['NAME=db']", &serve("TERM", "echo db stops")),
+        container(
+            "web",
+            "env = ['NAME=web']\nstop-signal = 'SIGQUIT'\ndepends-on.db = 'started'\nrestart = 'always'",
+            &serve("QUIT", "sleep 0.2; echo web stops"),
+        ),
+    ];
+    let mut workload = spawn(dir, "pod", &[], &strings(&["run", &project.save(&spec.concat())]));
+    let client = WorkloadClient::for_socket(dir.join("vm.sock"));
+    let wait_for = |state, starts| {
+        eventually("the container is in its state", || {
+            let status = client.status().ok()?;
+            status.containers.get(1).filter(|web| web.state == state && web.starts == starts).map(drop)
+        })
+    };
+    let wait_until_up = |name: &str, count| {
+        eventually("the script runs", || {
+            (workload.log().matches(&format!("{name} is up")).count() == count).then_some(())
+        })
+    };
+    let control = |action| client.call(ReplicaRequest::Container { name: "web".into(), action }).unwrap();
+    wait_until_up("db", 1);
+    wait_until_up("web", 1);
+    assert_eq!(run_ok(dir, &["exec", "-c", "web", "vm", "sh", "-c", "echo $NAME $PPID"]), "web 0\n");
+    let (_, output) = pollux(dir, &["exec", "vm", "sh"]);
+    assert!(output.contains("--container: db, web"), "{output}");
+    control(ContainerAction::Restart);
+    wait_until_up("web", 2);
+    control(ContainerAction::Stop);
+    wait_for(ContainerState::Stopped, 2);
+    assert!(run_ok(dir, &["status", "vm"]).contains("web: stopped (status 0), 1 restart"));
+    assert!(pollux(dir, &["exec", "-c", "web", "vm", "sh"]).1.contains("not running"));
+    control(ContainerAction::Start);
+    wait_until_up("web", 3);
+    run_ok(dir, &["stop", "vm"]);
+    workload.expect_exit(0);
+    assert!(workload.log().ends_with("web | web stops\ndb | db stops\n"), "{}", workload.log());
+}
