@@ -11,7 +11,7 @@ use pollux_view::{GuestView, Mapping, Query, ThreadState, decode};
 
 fuzz_target!(|bytes: &[u8]| {
     let _ = (decode::<Query>(bytes), decode::<Vec<ThreadState>>(bytes));
-    for record in pollux_view::OutputRecord::decode_all(bytes) {
+    for record in [None, Some("a")].into_iter().flat_map(|name| pollux_view::OutputRecord::decode_log(bytes, name)) {
         assert!(record.end() >= record.header.offset);
     }
     let mut watch = Watch::new(Thresholds::default(), None);

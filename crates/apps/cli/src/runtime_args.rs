@@ -13,9 +13,6 @@ pub struct RuntimeArgs {
     /// Reap orphaned processes
     #[arg(long)]
     init: bool,
-    /// Give the program a terminal
-    #[arg(short, long)]
-    tty: bool,
     /// Make the root file system read-only
     #[arg(long)]
     read_only: bool,
@@ -90,7 +87,6 @@ impl RuntimeArgs {
     pub fn apply(self, native: &mut Native) {
         let runtime = &mut native.runtime;
         runtime.init |= self.init;
-        runtime.tty |= self.tty;
         runtime.read_only |= self.read_only;
         runtime.no_new_privileges |= self.security_opt == Some(SecurityOption::NoNewPrivileges);
         override_list(&mut runtime.cap_add, self.cap_add);

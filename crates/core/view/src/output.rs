@@ -15,8 +15,6 @@ const BYTES_PER_TIMESTAMP: usize = 24;
 const MAX_DROPPED_LINE_BYTES: usize = 4096;
 /// Marks the record with the name of the next saved log.
 const NAME_HEADER: OutputHeader = OutputHeader { offset: u64::MAX, time_ns: 0, stream: OutputStream::Stdout };
-/// Marks the record with the name of the next saved log.
-const NAME_HEADER: OutputHeader = OutputHeader { offset: u64::MAX, time_ns: 0, stream: OutputStream::Stdout };
 
 /// A standard stream of a program. A terminal has only the first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -194,13 +192,6 @@ impl OutputLog {
         let name = OutputRecord { header: NAME_HEADER, bytes: name.into() };
         [postcard::to_allocvec(&name).expect("a vector accepts any number of bytes"), self.save()].concat()
     }
-
-    /// Like [`Self::save`], with a name, so that the result can be appended to another saved log.
-    #[must_use]
-    pub fn save_as(&self, name: &str) -> Vec<u8> {
-        let name = OutputRecord { header: NAME_HEADER, bytes: name.into() };
-        [postcard::to_allocvec(&name).expect("a vector accepts any number of bytes"), self.save()].concat()
-    }
 }
 
 impl Default for OutputLog {
@@ -227,7 +218,10 @@ mod tests {
             bytes: text.into(),
         };
         let expected = [record(0, 5, Stdout, "ab\n"), record(3, 7, Stderr, "c"), record(4, 1 << 30, Stderr, "d")];
-        assert_eq!(Vec::from_iter(OutputRecord::decode_all(&log.save())), expected);
+        assert_eq!(OutputRecord::decode_log(&log.save(), None), expected);
+        let saved = [OutputLog::default().save(), OutputLog::default().save_as("a"), log.save_as("b")].concat();
+        assert_eq!([None, Some("a"), Some("c")].map(|name| OutputRecord::decode_log(&saved, name)), [[], [], []]);
+        assert_eq!(OutputRecord::decode_log(&saved, Some("b")), expected);
         assert_eq!(log.read(1, 1), Some(record(1, 5, Stdout, "b")));
         assert_eq!(log.read(5, 1), None);
     }
@@ -243,7 +237,8 @@ mod tests {
                 all.extend(line.bytes());
                 assert!(log.bytes.capacity() <= 1024 && log.headers.len() <= 1024 / BYTES_PER_TIMESTAMP);
             }
-            let kept = Vec::from_iter(OutputRecord::decode_all(&log.save()).flat_map(|record| record.bytes));
+            let kept =
+                Vec::from_iter(OutputRecord::decode_log(&log.save(), None).into_iter().flat_map(|record| record.bytes));
             assert!(kept.len() > 200 && kept.len().is_multiple_of(line_bytes) && all.ends_with(&kept));
         }
     }

@@ -1,14 +1,14 @@
 //! Serves the requests of [`crate::exec_agent`]: starts programs, and relays their streams.
 
-use crate::fs::mount::INTERNAL_MOUNT;
-use crate::container::ContainerConfig;
 use crate::abi::Errno;
 use crate::backend::{Backend, TaskId};
+use crate::container::ContainerConfig;
 use crate::exec_agent::{
     AgentRequest, AgentResponse, ExecSpec, INPUT_WINDOW, MessageDecoder, OUTPUT_CHUNK_BYTES, OUTPUT_WINDOW,
     TerminalSize, response_output,
 };
 use crate::fs::file::{Fd, FileKind, O_RDWR, O_WRONLY};
+use crate::fs::mount::INTERNAL_MOUNT;
 use crate::fs::vfs::Node;
 use crate::ids::{PipeId, TerminalEnd};
 use crate::kernel::Libos;
@@ -118,7 +118,9 @@ impl Libos {
                 self.send_response(id, &AgentResponse::Unsupported(features));
             }
             AgentRequest::Detach => {
-                self.exec_agent.logs.iter_mut().for_each(|log| log.remove_reader(id));
+                for log in &mut self.exec_agent.logs {
+                    log.remove_reader(id);
+                }
                 self.detach_session(id);
             }
             AgentRequest::DetachAll => {

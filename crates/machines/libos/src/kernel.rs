@@ -49,6 +49,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use linux_raw_sys::general::RLIMIT_STACK;
 use pollux_types::{ConsoleId, Input, Output, VirtTime};
+use pollux_view::OutputStream;
 
 /// What the backend must do next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -110,8 +111,8 @@ pub struct Libos {
     pub(crate) cpu_info: String,
     pub(crate) sysctls: Sysctls,
     pub(crate) terminals: Table<Terminal>,
-    /// The container whose last console output has not ended its line.
-    pub(crate) unfinished_line: Option<(usize, pollux_view::OutputStream)>,
+    /// The container and the stream whose last output has not ended its line.
+    pub(crate) unfinished_line: Option<(usize, OutputStream)>,
     pub(crate) semaphores: Semaphores,
     pub(crate) exec_agent: ExecAgent,
     pub(crate) orbit_input: VecDeque<u8>,

@@ -219,7 +219,8 @@ impl LogReader<'_> {
         let is_over = state == State::Stopped || !self.follows() && (is_settled || is_last_attempt);
         if is_over && info.runs.is_empty() {
             // The messages of the replica say why the workload has never run.
-            let session = LogSession::start(self.workload.open(ReplicaRequest::Logs { follow: false, container: None })?.1)?;
+            let session =
+                LogSession::start(self.workload.open(ReplicaRequest::Logs { follow: false, container: None })?.1)?;
             self.read_session(session)?;
         }
         Ok(is_over)
@@ -326,7 +327,8 @@ pub fn read_lines(
     let mut reader = LogReader { workload: workload.clone(), lines, finished_run: 0, offset: 0, host: None };
     let result = match previous {
         Some(back) => {
-            let connection = workload.daemon()?.previous_logs(&workload.name, options.container.as_deref(), back.get())?;
+            let connection =
+                workload.daemon()?.previous_logs(&workload.name, options.container.as_deref(), back.get())?;
             reader.read_session(LogSession::start(connection)?)
         }
         None => {

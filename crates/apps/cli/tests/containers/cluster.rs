@@ -26,7 +26,7 @@ fn containers_share_a_growing_volume_through_a_failover_and_are_checked_one_by_o
                 { container = 'reader', target = '/view', read-only = true }]"
                 .into(),
         ];
-        std::fs::write(dir.join("vm.toml"), spec.concat()).unwrap();
+        std::fs::write(dir.join("vm.toml"), spec.concat().replace("DIR/", "")).unwrap();
         path_in(&dir, "vm.toml")
     };
     cluster.run_ok(0, &["run", "-d", &save("check test -s /view/log; exec sleep 100000")]);

@@ -36,7 +36,7 @@ fn create_root(root: &Path) {
 
 /// Returns the keys of a container that runs `script` in the root file system `root`.
 fn shell(script: &str) -> String {
-    format!("rootfs = 'root'\ncommand = ['/bin/sh', '-c', '''. /lib.sh\n{script}\n''']\n")
+    format!("rootfs = 'DIR/root'\ncommand = ['/bin/sh', '-c', '''. /lib.sh\n{script}\n''']\n")
 }
 
 /// Returns a `container` table.

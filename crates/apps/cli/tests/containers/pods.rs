@@ -1,7 +1,7 @@
 //! Workloads with several containers, in the foreground.
 
 use super::{Project, container};
-use crate::common::{eventually, pollux, run_ok, spawn, strings};
+use crate::common::{eventually, path_in, pollux, run_ok, spawn, strings};
 use pollux_api::{ContainerAction, ContainerState, ReplicaRequest, WorkloadClient};
 
 /// Returns a volume that these containers mount at `/share`.
@@ -20,8 +20,8 @@ fn containers_have_their_own_pids_and_share_sockets_locks_and_events() {
     let spec = r"
         [machine.native]
         container = [
-            { name = 'server', rootfs = 'root', command = ['/settings', 'server'] },
-            { name = 'client', rootfs = 'root', command = ['/settings', 'client'] },
+            { name = 'server', rootfs = 'DIR/root', command = ['/settings', 'server'] },
+            { name = 'client', rootfs = 'DIR/root', command = ['/settings', 'client'] },
         ]
         volume = [{ source = 'v.img', size = '8M', mount = [
             { container = 'server', target = '/server' },
@@ -31,13 +31,37 @@ fn containers_have_their_own_pids_and_share_sockets_locks_and_events() {
 }
 
 #[test]
+fn container_has_its_own_overlay_entry_point_binds_and_secrets() {
+    let project = Project::new();
+    for name in ["layer/layered", "conf", "token"] {
+        project.write(name, &format!("{name}\n"));
+    }
+    let archive = pollux_image::rootfs::pack_host_files(&project.path("conf")).unwrap();
+    std::fs::write(project.path("conf.tar"), archive).unwrap();
+    project.write("conf", "later\n");
+    let spec = r"
+        [[machine.native.container]]
+        name = 'full'
+        rootfs = 'DIR/root'
+        overlay = 'DIR/layer'
+        entrypoint = ['/bin/cat', '/layered']
+        command = ['/conf', '/run/secrets/token']
+        bind = [{ target = '/conf', host = { path = 'DIR/conf', archive = 'DIR/conf.tar' } }]
+        secret = [{ name = 'token', source = 'DIR/token' }]
+        ";
+    let script = "check test ! -e /layered -a ! -e /conf -a ! -e /run/secrets/token";
+    let output = project.run(&(spec.to_owned() + &container("bare", "", script)), "", 0);
+    assert_eq!(output, "full | layer/layered\nfull | conf\nfull | token\n");
+}
+
+#[test]
 fn containers_start_in_order_and_restart_with_their_files() {
     let project = Project::new();
     let setup = "put /share/ready yes; chmod 777 /share; put /own setup; printf unfinished";
     let flaky = r#"
         same "$$ $(cat /share/ready) $(ls -A /scratch)$(ls -A /dev/shm) $(id -u) $ROLE $PWD" "1 yes  7 flaky /tmp"
         check test ! -e /own
-        cd /proc; same "$(echo [0-9]*)" 1
+        cd /proc; set -- [0-9]*; same "$*" 1
         touch /scratch/file /dev/shm/file
         echo run >> /tmp/runs
         # The exit of the first process kills this one, which would keep the next run from starting.
@@ -56,7 +80,8 @@ fn containers_start_in_order_and_restart_with_their_files() {
     let expected = "setup | unfinished\nflaky | run 1\nflaky | run 2\nflaky | run 3\nlast | end\n\
         never | pollux: cannot start: its dependency last has exited\n";
     assert_eq!(project.run(&spec.concat(), "", 5), expected);
-    let missing = spec[2].clone() + "[[machine.native.container]]\nname = 'b'\nrootfs = 'root'\ncommand = ['/none']";
+    let missing =
+        spec[2].clone() + "[[machine.native.container]]\nname = 'b'\nrootfs = 'DIR/root'\ncommand = ['/none']";
     assert!(project.run(&missing, "", 1).contains("cannot start /none in the container b"));
 }
 
@@ -66,7 +91,7 @@ fn containers_are_controlled_one_by_one_and_stop_before_their_dependencies() {
     let dir = project.0.path();
     let serve = |signal: &str, on_exit: &str| {
         format!(
-            "trap '{on_exit}; exit 0' {signal}; echo $NAME is up; put /up $NAME; while :; do sleep 1000 & wait; done"
+            "trap '{on_exit}; exit 0' {signal}; put /up $NAME; echo $NAME is up; while :; do sleep 1000 & wait; done"
         )
     };
     let spec = [
@@ -78,7 +103,7 @@ fn containers_are_controlled_one_by_one_and_stop_before_their_dependencies() {
         ),
     ];
     let mut workload = spawn(dir, "pod", &[], &strings(&["run", &project.save(&spec.concat())]));
-    let client = WorkloadClient::for_socket(dir.join("vm.sock"));
+    let client = WorkloadClient::for_socket(&dir.join("vm.sock"));
     let wait_for = |state, starts| {
         eventually("the container is in its state", || {
             let status = client.status().ok()?;
@@ -96,14 +121,21 @@ fn containers_are_controlled_one_by_one_and_stop_before_their_dependencies() {
     assert_eq!(run_ok(dir, &["exec", "-c", "web", "vm", "sh", "-c", "echo $NAME $PPID"]), "web 0\n");
     let (_, output) = pollux(dir, &["exec", "vm", "sh"]);
     assert!(output.contains("--container: db, web"), "{output}");
-    control(ContainerAction::Restart);
+    assert_eq!(run_ok(dir, &["logs", "-c", "db", "vm"]), "db is up\n");
+    assert!(run_ok(dir, &["logs", "vm"]).contains("web | web is up\n"));
+    assert!(pollux(dir, &["logs", "-c", "none", "vm"]).1.contains("--container: db, web"));
+    run_ok(dir, &["cp", "-c", "web", "vm:/up", &path_in(dir, "up")]);
+    assert_eq!(std::fs::read_to_string(dir.join("up")).unwrap(), "web\n");
+    client.call(ReplicaRequest::Signal { signal: "QUIT".parse().unwrap(), container: Some("web".into()) }).unwrap();
     wait_until_up("web", 2);
+    control(ContainerAction::Restart);
+    wait_until_up("web", 3);
     control(ContainerAction::Stop);
-    wait_for(ContainerState::Stopped, 2);
-    assert!(run_ok(dir, &["status", "vm"]).contains("web: stopped (status 0), 1 restart"));
+    wait_for(ContainerState::Stopped, 3);
+    assert!(run_ok(dir, &["status", "vm"]).contains("web: stopped (status 0), 2 restarts"));
     assert!(pollux(dir, &["exec", "-c", "web", "vm", "sh"]).1.contains("not running"));
     control(ContainerAction::Start);
-    wait_until_up("web", 3);
+    wait_until_up("web", 4);
     run_ok(dir, &["stop", "vm"]);
     workload.expect_exit(0);
     assert!(workload.log().ends_with("web | web stops\ndb | db stops\n"), "{}", workload.log());

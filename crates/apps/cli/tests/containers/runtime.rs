@@ -28,12 +28,12 @@ fn flags_of_docker_run_take_effect() {
         same "$(cat /sys/fs/cgroup/pids.max)" 5
         (sleep 9 & echo forked) 2> /dev/shm/error
         check grep -q fork /dev/shm/error"#;
-    let flags = "--init --tty --read-only --cap-drop all --cap-add cap_net_admin --cap-add KILL --group-add audio \
+    let flags = "--init --read-only --cap-drop all --cap-add cap_net_admin --cap-add KILL --group-add audio \
         --group-add 5000 --security-opt no-new-privileges:true --pids-limit 5 --ulimit nofile=262144:1048576 \
         --ulimit memlock=-1 --shm-size 1m --sysctl net.core.somaxconn=99 --sysctl net.ipv4.ip_forward=1 \
         --sysctl kernel.domainname=example --sysctl net.ipv6.conf.all.disable_ipv6=1 --add-host db:10.0.0.5 \
         --add-host db6=[::5] --dns 192.0.2.1 --dns-search a.example --dns-search b --dns-option ndots:2";
-    let output = project.run(&format!("[machine.native]\n{}", shell(script)), flags, 0);
+    let output = project.run(&format!("[machine.native]\n{}runtime.tty = true", shell(script)), flags, 0);
     assert!(output.contains("net.ipv4.ip_forward has no effect") && !output.contains("forked"), "{output}");
 }
 

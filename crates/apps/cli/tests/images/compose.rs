@@ -107,7 +107,8 @@ fn project_keeps_its_names_and_its_data_through_a_failover_and_down() {
     }
     // Readers of the log leave room for the health check.
     let db = cluster.replica(primary_of(&cluster, "shop-db"), "shop-db");
-    let readers = [(); 64].map(|()| db.open(ReplicaRequest::Logs { follow: true, container: None }).expect("open the log"));
+    let readers =
+        [(); 64].map(|()| db.open(ReplicaRequest::Logs { follow: true, container: None }).expect("open the log"));
     run(0, "exec shop-db -- /service check");
     drop(readers);
 

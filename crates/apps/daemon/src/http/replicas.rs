@@ -184,7 +184,10 @@ async fn get_logs(
 ) -> Result<HttpResponse, ApiError> {
     let destination = match query.previous {
         Some(back) => Destination::EarlierRun { back: back.get(), container: query.container },
-        None => Destination::Replica(Side::Primary, ReplicaRequest::Logs { follow: query.follow, container: query.container }),
+        None => Destination::Replica(
+            Side::Primary,
+            ReplicaRequest::Logs { follow: query.follow, container: query.container },
+        ),
     };
     if let Some(upgrade) = take_upgrade(&mut head) {
         return start_session(app, (upgrade, head), name, destination);

@@ -147,7 +147,7 @@ impl Plan {
                     is_isolated: spec.isolate,
                     allow_egress: spec.allow_egress.clone(),
                     name_server: match &spec.machine {
-                        pollux_api::spec::Machine::Native(native) => native.resolver.servers.first().copied(),
+                        pollux_api::spec::Machine::Native(native) => native.resolver.forwarded_server(),
                         _ => None,
                     },
                     is_stopped: state.desired == DesiredState::Stopped,

@@ -86,7 +86,10 @@ impl Duplex for Stream {
 pub(crate) enum Destination {
     Replica(Side, ReplicaRequest),
     /// The saved output of the N-th last run that has ended, counted from 1.
-    EarlierRun { back: usize, container: Option<String> },
+    EarlierRun {
+        back: usize,
+        container: Option<String>,
+    },
     Storage(pollux_api::StorageRequest),
 }
 
@@ -201,7 +204,8 @@ impl<S: Store> Handler<S> {
         let output = local
             .or_else(|| peers.find_map(from_peer))
             .ok_or_else(|| error(format!("only {} has it, and is down", run.host)))?;
-        send_log(client, run.number, OutputRecord::decode_log(&output, container)).map_err(|error| Error::from_chain(&error))
+        send_log(client, run.number, OutputRecord::decode_log(&output, container))
+            .map_err(|error| Error::from_chain(&error))
     }
 }
 

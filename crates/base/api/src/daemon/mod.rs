@@ -204,7 +204,9 @@ impl DaemonClient {
         let (response, connection) = match request {
             ReplicaRequest::Status => return Ok((Response::Status(self.get(&path(""))?), None)),
             ReplicaRequest::Unsupported => return Ok((Response::Unsupported(self.get(&path("/unsupported"))?), None)),
-            ReplicaRequest::Logs { follow, container } => self.open_logs(name, container.as_deref(), format_args!("follow={follow}"))?,
+            ReplicaRequest::Logs { follow, container } => {
+                self.open_logs(name, container.as_deref(), format_args!("follow={follow}"))?
+            }
             _ => self.transport.upgrade(("POST", &path("/session")), json_body(request)?, self.timeout)?,
         };
         Ok((response, Some(connection)))
@@ -215,9 +217,18 @@ impl DaemonClient {
         self.transport.upgrade(("POST", &workload_path(name, "/storage/session")), json_body(request)?, self.timeout)
     }
 
-    fn open_logs(&self, name: &str, container: Option<&str>, query: std::fmt::Arguments<'_>) -> Result<(Response, Connection), Error> {
+    fn open_logs(
+        &self,
+        name: &str,
+        container: Option<&str>,
+        query: std::fmt::Arguments<'_>,
+    ) -> Result<(Response, Connection), Error> {
         let container = container.map(|container| format!("&container={}", encode(container))).unwrap_or_default();
-        self.transport.upgrade(("GET", &workload_path(name, format_args!("/logs?{query}{container}"))), Body::None, self.timeout)
+        self.transport.upgrade(
+            ("GET", &workload_path(name, format_args!("/logs?{query}{container}"))),
+            Body::None,
+            self.timeout,
+        )
     }
 
     /// Opens the output of the `back`-th last run that has ended, counted from 1.

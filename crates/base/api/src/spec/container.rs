@@ -119,6 +119,14 @@ pub struct Resolver {
     pub options: Vec<String>,
 }
 
+impl Resolver {
+    /// Returns the server to which the cluster network's gateway forwards queries. It cannot reach the guest's loopback.
+    pub fn forwarded_server(&self) -> Option<std::net::IpAddr> {
+        let mut servers = self.servers.iter().map(std::net::IpAddr::to_canonical);
+        servers.find(|ip| !ip.is_loopback() && !ip.is_unspecified() && !ip.is_multicast())
+    }
+}
+
 impl Runtime {
     pub(super) fn is_default(&self) -> bool {
         *self == Self::default()

@@ -188,6 +188,9 @@ impl Spec {
         )?;
         let has_log_size = native.log_size.is_none_or(|size| LOG_BYTES.contains(&size.0));
         ensure(has_log_size, "machine.native.log-size", "not from 1K to 16M", "write a size such as 4M")?;
+        let all_logs = native.log_size.map_or(0, |size| size.0 * (native.containers.len() as u64 + 1));
+        let cause = "the logs of the workload and of its containers are larger than 64M together";
+        ensure(all_logs <= 4 * LOG_BYTES.end(), "machine.native.log-size", cause, "write a smaller size")?;
         self.validate_containers(native)
     }
 

@@ -1,7 +1,7 @@
 //! Requests that concern one container of a native workload.
 
-use super::exec::ExecSessions;
 use super::RequestHandler;
+use super::exec::ExecSessions;
 use pollux_api::{Error, ErrorCode};
 use pollux_libos::container::ContainerAction;
 

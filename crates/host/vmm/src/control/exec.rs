@@ -95,15 +95,30 @@ impl ExecSessions {
         self.send(0, &AgentRequest::Shutdown { timeout_ns: nanos(timeout) });
     }
 
-    pub(crate) fn exec(&self, container: usize, exec: ExecRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
+    pub(crate) fn exec(
+        &self,
+        container: usize,
+        exec: ExecRequest,
+        connection: &mut BufReader<&UnixStream>,
+    ) -> HandlerResult {
         self.run(&AgentRequest::Exec(to_exec_spec(container, exec)?), connection)
     }
 
-    pub(crate) fn transfer_files(&self, container: usize, exec: ExecRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
+    pub(crate) fn transfer_files(
+        &self,
+        container: usize,
+        exec: ExecRequest,
+        connection: &mut BufReader<&UnixStream>,
+    ) -> HandlerResult {
         self.run(&AgentRequest::TransferFiles(to_exec_spec(container, exec)?), connection)
     }
 
-    pub(crate) fn logs(&self, follow: bool, container: Option<usize>, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
+    pub(crate) fn logs(
+        &self,
+        follow: bool,
+        container: Option<usize>,
+        connection: &mut BufReader<&UnixStream>,
+    ) -> HandlerResult {
         self.run(&AgentRequest::Log { follow, container }, connection)
     }
 

@@ -11,7 +11,12 @@ use std::os::unix::net::UnixStream;
 const RECORD_BYTES: usize = 64 << 10;
 
 impl RequestHandler {
-    pub(super) fn logs(&self, follow: bool, container: Option<&str>, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
+    pub(super) fn logs(
+        &self,
+        follow: bool,
+        container: Option<&str>,
+        connection: &mut BufReader<&UnixStream>,
+    ) -> HandlerResult {
         let verb = "read the output of";
         self.require_running(verb)?;
         let container = container.map(|name| self.find_container(verb, Some(name))).transpose()?;

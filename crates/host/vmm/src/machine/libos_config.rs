@@ -1,9 +1,9 @@
 //! Converts the specification of a native workload to the configuration of its library OS.
 
-use pollux_api::OutputLog;
 use super::interface::{boot_time_ns, read_boot_file, rng_seed};
 use super::native::{NO_PROGRAM, open_boot_image, open_rootfs, read_secret};
 use anyhow::{Context, Result, ensure};
+use pollux_api::OutputLog;
 use pollux_api::Spec;
 use pollux_api::spec::{self, Console, Container, HostFiles, Native, Restart, Secret, normalize_target};
 use pollux_image::{ImageConfig, rootfs};
@@ -234,10 +234,11 @@ fn mounts(native: &Native, files: &BootFiles, own: &ContainerFiles, disk_count: 
     mounts
 }
 
-/// On the cluster network, the gateway stays the first name server, and forwards other names to the first of `servers`.
+/// On the cluster network, the gateway stays the first name server, and forwards other names to one of `servers`.
 fn resolver_config(resolver: &spec::Resolver, is_in_cluster: bool) -> ResolverConfig {
     let hosts = resolver.hosts.iter().filter_map(|entry| entry.split_once('='));
-    let servers = resolver.servers.iter().skip(is_in_cluster.into());
+    let forwarded = resolver.forwarded_server().filter(|_| is_in_cluster);
+    let servers = resolver.servers.iter().filter(|ip| Some(ip.to_canonical()) != forwarded);
     let mut settings: String = servers.map(|ip| format!("nameserver {ip}\n")).collect();
     for (keyword, words) in [("search", &resolver.search), ("options", &resolver.options)] {
         if !words.is_empty() {

@@ -165,7 +165,7 @@ impl ReplicaContext {
             Some(_) => status != 0,
         };
         let saved = kept.filter(|_| is_unseen).unwrap_or_default();
-        let output = Vec::from_iter(OutputRecord::decode_all(&saved).flat_map(|record| record.bytes));
+        let output = Vec::from_iter(OutputRecord::decode_log(&saved, None).into_iter().flat_map(|record| record.bytes));
         let text = String::from_utf8_lossy(&output[output.len().saturating_sub(LOGGED_OUTPUT_BYTES)..]);
         if !text.trim().is_empty() {
             tracing::warn!("the program's last output:\n{}", text.trim_end());

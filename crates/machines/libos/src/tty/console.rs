@@ -3,7 +3,6 @@
 //! The input buffer is bounded. Excess input is dropped identically on every replica. The host has one console, so the
 //! lines of a container with a name start with that name, and such a container gets no input.
 
-use pollux_view::OutputStream;
 use crate::container::ContainerConfig;
 use crate::ids::{TerminalEnd, first_pid};
 use crate::kernel::{CONSOLE, Libos};
@@ -13,6 +12,7 @@ use crate::wait_queue::{Readiness, WaitKey};
 use alloc::format;
 use alloc::vec::Vec;
 use pollux_types::Output;
+use pollux_view::OutputStream;
 
 /// The terminal that gets the host's input.
 const INPUT_TERMINAL: u32 = 0;

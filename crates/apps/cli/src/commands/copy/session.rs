@@ -33,7 +33,8 @@ pub fn unexpected(response: FileResponse) -> anyhow::Error {
 
 impl FileSession {
     pub fn open(name: &str, container: Option<String>, user: &str, global: &GlobalArgs) -> Result<Self> {
-        let request = ExecRequest { user: Some(user.into()), workdir: Some("/".into()), container, ..ExecRequest::default() };
+        let request =
+            ExecRequest { user: Some(user.into()), workdir: Some("/".into()), container, ..ExecRequest::default() };
         let connection = open_session(name, ReplicaRequest::TransferFiles(request), global)?;
         Ok(Self { connection, unsent: Vec::new(), window: STDIN_WINDOW, responses: MessageDecoder::default() })
     }

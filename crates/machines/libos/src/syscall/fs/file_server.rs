@@ -104,7 +104,7 @@ impl SyscallContext<'_> {
     fn take_file_step(&mut self, server: &mut FileServer) -> Result<bool, SyscallExit> {
         if let Some(file) = server.file.take_if(|file| file.offset == file.size) {
             if let Some(entry) = &file.new_entry {
-                self.apply_attributes(file.ino, entry)?;
+                self.apply_attributes(file.node, entry)?;
             }
             self.sys_close(DATA_FD)?;
         } else if !server.unwritten.is_empty() {
@@ -282,6 +282,7 @@ impl SyscallContext<'_> {
             EntryKind::Symlink(_) | EntryKind::Special => return Err(Errno::EINVAL),
         };
         let ino = self.os.create_file(self.pid, &lookup, mode, data)?;
+        let node = self.find_file(&entry.path, Follow::Never)?.existing_node()?;
         let EntryKind::File { size } = entry.kind else { return self.apply_attributes(node, &entry) };
         let id = self.open_data_file((ino, node), O_WRONLY, &entry.path)?;
         server.file = Some(DataFile { id, ino, node, offset: 0, size, new_entry: Some(entry) });
