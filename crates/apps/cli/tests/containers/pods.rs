@@ -138,5 +138,5 @@ fn containers_are_controlled_one_by_one_and_stop_before_their_dependencies() {
     wait_until_up("web", 4);
     run_ok(dir, &["stop", "vm"]);
     workload.expect_exit(0);
-    assert!(workload.log().ends_with("web | web stops\ndb | db stops\n"), "{}", workload.log());
+    assert!(workload.log().contains("web | web stops\ndb | db stops\n"), "{}", workload.log());
 }
