@@ -189,7 +189,7 @@ pub enum ReplicaRequest {
     /// restarted after its exit.
     Signal {
         signal: Signal,
-        /// The container, which must be named if the workload has several.
+        /// The container, which must be named if the workload has several. Without one, SIGKILL ends them all.
         #[serde(default)]
         container: Option<String>,
     },

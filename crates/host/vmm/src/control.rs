@@ -234,8 +234,17 @@ impl RequestHandler {
     }
 
     fn signal(&self, signal: Signal, container: Option<&str>) -> Result<(), Error> {
-        let (agent, container) = self.reach_container("signal", container)?;
         let spec = self.status.spec();
+        if container.is_none() && signal == Signal(SIGKILL as u32) && !spec.containers().is_empty() {
+            let agent = self.require_exec_agent("signal")?;
+            self.shutdown.expect_exit();
+            agent.shut_containers_down(Duration::ZERO);
+            for container in 0..spec.containers().len() {
+                agent.signal_first_process(container, signal.0);
+            }
+            return Ok(());
+        }
+        let (agent, container) = self.reach_container("signal", container)?;
         let stop_signal = spec.stop_signal.unwrap_or(Signal(SIGTERM as u32));
         if spec.containers().is_empty() && [stop_signal, Signal(SIGKILL as u32)].contains(&signal) {
             self.shutdown.expect_exit();

@@ -28,6 +28,9 @@ const MAX_LINE_BYTES: usize = 64 << 10;
 pub struct LogsArgs {
     /// The workload
     name: String,
+    /// Show only the output of this container, without its name before each line
+    #[arg(short, long, value_name = "NAME")]
+    container: Option<String>,
     #[command(flatten)]
     options: LogOptions,
     /// Show only the output of the last run that has ended, or of the N-th last
@@ -37,8 +40,7 @@ pub struct LogsArgs {
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct LogOptions {
-    /// Show only the output of this container, without its name before each line
-    #[arg(short, long, value_name = "NAME")]
+    #[arg(skip)]
     pub container: Option<String>,
     /// Keep printing, also after a failover or a restart, until the workload has stopped
     #[arg(short, long)]
@@ -348,7 +350,8 @@ pub fn run(args: &LogsArgs, global: &GlobalArgs) -> Result<()> {
         OutputStream::Stdout => io::stdout().write_all(&line.format(&args.options)),
         OutputStream::Stderr => io::stderr().write_all(&line.format(&args.options)),
     };
-    read_lines(global.workload(&args.name)?, &args.options, args.previous, &print)?;
+    let options = LogOptions { container: args.container.clone(), ..args.options.clone() };
+    read_lines(global.workload(&args.name)?, &options, args.previous, &print)?;
     Ok(io::stdout().flush()?)
 }
 

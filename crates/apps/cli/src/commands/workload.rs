@@ -67,6 +67,9 @@ pub struct KillArgs {
     /// The signal for the first process; after SIGKILL or the stop-signal, the workload is not restarted
     #[arg(short, long, default_value_t = SIGKILL)]
     signal: Signal,
+    /// Signal only this container, whose restart policy then applies; without it, SIGKILL ends all containers
+    #[arg(short, long, value_name = "NAME")]
+    container: Option<String>,
 }
 
 // The arguments of a command for one workload, and the names of further workloads.
@@ -251,8 +254,8 @@ pub fn kill(args: &KillArgs, global: &GlobalArgs) -> Result<u8> {
             !is_stopped,
             Error::new(ErrorCode::WrongState, format!("cannot kill {name}: it is not running"))
         );
-        let request = ReplicaRequest::Signal { signal: args.signal };
-        if args.signal != SIGKILL {
+        let request = ReplicaRequest::Signal { signal: args.signal, container: args.container.clone() };
+        if args.signal != SIGKILL || args.container.is_some() {
             workload.call(request)?;
             return global.print_message(format_args!("{name}: {} sent", args.signal));
         }

@@ -126,7 +126,7 @@ fn containers_are_controlled_one_by_one_and_stop_before_their_dependencies() {
     assert!(pollux(dir, &["logs", "-c", "none", "vm"]).1.contains("--container: db, web"));
     run_ok(dir, &["cp", "-c", "web", "vm:/up", &path_in(dir, "up")]);
     assert_eq!(std::fs::read_to_string(dir.join("up")).unwrap(), "web\n");
-    client.call(ReplicaRequest::Signal { signal: "QUIT".parse().unwrap(), container: Some("web".into()) }).unwrap();
+    run_ok(dir, &["kill", "-s", "QUIT", "-c", "web", "vm"]);
     wait_until_up("web", 2);
     control(ContainerAction::Restart);
     wait_until_up("web", 3);

@@ -66,7 +66,7 @@ fn an_error_names_key_and_line_and_has_a_hint() {
         (format!("{NATIVE_TABLE}sysctls = {{ 'vm.swappiness' = '1' }}"), ":3: machine.native.sysctls:"),
         (format!("{NATIVE_TABLE}sysctls = {{ 'kernel.sem' = '1 2' }}"), ":3: machine.native.sysctls:"),
         (format!("{NATIVE_TABLE}resolver.hosts = ['db']"), ":3: machine.native.resolver.hosts:"),
-        (format!("{NATIVE_TABLE}{}", container("a", "")), ":2: machine.native.command: each"),
+        (format!("{NATIVE_TABLE}{}", container("a", "")), ":2: machine.native.rootfs: each"),
         (container("a", "") + &container("a", ""), "machine.native.container.name:"),
         (container("a", "env = ['A']"), ":4: machine.native.container.env:"),
         (container("a", "depends-on.b = 'started'"), "which is no container"),
