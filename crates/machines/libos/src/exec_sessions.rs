@@ -124,7 +124,9 @@ impl Libos {
                 self.detach_session(id);
             }
             AgentRequest::DetachAll => {
-                self.exec_agent.logs.iter_mut().for_each(ContainerLog::remove_all_readers);
+                for log in &mut self.exec_agent.logs {
+                    log.remove_all_readers();
+                }
                 for id in Vec::from_iter(self.exec_agent.sessions.keys().copied()) {
                     self.detach_session(id);
                 }

@@ -346,7 +346,7 @@ fn run_agent_requests(mut guest: Guest, operations: &[u8]) {
             6 => AgentRequest::Ack(u64::from(a) << (b % 64)),
             7 => AgentRequest::Detach,
             8 => AgentRequest::Resize(size),
-            9 => AgentRequest::Log { follow: a % 2 == 0 },
+            9 => AgentRequest::Log { follow: a % 2 == 0, container: (b % 4 == 0).then_some(c.into()) },
             10 => AgentRequest::Signal(u32::from(a % 24)),
             11 => AgentRequest::CloseStdin,
             _ => AgentRequest::Input(encode_message(0, &file_request([a, b, c]))),

@@ -29,6 +29,7 @@ struct Worker {
 }
 
 /// How a worker gives the token up, and which worker gets it next.
+#[expect(clippy::large_enum_variant, reason = "it is returned once, and a box would cost each run an allocation")]
 enum Release {
     /// The host process passes it on with its next request.
     Respond(GuestResponse, usize),
