@@ -11,6 +11,7 @@ mod global;
 mod help;
 mod logs;
 mod output;
+mod primary_watch;
 mod protection_args;
 #[cfg(test)]
 mod reference;

@@ -4,6 +4,7 @@
 //! the oldest output that is kept, and what lies before that offset is skipped.
 
 use crate::global::GlobalArgs;
+use crate::primary_watch::{PrimaryWatch, has_same_primary};
 use crate::time_args::Timestamp;
 use anyhow::Result;
 use clap::Args;
@@ -252,10 +253,11 @@ impl LogReader<'_> {
     fn read_current_run(&mut self, info: &WorkloadInfo) -> Result<bool> {
         let follow = self.follows();
         let container = self.lines.options.container.clone();
-        let session = LogSession::start(self.workload.open(ReplicaRequest::Logs { follow, container })?.1)?;
+        let (_, connection) = self.workload.open(ReplicaRequest::Logs { follow, container })?;
+        let _watch = PrimaryWatch::start(&self.workload, Some(info.clone()), &connection)?;
+        let session = LogSession::start(connection)?;
         // The run may have ended, and another may have started, since `info` was read.
-        let is_same_run = |now: WorkloadInfo| now.runs.last() == info.runs.last() && now.primary == info.primary;
-        if session.run.is_some() || self.workload.daemon().is_ok() && !is_same_run(self.workload.info()?) {
+        if session.run.is_some() || self.workload.daemon().is_ok() && !has_same_primary(info, &self.workload.info()?) {
             return Ok(false);
         }
         self.select_host(info, info.primary.as_ref());

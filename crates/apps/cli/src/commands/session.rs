@@ -2,6 +2,7 @@
 
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
+use crate::primary_watch::PrimaryWatch;
 use crate::spec_args::expand_env;
 use anyhow::{Result, ensure};
 use clap::Args;
@@ -74,11 +75,19 @@ impl Sender {
     }
 }
 
-pub(super) fn open_session(name: &str, request: ReplicaRequest, global: &GlobalArgs) -> Result<Connection> {
-    match global.workload(name)?.open(request)? {
-        (Response::Attached, connection) => Ok(connection.stream().set_read_timeout(None).map(|()| connection)?),
-        (other, _) => Err(other.into_unexpected_error().into()),
-    }
+pub(super) fn open_session(
+    name: &str,
+    request: ReplicaRequest,
+    global: &GlobalArgs,
+) -> Result<(Connection, PrimaryWatch)> {
+    let workload = global.workload(name)?;
+    let connection = match workload.open(request)? {
+        (Response::Attached, connection) => connection,
+        (other, _) => return Err(other.into_unexpected_error().into()),
+    };
+    connection.stream().set_read_timeout(None)?;
+    let watch = PrimaryWatch::start(&workload, None, &connection)?;
+    Ok((connection, watch))
 }
 
 /// Prints the output until the session ends. Returns the exit status, or `None` if the connection was closed without
@@ -124,7 +133,7 @@ pub fn exec(args: ExecArgs, global: &GlobalArgs) -> Result<u8> {
     }
     let env = expand_env(&env_file, &env)?;
     let request = ExecRequest { command, env, user, workdir, container, terminal: tty.then(window_size), detach };
-    let mut connection = open_session(&name, ReplicaRequest::Exec(request), global)?;
+    let (mut connection, _watch) = open_session(&name, ReplicaRequest::Exec(request), global)?;
     // The guest's terminal interprets the keys, such as Ctrl-C and Ctrl-Z.
     let terminal = if tty && reads_input { RawTerminal::enter_transparent() } else { None };
     let sender = Sender::new(&connection)?;
@@ -183,7 +192,7 @@ fn forward_stdin(sender: &Sender, credits: &Receiver<u64>) {
 }
 
 pub fn console(name: &str, global: &GlobalArgs) -> Result<()> {
-    let mut connection = open_session(name, ReplicaRequest::Console, global)?;
+    let (mut connection, _watch) = open_session(name, ReplicaRequest::Console, global)?;
     let sender = Sender::new(&connection)?;
     let socket = connection.stream().try_clone()?;
     eprintln!("attached to {name}; Ctrl-] detaches");

@@ -160,8 +160,18 @@ fn log_is_one_stream_across_failovers_and_restarts() {
     };
     cluster.run_ok(0, &["apply", "--name", "vm", "-e", "STEP=1"]);
     wait_for_run(1);
-    fail_over(&cluster);
+    // A frozen host, like one without power, closes no connection.
+    let [primary, _] = cluster.wait_for_primary_and_backup();
+    assert_ne!(primary, 2, "the readers use that host");
+    let mut exec = start(&cluster, 2, "exec", "exec vm sh -c echo;sleep\t1000");
+    eventually("the program has started", || exec.log().find('\n'));
     wait_for_lines(&follower);
+    cluster.signal(primary, Signal::STOP);
+    exec.expect_exit(1);
+    wait_for_lines(&follower);
+    cluster.signal(primary, Signal::KILL);
+    cluster.restart(primary);
+    cluster.wait_for_primary_and_backup();
     cluster.run_ok(0, &["switchover", "vm"]);
     wait_for_lines(&follower);
     cluster.run_ok(0, &["apply", "--name", "vm", "-e", "STEP=2"]);

@@ -4,6 +4,7 @@ use super::to_path;
 use crate::commands::session::open_session;
 use crate::global::GlobalArgs;
 use crate::output::sanitize;
+use crate::primary_watch::PrimaryWatch;
 use anyhow::{Result, anyhow, bail, ensure};
 use pollux_api::{Connection, ExecRequest, MAX_STDIN_BYTES, ReplicaRequest, Response, STDIN_WINDOW, StreamRequest};
 use pollux_libos::exec_agent::{MessageDecoder, encode_message};
@@ -12,6 +13,7 @@ use std::io::{self, Write};
 
 pub struct FileSession {
     connection: Connection,
+    _watch: PrimaryWatch,
     /// Encoded requests that do not fill a message yet.
     unsent: Vec<u8>,
     /// The bytes that may be sent before the guest has read more.
@@ -35,8 +37,8 @@ impl FileSession {
     pub fn open(name: &str, container: Option<String>, user: &str, global: &GlobalArgs) -> Result<Self> {
         let request =
             ExecRequest { user: Some(user.into()), workdir: Some("/".into()), container, ..ExecRequest::default() };
-        let connection = open_session(name, ReplicaRequest::TransferFiles(request), global)?;
-        Ok(Self { connection, unsent: Vec::new(), window: STDIN_WINDOW, responses: MessageDecoder::default() })
+        let (connection, _watch) = open_session(name, ReplicaRequest::TransferFiles(request), global)?;
+        Ok(Self { connection, _watch, unsent: Vec::new(), window: STDIN_WINDOW, responses: MessageDecoder::default() })
     }
 
     /// Receives one message of the session.
