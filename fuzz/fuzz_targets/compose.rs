@@ -1,17 +1,23 @@
 //! Fuzzes the parsers of Compose files and of environment files.
 //!
-//! Invariants for any text: no panic; each service comes after those that it depends on.
+//! Invariants for any text: no panic; each workload comes after those that it depends on.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_compose::{Context, Project, Variables, parse_env_file};
+use pollux_compose::{Document, Project, Sources, Variables, parse_env_file};
+use std::path::Path;
 
 fuzz_target!(|text: &str| {
-    let variables = Variables([("SET".into(), "value".into()), ("EMPTY".into(), String::new())].into());
-    let _ = parse_env_file(text, &variables);
-    let context = Context { file: "/nonexistent/shop/compose.yaml".as_ref(), name: None, variables: &variables };
-    let Ok(Project { services, .. }) = Project::parse(text, &context) else { return };
-    for (index, service) in services.iter().enumerate() {
-        assert!(service.depends_on.keys().all(|name| services[..index].iter().any(|other| other.name == *name)));
+    let environment = Variables([("SET".into(), "value".into()), ("EMPTY".into(), String::new())].into());
+    let _ = parse_env_file(text, &environment);
+    // The second part overrides the first, and is also what every `extends` and `include` reads.
+    let (first, second) = text.split_once("\n---\n").unwrap_or((text, "{}"));
+    let read = |path: &Path| Ok(if path.ends_with("compose.yaml") { first } else { second }.to_owned());
+    let files = vec!["compose.yaml".into(), "other.yaml".into()];
+    let sources = Sources { working_directory: "/nonexistent/shop".into(), files, environment, ..Sources::default() };
+    let Ok(project) = Document::load_with(&sources, &read).and_then(|document| document.convert(&[])) else { return };
+    for (index, workload) in project.workloads.iter().enumerate() {
+        let later = Project { workloads: project.workloads[index..].into(), ..Project::default() };
+        assert!(workload.depends_on.keys().all(|name| later.workloads_of(name).next().is_none()));
     }
 });

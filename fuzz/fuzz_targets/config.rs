@@ -16,7 +16,7 @@ mod image_name;
 
 use config::{Config, Subnet};
 use libfuzzer_sys::fuzz_target;
-use pollux_api::spec::{Console, Destination, Disk, InterfaceAddress, Mac, Machine, Net, Port, Seed, SpecFile, Volume};
+use pollux_api::spec::{Console, Destination, Disk, InterfaceAddress, Mac, Machine, Net, Port, Seed, SpecFile, MountRequest};
 use pollux_api::{ByteSize, Interval};
 use pollux_codec::crc32c;
 use pollux_riscv::config::{MAX_HARTS, VIRTIO_SLOTS};
@@ -53,7 +53,7 @@ fn round_trip<T: FromStr + Display + PartialEq + Debug>(text: &str) -> Option<T>
 /// Parses the text as the value of each kind of flag.
 fn flag(text: &str) {
     let _ = (text.parse::<Disk>(), text.parse::<Net>(), pollux_arbiter::validate_name(text));
-    let _ = text.parse::<Volume>().map(|volume| volume.mount_point());
+    let _ = (MountRequest::parse_volume(text), MountRequest::parse_mount(text), MountRequest::parse_tmpfs(text));
     let _ = (round_trip::<ByteSize>(text), round_trip::<Interval>(text), round_trip::<Seed>(text));
     let _ = (round_trip::<InterfaceAddress>(text), round_trip::<Destination>(text));
     let _ = (round_trip::<Mac>(text), round_trip::<Port>(text), round_trip::<Console>(text));

@@ -4,7 +4,9 @@ use crate::errors::invalid_argument;
 use crate::output::sanitize;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
-use pollux_api::spec::{HealthCheck, Machine, Native, Port, Protocol, Secret, Volume};
+use pollux_api::spec::{
+    HealthCheck, Machine, Native, Port, Protocol, RESERVED_MOUNTS, Signal, Volume, VolumeMount, normalize_target,
+};
 use pollux_api::{ByteSize, Error, ErrorCode, Interval, Spec};
 use pollux_demo::ProgressDisplay;
 use pollux_image::{ImageConfig, ImageHealthCheck, Progress};
@@ -27,13 +29,7 @@ pub struct ContainerArgs {
 pub struct PullArgs {
     /// When the image is pulled [default: missing]
     #[arg(long = "pull", value_name = "POLICY")]
-    policy: Option<PullPolicy>,
-}
-
-impl From<PullArgs> for ContainerArgs {
-    fn from(pull: PullArgs) -> Self {
-        Self { pull, publish_all: false }
-    }
+    pub policy: Option<PullPolicy>,
 }
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
@@ -120,40 +116,73 @@ pub fn find_or_pull(store: &ImageStore, text: &str, policy: PullPolicy) -> Resul
     find().map_err(|error| image_error(if policy == PullPolicy::Never { "find" } else { "pull" }, text, &error))
 }
 
-impl ContainerArgs {
-    /// Makes `spec` name its image by digest and have the image's archive as its root file system. Takes the stop
-    /// signal and the health check from the image unless they are set. Returns the image's configuration, or `None` if
-    /// `spec` has no image or has its archive already.
-    pub fn resolve(self, spec: &mut Spec, has_daemon: bool) -> Result<Option<ImageConfig>> {
-        let Machine::Native(Native { image: Some(name), rootfs: rootfs @ None, .. }) = &mut spec.machine else {
-            let error = invalid_argument("--pull and --publish-all need an image", "name one, or leave them out");
-            ensure!(self == Self::default(), error);
-            return Ok(None);
+/// The image of one container.
+#[derive(Clone, Debug, Default)]
+pub struct ResolvedImage {
+    /// `None` for the only container of a workload.
+    pub container: Option<String>,
+    pub config: ImageConfig,
+}
+
+/// Takes the stop signal and the health check from an image, unless they are set.
+fn apply_defaults(
+    config: &ImageConfig,
+    stop_signal: &mut Option<Signal>,
+    health: &mut Option<HealthCheck>,
+    has_daemon: bool,
+) -> Result<(), Error> {
+    if stop_signal.is_none() && !config.stop_signal.is_empty() {
+        let error = |cause| {
+            Error::new(ErrorCode::ImageError, format!("cannot use the image's STOPSIGNAL: {cause}"))
+                .hint("add --stop-signal")
         };
-        let store = open_store()?;
-        let image = find_or_pull(&store, name, self.pull.policy.unwrap_or(PullPolicy::Missing))?;
-        let archive = rootfs.insert(store.archive(&image));
-        let config = ImageConfig::read(archive).with_context(|| format!("cannot read {}", archive.display()))?;
-        *name = image.pinned;
-        if spec.stop_signal.is_none() && !config.stop_signal.is_empty() {
-            let error = |cause| {
-                Error::new(ErrorCode::ImageError, format!("cannot use the image's STOPSIGNAL: {cause}"))
-                    .hint("add --stop-signal")
-            };
-            spec.stop_signal = Some(config.stop_signal.parse().map_err(error)?);
-        }
-        match health_check(&config.health_check) {
-            Some(check) if has_daemon => {
-                // A table that has only the times takes the image's command.
-                let own = spec.health.get_or_insert_with(|| check.clone());
-                if !own.disable && own.command.is_empty() && own.tcp.is_none() && own.http.is_none() {
-                    own.command = check.command;
-                }
+        *stop_signal = Some(config.stop_signal.parse().map_err(error)?);
+    }
+    match health_check(&config.health_check) {
+        Some(check) if has_daemon => {
+            // A table that has only the times takes the image's command.
+            let own = health.get_or_insert_with(|| check.clone());
+            if !own.disable && own.command.is_empty() && own.tcp.is_none() && own.http.is_none() {
+                own.command = check.command;
             }
-            Some(_) => tracing::info!("the image's health check runs only with -d"),
-            None => {}
         }
-        Ok(Some(config))
+        Some(_) => tracing::info!("the image's health check runs only with -d"),
+        None => {}
+    }
+    Ok(())
+}
+
+impl ContainerArgs {
+    /// Makes each container of `spec` name its image by digest, and have the image's archive as its root file system.
+    /// Takes the stop signal and the health check from the image unless they are set. Returns the images of the
+    /// containers that did not have their archive yet.
+    pub fn resolve(self, spec: &mut Spec, has_daemon: bool) -> Result<Vec<ResolvedImage>> {
+        let mut images = Vec::new();
+        if let Machine::Native(native) = &mut spec.machine {
+            let mut containers = native.all_containers();
+            for container in &mut containers {
+                let Some(name) = container.image.as_mut().filter(|_| container.rootfs.is_none()) else { continue };
+                let store = open_store()?;
+                let image = find_or_pull(&store, name, self.pull.policy.unwrap_or(PullPolicy::Missing))?;
+                let archive = container.rootfs.insert(store.archive(&image));
+                let config =
+                    ImageConfig::read(archive).with_context(|| format!("cannot read {}", archive.display()))?;
+                *name = image.pinned;
+                if container.name.is_empty() {
+                    apply_defaults(&config, &mut spec.stop_signal, &mut spec.health, has_daemon)?;
+                } else {
+                    apply_defaults(&config, &mut container.stop_signal, &mut container.health, has_daemon)?;
+                }
+                images.push(ResolvedImage {
+                    container: Some(container.name.clone()).filter(|own| !own.is_empty()),
+                    config,
+                });
+            }
+            native.set_containers(containers);
+        }
+        let error = invalid_argument("--pull and --publish-all need an image", "name one, or leave them out");
+        ensure!(!images.is_empty() || self == Self::default(), error);
+        Ok(images)
     }
 
     /// Adds the image's volumes and ports that `spec` does not cover. Without `adds_volumes`, it only warns of the volumes.
@@ -161,34 +190,25 @@ impl ContainerArgs {
     pub fn add_volumes_and_ports(
         self,
         spec: &mut Spec,
-        config: &ImageConfig,
+        ResolvedImage { container, config }: &ResolvedImage,
         adds_volumes: bool,
         size: Option<ByteSize>,
     ) -> Result<()> {
         let Machine::Native(native) = &mut spec.machine else { return Ok(()) };
-        for target in &config.volumes {
-            let volume = Volume { target: format!("/{target}"), size, ..Volume::default() };
-            let volume = Volume { target: volume.mount_point(), ..volume };
-            let path = Path::new(&volume.target);
-            let shown = sanitize(&volume.target);
-            let mut mounts: Vec<_> = native.volumes.iter().map(Volume::mount_point).collect();
-            mounts.extend(pollux_api::spec::RESERVED_MOUNTS.map(Into::into));
-            mounts.extend(native.secrets.first().map(|_| Secret::DIRECTORY.into()));
-            if mounts.iter().any(|mount| path.starts_with(mount)) {
+        for target in config.volumes.iter().map(|target| normalize_target(target)) {
+            if is_covered(native, container.as_deref(), Path::new(&target)) {
                 continue;
-            } else if let Some(inner) = mounts.iter().find(|mount| Path::new(mount).starts_with(path)) {
+            }
+            if !adds_volumes {
+                let shown = sanitize(&target);
                 tracing::warn!(
-                    "mounts cannot be nested, so the image's volume {shown} is in memory, except for {inner}"
+                    "the data in {shown} is lost when the workload stops; `run -v ./DIRECTORY:{shown}` keeps it"
                 );
-            } else if adds_volumes {
-                if size.is_none() {
-                    tracing::info!(
-                        "{shown} is a volume of 1G; -v {shown},size=SIZE or x-pollux.volume-size chooses the size of a new one"
-                    );
-                }
-                native.volumes.push(volume);
+            } else if container.is_none() {
+                native.volumes.push(Volume { target, size, ..Volume::default() });
             } else {
-                tracing::warn!("the data in {shown} is lost when the workload stops; `run -v FILE:{shown}` keeps it");
+                let mounts = vec![VolumeMount { container: container.clone(), target, ..VolumeMount::default() }];
+                native.volumes.push(Volume { mounts, size, ..Volume::default() });
             }
         }
         for text in config.ports.iter().filter(|_| self.publish_all) {
@@ -204,6 +224,19 @@ impl ContainerArgs {
         }
         Ok(())
     }
+}
+
+/// Whether `container` needs no volume at `path`: another mount is there, or a writable volume contains it.
+fn is_covered(native: &Native, container: Option<&str>, path: &Path) -> bool {
+    let mut mounts =
+        native.volumes.iter().flat_map(Volume::all_mounts).filter(|own| own.container.as_deref() == container);
+    let has_volume =
+        mounts.any(|mount| path == Path::new(&mount.target) || !mount.read_only && path.starts_with(&mount.target));
+    let own =
+        native.all_containers().into_iter().find(|own| own.name == container.unwrap_or_default()).unwrap_or_default();
+    let mut others = own.binds.iter().map(|bind| &bind.target).chain(own.tmpfs.iter().map(|tmpfs| &tmpfs.target));
+    let is_reserved = path.as_os_str().is_empty() || RESERVED_MOUNTS.iter().any(|reserved| path.starts_with(reserved));
+    has_volume || is_reserved || others.any(|target| path == Path::new(target))
 }
 
 /// Converts an image's check. Returns `None` if it has none.
@@ -250,14 +283,18 @@ mod tests {
     }
 
     #[test]
-    fn image_volumes_are_added_unless_another_mount_overlaps() {
-        let volumes = ["a.img:/a", "b.img:/b/inner"].map(|text| text.parse().expect("parse the volume")).into();
+    fn image_volumes_are_added_unless_a_volume_contains_them() {
+        let volumes = ["/a", "/b/inner"].map(|target| Volume { target: target.into(), ..Volume::default() }).into();
         let mut spec = Spec { machine: Machine::Native(Native { volumes, ..Native::default() }), ..Spec::default() };
         let volumes = ["/a", "/a/x", "/ab", "/b", "c/", "/c/d", "/dev/shm"].map(String::from).into();
         let config = ImageConfig { volumes, ports: vec!["80:80".into()], ..ImageConfig::default() };
+        let config = ResolvedImage { container: None, config };
         ContainerArgs::default().add_volumes_and_ports(&mut spec, &config, true, None).expect("add the volumes");
         let Machine::Native(native) = &spec.machine else { panic!("{spec:?}") };
-        assert_eq!(Vec::from_iter(native.volumes.iter().map(|own| &*own.target)), ["/a", "/b/inner", "/ab", "/c"]);
+        assert_eq!(
+            Vec::from_iter(native.volumes.iter().map(|own| &*own.target)),
+            ["/a", "/b/inner", "/ab", "/b", "/c"]
+        );
         let publish_all = ContainerArgs { publish_all: true, pull: PullArgs::default() };
         assert!(publish_all.add_volumes_and_ports(&mut spec, &config, true, None).is_err());
     }

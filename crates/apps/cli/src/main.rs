@@ -9,7 +9,9 @@ mod docker_commands;
 mod errors;
 mod global;
 mod help;
+mod host_files;
 mod logs;
+mod mount_args;
 mod output;
 mod primary_watch;
 mod protection_args;
@@ -248,6 +250,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Cp(args) => return ssh::cp(args, global),
         Command::Vm(VmCommand::Ssh(args)) => return ssh::ssh(args, global),
         Command::Image(command) => return image::run(command, global),
+        Command::Compose(args) => return compose::run(&args, global),
         Command::Volume(command) => return volume::run(&command, global),
         Command::Demo(args) => return pollux_demo::run(&args, global.json).map(|passed| u8::from(!passed)),
         Command::Inspect(args) => return inspect::inspect(&args, global),
@@ -282,7 +285,6 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Cluster(command) => cluster::run(command, global),
         Command::Serve(command) => serve::run(command, global),
         Command::Runner(command) => runner::run(&command, global),
-        Command::Compose(args) => compose::run(&args, global),
         Command::Api(command) => api::run(command, global),
         Command::Completion { shell } => manual::completion(shell),
         Command::Manual { directory } => manual::manual(&directory),

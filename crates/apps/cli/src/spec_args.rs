@@ -3,6 +3,7 @@
 
 use crate::container::{self, ContainerArgs};
 use crate::errors::invalid_argument;
+use crate::mount_args::{MountArgs, place_host_volumes};
 use crate::protection_args::ProtectionArgs;
 use crate::runtime_args::RuntimeArgs;
 use anyhow::{Context, Result};
@@ -10,7 +11,6 @@ use clap::Args;
 use pollux_api::spec::{
     Clock, Console, CpuModel, Cpus, Destination, Disk, Engine, HealthCheck, History, HttpTarget, InterfaceAddress,
     Machine, Native, Net, OnExit, Port, Restart, Secret, Seed, Signal, SpecError, SpecFile, StrategyKind, VmSpec,
-    Volume,
 };
 use pollux_api::{ByteSize, Interval, Spec};
 use pollux_io::outfile::InputFiles;
@@ -50,6 +50,9 @@ pub struct SpecArgs {
     /// On the cluster network, talk only to the workloads that have an alias in one of its groups
     #[arg(long)]
     isolate: bool,
+    /// Reach nothing outside the cluster network
+    #[arg(long)]
+    internal: bool,
     /// Let the workload reach a host's own service, a link-local address or the store
     #[arg(long, value_name = "host|IP[/PREFIX][:PORT]")]
     allow_egress: Vec<Destination>,
@@ -87,6 +90,8 @@ pub struct SpecArgs {
     native: NativeArgs,
     #[command(flatten)]
     runtime: RuntimeArgs,
+    #[command(flatten)]
+    mounts: MountArgs,
     #[command(flatten)]
     vm: VmArgs,
     #[command(flatten)]
@@ -156,9 +161,6 @@ struct NativeArgs {
     /// A directory or a tar archive to lay over the root file system
     #[arg(long, value_name = "PATH")]
     overlay: Option<PathBuf>,
-    /// Keep a directory in a disk image, which is created if needed; a host directory is copied into one
-    #[arg(short, long, value_name = "[SOURCE:]/TARGET[,size=SIZE]")]
-    volume: Vec<Volume>,
     /// Set an environment variable; without a value, copy it from the current environment
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
@@ -295,8 +297,6 @@ impl SpecArgs {
     pub fn load_over(mut self, base: Spec, target: Target) -> Result<Spec> {
         let path = self.source.take_if(|source| container::is_file_argument(source));
         let file = path.as_deref().map(SpecFile::read).transpose()?;
-        // The volumes of an existing workload cannot change.
-        let is_new = file.is_some() || base == Spec::default();
         let mut spec = file.as_ref().map_or(Ok(base), SpecFile::parse)?;
         self.native.env = expand_env(&self.native.env_file, &self.native.env)?;
         let locate =
@@ -306,18 +306,22 @@ impl SpecArgs {
         let container = self.container;
         let has_daemon = target == Target::Daemon;
         override_key(&mut spec.stop_signal, self.lifecycle.stop_signal.take());
-        let image = container.resolve(&mut spec, has_daemon)?;
-        self.apply(&mut spec).map_err(locate)?;
-        image
-            .map(|image| container.add_volumes_and_ports(&mut spec, &image, has_daemon && is_new, None))
-            .transpose()?;
+        let images = container.resolve(&mut spec, has_daemon)?;
+        let directory = std::env::current_dir().context("cannot find the working directory")?;
+        self.apply(&mut spec, &directory).map_err(locate)?;
+        if let Machine::Native(native) = &mut spec.machine {
+            place_host_volumes(native, target == Target::Foreground);
+        }
+        for image in &images {
+            container.add_volumes_and_ports(&mut spec, image, has_daemon, None)?;
+        }
         match target {
             Target::Undecided => spec.validate(),
             Target::Foreground => spec.validate_foreground(),
             Target::Daemon => spec.validate_managed(),
         }
         .map_err(locate)?;
-        spec.resolve_paths(&std::env::current_dir().context("cannot find the working directory")?);
+        spec.resolve_paths(&directory);
         // Refuse a console file that would overwrite the specification file. The replica checks the other input files,
         // but does not know this one.
         if let (Some(file), Some(Console::File(console))) = (&path, &spec.console) {
@@ -349,13 +353,15 @@ impl SpecArgs {
         Ok(())
     }
 
-    fn apply(self, spec: &mut Spec) -> Result<(), SpecError> {
+    /// Relative paths of mounts start at `directory`.
+    fn apply(self, spec: &mut Spec, directory: &Path) -> Result<(), SpecError> {
         override_key(&mut spec.name, self.name);
         override_key(&mut spec.memory, self.memory);
         let labels = self.label.iter().map(|label| label.split_once('=').unwrap_or((label, "")));
         spec.labels.extend(labels.map(|(name, value)| (name.into(), value.into())));
         override_list(&mut spec.aliases, self.network_alias);
         spec.isolate |= self.isolate;
+        spec.internal |= self.internal;
         override_list(&mut spec.allow_egress, self.allow_egress);
         override_list(&mut spec.ports, self.publish);
         override_list(&mut spec.nets, self.net);
@@ -392,7 +398,9 @@ impl SpecArgs {
         self.lifecycle.apply(spec);
         self.update.apply(spec);
         self.history.apply(&mut spec.history)?;
-        let has_native = self.native != NativeArgs::default() || self.runtime != RuntimeArgs::default();
+        let has_native = self.native != NativeArgs::default()
+            || self.runtime != RuntimeArgs::default()
+            || self.mounts != MountArgs::default();
         let has_vm = self.vm != VmArgs::default();
         if has_vm && spec.machine == Machine::default() {
             spec.machine = if self.vm.kvm { Machine::Kvm } else { Machine::Riscv }(VmSpec::default());
@@ -403,6 +411,8 @@ impl SpecArgs {
         self.protection.apply(&mut spec.protection);
         match &mut spec.machine {
             Machine::Native(native) if !has_vm => {
+                let invalid = |cause: String| conflict_error("machine.native.volume", &cause, "leave that mount out");
+                self.mounts.apply(native, directory).map_err(invalid)?;
                 self.native.apply(native);
                 self.runtime.apply(native);
             }
@@ -467,7 +477,6 @@ impl NativeArgs {
         override_key(&mut native.rootfs, self.rootfs);
         override_key(&mut native.overlay, self.overlay);
         override_key(&mut native.hostname, self.hostname);
-        override_list(&mut native.volumes, self.volume);
         native.env.retain(|old| self.env.iter().all(|new| new.split('=').next() != old.split('=').next()));
         native.env.extend(self.env);
         override_list(&mut native.secrets, self.secret);

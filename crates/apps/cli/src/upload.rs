@@ -1,36 +1,80 @@
 //! Sends a specification and its files to a daemon.
 
 use crate::container::open_store;
+use crate::host_files::{self, Packing, this_machine};
 use anyhow::Result;
 use pollux_api::archive::Archive;
-use pollux_api::spec::{Machine, Native};
-use pollux_api::{Applied, DaemonClient, Error, ErrorCode, Spec};
+use pollux_api::spec::Machine;
+use pollux_api::{Applied, DaemonClient, Error, ErrorCode, Spec, VolumeInfo};
 use pollux_vmm::PackedFiles;
 
 fn archive_of(files: &PackedFiles) -> Result<Archive> {
     let mut archive = Archive::new(&files.spec)?;
-    if let Machine::Native(Native { image: Some(_), rootfs: Some(path), .. }) = &files.spec.machine
-        && let Some(digest) = open_store()?.archive_digest(path)
+    if let Machine::Native(native) = &files.spec.machine
+        && native.all_containers().iter().any(|container| container.image.is_some())
     {
-        archive.set_rootfs_digest(digest);
+        let store = open_store()?;
+        archive.set_known_digests(|path| store.archive_digest(path));
     }
     Ok(archive)
 }
 
+/// Returns the volumes of the cluster, if `spec` names any.
+fn known_volumes(daemon: &DaemonClient, spec: &Spec) -> Result<Vec<VolumeInfo>, Error> {
+    if spec.machine.volumes().iter().all(|volume| volume.name.is_none()) {
+        Ok(Vec::new())
+    } else {
+        daemon.volumes(false)
+    }
+}
+
 /// Creates a stopped workload.
-pub fn create(daemon: &DaemonClient, spec: &Spec) -> Result<()> {
+pub fn create(daemon: &DaemonClient, spec: &Spec, packing: Packing<'_>) -> Result<()> {
     // The daemon would refuse the name only after it has received the disks.
-    if spec.machine.disks().iter().any(|disk| disk.path.exists()) && daemon.workload(&spec.name).is_ok() {
+    let has_data = spec.machine.disks().iter().any(|disk| disk.path.exists())
+        || spec.machine.volumes().iter().any(|volume| volume.host.is_some());
+    if has_data && daemon.workload(&spec.name).is_ok_and(|info| info.desired != pollux_api::DesiredState::Deleted) {
         let error =
             Error::new(ErrorCode::AlreadyExists, format!("cannot create {}: a workload has this name", spec.name));
         return Err(error.hint("choose another --name, or change the workload with `pollux apply`").into());
     }
-    let files = pollux_vmm::pack_files(spec)?;
+    let mut spec = spec.clone();
+    let volumes = &known_volumes(daemon, &spec)?;
+    let _archives = host_files::pack(&mut spec, Packing { volumes, ..packing })?;
+    let files = pollux_vmm::pack_files(&spec)?;
     Ok(daemon.create(&archive_of(&files)?)?)
 }
 
 /// Replaces the specification `old` of a workload. Its disks and its snapshot stay, and so are not sent.
-pub fn apply(daemon: &DaemonClient, old: &Spec, new: Spec, is_dry_run: bool) -> Result<Applied> {
-    let files = pollux_vmm::pack_files(&Archive::spec_for_update(old, new))?;
-    Ok(daemon.apply(&archive_of(&files)?, is_dry_run)?)
+pub fn apply(daemon: &DaemonClient, old: &Spec, new: Spec, packing: Packing<'_>) -> Result<Applied> {
+    let mut new = Archive::spec_for_update(old, new);
+    let volumes = &known_volumes(daemon, &new)?;
+    let _archives = host_files::pack(&mut new, Packing { volumes, is_update: true, ..packing })?;
+    let files = pollux_vmm::pack_files(&new)?;
+    Ok(daemon.apply(&archive_of(&files)?, packing.is_dry_run)?)
+}
+
+/// Passes the edits in the files of this machine on to a workload, as a start under Docker would. Returns whether there
+/// were any; a running workload has then been restarted.
+pub fn refresh_host_files(daemon: &DaemonClient, name: &str) -> Result<bool> {
+    let spec = daemon.workload(name)?.spec;
+    let Machine::Native(mut native) = spec.machine.clone() else { return Ok(false) };
+    let files = native.host_files_mut();
+    if let Some(machine) = files.iter().filter_map(|own| own.machine.as_ref()).find(|own| **own != this_machine()) {
+        tracing::info!("{name} has files from {machine}, which are not read again here");
+        return Ok(false);
+    }
+    // A directory that has moved away must not replace the workload's files with none.
+    if let Some(missing) = files.iter().find(|own| own.machine.is_some() && own.archive.is_some() && !own.path.exists())
+    {
+        tracing::warn!("{} does not exist; {name} keeps the files that it has", missing.path.display());
+    }
+    if files.iter().all(|own| own.machine.is_none()) {
+        return Ok(false);
+    }
+    let packing = Packing { keeps_missing: true, ..Packing::default() };
+    let Some(job) = apply(daemon, &spec, spec.clone(), packing)?.job else { return Ok(false) };
+    tracing::info!("{name} gets the files that have changed on this machine");
+    crate::wait::for_job(daemon, job)?;
+    Ok(true)
 }

@@ -1,179 +1,149 @@
-//! A service's `volumes` and `secrets`.
-//!
-//! A workload can move to another host, so nothing is mounted from this one. A writable directory becomes a volume with
-//! a copy of its content. A file or a read-only directory is copied into the root file system.
+//! A service's `volumes`, `tmpfs` and `volumes_from`, and the top-level `volumes`.
 
-use crate::yaml::{Node, Parsed};
-use crate::{Scope, VOLUME_LABEL_PREFIX};
-use pollux_api::ByteSize;
-use pollux_api::spec::{Native, Secret, Volume};
+use crate::draft::{Draft, Reference, Scope, host_access};
+use crate::project::{PROJECT_LABEL, ProjectVolume};
+use crate::settings;
+use crate::yaml::{Findings, Node, Parsed};
+use pollux_api::VolumeSettings;
+use pollux_api::spec::{MountRequest, MountSource, Tmpfs};
 use std::collections::BTreeMap;
-use std::path::{Component, Path, PathBuf};
+use std::path::PathBuf;
 
-enum Source {
-    Anonymous,
-    Named(String),
-    Host(PathBuf),
+const HOST_HINT: &str = "remove it, or run this service with Docker on that host";
+/// Images mount these in case their host lacks a module. Nothing can load one here, so a copy would only waste space.
+const KERNEL_MODULES: [&str; 2] = ["/lib/modules", "/usr/lib/modules"];
+
+pub(crate) fn read_volume<'a>(scope: Scope<'a>, draft: &mut Draft<'a>, node: &'a Node) -> Parsed<()> {
+    let mut request = match node.is_map() {
+        true => long_mount(node)?,
+        false => MountRequest::parse_volume(&node.text()?).map_err(|cause| node.invalid(cause, "correct it"))?,
+    };
+    request.size = request.size.or(draft.service.volume_size);
+    match &request.source {
+        MountSource::Host(path) => request.source = MountSource::Host(node.resolve(path)),
+        MountSource::Named(key) => {
+            let definition = scope.definition("volumes", key, node)?;
+            let volume = project_volume(scope, key, definition)?;
+            request.size = volume.settings.size.or(request.size).filter(|_| !volume.is_external);
+            request.source =
+                bound_path(definition)?.map_or(MountSource::Named(volume.settings.name), MountSource::Host);
+        }
+        _ => {}
+    }
+    request.resolve_path(scope.directory);
+    if matches!(&request.source, MountSource::Host(path) if KERNEL_MODULES.iter().any(|modules| path.starts_with(modules)))
+    {
+        draft
+            .note(format_args!("{} is empty; the service cannot load the host's kernel modules", request.mount.target));
+        request.source = MountSource::Tmpfs(Tmpfs::default());
+    }
+    if let Some(what) = request.host_access() {
+        return Err(host_access(node, &what, HOST_HINT));
+    }
+    draft.add_mount(request);
+    Ok(())
 }
 
-struct Mount {
-    source: Source,
-    target: PathBuf,
-    is_read_only: bool,
+fn long_mount(node: &Node) -> Parsed<MountRequest> {
+    node.check_keys(&["type", "source", "target", "read_only", "bind", "volume", "tmpfs", "consistency"])?;
+    let mut request = MountRequest::new(MountSource::Anonymous, &node.require("target")?.text()?);
+    request.mount.read_only = node.is_set("read_only")?;
+    let kind = node.require("type")?;
+    let kind_name = kind.text()?;
+    let options = node.get(&kind_name).cloned().unwrap_or_else(|| node.with_value(crate::yaml::Value::Map(Vec::new())));
+    match &*kind_name {
+        "volume" => {
+            options.check_keys(&["nocopy", "subpath"])?;
+            request.source = node.parse_key("source")?.map_or(MountSource::Anonymous, MountSource::Named);
+            request.mount.no_copy = options.is_set("nocopy")?;
+            request.mount.subpath = options.parse_key("subpath")?;
+        }
+        "bind" => {
+            options.check_keys(&["create_host_path", "propagation", "selinux", "recursive"])?;
+            let source = node.require("source")?;
+            let path = source.host_path()?;
+            // `docker compose config` writes the short syntax as an empty table `bind`.
+            let may_be_missing =
+                options.get("create_host_path").map_or(Ok(node.entry("bind").is_some()), Node::flag)?;
+            request.source = MountSource::Host(path.clone());
+            if !may_be_missing && !path.exists() && request.host_access().is_none() {
+                return Err(source.invalid(format!("{} does not exist", path.display()), "check the path"));
+            }
+        }
+        "tmpfs" => {
+            options.check_keys(&["size", "mode"])?;
+            let size = options.get("size").map(Node::size).transpose()?;
+            let mode = options.get("mode").map(Node::mode).transpose()?;
+            request.source = MountSource::Tmpfs(Tmpfs { size, mode, ..Tmpfs::default() });
+        }
+        other => return Err(kind.invalid(format!("{other:?} is not supported"), "use volume, bind or tmpfs")),
+    }
+    Ok(request)
 }
 
-fn target(node: &Node, text: &str) -> Parsed<PathBuf> {
-    let path: PathBuf = Path::new(text).components().collect();
-    match path.is_absolute() && path.parent().is_some() && !path.components().any(|part| part == Component::ParentDir) {
-        true => Ok(path),
-        false => Err(node.invalid(format!("{text:?} is not an absolute path below /"), "write a path such as /data")),
-    }
+pub(crate) fn read_tmpfs<'a>(_: Scope<'a>, draft: &mut Draft<'a>, node: &'a Node) -> Parsed<()> {
+    draft.add_mount(MountRequest::parse_tmpfs(&node.text()?).map_err(|cause| node.invalid(cause, "correct it"))?);
+    Ok(())
 }
 
-/// The value of `x-pollux.volume-size` in `node`.
-fn volume_size(node: &Node) -> Parsed<Option<ByteSize>> {
-    node.get("x-pollux").map_or(Ok(None), |settings| settings.parse_key("volume-size"))
+pub(crate) fn read_volumes_from<'a>(_: Scope<'a>, draft: &mut Draft<'a>, node: &'a Node) -> Parsed<()> {
+    let text = node.text()?;
+    let (service, is_read_only) = match text.split(':').collect::<Vec<_>>()[..] {
+        ["container", name] if !["ro", "rw"].contains(&name) => (name, false),
+        [service] => (service, false),
+        [service, mode @ ("ro" | "rw")] | ["container", service, mode @ ("ro" | "rw")] => (service, mode == "ro"),
+        _ => return Err(node.invalid(format!("{text:?} is not SERVICE[:ro]"), "correct it")),
+    };
+    let other = Reference { service: service.into(), node };
+    draft.start_after(other.clone());
+    draft.volumes_from.push((other, is_read_only));
+    draft
+        .note(format_args!("it gets the volumes that the file gives {service}, and not those that the image declares"));
+    Ok(())
 }
 
-impl Scope<'_> {
-    /// Parses `[SOURCE:]TARGET[:ro|:rw]`.
-    fn short_mount(&self, node: &Node) -> Parsed<Mount> {
-        let text = node.text()?;
-        let (source, path, mode) = match text.split(':').collect::<Vec<_>>()[..] {
-            [path] => ("", path, "rw"),
-            [path, mode @ ("rw" | "ro")] => ("", path, mode),
-            [source, path] => (source, path, "rw"),
-            [source, path, mode @ ("rw" | "ro")] => (source, path, mode),
-            _ => {
-                return Err(
-                    node.invalid(format!("{text:?} is not [SOURCE:]TARGET[:ro|:rw]"), "remove the other options")
-                );
-            }
-        };
-        let source = match source {
-            "" => Source::Anonymous,
-            path if path.starts_with(['.', '/', '~']) => Source::Host(self.host_path(path)),
-            name => Source::Named(name.into()),
-        };
-        Ok(Mount { source, target: target(node, path)?, is_read_only: mode == "ro" })
+/// Returns the directory of the host that the options of the driver `local` bind, if they do.
+fn bound_path(definition: &Node) -> Parsed<Option<PathBuf>> {
+    let Some(options) =
+        definition.get("driver_opts").filter(|options| options.entries().is_ok_and(|all| !all.is_empty()))
+    else {
+        return Ok(None);
+    };
+    let flags = options.parse_key::<String>("o")?.unwrap_or_default();
+    if flags.split(',').any(|flag| flag == "bind" || flag == "rbind") {
+        return Ok(Some(options.require("device")?.host_path()?));
     }
+    Err(host_access(
+        options,
+        "it is a file system that the host mounts",
+        "remove the options; Pollux replicates the volume",
+    ))
+}
 
-    fn long_mount(&self, node: &Node) -> Parsed<Mount> {
-        node.check_keys(|key| ["type", "source", "target", "read_only", "bind", "volume"].contains(&key))?;
-        node.get("volume").map(|options| options.check_keys(|_| false)).transpose()?;
-        if let Some(options) = node.get("bind") {
-            options.check_keys(|key| key == "create_host_path")?;
-            options.require_default("create_host_path", "true")?;
-        }
-        let kind = node.require("type")?;
-        let source = match &*kind.text()? {
-            "volume" => node.parse_key("source")?.map_or(Source::Anonymous, Source::Named),
-            "bind" => Source::Host(self.host_path(&node.require("source")?.text()?)),
-            other => {
-                return Err(kind.invalid(
-                    format!("{other:?} is not supported"),
-                    "use volume or bind; all other files are in memory",
-                ));
-            }
-        };
-        let is_read_only = node.parse_key("read_only")?.unwrap_or(false);
-        Ok(Mount { source, target: target(node, &node.require("target")?.text()?)?, is_read_only })
+fn project_volume(scope: Scope<'_>, key: &str, definition: &Node) -> Parsed<ProjectVolume> {
+    definition.check_keys(&["name", "external", "labels", "driver", "driver_opts"])?;
+    if let Some(driver) = definition.get("driver")
+        && driver.text()? != "local"
+    {
+        return Err(host_access(driver, "it is a plug-in of the host", "remove it; Pollux replicates the volume"));
     }
+    let (name, is_external) = scope.external_name(key, definition)?;
+    let mut labels = BTreeMap::from([(PROJECT_LABEL.into(), scope.project.into())]);
+    for (label, value) in definition.get("labels").map(Node::assignments).transpose()?.unwrap_or_default() {
+        labels.insert(label, value.unwrap_or_default());
+    }
+    let size = settings::own_volume_size(definition)?;
+    Ok(ProjectVolume { settings: VolumeSettings { name, size, labels }, is_external })
+}
 
-    /// Fails if another service writes to the volume or directory `name`.
-    fn claim(&mut self, name: String, service: &str, node: &Node) -> Parsed<()> {
-        let hint = "a volume belongs to one workload and moves with it; share the data through the network";
-        match self.volume_users.insert(name.clone(), service.into()) {
-            Some(other) => Err(node.invalid(format!("{name} is also a volume of {other}"), hint)),
-            None => Ok(()),
-        }
+/// Returns the top-level volumes, except those that stand for a directory of the host.
+pub(crate) fn project_volumes(scope: Scope<'_>, findings: &mut Findings) -> Vec<ProjectVolume> {
+    let definitions = scope.top.get("volumes").and_then(|all| findings.check(all.entries())).unwrap_or_default();
+    let mut volumes = Vec::new();
+    for (key, definition) in definitions {
+        let volume = findings.check(project_volume(scope, key, definition));
+        volumes.extend(volume.filter(|_| matches!(bound_path(definition), Ok(None))));
     }
-
-    pub(crate) fn default_volume_size(&self, service: &Node) -> Parsed<Option<ByteSize>> {
-        Ok(volume_size(service)?.or(volume_size(self.top)?))
-    }
-
-    /// Adds the volumes and the secrets of a service to `native`, and the volumes' names to `labels`. Returns the paths to copy.
-    pub(crate) fn add_mounts(
-        &mut self,
-        name: &str,
-        service: &Node,
-        native: &mut Native,
-        labels: &mut BTreeMap<String, String>,
-    ) -> Parsed<Vec<(PathBuf, PathBuf)>> {
-        let mut copies = Vec::new();
-        let default_size = self.default_volume_size(service)?;
-        for node in service.get("volumes").map(Node::items).transpose()?.unwrap_or_default() {
-            let Mount { source, target, is_read_only } =
-                if node.is_map() { self.long_mount(node) } else { self.short_mount(node) }?;
-            let mut volume = Volume { target: target.display().to_string(), size: default_size, ..Volume::default() };
-            match source {
-                Source::Host(path) if path.exists() && !path.is_dir() && !path.is_file() => {
-                    return Err(node.invalid(
-                        format!("{} is a socket or a device, and cannot be copied", path.display()),
-                        "remove it",
-                    ));
-                }
-                Source::Host(path) if path.is_file() || is_read_only => {
-                    path.metadata()
-                        .map_err(|error| node.invalid(format!("{}: {error}", path.display()), "check the path"))?;
-                    let from = path.display();
-                    let to = target.display();
-                    self.notes.push(format!("{name}: {from} is not mounted, but copied to {to} by each `up`; the copy is writable until the next start"));
-                    copies.push((path, target));
-                    continue;
-                }
-                _ if is_read_only => return Err(node.invalid("a volume cannot be read-only", "remove `ro`")),
-                Source::Host(path) => {
-                    self.claim(path.display().to_string(), name, node)?;
-                    let from = path.display();
-                    let to = target.display();
-                    self.notes.push(match path.exists() {
-                        true => format!("{name}: {from} is not mounted, but copied once into a new volume at {to}"),
-                        false => format!("{name}: {from} does not exist, so {to} is a volume that starts empty"),
-                    });
-                    volume.source = if path.exists() { path } else { PathBuf::new() };
-                }
-                Source::Named(volume_name) => {
-                    let definition = Self::definition(self.top, "volumes", &volume_name, node)?;
-                    definition
-                        .get("x-pollux")
-                        .map(|settings| settings.check_keys(|key| key == "volume-size"))
-                        .transpose()?;
-                    volume.size = volume_size(definition)?.or(default_size);
-                    labels.insert(format!("{VOLUME_LABEL_PREFIX}{volume_name}"), volume.target.clone());
-                    self.claim(volume_name, name, node)?;
-                }
-                Source::Anonymous => {}
-            }
-            native.volumes.push(volume);
-        }
-        for node in service.get("secrets").map(Node::items).transpose()?.unwrap_or_default() {
-            let (source, path) = self.secret(node)?;
-            match path.strip_prefix(Secret::DIRECTORY).ok().filter(|name| name.iter().count() == 1) {
-                Some(name) => native.secrets.push(Secret { name: name.display().to_string(), source }),
-                None => copies.push((source, path)),
-            }
-        }
-        // The order in the file has no meaning, and must not make a volume another one.
-        native.volumes.sort_by(|a, b| a.target.cmp(&b.target));
-        native.secrets.sort_by(|a, b| a.name.cmp(&b.name));
-        copies.sort_by(|a, b| a.1.cmp(&b.1));
-        Ok(copies)
-    }
-
-    /// Returns a secret's file on the host, and its path in the workload.
-    fn secret(&self, node: &Node) -> Parsed<(PathBuf, PathBuf)> {
-        if node.is_map() {
-            node.check_keys(|key| ["source", "target"].contains(&key))?;
-        }
-        let name = if node.is_map() { node.require("source")? } else { node }.text()?;
-        let file = Self::definition(self.top, "secrets", &name, node)?.require("file")?;
-        let source = self.host_path(&file.text()?);
-        if !source.is_file() {
-            return Err(file.invalid(format!("{} is no file", source.display()), "check the path"));
-        }
-        let path = Path::new(Secret::DIRECTORY).join(node.parse_key("target")?.unwrap_or(name));
-        Ok((source, target(node, &path.to_string_lossy())?))
-    }
+    volumes.sort_by(|a, b| a.settings.name.cmp(&b.settings.name));
+    volumes
 }

@@ -1,130 +1,201 @@
-//! Converts the keys of one service, except its mounts, its networks and `x-pollux`.
+//! Reads the keys of one service. Those about mounts, networks, privileges and resources have their own modules.
 
-use crate::variables::parse_env_file;
-use crate::yaml::{Node, Parsed};
-use crate::{Condition, PROJECT_LABEL, SERVICE_LABEL, Scope, Service, networks, read_text, settings};
-use pollux_api::Spec;
-use pollux_api::spec::{HealthCheck, Machine, Native, Restart, SpecError};
+use crate::draft::{Draft, Reference, Scope, host_access};
+use crate::project::{Dependency, PullPolicy};
+use crate::variables::{parse_env_file, read_text};
+use crate::yaml::{Findings, Node, Parsed};
+use crate::{build, files, mounts, networks, privileges, resources, settings};
+use pollux_api::spec::{Condition, HealthCheck, Restart};
 use std::collections::BTreeMap;
 
-/// The supported keys of a service, each with the key of the specification that it sets.
-const KEYS: [(&str, &str); 19] = [
-    ("image", "machine.native.image"),
-    ("container_name", "name"),
-    ("hostname", "machine.native.hostname"),
-    ("entrypoint", "machine.native.entrypoint"),
-    ("command", "machine.native.command"),
-    ("user", "machine.native.user"),
-    ("working_dir", "machine.native.workdir"),
-    ("environment", "machine.native.env"),
-    ("env_file", "machine.native.env"),
-    ("secrets", "machine.native.secret"),
-    ("volumes", "machine.native.volume"),
-    ("ports", "ports"),
-    ("expose", "ports"),
-    ("networks", "aliases"),
-    ("restart", "restart"),
-    ("healthcheck", "health"),
-    ("labels", "labels"),
-    ("depends_on", "none"),
-    ("x-pollux", ""),
-];
-
-impl Scope<'_> {
-    pub(crate) fn service(&mut self, name: &str, node: &Node) -> Parsed<Service> {
-        node.check_keys(|key| KEYS.iter().any(|(own, _)| *own == key))?;
-        let mut native = Native {
-            image: Some(node.require("image")?.text()?),
-            entrypoint: node.get("entrypoint").map(entrypoint).transpose()?.unwrap_or_default(),
-            command: node.get("command").map(|command| arguments(command, node)).transpose()?.unwrap_or_default(),
-            env: self.environment(node)?,
-            user: node.parse_key("user")?,
-            workdir: node.parse_key("working_dir")?,
-            hostname: node.parse_key("hostname")?,
-            ..Native::default()
-        };
-        let labels = node.get("labels").map(Node::assignments).transpose()?.into_iter().flatten();
-        let mut labels = labels.map(|(name, value)| (name, value.unwrap_or_default())).collect();
-        let copies = self.add_mounts(name, node, &mut native, &mut labels)?;
-        let mut spec = Spec {
-            name: node.parse_key("container_name")?.unwrap_or_else(|| format!("{}-{name}", self.project)),
-            labels,
-            ports: networks::ports(node)?,
-            aliases: self.aliases(name, node)?,
-            isolate: true,
-            restart: Some(node.get("restart").map_or(Ok(Restart::No), restart)?),
-            health: node.get("healthcheck").map(health_check).transpose()?,
-            machine: Machine::Native(native),
-            ..Spec::default()
-        };
-        spec.labels.extend([(PROJECT_LABEL.into(), self.project.clone()), (SERVICE_LABEL.into(), name.into())]);
-        for own_settings in [self.top, node].into_iter().filter_map(|node| node.get("x-pollux")) {
-            settings::apply(own_settings, &mut spec)?;
-        }
-        validate(&spec).map_err(|SpecError { key, cause, hint }| {
-            let source = KEYS.iter().filter(|(_, own)| key.starts_with(own)).find_map(|(own, _)| node.get(own));
-            source.unwrap_or(node).invalid(format!("{key}: {cause}"), hint)
-        })?;
-        let volume_size = self.default_volume_size(node)?;
-        Ok(Service { name: name.into(), depends_on: self.dependencies(node)?, copies, volume_size, spec })
-    }
-
-    /// Returns the variables of `env_file`, overridden by those of `environment`.
-    fn environment(&self, service: &Node) -> Parsed<Vec<String>> {
-        let mut variables = BTreeMap::new();
-        let outer = self.context.variables;
-        for file in service.get("env_file").map_or(&[][..], Node::items_or_self) {
-            if file.is_map() {
-                file.check_keys(|key| ["path", "required"].contains(&key))?;
-            }
-            let path = self.host_path(&if file.is_map() { file.require("path")? } else { file }.text()?);
-            if !path.exists() && file.parse_key("required")? == Some(false) {
+/// Reads all keys of the service `name`. A key with an error is left out.
+pub(crate) fn read<'a>(scope: Scope<'a>, name: &str, node: &'a Node, findings: &mut Findings) -> Draft<'a> {
+    let mut draft = Draft::new(name, node);
+    draft.service.volume_size = findings.check(settings::volume_size(scope, node)).flatten();
+    let mut keys = Vec::from_iter(findings.check(node.entries()).unwrap_or_default());
+    // `deploy` overrides the keys that it repeats. The order of the others in the file has no meaning.
+    keys.sort_by_key(|(key, _)| (key == "deploy", key));
+    for (key, value) in keys.into_iter().filter(|(key, value)| !value.is_null() && !key.starts_with("x-")) {
+        let read_item = match &**key {
+            "volumes" => mounts::read_volume,
+            "tmpfs" => mounts::read_tmpfs,
+            "volumes_from" => mounts::read_volumes_from,
+            "configs" => files::read_config,
+            "secrets" => files::read_secret,
+            "ports" => networks::read_port,
+            _ => {
+                findings.check(read_key(scope, &mut draft, key, value));
                 continue;
             }
-            let text = read_text(&path)
-                .map_err(|error| file.invalid(format!("{}: {error}", path.display()), "check the path"))?;
-            let invalid =
-                |(line, cause)| file.invalid(format!("{}:{line}: {cause}", path.display()), "correct that line");
-            variables.extend(parse_env_file(&text, outer).map_err(invalid)?.0);
-        }
-        for (name, value) in service.get("environment").map(Node::assignments).transpose()?.unwrap_or_default() {
-            match value.or_else(|| outer.get(&name).map(Into::into)) {
-                Some(value) => variables.insert(name, value),
-                None => variables.remove(&name),
-            };
-        }
-        Ok(variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect())
-    }
-
-    fn dependencies(&self, service: &Node) -> Parsed<BTreeMap<String, Condition>> {
-        let dependency = |(name, node): (String, &Node)| {
-            Self::definition(self.top, "services", &name, node)?;
-            if node.is_map() {
-                node.check_keys(|key| ["condition", "required", "restart"].contains(&key))?;
-            }
-            node.require_default("required", "true").and_then(|()| node.require_default("restart", "false"))?;
-            let hint = "use service_started, service_healthy or service_completed_successfully";
-            match node.parse_key::<String>("condition")?.as_deref() {
-                None | Some("service_started") => Ok((name, Condition::Started)),
-                Some("service_healthy") => Ok((name, Condition::Healthy)),
-                Some("service_completed_successfully") => Ok((name, Condition::CompletedSuccessfully)),
-                Some(other) => Err(node.require("condition")?.invalid(format!("{other:?} is no condition"), hint)),
-            }
         };
-        service.get("depends_on").map(Node::named_entries).transpose()?.into_iter().flatten().map(dependency).collect()
+        for item in value.items_or_self() {
+            findings.check(read_item(scope, &mut draft, item));
+        }
+    }
+    findings.check(networks::read_networks(scope, &mut draft));
+    draft.container.env = findings.check(environment(node)).unwrap_or_default();
+    if node.get("image").is_none() {
+        draft.service.image = format!("{}-{name}", scope.project).to_lowercase();
+        if node.get("build").is_none() {
+            findings.errors.push(node.invalid("it has neither `image` nor `build`", "add one of them"));
+        }
+    }
+    draft.container.image = Some(draft.service.image.clone());
+    let restarts = draft.container.restart.is_some_and(|restart| restart != Restart::No);
+    if restarts && draft.container.health.as_ref().is_some_and(|health| !health.disable) {
+        draft.note("a failed health check restarts the service, while Docker only reports it");
+    }
+    draft
+}
+
+fn read_key<'a>(scope: Scope<'a>, draft: &mut Draft<'a>, key: &str, node: &'a Node) -> Parsed<()> {
+    let container = &mut draft.container;
+    match key {
+        "image" => draft.service.image = node.text()?,
+        "build" => draft.service.build = Some(build::read(scope, node)?),
+        "pull_policy" => draft.service.pull_policy = Some(pull_policy(draft, node)?),
+        "platform" => check_platform(node)?,
+        "runtime" => check_runtime(node)?,
+        "container_name" => draft.container_name = Some(node.text()?),
+        "hostname" => draft.hostname = Some(node.text()?).filter(|name| !name.is_empty()),
+        "entrypoint" => container.entrypoint = entrypoint(node)?,
+        "command" => container.command = arguments(node, draft.node)?,
+        "user" => container.user = Some(node.text()?).filter(|user| !user.is_empty()),
+        "working_dir" => container.workdir = Some(node.text()?),
+        "tty" => container.runtime.tty = node.flag()?,
+        "init" => container.runtime.init = node.flag()?,
+        "stop_signal" => container.stop_signal = Some(node.parse()?),
+        "stop_grace_period" => draft.stop_timeout = Some(node.parse()?),
+        "restart" => read_restart(draft, node)?,
+        "healthcheck" => draft.container.health = Some(health_check(draft, node)?),
+        "depends_on" => read_dependencies(draft, node)?,
+        "labels" | "annotations" => {
+            draft.labels.extend(node.assignments()?.into_iter().map(|(name, value)| (name, value.unwrap_or_default())));
+        }
+        "label_file" => draft.labels.extend(read_env_files(node)?),
+        // The standard input is always open.
+        "stdin_open" => _ = node.flag()?,
+        "attach" if !node.flag()? => draft.note("`attach: false` has no effect; `up` without -d shows all output"),
+        "profiles" => _ = node.texts()?,
+        // `develop` is only for `docker compose watch`. The others are read with related keys.
+        "attach" | "develop" | "environment" | "env_file" | "networks" | "extends" => {}
+        "post_start" | "pre_stop" => {
+            return Err(
+                node.invalid("hooks are not supported", "run the commands in the entry point, or with `compose exec`")
+            );
+        }
+        _ => {
+            let is_known = networks::read_key(draft, key, node)?
+                || privileges::read_key(draft, key, node)?
+                || resources::read_key(draft, key, node)?;
+            if !is_known {
+                return Err(node.unknown_key());
+            }
+        }
+    }
+    Ok(())
+}
+
+fn pull_policy(draft: &mut Draft<'_>, node: &Node) -> Parsed<PullPolicy> {
+    match &*node.text()? {
+        "always" => Ok(PullPolicy::Always),
+        "missing" | "if_not_present" => Ok(PullPolicy::Missing),
+        "never" => Ok(PullPolicy::Never),
+        "build" => Ok(PullPolicy::Build),
+        interval if interval == "daily" || interval == "weekly" || interval.starts_with("every_") => {
+            draft.note(format_args!("`pull_policy: {interval}` pulls at each `up`"));
+            Ok(PullPolicy::Always)
+        }
+        other => Err(node.invalid(format!("{other:?} is no policy"), "use always, missing, never or build")),
     }
 }
 
-/// Checks a specification as it will be once its image has been pulled.
-fn validate(spec: &Spec) -> Result<(), SpecError> {
-    let mut spec = spec.clone();
-    if let Machine::Native(native) = &mut spec.machine {
-        native.rootfs = Some("rootfs.tar".into());
+fn check_platform(node: &Node) -> Parsed<()> {
+    let platform = node.text()?;
+    let is_native = match platform.split('/').collect::<Vec<_>>()[..] {
+        ["linux" | "amd64" | "x86_64" | ""] => true,
+        ["linux", architecture, ..] => ["amd64", "x86_64"].contains(&architecture),
+        _ => false,
+    };
+    if is_native {
+        Ok(())
+    } else {
+        Err(node.invalid("only linux/amd64 is supported", "use an image for that platform"))
     }
-    for health in spec.health.iter_mut().filter(|health| !health.disable) {
-        health.command.push("true".into());
+}
+
+fn check_runtime(node: &Node) -> Parsed<()> {
+    match &*node.text()? {
+        // The library OS isolates a container at least as well as these.
+        "runc" | "crun" | "runsc" | "io.containerd.runc.v2" => Ok(()),
+        other => Err(host_access(node, &format!("{other} is a runtime of the host"), "run this service with Docker")),
     }
-    spec.validate_managed()
+}
+
+/// Reads the files of `env_file` or `label_file`. A later file overrides an earlier one.
+fn read_env_files(files: &Node) -> Parsed<BTreeMap<String, String>> {
+    let mut variables = BTreeMap::new();
+    for file in files.items_or_self() {
+        if file.is_map() {
+            file.check_keys(&["path", "required", "format"])?;
+        }
+        let path = if file.is_map() { file.require("path")? } else { file }.host_path()?;
+        if !path.exists() && file.get("required").map(Node::flag).transpose()? == Some(false) {
+            continue;
+        }
+        let text =
+            read_text(&path).map_err(|error| file.invalid(format!("{}: {error}", path.display()), "check the path"))?;
+        match file.parse_key::<String>("format")?.as_deref() {
+            None => {
+                let invalid =
+                    |(line, cause)| file.invalid(format!("{}:{line}: {cause}", path.display()), "correct that line");
+                let mut visible = file.origin.variables.clone();
+                visible.0 = variables.clone().into_iter().chain(visible.0).collect();
+                variables.extend(parse_env_file(&text, &visible).map_err(invalid)?.0);
+            }
+            Some("raw") => {
+                let lines = text.lines().map(str::trim_start).filter(|line| !line.starts_with('#'));
+                variables.extend(
+                    lines.filter_map(|line| line.split_once('=')).map(|(name, value)| (name.into(), value.into())),
+                );
+            }
+            Some(other) => return Err(file.invalid(format!("{other:?} is no format"), "use raw, or leave it out")),
+        }
+    }
+    Ok(variables)
+}
+
+/// Returns the variables of `env_file`, overridden by those of `environment`.
+fn environment(service: &Node) -> Parsed<Vec<String>> {
+    let mut variables = service.get("env_file").map(read_env_files).transpose()?.unwrap_or_default();
+    for (name, value) in service.get("environment").map(Node::assignments).transpose()?.unwrap_or_default() {
+        match value.or_else(|| service.origin.variables.get(&name).map(Into::into)) {
+            Some(value) => variables.insert(name, value),
+            None => variables.remove(&name),
+        };
+    }
+    Ok(variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect())
+}
+
+fn read_dependencies<'a>(draft: &mut Draft<'a>, dependencies: &'a Node) -> Parsed<()> {
+    for (service, node) in dependencies.named_entries()? {
+        if node.is_map() {
+            node.check_keys(&["condition", "required", "restart"])?;
+        }
+        let condition = match node.parse_key::<String>("condition")?.as_deref() {
+            None | Some("service_started") => Condition::Started,
+            Some("service_healthy") => Condition::Healthy,
+            Some("service_completed_successfully") => Condition::CompletedSuccessfully,
+            Some(other) => {
+                let hint = "use service_started, service_healthy or service_completed_successfully";
+                return Err(node.require("condition")?.invalid(format!("{other:?} is no condition"), hint));
+            }
+        };
+        let is_required = node.get("required").map_or(Ok(true), Node::flag)?;
+        let dependency = Dependency { condition, is_required, restarts: node.is_set("restart")? };
+        draft.depends_on.push((Reference { service, node }, dependency));
+    }
+    Ok(())
 }
 
 /// A list, or a string that is split as a shell would.
@@ -153,28 +224,32 @@ fn arguments(node: &Node, service: &Node) -> Parsed<Vec<String>> {
     }
 }
 
-fn restart(node: &Node) -> Parsed<Restart> {
-    match &*node.text()? {
-        "no" | "false" => Ok(Restart::No),
-        "on-failure" => Ok(Restart::OnFailure),
-        // A stopped workload stays stopped in both cases.
-        "always" | "unless-stopped" => Ok(Restart::Always),
-        other => {
-            Err(node.invalid(format!("{other:?} is not supported"), "use no, on-failure, always or unless-stopped"))
+fn read_restart(draft: &mut Draft<'_>, node: &Node) -> Parsed<()> {
+    let text = node.text()?;
+    draft.container.restart = Some(match text.split_once(':').unwrap_or((&text, "")) {
+        ("no" | "false" | "none" | "", "") => Restart::No,
+        ("on-failure", "" | "0") => Restart::OnFailure,
+        ("on-failure", limit) if limit.parse::<u32>().is_ok() => {
+            draft.note(format_args!("the restarts do not end after {limit} failures; their delay grows instead"));
+            Restart::OnFailure
         }
-    }
+        // A stopped workload stays stopped in both cases.
+        ("always" | "unless-stopped", "") => Restart::Always,
+        _ => return Err(node.invalid(format!("{text:?} is no policy"), "use no, on-failure, always or unless-stopped")),
+    });
+    Ok(())
 }
 
-fn health_check(node: &Node) -> Parsed<HealthCheck> {
-    node.check_keys(|key| ["test", "interval", "timeout", "retries", "start_period", "disable"].contains(&key))?;
+fn health_check(draft: &mut Draft<'_>, node: &Node) -> Parsed<HealthCheck> {
+    node.check_keys(&["test", "interval", "timeout", "retries", "start_period", "start_interval", "disable"])?;
     let test = match node.get("test") {
         Some(test) if test.is_list() => words(test)?,
         Some(script) => vec!["CMD-SHELL".into(), script.text()?],
         None => Vec::new(),
     };
     let command = match test.split_first().map(|(kind, rest)| (&**kind, rest)) {
-        _ if node.parse_key("disable")? == Some(true) => return Ok(HealthCheck::disabled()),
-        Some(("NONE", [])) => return Ok(HealthCheck::disabled()),
+        _ if node.is_set("disable")? => return Ok(HealthCheck::disabled()),
+        Some(("NONE", _)) => return Ok(HealthCheck::disabled()),
         None => Vec::new(),
         Some(("CMD", command @ [_, ..])) => command.into(),
         Some(("CMD-SHELL", script @ [_, ..])) => [&["/bin/sh".into(), "-c".into()], script].concat(),
@@ -184,13 +259,18 @@ fn health_check(node: &Node) -> Parsed<HealthCheck> {
                 .invalid("it has no command", "start the list with CMD, CMD-SHELL or NONE"));
         }
     };
+    if node.parse_key::<pollux_api::Interval>("start_interval")?.is_some() {
+        draft.note("`start_interval` has no effect; the first checks follow each other closely anyway");
+    }
+    // As in Docker, zero stands for the default.
     let default = HealthCheck::default();
+    let duration = |key| Ok(node.parse_key::<pollux_api::Interval>(key)?.filter(|own| !own.0.is_zero()));
     Ok(HealthCheck {
         command,
-        interval: node.parse_key("interval")?.unwrap_or(default.interval),
-        timeout: node.parse_key("timeout")?.unwrap_or(default.timeout),
-        retries: node.parse_key("retries")?.unwrap_or(default.retries),
-        start_period: node.parse_key("start_period")?.unwrap_or(default.start_period),
+        interval: duration("interval")?.unwrap_or(default.interval),
+        timeout: duration("timeout")?.unwrap_or(default.timeout),
+        retries: node.parse_key("retries")?.filter(|retries| *retries > 0).unwrap_or(default.retries),
+        start_period: duration("start_period")?.unwrap_or(default.start_period),
         ..default
     })
 }

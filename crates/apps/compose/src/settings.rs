@@ -1,23 +1,28 @@
 //! The key `x-pollux`, which has the settings that Compose has no key for. Their names are those of the specification.
 
+use crate::draft::Scope;
 use crate::yaml::{Node, Parsed};
-use pollux_api::Spec;
 use pollux_api::spec::{Machine, Net};
+use pollux_api::{ByteSize, Spec};
 use serde::de::DeserializeOwned;
 
-const KEYS: [&str; 11] = [
-    "memory",
-    "cpu",
-    "cpus",
-    "stop-signal",
-    "stop-timeout",
-    "volume-size",
-    "ip",
-    "gateway",
-    "allow-egress",
-    "update",
-    "protection",
-];
+const KEYS: [&str; 7] = ["cpu", "volume-size", "ip", "gateway", "allow-egress", "update", "protection"];
+/// Keys of the specification, each with the Compose key that sets it.
+const REPLACED_KEYS: [(&str, &str); 4] =
+    [("memory", "mem_limit"), ("cpus", "cpus"), ("stop-signal", "stop_signal"), ("stop-timeout", "stop_grace_period")];
+
+/// Returns the value of `x-pollux.volume-size` in a top-level volume.
+pub(crate) fn own_volume_size(volume: &Node) -> Parsed<Option<ByteSize>> {
+    let Some(settings) = volume.get("x-pollux") else { return Ok(None) };
+    settings.check_keys(&["volume-size"])?;
+    settings.parse_key("volume-size")
+}
+
+/// Returns the size of those volumes of `service` that have none of their own.
+pub(crate) fn volume_size(scope: Scope<'_>, service: &Node) -> Parsed<Option<ByteSize>> {
+    let size = [service, scope.top].into_iter().find_map(|node| node.get("x-pollux")?.get("volume-size"));
+    size.map(Node::parse).transpose()
+}
 
 fn from_json<T: DeserializeOwned>(node: &Node, json: serde_json::Value) -> Parsed<T> {
     serde_json::from_value(json).map_err(|error| {
@@ -27,12 +32,13 @@ fn from_json<T: DeserializeOwned>(node: &Node, json: serde_json::Value) -> Parse
 
 /// Overrides the keys of `spec` that `node` has.
 pub(crate) fn apply(node: &Node, spec: &mut Spec) -> Parsed<()> {
-    node.check_keys(|key| KEYS.contains(&key))?;
-    spec.memory = node.parse_key("memory")?.or(spec.memory);
-    spec.stop_signal = node.parse_key("stop-signal")?.or(spec.stop_signal);
-    spec.stop_timeout = node.parse_key("stop-timeout")?.unwrap_or(spec.stop_timeout);
+    for (key, own_key) in REPLACED_KEYS {
+        if let Some(replaced) = node.get(key) {
+            return Err(replaced.invalid("Compose has a key for this", format!("use `{own_key}` in the service")));
+        }
+    }
+    node.check_keys(&KEYS)?;
     if let Machine::Native(native) = &mut spec.machine {
-        native.cpus = node.parse_key("cpus")?.or(native.cpus);
         native.cpu = node.get("cpu").map_or(Ok(native.cpu), |cpu| from_json(cpu, cpu.to_json()))?;
     }
     if let Some(destinations) = node.get("allow-egress") {

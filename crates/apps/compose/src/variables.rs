@@ -3,7 +3,10 @@
 //! Source: The Compose Specification, "Interpolation" and "Env_file format".
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
+use std::path::Path;
 
+const MAX_FILE_BYTES: u64 = 1 << 20;
 /// How deeply defaults may be nested.
 const MAX_DEPTH: usize = 16;
 /// The longest result of an interpolation, in bytes. Variables that refer to each other can double it with each line.
@@ -12,6 +15,18 @@ const MAX_VALUE_BYTES: usize = 1 << 20;
 /// Variables by name.
 #[derive(Clone, Debug, Default)]
 pub struct Variables(pub BTreeMap<String, String>);
+
+/// Reads a regular UTF-8 file of at most 1 MiB.
+pub fn read_text(path: &Path) -> std::io::Result<String> {
+    if !path.metadata()?.is_file() {
+        return Err(std::io::Error::other("not a regular file"));
+    }
+    let mut text = String::new();
+    match std::fs::File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)? as u64 {
+        ..=MAX_FILE_BYTES => Ok(text),
+        _ => Err(std::io::Error::other("larger than 1 MiB")),
+    }
+}
 
 /// Splits `text` after the name of a variable.
 fn split_name(text: &str) -> (&str, &str) {

@@ -1,16 +1,22 @@
-//! A YAML document as a tree whose nodes know their key and their line, so that every error can name both.
+//! A YAML document as a tree whose nodes know their file, their key and their line, so that every error can name them.
 
+use crate::variables::Variables;
+use pollux_api::ByteSize;
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::Value as Json;
-use serde_saphyr::{Options, Spanned};
+use serde_saphyr::{Options, Spanned, Tagged};
+use std::collections::BTreeSet;
 use std::fmt;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 /// Deeper nesting would only exhaust the stack.
 const MAX_DEPTH: usize = 32;
 
 /// Why a file is refused.
-#[derive(Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Invalid {
+    pub(crate) file: PathBuf,
     pub(crate) line: u64,
     /// The dotted path of the key.
     pub(crate) path: String,
@@ -20,19 +26,68 @@ pub(crate) struct Invalid {
 
 pub(crate) type Parsed<T> = Result<T, Invalid>;
 
-#[derive(Debug)]
-pub(crate) struct Node {
-    line: u64,
-    path: String,
-    value: Value,
+/// What the reader of a project has to tell the user.
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    pub(crate) errors: Vec<Invalid>,
+    /// The variables that are used without a default, and are not set.
+    pub(crate) unset: BTreeSet<String>,
 }
 
-#[derive(Debug)]
-enum Value {
+impl Findings {
+    /// Records an error, so that the rest of the project can still be checked.
+    pub(crate) fn check<T>(&mut self, result: Parsed<T>) -> Option<T> {
+        result.map_err(|error| self.errors.push(error)).ok()
+    }
+}
+
+/// The file that a node comes from.
+#[derive(Debug, Default)]
+pub(crate) struct Origin {
+    pub(crate) file: PathBuf,
+    /// Where its relative paths start.
+    pub(crate) directory: PathBuf,
+    pub(crate) variables: Variables,
+}
+
+/// How a value combines with the one of an earlier file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Tag {
+    Merge,
+    /// `!reset` removes the key.
+    Reset,
+    /// `!override` replaces the value.
+    Override,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Node {
+    pub(crate) origin: Rc<Origin>,
+    line: u64,
+    path: String,
+    pub(crate) tag: Tag,
+    pub(crate) value: Value,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Value {
     /// Null, a Boolean, a number or a string.
     Scalar(Json),
     List(Vec<Node>),
     Map(Vec<(String, Node)>),
+}
+
+/// Returns a node that [`Node::finish`] completes.
+fn unfinished_node<E: serde::de::Error>(line: u64, Tagged(value, tag): Tagged<Value>) -> Result<Node, E> {
+    let tag = match tag.as_deref() {
+        Some("!reset") => Tag::Reset,
+        Some("!override") => Tag::Override,
+        Some(other) if !other.starts_with("tag:yaml.org,2002:") => {
+            return Err(E::custom(format!("unknown tag {other}")));
+        }
+        _ => Tag::Merge,
+    };
+    Ok(Node { origin: Rc::default(), line, path: String::new(), tag, value })
 }
 
 struct ValueVisitor;
@@ -70,16 +125,16 @@ impl<'de> Visitor<'de> for ValueVisitor {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
         let mut nodes = Vec::new();
-        while let Some(item) = items.next_element::<Spanned<Value>>()? {
-            nodes.push(Node { line: item.defined.line(), path: String::new(), value: item.value });
+        while let Some(item) = items.next_element::<Spanned<Tagged<Value>>>()? {
+            nodes.push(unfinished_node(item.defined.line(), item.value)?);
         }
         Ok(Value::List(nodes))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
         let mut nodes = Vec::new();
-        while let Some((key, value)) = entries.next_entry::<Spanned<String>, Value>()? {
-            nodes.push((key.value, Node { line: key.defined.line(), path: String::new(), value }));
+        while let Some((key, value)) = entries.next_entry::<Spanned<String>, Tagged<Value>>()? {
+            nodes.push((key.value, unfinished_node(key.defined.line(), value)?));
         }
         Ok(Value::Map(nodes))
     }
@@ -91,53 +146,113 @@ impl<'de> Deserialize<'de> for Value {
     }
 }
 
-/// Replaces the variables in a string, or returns why that is not possible.
-type Interpolate<'a> = &'a mut dyn FnMut(&str) -> Result<String, String>;
-
 /// Parses a document, resolves its aliases and merge keys, and interpolates its string values.
-pub(crate) fn parse(text: &str, interpolate: Interpolate<'_>) -> Parsed<Node> {
+pub(crate) fn parse(text: &str, origin: Origin, findings: &mut Findings) -> Parsed<Node> {
     let mut options = Options::default();
-    // `restart: no` is a string, as in YAML 1.2. A snippet could show a secret.
+    // As in Docker's parser, `no` is a string and `0440` is an octal number. A snippet could show a secret.
     options.strict_booleans = true;
-    options.reject_unsupported_tags = true;
+    options.legacy_octal_numbers = true;
     options.with_snippet = false;
     if let Some(budget) = &mut options.budget {
         budget.max_depth = MAX_DEPTH;
     }
     let value = serde_saphyr::from_str_with_options(text, options).map_err(|error| Invalid {
+        file: origin.file.clone(),
         line: error.location().map_or(1, |location| location.line()),
         path: String::new(),
         cause: format!("invalid YAML: {error}"),
         hint: "check the indentation and the quotes there".into(),
     })?;
-    let mut top = Node { line: 1, path: String::new(), value };
-    top.finish(interpolate).map(|()| top)
+    let mut top = Node { origin: Rc::new(origin), line: 1, path: String::new(), tag: Tag::Merge, value };
+    top.finish(findings);
+    Ok(top)
 }
 
 impl Node {
-    fn finish(&mut self, interpolate: Interpolate<'_>) -> Parsed<()> {
-        let Self { line, path, value } = self;
-        let children: Vec<_> = match value {
-            Value::Scalar(Json::String(text)) => {
-                let hint = "set the variable, for example in .env; write $$ for a dollar sign".into();
-                *text = interpolate(text).map_err(|cause| Invalid { line: *line, path: path.clone(), cause, hint })?;
-                Vec::new()
-            }
-            Value::Scalar(_) => Vec::new(),
-            Value::List(items) => items.iter_mut().map(|item| (path.clone(), item)).collect(),
+    /// Interpolates a string, or passes the origin and the path on to the children and finishes them.
+    fn finish(&mut self, findings: &mut Findings) {
+        let mut children = Vec::new();
+        match &mut self.value {
+            Value::Scalar(Json::String(text)) => match self.origin.variables.interpolate(text, &mut findings.unset) {
+                Ok(interpolated) => *text = interpolated,
+                Err(cause) => {
+                    let hint = "set the variable, for example in .env; write $$ for a dollar sign";
+                    findings.errors.push(self.invalid(cause, hint));
+                    return;
+                }
+            },
+            Value::Scalar(_) => {}
+            Value::List(items) => children.extend(items.iter_mut().map(|item| (self.path.clone(), item))),
             Value::Map(entries) => {
-                let separator = if path.is_empty() { "" } else { "." };
-                entries.iter_mut().map(|(key, node)| (format!("{path}{separator}{key}"), node)).collect()
+                let separator = if self.path.is_empty() { "" } else { "." };
+                children.extend(entries.iter_mut().map(|(key, node)| (format!("{}{separator}{key}", self.path), node)));
             }
-        };
-        children.into_iter().try_for_each(|(path, child)| {
+        }
+        for (path, child) in children {
             child.path = path;
-            child.finish(interpolate)
-        })
+            child.origin = self.origin.clone();
+            child.finish(findings);
+        }
+    }
+
+    /// Returns a node with another value at the same place.
+    pub(crate) fn with_value(&self, value: Value) -> Self {
+        Self { origin: self.origin.clone(), line: self.line, path: self.path.clone(), tag: self.tag, value }
     }
 
     pub(crate) fn invalid(&self, cause: impl Into<String>, hint: impl Into<String>) -> Invalid {
-        Invalid { line: self.line, path: self.path.clone(), cause: cause.into(), hint: hint.into() }
+        let file = self.origin.file.clone();
+        Invalid { file, line: self.line, path: self.path.clone(), cause: cause.into(), hint: hint.into() }
+    }
+
+    /// Returns the error for a key that this program does not know.
+    pub(crate) fn unknown_key(&self) -> Invalid {
+        let hint = "check its spelling, or remove it; the page \"Compose files\" of the reference lists the keys";
+        self.invalid("the key is not supported", hint)
+    }
+
+    /// Returns the absolute path for a path in this node's file.
+    pub(crate) fn resolve(&self, path: impl AsRef<Path>) -> PathBuf {
+        let path = path.as_ref();
+        let in_home = path.strip_prefix("~").ok().zip(self.origin.variables.get("HOME"));
+        let path = in_home.map_or_else(|| path.into(), |(rest, home)| Path::new(home).join(rest));
+        self.origin.directory.join(path).components().collect()
+    }
+
+    /// The value as an absolute path.
+    pub(crate) fn host_path(&self) -> Parsed<PathBuf> {
+        Ok(self.resolve(self.text()?))
+    }
+
+    /// The value as a Boolean. Docker also accepts the words of YAML 1.1.
+    pub(crate) fn flag(&self) -> Parsed<bool> {
+        match &*self.text()?.to_ascii_lowercase() {
+            "true" | "yes" | "y" | "on" => Ok(true),
+            "false" | "no" | "n" | "off" => Ok(false),
+            _ => Err(self.expected("true or false")),
+        }
+    }
+
+    /// Whether `key` is true.
+    pub(crate) fn is_set(&self, key: &str) -> Parsed<bool> {
+        self.get(key).map_or(Ok(false), Self::flag)
+    }
+
+    /// The value as a number of bytes.
+    pub(crate) fn size(&self) -> Parsed<ByteSize> {
+        ByteSize::parse_docker(&self.text()?).map_err(|cause| self.invalid(cause, "correct the value"))
+    }
+
+    /// The value as permission bits: a number, or a string of octal digits.
+    pub(crate) fn mode(&self) -> Parsed<u32> {
+        let radix = if matches!(self.value, Value::Scalar(Json::Number(_))) { 10 } else { 8 };
+        let mode = u32::from_str_radix(self.text()?.trim_start_matches("0o"), radix).ok();
+        mode.filter(|mode| *mode <= 0o7777).ok_or_else(|| self.expected("permissions such as 0440"))
+    }
+
+    /// The strings of a list, or the one string.
+    pub(crate) fn texts(&self) -> Parsed<Vec<String>> {
+        self.items_or_self().iter().map(Self::text).collect()
     }
 
     fn expected(&self, kind: &str) -> Invalid {
@@ -225,30 +340,12 @@ impl Node {
         self.get(key).map(Self::parse).transpose()
     }
 
-    /// Refuses any value of `key` other than `default`.
-    pub(crate) fn require_default(&self, key: &str, default: &str) -> Parsed<()> {
-        match self.get(key) {
-            Some(node) if node.text()? != default => {
-                Err(node.invalid(format!("only {default:?} is supported"), "remove the key"))
-            }
-            _ => Ok(()),
+    /// Refuses the first key of a mapping that is neither one of `known` nor an extension.
+    pub(crate) fn check_keys(&self, known: &[&str]) -> Parsed<()> {
+        match self.entries()?.iter().find(|(key, _)| !known.contains(&&**key) && !key.starts_with("x-")) {
+            Some((_, node)) => Err(node.unknown_key()),
+            None => Ok(()),
         }
-    }
-
-    /// Refuses all keys of a mapping that are not supported.
-    pub(crate) fn check_keys(&self, is_supported: impl Fn(&str) -> bool) -> Parsed<()> {
-        let mut refused = self.entries()?.iter().filter(|(key, _)| !is_supported(key));
-        let Some((key, first)) = refused.next() else { return Ok(()) };
-        let others: String = refused.map(|(key, node)| format!(", nor is `{key}` in line {}", node.line)).collect();
-        let hint = match &**key {
-            "build" => "build the image with another tool, `pollux image import` it, and name it with `image`",
-            "mem_limit" | "deploy" => "remove it, and limit the memory with `x-pollux: { memory: SIZE }`",
-            "cpus" => "use `x-pollux: { cpus: N }`",
-            "stop_grace_period" => "use `x-pollux: { stop-timeout: DURATION }`",
-            "stop_signal" => "use `x-pollux: { stop-signal: SIGNAL }`",
-            _ => "remove it; the page \"Compose files\" of the reference lists the supported keys",
-        };
-        Err(first.invalid(format!("the key is not supported{others}"), hint))
     }
 
     pub(crate) fn to_json(&self) -> Json {

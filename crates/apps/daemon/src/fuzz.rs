@@ -43,7 +43,10 @@ pub fn records(store: &mut impl Store, dir: &HostDir, local_host: &HostName) -> 
         );
         let shared_files = record.shared_files().into_iter().map(|(file, _)| file);
         files.extend(
-            shared_files.chain(records::local_files(&record.spec)).map(|file| dir.replica(name).directory().join(file)),
+            shared_files
+                .chain(records::own_files(&record.spec))
+                .chain(record.data_files())
+                .map(|file| dir.replica(name).directory().join(file)),
         );
     }
     for host in view.hosts.values() {
@@ -54,8 +57,8 @@ pub fn records(store: &mut impl Store, dir: &HostDir, local_host: &HostName) -> 
 
 /// Receives `archive` as the body of a request to create a workload, and discards it.
 pub fn upload(dir: &HostDir, archive: &[u8]) {
-    let _ = Upload::from_archive(dir, archive).and_then(|mut upload| {
+    let _ = Upload::from_archive(dir, archive).and_then(|upload| {
         upload.spec.validate_managed()?;
-        upload.complete()
+        upload.check_complete()
     });
 }

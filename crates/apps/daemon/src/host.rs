@@ -11,3 +11,4 @@ pub(crate) mod process;
 pub(crate) mod remote;
 pub(crate) mod revocations;
 pub(crate) mod space;
+pub(crate) mod volume_copies;

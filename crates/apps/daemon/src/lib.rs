@@ -49,6 +49,7 @@ use host::{cleanup, images, members};
 use pollux_api::{Error, ErrorCode};
 use pollux_cluster::{Host, HostName};
 use reconcile::Daemon;
+use reconcile::volume_upkeep::VolumeUpkeep;
 use reconcile::watch;
 use requests::handler::Handler;
 use requests::{jobs, peers};
@@ -109,6 +110,7 @@ pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: T
     std::thread::Builder::new().name("jobs".into()).spawn(move || tracker.track_jobs(&submitted))?;
     peers::serve(peers, handler)?;
     watch::watch_store(&store, &config.name, &shared)?;
+    VolumeUpkeep::spawn(config.name.clone(), dir.clone(), store.clone(), key, shared.clone())?;
     let network = network::Network::start(config.clone(), dir.clone())?;
     Daemon::new(config, dir, store, key, shared, network).run()
 }

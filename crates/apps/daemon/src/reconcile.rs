@@ -10,6 +10,8 @@ mod health;
 mod local;
 mod report;
 mod steps;
+mod volume_exchange;
+pub(crate) mod volume_upkeep;
 pub(crate) mod watch;
 
 use crate::host::config::{Config, HostDir};

@@ -1,6 +1,7 @@
 //! What the requests of clients and of other daemons do. `http` maps its routes to these.
 
 pub(crate) mod apply;
+mod detached;
 pub mod doctor;
 pub(crate) mod forward;
 pub(crate) mod handler;
@@ -14,3 +15,4 @@ pub(crate) mod recover;
 pub(crate) mod storage;
 pub(crate) mod tokens;
 pub(crate) mod upload;
+mod volumes;

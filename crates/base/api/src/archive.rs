@@ -6,7 +6,7 @@
 
 use crate::Spec;
 use crate::error::Error;
-use crate::spec::{DiskMode, Machine, Native, VmSpec};
+use crate::spec::{DiskMode, Machine};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -17,7 +17,6 @@ pub const SPEC_ENTRY: &str = "spec.json";
 /// The start of the target of a link that stands for a stored image. The digest follows in hexadecimal.
 pub const IMAGE_LINK_PREFIX: &str = "sha256:";
 
-const ROOTFS_ENTRY: &str = "rootfs.tar";
 /// The path of a disk or a snapshot that an existing workload keeps.
 const KEPT_PATH: &str = "kept";
 
@@ -32,8 +31,7 @@ pub enum EntryKind {
 
 impl EntryKind {
     /// The names that an archive may use, for error messages.
-    pub const NAMES: &str =
-        "rootfs.tar, overlay.tar, snapshot, kernel, initrd, bios, secretN, diskN.img or volumeN.img";
+    pub const NAMES: &str = "rootfs[N].tar, overlay[N].tar, bindN.tar, filesN.tar, snapshot, kernel, initrd, bios, secretN, diskN.img or volumeN.img";
 
     /// Returns `None` if no archive may have an entry with this name.
     #[must_use]
@@ -43,7 +41,10 @@ impl EntryKind {
             number.is_some_and(|number| number.parse::<u16>().is_ok_and(|parsed| parsed.to_string() == number))
         };
         match name {
-            ROOTFS_ENTRY | "overlay.tar" | "snapshot" | "kernel" | "initrd" | "bios" => Some(Self::BootFile),
+            "rootfs.tar" | "overlay.tar" | "snapshot" | "kernel" | "initrd" | "bios" => Some(Self::BootFile),
+            _ if ["rootfs", "overlay", "bind", "files"].iter().any(|prefix| is_numbered(prefix, ".tar")) => {
+                Some(Self::BootFile)
+            }
             _ if is_numbered("secret", "") => Some(Self::BootFile),
             _ if is_numbered("disk", ".img") || is_numbered("volume", ".img") => Some(Self::Disk),
             _ => None,
@@ -76,21 +77,23 @@ impl Archive {
     pub fn new(spec: &Spec) -> Result<Self, Error> {
         let mut spec = spec.clone();
         let mut files = Vec::new();
-        match &mut spec.machine {
-            Machine::Native(native) => add_native_files(&mut files, native)?,
-            Machine::Riscv(vm) | Machine::Kvm(vm) => add_vm_files(&mut files, vm)?,
+        for file in spec.machine.boot_files_mut() {
+            add_file(&mut files, &file.entry, file.path)?;
         }
+        add_disks(&mut files, &mut spec.machine)?;
         Ok(Self { spec, files })
     }
 
-    /// Returns `new` as the replacement of a workload's specification `old`. The workload keeps its disks and its
-    /// snapshot, so the result does not name their files.
+    /// Returns `new` as the replacement of a workload's specification `old`. The workload keeps its disks, its
+    /// volumes and its snapshot, so the result does not name their files.
     #[must_use]
     pub fn spec_for_update(old: &Spec, mut new: Spec) -> Spec {
         let mut kept: Vec<&mut PathBuf> = Vec::new();
         match &mut new.machine {
             Machine::Native(native) => {
-                kept.extend(native.volumes.iter_mut().map(|volume| &mut volume.source));
+                if let Machine::Native(old) = &old.machine {
+                    native.inherit_volume_names(old);
+                }
                 kept.extend(&mut native.snapshot);
             }
             Machine::Riscv(vm) | Machine::Kvm(vm) => {
@@ -103,22 +106,22 @@ impl Archive {
             *path = KEPT_PATH.into();
         }
         // `pollux inspect` prints the names of the cluster's own copies.
-        let (boot_files, _) = new.machine.paths_mut();
-        for path in boot_files {
-            let own_copy = old.machine.boot_files().into_iter().find(|file| path.file_name() == Some(file.as_os_str()));
+        let own_copies = old.machine.boot_files();
+        for file in new.machine.boot_files_mut() {
+            let own_copy = own_copies.iter().find(|copy| file.path.file_name() == Some(copy.as_os_str()));
             if let Some(own_copy) = own_copy
-                && !path.exists()
+                && !file.path.exists()
             {
-                *path = own_copy.into();
+                file.path.clone_from(own_copy);
             }
         }
         new
     }
 
-    /// Sets the SHA-256 digest of the root file system in hexadecimal, which saves reading the file to compute it.
-    pub fn set_rootfs_digest(&mut self, digest: String) {
-        if let Some(file) = self.files.iter_mut().find(|file| file.entry == ROOTFS_ENTRY) {
-            file.digest = Some(digest);
+    /// Sets the SHA-256 digests that `digest_of` knows, in hexadecimal, which saves reading the files to compute them.
+    pub fn set_known_digests(&mut self, digest_of: impl Fn(&Path) -> Option<String>) {
+        for file in &mut self.files {
+            file.digest = digest_of(&file.source);
         }
     }
 
@@ -147,7 +150,7 @@ impl Archive {
 
     /// Returns the digest of `file` if it is one of `stored_images`.
     fn stored_digest(&self, file: &ArchiveFile, stored_images: &[String]) -> io::Result<Option<String>> {
-        let is_image = self.spec.machine.image_files().contains(&Path::new(&file.entry));
+        let is_image = self.spec.machine.image_files().contains(&PathBuf::from(&file.entry));
         if !is_image || stored_images.is_empty() {
             return Ok(None);
         }
@@ -166,30 +169,16 @@ fn header(kind: EntryType, size: u64) -> Header {
     header
 }
 
-fn add_native_files(files: &mut Vec<ArchiveFile>, native: &mut Native) -> Result<(), Error> {
-    let boot_files =
-        [(ROOTFS_ENTRY, &mut native.rootfs), ("overlay.tar", &mut native.overlay), ("snapshot", &mut native.snapshot)];
-    for (entry, path) in boot_files {
-        if let Some(path) = path {
-            add_file(files, entry, path)?;
+fn add_disks(files: &mut Vec<ArchiveFile>, machine: &mut Machine) -> Result<(), Error> {
+    let disks = match machine {
+        Machine::Native(native) => {
+            for (slot, volume) in native.volumes.iter_mut().enumerate() {
+                add_file(files, &format!("volume{slot}.img"), &mut volume.source)?;
+            }
+            return Ok(());
         }
-    }
-    for (index, secret) in native.secrets.iter_mut().enumerate() {
-        add_file(files, &format!("secret{index}"), &mut secret.source)?;
-    }
-    for (slot, volume) in native.volumes.iter_mut().enumerate() {
-        add_file(files, &format!("volume{slot}.img"), &mut volume.source)?;
-    }
-    Ok(())
-}
-
-fn add_vm_files(files: &mut Vec<ArchiveFile>, vm: &mut VmSpec) -> Result<(), Error> {
-    let VmSpec { kernel, initrd, bios, snapshot, disks, .. } = vm;
-    for (entry, path) in [("kernel", kernel), ("initrd", initrd), ("bios", bios), ("snapshot", snapshot)] {
-        if let Some(path) = path {
-            add_file(files, entry, path)?;
-        }
-    }
+        Machine::Riscv(vm) | Machine::Kvm(vm) => &mut vm.disks,
+    };
     for (slot, disk) in disks.iter_mut().enumerate() {
         match disk.mode {
             DiskMode::Replicated => add_file(files, &format!("disk{slot}.img"), &mut disk.path)?,
@@ -250,6 +239,7 @@ pub fn copy_with_digest(mut from: impl Read, mut to: impl Write) -> io::Result<S
 mod tests {
     use super::*;
     use crate::ErrorCode;
+    use crate::spec::VmSpec;
 
     fn vm_with_kernel(kernel: &Path) -> Spec {
         let vm = VmSpec { kernel: Some(kernel.into()), initrd: Some("initrd".into()), ..VmSpec::default() };

@@ -44,4 +44,4 @@ pub use spec::Spec;
 pub use status::*;
 pub use storage::{HistoryListing, RecordingInfo, StorageRequest, receive_file, send_file};
 pub use units::{ByteSize, Interval};
-pub use volume::{VolumeEntry, VolumeRequest, VolumeUsage};
+pub use volume::{DetachedRequest, VolumeEntry, VolumeInfo, VolumeRequest, VolumeSettings, VolumeUsage};

@@ -37,6 +37,8 @@ pub enum Request {
     File { name: String, file: String },
     /// Between hosts only, for the receiver's files of the workload `name`.
     Storage { name: String, request: crate::StorageRequest },
+    /// Between hosts only, for the receiver's copy of the detached volume `name`.
+    Volume { name: String, request: crate::DetachedRequest },
     /// To a host's gateway, or between hosts. Returns [`Response::Gateway`].
     GatewayStatus,
     /// To a host's gateway. Returns [`Response::Attached`] once the guest has accepted, and then carries the bytes of

@@ -66,7 +66,8 @@ impl WorkloadInfo {
     #[must_use]
     pub fn with_hidden_env(mut self) -> Self {
         if let crate::spec::Machine::Native(native) = &mut self.spec.machine {
-            for entry in native.env.iter_mut() {
+            let of_containers = native.containers.iter_mut().flat_map(|container| &mut container.env);
+            for entry in native.env.iter_mut().chain(of_containers) {
                 entry.truncate(entry.find('=').unwrap_or(entry.len()));
             }
         }

@@ -12,6 +12,18 @@ pub struct ByteSize(pub u64);
 
 const UNITS: [(&str, u32); 4] = [("T", 40), ("G", 30), ("M", 20), ("K", 10)];
 
+impl ByteSize {
+    /// Parses a size as Docker does: a number without a unit is bytes, and one with a unit may have decimals.
+    pub fn parse_docker(text: &str) -> Result<Self, String> {
+        let (number, unit) = text.split_at(text.trim_end_matches(|c: char| c.is_ascii_alphabetic()).len());
+        let invalid = || format!("invalid size {text:?}: expected bytes, or a number and a unit, such as 512m");
+        let Self(unit_bytes) =
+            if unit.is_empty() { Self(1) } else { format!("1{unit}").parse().map_err(|_| invalid())? };
+        let bytes = number.trim_end().parse::<f64>().map_err(|_| invalid())? * unit_bytes as f64;
+        if (0.0..u64::MAX as f64).contains(&bytes) { Ok(Self(bytes as u64)) } else { Err(invalid()) }
+    }
+}
+
 impl FromStr for ByteSize {
     type Err = String;
 

@@ -1,9 +1,13 @@
-//! What a replica reports about the volumes of a native workload.
+//! The volumes of a cluster, and what a replica or a daemon reports about one.
 
+use crate::units::ByteSize;
+use pollux_cluster::HostName;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
 
 /// The sizes of a volume as of its last commit, in bytes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct VolumeUsage {
     pub capacity: u64,
     /// The part of the capacity that files take.
@@ -27,7 +31,7 @@ pub struct VolumeEntry {
 }
 
 /// A request about one volume.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum VolumeRequest {
     /// Returns the capacity and the space in use.
@@ -36,4 +40,54 @@ pub enum VolumeRequest {
     List { path: String, after: Option<String> },
     /// Sets the capacity in bytes, and returns once the primary has written it.
     Resize { capacity: u64 },
+}
+
+/// A request for a volume that no workload has.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum DetachedRequest {
+    /// Reads or resizes the volume, as a replica does.
+    Volume(VolumeRequest),
+    /// Returns [`crate::Response::Attached`], and then the volume's image.
+    Read,
+    /// Returns [`crate::Response::Attached`], receives an image, and returns [`crate::Response::Ok`] once it has
+    /// replaced the old one.
+    Replace,
+}
+
+/// The settings of a new volume.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VolumeSettings {
+    /// Unique in the cluster. Letters, digits, `-`, `_` and `.`.
+    pub name: String,
+    /// The capacity. Without it, the volume grows as needed.
+    #[serde(default)]
+    pub size: Option<ByteSize>,
+    /// Text for people and tools, by name.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+}
+
+/// A volume of the cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct VolumeInfo {
+    pub name: String,
+    /// The workload that uses it, whether that runs or not.
+    pub workload: Option<String>,
+    /// Its mount points in that workload.
+    pub targets: Vec<String>,
+    /// The hosts that have its data.
+    pub hosts: Vec<HostName>,
+    pub labels: BTreeMap<String, String>,
+    /// Milliseconds since 1970.
+    pub created_ms: u64,
+    /// Whether the cluster has chosen its name.
+    pub is_anonymous: bool,
+    /// The directory or file of a client's machine that it stands for.
+    pub host_path: Option<String>,
+    /// `null` if it grows as needed.
+    pub size: Option<ByteSize>,
+    /// `null` if it was not requested, or if no host has responded.
+    pub usage: Option<VolumeUsage>,
 }

@@ -165,6 +165,8 @@ pub struct Requirements {
     pub backups: usize,
     /// Whether the workload has a replicated disk that it can write to.
     pub has_data: bool,
+    /// Whether the volumes that its copies consist of differ from those that it should have.
+    pub needs_volume_exchange: bool,
     pub needs_kvm: bool,
     pub restart: RestartPolicy,
     /// Whether the workload has several containers, which it restarts itself when they are unhealthy.
@@ -197,6 +199,8 @@ pub struct WorkloadState {
     pub stop_timeout_ms: Option<u64>,
     /// Whether the hosts set the disks aside, instead of deleting them, when the workload is removed.
     pub keeps_data: bool,
+    /// Whether the stopped workload is removed as soon as its volumes are detached.
+    pub is_removal_requested: bool,
     /// Set from an operator's start until the first backup exists. A workload that requires a backup does not run while
     /// this is set.
     pub awaits_backup: bool,
@@ -251,6 +255,7 @@ impl WorkloadState {
     /// Requests a start without delay. A running primary shuts down first.
     pub fn request_start(&mut self) {
         self.desired = DesiredState::Running;
+        self.is_removal_requested = false;
         self.note = None;
         self.recent_failures = 0;
         self.crashes = 0;
@@ -273,6 +278,7 @@ impl WorkloadState {
         self.changed_ms = newer.changed_ms;
         self.desired = newer.desired;
         self.keeps_data = newer.keeps_data;
+        self.is_removal_requested = newer.is_removal_requested;
         self.note.clone_from(&newer.note);
         // The copy may be older than the end of its rollout.
         self.rollout = None;

@@ -38,6 +38,12 @@ pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &W
             assert_eq!(view.disk_host(workload), local_host, "a start uses the last primary's disks");
             assert_eq!(view.check_start(workload, claim), Ok(()), "no newer copy is known");
         }
+        Step::ExchangeVolumes => {
+            let claim = &view.claims[name];
+            assert!(!has_local_process && primary_host.is_none() && !claim.is_held, "no process uses the volumes");
+            assert_eq!(view.disk_host(workload), local_host, "a volume is detached from the last primary's copy");
+            assert_eq!(view.check_start(workload, claim), Ok(()), "no newer copy is known");
+        }
         Step::StartBackup(number) => {
             let assigned = workload.backup_on(local_host).map(|backup| backup.number);
             assert_eq!(assigned, Some(*number), "a backup is recorded before it starts");

@@ -54,6 +54,8 @@ pub enum Step {
     Recover(Recovery),
     /// Start the workload from this host's disks, if the newest claim is unchanged.
     Start(u64),
+    /// Detach the volumes that the workload has lost from this host's copy, and attach those that it has gained.
+    ExchangeVolumes,
     /// Start a backup process that waits for the primary.
     StartBackup(u64),
     /// Move this host's disks to where no clone overwrites them, for this reason.

@@ -86,6 +86,9 @@ pub struct HostFault {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReplicaReport {
+    /// The ID of the record that the host's directory belongs to, by which a later workload with the same name ignores
+    /// the last report of a host that is down.
+    pub record_id: Option<u64>,
     /// The sequence number of the workload's last process that was started on this host.
     pub number: u64,
     /// The state of that process.

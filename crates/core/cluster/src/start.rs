@@ -81,12 +81,15 @@ impl Reconciler {
             return Some(self.end_run(view, workload, claim, local));
         }
         if workload.desired != DesiredState::Running {
-            return self.clear_stopped(workload);
+            let exchange = workload.requirements.needs_volume_exchange.then_some(Step::ExchangeVolumes);
+            return self.clear_stopped(workload).or(exchange);
         }
         let Some(start) = workload.start else { return Some(update_step(with_start(view, workload), None)) };
         if start > local.number {
             let is_due = self.elapsed(workload, Timer::StartPending, start) >= restart_delay(workload);
-            return is_due.then_some(Step::Start(start));
+            let step =
+                if workload.requirements.needs_volume_exchange { Step::ExchangeVolumes } else { Step::Start(start) };
+            return is_due.then_some(step);
         }
         let cause = match &local.state {
             ReplicaState::Failed { cause } => cause,

@@ -71,27 +71,6 @@ pub fn pack_program(program: &Path) -> io::Result<Vec<u8>> {
     archive.finish()
 }
 
-/// Returns a tar archive for [`apply_overlay`] in which each host file or directory replaces the absolute path beside it.
-///
-/// # Errors
-///
-/// Fails if a file cannot be read. The message names the file.
-pub fn pack_replacements(paths: &[(PathBuf, PathBuf)]) -> io::Result<Vec<u8>> {
-    let mut archive = Archive::new(Vec::new());
-    for (source, target) in paths {
-        let source = source.canonicalize().map_err(pack_error(source))?;
-        let name = target.strip_prefix("/").unwrap_or(target);
-        archive.add(&source, name)?;
-        if source.is_dir() {
-            let mut header = Header::new_gnu();
-            header.set_mode(0);
-            header.set_size(0);
-            archive.builder.append_data(&mut header, name.join(crate::tree::OPAQUE), io::empty())?;
-        }
-    }
-    archive.finish()
-}
-
 /// Returns the archive `root` with the archive `overlay` applied as a layer of a container image.
 ///
 /// # Errors

@@ -36,7 +36,7 @@ impl Switch {
     }
 
     fn set_directory(&mut self, directory: Directory, now: Instant) {
-        let Directory { members, stopped, names, egress, forwards, peers } = directory;
+        let Directory { members, stopped, names, egress, internal, forwards, peers } = directory;
         let Some(mesh) = &mut self.mesh else { return };
         mesh.stopped = stopped;
         for guest in mesh.set_members(members) {
@@ -50,6 +50,7 @@ impl Switch {
         }
         self.gateway.names = names;
         self.gateway.egress = egress;
+        self.gateway.internal = internal;
         self.forwards.replace(&forwards, &mut self.gateway, &self.poller, now);
         self.update_routes(now);
     }

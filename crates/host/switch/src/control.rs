@@ -25,6 +25,8 @@ pub struct Directory {
     pub names: Names,
     /// The rules of each member that has any.
     pub egress: BTreeMap<Ipv4Addr, Vec<EgressRule>>,
+    /// The members that reach nothing outside the cluster network.
+    pub internal: BTreeSet<Ipv4Addr>,
     /// The published ports. Each has a guest address.
     pub forwards: Vec<Forward>,
     /// The names of the other hosts. Links to all others are closed.

@@ -3,13 +3,15 @@
 use super::run;
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
+use crate::host_files::Packing;
 use crate::output::sanitize;
 use crate::spec_args::{SpecArgs, Target};
 use crate::upload;
 use crate::wait::WaitArgs;
 use anyhow::Result;
 use clap::Args;
-use pollux_api::{Applied, Change, ErrorCode, Spec};
+use pollux_api::spec::Machine;
+use pollux_api::{Applied, Change, DesiredState, ErrorCode, Spec};
 use std::path::Path;
 
 /// A directory that cannot exist. The files that the cluster has are resolved against it, so that no file of this host
@@ -45,14 +47,27 @@ pub fn run(args: ApplyArgs, global: &GlobalArgs) -> Result<()> {
             return global.print_message(format_args!("{name} would be created"));
         }
         Err(error) if error.code == ErrorCode::NotFound => return run::create_and_start(spec, args.no_wait, global),
+        Ok((info, _)) if info.desired == DesiredState::Deleted && !args.dry_run => {
+            return run::create_and_start(spec, args.no_wait, global);
+        }
         found => found.map(|(info, workload)| (workload, info.spec))?,
     };
-    for path in
-        spec.machine.paths_mut().1.into_iter().filter(|path| path.is_absolute() && !path.starts_with(CLUSTER_COPIES))
-    {
-        tracing::warn!("{name} keeps the data that it has; {} is not copied", path.display());
+    let mut with_data = spec.clone();
+    if let (Machine::Native(new), Machine::Native(old)) = (&mut with_data.machine, &old.machine) {
+        new.inherit_volume_names(old);
+        for lost in old.volumes.iter().filter(|old| new.volumes.iter().all(|new| new.name != old.name)) {
+            let volume = lost.name.as_deref().unwrap_or_default();
+            tracing::warn!("{name} loses {}; the data stays in the volume {volume}", sanitize(&lost.mount_point()));
+        }
     }
-    let applied = upload::apply(workload.daemon()?, &old, spec, args.dry_run)?;
+    let is_vm = !matches!(spec.machine, Machine::Native(_));
+    for (path, used) in spec.machine.disk_paths_mut().into_iter().zip(with_data.machine.disks()) {
+        if path.is_absolute() && !path.starts_with(CLUSTER_COPIES) && (is_vm || used.path != *path) {
+            tracing::warn!("{name} keeps the data that it has; {} is not copied", path.display());
+        }
+    }
+    let packing = Packing { is_dry_run: args.dry_run, ..Packing::default() };
+    let applied = upload::apply(workload.daemon()?, &old, spec, packing)?;
     report(applied, &WaitArgs { name, no_wait: args.no_wait }, global)
 }
 

@@ -1,68 +1,126 @@
-//! `pollux compose`: runs the services of a Compose file as workloads of the cluster.
-//!
-//! The cluster knows no projects. A workload's labels say which project and service it belongs to.
+//! `pollux compose`: reads the files of a project, and runs one of its commands.
 
-use super::compose_logs::{ServiceLogOptions, print_logs, service_of};
-use super::{daemon, workload};
-use crate::container::{ContainerArgs, PullArgs};
-use crate::errors::invalid_argument;
+use super::compose_list::{self, PsArgs};
+use super::compose_logs::{ServiceLogOptions, print_logs};
+use super::compose_services::{self, DownArgs, select};
+use super::compose_up::{self, UpArgs};
+use super::{compose_images, image_cache, session};
+use crate::container::{PullPolicy, find_or_pull, open_store};
 use crate::global::GlobalArgs;
-use crate::output::{confirm, sanitize};
-use crate::{upload, wait};
-use anyhow::{Context, Result, ensure};
+use crate::host_files::{describe_bind, describe_volume};
+use crate::output::sanitize;
+use anyhow::Result;
 use clap::{Args, Subcommand};
 use pollux_api::spec::Machine;
-use pollux_api::{DaemonClient, DesiredState, Error, ErrorCode, ExitReason, Health, Interval, State, WorkloadInfo};
-use pollux_compose::{
-    Condition, FILE_NAMES, PROJECT_LABEL, Project, Service, VOLUME_LABEL_PREFIX, Variables, read_text,
-};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-/// How often a dependency is checked.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+use pollux_api::{Error, ErrorCode, Interval};
+use pollux_compose::{Document, Project, Service, Sources, Variables, Workload};
+use std::io::IsTerminal;
+use std::path::PathBuf;
 
 #[derive(Args, Debug)]
 pub struct ComposeArgs {
-    /// The Compose file [default: compose.yaml or docker-compose.yaml, also with .yml]
+    /// A Compose file; each further one overrides the earlier ones [default: compose.yaml or docker-compose.yml, with its .override file]
     #[arg(short, long)]
-    file: Option<PathBuf>,
-    /// The project's name, which starts the names of its workloads [default: the name of the file's directory]
+    file: Vec<PathBuf>,
+    /// The project's name, which starts the names of its workloads and volumes [default: the name of its directory]
     #[arg(short, long, value_name = "NAME")]
     project_name: Option<String>,
-    /// The file with the variables for interpolation [default: .env beside the Compose file]
+    /// Where the relative paths in the files start [default: the directory of the first file]
+    #[arg(long, value_name = "DIR")]
+    project_directory: Option<PathBuf>,
+    /// A file with the variables for interpolation [default: .env in the project's directory]
     #[arg(long, value_name = "FILE")]
-    env_file: Option<PathBuf>,
+    env_file: Vec<PathBuf>,
+    /// Also use the services with this profile
+    #[arg(long, value_name = "NAME")]
+    profile: Vec<String>,
     #[command(subcommand)]
     command: ComposeCommand,
+}
+
+#[derive(Args, Debug)]
+struct ServiceArgs {
+    /// Only these services
+    services: Vec<String>,
+}
+
+#[derive(Args, Debug)]
+struct StopArgs {
+    /// How long each service may take to shut down [default: its stop_grace_period]
+    #[arg(short, long, value_name = "DURATION|SECONDS", value_parser = crate::time_args::parse_timeout)]
+    timeout: Option<Interval>,
+    /// Only these services
+    services: Vec<String>,
+}
+
+#[derive(Args, Debug)]
+struct ExecArgs {
+    /// The service
+    service: String,
+    /// Give the program no terminal
+    #[arg(short = 'T', long, alias = "no-TTY")]
+    no_tty: bool,
+    /// Pass the standard input on, as is the default
+    #[arg(short, long, hide = true)]
+    interactive: bool,
+    /// Give the program a terminal, even if this command has none
+    #[arg(short, long, conflicts_with = "no_tty")]
+    tty: bool,
+    /// Return once the program has started, and discard its output
+    #[arg(short, long)]
+    detach: bool,
+    /// Add an environment variable; without a value, copy it from the current environment
+    #[arg(short, long, value_name = "NAME[=VALUE]")]
+    env: Vec<String>,
+    /// The user, by name or number [default: the service's]
+    #[arg(short, long, value_name = "USER[:GROUP]")]
+    user: Option<String>,
+    /// The working directory [default: the service's]
+    #[arg(short, long, value_name = "DIR")]
+    workdir: Option<String>,
+    /// The number of the replica, if the service has several
+    #[arg(long, default_value = "1")]
+    index: std::num::NonZeroUsize,
+    /// The program and its arguments
+    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+    command: Vec<String>,
+}
+
+#[derive(Args, Debug)]
+struct BuildArgs {
+    /// Do not use the builder's cache
+    #[arg(long)]
+    no_cache: bool,
+    /// Pull the base images again
+    #[arg(long)]
+    pull: bool,
+    /// Set a variable of the Dockerfile
+    #[arg(long, value_name = "NAME=VALUE")]
+    build_arg: Vec<String>,
+    /// Only these services
+    services: Vec<String>,
+}
+
+#[derive(Args, Debug)]
+struct ConfigArgs {
+    /// Only check the files
+    #[arg(short, long)]
+    quiet: bool,
+    /// Print only the names of the services
+    #[arg(long, conflicts_with = "quiet")]
+    services: bool,
 }
 
 #[derive(Subcommand, Debug)]
 enum ComposeCommand {
     /// Create or change the services, start them in the order of their dependencies, and show their output
-    Up {
-        /// Return once all services are protected; otherwise Ctrl-C stops them
-        #[arg(short, long)]
-        detach: bool,
-        #[command(flatten)]
-        pull: PullArgs,
-        /// Only these services, and those that they depend on
-        services: Vec<String>,
-    },
-    /// Stop the services, and remove those that have no volumes
-    Down {
-        /// Also remove the others, and delete their volumes
-        #[arg(short, long)]
-        volumes: bool,
-        /// Delete them without a question
-        #[arg(short, long, requires = "volumes")]
-        yes: bool,
-        /// How long each service may take to shut down [default: its stop-timeout]
-        #[arg(short, long, value_name = "DURATION")]
-        timeout: Option<Interval>,
-    },
-    /// List the project's workloads
-    Ps,
+    Up(UpArgs),
+    /// Stop and remove the services; their volumes stay
+    Down(DownArgs),
+    /// List the services
+    Ps(PsArgs),
+    /// Run a program in a service, with a terminal if this command has one
+    Exec(ExecArgs),
     /// Show the output of the services
     Logs {
         #[command(flatten)]
@@ -70,320 +128,192 @@ enum ComposeCommand {
         /// Only these services
         services: Vec<String>,
     },
-    /// Check the file, and print the specification of each service
-    Config,
+    /// Start services that exist
+    Start(ServiceArgs),
+    /// Stop services without removing them
+    Stop(StopArgs),
+    /// Restart services, with the current content of their mounted files; only `up` applies changes of the Compose file
+    Restart(StopArgs),
+    /// Pull the images of the services that are not built
+    Pull(ServiceArgs),
+    /// Build the images of the services with Docker, Podman or Buildah
+    Build(BuildArgs),
+    /// Check the files, and print the specification of each workload
+    Config(ConfigArgs),
 }
 
 impl ComposeArgs {
-    fn find_file(&self) -> Result<PathBuf> {
-        if let Some(file) = &self.file {
-            return Ok(std::path::absolute(file)?);
-        }
-        let hint = "run the command in its directory, or name it with --file";
-        let missing = Error::new(ErrorCode::NotFound, "cannot find a Compose file here").hint(hint);
-        let file = FILE_NAMES.into_iter().map(Path::new).find(|file| file.exists()).ok_or(missing)?;
-        // Docker would merge such a file.
-        if let Some(other) =
-            ["override.yaml", "override.yml"].map(|suffix| file.with_extension(suffix)).iter().find(|own| own.exists())
-        {
-            let hint = "merge the files with `docker compose config`, or name one with --file";
-            return Err(invalid_argument(format!("cannot use {}: Pollux reads one file", other.display()), hint).into());
-        }
-        Ok(std::path::absolute(file)?)
-    }
-
-    fn load(&self) -> Result<Project> {
-        let file = self.find_file()?;
-        let read = |path: &Path| read_text(path).with_context(|| format!("cannot read {}", path.display()));
+    fn load(&self) -> Result<Document> {
         let environment =
             std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-        let mut variables = Variables(environment.collect());
-        if let Some(path) =
-            self.env_file.clone().or_else(|| Some(file.with_file_name(".env")).filter(|path| path.is_file()))
-        {
-            let invalid = |(line, cause)| {
-                Error::new(ErrorCode::InvalidSpec, format!("cannot use {}:{line}: {cause}", path.display()))
-            };
-            let from_file = pollux_compose::parse_env_file(&read(&path)?, &variables).map_err(invalid)?;
-            variables.0 = from_file.0.into_iter().chain(variables.0).collect();
+        Ok(Document::load(&Sources {
+            working_directory: std::env::current_dir()?,
+            files: self.file.clone(),
+            project_directory: self.project_directory.clone(),
+            project_name: self.project_name.clone(),
+            env_files: self.env_file.clone(),
+            profiles: self.profile.clone(),
+            environment: Variables(environment.collect()),
+        })?)
+    }
+
+    /// Returns the project, with the profiles of the services in `names`. Fails if it lacks one of those.
+    fn project(&self, names: &[String]) -> Result<Project> {
+        let project = self.load()?.convert(names)?;
+        for name in &project.unset_variables {
+            tracing::warn!("the variable {name} is not set, and counts as empty");
         }
-        let context =
-            pollux_compose::Context { file: &file, name: self.project_name.as_deref(), variables: &variables };
-        Ok(Project::parse(&read(&file)?, &context)?)
+        if let Some(name) = names.iter().find(|name| project.workloads_of(name).next().is_none()) {
+            let error =
+                Error::new(ErrorCode::NotFound, format!("cannot find the service {name:?} in the Compose file"));
+            return Err(error.hint("`pollux compose config --services` lists them").into());
+        }
+        Ok(project)
+    }
+
+    /// Returns the project for a command that acts on what the cluster has. A mistake in a file must not keep an operator
+    /// from that, so the result may have only the name.
+    fn running_project(&self) -> Result<Project> {
+        let document = match (self.load(), &self.project_name) {
+            (Err(_), Some(name)) if self.file.is_empty() => {
+                return Ok(Project { name: name.clone(), ..Project::default() });
+            }
+            (document, _) => document?,
+        };
+        let name = document.name.clone();
+        Ok(document.convert(&[]).unwrap_or(Project { name, ..Project::default() }))
     }
 }
 
-pub fn run(args: &ComposeArgs, global: &GlobalArgs) -> Result<()> {
-    let mut project = args.load()?;
-    let warn = |project: &Project| {
-        for note in project.notes.iter() {
+/// Runs a command and returns the exit status.
+pub fn run(args: &ComposeArgs, global: &GlobalArgs) -> Result<u8> {
+    match &args.command {
+        ComposeCommand::Up(up) => {
+            let project = args.project(&up.services)?;
+            let started = compose_up::up(&project, up, global)?;
+            if up.detach || up.wait { Ok(()) } else { attach(project, &started, global) }
+        }
+        ComposeCommand::Down(down) => compose_services::down(&args.running_project()?, down, global),
+        ComposeCommand::Ps(ps) => compose_list::ps(&args.running_project()?, ps, global),
+        ComposeCommand::Exec(exec_args) => return exec(&args.running_project()?, exec_args, global),
+        ComposeCommand::Logs { options, services } => {
+            print_logs(&select(&args.running_project()?, services, global)?, options, global)
+        }
+        ComposeCommand::Start(start) => compose_services::start(&args.running_project()?, &start.services, global),
+        ComposeCommand::Stop(stop) => {
+            compose_services::stop(&args.running_project()?, &stop.services, stop.timeout, global)
+        }
+        ComposeCommand::Restart(restart) => {
+            compose_services::restart(&args.running_project()?, &restart.services, restart.timeout, global)
+        }
+        ComposeCommand::Pull(ServiceArgs { services }) => pull(&args.project(services)?, services, global),
+        ComposeCommand::Build(build_args) => build(&args.project(&build_args.services)?, build_args, global),
+        ComposeCommand::Config(config) => print_config(&args.project(&[])?, config, global),
+    }
+    .map(|()| 0)
+}
+
+fn exec(project: &Project, args: &ExecArgs, global: &GlobalArgs) -> Result<u8> {
+    let selections = select(project, std::slice::from_ref(&args.service), global)?;
+    let missing = || Error::new(ErrorCode::NotFound, format!("cannot find replica {} of {}", args.index, args.service));
+    let service = selections.iter().flat_map(|own| own.services()).nth(args.index.get() - 1).ok_or_else(missing)?;
+    let has_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
+    let exec_args = session::ExecArgs {
+        name: service.workload.name.clone(),
+        container: service.container(),
+        interactive: true,
+        tty: args.tty || has_terminal && !args.no_tty && !args.detach,
+        detach: args.detach,
+        env: args.env.clone(),
+        env_file: Vec::new(),
+        user: args.user.clone(),
+        workdir: args.workdir.clone(),
+        command: args.command.clone(),
+    };
+    session::exec(exec_args, global)
+}
+
+/// Returns each service in `names` once, or all if there is no name.
+fn named_services<'a>(project: &'a Project, names: &[String]) -> Vec<&'a Service> {
+    let mut services = Vec::from_iter(project.workloads.iter().flat_map(|workload| &workload.services));
+    services.retain(|service| names.is_empty() || names.contains(&service.name));
+    services.dedup();
+    services
+}
+
+fn pull(project: &Project, names: &[String], global: &GlobalArgs) -> Result<()> {
+    let store = open_store()?;
+    for service in named_services(project, names) {
+        if service.build.is_some() || service.pull_policy == Some(pollux_compose::PullPolicy::Never) {
+            tracing::info!("the image of {} is not pulled, because of `build` or `pull_policy`", service.name);
+        } else {
+            image_cache::print_container(&store, &find_or_pull(&store, &service.image, PullPolicy::Always)?, global)?;
+        }
+    }
+    Ok(())
+}
+
+fn build(project: &Project, args: &BuildArgs, global: &GlobalArgs) -> Result<()> {
+    let mut options = Vec::from_iter(args.build_arg.iter().map(|argument| format!("--build-arg={argument}")));
+    options.extend(args.no_cache.then(|| "--no-cache".into()));
+    options.extend(args.pull.then(|| "--pull=true".into()));
+    for service in named_services(project, &args.services) {
+        if let Some(build) = &service.build {
+            image_cache::print_container(&open_store()?, &compose_images::build(service, build, &options)?, global)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns how the workload differs from what Docker would run, including what becomes of the files of this machine.
+fn all_notes(workload: &Workload) -> Vec<String> {
+    let mut notes = workload.notes.clone();
+    let Machine::Native(native) = &workload.spec.machine else { return notes };
+    for volume in &native.volumes {
+        notes.extend(volume.host.as_ref().map(|host| describe_volume(volume, host)));
+    }
+    for bind in native.all_containers().iter().flat_map(|container| &container.binds) {
+        if !workload.generated_files.contains_key(&bind.host.path) {
+            notes.push(describe_bind(&bind.host));
+        }
+    }
+    notes
+}
+
+fn print_config(project: &Project, args: &ConfigArgs, global: &GlobalArgs) -> Result<()> {
+    if args.services {
+        return named_services(project, &[]).iter().try_for_each(|service| global.print(&service.name, &service.name));
+    }
+    for workload in project.workloads.iter().filter(|_| !args.quiet) {
+        let workload = Workload { notes: all_notes(workload), ..workload.clone() };
+        for note in &workload.notes {
             tracing::warn!("{}", sanitize(note));
         }
-    };
-    match &args.command {
-        ComposeCommand::Config => {
-            warn(&project);
-            project.services.iter().try_for_each(|service| print_config(service, global))
+        let mut comments =
+            String::from_iter(workload.services.iter().map(|service| format!("# service {}\n", service.name)));
+        for (name, dependency) in &workload.depends_on {
+            comments += &format!("# after {name}: {}\n", serde_json::json!(dependency.condition));
         }
-        ComposeCommand::Ps => workload::print_list(members(&project, global)?, global),
-        ComposeCommand::Logs { options, services } => {
-            require_services(&project, services)?;
-            let is_selected =
-                |info: &WorkloadInfo| services.is_empty() || services.iter().any(|name| name == service_of(info));
-            print_logs(&Vec::from_iter(members(&project, global)?.into_iter().filter(is_selected)), options, global)
-        }
-        ComposeCommand::Down { volumes, yes, timeout } => down(&project, (*volumes, *yes), *timeout, global),
-        ComposeCommand::Up { detach, pull, services } => {
-            warn(&project);
-            let defined: Vec<_> = project.services.iter().map(|service| service.spec.name.clone()).collect();
-            select(&mut project, services)?;
-            up(&mut project, *pull, global)?;
-            let (orphans, mut running): (Vec<_>, Vec<_>) =
-                members(&project, global)?.into_iter().partition(|info| !defined.contains(&info.name));
-            for name in orphans.iter().map(|info| &info.name) {
-                tracing::warn!("{name} belongs to no service of the file; `pollux rm --force {name}` removes it");
-            }
-            running.retain(|info| project.services.iter().any(|service| service.spec.name == info.name));
-            if *detach { Ok(()) } else { attach(running, global) }
-        }
-    }
-}
-
-fn print_config(service: &Service, global: &GlobalArgs) -> Result<()> {
-    let dependencies = service
-        .depends_on
-        .iter()
-        .map(|(name, condition)| format!("# after {name}: {}\n", serde_json::json!(condition)));
-    let copies = service.copies.iter().map(|(from, to)| format!("# copy {from:?} to {to:?}\n"));
-    let comments: String = dependencies.chain(copies).collect();
-    global.print(service, format_args!("# service {}\n{comments}{}", service.name, service.spec.to_toml()?))
-}
-
-/// The project's workloads in the order of the services, and then those that the file no longer has.
-fn members(project: &Project, global: &GlobalArgs) -> Result<Vec<WorkloadInfo>> {
-    let mut workloads = if global.client().is_in_cluster() { global.client().daemon().list()? } else { Vec::new() };
-    workloads.retain(|info| info.spec.labels.get(PROJECT_LABEL) == Some(&project.name));
-    workloads.sort_by_key(|info| {
-        project.services.iter().position(|service| service.spec.name == info.name).unwrap_or(usize::MAX)
-    });
-    Ok(workloads)
-}
-
-fn require_services(project: &Project, names: &[String]) -> Result<(), Error> {
-    match names.iter().find(|name| project.services.iter().all(|service| service.name != **name)) {
-        Some(name) => {
-            Err(Error::new(ErrorCode::NotFound, format!("cannot find the service {name:?} in the Compose file")))
-        }
-        None => Ok(()),
-    }
-}
-
-/// Keeps the services in `names` and their dependencies, or all if there is no name.
-fn select(project: &mut Project, names: &[String]) -> Result<(), Error> {
-    require_services(project, names)?;
-    let mut selected = names.to_vec();
-    for service in project.services.iter().rev() {
-        if selected.contains(&service.name) {
-            selected.extend(service.depends_on.keys().cloned());
-        }
-    }
-    project.services.retain(|service| names.is_empty() || selected.contains(&service.name));
-    Ok(())
-}
-
-/// Pulls the image of a service and adds its settings, and packs the files to copy into `directory`.
-fn prepare(service: &mut Service, pull: PullArgs, directory: &Path) -> Result<()> {
-    let container = ContainerArgs::from(pull);
-    let spec = &mut service.spec;
-    let image = container.resolve(spec, true)?;
-    if let Some(image) = image {
-        container.add_volumes_and_ports(spec, &image, true, service.volume_size)?;
-    }
-    if let Machine::Native(native) = &mut spec.machine
-        && !service.copies.is_empty()
-    {
-        // A volume hides the root file system below it, and takes its content only once.
-        for (_, target) in &service.copies {
-            if let Some(volume) = native.volumes.iter().find(|volume| target.starts_with(volume.mount_point())) {
-                let message = format!("cannot copy to {target:?}: it is inside the volume {:?}", volume.mount_point());
-                return Err(Error::new(ErrorCode::InvalidSpec, message)
-                    .hint("choose a path outside the volume")
-                    .into());
-            }
-        }
-        let archive = pollux_image::rootfs::pack_replacements(&service.copies)?;
-        std::fs::write(native.overlay.insert(directory.join(&spec.name)), archive)?;
-    }
-    Ok(spec.validate_managed().map_err(Error::from)?)
-}
-
-/// Fails if the data of a named volume would not be where the file says, because it cannot move.
-fn check_named_volumes(service: &Service, members: &[WorkloadInfo]) -> Result<(), Error> {
-    for info in members {
-        for (label, target) in &info.spec.labels {
-            let Some(name) = label.strip_prefix(VOLUME_LABEL_PREFIX) else { continue };
-            let wanted = service.spec.labels.get(label);
-            if wanted != (info.name == service.spec.name).then_some(target) {
-                let message = format!("the data of the volume {name} is at {target} in {}, and cannot move", info.name);
-                let hint =
-                    format!("undo the change; `container_name: {}` keeps the data of a renamed service", info.name);
-                return Err(Error::new(ErrorCode::InvalidSpec, message).hint(hint));
-            }
-        }
+        global.print(&workload, format_args!("{comments}{}", workload.spec.to_toml()?))?;
     }
     Ok(())
 }
 
-fn up(project: &mut Project, pull: PullArgs, global: &GlobalArgs) -> Result<()> {
-    let overlays = pollux_vmm::machine::private_directory()?;
-    let context = |name: &str| format!("cannot run the service {name}");
-    for service in &mut project.services {
-        prepare(service, pull, overlays.path()).with_context(|| context(&service.name))?;
-    }
-    let Project { name: project_name, services, .. } = &*project;
-    let find = |name: &str| services.iter().find(|service| service.name == name);
-    let mut awaited = services
-        .iter()
-        .flat_map(|service| &service.depends_on)
-        .filter(|(_, condition)| **condition == Condition::Healthy);
-    if let Some((name, _)) = awaited.find(|(name, _)| find(name).is_some_and(|own| own.spec.health_check().is_none())) {
-        let error =
-            Error::new(ErrorCode::InvalidSpec, format!("cannot wait until {name} is healthy: it has no health check"));
-        return Err(error.hint("add `healthcheck` to it").into());
-    }
-    daemon::ensure_running(global)?;
-    let daemon = global.daemon()?;
-    let existing = daemon.list()?;
-    let old = |service: &Service| existing.iter().find(|info| info.name == service.spec.name);
-    for (service, info) in services.iter().filter_map(|service| Some((service, old(service)?))) {
-        let message = format!("{}: the workload {} is not part of this project", context(&service.name), info.name);
-        let error =
-            Error::new(ErrorCode::AlreadyExists, message).hint("choose another --project-name or container_name");
-        ensure!(info.spec.labels.get(PROJECT_LABEL) == Some(project_name), error);
-        upload::apply(&daemon, &info.spec, service.spec.clone(), true)?;
-    }
-    let members = members(project, global)?;
-    services
-        .iter()
-        .try_for_each(|service| check_named_volumes(service, &members).with_context(|| context(&service.name)))?;
-    // All names exist before any service starts.
-    create_all(&daemon, &Vec::from_iter(services.iter().filter(|service| old(service).is_none())))?;
-    for service in services {
-        for (dependency, condition) in
-            service.depends_on.iter().filter_map(|(name, condition)| Some((find(name)?, *condition)))
-        {
-            wait_for(&daemon, &dependency.spec.name, condition).with_context(|| context(&service.name))?;
-        }
-        if let Some(info) = old(service)
-            && let Some(job) = upload::apply(&daemon, &info.spec, service.spec.clone(), false)?.job
-        {
-            wait::for_job(&daemon, job)?;
-        }
-        let info = match wait::for_job(&daemon, daemon.start(&service.spec.name)?) {
-            Ok(job) => job.workload,
-            Err(error) => Some(daemon.workload(&service.spec.name).ok().filter(has_completed).ok_or(error)?),
-        };
-        if let Some(info) = info {
-            wait::print(global, &info)?;
-        }
-    }
-    Ok(())
-}
-
-/// Creates stopped workloads. After a failure, removes them again; they have no data yet.
-fn create_all(daemon: &DaemonClient, services: &[&Service]) -> Result<()> {
-    for (index, service) in services.iter().enumerate() {
-        if let Err(error) = upload::create(daemon, &service.spec) {
-            for created in &services[..index] {
-                let _ = daemon.remove(&created.spec.name, true).and_then(|job| wait::for_job(daemon, job));
-            }
-            return Err(error);
-        }
-    }
-    Ok(())
-}
-
-/// Whether the workload's program has exited by itself with status 0.
-fn has_completed(info: &WorkloadInfo) -> bool {
-    let exit = info.runs.last().and_then(|run| run.exit);
-    info.diagnosis.state == State::Stopped
-        && exit.is_some_and(|exit| exit.status == 0 && exit.reason == ExitReason::Guest)
-}
-
-/// Waits until a workload that has been started is in `condition`.
-fn wait_for(daemon: &DaemonClient, name: &str, condition: Condition) -> Result<(), Error> {
-    if condition == Condition::Started {
-        return Ok(());
-    }
-    tracing::info!(
-        "waiting until {name} {}",
-        if condition == Condition::Healthy { "is healthy" } else { "has exited" }
-    );
-    loop {
-        let info = daemon.workload(name)?;
-        let is_unhealthy = matches!(info.health, Some(Health::Unhealthy(_)));
-        match (condition, info.diagnosis.state) {
-            (Condition::Healthy, _) if info.health == Some(Health::Healthy) => return Ok(()),
-            (Condition::CompletedSuccessfully, _) if has_completed(&info) => return Ok(()),
-            (_, state)
-                if is_unhealthy
-                    || matches!(state, State::Stopped | State::Restarting | State::CrashLoop | State::Down) =>
-            {
-                let error =
-                    Error::new(ErrorCode::StateNotReached, format!("{name} is {state}: {}", info.diagnosis.cause));
-                return Err(error.hint(format!("see `pollux logs {name}`")));
-            }
-            _ => std::thread::sleep(POLL_INTERVAL),
-        }
-    }
-}
-
-/// Stops the workloads, each before those that it depends on.
-fn stop_all(workloads: &[WorkloadInfo], timeout: Option<Interval>, global: &GlobalArgs) -> Result<()> {
-    let daemon = global.client().daemon();
-    for info in workloads.iter().rev().filter(|info| info.desired != DesiredState::Deleted) {
-        wait::for_job(&daemon, daemon.stop(&info.name, timeout)?)?;
-    }
-    Ok(())
-}
-
-fn down(
-    project: &Project,
-    (deletes_volumes, is_confirmed): (bool, bool),
-    timeout: Option<Interval>,
-    global: &GlobalArgs,
-) -> Result<()> {
-    let workloads = members(project, global)?;
-    let daemon = global.client().daemon();
-    if workloads.is_empty() {
-        return global.print_message(format_args!("{}: the project has no workloads", project.name));
-    }
-    let has_volumes = |info: &WorkloadInfo| !info.spec.machine.disks().is_empty();
-    if deletes_volumes && !is_confirmed && workloads.iter().any(has_volumes) {
-        confirm(&format!("remove {}", project.name), "the last copy of its data is deleted")?;
-    }
-    stop_all(&workloads, timeout, global)?;
-    for info @ WorkloadInfo { name, .. } in workloads.iter().rev() {
-        if has_volumes(info) && !deletes_volumes {
-            global.print_message(format_args!("{name}: stopped, and kept for its volumes"))?;
-        } else {
-            wait::for_job(&daemon, daemon.remove(name, true)?)?;
-            global.print_message(format_args!("{name}: removed"))?;
-        }
-    }
-    Ok(())
-}
-
-/// Prints the output of the workloads until all have stopped. A termination signal stops them.
-fn attach(workloads: Vec<WorkloadInfo>, global: &GlobalArgs) -> Result<()> {
+/// Prints the output of the workloads in `names` until all have stopped. A termination signal stops them.
+fn attach(project: Project, names: &[String], global: &GlobalArgs) -> Result<()> {
+    let mut workloads = select(&project, &[], global)?;
+    workloads.retain(|own| names.contains(&own.info.name));
+    let services = Vec::from_iter(workloads.iter().flat_map(|own| own.services()).map(|own| own.name.to_owned()));
     let mut signals = pollux_io::signals::termination_signals()?;
-    let own = (workloads.clone(), global.clone());
+    let own_global = global.clone();
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         let mut received = signals.forever();
         received.next();
         tracing::info!("stopping the services; another signal ends this command");
         let stop = move || {
-            stop_all(&own.0, None, &own.1).unwrap_or_else(|error| tracing::error!("{}", pollux_api::describe(&error)))
+            if let Err(error) = compose_services::stop(&project, &services, None, &own_global) {
+                tracing::error!("{}", pollux_api::describe(&error));
+            }
         };
         let _ = std::thread::Builder::new().name("stop".into()).spawn(stop);
         std::process::exit(128 + received.next().unwrap_or_default());

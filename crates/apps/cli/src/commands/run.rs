@@ -1,8 +1,9 @@
 //! `pollux run` and `pollux debug record`.
 
-use super::{daemon, workload};
+use super::daemon;
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
+use crate::host_files::{self, Packing};
 use crate::spec_args::{SpecArgs, Target};
 use crate::wait::WaitArgs;
 use anyhow::{Result, ensure};
@@ -108,12 +109,13 @@ pub fn run(args: RunArgs, global: &GlobalArgs) -> Result<u8> {
         }
         return create_and_start(spec, false, global).map(|()| 0);
     }
-    let spec = args.spec.load(Target::Foreground)?;
+    let mut spec = args.spec.load(Target::Foreground)?;
     let quota_error = Error::new(ErrorCode::InvalidSpec, "cannot enforce `cpus`: only a daemon creates control groups");
     ensure!(!spec.has_cpu_quota(), quota_error.hint("add -d, or use `systemd-run -p CPUQuota=`"));
     let is_taken = global.client().daemon().workload(&spec.name).is_ok();
     ensure!(!is_taken, name_taken_error(format!("cannot run {}: a workload of the cluster has this name", spec.name)));
     let host = args.local.into_host_settings(&spec)?;
+    let _archives = host_files::pack(&mut spec, Packing::default())?;
     Ok(Replica::run(spec, StartAs::Primary { await_backup: false }, host)?.status)
 }
 
@@ -138,12 +140,14 @@ pub fn create_and_start(spec: Spec, no_wait: bool, global: &GlobalArgs) -> Resul
     let is_taken = global.client().foreground_workloads()?.iter().any(|other| other.name == name);
     ensure!(!is_taken, name_taken_error(format!("cannot create {name}: a foreground workload has this name")));
     daemon::ensure_running(global)?;
-    crate::upload::create(&global.daemon()?, &spec)?;
-    workload::start(&WaitArgs { name, no_wait }, global)
+    crate::upload::create(&global.daemon()?, &spec, Packing::default())?;
+    let wait = WaitArgs { name, no_wait };
+    wait.submit(global, |daemon| daemon.start(&wait.name))
 }
 
 pub fn record(args: RecordArgs) -> Result<u8> {
-    let spec = args.spec.load(Target::Foreground)?;
+    let mut spec = args.spec.load(Target::Foreground)?;
     let host = args.local.into_host_settings(&spec)?;
+    let _archives = host_files::pack(&mut spec, Packing::default())?;
     Ok(Replica::run(spec, StartAs::Recorder { file: args.log, digest_steps: args.digest_steps }, host)?.status)
 }

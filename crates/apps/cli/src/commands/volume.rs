@@ -1,53 +1,62 @@
-//! `pollux volume`: creates, reads and resizes volumes, and compares the disks of a workload's replicas.
+//! `pollux volume`: reads, fills and resizes volumes, and compares the disks of a workload's replicas.
 //!
-//! An argument names either an image, or a workload and a path in it. An existing file takes precedence.
+//! An argument names an image, a workload and a path in it, or a volume of the cluster, in that order.
 
+use super::volume_objects::{self, CreateArgs, ListArgs, PruneArgs, RemoveArgs};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
-use crate::output::{self, or_dash, sanitize};
+use crate::mount_args::is_image_name;
+use crate::output::{self, sanitize};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use pollux_api::spec::Machine;
 use pollux_api::{
-    ByteSize, DiskReport, Error, ErrorCode, ReplicaRequest, Response, StorageRequest, VolumeEntry, VolumeRequest,
-    VolumeUsage, WorkloadClient,
+    ByteSize, Connection, DaemonClient, DetachedRequest, DiskReport, Error, ErrorCode, ReplicaRequest, Response,
+    StorageRequest, VolumeEntry, VolumeRequest, VolumeUsage, WorkloadClient,
 };
 use pollux_storage::volume::{self, Volume, VolumeError};
 use pollux_vmm::control::termination::Cancellation;
-use pollux_vmm::history::restore::cluster::{download, temporary_directory};
+use pollux_vmm::history::restore::cluster::{receive_download, temporary_directory};
 use pollux_vmm::history::snapshot;
-use serde::Serialize;
 use serde_json::json;
 use std::io::{self, BufReader, BufWriter, IsTerminal};
 use std::path::{Path, PathBuf};
 
 #[derive(Subcommand, Debug)]
 pub enum VolumeCommand {
-    /// Create the image of a volume, or replace a stopped workload's volume with a new one
+    /// Create a volume or an image (FILE.img), or replace a stopped workload's volume with a new one
     Create {
         #[command(flatten)]
         target: NewVolume,
         /// Copy this directory into it
         #[arg(long, value_name = "DIR")]
         from: Option<PathBuf>,
+        #[command(flatten)]
+        settings: CreateArgs,
     },
-    /// List the volumes of all workloads, or the files in one volume
+    /// List the volumes, or the files in one volume
+    #[command(alias = "list")]
     Ls {
-        /// A workload or an image, and a path in it
-        #[arg(value_name = "VOLUME[:/PATH]")]
+        /// A volume, a workload or an image, and a path in it
+        #[arg(value_name = "VOLUME[:/PATH]", conflicts_with_all = ["quiet", "filter"])]
         source: Option<String>,
+        #[command(flatten)]
+        list: ListArgs,
     },
-    /// Remove an image that no workload uses, or the disks that a host has set aside
-    Rm {
-        /// The image, or NAME@TIME as `pollux rm` and `pollux cluster recover NAME` print it
-        image: PathBuf,
-        /// Do not ask for confirmation
-        #[arg(short, long)]
-        yes: bool,
+    /// Print the settings, the hosts and the use of volumes as JSON
+    Inspect {
+        /// The volumes
+        #[arg(required = true)]
+        names: Vec<String>,
     },
+    /// Delete volumes or images that no workload uses, or the disks that a host has set aside
+    #[command(alias = "remove")]
+    Rm(RemoveArgs),
+    /// Delete the anonymous volumes that no workload uses
+    Prune(PruneArgs),
     /// Copy files and directories out of a volume, as of one instant
     Cp {
-        /// A workload or an image, and a path in it
+        /// A volume, a workload or an image, and a path in it
         #[arg(value_name = "VOLUME:/PATH")]
         source: String,
         /// The destination; in an existing directory the copy keeps its name
@@ -58,7 +67,7 @@ pub enum VolumeCommand {
     },
     /// Change the capacity of a volume
     Resize {
-        /// A workload, with the mount point if it has several volumes; or an image that is not in use
+        /// A volume; a workload, with the mount point if it has several volumes; or an image that is not in use
         #[arg(value_name = "VOLUME[:/PATH]")]
         source: String,
         /// The new capacity
@@ -66,14 +75,14 @@ pub enum VolumeCommand {
     },
     /// Write the files of a volume, as of one instant, as a tar archive
     Export {
-        /// A workload or an image, and a path in it
+        /// A volume, a workload or an image, and a path in it
         #[arg(value_name = "VOLUME[:/PATH]")]
         source: String,
         /// The archive to write [default: standard output]
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
     },
-    /// Create the image of a volume from a tar archive, or replace a stopped workload's volume with its files
+    /// Create a volume or an image from a tar archive, or replace the files of a volume that is not in use
     Import {
         #[command(flatten)]
         target: NewVolume,
@@ -82,47 +91,87 @@ pub enum VolumeCommand {
     },
     /// Compare the disks of a workload's replicas, and check all data in its volumes; exits with 1 for a fault
     Verify {
-        /// A workload, with the mount point if it is stopped and has several volumes; or an image that is not in use
+        /// A volume; a workload, with the mount point if it is stopped and has several volumes; or an image that is not in use
         name: String,
     },
 }
 
 #[derive(Args, Debug)]
 pub struct NewVolume {
-    /// The image to create, or WORKLOAD:/MOUNT_POINT
+    /// The volume's name, the image to create, or WORKLOAD:/MOUNT_POINT
     #[arg(value_name = "VOLUME")]
     image: PathBuf,
-    /// The capacity; the image takes only the space of its data [default: 1G, or that of the replaced volume]
+    /// The capacity; a volume takes only the space of its data [default: it grows as needed]
     #[arg(long)]
     size: Option<ByteSize>,
-    /// Do not ask for confirmation before a workload's volume is replaced
+    /// Do not ask for confirmation before the files of a volume are replaced
     #[arg(short, long)]
     yes: bool,
 }
 
+/// Creates an image with a capacity in bytes.
+type BuildImage<'a> = &'a dyn Fn(&Path, u64) -> Result<()>;
+
 impl NewVolume {
-    /// `build` creates an image with a capacity in bytes.
-    fn create(&self, global: &GlobalArgs, build: impl FnOnce(&Path, u64) -> Result<()>) -> Result<()> {
-        let Self { image, size, yes } = self;
-        let Some(text) = image.to_str().filter(|text| text.split_once(":/").is_some_and(|(name, _)| !is_image(name)))
-        else {
-            let message = format!("cannot create {}: the file exists", image.display());
+    /// Without `build`, a volume of the cluster that exists keeps its files. `content_bytes` estimates what `build` adds.
+    fn create(
+        &self,
+        settings: &CreateArgs,
+        build: Option<BuildImage<'_>>,
+        content_bytes: u64,
+        global: &GlobalArgs,
+    ) -> Result<()> {
+        let Self { image, size, .. } = self;
+        let text = &*image.to_string_lossy();
+        let (name, path) = text.split_once(":/").map_or((text, None), |(name, path)| (name, Some(path)));
+        let create_empty = |image: &Path, capacity| Ok(volume::create(image, capacity, None)?);
+        let default_capacity = content_bytes.saturating_mul(2).max(pollux_api::spec::Volume::INITIAL_CAPACITY);
+        if is_image(name) {
+            ensure!(*settings == CreateArgs::default(), invalid_argument("an image has no labels", "leave them out"));
+            let message = format!("cannot create {text}: the file exists");
             ensure!(!image.exists(), Error::new(ErrorCode::AlreadyExists, message).hint("choose another path"));
-            build(image, size.map_or(1 << 30, |size| size.0))?;
-            return global.print_message(format_args!("created {}", image.display()));
-        };
-        let source = Source::parse(text, global)?;
+            build.unwrap_or(&create_empty)(image, size.map_or(default_capacity, |size| size.0))?;
+            return global.print_message(format_args!("created {text}"));
+        }
+        if path.is_some() {
+            let source = Source::parse(text, global)?;
+            return self.replace(&source, build.unwrap_or(&create_empty), default_capacity, false, global);
+        }
+        let is_new = volume_objects::create(name, *size, settings, build.is_some(), global)?;
+        let Some(build) = build else { return global.print_message(name) };
+        let result = self.replace(&Source::named(text, "", global)?, build, default_capacity, is_new, global);
+        if result.is_err() && is_new {
+            // The volume is empty, and the first error is the one to report.
+            let _ = global.daemon()?.remove_volume(name, false);
+        }
+        result
+    }
+
+    fn replace(
+        &self,
+        source: &Source<'_>,
+        build: BuildImage<'_>,
+        default_capacity: u64,
+        is_new: bool,
+        global: &GlobalArgs,
+    ) -> Result<()> {
+        let text = source.text;
         source.require_root()?;
-        let Location::Workload(ref volume @ WorkloadVolume { is_running: false, slot, .. }) = source.location else {
+        let Location::Remote(volume @ (RemoteVolume::Stopped { .. } | RemoteVolume::Detached { .. })) =
+            &source.location
+        else {
             let error = Error::new(ErrorCode::WrongState, format!("cannot replace {text}: the workload runs"));
             return Err(error.hint("stop it first, or add files with `pollux cp`").into());
         };
-        let capacity = size.map_or_else(|| volume.usage().map(|usage| usage.capacity), |size| Ok(size.0))?;
-        if !yes {
+        let capacity = match self.size {
+            Some(size) => size.0,
+            None if is_new => default_capacity,
+            None => volume.usage()?.capacity,
+        };
+        if !self.yes && !is_new {
             output::confirm(&format!("replace {text}"), "its files are deleted")?;
         }
-        let (_, mut connection) =
-            volume.client.daemon()?.storage(&volume.client.name, &StorageRequest::ReplaceVolume { slot })?;
+        let mut connection = volume.open(DetachedRequest::Replace)?.1;
         let file = {
             let temporary = temporary_directory(&std::env::temp_dir())?;
             let image = temporary.path().join("volume.img");
@@ -135,7 +184,7 @@ impl NewVolume {
             result => result?,
         }
         connection.receive()?;
-        global.print_message(format_args!("replaced {text}"))
+        if is_new { global.print_message(text) } else { global.print_message(format_args!("replaced {text}")) }
     }
 }
 
@@ -149,47 +198,23 @@ fn import(image: &Path, capacity: u64, archive: &Path) -> Result<()> {
     Ok(volume::import(image, capacity, BufReader::new(file), archive)?)
 }
 
-fn remove(image: &Path, is_confirmed: bool, global: &GlobalArgs) -> Result<()> {
-    let confirm = |what: &str| {
-        if is_confirmed { Ok(()) } else { output::confirm(&format!("remove {what}"), "its files are deleted") }
-    };
-    let text = image.display().to_string();
-    if image.is_file() {
-        confirm(&text)?;
-        volume::remove(image)?;
-        return global.print_message(format_args!("removed {text}"));
-    }
-    let missing = || {
-        Error::new(ErrorCode::NotFound, format!("cannot find an image, or disks that were set aside, at {text}")).hint(
-            "`pollux rm --volumes` removes a workload with its volumes; `pollux cluster recover NAME` lists its copies",
-        )
-    };
-    let parts = image.file_name().and_then(|name| name.to_str()?.split_once('@'));
-    let (name, time_ms) = parts.and_then(|(name, time)| Some((name, time.parse().ok()?))).ok_or_else(missing)?;
-    let daemon = global.daemon()?.with_timeout(None);
-    let mut copies = daemon.copies(name)?;
-    copies.retain(|copy| copy.set_aside.as_ref().is_some_and(|directory| Path::new(directory).ends_with(image)));
-    let hosts =
-        copies.iter().map(|copy| copy.host.0.clone()).reduce(|a, b| format!("{a} and {b}")).ok_or_else(missing)?;
-    confirm(&format!("{text} on {hosts}"))?;
-    for copy in copies {
-        daemon.storage(name, &StorageRequest::RemoveSetAside { host: copy.host, time_ms })?;
-    }
-    global.print_message(format_args!("removed {text} on {hosts}"))
-}
-
 pub fn run(command: &VolumeCommand, global: &GlobalArgs) -> Result<u8> {
     match command {
         VolumeCommand::Verify { name } => return verify(name, global),
-        VolumeCommand::Create { target, from } => {
-            target.create(global, |image, capacity| Ok(volume::create(image, capacity, from.as_deref())?))
+        VolumeCommand::Create { target, from: None, settings } => target.create(settings, None, 0, global),
+        VolumeCommand::Create { target, from: Some(from), settings } => {
+            let build = |image: &Path, capacity| Ok(volume::create(image, capacity, Some(from))?);
+            target.create(settings, Some(&build), crate::host_files::volume_bytes(from), global)
         }
         VolumeCommand::Import { target, archive } => {
-            target.create(global, |image, capacity| import(image, capacity, archive))
+            let build = |image: &Path, capacity| import(image, capacity, archive);
+            target.create(&CreateArgs::default(), Some(&build), crate::host_files::volume_bytes(archive), global)
         }
-        VolumeCommand::Rm { image, yes } => remove(image, *yes, global),
-        VolumeCommand::Ls { source: None } => list_volumes(global),
-        VolumeCommand::Ls { source: Some(source) } => Source::parse(source, global)?.list(global),
+        VolumeCommand::Rm(args) => return volume_objects::remove(args, global),
+        VolumeCommand::Inspect { names } => volume_objects::inspect(names, global),
+        VolumeCommand::Prune(args) => volume_objects::prune(args, global),
+        VolumeCommand::Ls { source: None, list } => volume_objects::list(list, global),
+        VolumeCommand::Ls { source: Some(source), .. } => Source::parse(source, global)?.list(global),
         VolumeCommand::Cp { source, to, damaged } => Source::parse(source, global)?.copy(to, *damaged, global),
         VolumeCommand::Resize { source, size } => Source::parse(source, global)?.resize(*size, global),
         VolumeCommand::Export { source, output } => Source::parse(source, global)?.export(output.as_deref(), global),
@@ -198,24 +223,29 @@ pub fn run(command: &VolumeCommand, global: &GlobalArgs) -> Result<u8> {
 }
 
 fn is_image(name: &str) -> bool {
-    name.contains('/') || Path::new(name).is_file()
-}
-
-fn mount_points(machine: &Machine) -> Vec<String> {
-    let Machine::Native(native) = machine else { return Vec::new() };
-    native.volumes.iter().map(|volume| volume.mount_point()).collect()
+    name.contains('/') || is_image_name(name)
 }
 
 enum Location {
     Image(PathBuf),
-    Workload(WorkloadVolume),
+    Remote(RemoteVolume),
 }
 
-struct WorkloadVolume {
-    client: WorkloadClient,
-    slot: u8,
-    /// If so, the primary serves the volume, and otherwise the daemon that has the newest copy.
-    is_running: bool,
+/// A volume that a replica or a daemon serves.
+enum RemoteVolume {
+    Running {
+        client: WorkloadClient,
+        slot: u8,
+    },
+    /// The daemon that has the workload's newest copy serves it.
+    Stopped {
+        client: WorkloadClient,
+        slot: u8,
+    },
+    Detached {
+        daemon: DaemonClient,
+        name: String,
+    },
 }
 
 /// Returns the workload's machine, and whether it has a primary.
@@ -226,12 +256,31 @@ fn find_machine(client: &WorkloadClient) -> Result<(Machine, bool), Error> {
     }
 }
 
-impl WorkloadVolume {
+impl RemoteVolume {
+    fn of_workload(client: WorkloadClient, slot: u8, is_running: bool) -> Self {
+        if is_running { Self::Running { client, slot } } else { Self::Stopped { client, slot } }
+    }
+
+    /// Starts a session with the daemon that has the volume.
+    fn open(&self, request: DetachedRequest) -> Result<(Response, Connection), Error> {
+        match self {
+            Self::Detached { daemon, name } => daemon.open_volume(name, &request),
+            Self::Running { client, slot } | Self::Stopped { client, slot } => {
+                let slot = *slot;
+                let request = match request {
+                    DetachedRequest::Volume(request) => StorageRequest::Volume { slot, request },
+                    DetachedRequest::Read => StorageRequest::ReadVolume { slot },
+                    DetachedRequest::Replace => StorageRequest::ReplaceVolume { slot },
+                };
+                client.daemon()?.storage(&client.name, &request)
+            }
+        }
+    }
+
     fn call(&self, request: VolumeRequest) -> Result<Response, Error> {
-        let Self { ref client, slot, is_running } = *self;
-        match is_running {
-            true => client.call(ReplicaRequest::Volume { slot, request }),
-            false => Ok(client.daemon()?.storage(&client.name, &StorageRequest::Volume { slot, request })?.0),
+        match self {
+            Self::Running { client, slot } => client.call(ReplicaRequest::Volume { slot: *slot, request }),
+            _ => Ok(self.open(DetachedRequest::Volume(request))?.0),
         }
     }
 
@@ -249,19 +298,18 @@ impl WorkloadVolume {
         (global, cancel): (&GlobalArgs, &Cancellation),
         read: impl FnOnce(&Path) -> Result<T, VolumeError>,
     ) -> Result<T> {
-        let Self { client, slot, .. } = self;
         let temporary = temporary_directory(directory)?;
-        let image = temporary.path().join(snapshot::disk_name(*slot));
-        if self.is_running {
+        let mut image = temporary.path().join("volume.img");
+        if let Self::Running { client, slot } = self {
             global.require_local()?;
             snapshot::copy_disks(client, temporary.path(), &global.snapshot_options(Some(&client.name))?, cancel)?;
+            image.set_file_name(snapshot::disk_name(*slot));
         } else {
-            download(client.daemon()?, (&client.name, &StorageRequest::ReadVolume { slot: *slot }), &image, cancel)?;
+            receive_download(self.open(DetachedRequest::Read)?.1, &image, cancel)?;
         }
         read(&image).map_err(|error| match error {
             VolumeError::Damaged { cause, .. } => {
-                let error =
-                    Error::new(ErrorCode::DiskError, format!("cannot read a volume of {}: {cause}", client.name));
+                let error = Error::new(ErrorCode::DiskError, format!("cannot read the volume: {cause}"));
                 error.hint("`pollux volume cp --damaged` copies what is left").into()
             }
             error => error.into(),
@@ -283,23 +331,63 @@ impl<'a> Source<'a> {
         if is_image(name) {
             return Ok(Self { text, location: Location::Image(name.into()), path: path.unwrap_or_default().into() });
         }
+        // A volume often has the name of its workload.
+        let in_workload = Self::in_workload(text, name, path, global);
+        let is_missing =
+            |error: &anyhow::Error| error.downcast_ref::<Error>().is_some_and(|own| own.code == ErrorCode::NotFound);
+        match in_workload {
+            Err(error) if is_missing(&error) && global.client().is_in_cluster() => {
+                let is_workload = global.workload(name).and_then(|workload| workload.info()).is_ok();
+                Self::named(text, path.unwrap_or_default(), global)
+                    .map_err(|other| if is_workload && is_missing(&other) { error } else { other })
+            }
+            result => result,
+        }
+    }
+
+    /// Finds the volume that the workload `name` has at `path`, or its only one.
+    fn in_workload(text: &'a str, name: &str, path: Option<&str>, global: &GlobalArgs) -> Result<Self> {
         let client = global.workload(name)?.with_timeout(None);
         let (machine, is_running) = find_machine(&client)?;
         let refusal =
             Error::new(ErrorCode::Unsupported, format!("cannot use a volume of {name}: it is a VM, which has disks"));
         ensure!(matches!(machine, Machine::Native(_)), refusal.hint("use `pollux cp` or `pollux snapshot create`"));
-        let mounts = mount_points(&machine);
-        let relative = |mount: &String| match path {
-            Some(path) => Some(Path::new("/").join(path).strip_prefix(mount).ok()?.to_str()?.to_owned()),
-            None => (mounts.len() == 1).then(String::new),
-        };
-        let found = (0..).zip(&mounts).find_map(|(slot, mount)| Some((slot, relative(mount)?)));
+        let mut mounts = Vec::new();
+        for (slot, volume) in (0..=u8::MAX).zip(machine.volumes()) {
+            mounts.extend(volume.all_mounts().into_iter().map(|mount| (slot, mount)));
+        }
+        // Of nested mounts, the inner one has the path.
+        mounts.sort_by_key(|(_, mount)| std::cmp::Reverse(mount.target.len()));
+        let found = mounts.iter().find_map(|(slot, mount)| {
+            let Some(path) = path else { return (machine.volumes().len() == 1).then(|| (*slot, String::new())) };
+            let path = Path::new("/").join(path);
+            let inside =
+                Path::new(mount.subpath.as_deref().unwrap_or_default()).join(path.strip_prefix(&mount.target).ok()?);
+            Some((*slot, inside.components().as_path().to_str()?.to_owned()))
+        });
         let (slot, path) = found.ok_or_else(|| {
-            let choices = mounts.iter().map(|mount| format!("{name}:{mount}")).reduce(|a, b| format!("{a} or {b}"));
+            let choices =
+                mounts.iter().map(|(_, mount)| format!("{name}:{}", mount.target)).reduce(|a, b| format!("{a} or {b}"));
             let hint = choices.map_or("the workload has no volume".into(), |choices| format!("name {choices}"));
             Error::new(ErrorCode::NotFound, format!("cannot find a volume at {text}")).hint(hint)
         })?;
-        Ok(Self { text, location: Location::Workload(WorkloadVolume { client, slot, is_running }), path })
+        Ok(Self { text, location: Location::Remote(RemoteVolume::of_workload(client, slot, is_running)), path })
+    }
+
+    /// Finds the cluster's volume whose name starts `text`.
+    fn named(text: &'a str, path: &str, global: &GlobalArgs) -> Result<Self> {
+        let name = text.split_once(":/").map_or(text, |(name, _)| name);
+        let daemon = global.daemon()?.with_timeout(None);
+        let mut volume = RemoteVolume::Detached { daemon: daemon.clone(), name: name.into() };
+        if let Some(workload) = daemon.volume(name)?.workload {
+            let client = global.workload(&workload)?.with_timeout(None);
+            let (machine, is_running) = find_machine(&client)?;
+            let mut slots = (0..=u8::MAX).zip(machine.volumes());
+            if let Some((slot, _)) = slots.find(|(_, own)| own.name.as_deref() == Some(name)) {
+                volume = RemoteVolume::of_workload(client, slot, is_running);
+            }
+        }
+        Ok(Self { text, location: Location::Remote(volume), path: path.into() })
     }
 
     fn not_found(&self, volume: &Volume) -> Error {
@@ -314,7 +402,7 @@ impl<'a> Source<'a> {
         let cancel = Cancellation::on_signals()?;
         let mut volume = match &self.location {
             Location::Image(image) => open(image)?,
-            Location::Workload(volume) => volume.with_copy(directory, (global, &cancel), open)?,
+            Location::Remote(volume) => volume.with_copy(directory, (global, &cancel), open)?,
         };
         volume.is_cancelled = Box::new(move || cancel.check().is_err());
         let id = volume.tree.lookup(self.path.as_bytes()).ok_or_else(|| self.not_found(&volume))?;
@@ -328,7 +416,7 @@ impl<'a> Source<'a> {
                 let volume = Volume::open(image)?;
                 entries = volume.list(&self.path).ok_or_else(|| self.not_found(&volume))?;
             }
-            Location::Workload(volume) => loop {
+            Location::Remote(volume) => loop {
                 let request = VolumeRequest::List {
                     path: self.path.clone(),
                     after: entries.last().map(|last| last.name.clone()),
@@ -384,42 +472,16 @@ impl<'a> Source<'a> {
         self.require_root()?;
         match &self.location {
             Location::Image(image) => volume::resize(image, size.0)?,
-            Location::Workload(volume) => _ = volume.call(VolumeRequest::Resize { capacity: size.0 })?,
+            Location::Remote(volume) => _ = volume.call(VolumeRequest::Resize { capacity: size.0 })?,
         }
         global.print_message(format_args!("resized {} to {size}", self.text))
     }
 }
 
-/// A line of `volume ls` without an argument.
-#[derive(Serialize)]
-struct VolumeRow {
-    workload: String,
-    target: String,
-    /// `None` if the newest copy cannot be read.
-    usage: Option<VolumeUsage>,
-}
-
-fn list_volumes(global: &GlobalArgs) -> Result<()> {
-    let mut rows = Vec::new();
-    for info in super::workload::all(global)? {
-        for (slot, target) in (0..).zip(mount_points(&info.spec.machine)) {
-            let client = global.workload(&info.name)?;
-            let is_running = info.primary.is_some() || client.daemon().is_err();
-            let usage = WorkloadVolume { client, slot, is_running }.usage().ok();
-            rows.push(VolumeRow { workload: info.name.clone(), target, usage });
-        }
-    }
-    global.print_table(&rows, ["VOLUME", "SIZE", "USED", "ON DISK"], |VolumeRow { workload, target, usage }| {
-        let size = |field: fn(VolumeUsage) -> u64| {
-            or_dash(usage.map(|usage| ByteSize(field(usage).next_multiple_of(1 << 20))))
-        };
-        [format!("{workload}:{target}"), size(|it| it.capacity), size(|it| it.used), size(|it| it.on_disk)]
-    })
-}
-
 fn verify(text: &str, global: &GlobalArgs) -> Result<u8> {
     let name = text.split_once(":/").map_or(text, |(name, _)| name);
-    if !is_image(name) && !matches!(find_machine(&global.workload(name)?)?, (Machine::Native(_), false)) {
+    let machine = (!is_image(name)).then(|| find_machine(&global.workload(name)?));
+    if matches!(machine, Some(Ok((Machine::Riscv(_) | Machine::Kvm(_), _) | (_, true)))) {
         ensure!(name == text, invalid_argument("replicas compare all their disks", "leave out the path"));
         return compare_replicas(name, global);
     }
@@ -427,7 +489,7 @@ fn verify(text: &str, global: &GlobalArgs) -> Result<u8> {
     source.require_root()?;
     let damaged = match source.location {
         Location::Image(image) => volume::find_damage(&image)?,
-        Location::Workload(volume) => {
+        Location::Remote(volume) => {
             volume.with_copy(&std::env::temp_dir(), (global, &Cancellation::on_signals()?), volume::find_damage)?
         }
     };

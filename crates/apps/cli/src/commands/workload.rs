@@ -3,10 +3,11 @@
 use crate::errors;
 use crate::global::GlobalArgs;
 use crate::output::{confirm, format_age, or_dash};
+use crate::upload;
 use crate::wait::{self, POLL_INTERVAL, WaitArgs};
 use anyhow::Result;
 use clap::Args;
-use pollux_api::spec::{MachineKind, Signal};
+use pollux_api::spec::Signal;
 use pollux_api::{
     DesiredState, Error, ErrorCode, Interval, ReplicaRequest, Route, Run, State, WorkloadClient, WorkloadInfo,
 };
@@ -15,8 +16,6 @@ use std::time::{Duration, Instant};
 /// Timeout for a process to exit after its stop timeout.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 const SIGKILL: Signal = Signal(9);
-/// How long a killed workload may take to write its volumes back.
-const KILL_TIMEOUT: Interval = Interval::millis(60_000);
 /// How often `wait` asks for the state.
 const WAIT_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -33,7 +32,7 @@ pub struct StopArgs {
     /// How long the guest may take to shut down before it is stopped [default: its stop-timeout]
     #[arg(short, long, alias = "time", value_name = "DURATION|SECONDS", value_parser = crate::time_args::parse_timeout, allow_negative_numbers = true)]
     timeout: Option<Interval>,
-    /// Stop the guest at once, like a power loss
+    /// Kill the workload at once; for a VM, that is like a power loss
     #[arg(short, long, conflicts_with = "timeout")]
     force: bool,
 }
@@ -45,7 +44,7 @@ pub struct RmArgs {
     /// Stop the workload first if it is running
     #[arg(short, long)]
     force: bool,
-    /// Also delete all copies of its volumes and disks
+    /// Also delete its anonymous volumes, or the disks of a VM; named volumes stay
     #[arg(short, long)]
     volumes: bool,
     /// Delete them without a question
@@ -161,6 +160,10 @@ pub fn print_list(workloads: Vec<WorkloadInfo>, global: &GlobalArgs) -> Result<(
 }
 
 pub fn start(args: &WaitArgs, global: &GlobalArgs) -> Result<()> {
+    let workload = global.workload(&args.name)?;
+    if workload.info()?.desired == DesiredState::Stopped {
+        upload::refresh_host_files(workload.daemon()?, &args.name)?;
+    }
     args.submit(global, |daemon| daemon.start(&args.name))
 }
 
@@ -203,6 +206,11 @@ fn stop_replica(workload: &WorkloadClient, args: &StopArgs) -> Result<Option<Wor
 }
 
 pub fn restart(args: &StopArgs, global: &GlobalArgs) -> Result<()> {
+    let workload = global.workload(&args.wait.name)?;
+    // The change has restarted a running workload.
+    if upload::refresh_host_files(workload.daemon()?, &args.wait.name)? {
+        return args.wait.submit(global, |daemon| daemon.start(&args.wait.name));
+    }
     args.wait.submit(global, |daemon| daemon.restart(&args.wait.name, args.timeout()))
 }
 
@@ -212,7 +220,10 @@ pub fn remove(args: &RmArgs, global: &GlobalArgs) -> Result<()> {
     let daemon = workload.daemon()?;
     let info = workload.info()?;
     let earlier = daemon.copies(name)?;
-    let has_data = earlier.iter().any(|copy| copy.copy.is_some() && copy.set_aside.is_none());
+    let mut volumes = if info.spec.machine.volumes().is_empty() { Vec::new() } else { daemon.volumes(false)? };
+    volumes.retain(|volume| volume.workload.as_ref() == Some(name));
+    let has_disks = earlier.iter().any(|copy| copy.copy.is_some() && copy.set_aside.is_none());
+    let has_data = if volumes.is_empty() { has_disks } else { volumes.iter().any(|volume| volume.is_anonymous) };
     if args.volumes && has_data && !args.yes && (args.force || info.desired != DesiredState::Running) {
         confirm(&format!("remove {name}"), "the last copy of its data is deleted")?;
     }
@@ -230,6 +241,9 @@ pub fn remove(args: &RmArgs, global: &GlobalArgs) -> Result<()> {
     };
     let kept = daemon.copies(name).unwrap_or_default().into_iter().find(is_new);
     let place = kept.and_then(|copy| Some(format!("; its data is kept on {} in {}", copy.host, copy.set_aside?)));
+    volumes.retain(|volume| !(args.volumes && volume.is_anonymous));
+    let names = volumes.into_iter().map(|volume| volume.name).reduce(|list, name| format!("{list}, {name}"));
+    let place = names.map(|names| format!("; its volumes stay: {names}")).or(place);
     global.print_message(format_args!("{name}: removed{}", place.unwrap_or_default()))
 }
 
@@ -259,16 +273,8 @@ pub fn kill(args: &KillArgs, global: &GlobalArgs) -> Result<u8> {
             workload.call(request)?;
             return global.print_message(format_args!("{name}: {} sent", args.signal));
         }
-        // The signal lets the library OS write its cache back, as a kernel would. A VM or a paused guest loses it.
-        let is_signalled = info.kind == MachineKind::Native && workload.call(request).is_ok();
         let wait = WaitArgs { name: name.into(), no_wait: false };
-        match stop(&StopArgs { wait, timeout: Some(KILL_TIMEOUT), force: !is_signalled }, global) {
-            // A foreground workload has exited already.
-            Err(_) if is_signalled && workload.daemon().is_err() && workload.info().is_err() => {
-                global.print_message(format_args!("{name}: stopped"))
-            }
-            result => result,
-        }
+        stop(&StopArgs { wait, timeout: None, force: true }, global)
     })
 }
 

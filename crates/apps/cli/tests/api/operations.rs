@@ -32,7 +32,7 @@ fn command_line_manages_a_remote_cluster_while_a_host_is_down() {
         .and_then(|()| std::fs::write(home.path().join("data/n"), ".."))
         .unwrap();
     let port = free_port();
-    run(&service_args(&api.cluster, "vm", &format!("-p {port}:7000 -v data:/data,size=16M")).join(" "));
+    run(&service_args(&api.cluster, "vm", &format!("-p {port}:7000 -v ./data:/data,size=16M")).join(" "));
     let mut session = Session::open(2, port);
     assert_eq!(session.request("add").as_deref(), Some("3"));
 

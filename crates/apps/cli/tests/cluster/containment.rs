@@ -47,11 +47,15 @@ fn workload_reaches_no_store_no_host_and_no_metadata_service_by_default() {
     ] {
         run_service(&cluster, 0, name, &format!("--no-protect {flags}"));
     }
+    let spec = cluster.directory().join("internal.toml");
+    std::fs::write(&spec, "internal = true\n").unwrap();
+    run_service(&cluster, 0, "internal", &format!("{} --no-protect -p 83:7000", spec.display()));
     let args = strings(&["run", "-p", "82:7000", "--", &path_in(cluster.directory(), "service")]);
     let _foreground = spawn(cluster.directory(), "foreground", &network.exec_prefix(0), &args);
 
     // These clients are on a host, so the responses go to a restricted address.
     let connect = |address| open_from(&network, 1, address);
+    assert!(!reaches(&mut connect("10.79.0.1:83"), "10.79.0.4:9000"));
     for (closed, open, name) in
         [("10.79.0.1:80", "10.79.0.1:81", "open"), ("10.79.0.50:7000", "10.79.0.51:7000", "open-ip")]
     {

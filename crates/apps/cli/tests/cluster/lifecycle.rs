@@ -4,7 +4,7 @@ use super::gateway::{Session, run_service};
 use super::recovery::{Counter, power_off};
 use crate::common::cluster::Cluster;
 use crate::common::free_port;
-use crate::common::{ErrorCode, Signal, TINY_VM, eventually, path_in};
+use crate::common::{Signal, TINY_VM, eventually, path_in};
 use pollux_api::{DesiredState, Health, State, WorkloadInfo};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -146,8 +146,6 @@ fn apply_restarts_only_if_it_must_and_keeps_the_data() {
     cluster.run_ok(0, &["restart", "vm"]);
     assert_eq!(counter.session(0).request("cat /version").as_deref(), Some("2"));
     counter.check(0);
-    let error = cluster.run_expect_err(0, &["apply", "--name", "vm", "-v", "/tmp/other.img:/other"]);
-    assert_eq!(error.code, ErrorCode::InvalidSpec);
 }
 
 /// All regular files below `directory`.

@@ -46,7 +46,7 @@ fn needless_failover_keeps_the_files_of_the_old_primary() {
     let directory = cluster.host_dir(primary).join("vms/vm");
     // An open file keeps its inode, so no replacement can get the same number.
     let mut files = Vec::new();
-    for name in [machine.image_files()[0], &machine.disks()[0].path] {
+    for name in [&machine.image_files()[0], &machine.disks()[0].path] {
         let path = directory.join(name);
         files.push((std::fs::File::open(&path).expect("open a file of the workload"), path));
     }

@@ -281,13 +281,12 @@ fn rm_keeps_the_data_unless_its_deletion_is_confirmed() {
     let cluster = Cluster::start(2);
     let mut counter = Counter::start(&cluster, "");
     counter.check(0);
-    assert!(cluster.run_ok(1, &["rm", "--force", "vm"]).contains("its data is kept on"));
-    let kept = copies(&cluster, 1).into_iter().find_map(|copy| copy.set_aside).expect("a copy is kept");
-    run_service(&cluster, 0, "vm", &format!("-p {}:7000 -v {kept}/volume0.img:/data", counter.port));
+    let volume = cluster.run_ok(0, &["volume", "ls", "-q"]);
+    assert!(cluster.run_ok(1, &["rm", "--force", "vm"]).contains(&format!("its volumes stay: {volume}")));
+    run_service(&cluster, 0, "vm", &format!("-p {}:7000 -v {}:/data", counter.port, volume.trim()));
     counter.check(0);
     cluster.run_expect_err(0, &["rm", "--force", "--volumes", "vm"]);
     counter.check(0);
-    let before = copies(&cluster, 0).iter().filter(|copy| copy.set_aside.is_some()).count();
     cluster.run_ok(0, &["rm", "--force", "--volumes", "--yes", "vm"]);
-    assert_eq!(copies(&cluster, 0).len(), before);
+    assert_eq!(cluster.run_ok(0, &["volume", "ls", "-q"]), "");
 }

@@ -1,6 +1,7 @@
 //! `pollux compose` on a cluster. `crates/apps/compose/tests` covers the parser.
 
 use super::cluster::import_service;
+use super::mounts::import_shell;
 use super::*;
 use crate::cluster::gateway::{Session, primary_of};
 use crate::common::cluster::{Cluster, HUB, bridged_network};
@@ -49,11 +50,7 @@ fn project_keeps_its_names_and_its_data_through_a_failover_and_down() {
         _ = user.write(name, content);
     }
     user.write(".env", format!("PORT={port}\nDB_PORT={db_port}"));
-    let run = |host, args: &str| {
-        let output = user.run_with(cluster.command(host), args);
-        assert!(output.status.success(), "{args}: {output:?}");
-        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
-    };
+    let run = |host, args: &str| user.run_on(&cluster, host, args);
     let responses = |port, requests: &[&str]| {
         let mut session = Session::open(2, port);
         Vec::from_iter(requests.iter().map(|request| session.request(request).expect("the service responds")))
@@ -61,12 +58,12 @@ fn project_keeps_its_names_and_its_data_through_a_failover_and_down() {
     // A workload of this name that is no part of the project must not get the project's requests.
     crate::cluster::gateway::run_service(&cluster, 0, "db", "--no-protect");
     cluster.run_ok(0, &["stop", "--force", "db"]);
-    assert!(run(0, "compose up -d").contains("conf is not mounted, but copied"));
+    assert!(run(0, "compose up -d").contains("seed cannot follow the workload to another host"));
     let requests = ["name", "env MESSAGE", "cat /etc/app/a", "cat /version", "cat /run/secrets/key", "add"];
     assert_eq!(responses(port, &requests), ["front", "hello", "first", "mine", "key", "4"]);
     assert_eq!(responses(db_port, &["add"]), ["1"]);
     assert!(run(1, "compose logs").contains("web   | started"));
-    assert_eq!(run(1, "--json compose ps").lines().count(), 3);
+    assert_eq!(run(1, "--json compose ps --all").lines().count(), 3);
 
     let lost = primary_of(&cluster, "shop-db");
     let mut web = Session::open((lost + 1) % 3, port);
@@ -89,7 +86,7 @@ fn project_keeps_its_names_and_its_data_through_a_failover_and_down() {
     let has_reverted = String::from_utf8_lossy(&output.stderr).contains("previous specification again");
     assert!(!output.status.success() && has_reverted, "{output:?}");
 
-    assert!(run(2, "compose down -t 1s").contains("shop-db: stopped, and kept for its volumes"));
+    assert!(run(2, "compose down -t 1s").contains("shop-db: removed"));
     user.write("conf/a", "second");
     run(1, "compose up -d");
     assert_eq!(
@@ -97,25 +94,113 @@ fn project_keeps_its_names_and_its_data_through_a_failover_and_down() {
         ["second", "5", "2"]
     );
 
-    for (from, to, cause) in [
-        ("  setup:\n", "    container_name: renamed\n  setup:\n", "the data of the volume rows is at /data in shop-db"),
-        ("./version:/version", "./version:/data/version", "inside the volume"),
-    ] {
-        user.write("changed.yaml", FILE.replace(from, to));
-        let output = user.run_with(cluster.command(0), "compose -f changed.yaml up -d");
-        assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(cause), "{output:?}");
-    }
+    // A service keeps its volume under another name.
+    user.write("compose.yaml", FILE.replace("  setup:\n", "    container_name: renamed\n  setup:\n"));
+    run(0, "compose up -d db");
+    assert_eq!(responses(db_port, &["add"]), ["3"]);
     // Readers of the log leave room for the health check.
-    let db = cluster.replica(primary_of(&cluster, "shop-db"), "shop-db");
+    let db = cluster.replica(primary_of(&cluster, "renamed"), "renamed");
     let readers =
         [(); 64].map(|()| db.open(ReplicaRequest::Logs { follow: true, container: None }).expect("open the log"));
-    run(0, "exec shop-db -- /service check");
+    run(0, "compose exec -T db /service check");
     drop(readers);
 
     // The ports are taken, so the second project fails, and leaves nothing behind.
     assert!(!user.run_with(cluster.command(0), "compose -p other up -d").status.success());
     run(0, "compose down -t 1s --volumes --yes");
     assert_eq!(run(0, "--json ls").lines().count(), 1);
+    // Docker deletes no directory of the host.
+    let volumes = run(0, "volume ls -q");
+    assert!(volumes.contains("shop_seed") && !volumes.contains("shop_rows"), "{volumes}");
+}
+
+const SHARING_FILE: &str = r#"
+name: pair
+services:
+  writer:
+    image: shell
+    command: sh -c 'echo started; while :; do echo $$((n += 1)) > /share/next; mv /share/next /share/now; sleep 0.1; done'
+    init: true
+    volumes: ["./share:/share", "./conf:/etc/app"]
+  reader:
+    build: context
+    command: sleep 1000
+    init: true
+    user: "7"
+    volumes: ["./share:/share:ro"]
+    configs: [greeting]
+configs: { greeting: { content: hello } }
+"#;
+
+/// Stands for Docker: notes its arguments, and saves the image that the test has prepared.
+const BUILDER: &str = "#!/bin/sh\necho \"$@\" >> builder.log\n[ $1 = build ] || cp shell.tar $3\n";
+
+#[test]
+fn services_share_a_directory_and_get_edits_and_new_volumes_before_and_after_a_failover() {
+    let cluster = Cluster::start(3);
+    let mut user = User::new();
+    import_shell(&user);
+    let builder = user.write("docker-bin/docker", BUILDER);
+    std::fs::set_permissions(&builder, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    user.env.push(("POLLUX_BUILDER", builder.display().to_string()));
+    user.write("conf/c", "first");
+    let mut file = SHARING_FILE.to_owned();
+    user.write("compose.yaml", &file);
+    let run = |args: &str| user.run_on(&cluster, 2, &format!("compose {args}"));
+    let counter = || {
+        let output = user.run_with(cluster.command(2), "compose exec -T reader cat /share/now");
+        String::from_utf8_lossy(&output.stdout).trim().parse::<u64>().ok()
+    };
+    let wait_for_writer = || {
+        let first = eventually("the reader sees the file", counter);
+        eventually("the reader sees a change", || counter().filter(|next| *next != first))
+    };
+    assert!(run("up -d").contains("run as the one workload pair-reader"));
+    let calls = std::fs::read_to_string(user.dir().join("builder.log")).unwrap();
+    assert!(
+        calls.starts_with("build --platform=linux/amd64 --tag=pair-reader /") && calls.lines().count() == 2,
+        "{calls}"
+    );
+    for round in ["before", "after"] {
+        let count = wait_for_writer();
+        if round == "after" {
+            let lost = primary_of(&cluster, "pair-reader");
+            cluster.signal(lost, Signal::KILL);
+            cluster.restart(lost);
+            assert_ne!(primary_of(&cluster, "pair-reader"), lost);
+            assert!(wait_for_writer() > count);
+        }
+        user.fail_on(&cluster, 2, "compose exec -T -u 0 reader mv /share/now /share/other", "Read-only");
+        assert_eq!(run("exec -T reader cat /greeting"), "hello");
+
+        // The workload's own file stays beside the edited one.
+        run(&format!("exec -T writer cp /etc/app/c /etc/app/{round}"));
+        for command in ["up -d", "restart"] {
+            user.write("conf/c", format!("{round} {command}"));
+            run(command);
+            assert_eq!(run("exec -T writer cat /etc/app/c"), format!("{round} {command}"));
+        }
+        assert_eq!(run("exec -T writer cat /etc/app/before"), "first");
+
+        file = file.replace("volumes: [\"./share:/share\",", &format!("volumes: [\"./share:/share\", /{round},"));
+        user.write("compose.yaml", &file);
+        run("up -d");
+        run(&format!("exec -T writer cp /etc/app/before /{round}/file"));
+        assert_eq!(run("exec -T writer cat /before/file"), "first");
+    }
+
+    run("stop writer");
+    assert_eq!(run("ps --services"), "reader\n");
+    run("start writer");
+    wait_for_writer();
+    assert_eq!(run("logs --tail 2"), "writer | started\n".repeat(2));
+    run("exec -T writer cp /etc/app/c /marker");
+    run("up -d --force-recreate");
+    user.fail_on(&cluster, 2, "compose exec -T writer cat /marker", "No such file");
+
+    user.write("compose.yaml", "name: pair\nservices: { other: { image: shell, command: sleep 1000, init: true } }");
+    assert!(run("up -d").contains("--remove-orphans removes it"));
+    assert!(run("up -d --remove-orphans").contains("pair-reader: removed"));
 }
 
 #[test]

@@ -1,12 +1,16 @@
 //! Container images: `archives` imports them, `registry` pulls them from Debian's registry, `faults` from one that
-//! misbehaves, `cluster` runs them protected, and `compose` from a Compose file.
+//! misbehaves, `cluster` runs them protected, `mounts` with volumes and files of the host, and `compose` and `stacks` from
+//! Compose files.
 
 mod archives;
 mod cluster;
 mod compose;
 mod faults;
+mod mounts;
 mod registry;
+mod stacks;
 
+use crate::common::cluster::Cluster;
 use crate::common::{ErrorCode, command, json_error};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -48,7 +52,7 @@ fn descriptor(media_type: &str, blob: &[u8]) -> Value {
     json!({ "mediaType": media_type, "digest": digest(blob), "size": blob.len() })
 }
 
-/// An OCI image. Its layers are compressed with gzip and zstd in turn.
+/// An OCI image.
 #[derive(Clone)]
 struct Image {
     manifest: Vec<u8>,
@@ -58,17 +62,23 @@ struct Image {
 
 impl Image {
     fn new(layers: &[Vec<u8>], config: &Value) -> Self {
+        Self::with_compression(layers, config, &["+gzip", "+zstd"])
+    }
+
+    /// The layers get the suffixes of the media type in `formats` in turn. An empty one stands for no compression.
+    fn with_compression(layers: &[Vec<u8>], config: &Value, formats: &[&str]) -> Self {
         let rootfs = json!({ "type": "layers", "diff_ids": Vec::from_iter(layers.iter().map(|layer| digest(layer))) });
         let config = json!({ "architecture": "amd64", "os": "linux", "config": config, "rootfs": rootfs });
         let mut blobs = vec![config.to_string().into_bytes()];
         let mut entries = Vec::new();
-        for (layer, format) in layers.iter().zip(["gzip", "zstd"].into_iter().cycle()) {
+        for (layer, format) in layers.iter().zip(formats.iter().copied().cycle()) {
             let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
             let blob = match format {
-                "gzip" => gzip.write_all(layer).and_then(|()| gzip.finish()).expect("compress the layer"),
+                "" => layer.clone(),
+                "+gzip" => gzip.write_all(layer).and_then(|()| gzip.finish()).expect("compress the layer"),
                 _ => ruzstd::encoding::compress_to_vec(&layer[..], ruzstd::encoding::CompressionLevel::Fastest),
             };
-            entries.push(descriptor(&format!("application/vnd.oci.image.layer.v1.tar+{format}"), &blob));
+            entries.push(descriptor(&format!("application/vnd.oci.image.layer.v1.tar{format}"), &blob));
             blobs.push(blob);
         }
         let config = descriptor("application/vnd.oci.image.config.v1+json", &blobs[0]);
@@ -137,6 +147,24 @@ impl User {
         let text = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
         assert!(!text.contains(PASSWORD) && !text.contains(LOGIN), "{args}: {text}");
         output
+    }
+
+    /// Runs a command on a host of `cluster`, where it must succeed. Returns its standard output and its standard error.
+    #[track_caller]
+    fn run_on(&self, cluster: &Cluster, host: usize, args: &str) -> String {
+        let output = self.run_with(cluster.command(host), args);
+        assert!(output.status.success(), "{args}: {output:?}");
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+    }
+
+    /// Runs a command on a host of `cluster`, where it must fail with `cause`.
+    #[track_caller]
+    fn fail_on(&self, cluster: &Cluster, host: usize, args: &str, cause: &str) {
+        let output = self.run_with(cluster.command(host), args);
+        assert!(
+            !output.status.success() && String::from_utf8_lossy(&output.stderr).contains(cause),
+            "{args}: {output:?}"
+        );
     }
 
     /// Runs a command that must exit with `status`, and returns the last line of its output.

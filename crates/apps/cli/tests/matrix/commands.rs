@@ -25,12 +25,13 @@ use Cell::{ChangesPair, KeepsPair, NeedsLinux, Refused};
 
 /// The commands that do not act on a running workload, and so need no row. A command group includes all its
 /// subcommands.
-const EXEMPT_COMMANDS: [&str; 29] = [
+const EXEMPT_COMMANDS: [&str; 30] = [
     "image",
     "images",
     "pull",
     "rmi",
     "volume rm",
+    "volume prune",
     // The row of the key `history.snapshot-interval` tests these two.
     "snapshot ls",
     "snapshot restore",
@@ -82,6 +83,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("vm pause", [KeepsPair(pause); 2]),
     ("vm resume", [KeepsPair(resume); 2]),
     ("volume ls", [Refused("volume ls vm"), KeepsPair(|s| assert_eq!(s.json("volume ls vm:/data/n")["size"], 8))]),
+    ("volume inspect", [KeepsPair(inspect_volumes); 2]),
     ("volume cp", [Refused("volume cp vm:/a b"), KeepsPair(|s| copies_volume(s, "cp vm:/data/n", 8))]),
     ("volume export", [Refused("volume export vm"), KeepsPair(|s| copies_volume(s, "export vm:/data/n -o", 2048))]),
     ("volume resize", [Refused("volume resize vm 1G"), KeepsPair(resize_volume)]),
@@ -455,6 +457,14 @@ fn recover(s: &mut TestWorkload<'_>) {
 fn restarts(s: &mut TestWorkload<'_>, args: &str) {
     assert_eq!(s.json(args)["state"], "protected");
     s.service.check_restarted();
+}
+
+fn inspect_volumes(s: &mut TestWorkload<'_>) {
+    let names = s.cluster.run_ok(0, &["volume", "ls", "-q"]);
+    assert_eq!(names.lines().count(), s.cluster.info(0).spec.machine.volumes().len());
+    for name in names.lines() {
+        assert_eq!(s.json(&format!("volume inspect {name}"))["workload"], "vm");
+    }
 }
 
 fn roll_back(s: &mut TestWorkload<'_>) {

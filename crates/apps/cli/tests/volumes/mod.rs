@@ -33,13 +33,13 @@ impl Setup {
 
     /// The same without a network.
     fn program_flags(&self, image: &str) -> Vec<String> {
-        let volume = format!("{}:/data,size=8M", path_in(self.dir(), image));
+        let volume = format!("{}.img:/data,size=8M", path_in(self.dir(), image));
         strings(&["--volume", &volume, "--", &self.program, "7000", "0", "/data/count"])
     }
 
     /// Starts a primary with the image `a`, and its backup with `b`.
     fn start_pair(&self) -> (Process, Process) {
-        run_ok(self.dir(), &["volume", "create", &path_in(self.dir(), "a"), "--size", "8M"]);
+        run_ok(self.dir(), &["volume", "create", &path_in(self.dir(), "a.img"), "--size", "8M"]);
         let (backup, listen) = HostConfig::default().start_backup(self.dir(), "backup", &self.flags("b"));
         let primary = HostConfig::default().start_primary(self.dir(), &listen, &self.flags("a"));
         wait_paired(self.dir());
@@ -118,7 +118,7 @@ fn images_are_equal_after_a_clean_stop() {
     run_ok(setup.dir(), &["stop", "vm"]);
     assert!(primary.wait(TIMEOUT).is_some() && backup.wait(TIMEOUT).is_some());
     let [first, second] =
-        ["a", "b"].map(|image| std::fs::read(setup.dir().join(image)).expect("access the disk image"));
+        ["a.img", "b.img"].map(|image| std::fs::read(setup.dir().join(image)).expect("access the disk image"));
     assert!(first == second, "the images differ");
 }
 
@@ -130,6 +130,7 @@ fn host_directory_is_imported_at_first_use() {
     std::fs::write(data.join("count"), 41u64.to_le_bytes()).unwrap();
     let port = PublishedPort::new("7000");
     let args = [strings(&["run", &port.flag]), setup.program_flags("data")].concat();
+    let args = Vec::from_iter(args.iter().map(|argument| argument.replace("data.img", "data")));
     let mut vm = spawn(setup.dir(), "vm", &[], &args);
     assert_eq!(CounterClient::connect(port.address).expected_count, 42);
     vm.signal(Signal::INT);

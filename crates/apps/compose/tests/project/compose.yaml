@@ -1,4 +1,4 @@
-# Uses every supported key, in its short and its long form.
+# Uses the keys that Docker Compose 1 also knows, in their short and their long forms.
 x-common: &common
   image: "${REGISTRY-registry.example}/app:${TAG:-1}"
   restart: unless-stopped
@@ -38,7 +38,8 @@ services:
     depends_on:
       db: { condition: service_healthy }
       migrate: { condition: service_completed_successfully }
-    x-pollux: { memory: 512M, ip: 10.1.0.50/24, protection: { backups: 2 } }
+    mem_limit: 512m
+    x-pollux: { ip: 10.1.0.50/24, protection: { backups: 2 } }
   migrate:
     <<: *common
     restart: "no"
@@ -46,6 +47,8 @@ services:
     depends_on: [db]
     networks: [back]
     healthcheck: { disable: true }
+    links: ["db:database"]
+    extends: { file: base/common.yaml, service: hardened }
   db:
     image: postgres:17
     restart: always

@@ -14,6 +14,7 @@ use pollux_cluster::{DiskCopy, Lineage, SetAsideCopy, WorkloadName};
 use pollux_storage::commit::{self, DiskFormat};
 use pollux_storage::label;
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -25,7 +26,7 @@ const RECORD_FILE: &str = "record.json";
 /// Exists while the disks may have a generation that a restored store does not know.
 const RESTORE_MARKER: &str = "predates-restore";
 /// Describes the disks in a directory that was set aside.
-const COPY_FILE: &str = "copy.json";
+pub(crate) const COPY_FILE: &str = "copy.json";
 /// How many copies that were set aside a host reports.
 const MAX_REPORTED_COPIES: usize = 200;
 /// A log file is rotated at this size. One old file is kept.
@@ -74,7 +75,7 @@ impl WorkloadRecord {
         let boot_files = self.spec.machine.boot_files().into_iter();
         let logs =
             self.state.runs.iter().filter_map(|run| Some((run_log_name(run.number).into(), run.exit?.log_bytes)));
-        let boot_files = boot_files.filter_map(|file| Some((file.into(), *self.files.get(file)?)));
+        let boot_files = boot_files.filter_map(|file| Some((file.clone(), *self.files.get(&file)?)));
         let mut files: Vec<_> = boot_files.chain(logs.filter(|(_, bytes)| *bytes > 0)).collect();
         if let Some(previous) = &self.previous {
             let only_previous = previous.files.iter().filter(|(file, _)| !self.files.contains_key(*file));
@@ -152,10 +153,9 @@ impl ReplicaProcess {
     /// Reads the labels of the disks. Returns `None` if the workload has no data, or if a disk is missing.
     pub(crate) fn read_copy(&self, record: &WorkloadRecord, is_dead: bool) -> Option<DiskCopy> {
         let predates_restore = self.directory().join(RESTORE_MARKER).exists();
-        let read = |file: PathBuf| {
-            let path = self.directory().join(&file);
-            let modified =
-                path.metadata().ok().filter(|_| record.has_file(self.directory(), &file))?.modified().ok()?;
+        let read = |file: &PathBuf| {
+            let path = self.directory().join(file);
+            let modified = path.metadata().ok().filter(|_| record.has_file(self.directory(), file))?.modified().ok()?;
             let written_ms = modified.duration_since(SystemTime::UNIX_EPOCH).ok().map(|since| since.as_millis() as u64);
             let written_ms = written_ms.filter(|_| is_dead);
             let unlabeled = DiskCopy { predates_restore, written_ms, ..DiskCopy::default() };
@@ -172,7 +172,19 @@ impl ReplicaProcess {
                 _ => DiskCopy { is_incomplete: self.was_backup(), versions: vec![Default::default()], ..unlabeled },
             })
         };
-        let copies = records::data_files(&record.spec).into_iter().map(read).collect::<Option<Vec<_>>>()?;
+        let files = record.data_files();
+        let disks = Vec::from_iter(files.iter().map(read));
+        let labeled = disks.iter().flatten().filter(|disk| disk.generation > 0).min_by_key(|disk| disk.generation);
+        let mut copies = Vec::new();
+        for (file, disk) in files.iter().zip(&disks) {
+            let has_label = disk.as_ref().is_some_and(|disk| disk.generation > 0);
+            let attached_after = record.attached_at(file).map_or(0, |attached| attached.after_generation);
+            // A copy is complete without a volume that was attached after its last run.
+            match labeled.filter(|labeled| !has_label && labeled.generation <= attached_after) {
+                Some(labeled) => copies.push(DiskCopy { versions: vec![Default::default()], ..labeled.clone() }),
+                None => copies.push(disk.clone()?),
+            }
+        }
         copies.into_iter().reduce(|a, b| DiskCopy {
             generation: a.generation.min(b.generation),
             is_from_primary: a.is_from_primary && b.is_from_primary,
@@ -191,8 +203,9 @@ impl ReplicaProcess {
             return Some(copy);
         }
         let format = DiskFormat::of(record.spec.machine.kind());
-        for (file, version) in records::data_files(&record.spec).into_iter().zip(&mut copy.versions) {
-            version.commit = cache.read(self.directory().join(file), format);
+        for (file, version) in record.data_files().into_iter().zip(&mut copy.versions) {
+            let image = self.directory().join(file);
+            version.commit = if image.exists() { cache.read(image, format) } else { Some(0) };
             copy.is_damaged |= version.commit.is_none();
         }
         Some(copy)
@@ -209,7 +222,7 @@ impl ReplicaProcess {
 
     /// Records that the disks may lack the last writes of their generation, so that no cold start uses them.
     pub(crate) fn label_as_backup(&self) -> Result<(), Error> {
-        for file in self.saved_record().iter().flat_map(|record| records::data_files(&record.spec)) {
+        for file in self.saved_record().iter().flat_map(WorkloadRecord::data_files) {
             let image = self.directory().join(file);
             if let Ok(Some(mut label)) = label::read(&image) {
                 label.primary = false;
@@ -233,34 +246,55 @@ impl ReplicaProcess {
 
     /// Sets the disks aside with their labels, unless they are an incomplete clone. Returns their new directory.
     pub(crate) fn set_aside(&self, dir: &HostDir, record: &WorkloadRecord) -> io::Result<Option<PathBuf>> {
-        let files = records::data_files(&record.spec);
+        let files = record.data_files();
         let copy = self.describe_old_copy(record);
         let images: Vec<_> = files.iter().filter(|file| self.directory().join(file).exists()).collect();
         if images.is_empty() || copy.as_ref().is_some_and(|copy| copy.is_incomplete && !copy.is_from_primary) {
             return Ok(None);
         }
-        let target = dir.new_set_aside_path(self.name())?;
-        DirBuilder::new().mode(0o700).create(&target)?;
-        pollux_fs::sync_parent(&target)?;
-        pollux_fs::replace(&target.join(COPY_FILE), 0o600, &serde_json::to_vec(&copy.unwrap_or_default())?)?;
-        for entry in fs::read_dir(self.directory())? {
-            let name = entry?.file_name();
-            // The label, the dirty map and the count of flushes have the image's name with a suffix.
-            if images.iter().any(|image| name.as_encoded_bytes().starts_with(image.as_os_str().as_encoded_bytes())) {
-                fs::rename(self.directory().join(&name), target.join(&name))?;
-            }
-        }
-        pollux_fs::sync_parent(&target.join(COPY_FILE))?;
+        let target = self.move_aside(dir, &images, &copy.unwrap_or_default())?;
         self.set_predates_restore(false)?;
         Ok(Some(target))
     }
+
+    /// Moves `images` to a new directory in `set-aside/`, which it returns. `copy` describes them.
+    pub(crate) fn move_aside(&self, dir: &HostDir, images: &[&PathBuf], copy: &DiskCopy) -> io::Result<PathBuf> {
+        let target = dir.new_set_aside_path(self.name())?;
+        DirBuilder::new().mode(0o700).create(&target)?;
+        pollux_fs::sync_parent(&target)?;
+        pollux_fs::replace(&target.join(COPY_FILE), 0o600, &serde_json::to_vec(copy)?)?;
+        for name in with_sidecars(self.directory(), images)? {
+            fs::rename(self.directory().join(&name), target.join(&name))?;
+        }
+        pollux_fs::sync_parent(&target.join(COPY_FILE))?;
+        Ok(target)
+    }
+}
+
+/// Returns those of `images` that are in `directory`, and their labels, dirty maps and counts of flushes.
+pub(crate) fn with_sidecars(directory: &Path, images: &[&PathBuf]) -> io::Result<Vec<OsString>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let name = entry?.file_name();
+        // Those files have the image's name with a suffix.
+        if images.iter().any(|image| name.as_encoded_bytes().starts_with(image.as_os_str().as_encoded_bytes())) {
+            names.push(name);
+        }
+    }
+    // The image goes first, so that it never remains without its label.
+    names.sort();
+    Ok(names)
 }
 
 impl HostDir {
     /// Returns the unused path `set-aside/NAME@TIME`.
-    fn new_set_aside_path(&self, name: &WorkloadName) -> io::Result<PathBuf> {
+    pub(crate) fn new_set_aside_path(&self, name: &WorkloadName) -> io::Result<PathBuf> {
         DirBuilder::new().recursive(true).mode(0o700).create(self.path().join("set-aside"))?;
-        Ok(self.set_aside_path(name, records::now_ms()))
+        let mut time_ms = records::now_ms();
+        while self.set_aside_path(name, time_ms).exists() {
+            time_ms += 1;
+        }
+        Ok(self.set_aside_path(name, time_ms))
     }
 
     pub(crate) fn set_aside_path(&self, name: &WorkloadName, time_ms: u64) -> PathBuf {

@@ -41,7 +41,7 @@ impl HostDir {
 
     /// Returns where the store has the image `file` of `record`, or `None` if the file is no image.
     fn stored_path(&self, record: &WorkloadRecord, file: &Path) -> Option<PathBuf> {
-        self.digest_path(record.digests.get(file).filter(|_| record.spec.machine.image_files().contains(&file))?)
+        self.digest_path(record.digests.get(file).filter(|_| record.spec.machine.image_files().contains(&file.into()))?)
     }
 
     fn digest_path(&self, digest: &str) -> Option<PathBuf> {

@@ -6,7 +6,8 @@
 //! files take promised space, the workloads are degraded.
 
 use crate::host::config::HostDir;
-use crate::store::records::{self, WorkloadRecord};
+use crate::store::records::WorkloadRecord;
+use crate::store::volume_record::VolumeRecord;
 use pollux_api::spec::MachineKind;
 use pollux_api::{Error, ErrorCode};
 use pollux_cluster::{HostFault, HostName, WorkloadName};
@@ -33,16 +34,25 @@ pub(crate) fn promised_bytes(kind: MachineKind, image_bytes: u64) -> u64 {
     if kind == MachineKind::Native { image_bytes / 8 * 5 } else { image_bytes }
 }
 
+impl VolumeRecord {
+    /// Returns the space that a host promises to the detached volume when it attaches it.
+    pub(crate) fn promised_bytes(&self) -> u64 {
+        let is_empty = self.serial == 0;
+        let image_bytes = if is_empty { volume_image_bytes(self.initial_capacity()) } else { self.content.image_bytes };
+        promised_bytes(MachineKind::Native, image_bytes)
+    }
+}
+
 impl WorkloadRecord {
     /// Returns the length that the image `file` has on every host.
     pub(crate) fn image_bytes(&self, file: &Path) -> u64 {
-        self.files.get(file).max(self.grown.get(file)).copied().unwrap_or(0)
+        self.created_bytes(file).max(self.grown.get(file).copied()).unwrap_or(0)
     }
 
     /// Returns how much more space the disks may take, if the copies in `directory` are used.
     pub(crate) fn outstanding_bytes(&self, directory: Option<&Path>) -> u64 {
         let mut total = 0u64;
-        for file in records::data_files(&self.spec) {
+        for file in self.data_files() {
             let found = directory.and_then(|directory| directory.join(&file).metadata().ok());
             let length = self.image_bytes(&file).max(found.as_ref().map_or(0, MetadataExt::size));
             let allocated = found.map_or(0, |found| found.blocks().saturating_mul(512));
@@ -110,7 +120,7 @@ impl HostDir {
         let mut outstanding = BTreeMap::new();
         for record in saved {
             let process = self.replica(&record.state.name);
-            let files = records::data_files(&record.spec);
+            let files = record.data_files();
             let has_image = files.iter().any(|file| process.directory().join(file).exists());
             // A new backup has no image yet.
             if has_image || !files.is_empty() && !process.is_dead() {

@@ -12,6 +12,7 @@ mod dashboard;
 mod listener;
 mod replicas;
 mod settings;
+mod volumes;
 mod workloads;
 
 pub(crate) use listener::{restore_authority, serve};
@@ -111,7 +112,7 @@ struct Document;
 
 fn routes() -> (Router<App>, OpenApi) {
     let router = OpenApiRouter::with_openapi(<Document as utoipa::OpenApi>::openapi());
-    let groups = [workloads::routes(), replicas::routes(), cluster::routes(), settings::routes()];
+    let groups = [workloads::routes(), replicas::routes(), volumes::routes(), cluster::routes(), settings::routes()];
     let (router, mut document) = groups.into_iter().fold(router, OpenApiRouter::merge).split_for_parts();
     let scheme = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
     document.components.get_or_insert_default().add_security_scheme("token", scheme);

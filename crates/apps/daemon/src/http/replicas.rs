@@ -65,13 +65,13 @@ fn take_upgrade(head: &mut Parts) -> Option<OnUpgrade> {
     head.extensions.remove()
 }
 
-fn require_upgrade(head: &mut Parts) -> Result<OnUpgrade, Error> {
+pub(super) fn require_upgrade(head: &mut Parts) -> Result<OnUpgrade, Error> {
     let message = format!("cannot open a session: the request has no header `Upgrade: {SESSION_PROTOCOL}`");
     take_upgrade(head).ok_or_else(|| Error::new(ErrorCode::Unsupported, message))
 }
 
 /// Accepts the upgrade, and then relays between the client and `destination`.
-fn start_session(
+pub(super) fn start_session(
     app: App,
     (upgrade, head): (OnUpgrade, Parts),
     name: String,
@@ -140,7 +140,7 @@ async fn open_storage(
 }
 
 /// Leaves out the fields, because the arguments of a program may be secret.
-fn variant_name(request: &impl std::fmt::Debug) -> Detail {
+pub(super) fn variant_name(request: &impl std::fmt::Debug) -> Detail {
     Detail::Subject(
         format!("{request:?}").chars().take_while(char::is_ascii_alphabetic).collect::<String>().to_lowercase(),
     )

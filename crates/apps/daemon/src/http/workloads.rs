@@ -45,8 +45,8 @@ pub(super) fn routes() -> OpenApiRouter<App> {
     routes.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::routes)
 }
 
-/// A tar archive with `spec.json` and the files that it names: `rootfs.tar`, `overlay.tar`, `snapshot`, `kernel`,
-/// `initrd`, `bios`, `secretN`, `diskN.img` or `volumeN.img`. A symbolic link to `sha256:DIGEST` stands for an image that
+/// A tar archive with `spec.json` and the files that it names: `rootfs[N].tar`, `overlay[N].tar`, `bindN.tar`,
+/// `filesN.tar`, `snapshot`, `kernel`, `initrd`, `bios`, `secretN`, `diskN.img` or `volumeN.img`. A symbolic link to `sha256:DIGEST` stands for an image that
 /// the host has.
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]
@@ -125,7 +125,7 @@ async fn get_workload(
 /// Create a stopped workload.
 ///
 /// The daemon pulls no image: the archive must have all files except shared disks. The daemon creates the volumes that
-/// have no source.
+/// do not exist.
 #[utoipa::path(
     post, path = "/v1/workloads", tag = "workloads",
     request_body(content((WorkloadArchive = "application/x-tar"))),
@@ -175,7 +175,7 @@ async fn roll_back_workload(State(app): State<App>, Path(name): Path<String>) ->
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 struct RemoveQuery {
-    /// Delete all copies of the disks, instead of setting them aside.
+    /// Delete its anonymous volumes, or the disks of a VM. Named volumes stay in any case.
     #[serde(default)]
     delete_data: bool,
 }

@@ -58,6 +58,8 @@ pub(super) struct Workload {
     #[serde(default)]
     is_isolated: bool,
     #[serde(default)]
+    is_internal: bool,
+    #[serde(default)]
     allow_egress: Vec<Destination>,
     /// Resolves the names outside the cluster network, instead of the host's server.
     #[serde(default)]
@@ -145,6 +147,7 @@ impl Plan {
                     ports,
                     aliases: spec.aliases.clone(),
                     is_isolated: spec.isolate,
+                    is_internal: spec.internal,
                     allow_egress: spec.allow_egress.clone(),
                     name_server: match &spec.machine {
                         pollux_api::spec::Machine::Native(native) => native.resolver.forwarded_server(),
@@ -197,6 +200,7 @@ impl Plan {
                 directory.egress.insert(*address, pollux_vmm::egress::rules(&workload.allow_egress));
             }
             directory.members.extend(address.map(|address| (name.clone(), address)));
+            directory.internal.extend(address.filter(|_| workload.is_internal));
             directory.stopped.extend(address.filter(|_| *is_stopped));
             directory.names.common.extend(address.or(*floating).map(|address| (name.to_ascii_lowercase(), address)));
             let forward = |port| Forward { guest: *address, ..pollux_vmm::publish::forward(port) };

@@ -7,7 +7,7 @@ use crate::host::process::ReplicaProcess;
 use crate::reconcile::Daemon;
 use crate::reconcile::health::{self, HealthMonitor};
 use crate::reconcile::watch::ReplicaWatch;
-use crate::store::records::{self, Store, WorkloadRecord, store_unavailable};
+use crate::store::records::{ClusterRecords, Store, WorkloadRecord, store_unavailable};
 use crate::store::replica_id::ReplicaId;
 use pollux_api::{Error, ProtectionState, ReplicaRequest, ReplicaStatus, StoreFault};
 use pollux_cluster::{DesiredState, RECORD_FORMAT, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
@@ -63,6 +63,9 @@ pub(crate) struct LocalReplica {
     /// The last start that has failed. It is not on disk, because the disk may be full.
     pub(crate) start_failure: Option<StartFailure>,
     pub(crate) claim_check: Option<ClaimCheck>,
+    /// The thread that exchanges the workload's volumes, and when the last such exchange has failed.
+    pub(crate) exchange: Option<JoinHandle<Result<(), Error>>>,
+    pub(crate) exchange_failed_at: Option<Instant>,
     commits: CommitCache,
     applied: Option<AppliedSettings>,
     /// The number of the process, and the space that it was last told of.
@@ -83,10 +86,41 @@ impl LocalReplica {
         self.report.state.has_process() && (!is_watched || has_responded && self.status.is_none())
     }
 
-    /// Reads the directory and asks the process. `record` is the store's.
-    fn observe(&mut self, dir: &HostDir, process: &ReplicaProcess, record: Option<&WorkloadRecord>) {
+    /// Replaces the host's copy of the record by the store's `record`, if that is newer.
+    fn save_record(
+        &mut self,
+        dir: &HostDir,
+        process: &ReplicaProcess,
+        record: &WorkloadRecord,
+        records: &ClusterRecords,
+    ) -> std::io::Result<()> {
+        let is_older =
+            |saved: &&WorkloadRecord| saved.id == record.id && saved.state.changed_ms < record.state.changed_ms;
+        let Some(saved) = self.saved.as_ref().filter(is_older) else { return Ok(()) };
+        if saved.attached.iter().any(|attached| record.attached_at(&attached.file).is_none()) {
+            // The old record says what the images are, until the process has closed them.
+            if self.report.state.has_process() {
+                return Ok(());
+            }
+            process.release_lost_volumes(dir, saved, record, records)?;
+        }
+        process.save_record(record)?;
+        self.saved = Some(record.clone());
+        Ok(())
+    }
+
+    /// Reads the directory and asks the process.
+    fn observe(&mut self, dir: &HostDir, process: &ReplicaProcess, records: &ClusterRecords) {
+        let record = records.workload(process.name()).map(|record| &**record);
+        let record = record.filter(|record| record.state.format <= RECORD_FORMAT);
         self.saved = process.saved_record();
         (self.report, self.status) = process.observe();
+        self.report.record_id = self.saved.as_ref().map(|saved| saved.id);
+        if let Some(record) = record
+            && let Err(error) = self.save_record(dir, process, record, records)
+        {
+            tracing::warn!(workload = %process.name(), %error, "cannot save a copy of the record");
+        }
         let is_dead = !self.report.state.has_process();
         if let Some(failure) = &self.start_failure
             && is_dead
@@ -101,22 +135,16 @@ impl LocalReplica {
             true => process.read_idle_copy(saved, &mut self.commits),
             false => process.read_copy(saved, false),
         });
-        let has_data = self.saved.as_ref().is_some_and(|saved| !records::data_files(&saved.spec).is_empty());
+        let has_data = self.saved.as_ref().is_some_and(|saved| !saved.data_files().is_empty());
         let uses_disks = matches!(self.report.state, ReplicaState::Primary { .. } | ReplicaState::Backup { .. });
         if has_data && uses_disks && self.report.copy.is_none() {
             self.report.faults.push(ReplicaFault::DiskMissing);
         }
         let matching = record.zip(self.saved.as_ref()).filter(|(record, saved)| record.id == saved.id);
         self.has_seen_record = matching.is_some();
-        let Some((record, saved)) = matching else {
+        let Some((record, _)) = matching else {
             return self.missing_files.clear();
         };
-        if record.state.changed_ms > saved.state.changed_ms {
-            match process.save_record(record) {
-                Ok(()) => self.saved = Some(record.clone()),
-                Err(error) => tracing::warn!(workload = %process.name(), %error, "cannot save a copy of the record"),
-            }
-        }
         process.remove_old_run_logs(record);
         dir.add_images(record, process.directory());
         self.missing_files = record.shared_files();
@@ -167,8 +195,7 @@ impl<S: Store> Daemon<S> {
         let records = &self.records;
         std::thread::scope(|scope| {
             for (name, local) in self.replicas.iter_mut().filter(|(name, _)| names.contains(name)) {
-                let record = records.workload(name).filter(|record| record.state.format <= RECORD_FORMAT);
-                let observe = move || local.observe(dir, &dir.replica(name), record.map(|record| &**record));
+                let observe = move || local.observe(dir, &dir.replica(name), records);
                 if let Err(error) = std::thread::Builder::new().name("observe".into()).spawn_scoped(scope, observe) {
                     tracing::warn!(workload = %name, %error, "cannot observe a replica");
                 }

@@ -4,14 +4,19 @@ use crate::host::process::ReplicaProcess;
 use crate::network::Attachment;
 use crate::reconcile::Daemon;
 use crate::reconcile::local::StartFailure;
+use crate::reconcile::volume_exchange::VolumeExchange;
 use crate::store::records::{self, Store, WorkloadRecord, store_unavailable};
 use crate::store::replica_id::{self, ReplicaId};
 use crate::store::{events, recovery};
 use pollux_api::{Error, ErrorCode, Interval, LabelId, Launch, LaunchHost, LaunchRole, ReplicaRequest, Spec, Takeover};
 use pollux_arbiter::Claim;
-use pollux_cluster::{Event, EventKind, Step, WorkloadName, WorkloadState};
+use pollux_cluster::{DesiredState, Event, EventKind, Step, WorkloadName, WorkloadState};
 use pollux_storage::label;
+use std::time::{Duration, Instant};
 use std::{fs, io};
+
+/// The pause after a failed exchange of a stopped workload's volumes.
+const EXCHANGE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 fn to_api_error(error: io::Error) -> Error {
     Error::from_chain(&error)
@@ -47,6 +52,14 @@ impl<S: Store> Daemon<S> {
                 let claim = self.view.claims.get(name).cloned().unwrap_or_default();
                 self.forget_claim(name);
                 recovery::execute(&mut self.store, &self.key, state, &claim, &recovery)?;
+            }
+            Step::ExchangeVolumes => return self.exchange_volumes(&record, &process),
+            // A recovery has chosen a copy from before a volume was attached.
+            Step::Start(_)
+                if record.attached.iter().any(|own| !process.directory().join(&own.file).exists())
+                    && process.read_copy(&record, true).is_some() =>
+            {
+                return self.exchange_volumes(&record, &process);
             }
             Step::Start(number) => {
                 let is_released = self.release_claim(state, &process)?;
@@ -97,6 +110,48 @@ impl<S: Store> Daemon<S> {
         Ok(())
     }
 
+    /// Starts an exchange of the workload's volumes in the background, or handles the result of the last one.
+    fn exchange_volumes(&mut self, record: &WorkloadRecord, process: &ReplicaProcess) -> Result<(), Error> {
+        let name = &record.state.name;
+        let start = record.state.start.filter(|_| record.state.desired == DesiredState::Running);
+        let local = self.replicas.entry(name.clone()).or_default();
+        if let Some(thread) = local.exchange.take_if(|thread| thread.is_finished())
+            && let Ok(Err(error)) = thread.join()
+        {
+            local.exchange_failed_at = Some(Instant::now());
+            // The failure counts as one of the start, which has its own back-off, and reverts a change.
+            let Some(number) = start.filter(|_| error.code != ErrorCode::StoreUnavailable) else { return Err(error) };
+            self.record_start(name, number, Err(error));
+            self.shared.notify_replica_changed(name);
+            return Ok(());
+        }
+        let has_just_failed = local.exchange_failed_at.is_some_and(|at| at.elapsed() < EXCHANGE_RETRY_INTERVAL);
+        if local.exchange.is_some() || has_just_failed && start.is_none() && !record.state.is_removal_requested {
+            return Ok(());
+        }
+        process.prepare_directory(&self.dir, record, None).map_err(to_api_error)?;
+        let Some(no_start) = process.prevent_start().map_err(to_api_error)? else { return Ok(()) };
+        let exchange = VolumeExchange {
+            local_host: self.config.name.clone(),
+            dir: self.dir.clone(),
+            store: self.store.clone(),
+            key: self.key,
+            view: self.view.clone(),
+            record: record.clone(),
+        };
+        let shared = self.shared.clone();
+        let thread = std::thread::Builder::new().name("exchange".into()).spawn(move || {
+            let result = exchange.run();
+            drop(no_start);
+            if result.is_ok() {
+                shared.notify_store_changed();
+            }
+            result
+        });
+        local.exchange = Some(thread.map_err(to_api_error)?);
+        Ok(())
+    }
+
     /// Logs an event of the reconciler. If a local backup has taken over, also records how long that took.
     fn log_event(&mut self, name: &WorkloadName, event: &Event, is_requested: bool) -> Result<(), Error> {
         let status =
@@ -116,8 +171,9 @@ impl<S: Store> Daemon<S> {
         sets_aside: bool,
     ) -> Result<(), Error> {
         if process.is_dead() && process.belongs_to(record.id) {
-            if sets_aside {
-                self.set_aside(record, process, "the workload was removed")?;
+            // The host's own copy of the record names the images that are still here.
+            if let Some(saved) = process.saved_record().filter(|_| sets_aside) {
+                self.set_aside(&saved, process, "the workload was removed")?;
             }
             // One rename, so that a crash leaves no directory with only some of the files.
             let moved = self.dir.create_staging_dir().and_then(|trash| fs::rename(process.directory(), trash.path()));
@@ -182,21 +238,21 @@ impl<S: Store> Daemon<S> {
         process.set_predates_restore(false).map_err(to_api_error)?;
         let ip = self.config.address.rsplit_once(':').map_or("127.0.0.1", |(ip, _)| ip);
         let role = LaunchRole::Backup { listen: format!("{ip}:0") };
-        let launch = self.prepare_launch(record, record.spec.clone(), number, role)?;
+        let launch = self.prepare_launch(record, record.launch_spec()?, number, role)?;
         process.launch(number, &launch)
     }
 
     fn start_primary(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
         let state = &record.state;
-        let mut spec = record.spec.clone();
+        let mut spec = record.launch_spec()?;
         let generation = self.view.claims.get(&state.name).map_or(0, |claim| claim.generation);
         if generation > 0 {
             spec.machine.clear_snapshot();
         }
         process.prepare_directory(&self.dir, record, None).map_err(to_api_error)?;
         // Refuse to start if a file is missing, because the replica would create an empty volume in its place.
-        if let Some(file) = records::local_files(&spec).iter().find(|file| !record.has_file(process.directory(), file))
-        {
+        let files = [records::own_files(&spec), record.data_files()].concat();
+        if let Some(file) = files.iter().find(|file| !record.has_file(process.directory(), file)) {
             let message = format!("{} is missing or has the wrong size", process.directory().join(file).display());
             return Err(Error::new(ErrorCode::DiskError, message));
         }

@@ -1,30 +1,32 @@
 //! `pollux apply`: replaces a workload's specification, and restarts the workload only if a changed key requires that.
 //!
-//! The disks stay as they are. A boot file is compared by its digest, and a changed one gets a new name, so that the
+//! A VM's disks stay as they are, and volumes are exchanged before the next start. A boot file is compared by its digest, and a changed one gets a new name, so that the
 //! running workload and the other hosts keep the old one until they have the new record. The record keeps the previous
 //! version, for `pollux rollback` and for a change that fails.
 
 use crate::requests::handler::{Handler, find_record};
 use crate::requests::jobs::Goal;
 use crate::requests::upload::{Upload, missing_file_error};
+use crate::requests::volumes::VolumePlan;
 use crate::state::ClusterSnapshot;
 use crate::store::events;
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, Store, WorkloadRecord};
-use pollux_api::spec::{DiskMode, Machine};
+use pollux_api::spec::{DiskMode, Machine, Volume};
 use pollux_api::{Applied, Change, Error, ErrorCode, Spec};
 use pollux_cluster::{ClusterView, DesiredState, Event, EventKind};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The keys and tables that take effect while the workload runs.
-const LIVE_KEYS: [&str; 16] = [
+const LIVE_KEYS: [&str; 17] = [
     "labels",
     "ports",
     "aliases",
     "isolate",
+    "internal",
     "update",
     "restart",
     "stop-signal",
@@ -38,7 +40,11 @@ const LIVE_KEYS: [&str; 16] = [
     "protection.epoch-length",
     "protection.checkpoint-interval",
 ];
-const ENV_KEY: &str = "machine.native.env";
+/// The ends of the keys that only say where a client has found files.
+const LOCATION_KEYS: [&str; 2] = [".host.path", ".host.machine"];
+/// The arrays of tables in `machine.native` or in a container, each with the key that identifies a table.
+const KEYED_ARRAYS: [(&str, &str); 4] =
+    [(".container", "name"), (".volume", "name"), (".bind", "target"), (".tmpfs", "target")];
 
 fn apply_error(name: &str, code: ErrorCode, cause: impl std::fmt::Display) -> Error {
     Error::new(code, format!("cannot apply the change to {name}: {cause}"))
@@ -46,13 +52,23 @@ fn apply_error(name: &str, code: ErrorCode, cause: impl std::fmt::Display) -> Er
 
 /// Adds each value that is set to `keys`, under its dotted path.
 fn flatten(prefix: &str, value: &Value, keys: &mut BTreeMap<String, String>) {
+    let is_native = prefix.starts_with("machine.native.");
+    let identifier = KEYED_ARRAYS.iter().find(|(end, _)| is_native && prefix.ends_with(end)).map(|(_, key)| *key);
     match value {
+        Value::Array(tables) if identifier.is_some() => {
+            for table in tables {
+                let mut table = table.as_object().cloned().unwrap_or_default();
+                let name = identifier.and_then(|key| table.remove(key)).unwrap_or_default();
+                table.retain(|_, value| *value != Value::Bool(false));
+                flatten(&format!("{prefix}[{}]", name.as_str().unwrap_or_default()), &table.into(), keys);
+            }
+        }
         Value::Object(table) => {
             for (key, value) in table.iter() {
                 flatten(format!("{prefix}.{key}").trim_start_matches('.'), value, keys);
             }
         }
-        Value::Array(entries) if prefix == ENV_KEY => {
+        Value::Array(entries) if is_native && prefix.ends_with(".env") => {
             let variables = entries.iter().filter_map(|entry| entry.as_str()?.split_once('='));
             keys.extend(variables.map(|(name, value)| (format!("{prefix}.{name}"), value.into())));
         }
@@ -74,29 +90,27 @@ fn changes(old: &Spec, new: &Spec) -> Vec<Change> {
     let change = |key: &String| {
         let is_within =
             |table: &&str| key.strip_prefix(table).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
-        let is_secret = [ENV_KEY, "machine.native.secret"].iter().any(is_within);
+        let is_secret = key.starts_with("machine.native.") && (key.contains(".env.") || key.ends_with(".secret"));
+        let is_location = key.starts_with("machine.native.") && LOCATION_KEYS.iter().any(|end| key.ends_with(end));
         let show = |value: &String| if is_secret { "(hidden)".into() } else { value.clone() };
         Change {
             key: key.clone(),
             old: old.get(key).map(show),
             new: new.get(key).map(show),
-            needs_restart: !LIVE_KEYS.iter().any(is_within),
+            needs_restart: !is_location && !LIVE_KEYS.iter().any(is_within),
         }
     };
     keys.into_iter().map(change).collect()
 }
 
-/// Makes `new` refer to the disks of `old`. Fails if it has other disks.
+/// Makes `new` refer to the disks of `old`. Fails if it is a VM with other disks.
 fn keep_disks(old: &Spec, new: &mut Spec) -> Result<(), &'static str> {
     match (&old.machine, &mut new.machine) {
         (Machine::Native(old), Machine::Native(new)) => {
-            let is_same = |(old, new): (&pollux_api::spec::Volume, &pollux_api::spec::Volume)| {
-                old.mount_point() == new.mount_point() && (new.size.is_none() || old.capacity() == new.capacity())
-            };
-            if old.volumes.len() != new.volumes.len() || !old.volumes.iter().zip(&new.volumes).all(is_same) {
-                return Err("volumes cannot be added, removed or moved, and only `pollux volume resize` resizes them");
-            }
-            new.volumes.clone_from(&old.volumes);
+            new.inherit_volume_names(old);
+            // The order of the volumes has no meaning, and another one would need an exchange.
+            let slot = |volume: &Volume| old.volumes.iter().position(|own| own.name == volume.name);
+            new.volumes.sort_by_key(|volume| slot(volume).unwrap_or(usize::MAX));
             if old.snapshot.is_some() != new.snapshot.is_some() {
                 return Err("a snapshot cannot be added or removed");
             }
@@ -130,11 +144,18 @@ fn import_boot_files(
     key: &RecordKey,
 ) -> Result<(), Error> {
     let staged = upload.directory.path();
-    for path in new.spec.machine.paths_mut().0 {
+    for path in new.spec.machine.boot_files_mut().into_iter().map(|file| file.path) {
         let Some(digest) = upload.digests.get(path).filter(|_| old.spec.machine.snapshot() != Some(path)) else {
             old.digests.get(path).ok_or_else(|| missing_file_error(path))?;
             continue;
         };
+        let content = upload.contents.get(path);
+        let has_same_files = |name: &&PathBuf| content.is_some() && old.contents.get(*name) == content;
+        if let Some(same) = old.digests.keys().find(has_same_files).filter(|same| old.digests[*same] != *digest) {
+            // Only the times of the files differ.
+            path.clone_from(same);
+            continue;
+        }
         let copy = staged.join(&*path);
         let is_version_of_path = |name: &Path| name == path || name.with_extension("") == *path;
         *path = match old.digests.iter().find(|(name, old)| *old == digest && is_version_of_path(name)) {
@@ -145,10 +166,12 @@ fn import_boot_files(
         let size = copy.metadata().and_then(|found| std::fs::rename(&copy, staged.join(&*path)).map(|()| found.len()));
         new.files.insert(path.clone(), size.map_err(|error| Error::from_chain(&error))?);
         new.digests.insert(path.clone(), digest.clone());
+        new.contents.extend(content.map(|content| (path.clone(), content.clone())));
     }
-    let used = records::local_files(&new.spec);
+    let used = records::own_files(&new.spec);
     new.files.retain(|file, _| used.contains(file));
     new.digests.retain(|file, _| used.contains(file));
+    new.contents.retain(|file, _| used.contains(file) || old.all_digests().contains_key(file));
     Ok(())
 }
 
@@ -198,20 +221,23 @@ impl<S: Store> Handler<S> {
             apply_error(name, ErrorCode::InvalidSpec, cause).hint("run another workload, and copy the data into it")
         })?;
         self.complete_spec(&snapshot, &mut spec)?;
+        let volumes = self.plan_volumes(&snapshot, Some(old), &mut spec, Some(&upload))?;
         let mut new = WorkloadRecord { spec, ..old.clone() };
         import_boot_files(old, &mut new, &upload, &self.key)?;
-        self.change(&snapshot, new, upload.directory.path(), is_dry_run)
+        self.change(&snapshot, new, &volumes, upload.directory.path(), is_dry_run)
     }
 
     /// Returns a workload to its previous version. The current one becomes the previous one.
     pub(crate) fn roll_back(&mut self, name: &str) -> Result<Applied, Error> {
         let snapshot = self.shared.wait_fresh()?;
-        let Some(new) = find_record(&snapshot, name)?.reverted() else {
+        let old = find_record(&snapshot, name)?;
+        let Some(mut new) = old.reverted() else {
             let message = format!("cannot roll {name} back: it has no previous specification");
             return Err(Error::new(ErrorCode::WrongState, message).hint("change it with `pollux apply`"));
         };
         let empty = self.dir.create_staging_dir().map_err(|error| Error::from_chain(&error))?;
-        self.change(&snapshot, new, empty.path(), false)
+        let volumes = self.plan_volumes(&snapshot, Some(old), &mut new.spec, None)?;
+        self.change(&snapshot, new, &volumes, empty.path(), false)
     }
 
     /// Checks the version in `new`, whose new files are in `staged`, and makes it the current one.
@@ -219,6 +245,7 @@ impl<S: Store> Handler<S> {
         &mut self,
         snapshot: &ClusterSnapshot,
         mut new: WorkloadRecord,
+        volumes: &VolumePlan,
         staged: &Path,
         is_dry_run: bool,
     ) -> Result<Applied, Error> {
@@ -234,7 +261,7 @@ impl<S: Store> Handler<S> {
         if needs_restart && bootable.validate().is_err() {
             return Err(apply_error(name, ErrorCode::WrongState, "it runs from a snapshot, and could not start again"));
         }
-        self.check_change(&snapshot.view, (old, &new), staged, needs_restart)
+        self.check_change(&snapshot.view, (old, &new), staged, needs_restart, volumes.gained_bytes)
             .map_err(|error| Error { hint: error.hint, ..apply_error(name, error.code, error.message) })?;
         if is_dry_run {
             return Ok(Applied { changes, job: None });
@@ -246,7 +273,7 @@ impl<S: Store> Handler<S> {
         }
         let may_fail = needs_restart || old.spec.health != new.spec.health;
         let has_primary = snapshot.view.primary_host(&old.state.name).is_some();
-        let goal = records::modify_workload(&mut self.store, &self.key, name, |record| {
+        let write_change = |record: &mut WorkloadRecord| {
             if (record.id, &record.spec) != (old.id, &old.spec) || record.state.desired == DesiredState::Deleted {
                 return Err(
                     apply_error(name, ErrorCode::WrongState, "another command has just changed it").hint("try again")
@@ -258,8 +285,10 @@ impl<S: Store> Handler<S> {
             let has_way_back =
                 pending.as_ref().map_or(has_primary && !record.state.is_crash_looping(), |own| own.reverts);
             let state = snapshot.view.with_current_number(&record.state);
-            *record = WorkloadRecord { state, previous, grown: record.grown.clone(), ..new.clone() };
+            let WorkloadRecord { grown, attached, volume_files, .. } = record.clone();
+            *record = WorkloadRecord { state, previous, grown, attached, volume_files, ..new.clone() };
             let state = &mut record.state;
+            state.is_removal_requested = false;
             if state.desired != DesiredState::Running {
                 state.rollout = None;
                 return Ok(Goal::Configured);
@@ -275,6 +304,9 @@ impl<S: Store> Handler<S> {
             }
             let reverts = has_way_back && new.spec.update.unwrap_or_default().auto_revert;
             Ok(Goal::Changed(state.start_rollout(reverts, needs_restart)))
+        };
+        let goal = self.with_new_volumes(volumes, |handler| {
+            records::modify_workload(&mut handler.store, &handler.key, name, write_change)
         })?;
         let keys: Vec<_> = changes.iter().map(|change| &*change.key).collect();
         let event = Event::new(EventKind::Applied, format!("{name} has a new specification: {}", keys.join(", ")));

@@ -91,6 +91,8 @@ pub(crate) enum Destination {
         container: Option<String>,
     },
     Storage(pollux_api::StorageRequest),
+    /// The name is that of a volume.
+    Detached(pollux_api::DetachedRequest),
 }
 
 impl<S: Store> Handler<S> {
@@ -102,6 +104,7 @@ impl<S: Store> Handler<S> {
             let result = match destination {
                 Destination::Replica(side, request) => handler.forward(&name, side, request, &client),
                 Destination::Storage(request) => handler.forward_storage(&name, request, &client),
+                Destination::Detached(request) => handler.forward_detached(&name, request, &client),
                 Destination::EarlierRun { back, container } => handler
                     .shared
                     .wait_fresh()
@@ -131,7 +134,7 @@ impl<S: Store> Handler<S> {
     fn forward(&self, name: &str, side: Side, request: ReplicaRequest, client: &dyn Duplex) -> Result<(), Error> {
         let workload = records::name(name)?;
         if let ReplicaRequest::Volume { slot, request: VolumeRequest::Resize { capacity } } = request {
-            self.clone().promise_volume(name, slot, crate::host::space::volume_image_bytes(capacity))?;
+            self.clone().prepare_resize(name, slot, capacity)?;
         }
         let (is_logs, container) = match &request {
             ReplicaRequest::Logs { container, .. } => (true, container.clone()),

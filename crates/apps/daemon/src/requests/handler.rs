@@ -7,13 +7,15 @@ use crate::host::cleanup::warn_unless_missing;
 use crate::host::config::{Config, HostDir};
 use crate::requests::info;
 use crate::requests::jobs::{Goal, Jobs, Undo};
-use crate::requests::upload::Upload;
+use crate::requests::upload::{Upload, missing_file_error};
 use crate::state::{ClusterSnapshot, SharedState};
 use crate::store::events;
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, Store, WorkloadRecord};
 use crate::store::replica_id::ReplicaId;
-use pollux_api::spec::{Console, Strategy};
+use crate::store::volume_record::VolumeRecord;
+use crate::store::volumes;
+use pollux_api::spec::{Console, Machine, Strategy};
 use pollux_api::{Error, ErrorCode, HostList, Interval, Job, Side, Spec, Task};
 use pollux_cluster::{
     ClusterView, DesiredState, Event, EventKind, HostName, RECORD_FORMAT, StoreStatus, TaskKind, WorkloadState,
@@ -25,6 +27,9 @@ use std::time::{Duration, Instant};
 const SOCKET_PATH_MAX: usize = 107;
 /// How long the condition of the store's servers is cached. Asking a server that is down takes most of a second.
 const STORE_STATUS_MAX_AGE: Duration = Duration::from_secs(2);
+/// How long a request waits until the volumes of a stopped workload are attached, and its hosts have reported them.
+const VOLUME_TIMEOUT: Duration = Duration::from_secs(5);
+const VOLUME_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Debug)]
@@ -80,7 +85,17 @@ impl<S: Store> Handler<S> {
     }
 
     pub(crate) fn remove_host(&mut self, host: &HostName, force: bool) -> Result<(), Error> {
-        check_removable(&self.shared.wait_fresh()?.view, host, force)?;
+        let snapshot = self.shared.wait_fresh()?;
+        check_removable(&snapshot.view, host, force)?;
+        let users = snapshot.records.volume_users();
+        for (name, (_, volume)) in snapshot.records.volumes.iter().filter(|_| !force) {
+            let mut members = volume.hosts.iter().filter(|own| snapshot.view.hosts.contains_key(own));
+            let is_only_holder = volume.hosts.contains(host) && members.all(|own| own == host);
+            if is_only_holder && !volume.is_deleted && !users.contains_key(&**name) {
+                let error = wrong_state(format!("cannot remove {host}: it has the only copy of the volume {name}"));
+                return Err(error.hint("wait until another host has copied it; `pollux volume ls` shows that"));
+            }
+        }
         records::modify_host(&mut self.store, host, |host| host.is_removed = true)
     }
 
@@ -167,18 +182,62 @@ impl<S: Store> Handler<S> {
         Ok(self.jobs.submit("stop", name, Goal::Stopped, None))
     }
 
+    /// Returns a current snapshot. If the workload is stopped and its volumes are being exchanged, first waits a moment
+    /// for that.
+    pub(crate) fn wait_for_volumes(&mut self, name: &str) -> Result<ClusterSnapshot, Error> {
+        let started = Instant::now();
+        loop {
+            let snapshot = self.shared.wait_fresh()?;
+            let record = find_record(&snapshot, name)?;
+            let host = snapshot.view.disk_host(&record.state);
+            let copy = snapshot.view.replica(host, &record.state.name).and_then(|replica| replica.copy.as_ref());
+            let is_reported = copy.map_or(0, |copy| copy.versions.len()) == record.data_files().len();
+            let is_settled = is_reported && !record.needs_volume_exchange();
+            let may_settle = record.state.desired == DesiredState::Stopped && snapshot.view.is_alive(host);
+            if is_settled || !may_settle || started.elapsed() > VOLUME_TIMEOUT {
+                return Ok(snapshot);
+            }
+            std::thread::sleep(VOLUME_POLL_INTERVAL);
+        }
+    }
+
     pub(crate) fn remove(&mut self, name: &str, delete_data: bool) -> Result<Job, Error> {
-        let is_running = self.shared.wait_fresh()?.view.primary_host(&records::name(name)?).is_some();
-        records::modify_workload(&mut self.store, &self.key, name, |WorkloadRecord { state, .. }| {
-            if is_running || state.desired == DesiredState::Running {
+        let snapshot = self.wait_for_volumes(name)?;
+        let state = &find_record(&snapshot, name)?.state;
+        let is_running = snapshot.view.primary_host(&state.name).is_some();
+        let claim = self.current_claim(state)?;
+        let disk_host = snapshot.view.idle_disk_host(state, &claim);
+        let removed = records::modify_workload(&mut self.store, &self.key, name, |record| {
+            if is_running || record.state.desired == DesiredState::Running {
                 let error = wrong_state(format!("cannot remove {name}: it is not stopped"));
                 return Err(error.hint(format!("run `pollux stop {name}` first, or use `pollux rm --force`")));
             }
-            state.desired = DesiredState::Deleted;
-            state.keeps_data = !delete_data;
-            Ok(())
+            let mut attached = record.attached.iter().map(|attached| &attached.volume);
+            let kept = attached.find(|volume| !delete_data || !volume.is_anonymous);
+            match (kept.filter(|_| record.state.desired != DesiredState::Deleted), &disk_host) {
+                (None, _) => record.state.desired = DesiredState::Deleted,
+                (Some(_), Ok(_)) => record.state.is_removal_requested = true,
+                (Some(VolumeRecord { name: volume, .. }), Err(cause)) => {
+                    let error = wrong_state(format!("cannot remove {name} and keep its volume {volume}: {cause}"));
+                    return Err(error.hint(format!(
+                        "`pollux cluster recover {name}` lists the copies; `pollux volume rm --abandon {volume}` \
+                         gives the data up"
+                    )));
+                }
+            }
+            record.state.keeps_data = !delete_data;
+            Ok(record.clone())
         })?;
-        Ok(self.jobs.submit("remove", name, Goal::Removed, None))
+        if delete_data && removed.state.desired == DesiredState::Deleted {
+            volumes::delete_anonymous(&mut self.store, &self.key, &removed)?;
+        }
+        Ok(self.jobs.submit("remove", name, Goal::Removed(removed.id), None))
+    }
+
+    /// Whether the workload was removed, and only hosts that are down still have its files. Its name is then free.
+    pub(crate) fn is_gone(&mut self, view: &ClusterView, state: &WorkloadState) -> Result<bool, Error> {
+        let is_removed = state.desired == DesiredState::Deleted && view.replicas(&state.name).next().is_none();
+        Ok(is_removed && !self.current_claim(state)?.is_held)
     }
 
     pub(crate) fn protect(&mut self, name: &str, enabled: bool, strategy: Option<Strategy>) -> Result<Job, Error> {
@@ -212,6 +271,13 @@ impl<S: Store> Handler<S> {
         spec.console.get_or_insert(Console::Attach);
         spec.add_default_net();
         spec.validate_managed()?;
+        if let Machine::Native(native) = &spec.machine
+            && let Some(bind) =
+                native.all_containers().iter().flat_map(|own| &own.binds).find(|own| own.host.archive.is_none())
+        {
+            // A replica would read the path on its own host.
+            return Err(missing_file_error(&bind.host.path));
+        }
         crate::network::check_health_path(&self.config, spec)?;
         spec.protection.prefer.iter().try_for_each(|host| require_known_host(&snapshot.view, &HostName(host.clone())))
     }
@@ -221,7 +287,10 @@ impl<S: Store> Handler<S> {
         let snapshot = self.shared.wait_fresh()?;
         let name = records::name(&upload.spec.name)?;
         let create_error = |code, cause: &str| Error::new(code, format!("cannot create {name}: {cause}"));
-        if snapshot.records.workloads.contains_key(&name) {
+        let removed = snapshot.records.workloads.get(&name);
+        if let Some((_, old)) = removed
+            && !self.is_gone(&snapshot.view, &old.state)?
+        {
             let error = create_error(ErrorCode::AlreadyExists, "a workload has this name");
             return Err(error.hint("choose another --name, or change the workload with `pollux apply`"));
         }
@@ -231,20 +300,27 @@ impl<S: Store> Handler<S> {
             let cause = format!("the path {} is too long for a socket", replica.socket().display());
             return Err(create_error(ErrorCode::InvalidSpec, &cause).hint("choose a shorter --name"));
         }
-        upload.complete()?;
-        self.import_workload(upload)?;
+        upload.check_complete()?;
+        let mut spec = upload.spec.clone();
+        let volumes = self.plan_volumes(&snapshot, None, &mut spec, Some(&upload))?;
+        upload.spec = spec;
+        self.dir.budget().map_err(|error| Error::from_chain(&error))?.require(volumes.gained_bytes, &name.0)?;
+        let removed = removed.map(|(_, old)| &**old);
+        self.with_new_volumes(&volumes, |handler| handler.import_workload(upload, removed))?;
         let text = format!("{name} was created on {}", self.config.name);
         events::log(&mut self.store, &name.0, &Event::new(EventKind::Created, text))
     }
 
-    fn import_workload(&mut self, upload: Upload) -> Result<(), Error> {
-        let Upload { spec, directory: staged, digests, .. } = upload;
+    /// Creates the directory and the record of a workload. `removed` is the record that an earlier one has left.
+    fn import_workload(&mut self, upload: Upload, removed: Option<&WorkloadRecord>) -> Result<(), Error> {
+        let Upload { spec, directory: staged, digests, contents, .. } = upload;
         let name = &spec.name.clone();
         let create_error = |cause: String| Error::new(ErrorCode::Failed, format!("cannot create {name}: {cause}"));
         // Process numbers continue after those of a removed workload with this name, because its primary-election
         // records are still in the store.
         let latest_claim = self.store.latest_claim(name).map_err(|error| create_error(error.to_string()))?;
         let base_number = latest_claim.as_ref().and_then(ReplicaId::from_claim).map_or(0, |id| id.number);
+        let base_number = base_number.max(removed.map_or(0, |removed| removed.state.last_number));
         let state = WorkloadState {
             format: RECORD_FORMAT,
             name: records::name(name)?,
@@ -258,6 +334,7 @@ impl<S: Store> Handler<S> {
         let replica = self.dir.replica(&state.name);
         let io_error = |error: std::io::Error| create_error(error.to_string());
         let mut record = WorkloadRecord::new(state, spec, staged.path(), digests).map_err(io_error)?;
+        record.contents = contents;
         for file in record.digests.keys() {
             _ = self.dir.link_image(&record, staged.path(), file);
         }
@@ -265,13 +342,17 @@ impl<S: Store> Handler<S> {
         // earlier workload.
         static CREATING: Mutex<()> = Mutex::new(());
         let _creating = CREATING.lock().unwrap_or_else(PoisonError::into_inner);
-        if records::get(&mut self.store, &self.key, name).err().map(|error| error.code) == Some(ErrorCode::NotFound) {
+        let is_free = match records::get(&mut self.store, &self.key, name) {
+            Ok(stored) => removed.is_some_and(|removed| removed.id == stored.id),
+            Err(error) => error.code == ErrorCode::NotFound,
+        };
+        if is_free {
             self.dir.budget().map_err(io_error)?.require(record.outstanding_bytes(Some(staged.path())), name)?;
             let reservation = crate::network::reserve(&self.store, &self.key, &mut record.spec)?;
             record.address = reservation.address;
             replica.prepare_directory(&self.dir, &record, Some(staged.path())).map_err(io_error)?;
             // On a store error the record may still have been created, so the files must stay.
-            if records::create_workload(&mut self.store, &self.key, &record)? {
+            if records::create_or_replace_removed(&mut self.store, &self.key, &record)? {
                 return Ok(());
             }
             if replica.belongs_to(record.id) {

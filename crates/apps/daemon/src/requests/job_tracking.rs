@@ -111,6 +111,37 @@ impl Tracker {
         }
     }
 
+    /// Returns whether the workload with this `id` is gone, although the store has `record` under its name.
+    fn check_removal<S: Store>(
+        &self,
+        handler: &Handler<S>,
+        view: &ClusterView,
+        record: &WorkloadRecord,
+        id: u64,
+    ) -> Result<bool, Error> {
+        let state = &record.state;
+        let is_deleted = state.desired == DesiredState::Deleted;
+        // A host that is down removes its files when it returns. Otherwise the record is about to be deleted.
+        let has_files_left = view.last_reports(&state.name).next().is_some();
+        if record.id != id || has_files_left && handler.clone().is_gone(view, state)? {
+            return Ok(true);
+        }
+        if !is_deleted && !state.is_removal_requested {
+            return Err(self.error("another command has started or changed it"));
+        }
+        if self.started.elapsed() < REMOVE_TIMEOUT {
+            return Ok(false);
+        }
+        if !is_deleted {
+            let host = view.disk_host(state);
+            let hint = format!("the cluster keeps trying; the log of the daemon on {host} has the cause");
+            return Err(self.error(format!("{host} has not detached its volumes")).hint(hint));
+        }
+        let hint = "they are removed when that host returns, or after `pollux cluster remove HOST --force`, which gives \
+            up the data on it";
+        Err(self.error("a host that is down still has its files").hint(hint))
+    }
+
     /// Returns whether the goal is reached.
     fn check<S: Store>(
         &mut self,
@@ -131,8 +162,9 @@ impl Tracker {
             return pending.map_or(Ok(true), |info| self.check_progress(info, elapsed));
         }
         let info = match (find_record(snapshot, &self.job.subject), &self.goal) {
+            (Ok(record), &Goal::Removed(id)) => return self.check_removal(handler, view, record, id),
             (Ok(record), _) => info::workload_info(view, record).with_hidden_env(),
-            (Err(_), Goal::Removed) if snapshot.error.is_none() => return Ok(true),
+            (Err(_), Goal::Removed(_)) if snapshot.error.is_none() => return Ok(true),
             (Err(error), _) => return Err(snapshot.error.clone().unwrap_or(error)),
         };
         self.job.workload = Some(info.clone());
@@ -151,14 +183,7 @@ impl Tracker {
                 return Err(self.error("another command has started it again"));
             }
             Goal::Stopped => info.diagnosis.state == State::Stopped,
-            // Another workload has the name now.
-            Goal::Removed if info.desired != DesiredState::Deleted => true,
-            Goal::Removed if self.started.elapsed() < REMOVE_TIMEOUT => return Ok(false),
-            Goal::Removed => {
-                let hint = "they are removed when that host returns, or after `pollux cluster remove HOST --force`, which \
-                    gives up the data on it";
-                return Err(self.error("a host that is down still has its files").hint(hint));
-            }
+            Goal::Removed(_) => false,
             Goal::Task(number) => {
                 self.job.is_cancellable &= info.task == Some(number);
                 if let Some(cause) = info.done.clone().filter(|done| done.task == number).and_then(|done| done.failure)

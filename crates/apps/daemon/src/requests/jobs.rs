@@ -24,7 +24,8 @@ pub(crate) enum Goal {
     /// The workload runs, if necessary without a backup.
     Recovered,
     Stopped,
-    Removed,
+    /// The workload whose record has this ID is gone.
+    Removed(u64),
     /// The task with this number is done, and the workload has its backups again.
     Task(u64),
     /// The host has no replicas, and these workloads, which had one there, have their backups again.

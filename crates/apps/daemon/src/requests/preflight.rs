@@ -1,12 +1,14 @@
 //! The checks that precede a change of a workload, while its old version still runs.
 
 use crate::host::files;
-use crate::host::space::{SPACE_HINT, promised_bytes};
+use crate::host::space::{SPACE_HINT, promised_bytes, volume_image_bytes};
 use crate::requests::handler::{Handler, find_record};
 use crate::store::records::{self, Store, WorkloadRecord};
+use crate::store::volume_record::AttachedVolume;
+use crate::store::volumes;
 use pollux_api::archive::copy_with_digest;
 use pollux_api::spec::{MachineKind, Protocol};
-use pollux_api::{Error, ErrorCode};
+use pollux_api::{ByteSize, Error, ErrorCode};
 use pollux_cluster::{ClusterView, HostName};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -42,20 +44,22 @@ fn check_memory(view: &ClusterView, old: &WorkloadRecord, new: &WorkloadRecord) 
 }
 
 impl<S: Store> Handler<S> {
-    /// Checks what can be checked before `new` replaces `old`. `staged` has the files of the request.
+    /// Checks what can be checked before `new` replaces `old`. `staged` has the files of the request, and
+    /// `gained_bytes` is the space for the volumes that the workload gains.
     pub(crate) fn check_change(
         &self,
         view: &ClusterView,
         (old, new): (&WorkloadRecord, &WorkloadRecord),
         staged: &Path,
         needs_restart: bool,
+        gained_bytes: u64,
     ) -> Result<(), Error> {
         check_memory(view, old, new)?;
         self.check_ports(old, new)?;
         let known = old.all_digests();
         let added = new.digests.keys().filter(|file| !known.contains_key(file)).map(|file| new.image_bytes(file));
         // This host has stored the new files already.
-        self.check_space(view, old, 0, added.fold(0, u64::saturating_add))?;
+        self.check_space(view, old, gained_bytes, added.fold(gained_bytes, u64::saturating_add))?;
         // This host may have no KVM.
         if needs_restart && new.spec.machine.kind() != MachineKind::Kvm {
             self.check_boot(view, new, staged)?;
@@ -116,20 +120,28 @@ impl<S: Store> Handler<S> {
         let _promising = PROMISING.lock().unwrap_or_else(PoisonError::into_inner);
         let snapshot = self.shared.wait_fresh()?;
         let record = find_record(&snapshot, name)?;
-        let kind = record.spec.machine.kind();
         // The request itself reports that there is no such volume.
-        let Some(disk) =
-            record.spec.machine.disks().into_iter().nth(slot.into()).filter(|_| kind == MachineKind::Native)
-        else {
-            return Ok(());
-        };
-        let added = promised_bytes(kind, image_bytes.saturating_sub(record.image_bytes(&disk.path)));
+        let Some(AttachedVolume { file, .. }) = record.attached.get(usize::from(slot)) else { return Ok(()) };
+        let added = promised_bytes(MachineKind::Native, image_bytes.saturating_sub(record.image_bytes(file)));
         if added == 0 {
             return Ok(());
         }
         self.check_space(&snapshot.view, record, added, added)?;
         records::modify_workload(&mut self.store, &self.key, name, |record| {
-            record.grown.insert(disk.path.clone(), image_bytes.max(record.image_bytes(&disk.path)));
+            record.grown.insert(file.clone(), image_bytes.max(record.image_bytes(file)));
+            Ok(())
+        })
+    }
+
+    /// Promises the space for a new capacity in bytes, which becomes the size of a volume that has one.
+    pub(crate) fn prepare_resize(&mut self, name: &str, slot: u8, capacity: u64) -> Result<(), Error> {
+        self.promise_volume(name, slot, volume_image_bytes(capacity))?;
+        let workload = records::get(&mut self.store, &self.key, name)?;
+        let Some(attached) = workload.attached.get(usize::from(slot)) else { return Ok(()) };
+        volumes::modify(&mut self.store, &self.key, &attached.volume.name, |_, record| {
+            if let Some(size) = record.as_mut().and_then(|volume| volume.size.as_mut()) {
+                *size = ByteSize(capacity);
+            }
             Ok(())
         })
     }
@@ -168,7 +180,7 @@ impl<S: Store> Handler<S> {
         let directory = self.dir.create_staging_dir().map_err(failed)?;
         let mut spec = record.spec.clone();
         spec.machine.clear_snapshot();
-        for file in spec.machine.boot_files() {
+        for file in &spec.machine.boot_files() {
             let linked = fs::hard_link(staged.join(file), directory.path().join(file));
             if let Err(error) = linked.or_else(|_| self.collect_file(view, record, file, directory.path())) {
                 let message = format!("cannot find its file {}: {error}", file.display());

@@ -4,17 +4,16 @@
 //! Invariant: only the copy that the next start would use is read or changed, and a change excludes that start. The copy
 //! keeps its label and loses its dirty map, so the next backup compares its whole image with it.
 
-use crate::host::space::volume_image_bytes;
 use crate::requests::forward::{self, Duplex};
 use crate::requests::handler::{Handler, find_record, require_known_host, wrong_state};
 use crate::store::records::{self, Store, WorkloadRecord};
-use pollux_api::spec::MachineKind;
 use pollux_api::{Error, ErrorCode, Request, Response, StorageRequest, VolumeRequest, receive_file, send_file, wire};
 use pollux_cluster::{DesiredState, HostName};
 use pollux_storage::volume::{self, Volume, VolumeError};
 use pollux_vmm::history::restore::cluster;
 use std::fs::{self, File};
 use std::io::{self, BufReader};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
@@ -50,15 +49,7 @@ impl<S: Store> Handler<S> {
         request: &StorageRequest,
         client: &dyn Duplex,
     ) -> Result<(), Error> {
-        self.respond(name, request, client).map_err(|error| match Error::from_chain(&*error) {
-            found if error.is::<VolumeError>() => {
-                // The error's own hint names a path, which may be on another host.
-                let is_damaged = matches!(error.downcast_ref(), Some(VolumeError::Damaged { .. }));
-                let hint = "`pollux volume cp --damaged` copies what is left; `volume import --size` replaces it";
-                Error { code: ErrorCode::DiskError, ..if is_damaged { found.hint(hint) } else { found } }
-            }
-            found => found,
-        })
+        self.respond(name, request, client).map_err(|error| storage_error(&*error))
     }
 
     fn respond(&mut self, name: &str, request: &StorageRequest, client: &dyn Duplex) -> Result<()> {
@@ -72,7 +63,7 @@ impl<S: Store> Handler<S> {
                 Response::Entries(entries.ok_or_else(|| not_found(name, "no such file"))?)
             }
             StorageRequest::Volume { slot, request: VolumeRequest::Resize { capacity } } => {
-                self.promise_volume(name, slot, volume_image_bytes(capacity))?;
+                self.prepare_resize(name, slot, capacity)?;
                 self.change_volume(name, slot, |image, _| Ok(volume::resize(image, capacity)?))?
             }
             StorageRequest::ReadVolume { slot } => return self.send_volume(name, slot, client),
@@ -104,7 +95,7 @@ impl<S: Store> Handler<S> {
 
     /// Returns the host whose disks the next start would use.
     fn locate_volumes(&mut self, name: &str, is_write: bool) -> Result<(HostName, WorkloadRecord), Error> {
-        let snapshot = self.shared.wait_fresh()?;
+        let snapshot = self.wait_for_volumes(name)?;
         let record = records::get(&mut self.store, &self.key, name)?;
         let claim = self.current_claim(&record.state)?;
         let refusal = |cause: &str| wrong_state(format!("cannot use a volume of {name}: {cause}"));
@@ -113,6 +104,9 @@ impl<S: Store> Handler<S> {
         }
         if is_write && claim.generation == 0 && record.spec.machine.snapshot().is_some() {
             return Err(refusal("it will start from a snapshot, whose memory must match the volume"));
+        }
+        if record.needs_volume_exchange() {
+            return Err(refusal("its volumes are being exchanged").hint("try again; the daemon's log has any error"));
         }
         let host = snapshot.view.idle_disk_host(&record.state, &claim).cloned();
         let hint = format!("`pollux cluster recover {name}` lists the copies");
@@ -126,9 +120,8 @@ impl<S: Store> Handler<S> {
         if host != self.config.name || !replica.belongs_to(record.id) || !replica.is_dead() {
             return Err(has_started(name));
         }
-        let disk = record.spec.machine.disks().into_iter().nth(slot.into());
-        let disk = disk.filter(|_| record.spec.machine.kind() == MachineKind::Native);
-        let found = disk.and_then(|disk| Some((replica.directory().join(&disk.path), *record.files.get(&disk.path)?)));
+        let attached = record.attached.get(usize::from(slot));
+        let found = attached.map(|attached| (replica.directory().join(&attached.file), attached.image_bytes));
         found.ok_or_else(|| not_found(name, "no such volume"))
     }
 
@@ -149,21 +142,16 @@ impl<S: Store> Handler<S> {
         let identify = |image: &Path| image.metadata()?.modified();
         let confirmed = identify(&self.local_volume(name, slot, true)?.0)?;
         let staging = self.dir.create_staging_dir()?;
-        let mut reader = BufReader::new(client);
-        let new = tempfile::NamedTempFile::new_in(staging.path())?;
-        wire::send(client, &Response::Attached, &[])?;
-        receive_file(new.as_file(), || wire::receive(&mut reader).map_err(|error| Error::from_chain(&error)))?;
-        Volume::open(new.path())?;
-        new.as_file().sync_all()?;
-        self.promise_volume(name, slot, new.as_file().metadata()?.len())?;
+        let new = staging.path().join("volume.img");
+        let file = receive_image(client, &new)?;
+        self.promise_volume(name, slot, file.metadata()?.len())?;
         self.change_volume(name, slot, |image, min_bytes| {
             // The operator has not agreed to lose what was written during the upload.
             if identify(image)? != confirmed {
                 return Err(has_started(name).into());
             }
-            let file = new.as_file();
             file.set_len(file.metadata()?.len().max(min_bytes)).and_then(|()| file.sync_all())?;
-            Ok(volume::replace(image, new.path())?)
+            Ok(volume::replace(image, &new)?)
         })
     }
 
@@ -180,6 +168,29 @@ impl<S: Store> Handler<S> {
         let (image, min_bytes) = self.local_volume(name, slot, true)?;
         change(&image, min_bytes).map(|()| Response::Ok)
     }
+}
+
+/// Converts the error of a request for a volume's files.
+pub(super) fn storage_error(error: &(dyn std::error::Error + 'static)) -> Error {
+    let found = Error::from_chain(error);
+    // The error's own hint names a path, which may be on another host.
+    let hint = "`pollux volume cp --damaged` copies what is left; `volume import --size` replaces it";
+    match error.downcast_ref() {
+        Some(VolumeError::Damaged { .. }) => Error { code: ErrorCode::DiskError, ..found.hint(hint) },
+        Some(_) => Error { code: ErrorCode::DiskError, ..found },
+        None => found,
+    }
+}
+
+/// Asks `client` for the image of a volume, and writes it to the new file `image`.
+pub(super) fn receive_image(client: &dyn Duplex, image: &Path) -> Result<File> {
+    let file = File::options().write(true).create_new(true).mode(0o600).open(image)?;
+    let mut reader = BufReader::new(client);
+    wire::send(client, &Response::Attached, &[])?;
+    receive_file(&file, || wire::receive(&mut reader).map_err(|error| Error::from_chain(&error)))?;
+    Volume::open(image)?;
+    file.sync_all()?;
+    Ok(file)
 }
 
 fn not_found(name: &str, cause: &str) -> Error {

@@ -3,8 +3,7 @@
 use crate::host::config::HostDir;
 use crate::host::images;
 use crate::store::records;
-use pollux_api::archive::{EntryKind, IMAGE_LINK_PREFIX, SPEC_ENTRY, file_digest};
-use pollux_api::spec::Machine;
+use pollux_api::archive::{EntryKind, IMAGE_LINK_PREFIX, SPEC_ENTRY, copy_with_digest, file_digest};
 use pollux_api::{Error, ErrorCode, MAX_JSON_BYTES, Spec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -23,6 +22,8 @@ pub(crate) struct Upload {
     pub(crate) directory: TempDir,
     /// The SHA-256 digest of each boot file, in hexadecimal.
     pub(crate) digests: BTreeMap<PathBuf, String>,
+    /// A digest of each archive of read-only files that leaves out their times.
+    pub(crate) contents: BTreeMap<PathBuf, String>,
     disks: BTreeSet<PathBuf>,
 }
 
@@ -59,7 +60,7 @@ fn parse_spec(reader: impl Read) -> Result<Spec, Error> {
 impl Upload {
     fn new(dir: &HostDir, spec: Spec) -> Result<Self, Error> {
         let directory = dir.create_staging_dir().map_err(|error| Error::from_chain(&error))?;
-        Ok(Self { spec, directory, digests: BTreeMap::new(), disks: BTreeSet::new() })
+        Ok(Self { spec, directory, digests: BTreeMap::new(), contents: BTreeMap::new(), disks: BTreeSet::new() })
     }
 
     /// Reads a specification that comes without files.
@@ -120,27 +121,28 @@ impl Upload {
             Some(digest) => _ = self.digests.insert(name.into(), digest),
             None => _ = self.disks.insert(name.into()),
         }
+        if name.starts_with("bind") {
+            self.contents.insert(name.into(), content_digest(&path).map_err(read_error)?);
+        }
         Ok(())
     }
 
-    /// Creates the anonymous volumes of a new workload, and checks that the files are those of its specification.
-    pub(crate) fn complete(&mut self) -> Result<(), Error> {
-        if let Machine::Native(native) = &mut self.spec.machine {
-            for (slot, volume) in native.volumes.iter_mut().enumerate().filter(|(_, own)| own.has_no_source()) {
-                volume.source = format!("volume{slot}.img").into();
-                if self.disks.insert(volume.source.clone()) {
-                    let image = self.directory.path().join(&volume.source);
-                    pollux_storage::volume::create(&image, volume.capacity(), None)
-                        .map_err(|error| Error { code: ErrorCode::DiskError, ..Error::from_chain(&error) })?;
-                }
-            }
-        }
+    /// Returns the path of the image that the request has for the volume with this `source`.
+    pub(crate) fn volume_image(&self, source: &Path) -> Result<PathBuf, Error> {
+        let name = self.disks.get(source).ok_or_else(|| missing_file_error(source))?;
+        Ok(self.directory.path().join(name))
+    }
+
+    /// Checks that the files are those of the specification of a new workload.
+    pub(crate) fn check_complete(&self) -> Result<(), Error> {
         let boot_files = self.spec.machine.boot_files();
-        let files = records::local_files(&self.spec);
+        let mut files = records::own_files(&self.spec);
+        let volumes = self.spec.machine.volumes().iter().filter(|volume| !volume.has_no_source());
+        files.extend(volumes.map(|volume| volume.source.clone()));
         let mut unused_disks = self.disks.clone();
-        let missing_boot_file = boot_files.iter().copied().find(|file| !self.digests.contains_key(*file));
+        let missing_boot_file = boot_files.iter().find(|file| !self.digests.contains_key(*file));
         let missing_disk = files[boot_files.len()..].iter().find(|disk| !unused_disks.remove(*disk));
-        if let Some(file) = missing_boot_file.or(missing_disk.map(PathBuf::as_path)) {
+        if let Some(file) = missing_boot_file.or(missing_disk) {
             return Err(missing_file_error(file));
         }
         match unused_disks.iter().chain(self.digests.keys()).find(|file| !files.contains(file)) {
@@ -148,6 +150,20 @@ impl Upload {
             None => Ok(()),
         }
     }
+}
+
+/// Returns a digest of the names, types, owners, permissions and contents in a tar archive.
+fn content_digest(archive: &Path) -> io::Result<String> {
+    let mut listing = Vec::new();
+    for entry in tar::Archive::new(io::BufReader::new(File::open(archive)?)).entries()? {
+        let mut entry = entry?;
+        let header = entry.header().as_old();
+        let attributes = [&header.linkflag[..], &header.mode, &header.uid, &header.gid].concat();
+        let names = format!("{:?} {:?}", entry.path()?, entry.link_name()?);
+        let data = copy_with_digest(&mut entry, io::sink())?;
+        listing.extend([&attributes, names.as_bytes(), data.as_bytes()].concat());
+    }
+    copy_with_digest(&listing[..], io::sink())
 }
 
 pub(crate) fn missing_file_error(file: &Path) -> Error {
@@ -181,7 +197,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = HostDir(temp.path().into());
         let file = EntryType::Regular;
-        let receive = |bytes: &[u8]| Upload::from_archive(&dir, bytes).and_then(|mut upload| upload.complete());
+        let receive = |bytes: &[u8]| Upload::from_archive(&dir, bytes).and_then(|upload| upload.check_complete());
         let spec = |json| (SPEC_ENTRY, file, json);
         let boots = spec(r#"{"machine":{"riscv":{"kernel":"kernel"}}}"#);
         let kernel = ("kernel", file, "image");

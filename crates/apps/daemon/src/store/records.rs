@@ -1,4 +1,4 @@
-//! The cluster's records in its shared store, as JSON: `hosts/NAME`, `reports/NAME` and `vms/NAME`. A workload's record
+//! The cluster's records in its shared store, as JSON: `hosts/NAME`, `reports/NAME`, `vms/NAME` and `volumes/NAME`. A workload's record
 //! is encrypted, except for its state. All records are authenticated ([`super::authenticated`]).
 //!
 //! Invariant: a record is written only by compare-and-swap on the revision that it was derived from. A request without
@@ -6,12 +6,14 @@
 
 use crate::store::authenticated::{is_forged, strip_tag};
 use crate::store::record_key::RecordKey;
-use pollux_api::spec::{DiskMode, Restart};
+use crate::store::volume_record::{AttachedVolume, VOLUME_PREFIX, VolumeRecord};
+use pollux_api::spec::{DiskMode, Machine, Restart};
 use pollux_api::{Error, ErrorCode, Spec, TokenInfo};
 use pollux_arbiter::Arbiter;
 use pollux_arbiter::kv::{Entry, KvStore, WriteOutcome};
 use pollux_cluster::{
-    ClusterView, Host, HostName, HostReport, RECORD_FORMAT, Requirements, RestartPolicy, WorkloadName, WorkloadState,
+    ClusterView, DesiredState, Host, HostName, HostReport, RECORD_FORMAT, Requirements, RestartPolicy, WorkloadName,
+    WorkloadState,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -78,7 +80,8 @@ pub(crate) struct WorkloadRecord {
     /// The desired state and the reconciler's decisions.
     #[serde(default)]
     pub(crate) state: WorkloadState,
-    /// Relative paths name files in the workload's directory, which are the same on every host.
+    /// Relative paths name files in the workload's directory, which are the same on every host. Each volume has a name,
+    /// and no `source`.
     pub(crate) spec: Spec,
     /// The size in bytes of each of those files.
     pub(crate) files: BTreeMap<PathBuf, u64>,
@@ -93,6 +96,16 @@ pub(crate) struct WorkloadRecord {
     /// The length in bytes of the image of each volume that has grown.
     #[serde(default)]
     pub(crate) grown: BTreeMap<PathBuf, u64>,
+    /// The volumes that the copies of its disks consist of, in slot order. They follow the specification while the
+    /// workload does not run.
+    #[serde(default)]
+    pub(crate) attached: Vec<AttachedVolume>,
+    /// How many names for the images of volumes have been used.
+    #[serde(default)]
+    pub(crate) volume_files: u64,
+    /// A digest of each archive of read-only files of the host that leaves out their times.
+    #[serde(default)]
+    pub(crate) contents: BTreeMap<PathBuf, String>,
 }
 
 /// The fields of a [`WorkloadRecord`] that `pollux apply` replaces.
@@ -122,7 +135,7 @@ impl WorkloadRecord {
         digests: BTreeMap<PathBuf, String>,
     ) -> io::Result<Self> {
         let size = |file: PathBuf| Ok((file.clone(), directory.join(file).metadata()?.len()));
-        let files = local_files(&spec).into_iter().map(size).collect::<io::Result<_>>()?;
+        let files = own_files(&spec).into_iter().map(size).collect::<io::Result<_>>()?;
         let id = u64::from_le_bytes(pollux_store::random::random_bytes()?);
         Ok(Self { id, created_ms: now_ms(), state, spec, files, address: None, digests, ..Self::default() })
     }
@@ -136,8 +149,68 @@ impl WorkloadRecord {
     /// Returns the record with its previous version as the only one.
     pub(crate) fn reverted(&self) -> Option<Self> {
         let Version { spec, files, address, digests } = *self.previous.clone()?;
-        let state = WorkloadState { requirements: requirements(&spec), ..self.state.clone() };
-        Some(Self { spec, files, address, digests, state, previous: None, ..self.clone() })
+        let mut reverted = Self { spec, files, address, digests, previous: None, ..self.clone() };
+        reverted.state.requirements = reverted.requirements();
+        Some(reverted)
+    }
+
+    /// Returns the names of the volumes that it should have, in slot order.
+    pub(crate) fn wanted_volumes(&self) -> Vec<&str> {
+        if self.state.is_removal_requested || self.state.desired == DesiredState::Deleted {
+            return Vec::new();
+        }
+        self.spec.machine.volumes().iter().filter_map(|volume| volume.name.as_deref()).collect()
+    }
+
+    /// Returns the names of the volumes that no other workload may take. A change that is reverted needs its old ones.
+    pub(crate) fn used_volumes(&self) -> Vec<&str> {
+        if self.state.desired == DesiredState::Deleted {
+            return Vec::new();
+        }
+        let mut names = self.wanted_volumes();
+        names.extend(self.attached.iter().map(|attached| &*attached.volume.name));
+        if let Some(previous) = self.previous.as_ref().filter(|_| self.state.pending_rollout().is_some()) {
+            names.extend(previous.spec.machine.volumes().iter().filter_map(|volume| volume.name.as_deref()));
+        }
+        names
+    }
+
+    /// Whether the attached volumes differ from the wanted ones.
+    pub(crate) fn needs_volume_exchange(&self) -> bool {
+        !self.attached.iter().map(|attached| &*attached.volume.name).eq(self.wanted_volumes())
+    }
+
+    /// Returns the attached volume whose image is `file`.
+    pub(crate) fn attached_at(&self, file: &Path) -> Option<&AttachedVolume> {
+        self.attached.iter().find(|attached| attached.file == file)
+    }
+
+    /// Returns the specification for a replica, in which each volume names its image.
+    pub(crate) fn launch_spec(&self) -> Result<Spec, Error> {
+        if self.needs_volume_exchange() {
+            return Err(Error::new(ErrorCode::WrongState, "its volumes are being exchanged"));
+        }
+        let mut spec = self.spec.clone();
+        if let Machine::Native(native) = &mut spec.machine {
+            for (volume, attached) in native.volumes.iter_mut().zip(&self.attached) {
+                volume.source.clone_from(&attached.file);
+            }
+        }
+        Ok(spec)
+    }
+
+    /// Returns the replicated disks that the workload can write to.
+    pub(crate) fn data_files(&self) -> Vec<PathBuf> {
+        let (Machine::Riscv(vm) | Machine::Kvm(vm)) = &self.spec.machine else {
+            return self.attached.iter().map(|attached| attached.file.clone()).collect();
+        };
+        let disks = vm.disks.iter().filter(|disk| disk.mode == DiskMode::Replicated && !disk.readonly);
+        disks.map(|disk| disk.path.clone()).collect()
+    }
+
+    /// Returns the length in bytes with which `file` was created.
+    pub(crate) fn created_bytes(&self, file: &Path) -> Option<u64> {
+        self.attached_at(file).map(|attached| attached.image_bytes).or(self.files.get(file).copied())
     }
 
     /// Returns the boot files of both versions, with their digests.
@@ -148,10 +221,9 @@ impl WorkloadRecord {
     /// Whether `file` is in `directory` with the recorded size.
     pub(crate) fn has_file(&self, directory: &Path, file: &Path) -> bool {
         // A resize extends the image of a volume.
-        let may_grow =
-            self.spec.machine.kind() == pollux_api::spec::MachineKind::Native && !self.digests.contains_key(file);
-        let sizes = directory.join(file).metadata().ok().map(|metadata| metadata.len()).zip(self.files.get(file));
-        sizes.is_some_and(|(found, &created)| found == created || may_grow && found > created)
+        let may_grow = self.attached_at(file).is_some();
+        let sizes = directory.join(file).metadata().ok().map(|metadata| metadata.len()).zip(self.created_bytes(file));
+        sizes.is_some_and(|(found, created)| found == created || may_grow && found > created)
     }
 
     pub(crate) fn encode(&self, key: &RecordKey) -> Result<Vec<u8>, Error> {
@@ -178,48 +250,59 @@ impl WorkloadRecord {
         let StoredRecord { state, encrypted } = decode(entry)?;
         let fields = key.decrypt(&name.0, &encrypted).ok_or(UNDECRYPTABLE)?;
         let mut record = Self { state, ..serde_json::from_slice(&fields).map_err(|error| error.to_string())? };
-        let Self { state, spec, previous, .. } = &mut record;
+        let Self { spec, previous, attached, .. } = &record;
         // These files are written and removed on every host, so none may lie outside the workload's directory.
         let is_simple_file_name =
             |file: &PathBuf| file.to_str().is_some_and(|file| pollux_arbiter::validate_name(file).is_ok());
-        let is_valid = |spec: &Spec| spec.name == name.0 && local_files(spec).iter().all(is_simple_file_name);
+        let is_valid = |spec: &Spec| spec.name == name.0 && own_files(spec).iter().all(is_simple_file_name);
         if !is_valid(spec) || previous.as_ref().is_some_and(|previous| !is_valid(&previous.spec)) {
             return Err("its specification names another workload, or a file outside its directory".into());
         }
-        state.requirements = requirements(spec);
+        let is_valid = |own: &AttachedVolume| {
+            is_simple_file_name(&own.file) && pollux_arbiter::validate_name(&own.volume.name).is_ok()
+        };
+        if !attached.iter().all(is_valid) || spec.machine.volumes().iter().any(|volume| volume.name.is_none()) {
+            return Err("it has a volume without a valid name".into());
+        }
+        record.state.requirements = record.requirements();
         Ok(record)
     }
-}
 
-fn requirements(spec: &Spec) -> Requirements {
-    Requirements {
-        memory_bytes: spec.memory_bytes(),
-        backups: if spec.protection.enabled == Some(true) { spec.protection.backups.into() } else { 0 },
-        needs_kvm: spec.machine.kind() == pollux_api::spec::MachineKind::Kvm,
-        has_data: !data_files(spec).is_empty(),
-        restart: match spec.restart.unwrap_or_default() {
-            Restart::No => RestartPolicy::No,
-            Restart::OnFailure => RestartPolicy::OnFailure,
-            Restart::Always => RestartPolicy::Always,
-        },
-        has_containers: !spec.containers().is_empty(),
-        stop_timeout: spec.stop_timeout.0,
-        min_healthy_time: spec.update.unwrap_or_default().min_healthy_time.0,
-        healthy_deadline: spec.update.unwrap_or_default().healthy_deadline.0,
-        preferred_hosts: spec.protection.prefer.iter().cloned().map(HostName).collect(),
+    fn requirements(&self) -> Requirements {
+        let spec = &self.spec;
+        Requirements {
+            memory_bytes: spec.memory_bytes(),
+            backups: if spec.protection.enabled == Some(true) { spec.protection.backups.into() } else { 0 },
+            needs_kvm: spec.machine.kind() == pollux_api::spec::MachineKind::Kvm,
+            has_data: !self.data_files().is_empty(),
+            needs_volume_exchange: self.needs_volume_exchange(),
+            restart: match spec.restart.unwrap_or_default() {
+                Restart::No => RestartPolicy::No,
+                Restart::OnFailure => RestartPolicy::OnFailure,
+                Restart::Always => RestartPolicy::Always,
+            },
+            has_containers: !spec.containers().is_empty(),
+            stop_timeout: spec.stop_timeout.0,
+            min_healthy_time: spec.update.unwrap_or_default().min_healthy_time.0,
+            healthy_deadline: spec.update.unwrap_or_default().healthy_deadline.0,
+            preferred_hosts: spec.protection.prefer.iter().cloned().map(HostName).collect(),
+        }
     }
 }
 
-/// Returns the replicated disks that the workload can write to.
-pub(crate) fn data_files(spec: &Spec) -> Vec<PathBuf> {
-    let disks = spec.machine.disks().into_iter();
-    disks.filter(|disk| disk.mode == DiskMode::Replicated && !disk.readonly).map(|disk| disk.path).collect()
+/// Returns the files in a workload's directory that belong to the workload itself: the boot files, and then the
+/// replicated disks of a VM.
+pub(crate) fn own_files(spec: &Spec) -> Vec<PathBuf> {
+    let mut files = spec.machine.boot_files();
+    if let Machine::Riscv(vm) | Machine::Kvm(vm) = &spec.machine {
+        files.extend(vm.disks.iter().filter(|disk| disk.mode == DiskMode::Replicated).map(|disk| disk.path.clone()));
+    }
+    files
 }
 
-/// Returns the files that each host keeps in the workload's directory: the boot files and the replicated disks.
-pub(crate) fn local_files(spec: &Spec) -> Vec<PathBuf> {
-    let disks = spec.machine.disks().into_iter().filter(|disk| disk.mode == DiskMode::Replicated);
-    spec.machine.boot_files().into_iter().map(Into::into).chain(disks.map(|disk| disk.path)).collect()
+pub(crate) fn decode_volume(entry: &Entry, key: &RecordKey) -> Result<VolumeRecord, String> {
+    let volume: VolumeRecord = decode_encrypted(entry, key)?;
+    check_key(entry, &volume.name).map(|()| volume)
 }
 
 /// Checks that `name` is valid and matches the entry's key, because it is also used as a directory name on each host.
@@ -263,6 +346,8 @@ pub(crate) struct ClusterRecords {
     /// Includes removed hosts.
     pub(crate) hosts: Vec<Host>,
     pub(crate) workloads: Decoded<WorkloadName, WorkloadRecord>,
+    /// Includes deleted volumes.
+    pub(crate) volumes: Decoded<String, VolumeRecord>,
     pub(crate) reports: Decoded<HostName, HostReport>,
     pub(crate) tokens: Decoded<String, TokenRecord>,
 }
@@ -272,6 +357,8 @@ impl ClusterRecords {
     pub(crate) fn refresh(&mut self, store: &mut impl Store, key: &RecordKey) -> Result<(), Error> {
         // A report must not be older than the record that was derived from it.
         refresh(store, "vms/", &mut self.workloads, WorkloadName, |entry| WorkloadRecord::decode(entry, key))?;
+        // A volume's record changes before that of the workload which loses it.
+        refresh(store, VOLUME_PREFIX, &mut self.volumes, |name| name, |entry| decode_volume(entry, key))?;
         refresh(store, "reports/", &mut self.reports, HostName, decode)?;
         refresh(store, TOKEN_PREFIX, &mut self.tokens, |name| name, |entry| TokenRecord::decode(entry, key))?;
         self.hosts = hosts(store)?;
@@ -282,6 +369,20 @@ impl ClusterRecords {
         self.workloads.get(name).map(|(_, record)| record)
     }
 
+    /// Returns the record of a volume, even of a deleted one.
+    pub(crate) fn volume(&self, name: &str) -> Option<&VolumeRecord> {
+        self.volumes.get(name).map(|(_, record)| &**record)
+    }
+
+    /// Returns the workload that uses each volume, by the volume's name.
+    pub(crate) fn volume_users(&self) -> BTreeMap<&str, &WorkloadRecord> {
+        let mut users = BTreeMap::new();
+        for (_, record) in self.workloads.values() {
+            users.extend(record.used_volumes().into_iter().map(|name| (name, &**record)));
+        }
+        users
+    }
+
     /// Returns a view of the members, their reports and the workloads.
     pub(crate) fn to_view(&self) -> ClusterView {
         let mut view = ClusterView::default();
@@ -289,6 +390,11 @@ impl ClusterRecords {
             self.hosts.iter().filter(|host| !host.is_removed).map(|host| (host.name.clone(), host.clone())).collect();
         let reports = self.reports.iter().filter(|(host, _)| view.hosts.contains_key(host));
         view.reports = reports.map(|(host, (_, report))| (host.clone(), HostReport::clone(report))).collect();
+        for report in view.reports.values_mut() {
+            report.replicas.retain(|name, replica| {
+                self.workload(name).zip(replica.record_id).is_none_or(|(record, id)| record.id == id)
+            });
+        }
         view.workloads =
             self.workloads.iter().map(|(name, (_, record))| (name.clone(), record.state.clone())).collect();
         view
@@ -381,7 +487,13 @@ pub(crate) fn create_encrypted(
     name: &str,
     value: &impl Serialize,
 ) -> Result<bool, Error> {
-    create(store, name, &key.encrypt(name, encode(value)?).map_err(encode_error)?)
+    let outcome = store.create(name, &encode_encrypted(key, name, value)?).map_err(store_unavailable)?;
+    Ok(matches!(outcome, WriteOutcome::Committed(_)))
+}
+
+/// Returns the value for the entry `name`.
+pub(crate) fn encode_encrypted(key: &RecordKey, name: &str, value: &impl Serialize) -> Result<Vec<u8>, Error> {
+    encode(&key.encrypt(name, encode(value)?).map_err(encode_error)?)
 }
 
 pub(crate) fn decode_encrypted<T: DeserializeOwned>(entry: &Entry, key: &RecordKey) -> Result<T, String> {
@@ -393,6 +505,23 @@ pub(crate) fn decode_encrypted<T: DeserializeOwned>(entry: &Entry, key: &RecordK
 pub(crate) fn create_workload(store: &mut impl Store, key: &RecordKey, record: &WorkloadRecord) -> Result<bool, Error> {
     let outcome = store.create(&format!("vms/{}", record.state.name), &record.encode(key)?);
     Ok(matches!(outcome.map_err(store_unavailable)?, WriteOutcome::Committed(_)))
+}
+
+/// Like [`create_workload`], but also replaces the record of a workload that was removed.
+pub(crate) fn create_or_replace_removed(
+    store: &mut impl Store,
+    key: &RecordKey,
+    record: &WorkloadRecord,
+) -> Result<bool, Error> {
+    let entry = store.get(&format!("vms/{}", record.state.name)).map_err(store_unavailable)?;
+    let is_removed =
+        |entry: &Entry| WorkloadRecord::decode(entry, key).is_ok_and(|old| old.state.desired == DesiredState::Deleted);
+    if let Some(entry) = entry.filter(is_removed)
+        && replace(store, &entry, &record.encode(key)?)?
+    {
+        return Ok(true);
+    }
+    create_workload(store, key, record)
 }
 
 /// Applies an operator's change to the current record until the compare-and-swap succeeds.
@@ -446,7 +575,7 @@ fn modify_record<T, O>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pollux_api::spec::{Disk, Machine, VmSpec};
+    use pollux_api::spec::{Disk, VmSpec};
     use pollux_store::DirectoryStore;
 
     #[test]

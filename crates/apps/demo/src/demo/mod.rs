@@ -103,7 +103,7 @@ fn machine_flags(guest: &GuestFiles, directory: &Path) -> Result<Vec<String>> {
     let path_text = |path: &Path| path.display().to_string();
     if let Some((rootfs, command)) = &guest.program {
         let volume =
-            format!("{}:{VOLUME_MOUNT_POINT},size={}", path_text(&directory.join("data")), ByteSize(VOLUME_BYTES));
+            format!("{}:{VOLUME_MOUNT_POINT},size={}", path_text(&directory.join("data.img")), ByteSize(VOLUME_BYTES));
         let flags = ["--rootfs", &path_text(rootfs), "--volume", &volume, "--"];
         return Ok(flags.iter().chain(*command).map(ToString::to_string).collect());
     }

@@ -16,6 +16,7 @@ use crate::management::{
 use crate::request::{ReplicaRequest, Response, Side, Task};
 use crate::status::{Check, CopyInfo, LoggedEvent, WorkloadInfo};
 use crate::units::Interval;
+use crate::volume::{DetachedRequest, VolumeInfo, VolumeSettings};
 use crate::{Endpoint, StorageRequest, paths};
 use http::{Body, Transport};
 use pollux_cluster::HostName;
@@ -163,7 +164,8 @@ impl DaemonClient {
         self.post(&workload_path(name, format_args!("/restart{}", timeout_query(timeout))))
     }
 
-    /// Removes a stopped workload from all hosts, which set its disks aside unless `delete_data` is true.
+    /// Removes a stopped workload from all hosts. Its named volumes stay. Unless `delete_data` is true, so do its
+    /// anonymous ones, and a VM's disks are set aside.
     pub fn remove(&self, name: &str, delete_data: bool) -> Result<Job, Error> {
         self.delete(&workload_path(name, format_args!("?delete_data={delete_data}")))
     }
@@ -234,6 +236,32 @@ impl DaemonClient {
     /// Opens the output of the `back`-th last run that has ended, counted from 1.
     pub fn previous_logs(&self, name: &str, container: Option<&str>, back: usize) -> Result<Connection, Error> {
         Ok(self.open_logs(name, container, format_args!("previous={back}"))?.1)
+    }
+
+    /// All volumes of the cluster. `with_usage` asks their hosts how full they are.
+    pub fn volumes(&self, with_usage: bool) -> Result<Vec<VolumeInfo>, Error> {
+        self.get(&format!("/v1/volumes?usage={with_usage}"))
+    }
+
+    /// One volume, with its usage.
+    pub fn volume(&self, name: &str) -> Result<VolumeInfo, Error> {
+        self.get(&format!("/v1/volumes/{}", encode(name)))
+    }
+
+    /// Creates an empty volume. Fails with `AlreadyExists` if the name is taken.
+    pub fn create_volume(&self, settings: &VolumeSettings) -> Result<(), Error> {
+        self.send("POST", "/v1/volumes", json_body(settings)?)
+    }
+
+    /// Deletes a volume that no workload uses. `abandon` also deletes that of a stopped workload.
+    pub fn remove_volume(&self, name: &str, abandon: bool) -> Result<(), Error> {
+        self.delete(&format!("/v1/volumes/{}?abandon={abandon}", encode(name)))
+    }
+
+    /// Starts a session for a volume that no workload has, and returns the first response.
+    pub fn open_volume(&self, name: &str, request: &DetachedRequest) -> Result<(Response, Connection), Error> {
+        let target = format!("/v1/volumes/{}/session", encode(name));
+        self.transport.upgrade(("POST", &target), json_body(request)?, self.timeout)
     }
 
     /// The members of the cluster.

@@ -78,7 +78,7 @@ impl Machine {
     pub fn disks(&self) -> Vec<Disk> {
         match self {
             Self::Native(native) => {
-                native.volumes.iter().map(|volume| Disk { path: volume.image_path(), ..Disk::default() }).collect()
+                native.volumes.iter().map(|volume| Disk { path: volume.source.clone(), ..Disk::default() }).collect()
             }
             Self::Riscv(vm) | Self::Kvm(vm) => vm.disks.clone(),
         }
@@ -86,36 +86,47 @@ impl Machine {
 
     /// The files that are read only when the workload starts. A backup can join without them.
     #[must_use]
-    pub fn boot_files(&self) -> Vec<&Path> {
-        let (files, secrets) = match self {
-            Self::Native(native) => (vec![&native.rootfs, &native.overlay, &native.snapshot], &native.secrets[..]),
-            Self::Riscv(vm) | Self::Kvm(vm) => (vec![&vm.kernel, &vm.initrd, &vm.bios, &vm.snapshot], &[][..]),
-        };
-        files.into_iter().filter_map(Option::as_deref).chain(secrets.iter().map(|secret| &*secret.source)).collect()
+    pub fn boot_files(&self) -> Vec<PathBuf> {
+        self.clone().boot_files_mut().into_iter().map(|file| file.path.clone()).collect()
     }
 
-    /// The boot files that several workloads may have in common: all but overlays, secrets and snapshots.
+    /// The boot files that several workloads may have in common: root file systems, kernels, RAM disks and firmware.
     #[must_use]
-    pub fn image_files(&self) -> Vec<&Path> {
-        let files = match self {
-            Self::Native(native) => vec![&native.rootfs],
-            Self::Riscv(vm) | Self::Kvm(vm) => vec![&vm.kernel, &vm.initrd, &vm.bios],
-        };
-        files.into_iter().filter_map(Option::as_deref).collect()
+    pub fn image_files(&self) -> Vec<PathBuf> {
+        let mut machine = self.clone();
+        let images = machine.boot_files_mut().into_iter().filter(|file| file.is_image);
+        images.map(|file| file.path.clone()).collect()
     }
 
-    /// The paths of the boot files, and those of the disks or volumes.
-    pub fn paths_mut(&mut self) -> (Vec<&mut PathBuf>, Vec<&mut PathBuf>) {
+    /// Like [`Self::boot_files`], with the name that each file has in a [`crate::archive::Archive`].
+    pub fn boot_files_mut(&mut self) -> Vec<BootFile<'_>> {
+        let mut files = Vec::new();
         match self {
-            Self::Native(native) => {
-                let files = [&mut native.rootfs, &mut native.overlay, &mut native.snapshot].into_iter().flatten();
-                let secrets = native.secrets.iter_mut().map(|secret| &mut secret.source);
-                (files.chain(secrets).collect(), native.volumes.iter_mut().map(|volume| &mut volume.source).collect())
-            }
+            Self::Native(native) => native.add_boot_files(&mut files),
             Self::Riscv(vm) | Self::Kvm(vm) => {
-                let files = [&mut vm.kernel, &mut vm.initrd, &mut vm.bios, &mut vm.snapshot];
-                (files.into_iter().flatten().collect(), vm.disks.iter_mut().map(|disk| &mut disk.path).collect())
+                files.extend(BootFile::image("kernel", &mut vm.kernel));
+                files.extend(BootFile::image("initrd", &mut vm.initrd));
+                files.extend(BootFile::image("bios", &mut vm.bios));
+                files.extend(BootFile::private("snapshot", &mut vm.snapshot));
             }
+        }
+        files
+    }
+
+    /// The paths of the disks, or of the volumes' images. The index is the slot.
+    pub fn disk_paths_mut(&mut self) -> Vec<&mut PathBuf> {
+        match self {
+            Self::Native(native) => native.volumes.iter_mut().map(|volume| &mut volume.source).collect(),
+            Self::Riscv(vm) | Self::Kvm(vm) => vm.disks.iter_mut().map(|disk| &mut disk.path).collect(),
+        }
+    }
+
+    /// The volumes of a native workload. A VM has none.
+    #[must_use]
+    pub fn volumes(&self) -> &[Volume] {
+        match self {
+            Self::Native(native) => &native.volumes,
+            Self::Riscv(_) | Self::Kvm(_) => &[],
         }
     }
 
@@ -144,11 +155,62 @@ impl Machine {
         {
             *program = base.join(&*program).to_string_lossy().into_owned();
         }
-        let (boot_files, disks) = self.paths_mut();
-        // The empty path is that of an anonymous volume.
-        let disks = disks.into_iter().filter(|path| !path.as_os_str().is_empty());
-        for path in boot_files.into_iter().chain(disks) {
+        for file in self.boot_files_mut() {
+            *file.path = base.join(&*file.path);
+        }
+        // The empty path is that of a volume which a daemon provides.
+        for path in self.disk_paths_mut().into_iter().filter(|path| !path.as_os_str().is_empty()) {
             *path = base.join(&*path);
+        }
+        if let Self::Native(native) = self {
+            for files in native.host_files_mut() {
+                files.path = base.join(&files.path).components().collect();
+            }
+        }
+    }
+}
+
+/// The path of a boot file in a specification.
+#[derive(Debug)]
+pub struct BootFile<'a> {
+    /// The name of its entry in a [`crate::archive::Archive`].
+    pub entry: String,
+    /// Whether several workloads may have the same file.
+    pub is_image: bool,
+    pub path: &'a mut PathBuf,
+}
+
+impl<'a> BootFile<'a> {
+    fn image(entry: impl Into<String>, path: &'a mut Option<PathBuf>) -> Option<Self> {
+        Some(Self { entry: entry.into(), is_image: true, path: path.as_mut()? })
+    }
+
+    fn private(entry: impl Into<String>, path: &'a mut Option<PathBuf>) -> Option<Self> {
+        Some(Self { entry: entry.into(), is_image: false, path: path.as_mut()? })
+    }
+}
+
+impl Native {
+    fn add_boot_files<'a>(&'a mut self, files: &mut Vec<BootFile<'a>>) {
+        files.extend(BootFile::image("rootfs.tar", &mut self.rootfs));
+        files.extend(BootFile::private("overlay.tar", &mut self.overlay));
+        files.extend(BootFile::private("snapshot", &mut self.snapshot));
+        let mut secrets = Vec::from_iter(&mut self.secrets);
+        let mut binds = Vec::from_iter(&mut self.binds);
+        for (index, container) in self.containers.iter_mut().enumerate() {
+            files.extend(BootFile::image(format!("rootfs{index}.tar"), &mut container.rootfs));
+            files.extend(BootFile::private(format!("overlay{index}.tar"), &mut container.overlay));
+            secrets.extend(&mut container.secrets);
+            binds.extend(&mut container.binds);
+        }
+        for (index, secret) in secrets.into_iter().enumerate() {
+            files.push(BootFile { entry: format!("secret{index}"), is_image: false, path: &mut secret.source });
+        }
+        for (index, bind) in binds.into_iter().enumerate() {
+            files.extend(BootFile::private(format!("bind{index}.tar"), &mut bind.host.archive));
+        }
+        for (index, host) in self.volumes.iter_mut().filter_map(|volume| volume.host.as_mut()).enumerate() {
+            files.extend(BootFile::private(format!("files{index}.tar"), &mut host.archive));
         }
     }
 }

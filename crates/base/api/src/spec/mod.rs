@@ -8,6 +8,7 @@ mod devices;
 mod file;
 mod lifecycle;
 mod machine;
+mod mount_request;
 mod mounts;
 mod network;
 mod protection;
@@ -21,7 +22,8 @@ pub use container::{Condition, Container, Resolver, Runtime, Ulimit};
 pub use devices::{Console, Disk, DiskMode, InterfaceAddress, Mac, Net, Port, Protocol};
 pub use file::SpecFile;
 pub use lifecycle::{HealthCheck, HttpTarget, Restart, Signal, Update};
-pub use machine::{CpuModel, Cpus, Engine, Machine, MachineKind, Native, OnExit, Secret, VmSpec};
+pub use machine::{BootFile, CpuModel, Cpus, Engine, Machine, MachineKind, Native, OnExit, Secret, VmSpec};
+pub use mount_request::{MountRequest, MountSource, WritablePaths, host_volume_name};
 pub use mounts::{Bind, HostFiles, RESERVED_MOUNTS, Tmpfs, Volume, VolumeMount, normalize_target};
 pub use network::Destination;
 pub use protection::{OnNetLoss, OnTerm, Protection, Strategy, StrategyKind};
@@ -161,8 +163,12 @@ impl Spec {
     /// Returns the specification as a user writes it: without `rootfs` if that is only a host's copy of `image`.
     #[must_use]
     pub fn without_image_copy(mut self) -> Self {
-        if let Machine::Native(native @ Native { image: Some(_), .. }) = &mut self.machine {
-            native.rootfs = None;
+        if let Machine::Native(native) = &mut self.machine {
+            let mut containers = native.all_containers();
+            for container in containers.iter_mut().filter(|container| container.image.is_some()) {
+                container.rootfs = None;
+            }
+            native.set_containers(containers);
         }
         self
     }

@@ -5,12 +5,16 @@
 //!
 //! Source: Docker's reference, "Volumes", "Bind mounts" and "tmpfs mounts".
 
+use super::machine::Native;
+use super::validate::{ValidationResult, ensure};
 use crate::units::ByteSize;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::str::FromStr;
 use utoipa::ToSchema;
 
+/// The most volumes of one workload. Each takes a device slot.
+const MAX_VOLUMES: usize = 64;
 /// The directories that the library OS provides. Only `/dev/shm` can have another mount.
 pub const RESERVED_MOUNTS: [&str; 3] = ["/dev", "/proc", "/sys"];
 
@@ -75,6 +79,16 @@ pub struct HostFiles {
     /// only entry is the file.
     #[schema(value_type = Option<String>)]
     pub archive: Option<PathBuf>,
+    /// The name of the machine on which they have read the files. There, `pollux start` and `restart` read them again.
+    pub machine: Option<String>,
+}
+
+impl HostFiles {
+    /// The files at `path`, which have not been read yet.
+    #[must_use]
+    pub fn new(path: PathBuf) -> Self {
+        Self { path, archive: None, machine: None }
+    }
 }
 
 /// Read-only files of the host in a container.
@@ -117,17 +131,6 @@ impl Volume {
         is_empty_path(&self.source)
     }
 
-    /// Returns the path of the image: `source`, or `SOURCE.volume` if `source` is currently a directory.
-    #[must_use]
-    pub fn image_path(&self) -> PathBuf {
-        if !self.source.is_dir() {
-            return self.source.clone();
-        }
-        let mut name = self.source.components().as_path().as_os_str().to_owned();
-        name.push(".volume");
-        name.into()
-    }
-
     /// The capacity of a new image in bytes.
     #[must_use]
     pub fn capacity(&self) -> u64 {
@@ -147,6 +150,14 @@ impl Volume {
         mounts
     }
 
+    /// Whether a container sees both volumes at the same path.
+    fn shares_mount_point(&self, other: &Self) -> bool {
+        let is_same = |a: &VolumeMount, b: &VolumeMount| {
+            a.target == b.target && (a.container == b.container || a.container.is_none() || b.container.is_none())
+        };
+        self.all_mounts().iter().any(|own| other.all_mounts().iter().any(|theirs| is_same(own, theirs)))
+    }
+
     /// The first mount point, by which messages name the volume.
     #[must_use]
     pub fn mount_point(&self) -> String {
@@ -154,19 +165,42 @@ impl Volume {
     }
 }
 
-impl FromStr for Volume {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (text, size) = text.split_once(",size=").map_or((text, None), |(text, size)| (text, Some(size)));
-        let parts = text.split_once(":/").filter(|(source, _)| !source.is_empty());
-        let parts = parts.or_else(|| Some(("", text.strip_prefix('/')?)));
-        let (source, target) = parts.ok_or("expected [SOURCE:]/TARGET[,size=SIZE], such as data:/var/lib/redis")?;
-        // Docker's `:ro` must not become part of the path: the workload would write outside its volume.
-        if target.contains([':', ',']) {
-            return Err("the only option of a volume is ,size=SIZE".into());
+impl Native {
+    /// Makes each volume without a name the one that `old` has at its mount point, as Docker Compose does when it
+    /// recreates a container. Such a volume keeps its data, so its `source` is dropped.
+    pub fn inherit_volume_names(&mut self, old: &Self) {
+        for index in 0..self.volumes.len() {
+            if self.volumes[index].name.is_some() {
+                continue;
+            }
+            let is_free = |old: &&Volume| old.host.is_none() && self.volumes.iter().all(|own| own.name != old.name);
+            let found = old.volumes.iter().filter(is_free).find(|old| old.shares_mount_point(&self.volumes[index]));
+            if let Some(found) = found {
+                self.volumes[index].name.clone_from(&found.name);
+                self.volumes[index].source = PathBuf::new();
+            }
         }
-        let size = size.map(str::parse).transpose()?;
-        Ok(Self { source: source.into(), target: format!("/{target}"), size, ..Self::default() })
+    }
+
+    /// Returns the files of the host that the volumes and the containers have.
+    pub fn host_files_mut(&mut self) -> Vec<&mut HostFiles> {
+        let mut files = Vec::from_iter(self.volumes.iter_mut().filter_map(|volume| volume.host.as_mut()));
+        files.extend(self.binds.iter_mut().map(|bind| &mut bind.host));
+        for container in &mut self.containers {
+            files.extend(container.binds.iter_mut().map(|bind| &mut bind.host));
+        }
+        files
+    }
+
+    pub(super) fn validate_volume_names(&self) -> ValidationResult {
+        let key = "machine.native.volume.name";
+        let mut names = BTreeSet::new();
+        for name in self.volumes.iter().filter_map(|volume| volume.name.as_ref()) {
+            let is_valid = pollux_arbiter::validate_name(name).is_ok();
+            ensure(is_valid, key, format!("{name:?} is not a valid name"), "use letters, digits, '-', '_' and '.'")?;
+            ensure(names.insert(name), key, format!("two volumes are named {name}"), "give one volume two mounts")?;
+        }
+        let hint = "keep more directories in one volume";
+        ensure(self.volumes.len() <= MAX_VOLUMES, "machine.native.volume", format!("more than {MAX_VOLUMES}"), hint)
     }
 }

@@ -122,6 +122,10 @@ impl Spec {
         ensure(is_attached, "aliases", "they are names on the cluster network", "add --net cluster")?;
         let is_attached = !self.isolate || self.nets.is_empty() || self.cluster_net().is_some();
         ensure(is_attached, "isolate", "it applies to the cluster network", "add --net cluster")?;
+        let has_other_net = self.nets.iter().any(|net| !net.cluster);
+        ensure(!self.internal || !has_other_net, "internal", "it applies only to the cluster network", "remove `net`")?;
+        let cause = "an internal workload reaches no destination outside the cluster network";
+        ensure(!self.internal || self.allow_egress.is_empty(), "allow-egress", cause, "remove one of the keys")?;
         let has_own_resolver =
             self.shares_interface() && self.nets.iter().any(|net| !net.cluster && !net.dns.is_empty());
         ensure(!has_own_resolver, "net.dns", "the cluster network has its own resolver", "remove it")?;
@@ -133,6 +137,7 @@ impl Spec {
         ensure(self.cluster_net().is_none(), "net.cluster", "only a daemon has a cluster network", "add -d")?;
         ensure(self.aliases.is_empty(), "aliases", "only a daemon has a cluster network", "add -d")?;
         ensure(!self.isolate, "isolate", "only a daemon has a cluster network", "add -d")?;
+        ensure(!self.internal, "internal", "only a daemon has a cluster network", "add -d")?;
         if self.ports.is_empty() {
             ensure(self.allow_egress.is_empty(), "allow-egress", "the workload has no gateway", "add -p or -d")?;
             let hint = "add -d, or name a device with --net tap=NAME";

@@ -126,9 +126,6 @@ fn ports_use_the_syntax_of_docker() {
 
 #[test]
 fn malformed_device_flags_are_rejected() {
-    for text in ["data.img", ":/x", "data:x", "data:/x:ro", "data:/x,ro", "data:/x,size=1"] {
-        assert!(text.parse::<Volume>().is_err(), "{text}");
-    }
     for text in ["", "a,mode=x", "a,ro"] {
         assert!(text.parse::<Disk>().is_err(), "{text}");
     }

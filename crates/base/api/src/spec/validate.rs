@@ -2,9 +2,7 @@
 //! file.
 
 use super::network::is_dns_name;
-use super::{
-    Clock, Console, Machine, Native, Protection, Restart, Spec, Strategy, StrategyKind, VERSION, VmSpec, Volume,
-};
+use super::{Clock, Console, Machine, Native, Protection, Restart, Spec, Strategy, StrategyKind, VERSION, VmSpec};
 use crate::error::{Error, ErrorCode};
 use crate::units::Interval;
 use std::time::Duration;
@@ -100,7 +98,7 @@ impl Spec {
             }
         }
         match &self.machine {
-            Machine::Native(native) => self.validate_native(native),
+            Machine::Native(native) => native.validate_volume_names().and_then(|()| self.validate_native(native)),
             Machine::Riscv(vm) => self.validate_vm(vm, MAX_RISCV_CPUS),
             Machine::Kvm(vm) => self.validate_kvm(vm),
         }?;
@@ -140,11 +138,11 @@ impl Spec {
         let has_checks = self.containers().iter().any(|container| container.health_check().is_some());
         ensure(!has_checks, "machine.native.container.health", "only a daemon runs health checks", hint)?;
         ensure(self.update.is_none(), "update", cause, hint)?;
-        let is_anonymous =
-            matches!(&self.machine, Machine::Native(own) if own.volumes.iter().any(Volume::has_no_source));
-        let cause = "only a daemon keeps a volume without a source";
-        let hint = "name a file, as in -v data.img:/data";
-        ensure(!is_anonymous, "machine.native.volume.source", cause, hint)
+        let Machine::Native(native) = &self.machine else { return Ok(()) };
+        let is_local = native.volumes.iter().all(|volume| volume.name.is_none() && !volume.has_no_source());
+        let cause = "only a cluster keeps named and anonymous volumes";
+        let hint = "add -d; or name a directory or an image, as in -v ./data:/data";
+        ensure(is_local, "machine.native.volume", cause, hint)
     }
 
     /// Checks the specification of a workload that a daemon runs, on any host of its cluster.

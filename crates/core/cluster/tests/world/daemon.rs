@@ -174,6 +174,7 @@ impl SimCluster {
         let disk_fault = (has_bad_block && is_running).then_some(ReplicaFault::DiskDamaged);
         let to_copy = |disk: &Disk| DiskCopy { versions: vec![disk.version(process.is_none())], ..disk.copy.clone() };
         ReplicaReport {
+            record_id: Default::default(),
             runner: None,
             store_error: None,
             damaged_file: None,
@@ -279,6 +280,7 @@ impl SimCluster {
                 let _ = self.store.arbiter.retire(&workload.0, Generation(generation), &holder(name, number));
             }
             Step::Recover(recovery) => self.execute_recovery(workload, &recovery),
+            Step::ExchangeVolumes => unreachable!("the workloads keep their volumes"),
             Step::Start(number) => self.start(name, workload, number),
             Step::SetAside(_) => self.set_aside(name, workload),
             Step::RestoreClaim { generation } => {

@@ -66,7 +66,7 @@ impl Drop for Load {
 /// Prints the table and writes `volume.json`. The files are in `out` meanwhile.
 pub fn run(args: &VolumeArgs, out: &Path) -> Result<bool> {
     let temp = tempfile::tempdir_in(out)?;
-    let [source, program, image] = ["load.c", "load", "image"].map(|name| temp.path().join(name));
+    let [source, program, image] = ["load.c", "load", "data.img"].map(|name| temp.path().join(name));
     std::fs::write(&source, include_str!("volume.c"))?;
     ensure!(
         Command::new("cc").args(["-O2", "-o"]).args([&program, &source]).status()?.success(),

@@ -313,6 +313,11 @@ fn lock(path: &Path, read_only: bool) -> Result<DiskImage> {
     })
 }
 
+/// Fails unless a volume can have this capacity in bytes.
+pub fn check_capacity(capacity: u64) -> Result<()> {
+    Geometry::new(capacity).map(drop).ok_or(VolumeError::Size { size: ByteSize(capacity) })
+}
+
 /// Changes the capacity of an image that no workload uses, in bytes. An interruption leaves the old one.
 pub fn resize(path: &Path, capacity: u64) -> Result<()> {
     let image = lock(path, false)?;

@@ -69,6 +69,8 @@ pub(crate) struct Gateway {
     pub(crate) names: dns::Names,
     /// See [`crate::Directory::egress`].
     pub(crate) egress: BTreeMap<Ipv4Addr, Vec<EgressRule>>,
+    /// See [`crate::Directory::internal`].
+    pub(crate) internal: std::collections::BTreeSet<Ipv4Addr>,
     stack: Stack,
     /// Each guest's MAC, and when its last announcement forced a retransmission. Empty in a cluster, where the mesh
     /// knows the MACs.
@@ -114,6 +116,7 @@ impl Gateway {
             dns_upstream,
             names: dns::Names::default(),
             egress: BTreeMap::new(),
+            internal: Default::default(),
             stack: Stack::new(mac, seed, now),
             neighbors: BTreeMap::new(),
             dhcp: DhcpServer::new(&config, virtual_addresses.dns),
@@ -385,6 +388,10 @@ impl Gateway {
         to: SocketAddrV4,
         now: Instant,
     ) -> Option<SocketAddr> {
+        // The gateway's own address leads to the upstream resolver, through which data could leave too.
+        if self.internal.contains(&guest) {
+            return None;
+        }
         let own_name_server = self.own_name_server(guest, to);
         let server = own_name_server.or_else(|| self.host_destination(to))?;
         let rules = self.egress.get(&guest).unwrap_or(&self.config.egress);

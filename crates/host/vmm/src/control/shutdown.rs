@@ -17,6 +17,9 @@ use std::time::{Duration, Instant};
 const KILLED: u8 = 137;
 /// How long a terminating primary waits for a handover or an election, in addition to the failure timeout.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a killed native workload may take to write its volumes back. The daemon kills the process a little later.
+const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(8);
+const SIGKILL: u32 = 9;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -68,7 +71,8 @@ impl Shutdown {
         let mut state = self.state();
         state.reason = reason;
         let has_guest = status.role.is_primary() || matches!(status.role, Role::Claiming | Role::HandingOver);
-        if timeout.is_zero() || !has_guest || status.protection == ProtectionState::AwaitingBackup {
+        let has_cache = self.exec.is_some() && !self.status.spec().machine.volumes().is_empty();
+        if timeout.is_zero() && !has_cache || !has_guest || status.protection == ProtectionState::AwaitingBackup {
             state.is_forced = true;
             return self.events.send(Event::Stop).map_err(exiting);
         }
@@ -79,11 +83,19 @@ impl Shutdown {
         let shutdown = self.clone();
         std::thread::Builder::new().name("stop".into()).spawn(move || {
             std::thread::sleep(timeout);
-            tracing::warn!("the guest has not shut down within {timeout:?}; stopping it");
+            if !timeout.is_zero() {
+                tracing::warn!("the guest has not shut down within {timeout:?}; stopping it");
+            }
             shutdown.state().is_forced = true;
+            if has_cache {
+                shutdown.kill_processes();
+                std::thread::sleep(WRITE_BACK_TIMEOUT);
+                tracing::warn!("the volumes were not written back in time; they keep what was synced");
+            }
             let _ = shutdown.events.send(Event::Stop);
         })?;
         match (state.deadline.replace(deadline), self.status.spec().stop_signal, &self.exec) {
+            _ if timeout.is_zero() => Ok(()),
             (Some(_), ..) => Ok(()),
             (None, _, Some(exec)) if !status.containers.is_empty() => {
                 exec.shut_containers_down(timeout);
@@ -95,6 +107,21 @@ impl Shutdown {
             }
             (None, ..) => self.events.send(Event::PowerButton).map_err(exiting),
         }
+    }
+
+    /// Kills all processes of a native workload. Its library OS then writes its cache back and exits. Under Docker, too,
+    /// a killed container loses nothing that it has written.
+    fn kill_processes(&self) {
+        let Some(exec) = &self.exec else { return };
+        let container_count = self.status.lock().containers.len();
+        if container_count > 0 {
+            exec.shut_containers_down(Duration::ZERO);
+        }
+        for container in 0..container_count.max(1) {
+            exec.signal_first_process(container, SIGKILL);
+        }
+        // A replica that has stopped listening is exiting anyway.
+        let _ = self.events.send(Event::Pause(false));
     }
 
     /// Records that an operator's signal is meant to end the guest, so that its restart policy does not apply.

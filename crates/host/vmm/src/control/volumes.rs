@@ -21,7 +21,7 @@ impl RequestHandler {
     pub(super) fn serve_volume(&self, slot: SlotId, request: VolumeRequest) -> Result<Response, Error> {
         let missing = |cause: &str| self.error(ErrorCode::NotFound, "read a volume of", cause);
         let Machine::Native(native) = self.status.spec().machine else { return Err(missing("it is a VM")) };
-        let image = native.volumes.get(usize::from(slot)).ok_or_else(|| missing("no such volume"))?.image_path();
+        let image = native.volumes.get(usize::from(slot)).ok_or_else(|| missing("no such volume"))?.source.clone();
         let open = || Volume::open(&image).map_err(disk_error);
         let capacity = match request {
             VolumeRequest::Usage => return Ok(Response::Volume(open()?.usage())),

@@ -11,7 +11,7 @@ use crate::join::reprotect::SNAPSHOT_RECEIVED;
 use crate::machine::AnyMachine;
 use crate::machine::snapshot_file::{CHECKSUMS_FILE, MACHINE_FILE, checksum};
 use anyhow::{Context, Result, bail, ensure};
-use pollux_api::spec::{DiskMode, Machine, Native, Net, Protection, VmSpec};
+use pollux_api::spec::{DiskMode, Machine, Native, Net, Protection, VmSpec, Volume};
 use pollux_api::{ByteSize, Error, ErrorCode, ReplicaRequest, ReplicaStatus, SnapshotIndex, Spec, WorkloadClient};
 use pollux_arbiter::Secret;
 use pollux_codec::message::Greet;
@@ -120,12 +120,16 @@ fn spec_for_snapshot(spec: Spec) -> Result<Spec, Error> {
         let error = Error::new(ErrorCode::Unsupported, format!("cannot snapshot {}: it has a shared disk", spec.name));
         return Err(error.hint("copy that disk with the tools of its storage"));
     }
-    for (slot, path) in (0..=SlotId::MAX).zip(machine.paths_mut().1) {
+    for (slot, path) in (0..=SlotId::MAX).zip(machine.disk_paths_mut()) {
         *path = disk_name(slot).into();
     }
     let snapshot = Some(MACHINE_FILE.into());
     match &mut machine {
-        Machine::Native(native) => *native = Native { snapshot, volumes: native.volumes.clone(), ..Native::default() },
+        Machine::Native(native) => {
+            // The copies are volumes of their own.
+            let volumes = native.volumes.iter().map(|volume| Volume { name: None, host: None, ..volume.clone() });
+            *native = Native { snapshot, volumes: volumes.collect(), ..Native::default() };
+        }
         Machine::Riscv(vm) | Machine::Kvm(vm) => {
             *vm = VmSpec { kernel: None, initrd: None, bios: None, engine: None, snapshot, ..vm.clone() };
         }

@@ -145,7 +145,7 @@ pub(crate) fn input_files(spec: &Spec) -> InputFiles {
         inputs.add(&format!("image of disk {slot}"), &disk.path);
     }
     for path in spec.machine.boot_files() {
-        inputs.add("boot file", path);
+        inputs.add("boot file", &path);
     }
     inputs
 }

@@ -49,7 +49,7 @@ pub struct PackedFiles {
     _disks: Vec<DiskImage>,
 }
 
-/// Locks the disks at the absolute paths in `spec`, packs its directories, and creates the volumes that do not exist.
+/// Locks the disks at the absolute paths in `spec`, and packs its directories.
 pub fn pack_files(spec: &Spec) -> Result<PackedFiles> {
     snapshot_file::check_disks(spec)?;
     let mut disks = Vec::new();

@@ -11,7 +11,7 @@ use crate::host_io::SystemIo;
 use crate::host_settings::HostSettings;
 use crate::orbit::Runner;
 use anyhow::{Context, Result, ensure};
-use pollux_api::spec::{Container, CpuModel, Native, Secret, Volume};
+use pollux_api::spec::{Container, CpuModel, Native, Secret};
 use pollux_api::{ContainerState, ContainerStatus, Error, ErrorCode, ResourceUsage, Spec};
 use pollux_codec::message::WireMessage;
 use pollux_image::rootfs;
@@ -38,16 +38,15 @@ impl MachineFactory for Native {
     }
 
     fn create_disks(&self) -> Result<()> {
-        self.volumes.iter().try_for_each(|volume| {
-            let image = volume.image_path();
-            if !image.exists() {
-                create_volume(volume, &image)?;
-            } else {
-                warn_if_directory(volume);
+        for volume in &self.volumes {
+            if !volume.source.exists() {
+                volume::create(&volume.source, volume.capacity(), None)?;
+                tracing::info!(target = volume.mount_point(), "created the volume {}", volume.source.display());
             }
             // Report a damaged volume before the guest starts.
-            Ok(volume::Volume::open(&image).map(drop)?)
-        })
+            volume::Volume::open(&volume.source)?;
+        }
+        Ok(())
     }
 
     fn boot(&self, spec: &Spec, disk_bytes: &[u64]) -> Result<AnyMachine> {
@@ -89,43 +88,42 @@ impl MachineFactory for Native {
     }
 }
 
-/// Replaces each directory, host program and missing volume of `native` by a regular file in `directory`. A relative path
-/// names a file that the cluster already has.
+/// Replaces each directory and host program of `native` by a regular file in `directory`, and drops the source of each
+/// volume whose image does not exist. A relative path names a file that the cluster already has.
 pub(super) fn pack_files(native: &mut Native, directory: &Path) -> Result<()> {
     let is_local_directory = |path: &Path| path.is_absolute() && path.is_dir();
-    let needs_root = match &native.rootfs {
-        Some(path) => is_local_directory(path),
-        None => !native.entrypoint.is_empty() || !native.command.is_empty(),
-    };
-    if needs_root {
-        let mut containers = native.all_containers();
-        let root = open_rootfs(&mut containers[0])?;
-        native.set_containers(containers);
-        native.rootfs = Some(write_private_file(directory.join("rootfs.tar"), (*root).as_ref())?);
-    }
-    if let Some(overlay) = &mut native.overlay
-        && is_local_directory(overlay)
-    {
-        *overlay = write_private_file(directory.join("overlay.tar"), &rootfs::pack_directory(overlay)?)?;
-    }
-    for secret in native.secrets.iter().filter(|secret| secret.source.is_absolute()) {
-        // Report a secret that is too large before it is sent.
-        read_secret(secret)?;
-    }
-    for (slot, volume) in native.volumes.iter_mut().enumerate() {
-        if volume.source.is_relative() {
-            continue;
+    let mut containers = native.all_containers();
+    for (index, container) in containers.iter_mut().enumerate() {
+        let needs_root = match &container.rootfs {
+            Some(path) => is_local_directory(path),
+            None => !container.entrypoint.is_empty() || !container.command.is_empty(),
+        };
+        if needs_root {
+            let root = open_rootfs(container)?;
+            container.rootfs =
+                Some(write_private_file(directory.join(format!("rootfs{index}.tar")), (*root).as_ref())?);
         }
-        let mut image = volume.image_path();
+        if let Some(overlay) = &mut container.overlay
+            && is_local_directory(overlay)
+        {
+            let archive = rootfs::pack_directory(overlay)?;
+            *overlay = write_private_file(directory.join(format!("overlay{index}.tar")), &archive)?;
+        }
+        for secret in container.secrets.iter().filter(|secret| secret.source.is_absolute()) {
+            // Report a secret that is too large before it is sent.
+            read_secret(secret)?;
+        }
+    }
+    native.set_containers(containers);
+    for volume in native.volumes.iter_mut().filter(|volume| volume.source.is_absolute()) {
+        let image = &volume.source;
         if image.exists() {
-            volume::Volume::open(&image)?;
+            volume::Volume::open(image)?;
         } else {
             let has_parent = image.parent().is_some_and(Path::is_dir);
             ensure!(has_parent, "cannot find the volume {image:?}\nhint: for a new volume, name an existing directory");
-            image = directory.join(format!("volume{slot}.img"));
-            create_volume(volume, &image)?;
+            volume.source = PathBuf::new();
         }
-        volume.source = image;
     }
     Ok(())
 }
@@ -162,22 +160,6 @@ fn restore(path: &Path, spec: &Spec, disk_bytes: &[u64]) -> Result<NativeMachine
 
 pub(super) fn read_secret(secret: &Secret) -> Result<Vec<u8>> {
     pollux_io::files::read_file(&secret.source, "secret", MAX_SECRET_BYTES)
-}
-
-fn warn_if_directory(volume: &Volume) {
-    if volume.source.is_dir() {
-        tracing::warn!(
-            "using the existing volume {:?}; {:?} was copied only when the volume was created",
-            volume.image_path(),
-            volume.source
-        );
-    }
-}
-
-fn create_volume(volume: &Volume, image: &Path) -> Result<()> {
-    volume::create(image, volume.capacity(), volume.source.is_dir().then_some(&*volume.source))?;
-    tracing::info!(image = %image.display(), target = volume.target, "created a volume");
-    Ok(())
 }
 
 /// Returns the root file system as a tar archive. Without `rootfs`, sets the program to its absolute path on the host.

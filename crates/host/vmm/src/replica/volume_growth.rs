@@ -62,7 +62,7 @@ impl VolumeGrowth {
         let all = if let Machine::Native(native) = &spec.machine { &native.volumes[..] } else { &[] };
         let growing = (0..=SlotId::MAX).zip(all).filter(|(_, volume)| volume.size.is_none());
         let volumes =
-            growing.map(|(slot, volume)| Measured { slot, image: volume.image_path(), headroom_bytes: 0.into() });
+            growing.map(|(slot, volume)| Measured { slot, image: volume.source.clone(), headroom_bytes: 0.into() });
         let volumes = Arc::new(Vec::from_iter(volumes));
         if !volumes.is_empty() {
             measure(&volumes, &status);

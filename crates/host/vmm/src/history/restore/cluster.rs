@@ -180,13 +180,17 @@ pub fn temporary_directory(parent: &Path) -> Result<tempfile::TempDir> {
 }
 
 /// Creates the file `to` from the response to `ReadHistory` or `ReadVolume`. A failure may leave a part of it.
-pub fn download(
+fn download(
     daemon: &DaemonClient,
     (workload, request): (&str, &StorageRequest),
     to: &Path,
     cancel: &Cancellation,
 ) -> Result<()> {
-    let (_, mut connection) = daemon.storage(workload, request)?;
+    receive_download(daemon.storage(workload, request)?.1, to, cancel)
+}
+
+/// Creates the file `to` from a session in which a daemon sends one. A failure may leave a part of it.
+pub fn receive_download(mut connection: pollux_api::Connection, to: &Path, cancel: &Cancellation) -> Result<()> {
     let next = || cancel.check().map_err(|error| Error::from_chain(error.as_ref())).and_then(|()| connection.receive());
     let file = File::create_new(to)?;
     file.set_permissions(PermissionsExt::from_mode(0o600))?;

@@ -1,0 +1,261 @@
+//! `pollux volume create`, `ls`, `inspect`, `rm` and `prune`: the volumes as objects of the cluster.
+
+use super::{daemon, workload};
+use crate::errors::{from_command, invalid_argument, render};
+use crate::global::GlobalArgs;
+use crate::mount_args::is_image_name;
+use crate::output::{self, or_dash};
+use anyhow::{Result, ensure};
+use clap::Args;
+use pollux_api::{
+    ByteSize, Error, ErrorCode, ReplicaRequest, Response, StorageRequest, VolumeInfo, VolumeRequest, VolumeSettings,
+    VolumeUsage,
+};
+use pollux_storage::volume;
+use std::path::Path;
+
+#[derive(Args, PartialEq, Eq, Debug, Default)]
+pub struct CreateArgs {
+    /// Set a label
+    #[arg(long, value_name = "NAME[=VALUE]")]
+    label: Vec<String>,
+}
+
+#[derive(Args, Debug)]
+pub struct ListArgs {
+    /// Print only the names
+    #[arg(short, long)]
+    quiet: bool,
+    /// Only the volumes with dangling=true|false, name=TEXT or label=NAME[=VALUE]
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    filter: Vec<Filter>,
+}
+
+#[derive(Args, Debug)]
+pub struct RemoveArgs {
+    /// Each a volume, an image, or NAME@TIME as `pollux rm` and `pollux cluster recover NAME` print it
+    #[arg(required = true)]
+    names: Vec<String>,
+    /// Do not fail for a volume that does not exist, and do not ask for confirmation
+    #[arg(short, long)]
+    force: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    /// Also delete the volume of a stopped workload, which then gets an empty one
+    #[arg(long)]
+    abandon: bool,
+}
+
+#[derive(Args, Debug)]
+pub struct PruneArgs {
+    /// Also the named ones, except those that stand for a directory or a file of a host
+    #[arg(short, long)]
+    all: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long, short_alias = 'y', alias = "yes")]
+    force: bool,
+    /// Only the volumes with name=TEXT or label=NAME[=VALUE]
+    #[arg(long, value_name = "KEY=VALUE")]
+    filter: Vec<Filter>,
+}
+
+#[derive(Clone, Debug)]
+enum Filter {
+    /// Whether no workload uses the volume.
+    Dangling(bool),
+    /// A part of the name.
+    Name(String),
+    Label {
+        name: String,
+        value: Option<String>,
+    },
+}
+
+impl std::str::FromStr for Filter {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.split_once('=') {
+            Some(("dangling", "true" | "1")) => Ok(Self::Dangling(true)),
+            Some(("dangling", "false" | "0")) => Ok(Self::Dangling(false)),
+            Some(("name", part)) => Ok(Self::Name(part.into())),
+            Some(("label", label)) => Ok(match label.split_once('=') {
+                Some((name, value)) => Self::Label { name: name.into(), value: Some(value.into()) },
+                None => Self::Label { name: label.into(), value: None },
+            }),
+            _ => Err("expected dangling=true|false, name=TEXT or label=NAME[=VALUE]"),
+        }
+    }
+}
+
+/// As in Docker, a volume must have one of the names, and meet all other filters.
+fn is_selected(filters: &[Filter], volume: &VolumeInfo) -> bool {
+    let matches = |filter: &Filter| match filter {
+        Filter::Dangling(is_dangling) => volume.workload.is_none() == *is_dangling,
+        Filter::Name(part) => volume.name.contains(part),
+        Filter::Label { name, value } => {
+            volume.labels.get(name).is_some_and(|own| value.as_ref().is_none_or(|value| value == own))
+        }
+    };
+    let (names, others): (Vec<_>, Vec<_>) = filters.iter().partition(|filter| matches!(filter, Filter::Name(_)));
+    (names.is_empty() || names.into_iter().any(matches)) && others.into_iter().all(matches)
+}
+
+/// Creates an empty volume, and returns whether it is new. As under Docker, one that exists is no error. Its size must
+/// be the given one, unless the caller `replaces_files`.
+pub fn create(
+    name: &str,
+    size: Option<ByteSize>,
+    args: &CreateArgs,
+    replaces_files: bool,
+    global: &GlobalArgs,
+) -> Result<bool> {
+    daemon::ensure_running(global)?;
+    let labels = args.label.iter().map(|label| label.split_once('=').unwrap_or((label, "")));
+    let labels = labels.map(|(name, value)| (name.into(), value.into())).collect();
+    let settings = VolumeSettings { name: name.into(), size, labels };
+    let daemon = global.daemon()?;
+    match daemon.create_volume(&settings) {
+        Ok(()) => Ok(true),
+        Err(error) if error.code == ErrorCode::AlreadyExists => {
+            let existing = daemon.volume(name)?;
+            let has_labels = settings.labels.iter().all(|(name, value)| existing.labels.get(name) == Some(value));
+            let has_size = replaces_files || size.is_none() || size == existing.size;
+            ensure!(has_labels && has_size, error.hint("leave out --size and --label, or choose another name"));
+            Ok(false)
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Describes the volumes of the foreground workloads, which are images and have no names.
+fn foreground_volumes(global: &GlobalArgs) -> Result<Vec<VolumeInfo>> {
+    let mut volumes = Vec::new();
+    for info in workload::all(global)?.into_iter().filter(|info| info.created_ms.is_none()) {
+        let client = global.workload(&info.name)?;
+        for (slot, volume) in (0..=u8::MAX).zip(info.spec.machine.volumes()) {
+            let usage = match client.call(ReplicaRequest::Volume { slot, request: VolumeRequest::Usage }) {
+                Ok(Response::Volume(usage)) => Some(usage),
+                _ => None,
+            };
+            volumes.push(VolumeInfo {
+                name: volume.source.display().to_string(),
+                workload: Some(info.name.clone()),
+                targets: volume.all_mounts().into_iter().map(|mount| mount.target).collect(),
+                size: volume.size,
+                usage,
+                ..VolumeInfo::default()
+            });
+        }
+    }
+    Ok(volumes)
+}
+
+pub fn list(args: &ListArgs, global: &GlobalArgs) -> Result<()> {
+    let client = global.client();
+    let mut volumes = if client.is_in_cluster() { client.daemon().volumes(!args.quiet)? } else { Vec::new() };
+    volumes.extend(foreground_volumes(global)?);
+    volumes.retain(|volume| is_selected(&args.filter, volume));
+    if args.quiet {
+        return volumes.iter().try_for_each(|volume| global.print(&volume.name, &volume.name));
+    }
+    global.print_table(&volumes, ["VOLUME", "USED BY", "HOSTS", "SIZE", "USED", "ON DISK"], |volume| {
+        let size = |field: fn(VolumeUsage) -> u64| {
+            or_dash(volume.usage.map(|usage| ByteSize(field(usage).next_multiple_of(1 << 20))))
+        };
+        let user = volume.workload.as_ref().map(|workload| format!("{workload}:{}", volume.targets.join(",")));
+        let hosts = volume.hosts.iter().map(ToString::to_string).reduce(|list, host| format!("{list},{host}"));
+        let capacity = if volume.size.is_some() { size(|own| own.capacity) } else { "grows".into() };
+        [volume.name.clone(), or_dash(user), or_dash(hosts), capacity, size(|own| own.used), size(|own| own.on_disk)]
+    })
+}
+
+pub fn inspect(names: &[String], global: &GlobalArgs) -> Result<()> {
+    let daemon = global.daemon()?;
+    let volumes = names.iter().map(|name| daemon.volume(name)).collect::<Result<Vec<_>, _>>()?;
+    if global.json {
+        return volumes.iter().try_for_each(|volume| global.print(volume, ""));
+    }
+    println!("{}", serde_json::to_string_pretty(&volumes)?);
+    Ok(())
+}
+
+/// Returns the exit status. After a failure, it goes on with the other names.
+pub fn remove(args: &RemoveArgs, global: &GlobalArgs) -> Result<u8> {
+    if let [name] = &args.names[..] {
+        return remove_one(name, args, global).map(|()| 0);
+    }
+    let mut status = 0;
+    for name in &args.names {
+        if let Err(error) = remove_one(name, args, global) {
+            eprintln!("{}", render(&from_command(&error, "remove the volume"), global.json));
+            status = 1;
+        }
+    }
+    Ok(status)
+}
+
+fn remove_one(name: &str, args: &RemoveArgs, global: &GlobalArgs) -> Result<()> {
+    let is_confirmed = args.yes || args.force;
+    if name.contains(['/', '@']) || is_image_name(name) {
+        ensure!(!args.abandon, invalid_argument("--abandon is only for a volume of the cluster", "leave it out"));
+        return remove_files(Path::new(name), is_confirmed, global);
+    }
+    if args.abandon && !is_confirmed {
+        output::confirm(&format!("abandon {name}"), "its files are deleted, and its workload gets an empty volume")?;
+    }
+    match global.daemon()?.remove_volume(name, args.abandon) {
+        Err(error) if error.code == ErrorCode::NotFound && args.force => Ok(()),
+        result => result.map_err(Into::into).and_then(|()| global.print_message(format_args!("removed {name}"))),
+    }
+}
+
+/// Removes the image of a volume, or the disks that hosts have set aside as `NAME@TIME`.
+fn remove_files(image: &Path, is_confirmed: bool, global: &GlobalArgs) -> Result<()> {
+    let confirm = |what: &str| {
+        if is_confirmed { Ok(()) } else { output::confirm(&format!("remove {what}"), "its files are deleted") }
+    };
+    let text = image.display().to_string();
+    if image.is_file() {
+        confirm(&text)?;
+        volume::remove(image)?;
+        return global.print_message(format_args!("removed {text}"));
+    }
+    let missing = || {
+        Error::new(ErrorCode::NotFound, format!("cannot find an image, or disks that were set aside, at {text}"))
+            .hint("`pollux cluster recover NAME` lists the copies of a workload")
+    };
+    let parts = image.file_name().and_then(|name| name.to_str()?.split_once('@'));
+    let (name, time_ms) = parts.and_then(|(name, time)| Some((name, time.parse().ok()?))).ok_or_else(missing)?;
+    let daemon = global.daemon()?.with_timeout(None);
+    let mut copies = daemon.copies(name)?;
+    copies.retain(|copy| copy.set_aside.as_ref().is_some_and(|directory| Path::new(directory).ends_with(image)));
+    let hosts =
+        copies.iter().map(|copy| copy.host.0.clone()).reduce(|a, b| format!("{a} and {b}")).ok_or_else(missing)?;
+    confirm(&format!("{text} on {hosts}"))?;
+    for copy in copies {
+        daemon.storage(name, &StorageRequest::RemoveSetAside { host: copy.host, time_ms })?;
+    }
+    global.print_message(format_args!("removed {text} on {hosts}"))
+}
+
+pub fn prune(args: &PruneArgs, global: &GlobalArgs) -> Result<()> {
+    let daemon = global.daemon()?;
+    let mut volumes = daemon.volumes(false)?;
+    // Docker never deletes a directory of the host.
+    volumes
+        .retain(|volume| volume.workload.is_none() && volume.host_path.is_none() && (args.all || volume.is_anonymous));
+    volumes.retain(|volume| is_selected(&args.filter, volume));
+    if !volumes.is_empty() && !args.force {
+        let names = Vec::from_iter(volumes.iter().map(|volume| &*volume.name)).join(", ");
+        output::confirm("remove the unused volumes", &format!("the files in {names} are deleted"))?;
+    }
+    let mut bytes = 0u64;
+    for volume in volumes {
+        daemon.remove_volume(&volume.name, false)?;
+        bytes = bytes.saturating_add(volume.usage.unwrap_or_default().on_disk);
+        global.print_message(format_args!("removed {}", volume.name))?;
+    }
+    global.print_message(format_args!("{} freed on each host with a copy", ByteSize(bytes.next_multiple_of(1 << 20))))
+}

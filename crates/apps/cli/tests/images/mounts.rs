@@ -1,0 +1,143 @@
+//! Named volumes, and files of the host, in a cluster.
+
+use super::*;
+use crate::cluster::gateway::primary_of;
+use crate::common::cluster::copy_programs;
+use crate::common::{Signal, eventually};
+
+/// Writes `shell.tar`, and imports it as the image `shell`.
+pub(super) fn import_shell(user: &User) {
+    let root = tempfile::tempdir().expect("create a temporary directory");
+    copy_programs(root.path(), "/bin/sh /bin/cat /bin/cp /bin/mv /bin/sleep");
+    let mut layer = tar::Builder::new(Vec::new());
+    std::fs::set_permissions(root.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))
+        .expect("change the mode");
+    layer.append_dir_all(".", root.path()).expect("pack the programs");
+    let layers = [layer.into_inner().expect("finish the archive"), archive(&[("seed/file", b"from the image")])];
+    let config = json!({ "Cmd": ["sleep", "1000"], "StopSignal": "SIGKILL" });
+    user.write("shell.tar", Image::with_compression(&layers, &config, &[""]).oci_archive());
+    user.expect(0, "image import shell.tar --tag shell");
+}
+
+/// Kills the host of `name`'s primary, starts it again, and waits until the workload is protected.
+fn fail_over(cluster: &Cluster, name: &str) {
+    let lost = primary_of(cluster, name);
+    cluster.signal(lost, Signal::KILL);
+    cluster.restart(lost);
+    assert_ne!(primary_of(cluster, name), lost);
+}
+
+/// Waits until two hosts have the detached volume `name`, and returns them.
+fn wait_for_copies(cluster: &Cluster, host: usize, name: &str) -> Vec<usize> {
+    eventually("two hosts that are up have the volume", || {
+        let volume = cluster.client(host).daemon().volume(name).ok()?;
+        let mut hosts = Vec::from_iter(volume.hosts.iter().filter_map(|host| cluster.host_index(Some(host)).ok()));
+        hosts.retain(|host| !cluster.processes(*host).is_empty());
+        (volume.workload.is_none() && hosts.len() >= 2).then_some(hosts)
+    })
+}
+
+#[test]
+fn named_volume_outlives_its_workloads_and_their_hosts() {
+    let cluster = Cluster::start(3);
+    let user = User::new();
+    import_shell(&user);
+    let run = |args: &str| user.run_on(&cluster, 0, args);
+    assert_eq!(run("volume create data --label team=shop"), "data\n");
+    assert!(!user.dir().join("data").exists());
+    let mut expected = String::new();
+    for round in ["before", "after"] {
+        let output = run("run -d --name app --stop-signal WINCH -v data:/data shell");
+        assert!(!output.contains(".img"), "{output}");
+        if round == "after" {
+            fail_over(&cluster, "app");
+        }
+        cluster.run_ok(0, &["exec", "app", "sh", "-c", &format!("echo {round} >> /data/file")]);
+        expected += &format!("{round}\n");
+        assert_eq!(run("exec app cat /data/file"), expected);
+        user.fail_on(&cluster, 1, "run -d --name other -v data:/data shell", "belongs to the workload app");
+        user.fail_on(&cluster, 1, "volume rm data", "belongs to the workload app");
+        // The write was not synced. Neither a kill nor the end of the timeout may lose it.
+        if round == "after" {
+            run("stop -t 1 app");
+        }
+        run("rm -f app");
+        assert_eq!(run("volume ls -q -f dangling=true -f label=team=shop"), "data\n");
+    }
+
+    // The host that had no copy gets one, and then is the only one that has.
+    let [first, second, ..] = wait_for_copies(&cluster, 0, "data")[..] else { unreachable!() };
+    let third = 3 - first - second;
+    cluster.signal(first, Signal::KILL);
+    assert!(wait_for_copies(&cluster, third, "data").contains(&third));
+    cluster.restart(first);
+    cluster.signal(second, Signal::KILL);
+    user.run_on(&cluster, third, "run -d --name reader --mount source=data,target=/old,readonly shell");
+    assert_eq!(user.run_on(&cluster, third, "exec reader cat /old/file"), expected);
+    user.fail_on(&cluster, third, "exec reader cp /seed/file /old", "Read-only");
+    cluster.restart(second);
+
+    // A workload gains and loses volumes. A new one starts with the image's files.
+    run("apply --name reader --min-healthy-time 0s -v data:/old -v logs:/old/logs -v /seed");
+    assert_eq!(run("exec reader cat /seed/file"), "from the image");
+    run("exec reader cp /old/file /old/logs/copy");
+    fail_over(&cluster, "reader");
+    run("apply --name reader -v data:/old");
+    run("volume cp logs:/copy copied");
+    assert_eq!(std::fs::read_to_string(user.dir().join("copied")).unwrap(), expected);
+    user.fail_on(&cluster, 0, "exec reader cat /old/logs/copy", "No such file");
+    run("rollback reader");
+    assert_eq!(run("exec reader cat /old/logs/copy"), expected);
+    run("volume verify reader");
+
+    run("rm -f reader");
+    run("volume prune -f");
+    assert_eq!(run("volume ls -q"), "data\nlogs\n");
+    assert_eq!(cluster.run_json(1, &["volume", "inspect", "data"])["labels"]["team"], "shop");
+    run("volume rm data logs");
+    eventually("the hosts have deleted their copies", || {
+        let mut copies = cluster.hosts().flat_map(|host| cluster.host_dir(host).join("volumes").read_dir()).flatten();
+        copies.next().is_none().then_some(())
+    });
+    run("run -d --name app -v data:/data shell");
+    user.fail_on(&cluster, 0, "exec app cat /data/file", "No such file");
+}
+
+#[test]
+fn edits_of_mounted_files_arrive_before_and_after_a_failover() {
+    let cluster = Cluster::start(3);
+    let user = User::new();
+    import_shell(&user);
+    let run = |args: &str| user.run_on(&cluster, 0, args);
+    let write_all = |text: &str| ["app.conf", "writable.conf", "conf.d/a"].map(|name| user.write(name, text));
+    let read_all = || run("exec app cat /etc/app.conf /etc/writable.conf /etc/conf.d/a");
+    let [file, writable, _] = write_all("1").map(|path| path.display().to_string());
+    let mounts = format!("-v {file}:/etc/app.conf:ro -v {writable}:/etc/writable.conf -v ./conf.d:/etc/conf.d:ro");
+    assert!(run(&format!("run -d --name app {mounts} shell")).contains("pollux volume cp"));
+    assert_eq!(read_all(), "111");
+    fail_over(&cluster, "app");
+    assert_eq!(read_all(), "111");
+    user.fail_on(&cluster, 0, "exec app cp /seed/file /etc/app.conf", "Read-only");
+
+    // A new time of modification is no edit of a read-only file.
+    user.write("app.conf", "1");
+    run("exec app cp /seed/file /marker");
+    run("apply --name app");
+    run("exec app cat /marker");
+    for (text, command) in [("2", "apply --name app --min-healthy-time 0s"), ("3", "restart app"), ("4", "start app")] {
+        if command == "start app" {
+            run("stop app");
+        }
+        write_all(text);
+        assert!(!run(command).contains("cannot follow"));
+        assert_eq!(read_all(), text.repeat(3));
+    }
+    fail_over(&cluster, "app");
+    assert_eq!(read_all(), "444");
+
+    // Without an edit on the host, what the workload has written stays.
+    run("exec app cp /seed/file /etc/writable.conf");
+    run("restart app");
+    assert_eq!(read_all(), "4from the image4");
+    user.fail_on(&cluster, 0, "run -d -v /var/run/docker.sock:/var/run/docker.sock shell", "container engine");
+}

@@ -1,0 +1,6 @@
+#!/bin/sh
+set -eu
+rm -f /etc/nginx/sites-enabled/default
+ln -sf /dev/stdout /var/log/nginx/access.log
+ln -sf /dev/stderr /var/log/nginx/error.log
+exec "$@"

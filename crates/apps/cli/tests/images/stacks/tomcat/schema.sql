@@ -1,0 +1,1 @@
+create table records (n int primary key);

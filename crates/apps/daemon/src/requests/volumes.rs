@@ -1,0 +1,270 @@
+//! The requests about volumes as objects of the cluster, and the volumes that a new specification names.
+
+use crate::host::volume_copies::{describe_image, lock_copies};
+use crate::requests::forward::Destination;
+use crate::requests::handler::{Handler, wrong_state};
+use crate::requests::upload::Upload;
+use crate::state::ClusterSnapshot;
+use crate::store::records::{self, Store, WorkloadRecord};
+use crate::store::volume_record::VolumeRecord;
+use crate::store::volumes;
+use pollux_api::spec::{Machine, Volume};
+use pollux_api::{
+    Error, ErrorCode, ReplicaRequest, Response, Side, Spec, StorageRequest, VolumeInfo, VolumeRequest, VolumeSettings,
+    VolumeUsage,
+};
+use pollux_cluster::{ClusterView, DesiredState};
+use std::path::PathBuf;
+
+/// The most bytes of a workload's name in the name of its anonymous volume.
+const MAX_NAME_PREFIX_BYTES: usize = 80;
+/// How many volumes are asked for their usage at once.
+const MAX_PARALLEL_REQUESTS: usize = 16;
+
+/// What a new specification needs of the cluster's volumes.
+#[derive(Debug, Default)]
+pub(crate) struct VolumePlan {
+    new: Vec<NewVolume>,
+    /// The space that each host with a replica must promise to the volumes that the workload gains.
+    pub(crate) gained_bytes: u64,
+}
+
+#[derive(Debug)]
+struct NewVolume {
+    record: VolumeRecord,
+    /// The uploaded image with its first content.
+    image: Option<PathBuf>,
+}
+
+fn spec_error(name: &str, cause: impl std::fmt::Display) -> Error {
+    Error::new(ErrorCode::InvalidSpec, format!("cannot use the volume {name}: {cause}"))
+}
+
+fn check_size(volume: &VolumeRecord) -> Result<(), Error> {
+    pollux_storage::volume::check_capacity(volume.initial_capacity())
+        .map_err(|error| Error { code: ErrorCode::DiskError, ..Error::from_chain(&error) })
+}
+
+/// Checks that the workload with the record `old` may have the existing volume `stored` as `volume` describes it.
+fn check_existing(volume: &Volume, stored: &VolumeRecord, old: Option<&WorkloadRecord>) -> Result<(), Error> {
+    let name = &stored.name;
+    if !volume.has_no_source() {
+        let hint = format!("leave out `source`; `pollux volume import {name}` replaces the data");
+        return Err(spec_error(name, "it exists, and would not get the data of `source`").hint(hint));
+    }
+    let earlier = old.and_then(|old| old.spec.machine.volumes().iter().find(|own| own.name == volume.name));
+    if volume.size.is_some() && volume.size != stored.size && earlier.is_none_or(|earlier| earlier.size != volume.size)
+    {
+        let hint = format!("leave out the size; `pollux volume resize {name} SIZE` changes it");
+        return Err(spec_error(name, "it exists with another size").hint(hint));
+    }
+    Ok(())
+}
+
+fn volume_info(view: &ClusterView, volume: &VolumeRecord, user: Option<&WorkloadRecord>) -> VolumeInfo {
+    let specified =
+        user.and_then(|user| user.spec.machine.volumes().iter().find(|own| own.name.as_ref() == Some(&volume.name)));
+    let mut hosts = volume.hosts.clone();
+    let mut usage = Some(volume.content.usage);
+    if volume.serial == 0 {
+        usage = Some(VolumeUsage { capacity: volume.initial_capacity(), ..VolumeUsage::default() });
+    }
+    if let Some(user) = user.filter(|user| slot_of(user, &volume.name).is_some()) {
+        hosts = [view.disk_host(&user.state)].into_iter().chain(view.backup_hosts(&user.state)).cloned().collect();
+        usage = None;
+    }
+    VolumeInfo {
+        name: volume.name.clone(),
+        workload: user.map(|user| user.spec.name.clone()),
+        targets: specified.iter().flat_map(|own| own.all_mounts()).map(|mount| mount.target).collect(),
+        hosts,
+        labels: volume.labels.clone(),
+        created_ms: volume.created_ms,
+        is_anonymous: volume.is_anonymous,
+        host_path: volume.host_path.as_ref().map(|path| path.display().to_string()),
+        size: volume.size,
+        usage,
+    }
+}
+
+fn slot_of(workload: &WorkloadRecord, name: &str) -> Option<u8> {
+    workload.attached.iter().position(|attached| attached.volume.name == name)?.try_into().ok()
+}
+
+impl<S: Store> Handler<S> {
+    /// Gives each volume of `spec` a name and no source, and checks that the workload may have it. `old` is the
+    /// workload's record, if it exists. Nothing is written.
+    pub(crate) fn plan_volumes(
+        &self,
+        snapshot: &ClusterSnapshot,
+        old: Option<&WorkloadRecord>,
+        spec: &mut Spec,
+        upload: Option<&Upload>,
+    ) -> Result<VolumePlan, Error> {
+        let mut plan = VolumePlan::default();
+        let Machine::Native(native) = &mut spec.machine else { return Ok(plan) };
+        let users = snapshot.records.volume_users();
+        for volume in &mut native.volumes {
+            let stored = volume.name.as_ref().and_then(|name| snapshot.records.volume(name));
+            if let Some((name, user)) = volume.name.as_deref().and_then(|name| users.get_key_value(name))
+                && user.spec.name != spec.name
+            {
+                return Err(volumes::in_use(name, &user.state.name));
+            }
+            let attached = old.into_iter().flat_map(|old| &old.attached).map(|attached| &attached.volume);
+            let attached = attached.into_iter().find(|own| volume.name.as_ref() == Some(&own.name));
+            if let Some(stored) = stored.filter(|stored| !stored.is_deleted).or(attached) {
+                check_existing(volume, stored, old)?;
+                let earlier = old.and_then(|old| old.spec.machine.volumes().iter().find(|own| own.name == volume.name));
+                volume.size = volume.size.or(earlier.map_or(stored.size, |earlier| earlier.size));
+                if attached.is_none() {
+                    if stored.serial > 0 && !stored.hosts.iter().any(|host| snapshot.view.is_alive(host)) {
+                        let name = &stored.name;
+                        let hint = format!("`pollux volume inspect {name}` lists its hosts; `volume rm` gives it up");
+                        return Err(wrong_state(format!("cannot use the volume {name}: no host with its data is up"))
+                            .hint(hint));
+                    }
+                    plan.gained_bytes = plan.gained_bytes.saturating_add(stored.promised_bytes());
+                }
+                continue;
+            }
+            let mut record = volumes::new_record(volume.name.as_deref().unwrap_or_default())?;
+            if volume.name.is_none() {
+                record.name = format!("{:.MAX_NAME_PREFIX_BYTES$}-{:08x}", spec.name, record.id as u32);
+                record.is_anonymous = true;
+                volume.name = Some(record.name.clone());
+            }
+            record.size = volume.size;
+            record.host_path = volume.host.as_ref().map(|host| host.path.clone());
+            check_size(&record)?;
+            let source = std::mem::take(&mut volume.source);
+            let upload = upload.filter(|_| !source.as_os_str().is_empty());
+            let image = upload.map(|upload| upload.volume_image(&source)).transpose()?;
+            if let Some(image) = &image {
+                let invalid = |error| Error { code: ErrorCode::DiskError, ..spec_error(&record.name, error) };
+                record.content = describe_image(image).map_err(invalid)?;
+                record.serial = 1;
+                record.hosts = vec![self.config.name.clone()];
+            }
+            plan.gained_bytes = plan.gained_bytes.saturating_add(record.promised_bytes());
+            plan.new.push(NewVolume { record, image });
+        }
+        Ok(plan)
+    }
+
+    /// Creates the new volumes of `plan`, and then calls `write_workload`. If that refuses, deletes them again.
+    pub(crate) fn with_new_volumes<T>(
+        &mut self,
+        plan: &VolumePlan,
+        write_workload: impl FnOnce(&mut Self) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut created = Vec::new();
+        let mut result = Ok(());
+        for new in &plan.new {
+            result = self.create_planned(new);
+            if result.is_err() {
+                break;
+            }
+            created.push(&new.record.name);
+        }
+        let result = result.and_then(|()| write_workload(self));
+        // After an error of the store, the workload's record may have been written.
+        if result.as_ref().is_err_and(|error| error.code != ErrorCode::StoreUnavailable) {
+            for name in created {
+                if let Err(error) = volumes::delete(&mut self.store, &self.key, name, None) {
+                    tracing::warn!(volume = name, "{}", error.message);
+                }
+            }
+        }
+        result
+    }
+
+    fn create_planned(&mut self, NewVolume { record, image }: &NewVolume) -> Result<(), Error> {
+        let disk_error = |error: std::io::Error| Error::from_chain(&error);
+        let _copies = lock_copies();
+        if let Some(image) = image {
+            self.dir.add_volume_copy(record, image).and_then(|()| std::fs::remove_file(image)).map_err(disk_error)?;
+        }
+        let result = volumes::create(&mut self.store, &self.key, record);
+        if result.as_ref().is_err_and(|error| error.code == ErrorCode::AlreadyExists) {
+            self.dir.remove_volume_copy(record).map_err(disk_error)?;
+        }
+        result
+    }
+
+    pub(crate) fn create_volume(&mut self, settings: VolumeSettings) -> Result<(), Error> {
+        let VolumeSettings { name, size, labels } = settings;
+        if let Err(error) = pollux_arbiter::validate_name(&name) {
+            let error = Error::new(ErrorCode::InvalidArgument, format!("cannot create the volume {name:?}: {error}"));
+            return Err(error.hint("use letters, digits, '-', '_' and '.'"));
+        }
+        let record = VolumeRecord { size, labels, ..volumes::new_record(&name)? };
+        check_size(&record)?;
+        volumes::create(&mut self.store, &self.key, &record)
+    }
+
+    /// Lists the volume `only`, or all. `with_usage` asks the hosts of the attached ones.
+    pub(crate) fn list_volumes(&mut self, only: Option<&str>, with_usage: bool) -> Result<Vec<VolumeInfo>, Error> {
+        let (view, snapshot) = self.current_view()?;
+        let users = snapshot.records.volume_users();
+        let mut infos = Vec::new();
+        for (name, (_, volume)) in &snapshot.records.volumes {
+            if !volume.is_deleted && only.is_none_or(|only| only == name) {
+                infos.push(volume_info(&view, volume, users.get(&**name).copied()));
+            }
+        }
+        let mut unknown = Vec::from_iter(infos.iter_mut().filter(|info| with_usage && info.usage.is_none()));
+        for batch in unknown.chunks_mut(MAX_PARALLEL_REQUESTS) {
+            std::thread::scope(|scope| {
+                for info in batch {
+                    let Some(user) = users.get(&*info.name) else { continue };
+                    let handler = self.clone();
+                    let is_running = view.primary_host(&user.state.name).is_some();
+                    let request = move || info.usage = handler.attached_usage(user, &info.name, is_running);
+                    // Without a thread, the usage stays unknown.
+                    let _ = std::thread::Builder::new().name("usage".into()).spawn_scoped(scope, request);
+                }
+            });
+        }
+        Ok(infos)
+    }
+
+    fn attached_usage(&self, user: &WorkloadRecord, name: &str, is_running: bool) -> Option<VolumeUsage> {
+        let slot = slot_of(user, name)?;
+        let request = VolumeRequest::Usage;
+        let destination = match is_running {
+            true => Destination::Replica(Side::Primary, ReplicaRequest::Volume { slot, request }),
+            false => Destination::Storage(StorageRequest::Volume { slot, request }),
+        };
+        match self.open(user.spec.name.clone(), destination) {
+            Ok((Response::Volume(usage), _)) => Some(usage),
+            _ => None,
+        }
+    }
+
+    /// Deletes a volume. With `abandon`, a stopped workload may have it, and gets an empty one.
+    pub(crate) fn remove_volume(&mut self, name: &str, abandon: bool) -> Result<(), Error> {
+        let snapshot = self.shared.wait_fresh()?;
+        let Some(user) = snapshot.records.volume_users().get(name).map(|user| user.state.name.clone()) else {
+            return volumes::delete(&mut self.store, &self.key, name, None);
+        };
+        if !abandon {
+            return Err(volumes::in_use(name, &user));
+        }
+        let require_stopped = |record: &WorkloadRecord| {
+            if record.state.desired == DesiredState::Running || snapshot.view.primary_host(&user).is_some() {
+                let error = wrong_state(format!("cannot abandon the volume {name}: {user} is not stopped"));
+                return Err(error.hint(format!("run `pollux stop {user}` first")));
+            }
+            Ok(())
+        };
+        require_stopped(&records::get(&mut self.store, &self.key, &user.0)?)?;
+        volumes::delete(&mut self.store, &self.key, name, Some(&user))?;
+        records::modify_workload(&mut self.store, &self.key, &user.0, |record| {
+            require_stopped(record)?;
+            record.attached.retain(|attached| attached.volume.name != name);
+            record.state.is_removal_requested = false;
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,126 @@
+//! Reads and changes the records of volumes.
+
+use crate::store::record_key::RecordKey;
+use crate::store::records::{self, MAX_ATTEMPTS, Store, WorkloadRecord, store_unavailable};
+use crate::store::volume_record::{VOLUME_PREFIX, VolumeRecord};
+use pollux_api::{Error, ErrorCode};
+use pollux_arbiter::kv::{Entry, WriteOutcome};
+use pollux_cluster::WorkloadName;
+
+pub(crate) fn not_found(name: &str) -> Error {
+    Error::new(ErrorCode::NotFound, format!("cannot find volume {name:?}")).hint("`pollux volume ls` lists the volumes")
+}
+
+pub(crate) fn in_use(name: &str, user: &WorkloadName) -> Error {
+    Error::new(ErrorCode::WrongState, format!("cannot use the volume {name}: it belongs to the workload {user}"))
+        .hint(format!("one workload has a volume at a time; `pollux rm {user}` releases it, and keeps its data"))
+}
+
+fn get_entry(store: &mut impl Store, name: &str) -> Result<Option<Entry>, Error> {
+    pollux_arbiter::validate_name(name).map_err(|_| not_found(name))?;
+    store.get(&format!("{VOLUME_PREFIX}{name}")).map_err(store_unavailable)
+}
+
+/// Returns the record of a volume, even of a deleted one. An entry that no member has written counts as none.
+pub(crate) fn get(store: &mut impl Store, key: &RecordKey, name: &str) -> Result<Option<VolumeRecord>, Error> {
+    Ok(get_entry(store, name)?.and_then(|entry| records::decode_volume(&entry, key).ok()))
+}
+
+/// Like [`get`], for a volume that exists.
+pub(crate) fn require(store: &mut impl Store, key: &RecordKey, name: &str) -> Result<VolumeRecord, Error> {
+    get(store, key, name)?.filter(|volume| !volume.is_deleted).ok_or_else(|| not_found(name))
+}
+
+/// Applies `change` to the current record, or to its absence, until the compare-and-swap succeeds. The entry is written
+/// even if it is unchanged, so that a concurrent change which has read it fails.
+pub(crate) fn modify<S: Store, O>(
+    store: &mut S,
+    key: &RecordKey,
+    name: &str,
+    mut change: impl FnMut(&mut S, &mut Option<VolumeRecord>) -> Result<O, Error>,
+) -> Result<O, Error> {
+    let store_key = format!("{VOLUME_PREFIX}{name}");
+    for _ in 0..MAX_ATTEMPTS {
+        let entry = get_entry(store, name)?;
+        let mut record = entry.as_ref().and_then(|entry| records::decode_volume(entry, key).ok());
+        let result = change(store, &mut record)?;
+        let value = record.map(|record| records::encode_encrypted(key, &store_key, &record)).transpose()?;
+        if entry.is_none() && value.is_none() {
+            return Ok(result);
+        }
+        let outcome = store.compare_and_swap(&store_key, entry.as_ref(), value.as_deref());
+        if let WriteOutcome::Committed(_) = outcome.map_err(store_unavailable)? {
+            return Ok(result);
+        }
+    }
+    let message = format!("cannot change the volume {name}: other hosts keep changing it");
+    Err(Error::new(ErrorCode::Failed, message).hint("try again"))
+}
+
+/// Returns the record for a new, empty volume.
+pub(crate) fn new_record(name: &str) -> Result<VolumeRecord, Error> {
+    let id = u64::from_le_bytes(pollux_store::random::random_bytes().map_err(|error| Error::from_chain(&error))?);
+    let now_ms = records::now_ms();
+    Ok(VolumeRecord { name: name.into(), id, created_ms: now_ms, changed_ms: now_ms, ..VolumeRecord::default() })
+}
+
+/// Writes the record of a new volume. Fails with `AlreadyExists` if the name is taken.
+pub(crate) fn create(store: &mut impl Store, key: &RecordKey, new: &VolumeRecord) -> Result<(), Error> {
+    modify(store, key, &new.name, |_, record| {
+        if record.as_ref().is_some_and(|old| !old.is_deleted) {
+            let message = format!("cannot create the volume {}: a volume has this name", new.name);
+            return Err(Error::new(ErrorCode::AlreadyExists, message));
+        }
+        *record = Some(VolumeRecord { replaced_id: record.as_ref().map(|old| old.id), ..new.clone() });
+        Ok(())
+    })
+}
+
+/// Returns the workload that has taken `volume`, if it still uses it. The caller must write the volume's record
+/// afterwards, because another workload may be taking it.
+pub(crate) fn current_user(
+    store: &mut impl Store,
+    key: &RecordKey,
+    volume: &VolumeRecord,
+) -> Result<Option<WorkloadName>, Error> {
+    let Some(user) = &volume.taken_by else { return Ok(None) };
+    match records::get(store, key, &user.0) {
+        Ok(workload) => Ok(workload.used_volumes().contains(&&*volume.name).then(|| user.clone())),
+        Err(error) if error.code == ErrorCode::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Marks a volume as deleted. Fails if a workload other than `user` has taken it.
+pub(crate) fn delete(
+    store: &mut impl Store,
+    key: &RecordKey,
+    name: &str,
+    user: Option<&WorkloadName>,
+) -> Result<(), Error> {
+    modify(store, key, name, |store, record| {
+        let volume = record.as_mut().filter(|volume| !volume.is_deleted).ok_or_else(|| not_found(name))?;
+        if let Some(other) = current_user(store, key, volume)?.filter(|other| Some(other) != user) {
+            return Err(in_use(name, &other));
+        }
+        volume.is_deleted = true;
+        volume.changed_ms = records::now_ms();
+        Ok(())
+    })
+}
+
+/// Deletes the anonymous volumes of a workload that was removed with its data.
+pub(crate) fn delete_anonymous(
+    store: &mut impl Store,
+    key: &RecordKey,
+    workload: &WorkloadRecord,
+) -> Result<(), Error> {
+    let attached = workload.attached.iter().map(|attached| &attached.volume.name);
+    let named = workload.spec.machine.volumes().iter().filter_map(|volume| volume.name.as_ref());
+    for name in attached.chain(named) {
+        if get(store, key, name)?.is_some_and(|volume| volume.is_anonymous && !volume.is_deleted) {
+            delete(store, key, name, None)?;
+        }
+    }
+    Ok(())
+}
