@@ -33,6 +33,16 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ),
     ("node,swarm", "`pollux cluster` sets up a cluster and manages its hosts"),
     ("prune", "`pollux rm $(pollux ps -q --filter status=exited)` removes the stopped workloads"),
+    (
+        "compose cp,compose top,compose stats,compose port,compose kill,compose events,compose wait,compose pause,compose unpause",
+        "leave `compose` out, and name the workload that `pollux compose ps` shows, with --container if it has several services",
+    ),
+    ("compose run", "`pollux compose exec` runs a program in a service, and `compose up SERVICE` runs a service once"),
+    ("compose rm,compose create", "`pollux compose down SERVICE` removes a service, and `compose up` creates it"),
+    (
+        "compose ls,compose images",
+        "`pollux ps --filter label=pollux.compose.project` lists the workloads of all projects",
+    ),
     ("image prune", "`pollux image rm` removes the images that were not used recently"),
     ("push,save,search,image push,image save", "use Docker, Podman or skopeo; Pollux only pulls and imports images"),
     ("rename", "a name is fixed: remove the workload, and run it under another name with the same named volumes"),

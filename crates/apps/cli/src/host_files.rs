@@ -96,6 +96,46 @@ pub fn describe_bind(host: &HostFiles) -> String {
     }
 }
 
+/// Whether one path contains the other, after resolving symbolic links.
+fn overlaps(a: &Path, b: &Path) -> bool {
+    let [a, b] = [a, b].map(|path| path.canonicalize().unwrap_or_else(|_| path.into()));
+    a.starts_with(&b) || b.starts_with(&a)
+}
+
+/// Returns the path that `volume` stands for, unless it has neither a workload nor data.
+fn claimed_path(volume: &VolumeInfo) -> Option<&Path> {
+    let has_data = volume.workload.is_some() || volume.usage.is_none_or(|usage| usage.used > 0);
+    volume.host_path.as_deref().filter(|_| has_data).map(Path::new)
+}
+
+/// Fails if a writable path of `spec` would not get the data that a workload has written there, or would get that of
+/// another path. `volumes` are the cluster's.
+pub fn check_writable_paths(spec: &Spec, volumes: &[VolumeInfo]) -> Result<(), Error> {
+    for volume in spec.machine.volumes() {
+        let Some(host) = &volume.host else { continue };
+        let error = |cause: String| {
+            Error::new(ErrorCode::InvalidSpec, format!("cannot mount {}: {cause}", host.path.display()))
+        };
+        for other in volumes {
+            let Some(path) = claimed_path(other) else { continue };
+            let name = &other.name;
+            let is_same_volume = volume.name.as_ref() == Some(name);
+            if is_same_volume && path.exists() && !overlaps(path, &host.path) {
+                let cause = format!("its volume {name} has the data of {}", path.display());
+                return Err(error(cause).hint("choose another --project-name"));
+            }
+            if !is_same_volume && overlaps(path, &host.path) {
+                let cause = format!("the data of {} is in the volume {name}, which it would not see", path.display());
+                return Err(error(cause).hint(format!(
+                    "mount that same path in the same project; or copy the files out with `pollux volume cp {name}:/ \
+                     NEW_DIRECTORY`, and delete the volume with `pollux volume rm {name}`"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// What a caller knows about the workload whose files are read.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Packing<'a> {
@@ -113,17 +153,32 @@ pub struct Packing<'a> {
 
 struct Packer<'a> {
     packing: Packing<'a>,
-    directory: TempDir,
+    /// It is created on demand, because a process that is killed leaves it behind.
+    directory: Option<TempDir>,
     file_count: usize,
 }
 
 /// Reads the files that `spec` mounts, and makes it name their archives. Those exist until the result is dropped.
-pub fn pack(spec: &mut Spec, packing: Packing<'_>) -> Result<TempDir> {
-    let mut packer = Packer { packing, directory: pollux_vmm::machine::private_directory()?, file_count: 0 };
+pub fn pack(spec: &mut Spec, packing: Packing<'_>) -> Result<Option<TempDir>> {
+    let mut packer = Packer { packing, directory: None, file_count: 0 };
+    check_writable_paths(spec, packing.volumes)?;
     let Machine::Native(native) = &mut spec.machine else { return Ok(packer.directory) };
     let context = |host: &HostFiles| format!("cannot read {}", host.path.display());
     let mut containers = native.all_containers();
     for bind in containers.iter_mut().flat_map(|container| &mut container.binds) {
+        for other in packing
+            .volumes
+            .iter()
+            .filter(|other| native.volumes.iter().all(|own| own.name.as_ref() != Some(&other.name)))
+        {
+            if claimed_path(other).is_some_and(|path| overlaps(path, &bind.host.path)) {
+                let path = bind.host.path.display();
+                packer.warn(format_args!(
+                    "{path} lacks what workloads have written, which is in the volume {}",
+                    other.name
+                ));
+            }
+        }
         packer.pack_bind(&mut bind.host).with_context(|| context(&bind.host))?;
     }
     native.set_containers(containers);
@@ -151,7 +206,11 @@ impl Packer<'_> {
 
     fn new_path(&mut self) -> Result<PathBuf> {
         self.file_count += 1;
-        Ok(std::path::absolute(self.directory.path().join(self.file_count.to_string()))?)
+        let directory = match &mut self.directory {
+            Some(directory) => directory,
+            none => none.insert(pollux_vmm::machine::private_directory()?),
+        };
+        Ok(std::path::absolute(directory.path().join(self.file_count.to_string()))?)
     }
 
     fn store(&mut self, host: &mut HostFiles, archive: &[u8]) -> Result<()> {
@@ -167,7 +226,10 @@ impl Packer<'_> {
         if let Some(machine) = host.machine.as_ref().filter(|_| is_kept) {
             self.warn(format_args!("{} is on {machine}, and is not read again here", host.path.display()));
         }
-        is_kept || self.packing.keeps_missing && !host.path.exists()
+        // A specification file may name an archive itself.
+        let is_given =
+            host.machine.is_none() && host.archive.as_ref().is_some_and(|path| path.is_absolute() && path.is_file());
+        is_kept || is_given || self.packing.keeps_missing && !host.path.exists()
     }
 
     fn pack_bind(&mut self, host: &mut HostFiles) -> Result<()> {
@@ -191,6 +253,21 @@ impl Packer<'_> {
         self.store(host, &pack_host_files(&host.path)?)
     }
 
+    /// The name of a project's volume starts with the project's name, which changes with that of its directory.
+    fn warn_of_moved_project(&self, volume: &Volume) {
+        let Some((_, suffix)) = volume.name.as_deref().and_then(|name| name.rsplit_once('_')) else { return };
+        for other in self.packing.volumes.iter().filter(|other| other.name.ends_with(suffix)) {
+            if let Some(path) = claimed_path(other).filter(|path| !path.with_file_name("").exists()) {
+                self.warn(format_args!(
+                    "the volume {} has the data of {}, whose project is gone; if you have renamed it, run `compose down`, \
+                     and give it its old name with the key `name`",
+                    other.name,
+                    path.display()
+                ));
+            }
+        }
+    }
+
     /// `existing` is the cluster's volume, if it has that one.
     fn pack_volume(&mut self, volume: &mut Volume, host: &mut HostFiles, existing: Option<&VolumeInfo>) -> Result<()> {
         if self.keeps(host) {
@@ -208,6 +285,13 @@ impl Packer<'_> {
         };
         if existing.is_none() && !(is_foreground && image.exists()) {
             self.warn(describe_volume(volume, host));
+            self.warn_of_moved_project(volume);
+        }
+        if let Some(VolumeInfo { name, .. }) = existing.filter(|existing| existing.workload.is_none()) {
+            let path = host.path.display();
+            self.warn(format_args!(
+                "{path} gets the data in the volume {name} again; `pollux volume rm` would delete it"
+            ));
         }
         if existing.is_none() && image.exists() && !self.packing.is_dry_run {
             // A workload that has run in the foreground brings its data along.
@@ -220,13 +304,13 @@ impl Packer<'_> {
             return Ok(());
         }
         let survey = Survey::of(&host.path, created_ms.unwrap_or(u64::MAX))?;
-        if survey.is_tracked() {
+        if survey.is_tracked() && !existing.is_some_and(|existing| existing.is_copied_once) {
             return self.store(host, &pack_host_files(&host.path)?);
         }
         if !survey.changed.is_empty() {
             let files = Vec::from_iter(survey.changed.iter().map(|file| file.display().to_string())).join(", ");
             self.warn(format_args!(
-                "{} was copied only once, because it is large; the workload does not get the changes in {files}. \
+                "{} was copied only once, because it was large; the workload does not get the changes in {files}. \
                  `pollux cp FILE WORKLOAD:{}` copies a file",
                 host.path.display(),
                 volume.mount_point()

@@ -5,7 +5,7 @@ use crate::host_files::{self, Packing, this_machine};
 use anyhow::Result;
 use pollux_api::archive::Archive;
 use pollux_api::spec::Machine;
-use pollux_api::{Applied, DaemonClient, Error, ErrorCode, Spec, VolumeInfo};
+use pollux_api::{Applied, DaemonClient, Error, ErrorCode, Spec};
 use pollux_vmm::PackedFiles;
 
 fn archive_of(files: &PackedFiles) -> Result<Archive> {
@@ -19,15 +19,6 @@ fn archive_of(files: &PackedFiles) -> Result<Archive> {
     Ok(archive)
 }
 
-/// Returns the volumes of the cluster, if `spec` names any.
-fn known_volumes(daemon: &DaemonClient, spec: &Spec) -> Result<Vec<VolumeInfo>, Error> {
-    if spec.machine.volumes().iter().all(|volume| volume.name.is_none()) {
-        Ok(Vec::new())
-    } else {
-        daemon.volumes(false)
-    }
-}
-
 /// Creates a stopped workload.
 pub fn create(daemon: &DaemonClient, spec: &Spec, packing: Packing<'_>) -> Result<()> {
     // The daemon would refuse the name only after it has received the disks.
@@ -39,7 +30,7 @@ pub fn create(daemon: &DaemonClient, spec: &Spec, packing: Packing<'_>) -> Resul
         return Err(error.hint("choose another --name, or change the workload with `pollux apply`").into());
     }
     let mut spec = spec.clone();
-    let volumes = &known_volumes(daemon, &spec)?;
+    let volumes = &daemon.volumes(false)?;
     let _archives = host_files::pack(&mut spec, Packing { volumes, ..packing })?;
     let files = pollux_vmm::pack_files(&spec)?;
     Ok(daemon.create(&archive_of(&files)?)?)
@@ -48,7 +39,7 @@ pub fn create(daemon: &DaemonClient, spec: &Spec, packing: Packing<'_>) -> Resul
 /// Replaces the specification `old` of a workload. Its disks and its snapshot stay, and so are not sent.
 pub fn apply(daemon: &DaemonClient, old: &Spec, new: Spec, packing: Packing<'_>) -> Result<Applied> {
     let mut new = Archive::spec_for_update(old, new);
-    let volumes = &known_volumes(daemon, &new)?;
+    let volumes = &daemon.volumes(false)?;
     let _archives = host_files::pack(&mut new, Packing { volumes, is_update: true, ..packing })?;
     let files = pollux_vmm::pack_files(&new)?;
     Ok(daemon.apply(&archive_of(&files)?, packing.is_dry_run)?)

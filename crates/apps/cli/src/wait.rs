@@ -4,12 +4,14 @@ use crate::global::GlobalArgs;
 use crate::output::sanitize;
 use anyhow::Result;
 use clap::Args;
-use pollux_api::{DaemonClient, Diagnosis, Error, Job, State, WorkloadInfo};
+use pollux_api::{DaemonClient, Diagnosis, Error, ExitReason, Job, Response, State, WorkloadInfo};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The pause between requests where no job reports the result.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How many lines of a run that has failed are shown.
+const LAST_LINES: usize = 5;
 
 #[derive(Args, Clone, Debug)]
 pub struct WaitArgs {
@@ -20,16 +22,42 @@ pub struct WaitArgs {
     pub no_wait: bool,
 }
 
-/// Waits until `job` has succeeded. Logs each step of a clone once.
+/// Waits until `job` has succeeded. Logs each step of a clone once, and after a failure the workload's last output.
 pub fn for_job(daemon: &DaemonClient, job: Job) -> Result<Job, Error> {
     let mut progress = Progress::default();
-    daemon.wait(job, |job| {
+    let submitted = job.clone();
+    let result = daemon.wait(job, |job| {
         if let Some(info) = &job.workload
             && let Some(step) = progress.next_step(&info.diagnosis)
         {
             tracing::info!("{}: {step}", info.name);
         }
-    })
+    });
+    if result.is_err() {
+        // The job's error is the one to report.
+        for line in last_output(daemon, &submitted).unwrap_or_default() {
+            tracing::warn!("{} has printed: {}", submitted.subject, sanitize(&line));
+        }
+    }
+    result
+}
+
+/// Returns the last lines of the workload's run that has failed during `job`, if one has.
+fn last_output(daemon: &DaemonClient, job: &Job) -> Result<Vec<String>, Error> {
+    let exit = daemon.workload(&job.subject)?.runs.last().and_then(|run| run.exit);
+    if !exit.is_some_and(|exit| exit.reason == ExitReason::Guest && exit.status != 0 && exit.at_ms >= job.created_ms) {
+        return Ok(Vec::new());
+    }
+    let mut connection = daemon.previous_logs(&job.subject, None, 1)?;
+    let mut output = Vec::new();
+    loop {
+        match connection.receive()? {
+            (Response::Exited(_), _) => break,
+            (_, bytes) => output.extend(bytes),
+        }
+    }
+    let mut lines = Vec::from_iter(String::from_utf8_lossy(&output).lines().map(String::from));
+    Ok(lines.split_off(lines.len().saturating_sub(LAST_LINES)))
 }
 
 /// The steps of a clone that were logged. The daemon repeats the current one every two seconds.

@@ -32,7 +32,6 @@ fn read_file(scope: Scope<'_>, draft: &mut Draft<'_>, node: &Node, kind: &str, d
     let target = Path::new(directory).join(node.parse_key("target")?.unwrap_or(name));
     let container = &mut draft.container;
     container.binds.retain(|earlier| Path::new(&earlier.target) != target);
-    container.secrets.retain(|earlier| Path::new(Secret::DIRECTORY).join(&earlier.name) != target);
     let path = match definition.get("file") {
         // As under Docker, a file of the host keeps its owner and its mode.
         Some(file) => existing_path(file)?,
@@ -43,10 +42,7 @@ fn read_file(scope: Scope<'_>, draft: &mut Draft<'_>, node: &Node, kind: &str, d
             path
         }
     };
-    match target.strip_prefix(Secret::DIRECTORY).ok().filter(|name| name.iter().count() == 1 && path.is_file()) {
-        Some(name) => container.secrets.push(Secret { name: name.display().to_string(), source: path }),
-        None => container.binds.push(Bind { target: target.display().to_string(), host: HostFiles::new(path) }),
-    }
+    container.binds.push(Bind { target: target.display().to_string(), host: HostFiles::new(path) });
     Ok(())
 }
 

@@ -206,7 +206,6 @@ impl Services<'_> {
             request.add_to(&mut container, &mut native.volumes, &self.writable, &|path| self.volume_name(path));
         }
         container.binds.sort_by(|a, b| a.target.cmp(&b.target));
-        container.secrets.sort_by(|a, b| a.name.cmp(&b.name));
         container
     }
 
@@ -273,9 +272,11 @@ impl Services<'_> {
         if replicas > 1 {
             notes.push(format!("{}: its name resolves to one of its {replicas} replicas", drafts[0].name()));
         }
-        let mut workloads = vec![Workload { services, depends_on, generated_files, notes, spec }; replicas];
+        let mut workloads =
+            vec![Workload { services, depends_on, generated_files, is_replica: false, notes, spec }; replicas];
         for (number, workload) in (1..).zip(&mut workloads).skip(1) {
             workload.spec.name = format!("{}-{number}", workload.spec.name);
+            workload.is_replica = true;
             workload.notes.clear();
         }
         workloads
@@ -293,6 +294,13 @@ impl Services<'_> {
             let mut container = self.container(*member, name, &mut native);
             for (other, dependency) in self.dependencies[*member].iter().filter(|(other, _)| members.contains(other)) {
                 container.depends_on.insert(self.drafts[*other].name().into(), dependency.condition);
+            }
+            for bind in container.binds.iter().filter(|bind| self.writable.root_of(&bind.host.path, false).is_some()) {
+                notes.push(format!(
+                    "{}: {} is the host's file, without what services write to it",
+                    self.drafts[*member].name(),
+                    bind.target
+                ));
             }
             containers.push(container);
         }

@@ -35,6 +35,9 @@ pub struct Workload {
     /// The content for the binds with these paths, which no host has.
     #[serde(skip)]
     pub generated_files: BTreeMap<PathBuf, GeneratedFile>,
+    /// Whether it is one of a service's replicas after the first.
+    #[serde(skip)]
+    pub is_replica: bool,
     /// How the workload differs from what Docker would run.
     pub notes: Vec<String>,
     /// No image is pulled yet. A health check without a command takes the image's.
@@ -107,5 +110,15 @@ impl Project {
     /// Returns the workloads that run `service`: one, unless the service has several replicas.
     pub fn workloads_of<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a Workload> {
         self.workloads.iter().filter(move |workload| workload.services.iter().any(|own| own.name == service))
+    }
+}
+
+impl Workload {
+    /// Changes its name, also in the notes.
+    pub fn rename(&mut self, name: &str) {
+        for note in &mut self.notes {
+            *note = note.replace(&self.spec.name, name);
+        }
+        self.spec.name = name.into();
     }
 }

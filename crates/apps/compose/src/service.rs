@@ -198,16 +198,40 @@ fn read_dependencies<'a>(draft: &mut Draft<'a>, dependencies: &'a Node) -> Parse
     Ok(())
 }
 
-/// A list, or a string that is split as a shell would.
+/// A list, or a string that is split as Docker Compose does: like a shell, but with the escapes `\n` and `\t`.
 fn words(node: &Node) -> Parsed<Vec<String>> {
     if node.is_list() {
         return node.items()?.iter().map(Node::text).collect();
     }
-    // In Compose, `#` starts no comment.
-    const PLACEHOLDER: &str = "\0";
-    let words = shlex::split(&node.text()?.replace('#', PLACEHOLDER))
-        .ok_or_else(|| node.invalid("a quote is not closed", "close it"))?;
-    Ok(words.iter().map(|word| word.replace(PLACEHOLDER, "#")).collect())
+    let text = node.text()?;
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
+    let mut characters = text.chars();
+    while let Some(character) = characters.next() {
+        match (character, quote) {
+            ('\\', None | Some('"')) => word.get_or_insert_default().push(match characters.next() {
+                Some('n') => '\n',
+                Some('t') => '\t',
+                Some(other) => other,
+                None => return Err(node.invalid("it ends with a backslash", "remove that")),
+            }),
+            (_, Some(open)) if character == open => quote = None,
+            ('"' | '\'', None) => {
+                quote = Some(character);
+                word.get_or_insert_default();
+            }
+            (' ' | '\t' | '\r' | '\n', None) => words.extend(word.take()),
+            // No shell runs the command. Docker Compose drops all from here on.
+            (';' | '&' | '|' | '<' | '>', None) => break,
+            _ => word.get_or_insert_default().push(character),
+        }
+    }
+    if quote.is_some() {
+        return Err(node.invalid("a quote is not closed", "close it"));
+    }
+    words.extend(word);
+    Ok(words)
 }
 
 /// An empty entry point replaces the image's, which the specification writes as one empty string.

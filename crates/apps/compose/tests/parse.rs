@@ -58,10 +58,11 @@ fn every_key_reaches_the_specification() {
         ["shop.project_back", "web.project_back", "web.project_front", "www.project_back", "www.project_front"]
     );
     assert_eq!(own.binds[0].host.path, Path::new(DIRECTORY).join("web.env"));
-    assert_eq!([own.binds.len(), own.volumes.len(), own.secrets.len(), web.spec.labels.len()], [1, 2, 2, 4]);
-    assert!(web.spec.shares_interface() && web.spec.protection.backups == 2 && web.spec.memory_bytes() == 512 << 20);
+    assert_eq!([own.binds.len(), own.volumes.len(), own.secrets.len(), web.spec.labels.len()], [3, 2, 0, 4]);
+    assert_eq!(web.spec.memory_bytes(), 512 << 20);
     let health = db.spec.health_check().unwrap();
     assert_eq!((health.command.join("|"), health.interval.0.as_secs()), ("/bin/sh|-c|pg_isready -q".into(), 90));
+    assert_eq!(db.spec.memory_bytes(), 1 << 30);
     assert_eq!(native(db).volumes[0].name.as_deref(), Some("project_rows"));
     assert!(migrate.spec.health_check().is_none() && migrate.spec.isolate, "{migrate:?}");
     assert!(db.spec.aliases.iter().any(|alias| alias.starts_with("database.")), "{db:?}");
@@ -115,6 +116,14 @@ fn file_means_the_same_as_after_docker_compose_config() {
 }
 
 #[test]
+fn own_settings_of_a_service_extend_those_of_the_project() {
+    let text =
+        "x-pollux: { protection: { backups: 2 } }\nservices: { a: { image: i, x-pollux: { ip: 10.1.0.50/24 } } }";
+    let spec = parse(text).unwrap().workloads.remove(0).spec;
+    assert!(spec.shares_interface() && spec.protection.backups == 2, "{spec:?}");
+}
+
+#[test]
 fn later_files_reset_and_override_and_included_ones_add_services() {
     let base = "include: [2.yaml]\nservices: { a: { image: i, ports: [1:1], dns: [192.0.2.1], volumes: [/a, x:/b], user: u } }";
     let other = "services: { a: { ports: !override [2:2], dns: 192.0.2.2, volumes: ['y:/b'], user: !reset null } }\nvolumes: { x: , y: }";
@@ -139,6 +148,7 @@ fn services_that_share_files_or_a_network_stack_become_one_workload() {
         ("volumes: [/a]", "volumes_from: [a]", 1),
         ("user: u", "network_mode: 'service:a'", 1),
         ("volumes: ['./share:/a:ro']", "volumes: ['./share:/b:ro']", 2),
+        ("volumes: ['/etc/localtime:/a']", "volumes: ['/etc/localtime:/b']", 2),
         ("volumes: ['./share:/a']", "volumes: ['./shared:/b']", 2),
     ] {
         let text = format!("services:\n  a: {{ image: i, {a} }}\n  b: {{ image: i, {b} }}\nvolumes: {{ v: }}");
@@ -152,6 +162,19 @@ fn services_that_share_files_or_a_network_stack_become_one_workload() {
     let text = "services:\n  a: { image: i, volumes: [v:/a] }\n  b: { image: i, depends_on: [a] }\n  \
                 c: { image: i, volumes: [v:/a], depends_on: [b] }\nvolumes: { v: }";
     assert_eq!(parse(text).unwrap().workloads[0].services.len(), 3);
+}
+
+/// The expected words are those of Docker Compose 5.5.
+#[test]
+fn command_is_split_as_by_docker_compose() {
+    for (command, expected) in [
+        ("echo one && echo two > /x", &["echo", "one"][..]),
+        (r"e\f; g", &["ef"]),
+        (r#"a "b\n;" '\n' "" #"#, &["a", "b\n;", r"\n", "", "#"]),
+    ] {
+        let project = parse(&format!("services:\n  a:\n    image: i\n    command: |-\n      {command}")).unwrap();
+        assert_eq!(native(&project.workloads[0]).command, expected);
+    }
 }
 
 #[test]
@@ -176,7 +199,7 @@ fn invalid_file_is_refused_with_the_line_and_the_key() {
         ("extends: a", "extend each other"),
         ("user: a\ninclude: [0.yaml]", "include each other"),
         ("healthcheck: { test: [sh] }", ":4: services.a.healthcheck.test"),
-        ("ports:\n      - 80\n      - 1-2:3", ":6: services.a.ports"),
+        ("ports:\n      - 80\n      - 1-2:3-5", ":6: services.a.ports"),
         ("ports: [80:1, 80:2]", ":4: services.a.ports: ports: a host port is published twice"),
         ("ports: [1-65535]", ":4: services.a.ports"),
         ("volumes: [data:/data]", "\"data\" is not defined"),
@@ -201,7 +224,7 @@ fn invalid_file_is_refused_with_the_line_and_the_key() {
         ("x-pollux: { memory: 1M }", ":4: services.a.x-pollux.memory"),
         ("user: a\nmodels: {}", ":5: models"),
         ("image: twice", ":4: invalid YAML"),
-        ("ports: !other []", ":4: invalid YAML"),
+        ("ports: !other []", "unknown tag !other"),
         ("user: [", "invalid YAML"),
         (&format!("user: {}", "[".repeat(10_000)), "invalid YAML"),
         (&format!("user: a\nx-0: &a0 a{laughs}"), "invalid YAML"),

@@ -86,6 +86,8 @@ pub struct VolumeInfo {
     pub is_anonymous: bool,
     /// The directory or file of a client's machine that it stands for.
     pub host_path: Option<String>,
+    /// Whether that path was too large for later edits to be passed on.
+    pub is_copied_once: bool,
     /// `null` if it grows as needed.
     pub size: Option<ByteSize>,
     /// `null` if it was not requested, or if no host has responded.

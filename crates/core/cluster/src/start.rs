@@ -86,6 +86,9 @@ impl Reconciler {
         }
         let Some(start) = workload.start else { return Some(update_step(with_start(view, workload), None)) };
         if start > local.number {
+            if local.is_fetching {
+                return None;
+            }
             let is_due = self.elapsed(workload, Timer::StartPending, start) >= restart_delay(workload);
             let step =
                 if workload.requirements.needs_volume_exchange { Step::ExchangeVolumes } else { Step::Start(start) };

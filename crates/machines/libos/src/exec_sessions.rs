@@ -308,6 +308,8 @@ impl Libos {
         self.exec_agent.tasks.remove(&TaskId(pid));
         let Some((id, session)) = self.exec_agent.session_of(pid) else { return };
         session.exit_status = Some(status);
+        // The session may wait for its client, while another process gets the PID.
+        session.pid = 0;
         self.forward_output(id);
     }
 

@@ -173,15 +173,25 @@ impl ComposeArgs {
 
     /// Returns the project for a command that acts on what the cluster has. A mistake in a file must not keep an operator
     /// from that, so the result may have only the name.
-    fn running_project(&self) -> Result<Project> {
+    fn running_project(&self, global: &GlobalArgs) -> Result<Project> {
+        let is_missing =
+            |error: &anyhow::Error| error.downcast_ref::<Error>().is_some_and(|own| own.code == ErrorCode::NotFound);
         let document = match (self.load(), &self.project_name) {
-            (Err(_), Some(name)) if self.file.is_empty() => {
+            (Err(error), Some(name)) if self.file.is_empty() && is_missing(&error) => {
                 return Ok(Project { name: name.clone(), ..Project::default() });
             }
             (document, _) => document?,
         };
         let name = document.name.clone();
-        Ok(document.convert(&[]).unwrap_or(Project { name, ..Project::default() }))
+        let mut project = match document.convert(&[]) {
+            // Only the files say which volumes are external.
+            Err(error) if matches!(&self.command, ComposeCommand::Down(down) if down.volumes) => {
+                return Err(error.into());
+            }
+            result => result.unwrap_or(Project { name, ..Project::default() }),
+        };
+        compose_services::keep_names(&mut project, global)?;
+        Ok(project)
     }
 }
 
@@ -189,22 +199,25 @@ impl ComposeArgs {
 pub fn run(args: &ComposeArgs, global: &GlobalArgs) -> Result<u8> {
     match &args.command {
         ComposeCommand::Up(up) => {
-            let project = args.project(&up.services)?;
+            let mut project = args.project(&up.services)?;
+            compose_services::keep_names(&mut project, global)?;
             let started = compose_up::up(&project, up, global)?;
             if up.detach || up.wait { Ok(()) } else { attach(project, &started, global) }
         }
-        ComposeCommand::Down(down) => compose_services::down(&args.running_project()?, down, global),
-        ComposeCommand::Ps(ps) => compose_list::ps(&args.running_project()?, ps, global),
-        ComposeCommand::Exec(exec_args) => return exec(&args.running_project()?, exec_args, global),
+        ComposeCommand::Down(down) => compose_services::down(&args.running_project(global)?, down, global),
+        ComposeCommand::Ps(ps) => compose_list::ps(&args.running_project(global)?, ps, global),
+        ComposeCommand::Exec(exec_args) => return exec(&args.running_project(global)?, exec_args, global),
         ComposeCommand::Logs { options, services } => {
-            print_logs(&select(&args.running_project()?, services, global)?, options, global)
+            print_logs(&select(&args.running_project(global)?, services, global)?, options, global)
         }
-        ComposeCommand::Start(start) => compose_services::start(&args.running_project()?, &start.services, global),
+        ComposeCommand::Start(start) => {
+            compose_services::start(&args.running_project(global)?, &start.services, global)
+        }
         ComposeCommand::Stop(stop) => {
-            compose_services::stop(&args.running_project()?, &stop.services, stop.timeout, global)
+            compose_services::stop(&args.running_project(global)?, &stop.services, stop.timeout, global)
         }
         ComposeCommand::Restart(restart) => {
-            compose_services::restart(&args.running_project()?, &restart.services, restart.timeout, global)
+            compose_services::restart(&args.running_project(global)?, &restart.services, restart.timeout, global)
         }
         ComposeCommand::Pull(ServiceArgs { services }) => pull(&args.project(services)?, services, global),
         ComposeCommand::Build(build_args) => build(&args.project(&build_args.services)?, build_args, global),

@@ -105,7 +105,7 @@ pub fn provide(service: &Service, pull: Option<container::PullPolicy>, builds: B
     if builds == BuildPolicy::Always || service.pull_policy == Some(PullPolicy::Build) {
         return build(service, own_build, &[]);
     }
-    // The name that a service gets by default may be that of a stranger's image in a registry.
+    // The name that a service gets by default may be that of an unrelated image in a registry.
     find_or_pull(&store, &service.image, own_policy.unwrap_or(container::PullPolicy::Never))
         .or_else(|_| build(service, own_build, &[]))
 }

@@ -35,6 +35,26 @@ pub fn members(project: &Project, global: &GlobalArgs) -> Result<Vec<WorkloadInf
     Ok(workloads)
 }
 
+/// Gives a workload with several services the name of one that already runs one of them. Adding a service is then a
+/// change of that workload, which is checked and reverted like any other.
+pub fn keep_names(project: &mut Project, global: &GlobalArgs) -> Result<()> {
+    let members = members(project, global)?;
+    for index in 0..project.workloads.len() {
+        let Workload { services, spec, .. } = &project.workloads[index];
+        let has_default_name = spec.name == format!("{}-{}", project.name, services[0].name);
+        if services.len() == 1 || !has_default_name || members.iter().any(|info| info.name == spec.name) {
+            continue;
+        }
+        let runs_one =
+            |info: &&WorkloadInfo| services.iter().any(|service| services_of(info).contains(&&*service.name));
+        let is_free = |info: &&WorkloadInfo| project.workloads.iter().all(|other| other.spec.name != info.name);
+        if let Some(info) = members.iter().filter(runs_one).find(is_free) {
+            project.workloads[index].rename(&info.name);
+        }
+    }
+    Ok(())
+}
+
 /// Whether the files have none of the workload's services. If the files could not be read, no workload is an orphan.
 pub fn is_orphan(project: &Project, info: &WorkloadInfo) -> bool {
     let is_defined = |name: &str| {
@@ -292,7 +312,7 @@ pub fn remove_workload(
 pub struct DownArgs {
     /// Also delete the project's named and anonymous volumes; those for directories of a host stay
     #[arg(short, long)]
-    volumes: bool,
+    pub volumes: bool,
     /// Delete them without a question
     #[arg(short, long, requires = "volumes")]
     yes: bool,
@@ -329,6 +349,12 @@ pub fn down(project: &Project, args: &DownArgs, global: &GlobalArgs) -> Result<(
     }
     let has_cluster = global.client().is_in_cluster();
     let mut volumes = if args.volumes && has_cluster { global.daemon()?.volumes(false)? } else { Vec::new() };
+    for volume in &volumes {
+        let is_removed = workloads.iter().any(|info| volume.workload.as_ref() == Some(&info.name));
+        if is_removed || volume.workload.is_none() && volume.name.starts_with(&format!("{}_", project.name)) {
+            super::volume_objects::report_kept(volume);
+        }
+    }
     volumes.retain(|volume| {
         let is_removed = |user: &String| workloads.iter().any(|info| info.name == *user);
         let is_external = project.volumes.iter().any(|own| own.is_external && own.settings.name == volume.name);

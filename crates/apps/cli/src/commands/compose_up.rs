@@ -1,20 +1,20 @@
 //! `pollux compose up`: creates or changes the workloads of a project, and starts them in order.
 //!
 //! Invariant: all images are present, and all changes of existing workloads are checked, before any workload changes.
-//! The exception is a workload whose services or volumes move to another one, which is removed first.
+//! A workload whose services or volumes move to another one is removed before that one is created, and is not restored.
 
 use super::compose_images::{self, BuildPolicy};
 use super::compose_services::{self, members, remove_workload, services_of};
 use super::daemon;
 use crate::container::{ContainerArgs, PullArgs};
 use crate::global::GlobalArgs;
-use crate::host_files::Packing;
+use crate::host_files::{Packing, check_writable_paths};
 use crate::output::sanitize;
 use crate::{upload, wait};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use pollux_api::spec::{Condition, Machine};
-use pollux_api::{DaemonClient, DesiredState, Error, ErrorCode, Spec, VolumeSettings, WorkloadInfo};
+use pollux_api::spec::{Condition, Machine, VolumeMount};
+use pollux_api::{DaemonClient, DesiredState, Error, ErrorCode, Spec, VolumeInfo, VolumeSettings, WorkloadInfo};
 use pollux_compose::{PROJECT_LABEL, Project, Workload};
 use std::collections::BTreeSet;
 
@@ -107,6 +107,50 @@ fn check_health_conditions(workloads: &[Workload]) -> Result<(), Error> {
     Ok(())
 }
 
+/// Returns the anonymous volume that `service` has at `target` in one of the `existing` workloads.
+fn find_anonymous_volume<'a>(
+    existing: &[WorkloadInfo],
+    volumes: &'a [VolumeInfo],
+    service: &str,
+    target: &str,
+) -> Option<&'a VolumeInfo> {
+    let info = existing.iter().find(|info| services_of(info).contains(&service))?;
+    let is_same =
+        |mount: &VolumeMount| mount.target == target && mount.container.as_ref().is_none_or(|own| own == service);
+    let used = info.spec.machine.volumes().iter().find(|volume| volume.all_mounts().iter().any(is_same))?;
+    volumes.iter().find(|volume| volume.is_anonymous && used.name.as_ref() == Some(&volume.name))
+}
+
+/// Makes each service of `workload` keep its anonymous volumes, even if it has run in another workload.
+fn inherit_anonymous_volumes(workload: &mut Workload, existing: &[WorkloadInfo], volumes: &[VolumeInfo]) {
+    // Each replica of a service has its own volumes.
+    let (mut candidates, others): (Vec<_>, Vec<_>) =
+        existing.iter().cloned().partition(|info| info.name == workload.spec.name);
+    let is_replicated =
+        |info: &WorkloadInfo| existing.iter().filter(|other| services_of(other) == services_of(info)).count() > 1;
+    candidates.extend(others.into_iter().filter(|info| !workload.is_replica && !is_replicated(info)));
+    let Machine::Native(native) = &mut workload.spec.machine else { return };
+    for volume in native.volumes.iter_mut().filter(|volume| volume.name.is_none()) {
+        let Some(mount) = volume.all_mounts().pop() else { continue };
+        let service = mount.container.as_ref().unwrap_or(&workload.services[0].name);
+        volume.name =
+            find_anonymous_volume(&candidates, volumes, service, &mount.target).map(|found| found.name.clone());
+    }
+}
+
+/// Checks the workloads that replace `old` as if each were a change of it, because `old` cannot be restored.
+fn check_successors(daemon: &DaemonClient, old: &WorkloadInfo, workloads: &[Workload]) -> Result<()> {
+    let services = services_of(old);
+    // Another one would need ports or volumes that further workloads still have.
+    for workload in
+        workloads.iter().filter(|workload| workload.services.iter().all(|own| services.contains(&&*own.name)))
+    {
+        let spec = Spec { name: old.name.clone(), ..workload.spec.clone() };
+        upload::apply(daemon, &old.spec, spec, packing(workload, true)).with_context(|| context(workload))?;
+    }
+    Ok(())
+}
+
 /// Removes the workloads of the project that stand in the way of `workloads`, and the orphans if `args` says so.
 fn remove_obsolete(project: &Project, workloads: &[Workload], args: &UpArgs, global: &GlobalArgs) -> Result<()> {
     let mut obsolete = Vec::new();
@@ -129,6 +173,9 @@ fn remove_obsolete(project: &Project, workloads: &[Workload], args: &UpArgs, glo
         } else if compose_services::is_orphan(project, &info) || has_moved || lost_volume.is_some() {
             obsolete.push(info);
         }
+    }
+    for info in &obsolete {
+        check_successors(&global.daemon()?, info, workloads)?;
     }
     obsolete.iter().rev().try_for_each(|info| remove_workload(info, None, false, global))
 }
@@ -164,12 +211,15 @@ fn print_notes(workload: &Workload) {
 
 /// Creates stopped workloads. After a failure, removes them again; they have not run yet.
 fn create_all(daemon: &DaemonClient, workloads: &[&Workload]) -> Result<()> {
+    let earlier_volumes = daemon.volumes(false)?;
     for (index, workload) in workloads.iter().enumerate() {
         print_notes(workload);
         if let Err(error) = upload::create(daemon, &workload.spec, packing(workload, false)) {
             for created in &workloads[..index] {
+                let mut inherited = earlier_volumes.iter().filter(|volume| volume.is_anonymous);
+                let has_data = inherited.any(|volume| volume_names(&created.spec).any(|name| *name == volume.name));
                 // The first error is the one to report.
-                let _ = daemon.remove(&created.spec.name, true).and_then(|job| wait::for_job(daemon, job));
+                let _ = daemon.remove(&created.spec.name, !has_data).and_then(|job| wait::for_job(daemon, job));
             }
             return Err(error.context(context(workload)));
         }
@@ -197,6 +247,12 @@ pub fn up(project: &Project, args: &UpArgs, global: &GlobalArgs) -> Result<Vec<S
     check_health_conditions(&workloads)?;
     daemon::ensure_running(global)?;
     let daemon = global.daemon()?;
+    let volumes = daemon.volumes(false)?;
+    let running = members(project, global)?;
+    for workload in &mut workloads {
+        inherit_anonymous_volumes(workload, &running, &volumes);
+        check_writable_paths(&workload.spec, &volumes).with_context(|| context(workload))?;
+    }
     create_volumes(&daemon, project, &workloads)?;
     remove_obsolete(project, &workloads, args, global)?;
     let mut existing = daemon.list()?;

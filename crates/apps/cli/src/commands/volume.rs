@@ -48,6 +48,9 @@ pub enum VolumeCommand {
         /// The volumes
         #[arg(required = true)]
         names: Vec<String>,
+        /// Print with a Go template, such as '{{.Name}}'
+        #[arg(short, long, value_name = "TEMPLATE")]
+        format: Option<String>,
     },
     /// Delete volumes or images that no workload uses, or the disks that a host has set aside
     #[command(alias = "remove")]
@@ -211,15 +214,33 @@ pub fn run(command: &VolumeCommand, global: &GlobalArgs) -> Result<u8> {
             target.create(&CreateArgs::default(), Some(&build), crate::host_files::volume_bytes(archive), global)
         }
         VolumeCommand::Rm(args) => return volume_objects::remove(args, global),
-        VolumeCommand::Inspect { names } => volume_objects::inspect(names, global),
+        VolumeCommand::Inspect { names, format } => volume_objects::inspect(names, format.as_deref(), global),
         VolumeCommand::Prune(args) => volume_objects::prune(args, global),
         VolumeCommand::Ls { source: None, list } => volume_objects::list(list, global),
         VolumeCommand::Ls { source: Some(source), .. } => Source::parse(source, global)?.list(global),
+        VolumeCommand::Cp { source, to, .. } if !source.contains(":/") && to.to_string_lossy().contains(":/") => {
+            Err(invalid_argument("`volume cp` only copies out of a volume", "use `pollux cp FILE WORKLOAD:/PATH`")
+                .into())
+        }
         VolumeCommand::Cp { source, to, damaged } => Source::parse(source, global)?.copy(to, *damaged, global),
         VolumeCommand::Resize { source, size } => Source::parse(source, global)?.resize(*size, global),
         VolumeCommand::Export { source, output } => Source::parse(source, global)?.export(output.as_deref(), global),
     }
     .map(|()| 0)
+}
+
+/// Fails if a volume follows the directory `to`. Its next start would take the copies for edits.
+fn check_destination(to: &Path, global: &GlobalArgs) -> Result<()> {
+    let to = to.canonicalize().or_else(|_| std::path::absolute(to))?;
+    // An image must stay readable while the daemon is down.
+    let volumes = global.daemon().ok().and_then(|daemon| daemon.volumes(false).ok()).unwrap_or_default();
+    let is_followed = |path: &String| to.starts_with(Path::new(path).canonicalize().unwrap_or_else(|_| path.into()));
+    if let Some(volume) = volumes.iter().find(|volume| volume.host_path.as_ref().is_some_and(is_followed)) {
+        let message =
+            format!("cannot copy to {}: the volume {} would take the files for your edits", to.display(), volume.name);
+        return Err(invalid_argument(message, "name a directory that no workload mounts").into());
+    }
+    Ok(())
 }
 
 fn is_image(name: &str) -> bool {
@@ -436,10 +457,17 @@ impl<'a> Source<'a> {
     }
 
     fn copy(&self, to: &Path, is_damaged: bool, global: &GlobalArgs) -> Result<()> {
+        check_destination(to, global)?;
         let (volume, id) = self.open(if to.is_dir() { to } else { to.parent().unwrap_or(to) }, is_damaged, global)?;
         let to =
             Path::new(&self.path).file_name().filter(|_| to.is_dir()).map_or_else(|| to.into(), |name| to.join(name));
-        let volume::CopySummary { omitted, damaged } = volume.copy_to(id, &to)?;
+        let add_hint = |error| match Error::from_chain(&error) {
+            found if found.code == ErrorCode::AlreadyExists => {
+                found.hint("no file is overwritten; name a new directory").into()
+            }
+            _ => anyhow::Error::from(error),
+        };
+        let volume::CopySummary { omitted, damaged } = volume.copy_to(id, &to).map_err(add_hint)?;
         let mut text = format!("copied to {}", to.display());
         text.extend((omitted > 0).then(|| format!("; left out {omitted} devices, pipes or sockets")));
         text.extend(damaged.iter().map(|file| format!("\ndamaged: {}", sanitize(file))));

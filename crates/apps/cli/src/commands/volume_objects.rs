@@ -1,10 +1,11 @@
 //! `pollux volume create`, `ls`, `inspect`, `rm` and `prune`: the volumes as objects of the cluster.
 
 use super::{daemon, workload};
-use crate::errors::{from_command, invalid_argument, render};
+use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use crate::mount_args::is_image_name;
 use crate::output::{self, or_dash};
+use crate::template::Format;
 use anyhow::{Result, ensure};
 use clap::Args;
 use pollux_api::{
@@ -171,9 +172,19 @@ pub fn list(args: &ListArgs, global: &GlobalArgs) -> Result<()> {
     })
 }
 
-pub fn inspect(names: &[String], global: &GlobalArgs) -> Result<()> {
+pub fn inspect(names: &[String], format: Option<&str>, global: &GlobalArgs) -> Result<()> {
     let daemon = global.daemon()?;
     let volumes = names.iter().map(|name| daemon.volume(name)).collect::<Result<Vec<_>, _>>()?;
+    if let Some(format) = format.map(Format::parse).transpose()? {
+        for volume in &volumes {
+            let mut fields = serde_json::to_value(volume)?;
+            fields["Name"] = fields["name"].clone();
+            fields["Labels"] = fields["labels"].clone();
+            fields["CreatedAt"] = output::format_time(volume.created_ms).into();
+            println!("{}", format.render(&fields)?);
+        }
+        return Ok(());
+    }
     if global.json {
         return volumes.iter().try_for_each(|volume| global.print(volume, ""));
     }
@@ -183,17 +194,7 @@ pub fn inspect(names: &[String], global: &GlobalArgs) -> Result<()> {
 
 /// Returns the exit status. After a failure, it goes on with the other names.
 pub fn remove(args: &RemoveArgs, global: &GlobalArgs) -> Result<u8> {
-    if let [name] = &args.names[..] {
-        return remove_one(name, args, global).map(|()| 0);
-    }
-    let mut status = 0;
-    for name in &args.names {
-        if let Err(error) = remove_one(name, args, global) {
-            eprintln!("{}", render(&from_command(&error, "remove the volume"), global.json));
-            status = 1;
-        }
-    }
-    Ok(status)
+    workload::for_each_name(&args.names, "remove the volume", global, |name| remove_one(name, args, global))
 }
 
 fn remove_one(name: &str, args: &RemoveArgs, global: &GlobalArgs) -> Result<()> {
@@ -240,9 +241,19 @@ fn remove_files(image: &Path, is_confirmed: bool, global: &GlobalArgs) -> Result
     global.print_message(format_args!("removed {text} on {hosts}"))
 }
 
+/// Says that `volume` stays, if it stands for a path of a host.
+pub fn report_kept(VolumeInfo { name, host_path, .. }: &VolumeInfo) {
+    if let Some(path) = host_path {
+        tracing::info!("the data of {} stays; `pollux volume rm {name}` deletes it", output::sanitize(path));
+    }
+}
+
 pub fn prune(args: &PruneArgs, global: &GlobalArgs) -> Result<()> {
     let daemon = global.daemon()?;
     let mut volumes = daemon.volumes(false)?;
+    for volume in volumes.iter().filter(|volume| args.all && volume.workload.is_none()) {
+        report_kept(volume);
+    }
     // Docker never deletes a directory of the host.
     volumes
         .retain(|volume| volume.workload.is_none() && volume.host_path.is_none() && (args.all || volume.is_anonymous));

@@ -161,6 +161,8 @@ fn malformed_request_gets_a_coded_error_and_leaves_nothing() {
     let tar = "application/x-tar";
     let oversized = format!(r#"{{"name": "{}", "role": "read"}}"#, "a".repeat(pollux_api::MAX_JSON_BYTES));
     let host_file = r#"{"name": "a", "machine": {"native": {"rootfs": "/etc/passwd"}}}"#;
+    let host_program =
+        r#"{"name": "a", "machine": {"native": {"container": [{"name": "a", "command": ["/bin/true"]}]}}}"#;
     for (line, kind, body, status, code) in [
         ("GET /v1/nothing", json, "", 404, "not-found"),
         ("PATCH /v1/workloads", json, "", 405, "invalid-request"),
@@ -175,6 +177,7 @@ fn malformed_request_gets_a_coded_error_and_leaves_nothing() {
         ("POST /v1/workloads", json, &oversized, 400, "invalid-request"),
         ("POST /v1/workloads", json, r#"{"name": "a", "colour": 1}"#, 422, "invalid-spec"),
         ("POST /v1/workloads", json, host_file, 422, "invalid-spec"),
+        ("POST /v1/workloads", json, host_program, 422, "invalid-spec"),
         ("POST /v1/workloads", tar, &"junk".repeat(999), 400, "invalid-request"),
     ] {
         let response = api.send_with(0, line, &[("Authorization", &bearer), ("Content-Type", kind)], body.as_bytes());

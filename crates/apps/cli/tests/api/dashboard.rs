@@ -149,7 +149,7 @@ fn attack_from_another_origin(api: &Api, browser: &Browser, host: usize) {
 fn page_shows_a_failover_and_switches_over() {
     pollux_testing::require!("chromedriver");
     let api = Api::start(3);
-    let port = api.run_service("");
+    let port = api.run_service("-v data:/data");
     let [primary, backup] = api.cluster.wait_for_primary_and_backup();
     let third = 3 - primary - backup;
     let browser = Browser::start(&api);
@@ -162,6 +162,7 @@ fn page_shows_a_failover_and_switches_over() {
     browser.press(&format!("{}{ENTER}", api.admin));
     browser.expect(&card(primary), "Fails over: vm");
     browser.expect("#log", "started");
+    browser.expect("[data-volume=data]", "vm");
     session.check();
 
     api.cluster.signal(primary, Signal::KILL);

@@ -46,7 +46,7 @@ fn needless_failover_keeps_the_files_of_the_old_primary() {
     let directory = cluster.host_dir(primary).join("vms/vm");
     // An open file keeps its inode, so no replacement can get the same number.
     let mut files = Vec::new();
-    for name in [&machine.image_files()[0], &machine.disks()[0].path] {
+    for name in [&machine.image_files()[0], &"volume0.img".into()] {
         let path = directory.join(name);
         files.push((std::fs::File::open(&path).expect("open a file of the workload"), path));
     }
@@ -55,7 +55,8 @@ fn needless_failover_keeps_the_files_of_the_old_primary() {
         signal_process(pid, Signal::STOP);
         eventually("the backup takes over", || cluster.status(backup).role.is_primary().then_some(()));
         service.check();
-        signal_process(pid, Signal::CONT);
+        // Its daemon may have ended the process by now.
+        let _ = rustix::process::kill_process(rustix::process::Pid::from_raw(pid as i32).unwrap(), Signal::CONT);
     });
     assert_eq!(hosts, [backup, primary]);
     for (file, path) in files {

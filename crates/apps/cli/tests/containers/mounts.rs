@@ -131,10 +131,13 @@ fn volume_follows_the_files_of_the_host_and_keeps_later_writes() {
     edit("written", "host\n", long_ago);
     edit("edited", "3\n", long_ago);
     let output = run("bad started", 1);
-    assert!(output.contains("later in the workload: \"written\"\nhint: `touch`"), "{output}");
+    assert!(output.contains("later in the workload: \"written\"\nhint: to keep"), "{output}");
     edit("written", "host\n", SystemTime::now() + Duration::from_secs(60));
     edit("edited", "2\n", long_ago);
-    run(&format!("{expected}; same $(cat written) host"), 0);
+    run(&format!("{expected}; same $(cat written) host; put written normalized"), 0);
+    // A change that is reverted brings the previous file back, with its old time.
+    edit("written", "1\n", long_ago);
+    run("same $(cat written) 1", 0);
 
     std::fs::remove_dir_all(project.path("host")).unwrap();
     std::fs::create_dir(project.path("host")).unwrap();

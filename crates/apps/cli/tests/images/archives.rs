@@ -75,7 +75,7 @@ fn flags_that_cannot_mean_what_they_mean_to_docker_are_refused() {
         ("-it tool", ErrorCode::InvalidArgument, "not a terminal"),
         ("-P -- true", ErrorCode::InvalidArgument, "need an image"),
         ("Tool", ErrorCode::InvalidArgument, "invalid image name"),
-        ("-v /data tool", ErrorCode::InvalidSpec, "only a daemon"),
+        ("-v /data tool", ErrorCode::InvalidSpec, "only a cluster"),
         ("--restart unless-stopped tool", ErrorCode::InvalidSpec, "only a daemon"),
         ("--rootfs root tool", ErrorCode::InvalidSpec, "excludes"),
         ("both.toml", ErrorCode::InvalidSpec, "both.toml:2"),

@@ -128,8 +128,8 @@ services:
     init: true
     user: "7"
     volumes: ["./share:/share:ro"]
-    configs: [greeting]
-configs: { greeting: { content: hello } }
+    configs: [message]
+configs: { message: { content: hello } }
 "#;
 
 /// Stands for Docker: notes its arguments, and saves the image that the test has prepared.
@@ -171,7 +171,7 @@ fn services_share_a_directory_and_get_edits_and_new_volumes_before_and_after_a_f
             assert!(wait_for_writer() > count);
         }
         user.fail_on(&cluster, 2, "compose exec -T -u 0 reader mv /share/now /share/other", "Read-only");
-        assert_eq!(run("exec -T reader cat /greeting"), "hello");
+        assert_eq!(run("exec -T reader cat /message"), "hello");
 
         // The workload's own file stays beside the edited one.
         run(&format!("exec -T writer cp /etc/app/c /etc/app/{round}"));
@@ -268,4 +268,51 @@ fn web_application_loses_no_request_and_no_row_when_each_host_is_powered_off() {
         eventually("the application responds", || Some(request("GET", 0)).filter(|text| !text.starts_with("curl")));
     assert_eq!(count, format!("{rows} {rows}"));
     println!("{rows} requests; the longest took {longest:.2?}");
+}
+
+#[test]
+fn service_keeps_its_data_when_others_join_it_and_when_it_is_renamed() {
+    let cluster = Cluster::start(2);
+    let user = User::new();
+    import_shell(&user);
+    user.write("key", "first");
+    let write_file = |db: &str, other: &str| {
+        let db = format!("db: {{ image: shell, secrets: [key], volumes: [/rows, './data/db:/db'], {db} }}");
+        let top = "name: p\nsecrets: { key: { file: key } }\nx-pollux: { update: { min-healthy-time: 0s } }";
+        user.write("compose.yaml", format!("{top}\nservices:\n  {db}\n  {other}"));
+    };
+    let run = |args: &str| user.run_on(&cluster, 0, args);
+    let check = || assert_eq!(run("compose exec -T db cat /rows/file /db/file"), "firstfirst");
+    write_file("", "");
+    run("compose up -d");
+    run("compose exec -T db cp /run/secrets/key /rows/file");
+    run("compose exec -T db cp /run/secrets/key /db/file");
+    user.write("key", "second");
+    run("compose restart");
+    assert_eq!(run("compose exec -T db cat /run/secrets/key"), "second");
+
+    for (db, other, cause) in [
+        ("", "backup: { image: shell, volumes: ['./data:/all'] }", "which it would not see"),
+        ("", "backup: { image: shell, command: absent, volumes: ['./data/db:/db:ro'] }", "absent"),
+        ("container_name: renamed, command: absent", "", "absent"),
+    ] {
+        write_file(db, other);
+        user.fail_on(&cluster, 0, "compose up -d", cause);
+        check();
+    }
+    write_file("", "backup: { image: shell, volumes: ['./data/db:/db:ro'] }");
+    run("compose up -d");
+    assert_eq!(run("compose ps -q"), "p-db\n");
+    check();
+    write_file("container_name: renamed", "");
+    run("compose up -d");
+    check();
+
+    user.fail_on(&cluster, 0, "volume cp renamed:/db data/db", "for your edits");
+    assert!(run("run -d --name reader -v ./data:/all:ro shell").contains("lacks what workloads have written"));
+    user.fail_on(&cluster, 0, "compose -p other up -d", "which it would not see");
+    write_file("colour: red", "");
+    user.fail_on(&cluster, 0, "compose down -v -y", "colour");
+    write_file("container_name: renamed", "");
+    assert!(run("compose down -v -y").contains("data/db stays"));
 }

@@ -104,6 +104,25 @@ fn named_volume_outlives_its_workloads_and_their_hosts() {
 }
 
 #[test]
+fn volume_survives_the_host_of_a_workload_that_has_not_used_it_yet() {
+    let cluster = Cluster::start(2);
+    let user = User::new();
+    import_shell(&user);
+    let run = |host, args: &str| user.run_on(&cluster, host, args);
+    run(0, "run -d --name first -v data:/seed shell");
+    run(0, "run -d --name second shell");
+    let lost = primary_of(&cluster, "second");
+    run(0, "rm -f first");
+    wait_for_copies(&cluster, 0, "data");
+    run(0, "stop second");
+    run(0, "apply --name second -v data:/data");
+    run(0, "volume ls second:/data/file");
+    cluster.signal(lost, Signal::KILL);
+    eventually("the workload is removed", || cluster.run(1 - lost, &["rm", "second"]).ok());
+    run(1 - lost, "volume ls data:/file");
+}
+
+#[test]
 fn edits_of_mounted_files_arrive_before_and_after_a_failover() {
     let cluster = Cluster::start(3);
     let user = User::new();
@@ -139,5 +158,6 @@ fn edits_of_mounted_files_arrive_before_and_after_a_failover() {
     run("exec app cp /seed/file /etc/writable.conf");
     run("restart app");
     assert_eq!(read_all(), "4from the image4");
+    user.fail_on(&cluster, 0, "apply --name app -- cat /absent", "app has printed: cat: /absent");
     user.fail_on(&cluster, 0, "run -d -v /var/run/docker.sock:/var/run/docker.sock shell", "container engine");
 }

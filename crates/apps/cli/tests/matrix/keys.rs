@@ -160,7 +160,7 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("machine.native.container.stop-signal", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
     ("machine.native.container.depends-on.NAME", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
     ("machine.native.container.tmpfs", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
-    ("machine.native.container.image", 0, [NotApplicable, TestedIn("containers/cluster.rs")]),
+    ("machine.native.container.image", 0, [NotApplicable, TestedIn("images/compose.rs")]),
     ("machine.native.container.overlay", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
     ("machine.native.container.entrypoint", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
     ("machine.native.container.health", 0, [NotApplicable, TestedIn("containers/cluster.rs")]),

@@ -94,7 +94,7 @@ fn archives_are_exchanged_with_gnu_tar() {
             $0 volume export a.img -o whole.tar; head -c 1024 whole.tar > part.tar
             ! $0 volume resize a.img 1M 2>&1 || exit; $0 volume rm --yes a.img; [ ! -e a.img -a ! -e a.img.pollux-changes ]
         done
-        ! $0 volume import a.img part.tar 2>&1 || exit; ! $0 volume rm --yes whole.tar 2>&1 || exit
+        ! $0 volume import a.img part.tar 2>&1 || exit; ! $0 volume rm --yes ./whole.tar 2>&1 || exit
         tar -C in --format=pax --sparse -c . > sparse.tar; ! $0 volume import a.img sparse.tar 2>&1 || exit
         tar -C in -Pc ../part.tar > escape.tar; ! $0 volume import a.img escape.tar 2>&1 || exit; [ ! -e a.img ]"#;
     let output = shell(temp.path(), script);

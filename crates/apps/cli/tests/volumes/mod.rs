@@ -72,7 +72,7 @@ fn acknowledged_writes_survive_the_loss_of_both_hosts() {
     assert_eq!(new_client.expected_count, client.expected_count + 1);
     new_client.assert_increments(50, &restarted);
     let out = path_in(setup.dir(), "out");
-    run_ok(setup.dir(), &["volume", "cp", &path_in(setup.dir(), "b:/count"), &out]);
+    run_ok(setup.dir(), &["volume", "cp", &path_in(setup.dir(), "b.img:/count"), &out]);
     assert_eq!(
         std::fs::read(&out).expect("read the copied file"),
         new_client.expected_count.to_le_bytes(),

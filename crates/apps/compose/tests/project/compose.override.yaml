@@ -3,4 +3,5 @@ services:
     command: [migrate, --to, "8"]
     environment: [LEVEL=override]
     cap_add: [SETUID]
-    deploy: { resources: { limits: { memory: 64M, cpus: "0.5" } } }
+    mem_limit: 64m
+    cpus: 0.5

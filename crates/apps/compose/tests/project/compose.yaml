@@ -30,7 +30,7 @@ services:
       - /var/cache/app
     secrets:
       - password
-      - { source: password, target: other }
+      - { source: token, target: other }
     labels: [team=shop, public]
     networks:
       front:
@@ -39,7 +39,6 @@ services:
       db: { condition: service_healthy }
       migrate: { condition: service_completed_successfully }
     mem_limit: 512m
-    x-pollux: { ip: 10.1.0.50/24, protection: { backups: 2 } }
   migrate:
     <<: *common
     restart: "no"
@@ -54,6 +53,7 @@ services:
     restart: always
     environment: { PORT: 5432, PASSED: , PRICE: "$$5" }
     labels: { backup: daily }
+    deploy: { resources: { limits: { memory: 1G } } }
     volumes:
       - { type: volume, source: rows, target: /var/lib/postgresql/data }
     networks: [back]
@@ -65,3 +65,4 @@ networks:
   back: { driver: bridge }
 secrets:
   password: { file: ./web.env }
+  token: { file: ./web.env }

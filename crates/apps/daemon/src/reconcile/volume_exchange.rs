@@ -107,6 +107,12 @@ impl<S: Store> VolumeExchange<S> {
                 return Err(volumes::in_use(name, &other));
             }
             volume.taken_by = Some(workload.clone());
+            // A project's directory may have moved.
+            let mut specified =
+                self.record.spec.machine.volumes().iter().filter(|own| own.name.as_deref() == Some(name));
+            if let Some(host) = specified.find_map(|own| own.host.as_ref()) {
+                volume.host_path = Some(host.path.clone());
+            }
             Ok(volume.clone())
         })
     }

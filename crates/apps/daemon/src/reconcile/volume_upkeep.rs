@@ -11,7 +11,7 @@ use crate::store::records::{self, Store, WorkloadRecord};
 use crate::store::volume_record::VolumeRecord;
 use crate::store::volumes;
 use pollux_api::Error;
-use pollux_cluster::{ClusterView, HostName, State};
+use pollux_cluster::{ClusterView, Containment, HostName, State};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -50,8 +50,15 @@ fn choose_action(copy: &VolumeRecord, stored: Option<&VolumeRecord>, local_host:
             _ => CopyAction::SetAside,
         };
     }
-    if stored.is_deleted || stored.serial > copy.serial {
+    if stored.is_deleted {
         return CopyAction::Delete;
+    }
+    if stored.serial > copy.serial {
+        // A restored store gives out serial numbers again.
+        return match copy.content.version.containment_in(&stored.content.version) {
+            Containment::Ahead(_) | Containment::Forked => CopyAction::SetAside,
+            _ => CopyAction::Delete,
+        };
     }
     if stored.serial < copy.serial {
         return CopyAction::RestoreRecord;

@@ -76,8 +76,17 @@ impl<S: Store> Handler<S> {
                 self.replace_content(&record, &image, record.size.and(Some(ByteSize(*capacity))))?
             }
             DetachedRequest::Read => {
+                // A workload that takes the volume meanwhile writes to the same file.
+                let file = File::open(&image)?;
+                let modified = file.metadata()?.modified()?;
+                let check = || match file.metadata()?.modified()? == modified {
+                    true => Ok(()),
+                    false => {
+                        Err(std::io::Error::other(wrong_state(format!("a workload has changed the volume {name}"))))
+                    }
+                };
                 wire::send(client, &Response::Attached, &[])?;
-                return Ok(send_file(&File::open(&image)?, client, || Ok(()))?);
+                return Ok(send_file(&file, client, check)?);
             }
             DetachedRequest::Replace => {
                 let capacity = Volume::open(&image)?.usage().capacity;

@@ -212,6 +212,15 @@ impl<S: Store> Handler<S> {
                 let error = wrong_state(format!("cannot remove {name}: it is not stopped"));
                 return Err(error.hint(format!("run `pollux stop {name}` first, or use `pollux rm --force`")));
             }
+            if disk_host.is_err() {
+                // The workload has not run with these, so the copies from which it has got them are still current.
+                record.attached.retain(|own| {
+                    let stored = snapshot.records.volume(&own.volume.name);
+                    let mut holders = stored.iter().flat_map(|stored| &stored.hosts);
+                    let has_copy = own.volume.serial == 0 || holders.any(|host| snapshot.view.is_alive(host));
+                    claim.generation > own.after_generation || !has_copy
+                });
+            }
             let mut attached = record.attached.iter().map(|attached| &attached.volume);
             let kept = attached.find(|volume| !delete_data || !volume.is_anonymous);
             match (kept.filter(|_| record.state.desired != DesiredState::Deleted), &disk_host) {
@@ -271,12 +280,17 @@ impl<S: Store> Handler<S> {
         spec.console.get_or_insert(Console::Attach);
         spec.add_default_net();
         spec.validate_managed()?;
-        if let Machine::Native(native) = &spec.machine
-            && let Some(bind) =
-                native.all_containers().iter().flat_map(|own| &own.binds).find(|own| own.host.archive.is_none())
-        {
-            // A replica would read the path on its own host.
-            return Err(missing_file_error(&bind.host.path));
+        if let Machine::Native(native) = &spec.machine {
+            // A replica would read these paths on its own host.
+            for container in native.all_containers() {
+                if let Some(bind) = container.binds.iter().find(|bind| bind.host.archive.is_none()) {
+                    return Err(missing_file_error(&bind.host.path));
+                }
+                let has_program = !container.entrypoint.is_empty() || !container.command.is_empty();
+                if has_program && container.rootfs.is_none() {
+                    return Err(missing_file_error("rootfs.tar".as_ref()));
+                }
+            }
         }
         crate::network::check_health_path(&self.config, spec)?;
         spec.protection.prefer.iter().try_for_each(|host| require_known_host(&snapshot.view, &HostName(host.clone())))

@@ -82,6 +82,7 @@ fn volume_info(view: &ClusterView, volume: &VolumeRecord, user: Option<&Workload
         created_ms: volume.created_ms,
         is_anonymous: volume.is_anonymous,
         host_path: volume.host_path.as_ref().map(|path| path.display().to_string()),
+        is_copied_once: volume.is_copied_once,
         size: volume.size,
         usage,
     }
@@ -144,6 +145,7 @@ impl<S: Store> Handler<S> {
                 let invalid = |error| Error { code: ErrorCode::DiskError, ..spec_error(&record.name, error) };
                 record.content = describe_image(image).map_err(invalid)?;
                 record.serial = 1;
+                record.is_copied_once = volume.host.as_ref().is_some_and(|host| host.archive.is_none());
                 record.hosts = vec![self.config.name.clone()];
             }
             plan.gained_bytes = plan.gained_bytes.saturating_add(record.promised_bytes());

@@ -34,6 +34,8 @@ pub(crate) struct VolumeRecord {
     pub(crate) is_anonymous: bool,
     /// The directory or file of a client's machine that it stands for.
     pub(crate) host_path: Option<PathBuf>,
+    /// It got the files of that path only at its creation.
+    pub(crate) is_copied_once: bool,
     /// The last workload that has started to attach it. No other may do so while that one uses it.
     pub(crate) taken_by: Option<WorkloadName>,
     /// Counts its contents. While it is 0, the volume is empty and needs no copy.

@@ -15,6 +15,7 @@ use utoipa::ToSchema;
 /// The table `[machine.native]`, `[machine.riscv]` or `[machine.kvm]`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
+#[expect(clippy::large_enum_variant, reason = "a workload has one, and a box would hinder every pattern")]
 pub enum Machine {
     Native(Native),
     /// An emulated RV64 machine.

@@ -28,6 +28,10 @@ const SYSTEM_ROOTS: [&str; 3] = ["/", "/run", "/var/run"];
 /// Options of `--volume` that ask for SELinux labels, a propagation or a consistency. Nothing else shares the files.
 const OPTIONS_WITHOUT_EFFECT: [&str; 11] =
     ["z", "Z", "private", "rprivate", "shared", "rshared", "slave", "rslave", "cached", "delegated", "consistent"];
+/// The host's settings, which containers only read. A writable mount would tie all its users to one volume. Each includes
+/// what is below it.
+const SETTINGS_PATHS: [&str; 5] =
+    ["/etc/localtime", "/etc/timezone", "/etc/machine-id", "/etc/ssl/certs", "/usr/share/zoneinfo"];
 /// The most bytes of a path's last component in the name of its volume.
 const MAX_NAME_PART_BYTES: usize = 24;
 
@@ -175,7 +179,8 @@ impl MountRequest {
         Ok(request)
     }
 
-    /// Makes a path of the host absolute, without `.` and `..` components.
+    /// Makes a path of the host absolute, without `.` and `..` components. The host's own settings, such as its time
+    /// zone, become read-only.
     pub fn resolve_path(&mut self, base: &Path) {
         let (MountSource::Host(path) | MountSource::Image(path)) = &mut self.source else { return };
         let mut resolved = PathBuf::new();
@@ -185,6 +190,7 @@ impl MountRequest {
                 other => resolved.push(other),
             }
         }
+        self.mount.read_only |= SETTINGS_PATHS.iter().any(|settings| resolved.starts_with(settings));
         *path = resolved;
     }
 

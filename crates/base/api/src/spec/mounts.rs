@@ -13,8 +13,6 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use utoipa::ToSchema;
 
-/// The most volumes of one workload. Each takes a device slot.
-const MAX_VOLUMES: usize = 64;
 /// The directories that the library OS provides. Only `/dev/shm` can have another mount.
 pub const RESERVED_MOUNTS: [&str; 3] = ["/dev", "/proc", "/sys"];
 
@@ -200,7 +198,6 @@ impl Native {
             ensure(is_valid, key, format!("{name:?} is not a valid name"), "use letters, digits, '-', '_' and '.'")?;
             ensure(names.insert(name), key, format!("two volumes are named {name}"), "give one volume two mounts")?;
         }
-        let hint = "keep more directories in one volume";
-        ensure(self.volumes.len() <= MAX_VOLUMES, "machine.native.volume", format!("more than {MAX_VOLUMES}"), hint)
+        Ok(())
     }
 }

@@ -141,7 +141,7 @@ impl Spec {
         let Machine::Native(native) = &self.machine else { return Ok(()) };
         let is_local = native.volumes.iter().all(|volume| volume.name.is_none() && !volume.has_no_source());
         let cause = "only a cluster keeps named and anonymous volumes";
-        let hint = "add -d; or name a directory or an image, as in -v ./data:/data";
+        let hint = "add -d; to look into a volume, use `pollux volume ls`, `cp` or `export`";
         ensure(is_local, "machine.native.volume", cause, hint)
     }
 

@@ -1,7 +1,7 @@
 //! Converts the specification of a native workload to the configuration of its library OS.
 
 use super::interface::{boot_time_ns, read_boot_file, rng_seed};
-use super::native::{NO_PROGRAM, open_boot_image, open_rootfs, read_secret};
+use super::native_files::{NO_PROGRAM, open_boot_image, open_rootfs, read_secret};
 use anyhow::{Context, Result, ensure};
 use pollux_api::OutputLog;
 use pollux_api::Spec;

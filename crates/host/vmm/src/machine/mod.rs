@@ -12,6 +12,7 @@ mod kvm;
 mod libos_config;
 pub mod load;
 mod native;
+mod native_files;
 mod orbit;
 pub mod readonly_disks;
 mod riscv;
@@ -61,7 +62,7 @@ pub fn pack_files(spec: &Spec) -> Result<PackedFiles> {
     let directory = private_directory()?;
     let mut spec = spec.clone();
     if let Machine::Native(native) = &mut spec.machine {
-        native::pack_files(native, &std::path::absolute(directory.path())?)?;
+        native_files::pack_files(native, &std::path::absolute(directory.path())?)?;
     }
     Ok(PackedFiles { spec, _directory: directory, _disks: disks })
 }

@@ -35,6 +35,8 @@ struct Entry {
     /// Of a regular file's data, or of a symbolic link's target.
     hash: u128,
     mtime_ns: i64,
+    /// The hash of the version that was applied before this one. A change that is reverted brings it back.
+    previous_hash: Option<u128>,
 }
 
 impl Entry {
@@ -97,7 +99,8 @@ impl Vfs {
                 if inode.kind() == S_IFDIR {
                     directories.push((path.clone(), entry.ino));
                 }
-                manifest.insert(path, Entry { mode: inode.mode, hash: xxh3_128(content), mtime_ns: inode.times[1] });
+                let hash = xxh3_128(content);
+                manifest.insert(path, Entry { mode: inode.mode, hash, mtime_ns: inode.times[1], previous_hash: None });
             }
         }
         manifest
@@ -153,10 +156,11 @@ impl Vfs {
             let is_conflict = remaining(path).is_some_and(|inode| match &inode.data {
                 InodeData::Directory(directory) => !entry.is_directory() && !directory.entries.is_empty(),
                 _ if applied.is_some_and(|applied| applied.mtime_ns == inode.times[1]) => false,
+                _ if applied.is_some_and(|applied| applied.previous_hash == Some(entry.hash)) => false,
                 _ => seconds(inode.times[1]) > seconds(entry.mtime_ns),
             });
             if is_below_file || is_conflict { &mut plan.conflicts } else { &mut plan.copies }.push(path.clone());
-            plan.manifest.insert(path.clone(), entry);
+            plan.manifest.insert(path.clone(), Entry { previous_hash: applied.map(|applied| applied.hash), ..entry });
         }
         plan
     }
@@ -179,8 +183,7 @@ fn describe_conflicts(paths: &[Path]) -> String {
     }
     format!(
         "these files have changed on the host, and later in the workload: {}\n\
-         hint: `touch` a file on the host to make it replace the workload's, or first fetch the workload's with \
-         `pollux volume cp`",
+         hint: to keep the workload's version, remove the file on the host; to discard it, `touch` the host's",
         names.join(", ")
     )
 }
