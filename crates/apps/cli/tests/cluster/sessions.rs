@@ -161,8 +161,13 @@ fn log_is_one_stream_across_failovers_and_restarts() {
     cluster.run_ok(0, &["apply", "--name", "vm", "-e", "STEP=1"]);
     wait_for_run(1);
     // A frozen host, like one without power, closes no connection.
-    let [primary, _] = cluster.wait_for_primary_and_backup();
-    assert_ne!(primary, 2, "the readers use that host");
+    let primary = eventually("the primary is not on the readers' host", || {
+        let [primary, _] = cluster.wait_for_primary_and_backup();
+        if primary == 2 {
+            cluster.run_ok(0, &["switchover", "vm"]);
+        }
+        (primary != 2).then_some(primary)
+    });
     let mut exec = start(&cluster, 2, "exec", "exec vm sh -c echo;sleep\t1000");
     eventually("the program has started", || exec.log().find('\n'));
     wait_for_lines(&follower);

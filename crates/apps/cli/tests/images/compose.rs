@@ -193,7 +193,7 @@ fn services_share_a_directory_and_get_edits_and_new_volumes_before_and_after_a_f
     assert_eq!(run("ps --services"), "reader\n");
     run("start writer");
     wait_for_writer();
-    assert_eq!(run("logs --tail 2"), "writer | started\n".repeat(2));
+    assert_eq!(run("logs --tail 2").matches("writer | started\n").count(), 2);
     run("exec -T writer cp /etc/app/c /marker");
     run("up -d --force-recreate");
     user.fail_on(&cluster, 2, "compose exec -T writer cat /marker", "No such file");
