@@ -191,6 +191,34 @@ CHILD_STEP(2, change_attributes)
         CHECK(personality, ~0u);
 }
 
+/* A filter with random instructions decides about `getsid`. It can only allow the syscall, or make it fail. */
+CHILD_STEP(1, filter_syscalls)
+{
+    NEEDS(NO_SECCOMP);
+    struct sock_filter rules[12];
+    rules[0] = (struct sock_filter)BPF_STMT(BPF_LD | BPF_ABS, 0);
+    rules[1] = (struct sock_filter)BPF_JUMP(BPF_JMP | BPF_JEQ, __NR_getsid, 0, 9);
+    rules[2] = (struct sock_filter)BPF_STMT(BPF_LDX | BPF_IMM, 1 + below(40));
+    rules[3] = (struct sock_filter)BPF_STMT(BPF_ST, 1);
+    for (u32 i = 4; i < 8; i++) {
+        u32 operation = below(11) << 4, comparison = below(5) << 4, source = PICK(BPF_K, BPF_X);
+        u32 code = PICK(BPF_ALU | operation | source, BPF_JMP | comparison | source, BPF_LD | BPF_MEM, BPF_STX);
+        rules[i].code = OR_BAD(code, BPF_LD | BPF_H | BPF_ABS, BPF_RET | BPF_X);
+        rules[i].k = (code & 7) == BPF_ALU ? below(34) : i < 7;
+        rules[i].jt = below(8 - i);
+        rules[i].jf = OR_BAD(0, 12);
+    }
+    rules[8] = (struct sock_filter)BPF_STMT(BPF_ALU | BPF_AND, 127);
+    rules[9] = (struct sock_filter)BPF_STMT(BPF_ALU | BPF_OR, SECCOMP_RET_ERRNO);
+    rules[10] = (struct sock_filter)BPF_STMT(BPF_RET | BPF_A, 0);
+    rules[11] = (struct sock_filter)BPF_STMT(BPF_RET, SECCOMP_RET_ALLOW);
+    struct sock_fprog program = { COUNT(rules), rules };
+    CHECK(prctl, PR_SET_NO_NEW_PRIVS, OR_BAD(1, 0));
+    CHECK(seccomp, OR_BAD(SECCOMP_SET_MODE_FILTER, BAD_COMMAND), OR_BAD(0, 1 << 20), POINTER(&program));
+    CHECK(prctl, PR_GET_SECCOMP);
+    CHECK_ERROR(getsid);
+}
+
 STEP(1)
 {
     if (!CHECK(prctl, PR_SET_NAME, POINTER(&"a name of more than 15 bytes"[below(28)])))

@@ -15,10 +15,12 @@
 #include <linux/aio_abi.h>
 #include <linux/capability.h>
 #include <linux/close_range.h>
+#include <linux/filter.h>
 #include <linux/futex.h>
 #include <linux/kcmp.h>
 #include <linux/membarrier.h>
 #include <linux/openat2.h>
+#include <linux/seccomp.h>
 #include <mqueue.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>

@@ -38,6 +38,7 @@ use crate::sysctl::Sysctls;
 use crate::table::Table;
 use crate::task::container::Containers;
 use crate::task::process::Process;
+use crate::task::seccomp::Seccomp;
 use crate::task::sharing::Sharing;
 use crate::task::thread::{Task, TaskState};
 use crate::time::clock::{IoCounts, LoadAverage, Usage};
@@ -122,8 +123,8 @@ pub struct Libos {
     pub(crate) random: ChaChaRng,
     pub(crate) outputs: VecDeque<Output>,
     pub(crate) report: UnsupportedReport,
-    /// The most recent crashes of programs, oldest first. Only observers read it.
-    pub(crate) crash_log: VecDeque<pollux_view::LogRecord>,
+    /// The most recent crashes of programs and actions of seccomp filters, oldest first. Only observers read it.
+    pub(crate) kernel_log: VecDeque<pollux_view::LogRecord>,
     pub(crate) trace: Option<VecDeque<String>>,
     /// The status with which the machine exits, once it is known.
     pub(crate) exit_status: Option<i32>,
@@ -192,7 +193,7 @@ impl Libos {
             posix_queues: PosixQueues::default(),
             outputs: VecDeque::new(),
             report: UnsupportedReport::default(),
-            crash_log: VecDeque::new(),
+            kernel_log: VecDeque::new(),
             trace: None,
             exit_status: None,
             is_powered_off: false,
@@ -208,8 +209,10 @@ impl Libos {
         let Some(mut ctx) = SyscallContext::new(self, regs, backend) else { return self.schedule(regs, backend) };
         let number = ctx.regs.syscall_number();
         let args = ctx.regs.arguments();
-        ctx.task().progress = Default::default();
-        let result = ctx.execute(number, args);
+        let task = ctx.task();
+        task.progress = Default::default();
+        let denial = if matches!(task.seccomp, Seccomp::Disabled) { None } else { ctx.check_seccomp(number, args) };
+        let result = denial.unwrap_or_else(|| ctx.execute(number, args));
         if let Ok(value) = result
             && !ctx.has_signal()
         {

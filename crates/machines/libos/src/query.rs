@@ -163,7 +163,7 @@ impl<'a> Reader<'a> {
             ..Default::default()
         };
         let programs = os.processes.values().map(|process| self.program(process)).collect::<QueryResult<_>>()?;
-        let log = os.crash_log.iter().cloned().collect();
+        let log = os.kernel_log.iter().cloned().collect();
         Ok(GuestView { icount: self.host.steps(), system, programs, sockets: self.sockets()?, log })
     }
 

@@ -14,7 +14,7 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
     _NSIG, BUS_ADRALN, BUS_ADRERR, FPE_INTDIV, ILL_ILLOPN, RLIMIT_SIGPENDING, SEGV_ACCERR, SEGV_MAPERR, SI_KERNEL,
-    SI_TIMER, SI_USER, SIGRTMIN, TRAP_TRACE, kernel_sigaction,
+    SI_TIMER, SI_USER, SIGRTMIN, SYS_SECCOMP, TRAP_TRACE, kernel_sigaction,
 };
 pub(crate) use linux_raw_sys::general::{
     SIGBUS, SIGCHLD, SIGCONT, SIGFPE, SIGHUP, SIGILL, SIGINT, SIGKILL, SIGQUIT, SIGSEGV, SIGSTOP, SIGSYS, SIGTERM,
@@ -70,6 +70,8 @@ impl SigAction {
 pub(crate) struct SigInfo {
     pub(crate) signal: u32,
     pub(crate) code: i32,
+    /// `si_errno`.
+    pub(crate) errno: i32,
     /// The union of fields that depend on the cause.
     pub(crate) words: [u64; 4],
     /// Trap number, error code and fault address for the signal frame.
@@ -83,17 +85,23 @@ fn pair(low: u32, high: u32) -> u64 {
 impl SigInfo {
     /// A signal without a sender (`SI_KERNEL`).
     pub(crate) fn kernel(signal: u32) -> Self {
-        Self { signal, code: SI_KERNEL as i32, words: [0; 4], fault: [0; 3] }
+        Self { signal, code: SI_KERNEL as i32, errno: 0, words: [0; 4], fault: [0; 3] }
     }
 
     /// A signal from the process `pid` of the user `uid`. `value` is `si_value`, or a child's `si_status`.
     pub(crate) fn from_process(signal: u32, code: i32, (pid, uid): (u32, u32), value: u64) -> Self {
-        Self { signal, code, words: [pair(crate::ids::local_id(pid), uid), value, 0, 0], fault: [0; 3] }
+        Self { signal, code, errno: 0, words: [pair(crate::ids::local_id(pid), uid), value, 0, 0], fault: [0; 3] }
     }
 
     /// The expiry of a POSIX timer.
     pub(crate) fn from_timer(signal: u32, timer: u32, overrun: u32, value: u64) -> Self {
-        Self { signal, code: SI_TIMER, words: [pair(timer, overrun), value, 0, 0], fault: [0; 3] }
+        Self { signal, code: SI_TIMER, errno: 0, words: [pair(timer, overrun), value, 0, 0], fault: [0; 3] }
+    }
+
+    /// A syscall that a seccomp filter has trapped with the value `data`. `pc` is the address after its instruction.
+    pub(crate) fn from_seccomp(pc: u64, number: u32, architecture: u32, data: u16) -> Self {
+        let words = [pc, pair(number, architecture), 0, 0];
+        Self { code: SYS_SECCOMP as i32, errno: data.into(), words, ..Self::kernel(SIGSYS) }
     }
 
     pub(crate) fn from_fault(fault: Fault, is_mapped: bool) -> Self {
@@ -108,7 +116,7 @@ impl SigInfo {
             FaultKind::Breakpoint => (SIGTRAP, TRAP_TRACE, fault.addr),
             FaultKind::Arithmetic => (SIGFPE, FPE_INTDIV, fault.addr),
         };
-        Self { signal, code: code as i32, words: [addr, 0, 0, 0], fault: [trap, error, fault.addr] }
+        Self { signal, code: code as i32, errno: 0, words: [addr, 0, 0, 0], fault: [trap, error, fault.addr] }
     }
 
     /// Returns the two 32-bit fields at the start of the union: `si_pid` and `si_uid`, or a timer's ID and overrun.
@@ -122,7 +130,13 @@ impl SigInfo {
     }
 
     pub(crate) fn encode(&self) -> RawSigInfo {
-        RawSigInfo { signal: self.signal, code: self.code, fields: self.words, ..RawSigInfo::default() }
+        RawSigInfo {
+            signal: self.signal,
+            errno: self.errno,
+            code: self.code,
+            fields: self.words,
+            ..RawSigInfo::default()
+        }
     }
 }
 

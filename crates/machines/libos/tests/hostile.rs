@@ -36,7 +36,7 @@ fn random_agent_requests_never_panic_or_hang() {
 
 #[test]
 fn corrupt_inputs_never_panic() {
-    for kind in (1..8).step_by(2) {
+    for kind in [1, 3, 5, 7, drive::FILTER_CASE] {
         assert!(drive::check(&[kind]), "unmodified input of kind {kind} must be accepted");
         for seed in 0..400 {
             drive::check(&[vec![kind], random_bytes(seed, 4 + seed as usize % 40)].concat());

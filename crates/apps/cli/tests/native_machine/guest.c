@@ -212,12 +212,18 @@ static int without_personality(char **args)
     return execv(args[0], args);
 }
 
+/* The filter applies to the guest, and not to the worker that runs it. */
 static void own_seccomp(void)
 {
-    struct sock_filter all = BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW);
-    struct sock_fprog program = {1, &all};
-    must(syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, 0, &program) < 0);
-    must(prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &program) < 0);
+    struct sock_filter rules[] = {
+        BPF_STMT(BPF_LD | BPF_W | BPF_ABS, 0),
+        BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_exit_group, 1, 0),
+        BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ERRNO | EDOM),
+        BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW),
+    };
+    struct sock_fprog program = {4, rules};
+    must(!syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, 0, &program));
+    must(syscall(SYS_getpid) < 0 && errno == EDOM);
 }
 
 static volatile long caught;

@@ -195,9 +195,11 @@ impl View<'_> {
         }
         let usage = self.task.map_or(process.usage, |task| task.usage);
         text + &format!(
-            "NoNewPrivs:\t{}\nSeccomp:\t0\nCpus_allowed:\t1\nCpus_allowed_list:\t0\nMems_allowed:\t1\n\
-             Mems_allowed_list:\t0\nvoluntary_ctxt_switches:\t{}\nnonvoluntary_ctxt_switches:\t{}\n",
+            "NoNewPrivs:\t{}\nSeccomp:\t{}\nSeccomp_filters:\t{}\nCpus_allowed:\t1\nCpus_allowed_list:\t0\n\
+             Mems_allowed:\t1\nMems_allowed_list:\t0\nvoluntary_ctxt_switches:\t{}\nnonvoluntary_ctxt_switches:\t{}\n",
             u8::from(credentials.no_new_privileges()),
+            self.task.map_or(0, |task| task.seccomp.mode()),
+            self.task.map_or(0, |task| task.seccomp.filters().len()),
             usage.voluntary_switches,
             usage.involuntary_switches,
         )

@@ -8,6 +8,7 @@ use crate::abi::Regs;
 use crate::abi::time::{Timespec, Timeval};
 use crate::ids::local_id;
 use crate::kernel::Libos;
+use crate::task::seccomp::Seccomp;
 use linux_raw_sys::general::{__NR_clock_gettime, __NR_getpid, __NR_getppid, __NR_gettid, __NR_gettimeofday};
 use linux_raw_sys::general::{CLOCK_MONOTONIC, CLOCK_MONOTONIC_COARSE, CLOCK_REALTIME, CLOCK_REALTIME_COARSE};
 use pollux_types::VirtTime;
@@ -19,6 +20,8 @@ pub struct FastPathState {
     tid: u32,
     pid: u32,
     parent: u32,
+    /// Seccomp filters see the syscalls for IDs, and not those for the time.
+    has_filter: bool,
     next_alarm: VirtTime,
 }
 
@@ -28,12 +31,14 @@ impl Libos {
         let task = self.tasks.get(&self.current?)?;
         let process = self.processes.get(&task.process)?;
         let has_signal = (task.pending_signals.set() | process.pending.set()) & !task.signal_mask != 0;
-        let is_eligible = !has_signal && self.trace.is_none() && self.disks_are_idle();
+        let is_eligible =
+            !has_signal && self.trace.is_none() && self.disks_are_idle() && !matches!(task.seccomp, Seccomp::Strict);
         let next_alarm = self.alarms.next_deadline().unwrap_or(VirtTime(u64::MAX));
         is_eligible.then_some(FastPathState {
             tid: local_id(task.id.0),
             pid: local_id(task.process),
             parent: process.visible_parent(),
+            has_filter: !task.seccomp.filters().is_empty(),
             next_alarm,
         })
     }
@@ -62,6 +67,7 @@ impl Libos {
         let now = self.now.max(now);
         let Some(state) = state.filter(|state| now < state.next_alarm) else { return false };
         let result = match sys {
+            __NR_getpid | __NR_gettid | __NR_getppid if state.has_filter => return false,
             __NR_getpid => state.pid,
             __NR_gettid => state.tid,
             __NR_getppid => state.parent,

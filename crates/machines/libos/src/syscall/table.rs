@@ -298,8 +298,11 @@ syscall_table! {
             counted. `ru_maxrss` is the largest resident size that the process or a reader of `/proc` has asked \
             for.";
         __NR_prctl => sys_prctl, "Only the options for names, the parent-death signal, subreapers, dumpability, \
-            capabilities, `no_new_privs`, timer slack and huge pages exist. The parent-death signal is sent when the \
-            parent process exits, not its thread.";
+            capabilities, `no_new_privs`, seccomp, timer slack and huge pages exist. The parent-death signal is sent \
+            when the parent process exits, not its thread.";
+        __NR_seccomp => sys_seccomp, "Filters do not see the calls that Linux's vDSO answers: `gettimeofday`, `time`, \
+            `getcpu`, and `clock_gettime` and `clock_getres` except for CPU-time and alarm clocks. There are no \
+            user-space notifications. Strict mode allows `rdtsc`. Logged actions appear in the observers' kernel log.";
         __NR_arch_prctl => sys_arch_prctl, "`ARCH_SET_GS` is refused. `ARCH_SET_CPUID` fails with \
             `ENODEV`. There are no options for shadow stacks or extended register state.";
         __NR_personality => sys_personality, "`READ_IMPLIES_EXEC` and `ADDR_COMPAT_LAYOUT` fail with `EINVAL`. \
@@ -427,7 +430,7 @@ syscall_table! {
 
         ENOSYS, "Linux can be built without these.":
             __NR_fanotify_init __NR_fanotify_mark __NR_add_key __NR_request_key __NR_keyctl __NR_perf_event_open
-            __NR_bpf __NR_userfaultfd __NR_seccomp __NR_landlock_create_ruleset __NR_landlock_add_rule
+            __NR_bpf __NR_userfaultfd __NR_landlock_create_ruleset __NR_landlock_add_rule
             __NR_landlock_restrict_self __NR_memfd_secret __NR_modify_ldt __NR_uselib
             __NR_lsm_get_self_attr __NR_lsm_set_self_attr __NR_lsm_list_modules;
 

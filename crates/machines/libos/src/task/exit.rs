@@ -19,7 +19,7 @@ use alloc::vec::Vec;
 use linux_raw_sys::general::{SA_NOCLDWAIT, SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGSEGV};
 use pollux_view::LogRecord;
 
-const MAX_CRASH_RECORDS: usize = 64;
+const MAX_LOG_RECORDS: usize = 64;
 /// `KERN_ERR`.
 const ERROR_LEVEL: u8 = 3;
 
@@ -104,11 +104,16 @@ impl Libos {
     pub(crate) fn log_crash(&mut self, pid: u32, describe: impl FnOnce(&str) -> String) {
         let Some(&task) = self.processes.get(&pid).and_then(|process| process.tasks.first()) else { return };
         let text = describe(&String::from_utf8_lossy(self.task_name(task)));
-        let seq = self.crash_log.back().map_or(0, |record| record.seq + 1);
-        if self.crash_log.len() == MAX_CRASH_RECORDS {
-            self.crash_log.pop_front();
+        self.log(ERROR_LEVEL, text);
+    }
+
+    /// Adds a record with a `KERN_*` level to the kernel log, which observers read.
+    pub(crate) fn log(&mut self, level: u8, text: String) {
+        let seq = self.kernel_log.back().map_or(0, |record| record.seq + 1);
+        if self.kernel_log.len() == MAX_LOG_RECORDS {
+            self.kernel_log.pop_front();
         }
-        self.crash_log.push_back(LogRecord { seq, time_ns: self.now.0, level: ERROR_LEVEL, text });
+        self.kernel_log.push_back(LogRecord { seq, time_ns: self.now.0, level, text });
     }
 
     /// Signals the parent of a zombie, and reaps the zombie if the parent does not wait for its children.

@@ -7,6 +7,7 @@ use crate::credentials::Credentials;
 use crate::ids::FileId;
 
 use crate::signal::PendingSignals;
+use crate::task::seccomp::Seccomp;
 use crate::time::clock::Usage;
 use crate::wait_queue::{AlarmId, WaitEntry};
 use alloc::sync::Arc;
@@ -108,6 +109,7 @@ pub(crate) struct Task {
     pub(crate) process: u32,
     pub(crate) state: TaskState,
     pub(crate) credentials: Arc<Credentials>,
+    pub(crate) seccomp: Seccomp,
     /// Saved registers while the task is not running.
     pub(crate) regs: Regs,
     /// Number and arguments of the syscall to retry.
@@ -139,6 +141,7 @@ impl Task {
     pub(crate) fn new(id: TaskId, process: u32, regs: Regs, credentials: Arc<Credentials>) -> Self {
         Self {
             credentials,
+            seccomp: Seccomp::Disabled,
             id,
             process,
             state: TaskState::Ready,

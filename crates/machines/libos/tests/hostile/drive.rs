@@ -2,8 +2,8 @@
 //! faults and timer expiries.
 //!
 //! It checks that nothing panics or hangs. If the first byte is odd, the remaining bytes instead corrupt a root image,
-//! a program and its interpreter, or netlink requests; with 255, they are requests to the exec agent. The `libos` fuzz target and the `hostile` test share this
-//! harness.
+//! a program and its interpreter, netlink requests or a seccomp filter; with 255, they are requests to the exec agent.
+//! The `libos` fuzz target and the `hostile` test share this harness.
 
 #[path = "../../../../../tests/tar.rs"]
 mod tar;
@@ -310,6 +310,27 @@ fn responds_to_corrupt_netlink(mutations: &[u8]) -> bool {
     (1..=PAGE).contains(&guest.regs.general[RAX])
 }
 
+/// The first byte of a case for [`installs_corrupt_filter`].
+pub(crate) const FILTER_CASE: u8 = 253;
+
+/// Corrupts a seccomp filter with each class of instruction, and runs it. Returns whether it is accepted.
+fn installs_corrupt_filter(mutations: &[u8]) -> bool {
+    // Load, store, two transfers, divide, shift, branch, jump, load from scratch memory, and return.
+    let instructions = [(0x20, 16), (2, 1), (7, 0), (0x87, 0), (0x34, 3), (0x6c, 0), (0x15, 9), (5, 0), (0x60, 1)];
+    let encode = |(code, constant): (u32, u32)| [code.to_le_bytes(), constant.to_le_bytes()].concat();
+    let program = [instructions.map(encode).concat(), encode((6, 0x7fff_0000))].concat();
+    let program = tar::corrupt(program, mutations);
+    let mut guest = Guest::start(root_image()).expect("start the guest");
+    let scratch = guest.stack_pointer() - PAGE;
+    let header = [program.len() as u64 / 8, scratch + 16].map(u64::to_le_bytes);
+    guest.write_memory(scratch, &[header.as_flattened(), &program].concat());
+    // `seccomp`, then `getsid`.
+    guest.syscall(317, &[1, 0, scratch]);
+    let is_accepted = guest.regs.general[RAX] == 0;
+    guest.syscall(124, &[mutations.len() as u64]);
+    is_accepted
+}
+
 /// The first byte of a case for [`run_agent_requests`].
 pub(crate) const AGENT_CASE: u8 = 255;
 
@@ -371,6 +392,7 @@ pub(crate) fn check(bytes: &[u8]) -> bool {
             run_agent_requests(Guest::start(root_image()).expect("start the guest"), rest);
             true
         }
+        _ if *first == FILTER_CASE => installs_corrupt_filter(rest),
         1 => Guest::start([root_image(), tar::fix_checksums(rest.to_vec())].concat()).is_some(),
         3 => Guest::start([root_image(), tar::fix_checksums(tar::corrupt(tar::sample_archive(), rest))].concat())
             .is_some(),

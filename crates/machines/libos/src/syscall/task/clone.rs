@@ -235,6 +235,7 @@ impl SyscallContext<'_> {
         let parent = self.task();
         task.signal_mask = parent.signal_mask;
         task.name = parent.name;
+        task.seccomp = parent.seccomp.clone();
         task.scheduling = parent.scheduling.for_child();
         if args.has(CloneFlags::CLONE_VFORK) || !args.has(CloneFlags::CLONE_VM) {
             task.alt_stack = parent.alt_stack;

@@ -51,12 +51,17 @@ struct Waited {
 
 impl SyscallContext<'_> {
     pub(crate) fn sys_exit(&mut self, code: i32) -> SyscallResult {
+        self.exit_thread((code & 0xff) << 8);
+        Err(SyscallExit::NoReturn)
+    }
+
+    /// Ends the calling thread. If it is the last one, its process gets the wait status `status`.
+    pub(super) fn exit_thread(&mut self, status: i32) {
         self.release_futexes(self.tid);
         self.os.remove_task(self.tid, self.backend);
         if self.process().tasks.is_empty() {
-            self.os.exit_process(self.pid, (code & 0xff) << 8, self.backend);
+            self.os.exit_process(self.pid, status, self.backend);
         }
-        Err(SyscallExit::NoReturn)
     }
 
     pub(crate) fn sys_exit_group(&mut self, code: i32) -> SyscallResult {

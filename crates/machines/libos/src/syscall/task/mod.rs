@@ -12,5 +12,6 @@ pub(crate) mod pidfd;
 mod prctl;
 mod resources;
 pub(crate) mod sched;
+mod seccomp;
 pub(crate) mod signal;
 pub(crate) mod signal_delivery;

@@ -53,7 +53,9 @@ impl SyscallContext<'_> {
             pr::PR_SET_TIMERSLACK => self.task().scheduling.set_timer_slack(value),
             pr::PR_GET_THP_DISABLE if value == 0 && !has_extra => return Ok(self.process().disables_huge_pages.into()),
             pr::PR_SET_THP_DISABLE if !has_extra => self.process().disables_huge_pages = value != 0,
-            pr::PR_GET_TIMING | pr::PR_GET_SECCOMP => {}
+            pr::PR_GET_SECCOMP => return Ok(self.task().seccomp.mode().into()),
+            pr::PR_SET_SECCOMP => return self.set_seccomp_mode(value, third),
+            pr::PR_GET_TIMING => {}
             pr::PR_SET_TIMING if value == pr::PR_TIMING_STATISTICAL.into() => {}
             pr::PR_GET_NO_NEW_PRIVS if value == 0 && !has_extra => {
                 return Ok(self.credentials().no_new_privileges().into());
@@ -75,7 +77,6 @@ impl SyscallContext<'_> {
             | pr::PR_CAP_AMBIENT => return Err(Errno::EINVAL.into()),
             // These fail as on a kernel without names for mappings, and without Yama.
             pr::PR_SET_VMA | pr::PR_SET_PTRACER => return Err(Errno::EINVAL.into()),
-            pr::PR_SET_SECCOMP => return Err(self.refuse("PR_SET_SECCOMP", Errno::EINVAL).into()),
             pr::PR_SET_MM => return Err(self.refuse("PR_SET_MM", Errno::EINVAL).into()),
             _ => return self.capability_prctl(option, value),
         }
@@ -104,6 +105,8 @@ impl SyscallContext<'_> {
                 let bits = u32::try_from(value).ok().and_then(SecureBits::from_bits).ok_or(Errno::EPERM)?;
                 self.change_credentials(|new| new.set_secure_bits(bits))
             }
+            // Linux has no such option either. Elasticsearch uses one to check for a real kernel.
+            _ if option.cast_signed() < 0 => Err(Errno::EINVAL.into()),
             _ => Err(self.refuse(&format!("option {option}"), Errno::EINVAL).into()),
         }
     }

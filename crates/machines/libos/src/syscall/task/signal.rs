@@ -230,7 +230,7 @@ impl SyscallContext<'_> {
         if (raw.code >= 0 || raw.code == SI_TKILL) && target != self.tid.0 {
             return Err(Errno::EPERM);
         }
-        Ok(SigInfo { signal, code: raw.code, words: raw.fields, fault: [0; 3] })
+        Ok(SigInfo { signal, code: raw.code, errno: raw.errno, words: raw.fields, fault: [0; 3] })
     }
 
     pub(crate) fn sys_rt_sigqueueinfo(&mut self, pid: u32, signal: u32, info: u64) -> SyscallResult {
