@@ -8,7 +8,7 @@ const DOCKER_HINT: &str = "remove it, or run this service with Docker on that ho
 /// The capabilities that programs want for features which the library OS lacks, with those features.
 const LIMITED_CAPABILITIES: [(&str, &str); 6] = [
     ("NET_ADMIN", "change routes, filter packets or create tunnels"),
-    ("NET_RAW", "open raw sockets"),
+    ("NET_RAW", "open packet sockets, or raw sockets other than for ICMP"),
     ("SYS_ADMIN", "mount file systems or create namespaces"),
     ("SYS_MODULE", "load kernel modules"),
     ("SYS_PTRACE", "trace other processes"),

@@ -9,6 +9,7 @@ use crate::backend::{AddressSpaceId, Backend, Fault, FaultKind, SharedMemoryId, 
 use crate::config::{CLOCK_CONSOLE, LibosConfig, ORBIT_CONSOLE};
 use crate::exec_agent::AGENT_CONSOLE;
 use crate::exec_sessions::ExecAgent;
+use crate::fs::block_statistics::BlockStatistics;
 use crate::fs::epoll::Epolls;
 use crate::fs::file::OpenFiles;
 use crate::fs::inotify::Inotify;
@@ -26,8 +27,7 @@ use crate::ipc::shm::Segments;
 use crate::mm::address_space::{AddressSpace, Backing, SharedObject};
 use crate::mm::usage::MemoryState;
 use crate::net::socket::Sockets;
-use crate::procfs::SYSTEM_FILES;
-use crate::procfs::random_uuid;
+use crate::procfs::{random_uuid, system_files};
 use crate::random::ChaChaRng;
 use crate::report::UnsupportedReport;
 use crate::scheduler::Scheduler;
@@ -90,6 +90,7 @@ pub struct Libos {
     pub(crate) alarms: AlarmQueue,
     pub(crate) vfs: Vfs,
     pub(crate) disks: Disks,
+    pub(crate) block_statistics: BlockStatistics,
     pub(crate) files: OpenFiles,
     pub(crate) locks: Locks,
     pub(crate) aio: crate::fs::aio::AioContexts,
@@ -144,7 +145,7 @@ impl Libos {
             "invalid number of containers"
         );
         let sysctls = Sysctls::new(&config);
-        let vfs = Vfs::new(&config, SYSTEM_FILES)?;
+        let vfs = Vfs::new(&config, &system_files(&config))?;
         let mut random = ChaChaRng::new(&config.seed);
         Ok(Self {
             now: VirtTime(0),
@@ -163,6 +164,7 @@ impl Libos {
             wait_queues: WaitQueues::default(),
             alarms: AlarmQueue::default(),
             disks: Disks::new(&config),
+            block_statistics: BlockStatistics::new(&config.volumes),
             vfs,
             files: OpenFiles::default(),
             locks: Locks::default(),
@@ -311,6 +313,7 @@ impl Libos {
             }
             Input::PowerButton => self.shut_containers_down(None),
             Input::DiskDone { slot, request, status, data } => {
+                self.block_statistics.complete(*slot, *request, self.now);
                 self.handle_disk_completion(*slot, *request, *status, data)
             }
             Input::Entropy { bytes, .. } => self.reseed(bytes),

@@ -1,6 +1,6 @@
 //! The kernel parameters that the machine config can set. They do not change while the machine runs.
 //!
-//! Source: proc_sys_kernel(5), ip(7), tcp(7), ipv6(7).
+//! Source: proc_sys_kernel(5), ip(7), icmp(7), tcp(7), ipv6(7).
 
 use crate::config::LibosConfig;
 use alloc::vec::Vec;
@@ -26,6 +26,8 @@ pub(crate) struct Sysctls {
     pub(crate) somaxconn: usize,
     pub(crate) unprivileged_port_start: u16,
     pub(crate) local_ports: RangeInclusive<u16>,
+    /// The groups that may create ping sockets. The default is Docker's.
+    pub(crate) ping_groups: RangeInclusive<u32>,
     /// `tcp_keepalive_time`, `tcp_keepalive_intvl` and `tcp_keepalive_probes`, if they are set.
     pub(crate) keepalive: [Option<i32>; 3],
     pub(crate) has_ipv6_on_loopback: bool,
@@ -49,6 +51,7 @@ impl Sysctls {
         let is_set = |name| field(name, 0).is_some_and(|value| value != 0);
         let first_port = port("net.ipv4.ip_local_port_range", 0, 32768).max(1);
         let last_port = port("net.ipv4.ip_local_port_range", 1, 60999).max(first_port);
+        let ping_group = |index, default| bounded("net.ipv4.ping_group_range", index, default, u32::MAX.into()) as u32;
         let keepalive =
             ["net.ipv4.tcp_keepalive_time", "net.ipv4.tcp_keepalive_intvl", "net.ipv4.tcp_keepalive_probes"];
         let has_ipv6 = !is_set("net.ipv6.conf.all.disable_ipv6");
@@ -56,6 +59,7 @@ impl Sysctls {
             somaxconn: bounded("net.core.somaxconn", 0, 4096, i32::MAX as u64) as usize,
             unprivileged_port_start: port("net.ipv4.ip_unprivileged_port_start", 0, 0),
             local_ports: first_port..=last_port,
+            ping_groups: ping_group(0, 0)..=ping_group(1, i32::MAX as u64),
             keepalive: keepalive.map(|name| field(name, 0)?.try_into().ok()),
             has_ipv6_on_loopback: has_ipv6 && !is_set("net.ipv6.conf.lo.disable_ipv6"),
             has_ipv6_on_nic: has_ipv6

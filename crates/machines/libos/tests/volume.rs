@@ -472,6 +472,30 @@ fn volume_appears_in_mountinfo_and_statfs() {
 }
 
 #[test]
+fn diskstats_counts_the_requests_of_a_volume() {
+    let mut machine = Machine::start(Disk::new(new_image(24 << 20), 1));
+    let read_fields = |machine: &mut Machine| {
+        let fd = machine.open("/proc/diskstats", 0) as u64;
+        let to = machine.copy_to_guest(1, &[]);
+        let len = machine.syscall(PREAD, &[fd, to, 4096, 0]);
+        let line = String::from_utf8(machine.copy_from_guest(to, len as usize)).expect("diskstats is UTF-8");
+        let fields = line.strip_prefix("   0      16 volume0 ").expect("the line names the volume");
+        Vec::from_iter(fields.split_whitespace().map(|field| field.parse::<u64>().expect("parse a field")))
+    };
+    let before = read_fields(&mut machine);
+    let fd = machine.open("/data/file", O_RDWR_CREAT) as u64;
+    let data = machine.copy_to_guest(1, &[1; 100 * 512]);
+    assert_eq!(machine.syscall(PWRITE, &[fd, data, 100 * 512, 0]), 100 * 512);
+    assert_eq!(machine.syscall(FSYNC, &[fd]), 0);
+    machine.syscall(FADVISE, &[fd, 0, 0, DONTNEED]);
+    assert_eq!(machine.syscall(PREAD, &[fd, data, 100 * 512, 0]), 100 * 512);
+    let after = read_fields(&mut machine);
+    let [sectors_read, sectors_written, flushes] = [2, 6, 15].map(|index| after[index] - before[index]);
+    assert!((100..150).contains(&sectors_read) && (100..150).contains(&sectors_written), "{before:?} {after:?}");
+    assert!(flushes > 0 && after.len() == 17, "{before:?} {after:?}");
+}
+
+#[test]
 fn compaction_preserves_holes() {
     let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
     let data = machine.copy_to_guest(1, &[7; 50_000]);

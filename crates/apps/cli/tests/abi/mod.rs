@@ -74,6 +74,8 @@ fn programs_pass_on_the_host_kernel() {
     run_all(|_, program| {
         // The namespaces keep the host's files, ports, IPC objects and host name apart from the test's.
         let script = r#"exec 3< "$0"; ip link set lo up; mount -t tmpfs test /tmp; cp /proc/self/fd/3 /tmp/test
+            mount -t sysfs test /sys; ip -6 route add local ff00::/8 dev lo
+            echo 0 2147483647 > /proc/sys/net/ipv4/ping_group_range
             chmod 755 /tmp/test; exec /tmp/test 3<&-"#;
         let mut unshare = Command::new("unshare");
         unshare.args(["--mount", "--net", "--ipc", "--uts", "sh", "-ec", script]).arg(program);

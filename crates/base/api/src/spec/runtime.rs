@@ -20,7 +20,7 @@ pub(super) const RESOURCES: &str =
 const INT_MAX: u64 = i32::MAX as u64;
 const DOMAIN_NAME: &str = "kernel.domainname";
 /// The numeric parameters that the library OS has, each with the count and the range of its numbers.
-const NUMERIC_SYSCTLS: [(&str, usize, RangeInclusive<u64>); 17] = [
+const NUMERIC_SYSCTLS: [(&str, usize, RangeInclusive<u64>); 18] = [
     ("kernel.msgmax", 1, 0..=INT_MAX),
     ("kernel.msgmnb", 1, 0..=INT_MAX),
     ("kernel.msgmni", 1, 0..=INT_MAX),
@@ -31,6 +31,7 @@ const NUMERIC_SYSCTLS: [(&str, usize, RangeInclusive<u64>); 17] = [
     ("net.core.somaxconn", 1, 0..=INT_MAX),
     ("net.ipv4.ip_local_port_range", 2, 1..=65535),
     ("net.ipv4.ip_unprivileged_port_start", 1, 0..=65535),
+    ("net.ipv4.ping_group_range", 2, 0..=u32::MAX as u64 - 1),
     ("net.ipv4.tcp_keepalive_intvl", 1, 1..=32767),
     ("net.ipv4.tcp_keepalive_probes", 1, 1..=127),
     ("net.ipv4.tcp_keepalive_time", 1, 1..=32767),

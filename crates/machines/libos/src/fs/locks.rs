@@ -8,10 +8,12 @@
 use crate::abi::Errno;
 use crate::backend::TaskId;
 use crate::fs::vfs::Node;
-use crate::ids::FileId;
+use crate::ids::{FileId, visible_id};
 use crate::kernel::Libos;
 use crate::wait_queue::WaitKey;
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::ops::Range;
 
@@ -110,6 +112,39 @@ impl Libos {
             self.wake_all(WaitKey::Lock);
         }
         Ok(())
+    }
+
+    /// Returns the text of `/proc/locks`. It omits waiters, and the locks of other containers.
+    ///
+    /// A lock of `flock` appears under the first process that has its open file.
+    pub(crate) fn list_locks(&mut self) -> String {
+        let reader = self.current.map_or(0, |id| self.process_of(id.0));
+        let mut holders = BTreeMap::new();
+        for process in self.processes.values() {
+            for fd in process.fds.iter().flatten() {
+                holders.entry(fd.file).or_insert(process.id);
+            }
+        }
+        let mut text = String::new();
+        let mut number = 0;
+        for (&(device, ino), locks) in &self.locks.by_target {
+            for lock in locks {
+                let (class, holder) = match lock.owner {
+                    LockOwner::Process(pid) => ("POSIX ", Some(pid)),
+                    LockOwner::OpenFile(file) => ("OFDLCK", holders.get(&file).copied()),
+                    LockOwner::Flock(file) => ("FLOCK ", holders.get(&file).copied()),
+                };
+                let Some(pid @ 1..) = holder.map(|pid| visible_id(reader, pid)) else { continue };
+                let pid = if matches!(lock.owner, LockOwner::OpenFile(_)) { -1 } else { i64::from(pid) };
+                let access = if lock.is_write { "WRITE" } else { "READ" };
+                let minor = device & 0xff | device >> 12 & !0xff;
+                let Range { start, end } = lock.range;
+                let last = if end == END_OF_FILE { "EOF".into() } else { (end - 1).to_string() };
+                number += 1;
+                text += &format!("{number}: {class} ADVISORY  {access} {pid} 00:{minor:02x}:{ino} {start} {last}\n");
+            }
+        }
+        text
     }
 
     /// Releases all locks of one owner on a file.

@@ -2,6 +2,7 @@
 
 pub(crate) mod aio;
 pub(crate) mod attributes;
+pub(crate) mod block_statistics;
 pub(crate) mod contents;
 pub(crate) mod directory;
 pub(crate) mod dnotify;

@@ -72,7 +72,7 @@ impl Vfs {
         &mut self,
         config: &LibosConfig,
         container: &ContainerConfig,
-        system_files: &[(&str, SystemFile)],
+        system_files: &[(String, SystemFile)],
     ) -> Result<(), RootImageError> {
         let index = self.mounts.namespaces.len();
         let now = config.epoch_ns;

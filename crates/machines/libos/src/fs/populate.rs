@@ -1,12 +1,13 @@
-//! Built-in files added to the root image: devices, the files of the resolver, `/proc`, and the commonly read parts of `/sys`.
+//! Built-in files added to the root image: devices, the files of the resolver, `/proc`, and the commonly read parts of
+//! `/sys`.
 //!
-//! Hardware descriptions are identical on every host.
+//! Hardware descriptions are identical on every replica.
 
 use crate::LibosConfig;
 use crate::fs::contents::FileContents;
 use crate::fs::image::create_directories;
 use crate::fs::proc::SystemFile;
-use crate::fs::vfs::{Device, InodeData, S_IFCHR, S_IFLNK, S_IFREG, Vfs};
+use crate::fs::vfs::{Device, InodeData, Node, S_IFCHR, S_IFLNK, S_IFREG, Vfs};
 use crate::ids::Ino;
 use crate::kernel::Libos;
 use alloc::format;
@@ -36,12 +37,13 @@ const SYMLINKS: [(&str, &str); 6] = [
 ];
 
 /// Directories that always exist, with their permissions.
-const DIRECTORIES: [(&str, u32); 8] = [
+const DIRECTORIES: [(&str, u32); 9] = [
     ("/dev", 0o755),
     ("/dev/pts", 0o755),
     ("/dev/shm", 0o1777),
     ("/proc", 0o555),
     ("/sys", 0o555),
+    ("/sys/block", 0o755),
     ("/tmp", 0o1777),
     ("/run", 0o755),
     ("/var/tmp", 0o1777),
@@ -102,7 +104,18 @@ pub(super) fn add_resolver_files(vfs: &mut Vfs, root: Ino, config: &LibosConfig)
     vfs.child(etc, b"resolv.conf")
 }
 
-pub(super) fn add_builtin_files(vfs: &mut Vfs, root: Ino, config: &LibosConfig, system_files: &[(&str, SystemFile)]) {
+fn install_system_files(vfs: &mut Vfs, root: Ino, files: &[(String, SystemFile)], now_ns: u64) {
+    for (path, file) in files {
+        match *file {
+            SystemFile::Link(target) => {
+                install(vfs, root, path, S_IFLNK | 0o777, InodeData::Symlink(target.into()), now_ns)
+            }
+            file => install(vfs, root, path, S_IFREG | 0o444, InodeData::Synthetic(file), now_ns),
+        }
+    }
+}
+
+pub(super) fn add_builtin_files(vfs: &mut Vfs, root: Ino, config: &LibosConfig, system_files: &[(String, SystemFile)]) {
     let now = config.epoch_ns;
     for (path, mode) in DIRECTORIES {
         if let Ok(directory) = create_directories(vfs, root, &components(path), now)
@@ -122,9 +135,7 @@ pub(super) fn add_builtin_files(vfs: &mut Vfs, root: Ino, config: &LibosConfig, 
         let path = format!("/proc/sys/{}", name.replace('.', "/"));
         install(vfs, root, &path, S_IFREG | 0o444, InodeData::Synthetic(SystemFile::Sysctl(index)), now);
     }
-    for &(path, file) in system_files {
-        install(vfs, root, path, S_IFREG | 0o444, InodeData::Synthetic(file), now);
-    }
+    install_system_files(vfs, root, system_files, now);
     for (path, target) in SYMLINKS {
         install(vfs, root, path, S_IFLNK | 0o777, InodeData::Symlink(target.into()), now);
     }
@@ -136,6 +147,15 @@ pub(super) fn add_builtin_files(vfs: &mut Vfs, root: Ino, config: &LibosConfig, 
 }
 
 impl Libos {
+    /// Adds files, by path, to every container. No program may have started.
+    pub(crate) fn add_system_files(&mut self, files: &[(String, SystemFile)]) {
+        for container in 0..self.config.containers.len() {
+            if let Node::File(root, _) = self.vfs.mounts.root_of(container) {
+                install_system_files(&mut self.vfs, root, files, self.config.epoch_ns);
+            }
+        }
+    }
+
     /// Writes the name servers that DHCP has supplied into `/etc/resolv.conf` of every container.
     pub(crate) fn set_name_servers(&mut self, servers: &[Ipv4Addr]) {
         if servers.is_empty() || self.config.resolver.ignores_dhcp {

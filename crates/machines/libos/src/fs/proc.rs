@@ -63,6 +63,7 @@ pub(crate) enum ProcessFile {
     CommandLine,
     Comm,
     CoredumpFilter,
+    Cpuset,
     Cwd,
     Environment,
     Exe,
@@ -85,13 +86,14 @@ pub(crate) enum ProcessFile {
     TimerSlack,
 }
 
-const PROCESS_FILES: [(&str, ProcessFile); 25] = [
+const PROCESS_FILES: [(&str, ProcessFile); 26] = [
     ("auxv", ProcessFile::Auxv),
     ("cgroup", ProcessFile::Cgroup),
     ("children", ProcessFile::Children),
     ("cmdline", ProcessFile::CommandLine),
     ("comm", ProcessFile::Comm),
     ("coredump_filter", ProcessFile::CoredumpFilter),
+    ("cpuset", ProcessFile::Cpuset),
     ("cwd", ProcessFile::Cwd),
     ("environ", ProcessFile::Environment),
     ("exe", ProcessFile::Exe),
@@ -125,7 +127,7 @@ pub(crate) const NAMESPACES: [(&str, u64); 8] = [
     ("uts", 0xefff_fffe),
 ];
 
-/// The content of a file, without its final newline.
+/// The content of a file. A final newline is added where it is missing, except to an empty generated text.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SystemFile {
     Text(&'static str),
@@ -135,6 +137,10 @@ pub(crate) enum SystemFile {
     Generated(fn(&mut Libos) -> String),
     /// Like `Generated`, and needs a measurement of the memory usage.
     Measured(fn(&mut Libos) -> String),
+    /// Like `Generated`, and gets this number, such as the index of a device.
+    OfDevice(fn(&Libos, usize) -> String, usize),
+    /// A symbolic link to this path.
+    Link(&'static str),
 }
 
 /// Returns the entries of a directory of a process or a thread.

@@ -191,7 +191,10 @@ pub(crate) struct Vfs {
 }
 
 impl Vfs {
-    pub(crate) fn new(config: &LibosConfig, system_files: &[(&str, SystemFile)]) -> Result<Self, RootImageError> {
+    pub(crate) fn new(
+        config: &LibosConfig,
+        system_files: &[(alloc::string::String, SystemFile)],
+    ) -> Result<Self, RootImageError> {
         let mut vfs = Self {
             inodes: BTreeMap::new(),
             next_ino: 1,

@@ -13,6 +13,7 @@ pub(crate) const AF_UNIX: u16 = net::AF_UNIX as u16;
 pub(crate) const AF_INET: u16 = net::AF_INET as u16;
 pub(crate) const AF_INET6: u16 = net::AF_INET6 as u16;
 pub(crate) const AF_NETLINK: u16 = net::AF_NETLINK as u16;
+pub(super) const LOOPBACK_INDEX: u32 = 1;
 /// The interface index of the NIC, which is the scope ID of link-local addresses.
 pub(super) const NIC_INDEX: u32 = 2;
 
@@ -85,6 +86,17 @@ impl Ip {
         self.as_v4().map_or(Ipv6Addr::from(self.0).is_multicast(), |ip| Ipv4Addr::from(ip).is_multicast())
     }
 
+    /// Returns whether this is a group that every interface belongs to.
+    pub(super) fn is_all_nodes(&self) -> bool {
+        self.as_v4() == Some([224, 0, 0, 1])
+            || matches!(Ipv6Addr::from(self.0).segments(), [0xff01 | 0xff02, 0, 0, 0, 0, 0, 0, 1])
+    }
+
+    /// Returns whether this is an IPv6 group whose datagrams never leave the machine.
+    pub(crate) fn is_interface_local(&self) -> bool {
+        self.0[0] == 0xff && self.0[1] & 0xf < 2
+    }
+
     /// Returns whether this is an IPv6 address, unicast or multicast, that means something only on one link.
     pub(crate) fn is_link_local(&self) -> bool {
         matches!(self.0, [0xfe, 0x80..=0xbf, ..]) || self.0[0] == 0xff && self.0[1] & 0xf == 2
@@ -128,6 +140,14 @@ impl Address {
             _ if bytes.len() < size_of::<SockaddrIn>() => Err(Errno::EINVAL),
             _ => Err(Errno::EAFNOSUPPORT),
         }
+    }
+
+    /// Returns the interface index in a `sockaddr_in6`, if its address has a meaning only on one interface.
+    pub(crate) fn parse_scope(bytes: &[u8]) -> Option<u32> {
+        let (address, scope) = ShortSockaddrIn6::read_from_prefix(bytes).ok()?;
+        let ip = Ip(address.ip);
+        let has_scope = address.family == AF_INET6 && (ip.is_link_local() || ip.is_interface_local());
+        decode(scope).ok().filter(|&index| has_scope && index != 0)
     }
 
     /// Encodes the `sockaddr` that a socket of `family` reports.

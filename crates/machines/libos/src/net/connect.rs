@@ -6,7 +6,7 @@ use crate::abi::Errno;
 use crate::ids::SocketId;
 use crate::kernel::Libos;
 use crate::net::address::{AF_INET6, AF_UNIX, Address, Ip};
-use crate::net::socket::{Identity, SOCK_DGRAM, SOCK_STREAM, Socket, SocketState, Transport};
+use crate::net::socket::{Identity, SOCK_DGRAM, SOCK_RAW, SOCK_STREAM, Socket, SocketState, Transport};
 use crate::table::Key;
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::VecDeque;
@@ -68,8 +68,14 @@ impl Libos {
     pub(crate) fn bind_inet(&mut self, id: SocketId, ip: Ip, port: u16) -> Result<(), Errno> {
         let socket = self.socket(id)?;
         let is_free_bind = socket.options.is_on(SOL_IP, IP_FREEBIND) || socket.options.is_on(SOL_IPV6, IPV6_FREEBIND);
-        if !self.is_local_address(ip) && !is_free_bind {
+        let receives_groups = matches!(socket.port_space(), SOCK_DGRAM | SOCK_RAW);
+        let is_available = self.is_local_address(ip) || is_free_bind || receives_groups && self.is_group_address(ip);
+        if !is_available {
             return Err(Errno::EADDRNOTAVAIL);
+        }
+        if let (SOCK_RAW, Some(protocol)) = (socket.port_space(), socket.port()) {
+            self.socket_mut(id)?.local = Address::Inet(ip, protocol);
+            return Ok(());
         }
         if socket.local != Address::None || socket.family == AF_INET6 && ip.is_v4() && socket.is_v6_only() {
             return Err(Errno::EINVAL);
@@ -80,15 +86,15 @@ impl Libos {
 
     fn check_port(&self, id: SocketId, ip: Ip, port: u16) -> Result<(), Errno> {
         let socket = self.socket(id)?;
-        let mut others = self.sockets.bound_to(socket.kind, port).filter(|&(other, _)| other != id);
+        let mut others = self.sockets.bound_to(socket.port_space(), port).filter(|&(other, _)| other != id);
         if others.any(|(_, other)| socket.conflicts_with(ip, other)) { Err(Errno::EADDRINUSE) } else { Ok(()) }
     }
 
     /// Records a binding, and returns its port. Chooses an ephemeral port if `port` is 0.
-    fn take_port(&mut self, id: SocketId, ip: Ip, port: u16) -> Result<u16, Errno> {
-        let kind = self.socket(id)?.kind;
-        let port = if port == 0 { self.sockets.allocate_port(kind)? } else { port };
-        self.sockets.ports.insert((kind, port, id));
+    pub(super) fn take_port(&mut self, id: SocketId, ip: Ip, port: u16) -> Result<u16, Errno> {
+        let space = self.socket(id)?.port_space();
+        let port = if port == 0 { self.sockets.allocate_port(space)? } else { port };
+        self.sockets.ports.insert((space, port, id));
         self.socket_mut(id)?.local = Address::Inet(ip, port);
 
         Ok(port)
@@ -144,13 +150,13 @@ impl Libos {
         Ok(queue.pop_front().inspect(|_| self.wake_all(WaitKey::Socket(id))))
     }
 
-    /// Sets the default destination of a UDP socket, or with `None` removes it.
+    /// Sets the default destination of a UDP or ICMP socket, or with `None` removes it.
     pub(crate) fn connect_udp(&mut self, id: SocketId, to: Option<(Ip, u16)>) -> Result<(), Errno> {
         let mut source = None;
         if let Some((ip, _)) = to {
             self.autobind(id)?;
             self.check_destination(self.socket(id)?, ip)?;
-            source = Some(self.source_for(ip).ok_or(Errno::ENETUNREACH)?);
+            source = Some(self.choose_source(self.socket(id)?, ip, None)?);
         }
         let socket = self.socket_mut(id)?;
         if let Address::Inet(ip, _) = &mut socket.local
@@ -207,6 +213,10 @@ impl Libos {
         let source_port = self.autobind(id).map_err(|_| Errno::EADDRNOTAVAIL)?;
         let listener = self.sockets.find_receiver(SOCK_STREAM, (ip, port), source_port, Socket::is_listening);
         if listener.is_none() {
+            let counters = &mut self.sockets.counters.tcp;
+            counters.active_opens += 1;
+            counters.failed_attempts += 1;
+            counters.resets_sent += 1;
             self.socket_mut(id)?.error = Some(Errno::ECONNREFUSED);
             self.notify(WaitKey::Socket(id), Readiness::ALL);
         }
@@ -254,6 +264,10 @@ impl Libos {
         client.local = local;
         client.remote = remote;
         client.peer_identity = listener_identity;
+        if client.family != AF_UNIX {
+            self.sockets.counters.tcp.active_opens += 1;
+            self.sockets.counters.tcp.passive_opens += 1;
+        }
         self.connect_pair(id, server);
         if let SocketState::Listening { queue, .. } = &mut self.socket_mut(listener_id)?.state {
             queue.push_back(server);

@@ -2,13 +2,18 @@
 
 pub(crate) mod address;
 pub(crate) mod connect;
+pub(crate) mod counters;
+pub(crate) mod datagram;
+mod icmp_socket;
 pub(crate) mod ip;
+pub(crate) mod multicast;
 pub(crate) mod netlink;
 pub(crate) mod nic;
 pub(crate) mod options;
 pub(crate) mod proc;
 pub(crate) mod rights;
 pub(crate) mod shutdown;
+mod snmp;
 pub(crate) mod socket;
 pub(crate) mod tcp;
 mod tcp_listener;

@@ -7,13 +7,16 @@
 use crate::abi::{Errno, abi_structs};
 use crate::ids::SocketId;
 use crate::kernel::Libos;
-use crate::net::address::{AF_INET, AF_INET6, Address, Ip, NIC_INDEX, decode};
+use crate::net::address::{AF_INET, AF_INET6, Address, Ip, LOOPBACK_INDEX, NIC_INDEX, decode};
+use crate::net::counters::LinkCounters;
 use crate::net::ip::MTU;
 use crate::net::ip::routes::Routes;
 use crate::net::socket::{Envelope, Message};
 use crate::table::Key;
+use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
+use core::mem::offset_of;
 use linux_raw_sys::if_arp::{ARPHRD_ETHER, ARPHRD_LOOPBACK};
 use linux_raw_sys::net::net_device_flags::{
     IFF_BROADCAST, IFF_LOOPBACK, IFF_LOWER_UP, IFF_MULTICAST, IFF_RUNNING, IFF_UP,
@@ -24,8 +27,8 @@ use linux_raw_sys::netlink::rt_scope_t::{self, RT_SCOPE_HOST, RT_SCOPE_LINK, RT_
 use linux_raw_sys::netlink::rtattr_type_t::{RTA_DST, RTA_GATEWAY, RTA_OIF, RTA_PREFSRC};
 use linux_raw_sys::netlink::{
     self, IFA_ADDRESS, IFA_BROADCAST, IFA_F_PERMANENT, IFA_LABEL, IFA_LOCAL, IFLA_ADDRESS, IFLA_BROADCAST, IFLA_IFNAME,
-    IFLA_MTU, IFLA_OPERSTATE, IFLA_TXQLEN, NLM_F_ACK, NLM_F_DUMP, NLM_F_MULTI, NLMSG_ALIGNTO, NLMSG_DONE, NLMSG_ERROR,
-    NLMSG_MIN_TYPE, RTN_LOCAL, RTN_UNICAST, RTPROT_KERNEL,
+    IFLA_MTU, IFLA_OPERSTATE, IFLA_STATS, IFLA_STATS64, IFLA_TXQLEN, NLM_F_ACK, NLM_F_DUMP, NLM_F_MULTI, NLMSG_ALIGNTO,
+    NLMSG_DONE, NLMSG_ERROR, NLMSG_MIN_TYPE, RTN_LOCAL, RTN_UNICAST, RTPROT_KERNEL,
 };
 use zerocopy::{Immutable, IntoBytes};
 
@@ -94,11 +97,11 @@ pub(crate) struct Interface {
     pub(crate) mac: [u8; 6],
     /// Address and prefix length.
     pub(crate) address: Option<([u8; 4], u8)>,
-    gateway: Option<[u8; 4]>,
+    pub(super) gateway: Option<[u8; 4]>,
 }
 
 const LOOPBACK: Interface = Interface {
-    index: 1,
+    index: LOOPBACK_INDEX,
     name: b"lo\0",
     hardware_type: ARPHRD_LOOPBACK as u16,
     flags: ACTIVE | IFF_LOOPBACK as u32,
@@ -110,7 +113,7 @@ const LOOPBACK: Interface = Interface {
 
 pub(crate) struct Subnet {
     pub(crate) mask: [u8; 4],
-    network: [u8; 4],
+    pub(super) network: [u8; 4],
     pub(crate) broadcast: [u8; 4],
 }
 
@@ -121,6 +124,10 @@ impl Subnet {
         let [mask, network, broadcast] = [!hosts, ip & !hosts, ip | hosts].map(u32::to_be_bytes);
         Self { mask, network, broadcast }
     }
+}
+
+pub(super) fn format_mac(mac: [u8; 6]) -> String {
+    mac.map(|byte| alloc::format!("{byte:02x}")).join(":")
 }
 
 /// Encodes a message's fixed part followed by its attributes.
@@ -152,7 +159,21 @@ impl Interface {
         self.index == LOOPBACK.index
     }
 
-    fn encode_link(&self) -> Vec<u8> {
+    /// Returns the name without its NUL byte.
+    pub(super) fn label(&self) -> String {
+        String::from_utf8_lossy(self.name).trim_end_matches('\0').into()
+    }
+
+    pub(crate) fn mac_text(&self) -> String {
+        format_mac(self.mac)
+    }
+
+    fn encode_link(&self, counters: LinkCounters) -> Vec<u8> {
+        let LinkCounters { received, sent, received_multicast } = counters;
+        let mut statistics = [0; size_of::<netlink::rtnl_link_stats64>() / size_of::<u64>()];
+        statistics[..4].copy_from_slice(&[received.packets, sent.packets, received.bytes, sent.bytes]);
+        statistics[offset_of!(netlink::rtnl_link_stats64, multicast) / size_of::<u64>()] = received_multicast;
+        let short_statistics = statistics.map(|count| count as u32);
         let (state, broadcast_byte) = if self.is_loopback() { (IF_OPER_UNKNOWN, 0) } else { (IF_OPER_UP, u8::MAX) };
         let &Self { hardware_type, index, flags, .. } = self;
         encode_body(
@@ -164,6 +185,8 @@ impl Interface {
                 (IFLA_MTU as u16, self.mtu.as_bytes()),
                 (IFLA_ADDRESS as u16, &self.mac),
                 (IFLA_BROADCAST as u16, &[broadcast_byte; 6]),
+                (IFLA_STATS64 as u16, statistics.as_bytes()),
+                (IFLA_STATS as u16, &short_statistics.as_bytes()[..size_of::<netlink::rtnl_link_stats>()]),
             ],
         )
     }
@@ -293,7 +316,9 @@ impl Libos {
         let matches_family = |response: &Vec<u8>| request.first().is_none_or(|&it| it == 0 || response[0] == it);
         let mut interfaces = self.interfaces();
         Ok(match (kind, is_dump) {
-            (RTM_GETLINK, true) => interfaces.map(|interface| interface.encode_link()).collect(),
+            (RTM_GETLINK, true) => {
+                interfaces.map(|interface| interface.encode_link(self.link_counters(&interface))).collect()
+            }
             (RTM_GETADDR, true) => {
                 let v6 = self.routes().into_iter().flat_map(encode_ipv6_addresses);
                 interfaces
@@ -310,7 +335,8 @@ impl Libos {
                 let index = decode::<LinkInfo>(request)?.index;
                 let name = find_attribute::<LinkInfo>(request, IFLA_IFNAME as u16);
                 let found = interfaces.find(|interface| interface.index == index || Some(interface.name) == name);
-                vec![found.ok_or(Errno::ENODEV)?.encode_link()]
+                let found = found.ok_or(Errno::ENODEV)?;
+                vec![found.encode_link(self.link_counters(&found))]
             }
             (RTM_GETROUTE, false) => vec![self.find_route(request)?],
             // Other dumps (rules, neighbours, queueing disciplines) are empty.

@@ -7,7 +7,8 @@
 
 use crate::NicConfig;
 use crate::kernel::Libos;
-use crate::net::ip::packet::{TCP, UDP};
+use crate::net::address::NIC_INDEX;
+use crate::net::ip::packet::{ICMP, ICMPV6, TCP, UDP};
 use crate::net::ip::routes::Routes;
 use crate::net::ip::{Event, Io, IpLayer};
 use crate::net::tcp_socket::Connections;
@@ -46,7 +47,10 @@ impl Libos {
     /// Runs an operation of the IP layer, if there is a NIC, and acts on its events.
     pub(super) fn with_ip<T>(&mut self, operation: impl FnOnce(&mut IpLayer, &mut Io<'_>) -> T) -> Option<T> {
         let nic = self.sockets.nic.as_mut()?;
-        let result = operation(&mut nic.ip, &mut Io { now: self.now.0, outputs: &mut self.outputs });
+        let result = operation(
+            &mut nic.ip,
+            &mut Io { now: self.now.0, outputs: &mut self.outputs, counters: &mut self.sockets.counters },
+        );
         update_alarm(&mut self.alarms, &mut nic.alarm, nic.ip.poll_timeout(), Alarm::Net);
         while let Some(event) = self.sockets.nic.as_mut()?.ip.poll_event() {
             match event {
@@ -54,6 +58,7 @@ impl Libos {
                 Event::Announced(neighbor) => self.probe_connections_via(neighbor),
                 Event::Error(error) if error.protocol == TCP => self.handle_tcp_error(&error),
                 Event::Error(error) if error.protocol == UDP => self.handle_udp_error(&error),
+                Event::Error(error) if matches!(error.protocol, ICMP | ICMPV6) => self.handle_icmp_error(&error),
                 Event::Error(_) => {}
             }
         }
@@ -67,7 +72,8 @@ impl Libos {
     pub(crate) fn receive_frame(&mut self, frame: &[u8]) {
         match self.with_ip(|ip, io| ip.handle_frame(io, frame)).flatten() {
             Some(datagram) if datagram.header.protocol == TCP => self.receive_segment(&datagram),
-            Some(datagram) => self.receive_udp(&datagram),
+            Some(datagram) if datagram.header.protocol == UDP => self.receive_udp(&datagram),
+            Some(datagram) => self.deliver_icmp(&datagram.header, &datagram.payload, NIC_INDEX),
             None => {}
         }
     }

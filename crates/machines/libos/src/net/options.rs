@@ -47,9 +47,9 @@ fn describe(level: u32, name: u32) -> Option<(i32, Rule)> {
         (SOL_SOCKET, SO_REUSEADDR | SO_REUSEPORT | SO_BROADCAST | SO_KEEPALIVE | SO_OOBINLINE | SO_DONTROUTE)
         | (SOL_SOCKET, SO_PASSCRED | SO_PASSSEC | SO_TIMESTAMP | SO_TIMESTAMPNS | SO_DEBUG | SO_NO_CHECK)
         | (SOL_IP, IP_PKTINFO | IP_RECVERR | IP_RECVTTL | IP_RECVTOS | IP_RECVORIGDSTADDR | IP_FREEBIND)
-        | (SOL_IP, IP_BIND_ADDRESS_NO_PORT)
+        | (SOL_IP, IP_BIND_ADDRESS_NO_PORT | IP_RETOPTS)
         | (SOL_IPV6, IPV6_V6ONLY | IPV6_RECVERR | IPV6_RECVPKTINFO | IPV6_RECVHOPLIMIT | IPV6_RECVTCLASS)
-        | (SOL_IPV6, IPV6_RECVORIGDSTADDR | IPV6_FREEBIND | IPV6_DONTFRAG)
+        | (SOL_IPV6, IPV6_RECVORIGDSTADDR | IPV6_FREEBIND | IPV6_DONTFRAG | IPV6_2292HOPLIMIT)
         | (SOL_TCP, TCP_NODELAY | TCP_CORK | TCP_INQ | TCP_THIN_LINEAR_TIMEOUTS)
         | (SOL_UDP, UDP_CORK)
         | (SOL_NETLINK, NETLINK_EXT_ACK | NETLINK_CAP_ACK | NETLINK_NO_ENOBUFS) => (0, Rule::Flag),
@@ -64,7 +64,7 @@ fn describe(level: u32, name: u32) -> Option<(i32, Rule)> {
         (SOL_SOCKET, SO_RCVLOWAT) => (1, Rule::Any),
         (SOL_SOCKET, SO_INCOMING_CPU) => (-1, Rule::Any),
         (SOL_SOCKET, SO_BUSY_POLL)
-        | (SOL_IPV6, IPV6_MTU)
+        | (SOL_IPV6, IPV6_MTU | IPV6_MULTICAST_IF)
         | (SOL_TCP, TCP_USER_TIMEOUT | TCP_FASTOPEN | TCP_WINDOW_CLAMP) => (0, Rule::Range(0, i32::MAX)),
         (SOL_IP, IP_TTL) | (SOL_IPV6, IPV6_UNICAST_HOPS) => (DEFAULT_HOP_LIMIT, Rule::ByteOrDefault),
         (SOL_IP, IP_MULTICAST_TTL) | (SOL_IPV6, IPV6_MULTICAST_HOPS) => (1, Rule::ByteOrDefault),
@@ -89,6 +89,11 @@ pub(crate) struct Options {
     integers: BTreeMap<(u32, u32), i32>,
     /// `SO_RCVLOWAT` if it is above 1, and otherwise 0. Every read looks at it.
     low_water: usize,
+    /// `IP_MULTICAST_IF`: an interface index and a source address, or zeros.
+    pub(crate) multicast_interface: u32,
+    pub(crate) multicast_source: [u8; 4],
+    /// `ICMP_FILTER` or `ICMPV6_FILTER`: a bit for each message type that a raw socket does not get.
+    pub(crate) icmp_filter: [u8; 32],
     pub(crate) linger: Linger,
     pub(crate) receive_timeout_ns: Option<u64>,
     pub(crate) send_timeout_ns: Option<u64>,
@@ -118,6 +123,10 @@ impl Options {
 
     pub(super) fn wants_errors(&self, to: Ip) -> bool {
         if to.is_v4() { self.is_on(SOL_IP, IP_RECVERR) } else { self.is_on(SOL_IPV6, IPV6_RECVERR) }
+    }
+
+    pub(super) fn blocks_icmp_type(&self, kind: u8) -> bool {
+        self.icmp_filter[usize::from(kind / 8)] & 1 << (kind % 8) != 0
     }
 
     pub(crate) fn low_water(&self) -> usize {

@@ -84,7 +84,8 @@ impl Libos {
     /// Resets both ends of a local TCP connection.
     pub(crate) fn reset_local_tcp(&mut self, id: SocketId) {
         let Ok(socket) = self.socket_mut(id) else { return };
-        if !socket.is_fully_closed() {
+        let was_open = !socket.is_fully_closed();
+        if was_open {
             socket.error = Some(if socket.peer_finished { Errno::EPIPE } else { Errno::ECONNRESET });
         }
         socket.peer_finished = true;
@@ -93,6 +94,7 @@ impl Libos {
         if let Transport::Peer(peer) = core::mem::replace(&mut socket.transport, Transport::None) {
             self.reset_local_tcp(peer);
         }
+        self.sockets.counters.tcp.established_resets += u64::from(was_open);
         self.notify(WaitKey::Socket(id), Readiness::ALL);
     }
 
@@ -183,7 +185,8 @@ impl Libos {
     pub(crate) fn disconnect_tcp(&mut self, id: SocketId) -> Result<(), Errno> {
         self.stop_listening(id);
         let socket = self.socket_mut(id)?;
-        let fresh = Socket { local: socket.local.clone(), mode: socket.mode, ..socket.new_connection() };
+        let groups = core::mem::take(&mut socket.groups);
+        let fresh = Socket { local: socket.local.clone(), groups, mode: socket.mode, ..socket.new_connection() };
         match core::mem::replace(socket, fresh).transport {
             Transport::Tcp(handle) => self.close_tcp(handle, true),
             Transport::Peer(peer) => self.disconnect_peer(peer, false, true),
@@ -208,7 +211,10 @@ impl Libos {
     fn release_socket(&mut self, id: SocketId, abort: bool) {
         let Some(socket) = self.sockets.table.remove(id) else { return };
         if let Some(port) = socket.port() {
-            self.sockets.ports.remove(&(socket.kind, port, id));
+            self.sockets.ports.remove(&(socket.port_space(), port, id));
+        }
+        for &group in socket.groups.keys() {
+            self.remove_member(id, group);
         }
         if let Address::Unix(name) = &socket.local
             && self.sockets.by_abstract_name.get(name) == Some(&id)

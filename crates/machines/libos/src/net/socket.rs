@@ -11,6 +11,9 @@ use crate::credentials::Credentials;
 use crate::ids::{Ino, SocketId};
 use crate::kernel::Libos;
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip};
+use crate::net::counters::Counters;
+use crate::net::datagram::QueuedError;
+use crate::net::multicast::{Group, SourceFilter};
 use crate::net::nic::Nic;
 use crate::net::options::Options;
 use crate::net::rights::{InFlight, Rights};
@@ -25,9 +28,12 @@ use core::ops::RangeInclusive;
 use linux_raw_sys::net::{IPV6_V6ONLY, SO_REUSEPORT, SOL_IPV6, SOL_SOCKET, ucred};
 use pollux_types::VirtTime;
 
-pub(crate) use linux_raw_sys::net::{SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM};
+pub(crate) use linux_raw_sys::net::{SOCK_DGRAM, SOCK_RAW, SOCK_SEQPACKET, SOCK_STREAM};
 
-pub(super) const MAX_RECV_QUEUE_BYTES: usize = 208 << 10;
+/// The port space of ping sockets. The other spaces have the numbers of their socket types.
+pub(crate) const PING_PORTS: u32 = 0;
+
+pub(crate) const MAX_RECV_QUEUE_BYTES: usize = 208 << 10;
 const MAX_QUEUED_MESSAGES: usize = 1024;
 /// Free bytes needed for a socket to poll as writable.
 const WRITABLE_THRESHOLD: usize = 4096;
@@ -57,7 +63,9 @@ pub(crate) struct Envelope {
     pub(crate) credentials: Ucred,
     /// The wall-clock time of arrival.
     pub(crate) time_ns: u64,
-    /// Fields of a UDP datagram's IP header.
+    /// The index of the interface on which an IP packet has arrived.
+    pub(crate) interface: u32,
+    /// Fields of its IP header.
     pub(crate) to: Ip,
     pub(crate) hop_limit: u8,
     pub(crate) traffic_class: u8,
@@ -88,10 +96,20 @@ pub(crate) enum Transport {
     Tcp(u32),
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum IcmpKind {
+    /// Sends echo requests, and receives their replies.
+    Ping,
+    /// Sends and receives any ICMP message.
+    Raw,
+}
+
 #[derive(Debug)]
 pub(crate) struct Socket {
     pub(crate) family: u16,
+    /// The socket type. A raw socket has `SOCK_DGRAM` here, because it behaves like one.
     pub(crate) kind: u32,
+    pub(crate) icmp: Option<IcmpKind>,
     pub(crate) state: SocketState,
     pub(crate) transport: Transport,
     pub(crate) local: Address,
@@ -100,6 +118,10 @@ pub(crate) struct Socket {
     pub(crate) wildcard: Option<Ip>,
     pub(crate) recv_queue: VecDeque<Message>,
     pub(crate) recv_queue_bytes: usize,
+    /// The datagrams for which the queue had no room.
+    pub(super) dropped: u64,
+    pub(crate) error_queue: VecDeque<QueuedError>,
+    pub(super) groups: BTreeMap<Group, SourceFilter>,
     /// What it has exchanged with local peers.
     pub(crate) local_traffic: pollux_view::Traffic,
     /// A sender ran out of space and must be notified when space frees up.
@@ -135,6 +157,10 @@ impl Socket {
         Self {
             family,
             kind,
+            icmp: None,
+            dropped: 0,
+            error_queue: VecDeque::new(),
+            groups: BTreeMap::new(),
             state: SocketState::Idle,
             transport: Transport::None,
             local: Address::None,
@@ -164,6 +190,15 @@ impl Socket {
     /// Returns the server's end of a new connection to this listener.
     pub(super) fn new_connection(&self) -> Self {
         Self { options: self.options.clone(), ..Self::new(self.family, self.kind, self.owner) }
+    }
+
+    /// Returns the set of sockets among which its port is unique.
+    pub(crate) fn port_space(&self) -> u32 {
+        match self.icmp {
+            None => self.kind,
+            Some(IcmpKind::Ping) => PING_PORTS,
+            Some(IcmpKind::Raw) => SOCK_RAW,
+        }
     }
 
     pub(crate) fn is_listening(&self) -> bool {
@@ -228,10 +263,13 @@ pub(crate) struct Sockets {
     /// UNIX sockets by file and by abstract name.
     pub(crate) by_inode: BTreeMap<Ino, SocketId>,
     pub(crate) by_abstract_name: BTreeMap<Vec<u8>, SocketId>,
-    /// Port bindings as socket type, port and socket ID.
+    /// Port bindings as port space, port and socket ID.
     pub(crate) ports: BTreeSet<(u32, u16, SocketId)>,
     ephemeral_ports: RangeInclusive<u16>,
     next_port: u16,
+    /// The members of multicast groups.
+    pub(super) members: BTreeSet<(Group, SocketId)>,
+    pub(super) counters: Counters,
     pub(super) in_flight: InFlight,
     pub(super) nic: Option<Nic>,
 }
@@ -245,6 +283,8 @@ impl Sockets {
             ports: BTreeSet::new(),
             ephemeral_ports: sysctls.local_ports.clone(),
             next_port: *sysctls.local_ports.start(),
+            members: BTreeSet::new(),
+            counters: Counters::default(),
             in_flight: InFlight::default(),
             nic: nic.map(|nic| Nic::new(nic, sysctls.has_ipv6_on_nic, seed)),
         }
@@ -304,7 +344,12 @@ impl Libos {
         if self.sockets.table.len() >= MAX_SOCKETS {
             return Err(Errno::ENFILE);
         }
-        Ok(self.sockets.table.insert(socket))
+        let raw_address = (socket.icmp == Some(IcmpKind::Raw)).then(|| (Ip::any(socket.family), socket.icmp_version()));
+        let id = self.sockets.table.insert(socket);
+        if let Some((any, version)) = raw_address {
+            self.take_port(id, any, version.protocol.into())?;
+        }
+        Ok(id)
     }
 
     pub(crate) fn is_local_address(&self, ip: Ip) -> bool {
@@ -330,7 +375,7 @@ impl Libos {
     }
 
     fn readiness_of(&self, socket: &Socket) -> Readiness {
-        let error = Readiness::ERR.when(socket.error.is_some());
+        let error = Readiness::ERR.when(socket.error.is_some() || !socket.error_queue.is_empty());
         if let (Transport::Tcp(handle), SocketState::Connected | SocketState::Connecting) =
             (socket.transport, &socket.state)
         {

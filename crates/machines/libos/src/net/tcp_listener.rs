@@ -13,7 +13,7 @@ use crate::net::tcp::Endpoints;
 use crate::net::tcp::connection::Phase;
 use crate::net::tcp::segment::{ACK, RST, SYN, Segment};
 use crate::net::tcp::sequence::{COOKIE_LIFETIME, check_cookie, make_cookie};
-use crate::net::tcp_socket::Owner;
+use crate::net::tcp_socket::{Owner, send_segment};
 use crate::wait_queue::{Readiness, WaitKey};
 
 /// The limit on the handshakes for which one listener keeps state.
@@ -40,7 +40,7 @@ impl Libos {
         };
         if let Some(response) = response {
             let header = Header::new(endpoints.local.0, endpoints.remote.0, TCP);
-            self.with_ip(|ip, io| ip.send_frame(io, header.to, response.to_frame(&header)));
+            self.with_ip(|ip, io| send_segment(ip, io, header.to, response.to_frame(&header)));
         }
     }
 
@@ -50,6 +50,7 @@ impl Libos {
         let now = self.now.0;
         let is_full = matches!(&socket.state, SocketState::Listening { queue, backlog } if queue.len() > *backlog);
         if is_full || self.is_at_connection_limit() {
+            self.sockets.counters.tcp.listen_overflows += 1;
             return None;
         }
         let needs_cookie = socket.pending_handshakes.len() >= MAX_HANDSHAKES;
@@ -60,7 +61,8 @@ impl Libos {
         if needs_cookie {
             self.socket_mut(listener).ok()?.accepts_cookies_until = now.saturating_add(COOKIE_LIFETIME);
             let frame = tcp.poll_transmit(now)?;
-            return self.with_ip(|ip, io| ip.send_frame(io, endpoints.remote.0, frame));
+            self.sockets.counters.tcp.cookies_sent += 1;
+            return self.with_ip(|ip, io| send_segment(ip, io, endpoints.remote.0, frame));
         }
         let id = self.add_connection(tcp, Owner::Listener(listener))?;
         self.socket_mut(listener).ok()?.pending_handshakes.push(id);
@@ -87,8 +89,10 @@ impl Libos {
         let is_full =
             matches!(&socket.state, SocketState::Listening { queue, .. } if queue.len() > self.sysctls.somaxconn);
         if is_full || self.is_at_connection_limit() {
+            self.sockets.counters.tcp.listen_overflows += 1;
             return Some(());
         }
+        self.sockets.counters.tcp.cookies_received += 1;
         let mut tcp = self.new_tcp(listener, endpoints, Some(ack.ack.wrapping_sub(1)))?;
         tcp.accept(&syn, now);
         let id = self.add_connection(tcp, Owner::Listener(listener))?;
@@ -110,6 +114,7 @@ impl Libos {
             return self.close_tcp(id, true);
         };
         self.set_connection_owner(id, Owner::Socket(socket));
+        self.sockets.counters.tcp.passive_opens += 1;
         if let Some(SocketState::Listening { queue, .. }) = self.sockets.table.get_mut(owner).map(|s| &mut s.state) {
             queue.push_back(socket);
         }

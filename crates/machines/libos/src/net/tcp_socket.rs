@@ -11,14 +11,15 @@ use crate::ids::SocketId;
 use crate::kernel::Libos;
 use crate::net::address::{Address, Ip};
 use crate::net::ip::icmp::{PathError, Problem};
-use crate::net::ip::{Datagram, Io, MILLISECOND, SECOND};
+use crate::net::ip::packet::{ETHERNET_HEADER_LEN, Frame, header_len};
+use crate::net::ip::{Datagram, Io, IpLayer, MILLISECOND, SECOND};
 use crate::net::nic::update_alarm;
 use crate::net::options::Options;
 use crate::net::socket::{Message, Socket, SocketState, Transport};
 use crate::net::tcp::Endpoints;
 use crate::net::tcp::connection::{Connection, Phase, Settings};
 use crate::net::tcp::liveness::KeepAlive;
-use crate::net::tcp::segment::Segment;
+use crate::net::tcp::segment::{RST, Segment};
 use crate::net::tcp::sequence::initial_sequence;
 use crate::net::tcp::time_wait::TimeWaitTable;
 use crate::table::Table;
@@ -30,6 +31,7 @@ use linux_raw_sys::net::{
     SO_KEEPALIVE, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, SOL_TCP, TCP_KEEPCNT, TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_MAXSEG,
     TCP_SYNCNT, TCP_USER_TIMEOUT,
 };
+use smoltcp::wire::TCP_HEADER_LEN;
 
 /// The memory size for each connection that may exist. It covers the state and the buffers' guaranteed sizes.
 const BYTES_PER_CONNECTION: u64 = 32 << 10;
@@ -61,11 +63,17 @@ pub(super) struct Connections {
     /// The connections that are not closed.
     by_endpoints: BTreeMap<Endpoints, u32>,
     pub(super) time_wait: TimeWaitTable,
-    memory: usize,
+    pub(super) memory: usize,
     /// The connections that delay an acknowledgement only until a task blocks.
     urgent_acks: Vec<u32>,
     /// The connections that hold data beyond a gap, which no read can free.
     with_gaps: BTreeSet<u32>,
+}
+
+impl Connections {
+    pub(super) fn orphan_count(&self) -> usize {
+        self.table.iter().filter(|(_, entry)| entry.owner == Owner::Orphan).count()
+    }
 }
 
 /// What the owner of a connection can observe.
@@ -103,6 +111,16 @@ fn settings(options: &Options, to: Ip) -> Settings {
         hop_limit,
         traffic_class,
     }
+}
+
+/// Counts and sends a frame with one or more segments.
+pub(super) fn send_segment(ip: &mut IpLayer, io: &mut Io<'_>, to: Ip, frame: Frame) {
+    const FLAGS_OFFSET: usize = 13;
+    let segment = &frame.bytes[ETHERNET_HEADER_LEN + header_len(to)..];
+    let count = frame.segment_bytes.map_or(1, |bytes| (segment.len() - TCP_HEADER_LEN).div_ceil(bytes.into()));
+    io.counters.tcp.segments_sent += count as u64;
+    io.counters.tcp.resets_sent += u64::from(segment[FLAGS_OFFSET] & RST != 0);
+    ip.send_frame(io, to, frame);
 }
 
 impl Libos {
@@ -177,9 +195,17 @@ impl Libos {
         let entry = connections.table.get_mut(id)?;
         let tcp = &mut entry.tcp;
         let owner = entry.owner;
+        let counters = &mut self.sockets.counters;
+        let retransmitted = tcp.retransmitted_segments();
         while let Some(frame) = tcp.poll_transmit(now) {
-            nic.ip.send_frame(&mut Io { now, outputs: &mut self.outputs }, tcp.endpoints.remote.0, frame);
+            send_segment(
+                &mut nic.ip,
+                &mut Io { now, outputs: &mut self.outputs, counters },
+                tcp.endpoints.remote.0,
+                frame,
+            );
         }
+        counters.tcp.segments_retransmitted += tcp.retransmitted_segments() - retransmitted;
         update_alarm(&mut self.alarms, &mut entry.alarm, tcp.poll_timeout(), Alarm::Tcp(id));
         if tcp.has_urgent_ack() && !core::mem::replace(&mut entry.is_in_urgent_acks, true) {
             connections.urgent_acks.push(id);
@@ -187,6 +213,11 @@ impl Libos {
         let after = Status::of(tcp);
         let error = tcp.error.take();
         if after.phase == Phase::Closed && before.phase != Phase::Closed {
+            if before.phase != Phase::Open {
+                counters.tcp.failed_attempts += 1;
+            } else if error.is_some() {
+                counters.tcp.established_resets += 1;
+            }
             connections.by_endpoints.remove(&tcp.endpoints);
             if let Some(it) = tcp.time_wait.take() {
                 connections.time_wait.insert(tcp.endpoints, it, now);
@@ -235,6 +266,7 @@ impl Libos {
 
     pub(super) fn receive_segment(&mut self, datagram: &Datagram<'_>) {
         let Some((segment, payload)) = Segment::parse(&datagram.payload) else { return };
+        self.sockets.counters.tcp.segments_received += 1;
         let from = datagram.header.from;
         let to = datagram.header.to;
         let endpoints = Endpoints { local: (to, segment.to_port), remote: (from, segment.from_port) };
@@ -326,6 +358,7 @@ impl Libos {
         }
         let tcp = self.new_tcp(owner, endpoints, None).ok_or(Errno::ENETUNREACH)?;
         let id = self.add_connection(tcp, Owner::Socket(owner)).ok_or(Errno::ENETUNREACH)?;
+        self.sockets.counters.tcp.active_opens += 1;
         let socket = self.socket_mut(owner)?;
         socket.transport = Transport::Tcp(id);
         socket.state = SocketState::Connecting;

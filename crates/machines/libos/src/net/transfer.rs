@@ -6,30 +6,26 @@ use crate::abi::Errno;
 use crate::fs::pipe::copy_front;
 use crate::ids::{FileId, SocketId};
 use crate::kernel::Libos;
-use crate::net::address::{AF_INET6, AF_UNIX, Address, Ip};
-use crate::net::ip::packet::{Header, UDP};
-use crate::net::options::UDP_CORK;
+use crate::net::address::{AF_UNIX, Address, Ip};
 use crate::net::socket::{
     Envelope, MAX_RECV_QUEUE_BYTES, Message, SOCK_DGRAM, SOCK_STREAM, Socket, SocketState, Transport, Ucred,
 };
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec::Vec;
-use linux_raw_sys::net::{SO_BROADCAST, SO_PASSCRED, SOL_SOCKET, SOL_UDP};
-
-/// The largest UDP payloads.
-const MAX_UDP_V4_BYTES: usize = 65507;
-const MAX_UDP_V6_BYTES: usize = 65527;
+use linux_raw_sys::net::{SO_PASSCRED, SOL_SOCKET};
 
 /// What a sender gives besides the data.
 #[derive(Default)]
 pub(crate) struct SendOptions {
     pub(crate) files: Vec<FileId>,
     pub(crate) credentials: Option<Ucred>,
-    /// The destination of a UDP or netlink datagram, if it is not the peer.
+    /// The destination of a UDP, ICMP or netlink datagram, if it is not the peer.
     pub(crate) to: Option<Address>,
     /// The receiver of a UNIX datagram, if it is not the peer.
     pub(crate) receiver: Option<SocketId>,
     pub(crate) source: Option<Ip>,
+    /// The index of the interface for multicast.
+    pub(crate) interface: Option<u32>,
     pub(crate) hop_limit: Option<u8>,
     pub(crate) traffic_class: Option<u8>,
     /// `MSG_MORE`.
@@ -42,7 +38,7 @@ const GUARANTEED_MESSAGES: usize = 8;
 
 impl Socket {
     /// Returns whether the socket gets no more data while memory is short.
-    fn has_backlog(&self) -> bool {
+    pub(super) fn has_backlog(&self) -> bool {
         self.recv_queue_bytes >= GUARANTEED_BYTES || self.recv_queue.len() >= GUARANTEED_MESSAGES
     }
 
@@ -209,6 +205,7 @@ impl Libos {
             (Transport::Peer(receiver), _) => self.send_locally(id, receiver, bytes, options),
             _ => match *options.to.as_ref().unwrap_or(&socket.remote) {
                 _ if socket.corked.is_some() => self.send_or_cork(id, Default::default(), bytes, options),
+                Address::Inet(ip, _) if socket.icmp.is_some() => self.send_icmp(id, ip, bytes, options),
                 Address::Inet(ip, port) => self.send_or_cork(id, (ip, port), bytes, options),
                 Address::Netlink(0) => self.handle_netlink_request(id, bytes),
                 Address::Netlink(_) => Err(Errno::ECONNREFUSED),
@@ -232,6 +229,7 @@ impl Libos {
         let time_ns = self.wall_clock();
         let kind = sender.kind;
         let is_unix = sender.family == AF_UNIX;
+        let tcp_source = sender.ip();
         let own = if is_unix { self.real_credentials() } else { Ucred::default() };
         let credentials = options.credentials.unwrap_or(own);
         if is_unix && sender.local == Address::None && sender.options.is_on(SOL_SOCKET, SO_PASSCRED) {
@@ -274,6 +272,9 @@ impl Libos {
             local_traffic.sent_bytes += len as u64;
             local_traffic.has_received_last = false;
         }
+        if let Some(ip) = tcp_source {
+            self.sockets.counters.add_local_segment(ip, len);
+        }
         Ok(Some(len))
     }
 
@@ -293,90 +294,5 @@ impl Libos {
         receiver.recv_queue.push_back(message);
         receiver.was_full |= !receiver.is_writable_for_peer();
         self.notify(WaitKey::Socket(to), Readiness::IN);
-    }
-
-    /// Sends a UDP datagram, or with `MSG_MORE` or `UDP_CORK` keeps the bytes as the start of the next one.
-    fn send_or_cork(&mut self, id: SocketId, to: (Ip, u16), bytes: &[u8], options: &SendOptions) -> Result<(), Errno> {
-        let socket = self.socket_mut(id)?;
-        let corked = socket.corked.take();
-        // The first part has chosen the destination.
-        let (to, start) = corked.as_ref().map_or((to, &[][..]), |(to, start)| (*to, start));
-        if start.len() + bytes.len() > if to.0.is_v4() { MAX_UDP_V4_BYTES } else { MAX_UDP_V6_BYTES } {
-            return Err(Errno::EMSGSIZE);
-        }
-        if options.has_more || socket.options.is_on(SOL_UDP, UDP_CORK) {
-            socket.corked = Some((to, [start, bytes].concat()));
-            return Ok(());
-        }
-        let whole = if start.is_empty() { bytes } else { &[start, bytes].concat() };
-        self.send_udp_datagram(id, to, whole, options)
-    }
-
-    /// Sends what `UDP_CORK` has held back.
-    pub(crate) fn uncork(&mut self, id: SocketId) -> Result<(), Errno> {
-        let Some((to, bytes)) = self.socket_mut(id)?.corked.take() else { return Ok(()) };
-        self.send_udp_datagram(id, to, &bytes, &SendOptions::default())
-    }
-
-    /// Checks that a socket may address `ip`.
-    pub(super) fn check_destination(&self, socket: &Socket, ip: Ip) -> Result<(), Errno> {
-        let is_broadcast = ip == Ip::v4([u8::MAX; 4]) || self.routes().is_some_and(|routes| routes.is_broadcast(ip));
-        match () {
-            () if socket.family == AF_INET6 && ip.is_v4() && socket.is_v6_only() => Err(Errno::ENETUNREACH),
-            () if is_broadcast && socket.kind != SOCK_DGRAM => Err(Errno::ENETUNREACH),
-            () if is_broadcast && !socket.options.is_on(SOL_SOCKET, SO_BROADCAST) => Err(Errno::EACCES),
-            () if socket.is_on_loopback() && !self.is_local_address(ip) => Err(Errno::EINVAL),
-            () => Ok(()),
-        }
-    }
-
-    fn send_udp_datagram(
-        &mut self,
-        id: SocketId,
-        (ip, port): (Ip, u16),
-        bytes: &[u8],
-        options: &SendOptions,
-    ) -> Result<(), Errno> {
-        let local_port = self.autobind(id)?;
-        let to = ip.or_loopback();
-        let socket = self.socket(id)?;
-        self.check_destination(socket, to)?;
-        let from = options.source.or(socket.ip()).filter(|ip| !ip.is_any()).or_else(|| self.source_for(to));
-        let from = from.ok_or(Errno::ENETUNREACH)?;
-        let (hop_limit, traffic_class) = socket.options.ip_fields(to);
-        let hop_limit = options.hop_limit.unwrap_or(hop_limit);
-        let traffic_class = options.traffic_class.unwrap_or(traffic_class);
-        if !self.is_local_address(to) {
-            return self.send_udp(
-                id,
-                &Header { from, to, protocol: UDP, hop_limit, traffic_class },
-                [local_port, port],
-                bytes,
-            );
-        }
-        let from = Address::Inet(from, local_port);
-        let time_ns = self.wall_clock();
-        let envelope = Envelope { from, to, time_ns, hop_limit, traffic_class, ..Envelope::default() };
-        let wants_errors = socket.remote == Address::Inet(to, port) || socket.options.wants_errors(to);
-        if !self.deliver_datagram(port, bytes.to_vec(), envelope) && wants_errors {
-            // This stands for an ICMP "port unreachable" message.
-            self.socket_mut(id)?.error = Some(Errno::ECONNREFUSED);
-            self.notify(WaitKey::Socket(id), Readiness::ERR);
-        }
-        Ok(())
-    }
-
-    /// Queues a UDP datagram, or drops it if the queue is full. Returns whether a socket is bound to its destination.
-    pub(super) fn deliver_datagram(&mut self, port: u16, bytes: Vec<u8>, envelope: Envelope) -> bool {
-        let Address::Inet(_, source_port) = envelope.from else { return false };
-        let accepts = |socket: &Socket| socket.remote == Address::None || socket.remote == envelope.from;
-        let Some(id) = self.sockets.find_receiver(SOCK_DGRAM, (envelope.to, port), source_port, accepts) else {
-            return false;
-        };
-        let is_refused = |socket: &Socket| self.is_memory_short() && socket.has_backlog();
-        if self.socket(id).is_ok_and(|socket| socket.has_space(bytes.len()) && !is_refused(socket)) {
-            self.deliver(id, Message { bytes: bytes.into(), envelope, ..Message::default() });
-        }
-        true
     }
 }

@@ -1,81 +1,136 @@
-//! UDP with peers beyond the NIC.
+//! UDP, between local sockets and with peers beyond the NIC.
 //!
 //! Source: udp(7), ip(7); RFC 1122, 4.1.
 
 use crate::abi::Errno;
 use crate::ids::SocketId;
 use crate::kernel::Libos;
-use crate::net::address::Address;
-use crate::net::ip::icmp::{PathError, Problem};
-use crate::net::ip::packet::{Header, header_len};
+use crate::net::address::{Address, Ip, NIC_INDEX};
+use crate::net::ip::icmp::PathError;
+use crate::net::ip::packet::{Header, UDP};
 use crate::net::ip::{Datagram, parse_udp};
-use crate::net::socket::{Envelope, SOCK_DGRAM, Socket};
-use crate::wait_queue::{Readiness, WaitKey};
-use linux_raw_sys::net::{
-    IP_MTU_DISCOVER, IP_PMTUDISC_DO, IP_PMTUDISC_PROBE, IP_PMTUDISC_WANT, IPV6_DONTFRAG, IPV6_MTU_DISCOVER, SOL_IP,
-    SOL_IPV6,
-};
+use crate::net::multicast::Group;
+use crate::net::options::UDP_CORK;
+use crate::net::socket::{SOCK_DGRAM, Socket};
+use crate::net::transfer::SendOptions;
+use alloc::vec::Vec;
+use linux_raw_sys::net::SOL_UDP;
 use smoltcp::wire::UDP_HEADER_LEN;
 
+/// The largest payloads.
+const MAX_UDP_V4_BYTES: usize = 65507;
+const MAX_UDP_V6_BYTES: usize = 65527;
+
 impl Libos {
-    /// Sends a datagram from the first port to the second.
-    pub(super) fn send_udp(
+    /// Sends a datagram, or with `MSG_MORE` or `UDP_CORK` keeps the bytes as the start of the next one.
+    pub(super) fn send_or_cork(
         &mut self,
         id: SocketId,
-        header: &Header,
-        ports: [u16; 2],
+        to: (Ip, u16),
         bytes: &[u8],
+        options: &SendOptions,
     ) -> Result<(), Errno> {
-        let options = &self.socket(id)?.options;
-        let is_v4 = header.to.is_v4();
-        let routes = self.routes().filter(|routes| routes.next_hop(header.to).is_some()).ok_or(Errno::ENETUNREACH)?;
-        if !routes.has_address(header.from) || header.from.is_v4() != is_v4 {
-            return Err(Errno::ENETUNREACH);
-        }
-        if ports[1] == 0 {
-            return Err(Errno::EINVAL);
-        }
-        let mode = if is_v4 { options.get(SOL_IP, IP_MTU_DISCOVER) } else { options.get(SOL_IPV6, IPV6_MTU_DISCOVER) };
-        let mode = mode.unwrap_or(0) as u32;
-        let must_fit =
-            matches!(mode, IP_PMTUDISC_DO | IP_PMTUDISC_PROBE) || !is_v4 && options.is_on(SOL_IPV6, IPV6_DONTFRAG);
-        if must_fit && header_len(header.to) + UDP_HEADER_LEN + bytes.len() > routes.path_mtu(header.to, self.now.0) {
+        let socket = self.socket_mut(id)?;
+        let corked = socket.corked.take();
+        // The first part has chosen the destination.
+        let (to, start) = corked.as_ref().map_or((to, &[][..]), |(to, start)| (*to, start));
+        if start.len() + bytes.len() > if to.0.is_v4() { MAX_UDP_V4_BYTES } else { MAX_UDP_V6_BYTES } {
             return Err(Errno::EMSGSIZE);
         }
-        self.with_ip(|ip, io| ip.send_udp(io, header, ports, bytes, must_fit || mode == IP_PMTUDISC_WANT));
+        if options.has_more || socket.options.is_on(SOL_UDP, UDP_CORK) {
+            socket.corked = Some((to, [start, bytes].concat()));
+            return Ok(());
+        }
+        let whole = if start.is_empty() { bytes } else { &[start, bytes].concat() };
+        self.send_udp(id, to, whole, options)
+    }
+
+    /// Sends what `UDP_CORK` has held back.
+    pub(crate) fn uncork(&mut self, id: SocketId) -> Result<(), Errno> {
+        let Some((to, bytes)) = self.socket_mut(id)?.corked.take() else { return Ok(()) };
+        self.send_udp(id, to, &bytes, &SendOptions::default())
+    }
+
+    fn send_udp(
+        &mut self,
+        id: SocketId,
+        (ip, port): (Ip, u16),
+        bytes: &[u8],
+        options: &SendOptions,
+    ) -> Result<(), Errno> {
+        let ports = [self.autobind(id)?, port];
+        let socket = self.socket(id)?;
+        let route = self.route_datagram(socket, ip.or_loopback(), UDP, options)?;
+        let header = &route.header;
+        let payload_len = UDP_HEADER_LEN + bytes.len();
+        if route.uses_nic {
+            if port == 0 {
+                return Err(Errno::EINVAL);
+            }
+            let discovers_mtu = self.check_path(socket, header, payload_len)?;
+            self.with_ip(|ip, io| ip.send_udp(io, header, ports, bytes, discovers_mtu));
+        } else {
+            self.sockets.counters.add_local_packet(header.to, payload_len);
+        }
+        self.sockets.counters.ip(header.to).udp_sent += 1;
+        if route.is_local && self.deliver_udp(header, ports, bytes, route.interface) == Err(Errno::ECONNREFUSED) {
+            let destination = Address::Inet(header.to, port);
+            let socket = self.socket(id)?;
+            if socket.remote == destination || socket.options.wants_errors(header.to) {
+                self.report_path_error(id, &PathError::port_unreachable(header, ports), destination, bytes);
+            }
+        }
         Ok(())
     }
 
     pub(super) fn receive_udp(&mut self, datagram: &Datagram<'_>) {
         let Some((from_port, port, bytes)) = parse_udp(&datagram.payload) else { return };
-        let Header { from, to, hop_limit, traffic_class, .. } = datagram.header;
-        let from = Address::Inet(from, from_port);
-        let time_ns = self.wall_clock();
-        let envelope = Envelope { from, to, time_ns, hop_limit, traffic_class, ..Envelope::default() };
-        if !self.deliver_datagram(port, bytes.to_vec(), envelope) {
+        let header = &datagram.header;
+        let group = Group { interface: NIC_INDEX, ip: header.to };
+        if header.to.is_multicast() && !self.accepts_multicast(group, header.from) {
+            return;
+        }
+        if self.deliver_udp(header, [from_port, port], bytes, NIC_INDEX).is_err() {
             self.with_ip(|ip, io| ip.reject_port(io, datagram));
         }
     }
 
-    /// As on Linux, a socket learns of hard errors if it is connected, and of all errors with `IP_RECVERR`.
-    pub(super) fn handle_udp_error(&mut self, error: &PathError) {
-        let &PathError { local, remote: (ip, port), .. } = error;
-        let now = self.now.0;
-        let has_sent = |socket: &Socket| socket.remote == Address::None || socket.remote == Address::Inet(ip, port);
-        let Some(id) = self.sockets.find_receiver(SOCK_DGRAM, local, port, has_sent) else { return };
-        let (errno, is_hard) = match error.problem {
-            Problem::TooBig(mtu) => {
-                self.with_ip(|layer, _| layer.routes.reduce_path_mtu(ip, mtu, now));
-                (Errno::EMSGSIZE, true)
-            }
-            Problem::Hard(errno) => (errno, true),
-            Problem::Soft(errno) => (errno, false),
+    /// Queues a datagram from the first port to the second. Every matching socket gets one that is for several hosts.
+    /// Fails with `ECONNREFUSED` if it is for this host alone, and no socket is bound to its destination.
+    fn deliver_udp(&mut self, header: &Header, ports: [u16; 2], bytes: &[u8], interface: u32) -> Result<(), Errno> {
+        let [source_port, port] = ports;
+        let to = header.to;
+        let envelope = self.envelope_of(header, source_port, interface);
+        let accepts = |socket: &Socket| socket.remote == Address::None || socket.remote == envelope.from;
+        let receivers: Vec<SocketId> = if self.is_group_address(to) {
+            let wants = |socket: &Socket| {
+                accepts(socket)
+                    && socket.address_rank(to).is_some()
+                    && (!to.is_multicast() || socket.admits_multicast(Group { interface, ip: to }, header.from))
+            };
+            self.sockets.bound_to(SOCK_DGRAM, port).filter(|(_, socket)| wants(socket)).map(|(id, _)| id).collect()
+        } else if let Some(id) = self.sockets.find_receiver(SOCK_DGRAM, (to, port), source_port, accepts) {
+            Vec::from([id])
+        } else {
+            self.sockets.counters.ip(to).udp_without_port += 1;
+            return Err(Errno::ECONNREFUSED);
         };
-        let Ok(socket) = self.socket_mut(id) else { return };
+        for id in receivers {
+            if self.offer_datagram(id, bytes, envelope.clone()) {
+                self.sockets.counters.ip(to).udp_received += 1;
+            } else {
+                self.sockets.counters.ip(to).udp_dropped += 1;
+            }
+        }
+        Ok(())
+    }
 
-        if is_hard && socket.remote != Address::None || socket.options.wants_errors(ip) {
-            socket.error = Some(errno);
-            self.notify(WaitKey::Socket(id), Readiness::ERR);
+    pub(super) fn handle_udp_error(&mut self, error: &PathError) {
+        let (ip, port) = error.remote;
+        let destination = Address::Inet(ip, port);
+        let has_sent = |socket: &Socket| socket.remote == Address::None || socket.remote == destination;
+        if let Some(id) = self.sockets.find_receiver(SOCK_DGRAM, error.local, port, has_sent) {
+            self.report_path_error(id, error, destination, error.payload.get(UDP_HEADER_LEN..).unwrap_or_default());
         }
     }
 }

@@ -6,10 +6,11 @@
 //! Source: proc(5), proc_pid(5).
 
 mod cpu;
+mod devices;
 mod process;
 mod system;
 
-pub(crate) use system::{FILE_SYSTEM_TYPES, SYSTEM_FILES, random_uuid};
+pub(crate) use system::{FILE_SYSTEM_TYPES, random_uuid, system_files};
 
 use crate::abi::{Errno, Stat};
 use crate::backend::{AddressSpaceId, Backend, TaskId};
@@ -92,6 +93,8 @@ impl Libos {
             (ProcNode::Task(pid, _), _, b"..") => Some(ProcNode::Tasks(pid)),
             (_, _, b"..") => Some(ProcNode::Process(at.pid())),
             _ if !self.processes.contains_key(&at.pid()) => None,
+            // All processes share one network stack.
+            (_, Some(subject), b"net") => return Ok(self.proc_net_directory(subject.pid)),
             (ProcNode::Namespaces(pid), ..) => NAMESPACES
                 .iter()
                 .position(|entry| entry.0.as_bytes() == name)
@@ -107,6 +110,11 @@ impl Libos {
             }
         };
         Ok(found.map(Node::Proc))
+    }
+
+    fn proc_net_directory(&self, pid: u32) -> Option<Node> {
+        let Node::File(root, mount) = self.vfs.mounts.proc_of(container_of(pid))? else { return None };
+        Some(Node::File(self.vfs.child(root, b"net")?, mount))
     }
 
     pub(crate) fn proc_link_target(&self, at: ProcNode) -> Option<Vec<u8>> {
@@ -138,7 +146,10 @@ impl Libos {
             (name.into(), kind as u8)
         };
         let numbers: Vec<u32> = match (at, subject_of(at)) {
-            (_, Some(subject)) => return named_entries(subject).map(|(name, node)| entry(name, node)).collect(),
+            (_, Some(subject)) => {
+                let net = (b"net".to_vec(), DT_DIR as u8);
+                return named_entries(subject).map(|(name, node)| entry(name, node)).chain([net]).collect();
+            }
             (ProcNode::Namespaces(_), _) => return NAMESPACES.map(|(name, _)| (name.into(), DT_LNK as u8)).into(),
             (ProcNode::Tasks(pid), _) => {
                 process.tasks.iter().map(|id| id.0).filter(|&id| id != pid).chain([pid]).map(local_id).collect()

@@ -287,6 +287,7 @@ impl Libos {
                 return Ok(title.split_inclusive(|&byte| byte == 0).next().unwrap_or_default().to_vec());
             }
             ProcessFile::Cgroup => "0::/\n".into(),
+            ProcessFile::Cpuset => "/\n".into(),
             ProcessFile::Children => {
                 let is_child = |child: &&Process| {
                     child.parent == subject.pid && subject.thread.is_none_or(|id| id == child.parent_thread)

@@ -5,26 +5,34 @@
 //!
 //! Source: proc(5), proc_sys(5); Linux, `Documentation/admin-guide/cgroup-v2.rst`.
 
+use super::devices;
 use crate::abi::time::{NS_PER_SECOND, NS_PER_TICK};
 use crate::abi::{KERNEL_RELEASE, KERNEL_VERSION};
-use crate::fs::proc::SystemFile::{self, Generated, Measured, Number, Sysctl, Text};
+use crate::config::LibosConfig;
+use crate::fs::proc::SystemFile::{self, Generated, Link, Measured, Number, OfDevice, Sysctl, Text};
 use crate::fs::{aio, inotify};
-use crate::ids::PID_MAX;
+use crate::ids::{PID_MAX, container_of, local_id};
 use crate::kernel::Libos;
-use crate::mm::address_space::{MAX_MAP_COUNT, PAGE};
+use crate::mm::address_space::{MAX_MAP_COUNT, PAGE, Vma};
 use crate::net::address::{AF_INET, AF_INET6};
-use crate::net::socket::{SOCK_DGRAM, SOCK_STREAM};
+use crate::net::multicast::{IGMP_MAX_MEMBERSHIPS, IGMP_MAX_SOURCES, MLD_MAX_SOURCES};
+use crate::net::socket::{MAX_RECV_QUEUE_BYTES, PING_PORTS, SOCK_DGRAM, SOCK_RAW, SOCK_STREAM};
 use crate::random::ChaChaRng;
 use crate::sysctl::SemaphoreLimits;
 use crate::task::limits::{Limits, MAX_FDS, MAX_TASKS};
 use crate::time::clock::LOAD_ONE;
 use alloc::format;
 use alloc::string::{String, ToString};
+use alloc::vec::Vec;
 use linux_raw_sys::general::{CAP_LAST_CAP, NGROUPS_MAX, RLIMIT_NOFILE};
 
 pub(crate) const FILE_SYSTEM_TYPES: [&str; 4] = ["proc", "tmpfs", "sysfs", "cgroup2"];
 
-pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
+const FILE_MAX: u64 = 1 << 20;
+/// In percent. It is only reported, because memory is always overcommitted.
+const OVERCOMMIT_RATIO: u64 = 50;
+
+const SYSTEM_FILES: &[(&str, SystemFile)] = &[
     (
         "/proc/cgroups",
         Text(
@@ -37,18 +45,38 @@ pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
         "/proc/devices",
         Text("Character devices:\n  1 mem\n  5 /dev/tty\n  5 /dev/console\n  5 /dev/ptmx\n136 pts\n\nBlock devices:"),
     ),
+    ("/proc/diskstats", Generated(devices::disk_statistics)),
     ("/proc/filesystems", Generated(|_| FILE_SYSTEM_TYPES.map(|name| format!("nodev\t{name}")).join("\n"))),
     ("/proc/loadavg", Generated(load_average)),
+    ("/proc/locks", Generated(Libos::list_locks)),
     ("/proc/meminfo", Measured(memory_info)),
+    ("/proc/net/arp", Generated(|os| os.list_neighbors())),
+    ("/proc/net/dev", Generated(|os| os.list_link_counters())),
+    ("/proc/net/icmp", Generated(|os| os.list_sockets(AF_INET, PING_PORTS))),
+    ("/proc/net/icmp6", Generated(|os| os.list_sockets(AF_INET6, PING_PORTS))),
     ("/proc/net/if_inet6", Generated(|os| os.list_ipv6_addresses())),
+    ("/proc/net/igmp", Generated(|os| os.list_ipv4_groups())),
+    ("/proc/net/igmp6", Generated(|os| os.list_ipv6_groups())),
+    ("/proc/net/ipv6_route", Generated(|os| os.list_ipv6_routes())),
+    ("/proc/net/netstat", Generated(|os| os.list_extended_counters())),
+    ("/proc/net/raw", Generated(|os| os.list_sockets(AF_INET, SOCK_RAW))),
+    ("/proc/net/raw6", Generated(|os| os.list_sockets(AF_INET6, SOCK_RAW))),
+    ("/proc/net/route", Generated(|os| os.list_ipv4_routes())),
+    ("/proc/net/snmp", Generated(|os| os.list_ipv4_counters())),
+    ("/proc/net/snmp6", Generated(|os| os.list_ipv6_counters())),
+    ("/proc/net/sockstat", Generated(|os| os.summarize_ipv4_sockets())),
+    ("/proc/net/sockstat6", Generated(|os| os.summarize_ipv6_sockets())),
     ("/proc/net/tcp", Generated(|os| os.list_sockets(AF_INET, SOCK_STREAM))),
     ("/proc/net/tcp6", Generated(|os| os.list_sockets(AF_INET6, SOCK_STREAM))),
     ("/proc/net/udp", Generated(|os| os.list_sockets(AF_INET, SOCK_DGRAM))),
     ("/proc/net/udp6", Generated(|os| os.list_sockets(AF_INET6, SOCK_DGRAM))),
+    ("/proc/net/unix", Generated(|os| os.list_unix_sockets())),
+    ("/proc/partitions", Generated(devices::partitions)),
     ("/proc/stat", Generated(statistics)),
     ("/proc/swaps", Text("Filename\t\t\t\tType\t\tSize\t\tUsed\t\tPriority")),
     ("/proc/sys/fs/aio-max-nr", Number(aio::MAX_REQUESTS as u64)),
-    ("/proc/sys/fs/file-max", Number(1 << 20)),
+    ("/proc/sys/fs/file-max", Number(FILE_MAX)),
+    ("/proc/sys/fs/file-nr", Generated(|os| format!("{}\t0\t{FILE_MAX}", os.files.iter().count()))),
     ("/proc/sys/fs/inotify/max_queued_events", Number(16384)),
     ("/proc/sys/fs/inotify/max_user_instances", Number(inotify::MAX_INSTANCES as u64)),
     ("/proc/sys/fs/inotify/max_user_watches", Number(inotify::MAX_WATCHES as u64)),
@@ -81,38 +109,75 @@ pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
     ("/proc/sys/kernel/tainted", Number(0)),
     ("/proc/sys/kernel/threads-max", Number(MAX_TASKS)),
     ("/proc/sys/kernel/version", Text(KERNEL_VERSION)),
+    ("/proc/sys/net/core/rmem_default", Number(MAX_RECV_QUEUE_BYTES as u64)),
+    ("/proc/sys/net/core/rmem_max", Number(MAX_RECV_QUEUE_BYTES as u64)),
     ("/proc/sys/net/core/somaxconn", Generated(|os| os.sysctls.somaxconn.to_string())),
+    ("/proc/sys/net/core/wmem_default", Number(MAX_RECV_QUEUE_BYTES as u64)),
+    ("/proc/sys/net/core/wmem_max", Number(MAX_RECV_QUEUE_BYTES as u64)),
+    ("/proc/sys/net/ipv4/igmp_max_memberships", Number(IGMP_MAX_MEMBERSHIPS as u64)),
+    ("/proc/sys/net/ipv4/igmp_max_msf", Number(IGMP_MAX_SOURCES as u64)),
     (
         "/proc/sys/net/ipv4/ip_local_port_range",
         Generated(|os| format!("{}\t{}", os.sysctls.local_ports.start(), os.sysctls.local_ports.end())),
     ),
     ("/proc/sys/net/ipv4/ip_unprivileged_port_start", Generated(|os| os.sysctls.unprivileged_port_start.to_string())),
+    ("/proc/sys/net/ipv4/ping_group_range", Generated(ping_groups)),
+    ("/proc/sys/net/ipv6/mld_max_msf", Number(MLD_MAX_SOURCES as u64)),
     ("/proc/sys/vm/max_map_count", Number(MAX_MAP_COUNT as u64)),
     ("/proc/sys/vm/mmap_min_addr", Number(crate::abi::USER_ADDRESSES.start)),
     ("/proc/sys/vm/overcommit_memory", Number(1)),
+    ("/proc/sys/vm/overcommit_ratio", Number(OVERCOMMIT_RATIO)),
     ("/proc/sys/vm/swappiness", Number(60)),
     ("/proc/sysvipc/msg", Generated(Libos::list_message_queues)),
     ("/proc/sysvipc/sem", Generated(Libos::list_semaphore_sets)),
     ("/proc/sysvipc/shm", Generated(Libos::list_segments)),
     ("/proc/uptime", Generated(|os| format!("{} {}", seconds(os.now.0), seconds(idle_ns(os))))),
     ("/proc/version", Generated(|_| format!("Linux version {KERNEL_RELEASE} (pollux) {KERNEL_VERSION}"))),
+    ("/proc/vmstat", Measured(memory_statistics)),
     ("/sys/devices/system/clocksource/clocksource0/available_clocksource", Text("pollux")),
     ("/sys/devices/system/clocksource/clocksource0/current_clocksource", Text("pollux")),
+    ("/sys/devices/system/cpu/cpu0/node0", Link("../../node/node0")),
+    ("/sys/devices/system/cpu/cpu0/topology/core_cpus", Number(1)),
+    ("/sys/devices/system/cpu/cpu0/topology/core_cpus_list", Number(0)),
+    ("/sys/devices/system/cpu/cpu0/topology/core_id", Number(0)),
+    ("/sys/devices/system/cpu/cpu0/topology/core_siblings", Number(1)),
+    ("/sys/devices/system/cpu/cpu0/topology/core_siblings_list", Number(0)),
+    ("/sys/devices/system/cpu/cpu0/topology/die_cpus", Number(1)),
+    ("/sys/devices/system/cpu/cpu0/topology/die_cpus_list", Number(0)),
+    ("/sys/devices/system/cpu/cpu0/topology/die_id", Number(0)),
+    ("/sys/devices/system/cpu/cpu0/topology/package_cpus", Number(1)),
+    ("/sys/devices/system/cpu/cpu0/topology/package_cpus_list", Number(0)),
+    ("/sys/devices/system/cpu/cpu0/topology/physical_package_id", Number(0)),
+    ("/sys/devices/system/cpu/cpu0/topology/thread_siblings", Number(1)),
+    ("/sys/devices/system/cpu/cpu0/topology/thread_siblings_list", Number(0)),
+    ("/sys/devices/system/cpu/isolated", Text("")),
+    ("/sys/devices/system/cpu/kernel_max", Number(0)),
+    ("/sys/devices/system/cpu/offline", Text("")),
     ("/sys/devices/system/cpu/online", Number(0)),
     ("/sys/devices/system/cpu/possible", Number(0)),
     ("/sys/devices/system/cpu/present", Number(0)),
+    ("/sys/devices/system/cpu/smt/active", Number(0)),
+    ("/sys/devices/system/node/node0/cpulist", Number(0)),
+    ("/sys/devices/system/node/node0/cpumap", Number(1)),
+    ("/sys/devices/system/node/node0/distance", Number(10)),
+    ("/sys/devices/system/node/node0/meminfo", Measured(node_memory)),
     ("/sys/devices/system/node/online", Number(0)),
-    ("/sys/fs/cgroup/cgroup.controllers", Text("cpuset cpu memory pids")),
+    ("/sys/devices/system/node/possible", Number(0)),
+    ("/sys/fs/cgroup/cgroup.controllers", Text("cpuset cpu io memory pids")),
+    ("/sys/fs/cgroup/cgroup.events", Text("populated 1\nfrozen 0")),
+    ("/sys/fs/cgroup/cgroup.procs", Generated(cgroup_processes)),
+    ("/sys/fs/cgroup/cgroup.subtree_control", Text("")),
+    ("/sys/fs/cgroup/cgroup.threads", Generated(cgroup_threads)),
+    ("/sys/fs/cgroup/cgroup.type", Text("domain")),
     ("/sys/fs/cgroup/cpu.max", Text("100000 100000")),
-    (
-        "/sys/fs/cgroup/cpu.stat",
-        Generated(|os| format!("usage_usec {0}\nuser_usec {0}\nsystem_usec 0", os.usage.cpu_ns / 1000)),
-    ),
+    ("/sys/fs/cgroup/cpu.max.burst", Number(0)),
+    ("/sys/fs/cgroup/cpu.stat", Generated(cgroup_cpu)),
     ("/sys/fs/cgroup/cpu.weight", Number(100)),
     ("/sys/fs/cgroup/cpuset.cpus", Number(0)),
     ("/sys/fs/cgroup/cpuset.cpus.effective", Number(0)),
     ("/sys/fs/cgroup/cpuset.mems", Number(0)),
     ("/sys/fs/cgroup/cpuset.mems.effective", Number(0)),
+    ("/sys/fs/cgroup/io.stat", Generated(devices::cgroup_io)),
     ("/sys/fs/cgroup/memory.current", Measured(|os| (os.config.max_memory - os.memory_summary().free).to_string())),
     (
         "/sys/fs/cgroup/memory.events",
@@ -121,24 +186,35 @@ pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
     ("/sys/fs/cgroup/memory.high", Text("max")),
     ("/sys/fs/cgroup/memory.low", Number(0)),
     ("/sys/fs/cgroup/memory.max", Generated(|os| os.config.max_memory.to_string())),
+    ("/sys/fs/cgroup/memory.min", Number(0)),
+    ("/sys/fs/cgroup/memory.oom.group", Number(0)),
     ("/sys/fs/cgroup/memory.stat", Measured(cgroup_memory)),
     ("/sys/fs/cgroup/memory.swap.current", Number(0)),
+    ("/sys/fs/cgroup/memory.swap.high", Text("max")),
     ("/sys/fs/cgroup/memory.swap.max", Number(0)),
     ("/sys/fs/cgroup/pids.current", Generated(|os| os.task_count(os.current_container()).to_string())),
     ("/sys/fs/cgroup/pids.max", Generated(max_tasks)),
+    ("/sys/kernel/mm/transparent_hugepage/defrag", Text("always defer defer+madvise madvise [never]")),
     ("/sys/kernel/mm/transparent_hugepage/enabled", Text("always madvise [never]")),
     ("/sys/kernel/mm/transparent_hugepage/hpage_pmd_size", Number(2 << 20)),
 ];
 
+/// Returns the files of a machine, by path.
+pub(crate) fn system_files(config: &LibosConfig) -> Vec<(String, SystemFile)> {
+    SYSTEM_FILES.iter().map(|&(path, file)| (path.into(), file)).chain(devices::device_files(config)).collect()
+}
+
 impl SystemFile {
     pub(crate) fn render(self, os: &mut Libos) -> String {
         let text = match self {
-            Text(text) => text.into(),
+            Text(text) | Link(text) => text.into(),
             Number(number) => number.to_string(),
             Sysctl(index) => os.config.sysctls.values().nth(index).cloned().unwrap_or_default(),
             Generated(generate) | Measured(generate) => generate(os),
+            OfDevice(generate, number) => generate(os, number),
         };
-        text + "\n"
+        let is_empty_list = text.is_empty() && matches!(self, Generated(_));
+        if is_empty_list || text.ends_with('\n') { text } else { text + "\n" }
     }
 }
 
@@ -153,6 +229,10 @@ pub(crate) fn random_uuid(random: &mut ChaChaRng) -> String {
 fn semaphore_limits(os: &mut Libos) -> String {
     let SemaphoreLimits { semmsl, semmns, semopm, semmni } = os.sysctls.semaphores;
     format!("{semmsl}\t{semmns}\t{semopm}\t{semmni}")
+}
+
+fn ping_groups(os: &mut Libos) -> String {
+    format!("{}\t{}", os.sysctls.ping_groups.start(), os.sysctls.ping_groups.end())
 }
 
 fn max_open_files(os: &mut Libos) -> String {
@@ -214,9 +294,61 @@ fn memory_info(os: &mut Libos) -> String {
         ("Shmem:", memory.files),
         ("Slab:", 0),
         ("SReclaimable:", 0),
+        ("CommitLimit:", memory.total * OVERCOMMIT_RATIO / 100),
+        ("Committed_AS:", os.spaces.values().map(|space| space.bytes_where(Vma::is_data)).sum()),
     ];
     lines.map(|(label, bytes)| format!("{label:<16}{:>8} kB\n", bytes / 1024)).concat()
         + "HugePages_Total:       0\nHugePages_Free:        0\nHugepagesize:       2048 kB"
+}
+
+fn node_memory(os: &mut Libos) -> String {
+    let memory = os.memory_summary();
+    let lines = [("MemTotal:", memory.total), ("MemFree:", memory.free), ("MemUsed:", memory.total - memory.free)];
+    lines.map(|(label, bytes)| format!("Node 0 {label:<16}{:>8} kB\n", bytes / 1024)).concat()
+}
+
+/// `/proc/vmstat`. The host handles page faults, so the library OS cannot count them.
+fn memory_statistics(os: &mut Libos) -> String {
+    let memory = os.memory_summary();
+    let devices = || os.config.volumes.iter().map(|volume| os.block_statistics.of(volume));
+    let lines = [
+        ("nr_free_pages", memory.free / PAGE),
+        ("nr_inactive_anon", memory.files / PAGE),
+        ("nr_active_anon", memory.programs / PAGE),
+        ("nr_inactive_file", 0),
+        ("nr_active_file", 0),
+        ("nr_anon_pages", memory.programs / PAGE),
+        ("nr_file_pages", memory.files / PAGE),
+        ("nr_shmem", memory.files / PAGE),
+        ("pgpgin", devices().map(|device| device.reads.bytes / 1024).sum()),
+        ("pgpgout", devices().map(|device| device.writes.bytes / 1024).sum()),
+        ("pswpin", 0),
+        ("pswpout", 0),
+        ("pgfault", 0),
+        ("pgmajfault", 0),
+        ("oom_kill", os.memory.oom_kills()),
+    ];
+    lines.map(|(name, value)| format!("{name} {value}\n")).concat()
+}
+
+/// The host may throttle the whole machine, which the library OS does not see.
+fn cgroup_cpu(os: &mut Libos) -> String {
+    let used = os.usage.cpu_ns / 1000;
+    format!("usage_usec {used}\nuser_usec {used}\nsystem_usec 0\nnr_periods 0\nnr_throttled 0\nthrottled_usec 0")
+}
+
+/// Returns a line for each of `ids` that is in the reader's container.
+fn list_own_ids(os: &Libos, ids: impl Iterator<Item = u32>) -> String {
+    let container = os.current_container();
+    ids.filter(|&id| container_of(id) == container).map(|id| format!("{}\n", local_id(id))).collect()
+}
+
+fn cgroup_processes(os: &mut Libos) -> String {
+    list_own_ids(os, os.processes.values().filter(|process| process.exit_status.is_none()).map(|process| process.id))
+}
+
+fn cgroup_threads(os: &mut Libos) -> String {
+    list_own_ids(os, os.tasks.values().map(|task| task.id.0))
 }
 
 fn cgroup_memory(os: &mut Libos) -> String {

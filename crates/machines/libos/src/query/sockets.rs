@@ -50,6 +50,7 @@ impl Reader<'_> {
             (AF_UNIX, SOCK_DGRAM) => "u_dgr",
             (AF_UNIX, _) => "u_seq",
             (_, SOCK_STREAM) => "tcp",
+            _ if socket.icmp.is_some() => "icmp",
             _ => "udp",
         };
         let (received, unsent) = match &socket.state {

@@ -162,11 +162,14 @@ syscall_table! {
 
         // Sockets
         __NR_socket => sys_socket,
-            "There are UNIX, TCP, UDP and `NETLINK_ROUTE` sockets, and no raw or packet sockets. Netlink lists \
-             links, addresses and routes, changes nothing, and sends no notifications.";
+            "There are UNIX, TCP, UDP, ping and `NETLINK_ROUTE` sockets, raw sockets for ICMP only, and no packet \
+             sockets. A raw socket gets IPv4 headers without their options and identification, and no ICMP errors that \
+             the machine would send to itself. Netlink lists links, addresses and routes, changes nothing, and sends \
+             no notifications.";
         __NR_socketpair => sys_socketpair;
         __NR_bind => sys_bind,
-            "Multicast and broadcast addresses fail with `EADDRNOTAVAIL`. A closed connection does not keep its port.";
+            "A TCP socket cannot bind to a multicast or broadcast address. The scope of an IPv6 address is ignored. A \
+             closed connection does not keep its port.";
         __NR_listen => sys_listen;
         __NR_accept => sys_accept;
         __NR_accept4 => sys_accept4;
@@ -177,26 +180,27 @@ syscall_table! {
         __NR_getsockname => sys_getsockname;
         __NR_getpeername => sys_getpeername;
         __NR_sendto => sys_sendto,
-            "`MSG_OOB` and `MSG_FASTOPEN` fail with `EOPNOTSUPP`. `MSG_DONTROUTE`, `MSG_CONFIRM` and, for TCP, \
-             `MSG_MORE` have no effect.";
+            "`MSG_OOB` and `MSG_FASTOPEN` fail with `EOPNOTSUPP`. `MSG_DONTROUTE`, `MSG_CONFIRM` and, for TCP and \
+             ICMP, `MSG_MORE` have no effect. Without a NIC, multicast uses the loopback interface.";
         __NR_recvfrom => sys_recvfrom,
-            "There is no urgent data, and the error queue is always empty. `MSG_PEEK` with `MSG_WAITALL` waits for \
-             at most half the receive buffer from another machine, or 204 KiB from this one. A UNIX datagram may lack \
-             a name that its sender took after sending it.";
+            "There is no urgent data, and the error queue holds only ICMP errors. `MSG_PEEK` with `MSG_WAITALL` waits \
+             for at most half the receive buffer from another machine, or 204 KiB from this one. A UNIX datagram may \
+             lack a name that its sender took after sending it.";
         __NR_sendmsg => sys_sendmsg,
             "As `sendto`. The control messages are `SCM_RIGHTS`, `SCM_CREDENTIALS`, and for IPv4 and IPv6 the source \
-             address, hop limit and traffic class. Others fail with `EINVAL`.";
+             address, the interface for multicast, hop limit and traffic class. Others fail with `EINVAL`.";
         __NR_recvmsg => sys_recvmsg,
-            "As `recvfrom`. Streams have no timestamps.";
+            "As `recvfrom`. Streams have no timestamps. An error comes with no other control message.";
         __NR_sendmmsg => sys_sendmmsg, "As `sendmsg`.";
         __NR_recvmmsg => sys_recvmmsg, "As `recvmsg`.";
         __NR_shutdown => sys_shutdown;
         __NR_setsockopt => sys_setsockopt,
             "These are stored and have no effect: `SO_DONTROUTE`, `SO_OOBINLINE`, `SO_PRIORITY`, `SO_MARK`, \
              `SO_DEBUG`, `SO_NO_CHECK`, `SO_PASSSEC`, `SO_BUSY_POLL`, `SO_INCOMING_CPU`, a time in `SO_LINGER`, \
-             `IP_BIND_ADDRESS_NO_PORT`, `IPV6_MTU`, multicast loopback, those of netlink, and those of TCP except \
+             `IP_BIND_ADDRESS_NO_PORT`, `IP_RETOPTS`, `IPV6_MTU`, those of netlink, and those of TCP except \
              `TCP_INQ`, `TCP_MAXSEG`, `TCP_SYNCNT`, keep-alive and the user timeout. TCP always sends as with \
-             `TCP_NODELAY`. Buffer sizes affect only TCP with other machines. Filters, multicast groups, \
+             `TCP_NODELAY`. Buffer sizes affect only TCP with other machines. Socket filters, \
+             `IP_MSFILTER`, `MCAST_MSFILTER`, `IP_HDRINCL`, \
              `SO_BINDTODEVICE`, `SO_PEEK_OFF`, `SO_TIMESTAMPING`, `SO_ZEROCOPY`, IP header options, UDP offloads and \
              other rare options fail with `ENOPROTOOPT`.";
         __NR_getsockopt => sys_getsockopt,

@@ -5,12 +5,15 @@
 
 use super::frames::{self, ipv4, ipv6};
 use super::machine::{CLOSE, DGRAM, MS, Machine, SHUTDOWN, STREAM, pattern};
+use super::multicast::{GROUP_V4, GROUP_V6, RAW, icmp_socket, query};
 use linux_raw_sys::net::*;
 use pollux_types::Input;
 use std::collections::VecDeque;
 
 const MAX_SOCKETS: usize = 8;
 const MAX_FRAMES: usize = 256;
+const PROC_FILES: [&str; 5] =
+    ["/proc/net/snmp", "/proc/net/snmp6", "/proc/net/sockstat", "/proc/net/ipv6_route", "/proc/net/raw"];
 const OPTIONS: [(u32, u32); 8] = [
     (SOL_SOCKET, SO_KEEPALIVE),
     (SOL_SOCKET, SO_SNDBUF),
@@ -41,7 +44,12 @@ impl Side {
     fn new(number: u8) -> Self {
         let mut machine = Machine::new(number);
         let listener = machine.serve(STREAM);
-        let _ = machine.serve(DGRAM);
+        let datagrams = machine.serve(DGRAM);
+        assert_eq!([GROUP_V4, GROUP_V6].map(|group| machine.join(datagrams, group)), [0, 0]);
+        for to in [ipv4(3 - number), ipv6(0xfe80, 3 - number)] {
+            let (raw, _) = icmp_socket(&mut machine, RAW, to);
+            machine.set_option(raw, SOL_IP, IP_RECVERR, 1);
+        }
         machine.inject(frames::router_advertisement(number, 9000));
         Self { number, machine, listener, streams: Vec::new(), incoming: VecDeque::new() }
     }
@@ -57,8 +65,16 @@ impl Side {
             (0, _) | (_, None) if has_room && a % 2 == 0 => {
                 self.streams.push(Stream { fd: machine.connect(STREAM, to), sent: 0, received: 0 });
             }
+            (1, _) if a % 4 == 0 => {
+                let (fd, request) = icmp_socket(machine, DGRAM, to);
+                _ = machine.send(fd, &request[..len.min(request.len())]);
+                machine.syscall(CLOSE, &[fd]);
+            }
+            (1, _) if a % 16 == 1 => self.incoming.push_back(query(self.number, to, b & 4 == 0)),
+            (1, _) if a % 16 == 2 => _ = machine.read_file(PROC_FILES[usize::from(b) % PROC_FILES.len()]),
             (1, _) => {
-                let fd = machine.connect(DGRAM, to);
+                let group = if to.is_ipv4() { GROUP_V4 } else { GROUP_V6 };
+                let fd = machine.connect(DGRAM, if a % 4 == 1 { group } else { to });
                 _ = machine.send(fd, &pattern(0, len));
                 machine.syscall(CLOSE, &[fd]);
             }

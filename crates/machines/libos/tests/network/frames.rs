@@ -5,6 +5,7 @@ use smoltcp::wire::checksum;
 use std::net::{IpAddr, Ipv6Addr};
 
 pub(crate) const ICMP: u8 = 1;
+pub(crate) const IGMP: u8 = 2;
 pub(crate) const TCP: u8 = 6;
 pub(crate) const UDP: u8 = 17;
 pub(crate) const ICMPV6: u8 = 58;
@@ -57,7 +58,7 @@ pub(crate) fn seal(mut frame: Vec<u8>) -> Vec<u8> {
     if len >= 34 && frame[12..14] == [8, 0] {
         set(&mut frame, 16, (len - 14) as u16);
         set(&mut frame, 24, 0);
-        let sum = checksum::data(&frame[14..34]);
+        let sum = checksum::data(&frame[14..(14 + 4 * usize::from(frame[14] & 0xf)).clamp(34, len)]);
         set(&mut frame, 24, !sum);
     }
     let Some((protocol, start)) = transport(&frame) else { return frame };
@@ -68,12 +69,16 @@ pub(crate) fn seal(mut frame: Vec<u8>) -> Vec<u8> {
         TCP => start + 16,
         UDP => start + 6,
         ICMP | ICMPV6 => start + 2,
+        // An option in the IP header precedes a report.
+        IGMP => start + 2 + if frame[14] == 0x46 { 4 } else { 0 },
         _ => len,
     };
     if at + 2 <= len {
         set(&mut frame, at, 0);
-        let pseudo = if protocol == ICMP { 0 } else { pseudo_sum(&frame, protocol, start) };
-        let sum = !checksum::combine(&[pseudo, checksum::data(&frame[start..])]);
+        let sum = match protocol {
+            ICMP | IGMP => !checksum::data(&frame[at - 2..]),
+            _ => !checksum::combine(&[pseudo_sum(&frame, protocol, start), checksum::data(&frame[start..])]),
+        };
         set(&mut frame, at, if sum == 0 && protocol == UDP { u16::MAX } else { sum });
     }
     frame

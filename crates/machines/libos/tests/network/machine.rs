@@ -1,12 +1,14 @@
 //! A library OS with a NIC, whose syscalls the test makes.
 
 use super::{drive, frames};
+use linux_raw_sys::net::{IP_ADD_MEMBERSHIP, IPV6_ADD_MEMBERSHIP, SOL_IP, SOL_IPV6};
 use pollux_libos::{AddressSpaceId, Backend, Libos, NextAction, NicConfig, Regs};
 use pollux_types::{Input, Output, VirtTime};
 use std::net::IpAddr;
 
 pub(crate) const READ: u64 = 0;
 pub(crate) const WRITE: u64 = 1;
+const OPEN: u64 = 2;
 pub(crate) const CLOSE: u64 = 3;
 const NANOSLEEP: u64 = 35;
 pub(crate) const SOCKET: u64 = 41;
@@ -122,8 +124,26 @@ impl Machine {
     }
 
     pub(crate) fn set_option(&mut self, fd: u64, level: u32, name: u32, value: u32) {
-        let at = self.copy_to_guest(&value.to_le_bytes());
-        assert_eq!(self.syscall(SETSOCKOPT, &[fd, level.into(), name.into(), at, 4]), 0);
+        assert_eq!(self.set_option_bytes(fd, level, name, &value.to_le_bytes()), 0);
+    }
+
+    pub(crate) fn set_option_bytes(&mut self, fd: u64, level: u32, name: u32, value: &[u8]) -> u64 {
+        let at = self.copy_to_guest(value);
+        self.syscall(SETSOCKOPT, &[fd, level.into(), name.into(), at, value.len() as u64])
+    }
+
+    /// Joins a multicast group on the default interface.
+    pub(crate) fn join(&mut self, fd: u64, group: IpAddr) -> u64 {
+        let (level, name) = if group.is_ipv4() { (SOL_IP, IP_ADD_MEMBERSHIP) } else { (SOL_IPV6, IPV6_ADD_MEMBERSHIP) };
+        self.set_option_bytes(fd, level, name, &[frames::octets(group), vec![0; 4]].concat())
+    }
+
+    pub(crate) fn read_file(&mut self, path: &str) -> String {
+        let name = self.copy_to_guest(format!("{path}\0").as_bytes());
+        let fd = self.syscall(OPEN, &[name]);
+        let bytes = self.read(fd, BUFFER_BYTES).expect("read the file");
+        self.syscall(CLOSE, &[fd]);
+        String::from_utf8(bytes).expect("decode the file")
     }
 
     /// Returns the 32 bits at `offset` of an option.

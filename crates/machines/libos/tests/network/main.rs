@@ -8,6 +8,7 @@ mod frames;
 mod ip;
 mod link;
 mod machine;
+mod multicast;
 mod sockets;
 mod tcp;
 mod transfers;

@@ -111,7 +111,7 @@ impl Core {
         let mut platform = Platform::new(libos_config.max_memory, cpu.has_cpuid_faulting());
         let mut regs = Regs::default();
         let mut os = Libos::new(libos_config).map_err(|error| error.to_string())?;
-        os.describe_cpu(|leaf| cpu.lookup(leaf, 0));
+        os.describe_cpu(|leaf, subleaf| cpu.lookup(leaf, subleaf));
         let next = os.start(&mut regs, &mut platform).map_err(|error| error.to_string())?;
         let mut core = Self {
             os,

@@ -334,7 +334,9 @@ impl Libos {
 
     fn issue(&mut self, index: usize, op: DiskOp, purpose: Purpose) {
         let disk = &mut self.disks.list[index];
-        self.outputs.push_back(Output::Disk(DiskRequest { slot: disk.slot, request: disk.next_request, op }));
+        let request = DiskRequest { slot: disk.slot, request: disk.next_request, op };
+        self.block_statistics.start(&request, self.now);
+        self.outputs.push_back(Output::Disk(request));
         disk.requests.insert(disk.next_request, purpose);
         disk.next_request += 1;
         self.disks.in_flight += 1;

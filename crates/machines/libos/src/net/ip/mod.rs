@@ -7,6 +7,7 @@
 mod arp;
 mod dhcp;
 mod fragments;
+pub(crate) mod groups;
 pub(crate) mod icmp;
 mod ndp;
 mod neighbors;
@@ -14,18 +15,18 @@ pub(crate) mod packet;
 pub(crate) mod routes;
 
 use crate::NicConfig;
-use crate::abi::Errno;
 use crate::net::address::Ip;
+use crate::net::counters::Counters;
 use crate::random::KeyedHash;
 use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::net::Ipv4Addr;
-use icmp::{PathError, Problem};
+use icmp::PathError;
 use neighbors::{Expiry, Neighbors};
 use packet::{
     ETHERNET_HEADER_LEN, ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, FRAGMENT_HEADER_LEN, Fragment, Frame, Header,
-    ICMP, ICMPV6, Mac, NO_NEXT_HEADER, Packet, TCP, UDP, bytes_at, header_len, u16_at,
+    ICMP, ICMPV6, IGMP, Mac, NO_NEXT_HEADER, Packet, TCP, UDP, bytes_at, header_len, u16_at,
 };
 use pollux_types::{Output, SlotId};
 use routes::{Ipv4Config, Routes};
@@ -37,10 +38,11 @@ pub(crate) const SECOND: u64 = 1000 * MILLISECOND;
 pub(crate) const MTU: usize = 1500;
 const BROADCAST_MAC: Mac = [0xff; 6];
 
-/// The time of an operation, and where its frames go.
+/// The time of an operation, where its frames go, and where they are counted.
 pub(crate) struct Io<'a> {
     pub(crate) now: u64,
     pub(crate) outputs: &'a mut VecDeque<Output>,
+    pub(crate) counters: &'a mut Counters,
 }
 
 pub(crate) enum Event {
@@ -79,6 +81,7 @@ pub(crate) struct IpLayer {
     /// The source of all numbers that peers must not be able to predict.
     pub(crate) secret: KeyedHash,
     neighbors: Neighbors,
+    groups: groups::Groups,
     reassembly: fragments::Reassembly,
     dhcp: Option<dhcp::DhcpClient>,
     autoconfiguration: ndp::Autoconfiguration,
@@ -104,6 +107,7 @@ impl IpLayer {
             routes,
             secret: KeyedHash::new(seed),
             neighbors: Neighbors::default(),
+            groups: Default::default(),
             reassembly: Default::default(),
             dhcp: nic.address.is_none().then(Default::default),
             autoconfiguration: Default::default(),
@@ -116,6 +120,7 @@ impl IpLayer {
     /// Starts DHCP and IPv6 autoconfiguration.
     pub(crate) fn start(&mut self, io: &mut Io<'_>) {
         self.send_dhcp_if_due(io);
+        self.announce_groups(io);
         if self.has_ipv6 {
             self.start_ipv6(io);
         }
@@ -127,6 +132,7 @@ impl IpLayer {
         if let Some(config) = self.routes.v4 {
             self.send_arp(io, config.address, None);
         }
+        self.announce_groups(io);
         if self.has_ipv6 {
             self.announce_ipv6(io);
         }
@@ -137,6 +143,10 @@ impl IpLayer {
         self.handle_timeout(io);
     }
 
+    pub(crate) fn neighbors(&self) -> impl Iterator<Item = (Ip, Option<Mac>)> {
+        self.neighbors.list()
+    }
+
     pub(crate) fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
@@ -144,45 +154,54 @@ impl IpLayer {
     pub(crate) fn poll_timeout(&self) -> Option<u64> {
         let dhcp = self.dhcp.as_ref().map(|client| client.send_at);
         let solicitation = self.autoconfiguration.solicitation.map(|(time, _)| time);
-        [self.neighbors.poll_timeout(), self.routes.poll_timeout(), dhcp, solicitation].into_iter().flatten().min()
+        [self.neighbors.poll_timeout(), self.routes.poll_timeout(), dhcp, solicitation, self.groups.report_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     pub(crate) fn handle_timeout(&mut self, io: &mut Io<'_>) {
         self.routes.handle_timeout(io.now);
         self.send_dhcp_if_due(io);
         self.solicit_router_if_due(io);
+        self.report_groups_if_due(io);
         while let Some(expiry) = self.neighbors.poll_expiry(io.now) {
             match expiry {
                 Expiry::Request(ip) => self.request_neighbor(io, ip),
                 Expiry::Unreachable(ip, frames) => {
                     // Another default router, if there is one, gets the next packets (RFC 4861, 6.3.6).
                     self.routes.routers.sort_by_key(|router| router.ip == ip);
-                    let problem = Problem::Soft(Errno::EHOSTUNREACH);
                     let errors =
-                        frames.iter().filter_map(|it| PathError::about(&it.bytes[ETHERNET_HEADER_LEN..], problem));
+                        frames.iter().filter_map(|it| PathError::host_unreachable(&it.bytes[ETHERNET_HEADER_LEN..]));
                     self.events.extend(errors.map(Event::Error));
                 }
             }
         }
     }
 
-    /// Processes a frame from the NIC. Returns the TCP or UDP packet that it completes.
+    /// Processes a frame from the NIC. Returns the TCP, UDP or ICMP packet that it completes.
     pub(crate) fn handle_frame<'a>(&mut self, io: &mut Io<'_>, frame: &'a [u8]) -> Option<Datagram<'a>> {
         let to_mac: Mac = bytes_at(frame, 0)?;
         let ethertype = u16_at(frame, 12)?;
         if to_mac != self.mac && to_mac[0] & 1 == 0 {
             return None;
         }
+        io.counters.nic.received.add(frame.len());
+        io.counters.nic.received_multicast += u64::from(to_mac != self.mac && to_mac != BROADCAST_MAC);
         if ethertype == ETHERTYPE_ARP {
             self.handle_arp(io, &frame[ETHERNET_HEADER_LEN..]);
         }
         if ethertype != ETHERTYPE_IPV4 && !(ethertype == ETHERTYPE_IPV6 && self.has_ipv6) {
             return None;
         }
-        let Packet { header, fragment, payload } = Packet::parse(&frame[ETHERNET_HEADER_LEN..], false)?;
-        if header.to.is_v4() != (ethertype == ETHERTYPE_IPV4) {
+        let is_v4 = ethertype == ETHERTYPE_IPV4;
+        let counters = if is_v4 { &mut io.counters.v4 } else { &mut io.counters.v6 };
+        counters.received.add(frame.len() - ETHERNET_HEADER_LEN);
+        let packet = Packet::parse(&frame[ETHERNET_HEADER_LEN..], false).filter(|it| it.header.to.is_v4() == is_v4);
+        let Some(Packet { header, fragment, payload }) = packet else {
+            counters.header_errors += 1;
             return None;
-        }
+        };
         // A server may send to an address that it has only offered.
         if header.protocol == UDP
             && self.dhcp.is_some()
@@ -194,20 +213,35 @@ impl IpLayer {
             return None;
         }
         if !self.accepts(&header) {
+            counters.address_errors += u64::from(!header.to.is_multicast());
             return None;
         }
         let payload = match fragment {
             None => Cow::Borrowed(payload),
-            Some(fragment) => Cow::Owned(self.reassemble(&header, fragment, payload, io.now)?),
+            Some(fragment) => {
+                counters.fragments_received += 1;
+                let whole = self.reassemble(&header, fragment, payload, io.now)?;
+                counters.reassembled += 1;
+                Cow::Owned(whole)
+            }
         };
         let datagram = Datagram { header, payload };
-        match (header.protocol, header.to.is_v4()) {
-            (TCP | UDP, _) => return Some(datagram),
-            (ICMP, true) | (ICMPV6, false) => drop(self.handle_icmp(io, &header, &datagram.payload)),
-            (NO_NEXT_HEADER, false) => {}
-            _ => self.reject_protocol(io, &datagram),
-        }
-        None
+        let is_for_sockets = match (header.protocol, is_v4) {
+            (TCP | UDP, _) => true,
+            (ICMP, true) | (ICMPV6, false) => self.receive_icmp(io, &header, &datagram.payload),
+            (IGMP, true) => {
+                self.handle_query(io, &header, &datagram.payload);
+                false
+            }
+            (NO_NEXT_HEADER, false) => false,
+            _ => {
+                counters.unknown_protocols += 1;
+                self.reject_protocol(io, &datagram);
+                return None;
+            }
+        };
+        io.counters.ip(header.to).delivered += 1;
+        is_for_sockets.then_some(datagram)
     }
 
     fn accepts(&self, header: &Header) -> bool {
@@ -215,9 +249,7 @@ impl IpLayer {
         if self.routes.has_address(to) {
             return self.routes.is_peer(from);
         }
-        let is_group = self.routes.is_broadcast(to)
-            || to == ndp::ALL_NODES
-            || to == ndp::solicited_node(self.link_local_address());
+        let is_group = self.routes.is_broadcast(to) || self.is_member(to) && !to.is_interface_local();
         // A host may announce an address that this machine has just chosen too.
         let is_duplicate = protocol == ICMPV6 && self.routes.has_address(from);
         is_group && protocol != TCP && (self.routes.is_peer(from) || from.is_any() || is_duplicate)
@@ -258,7 +290,7 @@ impl IpLayer {
     }
 
     /// Sends a packet, in fragments if it exceeds the path MTU.
-    fn send_packet(&mut self, io: &mut Io<'_>, header: &Header, payload: &[u8], discovers_mtu: bool) {
+    pub(crate) fn send_packet(&mut self, io: &mut Io<'_>, header: &Header, payload: &[u8], discovers_mtu: bool) {
         let room = self.routes.path_mtu(header.to, io.now) - header_len(header.to);
         if payload.len() <= room && (discovers_mtu || !header.to.is_v4()) {
             return self.send_frame(io, header.to, header.frame(payload, None));
@@ -266,6 +298,11 @@ impl IpLayer {
         let room = if header.to.is_v4() { room } else { room - FRAGMENT_HEADER_LEN };
         let id = self.next_id();
         let size = if payload.len() <= room { room } else { room & !7 };
+        if payload.len() > size {
+            let counters = io.counters.ip(header.to);
+            counters.fragmented += 1;
+            counters.fragments_sent += payload.len().div_ceil(size) as u64;
+        }
         for (index, part) in payload.chunks(size).enumerate() {
             let fragment = Fragment { id, offset: index * size, has_more: (index + 1) * size < payload.len() };
             self.send_frame(io, header.to, header.frame(part, Some(fragment)));
@@ -275,6 +312,7 @@ impl IpLayer {
     /// Sends a frame to the next hop for `to`, once its address is known. Drops it if there is no route.
     pub(crate) fn send_frame(&mut self, io: &mut Io<'_>, to: Ip, frame: Frame) {
         let Some(hop) = self.routes.next_hop(to) else { return };
+        io.counters.ip(to).sent.add(frame.bytes.len() - ETHERNET_HEADER_LEN);
         let [.., a, b, c, d] = hop.0;
         let (mac, needs_request) = match (hop.is_multicast(), hop.is_v4()) {
             (true, true) => (Some([1, 0, 0x5e, b & 0x7f, c, d]), false),
@@ -310,6 +348,7 @@ impl IpLayer {
         frame[..6].copy_from_slice(&to);
         frame[6..12].copy_from_slice(&self.mac);
         frame[12..ETHERNET_HEADER_LEN].copy_from_slice(&ethertype.to_be_bytes());
+        io.counters.nic.sent.add(frame.len());
         io.outputs.push_back(match segment_bytes {
             Some(segment_bytes) => Output::Segments { slot, frame, segment_bytes },
             None => Output::Packet { slot, frame },

@@ -2,21 +2,19 @@
 //!
 //! An address is used at once, and given up if another host claims it in response to the probe (RFC 4429).
 //!
-//! Source: RFC 4861; RFC 4862; RFC 4291, appendix A; RFC 3810 for the reports that switches need to forward
-//! solicitations.
+//! Source: RFC 4861; RFC 4862; RFC 4291, appendix A.
 
 use crate::net::address::Ip;
-use crate::net::ip::packet::{HOP_BY_HOP, Header, ICMPV6, Mac, bytes_at, u16_at, u32_at};
+use crate::net::ip::groups::MLD_QUERY;
+use crate::net::ip::packet::{Header, ICMPV6, Mac, bytes_at, u16_at, u32_at};
 use crate::net::ip::routes::{Entry, MIN_MTU_V6};
 use crate::net::ip::{Event, Io, IpLayer, MTU, SECOND};
 use alloc::vec::Vec;
 
-const LISTENER_QUERY: u8 = 130;
 const ROUTER_SOLICITATION: u8 = 133;
 const ROUTER_ADVERTISEMENT: u8 = 134;
 const NEIGHBOR_SOLICITATION: u8 = 135;
 const NEIGHBOR_ADVERTISEMENT: u8 = 136;
-const LISTENER_REPORT: u8 = 143;
 
 const SOURCE_ADDRESS_OPTION: u8 = 1;
 const TARGET_ADDRESS_OPTION: u8 = 2;
@@ -39,13 +37,12 @@ const DUPLICATE_DETECTION_TIME: u64 = SECOND;
 /// An advertisement cannot shorten an address's life below this (RFC 4862, 5.5.3).
 const MIN_REMAINING_LIFETIME: u64 = 7200 * SECOND;
 
-const fn link_multicast(group: u128) -> Ip {
+pub(super) const fn link_multicast(group: u128) -> Ip {
     Ip((0xff02 << 112 | group).to_be_bytes())
 }
 
-pub(super) const ALL_NODES: Ip = link_multicast(1);
+const ALL_NODES: Ip = link_multicast(1);
 const ALL_ROUTERS: Ip = link_multicast(2);
-const ALL_MLD_ROUTERS: Ip = link_multicast(0x16);
 const LINK_LOCAL_PREFIX: Ip = Ip((0xfe80u128 << 112).to_be_bytes());
 
 pub(super) fn solicited_node(ip: Ip) -> Ip {
@@ -107,14 +104,12 @@ impl IpLayer {
     pub(super) fn start_ipv6(&mut self, io: &mut Io<'_>) {
         let ip = self.link_local_address();
         let forever = u64::MAX;
-        self.report_listener(io);
         self.add_address(io, Entry { ip, prefix: PREFIX_BITS, valid_until: forever, preferred_until: forever });
         self.autoconfiguration.solicitation = Some((io.now, 0));
     }
 
     /// Tells switches and neighbors where this machine's addresses are now.
     pub(super) fn announce_ipv6(&mut self, io: &mut Io<'_>) {
-        self.report_listener(io);
         for entry in self.routes.addresses.clone() {
             self.advertise(io, entry.ip, ALL_NODES, OVERRIDE);
         }
@@ -155,25 +150,11 @@ impl IpLayer {
         self.send_ndp(io, target, to, [&start[..], &target.0, &[TARGET_ADDRESS_OPTION, 1], &self.mac].concat());
     }
 
-    /// Reports the solicited-node group, which all addresses share.
-    fn report_listener(&mut self, io: &mut Io<'_>) {
-        const ROUTER_ALERT: [u8; 8] = [ICMPV6, 0, 5, 2, 0, 0, 1, 0];
-        const MODE_IS_EXCLUDE: u8 = 2;
-        let own = self.link_local_address();
-        let header = Header { hop_limit: 1, ..Header::new(own, ALL_MLD_ROUTERS, ICMPV6) };
-        let start = [LISTENER_REPORT, 0, 0, 0, 0, 0, 0, 1, MODE_IS_EXCLUDE, 0, 0, 0];
-        let mut report = [&start[..], &solicited_node(own).0].concat();
-        let checksum = header.checksum(&report);
-        report[2..4].copy_from_slice(&checksum.to_be_bytes());
-        let frame = Header { protocol: HOP_BY_HOP, ..header }.frame(&[&ROUTER_ALERT[..], &report].concat(), None);
-        self.send_frame(io, header.to, frame);
-    }
-
     /// Processes an ICMPv6 message that is neither an error nor an echo request. Returns `None` if it is ignored.
     pub(super) fn handle_ndp(&mut self, io: &mut Io<'_>, header: &Header, message: &[u8]) -> Option<()> {
         let [kind, code, _, _, flags] = bytes_at(message, 0)?;
         match kind {
-            LISTENER_QUERY if header.from.is_link_local() => self.report_listener(io),
+            MLD_QUERY => self.handle_query(io, header, message)?,
             _ if header.hop_limit != HOP_LIMIT || code != 0 => return None,
             ROUTER_ADVERTISEMENT if header.from.is_link_local() => self.handle_router(io, header.from, message)?,
             NEIGHBOR_SOLICITATION => {

@@ -93,6 +93,11 @@ impl Neighbors {
         self.entries.get(&ip)?.mac
     }
 
+    /// Returns each neighbor, with its address if that is known.
+    pub(super) fn list(&self) -> impl Iterator<Item = (Ip, Option<Mac>)> {
+        self.entries.iter().map(|(ip, entry)| (*ip, entry.mac))
+    }
+
     /// Records an address. Returns the frames that were waiting for it.
     pub(super) fn learn(&mut self, ip: Ip, mac: Mac, now: u64) -> VecDeque<Frame> {
         let new = Neighbor { mac: Some(mac), stale_at: now.saturating_add(REACHABLE_TIME), ..Neighbor::default() };

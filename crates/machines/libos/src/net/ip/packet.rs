@@ -15,12 +15,13 @@ pub(super) const ETHERTYPE_ARP: u16 = 0x0806;
 pub(super) const ETHERTYPE_IPV6: u16 = 0x86dd;
 
 pub(super) const HOP_BY_HOP: u8 = 0;
-pub(super) const ICMP: u8 = 1;
+pub(crate) const ICMP: u8 = 1;
+pub(super) const IGMP: u8 = 2;
 pub(crate) const TCP: u8 = 6;
 pub(crate) const UDP: u8 = 17;
 const ROUTING: u8 = 43;
 const FRAGMENT: u8 = 44;
-pub(super) const ICMPV6: u8 = 58;
+pub(crate) const ICMPV6: u8 = 58;
 pub(super) const NO_NEXT_HEADER: u8 = 59;
 const DESTINATION_OPTIONS: u8 = 60;
 
@@ -32,7 +33,7 @@ pub(super) fn bytes_at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u
     bytes.get(offset..)?.first_chunk().copied()
 }
 
-pub(super) fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+pub(crate) fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
     bytes_at(bytes, offset).map(u16::from_be_bytes)
 }
 
@@ -84,8 +85,15 @@ impl Header {
 
     /// Returns the value for the payload's checksum field if that is zero, and 0 if it is already correct.
     pub(crate) fn checksum(&self, payload: &[u8]) -> u16 {
-        let pseudo_sum = if self.protocol == ICMP { 0 } else { self.pseudo_sum(payload.len()) };
+        let pseudo_sum = if matches!(self.protocol, ICMP | IGMP) { 0 } else { self.pseudo_sum(payload.len()) };
         !checksum::combine(&[pseudo_sum, checksum::data(payload)])
+    }
+
+    /// Sets the checksum of an ICMP or IGMP message, which has at least 4 bytes.
+    pub(crate) fn fill_checksum(&self, message: &mut [u8]) {
+        message[2..4].fill(0);
+        let checksum = self.checksum(message);
+        message[2..4].copy_from_slice(&checksum.to_be_bytes());
     }
 
     /// Returns a frame to which the caller appends `payload_len` bytes. Without `fragment`, routers must not divide it.
@@ -127,7 +135,7 @@ impl Header {
         Frame { bytes, segment_bytes: None }
     }
 
-    pub(super) fn frame(&self, payload: &[u8], fragment: Option<Fragment>) -> Frame {
+    pub(crate) fn frame(&self, payload: &[u8], fragment: Option<Fragment>) -> Frame {
         let mut frame = self.start_frame(payload.len(), fragment);
         frame.bytes.extend_from_slice(payload);
         frame

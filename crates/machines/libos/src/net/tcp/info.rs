@@ -80,6 +80,10 @@ impl Connection {
         }
     }
 
+    pub(crate) fn retransmitted_segments(&self) -> u64 {
+        self.statistics.retransmitted_segments
+    }
+
     pub(crate) fn traffic(&self) -> pollux_view::Traffic {
         let received_bytes = self.receiver.next.saturating_sub(1);
         let sent_bytes = self.data_end - 1;

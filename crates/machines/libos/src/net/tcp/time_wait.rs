@@ -61,6 +61,10 @@ impl TimeWaitTable {
         self.entries.get(endpoints).filter(|(_, expiry)| *expiry > now).map(|(entry, _)| *entry)
     }
 
+    pub(crate) fn count(&self, now: u64) -> usize {
+        self.entries.values().filter(|(_, expiry)| *expiry > now).count()
+    }
+
     pub(crate) fn remove(&mut self, endpoints: &Endpoints) {
         self.entries.remove(endpoints);
     }

@@ -6,6 +6,8 @@ use crate::abi::time::{Timespec, Timeval};
 use crate::abi::{Errno, abi_structs};
 use crate::ids::{FileId, SocketId};
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip, decode};
+use crate::net::datagram::QueuedError;
+use crate::net::ip::icmp::ErrorMessage;
 use crate::net::socket::{Envelope, SOCK_DGRAM, SOCK_STREAM, Socket, Ucred};
 use crate::net::transfer::SendOptions;
 use crate::syscall::context::SyscallContext;
@@ -18,6 +20,8 @@ use zerocopy::{Immutable, IntoBytes};
 const SCM_MAX_FD: usize = 253;
 /// Linux's default `optmem_max`.
 const MAX_CONTROL_BYTES: u64 = 20 << 10;
+const SO_EE_ORIGIN_ICMP: u8 = 2;
+const SO_EE_ORIGIN_ICMP6: u8 = 3;
 const HEADER_BYTES: usize = size_of::<ControlHeader>();
 const ALIGNMENT: usize = align_of::<ControlHeader>();
 
@@ -37,6 +41,17 @@ abi_structs! {
     struct PacketInfo6 = in6_pktinfo {
         ip: [u8; 16],
         interface: u32,
+    }
+
+    /// `sock_extended_err`, which `linux-raw-sys` lacks.
+    struct ExtendedError {
+        errno: u32,
+        origin: u8,
+        kind: u8,
+        code: u8,
+        padding: u8,
+        info: u32,
+        data: u32,
     }
 }
 
@@ -63,8 +78,20 @@ impl ControlBuffer {
         }
     }
 
-    /// Adds the parts of a UDP datagram's header that the socket has asked for.
-    fn add_ip_header(&mut self, socket: &Socket, envelope: &Envelope, interface: u32) {
+    /// Describes an entry of the error queue of a socket of `family`.
+    pub(super) fn add_error(&mut self, family: u16, error: &QueuedError) {
+        let ErrorMessage { from, kind, code, value } = error.message;
+        let origin = if from.is_v4() { SO_EE_ORIGIN_ICMP } else { SO_EE_ORIGIN_ICMP6 };
+        let info = if from.is_v4() && error.errno != Errno::EMSGSIZE { value >> 24 } else { value };
+        let details = ExtendedError { errno: error.errno.0.into(), origin, kind, code, info, ..Default::default() };
+        let data = [details.as_bytes(), &Address::Inet(from, 0).encode(family)].concat();
+        let (level, name) = if family == AF_INET { (SOL_IP, IP_RECVERR) } else { (SOL_IPV6, IPV6_RECVERR) };
+        self.add(level, name, &data[..]);
+    }
+
+    /// Adds the parts of an IP header that the socket has asked for. `local` is the IPv4 address for a response.
+    fn add_ip_header(&mut self, socket: &Socket, envelope: &Envelope, local: [u8; 4]) {
+        let interface = envelope.interface;
         let options = &socket.options;
         let to = envelope.to;
         let destination = Address::Inet(to, socket.port().unwrap_or(0));
@@ -73,8 +100,7 @@ impl ControlBuffer {
         }
         let hop_limit = i32::from(envelope.hop_limit);
         let class = i32::from(envelope.traffic_class);
-        let ip = to.as_v4().unwrap_or_default();
-        let info = PacketInfo { interface, local: ip, destination: ip };
+        let info = PacketInfo { interface, local, destination: to.as_v4().unwrap_or_default() };
         // The option that enables each message, its type, and its data.
         let (level, messages): (_, &[(u32, u32, &[u8])]) = match to.as_v4() {
             Some(_) => (
@@ -90,6 +116,7 @@ impl ControlBuffer {
                 SOL_IPV6,
                 &[
                     (IPV6_RECVHOPLIMIT, IPV6_HOPLIMIT, hop_limit.as_bytes()),
+                    (IPV6_2292HOPLIMIT, IPV6_2292HOPLIMIT, hop_limit.as_bytes()),
                     (IPV6_RECVTCLASS, IPV6_TCLASS, class.as_bytes()),
                     (IPV6_RECVORIGDSTADDR, IPV6_ORIGDSTADDR, &destination.encode(AF_INET6)),
                 ],
@@ -118,7 +145,7 @@ impl SyscallContext<'_> {
             return Err(Errno::ENOBUFS);
         }
         let &Socket { family, kind, .. } = self.os.socket(id)?;
-        let is_udp = kind == SOCK_DGRAM && matches!(family, AF_INET | AF_INET6);
+        let is_ip_datagram = kind == SOCK_DGRAM && matches!(family, AF_INET | AF_INET6);
         let mut rest = &self.read(addr, len as usize)?[..];
         while let Ok(header) = decode::<ControlHeader>(rest) {
             let data = rest.get(HEADER_BYTES..header.len as usize).ok_or(Errno::EINVAL)?;
@@ -127,11 +154,17 @@ impl SyscallContext<'_> {
                 (SOL_SOCKET, SCM_RIGHTS) => self.read_rights(data, &mut options.files)?,
                 (SOL_SOCKET, SCM_CREDENTIALS) => options.credentials = Some(self.check_credentials(data)?),
                 (SOL_SOCKET, _) if family == AF_UNIX => return Err(Errno::EINVAL),
-                (SOL_IP | SOL_IPV6 | SOL_UDP, _) if !is_udp => {}
+                (SOL_IP | SOL_IPV6 | SOL_UDP, _) if !is_ip_datagram => {}
                 (SOL_IP, IP_PKTINFO) => {
-                    options.source = self.check_source(Ip::v4(decode::<PacketInfo>(data)?.local))?
+                    let info: PacketInfo = decode(data)?;
+                    options.source = self.check_source(Ip::v4(info.local))?;
+                    options.interface = (info.interface != 0).then_some(info.interface);
                 }
-                (SOL_IPV6, IPV6_PKTINFO) => options.source = self.check_source(Ip(decode::<PacketInfo6>(data)?.ip))?,
+                (SOL_IPV6, IPV6_PKTINFO) => {
+                    let info: PacketInfo6 = decode(data)?;
+                    options.source = self.check_source(Ip(info.ip))?;
+                    options.interface = (info.interface != 0).then_some(info.interface);
+                }
                 (SOL_IP, IP_TTL) | (SOL_IPV6, IPV6_HOPLIMIT) => options.hop_limit = header_byte(data)?,
                 (SOL_IP, IP_TOS) | (SOL_IPV6, IPV6_TCLASS) => options.traffic_class = header_byte(data)?,
                 (SOL_IPV6, IPV6_DONTFRAG) => {}
@@ -204,7 +237,13 @@ impl SyscallContext<'_> {
                 control.add(SOL_SOCKET, SCM_CREDENTIALS, &Ucred { pid, ..envelope.credentials });
             }
         } else if matches!(envelope.from, Address::Inet(..)) {
-            control.add_ip_header(socket, envelope, self.os.interface_to(envelope.to).index);
+            let local = match self.os.is_group_address(envelope.to) {
+                true => {
+                    self.os.interfaces().find(|it| it.index == envelope.interface).and_then(|it| Some(it.address?.0))
+                }
+                false => envelope.to.as_v4(),
+            };
+            control.add_ip_header(socket, envelope, local.unwrap_or_default());
         } else if is_on(SOL_TCP, TCP_INQ) {
             // A pending end of file counts as one byte.
             let is_readable = self.os.socket_ready(id).0 & linux_raw_sys::general::POLLIN != 0;

@@ -7,6 +7,7 @@ use crate::abi::time::Timespec;
 use crate::abi::{Errno, abi_structs};
 use crate::ids::SocketId;
 use crate::net::address::{AF_UNIX, Address};
+use crate::net::datagram::QueuedError;
 use crate::net::rights::Rights;
 use crate::net::socket::{Envelope, SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM, Socket, SocketState};
 use crate::net::transfer::SendOptions;
@@ -49,6 +50,8 @@ struct Received {
     is_truncated: bool,
     envelope: Envelope,
     rights: Rights,
+    /// The entry of the error queue, if that was read.
+    error: Option<QueuedError>,
 }
 
 impl SyscallContext<'_> {
@@ -110,8 +113,12 @@ impl SyscallContext<'_> {
                     options.receiver = Some(self.find_unix_socket(&name)?);
                 }
                 Address::None if family != AF_UNIX => {}
-                Address::None | Address::Inet(_, 0) => return Err(Errno::EINVAL),
-                address => options.to = Some(address),
+                Address::None => return Err(Errno::EINVAL),
+                Address::Inet(_, 0) if socket.icmp.is_none() => return Err(Errno::EINVAL),
+                address => {
+                    options.to = Some(address);
+                    options.interface = options.interface.or(Address::parse_scope(&bytes));
+                }
             },
             _ => {}
         }
@@ -217,9 +224,12 @@ impl SyscallContext<'_> {
     fn receive_with_header(&mut self, id: SocketId, addr: u64, flags: u32) -> SyscallResult {
         let (header, iovecs) = self.read_header(addr)?;
         let family = self.os.socket(id)?.family;
-        let Received { len, is_truncated, envelope, rights } = self.receive(id, iovecs, flags)?;
+        let Received { len, is_truncated, envelope, rights, error } = self.receive(id, iovecs, flags)?;
         let mut control = ControlBuffer::new(if header.control == 0 { 0 } else { header.control_len as usize });
-        self.describe_message(id, &envelope, &mut control);
+        match &error {
+            Some(error) => control.add_error(family, error),
+            None => self.describe_message(id, &envelope, &mut control),
+        }
         let files = self.os.take_files(rights);
         self.install_rights(files, flags & MSG_CMSG_CLOEXEC != 0, &mut control);
         if header.name != 0 {
@@ -227,6 +237,7 @@ impl SyscallContext<'_> {
         }
         self.write(header.control, &control.bytes)?;
         let flags = flags & MSG_CMSG_CLOEXEC
+            | if error.is_some() { MSG_ERRQUEUE } else { 0 }
             | if is_truncated { MSG_TRUNC } else { 0 }
             | if control.is_truncated { MSG_CTRUNC } else { 0 };
         self.write_value(addr + offset_of!(MessageHeader, control_len) as u64, &control.bytes.len())?;
@@ -242,11 +253,11 @@ impl SyscallContext<'_> {
 
     fn receive(&mut self, id: SocketId, iovecs: IoVecs, flags: u32) -> Result<Received, SyscallExit> {
         let &Socket { family, kind, .. } = self.os.socket(id)?;
-        // There is never urgent data or a queued error.
+        // There is never urgent data.
         match (family, kind) {
             (_, SOCK_STREAM) if flags & MSG_OOB != 0 => return Err(Errno::EINVAL.into()),
             (AF_UNIX, _) if flags & MSG_OOB != 0 => return Err(Errno::EOPNOTSUPP.into()),
-            _ if flags & MSG_ERRQUEUE != 0 && family != AF_UNIX => return Err(Errno::EAGAIN.into()),
+            _ if flags & MSG_ERRQUEUE != 0 && family != AF_UNIX => return Ok(self.receive_error(id, &iovecs)?),
             (_, SOCK_STREAM) => return self.receive_stream(id, iovecs, flags, family != AF_UNIX),
             _ => {}
         }
@@ -265,7 +276,29 @@ impl SyscallContext<'_> {
             return Err(errno.into());
         }
         let len = if flags & MSG_TRUNC != 0 { full_len } else { copied };
-        Ok(Received { len, is_truncated: copied < full_len, envelope: message.envelope, rights: message.rights })
+        Ok(Received {
+            len,
+            is_truncated: copied < full_len,
+            envelope: message.envelope,
+            rights: message.rights,
+            error: None,
+        })
+    }
+
+    /// Reads the error queue, which never blocks.
+    fn receive_error(&mut self, id: SocketId, iovecs: &IoVecs) -> Result<Received, Errno> {
+        let error = self.os.socket_mut(id)?.take_queued_error().ok_or(Errno::EAGAIN)?;
+        let len = total_len(iovecs).min(error.bytes.len() as u64);
+        let buffers = self.accessible_buffers(iovecs, len, true)?;
+        self.scatter(&buffers, &error.bytes)?;
+        let envelope = Envelope { from: error.destination.clone(), ..Envelope::default() };
+        Ok(Received {
+            len,
+            is_truncated: len < error.bytes.len() as u64,
+            envelope,
+            error: Some(error),
+            ..Default::default()
+        })
     }
 
     fn receive_stream(

@@ -3,5 +3,6 @@
 mod ancillary;
 mod ioctl;
 mod messages;
+mod multicast;
 mod options;
 mod socket;

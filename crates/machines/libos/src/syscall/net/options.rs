@@ -2,13 +2,14 @@
 //!
 //! Source: socket(7), ip(7), ipv6(7), tcp(7), unix(7).
 
+use super::multicast::is_membership_option;
 use crate::abi::Errno;
 use crate::abi::time::Timeval;
 use crate::ids::SocketId;
 use crate::kernel::Libos;
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address};
 use crate::net::options::{Linger, UDP_CORK};
-use crate::net::socket::{Socket, SocketState, Transport, Ucred};
+use crate::net::socket::{IcmpKind, Socket, SocketState, Transport, Ucred};
 use crate::net::tcp::info::TcpInfo;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use crate::wait_queue::WaitKey;
@@ -22,6 +23,9 @@ use zerocopy::{FromBytes, IntoBytes};
 
 const UDP_SEGMENT: u32 = 103;
 const UDP_GRO: u32 = 104;
+/// The same number at `SOL_RAW` and at `SOL_ICMPV6`.
+const ICMP_FILTER: u32 = 1;
+const ICMPV6_CHECKSUM_OFFSET: u32 = 2;
 /// The name of the only congestion control algorithm, padded to `TCP_CA_NAME_MAX`.
 const CONGESTION_CONTROL: [u8; 16] = *b"cubic\0\0\0\0\0\0\0\0\0\0\0";
 /// Higher values of `SO_PRIORITY` need `CAP_NET_ADMIN`.
@@ -42,10 +46,8 @@ fn option_name(level: u32, name: u32) -> String {
         SOL_SOCKET: SO_BINDTODEVICE SO_BINDTOIFINDEX SO_ATTACH_FILTER SO_DETACH_FILTER SO_LOCK_FILTER SO_ATTACH_BPF
             SO_ATTACH_REUSEPORT_CBPF SO_ATTACH_REUSEPORT_EBPF SO_TIMESTAMPING SO_RXQ_OVFL SO_PEEK_OFF SO_ZEROCOPY
             SO_MAX_PACING_RATE SO_MEMINFO SO_COOKIE SO_TXTIME;
-        SOL_IP: IP_OPTIONS IP_HDRINCL IP_TRANSPARENT IP_MINTTL IP_MULTICAST_IF IP_ADD_MEMBERSHIP IP_DROP_MEMBERSHIP
-            IP_ADD_SOURCE_MEMBERSHIP MCAST_JOIN_GROUP MCAST_LEAVE_GROUP IP_UNICAST_IF;
-        SOL_IPV6: IPV6_ADDRFORM IPV6_MULTICAST_IF IPV6_ADD_MEMBERSHIP IPV6_DROP_MEMBERSHIP IPV6_TRANSPARENT IPV6_PKTINFO
-            IPV6_MINHOPCOUNT IPV6_RECVPATHMTU;
+        SOL_IP: IP_OPTIONS IP_HDRINCL IP_TRANSPARENT IP_MINTTL IP_MSFILTER MCAST_MSFILTER IP_UNICAST_IF;
+        SOL_IPV6: IPV6_ADDRFORM MCAST_MSFILTER IPV6_TRANSPARENT IPV6_PKTINFO IPV6_MINHOPCOUNT IPV6_RECVPATHMTU;
         SOL_TCP: TCP_MD5SIG TCP_REPAIR TCP_FASTOPEN_CONNECT TCP_ULP TCP_SAVE_SYN TCP_ZEROCOPY_RECEIVE;
         SOL_UDP: UDP_SEGMENT UDP_GRO;
     }
@@ -54,14 +56,25 @@ fn option_name(level: u32, name: u32) -> String {
 /// Returns whether a socket has options at `level`.
 fn has_level(socket: &Socket, level: u32) -> bool {
     matches!(
-        (level, socket.family, socket.kind),
+        (level, socket.family, socket.port_space()),
         (SOL_SOCKET, ..)
             | (SOL_NETLINK, AF_NETLINK, _)
             | (SOL_IPV6, AF_INET6, _)
             | (SOL_IP, AF_INET | AF_INET6, _)
             | (SOL_TCP, AF_INET | AF_INET6, SOCK_STREAM)
             | (SOL_UDP, AF_INET | AF_INET6, SOCK_DGRAM)
+            | (SOL_RAW, AF_INET | AF_INET6, SOCK_RAW)
+            | (SOL_ICMPV6, AF_INET6, SOCK_RAW)
     )
+}
+
+/// Returns the size of a raw socket's `ICMP_FILTER` at `level`.
+fn icmp_filter_len(socket: &Socket, level: u32) -> Result<usize, Errno> {
+    match (level, socket.family) {
+        (SOL_RAW, AF_INET) => Ok(size_of::<u32>()),
+        (SOL_ICMPV6, _) => Ok(socket.options.icmp_filter.len()),
+        _ => Err(Errno::ENOPROTOOPT),
+    }
 }
 
 fn tcp_info(os: &Libos, socket: &Socket) -> TcpInfo {
@@ -132,6 +145,19 @@ impl SyscallContext<'_> {
                     return Err(self.refuse("TCP_CONGESTION", Errno::ENOENT).into());
                 }
             }
+            _ if is_membership_option(level, name) => self.set_membership_option(id, level, name, addr, len)?,
+            (SOL_IP, IP_MULTICAST_IF) => self.set_multicast_interface(id, addr, len)?,
+            (SOL_RAW | SOL_ICMPV6, ICMP_FILTER) => {
+                let len = len.min(icmp_filter_len(socket, level)?);
+                let bytes = self.read(addr, len)?;
+                self.os.socket_mut(id)?.options.icmp_filter[..len].copy_from_slice(&bytes);
+            }
+            (SOL_IPV6, IPV6_CHECKSUM) if socket.icmp == Some(IcmpKind::Raw) => return Err(Errno::EINVAL.into()),
+            (SOL_RAW, IPV6_CHECKSUM) if socket.family == AF_INET6 => {
+                if self.read_option::<u32>(addr, len)? != ICMPV6_CHECKSUM_OFFSET {
+                    return Err(self.refuse("IPV6_CHECKSUM", Errno::EINVAL).into());
+                }
+            }
             _ if socket.options.get(level, name).is_none() => return Err(self.refuse_option(level, name).into()),
             // IPv4 options also take a single byte.
             (SOL_IP, _) if (1..size_of::<i32>()).contains(&len) => {
@@ -157,8 +183,12 @@ impl SyscallContext<'_> {
 
     fn set_integer_option(&mut self, id: SocketId, level: u32, name: u32, value: i32) -> Result<(), Errno> {
         let is_admin = self.credentials().has(CAP_NET_ADMIN);
+        if (level, name) == (SOL_IPV6, IPV6_MULTICAST_IF) && value != 0 {
+            self.os.check_interface(value as u32)?;
+        }
         let socket = self.os.socket_mut(id)?;
         match (level, name) {
+            (SOL_IPV6, IPV6_MULTICAST_IF) if socket.kind == SOCK_STREAM => return Err(Errno::ENOPROTOOPT),
             (SOL_SOCKET, SO_MARK) if !is_admin => return Err(Errno::EPERM),
             (SOL_SOCKET, SO_PRIORITY) if !is_admin && !(0..=MAX_USER_PRIORITY).contains(&value) => {
                 return Err(Errno::EPERM);
@@ -168,6 +198,7 @@ impl SyscallContext<'_> {
             _ => socket.options.set(level, name, value)?,
         }
         match (level, name) {
+            (SOL_IP, IP_RECVERR) | (SOL_IPV6, IPV6_RECVERR) if value == 0 => socket.error_queue.clear(),
             (SOL_UDP, UDP_CORK) if value == 0 => self.os.uncork(id)?,
             (SOL_SOCKET, SO_RCVLOWAT) => self.os.notify(WaitKey::Socket(id), self.os.socket_ready(id)),
             _ => self.os.apply_tcp_options(id),
@@ -198,7 +229,14 @@ impl SyscallContext<'_> {
         let socket = self.os.socket_mut(id)?;
         let timeout = |ns: Option<u64>| Ok(Timeval::from_ns(ns.unwrap_or(0)).as_bytes().to_vec());
         let integer = match (level, name) {
+            (SOL_SOCKET, SO_TYPE) if socket.icmp == Some(IcmpKind::Raw) => SOCK_RAW,
             (SOL_SOCKET, SO_TYPE) => socket.kind,
+            (SOL_SOCKET, SO_PROTOCOL) if socket.icmp.is_some() => socket.icmp_version().protocol.into(),
+            (SOL_IP, IP_MULTICAST_IF) => return Ok(socket.options.multicast_source.to_vec()),
+            (SOL_RAW | SOL_IPV6, IPV6_CHECKSUM) if has_level(socket, SOL_ICMPV6) => ICMPV6_CHECKSUM_OFFSET,
+            (SOL_RAW | SOL_ICMPV6, ICMP_FILTER) => {
+                return Ok(socket.options.icmp_filter[..icmp_filter_len(socket, level)?].to_vec());
+            }
             (SOL_SOCKET, SO_ERROR) => socket.error.take().map_or(0, |errno| errno.0.into()),
             (SOL_SOCKET, SO_ACCEPTCONN) => socket.is_listening().into(),
             (SOL_SOCKET, SO_DOMAIN) => socket.family.into(),

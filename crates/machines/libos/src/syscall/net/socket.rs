@@ -7,7 +7,7 @@ use crate::fs::file::{FileKind, O_CLOEXEC, O_NONBLOCK, O_RDWR};
 use crate::fs::vfs::{InodeData, Node};
 use crate::ids::SocketId;
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip, SockaddrIn, decode};
-use crate::net::socket::{Identity, SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM, Socket, SocketState};
+use crate::net::socket::{IcmpKind, Identity, SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM, Socket, SocketState};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::table::Key;
 use crate::wait_queue::WaitKey;
@@ -24,12 +24,14 @@ use linux_raw_sys::netlink::{NETLINK_AUDIT, NETLINK_ROUTE};
 /// The flags that `socket` accepts in its type argument. `SOCK_CLOEXEC` and `SOCK_NONBLOCK` have these values.
 const OPEN_FLAGS: u32 = O_CLOEXEC | O_NONBLOCK;
 const LAST_SOCKET_TYPE: u32 = 10;
+const ICMP: u32 = IPPROTO_ICMP as u32;
 
 impl SyscallContext<'_> {
     /// Checks the arguments of `socket`, and returns an unconnected socket.
     fn build_socket(&mut self, family: u32, kind: u32, protocol: u32) -> Result<Socket, Errno> {
         let kind = kind & !OPEN_FLAGS;
         let short_family = u16::try_from(family).unwrap_or(0);
+        let mut icmp = None;
         let kind = match (short_family, kind, protocol) {
             _ if kind > LAST_SOCKET_TYPE => return Err(Errno::EINVAL),
             _ if family == 0 || family >= AF_MAX => return Err(Errno::EAFNOSUPPORT),
@@ -43,24 +45,39 @@ impl SyscallContext<'_> {
             }
             (AF_UNIX | AF_NETLINK, ..) => return Err(Errno::ESOCKTNOSUPPORT),
             (AF_INET | AF_INET6, SOCK_STREAM, 0 | SOL_TCP) | (AF_INET | AF_INET6, SOCK_DGRAM, 0 | SOL_UDP) => kind,
+            (AF_INET, SOCK_DGRAM | SOCK_RAW, ICMP) | (AF_INET6, SOCK_DGRAM | SOCK_RAW, IPPROTO_ICMPV6) => {
+                icmp = Some(self.check_icmp_access(kind)?);
+                SOCK_DGRAM
+            }
             (AF_INET | AF_INET6, ..) => return Err(self.refuse_protocol(kind, protocol)),
             _ => return Err(self.refuse(&format!("family {family}"), Errno::EAFNOSUPPORT)),
         };
         let mut socket = Socket::new(short_family, kind, self.credentials().uid().fs);
+        socket.icmp = icmp;
         if kind == SOCK_STREAM && short_family != AF_UNIX {
             socket.options.set_keepalive_defaults(self.os.sysctls.keepalive);
         }
         Ok(socket)
     }
 
-    /// Returns the error for an Internet socket other than TCP and UDP.
+    /// Checks that the caller may create an ICMP socket of the type `kind`.
+    fn check_icmp_access(&mut self, kind: u32) -> Result<IcmpKind, Errno> {
+        let credentials = self.credentials();
+        if kind == SOCK_RAW {
+            return credentials.require(CAP_NET_RAW).map(|()| IcmpKind::Raw);
+        }
+        let allowed = &self.os.sysctls.ping_groups;
+        let is_allowed = allowed.contains(&credentials.gid().effective)
+            || credentials.groups().iter().any(|gid| allowed.contains(gid));
+        if is_allowed { Ok(IcmpKind::Ping) } else { Err(Errno::EACCES) }
+    }
+
+    /// Returns the error for an Internet socket other than TCP, UDP and ICMP.
     fn refuse_protocol(&mut self, kind: u32, protocol: u32) -> Errno {
         match kind {
             _ if protocol >= IPPROTO_MAX as u32 => Errno::EINVAL,
             SOCK_RAW if protocol != 0 && self.credentials().has(CAP_NET_RAW) => self.refuse("SOCK_RAW", Errno::EPERM),
             SOCK_RAW if protocol != 0 => Errno::EPERM,
-            // Linux's default `ping_group_range` is empty.
-            SOCK_DGRAM if protocol == IPPROTO_ICMP as u32 || protocol == IPPROTO_ICMPV6 => Errno::EACCES,
             _ if protocol == IPPROTO_SCTP as u32 => self.refuse("IPPROTO_SCTP", Errno::EPROTONOSUPPORT),
             _ if protocol == IPPROTO_UDPLITE as u32 => self.refuse("IPPROTO_UDPLITE", Errno::EPROTONOSUPPORT),
             // Go tries this for every listener.
@@ -185,8 +202,9 @@ impl SyscallContext<'_> {
     }
 
     fn bind_inet(&mut self, id: SocketId, ip: Ip, port: u16) -> Result<(), Errno> {
-        if (1..self.os.sysctls.unprivileged_port_start).contains(&port) && !self.credentials().has(CAP_NET_BIND_SERVICE)
-        {
+        let is_privileged =
+            (1..self.os.sysctls.unprivileged_port_start).contains(&port) && self.os.socket(id)?.icmp.is_none();
+        if is_privileged && !self.credentials().has(CAP_NET_BIND_SERVICE) {
             return Err(Errno::EACCES);
         }
         self.os.bind_inet(id, ip, port)
