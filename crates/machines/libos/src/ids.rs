@@ -117,3 +117,11 @@ pub(crate) fn global_id(viewer: u32, number: u32) -> u32 {
         _ => UNUSED_ID,
     }
 }
+
+impl SocketId {
+    /// Returns the socket's inode number. `netstat -p` does not recognise numbers with one digit.
+    pub(crate) fn inode(self) -> u64 {
+        const FIRST_INODE: u64 = 1000;
+        FIRST_INODE + u64::from(crate::table::Key::index(self))
+    }
+}

@@ -39,7 +39,8 @@ TEST(user_gets_the_reply_on_a_ping_socket) {
                             {AF_INET6, IPPROTO_ICMPV6, ICMP6_ECHO_REQUEST, ICMP6_ECHO_REPLY}};
     become_user();
     for (int i = 0; i < 2; i++) {
-        int fd = OK(socket(cases[i][0], SOCK_DGRAM, cases[i][1])), other = OK(socket(cases[i][0], SOCK_DGRAM, cases[i][1]));
+        int fd = OK(socket(cases[i][0], SOCK_DGRAM, cases[i][1]));
+        int other = OK(socket(cases[i][0], SOCK_DGRAM, cases[i][1]));
         struct sockaddr_in6 own;
         struct echo reply;
         ASSERT(get(fd, SO_TYPE) == SOCK_DGRAM && get(fd, SO_PROTOCOL) == cases[i][1]);
@@ -47,7 +48,8 @@ TEST(user_gets_the_reply_on_a_ping_socket) {
         EQUAL(send_echo(fd, (struct echo){cases[i][2], 0, 1, 2, 7, "hello"}), sizeof reply);
         EQUAL(read(fd, &reply, sizeof reply), sizeof reply);
         OK(getsockname(fd, (void *)&own, &(socklen_t){sizeof own}));
-        ASSERT(reply.type == cases[i][3] && reply.id == own.sin6_port && reply.sequence == 7 && !strcmp(reply.data, "hello"));
+        ASSERT(reply.type == cases[i][3] && reply.id == own.sin6_port && reply.sequence == 7);
+        ASSERT(!strcmp(reply.data, "hello"));
         FAILS(recv(fd, &reply, sizeof reply, MSG_DONTWAIT), EAGAIN);
         FAILS(send_echo(fd, (struct echo){cases[i][3]}), EINVAL);
         FAILS(send_echo(fd, (struct echo){cases[i][2], 1}), EINVAL);

@@ -2,8 +2,12 @@
 #include "test.h"
 #include <arpa/inet.h>
 #include <ifaddrs.h>
+#include <linux/ethtool.h>
 #include <linux/if_link.h>
+#include <linux/sockios.h>
+#include <net/if.h>
 #include <sys/file.h>
+#include <sys/ioctl.h>
 #include <sys/sysmacros.h>
 #include <sys/un.h>
 
@@ -53,6 +57,11 @@ TEST(loopback_counts_a_datagram) {
     EQUAL(read_number("/sys/class/net/lo/mtu", ""), 65536);
     EQUAL(read_number("/sys/class/net/lo/ifindex", ""), 1);
     CONTAINS("/sys/class/net/lo/flags", "0x9\n");
+}
+
+TEST(loopback_reports_no_speed_to_ethtool) {
+    struct ifreq request = {"lo", .ifr_data = (void *)&(struct ethtool_cmd){ETHTOOL_GSET}};
+    FAILS(ioctl(bound(SOCK_DGRAM), SIOCETHTOOL, &request), EOPNOTSUPP);
 }
 
 TEST(snmp_counts_datagrams_and_drops) {

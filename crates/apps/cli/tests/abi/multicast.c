@@ -32,7 +32,8 @@ static int change(int fd, int name, const char *group) {
 }
 
 static int change_source(int fd, int name, const char *source) {
-    return SET(fd, SOL_IP, name, (struct ip_mreq_source){{inet_addr(GROUP)}, {htonl(INADDR_LOOPBACK)}, {inet_addr(source)}});
+    struct ip_mreq_source request = {{inet_addr(GROUP)}, {htonl(INADDR_LOOPBACK)}, {inet_addr(source)}};
+    return SET(fd, SOL_IP, name, request);
 }
 
 // Sends one byte from an address of the loopback interface.

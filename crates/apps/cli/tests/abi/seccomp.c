@@ -91,17 +91,18 @@ TEST(length_of_filters_is_limited) {
 static int compute(int operation, uint32_t left, uint32_t right) {
     EQUAL(INSTALL(0, LOAD(nr), BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_getsid, 1, 0), ALLOW, LOAD(args[1]),
                   BPF_STMT(BPF_ST, 15), LOAD(args[0]), BPF_STMT(BPF_MISC | BPF_TAX, 0), BPF_STMT(BPF_LD | BPF_LEN, 0),
-                  BPF_STMT(BPF_MISC | BPF_TXA, 0), BPF_STMT(BPF_LDX | BPF_MEM, 15), BPF_STMT(BPF_ALU | operation, right),
-                  BPF_STMT(BPF_ALU | BPF_AND, 2047), BPF_STMT(BPF_ALU | BPF_OR, SECCOMP_RET_ERRNO | 2048),
-                  BPF_STMT(BPF_RET | BPF_A, 0)), 0);
+                  BPF_STMT(BPF_MISC | BPF_TXA, 0), BPF_STMT(BPF_LDX | BPF_MEM, 15),
+                  BPF_STMT(BPF_ALU | operation, right), BPF_STMT(BPF_ALU | BPF_AND, 2047),
+                  BPF_STMT(BPF_ALU | BPF_OR, SECCOMP_RET_ERRNO | 2048), BPF_STMT(BPF_RET | BPF_A, 0)), 0);
     EQUAL(syscall(SYS_getsid, left, right), -1);
     return errno - 2048;
 }
 
 TEST(arithmetic_uses_32_bits) {
     const uint32_t a = 0xfedcba98, b = 5;
-    const uint32_t cases[][2] = {{BPF_ADD, a + b}, {BPF_SUB, a - b},  {BPF_MUL, a * b},  {BPF_DIV, a / b}, {BPF_OR, a | b},
-                                 {BPF_AND, a & b}, {BPF_LSH, a << b}, {BPF_RSH, a >> b}, {BPF_XOR, a ^ b}};
+    const uint32_t cases[][2] = {{BPF_ADD, a + b}, {BPF_SUB, a - b},  {BPF_MUL, a * b},  {BPF_DIV, a / b},
+                                 {BPF_AND, a & b}, {BPF_LSH, a << b}, {BPF_RSH, a >> b}, {BPF_XOR, a ^ b},
+                                 {BPF_OR, a | b}};
     for (size_t i = 0; i < sizeof cases / sizeof *cases; i++) {
         EQUAL(compute(cases[i][0] | BPF_K, a, b), cases[i][1] & 2047);
         EQUAL(compute(cases[i][0] | BPF_X, a, b), cases[i][1] & 2047);

@@ -67,7 +67,9 @@ impl Device {
                 UplinkMode::Interface => {
                     // Once the replica has exited, the device's frames reach the host. Without `arp off`, the host would
                     // answer requests for its own addresses with the guest's MAC address, and attract the guest's traffic.
-                    format!("link add link {device} name {name} address {mac} arp off type macvtap mode bridge")
+                    // The host does not know which multicast groups the guest joins, so it must pass all.
+                    let flags = "arp off allmulticast on";
+                    format!("link add link {device} name {name} address {mac} {flags} type macvtap mode bridge")
                 }
                 UplinkMode::Bridge | UplinkMode::Routed => format!("tuntap add dev {name} mode tap"),
             })?;

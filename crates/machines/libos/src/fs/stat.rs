@@ -55,28 +55,19 @@ impl Libos {
 
     fn stat_unnamed(&self, file: FileId) -> Result<Stat, Errno> {
         let description = self.files.get(file).ok_or(Errno::EBADF)?;
-        let (dev, id, mode, (uid, gid)) = match description.kind {
+        let (dev, ino, mode, (uid, gid)) = match description.kind {
             FileKind::PipeReader(id) | FileKind::PipeWriter(id) | FileKind::PipeReadWrite(id) => {
                 let pipe = self.pipes.get(id).ok_or(Errno::EBADF)?;
-                (PIPE_DEVICE, id.index(), S_IFIFO | pipe.mode, pipe.owner)
+                (PIPE_DEVICE, u64::from(id.index()) + 1, S_IFIFO | pipe.mode, pipe.owner)
             }
-            FileKind::Socket(id) => (SOCKET_DEVICE, id.index(), S_IFSOCK | self.socket(id)?.mode, description.owner),
+            FileKind::Socket(id) => (SOCKET_DEVICE, id.inode(), S_IFSOCK | self.socket(id)?.mode, description.owner),
             FileKind::Device(_) | FileKind::Terminal(_) => {
-                (ANONYMOUS_DEVICE, file.index() + 1, S_IFCHR | 0o620, description.owner)
+                (ANONYMOUS_DEVICE, u64::from(file.index()) + 2, S_IFCHR | 0o620, description.owner)
             }
             // As on Linux, all other files share one inode.
-            _ => (ANONYMOUS_DEVICE, 0, 0o600, (0, 0)),
+            _ => (ANONYMOUS_DEVICE, 1, 0o600, (0, 0)),
         };
-        Ok(Stat {
-            dev,
-            ino: u64::from(id) + 1,
-            mode,
-            nlink: 1,
-            uid,
-            gid,
-            times: [self.config.epoch_ns as i64; 3],
-            ..Stat::default()
-        })
+        Ok(Stat { dev, ino, mode, nlink: 1, uid, gid, times: [self.config.epoch_ns as i64; 3], ..Stat::default() })
     }
 
     pub(crate) fn file_system(&self, node: Node) -> FileSystem {

@@ -30,21 +30,34 @@ pub(super) struct Route {
     pub(super) uses_nic: bool,
 }
 
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ErrorOrigin {
+    Icmp(ErrorMessage),
+    /// The datagram has not left the machine, because it exceeds this MTU.
+    Local {
+        mtu: u32,
+    },
+}
+
 /// An entry of the error queue (`MSG_ERRQUEUE`).
 #[derive(Debug)]
 pub(crate) struct QueuedError {
     pub(crate) errno: Errno,
-    pub(crate) message: ErrorMessage,
+    pub(crate) origin: ErrorOrigin,
     /// The destination and the start of the datagram that was not delivered.
     pub(crate) destination: Address,
     pub(crate) bytes: Vec<u8>,
 }
 
 impl Socket {
-    /// Removes the oldest queued error. The next one becomes the socket's error.
+    /// Removes the oldest queued error. The next one becomes the socket's error, if ICMP has reported it.
     pub(crate) fn take_queued_error(&mut self) -> Option<QueuedError> {
         let error = self.error_queue.pop_front()?;
-        self.error = self.error_queue.front().map(|next| next.errno);
+        match (error.origin, self.error_queue.front()) {
+            (_, Some(&QueuedError { errno, origin: ErrorOrigin::Icmp(_), .. })) => self.error = Some(errno),
+            (ErrorOrigin::Icmp(_), _) => self.error = None,
+            (ErrorOrigin::Local { .. }, _) => {}
+        }
         Some(error)
     }
 }
@@ -120,9 +133,16 @@ impl Libos {
         })
     }
 
-    /// Checks that the NIC can send a packet with `payload_len` bytes. Returns whether routers must not fragment it.
-    pub(super) fn check_path(&self, socket: &Socket, header: &Header, payload_len: usize) -> Result<bool, Errno> {
-        let options = &socket.options;
+    /// Checks that the NIC can send a packet with `payload_len` bytes to `port`. Returns whether routers must not
+    /// fragment it.
+    pub(super) fn check_path(
+        &mut self,
+        id: SocketId,
+        header: &Header,
+        port: u16,
+        payload_len: usize,
+    ) -> Result<bool, Errno> {
+        let options = &self.socket(id)?.options;
         let is_v4 = header.to.is_v4();
         let routes = self.routes().filter(|routes| routes.next_hop(header.to).is_some()).ok_or(Errno::ENETUNREACH)?;
         if !routes.has_address(header.from) || header.from.is_v4() != is_v4 {
@@ -132,7 +152,14 @@ impl Libos {
         let mode = mode.unwrap_or(0) as u32;
         let must_fit =
             matches!(mode, IP_PMTUDISC_DO | IP_PMTUDISC_PROBE) || !is_v4 && options.is_on(SOL_IPV6, IPV6_DONTFRAG);
-        if must_fit && header_len(header.to) + payload_len > routes.path_mtu(header.to, self.now.0) {
+        let mtu = routes.path_mtu(header.to, self.now.0);
+        if must_fit && header_len(header.to) + payload_len > mtu {
+            if options.wants_errors(header.to) {
+                let origin = ErrorOrigin::Local { mtu: mtu as u32 };
+                let destination = Address::Inet(header.to, port);
+                self.queue_error(id, QueuedError { errno: Errno::EMSGSIZE, origin, destination, bytes: Vec::new() });
+                self.notify(WaitKey::Socket(id), Readiness::ERR);
+            }
             return Err(Errno::EMSGSIZE);
         }
         Ok(must_fit || mode == IP_PMTUDISC_WANT)
@@ -157,6 +184,14 @@ impl Libos {
         true
     }
 
+    /// Drops the error if the queue is full.
+    fn queue_error(&mut self, id: SocketId, error: QueuedError) {
+        let max_errors = if self.is_memory_short() { 1 } else { MAX_QUEUED_ERRORS };
+        if let Some(socket) = self.sockets.table.get_mut(id).filter(|socket| socket.error_queue.len() < max_errors) {
+            socket.error_queue.push_back(error);
+        }
+    }
+
     /// Tells a socket that its datagram to `destination`, which starts with `bytes`, was not delivered.
     ///
     /// As on Linux, a socket learns of hard errors if it is connected, and of all errors with `IP_RECVERR`.
@@ -170,16 +205,16 @@ impl Libos {
             }
             Problem::Hard(errno) | Problem::Soft(errno) => errno,
         };
-        let max_errors = if self.is_memory_short() { 1 } else { MAX_QUEUED_ERRORS };
         let Ok(socket) = self.socket_mut(id) else { return };
         let wants_errors = socket.options.wants_errors(ip);
-        if wants_errors && socket.error_queue.len() < max_errors {
+        if !wants_errors && (matches!(error.problem, Problem::Soft(_)) || socket.remote == Address::None) {
+            return;
+        }
+        socket.error = Some(errno);
+        if wants_errors {
             let bytes = bytes[..bytes.len().min(MIN_MTU_V6)].to_vec();
-            socket.error_queue.push_back(QueuedError { errno, message: error.message, destination, bytes });
+            self.queue_error(id, QueuedError { errno, origin: ErrorOrigin::Icmp(error.message), destination, bytes });
         }
-        if wants_errors || !matches!(error.problem, Problem::Soft(_)) && socket.remote != Address::None {
-            socket.error = Some(errno);
-            self.notify(WaitKey::Socket(id), Readiness::ERR);
-        }
+        self.notify(WaitKey::Socket(id), Readiness::ERR);
     }
 }

@@ -54,7 +54,7 @@ impl Libos {
             header.fill_checksum(&mut message);
         }
         if route.uses_nic {
-            let discovers_mtu = self.check_path(socket, header, message.len())?;
+            let discovers_mtu = self.check_path(id, header, 0, message.len())?;
             self.with_ip(|ip, io| ip.send_packet(io, header, &message, discovers_mtu));
         } else {
             self.sockets.counters.add_local_packet(header.to, message.len());

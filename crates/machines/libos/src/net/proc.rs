@@ -7,7 +7,6 @@ use crate::kernel::Libos;
 use crate::net::address::{AF_INET, AF_UNIX, Address, Ip, NIC_INDEX};
 use crate::net::netlink::{Subnet, format_mac};
 use crate::net::socket::{SOCK_STREAM, Socket, SocketState, Transport};
-use crate::table::Key;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
@@ -101,11 +100,11 @@ impl Libos {
             let has_default_peer = !is_tcp && socket.remote != Address::None;
             let state = if has_default_peer { TcpState::Established } else { self.tcp_state(socket) } as u8;
             let owner = socket.owner;
-            let ino = id.index() + 1;
+            let ino = id.inode();
             let drops = if is_tcp { String::new() } else { format!(" {}", socket.dropped) };
             text += &format!(
-                "{slot:4}: {local} {remote} {state:02X} {unsent:08X}:{unread:08X} 00:00000000 00000000 {owner:5}        0 \
-                 {ino} 1 0000000000000000{drops}\n"
+                "{slot:4}: {local} {remote} {state:02X} {unsent:08X}:{unread:08X} 00:00000000 00000000 \
+                 {owner:5}        0 {ino} 1 0000000000000000{drops}\n"
             );
         }
         text
@@ -122,7 +121,7 @@ impl Libos {
                 _ => String::new(),
             };
             let kind = socket.kind;
-            let ino = id.index() + 1;
+            let ino = id.inode();
             text += &format!("0000000000000000: 00000002 00000000 {flags:08X} {kind:04X} {state:02X} {ino:5}{name}\n");
         }
         text
@@ -157,7 +156,8 @@ impl Libos {
             let network = u128::from_be_bytes(to.0) & !u128::MAX.checked_shr(prefix.into()).unwrap_or(0);
             let gateway = u128::from_be_bytes(gateway.0);
             format!(
-                "{network:032x} {prefix:02x} {:032x} 00 {gateway:032x} 00000100 00000001 00000000 {flags:08x} {name:>8}\n",
+                "{network:032x} {prefix:02x} {:032x} 00 {gateway:032x} 00000100 00000001 00000000 \
+                 {flags:08x} {name:>8}\n",
                 0
             )
         };

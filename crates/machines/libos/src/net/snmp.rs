@@ -121,6 +121,12 @@ impl Libos {
         text
     }
 
+    /// `/proc/net/softnet_stat`. Packets wait in no queue, so its other columns are 0.
+    pub(crate) fn count_processed_packets(&self) -> String {
+        let counters = &self.sockets.counters;
+        format!("{:08x}{}", (counters.loopback.packets + counters.nic.received.packets) as u32, " 00000000".repeat(12))
+    }
+
     fn udp_section(&self, family: u16) -> Section {
         let counters = &self.sockets.counters;
         let ip = if family == AF_INET { &counters.v4 } else { &counters.v6 };

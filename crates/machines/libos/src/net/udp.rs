@@ -67,7 +67,7 @@ impl Libos {
             if port == 0 {
                 return Err(Errno::EINVAL);
             }
-            let discovers_mtu = self.check_path(socket, header, payload_len)?;
+            let discovers_mtu = self.check_path(id, header, port, payload_len)?;
             self.with_ip(|ip, io| ip.send_udp(io, header, ports, bytes, discovers_mtu));
         } else {
             self.sockets.counters.add_local_packet(header.to, payload_len);

@@ -67,8 +67,8 @@ fn cache_files([a, b, c, _]: [u32; 4]) -> Option<[(&'static str, SystemFile); 10
 }
 
 impl Libos {
-    /// Sets what `/proc` and `/sys` show of the CPU. Call it before [`Libos::start`]. `cpuid` returns `eax`, `ebx`, `ecx`
-    /// and `edx` of the guest's CPU for a leaf and a subleaf.
+    /// Sets what `/proc` and `/sys` show of the CPU. Call it before [`Libos::start`]. `cpuid` returns `eax`, `ebx`,
+    /// `ecx` and `edx` of the guest's CPU for a leaf and a subleaf.
     pub fn describe_cpu(&mut self, cpuid: impl Fn(u32, u32) -> [u32; 4]) {
         self.set_cpu_info(|leaf| cpuid(leaf, 0));
         let Some(leaf) = CACHE_LEAVES.into_iter().find(|&leaf| cache_files(cpuid(leaf, 0)).is_some()) else { return };

@@ -183,7 +183,7 @@ syscall_table! {
             "`MSG_OOB` and `MSG_FASTOPEN` fail with `EOPNOTSUPP`. `MSG_DONTROUTE`, `MSG_CONFIRM` and, for TCP and \
              ICMP, `MSG_MORE` have no effect. Without a NIC, multicast uses the loopback interface.";
         __NR_recvfrom => sys_recvfrom,
-            "There is no urgent data, and the error queue holds only ICMP errors. `MSG_PEEK` with `MSG_WAITALL` waits \
+            "There is no urgent data, and the error queue has no timestamps. `MSG_PEEK` with `MSG_WAITALL` waits \
              for at most half the receive buffer from another machine, or 204 KiB from this one. A UNIX datagram may \
              lack a name that its sender took after sending it.";
         __NR_sendmsg => sys_sendmsg,

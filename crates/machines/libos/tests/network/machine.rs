@@ -113,11 +113,11 @@ impl Machine {
         self.scratch + 64
     }
 
-    fn buffer(&self) -> u64 {
+    pub(crate) fn buffer(&self) -> u64 {
         self.scratch - 2 * BUFFER_BYTES as u64
     }
 
-    fn copy_from_buffer(&mut self, len: usize) -> Vec<u8> {
+    pub(crate) fn copy_from_buffer(&mut self, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
         self.backend.read(AddressSpaceId(1), self.buffer(), &mut bytes).expect("read from the stack");
         bytes

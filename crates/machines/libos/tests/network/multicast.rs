@@ -3,9 +3,10 @@
 use super::frames::{self, ICMP, ICMPV6, IGMP, ipv4, ipv6};
 use super::link::{LAN, Network};
 use super::machine::{CLOSE, CONNECT, DGRAM, MS, Machine, NONBLOCK, SECOND, SOCKET, STREAM, pattern, sockaddr};
-use linux_raw_sys::errno::{EAGAIN, EHOSTUNREACH};
+use linux_raw_sys::errno::{EAGAIN, EHOSTUNREACH, EMSGSIZE};
 use linux_raw_sys::net::{
-    IP_ADD_SOURCE_MEMBERSHIP, IP_MULTICAST_LOOP, IP_MULTICAST_TTL, IP_RECVERR, IPV6_MULTICAST_LOOP, SOL_IP, SOL_IPV6,
+    IP_ADD_SOURCE_MEMBERSHIP, IP_MTU_DISCOVER, IP_MULTICAST_LOOP, IP_MULTICAST_TTL, IP_PMTUDISC_DO, IP_RECVERR,
+    IPV6_MULTICAST_LOOP, MSG_ERRQUEUE, SOL_IP, SOL_IPV6,
 };
 use pollux_types::Input;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -169,6 +170,21 @@ fn ping_learns_of_a_dead_neighbor() {
     network.machines[1].send(fd, &request).expect("send a request");
     network.run_for(4 * SECOND);
     assert_eq!(network.machines[1].read(fd, 8), Err(EHOSTUNREACH));
+}
+
+#[test]
+fn error_queue_has_the_mtu_that_a_datagram_exceeds() {
+    const RECVMSG: u64 = 47;
+    let mut machine = Machine::new(1);
+    let (fd, request) = icmp_socket(&mut machine, DGRAM, ipv4(2));
+    machine.set_option(fd, SOL_IP, IP_RECVERR, 1);
+    machine.set_option(fd, SOL_IP, IP_MTU_DISCOVER, IP_PMTUDISC_DO);
+    assert_eq!(machine.send(fd, &request), Err(EMSGSIZE));
+    let header = [0, 0, 0, 0, machine.buffer(), 64, 0].map(u64::to_le_bytes);
+    let header = machine.copy_to_guest(header.as_flattened());
+    assert_eq!(machine.syscall(RECVMSG, &[fd, header, MSG_ERRQUEUE.into()]), 0);
+    // The error number, the origin `SO_EE_ORIGIN_LOCAL` and the MTU follow the header of the control message.
+    assert_eq!(machine.copy_from_buffer(28)[16..], *[EMSGSIZE, 1, 1500].map(u32::to_le_bytes).as_flattened());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The multicast groups that the NIC receives, and the IGMP and MLD reports that make switches and routers forward them.
+//! The multicast groups that the NIC receives, and the IGMP and MLD reports that make the network forward them.
 //!
 //! A report names one group. It asks for all sources unless every socket has listed the sources that it wants; the
 //! sockets filter the rest.

@@ -6,7 +6,7 @@ use crate::abi::time::{Timespec, Timeval};
 use crate::abi::{Errno, abi_structs};
 use crate::ids::{FileId, SocketId};
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip, decode};
-use crate::net::datagram::QueuedError;
+use crate::net::datagram::{ErrorOrigin, QueuedError};
 use crate::net::ip::icmp::ErrorMessage;
 use crate::net::socket::{Envelope, SOCK_DGRAM, SOCK_STREAM, Socket, Ucred};
 use crate::net::transfer::SendOptions;
@@ -20,6 +20,7 @@ use zerocopy::{Immutable, IntoBytes};
 const SCM_MAX_FD: usize = 253;
 /// Linux's default `optmem_max`.
 const MAX_CONTROL_BYTES: u64 = 20 << 10;
+const SO_EE_ORIGIN_LOCAL: u8 = 1;
 const SO_EE_ORIGIN_ICMP: u8 = 2;
 const SO_EE_ORIGIN_ICMP6: u8 = 3;
 const HEADER_BYTES: usize = size_of::<ControlHeader>();
@@ -80,11 +81,23 @@ impl ControlBuffer {
 
     /// Describes an entry of the error queue of a socket of `family`.
     pub(super) fn add_error(&mut self, family: u16, error: &QueuedError) {
-        let ErrorMessage { from, kind, code, value } = error.message;
-        let origin = if from.is_v4() { SO_EE_ORIGIN_ICMP } else { SO_EE_ORIGIN_ICMP6 };
-        let info = if from.is_v4() && error.errno != Errno::EMSGSIZE { value >> 24 } else { value };
-        let details = ExtendedError { errno: error.errno.0.into(), origin, kind, code, info, ..Default::default() };
-        let data = [details.as_bytes(), &Address::Inet(from, 0).encode(family)].concat();
+        let mut details = ExtendedError { errno: error.errno.0.into(), ..ExtendedError::default() };
+        let mut reporter = alloc::vec![0; Address::None.encode(family).len()];
+        match error.origin {
+            ErrorOrigin::Icmp(ErrorMessage { from, kind, code, value }) => {
+                details.origin = if from.is_v4() { SO_EE_ORIGIN_ICMP } else { SO_EE_ORIGIN_ICMP6 };
+                details.kind = kind;
+                details.code = code;
+                // Apart from an MTU, ICMP for IPv4 has only the position of an invalid byte, in the first byte.
+                details.info = if from.is_v4() && error.errno != Errno::EMSGSIZE { value >> 24 } else { value };
+                reporter = Address::Inet(from, 0).encode(family);
+            }
+            ErrorOrigin::Local { mtu } => {
+                details.origin = SO_EE_ORIGIN_LOCAL;
+                details.info = mtu;
+            }
+        }
+        let data = [details.as_bytes(), &reporter].concat();
         let (level, name) = if family == AF_INET { (SOL_IP, IP_RECVERR) } else { (SOL_IPV6, IPV6_RECVERR) };
         self.add(level, name, &data[..]);
     }

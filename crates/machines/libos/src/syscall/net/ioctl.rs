@@ -18,6 +18,8 @@ use linux_raw_sys::ioctl::{
 use linux_raw_sys::net::{IFNAMSIZ, ifconf};
 use zerocopy::IntoBytes;
 
+const SIOCETHTOOL: u32 = 0x8946;
+
 abi_structs! {
     /// `ifreq`.
     struct InterfaceRequest {
@@ -55,7 +57,8 @@ impl SyscallContext<'_> {
             SIOCATMARK => return Err(Errno::ENOTTY.into()),
             SIOCGIFCONF => self.list_interfaces(arg)?,
             SIOCGIFNAME | SIOCGIFINDEX | SIOCGIFFLAGS | SIOCGIFADDR | SIOCGIFDSTADDR | SIOCGIFBRDADDR
-            | SIOCGIFNETMASK | SIOCGIFMTU | SIOCGIFHWADDR | SIOCGIFTXQLEN | SIOCGIFMETRIC | SIOCGIFMAP => {
+            | SIOCGIFNETMASK | SIOCGIFMTU | SIOCGIFHWADDR | SIOCGIFTXQLEN | SIOCGIFMETRIC | SIOCGIFMAP
+            | SIOCETHTOOL => {
                 self.describe_interface(request, arg)?;
             }
             SIOCSIFFLAGS | SIOCSIFADDR | SIOCSIFNETMASK | SIOCSIFMTU => {
@@ -85,6 +88,8 @@ impl SyscallContext<'_> {
             SIOCGIFMTU => interface.mtu.as_bytes(),
             SIOCGIFHWADDR => &[interface.hardware_type.as_bytes(), &interface.mac].concat(),
             SIOCGIFTXQLEN => QUEUE_LENGTH.as_bytes(),
+            // As for a driver without ethtool operations, which metrics libraries expect.
+            SIOCETHTOOL => return Err(Errno::EOPNOTSUPP),
             _ => &[],
         };
         self.write_value(addr, &InterfaceRequest::new(&interface, value))

@@ -9,7 +9,6 @@ use crate::ids::SocketId;
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip, SockaddrIn, decode};
 use crate::net::socket::{IcmpKind, Identity, SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM, Socket, SocketState};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
-use crate::table::Key;
 use crate::wait_queue::WaitKey;
 use alloc::format;
 use alloc::vec::Vec;
@@ -98,7 +97,7 @@ impl SyscallContext<'_> {
         self.open_anonymous(
             FileKind::Socket(id),
             flags & OPEN_FLAGS | O_RDWR,
-            format!("socket:[{}]", id.index() + 1).as_bytes(),
+            format!("socket:[{}]", id.inode()).as_bytes(),
         )
     }
 
