@@ -3,9 +3,8 @@
 //! Invariants: nothing panics; every frame is well-formed; no alarm stays due; and unless frames are altered, each
 //! stream delivers a prefix of what was sent.
 
-use super::frames::{self, ipv4, ipv6};
-use super::machine::{CLOSE, DGRAM, MS, Machine, SHUTDOWN, STREAM, pattern};
-use super::multicast::{GROUP_V4, GROUP_V6, RAW, icmp_socket, query};
+use super::frames::{self, GROUP_V4, GROUP_V6, ipv4, ipv6, query};
+use super::machine::{CLOSE, DGRAM, MS, Machine, RAW, SHUTDOWN, STREAM, icmp_socket, pattern};
 use linux_raw_sys::net::*;
 use pollux_types::Input;
 use std::collections::VecDeque;

@@ -2,7 +2,7 @@
 
 use pollux_types::Output;
 use smoltcp::wire::checksum;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 pub(crate) const ICMP: u8 = 1;
 pub(crate) const IGMP: u8 = 2;
@@ -12,6 +12,8 @@ pub(crate) const ICMPV6: u8 = 58;
 pub(crate) const SYN: u8 = 2;
 pub(crate) const RST: u8 = 4;
 pub(crate) const ACK: u8 = 16;
+pub(crate) const GROUP_V4: IpAddr = IpAddr::V4(Ipv4Addr::new(239, 129, 2, 3));
+pub(crate) const GROUP_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb));
 
 pub(crate) fn mac(number: u8) -> [u8; 6] {
     [2, 0, 0, 0, 0, number]
@@ -119,6 +121,18 @@ pub(crate) fn router_advertisement(receiver: u8, seconds: u16) -> Vec<u8> {
     let lifetimes = [3, 4, 64, 0xc0, 0, 0, high, low, 0, 0, high, low, 0, 0, 0, 0];
     let message = [&[134, 0, 0, 0, 64, 0, high, low][..], &[0; 8], &[1, 1], &mac(9), &lifetimes, &prefix].concat();
     packet(receiver, ipv6(0xfe80, 9), [0xff02, 0, 0, 0, 0, 0, 0, 1].into(), ICMPV6, &message)
+}
+
+/// Returns a general query for the machine `receiver`, in the current or the older version of the protocol.
+pub(crate) fn query(receiver: u8, group: IpAddr, is_older: bool) -> Vec<u8> {
+    let extension = if is_older { 0 } else { 4 };
+    if group.is_ipv4() {
+        let message = [&[0x11, 100][..], &vec![0; 6 + extension]].concat();
+        packet(receiver, [0, 0, 0, 0].into(), [224, 0, 0, 1].into(), IGMP, &message)
+    } else {
+        let message = [&[130][..], &vec![0; 23 + extension]].concat();
+        packet(receiver, ipv6(0xfe80, 9), [0xff02, 0, 0, 0, 0, 0, 0, 1].into(), ICMPV6, &message)
+    }
 }
 
 /// Returns the type of the DHCP message in a frame.

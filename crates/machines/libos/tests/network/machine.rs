@@ -25,6 +25,7 @@ pub(crate) const EAGAIN: u64 = -11i64 as u64;
 pub(crate) const NONBLOCK: u64 = 0o4000;
 pub(crate) const STREAM: u64 = 1;
 pub(crate) const DGRAM: u64 = 2;
+pub(crate) const RAW: u64 = 3;
 /// 10.0.0.1:80.
 pub(crate) const SERVER: [u8; 16] = [2, 0, 0, 80, 10, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0];
 pub(crate) const MS: u64 = 1_000_000;
@@ -50,6 +51,17 @@ pub(crate) fn sockaddr(ip: IpAddr) -> Vec<u8> {
 /// Returns `len` bytes of the test stream from `offset` on.
 pub(crate) fn pattern(offset: usize, len: usize) -> Vec<u8> {
     (offset..offset + len).map(|index| ((index as u32).wrapping_mul(0x9e37_79b9) >> 24) as u8).collect()
+}
+
+/// Returns an ICMP socket of the type `kind` that is connected to `to`, and an echo request for it.
+pub(crate) fn icmp_socket(machine: &mut Machine, kind: u64, to: IpAddr) -> (u64, Vec<u8>) {
+    let address = sockaddr(to);
+    let (protocol, start) =
+        if to.is_ipv4() { (frames::ICMP, [8, 0, 0xf7, 0xff]) } else { (frames::ICMPV6, [128, 0, 0, 0]) };
+    let fd = machine.syscall(SOCKET, &[address[0].into(), kind | NONBLOCK, protocol.into()]);
+    let at = machine.copy_to_guest(&address);
+    machine.syscall(CONNECT, &[fd, at, address.len() as u64]);
+    (fd, [&start[..], &[0; 3000]].concat())
 }
 
 impl Machine {

@@ -1,19 +1,15 @@
 //! Multicast, ping sockets and counters on the NIC.
 
-use super::frames::{self, ICMP, ICMPV6, IGMP, ipv4, ipv6};
+use super::frames::{self, GROUP_V4, GROUP_V6, IGMP, ipv4, ipv6, query};
 use super::link::{LAN, Network};
-use super::machine::{CLOSE, CONNECT, DGRAM, MS, Machine, NONBLOCK, SECOND, SOCKET, STREAM, pattern, sockaddr};
+use super::machine::{CLOSE, DGRAM, MS, Machine, RAW, SECOND, SOCKET, STREAM, icmp_socket, pattern};
 use linux_raw_sys::errno::{EAGAIN, EHOSTUNREACH, EMSGSIZE};
 use linux_raw_sys::net::{
     IP_ADD_SOURCE_MEMBERSHIP, IP_MTU_DISCOVER, IP_MULTICAST_LOOP, IP_MULTICAST_TTL, IP_PMTUDISC_DO, IP_RECVERR,
     IPV6_MULTICAST_LOOP, MSG_ERRQUEUE, SOL_IP, SOL_IPV6,
 };
 use pollux_types::Input;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-
-pub(crate) const GROUP_V4: IpAddr = IpAddr::V4(Ipv4Addr::new(239, 129, 2, 3));
-pub(crate) const GROUP_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb));
-pub(crate) const RAW: u64 = 3;
+use std::net::IpAddr;
 
 /// Returns the IGMP or MLD messages about `group` that a machine has sent, without their checksums.
 fn take_reports(machine: &mut Machine, group: IpAddr) -> Vec<Vec<u8>> {
@@ -37,18 +33,6 @@ fn take_reports(machine: &mut Machine, group: IpAddr) -> Vec<Vec<u8>> {
 fn report(record_type: u8, group: IpAddr, sources: &[IpAddr]) -> Vec<u8> {
     let start = [if group.is_ipv4() { 0x22 } else { 143 }, 0, 0, 0, 0, 1, record_type, 0, 0, sources.len() as u8];
     start.into_iter().chain([&group].into_iter().chain(sources).flat_map(|&ip| frames::octets(ip))).collect()
-}
-
-/// Returns a general query for the machine `receiver`, in the current or the older version of the protocol.
-pub(crate) fn query(receiver: u8, group: IpAddr, is_older: bool) -> Vec<u8> {
-    let extension = if is_older { 0 } else { 4 };
-    if group.is_ipv4() {
-        let message = [&[0x11, 100][..], &vec![0; 6 + extension]].concat();
-        frames::packet(receiver, [0, 0, 0, 0].into(), [224, 0, 0, 1].into(), IGMP, &message)
-    } else {
-        let message = [&[130][..], &vec![0; 23 + extension]].concat();
-        frames::packet(receiver, ipv6(0xfe80, 9), [0xff02, 0, 0, 0, 0, 0, 0, 1].into(), ICMPV6, &message)
-    }
 }
 
 #[test]
@@ -131,16 +115,6 @@ fn listed_sources_are_reported_and_filtered() {
         machine.inject(frames::packet(1, ipv4(sender), GROUP_V4, frames::UDP, &[0, 9, 0, 80, 0, 9, 0, 0, 7]));
         assert_eq!(machine.read(fd, 8), expected);
     }
-}
-
-/// Returns an ICMP socket of the type `kind` that is connected to `to`, and an echo request for it.
-pub(crate) fn icmp_socket(machine: &mut Machine, kind: u64, to: IpAddr) -> (u64, Vec<u8>) {
-    let address = sockaddr(to);
-    let (protocol, start) = if to.is_ipv4() { (ICMP, [8, 0, 0xf7, 0xff]) } else { (ICMPV6, [128, 0, 0, 0]) };
-    let fd = machine.syscall(SOCKET, &[address[0].into(), kind | NONBLOCK, protocol.into()]);
-    let at = machine.copy_to_guest(&address);
-    machine.syscall(CONNECT, &[fd, at, address.len() as u64]);
-    (fd, [&start[..], &[0; 3000]].concat())
 }
 
 #[test]
