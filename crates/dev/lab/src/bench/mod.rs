@@ -52,7 +52,7 @@ enum Command {
     Builds(builds::BuildsArgs),
     /// Compare unprotected and protected native workloads with the host's kernel; needs root (native.json)
     Native(comparison::ComparisonArgs),
-    /// Compare a volume with the file system of the output directory (volume.json)
+    /// Compare the volume of an unprotected and of a protected workload with the host's file system (volume.json)
     Volume(volume::VolumeArgs),
     /// Measure the time to a new backup, and the pauses during the copy (reprotect.json)
     Reprotect {

@@ -1,5 +1,7 @@
-/* The load of `bench volume`. For each line "KIND MIB" on its input, it works on the first MIB of the file argv[1], and
- * prints the number of operations. The caller measures the time. */
+/* The load of `bench volume`. It listens on the port argv[3] of the address argv[4]. For each line "KIND MIB" from a
+ * client, it works on the first MIB of the file argv[1], and responds with the number of operations. The client
+ * measures the time. */
+#include <arpa/inet.h>
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -11,12 +13,12 @@
 enum { PAGE = 8192, CHUNK = 1 << 20 };
 static char data[CHUNK];
 
-int main(int argc, char **argv)
+static void serve(int client, int file, int other)
 {
-    int file = open(argv[1], O_RDWR | O_CREAT, 0644), other = open(argv[2], O_RDWR | O_CREAT, 0644);
-    char kind[16], *map = 0;
-    memset(data, 7, CHUNK);
-    for (long mib, count; count = 0, scanf("%15s %ld", kind, &mib) == 2; printf("%ld\n", count), fflush(stdout)) {
+    static char *map;
+    char kind[16];
+    FILE *input = fdopen(client, "r");
+    for (long mib, count; count = 0, fscanf(input, "%15s %ld", kind, &mib) == 2; dprintf(client, "%ld\n", count)) {
         long pages = mib * (CHUNK / PAGE);
         if (!strcmp(kind, "empty"))
             must(ftruncate(file, 0) == 0 && fsync(file) == 0);
@@ -36,4 +38,17 @@ int main(int argc, char **argv)
         for (; !strcmp(kind, "fsync") && count < 1000; count++)
             must(pwrite(file, data, PAGE, count % pages * PAGE) == PAGE && fsync(file) == 0);
     }
+    fclose(input);
+}
+
+int main(int argc, char **argv)
+{
+    int file = open(argv[1], O_RDWR | O_CREAT, 0644), other = open(argv[2], O_RDWR | O_CREAT, 0644);
+    int listener = socket(AF_INET, SOCK_STREAM, 0);
+    struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(atoi(argv[3]))};
+    address.sin_addr.s_addr = inet_addr(argv[4]);
+    memset(data, 7, CHUNK);
+    must(bind(listener, (void *)&address, sizeof address) == 0 && listen(listener, 8) == 0);
+    for (;;)
+        serve(accept(listener, 0, 0), file, other);
 }

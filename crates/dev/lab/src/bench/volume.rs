@@ -1,14 +1,23 @@
-//! `bench volume`: the same program on the host's file system and on a volume in the same directory, in turns.
+//! `bench volume`: the same program on the host's file system, and on the volume of a cluster's workload without and
+//! with a backup, in turns. All files are on one file system.
 
 use super::results::median;
-use anyhow::{Context, Result, ensure};
+use crate::measure::workload::{self, DISK_DIRECTORY, Workload};
+use crate::process::{Process, output_of};
+use anyhow::{Context, Result};
 use clap::Args;
+use clap::builder::PossibleValuesParser;
+use pollux_testbed::{free_address, wait_until};
 use serde_json::json;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::Instant;
+use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+/// The time limit of the program's start, of each command, and of the backup's replay.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Args, Clone, Debug)]
 pub struct VolumeArgs {
@@ -18,81 +27,145 @@ pub struct VolumeArgs {
     /// Number of measurements of each row; the table shows medians
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
+    /// Rows to measure [default: all]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    #[arg(value_parser = PossibleValuesParser::new(ROWS.iter().map(|row| row.name)))]
+    only: Vec<String>,
 }
 
-/// A row's title, its target, and the commands of `volume.c` that prepare it and that are timed. `N` is the file's size.
-const ROWS: [[&str; 4]; 6] = [
-    ["Sequential writes of 1 MiB, then `fsync`", "0.6", "empty 0", "write N"],
-    ["Sequential reads of 1 MiB from the device", "0.6", "forget 0", "read N"],
-    ["Random reads of 8 KiB from the device", "0.5", "forget 0", "random N"],
-    ["Random reads of 8 KiB from the cache", "0.9", "read 64", "cached 64"],
-    ["Overwrites of 8 KiB, each with `fsync`", "0.8", "forget 0", "fsync N"],
-    ["The same, while 256 MiB are mapped writable", "0.8", "map 256", "fsync N"],
+struct Row {
+    name: &'static str,
+    title: &'static str,
+    target: &'static str,
+    /// The commands of `volume.c` that prepare the row, and that are timed. `N` is the file's size.
+    prepare: &'static str,
+    timed: &'static str,
+}
+
+#[rustfmt::skip]
+const ROWS: [Row; 6] = [
+    Row { name: "write", title: "Sequential writes of 1 MiB, then `fsync`", target: "0.7; 0.5", prepare: "empty 0", timed: "write N" },
+    Row { name: "read", title: "Sequential reads of 1 MiB from the device", target: "0.7; 0.5", prepare: "forget 0", timed: "read N" },
+    Row { name: "random", title: "Random reads of 8 KiB from the device", target: "0.5", prepare: "forget 0", timed: "random N" },
+    Row { name: "cached", title: "Random reads of 8 KiB from the cache", target: "0.9", prepare: "read 64", timed: "cached 64" },
+    Row { name: "fsync", title: "Overwrites of 8 KiB, each with `fsync`", target: "0.7; 0.5", prepare: "forget 0", timed: "fsync N" },
+    Row { name: "mapped", title: "The same, while 256 MiB are mapped writable", target: "0.7; 0.5", prepare: "map 256", timed: "fsync N" },
 ];
 
-/// A running `volume.c`.
+enum Instance {
+    Linux { _process: Process },
+    Pollux(Box<Workload>),
+}
+
+/// A running `volume.c`, and the connection to it.
 struct Load {
-    child: Child,
-    image: Option<PathBuf>,
+    stream: BufReader<TcpStream>,
+    instance: Instance,
+}
+
+fn send(stream: &mut BufReader<TcpStream>, command: &str) -> Result<f64> {
+    let mut line = String::new();
+    stream.get_mut().write_all(format!("{command}\n").as_bytes())?;
+    stream.read_line(&mut line)?;
+    line.trim().parse().with_context(|| format!("`{command}` has failed"))
+}
+
+/// Removes all files below `directory` from the host's page cache.
+fn drop_cached_files(directory: &Path) -> Result<()> {
+    for entry in directory.read_dir()? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            drop_cached_files(&entry.path())?;
+        } else if entry.file_type()?.is_file()
+            // The daemon may have replaced the file meanwhile.
+            && let Ok(file) = File::open(entry.path())
+        {
+            rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
+        }
+    }
+    Ok(())
 }
 
 impl Load {
-    fn start(command: &mut Command, image: Option<PathBuf>) -> Result<Self> {
-        Ok(Self { child: command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?, image })
+    fn on_linux(program: &Path, directory: &Path) -> Result<Self> {
+        let address: SocketAddr = free_address()?.parse()?;
+        let args = ["a".into(), "b".into(), address.port().to_string(), address.ip().to_string()];
+        let process = Process::spawn(Command::new(program).args(args).current_dir(directory))?;
+        Self::connect(address, Instance::Linux { _process: process })
     }
 
-    /// Returns operations per second.
+    fn on_pollux(program: &Path, directory: &Path, mib: u64, is_protected: bool) -> Result<Self> {
+        let port = free_address()?.parse::<SocketAddr>()?.port();
+        let mut args = vec![
+            "--memory=512M".into(),
+            format!("--publish={port}:8000"),
+            format!("--volume={}/{port}.img:/data,size={}M", directory.display(), mib + 512),
+            "--".into(),
+            program.display().to_string(),
+        ];
+        args.extend(["/data/a", "/data/b", "8000", "0.0.0.0"].map(String::from));
+        let workload = Workload::start(workload::layout(None)?, is_protected, &args)?;
+        Self::connect(workload.published(port), Instance::Pollux(Box::new(workload)))
+    }
+
+    fn connect(address: SocketAddr, instance: Instance) -> Result<Self> {
+        let try_connect = || {
+            let mut stream = BufReader::new(TcpStream::connect(address)?);
+            stream.get_ref().set_read_timeout(Some(TIMEOUT))?;
+            // A gateway accepts a client before the program does.
+            send(&mut stream, "nothing 0").map(|_| stream)
+        };
+        let stream = wait_until(TIMEOUT, || Ok(try_connect().ok())).context("cannot connect to the load")?;
+        Ok(Self { stream, instance })
+    }
+
+    /// Returns operations per second. Afterwards no backup is busy.
     fn run(&mut self, command: &str) -> Result<f64> {
         let started = Instant::now();
-        let mut line = String::new();
-        writeln!(self.child.stdin.as_mut().context("no input")?, "{command}")?;
-        BufReader::new(self.child.stdout.as_mut().context("no output")?).read_line(&mut line)?;
-        let count: f64 = line.trim().parse().with_context(|| format!("`{command}` has failed: {line}"))?;
-        let speed = count / started.elapsed().as_secs_f64();
-        if let Some(image) = self.image.as_ref().filter(|_| command.starts_with("forget")) {
-            rustix::fs::fadvise(File::open(image)?, 0, None, rustix::fs::Advice::DontNeed)?;
+        let speed = send(&mut self.stream, command)? / started.elapsed().as_secs_f64();
+        if let Instance::Pollux(workload) = &self.instance {
+            workload.wait_for_replay(TIMEOUT)?;
+            workload.check()?;
+            for host in workload.testbed.hosts().filter(|_| command.starts_with("forget")) {
+                drop_cached_files(&workload.testbed.host_dir(host))?;
+            }
         }
         Ok(speed)
     }
 }
 
-impl Drop for Load {
-    fn drop(&mut self) {
-        // This closes its input, which ends it.
-        let _ = self.child.wait();
-    }
-}
-
-/// Prints the table and writes `volume.json`. The files are in `out` meanwhile.
+/// Prints the table and writes `volume.json`.
 pub fn run(args: &VolumeArgs, out: &Path) -> Result<bool> {
-    let temp = tempfile::tempdir_in(out)?;
-    let [source, program, image] = ["load.c", "load", "data.img"].map(|name| temp.path().join(name));
+    let temp = tempfile::Builder::new().prefix("pollux-bench-").tempdir_in(DISK_DIRECTORY)?;
+    let [source, program] = ["load.c", "load"].map(|name| temp.path().join(name));
     std::fs::write(&source, include_str!("volume.c"))?;
-    ensure!(
-        Command::new("cc").args(["-O2", "-o"]).args([&program, &source]).status()?.success(),
-        "cannot compile the load"
-    );
-    let mut pollux = Command::new(pollux_demo::processes::binary()?);
-    let volume = format!("{}:/data,size={}M", image.display(), args.mib + 512);
-    pollux.args(["run", "--memory", "512M", "-v", &volume, "--"]).arg(&program).args(["/data/a", "/data/b"]);
-    let mut host = Load::start(Command::new(&program).args(["a", "b"]).current_dir(temp.path()), None)?;
-    let mut guest = Load::start(&mut pollux, Some(image))?;
+    output_of(Command::new("cc").args(["-O2", "-o"]).args([&program, &source]))?;
+    let mut loads = [
+        Load::on_linux(&program, temp.path())?,
+        Load::on_pollux(&program, temp.path(), args.mib, false)?,
+        Load::on_pollux(&program, temp.path(), args.mib, true)?,
+    ];
+    for load in &mut loads {
+        load.run(&format!("write {}", args.mib))?;
+    }
     let mut samples = serde_json::Map::new();
-    let mut table =
-        vec!["| Load | Linux, per s | Volume (Linux = 1) | Target |".to_owned(), "|---|---:|---:|---:|".into()];
-    for [title, target, prepare, timed] in ROWS {
-        let measure =
-            |load: &mut Load| load.run(prepare).and_then(|_| load.run(&timed.replace('N', &args.mib.to_string())));
-        let pairs =
-            (0..args.rounds).map(|_| Ok([measure(&mut host)?, measure(&mut guest)?])).collect::<Result<Vec<_>>>()?;
+    let header = "| Speed (Linux = 1) | Linux, per s | Alone | Protected | Target |";
+    let mut table = vec![header.to_owned(), "|---|---:|---:|---:|---:|".into()];
+    for row in ROWS.iter().filter(|row| args.only.is_empty() || args.only.iter().any(|name| name == row.name)) {
+        let mut rounds = vec![[0.0; 3]; args.rounds as usize];
+        for round in &mut rounds {
+            for (speed, load) in round.iter_mut().zip(&mut loads) {
+                load.run(row.prepare)?;
+                *speed = load.run(&row.timed.replace('N', &args.mib.to_string()))?;
+            }
+        }
         let median_of =
-            |value: fn(&[f64; 2]) -> f64| median(&Vec::from_iter(pairs.iter().map(value))).unwrap_or(f64::NAN);
-        table.push(format!(
-            "| {title} | {:.0} | {:.2} | {target} |",
-            median_of(|it| it[0]),
-            median_of(|it| it[1] / it[0])
-        ));
-        samples.insert(title.into(), json!(pairs));
+            |value: fn(&[f64; 3]) -> f64| median(&Vec::from_iter(rounds.iter().map(value))).unwrap_or(f64::NAN);
+        let linux = median_of(|round| round[0]);
+        let alone = median_of(|round| round[1] / round[0]);
+        let protected = median_of(|round| round[2] / round[0]);
+        table.push(format!("| {} | {linux:.0} | {alone:.2} | {protected:.2} | {} |", row.title, row.target));
+        samples.insert(row.title.into(), json!(rounds));
     }
     println!("{}", table.join("\n"));
     let data = json!({ "mib": args.mib, "host": super::report::describe_host(), "samples": samples, "table": table });

@@ -97,6 +97,18 @@ impl Workload {
         Ok(())
     }
 
+    /// Waits until the backup, if there is one, has replayed what the workload has done so far.
+    pub fn wait_for_replay(&self, timeout: Duration) -> Result<()> {
+        if !self.is_protected {
+            return Ok(());
+        }
+        let time_ns = |side| anyhow::Ok(self.status(side)?.machine.time_ns);
+        // A replica updates its status ten times a second.
+        std::thread::sleep(Duration::from_millis(200));
+        let end_ns = time_ns(Side::Primary)?;
+        wait_until(timeout, || Ok((time_ns(Side::Backup)? >= end_ns).then_some(()))).context("the backup lags")
+    }
+
     /// Where clients reach a published port of the primary's host.
     pub fn published(&self, port: u16) -> SocketAddr {
         self.testbed.published(Side::Primary.host(), port)

@@ -24,6 +24,39 @@ pub struct Sample {
     pub value: f64,
     /// The CPU time of the primary and of the backup for each request, in µs. For an idle server, in each second.
     pub cpu_us: [f64; 2],
+    /// The 99th percentile of the response time, if the client reports it.
+    pub p99_ms: Option<f64>,
+}
+
+/// What one load has measured.
+#[derive(Clone, Copy)]
+struct Measurement {
+    value: f64,
+    requests: f64,
+    p99_ms: Option<f64>,
+}
+
+impl Measurement {
+    fn new(value: f64, requests: f64) -> Self {
+        Self { value, requests, p99_ms: None }
+    }
+}
+
+/// A client script that has succeeded.
+struct ScriptOutput {
+    seconds: f64,
+    stdout: String,
+}
+
+impl ScriptOutput {
+    /// Returns the value of the line `NAME VALUE`.
+    fn figure(&self, name: &str) -> Option<f64> {
+        self.stdout.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+    }
+
+    fn p99_ms(&self) -> Option<f64> {
+        self.figure("p99_us").map(|us| us / 1e3)
+    }
 }
 
 /// The clients of one server.
@@ -33,6 +66,8 @@ pub struct Clients<'a> {
     pub root: &'a Path,
     /// How long a load should run.
     pub duration: Duration,
+    /// For how many seconds the server has had a [`Load::Timed`].
+    pub loaded_s: u64,
 }
 
 fn percentile(mut values: Vec<f64>, percent: f64) -> Result<f64> {
@@ -46,14 +81,25 @@ impl Clients<'_> {
         ["chroot".into(), self.root.display().to_string(), "bash".into(), "-ec".into(), script]
     }
 
-    /// Runs a client script, and returns its duration in seconds.
-    fn run(&self, script: &str, count: u64) -> Result<f64> {
+    fn run(&self, script: &str, count: u64) -> Result<ScriptOutput> {
+        self.run_within(script, count, TIMEOUT)
+    }
+
+    fn run_for(&mut self, script: &str, seconds: u64) -> Result<ScriptOutput> {
+        self.loaded_s += seconds;
+        self.run_within(script, seconds, TIMEOUT + Duration::from_secs(seconds))
+    }
+
+    fn run_within(&self, script: &str, count: u64, timeout: Duration) -> Result<ScriptOutput> {
         let start = Instant::now();
-        let limit = TIMEOUT.as_secs().to_string();
+        let limit = timeout.as_secs().to_string();
         let output = Command::new("timeout").arg(limit).args(self.arguments(script, count)).output()?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "the client `{script}` failed ({}): {}", output.status, stderr.trim());
-        Ok(start.elapsed().as_secs_f64())
+        Ok(ScriptOutput {
+            seconds: start.elapsed().as_secs_f64(),
+            stdout: String::from_utf8_lossy(&output.stdout).into(),
+        })
     }
 
     fn connect(&self, timeout: Duration) -> Result<TcpStream> {
@@ -100,7 +146,7 @@ impl Clients<'_> {
         let mut count = COUNT_STEP;
         let goal = self.duration.as_secs_f64();
         loop {
-            let factor = goal / self.run(script, count)?;
+            let factor = goal / self.run(script, count)?.seconds;
             let scaled = |factor: f64| ((count as f64 * factor) as u64).max(1).next_multiple_of(COUNT_STEP);
             if factor < 5.0 {
                 return Ok(scaled(factor));
@@ -109,30 +155,42 @@ impl Clients<'_> {
         }
     }
 
-    /// Applies `load` once. Returns the value, and the number of requests.
-    fn apply(&mut self, load: Load, count: u64) -> Result<(f64, f64)> {
+    /// Applies `load` once.
+    fn apply(&mut self, load: Load, count: u64) -> Result<Measurement> {
         let start = Instant::now();
         Ok(match load {
-            Load::Script(script) | Load::Fixed(script, _) => (count as f64 / self.run(script, count)?, count as f64),
+            Load::Script(script) | Load::Fixed(script, _) => {
+                let output = self.run(script, count)?;
+                Measurement { value: count as f64 / output.seconds, requests: count as f64, p99_ms: output.p99_ms() }
+            }
+            Load::Timed(script, _) => {
+                let output = self.run_for(script, self.duration.as_secs().max(1))?;
+                let value = output.figure("rate").context("the client has printed no rate")?;
+                let requests = output.figure("requests").context("the client has printed no number of requests")?;
+                Measurement { value, requests, p99_ms: output.p99_ms() }
+            }
             Load::Clients(clients, request) => {
                 let requests = std::thread::scope(|scope| {
                     let threads: Vec<_> = (0..clients).map(|_| scope.spawn(|| self.exchange(request))).collect();
                     let counts = threads.into_iter().map(|thread| Ok(thread.join().expect("no client panics")?.len()));
                     counts.sum::<Result<usize>>()
                 })? as f64;
-                (requests / start.elapsed().as_secs_f64(), requests)
+                Measurement::new(requests / start.elapsed().as_secs_f64(), requests)
             }
             Load::Latency(percent, request) => {
                 let times = self.exchange(request)?;
                 let requests = times.len() as f64;
-                (percentile(times, percent)?, requests)
+                Measurement::new(percentile(times, percent)?, requests)
             }
-            Load::Ticks => (percentile(self.ticks()?, 99.0)?, f64::NAN),
+            Load::Ticks => Measurement::new(percentile(self.ticks()?, 99.0)?, f64::NAN),
             Load::Idle => {
                 std::thread::sleep(3 * self.duration);
-                (f64::NAN, start.elapsed().as_secs_f64())
+                Measurement::new(f64::NAN, start.elapsed().as_secs_f64())
             }
-            Load::Reprotect => self.server.protect().map(|()| (start.elapsed().as_secs_f64(), f64::NAN))?,
+            Load::Reprotect => {
+                self.server.protect()?;
+                Measurement::new(start.elapsed().as_secs_f64(), f64::NAN)
+            }
         })
     }
 
@@ -156,6 +214,10 @@ impl Clients<'_> {
         let count = match row.load {
             Load::Script(script) => self.calibrate(script)?,
             Load::Fixed(_, count) => count,
+            Load::Timed(script, warm_up_s) if warm_up_s > self.loaded_s => {
+                self.run_for(script, warm_up_s - self.loaded_s)?;
+                0
+            }
             Load::Idle | Load::Reprotect => {
                 std::thread::sleep(self.duration);
                 0
@@ -163,13 +225,14 @@ impl Clients<'_> {
             _ => 0,
         };
         let before = self.server.cpu_us()?;
-        let (value, requests) = self.apply(row.load, count)?;
+        let Measurement { value, requests, p99_ms } = self.apply(row.load, count)?;
         let after = self.server.cpu_us()?;
         ensure!(background.as_mut().is_none_or(Process::is_running), "the background client has exited");
         let cpu_us = [0, 1].map(|side| (after[side] - before[side]) / requests);
         Ok(Sample {
             value: if matches!(row.load, Load::Idle) { cpu_us[0].max(cpu_us[1]) / 1e4 } else { value },
             cpu_us,
+            p99_ms,
         })
     }
 }

@@ -74,14 +74,16 @@ fn shell(script: &str, variables: &[(&str, &Path)]) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into())
 }
 
-fn measure(row: &Row, system: System, args: &ComparisonArgs, roots: &Roots, scratch: &Path) -> Result<Sample> {
+/// Measures `rows` in turn on one server, and returns a sample for each.
+fn measure(rows: &[&Row], system: System, args: &ComparisonArgs, roots: &Roots, scratch: &Path) -> Result<Vec<Sample>> {
     // A network namespace of its own gives each server a free port, and no sockets in TIME_WAIT.
     let network = HostNetwork::create("bench", 0)?;
     network.enter(network.hub())?;
-    let start_as = if matches!(row.load, Load::Reprotect) { System::Alone } else { system };
-    let mut server = Server::start(row, start_as, &roots.archive(row.program, scratch)?, scratch)?;
-    let sample = Clients { server: &mut server, root: &roots.debian, duration: args.duration.0 }.measure(row);
-    let checked = sample.and_then(|sample| server.check().map(|()| sample));
+    let start_as = if matches!(rows[0].load, Load::Reprotect) { System::Alone } else { system };
+    let mut server = Server::start(rows[0], start_as, &roots.archive(rows[0].program, scratch)?, scratch)?;
+    let mut clients = Clients { server: &mut server, root: &roots.debian, duration: args.duration.0, loaded_s: 0 };
+    let samples: Result<Vec<_>> = rows.iter().map(|row| clients.measure(row)).collect();
+    let checked = samples.and_then(|samples| server.check().map(|()| samples));
     checked.map_err(|error| anyhow::anyhow!("{error:#}\n{}", server.logs()))
 }
 
@@ -100,24 +102,27 @@ pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
     let load_before = super::load_average();
     let mut results = Vec::new();
     let mut succeeded = true;
-    for row in ROWS.iter().filter(|row| args.only.is_empty() || args.only.iter().any(|name| name == row.name)) {
-        let mut cells = Cells::new();
-        for &system in (0..args.rounds).flat_map(|_| args.systems.iter().filter(|system| system.applies_to(row))) {
-            let samples = cells.entry(system).or_default();
+    let is_selected = |row: &&Row| args.only.is_empty() || args.only.iter().any(|name| name == row.name);
+    let selected: Vec<&Row> = ROWS.iter().filter(is_selected).collect();
+    for rows in selected.chunk_by(|previous, row| row.continues(previous)) {
+        let mut cells = vec![Cells::new(); rows.len()];
+        for &system in (0..args.rounds).flat_map(|_| args.systems.iter().filter(|system| system.applies_to(rows[0]))) {
             let start = std::time::Instant::now();
-            let text = match measure(row, system, args, &roots, &scratch) {
-                Ok(sample) => {
-                    samples.push(sample);
-                    number(sample.value)
+            let samples = measure(rows, system, args, &roots, &scratch).unwrap_or_else(|error| {
+                succeeded = false;
+                super::log(&format!("{}, {system:?}: FAILED: {error:#}", rows[0].name));
+                Vec::new()
+            });
+            for (index, row) in rows.iter().enumerate() {
+                let cell = cells[index].entry(system).or_default();
+                if let Some(sample) = samples.get(index) {
+                    cell.push(*sample);
+                    let value = number(sample.value);
+                    super::log(&format!("{}, {system:?}, after {:.1?}: {value}", row.name, start.elapsed()));
                 }
-                Err(error) => {
-                    succeeded = false;
-                    format!("FAILED: {error:#}")
-                }
-            };
-            super::log(&format!("{}, {system:?}, after {:.1?}: {text}", row.name, start.elapsed()));
+            }
         }
-        results.push((row, cells));
+        results.extend(rows.iter().copied().zip(cells));
     }
     let table = tables(&results);
     println!("{}", table.join("\n"));
@@ -167,7 +172,11 @@ fn line(row: &Row, cells: &Cells) -> String {
         Target::Untuned => "not tuned".into(),
         Target::Limit(limit) => limit.into(),
     };
-    format!("| {} | {} |", row.title, values.chain([target]).chain(cpu).collect::<Vec<_>>().join(" | "))
+    let p99 = System::COLUMNS.map(|system| {
+        let samples = cells.get(&system).into_iter().flatten();
+        number(median(&Vec::from_iter(samples.filter_map(|sample| sample.p99_ms))).unwrap_or(f64::NAN))
+    });
+    format!("| {} | {} |", row.title, values.chain([target]).chain(cpu).chain(p99).collect::<Vec<_>>().join(" | "))
 }
 
 /// Returns the lines of the Markdown tables: of speeds, and of the other figures.
@@ -180,8 +189,9 @@ fn tables(results: &[(&Row, Cells)]) -> Vec<String> {
         if rows.peek().is_some() {
             lines.extend((!lines.is_empty()).then(String::new));
             let cpu = "CPU µs per request: Linux | Alone | Primary | Backup";
-            lines.push(format!("| {first} | Alone | Protected | {last} | {cpu} |"));
-            lines.push(format!("|---|{}", "---:|".repeat(8)));
+            let p99 = "p99, ms: Linux | Alone | Protected";
+            lines.push(format!("| {first} | Alone | Protected | {last} | {cpu} | {p99} |"));
+            lines.push(format!("|---|{}", "---:|".repeat(11)));
             lines.extend(rows.map(|(row, cells)| line(row, cells)));
         }
     }
@@ -194,13 +204,15 @@ mod tests {
 
     #[test]
     fn line_shows_speeds_and_marks_failed_and_missing_systems() {
-        let samples = |values: &[f64]| values.iter().map(|&value| Sample { value, cpu_us: [12.0, 3.0] }).collect();
+        let samples = |values: &[f64]| {
+            values.iter().map(|&value| Sample { value, cpu_us: [12.0, 3.0], p99_ms: Some(2.0) }).collect()
+        };
         let cells = [
             (System::Linux, &[200.0, 400.0, 800.0][..]),
             (System::Alone, &[]),
             (System::Protected, &[100.0, 900.0, 300.0]),
         ];
         let text = line(&ROWS[1], &cells.map(|(system, values)| (system, samples(values))).into());
-        assert_eq!(text, "| `fork` | 400 | failed | 0.50 | 0.4 | 12.0 | – | 12.0 | 3.00 |");
+        assert_eq!(text, "| `fork` | 400 | failed | 0.50 | 0.4 | 12.0 | – | 12.0 | 3.00 | 2.00 | – | 2.00 |");
     }
 }

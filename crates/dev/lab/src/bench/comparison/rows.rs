@@ -1,19 +1,24 @@
 //! The programs that are measured, their loads, and the targets.
 //!
 //! Every server listens on [`PORT`]. One that stores data has it in `/data`, and syncs it as it does by default. Client
-//! scripts get `$HOST`, and a load also gets the number of requests, `$N`.
+//! scripts get `$HOST`, and a load also gets the number of requests or of seconds, `$N`. It may print lines `NAME VALUE`
+//! with the figures that it has measured: `requests`, `rate` for requests per second, and `p99_us`.
 
 /// The port that the scripts name.
 pub const PORT: u16 = 8000;
 
 /// The Debian packages of the one root file system from which servers and clients are taken.
 pub const PACKAGES: &str = "postgresql,mariadb-server,redis-server,gunicorn,apache2,libapache2-mod-php,postfix,\
-                            nginx-light,memcached,sqlite3,wrk";
+                            nginx-light,memcached,sqlite3,wrk,nodejs,golang-go,default-jdk-headless,tomcat10";
 
 /// A server program. The scripts are for `sh -e`.
 pub struct Program {
     /// The paths of its root file system, apart from libraries, `/etc` and a shell. Patterns are expanded.
     pub paths: &'static str,
+    /// A source file, which `build` finds in `$SOURCE`.
+    pub source: &'static str,
+    /// Runs once in an empty directory of the Debian root. What it leaves there is copied into the program's root.
+    pub build: &'static str,
     /// Runs once on the host's kernel, in that root, and creates configuration and data.
     pub setup: &'static str,
     pub start: &'static str,
@@ -22,7 +27,7 @@ pub struct Program {
 }
 
 /// See `jobs.c`. `$MIB` is the row's [`Row::resident_mib`].
-const JOBS: Program = Program { paths: "", setup: "", start: "exec /jobs $MIB", probe: "" };
+const JOBS: Program = Program { paths: "", source: "", build: "", setup: "", start: "exec /jobs $MIB", probe: "" };
 
 const SQLITE: Program = Program {
     paths: "/usr/bin/sqlite3 /usr/bin/yes /usr/bin/head",
@@ -45,6 +50,7 @@ const POSTGRES: Program = Program {
     start: "cp -a /tmp/data /data/pg
         as postgres /usr/lib/postgresql/*/bin/postgres -D /data/pg -h 0.0.0.0 -p 8000 -k /tmp",
     probe: "/usr/lib/postgresql/*/bin/pg_isready -h $HOST -p 8000 -U postgres",
+    ..JOBS
 };
 
 const MARIADB: Program = Program {
@@ -55,6 +61,7 @@ const MARIADB: Program = Program {
         exec mariadbd --no-defaults --user=mysql --datadir=/data/mysql --socket=/tmp/socket --port=8000 \
             --skip-name-resolve --init-file=/init.sql",
     probe: "sql -e 'select 1'",
+    ..JOBS
 };
 
 const REDIS: Program = Program {
@@ -63,6 +70,7 @@ const REDIS: Program = Program {
     start: "exec redis-server --port 8000 --protected-mode no --save '' --dir /data --appendonly yes \
             --enable-debug-command yes",
     probe: "redis-cli -e -h $HOST -p 8000 set key:__rand_int__ abc",
+    ..JOBS
 };
 
 const HTTP_PROBE: &str = "http -n 1";
@@ -74,6 +82,7 @@ const GUNICORN: Program = Program {
         '    return [json.dumps({"squares": [n * n for n in range(50)]}).encode()]' > /tmp/app.py"#,
     start: "exec gunicorn -w 3 -b 0.0.0.0:8000 --chdir /tmp app:app",
     probe: HTTP_PROBE,
+    ..JOBS
 };
 
 const APACHE: Program = Program {
@@ -87,6 +96,7 @@ const APACHE: Program = Program {
             'SetHandler application/x-httpd-php' > /apache.conf"#,
     start: "exec apache2 -f /apache.conf -DFOREGROUND",
     probe: HTTP_PROBE,
+    ..JOBS
 };
 
 const POSTFIX: Program = Program {
@@ -99,6 +109,7 @@ const POSTFIX: Program = Program {
         mkdir -p pid $queues; chown postfix $queues /var/lib/postfix",
     start: "cp -a /var/spool/postfix /data/queue; /usr/lib/postfix/sbin/master -d; exit",
     probe: "mail -m 1",
+    ..JOBS
 };
 
 const NGINX: Program = Program {
@@ -108,23 +119,77 @@ const NGINX: Program = Program {
             http { access_log off; server { listen 8000; root /www; } }' > /nginx.conf",
     start: "exec nginx -c /nginx.conf",
     probe: HTTP_PROBE,
+    ..JOBS
 };
 
 const MEMCACHED: Program =
-    Program { paths: "/usr/bin/memcached", setup: "", start: "exec memcached -u daemon -t 4 -p 8000", probe: "" };
+    Program { paths: "/usr/bin/memcached", start: "exec memcached -u daemon -t 4 -p 8000", ..JOBS };
+
+const NODE: Program = Program {
+    paths: "/usr/bin/node /usr/share/nodejs",
+    setup: r#"echo 'require("http").createServer((request, response) => {
+            response.setHeader("Content-Type", "application/json");
+            response.end(JSON.stringify({ squares: Array.from({ length: 50 }, (_, n) => n * n) }));
+        }).listen(8000, "0.0.0.0")' > /json.js"#,
+    start: "exec node /json.js",
+    probe: HTTP_PROBE,
+    ..JOBS
+};
+
+const GO: Program = Program {
+    source: include_str!("json.go"),
+    build: r#"printf %s "$SOURCE" > json.go; CGO_ENABLED=0 GOCACHE=$PWD/cache go build json.go; rm -r cache"#,
+    start: "exec /json",
+    probe: HTTP_PROBE,
+    ..JOBS
+};
+
+const JAVA: Program = Program {
+    paths: "/usr/lib/jvm/java-??-*/bin/java /usr/lib/jvm/java-??-*/lib /usr/lib/jvm/java-??-*/conf",
+    source: include_str!("Json.java"),
+    build: r#"printf %s "$SOURCE" > Json.java; javac Json.java"#,
+    start: "exec /usr/lib/jvm/java-??-*/bin/java -cp / Json",
+    probe: HTTP_PROBE,
+    ..JOBS
+};
+
+/// The page is a JSP, which Tomcat compiles into a servlet at the first request.
+const TOMCAT: Program = Program {
+    paths: "/usr/lib/jvm/java-??-*/bin/java /usr/lib/jvm/java-??-*/lib /usr/lib/jvm/java-??-*/conf \
+            /usr/share/tomcat10 /usr/share/java",
+    setup: r#"mkdir -p /tomcat/webapps/ROOT /tomcat/conf; cp /etc/tomcat10/web.xml /tomcat/conf
+        echo '<Server port="-1"><Service name="bench"><Connector address="0.0.0.0" port="8000"/>
+            <Engine name="bench" defaultHost="bench"><Host name="bench"/></Engine></Service></Server>' \
+            > /tomcat/conf/server.xml
+        echo '<%@ page contentType="application/json" session="false" %>{"squares":[0<%
+            for (int n = 1; n < 50; n++) out.print("," + n * n); %>]}' > /tomcat/webapps/ROOT/page.jsp"#,
+    start: "home=/usr/share/tomcat10
+        exec /usr/lib/jvm/java-??-*/bin/java -Dcatalina.home=$home -Dcatalina.base=/tomcat \
+            -cp $home/bin/bootstrap.jar:$home/bin/tomcat-juli.jar org.apache.catalina.startup.Bootstrap start",
+    probe: "PAGE=page.jsp http -n 1",
+    ..JOBS
+};
 
 /// Shell functions for a program's scripts.
 pub const SERVER_FUNCTIONS: &str = r#"export PATH=/usr/sbin:/usr/bin HOME=/tmp LC_ALL=C; cd /tmp
 as() { user=$1; shift; setpriv --reuid $user --regid $user --clear-groups "$@"; }"#;
 
 /// Shell functions for client scripts, which bash runs.
-pub const CLIENT_FUNCTIONS: &str = r#"export PATH=/usr/sbin:/usr/bin LC_ALL=C
+pub const CLIENT_FUNCTIONS: &str = r#"export PATH=/usr/sbin:/usr/bin LC_ALL=C PAGE=page; set -o pipefail
 job() { exec 3<>/dev/tcp/$HOST/8000; echo "$1 $N" >&3; [ "$(tail -c 3 <&3 | tr -d '\0')" = ok ]; }
 get() { redis-benchmark -h $HOST -p 8000 -q -t get -n $N "$@"; }
-set_get() { redis-benchmark -h $HOST -p 8000 -q -t set,get -n $((N / 2)) "$@"; }
+set_get() { redis-benchmark -h $HOST -p 8000 --csv -t set,get -n $((N / 2)) "$@" |
+    awk -F '"' 'NR > 1 && $14 * 1000 > worst { worst = $14 * 1000 } END { print "p99_us", worst }'; }
+pgbench() { log=/tmp/pgbench.$$
+    /usr/lib/postgresql/*/bin/pgbench -h $HOST -p 8000 -U postgres -n -c 4 -T $N -l --log-prefix $log "$@" postgres |
+        awk '/actually processed/ { print "requests", $6 } /^tps/ { print "rate", $3 }'
+    cut -d ' ' -f 3 $log.* | sort -n | awk '{ us[NR] = $1 } END { print "p99_us", us[int(NR * 0.99) + 1] }'; rm $log.*; }
+json() { wrk -t 1 -c 16 -d $N --timeout 20 --latency http://$HOST:8000/$PAGE |
+    awk '/Non-2xx|Socket errors/ { print > "/dev/stderr"; exit 1 } /requests in/ { print "requests", $1 }
+        /^Requests/ { print "rate", $2 } $1 == "99%" { print "p99_us", $2 * ($2 ~ /us/ ? 1 : $2 ~ /ms/ ? 1e3 : 1e6) }'; }
 sql() { mariadb --no-defaults --skip-ssl -h $HOST -P 8000 -u b -pb b "$@"; }
 mail() { smtp-source -f a@bench.test -t b@example.test -l 1000 "$@" $HOST:8000; }
-http() { out=$(ab -q "$@" http://$HOST:8000/page); [[ $out =~ Failed\ requests:\ +0 && $out != *Non-2xx* ]]; }"#;
+http() { out=$(ab -q "$@" http://$HOST:8000/$PAGE); [[ $out =~ Failed\ requests:\ +0 && $out != *Non-2xx* ]]; }"#;
 
 /// What a row measures.
 #[derive(Clone, Copy)]
@@ -133,6 +198,9 @@ pub enum Load {
     Script(&'static str),
     /// The same with a fixed `$N`, and without a warm-up.
     Fixed(&'static str, u64),
+    /// The `rate` that a script prints, which runs for `$N` seconds. It starts when the server has had this load for so
+    /// many seconds. If the previous row has had the same program and script, its server continues.
+    Timed(&'static str, u64),
     /// Requests per second of so many clients, which each send this request and wait for a line.
     Clients(usize, &'static str),
     /// This percentile of the response time of one such client, in ms.
@@ -179,15 +247,22 @@ const fn row(name: &'static str, title: &'static str, program: &'static Program,
     Row { name, title, program, load, target, prepare: "", background: "", resident_mib: 0, is_on_one_core: false }
 }
 
+impl Row {
+    /// Returns whether this row is measured on the server of `previous`, whose load is a part of its warm-up.
+    pub fn continues(&self, previous: &Self) -> bool {
+        let (Timed(script, _), Timed(previous_script, _)) = (self.load, previous.load) else { return false };
+        script == previous_script && self.program.start == previous.program.start
+    }
+}
+
 const fn both(alone: f64, protected: f64) -> Target {
     Speed(alone, Some(protected))
 }
 
-use Load::{Clients, Fixed, Idle, Latency, Reprotect, Script, Ticks};
+use Load::{Clients, Fixed, Idle, Latency, Reprotect, Script, Ticks, Timed};
 use Target::{Limit, Speed, Untuned};
 
 const LARGE_VALUE: &str = "redis-benchmark -h $HOST -p 8000 -q -t set -d 60000 -n 1 -c 1";
-const PGBENCH: &str = "/usr/lib/postgresql/*/bin/pgbench -h $HOST -p 8000 -U postgres -n -c 4 -t $((N / 4)) postgres";
 const INSERTS: &str = "yes 'insert into t (v) values (1);' | head -n $N | sql";
 const PING: &str = "PING\r\n";
 
@@ -196,12 +271,18 @@ pub const ROWS: &[Row] = &[
     row("token", "4 processes pass a token and write 100 pages each turn", &JOBS, Script("job token"), both(0.8, 0.7)),
     row("fork", "`fork`", &JOBS, Script("job fork"), Speed(0.4, None)),
     row("exec", "`fork` and `exec`", &JOBS, Script("job exec"), Speed(0.55, None)),
-    row("pgbench", "pgbench, 4 clients", &POSTGRES, Script(PGBENCH), both(0.55, 0.4)),
+    row("pgbench", "pgbench, 4 clients", &POSTGRES, Timed("pgbench", 2), both(0.55, 0.4)),
+    row("pgbench-select", "the same, read-only", &POSTGRES, Timed("pgbench -S", 2), both(0.55, 0.4)),
+    row("node", "Node.js, JSON over HTTP, 16 clients", &NODE, Timed("json", 3), both(0.75, 0.55)),
+    row("go", "Go, the same", &GO, Timed("json", 1), both(0.75, 0.55)),
+    row("java", "Java, the same, after 5 s of load", &JAVA, Timed("json", 5), both(0.6, 0.4)),
+    row("java-warm", "the same after 45 s", &JAVA, Timed("json", 45), both(0.7, 0.55)),
+    row("tomcat", "Tomcat, the same, after 30 s", &TOMCAT, Timed("PAGE=page.jsp json", 30), both(0.7, 0.55)),
     row("gunicorn", "gunicorn, 3 workers, 4 clients", &GUNICORN, Script("http -c 4 -n $N"), both(0.5, 0.35)),
     row("apache", "Apache with PHP, 4 clients", &APACHE, Script("http -k -c 4 -n $N"), both(0.5, 0.35)),
     row("postfix", "Postfix, 4 clients", &POSTFIX, Script("mail -s 4 -m $N"), both(0.5, 0.35)),
     row("redis-1", "Redis, `SET` and `GET`, 1 client", &REDIS, Script("set_get -c 1"), both(0.45, 0.25)),
-    row("redis-50", "Redis, `SET` and `GET`, 50 clients", &REDIS, Script("set_get -c 50"), both(0.8, 0.55)),
+    row("redis-50", "Redis, `SET` and `GET`, 50 clients", &REDIS, Script("set_get -c 50"), both(0.75, 0.5)),
     row("redis-pipelined", "the same, 16 pipelined", &REDIS, Script("set_get -c 50 -P 16"), both(0.8, 0.55)),
     Row { prepare: LARGE_VALUE,
         ..row("redis-60k", "Redis, `GET`, 1 client, values of 60 KB", &REDIS, Script("get -c 1"), both(0.45, 0.25)) },

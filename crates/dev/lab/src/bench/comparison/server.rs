@@ -137,14 +137,7 @@ impl Server {
     /// Waits until the backup, if there is one, has replayed what the server has done so far.
     pub fn wait_for_replay(&self, timeout: Duration) -> Result<()> {
         let Instance::Pollux(workload) = &self.instance else { return Ok(()) };
-        if !workload.is_protected() {
-            return Ok(());
-        }
-        let time_ns = |side| anyhow::Ok(workload.status(side)?.machine.time_ns);
-        // A replica updates its status ten times a second.
-        std::thread::sleep(Duration::from_millis(200));
-        let end_ns = time_ns(Side::Primary)?;
-        wait_until(timeout, || Ok((time_ns(Side::Backup)? >= end_ns).then_some(()))).context("the backup lags")
+        workload.wait_for_replay(timeout)
     }
 
     /// Returns the CPU time of the primary's host and of the backup's so far, in µs.
