@@ -5,6 +5,7 @@
 
 mod commands;
 mod container;
+mod digest_cache;
 mod docker_commands;
 mod errors;
 mod global;

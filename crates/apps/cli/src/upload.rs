@@ -1,6 +1,7 @@
 //! Sends a specification and its files to a daemon.
 
 use crate::container::open_store;
+use crate::digest_cache::DigestCache;
 use crate::host_files::{self, Packing, this_machine};
 use anyhow::Result;
 use pollux_api::archive::Archive;
@@ -8,14 +9,25 @@ use pollux_api::spec::Machine;
 use pollux_api::{Applied, DaemonClient, Error, ErrorCode, Spec};
 use pollux_vmm::PackedFiles;
 
-fn archive_of(files: &PackedFiles) -> Result<Archive> {
+/// Returns the archive of `files`, into which `spec` was packed.
+fn archive_of(spec: &Spec, files: &PackedFiles) -> Result<Archive> {
     let mut archive = Archive::new(&files.spec)?;
-    if let Machine::Native(native) = &files.spec.machine
-        && native.all_containers().iter().any(|container| container.image.is_some())
-    {
-        let store = open_store()?;
-        archive.set_known_digests(|path| store.archive_digest(path));
-    }
+    let store = match &spec.machine {
+        Machine::Native(native) if native.all_containers().iter().any(|container| container.image.is_some()) => {
+            Some(open_store()?)
+        }
+        _ => None,
+    };
+    // These exclude the temporary archives of directories, which no later start uses.
+    let images = spec.machine.image_files();
+    let cache = DigestCache::new(&pollux_image::default_cache());
+    archive.set_known_digests(|path| {
+        if !images.iter().any(|image| image == path) {
+            return None;
+        }
+        // The upload reports a file that cannot be read.
+        store.as_ref().and_then(|store| store.archive_digest(path)).or_else(|| cache.digest(path).ok())
+    });
     Ok(archive)
 }
 
@@ -33,7 +45,7 @@ pub fn create(daemon: &DaemonClient, spec: &Spec, packing: Packing<'_>) -> Resul
     let volumes = &daemon.volumes(false)?;
     let _archives = host_files::pack(&mut spec, Packing { volumes, ..packing })?;
     let files = pollux_vmm::pack_files(&spec)?;
-    Ok(daemon.create(&archive_of(&files)?)?)
+    Ok(daemon.create(&archive_of(&spec, &files)?)?)
 }
 
 /// Replaces the specification `old` of a workload. Its disks and its snapshot stay, and so are not sent.
@@ -42,7 +54,7 @@ pub fn apply(daemon: &DaemonClient, old: &Spec, new: Spec, packing: Packing<'_>)
     let volumes = &daemon.volumes(false)?;
     let _archives = host_files::pack(&mut new, Packing { volumes, is_update: true, ..packing })?;
     let files = pollux_vmm::pack_files(&new)?;
-    Ok(daemon.apply(&archive_of(&files)?, packing.is_dry_run)?)
+    Ok(daemon.apply(&archive_of(&new, &files)?, packing.is_dry_run)?)
 }
 
 /// Passes the edits in the files of this machine on to a workload, as a start under Docker would. Returns whether there
