@@ -155,10 +155,10 @@ impl Clients<'_> {
         }
     }
 
-    /// Applies `load` once.
-    fn apply(&mut self, load: Load, count: u64) -> Result<Measurement> {
+    /// Applies the row's load once.
+    fn apply(&mut self, row: &Row, count: u64) -> Result<Measurement> {
         let start = Instant::now();
-        Ok(match load {
+        Ok(match row.load {
             Load::Script(script) | Load::Fixed(script, _) => {
                 let output = self.run(script, count)?;
                 Measurement { value: count as f64 / output.seconds, requests: count as f64, p99_ms: output.p99_ms() }
@@ -187,6 +187,11 @@ impl Clients<'_> {
                 std::thread::sleep(3 * self.duration);
                 Measurement::new(f64::NAN, start.elapsed().as_secs_f64())
             }
+            Load::Start => {
+                let started = self.server.start_again()?;
+                self.wait_until_ready(row)?;
+                Measurement::new(started.elapsed().as_secs_f64(), f64::NAN)
+            }
             Load::Reprotect => {
                 self.server.protect()?;
                 Measurement::new(start.elapsed().as_secs_f64(), f64::NAN)
@@ -194,7 +199,7 @@ impl Clients<'_> {
         })
     }
 
-    pub fn measure(&mut self, row: &Row) -> Result<Sample> {
+    fn wait_until_ready(&mut self, row: &Row) -> Result<()> {
         let mut last_error = String::new();
         let ready = wait_until(TIMEOUT, || {
             self.server.check()?;
@@ -203,6 +208,11 @@ impl Clients<'_> {
             Ok(probe.inspect_err(|error| last_error = error.to_string()).ok())
         });
         ready.with_context(|| format!("the server is not ready: {last_error}"))?;
+        Ok(())
+    }
+
+    pub fn measure(&mut self, row: &Row) -> Result<Sample> {
+        self.wait_until_ready(row)?;
         self.run(row.prepare, 1)?;
         self.server.wait_for_replay(TIMEOUT)?;
         let mut background = None;
@@ -225,7 +235,7 @@ impl Clients<'_> {
             _ => 0,
         };
         let before = self.server.cpu_us()?;
-        let Measurement { value, requests, p99_ms } = self.apply(row.load, count)?;
+        let Measurement { value, requests, p99_ms } = self.apply(row, count)?;
         let after = self.server.cpu_us()?;
         ensure!(background.as_mut().is_none_or(Process::is_running), "the background client has exited");
         let cpu_us = [0, 1].map(|side| (after[side] - before[side]) / requests);

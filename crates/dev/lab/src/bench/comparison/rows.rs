@@ -211,6 +211,8 @@ pub enum Load {
     Idle,
     /// The seconds that it takes to add a backup.
     Reprotect,
+    /// The seconds from a second start, for which the hosts have the image, to the first response.
+    Start,
 }
 
 /// The part of the report that a row belongs to.
@@ -259,7 +261,7 @@ const fn both(alone: f64, protected: f64) -> Target {
     Speed(alone, Some(protected))
 }
 
-use Load::{Clients, Fixed, Idle, Latency, Reprotect, Script, Ticks, Timed};
+use Load::{Clients, Fixed, Idle, Latency, Reprotect, Script, Start, Ticks, Timed};
 use Target::{Limit, Speed, Untuned};
 
 const LARGE_VALUE: &str = "redis-benchmark -h $HOST -p 8000 -q -t set -d 60000 -n 1 -c 1";
@@ -301,6 +303,7 @@ pub const ROWS: &[Row] = &[
     Row { prepare: "redis-cli -e -h $HOST -p 8000 debug populate 1000000",
         background: "while redis-cli -h $HOST -p 8000 bgsave; do sleep 0.05; done",
         ..row("bgsave", "Redis during `BGSAVE`, p99, ms", &REDIS, Latency(99.0, PING), Limit("5")) },
+    row("start", "start of Node.js from a known image, to the first response, s", &NODE, Start, Limit("adds 1")),
     row("idle", "idle workload, % of a core on the busier host", &JOBS, Idle, Limit("0.3")),
     Row { background: "mail -s 4 -m 100000000",
         ..row("reprotect", "new backup for Postfix under full load, s", &POSTFIX, Reprotect, Limit("finishes")) },

@@ -9,12 +9,12 @@ use crate::measure::workload::{self, DISK_DIRECTORY, Side, Workload};
 use crate::process::{Process, output_of};
 use anyhow::{Context, Result, ensure};
 use pollux_demo::processes::command_with_prefix;
-use pollux_testbed::wait_until;
+use pollux_testbed::{Signal, wait_until};
 use std::fs::{self, File};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 const VOLUME_SIZE: &str = "1G";
@@ -70,8 +70,8 @@ pub fn contained_command(prefix: &[String]) -> Command {
 }
 
 enum Instance {
-    Linux(Process),
-    Pollux(Box<Workload>),
+    Linux { process: Process, command: Box<Command> },
+    Pollux { workload: Box<Workload>, args: Vec<String> },
 }
 
 /// A running server. The fields are dropped in their order.
@@ -91,7 +91,8 @@ impl Server {
         let script = format!("{SERVER_FUNCTIONS}\nMIB={}\n{}", row.resident_mib, row.program.start);
         let program = ["/usr/bin/sh".to_owned(), "-ec".into(), script];
         let instance = if system == System::Linux {
-            Instance::Linux(start_in_chroot(row, archive, directory.path(), &primary_group, &program)?)
+            let mut command = Box::new(chroot_command(row, archive, directory.path(), &primary_group, &program)?);
+            Instance::Linux { process: Process::spawn(&mut command)?, command }
         } else {
             let mut layout = workload::layout(None)?;
             layout.hosts[Side::Primary.host()].wrapper = primary_group.prefix();
@@ -103,7 +104,7 @@ impl Server {
                 "--".into(),
             ];
             args.extend(program);
-            Instance::Pollux(Box::new(Workload::start(layout, system == System::Protected, &args)?))
+            Instance::Pollux { workload: Box::new(Workload::start(layout, system == System::Protected, &args)?), args }
         };
         // Otherwise the program's first `fsync` would wait for the files that the start has written.
         rustix::fs::syncfs(File::open(directory.path())?)?;
@@ -112,31 +113,60 @@ impl Server {
 
     pub fn address(&self) -> SocketAddr {
         match &self.instance {
-            Instance::Linux(_) => (Ipv4Addr::LOCALHOST, PORT).into(),
-            Instance::Pollux(workload) => workload.published(PORT),
+            Instance::Linux { .. } => (Ipv4Addr::LOCALHOST, PORT).into(),
+            Instance::Pollux { workload, .. } => workload.published(PORT),
+        }
+    }
+
+    /// Ends the server and creates it again. Returns when the new one was started.
+    pub fn start_again(&mut self) -> Result<Instant> {
+        let address = self.address();
+        match &mut self.instance {
+            Instance::Linux { process, command } => {
+                process.signal(Signal::KILL)?;
+                wait_until(GROUP_EXIT_TIMEOUT, || Ok(TcpStream::connect(address).err()))?;
+                let started = Instant::now();
+                *process = Process::spawn(command)?;
+                Ok(started)
+            }
+            Instance::Pollux { workload, args } => {
+                output_of(workload.command(Side::Primary).args([
+                    "rm",
+                    "--force",
+                    "--volumes",
+                    "--yes",
+                    workload::NAME,
+                ]))?;
+                let started = Instant::now();
+                workload.run(args)?;
+                workload.wait_until_running()?;
+                Ok(started)
+            }
         }
     }
 
     /// Adds a backup, and waits until it protects the primary.
     pub fn protect(&mut self) -> Result<()> {
-        let Instance::Pollux(workload) = &mut self.instance else { anyhow::bail!("cannot protect a program on Linux") };
+        let Instance::Pollux { workload, .. } = &mut self.instance else {
+            anyhow::bail!("cannot protect a program on Linux")
+        };
         workload.set_protected(true)
     }
 
     /// Fails if the server has exited, or has lost its backup.
     pub fn check(&mut self) -> Result<()> {
         match &mut self.instance {
-            Instance::Linux(process) => {
+            Instance::Linux { process, .. } => {
                 ensure!(process.is_running(), "the server has exited");
                 Ok(())
             }
-            Instance::Pollux(workload) => workload.check(),
+            Instance::Pollux { workload, .. } => workload.check(),
         }
     }
 
     /// Waits until the backup, if there is one, has replayed what the server has done so far.
     pub fn wait_for_replay(&self, timeout: Duration) -> Result<()> {
-        let Instance::Pollux(workload) = &self.instance else { return Ok(()) };
+        let Instance::Pollux { workload, .. } = &self.instance else { return Ok(()) };
         workload.wait_for_replay(timeout)
     }
 
@@ -148,14 +178,15 @@ impl Server {
     /// Returns the last lines of the server's logs.
     pub fn logs(&self) -> String {
         match &self.instance {
-            Instance::Linux(_) => output_of(Command::new("tail").arg(self.directory.path().join("log")))
+            Instance::Linux { .. } => output_of(Command::new("tail").arg(self.directory.path().join("log")))
                 .unwrap_or_else(|error| error.to_string()),
-            Instance::Pollux(workload) => workload.log_tails(),
+            Instance::Pollux { workload, .. } => workload.log_tails(),
         }
     }
 }
 
-fn start_in_chroot(row: &Row, archive: &Path, directory: &Path, group: &Group, program: &[String]) -> Result<Process> {
+/// Unpacks `archive`, and returns the command that runs `program` in it.
+fn chroot_command(row: &Row, archive: &Path, directory: &Path, group: &Group, program: &[String]) -> Result<Command> {
     let root = directory.join("root");
     fs::create_dir(&root)?;
     output_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&root))?;
@@ -165,5 +196,6 @@ fn start_in_chroot(row: &Row, archive: &Path, directory: &Path, group: &Group, p
     }
     command.args(["sh", "-ec", CHROOT_SCRIPT]).arg(root).args(program);
     let log = File::create(directory.join("log"))?;
-    Process::spawn(command.stdout(log.try_clone()?).stderr(log))
+    command.stdout(log.try_clone()?).stderr(log);
+    Ok(command)
 }
