@@ -1,6 +1,7 @@
 //! Size-limited reading of user-supplied files, which may be missing, endless, or larger than the host's
 //! memory.
 
+pub use crate::sys::file::start_writeback;
 use anyhow::{Context, Result, bail};
 use std::fs::File;
 use std::io::Read;

@@ -35,6 +35,8 @@ use std::time::Duration;
 pub const DEFAULT_HANG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Up to this size, copying cached data takes less time than waking the thread.
 const SMALL_REQUEST_BYTES: u32 = 64 << 10;
+/// About the most data that the requests of a busy volume have in flight.
+const BUFFERED_BYTES: usize = 3 << 20;
 /// How often shutdown checks whether the disk that it waits for has hung.
 const HANG_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -142,6 +144,9 @@ struct Worker {
 
 impl Worker {
     fn serve(self, inbox: &Receiver<Command>) {
+        // After this, glibc keeps twice as much freed memory (mallopt(3), `M_MMAP_THRESHOLD`). It would otherwise
+        // return the buffers of large requests to the kernel, and take a fault for each page of the next ones.
+        drop(std::hint::black_box(Vec::<u8>::with_capacity(BUFFERED_BYTES)));
         let mut limiter = RateLimiter::default();
         let mut next = None;
         while let Some(command) = next.take().or_else(|| inbox.recv().ok()) {

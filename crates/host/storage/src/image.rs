@@ -31,6 +31,8 @@ const MEMORY_ALIGN: usize = 4096;
 const DIRECT_IO_BLOCK_SIZES: [u64; 2] = [512, 4096];
 /// Transfer size for hashing, and for writing zeros where `fallocate` is unsupported.
 const CHUNK_BYTES: usize = 1 << 20;
+/// The device starts on a write of this size to a volume before the flush.
+const EARLY_WRITEBACK_BYTES: usize = 128 << 10;
 
 /// A failure to open or read a disk image.
 #[derive(Debug, thiserror::Error)]
@@ -439,19 +441,39 @@ impl DiskImage {
         (start, AlignedBuffer::new((end - start) as usize))
     }
 
+    /// Like `read_exact_at`, into a buffer that is not zeroed first.
+    fn read_buffered(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+        let mut data = Vec::with_capacity(len);
+        while data.len() < len {
+            let position = offset.saturating_add(data.len() as u64);
+            match rustix::io::pread(&self.file, rustix::buffer::spare_capacity(&mut data), position) {
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Ok(_) | Err(Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        data.truncate(len);
+        Ok(data)
+    }
+
     pub(crate) fn read(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        let Some(block_size) = self.block_size else {
-            let mut data = vec![0; len];
-            self.file.read_exact_at(&mut data, offset)?;
-            return Ok(data);
-        };
+        let Some(block_size) = self.block_size else { return self.read_buffered(offset, len) };
         let (start, mut buffer) = self.aligned_buffer_for(offset, len, block_size);
         self.file.read_exact_at(buffer.as_mut_slice(), start)?;
         Ok(buffer.as_mut_slice()[(offset - start) as usize..][..len].to_vec())
     }
 
+    fn write_buffered(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.file.write_all_at(data, offset)?;
+        // A flush ends each commit of a volume, and the device can work while its remaining writes arrive.
+        if self.format == DiskFormat::Volume && data.len() >= EARLY_WRITEBACK_BYTES {
+            pollux_io::files::start_writeback(&self.file, offset, data.len());
+        }
+        Ok(())
+    }
+
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let Some(block_size) = self.block_size else { return self.file.write_all_at(data, offset) };
+        let Some(block_size) = self.block_size else { return self.write_buffered(offset, data) };
         let (start, mut buffer) = self.aligned_buffer_for(offset, data.len(), block_size);
         if buffer.len > data.len() {
             // Read-modify-write of partial blocks. It cannot race, because only the primary writes, one request at a
