@@ -1,6 +1,6 @@
 //! Forwards the machine traits through `Box`, so that a host can hold any machine as a `Box<dyn CowSnapshot>`.
 
-use crate::{CowSnapshot, Inspect, Machine, Preempt, Replayable, StopReason, TrackChanges};
+use crate::{CowSnapshot, Inspect, Machine, Preempt, Replayable, ScheduleInputs, StopReason, TrackChanges};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use pollux_types::{ConsoleId, Digest, Icount, Input, Output, SlotId, VirtTime};
@@ -17,6 +17,9 @@ impl<M: Machine + ?Sized> Machine for Box<M> {
     }
     fn apply(&mut self, input: &Input) {
         (**self).apply(input);
+    }
+    fn apply_owned(&mut self, input: Input) {
+        (**self).apply_owned(input);
     }
     fn is_mid_step(&self) -> bool {
         (**self).is_mid_step()
@@ -71,6 +74,9 @@ impl<M: Replayable + ?Sized> Replayable for Box<M> {
     }
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
         (**self).change_tracker()
+    }
+    fn input_scheduler(&mut self) -> Option<&mut dyn ScheduleInputs> {
+        (**self).input_scheduler()
     }
 }
 

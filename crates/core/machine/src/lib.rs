@@ -26,5 +26,5 @@ pub use difference::Difference;
 pub use machine::{Machine, Preempt, StopReason};
 pub use memory::{HeapMemory, Memory, MemorySource};
 pub use pages::{PageChange, PageEncoder};
-pub use replay::{LogReaders, Replayable, TrackChanges};
+pub use replay::{LogReaders, Replayable, ScheduleInputs, TrackChanges};
 pub use restore::{DiskLayout, MachineLayout, Restore, RestoreBuilder};

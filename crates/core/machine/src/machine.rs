@@ -41,6 +41,10 @@ pub trait Machine {
     /// Applies an event at the current icount. Events that the guest cannot accept (a packet without a
     /// receive buffer, a completion for an unknown request) are dropped, identically on every replica.
     fn apply(&mut self, input: &Input);
+    /// Like [`Machine::apply`]. A machine that queues its inputs need not copy this one.
+    fn apply_owned(&mut self, input: Input) {
+        self.apply(&input);
+    }
     /// Returns whether the guest has computed since its last step, or a checkpoint is partly applied. Memory then
     /// matches no state that a replica can reproduce, so no state digest can be taken. Inputs are still attributed to
     /// the last step.

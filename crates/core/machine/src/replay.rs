@@ -4,7 +4,7 @@
 use crate::Machine;
 use alloc::string::String;
 use alloc::vec::Vec;
-use pollux_types::Digest;
+use pollux_types::{Digest, Icount, Input};
 
 /// What replays a primary's log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,6 +48,20 @@ pub trait Replayable: Machine {
     }
     /// Returns `Some` if this kind of machine supports incremental checkpoints.
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges>;
+    /// Returns `Some` if each run of this kind of machine has a fixed cost, which a backup should share among inputs.
+    fn input_scheduler(&mut self) -> Option<&mut dyn ScheduleInputs> {
+        None
+    }
+}
+
+/// Applies inputs during a run.
+pub trait ScheduleInputs {
+    /// Returns whether [`ScheduleInputs::schedule`] accepts `input`.
+    fn can_schedule(&self, input: &Input) -> bool;
+    /// Makes [`Machine::run`] apply `input` when it reaches `icount`, which must be after the machine's icount and not
+    /// before that of another scheduled input. Until then [`Machine::is_mid_step`] holds, and no other input may be
+    /// applied.
+    fn schedule(&mut self, icount: Icount, input: Input);
 }
 
 /// Transfers state changes to a replica, so that the replica does not need to execute.

@@ -506,6 +506,11 @@ impl Backup {
         if self.should_execute() { self.log.front() } else { None }
     }
 
+    /// Returns the records that have been received and not executed, oldest first.
+    pub fn unexecuted_records(&self) -> impl Iterator<Item = &Record> {
+        self.log.iter()
+    }
+
     /// Removes the oldest record after the machine has applied it.
     pub fn pop_record(&mut self) -> Option<Record> {
         if matches!(self.state, State::Active | State::Halted) {

@@ -454,8 +454,8 @@ impl<M: Replayable> Active<M> {
         self.log_wall_clock(io);
         let record = self.protocol.append_record(self.machine.icount(), body);
         io.append_to_recording(&record, None);
-        if let RecordBody::Input(input) = &record.body {
-            self.machine.apply(input);
+        if let RecordBody::Input(input) = record.body {
+            self.machine.apply_owned(input);
         }
     }
 

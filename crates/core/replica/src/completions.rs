@@ -164,7 +164,7 @@ impl<M: Replayable> Standby<M> {
         );
         let data = if remote == DiskStatus::Ok { completion.data } else { Vec::new() };
         io.append_to_recording(record, Some(&data));
-        self.machine.apply(&Input::DiskDone { slot, request, status: remote, data });
+        self.machine.apply_owned(Input::DiskDone { slot, request, status: remote, data });
         Ok(ApplyResult::Done)
     }
 

@@ -194,7 +194,7 @@ impl<M: Replayable> Active<M> {
                 let body = RecordBody::DiskDoneWithoutData { slot, request, status };
                 let record = self.protocol.append_record(self.machine.icount(), body);
                 io.append_to_recording(&record, Some(&data));
-                self.machine.apply(&Input::DiskDone { slot, request, status, data });
+                self.machine.apply_owned(Input::DiskDone { slot, request, status, data });
             }
             DiskMode::Shared => {
                 self.log_and_apply(io, RecordBody::Input(Input::DiskDone { slot, request, status, data }));

@@ -17,6 +17,7 @@
 extern crate alloc;
 
 pub mod active;
+mod batch;
 mod checkpoint_install;
 mod checkpoints;
 mod completions;

@@ -32,9 +32,9 @@ const SLICE: Duration = Duration::from_micros(100);
 /// engine. The upper bound limits the delay when execution suddenly slows down.
 const SLICE_STEPS_RANGE: core::ops::RangeInclusive<u64> = 10_000..=1_000_000;
 
-/// How long a native workload's records collect after the backup has caught up. Each replay wakes the guest's process,
-/// so a batch costs far less than its records would one by one.
-const BATCH_INTERVAL: Duration = Duration::from_millis(1);
+/// The least time between the starts of two replays of a native workload's records. Each replay wakes the guest's
+/// process, so a batch costs far less than its records would one by one. See `batch`.
+const BATCH_INTERVAL: Duration = Duration::from_millis(4);
 /// The buffered log that ends this interval early, in bytes.
 const BATCH_BYTES: u64 = 1 << 20;
 
@@ -65,6 +65,8 @@ pub struct Standby<M> {
     slice_steps: u64,
     /// The end of the current [`BATCH_INTERVAL`].
     next_batch_at: HostTime,
+    /// The last record that had arrived when the previous interval ended. Later ones wait for the next.
+    batch_end: Option<Lsn>,
     /// A local disk fault that makes this replica unusable.
     disk_fault: Option<(SlotId, DiskFault)>,
     /// Whether an operator has stopped this replica. If it has already won the primary election, it stops the workload
@@ -113,6 +115,7 @@ impl<M: Replayable> Standby<M> {
             exited: false,
             slice_steps: *SLICE_STEPS_RANGE.start(),
             next_batch_at: HostTime(0),
+            batch_end: None,
             disk_fault: None,
             stop_requested: false,
             handover_received: false,
@@ -202,6 +205,7 @@ impl<M: Replayable> Standby<M> {
     fn is_collecting_batch(&self, now: HostTime) -> bool {
         let status = self.protocol.status();
         now < self.next_batch_at
+            && self.batch_end.is_none()
             && self.protocol.next_record().is_some()
             && status.role == Role::Backup
             && status.buffered_bytes < BATCH_BYTES
@@ -315,6 +319,13 @@ impl<M: Replayable> Standby<M> {
         let mut advanced = false;
         self.yield_requested = false;
         self.stop_at_marker();
+        if self.machine.preemption().is_some() && self.batch_end.is_none() && self.protocol.next_record().is_some() {
+            self.batch_end = Some(self.protocol.status().lsn);
+            self.next_batch_at = started_at.after(BATCH_INTERVAL);
+        }
+        if self.protocol.next_record().is_some_and(|record| record.icount > self.machine.icount()) {
+            self.schedule_batch(io);
+        }
         while let Some(record) = self.protocol.next_record() {
             let at = record.icount;
             if self.machine.icount() > at {
@@ -323,6 +334,10 @@ impl<M: Replayable> Standby<M> {
                 ));
             }
             if self.machine.icount() < at {
+                // The next batch starts in the next iteration, so that the caller can take a snapshot before it.
+                if advanced && self.machine.input_scheduler().is_some() {
+                    break;
+                }
                 self.run_towards(io, at.min(limit))?;
                 advanced = true;
             }
@@ -346,10 +361,8 @@ impl<M: Replayable> Standby<M> {
             self.unconfirmed.discard_released(self.protocol.released_lsn());
             // A native workload's steps have no fixed duration, and acknowledgements must not wait for a whole batch.
             if self.machine.preemption().is_some() {
-                let now = io.now();
-                if self.protocol.next_record().is_none() {
-                    self.next_batch_at = now.after(BATCH_INTERVAL);
-                } else if now.since(started_at) >= SLICE {
+                self.batch_end = self.batch_end.filter(|&end| record.lsn < end);
+                if self.batch_end.is_none() || io.now().since(started_at) >= SLICE {
                     break;
                 }
             }

@@ -303,9 +303,9 @@ fn native_backup_acknowledges_at_once_and_replays_in_batches_until_it_claims() {
         (replicator.machine().icount, next)
     };
     assert_eq!(receive(&mut host, 1).0, 1, "the first record after a pause is replayed at once");
-    assert_eq!(receive(&mut host, 2), (1, NextStep::WaitUntil(pollux_replica::HostTime(1_000_000))));
+    assert_eq!(receive(&mut host, 2), (1, NextStep::WaitUntil(pollux_replica::HostTime(4_000_000))));
     assert!(matches!(host.sent[..], [Message::Ack { received: Lsn(2), executed: Lsn(1), .. }]), "{:?}", host.sent);
-    host.now = 1_000_000;
+    host.now = 4_000_000;
     assert_eq!(receive(&mut host, 3).0, 3);
     assert_eq!(receive(&mut host, 4).0, 3);
     host.events.push_back(Event::LinkLost(PEER));

@@ -295,7 +295,7 @@ impl Libos {
         self.exit_status.is_none() && !self.disks.is_loading() && !self.containers.is_waiting_for_network()
     }
 
-    /// Applies an external input at virtual time `now`.
+    /// Applies an external input at virtual time `now`. A disk completion needs [`Libos::complete_disk_request`].
     pub fn apply(&mut self, input: &Input, now: VirtTime) {
         self.now = self.now.max(now);
         match input {
@@ -312,13 +312,9 @@ impl Libos {
                 self.signal_container(0, signal::SIGTERM)
             }
             Input::PowerButton => self.shut_containers_down(None),
-            Input::DiskDone { slot, request, status, data } => {
-                self.block_statistics.complete(*slot, *request, self.now);
-                self.handle_disk_completion(*slot, *request, *status, data)
-            }
             Input::Entropy { bytes, .. } => self.reseed(bytes),
             Input::LinkUp { .. } => self.handle_link_up(),
-            Input::Clock { .. } => {}
+            Input::Clock { .. } | Input::DiskDone { .. } => {}
         }
     }
 

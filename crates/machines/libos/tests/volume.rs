@@ -100,11 +100,18 @@ impl Machine {
             }
             if !self.os.has_pending_work() {
                 let completion = self.disk.complete_request().expect("a blocked guest has a pending disk request");
-                self.os.apply(&completion, VirtTime(self.backend.now));
+                self.complete(completion);
             }
             self.backend.now += 1000;
             self.next_action = self.os.tick(&mut self.regs, &mut self.backend);
         }
+    }
+
+    fn complete(&mut self, completion: pollux_types::Input) {
+        let pollux_types::Input::DiskDone { slot, request, status, data } = completion else {
+            panic!("{completion:?}")
+        };
+        self.os.complete_disk_request(slot, request, status, &data, &mut self.backend);
     }
 
     fn syscall(&mut self, number: u64, args: &[u64]) -> i64 {
@@ -113,7 +120,7 @@ impl Machine {
         if self.disk.rng.percent_chance(50)
             && let Some(completion) = self.disk.complete_request()
         {
-            self.os.apply(&completion, VirtTime(self.backend.now));
+            self.complete(completion);
         }
         self.backend.now += 1000;
         drive::set_syscall(&mut self.regs, number, args);

@@ -28,6 +28,13 @@ pub(crate) struct RunOptions {
     pub(crate) may_preempt: bool,
 }
 
+/// An input that a run applies when it reaches a step.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ScheduledInput {
+    pub(crate) icount: Icount,
+    pub(crate) input: Input,
+}
+
 /// A request from the host process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum GuestRequest {
@@ -42,7 +49,15 @@ pub(crate) enum GuestRequest {
     /// With a snapshot number in the mailbox, copy-on-write starts before the first change.
     Resume,
     /// Applies inputs and runs.
-    Run { inputs: Vec<Input>, options: RunOptions },
+    Run {
+        inputs: Vec<Input>,
+        /// The length of the data of each disk completion in `inputs`. The data is attached to the message instead,
+        /// which saves two copies.
+        attached: Vec<u32>,
+        /// In the order of their steps.
+        scheduled: Vec<ScheduledInput>,
+        options: RunOptions,
+    },
     /// Applies inputs and starts a copy-on-write snapshot, which lasts until a run releases it or the next one starts.
     /// The host process then clears the preserved chunks, and puts a new snapshot number in the mailbox.
     BeginSnapshot { inputs: Vec<Input> },
@@ -145,6 +160,8 @@ pub(crate) struct RunReport {
     /// `Some` while the guest waits for a measurement of its memory.
     pub(crate) memory_request: Option<MeasurementRequest>,
     pub(crate) outputs: Vec<(Output, Writer)>,
+    /// How many of the scheduled inputs the run has applied.
+    pub(crate) applied_inputs: u32,
     /// Bytes of input that the console can accept.
     pub(crate) console_space: u64,
     /// The size to which a volume needs to grow.

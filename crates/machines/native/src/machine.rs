@@ -11,6 +11,7 @@ mod interrupt;
 mod memory_limit;
 mod query;
 mod run;
+mod schedule;
 mod transfer;
 
 pub use fork::ForkSource;
@@ -19,7 +20,7 @@ pub use run::EventFds;
 use crate::VolumeHeadroom;
 use crate::config::{Hardware, MachineConfig, disks};
 use crate::image::Image;
-use crate::ipc::{GuestRequest, GuestResponse, RunReport, RunnerStop};
+use crate::ipc::{GuestRequest, GuestResponse, RunReport, RunnerStop, ScheduledInput};
 use crate::memory_file;
 use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent, ResidentSizeCache};
 use crate::model::CpuModel;
@@ -91,6 +92,8 @@ pub struct NativeMachine {
     max_compute_time: Duration,
     /// Inputs queued for the next request.
     inputs: Vec<Input>,
+    /// Inputs for later steps, in their order.
+    scheduled: Vec<ScheduledInput>,
     outputs: VecDeque<Output>,
     /// Outstanding disk requests, oldest first.
     pending_requests: Vec<DiskRequest>,
@@ -112,6 +115,8 @@ pub struct NativeMachine {
     overdue_run_bytes: Option<u64>,
     next_memory_check: Instant,
     is_over_memory_limit: bool,
+    /// The memory checks since the workers were last measured.
+    skipped_checks: u64,
     /// When processes were recently killed for lack of memory.
     kill_times: Vec<Instant>,
 
@@ -193,6 +198,7 @@ impl NativeMachine {
             computations: Default::default(),
             max_compute_time: Duration::ZERO,
             inputs: Vec::new(),
+            scheduled: Vec::new(),
             outputs: VecDeque::new(),
             pending_requests: Vec::new(),
             snapshot: None,
@@ -210,6 +216,7 @@ impl NativeMachine {
             next_memory_check: Instant::now(),
             kill_times: Vec::new(),
             is_over_memory_limit: false,
+            skipped_checks: 0,
             resident_sizes: ResidentSizeCache::default(),
             output_hasher: OutputHasher::default(),
         }
@@ -297,6 +304,37 @@ impl NativeMachine {
         self.pool.progress_probe()
     }
 
+    /// Updates what the host process knows of the machine, for an input at the current step.
+    fn observe_input(&mut self, input: &Input) {
+        match input {
+            Input::Clock { time, rate } => self.clock = self.clock.adjusted(self.steps, *time, *rate),
+            Input::Console { console: ConsoleId::Uart, bytes } => {
+                self.report.console_space = self.report.console_space.saturating_sub(bytes.len() as u64);
+            }
+            Input::Console { console: MEMORY_CONSOLE, bytes } => match MemoryEvent::decode(bytes) {
+                Some(MemoryEvent::Measured { .. }) => self.report.memory_request = None,
+                Some(MemoryEvent::Pressure { is_short }) => self.report.is_memory_short = is_short,
+                _ => {}
+            },
+            Input::Console { console: VolumeResize::CONSOLE, bytes } => {
+                if let Some(resize) = VolumeResize::decode(bytes)
+                    && let Some(volume) = self.libos_config.volumes.iter_mut().find(|volume| volume.slot == resize.slot)
+                {
+                    volume.bytes = volume.bytes.max(resize.image_bytes);
+                }
+            }
+            Input::Console { console: CLOCK_CONSOLE, bytes } => {
+                if let Ok(bytes) = bytes[..].try_into() {
+                    self.libos_config.epoch_ns = u64::from_le_bytes(bytes);
+                }
+            }
+            Input::DiskDone { slot, request, .. } => {
+                self.pending_requests.retain(|pending| (pending.slot, pending.request) != (*slot, *request));
+            }
+            _ => {}
+        }
+    }
+
     /// Takes the queued inputs, and resets the last stop reason because the inputs may wake the guest.
     fn take_inputs(&mut self) -> Vec<Input> {
         if !self.inputs.is_empty() && self.report.reason != RunnerStop::Halted {
@@ -356,39 +394,17 @@ impl Machine for NativeMachine {
     }
 
     fn apply(&mut self, input: &Input) {
+        self.apply_owned(input.clone());
+    }
+
+    fn apply_owned(&mut self, input: Input) {
         self.is_unstarted = false;
-        match input {
-            Input::Clock { time, rate } => self.clock = self.clock.adjusted(self.steps, *time, *rate),
-            Input::Console { console: ConsoleId::Uart, bytes } => {
-                self.report.console_space = self.report.console_space.saturating_sub(bytes.len() as u64);
-            }
-            Input::Console { console: MEMORY_CONSOLE, bytes } => match MemoryEvent::decode(bytes) {
-                Some(MemoryEvent::Measured { .. }) => self.report.memory_request = None,
-                Some(MemoryEvent::Pressure { is_short }) => self.report.is_memory_short = is_short,
-                _ => {}
-            },
-            Input::Console { console: PREEMPTION_CONSOLE, bytes } => {
-                let input = PreemptionEvent::decode(bytes).and_then(|event| self.apply_preemption_event(event, input));
-                return self.inputs.extend(input);
-            }
-            Input::Console { console: VolumeResize::CONSOLE, bytes } => {
-                if let Some(resize) = VolumeResize::decode(bytes)
-                    && let Some(volume) = self.libos_config.volumes.iter_mut().find(|volume| volume.slot == resize.slot)
-                {
-                    volume.bytes = volume.bytes.max(resize.image_bytes);
-                }
-            }
-            Input::Console { console: CLOCK_CONSOLE, bytes } => {
-                if let Ok(bytes) = bytes[..].try_into() {
-                    self.libos_config.epoch_ns = u64::from_le_bytes(bytes);
-                }
-            }
-            Input::DiskDone { slot, request, .. } => {
-                self.pending_requests.retain(|pending| (pending.slot, pending.request) != (*slot, *request));
-            }
-            _ => {}
+        if let Input::Console { console: PREEMPTION_CONSOLE, bytes } = &input {
+            let input = PreemptionEvent::decode(bytes).and_then(|event| self.apply_preemption_event(event, &input));
+            return self.inputs.extend(input);
         }
-        self.inputs.push(input.clone());
+        self.observe_input(&input);
+        self.inputs.push(input);
     }
 
     fn take_output(&mut self) -> Option<Output> {
@@ -423,6 +439,7 @@ impl Machine for NativeMachine {
             || self.run.is_some()
             || self.fork_pause.is_some()
             || !self.pool.unwritten.is_empty()
+            || !self.scheduled.is_empty()
     }
 
     fn reboot_count(&self) -> u64 {
@@ -473,6 +490,10 @@ impl Replayable for NativeMachine {
     }
 
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
+        Some(self)
+    }
+
+    fn input_scheduler(&mut self) -> Option<&mut dyn pollux_machine::ScheduleInputs> {
         Some(self)
     }
 }

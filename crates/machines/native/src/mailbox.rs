@@ -147,14 +147,34 @@ impl Mailbox {
 
     /// Stores a message in the common buffer, or in the page of `worker`.
     pub(crate) fn write(&mut self, worker: Option<usize>, message: &impl Serialize) -> io::Result<()> {
+        self.write_with_attachments(worker, message, &[])
+    }
+
+    /// Like [`Mailbox::write`], and stores `attachments` behind the message, without gaps.
+    pub(crate) fn write_with_attachments(
+        &mut self,
+        worker: Option<usize>,
+        message: &impl Serialize,
+        attachments: &[Vec<u8>],
+    ) -> io::Result<()> {
         let (offset, capacity, length) = Self::buffer_of(worker);
         self.buffer.clear();
         let mut writer = MessageWriter { mailbox: self, space: offset..offset + capacity };
         postcard::to_io(message, &mut writer).map_err(|_| invalid("message too long"))?;
         let len = writer.space.start - offset;
+        for attachment in attachments {
+            writer.store(attachment).map_err(|_| invalid("message too long"))?;
+        }
+        let used_bytes = writer.space.start - offset;
         self.memory.word(length).store(len as u32, SeqCst);
-        self.used_bytes = self.used_bytes.max(len);
+        self.used_bytes = self.used_bytes.max(used_bytes);
         Ok(())
+    }
+
+    /// Passes a byte range of the attachments in the common buffer to `read`, without a copy. Only the worker with the
+    /// token may call this.
+    pub(crate) fn with_attached(&self, range: std::ops::Range<usize>, read: impl FnOnce(&[u8])) {
+        self.memory.with_bytes(MESSAGE_OFFSET + self.get(Word::Length) as usize + range.start, range.len(), read);
     }
 
     /// Returns the message that [`Mailbox::write`] has stored. Fails with `InvalidData`.
@@ -249,6 +269,17 @@ mod tests {
         assert_eq!(second.read::<String>(Some(MAX_WORKERS - 1)).expect("read the state"), "state");
         first.set(Word::Length, u32::MAX);
         assert_eq!(second.read::<String>(None).expect_err("reject the length").kind(), io::ErrorKind::InvalidData);
+    }
+
+    #[test]
+    fn attachments_follow_their_message() {
+        let [mut host, mut worker] = pair();
+        host.write_with_attachments(None, &"request", &[vec![1; 5000], vec![], vec![2, 3]]).expect("write the request");
+        assert_eq!(worker.read::<String>(None).expect("read the request"), "request");
+        let mut attached = Vec::new();
+        worker.with_attached(4999..5002, |bytes| attached.extend_from_slice(bytes));
+        assert_eq!(attached, [1, 2, 3]);
+        assert!(host.write_with_attachments(Some(0), &"state", &[vec![0; PAGE as usize]]).is_err());
     }
 
     #[test]

@@ -173,7 +173,7 @@ impl WorkerPool {
     }
 
     fn spawn_first(&mut self, request: &GuestRequest) -> Result<GuestResponse, BuildError> {
-        self.try_send(request)?;
+        self.try_send(request, &[])?;
         self.spawn()?;
         loop {
             self.wait(&[], RESPONSE_TIMEOUT);
@@ -282,6 +282,11 @@ impl WorkerPool {
         self.worker_memory.update(&self.children);
     }
 
+    /// Returns whether no worker has been added since [`WorkerPool::measure_workers`].
+    pub(crate) fn has_measured_all_workers(&self) -> bool {
+        self.worker_memory.page_table_bytes().count() == self.children.len()
+    }
+
     /// Returns the CPU time that a worker has used.
     pub(crate) fn cpu_time(&self, worker: usize) -> Duration {
         self.children.get(worker).map_or(Duration::ZERO, |child| crate::sys::cpu_time(Some(child.id())))
@@ -316,9 +321,9 @@ impl WorkerPool {
         self.placement.set_detached(&self.children, worker, is_detached);
     }
 
-    fn try_send(&mut self, request: &GuestRequest) -> io::Result<()> {
+    fn try_send(&mut self, request: &GuestRequest, attachments: &[Vec<u8>]) -> io::Result<()> {
         self.mailbox.trim(&self.memory);
-        self.mailbox.write(None, request)?;
+        self.mailbox.write_with_attachments(None, request, attachments)?;
         self.requests = self.requests.wrapping_add(1);
         self.checked_at = Instant::now();
         self.placement.update(&self.children, self.checked_at);
@@ -331,8 +336,13 @@ impl WorkerPool {
 
     /// Sends a request. The previous one must have been answered.
     pub(crate) fn send(&mut self, request: &GuestRequest) {
+        self.send_with_attachments(request, &[]);
+    }
+
+    /// Like [`WorkerPool::send`]. See [`Mailbox::write_with_attachments`].
+    pub(crate) fn send_with_attachments(&mut self, request: &GuestRequest, attachments: &[Vec<u8>]) {
         self.wake();
-        self.try_send(request).unwrap_or_else(|error| self.abort(&error.to_string()));
+        self.try_send(request, attachments).unwrap_or_else(|error| self.abort(&error.to_string()));
     }
 
     fn has_response(&self) -> bool {

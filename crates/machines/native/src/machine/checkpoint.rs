@@ -194,6 +194,7 @@ impl TrackChanges for NativeMachine {
         self.clock = Clock { base_icount, base, rate };
         self.pending_requests = pending_requests;
         self.inputs = Default::default();
+        self.scheduled = Default::default();
         self.outputs = Default::default();
         self.computations = Default::default();
         self.hash_request = Default::default();

@@ -15,6 +15,10 @@ use crate::memory_usage::Victim;
 use crate::preemption::max_state_bytes;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// The workers' own memory grows by less than this between two checks. Far below the limit, up to `MAX_SKIPPED_CHECKS`
+/// in a row therefore need not measure it, which takes several syscalls for each worker.
+const WORKER_BYTES_PER_CHECK: u64 = 32 << 20;
+const MAX_SKIPPED_CHECKS: u64 = 20;
 /// After this many kills within `KILL_WINDOW`, as in a fork bomb, the whole workload is killed.
 const MAX_KILLS: usize = 64;
 const KILL_WINDOW: Duration = Duration::from_secs(60);
@@ -76,13 +80,26 @@ impl NativeMachine {
         self.pool.measure_workers();
     }
 
+    /// Checks that the workers run and measures them, unless they cannot have brought the machine near its limit.
+    fn check_workers(&mut self) {
+        let headroom = (self.libos_config.max_memory / 8 * 7).saturating_sub(self.used_bytes());
+        let may_skip = self.skipped_checks < (headroom / WORKER_BYTES_PER_CHECK).min(MAX_SKIPPED_CHECKS);
+        if may_skip && self.pool.has_measured_all_workers() {
+            self.skipped_checks += 1;
+            return;
+        }
+        self.skipped_checks = 0;
+        self.pool.check();
+        self.pool.measure_workers();
+    }
+
     /// Bounds the workers of a machine that replays a log. The primary has bounded everything else.
     pub(super) fn limit_replay_memory(&mut self) {
         if self.readers.is_some() || Instant::now() < self.next_memory_check {
             return;
         }
         self.next_memory_check = Instant::now() + CHECK_INTERVAL;
-        self.pool.measure_workers();
+        self.check_workers();
         if self.used_bytes() > self.libos_config.max_memory {
             self.release_page_tables();
         }
@@ -157,8 +174,7 @@ impl NativeMachine {
         }
         self.next_memory_check = now + CHECK_INTERVAL;
         self.checked_kernel_bytes = self.report.kernel_bytes;
-        self.pool.check();
-        self.pool.measure_workers();
+        self.check_workers();
         let can_restart_cow = self.is_sending_checkpoints() && !self.has_cow_reader();
         let limit = self.limit_bytes(self.pool.cow.is_some() && !can_restart_cow);
         self.is_over_memory_limit = self.used_bytes() > limit;

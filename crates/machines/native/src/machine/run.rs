@@ -152,8 +152,16 @@ impl NativeMachine {
             may_preempt: self.readers == Some(LogReaders::None),
         };
         self.run = Some(Run { until, started, stop_at: started + self.run_limit(started), is_stopping: false });
-        let inputs = self.take_inputs();
-        self.pool.send(&GuestRequest::Run { inputs, options });
+        let mut inputs = self.take_inputs();
+        let mut attachments = Vec::new();
+        for input in &mut inputs {
+            if let Input::DiskDone { data, .. } = input {
+                attachments.push(std::mem::take(data));
+            }
+        }
+        let attached = attachments.iter().map(|data| data.len() as u32).collect();
+        let request = GuestRequest::Run { inputs, attached, scheduled: self.scheduled.clone(), options };
+        self.pool.send_with_attachments(&request, &attachments);
     }
 
     /// Interrupts the worker, and returns the updated run.
@@ -203,6 +211,7 @@ impl NativeMachine {
         if report.steps < self.steps || report.steps > until.max(self.steps) {
             self.pool.abort("invalid step count");
         }
+        self.accept_scheduled(report.applied_inputs as usize, report.steps);
         if report.detached.len() > MAX_DETACHED_THREADS {
             self.pool.abort("too many detached threads");
         }

@@ -6,6 +6,7 @@
 //!
 //! Communication with the host process is in `ipc` and `serve`.
 
+mod inputs;
 mod preempt;
 mod query;
 mod stepping;
@@ -36,6 +37,10 @@ const QUANTUM_STEPS: u64 = 1000;
 /// A run ends at this many outputs, or `MAX_OUTPUT_DELAY_STEPS` after the first, to bound output latency.
 const MAX_OUTPUTS: usize = 64;
 const MAX_OUTPUT_DELAY_STEPS: u64 = 256;
+/// A machine without a backup ends a run at this many frames, if so many steps have passed since its first output.
+/// Otherwise the machine would serve all clients while they wait, and then wait for all of them.
+const BATCH_FRAMES: usize = 8;
+const BATCH_STEPS: u64 = 24;
 /// A run ends when the heap has grown by this fraction of the memory size, so that the host process can react in time.
 const HEAP_STEP_DIVISOR: u64 = 64;
 /// The heap keeps up to this fraction of the memory size on its free lists.
@@ -93,6 +98,7 @@ pub(crate) struct Core {
     /// Outputs not yet sent to the host process.
     outputs: Vec<(Output, Writer)>,
     first_output_step: u64,
+    scheduled: inputs::ScheduledInputs,
     /// The thread that made the last step.
     last_task: Option<TaskId>,
     /// Running hash of all syscall results.
@@ -136,6 +142,7 @@ impl Core {
             detaching: None,
             outputs: Vec::new(),
             first_output_step: 0,
+            scheduled: Default::default(),
             last_task: None,
             result_hash: 0,
         };
@@ -200,6 +207,7 @@ impl Core {
                 .memory_request()
                 .map(|request| MeasurementRequest { space: request.space.map(|space| space.0) }),
             outputs: std::mem::take(&mut self.outputs),
+            applied_inputs: std::mem::take(&mut self.scheduled).applied,
             console_space: self.os.console_input_space() as u64,
             growth_request: self
                 .os
@@ -282,6 +290,9 @@ impl Core {
                     self.os.set_volume_headroom(headroom.slot, headroom.bytes);
                 }
             }
+            Input::DiskDone { slot, request, status, data } => {
+                self.complete_disk_request(*slot, *request, *status, data)
+            }
             _ => self.os.apply(input, self.platform.now()),
         }
     }
@@ -351,6 +362,7 @@ impl Core {
         }
         enter::clear_exit_request();
         loop {
+            let next_input = self.apply_due_inputs();
             if may_preempt && self.is_mid_step && self.state == RunState::Running && self.is_step_due() {
                 self.preempt(None, false, false);
             }
@@ -366,7 +378,7 @@ impl Core {
             if worker != self.platform.holder() {
                 return RunEnd::PassToken(worker);
             }
-            if !self.run_guest(until) {
+            if !self.run_guest(next_input.map_or(until, |icount| icount.min(until))) {
                 return RunEnd::Stop(RunnerStop::Limit);
             }
         }
@@ -407,10 +419,10 @@ impl Core {
             }
             RunState::Blocked | RunState::Running => {}
         }
-        // The clients can work meanwhile if the next thread computes, or is the last that has work.
+        // The clients can work meanwhile if the next thread computes, or if they get enough responses.
         let is_end_of_batch = || {
-            self.os.current_task() != self.last_task
-                && (self.is_cpu_bound() || self.state == RunState::Running && !self.os.has_pending_work())
+            let is_computing = self.os.current_task() != self.last_task && self.is_cpu_bound();
+            is_computing && !self.scheduled.is_replaying() || self.has_batch_of_frames()
         };
         let should_flush = !self.outputs.is_empty()
             && (self.outputs.len() >= MAX_OUTPUTS
@@ -418,6 +430,17 @@ impl Core {
                 || is_end_of_batch());
         let has_grown = heap::live_bytes() > self.max_heap_bytes;
         (should_flush || has_grown || self.platform.steps >= until).then_some(RunnerStop::Limit)
+    }
+
+    /// Returns whether [`BATCH_FRAMES`] frames wait, and the log has no reader. With a backup, each batch also costs a
+    /// message and its acknowledgement, which outweigh the gain.
+    fn has_batch_of_frames(&self) -> bool {
+        let is_frame =
+            |(output, _): &&(Output, Writer)| matches!(output, Output::Packet { .. } | Output::Segments { .. });
+        self.outputs.len() >= BATCH_FRAMES
+            && self.platform.steps.0 - self.first_output_step >= BATCH_STEPS
+            && self.run.is_some_and(|run| run.may_preempt)
+            && self.outputs.iter().filter(is_frame).count() >= BATCH_FRAMES
     }
 
     /// Runs guest code to the next step and handles it. Returns `false` if the host process has interrupted it.

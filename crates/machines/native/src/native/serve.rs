@@ -178,6 +178,21 @@ impl Worker {
         Release::Respond(GuestResponse::Done, holder)
     }
 
+    /// Applies the inputs of [`GuestRequest::Run`].
+    fn apply_with_attachments(&self, core: &mut Core, inputs: &[Input], attached: &[u32]) {
+        let mut lengths = attached.iter();
+        let mut range = 0..0;
+        for input in inputs {
+            if let Input::DiskDone { slot, request, status, .. } = *input {
+                range = range.end..range.end + lengths.next().map_or(0, |&len| len as usize);
+                self.mailbox
+                    .with_attached(range.clone(), |data| core.complete_disk_request(slot, request, status, data));
+            } else {
+                core.apply(input);
+            }
+        }
+    }
+
     /// Returns `None` after starting a run. What is not machine state uses the system allocator.
     fn handle(&mut self, core: &mut Core, request: GuestRequest) -> io::Result<Option<Release>> {
         let apply = |core: &mut Core, inputs: &[Input]| {
@@ -191,12 +206,13 @@ impl Worker {
             GuestRequest::Create { .. } | GuestRequest::Resume => {
                 return Err(io::Error::other("received a request to create a second machine"));
             }
-            GuestRequest::Run { inputs, options } => {
+            GuestRequest::Run { inputs, attached, scheduled, options } => {
                 if options.release_snapshot {
                     self.set_snapshot(0);
                 }
                 with_machine_heap(|| core.start_run(options));
-                apply(core, &inputs);
+                with_machine_heap(|| self.apply_with_attachments(core, &inputs, &attached));
+                with_machine_heap(|| core.schedule_inputs(&scheduled));
                 with_machine_heap(|| core.reschedule());
                 return Ok(None);
             }

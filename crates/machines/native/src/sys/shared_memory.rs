@@ -1,6 +1,6 @@
 //! A mapping of a file that other processes change at any time.
 //!
-//! The mapping is only used through atomics and copies, so its content never has to be valid.
+//! The host process uses the mapping only through atomics and copies, so its content never has to be valid.
 
 use rustix::mm::{MapFlags, ProtFlags};
 use std::fs::File;
@@ -45,6 +45,13 @@ impl SharedMemory {
             from.copy_to_nonoverlapping(to.as_mut_ptr(), len);
             to.set_len(len);
         }
+    }
+
+    /// Passes `len` bytes to `read`. This is for a worker, which trusts the host process not to change them meanwhile.
+    pub(crate) fn with_bytes(&self, offset: usize, len: usize, read: impl FnOnce(&[u8])) {
+        // SAFETY: the range is mapped, and the host process waits for the response. A guest that writes there from a
+        // detached thread could as well write to the worker's heap.
+        read(unsafe { std::slice::from_raw_parts(self.pointer(offset, len), len) });
     }
 
     pub(crate) fn write(&self, offset: usize, from: &[u8]) {

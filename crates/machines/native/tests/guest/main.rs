@@ -31,6 +31,7 @@ const TESTS: &[Test] = &[
     ("rwf_append", syscall_case),
     ("time_stamps_are_virtual_in_all_code", time_stamps_are_virtual_in_all_code),
     ("chunked_run_matches_single_run", chunked_run_matches_single_run),
+    ("scheduled_inputs_act_like_applied_ones", scheduled_inputs_act_like_applied_ones),
     ("restored_machine_continues_like_the_original", restored_machine_continues_like_the_original),
     ("checkpoints_reproduce_the_memory_file", checkpoints::checkpoints_reproduce_the_memory_file),
     ("checkpoint_needs_its_predecessor", checkpoints::checkpoint_needs_its_predecessor),
@@ -161,6 +162,38 @@ fn chunked_run_matches_single_run(_: &str, directory: &Path) {
     assert_eq!(expected.1, Some(0));
     assert_eq!(run(&mut chunked, END, 7), expected);
     assert_eq!((chunked.icount(), digest(&mut chunked)), (single.icount(), digest(&mut single)));
+}
+
+fn scheduled_inputs_act_like_applied_ones(_: &str, directory: &Path) {
+    use pollux_machine::ScheduleInputs;
+    let mut primary = random_syscall_machine(directory);
+    let mut backups = [u64::MAX, 7].map(|steps| (random_syscall_machine(directory), steps));
+    let mut expected = Vec::new();
+    loop {
+        let stop = primary.run(primary.icount().after(31));
+        while let Some(output) = primary.take_output() {
+            if let Output::Console { bytes, .. } = output {
+                expected.extend(bytes);
+            }
+        }
+        let rate = ClockRate::default();
+        let input = match stop {
+            StopReason::Halted => break,
+            StopReason::Idle { wake: Some(time) } => primary.interrupt(false).unwrap_or(Input::Clock { time, rate }),
+            _ => Input::Clock { time: primary.time().after(std::time::Duration::from_micros(900)), rate },
+        };
+        for (backup, _) in &mut backups {
+            assert!(backup.can_schedule(&input));
+            backup.schedule(primary.icount(), input.clone());
+        }
+        primary.apply(&input);
+    }
+    for (mut backup, steps) in backups {
+        assert!(backup.is_mid_step(), "a snapshot would lack the scheduled inputs");
+        assert_eq!(run(&mut backup, END, steps), (String::from_utf8_lossy(&expected).into_owned(), Some(0)));
+        assert!(!backup.is_mid_step());
+        assert_eq!((backup.time(), digest(&mut backup)), (primary.time(), digest(&mut primary)));
+    }
 }
 
 /// Covers both kinds of snapshot: of a machine that has not started, and of a running machine.

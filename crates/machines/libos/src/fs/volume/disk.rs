@@ -79,8 +79,8 @@ pub(crate) struct Disk {
 pub(crate) struct Disks {
     pub(crate) list: Vec<Disk>,
     pub(crate) cache: PageCache,
-    /// Reads whose data, if any, has yet to be copied into the cache.
-    finished_reads: Vec<(Read, Option<Vec<u8>>)>,
+    /// Reads whose waiters have yet to be woken.
+    finished_reads: Vec<(Read, DiskStatus)>,
     in_flight: usize,
     /// A completion, a timer or a request for a commit has not been processed yet.
     needs_poll: bool,
@@ -158,7 +158,16 @@ impl Disk {
 }
 
 impl Libos {
-    pub(crate) fn handle_disk_completion(&mut self, slot: SlotId, request: RequestId, status: DiskStatus, data: &[u8]) {
+    /// Applies an [`pollux_types::Input::DiskDone`]. The data of a read goes straight into the cache.
+    pub fn complete_disk_request(
+        &mut self,
+        slot: SlotId,
+        request: RequestId,
+        status: DiskStatus,
+        data: &[u8],
+        backend: &mut dyn Backend,
+    ) {
+        self.now = self.now.max(backend.now());
         let Some(index) = self.disks.list.iter().position(|disk| disk.slot == slot) else { return };
         let disk = &mut self.disks.list[index];
         let succeeded = status == DiskStatus::Ok;
@@ -175,7 +184,10 @@ impl Libos {
                     self.fail_volume(index, &format!("cannot be read: {reason}"));
                 }
             }
-            (Purpose::Miss(read), _) => self.disks.finished_reads.push((read, succeeded.then(|| data.to_vec()))),
+            (Purpose::Miss(read), _) => {
+                self.disks.cache.fill(read, succeeded.then_some(data), backend);
+                self.disks.finished_reads.push((read, status));
+            }
             (Purpose::Resize(Resize { capacity, image_bytes }), _) if succeeded => {
                 self.config.volumes[index].bytes = self.config.volumes[index].bytes.max(image_bytes);
                 self.resize_volume(slot, capacity, image_bytes);
@@ -270,10 +282,9 @@ impl Libos {
 
     /// Advances each disk's state machine. Must run during a syscall, fault or tick, not while an input is applied.
     pub(crate) fn poll_disks(&mut self, backend: &mut dyn Backend) {
-        for (read, data) in core::mem::take(&mut self.disks.finished_reads) {
-            self.disks.cache.fill(read, data.as_deref(), backend);
+        for (read, status) in core::mem::take(&mut self.disks.finished_reads) {
             self.wake_all(WaitKey::PageCache);
-            if let Some(index) = volume_of(read.ino).filter(|_| data.is_none() && read.extent.pages == 1) {
+            if let Some(index) = volume_of(read.ino).filter(|_| status != DiskStatus::Ok && read.extent.pages == 1) {
                 let name = self.vfs.newest_name(read.ino).unwrap_or_default().1;
                 let name = String::from_utf8_lossy(&name);
                 let offset = read.extent.page * PAGE;

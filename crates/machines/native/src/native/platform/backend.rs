@@ -264,6 +264,13 @@ impl Backend for Platform {
 
     fn write_object(&mut self, id: SharedMemoryId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory> {
         let object = self.objects.get(&id).ok_or(OutOfMemory)?;
+        if id == PAGE_CACHE {
+            let start = object.offset + offset;
+            self.ram.prepare_write(start..start + from.len() as u64).map_err(end_replica)?;
+            if memory::write_page_cache(object.offset..object.offset + object.len, offset, from) {
+                return Ok(());
+            }
+        }
         self.ram.write(object.offset + offset, from).map_err(end_replica)
     }
 

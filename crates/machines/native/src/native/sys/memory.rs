@@ -252,13 +252,30 @@ pub(crate) fn with_page_cache<T>(extent: Range<u64>, range: Range<u64>, read: im
         let len = (extent.end - extent.start) as usize;
         let mode = MapFlags::SHARED | MapFlags::FIXED_NOREPLACE;
         // SAFETY: `FIXED_NOREPLACE` fails if the range is in use, and the mapping is never removed.
-        unsafe { rustix::mm::mmap(addr, len, ProtFlags::READ, mode, file(), extent.start) }.ok().map(|_| extent.clone())
+        unsafe { rustix::mm::mmap(addr, len, ProtFlags::READ | ProtFlags::WRITE, mode, file(), extent.start) }
+            .ok()
+            .map(|_| extent.clone())
     });
     mapped.as_ref().filter(|mapped| mapped.start == extent.start && range.end <= mapped.end - mapped.start)?;
     let start = PAGE_CACHE + range.start as usize;
     let len = range.end.checked_sub(range.start)? as usize;
     // SAFETY: the range is mapped, and only the worker with the token, which is this one, changes the cache.
     Some(read(unsafe { std::slice::from_raw_parts(std::ptr::with_exposed_provenance(start), len) }))
+}
+
+/// Writes `from` at `offset` in the page cache, which lies at `extent` in the file, through this process's mapping. Returns
+/// `false` and writes nothing if a syscall is cheaper, because the pages would fault.
+pub(crate) fn write_page_cache(extent: Range<u64>, offset: u64, from: &[u8]) -> bool {
+    /// The cache fills from its start, and this process has probably used the pages before this offset.
+    static USED_END: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
+    let end = offset + from.len() as u64;
+    if end > USED_END.fetch_max(end, std::sync::atomic::Ordering::Relaxed) || (from.len() as u64) < CHUNK / 2 {
+        return false;
+    }
+    let Some(addr) = with_page_cache(extent, offset..end, |bytes| bytes.as_ptr().addr()) else { return false };
+    // SAFETY: the range is mapped and writable, no reference points into it, and this worker holds the token.
+    unsafe { std::ptr::with_exposed_provenance_mut::<u8>(addr).copy_from(from.as_ptr(), from.len()) };
+    true
 }
 
 /// Reads guest memory directly. The caller must check the memory map, because an unreadable address kills the
