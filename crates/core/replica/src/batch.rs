@@ -3,9 +3,9 @@
 //! Each run wakes the guest's process and then this thread, which costs as much as a small request does. The backup
 //! therefore hands the machine the inputs of many runs at once, each with its icount.
 //!
-//! Invariants: a batch ends before a record that needs this thread, such as a digest or a disk completion. An output hash
-//! and an output barrier are skipped only if the log has a later one, which covers the same outputs. The record after a
-//! batch stays in the log until the machine has reached it, so a takeover waits for the batch.
+//! Invariants: a batch ends before a record that needs this thread, such as a digest or a disk completion. An output
+//! hash and an output barrier are skipped only if the log has a later one, which covers the same outputs. The record
+//! after a batch stays in the log until the machine has reached it, so a takeover waits for the batch.
 
 use crate::host_io::HostIo;
 use crate::standby::Standby;

@@ -17,7 +17,7 @@ use disk::{Disk, Rng};
 use drive::FakeBackend;
 use pollux_libos::container::{MountConfig, MountSource};
 use pollux_libos::{AddressSpaceId, Backend, Libos, NextAction, Regs, VolumeConfig};
-use pollux_types::{Output, VirtTime};
+use pollux_types::{Input, Output};
 use std::collections::BTreeMap;
 
 const OPENAT: u64 = 257;
@@ -107,10 +107,8 @@ impl Machine {
         }
     }
 
-    fn complete(&mut self, completion: pollux_types::Input) {
-        let pollux_types::Input::DiskDone { slot, request, status, data } = completion else {
-            panic!("{completion:?}")
-        };
+    fn complete(&mut self, completion: Input) {
+        let Input::DiskDone { slot, request, status, data } = completion else { panic!("{completion:?}") };
         self.os.complete_disk_request(slot, request, status, &data, &mut self.backend);
     }
 

@@ -1,8 +1,8 @@
 //! The programs that are measured, their loads, and the targets.
 //!
 //! Every server listens on [`PORT`]. One that stores data has it in `/data`, and syncs it as it does by default. Client
-//! scripts get `$HOST`, and a load also gets the number of requests or of seconds, `$N`. It may print lines `NAME VALUE`
-//! with the figures that it has measured: `requests`, `rate` for requests per second, and `p99_us`.
+//! scripts get `$HOST`, and a load also gets the number of requests or of seconds, `$N`. It may print lines
+//! `NAME VALUE` with the figures that it has measured: `requests`, `rate` for requests per second, and `p99_us`.
 
 /// The port that the scripts name.
 pub const PORT: u16 = 8000;

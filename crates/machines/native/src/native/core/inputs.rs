@@ -1,5 +1,4 @@
-//! The inputs that take a short cut: those that a run applies at later steps, and disk completions, whose data is not
-//! copied.
+//! Applies the inputs that are scheduled for later steps of a run, and disk completions.
 
 use super::Core;
 use crate::ipc::ScheduledInput;

@@ -263,8 +263,8 @@ pub(crate) fn with_page_cache<T>(extent: Range<u64>, range: Range<u64>, read: im
     Some(read(unsafe { std::slice::from_raw_parts(std::ptr::with_exposed_provenance(start), len) }))
 }
 
-/// Writes `from` at `offset` in the page cache, which lies at `extent` in the file, through this process's mapping. Returns
-/// `false` and writes nothing if a syscall is cheaper, because the pages would fault.
+/// Writes `from` at `offset` in the page cache, which lies at `extent` in the file, through this process's mapping.
+/// Returns `false` and writes nothing if a syscall is cheaper, because the pages would fault.
 pub(crate) fn write_page_cache(extent: Range<u64>, offset: u64, from: &[u8]) -> bool {
     /// The cache fills from its start, and this process has probably used the pages before this offset.
     static USED_END: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
