@@ -71,13 +71,3 @@ impl ImageConfig {
         read().unwrap_or_default()
     }
 }
-
-/// Returns whether any directory in `archive` has a file called `name`.
-#[must_use]
-pub fn has_file(archive: &[u8], name: &str) -> bool {
-    let mut archive = Archive::new(Cursor::new(archive));
-    let Ok(mut entries) = archive.entries_with_seek() else { return false };
-    entries.any(|entry| {
-        entry.is_ok_and(|entry| entry.path_bytes().rsplit(|&byte| byte == b'/').next() == Some(name.as_bytes()))
-    })
-}

@@ -36,7 +36,7 @@ mod tools;
 mod tree;
 
 pub use architecture::Architecture;
-pub use config::{ImageConfig, ImageHealthCheck, has_file};
+pub use config::{ImageConfig, ImageHealthCheck};
 pub use copy::copy_disk_image;
 pub use import::{import, resize};
 pub use oci::{fuzz_image, fuzz_layer};

@@ -20,9 +20,6 @@ use std::sync::Arc;
 /// The base environment, which the image and the specification extend.
 const DEFAULT_ENV: [&str; 3] =
     ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C.UTF-8", "TERM=xterm"];
-/// The library that identifies a Java virtual machine, and the variable from which it reads options.
-const JVM_LIBRARY: &str = "libjvm.so";
-const JVM_OPTIONS: &str = "JAVA_TOOL_OPTIONS";
 /// The permissions of a tmpfs without `mode`.
 const TMPFS_MODE: u32 = 0o1777;
 
@@ -155,9 +152,6 @@ fn container_config(
     for entry in image.env.into_iter().chain(container.env.clone()) {
         set_variable(&mut env, entry);
     }
-    if pollux_image::has_file(root, JVM_LIBRARY) {
-        configure_jvm(&mut env);
-    }
     let runtime = &container.runtime;
     let capabilities = runtime.capability_changes();
     let limit = |(name, limit): (&String, &spec::Ulimit)| {
@@ -265,18 +259,6 @@ fn argv(container: &Container, image: &ImageConfig) -> Vec<String> {
 fn set_variable(env: &mut Vec<String>, entry: String) {
     env.retain(|old| old.split('=').next() != entry.split('=').next());
     env.push(entry);
-}
-
-/// Adds `-Xbatch`, which makes the JVM compile in the calling thread. Its background compiler would not be
-/// scheduled next to a CPU-bound thread.
-fn configure_jvm(env: &mut Vec<String>) {
-    let old = env.iter().find_map(|entry| entry.strip_prefix(JVM_OPTIONS)?.strip_prefix('='));
-    if old.is_some_and(|options| options.contains("batch") || options.contains("BackgroundCompilation")) {
-        return;
-    }
-    let options = old.map_or_else(|| "-Xbatch".to_owned(), |old| format!("-Xbatch {old}"));
-    set_variable(env, format!("{JVM_OPTIONS}={options}"));
-    tracing::info!("the image has a Java virtual machine; adding -Xbatch to {JVM_OPTIONS}");
 }
 
 #[cfg(test)]
