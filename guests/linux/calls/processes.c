@@ -225,10 +225,9 @@ STEP(1)
         see_data(CHECK(prctl, PR_GET_NAME, POINTER(buffer)) ? 0 : 16);
 }
 
-/* Table: there is no `ARCH_SET_GS`. */
 STEP(2)
 {
-    CHECK(arch_prctl, OR_BAD(ARCH_SET_FS, BAD_COMMAND), OR_BAD(below(99) * PAGE, 1l << 62));
+    CHECK(arch_prctl, OR_BAD(PICK(ARCH_SET_FS, ARCH_SET_GS), BAD_COMMAND), OR_BAD(below(99) * PAGE, 1l << 62));
     see_data(CHECK(arch_prctl, PICK(ARCH_GET_FS, ARCH_GET_GS), POINTER(buffer)) ? 0 : 8);
 }
 

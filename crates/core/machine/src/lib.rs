@@ -23,7 +23,7 @@ mod restore;
 
 pub use cow_snapshot::{CowSnapshot, DeviceState, Inspect, SnapshotChunks};
 pub use difference::Difference;
-pub use machine::{Machine, Preempt, StopReason};
+pub use machine::{GeneratedInput, Machine, Preempt, StopReason};
 pub use memory::{HeapMemory, Memory, MemorySource};
 pub use pages::{PageChange, PageEncoder};
 pub use replay::{LogReaders, Replayable, ScheduleInputs, TrackChanges};

@@ -76,6 +76,14 @@ pub trait Machine {
     fn preemption_mut(&mut self) -> Option<&mut dyn Preempt>;
 }
 
+/// An input that a machine has generated during a run, and has already taken into account.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct GeneratedInput {
+    /// Where the run has started, and where a replica must apply the input.
+    pub icount: Icount,
+    pub input: Input,
+}
+
 /// A machine whose steps can take unbounded time.
 pub trait Preempt {
     /// Returns whether the last run returned in the middle of a long step. No input may be applied until a
@@ -84,6 +92,14 @@ pub trait Preempt {
 
     /// Ends that run soon, because an input waits.
     fn request_stop(&mut self);
+
+    /// Lets the guest's clock follow the host's during the next [`Machine::run`], given that it should show `time` now.
+    /// The caller must then log the results of [`Preempt::take_generated_input`].
+    fn follow_host_clock(&mut self, time: VirtTime);
+
+    /// Takes the oldest generated input. It must precede all records with a later icount in the log, and must not be applied
+    /// to this machine. [`Machine::is_mid_step`] holds while there is one.
+    fn take_generated_input(&mut self) -> Option<GeneratedInput>;
 
     /// Returns whether a thread other than the running one is between two steps. A state digest leaves such a thread
     /// out, but a snapshot must wait until [`Preempt::interrupt`] with `force` has preempted it.

@@ -25,7 +25,7 @@ use crate::{HaltCause, MAX_EVENTS_PER_STEP, NextStep, Outcome, ReplicaConfig};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::time::Duration;
-use pollux_machine::{Replayable, StopReason};
+use pollux_machine::{Preempt, Replayable, StopReason};
 use pollux_protocol::{HostTime, Message, Primary, PrimaryCommand, RunMode, Strategy};
 use pollux_types::{
     DiskAction, DiskStatus, Generation, Icount, Output, RecordBody, RequestId, SlotId, VirtTime, WALL_CLOCK_PERIOD_NS,
@@ -143,6 +143,8 @@ impl<M: Replayable> Active<M> {
 
     /// Runs one iteration: handles events, delivers input, runs a time slice, then sends the log and releases outputs.
     pub fn step(&mut self, io: &mut impl HostIo) -> NextStep {
+        // The caller may have ended a run since the last iteration.
+        self.log_generated_inputs(io);
         let next = match self.handle_events(io) {
             Ok(now) => self.step_machine(io, now),
             Err(next) => next,
@@ -435,6 +437,14 @@ impl<M: Replayable> Active<M> {
                 || is_between_steps(&self.machine))
     }
 
+    /// Logs the inputs that the machine has generated in its last run, at the icount at which that run has started.
+    fn log_generated_inputs(&mut self, io: &mut impl HostIo) {
+        while let Some(generated) = self.machine.preemption_mut().and_then(Preempt::take_generated_input) {
+            let record = self.protocol.append_record(generated.icount, RecordBody::Input(generated.input));
+            io.append_to_recording(&record, None);
+        }
+    }
+
     /// Logs this host's time if the last such record is too old, so that a restore can find an instant.
     fn log_wall_clock(&mut self, io: &mut impl HostIo) {
         if self.config.pacing != Pacing::Virtual
@@ -496,7 +506,11 @@ impl<M: Replayable> Active<M> {
         let until = self.protocol.strategy().run_limit(from, slice_end);
         assert!(from <= until && until <= slice_end, "a strategy only shortens a time slice");
         loop {
+            if let Some(preemption) = self.machine.preemption_mut().filter(|_| self.config.pacing == Pacing::RealTime) {
+                preemption.follow_host_clock(self.pacer.target_time(io.now()));
+            }
             let stop = self.machine.run(until);
+            self.log_generated_inputs(io);
             let mut is_urgent = false;
             while let Some(output) = self.machine.take_output() {
                 is_urgent |= matches!(

@@ -33,9 +33,9 @@ const SAMPLE_WEIGHT: u64 = 2;
 const MIN_SAMPLE_STEPS: u64 = 1000;
 /// Range to which samples are clamped, in picoseconds per step.
 const PS_PER_STEP_RANGE: core::ops::RangeInclusive<u64> = 50..=10_000_000;
-/// Assumed time per step when syscalls are too sparse to measure. Programs misbehave if they read the same
-/// microsecond ten times.
-const SPARSE_PS_PER_STEP: u64 = 500_000;
+/// The most time for a step of a native workload. Its clock catches up when it is read, but could not go back. It is also
+/// the time when steps are too sparse to measure: programs misbehave if they read the same microsecond over ten times.
+const MAX_VARIABLE_PS_PER_STEP: u64 = 125_000;
 /// Assumed speed before the first sample: 100 million steps per second.
 const INITIAL_PS_PER_STEP: u64 = 10_000;
 
@@ -68,6 +68,8 @@ pub struct Pacer {
     has_target_jumped: bool,
     /// The target has been compared with this host's wall clock.
     is_synchronized: bool,
+    /// A step can take unbounded time.
+    has_variable_steps: bool,
 }
 
 impl Pacer {
@@ -86,6 +88,7 @@ impl Pacer {
             adjusted_virt_time: virt,
             has_target_jumped: false,
             is_synchronized: false,
+            has_variable_steps: false,
         }
     }
 
@@ -142,6 +145,7 @@ impl Pacer {
     /// Returns a clock adjustment if one is due for a busy guest whose clock shows `virt`. `has_variable_steps` is set
     /// if a step can take unbounded time, as in a native workload.
     pub fn poll_adjustment(&mut self, now: HostTime, virt: VirtTime, has_variable_steps: bool) -> Option<Input> {
+        self.has_variable_steps = has_variable_steps;
         let spent = now.since(self.adjusted_at);
         let virt_elapsed = virt.since(self.adjusted_virt_time);
         let is_due = self.has_target_jumped || spent.max(virt_elapsed) >= ADJUST_INTERVAL;
@@ -150,7 +154,7 @@ impl Pacer {
         }
         self.add_speed_sample(spent);
         if has_variable_steps && self.steps < MIN_SAMPLE_STEPS {
-            self.samples = [SPARSE_PS_PER_STEP; 3];
+            self.samples = [MAX_VARIABLE_PS_PER_STEP; 3];
         }
         let target = self.target_time(now);
         // A computing native workload takes no steps, so no rate could close the gap.
@@ -187,7 +191,8 @@ impl Pacer {
     fn expected_ps_per_step(&self) -> u64 {
         let [newest, b, c] = self.samples;
         let median = newest.min(b).max(newest.max(b).min(c));
-        newest.min(median)
+        let max = if self.has_variable_steps { MAX_VARIABLE_PS_PER_STEP } else { u64::MAX };
+        newest.min(median).min(max)
     }
 
     /// Returns an adjustment that continues from `time` at a rate that closes the gap to host time.

@@ -187,6 +187,24 @@ pub trait Backend {
     /// Creates a zeroed object or resizes an existing one. `len` is a multiple of 4096.
     fn resize_object(&mut self, object: SharedMemoryId, len: u64) -> Result<(), OutOfMemory>;
 
+    /// Writes bytes from offset `_image_offset` of the root image to the start of a new object. These bytes never change,
+    /// so a backend may copy them when they are accessed.
+    fn load_object_from_image(
+        &mut self,
+        object: SharedMemoryId,
+        _image_offset: u64,
+        from: &[u8],
+    ) -> Result<(), OutOfMemory> {
+        self.write_object(object, 0, from)
+    }
+
+    /// Zeroes and frees whole pages of an object, which may lie beyond its end. Until [`Backend::page_in`], guest code that
+    /// accesses them faults, and this crate accesses them only with [`Backend::write_object`].
+    fn page_out(&mut self, object: SharedMemoryId, ranges: &[Range<u64>]) -> Result<(), OutOfMemory>;
+
+    /// Lets guest code access whole pages of an object again.
+    fn page_in(&mut self, object: SharedMemoryId, range: Range<u64>);
+
     /// Reads from a shared object.
     fn read_object(&mut self, object: SharedMemoryId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory>;
 

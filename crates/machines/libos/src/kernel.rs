@@ -4,7 +4,7 @@
 //! task wakes, the syscall runs again from the start and either completes or blocks again. Each syscall is
 //! therefore one function, with no suspended stack.
 
-use crate::abi::Regs;
+use crate::abi::{Errno, Regs};
 use crate::backend::{AddressSpaceId, Backend, Fault, FaultKind, SharedMemoryId, TaskId};
 use crate::config::{CLOCK_CONSOLE, LibosConfig, ORBIT_CONSOLE};
 use crate::exec_agent::AGENT_CONSOLE;
@@ -25,6 +25,7 @@ use crate::ipc::msg::MessageQueues;
 use crate::ipc::sem::Semaphores;
 use crate::ipc::shm::Segments;
 use crate::mm::address_space::{AddressSpace, Backing, SharedObject};
+use crate::mm::libraries::LibraryAddresses;
 use crate::mm::usage::MemoryState;
 use crate::net::socket::Sockets;
 use crate::procfs::{random_uuid, system_files};
@@ -101,6 +102,7 @@ pub struct Libos {
     pub(crate) timers: Timers,
     pub(crate) eventfds: Table<EventFd, EventFdId>,
     pub(crate) memory: MemoryState,
+    pub(crate) libraries: LibraryAddresses,
     /// What all threads have used, excluding the CPU time since `quantum_start`.
     pub(crate) usage: Usage,
     /// What the running thread has read and written since it was last charged.
@@ -176,6 +178,7 @@ impl Libos {
             timers: Timers::default(),
             eventfds: Table::default(),
             memory: MemoryState::default(),
+            libraries: LibraryAddresses::default(),
             usage: Usage::default(),
             uncharged_io: IoCounts::default(),
             load: LoadAverage::default(),
@@ -225,14 +228,21 @@ impl Libos {
         self.schedule(regs, backend)
     }
 
-    /// Delivers a fault of the running task as a signal.
+    /// Handles a fault of the running task: grows its stack, pages a file in, or delivers a signal.
     pub fn fault(&mut self, mut fault: Fault, regs: &mut Regs, backend: &mut dyn Backend) -> NextAction {
         self.advance_time(backend);
         let process = self.current.and_then(|id| self.processes.get(&self.process_of(id.0)));
-        if let (FaultKind::Page(_), Some(process)) = (fault.kind, process)
-            && self.grow_down(process.space, fault.addr, process.limits.soft(RLIMIT_STACK), backend)
-        {
-            return self.schedule(regs, backend);
+        if let (FaultKind::Page(access), Some(process)) = (fault.kind, process) {
+            let space = process.space;
+            if self.grow_down(space, fault.addr, process.limits.soft(RLIMIT_STACK), backend) {
+                return self.schedule(regs, backend);
+            }
+            match self.page_in_after_fault(space, fault.addr, access, backend) {
+                None => {}
+                Some(Ok(())) => return self.schedule(regs, backend),
+                Some(Err(Errno::WAIT_FOR_DISK)) => return self.wait_for_page(regs, backend),
+                Some(Err(_)) => fault.kind = FaultKind::BeyondEof,
+            }
         }
         let mapped = self.mapped_at(fault.addr).filter(|_| matches!(fault.kind, FaultKind::Page(_)));
         if mapped == Some(Backing::BeyondEof) {
@@ -241,6 +251,18 @@ impl Libos {
         if let Some(id) = self.current {
             signal::force_signal(self, id, SigInfo::from_fault(fault, mapped.is_some()));
         }
+        self.schedule(regs, backend)
+    }
+
+    /// Blocks the running task until the page cache has changed. It then repeats the instruction that has faulted.
+    fn wait_for_page(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> NextAction {
+        if let Some(mut ctx) = SyscallContext::new(self, regs, backend)
+            && !ctx.has_signal()
+        {
+            ctx.enqueue_waiter(WaitKey::PageCache);
+            self.deschedule(regs, TaskState::Blocked);
+        }
+        self.issue_requests();
         self.schedule(regs, backend)
     }
 
@@ -356,8 +378,9 @@ impl Libos {
     #[must_use]
     pub fn cache_bytes(&self) -> u64 {
         let resident = self.vfs.volumes.iter().flat_map(|volume| &volume.resident);
-        let sizes = resident.filter_map(|&ino| Some(self.vfs.stat(ino).ok()?.size));
-        sizes.fold(self.disks.cache.bytes(), u64::saturating_add)
+        let pinned = resident.filter(|&&ino| !self.disks.paging.is_paged(ino));
+        let sizes = pinned.filter_map(|&ino| Some(self.vfs.stat(ino).ok()?.size));
+        sizes.fold(self.disks.cache.bytes() + self.paged_bytes(), u64::saturating_add)
     }
 
     /// Returns the machine config.
@@ -411,6 +434,14 @@ impl Libos {
         let mut bytes = alloc::vec![0; len];
         self.random.fill(&mut bytes);
         bytes
+    }
+
+    /// Returns the next byte of that stream, without allocating.
+    #[inline]
+    pub fn random_byte(&mut self) -> u8 {
+        let mut byte = [0];
+        self.random.fill(&mut byte);
+        byte[0]
     }
 
     pub(crate) fn push_trace(&mut self, line: String) {

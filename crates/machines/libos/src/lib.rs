@@ -120,7 +120,7 @@ mod tty;
 mod wait_queue;
 
 #[cfg(target_arch = "x86_64")]
-pub use abi::{Errno, Regs};
+pub use abi::{Errno, RESERVED_ADDRESSES, Regs, USER_ADDRESSES};
 #[cfg(target_arch = "x86_64")]
 pub use backend::{
     Access, AddressSpaceId, Backend, Fault, FaultKind, FileReader, MapChange, OutOfMemory, PAGE_CACHE, Protection,

@@ -150,6 +150,9 @@ impl Libos {
         let is_object = |vma: &&Vma| matches!(vma.backing, Backing::Shared(..) | Backing::CopyOnWrite(..));
         let objects = self.spaces.get(&space)?.vmas.iter().map(|(_, vma)| vma).filter(is_object);
         let files: Vec<Ino> = objects.map(|vma| vma.file.map(|(ino, _)| ino)).collect::<Option<_>>()?;
+        if files.iter().any(|&ino| self.disks.paging.is_paged(ino)) {
+            return None;
+        }
         let may_write = |vma: &Vma| vma.is_shared() && !vma.deny_write;
         let mut mapped = self.spaces.values().flat_map(|space| space.vmas.iter()).filter(|(_, vma)| may_write(vma));
         let mut open = self.files.iter().filter(|(_, file)| is_writable(file.flags));

@@ -144,6 +144,16 @@ impl Machine {
         bytes
     }
 
+    /// Maps a file as shared and writable, and lets a syscall access each page, since this backend has no faults.
+    fn map_and_page_in(&mut self, fd: u64, len: u64) -> u64 {
+        const TIME: u64 = 201;
+        let start = self.syscall(MMAP, &[0, len, 3, 1, fd, 0]) as u64;
+        for addr in (start..start + len).step_by(4096) {
+            assert!(self.syscall(TIME, &[addr]) >= 0);
+        }
+        start
+    }
+
     fn open(&mut self, name: &str, flags: u64) -> i64 {
         let name = self.copy_path_to_guest(0, name);
         self.syscall(OPENAT, &[AT_FDCWD, name, flags, 0o644])
@@ -358,7 +368,7 @@ fn msync_makes_mapped_writes_durable() {
     let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
     let fd = machine.open("/data/map", O_RDWR_CREAT) as u64;
     assert_eq!(machine.syscall(FTRUNCATE, &[fd, 10_000]), 0);
-    let at = machine.syscall(MMAP, &[0, 10_000, 3, 1, fd, 0]) as u64;
+    let at = machine.map_and_page_in(fd, 10_000);
     assert_eq!(machine.syscall(MSYNC, &[at, 4096, 4]), 0);
     let object = pollux_libos::SharedMemoryId(1);
     machine.backend.write_object(object, 5000, b"by memory").expect("write to the mapping");
@@ -374,7 +384,7 @@ fn mapped_writes_are_flushed_in_background() {
     let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
     let fd = machine.open("/data/map", O_RDWR_CREAT) as u64;
     assert_eq!(machine.syscall(FTRUNCATE, &[fd, 10_000]), 0);
-    machine.syscall(MMAP, &[0, 10_000, 3, 1, fd, 0]);
+    machine.map_and_page_in(fd, 10_000);
     // In the second round, only the mapped page changes.
     for content in [b"by habit!", b"by memory"] {
         machine.backend.write_object(pollux_libos::SharedMemoryId(1), 5000, content).expect("write to the mapping");

@@ -8,6 +8,7 @@
 //! A *step* is one syscall or trap. The step count is the workload's logical clock.
 
 use crate::changes::CowBounds;
+use crate::clock_advance::ClockAdvance;
 use crate::config::MachineConfig;
 use crate::memory_usage::Victim;
 use crate::output_hash::Writer;
@@ -26,6 +27,8 @@ pub(crate) struct RunOptions {
     pub(crate) stop_dirty_tracking: bool,
     /// The log has no reader, so a thread may be preempted between two steps without a record.
     pub(crate) may_preempt: bool,
+    /// The host's `CLOCK_MONOTONIC` at virtual time 0, modulo 2^64, if the guest's clock should follow it.
+    pub(crate) clock_origin_ns: Option<u64>,
 }
 
 /// An input that a run applies when it reaches a step.
@@ -138,6 +141,9 @@ pub(crate) struct DetachedThread {
 pub(crate) struct RunReport {
     pub(crate) reason: RunnerStop,
     pub(crate) steps: Icount,
+    /// The last step that has changed the clock, and its time.
+    pub(crate) clock_base: (Icount, VirtTime),
+    pub(crate) clock_advances: Vec<ClockAdvance>,
     pub(crate) computation: Option<Computation>,
     pub(crate) detached: Vec<DetachedThread>,
     /// The running thread has neither blocked nor sent a frame for some time.
@@ -151,6 +157,9 @@ pub(crate) struct RunReport {
     pub(crate) needs_worker: bool,
     /// Upper bound on the memory that holds copies of volumes and of the root image.
     pub(crate) cache_bytes: u64,
+    /// The memory of mapped files that can be paged out, and its limit.
+    pub(crate) paged_bytes: u64,
+    pub(crate) paging_limit: u64,
     /// The memory of the objects that the guest has created in the library OS, including its files.
     pub(crate) kernel_bytes: u64,
     /// The threads of all processes.
@@ -179,6 +188,7 @@ pub(crate) struct MeasurementRequest {
 
 /// A response from a worker.
 #[derive(Debug, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each run an allocation")]
 pub(crate) enum GuestResponse {
     Created {
         cpu: Vec<u8>,

@@ -21,6 +21,7 @@
 //! The two `sys` modules hold all `unsafe` code.
 
 mod changes;
+mod clock_advance;
 mod config;
 mod image;
 mod ipc;
@@ -45,6 +46,7 @@ mod worker_memory;
 /// Code that runs in the guest process. It requires an x86-64 host.
 #[cfg(target_arch = "x86_64")]
 mod native {
+    mod clock;
     pub(crate) mod code;
     pub(crate) mod core;
     pub(crate) mod counter;
@@ -54,6 +56,7 @@ mod native {
     pub(crate) mod platform;
     pub(crate) mod serve;
     pub(crate) mod sys;
+    mod unfilled;
 }
 
 pub use image::Image;
@@ -84,6 +87,7 @@ pub fn fuzz_mailbox(bytes: &[u8]) {
 #[doc(hidden)]
 pub fn fuzz_decoders(bytes: &[u8]) {
     let _ = changes::Pages::decode(bytes.into());
+    let _ = clock_advance::decode(bytes);
     let _ = (preemption::PreemptionEvent::decode(bytes), preemption::PageHashes::decode(bytes));
     #[cfg(target_arch = "x86_64")]
     for position in patched_positions(bytes).0 {

@@ -37,8 +37,8 @@ use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
 use pollux_libos::{CLOCK_CONSOLE, LibosConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
 use pollux_machine::LogReaders;
 use pollux_machine::{
-    CowSnapshot, Difference, Inspect, Machine, MachineLayout, MemorySource, Preempt, Replayable, Restore, StopReason,
-    TrackChanges,
+    CowSnapshot, Difference, GeneratedInput, Inspect, Machine, MachineLayout, MemorySource, Preempt, Replayable,
+    Restore, StopReason, TrackChanges,
 };
 use pollux_types::{
     Clock, ConsoleId, Digest, DiskOp, DiskRequest, Icount, Input, Output, OutputHash, SlotId, VirtTime,
@@ -80,6 +80,10 @@ pub struct NativeMachine {
     readers: Option<LogReaders>,
     steps: Icount,
     clock: Clock,
+    /// See [`crate::ipc::RunOptions::clock_origin_ns`]. It applies to the next call of [`Machine::run`] only.
+    clock_origin_ns: Option<u64>,
+    /// The inputs that runs have generated, and that are not in the log yet.
+    generated_inputs: VecDeque<GeneratedInput>,
     /// The state after the last run, without its outputs, and updated for the inputs since.
     report: RunReport,
     run: Option<run::Run>,
@@ -189,6 +193,8 @@ impl NativeMachine {
             readers: None,
             steps: Icount(0),
             clock: Clock::default(),
+            clock_origin_ns: None,
+            generated_inputs: VecDeque::new(),
             // Without room from the start, the end of the input would overtake the input.
             report: RunReport { console_space: pollux_libos::CONSOLE_INPUT_BYTES as u64, ..RunReport::default() },
             run: None,
@@ -314,6 +320,7 @@ impl NativeMachine {
             Input::Console { console: MEMORY_CONSOLE, bytes } => match MemoryEvent::decode(bytes) {
                 Some(MemoryEvent::Measured { .. }) => self.report.memory_request = None,
                 Some(MemoryEvent::Pressure { is_short }) => self.report.is_memory_short = is_short,
+                Some(MemoryEvent::PagingLimit { bytes }) => self.report.paging_limit = bytes,
                 _ => {}
             },
             Input::Console { console: VolumeResize::CONSOLE, bytes } => {
@@ -437,6 +444,7 @@ impl Machine for NativeMachine {
     fn is_mid_step(&self) -> bool {
         self.report.computation.is_some()
             || self.run.is_some()
+            || !self.generated_inputs.is_empty()
             || self.fork_pause.is_some()
             || !self.pool.unwritten.is_empty()
             || !self.scheduled.is_empty()

@@ -31,11 +31,11 @@ pub(crate) const PRESERVED: u64 = 1 << 62;
 pub(crate) const PRESERVED_FLAGS: u64 = PRESERVED + END;
 const FILE_BYTES: u64 = PRESERVED_FLAGS + END / CHUNK;
 
-/// Where a worker has the runner, the heap and the root image, because the heap points to all three. They lie above guest
-/// memory, and below 0x5555_5555_4000, from where on Linux places the launcher at random.
-pub(crate) const RUNNER_ADDRESS: u64 = 0x5100_0000_0000;
-pub(crate) const HEAP_ADDRESS: u64 = 0x5200_0000_0000;
-pub(crate) const ROOT_ADDRESS: u64 = 0x5300_0000_0000;
+/// Where a worker has the runner, the heap and the root image, because the heap points to all three. They lie in the
+/// addresses that the library OS reserves, and below 0x5555_5555_4000, from where on Linux places the launcher.
+pub(crate) const RUNNER_ADDRESS: u64 = 0x5500_0000_0000;
+pub(crate) const HEAP_ADDRESS: u64 = 0x5501_0000_0000;
+pub(crate) const ROOT_ADDRESS: u64 = 0x5512_0000_0000;
 
 pub(crate) const PAGE: u64 = 4096;
 /// Granularity of copy-on-write during a snapshot.

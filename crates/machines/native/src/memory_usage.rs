@@ -29,6 +29,8 @@ pub(crate) enum MemoryEvent {
     KillAll,
     /// Makes the library OS refuse new objects, or accept them again.
     Pressure { is_short: bool },
+    /// Sets how much memory the mapped files of volumes may use.
+    PagingLimit { bytes: u64 },
 }
 
 impl MemoryEvent {

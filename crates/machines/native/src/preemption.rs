@@ -46,6 +46,8 @@ const NS_PER_BYTE: u32 = 10;
 const FAULT_COST: Duration = Duration::from_micros(10);
 /// Hashing starts when the thread has computed for about half the time that it takes.
 const HASHED_BYTES_PER_NS: u64 = 8;
+/// A comparison also waits until the backup has replayed its log. Most computations end by themselves in less time.
+const MIN_TIME_BEFORE_COMPARISON: Duration = Duration::from_millis(30);
 /// Dirty tracking and costly counters stay for this long after they were last needed.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);
 /// A counter has not helped if the state is logged again within this time.
@@ -165,6 +167,7 @@ pub(crate) fn max_state_bytes(compute_time: Duration) -> u64 {
 pub(crate) fn max_dirty_bytes(compute_time: Duration, readers: LogReaders) -> u64 {
     let ns = compute_time.as_nanos() as u64;
     match readers {
+        LogReaders::Backup if compute_time < MIN_TIME_BEFORE_COMPARISON => SMALL_STATE_BYTES,
         LogReaders::Backup => ns.saturating_mul(HASHED_BYTES_PER_NS),
         _ if compute_time >= LONG_TIME_SLICE => max_state_bytes(compute_time),
         _ => SMALL_STATE_BYTES.max(ns / u64::from(NS_PER_BYTE)),

@@ -20,8 +20,8 @@
 
 #define PAGE 4096L
 #define STUBS 0x60000L
-#define LIBRARY_OS 0x520000000000L
-#define ROOT_IMAGE 0x530000000000L
+#define LIBRARY_OS 0x550100000000L
+#define ROOT_IMAGE 0x551200000000L
 #define MAILBOX ((1L << 61) + (1L << 39))
 #define must(what) ((what) ? (void)0 : (printf("line %d: %s\n", __LINE__, #what), exit(9)))
 
@@ -83,14 +83,12 @@ static void odd_places(void)
     must(WTERMSIG(status_of_child()) == SIGSEGV);
 }
 
-/* Offsets in the context that GS points to, which native/sys/enter.rs asserts. */
-enum { HOST_STACK = 696, HOST_PC = 704 };
+/* The address of a worker's context, and offsets in it, which native/sys/enter.rs asserts. */
+enum { CONTEXT = 0x5f000, HOST_STACK = 696, HOST_PC = 704 };
 
 static char *context_pointer(long offset)
 {
-    char *pointer;
-    asm volatile("mov %%gs:(%1), %0" : "=r"(pointer) : "r"(offset));
-    return pointer;
+    return *(char *volatile *)(CONTEXT + offset);
 }
 
 /* Makes a syscall from the worker's own code, for which seccomp has other rules than for the guest's. */
@@ -152,9 +150,9 @@ static void large_transfers(void)
 static int worker_index(void)
 {
     char *text = context_pointer(HOST_STACK);
-    while (memcmp(text, "exe\0guest-process", 18))
+    while (memcmp(text, "\0guest-process", 15))
         text++;
-    return atoi(text + 18);
+    return atoi(text + 15);
 }
 
 /* Continues in a child that has a worker of its own. */

@@ -153,3 +153,29 @@ fn cpu_model_and_rdrand_are_deterministic() {
     let line = output.lines().find(|line| line.starts_with("sse4.2 1, avx 0, xcr0 3, drawn"));
     assert!(line.is_some_and(|line| replay_output.contains(line)), "{output}\n{replay_output}");
 }
+
+#[test]
+fn processes_share_a_program_that_is_large_beside_the_memory() {
+    const SOURCE: &str = r#"
+        #include <stdio.h>
+        #include <string.h>
+        #include <sys/wait.h>
+        #include <unistd.h>
+        static const char table[24 << 20] = {1};
+        // Each process reads the table, and waits for the next, which executes the program again.
+        int main(int argc, char **argv) {
+            long sum = 0;
+            for (long at = 0; at < sizeof table; at += 4096) sum += *(volatile const char *)&table[at];
+            char depth[16] = "x";
+            int status = 0;
+            if (argc > 1) strcat(depth, argv[1]);
+            if (strlen(depth) < 8 && !fork()) return execl("/proc/self/exe", "large", depth, NULL);
+            usleep(20000);
+            wait(&status);
+            return sum != 1 || status || (argc == 1 && puts("shared") < 0);
+        }"#;
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let program = crate::programs::compile_with_libc(temp.path(), "large", SOURCE).display().to_string();
+    let (status, output) = pollux(temp.path(), &["run", "--memory=32M", "--", &program]);
+    assert!(status == Some(0) && output.contains("shared"), "{status:?}: {output}");
+}

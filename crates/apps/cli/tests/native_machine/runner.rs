@@ -87,6 +87,18 @@ fn workers_share_the_library_os_without_the_personality_syscall() {
     eventually("a second worker runs", || process.log().contains("in another worker").then_some(()));
 }
 
+/// With a huge stack limit, as with many random bits, the host's kernel places libraries at the guest's addresses.
+#[test]
+fn launcher_moves_away_from_the_addresses_of_the_guest() {
+    let guest = Guest::new();
+    let raise_limit = strings(&["/bin/sh", "-c", r#"ulimit -s "$(ulimit -H -s)" && exec "$0" "$@""#]);
+    for restriction in [Vec::new(), strings(&[&guest.path("guest"), "without_personality"])] {
+        let process =
+            guest.start_with(&[raise_limit.clone(), restriction].concat(), "move_to_another_worker", &["run"]);
+        eventually("a second worker runs", || process.log().contains("in another worker").then_some(()));
+    }
+}
+
 #[test]
 fn stored_image_is_mapped_and_no_workload_can_change_it() {
     let guest = Guest::new();

@@ -55,6 +55,37 @@ fn random_operations_give_the_same_files_as_on_linux_on_both_replicas() {
 }
 
 #[test]
+fn mapped_file_larger_than_memory_is_paged_on_both_replicas() {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let dir = temp.path();
+    let program = compile_with_libc(dir, "paging", include_str!("paging.c")).display().to_string();
+    let volume = |image: &str| format!("{}:/data,size=256M", path_in(dir, image));
+    let flags = |image| {
+        let console = format!("file={program}.{image}");
+        strings(&[
+            "--memory=40M",
+            "--console",
+            &console,
+            "--digest-interval=50ms",
+            "-v",
+            &volume(image),
+            "--",
+            &program,
+        ])
+    };
+    let (mut backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags("b.img"));
+    let mut primary = HostConfig::default().start_primary(dir, &listen, &flags("a.img"));
+    let status = primary.wait(4 * TIMEOUT).expect("the program ends");
+    assert!(status.success(), "{status}: {}\n{}", shell(dir, "cat paging.a.img"), primary.log());
+    backup.expect_exit(0);
+    let output = run_ok(
+        dir,
+        &["run", "--memory=40M", "--allow-stale-disk=vm@1", "-v", &volume("b.img"), "--", &program, "check"],
+    );
+    assert!(output.contains("passed"), "{output}");
+}
+
+#[test]
 fn image_gives_space_back() {
     const REWRITE: &str = r#"
         #include <fcntl.h>

@@ -20,7 +20,7 @@ impl Database<'_> {
     fn flags(&self, name: &str) -> Vec<String> {
         let volume = format!("{}.img:/data,size={}M", path_in(self.dir, name), self.rows / 100 + 2048);
         // Each process of a parallel query would have its own copy of LLVM.
-        let script = format!("{SCRIPT} -c jit=off -c wal_level=minimal -c max_wal_senders=0");
+        let script = format!("{SCRIPT} -c wal_level=minimal -c max_wal_senders=0");
         let flags = ["--memory", "512M", "--net", "cluster", "--rootfs", &self.root, "-u", "65534:65534"];
         [strings(&flags), strings(&["--stop-signal", "INT", "-v", &volume, "--", "bash", "-ec", &script])].concat()
     }

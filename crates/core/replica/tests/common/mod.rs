@@ -150,6 +150,10 @@ impl Preempt for FakeMachine {
         false
     }
     fn request_stop(&mut self) {}
+    fn follow_host_clock(&mut self, _time: VirtTime) {}
+    fn take_generated_input(&mut self) -> Option<pollux_machine::GeneratedInput> {
+        None
+    }
     fn has_detached_threads(&self) -> bool {
         false
     }

@@ -65,8 +65,11 @@ pub(crate) const KERNEL_VERSION: &str = "#1 SMP PREEMPT_DYNAMIC";
 pub(crate) const MACHINE: &str = "x86_64";
 /// `AT_HWCAP`: CPUID.1:EDX of the baseline x86-64 (fpu, tsc, cx8, cmov, mmx, fxsr, sse, sse2).
 pub(crate) const HWCAP: u64 = 1 | 1 << 4 | 1 << 8 | 1 << 15 | 0b111 << 23 | 1 << 26;
-/// Addresses that the guest may map. `pollux-native` uses the addresses below and above.
-pub(crate) const USER_ADDRESSES: Range<u64> = 0x10_0000..0x5000_0000_0000;
+/// The addresses that the guest may map, apart from [`RESERVED_ADDRESSES`]. A backend may use those below and above.
+pub const USER_ADDRESSES: Range<u64> = 0x10_0000..0x7ef0_0000_0000;
+/// The addresses among [`USER_ADDRESSES`] that belong to the backend. Linux loads executables there, so programs with a
+/// fixed layout, such as those built with a sanitizer, avoid them.
+pub const RESERVED_ADDRESSES: Range<u64> = 0x5500_0000_0000..0x5680_0000_0000;
 /// Load address of position-independent executables, within a 32-bit jump of fixed-address executables.
 pub(crate) const PIE_BASE: u64 = 0x4000_0000;
 
@@ -121,5 +124,13 @@ impl Regs {
 
     pub(crate) fn set_thread_pointer(&mut self, pointer: u64) {
         self.general[x86_64::FS_BASE] = pointer;
+    }
+
+    pub(crate) fn gs_base(&self) -> u64 {
+        self.general[x86_64::GS_BASE]
+    }
+
+    pub(crate) fn set_gs_base(&mut self, base: u64) {
+        self.general[x86_64::GS_BASE] = base;
     }
 }

@@ -9,6 +9,7 @@ pub(super) const RSI: usize = 6;
 pub(super) const RDI: usize = 7;
 pub(super) const FLAGS: usize = 16;
 pub(super) const FS_BASE: usize = 17;
+pub(super) const GS_BASE: usize = 18;
 pub(super) const ARGUMENTS: [usize; 6] = [RDI, RSI, RDX, 10, 8, 9];
 
 /// The reserved bit 1 and IF.

@@ -358,7 +358,7 @@ impl Libos {
 
     /// Moves a file's data into a shared object, unless it is already there.
     pub(crate) fn share_file(&mut self, ino: Ino, backend: &mut dyn Backend) -> Result<SharedMemoryId, Errno> {
-        if let Some(object) = self.make_resident(ino, backend)? {
+        if let Some(object) = self.volume_object(ino, backend)? {
             return Ok(object);
         }
         let image = self.vfs.image.clone();
@@ -368,16 +368,14 @@ impl Libos {
             return Ok(object);
         }
         backend.resize_object(new_object_id, page_align_up(contents.size)).map_err(|_| Errno::ENOMEM)?;
-        let mut page = [0; PAGE as usize];
-        let image_bytes = contents.image.len() as u64;
-        let data_pages =
-            (0..image_bytes.div_ceil(PAGE)).chain(contents.pages.range(image_bytes.div_ceil(PAGE)..).map(|p| *p.0));
-        for at in data_pages {
-            contents.read_page((*image).as_ref(), at * PAGE, &mut page);
-            if page != [0; PAGE as usize] && backend.write_object(new_object_id, at * PAGE, &page).is_err() {
-                backend.drop_object(new_object_id);
-                return Err(Errno::ENOMEM);
-            }
+        let from_image = (*image).as_ref().get(contents.image.clone()).unwrap_or_default();
+        let mut result = backend.load_object_from_image(new_object_id, contents.image.start as u64, from_image);
+        for (index, page) in &contents.pages {
+            result = result.and_then(|()| backend.write_object(new_object_id, index * PAGE, &page[..]));
+        }
+        if result.is_err() {
+            backend.drop_object(new_object_id);
+            return Err(Errno::ENOMEM);
         }
         let freed = contents.pages.len() as u64;
         contents.pages.clear();

@@ -4,7 +4,7 @@
 //! first write. Programs and libraries are the exception: they are copied when they are mapped, because the backend
 //! patches their code.
 
-use crate::abi::{Errno, USER_ADDRESSES};
+use crate::abi::{Errno, RESERVED_ADDRESSES, USER_ADDRESSES};
 use crate::backend::{Protection, SharedMemoryId};
 use crate::ids::Ino;
 use crate::mm::ranges::{RangeMap, Split};
@@ -21,8 +21,13 @@ pub(crate) const MAX_STACK_BYTES: u64 = 512 << 20;
 /// The gap that a growing stack leaves to the mapping below it.
 pub(crate) const STACK_GUARD_BYTES: u64 = 256 * PAGE;
 pub(crate) const STACK_END: u64 = USER_ADDRESSES.end - 16 * PAGE;
-/// The addresses that `mmap` allocates from, top down.
-pub(crate) const MMAP_ADDRESSES: Range<u64> = USER_ADDRESSES.start..STACK_END - MAX_STACK_BYTES - STACK_GUARD_BYTES;
+const LIBRARIES_END: u64 = STACK_END - MAX_STACK_BYTES - STACK_GUARD_BYTES;
+/// The addresses of libraries (`libraries`). They leave room within those 2 GiB for a runtime's generated code.
+pub(crate) const LIBRARY_ADDRESSES: Range<u64> = LIBRARIES_END - (640 << 20)..LIBRARIES_END;
+/// The addresses that `mmap` allocates from otherwise, top down.
+pub(crate) const MMAP_ADDRESSES: Range<u64> = USER_ADDRESSES.start..LIBRARY_ADDRESSES.start;
+/// The address behind a `syscall` instruction tells a backend whose code that is, so the last page stays unused.
+const LOW_ADDRESSES_END: u64 = RESERVED_ADDRESSES.start - PAGE;
 pub(crate) const READ_WRITE: Protection = Protection { read: true, write: true, execute: false };
 
 /// Rounds up to a page boundary. Returns 0 on overflow.
@@ -195,7 +200,15 @@ impl AddressSpace {
     }
 
     pub(crate) fn is_user_range(&self, addr: u64, len: u64) -> bool {
-        addr >= USER_ADDRESSES.start && addr.checked_add(len).is_some_and(|end| end <= USER_ADDRESSES.end - PAGE)
+        let Some(end) = addr.checked_add(len) else { return false };
+        let is_reserved = addr < RESERVED_ADDRESSES.end && end > LOW_ADDRESSES_END;
+        addr >= USER_ADDRESSES.start && end <= USER_ADDRESSES.end - PAGE && !is_reserved
+    }
+
+    /// Returns the start of the highest free range of `len` bytes in [`MMAP_ADDRESSES`].
+    pub(crate) fn highest_gap(&self, len: u64) -> Option<u64> {
+        let high = self.vmas.highest_gap(RESERVED_ADDRESSES.end..MMAP_ADDRESSES.end, len);
+        high.or_else(|| self.vmas.highest_gap(MMAP_ADDRESSES.start..LOW_ADDRESSES_END, len))
     }
 
     /// Returns the total size of the mappings that match `predicate`.

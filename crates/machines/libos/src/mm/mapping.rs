@@ -180,15 +180,25 @@ impl Libos {
         let Some((above, &vma)) = space.vmas.overlapping(start..u64::MAX).next() else { return false };
         let below = space.vmas.overlapping(start.saturating_sub(STACK_GUARD_BYTES)..start).next_back();
         vma.flags.contains(VmaFlags::GROWS_DOWN)
-            && (USER_ADDRESSES.start..above.start).contains(&start)
+            && start < above.start
+            && space.is_user_range(start, above.start - start)
             && above.end - start <= limit.min(MAX_STACK_BYTES)
             && below.is_none_or(|(_, below)| !below.protection.read || below.flags.contains(VmaFlags::GROWS_DOWN))
             && self.install_vma(id, start..above.start, vma, backend).is_ok()
     }
 
-    /// Reads the readable bytes at the start of a range of any address space.
+    /// Returns whether an address space has code from a file called `name`.
+    #[must_use]
+    pub fn has_code_from(&self, id: AddressSpaceId, name: &[u8]) -> bool {
+        let vmas = self.spaces.get(&id).into_iter().flat_map(|space| space.vmas.iter());
+        let mut files = vmas.filter(|(_, vma)| vma.protection.execute).filter_map(|(_, vma)| vma.file);
+        files.any(|(ino, _)| self.vfs.newest_name(ino).is_some_and(|(_, found)| found == name))
+    }
+
+    /// Reads the readable bytes at the start of a range of any address space, as far as they are in memory.
     pub(crate) fn read_memory(&self, id: AddressSpaceId, addr: u64, max: u64, backend: &mut dyn Backend) -> Vec<u8> {
         let len = self.spaces.get(&id).map_or(0, |space| space.accessible_len(&self.objects, addr, max, false));
+        let len = self.paged_in_len(id, addr..addr + len);
         let mut bytes = alloc::vec![0; len as usize];
         if backend.read(id, addr, &mut bytes).is_ok() { bytes } else { Vec::new() }
     }
@@ -197,6 +207,7 @@ impl Libos {
     pub(crate) fn write_memory(&self, id: AddressSpaceId, addr: u64, bytes: &[u8], backend: &mut dyn Backend) -> u64 {
         let len =
             self.spaces.get(&id).map_or(0, |space| space.accessible_len(&self.objects, addr, bytes.len() as u64, true));
+        let len = self.paged_in_len(id, addr..addr + len);
         backend.write(id, addr, &bytes[..len as usize]).map_or(0, |()| len)
     }
 }

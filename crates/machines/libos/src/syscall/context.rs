@@ -156,11 +156,38 @@ impl<'a> SyscallContext<'a> {
         space.map_or(0, |space| space.accessible_len(&self.os.objects, addr, len, is_write))
     }
 
-    fn check_range(&mut self, addr: u64, len: usize, is_write: bool) -> Result<(), Errno> {
+    pub(crate) fn check_range(&mut self, addr: u64, len: usize, is_write: bool) -> Result<(), Errno> {
         match self.accessible_len(addr, len as u64, is_write) {
-            available if available == len as u64 => Ok(()),
+            available if available == len as u64 => self.page_in(addr, available),
             _ => Err(Errno::EFAULT),
         }
+    }
+
+    /// Pages in accessible bytes. See [`Libos::page_in_range`].
+    #[inline]
+    pub(crate) fn page_in(&mut self, addr: u64, len: u64) -> Result<(), Errno> {
+        if !self.os.disks.paging.is_active() || len == 0 {
+            return Ok(());
+        }
+        self.os.page_in_range(self.space, addr..addr + len, self.backend)
+    }
+
+    /// Pages in the writable start of a buffer for a result. A syscall cannot start again once it has had its effect. Fails
+    /// only with `WAIT_FOR_DISK`.
+    pub(crate) fn page_in_result(&mut self, addr: u64, len: u64) -> Result<(), Errno> {
+        if !self.os.disks.paging.is_active() {
+            return Ok(());
+        }
+        let len = self.accessible_len(addr, len, true);
+        match self.page_in(addr, len) {
+            Err(Errno::WAIT_FOR_DISK) => Err(Errno::WAIT_FOR_DISK),
+            _ => Ok(()),
+        }
+    }
+
+    /// Pages in what the arguments of a syscall point to, which covers the results of most.
+    pub(super) fn page_in_arguments(&mut self, args: [u64; 6]) -> Result<(), Errno> {
+        args.into_iter().try_for_each(|addr| self.page_in_result(addr, PAGE))
     }
 
     pub(crate) fn read_into(&mut self, addr: u64, to: &mut [u8]) -> Result<(), Errno> {

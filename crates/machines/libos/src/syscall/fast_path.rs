@@ -9,7 +9,9 @@ use crate::abi::time::{Timespec, Timeval};
 use crate::ids::local_id;
 use crate::kernel::Libos;
 use crate::task::seccomp::Seccomp;
-use linux_raw_sys::general::{__NR_clock_gettime, __NR_getpid, __NR_getppid, __NR_gettid, __NR_gettimeofday};
+use linux_raw_sys::general::{
+    __NR_clock_gettime, __NR_getpid, __NR_getppid, __NR_getrusage, __NR_gettid, __NR_gettimeofday,
+};
 use linux_raw_sys::general::{CLOCK_MONOTONIC, CLOCK_MONOTONIC_COARSE, CLOCK_REALTIME, CLOCK_REALTIME_COARSE};
 use pollux_types::VirtTime;
 use zerocopy::transmute;
@@ -26,6 +28,13 @@ pub struct FastPathState {
 }
 
 impl Libos {
+    /// Returns whether the syscall in `regs` reports the time, or the CPU time, with a resolution below a millisecond.
+    #[must_use]
+    #[inline(always)]
+    pub fn reads_clock(regs: &Regs) -> bool {
+        matches!(regs.syscall_number() as u32, __NR_clock_gettime | __NR_gettimeofday | __NR_getrusage)
+    }
+
     /// Returns `None` if pending work requires the slow path.
     fn fast_path_state(&self) -> Option<FastPathState> {
         let task = self.tasks.get(&self.current?)?;

@@ -41,6 +41,17 @@ pub(crate) const EXEC_PSEUDO_SYSCALL: u64 = u64::MAX;
 /// Pseudo-syscall that loads the program of a container.
 pub(crate) const START_PSEUDO_SYSCALL: u64 = u64::MAX - 1;
 
+/// The syscalls whose arguments are addresses that they do not access.
+const MAPPING_SYSCALLS: [u32; 7] = [
+    nr::__NR_mmap,
+    nr::__NR_munmap,
+    nr::__NR_mprotect,
+    nr::__NR_mremap,
+    nr::__NR_madvise,
+    nr::__NR_msync,
+    nr::__NR_mincore,
+];
+
 impl SyscallContext<'_> {
     /// Executes one syscall.
     pub(crate) fn dispatch(&mut self, number: u64, args: [u64; 6]) -> SyscallResult {
@@ -58,12 +69,19 @@ impl SyscallContext<'_> {
         let pinned = core::mem::take(&mut task.pinned_files);
         self.os.files.pinned = pinned;
         self.os.files.resolved.clear();
-        let refusal = if self.os.is_memory_short() { shortage::refusal(number, args) } else { None };
+        let mut refusal = if self.os.is_memory_short() { shortage::refusal(number, args) } else { None };
+        if self.os.disks.paging.is_active() && refusal.is_none() && !MAPPING_SYSCALLS.contains(&number) {
+            self.os.disks.paging.end_use(self.tid);
+            refusal = self.page_in_arguments(args).err();
+        }
         let result = match (sync_wait, refusal) {
             (Some(sync_wait), _) => self.continue_sync(sync_wait),
             (None, Some(errno)) => Err(errno.into()),
             (None, None) => table::call_handler(self, number, args),
         };
+        if result != Err(SyscallExit::WaitForDisk) {
+            self.os.disks.paging.end_use(self.tid);
+        }
         let result = self.block_for_disk(result);
         let blocks = matches!(result, Err(SyscallExit::Block(_)));
         if blocks {

@@ -238,9 +238,9 @@ syscall_table! {
         __NR_munmap => sys_munmap;
         __NR_mprotect => sys_mprotect;
         __NR_pkey_mprotect => sys_pkey_mprotect;
-        __NR_mmap => sys_mmap, "`MAP_HUGETLB` fails with `ENOMEM`. `MAP_POPULATE` allocates nothing. \
-            Programs and libraries are copied when they are \
-            mapped, and do not show later changes to the file. After 16,384 pages of private file mappings have been \
+        __NR_mmap => sys_mmap, "`MAP_HUGETLB` fails with `ENOMEM`. `MAP_POPULATE` allocates nothing. The addresses from \
+            0x54fffffff000 to 0x568000000000, and from 0x7ef000000000 up, cannot be mapped. Programs and libraries \
+            do not show later changes to the file. After 16,384 pages of private file mappings have been \
             written, each write copies 128 KiB. A `MAP_GROWSDOWN` mapping grows only when the program itself \
             accesses it.";
         __NR_mremap => sys_mremap, "The range must lie within one mapping.";
@@ -259,8 +259,8 @@ syscall_table! {
             advance or locked on the host.";
         __NR_munlock => sys_munlock;
         __NR_munlockall => sys_munlockall;
-        __NR_process_vm_readv => sys_process_vm_readv;
-        __NR_process_vm_writev => sys_process_vm_writev;
+        __NR_process_vm_readv => sys_process_vm_readv, "The transfer ends at a page of a volume's file that is not in memory.";
+        __NR_process_vm_writev => sys_process_vm_writev, "The transfer ends at a page of a volume's file that is not in memory.";
         __NR_membarrier => sys_membarrier;
 
         // Threads and processes
@@ -307,7 +307,7 @@ syscall_table! {
         __NR_seccomp => sys_seccomp, "Filters do not see the calls that Linux's vDSO answers: `gettimeofday`, `time`, \
             `getcpu`, and `clock_gettime` and `clock_getres` except for CPU-time and alarm clocks. There are no \
             user-space notifications. Strict mode allows `rdtsc`. Logged actions appear in the observers' kernel log.";
-        __NR_arch_prctl => sys_arch_prctl, "`ARCH_SET_GS` is refused. `ARCH_SET_CPUID` fails with \
+        __NR_arch_prctl => sys_arch_prctl, "`ARCH_SET_CPUID` fails with \
             `ENODEV`. There are no options for shadow stacks or extended register state.";
         __NR_personality => sys_personality, "`READ_IMPLIES_EXEC` and `ADDR_COMPAT_LAYOUT` fail with `EINVAL`. \
             Addresses are never random, and page 0 is never mapped. A set-ID program keeps the flags.";

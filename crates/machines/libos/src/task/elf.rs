@@ -80,7 +80,7 @@ impl Elf {
 impl Libos {
     /// Fails with `ENOEXEC` unless the file is an x86-64 program.
     pub(crate) fn read_elf(&mut self, ino: Ino, backend: &mut dyn Backend) -> Result<Elf, Errno> {
-        self.make_resident(ino, backend)?;
+        self.pin_file(ino, backend)?;
         let mut read = |offset: u64, len: usize| {
             let mut bytes = vec![0; len];
             if self.read_file(ino, offset, &mut bytes, backend)? == len { Ok(bytes) } else { Err(Errno::ENOEXEC) }

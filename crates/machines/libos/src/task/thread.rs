@@ -95,6 +95,8 @@ pub(crate) struct SyscallProgress {
     pub(crate) file_bytes: u64,
     /// The bytes of the slices that a large read or write has completed.
     pub(crate) sliced_bytes: u64,
+    /// The bytes of the windows of paged files that it has completed.
+    pub(crate) window_bytes: u64,
     /// The result, if another task has completed the syscall.
     pub(crate) outcome: Option<Result<(), crate::abi::Errno>>,
     /// The messages that `sendmmsg` or `recvmmsg` has completed, and the time limit of the whole batch.

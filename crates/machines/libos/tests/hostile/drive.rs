@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 const PAGE: u64 = 4096;
 /// End of the guest address range.
-pub(crate) const ADDRESSES_END: u64 = 0x5000_0000_0000;
+pub(crate) const ADDRESSES_END: u64 = pollux_libos::USER_ADDRESSES.end;
 const MAX_PAGES: usize = 4096;
 
 /// Indices into [`Regs::general`].
@@ -120,6 +120,19 @@ impl Backend for FakeBackend {
 
     fn drop_space(&mut self, space: AddressSpaceId) {
         assert!(self.spaces.remove(&space).is_some());
+    }
+
+    fn page_out(&mut self, object: SharedMemoryId, ranges: &[Range<u64>]) -> Result<(), OutOfMemory> {
+        let bytes = self.objects.get_mut(&object).ok_or(OutOfMemory)?;
+        for range in ranges {
+            let [start, end] = [range.start, range.end].map(|at| at.min(bytes.len() as u64) as usize);
+            bytes[start..end].fill(0);
+        }
+        Ok(())
+    }
+
+    fn page_in(&mut self, object: SharedMemoryId, _: Range<u64>) {
+        assert!(self.objects.contains_key(&object));
     }
 
     fn resize_object(&mut self, object: SharedMemoryId, len: u64) -> Result<(), OutOfMemory> {

@@ -142,7 +142,7 @@ fn every_sync_covers_every_write() {
     });
     let store: Operation = ("a store", |machine, fd| {
         machine.syscall(FTRUNCATE, &[fd, LEN]);
-        machine.syscall(MMAP, &[0, LEN, 3, 1, fd, 0]);
+        machine.map_and_page_in(fd, LEN);
         machine.backend.write_object(pollux_libos::SharedMemoryId(1), 0, &CONTENT).expect("write to the mapping");
         LEN as i64
     });

@@ -210,6 +210,14 @@ impl Preempt for NativeMachine {
         }
     }
 
+    fn follow_host_clock(&mut self, time: VirtTime) {
+        self.clock_origin_ns = Some(crate::sys::monotonic_ns().wrapping_sub(time.0));
+    }
+
+    fn take_generated_input(&mut self) -> Option<GeneratedInput> {
+        self.generated_inputs.pop_front()
+    }
+
     fn has_detached_threads(&self) -> bool {
         !self.report.detached.is_empty() || self.computations.is_report_stale
     }

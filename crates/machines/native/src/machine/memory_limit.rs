@@ -3,7 +3,7 @@
 //!
 //! The primary measures, and logs each decision that the guest can observe. As the usage grows,
 //!
-//! 1. the library OS refuses new objects, if they are a large part of it;
+//! 1. the library OS pages mapped files out, and refuses new objects if they are a large part of it;
 //! 2. the workers free their page tables, and the library OS its unused slabs;
 //! 3. the largest process is killed;
 //! 4. the machine is aborted, if it does not get to the end of a step.
@@ -34,12 +34,23 @@ const PAGE_TABLE_DIVISOR: u64 = 16;
 const MIN_RELEASED_BYTES: u64 = 256 << 10;
 /// One step may allocate this much beyond the limit, and half the limit.
 const BASE_STEP_BYTES: u64 = 64 << 20;
+/// Mapped files may always use this fraction of the limit, and at least `MIN_PAGING_BYTES`. They leave as much free.
+const PAGING_DIVISOR: u64 = 8;
+const MIN_PAGING_BYTES: u64 = 4 << 20;
 const SHORTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns whether the library OS should refuse new objects. Where programs use nearly all memory, a refusal would not
 /// help. The objects never get all of it, because killing a process need not free any.
 fn is_short(limit: u64, used_bytes: u64, kernel_bytes: u64) -> bool {
     kernel_bytes > limit / 4 * 3 || kernel_bytes > limit / 8 && used_bytes > limit / 16 * 15
+}
+
+/// Returns a new limit for the memory of mapped files, if the `current` one is far from what is free and that matters.
+fn paging_limit(limit: u64, used_bytes: u64, paged_bytes: u64, current: u64) -> Option<u64> {
+    let reserve = (limit / PAGING_DIVISOR).max(MIN_PAGING_BYTES);
+    let wanted = (paged_bytes.min(limit) + limit).saturating_sub(used_bytes + reserve).min(limit).max(reserve);
+    let matters = paged_bytes.saturating_add(reserve) > wanted.min(current);
+    (paged_bytes > 0 && matters && wanted.abs_diff(current) > reserve / 4).then_some(wanted)
 }
 
 impl NativeMachine {
@@ -142,6 +153,17 @@ impl NativeMachine {
         Some(MemoryEvent::Pressure { is_short }.to_input())
     }
 
+    /// Returns the input that adapts the memory of mapped files to what is free, if one is due.
+    fn update_paging_limit(&mut self) -> Option<Input> {
+        // The pages that a snapshot retains make the usage look larger, and paging out would retain more.
+        if self.report.paged_bytes == 0 || self.has_cow_reader() {
+            return None;
+        }
+        let limit = self.libos_config.max_memory;
+        let bytes = paging_limit(limit, self.used_bytes(), self.report.paged_bytes, self.report.paging_limit)?;
+        Some(MemoryEvent::PagingLimit { bytes }.to_input())
+    }
+
     /// Returns the measurement that the guest waits for, if any.
     pub(super) fn measure_memory(&mut self) -> Option<Input> {
         let resident_bytes = self.report.memory_request?.space.map_or(0, |space| self.resident_bytes(space));
@@ -175,6 +197,10 @@ impl NativeMachine {
         self.next_memory_check = now + CHECK_INTERVAL;
         self.checked_kernel_bytes = self.report.kernel_bytes;
         self.check_workers();
+        if let Some(input) = self.update_paging_limit() {
+            self.next_memory_check = now;
+            return Some(input);
+        }
         let can_restart_cow = self.is_sending_checkpoints() && !self.has_cow_reader();
         let limit = self.limit_bytes(self.pool.cow.is_some() && !can_restart_cow);
         self.is_over_memory_limit = self.used_bytes() > limit;
@@ -184,6 +210,11 @@ impl NativeMachine {
             || self.inputs.last() == Some(&MemoryEvent::KillAll.to_input())
         {
             return None;
+        }
+        if self.report.paged_bytes > self.report.paging_limit && self.used_bytes() <= limit + limit / PAGING_DIVISOR {
+            // The next step pages files out.
+            self.report.computation.as_ref()?;
+            return self.begin_preemption(false, max_state_bytes(self.computations.time)).map(|event| event.to_input());
         }
         if can_restart_cow {
             // The pages that are retained for the next checkpoint must not count.

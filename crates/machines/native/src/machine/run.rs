@@ -1,9 +1,10 @@
 //! Starts runs, waits for them, and ends those that last too long.
 //!
-//! A worker has no clock and no timer. The host process interrupts it when an input waits, a timer of the guest
+//! A worker has no timer. The host process interrupts it when an input waits, a timer of the guest
 //! expires, or the guest's clock needs an adjustment.
 
 use super::*;
+use crate::clock_advance::{self, MAX_ADVANCES};
 use crate::ipc::RunOptions;
 use crate::mailbox::StopCause;
 use crate::process::RESPONSE_TIMEOUT;
@@ -63,6 +64,12 @@ impl NativeMachine {
 
     /// Implements [`Machine::run`].
     pub(super) fn run_until(&mut self, until: Icount) -> StopReason {
+        let reason = self.run_or_wait(until);
+        self.clock_origin_ns = None;
+        reason
+    }
+
+    fn run_or_wait(&mut self, until: Icount) -> StopReason {
         loop {
             if !self.outputs.is_empty() {
                 return StopReason::Output;
@@ -150,6 +157,7 @@ impl NativeMachine {
             release_snapshot: self.take_cow_release(),
             stop_dirty_tracking: self.policy.take_tracking_expiry(started),
             may_preempt: self.readers == Some(LogReaders::None),
+            clock_origin_ns: self.clock_origin_ns,
         };
         self.run = Some(Run { until, started, stop_at: started + self.run_limit(started), is_stopping: false });
         let mut inputs = self.take_inputs();
@@ -207,14 +215,30 @@ impl NativeMachine {
         }
     }
 
+    /// Adopts the clock of a run. That of a primary has started at the current step.
+    fn accept_clock(&mut self, report: &RunReport, start_time: VirtTime) {
+        let (base_icount, base) = report.clock_base;
+        let clock = Clock { base_icount, base, rate: self.clock.rate };
+        if clock.time_at(report.steps) < start_time || report.clock_advances.len() > MAX_ADVANCES {
+            self.pool.abort("invalid clock");
+        }
+        self.clock = clock;
+        if self.readers.is_some() && !report.clock_advances.is_empty() {
+            let input = clock_advance::to_input(&report.clock_advances);
+            self.generated_inputs.push_back(GeneratedInput { icount: self.steps, input });
+        }
+    }
+
     fn accept_report(&mut self, mut report: RunReport, Run { until, started, .. }: Run, now: Instant) {
         if report.steps < self.steps || report.steps > until.max(self.steps) {
             self.pool.abort("invalid step count");
         }
+        let start_time = self.time();
         self.accept_scheduled(report.applied_inputs as usize, report.steps);
         if report.detached.len() > MAX_DETACHED_THREADS {
             self.pool.abort("too many detached threads");
         }
+        self.accept_clock(&report, start_time);
         for (output, writer) in std::mem::take(&mut report.outputs) {
             if matches!(&output, Output::Disk(request) if !self.is_valid_disk_request(request)) {
                 self.pool.abort("invalid disk request");

@@ -15,8 +15,10 @@ mod traps;
 pub(crate) use preempt::BackgroundThread;
 
 use crate::VolumeHeadroom;
+use crate::clock_advance::{self, ADVANCE_CONSOLE};
 use crate::ipc::{MeasurementRequest, RunOptions, RunReport, RunnerStop};
 use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent, Victim};
+use crate::native::clock::ClockReader;
 use crate::native::counter::Counters;
 use crate::native::cpu::Cpu;
 use crate::native::patch::{BYTES_BEFORE, BYTES_FROM_SITE, Stubs};
@@ -72,6 +74,7 @@ pub(crate) struct Core {
     /// The passes through counters that remain until the running thread's next step.
     countdown: u32,
     cpu: Cpu,
+    clock_reader: ClockReader,
     stubs: Stubs,
     counters: Counters,
     costly_counters: Vec<AppliedPatch>,
@@ -111,10 +114,19 @@ fn fold_result(result_hash: u64, regs: &Regs) -> u64 {
     (result_hash.rotate_left(7) ^ mixed).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
+/// Sets the time of `step`, which reads the clock. The fast path may already have done that.
+#[inline]
+fn read_clock(reader: &mut ClockReader, platform: &mut Platform, os: &mut Libos, step: Icount) {
+    if !reader.has_read(step) {
+        let is_faulting = platform.needs_faulting();
+        reader.read(&mut platform.clock, step, os.random_byte(), is_faulting);
+    }
+}
+
 impl Core {
     /// Creates a machine with no step executed.
     pub(crate) fn new(libos_config: LibosConfig, cpu: Cpu) -> Result<Self, String> {
-        let mut platform = Platform::new(libos_config.max_memory, cpu.has_cpuid_faulting());
+        let mut platform = Platform::new(&libos_config, cpu.has_cpuid_faulting());
         let mut regs = Regs::default();
         let mut os = Libos::new(libos_config).map_err(|error| error.to_string())?;
         os.describe_cpu(|leaf, subleaf| cpu.lookup(leaf, subleaf));
@@ -125,6 +137,7 @@ impl Core {
             regs,
             countdown: COUNTER_PASSES,
             cpu,
+            clock_reader: ClockReader::default(),
             stubs: Stubs::default(),
             counters: Counters::default(),
             costly_counters: Vec::new(),
@@ -191,6 +204,8 @@ impl Core {
         RunReport {
             reason,
             steps: self.steps(),
+            clock_base: (self.platform.clock.base_icount, self.platform.clock.base),
+            clock_advances: self.clock_reader.end_run(),
             computation: self.computation(),
             detached: self.detached_threads(),
             is_cpu_bound: self.is_cpu_bound(),
@@ -199,6 +214,8 @@ impl Core {
             has_costly_counters: !self.costly_counters.is_empty(),
             needs_worker: self.platform.needs_worker(),
             cache_bytes: self.cache_bytes(),
+            paged_bytes: self.os.paged_bytes(),
+            paging_limit: self.os.paging_limit(),
             kernel_bytes: heap::live_bytes().saturating_sub(self.initial_heap_bytes),
             thread_count: self.os.thread_count() as u32,
             is_memory_short: self.os.is_memory_short(),
@@ -270,6 +287,11 @@ impl Core {
             Input::Clock { time, rate } => {
                 self.platform.clock = self.platform.clock.adjusted(self.platform.steps, *time, *rate);
             }
+            Input::Console { console: ADVANCE_CONSOLE, bytes } => {
+                if let Some(advances) = clock_advance::decode(bytes) {
+                    self.clock_reader.apply(self.platform.steps, &advances);
+                }
+            }
             Input::Console { console: MEMORY_CONSOLE, bytes } => {
                 if let Some(event) = MemoryEvent::decode(bytes) {
                     self.apply_memory_event(event);
@@ -304,6 +326,7 @@ impl Core {
                 self.os.apply_measurement(used_bytes, resident_bytes)
             }
             MemoryEvent::Pressure { is_short } => self.os.set_memory_short(is_short),
+            MemoryEvent::PagingLimit { bytes } => self.os.set_paging_limit(bytes),
             MemoryEvent::Kill { space } => {
                 self.os.kill_out_of_memory(AddressSpaceId(space), &mut self.platform);
                 self.forget_detached(AddressSpaceId(space));
@@ -337,6 +360,7 @@ impl Core {
             self.platform.stop_dirty_tracking();
         }
         self.max_heap_bytes = heap::live_bytes() + self.os.config().max_memory / HEAP_STEP_DIVISOR;
+        self.clock_reader.start_run(self.platform.steps, options.clock_origin_ns);
         self.run = Some(options);
     }
 
@@ -486,12 +510,13 @@ impl Core {
 
     /// Runs guest code and its fast-path steps, up to the first step at which [`Core::run`] may have work to do.
     fn run_with_fast_path(&mut self, until: Icount) -> Trap {
+        let quantum_end_time = self.os.quantum_end();
         let step_limits = [
             // These end at the next step.
             (self.is_mid_step || self.computation.is_some_and(|(task, _)| Some(task) == self.os.current_task()))
                 .then_some(0),
             (self.os.current_task() != self.last_task).then_some(0),
-            self.quantum_last_step(),
+            quantum_end_time.map(|_| self.quantum_end),
             (!self.outputs.is_empty()).then_some(self.first_output_step + MAX_OUTPUT_DELAY_STEPS),
         ];
         let end = step_limits.into_iter().flatten().fold(until.0, u64::min);
@@ -503,9 +528,15 @@ impl Core {
             #[inline(always)]
             |regs, stub| {
                 let step = Icount(self.platform.steps.0 + 1);
+                if step.0 >= end {
+                    return false;
+                }
+                if stub & COUNTER_STUB == 0 && Libos::reads_clock(regs) {
+                    read_clock(&mut self.clock_reader, &mut self.platform, &mut self.os, step);
+                }
                 let now = self.platform.clock.time_at(step);
                 let store = |addr, bytes| self.platform.try_store(&mut writable, addr, bytes);
-                if step.0 >= end {
+                if quantum_end_time.is_some_and(|time| now >= time) {
                     return false;
                 } else if stub & COUNTER_STUB != 0 {
                     if !self.os.try_fast_poll(&mut fast_path_state, now) {
@@ -539,11 +570,6 @@ impl Core {
         self.redirect_into_stub();
     }
 
-    /// Returns the step at which the quantum ends, if other work waits.
-    fn quantum_last_step(&self) -> Option<u64> {
-        self.os.quantum_end().map(|time| self.quantum_end.min(self.platform.clock.icount_reaching(time).0))
-    }
-
     /// Reschedules if the quantum has expired. This is part of a step, so that inputs between steps cannot
     /// affect scheduling. A thread that has just been scheduled gets to run.
     fn check_quantum(&mut self) {
@@ -568,6 +594,13 @@ impl Core {
         self.os.end_detachment(task);
     }
 
+    /// Returns the time of the current step, which reads the clock.
+    fn read_clock(&mut self) -> VirtTime {
+        let step = self.platform.steps;
+        read_clock(&mut self.clock_reader, &mut self.platform, &mut self.os, step);
+        self.platform.now()
+    }
+
     /// Completes the step of a counter or an emulated instruction.
     fn finish_emulation(&mut self, yields: bool) {
         let next = self.os.poll(yields, &mut self.regs, &mut self.platform);
@@ -578,6 +611,9 @@ impl Core {
     /// Handles a syscall that has come through `stub`, or through a signal.
     fn handle_syscall(&mut self, stub: Option<u32>) {
         self.count_step();
+        if Libos::reads_clock(&self.regs) {
+            self.read_clock();
+        }
         let pc = self.regs.pc;
         self.regs.restart_pc = pc.wrapping_sub(2);
         if stub.is_none() {

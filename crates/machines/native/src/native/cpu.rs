@@ -49,7 +49,7 @@ fn sanitize(leaf: u32, subleaf: u32, [a, b, c, d]: [u32; 4]) -> [u32; 4] {
         // No APIC id; no RDRAND, no performance capabilities, no TSC deadline, no hypervisor.
         (1, _) => [a, b & 0xffff | 1 << 16, c & !(1 << 30 | 1 << 15 | 1 << 24 | 1 << 31), d & !(1 << 28)],
         (4, _) => [a & !(CACHE_SHARERS | 0xfc00_0000), b, c, d],
-        // No FSGSBASE (GS is reserved), HLE, RTM, RDSEED, PT, PKU, WAITPKG, RDPID, shadow stacks or AMX.
+        // No FSGSBASE (the auxiliary vector does not announce it), HLE, RTM, RDSEED, PT, PKU, WAITPKG, RDPID, shadow stacks or AMX.
         (7, 0) => [
             a,
             b & !(1 | 1 << 4 | 1 << 11 | 1 << 12 | 1 << 18 | 1 << 25),

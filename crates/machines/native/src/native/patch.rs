@@ -18,7 +18,7 @@
 //! offset puts one of [`INVALID_OPCODES`] where the `cmp` started.
 
 use crate::native::code::instruction_len;
-use crate::native::sys::enter::{LEAVE_OFFSET, PC_OFFSET, STUB_INDEX_OFFSET};
+use crate::native::sys::enter::{LEAVE_ADDRESS, PC_ADDRESS, STUB_INDEX_ADDRESS};
 use crate::native::sys::memory::{HIGH_STUBS, LOW_STUBS};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,9 +72,14 @@ pub(super) fn encode_jump(distance: i32) -> Vec<u8> {
     [&[0xe9], &distance.to_le_bytes()[..]].concat()
 }
 
-/// Encodes `movl $value, %gs:offset`.
-pub(super) fn encode_gs_store(offset: u32, value: u32) -> Vec<u8> {
-    [&[0x65, 0xc7, 0x04, 0x25][..], &offset.to_le_bytes(), &value.to_le_bytes()].concat()
+/// Encodes `movl $value, addr`.
+pub(super) fn encode_store(addr: u32, value: u32) -> Vec<u8> {
+    [&[0xc7, 0x04, 0x25][..], &addr.to_le_bytes(), &value.to_le_bytes()].concat()
+}
+
+/// Encodes the jump that leaves guest code.
+pub(super) fn encode_leave() -> Vec<u8> {
+    [&[0xff, 0x24, 0x25], &LEAVE_ADDRESS.to_le_bytes()[..]].concat()
 }
 
 /// Returns the length of the first instruction if it uses only registers and can therefore be moved.
@@ -159,17 +164,17 @@ impl Stubs {
         };
         let stub = stub_address(stub_index);
         let pc = site + 2;
-        // `movabs $pc, %rcx; mov %rcx, %gs:PC_OFFSET`. A real `syscall` also leaves the return address in
+        // `movabs $pc, %rcx; mov %rcx, PC_ADDRESS`. A real `syscall` also leaves the return address in
         // `rcx`.
         let mut bytes =
-            [&[0x48, 0xb9][..], &pc.to_le_bytes(), &[0x65, 0x48, 0x89, 0x0c, 0x25], &PC_OFFSET.to_le_bytes()].concat();
+            [&[0x48, 0xb9][..], &pc.to_le_bytes(), &[0x48, 0x89, 0x0c, 0x25], &PC_ADDRESS.to_le_bytes()].concat();
         if is_suffix_form {
-            bytes.extend(encode_gs_store(STUB_INDEX_OFFSET, stub_index as u32));
+            bytes.extend(encode_store(STUB_INDEX_ADDRESS, stub_index as u32));
         } else {
             // Run the moved instructions first, so that a fault in them finds the context unchanged.
             bytes.splice(0..0, moved.iter().copied());
         }
-        bytes.extend([&[0x65, 0xff, 0x24, 0x25], &LEAVE_OFFSET.to_le_bytes()[..]].concat());
+        bytes.extend(encode_leave());
         if is_suffix_form {
             bytes.resize(RETURN_OFFSET as usize, 0xcc);
             bytes.extend(moved);
@@ -204,7 +209,7 @@ impl Stubs {
 mod tests {
     use super::*;
 
-    const SITE: u64 = 0x4fff_f000_1000;
+    const SITE: u64 = HIGH_STUBS.start - 0x0fff_f000;
 
     fn code(before: &[u8], after: &[u8]) -> [u8; BYTES_BEFORE + BYTES_FROM_SITE] {
         let mut code = [0x90; BYTES_BEFORE + BYTES_FROM_SITE];

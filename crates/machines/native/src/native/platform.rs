@@ -2,21 +2,26 @@
 //!
 //! All memory lives in one file ([`GuestMemory`]), and an address space maps addresses to extents of that file. Each
 //! worker maps one address space (`host_map`). Each extent belongs to one region, except for shared objects,
-//! copy-on-write extents (`cow`), and the first extent, which holds the syscall stubs (`patch`).
+//! copy-on-write extents (`cow`, `image_cache`), and the first extent, which holds the syscall stubs (`patch`). Pages are
+//! allocated when they are needed (`fill`).
 //!
 //! A region may execute only after it has been *scanned* for non-deterministic instructions (`scan`).
 
 mod backend;
 mod cow;
 mod dirty;
+mod fill;
 mod host_map;
+mod image_cache;
 mod scan;
 
 use crate::memory_file::{CHUNK, OBJECT_BYTES, OBJECTS, PAGE};
 
-use crate::native::sys::memory::{self, GUEST, GuestMemory, HIGH_STUBS, LOW_STUBS};
+use crate::native::sys::memory::{self, GuestMemory, HIGH_STUBS, LOW_STUBS};
 use crate::native::sys::vectors::VectorState;
-use pollux_libos::{AddressSpaceId, IdMap, OutOfMemory, Protection, RangeMap, SharedMemoryId, Split, TaskId};
+use pollux_libos::{
+    AddressSpaceId, IdMap, LibosConfig, OutOfMemory, Protection, RangeMap, SharedMemoryId, Split, TaskId,
+};
 use pollux_types::{Clock, Icount};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -78,6 +83,8 @@ struct Space {
     recent_scans: Vec<(u64, u64)>,
     /// Bytes copied from files for private mappings.
     copied_file_bytes: u64,
+    /// The addresses that the last first write to untouched memory has filled.
+    last_fill: Range<u64>,
 }
 
 /// A shared memory object.
@@ -93,8 +100,7 @@ pub(crate) struct Platform {
     workers: host_map::Workers,
     objects: BTreeMap<SharedMemoryId, SharedObject>,
     cow: cow::CowState,
-    /// Copy-on-write has been used, by a second address space or by a private file mapping.
-    has_shared_pages: bool,
+    image_cache: image_cache::ImageCache,
     has_several_spaces: bool,
     /// The host can trap `cpuid`.
     has_cpuid_faulting: bool,
@@ -122,6 +128,12 @@ fn to_oom(_: std::io::Error) -> OutOfMemory {
     OutOfMemory
 }
 
+/// Returns the part of a region that lies within `target`.
+fn clip(range: &Range<u64>, region: &Region, target: &Range<u64>) -> (Range<u64>, Region) {
+    let start = range.start.max(target.start);
+    (start..range.end.min(target.end).max(start), region.skip_bytes(start - range.start))
+}
+
 /// Maps the stubs in this process. Call it once.
 pub(crate) fn map_stubs() -> std::io::Result<()> {
     let read_execute = Protection { read: true, write: false, execute: true };
@@ -137,14 +149,14 @@ pub(crate) struct AppliedPatch {
 }
 
 impl Platform {
-    pub(crate) fn new(memory_bytes: u64, has_cpuid_faulting: bool) -> Self {
+    pub(crate) fn new(config: &LibosConfig, has_cpuid_faulting: bool) -> Self {
         Self {
-            ram: GuestMemory::default(),
+            ram: GuestMemory::new(config.root.clone()),
             spaces: IdMap::default(),
             workers: host_map::Workers::default(),
             objects: BTreeMap::new(),
-            cow: cow::CowState::new(memory_bytes),
-            has_shared_pages: false,
+            cow: cow::CowState::default(),
+            image_cache: image_cache::ImageCache::new(config.max_memory),
             has_several_spaces: false,
             has_cpuid_faulting,
             needs_faulting: false,
@@ -185,10 +197,8 @@ impl Platform {
 
     /// Forgets the workers and the snapshot of the host process that saved this machine.
     pub(crate) fn resume(&mut self) {
-        let file_writes = std::mem::take(&mut self.ram.file_writes);
-        self.ram = Default::default();
+        self.ram.forget_snapshot();
         self.workers = Default::default();
-        self.ram.file_writes = file_writes;
         self.stop_dirty_tracking();
     }
 
@@ -337,7 +347,7 @@ impl Platform {
 
     /// Inserts a region, replacing any that overlap.
     fn insert_region(&mut self, space: AddressSpaceId, range: Range<u64>, region: Region) -> Result<(), OutOfMemory> {
-        if range.start < GUEST.start || range.end > GUEST.end {
+        if !memory::is_guest_address(range.start) || !memory::is_guest_range(&range) {
             return Err(OutOfMemory);
         }
         let removed = self.regions(space)?.remove(range.clone());

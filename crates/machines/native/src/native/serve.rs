@@ -331,11 +331,12 @@ fn map_memory(file: &std::fs::File) -> Result<(), String> {
 }
 
 fn enter_sandbox() -> Result<(), String> {
-    if !enter::install_context() {
+    if !enter::has_fsgsbase() {
         return Err(
             "the host does not support FSGSBASE\nhint: use Linux 5.9 or later on a CPU from 2013 or later".into()
         );
     }
+    enter::install_context().map_err(with_context("cannot map the context of a worker"))?;
     code::initialize();
     sandbox::confine().map_err(with_context("cannot sandbox the guest process"))
 }

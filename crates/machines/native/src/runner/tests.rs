@@ -95,7 +95,8 @@ fn layout_matches_its_reference_file() {
                 pollux_libos::exec_agent::AGENT_CONSOLE,
                 crate::VolumeResize::CONSOLE,
                 pollux_libos::ORBIT_CONSOLE,
-                crate::VolumeHeadroom::CONSOLE
+                crate::VolumeHeadroom::CONSOLE,
+                crate::clock_advance::ADVANCE_CONSOLE
             ]
         )],
         vec![format!(

@@ -18,6 +18,14 @@ pub(crate) fn cpu_time(pid: Option<u32>) -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
+/// Returns `CLOCK_MONOTONIC`, which all processes of a replica share, in nanoseconds.
+pub(crate) fn monotonic_ns() -> u64 {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the function only writes to its last argument.
+    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+}
+
 /// How the host's scheduler treats a thread.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SchedulingHint {

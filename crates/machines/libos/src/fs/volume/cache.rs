@@ -3,6 +3,7 @@
 //! Replacement follows the CLOCK algorithm (Corbató, 1968). Only syscalls and logged completions change the cache, so
 //! all replicas have the same misses. A page stays until its change is durable.
 
+use super::file::StoredData;
 use crate::abi::Errno;
 use crate::backend::{Backend, PAGE_CACHE};
 use crate::ids::Ino;
@@ -10,7 +11,7 @@ use crate::mm::address_space::PAGE;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::ops::{Range, RangeInclusive};
-use pollux_volume::{BlockMap, Extent, PageMap, extents};
+use pollux_volume::{Extent, PageMap, extents};
 
 /// The cache takes this fraction of the machine's memory size, within `SLOTS`.
 const MEMORY_DIVISOR: u64 = 4;
@@ -207,7 +208,7 @@ impl PageCache {
     }
 
     /// Requests `pages`, the first of which is missing. Returns the error for the operation that needs it.
-    pub(super) fn miss(&mut self, ino: Ino, blocks: &BlockMap, pages: Range<u64>, backend: &mut dyn Backend) -> Errno {
+    pub(super) fn miss(&mut self, ino: Ino, file: &StoredData, pages: Range<u64>, backend: &mut dyn Backend) -> Errno {
         let first = pages.start..pages.start + 1;
         let result = match self.index(ino, pages.start).map(|index| self.slots[index].state) {
             Some(SlotState::Unreadable) => {
@@ -216,15 +217,15 @@ impl PageCache {
             }
             Some(SlotState::Suspect) => {
                 self.remove(ino, first.clone());
-                self.load(ino, blocks, first, backend)
+                self.load(ino, file, first, backend)
             }
             Some(_) => Ok(()),
             None => {
                 let is_sequential = pages.start == 0
                     || self.count(ino, pages.start.saturating_sub(SEQUENTIAL_PAGES)..pages.start) == SEQUENTIAL_PAGES;
-                let result = self.load(ino, blocks, pages.clone(), backend);
+                let result = self.load(ino, file, pages.clone(), backend);
                 if is_sequential {
-                    self.read_ahead(ino, blocks, pages.start, backend);
+                    self.read_ahead(ino, file, pages.start, backend);
                 }
                 result
             }
@@ -241,11 +242,11 @@ impl PageCache {
 
     /// Requests the next missing pages for a sequential reader at `page`: as many as are cached before them. This needs
     /// no state for each reader, so any number of them can share a file.
-    pub(super) fn read_ahead(&mut self, ino: Ino, blocks: &BlockMap, page: u64, backend: &mut dyn Backend) {
+    pub(super) fn read_ahead(&mut self, ino: Ino, file: &StoredData, page: u64, backend: &mut dyn Backend) {
         let Some(slots) = self.files.get(&ino) else { return };
         let start = slots.first_missing(page..page + 2 * MAX_READAHEAD_PAGES);
         let pages = start..start + self.cached_before(ino, start).max(SEQUENTIAL_PAGES);
-        if self.load(ino, blocks, pages, backend).is_ok()
+        if self.load(ino, file, pages, backend).is_ok()
             && let Some(index) = self.index(ino, start)
         {
             self.slots[index].continues_readahead = true;
@@ -256,7 +257,7 @@ impl PageCache {
     pub(super) fn load(
         &mut self,
         ino: Ino,
-        blocks: &BlockMap,
+        file: &StoredData,
         pages: Range<u64>,
         backend: &mut dyn Backend,
     ) -> Result<(), Errno> {
@@ -264,7 +265,9 @@ impl PageCache {
         if self.loading_pages >= 3 * max_pages {
             return Ok(());
         }
-        let stored = blocks.range(pages.start..pages.end.min(pages.start + max_pages));
+        let stored = file.blocks.range(pages.start..pages.end.min(pages.start + max_pages));
+        // The block of a page in the object of a mapped file may be out of date, or not written yet.
+        let stored = stored.filter(|&(page, _)| file.object_with(page).is_none());
         for extent in extents(stored.filter(|&(page, _)| self.index(ino, page).is_none())).collect::<Vec<_>>() {
             self.last_read = self.last_read.wrapping_add(1);
             self.reads.push_back(Read { id: self.last_read, ino, extent });

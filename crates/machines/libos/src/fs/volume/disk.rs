@@ -5,6 +5,7 @@
 //! after all are flushed.
 
 use super::cache::{PageCache, Read};
+use super::paging::Paging;
 use super::volume_of;
 use crate::abi::Errno;
 use crate::backend::Backend;
@@ -79,11 +80,12 @@ pub(crate) struct Disk {
 pub(crate) struct Disks {
     pub(crate) list: Vec<Disk>,
     pub(crate) cache: PageCache,
+    pub(crate) paging: Paging,
     /// Reads whose waiters have yet to be woken.
     finished_reads: Vec<(Read, DiskStatus)>,
     in_flight: usize,
     /// A completion, a timer or a request for a commit has not been processed yet.
-    needs_poll: bool,
+    pub(super) needs_poll: bool,
     is_writeback_armed: bool,
     is_writeback_due: bool,
     is_closing: bool,
@@ -99,6 +101,7 @@ impl Disks {
         Self {
             list: config.volumes.iter().map(disk).collect(),
             cache: PageCache::new(config.max_memory),
+            paging: Paging::new(config.max_memory),
             finished_reads: Vec::new(),
             in_flight: 0,
             needs_poll: !config.volumes.is_empty(),
@@ -122,7 +125,7 @@ impl Disks {
     }
 
     /// Returns the number of dirty pages on one volume at which its writers wait.
-    fn max_dirty_pages(&self) -> u64 {
+    pub(super) fn max_dirty_pages(&self) -> u64 {
         self.cache.max_dirty_pages().div_ceil(self.list.len() as u64)
     }
 
@@ -168,6 +171,7 @@ impl Libos {
         backend: &mut dyn Backend,
     ) {
         self.now = self.now.max(backend.now());
+        self.block_statistics.complete(slot, request, self.now);
         let Some(index) = self.disks.list.iter().position(|disk| disk.slot == slot) else { return };
         let disk = &mut self.disks.list[index];
         let succeeded = status == DiskStatus::Ok;
@@ -300,6 +304,7 @@ impl Libos {
                 _ = self.request_commit(index);
             }
         }
+        self.enforce_paging_limit(backend);
         for index in 0..self.disks.list.len() {
             let state = core::mem::take(&mut self.disks.list[index].state);
             match self.advance_disk(index, state, backend) {
@@ -414,6 +419,7 @@ impl Libos {
         // The previous commit may have succeeded only when it was retried.
         self.end_commit(index, backend);
         self.scan_mapped_files(index, backend);
+        self.vfs.volumes[index].paged_in_bytes = 0;
         self.disks.list[index].started_commit += 1;
         // Stores into the holes of a mapped file cannot be refused, and may have exceeded the capacity.
         if self.vfs.volumes[index].dirty_pages > writer.free_blocks() {

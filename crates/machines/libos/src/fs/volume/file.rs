@@ -5,6 +5,7 @@
 
 use super::cache::{PageCache, SlotState};
 use super::mapped::Resident;
+use super::paging::Paging;
 use super::volume_of;
 use super::writeback::VolumeState;
 use crate::abi::Errno;
@@ -33,6 +34,11 @@ impl StoredData {
     pub(crate) fn has_unseen_writes(&self) -> bool {
         self.resident.as_ref().is_some_and(|resident| resident.is_writable)
     }
+
+    /// Returns the object of a mapped file, if `page` is in it.
+    pub(super) fn object_with(&self, page: u64) -> Option<SharedMemoryId> {
+        self.resident.as_ref().filter(|resident| resident.has_page(page)).map(|resident| resident.object)
+    }
 }
 
 /// Consecutive bytes of a file in memory.
@@ -57,6 +63,7 @@ pub(crate) struct VolumeFile<'a> {
     pub(super) data: &'a mut StoredData,
     pub(super) volume: &'a mut VolumeState,
     pub(super) cache: &'a mut PageCache,
+    pub(super) paging: &'a mut Paging,
     pub(super) objects: &'a mut BTreeMap<SharedMemoryId, SharedObject>,
     pub(super) backend: &'a mut dyn Backend,
 }
@@ -69,33 +76,29 @@ impl Libos {
         else {
             return None;
         };
-        Some(VolumeFile { ino, size, data, volume, cache: &mut self.disks.cache, objects: &mut self.objects, backend })
+        let cache = &mut self.disks.cache;
+        let paging = &mut self.disks.paging;
+        Some(VolumeFile { ino, size, data, volume, cache, paging, objects: &mut self.objects, backend })
     }
 }
 
 impl VolumeFile<'_> {
-    /// Returns the object of a mapped file, if `page` is in it.
-    fn object_with(&self, page: u64) -> Option<SharedMemoryId> {
-        self.data.resident.as_ref().filter(|resident| page < resident.loaded_pages).map(|resident| resident.object)
-    }
-
     /// Returns where the `len` bytes at `offset` are, up to the end of the file. A miss requests the data up to `end`.
     /// `len` must be small beside the cache.
     pub(crate) fn locate(&mut self, offset: u64, len: usize, end: u64) -> Result<Vec<Run>, Errno> {
         let mut runs = Vec::new();
         for (at, range) in page_chunks(offset, self.size.saturating_sub(offset).min(len as u64) as usize) {
             let page = at / PAGE;
-            let blocks = &self.data.blocks;
-            let place = if let Some(object) = self.object_with(page) {
+            let place = if let Some(object) = self.data.object_with(page) {
                 Some((object, at))
             } else if let Some((slot, continues_readahead)) = self.cache.find(self.ino, page) {
                 if continues_readahead {
                     // An evicted slot keeps its content until a read completes, so the runs stay valid.
-                    self.cache.read_ahead(self.ino, blocks, page, self.backend);
+                    self.cache.read_ahead(self.ino, self.data, page, self.backend);
                 }
                 Some((PAGE_CACHE, slot + at % PAGE))
-            } else if blocks.get(page).is_some() {
-                return Err(self.cache.miss(self.ino, blocks, page..end.div_ceil(PAGE), self.backend));
+            } else if self.data.blocks.get(page).is_some() {
+                return Err(self.cache.miss(self.ino, self.data, page..end.div_ceil(PAGE), self.backend));
             } else {
                 None
             };
@@ -123,9 +126,9 @@ impl VolumeFile<'_> {
         let head = (!range.start.is_multiple_of(PAGE)).then_some(range.start / PAGE);
         let tail = (!range.end.is_multiple_of(PAGE) && range.end < *self.size).then_some(range.end / PAGE);
         for page in head.into_iter().chain(tail) {
-            let is_stored = self.object_with(page).is_none() && self.data.blocks.get(page).is_some();
+            let is_stored = self.data.object_with(page).is_none() && self.data.blocks.get(page).is_some();
             if is_stored && self.cache.find(self.ino, page).is_none() {
-                return Err(self.cache.miss(self.ino, &self.data.blocks, page..page + 1, self.backend));
+                return Err(self.cache.miss(self.ino, self.data, page..page + 1, self.backend));
             }
         }
         Ok(())
@@ -153,7 +156,7 @@ impl VolumeFile<'_> {
         // The slot for one page must not evict another.
         self.cache.change_state(self.ino, pages.clone(), &[SlotState::Clean, SlotState::Writing], SlotState::Dirty);
         for (at, range) in page_chunks(offset, from.len()) {
-            let place = match (self.object_with(at / PAGE), self.cache.find(self.ino, at / PAGE)) {
+            let place = match (self.data.object_with(at / PAGE), self.cache.find(self.ino, at / PAGE)) {
                 (Some(object), _) => (object, at),
                 (None, Some((slot, _))) => (PAGE_CACHE, slot + at % PAGE),
                 (None, None) => {
@@ -196,7 +199,7 @@ impl VolumeFile<'_> {
     fn zero(&mut self, range: Range<u64>) -> Result<(), Errno> {
         let page = range.start / PAGE;
         let zeros = &ZERO_PAGE[..range.end.saturating_sub(range.start) as usize];
-        match self.object_with(page) {
+        match self.data.object_with(page) {
             _ if zeros.is_empty() => Ok(()),
             _ if self.data.blocks.get(page).is_some() => self.overwrite(range.start, zeros),
             Some(object) => self.backend.write_object(object, range.start, zeros).map_err(|_| Errno::ENOMEM),
@@ -208,7 +211,7 @@ impl VolumeFile<'_> {
         if let Some(&Resident { object, is_writable, .. }) = self.data.resident.as_ref() {
             let old_len = page_align_up(*self.size);
             let len = page_align_up(size);
-            if is_writable && size > *self.size {
+            if is_writable && size > *self.size && self.data.object_with(*self.size / PAGE).is_some() {
                 // A mapping can store beyond the end of the file.
                 let zeros = &ZERO_PAGE[..(old_len - *self.size) as usize];
                 self.backend.write_object(object, *self.size, zeros).map_err(|_| Errno::ENOMEM)?;
@@ -260,16 +263,10 @@ impl VolumeFile<'_> {
         self.drop_object();
     }
 
-    /// Returns the pages of a byte range that are not in the object of a mapped file.
-    fn cacheable_pages(&self, range: Range<u64>) -> Range<u64> {
-        let loaded = self.data.resident.as_ref().map_or(0, |it| it.loaded_pages);
-        let end = range.end.div_ceil(PAGE);
-        loaded.max(range.start / PAGE).min(end)..end
-    }
-
     /// `POSIX_FADV_WILLNEED`. As on Linux, one call reads at most as much as a readahead.
     pub(crate) fn prefetch(&mut self, range: Range<u64>) {
-        let _ = self.cache.load(self.ino, &self.data.blocks, self.cacheable_pages(range), self.backend);
+        let pages = range.start / PAGE..range.end.div_ceil(PAGE);
+        let _ = self.cache.load(self.ino, self.data, pages, self.backend);
     }
 
     /// `POSIX_FADV_DONTNEED`.
@@ -279,8 +276,9 @@ impl VolumeFile<'_> {
 
     /// Returns how many pages of a byte range are in memory.
     pub(crate) fn cached_pages(&self, range: Range<u64>) -> u64 {
-        let cacheable = self.cacheable_pages(range.clone());
-        self.data.blocks.range(range.start / PAGE..cacheable.start).count() as u64
-            + self.cache.count(self.ino, cacheable)
+        let stored = self.data.blocks.range(range.start / PAGE..range.end.div_ceil(PAGE));
+        let is_in_memory =
+            |page: u64| self.data.object_with(page).is_some() || self.cache.count(self.ino, page..page + 1) > 0;
+        stored.filter(|&(page, _)| is_in_memory(page)).count() as u64
     }
 }

@@ -1,10 +1,11 @@
-//! Files on volumes that are mapped or executed. Such a file is *resident*: all its data is in a backend object, because
-//! a page fault cannot wait for the disk.
+//! Files on volumes that are mapped or executed. Such a file is *resident*: it has a backend object, in which some of its
+//! chunks are (`paging`). A program or a library is *pinned*, and has all its data there, because it is copied in one step.
 //!
 //! A commit finds the stores through shared mappings by comparing hashes. The backend narrows down which pages to hash.
 //! Its answer may differ between replicas, but the pages whose hashes differ are the same.
 
 use super::file::{VolumeFile, ZERO_PAGE};
+use super::paging::{CHUNK_BYTES, CHUNK_PAGES, chunk_pages};
 use super::volume_of;
 use crate::abi::Errno;
 use crate::backend::{Backend, SharedMemoryId};
@@ -16,14 +17,23 @@ use alloc::vec;
 use alloc::vec::Vec;
 use pollux_volume::{Block, PageMap, checksum};
 
-/// How many pages are copied or hashed at once.
-const CHUNK_PAGES: u64 = 16;
+/// Which data of a resident file is in its object.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Residence {
+    /// Some chunks, which may be paged out.
+    Paged,
+    /// Some chunks, which stay while the others are read.
+    Pinning,
+    /// Everything.
+    Pinned,
+}
 
 #[derive(Clone, Debug)]
 pub(super) struct Resident {
     pub(super) object: SharedMemoryId,
-    /// The earlier pages are in the object, and the others use the page cache. `u64::MAX` once the file is loaded.
-    pub(super) loaded_pages: u64,
+    pub(super) residence: Residence,
+    /// The indices of the chunks in the object, unless the file is pinned. Other data uses the page cache.
+    pub(super) chunks: BTreeSet<u64>,
     /// The hash of each stored page. The checksum of a block is too short to decide whether it has changed.
     pub(super) hashes: PageMap<u64>,
     /// The file has had a writable shared mapping.
@@ -32,26 +42,38 @@ pub(super) struct Resident {
     is_awaited: bool,
 }
 
+impl Resident {
+    pub(super) fn has_page(&self, page: u64) -> bool {
+        self.residence == Residence::Pinned || self.chunks.contains(&(page / CHUNK_PAGES))
+    }
+}
+
 impl VolumeFile<'_> {
-    /// Moves the remaining pages into the object.
-    fn load(&mut self) -> Result<(), Errno> {
-        while let Some(&Resident { object, loaded_pages, .. }) = self.data.resident.as_ref()
-            && let Some((start, _)) = { self.data.blocks.range(loaded_pages..u64::MAX).next() }
-        {
-            let end = self.data.blocks.first_missing(start..start + CHUNK_PAGES);
-            self.prefetch(start * PAGE..*self.size);
-            let mut bytes = vec![0; ((end - start) * PAGE) as usize];
-            self.read(start * PAGE, &mut bytes)?;
-            self.backend.write_object(object, start * PAGE, &bytes).map_err(|_| Errno::ENOMEM)?;
-            self.cache.remove(self.ino, start..end);
-            self.set_hashes(start, &bytes);
-            if let Some(resident) = &mut self.data.resident {
-                resident.loaded_pages = end;
-            }
+    fn is_pinned(&self) -> bool {
+        self.data.resident.as_ref().is_some_and(|resident| resident.residence != Residence::Paged)
+    }
+
+    /// Moves the remaining data into the object, for good.
+    fn pin(&mut self) -> Result<(), Errno> {
+        let resident = self.data.resident.as_mut().ok_or(Errno::EINVAL)?;
+        resident.is_awaited = true;
+        match resident.residence {
+            Residence::Pinned => return Ok(()),
+            Residence::Pinning => {}
+            Residence::Paged => self.paging.forget_chunks(self.ino),
         }
-        if let Some(resident) = &mut self.data.resident {
-            resident.loaded_pages = u64::MAX;
+        resident.residence = Residence::Pinning;
+        let mut next_page = 0;
+        while let Some((page, _)) = { self.data.blocks.range(next_page..u64::MAX).next() } {
+            self.prefetch(page * PAGE..*self.size);
+            self.load_chunk(page / CHUNK_PAGES)?;
+            next_page = chunk_pages(page / CHUNK_PAGES).end;
         }
+        let resident = self.data.resident.as_mut().ok_or(Errno::EINVAL)?;
+        resident.residence = Residence::Pinned;
+        resident.chunks.clear();
+        self.backend.page_in(resident.object, 0..u64::MAX);
+        self.paging.files.remove(&self.ino);
         Ok(())
     }
 
@@ -66,9 +88,12 @@ impl VolumeFile<'_> {
     fn scan(&mut self, is_periodic: bool) {
         let Some(&Resident { object, is_writable: true, .. }) = self.data.resident.as_ref() else { return };
         for range in self.backend.written_ranges(object, *self.size, is_periodic) {
-            let mut bytes = vec![0; (CHUNK_PAGES * PAGE) as usize];
+            let mut bytes = vec![0; CHUNK_BYTES as usize];
             let zeros = checksum(&ZERO_PAGE);
-            for start in range.step_by(bytes.len()) {
+            for start in (range.start / CHUNK_BYTES * CHUNK_BYTES..range.end).step_by(bytes.len()) {
+                if self.data.object_with(start / PAGE).is_none() {
+                    continue;
+                }
                 let len = self.read(start, &mut bytes).unwrap_or(0);
                 bytes[len..].fill(0);
                 for (page, content) in
@@ -86,6 +111,8 @@ impl VolumeFile<'_> {
 
     pub(super) fn drop_object(&mut self) {
         if let Some(Resident { object, .. }) = self.data.resident.take() {
+            self.paging.forget_chunks(self.ino);
+            self.paging.files.remove(&self.ino);
             self.objects.remove(&object);
             self.backend.drop_object(object);
             self.volume.resident.remove(&self.ino);
@@ -95,44 +122,58 @@ impl VolumeFile<'_> {
 }
 
 impl Libos {
-    /// Makes a file on a volume resident, and returns its object. Returns `None` for any other file. Fails with `ENOMEM`
-    /// if the resident files would exceed the machine's memory size.
-    pub(crate) fn make_resident(
+    /// Makes a file on a volume resident, and returns its object. Returns `None` for any other file.
+    pub(crate) fn volume_object(
         &mut self,
         ino: Ino,
         backend: &mut dyn Backend,
     ) -> Result<Option<SharedMemoryId>, Errno> {
+        let object = SharedMemoryId(self.next_object);
         let Some(file) = self.volume_file(ino, backend) else { return Ok(None) };
-        let pages = file.data.blocks.len();
+        if let Some(resident) = &file.data.resident {
+            return Ok(Some(resident.object));
+        }
         let len = page_align_up(*file.size);
-        let object = match &file.data.resident {
-            Some(resident) => resident.object,
-            None => {
-                self.reserve_resident_pages(ino, pages, backend)?;
-                let object = SharedMemoryId(self.next_object);
-                backend.resize_object(object, len).map_err(|_| Errno::ENOMEM)?;
-                self.objects.insert(object, SharedObject { is_file: true, len });
-                self.next_object += 1;
-                object
-            }
-        };
-        let mut file = self.volume_file(ino, backend).ok_or(Errno::ENOENT)?;
-        let new =
-            Resident { object, loaded_pages: 0, hashes: PageMap::default(), is_writable: false, is_awaited: true };
-        file.data.resident.get_or_insert(new).is_awaited = true;
+        file.backend.resize_object(object, len).map_err(|_| Errno::ENOMEM)?;
+        file.backend.page_out(object, core::slice::from_ref(&(0..u64::MAX))).map_err(|_| Errno::ENOMEM)?;
+        file.objects.insert(object, SharedObject { is_file: true, len });
+        file.data.resident = Some(Resident {
+            object,
+            residence: Residence::Paged,
+            chunks: BTreeSet::new(),
+            hashes: PageMap::default(),
+            is_writable: false,
+            is_awaited: true,
+        });
         file.volume.resident.insert(ino);
-        file.load().map(|()| Some(object))
+        file.paging.files.insert(ino);
+        self.next_object += 1;
+        Ok(Some(object))
+    }
+
+    /// Pins a file if it is on a volume. Fails with `ENOMEM` if the pinned files would exceed the machine's memory size.
+    pub(crate) fn pin_file(&mut self, ino: Ino, backend: &mut dyn Backend) -> Result<(), Errno> {
+        let Some(file) = self.volume_file(ino, backend) else { return Ok(()) };
+        if !file.is_pinned() {
+            let pages = file.data.blocks.len();
+            self.reserve_pinned_pages(ino, pages, backend)?;
+        }
+        self.volume_object(ino, backend)?;
+        self.volume_file(ino, backend).ok_or(Errno::ENOENT)?.pin()
     }
 
     fn resident_files(&self) -> Vec<Ino> {
         self.vfs.volumes.iter().flat_map(|volume| &volume.resident).copied().collect()
     }
 
-    fn reserve_resident_pages(&mut self, ino: Ino, pages: u64, backend: &mut dyn Backend) -> Result<(), Errno> {
+    fn reserve_pinned_pages(&mut self, ino: Ino, pages: u64, backend: &mut dyn Backend) -> Result<(), Errno> {
         let fits = |os: &mut Self, backend: &mut dyn Backend| {
-            let used =
-                os.resident_files().into_iter().filter_map(|ino| Some(os.volume_file(ino, backend)?.data.blocks.len()));
-            (used.sum::<u64>() + pages) * PAGE <= os.config.max_memory
+            let mut total = pages;
+            for ino in os.resident_files() {
+                total +=
+                    os.volume_file(ino, backend).filter(VolumeFile::is_pinned).map_or(0, |file| file.data.blocks.len());
+            }
+            total * PAGE <= os.config.max_memory
         };
         if fits(self, backend) {
             return Ok(());
@@ -146,7 +187,10 @@ impl Libos {
             return Err(Errno::WAIT_FOR_DISK);
         }
         if let Some(index) = volume_of(ino) {
-            self.report_volume_error(index, "cannot map a file: mapped files must fit into memory; raise --memory");
+            self.report_volume_error(
+                index,
+                "cannot map a file: programs and libraries must fit into memory; raise --memory",
+            );
         }
         Err(Errno::ENOMEM)
     }

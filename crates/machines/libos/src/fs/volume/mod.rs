@@ -14,6 +14,7 @@ pub(crate) mod growth;
 mod host_files;
 mod mapped;
 mod mount;
+pub(crate) mod paging;
 pub(crate) mod writeback;
 
 use crate::ids::Ino;

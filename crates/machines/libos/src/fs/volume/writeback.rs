@@ -66,6 +66,8 @@ pub(crate) struct VolumeState {
     pub(super) on_disk: BTreeMap<Ino, FileMetadata>,
     pub(crate) resident: BTreeSet<Ino>,
     pub(super) writably_mapped: BTreeSet<Ino>,
+    /// How much of those files has been paged in since the last commit has started.
+    pub(super) paged_in_bytes: u64,
     /// The tasks that have blocked in the middle of a write, unless they have exited.
     pub(crate) writers: BTreeMap<Ino, TaskId>,
     /// Pages in use, counting one extra page per file.
@@ -86,6 +88,14 @@ impl VolumeState {
 
     pub(super) fn has_unwritten_data(&self, ino: Ino) -> bool {
         [&self.changes, &self.committing].iter().any(|set| set.get(&ino).is_some_and(|change| !change.pages.is_empty()))
+    }
+
+    /// Returns whether any of `pages` has a change that is not durable yet.
+    pub(super) fn has_unwritten_pages(&self, ino: Ino, pages: &Range<u64>) -> bool {
+        let overlaps = |change: &FileChange| {
+            change.pages.range(..pages.end).next_back().is_some_and(|(_, &end)| end > pages.start)
+        };
+        [&self.changes, &self.committing].iter().any(|set| set.get(&ino).is_some_and(overlaps))
     }
 
     pub(super) fn free_pages(&self) -> u64 {

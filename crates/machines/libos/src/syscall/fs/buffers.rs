@@ -32,22 +32,30 @@ pub(crate) fn slice_iovecs(iovecs: &IoVecs, mut skip: u64, mut max: u64) -> IoVe
 }
 
 impl SyscallContext<'_> {
-    /// Truncates the buffers at the first inaccessible byte. Fails with `EFAULT` if nothing remains.
+    /// Truncates the buffers at the first inaccessible byte, and to one window of paged files. Fails with `EFAULT` if
+    /// nothing remains.
     pub(crate) fn accessible_prefix(&mut self, mut iovecs: IoVecs, is_write: bool) -> Result<IoVecs, Errno> {
+        if self.os.disks.paging.is_active() {
+            iovecs = slice_iovecs(&iovecs, 0, self.os.paging_window(self.space, &iovecs));
+        }
         let mut is_truncated = false;
-        iovecs.retain_mut(|(addr, len)| {
+        for (addr, len) in &mut iovecs {
             let available = if is_truncated { 0 } else { self.accessible_len(*addr, *len, is_write) };
-            is_truncated |= available < core::mem::replace(len, available);
-            available > 0
-        });
+            self.page_in(*addr, available)?;
+            is_truncated |= available < *len;
+            *len = available;
+        }
+        iovecs.retain(|&(_, len)| len > 0);
         if is_truncated && iovecs.is_empty() { Err(Errno::EFAULT) } else { Ok(iovecs) }
     }
 
     /// Returns the first `len` bytes of the buffers. Fails with `EFAULT` unless all of those are accessible.
     pub(crate) fn accessible_buffers(&mut self, iovecs: &IoVecs, len: u64, is_write: bool) -> Result<IoVecs, Errno> {
         let buffers = slice_iovecs(iovecs, 0, len);
-        let is_accessible = buffers.iter().all(|&(addr, len)| self.accessible_len(addr, len, is_write) == len);
-        if is_accessible { Ok(buffers) } else { Err(Errno::EFAULT) }
+        for &(addr, len) in &buffers {
+            self.check_range(addr, len as usize, is_write)?;
+        }
+        Ok(buffers)
     }
 
     /// Copies `bytes` into validated guest buffers.

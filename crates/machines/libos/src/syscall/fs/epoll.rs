@@ -105,6 +105,7 @@ impl SyscallContext<'_> {
         if room == 0 && (addr > i64::MAX as u64 || self.os.has_ready_events(id)) {
             return Err(Errno::EFAULT.into());
         }
+        self.page_in_result(addr, room * SIZE)?;
         let events = self.os.take_events(id, room as usize);
         if events.is_empty() {
             return self.block_or_time_out(&[WaitKey::Epoll(id)], deadline);

@@ -211,21 +211,48 @@ impl SyscallContext<'_> {
         if transfer.offset.saturating_add(total_len(&iovecs)) > i64::MAX as u64 {
             return Err(Errno::EINVAL.into());
         }
-        let may_allocate = match (&transfer.kind, direction) {
-            (FileKind::File(_) | FileKind::Device(_), Direction::Read) => true,
-            // A write to a volume waits for the disk instead.
-            (&FileKind::File(ino), Direction::Write) => volume_of(ino).is_none(),
-            _ => false,
-        };
-        let len = match may_allocate && total_len(&iovecs) > SLICE_BYTES {
-            true => self.transfer_next_slice(transfer, direction, &iovecs),
-            false => self.transfer_at_once(transfer, direction, iovecs),
+        let len = match self.os.disks.paging.is_active() && matches!(transfer.kind, FileKind::File(_)) {
+            true => self.transfer_in_windows(transfer, direction, &iovecs),
+            false => self.transfer_in_slices(transfer, direction, iovecs),
         }?;
         let counts = &mut self.os.uncharged_io;
         let index = direction as usize;
         counts.calls[index] += 1;
         counts.bytes[index] = counts.bytes[index].wrapping_add(len);
         Ok(len)
+    }
+
+    /// Moves all data of a regular file, although the buffers may be in mapped files that do not fit into memory.
+    fn transfer_in_windows(&mut self, transfer: &mut Transfer, direction: Direction, iovecs: &IoVecs) -> SyscallResult {
+        let mut done = core::mem::take(&mut self.task().progress.window_bytes);
+        transfer.offset += if transfer.is_positional { done } else { 0 };
+        loop {
+            let window_len = self.os.paging_window(self.space, &slice_iovecs(iovecs, done, u64::MAX));
+            match self.transfer_in_slices(transfer, direction, slice_iovecs(iovecs, done, window_len)) {
+                Ok(len) if len < window_len || done + len == total_len(iovecs) => return Ok(done + len),
+                Ok(len) => done += len,
+                Err(SyscallExit::Error(_)) if done > 0 => return Ok(done),
+                Err(exit) => {
+                    self.task().progress.window_bytes = done;
+                    return Err(exit);
+                }
+            }
+            self.os.disks.paging.end_use(self.tid);
+            self.os.enforce_paging_limit(self.backend);
+        }
+    }
+
+    fn transfer_in_slices(&mut self, transfer: &mut Transfer, direction: Direction, iovecs: IoVecs) -> SyscallResult {
+        let may_allocate = match (&transfer.kind, direction) {
+            (FileKind::File(_) | FileKind::Device(_), Direction::Read) => true,
+            // A write to a volume waits for the disk instead.
+            (&FileKind::File(ino), Direction::Write) => volume_of(ino).is_none(),
+            _ => false,
+        };
+        match may_allocate && total_len(&iovecs) > SLICE_BYTES {
+            true => self.transfer_next_slice(transfer, direction, &iovecs),
+            false => self.transfer_at_once(transfer, direction, iovecs),
+        }
     }
 
     fn transfer_at_once(&mut self, transfer: &mut Transfer, direction: Direction, iovecs: IoVecs) -> SyscallResult {
@@ -285,6 +312,7 @@ impl SyscallContext<'_> {
         }
         let iovecs = match self.accessible_prefix(iovecs, true) {
             Ok(usable) => usable,
+            Err(Errno::WAIT_FOR_DISK) => return Err(SyscallExit::WaitForDisk),
             // The buffer is not checked if there is no data to copy.
             Err(_) if !self.os.has_data(source.file, source.offset) => Vec::new(),
             Err(errno) if matches!(source.kind, FileKind::SignalFd(_)) => {
@@ -402,7 +430,11 @@ impl SyscallContext<'_> {
         {
             return Ok(len);
         }
-        let iovecs = self.accessible_prefix(iovecs, false).map_err(|_| self.fail_write_from_bad_buffer(target, len))?;
+        let iovecs = match self.accessible_prefix(iovecs, false) {
+            Ok(usable) => usable,
+            Err(Errno::WAIT_FOR_DISK) => return Err(SyscallExit::WaitForDisk),
+            Err(_) => return Err(self.fail_write_from_bad_buffer(target, len).into()),
+        };
         let len = total_len(&iovecs);
         match target.kind {
             FileKind::File(ino) if volume_of(ino).is_some() => self.write_to_volume(target, ino, &iovecs),

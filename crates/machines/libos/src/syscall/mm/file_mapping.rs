@@ -39,9 +39,19 @@ impl SyscallContext<'_> {
         Ok(object)
     }
 
-    pub(super) fn is_elf_file(&mut self, ino: Ino) -> bool {
+    /// Fails if the start of a file on a volume is not in memory yet.
+    pub(super) fn is_elf_file(&mut self, ino: Ino) -> Result<bool, Errno> {
         let mut magic = [0; 4];
-        self.os.read_file(ino, 0, &mut magic, self.backend).is_ok() && magic == object::elf::ELFMAG
+        match self.os.read_file(ino, 0, &mut magic, self.backend) {
+            Err(Errno::WAIT_FOR_DISK) => Err(Errno::WAIT_FOR_DISK),
+            result => Ok(result.is_ok() && magic == object::elf::ELFMAG),
+        }
+    }
+
+    /// Returns a free address for the first `len` bytes of an ELF file. Fails with `ENOMEM`.
+    pub(crate) fn library_address(&mut self, ino: Ino, len: u64) -> Result<u64, Errno> {
+        let space = self.os.spaces.get(&self.space).ok_or(Errno::ESRCH)?;
+        self.os.libraries.choose(space, ino, len).ok_or(Errno::ENOMEM)
     }
 
     /// Lets the backend examine `range`, which lies in one mapping, if it is code from an ELF file.
@@ -49,7 +59,9 @@ impl SyscallContext<'_> {
         let found =
             self.address_space().vmas.get(range.start).map(|(found, vma)| vma.skip_bytes(range.start - found.start));
         let copied_code = found.filter(|vma| vma.protection.execute && vma.backing == Backing::Private);
-        let Some((ino, offset)) = copied_code.and_then(|vma| vma.file).filter(|(ino, _)| self.is_elf_file(*ino)) else {
+        let Some((ino, offset)) =
+            copied_code.and_then(|vma| vma.file).filter(|(ino, _)| self.is_elf_file(*ino) == Ok(true))
+        else {
             return Ok(());
         };
         let read_file = &mut |backend: &mut dyn Backend, offset, to: &mut [u8]| {
@@ -66,7 +78,7 @@ impl SyscallContext<'_> {
 
     fn copy_file(&mut self, ino: Ino, offset: u64, start: u64, len: u64) -> Result<(), Errno> {
         const CHUNK_BYTES: usize = 64 << 10;
-        let is_elf = self.is_elf_file(ino);
+        let is_elf = self.is_elf_file(ino)?;
         let image = self.os.vfs.image.clone();
         let contents = self.os.contents(ino)?;
         if is_elf && contents.pages.is_empty() && offset < contents.image.len() as u64 {

@@ -76,7 +76,7 @@ impl SyscallContext<'_> {
         if space.is_user_range(hint, len) && space.is_free(hint..hint + len) {
             return Ok(hint);
         }
-        space.vmas.highest_gap(MMAP_ADDRESSES, len).ok_or(Errno::ENOMEM)
+        space.highest_gap(len).ok_or(Errno::ENOMEM)
     }
 
     /// Checks that the mapping `vma` may cover `len` more bytes, after the mappings in `replaced` are removed.
@@ -115,7 +115,7 @@ impl SyscallContext<'_> {
             _ if len == 0 => return Err(Errno::EINVAL.into()),
             _ => len.checked_next_multiple_of(PAGE).ok_or(Errno::ENOMEM)?,
         };
-        let start = self.place_mapping(addr, len, flags)?;
+        let mut start = self.place_mapping(addr, len, flags)?;
         let is_shared = match bits & MAP_TYPE {
             MAP_SHARED_VALIDATE if is_anonymous => return Err(Errno::EINVAL.into()),
             MAP_SHARED_VALIDATE if bits & !(MAP_TYPE | MAP_HUGE_2MB | MAP_HUGE_1GB | MapFlags::all().bits()) != 0 => {
@@ -143,13 +143,20 @@ impl SyscallContext<'_> {
         }
         let counted = Vma { protection: if is_shared { Protection::default() } else { vma.protection }, ..vma };
         self.check_growth(&counted, len, start..start + len)?;
+        let mut is_elf = false;
         if let Some((ino, _)) = vma.file {
-            self.os.make_resident(ino, self.backend)?;
+            is_elf = !is_shared && self.is_elf_file(ino)?;
+            if is_elf || vma.protection.execute {
+                self.os.pin_file(ino, self.backend)?;
+            }
+            if is_elf && offset == 0 && addr == 0 && !flags.contains(MapFlags::MAP_32BIT) {
+                start = self.library_address(ino, len)?;
+            }
         }
         vma.backing = match (is_shared, vma.file) {
             (true, Some((ino, _))) => Backing::Shared(self.file_object(ino)?, offset),
             (true, None) => Backing::Shared(self.new_object(len)?, 0),
-            (false, Some((ino, _))) if !vma.protection.execute && !self.is_elf_file(ino) => {
+            (false, Some((ino, _))) if !vma.protection.execute && !is_elf => {
                 self.file_object(ino).map_or(Backing::Private, |object| Backing::CopyOnWrite(object, offset))
             }
             (false, _) => Backing::Private,
@@ -250,6 +257,9 @@ impl SyscallContext<'_> {
         if let Some((last, _)) = vmas[..allowed].last() {
             let new_data = vmas.iter().filter(|(_, vma)| !vma.is_data() && Vma { protection, ..*vma }.is_data());
             self.check_data_growth(new_data.map(|(range, _)| range.end - range.start).sum())?;
+            for (ino, _) in vmas[..allowed].iter().filter_map(|(_, vma)| vma.file).filter(|_| protection.execute) {
+                self.os.pin_file(ino, self.backend)?;
+            }
             let change = MapChange::Protect { start: range.start, len: last.end - range.start, protection };
             self.backend.change_map(self.space, change).map_err(|_| Errno::ENOMEM)?;
             for (_, vma) in vmas[..allowed].iter() {
@@ -293,7 +303,8 @@ impl SyscallContext<'_> {
             false => false,
             true if new <= old => self.unmap(new, old - new).is_ok(),
             true => {
-                space.is_free(old..new + PAGE)
+                space.is_user_range(old, new - old)
+                    && space.is_free(old..new + PAGE)
                     && self
                         .check_growth(&vma, new - old, 0..0)
                         .and_then(|()| self.install_vma(old, new - old, vma))

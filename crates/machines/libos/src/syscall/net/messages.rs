@@ -6,6 +6,7 @@ use super::ancillary::ControlBuffer;
 use crate::abi::time::Timespec;
 use crate::abi::{Errno, abi_structs};
 use crate::ids::SocketId;
+use crate::mm::address_space::PAGE;
 use crate::net::address::{AF_UNIX, Address};
 use crate::net::datagram::QueuedError;
 use crate::net::rights::Rights;
@@ -224,6 +225,9 @@ impl SyscallContext<'_> {
     fn receive_with_header(&mut self, id: SocketId, addr: u64, flags: u32) -> SyscallResult {
         let (header, iovecs) = self.read_header(addr)?;
         let family = self.os.socket(id)?.family;
+        self.page_in_result(addr, size_of::<MessageHeader>() as u64)?;
+        self.page_in_result(header.name, PAGE)?;
+        self.page_in_result(header.control, header.control_len.min(MAX_MESSAGE_BYTES))?;
         let Received { len, is_truncated, envelope, rights, error } = self.receive(id, iovecs, flags)?;
         let mut control = ControlBuffer::new(if header.control == 0 { 0 } else { header.control_len as usize });
         match &error {
@@ -260,6 +264,12 @@ impl SyscallContext<'_> {
             _ if flags & MSG_ERRQUEUE != 0 && family != AF_UNIX => return Ok(self.receive_error(id, &iovecs)?),
             (_, SOCK_STREAM) => return self.receive_stream(id, iovecs, flags, family != AF_UNIX),
             _ => {}
+        }
+        // The syscall could not start again after it has taken the message.
+        if self.os.disks.paging.is_active()
+            && self.accessible_buffers(&iovecs, MAX_MESSAGE_BYTES, true) == Err(Errno::WAIT_FOR_DISK)
+        {
+            return Err(SyscallExit::WaitForDisk);
         }
         let Some(mut message) = self.os.receive_message(id, usize::MAX, flags & MSG_PEEK != 0)? else {
             return match self.must_return(flags, 0) {
@@ -312,6 +322,7 @@ impl SyscallContext<'_> {
         let discards = is_tcp && flags & MSG_TRUNC != 0;
         let iovecs = match if discards { Ok(iovecs) } else { self.accessible_prefix(iovecs, true) } {
             Ok(usable) => usable,
+            Err(Errno::WAIT_FOR_DISK) => return Err(SyscallExit::WaitForDisk),
             // A bad buffer is no error while there is no data to copy.
             Err(_) if self.os.socket_readable_bytes(id) == 0 => Vec::new(),
             Err(errno) => return Err(errno.into()),
@@ -404,6 +415,7 @@ impl SyscallContext<'_> {
     ) -> SyscallResult {
         for index in self.task().progress.batch.0..count {
             let at = addr.wrapping_add(u64::from(index) * size_of::<mmsghdr>() as u64);
+            self.page_in_result(at, size_of::<mmsghdr>() as u64)?;
             let result = transfer(self, at, index).and_then(|(len, is_last)| {
                 self.write_value(at + offset_of!(mmsghdr, msg_len) as u64, &(len as u32))?;
                 Ok(is_last)
@@ -411,6 +423,7 @@ impl SyscallContext<'_> {
             match result {
                 Ok(true) => return Ok(u64::from(index) + 1),
                 Ok(false) => {}
+                Err(SyscallExit::WaitForDisk) => return Err(SyscallExit::WaitForDisk),
                 Err(exit) if index == 0 || matches!(exit, SyscallExit::Block(_)) && !self.has_signal() => {
                     return Err(exit);
                 }

@@ -12,7 +12,7 @@ use crate::credentials::{Credentials, FileCapabilities, FilePrivileges};
 use crate::fs::file::{FileKind, is_writable};
 use crate::fs::vfs::Node;
 use crate::ids::{Ino, container_of};
-use crate::mm::address_space::{MMAP_ADDRESSES, PAGE, READ_WRITE, STACK_END, Vma, page_align_up};
+use crate::mm::address_space::{PAGE, READ_WRITE, STACK_END, Vma, page_align_up};
 use crate::signal::{SIGCHLD, SIGKILL};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::syscall::fs::path::AtFlags;
@@ -135,7 +135,7 @@ impl SyscallContext<'_> {
         let elf = self.os.read_elf(ino, self.backend)?;
         let interpreter = elf.interpreter.as_ref().map(|path| self.resolve_executable(path)).transpose()?;
         if let Some(ino) = interpreter {
-            self.os.make_resident(ino, self.backend)?;
+            self.os.pin_file(ino, self.backend)?;
         }
         let interpreter =
             interpreter.map(|ino| self.os.read_elf(ino, self.backend).or(Err(Errno::ELIBBAD))).transpose()?;
@@ -261,7 +261,7 @@ impl SyscallContext<'_> {
         let mut base = 0;
         if let Some(interpreter) = &program.interpreter {
             let (start, end) = interpreter.span();
-            let gap = self.address_space().vmas.highest_gap(MMAP_ADDRESSES, end - start).ok_or(Errno::ENOMEM)?;
+            let gap = self.library_address(interpreter.ino, end - start)?;
             base = if interpreter.is_fixed { 0 } else { gap.wrapping_sub(start) };
             self.load_segments(interpreter, base)?;
             entry = interpreter.entry.wrapping_add(base);

@@ -2,7 +2,7 @@
 //!
 //! Source: prctl(2) and its `PR_*(2const)` pages, arch_prctl(2), personality(2).
 
-use crate::abi::{Errno, USER_ADDRESSES};
+use crate::abi::Errno;
 use crate::credentials::{Credentials, SecureBits};
 use crate::signal::MAX_SIGNAL;
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
@@ -19,6 +19,8 @@ const ARCH_GET_GS: u32 = 0x1004;
 const ARCH_GET_CPUID: u32 = 0x1011;
 const ARCH_SET_CPUID: u32 = 0x1012;
 const QUERY_PERSONALITY: u32 = u32::MAX;
+/// The end of Linux's user addresses.
+const TASK_SIZE_MAX: u64 = (1 << 47) - 4096;
 
 impl SyscallContext<'_> {
     pub(crate) fn sys_prctl(&mut self, option: u32, value: u64, third: u64, fourth: u64, fifth: u64) -> SyscallResult {
@@ -126,18 +128,21 @@ impl SyscallContext<'_> {
         })
     }
 
-    /// The backend uses the GS base itself.
     pub(crate) fn sys_arch_prctl(&mut self, code: u32, addr: u64) -> SyscallResult {
         let base = match code {
-            ARCH_SET_FS if addr >= USER_ADDRESSES.end => return Err(Errno::EPERM.into()),
+            ARCH_SET_FS | ARCH_SET_GS if addr >= TASK_SIZE_MAX => return Err(Errno::EPERM.into()),
             ARCH_SET_FS => {
                 self.regs.set_thread_pointer(addr);
                 self.regs.set_result(0);
                 return Err(SyscallExit::NoReturn);
             }
-            ARCH_SET_GS => return Err(self.refuse("ARCH_SET_GS", Errno::EPERM).into()),
+            ARCH_SET_GS => {
+                self.regs.set_gs_base(addr);
+                self.regs.set_result(0);
+                return Err(SyscallExit::NoReturn);
+            }
             ARCH_GET_FS => self.regs.thread_pointer(),
-            ARCH_GET_GS => 0,
+            ARCH_GET_GS => self.regs.gs_base(),
             // As on a CPU without CPUID faulting.
             ARCH_GET_CPUID => return Ok(1),
             ARCH_SET_CPUID => return Err(Errno::ENODEV.into()),

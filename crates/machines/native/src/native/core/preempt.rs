@@ -2,9 +2,9 @@
 
 use super::{Core, RunState};
 use crate::ipc::{Computation, DetachedThread};
-use crate::native::counter::{MAX_INSTRUCTION_BYTES, Trace, decode, is_traceable};
+use crate::native::counter::{MAX_INSTRUCTION_BYTES, Trace, decode, is_traceable, reads_thread_state};
 use crate::native::sys::enter::{self, COUNTER_PASSES, DEBUG_TRAP, ENTRY_CANCELLED, INTERRUPTED, PAGE_FAULT, Trap};
-use crate::native::sys::memory::GUEST;
+use crate::native::sys::memory::is_guest_address;
 use crate::native::sys::vectors::VectorState;
 use crate::preemption::{CHUNK_BYTES, CounterSite, DirtyRange, PreemptionEvent, ThreadState};
 use crate::watchdog::BusyThread;
@@ -16,6 +16,7 @@ pub(super) const FLAGS: usize = 16;
 pub(super) const TRAP_FLAG: u64 = 1 << 8;
 /// A trace ends after the first of these numbers of instructions at which it has found a loop.
 const TRACE_LENGTHS: [usize; 3] = [400, 1200, 3600];
+const HOTSPOT_LIBRARY: &[u8] = b"libjvm.so";
 
 /// A thread that has been detached, and has not run with the token since.
 pub(super) struct Detached {
@@ -249,7 +250,8 @@ impl Core {
     fn add_counter(&mut self, site: &CounterSite) -> Option<()> {
         let space = AddressSpaceId(site.space);
         let mut code = vec![0; site.code.len().min(MAX_INSTRUCTION_BYTES)];
-        if !self.platform.is_file_code(space, site.addr) || !self.may_patch(space, site.addr) {
+        let is_poll = reads_thread_state(&decode(&site.code, site.addr));
+        if !(is_poll || self.platform.is_file_code(space, site.addr)) || !self.may_patch(space, site.addr) {
             return None;
         }
         self.platform.read(space, site.addr, &mut code).ok().filter(|()| code == site.code)?;
@@ -263,7 +265,7 @@ impl Core {
     /// Single-steps the running thread, and returns the best place for a counter. Never makes a step.
     pub(crate) fn find_counter_site(&mut self) -> Option<CounterSite> {
         let space = self.platform.space;
-        let mut trace = Trace::default();
+        let mut trace = Trace::new(self.os.has_code_from(space, HOTSPOT_LIBRARY));
         if !self.is_mid_step || self.regs.general[FLAGS] & TRAP_FLAG != 0 || !self.platform.is_mapped_here() {
             return None;
         }
@@ -272,7 +274,7 @@ impl Core {
         for len in 1..=TRACE_LENGTHS[TRACE_LENGTHS.len() - 1] {
             let pc = self.regs.pc;
             let mut code = [0; MAX_INSTRUCTION_BYTES];
-            let is_read = GUEST.contains(&pc) && self.platform.read(space, pc, &mut code).is_ok();
+            let is_read = is_guest_address(pc) && self.platform.read(space, pc, &mut code).is_ok();
             let Some(instruction) = Some(decode(&code, pc)).filter(|it| is_read && is_traceable(it)) else { break };
             enter::clear_exit_request();
             self.regs.general[FLAGS] |= TRAP_FLAG;

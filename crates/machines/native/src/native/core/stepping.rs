@@ -5,19 +5,22 @@ use super::query::{is_in_stub, visible_pc};
 use super::{Core, RSP, RunState};
 use crate::native::counter::{MAX_INSTRUCTION_BYTES, decode};
 use crate::native::sys::enter::{
-    self, DEBUG_TRAP, ENTRY_CANCELLED, INTERRUPTED, LEAVE_OFFSET, PC_OFFSET, STUB_INDEX_OFFSET,
+    self, DEBUG_TRAP, ENTRY_CANCELLED, INTERRUPTED, LEAVE_ADDRESS, PC_ADDRESS, STUB_INDEX_ADDRESS, Trap,
 };
 use crate::native::sys::memory;
 use crate::{DebugStops, RunningThread, Stepped};
 use iced_x86::{FlowControl, Instruction, Mnemonic, Register};
 use pollux_libos::Backend;
 
+/// Far more than the bytes in a block of a string instruction.
+const MAX_REMAINING_ITERATIONS: usize = 8192;
+
 /// Returns whether the instruction calls the library OS, or begins a stub's exit, which a trap would disturb.
 fn leaves_guest(instruction: &Instruction) -> bool {
     instruction.flow_control() == FlowControl::Interrupt
         || matches!(instruction.mnemonic(), Mnemonic::Syscall | Mnemonic::Sysenter)
-        || instruction.segment_prefix() == Register::GS
-            && [PC_OFFSET, STUB_INDEX_OFFSET, LEAVE_OFFSET].contains(&instruction.memory_displacement32())
+        || instruction.memory_base() == Register::None
+            && [PC_ADDRESS, STUB_INDEX_ADDRESS, LEAVE_ADDRESS].contains(&instruction.memory_displacement32())
 }
 
 impl Core {
@@ -25,7 +28,7 @@ impl Core {
     pub(crate) fn single_step(&mut self, max_instructions: u64, stops: &DebugStops) -> Stepped {
         let mut state = self.debug_state(0, stops);
         while state.instructions < max_instructions {
-            if state.running.is_none() || !self.execute_instruction() {
+            if state.running.is_none() || self.execute_instruction().is_err() {
                 return Stepped { is_at_step: true, ..state };
             }
             let next = self.debug_state(state.instructions + 1, stops);
@@ -59,8 +62,25 @@ impl Core {
         decode(&code, pc)
     }
 
-    /// Executes one instruction, and any stub that it jumps to. Returns `false` if that needs a step.
-    fn execute_instruction(&mut self) -> bool {
+    /// After a fault in a repeated string instruction, executes the iterations before the one that faults. The CPU copies
+    /// in blocks, and may stop some iterations earlier on one replica than on another. Returns the fault of
+    /// that iteration, or `first` for any other instruction.
+    pub(super) fn finish_iterations(&mut self, first: Trap) -> Trap {
+        let instruction = self.next_instruction();
+        if !instruction.is_string_instruction() || !instruction.has_rep_prefix() && !instruction.has_repne_prefix() {
+            return first;
+        }
+        for _ in 0..MAX_REMAINING_ITERATIONS {
+            if let Err(trap) = self.execute_instruction() {
+                return trap.unwrap_or(first);
+            }
+        }
+        first
+    }
+
+    /// Executes one instruction, and any stub that it jumps to. Fails if that needs a step, with the trap if there
+    /// was one.
+    fn execute_instruction(&mut self) -> Result<(), Option<Trap>> {
         self.take_detached();
         self.enter_computation();
         loop {
@@ -69,7 +89,7 @@ impl Core {
             self.platform.load_fpstate();
             let instruction = self.next_instruction();
             if leaves_guest(&instruction) || self.regs.general[FLAGS] & TRAP_FLAG != 0 {
-                return false;
+                return Err(None);
             }
             enter::clear_exit_request();
             self.regs.general[FLAGS] |= TRAP_FLAG;
@@ -82,11 +102,11 @@ impl Core {
                     let _ = self.platform.write(self.platform.space, self.regs.general[RSP] + 1, &[byte]);
                 }
                 if !is_in_stub(self.regs.pc) {
-                    return true;
+                    return Ok(());
                 }
             } else if !matches!(trap.signal, ENTRY_CANCELLED | INTERRUPTED) && !self.resolve_trap(trap) {
                 // The fault has had no effect, and happens again in the next run.
-                return false;
+                return Err(Some(trap));
             }
         }
     }

@@ -37,6 +37,9 @@ impl Core {
     /// Resolves a trap that the guest does not see. Returns `false` for one that is a step.
     pub(super) fn resolve_trap(&mut self, trap: Trap) -> bool {
         let access = page_access(trap);
+        if access.is_some() && self.platform.is_paged_out(trap.addr) {
+            return false;
+        }
         access.is_some_and(|access| self.platform.map_missing(trap.addr, access))
             || match access {
                 Some(Access::Fetch) => self.platform.scan_code(trap.addr, self.regs.pc),
@@ -45,7 +48,7 @@ impl Core {
             }
     }
 
-    pub(super) fn handle_trap(&mut self, trap: Trap) {
+    pub(super) fn handle_trap(&mut self, mut trap: Trap) {
         let is_fetch = page_access(trap) == Some(Access::Fetch);
         if self.resolve_trap(trap) {
             // This fault does not count as a step (a tick of the logical clock), but guest code has run since the last
@@ -55,6 +58,9 @@ impl Core {
         }
         if is_fetch && self.enter_vsyscall() {
             return self.handle_syscall(None);
+        }
+        if trap.number == PAGE_FAULT && self.platform.is_paged_out(trap.addr) {
+            trap = self.finish_iterations(trap);
         }
         self.count_step();
         if let Some((len, yields)) = self.emulate(trap.number) {
@@ -104,18 +110,13 @@ impl Core {
             (0..5).take_while(|&i| self.platform.read(space, pc + i as u64, &mut code[i..=i]).is_ok()).count();
         let prefixes = code.iter().take_while(|byte| matches!(byte, 0x40..=0x4f | 0x66 | 0xf3)).count();
         let (prefixes, code) = code[..code_len].split_at(prefixes);
-        let time = self.platform.now().0;
         let general = &mut self.regs.general;
         match (trap_number, code) {
             // `rdtsc` and `rdtscp` return virtual time in nanoseconds.
-            (GENERAL_PROTECTION, [0x0f, 0x31 | RDTSC, ..]) => {
-                general[RAX] = time & 0xffff_ffff;
-                general[RDX] = time >> 32;
-            }
+            (GENERAL_PROTECTION, [0x0f, 0x31 | RDTSC, ..]) => self.emulate_rdtsc(),
             (GENERAL_PROTECTION, [0x0f, 0x01 | SYSTEM, 0xf9, ..]) => {
-                general[RAX] = time & 0xffff_ffff;
-                general[RDX] = time >> 32;
                 general[RCX] = 0;
+                self.emulate_rdtsc();
             }
             (GENERAL_PROTECTION, [0x0f, 0xa2 | CPUID, ..]) => {
                 let result = self.cpu.lookup(general[RAX] as u32, general[RCX] as u32);
@@ -130,6 +131,12 @@ impl Core {
             _ => return None,
         }
         Some((prefixes.len() as u64 + if matches!(code[1], 0x31 | 0xa2 | RDTSC | CPUID) { 2 } else { 3 }, false))
+    }
+
+    fn emulate_rdtsc(&mut self) {
+        let ns = self.read_clock().0;
+        self.regs.general[RAX] = ns & 0xffff_ffff;
+        self.regs.general[RDX] = ns >> 32;
     }
 
     /// Emulates `rdrand` and `rdseed` from the machine's seed, and `rdpid`, which shares their opcode.

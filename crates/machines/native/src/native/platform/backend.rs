@@ -3,13 +3,14 @@
 //! The location that `for_each_chunk` passes is `Ok(address)` for directly accessible memory, and otherwise
 //! `Err(offset)` in the memory file, which is not an error.
 
-use super::{OBJECT_BYTES, Platform, Region, SharedObject, Space, to_oom};
+use super::{OBJECT_BYTES, Platform, Region, SharedObject, Space, clip, to_oom};
 use crate::memory_file::OBJECTS;
 use crate::native::sys::memory;
 use crate::native::sys::vectors::VectorState;
+use crate::native::unfilled::Source;
 use pollux_libos::{
     AddressSpaceId, Backend, FileReader, MapChange, OutOfMemory, PAGE_CACHE, Protection, RangeMap, SharedMemoryId,
-    Split, TaskId,
+    TaskId,
 };
 use pollux_types::VirtTime;
 use std::ops::Range;
@@ -30,9 +31,12 @@ impl Platform {
         let regions = self.regions(space)?;
         regions.update(range.clone(), |region| region.set_protection(protection));
         let changed: Vec<_> = regions.overlapping(range).map(|(range, region)| (range, *region)).collect();
+        for (range, region) in &changed {
+            self.fill_for_protection(range, region);
+        }
         // The search for non-deterministic instructions runs per region, and copy-on-write may have split regions
         // differently on another replica. Merge them, so that all replicas find the same instructions.
-        let should_merge = protection.execute && self.has_shared_pages;
+        let should_merge = protection.execute;
         let runs = changed.chunk_by(|a, b| should_merge && a.0.end == b.0.start && a.1.object.or(b.1.object).is_none());
         runs.into_iter().try_for_each(|run| match run {
             [(range, region)] => self.map_region(space, range, region),
@@ -40,8 +44,8 @@ impl Platform {
         })
     }
 
-    /// Makes the next write to each chunk of a tracked object fault.
-    fn write_protect(&mut self, object: SharedMemoryId) {
+    /// Makes the workers that map an object check their mappings, such as after its chunks have become read-only.
+    fn invalidate_users(&mut self, object: SharedMemoryId) {
         let users = self
             .spaces
             .iter()
@@ -53,16 +57,17 @@ impl Platform {
 
     fn zero(&mut self, space: AddressSpaceId, target: Range<u64>) -> Result<(), OutOfMemory> {
         let private = self.regions(space)?.overlapping(target.clone()).filter(|(_, region)| region.object.is_none());
-        let clip = |(range, region): (Range<u64>, &Region)| {
-            let from = range.start.max(target.start);
-            (from..range.end.min(target.end), region.skip_bytes(from - range.start))
-        };
-        for (range, region) in private.map(clip).collect::<Vec<_>>() {
+        for (range, region) in private.map(|(range, region)| clip(&range, region, &target)).collect::<Vec<_>>() {
             if self.is_shared(region.file_range(&range)) {
                 let offset = self.allocate(range.end - range.start)?;
-                self.insert_region(space, range, Region { offset, is_cow: false, ..region })?;
+                let region = Region { offset, is_cow: false, ..region };
+                self.mark_untouched(&range, &region);
+                self.insert_region(space, range, region)?;
             } else {
                 self.ram.clear(region.file_range(&range)).map_err(to_oom)?;
+                if self.mark_untouched(&range, &region) {
+                    self.map_region(space, &range, &region)?;
+                }
             }
         }
         Ok(())
@@ -85,8 +90,10 @@ impl Backend for Platform {
     }
 
     fn write(&mut self, space: AddressSpaceId, addr: u64, from: &[u8]) -> Result<(), OutOfMemory> {
-        if self.has_shared_pages && self.workers.direct_len(space, addr, true) < from.len() as u64 {
-            self.unshare(space, addr..addr.saturating_add(from.len() as u64))?;
+        if self.workers.direct_len(space, addr, true) < from.len() as u64 {
+            let target = addr..addr.saturating_add(from.len() as u64);
+            self.unshare(space, target.clone())?;
+            self.fill_untouched(space, target)?;
         }
         self.for_each_chunk(space, (addr, from.len()), true, |location, range| match location {
             Ok(addr) => {
@@ -126,14 +133,12 @@ impl Backend for Platform {
         match change {
             MapChange::Anonymous { start, len, protection } => {
                 let offset = self.allocate(len)?;
-                self.insert_region(
-                    space,
-                    start..start + len,
-                    Region { offset, protection, object: None, is_scanned, is_file_code, was_writable, is_cow },
-                )
+                let region =
+                    Region { offset, protection, object: None, is_scanned, is_file_code, was_writable, is_cow };
+                self.mark_untouched(&(start..start + len), &region);
+                self.insert_region(space, start..start + len, region)
             }
             MapChange::Object { start, len, protection, object, offset, is_private } => {
-                self.has_shared_pages |= is_private;
                 let offset = self.objects.get(&object).ok_or(OutOfMemory)?.offset + offset;
                 let region = Region {
                     offset,
@@ -174,7 +179,6 @@ impl Backend for Platform {
     }
 
     fn create_space(&mut self, id: AddressSpaceId, parent: Option<AddressSpaceId>) -> Result<(), OutOfMemory> {
-        self.has_shared_pages |= !self.spaces.is_empty();
         self.has_several_spaces |= parent.is_some() || self.spaces.len() > 1;
         let regions = parent.map_or(Ok(RangeMap::default()), |parent| self.fork(parent))?;
         self.spaces.insert(id, Space { regions, parent, ..Space::default() });
@@ -210,11 +214,45 @@ impl Backend for Platform {
         if len < old_len {
             self.ram.clear(offset + len..offset + old_len).map_err(end_replica)?;
         }
-        let mapped = self.spaces.iter().filter(|_| !is_new).flat_map(|(&space, state)| {
-            let regions = state.regions.iter().filter(|(_, region)| region.object == Some(id));
-            regions.map(move |(range, region)| (space, range, *region))
-        });
-        mapped.collect::<Vec<_>>().iter().try_for_each(|(space, range, region)| self.map_region(*space, range, region))
+        let changed = offset + len.min(old_len)..offset + len.max(old_len);
+        let mut parts = Vec::new();
+        for (&space, state) in self.spaces.iter().filter(|_| !is_new) {
+            for (range, region) in state.regions.iter().filter(|(_, region)| region.object == Some(id)) {
+                let to_addr = |offset: u64| range.start + offset.saturating_sub(region.offset);
+                parts.push((space, clip(&range, region, &(to_addr(changed.start)..to_addr(changed.end)))));
+            }
+        }
+        for (space, (range, region)) in parts.into_iter().filter(|(_, (range, _))| !range.is_empty()) {
+            self.map_region(space, &range, &region)?;
+        }
+        Ok(())
+    }
+
+    fn load_object_from_image(
+        &mut self,
+        id: SharedMemoryId,
+        image_offset: u64,
+        from: &[u8],
+    ) -> Result<(), OutOfMemory> {
+        let object = self.objects.get(&id).ok_or(OutOfMemory)?;
+        self.show_image(object.offset, image_offset, from).map_err(end_replica)
+    }
+
+    fn page_out(&mut self, id: SharedMemoryId, ranges: &[Range<u64>]) -> Result<(), OutOfMemory> {
+        let offset = self.objects.get(&id).ok_or(OutOfMemory)?.offset;
+        for range in ranges {
+            let extent = offset + range.start..offset + range.end.min(OBJECT_BYTES);
+            self.ram.clear(extent.clone()).map_err(end_replica)?;
+            self.ram.unfilled.insert(extent, Source::Volume);
+        }
+        self.invalidate_users(id);
+        Ok(())
+    }
+
+    fn page_in(&mut self, id: SharedMemoryId, range: Range<u64>) {
+        if let Some(object) = self.objects.get(&id) {
+            self.ram.unfilled.remove(object.offset + range.start..object.offset + range.end.min(OBJECT_BYTES));
+        }
     }
 
     fn read_object(&mut self, id: SharedMemoryId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
@@ -250,14 +288,14 @@ impl Backend for Platform {
         if let Some(object) = self.objects.get(&id) {
             self.ram.file_writes.start(object.offset);
         }
-        self.write_protect(id);
+        self.invalidate_users(id);
     }
 
     fn written_ranges(&mut self, id: SharedMemoryId, _: u64, is_periodic: bool) -> Vec<Range<u64>> {
         let written = self.objects.get(&id).map(|object| self.ram.file_writes.take(object.offset, is_periodic));
         let (ranges, is_forgotten) = written.unwrap_or_default();
         if is_forgotten {
-            self.write_protect(id);
+            self.invalidate_users(id);
         }
         ranges
     }
@@ -283,6 +321,7 @@ impl Backend for Platform {
     fn drop_object(&mut self, id: SharedMemoryId) {
         if let Some(object) = self.objects.get(&id) {
             self.ram.file_writes.stop(object.offset);
+            self.ram.unfilled.remove(object.offset..object.offset + OBJECT_BYTES);
         }
         if let Some(object) = self.objects.remove(&id)
             && (object.len == 0 || self.ram.clear(object.offset..object.offset + object.len).is_ok())

@@ -1,7 +1,5 @@
-//! Memory shared between processes: copy-on-write after `fork` and for private file mappings, and a cache of
-//! repeatedly loaded programs.
+//! Memory shared between processes: copy-on-write after `fork` and for private file mappings.
 //!
-
 //! An extent with several users is marked `is_cow` in each of their regions and is never written. Code
 //! patches are the exception, because they are valid for all users. The guest cannot observe where a region
 //! was split for a copy.
@@ -9,7 +7,7 @@
 use super::{Platform, Region, to_oom};
 use crate::memory_file::PAGE;
 use crate::native::sys::memory::GuestMemory;
-use pollux_libos::{AddressSpaceId, Backend, OutOfMemory, RangeMap, Split};
+use pollux_libos::{AddressSpaceId, OutOfMemory, RangeMap, Split};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -27,9 +25,6 @@ const FILE_COPY_BYTES: u64 = 128 << 10;
 /// fault copies `FILE_COPY_BYTES`. The guest can observe the difference, so the rule depends on nothing but this total
 /// of the address space.
 const MAX_PAGEWISE_FILE_BYTES: u64 = 64 << 20;
-/// The program cache may use this fraction of the machine's memory size, and at least `MIN_CACHE_BYTES`.
-const CACHE_DIVISOR: u64 = 8;
-const MIN_CACHE_BYTES: u64 = 32 << 20;
 
 /// Number of references to an extent beyond the first.
 #[derive(Clone, Copy)]
@@ -46,10 +41,6 @@ pub(super) struct CowState {
     extra_refs: RangeMap<ExtraRefs>,
     /// The number of address spaces that have been destroyed.
     pub(super) dropped_spaces: u64,
-    /// Cached extents, keyed by root image offset, length and, for code, the address that it is patched for.
-    image_cache: BTreeMap<(u64, usize, Option<u64>), Range<u64>>,
-    cached_bytes: u64,
-    max_cached_bytes: u64,
 }
 
 /// The copies that an address space has made since it last shared its pages.
@@ -70,9 +61,6 @@ impl CopyState {
 }
 
 impl CowState {
-    pub(super) fn new(memory_bytes: u64) -> Self {
-        Self { max_cached_bytes: MIN_CACHE_BYTES.max(memory_bytes / CACHE_DIVISOR), ..Self::default() }
-    }
     /// Adds or drops a reference to an extent. Returns the parts that had only one reference.
     pub(super) fn adjust_refs(&mut self, extent: Range<u64>, change: i32) -> Vec<Range<u64>> {
         let mut at = extent.start;
@@ -89,7 +77,7 @@ impl CowState {
         exclusive
     }
 
-    fn add_ref(&mut self, extent: Range<u64>) {
+    pub(super) fn add_ref(&mut self, extent: Range<u64>) {
         for exclusive in self.adjust_refs(extent, 1) {
             self.extra_refs.insert(exclusive, ExtraRefs(1));
         }
@@ -112,12 +100,7 @@ impl Platform {
         let copied = self.spaces.get(&self.space).map_or(0, |space| space.copied_file_bytes);
         let bytes = if copied < MAX_PAGEWISE_FILE_BYTES { PAGE } else { FILE_COPY_BYTES };
         let start = addr / bytes * bytes;
-        start.max(mapping.start)..(start + bytes).min(mapping.end)
-    }
-
-    /// Returns the size of the program cache. Like Linux's page cache, it must not cause a process to be killed.
-    pub(crate) fn cached_bytes(&self) -> u64 {
-        self.cow.cached_bytes
+        self.paged_in_around(addr, start.max(mapping.start)..(start + bytes).min(mapping.end))
     }
 
     /// Returns copy-on-write regions for a child of `parent`.
@@ -260,51 +243,6 @@ impl Platform {
         let total = &mut self.spaces.get_mut(&space).ok_or(OutOfMemory)?.copied_file_bytes;
         *total = total.saturating_add(len);
         self.insert_region(space, pages, Region { offset, object: None, is_cow: false, ..region })
-    }
-
-    /// Implements [`Backend::load_from_image`]. A single-process machine caches nothing, since that would only enlarge
-    /// its snapshots.
-    pub(super) fn load_shared(
-        &mut self,
-        space: AddressSpaceId,
-        addr: u64,
-        image_offset: u64,
-        from: &[u8],
-    ) -> Result<(), OutOfMemory> {
-        let protection = self.regions(space)?.get(addr).ok_or(OutOfMemory)?.1.protection;
-        let len = (from.len() as u64).next_multiple_of(PAGE);
-        if !self.has_shared_pages || protection.write || len > self.cow.max_cached_bytes / 4 {
-            return self.write(space, addr, from);
-        }
-        let key = (image_offset, from.len(), protection.execute.then_some(addr));
-        // Cached code was scanned right after it was first loaded.
-        let is_cached = self.cow.image_cache.contains_key(&key);
-        if !is_cached {
-            if self.cow.cached_bytes + len > self.cow.max_cached_bytes {
-                self.cow.cached_bytes = 0;
-                std::mem::take(&mut self.cow.image_cache)
-                    .into_values()
-                    .try_for_each(|extent| self.unref_extent(extent))?;
-            }
-            let offset = self.allocate(len)?;
-            self.ram.write(offset, from).map_err(to_oom)?;
-            self.cow.image_cache.insert(key, offset..offset + len);
-            self.cow.cached_bytes += len;
-        }
-        let extent = self.cow.image_cache[&key].clone();
-        let is_scanned = protection.execute && is_cached;
-        let region = Region {
-            offset: extent.start,
-            protection,
-            object: None,
-            is_scanned,
-            is_file_code: is_scanned,
-            was_writable: false,
-            is_cow: true,
-        };
-        self.cow.add_ref(extent);
-        self.spaces.get_mut(&space).ok_or(OutOfMemory)?.copies.reset();
-        self.insert_region(space, addr..addr + len, region)
     }
 
     /// Copies adjacent private regions into one.

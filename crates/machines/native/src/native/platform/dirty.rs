@@ -85,7 +85,9 @@ impl Platform {
             }
             let backed = region.offset..region.offset + self.backed_len(&range, region);
             let tracker = self.tracker(self.space).filter(|tracker| tracker.covers(region.offset));
-            for extent in tracker.map_or_else(|| self.ram.data_ranges(backed.clone()), |it| it.ranges(backed.clone())) {
+            for extent in
+                tracker.map_or_else(|| self.ram.allocated_ranges(backed.clone()), |it| it.ranges(backed.clone()))
+            {
                 total += extent.end - extent.start;
                 if total > max_bytes {
                     return None;

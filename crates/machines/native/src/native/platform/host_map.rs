@@ -6,21 +6,24 @@
 //! (`vm.max_map_count`); a missing region is mapped when it is accessed. The guest cannot observe any of this, so
 //! replicas need not agree on it.
 
-use super::{Platform, Region, to_oom};
-use crate::native::sys::memory::{GUEST, GuestMemory};
-use pollux_libos::{Access, AddressSpaceId, OutOfMemory, Protection, RangeMap, Split};
+use super::{Platform, Region, clip, to_oom};
+use crate::native::sys::memory::GuestMemory;
+use crate::native::unfilled::{Part, Source};
+use pollux_libos::{AddressSpaceId, OutOfMemory, Protection, RangeMap, Split, USER_ADDRESSES};
 use std::ops::Range;
 
 /// Linux allows 65,530 mappings by default, and a worker needs some for its own memory and for the heap.
 const MAX_MAPPINGS: usize = 56_000;
-/// With more regions, mapping all of them costs more than the faults for those that are used.
-const MAX_EAGER_REGIONS: usize = 2048;
+/// With more mappings, creating all of them costs more than the faults for those that are used.
+const MAX_EAGER_MAPPINGS: usize = 2048;
 
 /// A host mapping of the memory file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Mapping {
     offset: u64,
     protection: Protection,
+    /// It shows the host's page of zeros instead, and is read-only.
+    is_zeros: bool,
 }
 
 /// How the host's mappings of a range differ from the wanted one.
@@ -105,7 +108,7 @@ impl Workers {
 impl Worker {
     fn unmap_all(&mut self) -> Result<(), OutOfMemory> {
         self.mappings = RangeMap::default();
-        GuestMemory::unmap(GUEST).map_err(to_oom)
+        GuestMemory::unmap(USER_ADDRESSES).map_err(to_oom)
     }
 
     fn unmap(&mut self, range: Range<u64>) -> Result<(), OutOfMemory> {
@@ -120,8 +123,8 @@ impl Worker {
         let mut end = range.start;
         let mut difference = Difference::None;
         for (found, mapping) in self.mappings.overlapping(range.clone()) {
-            if found.start > end || mapping.offset.wrapping_sub(found.start) != wanted.offset.wrapping_sub(range.start)
-            {
+            let is_same_extent = mapping.offset.wrapping_sub(found.start) == wanted.offset.wrapping_sub(range.start);
+            if found.start > end || !is_same_extent || mapping.is_zeros != wanted.is_zeros {
                 return Difference::Content;
             }
             end = found.end;
@@ -150,10 +153,25 @@ impl Worker {
         if !is_needed || wanted.protection == Protection::default() {
             return self.unmap(range);
         }
-        let map = || GuestMemory::map(range.clone(), wanted.offset, wanted.protection).map_err(to_oom);
+        let map = || match wanted.is_zeros {
+            true => GuestMemory::map_zeros(range.clone()).map_err(to_oom),
+            false => GuestMemory::map(range.clone(), wanted.offset, wanted.protection).map_err(to_oom),
+        };
         map().or_else(|_| self.unmap_all().and_then(|()| map()))?;
         self.mappings.insert(range, wanted);
         Ok(())
+    }
+
+    /// Makes `bounds` show `wanted`, which is in ascending order, and nothing else.
+    fn set_all(&mut self, bounds: Range<u64>, wanted: Vec<(Range<u64>, Mapping)>) -> Result<(), OutOfMemory> {
+        let is_needed = wanted.len() <= MAX_EAGER_MAPPINGS;
+        let mut end = bounds.start;
+        for (range, mapping) in wanted {
+            self.unmap(end..range.start)?;
+            end = range.end;
+            self.set(range, mapping, is_needed)?;
+        }
+        self.unmap(end..bounds.end)
     }
 }
 
@@ -243,26 +261,38 @@ impl Platform {
     }
 
     fn map_all(&mut self) -> Result<(), OutOfMemory> {
-        let regions = self.regions_of(self.space).ok_or(OutOfMemory)?;
-        let is_needed = regions.len() <= MAX_EAGER_REGIONS;
-        let wanted: Vec<_> =
-            regions.iter().map(|(range, region)| self.host_mapping(self.space, &range, region)).collect();
-        let worker = self.workers.holder_mut();
-        let mut end = GUEST.start;
-        for (range, mapping) in wanted {
-            if end < range.start {
-                worker.unmap(end..range.start)?;
-            }
-            end = range.end;
-            worker.set(range, mapping, is_needed)?;
+        let mut wanted = Vec::new();
+        for (range, region) in self.regions_of(self.space).ok_or(OutOfMemory)?.iter() {
+            self.add_host_mappings(&range, region, self.host_protection(self.space, region), &mut wanted);
         }
-        worker.unmap(end..GUEST.end)
+        self.workers.holder_mut().set_all(USER_ADDRESSES, wanted)
     }
 
-    /// Returns the part of a region that lies within its object, and its host mapping.
-    fn host_mapping(&self, space: AddressSpaceId, range: &Range<u64>, region: &Region) -> (Range<u64>, Mapping) {
-        let mapping = Mapping { offset: region.offset, protection: self.host_protection(space, region) };
-        (range.start..range.start + self.backed_len(range, region), mapping)
+    /// Appends the host mappings for the parts of a region that lie within its object, and need not be filled first.
+    fn add_host_mappings(
+        &self,
+        range: &Range<u64>,
+        region: &Region,
+        protection: Protection,
+        mappings: &mut Vec<(Range<u64>, Mapping)>,
+    ) {
+        let backed = region.offset..region.offset + self.backed_len(range, region);
+        let mut add = |Part { extent, source }: Part| {
+            let start = range.start + (extent.start - region.offset);
+            let protection = match source {
+                None => protection,
+                Some(Source::Zeros) => Protection { read: protection.read, ..Protection::default() },
+                Some(Source::Image(_) | Source::Volume) => return,
+            };
+            let mapping = Mapping { offset: extent.start, protection, is_zeros: source.is_some() };
+            mappings.push((start..start + (extent.end - extent.start), mapping));
+        };
+        if self.ram.unfilled.is_filled(&backed) {
+            return add(Part { extent: backed, source: None });
+        }
+        for part in self.ram.unfilled.parts(backed) {
+            add(part);
+        }
     }
 
     /// Returns this process if it can apply a change of `space` at once. Otherwise marks its worker as stale.
@@ -281,10 +311,12 @@ impl Platform {
         range: &Range<u64>,
         region: &Region,
     ) -> Result<(), OutOfMemory> {
-        let (backed, mapping) = self.host_mapping(space, range, region);
-        let Some(worker) = self.worker_for_change(space) else { return Ok(()) };
-        worker.unmap(backed.end..range.end)?;
-        worker.set(backed, mapping, true)
+        if self.worker_for_change(space).is_none() {
+            return Ok(());
+        }
+        let mut wanted = Vec::new();
+        self.add_host_mappings(range, region, self.host_protection(space, region), &mut wanted);
+        self.workers.holder_mut().set_all(range.clone(), wanted)
     }
 
     pub(super) fn unmap_on_host(&mut self, space: AddressSpaceId, range: Range<u64>) -> Result<(), OutOfMemory> {
@@ -293,22 +325,23 @@ impl Platform {
 
     /// Lets the running thread write to `pages` of a write-protected region, which start at `offset` in the file.
     pub(super) fn allow_writes(&mut self, pages: Range<u64>, offset: u64, region: &Region) -> Result<(), OutOfMemory> {
-        self.workers.holder_mut().set(pages, Mapping { offset, protection: region.effective_protection() }, true)
+        let mut wanted = Vec::new();
+        self.add_host_mappings(&pages, &Region { offset, ..*region }, region.effective_protection(), &mut wanted);
+        self.workers.holder_mut().set_all(pages, wanted)
     }
 
-    /// Resolves a fault in a region that is not mapped yet. Returns `false` for any other fault.
-    pub(crate) fn map_missing(&mut self, addr: u64, access: Access) -> bool {
-        let Some((range, region)) = self.region_at(addr) else { return false };
-        let protection = region.protection;
-        let is_allowed = match access {
-            Access::Load => protection != Protection::default(),
-            Access::Store => protection.write,
-            Access::Fetch => protection.execute,
-        };
-        is_allowed
-            && self.workers.holder_mut().mappings.get(addr).is_none()
-            && self.host_protection(self.space, &region) != Protection::default()
-            && !self.is_beyond_eof(addr)
-            && self.map_region(self.space, &range, &region).is_ok()
+    /// Maps the unmapped pages around `addr` of a region of the running address space. Returns `false` if `addr` is
+    /// mapped already, or cannot be.
+    pub(super) fn map_unmapped_part(&mut self, addr: u64, range: &Range<u64>, region: &Region) -> bool {
+        let mappings = &self.workers.holder_mut().mappings;
+        if mappings.get(addr).is_some() {
+            return false;
+        }
+        let start = mappings.overlapping(range.start..addr).next_back().map_or(range.start, |(below, _)| below.end);
+        let end = mappings.overlapping(addr..range.end).next().map_or(range.end, |(above, _)| above.start);
+        let extent = self.ram.unfilled.part_around(region.offset + (addr - range.start), region.file_range(range));
+        let filled = range.start + (extent.start - region.offset)..range.start + (extent.end - region.offset);
+        let (part, region) = clip(range, region, &(start.max(filled.start)..end.min(filled.end)));
+        self.map_region(self.space, &part, &region).is_ok() && self.workers.holder_mut().mappings.get(addr).is_some()
     }
 }

@@ -34,6 +34,12 @@ impl Platform {
         }
     }
 
+    /// Returns whether this process may have enabled faulting.
+    #[inline]
+    pub(crate) fn needs_faulting(&self) -> bool {
+        self.needs_faulting
+    }
+
     /// Implements [`Backend::prepare_elf_code`].
     pub(super) fn scan_elf(
         &mut self,
@@ -74,7 +80,11 @@ impl Platform {
             region.is_file_code = !region.protection.write;
         });
         let scanned: Vec<_> = regions.overlapping(range).map(|(range, region)| (range, *region)).collect();
-        scanned.iter().try_for_each(|(range, region)| self.map_region(space, range, region))
+        for (range, region) in scanned {
+            self.image_cache.mark_scanned(region.file_range(&range));
+            self.map_region(space, &range, &region)?;
+        }
+        Ok(())
     }
 
     /// Returns whether a scan has changed code since the last step. Other processes may share that code.

@@ -1,7 +1,7 @@
 //! Switches between Rust and guest code.
 //!
-//! The host thread acts as the guest's CPU. GS always points to the [`Context`], and all other registers
-//! belong to the guest while it runs. A patched syscall exits by jumping to [`leave`]. Traps, unpatched
+//! The host thread acts as the guest's CPU. All registers belong to the guest while it runs, so the
+//! [`Context`] has a fixed address, which fits into an instruction. A patched syscall exits by jumping to [`leave`]. Traps, unpatched
 //! syscalls and [`STOP_SIGNAL`] exit through a signal handler, which saves the registers and
 //! resumes in [`run`].
 //!
@@ -10,11 +10,13 @@
 //! Code in this process uses only the low 128 bits of `xmm0` to `xmm15`; the host process configures the C
 //! library accordingly. Those are saved on every exit, and the remaining vector state only on a task switch.
 
-use super::memory::{GUEST, HIGH_STUBS, LOW_STUBS};
+use super::memory::{HIGH_STUBS, LOW_STUBS, is_guest_address};
+use crate::memory_file::PAGE;
 use pollux_libos::Regs;
+use rustix::mm::{MapFlags, ProtFlags};
 use std::arch::{asm, naked_asm};
 use std::mem::offset_of;
-use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The signal with which the host process interrupts guest code.
 pub(crate) const STOP_SIGNAL: i32 = libc::SIGVTALRM;
@@ -72,9 +74,11 @@ struct EntryState {
     host_pc: u64,
     host_fs_base: u64,
     leave: u64,
+    /// The seconds and nanoseconds of the last reading of the host's clock.
+    host_time: [u64; 2],
 }
 
-/// The structure that GS points to, of which each worker has its own.
+/// The structure at [`CONTEXT`], of which each worker has its own.
 #[repr(C, align(64))]
 struct Context {
     regs: Regs,
@@ -82,56 +86,95 @@ struct Context {
     entry_state: EntryState,
 }
 
-static CONTEXT: AtomicPtr<Context> = AtomicPtr::new(std::ptr::null_mut());
-
+/// The address of the context, and of its fields.
+const CONTEXT: usize = (LOW_STUBS.start - PAGE) as usize;
 const fn general(register: usize) -> usize {
-    offset_of!(Context, regs) + offset_of!(Regs, general) + 8 * register
+    CONTEXT + offset_of!(Context, regs) + offset_of!(Regs, general) + 8 * register
 }
-const PC: usize = offset_of!(Context, regs) + offset_of!(Regs, pc);
-const ENTRY_STATE: usize = offset_of!(Context, entry_state);
+const PC: usize = CONTEXT + offset_of!(Context, regs) + offset_of!(Regs, pc);
+const SSE: usize = CONTEXT + offset_of!(Context, sse);
+const ENTRY_STATE: usize = CONTEXT + offset_of!(Context, entry_state);
+/// Indices into [`Regs::general`].
+const FS_BASE: usize = 17;
+const GS_BASE: usize = 18;
 
-/// GS-relative offsets used by stubs.
-pub(crate) const PC_OFFSET: u32 = PC as u32;
-pub(crate) const LEAVE_OFFSET: u32 = (ENTRY_STATE + offset_of!(EntryState, leave)) as u32;
-pub(crate) const STUB_INDEX_OFFSET: u32 = (ENTRY_STATE + offset_of!(EntryState, trap) + offset_of!(Trap, stub)) as u32;
-pub(crate) const COUNTDOWN_OFFSET: u32 = (ENTRY_STATE + offset_of!(EntryState, countdown)) as u32;
-pub(crate) const SCRATCH_OFFSET: u32 = (ENTRY_STATE + offset_of!(EntryState, scratch)) as u32;
-// Stubs in guest memory, debuggers and the tests of the sandbox contain these offsets.
+/// The addresses that stubs use.
+pub(crate) const PC_ADDRESS: u32 = PC as u32;
+pub(crate) const LEAVE_ADDRESS: u32 = (ENTRY_STATE + offset_of!(EntryState, leave)) as u32;
+pub(crate) const STUB_INDEX_ADDRESS: u32 = (ENTRY_STATE + offset_of!(EntryState, trap) + offset_of!(Trap, stub)) as u32;
+pub(crate) const COUNTDOWN_ADDRESS: u32 = (ENTRY_STATE + offset_of!(EntryState, countdown)) as u32;
+pub(crate) const SCRATCH_ADDRESS: u32 = (ENTRY_STATE + offset_of!(EntryState, scratch)) as u32;
+/// The only address to which the sandbox lets `clock_gettime` write.
+pub(super) const HOST_TIME_ADDRESS: usize = ENTRY_STATE + offset_of!(EntryState, host_time);
+// Stubs in guest memory, the launcher's filter and the tests of the sandbox contain these addresses.
 const _: () = {
-    assert!(general(0) == 0 && PC_OFFSET == 256 && STUB_INDEX_OFFSET == 672 && COUNTDOWN_OFFSET == 684);
-    assert!(SCRATCH_OFFSET == 688 && LEAVE_OFFSET == 720);
-    assert!(ENTRY_STATE + offset_of!(EntryState, host_stack) == 696);
-    assert!(ENTRY_STATE + offset_of!(EntryState, host_pc) == 704);
+    assert!(general(0) == 0x5_f000 && PC == CONTEXT + 256 && STUB_INDEX_ADDRESS as usize == CONTEXT + 672);
+    assert!(COUNTDOWN_ADDRESS as usize == CONTEXT + 684 && SCRATCH_ADDRESS as usize == CONTEXT + 688);
+    assert!(LEAVE_ADDRESS as usize == CONTEXT + 720 && HOST_TIME_ADDRESS == CONTEXT + 728);
+    assert!(ENTRY_STATE + offset_of!(EntryState, host_stack) == CONTEXT + 696);
+    assert!(ENTRY_STATE + offset_of!(EntryState, host_pc) == CONTEXT + 704);
+    assert!(size_of::<Context>() <= PAGE as usize);
 };
 /// Set in [`Trap::stub`] by a counter.
 pub(crate) const COUNTER_STUB: u32 = 1 << 31;
 /// The passes through counters after which a thread makes a step.
 pub(crate) const COUNTER_PASSES: u32 = 128;
 
-/// Allocates this process's context, and points GS at it. Call it once per process. Returns `false` if the host lacks
-/// FSGSBASE.
-pub(crate) fn install_context() -> bool {
+/// Returns whether the host lets a program read and write the bases of FS and GS.
+pub(crate) fn has_fsgsbase() -> bool {
     const HWCAP2_FSGSBASE: u64 = 1 << 1;
     // SAFETY: this only reads the auxiliary vector.
-    if unsafe { libc::getauxval(libc::AT_HWCAP2) } & HWCAP2_FSGSBASE == 0 {
-        return false;
-    }
+    unsafe { libc::getauxval(libc::AT_HWCAP2) & HWCAP2_FSGSBASE != 0 }
+}
+
+/// Maps this process's context. Call it once, before the functions below.
+pub(crate) fn install_context() -> std::io::Result<()> {
+    assert!(has_fsgsbase(), "the caller has checked the host");
     let host_fs_base: u64;
     // SAFETY: FSGSBASE support was checked above.
     unsafe { asm!("rdfsbase {}", out(reg) host_fs_base, options(nomem, nostack, preserves_flags)) };
     let entry_state = EntryState { host_fs_base, leave: leave as *const () as u64, ..EntryState::default() };
     let sse = SseState { xmm: [[0; 2]; 16], mxcsr: INITIAL_MXCSR };
-    let addr = Box::into_raw(Box::new(Context { regs: Regs::default(), sse, entry_state }));
-    CONTEXT.store(addr, Ordering::Relaxed);
-    // SAFETY: on x86-64 Linux, nothing in this process uses GS except this module.
-    unsafe { asm!("wrgsbase {}", in(reg) addr, options(nostack, preserves_flags)) };
-    true
+    let flags = MapFlags::PRIVATE | MapFlags::FIXED_NOREPLACE;
+    // SAFETY: `FIXED_NOREPLACE` fails if the page is in use, and the context fits into it.
+    unsafe {
+        rustix::mm::mmap_anonymous(context().cast(), PAGE as usize, ProtFlags::READ | ProtFlags::WRITE, flags)?;
+        context().write(Context { regs: Regs::default(), sse, entry_state });
+    }
+    Ok(())
 }
 
 fn context() -> *mut Context {
-    let context = CONTEXT.load(Ordering::Relaxed);
-    assert!(!context.is_null(), "a worker installs its context when it starts");
-    context
+    std::ptr::with_exposed_provenance_mut(CONTEXT)
+}
+
+/// Returns the host's `CLOCK_MONOTONIC` in nanoseconds. This uses no thread-local variable, unlike the C library.
+pub(crate) fn host_time_ns() -> u64 {
+    // SAFETY: the syscall writes only `host_time`.
+    let [seconds, ns] = unsafe {
+        asm!(
+            "syscall",
+            inlateout("rax") libc::SYS_clock_gettime => _,
+            in("rdi") i64::from(libc::CLOCK_MONOTONIC),
+            in("rsi") HOST_TIME_ADDRESS,
+            out("rcx") _, out("r11") _,
+            options(nostack),
+        );
+        // The guest can read the context.
+        std::mem::take(&mut (*context()).entry_state.host_time)
+    };
+    seconds.wrapping_mul(1_000_000_000).wrapping_add(ns)
+}
+
+/// Returns the host's time-stamp counter. The process crashes if it has enabled faulting.
+pub(crate) fn host_time_stamp() -> u64 {
+    // SAFETY: the instruction has no effect.
+    unsafe { std::arch::x86_64::_rdtsc() }
+}
+
+/// Returns the canonical form of an address: the CPU accepts no other as a base, but `clone` does.
+fn canonical(addr: u64) -> u64 {
+    ((addr << 16).cast_signed() >> 16).cast_unsigned()
 }
 
 /// Returns the SSE registers of the task whose vector state is loaded.
@@ -158,17 +201,19 @@ pub(crate) fn clear_exit_request() {
 /// must therefore not use thread-local variables, allocate or use floating point.
 #[inline(always)]
 pub(crate) fn run(regs: &mut Regs, countdown: &mut u32, mut fast_path: impl FnMut(&mut Regs, u32) -> bool) -> Trap {
-    const MXCSR_OFFSET: usize = offset_of!(Context, sse) + offset_of!(SseState, mxcsr);
-    // `clone` accepts any value as a thread pointer, but the CPU requires a canonical address.
+    const MXCSR: usize = SSE + offset_of!(SseState, mxcsr);
     let context = context();
-    let fs_base = regs.general[17] & ((1 << 47) - 1);
-    // SAFETY: GS points to the context, and this is the only entry to guest code. All registers are restored
+    let fs_base = canonical(regs.general[FS_BASE]);
+    let gs_base = canonical(regs.general[GS_BASE]);
+    // SAFETY: the context is mapped, and this is the only entry to guest code. All registers are restored
     // or declared clobbered. Guest code can corrupt this process, but the sandbox protects everything outside
     // it.
     unsafe {
         (*context).regs = *regs;
         (*context).entry_state.countdown = *countdown;
-        asm!("wrfsbase {}", "ldmxcsr gs:[{}]", in(reg) fs_base, const MXCSR_OFFSET, options(nostack));
+        // Nothing else in this process uses GS, and reading it is faster than writing it.
+        asm!("rdgsbase {0}", "cmp {0}, {1}", "je 2f", "wrgsbase {1}", "2:", out(reg) _, in(reg) gs_base, options(nostack));
+        asm!("wrfsbase {}", "ldmxcsr [{}]", in(reg) fs_base, const MXCSR, options(nostack));
         loop {
             (*context).entry_state.trap.stub = 0;
             // Use jumps, because a call would make the guest's own returns mispredict.
@@ -176,7 +221,7 @@ pub(crate) fn run(regs: &mut Regs, countdown: &mut u32, mut fast_path: impl FnMu
                 "push rbp",
                 "push rbx",
                 "lea rax, [rip + 2f]",
-                "mov gs:[{host_pc}], rax",
+                "mov [{host_pc}], rax",
                 "jmp {enter}",
                 "2:",
                 "pop rbx",
@@ -196,8 +241,15 @@ pub(crate) fn run(regs: &mut Regs, countdown: &mut u32, mut fast_path: impl FnMu
             }
             (*context).entry_state.countdown = COUNTER_PASSES;
         }
-        asm!("wrfsbase {}", "stmxcsr gs:[{}]", "ldmxcsr [{}]", in(reg) (*context).entry_state.host_fs_base,
-             const MXCSR_OFFSET, in(reg) &INITIAL_MXCSR, options(nostack));
+        asm!(
+            "rdfsbase {}",
+            "rdgsbase {}",
+            out(reg)(*context).regs.general[FS_BASE],
+            out(reg)(*context).regs.general[GS_BASE],
+            options(nostack)
+        );
+        asm!("wrfsbase {}", "stmxcsr [{}]", "ldmxcsr [{}]", in(reg) (*context).entry_state.host_fs_base,
+             const MXCSR, in(reg) &INITIAL_MXCSR, options(nostack));
         *regs = (*context).regs;
         *countdown = (*context).entry_state.countdown;
         (*context).entry_state.trap
@@ -207,10 +259,10 @@ pub(crate) fn run(regs: &mut Regs, countdown: &mut u32, mut fast_path: impl FnMu
 /// Loads the general registers except `rsp` from the context.
 macro_rules! load_registers {
     () => {
-        "mov rcx, gs:[{g}+8]; mov rdx, gs:[{g}+16]; mov rbx, gs:[{g}+24]; mov rbp, gs:[{g}+40]
-         mov rsi, gs:[{g}+48]; mov rdi, gs:[{g}+56]; mov r8, gs:[{g}+64]; mov r9, gs:[{g}+72]
-         mov r10, gs:[{g}+80]; mov r11, gs:[{g}+88]; mov r12, gs:[{g}+96]; mov r13, gs:[{g}+104]
-         mov r14, gs:[{g}+112]; mov r15, gs:[{g}+120]; mov rax, gs:[{g}]"
+        "mov rcx, [{g}+8]; mov rdx, [{g}+16]; mov rbx, [{g}+24]; mov rbp, [{g}+40]
+         mov rsi, [{g}+48]; mov rdi, [{g}+56]; mov r8, [{g}+64]; mov r9, [{g}+72]
+         mov r10, [{g}+80]; mov r11, [{g}+88]; mov r12, [{g}+96]; mov r13, [{g}+104]
+         mov r14, [{g}+112]; mov r15, [{g}+120]; mov rax, [{g}]"
     };
 }
 
@@ -221,45 +273,45 @@ macro_rules! load_registers {
 #[unsafe(naked)]
 unsafe extern "sysv64" fn enter() {
     naked_asm!(
-        "mov gs:[{host_stack}], rsp",
+        "mov [{host_stack}], rsp",
         ".globl pollux_guest_entering", "pollux_guest_entering:",
-        "mov qword ptr gs:[{signal}], {ENTRY_CANCELLED}",
-        "cmp dword ptr gs:[{exit_requested}], 0", "jne pollux_guest_entry_cancelled",
-        "movaps xmm0, gs:[{xmm}]", "movaps xmm1, gs:[{xmm}+16]",
-        "movaps xmm2, gs:[{xmm}+32]", "movaps xmm3, gs:[{xmm}+48]",
-        "movaps xmm4, gs:[{xmm}+64]", "movaps xmm5, gs:[{xmm}+80]",
-        "movaps xmm6, gs:[{xmm}+96]", "movaps xmm7, gs:[{xmm}+112]",
-        "movaps xmm8, gs:[{xmm}+128]", "movaps xmm9, gs:[{xmm}+144]",
-        "movaps xmm10, gs:[{xmm}+160]", "movaps xmm11, gs:[{xmm}+176]",
-        "movaps xmm12, gs:[{xmm}+192]", "movaps xmm13, gs:[{xmm}+208]",
-        "movaps xmm14, gs:[{xmm}+224]", "movaps xmm15, gs:[{xmm}+240]",
-        "mov ecx, gs:[{flags}]", "test ecx, {RARE_FLAGS}", "jnz 3f",
+        "mov qword ptr [{signal}], {ENTRY_CANCELLED}",
+        "cmp dword ptr [{exit_requested}], 0", "jne pollux_guest_entry_cancelled",
+        "movaps xmm0, [{xmm}]", "movaps xmm1, [{xmm}+16]",
+        "movaps xmm2, [{xmm}+32]", "movaps xmm3, [{xmm}+48]",
+        "movaps xmm4, [{xmm}+64]", "movaps xmm5, [{xmm}+80]",
+        "movaps xmm6, [{xmm}+96]", "movaps xmm7, [{xmm}+112]",
+        "movaps xmm8, [{xmm}+128]", "movaps xmm9, [{xmm}+144]",
+        "movaps xmm10, [{xmm}+160]", "movaps xmm11, [{xmm}+176]",
+        "movaps xmm12, [{xmm}+192]", "movaps xmm13, [{xmm}+208]",
+        "movaps xmm14, [{xmm}+224]", "movaps xmm15, [{xmm}+240]",
+        "mov ecx, [{flags}]", "test ecx, {RARE_FLAGS}", "jnz 3f",
         // Restore the overflow flag with an addition, and the other five from `ah`.
         "mov eax, ecx", "shr eax, 11", "add al, 0x7f", "mov ah, cl", "sahf",
         load_registers!(),
-        "mov rsp, gs:[{g}+32]",
-        "jmp qword ptr gs:[{pc}]",
+        "mov rsp, [{g}+32]",
+        "jmp qword ptr [{pc}]",
         // Unlike `popf`, `iret` lets the trap flag take effect after the guest's first instruction.
         "3:",
         "mov eax, ss",
         "push rax",
-        "push qword ptr gs:[{g}+32]",
+        "push qword ptr [{g}+32]",
         "push rcx",
         "mov eax, cs",
         "push rax",
-        "push qword ptr gs:[{pc}]",
+        "push qword ptr [{pc}]",
         load_registers!(),
         "iretq",
         ".globl pollux_guest_entered", "pollux_guest_entered:",
         "ud2",
         ".globl pollux_guest_entry_cancelled", "pollux_guest_entry_cancelled:",
-        "mov rsp, gs:[{host_stack}]",
-        "jmp qword ptr gs:[{host_pc}]",
+        "mov rsp, [{host_stack}]",
+        "jmp qword ptr [{host_pc}]",
         host_stack = const ENTRY_STATE + offset_of!(EntryState, host_stack),
         signal = const ENTRY_STATE + offset_of!(EntryState, trap) + offset_of!(Trap, signal),
         ENTRY_CANCELLED = const ENTRY_CANCELLED,
         exit_requested = const ENTRY_STATE + offset_of!(EntryState, exit_requested),
-        xmm = const offset_of!(Context, sse) + offset_of!(SseState, xmm),
+        xmm = const SSE + offset_of!(SseState, xmm),
         RARE_FLAGS = const RARE_FLAGS,
         flags = const general(16),
         g = const general(0),
@@ -272,13 +324,13 @@ unsafe extern "sysv64" fn enter() {
 #[unsafe(naked)]
 unsafe extern "sysv64" fn leave() {
     naked_asm!(
-        "mov gs:[{g}], rax", "mov gs:[{g}+8], rcx", "mov gs:[{g}+16], rdx", "mov gs:[{g}+24], rbx",
-        "mov gs:[{g}+32], rsp", "mov gs:[{g}+40], rbp", "mov gs:[{g}+48], rsi", "mov gs:[{g}+56], rdi",
-        "mov gs:[{g}+64], r8", "mov gs:[{g}+72], r9", "mov gs:[{g}+80], r10", "mov gs:[{g}+88], r11",
-        "mov gs:[{g}+96], r12", "mov gs:[{g}+104], r13", "mov gs:[{g}+112], r14", "mov gs:[{g}+120], r15",
-        "mov rsp, gs:[{host_stack}]",
-        "pushfq", "pop rax", "mov gs:[{flags}], rax",
-        "mov qword ptr gs:[{signal}], 0",
+        "mov [{g}], rax", "mov [{g}+8], rcx", "mov [{g}+16], rdx", "mov [{g}+24], rbx",
+        "mov [{g}+32], rsp", "mov [{g}+40], rbp", "mov [{g}+48], rsi", "mov [{g}+56], rdi",
+        "mov [{g}+64], r8", "mov [{g}+72], r9", "mov [{g}+80], r10", "mov [{g}+88], r11",
+        "mov [{g}+96], r12", "mov [{g}+104], r13", "mov [{g}+112], r14", "mov [{g}+120], r15",
+        "mov rsp, [{host_stack}]",
+        "pushfq", "pop rax", "mov [{flags}], rax",
+        "mov qword ptr [{signal}], 0",
         "test eax, {RARE_FLAGS}", "jz {finish_exit}",
         "push 0x202", "popfq", "jmp {finish_exit}",
         RARE_FLAGS = const RARE_FLAGS,
@@ -295,16 +347,16 @@ unsafe extern "sysv64" fn leave() {
 #[unsafe(naked)]
 unsafe extern "sysv64" fn finish_exit() {
     naked_asm!(
-        "movaps gs:[{xmm}], xmm0", "movaps gs:[{xmm}+16], xmm1",
-        "movaps gs:[{xmm}+32], xmm2", "movaps gs:[{xmm}+48], xmm3",
-        "movaps gs:[{xmm}+64], xmm4", "movaps gs:[{xmm}+80], xmm5",
-        "movaps gs:[{xmm}+96], xmm6", "movaps gs:[{xmm}+112], xmm7",
-        "movaps gs:[{xmm}+128], xmm8", "movaps gs:[{xmm}+144], xmm9",
-        "movaps gs:[{xmm}+160], xmm10", "movaps gs:[{xmm}+176], xmm11",
-        "movaps gs:[{xmm}+192], xmm12", "movaps gs:[{xmm}+208], xmm13",
-        "movaps gs:[{xmm}+224], xmm14", "movaps gs:[{xmm}+240], xmm15",
-        "jmp qword ptr gs:[{host_pc}]",
-        xmm = const offset_of!(Context, sse) + offset_of!(SseState, xmm),
+        "movaps [{xmm}], xmm0", "movaps [{xmm}+16], xmm1",
+        "movaps [{xmm}+32], xmm2", "movaps [{xmm}+48], xmm3",
+        "movaps [{xmm}+64], xmm4", "movaps [{xmm}+80], xmm5",
+        "movaps [{xmm}+96], xmm6", "movaps [{xmm}+112], xmm7",
+        "movaps [{xmm}+128], xmm8", "movaps [{xmm}+144], xmm9",
+        "movaps [{xmm}+160], xmm10", "movaps [{xmm}+176], xmm11",
+        "movaps [{xmm}+192], xmm12", "movaps [{xmm}+208], xmm13",
+        "movaps [{xmm}+224], xmm14", "movaps [{xmm}+240], xmm15",
+        "jmp qword ptr [{host_pc}]",
+        xmm = const SSE + offset_of!(SseState, xmm),
         host_pc = const ENTRY_STATE + offset_of!(EntryState, host_pc),
     )
 }
@@ -344,7 +396,7 @@ pub(crate) extern "C" fn handle_signal(signal: i32, _: *mut libc::siginfo_t, fra
     // the context is the interrupted thread.
     let (context, registers) = unsafe {
         let frame = &mut *frame.cast::<libc::ucontext_t>();
-        (&mut *CONTEXT.load(Ordering::Relaxed), &mut frame.uc_mcontext.gregs)
+        (&mut *context(), &mut frame.uc_mcontext.gregs)
     };
     let labels =
         [&raw const pollux_guest_entering, &raw const pollux_guest_entered, &raw const pollux_guest_entry_cancelled];
@@ -362,8 +414,8 @@ pub(crate) extern "C" fn handle_signal(signal: i32, _: *mut libc::siginfo_t, fra
     let is_wild_jump = LOW_STUBS.contains(&pc)
         || HIGH_STUBS.contains(&pc)
         || trap.number == PAGE_FAULT && trap.addr == pc
-        || trap.number == DEBUG_TRAP && pc < GUEST.start;
-    if GUEST.contains(&pc)
+        || trap.number == DEBUG_TRAP && pc < LOW_STUBS.end;
+    if is_guest_address(pc)
         || signal != STOP_SIGNAL && is_wild_jump && context.entry_state.trap.signal == ENTRY_CANCELLED
     {
         for (register, addr) in GREGS_ORDER.iter().enumerate() {

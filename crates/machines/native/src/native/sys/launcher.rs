@@ -14,13 +14,28 @@ use crate::process::TUNABLES;
 use crate::runner::{INTERFACE_VERSION, elf};
 use crate::sys::file_mapping::FileMapping;
 use crate::sys::{SchedulingHint, set_scheduling_hint};
+use rustix::fs::{Mode, OFlags};
 use rustix::mm::{MapFlags, ProtFlags};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::convert::Infallible;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
+use std::os::fd::IntoRawFd;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+/// The environment variable that counts the calls of [`execute_again`].
+const ATTEMPT_VARIABLE: &str = "POLLUX_LAUNCH_ATTEMPT";
+const MAX_ATTEMPTS: u32 = 1000;
+/// Linux places libraries below the largest possible stack.
+const MAX_STACK_BYTES: u64 = 8 << 20;
+/// The program interpreter of the System V ABI for AMD64, 5.2.1.
+const INTERPRETER: &str = "/lib64/ld-linux-x86-64.so.2";
 
 /// The section in which `runner::elf` finds the version.
 // SAFETY: nothing else uses a section of this name.
@@ -29,13 +44,12 @@ pub(crate) static VERSION: u32 = INTERFACE_VERSION;
 
 /// Starts the runner as worker `index`. `sizes` has the size of the runner, and then of each part of the root image.
 pub(crate) fn launch(index: u64, sizes: &[u64]) -> io::Result<Infallible> {
+    if !memory::is_guest_range_free()? {
+        return execute_again();
+    }
     let files = Vec::from_iter(receive_files()?.into_iter().zip(sizes.iter().copied()));
     let (runner, root) =
         files.split_at_checked(1).filter(|_| files.len() == sizes.len()).ok_or(io::ErrorKind::NotFound)?;
-    if !memory::is_guest_range_free()? {
-        let hint = "start Pollux without `ulimit -s unlimited`";
-        return Err(io::Error::other(format!("the guest address range is already in use\nhint: {hint}")));
-    }
     let program = elf::parse(FileMapping::new(runner, None)?.bytes()).map_err(io::Error::other)?;
     program.segments.iter().try_for_each(|segment| map_segment(&runner[0].0, segment))?;
     // This function does not return, so the mapping stays.
@@ -58,6 +72,37 @@ pub(crate) fn launch(index: u64, sizes: &[u64]) -> io::Result<Infallible> {
             options(noreturn),
         )
     }
+}
+
+/// Replaces this process with a new launcher, because the host's kernel has placed this one at the guest's addresses.
+///
+/// That happens with more than 28 bits in `vm.mmap_rnd_bits`, or with a huge stack limit. A container may forbid turning
+/// the randomization off. With 32 bits, one attempt in 16 then succeeds.
+fn execute_again() -> io::Result<Infallible> {
+    let attempt: u32 = std::env::var(ATTEMPT_VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
+    if attempt >= MAX_ATTEMPTS {
+        let hint = "run Pollux on Linux 5.9 or later, with vm.legacy_va_layout=0";
+        return Err(io::Error::other(format!("the guest's addresses are already in use\nhint: {hint}")));
+    }
+    let limit = getrlimit(Resource::Stack);
+    if limit.current.is_none_or(|bytes| bytes > MAX_STACK_BYTES) {
+        setrlimit(Resource::Stack, Rlimit { current: Some(MAX_STACK_BYTES), ..limit })?;
+    }
+    // SAFETY: these only change the layout of the next program, and read the auxiliary vector.
+    let (is_random, has_interpreter) = unsafe {
+        (libc::personality(libc::ADDR_NO_RANDOMIZE as libc::c_ulong) < 0, libc::getauxval(libc::AT_BASE) != 0)
+    };
+    // Unlike `std::env::args`, these include the name of the program that an interpreter has been given.
+    let command_line = std::fs::read("/proc/self/cmdline")?;
+    let args = command_line.strip_suffix(&[0]).unwrap_or_default().split(|&byte| byte == 0).skip(1);
+    let mut command = Command::new("/proc/self/exe");
+    if is_random && has_interpreter && attempt == 0 {
+        // The interpreter loads a program beside the libraries, so that there is one random address instead of two.
+        let program = rustix::fs::open("/proc/self/exe", OFlags::RDONLY, Mode::empty())?;
+        command = Command::new(INTERPRETER);
+        command.arg(format!("/proc/self/fd/{}", program.into_raw_fd()));
+    }
+    Err(command.args(args.map(OsStr::from_bytes)).env(ATTEMPT_VARIABLE, (attempt + 1).to_string()).exec())
 }
 
 /// Receives the descriptors that the host process has queued on standard error, which is a socket.

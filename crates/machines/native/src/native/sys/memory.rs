@@ -1,11 +1,12 @@
 //! Guest memory: a memfd whose extents are mapped at guest addresses.
 //!
-//! All mappings and direct accesses lie in [`GUEST`] or the stub ranges, where this process has no memory of
+//! All mappings and direct accesses lie in [`GUEST_RANGES`] or the stub ranges, where this process has no memory of
 //! its own ([`is_guest_range_free`]). No function here can therefore modify Rust memory.
 
 use crate::memory_file::{self, CHUNK, OBJECTS, PAGE, PRESERVED, PRESERVED_FLAGS};
 use crate::native::file_writes::FileWrites;
-use pollux_libos::Protection;
+use crate::native::unfilled::{Part, Source, Unfilled};
+use pollux_libos::{Protection, RESERVED_ADDRESSES, RootImage, USER_ADDRESSES};
 use rustix::mm::{MapFlags, MprotectFlags, ProtFlags};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -15,15 +16,20 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
 
-/// Addresses that the guest may map. It matches the range in the library OS.
-pub(crate) const GUEST: Range<u64> = 0x10_0000..0x5000_0000_0000;
+/// The addresses that the guest may map.
+pub(crate) const GUEST_RANGES: [Range<u64>; 2] =
+    [USER_ADDRESSES.start..RESERVED_ADDRESSES.start, RESERVED_ADDRESSES.end..USER_ADDRESSES.end];
 /// Syscall stubs (`patch`) within jump range of fixed-address executables.
 pub(crate) const LOW_STUBS: Range<u64> = 0x6_0000..0x10_0000;
 /// Syscall stubs within jump range of shared libraries.
-pub(crate) const HIGH_STUBS: Range<u64> = GUEST.end..GUEST.end + 0xa_0000;
+pub(crate) const HIGH_STUBS: Range<u64> = USER_ADDRESSES.end..USER_ADDRESSES.end + 0xa_0000;
 
-/// Address of the page cache of volumes, which has at most 1 TiB.
-const PAGE_CACHE: usize = 0x5400_0000_0000;
+/// Where the page cache of volumes is mapped, if it fits.
+const PAGE_CACHE: Range<u64> = 0x5656_0000_0000..RESERVED_ADDRESSES.end;
+/// Where the host's kernel may have placed the launcher, its libraries and its stack. These contain all the places that it
+/// chooses with the usual 28 random bits. The upper range leaves room for the mappings that follow.
+const LAUNCHER_RANGES: [Range<u64>; 2] =
+    [0x5555_0000_0000..PAGE_CACHE.start, USER_ADDRESSES.end + (16 << 30)..u64::MAX];
 
 /// Returns the memory file, which is a worker's standard output.
 pub(crate) fn file() -> &'static File {
@@ -36,11 +42,12 @@ pub(crate) fn file() -> &'static File {
 ///
 /// During a snapshot, data is preserved before it changes. Guest stores fault for this purpose
 /// ([`GuestMemory::is_write_protected`]), and the writing methods preserve data themselves.
-#[derive(Default)]
 pub(crate) struct GuestMemory {
     snapshot: RefCell<Option<SnapshotState>>,
-    /// Unlike a snapshot, this belongs to the machine's state.
+    /// Unlike a snapshot, the other fields belong to the machine's state.
     pub(crate) file_writes: FileWrites,
+    pub(crate) unfilled: Unfilled,
+    image: RootImage,
 }
 
 /// Returns whether `offset` was in use when allocation had reached `allocated_end`.
@@ -66,19 +73,36 @@ fn flags(protection: Protection) -> ProtFlags {
     flags
 }
 
-fn is_guest_range(range: &Range<u64>) -> bool {
-    range.start <= range.end
-        && [GUEST, LOW_STUBS, HIGH_STUBS].iter().any(|allowed| allowed.start <= range.start && range.end <= allowed.end)
+/// Returns whether the guest may map `addr`.
+pub(crate) fn is_guest_address(addr: u64) -> bool {
+    GUEST_RANGES.iter().any(|range| range.contains(&addr))
 }
 
-/// Returns whether this process has no mappings in the guest address range.
+/// Returns whether `range` lies in one of [`GUEST_RANGES`], or of the stubs' ranges.
+pub(crate) fn is_guest_range(range: &Range<u64>) -> bool {
+    let [low, high] = GUEST_RANGES;
+    let contains = |allowed: &Range<u64>| allowed.start <= range.start && range.end <= allowed.end;
+    range.start <= range.end && [high, low, LOW_STUBS, HIGH_STUBS].iter().any(contains)
+}
+
+/// Returns whether the mappings of this process leave all addresses free that the guest and the runner need.
 pub(crate) fn is_guest_range_free() -> io::Result<bool> {
     let maps = std::fs::read_to_string("/proc/self/maps")?;
     let start = |line: &str| u64::from_str_radix(line.split('-').next().unwrap_or_default(), 16).ok();
-    Ok(maps.lines().all(|line| start(line).is_some_and(|start| start >= HIGH_STUBS.end)))
+    let is_allowed = |start: u64| LAUNCHER_RANGES.iter().any(|range| range.contains(&start));
+    Ok(maps.lines().all(|line| start(line).is_some_and(is_allowed)))
 }
 
 impl GuestMemory {
+    pub(crate) fn new(image: RootImage) -> Self {
+        Self { snapshot: RefCell::default(), file_writes: FileWrites::default(), unfilled: Unfilled::default(), image }
+    }
+
+    /// Forgets the snapshot of the host process that has saved this machine.
+    pub(crate) fn forget_snapshot(&mut self) {
+        self.snapshot = RefCell::default();
+    }
+
     /// Starts a snapshot of all private memory below `allocated_end` and of all shared objects. Frees the extents that
     /// an earlier snapshot has retained, and returns them. The host process frees that snapshot's preserved chunks.
     pub(crate) fn begin_snapshot(&self, allocated_end: u64) -> io::Result<Vec<Range<u64>>> {
@@ -151,27 +175,80 @@ impl GuestMemory {
         Ok(())
     }
 
-    pub(crate) fn unmap(range: Range<u64>) -> io::Result<()> {
+    /// Maps read-only zeros that use no memory, replacing any existing mapping.
+    pub(crate) fn map_zeros(range: Range<u64>) -> io::Result<()> {
         assert!(is_guest_range(&range), "{range:x?} is outside the guest address range");
         // SAFETY: as for `map`.
         unsafe {
-            rustix::mm::munmap(
+            rustix::mm::mmap_anonymous(
                 std::ptr::with_exposed_provenance_mut(range.start as usize),
                 (range.end - range.start) as usize,
+                ProtFlags::READ,
+                MapFlags::PRIVATE | MapFlags::FIXED | MapFlags::NORESERVE,
             )?;
         }
         Ok(())
     }
 
-    pub(crate) fn read(&self, offset: u64, to: &mut [u8]) -> io::Result<()> {
-        super::heap::prepare_write(to);
-        file().read_exact_at(to, offset)
+    /// Removes the guest's mappings in `range`, which may include other addresses.
+    pub(crate) fn unmap(range: Range<u64>) -> io::Result<()> {
+        for allowed in GUEST_RANGES {
+            let start = range.start.max(allowed.start);
+            let end = range.end.min(allowed.end);
+            if start < end {
+                // SAFETY: as for `map`.
+                unsafe {
+                    rustix::mm::munmap(std::ptr::with_exposed_provenance_mut(start as usize), (end - start) as usize)?;
+                }
+            }
+        }
+        Ok(())
     }
 
-    /// Writes to the file, and thus to all its mappings.
+    fn image_bytes(&self, offset: u64, len: u64) -> io::Result<&[u8]> {
+        let bytes = (*self.image).as_ref().get(offset as usize..(offset + len) as usize);
+        bytes.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    }
+
+    /// Reads from the file, and fills nothing. An extent that is on a volume reads as zeros.
+    pub(crate) fn read(&self, offset: u64, to: &mut [u8]) -> io::Result<()> {
+        super::heap::prepare_write(to);
+        let whole = offset..offset + to.len() as u64;
+        if self.unfilled.is_filled(&whole) {
+            return file().read_exact_at(to, offset);
+        }
+        for Part { extent, source } in self.unfilled.parts(whole) {
+            let to = &mut to[(extent.start - offset) as usize..(extent.end - offset) as usize];
+            match source {
+                None => file().read_exact_at(to, extent.start)?,
+                Some(Source::Image(at)) => to.copy_from_slice(self.image_bytes(at, to.len() as u64)?),
+                Some(Source::Zeros | Source::Volume) => to.fill(0),
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes to the file, and thus to all its mappings. The extent must not have the source [`Source::Zeros`].
     pub(crate) fn write(&self, offset: u64, from: &[u8]) -> io::Result<()> {
-        self.prepare_write(offset..offset + from.len() as u64)?;
+        let extent = offset..offset + from.len() as u64;
+        self.fill_from_image(extent.start / PAGE * PAGE..extent.end.next_multiple_of(PAGE))?;
+        self.prepare_write(extent)?;
         file().write_all_at(from, offset)
+    }
+
+    /// Fills the parts of `extent`, which has whole pages, whose content is in the root image.
+    pub(crate) fn fill_from_image(&self, extent: Range<u64>) -> io::Result<()> {
+        if self.unfilled.is_filled(&extent) {
+            return Ok(());
+        }
+        for Part { extent, source } in self.unfilled.parts(extent) {
+            if let Some(Source::Image(at)) = source {
+                self.prepare_write(extent.clone())?;
+                file().write_all_at(self.image_bytes(at, extent.end - extent.start)?, extent.start)?;
+                self.unfilled.remove(extent);
+            }
+        }
+        Ok(())
     }
 
     /// Writes whole pages into a hole, skipping zero pages.
@@ -186,6 +263,7 @@ impl GuestMemory {
 
     /// Frees an unused extent, or defers that until the snapshot ends.
     pub(crate) fn free(&self, extent: Range<u64>) -> io::Result<()> {
+        self.unfilled.remove(extent.clone());
         if let Some(snapshot) = &mut *self.snapshot.borrow_mut()
             && existed_at(extent.start, snapshot.allocated_end)
         {
@@ -197,15 +275,19 @@ impl GuestMemory {
 
     /// Zeroes an extent and frees its memory.
     pub(crate) fn clear(&self, extent: Range<u64>) -> io::Result<()> {
+        for part in self.unfilled.in_image(extent.clone()) {
+            self.unfilled.remove(part);
+        }
         if self.snapshot.borrow().is_some() {
-            self.data_ranges(extent.clone()).into_iter().try_for_each(|range| self.prepare_write(range))?;
+            self.allocated_ranges(extent.clone()).into_iter().try_for_each(|range| self.prepare_write(range))?;
         }
         memory_file::clear(file(), extent)
     }
 
-    /// Returns the first allocated offset in an extent.
+    /// Returns the first offset in an extent that is allocated, or whose content is in the root image.
     pub(crate) fn next_data(&self, extent: Range<u64>) -> Option<u64> {
-        memory_file::next_data(file(), extent)
+        let allocated = memory_file::next_data(file(), extent.clone());
+        self.unfilled.next_in_image(extent.start..allocated.unwrap_or(extent.end)).or(allocated)
     }
 
     /// Returns the first allocated run at or after `offset`, or an empty one at the highest offset.
@@ -214,8 +296,15 @@ impl GuestMemory {
     }
 
     /// Returns the allocated parts of an extent.
-    pub(crate) fn data_ranges(&self, extent: Range<u64>) -> Vec<Range<u64>> {
+    pub(crate) fn allocated_ranges(&self, extent: Range<u64>) -> Vec<Range<u64>> {
         memory_file::data_ranges(file(), extent)
+    }
+
+    /// Returns the parts of an extent that are allocated, or whose content is in the root image.
+    pub(crate) fn data_ranges(&self, extent: Range<u64>) -> Vec<Range<u64>> {
+        let mut ranges = [self.allocated_ranges(extent.clone()), self.unfilled.in_image(extent)].concat();
+        ranges.sort_unstable_by_key(|range| range.start);
+        ranges.chunk_by(|a, b| a.end >= b.start).map(|run| run[0].start..run[run.len() - 1].end).collect()
     }
 
     /// Copies an extent into a hole at `to`, and allocates every page there, even if it contains only zeros.
@@ -228,12 +317,26 @@ impl GuestMemory {
         })
     }
 
-    /// Copies the allocated parts of an extent into a hole at `to`.
-    pub(crate) fn copy(&self, extent: Range<u64>, to: u64) -> io::Result<()> {
+    /// Copies an extent into a hole at `to`, and allocates only the pages that the extent has.
+    pub(crate) fn copy(&self, whole: Range<u64>, to: u64) -> io::Result<()> {
+        for Part { extent, source } in self.unfilled.parts(whole.clone()) {
+            let start = to + (extent.start - whole.start);
+            match source {
+                None => self.copy_allocated(extent, start)?,
+                Some(Source::Image(at)) => {
+                    self.unfilled.insert(start..start + (extent.end - extent.start), Source::Image(at))
+                }
+                Some(Source::Zeros | Source::Volume) => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn copy_allocated(&self, extent: Range<u64>, to: u64) -> io::Result<()> {
         let mut buffer = [0; CHUNK as usize];
         let mut at = extent.start;
         // Avoid `data_ranges`: `SEEK_HOLE` scans all contiguous data, even beyond the range.
-        while let Some(start) = self.next_data(at..extent.end) {
+        while let Some(start) = memory_file::next_data(file(), at..extent.end) {
             let chunk = &mut buffer[..CHUNK.min(extent.end - start) as usize];
             self.read(start, chunk)?;
             self.write_sparse(to + (start - extent.start), chunk)?;
@@ -248,7 +351,8 @@ impl GuestMemory {
 pub(crate) fn with_page_cache<T>(extent: Range<u64>, range: Range<u64>, read: impl FnOnce(&[u8]) -> T) -> Option<T> {
     static MAPPED: OnceLock<Option<Range<u64>>> = OnceLock::new();
     let mapped = MAPPED.get_or_init(|| {
-        let addr = std::ptr::with_exposed_provenance_mut(PAGE_CACHE);
+        let addr = std::ptr::with_exposed_provenance_mut(PAGE_CACHE.start as usize);
+        let extent = extent.start..extent.end.min(extent.start + (PAGE_CACHE.end - PAGE_CACHE.start));
         let len = (extent.end - extent.start) as usize;
         let mode = MapFlags::SHARED | MapFlags::FIXED_NOREPLACE;
         // SAFETY: `FIXED_NOREPLACE` fails if the range is in use, and the mapping is never removed.
@@ -257,7 +361,7 @@ pub(crate) fn with_page_cache<T>(extent: Range<u64>, range: Range<u64>, read: im
             .map(|_| extent.clone())
     });
     mapped.as_ref().filter(|mapped| mapped.start == extent.start && range.end <= mapped.end - mapped.start)?;
-    let start = PAGE_CACHE + range.start as usize;
+    let start = (PAGE_CACHE.start + range.start) as usize;
     let len = range.end.checked_sub(range.start)? as usize;
     // SAFETY: the range is mapped, and only the worker with the token, which is this one, changes the cache.
     Some(read(unsafe { std::slice::from_raw_parts(std::ptr::with_exposed_provenance(start), len) }))

@@ -10,7 +10,7 @@
 //! ([`super::enter`]).
 
 use super::enter::{self, STOP_SIGNAL};
-use super::memory::GUEST;
+use pollux_libos::{RESERVED_ADDRESSES, USER_ADDRESSES};
 use rustix::thread::{CapabilitySet, CapabilitySets};
 use std::io;
 use std::mem::offset_of;
@@ -57,6 +57,8 @@ const ARCH_SET_CPUID: i32 = 0x1012;
 /// The syscalls that make `rdtsc` and `cpuid` fault, with their two arguments. No allowed syscall undoes them.
 const FAULTING_SYSCALLS: [(i64, [i32; 2]); 2] =
     [(libc::SYS_prctl, [libc::PR_SET_TSC, libc::PR_TSC_SIGSEGV]), (libc::SYS_arch_prctl, [ARCH_SET_CPUID, 0])];
+/// The one way in which a worker may read the host's clock.
+const READ_CLOCK: (i64, [i32; 2]) = (libc::SYS_clock_gettime, [libc::CLOCK_MONOTONIC, enter::HOST_TIME_ADDRESS as i32]);
 /// Size of the alternate signal stack.
 const STACK_BYTES: usize = 64 << 10;
 /// Exit status after a crash outside guest code.
@@ -87,10 +89,12 @@ fn filter(syscalls: &[i64], exact: &[(i64, [i32; 2])], refusal: u32) -> Vec<libc
         [libc::SECCOMP_RET_TRAP, libc::SECCOMP_RET_ALLOW, refusal].map(|action| op(RETURN, action, 0, 0));
     let mut program = vec![
         field(offset_of!(libc::seccomp_data, arch)),
-        op(EQUAL, ARCH, 0, 2),
+        op(EQUAL, ARCH, 0, 4),
         // The upper half of the instruction pointer distinguishes guest code from this process's code.
         field(offset_of!(libc::seccomp_data, instruction_pointer) + 4),
-        op(AT_LEAST, (GUEST.end >> 32) as u32, 1, 0),
+        op(AT_LEAST, (USER_ADDRESSES.end >> 32) as u32, 3, 0),
+        op(AT_LEAST, (RESERVED_ADDRESSES.end >> 32) as u32, 1, 0),
+        op(AT_LEAST, (RESERVED_ADDRESSES.start >> 32) as u32, 1, 0),
         trap,
         field(offset_of!(libc::seccomp_data, nr)),
     ];
@@ -151,7 +155,8 @@ pub(crate) fn confine() -> io::Result<()> {
             check_result(libc::sigaction(signal, &raw const action, std::ptr::null_mut()))?;
         }
     }
-    install_filter(filter(ALLOWED_SYSCALLS, &FAULTING_SYSCALLS, libc::SECCOMP_RET_TRAP))
+    let exact = [READ_CLOCK, FAULTING_SYSCALLS[0], FAULTING_SYSCALLS[1]];
+    install_filter(filter(ALLOWED_SYSCALLS, &exact, libc::SECCOMP_RET_TRAP))
 }
 
 /// Confines this process for a runner that has not started. Other syscalls fail with `ENOSYS`, because the C library of
@@ -167,7 +172,7 @@ pub(super) fn confine_launcher() -> io::Result<()> {
     rustix::thread::set_no_new_privs(true)?;
     drop_capabilities()?;
     exit_with_host_process()?;
-    let exact = [FAULTING_SYSCALLS[0], (libc::SYS_seccomp, ADD_FILTER)];
+    let exact = [READ_CLOCK, FAULTING_SYSCALLS[0], (libc::SYS_seccomp, ADD_FILTER)];
     let refusal = libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32;
     install_filter(filter(&[ALLOWED_SYSCALLS, START_SYSCALLS].concat(), &exact, refusal))
 }

@@ -1,0 +1,333 @@
+//! Moves the chunks of mapped files between their volumes and their objects (`mapped`).
+//!
+//! A thread that accesses a chunk outside the object faults, and waits for the page cache. A syscall pages its buffers in
+//! before it has an effect, and they stay while it waits for the disk. Above a limit, which the host adapts to the free memory, the oldest stored chunks are paged out.
+//!
+//! Invariant: chunks move only at a step, and by rules that do not depend on the host. All replicas thus fault at the same
+//! instructions.
+
+use super::file::VolumeFile;
+use super::mapped::Residence;
+use super::volume_of;
+use crate::abi::Errno;
+use crate::backend::{Access, AddressSpaceId, Backend, TaskId};
+use crate::fs::vfs::InodeData;
+use crate::ids::Ino;
+use crate::kernel::Libos;
+use crate::mm::address_space::{Backing, PAGE, Vma};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::vec;
+use alloc::vec::Vec;
+use core::ops::Range;
+
+/// The unit of paging.
+pub(super) const CHUNK_PAGES: u64 = 16;
+pub(super) const CHUNK_BYTES: u64 = CHUNK_PAGES * PAGE;
+/// A fault right behind a chunk in the object pages in up to this many more.
+const READAHEAD_CHUNKS: u64 = 16;
+/// The limit is never lower, so that an instruction and a syscall can have all their chunks at once.
+const MIN_LIMIT_BYTES: u64 = 4 << 20;
+/// Paging out frees this fraction of the limit more than necessary, because each time costs a change of the mappings.
+const BATCH_DIVISOR: u64 = 8;
+/// Writable files up to this size stay in memory, within this fraction of the limit. They may hold robust mutexes, and an
+/// exit cannot wait for the disk.
+const MAX_LOCK_FILE_BYTES: u64 = 1 << 20;
+const LOCK_FILE_DIVISOR: u64 = 4;
+/// A transfer pages in this much at a time. Each of its buffers counts as at least `MIN_BUFFER_BYTES`.
+const WINDOW_BYTES: u64 = 1 << 20;
+const MIN_BUFFER_BYTES: u64 = 16 << 10;
+/// The chunks of so many faults of a thread stay, because one instruction may need all of them.
+const FAULTS_IN_USE: usize = 8;
+
+pub(super) fn chunk_pages(index: u64) -> Range<u64> {
+    index * CHUNK_PAGES..(index + 1) * CHUNK_PAGES
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Chunk {
+    ino: Ino,
+    index: u64,
+}
+
+pub(crate) struct Paging {
+    /// The resident files that are not pinned.
+    pub(super) files: BTreeSet<Ino>,
+    /// The chunks that may be paged out, oldest first.
+    chunks: VecDeque<Chunk>,
+    /// The chunks that the current syscall or instruction of a thread needs. They stay, or it might never have all.
+    in_use: BTreeMap<TaskId, VecDeque<Chunk>>,
+    limit_bytes: u64,
+}
+
+impl Paging {
+    pub(super) fn new(memory_bytes: u64) -> Self {
+        Self {
+            files: BTreeSet::new(),
+            chunks: VecDeque::new(),
+            in_use: BTreeMap::new(),
+            limit_bytes: MIN_LIMIT_BYTES.max(memory_bytes / 2),
+        }
+    }
+
+    fn bytes(&self) -> u64 {
+        self.chunks.len() as u64 * CHUNK_BYTES
+    }
+
+    pub(super) fn is_over_limit(&self) -> bool {
+        self.bytes() > self.limit_bytes
+    }
+
+    pub(super) fn forget_chunks(&mut self, ino: Ino) {
+        self.chunks.retain(|chunk| chunk.ino != ino);
+    }
+
+    /// Returns whether any mapping may have pages that are not in memory.
+    pub(crate) fn is_active(&self) -> bool {
+        !self.files.is_empty()
+    }
+
+    pub(crate) fn is_paged(&self, ino: Ino) -> bool {
+        self.files.contains(&ino)
+    }
+
+    /// Lets the chunks that a thread has needed be paged out.
+    pub(crate) fn end_use(&mut self, task: TaskId) {
+        self.in_use.remove(&task);
+    }
+
+    fn begin_use(&mut self, task: Option<TaskId>, chunk: Chunk, max_chunks: usize) {
+        let Some(chunks) = task.map(|task| self.in_use.entry(task).or_default()) else { return };
+        if chunks.back() != Some(&chunk) {
+            chunks.push_back(chunk);
+        }
+        while chunks.len() > max_chunks {
+            chunks.pop_front();
+        }
+    }
+
+    /// Returns the file of a mapping and its offset in that, if the file is paged.
+    fn file_of(&self, vma: &Vma) -> Option<(Ino, u64)> {
+        let has_object = matches!(vma.backing, Backing::Shared(..) | Backing::CopyOnWrite(..));
+        vma.file.filter(|&(ino, _)| has_object && self.is_paged(ino))
+    }
+}
+
+impl VolumeFile<'_> {
+    /// Moves a chunk from the page cache into the object, unless it is there. Fails as [`VolumeFile::read`] does.
+    pub(super) fn load_chunk(&mut self, index: u64) -> Result<(), Errno> {
+        let pages = chunk_pages(index);
+        if self.data.object_with(pages.start).is_some() {
+            return Ok(());
+        }
+        let object = self.data.resident.as_ref().ok_or(Errno::EINVAL)?.object;
+        let start = pages.start * PAGE;
+        if self.data.blocks.range(pages.clone()).next().is_some() {
+            let mut bytes = vec![0; CHUNK_BYTES as usize];
+            let len = self.read(start, &mut bytes)?.next_multiple_of(PAGE as usize);
+            self.backend.write_object(object, start, &bytes[..len]).map_err(|_| Errno::ENOMEM)?;
+            self.set_hashes(pages.start, &bytes[..len]);
+            self.cache.remove(self.ino, pages);
+        }
+        self.backend.page_in(object, start..start + CHUNK_BYTES);
+        let resident = self.data.resident.as_mut().ok_or(Errno::EINVAL)?;
+        resident.chunks.insert(index);
+        if resident.residence == Residence::Paged {
+            self.paging.chunks.push_back(Chunk { ino: self.ino, index });
+            self.volume.paged_in_bytes += if resident.is_writable { CHUNK_BYTES } else { 0 };
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::load_chunk`]. For a sequential reader, also loads or requests the following chunks.
+    fn load_with_readahead(&mut self, index: u64) -> Result<(), Errno> {
+        let is_sequential = index > 0 && self.data.object_with(chunk_pages(index - 1).start).is_some();
+        let end = if is_sequential { index + READAHEAD_CHUNKS } else { index + 1 };
+        let end = end.min(self.size.div_ceil(CHUNK_BYTES));
+        self.prefetch(index * CHUNK_BYTES..end * CHUNK_BYTES);
+        self.load_chunk(index)?;
+        for next in index + 1..end {
+            if self.load_chunk(next).is_err() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn is_lock_file(&self) -> bool {
+        self.data.has_unseen_writes() && *self.size <= MAX_LOCK_FILE_BYTES
+    }
+
+    /// Removes a chunk from the object's state if the volume has its content. Returns whether it did.
+    fn release_chunk(&mut self, index: u64) -> bool {
+        let pages = chunk_pages(index);
+        let Some(resident) = &mut self.data.resident else { return false };
+        if self.volume.has_unwritten_pages(self.ino, &pages) {
+            return false;
+        }
+        resident.chunks.remove(&index);
+        resident.hashes.remove(pages);
+        true
+    }
+}
+
+impl Libos {
+    /// Returns the memory of the mapped files that can be paged out, in bytes.
+    #[must_use]
+    pub fn paged_bytes(&self) -> u64 {
+        self.disks.paging.bytes()
+    }
+
+    /// Returns the limit for [`Libos::paged_bytes`].
+    #[must_use]
+    pub fn paging_limit(&self) -> u64 {
+        self.disks.paging.limit_bytes
+    }
+
+    /// Sets that limit, in bytes. It takes effect at the next step.
+    pub fn set_paging_limit(&mut self, bytes: u64) {
+        self.disks.paging.limit_bytes = bytes.max(MIN_LIMIT_BYTES);
+        self.disks.needs_poll |= self.disks.paging.is_over_limit();
+    }
+
+    fn is_paged_in(&self, ino: Ino, index: u64) -> bool {
+        let Some(InodeData::File(contents)) = self.vfs.inodes.get(&ino).map(|inode| &inode.data) else { return true };
+        let resident = contents.stored.as_ref().and_then(|stored| stored.resident.as_ref());
+        resident.is_none_or(|resident| resident.has_page(chunk_pages(index).start))
+    }
+
+    /// Fails with `WAIT_FOR_DISK` until the chunk is in the object, and with `EIO` if it cannot be read.
+    fn page_in(&mut self, ino: Ino, index: u64, backend: &mut dyn Backend) -> Result<(), Errno> {
+        let Some(volume) = volume_of(ino).filter(|_| !self.is_paged_in(ino, index)) else { return Ok(()) };
+        // Only a commit finds the stores through a mapping, and it copies all of them at once.
+        if self.vfs.volumes[volume].paged_in_bytes > self.disks.max_dirty_pages() * PAGE
+            && self.disks.list[volume].error().is_none()
+            && self.request_commit(volume).is_some()
+        {
+            return Err(Errno::WAIT_FOR_DISK);
+        }
+        self.volume_file(ino, backend).ok_or(Errno::EIO)?.load_with_readahead(index)?;
+        self.disks.needs_poll |= self.disks.paging.is_over_limit();
+        Ok(())
+    }
+
+    /// Pages in the chunk whose absence has caused a fault. Returns `None` for any other fault.
+    pub(crate) fn page_in_after_fault(
+        &mut self,
+        space: AddressSpaceId,
+        addr: u64,
+        access: Access,
+        backend: &mut dyn Backend,
+    ) -> Option<Result<(), Errno>> {
+        let space = self.spaces.get(&space)?;
+        let (range, vma) = space.vmas.get(addr)?;
+        let (ino, offset) = self.disks.paging.file_of(vma)?;
+        let index = (offset + (addr - range.start)) / CHUNK_BYTES;
+        let is_allowed = space.accessible_len(&self.objects, addr, 1, access == Access::Store) == 1
+            && (access != Access::Fetch || vma.protection.execute);
+        if !is_allowed || self.is_paged_in(ino, index) {
+            return None;
+        }
+        // Changes that the volume cannot take would fill the memory.
+        let error = volume_of(ino).and_then(|volume| self.disks.list[volume].error());
+        if let Some(errno) = error.filter(|_| access == Access::Store && self.disks.paging.is_over_limit()) {
+            return Some(Err(errno));
+        }
+        self.disks.paging.begin_use(self.current, Chunk { ino, index }, FAULTS_IN_USE);
+        Some(self.page_in(ino, index, backend))
+    }
+
+    /// Pages in an accessible range for the running thread's syscall. Fails with `WAIT_FOR_DISK` or `EFAULT`.
+    pub(crate) fn page_in_range(
+        &mut self,
+        space: AddressSpaceId,
+        range: Range<u64>,
+        backend: &mut dyn Backend,
+    ) -> Result<(), Errno> {
+        for (part, vma) in self.spaces.get(&space).ok_or(Errno::EFAULT)?.clipped(range) {
+            let Some((ino, offset)) = self.disks.paging.file_of(&vma) else { continue };
+            for index in offset / CHUNK_BYTES..(offset + (part.end - part.start)).div_ceil(CHUNK_BYTES) {
+                self.disks.paging.begin_use(self.current, Chunk { ino, index }, usize::MAX);
+                match self.page_in(ino, index, backend) {
+                    Ok(()) => {}
+                    Err(Errno::WAIT_FOR_DISK) => return Err(Errno::WAIT_FOR_DISK),
+                    Err(_) => return Err(Errno::EFAULT),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns how many bytes of `buffers`, each an address and a length, a transfer may page in at once. That is all of
+    /// them if they are not in paged files, and at least one.
+    pub(crate) fn paging_window(&self, space: AddressSpaceId, buffers: &[(u64, u64)]) -> u64 {
+        let mut allowance = WINDOW_BYTES;
+        let mut total = 0;
+        for &(addr, len) in buffers {
+            let parts = self.spaces.get(&space).map(|space| space.clipped(addr..addr.saturating_add(len)));
+            for (part, _) in parts.into_iter().flatten().filter(|(_, vma)| self.disks.paging.file_of(vma).is_some()) {
+                let part_len = part.end - part.start;
+                if part_len > allowance {
+                    return total + (part.start - addr) + allowance;
+                }
+                allowance = allowance.saturating_sub(part_len.max(MIN_BUFFER_BYTES));
+            }
+            total += len;
+        }
+        total
+    }
+
+    /// Returns how many bytes at the start of an accessible range are in memory.
+    pub(crate) fn paged_in_len(&self, space: AddressSpaceId, range: Range<u64>) -> u64 {
+        let space = self.spaces.get(&space).filter(|_| self.disks.paging.is_active());
+        for (part, vma) in space.map(|space| space.clipped(range.clone())).unwrap_or_default() {
+            let Some((ino, offset)) = self.disks.paging.file_of(&vma) else { continue };
+            let mut indices = offset / CHUNK_BYTES..(offset + (part.end - part.start)).div_ceil(CHUNK_BYTES);
+            if let Some(index) = indices.find(|&index| !self.is_paged_in(ino, index)) {
+                return part.start + (index * CHUNK_BYTES).saturating_sub(offset) - range.start;
+            }
+        }
+        range.end - range.start
+    }
+
+    /// Pages out the oldest chunks if there are too many. Those with changes follow after their commit.
+    pub(crate) fn enforce_paging_limit(&mut self, backend: &mut dyn Backend) {
+        if !self.disks.paging.is_over_limit() {
+            return;
+        }
+        for volume in 0..self.vfs.volumes.len() {
+            self.scan_mapped_files(volume, backend);
+        }
+        let target_bytes = self.disks.paging.limit_bytes / BATCH_DIVISOR * (BATCH_DIVISOR - 1);
+        let mut released = BTreeMap::<Ino, Vec<Range<u64>>>::new();
+        self.disks.paging.in_use.retain(|task, _| self.tasks.contains_key(task));
+        let in_use: BTreeSet<Chunk> = self.disks.paging.in_use.values().flatten().copied().collect();
+        let mut lock_file_chunks = self.disks.paging.limit_bytes / LOCK_FILE_DIVISOR / CHUNK_BYTES;
+        for _ in 0..self.disks.paging.chunks.len() {
+            if self.disks.paging.bytes() <= target_bytes {
+                break;
+            }
+            let Some(chunk @ Chunk { ino, index }) = self.disks.paging.chunks.pop_front() else { break };
+            let Some(mut file) = self.volume_file(ino, backend) else { continue };
+            if file.is_lock_file() && lock_file_chunks > 0 {
+                lock_file_chunks -= 1;
+            } else if !in_use.contains(&chunk) && file.release_chunk(index) {
+                released.entry(ino).or_default().push(index * CHUNK_BYTES..(index + 1) * CHUNK_BYTES);
+                continue;
+            }
+            self.disks.paging.chunks.push_back(chunk);
+            if let Some(volume) = volume_of(ino)
+                && self.vfs.volumes[volume].dirty_pages > 0
+                && self.disks.list[volume].error().is_none()
+            {
+                self.request_commit(volume);
+            }
+        }
+        for (ino, ranges) in released {
+            let Some(file) = self.volume_file(ino, backend) else { continue };
+            if let Some(resident) = &file.data.resident {
+                // A failure leaves the chunks allocated, and they are overwritten when they are paged in.
+                let _ = file.backend.page_out(resident.object, &ranges);
+            }
+        }
+    }
+}
