@@ -65,7 +65,7 @@ impl Connection {
         let length = body.len();
         let text = format!("{request} HTTP/1.1\r\nHost: vm\r\nContent-Length: {length}\r\n\r\n{body}");
         self.send(text.as_bytes())?;
-        let mut header = ResponseHeader { is_ok: self.read_line()?.contains(" 200 "), len: None };
+        let mut header = ResponseHeader { is_ok: self.read_line()?.split(' ').nth(1) == Some("200"), len: None };
         loop {
             let line = self.read_line()?.to_ascii_lowercase();
             if line.is_empty() {

@@ -4,7 +4,7 @@
 //! The packages are large, so the tests are ignored by default. CI takes three services through a failover,
 //! and `cargo xtask soak` runs the rest.
 //!
-//! Modules: `services` defines the services; `load`, `background` and `connection` are their clients;
+//! Modules: `services` and `runtimes` define the services; `load`, `background` and `connection` are their clients;
 //! `installed` has services with Debian's own configuration; `packaged` tests the builder, and starts services from their units;
 //! `strace` compares syscalls with the kernel; `patches` compares patched code with `objdump`.
 
@@ -14,6 +14,7 @@ mod installed;
 mod load;
 mod packaged;
 mod patches;
+mod runtimes;
 mod services;
 mod strace;
 
@@ -23,6 +24,7 @@ use crate::common::{
 };
 use load::{TIMEOUT, run_load_test};
 use pollux_api::Role;
+use runtimes::RUNTIMES;
 use rustix::process::Signal;
 use services::{SERVICES, Service};
 use std::net::SocketAddr;
@@ -43,6 +45,8 @@ const DIGEST_STEPS: u64 = 100;
 struct ServiceTest<'a> {
     service: &'a Service,
     root: PathBuf,
+    /// See [`Service::build_files`].
+    files: Option<PathBuf>,
     dir: &'a Path,
 }
 
@@ -69,7 +73,8 @@ impl ServiceTest<'_> {
         let root = self.root.display().to_string();
         let console = format!("file={}.console", self.path(name));
         let run_flags = ["--name", "vm", "--memory", "2G", "--user", self.service.user, "--rootfs", &root, "--"];
-        [strings(&["--console", &console]), strings(&run_flags), self.command("0.0.0.0", PORT, bytes)].concat()
+        let mounts = Vec::from_iter(self.files.iter().map(|files| format!("--volume={}:/files:ro", files.display())));
+        [mounts, strings(&["--console", &console]), strings(&run_flags), self.command("0.0.0.0", PORT, bytes)].concat()
     }
 
     /// The flags for a replica on the switch.
@@ -107,7 +112,8 @@ fn run_services<'a>(
     for service in services.filter(|service| only.as_ref().is_none_or(|name| name == service.name)) {
         let root = build_root(&format!("{},{extra_packages}", service.packages), &[]);
         let dir = tempfile::Builder::new().prefix(service.name).tempdir().expect("create a temporary directory");
-        let test_case = ServiceTest { service, root, dir: dir.path() };
+        let files = service.build_files.map(|build| build(dir.path()));
+        let test_case = ServiceTest { service, root, files, dir: dir.path() };
         match std::panic::catch_unwind(|| test(&test_case)) {
             Ok(row) => println!("| {} | {row} |", service.title),
             Err(_) => failed.push(dir.keep()),
@@ -149,6 +155,12 @@ fn soak_postgresql_and_redis_survive_100_failovers_each() {
     for_each_service(|name| ["postgres", "redis"].contains(&name), |test_case| check_many_failovers(test_case, 100));
 }
 
+#[test]
+#[ignore = "needs Debian packages and the .NET SDK"]
+fn soak_runtimes_survive_25_failovers_each() {
+    run_services(RUNTIMES.iter(), "", |test_case| check_many_failovers(test_case, 25));
+}
+
 /// Adds a backup under load and kills the primary at a varying moment, `count` times. Returns the table row.
 fn check_many_failovers(test_case: &ServiceTest<'_>, count: u64) -> String {
     let (_switch, address) = test_case.start_switch();
@@ -185,34 +197,30 @@ fn taskset_prefixes() -> [Vec<String>; 2] {
 }
 
 #[test]
-#[ignore = "needs Debian packages and pgbench"]
+#[ignore = "needs Debian packages, pgbench and the .NET SDK"]
 fn soak_services_replay_on_another_core_with_more_workers() {
-    for_each_service(
-        |_| true,
-        |test_case| {
-            let [first_cpu, last_cpu] = taskset_prefixes();
-            let log = test_case.path("recording");
-            let args = ["debug", "record", "--log", &log, "--digest-steps", &DIGEST_STEPS.to_string()];
-            let (mut recorder, address) =
-                test_case.start(&[strings(&["env", "POLLUX_WORKERS=3"]), first_cpu].concat(), &args, SMALL_BYTES);
-            run_load_test(test_case.service, address, &mut recorder, |_| ());
-            recorder.signal(Signal::TERM);
-            recorder.wait(TIMEOUT).expect("the process exits");
-            let busy_loop = Command::new(&last_cpu[0])
-                .args(&last_cpu[1..])
-                .args(["nice", "-n", "5", "md5sum", "/dev/zero"])
-                .spawn();
-            let _load = Process { child: busy_loop.expect("spawn the process"), log: PathBuf::new() };
-            let mut replay =
-                spawn(test_case.dir, "replay", &last_cpu, &strings(&["debug", "replay", "--quiet", "--json", &log]));
-            assert!(replay.wait(TIMEOUT).is_some_and(|status| status.success()), "{}", replay.log());
-            let [steps, inputs, digests, hashes] =
-                ["\"icount\"", "\"inputs\"", "\"digests_equal\"", "\"output_hashes_equal\""]
-                    .map(|key| connection::number_after(replay.log().as_bytes(), key).expect("the value is a number"));
-            assert!(digests >= steps / DIGEST_STEPS && hashes > 0, "{}", replay.log());
-            format!("{steps} | {inputs} | {digests} | {hashes}")
-        },
-    );
+    pollux_testing::require!("pgbench");
+    run_services(SERVICES.iter().chain(RUNTIMES), "", |test_case| {
+        let [first_cpu, last_cpu] = taskset_prefixes();
+        let log = test_case.path("recording");
+        let args = ["debug", "record", "--log", &log, "--digest-steps", &DIGEST_STEPS.to_string()];
+        let (mut recorder, address) =
+            test_case.start(&[strings(&["env", "POLLUX_WORKERS=3"]), first_cpu].concat(), &args, SMALL_BYTES);
+        run_load_test(test_case.service, address, &mut recorder, |_| ());
+        recorder.signal(Signal::TERM);
+        recorder.wait(TIMEOUT).expect("the process exits");
+        let busy_loop =
+            Command::new(&last_cpu[0]).args(&last_cpu[1..]).args(["nice", "-n", "5", "md5sum", "/dev/zero"]).spawn();
+        let _load = Process { child: busy_loop.expect("spawn the process"), log: PathBuf::new() };
+        let mut replay =
+            spawn(test_case.dir, "replay", &last_cpu, &strings(&["debug", "replay", "--quiet", "--json", &log]));
+        assert!(replay.wait(TIMEOUT).is_some_and(|status| status.success()), "{}", replay.log());
+        let [steps, inputs, digests, hashes] =
+            ["\"icount\"", "\"inputs\"", "\"digests_equal\"", "\"output_hashes_equal\""]
+                .map(|key| connection::number_after(replay.log().as_bytes(), key).expect("the value is a number"));
+        assert!(digests >= steps / DIGEST_STEPS && hashes > 0, "{}", replay.log());
+        format!("{steps} | {inputs} | {digests} | {hashes}")
+    });
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use super::background;
 use super::connection::{Connection, number_after};
 use super::load::LoadState;
+use std::path::{Path, PathBuf};
 
 /// A service and its clients.
 pub struct Service {
@@ -11,6 +12,8 @@ pub struct Service {
     /// The name in the table of results.
     pub title: &'static str,
     pub packages: &'static str,
+    /// Creates a directory below the given one, which the service finds at `/files`.
+    pub build_files: Option<fn(&Path) -> PathBuf>,
     pub user: &'static str,
     /// A bash script that starts the service in `/tmp`. It listens on `$ADDRESS:$PORT`, and a download has
     /// `$BYTES` bytes.
@@ -30,6 +33,7 @@ pub const HTTP: Service = Service {
     name: "",
     title: "",
     packages: "",
+    build_files: None,
     user: "65534:65534",
     script: "",
     handshake: |_| Some(()),
@@ -102,9 +106,9 @@ public class Counter {
 }
 END
 set -- /usr/lib/jvm/*/bin/java
-exec $1 -Xmx256m -Dsun.net.httpserver.nodelay=true Counter.java"#;
+exec $1 -Dsun.net.httpserver.nodelay=true Counter.java"#;
 
-const POSTGRES: &str = r#"export TZ=UTC PATH=$PATH:$(echo /usr/lib/postgresql/*/bin)
+pub const POSTGRES: &str = r#"export TZ=UTC PATH=$PATH:$(echo /usr/lib/postgresql/*/bin)
 initdb -D data -A trust --no-sync --locale=C
 echo 'host all all all trust' >> data/pg_hba.conf
 exec postgres -D data -h $ADDRESS -p $PORT -k /tmp"#;

@@ -11,7 +11,7 @@ const POSTGRES_FILES: &str = "/usr/bin/bash /usr/bin/sh /usr/bin/locale /usr/sha
     /usr/lib/postgresql/17/lib/dict_snowball.so";
 const POSTGRES_SCRIPT: &str = "export TZ=UTC PATH=$PATH:/usr/lib/postgresql/17/bin
 [ -e /data/pg ] || { initdb -D /data/pg -A trust -U postgres --locale=C; echo 'host all all all trust' >> /data/pg/pg_hba.conf; }
-exec postgres -D /data/pg -h 0.0.0.0 -k /tmp -c jit=off -c max_wal_size=64MB -c min_wal_size=32MB";
+exec postgres -D /data/pg -h 0.0.0.0 -k /tmp -c max_wal_size=64MB -c min_wal_size=32MB";
 
 /// A program that acknowledges a write only when it is on the disk.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
