@@ -77,7 +77,8 @@ fn percentile(mut values: Vec<f64>, percent: f64) -> Result<f64> {
 
 impl Clients<'_> {
     fn arguments(&self, script: &str, count: u64) -> [String; 5] {
-        let script = format!("HOST={} N={count}\n{CLIENT_FUNCTIONS}\n{script}", self.server.address().ip());
+        let address = self.server.address();
+        let script = format!("HOST={} PORT={} N={count}\n{CLIENT_FUNCTIONS}\n{script}", address.ip(), address.port());
         ["chroot".into(), self.root.display().to_string(), "bash".into(), "-ec".into(), script]
     }
 
@@ -192,6 +193,10 @@ impl Clients<'_> {
                 self.wait_until_ready(row)?;
                 Measurement::new(started.elapsed().as_secs_f64(), f64::NAN)
             }
+            Load::Memory(script) => {
+                self.run_for(script, 2)?;
+                Measurement::new(self.server.memory_bytes()? as f64 / f64::from(1 << 20), f64::NAN)
+            }
             Load::Reprotect => {
                 self.server.protect()?;
                 Measurement::new(start.elapsed().as_secs_f64(), f64::NAN)
@@ -203,6 +208,9 @@ impl Clients<'_> {
         let mut last_error = String::new();
         let ready = wait_until(TIMEOUT, || {
             self.server.check()?;
+            if !self.server.is_listening() {
+                return Ok(None);
+            }
             let probe =
                 self.connect(Duration::from_millis(100)).map(drop).and_then(|()| self.run(row.program.probe, 1));
             Ok(probe.inspect_err(|error| last_error = error.to_string()).ok())

@@ -54,13 +54,22 @@ enum System {
     Alone,
     /// The same with a backup
     Protected,
+    /// The floor of `alone`: the host's kernel on one core, behind a minimal relay
+    Relay,
+    /// The floor of `protected`: the same, and each response waits for an acknowledgement from a second process
+    Acknowledged,
 }
 
 impl System {
     const COLUMNS: [Self; 3] = [Self::Linux, Self::Alone, Self::Protected];
+    const FLOORS: [Self; 2] = [Self::Relay, Self::Acknowledged];
 
     fn applies_to(self, row: &Row) -> bool {
-        self == Self::Protected || !matches!(row.load, Load::Reprotect)
+        match self {
+            Self::Linux | Self::Alone => !matches!(row.load, Load::Reprotect),
+            Self::Protected => true,
+            Self::Relay | Self::Acknowledged => !matches!(row.target, Target::Limit(_)),
+        }
     }
 }
 
@@ -194,6 +203,16 @@ fn tables(results: &[(&Row, Cells)]) -> Vec<String> {
             lines.push(format!("|---|{}", "---:|".repeat(11)));
             lines.extend(rows.map(|(row, cells)| line(row, cells)));
         }
+    }
+    let has_floor = |cells: &Cells| System::FLOORS.iter().any(|system| cells.contains_key(system));
+    if results.iter().any(|(_, cells)| has_floor(cells)) {
+        lines.extend(
+            ["", "| Floor (Linux = 1) | Behind a relay | With acknowledgements |", "|---|---:|---:|"].map(String::from),
+        );
+    }
+    for (row, cells) in results.iter().filter(|(_, cells)| has_floor(cells)) {
+        let [relay, acknowledged] = System::FLOORS.map(|system| cell(row, cells, system));
+        lines.push(format!("| {} | {relay} | {acknowledged} |", row.title));
     }
     lines
 }

@@ -1,7 +1,7 @@
 //! The programs that are measured, their loads, and the targets.
 //!
 //! Every server listens on [`PORT`]. One that stores data has it in `/data`, and syncs it as it does by default. Client
-//! scripts get `$HOST`, and a load also gets the number of requests or of seconds, `$N`. It may print lines
+//! scripts get `$HOST` and `$PORT`, and a load also gets the number of requests or of seconds, `$N`. It may print lines
 //! `NAME VALUE` with the figures that it has measured: `requests`, `rate` for requests per second, and `p99_us`.
 
 /// The port that the scripts name.
@@ -49,7 +49,7 @@ const POSTGRES: Program = Program {
         as postgres $bin/pg_ctl -D /tmp/data -w stop",
     start: "cp -a /tmp/data /data/pg
         as postgres /usr/lib/postgresql/*/bin/postgres -D /data/pg -h 0.0.0.0 -p 8000 -k /tmp",
-    probe: "/usr/lib/postgresql/*/bin/pg_isready -h $HOST -p 8000 -U postgres",
+    probe: "/usr/lib/postgresql/*/bin/pg_isready -h $HOST -p $PORT -U postgres",
     ..JOBS
 };
 
@@ -69,7 +69,7 @@ const REDIS: Program = Program {
     setup: "",
     start: "exec redis-server --port 8000 --protected-mode no --save '' --dir /data --appendonly yes \
             --enable-debug-command yes",
-    probe: "redis-cli -e -h $HOST -p 8000 set key:__rand_int__ abc",
+    probe: "redis-cli -e -h $HOST -p $PORT set key:__rand_int__ abc",
     ..JOBS
 };
 
@@ -176,20 +176,20 @@ as() { user=$1; shift; setpriv --reuid $user --regid $user --clear-groups "$@"; 
 
 /// Shell functions for client scripts, which bash runs.
 pub const CLIENT_FUNCTIONS: &str = r#"export PATH=/usr/sbin:/usr/bin LC_ALL=C PAGE=page; set -o pipefail
-job() { exec 3<>/dev/tcp/$HOST/8000; echo "$1 $N" >&3; [ "$(tail -c 3 <&3 | tr -d '\0')" = ok ]; }
-get() { redis-benchmark -h $HOST -p 8000 -q -t get -n $N "$@"; }
-set_get() { redis-benchmark -h $HOST -p 8000 --csv -t set,get -n $((N / 2)) "$@" |
+job() { exec 3<>/dev/tcp/$HOST/$PORT; echo "$1 $N" >&3; [ "$(tail -c 3 <&3 | tr -d '\0')" = ok ]; }
+get() { redis-benchmark -h $HOST -p $PORT -q -t get -n $N "$@"; }
+set_get() { redis-benchmark -h $HOST -p $PORT --csv -t set,get -n $((N / 2)) "$@" |
     awk -F '"' 'NR > 1 && $14 * 1000 > worst { worst = $14 * 1000 } END { print "p99_us", worst }'; }
 pgbench() { log=/tmp/pgbench.$$
-    /usr/lib/postgresql/*/bin/pgbench -h $HOST -p 8000 -U postgres -n -c 4 -T $N -l --log-prefix $log "$@" postgres |
+    /usr/lib/postgresql/*/bin/pgbench -h $HOST -p $PORT -U postgres -n -c 4 -T $N -l --log-prefix $log "$@" postgres |
         awk '/actually processed/ { print "requests", $6 } /^tps/ { print "rate", $3 }'
     cut -d ' ' -f 3 $log.* | sort -n | awk '{ us[NR] = $1 } END { print "p99_us", us[int(NR * 0.99) + 1] }'; rm $log.*; }
-json() { wrk -t 1 -c 16 -d $N --timeout 20 --latency http://$HOST:8000/$PAGE |
+json() { wrk -t 1 -c 16 -d $N --timeout 20 --latency http://$HOST:$PORT/$PAGE |
     awk '/Non-2xx|Socket errors/ { print > "/dev/stderr"; exit 1 } /requests in/ { print "requests", $1 }
         /^Requests/ { print "rate", $2 } $1 == "99%" { print "p99_us", $2 * ($2 ~ /us/ ? 1 : $2 ~ /ms/ ? 1e3 : 1e6) }'; }
-sql() { mariadb --no-defaults --skip-ssl -h $HOST -P 8000 -u b -pb b "$@"; }
-mail() { smtp-source -f a@bench.test -t b@example.test -l 1000 "$@" $HOST:8000; }
-http() { out=$(ab -q "$@" http://$HOST:8000/$PAGE); [[ $out =~ Failed\ requests:\ +0 && $out != *Non-2xx* ]]; }"#;
+sql() { mariadb --no-defaults --skip-ssl -h $HOST -P $PORT -u b -pb b "$@"; }
+mail() { smtp-source -f a@bench.test -t b@example.test -l 1000 "$@" $HOST:$PORT; }
+http() { out=$(ab -q "$@" http://$HOST:$PORT/$PAGE); [[ $out =~ Failed\ requests:\ +0 && $out != *Non-2xx* ]]; }"#;
 
 /// What a row measures.
 #[derive(Clone, Copy)]
@@ -213,6 +213,8 @@ pub enum Load {
     Reprotect,
     /// The seconds from a second start, for which the hosts have the image, to the first response.
     Start,
+    /// The MiB that the host cannot reclaim, of the program or of its primary, after this script has run for two seconds.
+    Memory(&'static str),
 }
 
 /// The part of the report that a row belongs to.
@@ -261,10 +263,10 @@ const fn both(alone: f64, protected: f64) -> Target {
     Speed(alone, Some(protected))
 }
 
-use Load::{Clients, Fixed, Idle, Latency, Reprotect, Script, Start, Ticks, Timed};
+use Load::{Clients, Fixed, Idle, Latency, Memory, Reprotect, Script, Start, Ticks, Timed};
 use Target::{Limit, Speed, Untuned};
 
-const LARGE_VALUE: &str = "redis-benchmark -h $HOST -p 8000 -q -t set -d 60000 -n 1 -c 1";
+const LARGE_VALUE: &str = "redis-benchmark -h $HOST -p $PORT -q -t set -d 60000 -n 1 -c 1";
 const INSERTS: &str = "yes 'insert into t (v) values (1);' | head -n $N | sql";
 const PING: &str = "PING\r\n";
 
@@ -300,10 +302,13 @@ pub const ROWS: &[Row] = &[
     row("latency", "Redis, median response time, ms", &REDIS, Latency(50.0, PING), Limit("protection adds 0.15")),
     Row { resident_mib: 700,
         ..row("timer", "10 ms timer beside a computing thread, 700 MB, p99, ms", &JOBS, Ticks, Limit("20")) },
-    Row { prepare: "redis-cli -e -h $HOST -p 8000 debug populate 1000000",
-        background: "while redis-cli -h $HOST -p 8000 bgsave; do sleep 0.05; done",
+    Row { prepare: "redis-cli -e -h $HOST -p $PORT debug populate 1000000",
+        background: "while redis-cli -h $HOST -p $PORT bgsave; do sleep 0.05; done",
         ..row("bgsave", "Redis during `BGSAVE`, p99, ms", &REDIS, Latency(99.0, PING), Limit("5")) },
     row("start", "start of Node.js from a known image, to the first response, s", &NODE, Start, Limit("adds 1")),
+    row("memory-node", "memory of Node.js, MiB", &NODE, Memory("json"), Limit("adds 40")),
+    row("memory-java", "memory of Java, MiB", &JAVA, Memory("json"), Limit("adds 40")),
+    row("memory-postgres", "memory of PostgreSQL, MiB", &POSTGRES, Memory("pgbench -S"), Limit("adds 40")),
     row("idle", "idle workload, % of a core on the busier host", &JOBS, Idle, Limit("0.3")),
     Row { background: "mail -s 4 -m 100000000",
         ..row("reprotect", "new backup for Postfix under full load, s", &POSTFIX, Reprotect, Limit("finishes")) },

@@ -12,11 +12,15 @@ use pollux_demo::processes::command_with_prefix;
 use pollux_testbed::{Signal, wait_until};
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
+const RELAY_SOURCE: &str = include_str!("relay.c");
+/// The port on which that program listens.
+const RELAY_PORT: u16 = 8001;
 const VOLUME_SIZE: &str = "1G";
 /// How long the killed processes of a group may take to exit.
 const GROUP_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -77,6 +81,7 @@ enum Instance {
 /// A running server. The fields are dropped in their order.
 pub struct Server {
     instance: Instance,
+    relay: Option<Process>,
     primary_group: Group,
     backup_group: Group,
     directory: TempDir,
@@ -90,7 +95,10 @@ impl Server {
         let backup_group = Group::create(scratch, Side::Backup)?;
         let script = format!("{SERVER_FUNCTIONS}\nMIB={}\n{}", row.resident_mib, row.program.start);
         let program = ["/usr/bin/sh".to_owned(), "-ec".into(), script];
-        let instance = if system == System::Linux {
+        let is_floor = System::FLOORS.contains(&system);
+        let relay = is_floor.then(|| start_relay(system, directory.path(), &primary_group)).transpose()?;
+        let instance = if system == System::Linux || is_floor {
+            let row = &Row { is_on_one_core: row.is_on_one_core || is_floor, ..*row };
             let mut command = Box::new(chroot_command(row, archive, directory.path(), &primary_group, &program)?);
             Instance::Linux { process: Process::spawn(&mut command)?, command }
         } else {
@@ -108,14 +116,48 @@ impl Server {
         };
         // Otherwise the program's first `fsync` would wait for the files that the start has written.
         rustix::fs::syncfs(File::open(directory.path())?)?;
-        Ok(Self { instance, primary_group, backup_group, directory })
+        Ok(Self { instance, relay, primary_group, backup_group, directory })
     }
 
     pub fn address(&self) -> SocketAddr {
         match &self.instance {
+            Instance::Linux { .. } if self.relay.is_some() => (Ipv4Addr::LOCALHOST, RELAY_PORT).into(),
             Instance::Linux { .. } => (Ipv4Addr::LOCALHOST, PORT).into(),
             Instance::Pollux { workload, .. } => workload.published(PORT),
         }
+    }
+
+    /// Returns whether the program accepts connections. A relay accepts them earlier.
+    pub fn is_listening(&self) -> bool {
+        self.relay.is_none() || TcpStream::connect((Ipv4Addr::LOCALHOST, PORT)).is_ok()
+    }
+
+    /// Returns the anonymous and shared memory of the program, or of its primary. The daemon and the gateway, which all
+    /// workloads of a host share, do not count. Source: proc_pid_smaps(5).
+    pub fn memory_bytes(&self) -> Result<u64> {
+        let mut total = 0;
+        // Workers map only a part of their memory file, and the replica none.
+        let mut memory_file_bytes = 0;
+        for pid in fs::read_to_string(self.primary_group.0.join("cgroup.procs"))?.lines() {
+            let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
+            let sizes = read("smaps_rollup");
+            let size = |key: &str| {
+                let kib = sizes
+                    .lines()
+                    .find_map(|line| line.strip_prefix(key)?.strip_suffix("kB")?.trim().parse::<u64>().ok());
+                kib.unwrap_or(0) << 10
+            };
+            let command = read("cmdline");
+            if command.contains("\0guest-process\0") {
+                memory_file_bytes = fs::metadata(format!("/proc/{pid}/fd/1"))?.blocks() * 512;
+            }
+            match self.instance {
+                Instance::Linux { .. } => total += size("Pss_Anon:") + size("Pss_Shmem:"),
+                Instance::Pollux { .. } if command.contains("\0serve\0") => {}
+                Instance::Pollux { .. } => total += size("Pss_Anon:"),
+            }
+        }
+        Ok(total + memory_file_bytes)
     }
 
     /// Ends the server and creates it again. Returns when the new one was started.
@@ -183,6 +225,16 @@ impl Server {
             Instance::Pollux { workload, .. } => workload.log_tails(),
         }
     }
+}
+
+/// Compiles `relay.c` in `directory`, and starts it for one of [`System::FLOORS`].
+fn start_relay(system: System, directory: &Path, group: &Group) -> Result<Process> {
+    let program = directory.join("relay");
+    let compile = r#"printf %s "$SOURCE" | cc -O2 -x c -o "$PROGRAM" -"#;
+    super::shell(compile, &[("SOURCE", RELAY_SOURCE.as_ref()), ("PROGRAM", &program)])?;
+    let mut command = contained_command(&group.prefix());
+    command.arg(program).args((system == System::Acknowledged).then_some("acknowledge"));
+    Process::spawn(&mut command)
 }
 
 /// Unpacks `archive`, and returns the command that runs `program` in it.
