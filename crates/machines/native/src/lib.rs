@@ -52,6 +52,7 @@ mod native {
     pub(crate) mod counter;
     pub(crate) mod cpu;
     mod file_writes;
+    mod host_clock;
     pub(crate) mod patch;
     pub(crate) mod platform;
     pub(crate) mod serve;

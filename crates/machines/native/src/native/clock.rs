@@ -3,7 +3,7 @@
 //! The fast path calls this module, which must therefore not allocate when the guest reads the clock.
 
 use crate::clock_advance::{ClockAdvance, MAX_ADVANCES};
-use crate::native::sys::enter;
+use crate::native::host_clock::HostClock;
 use pollux_types::{Clock, Icount, VirtTime};
 use std::collections::VecDeque;
 
@@ -12,8 +12,6 @@ const MIN_ADVANCE_NS: u64 = 1000;
 /// Bounds the log: on average there is at most one advance in this time, and `MAX_BURST` after a pause.
 const ADVANCE_INTERVAL_NS: u64 = 20_000;
 const MAX_BURST: u64 = 512;
-/// The host's clock takes a syscall. It is not read again within so many time-stamp ticks, which are about 2 µs.
-const SAMPLE_TICKS: u64 = 5000;
 
 /// An advance from the log that is not due yet.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -40,7 +38,7 @@ pub(crate) struct ClockReader {
     advances: Vec<ClockAdvance>,
     /// The virtual time from which on the next advance is allowed.
     allowed_at_ns: u64,
-    sampled_at_ticks: u64,
+    host_clock: HostClock,
 }
 
 impl Default for ClockReader {
@@ -51,7 +49,7 @@ impl Default for ClockReader {
             comparison: None,
             advances: Vec::with_capacity(MAX_ADVANCES),
             allowed_at_ns: 0,
-            sampled_at_ticks: 0,
+            host_clock: HostClock::default(),
         }
     }
 }
@@ -98,26 +96,11 @@ impl ClockReader {
             now_ns = now_ns.saturating_add(advance.ns);
             self.pending.pop_front();
         }
-        if let Some(comparison) = self.comparison
-            && self.should_sample(is_faulting)
-        {
-            let host_ns = enter::host_time_ns().wrapping_sub(comparison.origin_ns);
+        if let Some(comparison) = self.comparison {
+            let host_ns = self.host_clock.now_ns(is_faulting).wrapping_sub(comparison.origin_ns);
             now_ns = self.catch_up(now_ns, host_ns, step.since(comparison.first_step));
         }
         *clock = Clock { base_icount: step, base: VirtTime(now_ns), rate: clock.rate };
-    }
-
-    #[inline]
-    fn should_sample(&mut self, is_faulting: bool) -> bool {
-        if is_faulting {
-            return true;
-        }
-        let ticks = enter::host_time_stamp();
-        let is_due = ticks.wrapping_sub(self.sampled_at_ticks) >= SAMPLE_TICKS;
-        if is_due {
-            self.sampled_at_ticks = ticks;
-        }
-        is_due
     }
 
     /// Returns the time after an advance from `now_ns` to `host_ns`, or `now_ns` if there is none.
