@@ -150,13 +150,31 @@ impl PageCache {
     /// Returns whether the slot under the hand has been freed.
     fn advance_hand(&mut self) -> bool {
         let slot = &mut self.slots[self.hand];
-        self.hand = (self.hand + 1) % self.max_slots;
         if slot.state.is_pinned() || core::mem::take(&mut slot.is_referenced) {
+            self.hand = (self.hand + 1) % self.max_slots;
             return false;
         }
         let Slot { ino, page, .. } = *slot;
-        self.remove(ino, page..page + 1);
+        let count = self.evictable_run();
+        self.remove(ino, page..page + count as u64);
+        self.hand = (self.hand + count) % self.max_slots;
         true
+    }
+
+    /// Returns how many slots from the hand on hold consecutive unused pages. A large read or write needs them all, and
+    /// removing them together costs as much as removing one.
+    fn evictable_run(&self) -> usize {
+        let first = self.slots[self.hand];
+        let end = self.max_slots.min(self.hand + self.max_readahead_pages() as usize);
+        let mut count = 1;
+        for slot in &self.slots[self.hand + 1..end] {
+            let is_next = slot.ino == first.ino && slot.page == first.page + count as u64;
+            if !is_next || slot.state != SlotState::Clean || slot.is_referenced {
+                break;
+            }
+            count += 1;
+        }
+        count
     }
 
     /// Forgets pages, even dirty ones.
@@ -272,11 +290,32 @@ impl PageCache {
             self.last_read = self.last_read.wrapping_add(1);
             self.reads.push_back(Read { id: self.last_read, ino, extent });
             self.loading_pages += extent.pages;
-            for page in extent.page..extent.page + extent.pages {
-                self.insert(ino, page, SlotState::Loading(self.last_read), backend)?;
-            }
+            self.reserve(ino, extent, backend)?;
         }
         Ok(())
+    }
+
+    /// Gives slots to the pages of the latest read, none of which has one.
+    fn reserve(&mut self, ino: Ino, extent: Extent, backend: &mut dyn Backend) -> Result<(), Errno> {
+        let state = SlotState::Loading(self.last_read);
+        let mut indices = Vec::with_capacity(extent.pages as usize);
+        let mut result = Ok(());
+        for page in extent.page..extent.page + extent.pages {
+            match self.allocate(backend) {
+                Ok(index) => {
+                    self.slots[index] = Slot { ino, page, state, is_referenced: true, continues_readahead: false };
+                    indices.push(index as u32);
+                }
+                Err(errno) => {
+                    result = Err(errno);
+                    break;
+                }
+            }
+        }
+        if !indices.is_empty() {
+            self.files.entry(ino).or_default().set(extent.page, indices);
+        }
+        result
     }
 
     /// Completes a read, with `None` if it has failed. Pages that were written or removed meanwhile are skipped.
