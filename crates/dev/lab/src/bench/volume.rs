@@ -1,5 +1,7 @@
 //! `bench volume`: the same program on the host's file system, and on the volume of a cluster's workload without and
 //! with a backup, in turns. All files are on one file system.
+//!
+//! The *floors* are that program with the least extra work of a volume, and two of those at once, as with a backup.
 
 use super::results::median;
 use crate::measure::workload::{self, DISK_DIRECTORY, Workload};
@@ -63,11 +65,15 @@ struct Load {
     instance: Instance,
 }
 
-fn send(stream: &mut BufReader<TcpStream>, command: &str) -> Result<f64> {
+fn send(stream: &mut BufReader<TcpStream>, command: &str) -> Result<()> {
+    Ok(stream.get_mut().write_all(format!("{command}\n").as_bytes())?)
+}
+
+/// Returns the number of operations of the last command.
+fn receive(stream: &mut BufReader<TcpStream>) -> Result<f64> {
     let mut line = String::new();
-    stream.get_mut().write_all(format!("{command}\n").as_bytes())?;
     stream.read_line(&mut line)?;
-    line.trim().parse().with_context(|| format!("`{command}` has failed"))
+    Ok(line.trim().parse()?)
 }
 
 /// Removes all files below `directory` from the host's page cache.
@@ -87,9 +93,11 @@ fn drop_cached_files(directory: &Path) -> Result<()> {
 }
 
 impl Load {
-    fn on_linux(program: &Path, directory: &Path) -> Result<Self> {
+    fn on_linux(program: &Path, directory: &Path, is_floor: bool) -> Result<Self> {
         let address: SocketAddr = free_address()?.parse()?;
-        let args = ["a".into(), "b".into(), address.port().to_string(), address.ip().to_string()];
+        let port = address.port();
+        let mut args = vec![format!("{port}.a"), format!("{port}.b"), port.to_string(), address.ip().to_string()];
+        args.extend(is_floor.then(|| "floor".to_owned()));
         let process = Process::spawn(Command::new(program).args(args).current_dir(directory))?;
         Self::connect(address, Instance::Linux { _process: process })
     }
@@ -113,16 +121,15 @@ impl Load {
             let mut stream = BufReader::new(TcpStream::connect(address)?);
             stream.get_ref().set_read_timeout(Some(TIMEOUT))?;
             // A gateway accepts a client before the program does.
-            send(&mut stream, "nothing 0").map(|_| stream)
+            send(&mut stream, "nothing 0")?;
+            receive(&mut stream).map(|_| stream)
         };
         let stream = wait_until(TIMEOUT, || Ok(try_connect().ok())).context("cannot connect to the load")?;
         Ok(Self { stream, instance })
     }
 
-    /// Returns operations per second. Afterwards no backup is busy.
-    fn run(&mut self, command: &str) -> Result<f64> {
-        let started = Instant::now();
-        let speed = send(&mut self.stream, command)? / started.elapsed().as_secs_f64();
+    /// Waits until the backup is idle, and completes `command` on the host.
+    fn finish(&self, command: &str) -> Result<()> {
         if let Instance::Pollux(workload) = &self.instance {
             workload.wait_for_replay(TIMEOUT)?;
             workload.check()?;
@@ -130,8 +137,25 @@ impl Load {
                 drop_cached_files(&workload.testbed.host_dir(host))?;
             }
         }
-        Ok(speed)
+        Ok(())
     }
+}
+
+/// Runs `command` on all `loads` at once. Returns the operations per second of the slowest.
+fn run_together(loads: &mut [Load], command: &str) -> Result<f64> {
+    let started = Instant::now();
+    for load in loads.iter_mut() {
+        send(&mut load.stream, command)?;
+    }
+    let mut operations = 0.0;
+    for load in loads.iter_mut() {
+        operations = receive(&mut load.stream).with_context(|| format!("`{command}` has failed"))?;
+    }
+    let speed = operations / started.elapsed().as_secs_f64();
+    for load in loads {
+        load.finish(command)?;
+    }
+    Ok(speed)
 }
 
 /// Prints the table and writes `volume.json`.
@@ -140,31 +164,33 @@ pub fn run(args: &VolumeArgs, out: &Path) -> Result<bool> {
     let [source, program] = ["load.c", "load"].map(|name| temp.path().join(name));
     std::fs::write(&source, include_str!("volume.c"))?;
     output_of(Command::new("cc").args(["-O2", "-o"]).args([&program, &source]))?;
-    let mut loads = [
-        Load::on_linux(&program, temp.path())?,
-        Load::on_pollux(&program, temp.path(), args.mib, false)?,
-        Load::on_pollux(&program, temp.path(), args.mib, true)?,
+    let mut systems = [
+        vec![Load::on_linux(&program, temp.path(), false)?],
+        vec![Load::on_pollux(&program, temp.path(), args.mib, false)?],
+        vec![Load::on_pollux(&program, temp.path(), args.mib, true)?],
+        vec![Load::on_linux(&program, temp.path(), true)?],
+        vec![Load::on_linux(&program, temp.path(), true)?, Load::on_linux(&program, temp.path(), true)?],
     ];
-    for load in &mut loads {
-        load.run(&format!("write {}", args.mib))?;
+    for loads in &mut systems {
+        run_together(loads, &format!("write {}", args.mib))?;
     }
     let mut samples = serde_json::Map::new();
-    let header = "| Speed (Linux = 1) | Linux, per s | Alone | Protected | Target |";
-    let mut table = vec![header.to_owned(), "|---|---:|---:|---:|---:|".into()];
+    let header = "| Speed (Linux = 1) | Linux, per s | Alone | Protected | Target | Floor: alone | Protected |";
+    let mut table = vec![header.to_owned(), format!("|---|{}", "---:|".repeat(6))];
     for row in ROWS.iter().filter(|row| args.only.is_empty() || args.only.iter().any(|name| name == row.name)) {
-        let mut rounds = vec![[0.0; 3]; args.rounds as usize];
+        let mut rounds = vec![[0.0; 5]; args.rounds as usize];
         for round in &mut rounds {
-            for (speed, load) in round.iter_mut().zip(&mut loads) {
-                load.run(row.prepare)?;
-                *speed = load.run(&row.timed.replace('N', &args.mib.to_string()))?;
+            for (speed, loads) in round.iter_mut().zip(&mut systems) {
+                run_together(loads, row.prepare)?;
+                *speed = run_together(loads, &row.timed.replace('N', &args.mib.to_string()))?;
             }
         }
-        let median_of =
-            |value: fn(&[f64; 3]) -> f64| median(&Vec::from_iter(rounds.iter().map(value))).unwrap_or(f64::NAN);
-        let linux = median_of(|round| round[0]);
-        let alone = median_of(|round| round[1] / round[0]);
-        let protected = median_of(|round| round[2] / round[0]);
-        table.push(format!("| {} | {linux:.0} | {alone:.2} | {protected:.2} | {} |", row.title, row.target));
+        let linux = median(&Vec::from_iter(rounds.iter().map(|round| round[0]))).unwrap_or(f64::NAN);
+        let [alone, protected, floor_alone, floor_protected] = [1, 2, 3, 4].map(|system| {
+            median(&Vec::from_iter(rounds.iter().map(|round| round[system] / round[0]))).unwrap_or(f64::NAN)
+        });
+        let speeds = format!("{linux:.0} | {alone:.2} | {protected:.2}");
+        table.push(format!("| {} | {speeds} | {} | {floor_alone:.2} | {floor_protected:.2} |", row.title, row.target));
         samples.insert(row.title.into(), json!(rounds));
     }
     println!("{}", table.join("\n"));
