@@ -52,11 +52,12 @@ pub fn runner_main() -> ! {
 fn serve(index: usize, root_bytes: usize) -> io::Result<()> {
     let file = memory::file();
     let mut worker = Worker { index, mailbox: Mailbox::open(file)?, snapshot: 0 };
-    let root = map_memory(file).map(|()| MappedRootImage::new(root_bytes));
+    let root = MappedRootImage::new(root_bytes);
+    let mapped = map_memory(file);
     if index == 0 {
         worker.wait_for_token();
         let request = worker.receive()?;
-        let response = root.and_then(|root| worker.start(request, root));
+        let response = mapped.and_then(|()| worker.start(request, root));
         worker.mailbox.set(Word::Workers, 1);
         match response {
             Ok(response) => worker.respond(response, index)?,
@@ -64,12 +65,14 @@ fn serve(index: usize, root_bytes: usize) -> io::Result<()> {
         }
     } else {
         vectors::limit_components(worker.mailbox.get(Word::Components).into());
-        root.and_then(|_| enter_sandbox()).map_err(io::Error::other)?;
+        mapped.and_then(|()| enter_sandbox()).map_err(io::Error::other)?;
         worker.mailbox.set(Word::Workers, index as u32 + 1);
     }
     loop {
         worker.wait_for_token();
-        match worker.use_token(heap::root().ok_or(io::ErrorKind::InvalidData)?)? {
+        let release = worker.use_token(heap::root().ok_or(io::ErrorKind::InvalidData)?)?;
+        root.release_copied_pages();
+        match release {
             Release::Respond(response, next) => worker.respond(response, next)?,
             Release::Pass(next, background) => worker.pass_token(next, background)?,
         }

@@ -23,6 +23,7 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
+use std::ops::Range;
 use std::os::fd::IntoRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
@@ -60,18 +61,40 @@ pub(crate) fn launch(index: u64, sizes: &[u64]) -> io::Result<Infallible> {
     // The host thread must get to its wait before a worker runs, or no input can wake it.
     set_scheduling_hint(SchedulingHint::Batch);
     sandbox::confine_launcher()?;
-    // SAFETY: this copies the words to the unused part of the stack, and never returns. Whatever the runner does is
-    // confined to this process.
+    let unused = relocated_data();
+    // SAFETY: this discards data that only the launcher's code uses, copies the words to the unused part of the stack,
+    // and never returns. Whatever the runner does is confined to this process.
     unsafe {
         std::arch::asm!(
-            "sub rsp, rcx", "and rsp, -16", "mov rdi, rsp", "rep movsb", "jmp rax",
-            in("rax") RUNNER_ADDRESS + program.entry,
-            in("rsi") stack.as_ptr(),
-            in("rcx") size_of_val(&stack[..]),
-            in("rdx") 0u64,
+            "syscall",
+            "mov rsi, r13", "mov rcx, r14", "xor edx, edx",
+            "sub rsp, rcx", "and rsp, -16", "mov rdi, rsp", "rep movsb", "jmp r12",
+            in("rax") libc::SYS_madvise,
+            in("rdi") unused.start,
+            in("rsi") unused.end - unused.start,
+            in("rdx") i64::from(libc::MADV_DONTNEED),
+            in("r12") RUNNER_ADDRESS + program.entry,
+            in("r13") stack.as_ptr(),
+            in("r14") size_of_val(&stack[..]),
             options(noreturn),
         )
     }
+}
+
+/// Returns the whole pages of this program's `PT_GNU_RELRO` segment. The dynamic linker has written to them, so they
+/// would cost each worker about 2 MiB.
+fn relocated_data() -> Range<u64> {
+    // SAFETY: the auxiliary vector describes the program headers, which stay mapped.
+    let headers: &[libc::Elf64_Phdr] = unsafe {
+        let first = std::ptr::with_exposed_provenance(libc::getauxval(libc::AT_PHDR) as usize);
+        std::slice::from_raw_parts(first, libc::getauxval(libc::AT_PHNUM) as usize)
+    };
+    let find = |kind: u32| headers.iter().find(|header| header.p_type == kind);
+    let (Some(table), Some(segment)) = (find(libc::PT_PHDR), find(libc::PT_GNU_RELRO)) else { return 0..0 };
+    let address = headers.as_ptr().addr() as u64 - table.p_vaddr + segment.p_vaddr;
+    let start = address.next_multiple_of(PAGE);
+    let end = (address + segment.p_memsz) / PAGE * PAGE;
+    start..end.max(start)
 }
 
 /// Replaces this process with a new launcher, because the host's kernel has placed this one at the guest's addresses.

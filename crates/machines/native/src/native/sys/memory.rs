@@ -7,7 +7,7 @@ use crate::memory_file::{self, CHUNK, OBJECTS, PAGE, PRESERVED, PRESERVED_FLAGS}
 use crate::native::file_writes::FileWrites;
 use crate::native::unfilled::{Part, Source, Unfilled};
 use pollux_libos::{Protection, RESERVED_ADDRESSES, RootImage, USER_ADDRESSES};
-use rustix::mm::{MapFlags, MprotectFlags, ProtFlags};
+use rustix::mm::{Advice, MapFlags, MprotectFlags, ProtFlags};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -15,6 +15,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The addresses that the guest may map.
 pub(crate) const GUEST_RANGES: [Range<u64>; 2] =
@@ -30,6 +31,9 @@ const PAGE_CACHE: Range<u64> = 0x5656_0000_0000..RESERVED_ADDRESSES.end;
 /// chooses with the usual 28 random bits. The upper range leaves room for the mappings that follow.
 const LAUNCHER_RANGES: [Range<u64>; 2] =
     [0x5555_0000_0000..PAGE_CACHE.start, USER_ADDRESSES.end + (16 << 30)..u64::MAX];
+
+/// Whether this process has copied pages of the root image since [`MappedRootImage::release_copied_pages`].
+static HAS_COPIED_FROM_IMAGE: AtomicBool = AtomicBool::new(false);
 
 /// Returns the memory file, which is a worker's standard output.
 pub(crate) fn file() -> &'static File {
@@ -206,6 +210,7 @@ impl GuestMemory {
     }
 
     fn image_bytes(&self, offset: u64, len: u64) -> io::Result<&[u8]> {
+        HAS_COPIED_FROM_IMAGE.store(true, Ordering::Relaxed);
         let bytes = (*self.image).as_ref().get(offset as usize..(offset + len) as usize);
         bytes.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
@@ -405,6 +410,7 @@ pub(crate) fn write(addr: u64, from: &[u8]) {
     unsafe { to.copy_from_nonoverlapping(from.as_ptr(), from.len()) };
 }
 
+#[derive(Clone, Copy)]
 pub(crate) struct MappedRootImage(&'static [u8]);
 
 impl MappedRootImage {
@@ -413,6 +419,16 @@ impl MappedRootImage {
         let start = std::ptr::with_exposed_provenance(memory_file::ROOT_ADDRESS as usize);
         // SAFETY: the mapping is never removed, and its files do not change.
         Self(unsafe { std::slice::from_raw_parts(start, bytes) })
+    }
+
+    /// Removes the image's pages from this process after it has loaded a program. The host would otherwise count them
+    /// beside their copies, and keep them as if they were in use.
+    pub(crate) fn release_copied_pages(self) {
+        if HAS_COPIED_FROM_IMAGE.swap(false, Ordering::Relaxed) {
+            // SAFETY: the mapping is read-only, so the next access finds the same content. A failure costs only memory.
+            let _ =
+                unsafe { rustix::mm::madvise(self.0.as_ptr().cast_mut().cast(), self.0.len(), Advice::LinuxDontNeed) };
+        }
     }
 }
 

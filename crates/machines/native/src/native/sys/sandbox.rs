@@ -14,6 +14,7 @@ use pollux_libos::{RESERVED_ADDRESSES, USER_ADDRESSES};
 use rustix::thread::{CapabilitySet, CapabilitySets};
 use std::io;
 use std::mem::offset_of;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Syscalls allowed from this process's own code: memory management and I/O on open descriptors. Opening
 /// files and sending signals are excluded, so guest code that jumps here gains nothing.
@@ -214,16 +215,25 @@ fn exit_with_host_process() -> io::Result<()> {
     //
     // SAFETY: the set outlives the call.
     unsafe { check_result(libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()))? };
-    // The start of a thread needs syscalls that the filters refuse.
-    static STARTED: std::sync::Barrier = std::sync::Barrier::new(2);
+    static HAS_STARTED: AtomicBool = AtomicBool::new(false);
     let watch = || {
         // With no events requested, `poll` reports only that the pipe has lost its reader.
         let mut channel = libc::pollfd { fd: libc::STDIN_FILENO, events: 0, revents: 0 };
-        STARTED.wait();
-        // SAFETY: this only polls a valid `pollfd` and exits.
+        // SAFETY: this only sets the flag, polls a valid `pollfd` and exits. It calls no function, because the launcher
+        // then discards the table through which those are found.
         unsafe {
-            while libc::poll(&raw mut channel, 1, -1) < 1 {}
-            libc::_exit(0);
+            std::arch::asm!(
+                "mov byte ptr [r8], 1",
+                "2:", "mov eax, {poll}", "syscall", "cmp eax, 1", "jl 2b",
+                "mov eax, {exit}", "xor edi, edi", "syscall",
+                poll = const libc::SYS_poll,
+                exit = const libc::SYS_exit_group,
+                in("r8") HAS_STARTED.as_ptr(),
+                in("rdi") &raw mut channel,
+                in("rsi") 1u64,
+                in("rdx") -1i64,
+                options(noreturn),
+            )
         }
     };
     let spawned = std::thread::Builder::new().name("host-watch".into()).stack_size(64 << 10).spawn(watch);
@@ -231,7 +241,12 @@ fn exit_with_host_process() -> io::Result<()> {
     //
     // SAFETY: as above.
     unsafe { check_result(libc::pthread_sigmask(libc::SIG_UNBLOCK, &raw const set, std::ptr::null_mut()))? };
-    spawned.map(|_| _ = STARTED.wait())
+    spawned?;
+    // The start of a thread needs syscalls that the filters refuse.
+    while !HAS_STARTED.load(Ordering::Acquire) {
+        std::thread::yield_now();
+    }
+    Ok(())
 }
 
 /// Formats text without allocating, because the process state may be corrupt.
