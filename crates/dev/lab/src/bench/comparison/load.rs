@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The granularity of `$N`, which the number of clients and the pipeline depth must divide.
 const COUNT_STEP: u64 = 16;
+/// How long the load runs before the memory is measured.
+const MEMORY_LOAD_TIME: Duration = Duration::from_secs(3);
 
 /// One measurement.
 #[derive(Clone, Copy, Serialize)]
@@ -194,8 +196,11 @@ impl Clients<'_> {
                 Measurement::new(started.elapsed().as_secs_f64(), f64::NAN)
             }
             Load::Memory(script) => {
-                self.run_for(script, 2)?;
-                Measurement::new(self.server.memory_bytes()? as f64 / f64::from(1 << 20), f64::NAN)
+                let mut client = Process::spawn(contained_command(&[]).args(self.arguments(script, 10)))?;
+                std::thread::sleep(MEMORY_LOAD_TIME);
+                let bytes = self.server.memory_bytes()?;
+                ensure!(client.is_running(), "the client `{script}` has failed");
+                Measurement::new(bytes as f64 / f64::from(1 << 20), f64::NAN)
             }
             Load::Reprotect => {
                 self.server.protect()?;

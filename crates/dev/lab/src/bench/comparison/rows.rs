@@ -213,7 +213,7 @@ pub enum Load {
     Reprotect,
     /// The seconds from a second start, for which the hosts have the image, to the first response.
     Start,
-    /// The MiB that the host cannot reclaim, of the program or of its primary, after this script has run for two seconds.
+    /// The MiB of the program or of its primary, while this script runs.
     Memory(&'static str),
 }
 

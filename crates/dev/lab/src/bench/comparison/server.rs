@@ -132,8 +132,8 @@ impl Server {
         self.relay.is_none() || TcpStream::connect((Ipv4Addr::LOCALHOST, PORT)).is_ok()
     }
 
-    /// Returns the anonymous and shared memory of the program, or of its primary. The daemon and the gateway, which all
-    /// workloads of a host share, do not count. Source: proc_pid_smaps(5).
+    /// Returns the proportional set size of the program, or of its primary with the cache of its volume. The daemon and
+    /// the gateway, which all workloads of a host share, do not count. Source: proc_pid_smaps(5).
     pub fn memory_bytes(&self) -> Result<u64> {
         let mut total = 0;
         // Workers map only a part of their memory file, and the replica none.
@@ -152,9 +152,9 @@ impl Server {
                 memory_file_bytes = fs::metadata(format!("/proc/{pid}/fd/1"))?.blocks() * 512;
             }
             match self.instance {
-                Instance::Linux { .. } => total += size("Pss_Anon:") + size("Pss_Shmem:"),
+                Instance::Linux { .. } => total += size("Pss:"),
                 Instance::Pollux { .. } if command.contains("\0serve\0") => {}
-                Instance::Pollux { .. } => total += size("Pss_Anon:"),
+                Instance::Pollux { .. } => total += size("Pss_Anon:") + size("Pss_File:"),
             }
         }
         Ok(total + memory_file_bytes)
