@@ -37,11 +37,28 @@ pub struct ComparisonArgs {
     /// Number of starts of each server; the table shows medians
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
+    /// Number of those rounds that also measure the systems `relay` and `acknowledged`
+    #[arg(long, default_value_t = 0)]
+    floor_rounds: u32,
     /// How long each load runs, after a warm-up
     #[arg(long, default_value = "1s")]
     duration: pollux_api::Interval,
     #[command(flatten)]
     debian: DebianSource,
+}
+
+impl ComparisonArgs {
+    /// Returns the systems of all rounds, in their order.
+    fn turns(&self) -> Vec<System> {
+        let mut turns = Vec::new();
+        for round in 0..self.rounds {
+            turns.extend(&self.systems);
+            if round < self.floor_rounds {
+                turns.extend(System::FLOORS.iter().filter(|floor| !self.systems.contains(floor)));
+            }
+        }
+        turns
+    }
 }
 
 /// What runs a server.
@@ -98,6 +115,7 @@ fn measure(rows: &[&Row], system: System, args: &ComparisonArgs, roots: &Roots, 
 
 /// Measures the selected rows, prints the tables and writes `native.json`. Returns false if a measurement failed.
 pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
+    ensure!(args.floor_rounds <= args.rounds, "--floor-rounds exceeds --rounds");
     crate::isolate::unshare_mounts()?;
     let file_system = shell(
         r#"findmnt --noheadings --output FSTYPE --target "$DIRECTORY""#,
@@ -115,7 +133,7 @@ pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
     let selected: Vec<&Row> = ROWS.iter().filter(is_selected).collect();
     for rows in selected.chunk_by(|previous, row| row.continues(previous)) {
         let mut cells = vec![Cells::new(); rows.len()];
-        for &system in (0..args.rounds).flat_map(|_| args.systems.iter().filter(|system| system.applies_to(rows[0]))) {
+        for system in args.turns().into_iter().filter(|system| system.applies_to(rows[0])) {
             let start = std::time::Instant::now();
             let samples = measure(rows, system, args, &roots, &scratch).unwrap_or_else(|error| {
                 succeeded = false;

@@ -267,7 +267,7 @@ use Load::{Clients, Fixed, Idle, Latency, Memory, Reprotect, Script, Start, Tick
 use Target::{Limit, Speed, Untuned};
 
 const LARGE_VALUE: &str = "redis-benchmark -h $HOST -p $PORT -q -t set -d 60000 -n 1 -c 1";
-const INSERTS: &str = "yes 'insert into t (v) values (1);' | head -n $N | sql";
+const INSERTS: &str = "seq -f 'insert into t (v) values (%.0f);' $N | sql";
 const PING: &str = "PING\r\n";
 
 #[rustfmt::skip]
