@@ -52,7 +52,7 @@ fn killed_witness_keeps_every_decision() {
     const GENERATIONS: u64 = 100;
     let dir = tempfile::tempdir().expect("create a temporary directory");
     DirectoryStore::init(dir.path()).unwrap();
-    let (process, address) = start(&[], dir.path(), "127.0.0.1:0");
+    let (process, address) = start(&[], dir.path(), &pollux_testbed::free_address().expect("find a free port"));
     let mut process = Some(process);
     let clients =
         ["a", "b"].map(|_| WitnessClient::open(&address, Arc::new(PlainConnector)).expect("the witness responds"));

@@ -3,12 +3,10 @@
 use anyhow::{Context, Result, bail, ensure};
 use pollux_api::{ReplicaStatus, WorkloadClient, paths};
 use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::fs::File;
-use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 /// How long a helper process may take to be ready.
@@ -33,21 +31,10 @@ pub fn exit_with_parent(command: &mut Command) {
     }
 }
 
-/// Returns a free loopback address that no recent call has returned. The kernel may offer a port again before its first
-/// user has bound it.
+/// Returns a loopback address with a [free port](pollux_fs::ports::free_port).
 pub fn free_address() -> Result<String> {
-    const MAX_RECENT_ADDRESSES: usize = 512;
-    static RECENT: Mutex<VecDeque<SocketAddr>> = Mutex::new(VecDeque::new());
-    let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
-    for _ in 0..MAX_RECENT_ADDRESSES {
-        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-        if !recent.contains(&address) {
-            recent.push_front(address);
-            recent.truncate(MAX_RECENT_ADDRESSES);
-            return Ok(address.to_string());
-        }
-    }
-    bail!("cannot find a free TCP port")
+    let port = pollux_fs::ports::free_port().context("cannot find a free port")?;
+    Ok(format!("127.0.0.1:{port}"))
 }
 
 /// The replica whose socket is `INSTANCE.sock` in `directory`.
@@ -105,14 +92,4 @@ pub fn wait_until_ready<T>(name: &str, child: &RefCell<Child>, mut ready: impl F
         (value, _) => Ok(value),
     });
     result.inspect_err(|_| _ = child.borrow_mut().kill()).with_context(|| format!("cannot start {name}"))
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn free_addresses_are_distinct() {
-        let all: std::collections::BTreeSet<_> =
-            (0..400).map(|_| super::free_address().expect("find a free address")).collect();
-        assert_eq!(all.len(), 400);
-    }
 }

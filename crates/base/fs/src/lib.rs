@@ -1,9 +1,10 @@
 //! Atomic and durable replacement of files: write a temporary file, `fsync(2)` it, `rename(2)` it, and sync
 //! the directory.
 //!
-//! [`socket`] has helpers to bind, serve and connect to Unix sockets.
+//! [`socket`] has helpers to bind, serve and connect to Unix sockets, and [`ports`] chooses free ports.
 #![forbid(unsafe_code)]
 
+pub mod ports;
 pub mod socket;
 
 use std::fs::{File, Permissions};

@@ -5,10 +5,10 @@
 //! network namespace in which it can be partitioned. Dropping the [`EtcdCluster`] kills all members.
 
 use crate::etcd::EtcdUrl;
+use pollux_fs::ports::free_port;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::io;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -86,14 +86,6 @@ pub fn create_certificate(directory: &Path, name: &str, subject: &str, ca: Optio
     Ok([certificate, key].map(|name| directory.join(name)))
 }
 
-/// Picks three free ports. Another process may take them before they are used.
-fn pick_free_ports() -> io::Result<[u16; 3]> {
-    let bind = || TcpListener::bind("127.0.0.1:0");
-    let listeners = [bind()?, bind()?, bind()?];
-    let [a, b, c] = listeners.map(|listener| listener.local_addr().map(|address| address.port()));
-    Ok([a?, b?, c?])
-}
-
 impl EtcdCluster {
     /// Starts one member per host, with its files under `directory`, and waits until all are healthy.
     pub fn start(directory: &Path, hosts: Vec<MemberHost>) -> io::Result<Self> {
@@ -109,7 +101,7 @@ impl EtcdCluster {
         let members = hosts.into_iter().enumerate().map(|(index, host)| {
             let directory = directory.join(format!("etcd{index}"));
             std::fs::create_dir_all(&directory)?;
-            Ok(Member { host, directory, ports: pick_free_ports()?, process: None })
+            Ok(Member { host, directory, ports: [free_port()?, free_port()?, free_port()?], process: None })
         });
         let members = members.collect::<io::Result<Vec<_>>>()?;
         let token = format!("trial-{}", std::process::id());

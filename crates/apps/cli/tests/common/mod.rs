@@ -54,8 +54,7 @@ pub fn env_number(name: &str, default: u64) -> u64 {
 
 /// Returns a port that is free on the loopback interface.
 pub fn free_port() -> u16 {
-    let address = pollux_testbed::free_address().expect("find a free port");
-    address.parse::<SocketAddr>().expect("parse the address").port()
+    pollux_fs::ports::free_port().expect("find a free port")
 }
 
 /// A port that a foreground workload publishes on the loopback interface.

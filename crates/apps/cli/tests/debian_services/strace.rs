@@ -111,8 +111,7 @@ fn is_known(difference: &str) -> bool {
 }
 
 fn trace_on_host(test_case: &ServiceTest<'_>) -> Trace {
-    let address =
-        std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("find a free port");
+    let address = std::net::SocketAddr::from(([127, 0, 0, 1], crate::common::free_port()));
     let log = test_case.dir.join("host.console");
     let console = std::fs::File::create(&log).expect("create the console file");
     let mut command = Command::new("unshare");
