@@ -383,10 +383,10 @@ syscall_table! {
 
         // Time
         __NR_nanosleep => sys_nanosleep;
-        __NR_clock_nanosleep => sys_clock_nanosleep, "A sleep can end a few milliseconds late, because the clock \
-            advances in steps.";
-        __NR_clock_gettime => sys_clock_gettime, "The clock advances with each syscall, and in steps of some \
-            milliseconds when it is adjusted to the host's.";
+        __NR_clock_nanosleep => sys_clock_nanosleep, "A sleep can end a few milliseconds late while another thread \
+            computes.";
+        __NR_clock_gettime => sys_clock_gettime, "The clock catches up with the host's when it is read. A program \
+            that keeps reading it sees steps of up to 20 µs.";
         __NR_clock_getres => sys_clock_getres;
         __NR_gettimeofday => sys_gettimeofday;
         __NR_time => sys_time;
