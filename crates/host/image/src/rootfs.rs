@@ -4,6 +4,7 @@
 use crate::config::{CONFIG_FILE_NAME, ImageConfig};
 use crate::libraries::{self, HostGuestPath};
 use crate::tree::{LayerTree, TreeError};
+use rustix::fs::FsWord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
 use std::io::{self, Write};
@@ -14,9 +15,13 @@ use tar::{EntryType, Header};
 /// What a dynamically linked program reads at startup besides its libraries.
 const RUNTIME_FILES: [&str; 2] = ["/etc/ld.so.cache", "/usr/lib/locale/C.utf8"];
 
+/// The file systems whose files the kernel generates: proc, sysfs, cgroup, cgroup2 and devpts. Source: statfs(2).
+const KERNEL_FILE_SYSTEMS: [FsWord; 5] = [0x9fa0, 0x6265_6572, 0x0027_e0eb, 0x6367_7270, 0x1cd1];
+
 /// Returns a tar archive of `directory`, sorted by name.
 ///
-/// Hard links, symlinks, modes, numeric owners and modification times are kept. Sockets are skipped.
+/// Hard links, symlinks, modes, numeric owners and modification times are kept. Sockets are skipped. A mount of
+/// a file system that the kernel generates, such as `/proc`, becomes an empty directory.
 ///
 /// # Errors
 ///
@@ -96,6 +101,14 @@ fn pack_error(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("cannot pack {}: {error}", path.display()))
 }
 
+/// Returns whether `directory` is a mount point of one of the [`KERNEL_FILE_SYSTEMS`].
+fn is_kernel_mount(directory: &Path, metadata: &Metadata) -> io::Result<bool> {
+    if !KERNEL_FILE_SYSTEMS.contains(&rustix::fs::statfs(directory)?.f_type) {
+        return Ok(false);
+    }
+    Ok(directory.join("..").metadata()?.dev() != metadata.dev())
+}
+
 /// A tar archive writer. `tar::Builder::append_dir_all` is unsuitable: it would copy hard links, fail at sockets, and
 /// write sparse entries, which libos rejects.
 struct Archive<W: Write> {
@@ -151,7 +164,8 @@ impl<W: Write> Archive<W> {
             return Ok(());
         }
         self.add_entry(path, name, &metadata).map_err(pack_error(path))?;
-        if metadata.is_dir() {
+        let is_top = name == Path::new(".");
+        if metadata.is_dir() && (is_top || !is_kernel_mount(path, &metadata).map_err(pack_error(path))?) {
             let children: io::Result<BTreeSet<_>> =
                 fs::read_dir(path).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
             let name = name.strip_prefix(".").unwrap_or(name);
@@ -227,6 +241,16 @@ mod tests {
         assert_eq!(link("d/link"), (EntryType::Symlink, Some(format!("../{long_name}").into())));
         let error = pack_directory(&path_of("a")).expect_err("a file is not a directory").to_string();
         assert!(error.starts_with("cannot pack /"), "{error}");
+    }
+
+    #[test]
+    fn mounts_of_the_kernel_stay_empty() {
+        let mut archive = Archive::new(Vec::new());
+        for name in ["proc", "sys"] {
+            archive.add(&Path::new("/").join(name), Path::new(name)).expect("pack the mount point");
+        }
+        let found = entries(&archive.finish().expect("finish the archive"));
+        assert!(found.keys().eq(["proc", "sys"].map(Path::new)), "{found:?}");
     }
 
     #[test]
