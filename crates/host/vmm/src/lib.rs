@@ -40,4 +40,5 @@ mod sys;
 pub use error_code::error_code;
 pub use host_settings::HostSettings;
 pub use machine::{PackedFiles, pack_files};
+pub use memory::MemoryCapacity;
 pub use replica::{Replica, StartAs};

@@ -1,6 +1,10 @@
 //! Checks of the host's available memory. Linux overcommits, so an allocation succeeds and the OOM killer
 //! strikes later.
 
+mod capacity;
+
+pub use capacity::MemoryCapacity;
+
 use pollux_api::spec::MachineKind;
 use pollux_codec::message::{Hello, machine_name};
 
@@ -11,28 +15,20 @@ const MAX_ROOT_BYTES: u64 = 16 << 30;
 /// The host's reserve is this value or 1/32 of its memory, whichever is larger.
 const MIN_AVAILABLE_BYTES: u64 = 64 << 20;
 
-/// Returns `MemAvailable` in bytes, if the kernel reports it.
+/// Returns the available memory in bytes, if the kernel reports it.
 #[must_use]
 pub(crate) fn available() -> Option<u64> {
-    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
-    parse_field(&text, "MemAvailable:")
+    MemoryCapacity::read().map(|memory| memory.available)
 }
 
 /// Returns whether available memory is below the reserve. Optional data must then be released, before the OOM
 /// killer runs.
 pub(crate) fn is_low() -> bool {
-    std::fs::read_to_string("/proc/meminfo").is_ok_and(|text| is_below_reserve(&text))
+    MemoryCapacity::read().is_some_and(is_below_reserve)
 }
 
-fn is_below_reserve(meminfo: &str) -> bool {
-    let reserve = parse_field(meminfo, "MemTotal:").map_or(0, |total| (total / 32).max(MIN_AVAILABLE_BYTES));
-    parse_field(meminfo, "MemAvailable:").is_some_and(|available| available < reserve)
-}
-
-fn parse_field(meminfo: &str, name: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
-    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    kib.checked_mul(1024)
+fn is_below_reserve(memory: MemoryCapacity) -> bool {
+    memory.available < (memory.total / 32).max(MIN_AVAILABLE_BYTES)
 }
 
 /// Returns the maximum snapshot size for a machine with `ram_bytes` of RAM.
@@ -76,20 +72,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_meminfo() {
-        let parse = |text| parse_field(text, "MemAvailable:");
-        assert_eq!(parse("MemTotal:  16 kB\nMemAvailable:       12 kB\n"), Some(12 * 1024));
-        assert_eq!(parse("MemTotal:  16 kB\n"), None);
-        assert!(available().is_none_or(|bytes| bytes > 0));
-    }
-
-    #[test]
     fn low_memory_threshold_keeps_reserve() {
-        let is_low_with = |total: u64, available: u64| {
-            is_below_reserve(&format!("MemTotal: {total} kB\nMemFree: 1 kB\nMemAvailable: {available} kB\n"))
-        };
-        assert!(is_low_with(1 << 20, 65_535) && !is_low_with(1 << 20, 65_536));
-        assert!(is_low_with(64 << 20, (2 << 20) - 1) && !is_low_with(64 << 20, 2 << 20));
-        assert!(!is_below_reserve(""), "missing fields must not count as low memory");
+        let is_low_with = |total, available| is_below_reserve(MemoryCapacity { total, available });
+        assert!(is_low_with(1 << 30, (64 << 20) - 1) && !is_low_with(1 << 30, 64 << 20));
+        assert!(is_low_with(64 << 30, (2 << 30) - 1) && !is_low_with(64 << 30, 2 << 30));
     }
 }

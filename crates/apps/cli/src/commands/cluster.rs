@@ -110,7 +110,7 @@ pub struct HostArgs {
     /// The failure domain; the replicas of a workload never share one
     #[arg(long, value_name = "NAME")]
     rack: Option<String>,
-    /// Memory for workloads [default: 90% of the host's]
+    /// Memory for workloads [default: 90% of the host's, or of the daemon's cgroup limit]
     #[arg(long, value_name = "SIZE")]
     memory: Option<ByteSize>,
     /// Do not start the daemon, because an init system does

@@ -64,7 +64,7 @@ pub struct Config {
     pub store: String,
     /// The failure domain. The replicas of a workload never share one.
     pub rack: Option<String>,
-    /// Memory for workloads. The default is 90 % of the host's.
+    /// Memory for workloads. The default is 90 % of the host's, or of the limit of the daemon's control group.
     pub memory_bytes: Option<u64>,
     #[serde(default)]
     pub network: NetworkConfig,

@@ -3,6 +3,7 @@
 use crate::host::config::Config;
 use pollux_cluster::{HostReport, SUPPORTED_VERSIONS};
 use pollux_native::runner::RunnerStore;
+use pollux_vmm::MemoryCapacity;
 
 /// The memory that is not offered to workloads by default, in percent.
 const MEMORY_RESERVED_PERCENT: u64 = 10;
@@ -12,8 +13,7 @@ const CPU_FLAGS: &str = "abm adx aes amx_tile avx avx2 avx512_vbmi avx512_vnni a
 
 /// Returns the parts of the report that do not change while the daemon runs.
 pub(crate) fn host_facts(config: &Config) -> HostReport {
-    let info = rustix::system::sysinfo();
-    let total_bytes = u64::from(info.mem_unit).saturating_mul(info.totalram as _);
+    let total_bytes = MemoryCapacity::read().map_or(0, |memory| memory.total);
     HostReport {
         software: format!("pollux {}", env!("CARGO_PKG_VERSION")),
         current_runner: RunnerStore::get().current().ok().map(|runner| runner.id().to_string()),
