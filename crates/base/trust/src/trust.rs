@@ -18,13 +18,17 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// Domain separator for key rotation signatures.
 const ROTATION_CONTEXT: &[u8] = b"pollux key succession 1";
 /// Number of rotations that a host announces. A peer that missed more must join again.
 const MAX_ROTATIONS: usize = 8;
+/// Parts of a file's mode (inode(7)).
+const SET_GROUP_ID: u32 = 0o2000;
+const GROUP_BITS: u32 = 0o070;
+const OTHERS_BITS: u32 = 0o007;
 /// Default for root, which may have no home directory when a workload starts at boot.
 const ROOT_DIRECTORY: &str = "/var/lib/pollux/trust";
 
@@ -170,11 +174,20 @@ impl Trust {
             })?;
         }
         let metadata = std::fs::metadata(&path).map_err(|source| self.file_error("key.pem", source))?;
-        if metadata.permissions().mode() & 0o077 != 0 {
+        let forbidden = if self.is_shared_with(metadata.gid()) { OTHERS_BITS } else { GROUP_BITS | OTHERS_BITS };
+        if metadata.mode() & forbidden != 0 {
             return Err(TrustError::InsecurePermissions(path));
         }
         let text = self.read("key.pem")?.unwrap_or_default();
         HostKey::parse(&text).map_err(|source| TrustError::Key { path, source })
+    }
+
+    /// Returns whether the directory is meant to be shared with `group`, as its set-group-ID bit shows. Kubernetes sets
+    /// that bit and the group's permissions on a whole volume, each time that it mounts one for a pod with `fsGroup`.
+    fn is_shared_with(&self, group: u32) -> bool {
+        self.directory
+            .metadata()
+            .is_ok_and(|directory| directory.mode() & SET_GROUP_ID != 0 && directory.gid() == group)
     }
 
     fn new_key(&self) -> Result<HostKey, TrustError> {
@@ -332,6 +345,7 @@ impl Trust {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::os::unix::fs::PermissionsExt;
 
     #[test]
     fn key_is_created_once_and_private() {
@@ -348,6 +362,20 @@ mod tests {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).expect("change the mode");
         let error = trust.key().expect_err("the key is group-readable").to_string();
         assert!(error.contains("chmod 600"), "{error}");
+    }
+
+    #[test]
+    fn key_may_be_shared_with_the_group_of_a_set_group_id_directory() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let trust = Trust::at(directory.path().join("trust"));
+        let key = trust.key().expect("create the key");
+        let set_mode =
+            |path: &Path, mode| std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
+        set_mode(trust.directory(), 0o2770);
+        set_mode(&trust.path("key.pem"), 0o660);
+        assert_eq!(trust.key().expect("read the key"), key);
+        set_mode(&trust.path("key.pem"), 0o664);
+        assert!(matches!(trust.key(), Err(TrustError::InsecurePermissions(_))));
     }
 
     #[test]

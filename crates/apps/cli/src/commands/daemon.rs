@@ -188,6 +188,8 @@ pub fn serve(global: &GlobalArgs) -> Result<()> {
         "add --detach, or use `systemctl start pollux`",
     );
     ensure!(service_user(&dir).is_none(), error);
+    // Without its key, the host would count as up, and no other could connect to it.
+    dir.trust().key().context("cannot start the daemon")?;
     let store = open_store(&dir, &config)?;
     let listener = TcpListener::bind(&config.address).with_context(|| {
         format!("cannot listen on {}\nhint: check whether this host's daemon is already running", config.address)

@@ -56,3 +56,13 @@ fn daemon_rejects_unauthenticated_peers() {
     service.check();
     assert_eq!(cluster.wait_for_primary_and_backup(), [primary, backup]);
 }
+
+#[test]
+fn daemon_does_not_start_with_an_unusable_key() {
+    let cluster = Cluster::start(1);
+    cluster.signal(0, crate::common::Signal::KILL);
+    let key = cluster.host_dir(0).join("trust/key.pem");
+    std::fs::set_permissions(key, std::os::unix::fs::PermissionsExt::from_mode(0o660)).expect("change the key's mode");
+    let error = cluster.restart_host(0).expect_err("the daemon exits");
+    assert!(format!("{error:#}").contains("chmod 600"), "{error:#}");
+}
