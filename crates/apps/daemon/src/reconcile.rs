@@ -266,14 +266,14 @@ impl<S: Store> Daemon<S> {
         self.shared.notify_store_changed();
     }
 
-    /// Publishes this host's key and trusts the members' keys. A failure here does not stop the loop.
+    /// Publishes this host's key and address, and trusts the members' keys. A failure here does not stop the loop.
     fn update_trust(&mut self, hosts: &[Host]) {
         let trust = self.dir.trust();
         let local_record = hosts.iter().find(|host| host.name == self.config.name);
         if let Some(local_record) = local_record
-            && let Err(error) = members::publish_key(&trust, &mut self.store, local_record)
+            && let Err(error) = members::update_own_record(&trust, &self.config.address, &mut self.store, local_record)
         {
-            tracing::warn!(%error, "cannot publish this host's new key");
+            tracing::warn!(%error, "cannot publish this host's key and address");
         }
         if self.trusted_hosts == hosts {
             return;

@@ -1,17 +1,18 @@
 //! This host's membership in a cluster, and the start and stop of its daemon.
 
+use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use crate::tokens;
 use crate::wait::POLL_INTERVAL;
 use anyhow::{Context, Result, ensure};
 use pollux_api::{Error, ErrorCode, HostName, paths};
 use pollux_arbiter::{Arbiter, ArbiterId};
-use pollux_daemon::network::{Subnet, allocate_gateway};
+use pollux_daemon::network::{Subnet, allocate_gateway, kill_gateway};
 use pollux_daemon::{Authenticated, Config, HostDir, check_host_name};
 use pollux_store::{AnyStore, StoreUrl};
 use rustix::process::{Gid, Uid};
 use std::fs::File;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -179,11 +180,41 @@ pub fn stop(stop_replicas: bool, global: &GlobalArgs) -> Result<()> {
     Ok(())
 }
 
+/// Saves a new address for this host, whose daemon must not run. The daemon tells the other hosts when it starts.
+pub fn change_address(address: SocketAddr, global: &GlobalArgs) -> Result<()> {
+    let dir = global.host_state_dir();
+    let mut config = global.require_config()?;
+    if config.address == address.to_string() {
+        return Ok(());
+    }
+    let refusal =
+        |cause: &str, hint| invalid_argument(format!("cannot change the address to {address}: {cause}"), hint);
+    if config.address == PRIVATE_ADDRESS {
+        return Err(refusal("`pollux run -d` has created this cluster for one host", "omit --address").into());
+    }
+    if global.client().daemon().is_listening() {
+        return Err(refusal("the daemon is running", "stop it first, with `pollux serve daemon --stop`").into());
+    }
+    let hint = "choose an address of this host, and a free port";
+    if address.ip().is_unspecified() || address.port() == 0 {
+        return Err(refusal("other hosts cannot connect to it", hint).into());
+    }
+    TcpListener::bind(address).map_err(|error| refusal(&error.to_string(), hint))?;
+    let is_same_ip = config.address.parse::<SocketAddr>().is_ok_and(|old| old.ip() == address.ip());
+    config.address = address.to_string();
+    dir.set_config(Some(&config))?;
+    if !is_same_ip {
+        // It listens on the old address. The daemon starts a new one.
+        kill_gateway(&dir);
+    }
+    Ok(())
+}
+
 /// Runs the daemon in this process.
 pub fn serve(global: &GlobalArgs) -> Result<()> {
     let dir = global.host_state_dir();
     let config = global.require_config()?;
-    let error = crate::errors::invalid_argument(
+    let error = invalid_argument(
         "cannot start the daemon as root: its state directory belongs to another user",
         "add --detach, or use `systemctl start pollux`",
     );

@@ -18,6 +18,9 @@ pub enum ServeCommand {
         /// Before the host is switched off: hand its workloads over, shut down those without a backup until it returns, and stop the daemon
         #[arg(long, conflicts_with_all = ["detach", "stop"])]
         shutdown: bool,
+        /// Change the address at which other hosts reach this one, for this start and all later ones
+        #[arg(long, value_name = "IP:PORT", conflicts_with_all = ["stop", "shutdown"])]
+        address: Option<std::net::SocketAddr>,
         /// Leave the terminal's session; --detach passes this to the new process
         #[arg(long, hide = true)]
         new_session: bool,
@@ -39,6 +42,9 @@ pub enum ServeCommand {
 }
 
 pub fn run(command: ServeCommand, global: &GlobalArgs) -> Result<()> {
+    if let ServeCommand::Daemon { address: Some(address), .. } = command {
+        daemon::as_owner(global, |global| daemon::change_address(address, global))?;
+    }
     match command {
         ServeCommand::Daemon { detach: true, .. } => {
             daemon::start(global).and_then(|()| global.print_message("the daemon is running"))

@@ -105,6 +105,28 @@ fn restarted_daemon_adopts_running_replicas() {
 }
 
 #[test]
+fn host_returns_with_another_address() {
+    let cluster = Cluster::start(2);
+    let mut service = cluster.run_workload(MachineKind::Riscv);
+    assert_eq!(cluster.wait_for_primary_and_backup(), [0, 1]);
+    let address = format!("127.0.5.5:{}", crate::common::free_port());
+    let start_at = |address| ["serve", "daemon", "--detach", "--address", address];
+    assert!(cluster.run_expect_err(1, &start_at(&address)).message.contains("the daemon is running"));
+    // The gateway and the backup keep running.
+    cluster.run_ok(1, &["serve", "daemon", "--stop"]);
+    for unusable in ["192.0.2.1:7877", "0.0.0.0:7877"] {
+        assert_eq!(cluster.run_expect_err(1, &start_at(unusable)).code, ErrorCode::InvalidArgument);
+    }
+    cluster.run_ok(1, &start_at(&address));
+    eventually("the other host knows the address", || {
+        cluster.run_ok(0, &["cluster", "hosts"]).contains(&address).then_some(())
+    });
+    assert_eq!(cluster.wait_for_new_pair_after(|| cluster.signal_replica(0, Signal::KILL)), [1, 0]);
+    service.check();
+    assert_eq!(cluster.run_json(0, &["status", "vm"])["replica"]["pid"], cluster.status(1).pid);
+}
+
+#[test]
 fn cold_start_uses_the_newest_disk() {
     let cluster = Cluster::start(2);
     let mut service = cluster.run_workload(MachineKind::Riscv);

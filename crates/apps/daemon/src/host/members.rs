@@ -161,20 +161,27 @@ fn trust_host(trust: &Trust, member: &Host, key: PublicKey) -> Result<(), TrustE
     })
 }
 
-/// Writes this host's key to its record, if the key was rotated.
-pub(crate) fn publish_key(trust: &Trust, store: &mut impl Store, local_record: &Host) -> Result<(), Error> {
+/// Writes this host's key and `address` to its record, if the key was rotated or the address has changed.
+pub(crate) fn update_own_record(
+    trust: &Trust,
+    address: &str,
+    store: &mut impl Store,
+    local_record: &Host,
+) -> Result<(), Error> {
     let to_error = |error: TrustError| Error::from_chain(&error);
     let key = trust.key().map_err(to_error)?.to_string();
+    if local_record.is_removed || local_record.key == key && local_record.address == address {
+        return Ok(());
+    }
     // This host may have been removed, and its name given to another.
-    let is_own_key = |recorded: &str| {
-        recorded.parse::<PublicKey>().is_ok_and(|recorded| trust.is_previous_key(&recorded).unwrap_or(false))
-    };
-    if local_record.is_removed || local_record.key == key || !is_own_key(&local_record.key) {
+    let is_previous_key = |recorded: PublicKey| trust.is_previous_key(&recorded).unwrap_or(false);
+    if local_record.key != key && !local_record.key.parse().is_ok_and(is_previous_key) {
         return Ok(());
     }
     records::modify_host(store, &local_record.name, |host| {
         if host.key == local_record.key {
             host.key.clone_from(&key);
+            host.address = address.into();
         }
     })
 }
@@ -254,10 +261,10 @@ mod tests {
         let read_record = |store: &mut DirectoryStore| records::hosts(store).expect("read the host records").remove(0);
         trust.rotate().expect("rotate the key");
         let recorded = read_record(&mut store);
-        publish_key(&trust, &mut store, &recorded).expect("publish the rotated key");
+        update_own_record(&trust, "a:7877", &mut store, &recorded).expect("publish the rotated key");
         let recorded = read_record(&mut store);
         assert_eq!(recorded, member("a", &trust));
-        publish_key(&other, &mut store, &recorded).expect("publish with another host's key");
+        update_own_record(&other, "b:7877", &mut store, &recorded).expect("publish with another host's key");
         assert_eq!(read_record(&mut store), recorded);
     }
 }

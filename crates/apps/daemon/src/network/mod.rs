@@ -20,6 +20,7 @@ pub(crate) use checks::checks;
 pub use gateway::run_gateway;
 pub use subnet::Subnet;
 pub(crate) use supervisor::gateway_status;
+pub use supervisor::kill_gateway;
 
 use crate::host::config::{Config, HostDir};
 use crate::store::records::{ClusterRecords, WorkloadRecord};

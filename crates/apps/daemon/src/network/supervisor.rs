@@ -35,6 +35,19 @@ pub(crate) fn gateway_status(dir: &HostDir) -> Result<GatewayStatus, Error> {
     }
 }
 
+/// Kills this host's gateway, if it runs.
+pub fn kill_gateway(dir: &HostDir) {
+    let Ok(lock) = File::open(plan::path(dir, "lock")) else { return };
+    // Without the lock's holder, the saved process ID may be that of another program.
+    if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok() {
+        return;
+    }
+    let text = fs::read_to_string(plan::path(dir, "pid")).unwrap_or_default();
+    if let Some(pid) = text.parse().ok().and_then(Pid::from_raw) {
+        _ = kill_process(pid, Signal::KILL);
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Supervisor {
     dir: HostDir,
@@ -146,11 +159,7 @@ impl Supervisor {
         }
         if self.misses >= MISSES_UNTIL_KILL {
             tracing::warn!("the gateway does not respond; killing it");
-            let pid =
-                fs::read_to_string(plan::path(&self.dir, "pid")).ok().and_then(|pid| Pid::from_raw(pid.parse().ok()?));
-            if let Some(pid) = pid {
-                _ = kill_process(pid, Signal::KILL);
-            }
+            kill_gateway(&self.dir);
             self.misses = 0;
         }
     }
