@@ -6,8 +6,8 @@
 //! Source: inode(7); Git, `Documentation/technical/racy-git.adoc`.
 
 use pollux_api::archive::file_digest;
+use pollux_fs::FileVersion;
 use serde::{Deserialize, Serialize};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
@@ -19,27 +19,10 @@ const MAX_ENTRIES: usize = 256;
 const FINE_RESOLUTION: Duration = Duration::from_millis(20);
 const COARSE_RESOLUTION: Duration = Duration::from_secs(2);
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct FileVersion {
-    device: u64,
-    inode: u64,
-    bytes: u64,
-    /// Since the Unix epoch.
-    changed_at: Duration,
-}
-
-impl FileVersion {
-    fn of(path: &Path) -> io::Result<Self> {
-        let metadata = path.metadata()?;
-        let changed_at = Duration::new(metadata.ctime().unsigned_abs(), metadata.ctime_nsec() as u32);
-        Ok(Self { device: metadata.dev(), inode: metadata.ino(), bytes: metadata.len(), changed_at })
-    }
-
-    /// Returns whether every change after `now` gives the file another version.
-    fn is_settled(&self, now: SystemTime) -> bool {
-        let resolution = if self.changed_at.subsec_nanos() == 0 { COARSE_RESOLUTION } else { FINE_RESOLUTION };
-        now.duration_since(SystemTime::UNIX_EPOCH).is_ok_and(|now| now > self.changed_at + resolution)
-    }
+/// Returns whether every change after `now` gives the file another version.
+fn is_settled(version: FileVersion, now: SystemTime) -> bool {
+    let resolution = if version.changed_at.subsec_nanos() == 0 { COARSE_RESOLUTION } else { FINE_RESOLUTION };
+    now.duration_since(SystemTime::UNIX_EPOCH).is_ok_and(|now| now > version.changed_at + resolution)
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -71,7 +54,7 @@ impl DigestCache {
             return Ok(entry.digest.clone());
         }
         let digest = file_digest(file)?;
-        if version.is_settled(now) && FileVersion::of(file)? == version {
+        if is_settled(version, now) && FileVersion::of(file)? == version {
             entries.push(Entry { version, digest: digest.clone() });
             if let Err(error) = self.store(&entries[entries.len().saturating_sub(MAX_ENTRIES)..]) {
                 tracing::debug!(%error, "cannot write {}", self.path.display());
@@ -108,7 +91,7 @@ mod tests {
         assert_eq!(cache.digest(&file).unwrap(), "remembered");
 
         let version = FileVersion::of(&file).unwrap();
-        while !version.is_settled(SystemTime::now()) {
+        while !is_settled(version, SystemTime::now()) {
             std::thread::sleep(FINE_RESOLUTION);
         }
         let modified = file.metadata().unwrap().modified().unwrap();

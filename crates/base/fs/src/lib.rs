@@ -6,6 +6,9 @@
 
 pub mod ports;
 pub mod socket;
+mod version;
+
+pub use version::FileVersion;
 
 use std::fs::{File, Permissions};
 use std::io::{self, Write};

@@ -11,13 +11,14 @@ use crate::store::records::{self, WorkloadRecord};
 use pollux_api::archive::copy_with_digest;
 use pollux_api::{Error, Request, Response};
 use pollux_cluster::{DiskCopy, Lineage, SetAsideCopy, WorkloadName};
+use pollux_fs::FileVersion;
 use pollux_storage::commit::{self, DiskFormat};
 use pollux_storage::label;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufReader, Read};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -41,22 +42,13 @@ pub(crate) fn rotate_log(path: &Path) {
     }
 }
 
-/// Identifies the content of a file, until the file is written or replaced.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct FileVersion {
-    inode: u64,
-    changed_s: i64,
-    changed_ns: i64,
-}
-
 /// The commit numbers of volumes that have not changed since their logs were read.
 #[derive(Debug, Default)]
 pub(crate) struct CommitCache(BTreeMap<PathBuf, (FileVersion, u64)>);
 
 impl CommitCache {
     fn read(&mut self, image: PathBuf, format: DiskFormat) -> Option<u64> {
-        let found = image.metadata().ok()?;
-        let version = FileVersion { inode: found.ino(), changed_s: found.ctime(), changed_ns: found.ctime_nsec() };
+        let version = FileVersion::of(&image).ok()?;
         if let Some((cached, number)) = self.0.get(&image)
             && *cached == version
             && format == DiskFormat::Volume

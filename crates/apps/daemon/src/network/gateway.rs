@@ -10,13 +10,13 @@ use crate::host::config::{Config, HostDir};
 use crate::host::remote;
 use pollux_api::server::{self, HandlerResult};
 use pollux_api::{Error, ErrorCode, GatewayStatus, Request, Response, wire};
+use pollux_fs::FileVersion;
 use pollux_switch::{Control, StopHandle, Switch};
 use pollux_trust::{Accepted, ConnectionLimit, HANDSHAKE_TIMEOUT, Service, Stream};
 use pollux_vmm::egress::AddressSource;
 use std::collections::BTreeMap;
 use std::io::{self, BufReader};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -42,8 +42,8 @@ struct Gateway {
     control: Control,
     link_port: u16,
     max_connections: usize,
-    /// The plan, and the inode and modification time of its file.
-    plan: Mutex<(Plan, (u64, i64, i64))>,
+    /// The plan, and the version of its file.
+    plan: Mutex<(Plan, FileVersion)>,
     /// Why the last attempt failed, for each host whose gateway runs.
     link_errors: Mutex<BTreeMap<String, String>>,
 }
@@ -106,8 +106,7 @@ impl Gateway {
     /// Applies the plan if its file has changed.
     fn reload(&self) -> io::Result<()> {
         let mut plan = lock(&self.plan);
-        let file = plan::path(&self.dir, PLAN_FILE).metadata()?;
-        let version = (file.ino(), file.mtime(), file.mtime_nsec());
+        let version = FileVersion::of(&plan::path(&self.dir, PLAN_FILE))?;
         if plan.1 != version {
             *plan = (Plan::read(&self.dir)?, version);
             self.control.update(plan.0.to_directory());

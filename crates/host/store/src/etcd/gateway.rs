@@ -16,11 +16,11 @@ use super::url::EtcdUrl;
 use super::versions::{VersionSupport, classify_version};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use pollux_fs::FileVersion;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
@@ -174,22 +174,8 @@ struct Connections {
     files: Vec<Option<FileVersion>>,
 }
 
-/// Changes whenever a file is written or replaced.
-#[derive(PartialEq, Eq, Debug)]
-struct FileVersion {
-    inode: u64,
-    bytes: u64,
-    changed_s: i64,
-    changed_ns: i64,
-}
-
 fn file_versions(url: &EtcdUrl) -> Vec<Option<FileVersion>> {
-    let version = |path: &Path| {
-        let found = path.metadata().ok()?;
-        let inode = found.ino();
-        Some(FileVersion { inode, bytes: found.len(), changed_s: found.ctime(), changed_ns: found.ctime_nsec() })
-    };
-    url.files().into_iter().map(|(_, path)| version(path)).collect()
+    url.files().into_iter().map(|(_, path)| FileVersion::of(path).ok()).collect()
 }
 
 fn new_agent(tls: TlsConfig) -> ureq::Agent {
