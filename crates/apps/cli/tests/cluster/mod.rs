@@ -105,9 +105,24 @@ fn restarted_daemon_adopts_running_replicas() {
 }
 
 #[test]
-fn host_returns_with_another_address() {
+fn host_of_a_vm_returns_with_another_address() {
+    check_change_of_address(MachineKind::Riscv);
+}
+
+#[test]
+#[cfg(target_arch = "x86_64")]
+fn host_of_a_native_workload_returns_with_another_address() {
+    check_change_of_address(MachineKind::Native);
+}
+
+/// Gives the backup's host another address, and then fails over to it.
+fn check_change_of_address(kind: MachineKind) {
     let cluster = Cluster::start(2);
-    let mut service = cluster.run_workload(MachineKind::Riscv);
+    let (dir, mut published) = cluster.prepare_workload(kind, "workload");
+    cluster.run_ok(0, &["run", "-d", &path_in(&dir, "vm.toml")]);
+    // The change restarts the other host's gateway.
+    published.tcp_host = 0;
+    let mut service = ServiceClient::connect(kind, published);
     assert_eq!(cluster.wait_for_primary_and_backup(), [0, 1]);
     let address = format!("127.0.5.5:{}", crate::common::free_port());
     let start_at = |address| ["serve", "daemon", "--detach", "--address", address];
