@@ -19,7 +19,7 @@ const USAGE: &str = "usage: cargo xtask COMMAND
   ci [full] [--from STEP] | ci --list
           run the checks for a commit: format, clippy, tidy, guests, pure and tests; `full` runs all steps of `.ci/run`
   soak [STEP]... | soak --list
-          run the checks that are too long for CI, except those that have passed on this commit; results go to target/soak/
+          run the checks that are too long for CI, except those that have passed; results go to docs/data/soak.json
   tidy    check the project's own rules: headers, sizes, unsafe, crate graph, vocabulary, documents, dependencies
   guests  rebuild the guest programs, and compare them with the committed ones
   pure    compile the pure crates without the standard library

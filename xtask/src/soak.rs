@@ -1,15 +1,19 @@
 //! `cargo xtask soak`: the checks that take too long for CI, or that need more of the network than a package mirror.
 //!
-//! Every step runs even if an earlier one failed. The results go to `target/soak/COMMIT.json` after each step. A later run of
-//! the same commit skips the steps that have passed, so the soak can be done in parts. No step should take over an hour on
-//! two cores.
+//! Every step runs even if an earlier one failed. Its result is appended to [`RESULTS`], from which the book's table is
+//! generated. A later run skips the steps that have passed, so the soak can be done in parts and on several machines. A new
+//! soak begins when that file is deleted. No step should take over an hour on two cores.
 
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
+use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
+
+/// A JSON array of [`Record`]s, relative to the workspace root.
+const RESULTS: &str = "docs/data/soak.json";
 
 /// The name of a step and its shell command, in which `$SEED` is the seed of the run.
 type Step = (&'static str, &'static str);
@@ -80,9 +84,9 @@ struct Record {
     command: String,
     /// `None` for a step that takes no seed.
     seed: Option<u64>,
-    duration_s: f64,
+    duration_s: u64,
     outcome: Outcome,
-    /// The git commit, with the suffix `-dirty` if tracked files were modified.
+    /// The git commit that was tested.
     commit: String,
 }
 
@@ -100,30 +104,55 @@ pub(crate) fn list() {
     }
 }
 
-/// Runs the named steps, or all that have not passed on this commit. Fails if any step failed.
+/// Runs the named steps, or all that have not passed. Fails if any step failed.
 pub(crate) fn run(root: &Path, names: &[&str]) -> Result<()> {
     let find = |name: &&str| {
         let step = STEPS.iter().find(|step| step.0 == *name).copied();
         step.with_context(|| format!("cannot run step {name}: no such step\nhint: cargo xtask soak --list"))
     };
     let mut steps: Vec<Step> = names.iter().map(find).collect::<Result<_>>()?;
-    let args = ["describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"];
-    let git = Command::new("git").args(args).current_dir(root).output().context("cannot run git")?;
-    ensure!(git.status.success(), "cannot find the commit: {}", String::from_utf8_lossy(&git.stderr));
-    let directory = root.join("target/soak");
-    std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
-    let commit = String::from_utf8_lossy(&git.stdout);
-    let commit = commit.trim();
-    let results = directory.join(format!("{commit}.json"));
-    // A modified tree may differ from that of the last run.
-    let records = if commit.ends_with("-dirty") { Vec::new() } else { read_records(&results)? };
+    let changes = git(root, &["status", "--porcelain", "--untracked-files=no", "--", ":!docs", ":!*.md"])?;
+    ensure!(changes.is_empty(), "cannot record a soak of modified files:\n{changes}\nhint: commit them");
+    let commit = git(root, &["rev-parse", "HEAD"])?;
+    let results = root.join(RESULTS);
     if names.is_empty() {
-        steps = remaining_steps(STEPS, &records);
+        steps = remaining_steps(STEPS, &read_records(&results)?);
         println!("soak: {} of {} steps remain", steps.len(), STEPS.len());
     }
     // libFuzzer takes a seed of 32 bits, and chooses its own for 0.
     let seed = RandomState::new().hash_one(0) % (1 << 30) + 1;
-    run_steps(root, &steps, seed, commit, records, &results)
+    run_steps(root, &steps, seed, &commit, &results)
+}
+
+/// Formats the content of [`RESULTS`] as a Markdown table with one row for each step.
+pub(crate) fn table(data: &serde_json::Value) -> Option<String> {
+    let records = Vec::<Record>::deserialize(data).ok()?;
+    let mut table = "| Step | Outcome | Earlier failures | Minutes | Commit |\n|---|---|---:|---:|---|\n".to_owned();
+    let mut not_run = Vec::new();
+    for (name, _) in STEPS {
+        let runs = Vec::from_iter(records.iter().filter(|record| record.step == *name));
+        let Some((last, earlier)) = runs.split_last() else {
+            not_run.push(format!("`{name}`"));
+            continue;
+        };
+        let outcome = match last.outcome {
+            Outcome::Passed => "passed",
+            Outcome::Failed => "**failed**",
+        };
+        let failures = earlier.iter().filter(|record| record.outcome == Outcome::Failed).count();
+        let minutes = last.duration_s.div_ceil(60);
+        table += &format!("| `{name}` | {outcome} | {failures} | {minutes} | `{:.8}` |\n", last.commit);
+    }
+    if !not_run.is_empty() {
+        table += &format!("| {} | **not run** | | | |\n", not_run.join(", "));
+    }
+    Some(table)
+}
+
+fn git(root: &Path, args: &[&str]) -> Result<String> {
+    let output = Command::new("git").args(args).current_dir(root).output().context("cannot run git")?;
+    ensure!(output.status.success(), "git {} has failed: {}", args[0], String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
 }
 
 fn read_records(path: &Path) -> Result<Vec<Record>> {
@@ -140,15 +169,18 @@ fn remaining_steps(steps: &[Step], records: &[Record]) -> Vec<Step> {
     steps.iter().filter(|(name, _)| outcome(name) != Some(Outcome::Passed)).copied().collect()
 }
 
-/// Adds the results to `records`, and writes those to `results`. An earlier failure stays on record.
-fn run_steps(
-    root: &Path,
-    steps: &[Step],
-    seed: u64,
-    commit: &str,
-    mut records: Vec<Record>,
-    results: &Path,
-) -> Result<()> {
+/// Appends a record. Another soak may run other steps at the same time.
+fn append_record(results: &Path, record: Record) -> Result<()> {
+    let directory = File::open(results.parent().context("the path has no directory")?)?;
+    directory.lock()?;
+    let mut records = read_records(results)?;
+    records.push(record);
+    let text = serde_json::to_string_pretty(&records)? + "\n";
+    Ok(pollux_fs::replace(results, 0o644, text.as_bytes())?)
+}
+
+/// Appends the outcomes to `results`. An earlier failure stays on record.
+fn run_steps(root: &Path, steps: &[Step], seed: u64, commit: &str, results: &Path) -> Result<()> {
     for &(step, template) in steps {
         let command = template.replace("$SEED", &seed.to_string());
         println!("\n=== {step}: {command}");
@@ -156,13 +188,12 @@ fn run_steps(
         let status = Command::new("sh").args(["-euc", &command]).current_dir(root).status();
         let outcome = if status.context("cannot run sh")?.success() { Outcome::Passed } else { Outcome::Failed };
         let seed = template.contains("$SEED").then_some(seed);
-        let duration_s = start.elapsed().as_secs_f64();
-        records.push(Record { step: step.into(), command, seed, duration_s, outcome, commit: commit.into() });
-        pollux_fs::replace(results, 0o644, &serde_json::to_vec_pretty(&records)?)
-            .with_context(|| format!("cannot write {}", results.display()))?;
+        let duration_s = start.elapsed().as_secs();
+        let record = Record { step: step.into(), command, seed, duration_s, outcome, commit: commit.into() };
+        append_record(results, record).with_context(|| format!("cannot write {}", results.display()))?;
     }
-    let failed = Vec::from_iter(remaining_steps(steps, &records).into_iter().map(|(name, _)| name));
-    println!("\n=== {} of {} steps passed; results: {}", steps.len() - failed.len(), steps.len(), results.display());
+    let failed = Vec::from_iter(remaining_steps(steps, &read_records(results)?).into_iter().map(|(name, _)| name));
+    println!("\n=== {} of {} steps passed; results: {RESULTS}", steps.len() - failed.len(), steps.len());
     ensure!(failed.is_empty(), "soak: failed steps: {}", failed.join(" "));
     Ok(())
 }
@@ -177,7 +208,7 @@ mod tests {
         let root = directory.path();
         let results = directory.path().join("results.json");
         let steps = [("first", "false; true"), ("second", "test $SEED = 7")];
-        let error = run_steps(root, &steps, 7, "abc", Vec::new(), &results).expect_err("the first step fails");
+        let error = run_steps(root, &steps, 7, "abc", &results).expect_err("the first step fails");
         assert_eq!(error.to_string(), "soak: failed steps: first");
         let records: serde_json::Value =
             serde_json::from_slice(&std::fs::read(&results).expect("read the results file"))
@@ -187,9 +218,22 @@ mod tests {
         assert!(records[1]["command"] == "test 7 = 7" && records[1]["commit"] == "abc", "{records}");
         let records = read_records(&results).expect("read the results");
         assert_eq!(remaining_steps(&steps, &records), steps[..1]);
-        run_steps(root, &[("first", "true")], 7, "abc", records, &results).expect("the step passes now");
+        run_steps(root, &[("first", "true")], 7, "abc", &results).expect("the step passes now");
         let records = read_records(&results).expect("read the results");
         assert!(records.len() == 3 && remaining_steps(&steps, &records).is_empty());
+    }
+
+    #[test]
+    fn table_shows_earlier_failures_and_missing_steps() {
+        let record = |outcome: &str| {
+            serde_json::json!({
+                "step": "model", "command": "", "seed": null, "duration_s": 61, "outcome": outcome, "commit": "0123456789",
+            })
+        };
+        let table = table(&serde_json::json!([record("failed"), record("passed")])).expect("format the table");
+        let rows = Vec::from_iter(table.lines().skip(2));
+        assert_eq!(rows[0], "| `model` | passed | 1 | 2 | `01234567` |");
+        assert!(rows[1].contains("`mutants`") && rows[1].contains("not run") && !rows[1].contains("`model`"));
     }
 
     #[test]

@@ -143,7 +143,10 @@ impl WorkspaceCopy {
 
     fn cargo(&self, arguments: &[&str]) -> Result<(Option<i32>, String)> {
         let mut command: Command = crate::ci::cargo_command(&self.tree);
-        let output = command.args(arguments).env("CARGO_TARGET_DIR", &self.target).output()?;
+        command.args(arguments).env("CARGO_TARGET_DIR", &self.target);
+        // A mutant changes one function, so most of the compiler's work can be reused.
+        command.env("CARGO_INCREMENTAL", "1").env("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "256");
+        let output = command.output()?;
         let text = [output.stdout, output.stderr].concat();
         Ok((output.status.code(), String::from_utf8_lossy(&text).into_owned()))
     }

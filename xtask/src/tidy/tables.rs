@@ -17,7 +17,7 @@ pub(super) fn generate(tree: &Tree, sources: &[Source]) -> Result<Vec<(String, S
         ("cpus", native_table),
         ("volume", native_table),
         ("vm", vm_table),
-        ("soak", soak_table),
+        ("soak", crate::soak::table),
     ] {
         let path = format!("docs/data/{name}.json");
         let data = tree.text(&path).and_then(|text| serde_json::from_str(text).ok());
@@ -58,15 +58,4 @@ fn vm_table(data: &Value) -> Option<String> {
     Some(
         table + &format!("| **geometric mean** | | **({:.1})** | **({:.1})** |\n", mean("pollux")?, mean("protected")?),
     )
-}
-
-/// Formats the output of `cargo xtask soak` as a Markdown table.
-fn soak_table(data: &Value) -> Option<String> {
-    let mut table = "| Step | Command | Outcome | Seconds |\n|---|---|---|---:|\n".to_owned();
-    for step in data.as_array()? {
-        let [name, command, outcome] = ["step", "command", "outcome"].map(|key| step[key].as_str());
-        let command = command?.replace('|', "\\|");
-        table += &format!("| {} | `{}` | {} | {:.0} |\n", name?, command, outcome?, step["duration_s"].as_f64()?);
-    }
-    Some(table)
 }
