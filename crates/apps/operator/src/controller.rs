@@ -12,6 +12,7 @@ use crate::objects::{self, DIGEST_ANNOTATION, Installation, Owner};
 use crate::pods;
 use crate::ports::{self, GuestPort, MAX_NAMESPACE_PORTS, PortTable, SetName};
 use crate::resource::{self, SET_LABEL};
+use crate::watch::{Watched, watch};
 use crate::workload::Workload;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::StreamExt;
@@ -104,7 +105,7 @@ fn all_sets(sets: &Store<DynamicObject>) -> Vec<SetRef> {
 
 /// Keeps a cache of the objects that `selector` selects, and queues the sets that `affected` returns for each change.
 async fn cache<K>(
-    api: Api<K>,
+    api: Api<Watched<K>>,
     selector: &str,
     (queue, sets): (UnboundedSender<SetRef>, Store<DynamicObject>),
     affected: impl Fn(&K) -> Vec<SetRef> + Send + 'static,
@@ -113,8 +114,8 @@ where
     K: Resource<DynamicType = ()> + Clone + serde::de::DeserializeOwned + std::fmt::Debug + Send + Sync + 'static,
 {
     let (store, writer) = reflector::store();
-    let events = watcher(api, watcher::Config::default().labels(selector)).default_backoff();
-    let mut events = events.modify(|object| object.managed_fields_mut().clear()).reflect(writer).boxed();
+    let events = watch(api, watcher::Config::default().labels(selector)).default_backoff();
+    let mut events = events.reflect(writer).boxed();
     tokio::spawn(async move {
         while let Some(event) = events.next().await {
             let changed = match event {
@@ -143,8 +144,10 @@ pub(crate) async fn run(client: Client, settings: Settings) -> Result<()> {
     let gateway_secret = take("key.pem")?.0;
     let seed = take("seed")?.0;
     let sets_api = Api::all_with(client.clone(), &resource::api_resource());
-    let controller = Controller::new_with(sets_api, watcher::Config::default(), resource::api_resource());
-    let sets = controller.store();
+    let writer = reflector::store::Writer::new(resource::api_resource());
+    let sets = writer.as_reader();
+    let changed_sets = watch(sets_api, watcher::Config::default()).reflect(writer).applied_objects();
+    let controller = Controller::for_stream_with(changed_sets, sets.clone(), resource::api_resource());
     let (queue, mut queued) = unbounded_channel();
     let link = || (queue.clone(), sets.clone());
 

@@ -12,6 +12,7 @@ mod tunnel;
 
 use crate::ports::{self, PortTable, SetName, Target};
 use crate::resource;
+use crate::watch::watch;
 use anyhow::{Context, Result};
 use futures_util::StreamExt;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -77,9 +78,9 @@ pub(crate) async fn run(client: Client, settings: Settings) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
 
     let config = watcher::Config::default().fields(&format!("metadata.name={}", ports::CONFIG_MAP));
-    let mut tables = watcher(Api::<ConfigMap>::default_namespaced(client.clone()), config).default_backoff().boxed();
-    let sets_api = Api::<DynamicObject>::all_with(client, &resource::api_resource());
-    let mut sets = watcher(sets_api, watcher::Config::default()).default_backoff().boxed();
+    let mut tables = watch(Api::default_namespaced(client.clone()), config).default_backoff().boxed();
+    let sets_api = Api::all_with(client, &resource::api_resource());
+    let mut sets = watch(sets_api, watcher::Config::default()).default_backoff().boxed();
     let mut upkeep = tokio::time::interval(UPKEEP_INTERVAL);
     let mut has_table = false;
     let mut has_sets = false;

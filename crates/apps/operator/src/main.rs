@@ -33,6 +33,7 @@ mod ports;
 mod resource;
 #[cfg(test)]
 mod tests;
+mod watch;
 mod workload;
 
 use anyhow::{Context, Result};

@@ -53,6 +53,7 @@ fn install(cluster: &Cluster) -> Result<()> {
         cluster.run(&format!("kubectl apply --dry-run=server --warnings-as-errors -f {CHART}/crds -f {manifests}"));
     cluster.run("kubectl config set-context rig --namespace app")?;
     dry_run?;
+    create_service_with_latest_time(cluster)?;
     installation::install_pollux(cluster)?;
     installation::create_examples(cluster)?;
     let table = cluster.run("kubectl get protectedsets")?;
@@ -60,6 +61,17 @@ fn install(cluster: &Cluster) -> Result<()> {
     ensure!(table.split_whitespace().take(6).eq(["NAME", "STATE", "PRIMARY", "BACKUP", "FAILOVERS", "AGE"]));
     Clients::start(cluster, &EXAMPLES)?.check(None)?;
     check_bad_resources(cluster)
+}
+
+/// Any user can create such a Service, and the operator watches those of all namespaces.
+fn create_service_with_latest_time(cluster: &Cluster) -> Result<()> {
+    let time = "9999-12-31T23:59:59Z";
+    cluster.run("kubectl create service externalname late --external-name example.org")?;
+    let patch = json!([{ "op": "replace", "path": "/metadata/managedFields/0/time", "value": time }]);
+    cluster.run(&format!("kubectl patch service late --type json --patch '{patch}'"))?;
+    let service = cluster.run("kubectl get service late --show-managed-fields --output json")?;
+    ensure!(service.contains(time), "the API server has not kept the time: {service}");
+    Ok(())
 }
 
 /// Each case changes the example of Redis, and names the condition that must say what is wrong.
