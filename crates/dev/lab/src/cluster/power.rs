@@ -174,7 +174,9 @@ pub fn fail_two_hosts(rounds: usize, mut random: Rng) -> Result<Report> {
 
 /// Kills only the primary's process, so that the daemons and gateways run from the first failover to the last.
 pub fn repeat_failovers(args: &FailoversArgs) -> Result<Report> {
-    Deployment::run(redis_plan(3, StoreChoice::SingleEtcd, &[])?, |deployment| {
+    let mut plan = redis_plan(3, StoreChoice::SingleEtcd, &[])?;
+    plan.workloads[0].access = Access::Gateway;
+    Deployment::run(plan, |deployment| {
         let testbed = &deployment.testbed;
         let name = &deployment.clients[0].name;
         let mut samples = Samples::default();
