@@ -126,7 +126,7 @@ fn native_flags(dir: &Path) -> Vec<String> {
     assert!(Command::new("cc").args(args).current_dir(SOURCES).status().expect("run cc").success());
     let spec = "[machine.native]\nrootfs = 'root'\ncommand = ['/bin/sh', '-c', 'read line < /dev/ptmx']\n";
     std::fs::write(dir.join("spec.toml"), spec).unwrap();
-    strings(&[&path_in(dir, "spec.toml"), "--orbit", "--digest-interval=200ms"])
+    strings(&[path_in(dir, "spec.toml").as_str(), "--orbit", "--digest-interval=200ms"])
 }
 
 #[test]

@@ -82,7 +82,7 @@ fn unknown_runner_needs_an_import_and_a_damaged_one_is_refused() {
 #[test]
 fn workers_share_the_library_os_without_the_personality_syscall() {
     let guest = Guest::new();
-    let wrapper = strings(&[&guest.path("guest"), "without_personality"]);
+    let wrapper = strings(&[guest.path("guest").as_str(), "without_personality"]);
     let process = guest.start_with(&wrapper, "move_to_another_worker", &["run"]);
     eventually("a second worker runs", || process.log().contains("in another worker").then_some(()));
 }
@@ -92,7 +92,7 @@ fn workers_share_the_library_os_without_the_personality_syscall() {
 fn launcher_moves_away_from_the_addresses_of_the_guest() {
     let guest = Guest::new();
     let raise_limit = strings(&["/bin/sh", "-c", r#"ulimit -s "$(ulimit -H -s)" && exec "$0" "$@""#]);
-    for restriction in [Vec::new(), strings(&[&guest.path("guest"), "without_personality"])] {
+    for restriction in [Vec::new(), strings(&[guest.path("guest").as_str(), "without_personality"])] {
         let process =
             guest.start_with(&[raise_limit.clone(), restriction].concat(), "move_to_another_worker", &["run"]);
         eventually("a second worker runs", || process.log().contains("in another worker").then_some(()));

@@ -42,7 +42,8 @@ fn random_operations_give_the_same_files_as_on_linux_on_both_replicas() {
             let volume = format!("{}:/data,size=64M", path_in(dir, &format!("{image}.img")));
             let console = format!("file={program}.{image}");
             let flags = ["--memory", "24M", "--console", &console, "--digest-interval", "50ms", "-v", &volume, "--"];
-            [strings(&["--strategy", strategy]), strings(&flags), strings(&[&program, "/data", &seed, "1500"])].concat()
+            [strings(&["--strategy", strategy]), strings(&flags), strings(&[program.as_str(), "/data", &seed, "1500"])]
+                .concat()
         };
         let (mut backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags("b"));
         let mut primary = HostConfig::default().start_primary(dir, &listen, &flags("a"));
