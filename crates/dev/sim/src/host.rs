@@ -34,6 +34,9 @@ pub(crate) struct ProcessHistory {
     pub(crate) joined_at: Option<u64>,
     /// The process was a backup, and its primary told it that it is no longer needed.
     pub(crate) was_dismissed: bool,
+    /// The process was a backup, and a primary that an operator had stopped told it that the VM has ended. If that primary
+    /// crashes before it has told its other backup, the VM continues there.
+    pub(crate) was_told_of_stop: bool,
 }
 
 pub(crate) struct Host {

@@ -136,3 +136,9 @@ fn paused_backup_is_compared_with_its_own_primary_and_not_with_a_later_process_o
     let plan = Plan::from_seed(408_626_856, None, None).with_only_faults(&[12, 14]);
     assert_eq!(run(&plan, &BootedGuest::boot(), false).violation, None);
 }
+
+#[test]
+fn stopped_primary_may_crash_between_the_goodbyes_to_its_backups() {
+    let plan = Plan::from_seed(675_924_204, None, None).with_only_faults(&[1, 2, 3, 4, 5]);
+    assert_eq!(run(&plan, &BootedGuest::boot(), false).violation, None);
+}

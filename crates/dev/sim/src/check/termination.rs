@@ -91,7 +91,7 @@ impl HaltedReplica<'_> {
                 (history.handover_requested || self.disk_failed) && !self.is_holder
             }
             HaltCause::Protocol(HaltReason::NoMessageFromPrimary) => !self.has_received_message,
-            HaltCause::Protocol(HaltReason::WorkloadExited) => self.vm_exited,
+            HaltCause::Protocol(HaltReason::WorkloadExited) => self.vm_exited || history.was_told_of_stop,
             HaltCause::Protocol(HaltReason::NotJoined) => history.is_joining && !self.has_joined,
             HaltCause::Protocol(HaltReason::Dismissed) => history.was_dismissed,
             HaltCause::Protocol(HaltReason::Left | HaltReason::LeftDuringClaim(_)) => history.stop_requested,
