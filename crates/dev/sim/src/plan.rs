@@ -211,7 +211,10 @@ impl Plan {
             self.add_permanent_fault(&mut permanent);
         }
         let mut busy = Rng::new(seed, "busy loops");
-        if busy.chance(BUSY_PERMILLE) {
+        // A busy replica could claim later than its isolated peer, which no client would then reach (rule 21).
+        let is_partitioned =
+            self.faults.iter().any(|fault| matches!(fault.kind, FaultKind::Partition { for_ns: FOREVER_NS }));
+        if busy.chance(BUSY_PERMILLE) && !is_partitioned {
             self.add_busy_loop(&mut busy);
         }
     }

@@ -142,3 +142,9 @@ fn stopped_primary_may_crash_between_the_goodbyes_to_its_backups() {
     let plan = Plan::from_seed(675_924_204, None, None).with_only_faults(&[1, 2, 3, 4, 5]);
     assert_eq!(run(&plan, &BootedGuest::boot(), false).violation, None);
 }
+
+#[test]
+fn peer_of_a_permanently_isolated_host_is_not_delayed() {
+    let plan = Plan::from_seed(675_975_445, None, None);
+    assert_eq!(run(&plan, &BootedGuest::boot(), false).violation, None);
+}
