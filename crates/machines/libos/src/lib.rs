@@ -82,6 +82,7 @@ mod abi;
 mod backend;
 #[cfg(target_arch = "x86_64")]
 mod cpu_mask;
+#[cfg(target_arch = "x86_64")]
 mod cpus;
 #[cfg(target_arch = "x86_64")]
 mod credentials;

@@ -19,6 +19,7 @@
 //! The runner is `native/`: `core` is the run loop, `platform` the library OS backend, `patch` rewrites syscall
 //! sites, `counter` makes loops take steps, `code` finds non-deterministic instructions, and `cpu` emulates `cpuid`.
 //! The two `sys` modules hold all `unsafe` code.
+#![cfg_attr(not(target_arch = "x86_64"), allow(dead_code, reason = "the runner uses the other side of the mailbox"))]
 
 mod change_tracker;
 mod changes;
