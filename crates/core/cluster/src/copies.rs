@@ -7,10 +7,11 @@
 //! Invariants:
 //! - No cold start uses a copy while a newer one is known, or while a host that may have one is down.
 //! - No clone overwrites a copy unless its source is proved to contain it. The host sets any other copy aside.
+//! - An idle copy is deleted only if the intact copies of two hosts that are up are proved to contain it.
 
 use crate::desired::{DesiredState, HostName, WorkloadState};
 use crate::lineage::Containment;
-use crate::report::DiskCopy;
+use crate::report::{DiskCopy, ReplicaFault};
 use crate::view::{ClaimState, ClusterView};
 use alloc::format;
 use alloc::string::String;
@@ -157,6 +158,27 @@ impl ClusterView {
             }
         }
         hosts
+    }
+
+    /// Returns whether the idle copy on `host` is so old that it should be deleted. If it stayed, the other copies would
+    /// forget its branch, and the host would have to set it aside.
+    pub(crate) fn is_copy_obsolete(&self, workload: &WorkloadState, host: &HostName) -> bool {
+        let Some(own) = self.last_copy(host, workload) else { return false };
+        if own.is_incomplete || own.predates_restore {
+            return false;
+        }
+        let mut newer_copies = 0;
+        for (other, replica) in self.last_reports(&workload.name) {
+            let Some(copy) = &replica.copy else { continue };
+            let is_damaged = copy.is_damaged || replica.faults.contains(&ReplicaFault::DiskDamaged);
+            let is_usable = self.is_alive(other) && !is_damaged && !copy.is_incomplete;
+            let mut versions = own.versions.iter().zip(&copy.versions);
+            let is_far_ahead = versions.any(|(old, new)| old.lineage.is_far_behind(&new.lineage));
+            if other != host && is_usable && is_far_ahead && own.reason_to_keep(Some(copy)).is_none() {
+                newer_copies += 1;
+            }
+        }
+        newer_copies >= 2
     }
 
     /// Returns the copy that `host` has reported last, even if the host is down.

@@ -53,6 +53,10 @@ pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &W
         Step::SetAside(_) => {
             assert!(!has_local_process && primary_host.is_some(), "only an idle copy of a running workload is moved");
         }
+        Step::DeleteCopy => {
+            assert!(!has_local_process && primary_host.is_some(), "only an idle copy of a running workload is deleted");
+            assert!(workload.backup_on(local_host).is_none(), "a backup keeps its disks");
+        }
         Step::RestoreClaim { .. } => assert!(has_local_process, "only a running replica knows its claim"),
         Step::AddBackup { .. } => {
             assert_eq!(primary_host, Some(local_host), "the primary's host manages the backups");

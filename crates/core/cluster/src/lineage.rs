@@ -21,6 +21,8 @@ use serde::{Deserialize, Serialize};
 
 /// How many earlier branches a copy remembers. A copy of an older branch is set aside instead of being overwritten.
 pub const MAX_ANCESTORS: usize = 16;
+/// An idle copy is deleted when it is this many branches behind, while its containment can still be proved.
+const OBSOLETE_BRANCHES: usize = MAX_ANCESTORS / 2;
 
 /// Identifies the primary that has written a branch. 0 means that it is unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -77,6 +79,11 @@ impl Lineage {
     #[must_use]
     pub fn after_takeover(&self, branch: BranchId, generation: u64) -> Self {
         self.with_branch(branch, Ancestor { branch: self.branch, generation, commit: None })
+    }
+
+    /// Returns whether `other` remembers this branch, but will soon forget it.
+    pub(crate) fn is_far_behind(&self, other: &Self) -> bool {
+        other.ancestors.iter().skip(OBSOLETE_BRANCHES - 1).any(|ancestor| ancestor.branch == self.branch)
     }
 
     fn with_branch(&self, branch: BranchId, parent: Ancestor) -> Self {

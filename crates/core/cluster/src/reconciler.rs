@@ -60,6 +60,8 @@ pub enum Step {
     StartBackup(u64),
     /// Move this host's disks to where no clone overwrites them, for this reason.
     SetAside(String),
+    /// Delete this host's disks, which are far behind those of two other hosts.
+    DeleteCopy,
     /// Tell the local replica to write the claim of this generation, which the store has lost, again.
     RestoreClaim { generation: u64 },
     /// Write this host's report, and then tell the local primary to clone itself to the backup at `address`. The report
@@ -287,6 +289,11 @@ impl Reconciler {
             && let Some(reason) = copy.reason_to_keep(primary.replica.copy.as_ref())
         {
             return Some(Step::SetAside(reason));
+        }
+        // A restart may change the volumes, and a recovery may choose any copy.
+        let is_settled = should_run && !workload.needs_restart && primary.generation > workload.recovered_generation;
+        if assignment.is_none() && is_settled && view.is_copy_obsolete(workload, &self.local_host) {
+            return Some(Step::DeleteCopy);
         }
         Some(Step::StartBackup(pending?.number))
     }

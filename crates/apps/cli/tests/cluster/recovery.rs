@@ -235,6 +235,26 @@ fn recover_continues_from_the_backup_and_sets_the_other_copy_aside() {
 }
 
 #[test]
+fn idle_copy_is_deleted_after_many_failovers_and_its_host_gets_a_new_one() {
+    let cluster = Cluster::start(3);
+    let mut counter = Counter::start(&cluster, "");
+    let [_, idle] = cluster.wait_for_primary_and_backup();
+    counter.check(idle);
+    cluster.run_ok(idle, &["cluster", "drain", &name(idle)]);
+    let image = cluster.host_dir(idle).join("vms/vm/volume0.img");
+    for _ in 0..8 {
+        assert!(image.exists(), "a recent copy is kept");
+        let [primary, _] = cluster.wait_for_primary_and_backup();
+        cluster.wait_for_new_pair_after(|| cluster.signal_replica(primary, Signal::KILL));
+    }
+    eventually("the old copy is deleted", || (!image.exists()).then_some(()));
+    cluster.run_ok(idle, &["cluster", "drain", "--undo", &name(idle)]);
+    cluster.run_ok(idle, &["migrate", "vm", "--to", &name(idle)]);
+    counter.check(idle);
+    assert!(copies(&cluster, idle).iter().all(|copy| copy.set_aside.is_none()));
+}
+
+#[test]
 fn lost_disk_is_not_replaced_by_an_empty_one() {
     let cluster = Cluster::start(2);
     let mut counter = Counter::start(&cluster, "");

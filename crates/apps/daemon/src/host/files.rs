@@ -256,6 +256,15 @@ impl ReplicaProcess {
         Ok(Some(target))
     }
 
+    /// Deletes the disks and their labels. No process may be running.
+    pub(crate) fn delete_copy(&self, record: &WorkloadRecord) -> io::Result<()> {
+        let files = record.data_files();
+        for name in with_sidecars(self.directory(), &Vec::from_iter(files.iter()))? {
+            fs::remove_file(self.directory().join(name))?;
+        }
+        pollux_fs::sync_parent(&self.directory().join(RECORD_FILE))
+    }
+
     /// Moves `images` to a new directory in `set-aside/`, which it returns. `copy` describes them.
     pub(crate) fn move_aside(&self, dir: &HostDir, images: &[&PathBuf], copy: &DiskCopy) -> io::Result<PathBuf> {
         let target = dir.new_set_aside_path(self.name())?;

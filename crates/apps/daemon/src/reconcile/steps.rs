@@ -73,6 +73,12 @@ impl<S: Store> Daemon<S> {
                 self.record_start(name, number, result);
             }
             Step::SetAside(reason) => self.set_aside(&record, &process, &reason)?,
+            Step::DeleteCopy => {
+                if process.is_dead() && process.belongs_to(record.id) {
+                    process.delete_copy(&record).map_err(to_api_error)?;
+                    tracing::info!(workload = %name, "deleted this host's old copy, which two newer ones contain");
+                }
+            }
             Step::RestoreClaim { generation } => {
                 let number = self.replicas.get(name).map_or(0, |local| local.report.number);
                 // No process has the ID 0, so no replica takes this holder for its predecessor.

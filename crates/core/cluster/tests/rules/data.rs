@@ -330,6 +330,64 @@ fn forked_copy_is_set_aside_without_waiting_for_a_backup() {
     assert_eq!(set_aside_copies(&cluster), [1, 0, 1]);
 }
 
+/// Returns a cluster in which `c` has an idle copy, and only `a` and `b` may have replicas.
+fn cluster_with_idle_copy() -> SimCluster {
+    let mut cluster = protected_cluster();
+    cluster.kill_host("b");
+    assert!(converges_to(&mut cluster, "a", "c"));
+    cluster.start_host("b");
+    cluster.member_mut("c").draining = true;
+    assert!(converges_to(&mut cluster, "a", "b"));
+    cluster.run_for(5);
+    cluster
+}
+
+/// Fails over from `a` to `b` and back, `rounds` times.
+fn fail_over_and_back(cluster: &mut SimCluster, rounds: usize) {
+    for _ in 0..rounds {
+        for (old, new) in [("a", "b"), ("b", "a")] {
+            cluster.kill_process(&host(old), &workload_name("vm"));
+            assert!(converges_to(cluster, new, old), "{}", cluster.describe());
+            cluster.run_for(2);
+        }
+    }
+}
+
+#[test]
+fn idle_copy_is_deleted_before_its_branch_is_forgotten() {
+    let mut cluster = cluster_with_idle_copy();
+    fail_over_and_back(&mut cluster, 3);
+    assert!(cluster.disk("c", "vm").is_some(), "a recent copy shortens the next clone");
+    fail_over_and_back(&mut cluster, 7);
+    cluster.member_mut("c").draining = false;
+    cluster.kill_host("b");
+    assert!(converges_to(&mut cluster, "a", "c"), "{}", cluster.describe());
+    assert_eq!(set_aside_copies(&cluster), [0; 3]);
+}
+
+#[test]
+fn idle_copy_that_must_be_kept_is_not_deleted() {
+    let mut cluster = cluster_with_idle_copy();
+    cluster.directory_mut("c", "vm").disk.as_mut().expect("the host has a disk").copy.must_be_kept = true;
+    fail_over_and_back(&mut cluster, 6);
+    assert!(cluster.disk("c", "vm").is_some());
+}
+
+#[test]
+fn idle_copy_stays_while_only_one_other_host_has_the_data() {
+    let mut cluster = cluster_with_idle_copy();
+    cluster.kill_host("c");
+    fail_over_and_back(&mut cluster, 5);
+    cluster.kill_host("b");
+    cluster.run_for(20);
+    cluster.start_host("c");
+    cluster.run_for(20);
+    assert!(cluster.disk("c", "vm").is_some());
+    cluster.start_host("b");
+    cluster.run_for(20);
+    assert!(cluster.disk("c", "vm").is_none(), "{}", cluster.describe());
+}
+
 #[test]
 fn copy_that_a_clone_has_refused_to_overwrite_is_set_aside() {
     let mut cluster = protected_cluster();

@@ -283,6 +283,7 @@ impl SimCluster {
             Step::ExchangeVolumes => unreachable!("the workloads keep their volumes"),
             Step::Start(number) => self.start(name, workload, number),
             Step::SetAside(_) => self.set_aside(name, workload),
+            Step::DeleteCopy => self.delete_copy(name, workload),
             Step::RestoreClaim { generation } => {
                 let process = self.process(name, workload).expect("find the process");
                 let lost = Claim {
@@ -341,6 +342,15 @@ impl SimCluster {
         let generation = Generation(recovery.generation);
         let holder = holder(&recovery.host, recovery.number);
         assert_eq!(self.store.arbiter.reassign(&workload.0, latest.as_ref(), generation, &holder), Ok(Decision::Won));
+    }
+
+    fn delete_copy(&mut self, name: &HostName, workload: &WorkloadName) {
+        let others = self.hosts.keys().filter(|other| *other != name);
+        let disks = others.filter_map(|other| self.disk(&other.0, &workload.0));
+        let complete = disks.filter(|disk| !disk.copy.is_incomplete);
+        let newest = complete.max_by_key(|disk| disk.copy.generation).map(|disk| disk.data);
+        self.assert_may_overwrite(name, workload, newest.unwrap_or_default());
+        self.directory_mut(&name.0, &workload.0).disk = None;
     }
 
     fn set_aside(&mut self, name: &HostName, workload: &WorkloadName) {
