@@ -1,8 +1,8 @@
 //! Watches objects that the users of any namespace can write.
 //!
-//! One object that cannot be decoded stops the watch of all namespaces. A user may set the times in
-//! `metadata.managedFields`, and the API server accepts later ones than `k8s_openapi` can hold. Pollux does not need that
-//! field, so it is removed before an object is decoded.
+//! One object that cannot be decoded stops the watch of all namespaces. A user may set some times, as in
+//! `metadata.managedFields` or in the metadata of a template, and the API server accepts later ones than `k8s_openapi` can
+//! hold. Those are made earlier before an object is decoded.
 
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
@@ -15,7 +15,32 @@ use serde_json::Value;
 use std::borrow::Cow;
 use std::fmt::Debug;
 
-/// An object without `metadata.managedFields`.
+/// The API server writes times in UTC. `k8s_openapi` holds only a part of the last two days of the year 9999.
+const LAST_DAYS: &str = "9999-12-3";
+const LATEST_TIME: &str = "9999-12-29T23:59:59Z";
+
+/// Limits all fields in `value` that are named like times. The parser has bounded the depth.
+fn limit_times(value: &mut Value) {
+    match value {
+        Value::Array(elements) => {
+            for element in elements {
+                limit_times(element);
+            }
+        }
+        Value::Object(fields) => {
+            for (name, field) in fields {
+                let is_time = name == "time" || name.ends_with("Time") || name.ends_with("Timestamp");
+                if is_time && field.as_str().is_some_and(|text| text.starts_with(LAST_DAYS)) {
+                    *field = LATEST_TIME.into();
+                }
+                limit_times(field);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// An object whose times can be decoded, and that lacks the bulky `metadata.managedFields`.
 #[derive(Clone, Debug)]
 pub(crate) struct Watched<K>(K);
 
@@ -25,6 +50,7 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Watched<K> {
         if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
             metadata.remove("managedFields");
         }
+        limit_times(&mut object);
         serde_json::from_value(object).map(Self).map_err(D::Error::custom)
     }
 }
@@ -76,6 +102,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
+    use k8s_openapi::api::apps::v1::StatefulSet;
     use k8s_openapi::api::core::v1::Service;
     use kube::api::DynamicObject;
     use serde_json::json;
@@ -88,5 +115,15 @@ mod tests {
         let service = Watched::<Service>::deserialize(&object).expect("decode the Service");
         assert_eq!(service.meta().name.as_deref(), Some("late"));
         Watched::<DynamicObject>::deserialize(&object).expect("decode the object");
+    }
+
+    #[test]
+    fn late_times_in_templates_are_decoded() {
+        let metadata = json!({ "creationTimestamp": "9999-12-31T23:59:59Z", "managedFields": [{ "time": "9999-12-30T23:00:00Z" }] });
+        let status = json!({ "conditions": [{ "lastProbeTime": "9999-12-31T00:00:00Z" }] });
+        let spec = json!({ "template": { "metadata": metadata }, "volumeClaimTemplates": [{ "status": status }] });
+        let object = json!({ "apiVersion": "apps/v1", "kind": "StatefulSet", "spec": spec });
+        assert!(StatefulSet::deserialize(&object).is_err());
+        Watched::<StatefulSet>::deserialize(&object).expect("decode the StatefulSet");
     }
 }

@@ -60,6 +60,7 @@ fn install(cluster: &Cluster) -> Result<()> {
     println!("{table}");
     ensure!(table.split_whitespace().take(6).eq(["NAME", "STATE", "PRIMARY", "BACKUP", "FAILOVERS", "AGE"]));
     Clients::start(cluster, &EXAMPLES)?.check(None)?;
+    cluster.run("kubectl delete service late")?;
     check_bad_resources(cluster)
 }
 
