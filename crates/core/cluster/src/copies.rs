@@ -7,7 +7,8 @@
 //! Invariants:
 //! - No cold start uses a copy while a newer one is known, or while a host that may have one is down.
 //! - No clone overwrites a copy unless its source is proved to contain it. The host sets any other copy aside.
-//! - An idle copy is deleted only if the intact copies of two hosts that are up are proved to contain it.
+//! - An idle copy is deleted only if the copies of two hosts that are up are proved to contain it, and no host
+//!   reports damage.
 
 use crate::desired::{DesiredState, HostName, WorkloadState};
 use crate::lineage::Containment;
@@ -164,14 +165,17 @@ impl ClusterView {
     /// forget its branch, and the host would have to set it aside.
     pub(crate) fn is_copy_obsolete(&self, workload: &WorkloadState, host: &HostName) -> bool {
         let Some(own) = self.last_copy(host, workload) else { return false };
-        if own.is_incomplete || own.predates_restore {
+        // Generation 0 means that one disk has no label, and the others are then not compared.
+        if own.generation == 0 || own.is_incomplete || own.predates_restore {
             return false;
         }
         let mut newer_copies = 0;
         for (other, replica) in self.last_reports(&workload.name) {
             let Some(copy) = &replica.copy else { continue };
-            let is_damaged = copy.is_damaged || replica.faults.contains(&ReplicaFault::DiskDamaged);
-            let is_usable = self.is_alive(other) && !is_damaged && !copy.is_incomplete;
+            if copy.is_damaged || replica.faults.contains(&ReplicaFault::DiskDamaged) {
+                return false;
+            }
+            let is_usable = self.is_alive(other) && !copy.is_incomplete;
             let mut versions = own.versions.iter().zip(&copy.versions);
             let is_far_ahead = versions.any(|(old, new)| old.lineage.is_far_behind(&new.lineage));
             if other != host && is_usable && is_far_ahead && own.reason_to_keep(Some(copy)).is_none() {

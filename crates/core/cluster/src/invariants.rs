@@ -18,7 +18,7 @@ pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &W
             assert!(view.last_reports(name).next().is_none(), "the record outlives the workload's files");
         }
         Step::RemoveFiles { sets_aside } => {
-            assert_eq!(workload.desired, DesiredState::Deleted, "only an operator deletes files");
+            assert_eq!(workload.desired, DesiredState::Deleted, "only an operator removes a workload");
             assert_eq!(*sets_aside, workload.keeps_data, "disks are deleted only on request");
             assert!(!has_local_process, "no process uses the files");
         }

@@ -132,7 +132,8 @@ fn version_mismatch(report: &HostReport, primary_versions: VersionRange) -> Opti
 pub(crate) fn suitability(view: &ClusterView, workload: &WorkloadState, host: &HostName) -> (usize, bool) {
     let preferred = workload.requirements.preferred_hosts.iter().position(|other| other == host);
     let has_run = view.last_report(host, &workload.name).is_some_and(|replica| replica.number > 0);
-    (preferred.unwrap_or(usize::MAX), !has_run)
+    let lacks_disks = workload.requirements.has_data && view.last_copy(host, workload).is_none();
+    (preferred.unwrap_or(usize::MAX), !has_run || lacks_disks)
 }
 
 /// Returns the best host for a new backup of `workload`, or the reason why each host was rejected.

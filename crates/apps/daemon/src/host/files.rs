@@ -1,7 +1,7 @@
 //! The files in a workload's directory: its disks and their labels, its boot files, and the output of earlier runs.
 //!
-//! Invariant: disks are deleted only at an operator's request. In every other case they are *set aside*: moved to a
-//! directory of their own, which only `pollux volume rm` deletes.
+//! Invariant: disks are deleted only at an operator's request, or if two other copies contain them. In every other
+//! case they are *set aside*: moved to a directory of their own, which only `pollux volume rm` deletes.
 
 use crate::host::cleanup::warn_unless_missing;
 use crate::host::config::HostDir;

@@ -366,11 +366,15 @@ fn idle_copy_is_deleted_before_its_branch_is_forgotten() {
 }
 
 #[test]
-fn idle_copy_that_must_be_kept_is_not_deleted() {
-    let mut cluster = cluster_with_idle_copy();
-    cluster.directory_mut("c", "vm").disk.as_mut().expect("the host has a disk").copy.must_be_kept = true;
-    fail_over_and_back(&mut cluster, 6);
-    assert!(cluster.disk("c", "vm").is_some());
+fn idle_copy_in_doubt_is_not_deleted() {
+    let doubts: [fn(&mut pollux_cluster::DiskCopy); 3] =
+        [|copy| copy.must_be_kept = true, |copy| copy.generation = 0, |copy| copy.is_damaged = true];
+    for (index, doubt) in doubts.into_iter().enumerate() {
+        let mut cluster = cluster_with_idle_copy();
+        doubt(&mut cluster.directory_mut("c", "vm").disk.as_mut().expect("the host has a disk").copy);
+        fail_over_and_back(&mut cluster, 6);
+        assert!(cluster.disk("c", "vm").is_some(), "case {index}");
+    }
 }
 
 #[test]
