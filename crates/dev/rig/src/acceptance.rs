@@ -68,7 +68,11 @@ fn install(cluster: &Cluster) -> Result<()> {
 fn create_service_with_latest_time(cluster: &Cluster) -> Result<()> {
     let time = "9999-12-31T23:59:59Z";
     cluster.run("kubectl create service externalname late --external-name example.org")?;
-    let patch = json!([{ "op": "replace", "path": "/metadata/managedFields/0/time", "value": time }]);
+    // The API server ignores a patch that changes only such times.
+    let patch = json!([
+        { "op": "replace", "path": "/metadata/managedFields/0/time", "value": time },
+        { "op": "add", "path": "/metadata/labels/changed", "value": "yes" },
+    ]);
     cluster.run(&format!("kubectl patch service late --type json --patch '{patch}'"))?;
     let service = cluster.run("kubectl get service late --show-managed-fields --output json")?;
     ensure!(service.contains(time), "the API server has not kept the time: {service}");
