@@ -149,10 +149,6 @@ impl HostIo for SimIo<'_> {
                 let is_dismissal = matches!(message, Message::Goodbye { reason: GoodbyeReason::Leaving, .. });
                 // A backup that has already tried to become primary ignores the dismissal, and the election decides.
                 host.history.was_dismissed |= is_dismissal && host.is_backup && !host.lease_checker.has_claimed();
-                if matches!(message, Message::Goodbye { reason: GoodbyeReason::Ended, .. }) {
-                    let is_stopped = self.sim.hosts[host_of(from)].history.stop_requested;
-                    self.sim.hosts[self.host_id].history.was_told_of_stop |= is_stopped;
-                }
             }
             Some(Event::Stop) => host.history.won_before_stop |= host.lease_checker.has_won(),
             _ => {}
@@ -177,6 +173,10 @@ impl HostIo for SimIo<'_> {
             if self.sim.joins == 1 {
                 self.sim.schedule_faults(TimeBase::Joined);
             }
+        }
+        let is_end = matches!(message, Message::Goodbye { reason: GoodbyeReason::Ended, .. });
+        if is_end && self.sim.hosts[self.host_id].history.stop_requested {
+            self.sim.hosts[direction.to].history.was_told_of_stop = true;
         }
         let wire = WireMessage::Protocol(message);
         for _ in 0..copies {
