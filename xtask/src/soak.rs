@@ -45,7 +45,10 @@ const STEPS: &[Step] = &[
     ),
     ("model", "cargo run --release -p pollux-sim --example model"),
     ("model-start", "cargo run --release -p pollux-sim --example start"),
-    ("mutants", "cargo xtask mutants"),
+    ("mutants-model", "cargo xtask mutants model"),
+    ("mutants-sim", "cargo xtask mutants sim"),
+    ("mutants-reconciler", "cargo xtask mutants reconciler"),
+    ("mutants-other", "cargo xtask mutants protocol starts rules replica remus-model remus-sim"),
     ("fuzz-1", "SEED=$SEED .ci/fuzz 600 $(basename -s .rs fuzz/fuzz_targets/*.rs | sed -n 1~5p)"),
     ("fuzz-2", "SEED=$SEED .ci/fuzz 600 $(basename -s .rs fuzz/fuzz_targets/*.rs | sed -n 2~5p)"),
     ("fuzz-3", "SEED=$SEED .ci/fuzz 600 $(basename -s .rs fuzz/fuzz_targets/*.rs | sed -n 3~5p)"),
@@ -233,7 +236,14 @@ mod tests {
         let table = table(&serde_json::json!([record("failed"), record("passed")])).expect("format the table");
         let rows = Vec::from_iter(table.lines().skip(2));
         assert_eq!(rows[0], "| `model` | passed | 1 | 2 | `01234567` |");
-        assert!(rows[1].contains("`mutants`") && rows[1].contains("not run") && !rows[1].contains("`model`"));
+        assert!(rows[1].contains("`idle`") && rows[1].contains("not run") && !rows[1].contains("`model`"));
+    }
+
+    #[test]
+    fn every_checker_of_mutants_has_a_step() {
+        let arguments = STEPS.iter().filter_map(|(_, command)| command.strip_prefix("cargo xtask mutants "));
+        let named = std::collections::BTreeSet::from_iter(arguments.flat_map(str::split_whitespace));
+        assert_eq!(named, crate::mutants::checker_names());
     }
 
     #[test]

@@ -17,7 +17,7 @@ const PLACEMENT: &str = "crates/core/cluster/src/placement.rs";
 const RECONCILER: &str = "crates/core/cluster/src/reconciler.rs";
 const START: &str = "crates/core/cluster/src/start.rs";
 
-pub(super) const MUTANTS: [Mutant; 45] = [
+pub(super) const MUTANTS: [Mutant; 48] = [
     Mutant {
         name: "start-after-interrupted-takeover",
         rule: "no cold start from the copy of a backup that has not replayed its whole log",
@@ -332,5 +332,26 @@ pub(super) const MUTANTS: [Mutant; 45] = [
         file: RECONCILER,
         old: "view.hosts.keys().all(|host| view.is_alive(host))",
         new: "true",
+    },
+    Mutant {
+        name: "idle-copy-is-never-deleted",
+        rule: "an idle copy is deleted before its branch is forgotten",
+        file: COPIES,
+        old: "newer_copies >= 2",
+        new: "newer_copies >= 100",
+    },
+    Mutant {
+        name: "delete-beside-one-copy",
+        rule: "an idle copy is deleted only if two other hosts have the data",
+        file: COPIES,
+        old: "newer_copies >= 2",
+        new: "newer_copies >= 1",
+    },
+    Mutant {
+        name: "delete-without-proof",
+        rule: "an idle copy is deleted only if the others are proved to contain it",
+        file: COPIES,
+        old: "is_far_ahead && own.reason_to_keep(Some(copy)).is_none()",
+        new: "is_far_ahead",
     },
 ];

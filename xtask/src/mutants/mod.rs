@@ -58,6 +58,11 @@ const GROUPS: [Group; 11] = [
     (&cluster::MUTANTS, &[cluster::CHECKER]),
 ];
 
+#[cfg(test)]
+pub(crate) fn checker_names() -> std::collections::BTreeSet<&'static str> {
+    GROUPS.iter().flat_map(|(_, checkers)| checkers.iter().map(|checker| checker.name)).collect()
+}
+
 fn is_named((mutants, checkers): &Group, names: &[&str]) -> bool {
     mutants.iter().any(|m| names.contains(&m.name)) || checkers.iter().any(|checker| names.contains(&checker.name))
 }
@@ -182,8 +187,7 @@ mod tests {
 
     #[test]
     fn mutant_and_checker_names_are_unique() {
-        let checkers = GROUPS.iter().flat_map(|(_, checkers)| checkers.iter().map(|checker| checker.name));
-        let mut names: std::collections::BTreeSet<_> = checkers.collect();
+        let mut names = checker_names();
         let mut mutants = GROUPS.iter().flat_map(|(mutants, _)| mutants.iter().map(|mutant| mutant.name));
         assert!(mutants.all(|name| names.insert(name)));
     }
