@@ -17,7 +17,7 @@ pub(super) const CHECKERS: [Checker; 3] = [
     Checker {
         name: "rules",
         build: &["build", "-p", "pollux-protocol", "-p", "pollux-arbiter", "--tests"],
-        run: &["test", "-q", "-p", "pollux-protocol", "-p", "pollux-arbiter", "--lib", "--test", "pairing"],
+        run: &["test", "-q", "-p", "pollux-protocol", "-p", "pollux-arbiter", "--lib", "--test", "all"],
         violation_status: 101,
     },
 ];
