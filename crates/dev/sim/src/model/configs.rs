@@ -72,7 +72,7 @@ const CHECKPOINT_BOUNDS: Bounds = Bounds { use_checkpoints: true, checkpoints: 2
 const REMUS_BOUNDS: Bounds = Bounds { use_remus: true, crashes: 1, exit_closes_links: true, ..NO_FAULTS };
 
 /// All configurations.
-pub const CONFIGS: [Config; 58] = [
+pub const CONFIGS: [Config; 59] = [
     Config {
         name: "remus",
         description: "remus; a host crashes between any two steps",
@@ -274,6 +274,13 @@ pub const CONFIGS: [Config; 58] = [
         quick: true,
         initial_state: InitialRoles::Pair,
         bounds: Bounds { arbiter_failures: 1, foreign_store: true, link_losses: 1, ticks: [1; 4], ..NO_FAULTS },
+    },
+    Config {
+        name: "empty-store",
+        description: "an empty store replaces the unreachable arbiter; the link fails",
+        quick: true,
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { arbiter_failures: 1, link_losses: 1, ticks: [1, 1, 0, 0], ..NO_FAULTS },
     },
     Config {
         name: "join",

@@ -10,7 +10,7 @@
 
 use super::actions::Action;
 use super::bounds::{FAILURE_TIMEOUT_UNITS, ISOLATED_CLAIM_DELAY_UNITS, protocol_config};
-use super::state::{DownReason, Failure, ModelState, ProcessState, UnconfirmedOutput, VM_NAME};
+use super::state::{ClaimRequest, DownReason, Failure, ModelState, ProcessState, UnconfirmedOutput, VM_NAME};
 use super::stub_machine::{self, SLICE_STEPS, StubOutput};
 use crate::fault::{host_of, peer_of};
 use pollux_arbiter::first_generation;
@@ -474,13 +474,15 @@ impl ModelState {
     /// Checks whether the VM has a primary, and submits a claim if it has none.
     pub(super) fn check_holder(&mut self, host: usize) {
         let free_generation = first_generation(self.arbiter.latest_claim(VM_NAME));
-        let request = free_generation.as_ref().ok().map(|generation| self.claim_request(host, *generation));
+        let holder = self.holder(host);
+        // A real process also names the holder that it has read as its predecessor, whoever that is.
+        let primary = self.newest.map(|(_, newest_holder)| newest_holder);
         let host_state = &mut self.hosts[host];
         let ProcessState::Starting { claimed_generation, .. } = &mut host_state.process else { return };
         match free_generation {
             Ok(generation) => {
                 *claimed_generation = Some(generation);
-                host_state.pending_claim = request;
+                host_state.pending_claim = Some(ClaimRequest { generation, holder, primary });
             }
             Err(_) => host_state.process = ProcessState::Down(DownReason::AlreadyRunning),
         }
