@@ -17,6 +17,7 @@ mod strategies;
 mod table;
 
 use anyhow::{Context, Result, bail, ensure};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -35,10 +36,22 @@ pub(crate) fn run(root: &Path, names: &[&str]) -> Result<()> {
         ensure!(GROUPS.iter().any(is_known), "cannot find a mutant or a checker named {name}");
     }
     let workspace = WorkspaceCopy::create(root)?;
+    let mut progress = Progress::default();
+    println!("| mutant | removed rule | checker | detected | s |\n|---|---|---|---|---|");
     for group in GROUPS.iter().filter(|group| names.is_empty() || is_named(group, names)) {
-        run_group(&workspace, group, names)?;
+        run_group(&workspace, group, names, &mut progress)?;
     }
+    ensure!(progress.missed.is_empty(), "mutants: not detected: {}", progress.missed.join(", "));
+    println!("mutants: all {} checks have detected their mutant", progress.checks);
     Ok(())
+}
+
+#[derive(Default)]
+struct Progress {
+    /// The checkers that have passed on the unchanged code.
+    verified_checkers: BTreeSet<&'static str>,
+    checks: usize,
+    missed: Vec<String>,
 }
 
 /// Mutants, and the checkers that must each detect all of them.
@@ -59,7 +72,7 @@ const GROUPS: [Group; 11] = [
 ];
 
 #[cfg(test)]
-pub(crate) fn checker_names() -> std::collections::BTreeSet<&'static str> {
+pub(crate) fn checker_names() -> BTreeSet<&'static str> {
     GROUPS.iter().flat_map(|(_, checkers)| checkers.iter().map(|checker| checker.name)).collect()
 }
 
@@ -67,15 +80,22 @@ fn is_named((mutants, checkers): &Group, names: &[&str]) -> bool {
     mutants.iter().any(|m| names.contains(&m.name)) || checkers.iter().any(|checker| names.contains(&checker.name))
 }
 
-fn run_group(workspace: &WorkspaceCopy, (mutants, checkers): &Group, names: &[&str]) -> Result<()> {
+fn run_group(
+    workspace: &WorkspaceCopy,
+    (mutants, checkers): &Group,
+    names: &[&str],
+    progress: &mut Progress,
+) -> Result<()> {
     let checkers = select(checkers, names, |checker| checker.name);
     let mutants = select(mutants, names, |mutant| mutant.name);
-    let mut missed = Vec::new();
     for checker in &checkers {
+        if progress.verified_checkers.contains(checker.name) {
+            continue;
+        }
         let (status, output) = workspace.run_checker(checker)?;
         ensure!(status == Some(0), "{} fails on the unchanged code ({status:?}):\n{output}", checker.name);
+        progress.verified_checkers.insert(checker.name);
     }
-    println!("| mutant | removed rule | checker | detected | s |\n|---|---|---|---|---|");
     for mutant in &mutants {
         let path = workspace.tree.join(mutant.file);
         let original = fs::read_to_string(&path)?;
@@ -88,11 +108,12 @@ fn run_group(workspace: &WorkspaceCopy, (mutants, checkers): &Group, names: &[&s
                     output.lines().find_map(|line| line.strip_prefix("broken ")).unwrap_or("yes").to_owned()
                 }
                 Some(0) => {
-                    missed.push(format!("{} by {}", mutant.name, checker.name));
+                    progress.missed.push(format!("{} by {}", mutant.name, checker.name));
                     "**no**".to_owned()
                 }
                 other => bail!("{} failed on mutant {} ({other:?}):\n{output}", checker.name, mutant.name),
             };
+            progress.checks += 1;
             let name = mutant.name;
             let rule = mutant.rule;
             let seconds = start.elapsed().as_secs();
@@ -100,8 +121,6 @@ fn run_group(workspace: &WorkspaceCopy, (mutants, checkers): &Group, names: &[&s
         }
         fs::write(&path, original)?;
     }
-    ensure!(missed.is_empty(), "mutants: not detected: {}", missed.join(", "));
-    println!("mutants: each of {} detected by each of {} checkers", mutants.len(), checkers.len());
     Ok(())
 }
 
