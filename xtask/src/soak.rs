@@ -2,7 +2,8 @@
 //!
 //! Every step runs even if an earlier one failed. Its result is appended to [`RESULTS`], from which the book's table is
 //! generated. A later run skips the steps that have passed, so the soak can be done in parts and on several machines. A new
-//! soak begins when that file is deleted. No step should take over an hour on two cores.
+//! soak begins when that file is deleted. No step should take over an hour on two cores, except `failovers`, which
+//! must keep one cluster to show that nothing grows.
 
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
