@@ -475,7 +475,7 @@ impl ModelState {
     pub(super) fn check_holder(&mut self, host: usize) {
         let free_generation = first_generation(self.arbiter.latest_claim(VM_NAME));
         let holder = self.holder(host);
-        // A real process also names the holder that it has read as its predecessor, whoever that is.
+        // Like a real process, it names the holder that it has read as its predecessor.
         let primary = self.newest.map(|(_, newest_holder)| newest_holder);
         let host_state = &mut self.hosts[host];
         let ProcessState::Starting { claimed_generation, .. } = &mut host_state.process else { return };
