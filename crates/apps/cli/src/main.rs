@@ -321,9 +321,12 @@ fn main() -> ExitCode {
         }
     }));
     let mut parser = command();
-    parser.build();
-    let args = docker_commands::remove_container_prefix(&parser, std::env::args_os().collect());
-    let args = container::end_flags_after_image(&parser, args);
+    let mut args = docker_commands::remove_container_prefix(&parser, std::env::args_os().collect());
+    // Building every subcommand takes a quarter of the time of a short command, and only `run` needs it.
+    if args.iter().any(|arg| arg == "run") {
+        parser.build();
+        args = container::end_flags_after_image(&parser, args);
+    }
     let matches = match parser.try_get_matches_from(args) {
         Ok(matches) => matches,
         Err(error) if !error.use_stderr() || error.kind() == DisplayHelpOnMissingArgumentOrSubcommand => error.exit(),
