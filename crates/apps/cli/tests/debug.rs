@@ -15,6 +15,12 @@ fn record(dir: &Path) -> String {
 /// An instruction count at which the guest's CPU load is running.
 const START_ICOUNT: u64 = 3_000_000;
 
+/// The size of the buffer that the guest's CPU load writes again and again: `BLOCK` in `guests/tiny/tiny.h`.
+const LOAD_BYTES: u64 = 4096;
+
+/// Returns the address of a word in the load's buffer.
+///
+/// A word outside it, such as the count of timer interrupts, changes too rarely, and only in some recordings.
 fn find_changing_word(dir: &Path, log: &str) -> u64 {
     let machines = [START_ICOUNT, START_ICOUNT + 1_000_000].map(|until| {
         let path = dir.join(until.to_string());
@@ -26,8 +32,11 @@ fn find_changing_word(dir: &Path, log: &str) -> u64 {
         builder.finish().expect("restore the machine")
     });
     let word = |machine: &RiscvMachine, at: u64| machine.ram().read_u64(GuestAddr(at)).expect("the address is in RAM");
+    let has_changed = |at: u64| word(&machines[0], at) != word(&machines[1], at);
     let mut candidates = (0x8020_0000u64..0x8040_0000).step_by(8);
-    candidates.find(|at| word(&machines[0], *at) != word(&machines[1], *at)).expect("find a word that changes")
+    let start = candidates.find(|&start| (start..start + LOAD_BYTES).step_by(8).all(has_changed));
+    // The changed range can begin with a variable that precedes the buffer.
+    start.expect("find the load's buffer") + LOAD_BYTES / 4
 }
 
 #[test]

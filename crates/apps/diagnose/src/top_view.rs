@@ -277,7 +277,7 @@ mod tests {
         );
         let new = vec![process(1, 90 * second, 10, "init"), process(7, 2 * second, 900, "redis")];
         let mut sample = sample(102, new);
-        sample.at += Duration::from_secs(2);
+        sample.at = screen.sample.at + Duration::from_secs(2);
         screen.update(Ok(sample));
         let lines = render(&screen);
         assert!(line_index(&lines, "redis") < line_index(&lines, "init"));

@@ -158,6 +158,8 @@ fn edits_of_mounted_files_arrive_before_and_after_a_failover() {
     run("exec app cp /seed/file /etc/writable.conf");
     run("restart app");
     assert_eq!(read_all(), "4from the image4");
-    user.fail_on(&cluster, 0, "apply --name app -- cat /absent", "app has printed: cat: /absent");
+    // The earlier `0s` is still in the specification. With it, the change can count as done before `cat` exits.
+    let failing_change = "apply --name app --min-healthy-time 5s -- cat /absent";
+    user.fail_on(&cluster, 0, failing_change, "app has printed: cat: /absent");
     user.fail_on(&cluster, 0, "run -d -v /var/run/docker.sock:/var/run/docker.sock shell", "container engine");
 }

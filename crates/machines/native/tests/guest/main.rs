@@ -206,6 +206,10 @@ fn scheduled_inputs_act_like_applied_ones(_: &str, directory: &Path) {
                 expected.extend(bytes);
             }
         }
+        // On a busy host, a run can return before its worker has responded. No input may be applied then.
+        if primary.is_in_long_step() {
+            continue;
+        }
         let rate = ClockRate::default();
         let input = match stop {
             StopReason::Halted => break,
