@@ -252,6 +252,7 @@ fn spawn_with_stderr(
     Process { child: command.spawn().expect("the program starts"), log }
 }
 
+/// Polls `ready` until it returns a value. Panics after [`TIMEOUT`].
 #[track_caller]
 pub fn eventually<T>(description: &str, mut ready: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
@@ -260,7 +261,8 @@ pub fn eventually<T>(description: &str, mut ready: impl FnMut() -> Option<T>) ->
             return value;
         }
         assert!(start.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?} waiting until {description}");
-        std::thread::sleep(Duration::from_millis(5));
+        // A poll may start a process. At a fixed short interval, that takes a core from the processes under test.
+        std::thread::sleep((start.elapsed() / 8).clamp(ms(5), ms(200)));
     }
 }
 
