@@ -31,7 +31,7 @@ pub struct LastPrimary {
 impl Chaos<'_> {
     /// Slows down a host's link or its disk, by far less than any timeout. [`Self::repair`] ends that.
     pub(super) fn slow_down(&mut self, host: usize) -> Result<()> {
-        if self.choose(2) == 0 {
+        if self.uses_disk_hooks && self.choose(2) == 0 {
             tracing::info!("  its disk is slow");
             return self.deployment.set_disk_speed(host, DiskSpeed::Slow);
         }

@@ -46,6 +46,9 @@ pub struct ChaosArgs {
     /// Inject only these faults [default: all that apply, in a new random order each time]
     #[arg(long, value_delimiter = ',')]
     faults: Vec<Fault>,
+    /// Inject all faults that apply, except these. Without hung-disk, no disk is slowed down either
+    #[arg(long, value_delimiter = ',', conflicts_with = "faults")]
+    except: Vec<Fault>,
     /// The cluster's store
     #[arg(long, value_enum, default_value_t = StoreChoice::Etcd)]
     store: StoreChoice,
@@ -85,6 +88,8 @@ struct Chaos<'a> {
     deployment: &'a Deployment,
     /// The link of each host for replicas.
     links: Vec<Link>,
+    /// Whether the binary is known to have the hooks that hang a disk or slow it down.
+    uses_disk_hooks: bool,
     random: Rng,
     /// The number of the current round, from 1.
     round: u64,
@@ -94,21 +99,28 @@ struct Chaos<'a> {
 /// Returns whether every check passed.
 pub fn run(args: &ChaosArgs) -> Result<bool> {
     let faults = select_faults(args)?;
-    ensure_fault_hooks()?;
+    let uses_disk_hooks = faults.contains(&Fault::HungDisk);
+    if uses_disk_hooks {
+        ensure_fault_hooks()?;
+    }
     run_experiment(args.seed, |mut random| {
         Deployment::run(plan(args)?, |deployment| {
             let mut links = Vec::new();
             for host in deployment.replica_hosts() {
                 links.push(Link::create(deployment.network.clone(), host, random.below(1 << 32))?);
             }
-            Chaos { args, deployment, links, random, round: 0, statistics: Statistics::default() }.run(&faults)
+            let statistics = Statistics::default();
+            Chaos { args, deployment, links, uses_disk_hooks, random, round: 0, statistics }.run(&faults)
         })
     })
 }
 
 fn select_faults(args: &ChaosArgs) -> Result<Vec<Fault>> {
     if args.faults.is_empty() {
-        return Ok(Fault::value_variants().iter().copied().filter(|fault| fault.applies_to(args)).collect());
+        let mut faults = Fault::value_variants().to_vec();
+        faults.retain(|fault| fault.applies_to(args) && !args.except.contains(fault));
+        ensure!(!faults.is_empty(), "cannot inject faults: --except leaves none");
+        return Ok(faults);
     }
     for fault in &args.faults {
         ensure!(
@@ -119,13 +131,14 @@ fn select_faults(args: &ChaosArgs) -> Result<Vec<Fault>> {
     Ok(args.faults.clone())
 }
 
-/// A binary without the hooks ignores the control files, so rounds with a slow or hung disk would test nothing.
+/// A binary without the hooks ignores the control files, so rounds with a hung disk would test nothing.
 fn ensure_fault_hooks() -> Result<()> {
     let path = pollux_demo::processes::binary()?;
     let status = std::process::Command::new("grep").args(["-qF", pollux_storage::fault::ENV_VAR]).arg(&path).status();
     ensure!(
         status.context("cannot run grep")?.success(),
-        "cannot inject faults: {} has no fault hooks\nhint: cargo build --release --features fault-injection",
+        "cannot inject hung-disk: {} has no fault hooks\n\
+         hint: cargo build --release --features fault-injection, or pass --except hung-disk",
         path.display()
     );
     Ok(())
