@@ -1,14 +1,16 @@
-//! `cargo xtask ci`: runs the checks, the fastest first. It stops at the first failure, and prints the
-//! command that resumes there.
+//! `cargo xtask ci`: runs the checks. It stops at the first failure, and prints the command that resumes there.
 //!
 //! `cargo xtask ci` runs the steps for a commit, and `cargo xtask ci full` runs all of them. `.ci/run`
 //! installs the tools and runs the latter. No step is skipped: one that lacks a tool or root fails. Longer
 //! checks are in `soak`.
+//!
+//! The steps that use the release build mostly wait, so they come first, while the debug builds run in the background.
+//! Those lock `target/debug`. A step before `lints` must therefore not build there, and not run `cargo xtask`.
 
 use anyhow::{Context, Result, bail, ensure};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 /// What a step runs.
@@ -19,6 +21,9 @@ enum Action {
     Shell(&'static str),
     /// Like `Shell`. The `test result` lines are printed again at the end of the run.
     Tests(&'static str),
+    /// Shell commands that run one after another beside the later steps, on CPU time that those leave. Their output
+    /// and their failures are ignored, so a later step must repeat each of them.
+    Background(&'static [&'static str]),
 }
 
 struct Step {
@@ -38,12 +43,11 @@ const fn full(name: &'static str, description: &'static str, action: Action) -> 
     Step { name, description, before_commit: false, action }
 }
 
-const STEPS: [Step; 22] = [
+const STEPS: [Step; 23] = [
     before_commit("format", "format", Action::Shell("cargo fmt --all --check")),
-    before_commit("lints", "lints", Action::Shell("cargo clippy --workspace --all-targets -- -D warnings")),
     before_commit("tidy", "project rules", Action::Function(crate::tidy::run)),
     before_commit("guests", "guest binaries match their sources", Action::Function(crate::guests::run)),
-    before_commit("pure", "the pure crates compile without a standard library", Action::Function(crate::pure::run)),
+    full("prebuild", "start the debug builds in the background", Action::Background(&DEBUG_BUILDS)),
     full(
         "deny",
         "licences, bans and sources of the dependencies",
@@ -52,26 +56,20 @@ const STEPS: [Step; 22] = [
     full("workflows", "the hosted workflows are valid", Action::Shell(".ci/tool actionlint")),
     full("book", "the documentation builds, and its links work", Action::Function(book)),
     full("isa", "the bare-metal tests pass on QEMU", Action::Shell("sh guests/isa-tests/run-qemu.sh")),
-    full(
-        "fuzz",
-        "the fuzz targets compile",
-        Action::Shell("cargo check --manifest-path fuzz/Cargo.toml --target-dir target"),
-    ),
+    full("release", "the release binary builds and has no fault hooks", Action::Shell(RELEASE)),
+    full("package", "the packages build, and lintian and Helm find no error", Action::Function(package)),
+    full("kubernetes", "installation, power-offs and partitions on real nodes", Action::Shell(".ci/rig test 1 2 4")),
+    full("demo", "the README's demo: native redis", Action::Shell("cargo run --release -- demo --no-fallback")),
+    full("demo-vm", "the demo with a Debian VM", Action::Shell("cargo run --release -- demo --vm --no-fallback")),
+    full("guides", "the commands of the tutorial and the how-to guides", Action::Function(guides)),
+    before_commit("lints", "lints", Action::Shell(LINTS)),
+    before_commit("pure", "the pure crates compile without a standard library", Action::Function(crate::pure::run)),
+    full("fuzz", "the fuzz targets compile", Action::Shell(FUZZ)),
     before_commit("tests", "the workspace tests, as the README runs them", Action::Tests("cargo test --workspace")),
     full(
         "ignored",
         "tests that need tools, root or Debian packages",
         Action::Shell("cargo test --workspace --tests -- --ignored --skip soak"),
-    ),
-    full("release", "the release binary builds and has no fault hooks", Action::Shell(RELEASE)),
-    full("package", "the packages build, and lintian and Helm find no error", Action::Shell(PACKAGE)),
-    full("kubernetes", "installation, power-offs and partitions on real nodes", Action::Shell(".ci/rig test 1 2 4")),
-    full("demo", "the README's demo: native redis", Action::Shell("cargo run --release -- demo --no-fallback")),
-    full("demo-vm", "the demo with a Debian VM", Action::Shell("cargo run --release -- demo --vm --no-fallback")),
-    full(
-        "guides",
-        "the commands of the tutorial and the how-to guides",
-        Action::Shell("cargo build --release; cargo xtask follow"),
     ),
     full("seeds", "100 fresh seeds of the simulator", Action::Shell(SEEDS)),
     full("chaos", "random faults in a cluster, from a fresh seed: native, VM, each store", Action::Shell(CHAOS)),
@@ -79,29 +77,38 @@ const STEPS: [Step; 22] = [
     full("left", "no process is left running", Action::Shell(LEFTOVER_PROCESSES)),
 ];
 
+const LINTS: &str = "cargo clippy --workspace --all-targets -- -D warnings";
+
+const FUZZ: &str = "cargo check --manifest-path fuzz/Cargo.toml --target-dir target";
+
+/// The upgrade test among the ignored tests repeats the last one.
+const DEBUG_BUILDS: [&str; 4] = ["cargo test --workspace --no-run", LINTS, FUZZ, ".ci/base-build"];
+
 const RELEASE: &str = "
     cargo build --release
     hooks=$(grep -aoE 'POLLUX_[A-Z]+_FAULT' target/release/pollux || true)
     [ -z \"$hooks\" ] || { echo \"the release binary contains fault hooks: $hooks\"; exit 1; }";
 
-const PACKAGE: &str = "
-    cargo xtask package
+const PACKAGE_LINTS: &str = "
     lintian --fail-on error target/package/*.deb
     . .ci/kubernetes.sh
     helm lint --kube-version 1.34.0 target/package/*-chart.tgz";
 
+/// This step and the next two use the `pollux-lab` that `tests` has built. `.ci/lab` would compile for minutes.
 const SEEDS: &str = "
     from=$(( $(od -An -N4 -tu4 /dev/urandom) % 1073741824 ))
-    echo \"repeat with: pollux-lab simulate --seeds 100 --from $from\"
-    .ci/lab simulate --seeds 100 --from \"$from\"";
+    echo \"repeat with: .ci/lab simulate --seeds 100 --from $from\"
+    target/debug/pollux-lab simulate --seeds 100 --from \"$from\"";
 
-/// Each run prints its seed. A short run has as many faults as start within its time, and at least one.
+/// Each run prints its seed. A short run has as many faults as start within its time, and at least one. The release
+/// binary has no hook that hangs a disk.
 const CHAOS: &str = "
-    .ci/lab chaos --minutes 0.7
-    .ci/lab chaos --minutes 0.2 --store witness --workloads redis-vm
-    .ci/lab chaos --minutes 0.2 --store directory --workloads redis --backups 2";
+    chaos='target/debug/pollux-lab --pollux target/release/pollux chaos --except hung-disk'
+    $chaos --minutes 0.7
+    $chaos --minutes 0.2 --store witness --workloads redis-vm
+    $chaos --minutes 0.2 --store directory --workloads redis --backups 2";
 
-const CLUSTER: &str = ".ci/lab cluster double --rounds 2";
+const CLUSTER: &str = "target/debug/pollux-lab --pollux target/release/pollux cluster double --rounds 2";
 
 const BOOK: &str = "
     .ci/tool mdbook build docs
@@ -123,18 +130,21 @@ pub(crate) fn run(root: &Path, all: bool, from: Option<&str>) -> Result<()> {
     };
     let start = Instant::now();
     let mut summaries = Vec::new();
+    let mut jobs = Vec::new();
     for step in STEPS[first..].iter().filter(|step| all || step.before_commit) {
         println!("\n=== {}: {} ({} s)", step.name, step.description, start.elapsed().as_secs());
-        let resume_command = match step.action {
-            Action::Function(_) => format!("cargo xtask {}", step.name),
-            Action::Shell(_) | Action::Tests(_) => format!("cargo xtask ci full --from {}", step.name),
-        };
-        match step.action {
+        let result = match step.action {
             Action::Function(function) => function(root),
             Action::Shell(script) => shell(root, script, None),
             Action::Tests(script) => shell(root, script, Some(&mut summaries)),
-        }
-        .with_context(|| format!("step {} has failed\nhint: `{resume_command}` resumes there", step.name))?;
+            Action::Background(commands) => {
+                jobs.push(BackgroundJob::start(root, commands)?);
+                Ok(())
+            }
+        };
+        let command = if all { "cargo xtask ci full" } else { "cargo xtask ci" };
+        let name = step.name;
+        result.with_context(|| format!("step {name} has failed\nhint: `{command} --from {name}` resumes there"))?;
     }
     println!("\n=== done ({} s)", start.elapsed().as_secs());
     for line in summaries {
@@ -148,10 +158,44 @@ pub(crate) fn book(root: &Path) -> Result<()> {
     shell(root, BOOK, None)
 }
 
+fn package(root: &Path) -> Result<()> {
+    crate::package::run(root)?;
+    shell(root, PACKAGE_LINTS, None)
+}
+
+fn guides(root: &Path) -> Result<()> {
+    shell(root, "cargo build --release", None)?;
+    crate::follow::run(root, &[])
+}
+
+/// A shell in its own session, with the lowest CPU priority. Dropping it kills the shell's process group.
+struct BackgroundJob(Child);
+
+impl BackgroundJob {
+    fn start(root: &Path, commands: &[&str]) -> Result<Self> {
+        // With autogroups, a scheduling policy has no effect on other sessions, such as those of the daemons under
+        // test. See sched(7).
+        let script = format!("echo 19 > /proc/self/autogroup\n{}", commands.join("\n"));
+        let mut command = Command::new("setsid");
+        command.args(["chrt", "--idle", "0", "sh", "-c", &script]).current_dir(root);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        Ok(Self(command.spawn().context("cannot run setsid")?))
+    }
+}
+
+impl Drop for BackgroundJob {
+    fn drop(&mut self) {
+        let script = format!("kill -s KILL -- -{}", self.0.id());
+        _ = Command::new("sh").args(["-c", &script]).stderr(Stdio::null()).status();
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
+}
+
 /// Prints the steps.
 pub(crate) fn list() {
     for step in &STEPS {
-        println!("{:8} {:5} {}", step.name, if step.before_commit { "" } else { "full" }, step.description);
+        println!("{:10} {:5} {}", step.name, if step.before_commit { "" } else { "full" }, step.description);
     }
 }
 
@@ -207,6 +251,21 @@ mod tests {
             .expect("copy the output");
         assert_eq!(printed, b"one\ntest result: ok. 3 passed\ntwo");
         assert_eq!(summaries, ["test result: ok. 3 passed"]);
+    }
+
+    #[test]
+    fn background_job_goes_on_after_a_failure_and_ends_with_its_children() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let root = directory.path();
+        shell(root, "mkfifo pipe", None).expect("create the FIFO");
+        let commands = ["false", "(chrt --pid $$; exec sleep 1000) > pipe", "true"];
+        let job = BackgroundJob::start(root, &commands).expect("start the job");
+        let mut lines = BufReader::new(std::fs::File::open(root.join("pipe")).expect("open the FIFO")).lines();
+        let policy = lines.next().expect("the job writes a line").expect("read the line");
+        assert!(policy.ends_with("SCHED_IDLE"), "{policy}");
+        drop(job);
+        // The FIFO ends only when `sleep` has exited.
+        assert!(lines.all(|line| line.is_ok()));
     }
 
     #[test]
