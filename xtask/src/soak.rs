@@ -28,7 +28,8 @@ const STEPS: &[Step] = &[
         "tests",
         "python3 -m venv target/python; . target/python/bin/activate; pip install 'schemathesis==4.*'; \
          .ci/tool gitea --version; PATH=$PATH:${XDG_CACHE_HOME:-$HOME/.cache}/pollux/gitea/bin; \
-         cargo test --workspace --tests --no-fail-fast -- --ignored --test-threads 1 --skip soak_idle --skip matrix:: soak",
+         cargo test --workspace --tests --no-fail-fast -- --ignored --test-threads 1 --skip soak_idle --skip matrix:: \
+         --skip debian:: soak",
     ),
     ("matrix", "cargo test -p pollux --test all matrix::soak -- --ignored --test-threads 1"),
     ("idle", "POLLUX_TEST_TIME_SCALE=400 cargo test -p pollux --test all -- --ignored --nocapture soak_idle"),

@@ -82,7 +82,7 @@ fn boot_twice(vm: &mut Vm) {
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn debian_reboots() {
+fn soak_debian_reboots() {
     let image = image();
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let disk = fresh_disk(image, dir.path().join("disk.img"));
@@ -110,7 +110,7 @@ fn debian_stays_protected_through_a_reboot() {
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn kernel_panic_follows_the_on_panic_setting() {
+fn soak_kernel_panic_follows_the_on_panic_setting() {
     let image = image();
     for on_panic in ["stop", "restart"] {
         let dir = tempfile::tempdir().expect("create a temporary directory");
@@ -132,19 +132,19 @@ fn kernel_panic_follows_the_on_panic_setting() {
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn debian_boots_with_one_hart() {
+fn soak_debian_boots_with_one_hart() {
     check_boot_and_power_off(&[]);
 }
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn debian_boots_with_four_harts() {
+fn soak_debian_boots_with_four_harts() {
     check_boot_and_power_off(&["--cpus", "4"]);
 }
 
 #[test]
 #[ignore = "needs a Debian image and OpenSBI"]
-fn unmodified_opensbi_boots_debian() {
+fn soak_unmodified_opensbi_boots_debian() {
     const FIRMWARE: &str = "/usr/lib/riscv64-linux-gnu/opensbi/generic/fw_dynamic.bin";
     pollux_testing::require!(FIRMWARE);
     check_boot_and_power_off(&["--bios", FIRMWARE]);
@@ -219,7 +219,7 @@ fn replay(args: &[&str]) -> (Option<i32>, serde_json::Value, String) {
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn recorded_boot_replays_and_then_fails_over() {
+fn soak_recorded_boot_replays_and_then_fails_over() {
     let image = image();
     let recorded = record_boot(image, &["--digest-interval", "50ms"]);
     let dir_path = recorded.dir.path();
@@ -434,7 +434,7 @@ fn cloud_disk(image: &pollux_image::Image, dir: &Path) -> PathBuf {
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn cloud_disk_is_imported_and_boots() {
+fn soak_cloud_disk_is_imported_and_boots() {
     let image = image();
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();

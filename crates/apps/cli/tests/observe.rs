@@ -398,7 +398,7 @@ fn check_intrusion_detectors(snapshot: &Path) {
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn detectors_find_intrusions_and_hangs() {
+fn soak_detectors_find_intrusions_and_hangs() {
     let image = image();
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();

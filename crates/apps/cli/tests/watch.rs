@@ -27,7 +27,7 @@ fn backup_flags(dir: &Path) -> Vec<String> {
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn watch_survives_failovers_and_replay_confirms_its_finding() {
+fn soak_watch_survives_failovers_and_replay_confirms_its_finding() {
     let image = image();
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();

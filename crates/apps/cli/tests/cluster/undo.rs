@@ -141,7 +141,7 @@ fn undo_dropped_table(Database { flags, port, connect, statements: [create, inse
 #[test]
 #[cfg(target_arch = "x86_64")]
 #[ignore = "needs psql and Debian packages"]
-fn dropped_table_of_native_postgresql_is_restored_after_two_failovers() {
+fn soak_dropped_table_of_native_postgresql_is_restored_after_two_failovers() {
     use crate::common::postgres::{SCRIPT, Session};
     pollux_testing::require!("psql");
     let root = crate::common::build_root("postgresql", &[]).display().to_string();

@@ -127,7 +127,7 @@ const IN_CI: [&str; 3] = ["postgres", "redis", "nginx"];
 
 #[test]
 #[ignore = "needs Debian packages and pgbench"]
-fn postgresql_redis_and_nginx_survive_a_failover() {
+fn soak_postgresql_redis_and_nginx_survive_a_failover() {
     for_each_service(|name| IN_CI.contains(&name), check_failover);
 }
 

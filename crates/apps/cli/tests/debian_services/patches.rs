@@ -86,7 +86,7 @@ fn check_root(test: &ServiceTest<'_>) -> String {
 
 #[test]
 #[ignore = "needs Debian packages and objdump"]
-fn only_instructions_are_patched() {
+fn soak_only_instructions_are_patched() {
     pollux_testing::require!("objdump");
     for_each_service(|name| name == "nginx", check_root);
 }

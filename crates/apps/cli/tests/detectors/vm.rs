@@ -61,7 +61,7 @@ fn panic_is_reported_on_both_replicas_before_a_restart() {
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn journal_backup_admits_its_age_and_reports_a_fatal_panic() {
+fn soak_journal_backup_admits_its_age_and_reports_a_fatal_panic() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let (mut vm, mut backup) = start_debian_pair(dir, &[], &[]);
