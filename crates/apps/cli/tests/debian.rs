@@ -1,5 +1,5 @@
 //! Unmodified Debian in a VM, with its kernel and its redis-server. The tests need apt and a few minutes, so
-//! they are ignored by default; CI runs them.
+//! they are ignored by default. CI runs four of them, and the soak tier all.
 
 use crate::common::guest::*;
 use crate::common::*;
