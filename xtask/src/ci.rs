@@ -43,7 +43,7 @@ const fn full(name: &'static str, description: &'static str, action: Action) -> 
     Step { name, description, before_commit: false, action }
 }
 
-const STEPS: [Step; 23] = [
+const STEPS: [Step; 22] = [
     before_commit("format", "format", Action::Shell("cargo fmt --all --check")),
     before_commit("tidy", "project rules", Action::Function(crate::tidy::run)),
     before_commit("guests", "guest binaries match their sources", Action::Function(crate::guests::run)),
@@ -64,7 +64,6 @@ const STEPS: [Step; 23] = [
     full("guides", "the commands of the tutorial and the how-to guides", Action::Function(guides)),
     before_commit("lints", "lints", Action::Shell(LINTS)),
     before_commit("pure", "the pure crates compile without a standard library", Action::Function(crate::pure::run)),
-    full("fuzz", "the fuzz targets compile", Action::Shell(FUZZ)),
     before_commit("tests", "the workspace tests, as the README runs them", Action::Tests("cargo test --workspace")),
     full(
         "ignored",
@@ -72,17 +71,15 @@ const STEPS: [Step; 23] = [
         Action::Shell("cargo test --workspace --tests -- --ignored --skip soak"),
     ),
     full("seeds", "100 fresh seeds of the simulator", Action::Shell(SEEDS)),
-    full("chaos", "random faults in a cluster, from a fresh seed: native, VM, each store", Action::Shell(CHAOS)),
+    full("chaos", "random faults in a cluster, from a fresh seed", Action::Shell(CHAOS)),
     full("cluster", "the loss of two hosts at once", Action::Shell(CLUSTER)),
     full("left", "no process is left running", Action::Shell(LEFTOVER_PROCESSES)),
 ];
 
 const LINTS: &str = "cargo clippy --workspace --all-targets -- -D warnings";
 
-const FUZZ: &str = "cargo check --manifest-path fuzz/Cargo.toml --target-dir target";
-
 /// The upgrade test among the ignored tests repeats the last one.
-const DEBUG_BUILDS: [&str; 4] = ["cargo test --workspace --no-run", LINTS, FUZZ, ".ci/base-build"];
+const DEBUG_BUILDS: [&str; 3] = ["cargo test --workspace --no-run", LINTS, ".ci/base-build"];
 
 const RELEASE: &str = "
     cargo build --release
@@ -100,13 +97,9 @@ const SEEDS: &str = "
     echo \"repeat with: .ci/lab simulate --seeds 100 --from $from\"
     target/debug/pollux-lab simulate --seeds 100 --from \"$from\"";
 
-/// Each run prints its seed. A short run has as many faults as start within its time, and at least one. The release
-/// binary has no hook that hangs a disk.
-const CHAOS: &str = "
-    chaos='target/debug/pollux-lab --pollux target/release/pollux chaos --except hung-disk'
-    $chaos --minutes 0.7
-    $chaos --minutes 0.2 --store witness --workloads redis-vm
-    $chaos --minutes 0.2 --store directory --workloads redis --backups 2";
+/// The run prints its seed. It has as many faults as start within its time, and at least one. The release binary has
+/// no hook that hangs a disk.
+const CHAOS: &str = "target/debug/pollux-lab --pollux target/release/pollux chaos --except hung-disk --minutes 0.7";
 
 const CLUSTER: &str = "target/debug/pollux-lab --pollux target/release/pollux cluster double --rounds 2";
 

@@ -1,5 +1,5 @@
 //! Unmodified Debian in a VM, with its kernel and its redis-server. The tests need apt and a few minutes, so
-//! they are ignored by default. CI runs four of them, and the soak tier all.
+//! they are ignored by default. CI runs three of them, and the soak tier all.
 
 use crate::common::guest::*;
 use crate::common::*;
@@ -41,7 +41,7 @@ fn debian_shuts_down_cleanly_on_the_power_button() {
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn copies_of_a_vm_have_their_own_entropy_and_the_current_time() {
+fn soak_copies_of_a_vm_have_their_own_entropy_and_the_current_time() {
     const IDLE: Duration = Duration::from_secs(3);
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();

@@ -140,7 +140,7 @@ impl GuestOutput {
 
 #[test]
 #[ignore = "needs a Debian image, gdb-multiarch and binutils"]
-fn observer_views_match_the_guest_tools() {
+fn soak_observer_views_match_the_guest_tools() {
     pollux_testing::require!("gdb-multiarch");
     let image = image();
     let dir = tempfile::tempdir().expect("create a temporary directory");

@@ -95,7 +95,7 @@ fn tasks_run_on_the_backup_and_their_loss_is_reported() {
 
 #[test]
 #[ignore = "needs a Debian image and a RISC-V cross compiler"]
-fn primary_runs_tasks_without_an_executing_backup() {
+fn soak_primary_runs_tasks_without_an_executing_backup() {
     pollux_testing::require!("make", "riscv64-linux-gnu-gcc");
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();

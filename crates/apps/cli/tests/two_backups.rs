@@ -226,7 +226,8 @@ fn check_backup_changes((mut group, mut service): (Group, Service)) {
 }
 
 #[test]
-fn native_workload_survives_any_two_kills() {
+#[ignore = "too slow for CI"]
+fn soak_native_workload_survives_any_two_kills() {
     check_double_kills(Group::native(), rounds(5));
 }
 
@@ -246,7 +247,8 @@ fn backups_of_a_native_workload_can_be_changed() {
 }
 
 #[test]
-fn every_strategy_works_with_two_backups() {
+#[ignore = "too slow for CI"]
+fn soak_every_strategy_works_with_two_backups() {
     for strategy in ["lockstep", "epoch", "epoch-original", "checkpoint", "journal", "remus"] {
         check_backup_changes(Group::vm(false, &["--strategy", strategy]));
     }

@@ -91,7 +91,7 @@ int main(void) { account.balance++; scribble(account.slots, 5); usleep(100000); 
 
 #[test]
 #[ignore = "needs a Debian image and gdb-multiarch"]
-fn gdb_finds_the_writers_of_kernel_and_user_memory() {
+fn soak_gdb_finds_the_writers_of_kernel_and_user_memory() {
     pollux_testing::require!("gdb-multiarch");
     let image = image();
     let dir = tempfile::tempdir().expect("create a temporary directory");

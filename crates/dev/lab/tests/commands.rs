@@ -41,7 +41,7 @@ fn chaos_rejects_a_binary_without_fault_hooks() {
 
 #[test]
 #[ignore = "needs a Debian image and the pollux binary (cargo build)"]
-fn built_in_benchmark_writes_reports() {
+fn soak_built_in_benchmark_writes_reports() {
     let image = pollux_demo::guest_files::DebianSource::default().build_with_redis().expect("build the Debian image");
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let out = directory.path().join("out");

@@ -110,7 +110,8 @@ fn failed_change_is_reverted_with_its_files_and_rollback_returns_on_request() {
 }
 
 #[test]
-fn workload_that_keeps_crashing_is_shown_as_that_while_it_runs() {
+#[ignore = "too slow for CI"]
+fn soak_workload_that_keeps_crashing_is_shown_as_that_while_it_runs() {
     let cluster = Cluster::start(2);
     let counter = Counter::start(&cluster, "");
     let error = refused(&cluster, 0, "--auto-revert false -e CRASH_AFTER=2");

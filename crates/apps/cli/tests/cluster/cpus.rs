@@ -140,7 +140,8 @@ fn check_join_of_a_busy_volume(file_mib: u32, bandwidth: &str) {
 }
 
 #[test]
-fn volume_that_is_written_faster_than_it_is_copied_gets_a_backup() {
+#[ignore = "too slow for CI"]
+fn soak_volume_that_is_written_faster_than_it_is_copied_gets_a_backup() {
     check_join_of_a_busy_volume(40, "32M");
 }
 

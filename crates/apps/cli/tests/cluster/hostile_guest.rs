@@ -91,7 +91,8 @@ fn measure(session: &mut Session, kind: &str, replicas: [u32; 2]) -> (String, [u
 }
 
 #[test]
-fn hostile_guest_stays_within_its_memory_and_has_no_capabilities() {
+#[ignore = "too slow for CI"]
+fn soak_hostile_guest_stays_within_its_memory_and_has_no_capabilities() {
     let cluster = Cluster::start(2);
     let root = path_in(cluster.directory(), "root");
     fs::create_dir(&root).unwrap();

@@ -7,7 +7,8 @@ use crate::common::{Signal, eventually, free_port};
 use std::time::Duration;
 
 #[test]
-fn twenty_workloads_keep_their_connections_when_a_host_fails() {
+#[ignore = "too slow for CI"]
+fn soak_twenty_workloads_keep_their_connections_when_a_host_fails() {
     let cluster = Cluster::start(3);
     let names = Vec::from_iter((0..20).map(|index| format!("small{index}")));
     let mut sessions = Vec::new();

@@ -115,7 +115,8 @@ fn restored_store_costs_no_write() {
 }
 
 #[test]
-fn workload_that_a_restored_store_lacks_is_registered_again() {
+#[ignore = "too slow for CI"]
+fn soak_workload_that_a_restored_store_lacks_is_registered_again() {
     for has_predecessor in [false, true] {
         let cluster = Cluster::start(3);
         if has_predecessor {

@@ -195,7 +195,8 @@ fn scheduled_snapshots(history: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn snapshots_are_pruned_and_a_gap_is_reported() {
+#[ignore = "too slow for CI"]
+fn soak_snapshots_are_pruned_and_a_gap_is_reported() {
     let cluster = Cluster::start(2);
     let (dir, address) = cluster.prepare_workload(MachineKind::Riscv, "workload");
     let [spec, history, first, second] = ["vm.toml", "history", "first", "second"].map(|name| path_in(&dir, name));

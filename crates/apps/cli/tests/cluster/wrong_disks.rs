@@ -60,7 +60,8 @@ fn verify(cluster: &Cluster) -> Option<String> {
 }
 
 #[test]
-fn damage_is_repaired_by_a_resync_and_by_the_scrub_or_else_reported() {
+#[ignore = "too slow for CI"]
+fn soak_damage_is_repaired_by_a_resync_and_by_the_scrub_or_else_reported() {
     let cluster = Cluster::start(2);
     let mut counter = start_with_files(&cluster);
     let [primary, backup] = cluster.wait_for_primary_and_backup();

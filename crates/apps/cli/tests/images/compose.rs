@@ -136,7 +136,8 @@ configs: { message: { content: hello } }
 const BUILDER: &str = "#!/bin/sh\necho \"$@\" >> builder.log\n[ $1 = build ] || cp shell.tar $3\n";
 
 #[test]
-fn services_share_a_directory_and_get_edits_and_new_volumes_before_and_after_a_failover() {
+#[ignore = "too slow for CI"]
+fn soak_services_share_a_directory_and_get_edits_and_new_volumes_before_and_after_a_failover() {
     let cluster = Cluster::start(3);
     let mut user = User::new();
     import_shell(&user);
@@ -205,7 +206,7 @@ fn services_share_a_directory_and_get_edits_and_new_volumes_before_and_after_a_f
 
 #[test]
 #[ignore = "needs root, iproute2, curl and Debian packages"]
-fn web_application_loses_no_request_and_no_row_when_each_host_is_powered_off() {
+fn soak_web_application_loses_no_request_and_no_row_when_each_host_is_powered_off() {
     pollux_testing::require!(root, "ip", "curl");
     let user = User::new();
     let network = bridged_network("shop");
@@ -271,7 +272,8 @@ fn web_application_loses_no_request_and_no_row_when_each_host_is_powered_off() {
 }
 
 #[test]
-fn service_keeps_its_data_when_others_join_it_and_when_it_is_renamed() {
+#[ignore = "too slow for CI"]
+fn soak_service_keeps_its_data_when_others_join_it_and_when_it_is_renamed() {
     let cluster = Cluster::start(2);
     let user = User::new();
     import_shell(&user);

@@ -38,7 +38,8 @@ fn wait_for_copies(cluster: &Cluster, host: usize, name: &str) -> Vec<usize> {
 }
 
 #[test]
-fn named_volume_outlives_its_workloads_and_their_hosts() {
+#[ignore = "too slow for CI"]
+fn soak_named_volume_outlives_its_workloads_and_their_hosts() {
     let cluster = Cluster::start(3);
     let user = User::new();
     import_shell(&user);
@@ -104,7 +105,8 @@ fn named_volume_outlives_its_workloads_and_their_hosts() {
 }
 
 #[test]
-fn volume_survives_the_host_of_a_workload_that_has_not_used_it_yet() {
+#[ignore = "too slow for CI"]
+fn soak_volume_survives_the_host_of_a_workload_that_has_not_used_it_yet() {
     let cluster = Cluster::start(2);
     let user = User::new();
     import_shell(&user);

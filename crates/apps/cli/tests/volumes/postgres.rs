@@ -161,7 +161,7 @@ fn survives(mib: u64, power_losses: u64, failovers: usize) {
 
 #[test]
 #[ignore = "needs psql and Debian packages"]
-fn postgresql_survives_power_losses_and_a_failover() {
+fn soak_postgresql_survives_power_losses_and_a_failover() {
     survives(160, 2, 1);
 }
 

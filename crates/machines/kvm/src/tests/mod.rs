@@ -12,7 +12,7 @@ macro_rules! cases {
 
 #[test]
 #[ignore = "needs KVM or QEMU"]
-fn guest_state_survives_failovers() {
+fn soak_guest_state_survives_failovers() {
     std::sync::LazyLock::force(&guest::KERNEL);
     let cases = cases![
         pitfalls::port_and_mmio_accesses_happen_once,
