@@ -19,6 +19,8 @@ const RESULTS: &str = "docs/data/soak.json";
 /// The name of a step and its shell command, in which `$SEED` is the seed of the run.
 type Step = (&'static str, &'static str);
 
+/// The debug builds select the whole workspace. Another selection enables other features of the dependencies, so it
+/// would compile everything again.
 const STEPS: &[Step] = &[
     ("advisories", ".ci/tool cargo-deny check --hide-inclusion-graph advisories"),
     ("oldest-rust", ".ci/oldest-rust"),
@@ -31,13 +33,13 @@ const STEPS: &[Step] = &[
          cargo test --workspace --tests --no-fail-fast -- --ignored --test-threads 1 --skip soak_idle --skip matrix:: \
          --skip debian:: soak",
     ),
-    ("matrix", "cargo test -p pollux --test all matrix::soak -- --ignored --test-threads 1"),
-    ("idle", "POLLUX_TEST_TIME_SCALE=400 cargo test -p pollux --test all -- --ignored --nocapture soak_idle"),
+    ("matrix", "cargo test --workspace --test all matrix::soak -- --ignored --test-threads 1"),
+    ("idle", "POLLUX_TEST_TIME_SCALE=400 cargo test --workspace --test all -- --ignored --nocapture soak_idle"),
     (
         "faults",
-        "POLLUX_FAULT_SEED=$SEED POLLUX_FAULT_ROUNDS=50 cargo test -p pollux --test all faults:: -- --include-ignored",
+        "POLLUX_FAULT_SEED=$SEED POLLUX_FAULT_ROUNDS=50 cargo test --workspace --test all faults:: -- --include-ignored",
     ),
-    ("debian", "POLLUX_FAULT_ROUNDS=10 cargo test -p pollux --test all debian:: -- --ignored"),
+    ("debian", "POLLUX_FAULT_ROUNDS=10 cargo test --workspace --test all debian:: -- --ignored"),
     ("package", "cargo xtask package; tests/package/check.sh"),
     ("kubernetes", "cargo xtask package image; .ci/rig test; .ci/rig power-offs 50"),
     ("seeds-1", ".ci/lab simulate --seeds 50000 --from $SEED"),
@@ -74,12 +76,12 @@ const STEPS: &[Step] = &[
     ("papers", ".ci/lab papers --quick --out target/papers"),
     ("bench-native", ".ci/lab bench native --out target/bench"),
     ("bench-reprotect", ".ci/lab bench reprotect --out target/bench"),
-    ("suite-stress", "cargo build -p pollux; tests/suites/run.py stress"),
-    ("suite-stress-cpus", "cargo build -p pollux; tests/suites/run.py stress --cpus 2"),
-    ("suite-go", "cargo build -p pollux; tests/suites/run.py go"),
-    ("suite-redis", "cargo build -p pollux; tests/suites/run.py redis"),
-    ("suite-postgres", "cargo build -p pollux; tests/suites/run.py postgres"),
-    ("suite-python", "cargo build -p pollux; tests/suites/run.py python"),
+    ("suite-stress", "cargo test --workspace --no-run; tests/suites/run.py stress"),
+    ("suite-stress-cpus", "cargo test --workspace --no-run; tests/suites/run.py stress --cpus 2"),
+    ("suite-go", "cargo test --workspace --no-run; tests/suites/run.py go"),
+    ("suite-redis", "cargo test --workspace --no-run; tests/suites/run.py redis"),
+    ("suite-postgres", "cargo test --workspace --no-run; tests/suites/run.py postgres"),
+    ("suite-python", "cargo test --workspace --no-run; tests/suites/run.py python"),
 ];
 
 /// The result of one step, as it appears in the data file.
