@@ -117,11 +117,12 @@ impl ClusterView {
             Some(_) => format!("read `pollux logs --previous {name}`; `pollux rollback {name}` undoes the last change"),
             None => format!("read `pollux logs --previous {name}`"),
         };
-        new_diagnosis(
-            State::CrashLoop,
-            format!("{} runs in a row have failed; the last time, {}", workload.crashes, last.map_or("", |own| own)),
-            hint,
-        )
+        let last = last.map_or("", String::as_str);
+        let mut cause = format!("{} runs in a row have failed; the last time, {last}", workload.crashes);
+        if diagnosis.state == State::Restarting && self.primary(name).is_none() {
+            cause += &format!("; it starts again after {:?}", restart_delay(workload));
+        }
+        new_diagnosis(State::CrashLoop, cause, hint)
     }
 
     /// Diagnoses a workload that should not run and has no primary.

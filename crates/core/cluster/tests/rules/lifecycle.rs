@@ -138,6 +138,23 @@ fn crash_loop_lasts_until_a_long_run() {
 }
 
 #[test]
+fn crash_loop_names_the_delay_of_a_pending_restart() {
+    let mut cluster = protected_cluster();
+    for _ in 0..4 {
+        exit(&mut cluster, 1);
+        assert!(runs_again(&mut cluster));
+    }
+    exit(&mut cluster, 1);
+    cluster.run_for(2);
+    let diagnosis = cluster.diagnose("vm");
+    assert_eq!(diagnosis.state, State::CrashLoop);
+    assert!(diagnosis.cause.ends_with("it starts again after 4s"), "{}", diagnosis.cause);
+    assert!(runs_again(&mut cluster));
+    cluster.run_for(2);
+    assert!(!cluster.diagnose("vm").cause.contains("starts again"));
+}
+
+#[test]
 fn each_fault_makes_the_workload_degraded() {
     type Fault = fn(&mut SimCluster);
     let faults: [(Fault, &str); 7] = [
