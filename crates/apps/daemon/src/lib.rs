@@ -48,9 +48,11 @@ pub use store::replica_id::{HostNameError, check_host_name};
 
 use host::{cleanup, images, members};
 use pollux_api::{Error, ErrorCode};
+use pollux_arbiter::Arbiter;
 use pollux_cluster::{Host, HostName};
 use reconcile::Daemon;
 use reconcile::heartbeats::Heartbeats;
+use reconcile::report::Written;
 use reconcile::volume_upkeep::VolumeUpkeep;
 use reconcile::watch;
 use requests::handler::Handler;
@@ -87,7 +89,7 @@ pub fn replace_host(config: &Config, key: &str, mut store: impl Store) -> Result
     let host = Host { name, address, rack, key: key.into(), ..Host::default() };
     match records::register_host(&mut store, &host) {
         Err(error) if error.code == ErrorCode::AlreadyExists => {
-            records::modify_host(&mut store, &host.name, |old| old.clone_from(&host))
+            records::modify_host(&mut store, &host.name, |old| old.replace(host.clone()))
         }
         result => result,
     }
@@ -98,8 +100,10 @@ pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: T
     let key = dir.record_key()?;
     let store = Authenticated::new(store, key);
     // A host that was removed while this daemon was down must lose its access before any connection is accepted.
-    let trust =
-        |hosts: Vec<Host>| members::trust_hosts(&dir.trust(), &hosts).map_err(|error| Error::from_chain(&error));
+    let written = Written::load(&dir, store.id().to_string());
+    let trust = |stored: Vec<Host>| {
+        members::trust_hosts(&dir.trust(), &written.correct_hosts(&stored)).map_err(|error| Error::from_chain(&error))
+    };
     if let Err(error) = records::hosts(&mut store.clone()).and_then(trust) {
         tracing::warn!(%error, "cannot read the list of members");
     }

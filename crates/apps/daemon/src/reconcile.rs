@@ -10,7 +10,7 @@ mod findings;
 pub(crate) mod health;
 pub(crate) mod heartbeats;
 mod local;
-mod report;
+pub(crate) mod report;
 mod steps;
 mod volume_exchange;
 pub(crate) mod volume_upkeep;
@@ -257,6 +257,8 @@ impl<S: Store> Daemon<S> {
             self.reconciler = Reconciler::new(self.config.name.clone());
             self.claims.clear();
         }
+        // Whoever has replaced a record may have done so again since the repair.
+        self.records.hosts = self.written.correct_hosts(&self.records.hosts);
         self.update_trust(&self.records.hosts.clone());
         self.heartbeats.set_members(&self.records.hosts);
         self.network.reconcile(&self.records, &self.alive);

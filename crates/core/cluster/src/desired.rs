@@ -48,6 +48,9 @@ pub struct Host {
     /// The host's public key.
     #[serde(default)]
     pub key: String,
+    /// How many keys this name has had before `key`, after rotations or as the name of other hosts.
+    #[serde(default)]
+    pub earlier_keys: u64,
     /// The host's failure domain. The replicas of a workload never share one.
     #[serde(default)]
     pub rack: Option<String>,
@@ -57,6 +60,26 @@ pub struct Host {
     /// Whether the host was removed from the cluster. The record remains, so that every host learns of the removal.
     #[serde(default)]
     pub is_removed: bool,
+}
+
+impl Host {
+    /// Replaces this record with `new`, and counts a change of the key.
+    pub fn replace(&mut self, new: Self) {
+        let is_new_key = new.key != self.key;
+        let earlier_keys = self.earlier_keys.saturating_add(u64::from(is_new_key));
+        *self = Self { earlier_keys, ..new };
+    }
+
+    /// Repeats a removal or a change of the key that `known` has and this record lacks. Both records have the same name.
+    pub fn restore_revocations(&mut self, known: &Self) {
+        assert_eq!(self.name, known.name);
+        if self.key == known.key {
+            self.earlier_keys = self.earlier_keys.max(known.earlier_keys);
+            self.is_removed |= known.is_removed;
+        } else if self.earlier_keys < known.earlier_keys {
+            self.clone_from(known);
+        }
+    }
 }
 
 /// The state that the operator has requested for a workload.
@@ -374,4 +397,30 @@ pub enum EventKind {
     FindingsCleared,
     HostDown,
     HostUp,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn host(key: &str) -> Host {
+        Host { key: key.into(), ..Host::default() }
+    }
+
+    #[test]
+    fn later_record_of_a_host_prevails_in_either_order() {
+        let mut record = host("first");
+        let mut history = vec![record.clone()];
+        for next in [host("rotated"), Host { is_removed: true, ..host("rotated") }, host("reinstalled")] {
+            record.replace(next);
+            history.push(record.clone());
+        }
+        for (stored_index, stored) in history.iter().enumerate() {
+            for (known_index, known) in history.iter().enumerate() {
+                let mut restored = stored.clone();
+                restored.restore_revocations(known);
+                assert_eq!(restored, history[stored_index.max(known_index)]);
+            }
+        }
+    }
 }

@@ -141,6 +141,41 @@ fn forged_and_replayed_records_command_nothing() {
 }
 
 #[test]
+fn replayed_record_does_not_bring_back_an_earlier_key() {
+    let cluster = Cluster::start(2);
+    let mut store = DirectoryStore::open(&cluster.directory().join("store")).expect("open the store");
+    let old_record = store.get("hosts/host2").expect("read the record").expect("the record exists").value;
+    // A daemon publishes a new key at its start. Otherwise it may take half a minute.
+    cluster.signal(1, Signal::KILL);
+    let rotation = cluster.run_ok(1, &["cluster", "trust", "rotate"]);
+    cluster.restart(1);
+    let keys = Vec::from_iter(rotation.split_whitespace().filter(|word| word.starts_with("ed25519:")));
+    let [old_key, new_key] = keys[..] else { panic!("{rotation}") };
+    let seen_hosts = cluster.directory().join("host1/store.json");
+    eventually("host1 has read the new key", || {
+        std::fs::read_to_string(&seen_hosts).ok().filter(|text| text.contains(new_key))
+    });
+    // Its owner would publish the new key again.
+    cluster.signal(1, Signal::KILL);
+    for restarts_daemon in [false, true] {
+        if restarts_daemon {
+            cluster.signal(0, Signal::KILL);
+        }
+        let current = store.get("hosts/host2").expect("read the record").expect("the record exists");
+        let outcome = store.replace(&current, &old_record).expect("replay the record");
+        assert!(matches!(outcome, pollux_arbiter::kv::WriteOutcome::Committed(_)));
+        if restarts_daemon {
+            cluster.restart(0);
+        }
+        eventually("host1 has written the record back", || {
+            let peers = cluster.run_ok(0, &["cluster", "trust", "show"]);
+            assert!(peers.contains(new_key) && !peers.contains(old_key), "{peers}");
+            store.get("hosts/host2").ok()?.filter(|now| now.value == current.value)
+        });
+    }
+}
+
+#[test]
 #[ignore = "needs etcd and openssl"]
 fn replicas_report_a_certificate_that_fails_and_load_a_new_one() {
     pollux_testing::require!("etcd", "openssl");

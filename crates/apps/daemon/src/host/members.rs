@@ -180,8 +180,7 @@ pub(crate) fn update_own_record(
     }
     records::modify_host(store, &local_record.name, |host| {
         if host.key == local_record.key {
-            host.key.clone_from(&key);
-            host.address = address.into();
+            host.replace(Host { key: key.clone(), address: address.into(), ..host.clone() });
         }
     })
 }
@@ -263,7 +262,7 @@ mod tests {
         let recorded = read_record(&mut store);
         update_own_record(&trust, "a:7877", &mut store, &recorded).expect("publish the rotated key");
         let recorded = read_record(&mut store);
-        assert_eq!(recorded, member("a", &trust));
+        assert_eq!(recorded, Host { earlier_keys: 1, ..member("a", &trust) });
         update_own_record(&other, "b:7877", &mut store, &recorded).expect("publish with another host's key");
         assert_eq!(read_record(&mut store), recorded);
     }

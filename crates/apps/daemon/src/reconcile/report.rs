@@ -47,6 +47,25 @@ impl Written {
         let own = written.filter(|written| written.store_id == store_id);
         own.map_or(Self { store_id, ..Self::default() }, |own| Self { saved_sequence: own.sequence, ..own })
     }
+
+    /// Returns the `stored` records of the hosts, sorted by name, with the members, removals and changes of keys that
+    /// this host has seen and they lack.
+    pub(crate) fn correct_hosts(&self, stored: &[Host]) -> Vec<Host> {
+        let mut hosts = stored.to_vec();
+        for known in &self.hosts {
+            match hosts.iter_mut().find(|host| host.name == known.name) {
+                Some(host) => host.restore_revocations(known),
+                None => hosts.push(known.clone()),
+            }
+        }
+        hosts.sort_by(|a, b| a.name.cmp(&b.name));
+        hosts
+    }
+
+    /// Returns the hosts that [`Self::correct_hosts`] adds or changes.
+    fn outdated_hosts(&self, stored: &[Host]) -> Vec<Host> {
+        self.correct_hosts(stored).into_iter().filter(|host| !stored.contains(host)).collect()
+    }
 }
 
 impl<S: Store> Daemon<S> {
@@ -219,17 +238,12 @@ impl<S: Store> Daemon<S> {
 
     /// Writes back the members that this host knows, and its gateway.
     fn repair_members(&mut self) -> Result<(), Error> {
-        for known in self.written.hosts.clone() {
+        for known in self.written.outdated_hosts(&self.records.hosts) {
             let key = format!("hosts/{}", known.name);
-            match self.records.hosts.iter().find(|host| host.name == known.name) {
-                None => {
-                    records::remove_if_forged(&mut self.store, &key)?;
-                    records::create(&mut self.store, &key, &known)?;
-                }
-                Some(stored) if known.is_removed && !stored.is_removed && stored.key == known.key => {
-                    records::modify_host(&mut self.store, &known.name, |host| host.is_removed = true)?;
-                }
-                Some(_) => {}
+            records::remove_if_forged(&mut self.store, &key)?;
+            let is_created = records::create(&mut self.store, &key, &known)?;
+            if !is_created {
+                records::modify_host(&mut self.store, &known.name, |host| host.restore_revocations(&known))?;
             }
         }
         self.repair_gateway()
@@ -246,11 +260,7 @@ impl<S: Store> Daemon<S> {
     /// store. Returns whether it has found one.
     pub(crate) fn repair_tampering(&mut self) -> Result<bool, Error> {
         let mut tampered = Vec::new();
-        let is_current = |known: &Host| {
-            let stored = self.records.hosts.iter().find(|host| host.name == known.name);
-            stored.is_some_and(|stored| stored.is_removed || !known.is_removed || stored.key != known.key)
-        };
-        if let Some(known) = self.written.hosts.iter().find(|known| !is_current(known)) {
+        if let Some(known) = self.written.outdated_hosts(&self.records.hosts).first() {
             tampered.push(known.name.0.clone());
             self.repair_members()?;
         }

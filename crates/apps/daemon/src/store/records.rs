@@ -471,7 +471,7 @@ pub(crate) fn register_host(store: &mut impl Store, host: &Host) -> Result<(), E
             )
             .hint(format!("choose another name, or run `pollux cluster remove {name}`")));
         }
-        *old = host.clone();
+        old.replace(host.clone());
         Ok(())
     })
 }
