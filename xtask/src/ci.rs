@@ -1,7 +1,7 @@
 //! `cargo xtask ci`: runs the checks. It stops at the first failure, and prints the command that resumes there.
 //!
 //! `cargo xtask ci` runs the steps for a commit, and `cargo xtask ci full` runs all of them. `.ci/run`
-//! installs the tools and runs the latter. No step is skipped: one that lacks a tool or root fails. Longer
+//! runs the latter as root. No step is skipped: one that lacks a tool or root fails. Longer
 //! checks are in `soak`.
 //!
 //! The steps that use the release build mostly wait, so they come first, while the debug builds run in the background.
@@ -43,11 +43,12 @@ const fn full(name: &'static str, description: &'static str, action: Action) -> 
     Step { name, description, before_commit: false, action }
 }
 
-const STEPS: [Step; 22] = [
+const STEPS: [Step; 23] = [
+    full("prebuild", "start the debug builds in the background", Action::Background(&DEBUG_BUILDS)),
+    full("tools", "install the programs that the other steps need", Action::Shell(TOOLS)),
     before_commit("format", "format", Action::Shell("cargo fmt --all --check")),
     before_commit("tidy", "project rules", Action::Function(crate::tidy::run)),
     before_commit("guests", "guest binaries match their sources", Action::Function(crate::guests::run)),
-    full("prebuild", "start the debug builds in the background", Action::Background(&DEBUG_BUILDS)),
     full(
         "deny",
         "licences, bans and sources of the dependencies",
@@ -65,16 +66,20 @@ const STEPS: [Step; 22] = [
     before_commit("lints", "lints", Action::Shell(LINTS)),
     before_commit("pure", "the pure crates compile without a standard library", Action::Function(crate::pure::run)),
     before_commit("tests", "the workspace tests, as the README runs them", Action::Tests("cargo test --workspace")),
-    full(
-        "ignored",
-        "tests that need tools, root or Debian packages",
-        Action::Shell("cargo test --workspace --tests -- --ignored --skip soak"),
-    ),
+    full("ignored", "tests that need tools, root or Debian packages", Action::Shell(IGNORED_TESTS)),
     full("seeds", "100 fresh seeds of the simulator", Action::Shell(SEEDS)),
     full("chaos", "random faults in a cluster, from a fresh seed", Action::Shell(CHAOS)),
     full("cluster", "the loss of two hosts at once", Action::Shell(CLUSTER)),
     full("left", "no process is left running", Action::Shell(LEFTOVER_PROCESSES)),
 ];
+
+const TOOLS: &str = "
+    sh .ci/install-tools
+    . .ci/kubernetes.sh";
+
+const IGNORED_TESTS: &str = "
+    . .ci/kubernetes.sh
+    cargo test --workspace --tests -- --ignored --skip soak";
 
 const LINTS: &str = "cargo clippy --workspace --all-targets -- -D warnings";
 
