@@ -192,6 +192,7 @@ fn malformed_request_gets_a_coded_error_and_leaves_nothing() {
         ("POST /v1/tokens", json, &oversized, 413, "invalid-request"),
         ("POST /v1/tokens", json, r#"{"name": "../a", "role": "read"}"#, 422, "invalid-spec"),
         ("POST /v1/workloads", json, &oversized, 400, "invalid-request"),
+        ("POST /v1/volumes", json, r#"{"name": ""}"#, 422, "invalid-spec"),
         ("POST /v1/workloads", json, r#"{"name": "a", "colour": 1}"#, 422, "invalid-spec"),
         ("POST /v1/workloads", json, host_file, 422, "invalid-spec"),
         ("POST /v1/workloads", json, host_program, 422, "invalid-spec"),

@@ -95,7 +95,7 @@ async fn set_listener(
     let is_name = |name: &&String| tokio_rustls::rustls::pki_types::ServerName::try_from(name.as_str()).is_ok();
     if let Some(name) = settings.names.iter().find(|name| !is_name(name)) {
         return Err(Error::new(
-            ErrorCode::InvalidArgument,
+            ErrorCode::InvalidSpec,
             format!("cannot listen: {name:?} is no DNS name or IP address"),
         )
         .into());

@@ -197,7 +197,7 @@ impl<S: Store> Handler<S> {
     pub(crate) fn create_volume(&mut self, settings: VolumeSettings) -> Result<(), Error> {
         let VolumeSettings { name, size, labels } = settings;
         if let Err(error) = pollux_arbiter::validate_name(&name) {
-            let error = Error::new(ErrorCode::InvalidArgument, format!("cannot create the volume {name:?}: {error}"));
+            let error = Error::new(ErrorCode::InvalidSpec, format!("cannot create the volume {name:?}: {error}"));
             return Err(error.hint("use letters, digits, '-', '_' and '.'"));
         }
         let record = VolumeRecord { size, labels, ..volumes::new_record(&name)? };
