@@ -26,20 +26,22 @@ const STEPS: &[Step] = &[
     ("oldest-rust", ".ci/oldest-rust"),
     ("reproducible", "tests/package/reproduce.sh"),
     ("cross", ".ci/cross arm64 check --workspace"),
-    (
-        "tests",
-        "python3 -m venv target/python; . target/python/bin/activate; pip install 'schemathesis==4.*'; \
-         .ci/tool gitea --version; PATH=$PATH:${XDG_CACHE_HOME:-$HOME/.cache}/pollux/gitea/bin; \
-         cargo test --workspace --tests --no-fail-fast -- --ignored --test-threads 1 --skip soak_idle --skip matrix:: \
-         --skip debian:: soak",
-    ),
-    ("matrix", "cargo test --workspace --test all matrix::soak -- --ignored --test-threads 1"),
-    ("idle", "POLLUX_TEST_TIME_SCALE=400 cargo test --workspace --test all -- --ignored --nocapture soak_idle"),
+    ("tests-api", ".ci/soak-tests api"),
+    ("tests-cluster", ".ci/soak-tests cluster"),
+    ("tests-cpus", ".ci/soak-tests cpus"),
+    ("tests-images", ".ci/soak-tests images"),
+    ("tests-services", ".ci/soak-tests services"),
+    ("tests-failovers", ".ci/soak-tests failovers"),
+    ("tests-vm-services", ".ci/soak-tests vm-services"),
+    ("tests-observers", ".ci/soak-tests observers"),
+    ("tests-other", ".ci/soak-tests other"),
+    ("matrix", ".ci/soak-tests matrix"),
+    ("idle", "POLLUX_TEST_TIME_SCALE=400 RUST_TEST_NOCAPTURE=1 .ci/soak-tests idle"),
     (
         "faults",
-        "POLLUX_FAULT_SEED=$SEED POLLUX_FAULT_ROUNDS=50 cargo test --workspace --test all faults:: -- --include-ignored",
+        "POLLUX_FAULT_SEED=$SEED POLLUX_FAULT_ROUNDS=50 cargo test --workspace --tests faults:: -- --include-ignored",
     ),
-    ("debian", "POLLUX_FAULT_ROUNDS=10 cargo test --workspace --test all debian:: -- --ignored"),
+    ("debian", "POLLUX_FAULT_ROUNDS=10 .ci/soak-tests debian"),
     ("package", "cargo xtask package; tests/package/check.sh"),
     ("kubernetes", "cargo xtask package image; .ci/rig test; .ci/rig power-offs 50"),
     ("seeds-1", ".ci/lab simulate --seeds 50000 --from $SEED"),
@@ -249,6 +251,15 @@ mod tests {
         let arguments = STEPS.iter().filter_map(|(_, command)| command.strip_prefix("cargo xtask mutants "));
         let named = std::collections::BTreeSet::from_iter(arguments.flat_map(str::split_whitespace));
         assert_eq!(named, crate::mutants::checker_names());
+    }
+
+    #[test]
+    fn every_part_of_the_tests_has_a_step() {
+        let script = include_str!("../../.ci/soak-tests");
+        let parts = script.lines().filter_map(|line| line.strip_suffix(" ;;")?.split_once(") echo "));
+        let parts = std::collections::BTreeSet::from_iter(parts.map(|(_, part)| part));
+        let named = STEPS.iter().filter_map(|(_, command)| command.split_once(".ci/soak-tests "));
+        assert_eq!(std::collections::BTreeSet::from_iter(named.map(|(_, part)| part)), parts);
     }
 
     #[test]
