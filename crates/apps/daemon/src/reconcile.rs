@@ -257,7 +257,7 @@ impl<S: Store> Daemon<S> {
             self.reconciler = Reconciler::new(self.config.name.clone());
             self.claims.clear();
         }
-        // Whoever has replaced a record may have done so again since the repair.
+        // An attacker may have replaced a record again since the repair.
         self.records.hosts = self.written.correct_hosts(&self.records.hosts);
         self.update_trust(&self.records.hosts.clone());
         self.heartbeats.set_members(&self.records.hosts);
