@@ -89,7 +89,7 @@ pub fn replace_host(config: &Config, key: &str, mut store: impl Store) -> Result
     let host = Host { name, address, rack, key: key.into(), ..Host::default() };
     match records::register_host(&mut store, &host) {
         Err(error) if error.code == ErrorCode::AlreadyExists => {
-            records::modify_host(&mut store, &host.name, |old| old.replace(host.clone()))
+            records::modify_host(&mut store, &host.name, |old| old.replace(host.clone(), records::now_ms()))
         }
         result => result,
     }

@@ -258,7 +258,7 @@ impl<S: Store> Daemon<S> {
             self.claims.clear();
         }
         // An attacker may have replaced a record again since the repair.
-        self.records.hosts = self.written.correct_hosts(&self.records.hosts);
+        self.records.hosts = self.written.accept_hosts(&self.records.hosts);
         self.update_trust(&self.records.hosts.clone());
         self.heartbeats.set_members(&self.records.hosts);
         self.network.reconcile(&self.records, &self.alive);

@@ -48,9 +48,10 @@ pub struct Host {
     /// The host's public key.
     #[serde(default)]
     pub key: String,
-    /// How many keys this name has had before `key`, after rotations or as the name of other hosts.
+    /// When this name has got `key`, in milliseconds since 1970. It increases with each key, even if clocks differ.
+    /// `None` if a build without this field has written the record.
     #[serde(default)]
-    pub earlier_keys: u64,
+    pub key_since_ms: Option<u64>,
     /// The host's failure domain. The replicas of a workload never share one.
     #[serde(default)]
     pub rack: Option<String>,
@@ -63,20 +64,23 @@ pub struct Host {
 }
 
 impl Host {
-    /// Replaces this record with `new`, and counts a change of the key.
-    pub fn replace(&mut self, new: Self) {
-        let is_new_key = new.key != self.key;
-        let earlier_keys = self.earlier_keys.saturating_add(u64::from(is_new_key));
-        *self = Self { earlier_keys, ..new };
+    /// Replaces this record with `new`, and records the time of a change of the key.
+    pub fn replace(&mut self, new: Self, now_ms: u64) {
+        let key_since_ms = match self.key_since_ms {
+            Some(since_ms) if new.key == self.key => since_ms,
+            Some(since_ms) => now_ms.max(since_ms.saturating_add(1)),
+            None => now_ms,
+        };
+        *self = Self { key_since_ms: Some(key_since_ms), ..new };
     }
 
     /// Repeats a removal or a change of the key that `known` has and this record lacks. Both records have the same name.
     pub fn restore_revocations(&mut self, known: &Self) {
         assert_eq!(self.name, known.name);
+        let is_older = self.key_since_ms.is_some() && self.key_since_ms < known.key_since_ms;
         if self.key == known.key {
-            self.earlier_keys = self.earlier_keys.max(known.earlier_keys);
             self.is_removed |= known.is_removed;
-        } else if self.earlier_keys < known.earlier_keys {
+        } else if is_older {
             self.clone_from(known);
         }
     }
@@ -409,10 +413,11 @@ mod tests {
 
     #[test]
     fn later_record_of_a_host_prevails_in_either_order() {
-        let mut record = host("first");
+        let mut record = Host { key_since_ms: Some(1000), ..host("first") };
         let mut history = vec![record.clone()];
         for next in [host("rotated"), Host { is_removed: true, ..host("rotated") }, host("reinstalled")] {
-            record.replace(next);
+            // This host's clock is behind.
+            record.replace(next, 500);
             history.push(record.clone());
         }
         for (stored_index, stored) in history.iter().enumerate() {
@@ -421,6 +426,18 @@ mod tests {
                 restored.restore_revocations(known);
                 assert_eq!(restored, history[stored_index.max(known_index)]);
             }
+        }
+    }
+
+    #[test]
+    fn new_key_prevails_if_it_was_written_to_an_empty_store_or_by_an_earlier_build() {
+        let mut known = host("first");
+        known.replace(host("second"), 1000);
+        for key_since_ms in [Some(2000), None] {
+            let stored = Host { key_since_ms, ..host("third") };
+            let mut restored = stored.clone();
+            restored.restore_revocations(&known);
+            assert_eq!(restored, stored);
         }
     }
 }

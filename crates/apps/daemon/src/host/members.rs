@@ -180,7 +180,7 @@ pub(crate) fn update_own_record(
     }
     records::modify_host(store, &local_record.name, |host| {
         if host.key == local_record.key {
-            host.replace(Host { key: key.clone(), address: address.into(), ..host.clone() });
+            host.replace(Host { key: key.clone(), address: address.into(), ..host.clone() }, records::now_ms());
         }
     })
 }
@@ -260,9 +260,11 @@ mod tests {
         let read_record = |store: &mut DirectoryStore| records::hosts(store).expect("read the host records").remove(0);
         trust.rotate().expect("rotate the key");
         let recorded = read_record(&mut store);
+        let first_since_ms = recorded.key_since_ms;
         update_own_record(&trust, "a:7877", &mut store, &recorded).expect("publish the rotated key");
         let recorded = read_record(&mut store);
-        assert_eq!(recorded, Host { earlier_keys: 1, ..member("a", &trust) });
+        assert_eq!(recorded, Host { key_since_ms: recorded.key_since_ms, ..member("a", &trust) });
+        assert!(first_since_ms.is_some() && first_since_ms < recorded.key_since_ms);
         update_own_record(&other, "b:7877", &mut store, &recorded).expect("publish with another host's key");
         assert_eq!(read_record(&mut store), recorded);
     }

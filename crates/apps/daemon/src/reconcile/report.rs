@@ -27,6 +27,9 @@ pub(crate) struct Written {
     store_id: String,
     sequence: u64,
     hosts: Vec<Host>,
+    /// Whether `hosts` has changed since the last report.
+    #[serde(skip)]
+    has_new_hosts: bool,
     /// The sequence number in the file, which is behind while the disk is full.
     #[serde(skip)]
     saved_sequence: u64,
@@ -59,6 +62,14 @@ impl Written {
             }
         }
         hosts.sort_by(|a, b| a.name.cmp(&b.name));
+        hosts
+    }
+
+    /// Like [`Self::correct_hosts`], and remembers the result. The next report saves it.
+    pub(crate) fn accept_hosts(&mut self, stored: &[Host]) -> Vec<Host> {
+        let hosts = self.correct_hosts(stored);
+        self.has_new_hosts |= hosts != self.hosts;
+        self.hosts.clone_from(&hosts);
         hosts
     }
 
@@ -167,7 +178,7 @@ impl<S: Store> Daemon<S> {
         let mut report = self.build_report();
         let key = self.report_key();
         let stored = self.records.reports.get(&self.config.name);
-        let is_current = self.written.hosts == self.records.hosts && report.sequence >= self.written.sequence;
+        let is_current = !self.written.has_new_hosts && report.sequence >= self.written.sequence;
         let must_write = is_forced || !is_current || stored.is_none_or(|(_, stored)| **stored != report);
         if must_write {
             report.sequence = report.sequence.max(self.written.sequence).saturating_add(1);
@@ -186,7 +197,7 @@ impl<S: Store> Daemon<S> {
             };
             self.written.sequence = report.sequence;
             self.written.first_sequence = Some(report.first_sequence);
-            self.written.hosts = self.records.hosts.clone();
+            self.written.has_new_hosts = false;
             let bytes = serde_json::to_vec(&self.written).unwrap_or_default();
             match pollux_fs::replace(&self.dir.path().join(WRITTEN_FILE), 0o600, &bytes) {
                 Ok(()) => self.written.saved_sequence = report.sequence,

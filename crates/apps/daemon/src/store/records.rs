@@ -460,7 +460,7 @@ pub(crate) fn register_host(store: &mut impl Store, host: &Host) -> Result<(), E
     let name = &host.name;
     let key = format!("hosts/{}", host.name);
     remove_if_forged(store, &key)?;
-    if create(store, &key, host)? {
+    if create(store, &key, &Host { key_since_ms: Some(now_ms()), ..host.clone() })? {
         return Ok(());
     }
     modify_record(store, &key, (decode_host, encode), |old| {
@@ -471,7 +471,7 @@ pub(crate) fn register_host(store: &mut impl Store, host: &Host) -> Result<(), E
             )
             .hint(format!("choose another name, or run `pollux cluster remove {name}`")));
         }
-        old.replace(host.clone());
+        old.replace(host.clone(), now_ms());
         Ok(())
     })
 }
