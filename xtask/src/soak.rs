@@ -44,8 +44,10 @@ const STEPS: &[Step] = &[
     ("debian", "POLLUX_FAULT_ROUNDS=10 .ci/soak-tests debian"),
     ("package", "cargo xtask package; tests/package/check.sh"),
     ("kubernetes", "cargo xtask package image; .ci/rig test; .ci/rig power-offs 50"),
-    ("seeds-1", ".ci/lab simulate --seeds 50000 --from $SEED"),
-    ("seeds-2", ".ci/lab simulate --seeds 50000 --from $(($SEED + 50000))"),
+    ("seeds-1", ".ci/lab simulate --seeds 25000 --from $SEED"),
+    ("seeds-2", ".ci/lab simulate --seeds 25000 --from $(($SEED + 25000))"),
+    ("seeds-3", ".ci/lab simulate --seeds 25000 --from $(($SEED + 50000))"),
+    ("seeds-4", ".ci/lab simulate --seeds 25000 --from $(($SEED + 75000))"),
     (
         "reconciler",
         "POLLUX_CLUSTER_SEEDS=100000 cargo test --release -p pollux-cluster --test simulation -- --include-ignored",
