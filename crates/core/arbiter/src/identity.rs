@@ -4,11 +4,10 @@
 //! Invariant: a store is identified by its ID, not by its path. `pollux cluster store init` generates the random ID
 //! once. Both replicas compare the ID when they pair, and every primary election checks it again.
 
-use crate::ClaimError;
+use crate::{CRC32C, ClaimError};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
-use crc::{CRC_32_ISCSI, Crc};
 
 /// First line of a stored marker.
 const HEADER: &str = "pollux-arbiter 1";
@@ -47,7 +46,7 @@ impl fmt::Debug for Secret {
 #[must_use]
 pub fn encode_marker(id: ArbiterId) -> Vec<u8> {
     let text = alloc::format!("{HEADER}\nid {id}\n");
-    let checksum = Crc::<u32>::new(&CRC_32_ISCSI).checksum(text.as_bytes());
+    let checksum = CRC32C.checksum(text.as_bytes());
     alloc::format!("{text}check {checksum:08x}\n").into_bytes()
 }
 

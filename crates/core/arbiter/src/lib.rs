@@ -373,6 +373,9 @@ pub fn validate_name(name: &str) -> Result<(), NameError> {
     }
 }
 
+/// The checksum of all records. As a static, its table is computed once, at compile time.
+static CRC32C: Crc<u32> = Crc::<u32>::new(&CRC_32_ISCSI);
+
 /// Encodes a claim as text with one field per line. The last line is the CRC32C of the other lines.
 #[must_use]
 pub fn encode(claim: &Claim) -> Vec<u8> {
@@ -382,7 +385,7 @@ pub fn encode(claim: &Claim) -> Vec<u8> {
     let text = alloc::format!(
         "{HEADER}\nvm {vm}\ngeneration {generation}\nholder {holder}\nafter {predecessor}\nsecret {secret}\n"
     );
-    let checksum = Crc::<u32>::new(&CRC_32_ISCSI).checksum(text.as_bytes());
+    let checksum = CRC32C.checksum(text.as_bytes());
     alloc::format!("{text}check {checksum:08x}\n").into_bytes()
 }
 

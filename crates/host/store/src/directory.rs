@@ -27,7 +27,7 @@ use pollux_arbiter::{
     encode_marker, has_predecessor,
 };
 use pollux_types::Generation;
-use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, StatxFlags};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, RawDir, StatxFlags};
 use rustix::io::Errno;
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -44,6 +44,8 @@ const TEMP_PREFIX: &str = ".claiming.";
 const MAX_TEMP_AGE: Duration = Duration::from_secs(3600);
 /// Read limit for a claim or the ID file, far above their actual size.
 const MAX_FILE_BYTES: u64 = 4096;
+/// The buffer of `getdents64(2)`.
+const LISTING_BUFFER_BYTES: usize = 64 << 10;
 /// Claims contain a secret, so only the owner and group may read them.
 const FILE_MODE: Mode = Mode::from_raw_mode(0o640);
 /// The mode of a directory that `init` creates.
@@ -164,7 +166,7 @@ impl DirectoryStore {
     pub fn adopt_id(&self, id: ArbiterId) -> Result<(), DirectoryError> {
         if self.read_store_id()? != id {
             let has_content = |name: &String| name.contains(".generation-") || name.contains('@');
-            if self.file_names()?.iter().any(has_content) {
+            if self.file_names("")?.iter().any(has_content) {
                 return Err(DirectoryError::InUse { path: self.path.clone() });
             }
             self.write_via_temp_file(ID_FILE_NAME, &encode_marker(id), |file, directory, temp_name| {
@@ -229,29 +231,52 @@ impl DirectoryStore {
         Err(DirectoryError::IdMismatch { path, found, expected })
     }
 
-    /// Lists the names and inode numbers of all files.
-    fn list_files(&self) -> Result<Vec<(String, u64)>, DirectoryError> {
+    /// Calls `visit` with the name and the inode number of each file whose name starts with `prefix`. Every daemon does this
+    /// many times a second, so the other files cost no allocation.
+    fn visit_files(&self, prefix: &str, visit: &mut dyn FnMut(&[u8], u64)) -> Result<(), DirectoryError> {
         let io_error = |errno: Errno| DirectoryError::Io { path: self.path.clone(), source: errno.into() };
-        let directory = self.directory();
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let directory = rustix::fs::openat(&*self.directory(), ".", flags, Mode::empty()).map_err(io_error)?;
+        let mut buffer = Vec::with_capacity(LISTING_BUFFER_BYTES);
+        let mut files = RawDir::new(directory, buffer.spare_capacity_mut());
+        while let Some(file) = files.next() {
+            let file = match file {
+                Ok(file) => file,
+                // A directory that was removed is empty.
+                Err(Errno::NOENT) => break,
+                Err(Errno::INTR) => continue,
+                Err(errno) => return Err(io_error(errno)),
+            };
+            let name = file.file_name().to_bytes();
+            if name.starts_with(prefix.as_bytes()) {
+                visit(name, file.ino());
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists the names and inode numbers of the files whose names start with `prefix`.
+    fn list_files(&self, prefix: &str) -> Result<Vec<(String, u64)>, DirectoryError> {
         // An NFS client lists its cached names until it learns of a new change time (nfs(5), "Directory entry caching").
         // After an error, that only takes longer.
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
-        let _ = rustix::fs::statx(&*directory, "", flags, StatxFlags::CTIME | StatxFlags::MTIME);
+        let _ = rustix::fs::statx(&*self.directory(), "", flags, StatxFlags::CTIME | StatxFlags::MTIME);
         let mut files = Vec::new();
-        for entry in Dir::read_from(&*directory).map_err(io_error)? {
-            let entry = entry.map_err(io_error)?;
-            files.extend(entry.file_name().to_str().map(|name| (name.to_owned(), entry.ino())));
-        }
+        self.visit_files(prefix, &mut |name, inode| {
+            if let Ok(name) = str::from_utf8(name) {
+                files.push((name.to_owned(), inode));
+            }
+        })?;
         Ok(files)
     }
 
-    fn file_names(&self) -> Result<Vec<String>, DirectoryError> {
-        Ok(self.list_files()?.into_iter().map(|(name, _)| name).collect())
+    fn file_names(&self, prefix: &str) -> Result<Vec<String>, DirectoryError> {
+        Ok(self.list_files(prefix)?.into_iter().map(|(name, _)| name).collect())
     }
 
     /// Returns the claim with the highest generation of `vm`, if any.
     pub fn newest(&self, vm: &str) -> Result<Option<Claim>, DirectoryError> {
-        match self.file_names()?.iter().filter_map(|name| parse_generation(name, vm)).max() {
+        match self.file_names(vm)?.iter().filter_map(|name| parse_generation(name, vm)).max() {
             None => Ok(None),
             Some(generation) if generation > MAX_GENERATION => Err(DirectoryError::Damaged {
                 path: self.path.join(claim_file_name(vm, generation)),
@@ -368,7 +393,7 @@ impl DirectoryStore {
 
     /// Deletes the claims of `vm` on the generations before `end`, oldest first, and returns their number.
     pub(crate) fn remove_claims(&self, vm: &str, end: Generation) -> Result<usize, DirectoryError> {
-        let mut generations = Vec::from_iter(self.file_names()?.iter().filter_map(|name| parse_generation(name, vm)));
+        let mut generations = Vec::from_iter(self.file_names(vm)?.iter().filter_map(|name| parse_generation(name, vm)));
         generations.retain(|generation| *generation < end);
         generations.sort_unstable();
         for generation in &generations {
@@ -383,7 +408,7 @@ impl DirectoryStore {
     /// Safe to call at any time: a claimant whose temporary file is removed fails to link it, and retries.
     pub fn sweep(&self) -> Result<usize, DirectoryError> {
         let mut removed = 0;
-        for name in self.file_names()?.iter().filter(|name| name.starts_with(TEMP_PREFIX)) {
+        for name in &self.file_names(TEMP_PREFIX)? {
             if self.is_expired(name)? {
                 self.unlink(name)?;
                 removed += 1;

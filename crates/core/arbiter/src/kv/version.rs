@@ -4,10 +4,10 @@
 //! bytes, so a writer can recognise its own version after a lost response.
 
 use super::{Entry, Revision, validate_key};
+use crate::CRC32C;
 use crate::{ClaimError, identity};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use crc::{CRC_32_ISCSI, Crc};
 
 /// First line of a stored version.
 const HEADER: &str = "pollux-entry 1";
@@ -43,8 +43,7 @@ impl EntryVersion {
         let Revision(revision) = self.revision;
         let writer = identity::encode_hex(&self.writer);
         let text = alloc::format!("{HEADER}\nkey {key}\nrevision {revision}\nwriter {writer}\nbytes {length}\n");
-        let crc = Crc::<u32>::new(&CRC_32_ISCSI);
-        let mut digest = crc.digest();
+        let mut digest = CRC32C.digest();
         let value = self.value.as_deref().unwrap_or_default();
         digest.update(text.as_bytes());
         digest.update(value);

@@ -13,7 +13,6 @@ use pollux_arbiter::kv::{
     Entry, EntryVersion, KvStore, MAX_VALUE_BYTES, Revision, StoreHealth, StoreRevision, WriteOutcome, validate_entry,
     validate_key,
 };
-use rustix::fs::{Mode, OFlags, RawDir};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, ErrorKind};
@@ -36,7 +35,12 @@ pub(super) type VersionCache = BTreeMap<(String, Revision), (u64, EntryVersion)>
 
 /// Returns the file name for a version of `key`. It is unambiguous, because keys contain neither `~` nor `@`.
 fn version_file_name(key: &str, version: impl std::fmt::Display) -> String {
-    format!("{}@{version}", key.replace('/', "~"))
+    format!("{}@{version}", file_prefix(key))
+}
+
+/// Returns how the names of the version files start whose keys start with `prefix`.
+fn file_prefix(prefix: &str) -> String {
+    prefix.replace('/', "~")
 }
 
 /// Parses the name of a version file into its key and revision.
@@ -55,7 +59,7 @@ impl DirectoryStore {
     fn versions(&self, prefix: &str) -> Result<Versions, DirectoryError> {
         self.check_store_id()?;
         let mut versions = Versions::new();
-        for (name, inode) in self.list_files()? {
+        for (name, inode) in self.list_files(&file_prefix(prefix))? {
             if let Some((key, revision)) = parse_version_file_name(&name).filter(|(key, _)| key.starts_with(prefix)) {
                 versions.entry(key).or_default().insert(revision, inode);
             }
@@ -64,28 +68,17 @@ impl DirectoryStore {
     }
 
     /// Returns a hash of the names and inode numbers of the version files under `prefix`. Every daemon polls this, so it
-    /// neither parses nor allocates.
+    /// does not parse the names.
     fn revision(&self, prefix: &str) -> Result<StoreRevision, DirectoryError> {
         self.check_store_id()?;
-        let io_error = |errno: rustix::io::Errno| DirectoryError::Io { path: self.path.clone(), source: errno.into() };
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let directory = rustix::fs::openat(&*self.directory(), ".", flags, Mode::empty()).map_err(io_error)?;
-        let prefix = prefix.replace('/', "~");
-        let mut buffer = Vec::with_capacity(64 << 10);
         let mut sum = 0_u64;
-        let mut files = RawDir::new(directory, buffer.spare_capacity_mut());
-        while let Some(file) = files.next() {
-            let file = file.map_err(io_error)?;
-            let name = file.file_name().to_bytes();
-            if name.starts_with(prefix.as_bytes())
-                && name.last().is_some_and(u8::is_ascii_digit)
-                && name.contains(&b'@')
-            {
+        self.visit_files(&file_prefix(prefix), &mut |name, inode| {
+            if name.last().is_some_and(u8::is_ascii_digit) && name.contains(&b'@') {
                 let mut hasher = DefaultHasher::new();
-                (name, file.ino()).hash(&mut hasher);
+                (name, inode).hash(&mut hasher);
                 sum = sum.wrapping_add(hasher.finish());
             }
-        }
+        })?;
         Ok(StoreRevision(sum))
     }
 

@@ -84,7 +84,7 @@ fn old_versions_are_pruned_and_stalled_writer_fails() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let mut store = init_and_open(directory.path());
     update_repeatedly(&mut store, 20);
-    let names = store.file_names().expect("list the files");
+    let names = store.file_names("").expect("list the files");
     assert_eq!(names.iter().filter(|name| name.starts_with("x@")).count(), KEPT_VERSIONS as usize);
     // A writer read version 3, stalled, and now links version 4, whose name has been pruned.
     let [predecessor, stale_version] = [3, 4].map(|revision| EntryVersion {
