@@ -5,8 +5,8 @@
 //!
 //! Source: inode(7); Git, `Documentation/technical/racy-git.adoc`.
 
-use pollux_api::archive::file_digest;
 use pollux_fs::FileVersion;
+use pollux_fs::file_digest;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};

@@ -7,8 +7,9 @@
 use crate::Spec;
 use crate::error::Error;
 use crate::spec::{DiskMode, Machine};
+use pollux_fs::file_digest;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use tar::{EntryType, Header};
 
@@ -211,28 +212,6 @@ fn check_readable(path: &Path) -> io::Result<()> {
 
 fn file_error(verb: &str, path: &Path, cause: &io::Error) -> Error {
     Error::new(Error::from_chain(cause).code, format!("cannot {verb} {}: {cause}", path.display()))
-}
-
-/// Returns the SHA-256 digest of a file, in hexadecimal.
-pub fn file_digest(path: &Path) -> io::Result<String> {
-    copy_with_digest(File::open(path)?, io::sink())
-}
-
-/// Copies `from` to `to`, and returns the SHA-256 digest of the bytes in hexadecimal.
-pub fn copy_with_digest(mut from: impl Read, mut to: impl Write) -> io::Result<String> {
-    let mut context = ring::digest::Context::new(&ring::digest::SHA256);
-    let mut buffer = vec![0; 1 << 20];
-    loop {
-        let read = match from.read(&mut buffer) {
-            Ok(0) => break,
-            // An authenticated stream reports this whenever only part of a TLS record has arrived.
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            read => read?,
-        };
-        context.update(&buffer[..read]);
-        to.write_all(&buffer[..read])?;
-    }
-    Ok(context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 #[cfg(test)]

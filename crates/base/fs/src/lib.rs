@@ -1,13 +1,16 @@
 //! Atomic and durable replacement of files: write a temporary file, `fsync(2)` it, `rename(2)` it, and sync
 //! the directory.
 //!
-//! [`socket`] has helpers to bind, serve and connect to Unix sockets, and [`ports`] chooses free ports.
+//! [`file_digest`] identifies a file by its content. [`socket`] has helpers to bind, serve and connect to Unix sockets, and
+//! [`ports`] chooses free ports.
 #![forbid(unsafe_code)]
 
+mod digest;
 pub mod ports;
 pub mod socket;
 mod version;
 
+pub use digest::{copy_with_digest, digest, file_digest};
 pub use version::FileVersion;
 
 use std::fs::{File, Permissions};

@@ -47,7 +47,6 @@ pub use tools::{interrupt, is_interrupted};
 pub use tree::{LayerTree, TreeError};
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -100,9 +99,9 @@ impl BuildOptions {
     /// Returns a digest of the overlay's names, modes and contents for a cache key, or an empty string without an overlay.
     fn overlay_digest(&self) -> Result<String, ImageError> {
         let Some(overlay) = &self.overlay else { return Ok(String::new()) };
-        let mut hash = Sha256::new();
-        hash_directory(overlay, &mut hash)?;
-        Ok(format!("{:x}", hash.finalize()))
+        let mut listing = String::new();
+        list_directory(overlay, &mut listing)?;
+        Ok(pollux_fs::digest(listing.as_bytes()))
     }
 }
 
@@ -385,19 +384,20 @@ fn cache_name(architecture: Architecture, text: &str) -> String {
     format!("trixie-{}-{hash:016x}", architecture.name())
 }
 
-fn hash_directory(dir: &Path, hash: &mut Sha256) -> Result<(), ImageError> {
+/// Appends the names, modes and link targets of all files below `dir` to `listing`, with the digests of their contents.
+fn list_directory(dir: &Path, listing: &mut String) -> Result<(), ImageError> {
     use std::os::unix::fs::MetadataExt;
     const CONTEXT: &str = "cannot read the overlay at";
     let names = fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
     let names: std::collections::BTreeSet<_> = names.map_err(io_error(CONTEXT, dir))?;
-    hash.update(format!("{names:?}"));
+    listing.push_str(&format!("{names:?}"));
     for path in names.iter().map(|name| dir.join(name)) {
         let meta = path.symlink_metadata().map_err(io_error(CONTEXT, &path))?;
-        hash.update(format!("{} {:?} {:?} ", meta.mode(), meta.is_file().then_some(meta.len()), path.read_link().ok()));
+        listing.push_str(&format!("{} {:?} ", meta.mode(), path.read_link().ok()));
         if meta.is_dir() {
-            hash_directory(&path, hash)?;
+            list_directory(&path, listing)?;
         } else if meta.is_file() {
-            File::open(&path).and_then(|mut file| io::copy(&mut file, hash)).map_err(io_error(CONTEXT, &path))?;
+            listing.push_str(&pollux_fs::file_digest(&path).map_err(io_error(CONTEXT, &path))?);
         }
     }
     Ok(())

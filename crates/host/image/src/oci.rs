@@ -19,7 +19,6 @@ use ruzstd::decoding::StreamingDecoder;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, SeekFrom, Write};
@@ -335,15 +334,9 @@ fn find_image<R: Read + Seek>(source: &mut ImageSource<R>) -> Result<ImageFiles,
     Err(OciError::InvalidMetadata { name, reason: "indexes are nested too deeply".into() })
 }
 
-/// Copies `from` to `to`, and returns the SHA-256 digest of the bytes as `sha256:HEX`.
-pub fn copy_with_digest(mut from: impl Read, mut to: impl Write) -> io::Result<String> {
-    let mut hash = Sha256::new();
-    let mut buffer = vec![0; 256 << 10];
-    while let read @ 1.. = from.read(&mut buffer)? {
-        hash.update(&buffer[..read]);
-        to.write_all(&buffer[..read])?;
-    }
-    Ok(format!("sha256:{:x}", hash.finalize()))
+/// Returns the SHA-256 digest of the content as `sha256:HEX`.
+pub fn content_digest(content: impl Read) -> io::Result<String> {
+    Ok(format!("sha256:{}", pollux_fs::copy_with_digest(content, io::sink())?))
 }
 
 /// Decompresses up to `max_bytes` of a gzip or zstd stream into `to`. Any other stream is copied.
@@ -434,7 +427,7 @@ impl ContainerImage {
 
     /// Appends a configuration to the temporary file `layer`.
     fn from_root(mut layer: File) -> Result<Self, OciError> {
-        let rootfs = serde_json::json!({ "diff_ids": [copy_with_digest(&layer, io::sink())?] });
+        let rootfs = serde_json::json!({ "diff_ids": [content_digest(&layer)?] });
         let config = serde_json::json!({ "architecture": ARCHITECTURE, "rootfs": rootfs }).to_string();
         let length = layer.stream_position()?;
         layer.write_all(config.as_bytes())?;
@@ -463,7 +456,7 @@ impl<R: Read + Seek> ContainerImage<R> {
 
     /// Returns the digest of the configuration, which contains the digests of all layers. Docker calls it the image ID.
     pub fn id(&mut self) -> Result<String, OciError> {
-        Ok(copy_with_digest(&self.source.read_bytes(&self.files.config)?[..], io::sink())?)
+        Ok(content_digest(&self.source.read_bytes(&self.files.config)?[..])?)
     }
 
     /// Writes the merged layers as one tar archive, whose first entry is the [`ImageConfig`].
@@ -488,7 +481,7 @@ impl<R: Read + Seek> ContainerImage<R> {
                 OciError::Io(error) => OciError::Layer { number, reason: error.into() },
                 other => other,
             })?;
-            if copy_with_digest(&unpacked, io::sink())? != diff_id {
+            if content_digest(&unpacked)? != diff_id {
                 return Err(OciError::DigestMismatch(number));
             }
             tree.add_layer(unpacked).map_err(|reason| OciError::Layer { number, reason })?;

@@ -8,7 +8,7 @@ use crate::{ImageName, RegistryError, RegistrySettings};
 use pollux_image::ImageConfig;
 use pollux_image::oci::{self, Descriptor, Manifest, OciError};
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{Read, Write};
 use std::path::Path;
 
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
@@ -35,7 +35,7 @@ impl Session {
             let response = self.get(&format!("blobs/{}", blob.digest), &[])?;
             self.read(response, oci::MAX_JSON_BYTES)
         })?;
-        if oci::copy_with_digest(&bytes[..], io::sink())? != blob.digest {
+        if oci::content_digest(&bytes[..])? != blob.digest {
             return Err(self.digest_mismatch());
         }
         Ok(oci::parse_configuration(&bytes)?)
@@ -55,7 +55,7 @@ impl Session {
                 let response = self.get(&path, &[("accept", MANIFEST_TYPES)])?;
                 self.read(response, oci::MAX_JSON_BYTES)
             })?;
-            let digest = oci::copy_with_digest(&bytes[..], io::sink())?;
+            let digest = oci::content_digest(&bytes[..])?;
             if expected.is_some_and(|expected| expected != digest) {
                 return Err(self.digest_mismatch());
             }
@@ -91,7 +91,7 @@ impl Session {
                 }
             })?;
         }
-        if oci::copy_with_digest(File::open(&partial)?, io::sink())? == blob.digest {
+        if oci::content_digest(File::open(&partial)?)? == blob.digest {
             return Ok(file.sync_all().and_then(|()| fs::rename(&partial, path))?);
         }
         fs::remove_file(&partial)?;

@@ -14,7 +14,6 @@ use crate::{ImageName, RegistryError, RegistrySettings};
 use pollux_image::Progress;
 use pollux_image::oci::{self, ContainerImage, OciError, Scratch};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
@@ -218,9 +217,7 @@ impl ImageStore {
                 .map_err(|error| error.downcast().unwrap_or_else(OciError::Io))?;
         }
         self.mark_used(&image);
-        let mut hash = Sha256::new();
-        io::copy(&mut io::BufReader::with_capacity(256 << 10, File::open(&archive)?), &mut hash)?;
-        image.archive_digest = format!("{:x}", hash.finalize());
+        image.archive_digest = pollux_fs::file_digest(&archive)?;
         let mut images = self.list()?;
         // A specification may still name the image that had this tag, by its digest.
         for old in images.iter_mut().filter(|old| old.name == image.name) {

@@ -9,12 +9,12 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-const SOURCE: &str = "fn main() { pollux_native::runner_main() }";
+const SOURCE: &str = "fn main() { pollux_runner::main() }";
 const OPTIONS: [&str; 5] =
     ["-", "--crate-name=runner", "--edition=2024", "-Ctarget-feature=+crt-static", "-Cstrip=symbols"];
 /// The compiler options that the runner inherits, each with the start of its value.
 const INHERITED: [(&str, &str); 8] = [
-    ("--extern", "pollux_native="),
+    ("--extern", "pollux_runner="),
     ("--target", ""),
     ("--sysroot", ""),
     ("-L", ""),
@@ -26,7 +26,7 @@ const INHERITED: [(&str, &str); 8] = [
 
 /// Expands to the runner's ELF file as a byte string, which is empty if the compiler links nothing, as in `cargo check`.
 ///
-/// The calling crate must be a program for x86-64 Linux that depends on `pollux-native`.
+/// The calling crate must be a program for x86-64 Linux that depends on `pollux-runner`.
 #[proc_macro]
 pub fn runner(_: TokenStream) -> TokenStream {
     match link(&Vec::from_iter(std::env::args())) {

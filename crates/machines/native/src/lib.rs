@@ -73,7 +73,9 @@ pub use machine::{BuildError, EventFds, ForkSource, NativeMachine, UpgradeResult
 pub use mailbox::is_lock_held;
 pub use model::CpuModel;
 #[cfg(target_arch = "x86_64")]
-pub use native::serve::runner_main;
+pub use native::core::{Core, StateEncoding};
+#[cfg(target_arch = "x86_64")]
+pub use native::serve::run_worker;
 #[cfg(target_arch = "x86_64")]
 use native::sys::launcher::launch;
 pub use process::{find_guest_process, run_if_guest_process, set_failure_handler};

@@ -10,8 +10,8 @@
 pub(crate) mod elf;
 
 use crate::image::Image;
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use std::fs::{DirBuilder, File};
 use std::io::{self, Read};
 use std::os::unix::fs::DirBuilderExt;
@@ -36,7 +36,7 @@ pub struct RunnerId(pub(crate) [u8; 32]);
 
 impl RunnerId {
     fn of(bytes: &[u8]) -> Self {
-        Self(Sha256::digest(bytes).into())
+        Self(digest(&SHA256, bytes).as_ref().try_into().expect("a SHA-256 digest has 32 bytes"))
     }
 }
 

@@ -12,6 +12,8 @@ use pollux_native::runner::{MAX_RUNNER_BYTES, Runner, RunnerStore};
 use pollux_vmm::history::recording::{self, RecordingReader};
 use pollux_vmm::machine::snapshot_file::MAX_SNAPSHOT_BYTES;
 use serde::Serialize;
+// `pollux_embed::runner!` links it.
+use pollux_runner as _;
 use std::path::PathBuf;
 
 /// The runner of this build.

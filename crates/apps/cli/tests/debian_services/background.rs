@@ -4,8 +4,8 @@
 use super::connection::{Connection, number_after};
 use super::load::{LoadState, TIMEOUT, wait_for};
 use crate::common::Process;
+use ring::digest::{Context, SHA256};
 use rustix::process::Signal;
-use sha2::{Digest, Sha256};
 use std::process::Command;
 use std::time::Instant;
 
@@ -20,16 +20,17 @@ pub fn download(load: &LoadState) -> String {
     let checksum = connection.http("GET /sum", "").expect("get the file's checksum");
     let len =
         connection.request("GET /large", "").and_then(|head| head.len).expect("the response has a content length");
-    let mut hash = Sha256::new();
+    let mut hash = Context::new(&SHA256);
     for percent in 0..100 {
         match percent {
             25 => drop(load.allow_fault()),
             75 => wait_for("the fault has happened", || load.allow_fault().then_some(())),
             _ => {}
         }
-        hash.update(connection.read_bytes(len / 100).expect("the download continues"));
+        hash.update(&connection.read_bytes(len / 100).expect("the download continues"));
     }
-    assert_eq!(format!("{:x}  large\n", hash.finalize()), String::from_utf8_lossy(&checksum));
+    let digest = String::from_iter(hash.finish().as_ref().iter().map(|byte| format!("{byte:02x}")));
+    assert_eq!(format!("{digest}  large\n"), String::from_utf8_lossy(&checksum));
     format!("a download of {} MB has the right checksum", len / 1_000_000)
 }
 

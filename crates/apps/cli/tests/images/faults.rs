@@ -89,7 +89,10 @@ fn serve(image: &Image, request: &Request) -> Vec<u8> {
 
 /// An image whose layer does not compress.
 fn small_image() -> Image {
-    let noise = Vec::from_iter((0..1000u32).flat_map(|number| Sha256::digest(number.to_le_bytes())));
+    let noise = Vec::from_iter(
+        (0..1000u32)
+            .flat_map(|number| ring::digest::digest(&ring::digest::SHA256, &number.to_le_bytes()).as_ref().to_vec()),
+    );
     Image::new(&[archive(&[("noise", &noise)])], &json!({}))
 }
 

@@ -13,7 +13,6 @@ mod stacks;
 use crate::common::cluster::Cluster;
 use crate::common::{ErrorCode, command, json_error};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -24,7 +23,7 @@ const PASSWORD: &str = "hunter2-secret";
 const LOGIN: &str = "dXNlcjpodW50ZXIyLXNlY3JldA==";
 
 fn digest(bytes: &[u8]) -> String {
-    format!("sha256:{:x}", Sha256::digest(bytes))
+    format!("sha256:{}", pollux_fs::digest(bytes))
 }
 
 /// Builds a tar archive from names and contents. Content that starts with `->` makes a symbolic link.

@@ -73,7 +73,7 @@ impl HostDir {
             return true;
         }
         if !stored.metadata().is_ok_and(|found| found.modified().ok() == Some(VERIFIED_TIME)) {
-            let Ok(found) = pollux_api::archive::file_digest(&stored) else { return false };
+            let Ok(found) = pollux_fs::file_digest(&stored) else { return false };
             if found != digest {
                 tracing::warn!(path = %stored.display(), "removing a damaged image");
                 let _ = fs::remove_file(stored);
@@ -137,7 +137,7 @@ mod tests {
         [&first, &copy, &empty].iter().try_for_each(fs::create_dir).expect("create the directories");
         [&first, &copy].iter().try_for_each(|own| fs::write(own.join("root"), "image")).expect("write the images");
         let machine = Machine::Native(Native { rootfs: Some("root".into()), ..Native::default() });
-        let digests = [("root".into(), pollux_api::archive::file_digest(&first.join("root")).unwrap())].into();
+        let digests = [("root".into(), pollux_fs::file_digest(&first.join("root")).unwrap())].into();
         let record =
             WorkloadRecord::new(Default::default(), Spec { machine, ..Spec::default() }, &first, digests).unwrap();
         let link = |directory| dir.link_image(&record, directory, Path::new("root"));

@@ -3,8 +3,9 @@
 use crate::host::config::HostDir;
 use crate::host::images;
 use crate::store::records;
-use pollux_api::archive::{EntryKind, IMAGE_LINK_PREFIX, SPEC_ENTRY, copy_with_digest, file_digest};
+use pollux_api::archive::{EntryKind, IMAGE_LINK_PREFIX, SPEC_ENTRY};
 use pollux_api::{Error, ErrorCode, MAX_JSON_BYTES, Spec};
+use pollux_fs::{copy_with_digest, file_digest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -8,10 +8,9 @@
 //! `pollux_trust` provides encryption and host authorization. On a plain-text link, this module does not protect
 //! against an on-path attacker.
 
-use hmac::{Hmac, Mac};
 use pollux_arbiter::Secret;
 use pollux_codec::message::{Greet, WireMessage};
-use sha2::Sha256;
+use ring::hmac;
 
 /// Domain separation prefix for proofs.
 const PROOF_DOMAIN: &[u8] = b"pollux pairing 1";
@@ -35,39 +34,31 @@ pub(crate) fn bind_secret(secret: &Secret, binding: &[u8; 32]) -> Secret {
     if *binding == [0; 32] {
         return *secret;
     }
-    let mut mac = new_hmac(secret);
-    mac.update(BINDING_DOMAIN);
-    mac.update(binding);
-    Secret(mac.finalize().into_bytes().into())
+    Secret(sign(secret, &[BINDING_DOMAIN, binding].concat()))
 }
 
 /// Computes the proof that `side` knows `secret`.
 #[must_use]
 pub(crate) fn prove(secret: &Secret, side: Side, greet: &Greet, nonce: &[u8; 32]) -> [u8; 32] {
-    mac(secret, side, greet, nonce).finalize().into_bytes().into()
+    sign(secret, &proven_message(side, greet, nonce))
 }
 
 /// Verifies `proof` in constant time.
 #[must_use]
 pub(crate) fn verify_proof(secret: &Secret, side: Side, greet: &Greet, nonce: &[u8; 32], proof: &[u8; 32]) -> bool {
-    mac(secret, side, greet, nonce).verify_slice(proof).is_ok()
+    hmac::verify(&key(secret), &proven_message(side, greet, nonce), proof).is_ok()
 }
 
-fn mac(secret: &Secret, side: Side, greet: &Greet, nonce: &[u8; 32]) -> Hmac<Sha256> {
-    let mut mac = new_hmac(secret);
-    mac.update(PROOF_DOMAIN);
-    mac.update(&[side as u8]);
-    mac.update(&WireMessage::Greet(greet.clone()).encode());
-    mac.update(nonce);
-    mac
+fn proven_message(side: Side, greet: &Greet, nonce: &[u8; 32]) -> Vec<u8> {
+    [PROOF_DOMAIN, &[side as u8], &WireMessage::Greet(greet.clone()).encode(), nonce].concat()
 }
 
-fn new_hmac(secret: &Secret) -> Hmac<Sha256> {
-    // HMAC-SHA256 pads short keys with zeros. Padding to the 64-byte block size here allows the infallible
-    // constructor.
-    let mut key = [0; 64];
-    key[..32].copy_from_slice(&secret.0);
-    <Hmac<Sha256> as Mac>::new(&key.into())
+fn sign(secret: &Secret, message: &[u8]) -> [u8; 32] {
+    hmac::sign(&key(secret), message).as_ref().try_into().expect("a tag of HMAC-SHA256 has 32 bytes")
+}
+
+fn key(secret: &Secret) -> hmac::Key {
+    hmac::Key::new(hmac::HMAC_SHA256, &secret.0)
 }
 
 #[cfg(test)]
@@ -102,6 +93,7 @@ mod tests {
         let secret = Secret([5; 32]);
         assert_eq!(bind_secret(&secret, &[0; 32]), secret, "a plain-text link must use the secret unchanged");
         let [first, second] = [[1; 32], [2; 32]].map(|binding| bind_secret(&secret, &binding));
+        assert_eq!(first.0[..4], [0x4d, 0x98, 0xbf, 0x40], "Python's `hmac` computes this");
         assert!(first != second && first != secret && second != secret);
         assert_ne!(first, bind_secret(&Secret([6; 32]), &[1; 32]));
     }

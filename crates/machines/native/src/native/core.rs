@@ -16,6 +16,7 @@ mod query;
 mod stepping;
 mod traps;
 
+pub use export::StateEncoding;
 pub(crate) use parallel::Wakeups;
 pub(crate) use preempt::BackgroundThread;
 
@@ -73,8 +74,9 @@ pub(crate) enum RunEnd {
     Detach,
 }
 
+/// The state of a machine without its memory: the library OS, the registers and the run loop.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Core {
+pub struct Core {
     os: Libos,
     platform: Platform,
     regs: Regs,

@@ -9,7 +9,7 @@ mod parallel;
 use crate::changes::CowBounds;
 use crate::ipc::{GuestRequest, GuestResponse};
 use crate::mailbox::{self, Mailbox, StopCause, Word, WorkerState};
-use crate::native::core::{BackgroundThread, Core, RunEnd};
+use crate::native::core::{BackgroundThread, Core, RunEnd, StateEncoding};
 use crate::native::cpu::Cpu;
 use crate::native::host_clock::HostClock;
 use crate::native::sys::heap::{self, with_machine_heap};
@@ -31,6 +31,7 @@ struct Worker {
     snapshot: u32,
     /// The source of time with several CPUs.
     host_clock: HostClock,
+    encoding: StateEncoding,
 }
 
 /// How a worker gives the token up, and which worker gets it next.
@@ -42,21 +43,26 @@ enum Release {
     Pass(usize, Option<Box<BackgroundThread>>),
 }
 
-/// The `main` function of the runner. Its arguments are the worker's index and the size of the root image.
-pub fn runner_main() -> ! {
+/// Runs this process as a worker. The process's arguments are the worker's index and the size of the root image.
+pub fn run_worker(encoding: StateEncoding) -> ! {
     // The linker drops a section to which nothing refers.
     std::hint::black_box(&launcher::VERSION);
     match std::env::args().skip(1).map(|arg| arg.parse()).collect::<Vec<_>>()[..] {
-        [Ok(index), Ok(root_bytes)] => _ = serve(index, root_bytes).inspect_err(|error| eprintln!("runner: {error}")),
+        [Ok(index), Ok(root_bytes)] => {
+            if let Err(error) = serve(index, root_bytes, encoding) {
+                eprintln!("runner: {error}");
+            }
+        }
         _ => eprintln!("cannot start the runner: only pollux can load it"),
     }
     std::process::exit(1)
 }
 
 /// Runs the worker `index`. Returns only after an error.
-fn serve(index: usize, root_bytes: usize) -> io::Result<()> {
+fn serve(index: usize, root_bytes: usize, encoding: StateEncoding) -> io::Result<()> {
     let file = memory::file();
-    let mut worker = Worker { index, mailbox: Mailbox::open(file)?, snapshot: 0, host_clock: HostClock::default() };
+    let mut worker =
+        Worker { index, mailbox: Mailbox::open(file)?, snapshot: 0, host_clock: HostClock::default(), encoding };
     let root = MappedRootImage::new(root_bytes);
     let mapped = map_memory(file);
     if index == 0 {
@@ -288,7 +294,7 @@ impl Worker {
             GuestRequest::ExportState { inputs, max_bytes } => {
                 apply(core, &inputs);
                 with_machine_heap(|| _ = core.saved_platform());
-                match core.export(max_bytes) {
+                match core.export(self.encoding, max_bytes) {
                     Ok(len) => GuestResponse::Exported { len, heap_bytes: heap::live_bytes() },
                     Err(reason) => GuestResponse::Rejected { reason },
                 }
@@ -347,7 +353,9 @@ impl Worker {
             GuestRequest::ImportState { len } => {
                 self.confine_for(&host, &host)?;
                 let mut result = Ok(());
-                self.mailbox.with_state(len as usize, |state| result = Core::import(state, || Arc::new(root)));
+                let encoding = self.encoding;
+                self.mailbox
+                    .with_state(len as usize, |state| result = Core::import(encoding, state, || Arc::new(root)));
                 result.map(|()| GuestResponse::Done)
             }
             GuestRequest::Continue => {
