@@ -11,8 +11,12 @@ mod soak;
 mod tidy;
 
 use anyhow::{Context, Result, bail};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
+
+/// The environment variable that passes the workspace root to the restarted program.
+const ROOT_VARIABLE: &str = "POLLUX_XTASK_ROOT";
 
 const USAGE: &str = "usage: cargo xtask COMMAND
 
@@ -48,6 +52,9 @@ fn main() -> ExitCode {
 
 fn run() -> Result<()> {
     let root = root()?;
+    if std::env::var_os("CARGO_PKG_NAME").is_some() {
+        return Err(restart_without_package(&root)).context("cannot restart xtask");
+    }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["ci", "--list"] => {
@@ -82,10 +89,31 @@ fn run() -> Result<()> {
     }
 }
 
-/// Returns the workspace root. The variable is read at run time, because the compiled-in value is wrong if
+/// Executes this program again, without the variables in which `cargo run` describes its package. The build
+/// script of `ring` would take them for a change, so that builds from here and from a shell would undo each other.
+/// Returns only after an error.
+fn restart_without_package(root: &Path) -> std::io::Error {
+    let mut command = match std::env::current_exe() {
+        Ok(program) => Command::new(program),
+        Err(error) => return error,
+    };
+    command.args(std::env::args_os().skip(1)).env(ROOT_VARIABLE, root);
+    for (name, _) in std::env::vars_os() {
+        if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
+            command.env_remove(name);
+        }
+    }
+    command.exec()
+}
+
+/// Returns the workspace root. The variables are read at run time, because the compiled-in value is wrong if
 /// `target` was copied from another checkout.
 fn root() -> Result<PathBuf> {
-    let manifest_dir = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
+    let Some(manifest_dir) = std::env::var_os("CARGO_MANIFEST_DIR") else {
+        let root =
+            std::env::var_os(ROOT_VARIABLE).context("cannot find the workspace root\nhint: run `cargo xtask`")?;
+        return Ok(root.into());
+    };
     let manifest_dir = Path::new(&manifest_dir);
     Ok(manifest_dir.parent().context("cannot find the workspace root")?.to_owned())
 }
