@@ -51,7 +51,7 @@ fn change_that_cannot_start_is_refused_before_anything_stops() {
 
 #[test]
 fn change_is_refused_if_a_host_lacks_the_memory() {
-    let layout = pollux_testbed::Layout::loopback(crate::common::POLLUX.as_ref(), 2);
+    let layout = pollux_testbed::Layout::loopback(crate::common::release_binary().as_ref(), 2);
     let cluster = Cluster::start_with(pollux_testbed::Layout { flags: vec!["--memory=3G".into()], ..layout });
     let mut counter = Counter::start(&cluster, "");
     let error = refused(&cluster, 1, "--memory 4G");

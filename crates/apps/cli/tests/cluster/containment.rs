@@ -2,7 +2,7 @@
 
 use super::gateway::{Session, run_service, service_args};
 use crate::common::cluster::{Cluster, HUB, bridged_network};
-use crate::common::{ErrorCode, POLLUX, TIMEOUT, eventually, free_port, path_in, spawn, strings};
+use crate::common::{ErrorCode, TIMEOUT, eventually, free_port, path_in, release_binary, spawn, strings};
 use pollux_api::State;
 use pollux_testbed::{HostNetwork, Layout, StoreKind};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -31,7 +31,7 @@ fn workload_reaches_no_store_no_host_and_no_metadata_service_by_default() {
     datagrams.set_read_timeout(Some(TIMEOUT)).unwrap();
     network.ip(HUB, "address add 169.254.169.254/32 dev lo").expect("run ip");
     network.ip(0, "route add 169.254.169.254 via 10.79.0.4").expect("run ip");
-    let layout = Layout::namespaces(POLLUX.as_ref(), network.clone());
+    let layout = Layout::namespaces(release_binary().as_ref(), network.clone());
     let cluster =
         Cluster::start_with(Layout { store: StoreKind::Witness, flags: strings(&["--bridge=br0"]), ..layout });
     let config = pollux_daemon::HostDir(cluster.host_dir(0)).read_config().unwrap().expect("the host has joined");

@@ -4,7 +4,7 @@
 
 use crate::common::cluster::{Cluster, HUB, bridged_network};
 use crate::common::postgres::{SCRIPT, Session};
-use crate::common::{POLLUX, Signal, eventually, path_in, strings};
+use crate::common::{Signal, eventually, path_in, release_binary, strings};
 use pollux_testbed::{Layout, StoreKind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -49,7 +49,7 @@ fn postgresql_keeps_session_and_rows_through_host_failures() {
     pollux_testing::require!(root, "ip", "psql");
     let root = crate::common::build_root("postgresql", &[]).display().to_string();
     let network = bridged_network("pg");
-    let layout = Layout::namespaces(POLLUX.as_ref(), network.clone());
+    let layout = Layout::namespaces(release_binary().as_ref(), network.clone());
     let cluster =
         Cluster::start_with(Layout { store: StoreKind::Witness, flags: strings(&["--bridge", "br0"]), ..layout });
     let temp = tempfile::tempdir().expect("create a temporary directory");

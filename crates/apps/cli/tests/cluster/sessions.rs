@@ -1,7 +1,7 @@
 //! `exec`, `logs` and `cp` with Docker's meaning, before and after a failover.
 
 use crate::common::cluster::{Cluster, copy_programs};
-use crate::common::{ErrorCode, POLLUX, Process, Signal, eventually, path_in};
+use crate::common::{ErrorCode, Process, Signal, eventually, path_in, release_binary};
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
@@ -55,7 +55,8 @@ impl Terminal {
         let pollux = cluster.command(2);
         let log = cluster.directory().join("terminal.log");
         let args = Vec::from_iter(pollux.get_args().map(|arg| arg.to_string_lossy())).join(" ");
-        let line = format!("stty rows 20 cols 120; tty; {POLLUX} {args} exec -it vm sh; echo status $?; stty -a");
+        let line =
+            format!("stty rows 20 cols 120; tty; {} {args} exec -it vm sh; echo status $?; stty -a", release_binary());
         let mut script = Command::new("script");
         script.args(["-qec", &line, "/dev/null"]);
         script.envs(pollux.get_envs().filter_map(|(name, value)| Some((name, value?))));

@@ -1,7 +1,7 @@
 //! An operator undoes a mistake with a snapshot and the histories of several hosts.
 
 use crate::common::cluster::{Cluster, ServiceClient};
-use crate::common::{CounterClient, PublishedPort, Signal, eventually, free_port, path_in, spawn, strings};
+use crate::common::{CounterClient, PublishedPort, Signal, eventually, free_port, path_in, spawn_release, strings};
 use pollux_api::StorageRequest;
 use pollux_api::spec::MachineKind;
 use pollux_testbed::LocalCluster;
@@ -71,7 +71,7 @@ fn restore_after_two_failovers(kind: MachineKind) {
 
     let port = PublishedPort::new(if kind == MachineKind::Riscv { "7000/udp" } else { "7000" });
     let args = ["run", &format!("{restored}/spec.toml"), &port.flag, "--ip", ip, "--console", "none"];
-    let _copy = spawn(&dir, "copy", &[], &strings(&args));
+    let _copy = spawn_release(&dir, "copy", &strings(&args));
     if kind == MachineKind::Native {
         return assert_eq!(CounterClient::connect(port.address).expected_count, count + 1);
     }
@@ -133,7 +133,7 @@ fn undo_dropped_table(Database { flags, port, connect, statements: [create, inse
     cluster.run_ok(0, &["snapshot", "restore", &restored, "--workload", "vm", "--at", &at]);
     let copy_port = PublishedPort::new(port);
     let args = ["run", &format!("{restored}/spec.toml"), &copy_port.flag, "--console=none"];
-    let _copy = spawn(restored.as_ref(), "copy", &[], &strings(&args));
+    let _copy = spawn_release(restored.as_ref(), "copy", &strings(&args));
     assert_eq!(connect(copy_port.address, dir)(count), rows);
     assert!(rows.trim_start_matches(':').parse::<u64>().is_ok_and(|rows| rows >= 4), "{rows}");
 }

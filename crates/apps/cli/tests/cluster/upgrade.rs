@@ -3,7 +3,7 @@
 
 use super::gateway::{Session, primary_of, run_service};
 use crate::common::cluster::{Cluster, signal_process};
-use crate::common::{POLLUX, Signal, eventually, free_port, path_in};
+use crate::common::{Signal, eventually, free_port, path_in, release_binary};
 use pollux_api::{Endpoint, Request, Response};
 use pollux_testbed::{Layout, StoreKind};
 use std::path::{Path, PathBuf};
@@ -154,7 +154,7 @@ fn check_upgrade(flags: &str) {
     let client = Client::start(port);
     client.wait_for_responses();
 
-    installation.upgrade_hosts(POLLUX.as_ref(), &client);
+    installation.upgrade_hosts(release_binary().as_ref(), &client);
     installation.restart_gateways();
     client.wait_for_responses();
     assert!(cluster.run_expect_err(0, &["runner", "rm", &old]).message.contains("vm uses it"));

@@ -245,7 +245,7 @@ fn clone_of_a_running_host_does_not_act() {
     config.network.publish_address = Some([127, 0, 9, 9].into());
     dir.set_config(Some(&config)).unwrap();
     dir.create().unwrap();
-    let mut daemon = cluster.helper_command(crate::common::POLLUX);
+    let mut daemon = cluster.helper_command(crate::common::release_binary());
     daemon.args(["serve", "daemon", "--host-dir"]).arg(&clone).stderr(std::process::Stdio::null());
     let mut daemon = daemon.spawn().expect("start the clone's daemon");
     eventually("the clone gives up", || {

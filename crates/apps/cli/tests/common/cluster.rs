@@ -1,6 +1,8 @@
 //! A cluster of real daemons with one workload, named `vm`, and its client.
 
-use super::{Client, CounterClient, POLLUX, TINY, blank_disk, compile_guest_program, eventually, free_port, ms};
+use super::{
+    Client, CounterClient, TINY, blank_disk, compile_guest_program, eventually, free_port, ms, release_binary,
+};
 use pollux_api::spec::MachineKind;
 use pollux_api::{Error, ReplicaStatus, WorkloadInfo};
 use pollux_testbed::{HostNetwork, Layout, LocalCluster, Signal, StoreKind, Testbed};
@@ -40,17 +42,17 @@ impl std::ops::Deref for Cluster {
 
 impl Cluster {
     pub fn start(hosts: usize) -> Self {
-        Self::start_with(Layout::loopback(Path::new(POLLUX), hosts))
+        Self::start_with(Layout::loopback(Path::new(release_binary()), hosts))
     }
 
     /// Starts three hosts that keep their records in `store`.
     pub fn with_store(store: StoreKind) -> Self {
-        Self::start_with(Layout { store, ..Layout::loopback(Path::new(POLLUX), 3) })
+        Self::start_with(Layout { store, ..Layout::loopback(Path::new(release_binary()), 3) })
     }
 
     /// Starts a host in each namespace of `network`. `flags` are further flags of `cluster init` and `join`.
     pub fn in_namespaces(network: &Arc<HostNetwork>, flags: &[&str]) -> Self {
-        let layout = Layout::namespaces(Path::new(POLLUX), network.clone());
+        let layout = Layout::namespaces(Path::new(release_binary()), network.clone());
         Self::start_with(Layout { flags: super::strings(flags), ..layout })
     }
 

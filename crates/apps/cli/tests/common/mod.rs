@@ -9,12 +9,14 @@ pub mod guest;
 pub mod postgres;
 #[path = "../../../../../tests/prng.rs"]
 mod prng;
+mod release;
 mod replica;
 mod switch;
 
 pub use client::{BLOCKS, Client, CounterClient};
 pub use pollux_api::{ErrorCode, ReplicaRequest, ReplicaStatus, Role};
 pub use prng::Xorshift as Random;
+pub use release::release_binary;
 pub use replica::*;
 pub use rustix::process::Signal;
 pub use switch::Switch;
@@ -84,7 +86,11 @@ pub fn path_in(dir: &Path, name: &str) -> String {
 /// Returns a command that runs `pollux` under `wrapper` (such as `ip netns exec NAME`), isolated from the user's
 /// workloads and cluster.
 fn wrapped_command(dir: &Path, wrapper: &[String]) -> Command {
-    let mut args = wrapper.iter().map(String::as_str).chain([POLLUX]);
+    program_command(POLLUX, dir, wrapper)
+}
+
+fn program_command(program: &str, dir: &Path, wrapper: &[String]) -> Command {
+    let mut args = wrapper.iter().map(String::as_str).chain([program]);
     let mut command = Command::new(args.next().expect("the command line is not empty"));
     command.args(args).env("POLLUX_RUN_DIR", dir).env("POLLUX_HOST_DIR", dir.join("host"));
     command.stdin(Stdio::null());
@@ -240,9 +246,17 @@ fn spawn_with_stderr(
     args: &[String],
     stderr: Option<&PipeWriter>,
 ) -> Process {
+    spawn_logged(wrapped_command(dir, wrapper), dir, name, args, stderr)
+}
+
+/// Like [`spawn`], with the binary that clusters run. Only that has the runner of their snapshots.
+pub fn spawn_release(dir: &Path, name: &str, args: &[String]) -> Process {
+    spawn_logged(program_command(release_binary(), dir, &[]), dir, name, args, None)
+}
+
+fn spawn_logged(mut command: Command, dir: &Path, name: &str, args: &[String], stderr: Option<&PipeWriter>) -> Process {
     let log = dir.join(format!("{name}.log"));
     let file = File::create(&log).expect("open the log file");
-    let mut command = wrapped_command(dir, wrapper);
     // A foreground workload logs only warnings by default.
     command.env("POLLUX_LOG", "info,gdbstub=warn").args(args).stdout(file.try_clone().expect("open the log file"));
     match stderr {

@@ -2,7 +2,7 @@
 
 use super::{Check, KINDS, Scenario, TestWorkload, host_name};
 use crate::common::cluster::Cluster;
-use crate::common::{ErrorCode, POLLUX, Process, Role, TIMEOUT, eventually, ms};
+use crate::common::{ErrorCode, POLLUX, Process, Role, TIMEOUT, eventually, ms, release_binary};
 use pollux_api::State;
 use pollux_api::spec::{MachineKind, StrategyKind};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -271,7 +271,7 @@ fn top(s: &mut TestWorkload<'_>) {
     let mut script = Command::new("script");
     script.args([
         "-qec",
-        &format!("stty rows 20 cols 120; exec {POLLUX} {} top vm --backup", args.join(" ")),
+        &format!("stty rows 20 cols 120; exec {} {} top vm --backup", release_binary(), args.join(" ")),
         "/dev/null",
     ]);
     script.envs(pollux.get_envs().filter_map(|(name, value)| Some((name, value?))));
