@@ -4,7 +4,7 @@
 //! one if each field that it has added has a default.
 //!
 //! The compiler generates the encoder and the decoder of all of the library OS's types in the crate that names the
-//! format. They are four times as large as the rest of `pollux-native`, and need not be optimised as much.
+//! format. They are larger than all of `pollux-native`. In a crate of their own, a debug build need not optimise them.
 #![cfg(target_arch = "x86_64")]
 #![forbid(unsafe_code)]
 
