@@ -5,7 +5,8 @@
 //! checks are in `soak`.
 //!
 //! The steps that use the release build mostly wait, so they come first, while the debug builds run in the background.
-//! Those lock `target/debug`. A step before `lints` must therefore not build there, and not run `cargo xtask`.
+//! Those lock `target/debug`. A step before `tests` must therefore not build there, and not run `cargo xtask`. The lints
+//! come last, so that they use the CPU time that the tests leave.
 
 use anyhow::{Context, Result, bail, ensure};
 use std::io::{BufRead, BufReader, Write};
@@ -43,7 +44,7 @@ const fn full(name: &'static str, description: &'static str, action: Action) -> 
     Step { name, description, before_commit: false, action }
 }
 
-const STEPS: [Step; 23] = [
+const STEPS: [Step; 22] = [
     full("prebuild", "start the debug builds in the background", Action::Background(&DEBUG_BUILDS)),
     full("tools", "install the programs that the other steps need", Action::Shell(TOOLS)),
     before_commit("format", "format", Action::Shell("cargo fmt --all --check")),
@@ -61,15 +62,14 @@ const STEPS: [Step; 23] = [
     full("package", "the packages build, and lintian and Helm find no error", Action::Function(package)),
     full("kubernetes", "installation, power-offs and partitions on real nodes", Action::Shell(".ci/rig test 1 2 4")),
     full("demo", "the README's demo: native redis", Action::Shell("cargo run --release -- demo --no-fallback")),
-    full("demo-vm", "the demo with a Debian VM", Action::Shell("cargo run --release -- demo --vm --no-fallback")),
     full("guides", "the commands of the tutorial and the how-to guides", Action::Function(guides)),
-    before_commit("lints", "lints", Action::Shell(LINTS)),
     before_commit("pure", "the pure crates compile without a standard library", Action::Function(crate::pure::run)),
     before_commit("tests", "the workspace tests, as the README runs them", Action::Tests("cargo test --workspace")),
     full("ignored", "tests that need tools, root or Debian packages", Action::Shell(IGNORED_TESTS)),
     full("seeds", "100 fresh seeds of the simulator", Action::Shell(SEEDS)),
     full("chaos", "random faults in a cluster, from a fresh seed", Action::Shell(CHAOS)),
     full("cluster", "the loss of two hosts at once", Action::Shell(CLUSTER)),
+    before_commit("lints", "lints", Action::Shell(LINTS)),
     full("left", "no process is left running", Action::Shell(LEFTOVER_PROCESSES)),
 ];
 
@@ -81,10 +81,11 @@ const IGNORED_TESTS: &str = "
     . .ci/kubernetes.sh
     cargo test --workspace --tests -- --ignored --skip soak";
 
-const LINTS: &str = "cargo clippy --workspace --all-targets -- -D warnings";
+/// In a directory of its own, it can run while the tests do.
+const LINTS: &str = "cargo clippy --workspace --all-targets --target-dir target/lints -- -D warnings";
 
-/// The upgrade test among the ignored tests repeats the last one.
-const DEBUG_BUILDS: [&str; 3] = ["cargo test --workspace --no-run", LINTS, ".ci/base-build"];
+/// The upgrade test among the ignored tests repeats the second one.
+const DEBUG_BUILDS: [&str; 3] = ["cargo test --workspace --no-run", ".ci/base-build", LINTS];
 
 const RELEASE: &str = "
     cargo build --release

@@ -42,6 +42,7 @@ const STEPS: &[Step] = &[
         "POLLUX_FAULT_SEED=$SEED POLLUX_FAULT_ROUNDS=50 cargo test --workspace --tests faults:: -- --include-ignored",
     ),
     ("debian", "POLLUX_FAULT_ROUNDS=10 .ci/soak-tests debian"),
+    ("demo-vm", "cargo run --release -- demo --vm --no-fallback"),
     ("package", "cargo xtask package; tests/package/check.sh"),
     ("kubernetes", "cargo xtask package image; .ci/rig test; .ci/rig power-offs 50"),
     ("seeds-1", ".ci/lab simulate --seeds 25000 --from $SEED"),
