@@ -100,7 +100,10 @@ pub struct Runner {
 impl Runner {
     /// Checks the structure and the interface version of an ELF file.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, RunnerError> {
-        let id = RunnerId::of(bytes);
+        Self::from_hashed_bytes(bytes, RunnerId::of(bytes))
+    }
+
+    fn from_hashed_bytes(bytes: &[u8], id: RunnerId) -> Result<Self, RunnerError> {
         match elf::parse(bytes).map_err(|cause| invalid(id, cause))?.version {
             INTERFACE_VERSION => Ok(Self { id, image: Image::copy(bytes).map_err(|error| invalid(id, error))? }),
             found => Err(RunnerError::Version(id, found)),
@@ -173,7 +176,7 @@ impl RunnerStore {
         }
         let path = self.directory().join(id.to_string());
         match read_file(&path) {
-            Ok(bytes) if RunnerId::of(&bytes) == id => Runner::from_bytes(&bytes),
+            Ok(bytes) if RunnerId::of(&bytes) == id => Runner::from_hashed_bytes(&bytes, id),
             Ok(_) => Err(RunnerError::Damaged(path)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Err(RunnerError::Unknown(id)),
             Err(error) => Err(invalid(path.display(), error)),
