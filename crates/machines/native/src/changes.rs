@@ -106,11 +106,14 @@ pub(crate) fn copy_range(source: &File, range: Range<u64>, target: &File, offset
 
 /// Replaces `part` of the memory file `target` with that of `source`.
 pub(crate) fn replace_part(source: &File, target: &File, part: Range<u64>) -> io::Result<()> {
-    memory_file::clear(target, part.clone())?;
-    for range in data_ranges(source, part) {
+    // To overwrite a page costs less than to free it and allocate another.
+    let mut hole_start = part.start;
+    for range in data_ranges(source, part.clone()) {
+        memory_file::clear(target, hole_start..range.start)?;
         copy_range(source, range.clone(), target, range.start)?;
+        hole_start = range.end;
     }
-    Ok(())
+    memory_file::clear(target, hole_start..part.end)
 }
 
 /// Returns a new memory file with these parts of `file`.
@@ -342,6 +345,24 @@ impl Pages {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn replaced_part_has_the_data_and_the_holes_of_its_source() {
+        let source = memory_file::create().expect("create the source");
+        let target = memory_file::create().expect("create the target");
+        for page in [0, 2, 4] {
+            source.write_all_at(&[1; PAGE as usize], page * PAGE).expect("write the source");
+        }
+        target.write_all_at(&[2; 7 * PAGE as usize], 0).expect("write the target");
+        replace_part(&source, &target, PAGE..6 * PAGE).expect("replace the part");
+        for (page, expected) in (0..).zip([2, 0, 1, 0, 1, 0, 2]) {
+            let range = page * PAGE..(page + 1) * PAGE;
+            assert_eq!(data_ranges(&target, range.clone()).is_empty(), expected == 0, "page {page}");
+            let mut bytes = [0; PAGE as usize];
+            target.read_exact_at(&mut bytes, range.start).expect("read the target");
+            assert_eq!(bytes, [expected; PAGE as usize], "page {page}");
+        }
+    }
 
     #[test]
     fn checkpoint_cannot_reach_beyond_the_state() {

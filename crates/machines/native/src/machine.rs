@@ -160,10 +160,10 @@ impl NativeMachine {
         let (libos_config, hardware) = config.clone().into_parts(files.root.clone());
         let cpu = model.is_none().then_some(hardware.cpu);
         let request = GuestRequest::Create { config: Box::new(config), cpu, model: model.unwrap_or_default() };
-        let options =
-            PoolOptions { kind: PoolKind::Full, cpus: libos_config.cpus, preserves_file: false, timeout: None };
-        let (pool, response) = WorkerPool::start(memory_file::create()?, files, &request, options)?;
-        let GuestResponse::Created { cpu } = response else { return Err(unexpected_response()) };
+        let options = PoolOptions { kind: PoolKind::Full, cpus: libos_config.cpus, preserves_file: false };
+        let mut pool = WorkerPool::start(memory_file::create()?, files, options)?;
+        pool.send_first(&request)?;
+        let GuestResponse::Created { cpu } = pool.receive_first(None)? else { return Err(unexpected_response()) };
         Ok(Self::from_parts(libos_config, Hardware { cpu, ..hardware }, pool))
     }
 
@@ -175,10 +175,10 @@ impl NativeMachine {
         kind: PoolKind,
     ) -> Result<Self, BuildError> {
         let (libos_config, hardware) = metadata.config.into_parts(files.root.clone());
-        let options =
-            PoolOptions { kind, cpus: libos_config.cpus, preserves_file: metadata.is_for_join, timeout: None };
-        let (mut pool, response) = WorkerPool::start(memory, files, &GuestRequest::Resume, options)?;
-        let GuestResponse::Resumed { cow, steps, clock, console_space } = response else {
+        let options = PoolOptions { kind, cpus: libos_config.cpus, preserves_file: metadata.is_for_join };
+        let mut pool = WorkerPool::start(memory, files, options)?;
+        pool.send_first(&GuestRequest::Resume)?;
+        let GuestResponse::Resumed { cow, steps, clock, console_space } = pool.receive_first(None)? else {
             return Err(unexpected_response());
         };
         pool.cow = cow;

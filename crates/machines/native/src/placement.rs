@@ -107,11 +107,24 @@ impl Placement {
             set_scheduling_hint(None, SchedulingHint::Urgent);
         }
         let cpu = (is_busy && !self.is_parallel && self.has_several_cpus()).then(|| self.choose_cpu(workers, elapsed));
-        if std::mem::replace(&mut self.cpu, cpu) != cpu {
-            let _ = sched_setaffinity(None, &self.cpus(false));
-            for worker in 0..workers.len() {
-                self.set_detached(workers, worker, self.detached >> worker & 1 != 0);
-            }
+        self.set_cpu(workers, cpu);
+    }
+
+    /// Leaves the group, and the processes that it starts, to the kernel until it has been busy for another interval.
+    pub(crate) fn unpin(&mut self, workers: &[Child]) {
+        self.sampled_at = Instant::now();
+        self.requests = 0;
+        self.set_cpu(workers, None);
+    }
+
+    fn set_cpu(&mut self, workers: &[Child], cpu: Option<usize>) {
+        if self.cpu == cpu {
+            return;
+        }
+        self.cpu = cpu;
+        let _ = sched_setaffinity(None, &self.cpus(false));
+        for worker in 0..workers.len() {
+            self.set_detached(workers, worker, self.detached >> worker & 1 != 0);
         }
     }
 

@@ -110,8 +110,6 @@ pub(crate) struct PoolOptions {
     pub(crate) cpus: u32,
     /// The first worker starts in copy-on-write mode, so that its changes can be reverted.
     pub(crate) preserves_file: bool,
-    /// How long the first worker may take to respond.
-    pub(crate) timeout: Option<Duration>,
 }
 
 /// The workers of a machine, which are killed on drop.
@@ -151,13 +149,9 @@ pub(crate) struct WorkerPool {
 }
 
 impl WorkerPool {
-    /// Spawns the first worker, sends it `request` and returns its response.
-    pub(crate) fn start(
-        memory: File,
-        files: WorkerFiles,
-        request: &GuestRequest,
-        PoolOptions { kind, cpus, preserves_file, timeout }: PoolOptions,
-    ) -> Result<(Self, GuestResponse), BuildError> {
+    /// Spawns the first worker, which then waits for [`WorkerPool::send_first`].
+    pub(crate) fn start(memory: File, files: WorkerFiles, options: PoolOptions) -> Result<Self, BuildError> {
+        let PoolOptions { kind, cpus, preserves_file } = options;
         if !(1..=pollux_libos::MAX_CPUS).contains(&cpus) || cpus > 1 && kind == PoolKind::Forked {
             return Err(BuildError::Rejected(format!("cannot start a machine with {cpus} CPUs")));
         }
@@ -203,13 +197,26 @@ impl WorkerPool {
         if preserves_file {
             pool.protect_heap();
         }
-        pool.spawn_first(request, timeout).map(|response| (pool, response))
+        pool.spawn()?;
+        Ok(pool)
+    }
+
+    /// Sends the request that gives the first worker its machine.
+    pub(crate) fn send_first(&mut self, request: &GuestRequest) -> io::Result<()> {
+        assert_eq!(self.children.len(), 1, "only the first worker has been spawned");
+        self.try_send(request, &[])
     }
 
     fn spawn_first(&mut self, request: &GuestRequest, timeout: Option<Duration>) -> Result<GuestResponse, BuildError> {
-        let started = Instant::now();
-        self.try_send(request, &[])?;
         self.spawn()?;
+        self.send_first(request)?;
+        self.receive_first(timeout)
+    }
+
+    /// Waits for the response to [`WorkerPool::send_first`]. Fails if the worker rejects the machine or exits, or after
+    /// `timeout`.
+    pub(crate) fn receive_first(&mut self, timeout: Option<Duration>) -> Result<GuestResponse, BuildError> {
+        let started = Instant::now();
         loop {
             self.wait(&[], RESPONSE_TIMEOUT);
             // A worker that rejects the machine responds, and then exits.
@@ -246,8 +253,20 @@ impl WorkerPool {
         let mailbox = std::mem::replace(&mut self.mailbox, Mailbox::open(&memory)?);
         let old = (mailbox, std::mem::take(&mut self.mapped), std::mem::replace(&mut self.memory, Arc::new(memory)));
         // Freeing gigabytes would delay the heartbeats.
-        let _ = std::thread::Builder::new().name("old-memory".into()).spawn(move || drop(old));
+        self.free_in_background(old);
         Ok(())
+    }
+
+    fn free_in_background(&self, memory: impl Send + 'static) {
+        if self.kind == PoolKind::Full {
+            // After an error, this thread frees it.
+            let _ = std::thread::Builder::new().name("old-memory".into()).spawn(move || drop(memory));
+        }
+    }
+
+    /// Lets this thread and the workers run on all CPUs for a while, for work that several of them do at once.
+    pub(crate) fn unpin(&mut self) {
+        self.placement.unpin(&self.children);
     }
 
     /// Writes up to `max_pages` more pages of the checkpoint that is being applied.
@@ -296,6 +315,7 @@ impl WorkerPool {
         for mut child in old {
             child.wait()?;
         }
+        self.free_in_background(source);
         match response {
             GuestResponse::Done => Ok(()),
             _ => Err(io::Error::other("unexpected response").into()),

@@ -34,13 +34,6 @@ const PRIMARY_LIMITS: Limits =
 /// The heaps of replicas differ slightly, and a replica must not refuse what its primary has done.
 const REPLAY_LIMITS: Limits = Limits { state_bytes: u64::MAX, growth_bytes: u64::MAX, timeout: HANG_TIMEOUT };
 
-/// A new memory file with an exported state of `len` bytes, and the size of the heap that it came from.
-struct Exported {
-    memory: File,
-    len: u64,
-    heap_bytes: u64,
-}
-
 /// A runner, and a memory file whose heap has the machine's state for it.
 struct Prepared {
     runner: Runner,
@@ -98,7 +91,8 @@ impl NativeMachine {
         Some(event)
     }
 
-    fn export_state(&mut self, max_bytes: u64) -> Result<Exported, BuildError> {
+    /// Exports the state, and requests its import from `target`. Returns the size of the heap that it came from.
+    fn send_state(&mut self, target: &mut WorkerPool, max_bytes: u64) -> Result<u64, BuildError> {
         self.stop_cpus();
         let inputs = self.take_inputs();
         let (len, heap_bytes) = match self.round_trip(&GuestRequest::ExportState { inputs, max_bytes }) {
@@ -106,21 +100,22 @@ impl NativeMachine {
             GuestResponse::Rejected { reason } => return Err(BuildError::Rejected(reason)),
             _ => self.pool.abort("unexpected response"),
         };
-        let memory = memory_file::create()?;
-        copy_range(&self.pool.memory, state_range(len), &memory, state_range(len).start)?;
-        Ok(Exported { memory, len, heap_bytes })
+        copy_range(&self.pool.memory, state_range(len), &target.memory, state_range(len).start)?;
+        target.send_first(&GuestRequest::ImportState { len })?;
+        Ok(heap_bytes)
     }
 
     fn prepare_upgrade(&mut self, runner: Runner, limits: &Limits) -> Result<Prepared, BuildError> {
         let started_at = Instant::now();
-        let exported = self.export_state(limits.state_bytes);
-        memory_file::clear(&self.pool.memory, state_range(MAX_EXPORT_BYTES))?;
-        let Exported { memory, len, heap_bytes } = exported?;
+        // The new worker starts during the export, and the exported state is freed during the import.
+        self.pool.unpin();
         let files = WorkerFiles { runner: runner.clone(), root: self.pool.files.root.clone() };
-        let options =
-            PoolOptions { kind: PoolKind::Forked, cpus: 1, preserves_file: false, timeout: Some(limits.timeout) };
-        let (pool, response) = WorkerPool::start(memory, files, &GuestRequest::ImportState { len }, options)?;
-        if !matches!(response, GuestResponse::Done) {
+        let options = PoolOptions { kind: PoolKind::Forked, cpus: 1, preserves_file: false };
+        let mut pool = WorkerPool::start(memory_file::create()?, files, options)?;
+        let sent = self.send_state(&mut pool, limits.state_bytes);
+        memory_file::clear(&self.pool.memory, state_range(MAX_EXPORT_BYTES))?;
+        let heap_bytes = sent?;
+        if !matches!(pool.receive_first(Some(limits.timeout))?, GuestResponse::Done) {
             return Err(unexpected_response());
         }
         let new_bytes: u64 = data_ranges(&pool.memory, HEAP_RANGE).iter().map(|range| range.end - range.start).sum();
