@@ -30,6 +30,7 @@ const STEPS: &[Step] = &[
     ("tests-cluster", ".ci/soak-tests cluster"),
     ("tests-cpus", ".ci/soak-tests cpus"),
     ("tests-images", ".ci/soak-tests images"),
+    ("tests-packages", ".ci/soak-tests packages"),
     ("tests-services", ".ci/soak-tests services"),
     ("tests-failovers", ".ci/soak-tests failovers"),
     ("tests-vm-services", ".ci/soak-tests vm-services"),
