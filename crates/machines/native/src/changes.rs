@@ -120,7 +120,9 @@ pub(crate) fn replace_part(source: &File, target: &File, part: Range<u64>) -> io
 pub(crate) fn duplicate(file: &File, parts: &[Range<u64>]) -> io::Result<File> {
     let copy = memory_file::create()?;
     for part in parts {
-        replace_part(file, &copy, part.clone())?;
+        for range in data_ranges(file, part.clone()) {
+            copy_range(file, range.clone(), &copy, range.start)?;
+        }
     }
     Ok(copy)
 }

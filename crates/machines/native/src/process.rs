@@ -149,7 +149,8 @@ pub(crate) struct WorkerPool {
 }
 
 impl WorkerPool {
-    /// Spawns the first worker, which then waits for [`WorkerPool::send_first`].
+    /// Spawns the first worker, which then waits for [`WorkerPool::send_first`]. No worker may have used the mailbox of
+    /// `memory`.
     pub(crate) fn start(memory: File, files: WorkerFiles, options: PoolOptions) -> Result<Self, BuildError> {
         let PoolOptions { kind, cpus, preserves_file } = options;
         if !(1..=pollux_libos::MAX_CPUS).contains(&cpus) || cpus > 1 && kind == PoolKind::Forked {
@@ -201,20 +202,20 @@ impl WorkerPool {
         Ok(pool)
     }
 
-    /// Sends the request that gives the first worker its machine.
+    /// Sends the request that gives the worker of [`WorkerPool::start`] its machine.
     pub(crate) fn send_first(&mut self, request: &GuestRequest) -> io::Result<()> {
         assert_eq!(self.children.len(), 1, "only the first worker has been spawned");
         self.try_send(request, &[])
     }
 
     fn spawn_first(&mut self, request: &GuestRequest, timeout: Option<Duration>) -> Result<GuestResponse, BuildError> {
+        // The worker must find its token without waiting. A killed worker that has not exited could take its wakeup.
+        self.try_send(request, &[])?;
         self.spawn()?;
-        self.send_first(request)?;
         self.receive_first(timeout)
     }
 
-    /// Waits for the response to [`WorkerPool::send_first`]. Fails if the worker rejects the machine or exits, or after
-    /// `timeout`.
+    /// Waits for the first worker's first response. Fails if it rejects the machine or exits, or after `timeout`.
     pub(crate) fn receive_first(&mut self, timeout: Option<Duration>) -> Result<GuestResponse, BuildError> {
         let started = Instant::now();
         loop {
