@@ -232,11 +232,39 @@ pub(crate) fn config(root: Vec<u8>) -> LibosConfig {
     }
 }
 
-/// Derives a syscall argument: a small number, a program or stack address, or a large value.
+/// Returns the address of one of four buffers in the program's data segment.
+fn buffer_address(selector: u8) -> u64 {
+    0x10_1000 + u64::from(selector % 4) * 1024
+}
+
+/// The parts of which [`path`] builds a path. Random bytes would name no file of `/proc`, `/sys` or `/dev`.
+const PATH_PARTS: &str = "a b /a /b / . .. /.. /program /tmp /dev /dev/shm /dev/mqueue /dev/pts /dev/ptmx /dev/tty \
+    /dev/null /dev/zero /dev/full /dev/urandom /dev/console /dev/stdin /proc /proc/self /proc/thread-self /proc/2 \
+    /0 /1 /3 /4 /5 /auxv /cgroup /cmdline /comm /cwd /environ /exe /fd /fdinfo /io /limits /maps /mem /mountinfo /mounts \
+    /ns /net /oom_score_adj /pagemap /root /sched /smaps /smaps_rollup /stat /statm /status /task /uid_map /wchan \
+    /cpuinfo /loadavg /locks /meminfo /uptime /vmstat /tcp /tcp6 /udp /unix /snmp /sockstat /route /proc/sysvipc/msg \
+    /proc/sysvipc/sem /proc/sysvipc/shm /proc/sys/kernel /hostname /msgmax /msgmnb /sem /shmall /shmmax \
+    /proc/sys/net/core/somaxconn /proc/sys/net/ipv4 /ip_local_port_range /ping_group_range /tcp_keepalive_time \
+    /sys/class/net/eth0 /sys/devices/system/cpu /sys/fs/cgroup /cpu.stat /memory.stat user.a";
+
+/// Returns a NUL-terminated path of one to four parts.
+fn path(selectors: &[u8]) -> Vec<u8> {
+    let parts = Vec::from_iter(PATH_PARTS.split(' '));
+    let count = 1 + usize::from(selectors[0] % 4);
+    let mut path = Vec::new();
+    for selector in &selectors[1..=count] {
+        path.extend(parts[usize::from(*selector) % parts.len()].bytes());
+    }
+    path.push(0);
+    path
+}
+
+/// Derives a syscall argument: a small number, a buffer, a program or stack address, or a large value.
 fn argument(bytes: &[u8], stack: u64) -> u64 {
     let value = u64::from(bytes[1]) | u64::from(bytes[2]) << 8;
     match bytes[0] % 6 {
         0 | 1 => value % 16,
+        2 if bytes[0] >= 64 => buffer_address(bytes[1]),
         2 => 0x10_0000 + value % 8192,
         3 if bytes[0] < 192 => stack - value % 256 * 8,
         3 => stack.wrapping_sub(value),
@@ -444,6 +472,10 @@ fn run_operations(mut guest: Guest, operations: &[u8]) {
         } else if operation[0] == 254 {
             let fault = Fault { kind: FaultKind::Illegal, addr: regs.pc, code: [0; 2] };
             next = os.fault(fault, regs, backend);
+        } else if operation[0] >= 249 {
+            guest.write_memory(buffer_address(operation[1]), &path(&operation[2..]));
+        } else if operation[0] >= 247 {
+            guest.write_memory(buffer_address(operation[1]), &operation[2..]);
         } else if operation[0] >= 240 {
             // Write lengths and pointers to the stack for later syscalls to use.
             let words = operation[2..].chunks_exact(3).flat_map(|bytes| argument(bytes, stack).to_le_bytes());
