@@ -181,7 +181,21 @@ fn jit_seeds() {
     }
 }
 
+/// Writes a snapshot of a native workload with one page of memory. Its metadata is the golden sample.
+fn native_snapshot_seed() {
+    let golden = include_str!("../../crates/machines/native/tests/golden/v2/messages.txt");
+    let sample = golden.lines().find_map(|line| line.strip_prefix("SnapshotMetadata ")).expect("find the sample");
+    let (hex, _) = sample.split_once(' ').expect("find the sample's bytes");
+    let byte_at = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).expect("parse a byte");
+    let metadata = Vec::from_iter((0..hex.len()).step_by(2).map(byte_at));
+    let memory = [&[0; 8][..], &[1; 4096]].concat();
+    // The kinds and versions are in `docs/internals/wire.md`.
+    let sections = [(0x0112, 4, &metadata[..]), (0x0115, 1, b"runner"), (0x0103, 1, b"root"), (0x0113, 1, &memory)];
+    write_seed("native_snapshot", "one-page", &snapshot::encode(sections));
+}
+
 fn main() {
+    native_snapshot_seed();
     virtio_seeds();
     jit_seeds();
     switch_seeds();

@@ -5,7 +5,7 @@
 use libfuzzer_sys::fuzz_target;
 use pollux_fuzz::fix_checksums;
 
-fuzz_target!(|bytes: &[u8]| {
+fuzz_target!(init: pollux_fuzz::check_seeds("native_snapshot", pollux_native::fuzz_snapshot), |bytes: &[u8]| {
     let _ = pollux_native::fuzz_snapshot(bytes);
     let mut sealed = bytes.to_vec();
     fix_checksums::snapshot(&mut sealed);

@@ -32,7 +32,7 @@ fn check(bytes: &[u8]) {
     RiscvMachine::restore(&machine.snapshot()).expect("restore the machine's own snapshot");
 }
 
-fuzz_target!(|bytes: &[u8]| {
+fuzz_target!(init: pollux_fuzz::check_seeds("snapshot", |seed| RiscvMachine::restore(seed).is_ok()), |bytes: &[u8]| {
     check(bytes);
     let mut sealed = bytes.to_vec();
     fix_checksums::snapshot(&mut sealed);

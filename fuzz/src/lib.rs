@@ -24,3 +24,14 @@ pub fn temp_dir(target: &str) -> PathBuf {
     let parent = if memory.is_dir() { memory } else { std::env::temp_dir() };
     parent.join(format!("pollux-fuzz-{target}-{}", std::process::id()))
 }
+
+/// Panics unless `is_valid` accepts every committed seed of `target`. Mutations do not find a whole valid record or
+/// snapshot, so a target whose seeds are out of date would pass without reaching the code behind the parser.
+pub fn check_seeds(target: &str, is_valid: impl Fn(&[u8]) -> bool) {
+    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("seeds").join(target);
+    for entry in std::fs::read_dir(directory).expect("list the seeds") {
+        let path = entry.expect("list the seeds").path();
+        let seed = std::fs::read(&path).expect("read the seed");
+        assert!(is_valid(&seed), "the seed {} is out of date", path.display());
+    }
+}

@@ -6,53 +6,92 @@ use crate::requests::upload::Upload;
 use crate::store::authenticated::Authenticated;
 use crate::store::events;
 use crate::store::record_key::RecordKey;
-use crate::store::records::{self, ClusterRecords, Store, WorkloadRecord};
+use crate::store::records::{self, ClusterRecords, Store, TOKEN_PREFIX, WorkloadRecord};
+use crate::store::volume_record::VOLUME_PREFIX;
 use pollux_api::Error;
-use pollux_cluster::{ClaimState, HostName, Reconciler};
+use pollux_cluster::{ClaimState, ClusterView, Reconciler, WorkloadName};
 use std::path::PathBuf;
 use std::time::Duration;
 
 const KEY: RecordKey = RecordKey([0; 32]);
 
-/// Encrypts a workload's record that is given as plain JSON. Returns other input unchanged.
-#[must_use]
-pub fn encrypt_record(bytes: &[u8]) -> Vec<u8> {
-    let record = serde_json::from_slice::<WorkloadRecord>(bytes).ok();
-    record.and_then(|record| record.encode(&KEY).ok()).unwrap_or_else(|| bytes.into())
+/// What a daemon has read from a store.
+pub struct StoreSummary {
+    /// The number of records that were accepted.
+    pub records: usize,
+    /// The files that the daemon would read or write for them.
+    pub files: Vec<PathBuf>,
 }
 
-/// Returns the files that the daemon of `local_host` would read or write for the records in `store`.
-pub fn records(store: &mut impl Store, dir: &HostDir, local_host: &HostName) -> Result<Vec<PathBuf>, Error> {
+/// Encrypts the plain record `json` if the store has records with this key encrypted. Returns other input unchanged.
+#[must_use]
+pub fn encrypt_record(key: &str, json: &[u8]) -> Vec<u8> {
+    let encrypted = if key.starts_with("vms/") {
+        serde_json::from_slice::<WorkloadRecord>(json).ok().and_then(|record| record.encode(&KEY).ok())
+    } else if key.starts_with(VOLUME_PREFIX) || key.starts_with(TOKEN_PREFIX) {
+        let record = serde_json::from_slice::<serde_json::Value>(json).ok();
+        record.and_then(|record| records::encode_encrypted(&KEY, key, &record).ok())
+    } else {
+        None
+    };
+    encrypted.unwrap_or_else(|| json.into())
+}
+
+/// Reads `store`, and decides each host's next steps: with all hosts up, and with each one down.
+pub fn records(store: &mut impl Store, dir: &HostDir) -> Result<StoreSummary, Error> {
     let mut records = ClusterRecords::default();
     // The input has no valid tags. The records are therefore decoded again below, as if a member had written them.
     records.refresh(&mut Authenticated::new(store.clone(), KEY), &KEY)?;
     records.refresh(store, &KEY)?;
     let mut view = records.to_view();
-    let mut reconciler = Reconciler::new(local_host.clone());
     view.alive = view.hosts.keys().cloned().collect();
-    view.claims = view.workloads.keys().map(|name| (name.clone(), ClaimState::default())).collect();
     view.index();
-    reconciler.observe(Duration::ZERO, &view);
+    view.claims = view.workloads.keys().map(|name| (name.clone(), ClaimState::default())).collect();
+    reconcile(&view, &records);
+    view.claims = view.workloads.keys().map(|name| (name.clone(), primary_claim(&view, name))).collect();
+    reconcile(&view, &records);
+    for host in view.hosts.keys() {
+        let mut degraded = view.clone();
+        degraded.alive.remove(host);
+        degraded.index();
+        reconcile(&degraded, &records);
+    }
     let mut files = Vec::new();
     for (name, (_, record)) in &records.workloads {
-        let _ = (
-            reconciler.next_step(&view, &record.state),
-            view.plan_recovery(&record.state, &ClaimState::default(), local_host),
-            info::workload_info(&view, record),
-            record.spec.validate_managed(),
-        );
+        let _ = (record.spec.validate_managed(), record.launch_spec(), record.reverted());
         let shared_files = record.shared_files().into_iter().map(|(file, _)| file);
-        files.extend(
-            shared_files
-                .chain(records::own_files(&record.spec))
-                .chain(record.data_files())
-                .map(|file| dir.replica(name).directory().join(file)),
-        );
+        let names = shared_files.chain(records::own_files(&record.spec)).chain(record.data_files());
+        files.extend(names.map(|file| dir.replica(name).directory().join(file)));
     }
-    for host in view.hosts.values() {
-        drop(info::host(&view, host));
+    let ClusterRecords { hosts, workloads, volumes, reports, tokens } = &records;
+    let events = events::list(store, 0)?;
+    let records = hosts.len() + workloads.len() + volumes.len() + reports.len() + tokens.len() + events.len();
+    Ok(StoreSummary { records, files })
+}
+
+/// Returns the claim that the reported primary of `workload` would hold.
+fn primary_claim(view: &ClusterView, workload: &WorkloadName) -> ClaimState {
+    let Some(host) = view.primary_host(workload) else { return ClaimState::default() };
+    let replica = view.replica(host, workload).expect("a primary has a report");
+    ClaimState { generation: replica.generation(), host: Some(host.clone()), number: replica.number, is_held: true }
+}
+
+fn reconcile(view: &ClusterView, records: &ClusterRecords) {
+    for (host_name, host) in &view.hosts {
+        let _ = (info::host(view, host), info::host_loss(view, host_name));
+        let mut reconciler = Reconciler::new(host_name.clone());
+        // The second round follows the expiry of the timers that the first has started.
+        for now in [Duration::ZERO, Duration::from_secs(3600)] {
+            reconciler.observe(now, view);
+            for (name, workload) in &view.workloads {
+                let _ = reconciler.next_step(view, workload);
+                let _ = view.plan_recovery(workload, &view.claims[name], host_name);
+            }
+        }
     }
-    events::list(store, 0).map(|_| files)
+    for (_, record) in records.workloads.values() {
+        let _ = info::workload_info(view, record);
+    }
 }
 
 /// Receives `archive` as the body of a request to create a workload, and discards it.
