@@ -2,6 +2,10 @@
 
 #[path = "hostile/drive.rs"]
 mod drive;
+#[path = "hostile/syscalls.rs"]
+mod syscalls;
+
+use pollux_libos::{SYSCALLS, Support};
 
 /// Returns pseudo-random bytes.
 fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
@@ -17,13 +21,20 @@ fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
 
 #[test]
 fn random_syscalls_never_panic_or_hang() {
-    let guests: u64 = std::env::var("POLLUX_GUESTS").map_or(300, |guests| guests.parse().expect("parse POLLUX_GUESTS"));
+    let guests: u64 = std::env::var("POLLUX_GUESTS").map_or(60, |guests| guests.parse().expect("parse POLLUX_GUESTS"));
     for seed in 0..guests {
-        let mut input = random_bytes(seed, 20 * 400);
-        input[0] &= !1;
         println!("guest {seed}");
-        drive::check(&input);
+        syscalls::check(&random_bytes(seed, 400 * syscalls::OPERATION_BYTES));
     }
+}
+
+#[test]
+fn grammar_describes_every_implemented_syscall() {
+    let is_described =
+        |name: &&str| syscalls::grammar::GRAMMAR.sequences.iter().flatten().any(|call| call.name == *name);
+    let implemented = SYSCALLS.iter().filter(|info| !matches!(info.support, Support::Refused(..)));
+    let missing = Vec::from_iter(implemented.map(|info| info.name()).filter(|name| !is_described(name)));
+    assert!(missing.is_empty(), "hostile/syscalls.txt lacks {missing:?}");
 }
 
 #[test]

@@ -13,7 +13,7 @@ mod drive;
 #[path = "volume/durability.rs"]
 mod durability;
 
-use disk::{Disk, Rng};
+use disk::{Disk, Rng, new_image};
 use drive::FakeBackend;
 use pollux_libos::container::{MountConfig, MountSource};
 use pollux_libos::{AddressSpaceId, Backend, Libos, NextAction, Regs, VolumeConfig};
@@ -242,13 +242,6 @@ impl Machine {
 
 /// Maps each path to its `struct stat` and content.
 type TreeSnapshot = BTreeMap<String, (Vec<u8>, Vec<u8>)>;
-
-fn new_image(capacity: u64) -> Vec<u8> {
-    let geometry = pollux_volume::Geometry::new(capacity).expect("the capacity is valid");
-    let mut image = geometry.initial_superblocks();
-    image.resize(geometry.image_bytes as usize, 0);
-    image
-}
 
 const NAMES: [&str; 8] = ["/data/a", "/data/b", "/data/c", "/data/x/a", "/data/x/b", "/data/y/a", "/data/x", "/data/y"];
 

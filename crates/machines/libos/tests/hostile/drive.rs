@@ -1,8 +1,7 @@
-//! Fuzz harness that turns bytes into guest behavior: arbitrary syscalls and memory contents, interleaved with inputs,
-//! faults and timer expiries.
+//! A backend for tests, and a fuzz harness that turns bytes into corrupt input for the library OS.
 //!
-//! It checks that nothing panics or hangs. If the first byte is odd, the remaining bytes instead corrupt a root image,
-//! a program and its interpreter, netlink requests or a seccomp filter; with 255, they are requests to the exec agent.
+//! It checks that nothing panics or hangs. The first byte selects what the remaining bytes corrupt: a root image, a
+//! program and its interpreter, netlink requests or a seccomp filter; with 255, they are requests to the exec agent.
 //! The `libos` fuzz target and the `hostile` test share this harness.
 
 #[path = "../../../../../tests/tar.rs"]
@@ -11,10 +10,10 @@ mod tar;
 use pollux_libos::exec_agent::{AGENT_CONSOLE, AgentRequest, ExecSpec, TerminalSize, encode_message};
 use pollux_libos::file_transfer::{EntryKind, FileEntry, FileRequest};
 use pollux_libos::{
-    AddressSpaceId, Backend, Fault, FaultKind, Libos, LibosConfig, MapChange, NextAction, NicConfig, OutOfMemory, Regs,
-    SharedMemoryId, TaskId,
+    AddressSpaceId, Backend, Libos, LibosConfig, MapChange, NextAction, NicConfig, OutOfMemory, Regs, SharedMemoryId,
+    TaskId,
 };
-use pollux_types::{ConsoleId, Input, VirtTime};
+use pollux_types::{Input, VirtTime};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -232,47 +231,9 @@ pub(crate) fn config(root: Vec<u8>) -> LibosConfig {
     }
 }
 
-/// Returns the address of one of four buffers in the program's data segment.
-fn buffer_address(selector: u8) -> u64 {
-    0x10_1000 + u64::from(selector % 4) * 1024
-}
-
-/// The parts of which [`path`] builds a path. Random bytes would name no file of `/proc`, `/sys` or `/dev`.
-const PATH_PARTS: &str = "a b /a /b / . .. /.. /program /tmp /dev /dev/shm /dev/mqueue /dev/pts /dev/ptmx /dev/tty \
-    /dev/null /dev/zero /dev/full /dev/urandom /dev/console /dev/stdin /proc /proc/self /proc/thread-self /proc/2 \
-    /0 /1 /3 /4 /5 /auxv /cgroup /cmdline /comm /cwd /environ /exe /fd /fdinfo /io /limits /maps /mem /mountinfo /mounts \
-    /ns /net /oom_score_adj /pagemap /root /sched /smaps /smaps_rollup /stat /statm /status /task /uid_map /wchan \
-    /cpuinfo /loadavg /locks /meminfo /uptime /vmstat /tcp /tcp6 /udp /unix /snmp /sockstat /route /proc/sysvipc/msg \
-    /proc/sysvipc/sem /proc/sysvipc/shm /proc/sys/kernel /hostname /msgmax /msgmnb /sem /shmall /shmmax \
-    /proc/sys/net/core/somaxconn /proc/sys/net/ipv4 /ip_local_port_range /ping_group_range /tcp_keepalive_time \
-    /sys/class/net/eth0 /sys/devices/system/cpu /sys/fs/cgroup /cpu.stat /memory.stat user.a";
-
-/// Returns a NUL-terminated path of one to four parts.
-fn path(selectors: &[u8]) -> Vec<u8> {
-    let parts = Vec::from_iter(PATH_PARTS.split(' '));
-    let count = 1 + usize::from(selectors[0] % 4);
-    let mut path = Vec::new();
-    for selector in &selectors[1..=count] {
-        path.extend(parts[usize::from(*selector) % parts.len()].bytes());
-    }
-    path.push(0);
-    path
-}
-
-/// Derives a syscall argument: a small number, a buffer, a program or stack address, or a large value.
-fn argument(bytes: &[u8], stack: u64) -> u64 {
-    let value = u64::from(bytes[1]) | u64::from(bytes[2]) << 8;
-    match bytes[0] % 6 {
-        0 | 1 => value % 16,
-        2 if bytes[0] >= 64 => buffer_address(bytes[1]),
-        2 => 0x10_0000 + value % 8192,
-        3 if bytes[0] < 192 => stack - value % 256 * 8,
-        3 => stack.wrapping_sub(value),
-        // Terminal `ioctl` requests.
-        4 if bytes[0] > 220 => 0x5400 + value % 0x60,
-        4 => value << (bytes[0] / 6),
-        _ => (value as i16 as i64) as u64,
-    }
+pub(crate) fn config_with_nic(root: Vec<u8>) -> LibosConfig {
+    let net = Some(NicConfig { slot: 0, mac: [2; 6], address: Some(([10, 0, 2, 15], 24, [10, 0, 2, 2])) });
+    LibosConfig { net, ..config(root) }
 }
 
 /// A machine with its program loaded.
@@ -284,8 +245,7 @@ struct Guest {
 
 impl Guest {
     fn start(root: Vec<u8>) -> Option<Self> {
-        let net = Some(NicConfig { slot: 0, mac: [2; 6], address: Some(([10, 0, 2, 15], 24, [10, 0, 2, 2])) });
-        let os = Libos::new(LibosConfig { net, ..config(root) }).ok()?;
+        let os = Libos::new(config_with_nic(root)).ok()?;
         let mut guest = Self { os, regs: Regs::default(), backend: FakeBackend::default() };
         guest.os.start(&mut guest.regs, &mut guest.backend).ok().map(|_| guest)
     }
@@ -297,18 +257,6 @@ impl Guest {
     fn syscall(&mut self, number: u64, args: &[u64]) -> NextAction {
         set_syscall(&mut self.regs, number, args);
         self.os.syscall(&mut self.regs, &mut self.backend)
-    }
-
-    /// Opens both ends of a pseudo-terminal, whose path random input would never produce.
-    fn open_pty(&mut self) {
-        let openat = 257;
-        let ioctl = 16;
-        let scratch = self.stack_pointer() - PAGE;
-        self.write_memory(scratch, b"/dev/ptmx\0\0\0\0");
-        // Both ends are non-blocking. The `ioctl` requests are `TIOCSPTLCK` and `TIOCGPTPEER`.
-        self.syscall(openat, &[0, scratch, 0o4002]);
-        self.syscall(ioctl, &[3, 0x4004_5431, scratch + 9]);
-        self.syscall(ioctl, &[3, 0x5441, 0o4002]);
     }
 
     /// Writes to every address space.
@@ -441,48 +389,6 @@ pub(crate) fn check(bytes: &[u8]) -> bool {
         3 => Guest::start([root_image(), tar::fix_checksums(tar::corrupt(tar::sample_archive(), rest))].concat())
             .is_some(),
         5 => starts_with_corrupt_elf(rest),
-        7 => responds_to_corrupt_netlink(rest),
-        _ => {
-            run_operations(Guest::start(root_image()).expect("start the guest"), rest);
-            true
-        }
-    }
-}
-
-/// Interprets every 20 bytes as one syscall, input, fault or memory write.
-fn run_operations(mut guest: Guest, operations: &[u8]) {
-    let stack = guest.stack_pointer();
-    let mut next = NextAction::Switch;
-    guest.open_pty();
-    for operation in operations.chunks_exact(20) {
-        let Guest { os, regs, backend } = &mut guest;
-        // An alarm may have advanced the time to nearly `u64::MAX`.
-        backend.now = backend.now.saturating_add(u64::from(operation[19]) * 1000);
-        while os.take_output().is_some() {}
-        if let NextAction::Exit { .. } = next {
-            return;
-        }
-        if operation[0] == 255 || next == NextAction::Blocked {
-            os.apply(
-                &Input::Console { console: ConsoleId::Uart, bytes: operation[1..].to_vec() },
-                VirtTime(backend.now),
-            );
-            backend.now = backend.now.max(os.wake_time().map_or(0, |time| time.0));
-            next = os.tick(regs, backend);
-        } else if operation[0] == 254 {
-            let fault = Fault { kind: FaultKind::Illegal, addr: regs.pc, code: [0; 2] };
-            next = os.fault(fault, regs, backend);
-        } else if operation[0] >= 249 {
-            guest.write_memory(buffer_address(operation[1]), &path(&operation[2..]));
-        } else if operation[0] >= 247 {
-            guest.write_memory(buffer_address(operation[1]), &operation[2..]);
-        } else if operation[0] >= 240 {
-            // Write lengths and pointers to the stack for later syscalls to use.
-            let words = operation[2..].chunks_exact(3).flat_map(|bytes| argument(bytes, stack).to_le_bytes());
-            guest.write_memory(stack - u64::from(operation[1]) * 8, &words.collect::<Vec<_>>());
-        } else {
-            let args: Vec<u64> = operation[1..].chunks_exact(3).map(|bytes| argument(bytes, stack)).collect();
-            next = guest.syscall(u64::from(operation[0]) + if operation[19] % 4 == 0 { 230 } else { 0 }, &args);
-        }
+        _ => responds_to_corrupt_netlink(rest),
     }
 }

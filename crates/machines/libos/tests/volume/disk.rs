@@ -16,6 +16,14 @@ impl Rng {
     }
 }
 
+/// Returns the image of an empty volume of `capacity` bytes.
+pub(crate) fn new_image(capacity: u64) -> Vec<u8> {
+    let geometry = pollux_volume::Geometry::new(capacity).expect("the capacity is valid");
+    let mut image = geometry.initial_superblocks();
+    image.resize(geometry.image_bytes as usize, 0);
+    image
+}
+
 /// A disk with a volatile write cache.
 pub(crate) struct Disk {
     pub(crate) durable: Vec<u8>,
