@@ -69,7 +69,8 @@ pub fn require_file(name: &str) {
     let mut directories = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
     // `Path::join` ignores the directory if `name` is an absolute path.
     let is_installed = directories.any(|directory| directory.join(name).is_file());
-    assert!(is_installed, "cannot run this test: {name} is not installed\nhint: run .ci/install-tools");
+    let hint = "run .ci/install-tools, and start a soak test with .ci/soak-tests";
+    assert!(is_installed, "cannot run this test: {name} is not installed\nhint: {hint}");
 }
 
 /// Returns a command that runs this program, without arguments, in an emulated host with KVM. Returns `None` if this
