@@ -126,7 +126,7 @@ fn switch_seeds() {
     let forward = [
         &[0][..],
         &arp,
-        &[CONNECT, REGISTER_MAC],
+        &[CONNECT, REGISTER_MAC, 0],
         &segment(0x60),
         &client(0),
         &segment(0),
@@ -135,7 +135,7 @@ fn switch_seeds() {
         &client(0x80),
         &segment(0),
         &fin,
-        &[REGISTER_MAC],
+        &[REGISTER_MAC, 0],
         &segment(0),
     ];
     write_seed("switch", "forward", &forward.concat());
@@ -145,18 +145,19 @@ fn switch_seeds() {
         &[0][..],
         &arp,
         &syn,
-        &[REGISTER_MAC, REGISTER_MAC],
+        &[REGISTER_MAC, 0],
         &segment(0),
         &data,
         &client(0),
-        &[REGISTER_MAC],
+        &[REGISTER_MAC, 0],
         &segment(0),
         &fin,
         &client(0xc0),
     ];
     write_seed("switch", "outward", &outbound.concat());
     let udp = |selector: u8| [0, 2, selector, 40, 0, 0, 0];
-    let actions = [&[0][..], &arp, &udp(0), &[14, 60, 0], &udp(2), &[14, 9, 0], &[13, 0xff, 0xff], &udp(4)];
+    let query = [0, 2, 2, 7, 1, b'v', 0, 0, 1, 0, 1, 0, 0];
+    let actions = [&[0][..], &arp, &udp(0), &[14, 60, 0], &query, &[14, 9, 0], &[13, 0xff, 0xff], &udp(4)];
     write_seed("switch", "udp", &actions.concat());
     let dhcp =
         |selector: u8, options: &[u8]| [&[0, 3, selector, 1, options.len() as u8][..], options, &[5, 0]].concat();
@@ -194,7 +195,31 @@ fn native_snapshot_seed() {
     write_seed("native_snapshot", "one-page", &snapshot::encode(sections));
 }
 
+/// Writes an ELF file whose only function is in `.eh_frame_hdr`, and has instructions that a native machine patches.
+fn native_seed() {
+    const TABLE: u32 = 176;
+    const DESCRIPTION: u32 = 200;
+    const CODE: u32 = 224;
+    const END: u32 = 232;
+    let mut file = vec![0; END as usize];
+    let mut put = |offset: u32, words: &[u32]| {
+        let bytes = Vec::from_iter(words.iter().flat_map(|word| word.to_le_bytes()));
+        file[offset as usize..][..bytes.len()].copy_from_slice(&bytes);
+    };
+    put(0, &[0x464c_457f, 0x01_0102, 0, 0, 62 << 16 | 3, 1, CODE, 0, 64, 0, 0, 0, 0, 56 << 16 | 64, 2]);
+    // `PT_LOAD` and `PT_GNU_EH_FRAME`.
+    put(64, &[1, 5, 0, 0, 0, 0, 0, 0, END, 0, END]);
+    put(120, &[0x6474_e550, 4, TABLE, 0, TABLE]);
+    put(TABLE, &[0x3b03_1b01, 0, 1, CODE - TABLE, DESCRIPTION - TABLE]);
+    put(DESCRIPTION, &[12, 0, CODE - DESCRIPTION - 8, END - CODE]);
+    // `pause`, `cpuid`, `rdtsc`, `nop` and `ret`.
+    put(CODE, &[0xa20f_90f3, 0xc390_310f]);
+    assert!(pollux_native::patched_positions(&file).0.contains(&u64::from(CODE + 1)));
+    write_seed("native", "function", &file);
+}
+
 fn main() {
+    native_seed();
     native_snapshot_seed();
     virtio_seeds();
     jit_seeds();

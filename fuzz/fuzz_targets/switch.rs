@@ -115,6 +115,7 @@ impl<'a> Scenario<'a> {
         let [_, sink] = host_sockets().ports();
         config.dns_upstream = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, sink)));
         config.nat = selector & 1 == 0;
+        config.host_loopback = true;
         config.forwards = vec![config::Forward::loopback(config::Proto::Tcp, GUEST_PORT)];
         config.max_tcp_flows = 4;
         config.max_udp_flows = 4;

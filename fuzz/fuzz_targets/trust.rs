@@ -17,7 +17,11 @@ fn token(text: &str) {
     }
 }
 
-fuzz_target!(|bytes: &[u8]| {
+fn is_known_peers(seed: &[u8]) -> bool {
+    String::from_utf8_lossy(seed).parse::<KnownPeers>().is_ok()
+}
+
+fuzz_target!(init: pollux_fuzz::check_seeds("trust", is_known_peers), |bytes: &[u8]| {
     let sum = Sha256::digest(bytes);
     token(&format!("pollux1-{}", URL_SAFE_NO_PAD.encode([bytes, &sum[..4]].concat())));
     let Ok(text) = std::str::from_utf8(bytes) else { return };

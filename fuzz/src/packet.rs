@@ -194,7 +194,12 @@ fn udp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), topology: &Topology) ->
         2 => (Ipv4Addr::new(10, 0, 2, 3), 53),
         _ => (Ipv4Addr::new(10, 0, 2, choices.u8()), choices.u16()),
     };
-    let payload = vec![selector; usize::from(choices.u16()) % 1600];
+    let payload = if port == 53 {
+        // The header of a query with one question (RFC 1035, section 4.1.1).
+        [&[0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0], choices.bytes()].concat()
+    } else {
+        vec![selector; usize::from(choices.u16()) % 1600]
+    };
     ipv4(choices, from, to, topology, 17, &udp_body((2000 + u16::from(selector >> 2 & 15), port), &payload))
 }
 
