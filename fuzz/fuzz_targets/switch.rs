@@ -212,7 +212,9 @@ impl<'a> Scenario<'a> {
             assert!((14..=wire::MAX_FRAME_BYTES).contains(&len), "a frame of {len} bytes");
             let Some(frame) = guest.received.get(at + 4..at + 4 + len) else { break };
             if frame[6..12] == GATEWAY_MAC {
-                assert!(len <= 1514, "the gateway sends a frame of {len} bytes");
+                offload::to_plain_frames(frame, |plain| {
+                    assert!(plain.len() <= 1514, "the gateway sends a segment of {} bytes", plain.len());
+                });
                 packet::track_tcp(frame, &mut self.connections);
             }
             at += 4 + len;
