@@ -35,6 +35,9 @@ const _: () = assert!(STDIN_WINDOW == INPUT_WINDOW && MAX_STDIN_BYTES <= MAX_MES
 
 /// Clients that may only read must leave some of the replica's connections to the others.
 const MAX_LOG_SESSIONS: usize = 64;
+/// How many of the guest's bytes are decoded at a time. The decoder moves its whole buffer after each message, so a
+/// large output of tiny messages would otherwise take quadratic time.
+const DECODE_BYTES: usize = 4096;
 
 /// The open sessions. Clones share them.
 #[derive(Clone)]
@@ -56,11 +59,11 @@ impl ExecSessions {
         let sessions = self.clone();
         let mut messages = MessageDecoder::default();
         let queue = OutputQueue::spawn("exec-agent".into(), ItemKind::Frames, move |batch| {
-            for bytes in batch.iter() {
+            for bytes in batch.iter().flat_map(|output| output.chunks(DECODE_BYTES)) {
                 messages.push(bytes);
-            }
-            while let Some((id, response)) = messages.next_message::<AgentResponse>() {
-                sessions.dispatch(id, &response);
+                while let Some((id, response)) = messages.next_message::<AgentResponse>() {
+                    sessions.dispatch(id, &response);
+                }
             }
             true
         })?;
