@@ -83,10 +83,11 @@ impl Session {
         let mut longest = file.metadata()?.len();
         let is_resumed = longest > 0;
         while longest < blob.size {
-            // An attempt that gets further than all before it does not count as a failure.
+            // An attempt that gets a chunk further than all before it does not count as a failure.
+            let goal = blob.size.min(longest + CHUNK_BYTES);
             longest = retry(self.retry_policy, || {
                 match (self.append(blob, &mut file, on_progress), file.metadata()?.len()) {
-                    (Err(RegistryError::Connection { .. }), length) if length > longest => Ok(length),
+                    (Err(RegistryError::Connection { .. }), length) if length >= goal => Ok(length),
                     (result, _) => result.map(|()| blob.size),
                 }
             })?;

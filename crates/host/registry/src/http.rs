@@ -19,6 +19,8 @@ use ureq::{Agent, Body, Proxy};
 const MAX_REDIRECTS: usize = 10;
 /// The largest token or error response.
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
+/// The longest `WWW-Authenticate` header. Its parameters become a URL, and `ureq` panics if that exceeds 64 KiB.
+const MAX_CHALLENGE_BYTES: usize = 8 << 10;
 
 /// Names and values.
 type Pairs<'a> = &'a [(&'a str, &'a str)];
@@ -193,6 +195,9 @@ impl Session {
 
     /// Returns the `Authorization` header for the registry's `challenges`.
     fn answer(&mut self, challenges: &str) -> Result<Option<String>, RegistryError> {
+        if challenges.len() > MAX_CHALLENGE_BYTES {
+            return Err(self.response_error(&format!("its challenge has more than {MAX_CHALLENGE_BYTES} bytes")));
+        }
         let registry = self.registry.clone();
         let file = self.login_file.clone();
         let found = self.with_timeout(move || Ok(settings::find_login(&registry, file)));

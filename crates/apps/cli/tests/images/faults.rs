@@ -238,6 +238,20 @@ fn interrupted_download_resumes_also_in_a_later_pull() {
 }
 
 #[test]
+fn download_that_gets_one_byte_per_connection_fails() {
+    let user = User::new();
+    let image = small_image();
+    let layer = image.blobs[1].clone();
+    let server = Server::start(move |request| {
+        let whole = serve(&image, request);
+        let body_start = whole.windows(4).position(|bytes| bytes == b"\r\n\r\n").unwrap() + 4;
+        if request.is_for(&image.blobs[1]) { whole[..=body_start].into() } else { whole }
+    });
+    user.expect_error(&format!("pull {}/app", server.address), ErrorCode::Unreachable, &server.address);
+    assert_eq!(server.requests().iter().filter(|request| request.is_for(&layer)).count(), 5);
+}
+
+#[test]
 fn bad_registry_leaves_no_image() {
     type Fault = fn(&Image, &Request) -> Option<Vec<u8>>;
     fn for_layer(image: &Image, request: &Request, body: &[u8]) -> Option<Vec<u8>> {
@@ -246,7 +260,15 @@ fn bad_registry_leaves_no_image() {
     fn for_manifest(request: &Request, status: u16, body: &str) -> Option<Vec<u8>> {
         request.path().contains("/manifests/").then(|| response(status, "", body.as_bytes()))
     }
-    let faults: [(Fault, ErrorCode, &str); 11] = [
+    let faults: [(Fault, ErrorCode, &str); 12] = [
+        (
+            |_, _| {
+                let service = "/".repeat(22_000);
+                Some(response(401, &format!("WWW-Authenticate: Bearer realm=\"http://a/\",service=\"{service}\""), b""))
+            },
+            ErrorCode::ImageError,
+            "its challenge has more than",
+        ),
         (|image, request| for_layer(image, request, &vec![7; image.blobs[1].len()]), ErrorCode::ImageError, "digest"),
         (|image, request| for_layer(image, request, &vec![7; 1 << 20]), ErrorCode::ImageError, "digest"),
         (|image, request| for_layer(image, request, &image.blobs[1][..999]), ErrorCode::ImageError, "digest"),
