@@ -75,6 +75,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("image ls", "list the images", &["image ls"]),
     ("image rm", "remove the images", &["image rm redis:7", "image rm --older-than 30days --dry-run"]),
     ("image check", "check the program", &["image check --rootfs root.tar -- redis-server"]),
+    ("image print-boot-files", "read the image", &["image print-boot-files debian.new/disk.img debian.qcow2"]),
     ("images", "list the images", &["images", "images -q redis"]),
     ("pull", "pull the image", &["pull redis:7"]),
     ("rmi", "remove the images", &["rmi redis:7"]),

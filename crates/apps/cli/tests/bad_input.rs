@@ -64,6 +64,36 @@ fn invalid_inputs_are_rejected_with_a_cause() {
 }
 
 #[test]
+#[ignore = "needs e2fsprogs"]
+fn disk_image_that_exhausts_the_ext4_reader_is_rejected() {
+    pollux_testing::require!("mke2fs", "debugfs");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let run_script = |script: &str| {
+        let script = format!("PATH=$PATH:/usr/sbin:/sbin; {script}");
+        let output = std::process::Command::new("sh").args(["-ec", &script]).current_dir(&dir).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    };
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    fs::create_dir_all(path("tree/boot")).unwrap();
+    fs::write(path("tree/boot/vmlinuz-6"), [&[7; 0x202][..], b"HdrS"].concat()).unwrap();
+    fs::write(path("tree/boot/initrd.img-6"), "two\nlines").unwrap();
+    run_script("ln -s boot tree/etc; mke2fs -q -t ext4 -b 4096 -O ^metadata_csum -d tree good.raw 16M");
+    let (code, output) = pollux(dir.path(), &["image", "import", &path("good.raw")]);
+    assert_eq!(code, Some(0), "{output}");
+    assert_eq!(fs::read(path("good/kernel")).unwrap(), fs::read(path("tree/boot/vmlinuz-6")).unwrap());
+    assert_eq!(fs::read(path("good/initrd")).unwrap(), b"two\nlines");
+
+    // A link of 8 TiB, and blocks of 2 GiB.
+    for change in ["sif /etc size 0x80000000000", "ssv log_block_size 21"] {
+        run_script(&format!("cp good.raw bad.raw; debugfs -w -R '{change}' bad.raw"));
+        assert_rejected(dir.path(), &["image", "import", &path("bad.raw")], &["bad.raw", "is damaged"]);
+        assert!(!Path::new(&path("bad")).exists() && !Path::new(&path("bad.new")).exists());
+    }
+    fs::write(path("blank.raw"), [0; 4096]).unwrap();
+    assert_rejected(dir.path(), &["image", "import", &path("blank.raw")], &["no ext4 file system", "blank.raw"]);
+}
+
+#[test]
 fn host_with_a_busy_port_does_not_become_a_member() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("listen on a free port");

@@ -6,16 +6,19 @@
 //! ```
 //!
 //! The image is untrusted: all sizes are bounded, paths cannot escape its file systems, and qcow2 files that
-//! refer to other host files are rejected.
+//! refer to other host files are rejected. The libraries for GPT and ext4 panic, allocate terabytes or run for hours on
+//! some images, so they run in a child process with resource limits.
 
 use crate::assemble::commit_image;
 use crate::bootconfig::{self, BootEntry};
 use crate::file_lock::FileLock;
-use crate::tools::{find, run};
+use crate::tools::{find, output, run};
 use crate::{Architecture, Image, ImageError, Progress, copy_disk_image, io_error};
 use ext4_view::{Ext4, Ext4Read};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -25,6 +28,8 @@ const MAX_INITRD_BYTES: u64 = 512 << 20;
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
 const MAX_PARTITIONS: usize = 128;
 const SECTOR_BYTES: u64 = 512;
+/// The limits of the process that reads an image's file systems: bytes of memory, seconds of CPU time, and no core dump.
+const READER_LIMITS: [(Resource, u64); 3] = [(Resource::Data, 2 << 30), (Resource::Cpu, 60), (Resource::Core, 0)];
 
 /// Exposes a partition as a block device for the ext4 reader.
 struct PartitionReader {
@@ -58,8 +63,72 @@ struct BootFiles {
     command_line: String,
 }
 
+/// The first line of the child process's output, as JSON. The kernel and the initrd follow it.
+#[derive(Serialize, Deserialize)]
+enum ReaderResponse {
+    Found { architecture: Architecture, command_line: String, kernel_bytes: usize },
+    Failed { message: String },
+}
+
 /// Imports the disk in `file` into the new image directory `dir`. `file` is not modified.
-pub fn import(file: &Path, dir: &Path, progress: &mut dyn Progress) -> Result<Image, ImageError> {
+///
+/// `reader` must start a process that passes two further arguments to [`print_boot_files`].
+pub fn import(file: &Path, dir: &Path, mut reader: Command, progress: &mut dyn Progress) -> Result<Image, ImageError> {
+    import_with(file, dir, &mut |disk| run_reader(&mut reader, disk, file), progress)
+}
+
+fn run_reader(reader: &mut Command, disk: &Path, display_path: &Path) -> Result<BootFiles, ImageError> {
+    let output = output("reading the image", reader.arg(disk).arg(display_path), &mut || ())?;
+    let damaged = || {
+        ImageError::InvalidInput(format!(
+            "cannot read {}: its partition table or a file system is damaged (the reader ended with {})\n\
+             hint: check it with fdisk and e2fsck, or download it again",
+            display_path.display(),
+            output.status
+        ))
+    };
+    if !output.status.success() {
+        return Err(damaged());
+    }
+    let mut parts = output.stdout.splitn(2, |byte| *byte == b'\n');
+    let line = parts.next().unwrap_or_default();
+    let files = parts.next().unwrap_or_default();
+    match serde_json::from_slice(line).map_err(|_| damaged())? {
+        ReaderResponse::Found { architecture, command_line, kernel_bytes } => {
+            let (kernel, initrd) = files.split_at_checked(kernel_bytes).ok_or_else(damaged)?;
+            Ok(BootFiles { architecture, kernel: kernel.into(), initrd: initrd.into(), command_line })
+        }
+        ReaderResponse::Failed { message } => Err(ImageError::InvalidInput(message)),
+    }
+}
+
+/// The child process of [`import`]. Limits its own resources, and writes the boot files of the raw image `disk`, or the
+/// cause of a failure, to standard output. `display_path` names the disk in messages.
+pub fn print_boot_files(disk: &Path, display_path: &Path) -> io::Result<()> {
+    for (resource, limit) in READER_LIMITS {
+        let limit = Some(getrlimit(resource).current.map_or(limit, |current| current.min(limit)));
+        setrlimit(resource, Rlimit { current: limit, maximum: limit })?;
+    }
+    let mut stdout = io::stdout().lock();
+    match find_boot_files(disk, display_path) {
+        Ok(BootFiles { architecture, kernel, initrd, command_line }) => {
+            let response = ReaderResponse::Found { architecture, command_line, kernel_bytes: kernel.len() };
+            writeln!(stdout, "{}", serde_json::to_string(&response)?)?;
+            stdout.write_all(&kernel)?;
+            stdout.write_all(&initrd)?;
+        }
+        Err(error) => {
+            let response = ReaderResponse::Failed { message: error.to_string() };
+            writeln!(stdout, "{}", serde_json::to_string(&response)?)?;
+        }
+    }
+    stdout.flush()
+}
+
+/// Returns the boot files of a raw image.
+type Extractor<'a> = &'a mut dyn FnMut(&Path) -> Result<BootFiles, ImageError>;
+
+fn import_with(file: &Path, dir: &Path, extract: Extractor, progress: &mut dyn Progress) -> Result<Image, ImageError> {
     const STEPS: usize = 3;
     if dir.exists() {
         return Err(ImageError::InvalidInput(format!("{} already exists", dir.display())));
@@ -71,7 +140,7 @@ pub fn import(file: &Path, dir: &Path, progress: &mut dyn Progress) -> Result<Im
         fs::remove_dir_all(&staging).map_err(io_error("cannot clear", &staging))?;
     }
     fs::create_dir_all(&staging).map_err(io_error("cannot create", &staging))?;
-    let result = import_into(file, dir, &staging, progress, STEPS);
+    let result = import_into(file, dir, &staging, extract, progress, STEPS);
     if result.is_err() {
         let _ = fs::remove_dir_all(&staging);
     }
@@ -83,6 +152,7 @@ fn import_into(
     file: &Path,
     dir: &Path,
     staging: &Path,
+    extract: Extractor,
     progress: &mut dyn Progress,
     steps: usize,
 ) -> Result<Image, ImageError> {
@@ -90,7 +160,7 @@ fn import_into(
     progress.step("copying the disk", 1, steps);
     copy_raw(file, &disk)?;
     progress.step("looking for a kernel", 2, steps);
-    let found = find_boot_files(&disk, file)?;
+    let found = extract(&disk)?;
     progress.step("storing the image", 3, steps);
     for (name, bytes) in [("kernel", &found.kernel), ("initrd", &found.initrd)] {
         let path = staging.join(name);

@@ -2,7 +2,7 @@
 //! images.
 
 use super::*;
-use std::io::{Seek, SeekFrom, Write};
+use std::io::{Seek, SeekFrom};
 
 const MIB: u64 = 1 << 20;
 
@@ -45,10 +45,14 @@ fn write_gpt_disk(path: &Path, content: &[u8]) {
     file.write_all(content).expect("write the partition");
 }
 
+fn import_in_process(disk: &Path, to: &Path) -> Result<Image, ImageError> {
+    import_with(disk, to, &mut |copy| find_boot_files(copy, disk), &mut ())
+}
+
 fn reimport(dir: &Path, disk: &Path) -> Result<Image, ImageError> {
     let to = dir.join("imported");
     let _ = fs::remove_dir_all(&to);
-    import(disk, &to, &mut ())
+    import_in_process(disk, &to)
 }
 
 #[test]
@@ -75,7 +79,7 @@ fn imports_debian_cloud_layout() {
         fs::read(&image.disk).expect("read the copy") == before && fs::read(&disk).expect("read the disk") == before
     );
     assert_eq!(Image::open(image.disk.parent().expect("the path has a parent")).expect("open the image"), image);
-    let second_import = import(&disk, &dir.path().join("imported"), &mut ());
+    let second_import = import_in_process(&disk, &dir.path().join("imported"));
     assert!(second_import.expect_err("the destination exists").to_string().contains("already exists"));
 
     // Repeat with qcow2.

@@ -38,7 +38,7 @@ mod tree;
 pub use architecture::Architecture;
 pub use config::{ImageConfig, ImageHealthCheck};
 pub use copy::copy_disk_image;
-pub use import::{import, resize};
+pub use import::{import, print_boot_files, resize};
 pub use oci::{fuzz_image, fuzz_layer};
 pub use root::{NativeConfig, NativeRunner, build_root};
 pub use stage2::{BootConfig, VmRunner};

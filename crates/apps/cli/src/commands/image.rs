@@ -30,6 +30,14 @@ pub enum ImageCommand {
     Rm(super::image_cache::PruneArgs),
     /// Check whether a program can start as a native workload, and what it needs
     Check(Box<SpecArgs>),
+    /// Read the file systems of an untrusted disk image; `image import` starts this command
+    #[command(hide = true)]
+    PrintBootFiles {
+        /// The raw image
+        disk: PathBuf,
+        /// The disk's name in messages
+        name: PathBuf,
+    },
 }
 
 #[derive(Args, Debug)]
@@ -168,6 +176,7 @@ pub fn run(command: ImageCommand, global: &GlobalArgs) -> Result<u8> {
         ImageCommand::Ls(args) => super::image_cache::list(args, global),
         ImageCommand::Rm(args) => super::image_cache::prune(args, global),
         ImageCommand::Check(args) => return check(*args, global),
+        ImageCommand::PrintBootFiles { disk, name } => Ok(pollux_image::print_boot_files(&disk, &name)?),
     }
     .map(|()| 0)
 }
