@@ -82,6 +82,15 @@ fn choose_target(source: &str, is_directory: bool, to: &str, destination: Destin
     Ok(Target { path, takes_contents: false })
 }
 
+/// Fails if the local destination `to` is a symbolic link. An earlier copy of a guest's link may have created it, so
+/// following it would let the guest choose which of the user's files are replaced. A final slash still follows a link
+/// to a directory, because a copy to such a path never creates a link.
+pub(super) fn refuse_symlink(to: &Path) -> Result<()> {
+    let Ok(target) = to.read_link() else { return Ok(()) };
+    let message = format!("the destination {to:?} is a symbolic link to {target:?}");
+    Err(invalid_argument(message, "remove the link; if it is your own, name its target or add a slash").into())
+}
+
 impl NativeCopy<'_> {
     /// `paths` are the sources and then the destination. Returns whether standard output has got an archive.
     pub(super) fn run(&self, paths: &[String]) -> Result<bool> {
@@ -140,6 +149,7 @@ impl NativeCopy<'_> {
             let name = Path::new(source_name(from).unwrap_or("."));
             return download::write_archive(session, &source, name, std::io::stdout().lock());
         }
+        refuse_symlink(Path::new(to))?;
         let destination = match std::fs::canonicalize(to) {
             Ok(path) if path.is_dir() => Destination::Directory,
             Ok(path) => Destination::Other(path),

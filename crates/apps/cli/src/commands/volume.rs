@@ -231,8 +231,10 @@ pub fn run(command: &VolumeCommand, global: &GlobalArgs) -> Result<u8> {
     .map(|()| 0)
 }
 
-/// Fails if a volume follows the directory `to`. Its next start would take the copies for edits.
+/// Fails if `to` is a symbolic link, or if a volume follows that directory. Its next start would take the copies for
+/// edits.
 fn check_destination(to: &Path, global: &GlobalArgs) -> Result<()> {
+    super::copy::refuse_symlink(to)?;
     let to = to.canonicalize().or_else(|_| std::path::absolute(to))?;
     // An image must stay readable while the daemon is down.
     let volumes = global.daemon().ok().and_then(|daemon| daemon.volumes(false).ok()).unwrap_or_default();

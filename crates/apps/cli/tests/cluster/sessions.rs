@@ -274,8 +274,18 @@ fn cp_needs_no_tar_and_follows_dockers_rules() {
     assert!(command("- vm:/data/empty").stdin(File::open(dir.join("tree.tar")).unwrap()).status().unwrap().success());
     assert_eq!(shell(&cluster, "sh /data/empty/link; /data/empty/same"), "new\nold");
 
+    // The guest's link must not redirect a second copy to the same path.
+    symlink("new", dir.join("pointer")).unwrap();
+    cp("pointer vm:/data/report");
+    cp("vm:/data/report report");
+    symlink("first", dir.join("linked")).unwrap();
+    cp("vm:/data/owned linked/");
+    assert!(dir.join("first/owned").is_file());
+
     File::create(dir.join("huge")).unwrap().set_len(40 << 20).unwrap();
     for (args, cause) in [
+        ("vm:/data/owned report", "is a symbolic link"),
+        ("vm:/data/tree linked", "is a symbolic link"),
         ("vm:/absent out", "No such file"),
         ("vm:/proc/meminfo out", "generated file"),
         ("new vm:/absent/", "does not exist"),

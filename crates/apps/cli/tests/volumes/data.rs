@@ -136,6 +136,19 @@ fn archives_are_exchanged_with_gnu_tar() {
 }
 
 #[test]
+fn link_from_an_earlier_copy_is_not_followed() {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let dir = temp.path();
+    shell(dir, "mkdir -p home backup first second/data; ln -s $PWD/home first/data; : > second/data/keys");
+    shell(dir, "$0 volume create first.img --from first; $0 volume create second.img --from second");
+    for destination in ["backup", "new"] {
+        shell(dir, &format!("$0 volume cp first.img:/data {destination}"));
+        shell(dir, &format!("! $0 volume cp second.img:/data {destination}"));
+        assert_eq!(shell(dir, "ls home"), "", "{destination}");
+    }
+}
+
+#[test]
 fn damaged_block_is_named_and_never_read() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();

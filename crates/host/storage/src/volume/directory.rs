@@ -122,7 +122,7 @@ impl Volume {
             } else if !node.is_directory() {
                 summary.omitted += 1;
             // An existing directory, such as `/tmp`, keeps its attributes. A link may be from an earlier copy.
-            } else if !path.is_dir() || path != to && path.is_symlink() {
+            } else if !path.is_dir() || path.is_symlink() {
                 std::fs::create_dir(&path).map_err(file_error(&path))?;
                 created.push((path, node));
             }

@@ -17,6 +17,10 @@ use tar::EntryType;
 
 const NS_PER_SECOND: i64 = 1_000_000_000;
 const SET_ID_BITS: u32 = 0o6000;
+/// Limits the memory for the paths of one copy, which a guest could send without end.
+const MAX_TREE_BYTES: usize = 512 << 20;
+/// What each entry counts against that limit, besides its path.
+const ENTRY_BYTES: usize = 64;
 
 /// Checks that a sequence of entries forms a tree.
 #[derive(Default)]
@@ -33,7 +37,8 @@ impl TreeCheck {
         let name = parts.next().unwrap_or_default();
         let has_parent = self.directories.contains(parts.next().unwrap_or_default());
         let is_child = has_parent && !matches!(name, b"" | b"." | b"..") && !path.starts_with(b"/");
-        if !(path.is_empty() || is_child) || !self.all.insert(path.clone()) {
+        // A reader of an archive would end the name at a NUL.
+        if !(path.is_empty() || is_child) || name.contains(&0) || !self.all.insert(path.clone()) {
             return false;
         }
         match &entry.kind {
@@ -53,12 +58,15 @@ fn read_tree(
 ) -> Result<()> {
     session.send(&FileRequest::Read(source.path.clone()))?;
     let mut tree = TreeCheck::default();
+    let mut tree_bytes = 0;
     loop {
         let entry = match session.receive()? {
             FileResponse::Entry(entry) => entry,
             FileResponse::Done => return Ok(()),
             other => return Err(unexpected(other)),
         };
+        tree_bytes += ENTRY_BYTES + entry.path.len();
+        ensure!(tree_bytes <= MAX_TREE_BYTES, "it has too many files\nhint: copy its directories separately");
         let is_directory = |entry: &FileEntry| entry.kind == EntryKind::Directory;
         let is_consistent = !entry.path.is_empty() || is_directory(&entry) == is_directory(source);
         ensure!(
@@ -165,6 +173,10 @@ fn create(root: &Path, entry: &FileEntry) -> io::Result<Option<File>> {
 }
 
 fn set_attributes(path: &Path, entry: &FileEntry, keeps_owner: bool) -> io::Result<()> {
+    // The file has its attributes already. If the file system ignores case, a symbolic link may have replaced it.
+    if matches!(entry.kind, EntryKind::HardLink(_)) {
+        return Ok(());
+    }
     if let Some((uid, gid)) = entry.owner.filter(|_| keeps_owner) {
         std::os::unix::fs::lchown(path, Some(uid), Some(gid))?;
     }
@@ -197,7 +209,7 @@ mod tests {
         {
             assert!(tree.accepts(&good), "{good:?}");
         }
-        for path in ["", "..", ".", "../x", "/x", "/etc/x", "link/x", "link", "f/", "./y"] {
+        for path in ["", "..", ".", "../x", "/x", "/etc/x", "link/x", "link", "f/", "./y", "link\0x"] {
             assert!(!tree.accepts(&entry(path, file())), "{path}");
         }
         assert!(!tree.accepts(&entry("h", EntryKind::HardLink("../secret".into()))));
@@ -207,5 +219,17 @@ mod tests {
         std::os::unix::fs::symlink("..", root.path().join("link")).unwrap();
         assert!(create(root.path(), &entry("link", EntryKind::Directory)).is_err());
         assert!(create(root.path(), &entry("link", file())).is_ok() && root.path().join("link").is_file());
+    }
+
+    #[test]
+    fn hard_link_to_a_symbolic_link_changes_no_mode() {
+        let root = tempfile::tempdir().unwrap();
+        let secret = root.path().join("secret");
+        File::options().write(true).create_new(true).mode(0o600).open(&secret).unwrap();
+        std::os::unix::fs::symlink(&secret, root.path().join("a")).unwrap();
+        let link = entry("h", EntryKind::HardLink("a".into()));
+        create(root.path(), &link).unwrap();
+        set_attributes(&root.path().join("h"), &link, false).unwrap();
+        assert_eq!(secret.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     }
 }
