@@ -7,7 +7,7 @@ use libfuzzer_sys::fuzz_target;
 use pollux_compose::{Document, Project, Sources, Variables, parse_env_file};
 use std::path::Path;
 
-/// Returns whether `bytes` are a valid project or environment file.
+/// Returns whether `bytes` are a valid project or, if they name no services, a valid environment file.
 fn check(bytes: &[u8]) -> bool {
     let text = &*String::from_utf8_lossy(bytes);
     let environment = Variables([("SET".into(), "value".into()), ("EMPTY".into(), String::new())].into());
@@ -18,7 +18,8 @@ fn check(bytes: &[u8]) -> bool {
     let files = vec!["compose.yaml".into(), "other.yaml".into()];
     let sources = Sources { working_directory: "/nonexistent/shop".into(), files, environment, ..Sources::default() };
     let Ok(project) = Document::load_with(&sources, &read).and_then(|document| document.convert(&[])) else {
-        return is_env_file;
+        // Many texts are valid environment files, so that says nothing about a project.
+        return is_env_file && !text.contains("services:");
     };
     for (index, workload) in project.workloads.iter().enumerate() {
         let later = Project { workloads: project.workloads[index..].into(), ..Project::default() };
