@@ -46,7 +46,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const DEVICE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a new device waits for its replica's process.
 const DEVICE_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// How long the gateway may lack a route to a host that is up. Gateways need some seconds to start and to connect.
+/// How long the gateway may lack a link or a route to a host that is up. Gateways need seconds to start and connect.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(5);
 const DEVICES_FILE: &str = "devices.json";
 

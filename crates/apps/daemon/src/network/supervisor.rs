@@ -2,13 +2,14 @@
 //!
 //! Like a replica, the gateway outlives the daemon and holds a lock while it runs.
 
+use super::ROUTE_TIMEOUT;
 use super::plan::{self, API_SOCKET, PLAN_FILE, Plan};
 use crate::host::config::HostDir;
 use pollux_api::{Endpoint, Error, GatewayStatus, Request, Response};
 use pollux_cluster::{HostFault, HostName, WorkloadName};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -48,6 +49,26 @@ pub fn kill_gateway(dir: &HostDir) {
     }
 }
 
+/// Since when the gateway has reported each host as relayed or unreachable.
+#[derive(Debug, Default)]
+struct MissingLinks(BTreeMap<String, Instant>);
+
+impl MissingLinks {
+    /// Removes from `status` the links that are missing for less than [`ROUTE_TIMEOUT`]. They are no fault: a gateway
+    /// that starts gets its links one by one, and the first one relays for the others meanwhile.
+    fn hide_recent(&mut self, status: &mut GatewayStatus, now: Instant) {
+        let earlier = std::mem::take(&mut self.0);
+        let unreachable = status.unreachable.iter().map(|(host, _)| host);
+        for host in unreachable.chain(&status.relayed) {
+            let since = earlier.get(host).copied().unwrap_or(now);
+            self.0.insert(host.clone(), since);
+        }
+        let is_fault = |host: &String| now - self.0[host] >= ROUTE_TIMEOUT;
+        status.relayed.retain(is_fault);
+        status.unreachable.retain(|(host, _)| is_fault(host));
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Supervisor {
     dir: HostDir,
@@ -55,8 +76,11 @@ pub(super) struct Supervisor {
     plan: Option<Plan>,
     child: Option<Child>,
     started_at: Option<Instant>,
+    /// Whether the gateway has responded since `started_at`.
+    has_responded: bool,
     status_at: Instant,
     misses: u32,
+    missing_links: MissingLinks,
     pub(super) faults: Vec<HostFault>,
     /// The hosts that the gateway reaches neither directly nor through a relay.
     pub(super) unrouted: BTreeSet<HostName>,
@@ -71,8 +95,10 @@ impl Supervisor {
             plan,
             child: None,
             started_at: None,
+            has_responded: false,
             status_at: Instant::now(),
             misses: 0,
+            missing_links: MissingLinks::default(),
             faults: Vec::new(),
             unrouted: BTreeSet::new(),
         }
@@ -119,6 +145,8 @@ impl Supervisor {
             fs::rename(&log, log.with_extension("1"))?;
         }
         self.started_at = Some(Instant::now());
+        self.has_responded = false;
+        self.missing_links = MissingLinks::default();
         self.status_at = Instant::now() + STATUS_INTERVAL;
         // The binary may have been replaced by an upgrade; this path still names the running build.
         let mut command = Command::new("/proc/self/exe");
@@ -146,15 +174,23 @@ impl Supervisor {
         self.unrouted = peers.filter(|host| !routed.contains(host)).cloned().map(HostName).collect();
     }
 
+    fn is_starting(&self) -> bool {
+        !self.has_responded && self.started_at.is_some_and(|at| at.elapsed() < ROUTE_TIMEOUT)
+    }
+
     fn check_status(&mut self) {
         let status = gateway_status(&self.dir);
         self.status_at = Instant::now() + STATUS_INTERVAL;
         match status {
-            Ok(status) => {
+            Ok(mut status) => {
+                self.has_responded = true;
                 self.misses = 0;
                 self.set_routed(&[&status.links[..], &status.relayed].concat());
+                self.missing_links.hide_recent(&mut status, Instant::now());
                 self.faults = faults_of(status);
             }
+            // Each change of the plan causes a request, so their number says little about a gateway that is starting.
+            Err(_) if self.is_starting() => {}
             Err(error) => self.record_miss(&error.message),
         }
         if self.misses >= MISSES_UNTIL_KILL {
@@ -188,4 +224,45 @@ pub(super) fn faults_of(status: GatewayStatus) -> Vec<HostFault> {
         faults.push(HostFault { workload: None, cause, hint });
     }
     faults
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gateway_is_not_down_while_it_starts() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut supervisor = Supervisor::new(HostDir(directory.path().into()));
+        let mut count_faults = |started_at: Instant| {
+            supervisor.started_at = Some(started_at);
+            for _ in 0..=MISSES_UNTIL_FAULT {
+                supervisor.check_status();
+            }
+            supervisor.faults.len()
+        };
+        // A start in the future is recent however slowly this test runs.
+        assert_eq!(count_faults(Instant::now() + Duration::from_secs(3600)), 0);
+        assert_eq!(count_faults(Instant::now() - ROUTE_TIMEOUT), 1);
+    }
+
+    #[test]
+    fn missing_link_is_a_fault_only_when_it_lasts() {
+        let linked = GatewayStatus { max_connections: 1, ..GatewayStatus::default() };
+        let relayed = GatewayStatus { relayed: vec!["host1".into()], ..linked.clone() };
+        let unreachable = GatewayStatus { unreachable: vec![("host1".into(), "refused".into())], ..linked.clone() };
+        let start = Instant::now();
+        let mut links = MissingLinks::default();
+        let mut count_faults = |status: &GatewayStatus, elapsed: Duration| {
+            let mut status = status.clone();
+            links.hide_recent(&mut status, start + elapsed);
+            faults_of(status).len()
+        };
+        assert_eq!(count_faults(&relayed, Duration::ZERO), 0);
+        assert_eq!(count_faults(&unreachable, ROUTE_TIMEOUT / 2), 0);
+        assert_eq!(count_faults(&relayed, ROUTE_TIMEOUT), 1);
+        assert_eq!(count_faults(&unreachable, ROUTE_TIMEOUT), 1);
+        assert_eq!(count_faults(&linked, ROUTE_TIMEOUT * 2), 0);
+        assert_eq!(count_faults(&relayed, ROUTE_TIMEOUT * 3), 0);
+    }
 }
