@@ -81,19 +81,7 @@ impl Shutdown {
             return Ok(());
         }
         let shutdown = self.clone();
-        std::thread::Builder::new().name("stop".into()).spawn(move || {
-            std::thread::sleep(timeout);
-            if !timeout.is_zero() {
-                tracing::warn!("the guest has not shut down within {timeout:?}; stopping it");
-            }
-            shutdown.state().is_forced = true;
-            if has_cache {
-                shutdown.kill_processes();
-                std::thread::sleep(WRITE_BACK_TIMEOUT);
-                tracing::warn!("the volumes were not written back in time; they keep what was synced");
-            }
-            let _ = shutdown.events.send(Event::Stop);
-        })?;
+        std::thread::Builder::new().name("stop".into()).spawn(move || shutdown.stop_after(timeout, has_cache))?;
         match (state.deadline.replace(deadline), self.status.spec().stop_signal, &self.exec) {
             _ if timeout.is_zero() => Ok(()),
             (Some(_), ..) => Ok(()),
@@ -107,6 +95,29 @@ impl Shutdown {
             }
             (None, ..) => self.events.send(Event::PowerButton).map_err(exiting),
         }
+    }
+
+    /// Stops the guest unless it exits within `timeout`.
+    fn stop_after(&self, timeout: Duration, has_cache: bool) {
+        // This process outlives its guest while it closes the disks and records the exit.
+        let has_exited = || self.status.lock().role == Role::Halted;
+        std::thread::sleep(timeout);
+        if has_exited() {
+            return;
+        }
+        if !timeout.is_zero() {
+            tracing::warn!("the guest has not shut down within {timeout:?}; stopping it");
+        }
+        self.state().is_forced = true;
+        if has_cache {
+            self.kill_processes();
+            std::thread::sleep(WRITE_BACK_TIMEOUT);
+            if has_exited() {
+                return;
+            }
+            tracing::warn!("the volumes were not written back in time; they keep what was synced");
+        }
+        let _ = self.events.send(Event::Stop);
     }
 
     /// Kills all processes of a native workload. Its library OS then writes its cache back and exits. Under Docker, too,
@@ -212,5 +223,29 @@ impl Shutdown {
             ExitRecord::Exited(exit).write(directory)
         };
         save(directory).inspect_err(|error| tracing::warn!(%error, "cannot record the exit")).is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn exit_status_after_the_timeout(role: Role) -> u8 {
+        let directory = tempfile::tempdir().unwrap();
+        let (events, _inbox) = pollux_io::events::inbox();
+        let shutdown = Shutdown::new(SharedStatus::default(), events, None, Some(directory.path().into()));
+        shutdown.status.lock().role = role;
+        shutdown.stop_after(Duration::from_millis(1), false);
+        assert!(shutdown.record_exit(0, &[]));
+        match ExitRecord::read(directory.path()).unwrap() {
+            Some(ExitRecord::Exited(exit)) => exit.status,
+            other => panic!("expected an exit: {other:?}"),
+        }
+    }
+
+    #[test]
+    fn guest_that_has_exited_in_time_keeps_its_status() {
+        assert_eq!(exit_status_after_the_timeout(Role::Halted), 0);
+        assert_eq!(exit_status_after_the_timeout(Role::Primary), KILLED);
     }
 }
