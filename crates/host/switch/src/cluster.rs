@@ -136,6 +136,10 @@ impl Switch {
                 return;
             }
             if !matches!(mesh.route(source), Some(Route::Local(port, _)) if port == from) {
+                // The route to a new primary can arrive before the last frames of the old one.
+                if mesh.is_registered_for(from, source) {
+                    return;
+                }
                 return self.drop_forged(from, "an address that its workload does not have", frame, now);
             }
             // The gateway refuses the connection, as it does for an address that no workload has.

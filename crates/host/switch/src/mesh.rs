@@ -128,6 +128,11 @@ impl Mesh {
         self.routes.get(&address).copied()
     }
 
+    /// Returns whether `port` has a replica of the workload with `address`, of any generation.
+    pub(crate) fn is_registered_for(&self, port: PortId, address: Ipv4Addr) -> bool {
+        self.local.get(&port).is_some_and(|own| self.members.get(&address) == Some(&own.workload))
+    }
+
     /// Returns whether `address` belongs to a workload that has no route now but should run, as during a failover.
     pub(crate) fn is_awaited(&self, address: Ipv4Addr) -> bool {
         self.members.contains_key(&address) && self.route(address).is_none() && !self.stopped.contains(&address)
@@ -340,6 +345,7 @@ mod tests {
         advertise(&mut old, &mut new);
         assert_eq!(new.update().moved, []);
         assert_eq!([old.route(DB), new.route(DB)], [Some(Route::Link(LINK)), Some(Route::Local(REPLICA, [2; 6]))]);
+        assert!(old.is_registered_for(REPLICA, DB) && !old.is_registered_for(REPLICA, new.address));
         old.remove_port(REPLICA);
         new.remove_port(REPLICA);
         advertise(&mut new, &mut old);

@@ -110,6 +110,10 @@ impl Monitor {
                 self.connection.set_fault(Some(lost_connection(&self.socket, &error)));
                 self.port.close();
             }
+            // Dropping the port also makes a concurrent heartbeat fail.
+            if self.is_closed() {
+                return;
+            }
             let cause = lock(&self.connection.fault).clone().unwrap_or_default();
             tracing::error!("{cause}; the guest has no network until the connection to the switch is restored");
             let Some(client) = self.reconnect() else { return };
