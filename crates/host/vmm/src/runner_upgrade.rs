@@ -39,7 +39,7 @@ impl RunnerUpgrades {
         let is_primary = matches!(replicator, Replicator::Active(_));
         let Some(process) = replicator.machine().guest_process() else { return false };
         if let Some(pending) = &self.pending {
-            let result = match process.take_upgrade_result() {
+            let result = match process.poll_upgrade() {
                 Some(result) => result,
                 None if !is_primary => Err("this replica is no longer the primary".into()),
                 None if Instant::now() >= pending.deadline => {

@@ -104,14 +104,21 @@ pub(crate) fn copy_range(source: &File, range: Range<u64>, target: &File, offset
     Ok(())
 }
 
-/// Replaces `part` of the memory file `target` with that of `source`.
+/// Replaces `part` of the memory file `target` with that of `source`. Zero pages at the end of a chunk become holes.
 pub(crate) fn replace_part(source: &File, target: &File, part: Range<u64>) -> io::Result<()> {
     // To overwrite a page costs less than to free it and allocate another.
     let mut hole_start = part.start;
+    let mut buffer = [0; CHUNK as usize];
     for range in data_ranges(source, part.clone()) {
-        memory_file::clear(target, hole_start..range.start)?;
-        copy_range(source, range.clone(), target, range.start)?;
-        hole_start = range.end;
+        for at in range.clone().step_by(buffer.len()) {
+            let bytes = &mut buffer[..CHUNK.min(range.end - at) as usize];
+            source.read_exact_at(bytes, at)?;
+            let Some(last) = bytes.chunks(PAGE as usize).rposition(|page| page != [0; PAGE as usize]) else { continue };
+            let len = bytes.len().min((last + 1) * PAGE as usize);
+            memory_file::clear(target, hole_start..at)?;
+            target.write_all_at(&bytes[..len], at)?;
+            hole_start = at + len as u64;
+        }
     }
     memory_file::clear(target, hole_start..part.end)
 }
@@ -355,6 +362,7 @@ mod tests {
         for page in [0, 2, 4] {
             source.write_all_at(&[1; PAGE as usize], page * PAGE).expect("write the source");
         }
+        memory_file::write_zeros(&source, 5 * PAGE..6 * PAGE).expect("write the source");
         target.write_all_at(&[2; 7 * PAGE as usize], 0).expect("write the target");
         replace_part(&source, &target, PAGE..6 * PAGE).expect("replace the part");
         for (page, expected) in (0..).zip([2, 0, 1, 0, 1, 0, 2]) {

@@ -181,6 +181,11 @@ impl Mailbox {
         wake_one(self.state(worker));
     }
 
+    /// Returns whether `worker` sleeps in [`Mailbox::wait_for_token`]. It wakes up, and sleeps again.
+    pub(crate) fn is_waiting_for_token(&self, worker: usize) -> bool {
+        futex::wake(self.state(worker), futex::Flags::empty(), 1) == Ok(1)
+    }
+
     /// Blocks until `worker` has the token.
     pub(crate) fn wait_for_token(&self, worker: usize) {
         let word = self.state(worker);

@@ -57,6 +57,15 @@ pub(crate) fn clear(file: &File, range: Range<u64>) -> io::Result<()> {
     if range.is_empty() { Ok(()) } else { Ok(rustix::fs::fallocate(file, mode, range.start, range.end - range.start)?) }
 }
 
+/// Zeroes `range`, and allocates its memory. After `fallocate`, the first access would still have to zero each page.
+pub(crate) fn write_zeros(file: &File, range: Range<u64>) -> io::Result<()> {
+    let zeros = [0; CHUNK as usize];
+    for at in range.clone().step_by(zeros.len()) {
+        file.write_all_at(&zeros[..CHUNK.min(range.end - at) as usize], at)?;
+    }
+    Ok(())
+}
+
 /// Returns the first allocated offset in `range`.
 pub(crate) fn next_data(file: &File, range: Range<u64>) -> Option<u64> {
     if range.is_empty() {

@@ -202,17 +202,25 @@ impl WorkerPool {
         Ok(pool)
     }
 
+    /// Waits until the worker of [`WorkerPool::start`] has nothing left to do before its request, or for `timeout`.
+    pub(crate) fn wait_until_idle(&self, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
+        while !self.mailbox.is_waiting_for_token(0) && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
     /// Sends the request that gives the worker of [`WorkerPool::start`] its machine.
     pub(crate) fn send_first(&mut self, request: &GuestRequest) -> io::Result<()> {
         assert_eq!(self.children.len(), 1, "only the first worker has been spawned");
         self.try_send(request, &[])
     }
 
-    fn spawn_first(&mut self, request: &GuestRequest, timeout: Option<Duration>) -> Result<GuestResponse, BuildError> {
+    fn spawn_first(&mut self, request: &GuestRequest) -> Result<GuestResponse, BuildError> {
         // The worker must find its token without waiting. A killed worker that has not exited could take its wakeup.
         self.try_send(request, &[])?;
         self.spawn()?;
-        self.receive_first(timeout)
+        self.receive_first(None)
     }
 
     /// Waits for the first worker's first response. Fails if it rejects the machine or exits, or after `timeout`.
@@ -284,38 +292,38 @@ impl WorkerPool {
         let prepared = written.and_then(|()| memory_file::clear(&self.memory, MAILBOX..END));
         self.requests = 0;
         self.protect_heap();
-        match prepared.map_err(BuildError::from).and_then(|()| self.spawn_first(&GuestRequest::Resume, None)) {
+        match prepared.map_err(BuildError::from).and_then(|()| self.spawn_first(&GuestRequest::Resume)) {
             Ok(GuestResponse::Resumed { cow, .. }) => self.cow = cow,
             Ok(_) => self.abort("unexpected response"),
             Err(error) => self.abort(&error.to_string()),
         }
     }
 
-    /// Replaces the workers with those of `runner`, and the heap with that of `source`. A snapshot and the write log
-    /// continue. After an error, the machine is lost.
-    pub(crate) fn replace_runner(&mut self, runner: Runner, mut source: Self) -> Result<(), BuildError> {
+    /// Replaces the runner and the heap with those of `source`. A snapshot and the write log continue. After an error,
+    /// the machine is lost.
+    pub(crate) fn replace_runner(&mut self, source: Self) -> Result<(), BuildError> {
         // The exits take milliseconds, and overlap with the copy. A worker that has started only waits for the token.
         let started = (self.mailbox.get(Word::Workers) as usize).min(self.children.len());
         let mut old = Vec::from_iter(self.children.drain(..started));
-        old.append(&mut source.children);
         for child in &mut old {
             child.kill()?;
         }
         self.sleep();
+        memory_file::clear(&self.memory, MAILBOX..WRITE_LOG)?;
+        self.files.runner = source.files.runner.clone();
+        // So does this start. Without the token, a worker only checks that the heap is initialized, which both heaps are.
+        self.spawn()?;
         if let Some(bounds) = self.cow {
             bounds.preserve_heap(&self.memory)?;
-        }
-        changes::replace_part(&source.memory, &self.memory, HEAP_RANGE)?;
-        memory_file::clear(&self.memory, MAILBOX..WRITE_LOG)?;
-        if self.cow.is_some() {
             self.protect_heap();
         }
-        self.files.runner = runner;
-        let response = self.spawn_first(&GuestRequest::Continue, Some(HANG_TIMEOUT))?;
+        changes::replace_part(&source.memory, &self.memory, HEAP_RANGE)?;
         // Until then, an old worker could take a wakeup that is meant for a new one.
         for mut child in old {
             child.wait()?;
         }
+        self.send_first(&GuestRequest::Continue)?;
+        let response = self.receive_first(Some(HANG_TIMEOUT))?;
         self.free_in_background(source);
         match response {
             GuestResponse::Done => Ok(()),

@@ -50,8 +50,8 @@ pub trait GuestProcess {
     fn runner_digest(&self) -> String;
     /// See [`pollux_native::NativeMachine::request_upgrade`].
     fn request_upgrade(&mut self, runner: Option<pollux_native::runner::Runner>);
-    /// Returns the result of that request, once.
-    fn take_upgrade_result(&mut self) -> Option<pollux_native::UpgradeResult>;
+    /// Advances that request, and returns its result once.
+    fn poll_upgrade(&mut self) -> Option<pollux_native::UpgradeResult>;
     /// Returns the CPU time, the memory and the threads of the guest.
     fn usage(&self) -> pollux_api::ResourceUsage;
     /// Returns a probe with which another thread can detect a stall.

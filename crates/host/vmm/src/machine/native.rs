@@ -142,8 +142,8 @@ impl GuestProcess for NativeMachine {
         Self::request_upgrade(self, runner);
     }
 
-    fn take_upgrade_result(&mut self) -> Option<pollux_native::UpgradeResult> {
-        Self::take_upgrade_result(self)
+    fn poll_upgrade(&mut self) -> Option<pollux_native::UpgradeResult> {
+        Self::poll_upgrade(self)
     }
 
     fn usage(&self) -> ResourceUsage {

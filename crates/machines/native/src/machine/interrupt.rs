@@ -227,7 +227,7 @@ impl Preempt for NativeMachine {
     }
 
     fn needs_step_boundary(&self) -> bool {
-        self.upgrade.is_requested()
+        self.upgrade.needs_step_boundary()
     }
 
     fn interrupt(&mut self, force: bool) -> Option<Input> {

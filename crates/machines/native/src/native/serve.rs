@@ -65,13 +65,16 @@ fn serve(index: usize, root_bytes: usize, encoding: StateEncoding) -> io::Result
         Worker { index, mailbox: Mailbox::open(file)?, snapshot: 0, host_clock: HostClock::default(), encoding };
     let root = MappedRootImage::new(root_bytes);
     let mapped = map_memory(file);
+    // This and the host's CPU description take milliseconds, which must not follow the first request of an upgrade.
+    code::initialize();
     if index == 0 {
+        let host = Cpu::of_host();
         worker.mailbox.wait_for_token(index);
         if mapped.is_ok() {
             worker.set_snapshot(worker.mailbox.get(Word::Snapshot));
         }
         let request = worker.receive()?;
-        let response = mapped.and_then(|()| worker.start(request, root));
+        let response = mapped.and_then(|()| worker.start(request, root, &host));
         worker.mailbox.set(Word::Workers, 1);
         match response {
             Ok(response) => worker.respond(response, index)?,
@@ -320,13 +323,12 @@ impl Worker {
     }
 
     /// Creates or resumes the machine. The error is a message for the user.
-    fn start(&self, request: GuestRequest, root: MappedRootImage) -> Result<GuestResponse, String> {
-        let host = Cpu::of_host();
+    fn start(&self, request: GuestRequest, root: MappedRootImage, host: &Cpu) -> Result<GuestResponse, String> {
         match request {
             GuestRequest::Create { config, cpu, model } => {
                 let cpu = cpu.map_or_else(|| Some(host.as_model(model)), |bytes| Cpu::decode(&bytes));
                 let cpu = cpu.ok_or("unsupported CPU description in the snapshot\nhint: create the snapshot again")?;
-                self.confine_for(&cpu, &host)?;
+                self.confine_for(&cpu, host)?;
                 with_machine_heap(|| {
                     // Clone these so that they live in the machine's heap.
                     let (libos_config, _) = config.clone().into_parts(Arc::new(root));
@@ -337,7 +339,7 @@ impl Worker {
             }
             GuestRequest::Resume => {
                 let core = heap::root::<Core>().ok_or(CORRUPT)?;
-                self.confine_for(core.cpu(), &host)?;
+                self.confine_for(core.cpu(), host)?;
                 let heap_bytes = heap::high_water_mark();
                 let private_bytes = with_machine_heap(|| core.saved_platform().resume(self.snapshot != 0));
                 let cow = private_bytes.map(|private_bytes| CowBounds { private_bytes, heap_bytes });
@@ -351,7 +353,8 @@ impl Worker {
                 })
             }
             GuestRequest::ImportState { len } => {
-                self.confine_for(&host, &host)?;
+                self.confine_for(host, host)?;
+                heap::map_allocated_pages(memory::file());
                 let mut result = Ok(());
                 let encoding = self.encoding;
                 self.mailbox
@@ -360,7 +363,7 @@ impl Worker {
             }
             GuestRequest::Continue => {
                 let core = heap::root::<Core>().ok_or(CORRUPT)?;
-                self.confine_for(core.cpu(), &host)?;
+                self.confine_for(core.cpu(), host)?;
                 self.mailbox.set(Word::Cpus, core.cpu_count());
                 Ok(GuestResponse::Done)
             }
@@ -400,6 +403,5 @@ fn enter_sandbox() -> Result<(), String> {
         );
     }
     enter::install_context().map_err(with_context("cannot map the context of a worker"))?;
-    code::initialize();
     sandbox::confine().map_err(with_context("cannot sandbox the guest process"))
 }

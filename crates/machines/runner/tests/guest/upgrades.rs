@@ -17,10 +17,18 @@ fn other_runner() -> Runner {
     runner
 }
 
+fn start_upgrade(machine: &mut NativeMachine, runner: Runner) {
+    machine.request_upgrade(Some(runner));
+    while !machine.needs_step_boundary() {
+        assert_eq!(machine.poll_upgrade(), None);
+        std::thread::sleep(std::time::Duration::from_millis(1));
+    }
+}
+
 /// Changes the runner as a primary does, and returns the logged inputs.
 fn upgrade(machine: &mut NativeMachine, runner: &Runner) -> Vec<Input> {
     let mut inputs = Vec::new();
-    machine.request_upgrade(Some(runner.clone()));
+    start_upgrade(machine, runner.clone());
     while machine.needs_step_boundary() {
         match machine.interrupt(true) {
             Some(input) => {
@@ -30,7 +38,7 @@ fn upgrade(machine: &mut NativeMachine, runner: &Runner) -> Vec<Input> {
             None => _ = machine.run(machine.icount()),
         }
     }
-    machine.take_upgrade_result().expect("the request has ended").expect("the runner accepts the state");
+    machine.poll_upgrade().expect("the request has ended").expect("the runner accepts the state");
     assert_eq!(machine.runner(), runner.id());
     inputs
 }
@@ -128,9 +136,9 @@ pub(super) fn machine_keeps_its_runner_if_the_upgrade_fails(_: &str, directory: 
     for (instruction, cause) in [([0x0f, 0x0b], "has ended"), ([0xeb, 0xfe], "has not responded")] {
         let mut damaged = super::RUNNER.to_vec();
         damaged[entry..entry + 2].copy_from_slice(&instruction);
-        machine.request_upgrade(Some(Runner::from_bytes(&damaged).expect("parse the runner")));
+        start_upgrade(&mut machine, Runner::from_bytes(&damaged).expect("parse the runner"));
         assert_eq!(machine.interrupt(true), None);
-        let error = machine.take_upgrade_result().expect("the request has ended").expect_err("the runner fails");
+        let error = machine.poll_upgrade().expect("the request has ended").expect_err("the runner fails");
         assert!(error.contains(cause), "{error}");
     }
     machine.apply(&Input::Console { console: pollux_types::ConsoleId::Uart, bytes: b"\n".to_vec() });

@@ -196,6 +196,17 @@ pub(crate) fn map(file: &File) -> io::Result<()> {
     Ok(())
 }
 
+/// Maps the pages with which the heap starts, as far as `file` has them. On a read fault, Linux maps the present pages of
+/// a whole chunk ("fault-around"), and on a write fault only one.
+pub(crate) fn map_allocated_pages(file: &File) {
+    let Some(run) = memory_file::next_data_run(file, file_offset(HEAP.start)..file_offset(HEAP.end)) else { return };
+    for offset in run.step_by(CHUNK as usize) {
+        let addr = HEAP.start + (offset - memory_file::HEAP) as usize;
+        // SAFETY: callers have mapped the heap, and hold the token.
+        unsafe { with_exposed_provenance_mut::<u8>(addr).read_volatile() };
+    }
+}
+
 /// Stores the root object, for the other workers and for a process that resumes the machine.
 pub(crate) fn set_root<T>(root: &'static mut T) {
     // SAFETY: callers have mapped the heap, and hold the token.
