@@ -475,7 +475,9 @@ static void run_one_waiter(void)
     MUST(close_range, FIRST_FD, ~0u, 0);
     MUST(pipe, idle);
     waiter = (__typeof__(waiter)){ .compared_bits = ~0ul, .fd = -1, .peer = -1, .idle_fd = idle[0] };
+    /* `select` and `ppoll` have written their remaining time here. */
     long_timeout[0] = LONG_S;
+    long_timeout[1] = 0;
     awaited_child = handled = 0;
     memset(received, 0, 16);
     preparations[below(COUNT(preparations))]();
