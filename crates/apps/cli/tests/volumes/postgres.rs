@@ -29,6 +29,23 @@ impl Database<'_> {
         Session::open(&[], self.switch.published[0], self.dir)
     }
 
+    /// Waits for as long as PostgreSQL's recovery advances. The recovery of a large table can take minutes.
+    fn wait_for_recovery(&self) {
+        const READY: &str = "ready to accept connections";
+        let mut position = String::new();
+        while position != READY {
+            position = eventually("PostgreSQL's recovery advances", || {
+                let (_, log) = pollux(self.dir, &["logs", "vm"]);
+                if log.contains(READY) {
+                    return Some(READY.to_owned());
+                }
+                let (_, rest) = log.rsplit_once("current LSN: ")?;
+                let current = rest.lines().next()?;
+                (current != position).then(|| current.to_owned())
+            });
+        }
+    }
+
     fn forget(&self) {
         run_ok(self.dir, &["cluster", "store", "forget", "vm", "--store", &store(self.dir)]);
     }
@@ -125,6 +142,7 @@ fn survives(mib: u64, power_losses: u64, failovers: usize) {
     let host = HostConfig::with_wrapper(strings(&["env", &format!("POLLUX_DISK_FAULT={fault}")]));
     for round in 0..power_losses {
         let mut primary = host.start_unprotected_primary(dir, "vm", &database.flags("vm"));
+        database.wait_for_recovery();
         database.under_load(|| {
             // A backup changes nothing in the primary's image, and takes most of the time.
             let backup = (round % 10 == 0).then(|| database.join_after_power_loss("vm", "other"));
@@ -141,6 +159,7 @@ fn survives(mib: u64, power_losses: u64, failovers: usize) {
         database.forget();
     }
     let mut primary = HostConfig::default().start_unprotected_primary(dir, "vm", &database.flags("vm"));
+    database.wait_for_recovery();
     assert!(database.under_load(|| {
         for (round, [old, new]) in [["vm", "other"], ["other", "vm"]].into_iter().cycle().take(failovers).enumerate() {
             let backup = match round {
