@@ -236,17 +236,7 @@ impl Drop for Process {
 
 /// Starts `pollux` with stdout and stderr redirected to `NAME.log`.
 pub fn spawn(dir: &Path, name: &str, wrapper: &[String], args: &[String]) -> Process {
-    spawn_with_stderr(dir, name, wrapper, args, None)
-}
-
-fn spawn_with_stderr(
-    dir: &Path,
-    name: &str,
-    wrapper: &[String],
-    args: &[String],
-    stderr: Option<&PipeWriter>,
-) -> Process {
-    spawn_logged(wrapped_command(dir, wrapper), dir, name, args, stderr)
+    spawn_logged(wrapped_command(dir, wrapper), dir, name, args, None)
 }
 
 /// Like [`spawn`], with the binary that clusters run. Only that has the runner of their snapshots.

@@ -53,6 +53,8 @@ pub struct HostConfig {
     pub allow_stale_disks: Vec<LabelId>,
     /// The default is the replica's log file.
     pub stderr: Option<PipeWriter>,
+    /// The default is the tests' own build, which has assertions and fault hooks, but copies a workload slowly.
+    pub runs_release_binary: bool,
 }
 
 impl HostConfig {
@@ -76,7 +78,8 @@ impl HostConfig {
     /// Starts `pollux replica`, and does not wait for it. `flags` are those of `pollux run`.
     pub fn spawn_replica(&self, dir: &Path, instance: &str, role: LaunchRole, flags: &[impl AsRef<str>]) -> Process {
         let args = ["replica".into(), self.write_launch(dir, instance, role, flags)];
-        spawn_with_stderr(dir, instance, &self.wrapper, &args, self.stderr.as_ref())
+        let program = if self.runs_release_binary { release_binary() } else { POLLUX };
+        spawn_logged(program_command(program, dir, &self.wrapper), dir, instance, &args, self.stderr.as_ref())
     }
 
     /// Starts a primary without a backup, and waits until the store has accepted it as the primary.

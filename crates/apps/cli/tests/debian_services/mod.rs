@@ -19,8 +19,7 @@ mod services;
 mod strace;
 
 use crate::common::{
-    HostConfig, Process, PublishedPort, Switch, build_root, spawn, start_synced_backup, strings, wait_for_role,
-    wait_paired,
+    HostConfig, Process, PublishedPort, Switch, add_backup, build_root, spawn, strings, wait_for_role, wait_paired,
 };
 use load::{TIMEOUT, run_load_test};
 use pollux_api::Role;
@@ -165,13 +164,16 @@ fn soak_runtimes_survive_25_failovers_each() {
 fn check_many_failovers(test_case: &ServiceTest<'_>, count: u64) -> String {
     let (_switch, address) = test_case.start_switch();
     let dir = test_case.dir;
-    let mut first = HostConfig::default().start_unprotected_primary(dir, "vm", &test_case.flags("vm", LARGE_BYTES));
+    let host = HostConfig { runs_release_binary: true, ..HostConfig::default() };
+    let mut first = host.start_unprotected_primary(dir, "vm", &test_case.flags("vm", LARGE_BYTES));
     let mut survivor: Option<Process> = None;
     let fail_repeatedly = |first: &Process| {
         let mut primary = "vm".to_owned();
         for round in 0..count {
             let name = format!("backup{round}");
-            let backup = start_synced_backup(dir, &primary, &name, &test_case.flags(&name, LARGE_BYTES));
+            let (backup, listen) = host.start_backup(dir, &name, &test_case.flags(&name, LARGE_BYTES));
+            add_backup(dir, &primary, &listen).expect("the initial sync succeeds");
+            wait_for_role(dir, &name, Role::Backup);
             std::thread::sleep(Duration::from_micros(round * 7919 % 200_000));
             survivor.as_ref().unwrap_or(first).signal(Signal::KILL);
             wait_for_role(dir, &name, Role::Unprotected);
