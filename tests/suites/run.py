@@ -131,6 +131,7 @@ def main():
     suite, directory = importlib.import_module(arguments.suite), TARGET / "suites" / arguments.suite
     prepare(suite, directory, arguments.pollux)
     patterns, news, sums = known(arguments.suite), [], [0, 0, 0]
+    failures = []
 
     def unknown(tests):
         return [test for test in tests if not any(fnmatch.fnmatchcase(test, pattern) for pattern in patterns)]
@@ -149,10 +150,16 @@ def main():
                 run(sides[side], directory, log, arguments.seconds or suite.SECONDS)
         passed, failed, late = judge(suite, part, logs)
         news += unknown(failed)
+        failures += failed
         counts = len(passed), len(passed) - len(failed), len(failed) - len(unknown(failed))
         sums = [a + b for a, b in zip(sums, counts)]
         print(f"| {part}{late} |", *(f"{count} |" for count in counts), flush=True)
     print("| all |", *(f"{count} |" for count in sums))
+    # An outdated pattern would hide a regression. It is not an error, because some failures depend on the host.
+    if arguments.parts == ["*"]:
+        for pattern in patterns:
+            if not fnmatch.filter(failures, pattern):
+                print(f"No failure matches {pattern}; remove it from {arguments.suite}.known if it has been fixed.")
     print(*news, f"The logs are in {directory}/host and native.", sep="\n")
     sys.exit(1 if news or not sums[0] else 0)
 
