@@ -120,7 +120,9 @@ mod tests {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let path = directory.path().join("s");
         // The listener never accepts, so its backlog fills up.
-        let _stopped = bind(&path).expect("bind the socket");
+        let listener = bind(&path).expect("bind the socket");
+        // The default backlog has more entries than a user's process may have descriptors.
+        rustix::net::listen(&listener, 1).expect("shorten the backlog");
         let mut waiting = Vec::new();
         let started = Instant::now();
         let error = loop {
@@ -128,7 +130,7 @@ mod tests {
                 Ok(stream) => waiting.push(stream),
                 Err(error) => break error,
             }
-            assert!(waiting.len() < 100_000, "the backlog never filled up");
+            assert!(waiting.len() < 100, "the backlog never filled up");
         };
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert!(started.elapsed() < Duration::from_secs(20));
