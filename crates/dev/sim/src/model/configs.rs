@@ -72,7 +72,7 @@ const CHECKPOINT_BOUNDS: Bounds = Bounds { use_checkpoints: true, checkpoints: 2
 const REMUS_BOUNDS: Bounds = Bounds { use_remus: true, crashes: 1, exit_closes_links: true, ..NO_FAULTS };
 
 /// All configurations.
-pub const CONFIGS: [Config; 59] = [
+pub const CONFIGS: [Config; 60] = [
     Config {
         name: "remus",
         description: "remus; a host crashes between any two steps",
@@ -225,6 +225,14 @@ pub const CONFIGS: [Config; 59] = [
         quick: true,
         initial_state: InitialRoles::Pair,
         bounds: Bounds { disk_hangs: 1, window_records: 1, ticks: [1; 4], ..NO_FAULTS },
+    },
+    // A small window hides a missing stall timeout: the log overflows, and the backup exits for that reason.
+    Config {
+        name: "hang-large-window",
+        description: "the backup's disk hangs; the send window never fills",
+        quick: true,
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { disk_hangs: 1, ticks: [1, 1, 0, 0], ..NO_FAULTS },
     },
     Config {
         name: "partial",

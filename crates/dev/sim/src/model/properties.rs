@@ -201,6 +201,7 @@ impl ModelState {
                 }
                 Some((Role::Unprotected, _)) => running = true,
                 Some((Role::Primary, _)) if pair.is_some() => running = true,
+                Some((Role::Backup, _)) if host_state.disk_hangs => return Err("a backup with a hung disk is kept"),
                 Some((Role::Backup, _)) if pair.is_some() => {}
                 Some(_) => return Err("a replica waits forever"),
             }
