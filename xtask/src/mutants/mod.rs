@@ -57,7 +57,7 @@ struct Progress {
 /// Mutants, and the checkers that must each detect all of them.
 type Group = (&'static [Mutant], &'static [Checker]);
 
-const GROUPS: [Group; 11] = [
+const GROUPS: [Group; 12] = [
     (&MUTANTS, &CHECKERS),
     (&MODEL_ONLY, &[CHECKERS[0]]),
     (&backups::MUTANTS, &[CHECKERS[0]]),
@@ -66,6 +66,7 @@ const GROUPS: [Group; 11] = [
     (&disks::MUTANTS, &disks::CHECKERS),
     (&strategies::MUTANTS, &strategies::CHECKERS),
     (&remus::MUTANTS, &[remus::MODEL, remus::SIM]),
+    (&remus::JOIN_MUTANTS, &[remus::MODEL, remus::JOIN_SIM]),
     (&remus::MODEL_ONLY, &[remus::MODEL]),
     (&remus::SIM_ONLY, &[remus::SIM]),
     (&cluster::MUTANTS, &[cluster::CHECKER]),

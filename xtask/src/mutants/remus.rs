@@ -14,12 +14,18 @@ pub(super) const SIM: Checker = Checker {
     run: &["run", "-q", "-p", "pollux-sim", "--example", "seeds", "--", "--remus", "1000"],
     ..MODEL
 };
+/// Every seed has a spare host, so that backups join often enough for a primary to fail just after a join.
+pub(super) const JOIN_SIM: Checker = Checker {
+    name: "remus-join-sim",
+    run: &["run", "-q", "-p", "pollux-sim", "--example", "seeds", "--", "--remus", "--hosts", "3", "1000"],
+    ..MODEL
+};
 
 const PRIMARY: &str = "crates/core/protocol/src/primary/remus.rs";
 const BACKUP: &str = "crates/core/protocol/src/backup/checkpoints.rs";
 const BUILDER: &str = "crates/core/replica/src/checkpoints.rs";
 
-pub(super) const MUTANTS: [Mutant; 4] = [
+pub(super) const MUTANTS: [Mutant; 3] = [
     Mutant {
         name: "remus-log-releases",
         rule: "44: an acknowledged log releases nothing",
@@ -41,14 +47,15 @@ pub(super) const MUTANTS: [Mutant; 4] = [
         old: "_ if self.config.strategy.is_speculative() => self.checkpoints.pending_strategy_changes > 0,",
         new: "_ if self.config.strategy.is_speculative() => true,",
     },
-    Mutant {
-        name: "remus-joins-early",
-        rule: "50: a backup joins only with the current state",
-        file: JOINING,
-        old: "self.is_in_last_round() && self.is_synchronized()",
-        new: "self.is_in_last_round()",
-    },
 ];
+
+pub(super) const JOIN_MUTANTS: [Mutant; 1] = [Mutant {
+    name: "remus-joins-early",
+    rule: "50: a backup joins only with the current state",
+    file: JOINING,
+    old: "self.is_in_last_round() && self.is_synchronized()",
+    new: "self.is_in_last_round()",
+}];
 
 /// The simulator never changes the strategy, and its checkpoints are small, start at the interval too, and are
 /// installed before an election ends.
