@@ -389,7 +389,12 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         rule: "both replicas complete the join at the same message",
         file: JOINING,
         old: "} else if !self.peers.iter().any(|peer| Some(peer.id) == joining.replaces) {",
-        new: "} else if joining.throttle.last_check.is_none() {\n            (joining.throttle.last_check, joining.backlog_end) = (Some((now, Duration::ZERO)), Lsn(self.lsn.0 + 8));\n            let (id, generation, last) = (peer.id, self.generation, self.lsn);\n            self.messages.push_back((id, Message::Joined { generation, last }));\n        } else if !self.peers.iter().any(|peer| Some(peer.id) == joining.replaces) {",
+        new: "} else if joining.throttle.last_check.is_none() {
+            joining.throttle.last_check = Some((now, Duration::ZERO));
+            joining.backlog_end = Lsn(self.lsn.0 + 8);
+            let message = Message::Joined { generation: self.generation, last: self.lsn };
+            self.messages.push_back((peer.id, message));
+        } else if !self.peers.iter().any(|peer| Some(peer.id) == joining.replaces) {",
     },
     Mutant {
         name: "joined-keeps-long-timeout",
