@@ -5,7 +5,6 @@
 //! sync. An LSN is a log sequence number, and an icount is the machine's logical clock in steps (instructions or
 //! syscalls).
 
-use crate::hold_stats::HoldSummary;
 use crate::strategy::Strategy;
 use alloc::string::String;
 use core::fmt;
@@ -269,8 +268,6 @@ pub struct ProtocolStatus {
     pub held_outputs: usize,
     /// Number of outputs released so far.
     pub released_outputs: u64,
-    /// How long outputs were held.
-    pub hold_times: HoldSummary,
     /// Execution lag of the backup, as defined in [`crate::lag`].
     pub lag: Duration,
     /// Lag of the backup in steps, according to its last acknowledgement.

@@ -48,7 +48,7 @@ pub use joining::{JoinSnapshot, JoinStart};
 pub use pacer::Pacing;
 use pollux_machine::Replayable;
 use pollux_protocol::shutdown::{ExitKind, ReplicaRole};
-use pollux_protocol::{HaltReason, Strategy};
+use pollux_protocol::{HaltReason, HoldSummary, Strategy};
 pub use pollux_protocol::{HostTime, PeerId};
 use pollux_types::{DiskStatus, RequestId, SlotId};
 pub use standby::Standby;
@@ -225,6 +225,14 @@ impl<M: Replayable> Replicator<M> {
         match self {
             Self::Active(active) => active.checkpoints.stats(),
             Self::Standby(_) | Self::Transitioning => CheckpointStats::default(),
+        }
+    }
+
+    /// Returns how long this replica has held its outputs.
+    pub fn hold_times(&self) -> HoldSummary {
+        match self {
+            Self::Active(active) => active.protocol.hold_times(),
+            Self::Standby(_) | Self::Transitioning => HoldSummary::default(),
         }
     }
 

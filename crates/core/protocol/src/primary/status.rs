@@ -1,6 +1,7 @@
 //! The primary's run mode, timers, status report and invariant checks.
 
 use super::{MAX_BACKUPS, MAX_COMMANDS, MAX_HELD_BYTES, MAX_HELD_OUTPUTS, Primary, State};
+use crate::hold_stats::HoldSummary;
 use crate::peer::{Peer, PeerId};
 use crate::timer::{Timer, TimerTable};
 use crate::types::{HostTime, ProtocolStatus, Role, RunMode};
@@ -75,12 +76,17 @@ impl Primary {
             acked: self.acked_lsn,
             held_outputs: self.gate.len(),
             released_outputs: self.hold_stats.len(),
-            hold_times: self.hold_stats.summary(),
             lag: self.lag.lag(),
             lag_steps: self.lag_steps,
             share_permille: self.lag.share_permille(),
             buffered_bytes: self.peers.iter().map(Peer::in_flight_bytes).max().unwrap_or(0),
         }
+    }
+
+    /// Returns how long outputs were held. It reads a whole histogram, so it is no part of [`Primary::status`].
+    #[must_use]
+    pub fn hold_times(&self) -> HoldSummary {
+        self.hold_stats.summary()
     }
 
     /// Asserts the invariants that hold between public calls.

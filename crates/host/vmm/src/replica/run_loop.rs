@@ -149,6 +149,7 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
     let report = replicator.status();
     let strategy = replicator.strategy();
     let checkpoints = replicator.checkpoint_stats();
+    let hold_times = replicator.hold_times();
     if matches!(strategy, Strategy::Checkpoint(CheckpointConfig { cold: true, .. })) && report.role == Role::Backup {
         io.page_out(report.acked);
     }
@@ -210,8 +211,8 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
     status.outputs = OutputStats {
         held: report.held_outputs as u64,
         released: report.released_outputs,
-        hold: latency(report.hold_times),
-        hold_histogram: histogram(&report.hold_times),
+        hold: latency(hold_times),
+        hold_histogram: histogram(&hold_times),
     };
     status.containers = containers;
     status.runner = runner;
