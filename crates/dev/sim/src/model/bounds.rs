@@ -92,6 +92,30 @@ pub struct Bounds {
     pub window_records: u8,
 }
 
+impl Bounds {
+    /// Clears the counters that only limit the explored actions, and that no fault-free round reads.
+    #[must_use]
+    pub fn without_faults(self) -> Self {
+        Self {
+            ticks: [0; MAX_HOSTS],
+            long_pauses: 0,
+            short_pauses: 0,
+            crashes: 0,
+            message_losses: 0,
+            duplicates: 0,
+            reorderings: 0,
+            cuts: 0,
+            link_losses: 0,
+            arbiter_failures: 0,
+            backup_removals: 0,
+            handovers: 0,
+            partial_deliveries: 0,
+            dismissals: 0,
+            ..self
+        }
+    }
+}
+
 /// Returns the default protocol settings converted to model time. Throttling by backup lag works in units of 10 ms and
 /// is inactive here.
 #[must_use]

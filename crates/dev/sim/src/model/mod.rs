@@ -31,6 +31,7 @@ mod checkpoints;
 pub mod configs;
 pub mod joining;
 mod properties;
+mod recovery_cache;
 pub mod run;
 pub mod start;
 pub mod state;
@@ -40,6 +41,7 @@ pub mod stub_machine;
 pub use actions::Action;
 pub use bounds::Bounds;
 pub use configs::{CONFIGS, Config};
+pub use recovery_cache::RecoveryCache;
 pub use run::{Counterexample, Outcome, SearchOptions, check};
 pub use state::{Failure, InitialRoles, ModelState};
 
@@ -50,10 +52,11 @@ use stateright::{Model, Property};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// The model that `stateright` explores.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct ProtocolModel {
     /// Initial state, including the fault bounds.
     pub initial_state: ModelState,
+    recovery_cache: RecoveryCache,
 }
 
 /// Situations that at least one configuration must reach, to show that the faults have an effect.
@@ -170,8 +173,8 @@ impl Model for ProtocolModel {
         ] = COVERAGE_GOALS;
         vec![
             Property::always("all safety properties hold", |_, state: &ModelState| state.failure.is_none()),
-            Property::always("the system recovers after the faults stop", |_, state| {
-                run::check_recovery(state).is_ok()
+            Property::always("the system recovers after the faults stop", |model: &Self, state| {
+                run::check_recovery(state, &model.recovery_cache).is_ok()
             }),
             Property::sometimes(takeover, |_, state| {
                 Self::any_unprotected(state, |host_state| host_state.primary_holder.is_some())

@@ -6,6 +6,7 @@
 //! `step` detects the violations that show up during a transition, such as inconsistent outputs. The *holder* is the
 //! process that won the primary election for the newest generation (failover number).
 
+use super::recovery_cache::{Continuation, RecoveryCache};
 use super::state::{DownReason, Failure, Host, ModelState, ProcessState};
 use super::stub_machine::SLICE_STEPS;
 use pollux_protocol::{HaltReason, Primary, Role, RunMode};
@@ -65,11 +66,12 @@ impl ModelState {
     }
 
     /// Continues without faults and returns an error if the system does not recover.
-    pub fn check_liveness(&self) -> Result<(), Failure> {
+    pub fn check_liveness(&self, cache: &RecoveryCache) -> Result<(), Failure> {
         let mut continuation = self.clone();
         for wire in &mut continuation.wires {
             wire.cut = false;
         }
+        continuation.budget = self.budget.without_faults();
         continuation.budget.link_capacity = u8::MAX;
         // Drop the pending election requests of exited processes.
         for host_state in &mut continuation.hosts {
@@ -79,8 +81,15 @@ impl ModelState {
                 host_state.pending_claim.filter(|request| up && request.holder.incarnation == incarnation);
         }
         let successors = continuation.successors();
-        for _ in 0..SETTLE_ROUNDS {
+        let mut visited = Vec::new();
+        for round in 0..SETTLE_ROUNDS {
             continuation.fault_free_round();
+            let key = Continuation { state: &continuation, round, successors: &successors }.key();
+            if cache.contains(key) {
+                cache.insert(&visited);
+                return Ok(());
+            }
+            visited.push(key);
         }
         let released_count = continuation.released_outputs.len();
         for _ in 0..RUNNING_ROUNDS {
@@ -89,9 +98,10 @@ impl ModelState {
         if let Some(failure) = continuation.failure.clone().or_else(|| continuation.check_safety()) {
             return Err(failure);
         }
-        continuation
-            .check_settled(&successors, continuation.released_outputs.len() > released_count)
-            .map_err(Failure::Stuck)
+        let produced_output = continuation.released_outputs.len() > released_count;
+        continuation.check_settled(&successors, produced_output).map_err(Failure::Stuck)?;
+        cache.insert(&visited);
+        Ok(())
     }
 
     /// Performs every enabled fault-free step at least once and advances time by one unit.

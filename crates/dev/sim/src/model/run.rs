@@ -3,7 +3,7 @@
 //! A panic in the production code is reported as a violation, with its trace.
 
 use super::state::{Failure, ModelState};
-use super::{Action, COVERAGE_GOALS, ProtocolModel};
+use super::{Action, COVERAGE_GOALS, ProtocolModel, RecoveryCache};
 use stateright::{Checker, HasDiscoveries, Model};
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -52,8 +52,8 @@ pub struct SearchOptions {
 /// Explores until the state space is exhausted, a property is violated, or the state limit is reached.
 #[must_use]
 pub fn check(initial_state: ModelState, search: SearchOptions) -> Outcome {
-    let mut builder =
-        ProtocolModel { initial_state }.checker().threads(search.threads).finish_when(HasDiscoveries::AnyFailures);
+    let model = ProtocolModel { initial_state, recovery_cache: RecoveryCache::default() };
+    let mut builder = model.checker().threads(search.threads).finish_when(HasDiscoveries::AnyFailures);
     if let Some(max_states) = search.max_states {
         builder = builder.target_state_count(max_states);
     }
@@ -71,7 +71,7 @@ fn summarize(checker: &impl Checker<ProtocolModel>, max_states: Option<usize>) -
         let last = path.last_state();
         let (failure, is_liveness) = match &last.failure {
             Some(failure) => (failure.clone(), false),
-            None => (check_recovery(last).err()?, true),
+            None => (check_recovery(last, &RecoveryCache::default()).err()?, true),
         };
         Some(Counterexample { property: failure.property(), failure, steps: path.into_actions(), is_liveness })
     });
@@ -87,11 +87,11 @@ fn summarize(checker: &impl Checker<ProtocolModel>, max_states: Option<usize>) -
 }
 
 /// Checks that the state recovers without further faults. Skips states that already have a violation.
-pub(super) fn check_recovery(state: &ModelState) -> Result<(), Failure> {
+pub(super) fn check_recovery(state: &ModelState, cache: &RecoveryCache) -> Result<(), Failure> {
     if state.failure.is_some() {
         return Ok(());
     }
-    catch_unwind(AssertUnwindSafe(|| state.check_liveness()))
+    catch_unwind(AssertUnwindSafe(|| state.check_liveness(cache)))
         .unwrap_or_else(|panic| Err(panic_to_failure(panic.as_ref())))
 }
 
