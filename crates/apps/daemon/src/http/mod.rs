@@ -51,8 +51,11 @@ impl App {
         work: impl FnOnce(&mut Handler<Authenticated<AnyStore>>) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, ApiError> {
         let mut handler = self.handler().clone();
-        let result = tokio::task::spawn_blocking(move || work(&mut handler)).await;
-        Ok(result.map_err(|error| Error::from_chain(&error))??)
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        // Tokio compiles its task code once for each type of closure.
+        let task: Box<dyn FnOnce() + Send> = Box::new(move || _ = sender.send(work(&mut handler)));
+        tokio::task::spawn_blocking(task).await.map_err(|error| Error::from_chain(&error))?;
+        Ok(receiver.await.map_err(|error| Error::from_chain(&error))??)
     }
 
     /// Like [`App::run`], for a request that starts a job.
