@@ -10,7 +10,7 @@ use crate::endpoints::{self, GatewayPod, SERVICE_LABEL, Services};
 use crate::fields::Refusal;
 use crate::objects::{self, DIGEST_ANNOTATION, Installation, Owner};
 use crate::pods;
-use crate::ports::{self, GuestPort, MAX_NAMESPACE_PORTS, PortTable, SetName};
+use crate::ports::{self, GuestPort, MAX_NAMESPACE_PORTS, PortTable, RESERVATION_S, SetName};
 use crate::resource::{self, SET_LABEL};
 use crate::watch::{Watched, watch};
 use crate::workload::Workload;
@@ -549,12 +549,16 @@ impl Context {
         let old = config_map.data.as_ref().map(PortTable::parse).unwrap_or_default();
         let mut table = old.clone();
         let set = SetName { namespace: owner.namespace.clone(), name: owner.name.clone() };
-        let assigned = table.assign(&set, wanted).with_context(|| {
-            format!("the gateways have no free port, or the namespace would exceed its {MAX_NAMESPACE_PORTS}")
+        let now_s = Timestamp::now().as_second();
+        let assigned = table.assign(&set, wanted, now_s).with_context(|| {
+            format!(
+                "the gateways have no free port, or the namespace would exceed its {MAX_NAMESPACE_PORTS}; \
+                 a released port counts for another {RESERVATION_S} s"
+            )
         })?;
         if table != old {
             // A set whose finalizer was removed by hand has left its ports.
-            table.0.retain(|_, own| self.sets.get(&set_ref(Some(&own.set.namespace), &own.set.name)).is_some());
+            table.release(now_s, |own| self.sets.get(&set_ref(Some(&own.set.namespace), &own.set.name)).is_none());
             config_map.metadata.name = Some(ports::CONFIG_MAP.into());
             config_map.data = Some(table.to_data());
             let written = match config_map.metadata.resource_version {

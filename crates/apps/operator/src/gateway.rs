@@ -139,7 +139,7 @@ async fn accept_all(listener: TcpListener, on_client: impl Fn(std::net::TcpStrea
 impl State {
     fn route(&self, set: &SetName) -> Route {
         let status = self.statuses.get(set);
-        let udp = self.table.0.iter().filter(|(_, target)| target.set == *set && target.port.is_udp);
+        let udp = self.table.targets.iter().filter(|(_, target)| target.set == *set && target.port.is_udp);
         Route {
             members: status.map(|status| status.members.clone()).unwrap_or_default(),
             is_stopped: status.is_none_or(|status| status.state.as_deref() == Some("Stopped")),
@@ -209,11 +209,11 @@ impl Gateway {
     fn update_ports(self: &Arc<Self>) {
         let mut guard = self.lock();
         let state = &mut *guard;
-        let is_gone = |port: &u16| state.table.0.get(port).is_none_or(|target| target.port.is_udp);
+        let is_gone = |port: &u16| state.table.targets.get(port).is_none_or(|target| target.port.is_udp);
         for (_, task) in state.listeners.extract_if(.., |port, _| is_gone(port)) {
             task.abort();
         }
-        let missing = state.table.0.iter().filter(|(port, _)| !state.listeners.contains_key(port));
+        let missing = state.table.targets.iter().filter(|(port, _)| !state.listeners.contains_key(port));
         for (port, target) in Vec::from_iter(missing.map(|(port, target)| (*port, target.clone()))) {
             // UDP has no connection for which a tunnel could wait, so the tunnel itself has the socket.
             if target.port.is_udp {
@@ -233,7 +233,7 @@ impl Gateway {
 
     fn forward(&self, port: u16, client: std::net::TcpStream) {
         let mut state = self.lock();
-        if let Some(Target { set, port }) = state.table.0.get(&port).cloned()
+        if let Some(Target { set, port }) = state.table.targets.get(&port).cloned()
             && let Some(tunnel) = state.tunnel(&set, &self.identity)
         {
             tunnel.forward(client, port.number);

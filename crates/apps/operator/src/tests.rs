@@ -3,7 +3,7 @@
 use crate::conflicts;
 use crate::endpoints::{GatewayPod, Services};
 use crate::objects::{self, Installation, Owner};
-use crate::ports::{GuestPort, PortTable, SetName};
+use crate::ports::{GuestPort, PortTable, RESERVATION_S, SetName};
 use crate::workload::Workload;
 use pollux_api::spec::Machine;
 use pollux_kubernetes::SetStatus;
@@ -169,21 +169,52 @@ fn ports_are_distinct_and_stable_until_they_are_released() {
     let set = |index: u16| SetName { namespace: format!("app{}", index / 20), name: format!("set{index}") };
     let wanted = BTreeSet::from_iter((1..=100).map(|number| GuestPort { number, is_udp: number % 2 == 0 }));
     let mut table = PortTable::default();
-    let first = table.assign(&set(0), &wanted).expect("assign the ports");
+    let first = table.assign(&set(0), &wanted, 0).expect("assign the ports");
     for index in 1..100 {
-        table.assign(&set(index), &wanted).expect("assign the ports");
+        table.assign(&set(index), &wanted, 0).expect("assign the ports");
     }
-    assert_eq!(table.0.len(), 10_000);
+    assert_eq!(table.targets.len(), 10_000);
     assert_eq!(PortTable::parse(&table.to_data()), table);
-    assert_eq!(table.assign(&set(0), &wanted), Some(first));
-    assert_eq!(table.clone().assign(&set(100), &wanted), None);
-    table.assign(&set(0), &BTreeSet::new());
+    assert_eq!(table.assign(&set(0), &wanted, 0), Some(first));
+    assert_eq!(table.clone().assign(&set(100), &wanted, 0), None);
+    table.assign(&set(0), &BTreeSet::new(), 0);
     assert_eq!(
-        table.clone().assign(&SetName { name: "more".into(), ..set(20) }, &wanted),
+        table.clone().assign(&SetName { name: "more".into(), ..set(20) }, &wanted, RESERVATION_S),
         None,
         "its namespace is full"
     );
-    assert!(table.assign(&set(100), &wanted).is_some());
+    assert!(table.assign(&set(100), &wanted, RESERVATION_S).is_some());
+}
+
+#[test]
+fn released_port_stays_with_its_namespace_for_a_while() {
+    let wanted = BTreeSet::from([GuestPort { number: 5432, is_udp: false }]);
+    let owner = SetName { namespace: "app".into(), name: "db".into() };
+    let mut table = PortTable::default();
+    let released = table.assign(&owner, &wanted, 0);
+    table.assign(&owner, &BTreeSet::new(), 0);
+    assert!(table.targets.is_empty());
+    // The operator may restart meanwhile.
+    let table = PortTable::parse(&table.to_data());
+    // Anyone can compute a name that is given this port.
+    let mut names = (0..1_000_000).map(|index| SetName { namespace: "other".into(), name: format!("set{index}") });
+    let other = names.find(|set| PortTable::default().assign(set, &wanted, 0) == released).expect("find a name");
+    let early = table.clone().assign(&other, &wanted, RESERVATION_S - 1);
+    assert!(early.is_some() && early != released);
+    assert_eq!(table.clone().assign(&other, &wanted, RESERVATION_S), released);
+    assert_eq!(table.clone().assign(&owner, &wanted, 1), released);
+}
+
+#[test]
+fn namespace_cannot_reserve_all_ports() {
+    let set = SetName { namespace: "app".into(), name: "db".into() };
+    let ports =
+        |first: u16| BTreeSet::from_iter((first..first + 1500).map(|number| GuestPort { number, is_udp: false }));
+    let mut table = PortTable::default();
+    table.assign(&set, &ports(1), 0).expect("assign the ports");
+    table.assign(&set, &BTreeSet::new(), 0);
+    assert_eq!(table.clone().assign(&set, &ports(2000), 1), None);
+    assert!(table.assign(&set, &ports(2000), RESERVATION_S).is_some());
 }
 
 #[test]
