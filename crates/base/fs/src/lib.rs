@@ -2,15 +2,17 @@
 //! the directory.
 //!
 //! [`file_digest`] identifies a file by its content. [`socket`] has helpers to bind, serve and connect to Unix sockets, and
-//! [`ports`] chooses free ports.
+//! [`ports`] chooses free ports. [`HeaderLimit`] protects the reader of a tar archive.
 #![forbid(unsafe_code)]
 
 mod digest;
+mod header_limit;
 pub mod ports;
 pub mod socket;
 mod version;
 
 pub use digest::{copy_with_digest, digest, file_digest};
+pub use header_limit::{HeaderLimit, HeaderReader};
 pub use version::FileVersion;
 
 use std::fs::{File, Permissions};

@@ -61,11 +61,19 @@ pub(crate) fn assemble(
         command_line: options.architecture.command_line().into(),
         packages: debs.packages.iter().chain([&debs.kernel]).map(name).collect(),
     };
-    commit_image(&image, &staging, dir)?;
+    replace_image(&image, &staging, dir)?;
     Ok(image)
 }
 
-/// Writes the manifest and renames `staging` to `dir`.
+/// Like [`commit_image`], for a directory of the cache, which may have a damaged image.
+pub(crate) fn replace_image(image: &Image, staging: &Path, dir: &Path) -> Result<(), ImageError> {
+    if dir.exists() {
+        fs::remove_dir_all(dir).map_err(io_error("cannot clear", dir))?;
+    }
+    commit_image(image, staging, dir)
+}
+
+/// Writes the manifest and renames `staging` to `dir`. Fails if `dir` has any files.
 pub(crate) fn commit_image(image: &Image, staging: &Path, dir: &Path) -> Result<(), ImageError> {
     let manifest = staging.join("manifest.json");
     let text = serde_json::to_string_pretty(image).unwrap_or_default();
@@ -74,9 +82,6 @@ pub(crate) fn commit_image(image: &Image, staging: &Path, dir: &Path) -> Result<
     for name in ["kernel", "initrd", "disk.img", "manifest.json"] {
         let path = staging.join(name);
         fs::File::open(&path).and_then(|file| file.sync_all()).map_err(io_error("cannot sync", &path))?;
-    }
-    if dir.exists() {
-        fs::remove_dir_all(dir).map_err(io_error("cannot clear", dir))?;
     }
     fs::rename(staging, dir).and_then(|()| pollux_fs::sync_parent(dir)).map_err(io_error("cannot rename to", dir))
 }

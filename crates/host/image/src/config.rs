@@ -61,8 +61,9 @@ impl ImageConfig {
     #[must_use]
     pub fn from_archive(archive: &[u8]) -> Self {
         let read = || {
-            let mut archive = Archive::new(Cursor::new(archive));
-            let first = archive.entries_with_seek().ok()?.next()?.ok()?;
+            let limit = pollux_fs::HeaderLimit::without_sparse_files();
+            let mut archive = Archive::new(limit.reader(Cursor::new(archive)));
+            let first = limit.entries(archive.entries_with_seek().ok()?).next()?.ok()?;
             let is_config = *first.path_bytes() == *CONFIG_FILE_NAME.as_bytes();
             let mut bytes = Vec::new();
             first.take(MAX_CONFIG_BYTES).read_to_end(&mut bytes).ok()?;

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 const MAX_KERNEL_BYTES: u64 = 256 << 20;
@@ -133,17 +133,12 @@ fn import_with(file: &Path, dir: &Path, extract: Extractor, progress: &mut dyn P
     if dir.exists() {
         return Err(ImageError::InvalidInput(format!("{} already exists", dir.display())));
     }
-    let mut name = dir.as_os_str().to_owned();
-    name.push(".new");
-    let staging = PathBuf::from(name);
-    if staging.exists() {
-        fs::remove_dir_all(&staging).map_err(io_error("cannot clear", &staging))?;
-    }
-    fs::create_dir_all(&staging).map_err(io_error("cannot create", &staging))?;
-    let result = import_into(file, dir, &staging, extract, progress, STEPS);
-    if result.is_err() {
-        let _ = fs::remove_dir_all(&staging);
-    }
+    // The directory is the user's, so any fixed name may be in use.
+    let parent = dir.parent().unwrap_or(dir);
+    fs::create_dir_all(parent).map_err(io_error("cannot create", parent))?;
+    let staging =
+        tempfile::TempDir::with_prefix_in("pollux-import-", parent).map_err(io_error("cannot write to", parent))?;
+    let result = import_into(file, dir, staging.path(), extract, progress, STEPS);
     progress.finish();
     result
 }

@@ -216,3 +216,21 @@ fn imports_amd64_image() {
     assert_eq!((image.architecture, &*image.command_line), (Architecture::Amd64, "root=PARTUUID=1 console=ttyS0"));
     assert_eq!(fs::read(&image.initrd).expect("read the initrd"), b"initial");
 }
+
+#[test]
+fn import_deletes_no_directory_of_the_user() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let disk = dir.path().join("disk.img");
+    fs::write(&disk, [0; 512]).expect("write the disk");
+    let earlier = dir.path().join("disk.new/data");
+    let concurrent = dir.path().join("disk/data");
+    fs::create_dir_all(&earlier).expect("create the directory");
+    let mut extract = |_: &Path| {
+        fs::create_dir_all(&concurrent).expect("create the directory");
+        let architecture = Architecture::Riscv64;
+        Ok(BootFiles { architecture, kernel: fake_kernel(), initrd: Vec::new(), command_line: String::new() })
+    };
+    assert!(import_with(&disk, &dir.path().join("disk"), &mut extract, &mut ()).is_err());
+    assert!(earlier.exists() && concurrent.exists());
+    assert_eq!(fs::read_dir(dir.path()).expect("list the directory").count(), 3);
+}

@@ -13,8 +13,10 @@
 //! 1.2.
 
 use crate::config::{self, ImageConfig, ImageHealthCheck};
-use crate::tree::{LayerTree, TreeError};
+use crate::tree::{LayerTree, MAX_ENTRIES, MAX_NAME_BYTES, TreeError};
 use flate2::read::MultiGzDecoder;
+use pollux_fs::HeaderLimit;
+use rustix::fs::{Mode, OFlags};
 use ruzstd::decoding::StreamingDecoder;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use serde::Deserialize;
@@ -23,7 +25,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use tar::{Archive, EntryType};
 
 /// Maximum size of a manifest or configuration.
@@ -106,12 +108,20 @@ impl<R: Read + Seek> ImageSource<R> {
     fn archive(mut file: R) -> Result<Self, OciError> {
         let len = file.seek(SeekFrom::End(0))?;
         file.rewind()?;
-        let mut archive = Archive::new(file);
+        let limit = HeaderLimit::without_sparse_files();
+        let mut archive = Archive::new(limit.reader(&mut file));
         let mut files = BTreeMap::new();
         let mut links = Vec::new();
-        for entry in archive.entries_with_seek()? {
+        let mut name_bytes = 0;
+        for entry in limit.entries(archive.entries_with_seek()?) {
             let entry = entry?;
             let name = String::from_utf8_lossy(&entry.path_bytes()).trim_start_matches("./").to_owned();
+            let target = String::from_utf8_lossy(&entry.link_name_bytes().unwrap_or_default()).into_owned();
+            name_bytes += name.len() + target.len();
+            if name_bytes > MAX_NAME_BYTES || files.len() + links.len() >= MAX_ENTRIES {
+                let reason = "it has too many files, or their names are too long".into();
+                return Err(OciError::InvalidMetadata { name: "archive".into(), reason });
+            }
             let offset = entry.raw_file_position();
             let size = entry.size();
             match entry.header().entry_type() {
@@ -120,8 +130,7 @@ impl<R: Read + Seek> ImageSource<R> {
                 }
                 // Docker saves a layer once, and links to it.
                 EntryType::Symlink | EntryType::Link => {
-                    let target = entry.link_name_bytes().unwrap_or_default().into_owned();
-                    links.push((name, String::from_utf8_lossy(&target).trim_start_matches("../").to_owned()));
+                    links.push((name, target.trim_start_matches("../").to_owned()));
                 }
                 _ => {}
             }
@@ -131,22 +140,17 @@ impl<R: Read + Seek> ImageSource<R> {
                 files.insert(name, extent);
             }
         }
-        Ok(Self::Archive(archive.into_inner(), files))
+        Ok(Self::Archive(file, files))
     }
 
     fn open(&mut self, name: &str) -> Result<Box<dyn Read + '_>, OciError> {
-        let missing = || OciError::Missing(name.to_owned());
         match self {
             Self::Archive(file, files) => {
-                let (offset, size) = *files.get(name).ok_or_else(missing)?;
+                let (offset, size) = *files.get(name).ok_or_else(|| OciError::Missing(name.to_owned()))?;
                 file.seek(SeekFrom::Start(offset))?;
                 Ok(Box::new(file.take(size)))
             }
-            Self::Directory(dir) => match File::open(dir.join(name)) {
-                Ok(file) => Ok(Box::new(file)),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Err(missing()),
-                Err(error) => Err(error.into()),
-            },
+            Self::Directory(dir) => Ok(Box::new(open_in_directory(dir, name)?)),
         }
     }
 
@@ -159,6 +163,25 @@ impl<R: Read + Seek> ImageSource<R> {
     fn read_json<T: DeserializeOwned>(&mut self, name: &str) -> Result<T, OciError> {
         parse_json(name, &self.read_bytes(name)?)
     }
+}
+
+/// Opens a regular file that a manifest names. Follows symlinks, because build tools link a layout's blobs to their cache.
+fn open_in_directory(directory: &Path, name: &str) -> Result<File, OciError> {
+    let invalid = |reason: &str| OciError::InvalidMetadata { name: format!("file {name:?}"), reason: reason.into() };
+    if Path::new(name).components().any(|part| matches!(part, Component::RootDir | Component::ParentDir)) {
+        return Err(invalid("it is outside the image"));
+    }
+    // Opening a FIFO would wait for a writer.
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = match rustix::fs::open(directory.join(name), flags, Mode::empty()) {
+        Ok(descriptor) => File::from(descriptor),
+        Err(rustix::io::Errno::NOENT) => return Err(OciError::Missing(name.to_owned())),
+        Err(error) => return Err(io::Error::from(error).into()),
+    };
+    if !file.metadata()?.is_file() {
+        return Err(invalid("it is not a regular file"));
+    }
+    Ok(file)
 }
 
 fn parse_json<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, OciError> {
@@ -491,7 +514,28 @@ impl<R: Read + Seek> ContainerImage<R> {
         if text.len() as u64 > config::MAX_CONFIG_BYTES {
             return Err(OciError::InvalidMetadata { name: files.config.clone(), reason: "larger than 1 MiB".into() });
         }
-        Ok(tree.write((config::CONFIG_FILE_NAME, &text), to)?)
+        let mut output = LimitedOutput { to, scratch, written_bytes: 0 };
+        Ok(tree.write((config::CONFIG_FILE_NAME, &text), &mut output)?)
+    }
+}
+
+/// The merged archive can be much larger than its layers, since it spells out each path and each implied directory.
+struct LimitedOutput<'a, W> {
+    to: W,
+    scratch: &'a Scratch,
+    written_bytes: u64,
+}
+
+impl<W: Write> Write for LimitedOutput<'_, W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.scratch.check_size(self.written_bytes + bytes.len() as u64).map_err(io::Error::other)?;
+        let len = self.to.write(bytes)?;
+        self.written_bytes += len as u64;
+        Ok(len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.to.flush()
     }
 }
 
@@ -536,6 +580,7 @@ pub fn fuzz_layer(bytes: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tree::tests::layer;
     use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 
     fn zstd(bytes: &[u8]) -> Vec<u8> {
@@ -562,6 +607,34 @@ mod tests {
             assert!(scratch.unpack(&layer[..], &mut used).is_ok());
             assert!(matches!(scratch.unpack(&layer[..], &mut used), Err(OciError::TooLarge(_))));
             assert_eq!(used, (1 << 20) + 1);
+        }
+    }
+
+    #[test]
+    fn merged_archive_stays_within_the_limit() {
+        let scratch = Scratch { directory: None, max_bytes: 100 << 10 };
+        let root = scratch.unpack(layer(&[&"a/".repeat(500)]), &mut 0).expect("the layer is small");
+        let mut image = ContainerImage::from_root(root).expect("open the image");
+        let mut output = Vec::new();
+        let error = image.flatten(&scratch, &mut output).expect_err("a refusal");
+        assert!(error.to_string().contains("is larger than"), "{error}");
+        assert!(output.len() as u64 <= scratch.max_bytes);
+    }
+
+    #[test]
+    fn index_of_an_archive_cannot_take_much_memory() {
+        let error = |names: &[&str]| ImageSource::archive(layer(names)).err().expect("a refusal").to_string();
+        assert!(error(&[&"a".repeat(2 << 20)]).contains("too long a name"));
+        assert!(error(&["a".repeat(100 << 10).as_str(); 11]).contains("names are too long"));
+    }
+
+    #[test]
+    fn directory_yields_only_regular_files_with_relative_names() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        rustix::fs::mkfifoat(rustix::fs::CWD, directory.path().join("fifo"), Mode::RWXU).expect("create the FIFO");
+        let mut source = ImageSource::<File>::Directory(directory.path().into());
+        for name in ["/etc/passwd", "../file", "fifo"] {
+            assert!(matches!(source.open(name), Err(OciError::InvalidMetadata { .. })), "{name}");
         }
     }
 

@@ -11,7 +11,7 @@
 //! ```
 
 use crate::apt::{Apt, PackageSelection, guest_sources};
-use crate::assemble::{commit_image, create_disk, extract_kernel};
+use crate::assemble::{create_disk, extract_kernel, replace_image};
 use crate::settings;
 use crate::stage1::{REQUIRED_PACKAGES, control_of, fresh_staging, status_entry, unpack, unpack_required, write};
 use crate::stage2::{self, InstallJob, VmRunner};
@@ -446,7 +446,7 @@ fn commit_layer(
         command_line: architecture.command_line().into(),
         packages: lower.iter().cloned().chain(selection.debs.iter().map(|(_, path)| name(path))).collect(),
     };
-    commit_image(&image, staging, dir)?;
+    replace_image(&image, staging, dir)?;
     Ok(image)
 }
 

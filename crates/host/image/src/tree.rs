@@ -6,7 +6,7 @@
 //!
 //! Source: OCI image specification 1.1, "Image Layer Filesystem Changeset".
 
-use std::cell::Cell;
+use pollux_fs::HeaderLimit;
 use std::collections::btree_map::Entry as Place;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -19,12 +19,12 @@ use tar::{Archive, Builder, EntryType, Header};
 const MAX_SYMLINKS: usize = 40;
 /// The longest path, as on Linux.
 const PATH_MAX: usize = 4096;
-/// Maximum number of entries in all layers.
-const MAX_ENTRIES: usize = 1 << 22;
+/// Maximum number of entries in all layers, with hard links, whiteouts and implied directories.
+pub(crate) const MAX_ENTRIES: usize = if cfg!(test) { 1 << 13 } else { 1 << 22 };
 /// The most bytes of all paths and link targets.
-const MAX_NAME_BYTES: usize = if cfg!(test) { 1 << 20 } else { 512 << 20 };
-/// About the most bytes of one entry's headers, with its long names and attributes.
-const MAX_HEADER_BYTES: u64 = 1 << 20;
+pub(crate) const MAX_NAME_BYTES: usize = if cfg!(test) { 1 << 20 } else { 512 << 20 };
+/// The most components of all paths, with those of the symlinks on their way. It bounds the time of a merge.
+const MAX_COMPONENTS: usize = 16 * MAX_ENTRIES;
 /// Whiteout markers: for one lower file, and for a directory's entire lower content.
 const WHITEOUT: &[u8] = b".wh.";
 pub(crate) const OPAQUE: &str = ".wh..wh..opq";
@@ -74,11 +74,20 @@ pub struct LayerTree<R> {
     paths: BTreeMap<Vec<u8>, Entry>,
     /// The size of all paths and link targets that have been added.
     name_bytes: usize,
+    entry_count: usize,
+    resolved_components: usize,
 }
 
 impl<R> Default for LayerTree<R> {
     fn default() -> Self {
-        Self { layers: Vec::new(), inodes: Vec::new(), paths: BTreeMap::new(), name_bytes: 0 }
+        Self {
+            layers: Vec::new(),
+            inodes: Vec::new(),
+            paths: BTreeMap::new(),
+            name_bytes: 0,
+            entry_count: 0,
+            resolved_components: 0,
+        }
     }
 }
 
@@ -103,44 +112,21 @@ fn directory_inode() -> Inode {
     Inode { kind: EntryType::Directory, mode: 0o755, uid: 0, gid: 0, mtime: 0, device: [0; 2], link, extent }
 }
 
-/// Limits what `tar` reads between two entries. It seeks over their content, and reads extension entries into memory.
-struct HeaderReader<'a, R> {
-    archive: R,
-    read_bytes: &'a Cell<u64>,
-}
-
-impl<R: Read> Read for HeaderReader<'_, R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.read_bytes.get() > MAX_HEADER_BYTES {
-            return Err(io::Error::other("an entry has too long a name, or too many attributes"));
-        }
-        let len = self.archive.read(buffer)?;
-        self.read_bytes.set(self.read_bytes.get() + len as u64);
-        Ok(len)
-    }
-}
-
-impl<R: Seek> Seek for HeaderReader<'_, R> {
-    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
-        self.archive.seek(position)
-    }
-}
-
 impl<R: Read + Seek> LayerTree<R> {
     /// Adds an archive as the top layer.
     pub fn add_layer(&mut self, mut archive: R) -> Result<(), TreeError> {
         let layer = self.layers.len();
         let len = archive.seek(SeekFrom::End(0))?;
         archive.rewind()?;
-        let read_bytes = Cell::new(0);
-        let mut archive = Archive::new(HeaderReader { archive, read_bytes: &read_bytes });
+        let limit = HeaderLimit::without_sparse_files();
+        let mut reader = Archive::new(limit.reader(&mut archive));
         let mut applied_whiteouts = BTreeSet::new();
-        for entry in archive.entries_with_seek()? {
+        for entry in limit.entries(reader.entries_with_seek()?) {
             let entry = entry?;
-            read_bytes.set(0);
             let name = entry.path_bytes().into_owned();
+            let shown_name = &name[..name.len().min(PATH_MAX)];
             let invalid_entry =
-                |problem| TreeError::Entry { name: String::from_utf8_lossy(&name).into_owned(), problem };
+                |problem| TreeError::Entry { name: String::from_utf8_lossy(shown_name).into_owned(), problem };
             let kind = entry.header().entry_type();
             let header = entry.header();
             let offset = entry.raw_file_position();
@@ -150,9 +136,6 @@ impl<R: Read + Seek> LayerTree<R> {
             }
             if offset.checked_add(size).is_none_or(|end| end > len) {
                 return Err(invalid_entry("extends past the end of the archive"));
-            }
-            if self.inodes.len() >= MAX_ENTRIES {
-                return Err(invalid_entry("exceeds the entry limit"));
             }
             let device = [header.device_major(), header.device_minor()].map(|n| n.ok().flatten().unwrap_or(0));
             let inode = Inode {
@@ -170,13 +153,28 @@ impl<R: Read + Seek> LayerTree<R> {
                 link: entry.link_name_bytes().unwrap_or_default().into_owned(),
                 extent: (layer, offset, size),
             };
+            if inode.link.len() > PATH_MAX {
+                return Err(invalid_entry("has too long a link target"));
+            }
+            self.entry_count += 1;
             self.name_bytes += inode.link.len();
             self.add(&name, inode, &mut applied_whiteouts).map_err(invalid_entry)?;
-            if self.name_bytes > MAX_NAME_BYTES {
-                return Err(invalid_entry("exceeds the limit for the length of all names"));
-            }
+            self.check_limits().map_err(invalid_entry)?;
         }
-        self.layers.push(archive.into_inner().archive);
+        self.layers.push(archive);
+        Ok(())
+    }
+
+    fn check_limits(&self) -> Result<(), &'static str> {
+        if self.entry_count > MAX_ENTRIES {
+            return Err("exceeds the entry limit");
+        }
+        if self.name_bytes > MAX_NAME_BYTES {
+            return Err("exceeds the limit for the length of all names");
+        }
+        if self.resolved_components > MAX_COMPONENTS {
+            return Err("exceeds the limit for the components of all paths");
+        }
         Ok(())
     }
 
@@ -191,6 +189,11 @@ impl<R: Read + Seek> LayerTree<R> {
         // The root itself.
         let Some((last, parents)) = components.split_last() else { return Ok(()) };
         let dir = self.resolve_directory(parents, Some(layer))?;
+        let path = join(&dir, last);
+        if path.len() > PATH_MAX {
+            return Err("has too long a name");
+        }
+        self.name_bytes += path.len();
         if *last == OPAQUE.as_bytes() {
             if applied_whiteouts.insert(dir.clone()) {
                 self.remove_children(&dir, Some(layer));
@@ -207,11 +210,6 @@ impl<R: Read + Seek> LayerTree<R> {
             }
             return Ok(());
         }
-        let path = join(&dir, last);
-        if path.len() > PATH_MAX {
-            return Err("has too long a name");
-        }
-        self.name_bytes += path.len();
         let inode_index = match inode.kind {
             EntryType::Link => {
                 let target = self::components(&inode.link)?;
@@ -265,6 +263,7 @@ impl<R: Read + Seek> LayerTree<R> {
         let mut resolved = Vec::new();
         let mut links = 0;
         while let Some(part) = rest.pop() {
+            self.resolved_components += 1;
             match &part[..] {
                 b"" | b"." => continue,
                 b".." => {
@@ -286,6 +285,7 @@ impl<R: Read + Seek> LayerTree<R> {
                 }
                 (Place::Vacant(slot), Some(layer)) => {
                     self.name_bytes += path.len();
+                    self.entry_count += 1;
                     self.inodes.push(directory_inode());
                     slot.insert(Entry { inode: self.inodes.len() - 1, layer });
                     resolved = path;
@@ -398,11 +398,11 @@ impl<R: Read + Seek> LayerTree<R> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use std::io::Cursor;
 
-    fn layer(names: &[&str]) -> Cursor<Vec<u8>> {
+    pub(crate) fn layer(names: &[&str]) -> Cursor<Vec<u8>> {
         let mut builder = Builder::new(Vec::new());
         for name in names {
             let mut header = Header::new_gnu();
@@ -418,6 +418,43 @@ mod tests {
         let error = |name: &str| LayerTree::default().add_layer(layer(&[name])).expect_err("a refusal").to_string();
         assert!(error(&"a/".repeat(2000)).contains("all names"));
         assert!(error(&"a".repeat(8 << 20)).contains("too many attributes"));
+    }
+
+    /// Returns a layer that has the link `s` this many times.
+    fn links(kind: EntryType, target: &str, count: usize) -> Cursor<Vec<u8>> {
+        let mut builder = Builder::new(Vec::new());
+        let mut header = Header::new_gnu();
+        header.set_size(0);
+        header.set_mode(0o755);
+        header.set_entry_type(kind);
+        for _ in 0..count {
+            builder.append_link(&mut header, "s", target).expect("append the link");
+        }
+        Cursor::new(builder.into_inner().expect("finish the archive"))
+    }
+
+    fn refusal(lower: Cursor<Vec<u8>>, upper: Cursor<Vec<u8>>) -> String {
+        let mut tree = LayerTree::default();
+        tree.add_layer(lower).expect("add the lower layer");
+        tree.add_layer(upper).expect_err("a refusal").to_string()
+    }
+
+    #[test]
+    fn whiteouts_and_hard_links_count_towards_the_limits() {
+        let error = |upper| refusal(layer(&["file"]), upper);
+        let whiteout = |len: usize| format!(".wh.{}", "a".repeat(len));
+        assert!(error(layer(&[&whiteout(PATH_MAX)])).contains("too long a name"));
+        assert!(error(layer(&[whiteout(4000).as_str(); 300])).contains("all names"));
+        assert!(error(layer(&[OPAQUE; MAX_ENTRIES])).contains("entry limit"));
+        assert!(error(links(EntryType::Link, "file", MAX_ENTRIES)).contains("entry limit"));
+    }
+
+    #[test]
+    fn small_layer_cannot_take_much_time() {
+        let symlink = |repeats: usize| links(EntryType::Symlink, &"../".repeat(repeats), 1);
+        assert!(refusal(layer(&[]), symlink(PATH_MAX)).contains("too long a link target"));
+        let name = "s/".repeat(MAX_SYMLINKS) + "file";
+        assert!(refusal(symlink(1000), layer(&[name.as_str(); 10])).contains("components of all paths"));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use crate::host::images;
 use crate::store::records;
 use pollux_api::archive::{EntryKind, IMAGE_LINK_PREFIX, SPEC_ENTRY};
 use pollux_api::{Error, ErrorCode, MAX_JSON_BYTES, Spec};
-use pollux_fs::{copy_with_digest, file_digest};
+use pollux_fs::{HeaderLimit, copy_with_digest, file_digest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -71,12 +71,13 @@ impl Upload {
 
     /// Reads an archive, and makes its files durable.
     pub(crate) fn from_archive(dir: &HostDir, reader: impl Read) -> Result<Self, Error> {
-        let mut archive = tar::Archive::new(reader);
+        let limit = HeaderLimit::with_sparse_files();
+        let mut archive = tar::Archive::new(limit.reader(reader));
         let mut upload = Self::new(dir, Spec::default())?;
         let mut spec = None;
         archive.set_preserve_mtime(false);
         archive.set_overwrite(false);
-        for (count, entry) in archive.entries().map_err(read_error)?.enumerate() {
+        for (count, entry) in limit.entries(archive.entries().map_err(read_error)?).enumerate() {
             let entry = entry.map_err(read_error)?;
             match String::from_utf8_lossy(&entry.path_bytes()).into_owned() {
                 _ if count > MAX_FILES => return Err(invalid("it has too many files")),
@@ -156,7 +157,9 @@ impl Upload {
 /// Returns a digest of the names, types, owners, permissions and contents in a tar archive.
 fn content_digest(archive: &Path) -> io::Result<String> {
     let mut listing = Vec::new();
-    for entry in tar::Archive::new(io::BufReader::new(File::open(archive)?)).entries()? {
+    let limit = HeaderLimit::without_sparse_files();
+    let mut archive = tar::Archive::new(limit.reader(io::BufReader::new(File::open(archive)?)));
+    for entry in limit.entries(archive.entries()?) {
         let mut entry = entry?;
         let header = entry.header().as_old();
         let attributes = [&header.linkflag[..], &header.mode, &header.uid, &header.gid].concat();
@@ -242,5 +245,17 @@ mod tests {
         copy.read_exact_at(&mut data, 1 << 30).unwrap();
         let metadata = copy.metadata().unwrap();
         assert!(&data == b"data" && metadata.len() == 2 << 30 && metadata.blocks() < 10_000 && bytes.len() < 8 << 20);
+    }
+
+    #[test]
+    fn endless_name_is_refused() {
+        let temp = tempfile::tempdir().unwrap();
+        let mut header = Header::new_gnu();
+        header.set_entry_type(EntryType::GNULongName);
+        header.set_size(1 << 40);
+        header.set_cksum();
+        let body = header.as_bytes().chain(File::open("/dev/zero").unwrap().take(128 << 20));
+        let error = Upload::from_archive(&HostDir(temp.path().into()), body).unwrap_err();
+        assert!(error.message.contains("too long a name"), "{error}");
     }
 }

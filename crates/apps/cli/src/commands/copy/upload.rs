@@ -109,8 +109,9 @@ fn relative_path(name: &Path) -> Result<PathBuf> {
 pub fn send_archive(session: &mut FileSession, archive: impl Read, directory: &Path) -> Result<()> {
     let mut uploader = Uploader { session, directories: Vec::new() };
     let mut known_directories = BTreeSet::from([PathBuf::new()]);
-    let mut archive = tar::Archive::new(archive);
-    for member in archive.entries()? {
+    let limit = pollux_fs::HeaderLimit::with_sparse_files();
+    let mut archive = tar::Archive::new(limit.reader(archive));
+    for member in limit.entries(archive.entries()?) {
         let mut member =
             member.context("cannot read the archive\nhint: it must be a tar archive without compression")?;
         let name = relative_path(&member.path()?)?;
