@@ -6,11 +6,11 @@ use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use pollux_io::outfile::{self, Content};
 use pollux_store::StoreUrl;
 use pollux_trust::{HANDSHAKE_TIMEOUT, Invitation, JoinError, Policy, Role, Token, Trust};
 use std::io::Write;
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -84,10 +84,10 @@ impl TokenArgs {
         let text: String = tokens?.iter().map(|token| format!("{token}\n")).collect();
         match &self.token_file {
             Some(path) => {
-                let _ = std::fs::remove_file(path);
-                let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-                let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
-                written.with_context(|| format!("cannot write {}", path.display()))?;
+                // Another user may have put a symlink or a FIFO there.
+                let is_special = path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file());
+                ensure!(!is_special, invalid_argument("--token-file is not a regular file", "choose another path"));
+                outfile::replace(path, Content::Text, |file| file.write_all(text.as_bytes()))?;
             }
             None => {
                 tracing::info!("each of these tokens admits one host, and expires in an hour:");

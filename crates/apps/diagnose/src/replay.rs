@@ -249,10 +249,12 @@ fn finish<M: ReplayTarget>(
         }
     }
     if let Some(path) = &args.snapshot {
-        let mut file = outfile::create(path, Content::Snapshot)?;
-        for chunk in SnapshotChunks::new(replay.machine()) {
-            file.write_all(&chunk).with_context(|| format!("cannot write {}", path.display()))?;
-        }
+        outfile::replace(path, Content::Snapshot, |file| {
+            for chunk in SnapshotChunks::new(replay.machine()) {
+                file.write_all(&chunk)?;
+            }
+            Ok(())
+        })?;
     }
     let ReplayCounts { records, inputs, digests, output_hashes } = replay.counts();
     let digest = replay.machine().digest();

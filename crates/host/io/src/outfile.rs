@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 
 /// Number of leading bytes that are examined to identify an existing file.
 const HEADER_BYTES: usize = 4096;
+/// See tar(5).
+const TAR_MAGIC_OFFSET: usize = 257;
 
 /// The type of content of an output file. An existing file must have the same type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,6 +23,8 @@ pub enum Content {
     Text,
     Recording,
     Snapshot,
+    /// A tar archive in the POSIX or the GNU format.
+    Archive,
 }
 
 impl Content {
@@ -29,6 +33,7 @@ impl Content {
             Self::Text => "text",
             Self::Recording => "a recording",
             Self::Snapshot => "a snapshot",
+            Self::Archive => "a tar archive",
         }
     }
 
@@ -38,6 +43,7 @@ impl Content {
             Self::Text => !header.contains(&0) && !is_binary(header),
             Self::Recording => header.starts_with(&pollux_codec::logfile::MAGIC),
             Self::Snapshot => header.starts_with(&pollux_codec::snapshot::MAGIC),
+            Self::Archive => header.get(TAR_MAGIC_OFFSET..).is_some_and(|rest| rest.starts_with(b"ustar")),
         }
     }
 }
@@ -56,6 +62,9 @@ pub enum OutFileError {
     /// An I/O error.
     #[error("cannot write {path}: {source}")]
     Io { path: PathBuf, source: io::Error },
+    /// The path is acceptable, but its content could not be produced or stored.
+    #[error("cannot write {path}: {source}")]
+    Write { path: PathBuf, source: io::Error },
     /// The path is not a regular file, pipe or character device.
     #[error("cannot overwrite {path}: it is {description}\nhint: choose another path")]
     FileType { path: PathBuf, description: &'static str },
@@ -102,6 +111,24 @@ pub fn create(path: &Path, content: Content) -> Result<File, OutFileError> {
     Ok(file)
 }
 
+/// Checks `path` as [`open`] does, and replaces it with what `write` writes. After an error, the old file remains.
+pub fn replace(
+    path: &Path,
+    content: Content,
+    write: impl FnOnce(&mut File) -> io::Result<()>,
+) -> Result<(), OutFileError> {
+    let io_error = |source| OutFileError::Write { path: path.into(), source };
+    if !path.exists() {
+        return pollux_fs::replace_with(path, 0o600, write).map_err(io_error);
+    }
+    let mut locked = open(path, content)?;
+    if !locked.metadata().map_err(io_error)?.is_file() {
+        return write(&mut locked).map_err(io_error);
+    }
+    // A symlink, such as `/dev/stdout`, must stay.
+    pollux_fs::replace_with(&path.canonicalize().map_err(io_error)?, 0o600, write).map_err(io_error)
+}
+
 /// Truncates `file` if it is a regular file.
 pub fn truncate(file: &File) -> io::Result<()> {
     if file.metadata()?.is_file() { file.set_len(0) } else { Ok(()) }
@@ -144,13 +171,14 @@ mod tests {
     fn other_content_is_not_overwritten() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let path = directory.path().join("x");
-        let all = [Content::Text, Content::Recording, Content::Snapshot];
+        let all = [Content::Text, Content::Recording, Content::Snapshot, Content::Archive];
         let disk = [&[0; 1024][..], b"a file system"].concat();
         for bytes in [&b"\x7fELF\x02\x01"[..], b"QFI\xfb", b"MZ\0\0", &disk] {
             for content in all {
                 std::fs::write(&path, bytes).expect("write the test file");
                 let error = create(&path, content).expect_err("overwriting other content must fail").to_string();
                 assert!(error.contains("cannot overwrite"), "{error}");
+                assert!(replace(&path, content, |_| Ok(())).is_err());
                 assert_eq!(std::fs::read(&path).expect("read the file"), bytes);
             }
         }
@@ -200,5 +228,18 @@ mod tests {
         let error = inputs.check_output(&hard_link).expect_err("a hard link to an input must be rejected").to_string();
         assert!(error.contains("is also the disk"), "{error}");
         assert!(inputs.check_output(&directory.path().join("new")).is_ok());
+    }
+
+    #[test]
+    fn replacement_keeps_a_symlink_and_after_a_failure_the_old_file() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let path = directory.path().join("x");
+        let link = directory.path().join("link");
+        std::os::unix::fs::symlink(&path, &link).expect("create the symlink");
+        std::fs::write(&path, "old").expect("write the test file");
+        assert!(replace(&link, Content::Text, |_| Err(io::ErrorKind::StorageFull.into())).is_err());
+        assert_eq!(std::fs::read(&path).expect("read the file"), b"old");
+        replace(&link, Content::Text, |file| file.write_all_at(b"new", 0)).expect("replace the file");
+        assert_eq!(std::fs::read(&path).expect("read the file"), b"new");
     }
 }

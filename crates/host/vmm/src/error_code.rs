@@ -12,6 +12,9 @@ pub fn error_code(error: &(dyn Error + 'static)) -> Option<ErrorCode> {
             })+
         };
     }
+    if let Some(pollux_io::outfile::OutFileError::Write { .. }) = error.downcast_ref() {
+        return None;
+    }
     classify! {
         InvalidArgument: pollux_trust::TokenError, pollux_io::outfile::OutFileError, pollux_arbiter::NameError;
         InvalidFile: pollux_codec::logfile::LogError, pollux_codec::snapshot::ContainerError,

@@ -9,11 +9,12 @@ use anyhow::{Context, Result, ensure};
 use pollux_libos::file_transfer::{EntryKind, FileEntry, FileRequest, FileResponse};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps};
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Seek, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use tar::EntryType;
+use tempfile::NamedTempFile;
 
 const NS_PER_SECOND: i64 = 1_000_000_000;
 const SET_ID_BITS: u32 = 0o6000;
@@ -136,6 +137,7 @@ pub fn write_tree(session: &mut FileSession, source: &FileEntry, target: &Target
             && let EntryKind::File { size } = entry.kind
         {
             session.receive_data(size, &mut file)?;
+            file.persist(&path).map_err(io::Error::from).with_context(context)?;
         }
         if entry.kind == EntryKind::Directory {
             directories.push(entry);
@@ -151,18 +153,25 @@ pub fn write_tree(session: &mut FileSession, source: &FileEntry, target: &Target
     Ok(())
 }
 
-/// Creates an entry below `root`. Returns the open file if it is a regular one. As in Docker, a directory neither
-/// replaces another kind of file nor is replaced by one.
-fn create(root: &Path, entry: &FileEntry) -> io::Result<Option<File>> {
+/// Creates an entry below `root`. For a regular file it returns a temporary one, so that an earlier copy stays until all
+/// data has arrived. As in Docker, a directory neither replaces another kind of file nor is replaced by one.
+fn create(root: &Path, entry: &FileEntry) -> io::Result<Option<NamedTempFile>> {
     let path = join(root, &entry.path);
     match (path.symlink_metadata(), entry.kind == EntryKind::Directory) {
         (Ok(old), true) if old.is_dir() => return Ok(None),
         (Ok(_), true) => return Err(io::ErrorKind::NotADirectory.into()),
+        (Ok(old), false) if old.is_dir() => return Err(rustix::io::Errno::ISDIR.into()),
+        (Ok(old), false) if old.file_type().is_char_device() || old.file_type().is_block_device() => {
+            return Err(io::Error::other(
+                "it is a device\nhint: the destination `-` writes an archive to standard output",
+            ));
+        }
+        (Ok(_), false) if matches!(entry.kind, EntryKind::File { .. }) => {}
         (Ok(_), false) => fs::remove_file(&path)?,
         (Err(_), _) => {}
     }
     match &entry.kind {
-        EntryKind::File { .. } => return File::options().write(true).create_new(true).mode(0o600).open(path).map(Some),
+        EntryKind::File { .. } => return NamedTempFile::new_in(path.parent().unwrap_or(root)).map(Some),
         EntryKind::Directory => fs::DirBuilder::new().mode(0o700).create(path)?,
         EntryKind::Symlink(target) => std::os::unix::fs::symlink(to_path(target), path)?,
         EntryKind::HardLink(first) => fs::hard_link(join(root, first), path)?,
@@ -194,6 +203,8 @@ fn set_attributes(path: &Path, entry: &FileEntry, keeps_owner: bool) -> io::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs::File;
+    use std::os::unix::fs::OpenOptionsExt;
 
     fn entry(path: &str, kind: EntryKind) -> FileEntry {
         FileEntry { path: path.into(), kind, mode: 0o755, owner: None, modified_ns: 0 }
@@ -218,7 +229,24 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("..", root.path().join("link")).unwrap();
         assert!(create(root.path(), &entry("link", EntryKind::Directory)).is_err());
-        assert!(create(root.path(), &entry("link", file())).is_ok() && root.path().join("link").is_file());
+        create(root.path(), &entry("link", file())).unwrap().unwrap().persist(root.path().join("link")).unwrap();
+        assert!(root.path().join("link").is_file());
+    }
+
+    #[test]
+    fn interrupted_copy_keeps_the_earlier_one() {
+        let root = tempfile::tempdir().unwrap();
+        fs::write(root.path().join("dump"), "earlier").unwrap();
+        drop(create(root.path(), &entry("dump", EntryKind::File { size: 1 })).unwrap());
+        assert_eq!(fs::read(root.path().join("dump")).unwrap(), b"earlier");
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn device_is_not_replaced() {
+        // Not even root can remove this one.
+        let error = create(Path::new("/dev/pts/ptmx"), &entry("", EntryKind::File { size: 0 })).unwrap_err();
+        assert!(error.to_string().contains("it is a device"), "{error}");
     }
 
     #[test]
