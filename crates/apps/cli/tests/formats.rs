@@ -114,7 +114,7 @@ fn golden_volume_is_readable() {
     let mut golden = Vec::new();
     flate2::read::GzDecoder::new(&compressed[..]).read_to_end(&mut golden).expect("decompress the image");
     fs::write(&image, golden).expect("write the image");
-    assert_eq!(Volume::open(&image).expect("open the volume").list("/").map(|entries| entries.len()), Some(2));
+    assert_eq!(Volume::open(&image).expect("open the volume").list("/", None).map(Iterator::count), Some(2));
     let copy = path_in(directory.path(), "copy");
     run_ok(directory.path(), &["volume", "cp", &format!("{}:/", image.display()), &copy]);
     assert!(fs::read(format!("{copy}/link")).expect("read through the link") == content);

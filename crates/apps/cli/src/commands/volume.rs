@@ -14,6 +14,7 @@ use pollux_api::{
     ByteSize, Connection, DaemonClient, DetachedRequest, DiskReport, Error, ErrorCode, ReplicaRequest, Response,
     StorageRequest, VolumeEntry, VolumeRequest, VolumeUsage, WorkloadClient,
 };
+use pollux_io::outfile::{self, Content};
 use pollux_storage::volume::{self, Volume, VolumeError};
 use pollux_vmm::control::termination::Cancellation;
 use pollux_vmm::history::restore::cluster::{receive_download, temporary_directory};
@@ -435,29 +436,34 @@ impl<'a> Source<'a> {
     }
 
     fn list(&self, global: &GlobalArgs) -> Result<()> {
-        let mut entries = Vec::<VolumeEntry>::new();
-        match &self.location {
-            Location::Image(image) => {
-                let volume = Volume::open(image)?;
-                entries = volume.list(&self.path).ok_or_else(|| self.not_found(&volume))?;
-            }
-            Location::Remote(volume) => loop {
-                let request = VolumeRequest::List {
-                    path: self.path.clone(),
-                    after: entries.last().map(|last| last.name.clone()),
-                };
-                match volume.call(request)? {
-                    Response::Entries(next) if next.is_empty() => break,
-                    Response::Entries(next) => entries.extend(next),
-                    other => return Err(other.into_unexpected_error().into()),
-                }
-            },
-        }
-        entries.iter().try_for_each(|entry| {
+        let print = |entry: &VolumeEntry| {
             let VolumeEntry { name, mode, uid, gid, size, target } = entry;
             let target = target.as_ref().map(|target| format!(" -> {target}")).unwrap_or_default();
             global.print(entry, sanitize(&format!("{mode} {uid:>5} {gid:>5} {size:>12} {name}{target}")))
-        })
+        };
+        match &self.location {
+            Location::Image(image) => {
+                let volume = Volume::open(image)?;
+                for entry in volume.list(&self.path, None).ok_or_else(|| self.not_found(&volume))? {
+                    print(&entry)?;
+                }
+            }
+            Location::Remote(volume) => {
+                let mut after = None;
+                loop {
+                    let entries = match volume.call(VolumeRequest::List { path: self.path.clone(), after })? {
+                        Response::Entries(entries) => entries,
+                        other => return Err(other.into_unexpected_error().into()),
+                    };
+                    let Some(last) = entries.last() else { break };
+                    after = Some(last.name.clone());
+                    for entry in &entries {
+                        print(entry)?;
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 
     fn copy(&self, to: &Path, is_damaged: bool, global: &GlobalArgs) -> Result<()> {
@@ -490,8 +496,7 @@ impl<'a> Source<'a> {
         let name = Path::new(&self.path).file_name().filter(|_| !volume.tree.nodes[&id].is_directory());
         let name = name.map_or(Path::new("."), Path::new);
         let Some(output) = output else { return Ok(volume.export(id, name, BufWriter::new(io::stdout().lock()))?) };
-        pollux_fs::replace_with(output, 0o600, |file| volume.export(id, name, BufWriter::new(file)))
-            .with_context(|| format!("cannot write {}", output.display()))?;
+        outfile::replace(output, Content::Archive, |file| volume.export(id, name, BufWriter::new(file)))?;
         global.print_message(format_args!("wrote {}", output.display()))
     }
 

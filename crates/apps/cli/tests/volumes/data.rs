@@ -123,6 +123,7 @@ fn archives_are_exchanged_with_gnu_tar() {
             tar -C in $format -c . | $0 volume import a.img - --size 4M; $0 volume resize a.img 5G
             $0 volume export a.img | tar -C out -xp
             [ "$(describe in)" = "$(describe out)" ]
+            ! $0 volume export a.img -o a.img 2>&1 || exit
             $0 volume export a.img -o whole.tar; head -c 1024 whole.tar > part.tar
             ! $0 volume resize a.img 1M 2>&1 || exit; $0 volume rm --yes a.img; [ ! -e a.img -a ! -e a.img.pollux-changes ]
         done

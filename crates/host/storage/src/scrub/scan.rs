@@ -2,7 +2,7 @@
 
 use crate::resync::WriteTracker;
 use crate::volume::{Volume, VolumeError};
-use pollux_volume::{BLOCK_BYTES, Extent, ROOT, checksum, extents};
+use pollux_volume::{BLOCK_BYTES, Extent, checksum, extents};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
@@ -87,7 +87,7 @@ impl Scan {
         drop(self.volume);
         let volume = open_volume(&self.tracker, self.caching)?;
         let mut files = BTreeMap::new();
-        for (path, _, node) in volume.walk(ROOT, "/".into()) {
+        for (path, node) in volume.inodes() {
             for (_, block) in node.blocks.range(0..u64::MAX) {
                 let offset = u64::from(block.number) * BLOCK_BYTES;
                 if suspects.get(&offset) == Some(&block.checksum) && !is_block_intact(&volume, offset, block.checksum) {

@@ -1,9 +1,12 @@
 //! Converts between volumes and tar archives.
 //!
-//! Source: POSIX.1-2017, pax; GNU long names; star's `SCHILY.xattr` records.
+//! Source: POSIX.1-2017, pax; GNU long names; star's `SCHILY.xattr` records; `LIBARCHIVE.xattr` in libarchive's tar(5).
 
 use super::builder::{Builder, build};
 use super::{Result, Volume, VolumeError, file_error};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
 use pollux_volume::{BLOCK_BYTES, FileMetadata, ROOT, Record, VolumeInode, Xattrs, extents};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -13,6 +16,9 @@ use std::path::{Path, PathBuf};
 use tar::EntryType;
 
 const XATTR_PREFIX: &str = "SCHILY.xattr.";
+/// For an attribute with a percent-encoded name, and a value in base64. GNU tar skips it with a warning.
+const ENCODED_XATTR_PREFIX: &str = "LIBARCHIVE.xattr.";
+const ESCAPED_IN_NAMES: &AsciiSet = &CONTROLS.add(b'%').add(b'=');
 const NS_PER_SECOND: u64 = 1_000_000_000;
 /// The `S_IFMT` values of inode(7). An archive cannot have sockets.
 const FILE_TYPES: [(u32, EntryType); 8] = [
@@ -41,6 +47,7 @@ impl Read for FileReader<'_> {
             let next = extents(self.node.blocks.range(self.next_page..u64::MAX)).next();
             let (data, is_intact) = match next.filter(|extent| extent.page == self.next_page) {
                 Some(extent) => self.volume.read(extent).map_err(io::Error::other)?,
+                None if (self.volume.is_cancelled)() => return Err(io::Error::other(VolumeError::Cancelled)),
                 None => (vec![0; BLOCK_BYTES as usize], true),
             };
             if !is_intact {
@@ -55,10 +62,32 @@ impl Read for FileReader<'_> {
     }
 }
 
+/// Returns the pax records for extended attributes.
+fn encode_xattrs(xattrs: &Xattrs) -> BTreeMap<String, Vec<u8>> {
+    let mut records = BTreeMap::new();
+    for (name, value) in xattrs {
+        // The `tar` crate ends a record at any newline, and its key at the first `=`.
+        if let Ok(name) = str::from_utf8(name)
+            && !name.contains(['\n', '='])
+            && !value.contains(&b'\n')
+        {
+            records.insert(format!("{XATTR_PREFIX}{name}"), value.clone());
+        } else {
+            let name = percent_encode(name, ESCAPED_IN_NAMES);
+            records.insert(format!("{ENCODED_XATTR_PREFIX}{name}"), STANDARD_NO_PAD.encode(value).into());
+        }
+    }
+    records
+}
+
 impl Volume {
     /// Writes inode `id` as `name`, and everything below it, as a tar archive. Holes are written as zeros.
     pub fn export(&self, id: u64, name: &Path, to: impl Write) -> io::Result<()> {
         let mut archive = tar::Builder::new(to);
+        let mut link_counts = BTreeMap::<u64, u64>::new();
+        for id in self.tree.nodes.values().flat_map(|node| node.entries.values()) {
+            *link_counts.entry(*id).or_default() += 1;
+        }
         let mut first_names = BTreeMap::<u64, PathBuf>::new();
         for (path, id, node) in self.walk(id, name.into()) {
             // The library drops "./" only from short names. With a mix, GNU tar sets a directory's time too early.
@@ -66,7 +95,9 @@ impl Volume {
             let meta = &node.meta;
             let mut header = tar::Header::new_gnu();
             let Some(&(_, kind)) = FILE_TYPES.iter().find(|(bits, _)| *bits == meta.mode >> 12) else { continue };
-            let first_name = first_names.entry(id).or_insert_with(|| path.clone());
+            // A guest can make paths very long, so only those are kept that a hard link needs.
+            let has_links = link_counts.get(&id).is_some_and(|count| *count > 1);
+            let first_name = if has_links { first_names.entry(id).or_insert_with(|| path.clone()) } else { &path };
             let kind = if *first_name == path { kind } else { EntryType::Link };
             header.set_entry_type(kind);
             header.set_mode(meta.mode & 0o7777);
@@ -78,10 +109,8 @@ impl Volume {
                 header.set_device_major((meta.size >> 8) as u32)?;
                 header.set_device_minor(meta.size as u32 & 0xff)?;
             }
-            let keys = node.xattrs.keys().map(|name| format!("{XATTR_PREFIX}{}", String::from_utf8_lossy(name)));
-            let keys: Vec<_> = keys.collect();
-            archive
-                .append_pax_extensions(keys.iter().map(String::as_str).zip(node.xattrs.values().map(Vec::as_slice)))?;
+            let records = encode_xattrs(&node.xattrs);
+            archive.append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
             let content = FileReader { volume: self, node, path: &path, next_page: 0, buffer: Default::default() };
             let content = content.take(header.size()?);
             match kind {
@@ -101,8 +130,9 @@ impl Volume {
 pub fn import(image: &Path, capacity: u64, archive: impl Read, name: &Path) -> Result<()> {
     build(image, capacity, |builder| {
         builder.set_inode(ROOT, implicit_directory(), Xattrs::new(), name)?;
-        let mut archive = tar::Archive::new(archive);
-        for entry in archive.entries().map_err(file_error(name))? {
+        let limit = pollux_fs::HeaderLimit::with_sparse_files();
+        let mut archive = tar::Archive::new(limit.reader(archive));
+        for entry in limit.entries(archive.entries().map_err(file_error(name))?) {
             add_entry(builder, entry.map_err(file_error(name))?)?;
         }
         // An archive ends with two blocks of zeros, of which the reader has taken one.
@@ -154,14 +184,21 @@ fn add_entry(builder: &mut Builder<'_>, mut entry: tar::Entry<'_, impl Read>) ->
 fn attributes(entry: &mut tar::Entry<'_, impl Read>) -> io::Result<(FileMetadata, Xattrs)> {
     let mut xattrs = Xattrs::new();
     for extension in entry.pax_extensions()?.into_iter().flatten() {
-        let extension = extension?;
+        let hint =
+            "if an attribute's value has a newline, unpack the archive, and create the volume from the directory";
+        let extension = extension.map_err(|error| io::Error::other(format!("{error}\nhint: {hint}")))?;
         if extension.key_bytes().starts_with(b"GNU.sparse.") {
             return Err(io::Error::other("sparse files in pax format are not supported\nhint: use tar --format=gnu"));
         }
-        let name = extension.key_bytes().strip_prefix(XATTR_PREFIX.as_bytes());
-        let name = name.filter(|name| super::directory::is_copied_xattr(name));
-        xattrs.extend(name.map(|name| (name.to_vec(), extension.value_bytes().to_vec())));
+        if let Some(name) = extension.key_bytes().strip_prefix(XATTR_PREFIX.as_bytes()) {
+            xattrs.insert(name.to_vec(), extension.value_bytes().to_vec());
+        } else if let Some(name) = extension.key_bytes().strip_prefix(ENCODED_XATTR_PREFIX.as_bytes()) {
+            let text = extension.value().map_err(io::Error::other)?;
+            let value = STANDARD_NO_PAD.decode(text.trim_end_matches('=')).map_err(io::Error::other)?;
+            xattrs.insert(percent_decode(name).collect(), value);
+        }
     }
+    xattrs.retain(|name, _| super::directory::is_copied_xattr(name));
     let header = entry.header();
     let kind = FILE_TYPES.iter().find(|(_, kind)| *kind == header.entry_type());
     let &(bits, kind) = kind.ok_or_else(|| io::Error::other("unknown entry type"))?;

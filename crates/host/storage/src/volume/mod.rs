@@ -19,6 +19,7 @@ use pollux_volume::{
     VolumeReader, VolumeTree, VolumeWriter, extent_checksum, extents,
 };
 use rustix::fs::{Mode, OFlags};
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
@@ -223,27 +224,35 @@ impl Volume {
         if self.usage().used > geometry.capacity { Err(VolumeError::Full(ByteSize(capacity))) } else { Ok(geometry) }
     }
 
-    /// Returns the entries of the directory at `path`, or the file there.
+    /// Returns the entries of the directory at `path`, or the file there, in the order of their names and after the name
+    /// `after`. Together they can be much larger than the volume, because hard links repeat a symlink's target.
     #[must_use]
-    pub fn list(&self, path: &str) -> Option<Vec<VolumeEntry>> {
+    pub fn list(&self, path: &str, after: Option<&String>) -> Option<impl Iterator<Item = VolumeEntry>> {
         let node = self.tree.nodes.get(&self.tree.lookup(path.as_bytes())?)?;
-        Some(match node.is_directory() {
-            true => node.entries.iter().filter_map(|(name, id)| Some(entry(self.tree.nodes.get(id)?, name))).collect(),
-            false => vec![entry(node, path.rsplit('/').next().unwrap_or_default().as_bytes())],
-        })
+        let mut found = Vec::new();
+        if !node.is_directory() {
+            found.push((path.rsplit('/').next().unwrap_or_default().to_owned().into(), node));
+        }
+        for (name, id) in &node.entries {
+            found.push((String::from_utf8_lossy(name), self.tree.nodes.get(id)?));
+        }
+        found.retain(|(name, _)| after.is_none_or(|after| **name > **after));
+        found.sort_by(|(a, _), (b, _)| a.cmp(b));
+        Some(found.into_iter().map(|(name, node)| entry(node, name.into_owned())))
     }
 
-    /// Like [`Volume::list`], for as many entries after the name `after` as fit into one message.
+    /// Like [`Volume::list`], for as many entries as fit into one message.
     #[must_use]
     pub fn list_part(&self, path: &str, after: Option<&String>) -> Option<Vec<VolumeEntry>> {
-        let mut entries = self.list(path)?;
+        let mut entries = Vec::new();
         let mut bytes = 0;
-        entries.retain(|entry| Some(&entry.name) > after);
-        entries.sort_by(|a, b| a.name.cmp(&b.name));
-        entries.retain(|entry| {
+        for entry in self.list(path, after)? {
             bytes += 32 + entry.name.len() + entry.target.as_ref().map_or(0, String::len);
-            bytes <= MAX_LISTED_BYTES
-        });
+            if bytes > MAX_LISTED_BYTES {
+                break;
+            }
+            entries.push(entry);
+        }
         Some(entries)
     }
 
@@ -260,6 +269,20 @@ impl Volume {
     /// Reads whole blocks of the image.
     pub(crate) fn read_bytes(&self, offset: u64, len: usize) -> Result<Vec<u8>> {
         read_aligned(&self.file, offset, len).map_err(file_error(&self.path))
+    }
+
+    /// Returns each inode once, with its first path.
+    pub(crate) fn inodes(&self) -> impl Iterator<Item = (PathBuf, &VolumeInode)> {
+        let mut visited = BTreeSet::new();
+        let mut entries = self.walk(ROOT, "/".into());
+        std::iter::from_fn(move || {
+            loop {
+                let (path, id, node) = entries.next()?;
+                if visited.insert(id) {
+                    return Some((path, node));
+                }
+            }
+        })
     }
 
     /// Returns inode `id` with the path `path`, and everything below it. A directory precedes its entries.
@@ -288,7 +311,7 @@ pub fn find_damage(image: &Path) -> Result<Vec<(PathBuf, u64)>> {
     let _lock = lock(image, true)?;
     let volume = Volume::open(image)?;
     let mut damaged = Vec::new();
-    for (path, _, node) in volume.walk(ROOT, "/".into()) {
+    for (path, node) in volume.inodes() {
         for extent in extents(node.blocks.range(0..u64::MAX)) {
             if let (data, false) = volume.read(extent)? {
                 let blocks = node.blocks.range(extent.page..u64::MAX).zip(data.chunks(BLOCK_BYTES as usize));
@@ -302,14 +325,14 @@ pub fn find_damage(image: &Path) -> Result<Vec<(PathBuf, u64)>> {
     Ok(damaged)
 }
 
-fn entry(node: &VolumeInode, name: &[u8]) -> VolumeEntry {
+fn entry(node: &VolumeInode, name: String) -> VolumeEntry {
     let meta = &node.meta;
     // The `S_IFMT` values of inode(7).
     let kinds = [(4, 'd'), (8, '-'), (10, 'l'), (2, 'c'), (6, 'b'), (1, 'p')];
     let kind = kinds.iter().find(|(kind, _)| *kind == meta.mode >> 12).map_or('s', |(_, letter)| *letter);
     let permissions = (0..9).map(|i| if meta.mode >> (8 - i) & 1 == 1 { ['r', 'w', 'x'][i % 3] } else { '-' });
     VolumeEntry {
-        name: String::from_utf8_lossy(name).into_owned(),
+        name,
         mode: std::iter::once(kind).chain(permissions).collect(),
         uid: meta.uid,
         gid: meta.gid,
@@ -376,3 +399,6 @@ pub fn remove(path: &Path) -> Result<()> {
     crate::label::remove(path).map_err(|error| file_error(path)(io::Error::other(error)))?;
     std::fs::remove_file(path).map_err(file_error(path))
 }
+
+#[cfg(test)]
+mod tests;
