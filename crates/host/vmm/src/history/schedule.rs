@@ -19,6 +19,14 @@ const BACKUP_PRIORITY: Duration = Duration::from_secs(10);
 /// The longest wait after a failure, or between two snapshots that follow gaps.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 const SUFFIX: &str = ".snapshot";
+/// The digits of the milliseconds since the Unix epoch, from the year 2001 to 2286.
+const TIME_DIGITS: usize = 13;
+
+/// Returns the time in the name of a scheduled snapshot. A user's own may have a date or a counter in that place.
+fn scheduled_time(workload: &str, name: &str) -> Option<u64> {
+    let digits = name.strip_prefix(workload)?.strip_prefix('.')?.strip_suffix(SUFFIX)?;
+    if digits.len() == TIME_DIGITS { digits.parse().ok() } else { None }
+}
 
 struct Schedule {
     history: History,
@@ -74,7 +82,8 @@ impl Schedule {
     }
 
     fn take_snapshot(&self) -> Result<(), String> {
-        let name = format!("{}.{}{SUFFIX}", self.workload, UNIX_EPOCH.elapsed().unwrap_or_default().as_millis());
+        let name =
+            format!("{}.{:0TIME_DIGITS$}{SUFFIX}", self.workload, UNIX_EPOCH.elapsed().unwrap_or_default().as_millis());
         let mut command = Command::new("/proc/self/exe");
         command.args(["snapshot", "create", "--socket"]).arg(&self.socket);
         command.arg("--").arg(&self.workload).arg(self.history.dir.join(name)).stdin(Stdio::null());
@@ -88,9 +97,7 @@ impl Schedule {
 
     /// Removes the incomplete scheduled snapshots, and the oldest beyond the limit.
     fn prune(&self) {
-        let time = |name: &str| {
-            name.strip_prefix(&self.workload)?.strip_prefix('.')?.strip_suffix(SUFFIX)?.parse::<u64>().ok()
-        };
+        let time = |name: &str| scheduled_time(&self.workload, name);
         let entries = std::fs::read_dir(&self.history.dir).into_iter().flatten().flatten();
         let mut found =
             Vec::from_iter(entries.filter_map(|entry| Some((time(entry.file_name().to_str()?)?, entry.path()))));
@@ -106,6 +113,19 @@ impl Schedule {
             if let Err(error) = std::fs::remove_dir_all(&path) {
                 tracing::warn!(%error, path = %path.display(), "cannot remove an old snapshot");
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_with_a_date_is_not_a_scheduled_one() {
+        assert_eq!(scheduled_time("db", "db.1798769010000.snapshot"), Some(1_798_769_010_000));
+        for own in ["1", "20261231", "202612312359", "20261231235959", "1798769010"] {
+            assert_eq!(scheduled_time("db", &format!("db.{own}.snapshot")), None, "{own}");
         }
     }
 }
