@@ -6,5 +6,6 @@ pub(crate) mod record_key;
 pub(crate) mod records;
 pub(crate) mod recovery;
 pub(crate) mod replica_id;
+pub(crate) mod sizes;
 pub(crate) mod volume_record;
 pub(crate) mod volumes;

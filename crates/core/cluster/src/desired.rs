@@ -192,6 +192,8 @@ pub struct Requirements {
     pub backups: usize,
     /// Whether the workload has a replicated disk that it can write to.
     pub has_data: bool,
+    /// The number of volumes and disks in the specification.
+    pub disks: usize,
     /// Whether the volumes that its copies consist of differ from those that it should have.
     pub needs_volume_exchange: bool,
     pub needs_kvm: bool,

@@ -42,7 +42,10 @@ pub use desired::{
 };
 pub use diagnosis::{Diagnosis, State};
 pub use lineage::{BranchId, Containment, DiskVersion, Lineage, MAX_ANCESTORS};
-pub use placement::{MAX_CLONES_PER_HOST, MAX_REPLICAS_PER_CPU, RejectReason, Replicas, check_eligible, choose_host};
+pub use placement::{
+    MAX_CLONES_PER_HOST, MAX_REPLICAS_PER_CPU, MAX_REPORT_ENTRIES, RejectReason, Replicas, check_eligible, choose_host,
+    has_report_space,
+};
 pub use reconciler::{CRASH_FREE_RUN, Reconciler, Step};
 pub use report::{
     CloneProgress, DiskCopy, Exit, ExitReason, FailedAttempt, Health, HostFault, HostReport, ReplicaFault,

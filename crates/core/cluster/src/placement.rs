@@ -2,7 +2,7 @@
 //!
 //! The replicas of a workload never share a host or a rack. Every host that is rejected has a [`RejectReason`].
 
-use crate::desired::{HostName, WorkloadState};
+use crate::desired::{HostName, WorkloadName, WorkloadState};
 use crate::report::{HostReport, VersionRange};
 use crate::view::ClusterView;
 use alloc::string::{String, ToString};
@@ -11,6 +11,9 @@ use core::cmp::Reverse;
 
 /// The limit of replicas per CPU. An idle workload uses almost no CPU time, and a busy one uses a whole CPU.
 pub const MAX_REPLICAS_PER_CPU: u32 = 64;
+/// The limit of workloads and their disks on a host, whether they run or not. Each takes about 500 bytes of the host's
+/// report, which must fit into one value of the store.
+pub const MAX_REPORT_ENTRIES: usize = 400;
 /// How many clones a host sends at a time, and how many it is chosen for. Further clones wait.
 pub const MAX_CLONES_PER_HOST: u64 = 3;
 /// How many of the equally suitable hosts are compared by load. If all were, every primary that loses its backup would
@@ -62,6 +65,8 @@ pub enum RejectReason {
     InsufficientMemory { free_mib: u64, needed_mib: u64 },
     #[error("it already has {replicas} replicas on {cpus} CPUs")]
     TooManyReplicas { replicas: u64, cpus: u32 },
+    #[error("it would have more than {MAX_REPORT_ENTRIES} workloads and volumes")]
+    TooManyEntries,
     /// A recent attempt to start a backup there has failed.
     #[error("a backup there has just failed, and will be retried: {0}")]
     Failed(String),
@@ -116,7 +121,23 @@ pub fn check_eligible(
     require(free >= needed, RejectReason::InsufficientMemory { free_mib: free >> 20, needed_mib: needed >> 20 })?;
     let has_cpu = load.replicas < u64::from(report.cpus) * u64::from(MAX_REPLICAS_PER_CPU);
     require(has_cpu, RejectReason::TooManyReplicas { replicas: load.replicas, cpus: report.cpus })?;
+    require(has_report_space(view, host, &workload.name, workload.requirements.disks), RejectReason::TooManyEntries)?;
     require(load.incoming_clones < MAX_CLONES_PER_HOST, RejectReason::Busy)
+}
+
+/// Returns whether `host` may have the workload `name` with this many disks. It may always keep what it has.
+#[must_use]
+pub fn has_report_space(view: &ClusterView, host: &HostName, name: &WorkloadName, disks: usize) -> bool {
+    let mut entries = 1 + disks;
+    for other in view.reports.get(host).iter().flat_map(|report| report.replicas.keys()) {
+        let other_disks = view.workloads.get(other).map_or(0, |workload| workload.requirements.disks);
+        if other != name {
+            entries += 1 + other_disks;
+        } else if disks <= other_disks {
+            return true;
+        }
+    }
+    entries <= MAX_REPORT_ENTRIES
 }
 
 fn version_mismatch(report: &HostReport, primary_versions: VersionRange) -> Option<RejectReason> {

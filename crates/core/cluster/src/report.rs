@@ -293,7 +293,35 @@ impl ReplicaState {
     }
 }
 
+fn limit_text(text: &mut String, max_bytes: usize) {
+    if text.len() > max_bytes {
+        text.truncate(text.floor_char_boundary(max_bytes));
+        text.push_str("...");
+    }
+    // JSON needs six bytes for one of these, and a terminal may obey it.
+    *text = text.replace(|character: char| character.is_control() && character != '\n', "?");
+}
+
 impl ReplicaReport {
+    /// Cuts the causes and file names, which may come from the guest, after `max_bytes` each.
+    pub fn limit_texts(&mut self, max_bytes: usize) {
+        let mut texts = Vec::new();
+        match &mut self.state {
+            ReplicaState::Failed { cause } => texts.push(cause),
+            ReplicaState::Primary { failure, .. } => texts.extend(failure),
+            _ => {}
+        }
+        if let Some(Health::NotReady(cause) | Health::Unhealthy(cause)) = &mut self.health {
+            texts.push(cause);
+        }
+        texts.extend(&mut self.store_error);
+        texts.extend(&mut self.damaged_file);
+        texts.extend(self.failures.iter_mut().map(|failure| &mut failure.cause));
+        for text in texts {
+            limit_text(text, max_bytes);
+        }
+    }
+
     /// Returns the newest generation that this host is known to have taken part in.
     #[must_use]
     pub fn generation(&self) -> u64 {
@@ -311,5 +339,42 @@ impl ReplicaReport {
     #[must_use]
     pub fn lacks_claim(&self) -> bool {
         self.faults.iter().any(|fault| matches!(fault, ReplicaFault::ClaimMissing | ReplicaFault::ClaimSuperseded))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::{format, vec};
+
+    fn reports(text: &str) -> [ReplicaReport; 2] {
+        let failed = ReplicaReport {
+            state: ReplicaState::Failed { cause: text.into() },
+            health: Some(Health::Unhealthy(text.into())),
+            store_error: Some(text.into()),
+            damaged_file: Some(text.into()),
+            failures: vec![FailedAttempt { cause: text.into(), ..FailedAttempt::default() }],
+            ..ReplicaReport::default()
+        };
+        let primary = ReplicaReport {
+            state: ReplicaState::Primary {
+                generation: 1,
+                backups: Vec::new(),
+                clone: None,
+                failure: Some(text.into()),
+            },
+            health: Some(Health::NotReady(text.into())),
+            ..ReplicaReport::default()
+        };
+        [failed, primary]
+    }
+
+    #[test]
+    fn guest_cannot_make_a_report_large() {
+        let mut limited = reports(&format!("\x1b\n{}", "€".repeat(10_000)));
+        for report in &mut limited {
+            report.limit_texts(1024);
+        }
+        assert_eq!(limited, reports(&format!("?\n{}...", "€".repeat(340))));
     }
 }

@@ -10,8 +10,8 @@ use crate::host::config::Space;
 use crate::host::process::ReplicaProcess;
 use crate::reconcile::Daemon;
 use crate::reconcile::local::StartFailure;
-use crate::store::events;
 use crate::store::records::{self, Store, WorkloadRecord, store_unavailable};
+use crate::store::{events, sizes};
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::{Entry, WriteOutcome};
 use pollux_cluster::{DesiredState, Event, EventKind, Host, HostReport, ReplicaReport};
@@ -176,6 +176,7 @@ impl<S: Store> Daemon<S> {
     /// Writes this host's report if it has changed, or if `is_forced`. Returns whether it has written one.
     pub(crate) fn write_report(&mut self, is_forced: bool) -> Result<bool, Error> {
         let mut report = self.build_report();
+        sizes::fit_report(&mut report);
         let key = self.report_key();
         let stored = self.records.reports.get(&self.config.name);
         let is_current = !self.written.has_new_hosts && report.sequence >= self.written.sequence;

@@ -13,6 +13,7 @@ use crate::store::events;
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, Store, WorkloadRecord};
 use crate::store::replica_id::ReplicaId;
+use crate::store::sizes;
 use crate::store::volume_record::VolumeRecord;
 use crate::store::volumes;
 use pollux_api::spec::{Console, Machine, Strategy};
@@ -290,6 +291,15 @@ impl<S: Store> Handler<S> {
                 if has_program && container.rootfs.is_none() {
                     return Err(missing_file_error("rootfs.tar".as_ref()));
                 }
+            }
+        }
+        let name = records::name(&spec.name)?;
+        let old = snapshot.records.workload(&name).filter(|old| old.state.desired != DesiredState::Deleted);
+        sizes::check_record(spec, old.map(|old| &old.spec))?;
+        for host in snapshot.view.hosts.keys() {
+            let is_first_host = old.is_none() && *host == self.config.name;
+            if is_first_host || snapshot.view.last_report(host, &name).is_some() {
+                sizes::check_report(&snapshot.view, host, spec)?;
             }
         }
         crate::network::check_health_path(&self.config, spec)?;

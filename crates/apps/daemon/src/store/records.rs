@@ -6,6 +6,7 @@
 
 use crate::store::authenticated::{is_forged, strip_tag};
 use crate::store::record_key::RecordKey;
+use crate::store::sizes::{MAX_RECORD_BYTES, disk_count};
 use crate::store::volume_record::{AttachedVolume, VOLUME_PREFIX, VolumeRecord};
 use pollux_api::spec::{DiskMode, Machine, Restart};
 use pollux_api::{Error, ErrorCode, Spec, TokenInfo};
@@ -238,7 +239,15 @@ impl WorkloadRecord {
             fields.remove("state");
         }
         let encrypted = key.encrypt(&self.state.name.0, encode(&fields)?).map_err(encode_error)?;
-        encode(&StoredRecord { state: &self.state, encrypted })
+        let value = encode(&StoredRecord { state: &self.state, encrypted })?;
+        // The store's refusal would count as its failure, which stops the steps of all workloads.
+        if value.len() > MAX_RECORD_BYTES {
+            return Err(encode_error(format_args!(
+                "it has {} bytes, and the limit is {MAX_RECORD_BYTES}",
+                value.len()
+            )));
+        }
+        Ok(value)
     }
 
     /// Parses an entry. A record of a newer format keeps only its format and name.
@@ -280,6 +289,7 @@ impl WorkloadRecord {
             memory_bytes: spec.memory_bytes(),
             backups: if spec.protection.enabled == Some(true) { spec.protection.backups.into() } else { 0 },
             needs_kvm: spec.machine.kind() == pollux_api::spec::MachineKind::Kvm,
+            disks: disk_count(spec),
             has_data: !self.data_files().is_empty(),
             needs_volume_exchange: self.needs_volume_exchange(),
             restart: match spec.restart.unwrap_or_default() {
