@@ -233,6 +233,7 @@ impl<S: Store> Daemon<S> {
             return Err(error);
         }
         self.revocations.reconcile(&mut self.records, &mut self.store, &self.key);
+        self.shared.lock().tokens = self.records.tokens.values().map(|(_, token)| token.clone()).collect();
         Ok(())
     }
 

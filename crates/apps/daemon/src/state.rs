@@ -2,7 +2,7 @@
 //! that loop.
 
 use crate::host::liveness::Liveness;
-use crate::store::records::{ClusterRecords, store_unavailable};
+use crate::store::records::{ClusterRecords, TokenRecord, store_unavailable};
 use pollux_api::{Error, Heartbeat, Histogram};
 use pollux_cluster::{ClusterView, HostName, WorkloadName};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +36,8 @@ pub(crate) struct Wakeup {
 #[derive(Debug, Default)]
 pub(crate) struct Inner {
     pub(crate) snapshot: ClusterSnapshot,
+    /// The API's valid tokens. Unlike the snapshot, they follow every read of the store, whatever fails afterwards.
+    pub(crate) tokens: Vec<Arc<TokenRecord>>,
     pub(crate) wakeup: Wakeup,
     /// When the store last had this host's current report.
     pub(crate) reported_at: Option<Instant>,

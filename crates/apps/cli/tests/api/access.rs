@@ -70,18 +70,18 @@ fn no_endpoint_works_without_its_role_or_for_another_origin() {
     assert!(!response.starts_with(b"HTTP"), "{response:?}");
 
     api.json(1, "POST /v1/workloads/vm/switchover");
-    let log = std::fs::read_to_string(api.cluster.host_dir(1).join("audit.log")).expect("read the audit log");
-    let has_entry = |caller: &str, target: &str, status: u16| {
+    let read_log = |name: &str| std::fs::read_to_string(api.cluster.host_dir(1).join(name)).expect("read the log");
+    let log = read_log("audit.log");
+    let denied_log = read_log("denied.log");
+    let has_entry = |log: &str, caller: &str, target: &str, status: u16| {
         let mut entries = log.lines().map(|line| serde_json::from_str::<Value>(line).expect("the line is JSON"));
         entries.any(|entry| entry["caller"] == caller && entry["target"] == target && entry["status"] == status)
     };
+    assert!(has_entry(&log, "token:admin", "/v1/workloads/vm/switchover", 202), "{log}");
+    assert!(has_entry(&denied_log, "token:read", "/v1/workloads/vm/stop", 403), "{denied_log}");
+    assert!(!log.contains("token:read"), "a reader could make the log rotate: {log}");
     assert!(
-        has_entry("token:admin", "/v1/workloads/vm/switchover", 202)
-            && has_entry("token:read", "/v1/workloads/vm/stop", 403),
-        "{log}"
-    );
-    assert!(
-        has_entry(&format!("uid:{}", rustix::process::getuid().as_raw()), "/v1/listener", 200)
+        has_entry(&log, &format!("uid:{}", rustix::process::getuid().as_raw()), "/v1/listener", 200)
             && !log.contains(&api.admin),
         "{log}"
     );
@@ -225,4 +225,37 @@ fn soak_schemathesis_finds_no_server_error_and_no_mismatch() {
     ]);
     command.env("SCHEMATHESIS_HOOKS", api.write("hooks.py", include_str!("schemathesis_hooks.py")));
     assert!(command.current_dir(api.cluster.directory()).status().expect("run schemathesis").success());
+}
+
+#[test]
+fn revocation_applies_on_a_host_that_cannot_write_its_report() {
+    let api = Api::start(1);
+    // The report lists all of these, and becomes too large.
+    for index in 0..4000 {
+        let runner = api.cluster.host_dir(0).join(format!("images/runners/{index:064}"));
+        std::fs::write(runner, "").expect("write the file");
+    }
+    api.cluster.run_ok(0, &["api", "revoke", "read"]);
+    eventually("the token is refused", || (api.send(0, "GET /v1/role", &api.read).status() == 401).then_some(()));
+}
+
+#[test]
+fn specification_that_the_store_cannot_hold_is_refused() {
+    let cluster = Cluster::start(1);
+    let [first, second] = ["A", "B"].map(|name| format!("{name}={}", "x".repeat(100_000)));
+    let error = cluster.run_expect_err(0, &["run", "-d", "-e", &first, "-e", &second, "--", "sleep", "1d"]);
+    assert_eq!(error.code, pollux_api::ErrorCode::InvalidSpec, "{error}");
+}
+
+#[test]
+fn replica_buffers_no_message_from_a_reader_of_its_log() {
+    let api = Api::start(1);
+    api.run_service("");
+    let workload = api.cluster.client(0).workload("vm").expect("find the workload");
+    let request = pollux_api::ReplicaRequest::Logs { follow: true, container: None };
+    let (_, connection) = workload.open(request).expect("open the log");
+    let mut session = connection.stream();
+    session.set_read_timeout(Some(TIMEOUT)).expect("set the timeout");
+    session.write_all(b"{").expect("start a message");
+    session.read_to_end(&mut Vec::new()).expect("the first byte of a message ends the session");
 }

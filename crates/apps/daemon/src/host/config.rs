@@ -6,6 +6,7 @@
 //!  store.json    what this host has last written to the store
 //!  api.json      where and how the HTTP API is served on TCP
 //!  audit.log     the requests that would change something
+//!  denied.log    those of them that a token with the role `read` has sent
 //!  trust/        the host's key and its known peers
 //!  vms/NAME/     a workload's files and log, and the lock that its replica holds
 //!  set-aside/    copies of disks that were replaced by a recovery, or kept by `pollux rm`

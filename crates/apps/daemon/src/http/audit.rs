@@ -1,5 +1,7 @@
 //! The audit log: `audit.log` in the state directory has one line of JSON for each authenticated request that would
 //! change something. It has no bodies, because they may have secrets.
+//!
+//! Invariant: a caller that can change nothing cannot cause a rotation of that file. Its requests go to `denied.log`.
 
 use super::App;
 use super::caller::{Caller, Peer};
@@ -12,10 +14,17 @@ use serde::Serialize;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
+use std::sync::{Mutex, PoisonError};
 
 const FILE: &str = "audit.log";
+const DENIED_FILE: &str = "denied.log";
 /// A longer request target is cut, so that a caller cannot fill the log quickly.
 const MAX_TARGET_CHARS: usize = 512;
+/// So is a method, which can be any token (RFC 9110, 9.1).
+const MAX_METHOD_CHARS: usize = 16;
+
+/// Of two concurrent rotations, the second would replace the older file with an empty one.
+static APPEND_LOCK: Mutex<()> = Mutex::new(());
 
 /// What a handler adds to its response if the target does not say what the request did.
 #[derive(Clone, Debug)]
@@ -27,6 +36,8 @@ pub(super) enum Detail {
 
 #[derive(Debug, Serialize)]
 pub(super) struct Entry {
+    #[serde(skip)]
+    file: &'static str,
     at_ms: u64,
     /// `token:NAME` or `uid:NUMBER`.
     caller: String,
@@ -46,9 +57,10 @@ impl Entry {
                 (token.iter().map(|(own, _)| format!("token:{}", own.name)).collect(), address.to_string())
             }
         };
-        let method = request.method().to_string();
+        let file = if caller.is_admin() { FILE } else { DENIED_FILE };
+        let method = request.method().as_str().chars().take(MAX_METHOD_CHARS).collect();
         let target = request.uri().to_string().chars().take(MAX_TARGET_CHARS).collect();
-        Self { at_ms: records::now_ms(), caller: name, from, method, target, subject: None, status: 0 }
+        Self { file, at_ms: records::now_ms(), caller: name, from, method, target, subject: None, status: 0 }
     }
 
     /// Appends the entry. A failure is logged, and does not fail the request: a full disk must not prevent its repair.
@@ -64,7 +76,8 @@ impl Entry {
             }
             let line = serde_json::to_string(&self).unwrap_or_default() + "\n";
             let append = move |handler: &mut crate::requests::handler::Handler<_>| {
-                let path = handler.dir.path().join(FILE);
+                let _guard = APPEND_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+                let path = handler.dir.path().join(self.file);
                 files::rotate_log(&path);
                 let file = File::options().create(true).append(true).mode(0o600).open(path);
                 file.and_then(|mut file| file.write_all(line.as_bytes())).map_err(|error| Error::from_chain(&error))

@@ -8,7 +8,7 @@ use crate::requests::forward;
 use crate::requests::handler::Handler;
 use crate::store::records::{self, Store};
 use pollux_api::server::HandlerResult;
-use pollux_api::{Error, ErrorCode, Heartbeat, Request, Response, wire};
+use pollux_api::{Error, ErrorCode, Heartbeat, ReplicaRequest, Request, Response, wire};
 use pollux_trust::{Accepted, ConnectionLimit, ConnectionPermit, HANDSHAKE_TIMEOUT, Role, Service, Stream};
 use std::fs::File;
 use std::io::{self, BufReader, Write};
@@ -17,10 +17,13 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of concurrent connections, including streaming sessions.
 const MAX_CONNECTIONS: usize = 128;
+/// Readers of logs have a limit of their own, because a token with the role `read` can open any number.
+const MAX_LOG_SESSIONS: usize = 128;
 
 /// Serves `listener` on background threads.
 pub(crate) fn serve(listener: TcpListener, handler: Handler<impl Store>) -> io::Result<()> {
     let limit = ConnectionLimit::new(MAX_CONNECTIONS);
+    let log_limit = ConnectionLimit::new(MAX_LOG_SESSIONS);
     let accept = move || {
         loop {
             let Ok((socket, peer_address)) = listener.accept() else {
@@ -29,9 +32,10 @@ pub(crate) fn serve(listener: TcpListener, handler: Handler<impl Store>) -> io::
                 continue;
             };
             let (Some(permit), mut handler) = (limit.try_acquire(), handler.clone()) else { continue };
+            let log_limit = log_limit.clone();
             // If no thread can be spawned, the peer is disconnected and may retry.
             let _ = std::thread::Builder::new().name("peer".into()).spawn(move || {
-                if let Err(error) = respond(socket, permit, &mut handler) {
+                if let Err(error) = respond(socket, permit, &log_limit, &mut handler) {
                     tracing::info!(%peer_address, %error, "cannot respond to a peer");
                 }
             });
@@ -40,7 +44,12 @@ pub(crate) fn serve(listener: TcpListener, handler: Handler<impl Store>) -> io::
     std::thread::Builder::new().name("peers".into()).spawn(accept).map(drop)
 }
 
-fn respond(socket: TcpStream, permit: ConnectionPermit, handler: &mut Handler<impl Store>) -> io::Result<()> {
+fn respond(
+    socket: TcpStream,
+    permit: ConnectionPermit,
+    log_limit: &ConnectionLimit,
+    handler: &mut Handler<impl Store>,
+) -> io::Result<()> {
     let stream =
         match handler.dir.trust().accept(socket, Service::Daemon, HANDSHAKE_TIMEOUT).map_err(io::Error::other)? {
             Accepted::Stream(stream) if stream.peer().has_any_role(&[Role::Host]) => stream,
@@ -58,6 +67,16 @@ fn respond(socket: TcpStream, permit: ConnectionPermit, handler: &mut Handler<im
         serve_heartbeats(first, &stream, handler);
         return Ok(());
     }
+    let _permit = if matches!(request, Request::Replica { request: ReplicaRequest::Logs { .. }, .. }) {
+        drop(permit);
+        let Some(log_permit) = log_limit.try_acquire() else {
+            let message = format!("cannot read the log: its host serves {MAX_LOG_SESSIONS} readers already");
+            return wire::send(&stream, &Response::Error(Error::new(ErrorCode::Failed, message)), &[]);
+        };
+        log_permit
+    } else {
+        permit
+    };
     let response = handle(&request, &stream, handler).unwrap_or_else(|error| Some(Response::Error(error)));
     response.map_or(Ok(()), |response| wire::send(&stream, &response, &[]))
 }

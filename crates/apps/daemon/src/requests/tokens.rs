@@ -19,8 +19,8 @@ impl SharedState {
     /// Finds a token that has not expired among those that were last read from the store, so that it also works while
     /// the store is down.
     pub(crate) fn find_token(&self, digest: &[u8]) -> Option<TokenInfo> {
-        let records = self.lock().snapshot.records.clone();
-        let (_, record) = records.tokens.values().find(|(_, record)| record.digest == digest && !record.is_revoked)?;
+        let state = self.lock();
+        let record = state.tokens.iter().find(|record| record.digest == digest && !record.is_revoked)?;
         let has_expired = record.info.expires_s.is_some_and(|seconds| u64::from(seconds) <= records::now_ms() / 1000);
         (!has_expired).then(|| record.info.clone())
     }

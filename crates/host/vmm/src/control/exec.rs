@@ -147,10 +147,12 @@ impl ExecSessions {
         let id = self.open(first_request, stream);
         let id = id.map_err(|error| Error::new(ErrorCode::Failed, format!("cannot open a session: {error}")))?;
         let mut is_open = self.send(id, first_request);
+        if is_open && matches!(first_request, AgentRequest::Log { .. }) {
+            wait_for_log_reader(connection);
+            is_open = false;
+        }
         while is_open {
             is_open = match wire::receive(connection) {
-                // Its client may have no right to send anything to the guest.
-                _ if matches!(first_request, AgentRequest::Log { .. }) => false,
                 Ok((StreamRequest::Stdin, bytes)) if bytes.len() <= MAX_STDIN_BYTES => {
                     self.send(id, &AgentRequest::Input(bytes))
                 }
@@ -221,6 +223,12 @@ fn to_exec_spec(container: usize, exec: ExecRequest) -> Result<ExecSpec, Error> 
         return Err(invalid(format!("the command line is longer than {MAX_MESSAGE_BYTES} bytes")));
     }
     Ok(spec)
+}
+
+/// Waits until the reader of a log closes its connection, or sends anything. It may have no other right, so none of its
+/// messages is buffered.
+pub(super) fn wait_for_log_reader(connection: &mut impl io::Read) {
+    let _ = connection.read_exact(&mut [0]);
 }
 
 /// Returns how much of the agent's output window a response takes.

@@ -3,7 +3,7 @@
 
 use super::RequestHandler;
 use pollux_api::server::HandlerResult;
-use pollux_api::{ErrorCode, Response, StreamRequest, wire};
+use pollux_api::{ErrorCode, Response, wire};
 use pollux_io::console_clients::ConsoleClients;
 use std::io::{self, BufReader};
 use std::os::unix::net::UnixStream;
@@ -54,7 +54,7 @@ fn serve_host_log(
     let source = console.clone();
     // The subscription only announces new output. Its offsets and times are in the log.
     let _subscription = console.subscribe(move |_| send_records(&source, &mut offset, &writer).is_ok())?;
-    while wire::receive::<StreamRequest>(connection).is_ok() {}
+    super::exec::wait_for_log_reader(connection);
     // Interrupts a write that the subscription's thread may be blocked in.
     let _ = stream.shutdown(std::net::Shutdown::Both);
     Ok(None)
