@@ -105,7 +105,7 @@ mod tests {
     fn full_host_keeps_its_workloads_and_takes_no_further_one_and_no_disk() {
         let host = HostName("a".into());
         let mut view = ClusterView::default();
-        view.reports.insert(host.clone(), report_with(MAX_REPORT_ENTRIES).into());
+        view.reports.insert(host.clone(), report_with(MAX_REPORT_ENTRIES));
         let fits = |name: &str, disks| has_report_space(&view, &host, &WorkloadName(name.into()), disks);
         assert!(fits("w0", 0));
         assert!(!fits("w0", 1));
