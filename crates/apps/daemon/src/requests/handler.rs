@@ -295,7 +295,7 @@ impl<S: Store> Handler<S> {
         }
         let name = records::name(&spec.name)?;
         let old = snapshot.records.workload(&name).filter(|old| old.state.desired != DesiredState::Deleted);
-        sizes::check_record(spec, old.map(|old| &old.spec))?;
+        sizes::check_record(spec)?;
         for host in snapshot.view.hosts.keys() {
             let is_first_host = old.is_none() && *host == self.config.name;
             if is_first_host || snapshot.view.last_report(host, &name).is_some() {

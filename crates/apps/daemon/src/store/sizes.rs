@@ -10,9 +10,11 @@ use serde::Serialize;
 
 /// Leaves space for the tag, and for a report's new sequence numbers.
 pub(crate) const MAX_RECORD_BYTES: usize = MAX_VALUE_BYTES - 256;
-/// What a workload's record may gain for its runs and tasks, for each disk, and for each boot file.
-const STATE_BYTES: usize = 16 << 10;
-const DISK_BYTES: usize = 1024;
+/// A workload's record also has the previous specification, and needs some space for its runs and tasks.
+const MAX_SPEC_BYTES: usize = 120 * 1024;
+const _: () = assert!(2 * MAX_SPEC_BYTES < MAX_RECORD_BYTES);
+/// What the record gains for each disk, and for each boot file.
+const DISK_BYTES: usize = 720;
 const BOOT_FILE_BYTES: usize = 256;
 /// The length of a cause or a file name in a report, and in one that would be too large.
 const TEXT_BYTES: usize = 1024;
@@ -29,20 +31,17 @@ pub(crate) fn disk_count(spec: &Spec) -> usize {
     }
 }
 
-/// Fails if a record with `spec` could become too large. It keeps the `previous` one for a rollback.
-pub(crate) fn check_record(spec: &Spec, previous: Option<&Spec>) -> Result<(), Error> {
-    let mut bytes = STATE_BYTES + DISK_BYTES * disk_count(spec).max(previous.map_or(0, disk_count));
-    for version in previous.into_iter().chain([spec]) {
-        // It is stored encrypted, in base64.
-        bytes += json_bytes(version) * 4 / 3;
-        bytes += BOOT_FILE_BYTES * version.machine.boot_files().len();
-    }
-    if bytes <= MAX_RECORD_BYTES {
+/// Fails if a record with `spec` could become too large.
+pub(crate) fn check_record(spec: &Spec) -> Result<(), Error> {
+    // It is stored encrypted, in base64.
+    let mut bytes = json_bytes(spec) * 4 / 3;
+    bytes += DISK_BYTES * disk_count(spec);
+    bytes += BOOT_FILE_BYTES * spec.machine.boot_files().len();
+    if bytes <= MAX_SPEC_BYTES {
         return Ok(());
     }
-    let message = format!(
-        "cannot use the specification: it needs {bytes} bytes in the store, and the limit is {MAX_RECORD_BYTES}"
-    );
+    let message =
+        format!("cannot use the specification: it needs {bytes} bytes in the store, and the limit is {MAX_SPEC_BYTES}");
     Err(Error::new(ErrorCode::InvalidSpec, message).hint("move long variables to mounted files, or use fewer volumes"))
 }
 
