@@ -230,6 +230,7 @@ impl<S: Store> Daemon<S> {
     fn refresh_records(&mut self) -> Result<(), Error> {
         if let Err(error) = self.records.refresh(&mut self.store, &self.key) {
             self.revocations.filter(&mut self.records);
+            self.shared.lock().tokens.retain(|token| self.records.tokens.contains_key(&token.info.name));
             return Err(error);
         }
         self.revocations.reconcile(&mut self.records, &mut self.store, &self.key);

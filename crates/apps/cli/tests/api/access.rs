@@ -231,10 +231,12 @@ fn soak_schemathesis_finds_no_server_error_and_no_mismatch() {
 fn revocation_applies_on_a_host_that_cannot_write_its_report() {
     let api = Api::start(1);
     // The report lists all of these, and becomes too large.
+    let runners = api.cluster.host_dir(0).join("images/runners");
+    std::fs::create_dir_all(&runners).expect("create the directory");
     for index in 0..4000 {
-        let runner = api.cluster.host_dir(0).join(format!("images/runners/{index:064}"));
-        std::fs::write(runner, "").expect("write the file");
+        std::fs::write(runners.join(format!("{index:064}")), "").expect("write the file");
     }
+    eventually("the store refuses the report", || api.cluster.client(0).daemon().tokens().err());
     api.cluster.run_ok(0, &["api", "revoke", "read"]);
     eventually("the token is refused", || (api.send(0, "GET /v1/role", &api.read).status() == 401).then_some(()));
 }
