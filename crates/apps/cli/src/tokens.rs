@@ -9,7 +9,6 @@ use clap::Args;
 use pollux_io::outfile::{self, Content};
 use pollux_store::StoreUrl;
 use pollux_trust::{HANDSHAKE_TIMEOUT, Invitation, JoinError, Policy, Role, Token, Trust};
-use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -87,7 +86,9 @@ impl TokenArgs {
                 // Another user may have put a symlink or a FIFO there.
                 let is_special = path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file());
                 ensure!(!is_special, invalid_argument("--token-file is not a regular file", "choose another path"));
-                outfile::replace(path, Content::Text, |file| file.write_all(text.as_bytes()))?;
+                outfile::check(path, Content::Text)?;
+                pollux_fs::replace(path, 0o600, text.as_bytes())
+                    .with_context(|| format!("cannot write {}", path.display()))?;
             }
             None => {
                 tracing::info!("each of these tokens admits one host, and expires in an hour:");

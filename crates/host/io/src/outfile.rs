@@ -111,6 +111,14 @@ pub fn create(path: &Path, content: Content) -> Result<File, OutFileError> {
     Ok(file)
 }
 
+/// Fails if `path` is a regular file that [`open`] would refuse. Creates and changes nothing.
+pub fn check(path: &Path, content: Content) -> Result<(), OutFileError> {
+    if path.is_file() {
+        open(path, content)?;
+    }
+    Ok(())
+}
+
 /// Checks `path` as [`open`] does, and replaces it with what `write` writes. After an error, the old file remains.
 pub fn replace(
     path: &Path,

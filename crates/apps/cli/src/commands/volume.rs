@@ -492,6 +492,10 @@ impl<'a> Source<'a> {
             !is_special,
             invalid_argument("--output is not a regular file", "redirect the standard output instead")
         );
+        // Copying a workload's volume can take long.
+        if let Some(output) = output {
+            outfile::check(output, Content::Archive)?;
+        }
         let (volume, id) = self.open(output.and_then(Path::parent).unwrap_or(&std::env::temp_dir()), false, global)?;
         let name = Path::new(&self.path).file_name().filter(|_| !volume.tree.nodes[&id].is_directory());
         let name = name.map_or(Path::new("."), Path::new);

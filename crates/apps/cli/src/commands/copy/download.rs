@@ -171,7 +171,10 @@ fn create(root: &Path, entry: &FileEntry) -> io::Result<Option<NamedTempFile>> {
         (Err(_), _) => {}
     }
     match &entry.kind {
-        EntryKind::File { .. } => return NamedTempFile::new_in(path.parent().unwrap_or(root)).map(Some),
+        // A signal leaves the file behind, so its name is not hidden.
+        EntryKind::File { .. } => {
+            return NamedTempFile::with_prefix_in("pollux-partial-", path.parent().unwrap_or(root)).map(Some);
+        }
         EntryKind::Directory => fs::DirBuilder::new().mode(0o700).create(path)?,
         EntryKind::Symlink(target) => std::os::unix::fs::symlink(to_path(target), path)?,
         EntryKind::HardLink(first) => fs::hard_link(join(root, first), path)?,
