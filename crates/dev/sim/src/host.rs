@@ -32,6 +32,8 @@ pub(crate) struct ProcessHistory {
     pub(crate) is_joining: bool,
     /// Global loop iteration number at which the process received `Joined`, which ends its initial sync.
     pub(crate) joined_at: Option<u64>,
+    /// The process has tried to become primary while it was a backup, with any result.
+    pub(crate) claimed_as_backup: bool,
     /// The process was a backup, and its primary told it that it is no longer needed.
     pub(crate) was_dismissed: bool,
     /// The process was a backup, and a primary that an operator had stopped told it that the VM has ended. If that primary

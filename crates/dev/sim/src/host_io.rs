@@ -148,7 +148,7 @@ impl HostIo for SimIo<'_> {
                 }
                 let is_dismissal = matches!(message, Message::Goodbye { reason: GoodbyeReason::Leaving, .. });
                 // A backup that has already tried to become primary ignores the dismissal, and the election decides.
-                host.history.was_dismissed |= is_dismissal && host.is_backup && !host.lease_checker.has_claimed();
+                host.history.was_dismissed |= is_dismissal && host.is_backup && !host.history.claimed_as_backup;
             }
             Some(Event::Stop) => host.history.won_before_stop |= host.lease_checker.has_won(),
             _ => {}
@@ -227,6 +227,7 @@ impl HostIo for SimIo<'_> {
     fn claim(&mut self, generation: Generation) {
         let host = &mut self.sim.hosts[self.host_id];
         host.lease_checker.handle_claim(generation);
+        host.history.claimed_as_backup |= host.is_backup;
         if let Err(failure) = ExclusionChecker::handle_claim(self.host_id, host.is_backup, &host.history) {
             self.failure.get_or_insert(failure);
         }

@@ -148,3 +148,9 @@ fn peer_of_a_permanently_isolated_host_is_not_delayed() {
     let plan = Plan::from_seed(675_975_445, None, None);
     assert_eq!(run(&plan, &BootedGuest::boot(), false).violation, None);
 }
+
+#[test]
+fn dismissal_does_not_bind_a_backup_that_has_already_won() {
+    let plan = Plan::from_seed(257_559_162, None, None);
+    assert_eq!(run(&plan, &BootedGuest::boot(), false).violation, None);
+}

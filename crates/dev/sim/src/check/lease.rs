@@ -135,7 +135,7 @@ impl LeaseChecker {
     }
 
     /// Returns whether the host has submitted a claim or handed over, and has not won since.
-    pub(crate) fn has_claimed(&self) -> bool {
+    fn has_claimed(&self) -> bool {
         self.claimed_generation > self.won_generation
     }
 
