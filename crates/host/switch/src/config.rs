@@ -18,6 +18,17 @@ pub(crate) const CLUSTER_DOMAIN: &str = "pollux.internal";
 /// An Ethernet address.
 pub type MacAddr = [u8; 6];
 
+/// Returns below how many TCP connections a guest gets another one, while `used` of `limit` are open. The share shrinks
+/// with the free connections, so some remain for other guests. The last ones are kept for health checks.
+///
+/// Source: Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998.
+#[must_use]
+pub fn connection_share(limit: usize, used: usize) -> usize {
+    const SHARE_PER_FREE_CONNECTION: usize = 16;
+    let reserved = limit / 128;
+    (limit - reserved).saturating_sub(used).saturating_mul(SHARE_PER_FREE_CONNECTION)
+}
+
 /// The switch's configuration. [`Config::new`] returns the defaults.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -62,7 +73,7 @@ pub struct Config {
     pub max_tcp_flows: usize,
     /// Maximum number of outbound TCP connections per guest.
     pub max_tcp_flows_per_guest: usize,
-    /// Maximum number of UDP mappings per direction. The least recently used one is evicted.
+    /// Maximum number of UDP ports from which guests send to the outside. The guest with the most loses its oldest.
     pub max_udp_flows: usize,
     /// Size of each port's output queue. Frames that do not fit are dropped and counted.
     pub port_queue_bytes: usize,

@@ -26,6 +26,7 @@ struct Entry {
     host: Option<SocketAddr>,
     reservation: Option<OwnedFd>,
     listener: Option<TcpListener>,
+    is_paused: bool,
     /// Why the last attempt to bind or listen failed.
     error: Option<String>,
 }
@@ -71,13 +72,13 @@ pub(crate) struct Forwards {
     next_index: usize,
     /// Set while a forward is not bound.
     pub(crate) retry_at: Option<Instant>,
-    is_paused: bool,
+    is_any_paused: bool,
 }
 
 impl Forwards {
     fn insert(&mut self, forward: Forward) -> (usize, &mut Entry) {
         self.next_index += 1;
-        let entry = Entry { forward, host: None, reservation: None, listener: None, error: None };
+        let entry = Entry { forward, host: None, reservation: None, listener: None, is_paused: false, error: None };
         (self.next_index, self.entries.entry(self.next_index).or_insert(entry))
     }
 
@@ -138,7 +139,7 @@ impl Forwards {
             let listener = TcpListener::bind(host).and_then(|listener| {
                 net::listen(&listener, BACKLOG)?;
                 listener.set_nonblocking(true)?;
-                poller.add(&listener, Token::TcpForward(index), interest(self.is_paused))?;
+                poller.add(&listener, Token::TcpForward(index), interest(entry.is_paused))?;
                 Ok(listener)
             });
             match listener {
@@ -155,21 +156,32 @@ impl Forwards {
         }
     }
 
-    /// Accepts one client of forward `index`. Fails with `WouldBlock` if there is none.
+    /// Accepts one client of forward `index`. Fails with `WouldBlock` if there is none, or if it must wait.
     pub(crate) fn accept(&self, index: usize, gateway: &mut Gateway, poller: &Poller, now: Instant) -> io::Result<()> {
         let entry = self.entries.get(&index).ok_or(io::ErrorKind::WouldBlock)?;
+        if !gateway.has_capacity_for(*entry.guest().ip()) {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
         let (client, _) = entry.listener.as_ref().ok_or(io::ErrorKind::WouldBlock)?.accept()?;
         gateway.accept_client(poller, client, (entry.guest(), entry.forward.proxy), now);
         Ok(())
     }
 
-    /// Stops or resumes accepting. Meanwhile, clients wait in the backlog.
-    pub(crate) fn set_paused(&mut self, is_paused: bool, poller: &Poller) {
-        if std::mem::replace(&mut self.is_paused, is_paused) == is_paused {
+    /// Stops accepting for the guests that may have no further connection, or for all, and resumes it for the others.
+    /// Meanwhile, clients wait in the backlog.
+    pub(crate) fn update_pauses(&mut self, pauses_all: bool, gateway: &Gateway, poller: &Poller) {
+        if !self.is_any_paused && !pauses_all && gateway.has_capacity_for_all() {
             return;
         }
-        for (index, Entry { listener, .. }) in &self.entries {
-            let Some(listener) = listener else { continue };
+        self.is_any_paused = false;
+        for (index, entry) in &mut self.entries {
+            let is_paused = pauses_all || !gateway.has_capacity_for(*entry.guest().ip());
+            self.is_any_paused |= is_paused;
+            if entry.is_paused == is_paused {
+                continue;
+            }
+            entry.is_paused = is_paused;
+            let Some(listener) = &entry.listener else { continue };
             if let Err(error) = poller.modify(listener, Token::TcpForward(*index), interest(is_paused)) {
                 warn!(%error, "cannot update a forward's epoll interest");
             }

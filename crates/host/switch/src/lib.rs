@@ -45,7 +45,7 @@ mod switch;
 mod wire;
 
 pub use client::{PortClient, PortError, PortMonitor, PortReceiver, PortSender};
-pub use config::{Config, Forward, MacAddr, ParseError, Proto, ProxyVersion, Subnet};
+pub use config::{Config, Forward, MacAddr, ParseError, Proto, ProxyVersion, Subnet, connection_share};
 pub use control::{Control, ControlStatus, Directory};
 pub use egress::{ClusterAddresses, EgressRule, FrameFilter, SharedAddresses};
 pub use gateway::dns::Names;

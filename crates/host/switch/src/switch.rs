@@ -215,7 +215,7 @@ impl Switch {
         };
         self.gateway.probe_guests(is_present, !self.ports.is_empty(), now);
         self.forwards.poll(&mut self.gateway, &self.poller, now);
-        self.forwards.set_paused(!self.gateway.has_capacity() || self.accept_resume_at.is_some(), &self.poller);
+        self.forwards.update_pauses(self.accept_resume_at.is_some(), &self.gateway, &self.poller);
         self.switch_gateway_frames(now);
         self.flush_ports();
         true
@@ -275,9 +275,6 @@ impl Switch {
 
     fn accept_clients(&mut self, index: usize, now: Instant) {
         for _ in 0..MAX_ACCEPT_BATCH {
-            if !self.gateway.has_capacity() {
-                return;
-            }
             if let Err(error) = self.forwards.accept(index, &mut self.gateway, &self.poller, now) {
                 return self.accept_failed(error, now);
             }

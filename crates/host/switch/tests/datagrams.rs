@@ -227,3 +227,22 @@ fn fragments_between_guests_pass_unchanged() {
     }
     assert_eq!(forged(), 1, "the first fragment's source port is checked");
 }
+
+#[test]
+fn response_comes_from_the_address_that_the_client_has_used() {
+    for wildcard in ["0.0.0.0:0", "[::]:0"] {
+        let mut forward = pollux_switch::Forward::loopback(pollux_switch::Proto::Udp, ECHO_PORT);
+        forward.host = wildcard.parse().unwrap();
+        let switch = start_switch(|config| config.forwards = vec![forward]);
+        let mut port = connect_guest(&switch);
+        let (client, _) = host_socket();
+        client.set_broadcast(true).unwrap();
+        for (destination, source) in [([127, 0, 0, 9], [127, 0, 0, 9]), ([127, 255, 255, 255], [127, 0, 0, 1])] {
+            let host_port = switch.bound.forwards[0].port();
+            client.send_to(b"request", SocketAddr::from((destination, host_port))).unwrap();
+            let (from, ..) = receive_on_port(&port);
+            send(&mut port, &fragments(GATEWAY, 0, &datagram(ECHO_PORT, from, b"response")));
+            assert_eq!(receive(&client).1, SocketAddr::from((source, host_port)), "{wildcard}");
+        }
+    }
+}

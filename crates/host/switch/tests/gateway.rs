@@ -470,6 +470,30 @@ fn excess_clients_wait_in_backlog() {
 }
 
 #[test]
+fn clients_of_one_guest_leave_connections_for_another() {
+    const LIMIT: usize = 40;
+    let switch = start_switch(|config| {
+        add_echo_forward(config);
+        config.forwards.push(pollux_switch::Forward { guest: Some(Ipv4Addr::new(10, 0, 2, 16)), ..config.forwards[0] });
+        config.max_tcp_flows = LIMIT;
+    });
+    let mut paused = Guest::with_lease(1, port(switch.connect()));
+    let busy_address = switch.bound.forwards[0];
+    let mut clients = vec![run_with(&mut paused, thread::spawn(move || connect_client(busy_address)))];
+    for _ in 0..LIMIT {
+        clients.push(connect_client(busy_address));
+    }
+    let mut other = Guest::with_lease(2, port(switch.connect()));
+    let address = switch.bound.forwards[1];
+    let host = thread::spawn(move || {
+        let mut client = connect_client(address);
+        client.write_all(b"x").unwrap();
+        client.read_exact(&mut [0]).unwrap();
+    });
+    run_with(&mut other, host);
+}
+
+#[test]
 fn unanswered_syn_refreshes_arp() {
     let switch = start_switch(add_echo_forward);
     let mut old = Guest::with_lease(1, port(switch.connect()));

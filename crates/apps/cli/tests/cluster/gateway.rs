@@ -305,7 +305,8 @@ fn soak_gateway_serves_requests_next_to_idle_connections() {
     let mut session = Session::open(0, port);
     let mut idle = Vec::new();
     let GatewayStatus { pid, max_connections, .. } = gateway(&cluster, 0).expect("the gateway responds");
-    let most = (max_connections - 2).min(25_000);
+    // One guest does not get all connections.
+    let most = (max_connections * 9 / 10).min(25_000);
     for count in [0, 4000.min(most), most] {
         while idle.len() < count {
             idle.extend((idle.len()..count).take(200).map(|_| connect(0, idle_port)));

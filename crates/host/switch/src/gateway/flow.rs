@@ -24,6 +24,7 @@ const HALF_CLOSED_TIMEOUT: smoltcp::time::Duration = smoltcp::time::Duration::fr
 const ACK_DELAY: Duration = Duration::from_millis(1);
 /// The most data whose ACK is delayed. smoltcp itself delays it for only one segment.
 const MAX_UNACKNOWLEDGED_BYTES: usize = 64 * 1024;
+const STACK_FAILURE: &str = "the TCP stack has failed";
 
 /// A connection's two ends as the guest sees them: its own, then the remote one.
 pub(super) type Tuple = (SocketAddrV4, SocketAddrV4);
@@ -132,6 +133,9 @@ impl Flow {
     /// Completes the handshake, and copies data in both directions. After an error the flow must be reset.
     pub(super) fn pump(&mut self, counters: &GatewayCounters, now: Instant) -> Result<(), &'static str> {
         const HOST_RESET: &str = "reset on the host side";
+        if self.connection.is_broken() {
+            return Err(STACK_FAILURE);
+        }
         if self.deadline().is_some_and(|deadline| now >= deadline) {
             return Err("connection timed out");
         }
@@ -154,6 +158,9 @@ impl Flow {
 
     /// Returns whether both directions are closed. After an error the flow must be reset.
     pub(super) fn is_done(&mut self) -> Result<bool, &'static str> {
+        if self.connection.is_broken() {
+            return Err(STACK_FAILURE);
+        }
         let socket = self.connection.socket();
         match (&self.phase, socket.state()) {
             (Phase::Open, State::Closed | State::TimeWait) if self.host_eof && self.guest_eof => Ok(true),
@@ -223,8 +230,10 @@ impl Flow {
 
 /// Creates a socket without Nagle's algorithm or a timeout. This module enforces timeouts in real time.
 fn new_socket(buffer_bytes: usize) -> Socket<'static> {
-    let buffer = || SocketBuffer::new(vec![0; buffer_bytes]);
-    let mut socket = Socket::new(buffer(), buffer());
+    // smoltcp 0.14 applies its window scale to the window of its own SYN too, and then accepts that much data. With this
+    // size, the largest scaled window fits the buffer.
+    let receive_buffer = SocketBuffer::new(vec![0; buffer_bytes.next_power_of_two() - 1]);
+    let mut socket = Socket::new(receive_buffer, SocketBuffer::new(vec![0; buffer_bytes]));
     socket.set_nagle_enabled(false);
     socket.set_ack_delay(Some((ACK_DELAY * CLOCK_SPEEDUP).into()));
     socket.set_timeout(None);

@@ -15,6 +15,8 @@ mod fragments;
 #[cfg(test)]
 mod fuzz_tests;
 mod host_socket;
+#[cfg(test)]
+mod isolation_tests;
 pub(crate) mod packet;
 mod probe;
 mod proxy_protocol;
@@ -25,6 +27,8 @@ pub(crate) mod static_lease;
 mod tcp;
 pub(crate) mod translation;
 mod udp;
+mod udp_clients;
+mod udp_socket;
 
 use crate::config::{Config, MacAddr, Proto, ProxyVersion};
 use crate::egress::EgressRule;
@@ -109,7 +113,8 @@ impl Gateway {
             config.dns_upstream.or_else(|| first_nameserver(&std::fs::read_to_string("/etc/resolv.conf").ok()?));
         let dns_upstream = upstream.filter(|_| config.nat);
         let dns = config.dns.filter(|_| dns_upstream.is_some() || config.cluster_address.is_some());
-        let virtual_addresses = VirtualAddresses { gateway: config.gateway, source: config.source(), dns };
+        let virtual_addresses =
+            VirtualAddresses { gateway: config.gateway, source: config.source(), dns, subnet: config.subnet };
         Self {
             mac,
             dns,
@@ -482,9 +487,14 @@ impl Gateway {
         packet::emit_arp_request(&mut self.stack.queues, (mac_of(guest), self.mac), address, address);
     }
 
-    /// Returns whether another TCP connection is allowed.
-    pub(crate) fn has_capacity(&self) -> bool {
-        self.tcp.has_capacity()
+    /// Returns whether `guest` may have another TCP connection.
+    pub(crate) fn has_capacity_for(&self, guest: Ipv4Addr) -> bool {
+        self.tcp.has_capacity_for(guest)
+    }
+
+    /// Returns true only if every guest may.
+    pub(crate) fn has_capacity_for_all(&self) -> bool {
+        self.tcp.has_capacity_for_all()
     }
 
     pub(crate) fn connections(&self) -> usize {
@@ -549,14 +559,14 @@ impl Gateway {
 
     pub(crate) fn handle_udp_event(&mut self, id: u64, now: Instant) {
         let Self { udp, stack, ip_ids, stats, mac, .. } = self;
-        let too_long = udp.receive_outbound(id, now, |datagram| deliver(stack, ip_ids, stats, *mac, datagram));
-        increment(&stats.gateway().refused, too_long);
+        let dropped = udp.receive_outbound(id, now, |datagram| deliver(stack, ip_ids, stats, *mac, datagram));
+        increment(&stats.gateway().refused, dropped);
     }
 
     pub(crate) fn handle_udp_forward_event(&mut self, index: usize, now: Instant) {
         let Self { udp, stack, ip_ids, stats, mac, .. } = self;
-        let too_long = udp.receive_forward(index, now, |datagram| deliver(stack, ip_ids, stats, *mac, datagram));
-        increment(&stats.gateway().refused, too_long);
+        let dropped = udp.receive_forward(index, now, |datagram| deliver(stack, ip_ids, stats, *mac, datagram));
+        increment(&stats.gateway().refused, dropped);
     }
 }
 

@@ -15,14 +15,17 @@
 //! smoltcp receives only frames that `gateway::handle_frame` accepted: valid addresses and checksums, no
 //! fragments, no UDP. It receives large frames, and its segments are joined into them ([`crate::offload`]).
 //! Fully open connections have no smoltcp timeout, because a clock skip would trigger it.
+//!
+//! Invariant: if a guest's segments make smoltcp panic or send without end, only that connection fails.
 
-use smoltcp::iface::{Config as IfaceConfig, Context, Interface, SocketHandle, SocketSet};
+use smoltcp::iface::{Config as IfaceConfig, Context, Interface, PollResult, SocketHandle, SocketSet};
 use smoltcp::phy::{self, Checksum, Device, DeviceCapabilities, Medium};
 use smoltcp::socket::tcp::{Socket, State};
 use smoltcp::time::Instant as StackInstant;
 use smoltcp::wire::{EthernetAddress, HardwareAddress, IpCidr, Ipv4Cidr};
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 use crate::config::MacAddr;
@@ -41,6 +44,10 @@ const INTERNAL_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 1);
 const INTERNAL_NEXT_HOP: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 2);
 /// No further connection transmits while this many frames wait for the switch.
 const MAX_OUTBOUND_FRAMES: usize = 1024;
+/// smoltcp cuts no smaller segments from its queue, whatever MSS a guest announces.
+const MIN_SEGMENT_BYTES: usize = 32;
+/// The other segments that may be due at once: a short one, a retransmission, a probe, a FIN and an ACK.
+const MAX_EXTRA_SEGMENTS: usize = 16;
 /// Buffers kept for reuse.
 const MAX_SPARE_BUFFERS: usize = 256;
 /// Delay that prevents spinning when smoltcp requests an immediate poll after making no progress.
@@ -104,13 +111,26 @@ pub(crate) struct Connection {
     handle: SocketHandle,
     /// How far this connection's clock is ahead of the stack's.
     skipped: Duration,
+    is_broken: bool,
 }
 
 impl Connection {
     pub(crate) fn new(socket: Socket<'static>) -> Self {
         let mut sockets = SocketSet::new(Vec::with_capacity(1));
         let handle = sockets.add(socket);
-        Self { sockets, handle, skipped: Duration::ZERO }
+        Self { sockets, handle, skipped: Duration::ZERO, is_broken: false }
+    }
+
+    /// Whether smoltcp has failed. The connection must then be reset, and its buffers not be read.
+    pub(crate) fn is_broken(&self) -> bool {
+        self.is_broken
+    }
+
+    /// Runs smoltcp on this connection. Returns `None` after a panic.
+    fn run<R>(&mut self, poll: impl FnOnce(&mut SocketSet<'static>) -> R) -> Option<R> {
+        let result = catch_unwind(AssertUnwindSafe(|| poll(&mut self.sockets)));
+        self.is_broken |= result.is_err();
+        result.ok()
     }
 
     pub(crate) fn socket(&mut self) -> &mut Socket<'static> {
@@ -180,7 +200,10 @@ impl Stack {
     /// Processes a frame of `connection`.
     pub(crate) fn receive(&mut self, frame: &[u8], connection: &mut Connection, now: Instant) {
         let time = self.time(now, connection.skipped);
-        self.iface.poll_ingress_single(time, &mut QueueDevice(&mut self.queues, Some(frame)), &mut connection.sockets);
+        let mut device = QueueDevice(&mut self.queues, Some(frame));
+        if !connection.is_broken {
+            connection.run(|sockets| self.iface.poll_ingress_single(time, &mut device, sockets));
+        }
     }
 
     /// Processes a frame that belongs to no connection: answers a ping, and resets a TCP segment.
@@ -192,9 +215,18 @@ impl Stack {
     /// Sends the segments of `connection` that are due. Returns when its next timer expires.
     pub(crate) fn transmit(&mut self, connection: &mut Connection, now: Instant) -> Option<Instant> {
         let time = self.time(now, connection.skipped);
-        self.iface.poll(time, &mut QueueDevice(&mut self.queues, None), &mut connection.sockets);
-        let delay = self.iface.poll_delay(time, &connection.sockets)?;
-        Some(now + (Duration::from_micros(delay.total_micros()) / CLOCK_SPEEDUP).max(STALL_PAUSE))
+        let mut device = QueueDevice(&mut self.queues, None);
+        let max_segments = connection.socket().send_queue() / MIN_SEGMENT_BYTES + MAX_EXTRA_SEGMENTS;
+        for _ in 0..max_segments {
+            if connection.run(|sockets| self.iface.poll_egress(time, &mut device, sockets))? == PollResult::None {
+                let delay = connection.run(|sockets| self.iface.poll_delay(time, sockets))?;
+                let delay = Duration::from_micros(delay?.total_micros()) / CLOCK_SPEEDUP;
+                return Some(now + delay.max(STALL_PAUSE));
+            }
+        }
+        // In FIN-WAIT-2, smoltcp 0.14 never restarts an expired timer for zero-window probes.
+        connection.is_broken = true;
+        None
     }
 }
 
@@ -251,5 +283,18 @@ impl phy::TxToken for TxSlot<'_> {
             self.0.coalescer.start(frame);
         }
         result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use smoltcp::socket::tcp::SocketBuffer;
+
+    #[test]
+    fn panic_breaks_only_its_connection() {
+        let mut connection = Connection::new(Socket::new(SocketBuffer::new(vec![0]), SocketBuffer::new(vec![0])));
+        assert_eq!(connection.run(|_| panic!("a fault of smoltcp")), None::<()>);
+        assert!(connection.is_broken());
     }
 }

@@ -12,7 +12,7 @@
 //! Invariant: a flow is visited only for a frame, an event on its host socket or its timer, so idle flows add nothing
 //! to the cost of a request.
 
-use crate::config::Config;
+use crate::config::{Config, connection_share};
 use crate::gateway::flow::{Flow, Phase, Preamble, Tuple};
 use crate::gateway::host_socket::{self, HostSocket};
 use crate::gateway::stack::Stack;
@@ -36,6 +36,14 @@ const SYN_TIMEOUT: Duration = Duration::from_secs(127);
 /// guest's TIME-WAIT.
 const FIRST_PORT: u16 = 10_000;
 
+/// The flows of one guest.
+#[derive(Clone, Copy, Debug, Default)]
+struct FlowCounts {
+    all: usize,
+    /// Those that the guest has opened.
+    outbound: usize,
+}
+
 /// All TCP connections through the gateway.
 #[derive(Debug)]
 pub(crate) struct TcpFlows {
@@ -44,8 +52,7 @@ pub(crate) struct TcpFlows {
     /// The flows that have work, each at most once.
     ready: VecDeque<u64>,
     timers: BTreeSet<(Instant, u64)>,
-    /// The number of flows that each guest has opened.
-    outbound_counts: BTreeMap<Ipv4Addr, usize>,
+    counts: BTreeMap<Ipv4Addr, FlowCounts>,
     /// Guests that refused or ignored a forwarded connection.
     failed_connects: Vec<SocketAddrV4>,
     /// Guests that have left a SYN unanswered for [`RETRY_DELAY`].
@@ -68,7 +75,7 @@ impl TcpFlows {
             by_tuple: BTreeMap::new(),
             ready: VecDeque::new(),
             timers: BTreeSet::new(),
-            outbound_counts: BTreeMap::new(),
+            counts: BTreeMap::new(),
             failed_connects: Vec::new(),
             unresponsive_guests: BTreeSet::new(),
             next_id: 0,
@@ -85,8 +92,20 @@ impl TcpFlows {
         self.flows.len()
     }
 
-    pub(crate) fn has_capacity(&self) -> bool {
-        self.flows.len() < self.max_flows
+    fn counts_of(&self, guest: Ipv4Addr) -> FlowCounts {
+        self.counts.get(&guest).copied().unwrap_or_default()
+    }
+
+    fn max_share(&self) -> usize {
+        connection_share(self.max_flows, self.flows.len())
+    }
+
+    pub(crate) fn has_capacity_for(&self, guest: Ipv4Addr) -> bool {
+        self.counts_of(guest).all < self.max_share()
+    }
+
+    pub(crate) fn has_capacity_for_all(&self) -> bool {
+        self.flows.len() < self.max_share()
     }
 
     /// Repeats the SYNs of the clients of `guest`, which is present, and renews their timeouts. It may be paused, or have
@@ -134,7 +153,8 @@ impl TcpFlows {
         preamble: Preamble,
         now: Instant,
     ) -> io::Result<()> {
-        if !self.has_capacity() {
+        // Not the guest's share: clients that use it up must not make its health check fail.
+        if self.flows.len() >= self.max_flows {
             host.reset_on_close();
             return Err(io::Error::other("too many TCP connections"));
         }
@@ -191,8 +211,8 @@ impl TcpFlows {
             flow.host.reset_on_close();
             self.remove(id);
         }
-        let opened = self.outbound_counts.get(tuple.0.ip()).copied().unwrap_or(0);
-        if !self.has_capacity() || opened >= self.max_flows_per_guest {
+        let guest = *tuple.0.ip();
+        if !self.has_capacity_for(guest) || self.counts_of(guest).outbound >= self.max_flows_per_guest {
             // Drop the SYN. The guest retries, and succeeds once another connection has closed.
             return;
         }
@@ -202,7 +222,6 @@ impl TcpFlows {
                 let phase = Phase::Dialing { syn: frame.to_vec(), deadline: now + DIAL_TIMEOUT };
                 let mut flow = Flow::new(Box::new(host), tuple, phase, self.buffer_bytes);
                 flow.outbound_syn = Some(sequence);
-                self.outbound_counts.insert(*tuple.0.ip(), opened + 1);
                 self.insert(flow);
             }
             Err(error) => {
@@ -213,6 +232,9 @@ impl TcpFlows {
     }
 
     fn insert(&mut self, flow: Flow) {
+        let counts = self.counts.entry(*flow.tuple.0.ip()).or_default();
+        counts.all += 1;
+        counts.outbound += usize::from(flow.outbound_syn.is_some());
         self.by_tuple.insert(flow.tuple, self.next_id);
         self.flows.insert(self.next_id, Box::new(flow));
         self.wake(self.next_id);
@@ -250,10 +272,11 @@ impl TcpFlows {
             _ = self.timers.remove(&(at, id));
         }
         let guest = flow.tuple.0.ip();
-        match self.outbound_counts.get_mut(guest).filter(|_| flow.outbound_syn.is_some()) {
-            Some(1) => _ = self.outbound_counts.remove(guest),
-            Some(count) => *count -= 1,
-            None => {}
+        let counts = self.counts.get_mut(guest).expect("every flow is counted");
+        counts.all -= 1;
+        counts.outbound -= usize::from(flow.outbound_syn.is_some());
+        if counts.all == 0 {
+            self.counts.remove(guest);
         }
         Some(flow)
     }

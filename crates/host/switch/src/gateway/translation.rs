@@ -59,6 +59,12 @@ impl Translation {
         }
     }
 
+    /// Returns whether the source address of `frame` is on the cluster network.
+    #[must_use]
+    pub fn has_cluster_source(&self, frame: &[u8]) -> bool {
+        packet::ipv4_addresses(frame).is_some_and(|(source, _)| self.cluster_subnet.contains(source))
+    }
+
     /// Translates a frame from the guest, and returns whether to send it. Passes a response for the guest to `deliver`.
     pub fn outbound(&self, frame: &mut [u8], deliver: impl FnOnce(Vec<u8>)) -> bool {
         if packet::ipv4_addresses(frame).is_some_and(|(source, _)| source == self.guest.1) {

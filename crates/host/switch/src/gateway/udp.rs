@@ -4,10 +4,14 @@
 //! and another for the resolver. Each client of a forward gets a gateway port, which routes the guest's
 //! replies back.
 //!
-//! The number of mappings is bounded, with LRU eviction, and idle mappings expire after [`IDLE_TIMEOUT`].
+//! The number of mappings is bounded, and idle ones expire after [`IDLE_TIMEOUT`]. A guest that has few loses none to
+//! another guest, or to that one's clients.
 //! This module sees only complete datagrams (see `fragments`).
 
+use crate::config::Subnet;
 use crate::gateway::packet::MAX_UDP_PAYLOAD;
+use crate::gateway::udp_clients::{Client, UdpClients};
+use crate::gateway::udp_socket::{self, Peer};
 use crate::poller::{Interest, Poller, Token};
 use std::collections::BTreeMap;
 use std::io;
@@ -16,8 +20,6 @@ use std::time::{Duration, Instant};
 
 /// RFC 4787, REQ-5, requires at least two minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Start of the dynamic port range (RFC 6335), used for clients of forwards.
-const FIRST_PORT: u16 = 49_152;
 /// Datagrams read from one socket per event loop iteration.
 const MAX_BATCH_DATAGRAMS: usize = 64;
 /// Reading from a socket stops for this iteration once it reaches this many bytes.
@@ -28,14 +30,6 @@ const MAX_BATCH_BYTES: usize = 256 * 1024;
 struct OutboundMapping {
     key: (SocketAddrV4, bool),
     socket: UdpSocket,
-    last_used: Instant,
-}
-
-/// A client of a forward.
-#[derive(Clone, Copy, Debug)]
-struct InboundMapping {
-    forward: usize,
-    client: SocketAddr,
     last_used: Instant,
 }
 
@@ -60,19 +54,19 @@ pub(crate) struct VirtualAddresses {
     /// The source address of forwarded datagrams.
     pub(crate) source: Ipv4Addr,
     pub(crate) dns: Option<Ipv4Addr>,
+    pub(crate) subnet: Subnet,
 }
 
 /// All UDP mappings.
 #[derive(Debug)]
 pub(crate) struct UdpFlows {
     addresses: VirtualAddresses,
-    forwards: Vec<(usize, UdpForward)>,
+    forwards: BTreeMap<usize, UdpForward>,
     outbound: BTreeMap<u64, OutboundMapping>,
     by_guest: BTreeMap<(SocketAddrV4, bool), u64>,
-    inbound: BTreeMap<u16, InboundMapping>,
-    by_client: BTreeMap<(usize, SocketAddr), u16>,
+    /// By guest.
+    clients: BTreeMap<Ipv4Addr, UdpClients>,
     next_id: u64,
-    next_port: u16,
     max_flows: usize,
     /// One byte larger than the maximum IPv4 payload, to detect truncated IPv6 datagrams.
     buffer: Vec<u8>,
@@ -82,15 +76,12 @@ impl UdpFlows {
     pub(crate) fn new(addresses: VirtualAddresses, max_flows: usize) -> Self {
         Self {
             addresses,
-            forwards: Vec::new(),
+            forwards: BTreeMap::new(),
             outbound: BTreeMap::new(),
             by_guest: BTreeMap::new(),
-            inbound: BTreeMap::new(),
-            by_client: BTreeMap::new(),
+            clients: BTreeMap::new(),
             next_id: 0,
-            next_port: FIRST_PORT,
-            // Each client of a forward needs its own port.
-            max_flows: max_flows.clamp(1, usize::from(u16::MAX - FIRST_PORT)),
+            max_flows,
             buffer: vec![0; MAX_UDP_PAYLOAD + 1],
         }
     }
@@ -103,13 +94,14 @@ impl UdpFlows {
         socket: UdpSocket,
         guest: SocketAddrV4,
     ) -> io::Result<()> {
+        udp_socket::report_local_addresses(&socket)?;
         poller.add(&socket, Token::UdpForward(index), Interest::Read)?;
-        self.forwards.push((index, UdpForward { socket, guest }));
+        self.forwards.insert(index, UdpForward { socket, guest });
         Ok(())
     }
 
     pub(crate) fn remove_forward(&mut self, index: usize) {
-        self.forwards.retain(|(other, _)| *other != index);
+        self.forwards.remove(&index);
     }
 
     /// Sends a guest's datagram to a client of a forward, or else to the translated address `server`.
@@ -123,12 +115,13 @@ impl UdpFlows {
     ) -> io::Result<()> {
         let (guest, to) = endpoints;
         if *to.ip() == self.addresses.source
-            && let Some(inbound) = self.inbound.get_mut(&to.port())
-            && let Some((_, forward)) = self.forwards.iter().find(|(index, _)| *index == inbound.forward)
+            && let Some(clients) = self.clients.get_mut(guest.ip())
+            && let Some(client) = clients.client_at(to.port())
+            && let Some(forward) = self.forwards.get(&client.forward)
             && forward.guest == guest
         {
-            inbound.last_used = now;
-            return forward.socket.send_to(payload, inbound.client).map(drop);
+            clients.record_use(client, now);
+            return udp_socket::send(&forward.socket, payload, client.peer);
         }
         let server = server.ok_or(io::ErrorKind::AddrNotAvailable)?;
         let to_resolver = self.addresses.dns == Some(*to.ip());
@@ -150,7 +143,7 @@ impl UdpFlows {
         now: Instant,
     ) -> io::Result<u64> {
         if self.outbound.len() >= self.max_flows
-            && let Some(oldest) = self.outbound.iter().min_by_key(|(_, o)| o.last_used).map(|(&id, _)| id)
+            && let Some(oldest) = self.mapping_to_evict()
         {
             self.remove_mapping(oldest);
         }
@@ -167,6 +160,17 @@ impl UdpFlows {
         self.by_guest.insert(key, id);
         self.outbound.insert(id, OutboundMapping { key, socket, last_used: now });
         Ok(id)
+    }
+
+    /// Returns the least recently used mapping of the guest that has the most.
+    fn mapping_to_evict(&self) -> Option<u64> {
+        let mut counts = BTreeMap::<&Ipv4Addr, usize>::new();
+        for (guest, _) in self.by_guest.keys() {
+            *counts.entry(guest.ip()).or_default() += 1;
+        }
+        let (guest, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+        let own = self.outbound.iter().filter(|(_, mapping)| mapping.key.0.ip() == guest);
+        own.min_by_key(|(_, mapping)| mapping.last_used).map(|(id, _)| *id)
     }
 
     fn remove_mapping(&mut self, id: u64) {
@@ -187,67 +191,38 @@ impl UdpFlows {
         let addresses = self.addresses;
         receive(&outbound.socket, &mut self.buffer, |sender, payload| {
             outbound.last_used = now;
-            let from = match (from_resolver, addresses.dns, sender) {
+            let from = match (from_resolver, addresses.dns, sender.address) {
                 (true, Some(dns), _) => SocketAddrV4::new(dns, 53),
                 (false, _, SocketAddr::V4(sender)) if sender.ip().is_loopback() => {
                     SocketAddrV4::new(addresses.gateway, sender.port())
                 }
-                (false, _, SocketAddr::V4(sender)) => sender,
+                // A sender outside must not pass for another guest, or for the resolver.
+                (false, _, SocketAddr::V4(sender)) if !addresses.subnet.contains(*sender.ip()) => sender,
                 _ => return,
             };
             deliver(GuestDatagram { from, to: guest, payload });
         })
     }
 
-    /// Like [`UdpFlows::receive_outbound`], for forward `index`.
+    /// Like [`UdpFlows::receive_outbound`], for forward `index`. Also counts those of clients that get no port.
     pub(crate) fn receive_forward(
         &mut self,
         index: usize,
         now: Instant,
         mut deliver: impl FnMut(GuestDatagram<'_>),
     ) -> u64 {
-        let Some(position) = self.forwards.iter().position(|(i, _)| *i == index) else { return 0 };
-        let (_, forward) = self.forwards.remove(position);
-        let mut buffer = std::mem::take(&mut self.buffer);
-        let too_long = receive(&forward.socket, &mut buffer, |client, payload| {
-            let port = self.port_for(index, client, now);
+        let Some(forward) = self.forwards.get(&index) else { return 0 };
+        let clients = self.clients.entry(*forward.guest.ip()).or_insert_with(UdpClients::new);
+        let mut refused = 0;
+        let too_long = receive(&forward.socket, &mut self.buffer, |peer, payload| {
+            let Some(port) = clients.record_use(Client { forward: index, peer }, now) else {
+                refused += 1;
+                return;
+            };
             let from = SocketAddrV4::new(self.addresses.source, port);
             deliver(GuestDatagram { from, to: forward.guest, payload });
         });
-        self.buffer = buffer;
-        self.forwards.insert(position, (index, forward));
-        too_long
-    }
-
-    fn port_for(&mut self, forward: usize, client: SocketAddr, now: Instant) -> u16 {
-        if let Some(&port) = self.by_client.get(&(forward, client)) {
-            if let Some(inbound) = self.inbound.get_mut(&port) {
-                inbound.last_used = now;
-            }
-            return port;
-        }
-        if self.inbound.len() >= self.max_flows
-            && let Some(oldest) = self.inbound.iter().min_by_key(|(_, i)| i.last_used).map(|(&port, _)| port)
-        {
-            self.remove_client(oldest);
-        }
-        let port = loop {
-            let port = self.next_port;
-            self.next_port = port.checked_add(1).unwrap_or(FIRST_PORT);
-            // Terminates because there are fewer mappings than ports.
-            if !self.inbound.contains_key(&port) {
-                break port;
-            }
-        };
-        self.inbound.insert(port, InboundMapping { forward, client, last_used: now });
-        self.by_client.insert((forward, client), port);
-        port
-    }
-
-    fn remove_client(&mut self, port: u16) {
-        if let Some(inbound) = self.inbound.remove(&port) {
-            self.by_client.remove(&(inbound.forward, inbound.client));
-        }
+        too_long + refused
     }
 
     /// Removes idle mappings.
@@ -257,23 +232,24 @@ impl UdpFlows {
         for id in outbound {
             self.remove_mapping(id);
         }
-        let inbound: Vec<u16> = self.inbound.iter().filter(|(_, i)| idle(i.last_used)).map(|(&port, _)| port).collect();
-        for port in inbound {
-            self.remove_client(port);
+        for clients in self.clients.values_mut() {
+            clients.expire(IDLE_TIMEOUT, now);
         }
+        let has_forward = |guest: &Ipv4Addr| self.forwards.values().any(|forward| forward.guest.ip() == guest);
+        self.clients.retain(|guest, clients| !clients.is_empty() || has_forward(guest));
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.outbound.is_empty() && self.inbound.is_empty()
+        self.outbound.is_empty() && self.clients.values().all(UdpClients::is_empty)
     }
 }
 
 /// Reads one batch of datagrams. Returns the number that were too long for IPv4.
-fn receive(socket: &UdpSocket, buffer: &mut [u8], mut on_datagram: impl FnMut(SocketAddr, &[u8])) -> u64 {
+fn receive(socket: &UdpSocket, buffer: &mut [u8], mut on_datagram: impl FnMut(Peer, &[u8])) -> u64 {
     let mut too_long = 0;
     let mut received_bytes = 0;
     for _ in 0..MAX_BATCH_DATAGRAMS {
-        match socket.recv_from(buffer) {
+        match udp_socket::receive(socket, buffer) {
             Ok((n, _)) if n > MAX_UDP_PAYLOAD => too_long += 1,
             Ok((n, sender)) => {
                 on_datagram(sender, &buffer[..n]);
