@@ -118,6 +118,7 @@ impl Libos {
     /// Starts or ends that refusal. All replicas must call it at the same step.
     pub fn set_memory_short(&mut self, is_short: bool) {
         self.memory.is_short = is_short;
+        self.limit_out_of_order_data();
     }
 
     pub(crate) fn memory_summary(&self) -> MemorySummary {

@@ -16,6 +16,7 @@ pub(crate) mod shutdown;
 mod snmp;
 pub(crate) mod socket;
 pub(crate) mod tcp;
+mod tcp_burst;
 mod tcp_listener;
 mod tcp_socket;
 pub(crate) mod transfer;

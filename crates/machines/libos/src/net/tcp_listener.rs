@@ -96,7 +96,8 @@ impl Libos {
         let mut tcp = self.new_tcp(listener, endpoints, Some(ack.ack.wrapping_sub(1)))?;
         tcp.accept(&syn, now);
         let id = self.add_connection(tcp, Owner::Listener(listener))?;
-        self.with_connection(id, |tcp, now| tcp.handle_segment(ack, payload, now))
+        self.deliver_segment(id, ack, payload);
+        Some(())
     }
 
     /// Queues an established connection for `accept`, or closes a failed one.

@@ -22,6 +22,7 @@ use crate::net::tcp::liveness::KeepAlive;
 use crate::net::tcp::segment::{RST, Segment};
 use crate::net::tcp::sequence::initial_sequence;
 use crate::net::tcp::time_wait::TimeWaitTable;
+use crate::net::tcp_burst::Burst;
 use crate::table::Table;
 use crate::wait_queue::{Alarm, AlarmId, Readiness, WaitKey};
 use alloc::boxed::Box;
@@ -37,6 +38,9 @@ use smoltcp::wire::TCP_HEADER_LEN;
 /// The memory size for each connection that may exist. It covers the state and the buffers' guaranteed sizes.
 const BYTES_PER_CONNECTION: u64 = 32 << 10;
 const MIN_CONNECTION_LIMIT: u64 = 1024;
+/// A gap takes memory that its peer has sent nothing for. All gaps may take this fraction of the memory size.
+const GAP_MEMORY_DIVISOR: u64 = 32;
+const MIN_GAP_LIMIT_BYTES: u64 = 2 << 20;
 /// How far beyond the end of a connection in TIME-WAIT its successor starts.
 const SEQUENCE_GAP: u32 = 1 << 16;
 
@@ -56,6 +60,9 @@ struct Entry {
     alarm: Option<AlarmId>,
     /// The connection's part of [`Connections::memory`].
     memory: usize,
+    /// Its part of [`Connections::gap_bytes`].
+    #[serde(skip)]
+    gap_bytes: usize,
     is_in_urgent_acks: bool,
 }
 
@@ -70,9 +77,30 @@ pub(super) struct Connections {
     urgent_acks: Vec<u32>,
     /// The connections that hold data beyond a gap, which no read can free.
     with_gaps: BTreeSet<u32>,
+    /// The size of those gaps. A new runner counts each connection at its next update.
+    #[serde(skip)]
+    gap_bytes: usize,
+    #[serde(skip)]
+    burst: Burst,
 }
 
 impl Connections {
+    /// Returns the fewest connections without which the gaps take at most `max_bytes`.
+    fn largest_gaps(&self, max_bytes: usize) -> Vec<u32> {
+        let gap_bytes = |id: &u32| self.table.get(*id).map_or(0, |entry| entry.gap_bytes);
+        let mut ascending = Vec::from_iter(self.with_gaps.iter().copied());
+        ascending.sort_by_key(gap_bytes);
+        let mut largest = Vec::new();
+        let mut total_bytes = 0;
+        for id in ascending {
+            total_bytes += gap_bytes(&id);
+            if total_bytes > max_bytes {
+                largest.push(id);
+            }
+        }
+        largest
+    }
+
     pub(super) fn orphan_count(&self) -> usize {
         self.table.iter().filter(|(_, entry)| entry.owner == Owner::Orphan).count()
     }
@@ -162,8 +190,14 @@ impl Libos {
     pub(super) fn add_connection(&mut self, tcp: Connection, owner: Owner) -> Option<u32> {
         let connections = &mut self.sockets.nic.as_mut()?.connections;
         let endpoints = tcp.endpoints;
-        let id =
-            connections.table.insert(Box::new(Entry { tcp, owner, alarm: None, memory: 0, is_in_urgent_acks: false }));
+        let id = connections.table.insert(Box::new(Entry {
+            tcp,
+            owner,
+            alarm: None,
+            memory: 0,
+            gap_bytes: 0,
+            is_in_urgent_acks: false,
+        }));
         connections.by_endpoints.insert(endpoints, id);
         connections.time_wait.remove(&endpoints);
         Some(id)
@@ -199,7 +233,14 @@ impl Libos {
         let owner = entry.owner;
         let counters = &mut self.sockets.counters;
         let retransmitted = tcp.retransmitted_segments();
-        while let Some(frame) = tcp.poll_transmit(now) {
+        let burst = &mut connections.burst;
+        burst.renew(self.syscall_count, self.config.max_memory, now);
+        // A closed connection sends one last segment, and may be about to be removed.
+        let may_wait = tcp.phase != Phase::Closed;
+        while !(may_wait && burst.is_full())
+            && let Some(frame) = tcp.poll_transmit(now)
+        {
+            burst.add_frame(frame.bytes.len());
             send_segment(
                 &mut nic.ip,
                 &mut Io { now, outputs: &mut self.outputs, counters },
@@ -208,8 +249,11 @@ impl Libos {
             );
         }
         counters.tcp.segments_retransmitted += tcp.retransmitted_segments() - retransmitted;
-        update_alarm(&mut self.alarms, &mut entry.alarm, tcp.poll_timeout(), Alarm::Tcp(id));
-        if tcp.has_urgent_ack() && !core::mem::replace(&mut entry.is_in_urgent_acks, true) {
+        // A connection that has sent something goes behind those that have not.
+        let next_turn = burst.ends_at.saturating_add(u64::from(self.outputs.len() > outputs));
+        let wake_at = if may_wait && burst.is_full() { Some(next_turn) } else { tcp.poll_timeout() };
+        update_alarm(&mut self.alarms, &mut entry.alarm, wake_at, Alarm::Tcp(id));
+        if tcp.has_urgent_ack() && !burst.is_full() && !core::mem::replace(&mut entry.is_in_urgent_acks, true) {
             connections.urgent_acks.push(id);
         }
         let after = Status::of(tcp);
@@ -231,6 +275,9 @@ impl Libos {
             true => connections.with_gaps.insert(id),
             false => connections.with_gaps.remove(&id),
         };
+        let gap_bytes = if is_finished { 0 } else { tcp.gap_bytes() };
+        connections.gap_bytes = connections.gap_bytes + gap_bytes - entry.gap_bytes;
+        entry.gap_bytes = gap_bytes;
         connections.memory = connections.memory + memory - core::mem::replace(&mut entry.memory, memory);
         if is_finished && connections.table.remove(id)?.is_in_urgent_acks {
             connections.urgent_acks.retain(|&other| other != id);
@@ -275,18 +322,35 @@ impl Libos {
         let Some(id) = self.find_connection(&endpoints) else {
             return self.receive_unmatched_segment(endpoints, &segment, payload);
         };
+        self.deliver_segment(id, &segment, payload);
+        if self.runnable_count() == 0 {
+            self.send_urgent_acks();
+        }
+    }
+
+    /// Passes a segment to its connection, within the limits on memory.
+    pub(super) fn deliver_segment(&mut self, id: u32, segment: &Segment, payload: &[u8]) {
         let is_memory_short = self.is_connection_memory_short();
         self.with_connection(id, |tcp, now| {
             tcp.set_memory_short(is_memory_short);
-            tcp.handle_segment(&segment, payload, now);
+            tcp.handle_segment(segment, payload, now);
         });
+        self.limit_out_of_order_data();
+    }
+
+    pub(crate) fn limit_out_of_order_data(&mut self) {
+        let Some(nic) = &self.sockets.nic else { return };
+        let limit = (self.config.max_memory / GAP_MEMORY_DIVISOR).max(MIN_GAP_LIMIT_BYTES) as usize;
+        if nic.connections.gap_bytes > limit {
+            // Going well below the limit makes this search rare.
+            for id in nic.connections.largest_gaps(limit / 2) {
+                self.with_connection(id, |tcp, _| tcp.discard_out_of_order_data());
+            }
+        }
         while self.is_connection_memory_short()
             && let Some(id) = self.sockets.nic.as_mut().and_then(|nic| nic.connections.with_gaps.pop_first())
         {
             self.with_connection(id, |tcp, _| tcp.discard_out_of_order_data());
-        }
-        if self.runnable_count() == 0 {
-            self.send_urgent_acks();
         }
     }
 

@@ -239,3 +239,83 @@ fn segment_after_a_gap_is_acknowledged_selectively() {
     server.block();
     assert!(server.take_frames()[0].ends_with(&[&SACK_WITH_ONE_BLOCK, block.as_flattened()].concat()));
 }
+
+/// Sends a SYN from `port`, and returns the number that acknowledges the response.
+fn start_handshake(server: &mut Machine, port: u16) -> u32 {
+    server.take_outputs();
+    server.inject(segment(port, 0, 0, SYN, b""));
+    u32_at(&server.take_frames()[0], SEQUENCE).wrapping_add(1)
+}
+
+/// Returns what the buffers of all connections take.
+fn connection_bytes(server: &mut Machine) -> u64 {
+    let text = server.read_file("/proc/net/sockstat");
+    let line = text.lines().find(|line| line.starts_with("TCP:")).expect("find the line of TCP");
+    4096 * line.rsplit(' ').next().unwrap_or_default().parse::<u64>().expect("parse the number of pages")
+}
+
+#[test]
+fn frames_that_a_batch_of_inputs_causes_are_bounded_and_none_is_lost() {
+    let (mut network, [fd, client]) = connected();
+    let server = &mut network.machines[0];
+    assert_eq!(server.send(fd, &pattern(0, 14_000)), Ok(14_000));
+    let sent = server.take_frames().remove(0);
+    for mtu in (600..1500).rev() {
+        server.inject(frames::too_big(&sent, mtu));
+    }
+    let bytes: usize = server.take_frames().iter().map(Vec::len).sum();
+    assert!(bytes < 2 << 20, "{bytes}");
+    network.run_for(5 * MS);
+    assert_eq!(network.machines[1].read(client, BUFFER_BYTES), Ok(pattern(0, 14_000)));
+}
+
+#[test]
+fn gaps_take_little_memory_and_none_after_a_fin_or_under_pressure() {
+    const FIN: u8 = 1;
+    for is_closed in [false, true] {
+        let (mut network, _) = connected();
+        let server = &mut network.machines[0];
+        for port in 1000..1120 {
+            let ack = start_handshake(server, port);
+            server.inject(segment(port, 1, ack, ACK, b""));
+            server.inject(segment(port, 30_000, ack, ACK, b"x"));
+            if is_closed {
+                server.inject(segment(port, 1, ack, ACK | FIN, b""));
+            }
+        }
+        assert!(connection_bytes(server) < 5 << 20);
+        server.os.set_memory_short(true);
+        server.os.set_memory_short(false);
+        assert!(connection_bytes(server) < 1 << 20, "closed: {is_closed}");
+    }
+}
+
+#[test]
+fn data_that_completes_a_handshake_with_a_cookie_is_limited_too() {
+    let (mut network, _) = connected();
+    let server = &mut network.machines[0];
+    for port in 1000..1256 {
+        start_handshake(server, port);
+    }
+    let data = pattern(0, 60_000);
+    for port in 2000..2400 {
+        let ack = start_handshake(server, port);
+        server.inject(segment(port, 1, ack, ACK, &data));
+    }
+    let memory = server.os.config().max_memory;
+    assert!((memory / 2..memory * 3 / 4).contains(&connection_bytes(server)));
+}
+
+#[test]
+fn large_gaps_of_others_do_not_discard_the_data_after_a_small_one() {
+    let (Network { machines: [mut server, mut client], .. }, fds) = connected();
+    assert_eq!(client.send(fds[1], &pattern(0, 2000)), Ok(2000));
+    let mut sent = client.take_frames();
+    server.inject(sent.remove(1));
+    for port in 1000..1050 {
+        let ack = start_handshake(&mut server, port);
+        server.inject(segment(port, 60_000, ack, ACK, b"x"));
+    }
+    server.inject(sent.remove(0));
+    assert_eq!(server.read(fds[0], BUFFER_BYTES), Ok(pattern(0, 2000)));
+}

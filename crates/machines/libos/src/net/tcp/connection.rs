@@ -207,6 +207,12 @@ impl Connection {
         !self.receiver.blocks.is_empty()
     }
 
+    /// Returns how many bytes of the receive buffer have not arrived yet.
+    pub(crate) fn gap_bytes(&self) -> usize {
+        let out_of_order: u64 = self.receiver.blocks.iter().map(|block| block.end - block.start).sum();
+        self.receiver.buffer.bytes.len().saturating_sub(self.receiver.readable + out_of_order as usize)
+    }
+
     /// Frees the data beyond a gap, which the peer must then send again (RFC 2018, 8).
     pub(crate) fn discard_out_of_order_data(&mut self) {
         self.receiver.blocks.clear();
@@ -360,7 +366,7 @@ impl Connection {
             self.retry_at = Some(now.saturating_add(self.recovery.rtt.timeout(self.retries)));
             self.is_syn_due = self.phase != Phase::Open;
         }
-        self.is_window_probe_due = self.phase == Phase::Open && (is_retry_due || verdict.is_some());
+        self.is_window_probe_due |= self.phase == Phase::Open && (is_retry_due || verdict.is_some());
         if self.recovery.handle_timeout(now) {
             let payload = (self.recovery.next - self.recovery.unacked).min(self.recovery.mss) as usize;
             let packet_bytes = header_len(self.header.to) + TCP_HEADER_LEN + payload;

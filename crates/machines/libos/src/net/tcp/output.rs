@@ -13,7 +13,7 @@ use smoltcp::wire::TCP_HEADER_LEN;
 const MAX_FRAME_BYTES: usize = u16::MAX as usize;
 
 impl Connection {
-    /// Returns the next frame to send. Call it until it returns `None` after every other operation.
+    /// Returns the next frame to send. Call it until it returns `None` after every other operation, or soon after it.
     pub(crate) fn poll_transmit(&mut self, now: u64) -> Option<Frame> {
         let is_ack_due = self.receiver.ack_at.is_some_and(|time| time <= now);
         // Segments with data carry no SACK blocks, so that they all have the same room.

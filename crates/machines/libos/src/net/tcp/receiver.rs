@@ -86,6 +86,7 @@ impl Receiver {
                 self.next += 1;
                 self.blocks = Vec::new();
                 self.buffer.bytes.truncate(self.readable);
+                self.buffer.bytes.shrink_to_fit();
                 self.window_end = self.window_end.max(self.next);
             }
         }
