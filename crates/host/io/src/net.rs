@@ -126,6 +126,8 @@ pub struct NetPort {
     dropped: u64,
     /// Set for a floating address.
     filter: Option<FrameFilter>,
+    /// That of the NIC's other port.
+    other_translation: Option<Translation>,
     /// Set if the guest shares a link with its neighbors, so that they can confirm an announcement.
     addresses: Option<SharedAddresses>,
     /// Set once the guest was announced on a TAP device.
@@ -205,6 +207,7 @@ impl NetPort {
             is_blocked: Default::default(),
             dropped: Default::default(),
             filter: None,
+            other_translation: None,
             addresses: None,
             announcer: None,
             tap: if let NetTarget::Tap(config) = target { Some(config.clone()) } else { None },
@@ -218,6 +221,12 @@ impl NetPort {
             self.addresses = Some(addresses.clone());
         }
         self.filter = Some(FrameFilter::new(addresses, rules));
+    }
+
+    /// Drops incoming frames that pretend to come from the cluster network, which the NIC reaches through `translation`.
+    /// The guest could not tell them from those of its resolver or of another workload.
+    pub fn reject_cluster_sources(&mut self, translation: Translation) {
+        self.other_translation = Some(translation);
     }
 
     /// Returns the guest's interface.
@@ -349,6 +358,7 @@ impl NetPort {
         let mut replies = Vec::new();
         let accept = |mut frame: Vec<u8>| match &self.addressing {
             Addressing::Translated(translation) if !translation.inbound(&mut frame, |reply| replies.push(reply)) => {}
+            _ if self.other_translation.as_ref().is_some_and(|other| other.has_cluster_source(&frame)) => {}
             _ => {
                 if let Some(filter) = &mut self.filter {
                     filter.handle_inbound(&frame);

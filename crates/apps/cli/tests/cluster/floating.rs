@@ -178,3 +178,30 @@ fn outbound_connection_is_reset_when_its_host_loses_power() {
     assert_eq!(web.receive().as_deref(), Some("lost"));
     web.check();
 }
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn floating_address_drops_packets_with_a_source_on_the_cluster_network() {
+    pollux_testing::require!(root, "ip");
+    let network = bridged_network("forged");
+    let cluster = Cluster::in_namespaces(&network, &["--bridge", "br0"]);
+    let args = format!("run -d --name vm --no-protect {FLOATING} -- tail -f /dev/null");
+    cluster.run_ok(0, &Vec::from_iter(args.split(' ')));
+    // The refused connection shows that the guest is reachable.
+    let script = r#"ip address add 10.0.2.99/32 dev lo
+        until (: < /dev/tcp/10.79.0.50/9) 2>&1 | grep -q refused; do sleep 0.1; done
+        device=$(ip route get 10.79.0.50 | grep -o 'dev [^ ]*')
+        for source in 10.0.2.99 10.0.2.99 10.79.0.4; do
+            ip route replace 10.79.0.50 $device src $source
+            echo > /dev/udp/10.79.0.50/9
+        done"#;
+    let mut command = Command::new("ip");
+    command.args(&network.exec_prefix(HUB)[1..]).args(["timeout", "60", "bash", "-ec", script]).env("LC_ALL", "C");
+    assert!(command.status().expect("run bash").success());
+    let refused = eventually("the guest has refused a datagram", || {
+        let counters = cluster.run_ok(0, &["exec", "vm", "tail", "/proc/net/snmp"]);
+        let values = counters.lines().rfind(|line| line.starts_with("Udp: "))?;
+        values.split(' ').nth(2)?.parse::<u32>().ok().filter(|count| *count > 0)
+    });
+    assert_eq!(refused, 1);
+}

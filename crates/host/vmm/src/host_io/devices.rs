@@ -66,17 +66,23 @@ pub(crate) fn attach_nets(
     );
     let has_offloads = spec.machine.kind() == MachineKind::Native;
     let mut nets: Vec<_> = spec.nets.iter().map(|net| (net, lease(net))).collect();
+    let mut cluster_translation = None;
     if let Some((slot, mac)) = nics.first().copied().filter(|_| spec.shares_interface()) {
         // The guest has the other entry's address. The first port that carries a frame gets it.
         let (cluster, cluster_lease) = nets.remove(usize::from(spec.nets[1].cluster));
         let leases =
             nets[0].1.as_mut().zip(cluster_lease).context("cannot attach to the cluster network without a daemon")?;
-        let addressing = Addressing::Translated(Translation::new(leases.0, &leases.1, mac));
+        let translation = Translation::new(leases.0, &leases.1, mac);
+        cluster_translation = Some(translation.clone());
+        let addressing = Addressing::Translated(translation);
         io.add_net(Nic { slot, mac, has_offloads }, &target(cluster, slot, host)?, addressing)?;
     }
     for ((slot, mac), (net, lease)) in nics.into_iter().zip(nets) {
         let addressing = lease.map_or(Addressing::ByNetwork, Addressing::Lease);
         let port = io.add_net(Nic { slot, mac, has_offloads }, &target(net, slot, host)?, addressing)?;
+        if let Some(translation) = cluster_translation.take() {
+            port.reject_cluster_sources(translation);
+        }
         if host.floating.as_ref().is_some_and(|floating| net.tap.as_ref() == Some(&floating.name)) {
             let host_dir = RunnerStore::get().host_dir().into();
             let source = AddressSource { host_dir, lists_interfaces: false, ports: Vec::new() };
