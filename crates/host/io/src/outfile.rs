@@ -111,10 +111,10 @@ pub fn create(path: &Path, content: Content) -> Result<File, OutFileError> {
     Ok(file)
 }
 
-/// Fails if `path` is a regular file that [`open`] would refuse. Creates and changes nothing.
+/// Fails if `path` is a regular file that must not be replaced. Creates and changes nothing.
 pub fn check(path: &Path, content: Content) -> Result<(), OutFileError> {
     if path.is_file() {
-        open(path, content)?;
+        lock_for_replacement(path, content)?;
     }
     Ok(())
 }
@@ -129,12 +129,20 @@ pub fn replace(
     if !path.exists() {
         return pollux_fs::replace_with(path, 0o600, write).map_err(io_error);
     }
-    let mut locked = open(path, content)?;
-    if !locked.metadata().map_err(io_error)?.is_file() {
-        return write(&mut locked).map_err(io_error);
+    if !path.is_file() {
+        return write(&mut open(path, content)?).map_err(io_error);
     }
+    let _locked = lock_for_replacement(path, content)?;
     // A symlink, such as `/dev/stdout`, must stay.
     pollux_fs::replace_with(&path.canonicalize().map_err(io_error)?, 0o600, write).map_err(io_error)
+}
+
+/// A rename needs no permission to write the old file.
+fn lock_for_replacement(path: &Path, content: Content) -> Result<File, OutFileError> {
+    // NFS grants an exclusive lock only to a writer; see flock(2).
+    let opened = OpenOptions::new().read(true).write(true).open(path).or_else(|_| File::open(path));
+    let file = opened.map_err(|source| OutFileError::Io { path: path.into(), source })?;
+    lock_and_check(file, path, content)
 }
 
 /// Truncates `file` if it is a regular file.
@@ -159,12 +167,16 @@ pub fn open(path: &Path, content: Content) -> Result<File, OutFileError> {
     if !file.metadata().map_err(io_error)?.is_file() {
         return Err(wrong_type("not a regular file"));
     }
+    lock_and_check(file, path, content)
+}
+
+fn lock_and_check(file: File, path: &Path, content: Content) -> Result<File, OutFileError> {
     // Ignore other errors: the file system may not support locks.
     if lock_with_retry(&file, FlockOperation::NonBlockingLockExclusive) == Err(rustix::io::Errno::WOULDBLOCK) {
         return Err(OutFileError::InUse { path: path.into() });
     }
     let mut header = [0; HEADER_BYTES];
-    let len = file.read_at(&mut header, 0).map_err(io_error)?;
+    let len = file.read_at(&mut header, 0).map_err(|source| OutFileError::Io { path: path.into(), source })?;
     if !content.matches(&header[..len]) {
         return Err(OutFileError::Content { path: path.into(), expected: content.name() });
     }
@@ -248,6 +260,16 @@ mod tests {
         assert!(replace(&link, Content::Text, |_| Err(io::ErrorKind::StorageFull.into())).is_err());
         assert_eq!(std::fs::read(&path).expect("read the file"), b"old");
         replace(&link, Content::Text, |file| file.write_all_at(b"new", 0)).expect("replace the file");
+        assert_eq!(std::fs::read(&path).expect("read the file"), b"new");
+    }
+
+    #[test]
+    fn read_only_file_is_replaced() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let path = directory.path().join("x");
+        pollux_fs::replace(&path, 0o400, b"old").expect("write the test file");
+        check(&path, Content::Text).expect("check the file");
+        replace(&path, Content::Text, |file| file.write_all_at(b"new", 0)).expect("replace the file");
         assert_eq!(std::fs::read(&path).expect("read the file"), b"new");
     }
 }
