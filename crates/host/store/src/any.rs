@@ -46,6 +46,13 @@ macro_rules! dispatch {
 }
 
 impl AnyStore {
+    /// Says that no workload waits for the requests of this clone, which then repeats them less often.
+    pub fn set_background(&mut self) {
+        if let Self::Etcd(store) = self {
+            store.set_background();
+        }
+    }
+
     /// How often a replica should call [`Arbiter::probe`] while that succeeds.
     #[must_use]
     pub fn probe_interval(&self) -> Duration {

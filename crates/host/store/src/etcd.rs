@@ -220,6 +220,10 @@ impl EtcdStore {
         Ok(())
     }
 
+    pub(crate) fn set_background(&mut self) {
+        self.gateway.is_background = true;
+    }
+
     fn with_gateway(url: &EtcdUrl, id: ArbiterId) -> Result<Self, EtcdError> {
         let gateway = Gateway::new(url).map_err(|source| EtcdError::Unreachable { url: url.clone(), source })?;
         Ok(Self { url: url.clone(), gateway, id, cluster_id: 0, kv: kv::ClientState::default() })

@@ -148,7 +148,12 @@ struct Member {
 
 /// A client for all members of one etcd cluster. Clones share their connections, and the choice of member.
 #[derive(Clone, Debug)]
-pub(super) struct Gateway(Arc<Members>);
+pub(super) struct Gateway {
+    shared: Arc<Members>,
+    /// No workload waits for the requests of this clone. All replicas make such requests, and repeating them would
+    /// keep a slow etcd overloaded.
+    pub(super) is_background: bool,
+}
 
 #[derive(Debug)]
 struct Members {
@@ -190,19 +195,20 @@ impl Gateway {
         let files = file_versions(url);
         let agent = new_agent(tls_config(url)?);
         let member = |endpoint: &String| Member { endpoint: endpoint.clone(), is_version_checked: false.into() };
-        Ok(Self(Arc::new(Members {
+        let members = Members {
             scheme: if url.ca.is_some() { "https" } else { "http" },
             members: url.endpoints.iter().map(member).collect(),
             preferred: 0.into(),
             url: url.clone(),
             connections: Mutex::new(Connections { agent, files }),
             token: Mutex::default(),
-        })))
+        };
+        Ok(Self { shared: Arc::new(members), is_background: false })
     }
 
     /// Makes the next request open a new connection. Requests in progress keep theirs.
     pub(super) fn close_connections(&self) {
-        let mut connections = self.0.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connections = self.shared.connections.lock().unwrap_or_else(PoisonError::into_inner);
         connections.agent = new_agent(connections.agent.config().tls_config().clone());
     }
 
@@ -232,24 +238,27 @@ impl Gateway {
     ) -> Result<Reply<T>, GatewayError> {
         let body = Arc::<str>::from(body_json.to_string());
         let (sender, responses) = channel();
-        let count = self.0.members.len();
-        let first = self.0.preferred.load(Ordering::Relaxed);
+        let count = self.shared.members.len();
+        let first = self.shared.preferred.load(Ordering::Relaxed);
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let mut failures = vec![None; count];
         let mut attempts = 0;
         while Instant::now() < deadline && failures.iter().any(Option::is_none) {
             let index = (first + attempts) % count;
-            let members = self.0.clone();
+            let members = self.shared.clone();
             let body = body.clone();
             let sender = sender.clone();
             let attempt = move || sender.send((index, members.call(index, path, &body, RESPONSE_TIMEOUT)));
             let spawned = std::thread::Builder::new().name("etcd".into()).spawn(attempt);
             spawned.map_err(|error| GatewayError::NoResponse(error.to_string()))?;
             attempts += 1;
-            let delay = match attempts < count {
-                true if is_repeatable => READ_HEDGE_DELAY,
-                false if count == 1 => RESPONSE_TIMEOUT,
-                _ => RETRY_INTERVAL,
+            let delay = if count == 1 || self.is_background {
+                // Each member gets the request once.
+                RESPONSE_TIMEOUT / count as u32
+            } else if is_repeatable && attempts < count {
+                READ_HEDGE_DELAY
+            } else {
+                RETRY_INTERVAL
             };
             let next_at = deadline.min(Instant::now() + delay);
             while let Ok((index, result)) = responses.recv_timeout(next_at.saturating_duration_since(Instant::now())) {
@@ -257,7 +266,7 @@ impl Gateway {
                     |body: Vec<u8>| serde_json::from_slice(&body).map_err(|error| format!("invalid response: {error}"));
                 match result.and_then(parse) {
                     Ok(response) => {
-                        self.0.preferred.store(index, Ordering::Relaxed);
+                        self.shared.preferred.store(index, Ordering::Relaxed);
                         return Ok(Reply { response, maybe_applied: attempts > 1 });
                     }
                     Err(reason) => failures[index] = Some(reason),
@@ -270,24 +279,27 @@ impl Gateway {
         let describe = |(member, failure): (&Member, Option<String>)| {
             format!("{}: {}", member.endpoint, failure.as_deref().unwrap_or("timed out"))
         };
-        Err(GatewayError::NoResponse(self.0.members.iter().zip(failures).map(describe).collect::<Vec<_>>().join("; ")))
+        Err(GatewayError::NoResponse(
+            self.shared.members.iter().zip(failures).map(describe).collect::<Vec<_>>().join("; "),
+        ))
     }
 
     /// Asks all members for their status in parallel. Returns each endpoint, and its status if it responds.
     pub(super) fn statuses(&self) -> Vec<(String, Option<MemberStatus>)> {
-        let status =
-            |index| serde_json::from_slice(&self.0.call(index, "maintenance/status", "{}", STATUS_TIMEOUT).ok()?).ok();
+        let status = |index| {
+            serde_json::from_slice(&self.shared.call(index, "maintenance/status", "{}", STATUS_TIMEOUT).ok()?).ok()
+        };
         std::thread::scope(|scope| {
             let spawn = |index| std::thread::Builder::new().spawn_scoped(scope, move || status(index)).ok();
-            let threads: Vec<_> = (0..self.0.members.len()).map(spawn).collect();
+            let threads: Vec<_> = (0..self.shared.members.len()).map(spawn).collect();
             let statuses = threads.into_iter().map(|thread| thread?.join().ok()?);
-            self.0.members.iter().map(|member| member.endpoint.clone()).zip(statuses).collect()
+            self.shared.members.iter().map(|member| member.endpoint.clone()).zip(statuses).collect()
         })
     }
 
     /// Reads the quota of the member at `index` from its metrics, which every version of etcd serves.
     pub(super) fn quota_bytes(&self, index: usize) -> Option<u64> {
-        let metrics = self.0.get(index, "metrics", STATUS_TIMEOUT).ok()?;
+        let metrics = self.shared.get(index, "metrics", STATUS_TIMEOUT).ok()?;
         let metrics = String::from_utf8(metrics).ok()?;
         let value = metrics.lines().find_map(|line| line.strip_prefix("etcd_server_quota_backend_bytes "))?;
         value.parse::<f64>().ok().map(|bytes| bytes as u64)
@@ -313,13 +325,14 @@ impl Gateway {
             #[serde(default)]
             canceled: bool,
         }
-        let index = self.0.preferred.load(Ordering::Relaxed);
+        let index = self.shared.preferred.load(Ordering::Relaxed);
         let timeout = timeout.clamp(Duration::from_millis(1), WATCH_TIMEOUT);
-        let failed = |reason: &str| GatewayError::NoResponse(format!("{}: {reason}", self.0.members[index].endpoint));
+        let failed =
+            |reason: &str| GatewayError::NoResponse(format!("{}: {reason}", self.shared.members[index].endpoint));
         let create = json!({ "key": encode_bytes(key), "range_end": encode_bytes(end), "start_revision": (last_revision + 1).to_string() });
         let deadline = Instant::now() + timeout;
         let response =
-            match self.0.request(index, "watch", timeout).send(json!({ "create_request": create }).to_string()) {
+            match self.shared.request(index, "watch", timeout).send(json!({ "create_request": create }).to_string()) {
                 Ok(response) => response,
                 Err(ureq::Error::Timeout(_)) if Instant::now() >= deadline => return Ok(last_revision),
                 Err(error) => return Err(failed(&error.to_string())),

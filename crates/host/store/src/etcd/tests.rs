@@ -331,3 +331,19 @@ fn missing_or_replaced_store_id_is_reported() {
     EtcdStore::init(&url).expect("initialize the store");
     assert!(matches!(store.claim(&claim(1, "a", None)), Err(EtcdError::IdMismatch { .. })));
 }
+
+#[test]
+fn background_request_goes_to_each_slow_member_at_most_once() {
+    let members = [(); 3].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let endpoints = members.each_ref().map(|member| member.local_addr().unwrap().to_string());
+    let url = format!("{}/pollux", endpoints.join(",")).parse().unwrap();
+    let mut store = EtcdStore::with_gateway(&url, ArbiterId::default()).unwrap();
+    store.set_background();
+    store.probe("vm").expect_err("no member responds");
+    let mut requests = 0;
+    for member in &members {
+        member.set_nonblocking(true).unwrap();
+        requests += member.incoming().map_while(Result::ok).count();
+    }
+    assert!((1..=members.len()).contains(&requests), "{requests}");
+}

@@ -6,7 +6,8 @@
 //!
 //! A probe also deletes the workload's old claims. Every replica does that, because a primary may not live for long.
 //!
-//! Invariant: a probe never delays a claim, which has its own thread.
+//! Invariant: a probe never delays a claim, which has its own thread. A store that times out gets hardly more requests
+//! than a healthy one, or the probes of many replicas would keep it from recovering.
 
 use crate::election::arbiter::Claimant;
 use pollux_api::{Role, StoreFault};
@@ -17,7 +18,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How often a replica probes the store while that fails.
+/// The shortest pause after a failed probe. The pause is as long as the probe has taken.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the thread checks whether a starting replica has its role.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -48,6 +49,7 @@ impl StoreProbe {
     ) -> io::Result<Self> {
         let handle = Self { store, claimant, result: Arc::default() };
         let mut probe = handle.clone();
+        probe.store.set_background();
         std::thread::Builder::new().name("store-probe".into()).spawn(move || {
             let mut removed_in = Generation(0);
             while Arc::strong_count(&probe.result) > 1 {
@@ -68,7 +70,8 @@ impl StoreProbe {
 
     /// Probes, and records the result. Returns the pause before the next probe.
     fn run_once(&mut self, generation: Generation) -> Duration {
-        self.result().running_since = Some(Instant::now());
+        let started_at = Instant::now();
+        self.result().running_since = Some(started_at);
         // A claim is repeated after an error, so one error does not prevent a failover.
         let fault = self.probe(generation).or_else(|_| self.probe(generation)).err();
         let mut result = self.result();
@@ -81,7 +84,8 @@ impl StoreProbe {
             }
             result.fault = fault;
         }
-        if result.fault.is_some() { RETRY_INTERVAL } else { self.store.probe_interval() }
+        let interval = self.store.probe_interval();
+        if result.fault.is_some() { started_at.elapsed().clamp(RETRY_INTERVAL, interval) } else { interval }
     }
 
     fn probe(&mut self, generation: Generation) -> Result<(), StoreFault> {
