@@ -47,6 +47,18 @@ fn normalize(extents: &mut Vec<Range<u64>>) {
     });
 }
 
+/// Returns what two normalized lists have in common.
+fn intersect(extents: &[Range<u64>], others: &[Range<u64>]) -> Vec<Range<u64>> {
+    let mut common = Vec::new();
+    for extent in extents {
+        let first = others.partition_point(|other| other.end <= extent.start);
+        for other in others[first..].iter().take_while(|other| other.start < extent.end) {
+            common.push(extent.start.max(other.start)..extent.end.min(other.end));
+        }
+    }
+    common
+}
+
 /// The content of a checkpoint: a receiver clears some extents, and then writes the pages of others.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
@@ -200,7 +212,8 @@ impl ChangeTracker {
         // A worker may name any extents, and reading them must not take longer than reading the file.
         if changes.page_bytes() > rustix::fs::fstat(file)?.st_blocks as u64 * 512 + MAX_HOLE_BYTES {
             let named = std::mem::take(&mut changes.pages);
-            changes.pages = named.iter().flat_map(|extent| data_ranges(file, extent.clone())).collect();
+            // A search for each extent would take quadratic time, because `SEEK_HOLE` scans beyond its end.
+            changes.pages = intersect(&named, &data_ranges(file, STATE));
             changes.cleared.extend(named);
             changes.normalize();
         }
@@ -296,5 +309,10 @@ mod tests {
         tracker.collect(&file).expect("read the log");
         let changes = tracker.take_changes(&file, false).expect("list the changes");
         assert_eq!((changes.cleared.first(), changes.page_bytes()), (Some(&STATE), PAGE));
+    }
+
+    #[test]
+    fn intersection_has_no_empty_extent() {
+        assert_eq!(intersect(&[0..2, 3..4, 5..12, 14..15], &[2..6, 8..9, 11..14]), [3..4, 5..6, 8..9, 11..12]);
     }
 }
