@@ -128,7 +128,7 @@ pub fn check_eligible(
 /// Returns whether `host` may have the workload `name` with this many disks. It may always keep what it has.
 #[must_use]
 pub fn has_report_space(view: &ClusterView, host: &HostName, name: &WorkloadName, disks: usize) -> bool {
-    let mut entries = 1 + disks;
+    let mut entries = 1 + disks + view.load(host).unreported_entries as usize;
     for other in view.reports.get(host).iter().flat_map(|report| report.replicas.keys()) {
         let other_disks = view.workloads.get(other).map_or(0, |workload| workload.requirements.disks);
         if other != name {

@@ -74,6 +74,8 @@ pub(crate) struct HostLoad {
     pub(crate) memory_bytes: u64,
     pub(crate) replicas: u64,
     pub(crate) primaries: u64,
+    /// The workloads that its report does not have yet, plus their disks.
+    pub(crate) unreported_entries: u64,
     pub(crate) outgoing_clones: u64,
     pub(crate) incoming_clones: u64,
 }
@@ -124,6 +126,9 @@ impl ClusterView {
             let load = loads.entry(host.clone()).or_default();
             load.memory_bytes = apply(load.memory_bytes, workload.requirements.memory_bytes);
             load.replicas = apply(load.replicas, 1);
+            if self.last_report(host, &workload.name).is_none() {
+                load.unreported_entries = apply(load.unreported_entries, 1 + workload.requirements.disks as u64);
+            }
         }
         let primary_host = self.primary_host(&workload.name);
         if workload.desired == DesiredState::Running {

@@ -296,11 +296,8 @@ impl<S: Store> Handler<S> {
         let name = records::name(&spec.name)?;
         let old = snapshot.records.workload(&name).filter(|old| old.state.desired != DesiredState::Deleted);
         sizes::check_record(spec)?;
-        for host in snapshot.view.hosts.keys() {
-            let is_first_host = old.is_none() && *host == self.config.name;
-            if is_first_host || snapshot.view.last_report(host, &name).is_some() {
-                sizes::check_report(&snapshot.view, host, spec)?;
-            }
+        if old.is_none() {
+            sizes::check_report(&snapshot.view, &self.config.name, spec)?;
         }
         crate::network::check_health_path(&self.config, spec)?;
         spec.protection.prefer.iter().try_for_each(|host| require_known_host(&snapshot.view, &HostName(host.clone())))

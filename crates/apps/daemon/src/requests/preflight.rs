@@ -5,7 +5,7 @@ use crate::host::space::{SPACE_HINT, promised_bytes, volume_image_bytes};
 use crate::requests::handler::{Handler, find_record};
 use crate::store::records::{self, Store, WorkloadRecord};
 use crate::store::volume_record::AttachedVolume;
-use crate::store::volumes;
+use crate::store::{sizes, volumes};
 use pollux_api::spec::{MachineKind, Protocol};
 use pollux_api::{ByteSize, Error, ErrorCode};
 use pollux_cluster::{ClusterView, HostName};
@@ -55,6 +55,9 @@ impl<S: Store> Handler<S> {
         gained_bytes: u64,
     ) -> Result<(), Error> {
         check_memory(view, old, new)?;
+        for (host, _) in view.last_reports(&old.state.name) {
+            sizes::check_report(view, host, &new.spec)?;
+        }
         self.check_ports(old, new)?;
         let known = old.all_digests();
         let added = new.digests.keys().filter(|file| !known.contains_key(file)).map(|file| new.image_bytes(file));

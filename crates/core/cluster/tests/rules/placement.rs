@@ -175,3 +175,15 @@ fn two_backups_survive_two_hosts_and_are_restored() {
     assert!(cluster.run_until(SHORT_TIMEOUT, has_backups(1)));
     assert_eq!(cluster.histories[&workload_name("vm")].cold_starts, 1);
 }
+
+#[test]
+fn backup_counts_towards_its_hosts_report_before_it_is_reported() {
+    let cluster = protected_cluster();
+    let backup = cluster.backup_host("vm").expect("find the backup");
+    let mut view = cluster.store.view.clone();
+    view.reports.get_mut(&backup).expect("find the report").replicas.clear();
+    view.index();
+    let free = MAX_REPORT_ENTRIES - 1 - cluster.workload("vm").requirements.disks;
+    assert!(has_report_space(&view, &backup, &workload_name("new"), free - 1));
+    assert!(!has_report_space(&view, &backup, &workload_name("new"), free));
+}
