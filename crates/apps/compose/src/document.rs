@@ -8,7 +8,7 @@ use crate::yaml::{Findings, Invalid, Node, Parsed};
 use crate::{groups, mounts, service};
 use pollux_api::{Error, ErrorCode};
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 /// The names of a Compose file, in the order of preference.
 pub const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
@@ -75,6 +75,19 @@ fn find_files(directory: &Path) -> Result<Vec<PathBuf>, Error> {
     Ok([file].into_iter().chain(override_file).collect())
 }
 
+/// Removes `.` and `..` from an absolute path. Like Docker, it does not look at symlinks.
+fn normalize(path: &Path) -> PathBuf {
+    let mut normal = PathBuf::new();
+    for component in path.components() {
+        if component == Component::ParentDir {
+            normal.pop();
+        } else {
+            normal.push(component);
+        }
+    }
+    normal
+}
+
 impl Sources {
     fn variables(&self, directory: &Path) -> Result<Variables, Error> {
         let mut files = Vec::from_iter(self.env_files.iter().map(|file| self.working_directory.join(file)));
@@ -82,6 +95,17 @@ impl Sources {
             files = default_env_files(directory);
         }
         read_variables(&files, &self.environment).map_err(|error| refusal(vec![error]))
+    }
+
+    /// If the variables of `start` have chosen the files, they override those of the project's `directory`.
+    fn project_variables(&self, start: &Path, directory: &Path) -> Result<Variables, Error> {
+        if self.files.is_empty() && self.env_files.is_empty() {
+            let first = self.variables(start)?;
+            if first.get("COMPOSE_FILE").is_some() {
+                return read_variables(&default_env_files(directory), &first).map_err(|error| refusal(vec![error]));
+            }
+        }
+        self.variables(directory)
     }
 
     fn absolute_files(&self, directory: &Path) -> Result<Vec<PathBuf>, Error> {
@@ -99,7 +123,6 @@ impl Sources {
 
     fn project_name(&self, top: &Node, directory: &Path) -> Parsed<String> {
         let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c);
-        let directory = directory.canonicalize().ok().filter(|_| directory.ends_with("..")).unwrap_or(directory.into());
         let directory = directory.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
         let chosen = self.project_name.as_deref().or(top.origin.variables.get("COMPOSE_PROJECT_NAME"));
         let name = match (chosen.filter(|name| !name.is_empty()), top.get("name")) {
@@ -124,9 +147,10 @@ impl Document {
     /// Like [`Self::load`]. `read` returns the text of each Compose file.
     pub fn load_with(sources: &Sources, read: &dyn Fn(&Path) -> std::io::Result<String>) -> Result<Self, Error> {
         let chosen = sources.project_directory.as_ref().map(|directory| sources.working_directory.join(directory));
-        let files = sources.absolute_files(chosen.as_ref().unwrap_or(&sources.working_directory))?;
-        let directory = PathBuf::from_iter(chosen.unwrap_or_else(|| files[0].with_file_name("")).components());
-        let mut variables = sources.variables(&directory)?;
+        let start = chosen.as_ref().unwrap_or(&sources.working_directory);
+        let files = sources.absolute_files(start)?;
+        let directory = normalize(&chosen.clone().unwrap_or_else(|| files[0].with_file_name("")));
+        let mut variables = sources.project_variables(start, &directory)?;
         let load = |variables: &Variables| {
             let mut findings = Findings::default();
             let top = Loader { findings: &mut findings, read, file_count: 0 }.load(&files, &directory, variables, 0);
@@ -173,12 +197,14 @@ impl Document {
             }
         }
         let volumes = mounts::project_volumes(scope, &mut findings);
+        let unscaled = drafts.iter().filter(|draft| draft.replicas == 0);
+        let services_without_replicas = unscaled.map(|draft| draft.name().into()).collect();
         let workloads = groups::assemble(scope, drafts, &mut findings);
         if !findings.errors.is_empty() {
             return Err(refusal(findings.errors));
         }
         let inactive_services = inactive.into_iter().collect();
         let unset_variables = findings.unset.into_iter().collect();
-        Ok(Project { name, workloads, volumes, inactive_services, unset_variables })
+        Ok(Project { name, workloads, volumes, inactive_services, services_without_replicas, unset_variables })
     }
 }

@@ -4,7 +4,7 @@
 //! workload. So does a service that depends on one of them and that another of them depends on.
 
 use crate::draft::{Draft, NetworkMode, Reference, Scope};
-use crate::project::{Dependency, PROJECT_LABEL, SERVICE_LABEL, Workload};
+use crate::project::{Dependency, PROJECT_LABEL, SERVICE_LABEL, Workload, shared_volume_name};
 use crate::settings;
 use crate::yaml::{Findings, Invalid, Node, Parsed};
 use pollux_api::spec::{
@@ -155,12 +155,13 @@ impl Services<'_> {
     fn inherit_mounts(&mut self, index: usize) {
         for (reference, is_read_only) in self.drafts[index].volumes_from.clone() {
             let Ok(other) = self.find(&reference) else { continue };
-            let prefix = format!("{}_{}", self.scope.project, reference.service);
+            let owner = self.drafts[other].name().to_owned();
             let mut inherited = Vec::new();
             for request in &mut self.drafts[other].mounts {
                 // Only a name says that two mounts have the same volume.
                 if request.source == MountSource::Anonymous {
-                    request.source = MountSource::Named(host_volume_name(&prefix, Path::new(&request.mount.target)));
+                    request.source =
+                        MountSource::Named(shared_volume_name(self.scope.project, &owner, &request.mount.target));
                 }
                 if !matches!(request.source, MountSource::Tmpfs(_)) {
                     inherited.push(request.clone());

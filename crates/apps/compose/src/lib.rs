@@ -26,6 +26,6 @@ mod yaml;
 pub use document::{Document, FILE_NAMES, Sources};
 pub use project::{
     Build, Dependency, GeneratedFile, PROJECT_LABEL, Project, ProjectVolume, PullPolicy, SERVICE_LABEL, Service,
-    Workload,
+    Workload, shared_volume_name,
 };
 pub use variables::{Variables, parse_env_file, read_text};

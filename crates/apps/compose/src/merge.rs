@@ -51,7 +51,7 @@ fn to_long_form(key: &str, node: Node) -> Node {
 fn merge_at(key: &str, base: Node, other: Node, has_names: bool) -> Node {
     let has_other_driver = key == "logging"
         && base.get("driver").zip(other.get("driver")).is_some_and(|(old, new)| old.to_json() != new.to_json());
-    if other.tag != Tag::Merge || has_other_driver {
+    if other.tag != Tag::Merge || base.tag == Tag::Reset || has_other_driver {
         return other;
     }
     let base = to_long_form(key, base);

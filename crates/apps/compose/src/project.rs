@@ -1,10 +1,10 @@
 //! The result of a conversion.
 
-use pollux_api::spec::Condition;
+use pollux_api::spec::{Condition, host_volume_name};
 use pollux_api::{ByteSize, Spec, VolumeSettings};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The label that says which project a workload or a volume belongs to.
 pub const PROJECT_LABEL: &str = "pollux.compose.project";
@@ -21,6 +21,8 @@ pub struct Project {
     pub volumes: Vec<ProjectVolume>,
     /// The services that the files define and whose profiles are not active.
     pub inactive_services: Vec<String>,
+    /// The services with `scale: 0`.
+    pub services_without_replicas: Vec<String>,
     /// The variables that are used without a default, and are not set.
     pub unset_variables: Vec<String>,
 }
@@ -106,7 +108,20 @@ pub struct ProjectVolume {
     pub is_external: bool,
 }
 
+/// Returns the name that the anonymous volume of `service` at `target` gets if `volumes_from` shares it.
+#[must_use]
+pub fn shared_volume_name(project: &str, service: &str, target: &str) -> String {
+    host_volume_name(&format!("{project}_{service}"), Path::new(target))
+}
+
 impl Project {
+    /// The names of all services in the files. Empty if only the project's name is known.
+    #[must_use]
+    pub fn defined_services(&self) -> Vec<&str> {
+        let active = self.workloads.iter().flat_map(|workload| &workload.services).map(|service| &service.name);
+        active.chain(&self.inactive_services).chain(&self.services_without_replicas).map(String::as_str).collect()
+    }
+
     /// Returns the workloads that run `service`: one, unless the service has several replicas.
     pub fn workloads_of<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a Workload> {
         self.workloads.iter().filter(move |workload| workload.services.iter().any(|own| own.name == service))

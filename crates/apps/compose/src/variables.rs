@@ -12,6 +12,10 @@ const MAX_DEPTH: usize = 16;
 /// The longest result of an interpolation, in bytes. Variables that refer to each other can double it with each line.
 const MAX_VALUE_BYTES: usize = 1 << 20;
 
+/// The same for all values of an environment file, and for what variables add to a project's files.
+pub(crate) const MAX_TOTAL_BYTES: usize = 4 << 20;
+pub(crate) const TOTAL_TOO_LARGE: &str = "the variables expand to more than 4 MiB in all";
+
 /// Variables by name.
 #[derive(Clone, Debug, Default)]
 pub struct Variables(pub BTreeMap<String, String>);
@@ -127,6 +131,7 @@ fn split_quoted(text: &str, quote: char) -> Option<(String, &str)> {
 pub fn parse_env_file(text: &str, outer: &Variables) -> Result<Variables, (usize, String)> {
     let mut defined = Variables::default();
     let mut visible = outer.clone();
+    let mut total_bytes = 0;
     let mut rest = text.trim_start_matches('\u{feff}');
     loop {
         rest = rest.trim_start();
@@ -168,6 +173,10 @@ pub fn parse_env_file(text: &str, outer: &Variables) -> Result<Variables, (usize
             }
         };
         if let Some(value) = value {
+            total_bytes += value.len();
+            if total_bytes > MAX_TOTAL_BYTES {
+                return Err(error(TOTAL_TOO_LARGE));
+            }
             visible.0.extend(outer.get(name).is_none().then(|| (name.into(), value.clone())));
             defined.0.insert(name.into(), value);
         }

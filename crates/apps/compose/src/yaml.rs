@@ -1,6 +1,6 @@
 //! A YAML document as a tree whose nodes know their file, their key and their line, so that every error can name them.
 
-use crate::variables::Variables;
+use crate::variables::{MAX_TOTAL_BYTES, TOTAL_TOO_LARGE, Variables};
 use pollux_api::ByteSize;
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::Value as Json;
@@ -32,6 +32,8 @@ pub(crate) struct Findings {
     pub(crate) errors: Vec<Invalid>,
     /// The variables that are used without a default, and are not set.
     pub(crate) unset: BTreeSet<String>,
+    /// How much longer the variables have made the files.
+    interpolated_bytes: usize,
 }
 
 impl Findings {
@@ -173,8 +175,16 @@ impl Node {
     fn finish(&mut self, findings: &mut Findings) {
         let mut children = Vec::new();
         match &mut self.value {
+            Value::Scalar(_) if findings.interpolated_bytes > MAX_TOTAL_BYTES => {}
             Value::Scalar(Json::String(text)) => match self.origin.variables.interpolate(text, &mut findings.unset) {
-                Ok(interpolated) => *text = interpolated,
+                Ok(interpolated) => {
+                    findings.interpolated_bytes += interpolated.len().saturating_sub(text.len());
+                    *text = interpolated;
+                    if findings.interpolated_bytes > MAX_TOTAL_BYTES {
+                        findings.errors.push(self.invalid(TOTAL_TOO_LARGE, "move long values to files"));
+                        return;
+                    }
+                }
                 Err(cause) => {
                     let hint = "set the variable, for example in .env; write $$ for a dollar sign";
                     findings.errors.push(self.invalid(cause, hint));

@@ -233,3 +233,58 @@ fn invalid_file_is_refused_with_the_line_and_the_key() {
         assert!(error.code == ErrorCode::InvalidSpec && error.message.contains(expected), "{expected}: {error}");
     }
 }
+
+#[test]
+fn later_file_sets_a_key_again_that_was_reset() {
+    let first = "services: { a: { image: i, volumes: [/old] } }";
+    let reset = "services: { a: { volumes: !reset [] } }";
+    let project = parse_files(&[first, reset, "services: { a: { volumes: [/new] } }"], 3).unwrap();
+    let [volume] = &native(&project.workloads[0]).volumes[..] else { panic!("{project:?}") };
+    assert_eq!(volume.all_mounts()[0].target, "/new");
+}
+
+/// Writes `files` to a new directory, which has the subdirectory `deploy`.
+fn directory_with(files: &[(&str, &str)]) -> tempfile::TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::create_dir(directory.path().join("deploy")).unwrap();
+    for (name, text) in files {
+        std::fs::write(directory.path().join(name), text).unwrap();
+    }
+    directory
+}
+
+fn load_in(directory: &Path, files: &[&str]) -> Result<Project, Error> {
+    let files = files.iter().map(Into::into).collect();
+    Document::load(&Sources { working_directory: directory.into(), files, ..Sources::default() })?.convert(&[])
+}
+
+#[test]
+fn variables_that_choose_the_file_override_those_beside_it() {
+    let directory = directory_with(&[
+        (".env", "COMPOSE_FILE=deploy/c.yaml\nCOMPOSE_PROJECT_NAME=staging\nA=first"),
+        ("deploy/.env", "A=second\nB=second"),
+        ("deploy/c.yaml", "services: { a: { image: i, command: $A $B } }"),
+    ]);
+    let project = load_in(directory.path(), &[]).unwrap();
+    assert_eq!(project.name, "staging");
+    assert_eq!(native(&project.workloads[0]).command, ["first", "second"]);
+}
+
+#[test]
+fn volumes_do_not_depend_on_the_path_to_the_file() {
+    let directory = directory_with(&[("compose.yaml", "services: { a: { image: i, volumes: ['./data:/data'] } }")]);
+    let from_below = load_in(&directory.path().join("deploy"), &["../compose.yaml"]).unwrap();
+    assert_eq!(from_below.workloads[0].spec, load_in(directory.path(), &[]).unwrap().workloads[0].spec);
+}
+
+#[test]
+fn variables_cannot_expand_without_limit() {
+    let variable = format!("A={}\n", "x".repeat(100_000));
+    for (in_variables, in_file) in [(50, 0), (0, 50)] {
+        let variables = variable.clone() + &"B=$A\n".repeat(in_variables);
+        let file = format!("services: {{ a: {{ image: i }} }}\nx-a: [{}]", "$A, ".repeat(in_file));
+        let directory = directory_with(&[(".env", &variables), ("compose.yaml", &file)]);
+        let error = load_in(directory.path(), &[]).unwrap_err();
+        assert!(error.message.contains("4 MiB in all"), "{error}");
+    }
+}

@@ -11,7 +11,7 @@ use pollux_api::{
     ContainerAction, ContainerState, ContainerStatus, DesiredState, Error, ErrorCode, ExitReason, Health, Interval,
     ReplicaRequest, State, WorkloadClient, WorkloadInfo,
 };
-use pollux_compose::{PROJECT_LABEL, Project, SERVICE_LABEL, Workload};
+use pollux_compose::{PROJECT_LABEL, Project, SERVICE_LABEL, Workload, shared_volume_name};
 use std::time::{Duration, Instant};
 
 /// How often a dependency is checked.
@@ -57,10 +57,8 @@ pub fn keep_names(project: &mut Project, global: &GlobalArgs) -> Result<()> {
 
 /// Whether the files have none of the workload's services. If the files could not be read, no workload is an orphan.
 pub fn is_orphan(project: &Project, info: &WorkloadInfo) -> bool {
-    let is_defined = |name: &str| {
-        project.workloads_of(name).next().is_some() || project.inactive_services.iter().any(|own| own == name)
-    };
-    !project.workloads.is_empty() && !services_of(info).into_iter().any(is_defined)
+    let defined = project.defined_services();
+    !defined.is_empty() && !services_of(info).iter().any(|name| defined.contains(name))
 }
 
 /// Some or all services of one workload.
@@ -326,6 +324,16 @@ pub struct DownArgs {
     pub services: Vec<String>,
 }
 
+/// Whether `name` is an anonymous volume of one of the workload's services, which `volumes_from` has shared.
+fn has_shared_volume(project: &Project, info: &WorkloadInfo, name: &str) -> bool {
+    for mount in info.spec.machine.volumes().iter().flat_map(|volume| volume.all_mounts()) {
+        if services_of(info).iter().any(|service| shared_volume_name(&project.name, service, &mount.target) == name) {
+            return true;
+        }
+    }
+    false
+}
+
 /// `pollux compose down`.
 pub fn down(project: &Project, args: &DownArgs, global: &GlobalArgs) -> Result<()> {
     let mut workloads = Vec::new();
@@ -357,10 +365,13 @@ pub fn down(project: &Project, args: &DownArgs, global: &GlobalArgs) -> Result<(
     }
     volumes.retain(|volume| {
         let is_removed = |user: &String| workloads.iter().any(|info| info.name == *user);
-        let is_external = project.volumes.iter().any(|own| own.is_external && own.settings.name == volume.name);
-        let is_own = volume.labels.get(PROJECT_LABEL) == Some(&project.name) && !is_external;
+        // Another directory may have a project with the same name. Without files, only the label is known.
+        let is_declared = project.defined_services().is_empty()
+            || project.volumes.iter().any(|own| !own.is_external && own.settings.name == volume.name);
+        let is_own = volume.labels.get(PROJECT_LABEL) == Some(&project.name) && is_declared;
+        let is_shared = workloads.iter().any(|info| has_shared_volume(project, info, &volume.name));
         match &volume.workload {
-            Some(user) => is_removed(user) && (is_own || volume.is_anonymous),
+            Some(user) => is_removed(user) && (is_own || volume.is_anonymous || is_shared),
             None => is_own && args.services.is_empty(),
         }
     });

@@ -11,12 +11,12 @@ use crate::global::GlobalArgs;
 use crate::host_files::{Packing, check_writable_paths};
 use crate::output::sanitize;
 use crate::{upload, wait};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::spec::{Condition, Machine, VolumeMount};
 use pollux_api::{DaemonClient, DesiredState, Error, ErrorCode, Spec, VolumeInfo, VolumeSettings, WorkloadInfo};
-use pollux_compose::{PROJECT_LABEL, Project, Workload};
-use std::collections::BTreeSet;
+use pollux_compose::{PROJECT_LABEL, Project, Workload, shared_volume_name};
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Args, Debug)]
 pub struct UpArgs {
@@ -109,6 +109,7 @@ fn check_health_conditions(workloads: &[Workload]) -> Result<(), Error> {
 
 /// Returns the anonymous volume that `service` has at `target` in one of the `existing` workloads.
 fn find_anonymous_volume<'a>(
+    project: &str,
     existing: &[WorkloadInfo],
     volumes: &'a [VolumeInfo],
     service: &str,
@@ -118,11 +119,17 @@ fn find_anonymous_volume<'a>(
     let is_same =
         |mount: &VolumeMount| mount.target == target && mount.container.as_ref().is_none_or(|own| own == service);
     let used = info.spec.machine.volumes().iter().find(|volume| volume.all_mounts().iter().any(is_same))?;
-    volumes.iter().find(|volume| volume.is_anonymous && used.name.as_ref() == Some(&volume.name))
+    let volume = volumes.iter().find(|volume| used.name.as_ref() == Some(&volume.name))?;
+    (volume.is_anonymous || volume.name == shared_volume_name(project, service, target)).then_some(volume)
 }
 
 /// Makes each service of `workload` keep its anonymous volumes, even if it has run in another workload.
-fn inherit_anonymous_volumes(workload: &mut Workload, existing: &[WorkloadInfo], volumes: &[VolumeInfo]) {
+fn inherit_anonymous_volumes(
+    project: &str,
+    workload: &mut Workload,
+    existing: &[WorkloadInfo],
+    volumes: &[VolumeInfo],
+) {
     // Each replica of a service has its own volumes.
     let (mut candidates, others): (Vec<_>, Vec<_>) =
         existing.iter().cloned().partition(|info| info.name == workload.spec.name);
@@ -130,12 +137,65 @@ fn inherit_anonymous_volumes(workload: &mut Workload, existing: &[WorkloadInfo],
         |info: &WorkloadInfo| existing.iter().filter(|other| services_of(other) == services_of(info)).count() > 1;
     candidates.extend(others.into_iter().filter(|info| !workload.is_replica && !is_replicated(info)));
     let Machine::Native(native) = &mut workload.spec.machine else { return };
-    for volume in native.volumes.iter_mut().filter(|volume| volume.name.is_none()) {
-        let Some(mount) = volume.all_mounts().pop() else { continue };
-        let service = mount.container.as_ref().unwrap_or(&workload.services[0].name);
-        volume.name =
-            find_anonymous_volume(&candidates, volumes, service, &mount.target).map(|found| found.name.clone());
+    for volume in &mut native.volumes {
+        for mount in volume.all_mounts() {
+            let service = mount.container.as_ref().unwrap_or(&workload.services[0].name);
+            let shared_name = shared_volume_name(project, service, &mount.target);
+            if volume.name.as_ref().is_none_or(|name| *name == shared_name)
+                && let Some(found) = find_anonymous_volume(project, &candidates, volumes, service, &mount.target)
+            {
+                volume.name = Some(found.name.clone());
+            }
+        }
     }
+}
+
+/// Fails if two workloads have inherited one volume, which `volumes_from` has shared between them.
+fn check_inherited_volumes(workloads: &[Workload]) -> Result<(), Error> {
+    let mut users = BTreeMap::new();
+    for Workload { spec, .. } in workloads {
+        for volume in volume_names(spec) {
+            if let Some(other) = users.insert(volume, &spec.name) {
+                let message = format!("cannot give the volume {volume} to both {other} and {}", spec.name);
+                let hint = "give the service that does not need its files a named volume at that path";
+                return Err(Error::new(ErrorCode::InvalidSpec, message).hint(hint));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a workload outside the project has the name of one of `workloads`.
+fn check_names(project: &Project, workloads: &[Workload], existing: &[WorkloadInfo]) -> Result<(), Error> {
+    for info in existing.iter().filter(|info| info.desired != DesiredState::Deleted) {
+        if info.spec.labels.get(PROJECT_LABEL) != Some(&project.name)
+            && let Some(workload) = workloads.iter().find(|workload| workload.spec.name == info.name)
+        {
+            let message = format!("{}: the workload {} is not part of this project", context(workload), info.name);
+            let hint = "choose another --project-name or container_name";
+            return Err(Error::new(ErrorCode::AlreadyExists, message).hint(hint));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if `old`, which is about to be changed or removed, has a service that the files keep and `workloads` lack.
+fn check_no_service_is_lost(project: &Project, old: &WorkloadInfo, workloads: &[Workload]) -> Result<(), Error> {
+    for name in services_of(old) {
+        if workloads.iter().flat_map(|workload| &workload.services).any(|service| service.name == name) {
+            continue;
+        }
+        let hint = if project.inactive_services.iter().any(|inactive| inactive == name) {
+            "add its --profile to keep it, or run `compose down` first"
+        } else if project.workloads_of(name).next().is_some() {
+            "name that service too"
+        } else {
+            continue;
+        };
+        let message = format!("cannot change {}: that would remove its service {name}", old.name);
+        return Err(Error::new(ErrorCode::WrongState, message).hint(hint));
+    }
+    Ok(())
 }
 
 /// Checks the workloads that replace `old` as if each were a change of it, because `old` cannot be restored.
@@ -160,6 +220,8 @@ fn remove_obsolete(project: &Project, workloads: &[Workload], args: &UpArgs, glo
         let services = services_of(&info);
         let has_moved =
             !is_planned && others().flat_map(|other| &other.services).any(|own| services.contains(&&*own.name));
+        let has_no_replicas = |name: &&str| project.services_without_replicas.iter().any(|own| own == name);
+        let is_unscaled = args.services.is_empty() && services.iter().all(has_no_replicas);
         let wanted = BTreeSet::from_iter(others().flat_map(|other| volume_names(&other.spec)));
         let lost_volume = volume_names(&info.spec).find(|name| wanted.contains(name));
         if compose_services::is_orphan(project, &info) && !args.remove_orphans {
@@ -170,8 +232,11 @@ fn remove_obsolete(project: &Project, workloads: &[Workload], args: &UpArgs, glo
                 return Err(Error::new(ErrorCode::WrongState, message).hint(hint).into());
             }
             tracing::warn!("{} belongs to no service of the project; --remove-orphans removes it", info.name);
-        } else if compose_services::is_orphan(project, &info) || has_moved || lost_volume.is_some() {
+        } else if compose_services::is_orphan(project, &info) || has_moved || lost_volume.is_some() || is_unscaled {
+            check_no_service_is_lost(project, &info, workloads)?;
             obsolete.push(info);
+        } else if !args.no_recreate && workloads.iter().any(|workload| workload.spec.name == info.name) {
+            check_no_service_is_lost(project, &info, workloads)?;
         }
     }
     for info in &obsolete {
@@ -250,19 +315,16 @@ pub fn up(project: &Project, args: &UpArgs, global: &GlobalArgs) -> Result<Vec<S
     let volumes = daemon.volumes(false)?;
     let running = members(project, global)?;
     for workload in &mut workloads {
-        inherit_anonymous_volumes(workload, &running, &volumes);
+        inherit_anonymous_volumes(&project.name, workload, &running, &volumes);
         check_writable_paths(&workload.spec, &volumes).with_context(|| context(workload))?;
     }
+    check_inherited_volumes(&workloads)?;
+    check_names(project, &workloads, &daemon.list()?)?;
     create_volumes(&daemon, project, &workloads)?;
     remove_obsolete(project, &workloads, args, global)?;
-    let mut existing = daemon.list()?;
-    existing.retain(|info| info.desired != DesiredState::Deleted);
+    let existing = members(project, global)?;
     let old = |workload: &Workload| existing.iter().find(|info| info.name == workload.spec.name);
     for (workload, info) in workloads.iter().filter_map(|workload| Some((workload, old(workload)?))) {
-        let message = format!("{}: the workload {} is not part of this project", context(workload), info.name);
-        let error =
-            Error::new(ErrorCode::AlreadyExists, message).hint("choose another --project-name or container_name");
-        ensure!(info.spec.labels.get(PROJECT_LABEL) == Some(&project.name), error);
         if !args.no_recreate {
             upload::apply(&daemon, &info.spec, workload.spec.clone(), packing(workload, true))?;
         }

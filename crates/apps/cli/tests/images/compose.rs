@@ -318,3 +318,53 @@ fn soak_service_keeps_its_data_when_others_join_it_and_when_it_is_renamed() {
     write_file("container_name: renamed", "");
     assert!(run("compose down -v -y").contains("data/db stays"));
 }
+
+#[test]
+#[ignore = "too slow for CI"]
+fn soak_edits_of_the_file_lose_no_service_and_no_volume() {
+    let cluster = Cluster::start(2);
+    let user = User::new();
+    import_shell(&user);
+    user.write("key", "rows");
+    let write_file = |db: &str, dump: &str, volumes: &str| {
+        let top = "name: p\nsecrets: { key: { file: key } }\nx-pollux: { update: { min-healthy-time: 0s } }";
+        let db = format!("db: {{ image: shell, secrets: [key], volumes: [/rows], {db} }}");
+        let services = format!("services: {{ {db}, dump: {{ image: shell, {dump} }} }}");
+        user.write("compose.yaml", format!("{top}\n{services}\nvolumes: {{ {volumes} }}"));
+    };
+    let run = |args: &str| user.run_on(&cluster, 0, args);
+    let check = |service: &str| assert_eq!(run(&format!("compose exec -T {service} cat /rows/file")), "rows");
+    write_file("", "volumes: ['kept:/kept']", "kept: {}");
+    run("compose up -d");
+    run("compose exec -T db cp /run/secrets/key /rows/file");
+    write_file("", "volumes_from: [db]", "");
+    run("compose up -d");
+    check("dump");
+
+    run("run -d --name taken shell");
+    for (db, dump, services, cause) in [
+        ("", "", "db", "remove its service dump"),
+        ("", "volumes_from: [db], profiles: [other]", "", "add its --profile"),
+        ("", "volumes: [/rows]", "", "to both"),
+        ("container_name: taken", "", "", "not part of this project"),
+    ] {
+        write_file(db, dump, "");
+        user.fail_on(&cluster, 0, &format!("compose up -d {services}"), cause);
+        check("db");
+        check("dump");
+    }
+    write_file("", "volumes_from: [db]", "");
+    run("compose down -v -y");
+    assert!(run("volume ls -q").contains("p_kept"));
+
+    // This time, the volume is shared from its start.
+    run("compose up -d");
+    run("compose exec -T db cp /run/secrets/key /rows/file");
+    write_file("", "", "");
+    run("compose up -d");
+    check("db");
+    write_file("", "scale: 0", "");
+    run("compose up -d");
+    assert_eq!(run("compose ps -q"), "p-db\n");
+    assert!(run("compose down -v -y").contains("removed the volume p_db_rows"));
+}
