@@ -12,7 +12,7 @@ use crate::objects::{self, DIGEST_ANNOTATION, Installation, Owner};
 use crate::pods;
 use crate::ports::{self, GuestPort, MAX_NAMESPACE_PORTS, PortTable, RESERVATION_S, SetName};
 use crate::resource::{self, SET_LABEL};
-use crate::watch::{Watched, watch};
+use crate::watch::{Watched, list, watch};
 use crate::workload::Workload;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::StreamExt;
@@ -478,7 +478,7 @@ impl Context {
             tolerate(self.apply_prerequisites(owner).await, FORBIDDEN).context("cannot write the pods' account")?;
         }
         let selection = ListParams::default().labels(&format!("{SET_LABEL}={}", owner.name));
-        let mut pods = Api::<Pod>::namespaced(self.client.clone(), &owner.namespace).list(&selection).await?.items;
+        let mut pods = list::<Pod>(Api::namespaced(self.client.clone(), &owner.namespace), &selection).await?;
         // An update waits for its newest pod. The others may have an earlier template.
         pods.sort_by_key(|pod| std::cmp::Reverse(pod.creation_timestamp()));
         let problem = match pods.iter().find_map(pods::problem) {
@@ -502,16 +502,23 @@ impl Context {
         // A readiness probe fails once at each start.
         let selection =
             ListParams::default().fields(&format!("involvedObject.uid={uid},type=Warning,reason!=Unhealthy"));
-        let events = Api::<Event>::namespaced(self.client.clone(), &owner.namespace).list(&selection).await?.items;
+        let events = list::<Event>(Api::namespaced(self.client.clone(), &owner.namespace), &selection).await?;
         Ok(events.into_iter().max_by_key(|event| event.last_timestamp.clone()).and_then(|event| event.message))
     }
 
-    async fn apply_endpoints(&self, owner: &Owner, workload: &Workload, is_ready: bool) -> Result<()> {
-        let namespace = Some(&owner.namespace);
-        let all = self.services.state_filter(|service| service.metadata.namespace.as_ref() == namespace);
-        let services = Services::new(owner, workload, &all);
+    /// Writes or deletes the Service to which the headless ones lead. `all` are the Services of the namespace.
+    async fn apply_own_service(&self, owner: &Owner, services: &Services<'_>, all: &[Arc<Service>]) -> Result<()> {
         match (services.wanted_own(), &services.own) {
             (Some(wanted), own) if own.as_deref().is_none_or(|own| !is_current(own, &wanted)) => {
+                let name = &wanted["metadata"]["name"];
+                // An earlier set with this name may have left its Service, which has the annotation.
+                let is_foreign = |service: &Arc<Service>| {
+                    *name == service.name_any() && !service.annotations().contains_key(DIGEST_ANNOTATION)
+                };
+                ensure!(
+                    own.is_some() || !all.iter().any(is_foreign),
+                    "it needs the name of the Service {name}; rename that"
+                );
                 self.apply(&wanted).await.context("cannot write the set's own Service")?;
             }
             (None, Some(own)) => {
@@ -520,13 +527,30 @@ impl Context {
             }
             _ => {}
         }
-        let gateway_ports = self.assign_ports(owner, &services.guest_ports()).await?;
+        Ok(())
+    }
+
+    /// If one Service cannot be served, the others still follow the gateways.
+    async fn apply_endpoints(&self, owner: &Owner, workload: &Workload, is_ready: bool) -> Result<()> {
+        let namespace = Some(&owner.namespace);
+        let all = self.services.state_filter(|service| service.metadata.namespace.as_ref() == namespace);
+        let services = Services::new(owner, workload, &all);
+        let mut result = self.apply_own_service(owner, &services, &all).await;
+        let gateway_ports = match self.assign_ports(owner, &services.guest_ports()).await {
+            Ok(assigned) => assigned,
+            Err(error) => {
+                result = Err(error);
+                self.assigned_ports(owner).await?
+            }
+        };
         let mut gateways: Vec<_> = self.gateways.state().iter().filter_map(|pod| GatewayPod::of(pod)).collect();
         gateways.sort();
         let wanted = services.slices(&gateways, &gateway_ports, is_ready);
         let existing = self.slices.state_filter(|slice| is_owned(slice, owner));
         for slice in wanted.iter().filter(|slice| !existing.iter().any(|own| is_current(&**own, slice))) {
-            self.apply(slice).await.context("cannot write an EndpointSlice")?;
+            if let Err(error) = self.apply(slice).await {
+                result = Err(error).context("cannot write an EndpointSlice");
+            }
         }
         for name in existing.iter().map(|slice| slice.name_any()) {
             if !wanted.iter().any(|slice| slice["metadata"]["name"] == *name) {
@@ -534,7 +558,15 @@ impl Context {
                 tolerate(api.delete(&name, &Default::default()).await, NOT_FOUND)?;
             }
         }
-        Ok(())
+        result
+    }
+
+    /// Returns the gateways' ports that the set has now.
+    async fn assigned_ports(&self, owner: &Owner) -> Result<BTreeMap<GuestPort, u16>> {
+        let api = Api::<ConfigMap>::default_namespaced(self.client.clone());
+        let config_map = api.get_opt(ports::CONFIG_MAP).await?.unwrap_or_default();
+        let table = PortTable::parse(&config_map.data.unwrap_or_default());
+        Ok(table.ports_of(&SetName { namespace: owner.namespace.clone(), name: owner.name.clone() }))
     }
 
     /// Makes `wanted` the ports of the set, and returns the gateways' port for each.

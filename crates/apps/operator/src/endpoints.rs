@@ -115,7 +115,7 @@ impl<'a> Services<'a> {
         services.flat_map(|service| self.ports_of(service).into_values()).collect()
     }
 
-    /// Returns the EndpointSlices. `gateway_ports` has each of [`Self::guest_ports`].
+    /// Returns the EndpointSlices. They omit those of [`Self::guest_ports`] that `gateway_ports` lacks.
     pub(crate) fn slices(
         &self,
         gateways: &[GatewayPod],
@@ -129,7 +129,8 @@ impl<'a> Services<'a> {
             let conditions = json!({ "ready": is_ready });
             let mut ports = Vec::new();
             for (name, port) in self.ports_of(service) {
-                let number = if is_headless(service) { port.number } else { gateway_ports[&port] };
+                let number = if is_headless(service) { Some(&port.number) } else { gateway_ports.get(&port) };
+                let Some(number) = number else { continue };
                 ports.push(json!({ "name": name, "port": number, "protocol": port.protocol() }));
             }
             let mut endpoints = Vec::new();

@@ -124,6 +124,12 @@ impl PortTable {
         }
     }
 
+    /// Returns the gateways' port for each port of `set`.
+    pub(crate) fn ports_of(&self, set: &SetName) -> BTreeMap<GuestPort, u16> {
+        let own = self.targets.iter().filter(|(_, target)| target.set == *set);
+        own.map(|(port, target)| (target.port, *port)).collect()
+    }
+
     /// Makes `wanted` the ports of `set`, and returns the gateways' port for each. Returns `None` if none is left,
     /// or if its namespace would exceed [`MAX_NAMESPACE_PORTS`]. The caller must then discard the table.
     pub(crate) fn assign(
@@ -133,8 +139,7 @@ impl PortTable {
         now_s: i64,
     ) -> Option<BTreeMap<GuestPort, u16>> {
         self.release(now_s, |target| target.set == *set && !wanted.contains(&target.port));
-        let own = self.targets.iter().filter(|(_, target)| target.set == *set);
-        let mut assigned: BTreeMap<_, _> = own.map(|(port, target)| (target.port, *port)).collect();
+        let mut assigned = self.ports_of(set);
         if assigned.len() == wanted.len() {
             return Some(assigned);
         }

@@ -273,6 +273,16 @@ fn services_lead_to_the_gateway_of_each_node_and_a_headless_one_to_a_cluster_add
     assert_eq!(headless["endpoints"][0]["hostname"], "db-0");
     assert_eq!(own["endpoints"][0]["addresses"][0], "10.244.1.2");
     assert_eq!(Services::new(&owner, &workload, &all[..1]).wanted_own(), None);
+    assert_eq!(services.slices(&gateways, &Default::default(), true)[0]["ports"], json!([]));
+}
+
+#[test]
+fn long_list_is_refused() {
+    let mut set = example();
+    let mount = |index| json!({ "name": "run", "mountPath": format!("/{index}"), "subPath": format!("{index}") });
+    set.pointer_mut(CONTAINER).expect("find the container")["volumeMounts"] = (0..1001).map(mount).collect();
+    let Err(refusals) = Workload::new("db", &set) else { panic!("the set was accepted") };
+    assert!(refusals[0].to_string().contains("more than 1000 elements"));
 }
 
 #[test]

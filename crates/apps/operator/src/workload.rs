@@ -56,9 +56,27 @@ fn seconds(count: i64) -> Interval {
     Interval::millis(count.clamp(0, i32::MAX.into()).unsigned_abs() * 1000)
 }
 
+/// Some checks compare each element of a list with all others, and the sets of all namespaces wait for that.
+fn check_list_lengths(value: &Value, field: &str) -> Checked<()> {
+    const MAX_ELEMENTS: usize = 1000;
+    if let Value::Array(elements) = value {
+        if elements.len() > MAX_ELEMENTS {
+            return Err(Refusal::new(field, format!("it has more than {MAX_ELEMENTS} elements"), "use fewer"));
+        }
+        for element in elements {
+            check_list_lengths(element, field)?;
+        }
+    }
+    for (name, child) in value.as_object().into_iter().flatten() {
+        check_list_lengths(child, name)?;
+    }
+    Ok(())
+}
+
 impl Workload {
     /// `object` has the set's `spec`. Returns all unsupported fields, or else the first other problem.
     pub(crate) fn new(name: &str, object: &Value) -> Result<Self, Vec<Refusal>> {
+        check_list_lengths(&object["spec"], "spec").map_err(|refusal| vec![refusal])?;
         let refusals = fields::unsupported_fields(object);
         if !refusals.is_empty() {
             return Err(refusals);

@@ -53,7 +53,7 @@ fn install(cluster: &Cluster) -> Result<()> {
         cluster.run(&format!("kubectl apply --dry-run=server --warnings-as-errors -f {CHART}/crds -f {manifests}"));
     cluster.run("kubectl config set-context rig --namespace app")?;
     dry_run?;
-    create_service_with_latest_time(cluster)?;
+    create_undecodable_service(cluster)?;
     installation::install_pollux(cluster)?;
     installation::create_examples(cluster)?;
     let table = cluster.run("kubectl get protectedsets")?;
@@ -61,22 +61,52 @@ fn install(cluster: &Cluster) -> Result<()> {
     ensure!(table.split_whitespace().take(6).eq(["NAME", "STATE", "PRIMARY", "BACKUP", "FAILOVERS", "AGE"]));
     Clients::start(cluster, &EXAMPLES)?.check(None)?;
     cluster.run("kubectl delete service late")?;
+    check_bad_services(cluster)?;
     check_bad_resources(cluster)
 }
 
 /// Any user can create such a Service, and the operator watches those of all namespaces.
-fn create_service_with_latest_time(cluster: &Cluster) -> Result<()> {
+fn create_undecodable_service(cluster: &Cluster) -> Result<()> {
     let time = "9999-12-31T23:59:59Z";
     cluster.run("kubectl create service externalname late --external-name example.org")?;
+    let mut nested = json!({});
+    for _ in 0..200 {
+        nested = json!({ "f:nested": nested });
+    }
     // The API server ignores a patch that changes only such times.
     let patch = json!([
+        { "op": "add", "path": "/metadata/managedFields/0/fieldsV1/f:deep", "value": nested },
         { "op": "replace", "path": "/metadata/managedFields/0/time", "value": time },
         { "op": "add", "path": "/metadata/labels/changed", "value": "yes" },
     ]);
     cluster.run(&format!("kubectl patch service late --type json --patch '{patch}'"))?;
     let service = cluster.run("kubectl get service late --show-managed-fields --output json")?;
     ensure!(service.contains(time), "the API server has not kept the time: {service}");
+    ensure!(service.matches("f:nested").count() == 200, "the API server has not kept the nested fields");
     Ok(())
+}
+
+/// A Service that the operator cannot serve must not affect the others.
+fn check_bad_services(cluster: &Cluster) -> Result<()> {
+    let create = |name: &str, spec: Value| {
+        cluster
+            .apply(vec![json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": name }, "spec": spec })])
+    };
+    let selector = json!({ "app": "redis" });
+    create("redis-pollux", json!({ "ports": [{ "port": 80 }] }))?;
+    create("headless", json!({ "selector": selector, "clusterIP": "None" }))?;
+    wait_for_condition(cluster, "redis", ("Accepted", "False"), "redis-pollux")?;
+    ensure!(cluster.get("service redis-pollux")?["metadata"]["ownerReferences"].is_null());
+    let ports = Vec::from_iter((1..=101).map(|port| json!({ "name": format!("p{port}"), "port": port })));
+    create("wide", json!({ "selector": selector, "ports": ports }))?;
+    wait_for_condition(cluster, "redis", ("Accepted", "False"), "ports")?;
+    create("good", json!({ "selector": selector, "ports": [{ "port": 6379 }] }))?;
+    eventually("the good Service has endpoints", || {
+        ensure!(cluster.get("endpointslice good.redis.pollux-0")?["ports"][0]["port"].is_number());
+        Ok(())
+    })?;
+    cluster.run("kubectl delete services headless wide good redis-pollux")?;
+    wait_for_condition(cluster, "redis", ("Accepted", "True"), "").map(drop)
 }
 
 /// Each case changes the example of Redis, and names the condition that must say what is wrong.
