@@ -52,7 +52,7 @@ const STEPS: &[Step] = &[
     ("seeds-3", ".ci/lab simulate --seeds 25000 --from $(($SEED + 50000))"),
     ("seeds-4", ".ci/lab simulate --seeds 25000 --from $(($SEED + 75000))"),
     ("reconciler", "POLLUX_CLUSTER_SEEDS=100000 .ci/soak-tests reconciler"),
-    ("model", "cargo run --release -p pollux-sim --example model"),
+    ("model", "cargo run --release -p pollux-sim --example model -- --depth-first"),
     ("model-start", "cargo run --release -p pollux-sim --example start"),
     ("mutants-model", "cargo xtask mutants model"),
     ("mutants-sim", "cargo xtask mutants sim"),
