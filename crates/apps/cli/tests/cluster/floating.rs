@@ -185,7 +185,7 @@ fn floating_address_drops_packets_with_a_source_on_the_cluster_network() {
     pollux_testing::require!(root, "ip");
     let network = bridged_network("forged");
     let cluster = Cluster::in_namespaces(&network, &["--bridge", "br0"]);
-    let args = format!("run -d --name vm --no-protect {FLOATING} -- tail -f /dev/null");
+    let args = format!("run -d --name vm --no-protect --net cluster {FLOATING} -- tail -f /dev/null");
     cluster.run_ok(0, &Vec::from_iter(args.split(' ')));
     // The refused connection shows that the guest is reachable.
     let script = r#"ip address add 10.0.2.99/32 dev lo

@@ -349,7 +349,7 @@ fn soak_edits_of_the_file_lose_no_service_and_no_volume() {
         ("container_name: taken", "", "", "not part of this project"),
     ] {
         write_file(db, dump, "");
-        user.fail_on(&cluster, 0, &format!("compose up -d {services}"), cause);
+        user.fail_on(&cluster, 0, format!("compose up -d {services}").trim_end(), cause);
         check("db");
         check("dump");
     }
