@@ -155,11 +155,6 @@ impl SystemIo {
         })
     }
 
-    /// Sets the role at once, because a request may arrive before the next periodic update of the status.
-    fn set_role(&self, role: Role) {
-        self.status.lock().role = role;
-    }
-
     /// Returns a sender for the event channel.
     #[must_use]
     pub fn sender(&self) -> EventSender {
@@ -553,17 +548,10 @@ impl HostIo for SystemIo {
         for fence in self.fences() {
             fence.open();
         }
-        // Set the generation before the role: the role change triggers adding a new backup, whose handshake uses the
-        // generation.
-        self.with_status(|s| s.generation = generation.0);
-        self.set_role(if self.status.backups().is_empty() { Role::Unprotected } else { Role::Primary });
     }
 
     fn label_disks(&mut self, generation: Generation) {
-        self.with_status(|s| {
-            s.role = Role::Backup;
-            s.generation = generation.0;
-        });
+        self.with_status(|s| s.generation = generation.0);
         if let Some(labeler) = &mut self.labeler {
             labeler.set_generation(generation, false);
             self.has_backup_label = true;
@@ -587,10 +575,7 @@ impl HostIo for SystemIo {
         match outcome {
             // The canceller knows the outcome, and may already have started the next join.
             Err(JoinFailure::Cancelled) => return tracing::debug!("join cancelled"),
-            Ok(()) => {
-                self.set_role(Role::Primary);
-                self.report_joined(clock::now().0);
-            }
+            Ok(()) => self.report_joined(clock::now().0, Role::Primary),
             Err(reason) => tracing::warn!("the new backup failed to join: {reason}"),
         }
         *self.join.outcome() = Some(outcome);

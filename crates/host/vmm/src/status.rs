@@ -1,6 +1,6 @@
 //! The status and the specification of a replica, shared between its threads.
 
-use pollux_api::{ReplicaStatus, Spec};
+use pollux_api::{ReplicaStatus, Role, Spec};
 use pollux_io::clock;
 use pollux_replica::{HostTime, PeerId};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -52,11 +52,19 @@ impl SharedStatus {
         lock(&self.backups).iter().find(|(_, other)| other == address).map(|(id, _)| *id)
     }
 
-    /// Sets the backups that count.
+    /// Sets the backups that count. Clients see them after [`SharedStatus::set_role`].
     pub(crate) fn set_backups(&self, backups: Vec<(PeerId, String)>) {
-        let addresses = backups.iter().map(|(_, address)| address.clone()).collect();
         *lock(&self.backups) = backups;
-        self.lock().backups = addresses;
+    }
+
+    /// Publishes `role`, the backups and the effects of `change` together. A client that waits for one of them relies on
+    /// the others: the handshake with a new backup, for example, needs the generation.
+    pub(crate) fn set_role(&self, role: Role, change: impl FnOnce(&mut ReplicaStatus)) {
+        let backups = self.backups().into_iter().map(|(_, address)| address).collect();
+        let mut status = self.lock();
+        status.role = role;
+        status.backups = backups;
+        change(&mut status);
     }
 
     pub(crate) fn set_findings(&self, findings: Vec<String>, age_ms: u64) {

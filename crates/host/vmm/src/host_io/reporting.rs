@@ -13,9 +13,12 @@ const REBOOT_LOG_INTERVAL_NS: u64 = 1_000_000_000;
 
 impl SystemIo {
     fn report_kept_backups(&self, now_ns: u64, generation: Generation) {
+        self.status.set_role(Role::Primary, |s| {
+            s.generation = generation.0;
+            s.timeline.won_ns = now_ns;
+        });
         let backups = self.status.lock().backups.join(", ");
         tracing::info!(%generation, backups, "continuing with the remaining backup");
-        self.with_status(|s| s.timeline.won_ns = now_ns);
     }
 
     /// Counts a guest reboot, and logs it subject to [`REBOOT_LOG_INTERVAL_NS`].
@@ -27,15 +30,15 @@ impl SystemIo {
         }
     }
 
-    pub(super) fn report_joined(&self, now_ns: u64) {
-        tracing::info!("protected: a backup has joined");
-        self.with_status(|s| {
+    pub(super) fn report_joined(&self, now_ns: u64, role: Role) {
+        self.status.set_role(role, |s| {
             if std::mem::replace(&mut s.protection, ProtectionState::Protected) == ProtectionState::AwaitingBackup {
                 let _ = self.sender.send(Event::AwaitBackup(false));
             }
             s.timeline.joined_ns = now_ns;
             s.join = None;
         });
+        tracing::info!("protected: a backup has joined");
     }
 
     /// Logs `event` and updates the status.
@@ -65,7 +68,7 @@ impl SystemIo {
             ReplicaEvent::HandoverFailed(cause) => {
                 tracing::warn!("{cause}, but the workload was not handed over: no backup can take over");
             }
-            ReplicaEvent::Joined => self.report_joined(now),
+            ReplicaEvent::Joined => self.report_joined(now, Role::Backup),
             ReplicaEvent::TakeoverRequested => {
                 tracing::info!("the primary is handing over; claiming the next generation");
                 self.with_status(|s| {
@@ -86,18 +89,20 @@ impl SystemIo {
                 self.with_status(|s| s.timeline.replayed_ns = now);
             }
             ReplicaEvent::TookOver(generation) => {
-                tracing::info!(%generation, "took over; running without a backup");
-                self.with_status(|s| {
+                self.status.set_role(Role::Unprotected, |s| {
+                    s.generation = generation.0;
                     s.timeline.live_ns = now;
                     s.protection = ProtectionState::TookOver;
                 });
+                tracing::info!(%generation, "took over; running without a backup");
             }
             ReplicaEvent::BecameUnprotected(generation) => {
-                tracing::info!(%generation, "continuing without a backup");
-                self.with_status(|s| {
+                self.status.set_role(Role::Unprotected, |s| {
+                    s.generation = generation.0;
                     s.timeline.won_ns = now;
                     s.protection = ProtectionState::BackupLost;
                 });
+                tracing::info!(%generation, "continuing without a backup");
             }
             ReplicaEvent::KeptBackups(generation) => self.report_kept_backups(now, *generation),
             ReplicaEvent::Rebooted(reboots) => self.report_reboot(now, *reboots),

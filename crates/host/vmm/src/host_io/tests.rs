@@ -2,6 +2,7 @@
 //! primary.
 
 use super::*;
+use pollux_api::ProtectionState;
 use pollux_storage::disk::DiskImage;
 use pollux_types::DiskOp;
 
@@ -50,6 +51,35 @@ fn shared_disk_writes_wait_for_won_claim() {
         [9; 512],
         "the write must complete after the claim is won"
     );
+}
+
+/// A client may read the status between any two calls of the replication loop.
+#[test]
+fn role_changes_together_with_the_rest_of_the_status() {
+    let mut io = SystemIo::new().expect("create the poller");
+    let summary = |io: &SystemIo| {
+        let status = io.status.report();
+        (status.role, status.protection, status.generation, status.backups.len())
+    };
+    io.status.lock().role = Role::Joining;
+    io.label_disks(Generation(1));
+    assert_eq!(summary(&io), (Role::Joining, ProtectionState::Unprotected, 1, 0));
+    io.report_event(ReplicaEvent::Joined);
+    io.open_fences(Generation(2));
+    assert_eq!(summary(&io), (Role::Backup, ProtectionState::Protected, 1, 0));
+    io.report_event(ReplicaEvent::TookOver(Generation(2)));
+    io.set_backups(&[PeerId(1), PeerId(2)]);
+    assert_eq!(summary(&io), (Role::Unprotected, ProtectionState::TookOver, 2, 0));
+    io.finish_join(Ok(()));
+    io.set_backups(&[PeerId(2)]);
+    io.open_fences(Generation(3));
+    assert_eq!(summary(&io), (Role::Primary, ProtectionState::Protected, 2, 2));
+    io.report_event(ReplicaEvent::KeptBackups(Generation(3)));
+    io.set_backups(&[]);
+    io.open_fences(Generation(4));
+    assert_eq!(summary(&io), (Role::Primary, ProtectionState::Protected, 3, 1));
+    io.report_event(ReplicaEvent::BecameUnprotected(Generation(4)));
+    assert_eq!(summary(&io), (Role::Unprotected, ProtectionState::BackupLost, 4, 0));
 }
 
 #[test]
