@@ -95,6 +95,11 @@ pub trait KvStore {
     /// returned. Returns `revision` if nothing has changed, and otherwise the revision for the next wait.
     fn wait(&mut self, prefix: &str, revision: StoreRevision, timeout: Duration) -> Result<StoreRevision, Self::Error>;
 
+    /// Returns whether each entry burdens a system that others share, so that a log should keep few.
+    fn has_costly_entries(&self) -> bool {
+        false
+    }
+
     /// Discards history that is no longer needed. Call it every few minutes on the same client.
     fn compact(&mut self) -> Result<(), Self::Error> {
         Ok(())

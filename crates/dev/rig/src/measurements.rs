@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 /// How long idle requests and CPU time are counted.
 const IDLE_PERIOD: Duration = Duration::from_secs(60);
+/// The retained events, and the records of the hosts and the workload.
+const MAX_ENTRIES_PER_SET: usize = 80;
 
 /// Powers off the node of each example's primary in turn. Any lost write or connection is an error.
 pub(crate) fn power_offs(cluster: &Cluster, count: usize) -> Result<Value> {
@@ -29,6 +31,9 @@ pub(crate) fn power_offs(cluster: &Cluster, count: usize) -> Result<Value> {
         restore_node(cluster, &mut clients, node)?;
     }
     clients.check(None)?;
+    let entries = "kubectl get storerecords --selector pollux.dev/record=entry --no-headers | wc -l";
+    let entries: usize = cluster.run(entries)?.parse()?;
+    ensure!(entries <= MAX_ENTRIES_PER_SET * EXAMPLES.len(), "the stores have grown to {entries} entries");
     Ok(json!({ "acknowledged_writes": clients.write_count(), "rounds": rounds }))
 }
 

@@ -133,6 +133,10 @@ impl KvStore for AnyStore {
         dispatch!(self, one => one.wait(prefix, revision, timeout))
     }
 
+    fn has_costly_entries(&self) -> bool {
+        matches!(self, Self::Kubernetes(store) if store.has_costly_entries())
+    }
+
     fn compact(&mut self) -> Result<(), StoreError> {
         dispatch!(self, one => one.compact())
     }

@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //! - Mutual exclusion never relies on a Lease or a clock.
-//! - A claim is always read from the API server, and never from a cache.
+//! - No cache decides which claim is the newest. The server's cache only suggests one, which reads by name confirm.
+//! - Claims are deleted oldest first.
 //! - A request without a response has an *unknown* outcome. The stored claim decides the winner.
 //!
 //! Source: Kubernetes, "Kubernetes API Concepts": resource versions, dry-run, efficient detection of changes.
@@ -70,6 +71,15 @@ fn parse_claim(record: &Record) -> Result<Claim, KubernetesError> {
     Ok(claim)
 }
 
+fn is_claim_of(record: &Record, vm: &str) -> bool {
+    record.key.split_once('/').is_some_and(|(name, _)| name == vm)
+}
+
+fn newest_claim<'a>(records: &'a [Record], vm: &str) -> Option<&'a Record> {
+    // A longer number is a larger one.
+    records.iter().filter(|record| is_claim_of(record, vm)).max_by_key(|record| (record.key.len(), &record.key))
+}
+
 impl KubernetesStore {
     /// Opens the store without a request. It needs no initialization, because its ID follows from its name.
     pub fn open(url: &KubernetesUrl) -> Result<Self, KubernetesError> {
@@ -91,8 +101,22 @@ impl KubernetesStore {
 
     fn claim_records(&self, vm: &str) -> Result<Vec<Record>, KubernetesError> {
         let mut records = self.client.list::<Record>(&self.url.selection(RecordKind::Claim))?.items;
-        records.retain(|record| record.key.split_once('/').is_some_and(|(name, _)| name == vm));
+        records.retain(|record| is_claim_of(record, vm));
         Ok(records)
+    }
+
+    /// Returns the newest claim, given the one that was the newest at some earlier time. Returns `None` if that one has
+    /// been deleted since, or is damaged.
+    fn follow_claims(&mut self, earlier: &Record) -> Result<Option<Claim>, KubernetesError> {
+        let Ok(mut newest) = parse_claim(earlier) else { return Ok(None) };
+        while let Some(next) = self.get_claim(&newest.vm, newest.generation.next())? {
+            newest = next;
+        }
+        // While `earlier` exists, no later claim has been deleted, so the missing one had not been created yet. A
+        // suspended replica can create a deleted claim again, but not with the same UID.
+        let current = self.read(RecordKind::Claim, &earlier.key)?;
+        let still_exists = current.is_some_and(|current| current.metadata.uid == earlier.metadata.uid);
+        Ok(still_exists.then_some(newest))
     }
 
     fn read(&self, kind: RecordKind, key: &str) -> Result<Option<Record>, KubernetesError> {
@@ -133,10 +157,19 @@ impl Arbiter for KubernetesStore {
     }
 
     fn latest_claim(&mut self, vm: &str) -> Result<Option<Claim>, KubernetesError> {
-        let records = self.claim_records(vm)?;
-        // A longer number is a larger one.
-        let newest = records.iter().max_by_key(|record| (record.key.len(), &record.key));
-        newest.map(parse_claim).transpose()
+        // A takeover waits for this, and a current list can take time for each record of every set in the namespace.
+        let cached = match self.client.list_cached::<Record>(&self.url.selection(RecordKind::Claim)) {
+            Ok(list) => list.items,
+            // A server that has just started refuses this until it has filled its cache.
+            Err(ApiError::Refused { .. }) => Vec::new(),
+            Err(error) => return Err(error.into()),
+        };
+        if let Some(earlier) = newest_claim(&cached, vm)
+            && let Some(newest) = self.follow_claims(earlier)?
+        {
+            return Ok(Some(newest));
+        }
+        newest_claim(&self.claim_records(vm)?, vm).map(parse_claim).transpose()
     }
 
     fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, KubernetesError> {

@@ -84,6 +84,10 @@ impl<S: KvStore> KvStore for Authenticated<S> {
         self.store.wait(prefix, revision, timeout)
     }
 
+    fn has_costly_entries(&self) -> bool {
+        self.store.has_costly_entries()
+    }
+
     fn compact(&mut self) -> Result<(), S::Error> {
         self.store.compact()
     }

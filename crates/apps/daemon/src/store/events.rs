@@ -4,10 +4,16 @@ use crate::store::records::{MAX_ATTEMPTS, Store, create, decode, now_ms, ok_or_w
 use pollux_api::{Error, ErrorCode, LoggedEvent, Takeover};
 use pollux_cluster::Event;
 
-/// Minimum number of events that are retained.
-const MIN_EVENTS_RETAINED: u64 = 1000;
-/// Old events are removed each time this many new ones have been logged.
-const PRUNE_INTERVAL_EVENTS: u64 = 50;
+/// How many events a store keeps.
+struct Retention {
+    min_events: u64,
+    /// Old events are removed each time this many new ones have been logged.
+    prune_interval: u64,
+}
+
+const DEFAULT_RETENTION: Retention = Retention { min_events: 1000, prune_interval: 50 };
+/// On Kubernetes, each set has a log of its own, which every starting pod reads. The events also become Events there.
+const SHORT_RETENTION: Retention = Retention { min_events: 50, prune_interval: 5 };
 
 fn event_key(number: u64) -> String {
     format!("events/{number:012}")
@@ -49,8 +55,9 @@ pub(crate) fn log_with_takeover(
         )? {
             continue;
         }
-        if number.is_multiple_of(PRUNE_INTERVAL_EVENTS) {
-            let oldest_kept = event_key(number.saturating_sub(MIN_EVENTS_RETAINED));
+        let retention = if store.has_costly_entries() { SHORT_RETENTION } else { DEFAULT_RETENTION };
+        if number.is_multiple_of(retention.prune_interval) {
+            let oldest_kept = event_key(number.saturating_sub(retention.min_events));
             for entry in entries.iter().filter(|entry| entry.key < oldest_kept) {
                 store.remove(entry).map_err(store_unavailable)?;
             }

@@ -22,6 +22,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// When each attempt but the first starts, unless the one before it has failed earlier.
 const HEDGE_DELAYS: [Duration; 3] = [Duration::from_millis(200), Duration::from_millis(500), Duration::from_secs(1)];
+/// The same for a list that may make the server decode every object of the namespace. That can take longer than all of
+/// [`HEDGE_DELAYS`], and each further attempt would slow down the first.
+const SCAN_HEDGE_DELAYS: [Duration; 1] = [Duration::from_millis(1500)];
 /// How long the server keeps one watch open. Each client adds a random part of this again.
 const WATCH_DURATION: Duration = Duration::from_secs(300);
 const MAX_RESPONSE_BYTES: u64 = 256 << 20;
@@ -56,7 +59,7 @@ pub enum Method {
 #[derive(Debug)]
 pub struct ApiResponse {
     status: StatusCode,
-    body: Vec<u8>,
+    pub(super) body: Vec<u8>,
     /// The request was sent more than once, so another attempt may have applied it.
     pub is_repeated: bool,
 }
@@ -230,12 +233,15 @@ impl ApiClient {
 
     /// Sends a request, and returns the first response within three seconds. `path` may end with a query.
     pub fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<ApiResponse, ApiError> {
-        let request = self.build(method, path, body)?;
+        self.send_hedged(&self.build(method, path, body)?, &HEDGE_DELAYS)
+    }
+
+    fn send_hedged(&self, request: &http::Request<Vec<u8>>, delays: &[Duration]) -> Result<ApiResponse, ApiError> {
         let (sender, results) = channel();
         let started = Instant::now();
         let mut last_error = no_response("timed out");
         let mut failures = 0;
-        for (attempt, next_delay) in HEDGE_DELAYS.into_iter().chain([RESPONSE_TIMEOUT]).enumerate() {
+        for (attempt, next_delay) in delays.iter().chain([&RESPONSE_TIMEOUT]).enumerate() {
             let agent = if attempt == 0 { self.agent().clone() } else { new_agent(&self.0.credentials)? };
             let request = request.clone();
             let sender = sender.clone();
@@ -267,12 +273,21 @@ impl ApiClient {
 
     /// Reads the current objects of `selection`, the path of a collection with a query.
     pub fn list<T: DeserializeOwned>(&self, selection: &str) -> Result<ObjectList<T>, ApiError> {
+        self.read_list(selection, &SCAN_HEDGE_DELAYS)
+    }
+
+    /// Like [`ApiClient::list`], but from the server's cache. That is cheap, and may show any earlier moment.
+    pub(super) fn list_cached<T: DeserializeOwned>(&self, selection: &str) -> Result<ObjectList<T>, ApiError> {
+        self.read_list(&format!("{selection}&resourceVersion=0"), &HEDGE_DELAYS)
+    }
+
+    fn read_list<T: DeserializeOwned>(&self, path: &str, delays: &[Duration]) -> Result<ObjectList<T>, ApiError> {
         #[derive(Deserialize)]
         struct List<T> {
             metadata: VersionMetadata,
             items: Vec<T>,
         }
-        let List { metadata, items } = self.request(Method::Get, selection, None)?.parse()?;
+        let List { metadata, items } = self.send_hedged(&self.build(Method::Get, path, None)?, delays)?.parse()?;
         Ok(ObjectList { items, resource_version: metadata.resource_version })
     }
 

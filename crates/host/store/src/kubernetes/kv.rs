@@ -108,6 +108,10 @@ impl KvStore for KubernetesStore {
         outcome
     }
 
+    fn has_costly_entries(&self) -> bool {
+        true
+    }
+
     fn wait(
         &mut self,
         prefix: &str,

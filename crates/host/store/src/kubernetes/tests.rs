@@ -179,11 +179,63 @@ fn check_dead_server_delays_a_claim_briefly(server: &Server) {
     assert_eq!(store.claim(&claim(1, "a", None)).expect("claim the generation"), Decision::Won);
 }
 
+fn win(store: &mut KubernetesStore, generation: u64) {
+    let predecessor = (generation > 1).then_some("a");
+    assert_eq!(store.claim(&claim(generation, "a", predecessor)).expect("claim the generation"), Decision::Won);
+}
+
+/// With an etcd before 3.4.31, such as Debian 12's, the server reads the whole namespace for each current list.
+fn check_claim_reads_no_other_records(server: &Server) {
+    let mut store = server.open("cheap", &server.address);
+    let client = store.client.clone();
+    let fetched_objects = || {
+        let metrics = client.request(Method::Get, "/metrics", None).expect("read the metrics").body;
+        let metrics = String::from_utf8(metrics).expect("the metrics are text");
+        let is_counter = |line: &&str| line.starts_with("apiserver_storage_list_fetched_objects_total");
+        let line = metrics.lines().filter(is_counter).find(|line| line.contains("storerecords"));
+        line.expect("the server counts the objects").to_owned()
+    };
+    store.record_claim(&claim(1, "a", None)).expect("create the first claim");
+    let selection = store.url.selection(RecordKind::Claim);
+    let is_cached = || client.list_cached::<Record>(&selection).is_ok_and(|list| !list.items.is_empty());
+    wait_until("the server's cache has the claim", is_cached);
+    let before = fetched_objects();
+    win(&mut store, 2);
+    assert_eq!(fetched_objects(), before);
+}
+
+fn check_stale_cache_hides_no_claim(server: &Server) {
+    let mut store = server.open("stale", &server.address);
+    for generation in 1..=4 {
+        win(&mut store, generation);
+    }
+    let first = store.read(RecordKind::Claim, "castor/1").expect("read the claim").expect("the claim exists");
+    assert_eq!(store.follow_claims(&first).expect("read the claims"), Some(claim(4, "a", Some("a"))));
+    store.remove_claims("castor", Generation(3)).expect("remove two claims");
+    assert_eq!(store.follow_claims(&first).expect("read the claims"), None);
+    assert_eq!(store.record_claim(&claim(1, "a", None)).expect("create the claim again"), Decision::Won);
+    assert_eq!(store.follow_claims(&first).expect("read the claims"), None);
+    assert_eq!(store.latest_claim("castor").expect("read the claims"), Some(claim(4, "a", Some("a"))));
+}
+
+fn check_slow_list_is_repeated_once(server: &Server) {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a port");
+    let mut store = server.open("slow", &silent.local_addr().expect("get the local address").to_string());
+    store.list("").expect_err("the server does not respond");
+    silent.set_nonblocking(true).expect("set the socket's mode");
+    let connections = silent.incoming().map_while(Result::ok).count();
+    assert!(connections <= 2, "{connections}");
+}
+
 /// One test, because an API server takes seconds to start.
 #[test]
 #[ignore = "needs etcd and kube-apiserver"]
 fn api_server_passes_conformance_suites() {
     let server = Server::start();
+    // This comes first, so that no request of another check changes the metrics.
+    check_claim_reads_no_other_records(&server);
+    check_stale_cache_hides_no_claim(&server);
+    check_slow_list_is_repeated_once(&server);
     check_conformance(&server);
     check_concurrent_claims_have_one_winner(&server);
     check_concurrent_updates_are_not_lost(&server);
