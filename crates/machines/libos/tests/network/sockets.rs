@@ -2,7 +2,8 @@
 
 use super::machine::*;
 use linux_raw_sys::net::{
-    SO_BROADCAST, SO_KEEPALIVE, SOL_SOCKET, SOL_TCP, TCP_KEEPCNT, TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_USER_TIMEOUT,
+    SO_BROADCAST, SO_KEEPALIVE, SOL_SOCKET, SOL_TCP, TCP_INFO, TCP_KEEPCNT, TCP_KEEPIDLE, TCP_KEEPINTVL,
+    TCP_USER_TIMEOUT,
 };
 use pollux_libos::{AddressSpaceId, Backend};
 use pollux_types::{Input, VirtTime};
@@ -160,6 +161,45 @@ fn probe_that_a_failover_has_lost_is_repeated() {
     server.apply(&Input::LinkUp { slot: 0 });
     run_network(1000, &mut server, &mut client);
     assert_eq!(server.syscall(READ, &[fd, server.scratch, 16]), EAGAIN);
+}
+
+#[test]
+fn failover_does_not_count_towards_the_user_timeout() {
+    let [(mut server, [fd]), _] = open_connections();
+    server.set_option(fd, SOL_TCP, TCP_USER_TIMEOUT, 3000);
+    assert_eq!(server.send(fd, b"lost"), Ok(4));
+    server.advance(MS);
+    server.backend.now += 5 * SECOND;
+    server.apply(&Input::LinkUp { slot: 0 });
+    assert_eq!([2, 2].map(|seconds| server.read_after_silence(fd, seconds)), [EAGAIN, ETIMEDOUT]);
+}
+
+#[test]
+fn failover_retransmits_more_than_one_burst_without_a_timeout() {
+    const CONNECTIONS: usize = 300;
+    const BYTES: usize = 14_000;
+    const BACKOFF_OFFSET: usize = 4;
+    let [(mut server, fds), _] = open_connections::<CONNECTIONS>();
+    let sent_bytes = |server: &mut Machine| server.take_frames().iter().map(Vec::len).sum::<usize>();
+    for fd in fds {
+        assert_eq!(server.send(fd, &[0; BYTES]), Ok(BYTES));
+    }
+    // The loss probes are lost too.
+    for _ in 0..50 {
+        server.advance(MS);
+    }
+    server.take_frames();
+    server.backend.now += 500 * MS;
+    server.apply(&Input::LinkUp { slot: 0 });
+    let first_burst = sent_bytes(&mut server);
+    assert!(first_burst < CONNECTIONS * BYTES, "the test must exceed one burst");
+    for _ in 0..20 {
+        server.advance(MS);
+    }
+    for fd in fds {
+        assert_eq!(server.option(fd, SOL_TCP, TCP_INFO, BACKOFF_OFFSET) & 0xff, 0);
+    }
+    assert!(first_burst + sent_bytes(&mut server) >= CONNECTIONS * BYTES);
 }
 
 #[test]

@@ -317,11 +317,14 @@ impl Connection {
 
     /// Repeats everything that may have been lost with the previous attachment to the network.
     pub(crate) fn handle_link_up(&mut self, now: u64) {
+        self.skip_pause(now);
         self.is_syn_due = matches!(self.phase, Phase::SynSent | Phase::SynReceived);
         self.is_window_probe_due = self.phase == Phase::Open && self.retry_at.is_some();
         self.liveness.probes = 0;
         self.path_mtu.forget_guess();
         self.recovery.retransmit_all();
+        // The retransmission may have to wait for those of other connections.
+        self.recovery.restart_timers(now);
         self.acknowledge(now);
     }
 
@@ -347,11 +350,19 @@ impl Connection {
         timers.into_iter().flatten().min().filter(|_| self.phase != Phase::Closed)
     }
 
-    pub(crate) fn handle_timeout(&mut self, now: u64) {
-        let Some(delay) = self.poll_timeout().and_then(|time| now.checked_sub(time)) else { return };
+    /// An overdue timer shows that the workload has not run, which must not count against the peer.
+    fn skip_pause(&mut self, now: u64) {
+        let delay = self.poll_timeout().map_or(0, |time| now.saturating_sub(time));
         if delay > MAX_TIMER_DELAY && (self.retry_at.is_some() || !self.recovery.is_idle()) {
             self.liveness.skip(delay, now);
         }
+    }
+
+    pub(crate) fn handle_timeout(&mut self, now: u64) {
+        if self.poll_timeout().is_none_or(|time| now < time) {
+            return;
+        }
+        self.skip_pause(now);
         let is_retry_due = self.retry_at.is_some_and(|time| time <= now);
         let verdict = match self.phase != Phase::Open && is_retry_due && self.retries >= self.syn_retries {
             true => Some(Verdict::GiveUp),

@@ -290,6 +290,15 @@ impl Recovery {
         self.is_probing = false;
     }
 
+    /// Leaves only the retransmission timer, and starts it again if it runs.
+    pub(super) fn restart_timers(&mut self, now: u64) {
+        self.probe_at = None;
+        self.reordering_at = None;
+        if self.timeout_at.is_some() {
+            self.timeout_at = Some(now.saturating_add(self.rtt.timeout(self.backoff)));
+        }
+    }
+
     pub(super) fn poll_timeout(&self) -> Option<u64> {
         [self.reordering_at, self.probe_at, self.timeout_at].into_iter().flatten().min()
     }
