@@ -81,6 +81,8 @@ pub(crate) struct HistoryWriter {
     stage: Stage,
     /// The thread of the last abandoned recording. It removes its file, whose name the next recording may have too.
     aborted_writer: Option<std::thread::JoinHandle<std::io::Result<()>>>,
+    /// The threads that may still write the end of an earlier recording.
+    earlier_writers: Vec<JoinHandle<io::Result<()>>>,
     /// Whether a recording was complete, and whether inputs were lost, at the last poll. `None` before the first attempt.
     reported: Option<(bool, bool)>,
 }
@@ -112,6 +114,7 @@ impl HistoryWriter {
             current_start: None,
             stage: Stage::Idle,
             aborted_writer: None,
+            earlier_writers: Vec::new(),
             reported: None,
         }))
     }
@@ -270,7 +273,8 @@ impl HistoryWriter {
         recorder.finish_snapshot();
         self.current_start = Some(icount);
         if let Some(previous) = std::mem::replace(&mut recorders.current, recorders.next.take()) {
-            end_recording(previous, replicator.machine().icount());
+            self.earlier_writers.retain(|writer| !writer.is_finished());
+            self.earlier_writers.extend(end_recording(previous, replicator.machine().icount()));
         }
         replicator.machine().discard_snapshot();
         now
@@ -297,12 +301,17 @@ impl HistoryWriter {
 
     /// Ends the history at `icount`, and waits up to [`CLOSE_TIMEOUT`] for the disk.
     pub(crate) fn close(&mut self, icount: Icount, io: &mut SystemIo) {
-        io.recorders.next = None;
-        let Some(thread) = io.recorders.current.take().and_then(|recorder| end_recording(recorder, icount)) else {
-            return;
-        };
+        let mut writers = std::mem::take(&mut self.earlier_writers);
+        // The writer of an incomplete snapshot removes its file.
+        writers.extend(self.aborted_writer.take());
+        if let Some(next) = io.recorders.next.take() {
+            writers.extend(next.finish_in_background());
+        }
+        if let Some(current) = io.recorders.current.take() {
+            writers.extend(end_recording(current, icount));
+        }
         let started = Instant::now();
-        while !thread.is_finished() {
+        while !writers.iter().all(JoinHandle::is_finished) {
             if started.elapsed() > CLOSE_TIMEOUT {
                 return tracing::error!("timed out writing the history; its last recording is incomplete");
             }
