@@ -7,7 +7,7 @@
 //! Invariants:
 //! - Mutual exclusion never relies on a Lease or a clock.
 //! - No cache decides which claim is the newest. The server's cache only suggests one, which reads by name confirm.
-//! - Claims are deleted oldest first.
+//! - Claims are deleted oldest first. Only the garbage collection of a deleted set has no order.
 //! - A request without a response has an *unknown* outcome. The stored claim decides the winner.
 //!
 //! Source: Kubernetes, "Kubernetes API Concepts": resource versions, dry-run, efficient detection of changes.
@@ -100,7 +100,7 @@ impl KubernetesStore {
     }
 
     fn claim_records(&self, vm: &str) -> Result<Vec<Record>, KubernetesError> {
-        let mut records = self.client.list::<Record>(&self.url.selection(RecordKind::Claim))?.items;
+        let mut records = self.client.scan::<Record>(&self.url.selection(RecordKind::Claim))?.items;
         records.retain(|record| is_claim_of(record, vm));
         Ok(records)
     }

@@ -58,7 +58,9 @@ pub(crate) fn log_with_takeover(
         let retention = if store.has_costly_entries() { SHORT_RETENTION } else { DEFAULT_RETENTION };
         if number.is_multiple_of(retention.prune_interval) {
             let oldest_kept = event_key(number.saturating_sub(retention.min_events));
-            for entry in entries.iter().filter(|entry| entry.key < oldest_kept) {
+            // The reconciler waits for this, so a backlog is removed in parts.
+            let max_removals = 2 * retention.prune_interval as usize;
+            for entry in entries.iter().filter(|entry| entry.key < oldest_kept).take(max_removals) {
                 store.remove(entry).map_err(store_unavailable)?;
             }
         }

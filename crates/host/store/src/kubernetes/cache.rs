@@ -119,7 +119,7 @@ impl EntryCache {
         if self.lock().entries.is_some() {
             return Ok(());
         }
-        let entries = Entries::new(client.list(&selection)?);
+        let entries = Entries::new(client.scan(&selection)?);
         let resource_version = entries.resource_version;
         let mut state = self.lock();
         let number = state.watch;

@@ -273,6 +273,13 @@ impl ApiClient {
 
     /// Reads the current objects of `selection`, the path of a collection with a query.
     pub fn list<T: DeserializeOwned>(&self, selection: &str) -> Result<ObjectList<T>, ApiError> {
+        self.read_list(selection, &HEDGE_DELAYS)
+    }
+
+    /// Like [`ApiClient::list`], for a collection that may be large.
+    pub(super) fn scan<T: DeserializeOwned>(&self, selection: &str) -> Result<ObjectList<T>, ApiError> {
+        // A cheap request finds a server that responds, and leaves its connection to the next one.
+        self.request(Method::Get, "/version", None)?;
         self.read_list(selection, &SCAN_HEDGE_DELAYS)
     }
 

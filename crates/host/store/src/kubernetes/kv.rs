@@ -87,7 +87,7 @@ impl KvStore for KubernetesStore {
         let list = |entries: &Entries| (entries.list(prefix), entries.fingerprint(prefix));
         match self.cache.read(list) {
             Some(cached) => Ok(cached),
-            None => Ok(list(&Entries::new(self.client.list(&self.url.selection(RecordKind::Entry))?))),
+            None => Ok(list(&Entries::new(self.client.scan(&self.url.selection(RecordKind::Entry))?))),
         }
     }
 

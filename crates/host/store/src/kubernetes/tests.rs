@@ -184,17 +184,21 @@ fn win(store: &mut KubernetesStore, generation: u64) {
     assert_eq!(store.claim(&claim(generation, "a", predecessor)).expect("claim the generation"), Decision::Won);
 }
 
+/// Returns the server's first sample of this metric that is about store records and contains `label`.
+fn metric(client: &ApiClient, name: &str, label: &str) -> Option<u64> {
+    let metrics = client.request(Method::Get, "/metrics", None).expect("read the metrics").body;
+    let metrics = String::from_utf8(metrics).expect("the metrics are text");
+    let line =
+        metrics.lines().find(|line| line.starts_with(name) && line.contains("storerecords") && line.contains(label))?;
+    line.rsplit(' ').next()?.parse().ok()
+}
+
 /// With an etcd before 3.4.31, such as Debian 12's, the server reads the whole namespace for each current list.
 fn check_claim_reads_no_other_records(server: &Server) {
     let mut store = server.open("cheap", &server.address);
     let client = store.client.clone();
-    let fetched_objects = || {
-        let metrics = client.request(Method::Get, "/metrics", None).expect("read the metrics").body;
-        let metrics = String::from_utf8(metrics).expect("the metrics are text");
-        let is_counter = |line: &&str| line.starts_with("apiserver_storage_list_fetched_objects_total");
-        let line = metrics.lines().filter(is_counter).find(|line| line.contains("storerecords"));
-        line.expect("the server counts the objects").to_owned()
-    };
+    let fetched_objects =
+        || metric(&client, "apiserver_storage_list_fetched_objects_total", "").expect("the server counts the objects");
     store.record_claim(&claim(1, "a", None)).expect("create the first claim");
     let selection = store.url.selection(RecordKind::Claim);
     let is_cached = || client.list_cached::<Record>(&selection).is_ok_and(|list| !list.items.is_empty());
@@ -219,12 +223,17 @@ fn check_stale_cache_hides_no_claim(server: &Server) {
 }
 
 fn check_slow_list_is_repeated_once(server: &Server) {
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a port");
-    let mut store = server.open("slow", &silent.local_addr().expect("get the local address").to_string());
-    store.list("").expect_err("the server does not respond");
-    silent.set_nonblocking(true).expect("set the socket's mode");
-    let connections = silent.incoming().map_while(Result::ok).count();
-    assert!(connections <= 2, "{connections}");
+    let store = server.open("slow", &server.address);
+    // The response to a watch does not end.
+    let selection = format!("{}&watch=true", store.url.selection(RecordKind::Entry));
+    store.client.scan::<Record>(&selection).expect_err("the list times out");
+    let mut watches = 0;
+    wait_until("the server has counted the requests", || {
+        let is_active = metric(&store.client, "apiserver_longrunning_requests", "WATCH") > Some(0);
+        watches = metric(&store.client, "apiserver_request_total", "WATCH").unwrap_or(0);
+        !is_active && watches > 0
+    });
+    assert!(watches <= 2, "{watches}");
 }
 
 /// One test, because an API server takes seconds to start.
