@@ -149,11 +149,17 @@ fn slow_initial_sync_reports_progress_and_can_be_cancelled() {
     client.wait_ready();
     let (_backup, listen) =
         HostConfig::default().start_backup(dir, "backup", &flags("cluster", &path_in(dir, "b.img"), &[]));
+    // The backup refuses a primary until it has noticed the last cancellation.
+    let is_busy = |error: &String| error.contains("the backup is busy");
     for cancel_at in [0, 1 << 20, 5 << 20] {
         let started = Instant::now();
         start_initial_sync(dir, "vm", &listen);
         let join = eventually("enough of the disk has been sent", || {
-            status(dir, "vm").ok()?.join.filter(|join| join.disk_sent_bytes >= cancel_at)
+            let status = status(dir, "vm").ok()?;
+            if status.join.is_none() && status.join_error.as_ref().is_some_and(is_busy) {
+                start_initial_sync(dir, "vm", &listen);
+            }
+            status.join.filter(|join| join.disk_sent_bytes >= cancel_at)
         });
         request(dir, "vm", ReplicaRequest::CancelJoin);
         let max_bytes = BYTES_PER_S * (started.elapsed().as_secs_f64() + 0.5);
@@ -167,7 +173,11 @@ fn slow_initial_sync_reports_progress_and_can_be_cancelled() {
         client.run_load(ms(100)).expect("the cancellation does not affect the client");
         wait_for_role(dir, "backup", Role::Waiting);
     }
-    add_backup(dir, "vm", &listen).expect("the initial sync succeeds");
+    let result = eventually("the backup is no longer busy", || match add_backup(dir, "vm", &listen) {
+        Err(error) if is_busy(&error) => None,
+        result => Some(result),
+    });
+    result.expect("the initial sync succeeds");
     client.verify().expect("no acknowledged write is lost");
 }
 

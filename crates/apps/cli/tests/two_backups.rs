@@ -107,7 +107,6 @@ impl Group {
     /// Waits until the primary has exactly the expected backups, and they are in its generation.
     fn wait_until_settled(&self) -> u64 {
         let addresses: Vec<_> = self.backups.iter().map(|backup| backup.address.clone()).collect();
-        // The primary reports its new backups a moment before its new generation, so it is asked again each time.
         let primary = || {
             wait_for(self.dir(), &self.primary.name, "it has the expected backups", |status| {
                 assert_eq!(status.join_error, None, "{}", self.primary.process.log());

@@ -259,11 +259,16 @@ fn probe_is_invisible_to_guest_server() {
     let switch = start_switch(add_echo_forward);
     let mut guest = Guest::with_lease(1, port(switch.connect()));
     let frames = || switch.stats.snapshot().gateway.frames_out;
-    let before = frames();
-    guest.run_until(Duration::from_millis(500), |_| false);
-    // One probe and its reset, then no more traffic.
-    let probe_frames = frames() - before;
-    assert!((1..=4).contains(&probe_frames), "{probe_frames} frames");
+    // The probe is repeated until this thread has responded. After that, there is no traffic.
+    let started = Instant::now();
+    loop {
+        let before = frames();
+        guest.run_until(Duration::from_millis(500), |_| false);
+        if frames() == before {
+            break;
+        }
+        assert!(started.elapsed() < TIMEOUT, "the probes do not end");
+    }
     assert!(!guest.had_connection, "the probe must not establish a connection");
     let address = switch.bound.forwards[0];
     let host = thread::spawn(move || {

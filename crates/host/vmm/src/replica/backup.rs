@@ -70,9 +70,11 @@ pub(crate) fn join(
                 context.io.status.lock().peer = Some(address.to_string());
                 break received;
             }
-            Err(error) => tracing::warn!(peer = %address, "pairing failed: {}", describe(&error)),
+            Err(error) => {
+                listener.set_busy(false);
+                tracing::warn!(peer = %address, "pairing failed: {}", describe(&error));
+            }
         }
-        listener.set_busy(false);
     };
     let claim = ElectionState::for_backup(arbiter, &store, context.host.new_process_name(), &received.session.greet)?;
     let replicator = start_replay(context, received, &claim)?;
