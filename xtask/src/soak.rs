@@ -52,7 +52,17 @@ const STEPS: &[Step] = &[
     ("seeds-2", ".ci/lab simulate --seeds 25000 --from $(($SEED + 25000))"),
     ("seeds-3", ".ci/lab simulate --seeds 25000 --from $(($SEED + 50000))"),
     ("seeds-4", ".ci/lab simulate --seeds 25000 --from $(($SEED + 75000))"),
-    ("reconciler", "POLLUX_CLUSTER_SEEDS=100000 .ci/soak-tests reconciler"),
+    ("reconciler", ".ci/soak-tests reconciler"),
+    (
+        "reconciler-seeds-1",
+        "POLLUX_CLUSTER_FIRST_SEED=1 POLLUX_CLUSTER_SEEDS=50000 \
+         cargo test --release -p pollux-cluster --test simulation",
+    ),
+    (
+        "reconciler-seeds-2",
+        "POLLUX_CLUSTER_FIRST_SEED=50001 POLLUX_CLUSTER_SEEDS=50000 \
+         cargo test --release -p pollux-cluster --test simulation",
+    ),
     ("model", "cargo run --release -p pollux-sim --example model -- --depth-first"),
     ("model-start", "cargo run --release -p pollux-sim --example start"),
     ("mutants-model", "cargo xtask mutants model"),
