@@ -8,6 +8,8 @@
 #![cfg(target_arch = "x86_64")]
 #![forbid(unsafe_code)]
 
+pub mod decoder;
+
 use pollux_native::{Core, StateEncoding};
 use serde::Serialize;
 use std::io::{BufWriter, Write};
@@ -27,5 +29,5 @@ fn encode(core: &Core, writer: &mut dyn Write) -> Result<(), String> {
 }
 
 fn decode(encoded: &[u8]) -> Result<Box<Core>, String> {
-    minicbor_serde::from_slice(encoded).map_err(|error| error.to_string())
+    decoder::from_slice(encoded).map_err(|error| error.to_string())
 }
