@@ -1,11 +1,14 @@
 #!/bin/sh
-# Builds the release files of the current commit here and in a fresh clone, and compares their checksums.
+# Builds the release files of the current commit twice, in different directories, and compares their checksums.
 set -eu
 cd "$(dirname "$0")/../.."
-clone=$(mktemp -d)
-trap 'rm -rf "$clone"' EXIT
-git clone --quiet . "$clone"
-cargo xtask package
-(cd "$clone" && unset CARGO_TARGET_DIR && cargo xtask package)
-diff target/package/SHA256SUMS "$clone/target/package/SHA256SUMS"
-cat target/package/SHA256SUMS
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+for name in first second-build; do
+    git clone --quiet . "$work/$name"
+    (cd "$work/$name" && cargo xtask package)
+    mv "$work/$name/target/package/SHA256SUMS" "$work/$name.sums"
+    rm -rf "$work/${name:?}"
+done
+diff "$work/first.sums" "$work/second-build.sums"
+cat "$work/first.sums"
