@@ -20,7 +20,7 @@ fn samples() -> Vec<Sample> {
         Sample::Unsigned(u8::MAX, u32::MAX, u64::MAX, u128::MAX),
         Sample::Signed(i8::MIN, i64::MIN, i128::MIN),
         Sample::Text('ß', "größer".into()),
-        Sample::Bytes(vec![0xff; 30]),
+        Sample::Bytes(vec![0xff; 30], [1, 2]),
         Sample::Structs(Unit, Newtype(Some(-1)), Pair(1, -300)),
         Sample::Standard(1..2, Duration::new(3, 4), address, Ok(())),
         Sample::Map([(1, [2, 3]), (4, [5, 6])].into()),
@@ -86,4 +86,10 @@ fn errors_name_what_does_not_fit() {
     assert!(error(Other::Unknown).contains("unknown variant `Unknown`"));
     assert!(error(Other::Fields { optional: 1 }).contains("missing field `required`"));
     assert!(error(Other::Signed(1, 2)).contains("expected 3 elements"));
+}
+
+#[test]
+fn seed_of_the_fuzz_target_has_every_variant() {
+    let seed = include_bytes!("../../../../../fuzz/seeds/runner/state");
+    assert_eq!(from_slice::<Vec<Sample>>(seed).expect("decode the seed").len(), samples().len());
 }

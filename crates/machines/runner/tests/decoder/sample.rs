@@ -1,4 +1,4 @@
-//! A type with every shape of `serde`'s data model, for the tests and the fuzz target `runner`.
+//! A type with the shapes that a state has, for the tests and the fuzz target `runner`.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ pub(crate) enum Sample {
     Unsigned(u8, u32, u64, u128),
     Signed(i8, i64, i128),
     Text(char, String),
-    Bytes(#[serde(with = "serde_bytes")] Vec<u8>),
+    Bytes(#[serde(with = "serde_bytes")] Vec<u8>, #[serde(with = "serde_bytes")] [u8; 2]),
     Structs(Unit, Newtype, Pair),
     Standard(Range<u64>, Duration, SocketAddr, Result<(), bool>),
     Map(BTreeMap<u64, [u8; 2]>),
