@@ -1,14 +1,20 @@
 #!/bin/sh
 # Builds the release files of the current commit twice, in different directories, and compares their checksums.
+# After a failure, the files remain for a comparison, for example with diffoscope.
 set -eu
 cd "$(dirname "$0")/../.."
 work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
+# Both clones are made first, because a commit may arrive during the first build.
+git clone --quiet . "$work/first"
+git clone --quiet "$work/first" "$work/second-build"
 for name in first second-build; do
-    git clone --quiet . "$work/$name"
     (cd "$work/$name" && cargo xtask package)
-    mv "$work/$name/target/package/SHA256SUMS" "$work/$name.sums"
+    mv "$work/$name/target/package" "$work/$name.package"
     rm -rf "$work/${name:?}"
 done
-diff "$work/first.sums" "$work/second-build.sums"
-cat "$work/first.sums"
+if ! diff "$work/first.package/SHA256SUMS" "$work/second-build.package/SHA256SUMS"; then
+    echo "the two builds differ; their files are in $work" >&2
+    exit 1
+fi
+cat "$work/first.package/SHA256SUMS"
+rm -rf "$work"
