@@ -16,7 +16,9 @@ mod image_name;
 
 use config::{Config, Subnet};
 use libfuzzer_sys::fuzz_target;
-use pollux_api::spec::{Console, Destination, Disk, InterfaceAddress, Mac, Machine, Net, Port, Seed, SpecFile, MountRequest};
+use pollux_api::spec::{
+    Console, Destination, Disk, InterfaceAddress, Mac, Machine, MountRequest, Net, Port, Seed, SpecFile,
+};
 use pollux_api::{ByteSize, Interval};
 use pollux_codec::crc32c;
 use pollux_riscv::config::{MAX_HARTS, VIRTIO_SLOTS};

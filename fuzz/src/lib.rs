@@ -35,3 +35,15 @@ pub fn check_seeds(target: &str, is_valid: impl Fn(&[u8]) -> bool) {
         assert!(is_valid(&seed), "the seed {} is out of date", path.display());
     }
 }
+
+/// Returns the parts of `bytes` before, between and after the occurrences of `separator`, which must not be empty.
+#[must_use]
+pub fn split<'a>(mut bytes: &'a [u8], separator: &[u8]) -> Vec<&'a [u8]> {
+    let mut parts = Vec::new();
+    while let Some(start) = bytes.windows(separator.len()).position(|window| window == separator) {
+        parts.push(&bytes[..start]);
+        bytes = &bytes[start + separator.len()..];
+    }
+    parts.push(bytes);
+    parts
+}

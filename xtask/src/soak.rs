@@ -70,11 +70,15 @@ const STEPS: &[Step] = &[
     ("mutants-reconciler", "cargo xtask mutants reconciler"),
     ("mutants-other", "cargo xtask mutants protocol starts rules replica"),
     ("mutants-remus", "cargo xtask mutants remus-model remus-sim remus-join-sim"),
-    ("fuzz-1", "SEED=$SEED .ci/fuzz 600 $(basename -s .rs fuzz/fuzz_targets/*.rs | sed -n 1~5p)"),
-    ("fuzz-2", "SEED=$SEED .ci/fuzz 600 $(basename -s .rs fuzz/fuzz_targets/*.rs | sed -n 2~5p)"),
-    ("fuzz-3", "SEED=$SEED .ci/fuzz 600 $(basename -s .rs fuzz/fuzz_targets/*.rs | sed -n 3~5p)"),
-    ("fuzz-4", "SEED=$SEED .ci/fuzz 600 $(basename -s .rs fuzz/fuzz_targets/*.rs | sed -n 4~5p)"),
-    ("fuzz-5", "SEED=$SEED .ci/fuzz 600 $(basename -s .rs fuzz/fuzz_targets/*.rs | sed -n 5~5p)"),
+    ("fuzz-1", "SEED=$SEED .ci/fuzz 600 api config kubernetes mailbox oci snapshot_index view virtio_rng"),
+    ("fuzz-2", "SEED=$SEED .ci/fuzz 600 boot daemon kvm_state native orbit switch virtio_blk volume"),
+    (
+        "fuzz-3",
+        "SEED=$SEED .ci/fuzz 600 channel devices label native_snapshot resync translation virtio_console volume_archive",
+    ),
+    ("fuzz-4", "SEED=$SEED .ci/fuzz 600 checkpoint handshake libos network runner trust virtio_net witness"),
+    ("fuzz-5", "SEED=$SEED .ci/fuzz 600 compose jit logfile observer snapshot upload virtio_race"),
+    ("fuzz-6", "SEED=$SEED .ci/fuzz 600 agent boot_config copy http registry"),
     ("chaos", ".ci/lab chaos --minutes 55 --seed $SEED --plots target/soak/chaos"),
     ("chaos-cpus", ".ci/lab chaos --cpus 2 --minutes 35 --seed $SEED"),
     ("chaos-vm", ".ci/lab chaos --workloads redis-vm --minutes 30 --seed $SEED"),
@@ -274,6 +278,16 @@ mod tests {
         let parts = std::collections::BTreeSet::from_iter(parts.map(|(_, part)| part));
         let named = STEPS.iter().filter_map(|(_, command)| command.split_once(".ci/soak-tests "));
         assert_eq!(std::collections::BTreeSet::from_iter(named.map(|(_, part)| part)), parts);
+    }
+
+    #[test]
+    fn every_fuzz_target_has_a_step() {
+        let manifest = include_str!("../../fuzz/Cargo.toml");
+        let targets = manifest.lines().filter_map(|line| line.strip_prefix("path = \"fuzz_targets/"));
+        let targets = targets.map(|name| name.trim_end_matches(".rs\""));
+        let arguments = STEPS.iter().filter_map(|(_, command)| command.strip_prefix("SEED=$SEED .ci/fuzz 600 "));
+        let named = std::collections::BTreeSet::from_iter(arguments.flat_map(str::split_whitespace));
+        assert_eq!(named, targets.collect());
     }
 
     #[test]
