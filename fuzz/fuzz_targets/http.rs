@@ -2,6 +2,8 @@
 //!
 //! The input is what a client sends on one TLS connection. `$TOKEN` stands for a token with the role `read`.
 //! Invariants: no panic; no request passes as an administrator's; without the token, no response names the host.
+//!
+//! Start it with SIGPIPE ignored, as `.ci/fuzz` does.
 #![no_main]
 
 use pollux_api::{DaemonClient, ListenerSettings, TokenInfo, TokenRole};
