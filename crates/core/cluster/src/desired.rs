@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 /// The newest format of a workload's record that this version reads. A host never writes a record of a newer
 /// format, because it would drop the fields that it does not know.
 pub const RECORD_FORMAT: u32 = 4;
+/// Stands for the format of a record that has a key or a variant which this version does not know. It is never stored.
+pub const EXTENDED_FORMAT: u32 = u32::MAX;
 /// How many ended runs a workload's record lists. The hosts keep the output of these runs.
 pub const MAX_RUNS: usize = 5;
 
@@ -275,6 +277,12 @@ pub struct WorkloadState {
 }
 
 impl WorkloadState {
+    /// Whether a newer version of Pollux has written the record. Only its name and format are then known.
+    #[must_use]
+    pub fn has_newer_format(&self) -> bool {
+        self.format > RECORD_FORMAT
+    }
+
     /// Allocates an unused number for a start, a backup or a task.
     pub fn allocate_number(&mut self) -> u64 {
         self.last_number = self.last_number.saturating_add(1);

@@ -5,7 +5,7 @@
 //! - A hint whose action may lose data says so.
 
 use crate::copies::StartBlock;
-use crate::desired::{DesiredState, HostName, RECORD_FORMAT, RestartPolicy, WorkloadState};
+use crate::desired::{DesiredState, EXTENDED_FORMAT, HostName, RECORD_FORMAT, RestartPolicy, WorkloadState};
 use crate::placement::{MAX_CLONES_PER_HOST, RejectReason, Replicas, choose_host};
 use crate::report::{CloneProgress, DiskCopy, Health, ReplicaFault, ReplicaReport, ReplicaState};
 use crate::start::restart_delay;
@@ -91,9 +91,11 @@ impl ClusterView {
     /// Diagnoses `workload` from this host's view of the cluster.
     #[must_use]
     pub fn diagnose(&self, workload: &WorkloadState) -> Diagnosis {
-        if workload.format > RECORD_FORMAT {
-            let cause =
-                format!("its record has format {}, but this host supports only {RECORD_FORMAT}", workload.format);
+        if workload.has_newer_format() {
+            let cause = match workload.format {
+                EXTENDED_FORMAT => "its record uses a feature of a newer version of Pollux".into(),
+                newer => format!("its record has format {newer}, but this host supports only {RECORD_FORMAT}"),
+            };
             return new_diagnosis(State::Down, cause, "upgrade Pollux on this host");
         }
         if let Some(fault) = &self.store.fault {

@@ -37,8 +37,8 @@ mod view;
 pub use backups::BALANCE_DIFFERENCE;
 pub use copies::Recovery;
 pub use desired::{
-    BackupAssignment, DesiredState, Event, EventKind, Host, HostName, MAX_RUNS, RECORD_FORMAT, Requirements,
-    RestartPolicy, Run, Task, TaskKind, TaskResult, WorkloadName, WorkloadState,
+    BackupAssignment, DesiredState, EXTENDED_FORMAT, Event, EventKind, Host, HostName, MAX_RUNS, RECORD_FORMAT,
+    Requirements, RestartPolicy, Run, Task, TaskKind, TaskResult, WorkloadName, WorkloadState,
 };
 pub use diagnosis::{Diagnosis, State};
 pub use lineage::{BranchId, Containment, DiskVersion, Lineage, MAX_ANCESTORS};

@@ -19,7 +19,7 @@
 
 use crate::copies::Recovery;
 use crate::desired::{
-    DesiredState, Event, EventKind, HostName, RECORD_FORMAT, RestartPolicy, Task, TaskKind, WorkloadName, WorkloadState,
+    DesiredState, Event, EventKind, HostName, RestartPolicy, Task, TaskKind, WorkloadName, WorkloadState,
 };
 use crate::invariants;
 use crate::lineage::Containment;
@@ -221,7 +221,7 @@ impl Reconciler {
     }
 
     fn choose_step(&mut self, view: &ClusterView, workload: &WorkloadState) -> Option<Step> {
-        if workload.format > RECORD_FORMAT || view.reports.get(&self.local_host)?.is_shutting_down {
+        if workload.has_newer_format() || view.reports.get(&self.local_host)?.is_shutting_down {
             return None;
         }
         if let Some(step) = self.reconcile_local_process(view, workload) {
