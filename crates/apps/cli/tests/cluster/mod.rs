@@ -28,6 +28,8 @@ mod load;
 #[cfg(target_arch = "x86_64")]
 mod native;
 #[cfg(target_arch = "x86_64")]
+mod newer_records;
+#[cfg(target_arch = "x86_64")]
 mod partitions;
 #[cfg(target_arch = "x86_64")]
 mod postgres;

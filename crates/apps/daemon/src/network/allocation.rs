@@ -148,6 +148,10 @@ pub(crate) fn reserve<S: Store>(store: &S, key: &RecordKey, spec: &mut Spec) -> 
         record.pending.retain(|claim| claim.at_s.abs_diff(now_s) < CLAIM_LIFETIME_S);
         let mut records = ClusterRecords::default();
         records.refresh(store, key)?;
+        // Its addresses and ports are unknown.
+        if let Some((name, _)) = records.workloads.iter().find(|(_, (_, record))| record.state.has_newer_format()) {
+            return Err(records::newer_record(&format!("attach {} to the network", spec.name), &name.0));
+        }
         check_floating_address(&records, spec)?;
         // A change that is reverted needs its old addresses and ports back.
         let unproved = records.workloads.values().filter(|(_, record)| record.state.pending_rollout().is_some());

@@ -84,7 +84,8 @@ impl Workload {
 /// Derives each plan from the records and from the plan before it.
 ///
 /// A workload is stopped before its record is deleted. If the record of a running one vanishes, the store has lost it,
-/// and its hosts write it back. The workload stays in the plan meanwhile, because its connections would be reset.
+/// and its hosts write it back. The workload stays in the plan meanwhile, because its connections would be reset. So does
+/// one whose record a newer version has written, for as long as that record exists.
 #[derive(Debug)]
 pub(super) struct Planner {
     previous: Plan,
@@ -100,15 +101,20 @@ impl Planner {
     /// Returns the next plan, or `None` if this host needs no gateway.
     pub(super) fn update(&mut self, config: &Config, records: &ClusterRecords, now: Instant) -> Option<Plan> {
         let workloads = records.workloads.values().map(|(_, record)| &**record);
+        let workloads = workloads.filter(|record| !record.state.has_newer_format());
         let mut plan = Plan::new(config, records.hosts.iter(), workloads)?;
         let mut lost_at = BTreeMap::new();
         for (name, workload) in &self.previous.workloads {
-            if workload.is_stopped || records.workload(&WorkloadName(name.clone())).is_some() {
+            let key = WorkloadName(name.clone());
+            if records.readable_workload(&key).is_some()
+                || plan.workloads.values().any(|other| other.conflicts_with(workload))
+            {
                 continue;
             }
             let missed_at = self.lost_at.get(name).copied().unwrap_or(now);
-            let is_replaced = plan.workloads.values().any(|other| other.conflicts_with(workload));
-            if now - missed_at < LOST_RECORD_TIMEOUT && !is_replaced {
+            if records.newer_workload(&key).is_some() {
+                plan.workloads.insert(name.clone(), workload.clone());
+            } else if !workload.is_stopped && now - missed_at < LOST_RECORD_TIMEOUT {
                 lost_at.insert(name.clone(), missed_at);
                 plan.workloads.insert(name.clone(), workload.clone());
             }

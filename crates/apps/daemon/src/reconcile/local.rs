@@ -10,7 +10,7 @@ use crate::reconcile::watch::ReplicaWatch;
 use crate::store::records::{ClusterRecords, Store, WorkloadRecord, store_unavailable};
 use crate::store::replica_id::ReplicaId;
 use pollux_api::{Error, ProtectionState, ReplicaRequest, ReplicaStatus, StoreFault};
-use pollux_cluster::{DesiredState, RECORD_FORMAT, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
+use pollux_cluster::{DesiredState, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
 use pollux_types::Generation;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -111,8 +111,7 @@ impl LocalReplica {
 
     /// Reads the directory and asks the process.
     fn observe(&mut self, dir: &HostDir, process: &ReplicaProcess, records: &ClusterRecords) {
-        let record = records.workload(process.name()).map(|record| &**record);
-        let record = record.filter(|record| record.state.format <= RECORD_FORMAT);
+        let record = records.readable_workload(process.name()).map(|record| &**record);
         self.saved = process.saved_record();
         (self.report, self.status) = process.observe();
         self.report.record_id = self.saved.as_ref().map(|saved| saved.id);
@@ -335,7 +334,7 @@ impl<S: Store> Daemon<S> {
     /// Sends the replicas the settings that can change at run time. A refused request is repeated later.
     pub(crate) fn apply_settings(&mut self) {
         for (name, local) in &mut self.replicas {
-            let record = self.records.workload(name).filter(|record| record.state.format <= RECORD_FORMAT);
+            let record = self.records.readable_workload(name);
             let Some((WorkloadRecord { spec, state, .. }, status)) =
                 record.map(|record| &**record).zip(local.status.as_ref())
             else {

@@ -75,7 +75,7 @@ fn volume_info(view: &ClusterView, volume: &VolumeRecord, user: Option<&Workload
     }
     VolumeInfo {
         name: volume.name.clone(),
-        workload: user.map(|user| user.spec.name.clone()),
+        workload: user.map(|user| user.state.name.0.clone()),
         targets: specified.iter().flat_map(|own| own.all_mounts()).map(|mount| mount.target).collect(),
         hosts,
         labels: volume.labels.clone(),

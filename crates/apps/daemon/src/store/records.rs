@@ -13,8 +13,8 @@ use pollux_api::{Error, ErrorCode, Spec, TokenInfo};
 use pollux_arbiter::Arbiter;
 use pollux_arbiter::kv::{Entry, KvStore, WriteOutcome};
 use pollux_cluster::{
-    ClusterView, DesiredState, Host, HostName, HostReport, RECORD_FORMAT, Requirements, RestartPolicy, WorkloadName,
-    WorkloadState,
+    ClusterView, DesiredState, EXTENDED_FORMAT, Host, HostName, HostReport, RECORD_FORMAT, Requirements, RestartPolicy,
+    WorkloadName, WorkloadState,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -40,6 +40,12 @@ pub(crate) fn store_unavailable(error: impl Display) -> Error {
 
 pub(crate) fn not_found(name: &str) -> Error {
     Error::new(ErrorCode::NotFound, format!("cannot find workload {name:?}")).hint("`pollux ls` lists the workloads")
+}
+
+/// The error of an `action`, such as "change db", that needs the content of a record which a newer version has written.
+pub(crate) fn newer_record(action: &str, record: &str) -> Error {
+    let message = format!("cannot {action}: a newer version of Pollux has written the record of {record}");
+    Error::new(ErrorCode::Unsupported, message).hint("upgrade Pollux on this host")
 }
 
 /// Validates a workload name from a request, because it becomes part of keys and paths.
@@ -250,7 +256,8 @@ impl WorkloadRecord {
         Ok(value)
     }
 
-    /// Parses an entry. A record of a newer format keeps only its format and name.
+    /// Parses an entry. A record that a newer version has written keeps only its format and name. It has a higher format,
+    /// or it is authentic and has a key or a variant that this version does not know.
     fn decode(entry: &Entry, key: &RecordKey) -> Result<Self, String> {
         #[derive(Deserialize)]
         struct Header {
@@ -260,11 +267,16 @@ impl WorkloadRecord {
         let Header { format, name } = decode::<StoredRecord<Header>>(entry)?.state;
         check_key(entry, &name.0)?;
         if format > RECORD_FORMAT {
-            return Ok(Self { state: WorkloadState { format, name, ..WorkloadState::default() }, ..Self::default() });
+            return Ok(Self::of_newer_version(name, format));
         }
-        let StoredRecord { state, encrypted } = decode(entry)?;
+        let Ok(StoredRecord { state, encrypted }) = decode(entry) else {
+            return Ok(Self::of_newer_version(name, EXTENDED_FORMAT));
+        };
         let fields = key.decrypt(&name.0, &encrypted).ok_or(UNDECRYPTABLE)?;
-        let mut record = Self { state, ..serde_json::from_slice(&fields).map_err(|error| error.to_string())? };
+        let Ok(fields) = serde_json::from_slice(&fields) else {
+            return Ok(Self::of_newer_version(name, EXTENDED_FORMAT));
+        };
+        let mut record = Self { state, ..fields };
         let Self { spec, previous, attached, .. } = &record;
         // These files are written and removed on every host, so none may lie outside the workload's directory.
         let is_simple_file_name =
@@ -281,6 +293,10 @@ impl WorkloadRecord {
         }
         record.state.requirements = record.requirements();
         Ok(record)
+    }
+
+    fn of_newer_version(name: WorkloadName, format: u32) -> Self {
+        Self { state: WorkloadState { format, name, ..WorkloadState::default() }, ..Self::default() }
     }
 
     fn requirements(&self) -> Requirements {
@@ -385,14 +401,30 @@ impl ClusterRecords {
         self.workloads.get(name).map(|(_, record)| record)
     }
 
+    /// Like [`Self::workload`], but `None` for a record that a newer version has written.
+    pub(crate) fn readable_workload(&self, name: &WorkloadName) -> Option<&Arc<WorkloadRecord>> {
+        self.workload(name).filter(|record| !record.state.has_newer_format())
+    }
+
+    /// Returns the record of a workload if a newer version has written it.
+    pub(crate) fn newer_workload(&self, name: &WorkloadName) -> Option<&Arc<WorkloadRecord>> {
+        self.workload(name).filter(|record| record.state.has_newer_format())
+    }
+
     /// Returns the record of a volume, even of a deleted one.
     pub(crate) fn volume(&self, name: &str) -> Option<&VolumeRecord> {
         self.volumes.get(name).map(|(_, record)| &**record)
     }
 
-    /// Returns the workload that uses each volume, by the volume's name.
+    /// Returns the workload that uses each volume, by the volume's name. A workload with a newer record counts as the user
+    /// of every volume that it has taken last.
     pub(crate) fn volume_users(&self) -> BTreeMap<&str, &WorkloadRecord> {
         let mut users = BTreeMap::new();
+        for (name, (_, volume)) in self.volumes.iter().filter(|(_, (_, volume))| !volume.is_deleted) {
+            if let Some(record) = volume.taken_by.as_ref().and_then(|user| self.newer_workload(user)) {
+                users.insert(&**name, &**record);
+            }
+        }
         for (_, record) in self.workloads.values() {
             users.extend(record.used_volumes().into_iter().map(|name| (name, &**record)));
         }
@@ -408,7 +440,7 @@ impl ClusterRecords {
         view.reports = reports.map(|(host, (_, report))| (host.clone(), HostReport::clone(report))).collect();
         for report in view.reports.values_mut() {
             report.replicas.retain(|name, replica| {
-                self.workload(name).zip(replica.record_id).is_none_or(|(record, id)| record.id == id)
+                self.readable_workload(name).zip(replica.record_id).is_none_or(|(record, id)| record.id == id)
             });
         }
         view.workloads =
@@ -549,9 +581,8 @@ pub(crate) fn modify_workload<O>(
 ) -> Result<O, Error> {
     let codec = (|entry: &Entry| WorkloadRecord::decode(entry, key), |record: &WorkloadRecord| record.encode(key));
     let changed = modify_record(store, &format!("vms/{}", name(workload)?), codec, |record| {
-        if record.state.format > RECORD_FORMAT {
-            let message = format!("cannot change {workload}: its record has a newer format");
-            return Err(Error::new(ErrorCode::Unsupported, message).hint("upgrade Pollux on this host"));
+        if record.state.has_newer_format() {
+            return Err(newer_record(&format!("change {workload}"), workload));
         }
         record.state.changed_ms = now_ms().max(record.state.changed_ms.saturating_add(1));
         modify(record)
@@ -593,6 +624,22 @@ mod tests {
     use super::*;
     use pollux_api::spec::{Disk, VmSpec};
     use pollux_store::DirectoryStore;
+
+    #[test]
+    fn record_with_an_unknown_key_in_its_specification_counts_as_newer() {
+        let directory = tempfile::tempdir().unwrap();
+        DirectoryStore::init(directory.path()).unwrap();
+        let mut store = DirectoryStore::open(directory.path()).unwrap();
+        let key = RecordKey([0; 32]);
+        let state = WorkloadState { format: RECORD_FORMAT, name: WorkloadName("a".into()), ..WorkloadState::default() };
+        let mut fields = serde_json::to_value(WorkloadRecord::default()).unwrap();
+        fields["spec"]["new-key"] = true.into();
+        let encrypted = key.encrypt("a", encode(&fields).unwrap()).unwrap();
+        assert!(create(&mut store, "vms/a", &StoredRecord { state, encrypted }).unwrap());
+        assert_eq!(get(&mut store, &key, "a").unwrap().state.format, EXTENDED_FORMAT);
+        let error = modify_workload(&mut store, &key, "a", |_| Ok(())).unwrap_err();
+        assert_eq!(error.code, ErrorCode::Unsupported);
+    }
 
     #[test]
     fn record_with_a_path_outside_its_directory_is_ignored() {

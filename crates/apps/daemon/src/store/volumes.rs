@@ -1,5 +1,6 @@
 //! Reads and changes the records of volumes.
 
+use crate::store::authenticated::is_forged;
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, MAX_ATTEMPTS, Store, WorkloadRecord, store_unavailable};
 use crate::store::volume_record::{VOLUME_PREFIX, VolumeRecord};
@@ -21,9 +22,18 @@ fn get_entry(store: &mut impl Store, name: &str) -> Result<Option<Entry>, Error>
     store.get(&format!("{VOLUME_PREFIX}{name}")).map_err(store_unavailable)
 }
 
-/// Returns the record of a volume, even of a deleted one. An entry that no member has written counts as none.
+/// An entry that no member has written counts as none. One that a member has written must be readable.
+fn decode(entry: Option<&Entry>, key: &RecordKey, name: &str) -> Result<Option<VolumeRecord>, Error> {
+    let Some(entry) = entry.filter(|entry| !is_forged(entry)) else { return Ok(None) };
+    match records::decode_volume(entry, key) {
+        Ok(record) => Ok(Some(record)),
+        Err(_) => Err(records::newer_record(&format!("use the volume {name}"), name)),
+    }
+}
+
+/// Returns the record of a volume, even of a deleted one. Fails if a newer version has written it.
 pub(crate) fn get(store: &mut impl Store, key: &RecordKey, name: &str) -> Result<Option<VolumeRecord>, Error> {
-    Ok(get_entry(store, name)?.and_then(|entry| records::decode_volume(&entry, key).ok()))
+    decode(get_entry(store, name)?.as_ref(), key, name)
 }
 
 /// Like [`get`], for a volume that exists.
@@ -42,7 +52,7 @@ pub(crate) fn modify<S: Store, O>(
     let store_key = format!("{VOLUME_PREFIX}{name}");
     for _ in 0..MAX_ATTEMPTS {
         let entry = get_entry(store, name)?;
-        let mut record = entry.as_ref().and_then(|entry| records::decode_volume(entry, key).ok());
+        let mut record = decode(entry.as_ref(), key, name)?;
         let result = change(store, &mut record)?;
         let value = record.map(|record| records::encode_encrypted(key, &store_key, &record)).transpose()?;
         if entry.is_none() && value.is_none() {
@@ -77,7 +87,7 @@ pub(crate) fn create(store: &mut impl Store, key: &RecordKey, new: &VolumeRecord
 }
 
 /// Returns the workload that has taken `volume`, if it still uses it. The caller must write the volume's record
-/// afterwards, because another workload may be taking it.
+/// afterwards, because another workload may be taking it. Fails if a newer version has written that workload's record.
 pub(crate) fn current_user(
     store: &mut impl Store,
     key: &RecordKey,
@@ -85,6 +95,9 @@ pub(crate) fn current_user(
 ) -> Result<Option<WorkloadName>, Error> {
     let Some(user) = &volume.taken_by else { return Ok(None) };
     match records::get(store, key, &user.0) {
+        Ok(workload) if workload.state.has_newer_format() => {
+            Err(records::newer_record(&format!("use the volume {}", volume.name), &user.0))
+        }
         Ok(workload) => Ok(workload.used_volumes().contains(&&*volume.name).then(|| user.clone())),
         Err(error) if error.code == ErrorCode::NotFound => Ok(None),
         Err(error) => Err(error),
