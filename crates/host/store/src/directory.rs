@@ -85,6 +85,12 @@ pub enum DirectoryError {
          hint: remove the file if its VM is not running anywhere"
     )]
     Damaged { path: PathBuf, reason: String },
+    /// A file has a format that this version does not know.
+    #[error(
+        "cannot read the store file {path}: it has the format {header:?}, from another version of Pollux\n\
+         hint: upgrade Pollux on this host"
+    )]
+    OtherVersion { path: PathBuf, header: String },
     /// The store's ID file is missing.
     #[error(
         "store {path} is not initialized\n\
@@ -119,6 +125,13 @@ pub enum DirectoryError {
     /// A witness client sent an invalid claim.
     #[error("invalid claim in request: {0}")]
     InvalidClaim(ClaimError),
+}
+
+fn decode_error(path: PathBuf, error: ClaimError) -> DirectoryError {
+    match error {
+        ClaimError::Version(header) => DirectoryError::OtherVersion { path, header },
+        other => DirectoryError::Damaged { path, reason: other.to_string() },
+    }
 }
 
 fn claim_file_name(vm: &str, generation: Generation) -> String {
@@ -202,9 +215,7 @@ impl DirectoryStore {
     fn read_store_id(&self) -> Result<ArbiterId, DirectoryError> {
         let path = self.path.join(ID_FILE_NAME);
         match self.read_file(ID_FILE_NAME, MAX_FILE_BYTES) {
-            Ok(bytes) => {
-                decode_marker(&bytes).map_err(|error| DirectoryError::Damaged { path, reason: error.to_string() })
-            }
+            Ok(bytes) => decode_marker(&bytes).map_err(|error| decode_error(path, error)),
             Err(source) if source.kind() == io::ErrorKind::NotFound => {
                 Err(DirectoryError::NotInitialized { path: self.path.clone() })
             }
@@ -301,8 +312,7 @@ impl DirectoryStore {
         let bytes = self
             .read_file(&name, MAX_FILE_BYTES)
             .map_err(|source| DirectoryError::Io { path: path.clone(), source })?;
-        let claim =
-            decode(&bytes).map_err(|e| DirectoryError::Damaged { path: path.clone(), reason: e.to_string() })?;
+        let claim = decode(&bytes).map_err(|error| decode_error(path.clone(), error))?;
         if (claim.vm.as_str(), claim.generation) != (vm, generation) {
             let reason = format!("it contains the claim on generation {} of {}", claim.generation, claim.vm);
             return Err(DirectoryError::Damaged { path, reason });

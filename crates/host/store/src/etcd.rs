@@ -85,6 +85,12 @@ pub enum EtcdError {
     /// A key has an invalid value.
     #[error("key {key} in etcd:{url} is damaged ({reason}); workloads cannot run until it is repaired")]
     Damaged { url: EtcdUrl, key: String, reason: ClaimError },
+    /// A value has a format that this version does not know.
+    #[error(
+        "cannot read the key {key} in etcd:{url}: it has the format {header:?}, from another version of Pollux\n\
+         hint: upgrade Pollux on this host"
+    )]
+    OtherVersion { url: EtcdUrl, key: String, header: String },
     /// The key or value to write is invalid.
     #[error(transparent)]
     Entry(#[from] EntryError),
@@ -238,7 +244,11 @@ impl EtcdStore {
     }
 
     fn damaged_error(&self, key: &str, reason: ClaimError) -> EtcdError {
-        EtcdError::Damaged { url: self.url.clone(), key: key.into(), reason }
+        let url = self.url.clone();
+        match reason {
+            ClaimError::Version(header) => EtcdError::OtherVersion { url, key: key.into(), header },
+            reason => EtcdError::Damaged { url, key: key.into(), reason },
+        }
     }
 
     fn key(&self, name: &str) -> String {

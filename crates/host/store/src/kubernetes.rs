@@ -41,6 +41,12 @@ pub enum KubernetesError {
     /// An object does not have the content that its name and its labels promise.
     #[error("the StoreRecord {name} is damaged: {reason}")]
     Damaged { name: String, reason: ClaimError },
+    /// An object has a format that this version does not know.
+    #[error(
+        "cannot read the StoreRecord {name}: it has the format {header:?}, from another version of Pollux\n\
+         hint: upgrade Pollux"
+    )]
+    OtherVersion { name: String, header: String },
     /// Another client has changed an object, and an earlier attempt of this write may have come first.
     #[error("cannot tell whether the write of {0} was applied")]
     Contention(String),

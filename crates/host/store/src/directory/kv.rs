@@ -98,7 +98,7 @@ impl DirectoryStore {
         match self.read_file(name, MAX_FILE_BYTES) {
             Ok(bytes) => match EntryVersion::decode(&bytes) {
                 Ok(version) => Ok(Some(version)),
-                Err(error) => Err(DirectoryError::Damaged { path: path(), reason: error.to_string() }),
+                Err(error) => Err(super::decode_error(path(), error)),
             },
             Err(source) if source.kind() == ErrorKind::NotFound => Ok(None),
             Err(source) => Err(DirectoryError::Io { path: path(), source }),
@@ -252,8 +252,8 @@ impl KvStore for DirectoryStore {
                         Ok(Some(version)) => version,
                         Ok(None) => continue 'listing,
                         // One damaged entry must not hide the others.
-                        Err(error @ DirectoryError::Damaged { .. }) => {
-                            tracing::warn!(%error, "skipping a damaged entry");
+                        Err(error @ (DirectoryError::Damaged { .. } | DirectoryError::OtherVersion { .. })) => {
+                            tracing::warn!(%error, "skipping an entry");
                             continue;
                         }
                         Err(error) => return Err(error),

@@ -110,6 +110,25 @@ fn claim_is_idempotent() {
 }
 
 #[test]
+fn newer_files_are_refused_by_their_version() {
+    use pollux_arbiter::kv::KvStore;
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let mut store = init_and_open(directory.path());
+    let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text).expect("write the file");
+    let check = |error: DirectoryError| {
+        let text = error.to_string();
+        assert!(text.contains(" 9\"") && text.contains("upgrade") && !text.contains("remove"), "{text}");
+    };
+    write("vm.generation-1", "pollux-claim 9\n");
+    check(store.record_claim(&claim("a", 1)).expect_err("the claim is newer"));
+    write("vms~a@1", "pollux-entry 9\n");
+    check(store.get("vms/a").expect_err("the entry is newer"));
+    check(store.create("vms/a", b"1").expect_err("the entry is not replaced"));
+    write(ID_FILE_NAME, "pollux-arbiter 9\n");
+    check(DirectoryStore::init(directory.path()).expect_err("the store is newer"));
+}
+
+#[test]
 fn damaged_claim_blocks_generation() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let store = init_and_open(directory.path());

@@ -60,7 +60,7 @@ impl EtcdStore {
         let mut is_continuous = newest.is_none();
         for found in changed {
             // One damaged entry must not hide the others.
-            let entry = self.parse_entry(found).inspect_err(|error| tracing::warn!(%error, "skipping a damaged entry"));
+            let entry = self.parse_entry(found).inspect_err(|error| tracing::warn!(%error, "skipping an entry"));
             let current = (found.mod_revision, entry.ok().map(|(entry, _)| entry));
             is_continuous |= newest.as_ref().is_some_and(|(key, known)| {
                 *key == found.key && (current == *known || found.mod_revision > listing.revision)

@@ -43,7 +43,7 @@ impl Entries {
             match record.entry() {
                 Ok(entry) => entries.push(entry),
                 // One damaged entry must not hide the others.
-                Err(error) => tracing::warn!(%error, "skipping a damaged entry"),
+                Err(error) => tracing::warn!(%error, "skipping an entry"),
             }
         }
         entries

@@ -77,7 +77,11 @@ pub(super) fn new_object(url: &KubernetesUrl, kind: RecordKind, key: &str, value
 
 impl Record {
     pub(super) fn damaged_error(&self, reason: ClaimError) -> KubernetesError {
-        KubernetesError::Damaged { name: self.metadata.name.clone(), reason }
+        let name = self.metadata.name.clone();
+        match reason {
+            ClaimError::Version(header) => KubernetesError::OtherVersion { name, header },
+            reason => KubernetesError::Damaged { name, reason },
+        }
     }
 
     pub(super) fn bytes(&self) -> Result<Vec<u8>, KubernetesError> {
