@@ -1,5 +1,6 @@
 //! Reads and writes workload specifications as TOML, and adds line numbers to errors.
 
+use super::validate::check_version;
 use super::{Spec, SpecError};
 use crate::error::{Error, ErrorCode};
 use std::io::Read;
@@ -45,6 +46,10 @@ impl SpecFile {
     /// Parses the file without [`Spec::validate`]. Relative paths are resolved against the file's directory, and the
     /// name defaults to the file's stem.
     pub fn parse(&self) -> Result<Spec, Error> {
+        // The keys of another version would be reported as mistakes.
+        if let Some(version) = self.version() {
+            check_version(version).map_err(|error| self.locate(error))?;
+        }
         let mut spec: Spec = toml::from_str(&self.text).map_err(|error| {
             let offset = error.span().map(|span| span.start);
             let keys = self.key_spans();
@@ -70,6 +75,12 @@ impl SpecFile {
     pub fn locate(&self, error: SpecError) -> Error {
         let found = self.key_spans().into_iter().find(|(key, _)| *key == error.key);
         error.into_error(found.map(|(_, span)| self.location(Some(span.start))))
+    }
+
+    fn version(&self) -> Option<u32> {
+        let table = DeTable::parse(&self.text).ok()?.into_inner();
+        let number = table.get("version")?.get_ref().as_integer()?;
+        u32::from_str_radix(number.as_str(), number.radix()).ok()
     }
 
     fn location(&self, offset: Option<usize>) -> String {

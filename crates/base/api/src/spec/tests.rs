@@ -47,6 +47,7 @@ fn an_error_names_key_and_line_and_has_a_hint() {
         (format!("\nmemory = 512\n{RISCV_TABLE}"), ":2: memory:"),
         (format!("memory = '17M'\n{RISCV_TABLE}"), ":1: memory:"),
         (format!("version = 2\n{RISCV_TABLE}"), ":1: version:"),
+        (format!("new-key = 1\nversion = 2\n{RISCV_TABLE}"), ":2: version:"),
         (format!("{RISCV_TABLE}rootfs = 'x'"), ":3: machine.riscv.rootfs:"),
         (format!("{RISCV_TABLE}cpus = 9"), ":3: machine.riscv.cpus:"),
         (format!("{RISCV_TABLE}[[machine.riscv.disk]]\npath = 'a'\nmode = 'x'"), ":5: machine.riscv.disk.mode:"),

@@ -52,11 +52,15 @@ pub(super) fn ensure(
     if condition { Ok(()) } else { Err(SpecError { key: key.into(), cause: cause.into(), hint: hint.into() }) }
 }
 
+pub(super) fn check_version(version: u32) -> ValidationResult {
+    let cause = format!("this build reads version {VERSION}, not {version}");
+    ensure(version == VERSION, "version", cause, "use a build of Pollux that matches the file")
+}
+
 impl Spec {
     /// Checks the rules that apply wherever the workload runs.
     pub fn validate(&self) -> ValidationResult {
-        let cause = format!("this build reads version {VERSION}, not {}", self.version);
-        ensure(self.version == VERSION, "version", cause, "use a build of Pollux that matches the file")?;
+        check_version(self.version)?;
         if let Err(error) = pollux_arbiter::validate_name(&self.name) {
             ensure(false, "name", format!("{:?}: {error}", self.name), "use letters, digits, '-', '_' and '.'")?;
         }
