@@ -156,7 +156,15 @@ fn add_fields(owner: &str, attributes: &[Attribute], fields: &Fields, lines: &mu
     }
 }
 
-/// Returns why `current` cannot read everything that `released` describes.
+/// Returns whether one of the `serde` attributes in a line has the key `key`.
+fn has_attribute(line: &str, key: &str) -> bool {
+    let attributes = line.split(' ').filter_map(|word| word.strip_prefix("serde(")?.strip_suffix(')'));
+    let mut items = attributes.flat_map(|attribute| attribute.split(','));
+    items.any(|item| item.split('=').next() == Some(key))
+}
+
+/// Returns why `current` cannot read everything that `released` describes, or why `released` cannot read what `current`
+/// writes without a new feature.
 pub(super) fn incompatibilities(released: &BTreeSet<String>, current: &BTreeSet<String>) -> Vec<String> {
     let mut problems =
         Vec::from_iter(released.difference(current).map(|line| format!("`{line}` has changed or is gone")));
@@ -165,9 +173,12 @@ pub(super) fn incompatibilities(released: &BTreeSet<String>, current: &BTreeSet<
         let is_owner = |other: &&String| other.split(' ').next() == Some(owner);
         let Some(owner_line) = released.iter().find(is_owner) else { continue };
         let is_named = !field.starts_with(|first: char| first.is_ascii_digit());
-        let has_default = field.contains(": Option<") || field.contains("default") || owner_line.contains("default");
+        let has_default =
+            field.contains(": Option<") || has_attribute(field, "default") || has_attribute(owner_line, "default");
         if !is_named || !has_default {
             problems.push(format!("`{line}` is new, and has no default"));
+        } else if has_attribute(owner_line, "deny_unknown_fields") && !has_attribute(field, "skip_serializing_if") {
+            problems.push(format!("`{line}` is new and always written, and the release refuses unknown fields"));
         }
     }
     problems
@@ -193,6 +204,12 @@ mod tests {
         assert_eq!(count(released, "struct A { /** Text. */ b: Vec<u8>, a: u8, c: Option<u8> }"), 0);
         assert_eq!(count(released, "struct A { a: u8, b: Vec<u8>, #[serde(default)] c: u8, #[serde(skip)] d: u8 }"), 0);
         assert_eq!(count(released, "struct A { a: u8, b: Vec<u8>, c: u8 }"), 1);
+        assert_eq!(count(released, "struct A { a: u8, b: Vec<u8>, default_route: u8 }"), 1);
+        let skipped = "#[serde(skip_serializing_if = \"is_default\")]";
+        assert_eq!(count(released, &format!("struct A {{ a: u8, b: Vec<u8>, {skipped} c: u8 }}")), 1);
+        let strict = |fields: &str| format!("#[serde(deny_unknown_fields)] struct A {{ {fields} }}");
+        assert_eq!(count(&strict(""), &strict("c: Option<u8>")), 1);
+        assert_eq!(count(&strict(""), &strict(&format!("{skipped} c: Option<u8>"))), 0);
         assert_eq!(count(released, "struct A { a: u8 }"), 1);
         assert_eq!(count(released, "struct A { #[serde(rename = \"c\")] a: u8, b: Vec<u8> }"), 2);
         assert_eq!(count("enum E { A(u8) }", "enum E { B { b: u8 }, A(u8) }"), 0);
