@@ -23,9 +23,8 @@ pub struct GuestSource {
     /// How long the guest may take to respond after its start
     #[arg(long, default_value = "3m", value_name = "DURATION")]
     pub start_timeout: Interval,
-    /// Where images are kept [default: the user's cache directory]
-    #[arg(long, value_name = "DIR")]
-    pub cache: Option<PathBuf>,
+    #[command(flatten)]
+    pub debian: DebianSource,
     /// Use this kernel, --initrd and --disk (with redis on port 6379) and build nothing
     #[arg(long, value_name = "FILE", requires = "disk")]
     pub kernel: Option<PathBuf>,
@@ -40,7 +39,7 @@ pub struct GuestSource {
     pub append: String,
 }
 
-/// The flags for an experiment that builds its own Debian image.
+/// The flags for building a Debian image.
 #[derive(Args, Clone, Debug, Default)]
 pub struct DebianSource {
     /// The architecture of VM images.
@@ -166,7 +165,7 @@ impl GuestFiles {
             return Ok(Self { kernel, initrd, disk, command_line: source.append.clone(), port, program: None });
         }
         print("preparing the Debian image (the first build takes a few minutes)");
-        let image = DebianSource { cache: source.cache.clone(), ..DebianSource::default() }.build_with_redis()?;
+        let image = source.debian.build_with_redis()?;
         Ok(Self {
             kernel: Some(image.kernel),
             initrd: Some(image.initrd),
@@ -181,8 +180,7 @@ impl GuestFiles {
     pub fn native(source: &GuestSource, print: impl Fn(&str)) -> Result<Self> {
         ensure!(cfg!(target_arch = "x86_64"), "cannot run a native workload: the host is not x86-64");
         print("preparing Debian's amd64 packages (they are installed once)");
-        let debian = DebianSource { cache: source.cache.clone(), ..DebianSource::default() };
-        let rootfs = debian.build_rootfs(&["redis-server"], &REDIS_COMMAND[..1])?;
+        let rootfs = source.debian.build_rootfs(&["redis-server"], &REDIS_COMMAND[..1])?;
         let port = "127.0.0.1:0:6379";
         let program = Some((rootfs, &REDIS_COMMAND[..]));
         Ok(Self { kernel: None, initrd: None, disk: None, command_line: String::new(), port, program })

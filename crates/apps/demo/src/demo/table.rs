@@ -59,7 +59,8 @@ pub fn render(report: &DemoReport) -> String {
     lines.push(String::new());
     if report.faults.is_empty() {
         let count = report.failovers.len();
-        lines.push(format!("  PASSED: {count} failovers, no reconnect, no lost write, no inconsistent reply."));
+        let noun = if count == 1 { "failover" } else { "failovers" };
+        lines.push(format!("  PASSED: {count} {noun}, no reconnect, no lost write, no inconsistent reply."));
     }
     lines.extend(report.faults.iter().map(|fault| format!("  FAILED: {fault}")));
     lines.join("\n") + "\n"
