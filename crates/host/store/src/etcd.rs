@@ -243,7 +243,7 @@ impl EtcdStore {
         EtcdError::ConcurrentUpdate { url: self.url.clone(), key: key.into() }
     }
 
-    fn damaged_error(&self, key: &str, reason: ClaimError) -> EtcdError {
+    fn unreadable_error(&self, key: &str, reason: ClaimError) -> EtcdError {
         let url = self.url.clone();
         match reason {
             ClaimError::Version(header) => EtcdError::OtherVersion { url, key: key.into(), header },
@@ -258,7 +258,7 @@ impl EtcdStore {
     fn parse_store_id(&self, found: Option<&Vec<KeyValue>>) -> Result<ArbiterId, EtcdError> {
         let id_record = found.and_then(|found| found.first());
         let id_record = id_record.ok_or_else(|| EtcdError::NotInitialized(self.url.clone()))?;
-        decode_marker(&id_record.value).map_err(|reason| self.damaged_error(&self.key("arbiter"), reason))
+        decode_marker(&id_record.value).map_err(|reason| self.unreadable_error(&self.key("arbiter"), reason))
     }
 
     /// Runs `then` if `compare` holds and the store ID matches, and `otherwise` if `compare` fails. A store ID mismatch
@@ -304,9 +304,9 @@ impl EtcdStore {
     fn parse_claim(&self, found: Option<&KeyValue>) -> Result<Option<Claim>, EtcdError> {
         let Some(found) = found else { return Ok(None) };
         let key = String::from_utf8_lossy(&found.key).into_owned();
-        let claim = decode(&found.value).map_err(|reason| self.damaged_error(&key, reason))?;
+        let claim = decode(&found.value).map_err(|reason| self.unreadable_error(&key, reason))?;
         if self.claim_key(&claim.vm, claim.generation) != key {
-            return Err(self.damaged_error(&key, ClaimError::Malformed("claim does not match its key")));
+            return Err(self.unreadable_error(&key, ClaimError::Malformed("claim does not match its key")));
         }
         Ok(Some(claim))
     }
@@ -375,7 +375,7 @@ impl Arbiter for EtcdStore {
         match &newest {
             Some(claim) if claim.generation > MAX_GENERATION => {
                 let key = self.claim_key(vm, claim.generation);
-                Err(self.damaged_error(&key, ClaimError::Malformed("generation is out of range")))
+                Err(self.unreadable_error(&key, ClaimError::Malformed("generation is out of range")))
             }
             _ => Ok(newest),
         }

@@ -70,9 +70,9 @@ fn claim_key(vm: &str, generation: Generation) -> String {
 }
 
 fn parse_claim(record: &Record) -> Result<Claim, KubernetesError> {
-    let claim = decode(&record.bytes()?).map_err(|reason| record.damaged_error(reason))?;
+    let claim = decode(&record.bytes()?).map_err(|reason| record.unreadable_error(reason))?;
     if claim_key(&claim.vm, claim.generation) != record.key || claim.generation > pollux_arbiter::MAX_GENERATION {
-        return Err(record.damaged_error(ClaimError::Malformed("claim does not match its key")));
+        return Err(record.unreadable_error(ClaimError::Malformed("claim does not match its key")));
     }
     Ok(claim)
 }
@@ -129,7 +129,7 @@ impl KubernetesStore {
         let path = self.url.object_path(&record::object_name(&self.url, kind, key));
         let Some(record) = self.client.get::<Record>(&path)? else { return Ok(None) };
         if record.key != key {
-            return Err(record.damaged_error(ClaimError::Malformed("key does not match the name")));
+            return Err(record.unreadable_error(ClaimError::Malformed("key does not match the name")));
         }
         Ok(Some(record))
     }

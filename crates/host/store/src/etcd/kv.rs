@@ -33,10 +33,10 @@ struct Listing {
 impl EtcdStore {
     fn parse_entry(&self, found: &KeyValue) -> Result<(Entry, EntryVersion), EtcdError> {
         let key = String::from_utf8_lossy(&found.key).into_owned();
-        let version = EntryVersion::decode(&found.value).map_err(|reason| self.damaged_error(&key, reason))?;
+        let version = EntryVersion::decode(&found.value).map_err(|reason| self.unreadable_error(&key, reason))?;
         let entry = version.entry().filter(|entry| self.key(&format!("entries/{}", entry.key)) == key);
         let entry =
-            entry.ok_or_else(|| self.damaged_error(&key, ClaimError::Malformed("entry does not match its key")))?;
+            entry.ok_or_else(|| self.unreadable_error(&key, ClaimError::Malformed("entry does not match its key")))?;
         Ok((Entry { revision: Revision(found.mod_revision), ..entry }, version))
     }
 

@@ -76,7 +76,7 @@ pub(super) fn new_object(url: &KubernetesUrl, kind: RecordKind, key: &str, value
 }
 
 impl Record {
-    pub(super) fn damaged_error(&self, reason: ClaimError) -> KubernetesError {
+    pub(super) fn unreadable_error(&self, reason: ClaimError) -> KubernetesError {
         let name = self.metadata.name.clone();
         match reason {
             ClaimError::Version(header) => KubernetesError::OtherVersion { name, header },
@@ -85,11 +85,11 @@ impl Record {
     }
 
     pub(super) fn bytes(&self) -> Result<Vec<u8>, KubernetesError> {
-        STANDARD.decode(&self.value).map_err(|_| self.damaged_error(ClaimError::Malformed("value is not base64")))
+        STANDARD.decode(&self.value).map_err(|_| self.unreadable_error(ClaimError::Malformed("value is not base64")))
     }
 
     pub(super) fn version(&self) -> Result<EntryVersion, KubernetesError> {
-        EntryVersion::decode(&self.bytes()?).map_err(|reason| self.damaged_error(reason))
+        EntryVersion::decode(&self.bytes()?).map_err(|reason| self.unreadable_error(reason))
     }
 
     pub(super) fn entry(&self) -> Result<Entry, KubernetesError> {
@@ -97,7 +97,7 @@ impl Record {
             Some(entry) if entry.key == self.key => {
                 Ok(Entry { revision: Revision(self.metadata.resource_version), ..entry })
             }
-            _ => Err(self.damaged_error(ClaimError::Malformed("entry does not match its key"))),
+            _ => Err(self.unreadable_error(ClaimError::Malformed("entry does not match its key"))),
         }
     }
 }
