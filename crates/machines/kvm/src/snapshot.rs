@@ -57,12 +57,14 @@ impl Snapshot {
         }
     }
 
-    fn read_page(&self, ram: &Ram, page: u32, to: &mut [u8; PAGE]) -> io::Result<()> {
+    /// Reads a page from `offset` on. Panics if `to` reaches beyond the page.
+    fn read_page(&self, ram: &Ram, page: u32, offset: usize, to: &mut [u8]) -> io::Result<()> {
+        assert!(offset + to.len() <= PAGE);
         match (self.preserved.get(&page), &self.fork) {
             _ if !self.pages.contains(page) => to.fill(0),
-            (Some(content), _) => *to = **content,
-            (None, Some(fork)) => fork.read(ram.host_address(page), to)?,
-            (None, None) => ram.read_page(page, to),
+            (Some(content), _) => to.copy_from_slice(&content[offset..offset + to.len()]),
+            (None, Some(fork)) => fork.read(ram.host_address(page) + offset, to)?,
+            (None, None) => ram.read_at(page as usize * PAGE + offset, to),
         }
         Ok(())
     }
@@ -80,7 +82,7 @@ impl Snapshot {
         }
         let mut content = [0; PAGE];
         for page in self.pages.iter_from(at.page).take(max_pages) {
-            self.read_page(ram, page, &mut content)?;
+            self.read_page(ram, page, 0, &mut content)?;
             if content != [0; PAGE] {
                 out.extend(page.to_le_bytes());
                 out.extend_from_slice(&content);
@@ -211,11 +213,17 @@ impl Inspect for KvmMachine {
         let (Some(snapshot), Ok(mut at)) = (&self.snapshot, self.ram.offset(addr, to.len() as u64)) else {
             return false;
         };
-        let mut content = [0; PAGE];
-        while !to.is_empty() && snapshot.read_page(&self.ram, (at / PAGE) as u32, &mut content).is_ok() {
-            at += io::Write::write(&mut to, &content[at % PAGE..]).unwrap_or(0);
+        // The search for the kernel reads a few bytes of every page, so no more than those are copied.
+        while !to.is_empty() {
+            let offset = at % PAGE;
+            let (part, rest) = to.split_at_mut(to.len().min(PAGE - offset));
+            if snapshot.read_page(&self.ram, (at / PAGE) as u32, offset, part).is_err() {
+                return false;
+            }
+            at += part.len();
+            to = rest;
         }
-        to.is_empty()
+        true
     }
 
     fn inspect_harts(&self) -> Vec<Vec<(String, u64)>> {

@@ -47,7 +47,7 @@ impl Ram {
     }
 
     /// Panics if the range is outside RAM.
-    fn read_at(&self, offset: usize, to: &mut [u8]) {
+    pub(crate) fn read_at(&self, offset: usize, to: &mut [u8]) {
         if to.len() == 2
             && let Ok(value) = self.bytes().load::<u16>(offset, Ordering::Relaxed)
         {
