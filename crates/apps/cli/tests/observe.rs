@@ -318,8 +318,10 @@ fn sessions_are_consistent_and_cannot_harm_the_vm() {
             assert!(matches!(response, Response::Frozen(_)), "{response:?}");
             connection
         };
-        let _silent = open();
+        let mut silent = InspectClient::open(&replica).expect("open a session");
         drop(open());
+        let error = silent.read(0, &mut [0; 8]).expect_err("the silent session has ended");
+        assert!(error.message.contains("has sent no request"), "{instance}: {error}");
         let mut garbage = open();
         garbage.stream().write_all(b"{\"read\":[1]}\n").expect("send the message");
         garbage.receive().expect_err("the session ends");

@@ -35,7 +35,7 @@ use pollux_machine::{CowSnapshot, Inspect};
 use pollux_replica::{Event, HostTime, Replicator};
 use pollux_types::{GuestAddr, Icount, PAGE_BYTES};
 use queries::QuerySessions;
-use session::{InspectSession, Reply};
+use session::{EndCause, InspectSession, Reply};
 use std::collections::VecDeque;
 use std::io::BufReader;
 use std::os::unix::net::UnixStream;
@@ -88,6 +88,17 @@ struct ActiveSession {
 }
 
 impl ActiveSession {
+    /// Returns the request that is waiting, if any. An observer with such a request is not idle, however long an
+    /// iteration of the replication loop has taken.
+    fn next_request(&self, now: HostTime) -> Result<Option<StreamRequest>, EndCause> {
+        match self.session.requests.try_recv() {
+            Ok(request) => Ok(Some(request)),
+            Err(TryRecvError::Disconnected) => Err(EndCause::Closed),
+            Err(TryRecvError::Empty) if now > self.last_request_at.after(IDLE_TIMEOUT) => Err(EndCause::Idle),
+            Err(TryRecvError::Empty) => Ok(None),
+        }
+    }
+
     /// Handles a request. Returns the next stage, and whether more work is ready.
     fn handle_request<M: CowSnapshot>(self, request: StreamRequest, machine: &mut M, now: HostTime) -> (Stage, bool) {
         let bytes = match request {
@@ -260,13 +271,17 @@ impl Inspector {
             return None;
         }
         let now = clock::now();
+        if let Some(cause) = self.end_cause(replicator.machine(), is_preempted, now) {
+            self.end_sessions(cause);
+            if !is_preempted {
+                replicator.machine().discard_snapshot();
+            }
+            return Some(now);
+        }
         let (stage, has_more) = match std::mem::take(&mut self.stage) {
             Stage::Idle => (Stage::Requested(self.queued.pop_front()?, now), true),
             Stage::Requested(session, _) if is_preempted => {
-                let _ = session.replies.try_send(Reply::Rejected(
-                    ErrorCode::WrongState,
-                    "it is being copied for a backup, a snapshot or the history; try again",
-                ));
+                session.end(EndCause::Preempted);
                 (Stage::Idle, true)
             }
             Stage::Requested(session, requested_at) if is_consistent(replicator, now.since(requested_at)) => {
@@ -274,32 +289,19 @@ impl Inspector {
                 (self.activate(session, replicator.machine()), true)
             }
             stage @ Stage::Requested(..) => (stage, true),
-            Stage::Active(active) | Stage::Searching(active, ..)
-                if is_preempted
-                    || now > active.deadline()
-                    || replicator
-                        .machine()
-                        .inspector()
-                        .is_some_and(|it| it.snapshot_icount() != Some(active.icount))
-                    || self.is_short_of_memory(now) =>
-            {
-                self.sharing.clear();
-                if !is_preempted {
-                    replicator.machine().discard_snapshot();
+            Stage::Active(active) => match active.next_request(now) {
+                Ok(Some(request)) => active.handle_request(request, replicator.machine(), now),
+                Ok(None) => (Stage::Active(active), false),
+                Err(cause) => {
+                    active.session.end(cause);
+                    (self.pass_snapshot_on(replicator.machine()), true)
                 }
-                (Stage::Idle, true)
-            }
-            Stage::Active(active) => match active.session.requests.try_recv() {
-                Ok(request) => active.handle_request(request, replicator.machine(), now),
-                Err(TryRecvError::Empty) => (Stage::Active(active), false),
-                Err(TryRecvError::Disconnected) => (self.pass_snapshot_on(replicator.machine()), true),
             },
             Stage::Searching(active, from, text) => {
                 let find = |snapshot| search(snapshot, from, text.as_bytes(), now.after(TIME_BUDGET));
                 match replicator.machine().inspector().map_or(Ok(None), find) {
                     Ok(found) => (active.reply(Reply::Page(found), now), false),
-                    // An observer that waits for a reply is not idle.
-                    Err(next) => (Stage::Searching(ActiveSession { last_request_at: now, ..active }, next, text), true),
+                    Err(next) => (Stage::Searching(active, next, text), true),
                 }
             }
         };
@@ -308,6 +310,31 @@ impl Inspector {
         match &self.stage {
             Stage::Active(active) if !has_more => Some(active.deadline().after(Duration::from_nanos(1))),
             _ => Some(now),
+        }
+    }
+
+    /// Returns why the session that holds the snapshot must end, whatever its observer does.
+    fn end_cause(&mut self, machine: &AnyMachine, is_preempted: bool, now: HostTime) -> Option<EndCause> {
+        let (Stage::Active(active) | Stage::Searching(active, ..)) = &self.stage else { return None };
+        if is_preempted {
+            return Some(EndCause::Preempted);
+        }
+        if now > active.started.after(MAX_SESSION_DURATION) {
+            return Some(EndCause::TooLong);
+        }
+        if machine.inspector().is_some_and(|snapshot| snapshot.snapshot_icount() != Some(active.icount)) {
+            return Some(EndCause::Closed);
+        }
+        self.is_short_of_memory(now).then_some(EndCause::LowMemory)
+    }
+
+    /// Ends the session that holds the snapshot, and those that would get it next.
+    fn end_sessions(&mut self, cause: EndCause) {
+        if let Stage::Active(active) | Stage::Searching(active, ..) = std::mem::take(&mut self.stage) {
+            active.session.end(cause);
+        }
+        for session in self.sharing.drain(..) {
+            session.end(cause);
         }
     }
 
@@ -375,6 +402,20 @@ fn search(machine: &dyn Inspect, from: u64, prefix: &[u8], deadline: HostTime) -
     }
 }
 
+/// Returns the error for an observer whose session has ended.
+fn end_error(cause: EndCause) -> Error {
+    let text = match cause {
+        EndCause::Preempted => "it is being copied for a backup, a snapshot or the history".to_owned(),
+        EndCause::TooLong => format!("a live inspection ends after {MAX_SESSION_DURATION:?}"),
+        EndCause::Idle => format!("the observer has sent no request for {IDLE_TIMEOUT:?}"),
+        EndCause::LowMemory => "the host is short of memory".to_owned(),
+        EndCause::Busy => "timed out waiting for the replica or for other observers".to_owned(),
+        EndCause::Closed => "the snapshot has been released".to_owned(),
+    };
+    let error = Error::new(ErrorCode::WrongState, format!("cannot inspect the machine: {text}"));
+    error.hint("try again, or observe a saved snapshot")
+}
+
 /// Opens sessions with the guest's thread.
 #[derive(Clone, Debug)]
 pub(crate) struct InspectSessions {
@@ -386,8 +427,8 @@ impl InspectSessions {
     /// Serves an observer until it disconnects or its snapshot is released.
     pub(crate) fn serve(&self, purpose: Purpose, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         let (request_sender, requests) = sync_channel(1);
-        let (replies, responses) = sync_channel(1);
-        let error = |code, cause: &str| Error::new(code, format!("cannot inspect the machine: {cause}"));
+        // The session can end before this thread has read the last reply.
+        let (replies, responses) = sync_channel(2);
         let _ = self.sessions.send(InspectSession { purpose, requests, replies });
         let stream = *connection.get_ref();
         let _ = stream.set_read_timeout(Some(MAX_SESSION_DURATION));
@@ -403,13 +444,9 @@ impl InspectSessions {
                 Ok(Reply::SnapshotStarted(state)) => (Response::Frozen(state), Vec::new()),
                 Ok(Reply::Bytes(bytes)) => (Response::Memory { present: bytes.is_some() }, bytes.unwrap_or_default()),
                 Ok(Reply::Page(page)) => (Response::Page(page), Vec::new()),
-                Ok(Reply::Rejected(code, cause)) => return Err(error(code, cause)),
-                Err(_) => {
-                    let hint = format!(
-                        "a live inspection ends after {MAX_SESSION_DURATION:?}; try again, or observe a saved snapshot"
-                    );
-                    return Err(error(ErrorCode::WrongState, "the snapshot has been released").hint(hint));
-                }
+                Ok(Reply::Ended(cause)) => return Err(end_error(cause)),
+                Err(RecvTimeoutError::Timeout) => return Err(end_error(EndCause::Busy)),
+                Err(RecvTimeoutError::Disconnected) => return Err(end_error(EndCause::Closed)),
             };
             let Ok((request, _)) = wire::send(stream, &response, &payload).and_then(|()| wire::receive(connection))
             else {
@@ -419,5 +456,25 @@ impl InspectSessions {
             let _ = request_sender.send(request);
         }
         Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn observer_that_waits_for_a_slow_iteration_is_not_idle() {
+        let (observer, requests) = sync_channel(1);
+        let (replies, _responses) = sync_channel(1);
+        let session = InspectSession { purpose: Purpose::Observe, requests, replies };
+        let started = HostTime(0);
+        let active = ActiveSession { session, icount: Icount(0), started, last_request_at: started };
+        assert!(matches!(active.next_request(started.after(IDLE_TIMEOUT)), Ok(None)));
+
+        let late = started.after(2 * IDLE_TIMEOUT);
+        observer.send(StreamRequest::Snapshot).expect("the session is open");
+        assert!(matches!(active.next_request(late), Ok(Some(StreamRequest::Snapshot))));
+        assert!(matches!(active.next_request(late), Err(EndCause::Idle)));
     }
 }
