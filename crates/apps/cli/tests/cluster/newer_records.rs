@@ -2,10 +2,12 @@
 
 use super::gateway::{Session, primary_of, run_service, service_args};
 use crate::common::cluster::Cluster;
-use crate::common::{ErrorCode, eventually, free_port};
+use crate::common::{ErrorCode, eventually, free_port, path_in};
 use pollux_arbiter::kv::{Entry, KvStore, WriteOutcome};
 use pollux_daemon::{Authenticated, HostDir};
 use pollux_store::DirectoryStore;
+use rustix::process::Signal;
+use std::os::unix::fs::MetadataExt;
 
 type Store = Authenticated<DirectoryStore>;
 
@@ -28,6 +30,17 @@ fn rewrite(store: &mut Store, key: &str, change: impl Fn(&str) -> String) -> [St
         let outcome = store.replace(&entry, new.as_bytes()).expect("write the record");
         matches!(outcome, WriteOutcome::Committed(_)).then_some([old, new])
     })
+}
+
+fn with_next_format(record: &str) -> String {
+    record.replace(r#""format":4"#, r#""format":5"#)
+}
+
+fn wait_for_next_format(cluster: &Cluster) {
+    for host in cluster.hosts() {
+        let list = || cluster.run(host, &["--json", "ls"]).ok().filter(|list| list.contains("has format 5"));
+        eventually("the host has read the newer record", list);
+    }
 }
 
 #[test]
@@ -67,6 +80,65 @@ fn newer_workload_keeps_its_record_its_volume_and_its_port() {
         session.check();
     }
     assert!(!cluster.run_ok(0, &["cluster", "events"]).contains("was changed outside the cluster"));
+}
+
+#[test]
+fn newer_workload_survives_a_failover_and_the_return_of_the_host() {
+    let cluster = Cluster::start(2);
+    let port = free_port();
+    run_service(&cluster, 0, "vm", &format!("-p {port}:7000 -v data:/data,size=16M"));
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let mut session = Session::open(backup, port);
+    session.check();
+    let mut store = open_store(&cluster);
+    let [old, new] = rewrite(&mut store, "vms/vm", with_next_format);
+    wait_for_next_format(&cluster);
+
+    cluster.signal(primary, Signal::KILL);
+    session.check();
+    cluster.restart(primary);
+    wait_for_next_format(&cluster);
+    Session::open(primary, port).check();
+    assert_eq!(read(&mut store, "vms/vm").value, new.as_bytes());
+
+    // An upgrade of the hosts would make the record readable too.
+    rewrite(&mut store, "vms/vm", |_| old.clone());
+    assert_eq!(primary_of(&cluster, "vm"), backup);
+    session.check();
+}
+
+#[test]
+fn host_of_a_newer_workload_is_not_removed() {
+    let cluster = Cluster::start(2);
+    run_service(&cluster, 0, "vm", "");
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    rewrite(&mut open_store(&cluster), "vms/vm", with_next_format);
+    wait_for_next_format(&cluster);
+    let error = cluster.run_expect_err(primary, &["cluster", "remove", &format!("host{}", backup + 1)]);
+    assert_eq!(error.code, ErrorCode::Unsupported, "{error}");
+}
+
+#[test]
+fn request_for_a_stopped_newer_workload_leaves_its_directory_alone() {
+    let cluster = Cluster::start(2);
+    run_service(&cluster, 0, "vm", "--net none -v data:/data,size=16M");
+    cluster.run_ok(0, &["stop", "vm"]);
+    rewrite(&mut open_store(&cluster), "vms/vm", with_next_format);
+    wait_for_next_format(&cluster);
+    let program = path_in(cluster.directory(), "service");
+    let spec = path_in(cluster.directory(), "spec.toml");
+    let text = cluster.run_ok(0, &["run", "--dry-run", "--name", "vm", "--net", "none", "--", &program]);
+    std::fs::write(&spec, text).expect("write the specification");
+    for host in cluster.hosts() {
+        let inode = || cluster.host_dir(host).join("vms/vm").metadata().expect("the directory exists").ino();
+        let before = inode();
+        for args in [&["apply", &spec][..], &["apply", "--dry-run", &spec], &["rollback", "vm"], &["switchover", "vm"]]
+        {
+            let error = cluster.run_expect_err(host, args);
+            assert_eq!(inode(), before, "{args:?} has replaced the directory");
+            assert_eq!(error.code, ErrorCode::Unsupported, "{args:?}: {error}");
+        }
+    }
 }
 
 #[test]

@@ -5,7 +5,7 @@ use super::audit::Detail;
 use super::caller::Caller;
 use super::{Accepted, ApiError, App, Reply};
 use crate::requests::handler::IfRunning;
-use crate::requests::handler::find_record;
+use crate::requests::handler::find_record_of_any_version;
 use crate::requests::info;
 use crate::requests::jobs::Goal;
 use crate::requests::upload::Upload;
@@ -116,7 +116,8 @@ async fn get_workload(
 ) -> Reply<WorkloadInfo> {
     let info = app.run(move |handler| {
         let (view, snapshot) = handler.current_view()?;
-        let record = find_record(&snapshot, &name).map_err(|error| snapshot.error.clone().unwrap_or(error))?;
+        let record =
+            find_record_of_any_version(&snapshot, &name).map_err(|error| snapshot.error.clone().unwrap_or(error))?;
         Ok(visible_to(&caller, info::workload_info(&view, record)))
     });
     info.await.map(Json)

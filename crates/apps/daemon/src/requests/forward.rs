@@ -4,7 +4,7 @@
 use crate::host::config::HostDir;
 use crate::host::process::run_log_name;
 use crate::host::{files, remote};
-use crate::requests::handler::{Handler, find_record, wrong_state};
+use crate::requests::handler::{Handler, find_record, find_record_of_any_version, wrong_state};
 use crate::state::ClusterSnapshot;
 use crate::store::records::{self, Store};
 use pollux_api::{
@@ -155,7 +155,8 @@ impl<S: Store> Handler<S> {
             return to_local(&self.dir, &workload, request, client);
         }
         let snapshot = self.shared.wait_fresh_or_stale();
-        let state = &find_record(&snapshot, name).map_err(|error| snapshot.error.clone().unwrap_or(error))?.state;
+        let record = find_record_of_any_version(&snapshot, name);
+        let state = &record.map_err(|error| snapshot.error.clone().unwrap_or(error))?.state;
         let view = &snapshot.view;
         let primary = snapshot.view.primary_host(&workload);
         if is_logs && primary.is_none() && !state.runs.is_empty() {

@@ -59,7 +59,20 @@ pub(crate) fn wrong_state(message: String) -> Error {
     Error::new(ErrorCode::WrongState, message)
 }
 
+/// Returns a workload's record. Fails with `Unsupported` if a newer version has written it.
 pub(crate) fn find_record<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Result<&'a WorkloadRecord, Error> {
+    let record = find_record_of_any_version(snapshot, name)?;
+    if record.state.has_newer_format() {
+        return Err(records::newer_record(&format!("use {name}"), name));
+    }
+    Ok(record)
+}
+
+/// Like [`find_record`]. Of a newer version's record, only the name and the format are valid.
+pub(crate) fn find_record_of_any_version<'a>(
+    snapshot: &'a ClusterSnapshot,
+    name: &str,
+) -> Result<&'a WorkloadRecord, Error> {
     snapshot.records.workload(&records::name(name)?).map(|record| &**record).ok_or_else(|| records::not_found(name))
 }
 
@@ -442,6 +455,12 @@ fn check_removable(view: &ClusterView, host: &HostName, force: bool) -> Result<(
     let drain_hint = format!("`pollux cluster drain {host}` moves its replicas without loss");
     if force {
         return if view.is_alive(host) { refuse("it is up".into(), drain_hint) } else { Ok(()) };
+    }
+    for workload in view.workloads.values().filter(|workload| workload.has_newer_format()) {
+        // Only the record says whether the workload needs what the host has.
+        if view.last_reports(&workload.name).any(|(reporter, _)| reporter == host) {
+            return Err(records::newer_record(&format!("remove {host}"), &workload.name.0));
+        }
     }
     let has_replica = |workload: &&WorkloadState| {
         workload.backup_on(host).is_some() || view.primary_host(&workload.name) == Some(host)

@@ -164,7 +164,9 @@ impl Tracker {
         let info = match (find_record(snapshot, &self.job.subject), &self.goal) {
             (Ok(record), &Goal::Removed(id)) => return self.check_removal(handler, view, record, id),
             (Ok(record), _) => info::workload_info(view, record).with_hidden_env(),
-            (Err(_), Goal::Removed(_)) if snapshot.error.is_none() => return Ok(true),
+            (Err(error), Goal::Removed(_)) if error.code == ErrorCode::NotFound && snapshot.error.is_none() => {
+                return Ok(true);
+            }
             (Err(error), _) => return Err(snapshot.error.clone().unwrap_or(error)),
         };
         self.job.workload = Some(info.clone());
