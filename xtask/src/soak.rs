@@ -31,6 +31,8 @@ const STEPS: &[Step] = &[
     ("tests-cpus", ".ci/soak-tests cpus"),
     ("tests-images", ".ci/soak-tests images"),
     ("tests-packages", ".ci/soak-tests packages"),
+    ("tests-installed", ".ci/soak-tests installed"),
+    ("tests-patches", ".ci/soak-tests patches"),
     ("tests-services", ".ci/soak-tests services"),
     ("tests-failovers", ".ci/soak-tests failovers"),
     ("tests-vm-services", ".ci/soak-tests vm-services"),

@@ -110,8 +110,12 @@ pub fn pollux(dir: &Path, args: &[impl AsRef<OsStr>]) -> (Option<i32>, String) {
 /// Runs a command that must succeed, and returns its standard output.
 #[track_caller]
 pub fn run_ok(dir: &Path, args: &[impl AsRef<OsStr>]) -> String {
-    let mut command = command(dir);
-    let output = command.args(args).output().expect("run the command");
+    successful_output(command(dir).args(args))
+}
+
+#[track_caller]
+fn successful_output(command: &mut Command) -> String {
+    let output = command.output().expect("run the command");
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     assert!(output.status.success(), "{command:?}: {}\n{stdout}{stderr}", output.status);
     stdout.into_owned()
@@ -120,7 +124,9 @@ pub fn run_ok(dir: &Path, args: &[impl AsRef<OsStr>]) -> String {
 /// Builds a root file system with the comma-separated `packages`, or finds it in the user's cache.
 pub fn build_root(packages: &str, flags: &[&str]) -> PathBuf {
     let dir = tempfile::tempdir().expect("create a temporary directory");
-    run_ok(dir.path(), &[&["image", "build", "--native", "--packages", packages], flags].concat()).trim_end().into()
+    let mut command = program_command(release_binary(), dir.path(), &[]);
+    command.args(["image", "build", "--native", "--packages", packages]).args(flags);
+    successful_output(&mut command).trim_end().into()
 }
 
 /// Runs a command with `--json` that must fail, and returns its exit status and its error.
