@@ -16,6 +16,7 @@ mod mount_args;
 mod output;
 mod pod;
 mod primary_watch;
+mod program;
 mod protection_args;
 #[cfg(test)]
 mod reference;

@@ -7,7 +7,7 @@ use anyhow::Result;
 use pollux_api::{Check, CheckResult};
 use pollux_daemon::doctor::{check_host, failed, passed};
 use pollux_registry::{ImageName, RegistrySettings};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 #[derive(clap::Args, Debug)]
 pub struct DoctorArgs {
@@ -30,8 +30,7 @@ fn check_image(name: &ImageName) -> Check {
 fn check_sandbox() -> Check {
     let name = format!("doctor-{}", std::process::id());
     let args = ["run", "--name", &name, "--memory", "64M", "--", "true"];
-    let output =
-        std::env::current_exe().and_then(|pollux| Command::new(pollux).args(args).stdin(Stdio::null()).output());
+    let output = crate::program::command().args(args).stdin(Stdio::null()).output();
     let cause = match output {
         Ok(output) if output.status.success() => return passed("sandbox", "seccomp works, and a native workload runs"),
         Ok(output) => {

@@ -57,7 +57,7 @@ pub fn import_container(args: &ImportArgs, global: &GlobalArgs) -> Result<()> {
 pub fn import_disk(args: ImportArgs) -> Result<Image> {
     let into = args.into.unwrap_or_else(|| args.file.with_extension(""));
     let into = std::path::absolute(&into).with_context(|| format!("cannot find {}", into.display()))?;
-    let mut reader = std::process::Command::new(std::env::current_exe().context("cannot find this program")?);
+    let mut reader = crate::program::command();
     reader.args(["image", "print-boot-files", "--"]).env_remove("POLLUX_HOST").env_remove("POLLUX_CONTEXT");
     let image = pollux_image::import(&args.file, &into, reader, &mut ProgressDisplay::default())?;
     if let Some(ByteSize(bytes)) = args.size {

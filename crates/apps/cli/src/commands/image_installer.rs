@@ -84,8 +84,7 @@ fn run_workload(machine: Machine, memory_bytes: u64, on_line: &mut dyn FnMut(&st
     let file = directory.path().join("install.toml");
     std::fs::write(&file, spec.to_toml().map_err(|error| error.message)?)
         .map_err(|e| format!("cannot write the installer's specification: {e}"))?;
-    let executable = std::env::current_exe().map_err(|e| format!("cannot find this executable: {e}"))?;
-    let mut command = Command::new(executable);
+    let mut command = crate::program::command();
     command.arg("run").arg(&file).env("POLLUX_RUN_DIR", directory.path());
     command.env(PARENT_PID_ENV, std::process::id().to_string()).env_remove("POLLUX_HOST").env_remove("POLLUX_CONTEXT");
     stream_output(command, IDLE_TIMEOUT, on_line)

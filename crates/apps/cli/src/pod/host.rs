@@ -11,9 +11,7 @@ use pollux_store::{KubernetesStore, StoreUrl};
 use pollux_trust::{Peer, Role};
 use rustix::process::{Pid, Signal, WaitOptions};
 use signal_hook::iterator::Signals;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::channel;
 use std::time::Duration;
@@ -75,8 +73,8 @@ fn daemon_config(pod: &Pod) -> Result<Config> {
 /// Starts the daemon, and again after each exit. Replicas outlive it, and then become children of this process.
 pub fn supervise_daemon(pod: &Pod) {
     loop {
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0("pollux").args(["serve", "daemon", "--host-dir"]).arg(pod.dir.path()).current_dir("/");
+        let mut command = crate::program::command();
+        command.args(["serve", "daemon", "--host-dir"]).arg(pod.dir.path()).current_dir("/");
         // The container's variables are meant for the guest.
         command.env_clear().env("HOME", pod::TEMP_DIR).env("TMPDIR", pod::TEMP_DIR);
         match command.spawn().map(|child| Pid::from_child(&child)) {

@@ -6,7 +6,7 @@ use pollux_api::ErrorCode;
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
 /// Small applications for the servers that need one, and files that exercise the builder.
 const OVERLAY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/debian_services/packaged/overlay");
@@ -106,13 +106,19 @@ impl User {
 
     /// Runs `image build`. The programs in the directory `bin` replace the host's.
     fn build(&self, args: &[&str]) -> Output {
-        let mut command = Command::new(self.dir().join("pollux"));
+        let program = self.dir().join("running");
+        fs::hard_link(self.dir().join("pollux"), &program).expect("link the program");
+        let mut command = Command::new(&program);
         if rustix::process::geteuid().is_root() {
             command.uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
         }
         command.env("PATH", format!("{}/bin:/usr/bin:/bin", self.dir().display())).env("HOME", self.dir());
         command.args(["image", "build", "--native", "--json", "--cache", "cache"]).args(args).current_dir(self.dir());
-        command.output().expect("run pollux")
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let child = command.spawn().expect("run pollux");
+        // An upgrade of Pollux during a build does this too.
+        fs::remove_file(program).expect("remove the program");
+        child.wait_with_output().expect("wait for pollux")
     }
 
     fn build_ok(&self, args: &[&str]) -> PathBuf {
