@@ -13,6 +13,7 @@ pub(super) fn generate(tree: &Tree, sources: &[Source]) -> Result<Vec<(String, S
     let mut files = vec![(limits::PAGE.to_owned(), limits::update(sources, page)?)];
     for (name, table) in [
         ("native", native_table as fn(&Value) -> Option<String>),
+        ("release", native_table),
         ("services", native_table),
         ("cpus", native_table),
         ("volume", native_table),
