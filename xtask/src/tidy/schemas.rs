@@ -33,7 +33,7 @@ pub(super) const SCHEMAS: [Schema; 7] = [
             "crates/core/types/src/",
             "crates/core/view/src/output.rs",
             "crates/machines/libos/src/",
-            "crates/machines/native/src/native/",
+            "crates/machines/native/src/sandbox/",
             "crates/machines/volume/src/",
         ]),
     },

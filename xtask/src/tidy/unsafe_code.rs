@@ -10,7 +10,7 @@ const ALLOWED: [&str; 8] = [
     "crates/host/vmm/src/sys/",
     "crates/machines/jit/src/memory.rs",
     "crates/machines/jit/src/enter.rs",
-    "crates/machines/native/src/native/sys/",
+    "crates/machines/native/src/sandbox/sys/",
     "crates/machines/native/src/sys/",
     "crates/machines/kvm/src/sys/",
     "guests/orbit/orbit.rs",

@@ -7,13 +7,12 @@
 //!
 //! A *step* is one syscall or trap. The step count is the workload's logical clock.
 
-use crate::changes::CowBounds;
 use crate::clock_advance::ClockAdvance;
 use crate::config::MachineConfig;
+use crate::memory_file::CowBounds;
 use crate::memory_usage::Victim;
 use crate::output_hash::Writer;
 use crate::preemption::{CounterSite, DirtyRange, ThreadState};
-use crate::watchdog::BusyThread;
 use pollux_types::{ClockRate, Digest, Icount, Input, Output, VirtTime};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -245,6 +244,15 @@ pub(crate) enum GuestResponse {
         /// The size of the heap's blocks in use.
         heap_bytes: u64,
     },
+}
+
+/// A thread that was interrupted between two syscalls or traps.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct BusyThread {
+    /// Thread ID.
+    pub(crate) thread: u32,
+    pub(crate) name: String,
+    pub(crate) pc: u64,
 }
 
 #[cfg(test)]

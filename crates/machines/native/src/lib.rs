@@ -12,75 +12,45 @@
 //!                                                   sys::enter ── guest code
 //! ```
 //!
-//! The host process uses `machine`, `config`, `process`, `placement`, `runner` and `snapshot`. `ipc` defines the
-//! messages, `memory_file` the memory layout, and `preemption` how CPU-bound threads give way. `watchdog` reports
-//! threads that cannot be preempted.
-//!
-//! The runner is `native/`: `core` is the run loop, `platform` the library OS backend, `patch` rewrites syscall
-//! sites, `counter` makes loops take steps, `code` finds non-deterministic instructions, and `cpu` emulates `cpuid`.
-//! The two `sys` modules hold all `unsafe` code.
+//! `host/` is the left side and `sandbox/` the right one. Neither imports the other. They share the remaining modules:
+//! `ipc` defines the messages, `memory_file` the memory layout, and `preemption` how CPU-bound threads give way. The two
+//! `sys` modules hold all `unsafe` code.
 #![cfg_attr(not(target_arch = "x86_64"), allow(dead_code, reason = "the runner uses the other side of the mailbox"))]
 
-mod change_tracker;
-mod changes;
 mod clock_advance;
 mod config;
+mod host;
 mod image;
-mod interrupter;
 mod ipc;
-mod machine;
 mod mailbox;
-mod mapped_pages;
 mod memory_file;
 mod memory_usage;
 mod model;
 mod output_hash;
-mod placement;
 mod preemption;
-mod process;
-mod progress;
 pub mod runner;
-mod snapshot;
+#[cfg(target_arch = "x86_64")]
+mod sandbox;
 mod stepping;
 mod sys;
 mod volume_resize;
-mod watchdog;
-mod worker_memory;
 mod write_log;
 
-/// Code that runs in the guest process. It requires an x86-64 host.
-#[cfg(target_arch = "x86_64")]
-mod native {
-    mod clock;
-    pub(crate) mod code;
-    pub(crate) mod core;
-    pub(crate) mod counter;
-    pub(crate) mod cpu;
-    mod file_writes;
-    mod host_clock;
-    mod lock;
-    pub(crate) mod patch;
-    mod peers;
-    pub(crate) mod platform;
-    pub(crate) mod serve;
-    pub(crate) mod sys;
-    mod tracking;
-    mod unfilled;
-}
-
+pub use host::machine::{BuildError, EventFds, ForkSource, NativeMachine, UpgradeResult};
+pub use host::process::{find_guest_process, run_if_guest_process, set_failure_handler};
+pub use host::progress::ProgressProbe;
+pub use host::snapshot::{
+    NativeBuilder, PROBE_BYTES, RootLoader, RunnerExtractor, SnapshotError, SnapshotReader, is_native,
+};
 pub use image::Image;
-pub use machine::{BuildError, EventFds, ForkSource, NativeMachine, UpgradeResult};
 pub use mailbox::is_lock_held;
 pub use model::CpuModel;
 #[cfg(target_arch = "x86_64")]
-pub use native::core::{Core, StateEncoding};
+pub use sandbox::core::{Core, StateEncoding};
 #[cfg(target_arch = "x86_64")]
-pub use native::serve::run_worker;
+pub use sandbox::serve::run_worker;
 #[cfg(target_arch = "x86_64")]
-use native::sys::launcher::launch;
-pub use process::{find_guest_process, run_if_guest_process, set_failure_handler};
-pub use progress::ProgressProbe;
-pub use snapshot::{NativeBuilder, PROBE_BYTES, RootLoader, RunnerExtractor, SnapshotError, SnapshotReader, is_native};
+use sandbox::sys::launcher::launch;
 pub use stepping::{DebugStops, RunningThread, Stepped};
 pub use volume_resize::{VolumeHeadroom, VolumeResize};
 
@@ -94,7 +64,7 @@ pub fn fuzz_mailbox(bytes: &[u8]) {
     let _ = (mailbox.is_in_state(holder, mailbox::WorkerState::Arrived), mailbox.read::<ipc::GuestResponse>(None));
     mailbox.trim(&file);
     let log = write_log::WriteLog::open(&file).expect("map the write log");
-    let mut tracker = change_tracker::ChangeTracker::start(&file, Default::default()).expect("start tracking");
+    let mut tracker = host::change_tracker::ChangeTracker::start(&file, Default::default()).expect("start tracking");
     log.corrupt(bytes);
     tracker.collect(&file).expect("read the write log");
     tracker.take_changes(&file, false).expect("list the changes");
@@ -103,7 +73,7 @@ pub fn fuzz_mailbox(bytes: &[u8]) {
 /// Fuzzing entry point: decodes `bytes` as a logged event, as a backup's page hashes, as a checkpoint and as an ELF file.
 #[doc(hidden)]
 pub fn fuzz_decoders(bytes: &[u8]) {
-    let _ = changes::Pages::decode(bytes.into());
+    let _ = host::changes::Pages::decode(bytes.into());
     let _ = clock_advance::decode(bytes);
     let _ = (preemption::PreemptionEvent::decode(bytes), preemption::PageHashes::decode(bytes));
     #[cfg(target_arch = "x86_64")]
@@ -128,8 +98,8 @@ pub fn fuzz_runner(bytes: &[u8]) {
 #[must_use]
 #[cfg(target_arch = "x86_64")]
 pub fn patched_positions(file: &[u8]) -> (Vec<u64>, bool) {
-    let reader = native::code::slice_reader(file);
-    let sites = native::code::elf::find_sites_in_file(&reader, &reader, 0..file.len() as u64, Default::default());
+    let reader = sandbox::code::slice_reader(file);
+    let sites = sandbox::code::elf::find_sites_in_file(&reader, &reader, 0..file.len() as u64, Default::default());
     let sites = sites.unwrap_or_default();
     (sites.patches.iter().map(|site| site.position).collect(), sites.needs_faulting)
 }
@@ -138,7 +108,7 @@ pub fn patched_positions(file: &[u8]) -> (Vec<u64>, bool) {
 #[doc(hidden)]
 #[must_use]
 pub fn fuzz_snapshot(bytes: &[u8]) -> bool {
-    snapshot::parses_as_snapshot(bytes)
+    host::snapshot::parses_as_snapshot(bytes)
 }
 
 /// Rejects every machine on hosts that cannot run guest code.

@@ -14,6 +14,7 @@
 //! The host process maps the mailbox, the write log and the pages of checkpoints. It seals the size, so that a worker cannot make it fault.
 
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags, SeekFrom};
+use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -42,6 +43,25 @@ pub(crate) const ROOT_ADDRESS: u64 = 0x5512_0000_0000;
 pub(crate) const PAGE: u64 = 4096;
 /// Granularity of copy-on-write during a snapshot.
 pub(crate) const CHUNK: u64 = 64 << 10;
+
+/// The part of the file that checkpoints cover.
+pub(crate) const STATE: Range<u64> = 0..HEAP + HEAP_BYTES;
+
+/// The bytes of private memory and of the heap that were in use when copy-on-write or tracking started. It covers no
+/// others.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct CowBounds {
+    pub(crate) private_bytes: u64,
+    pub(crate) heap_bytes: u64,
+}
+
+impl CowBounds {
+    /// Returns the ranges that were unused. A worker may report any numbers.
+    pub(crate) fn unused(self) -> [Range<u64>; 2] {
+        let round = |bytes: u64, limit: u64| bytes.min(limit) / CHUNK * CHUNK;
+        [round(self.private_bytes, OBJECTS)..OBJECTS, HEAP + round(self.heap_bytes, HEAP_BYTES)..STATE.end]
+    }
+}
 
 /// Creates a zeroed, sparse memory file.
 pub(crate) fn create() -> io::Result<File> {

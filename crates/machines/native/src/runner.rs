@@ -27,6 +27,8 @@ pub const STATE_VERSION: u32 = 1;
 pub const MAX_STATE_BYTES: u64 = 192 << 20;
 /// The size limit of a runner's file, and of its segments in memory.
 pub const MAX_RUNNER_BYTES: u64 = 256 << 20;
+/// Keeps a worker's C library from using the upper halves of the vector registers (`sys::enter`).
+pub(crate) const TUNABLES: &str = "glibc.cpu.hwcaps=-AVX,-AVX2,-AVX_Fast_Unaligned_Load,-AVX512F,-AVX512VL,-AVX512BW";
 /// The environment variable that names a file to use instead of the embedded runner.
 const RUNNER_VARIABLE: &str = "POLLUX_RUNNER";
 

@@ -6,8 +6,7 @@
 //! Invariants: only the worker with the token or the lock appends. The host process reads the log only while no worker
 //! runs, and trusts nothing in it.
 
-use crate::changes::{CowBounds, STATE};
-use crate::memory_file::{self, PAGE, WRITE_LOG};
+use crate::memory_file::{self, CowBounds, PAGE, STATE, WRITE_LOG};
 use crate::sys::shared_memory::SharedMemory;
 use std::fs::File;
 use std::io;

@@ -5,12 +5,12 @@
 
 use super::INTERFACE_VERSION;
 use crate::VolumeResize;
+use crate::host::snapshot::SnapshotMetadata;
 use crate::ipc::{GuestRequest, GuestResponse, RunnerStop};
 use crate::mailbox::{self, StopCause, WideWord, Word, WorkerState};
 use crate::memory_file as file;
 use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent};
 use crate::preemption::{PREEMPTION_CONSOLE, PageHashes, PreemptionEvent};
-use crate::snapshot::SnapshotMetadata;
 use crate::write_log::{self, WriteKind};
 use pollux_types::{ConsoleId, DiskOp, DiskStatus, Input, Output};
 use serde::Serialize;
@@ -60,7 +60,7 @@ fn messages_match_their_reference_file() {
         samples::<ConsoleId>(0..128),
         samples::<DiskOp>(0..128),
         samples::<DiskStatus>(0..128),
-        samples::<crate::changes::Header>(1..2),
+        samples::<crate::host::changes::Header>(1..2),
         samples::<PageHashes>(1..2),
         samples::<SnapshotMetadata>(1..2),
     ];

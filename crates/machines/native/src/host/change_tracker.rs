@@ -1,0 +1,317 @@
+//! Finds what has changed in a memory file since the last checkpoint, at a cost that depends on the changes and not on the
+//! size of memory.
+//!
+//! The pages that may have changed are those that the [write log](crate::write_log) names, those that it has opened earlier,
+//! and those that were allocated since tracking last restarted. Each is compared with its *shadow*, a copy of what the
+//! receivers have, so that only the changed lines are sent. A page that is written often thus costs no fault.
+//!
+//! Open pages that no longer change waste comparisons. A restart closes all pages, and costs a fault for each that is written
+//! again. Tracking restarts when the waste has reached that cost.
+
+use crate::host::mapped_pages::MappedPages;
+use crate::memory_file::{CowBounds, PAGE, STATE, data_ranges};
+use crate::write_log::{LoggedWrite, WriteKind, WriteLog};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+
+/// A write fault, and protecting its page again, costs as much as this many comparisons.
+const COMPARISONS_PER_FAULT: u64 = 150;
+/// The same for the rest of a restart.
+const COMPARISONS_PER_RESTART: u64 = 8192;
+/// The same for reading a page with a syscall.
+const COMPARISONS_PER_READ: u64 = 3;
+/// The most shadows (64 MiB). A checkpoint with more than half as many pages creates none, and restarts the tracking.
+const MAX_SHADOWS: usize = 16384;
+/// How much larger than the file the pages of a checkpoint may be, because some of them are holes.
+const MAX_HOLE_BYTES: u64 = 64 << 20;
+
+pub(crate) type Page = [u8; PAGE as usize];
+
+fn is_zero(page: &Page) -> bool {
+    *page == [0; PAGE as usize]
+}
+
+/// Sorts `extents`, and merges those that touch.
+fn normalize(extents: &mut Vec<Range<u64>>) {
+    extents.retain(|extent| !extent.is_empty());
+    extents.sort_by_key(|extent| extent.start);
+    extents.dedup_by(|next, previous| {
+        let touches = next.start <= previous.end;
+        if touches {
+            previous.end = previous.end.max(next.end);
+        }
+        touches
+    });
+}
+
+/// Returns what two normalized lists have in common.
+fn intersect(extents: &[Range<u64>], others: &[Range<u64>]) -> Vec<Range<u64>> {
+    let mut common = Vec::new();
+    for extent in extents {
+        let first = others.partition_point(|other| other.end <= extent.start);
+        for other in others[first..].iter().take_while(|other| other.start < extent.end) {
+            common.push(extent.start.max(other.start)..extent.end.min(other.end));
+        }
+    }
+    common
+}
+
+/// The content of a checkpoint: a receiver clears some extents, and then writes the pages of others.
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    pub(crate) cleared: Vec<Range<u64>>,
+    pub(crate) pages: Vec<Range<u64>>,
+}
+
+impl Changes {
+    fn add(&mut self, other: &Self) {
+        self.cleared.extend_from_slice(&other.cleared);
+        self.pages.extend_from_slice(&other.pages);
+        self.normalize();
+    }
+
+    fn normalize(&mut self) {
+        normalize(&mut self.cleared);
+        normalize(&mut self.pages);
+    }
+
+    /// The extents must be normalized.
+    fn page_bytes(&self) -> u64 {
+        self.pages.iter().map(|extent| extent.end - extent.start).sum()
+    }
+}
+
+struct Shadow {
+    content: Box<Page>,
+    /// The file may have a hole there.
+    is_zero: bool,
+    /// It has changed since tracking last restarted.
+    is_recent: bool,
+}
+
+/// Tracking ends on drop.
+pub(crate) struct ChangeTracker {
+    log: WriteLog,
+    bounds: CowBounds,
+    /// The extents that a worker may write without an entry in the log.
+    open: Vec<Range<u64>>,
+    /// For the next checkpoint.
+    pending: Changes,
+    /// What earlier checkpoints have had since the snapshot of a joining backup.
+    since_join: Option<Changes>,
+    /// The log has lost entries, so `open` is incomplete.
+    has_overflowed: bool,
+    /// By offset.
+    shadows: BTreeMap<u64, Shadow>,
+    may_add_shadows: bool,
+    mapped: MappedPages,
+    /// The costs since the last restart, in comparisons: of the pages that had not changed, and of the faults in pages that
+    /// had been written before.
+    waste: u64,
+    restart_cost: u64,
+}
+
+impl ChangeTracker {
+    /// Starts tracking. `bounds` must be from the last request, and no worker may run.
+    pub(crate) fn start(file: &File, bounds: CowBounds) -> io::Result<Self> {
+        let log = WriteLog::open(file)?;
+        log.drain(file)?;
+        log.set_bounds(bounds);
+        Ok(Self {
+            log,
+            bounds,
+            open: Vec::new(),
+            pending: Changes::default(),
+            since_join: None,
+            has_overflowed: false,
+            shadows: BTreeMap::new(),
+            may_add_shadows: true,
+            mapped: MappedPages::default(),
+            waste: 0,
+            restart_cost: COMPARISONS_PER_RESTART,
+        })
+    }
+
+    /// Adds everything that may have changed to the next checkpoint. No worker may run.
+    pub(crate) fn collect(&mut self, file: &File) -> io::Result<()> {
+        let entries = self.log.drain(file)?;
+        self.has_overflowed |= entries.is_none();
+        let everything = || vec![LoggedWrite { kind: WriteKind::Written, extent: STATE }];
+        for LoggedWrite { kind, extent } in entries.unwrap_or_else(everything) {
+            match kind {
+                WriteKind::Opened => {
+                    if self.shadows.contains_key(&extent.start) {
+                        self.restart_cost += COMPARISONS_PER_FAULT;
+                    }
+                    self.open.push(extent);
+                }
+                WriteKind::Written => self.pending.pages.push(extent),
+                WriteKind::Cleared => self.pending.cleared.push(extent),
+            }
+        }
+        normalize(&mut self.open);
+        self.pending.pages.extend_from_slice(&self.open);
+        for unprotected in self.bounds.unused() {
+            self.pending.pages.extend(data_ranges(file, unprotected));
+        }
+        self.pending.normalize();
+        Ok(())
+    }
+
+    /// Adds `part` of the file to the next checkpoint, because the host process has replaced it.
+    pub(crate) fn add_replaced(&mut self, file: &File, part: Range<u64>) {
+        self.pending.pages.extend(data_ranges(file, part.clone()));
+        self.pending.cleared.push(part);
+        self.pending.normalize();
+    }
+
+    fn is_large(changes: &Changes) -> bool {
+        changes.page_bytes() / PAGE > MAX_SHADOWS as u64 / 2
+    }
+
+    /// Returns whether [`ChangeTracker::restart`] is due. Call [`ChangeTracker::collect`] first.
+    pub(crate) fn should_restart(&self) -> bool {
+        self.has_overflowed || self.waste > self.restart_cost || Self::is_large(&self.pending)
+    }
+
+    /// Closes all pages. `bounds` must be from the last request.
+    pub(crate) fn restart(&mut self, file: &File, bounds: CowBounds) -> io::Result<()> {
+        self.collect(file)?;
+        self.log.set_bounds(bounds);
+        self.bounds = bounds;
+        self.open.clear();
+        self.has_overflowed = false;
+        self.shadows.retain(|_, shadow| std::mem::take(&mut shadow.is_recent));
+        self.waste = 0;
+        self.restart_cost = COMPARISONS_PER_RESTART;
+        Ok(())
+    }
+
+    /// Starts or ends collecting what a joining backup lacks.
+    pub(crate) fn set_join_mark(&mut self, is_set: bool) {
+        self.since_join = is_set.then(Changes::default);
+    }
+
+    /// Forgets what the receivers have.
+    pub(crate) fn forget_shadows(&mut self) {
+        self.shadows.clear();
+    }
+
+    /// Returns the content of the next checkpoint. If `rewinds`, it also serves the joining backup, and the mark ends.
+    pub(crate) fn take_changes(&mut self, file: &File, rewinds: bool) -> io::Result<Changes> {
+        let mut changes = std::mem::take(&mut self.pending);
+        if rewinds {
+            changes.add(&self.since_join.take().unwrap_or_default());
+            self.forget_shadows();
+        } else if let Some(since_join) = &mut self.since_join {
+            since_join.add(&changes);
+        }
+        // A worker may name any extents, and reading them must not take longer than reading the file.
+        if changes.page_bytes() > rustix::fs::fstat(file)?.st_blocks as u64 * 512 + MAX_HOLE_BYTES {
+            let named = std::mem::take(&mut changes.pages);
+            // A search for each extent would take quadratic time, because `SEEK_HOLE` scans beyond its end.
+            changes.pages = intersect(&named, &data_ranges(file, STATE));
+            changes.cleared.extend(named);
+            changes.normalize();
+        }
+        for extent in &changes.cleared {
+            for _ in self.shadows.extract_if(extent.clone(), |_, _| true) {}
+        }
+        self.may_add_shadows = !Self::is_large(&changes);
+        Ok(changes)
+    }
+
+    /// Returns whether [`ChangeTracker::read_if_changed`] can read the page at `offset`.
+    pub(crate) fn is_mappable(&self, offset: u64) -> bool {
+        self.shadows.get(&offset).is_some_and(|shadow| !shadow.is_zero)
+    }
+
+    /// Copies the page at `offset` to `content` and returns `true`, unless it equals its shadow.
+    pub(crate) fn read_if_changed(&mut self, file: &File, offset: u64, content: &mut Page) -> io::Result<bool> {
+        let page = self.mapped.page(file, offset)?;
+        if self.shadows.get(&offset).is_some_and(|shadow| page.equals(&shadow.content)) {
+            self.waste += 1;
+            return Ok(false);
+        }
+        page.read(content);
+        Ok(true)
+    }
+
+    /// Calls `encode` with what the receivers have of the page at `offset`, if that is known and differs from `content`.
+    /// `encode` must update it.
+    pub(crate) fn compare(&mut self, offset: u64, content: &Page, encode: impl FnOnce(Option<&mut Page>)) {
+        if let Some(shadow) = self.shadows.get_mut(&offset) {
+            if *shadow.content == *content {
+                self.waste += COMPARISONS_PER_READ;
+            } else {
+                shadow.is_zero = is_zero(content);
+                shadow.is_recent = true;
+                encode(Some(&mut shadow.content));
+            }
+            return;
+        }
+        encode(None);
+        if self.may_add_shadows && self.shadows.len() < MAX_SHADOWS {
+            self.shadows
+                .insert(offset, Shadow { content: Box::new(*content), is_zero: is_zero(content), is_recent: true });
+        } else if self.may_add_shadows {
+            // It is sent again at each checkpoint.
+            self.waste += COMPARISONS_PER_FAULT;
+        }
+    }
+}
+
+impl Drop for ChangeTracker {
+    fn drop(&mut self) {
+        self.log.set_bounds(CowBounds::default());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::memory_file::{self, CHUNK};
+    use std::os::unix::fs::FileExt;
+
+    #[test]
+    fn open_page_is_examined_until_the_waste_pays_for_a_restart() {
+        let file = memory_file::create().expect("create the memory file");
+        let bounds = CowBounds { private_bytes: CHUNK, heap_bytes: CHUNK };
+        let mut tracker = ChangeTracker::start(&file, bounds).expect("start tracking");
+        tracker.log.append(WriteKind::Opened, 0..PAGE);
+        tracker.log.append(WriteKind::Written, 2 * PAGE..3 * PAGE);
+        file.write_all_at(&[1], CHUNK).expect("write to new memory");
+        let next_pages = |tracker: &mut ChangeTracker| {
+            tracker.collect(&file).expect("read the log");
+            tracker.take_changes(&file, false).expect("list the changes").pages
+        };
+        assert_eq!(next_pages(&mut tracker), [0..PAGE, 2 * PAGE..3 * PAGE, CHUNK..CHUNK + PAGE]);
+        assert_eq!(next_pages(&mut tracker), [0..PAGE, CHUNK..CHUNK + PAGE]);
+        let mut encoded = 0;
+        while !tracker.should_restart() {
+            tracker.compare(0, &[7; PAGE as usize], |_| encoded += 1);
+        }
+        assert_eq!(encoded, 1, "an unchanged page is sent once");
+        tracker.restart(&file, CowBounds { private_bytes: 2 * CHUNK, ..bounds }).expect("restart");
+        assert_eq!(next_pages(&mut tracker).len(), 2, "the pages were open until the restart");
+        assert_eq!(next_pages(&mut tracker), []);
+    }
+
+    #[test]
+    fn forged_extents_cost_no_more_than_the_file() {
+        let file = memory_file::create().expect("create the memory file");
+        let mut tracker = ChangeTracker::start(&file, CowBounds::default()).expect("start tracking");
+        file.write_all_at(&[1], 0).expect("write a page");
+        tracker.log.append(WriteKind::Opened, STATE);
+        tracker.collect(&file).expect("read the log");
+        let changes = tracker.take_changes(&file, false).expect("list the changes");
+        assert_eq!((changes.cleared.first(), changes.page_bytes()), (Some(&STATE), PAGE));
+    }
+
+    #[test]
+    fn intersection_has_no_empty_extent() {
+        assert_eq!(intersect(&[0..2, 3..4, 5..12, 14..15], &[2..6, 8..9, 11..14]), [3..4, 5..6, 8..9, 11..12]);
+    }
+}

@@ -1,0 +1,557 @@
+//! The host side of a native workload. It drives the workers and validates their responses.
+//!
+//! The machine runs only from a call of [`Machine::run`] until that call or a later one receives the response. Inputs
+//! are queued until the next run, because they have no effect before it. Progress is counted in *steps*: syscalls and
+//! traps. A machine with several CPUs keeps running between the calls (`parallel`).
+
+mod checkpoint;
+mod cow_snapshot;
+mod fork;
+mod interrupt;
+mod memory_limit;
+mod parallel;
+mod query;
+mod run;
+mod schedule;
+mod transfer;
+mod upgrade;
+
+pub use fork::ForkSource;
+pub use run::EventFds;
+pub use upgrade::UpgradeResult;
+
+use crate::VolumeHeadroom;
+use crate::config::{Hardware, MachineConfig, disks};
+use crate::host::process::{PoolKind, PoolOptions, WorkerFiles, WorkerPool};
+use crate::host::progress::ProgressProbe;
+use crate::host::snapshot::{NativeBuilder, SnapshotMetadata, SnapshotStream};
+use crate::host::watchdog::Watchdog;
+use crate::image::Image;
+use crate::ipc::{GuestRequest, GuestResponse, RunReport, RunnerStop, ScheduledInput};
+use crate::memory_file;
+use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent, ResidentSizeCache};
+use crate::model::CpuModel;
+use crate::output_hash::OutputHasher;
+use crate::preemption::{PREEMPTION_CONSOLE, PreemptionEvent, PreemptionPolicy};
+use crate::runner::{RunnerError, RunnerId, RunnerStore};
+use crate::volume_resize::VolumeResize;
+use pollux_libos::container::ContainerReport;
+use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
+use pollux_libos::{CLOCK_CONSOLE, LibosConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
+use pollux_machine::LogReaders;
+use pollux_machine::{
+    CowSnapshot, Difference, GeneratedInput, Inspect, Machine, MachineLayout, MemorySource, Preempt, Replayable,
+    Restore, StopReason, TrackChanges,
+};
+use pollux_types::{
+    Clock, ConsoleId, Digest, DiskOp, DiskRequest, Icount, Input, Output, OutputHash, SlotId, VirtTime,
+};
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use transfer::{HashRequest, Transfer};
+
+/// Limits on the size and number of disk requests. The library OS stays well below them.
+const MAX_DISK_REQUEST_BYTES: u64 = 4 << 20;
+const MAX_DISK_REQUESTS: usize = 256;
+
+/// The error returned when a native machine cannot be created.
+#[derive(Debug, thiserror::Error)]
+pub enum BuildError {
+    /// The guest process could not be started.
+    #[error("cannot start the guest process: {0}")]
+    Process(#[from] io::Error),
+    /// The guest process rejected the machine for this reason.
+    #[error("{0}")]
+    Rejected(String),
+    /// This host cannot execute the machine's runner.
+    #[error(transparent)]
+    Runner(#[from] RunnerError),
+}
+
+/// A machine that runs x86-64 programs on the host CPU.
+pub struct NativeMachine {
+    libos_config: LibosConfig,
+    hardware: Hardware,
+    /// The machine has not run or received input yet.
+    is_unstarted: bool,
+    /// It has been restored for a join, and has neither run nor applied a checkpoint since.
+    is_join_snapshot: bool,
+    /// It has several CPUs, and they may be running.
+    is_active: bool,
+    /// When its last run has ended.
+    reported_at: Instant,
+    pool: WorkerPool,
+    event_fds: Option<EventFds>,
+    /// `None` unless this machine is the primary.
+    readers: Option<LogReaders>,
+    steps: Icount,
+    clock: Clock,
+    /// See [`crate::ipc::RunOptions::clock_origin_ns`]. It applies to the next call of [`Machine::run`] only.
+    clock_origin_ns: Option<u64>,
+    /// The inputs that runs have generated, and that are not in the log yet.
+    generated_inputs: VecDeque<GeneratedInput>,
+    /// The state after the last run, without its outputs, and updated for the inputs since.
+    report: RunReport,
+    run: Option<run::Run>,
+    query: query::QueryState,
+    /// Reaches its end when a forked child has copied the memory file.
+    fork_pause: Option<io::PipeReader>,
+    interrupted_at: Option<Instant>,
+    computations: interrupt::Computations,
+    /// The longest computation that has delayed other work.
+    max_compute_time: Duration,
+    /// Inputs queued for the next request.
+    inputs: Vec<Input>,
+    /// Inputs for later steps, in their order.
+    scheduled: Vec<ScheduledInput>,
+    outputs: VecDeque<Output>,
+    /// Outstanding disk requests, oldest first.
+    pending_requests: Vec<DiskRequest>,
+    snapshot: Option<Box<SnapshotStream>>,
+    /// The receiver of the next snapshot has the root image.
+    omits_root: bool,
+    checkpoints: checkpoint::Checkpoints,
+    policy: PreemptionPolicy,
+    transfer: Option<Transfer>,
+    hash_request: Option<HashRequest>,
+    watchdog: Watchdog,
+    upgrade: upgrade::Upgrade,
+
+    /// The part of the caches that does not count against the limit, or `u64::MAX` before the first report.
+    cache_bytes: u64,
+    /// [`RunReport::kernel_bytes`] at the last check.
+    checked_kernel_bytes: u64,
+    shortage_logged_at: Option<Instant>,
+    /// The memory in use when the current run first failed to stop in time.
+    overdue_run_bytes: Option<u64>,
+    next_memory_check: Instant,
+    is_over_memory_limit: bool,
+    /// The memory checks since the workers were last measured.
+    skipped_checks: u64,
+    /// When processes were recently killed for lack of memory.
+    kill_times: Vec<Instant>,
+
+    resident_sizes: ResidentSizeCache,
+    output_hasher: OutputHasher,
+}
+
+fn unexpected_response() -> BuildError {
+    io::Error::other("unexpected response").into()
+}
+
+impl NativeMachine {
+    /// Creates a machine with this host's current runner and no step executed. `root` holds the bytes
+    /// of `libos_config.root`.
+    pub fn new(libos_config: LibosConfig, root: Arc<Image>, model: CpuModel) -> Result<Self, BuildError> {
+        let hardware = Hardware { ram_bytes: libos_config.max_memory, cpu: Vec::new() };
+        let files = WorkerFiles { runner: RunnerStore::get().current()?, root };
+        Self::create(MachineConfig::new(&libos_config, &hardware), files, Some(model))
+    }
+
+    /// Without `model`, the machine gets the CPU in `config`.
+    pub(crate) fn create(
+        config: MachineConfig,
+        files: WorkerFiles,
+        model: Option<CpuModel>,
+    ) -> Result<Self, BuildError> {
+        let (libos_config, hardware) = config.clone().into_parts(files.root.clone());
+        let cpu = model.is_none().then_some(hardware.cpu);
+        let request = GuestRequest::Create { config: Box::new(config), cpu, model: model.unwrap_or_default() };
+        let options = PoolOptions { kind: PoolKind::Full, cpus: libos_config.cpus, preserves_file: false };
+        let mut pool = WorkerPool::start(memory_file::create()?, files, options)?;
+        pool.send_first(&request)?;
+        let GuestResponse::Created { cpu } = pool.receive_first(None)? else { return Err(unexpected_response()) };
+        Ok(Self::from_parts(libos_config, Hardware { cpu, ..hardware }, pool))
+    }
+
+    /// Resumes a machine from a copy of its memory file.
+    pub(crate) fn resume(
+        metadata: SnapshotMetadata,
+        memory: File,
+        files: WorkerFiles,
+        kind: PoolKind,
+    ) -> Result<Self, BuildError> {
+        let (libos_config, hardware) = metadata.config.into_parts(files.root.clone());
+        let options = PoolOptions { kind, cpus: libos_config.cpus, preserves_file: metadata.is_for_join };
+        let mut pool = WorkerPool::start(memory, files, options)?;
+        pool.send_first(&GuestRequest::Resume)?;
+        let GuestResponse::Resumed { cow, steps, clock, console_space } = pool.receive_first(None)? else {
+            return Err(unexpected_response());
+        };
+        pool.cow = cow;
+        let mut machine = Self::from_parts(libos_config, hardware, pool);
+        let (base_icount, base, rate) = clock;
+        machine.clock = Clock { base_icount, base, rate };
+        machine.steps = steps;
+        machine.is_unstarted = false;
+        machine.is_join_snapshot = metadata.is_for_join;
+        machine.report.console_space = console_space;
+        machine.output_hasher = OutputHasher::resume(metadata.output_hash);
+        for disk_request in metadata.pending_requests {
+            if !machine.is_within_volume(&disk_request) || machine.pending_requests.len() >= MAX_DISK_REQUESTS {
+                return Err(BuildError::Rejected("snapshot contains an invalid disk request".into()));
+            }
+            machine.pending_requests.push(disk_request);
+        }
+        Ok(machine)
+    }
+
+    fn from_parts(libos_config: LibosConfig, hardware: Hardware, pool: WorkerPool) -> Self {
+        Self {
+            libos_config,
+            hardware,
+            is_unstarted: true,
+            is_join_snapshot: false,
+            is_active: false,
+            reported_at: Instant::now(),
+            pool,
+            event_fds: None,
+            readers: None,
+            steps: Icount(0),
+            clock: Clock::default(),
+            clock_origin_ns: None,
+            generated_inputs: VecDeque::new(),
+            // Without room from the start, the end of the input would overtake the input.
+            report: RunReport { console_space: pollux_libos::CONSOLE_INPUT_BYTES as u64, ..RunReport::default() },
+            run: None,
+            query: Default::default(),
+            fork_pause: None,
+            interrupted_at: None,
+            computations: Default::default(),
+            max_compute_time: Duration::ZERO,
+            inputs: Vec::new(),
+            scheduled: Vec::new(),
+            outputs: VecDeque::new(),
+            pending_requests: Vec::new(),
+            snapshot: None,
+            omits_root: false,
+            checkpoints: Default::default(),
+            policy: PreemptionPolicy::default(),
+            transfer: None,
+            hash_request: None,
+            watchdog: Watchdog::default(),
+            upgrade: Default::default(),
+
+            cache_bytes: u64::MAX,
+            checked_kernel_bytes: 0,
+            shortage_logged_at: None,
+            overdue_run_bytes: None,
+            next_memory_check: Instant::now(),
+            kill_times: Vec::new(),
+            is_over_memory_limit: false,
+            skipped_checks: 0,
+            resident_sizes: ResidentSizeCache::default(),
+            output_hasher: OutputHasher::default(),
+        }
+    }
+
+    /// Returns the digest of the machine's runner.
+    #[must_use]
+    pub fn runner(&self) -> RunnerId {
+        self.pool.files.runner.id()
+    }
+
+    /// Returns the number of CPUs that the guest sees.
+    #[must_use]
+    pub fn cpu_count(&self) -> u32 {
+        self.libos_config.cpus
+    }
+
+    /// Returns the slot and MAC address of the NIC.
+    #[must_use]
+    pub fn nic(&self) -> Option<(SlotId, [u8; 6])> {
+        self.libos_config.net.map(|nic| (nic.slot, nic.mac))
+    }
+
+    /// Returns the name and the untrusted state of each container after the last run. A plain workload has none.
+    pub fn containers(&self) -> impl Iterator<Item = (&str, ContainerReport)> {
+        let named = self.libos_config.containers.iter().filter(|container| !container.name.is_empty());
+        let reports = self.report.containers.iter().copied().chain(std::iter::repeat_with(ContainerReport::default));
+        named.map(|container| container.name.as_str()).zip(reports)
+    }
+
+    /// Returns the untrusted size to which a volume needs to grow. The guest may be waiting until the primary applies it, or
+    /// a [`VolumeHeadroom`] of 0.
+    #[must_use]
+    pub fn growth_request(&self) -> Option<VolumeResize> {
+        self.report.growth_request
+    }
+
+    /// Enables or disables syscall tracing to standard error.
+    pub fn trace(&mut self, enabled: bool) {
+        self.pool.timeouts = (!enabled).then_some(0);
+        if !matches!(self.round_trip(&GuestRequest::Trace(enabled)), GuestResponse::Done) {
+            self.pool.abort("unexpected response");
+        }
+    }
+
+    /// Returns the unsupported features that the guest has used.
+    pub fn unsupported_features(&mut self) -> Vec<pollux_libos::UnsupportedFeature> {
+        match self.round_trip(&GuestRequest::Unsupported) {
+            GuestResponse::Unsupported(features) => features,
+            _ => self.pool.abort("unexpected response"),
+        }
+    }
+
+    /// Returns the longest time that a thread ran without a step, delaying all other threads and inputs.
+    #[must_use]
+    pub fn max_compute_time(&self) -> Duration {
+        self.max_compute_time
+    }
+
+    /// Returns the CPU time that the workers have used.
+    #[must_use]
+    pub fn cpu_time(&self) -> Duration {
+        (0..crate::mailbox::MAX_WORKERS).map(|worker| self.pool.cpu_time(worker)).sum()
+    }
+
+    /// Returns the host memory that the programs and the library OS occupy, in bytes.
+    #[must_use]
+    pub fn allocated_bytes(&self) -> u64 {
+        // An observer's sandbox does not allow `statx`.
+        let allocated = rustix::fs::fstat(&self.pool.memory).map_or(0, |file| file.st_blocks as u64 * 512);
+        allocated.saturating_sub(self.pool.mailbox.used_bytes())
+    }
+
+    /// Returns the number of threads in all processes of the guest, as of its last run.
+    #[must_use]
+    pub fn thread_count(&self) -> u32 {
+        self.report.thread_count
+    }
+
+    /// Returns the most recent console output, as `pollux_view::OutputLog::save` encodes it.
+    pub fn recent_output(&mut self) -> Vec<u8> {
+        match self.round_trip(&GuestRequest::RecentOutput) {
+            GuestResponse::RecentOutput(bytes) => bytes.into_vec(),
+            _ => self.pool.abort("unexpected response"),
+        }
+    }
+
+    /// Returns a probe with which another thread can detect that the guest process is stalled.
+    #[must_use]
+    pub fn progress_probe(&self) -> ProgressProbe {
+        self.pool.progress_probe()
+    }
+
+    /// Updates what the host process knows of the machine, for an input at the current step.
+    fn observe_input(&mut self, input: &Input) {
+        match input {
+            Input::Clock { time, rate } => self.clock = self.clock.adjusted(self.steps, *time, *rate),
+            Input::Console { console: ConsoleId::Uart, bytes } => {
+                self.report.console_space = self.report.console_space.saturating_sub(bytes.len() as u64);
+            }
+            Input::Console { console: MEMORY_CONSOLE, bytes } => match MemoryEvent::decode(bytes) {
+                Some(MemoryEvent::Measured { .. }) => self.report.memory_request = None,
+                Some(MemoryEvent::Pressure { is_short }) => self.report.is_memory_short = is_short,
+                Some(MemoryEvent::PagingLimit { bytes }) => self.report.paging_limit = bytes,
+                _ => {}
+            },
+            Input::Console { console: VolumeResize::CONSOLE, bytes } => {
+                if let Some(resize) = VolumeResize::decode(bytes)
+                    && let Some(volume) = self.libos_config.volumes.iter_mut().find(|volume| volume.slot == resize.slot)
+                {
+                    volume.bytes = volume.bytes.max(resize.image_bytes);
+                }
+            }
+            Input::Console { console: CLOCK_CONSOLE, bytes } => {
+                if let Ok(bytes) = bytes[..].try_into() {
+                    self.libos_config.epoch_ns = u64::from_le_bytes(bytes);
+                }
+            }
+            Input::DiskDone { slot, request, .. } => {
+                self.pending_requests.retain(|pending| (pending.slot, pending.request) != (*slot, *request));
+            }
+            _ => {}
+        }
+    }
+
+    /// Takes the queued inputs, and resets the last stop reason because the inputs may wake the guest.
+    fn take_inputs(&mut self) -> Vec<Input> {
+        if !self.inputs.is_empty() && self.report.reason != RunnerStop::Halted {
+            self.report.reason = RunnerStop::Limit;
+        }
+        std::mem::take(&mut self.inputs)
+    }
+
+    /// Unwraps the result of I/O on the memory file. Errors are fatal.
+    fn unwrap_io<T>(&mut self, result: io::Result<T>) -> T {
+        result.unwrap_or_else(|error| self.pool.abort(&error.to_string()))
+    }
+
+    /// Validates the outputs that have not been taken, so that a compromised guest process cannot exhaust host resources.
+    fn check_outputs<'a>(&self, outputs: impl Iterator<Item = &'a Output>) -> Result<(), &'static str> {
+        let mut disk_requests = self.pending_requests.len();
+        for output in outputs {
+            match output {
+                Output::Disk(request) if !self.is_within_volume(request) => return Err("invalid disk request"),
+                Output::Disk(_) => disk_requests += 1,
+                // The library OS has its own generator.
+                Output::EntropyWanted { .. } => return Err("invalid output"),
+                _ => {}
+            }
+        }
+        if disk_requests > MAX_DISK_REQUESTS { Err("too many disk requests") } else { Ok(()) }
+    }
+
+    fn is_within_volume(&self, request: &DiskRequest) -> bool {
+        let Some(volume) = self.libos_config.volumes.iter().find(|volume| volume.slot == request.slot) else {
+            return false;
+        };
+        let (offset, len) = match &request.op {
+            DiskOp::Read { offset, len } | DiskOp::ReadChecked { offset, len, .. } => (*offset, u64::from(*len)),
+            DiskOp::Write { offset, data } => (*offset, data.len() as u64),
+            DiskOp::Zero { offset, len, .. } => {
+                return offset.checked_add(*len).is_some_and(|end| end <= volume.bytes);
+            }
+            DiskOp::Flush => (0, 0),
+        };
+        len <= MAX_DISK_REQUEST_BYTES && offset.checked_add(len).is_some_and(|end| end <= volume.bytes)
+    }
+}
+
+impl From<RunnerStop> for StopReason {
+    fn from(reason: RunnerStop) -> Self {
+        match reason {
+            RunnerStop::Limit => Self::Limit,
+            RunnerStop::Idle(wake) => Self::Idle { wake },
+            RunnerStop::Halted => Self::Halted,
+        }
+    }
+}
+
+impl Machine for NativeMachine {
+    fn icount(&self) -> Icount {
+        self.steps
+    }
+
+    fn time(&self) -> VirtTime {
+        self.clock.time_at(self.steps)
+    }
+
+    fn run(&mut self, until: Icount) -> StopReason {
+        self.run_until(until)
+    }
+
+    fn apply(&mut self, input: &Input) {
+        self.apply_owned(input.clone());
+    }
+
+    fn apply_owned(&mut self, input: Input) {
+        self.is_unstarted = false;
+        if let Input::Console { console: PREEMPTION_CONSOLE, bytes } = &input {
+            let input = PreemptionEvent::decode(bytes).and_then(|event| self.apply_preemption_event(event, &input));
+            return self.inputs.extend(input);
+        }
+        self.observe_input(&input);
+        // Running CPUs follow the host's clock by themselves.
+        if !(self.is_active && matches!(input, Input::Clock { .. })) {
+            self.inputs.push(input);
+        }
+    }
+
+    fn take_output(&mut self) -> Option<Output> {
+        let output = self.outputs.pop_front();
+        if let Some(Output::Disk(request)) = &output {
+            self.pending_requests.push(request.clone());
+        }
+        output
+    }
+
+    fn can_receive_packet(&self, slot: SlotId) -> bool {
+        self.libos_config.net.is_some_and(|nic| nic.slot == slot)
+    }
+
+    fn console_capacity(&self, console: ConsoleId) -> usize {
+        match console {
+            ConsoleId::Uart => self.report.console_space as usize,
+            AGENT_CONSOLE => AGENT_INPUT_BYTES,
+            ORBIT_CONSOLE if self.libos_config.has_orbit_port => ORBIT_INPUT_BYTES,
+            VolumeResize::CONSOLE => VolumeResize::BYTES,
+            VolumeHeadroom::CONSOLE => VolumeHeadroom::BYTES,
+            ConsoleId::Virtio(_) => 0,
+        }
+    }
+
+    fn pending_requests(&self) -> Vec<Output> {
+        self.pending_requests.iter().cloned().map(Output::Disk).collect()
+    }
+
+    fn is_mid_step(&self) -> bool {
+        self.report.computation.is_some()
+            || self.run.is_some()
+            || !self.generated_inputs.is_empty()
+            || self.fork_pause.is_some()
+            || !self.pool.unwritten.is_empty()
+            || !self.scheduled.is_empty()
+    }
+
+    fn reboot_count(&self) -> u64 {
+        0
+    }
+
+    fn is_free_running(&self) -> bool {
+        self.is_parallel()
+    }
+
+    fn keeps_own_time(&self) -> bool {
+        false
+    }
+
+    fn suspend(&mut self) {
+        self.stop_cpus();
+    }
+
+    fn preemption(&self) -> Option<&dyn Preempt> {
+        Some(self)
+    }
+
+    fn preemption_mut(&mut self) -> Option<&mut dyn Preempt> {
+        Some(self)
+    }
+}
+
+impl Replayable for NativeMachine {
+    fn prepare_digest(&mut self, _pages_max: usize) -> bool {
+        self.wait_for_fork(true)
+    }
+
+    fn digest(&mut self) -> Digest {
+        let inputs = self.take_inputs();
+        match self.round_trip(&GuestRequest::Digest { inputs }) {
+            GuestResponse::Digest(digest) => digest,
+            _ => self.pool.abort("unexpected response"),
+        }
+    }
+
+    fn take_output_hash(&mut self) -> Option<OutputHash> {
+        self.output_hasher.take()
+    }
+
+    fn verify_output_hash(&mut self, expected: OutputHash) -> Result<(), Difference> {
+        if self.output_hasher.current().count < expected.count {
+            // Queued inputs can cause outputs without a step, such as a TCP acknowledgement.
+            self.start_run(self.steps);
+            self.finish_run();
+        }
+        Ok(self.output_hasher.verify(expected)?)
+    }
+
+    fn boot_time_ns(&self) -> Option<u64> {
+        Some(self.libos_config.epoch_ns)
+    }
+
+    fn wall_clock_step(&self, boot_time_ns: u64) -> Option<Input> {
+        Some(Input::Console { console: CLOCK_CONSOLE, bytes: boot_time_ns.to_le_bytes().into() })
+    }
+
+    fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
+        Some(self)
+    }
+
+    fn input_scheduler(&mut self) -> Option<&mut dyn pollux_machine::ScheduleInputs> {
+        Some(self)
+    }
+}

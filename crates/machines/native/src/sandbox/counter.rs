@@ -1,0 +1,286 @@
+//! Counters, which make a loop without syscalls take steps, so that all replicas can stop it at the same place.
+//!
+//! One instruction of the loop is changed to lead through a stub. The stub counts down in the context, without using
+//! flags or the stack, and exits at zero. Every step resets the count.
+//!
+//! ```text
+//! a branch with a 32-bit distance:  call stub         stub:  count; jmp target
+//! another long instruction:         jmp stub          stub:  the instruction; count; jmp next
+//! ```
+//!
+//! Only one instruction changes, so no jump can land inside a patch. The primary chooses the site and logs it.
+//!
+//! Generated code may be read, moved and rewritten, so it gets a counter only at a safepoint poll of HotSpot. That JVM does
+//! not move code, and neither reads nor changes these instructions. Source: OpenJDK, JEP 312, "Thread-Local Handshakes".
+
+use crate::preemption::CounterSite;
+use crate::sandbox::patch::{Patch, Stubs, distance, encode_jump, encode_leave, encode_store, stub_address};
+use crate::sandbox::sys::enter::{COUNTDOWN_ADDRESS, COUNTER_STUB, SCRATCH_ADDRESS, STUB_INDEX_ADDRESS};
+use crate::sandbox::sys::memory::is_guest_address;
+use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic, Register};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+pub(crate) const MAX_INSTRUCTION_BYTES: usize = 15;
+const JUMP_BYTES: usize = 5;
+/// Stubs are never freed, and syscalls need the others.
+const MAX_COUNTERS: usize = 2048;
+/// A counter that runs more often than once in this many instructions slows its loop down noticeably.
+const COSTLY_PERIOD: usize = 48;
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Counter {
+    site: u64,
+    /// Where the thread continues after the stub.
+    next: u64,
+}
+
+/// A machine's counters, keyed by the index of their stubs.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Counters {
+    by_stub: BTreeMap<usize, Counter>,
+    by_site: BTreeMap<(u64, Vec<u8>), usize>,
+}
+
+pub(crate) fn decode(code: &[u8], pc: u64) -> Instruction {
+    Decoder::with_ip(64, code, pc, DecoderOptions::NONE).decode()
+}
+
+fn is_long_branch(instruction: &Instruction) -> bool {
+    matches!(instruction.code(), Code::Call_rel32_64 | Code::Jmp_rel32_64) || instruction.is_jcc_near()
+}
+
+/// Returns whether the instruction does the same at another address. x87 instructions record their address.
+fn is_movable(instruction: &Instruction, code: &[u8]) -> bool {
+    let is_x87 = code.iter().take(3).any(|byte| (0xd8..=0xdf).contains(byte));
+    instruction.len() >= JUMP_BYTES
+        && instruction.flow_control() == FlowControl::Next
+        && instruction.memory_base() != Register::EIP
+        && !is_x87
+}
+
+/// Returns whether the instruction can be a part of a safepoint poll, which reads a field of the thread in `r15`.
+pub(crate) fn reads_thread_state(instruction: &Instruction) -> bool {
+    let is_field = instruction.memory_base() == Register::R15 && instruction.memory_index() == Register::None;
+    is_field && (instruction.code() == Code::Mov_r64_rm64 || is_whole_poll(instruction))
+}
+
+/// Returns whether an instruction that reads the thread's state is the poll of the interpreter, or of a method's return.
+fn is_whole_poll(instruction: &Instruction) -> bool {
+    instruction.code() == Code::Test_rm8_imm8 && instruction.immediate8() == 1
+        || instruction.code() == Code::Cmp_r64_rm64 && instruction.op0_register() == Register::RSP
+}
+
+/// Returns the register with the polling page's address, if the instruction is the poll of a compiled loop.
+fn polled_register(instruction: &Instruction) -> Option<Register> {
+    let is_poll = instruction.code() == Code::Test_rm32_r32
+        && instruction.op1_register() == Register::EAX
+        && instruction.memory_displacement64() == 0;
+    is_poll.then(|| instruction.memory_base())
+}
+
+/// Returns whether the instruction can be executed with the trap flag set, and without becoming a step.
+pub(crate) fn is_traceable(instruction: &Instruction) -> bool {
+    use Mnemonic::*;
+    let leaves_guest = is_long_branch(instruction) && !is_guest_address(instruction.near_branch_target());
+    !(instruction.is_invalid()
+        || leaves_guest
+        || instruction.flow_control() == FlowControl::Interrupt
+        || instruction.op0_register() == Register::SS
+        || matches!(instruction.mnemonic(), Pushf | Pushfq | Popf | Popfq | Iret | Iretd | Iretq | Syscall | Sysenter))
+}
+
+/// An instruction that could have a counter.
+#[derive(Clone, Debug)]
+struct Candidate {
+    addr: u64,
+    code: Vec<u8>,
+    /// It is no branch, and would be moved into the stub.
+    is_moved: bool,
+    /// How often it would have counted.
+    passes: usize,
+}
+
+/// The candidates for a counter among the instructions that a thread executes.
+pub(crate) struct Trace {
+    /// The generated code is HotSpot's.
+    has_polls: bool,
+    candidates: BTreeMap<u64, Candidate>,
+    /// In generated code, the last instruction that has loaded each register from the thread's state.
+    loads: BTreeMap<Register, Candidate>,
+    len: usize,
+}
+
+impl Trace {
+    pub(crate) fn new(has_polls: bool) -> Self {
+        Self { has_polls, candidates: BTreeMap::new(), loads: BTreeMap::new(), len: 0 }
+    }
+
+    /// Records an instruction that has led to `next_pc`.
+    pub(crate) fn add(&mut self, instruction: &Instruction, code: &[u8], next_pc: u64, is_file_code: bool) {
+        self.len += 1;
+        let is_taken = is_long_branch(instruction) && next_pc == instruction.near_branch_target();
+        let is_movable = is_movable(instruction, code);
+        let candidate = Candidate {
+            addr: instruction.ip(),
+            code: code[..instruction.len()].to_vec(),
+            is_moved: !is_taken,
+            passes: 0,
+        };
+        if is_file_code {
+            if is_taken || is_movable {
+                self.count(candidate);
+            }
+        } else if self.has_polls && is_movable && reads_thread_state(instruction) {
+            if is_whole_poll(instruction) {
+                self.count(candidate);
+            } else {
+                self.loads.insert(instruction.op0_register(), candidate);
+            }
+        } else if let Some(load) = polled_register(instruction).and_then(|register| self.loads.remove(&register)) {
+            self.count(load);
+        }
+    }
+
+    fn count(&mut self, candidate: Candidate) {
+        self.candidates.entry(candidate.addr).or_insert(candidate).passes += 1;
+    }
+
+    /// Returns the rarest candidate that has run at least `min_passes` times. A branch is preferred.
+    pub(crate) fn best(&self, space: u32, min_passes: usize) -> Option<CounterSite> {
+        let repeated = self.candidates.values().filter(|candidate| candidate.passes >= min_passes);
+        let best = repeated.min_by_key(|candidate| candidate.passes + usize::from(candidate.is_moved))?;
+        let is_costly = best.passes * COSTLY_PERIOD > self.len;
+        Some(CounterSite { space, addr: best.addr, code: best.code.clone(), is_costly })
+    }
+}
+
+/// Encodes an instruction with `rcx` or `ecx` and the operand at `addr`.
+fn encode_with_rcx(opcode: &[u8], addr: u32) -> Vec<u8> {
+    [opcode, &[0x0c, 0x25], &addr.to_le_bytes()].concat()
+}
+
+/// Appends the code that counts and continues at `next` to the stub `index`.
+fn encode_count(stub: &mut Vec<u8>, index: usize, next: u64) -> Option<()> {
+    let restore = encode_with_rcx(&[0x48, 0x8b], SCRATCH_ADDRESS);
+    stub.extend(encode_with_rcx(&[0x48, 0x89], SCRATCH_ADDRESS));
+    stub.extend(encode_with_rcx(&[0x8b], COUNTDOWN_ADDRESS));
+    // `lea -1(%rcx), %ecx`
+    stub.extend([0x8d, 0x49, 0xff]);
+    stub.extend(encode_with_rcx(&[0x89], COUNTDOWN_ADDRESS));
+    // `jrcxz` to the exit.
+    stub.extend([0xe3, (restore.len() + JUMP_BYTES) as u8]);
+    stub.extend(restore);
+    stub.extend(encode_jump(distance(stub_address(index) + stub.len() as u64, next)?));
+    stub.extend(encode_store(STUB_INDEX_ADDRESS, index as u32 | COUNTER_STUB));
+    stub.extend(encode_leave());
+    Some(())
+}
+
+/// Returns the first instruction of `code`, which is at `site`, as it must be encoded at `to`.
+fn relocate(code: &[u8], site: u64, to: u64) -> Option<Vec<u8>> {
+    let mut decoder = Decoder::with_ip(64, code, site, DecoderOptions::NONE);
+    let instruction = decoder.decode();
+    let mut moved = code[..instruction.len()].to_vec();
+    if instruction.is_ip_rel_memory_operand() {
+        let at = decoder.get_constant_offsets(&instruction).displacement_offset();
+        let displacement = instruction.ip_rel_memory_address().wrapping_sub(to + moved.len() as u64) as i64;
+        moved[at..at + 4].copy_from_slice(&i32::try_from(displacement).ok()?.to_le_bytes());
+    }
+    Some(moved)
+}
+
+impl Counters {
+    /// Returns the patch that counts at `site`, where `code` is, or `None` if that instruction does not allow one.
+    pub(crate) fn patch(&mut self, stubs: &mut Stubs, site: u64, code: &[u8]) -> Option<Patch> {
+        let instruction = decode(code, site);
+        let is_branch = is_long_branch(&instruction);
+        let code = &code[..instruction.len()];
+        if !is_traceable(&instruction) || !is_branch && !is_movable(&instruction, code) {
+            return None;
+        }
+        let index = match self.by_site.get(&(site, code.to_vec())) {
+            Some(&index) => index,
+            None if self.by_site.len() < MAX_COUNTERS => stubs.allocate_pair(site)?,
+            None => return None,
+        };
+        self.by_site.insert((site, code.to_vec()), index);
+        let (jump_at, next, mut stub) = match is_branch {
+            true => (instruction.next_ip() - JUMP_BYTES as u64, instruction.near_branch_target(), Vec::new()),
+            false => (site, instruction.next_ip(), relocate(code, site, stub_address(index))?),
+        };
+        encode_count(&mut stub, index, next)?;
+        let jump = encode_jump(distance(jump_at, stub_address(index))?);
+        self.by_stub.insert(index, Counter { site: if is_branch { next } else { site }, next });
+        // A branch keeps its opcode. Otherwise `nop`s follow the jump, so that a later scan can decode the function.
+        let padding = vec![0x90; code.len().saturating_sub(JUMP_BYTES)];
+        let site = if is_branch { (jump_at + 1, jump[1..].to_vec()) } else { (site, [jump, padding].concat()) };
+        Some(Patch { site, stub: (stub_address(index), stub) })
+    }
+
+    /// Returns where a thread continues that has exited through the counter in [`super::sys::enter::Trap::stub`]. A
+    /// forged value yields an address that faults.
+    #[inline]
+    pub(crate) fn next_pc(&self, stub: u32) -> u64 {
+        self.by_stub.get(&((stub & !COUNTER_STUB) as usize)).map_or(0, |counter| counter.next)
+    }
+
+    /// Returns the address in the program that corresponds to `pc`, which may be that of a moved instruction.
+    pub(crate) fn original_pc(&self, pc: u64) -> u64 {
+        let mut counters = self.by_stub.iter().filter(|_| !is_guest_address(pc));
+        counters.find(|(index, _)| stub_address(**index) == pc).map_or(pc, |(_, counter)| counter.site)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SITE: u64 = 0x4000_1000;
+
+    fn patch(code: &[u8]) -> Option<Patch> {
+        Counters::default().patch(&mut Stubs::default(), SITE, code)
+    }
+
+    #[test]
+    fn branch_keeps_its_condition() {
+        let Patch { site, stub } = patch(&[0x0f, 0x85, 0x10, 0, 0, 0]).expect("patch a jne");
+        assert_eq!(site.0, SITE + 2);
+        assert_eq!(decode(&[&[0x0f, 0x85], &site.1[..]].concat(), SITE).near_branch_target(), stub.0);
+        let instructions: Vec<_> = Decoder::with_ip(64, &stub.1, stub.0, DecoderOptions::NONE).into_iter().collect();
+        assert!(instructions.iter().all(|instruction| instruction.rflags_modified() == 0 && !instruction.is_invalid()));
+        assert!(instructions.iter().any(|instruction| instruction.near_branch_target() == SITE + 0x16));
+    }
+
+    #[test]
+    fn generated_code_is_counted_only_at_safepoint_polls() {
+        let best = |has_polls, instructions: &[&[u8]]| {
+            let mut trace = Trace::new(has_polls);
+            for (addr, code) in (SITE..).step_by(16).zip(instructions) {
+                trace.add(&decode(code, addr), code, addr + 16, false);
+            }
+            trace.best(1, 1).map(|site| site.addr)
+        };
+        // `mov 0x458(%r15), %r10`, `test %eax, (%r10)`, `cmp 0x450(%r15), %rsp` and `mov $1, %eax`.
+        let load: &[u8] = &[0x4d, 0x8b, 0x97, 0x58, 4, 0, 0];
+        let test: &[u8] = &[0x41, 0x85, 0x02];
+        let compare: &[u8] = &[0x49, 0x3b, 0xa7, 0x50, 4, 0, 0];
+        let other: &[u8] = &[0xb8, 1, 0, 0, 0];
+        assert_eq!(best(true, &[other, load, other, test]), Some(SITE + 16));
+        assert_eq!(best(true, &[other, compare]), Some(SITE + 16));
+        assert_eq!(best(true, &[test, other, load]), None);
+        assert_eq!(best(false, &[load, test, compare]), None);
+    }
+
+    #[test]
+    fn moved_instruction_keeps_its_operand() {
+        // `cmpl $7, 0x20(%rip)`, whose displacement is not at its end.
+        let Patch { stub, .. } = patch(&[0x83, 0x3d, 0x20, 0, 0, 0, 7]).expect("move a cmp");
+        assert_eq!(decode(&stub.1, stub.0).ip_rel_memory_address(), SITE + 0x27);
+        assert!(stub.1.len() <= 128);
+        for code in [&[0xeb, 0xfe][..], &[0x48, 0xff, 0xc0], &[0xff, 0x15, 0, 0, 0, 0], &[0xdd, 0x05, 0, 0, 0, 0], &[]]
+        {
+            assert!(patch(code).is_none(), "{code:x?}");
+        }
+    }
+}

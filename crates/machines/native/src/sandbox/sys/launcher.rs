@@ -1,0 +1,186 @@
+//! Turns a new process of this host's `pollux` into a worker: maps the runner and the root image at their fixed
+//! addresses, confines the process, and jumps to the runner's entry point.
+//!
+//! The kernel's loader would choose a random address, and the filter would have to allow `execve`.
+//!
+//! Invariant: at the runner's first instruction, every thread has the filter and no capability, and the process has only
+//! its three standard descriptors.
+//!
+//! Source: the System V ABI for AMD64, 3.4, "Process Initialization".
+
+use super::{memory, sandbox};
+use crate::memory_file::{PAGE, ROOT_ADDRESS, RUNNER_ADDRESS};
+use crate::runner::{INTERFACE_VERSION, TUNABLES, elf};
+use crate::sys::file_mapping::FileMapping;
+use crate::sys::{SchedulingHint, set_scheduling_hint};
+use rustix::fs::{Mode, OFlags};
+use rustix::mm::{MapFlags, ProtFlags};
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::convert::Infallible;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::ops::Range;
+use std::os::fd::IntoRawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+/// The environment variable that counts the calls of [`execute_again`].
+const ATTEMPT_VARIABLE: &str = "POLLUX_LAUNCH_ATTEMPT";
+const MAX_ATTEMPTS: u32 = 1000;
+/// Linux places libraries below the largest possible stack.
+const MAX_STACK_BYTES: u64 = 8 << 20;
+/// The program interpreter of the System V ABI for AMD64, 5.2.1.
+const INTERPRETER: &str = "/lib64/ld-linux-x86-64.so.2";
+
+/// The section in which `runner::elf` finds the version.
+// SAFETY: nothing else uses a section of this name.
+#[unsafe(link_section = ".pollux.interface")]
+pub(crate) static VERSION: u32 = INTERFACE_VERSION;
+
+/// Starts the runner as worker `index`. `sizes` has the size of the runner, and then of each part of the root image.
+pub(crate) fn launch(index: u64, sizes: &[u64]) -> io::Result<Infallible> {
+    if !memory::is_guest_range_free()? {
+        return execute_again();
+    }
+    let files = Vec::from_iter(receive_files()?.into_iter().zip(sizes.iter().copied()));
+    let (runner, root) =
+        files.split_at_checked(1).filter(|_| files.len() == sizes.len()).ok_or(io::ErrorKind::NotFound)?;
+    let program = elf::parse(FileMapping::new(runner, None)?.bytes()).map_err(io::Error::other)?;
+    program.segments.iter().try_for_each(|segment| map_segment(&runner[0].0, segment))?;
+    // This function does not return, so the mapping stays.
+    let root = FileMapping::new(root, Some(ROOT_ADDRESS as usize))?;
+    let stack = initial_stack(&program, [index, root.bytes().len() as u64]);
+    drop(files);
+    close_inherited_files()?;
+    // The host thread must get to its wait before a worker runs, or no input can wake it.
+    set_scheduling_hint(None, SchedulingHint::Batch);
+    sandbox::confine_launcher()?;
+    let unused = relocated_data();
+    // SAFETY: this discards data that only the launcher's code uses, copies the words to the unused part of the stack,
+    // and never returns. Whatever the runner does is confined to this process.
+    unsafe {
+        std::arch::asm!(
+            "syscall",
+            "mov rsi, r13", "mov rcx, r14", "xor edx, edx",
+            "sub rsp, rcx", "and rsp, -16", "mov rdi, rsp", "rep movsb", "jmp r12",
+            in("rax") libc::SYS_madvise,
+            in("rdi") unused.start,
+            in("rsi") unused.end - unused.start,
+            in("rdx") i64::from(libc::MADV_DONTNEED),
+            in("r12") RUNNER_ADDRESS + program.entry,
+            in("r13") stack.as_ptr(),
+            in("r14") size_of_val(&stack[..]),
+            options(noreturn),
+        )
+    }
+}
+
+/// Returns the whole pages of this program's `PT_GNU_RELRO` segment. The dynamic linker has written to them, so they
+/// would cost each worker about 2 MiB.
+fn relocated_data() -> Range<u64> {
+    // SAFETY: the auxiliary vector describes the program headers, which stay mapped.
+    let headers: &[libc::Elf64_Phdr] = unsafe {
+        let first = std::ptr::with_exposed_provenance(libc::getauxval(libc::AT_PHDR) as usize);
+        std::slice::from_raw_parts(first, libc::getauxval(libc::AT_PHNUM) as usize)
+    };
+    let find = |kind: u32| headers.iter().find(|header| header.p_type == kind);
+    let (Some(table), Some(segment)) = (find(libc::PT_PHDR), find(libc::PT_GNU_RELRO)) else { return 0..0 };
+    let address = headers.as_ptr().addr() as u64 - table.p_vaddr + segment.p_vaddr;
+    let start = address.next_multiple_of(PAGE);
+    let end = (address + segment.p_memsz) / PAGE * PAGE;
+    start..end.max(start)
+}
+
+/// Replaces this process with a new launcher, because the host's kernel has placed this one at the guest's addresses.
+///
+/// That happens with more than 28 bits in `vm.mmap_rnd_bits`, or with a huge stack limit. A container may forbid turning
+/// the randomization off. With 32 bits, one attempt in 16 then succeeds.
+fn execute_again() -> io::Result<Infallible> {
+    let attempt: u32 = std::env::var(ATTEMPT_VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
+    if attempt >= MAX_ATTEMPTS {
+        let hint = "run Pollux on Linux 5.9 or later, with vm.legacy_va_layout=0";
+        return Err(io::Error::other(format!("the guest's addresses are already in use\nhint: {hint}")));
+    }
+    let limit = getrlimit(Resource::Stack);
+    if limit.current.is_none_or(|bytes| bytes > MAX_STACK_BYTES) {
+        setrlimit(Resource::Stack, Rlimit { current: Some(MAX_STACK_BYTES), ..limit })?;
+    }
+    // SAFETY: these only change the layout of the next program, and read the auxiliary vector.
+    let (is_random, has_interpreter) = unsafe {
+        (libc::personality(libc::ADDR_NO_RANDOMIZE as libc::c_ulong) < 0, libc::getauxval(libc::AT_BASE) != 0)
+    };
+    // Unlike `std::env::args`, these include the name of the program that an interpreter has been given.
+    let command_line = std::fs::read("/proc/self/cmdline")?;
+    let args = command_line.strip_suffix(&[0]).unwrap_or_default().split(|&byte| byte == 0).skip(1);
+    let mut command = Command::new("/proc/self/exe");
+    if is_random && has_interpreter && attempt == 0 {
+        // The interpreter loads a program beside the libraries, so that there is one random address instead of two.
+        let program = rustix::fs::open("/proc/self/exe", OFlags::RDONLY, Mode::empty())?;
+        command = Command::new(INTERPRETER);
+        command.arg(format!("/proc/self/fd/{}", program.into_raw_fd()));
+    }
+    Err(command.args(args.map(OsStr::from_bytes)).env(ATTEMPT_VARIABLE, (attempt + 1).to_string()).exec())
+}
+
+/// Receives the descriptors that the host process has queued on standard error, which is a socket.
+fn receive_files() -> io::Result<Vec<File>> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(crate::Image::MAX_PARTS + 1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    rustix::net::recvmsg(io::stderr(), &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::DONTWAIT)?;
+    match control.drain().next() {
+        Some(RecvAncillaryMessage::ScmRights(fds)) => Ok(fds.map(File::from).collect()),
+        _ => Err(io::Error::other("the host process has sent no runner")),
+    }
+}
+
+/// Closes what the parent of the host process may have leaked. A container may forbid `close_range`.
+fn close_inherited_files() -> io::Result<()> {
+    let entries = std::fs::read_dir("/proc/self/fd")?.flatten();
+    let fds = Vec::from_iter(entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok()));
+    for fd in fds.into_iter().filter(|&fd| fd > libc::STDERR_FILENO) {
+        // SAFETY: this process has one thread, and no value owns a descriptor.
+        unsafe { libc::close(fd) };
+    }
+    Ok(())
+}
+
+fn map_segment(file: &File, segment: &elf::Segment) -> io::Result<()> {
+    let addr = std::ptr::with_exposed_provenance_mut((RUNNER_ADDRESS + segment.memory.start) as usize);
+    let len = (segment.memory.end - segment.memory.start) as usize;
+    let flags = MapFlags::PRIVATE | MapFlags::FIXED_NOREPLACE;
+    let protection = if segment.is_executable { ProtFlags::READ | ProtFlags::EXEC } else { ProtFlags::READ };
+    // SAFETY: `FIXED_NOREPLACE` fails if the range is in use, so nothing else refers to the new mapping.
+    let memory = unsafe {
+        if !segment.is_writable {
+            return Ok(rustix::mm::mmap(addr, len, protection, flags, file, segment.file.start).map(drop)?);
+        }
+        let start = rustix::mm::mmap_anonymous(addr, len, protection | ProtFlags::WRITE, flags)?;
+        std::slice::from_raw_parts_mut(start.cast::<u8>(), len)
+    };
+    file.read_exact_at(&mut memory[..(segment.file.end - segment.file.start) as usize], segment.file.start)
+}
+
+/// Returns the runner's argument count, arguments, environment and auxiliary vector.
+fn initial_stack(program: &elf::Program, args: [u64; 2]) -> Vec<u64> {
+    const AT_MINSIGSTKSZ: u64 = 51;
+    let string = |text: String| (text + "\0").leak().as_ptr().expose_provenance() as u64;
+    let [index, root_bytes] = args.map(|number| string(number.to_string()));
+    let strings = [3, string("runner".into()), index, root_bytes, 0, string(format!("GLIBC_TUNABLES={TUNABLES}")), 0];
+    // SAFETY: this only reads the auxiliary vector.
+    let inherit = |key| [key, unsafe { libc::getauxval(key) }];
+    let inherited = [libc::AT_RANDOM, libc::AT_HWCAP2, AT_MINSIGSTKSZ].map(inherit);
+    let own = [
+        [libc::AT_PHDR, RUNNER_ADDRESS + program.headers.0],
+        [libc::AT_PHENT, size_of::<libc::Elf64_Phdr>() as u64],
+        [libc::AT_PHNUM, program.headers.1 as u64],
+        [libc::AT_PAGESZ, PAGE],
+        [libc::AT_SECURE, 0],
+        [libc::AT_NULL, 0],
+    ];
+    strings.into_iter().chain(inherited.into_iter().filter(|[_, value]| *value != 0).chain(own).flatten()).collect()
+}
