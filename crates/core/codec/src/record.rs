@@ -46,6 +46,7 @@ mod tag {
     pub(super) const LINK_UP: u8 = 19;
     pub(super) const WALL_CLOCK: u8 = 20;
     pub(super) const REMUS: u8 = 21;
+    pub(super) const CONTROL_EVENT: u8 = 22;
     /// Flag: the LSN is not the previous LSN plus one, and an explicit delta follows.
     pub(super) const LSN_DELTA: u8 = 0x80;
 }
@@ -175,6 +176,7 @@ const fn tag_of(body: &RecordBody) -> u8 {
         RecordBody::Input(Input::Clock { .. }) => tag::CLOCK,
         RecordBody::Input(Input::PowerButton) => tag::POWER_BUTTON,
         RecordBody::Input(Input::LinkUp { .. }) => tag::LINK_UP,
+        RecordBody::Input(Input::ControlEvent { .. }) => tag::CONTROL_EVENT,
         RecordBody::Control(Control::Stop) => tag::STOP,
         RecordBody::Control(Control::ChecksumDisk(_)) => tag::CHECKSUM_DISK,
         RecordBody::Control(Control::Epochs(_)) => tag::EPOCHS,
@@ -251,6 +253,7 @@ fn put_input(out: &mut Vec<u8>, base: &mut DeltaBase, input: &Input) {
         }
         Input::PowerButton => {}
         Input::LinkUp { slot } => out.push(*slot),
+        Input::ControlEvent { bytes } => varint::put_bytes(out, bytes),
     }
 }
 
@@ -301,6 +304,7 @@ fn decode_body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option
         }
         tag::POWER_BUTTON => RecordBody::Input(Input::PowerButton),
         tag::LINK_UP => RecordBody::Input(Input::LinkUp { slot: cursor.u8()? }),
+        tag::CONTROL_EVENT => RecordBody::Input(Input::ControlEvent { bytes: cursor.bytes()?.to_vec() }),
         tag::STOP => RecordBody::Control(Control::Stop),
         tag::CHECKSUM_DISK => {
             let id = cursor.u64()?;

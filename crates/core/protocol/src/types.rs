@@ -286,7 +286,9 @@ pub fn record_buffer_bytes(record: &Record) -> u64 {
     let payload = match &record.body {
         RecordBody::Input(Input::Packet { frame, .. }) => frame.len(),
         RecordBody::Input(Input::DiskDone { data, .. }) => data.len(),
-        RecordBody::Input(Input::Console { bytes, .. } | Input::Entropy { bytes, .. }) => bytes.len(),
+        RecordBody::Input(
+            Input::Console { bytes, .. } | Input::Entropy { bytes, .. } | Input::ControlEvent { bytes },
+        ) => bytes.len(),
         RecordBody::Digest(digest) => 16 * digest.changed.len(),
         _ => 0,
     };

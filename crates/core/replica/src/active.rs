@@ -296,6 +296,7 @@ impl<M: Replayable> Active<M> {
             Event::Stop => self.shutdown.request_stop(),
             Event::HandOver(cause) => self.handover.request(now, cause),
             Event::Network { reachable } => self.protocol.handle_network(now, reachable),
+            Event::Control { bytes } => self.inbox.push_control_event(bytes),
             Event::LinkUp { slot } => self.inbox.push_link_up(slot),
             Event::Pause(is_paused) => self.is_paused = is_paused,
             Event::AwaitBackup(awaits_backup) => self.awaits_backup = awaits_backup,

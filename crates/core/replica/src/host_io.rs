@@ -62,6 +62,8 @@ pub enum Event {
     AwaitBackup(bool),
     /// A backup leaves, unless it has started to take over. A primary ignores this.
     Leave,
+    /// The host has made a decision that the primary must log as an [`pollux_types::Input::ControlEvent`].
+    Control { bytes: Vec<u8> },
     /// An operator pressed the power button.
     PowerButton,
     /// An operator wants the workload to continue without any backup.

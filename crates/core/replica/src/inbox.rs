@@ -18,12 +18,15 @@ const MAX_QUEUED_PACKETS: usize = 1024;
 /// Maximum bytes of console input waiting for the guest. Further bytes are dropped, so the input windows of all
 /// sessions of an exec agent must fit.
 const MAX_QUEUED_CONSOLE_BYTES: usize = 8 << 20;
+/// Maximum control events waiting for the log. Further events are dropped. A host sends a few in each second.
+const MAX_QUEUED_CONTROL_EVENTS: usize = 1 << 16;
 
 /// All pending input.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
     packets: VecDeque<(SlotId, Vec<u8>)>,
     console_input: Vec<(ConsoleId, VecDeque<u8>)>,
+    control_events: VecDeque<Vec<u8>>,
     completions: VecDeque<DiskCompletion>,
     pub(crate) completions_held_until: Option<HostTime>,
     entropy: VecDeque<(SlotId, RequestId, Vec<u8>)>,
@@ -60,6 +63,12 @@ impl Inbox {
         queued.extend(bytes.into_iter().take(capacity));
     }
 
+    pub(crate) fn push_control_event(&mut self, bytes: Vec<u8>) {
+        if self.control_events.len() < MAX_QUEUED_CONTROL_EVENTS {
+            self.control_events.push_back(bytes);
+        }
+    }
+
     pub(crate) fn push_completion(&mut self, completion: DiskCompletion) {
         self.completions.push_back(completion);
     }
@@ -93,6 +102,7 @@ impl Inbox {
     fn has_deliverable_input(&self, machine: &impl Replayable) -> bool {
         !self.completions.is_empty() && self.completions_held_until.is_none()
             || !self.entropy.is_empty()
+            || !self.control_events.is_empty()
             || self.power_button
             || !self.links_up.is_empty()
             || !self.checksum_requests.is_empty()
@@ -161,6 +171,9 @@ impl<M: Replayable> Active<M> {
             self.log_and_apply(io, RecordBody::Input(Input::Entropy { slot, request, bytes }));
         }
         self.deliver_packets(io, now);
+        while let Some(bytes) = self.pop_if_deliverable(|inbox| &mut inbox.control_events, now) {
+            self.log_and_apply(io, RecordBody::Input(Input::ControlEvent { bytes }));
+        }
         for index in 0..self.inbox.console_input.len() {
             let (console, queued) = &self.inbox.console_input[index];
             let capacity = self.machine.console_capacity(*console).min(queued.len());

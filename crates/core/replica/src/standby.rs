@@ -274,6 +274,7 @@ impl<M: Replayable> Standby<M> {
             // A backup ignores external input and requests that are meant for the primary.
             Event::Packet { .. }
             | Event::Console { .. }
+            | Event::Control { .. }
             | Event::Entropy { .. }
             | Event::LinkUp { .. }
             | Event::PowerButton

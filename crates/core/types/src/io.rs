@@ -7,7 +7,7 @@ use crate::units::{ClockRate, VirtTime};
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// Index of a virtio-mmio slot, from 0 to 7. Slot 8 is reserved for the power button.
+/// Identifies a device of a machine. In a VM, it is the index of a virtio-mmio slot from 0 to 7, or 8 for the power button.
 pub type SlotId = u8;
 /// Per-device sequence number of a request. Never reused during the lifetime of a machine.
 pub type RequestId = u64;
@@ -69,6 +69,12 @@ pub enum Input {
     /// The NIC in `slot` has a new attachment to the network, after a takeover or a reconnection. Frames may have been
     /// lost, so the guest may retransmit at once. A machine may ignore this input.
     LinkUp { slot: SlotId },
+    /// A decision of the primary that belongs to no device, such as a preemption. Only native workloads have such
+    /// events, and `pollux_native::ControlEvent` is their encoding.
+    ControlEvent {
+        #[serde(with = "serde_bytes")]
+        bytes: Vec<u8>,
+    },
 }
 
 /// Result of a disk request.

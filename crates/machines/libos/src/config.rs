@@ -11,8 +11,6 @@ use serde::{Deserialize, Serialize};
 
 /// The console behind the port for Orbit tasks. A backend must end its run at the step that writes to it.
 pub const ORBIT_CONSOLE: ConsoleId = ConsoleId::Virtio(13);
-/// The console whose input steps the wall clock. It carries the new [`LibosConfig::epoch_ns`] as a little-endian integer.
-pub const CLOCK_CONSOLE: ConsoleId = ConsoleId::Virtio(14);
 /// The unread bytes that this port holds.
 pub const ORBIT_INPUT_BYTES: usize = 128 << 10;
 /// The most unread input that a terminal holds, in bytes.

@@ -6,7 +6,7 @@
 
 use crate::abi::{Errno, Regs};
 use crate::backend::{AddressSpaceId, Backend, Fault, FaultKind, SharedMemoryId, TaskId};
-use crate::config::{CLOCK_CONSOLE, LibosConfig, ORBIT_CONSOLE};
+use crate::config::{LibosConfig, ORBIT_CONSOLE};
 use crate::cpus::Cpus;
 use crate::exec_agent::AGENT_CONSOLE;
 use crate::exec_sessions::ExecAgent;
@@ -343,11 +343,6 @@ impl Libos {
             Input::Packet { frame, .. } => self.receive_frame(frame),
             Input::Console { console: AGENT_CONSOLE, bytes } => self.handle_agent_input(bytes),
             Input::Console { console: ORBIT_CONSOLE, bytes } => self.push_orbit_input(bytes),
-            Input::Console { console: CLOCK_CONSOLE, bytes } => {
-                if let Ok(bytes) = bytes[..].try_into() {
-                    self.step_wall_clock(u64::from_le_bytes(bytes));
-                }
-            }
             Input::Console { bytes, .. } => self.push_console_input(bytes),
             Input::PowerButton if self.config.containers[0].name.is_empty() => {
                 self.signal_container(0, signal::SIGTERM)
@@ -355,7 +350,7 @@ impl Libos {
             Input::PowerButton => self.shut_containers_down(None),
             Input::Entropy { bytes, .. } => self.reseed(bytes),
             Input::LinkUp { .. } => self.handle_link_up(),
-            Input::Clock { .. } | Input::DiskDone { .. } => {}
+            Input::Clock { .. } | Input::DiskDone { .. } | Input::ControlEvent { .. } => {}
         }
     }
 

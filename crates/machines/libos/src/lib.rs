@@ -69,8 +69,8 @@ mod report;
 mod serde_support;
 
 pub use config::{
-    CLOCK_CONSOLE, CONSOLE_INPUT_BYTES, LibosConfig, MAX_CPUS, NicConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES,
-    ResolverConfig, RootImage, VolumeConfig,
+    CONSOLE_INPUT_BYTES, LibosConfig, MAX_CPUS, NicConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES, ResolverConfig, RootImage,
+    VolumeConfig,
 };
 pub use report::{UnsupportedFeature, UnsupportedReport};
 pub use serde_support::empty_root_image;

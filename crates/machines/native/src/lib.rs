@@ -19,6 +19,7 @@
 
 mod clock_advance;
 mod config;
+mod control_event;
 mod host;
 mod image;
 mod ipc;
@@ -33,9 +34,9 @@ pub mod runner;
 mod sandbox;
 mod stepping;
 mod sys;
-mod volume_resize;
 mod write_log;
 
+pub use control_event::{ControlEvent, VolumeResize};
 pub use host::machine::{BuildError, EventFds, ForkSource, NativeMachine, UpgradeResult};
 pub use host::process::{find_guest_process, run_if_guest_process, set_failure_handler};
 pub use host::progress::ProgressProbe;
@@ -52,7 +53,6 @@ pub use sandbox::serve::run_worker;
 #[cfg(target_arch = "x86_64")]
 use sandbox::sys::launcher::launch;
 pub use stepping::{DebugStops, RunningThread, Stepped};
-pub use volume_resize::{VolumeHeadroom, VolumeResize};
 
 /// Fuzzing entry point: overwrites a mailbox and a write log with `bytes`, and reads them as the host process does.
 #[doc(hidden)]
@@ -74,8 +74,8 @@ pub fn fuzz_mailbox(bytes: &[u8]) {
 #[doc(hidden)]
 pub fn fuzz_decoders(bytes: &[u8]) {
     let _ = host::changes::Pages::decode(bytes.into());
-    let _ = clock_advance::decode(bytes);
-    let _ = (preemption::PreemptionEvent::decode(bytes), preemption::PageHashes::decode(bytes));
+    let _ = ControlEvent::decode(bytes);
+    let _ = preemption::PageHashes::decode(bytes);
     #[cfg(target_arch = "x86_64")]
     for position in patched_positions(bytes).0 {
         assert!(matches!(bytes[position as usize - 1], 0x0f | 0xf3));

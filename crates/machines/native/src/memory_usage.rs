@@ -2,12 +2,9 @@
 //!
 //! Which pages are allocated depends on the host, so the primary decides and logs a [`MemoryEvent`] as an input.
 
-use pollux_types::{ConsoleId, Input};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 
-/// The console whose input carries a [`MemoryEvent`].
-pub(crate) const MEMORY_CONSOLE: ConsoleId = ConsoleId::Virtio(11);
 /// A resident size is reused for this multiple of the time that measuring it took.
 const REUSE_FACTOR: u32 = 20;
 /// A measurement that took less time than this is never reused.
@@ -31,17 +28,6 @@ pub(crate) enum MemoryEvent {
     Pressure { is_short: bool },
     /// Sets how much memory the mapped files of volumes may use.
     PagingLimit { bytes: u64 },
-}
-
-impl MemoryEvent {
-    pub(crate) fn to_input(self) -> Input {
-        let bytes = postcard::to_extend(&self, Vec::new()).expect("a vector accepts any number of bytes");
-        Input::Console { console: MEMORY_CONSOLE, bytes }
-    }
-
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        postcard::from_bytes(bytes).ok()
-    }
 }
 
 /// The process that the library OS would kill now.

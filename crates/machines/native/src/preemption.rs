@@ -12,13 +12,10 @@
 //! This module defines the logged events and the policy.
 
 use pollux_machine::LogReaders;
-use pollux_types::{ConsoleId, Input};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// The console whose input carries a [`PreemptionEvent`].
-pub(crate) const PREEMPTION_CONSOLE: ConsoleId = ConsoleId::Virtio(10);
 /// This much state may always be logged. More is allowed only if the thread has run as long as the transfer takes.
 pub(crate) const BASE_STATE_BYTES: u64 = 96 << 20;
 /// Pages are logged, and hashed, one chunk per iteration of the replication loop, so that heartbeats and flow control
@@ -118,17 +115,6 @@ pub(crate) enum PreemptionEvent {
     Upgrade {
         runner: crate::runner::RunnerId,
     },
-}
-
-impl PreemptionEvent {
-    pub(crate) fn to_input(&self) -> Input {
-        let bytes = postcard::to_extend(self, Vec::new()).expect("a vector accepts any number of bytes");
-        Input::Console { console: PREEMPTION_CONSOLE, bytes }
-    }
-
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        postcard::from_bytes(bytes).ok()
-    }
 }
 
 /// A backup's reply to [`PreemptionEvent::Compare`], for one chunk of [`HASHED_CHUNK_BYTES`].

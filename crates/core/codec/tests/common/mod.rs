@@ -230,6 +230,7 @@ fn input() -> impl Strategy<Value = Input> {
             .prop_map(|(time, rate)| Input::Clock { time: VirtTime(time), rate: ClockRate(rate) }),
         Just(Input::PowerButton),
         any::<u8>().prop_map(|slot| Input::LinkUp { slot }),
+        bytes().prop_map(|bytes| Input::ControlEvent { bytes }),
     ]
 }
 

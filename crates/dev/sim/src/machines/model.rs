@@ -259,7 +259,9 @@ impl Machine for ModelMachine {
             Input::Packet { slot: NET_SLOT, frame } if self.can_receive_packet(NET_SLOT) => self.receive_frame(frame),
             Input::Packet { .. } | Input::LinkUp { .. } => {}
             Input::DiskDone { request, status, data, .. } => self.disk_done(*request, *status, data),
-            Input::Console { bytes, .. } | Input::Entropy { bytes, .. } => self.mix_into_hash(bytes),
+            Input::Console { bytes, .. } | Input::Entropy { bytes, .. } | Input::ControlEvent { bytes } => {
+                self.mix_into_hash(bytes)
+            }
             Input::Clock { time, rate } => {
                 self.mix_into_hash(&time.0.to_le_bytes());
                 self.clock = self.clock.adjusted(Icount(self.icount), *time, *rate);

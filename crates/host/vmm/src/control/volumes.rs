@@ -3,7 +3,7 @@
 use super::RequestHandler;
 use pollux_api::spec::Machine;
 use pollux_api::{Error, ErrorCode, Response, VolumeRequest};
-use pollux_native::VolumeResize;
+use pollux_native::{ControlEvent, VolumeResize};
 use pollux_replica::Event;
 use pollux_storage::volume::{Volume, VolumeError};
 use pollux_types::SlotId;
@@ -36,7 +36,7 @@ impl RequestHandler {
         self.require_executing(verb)?;
         let geometry = open()?.resized(capacity).map_err(disk_error)?;
         let resize = VolumeResize { slot, capacity, image_bytes: geometry.image_bytes };
-        self.send(Event::Console { console: VolumeResize::CONSOLE, bytes: resize.encode() })?;
+        self.send(Event::Control { bytes: ControlEvent::ResizeVolume(resize).encode() })?;
         while started.elapsed() < RESIZE_TIMEOUT {
             std::thread::sleep(POLL_INTERVAL);
             self.require_running(verb)?;

@@ -3,7 +3,7 @@
 use super::SystemIo;
 use pollux_codec::message::WireMessage;
 use pollux_codec::resync::ResyncMessage;
-use pollux_native::VolumeResize;
+use pollux_native::{ControlEvent, VolumeResize};
 use pollux_replica::Event;
 use pollux_storage::scrub::{RepairAction, Scrubber};
 
@@ -13,9 +13,9 @@ impl SystemIo {
             match action {
                 RepairAction::Send(frame) => self.send_to_all(&WireMessage::Disks { frame }),
                 RepairAction::RewriteMetadata(slot) if is_primary => {
-                    let bytes = VolumeResize::compaction(slot).encode();
+                    let bytes = ControlEvent::ResizeVolume(VolumeResize::compaction(slot)).encode();
                     // The caller is the replication loop, so the channel is open.
-                    let _ = self.sender.send(Event::Console { console: VolumeResize::CONSOLE, bytes });
+                    let _ = self.sender.send(Event::Control { bytes });
                 }
                 // Only the primary can give the machine an input. Its backups then perform the same writes.
                 RepairAction::RewriteMetadata(slot) => {

@@ -7,7 +7,7 @@ use crate::host_io::SystemIo;
 use crate::status::SharedStatus;
 use pollux_api::Spec;
 use pollux_api::spec::Machine;
-use pollux_native::{VolumeHeadroom, VolumeResize};
+use pollux_native::{ControlEvent, VolumeResize};
 use pollux_replica::Event;
 use pollux_types::SlotId;
 use std::os::unix::fs::MetadataExt;
@@ -92,12 +92,12 @@ impl VolumeGrowth {
         io: &SystemIo,
     ) {
         // Sending fails only if the replica is exiting.
-        let send = |console, bytes| _ = io.sender().send(Event::Console { console, bytes });
+        let send = |event: ControlEvent| _ = io.sender().send(Event::Control { bytes: event.encode() });
         for (volume, sent) in self.volumes.iter().zip(&mut self.sent) {
             let bytes = volume.headroom_bytes.load(Ordering::Relaxed);
             if sent.is_none_or(|sent| sent.abs_diff(bytes) > sent / CHANGE_DIVISOR) {
                 *sent = Some(bytes);
-                send(VolumeHeadroom::CONSOLE, VolumeHeadroom { slot: volume.slot, bytes }.encode());
+                send(ControlEvent::VolumeHeadroom { slot: volume.slot, bytes });
             }
         }
         let is_new = std::mem::replace(&mut self.answered, request) != request;
@@ -109,11 +109,11 @@ impl VolumeGrowth {
         let max_bytes = headroom.saturating_mul(IMAGE_FACTOR).saturating_add(old_bytes + old_bytes / 8 + (1 << 20));
         if headroom > 0 && resize.image_bytes <= max_bytes {
             tracing::info!(slot = resize.slot, capacity_mib = resize.capacity >> 20, "a volume grows");
-            send(VolumeResize::CONSOLE, resize.encode());
+            send(ControlEvent::ResizeVolume(resize));
             // The guest subtracts the growth from its headroom, although other files may have freed as much.
             self.sent.fill(None);
         } else {
-            send(VolumeHeadroom::CONSOLE, VolumeHeadroom { slot: resize.slot, bytes: 0 }.encode());
+            send(ControlEvent::VolumeHeadroom { slot: resize.slot, bytes: 0 });
         }
     }
 }

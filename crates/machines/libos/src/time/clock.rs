@@ -111,7 +111,8 @@ impl Libos {
 
     /// Changes the time of boot. As after `clock_settime` on Linux, absolute timers and sleeps follow the wall clock, and
     /// relative ones keep their duration.
-    pub(crate) fn step_wall_clock(&mut self, epoch_ns: u64) {
+    pub fn step_wall_clock(&mut self, epoch_ns: u64, now: VirtTime) {
+        self.now = self.now.max(now);
         let before_ns = self.wall_clock();
         self.config.epoch_ns = epoch_ns;
         // They read the clock without the library OS.

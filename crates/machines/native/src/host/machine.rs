@@ -20,8 +20,8 @@ pub use fork::ForkSource;
 pub use run::EventFds;
 pub use upgrade::UpgradeResult;
 
-use crate::VolumeHeadroom;
 use crate::config::{Hardware, MachineConfig, disks};
+use crate::control_event::{ControlEvent, VolumeResize};
 use crate::host::process::{PoolKind, PoolOptions, WorkerFiles, WorkerPool};
 use crate::host::progress::ProgressProbe;
 use crate::host::snapshot::{NativeBuilder, SnapshotMetadata, SnapshotStream};
@@ -29,15 +29,14 @@ use crate::host::watchdog::Watchdog;
 use crate::image::Image;
 use crate::ipc::{GuestRequest, GuestResponse, RunReport, RunnerStop, ScheduledInput};
 use crate::memory_file;
-use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent, ResidentSizeCache};
+use crate::memory_usage::{MemoryEvent, ResidentSizeCache};
 use crate::model::CpuModel;
 use crate::output_hash::OutputHasher;
-use crate::preemption::{PREEMPTION_CONSOLE, PreemptionEvent, PreemptionPolicy};
+use crate::preemption::{PreemptionEvent, PreemptionPolicy};
 use crate::runner::{RunnerError, RunnerId, RunnerStore};
-use crate::volume_resize::VolumeResize;
 use pollux_libos::container::ContainerReport;
 use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
-use pollux_libos::{CLOCK_CONSOLE, LibosConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
+use pollux_libos::{LibosConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
 use pollux_machine::LogReaders;
 use pollux_machine::{
     CowSnapshot, Difference, GeneratedInput, Inspect, Machine, MachineLayout, MemorySource, Preempt, Replayable,
@@ -274,7 +273,7 @@ impl NativeMachine {
     }
 
     /// Returns the untrusted size to which a volume needs to grow. The guest may be waiting until the primary applies it, or
-    /// a [`VolumeHeadroom`] of 0.
+    /// a [`ControlEvent::VolumeHeadroom`] of 0.
     #[must_use]
     pub fn growth_request(&self) -> Option<VolumeResize> {
         self.report.growth_request
@@ -343,28 +342,40 @@ impl NativeMachine {
             Input::Console { console: ConsoleId::Uart, bytes } => {
                 self.report.console_space = self.report.console_space.saturating_sub(bytes.len() as u64);
             }
-            Input::Console { console: MEMORY_CONSOLE, bytes } => match MemoryEvent::decode(bytes) {
-                Some(MemoryEvent::Measured { .. }) => self.report.memory_request = None,
-                Some(MemoryEvent::Pressure { is_short }) => self.report.is_memory_short = is_short,
-                Some(MemoryEvent::PagingLimit { bytes }) => self.report.paging_limit = bytes,
-                _ => {}
-            },
-            Input::Console { console: VolumeResize::CONSOLE, bytes } => {
-                if let Some(resize) = VolumeResize::decode(bytes)
-                    && let Some(volume) = self.libos_config.volumes.iter_mut().find(|volume| volume.slot == resize.slot)
-                {
-                    volume.bytes = volume.bytes.max(resize.image_bytes);
-                }
-            }
-            Input::Console { console: CLOCK_CONSOLE, bytes } => {
-                if let Ok(bytes) = bytes[..].try_into() {
-                    self.libos_config.epoch_ns = u64::from_le_bytes(bytes);
-                }
+            Input::ControlEvent { bytes } => {
+                let event = self.decode_control_event(bytes);
+                self.observe_control_event(&event);
             }
             Input::DiskDone { slot, request, .. } => {
                 self.pending_requests.retain(|pending| (pending.slot, pending.request) != (*slot, *request));
             }
             _ => {}
+        }
+    }
+
+    /// Exits the process if `bytes` are invalid.
+    fn decode_control_event(&mut self, bytes: &[u8]) -> ControlEvent {
+        match ControlEvent::decode(bytes) {
+            Some(event) => event,
+            None => self.pool.abort(&format!("the log has an unknown control event at step {}", self.steps.0)),
+        }
+    }
+
+    fn observe_control_event(&mut self, event: &ControlEvent) {
+        match *event {
+            ControlEvent::Memory(MemoryEvent::Measured { .. }) => self.report.memory_request = None,
+            ControlEvent::Memory(MemoryEvent::Pressure { is_short }) => self.report.is_memory_short = is_short,
+            ControlEvent::Memory(MemoryEvent::PagingLimit { bytes }) => self.report.paging_limit = bytes,
+            ControlEvent::ResizeVolume(resize) => {
+                if let Some(volume) = self.libos_config.volumes.iter_mut().find(|volume| volume.slot == resize.slot) {
+                    volume.bytes = volume.bytes.max(resize.image_bytes);
+                }
+            }
+            ControlEvent::StepWallClock { boot_time_ns } => self.libos_config.epoch_ns = boot_time_ns,
+            ControlEvent::Memory(MemoryEvent::Kill { .. } | MemoryEvent::KillAll)
+            | ControlEvent::Preemption(_)
+            | ControlEvent::AdvanceClock(_)
+            | ControlEvent::VolumeHeadroom { .. } => {}
         }
     }
 
@@ -441,8 +452,11 @@ impl Machine for NativeMachine {
 
     fn apply_owned(&mut self, input: Input) {
         self.is_unstarted = false;
-        if let Input::Console { console: PREEMPTION_CONSOLE, bytes } = &input {
-            let input = PreemptionEvent::decode(bytes).and_then(|event| self.apply_preemption_event(event, &input));
+        if let Input::ControlEvent { bytes } = &input
+            && ControlEvent::is_preemption(bytes)
+            && let ControlEvent::Preemption(event) = self.decode_control_event(bytes)
+        {
+            let input = self.apply_preemption_event(event, &input);
             return self.inputs.extend(input);
         }
         self.observe_input(&input);
@@ -469,8 +483,6 @@ impl Machine for NativeMachine {
             ConsoleId::Uart => self.report.console_space as usize,
             AGENT_CONSOLE => AGENT_INPUT_BYTES,
             ORBIT_CONSOLE if self.libos_config.has_orbit_port => ORBIT_INPUT_BYTES,
-            VolumeResize::CONSOLE => VolumeResize::BYTES,
-            VolumeHeadroom::CONSOLE => VolumeHeadroom::BYTES,
             ConsoleId::Virtio(_) => 0,
         }
     }
@@ -544,7 +556,7 @@ impl Replayable for NativeMachine {
     }
 
     fn wall_clock_step(&self, boot_time_ns: u64) -> Option<Input> {
-        Some(Input::Console { console: CLOCK_CONSOLE, bytes: boot_time_ns.to_le_bytes().into() })
+        Some(ControlEvent::StepWallClock { boot_time_ns }.into_input())
     }
 
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {

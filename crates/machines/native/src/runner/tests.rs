@@ -4,13 +4,13 @@
 //! [`INTERFACE_VERSION`]. `POLLUX_BLESS=1` writes the files.
 
 use super::INTERFACE_VERSION;
-use crate::VolumeResize;
+use crate::ControlEvent;
 use crate::host::snapshot::SnapshotMetadata;
 use crate::ipc::{GuestRequest, GuestResponse, RunnerStop};
 use crate::mailbox::{self, StopCause, WideWord, Word, WorkerState};
 use crate::memory_file as file;
-use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent};
-use crate::preemption::{PREEMPTION_CONSOLE, PageHashes, PreemptionEvent};
+use crate::memory_usage::MemoryEvent;
+use crate::preemption::{PageHashes, PreemptionEvent};
 use crate::write_log::{self, WriteKind};
 use pollux_types::{ConsoleId, DiskOp, DiskStatus, Input, Output};
 use serde::Serialize;
@@ -52,6 +52,7 @@ fn messages_match_their_reference_file() {
         samples::<GuestRequest>(0..128),
         samples::<GuestResponse>(0..128),
         samples::<RunnerStop>(0..128),
+        samples::<ControlEvent>(0..128),
         samples::<PreemptionEvent>(0..128),
         samples::<MemoryEvent>(0..128),
         samples::<crate::CpuModel>(0..128),
@@ -92,24 +93,7 @@ fn layout_matches_its_reference_file() {
         ],
         numbers![Word::Attention, Word::Interrupts, Word::LockOwner, WideWord::ClockOrigin, WorkerState::Interrupted],
         numbers![StopCause::Input, StopCause::Timeout, WorkerState::HoldsToken, WorkerState::Arrived],
-        vec![format!(
-            "consoles {:?}",
-            [
-                PREEMPTION_CONSOLE,
-                MEMORY_CONSOLE,
-                pollux_libos::exec_agent::AGENT_CONSOLE,
-                crate::VolumeResize::CONSOLE,
-                pollux_libos::ORBIT_CONSOLE,
-                crate::VolumeHeadroom::CONSOLE,
-                crate::clock_advance::ADVANCE_CONSOLE
-            ]
-        )],
-        vec![format!(
-            "resize {:?} {:?}",
-            VolumeResize::CONSOLE,
-            VolumeResize { slot: 1, capacity: 2, image_bytes: 3 }.encode()
-        )],
-        vec![format!("headroom {:?}", crate::VolumeHeadroom { slot: 1, bytes: 2 }.encode())],
+        vec![format!("consoles {:?}", [pollux_libos::exec_agent::AGENT_CONSOLE, pollux_libos::ORBIT_CONSOLE])],
     ];
     check("layout.txt", &lines.concat());
 }

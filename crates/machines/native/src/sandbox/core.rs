@@ -20,12 +20,11 @@ pub use export::StateEncoding;
 pub(crate) use parallel::Wakeups;
 pub(crate) use preempt::BackgroundThread;
 
-use crate::VolumeHeadroom;
-use crate::clock_advance::{self, ADVANCE_CONSOLE};
+use crate::control_event::{ControlEvent, VolumeResize};
 use crate::ipc::{MeasurementRequest, RunOptions, RunReport, RunnerStop};
-use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent, Victim};
+use crate::memory_usage::{MemoryEvent, Victim};
 use crate::output_hash::Writer;
-use crate::preemption::{DirtyRange, PREEMPTION_CONSOLE, PreemptionEvent};
+use crate::preemption::DirtyRange;
 use crate::sandbox::clock::ClockReader;
 use crate::sandbox::counter::Counters;
 use crate::sandbox::cpu::Cpu;
@@ -33,7 +32,6 @@ use crate::sandbox::patch::{BYTES_BEFORE, BYTES_FROM_SITE, Stubs};
 use crate::sandbox::platform::{AppliedPatch, Platform};
 use crate::sandbox::sys::enter::{self, COUNTER_PASSES, COUNTER_STUB, ENTRY_CANCELLED, INTERRUPTED, Trap};
 use crate::sandbox::sys::heap;
-use crate::volume_resize::VolumeResize;
 use pollux_libos::GrowthRequest;
 use pollux_libos::{AddressSpaceId, Backend, Libos, LibosConfig, NextAction, ORBIT_CONSOLE, Regs, TaskId};
 use pollux_types::{Clock, Digest, Icount, Input, Output, VirtTime};
@@ -311,35 +309,27 @@ impl Core {
             Input::Clock { time, rate } => {
                 self.platform.clock = self.platform.clock.adjusted(self.platform.steps, *time, *rate);
             }
-            Input::Console { console: ADVANCE_CONSOLE, bytes } => {
-                if let Some(advances) = clock_advance::decode(bytes) {
-                    self.clock_reader.apply(self.platform.steps, &advances);
-                }
-            }
-            Input::Console { console: MEMORY_CONSOLE, bytes } => {
-                if let Some(event) = MemoryEvent::decode(bytes) {
-                    self.apply_memory_event(event);
-                }
-            }
-            Input::Console { console: PREEMPTION_CONSOLE, bytes } => {
-                if let Some(event) = PreemptionEvent::decode(bytes) {
-                    self.apply_preemption_event(event);
-                }
-            }
-            Input::Console { console: VolumeResize::CONSOLE, bytes } => {
-                if let Some(new) = VolumeResize::decode(bytes) {
-                    self.os.resize_volume(new.slot, new.capacity, new.image_bytes);
-                }
-            }
-            Input::Console { console: VolumeHeadroom::CONSOLE, bytes } => {
-                if let Some(headroom) = VolumeHeadroom::decode(bytes) {
-                    self.os.set_volume_headroom(headroom.slot, headroom.bytes);
+            Input::ControlEvent { bytes } => {
+                // The host process decodes each event too, and stops the replica at an invalid one.
+                if let Some(event) = ControlEvent::decode(bytes) {
+                    self.apply_control_event(event);
                 }
             }
             Input::DiskDone { slot, request, status, data } => {
                 self.complete_disk_request(*slot, *request, *status, data)
             }
             _ => self.os.apply(input, self.platform.now()),
+        }
+    }
+
+    fn apply_control_event(&mut self, event: ControlEvent) {
+        match event {
+            ControlEvent::Preemption(event) => self.apply_preemption_event(event),
+            ControlEvent::Memory(event) => self.apply_memory_event(event),
+            ControlEvent::AdvanceClock(advances) => self.clock_reader.apply(self.platform.steps, &advances),
+            ControlEvent::StepWallClock { boot_time_ns } => self.os.step_wall_clock(boot_time_ns, self.platform.now()),
+            ControlEvent::ResizeVolume(new) => self.os.resize_volume(new.slot, new.capacity, new.image_bytes),
+            ControlEvent::VolumeHeadroom { slot, bytes } => self.os.set_volume_headroom(slot, bytes),
         }
     }
 

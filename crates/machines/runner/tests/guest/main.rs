@@ -39,6 +39,7 @@ const TESTS: &[Test] = &[
     ("time_stamps_are_virtual_in_all_code", time_stamps_are_virtual_in_all_code),
     ("chunked_run_matches_single_run", chunked_run_matches_single_run),
     ("scheduled_inputs_act_like_applied_ones", scheduled_inputs_act_like_applied_ones),
+    ("unknown_control_event_stops_the_machine", unknown_control_event_stops_the_machine),
     ("restored_machine_continues_like_the_original", restored_machine_continues_like_the_original),
     ("checkpoints_reproduce_the_memory_file", checkpoints::checkpoints_reproduce_the_memory_file),
     ("checkpoint_needs_its_predecessor", checkpoints::checkpoint_needs_its_predecessor),
@@ -227,6 +228,25 @@ fn scheduled_inputs_act_like_applied_ones(_: &str, directory: &Path) {
         assert_eq!(run(&mut backup, END, steps), (String::from_utf8_lossy(&expected).into_owned(), Some(0)));
         assert!(!backup.is_mid_step());
         assert_eq!((backup.time(), digest(&mut backup)), (primary.time(), digest(&mut primary)));
+    }
+}
+
+fn unknown_control_event_stops_the_machine(_: &str, directory: &Path) {
+    use pollux_machine::ScheduleInputs;
+    pollux_native::set_failure_handler(|message| panic!("{message}"));
+    for is_scheduled in [false, true] {
+        let result = std::panic::catch_unwind(|| {
+            let mut machine = random_syscall_machine(directory);
+            let input = Input::ControlEvent { bytes: vec![100] };
+            if is_scheduled {
+                machine.schedule(Icount(10), input);
+            } else {
+                machine.apply(&input);
+            }
+            run(&mut machine, END, u64::MAX)
+        });
+        let message = result.expect_err("the machine stops").downcast::<String>().expect("the panic has a message");
+        assert!(message.contains("unknown control event"), "{message}");
     }
 }
 

@@ -10,7 +10,8 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity}
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// The first byte of a logged event is the index of its variant.
+/// The first byte of a control event is the index of its variant. The second is that of the preemption event.
+const PREEMPTION: u8 = 0;
 const COMPARE: u8 = 0;
 const PAGES: u8 = 1;
 const PREEMPT: u8 = 2;
@@ -58,8 +59,10 @@ impl Pair {
                 pair.apply(&Input::Clock { time, rate: ClockRate::default() });
             }
             while let Some(input) = pair.primary.interrupt(false) {
-                if let Input::Console { bytes, .. } = &input {
-                    pair.events.push((bytes[0], bytes.len()));
+                if let Input::ControlEvent { bytes } = &input
+                    && let [PREEMPTION, kind, ..] = bytes[..]
+                {
+                    pair.events.push((kind, bytes.len()));
                 }
                 pair.apply(&input);
             }

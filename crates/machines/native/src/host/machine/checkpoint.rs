@@ -223,7 +223,7 @@ impl NativeMachine {
 
 impl TrackChanges for NativeMachine {
     fn marker(&self) -> Option<Input> {
-        Some(PreemptionEvent::Checkpoint.to_input())
+        Some(PreemptionEvent::Checkpoint.into_input())
     }
 
     /// Tracking costs nothing until the first checkpoint or join.

@@ -92,7 +92,7 @@ impl NativeMachine {
                 self.report.computation = None;
                 self.watchdog = Watchdog::default();
                 if has_executed {
-                    return Some(PreemptionEvent::Preempt { state: None, kill, track }.to_input());
+                    return Some(PreemptionEvent::Preempt { state: None, kill, track }.into_input());
                 }
             }
             PreemptionEvent::Detach => {
@@ -235,7 +235,7 @@ impl Preempt for NativeMachine {
             return None;
         }
         if self.transfer.is_some() {
-            return self.continue_preemption().map(|event| event.to_input());
+            return self.continue_preemption().map(PreemptionEvent::into_input);
         }
         let now = Instant::now();
         if let Some(input) = self.enforce_memory_limit(now).or_else(|| self.measure_memory()) {
@@ -247,6 +247,6 @@ impl Preempt for NativeMachine {
                 Some(computation) => self.share_cpu(&computation, force, now),
                 None => self.change_counters(now),
             });
-        event.or_else(|| self.begin_upgrade()).map(|event| event.to_input())
+        event.or_else(|| self.begin_upgrade()).map(PreemptionEvent::into_input)
     }
 }

@@ -152,7 +152,7 @@ impl NativeMachine {
                 limit >> 20
             );
         }
-        Some(MemoryEvent::Pressure { is_short }.to_input())
+        Some(MemoryEvent::Pressure { is_short }.into_input())
     }
 
     /// Returns the input that adapts the memory of mapped files to what is free, if one is due.
@@ -163,13 +163,13 @@ impl NativeMachine {
         }
         let limit = self.libos_config.max_memory;
         let bytes = paging_limit(limit, self.used_bytes(), self.report.paged_bytes, self.report.paging_limit)?;
-        Some(MemoryEvent::PagingLimit { bytes }.to_input())
+        Some(MemoryEvent::PagingLimit { bytes }.into_input())
     }
 
     /// Returns the measurement that the guest waits for, if any.
     pub(super) fn measure_memory(&mut self) -> Option<Input> {
         let resident_bytes = self.report.memory_request?.space.map_or(0, |space| self.resident_bytes(space));
-        Some(MemoryEvent::Measured { used_bytes: self.used_bytes(), resident_bytes }.to_input())
+        Some(MemoryEvent::Measured { used_bytes: self.used_bytes(), resident_bytes }.into_input())
     }
 
     fn resident_bytes(&mut self, space: u32) -> u64 {
@@ -208,14 +208,16 @@ impl NativeMachine {
         // The victim may be detached, and must have stopped before its memory is freed.
         if !self.is_over_memory_limit
             || self.has_background_threads()
-            || self.inputs.last() == Some(&MemoryEvent::KillAll.to_input())
+            || self.inputs.last() == Some(&MemoryEvent::KillAll.into_input())
         {
             return None;
         }
         if self.report.paged_bytes > self.report.paging_limit && self.used_bytes() <= limit + limit / PAGING_DIVISOR {
             // The next step pages files out.
             self.report.computation.as_ref()?;
-            return self.begin_preemption(false, max_state_bytes(self.computations.time)).map(|event| event.to_input());
+            return self
+                .begin_preemption(false, max_state_bytes(self.computations.time))
+                .map(PreemptionEvent::into_input);
         }
         self.release_page_tables();
         if self.used_bytes() <= limit {
@@ -240,7 +242,7 @@ impl NativeMachine {
         // A running thread whose state is too large to log gets some room to reach its next syscall.
         (is_hopeless || used_bytes > limit + limit / 2).then(|| {
             self.log_kill("all processes");
-            MemoryEvent::KillAll.to_input()
+            MemoryEvent::KillAll.into_input()
         })
     }
 
@@ -251,11 +253,11 @@ impl NativeMachine {
             // Kill at the step boundary that follows.
             let event = self.begin_preemption(false, max_bytes)?;
             self.next_memory_check = Instant::now();
-            return Some(event.to_input());
+            return Some(event.into_input());
         }
         let input = match victim.is_running {
-            true => self.begin_preemption(true, max_bytes)?.to_input(),
-            false => MemoryEvent::Kill { space: victim.space }.to_input(),
+            true => self.begin_preemption(true, max_bytes)?.into_input(),
+            false => MemoryEvent::Kill { space: victim.space }.into_input(),
         };
         self.kill_times.push(Instant::now());
         // Choosing a victim is slow, so the replication loop gets to send heartbeats before the next one.

@@ -4,7 +4,7 @@
 //! expires, or the guest's clock needs an adjustment.
 
 use super::*;
-use crate::clock_advance::{self, MAX_ADVANCES};
+use crate::clock_advance::MAX_ADVANCES;
 use crate::host::changes::PageSource;
 use crate::host::process::RESPONSE_TIMEOUT;
 use crate::ipc::RunOptions;
@@ -237,7 +237,7 @@ impl NativeMachine {
     }
 
     /// Adopts the clock of a run. That of a primary has started at the current step.
-    fn accept_clock(&mut self, report: &RunReport, start_time: VirtTime) {
+    fn accept_clock(&mut self, report: &mut RunReport, start_time: VirtTime) {
         let (base_icount, mut base) = report.clock_base;
         if self.is_parallel() {
             // Its CPUs get no clock inputs, and their estimate of the host's clock may be behind.
@@ -249,7 +249,7 @@ impl NativeMachine {
         }
         self.clock = clock;
         if self.readers.is_some() && !report.clock_advances.is_empty() {
-            let input = clock_advance::to_input(&report.clock_advances);
+            let input = ControlEvent::AdvanceClock(std::mem::take(&mut report.clock_advances)).into_input();
             self.generated_inputs.push_back(GeneratedInput { icount: self.steps, input });
         }
     }
@@ -263,7 +263,7 @@ impl NativeMachine {
         if report.detached.len() > MAX_DETACHED_THREADS {
             self.pool.abort("too many detached threads");
         }
-        self.accept_clock(&report, start_time);
+        self.accept_clock(&mut report, start_time);
         let outputs = self.outputs.iter().chain(report.outputs.iter().map(|(output, _)| output));
         if let Err(cause) = self.check_outputs(outputs) {
             self.pool.abort(cause);

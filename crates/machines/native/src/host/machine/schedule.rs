@@ -10,8 +10,12 @@ use pollux_machine::ScheduleInputs;
 impl ScheduleInputs for NativeMachine {
     fn can_schedule(&self, input: &Input) -> bool {
         // An Orbit task needs a snapshot at the step of its call. A preemption event needs this process at its step.
-        !self.libos_config.has_orbit_port
-            && !matches!(input, Input::Console { console: PREEMPTION_CONSOLE, .. } | Input::DiskDone { .. })
+        match input {
+            _ if self.libos_config.has_orbit_port => false,
+            Input::ControlEvent { bytes } => !ControlEvent::is_preemption(bytes),
+            Input::DiskDone { .. } => false,
+            _ => true,
+        }
     }
 
     fn schedule(&mut self, icount: Icount, input: Input) {
