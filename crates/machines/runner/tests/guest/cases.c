@@ -9,6 +9,7 @@
 #include <poll.h>
 #include <pthread.h>
 #include <signal.h>
+#include <spawn.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -272,6 +273,15 @@ static void rwf_append(void)
     CHECK(pwritev2(blocked, &all, 1, -1, RWF_NOWAIT) < (long)sizeof big);
 }
 
+/* Unlike a forked child, this one has an address space that is no copy of its parent's. */
+static void spawned_child(void)
+{
+    pid_t child;
+    int status;
+    CHECK(posix_spawn(&child, "/proc/self/exe", NULL, NULL, (char *[]){ "child", "trunc_readonly", NULL }, environ) == 0);
+    CHECK(waitpid(child, &status, 0) == child && status == 0);
+}
+
 int main(int count, char **args)
 {
     alarm(120);
@@ -284,5 +294,6 @@ int main(int count, char **args)
     CASE(map_sync);
     CASE(trunc_readonly);
     CASE(rwf_append);
+    CASE(spawned_child);
     CHECK(!"the argument names a case");
 }

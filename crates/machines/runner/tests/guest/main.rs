@@ -14,6 +14,7 @@ use pollux_libos::LibosConfig;
 use pollux_machine::{HeapMemory, Machine, Preempt, Replayable, Restore, RestoreBuilder, SnapshotChunks, StopReason};
 use pollux_native::{CpuModel, Image, NativeMachine};
 use pollux_types::{ClockRate, Digest, Icount, Input, Output};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
@@ -36,6 +37,7 @@ const TESTS: &[Test] = &[
     ("map_sync", syscall_case),
     ("trunc_readonly", syscall_case),
     ("rwf_append", syscall_case),
+    ("spawned_child", second_process_gets_a_worker),
     ("time_stamps_are_virtual_in_all_code", time_stamps_are_virtual_in_all_code),
     ("chunked_run_matches_single_run", chunked_run_matches_single_run),
     ("scheduled_inputs_act_like_applied_ones", scheduled_inputs_act_like_applied_ones),
@@ -154,6 +156,19 @@ fn syscall_case(name: &str, directory: &Path) {
     let host = Command::new(&program).arg(name).current_dir(&work_dir).output().expect("run the program on the host");
     assert!(host.status.success(), "the test program fails on the host's kernel: {host:?}");
     assert_eq!(run(&mut create_machine(&program, &[name]), END, u64::MAX), (String::new(), Some(0)));
+}
+
+/// With one worker, each switch between the two processes would map a whole address space.
+fn second_process_gets_a_worker(name: &str, directory: &Path) {
+    let workers = || {
+        let children = std::fs::read_to_string("/proc/thread-self/children").expect("list the child processes");
+        BTreeSet::from_iter(children.split_whitespace().map(String::from))
+    };
+    let program = compile(directory, "tests/guest/cases.c", &["-pthread"]);
+    let earlier = workers();
+    let mut machine = create_machine(&program, &[name]);
+    assert_eq!(run(&mut machine, END, 5), (String::new(), Some(0)));
+    assert!(workers().difference(&earlier).count() >= 2, "both processes share one worker");
 }
 
 fn time_stamps_are_virtual_in_all_code(_: &str, directory: &Path) {

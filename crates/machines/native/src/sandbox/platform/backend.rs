@@ -184,7 +184,7 @@ impl Backend for Platform {
     }
 
     fn create_space(&mut self, id: AddressSpaceId, parent: Option<AddressSpaceId>) -> Result<(), OutOfMemory> {
-        self.has_several_spaces |= parent.is_some() || self.spaces.len() > 1;
+        self.has_several_spaces |= !self.spaces.is_empty();
         let regions = parent.map_or(Ok(RangeMap::default()), |parent| self.fork(parent))?;
         self.spaces.insert(id, Space { regions, parent, ..Space::default() });
         Ok(())
