@@ -226,6 +226,19 @@ impl Command {
             _ => logs::Style::Client,
         }
     }
+
+    /// The name that `ps`, `top` and `perf` show, of at most 15 bytes. A child of `/proc/self/exe` would be `exe`.
+    fn process_name(&self) -> &'static std::ffi::CStr {
+        use commands::serve::ServeCommand;
+        match self {
+            Self::Replica { .. } => c"pollux-replica",
+            Self::Serve(ServeCommand::Daemon { detach: false, stop: false, shutdown: false, .. }) => c"pollux-daemon",
+            Self::Serve(ServeCommand::Gateway) => c"pollux-gateway",
+            Self::Serve(ServeCommand::Pod { .. }) => c"pollux-pod",
+            Self::Serve(ServeCommand::Witness(_)) => c"pollux-witness",
+            _ => c"pollux",
+        }
+    }
 }
 
 /// Runs a command and returns the exit status.
@@ -337,6 +350,8 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return usage_error(&errors::from_usage(&error)),
     };
+    // The name is only for display.
+    _ = rustix::thread::set_name(command.process_name());
     let log = match logs::Log::init(command.log_style(), global.verbose) {
         Ok(log) => log,
         Err(error) => return usage_error(&error),

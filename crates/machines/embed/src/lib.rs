@@ -10,10 +10,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 const SOURCE: &str = "fn main() { pollux_runner::main() }";
-const OPTIONS: [&str; 5] =
-    ["-", "--crate-name=runner", "--edition=2024", "-Ctarget-feature=+crt-static", "-Cstrip=symbols"];
+const OPTIONS: [&str; 4] = ["-", "--crate-name=runner", "--edition=2024", "-Ctarget-feature=+crt-static"];
 /// The compiler options that the runner inherits, each with the start of its value.
-const INHERITED: [(&str, &str); 8] = [
+const INHERITED: [(&str, &str); 9] = [
     ("--extern", "pollux_runner="),
     ("--target", ""),
     ("--sysroot", ""),
@@ -21,6 +20,8 @@ const INHERITED: [(&str, &str); 8] = [
     ("-C", "linker"),
     ("-C", "link-arg"),
     ("-C", "lto"),
+    // Without the level, link-time optimisation makes the runner slower.
+    ("-C", "opt-level"),
     ("-C", "panic"),
 ];
 
@@ -57,6 +58,9 @@ fn link(args: &[String]) -> io::Result<Vec<u8>> {
     std::fs::create_dir_all(&directory)?;
     let mut rustc = Command::new(std::env::current_exe()?);
     rustc.args(OPTIONS).arg("--out-dir").arg(&directory).stdin(Stdio::piped()).stderr(Stdio::piped());
+    // A profiler needs the symbols. Those of a debug build are large, and every start and snapshot would copy them.
+    let is_optimised = values(args, "-C").any(|value| value.starts_with("opt-level"));
+    rustc.arg(if is_optimised { "-Cstrip=debuginfo" } else { "-Cstrip=symbols" });
     for (option, start) in INHERITED {
         rustc.args(values(args, option).filter(|value| value.starts_with(start)).flat_map(|value| [option, value]));
     }

@@ -23,14 +23,9 @@ pub struct Image {
     checksum_thread: Once,
 }
 
-/// Creates an empty file in memory.
-pub(crate) fn anonymous_file() -> io::Result<File> {
-    Ok(rustix::fs::memfd_create("image", MemfdFlags::CLOEXEC)?.into())
-}
-
-fn copy_to_memory(mut from: impl io::Read) -> io::Result<(File, u64)> {
-    let mut file = anonymous_file()?;
-    io::copy(&mut from, &mut file).map(|len| (file, len))
+/// Creates an empty file in memory. Its mappings appear as `/memfd:NAME` in `/proc` and in profiles.
+pub(crate) fn anonymous_file(name: &str) -> io::Result<File> {
+    Ok(rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC)?.into())
 }
 
 impl Image {
@@ -48,7 +43,14 @@ impl Image {
 
     /// Copies all of `from` into memory.
     pub fn copy(from: impl io::Read) -> io::Result<Arc<Self>> {
-        Self::new(vec![copy_to_memory(from)?])
+        Self::copy_as("image", from)
+    }
+
+    /// Like [`Image::copy`], with the name of the [`anonymous_file`].
+    pub(crate) fn copy_as(name: &str, mut from: impl io::Read) -> io::Result<Arc<Self>> {
+        let mut file = anonymous_file(name)?;
+        let len = io::copy(&mut from, &mut file)?;
+        Self::new(vec![(file, len)])
     }
 
     /// Uses `file` in place, so that all its users share the host's page cache. It may be unlinked or renamed, but nothing

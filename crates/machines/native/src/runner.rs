@@ -29,6 +29,8 @@ pub const MAX_STATE_BYTES: u64 = 192 << 20;
 pub const MAX_RUNNER_BYTES: u64 = 256 << 20;
 /// Keeps a worker's C library from using the upper halves of the vector registers (`sys::enter`).
 pub(crate) const TUNABLES: &str = "glibc.cpu.hwcaps=-AVX,-AVX2,-AVX_Fast_Unaligned_Load,-AVX512F,-AVX512VL,-AVX512BW";
+/// The name of the file in memory from which workers map their runner.
+pub const MEMFD_NAME: &str = "pollux-runner";
 /// The environment variable that names a file to use instead of the embedded runner.
 const RUNNER_VARIABLE: &str = "POLLUX_RUNNER";
 
@@ -107,7 +109,9 @@ impl Runner {
 
     fn from_hashed_bytes(bytes: &[u8], id: RunnerId) -> Result<Self, RunnerError> {
         match elf::parse(bytes).map_err(|cause| invalid(id, cause))?.version {
-            INTERFACE_VERSION => Ok(Self { id, image: Image::copy(bytes).map_err(|error| invalid(id, error))? }),
+            INTERFACE_VERSION => {
+                Ok(Self { id, image: Image::copy_as(MEMFD_NAME, bytes).map_err(|error| invalid(id, error))? })
+            }
             found => Err(RunnerError::Version(id, found)),
         }
     }

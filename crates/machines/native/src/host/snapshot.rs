@@ -345,7 +345,7 @@ impl NativeBuilder {
 
     fn begin_section(&mut self, kind: u16, found: u16) -> Result<(), SnapshotError> {
         match kind {
-            kind::ROOT => self.root_file = Some(anonymous_file().map_err(io_error)?),
+            kind::ROOT => self.root_file = Some(anonymous_file("image").map_err(io_error)?),
             kind::MEMORY => self.memory = Some(MemoryBuilder::new().map_err(io_error)?),
             kind::MACHINE | kind::RUNNER | kind::ROOT_ID => {}
             _ => return Err(section_error(kind)),

@@ -447,6 +447,19 @@ unsafe fn deallocate(ptr: *mut u8, layout: Layout) {
     }
 }
 
+/// The number of allocations and reallocations in this process. `pollux-lab` finds it by its section, and reads it
+/// through `/proc/PID/mem`.
+// SAFETY: nothing else uses a section of this name.
+#[unsafe(link_section = ".pollux.allocations")]
+#[used]
+static ALLOCATIONS: AtomicUsize = AtomicUsize::new(0);
+
+/// Two threads may lose a count. A locked instruction would cost as much as the allocation.
+#[inline]
+fn count_allocation() {
+    ALLOCATIONS.store(ALLOCATIONS.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
+}
+
 /// Dispatches between the machine's heap and the system allocator.
 struct Allocator;
 
@@ -458,12 +471,14 @@ static ALLOCATOR: Allocator = Allocator;
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        count_allocation();
         // SAFETY: `with_machine_heap` runs only on the thread that mapped the heap.
         unsafe { if USE_MACHINE_HEAP.get() { allocate(layout).0 } else { System.alloc(layout) } }
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        count_allocation();
         if !USE_MACHINE_HEAP.get() {
             // SAFETY: the caller's guarantees are forwarded.
             return unsafe { System.alloc_zeroed(layout) };
@@ -486,6 +501,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        count_allocation();
         if !HEAP.contains(&ptr.addr()) {
             // SAFETY: the caller's guarantees are forwarded.
             return unsafe { System.realloc(ptr, layout, size) };

@@ -57,6 +57,7 @@ pub(crate) fn launch(index: u64, sizes: &[u64]) -> io::Result<Infallible> {
     let stack = initial_stack(&program, [index, root.bytes().len() as u64]);
     drop(files);
     close_inherited_files()?;
+    rustix::thread::set_name(c"pollux-worker")?;
     // The host thread must get to its wait before a worker runs, or no input can wake it.
     set_scheduling_hint(None, SchedulingHint::Batch);
     sandbox::confine_launcher()?;
