@@ -48,10 +48,14 @@ enum Command {
     /// Time guest workloads on Pollux and QEMU (bench.json, bench.md, bench.svg)
     #[command(after_help = workload::HELP.as_str())]
     Vm(VmArgs),
-    /// Compare the CPU time of several builds, or of QEMU, on one shared CPU (builds.json)
+    /// Compare the CPU time of a VM on several builds, or on QEMU, on one shared CPU (builds.json)
     Builds(builds::BuildsArgs),
     /// Compare unprotected and protected native workloads with the host's kernel; needs root (native.json)
     Native(comparison::ComparisonArgs),
+    /// Compare builds on protected native workloads, with confidence intervals; needs root (compare.json)
+    Compare(comparison::CompareArgs),
+    /// Count the syscalls, context switches, page faults, allocations and log bytes of a protected request; needs root (request-counts.json)
+    Counts(comparison::CountsArgs),
     /// Compare the volume of an unprotected and of a protected workload with the host's file system (volume.json)
     Volume(volume::VolumeArgs),
     /// Measure the time to a new backup, and the pauses during the copy (reprotect.json)
@@ -131,6 +135,8 @@ pub fn run(args: &BenchArgs) -> Result<bool> {
         Command::Vm(args) => run_vm(args, out),
         Command::Builds(args) => builds::run(args, out),
         Command::Native(args) => comparison::run(args, out),
+        Command::Compare(args) => comparison::compare(args, out),
+        Command::Counts(args) => comparison::count(args, out),
         Command::Volume(args) => volume::run(args, out),
         Command::Reprotect { native, args } => services::bench_reprotect(args, *native, out),
     }

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The time limit of a server's start, and of each client.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 /// The granularity of `$N`, which the number of clients and the pipeline depth must divide.
 const COUNT_STEP: u64 = 16;
 /// How long the load runs before the memory is measured.
@@ -78,14 +78,14 @@ impl Measurement {
 }
 
 /// A client script that has succeeded.
-struct ScriptOutput {
-    seconds: f64,
-    stdout: String,
+pub struct ScriptOutput {
+    pub seconds: f64,
+    pub stdout: String,
 }
 
 impl ScriptOutput {
     /// Returns the value of the line `NAME VALUE`.
-    fn figure(&self, name: &str) -> Option<f64> {
+    pub fn figure(&self, name: &str) -> Option<f64> {
         self.stdout.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
     }
 
@@ -111,7 +111,8 @@ fn percentile(mut values: Vec<f64>, percent: f64) -> Result<f64> {
 }
 
 impl Clients<'_> {
-    fn arguments(&self, script: &str, count: u64) -> [String; 5] {
+    /// Returns the command that runs a client script with `count` as `$N`.
+    pub fn arguments(&self, script: &str, count: u64) -> [String; 5] {
         let address = self.server.address();
         let script = format!("HOST={} PORT={} N={count}\n{CLIENT_FUNCTIONS}\n{script}", address.ip(), address.port());
         ["chroot".into(), self.root.display().to_string(), "bash".into(), "-ec".into(), script]
@@ -281,18 +282,18 @@ impl Clients<'_> {
         Ok(())
     }
 
-    pub fn measure(&mut self, row: &Row) -> Result<Sample> {
+    /// Waits for the server, and gives it the row's data.
+    pub fn prepare(&mut self, row: &Row) -> Result<()> {
         self.wait_until_ready(row)?;
         self.run(row.prepare, 1)?;
         if row.cpus == 1 {
             self.server.wait_for_replay(TIMEOUT)?;
         }
-        let mut background = None;
-        if !row.background.is_empty() {
-            let mut command = contained_command(&[]);
-            command.args(self.arguments(row.background, 1)).stdout(Stdio::null()).stderr(Stdio::null());
-            background = Some(Process::spawn(&mut command)?);
-        }
+        Ok(())
+    }
+
+    /// Returns the number of requests for a load that needs one, and otherwise 0.
+    pub fn warm_up(&mut self, row: &Row) -> Result<u64> {
         let count = match row.load {
             Load::Script(script) => self.calibrate(script)?,
             Load::Fixed(_, count) => count,
@@ -311,6 +312,18 @@ impl Clients<'_> {
             }
             _ => 0,
         };
+        Ok(count)
+    }
+
+    pub fn measure(&mut self, row: &Row) -> Result<Sample> {
+        self.prepare(row)?;
+        let mut background = None;
+        if !row.background.is_empty() {
+            let mut command = contained_command(&[]);
+            command.args(self.arguments(row.background, 1)).stdout(Stdio::null()).stderr(Stdio::null());
+            background = Some(Process::spawn(&mut command)?);
+        }
+        let count = self.warm_up(row)?;
         let status_before = if row.cpus > 1 { self.server.protected_status()? } else { None };
         let start = Instant::now();
         let before = self.server.cpu_us()?;

@@ -3,21 +3,29 @@
 //!
 //! The command needs root. It runs in namespaces of its own, so it leaves no device or mount behind.
 
+mod alternation;
+mod compare;
+mod counters;
+mod counts;
+mod environment;
+mod group;
 mod load;
 mod model;
+mod ratio;
 mod roots;
 mod rows;
 mod server;
 
+pub use compare::{CompareArgs, compare};
+pub use counts::{CountsArgs, count};
+
 use super::results::median;
-use crate::measure::workload::DISK_DIRECTORY;
 use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
+use environment::{CpuLayout, Environment};
 use load::{CheckpointCost, Clients, Sample};
 use pollux_demo::guest_files::DebianSource;
-use pollux_testbed::HostNetwork;
-use roots::Roots;
 use rows::{Load, ROWS, Row, Target};
 use serde_json::json;
 use server::Server;
@@ -44,6 +52,9 @@ pub struct ComparisonArgs {
     /// How long each load runs, after a warm-up
     #[arg(long, default_value = "1s")]
     duration: pollux_api::Interval,
+    /// Which processes may use which CPUs
+    #[arg(long, default_value = "shared")]
+    layout: CpuLayout,
     #[command(flatten)]
     debian: DebianSource,
 }
@@ -102,13 +113,11 @@ fn shell(script: &str, variables: &[(&str, &Path)]) -> Result<String> {
 }
 
 /// Measures `rows` in turn on one server, and returns a sample for each.
-fn measure(rows: &[&Row], system: System, args: &ComparisonArgs, roots: &Roots, scratch: &Path) -> Result<Vec<Sample>> {
-    // A network namespace of its own gives each server a free port, and no sockets in TIME_WAIT.
-    let network = HostNetwork::create("bench", 0)?;
-    network.enter(network.hub())?;
+fn measure(rows: &[&Row], system: System, args: &ComparisonArgs, environment: &Environment) -> Result<Vec<Sample>> {
     let start_as = if matches!(rows[0].load, Load::Reprotect) { System::Alone } else { system };
-    let mut server = Server::start(rows[0], start_as, &roots.archive(rows[0].program, scratch)?, scratch)?;
-    let mut clients = Clients { server: &mut server, root: &roots.debian, duration: args.duration.0, loaded_s: 0 };
+    let mut server = Server::start(rows[0], start_as, &pollux_demo::processes::binary()?, environment)?;
+    let mut clients =
+        Clients { server: &mut server, root: &environment.roots.debian, duration: args.duration.0, loaded_s: 0 };
     let samples: Result<Vec<_>> = rows.iter().map(|row| clients.measure(row)).collect();
     let checked = samples.and_then(|samples| server.check().map(|()| samples));
     checked.map_err(|error| anyhow::anyhow!("{error:#}\n{}", server.logs()))
@@ -117,26 +126,16 @@ fn measure(rows: &[&Row], system: System, args: &ComparisonArgs, roots: &Roots, 
 /// Measures the selected rows, prints the tables and writes `native.json`. Returns false if a measurement failed.
 pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
     ensure!(args.floor_rounds <= args.rounds, "--floor-rounds exceeds --rounds");
-    crate::isolate::unshare_mounts()?;
-    let file_system = shell(
-        r#"findmnt --noheadings --output FSTYPE --target "$DIRECTORY""#,
-        &[("DIRECTORY", DISK_DIRECTORY.as_ref())],
-    )?;
-    ensure!(file_system.trim() != "tmpfs", "cannot measure volumes on a disk: {DISK_DIRECTORY} is in memory");
-    let roots = Roots::prepare(&args.debian.build_rootfs(&[rows::PACKAGES], &[])?)?;
-    // This directory disappears with the mount namespace. Its name makes the control groups unique on the host.
-    let scratch = tempfile::Builder::new().prefix("pollux-bench-").tempdir_in("/run/netns")?.keep();
-    shell(r#"mkdir "$GROUPS_AT"; mount -t cgroup2 none "$GROUPS_AT""#, &[("GROUPS_AT", &scratch.join("cgroup"))])?;
+    let selected = rows::select(&args.only);
+    let environment = Environment::prepare(&selected, args.layout, &args.debian)?;
     let load_before = super::load_average();
     let mut results = Vec::new();
     let mut succeeded = true;
-    let is_selected = |row: &&Row| args.only.is_empty() || args.only.iter().any(|name| name == row.name);
-    let selected: Vec<&Row> = ROWS.iter().filter(is_selected).collect();
     for rows in selected.chunk_by(|previous, row| row.continues(previous)) {
         let mut cells = vec![Cells::new(); rows.len()];
         for system in args.turns().into_iter().filter(|system| system.applies_to(rows[0])) {
             let start = std::time::Instant::now();
-            let samples = measure(rows, system, args, &roots, &scratch).unwrap_or_else(|error| {
+            let samples = measure(rows, system, args, &environment).unwrap_or_else(|error| {
                 succeeded = false;
                 super::log(&format!("{}, {system:?}: FAILED: {error:#}", rows[0].name));
                 Vec::new()
@@ -157,14 +156,17 @@ pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
     let data = json!({
         "command": std::env::args().skip(1).collect::<Vec<_>>(),
         "host": super::report::describe_host(),
-        "file_system": file_system.trim(),
+        "file_system": environment.file_system,
         "load_before_1_5_15_min": load_before,
         "samples": results.iter().map(|(row, cells)| (row.name, cells)).collect::<BTreeMap<_, _>>(),
         "table": table,
     });
-    let path = out.join("native.json");
-    std::fs::write(&path, format!("{data:#}\n")).with_context(|| format!("cannot write {}", path.display()))?;
+    write_json(&out.join("native.json"), &data)?;
     Ok(succeeded)
+}
+
+fn write_json(path: &Path, data: &serde_json::Value) -> Result<()> {
+    std::fs::write(path, format!("{data:#}\n")).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Formats `value` with about three significant digits.

@@ -8,9 +8,19 @@
 pub const PORT: u16 = 8000;
 
 /// The Debian packages of the one root file system from which servers and clients are taken.
-pub const PACKAGES: &str = "postgresql,mariadb-server,redis-server,gunicorn,apache2,libapache2-mod-php,postfix,\
+const PACKAGES: &str = "postgresql,mariadb-server,redis-server,gunicorn,apache2,libapache2-mod-php,postfix,\
                             nginx-light,memcached,sqlite3,wrk,nodejs,golang-go,default-jdk-headless,tomcat10,\
                             xz-utils,make,gcc,libc6-dev";
+
+/// Returns the packages for `rows`. All of them take many minutes to install, which a check of Redis does not need.
+pub fn packages(rows: &[&Row]) -> &'static str {
+    if rows.iter().all(|row| row.program.paths == REDIS.paths) { "redis-server" } else { PACKAGES }
+}
+
+/// Returns the rows with `names`, or all if there is no name.
+pub fn select(names: &[String]) -> Vec<&'static Row> {
+    ROWS.iter().filter(|row| names.is_empty() || names.iter().any(|name| name == row.name)).collect()
+}
 
 /// A server program. The scripts are for `sh -e`.
 pub struct Program {
@@ -309,6 +319,13 @@ const fn on_two_cpus(row: Row) -> Row {
 }
 
 impl Row {
+    /// Returns the client script, if the server works only while that client runs.
+    pub fn request_script(&self) -> Option<&'static str> {
+        let (Script(script) | Timed(script, _)) = self.load else { return None };
+        let is_single_request = script.starts_with("job ") || script == PARALLEL_QUERIES;
+        if is_single_request || !self.background.is_empty() { None } else { Some(script) }
+    }
+
     /// Returns whether this row is measured on the server of `previous`, whose load is a part of its warm-up.
     pub fn continues(&self, previous: &Self) -> bool {
         let (Timed(script, _), Timed(previous_script, _)) = (self.load, previous.load) else { return false };

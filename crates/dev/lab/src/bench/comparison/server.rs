@@ -4,17 +4,20 @@
 //! every system, the program's `/data` is on the same file system of the host.
 
 use super::System;
+use super::environment::Environment;
+use super::group::{GROUP_EXIT_TIMEOUT, Group};
 use super::rows::{PORT, Row, SERVER_FUNCTIONS};
 use crate::measure::workload::{self, DISK_DIRECTORY, Side, Workload};
 use crate::process::{Process, output_of};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use pollux_demo::processes::command_with_prefix;
-use pollux_testbed::{Signal, wait_until};
+use pollux_testbed::{HostNetwork, Signal, wait_until};
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
@@ -22,47 +25,8 @@ const RELAY_SOURCE: &str = include_str!("relay.c");
 /// The port on which that program listens.
 const RELAY_PORT: u16 = 8001;
 const VOLUME_SIZE: &str = "1G";
-/// How long the killed processes of a group may take to exit.
-const GROUP_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Runs the arguments in the root `$0`.
 const CHROOT_SCRIPT: &str = r#"mount --rbind /dev "$0/dev"; mount -t proc proc "$0/proc"; exec chroot "$0" "$@""#;
-
-/// A control group. Dropping it kills its processes.
-struct Group(PathBuf);
-
-impl Group {
-    /// Creates a group in the hierarchy that is mounted at `scratch/cgroup`.
-    fn create(scratch: &Path, side: Side) -> Result<Self> {
-        let unique = scratch.file_name().unwrap_or_default().display();
-        let path = scratch.join("cgroup").join(format!("{unique}-{side:?}"));
-        fs::create_dir(&path).with_context(|| format!("cannot create the control group {}", path.display()))?;
-        Ok(Self(path))
-    }
-
-    /// Returns a command that executes its further arguments in this group.
-    fn prefix(&self) -> Vec<String> {
-        ["sh", "-c", r#"echo $$ > "$0/cgroup.procs" && exec "$@""#, &self.0.to_string_lossy()].map(String::from).into()
-    }
-
-    /// Returns the CPU time so far, in µs.
-    fn cpu_us(&self) -> Result<f64> {
-        let text = fs::read_to_string(self.0.join("cpu.stat"))?;
-        text.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok()).context("cannot parse cpu.stat")
-    }
-
-    fn remove(&self) -> Result<()> {
-        fs::write(self.0.join("cgroup.kill"), "1")?;
-        wait_until(GROUP_EXIT_TIMEOUT, || Ok(fs::remove_dir(&self.0).ok()))
-    }
-}
-
-impl Drop for Group {
-    fn drop(&mut self) {
-        if let Err(error) = self.remove() {
-            tracing::warn!("cannot remove the control group {}: {error}", self.0.display());
-        }
-    }
-}
 
 /// Returns a command that runs its further arguments in namespaces of their own, after `prefix`. All their processes end
 /// with the command, and that with the calling thread.
@@ -85,25 +49,38 @@ pub struct Server {
     primary_group: Group,
     backup_group: Group,
     directory: TempDir,
+    network: HostNetwork,
 }
 
 impl Server {
-    /// Starts the program of `row` from the root file system `archive`.
-    pub fn start(row: &Row, system: System, archive: &Path, scratch: &Path) -> Result<Self> {
+    /// Starts the program of `row`, and moves the calling thread into the server's network namespace. `pollux` is the
+    /// binary of both hosts.
+    pub fn start(row: &Row, system: System, pollux: &Path, environment: &Environment) -> Result<Self> {
+        static STARTS: AtomicU32 = AtomicU32::new(0);
+        let id = STARTS.fetch_add(1, Ordering::Relaxed);
+        // A network namespace of its own gives each server a free port, and no sockets in TIME_WAIT.
+        let network = HostNetwork::create(&format!("bench{id}"), 0)?;
+        network.enter(network.hub())?;
+        let scratch = &environment.scratch;
+        let archive = &environment.roots.archive(row.program, scratch)?;
         let directory = tempfile::Builder::new().prefix("pollux-bench-").tempdir_in(DISK_DIRECTORY)?;
-        let primary_group = Group::create(scratch, Side::Primary)?;
-        let backup_group = Group::create(scratch, Side::Backup)?;
+        let primary_group = Group::create(scratch, &format!("primary{id}"))?;
+        let backup_group = Group::create(scratch, &format!("backup{id}"))?;
+        let primary_prefix = [primary_group.prefix(), environment.server_prefix.clone()].concat();
         let script = format!("{SERVER_FUNCTIONS}\nMIB={}\n{}", row.resident_mib, row.program.start);
         let program = ["/usr/bin/sh".to_owned(), "-ec".into(), script];
         let is_floor = System::FLOORS.contains(&system);
-        let relay = is_floor.then(|| start_relay(system, directory.path(), &primary_group)).transpose()?;
+        let relay = is_floor.then(|| start_relay(system, directory.path(), &primary_prefix)).transpose()?;
         let instance = if system == System::Linux || is_floor {
             let row = &Row { is_on_one_core: row.is_on_one_core || is_floor && row.cpus == 1, ..*row };
-            let mut command = Box::new(chroot_command(row, archive, directory.path(), &primary_group, &program)?);
+            let mut command = Box::new(chroot_command(row, archive, directory.path(), &primary_prefix, &program)?);
             Instance::Linux { process: Process::spawn(&mut command)?, command }
         } else {
             let mut layout = workload::layout(None)?;
-            layout.hosts[Side::Primary.host()].wrapper = primary_group.prefix();
+            for host in &mut layout.hosts {
+                host.pollux = pollux.into();
+            }
+            layout.hosts[Side::Primary.host()].wrapper = primary_prefix;
             layout.hosts[Side::Backup.host()].wrapper = backup_group.prefix();
             let mut args = vec![
                 format!("--publish={PORT}:{PORT}"),
@@ -119,7 +96,20 @@ impl Server {
         };
         // Otherwise the program's first `fsync` would wait for the files that the start has written.
         rustix::fs::syncfs(File::open(directory.path())?)?;
-        Ok(Self { instance, relay, primary_group, backup_group, directory })
+        Ok(Self { instance, relay, primary_group, backup_group, directory, network })
+    }
+
+    /// Moves the calling thread into the server's network namespace.
+    pub fn enter_network(&self) -> Result<()> {
+        self.network.enter(self.network.hub())
+    }
+
+    /// Returns the IDs of a host's processes.
+    pub fn processes(&self, side: Side) -> Result<Vec<u32>> {
+        match side {
+            Side::Primary => self.primary_group.processes(),
+            Side::Backup => self.backup_group.processes(),
+        }
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -141,7 +131,7 @@ impl Server {
         let mut total = 0;
         // Workers map only a part of their memory file, and the replica none.
         let mut memory_file_bytes = 0;
-        for pid in fs::read_to_string(self.primary_group.0.join("cgroup.procs"))?.lines() {
+        for pid in self.primary_group.processes()? {
             let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
             let sizes = read("smaps_rollup");
             let size = |key: &str| {
@@ -165,7 +155,7 @@ impl Server {
 
     /// Opens the memory file of the primary, unless the program runs on Linux.
     pub fn memory_file(&self) -> Result<Option<File>> {
-        for pid in fs::read_to_string(self.primary_group.0.join("cgroup.procs"))?.lines() {
+        for pid in self.primary_group.processes()? {
             if fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default().contains("\0guest-process\0") {
                 return Ok(Some(File::open(format!("/proc/{pid}/fd/1"))?));
             }
@@ -253,21 +243,27 @@ impl Server {
 }
 
 /// Compiles `relay.c` in `directory`, and starts it for one of [`System::FLOORS`].
-fn start_relay(system: System, directory: &Path, group: &Group) -> Result<Process> {
+fn start_relay(system: System, directory: &Path, prefix: &[String]) -> Result<Process> {
     let program = directory.join("relay");
     let compile = r#"printf %s "$SOURCE" | cc -O2 -x c -o "$PROGRAM" -"#;
     super::shell(compile, &[("SOURCE", RELAY_SOURCE.as_ref()), ("PROGRAM", &program)])?;
-    let mut command = contained_command(&group.prefix());
+    let mut command = contained_command(prefix);
     command.arg(program).args((system == System::Acknowledged).then_some("acknowledge"));
     Process::spawn(&mut command)
 }
 
 /// Unpacks `archive`, and returns the command that runs `program` in it.
-fn chroot_command(row: &Row, archive: &Path, directory: &Path, group: &Group, program: &[String]) -> Result<Command> {
+fn chroot_command(
+    row: &Row,
+    archive: &Path,
+    directory: &Path,
+    prefix: &[String],
+    program: &[String],
+) -> Result<Command> {
     let root = directory.join("root");
     fs::create_dir(&root)?;
     output_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&root))?;
-    let mut command = contained_command(&group.prefix());
+    let mut command = contained_command(prefix);
     if row.is_on_one_core {
         command.args(["taskset", "-c", "0"]);
     }
