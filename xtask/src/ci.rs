@@ -22,6 +22,8 @@ enum Action {
     Shell(&'static str),
     /// Like `Shell`. The `test result` lines are printed again at the end of the run.
     Tests(&'static str),
+    /// Like `Tests`, for the targets that `cargo quick-test` omits.
+    OtherTests,
     /// Shell commands that run one after another beside the later steps, on CPU time that those leave. Their output
     /// and their failures are ignored, so a later step must repeat each of them.
     Background(&'static [&'static str]),
@@ -44,7 +46,7 @@ const fn full(name: &'static str, description: &'static str, action: Action) -> 
     Step { name, description, before_commit: false, action }
 }
 
-const STEPS: [Step; 22] = [
+const STEPS: &[Step] = &[
     full("prebuild", "start the debug builds in the background", Action::Background(&DEBUG_BUILDS)),
     full("tools", "install the programs that the other steps need", Action::Shell(TOOLS)),
     before_commit("format", "format", Action::Shell("cargo fmt --all --check")),
@@ -61,15 +63,19 @@ const STEPS: [Step; 22] = [
     full("release", "the release binary builds and has no fault hooks", Action::Shell(RELEASE)),
     full("package", "the packages build, and lintian and Helm find no error", Action::Function(package)),
     full("kubernetes", "installation, power-offs and partitions on real nodes", Action::Shell(".ci/rig test 1 2 4")),
-    full("demo", "the README's demo: native redis", Action::Shell("cargo run --release -- demo --no-fallback")),
+    full("demo", "the demo with the release build", Action::Shell("target/release/pollux demo --no-fallback")),
     full("guides", "the commands of the tutorial and the how-to guides", Action::Function(guides)),
     before_commit("pure", "the pure crates compile without a standard library", Action::Function(crate::pure::run)),
-    before_commit("tests", "the workspace tests, as the README runs them", Action::Tests("cargo test --workspace")),
+    before_commit("tests", "the README's tests", Action::Tests("cargo quick-test")),
+    full("debug-demo", "the README's demo", Action::Shell("cargo demo --no-fallback --failovers 2")),
+    before_commit("other-tests", "the rest of `cargo test --workspace`", Action::OtherTests),
     full("ignored", "tests that need tools, root or Debian packages", Action::Shell(IGNORED_TESTS)),
     full("seeds", "100 fresh seeds of the simulator", Action::Shell(SEEDS)),
     full("chaos", "random faults in a cluster, from a fresh seed", Action::Shell(CHAOS)),
     full("cluster", "the loss of two hosts at once", Action::Shell(CLUSTER)),
     before_commit("lints", "lints", Action::Shell(LINTS)),
+    full("fuzz-targets", "the fuzz targets compile", Action::Shell(FUZZ_TARGETS)),
+    full("counts", "a protected request costs no more than recorded", Action::Shell(COUNTS)),
     full("left", "no process is left running", Action::Shell(LEFTOVER_PROCESSES)),
 ];
 
@@ -79,13 +85,20 @@ const TOOLS: &str = "
 
 const IGNORED_TESTS: &str = "
     . .ci/kubernetes.sh
+    export POLLUX_TEST_RELEASE=\"$PWD/target/release/pollux\"
     cargo test --workspace --tests -- --ignored --skip soak";
 
 /// In a directory of its own, it can run while the tests do.
 const LINTS: &str = "cargo clippy --workspace --all-targets --target-dir target/lints -- -D warnings";
 
+const FUZZ_TARGETS: &str = "cargo check --manifest-path fuzz/Cargo.toml --all-targets --target-dir target/lints";
+
+/// This step comes after all builds, so that nothing else runs.
+const COUNTS: &str = "target/debug/pollux-lab --pollux target/release/pollux \
+    bench --out target/counts counts --check docs/data/request-counts.json";
+
 /// The upgrade test among the ignored tests repeats the second one.
-const DEBUG_BUILDS: [&str; 3] = ["cargo test --workspace --no-run", ".ci/base-build", LINTS];
+const DEBUG_BUILDS: [&str; 4] = ["cargo test --workspace --no-run", ".ci/base-build", LINTS, FUZZ_TARGETS];
 
 const RELEASE: &str = "
     cargo build --release
@@ -97,7 +110,7 @@ const PACKAGE_LINTS: &str = "
     . .ci/kubernetes.sh
     helm lint --kube-version 1.34.0 target/package/*-chart.tgz";
 
-/// This step and the next two use the `pollux-lab` that `tests` has built. `.ci/lab` would compile for minutes.
+/// This step and the next two use the `pollux-lab` that `other-tests` has built. `.ci/lab` would compile for minutes.
 const SEEDS: &str = "
     from=$(( $(od -An -N4 -tu4 /dev/urandom) % 1073741824 ))
     echo \"repeat with: .ci/lab simulate --seeds 100 --from $from\"
@@ -136,6 +149,7 @@ pub(crate) fn run(root: &Path, all: bool, from: Option<&str>) -> Result<()> {
             Action::Function(function) => function(root),
             Action::Shell(script) => shell(root, script, None),
             Action::Tests(script) => shell(root, script, Some(&mut summaries)),
+            Action::OtherTests => shell(root, &other_tests(root, all)?, Some(&mut summaries)),
             Action::Background(commands) => {
                 jobs.push(BackgroundJob::start(root, commands)?);
                 Ok(())
@@ -150,6 +164,28 @@ pub(crate) fn run(root: &Path, all: bool, from: Option<&str>) -> Result<()> {
         println!("{line}");
     }
     Ok(())
+}
+
+/// Returns the script of [`Action::OtherTests`]. It finds the targets itself, so that no new one is forgotten.
+fn other_tests(root: &Path, has_release_build: bool) -> Result<String> {
+    let config: toml::Table = toml::from_str(&std::fs::read_to_string(root.join(".cargo/config.toml"))?)?;
+    let quick: Vec<String> = config["alias"]["quick-test"].clone().try_into()?;
+    let metadata = crate::package::cargo_output(root, "metadata --no-deps --format-version 1")?;
+    let metadata: serde_json::Value = serde_json::from_str(&metadata)?;
+    let mut script = String::new();
+    if has_release_build {
+        script += "export POLLUX_TEST_RELEASE=\"$PWD/target/release/pollux\"\n";
+    }
+    script += "cargo test --workspace --doc\ncargo test --workspace --bins";
+    for package in metadata["packages"].as_array().context("cargo has listed no packages")? {
+        for target in package["targets"].as_array().context("a package has no targets")? {
+            let flag = format!("--test={}", target["name"].as_str().context("a target has no name")?);
+            if target["kind"][0] == "test" && target["test"] == true && !quick.contains(&flag) {
+                script += &format!(" {flag}");
+            }
+        }
+    }
+    Ok(script)
 }
 
 /// Builds the documentation, and checks the links and anchors of all Markdown files.
@@ -193,7 +229,7 @@ impl Drop for BackgroundJob {
 
 /// Prints the steps.
 pub(crate) fn list() {
-    for step in &STEPS {
+    for step in STEPS {
         println!("{:10} {:5} {}", step.name, if step.before_commit { "" } else { "full" }, step.description);
     }
 }
@@ -265,6 +301,13 @@ mod tests {
         drop(job);
         // The FIFO ends only when `sleep` has exited.
         assert!(lines.all(|line| line.is_ok()));
+    }
+
+    #[test]
+    fn other_tests_are_those_that_the_readme_omits() {
+        let script = other_tests(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), false).expect("list the targets");
+        assert!(script.contains("--test=end_to_end"), "{script}");
+        assert!(!script.contains("--test=guarantees") && !script.contains("--test=demo"), "{script}");
     }
 
     #[test]

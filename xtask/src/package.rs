@@ -74,7 +74,7 @@ const IMAGE_SCRIPT: &str = r#"
     packaging/oci-image $tree "$config" $out/pollux-$version-image.tar docker.io/library/pollux:$version
     rm -r $tree $out/image-copyright"#;
 
-fn cargo_output(root: &Path, args: &str) -> Result<String> {
+pub(crate) fn cargo_output(root: &Path, args: &str) -> Result<String> {
     let output = cargo_command(root).args(args.split(' ')).output().context("cannot run cargo")?;
     ensure!(output.status.success(), "cannot run cargo {args}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)

@@ -61,6 +61,9 @@ pub struct DemoArgs {
 
 /// Runs the demo and prints its result, as one JSON object if `json` is set. Returns whether all checks have passed.
 pub fn run(args: &DemoArgs, json: bool) -> Result<bool> {
+    if cfg!(debug_assertions) {
+        print_step("this debug build is slower than a release; `cargo run --release -- demo` shows the real times");
+    }
     let guest = choose_guest(args)?;
     let cluster = LocalCluster::start(&binary()?, CLIENT_HOST + 1)?;
     cluster.run(0, &["cluster", "drain", &LocalCluster::host_name(CLIENT_HOST).0])?;
