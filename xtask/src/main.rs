@@ -32,7 +32,7 @@ const USAGE: &str = "usage: cargo xtask COMMAND
           build a Debian package, a tarball, the container image and the chart in target/package, or only the image
   tables  regenerate the limits and the tables of measurements in docs/
   release-formats
-          freeze the golden files and the schemas of this version
+          freeze the stable formats and names of this version, before it is tagged
   screencast
           record the demo as the picture in the README
   follow [PAGE]...

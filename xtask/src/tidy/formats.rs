@@ -2,7 +2,7 @@
 //!
 //! [`RELEASED`] has a hash of each golden file of a release. Tests compare the code with the golden files of each format's
 //! current version, so a change of the code needs a new version. The golden files of an extensible format are its
-//! [`schemas`] in each release.
+//! [`schemas`] in each release. None of these files exists before the first tag.
 
 use super::schemas::{self, SCHEMAS};
 use super::{Problems, Source, Tree};
@@ -14,6 +14,12 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Each line is a hash in hexadecimal, a space and a path.
 const RELEASED: &str = "tests/released-formats.txt";
 const SCHEMA_DIRECTORY: &str = "tests/golden/schemas";
+/// The golden files of features in preview: the observers and RISC-V VMs.
+const PREVIEW_DIRECTORIES: [&str; 2] = ["crates/core/view/", "crates/machines/riscv/"];
+
+fn is_stable_golden_file(path: &str) -> bool {
+    path.contains("tests/golden/") && !PREVIEW_DIRECTORIES.iter().any(|directory| path.starts_with(directory))
+}
 
 fn line_for(root: &Path, path: &str) -> Option<String> {
     Some(format!("{:016x} {path}", xxh3_64(&std::fs::read(root.join(path)).ok()?)))
@@ -31,7 +37,7 @@ fn check_hashes(root: &Path, released: &str) -> Problems {
 }
 
 pub(super) fn check(root: &Path, tree: &Tree, sources: &[Source]) -> Result<Problems> {
-    let mut problems = check_hashes(root, tree.text(RELEASED).with_context(|| format!("cannot find {RELEASED}"))?);
+    let mut problems = check_hashes(root, tree.text(RELEASED).unwrap_or_default());
     for schema in &SCHEMAS {
         let directory = format!("{SCHEMA_DIRECTORY}/{}/v{}/", schema.name, schema.version(tree)?);
         let current = schema.lines(tree, sources)?;
@@ -44,7 +50,7 @@ pub(super) fn check(root: &Path, tree: &Tree, sources: &[Source]) -> Result<Prob
     Ok(problems)
 }
 
-/// Records the schemas of this version of Pollux, and adds all golden files to [`RELEASED`].
+/// Records the schemas of this version of Pollux, and adds the stable golden files to [`RELEASED`].
 pub(crate) fn release(root: &Path) -> Result<()> {
     let tree = Tree::read(root)?;
     let sources = Source::parse_all(&tree, &mut Problems::new());
@@ -59,7 +65,7 @@ pub(crate) fn release(root: &Path) -> Result<()> {
     }
     let mut released = tree.text(RELEASED).unwrap_or_default().to_owned();
     let listed = BTreeSet::from_iter(released.lines().filter_map(|line| Some(line.split_once(' ')?.1.to_owned())));
-    for path in Tree::read(root)?.paths().filter(|path| path.contains("tests/golden/") && !listed.contains(*path)) {
+    for path in Tree::read(root)?.paths().filter(|path| is_stable_golden_file(path) && !listed.contains(*path)) {
         released += &line_for(root, path).with_context(|| format!("cannot read {path}"))?;
         released.push('\n');
     }

@@ -1,12 +1,30 @@
-//! Lists the names of which an extensible format or interface consists: the fields and variants of its types, or the names
-//! on its reference page. A later version of Pollux may add to such a list.
+//! Lists the names on which users and stored data depend: those on the reference pages, and the fields and variants of
+//! stored JSON. A later version of Pollux may add to such a list.
+//!
+//! Invariant: no list has the name of a Rust type, or a name in [`PREVIEW`].
 
 use super::{Source, Tree};
 use anyhow::{Context, Result};
 use quote::ToTokens;
-use regex_lite::Regex;
+use regex_lite::{Captures, Regex};
+use serde_json::Value;
 use std::collections::BTreeSet;
 use syn::{Attribute, Fields, Item};
+
+/// The commands, groups of flags, flags, tables, keys and paths of the features that the README does not call stable.
+const PREVIEW: &[&str] = &[
+    r"^pollux (compose|debug|demo|images?|observe|pull|rmi|runner|snapshot|top|vm)\b",
+    r"^pollux volume (create|inspect|prune)\b",
+    r"^(Container images|History|VMs):$",
+    r"^--(backups|checkpoint-interval|epoch-length|image|orbit|parallel|platform|strategy)$",
+    r"^\[+(history|watch|machine\.(riscv|kvm|native\.(bind|container)))\b|^host of ",
+    r"^(backups|bind|checkpoint-interval|container|epoch-length|history|host|image)$",
+    r"^(orbit|parallel|snapshot|strategy|watch)$",
+    r"^/v1/images|/session$",
+];
+
+/// The types whose names say how a value is encoded.
+const ENCODED_TYPES: &str = r"^([uif]\d+|usize|bool|String|Option|Vec|BTreeMap|BTreeSet)$";
 
 /// Where the names are.
 enum Origin {
@@ -14,8 +32,12 @@ enum Origin {
     Types(&'static [&'static str]),
     /// The first column of the tables on a page.
     Table(&'static str),
+    /// The keys in each section of a page.
+    Keys(&'static str),
     /// The commands and flags on a page with help texts.
     Help(&'static str),
+    /// The operations of an OpenAPI document, with their parameters and fields.
+    OpenApi(&'static str),
 }
 
 pub(super) struct Schema {
@@ -26,17 +48,6 @@ pub(super) struct Schema {
 }
 
 pub(super) const SCHEMAS: [Schema; 7] = [
-    Schema {
-        name: "runner-state",
-        version: Some(["crates/machines/native/src/runner.rs", "STATE_VERSION"]),
-        origin: Origin::Types(&[
-            "crates/core/types/src/",
-            "crates/core/view/src/output.rs",
-            "crates/machines/libos/src/",
-            "crates/machines/native/src/sandbox/",
-            "crates/machines/volume/src/",
-        ]),
-    },
     Schema {
         name: "records",
         version: Some(["crates/core/cluster/src/desired.rs", "RECORD_FORMAT"]),
@@ -53,16 +64,16 @@ pub(super) const SCHEMAS: [Schema; 7] = [
             "crates/apps/daemon/src/host/",
             "crates/apps/daemon/src/http/listener.rs",
             "crates/apps/daemon/src/reconcile/",
-            "crates/host/registry/src/",
             "crates/host/storage/src/",
             "crates/host/vmm/src/",
         ]),
     },
     Schema {
-        name: "api",
+        name: "specification",
         version: Some(["crates/base/api/src/spec/mod.rs", "VERSION"]),
-        origin: Origin::Types(&["crates/base/api/src/", "crates/apps/daemon/src/http/"]),
+        origin: Origin::Keys("docs/reference/specification.md"),
     },
+    Schema { name: "api", version: None, origin: Origin::OpenApi("docs/reference/openapi.json") },
     Schema { name: "commands", version: None, origin: Origin::Help("docs/reference/commands.md") },
     Schema { name: "errors", version: None, origin: Origin::Table("docs/reference/errors.md") },
     Schema { name: "metrics", version: None, origin: Origin::Table("docs/reference/metrics.md") },
@@ -76,10 +87,11 @@ impl Schema {
         Ok(found.with_context(|| format!("cannot find {name} in {path}"))?[1].into())
     }
 
-    /// Returns one line for each name. A type's line is `TYPE ATTRIBUTES`, and a field's `TYPE.FIELD: ITS-TYPE ATTRIBUTES`.
+    /// Returns one line for each name on a page, and for each stored type.
     pub(super) fn lines(&self, tree: &Tree, sources: &[Source]) -> Result<BTreeSet<String>> {
         let page = |path| tree.text(path).with_context(|| format!("cannot find {path}"));
         let mut lines = BTreeSet::new();
+        let preview = Regex::new(&PREVIEW.join("|"))?;
         match self.origin {
             Origin::Types(prefixes) => {
                 let is_included = |source: &&Source| prefixes.iter().any(|prefix| source.path.starts_with(prefix));
@@ -87,42 +99,133 @@ impl Schema {
                     add_item(item, &mut lines);
                 }
             }
-            Origin::Table(path) => {
-                let names = page(path)?.lines().filter_map(|line| line.strip_prefix("| `")?.split_once('`'));
-                lines.extend(names.map(|(name, _)| name.into()));
-            }
-            Origin::Help(path) => add_commands(page(path)?, &mut lines)?,
+            Origin::Table(path) => lines.extend(page(path)?.lines().filter_map(first_column).map(String::from)),
+            Origin::Keys(path) => add_keys(page(path)?, &preview, &mut lines),
+            Origin::Help(path) => add_commands(page(path)?, &preview, &mut lines)?,
+            Origin::OpenApi(path) => add_operations(&serde_json::from_str(page(path)?)?, &preview, &mut lines),
         }
         Ok(lines)
     }
 }
 
-fn add_commands(page: &str, lines: &mut BTreeSet<String>) -> Result<()> {
+fn first_column(line: &str) -> Option<&str> {
+    Some(line.strip_prefix("| `")?.split_once('`')?.0)
+}
+
+fn add_keys(page: &str, preview: &Regex, lines: &mut BTreeSet<String>) {
+    let mut section = String::new();
+    for line in page.lines() {
+        if let Some(heading) = line.strip_prefix("## ") {
+            section = heading.replace('`', "");
+        }
+        if let Some(key) = first_column(line)
+            && !preview.is_match(&section)
+            && !preview.is_match(key)
+        {
+            lines.insert(format!("{section} {key}"));
+        }
+    }
+}
+
+fn add_commands(page: &str, preview: &Regex, lines: &mut BTreeSet<String>) -> Result<()> {
     let option = Regex::new(r"^(?:  (-\w), |      )(--[\w-]+)")?;
     let mut command = "";
-    let mut is_global = false;
+    let mut group = "";
     for line in page.lines() {
         if line.starts_with("##") {
             command = line.trim_start_matches(['#', ' ']);
-            is_global = false;
-            lines.insert(command.into());
+            group = "";
+            if !preview.is_match(command) {
+                lines.insert(command.into());
+            }
+        } else if line.ends_with(':') && !line.starts_with(' ') {
+            group = line;
         }
-        is_global |= line == "Global options:" && command != "pollux";
-        if let Some(flags) = option.captures(line).filter(|_| !is_global) {
+        let Some(flags) = option.captures(line) else { continue };
+        let is_inherited = group == "Global options:" && command != "pollux";
+        let is_preview = [command, group, &flags[2]].iter().any(|name| preview.is_match(name));
+        if !is_inherited && !is_preview {
             lines.extend(flags.iter().skip(1).flatten().map(|flag| format!("{command} {}", flag.as_str())));
         }
     }
     Ok(())
 }
 
+fn members(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object.as_object().into_iter().flatten()
+}
+
+fn elements(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
+}
+
+fn add_operations(document: &Value, preview: &Regex, lines: &mut BTreeSet<String>) {
+    for (path, operations) in members(&document["paths"]).filter(|(path, _)| !preview.is_match(path)) {
+        for (method, operation) in members(operations) {
+            for name in elements(&operation["parameters"]).filter_map(|parameter| parameter["name"].as_str()) {
+                lines.insert(format!("{method} {path} parameter.{name}"));
+            }
+            let responses = members(&operation["responses"]).map(|(status, body)| (status.as_str(), body));
+            for (name, body) in responses.chain([("request", &operation["requestBody"])]) {
+                let schema = &body["content"]["application/json"]["schema"];
+                add_properties(document, schema, &format!("{method} {path} {name}"), lines);
+            }
+        }
+    }
+}
+
+/// Adds `path`, and the path of each property and each enumerated value in `schema`, which must not contain itself.
+fn add_properties(document: &Value, schema: &Value, path: &str, lines: &mut BTreeSet<String>) {
+    lines.insert(path.into());
+    // The specification has a list of its own.
+    if let Some(reference) = schema["$ref"].as_str()
+        && !reference.ends_with("/Spec")
+        && let Some(target) = document.pointer(reference.trim_start_matches('#'))
+    {
+        add_properties(document, target, path, lines);
+    }
+    lines.extend(elements(&schema["enum"]).map(|value| format!("{path}={value}")));
+    for (name, property) in members(&schema["properties"]) {
+        add_properties(document, property, &format!("{path}.{name}"), lines);
+    }
+    let parts = elements(&schema["oneOf"]).chain(elements(&schema["allOf"]));
+    for part in parts.chain(schema.get("items")).chain(schema.get("additionalProperties")) {
+        add_properties(document, part, path, lines);
+    }
+}
+
 fn text_of(tokens: &impl ToTokens) -> String {
     tokens.to_token_stream().to_string().replace(' ', "")
 }
 
-/// Returns the `serde` attributes, each after a space.
-fn serde_attributes(attributes: &[Attribute]) -> String {
-    let own = attributes.iter().filter(|attribute| attribute.path().is_ident("serde"));
-    own.map(|attribute| format!(" {}", text_of(&attribute.meta))).collect()
+/// Returns the items of the `serde` attributes, such as `default` and `tag="kind"`.
+fn serde_items(attributes: &[Attribute]) -> Vec<String> {
+    let mut items = Vec::new();
+    for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident("serde")) {
+        if let Ok(list) = attribute.meta.require_list() {
+            items.extend(text_of(&list.tokens).split(',').map(String::from));
+        }
+    }
+    items
+}
+
+fn has_attribute(attributes: &[Attribute], key: &str) -> bool {
+    serde_items(attributes).iter().any(|item| item.split('=').next() == Some(key))
+}
+
+/// Returns the items that change the names or the nesting in JSON, each after a `#`.
+fn encoding(attributes: &[Attribute]) -> String {
+    let keys = ["rename", "tag", "content", "untagged", "flatten", "transparent"];
+    let items = serde_items(attributes).into_iter().filter(|item| keys.iter().any(|key| item.starts_with(key)));
+    items.map(|item| format!("#{item}")).collect()
+}
+
+/// Returns a type with `_` for each name that is not encoded.
+fn shape(field_type: &syn::Type) -> String {
+    let name = Regex::new(r"[\w:]+").expect("the pattern is valid");
+    let encoded = Regex::new(ENCODED_TYPES).expect("the pattern is valid");
+    let replace = |found: &Captures<'_>| if encoded.is_match(&found[0]) { found[0].to_owned() } else { "_".into() };
+    name.replace_all(&text_of(field_type), replace).into()
 }
 
 fn is_serialized(attributes: &[Attribute]) -> bool {
@@ -130,58 +233,51 @@ fn is_serialized(attributes: &[Attribute]) -> bool {
     attributes.iter().filter(is_derive).any(|attribute| text_of(attribute).to_lowercase().contains("serialize"))
 }
 
+/// Adds a line for a struct, or for each variant of an enum.
 fn add_item(item: &Item, lines: &mut BTreeSet<String>) {
     match item {
         Item::Struct(item) if is_serialized(&item.attrs) => {
-            add_fields(&item.ident.to_string(), &item.attrs, &item.fields, lines);
+            lines.insert(format!("struct{}{}", encoding(&item.attrs), describe_fields(&item.attrs, &item.fields)));
         }
         Item::Enum(item) if is_serialized(&item.attrs) => {
-            lines.insert(format!("{}{}", item.ident, serde_attributes(&item.attrs)));
             for variant in &item.variants {
-                add_fields(&format!("{}::{}", item.ident, variant.ident), &variant.attrs, &variant.fields, lines);
+                let fields = describe_fields(&item.attrs, &variant.fields);
+                lines.insert(format!("{}{}{}{fields}", variant.ident, encoding(&item.attrs), encoding(&variant.attrs)));
             }
         }
         _ => {}
     }
 }
 
-fn add_fields(owner: &str, attributes: &[Attribute], fields: &Fields, lines: &mut BTreeSet<String>) {
-    lines.insert(format!("{owner}{}", serde_attributes(attributes)));
-    for (index, field) in fields.iter().enumerate() {
+/// Returns ` NAME:SHAPE` for each field. A `?` follows if a version without the field can exchange data with this one.
+fn describe_fields(owner: &[Attribute], fields: &Fields) -> String {
+    let mut text = String::new();
+    for (index, field) in fields.iter().enumerate().filter(|(_, field)| !has_attribute(&field.attrs, "skip")) {
         let name = field.ident.as_ref().map_or_else(|| index.to_string(), ToString::to_string);
-        let attributes = serde_attributes(&field.attrs);
-        if !attributes.contains("(skip)") && !attributes.contains("(skip,") {
-            lines.insert(format!("{owner}.{name}: {}{attributes}", text_of(&field.ty)));
-        }
-    }
-}
-
-/// Returns whether one of the `serde` attributes in a line has the key `key`.
-fn has_attribute(line: &str, key: &str) -> bool {
-    let attributes = line.split(' ').filter_map(|word| word.strip_prefix("serde(")?.strip_suffix(')'));
-    let mut items = attributes.flat_map(|attribute| attribute.split(','));
-    items.any(|item| item.split('=').next() == Some(key))
-}
-
-/// Returns why `current` cannot read everything that `released` describes, or why `released` cannot read what `current`
-/// writes without a new feature.
-pub(super) fn incompatibilities(released: &BTreeSet<String>, current: &BTreeSet<String>) -> Vec<String> {
-    let mut problems =
-        Vec::from_iter(released.difference(current).map(|line| format!("`{line}` has changed or is gone")));
-    for line in current.difference(released) {
-        let Some((owner, field)) = line.split_once('.') else { continue };
-        let is_owner = |other: &&String| other.split(' ').next() == Some(owner);
-        let Some(owner_line) = released.iter().find(is_owner) else { continue };
-        let is_named = !field.starts_with(|first: char| first.is_ascii_digit());
+        let shape = shape(&field.ty);
+        text += &format!(" {name}:{shape}{}", encoding(&field.attrs));
         let has_default =
-            field.contains(": Option<") || has_attribute(field, "default") || has_attribute(owner_line, "default");
-        if !is_named || !has_default {
-            problems.push(format!("`{line}` is new, and has no default"));
-        } else if has_attribute(owner_line, "deny_unknown_fields") && !has_attribute(field, "skip_serializing_if") {
-            problems.push(format!("`{line}` is new and always written, and the release refuses unknown fields"));
+            shape.starts_with("Option<") || has_attribute(&field.attrs, "default") || has_attribute(owner, "default");
+        let is_refused =
+            has_attribute(owner, "deny_unknown_fields") && !has_attribute(&field.attrs, "skip_serializing_if");
+        if field.ident.is_some() && has_default && !is_refused {
+            text.push('?');
         }
     }
-    problems
+    text
+}
+
+/// Returns whether the line `current` is `released` with further optional fields.
+fn extends(current: &str, released: &str) -> bool {
+    let current = BTreeSet::from_iter(current.split(' '));
+    let released = BTreeSet::from_iter(released.split(' '));
+    current.is_superset(&released) && current.difference(&released).all(|field| field.ends_with('?'))
+}
+
+/// Returns a problem for each line of `released` that `current` neither has nor extends.
+pub(super) fn incompatibilities(released: &BTreeSet<String>, current: &BTreeSet<String>) -> Vec<String> {
+    let lost = released.difference(current).filter(|old| !current.iter().any(|new| extends(new, old)));
+    lost.map(|line| format!("`{line}` is gone, has changed, or has a new field that is not optional")).collect()
 }
 
 #[cfg(test)]
@@ -211,16 +307,40 @@ mod tests {
         assert_eq!(count(&strict(""), &strict("c: Option<u8>")), 1);
         assert_eq!(count(&strict(""), &strict(&format!("{skipped} c: Option<u8>"))), 0);
         assert_eq!(count(released, "struct A { a: u8 }"), 1);
-        assert_eq!(count(released, "struct A { #[serde(rename = \"c\")] a: u8, b: Vec<u8> }"), 2);
+        assert_eq!(count(released, "struct A { #[serde(rename = \"c\")] a: u8, b: Vec<u8> }"), 1);
+        assert_eq!(count(released, "struct A { a: String, b: Vec<u8> }"), 1);
+        assert_eq!(count("struct A { a: Vec<B> }", "struct C { a: Vec<module::D> }"), 0);
         assert_eq!(count("enum E { A(u8) }", "enum E { B { b: u8 }, A(u8) }"), 0);
         assert_eq!(count("enum E { A(u8) }", "enum E { A(u8, Option<u8>) }"), 1);
     }
 
+    fn preview() -> Regex {
+        Regex::new(&PREVIEW.join("|")).expect("the patterns are valid")
+    }
+
     #[test]
-    fn flags_belong_to_their_command() {
+    fn stable_flags_belong_to_their_command() {
         let mut lines = BTreeSet::new();
-        let page = "## pollux rm\n  -f, --force  Text\n      --all\nGlobal options:\n      --json\n";
-        add_commands(page, &mut lines).expect("parse the page");
+        let page = "## pollux rm\n  -f, --force  Text\n      --all\n      --orbit\nVMs:\n      --kvm\n\
+                    Global options:\n      --json\n### pollux debug gdb\n      --at\n";
+        add_commands(page, &preview(), &mut lines).expect("parse the page");
         assert!(lines.iter().eq(["pollux rm", "pollux rm --all", "pollux rm --force", "pollux rm -f"]));
+    }
+
+    #[test]
+    fn keys_in_preview_are_left_out() {
+        let mut lines = BTreeSet::new();
+        let page = "## `[protection]`\n| `enabled` |\n| `strategy` |\n## `[[machine.riscv.disk]]`\n| `path` |\n";
+        add_keys(page, &preview(), &mut lines);
+        assert!(lines.iter().eq(["[protection] enabled"]));
+    }
+
+    #[test]
+    fn fields_of_the_api_are_named_by_their_paths() {
+        let document = serde_json::from_str(include_str!("../../../docs/reference/openapi.json")).expect("parse it");
+        let mut lines = BTreeSet::new();
+        add_operations(&document, &preview(), &mut lines);
+        assert!(lines.contains("get /v1/workloads 200.diagnosis.cause"));
+        assert!(!lines.iter().any(|line| line.contains("WorkloadInfo") || line.contains("/session")));
     }
 }
