@@ -1,9 +1,10 @@
 //! `cargo xtask soak`: the checks that take too long for CI, or that need more of the network than a package mirror.
 //!
-//! Every step runs even if an earlier one failed. Its result is appended to [`RESULTS`], from which the book's table is
-//! generated. A later run skips the steps that have passed, so the soak can be done in parts and on several machines. A new
-//! soak begins when that file is deleted. No step should take over an hour on two cores, except `failovers`, which
-//! must keep one cluster to show that nothing grows.
+//! The soak runs in rounds on the current commit, as TigerBeetle's `cfo.zig` does. A round runs [`RANDOM_STEPS`] with a
+//! new seed, and the other step that has waited longest. Seeds, the fuzzers' corpus and the results in [`RESULTS`]
+//! accumulate. Every step runs even if an earlier one failed.
+//!
+//! Invariant: a pass never hides a failure. A failure is open until its record has a resolution.
 
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,31 @@ const RESULTS: &str = "docs/data/soak.json";
 
 /// The name of a step and its shell command, in which `$SEED` is the seed of the run.
 type Step = (&'static str, &'static str);
+
+/// The steps of every round. Each run tries other inputs.
+const RANDOM_STEPS: [&str; 4] = ["seeds", "reconciler-seeds", "fuzz", "chaos-short"];
+
+/// What the release check runs after [`RANDOM_STEPS`]. Both must fit into two hours on two cores.
+const RELEASE_STEPS: [&str; 15] = [
+    "advisories",
+    "oldest-rust",
+    "cross",
+    "tests-api",
+    "tests-cluster",
+    "tests-observers",
+    "tests-other",
+    "matrix",
+    "faults",
+    "debian",
+    "demo-vm",
+    "package",
+    "model-start",
+    "cluster-double",
+    "many-workloads",
+];
+
+/// The pathspecs of the files that the soak tests.
+const TESTED_FILES: [&str; 2] = [":!docs", ":!*.md"];
 
 /// The debug builds select the whole workspace. Another selection enables other features of the dependencies, so it
 /// would compile everything again.
@@ -50,19 +76,11 @@ const STEPS: &[Step] = &[
     ("package", "cargo xtask package; tests/package/check.sh"),
     ("kubernetes", "cargo xtask package image; .ci/rig test"),
     ("kubernetes-power-offs", "cargo xtask package image; .ci/rig power-offs 50"),
-    ("seeds-1", ".ci/lab simulate --seeds 25000 --from $SEED"),
-    ("seeds-2", ".ci/lab simulate --seeds 25000 --from $(($SEED + 25000))"),
-    ("seeds-3", ".ci/lab simulate --seeds 25000 --from $(($SEED + 50000))"),
-    ("seeds-4", ".ci/lab simulate --seeds 25000 --from $(($SEED + 75000))"),
+    ("seeds", ".ci/lab simulate --seeds 1000 --from $SEED"),
     ("reconciler", ".ci/soak-tests reconciler"),
     (
-        "reconciler-seeds-1",
-        "POLLUX_CLUSTER_FIRST_SEED=1 POLLUX_CLUSTER_SEEDS=50000 \
-         cargo test --release -p pollux-cluster --test simulation",
-    ),
-    (
-        "reconciler-seeds-2",
-        "POLLUX_CLUSTER_FIRST_SEED=50001 POLLUX_CLUSTER_SEEDS=50000 \
+        "reconciler-seeds",
+        "POLLUX_CLUSTER_FIRST_SEED=$SEED POLLUX_CLUSTER_SEEDS=2000 \
          cargo test --release -p pollux-cluster --test simulation",
     ),
     ("model", "cargo run --release -p pollux-sim --example model -- --depth-first"),
@@ -72,15 +90,9 @@ const STEPS: &[Step] = &[
     ("mutants-reconciler", "cargo xtask mutants reconciler"),
     ("mutants-other", "cargo xtask mutants protocol starts rules replica"),
     ("mutants-remus", "cargo xtask mutants remus-model remus-sim remus-join-sim"),
-    ("fuzz-1", "SEED=$SEED .ci/fuzz 600 api config kubernetes mailbox oci snapshot_index view virtio_rng"),
-    ("fuzz-2", "SEED=$SEED .ci/fuzz 600 boot daemon kvm_state native orbit switch virtio_blk volume"),
-    (
-        "fuzz-3",
-        "SEED=$SEED .ci/fuzz 600 channel devices label native_snapshot resync translation virtio_console volume_archive",
-    ),
-    ("fuzz-4", "SEED=$SEED .ci/fuzz 600 checkpoint handshake libos network runner trust virtio_net witness"),
-    ("fuzz-5", "SEED=$SEED .ci/fuzz 600 compose jit logfile observer snapshot upload virtio_race"),
-    ("fuzz-6", "SEED=$SEED .ci/fuzz 600 agent boot_config copy http registry"),
+    // Without a list, the script runs every target.
+    ("fuzz", "SEED=$SEED .ci/fuzz 20"),
+    ("chaos-short", ".ci/lab chaos --minutes 5 --seed $SEED"),
     ("chaos", ".ci/lab chaos --minutes 55 --seed $SEED --plots target/soak/chaos"),
     ("chaos-cpus", ".ci/lab chaos --cpus 2 --minutes 35 --seed $SEED"),
     ("chaos-vm", ".ci/lab chaos --workloads redis-vm --minutes 30 --seed $SEED"),
@@ -116,8 +128,17 @@ struct Record {
     seed: Option<u64>,
     duration_s: u64,
     outcome: Outcome,
-    /// The git commit that was tested.
+    /// The last commit that had changed [`TESTED_FILES`].
     commit: String,
+    /// The cause of a failure and its fix. A developer adds this to the file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    resolution: Option<String>,
+}
+
+impl Record {
+    fn is_open_failure(&self) -> bool {
+        self.outcome == Outcome::Failed && self.resolution.is_none()
+    }
 }
 
 #[derive(Serialize, Deserialize, PartialEq, Clone, Copy)]
@@ -134,47 +155,89 @@ pub(crate) fn list() {
     }
 }
 
-/// Runs the named steps, or all that have not passed. Fails if any step failed.
+/// Runs `count` rounds, each on the commit that is then checked out. Fails if one of these has an open failure.
+pub(crate) fn run_rounds(root: &Path, count: u32) -> Result<()> {
+    let results = root.join(RESULTS);
+    let mut commits = Vec::new();
+    for _ in 0..count {
+        let steps = find_steps(&next_round(&read_records(&results)?))?;
+        let commit = current_commit(root)?;
+        run_steps(root, &steps, random_seed(), &commit, &results)?;
+        commits.push(commit);
+    }
+    report(&read_records(&results)?, &commits)
+}
+
+/// Runs the release check. Fails if the current commit has an open failure.
+pub(crate) fn check_release(root: &Path) -> Result<()> {
+    let start = Instant::now();
+    let result = run(root, &[&RANDOM_STEPS[..], &RELEASE_STEPS].concat());
+    println!("soak: the release check took {} minutes", start.elapsed().as_secs().div_ceil(60));
+    result
+}
+
+/// Runs the named steps. Fails if the current commit has an open failure.
 pub(crate) fn run(root: &Path, names: &[&str]) -> Result<()> {
+    let steps = find_steps(names)?;
+    let commit = current_commit(root)?;
+    let results = root.join(RESULTS);
+    run_steps(root, &steps, random_seed(), &commit, &results)?;
+    report(&read_records(&results)?, &[commit])
+}
+
+fn find_steps(names: &[&str]) -> Result<Vec<Step>> {
     let find = |name: &&str| {
         let step = STEPS.iter().find(|step| step.0 == *name).copied();
         step.with_context(|| format!("cannot run step {name}: no such step\nhint: cargo xtask soak --list"))
     };
-    let mut steps: Vec<Step> = names.iter().map(find).collect::<Result<_>>()?;
-    let changes = git(root, &["status", "--porcelain", "--untracked-files=no", "--", ":!docs", ":!*.md"])?;
+    names.iter().map(find).collect()
+}
+
+fn next_round(records: &[Record]) -> Vec<&'static str> {
+    let others = STEPS.iter().map(|(name, _)| *name).filter(|name| !RANDOM_STEPS.contains(name));
+    let least_recent = others.min_by_key(|name| records.iter().rposition(|record| record.step == *name));
+    RANDOM_STEPS.into_iter().chain(least_recent).collect()
+}
+
+/// libFuzzer takes a seed of 32 bits, and chooses its own for 0.
+fn random_seed() -> u64 {
+    RandomState::new().hash_one(0) % (1 << 30) + 1
+}
+
+/// A commit of the results or of other documents does not count, because it leaves the same code to test.
+fn current_commit(root: &Path) -> Result<String> {
+    let changes = git(root, &[&["status", "--porcelain", "--untracked-files=no", "--"][..], &TESTED_FILES].concat())?;
     ensure!(changes.is_empty(), "cannot record a soak of modified files:\n{changes}\nhint: commit them");
-    let commit = git(root, &["rev-parse", "HEAD"])?;
-    let results = root.join(RESULTS);
-    if names.is_empty() {
-        steps = remaining_steps(STEPS, &read_records(&results)?);
-        println!("soak: {} of {} steps remain", steps.len(), STEPS.len());
+    git(root, &[&["log", "-1", "--format=%H", "--"][..], &TESTED_FILES].concat())
+}
+
+/// Prints all open failures. Fails if one belongs to `commits`.
+fn report(records: &[Record], commits: &[String]) -> Result<()> {
+    println!("\n=== results: {RESULTS}");
+    let mut failed = Vec::new();
+    for record in records.iter().filter(|record| record.is_open_failure()) {
+        println!("open failure of {} on {:.8}: {}", record.step, record.commit, record.command);
+        if commits.contains(&record.commit) {
+            failed.push(record.step.as_str());
+        }
     }
-    // libFuzzer takes a seed of 32 bits, and chooses its own for 0.
-    let seed = RandomState::new().hash_one(0) % (1 << 30) + 1;
-    run_steps(root, &steps, seed, &commit, &results)
+    ensure!(failed.is_empty(), "soak: failed steps: {}", failed.join(" "));
+    Ok(())
 }
 
 /// Formats the content of [`RESULTS`] as a Markdown table with one row for each step.
 pub(crate) fn table(data: &serde_json::Value) -> Option<String> {
     let records = Vec::<Record>::deserialize(data).ok()?;
-    let mut table = "| Step | Outcome | Earlier failures | Minutes | Commit |\n|---|---|---:|---:|---|\n".to_owned();
-    let mut not_run = Vec::new();
+    let mut table = "| Step | Runs | Passes | Minutes in all | Last pass | Open failures |\n".to_owned();
+    table += "|---|---:|---:|---:|---|---|\n";
     for (name, _) in STEPS {
         let runs = Vec::from_iter(records.iter().filter(|record| record.step == *name));
-        let Some((last, earlier)) = runs.split_last() else {
-            not_run.push(format!("`{name}`"));
-            continue;
-        };
-        let outcome = match last.outcome {
-            Outcome::Passed => "passed",
-            Outcome::Failed => "**failed**",
-        };
-        let failures = earlier.iter().filter(|record| record.outcome == Outcome::Failed).count();
-        let minutes = last.duration_s.div_ceil(60);
-        table += &format!("| `{name}` | {outcome} | {failures} | {minutes} | `{:.8}` |\n", last.commit);
-    }
-    if !not_run.is_empty() {
-        table += &format!("| {} | **not run** | | | |\n", not_run.join(", "));
+        let passes = Vec::from_iter(runs.iter().filter(|record| record.outcome == Outcome::Passed));
+        let minutes = runs.iter().map(|record| record.duration_s).sum::<u64>().div_ceil(60);
+        let last_pass = passes.last().map_or_else(|| "**none**".into(), |record| format!("`{:.8}`", record.commit));
+        let open = runs.iter().filter(|record| record.is_open_failure());
+        let open = Vec::from_iter(open.map(|record| format!("**`{:.8}`**", record.commit))).join(", ");
+        table += &format!("| `{name}` | {} | {} | {minutes} | {last_pass} | {open} |\n", runs.len(), passes.len());
     }
     Some(table)
 }
@@ -191,12 +254,6 @@ fn read_records(path: &Path) -> Result<Vec<Record>> {
     }
     let bytes = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     serde_json::from_slice(&bytes).with_context(|| format!("cannot parse {}", path.display()))
-}
-
-/// Returns the steps whose last run has not passed.
-fn remaining_steps(steps: &[Step], records: &[Record]) -> Vec<Step> {
-    let outcome = |name: &str| records.iter().rfind(|record| record.step == name).map(|record| record.outcome);
-    steps.iter().filter(|(name, _)| outcome(name) != Some(Outcome::Passed)).copied().collect()
 }
 
 /// Appends a record. Another soak may run other steps at the same time.
@@ -219,12 +276,10 @@ fn run_steps(root: &Path, steps: &[Step], seed: u64, commit: &str, results: &Pat
         let outcome = if status.context("cannot run sh")?.success() { Outcome::Passed } else { Outcome::Failed };
         let seed = template.contains("$SEED").then_some(seed);
         let duration_s = start.elapsed().as_secs();
-        let record = Record { step: step.into(), command, seed, duration_s, outcome, commit: commit.into() };
+        let record =
+            Record { step: step.into(), command, seed, duration_s, outcome, commit: commit.into(), resolution: None };
         append_record(results, record).with_context(|| format!("cannot write {}", results.display()))?;
     }
-    let failed = Vec::from_iter(remaining_steps(steps, &read_records(results)?).into_iter().map(|(name, _)| name));
-    println!("\n=== {} of {} steps passed; results: {RESULTS}", steps.len() - failed.len(), steps.len());
-    ensure!(failed.is_empty(), "soak: failed steps: {}", failed.join(" "));
     Ok(())
 }
 
@@ -233,37 +288,71 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failed_step_is_recorded_and_only_that_one_remains() {
+    fn pass_does_not_hide_a_failure_of_its_commit() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let root = directory.path();
         let results = directory.path().join("results.json");
         let steps = [("first", "false; true"), ("second", "test $SEED = 7")];
-        let error = run_steps(root, &steps, 7, "abc", &results).expect_err("the first step fails");
-        assert_eq!(error.to_string(), "soak: failed steps: first");
+        run_steps(root, &steps, 7, "abc", &results).expect("run the steps");
         let records: serde_json::Value =
             serde_json::from_slice(&std::fs::read(&results).expect("read the results file"))
                 .expect("parse the results");
         assert!(records[0]["outcome"] == "failed" && records[0]["seed"].is_null(), "{records}");
         assert!(records[1]["outcome"] == "passed" && records[1]["seed"] == 7, "{records}");
         assert!(records[1]["command"] == "test 7 = 7" && records[1]["commit"] == "abc", "{records}");
+        run_steps(root, &[("first", "true")], 7, "abc", &results).expect("run the step again");
         let records = read_records(&results).expect("read the results");
-        assert_eq!(remaining_steps(&steps, &records), steps[..1]);
-        run_steps(root, &[("first", "true")], 7, "abc", &results).expect("the step passes now");
-        let records = read_records(&results).expect("read the results");
-        assert!(records.len() == 3 && remaining_steps(&steps, &records).is_empty());
+        let error = report(&records, &["abc".into()]).expect_err("the failure is open");
+        assert_eq!(error.to_string(), "soak: failed steps: first");
+        report(&records, &["def".into()]).expect("another commit has no failure");
+    }
+
+    fn record(step: &str, outcome: Outcome, commit: &str) -> Record {
+        let command = String::new();
+        Record {
+            step: step.into(),
+            command,
+            seed: None,
+            duration_s: 61,
+            outcome,
+            commit: commit.into(),
+            resolution: None,
+        }
     }
 
     #[test]
-    fn table_shows_earlier_failures_and_missing_steps() {
-        let record = |outcome: &str| {
-            serde_json::json!({
-                "step": "model", "command": "", "seed": null, "duration_s": 61, "outcome": outcome, "commit": "0123456789",
-            })
-        };
-        let table = table(&serde_json::json!([record("failed"), record("passed")])).expect("format the table");
-        let rows = Vec::from_iter(table.lines().skip(2));
-        assert_eq!(rows[0], "| `model` | passed | 1 | 2 | `01234567` |");
-        assert!(rows[1].contains("`idle`") && rows[1].contains("not run") && !rows[1].contains("`model`"));
+    fn table_shows_a_failure_until_it_has_a_resolution() {
+        let format = |records: &[Record]| table(&serde_json::json!(records)).expect("format the table");
+        let mut records = [record("model", Outcome::Failed, "abc"), record("model", Outcome::Passed, "def")];
+        assert!(format(&records).contains("| `model` | 2 | 1 | 3 | `def` | **`abc`** |"));
+        assert!(format(&records).contains("| `idle` | 0 | 0 | 0 | **none** |  |"));
+        records[0].resolution = Some("fixed".into());
+        assert!(format(&records).contains("| `model` | 2 | 1 | 3 | `def` |  |"));
+    }
+
+    #[test]
+    fn rounds_repeat_the_random_steps_and_take_the_others_in_turn() {
+        let rounds = 2 * (STEPS.len() - RANDOM_STEPS.len());
+        let mut records = Vec::new();
+        for _ in 0..rounds {
+            let round = next_round(&records);
+            records.extend(round.iter().map(|step| record(step, Outcome::Failed, "abc")));
+        }
+        for (name, command) in STEPS {
+            let runs = records.iter().filter(|record| record.step == *name).count();
+            if RANDOM_STEPS.contains(name) {
+                assert!(runs == rounds && command.contains("$SEED"), "{name}");
+            } else {
+                assert_eq!(runs, 2, "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn every_record_and_every_name_belongs_to_a_step() {
+        let records: Vec<Record> = serde_json::from_str(include_str!("../../docs/data/soak.json")).expect("parse it");
+        let names = records.iter().map(|record| record.step.as_str()).chain(RANDOM_STEPS).chain(RELEASE_STEPS);
+        find_steps(&Vec::from_iter(names)).expect("the table omits the failures of an unknown step");
     }
 
     #[test]
@@ -280,16 +369,6 @@ mod tests {
         let parts = std::collections::BTreeSet::from_iter(parts.map(|(_, part)| part));
         let named = STEPS.iter().filter_map(|(_, command)| command.split_once(".ci/soak-tests "));
         assert_eq!(std::collections::BTreeSet::from_iter(named.map(|(_, part)| part)), parts);
-    }
-
-    #[test]
-    fn every_fuzz_target_has_a_step() {
-        let manifest = include_str!("../../fuzz/Cargo.toml");
-        let targets = manifest.lines().filter_map(|line| line.strip_prefix("path = \"fuzz_targets/"));
-        let targets = targets.map(|name| name.trim_end_matches(".rs\""));
-        let arguments = STEPS.iter().filter_map(|(_, command)| command.strip_prefix("SEED=$SEED .ci/fuzz 600 "));
-        let named = std::collections::BTreeSet::from_iter(arguments.flat_map(str::split_whitespace));
-        assert_eq!(named, targets.collect());
     }
 
     #[test]
