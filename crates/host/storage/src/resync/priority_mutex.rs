@@ -34,24 +34,25 @@ impl<T> PriorityMutex<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::atomic::AtomicBool;
+    use std::time::{Duration, Instant};
 
     #[test]
     fn high_priority_is_not_starved() {
-        let mutex = PriorityMutex::<u64>::default();
-        let stop = AtomicBool::new(false);
-        std::thread::scope(|scope| {
-            for _ in 0..2 {
-                scope.spawn(|| {
-                    while !stop.load(Ordering::SeqCst) {
-                        *mutex.lock_low() += 1;
-                    }
-                });
-            }
-            for _ in 0..1000 {
-                drop(mutex.lock_high());
-            }
-            stop.store(true, Ordering::SeqCst);
-        });
+        let deadline = Instant::now() + Duration::from_secs(60);
+        for _ in 0..100 {
+            let low_locks = PriorityMutex::<u64>::default();
+            std::thread::scope(|scope| {
+                let guard = low_locks.lock_low();
+                let waiter = scope.spawn(|| *low_locks.lock_high());
+                while low_locks.priority_waiters.load(Ordering::SeqCst) == 0 {
+                    assert!(Instant::now() < deadline, "the high-priority thread does not wait");
+                    std::thread::yield_now();
+                }
+                // A plain mutex lets this thread lock again before the waiter has woken up.
+                drop(guard);
+                *low_locks.lock_low() += 1;
+                assert_eq!(waiter.join().expect("join the waiter"), 0, "a low-priority lock has passed the waiter");
+            });
+        }
     }
 }
