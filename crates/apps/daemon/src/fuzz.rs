@@ -57,11 +57,11 @@ pub fn records(store: &mut impl Store, dir: &HostDir) -> Result<StoreSummary, Er
         reconcile(&degraded, &records);
     }
     let mut files = Vec::new();
-    for (name, (_, record)) in &records.workloads {
+    for record in records.known_workloads() {
         let _ = (record.spec.validate_managed(), record.launch_spec(), record.reverted());
         let shared_files = record.shared_files().into_iter().map(|(file, _)| file);
         let names = shared_files.chain(records::own_files(&record.spec)).chain(record.data_files());
-        files.extend(names.map(|file| dir.replica(name).directory().join(file)));
+        files.extend(names.map(|file| dir.replica(&record.state.name).directory().join(file)));
     }
     let ClusterRecords { hosts, workloads, volumes, reports, tokens } = &records;
     let events = events::list(store, 0)?;
@@ -89,8 +89,8 @@ fn reconcile(view: &ClusterView, records: &ClusterRecords) {
             }
         }
     }
-    for (_, record) in records.workloads.values() {
-        let _ = info::workload_info(view, record);
+    for (_, stored) in records.workloads.values() {
+        let _ = info::stored_workload_info(view, stored);
     }
 }
 

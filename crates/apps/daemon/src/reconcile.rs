@@ -338,14 +338,14 @@ impl<S: Store> Daemon<S> {
     /// Reads the newest claim of each workload that has no visible primary, unless nothing about it has changed.
     fn read_claims(&mut self) -> Result<(), Error> {
         let mut previous = std::mem::take(&mut self.claims);
-        for (name, (entry, record)) in
+        for (name, (entry, stored)) in
             self.records.workloads.iter().filter(|(name, _)| self.view.primary_host(name).is_none())
         {
+            let state = stored.view_state();
             let replicas = self.view.last_reports(name).map(|(_, replica)| (replica.number, replica.state.clone()));
             let context = (entry.revision, replicas.collect());
             let read_at = Instant::now();
-            let is_settled =
-                |cached: &CachedClaim| record.state.desired != DesiredState::Running && !cached.claim.is_held;
+            let is_settled = |cached: &CachedClaim| state.desired != DesiredState::Running && !cached.claim.is_held;
             let is_current = |cached: &CachedClaim| {
                 cached.context == context && (is_settled(cached) || cached.read_at.elapsed() < CLAIM_MAX_AGE)
             };
@@ -353,7 +353,7 @@ impl<S: Store> Daemon<S> {
                 Some(cached) => cached,
                 None => match self.store.latest_claim(&name.0) {
                     Ok(latest) => {
-                        CachedClaim { claim: replica_id::claim_state(latest.as_ref(), &record.state), context, read_at }
+                        CachedClaim { claim: replica_id::claim_state(latest.as_ref(), &state), context, read_at }
                     }
                     // An unreadable claim affects one workload; a store that hangs affects all.
                     Err(error) if read_at.elapsed() < READ_TIMEOUT / 2 => {

@@ -101,7 +101,7 @@ async fn list_workloads(State(app): State<App>, Extension(caller): Extension<Cal
             .records
             .workloads
             .values()
-            .map(|(_, record)| visible_to(&caller, info::workload_info(&view, record)))
+            .map(|(_, record)| visible_to(&caller, info::stored_workload_info(&view, record)))
             .collect())
     });
     list.await.map(Json)
@@ -118,7 +118,7 @@ async fn get_workload(
         let (view, snapshot) = handler.current_view()?;
         let record =
             find_record_of_any_version(&snapshot, &name).map_err(|error| snapshot.error.clone().unwrap_or(error))?;
-        Ok(visible_to(&caller, info::workload_info(&view, record)))
+        Ok(visible_to(&caller, info::stored_workload_info(&view, record)))
     });
     info.await.map(Json)
 }

@@ -100,8 +100,8 @@ impl Addresses {
         let faults = records.reports.values().flat_map(|(_, report)| &report.faults);
         let unpublished: BTreeSet<_> =
             faults.filter(|fault| fault.hint == PORT_HINT).filter_map(|fault| fault.workload.as_ref()).collect();
-        for (name, (_, record)) in &records.workloads {
-            if record.state.desired == DesiredState::Running && !unpublished.contains(name) {
+        for record in records.known_workloads() {
+            if record.state.desired == DesiredState::Running && !unpublished.contains(&record.state.name) {
                 file.published.extend(&record.spec.ports);
             }
         }

@@ -149,14 +149,14 @@ pub(crate) fn reserve<S: Store>(store: &S, key: &RecordKey, spec: &mut Spec) -> 
         let mut records = ClusterRecords::default();
         records.refresh(store, key)?;
         // Its addresses and ports are unknown.
-        if let Some((name, _)) = records.workloads.iter().find(|(_, (_, record))| record.state.has_newer_format()) {
+        if let Some((name, _)) = records.workloads.iter().find(|(_, (_, stored))| stored.known().is_none()) {
             return Err(records::newer_record(&format!("attach {} to the network", spec.name), &name.0));
         }
         check_floating_address(&records, spec)?;
         // A change that is reverted needs its old addresses and ports back.
-        let unproved = records.workloads.values().filter(|(_, record)| record.state.pending_rollout().is_some());
-        let earlier = unproved.filter_map(|(_, record)| Some(claim_of(&record.reverted()?)));
-        let claims = records.workloads.values().map(|(_, record)| claim_of(record));
+        let unproved = records.known_workloads().filter(|record| record.state.pending_rollout().is_some());
+        let earlier = unproved.filter_map(|record| Some(claim_of(&record.reverted()?)));
+        let claims = records.known_workloads().map(claim_of);
         let claims = claims.chain(earlier).chain(record.pending.iter().cloned());
         let claim = assign(Claim::new(spec, None, now_s), spec, record.subnet, claims.collect())?;
         record.pending.push(claim.clone());
@@ -169,7 +169,7 @@ pub(crate) fn reserve<S: Store>(store: &S, key: &RecordKey, spec: &mut Spec) -> 
 /// Fails if `spec` has a new floating address that belongs to a host. Its announcements would disconnect that host.
 fn check_floating_address(records: &ClusterRecords, spec: &Spec) -> Result<(), Error> {
     let address_of = |spec: &Spec| super::plan::floating_interface(spec).map(|(address, _)| IpAddr::from(address.ip));
-    let old = records.workload(&WorkloadName(spec.name.clone())).and_then(|record| address_of(&record.spec));
+    let old = records.known_workload(&WorkloadName(spec.name.clone())).and_then(|record| address_of(&record.spec));
     let Some(ip) = address_of(spec).filter(|ip| Some(*ip) != old) else { return Ok(()) };
     for host in records.hosts.iter().filter(|host| !host.is_removed) {
         if records.reports.get(&host.name).is_some_and(|(_, report)| report.addresses.contains(&ip)) {

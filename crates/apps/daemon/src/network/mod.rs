@@ -204,7 +204,8 @@ impl Network {
             if since.get_or_insert_with(Instant::now).elapsed() < ROUTE_TIMEOUT {
                 continue;
             }
-            for (name, (_, record)) in records.workloads.iter().filter(|(_, (_, own))| own.address.is_some()) {
+            for record in records.known_workloads().filter(|record| record.address.is_some()) {
+                let name = &record.state.name;
                 let role = match view.primary_host(name) {
                     Some(primary) if primary == host => "primary",
                     _ if view.backup_hosts(&record.state).contains(&host) => "backup",

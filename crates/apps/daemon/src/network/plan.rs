@@ -2,7 +2,7 @@
 //! is gone.
 
 use crate::host::config::{Config, HostDir};
-use crate::store::records::{ClusterRecords, WorkloadRecord};
+use crate::store::records::{ClusterRecords, StoredWorkload, WorkloadRecord};
 use pollux_api::Spec;
 use pollux_api::spec::{Destination, InterfaceAddress, Port};
 use pollux_cluster::{DesiredState, Host, WorkloadName};
@@ -100,19 +100,17 @@ impl Planner {
 
     /// Returns the next plan, or `None` if this host needs no gateway.
     pub(super) fn update(&mut self, config: &Config, records: &ClusterRecords, now: Instant) -> Option<Plan> {
-        let workloads = records.workloads.values().map(|(_, record)| &**record);
-        let workloads = workloads.filter(|record| !record.state.has_newer_format());
-        let mut plan = Plan::new(config, records.hosts.iter(), workloads)?;
+        let mut plan = Plan::new(config, records.hosts.iter(), records.known_workloads())?;
         let mut lost_at = BTreeMap::new();
         for (name, workload) in &self.previous.workloads {
             let key = WorkloadName(name.clone());
-            if records.readable_workload(&key).is_some()
+            if records.known_workload(&key).is_some()
                 || plan.workloads.values().any(|other| other.conflicts_with(workload))
             {
                 continue;
             }
             let missed_at = self.lost_at.get(name).copied().unwrap_or(now);
-            if records.newer_workload(&key).is_some() {
+            if let Some(StoredWorkload::Newer { .. }) = records.workload(&key) {
                 plan.workloads.insert(name.clone(), workload.clone());
             } else if !workload.is_stopped && now - missed_at < LOST_RECORD_TIMEOUT {
                 lost_at.insert(name.clone(), missed_at);

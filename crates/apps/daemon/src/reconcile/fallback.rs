@@ -24,7 +24,7 @@ impl<S: Store> Daemon<S> {
     pub(crate) fn fall_back_after_divergence(&mut self) -> Result<(), Error> {
         let mut names = Vec::new();
         for (name, local) in &self.replicas {
-            if let Some(record) = self.records.readable_workload(name)
+            if let Some(record) = self.records.known_workload(name)
                 && let Some(status) = &local.status
                 && must_fall_back(&record.spec, status)
             {

@@ -111,7 +111,7 @@ impl LocalReplica {
 
     /// Reads the directory and asks the process.
     fn observe(&mut self, dir: &HostDir, process: &ReplicaProcess, records: &ClusterRecords) {
-        let record = records.readable_workload(process.name()).map(|record| &**record);
+        let record = records.known_workload(process.name()).map(|record| &**record);
         self.saved = process.saved_record();
         (self.report, self.status) = process.observe();
         self.report.record_id = self.saved.as_ref().map(|saved| saved.id);
@@ -204,7 +204,7 @@ impl<S: Store> Daemon<S> {
             let is_assigned = |record: &WorkloadRecord| {
                 record.state.backup_on(&self.config.name).is_some() || record.state.start.is_some()
             };
-            let is_needed = self.records.workload(name).is_some_and(|record| is_assigned(record));
+            let is_needed = self.records.known_workload(name).is_some_and(|record| is_assigned(record));
             if !is_needed && !self.dir.replica(name).directory().exists() {
                 self.replicas.remove(name);
             } else if let Err(error) = self.update_threads(name) {
@@ -221,7 +221,7 @@ impl<S: Store> Daemon<S> {
         if state.has_process() && local.watch.as_ref().is_none_or(ReplicaWatch::is_finished) {
             local.watch = Some(ReplicaWatch::spawn(process.clone(), self.shared.clone())?);
         }
-        let record = self.records.workload(name).filter(|_| state.has_process());
+        let record = self.records.known_workload(name).filter(|_| state.has_process());
         let states = local.status.as_ref().map_or(&[][..], |status| &status.containers);
         let subjects = record.map(|record| health::subjects(*number, &record.spec, states)).unwrap_or_default();
         // A replica that does not respond has not restarted its containers.
@@ -302,7 +302,7 @@ impl<S: Store> Daemon<S> {
             let shared = self.shared.clone();
             let workload = name.clone();
             let missing = local.missing_files.clone();
-            let record = self.records.workload(name).cloned().unwrap_or_default();
+            let record = self.records.known_workload(name).cloned().unwrap_or_default();
             let has_failed = local.has_fetch_failed.clone();
             let fetch = move || {
                 for (file, bytes) in missing {
@@ -334,7 +334,7 @@ impl<S: Store> Daemon<S> {
     /// Sends the replicas the settings that can change at run time. A refused request is repeated later.
     pub(crate) fn apply_settings(&mut self) {
         for (name, local) in &mut self.replicas {
-            let record = self.records.readable_workload(name);
+            let record = self.records.known_workload(name);
             let Some((WorkloadRecord { spec, state, .. }, status)) =
                 record.map(|record| &**record).zip(local.status.as_ref())
             else {

@@ -10,7 +10,7 @@ use crate::host::config::Space;
 use crate::host::process::ReplicaProcess;
 use crate::reconcile::Daemon;
 use crate::reconcile::local::StartFailure;
-use crate::store::records::{self, Store, WorkloadRecord, store_unavailable};
+use crate::store::records::{self, Store, StoredWorkload, WorkloadRecord, store_unavailable};
 use crate::store::{events, sizes};
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::{Entry, WriteOutcome};
@@ -130,7 +130,7 @@ impl<S: Store> Daemon<S> {
     fn build_report(&self) -> HostReport {
         // The directory of an earlier workload with the same name says nothing about the current one.
         let replicas = self.replicas.iter().filter_map(|(name, local)| {
-            let id = self.records.readable_workload(name).map(|record| record.id);
+            let id = self.records.known_workload(name).map(|record| record.id);
             let is_current = local.saved.as_ref().is_some_and(|saved| id.is_none_or(|id| id == saved.id));
             let mut report = match &local.start_failure {
                 _ if is_current => {
@@ -285,9 +285,11 @@ impl<S: Store> Daemon<S> {
             let local = &self.replicas[&name];
             let Some(saved) = local.saved.clone() else { continue };
             let is_tampered = match self.records.workload(&name) {
-                Some(stored) if stored.state.has_newer_format() => false,
-                Some(stored) if stored.id == saved.id => stored.state.changed_ms < saved.state.changed_ms,
-                Some(stored) => local.has_seen_record && stored.created_ms < saved.created_ms,
+                Some(StoredWorkload::Newer { .. }) => false,
+                Some(StoredWorkload::Known(stored)) if stored.id == saved.id => {
+                    stored.state.changed_ms < saved.state.changed_ms
+                }
+                Some(StoredWorkload::Known(stored)) => local.has_seen_record && stored.created_ms < saved.created_ms,
                 // A record is deleted only after every host has stopped reporting the workload.
                 None => {
                     let is_running = local.report.state.has_process() && saved.state.desired == DesiredState::Running;
@@ -298,8 +300,9 @@ impl<S: Store> Daemon<S> {
                 }
             };
             // A listing may be stale.
-            let is_confirmed = |stored: WorkloadRecord| {
-                stored.state.has_newer_format() || stored.state.changed_ms >= saved.state.changed_ms
+            let is_confirmed = |stored: StoredWorkload| match stored {
+                StoredWorkload::Known(stored) => stored.state.changed_ms >= saved.state.changed_ms,
+                StoredWorkload::Newer { .. } => true,
             };
             if is_tampered && !records::get(&mut self.store, &self.key, &name.0).is_ok_and(is_confirmed) {
                 self.repair_record(&saved)?;
@@ -321,14 +324,14 @@ impl<S: Store> Daemon<S> {
             |stored: &WorkloadRecord| stored.id == saved.id && stored.state.changed_ms < saved.state.changed_ms;
         match self.records.workload(name) {
             None => records::create_workload(&mut self.store, &self.key, saved).map(drop),
-            Some(stored) if stored.state.has_newer_format() => Ok(()),
+            Some(StoredWorkload::Newer { .. }) => Ok(()),
             // The stored workload was removed, and its name was used again.
-            Some(stored) if stored.id != saved.id && stored.created_ms < saved.created_ms => {
+            Some(StoredWorkload::Known(stored)) if stored.id != saved.id && stored.created_ms < saved.created_ms => {
                 let entry = self.records.workloads[name].0.clone();
                 self.replace_record(&entry, saved)
             }
-            Some(stored) if is_outdated(stored) => {
-                let (entry, stored) = self.records.workloads[name].clone();
+            Some(StoredWorkload::Known(stored)) if is_outdated(stored) => {
+                let entry = self.records.workloads[name].0.clone();
                 let mut repaired = WorkloadRecord { state: stored.state.clone(), ..saved.clone() };
                 repaired.state.restore_requests(&saved.state);
                 self.replace_record(&entry, &repaired)

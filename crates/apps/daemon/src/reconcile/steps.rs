@@ -24,7 +24,8 @@ fn to_api_error(error: io::Error) -> Error {
 
 impl<S: Store> Daemon<S> {
     pub(crate) fn execute(&mut self, name: &WorkloadName, step: Step) -> Result<(), Error> {
-        let Some((entry, record)) = self.records.workloads.get(name).cloned() else { return Ok(()) };
+        let Some((entry, stored)) = self.records.workloads.get(name).cloned() else { return Ok(()) };
+        let Some(record) = stored.known().cloned() else { return Ok(()) };
         let state = &record.state;
         let process = self.dir.replica(name);
         match step {

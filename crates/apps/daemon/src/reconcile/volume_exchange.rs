@@ -42,7 +42,7 @@ fn disk_error(error: io::Error) -> Error {
 impl<S: Store> VolumeExchange<S> {
     pub(super) fn run(mut self) -> Result<(), Error> {
         let record = self.record.clone();
-        if !self.is_current(&records::get(&mut self.store.clone(), &self.key, &record.spec.name)?) {
+        if !self.is_current(&records::get_known(&mut self.store.clone(), &self.key, &record.spec.name)?) {
             return Ok(());
         }
         let directory = self.dir.replica(&record.state.name).directory().to_owned();

@@ -136,7 +136,7 @@ impl<S: Store> VolumeUpkeep<S> {
                 tracing::warn!(volume = name, "{}", error.message);
             }
         };
-        for (_, workload) in records.workloads.values().filter(|(_, workload)| !workload.attached.is_empty()) {
+        for workload in records.known_workloads().filter(|workload| !workload.attached.is_empty()) {
             if *view.disk_host(&workload.state) == self.local_host && !workload.used_volumes().is_empty() {
                 warn(&workload.spec.name, self.update_attached(snapshot, workload));
             }

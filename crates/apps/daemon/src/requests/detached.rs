@@ -28,7 +28,7 @@ impl<S: Store> Handler<S> {
         let snapshot = self.shared.wait_fresh()?;
         let volume = volumes::require(&mut self.store, &self.key, name)?;
         if let Some(user) = snapshot.records.volume_users().get(name) {
-            return Err(volumes::in_use(name, &user.state.name));
+            return Err(volumes::in_use(name, user.name()));
         }
         if volume.serial == 0 || request == DetachedRequest::Replace || self.dir.volume_image(&volume).is_some() {
             return self.serve_detached(name, &request, client);

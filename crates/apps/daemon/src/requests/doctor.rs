@@ -83,10 +83,10 @@ impl<S: Store> Handler<S> {
             });
         let mut checks: Vec<_> = network_checks.chain(self.check_store()).collect();
         let Ok((view, snapshot)) = self.current_view() else { return checks };
-        checks.push(check_cgroup(snapshot.records.workloads.values().any(|(_, record)| record.spec.has_cpu_quota())));
+        checks.push(check_cgroup(snapshot.records.known_workloads().any(|record| record.spec.has_cpu_quota())));
         checks.extend(self.check_hosts(&view));
         let uses_host_cpu = |record: &records::WorkloadRecord| matches!(&record.spec.machine, Machine::Native(native) if native.cpu == CpuModel::Host);
-        checks.push(check_cpus(&view, snapshot.records.workloads.values().any(|(_, record)| uses_host_cpu(record))));
+        checks.push(check_cpus(&view, snapshot.records.known_workloads().any(uses_host_cpu)));
         if view.workloads.values().any(|workload| workload.requirements.needs_kvm) {
             checks.extend(view.reports.iter().filter(|(_, report)| !report.has_kvm).map(|(host, _)| {
                 let hint = "give its daemon access to /dev/kvm, and restart the daemon";

@@ -156,7 +156,7 @@ impl<S: Store> Handler<S> {
         }
         let snapshot = self.shared.wait_fresh_or_stale();
         let record = find_record_of_any_version(&snapshot, name);
-        let state = &record.map_err(|error| snapshot.error.clone().unwrap_or(error))?.state;
+        let state = &*record.map_err(|error| snapshot.error.clone().unwrap_or(error))?.view_state();
         let view = &snapshot.view;
         let primary = snapshot.view.primary_host(&workload);
         if is_logs && primary.is_none() && !state.runs.is_empty() {

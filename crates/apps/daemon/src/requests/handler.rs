@@ -11,7 +11,7 @@ use crate::requests::upload::{Upload, missing_file_error};
 use crate::state::{ClusterSnapshot, SharedState};
 use crate::store::events;
 use crate::store::record_key::RecordKey;
-use crate::store::records::{self, Store, WorkloadRecord};
+use crate::store::records::{self, Store, StoredWorkload, WorkloadRecord};
 use crate::store::replica_id::ReplicaId;
 use crate::store::sizes;
 use crate::store::volume_record::VolumeRecord;
@@ -61,19 +61,14 @@ pub(crate) fn wrong_state(message: String) -> Error {
 
 /// Returns a workload's record. Fails with `Unsupported` if a newer version has written it.
 pub(crate) fn find_record<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Result<&'a WorkloadRecord, Error> {
-    let record = find_record_of_any_version(snapshot, name)?;
-    if record.state.has_newer_format() {
-        return Err(records::newer_record(&format!("use {name}"), name));
-    }
-    Ok(record)
+    find_record_of_any_version(snapshot, name)?.require_known("use")
 }
 
-/// Like [`find_record`]. Of a newer version's record, only the name and the format are valid.
 pub(crate) fn find_record_of_any_version<'a>(
     snapshot: &'a ClusterSnapshot,
     name: &str,
-) -> Result<&'a WorkloadRecord, Error> {
-    snapshot.records.workload(&records::name(name)?).map(|record| &**record).ok_or_else(|| records::not_found(name))
+) -> Result<&'a StoredWorkload, Error> {
+    snapshot.records.workload(&records::name(name)?).ok_or_else(|| records::not_found(name))
 }
 
 pub(crate) fn require_known_host(view: &ClusterView, host: &HostName) -> Result<(), Error> {
@@ -307,7 +302,7 @@ impl<S: Store> Handler<S> {
             }
         }
         let name = records::name(&spec.name)?;
-        let old = snapshot.records.workload(&name).filter(|old| old.state.desired != DesiredState::Deleted);
+        let old = snapshot.records.known_workload(&name).filter(|old| old.state.desired != DesiredState::Deleted);
         sizes::check_record(spec)?;
         if old.is_none() {
             sizes::check_report(&snapshot.view, &self.config.name, spec)?;
@@ -321,10 +316,12 @@ impl<S: Store> Handler<S> {
         let snapshot = self.shared.wait_fresh()?;
         let name = records::name(&upload.spec.name)?;
         let create_error = |code, cause: &str| Error::new(code, format!("cannot create {name}: {cause}"));
-        let removed = snapshot.records.workloads.get(&name);
-        if let Some((_, old)) = removed
-            && !self.is_gone(&snapshot.view, &old.state)?
-        {
+        let is_free = match snapshot.records.workload(&name) {
+            Some(StoredWorkload::Known(old)) => self.is_gone(&snapshot.view, &old.state)?,
+            Some(StoredWorkload::Newer { .. }) => false,
+            None => true,
+        };
+        if !is_free {
             let error = create_error(ErrorCode::AlreadyExists, "a workload has this name");
             return Err(error.hint("choose another --name, or change the workload with `pollux apply`"));
         }
@@ -339,7 +336,7 @@ impl<S: Store> Handler<S> {
         let volumes = self.plan_volumes(&snapshot, None, &mut spec, Some(&upload))?;
         upload.spec = spec;
         self.dir.budget().map_err(|error| Error::from_chain(&error))?.require(volumes.gained_bytes, &name.0)?;
-        let removed = removed.map(|(_, old)| &**old);
+        let removed = snapshot.records.known_workload(&name).map(Arc::as_ref);
         self.with_new_volumes(&volumes, |handler| handler.import_workload(upload, removed))?;
         let text = format!("{name} was created on {}", self.config.name);
         events::log(&mut self.store, &name.0, &Event::new(EventKind::Created, text))
@@ -377,7 +374,8 @@ impl<S: Store> Handler<S> {
         static CREATING: Mutex<()> = Mutex::new(());
         let _creating = CREATING.lock().unwrap_or_else(PoisonError::into_inner);
         let is_free = match records::get(&mut self.store, &self.key, name) {
-            Ok(stored) => removed.is_some_and(|removed| removed.id == stored.id),
+            Ok(StoredWorkload::Known(stored)) => removed.is_some_and(|removed| removed.id == stored.id),
+            Ok(StoredWorkload::Newer { .. }) => false,
             Err(error) => error.code == ErrorCode::NotFound,
         };
         if is_free {

@@ -1,10 +1,21 @@
 //! Converts the cluster's records into the status types of the API.
 
-use crate::store::records::WorkloadRecord;
+use crate::store::records::{StoredWorkload, WorkloadRecord};
 use pollux_api::{HostInfo, HostLoss, HostState, WorkloadInfo};
 use pollux_arbiter::kv::StoreHealth;
 use pollux_cluster::{ClusterView, Host, HostName, StoreMember, StoreStatus};
 use std::net::{SocketAddr, ToSocketAddrs};
+
+/// Like [`workload_info`]. The API requires a specification, so a newer record is shown with the default one.
+pub(crate) fn stored_workload_info(view: &ClusterView, stored: &StoredWorkload) -> WorkloadInfo {
+    match stored {
+        StoredWorkload::Known(record) => workload_info(view, record),
+        StoredWorkload::Newer { .. } => {
+            let state = stored.view_state().into_owned();
+            workload_info(view, &WorkloadRecord { state, ..WorkloadRecord::default() })
+        }
+    }
+}
 
 pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> WorkloadInfo {
     let state = &record.state;

@@ -152,8 +152,12 @@ impl Tracker {
         let elapsed = std::mem::replace(&mut self.checked_at, Instant::now()).elapsed();
         if let Goal::Drained(moved) = &mut self.goal {
             let host = HostName(self.job.subject.clone());
-            let all: Vec<_> =
-                snapshot.records.workloads.values().map(|(_, record)| info::workload_info(view, record)).collect();
+            let all: Vec<_> = snapshot
+                .records
+                .workloads
+                .values()
+                .map(|(_, stored)| info::stored_workload_info(view, stored))
+                .collect();
             moved.extend(all.iter().filter(|info| info.uses_host(&host)).map(|info| info.name.clone()));
             let is_converging =
                 |info: &WorkloadInfo| info.desired == DesiredState::Running && !info.has_requested_backups();

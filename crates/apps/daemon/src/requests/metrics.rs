@@ -255,7 +255,7 @@ impl<S: Store> Handler<S> {
             scrape.hosts = view.hosts.values().map(|host| (host.name.0.clone(), info::host(&view, host))).collect();
             for (name, (_, record)) in &snapshot.records.workloads {
                 let gaps = gaps.get(name).copied().unwrap_or_default();
-                scrape.workloads.push((name.0.clone(), (info::workload_info(&view, record), gaps)));
+                scrape.workloads.push((name.0.clone(), (info::stored_workload_info(&view, record), gaps)));
             }
         }
         let processes = self.dir.list_workloads().unwrap_or_default().into_iter().map(|name| self.dir.replica(&name));

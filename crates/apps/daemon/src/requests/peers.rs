@@ -101,7 +101,7 @@ fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>)
             members::membership_for(config, dir, store, stream.peer()).map_err(to_api_error)?,
         ))),
         Request::File { name, file } => {
-            let record = records::get(store, key, name)?;
+            let record = records::get_known(store, key, name)?;
             // Disks change, so this request does not serve them.
             let replica = dir.replica(&record.state.name);
             if record.shared_files().iter().all(|(shared, _)| shared.as_os_str() != &**file)

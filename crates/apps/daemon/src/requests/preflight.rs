@@ -139,7 +139,7 @@ impl<S: Store> Handler<S> {
     /// Promises the space for a new capacity in bytes, which becomes the size of a volume that has one.
     pub(crate) fn prepare_resize(&mut self, name: &str, slot: u8, capacity: u64) -> Result<(), Error> {
         self.promise_volume(name, slot, volume_image_bytes(capacity))?;
-        let workload = records::get(&mut self.store, &self.key, name)?;
+        let workload = records::get_known(&mut self.store, &self.key, name)?;
         let Some(attached) = workload.attached.get(usize::from(slot)) else { return Ok(()) };
         volumes::modify(&mut self.store, &self.key, &attached.volume.name, |_, record| {
             if let Some(size) = record.as_mut().and_then(|volume| volume.size.as_mut()) {

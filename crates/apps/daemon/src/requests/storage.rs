@@ -96,7 +96,7 @@ impl<S: Store> Handler<S> {
     /// Returns the host whose disks the next start would use.
     fn locate_volumes(&mut self, name: &str, is_write: bool) -> Result<(HostName, WorkloadRecord), Error> {
         let snapshot = self.wait_for_volumes(name)?;
-        let record = records::get(&mut self.store, &self.key, name)?;
+        let record = records::get_known(&mut self.store, &self.key, name)?;
         let claim = self.current_claim(&record.state)?;
         let refusal = |cause: &str| wrong_state(format!("cannot use a volume of {name}: {cause}"));
         if is_write && record.state.desired != DesiredState::Stopped {

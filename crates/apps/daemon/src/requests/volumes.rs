@@ -5,7 +5,7 @@ use crate::requests::forward::Destination;
 use crate::requests::handler::{Handler, wrong_state};
 use crate::requests::upload::Upload;
 use crate::state::ClusterSnapshot;
-use crate::store::records::{self, Store, WorkloadRecord};
+use crate::store::records::{self, Store, StoredWorkload, WorkloadRecord};
 use crate::store::volume_record::VolumeRecord;
 use crate::store::volumes;
 use pollux_api::spec::{Machine, Volume};
@@ -61,7 +61,8 @@ fn check_existing(volume: &Volume, stored: &VolumeRecord, old: Option<&WorkloadR
     Ok(())
 }
 
-fn volume_info(view: &ClusterView, volume: &VolumeRecord, user: Option<&WorkloadRecord>) -> VolumeInfo {
+fn volume_info(view: &ClusterView, volume: &VolumeRecord, stored: Option<&StoredWorkload>) -> VolumeInfo {
+    let user = stored.and_then(StoredWorkload::known);
     let specified =
         user.and_then(|user| user.spec.machine.volumes().iter().find(|own| own.name.as_ref() == Some(&volume.name)));
     let mut hosts = volume.hosts.clone();
@@ -75,7 +76,7 @@ fn volume_info(view: &ClusterView, volume: &VolumeRecord, user: Option<&Workload
     }
     VolumeInfo {
         name: volume.name.clone(),
-        workload: user.map(|user| user.state.name.0.clone()),
+        workload: stored.map(|stored| stored.name().0.clone()),
         targets: specified.iter().flat_map(|own| own.all_mounts()).map(|mount| mount.target).collect(),
         hosts,
         labels: volume.labels.clone(),
@@ -108,9 +109,9 @@ impl<S: Store> Handler<S> {
         for volume in &mut native.volumes {
             let stored = volume.name.as_ref().and_then(|name| snapshot.records.volume(name));
             if let Some((name, user)) = volume.name.as_deref().and_then(|name| users.get_key_value(name))
-                && user.spec.name != spec.name
+                && user.name().0 != spec.name
             {
-                return Err(volumes::in_use(name, &user.state.name));
+                return Err(volumes::in_use(name, user.name()));
             }
             let attached = old.into_iter().flat_map(|old| &old.attached).map(|attached| &attached.volume);
             let attached = attached.into_iter().find(|own| volume.name.as_ref() == Some(&own.name));
@@ -219,7 +220,7 @@ impl<S: Store> Handler<S> {
         for batch in unknown.chunks_mut(MAX_PARALLEL_REQUESTS) {
             std::thread::scope(|scope| {
                 for info in batch {
-                    let Some(user) = users.get(&*info.name) else { continue };
+                    let Some(StoredWorkload::Known(user)) = users.get(&*info.name) else { continue };
                     let handler = self.clone();
                     let is_running = view.primary_host(&user.state.name).is_some();
                     let request = move || info.usage = handler.attached_usage(user, &info.name, is_running);
@@ -247,7 +248,7 @@ impl<S: Store> Handler<S> {
     /// Deletes a volume. With `abandon`, a stopped workload may have it, and gets an empty one.
     pub(crate) fn remove_volume(&mut self, name: &str, abandon: bool) -> Result<(), Error> {
         let snapshot = self.shared.wait_fresh()?;
-        let Some(user) = snapshot.records.volume_users().get(name).map(|user| user.state.name.clone()) else {
+        let Some(user) = snapshot.records.volume_users().get(name).map(|user| user.name().clone()) else {
             return volumes::delete(&mut self.store, &self.key, name, None);
         };
         if !abandon {
@@ -260,7 +261,7 @@ impl<S: Store> Handler<S> {
             }
             Ok(())
         };
-        require_stopped(&records::get(&mut self.store, &self.key, &user.0)?)?;
+        require_stopped(&records::get_known(&mut self.store, &self.key, &user.0)?)?;
         volumes::delete(&mut self.store, &self.key, name, Some(&user))?;
         records::modify_workload(&mut self.store, &self.key, &user.0, |record| {
             require_stopped(record)?;

@@ -18,6 +18,7 @@ use pollux_cluster::{
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
@@ -256,49 +257,6 @@ impl WorkloadRecord {
         Ok(value)
     }
 
-    /// Parses an entry. A record that a newer version has written keeps only its format and name. It has a higher format,
-    /// or it is authentic and has a key or a variant that this version does not know.
-    fn decode(entry: &Entry, key: &RecordKey) -> Result<Self, String> {
-        #[derive(Deserialize)]
-        struct Header {
-            format: u32,
-            name: WorkloadName,
-        }
-        let Header { format, name } = decode::<StoredRecord<Header>>(entry)?.state;
-        check_key(entry, &name.0)?;
-        if format > RECORD_FORMAT {
-            return Ok(Self::of_newer_version(name, format));
-        }
-        let Ok(StoredRecord { state, encrypted }) = decode(entry) else {
-            return Ok(Self::of_newer_version(name, EXTENDED_FORMAT));
-        };
-        let fields = key.decrypt(&name.0, &encrypted).ok_or(UNDECRYPTABLE)?;
-        let Ok(fields) = serde_json::from_slice(&fields) else {
-            return Ok(Self::of_newer_version(name, EXTENDED_FORMAT));
-        };
-        let mut record = Self { state, ..fields };
-        let Self { spec, previous, attached, .. } = &record;
-        // These files are written and removed on every host, so none may lie outside the workload's directory.
-        let is_simple_file_name =
-            |file: &PathBuf| file.to_str().is_some_and(|file| pollux_arbiter::validate_name(file).is_ok());
-        let is_valid = |spec: &Spec| spec.name == name.0 && own_files(spec).iter().all(is_simple_file_name);
-        if !is_valid(spec) || previous.as_ref().is_some_and(|previous| !is_valid(&previous.spec)) {
-            return Err("its specification names another workload, or a file outside its directory".into());
-        }
-        let is_valid = |own: &AttachedVolume| {
-            is_simple_file_name(&own.file) && pollux_arbiter::validate_name(&own.volume.name).is_ok()
-        };
-        if !attached.iter().all(is_valid) || spec.machine.volumes().iter().any(|volume| volume.name.is_none()) {
-            return Err("it has a volume without a valid name".into());
-        }
-        record.state.requirements = record.requirements();
-        Ok(record)
-    }
-
-    fn of_newer_version(name: WorkloadName, format: u32) -> Self {
-        Self { state: WorkloadState { format, name, ..WorkloadState::default() }, ..Self::default() }
-    }
-
     fn requirements(&self) -> Requirements {
         let spec = &self.spec;
         Requirements {
@@ -318,6 +276,90 @@ impl WorkloadRecord {
             min_healthy_time: spec.update.unwrap_or_default().min_healthy_time.0,
             healthy_deadline: spec.update.unwrap_or_default().healthy_deadline.0,
             preferred_hosts: spec.protection.prefer.iter().cloned().map(HostName).collect(),
+        }
+    }
+}
+
+/// What this version of Pollux can read of a workload's record.
+#[derive(Clone, Debug)]
+pub(crate) enum StoredWorkload {
+    Known(Arc<WorkloadRecord>),
+    /// A newer version has written the record. It has a higher format, or it is authentic and has a key or a variant that
+    /// this version does not know.
+    Newer {
+        name: WorkloadName,
+        format: u32,
+    },
+}
+
+impl StoredWorkload {
+    /// Parses an entry.
+    fn decode(entry: &Entry, key: &RecordKey) -> Result<Self, String> {
+        #[derive(Deserialize)]
+        struct Header {
+            format: u32,
+            name: WorkloadName,
+        }
+        let Header { format, name } = decode::<StoredRecord<Header>>(entry)?.state;
+        check_key(entry, &name.0)?;
+        if format > RECORD_FORMAT {
+            return Ok(Self::Newer { name, format });
+        }
+        let Ok(StoredRecord { state, encrypted }) = decode(entry) else {
+            return Ok(Self::Newer { name, format: EXTENDED_FORMAT });
+        };
+        let fields = key.decrypt(&name.0, &encrypted).ok_or(UNDECRYPTABLE)?;
+        let Ok(fields) = serde_json::from_slice(&fields) else {
+            return Ok(Self::Newer { name, format: EXTENDED_FORMAT });
+        };
+        let mut record = WorkloadRecord { state, ..fields };
+        let WorkloadRecord { spec, previous, attached, .. } = &record;
+        // These files are written and removed on every host, so none may lie outside the workload's directory.
+        let is_simple_file_name =
+            |file: &PathBuf| file.to_str().is_some_and(|file| pollux_arbiter::validate_name(file).is_ok());
+        let is_valid = |spec: &Spec| spec.name == name.0 && own_files(spec).iter().all(is_simple_file_name);
+        if !is_valid(spec) || previous.as_ref().is_some_and(|previous| !is_valid(&previous.spec)) {
+            return Err("its specification names another workload, or a file outside its directory".into());
+        }
+        let is_valid = |own: &AttachedVolume| {
+            is_simple_file_name(&own.file) && pollux_arbiter::validate_name(&own.volume.name).is_ok()
+        };
+        if !attached.iter().all(is_valid) || spec.machine.volumes().iter().any(|volume| volume.name.is_none()) {
+            return Err("it has a volume without a valid name".into());
+        }
+        record.state.requirements = record.requirements();
+        Ok(Self::Known(Arc::new(record)))
+    }
+
+    pub(crate) fn name(&self) -> &WorkloadName {
+        match self {
+            Self::Known(record) => &record.state.name,
+            Self::Newer { name, .. } => name,
+        }
+    }
+
+    pub(crate) fn known(&self) -> Option<&Arc<WorkloadRecord>> {
+        match self {
+            Self::Known(record) => Some(record),
+            Self::Newer { .. } => None,
+        }
+    }
+
+    /// Returns the record. Fails with `Unsupported`, as "cannot `verb` NAME", if it is newer.
+    pub(crate) fn require_known(&self, verb: &str) -> Result<&WorkloadRecord, Error> {
+        match self {
+            Self::Known(record) => Ok(record),
+            Self::Newer { name, .. } => Err(newer_record(&format!("{verb} {name}"), &name.0)),
+        }
+    }
+
+    /// Returns the state for `pollux-cluster`, which diagnoses a newer format, and takes no step for it.
+    pub(crate) fn view_state(&self) -> Cow<'_, WorkloadState> {
+        match self {
+            Self::Known(record) => Cow::Borrowed(&record.state),
+            Self::Newer { name, format } => {
+                Cow::Owned(WorkloadState { format: *format, name: name.clone(), ..WorkloadState::default() })
+            }
         }
     }
 }
@@ -377,7 +419,7 @@ pub(crate) type Decoded<K, T> = BTreeMap<K, (Entry, Arc<T>)>;
 pub(crate) struct ClusterRecords {
     /// Includes removed hosts.
     pub(crate) hosts: Vec<Host>,
-    pub(crate) workloads: Decoded<WorkloadName, WorkloadRecord>,
+    pub(crate) workloads: Decoded<WorkloadName, StoredWorkload>,
     /// Includes deleted volumes.
     pub(crate) volumes: Decoded<String, VolumeRecord>,
     pub(crate) reports: Decoded<HostName, HostReport>,
@@ -388,7 +430,7 @@ impl ClusterRecords {
     /// Reads the store, and decodes the entries that have changed.
     pub(crate) fn refresh(&mut self, store: &mut impl Store, key: &RecordKey) -> Result<(), Error> {
         // A report must not be older than the record that was derived from it.
-        refresh(store, "vms/", &mut self.workloads, WorkloadName, |entry| WorkloadRecord::decode(entry, key))?;
+        refresh(store, "vms/", &mut self.workloads, WorkloadName, |entry| StoredWorkload::decode(entry, key))?;
         // A volume's record changes before that of the workload which loses it.
         refresh(store, VOLUME_PREFIX, &mut self.volumes, |name| name, |entry| decode_volume(entry, key))?;
         refresh(store, "reports/", &mut self.reports, HostName, decode)?;
@@ -397,18 +439,18 @@ impl ClusterRecords {
         Ok(())
     }
 
-    pub(crate) fn workload(&self, name: &WorkloadName) -> Option<&Arc<WorkloadRecord>> {
-        self.workloads.get(name).map(|(_, record)| record)
+    pub(crate) fn workload(&self, name: &WorkloadName) -> Option<&StoredWorkload> {
+        self.workloads.get(name).map(|(_, stored)| &**stored)
     }
 
     /// Like [`Self::workload`], but `None` for a record that a newer version has written.
-    pub(crate) fn readable_workload(&self, name: &WorkloadName) -> Option<&Arc<WorkloadRecord>> {
-        self.workload(name).filter(|record| !record.state.has_newer_format())
+    pub(crate) fn known_workload(&self, name: &WorkloadName) -> Option<&Arc<WorkloadRecord>> {
+        self.workload(name)?.known()
     }
 
-    /// Returns the record of a workload if a newer version has written it.
-    pub(crate) fn newer_workload(&self, name: &WorkloadName) -> Option<&Arc<WorkloadRecord>> {
-        self.workload(name).filter(|record| record.state.has_newer_format())
+    /// Returns the records of all workloads, except those that a newer version has written.
+    pub(crate) fn known_workloads(&self) -> impl Iterator<Item = &WorkloadRecord> + Clone {
+        self.workloads.values().filter_map(|(_, stored)| stored.known().map(Arc::as_ref))
     }
 
     /// Returns the record of a volume, even of a deleted one.
@@ -418,15 +460,19 @@ impl ClusterRecords {
 
     /// Returns the workload that uses each volume, by the volume's name. A workload with a newer record counts as the user
     /// of every volume that it has taken last.
-    pub(crate) fn volume_users(&self) -> BTreeMap<&str, &WorkloadRecord> {
+    pub(crate) fn volume_users(&self) -> BTreeMap<&str, &StoredWorkload> {
         let mut users = BTreeMap::new();
         for (name, (_, volume)) in self.volumes.iter().filter(|(_, (_, volume))| !volume.is_deleted) {
-            if let Some(record) = volume.taken_by.as_ref().and_then(|user| self.newer_workload(user)) {
-                users.insert(&**name, &**record);
+            if let Some(user) = &volume.taken_by
+                && let Some(stored @ StoredWorkload::Newer { .. }) = self.workload(user)
+            {
+                users.insert(&**name, stored);
             }
         }
-        for (_, record) in self.workloads.values() {
-            users.extend(record.used_volumes().into_iter().map(|name| (name, &**record)));
+        for (_, stored) in self.workloads.values() {
+            if let Some(record) = stored.known() {
+                users.extend(record.used_volumes().into_iter().map(|name| (name, &**stored)));
+            }
         }
         users
     }
@@ -440,11 +486,11 @@ impl ClusterRecords {
         view.reports = reports.map(|(host, (_, report))| (host.clone(), HostReport::clone(report))).collect();
         for report in view.reports.values_mut() {
             report.replicas.retain(|name, replica| {
-                self.readable_workload(name).zip(replica.record_id).is_none_or(|(record, id)| record.id == id)
+                self.known_workload(name).zip(replica.record_id).is_none_or(|(record, id)| record.id == id)
             });
         }
         view.workloads =
-            self.workloads.iter().map(|(name, (_, record))| (name.clone(), record.state.clone())).collect();
+            self.workloads.iter().map(|(name, (_, stored))| (name.clone(), stored.view_state().into_owned())).collect();
         view
     }
 }
@@ -491,10 +537,15 @@ pub(crate) fn remove_if_forged(store: &mut impl Store, key: &str) -> Result<bool
     Ok(true)
 }
 
-/// The record of one workload.
-pub(crate) fn get(store: &mut impl Store, key: &RecordKey, workload: &str) -> Result<WorkloadRecord, Error> {
+/// Like [`get`]. Fails with `Unsupported` if a newer version has written the record.
+pub(crate) fn get_known(store: &mut impl Store, key: &RecordKey, workload: &str) -> Result<WorkloadRecord, Error> {
+    get(store, key, workload)?.require_known("use").cloned()
+}
+
+/// Reads the record of one workload. Fails with `NotFound` if there is no valid one.
+pub(crate) fn get(store: &mut impl Store, key: &RecordKey, workload: &str) -> Result<StoredWorkload, Error> {
     let entry = store.get(&format!("vms/{}", name(workload)?)).map_err(store_unavailable)?;
-    entry.and_then(|entry| ok_or_warn(&entry, WorkloadRecord::decode(&entry, key))).ok_or_else(|| not_found(workload))
+    entry.and_then(|entry| ok_or_warn(&entry, StoredWorkload::decode(&entry, key))).ok_or_else(|| not_found(workload))
 }
 
 /// Adds `host`, or updates its record.
@@ -505,7 +556,7 @@ pub(crate) fn register_host(store: &mut impl Store, host: &Host) -> Result<(), E
     if create(store, &key, &Host { key_since_ms: Some(now_ms()), ..host.clone() })? {
         return Ok(());
     }
-    modify_record(store, &key, (decode_host, encode), |old| {
+    modify_record(store, &key, decode_host, |mut old| {
         if !old.is_removed && old.key != host.key {
             return Err(Error::new(
                 ErrorCode::AlreadyExists,
@@ -514,7 +565,7 @@ pub(crate) fn register_host(store: &mut impl Store, host: &Host) -> Result<(), E
             .hint(format!("choose another name, or run `pollux cluster remove {name}`")));
         }
         old.replace(host.clone(), now_ms());
-        Ok(())
+        Ok((encode(&old)?, ()))
     })
 }
 
@@ -562,9 +613,9 @@ pub(crate) fn create_or_replace_removed(
     record: &WorkloadRecord,
 ) -> Result<bool, Error> {
     let entry = store.get(&format!("vms/{}", record.state.name)).map_err(store_unavailable)?;
-    let is_removed =
-        |entry: &Entry| WorkloadRecord::decode(entry, key).is_ok_and(|old| old.state.desired == DesiredState::Deleted);
-    if let Some(entry) = entry.filter(is_removed)
+    if let Some(entry) = entry
+        && let Ok(StoredWorkload::Known(old)) = StoredWorkload::decode(&entry, key)
+        && old.state.desired == DesiredState::Deleted
         && replace(store, &entry, &record.encode(key)?)?
     {
         return Ok(true);
@@ -579,30 +630,30 @@ pub(crate) fn modify_workload<O>(
     workload: &str,
     mut modify: impl FnMut(&mut WorkloadRecord) -> Result<O, Error>,
 ) -> Result<O, Error> {
-    let codec = (|entry: &Entry| WorkloadRecord::decode(entry, key), |record: &WorkloadRecord| record.encode(key));
-    let changed = modify_record(store, &format!("vms/{}", name(workload)?), codec, |record| {
-        if record.state.has_newer_format() {
-            return Err(newer_record(&format!("change {workload}"), workload));
-        }
+    let decode = |entry: &Entry| StoredWorkload::decode(entry, key);
+    let changed = modify_record(store, &format!("vms/{}", name(workload)?), decode, |stored| {
+        let mut record = stored.require_known("change")?.clone();
         record.state.changed_ms = now_ms().max(record.state.changed_ms.saturating_add(1));
-        modify(record)
+        let outcome = modify(&mut record)?;
+        Ok((record.encode(key)?, outcome))
     });
     changed.map_err(|error| if error.code == ErrorCode::NotFound { not_found(workload) } else { error })
 }
 
 /// Like [`modify_workload`], for a host.
 pub(crate) fn modify_host(store: &mut impl Store, host: &HostName, modify: impl Fn(&mut Host)) -> Result<(), Error> {
-    modify_record(store, &format!("hosts/{host}"), (decode_host, encode), |host| {
-        modify(host);
-        Ok(())
+    modify_record(store, &format!("hosts/{host}"), decode_host, |mut host| {
+        modify(&mut host);
+        Ok((encode(&host)?, ()))
     })
 }
 
+/// `modify` returns the entry's new value, and the result for the caller.
 fn modify_record<T, O>(
     store: &mut impl Store,
     key: &str,
-    (decode, encode): (impl Fn(&Entry) -> Result<T, String>, impl Fn(&T) -> Result<Vec<u8>, Error>),
-    mut modify: impl FnMut(&mut T) -> Result<O, Error>,
+    decode: impl Fn(&Entry) -> Result<T, String>,
+    mut modify: impl FnMut(T) -> Result<(Vec<u8>, O), Error>,
 ) -> Result<O, Error> {
     let change_error = |code, cause: &str| Error::new(code, format!("cannot change the record {key}: {cause}"));
     for _ in 0..MAX_ATTEMPTS {
@@ -610,9 +661,9 @@ fn modify_record<T, O>(
             .get(key)
             .map_err(store_unavailable)?
             .ok_or_else(|| change_error(ErrorCode::NotFound, "it does not exist"))?;
-        let mut record = decode(&entry).map_err(|cause| change_error(ErrorCode::Failed, &cause))?;
-        let outcome = modify(&mut record)?;
-        if replace(store, &entry, &encode(&record)?)? {
+        let record = decode(&entry).map_err(|cause| change_error(ErrorCode::Failed, &cause))?;
+        let (value, outcome) = modify(record)?;
+        if replace(store, &entry, &value)? {
             return Ok(outcome);
         }
     }
@@ -636,7 +687,8 @@ mod tests {
         fields["spec"]["new-key"] = true.into();
         let encrypted = key.encrypt("a", encode(&fields).unwrap()).unwrap();
         assert!(create(&mut store, "vms/a", &StoredRecord { state, encrypted }).unwrap());
-        assert_eq!(get(&mut store, &key, "a").unwrap().state.format, EXTENDED_FORMAT);
+        assert!(matches!(get(&mut store, &key, "a"), Ok(StoredWorkload::Newer { format: EXTENDED_FORMAT, .. })));
+        assert_eq!(get_known(&mut store, &key, "a").unwrap_err().code, ErrorCode::Unsupported);
         let error = modify_workload(&mut store, &key, "a", |_| Ok(())).unwrap_err();
         assert_eq!(error.code, ErrorCode::Unsupported);
     }

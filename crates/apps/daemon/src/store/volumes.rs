@@ -2,7 +2,7 @@
 
 use crate::store::authenticated::is_forged;
 use crate::store::record_key::RecordKey;
-use crate::store::records::{self, MAX_ATTEMPTS, Store, WorkloadRecord, store_unavailable};
+use crate::store::records::{self, MAX_ATTEMPTS, Store, StoredWorkload, WorkloadRecord, store_unavailable};
 use crate::store::volume_record::{VOLUME_PREFIX, VolumeRecord};
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::{Entry, WriteOutcome};
@@ -95,10 +95,12 @@ pub(crate) fn current_user(
 ) -> Result<Option<WorkloadName>, Error> {
     let Some(user) = &volume.taken_by else { return Ok(None) };
     match records::get(store, key, &user.0) {
-        Ok(workload) if workload.state.has_newer_format() => {
+        Ok(StoredWorkload::Newer { .. }) => {
             Err(records::newer_record(&format!("use the volume {}", volume.name), &user.0))
         }
-        Ok(workload) => Ok(workload.used_volumes().contains(&&*volume.name).then(|| user.clone())),
+        Ok(StoredWorkload::Known(workload)) => {
+            Ok(workload.used_volumes().contains(&&*volume.name).then(|| user.clone()))
+        }
         Err(error) if error.code == ErrorCode::NotFound => Ok(None),
         Err(error) => Err(error),
     }
