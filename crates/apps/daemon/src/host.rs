@@ -7,6 +7,7 @@ pub(crate) mod facts;
 pub(crate) mod files;
 pub(crate) mod images;
 pub(crate) mod liveness;
+pub(crate) mod locks;
 pub(crate) mod members;
 pub(crate) mod process;
 pub(crate) mod remote;

@@ -1,7 +1,11 @@
 //! What the daemon's threads share: the latest cluster state that the reconcile loop has read, and the reasons to wake
 //! that loop.
+//!
+//! Lock order: the mutexes of [`HostLocks`], and then that of [`Inner`].
 
+use crate::host::config::HostDir;
 use crate::host::liveness::Liveness;
+use crate::host::locks::HostLocks;
 use crate::store::records::{ClusterRecords, TokenRecord, store_unavailable};
 use pollux_api::{Error, Heartbeat, Histogram};
 use pollux_cluster::{ClusterView, HostName, WorkloadName};
@@ -52,17 +56,25 @@ pub(crate) struct Inner {
 }
 
 /// A handle to the shared state. All clones refer to the same state.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct SharedState(Arc<(Mutex<Inner>, Condvar)>);
+#[derive(Clone, Debug)]
+pub(crate) struct SharedState {
+    inner: Arc<Mutex<Inner>>,
+    changed: Arc<Condvar>,
+    pub(crate) locks: Arc<HostLocks>,
+}
 
 impl SharedState {
+    pub(crate) fn new(dir: &HostDir) -> Self {
+        Self { inner: Arc::default(), changed: Arc::default(), locks: Arc::new(HostLocks::new(dir)) }
+    }
+
     pub(crate) fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn update(&self, change: impl FnOnce(&mut Inner)) {
         change(&mut self.lock());
-        self.0.1.notify_all();
+        self.changed.notify_all();
     }
 
     pub(crate) fn notify_store_changed(&self) {
@@ -78,7 +90,7 @@ impl SharedState {
         let mut state = self.lock();
         if let Some(alive) = state.liveness.poll_change(Instant::now()) {
             state.wakeup.alive = Some(alive);
-            self.0.1.notify_all();
+            self.changed.notify_all();
         }
     }
 
@@ -95,7 +107,7 @@ impl SharedState {
             !wakeup.must_read_store && wakeup.replicas.is_empty() && wakeup.alive.is_none()
         };
         let (mut state, _) =
-            self.0.1.wait_timeout_while(self.lock(), timeout, is_idle).unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait_timeout_while(self.lock(), timeout, is_idle).unwrap_or_else(PoisonError::into_inner);
         std::mem::take(&mut state.wakeup)
     }
 
@@ -105,7 +117,7 @@ impl SharedState {
         let called_at = Instant::now();
         self.notify_store_changed();
         let is_stale = |state: &mut Inner| state.snapshot.started_at.is_none_or(|at| at < called_at);
-        let wait_result = self.0.1.wait_timeout_while(self.lock(), READ_TIMEOUT, is_stale);
+        let wait_result = self.changed.wait_timeout_while(self.lock(), READ_TIMEOUT, is_stale);
         let (state, wait) = wait_result.unwrap_or_else(PoisonError::into_inner);
         let timeout_error = wait.timed_out().then(|| store_unavailable("timed out"));
         ClusterSnapshot { error: state.snapshot.error.clone().or(timeout_error), ..state.snapshot.clone() }

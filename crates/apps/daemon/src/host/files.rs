@@ -20,7 +20,6 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 /// The host's own copy of the workload's record, from which a restored store is repaired.
@@ -112,38 +111,6 @@ impl ReplicaProcess {
                 warn_unless_missing("remove", &entry.path(), fs::remove_file(entry.path()));
             }
         }
-    }
-
-    /// Makes the directory belong to `record`. A new directory gets the files in `staged`. The directory of an earlier
-    /// workload is set aside, because it may hold the only copy of a disk.
-    pub(crate) fn prepare_directory(
-        &self,
-        dir: &HostDir,
-        record: &WorkloadRecord,
-        staged: Option<&Path>,
-    ) -> io::Result<()> {
-        // A request and the reconciler may both find no directory. The second would set aside that of the first.
-        static PREPARATION: Mutex<()> = Mutex::new(());
-        let _guard = PREPARATION.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.belongs_to(record.id) {
-            return Ok(());
-        }
-        if !self.is_dead() {
-            return Err(io::Error::other("a replica of an earlier workload with this name is still running"));
-        }
-        let empty = dir.create_staging_dir()?;
-        let staged = staged.unwrap_or(empty.path());
-        pollux_fs::replace(&staged.join(RECORD_FILE), 0o600, &serde_json::to_vec(record)?)?;
-        if self.directory().exists() {
-            let copy = self.saved_record().and_then(|old| self.describe_old_copy(&old)).unwrap_or_default();
-            self.write_json(COPY_FILE, &copy)?;
-            let target = dir.new_set_aside_path(self.name())?;
-            tracing::warn!(directory = %target.display(), "keeping the files of an earlier workload");
-            fs::rename(self.directory(), &target)?;
-            pollux_fs::sync_parent(&target)?;
-        }
-        fs::rename(staged, self.directory())?;
-        pollux_fs::sync_parent(self.directory())
     }
 
     /// Reads the labels of the disks. Returns `None` if the workload has no data, or if a disk is missing.
@@ -294,6 +261,54 @@ pub(crate) fn with_sidecars(directory: &Path, images: &[&PathBuf]) -> io::Result
     Ok(names)
 }
 
+/// Creates the directories of workloads. Without its mutex, a request and the reconciler could both find no directory,
+/// and the second would set aside that of the first.
+#[derive(Debug)]
+pub(crate) struct WorkloadDirectories {
+    pub(super) dir: HostDir,
+}
+
+impl WorkloadDirectories {
+    /// Makes the directory belong to `record`. A new directory gets the files in `staged`. The directory of an earlier
+    /// workload is set aside, because it may hold the only copy of a disk.
+    pub(crate) fn prepare(&mut self, record: &WorkloadRecord, staged: Option<&Path>) -> io::Result<()> {
+        let process = self.dir.replica(&record.state.name);
+        if process.belongs_to(record.id) {
+            return Ok(());
+        }
+        if !process.is_dead() {
+            return Err(io::Error::other("a replica of an earlier workload with this name is still running"));
+        }
+        let empty = self.dir.create_staging_dir()?;
+        let staged = staged.unwrap_or(empty.path());
+        pollux_fs::replace(&staged.join(RECORD_FILE), 0o600, &serde_json::to_vec(record)?)?;
+        if process.directory().exists() {
+            let copy = process.saved_record().and_then(|old| process.describe_old_copy(&old)).unwrap_or_default();
+            process.write_json(COPY_FILE, &copy)?;
+            let target = self.dir.new_set_aside_path(process.name())?;
+            tracing::warn!(directory = %target.display(), "keeping the files of an earlier workload");
+            fs::rename(process.directory(), &target)?;
+            pollux_fs::sync_parent(&target)?;
+        }
+        fs::rename(staged, process.directory())?;
+        pollux_fs::sync_parent(process.directory())
+    }
+}
+
+/// Changes the volumes of workloads that do not run.
+#[derive(Debug)]
+pub(crate) struct IdleVolumes {
+    pub(super) dir: HostDir,
+}
+
+impl IdleVolumes {
+    /// Calls `change` while no replica of `name` can start on this host. Returns `None` if one runs.
+    pub(crate) fn change<T>(&mut self, name: &WorkloadName, change: impl FnOnce() -> T) -> io::Result<Option<T>> {
+        let Some(_no_start) = self.dir.replica(name).prevent_start()? else { return Ok(None) };
+        Ok(Some(change()))
+    }
+}
+
 impl HostDir {
     /// Returns the unused path `set-aside/NAME@TIME`.
     pub(crate) fn new_set_aside_path(&self, name: &WorkloadName) -> io::Result<PathBuf> {
@@ -390,10 +405,12 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let dir = HostDir(temporary.path().into());
         dir.create().unwrap();
-        let record = WorkloadRecord { id: 7, ..WorkloadRecord::default() };
-        let replica = dir.replica(&WorkloadName("web".into()));
+        let mut record = WorkloadRecord { id: 7, ..WorkloadRecord::default() };
+        record.state.name = WorkloadName("web".into());
+        let replica = dir.replica(&record.state.name);
+        let locks = crate::host::locks::HostLocks::new(&dir);
         let add_file = &|index: u8| {
-            replica.prepare_directory(&dir, &record, None).unwrap();
+            locks.directories().prepare(&record, None).unwrap();
             fs::write(replica.directory().join(index.to_string()), "").unwrap();
         };
         std::thread::scope(|scope| {

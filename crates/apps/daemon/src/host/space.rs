@@ -114,6 +114,19 @@ impl Budget {
     }
 }
 
+/// Decides on the promises to new workloads, and to volumes that are attached or grow.
+#[derive(Debug)]
+pub(crate) struct SpaceAccount {
+    pub(super) dir: HostDir,
+}
+
+impl SpaceAccount {
+    /// Like [`Budget::require`], for the current budget.
+    pub(crate) fn require(&self, needed_bytes: u64, subject: &str) -> Result<(), Error> {
+        self.dir.budget().map_err(|error| Error::from_chain(&error))?.require(needed_bytes, subject)
+    }
+}
+
 impl HostDir {
     /// Returns the budget, given this host's own copies of the records.
     pub(crate) fn budget_of<'a>(&self, saved: impl Iterator<Item = &'a WorkloadRecord>) -> io::Result<Budget> {

@@ -17,16 +17,9 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufReader};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const IMAGE_FILE: &str = "volume.img";
 const RECORD_FILE: &str = "volume.json";
-
-/// Held while a copy and the store's record may disagree, so that no other thread takes that for a restored store.
-pub(crate) fn lock_copies() -> MutexGuard<'static, ()> {
-    static COPIES: Mutex<()> = Mutex::new(());
-    COPIES.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Reads the metadata and the label of an image that no workload writes.
 pub(crate) fn describe_image(image: &Path) -> io::Result<VolumeContent> {
@@ -71,41 +64,6 @@ impl HostDir {
             copies.extend(record.filter(|record| self.volume_copy(record) == entry.path()));
         }
         copies
-    }
-
-    /// Makes `image`, which is on the same file system, the copy of the content that `volume` describes. The image keeps
-    /// its other name.
-    pub(crate) fn add_volume_copy(&self, volume: &VolumeRecord, image: &Path) -> io::Result<()> {
-        self.remove_volume_copy(volume)?;
-        let staged = self.create_staging_dir()?;
-        File::open(image)?.sync_all()?;
-        fs::hard_link(image, staged.path().join(IMAGE_FILE))?;
-        pollux_fs::replace(&staged.path().join(RECORD_FILE), 0o600, &serde_json::to_vec(volume)?)?;
-        DirBuilder::new().recursive(true).mode(0o700).create(self.volume_copies())?;
-        pollux_fs::sync_parent(&self.volume_copies())?;
-        fs::rename(staged.path(), self.volume_copy(volume))?;
-        pollux_fs::sync_parent(&self.volume_copy(volume))
-    }
-
-    /// Deletes this host's copy of the content that `volume` describes, if it has one.
-    pub(crate) fn remove_volume_copy(&self, volume: &VolumeRecord) -> io::Result<()> {
-        let copy = self.volume_copy(volume);
-        if !copy.exists() {
-            return Ok(());
-        }
-        // A full disk may have no space for the directory through which a copy vanishes in one step.
-        let moved = self.create_staging_dir().and_then(|trash| fs::rename(&copy, trash.path()));
-        moved.or_else(|_| fs::remove_dir_all(&copy))
-    }
-
-    /// Sets this host's copy aside, under the volume's name. Returns its new directory.
-    pub(crate) fn set_volume_copy_aside(&self, volume: &VolumeRecord) -> io::Result<PathBuf> {
-        let copy = self.volume_copy(volume);
-        pollux_fs::replace(&copy.join(COPY_FILE), 0o600, &serde_json::to_vec(&DiskCopy::default())?)?;
-        let target = self.new_set_aside_path(&WorkloadName(volume.name.clone()))?;
-        fs::rename(copy, &target)?;
-        pollux_fs::sync_parent(&target)?;
-        Ok(target)
     }
 
     /// Creates `image` with the current content of `volume`: as a link to this host's copy, or from another host.
@@ -157,6 +115,49 @@ impl HostDir {
     }
 }
 
+/// Adds and removes the copies.
+#[derive(Debug)]
+pub(crate) struct VolumeCopies {
+    pub(super) dir: HostDir,
+}
+
+impl VolumeCopies {
+    /// Makes `image`, which is on the same file system, the copy of the content that `volume` describes. The image keeps
+    /// its other name.
+    pub(crate) fn add(&mut self, volume: &VolumeRecord, image: &Path) -> io::Result<()> {
+        self.remove(volume)?;
+        let staged = self.dir.create_staging_dir()?;
+        File::open(image)?.sync_all()?;
+        fs::hard_link(image, staged.path().join(IMAGE_FILE))?;
+        pollux_fs::replace(&staged.path().join(RECORD_FILE), 0o600, &serde_json::to_vec(volume)?)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(self.dir.volume_copies())?;
+        pollux_fs::sync_parent(&self.dir.volume_copies())?;
+        fs::rename(staged.path(), self.dir.volume_copy(volume))?;
+        pollux_fs::sync_parent(&self.dir.volume_copy(volume))
+    }
+
+    /// Deletes this host's copy of the content that `volume` describes, if it has one.
+    pub(crate) fn remove(&mut self, volume: &VolumeRecord) -> io::Result<()> {
+        let copy = self.dir.volume_copy(volume);
+        if !copy.exists() {
+            return Ok(());
+        }
+        // A full disk may have no space for the directory through which a copy vanishes in one step.
+        let moved = self.dir.create_staging_dir().and_then(|trash| fs::rename(&copy, trash.path()));
+        moved.or_else(|_| fs::remove_dir_all(&copy))
+    }
+
+    /// Sets this host's copy aside, under the volume's name. Returns its new directory.
+    pub(crate) fn set_aside(&mut self, volume: &VolumeRecord) -> io::Result<PathBuf> {
+        let copy = self.dir.volume_copy(volume);
+        pollux_fs::replace(&copy.join(COPY_FILE), 0o600, &serde_json::to_vec(&DiskCopy::default())?)?;
+        let target = self.dir.new_set_aside_path(&WorkloadName(volume.name.clone()))?;
+        fs::rename(copy, &target)?;
+        pollux_fs::sync_parent(&target)?;
+        Ok(target)
+    }
+}
+
 /// What becomes of a host's image of a volume that its workload has lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fate {
@@ -191,9 +192,11 @@ fn choose_fate(image: &Path, id: u64, stored: Option<&VolumeRecord>) -> Fate {
 
 impl ReplicaProcess {
     /// Removes the images that `old` has and `new` lacks from the workload's directory. No process may be running.
+    /// `adopt` makes an image a copy of a detached volume.
     pub(crate) fn release_lost_volumes(
         &self,
         dir: &HostDir,
+        mut adopt: impl FnMut(&VolumeRecord, &Path) -> io::Result<()>,
         old: &WorkloadRecord,
         new: &WorkloadRecord,
         records: &ClusterRecords,
@@ -205,10 +208,7 @@ impl ReplicaProcess {
             }
             let stored = records.volume(&lost.volume.name);
             match (choose_fate(&image, lost.volume.id, stored), stored) {
-                (Fate::Adopt, Some(stored)) => {
-                    let _copies = lock_copies();
-                    dir.add_volume_copy(stored, &image)?;
-                }
+                (Fate::Adopt, Some(stored)) => adopt(stored, &image)?,
                 (Fate::Delete, _) => {}
                 _ => {
                     let target = self.move_aside(dir, &[&lost.file], &DiskCopy::default())?;

@@ -12,9 +12,10 @@ use axum::response::Response;
 use pollux_api::Error;
 use serde::Serialize;
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::sync::{Mutex, PoisonError};
+use std::path::PathBuf;
+use std::sync::PoisonError;
 
 const FILE: &str = "audit.log";
 const DENIED_FILE: &str = "denied.log";
@@ -23,8 +24,18 @@ const MAX_TARGET_CHARS: usize = 512;
 /// So is a method, which can be any token (RFC 9110, 9.1).
 const MAX_METHOD_CHARS: usize = 16;
 
-/// Of two concurrent rotations, the second would replace the older file with an empty one.
-static APPEND_LOCK: Mutex<()> = Mutex::new(());
+/// The two files. Of two concurrent rotations, the second would replace the older file with an empty one.
+pub(super) struct AuditLog {
+    pub(super) directory: PathBuf,
+}
+
+impl AuditLog {
+    fn append(&mut self, file: &str, line: &str) -> io::Result<()> {
+        let path = self.directory.join(file);
+        files::rotate_log(&path);
+        File::options().create(true).append(true).mode(0o600).open(path)?.write_all(line.as_bytes())
+    }
+}
 
 /// What a handler adds to its response if the target does not say what the request did.
 #[derive(Clone, Debug)]
@@ -75,12 +86,10 @@ impl Entry {
                 None => {}
             }
             let line = serde_json::to_string(&self).unwrap_or_default() + "\n";
-            let append = move |handler: &mut crate::requests::handler::Handler<_>| {
-                let _guard = APPEND_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-                let path = handler.dir.path().join(self.file);
-                files::rotate_log(&path);
-                let file = File::options().create(true).append(true).mode(0o600).open(path);
-                file.and_then(|mut file| file.write_all(line.as_bytes())).map_err(|error| Error::from_chain(&error))
+            let state = app.0.clone();
+            let append = move |_: &mut crate::requests::handler::Handler<_>| {
+                let mut log = state.audit_log.lock().unwrap_or_else(PoisonError::into_inner);
+                log.append(self.file, &line).map_err(|error| Error::from_chain(&error))
             };
             if let Err(error) = app.run(append).await {
                 tracing::warn!(entry = ?self, "cannot write to the audit log: {}", error.0);

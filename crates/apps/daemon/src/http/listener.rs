@@ -1,6 +1,7 @@
 //! Accepts the connections of the HTTP API: always on the daemon's Unix socket, and on TCP with TLS if `api.json` in the
 //! state directory says so.
 
+use super::audit::AuditLog;
 use super::caller::{ConnectionPermit, Peer};
 use super::{App, AppState, certificates};
 use crate::host::config::HostDir;
@@ -77,7 +78,8 @@ pub(crate) fn serve(handler: Handler<Authenticated<AnyStore>>) -> io::Result<()>
     socket.set_nonblocking(true)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().thread_name("request").build()?;
     let socket = runtime.block_on(async { UnixListener::from_std(socket) })?;
-    let app = App(Arc::new(AppState { handler, router: Default::default(), listener: Default::default() }));
+    let audit_log = AuditLog { directory: handler.dir.path().into() }.into();
+    let app = App(Arc::new(AppState { handler, audit_log, router: Default::default(), listener: Default::default() }));
     runtime.spawn(app.clone().restore_listener());
     let accept = async move {
         let limit = Arc::new(Semaphore::new(MAX_CONNECTIONS));

@@ -25,7 +25,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use pollux_api::{Error, ErrorCode, Job, MAX_JSON_BYTES};
 use pollux_store::AnyStore;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Content, OpenApi, Ref, ResponseBuilder};
 use utoipa_axum::router::OpenApiRouter;
@@ -36,6 +36,8 @@ struct App(Arc<AppState>);
 
 struct AppState {
     handler: Handler<Authenticated<AnyStore>>,
+    /// Its holder takes no other lock.
+    audit_log: Mutex<audit::AuditLog>,
     router: OnceLock<Router>,
     listener: tokio::sync::Mutex<Option<listener::TcpServer>>,
 }

@@ -3,6 +3,7 @@
 
 use crate::host::config::HostDir;
 use crate::host::files::{self, CommitCache};
+use crate::host::locks::HostLocks;
 use crate::host::process::ReplicaProcess;
 use crate::reconcile::Daemon;
 use crate::reconcile::health::{self, HealthMonitor};
@@ -90,6 +91,7 @@ impl LocalReplica {
     fn save_record(
         &mut self,
         dir: &HostDir,
+        locks: &HostLocks,
         process: &ReplicaProcess,
         record: &WorkloadRecord,
         records: &ClusterRecords,
@@ -102,7 +104,13 @@ impl LocalReplica {
             if self.report.state.has_process() {
                 return Ok(());
             }
-            process.release_lost_volumes(dir, saved, record, records)?;
+            process.release_lost_volumes(
+                dir,
+                |volume, image| locks.volume_copies().add(volume, image),
+                saved,
+                record,
+                records,
+            )?;
         }
         process.save_record(record)?;
         self.saved = Some(record.clone());
@@ -110,13 +118,13 @@ impl LocalReplica {
     }
 
     /// Reads the directory and asks the process.
-    fn observe(&mut self, dir: &HostDir, process: &ReplicaProcess, records: &ClusterRecords) {
+    fn observe(&mut self, dir: &HostDir, locks: &HostLocks, process: &ReplicaProcess, records: &ClusterRecords) {
         let record = records.known_workload(process.name()).map(|record| &**record);
         self.saved = process.saved_record();
         (self.report, self.status) = process.observe();
         self.report.record_id = self.saved.as_ref().map(|saved| saved.id);
         if let Some(record) = record
-            && let Err(error) = self.save_record(dir, process, record, records)
+            && let Err(error) = self.save_record(dir, locks, process, record, records)
         {
             tracing::warn!(workload = %process.name(), %error, "cannot save a copy of the record");
         }
@@ -191,10 +199,11 @@ impl<S: Store> Daemon<S> {
             _ = self.replicas.entry(name.clone()).or_default();
         }
         let dir = &self.dir;
+        let locks = &self.shared.locks;
         let records = &self.records;
         std::thread::scope(|scope| {
             for (name, local) in self.replicas.iter_mut().filter(|(name, _)| names.contains(name)) {
-                let observe = move || local.observe(dir, &dir.replica(name), records);
+                let observe = move || local.observe(dir, locks, &dir.replica(name), records);
                 if let Err(error) = std::thread::Builder::new().name("observe".into()).spawn_scoped(scope, observe) {
                     tracing::warn!(workload = %name, %error, "cannot observe a replica");
                 }

@@ -136,13 +136,14 @@ impl<S: Store> Daemon<S> {
         if local.exchange.is_some() || has_just_failed && start.is_none() && !record.state.is_removal_requested {
             return Ok(());
         }
-        process.prepare_directory(&self.dir, record, None).map_err(to_api_error)?;
+        self.shared.locks.directories().prepare(record, None).map_err(to_api_error)?;
         let Some(no_start) = process.prevent_start().map_err(to_api_error)? else { return Ok(()) };
         let exchange = VolumeExchange {
             local_host: self.config.name.clone(),
             dir: self.dir.clone(),
             store: self.store.clone(),
             key: self.key,
+            locks: self.shared.locks.clone(),
             view: self.view.clone(),
             record: record.clone(),
         };
@@ -237,7 +238,7 @@ impl<S: Store> Daemon<S> {
 
     fn start_backup(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
         self.dir.check_space(record, process.belongs_to(record.id))?;
-        process.prepare_directory(&self.dir, record, None).map_err(to_api_error)?;
+        self.shared.locks.directories().prepare(record, None).map_err(to_api_error)?;
         // The reconciler cannot judge disks of which some are missing, or have another size.
         if process.read_copy(record, true).is_none() {
             self.set_aside(record, process, "a disk is missing, or has another size")?;
@@ -256,7 +257,7 @@ impl<S: Store> Daemon<S> {
         if generation > 0 {
             spec.machine.clear_snapshot();
         }
-        process.prepare_directory(&self.dir, record, None).map_err(to_api_error)?;
+        self.shared.locks.directories().prepare(record, None).map_err(to_api_error)?;
         // Refuse to start if a file is missing, because the replica would create an empty volume in its place.
         let files = [records::own_files(&spec), record.data_files()].concat();
         if let Some(file) = files.iter().find(|file| !record.has_file(process.directory(), file)) {

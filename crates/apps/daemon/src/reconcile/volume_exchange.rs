@@ -7,7 +7,9 @@
 //! Invariant: an interruption at any point loses no data, and the next attempt starts over.
 
 use crate::host::config::HostDir;
-use crate::host::volume_copies::{describe_image, lock_copies};
+use crate::host::locks::HostLocks;
+use crate::host::space::SpaceAccount;
+use crate::host::volume_copies::describe_image;
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, Store, WorkloadRecord};
 use crate::store::volume_record::{AttachedVolume, VolumeRecord};
@@ -15,7 +17,7 @@ use crate::store::volumes;
 use pollux_api::{Error, ErrorCode};
 use pollux_cluster::{ClusterView, DesiredState, HostName};
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Arc;
 use std::{fs, io};
 
 /// One attempt. The caller keeps a replica from starting on this host until it has ended.
@@ -24,6 +26,7 @@ pub(super) struct VolumeExchange<S> {
     pub(super) dir: HostDir,
     pub(super) store: S,
     pub(super) key: RecordKey,
+    pub(super) locks: Arc<HostLocks>,
     /// The view in which this host has the newest copy of `record`'s disks.
     pub(super) view: ClusterView,
     pub(super) record: WorkloadRecord,
@@ -59,17 +62,15 @@ impl<S: Store> VolumeExchange<S> {
         for lost in present.iter().filter(|own| !wanted.contains(&&*own.volume.name)) {
             self.detach(lost)?;
         }
-        // Two exchanges must not be promised the same space.
-        static PROMISING: Mutex<()> = Mutex::new(());
-        let _promising = PROMISING.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut attached = self.link(&gained)?;
+        let locks = self.locks.clone();
+        let space = locks.space();
+        let mut attached = self.link(&space, &gained)?;
         attached.extend(present.into_iter().filter(|own| wanted.contains(&&*own.volume.name)).cloned());
         attached.sort_by_key(|own| wanted.iter().position(|name| *name == own.volume.name));
         let committed = self.commit(&attached)?;
         for GainedVolume { volume, .. } in &gained {
             // The copy may be another name of the image that the workload is going to change.
-            let _copies = lock_copies();
-            self.dir.remove_volume_copy(volume).map_err(disk_error)?;
+            locks.volume_copies().remove(volume).map_err(disk_error)?;
         }
         if committed.state.desired == DesiredState::Deleted && !committed.state.keeps_data {
             volumes::delete_anonymous(&mut self.store, &self.key, &committed)?;
@@ -130,7 +131,7 @@ impl<S: Store> VolumeExchange<S> {
                 Default::default()
             }
         };
-        let _copies = lock_copies();
+        let mut copies = self.locks.volume_copies();
         volumes::modify(&mut self.store, &self.key, name, |_, record| {
             let volume = record.get_or_insert_with(|| lost.volume.clone());
             if volume.id != lost.volume.id || volume.is_deleted {
@@ -141,12 +142,12 @@ impl<S: Store> VolumeExchange<S> {
             volume.hosts = vec![self.local_host.clone()];
             volume.changed_ms = records::now_ms();
             volume.taken_by = Some(workload.clone());
-            self.dir.add_volume_copy(volume, &image).map_err(disk_error)
+            copies.add(volume, &image).map_err(disk_error)
         })
     }
 
     /// Moves the staged images into the workload's directory.
-    fn link(&mut self, gained: &[GainedVolume]) -> Result<Vec<AttachedVolume>, Error> {
+    fn link(&mut self, space: &SpaceAccount, gained: &[GainedVolume]) -> Result<Vec<AttachedVolume>, Error> {
         if gained.is_empty() {
             return Ok(Vec::new());
         }
@@ -155,7 +156,7 @@ impl<S: Store> VolumeExchange<S> {
         let outstanding =
             |own: &GainedVolume| own.volume.promised_bytes().saturating_sub(own.volume.content.usage.on_disk);
         let needed = gained.iter().map(outstanding).fold(0, u64::saturating_add);
-        self.dir.budget().map_err(disk_error)?.require(needed, name)?;
+        space.require(needed, name)?;
         // The names are used up first. An image that an interrupted attempt leaves behind may be another name of a
         // detached copy, which no resync must overwrite.
         let first_number = records::modify_workload(&mut self.store, &self.key, name, |record| {

@@ -4,7 +4,6 @@
 //! The snapshot of the cluster only says where to look. Each change is decided again on the store's current record.
 
 use crate::host::config::HostDir;
-use crate::host::volume_copies::lock_copies;
 use crate::state::{ClusterSnapshot, SharedState};
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, Store, WorkloadRecord};
@@ -204,9 +203,9 @@ impl<S: Store> VolumeUpkeep<S> {
     }
 
     fn update_copy(&mut self, copy: &VolumeRecord) -> Result<(), Error> {
-        let _copies = lock_copies();
+        let mut copies = self.shared.locks.volume_copies();
         if self.dir.volume_image(copy).is_none() {
-            return self.dir.remove_volume_copy(copy).map_err(disk_error);
+            return copies.remove(copy).map_err(disk_error);
         }
         let local_host = &self.local_host;
         let action = volumes::modify(&mut self.store, &self.key, &copy.name, |_, record| {
@@ -222,9 +221,9 @@ impl<S: Store> VolumeUpkeep<S> {
             Ok(action)
         })?;
         match action {
-            CopyAction::Delete => self.dir.remove_volume_copy(copy).map_err(disk_error)?,
+            CopyAction::Delete => copies.remove(copy).map_err(disk_error)?,
             CopyAction::SetAside => {
-                let directory = self.dir.set_volume_copy_aside(copy).map_err(disk_error)?;
+                let directory = copies.set_aside(copy).map_err(disk_error)?;
                 tracing::warn!(volume = copy.name, directory = %directory.display(), "keeping an old copy");
             }
             CopyAction::Keep | CopyAction::Register | CopyAction::RestoreRecord => {}
@@ -234,7 +233,7 @@ impl<S: Store> VolumeUpkeep<S> {
 
     /// Removes this host from the record of a volume of which it has no current copy.
     fn unregister(&mut self, name: &str) -> Result<(), Error> {
-        let _copies = lock_copies();
+        let _copies = self.shared.locks.volume_copies();
         volumes::modify(&mut self.store, &self.key, name, |_, record| {
             if let Some(volume) = record.as_mut().filter(|volume| self.dir.volume_image(volume).is_none()) {
                 volume.hosts.retain(|host| *host != self.local_host);
@@ -260,8 +259,8 @@ impl<S: Store> VolumeUpkeep<S> {
         let staging = self.dir.create_staging_dir().map_err(disk_error)?;
         let image = staging.path().join(&volume.name);
         self.dir.obtain_volume(volume, view, &self.local_host, &image)?;
-        let _copies = lock_copies();
-        self.dir.add_volume_copy(volume, &image).map_err(disk_error)?;
+        let mut copies = self.shared.locks.volume_copies();
+        copies.add(volume, &image).map_err(disk_error)?;
         self.shared.notify_store_changed();
         Ok(())
     }

@@ -193,7 +193,7 @@ impl<S: Store> Handler<S> {
             !old.digests.contains_key(file) && staged.join(file).exists() || may_be_lost && is_missing
         };
         for file in new.digests.keys().filter(|file| is_needed(file)) {
-            process.prepare_directory(&self.dir, old, None)?;
+            self.shared.locks.directories().prepare(old, None)?;
             self.dir.link_image(new, staged, file);
             let target = process.directory().join(file);
             std::fs::rename(staged.join(file), &target).and_then(|()| pollux_fs::sync_parent(&target))?;

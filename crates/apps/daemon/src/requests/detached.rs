@@ -2,7 +2,7 @@
 //!
 //! Invariant: a change gives the volume a new serial number, and fails if a workload has taken the volume meanwhile.
 
-use crate::host::volume_copies::{describe_image, lock_copies};
+use crate::host::volume_copies::describe_image;
 use crate::requests::forward::{self, Duplex};
 use crate::requests::handler::{Handler, wrong_state};
 use crate::requests::storage::{receive_image, storage_error};
@@ -107,13 +107,13 @@ impl<S: Store> Handler<S> {
             changed_ms: records::now_ms(),
             ..old.clone()
         };
-        let _copies = lock_copies();
+        let mut copies = self.shared.locks.volume_copies();
         let changed =
             || wrong_state(format!("cannot change the volume {name}: it was used meanwhile")).hint("try again");
         if self.dir.volume_image(&new).is_some() {
             return Err(changed().into());
         }
-        self.dir.add_volume_copy(&new, image)?;
+        copies.add(&new, image)?;
         let key = &self.key;
         let result = volumes::modify(&mut self.store, key, name, |store, record| {
             let is_same =
@@ -127,7 +127,7 @@ impl<S: Store> Handler<S> {
         });
         // After an error of the store, the record may have been written.
         if result.as_ref().is_err_and(|error| error.code != ErrorCode::StoreUnavailable) {
-            self.dir.remove_volume_copy(&new)?;
+            copies.remove(&new)?;
         }
         Ok(result?)
     }

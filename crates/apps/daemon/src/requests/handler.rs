@@ -369,20 +369,18 @@ impl<S: Store> Handler<S> {
         for file in record.digests.keys() {
             _ = self.dir.link_image(&record, staged.path(), file);
         }
-        // Serialise creation. Otherwise a concurrent request would mistake this request's directory for that of an
-        // earlier workload.
-        static CREATING: Mutex<()> = Mutex::new(());
-        let _creating = CREATING.lock().unwrap_or_else(PoisonError::into_inner);
+        // This lock also keeps a concurrent request from mistaking the new directory for that of an earlier workload.
+        let space = self.shared.locks.space();
         let is_free = match records::get(&mut self.store, &self.key, name) {
             Ok(StoredWorkload::Known(stored)) => removed.is_some_and(|removed| removed.id == stored.id),
             Ok(StoredWorkload::Newer { .. }) => false,
             Err(error) => error.code == ErrorCode::NotFound,
         };
         if is_free {
-            self.dir.budget().map_err(io_error)?.require(record.outstanding_bytes(Some(staged.path())), name)?;
+            space.require(record.outstanding_bytes(Some(staged.path())), name)?;
             let reservation = crate::network::reserve(&self.store, &self.key, &mut record.spec)?;
             record.address = reservation.address;
-            replica.prepare_directory(&self.dir, &record, Some(staged.path())).map_err(io_error)?;
+            self.shared.locks.directories().prepare(&record, Some(staged.path())).map_err(io_error)?;
             // On a store error the record may still have been created, so the files must stay.
             if records::create_or_replace_removed(&mut self.store, &self.key, &record)? {
                 return Ok(());

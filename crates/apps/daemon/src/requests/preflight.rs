@@ -1,7 +1,7 @@
 //! The checks that precede a change of a workload, while its old version still runs.
 
 use crate::host::files;
-use crate::host::space::{SPACE_HINT, promised_bytes, volume_image_bytes};
+use crate::host::space::{SPACE_HINT, SpaceAccount, promised_bytes, volume_image_bytes};
 use crate::requests::handler::{Handler, find_record};
 use crate::store::records::{self, Store, WorkloadRecord};
 use crate::store::volume_record::AttachedVolume;
@@ -16,7 +16,6 @@ use std::net::{TcpListener, UdpSocket};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 
 /// Fails unless the primary's host, and as many others as the workload has backups, have the memory for `new`.
 fn check_memory(view: &ClusterView, old: &WorkloadRecord, new: &WorkloadRecord) -> Result<(), Error> {
@@ -62,7 +61,13 @@ impl<S: Store> Handler<S> {
         let known = old.all_digests();
         let added = new.digests.keys().filter(|file| !known.contains_key(file)).map(|file| new.image_bytes(file));
         // This host has stored the new files already.
-        self.check_space(view, old, gained_bytes, added.fold(gained_bytes, u64::saturating_add))?;
+        self.check_space(
+            &self.shared.locks.space(),
+            view,
+            old,
+            gained_bytes,
+            added.fold(gained_bytes, u64::saturating_add),
+        )?;
         // This host may have no KVM.
         if needs_restart && new.spec.machine.kind() != MachineKind::Kvm {
             self.check_boot(view, new, staged)?;
@@ -94,6 +99,7 @@ impl<S: Store> Handler<S> {
     /// `local_bytes`, and the others by `remote_bytes`.
     fn check_space(
         &self,
+        space: &SpaceAccount,
         view: &ClusterView,
         record: &WorkloadRecord,
         local_bytes: u64,
@@ -105,8 +111,7 @@ impl<S: Store> Handler<S> {
         let state = &record.state;
         for host in view.hosts_in_use(state).into_iter().chain([view.disk_host(state)]) {
             if *host == self.config.name {
-                let budget = self.dir.budget().map_err(|error| Error::from_chain(&error))?;
-                budget.require(local_bytes, &format!("{} on {host}", state.name))?;
+                space.require(local_bytes, &format!("{} on {host}", state.name))?;
             } else if let Some(report) = view.reports.get(host).filter(|own| own.unpromised_bytes < remote_bytes) {
                 let [needed, left] = [remote_bytes, report.unpromised_bytes].map(|bytes| bytes >> 20);
                 let cause = format!("it needs {needed} MiB more, and about {left} MiB are free and not promised");
@@ -119,8 +124,7 @@ impl<S: Store> Handler<S> {
 
     /// Records that the image of a volume may grow to `image_bytes`. Fails with `NoSpace` if a host lacks the space.
     pub(crate) fn promise_volume(&mut self, name: &str, slot: u8, image_bytes: u64) -> Result<(), Error> {
-        static PROMISING: Mutex<()> = Mutex::new(());
-        let _promising = PROMISING.lock().unwrap_or_else(PoisonError::into_inner);
+        let space = self.shared.locks.space();
         let snapshot = self.shared.wait_fresh()?;
         let record = find_record(&snapshot, name)?;
         // The request itself reports that there is no such volume.
@@ -129,7 +133,7 @@ impl<S: Store> Handler<S> {
         if added == 0 {
             return Ok(());
         }
-        self.check_space(&snapshot.view, record, added, added)?;
+        self.check_space(&space, &snapshot.view, record, added, added)?;
         records::modify_workload(&mut self.store, &self.key, name, |record| {
             record.grown.insert(file.clone(), image_bytes.max(record.image_bytes(file)));
             Ok(())

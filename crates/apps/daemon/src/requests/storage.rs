@@ -15,7 +15,6 @@ use std::fs::{self, File};
 use std::io::{self, BufReader};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 /// An error of the API, of a volume or of the host. [`Error::from_chain`] keeps its code and its hint.
 type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
@@ -162,11 +161,12 @@ impl<S: Store> Handler<S> {
         slot: u8,
         change: impl FnOnce(&Path, u64) -> Result<()>,
     ) -> Result<Response> {
-        static CHANGING: Mutex<()> = Mutex::new(());
-        let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
-        let _no_start = self.dir.replica(&records::name(name)?).prevent_start()?.ok_or_else(|| has_started(name))?;
-        let (image, min_bytes) = self.local_volume(name, slot, true)?;
-        change(&image, min_bytes).map(|()| Response::Ok)
+        let locks = self.shared.locks.clone();
+        let result = locks.idle_volumes().change(&records::name(name)?, || {
+            let (image, min_bytes) = self.local_volume(name, slot, true)?;
+            change(&image, min_bytes).map(|()| Response::Ok)
+        })?;
+        result.ok_or_else(|| has_started(name))?
     }
 }
 

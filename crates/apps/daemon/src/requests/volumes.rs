@@ -1,6 +1,6 @@
 //! The requests about volumes as objects of the cluster, and the volumes that a new specification names.
 
-use crate::host::volume_copies::{describe_image, lock_copies};
+use crate::host::volume_copies::describe_image;
 use crate::requests::forward::Destination;
 use crate::requests::handler::{Handler, wrong_state};
 use crate::requests::upload::Upload;
@@ -184,13 +184,13 @@ impl<S: Store> Handler<S> {
 
     fn create_planned(&mut self, NewVolume { record, image }: &NewVolume) -> Result<(), Error> {
         let disk_error = |error: std::io::Error| Error::from_chain(&error);
-        let _copies = lock_copies();
+        let mut copies = self.shared.locks.volume_copies();
         if let Some(image) = image {
-            self.dir.add_volume_copy(record, image).and_then(|()| std::fs::remove_file(image)).map_err(disk_error)?;
+            copies.add(record, image).and_then(|()| std::fs::remove_file(image)).map_err(disk_error)?;
         }
         let result = volumes::create(&mut self.store, &self.key, record);
         if result.as_ref().is_err_and(|error| error.code == ErrorCode::AlreadyExists) {
-            self.dir.remove_volume_copy(record).map_err(disk_error)?;
+            copies.remove(record).map_err(disk_error)?;
         }
         result
     }
