@@ -9,7 +9,6 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt;
 use kube::core::{Selector, SelectorExt};
-use serde_json::json;
 
 /// Lets a set start although a StatefulSet with its name has left data.
 pub(crate) const START_EMPTY_ANNOTATION: &str = "pollux.dev/start-empty";
@@ -27,7 +26,7 @@ pub(crate) fn check_policy(owner: &Owner, workload: &Workload, policy: &NetworkP
 
 /// Refuses a set if `service` would lead to its pods, beside the gateways.
 pub(crate) fn check_service(owner: &Owner, workload: &Workload, service: &Service) -> Option<Refusal> {
-    if !selects(service, &json!(workload.template_labels())) || !selects(service, &json!(pod_labels(owner, workload))) {
+    if !selects(service, &workload.template_labels()) || !selects(service, &pod_labels(owner, workload)) {
         return None;
     }
     let cause = format!("the Service {} selects the template by other labels only", service.name_any());

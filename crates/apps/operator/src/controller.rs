@@ -13,7 +13,7 @@ use crate::pods;
 use crate::ports::{self, GuestPort, MAX_NAMESPACE_PORTS, PortTable, RESERVATION_S, SetName};
 use crate::resource::{self, SET_LABEL};
 use crate::watch::{Watched, list, watch};
-use crate::workload::Workload;
+use crate::workload::{GRACE_PERIOD_S, Workload};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::StreamExt;
 use k8s_openapi::ByteString;
@@ -22,15 +22,15 @@ use k8s_openapi::api::core::v1::{ConfigMap, Event, PersistentVolumeClaim, Pod, S
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, ObjectMeta, Patch, PatchParams};
+use kube::api::{ApiResource, DynamicObject, ListParams, ObjectMeta, Patch, PatchParams};
 use kube::runtime::controller::{self, Action};
 use kube::runtime::reflector::{self, ObjectRef, Store};
 use kube::runtime::{Controller, WatchStreamExt, watcher};
 use kube::{Api, Client, Resource, ResourceExt};
 use pollux_kubernetes::{ConditionKind, SetStatus};
 use ring::rand::SystemRandom;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -199,7 +199,8 @@ fn sets_of_service(service: &Service, sets: &Store<DynamicObject>, slices: &Stor
     let namespace = &service.metadata.namespace;
     let mut affected = Vec::from_iter(labelled_set(service));
     for set in sets.state().iter().filter(|set| set.metadata.namespace == *namespace) {
-        if endpoints::selects(service, &set.data["spec"]["template"]["metadata"]["labels"]) {
+        let labels = resource::template(set).metadata.and_then(|metadata| metadata.labels);
+        if endpoints::selects(service, &labels.unwrap_or_default()) {
             affected.push(set_ref(namespace.as_ref(), &set.name_any()));
         }
     }
@@ -251,31 +252,27 @@ fn is_owned(object: &impl Resource, owner: &Owner) -> bool {
 }
 
 /// Returns whether `existing` is what the operator has written for `wanted`.
-fn is_current(existing: &impl Resource, wanted: &Value) -> bool {
-    let digest = wanted["metadata"]["annotations"][DIGEST_ANNOTATION].as_str();
-    existing.annotations().get(DIGEST_ANNOTATION).map(String::as_str) == digest
+fn is_current(existing: &impl Resource, wanted: &impl Resource) -> bool {
+    existing.annotations().get(DIGEST_ANNOTATION) == wanted.annotations().get(DIGEST_ANNOTATION)
 }
 
 impl Context {
-    /// Returns the API for the kind and the namespace of `object`.
-    fn api_of(&self, object: &Value) -> Api<DynamicObject> {
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let api_version = text(&object["apiVersion"]);
-        let (group, version) = api_version.rsplit_once('/').unwrap_or(("", &api_version));
-        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, &text(&object["kind"])));
-        Api::namespaced_with(self.client.clone(), &text(&object["metadata"]["namespace"]), &resource)
+    /// Returns the API for the kind and the namespace of `object`. Only the metadata of its responses is parsed.
+    fn api_of<K: Resource<DynamicType = ()>>(&self, object: &K) -> Api<DynamicObject> {
+        let namespace = object.namespace().unwrap_or_default();
+        Api::namespaced_with(self.client.clone(), &namespace, &ApiResource::erase::<K>(&()))
     }
 
-    async fn apply(&self, object: &Value) -> kube::Result<()> {
-        let name = object["metadata"]["name"].as_str().unwrap_or_default();
-        self.api_of(object).patch(name, &PatchParams::apply(FIELD_MANAGER).force(), &Patch::Apply(object)).await?;
+    async fn apply(&self, object: &(impl Resource<DynamicType = ()> + Serialize)) -> kube::Result<()> {
+        let patch = Patch::Apply(serde_json::to_value(object).map_err(kube::Error::SerdeError)?);
+        self.api_of(object).patch(&object.name_any(), &PatchParams::apply(FIELD_MANAGER).force(), &patch).await?;
         Ok(())
     }
 
     /// Creates `object`, unless one has its name.
-    async fn create(&self, object: &Value) -> kube::Result<()> {
-        let parsed = serde_json::from_value(object.clone()).map_err(kube::Error::SerdeError)?;
-        tolerate(self.api_of(object).create(&Default::default(), &parsed).await, CONFLICT)
+    async fn create(&self, object: &(impl Resource<DynamicType = ()> + Serialize)) -> kube::Result<()> {
+        let dynamic = serde_json::to_value(object).and_then(serde_json::from_value).map_err(kube::Error::SerdeError)?;
+        tolerate(self.api_of(object).create(&Default::default(), &dynamic).await, CONFLICT)
     }
 
     fn sets_api(&self, owner: &Owner) -> Api<DynamicObject> {
@@ -325,8 +322,8 @@ impl Context {
                 let patch = Patch::Merge(json!({ "spec": { "replicas": 0 } }));
                 tolerate(api.patch(&owner.name, &Default::default(), &patch).await, NOT_FOUND)?;
             }
-            let grace_period = &set.data["spec"]["template"]["spec"]["terminationGracePeriodSeconds"];
-            let timeout_s = grace_period.as_i64().unwrap_or(30).saturating_add(DELETION_MARGIN_S);
+            let grace_period_s = resource::template(set).spec.and_then(|pod| pod.termination_grace_period_seconds);
+            let timeout_s = grace_period_s.unwrap_or(GRACE_PERIOD_S).saturating_add(DELETION_MARGIN_S);
             let has_pods = existing.status.as_ref().is_some_and(|status| status.replicas > 0);
             if has_pods && Timestamp::now().as_second() - deleted_at.as_second() < timeout_s {
                 return Ok(false);
@@ -418,9 +415,11 @@ impl Context {
 
     /// Writes the account of the pods, and their disruption budget.
     async fn apply_prerequisites(&self, owner: &Owner) -> kube::Result<()> {
-        for object in objects::prerequisites(owner) {
-            self.apply(&object).await?;
-        }
+        let objects::Prerequisites { account, role, binding, budget } = objects::prerequisites(owner);
+        self.apply(&account).await?;
+        self.apply(&role).await?;
+        self.apply(&binding).await?;
+        self.apply(&budget).await?;
         // The operator may not read secrets, so it cannot patch one.
         self.create(&objects::secret(owner, &self.installation)).await
     }
@@ -429,9 +428,9 @@ impl Context {
     async fn apply_objects(&self, owner: &Owner, workload: &Workload) -> Result<Option<String>> {
         let wanted = objects::stateful_set(owner, workload, &self.installation);
         let cached = self.cached_stateful_set(owner);
-        let has_replicas =
-            |own: &StatefulSet| json!(own.spec.as_ref().map(|spec| spec.replicas)) == wanted["spec"]["replicas"];
-        if cached.as_deref().is_some_and(|own| is_current(own, &wanted) && has_replicas(own)) {
+        let replicas = |set: &StatefulSet| set.spec.as_ref().and_then(|spec| spec.replicas);
+        if cached.as_deref().is_some_and(|cached| is_current(cached, &wanted) && replicas(cached) == replicas(&wanted))
+        {
             return Ok(None);
         }
         if cached.is_none()
@@ -510,14 +509,14 @@ impl Context {
     async fn apply_own_service(&self, owner: &Owner, services: &Services<'_>, all: &[Arc<Service>]) -> Result<()> {
         match (services.wanted_own(), &services.own) {
             (Some(wanted), own) if own.as_deref().is_none_or(|own| !is_current(own, &wanted)) => {
-                let name = &wanted["metadata"]["name"];
+                let name = wanted.name_any();
                 // An earlier set with this name may have left its Service, which has the annotation.
                 let is_foreign = |service: &Arc<Service>| {
-                    *name == service.name_any() && !service.annotations().contains_key(DIGEST_ANNOTATION)
+                    name == service.name_any() && !service.annotations().contains_key(DIGEST_ANNOTATION)
                 };
                 ensure!(
                     own.is_some() || !all.iter().any(is_foreign),
-                    "it needs the name of the Service {name}; rename that"
+                    "it needs the name of the Service {name:?}; rename that"
                 );
                 self.apply(&wanted).await.context("cannot write the set's own Service")?;
             }
@@ -547,13 +546,13 @@ impl Context {
         gateways.sort();
         let wanted = services.slices(&gateways, &gateway_ports, is_ready);
         let existing = self.slices.state_filter(|slice| is_owned(slice, owner));
-        for slice in wanted.iter().filter(|slice| !existing.iter().any(|own| is_current(&**own, slice))) {
+        for slice in wanted.iter().filter(|slice| !existing.iter().any(|own| is_current(&**own, *slice))) {
             if let Err(error) = self.apply(slice).await {
                 result = Err(error).context("cannot write an EndpointSlice");
             }
         }
         for name in existing.iter().map(|slice| slice.name_any()) {
-            if !wanted.iter().any(|slice| slice["metadata"]["name"] == *name) {
+            if !wanted.iter().any(|slice| slice.name_any() == name) {
                 let api = Api::<EndpointSlice>::namespaced(self.client.clone(), &owner.namespace);
                 tolerate(api.delete(&name, &Default::default()).await, NOT_FOUND)?;
             }

@@ -8,13 +8,14 @@
 
 use crate::objects::{DIGEST_ANNOTATION, Owner, short_digest};
 use crate::ports::GuestPort;
-use crate::resource::SET_LABEL;
 use crate::workload::Workload;
-use k8s_openapi::api::core::v1::{Pod, Service, ServiceSpec};
+use k8s_openapi::api::core::v1::{Pod, Service, ServicePort, ServiceSpec};
+use k8s_openapi::api::discovery::v1::{
+    Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode,
+};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt;
 use pollux_api::spec::Protocol;
-use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -41,9 +42,9 @@ impl GatewayPod {
 }
 
 /// Returns whether `service` would select a pod with `labels`.
-pub(crate) fn selects(service: &Service, labels: &Value) -> bool {
+pub(crate) fn selects(service: &Service, labels: &BTreeMap<String, String>) -> bool {
     let Some(ServiceSpec { selector: Some(selector), type_, .. }) = &service.spec else { return false };
-    let matches = selector.iter().all(|(key, value)| labels[key].as_str() == Some(value));
+    let matches = selector.iter().all(|(key, value)| labels.get(key) == Some(value));
     matches && !selector.is_empty() && type_.as_deref() != Some("ExternalName")
 }
 
@@ -68,7 +69,7 @@ pub(crate) struct Services<'a> {
 impl<'a> Services<'a> {
     /// `all` are the Services of the set's namespace.
     pub(crate) fn new(owner: &'a Owner, workload: &'a Workload, all: &[Arc<Service>]) -> Self {
-        let labels = json!(workload.set.stateful.template.metadata.as_ref().map(|metadata| &metadata.labels));
+        let labels = workload.template_labels();
         let selecting = all.iter().filter(|service| selects(service, &labels)).cloned().collect();
         let is_own = |service: &&Arc<Service>| service.owner_references().iter().any(|own| own.uid == owner.uid);
         Self { owner, workload, selecting, own: all.iter().find(is_own).cloned() }
@@ -90,23 +91,34 @@ impl<'a> Services<'a> {
     }
 
     /// Returns the Service to which the headless ones lead, if there are any.
-    pub(crate) fn wanted_own(&self) -> Option<Value> {
+    pub(crate) fn wanted_own(&self) -> Option<Service> {
         let mut headless = self.selecting.iter().filter(|service| is_headless(service)).peekable();
         headless.peek()?;
         let mut ports: BTreeSet<_> = headless.flat_map(|service| self.ports_of(service).into_values()).collect();
         for port in &self.workload.spec.ports {
             ports.insert(GuestPort { number: port.guest_port, is_udp: port.protocol == Protocol::Udp });
         }
+        if ports.is_empty() {
+            return None;
+        }
         let describe = |port: &GuestPort| {
             let name = format!("{}-{}", port.protocol().to_ascii_lowercase(), port.number);
-            json!({ "name": name, "port": port.number, "protocol": port.protocol() })
+            ServicePort {
+                name: Some(name),
+                port: port.number.into(),
+                protocol: Some(port.protocol().into()),
+                ..Default::default()
+            }
         };
         // The headless Services decide whether a workload that is not ready has a name.
-        let spec = json!({ "ports": Vec::from_iter(ports.iter().map(describe)), "publishNotReadyAddresses": true });
+        let spec = ServiceSpec {
+            ports: Some(ports.iter().map(describe).collect()),
+            publish_not_ready_addresses: Some(true),
+            ..Default::default()
+        };
         let mut metadata = self.owner.metadata(&format!("{}-pollux", self.owner.name));
-        metadata["annotations"] = json!({ DIGEST_ANNOTATION: short_digest(&spec) });
-        (!ports.is_empty())
-            .then(|| json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec }))
+        metadata.annotations = Some([(DIGEST_ANNOTATION.into(), short_digest(&spec))].into());
+        Some(Service { metadata, spec: Some(spec), status: None })
     }
 
     /// Returns the ports to which the gateways must lead.
@@ -121,28 +133,39 @@ impl<'a> Services<'a> {
         gateways: &[GatewayPod],
         gateway_ports: &BTreeMap<GuestPort, u16>,
         is_ready: bool,
-    ) -> Vec<Value> {
+    ) -> Vec<EndpointSlice> {
         let mut slices = Vec::new();
         for service in self.selecting.iter().chain(&self.own) {
             let is_ready =
                 is_ready || service.spec.as_ref().is_some_and(|spec| spec.publish_not_ready_addresses == Some(true));
-            let conditions = json!({ "ready": is_ready });
+            let conditions = Some(EndpointConditions { ready: Some(is_ready), ..Default::default() });
+            let endpoint =
+                |ip: String| Endpoint { addresses: vec![ip], conditions: conditions.clone(), ..Default::default() };
             let mut ports = Vec::new();
             for (name, port) in self.ports_of(service) {
                 let number = if is_headless(service) { Some(&port.number) } else { gateway_ports.get(&port) };
-                let Some(number) = number else { continue };
-                ports.push(json!({ "name": name, "port": number, "protocol": port.protocol() }));
+                let Some(&number) = number else { continue };
+                ports.push(EndpointPort {
+                    name: Some(name),
+                    port: Some(number.into()),
+                    protocol: Some(port.protocol().into()),
+                    app_protocol: None,
+                });
             }
             let mut endpoints = Vec::new();
             if !is_headless(service) {
                 for GatewayPod { node, ip } in gateways {
-                    let hints = json!({ "forNodes": [{ "name": node }] });
-                    endpoints
-                        .push(json!({ "addresses": [ip], "nodeName": node, "hints": hints, "conditions": conditions }));
+                    let hints =
+                        EndpointHints { for_nodes: Some(vec![ForNode { name: node.clone() }]), for_zones: None };
+                    endpoints.push(Endpoint {
+                        node_name: Some(node.clone()),
+                        hints: Some(hints),
+                        ..endpoint(ip.to_string())
+                    });
                 }
             } else if let Some(ip) = self.own.as_deref().and_then(cluster_ip) {
                 let hostname = format!("{}-0", self.owner.name);
-                endpoints.push(json!({ "addresses": [ip], "hostname": hostname, "conditions": conditions }));
+                endpoints.push(Endpoint { hostname: Some(hostname), ..endpoint(ip.into()) });
             }
             for (index, endpoints) in endpoints.chunks(MAX_ENDPOINTS).enumerate() {
                 slices.push(self.slice(service, index, &ports, endpoints));
@@ -151,24 +174,16 @@ impl<'a> Services<'a> {
         slices
     }
 
-    fn slice(&self, service: &Service, index: usize, ports: &[Value], endpoints: &[Value]) -> Value {
+    fn slice(&self, service: &Service, index: usize, ports: &[EndpointPort], endpoints: &[Endpoint]) -> EndpointSlice {
         let mut metadata = self.owner.metadata(&format!("{}.{}.pollux-{index}", service.name_any(), self.owner.name));
-        metadata["labels"] = json!({
-            SET_LABEL: self.owner.name,
-            SERVICE_LABEL: service.name_any(),
-            "endpointslice.kubernetes.io/managed-by": "pollux.dev",
-        });
+        let labels = metadata.labels.get_or_insert_default();
+        labels.insert(SERVICE_LABEL.into(), service.name_any());
+        labels.insert("endpointslice.kubernetes.io/managed-by".into(), "pollux.dev".into());
         if is_headless(service) {
-            metadata["labels"]["service.kubernetes.io/headless"] = "".into();
+            labels.insert("service.kubernetes.io/headless".into(), String::new());
         }
-        metadata["annotations"] = json!({ DIGEST_ANNOTATION: short_digest(&(&metadata, ports, endpoints)) });
-        json!({
-            "apiVersion": "discovery.k8s.io/v1",
-            "kind": "EndpointSlice",
-            "metadata": metadata,
-            "addressType": "IPv4",
-            "ports": ports,
-            "endpoints": endpoints,
-        })
+        let digest = short_digest(&(&metadata, ports, endpoints));
+        metadata.annotations = Some([(DIGEST_ANNOTATION.into(), digest)].into());
+        EndpointSlice { metadata, address_type: "IPv4".into(), ports: Some(ports.into()), endpoints: endpoints.into() }
     }
 }

@@ -1,8 +1,9 @@
 //! The custom resource `ProtectedSet`: the specification of a StatefulSet, and the table `protection`.
 
 use k8s_openapi::api::apps::v1::StatefulSetSpec;
+use k8s_openapi::api::core::v1::PodTemplateSpec;
 use kube::CustomResource;
-use kube::api::ApiResource;
+use kube::api::{ApiResource, DynamicObject};
 use pollux_kubernetes::SetStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -54,6 +55,12 @@ pub(crate) struct Protection {
 /// Sets are watched as plain JSON, so that one which cannot be parsed does not hide all others.
 pub(crate) fn api_resource() -> ApiResource {
     ApiResource::erase::<ProtectedSet>(&())
+}
+
+/// Returns the template of a set, which need not be accepted. It is empty if it cannot be parsed.
+pub(crate) fn template(set: &DynamicObject) -> PodTemplateSpec {
+    let template = set.data.pointer("/spec/template");
+    template.and_then(|template| PodTemplateSpec::deserialize(template).ok()).unwrap_or_default()
 }
 
 /// Returns the content of `packaging/helm/pollux/crds/protectedsets.json`.

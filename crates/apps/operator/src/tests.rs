@@ -73,6 +73,10 @@ fn installation(image: &str) -> Installation {
     }
 }
 
+fn stateful_set_json(installation: &Installation) -> Value {
+    json!(objects::stateful_set(&owner(), &workload(), installation))
+}
+
 fn pod_config(stateful_set: &Value) -> PodConfig {
     let variables = stateful_set.pointer(&format!("{CONTAINER}/env")).and_then(Value::as_array).expect("find env");
     let variable = variables.iter().find(|own| own["name"] == "POLLUX_POD_CONFIG").expect("find the configuration");
@@ -93,7 +97,7 @@ fn reference_schema_matches_the_code() {
 
 #[test]
 fn stateful_set_maps_onto_one_specification() {
-    let stateful_set = objects::stateful_set(&owner(), &workload(), &installation("pollux:1"));
+    let stateful_set = stateful_set_json(&installation("pollux:1"));
     let PodConfig { spec, readiness_probe, pods, has_command, .. } = pod_config(&stateful_set);
     assert_eq!((spec.memory_bytes(), pods, has_command), (512 << 20, 3, false));
     let health = spec.health.expect("the liveness probe is the health check");
@@ -113,8 +117,7 @@ fn stateful_set_maps_onto_one_specification() {
 
 #[test]
 fn upgrade_of_pollux_replaces_the_pods_and_keeps_the_revision() {
-    let [old, new] =
-        ["pollux:1", "pollux:2"].map(|image| objects::stateful_set(&owner(), &workload(), &installation(image)));
+    let [old, new] = ["pollux:1", "pollux:2"].map(|image| stateful_set_json(&installation(image)));
     assert_ne!(old["spec"]["template"], new["spec"]["template"]);
     assert_eq!(pod_config(&old).revision, pod_config(&new).revision);
     let mut changed = example();
@@ -220,7 +223,7 @@ fn namespace_cannot_reserve_all_ports() {
 #[test]
 fn pods_trust_only_the_key_that_the_gateways_use_for_their_own_set() {
     let installation = installation("pollux:1");
-    let trusted = pod_config(&objects::stateful_set(&owner(), &workload(), &installation)).gateway_key;
+    let trusted = pod_config(&stateful_set_json(&installation)).gateway_key;
     let key = |namespace: &str, name: &str| {
         let set = SetName { namespace: namespace.into(), name: name.into() };
         set.gateway_key(&installation.gateway_secret).public.to_string()
@@ -257,15 +260,16 @@ fn services_lead_to_the_gateway_of_each_node_and_a_headless_one_to_a_cluster_add
         service("plain", "10.96.0.5", json!({ "app": "db" }), json!([])),
         service("headless", "None", json!({ "app": "db" }), json!([])),
         service("other", "10.96.0.6", json!({ "app": "web" }), json!([])),
-        service("db-pollux", "10.96.0.7", Value::Null, owner().metadata("")["ownerReferences"].clone()),
+        service("db-pollux", "10.96.0.7", Value::Null, json!(owner().metadata("").owner_references)),
     ];
     let owner = owner();
     let workload = workload();
     let services = Services::new(&owner, &workload, &all);
-    assert_eq!(services.wanted_own().expect("a headless Service needs it")["spec"]["ports"][0]["port"], 5432);
+    assert_eq!(json!(services.wanted_own())["spec"]["ports"][0]["port"], 5432);
     let gateway_ports = services.guest_ports().into_iter().zip([20_001]).collect();
     let gateways = [GatewayPod { node: "n1".into(), ip: [10, 244, 1, 2].into() }];
-    let [plain, headless, own] = &services.slices(&gateways, &gateway_ports, false)[..] else { panic!("three slices") };
+    let slices = Vec::from_iter(services.slices(&gateways, &gateway_ports, false).iter().map(|slice| json!(slice)));
+    let [plain, headless, own] = &slices[..] else { panic!("three slices") };
     assert_eq!(plain["ports"], json!([{ "name": "a", "port": 20_001, "protocol": "TCP" }]));
     assert_eq!(plain["endpoints"][0]["hints"]["forNodes"][0]["name"], "n1");
     assert_eq!(plain["endpoints"][0]["conditions"]["ready"], false);
@@ -273,7 +277,7 @@ fn services_lead_to_the_gateway_of_each_node_and_a_headless_one_to_a_cluster_add
     assert_eq!(headless["endpoints"][0]["hostname"], "db-0");
     assert_eq!(own["endpoints"][0]["addresses"][0], "10.244.1.2");
     assert_eq!(Services::new(&owner, &workload, &all[..1]).wanted_own(), None);
-    assert_eq!(services.slices(&gateways, &Default::default(), true)[0]["ports"], json!([]));
+    assert_eq!(services.slices(&gateways, &Default::default(), true)[0].ports, Some(Vec::new()));
 }
 
 #[test]

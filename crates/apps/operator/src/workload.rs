@@ -24,7 +24,7 @@ const MAX_PROBE_BYTES: usize = 128 << 10;
 
 const POD: &str = "spec.template.spec";
 /// The default of `terminationGracePeriodSeconds`.
-const GRACE_PERIOD_S: i64 = 30;
+pub(crate) const GRACE_PERIOD_S: i64 = 30;
 /// The granularity of a guest's memory.
 const MEMORY_UNIT: u64 = 2 << 20;
 
