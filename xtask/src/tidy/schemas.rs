@@ -16,10 +16,10 @@ const PREVIEW: &[&str] = &[
     r"^pollux (compose|debug|demo|images?|observe|pull|rmi|runner|snapshot|top|vm)\b",
     r"^pollux volume (create|inspect|prune)\b",
     r"^(Container images|History|VMs):$",
-    r"^--(backups|checkpoint-interval|epoch-length|image|orbit|parallel|platform|strategy)$",
+    r"^--(backups|checkpoint-interval|epoch-length|image|orbit|parallel-threads|platform|strategy)$",
     r"^\[+(history|watch|machine\.(riscv|kvm|native\.(bind|container)))\b|^host of ",
     r"^(backups|bind|checkpoint-interval|container|epoch-length|history|host|image)$",
-    r"^(orbit|parallel|snapshot|strategy|watch)$",
+    r"^(orbit|parallel-threads|snapshot|strategy|watch)$",
     r"^/v1/images|/session$",
 ];
 
