@@ -97,6 +97,15 @@ impl Error {
         Self { hint: Some(hint.into()), ..self }
     }
 
+    /// Returns the message and the hint on one line, for a field that has no hint beside it.
+    #[must_use]
+    pub fn to_line(&self) -> String {
+        match &self.hint {
+            Some(hint) => format!("{}; {hint}", self.message),
+            None => self.message.clone(),
+        }
+    }
+
     /// Flattens `error` and its causes into one message.
     ///
     /// The code comes from the first [`Error`] in the chain, or else from an I/O error. The outermost hint is kept. Any
@@ -172,6 +181,7 @@ mod tests {
         for outer in ["cannot open x", "cannot open x: no such file"] {
             let flattened = Error::from_chain(&WrapperError(outer, inner.clone()));
             assert_eq!(flattened.code, ErrorCode::NotFound);
+            assert_eq!(flattened.to_line(), "cannot open x: no such file; create it");
             assert_eq!(flattened.to_string(), "cannot open x: no such file\nhint: create it");
         }
     }

@@ -80,6 +80,16 @@ pub struct HostFault {
     pub workload: Option<WorkloadName>,
     pub cause: String,
     pub hint: String,
+    /// The gateway cannot bind a port of the workload, so that port may belong to a service of the host.
+    #[serde(default)]
+    pub is_port_unpublished: bool,
+}
+
+impl HostFault {
+    #[must_use]
+    pub fn new(workload: Option<WorkloadName>, cause: String, hint: String) -> Self {
+        Self { workload, cause, hint, is_port_unpublished: false }
+    }
 }
 
 /// The state of one workload on one host.

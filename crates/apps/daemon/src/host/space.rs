@@ -94,10 +94,12 @@ impl Budget {
         if !self.is_exceeded() {
             return Vec::new();
         }
-        let fault = |(name, _): (&WorkloadName, _)| HostFault {
-            workload: Some(name.clone()),
-            cause: "the disk has less free space than is promised to volumes and disks".into(),
-            hint: format!("free some space on {host}: histories, old copies (`pollux volume ls`) or other files"),
+        let fault = |(name, _): (&WorkloadName, _)| {
+            HostFault::new(
+                Some(name.clone()),
+                "the disk has less free space than is promised to volumes and disks".into(),
+                format!("free some space on {host}: histories, old copies (`pollux volume ls`) or other files"),
+            )
         };
         self.outstanding.iter().filter(|(_, bytes)| **bytes > 0).map(fault).collect()
     }

@@ -1,6 +1,5 @@
 //! Keeps the file with the addresses that workloads may not reach ([`AddressFile`]) up to date.
 
-use super::supervisor::PORT_HINT;
 use super::{lock, plan};
 use crate::host::config::HostDir;
 use crate::store::records::ClusterRecords;
@@ -99,7 +98,7 @@ impl Addresses {
         // A port that a gateway could not bind belongs to a service of its host.
         let faults = records.reports.values().flat_map(|(_, report)| &report.faults);
         let unpublished: BTreeSet<_> =
-            faults.filter(|fault| fault.hint == PORT_HINT).filter_map(|fault| fault.workload.as_ref()).collect();
+            faults.filter(|fault| fault.is_port_unpublished).filter_map(|fault| fault.workload.as_ref()).collect();
         for record in records.known_workloads() {
             if record.state.desired == DesiredState::Running && !unpublished.contains(&record.state.name) {
                 file.published.extend(&record.spec.ports);

@@ -211,11 +211,11 @@ impl Network {
                     _ if view.backup_hosts(&record.state).contains(&host) => "backup",
                     _ => continue,
                 };
-                faults.push(HostFault {
-                    workload: Some(name.clone()),
-                    cause: format!("the gateway cannot reach its {role} on {host}, not even through another host"),
-                    hint: format!("allow all TCP traffic between {local_host} and {host}; run `pollux doctor` on both"),
-                });
+                faults.push(HostFault::new(
+                    Some(name.clone()),
+                    format!("the gateway cannot reach its {role} on {host}, not even through another host"),
+                    format!("allow all TCP traffic between {local_host} and {host}; run `pollux doctor` on both"),
+                ));
             }
         }
         faults
@@ -265,7 +265,7 @@ impl Shared {
         loop {
             let gateway_faults = self.poll_gateway().unwrap_or_else(|error| {
                 let hint = format!("check {}", plan::path(&self.dir, "").display());
-                vec![HostFault { workload: None, cause: format!("cannot start the gateway: {error}"), hint }]
+                vec![HostFault::new(None, format!("cannot start the gateway: {error}"), hint)]
             });
             if Instant::now() >= check_at
                 && let Ok(Some(uplink)) = self.config.network.uplink()
@@ -344,7 +344,7 @@ impl Shared {
             };
             let Err(cause) = result else { return is_needed };
             let hint = format!("check {} with `ip link`", uplink.device);
-            faults.push(HostFault { workload: Some(name.clone()), cause, hint });
+            faults.push(HostFault::new(Some(name.clone()), cause, hint));
             // Try again later, also to remove the device.
             true
         });

@@ -164,7 +164,7 @@ impl Supervisor {
         self.misses += 1;
         if self.misses > MISSES_UNTIL_FAULT {
             let hint = format!("see {}", plan::path(&self.dir, "log").display());
-            self.faults = vec![HostFault { workload: None, cause: format!("the gateway is down: {cause}"), hint }];
+            self.faults = vec![HostFault::new(None, format!("the gateway is down: {cause}"), hint)];
             self.set_routed(&[]);
         }
     }
@@ -201,27 +201,28 @@ impl Supervisor {
     }
 }
 
-/// The hint of a port that cannot be published. It also identifies that fault in the reports.
-pub(super) const PORT_HINT: &str = "stop the program that has the port, or publish another; hosts on one machine need \
+/// The hint of a port that cannot be published.
+const PORT_HINT: &str = "stop the program that has the port, or publish another; hosts on one machine need \
     --publish-address, and ports without an IP address";
 
 pub(super) fn faults_of(status: GatewayStatus) -> Vec<HostFault> {
     let mut faults = Vec::new();
     for (name, cause) in status.unpublished {
-        faults.push(HostFault { workload: Some(WorkloadName(name)), cause, hint: PORT_HINT.into() });
+        let workload = Some(WorkloadName(name));
+        faults.push(HostFault { workload, cause, hint: PORT_HINT.into(), is_port_unpublished: true });
     }
     for (host, cause) in status.unreachable {
         let cause = format!("cannot connect to the gateway of {host}: {cause}");
-        faults.push(HostFault { workload: None, cause, hint: "allow all TCP traffic between the hosts".into() });
+        faults.push(HostFault::new(None, cause, "allow all TCP traffic between the hosts".into()));
     }
     for host in status.relayed {
         let cause = format!("the gateway has no link to {host}, and reaches it through another host");
-        faults.push(HostFault { workload: None, cause, hint: "allow all TCP traffic between the hosts".into() });
+        faults.push(HostFault::new(None, cause, "allow all TCP traffic between the hosts".into()));
     }
     if status.connections >= pollux_switch::connection_share(status.max_connections, status.connections) {
         let cause = format!("the gateway is near its limit of {} connections", status.max_connections);
         let hint = "spread the clients over the hosts, or raise the daemon's limit of open files".into();
-        faults.push(HostFault { workload: None, cause, hint });
+        faults.push(HostFault::new(None, cause, hint));
     }
     faults
 }

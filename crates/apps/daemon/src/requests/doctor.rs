@@ -130,7 +130,7 @@ impl<S: Store> Handler<S> {
             (_, Err(error)) => failed(
                 "store",
                 CheckResult::Error,
-                format!("no failover can be decided: {}", error.to_string().replace("\nhint: ", "; ")),
+                format!("no failover can be decided: {}", pollux_api::Error::from_chain(&error).to_line()),
                 "bring the store back",
             ),
             _ if started.elapsed() > MAX_STORE_LATENCY => failed(

@@ -119,7 +119,7 @@ impl<S: Store> Handler<S> {
         let mut cached = self.store_status.lock().unwrap_or_else(PoisonError::into_inner);
         cached.take_if(|(at, _)| at.elapsed() > STORE_STATUS_MAX_AGE);
         view.store = match &snapshot.error {
-            Some(error) => StoreStatus { fault: Some(error.message.replace("\nhint: ", "; ")), members: Vec::new() },
+            Some(error) => StoreStatus { fault: Some(Error::from_chain(error).to_line()), members: Vec::new() },
             None => {
                 cached.get_or_insert_with(|| (Instant::now(), info::store_status(&view, self.store.health()))).1.clone()
             }

@@ -31,9 +31,9 @@ pub(crate) const MAX_ATTEMPTS: u32 = 20;
 const UNDECRYPTABLE: &str = "it is damaged, or this host has another record.key";
 
 /// The shared store: a key-value store that also provides primary election.
-pub trait Store: KvStore<Error: Display> + Arbiter<Error: Display> + Clone + Send + 'static {}
+pub trait Store: KvStore<Error: std::error::Error> + Arbiter<Error: Display> + Clone + Send + 'static {}
 
-impl<S: KvStore<Error: Display> + Arbiter<Error: Display> + Clone + Send + 'static> Store for S {}
+impl<S: KvStore<Error: std::error::Error> + Arbiter<Error: Display> + Clone + Send + 'static> Store for S {}
 
 pub(crate) fn store_unavailable(error: impl Display) -> Error {
     Error::new(ErrorCode::StoreUnavailable, format!("cannot reach the cluster's store: {error}"))

@@ -156,5 +156,5 @@ impl BackupHost for Transfer<'_> {
 
 /// Formats an error for the primary on one line. It keeps the hint, because the operator reads the primary's status.
 fn refusal_message(error: &impl AsRef<dyn std::error::Error + 'static>) -> String {
-    pollux_api::Error::from_chain(error.as_ref()).to_string().replace("\nhint: ", "; ")
+    pollux_api::Error::from_chain(error.as_ref()).to_line()
 }
