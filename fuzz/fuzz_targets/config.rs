@@ -73,7 +73,9 @@ fn switch(text: &str) {
             let _ = config.subnet.has_host(address);
             config.gateway = address;
             config.dns = None;
-            config.dhcp_first = config.dhcp_first.filter(|_| address.octets()[3] & 1 == 0);
+            if address.octets()[3] & 1 != 0 {
+                config.dhcp_first = None;
+            }
         }
     }
     if config.check().is_ok() {

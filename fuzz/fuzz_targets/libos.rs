@@ -43,7 +43,8 @@ fn mutate(operations: &mut Vec<Operation>, mut random: impl FnMut() -> usize) {
 }
 
 fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, seed: u32| {
-    let Some(operations) = operations(&data[..size]).filter(|_| seed % 16 != 0) else {
+    let parsed = if seed % 16 == 0 { None } else { operations(&data[..size]) };
+    let Some(operations) = parsed else {
         return fuzzer_mutate(data, size, max_size);
     };
     let mut operations = operations.to_vec();

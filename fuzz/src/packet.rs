@@ -148,7 +148,7 @@ fn ipv4(
 /// Builds a segment of a known or a new connection, with nearly correct values in every field.
 fn tcp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), topology: &Topology, connections: &[TcpState]) -> Vec<u8> {
     let selector = choices.u8();
-    let connection = connections.get(usize::from(selector & 7)).copied().filter(|_| selector & 0x40 == 0);
+    let connection = if selector & 0x40 == 0 { connections.get(usize::from(selector & 7)).copied() } else { None };
     let (to_port, own_port, ack, seq) =
         connection.unwrap_or((topology.host_ports[0], 1000 + u16::from(selector & 7), 0, 77));
     let random_delta = |choices: &mut Choices<'_>| {

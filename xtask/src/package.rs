@@ -86,8 +86,9 @@ fn linked_crates(root: &Path, packages: &str) -> Result<Vec<Value>> {
     let linked: BTreeSet<_> = tree.lines().map(|line| line.split(' ').take(2).collect::<Vec<_>>().join(" ")).collect();
     let mut metadata: Value = serde_json::from_str(&cargo_output(root, "metadata --locked --format-version 1")?)?;
     let mut crates: Vec<Value> = serde_json::from_value(metadata["packages"].take())?;
-    crates.retain(|own| {
-        !own["source"].is_null() && linked.contains(&format!("{} v{}", text(&own["name"]), text(&own["version"])))
+    crates.retain(|package| {
+        !package["source"].is_null()
+            && linked.contains(&format!("{} v{}", text(&package["name"]), text(&package["version"])))
     });
     Ok(crates)
 }
@@ -98,10 +99,10 @@ fn text(value: &Value) -> &str {
 
 /// The software bill of materials.
 fn sbom(crates: &[Value]) -> Value {
-    let component = |own: &Value| {
-        let name = text(&own["name"]);
-        let version = text(&own["version"]);
-        let licenses = [json!({ "expression": text(&own["license"]).replace('/', " OR ") })];
+    let component = |package: &Value| {
+        let name = text(&package["name"]);
+        let version = text(&package["version"]);
+        let licenses = [json!({ "expression": text(&package["license"]).replace('/', " OR ") })];
         json!({ "type": "library", "name": name, "version": version, "purl": format!("pkg:cargo/{name}@{version}"), "licenses": licenses })
     };
     json!({

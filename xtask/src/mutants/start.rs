@@ -96,8 +96,8 @@ pub(super) const MUTANTS: [Mutant; 13] = [
         name: "leaks-rejection-cause",
         rule: "an unauthenticated peer is not told why it is rejected",
         file: BACKUP,
-        old: "reply.filter(|_| peer_is_waiting)",
-        new: "reply.filter(|_| peer_is_waiting || true)",
+        old: "&& peer_is_waiting",
+        new: "&& (peer_is_waiting || true)",
     },
     Mutant {
         name: "ready-too-early",

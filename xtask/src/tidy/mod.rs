@@ -3,6 +3,7 @@
 //! Each rule is a module with a function from the source tree to a list of problems. All rules run, so one
 //! run shows every problem.
 
+mod closures;
 mod deps;
 mod formats;
 mod graph;
@@ -56,6 +57,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     problems.extend(ignored::check(&sources));
     problems.extend(test_modules::check(&tree));
     problems.extend(statements::check(&sources));
+    problems.extend(closures::check(&sources));
     problems.extend(unsafe_code::check(&sources));
     problems.extend(purity::check(&sources));
     problems.extend(graph::check(&metadata, tree.text("docs/internals/layout.md").unwrap_or_default())?);

@@ -34,7 +34,7 @@ fn check_crate(root: &str, sources: &[Source]) -> Problems {
         collector.visit_file(&source.file);
         for path in collector.paths {
             let Some(target) = resolve(&module, &path) else { continue };
-            let shared = module.iter().zip(&target).take_while(|(own, other)| own == other).count();
+            let shared = module.iter().zip(&target).take_while(|(name, other)| name == other).count();
             if shared == module.len() || shared == target.len() {
                 continue;
             }

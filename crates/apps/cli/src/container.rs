@@ -161,7 +161,10 @@ impl ContainerArgs {
         if let Machine::Native(native) = &mut spec.machine {
             let mut containers = native.all_containers();
             for container in &mut containers {
-                let Some(name) = container.image.as_mut().filter(|_| container.rootfs.is_none()) else { continue };
+                if container.rootfs.is_some() {
+                    continue;
+                }
+                let Some(name) = container.image.as_mut() else { continue };
                 let store = open_store()?;
                 let image = find_or_pull(&store, name, self.pull.policy.unwrap_or(PullPolicy::Missing))?;
                 let archive = container.rootfs.insert(store.archive(&image));
@@ -174,7 +177,7 @@ impl ContainerArgs {
                     apply_defaults(&config, &mut container.stop_signal, &mut container.health, has_daemon)?;
                 }
                 images.push(ResolvedImage {
-                    container: Some(container.name.clone()).filter(|own| !own.is_empty()),
+                    container: Some(container.name.clone()).filter(|name| !name.is_empty()),
                     config,
                 });
             }
@@ -211,15 +214,17 @@ impl ContainerArgs {
                 native.volumes.push(Volume { mounts, size, ..Volume::default() });
             }
         }
-        for text in config.ports.iter().filter(|_| self.publish_all) {
-            // The text is untrusted, and must not choose an address or a port of the host.
-            let exposed = format!("0.0.0.0:0:{text}").parse::<Port>().ok().filter(|_| !text.contains(':'));
-            let error =
-                || invalid_argument(format!("cannot publish the image's port {text:?}"), "use -p instead of -P");
-            let port = exposed.ok_or_else(error)?;
-            let key = |port: &Port| (port.guest_port, port.protocol == Protocol::Udp);
-            if spec.ports.iter().all(|other| key(other) != key(&port)) {
-                spec.ports.push(port);
+        if self.publish_all {
+            for text in config.ports.iter() {
+                // The text is untrusted, and must not choose an address or a port of the host.
+                let exposed = if text.contains(':') { None } else { format!("0.0.0.0:0:{text}").parse::<Port>().ok() };
+                let error =
+                    || invalid_argument(format!("cannot publish the image's port {text:?}"), "use -p instead of -P");
+                let port = exposed.ok_or_else(error)?;
+                let key = |port: &Port| (port.guest_port, port.protocol == Protocol::Udp);
+                if spec.ports.iter().all(|other| key(other) != key(&port)) {
+                    spec.ports.push(port);
+                }
             }
         }
         Ok(())
@@ -229,11 +234,14 @@ impl ContainerArgs {
 /// Whether `container` needs no volume at `path`: another mount is there, or a writable volume contains it.
 fn is_covered(native: &Native, container: Option<&str>, path: &Path) -> bool {
     let mut mounts =
-        native.volumes.iter().flat_map(Volume::all_mounts).filter(|own| own.container.as_deref() == container);
+        native.volumes.iter().flat_map(Volume::all_mounts).filter(|mount| mount.container.as_deref() == container);
     let has_volume =
         mounts.any(|mount| path == Path::new(&mount.target) || !mount.read_only && path.starts_with(&mount.target));
-    let own =
-        native.all_containers().into_iter().find(|own| own.name == container.unwrap_or_default()).unwrap_or_default();
+    let own = native
+        .all_containers()
+        .into_iter()
+        .find(|candidate| candidate.name == container.unwrap_or_default())
+        .unwrap_or_default();
     let mut others = own.binds.iter().map(|bind| &bind.target).chain(own.tmpfs.iter().map(|tmpfs| &tmpfs.target));
     let is_reserved = path.as_os_str().is_empty() || RESERVED_MOUNTS.iter().any(|reserved| path.starts_with(reserved));
     has_volume || is_reserved || others.any(|target| path == Path::new(target))
@@ -292,7 +300,7 @@ mod tests {
         ContainerArgs::default().add_volumes_and_ports(&mut spec, &config, true, None).expect("add the volumes");
         let Machine::Native(native) = &spec.machine else { panic!("{spec:?}") };
         assert_eq!(
-            Vec::from_iter(native.volumes.iter().map(|own| &*own.target)),
+            Vec::from_iter(native.volumes.iter().map(|volume| &*volume.target)),
             ["/a", "/b/inner", "/ab", "/b", "/c"]
         );
         let publish_all = ContainerArgs { publish_all: true, pull: PullArgs::default() };

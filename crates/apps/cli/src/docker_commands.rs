@@ -131,7 +131,7 @@ pub fn equivalent(error: &clap::Error) -> Option<&'static str> {
     // Pollux has a flag `--net` too, whose values are lists of keys.
     let value = error.get(ContextKind::InvalidValue)?.to_string();
     let is_docker_network = flag.starts_with("--net ") && !value.contains(['=', ',']);
-    find_hint(RUN_FLAGS, "--net").filter(|_| is_docker_network)
+    if is_docker_network { find_hint(RUN_FLAGS, "--net") } else { None }
 }
 
 /// Rewrites `container COMMAND` to the command that it is another name for.

@@ -105,7 +105,7 @@ fn overlaps(a: &Path, b: &Path) -> bool {
 /// Returns the path that `volume` stands for, unless it has neither a workload nor data.
 fn claimed_path(volume: &VolumeInfo) -> Option<&Path> {
     let has_data = volume.workload.is_some() || volume.usage.is_none_or(|usage| usage.used > 0);
-    volume.host_path.as_deref().filter(|_| has_data).map(Path::new)
+    if has_data { volume.host_path.as_deref().map(Path::new) } else { None }
 }
 
 /// Fails if a writable path of `spec` would not get the data that a workload has written there, or would get that of
@@ -169,7 +169,7 @@ pub fn pack(spec: &mut Spec, packing: Packing<'_>) -> Result<Option<TempDir>> {
         for other in packing
             .volumes
             .iter()
-            .filter(|other| native.volumes.iter().all(|own| own.name.as_ref() != Some(&other.name)))
+            .filter(|other| native.volumes.iter().all(|volume| volume.name.as_ref() != Some(&other.name)))
         {
             if claimed_path(other).is_some_and(|path| overlaps(path, &bind.host.path)) {
                 let path = bind.host.path.display();
@@ -183,8 +183,10 @@ pub fn pack(spec: &mut Spec, packing: Packing<'_>) -> Result<Option<TempDir>> {
     }
     native.set_containers(containers);
     for volume in &mut native.volumes {
-        let existing = packing.volumes.iter().find(|own| Some(&own.name) == volume.name.as_ref());
-        if let Some(VolumeInfo { name, .. }) = existing.filter(|_| !volume.has_no_source()) {
+        let existing = packing.volumes.iter().find(|existing| Some(&existing.name) == volume.name.as_ref());
+        if let Some(VolumeInfo { name, .. }) = existing
+            && !volume.has_no_source()
+        {
             let source = std::mem::take(&mut volume.source);
             packer
                 .warn(format_args!("the volume {name} keeps the data that it has; {} is not copied", source.display()));
@@ -223,7 +225,9 @@ impl Packer<'_> {
     /// Whether the workload has files that this machine did not supply, and keeps them.
     fn keeps(&self, host: &HostFiles) -> bool {
         let is_kept = self.packing.is_update && host.archive.is_some() && host.machine != Some(this_machine());
-        if let Some(machine) = host.machine.as_ref().filter(|_| is_kept) {
+        if let Some(machine) = host.machine.as_ref()
+            && is_kept
+        {
             self.warn(format_args!("{} is on {machine}, and is not read again here", host.path.display()));
         }
         // A specification file may name an archive itself.

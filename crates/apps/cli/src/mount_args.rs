@@ -85,7 +85,10 @@ pub fn place_host_volumes(native: &mut Native, is_foreground: bool) {
         if volume.source.is_dir() {
             volume.host = Some(HostFiles::new(std::mem::take(&mut volume.source).components().collect()));
         }
-        let Some(host) = volume.host.as_ref().filter(|_| volume.has_no_source()) else { continue };
+        let Some(host) = volume.host.as_ref() else { continue };
+        if !volume.has_no_source() {
+            continue;
+        }
         if is_foreground {
             volume.name = None;
             volume.source = image_beside(&host.path);

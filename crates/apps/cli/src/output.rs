@@ -32,7 +32,7 @@ pub fn sanitize(text: &str) -> String {
 
 /// Whether `error` is a plain `EPIPE`, which means that the reader of this process's output has exited.
 pub fn is_closed_pipe(error: &anyhow::Error) -> bool {
-    let io_error = error.downcast_ref::<std::io::Error>().filter(|_| error.chain().count() == 1);
+    let io_error = if error.chain().count() == 1 { error.downcast_ref::<std::io::Error>() } else { None };
     io_error.is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe)
 }
 

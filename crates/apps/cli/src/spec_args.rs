@@ -286,7 +286,7 @@ impl SpecArgs {
 
     /// The workload's name, if it is given by a flag and there is no file.
     pub fn name_without_file(&self) -> Option<&str> {
-        self.name.as_deref().filter(|_| !self.has_file())
+        if self.has_file() { None } else { self.name.as_deref() }
     }
 
     pub fn has_file(&self) -> bool {

@@ -63,16 +63,19 @@ pub fn refresh_host_files(daemon: &DaemonClient, name: &str) -> Result<bool> {
     let spec = daemon.workload(name)?.spec;
     let Machine::Native(mut native) = spec.machine.clone() else { return Ok(false) };
     let files = native.host_files_mut();
-    if let Some(machine) = files.iter().filter_map(|own| own.machine.as_ref()).find(|own| **own != this_machine()) {
+    if let Some(machine) =
+        files.iter().filter_map(|file| file.machine.as_ref()).find(|machine| **machine != this_machine())
+    {
         tracing::info!("{name} has files from {machine}, which are not read again here");
         return Ok(false);
     }
     // A directory that has moved away must not replace the workload's files with none.
-    if let Some(missing) = files.iter().find(|own| own.machine.is_some() && own.archive.is_some() && !own.path.exists())
+    if let Some(missing) =
+        files.iter().find(|file| file.machine.is_some() && file.archive.is_some() && !file.path.exists())
     {
         tracing::warn!("{} does not exist; {name} keeps the files that it has", missing.path.display());
     }
-    if files.iter().all(|own| own.machine.is_none()) {
+    if files.iter().all(|file| file.machine.is_none()) {
         return Ok(false);
     }
     let packing = Packing { keeps_missing: true, ..Packing::default() };

@@ -283,7 +283,9 @@ fn check_failovers(image: &pollux_image::Image, recorded: &Path, snapshot: &str,
         let mut primary_flags = vec![];
         let mut backup_flags = vec![];
         let engines = (round % 3).checked_sub(1).map(|index| MIXED_ENGINES[index as usize]);
-        if let Some([primary, backup]) = engines.filter(|_| cfg!(target_arch = "x86_64")) {
+        if let Some([primary, backup]) = engines
+            && cfg!(target_arch = "x86_64")
+        {
             primary_flags.extend(strings(&["--engine", primary]));
             backup_flags.extend(strings(&["--engine", backup]));
         }

@@ -35,7 +35,7 @@ pub(crate) fn read(scope: Scope<'_>, node: &Node) -> Parsed<Build> {
     let keys = if node.is_map() { node.entries()? } else { &[] };
     for (key, value) in keys.iter().filter(|(key, value)| !value.is_null() && !key.starts_with("x-")) {
         let mut add = |option: &str, argument: String| build.options.push(format!("{option}={argument}"));
-        if let Some((_, option)) = PLAIN_OPTIONS.iter().find(|(own, _)| own == key) {
+        if let Some((_, option)) = PLAIN_OPTIONS.iter().find(|(name, _)| name == key) {
             for argument in value.texts()? {
                 add(option, argument);
             }

@@ -162,8 +162,9 @@ impl Document {
         let (top, findings) = load(&variables)?;
         let mut profiles = sources.profiles.clone();
         if profiles.is_empty() {
-            profiles
-                .extend(variables.get("COMPOSE_PROFILES").unwrap_or_default().split(',').map(|own| own.trim().into()));
+            profiles.extend(
+                variables.get("COMPOSE_PROFILES").unwrap_or_default().split(',').map(|profile| profile.trim().into()),
+            );
         }
         Ok(Self { name, top, directory, profiles, findings })
     }
@@ -182,7 +183,8 @@ impl Document {
         if services.is_empty() {
             findings.errors.push(top.invalid("the file has no services", "add the key `services`"));
         }
-        let profiles_of = |node: &Node| node.get("profiles").and_then(|own| own.texts().ok()).unwrap_or_default();
+        let profiles_of =
+            |node: &Node| node.get("profiles").and_then(|profiles| profiles.texts().ok()).unwrap_or_default();
         let named_profiles =
             services.iter().filter(|(name, _)| named.contains(name)).map(|(_, node)| profiles_of(node));
         profiles.extend(named_profiles.flatten());

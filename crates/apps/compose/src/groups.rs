@@ -169,7 +169,7 @@ impl Services<'_> {
             }
             for mut request in inherited {
                 request.mount.read_only |= is_read_only;
-                if self.drafts[index].mounts.iter().all(|own| own.mount.target != request.mount.target) {
+                if self.drafts[index].mounts.iter().all(|existing| existing.mount.target != request.mount.target) {
                     self.drafts[index].mounts.push(request);
                 }
             }
@@ -306,7 +306,8 @@ impl Services<'_> {
             containers.push(container);
         }
         // A workload with several containers ends only when none of them is restarted, or when all its replicas are lost.
-        let restarts = containers.iter().any(|own| own.restart.is_some_and(|restart| restart != Restart::No));
+        let restarts =
+            containers.iter().any(|container| container.restart.is_some_and(|restart| restart != Restart::No));
         spec.restart = Some(if restarts { Restart::OnFailure } else { Restart::No });
         if let [single] = &containers[..] {
             spec.restart = single.restart.or(Some(Restart::No));
@@ -449,7 +450,8 @@ fn validate(spec: &Spec) -> Result<(), SpecError> {
 
 /// Finds the key of a service that has caused an error in the specification.
 fn locate(SpecError { key, cause, hint }: SpecError, drafts: &[&Draft<'_>]) -> Invalid {
-    let sources = KEY_SOURCES.iter().filter(|(part, _)| part.is_empty() || key.split('.').any(|own| own == *part));
+    let sources =
+        KEY_SOURCES.iter().filter(|(part, _)| part.is_empty() || key.split('.').any(|segment| segment == *part));
     let mut nodes = sources.flat_map(|(_, source)| drafts.iter().filter_map(|draft| draft.node.get(source)));
     let node: &Node = nodes.next().unwrap_or(drafts[0].node);
     node.invalid(format!("{key}: {cause}"), hint)

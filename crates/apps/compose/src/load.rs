@@ -149,7 +149,7 @@ impl Loader<'_> {
             for key in RESOURCE_KEYS {
                 let Some(resources) = included.get(key) else { continue };
                 let sections = entries_mut(top)?;
-                let Some((_, section)) = sections.iter_mut().find(|(own, _)| own == key) else {
+                let Some((_, section)) = sections.iter_mut().find(|(name, _)| name == key) else {
                     sections.push((key.into(), resources.clone()));
                     continue;
                 };

@@ -59,7 +59,7 @@ fn merge_at(key: &str, base: Node, other: Node, has_names: bool) -> Node {
     let value = match (base.value.clone(), &other.value) {
         (Value::Map(mut entries), Value::Map(others)) => {
             for (name, node) in others {
-                let Some((_, old)) = entries.iter_mut().find(|(own, _)| own == name) else {
+                let Some((_, old)) = entries.iter_mut().find(|(key, _)| key == name) else {
                     entries.push((name.clone(), node.clone()));
                     continue;
                 };

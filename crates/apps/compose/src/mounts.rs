@@ -24,7 +24,7 @@ pub(crate) fn read_volume<'a>(scope: Scope<'a>, draft: &mut Draft<'a>, node: &'a
         MountSource::Named(key) => {
             let definition = scope.definition("volumes", key, node)?;
             let volume = project_volume(scope, key, definition)?;
-            request.size = volume.settings.size.or(request.size).filter(|_| !volume.is_external);
+            request.size = if volume.is_external { None } else { volume.settings.size.or(request.size) };
             request.source =
                 bound_path(definition)?.map_or(MountSource::Named(volume.settings.name), MountSource::Host);
         }
@@ -142,7 +142,9 @@ pub(crate) fn project_volumes(scope: Scope<'_>, findings: &mut Findings) -> Vec<
     let mut volumes = Vec::new();
     for (key, definition) in definitions {
         let volume = findings.check(project_volume(scope, key, definition));
-        volumes.extend(volume.filter(|_| matches!(bound_path(definition), Ok(None))));
+        if matches!(bound_path(definition), Ok(None)) {
+            volumes.extend(volume);
+        }
     }
     volumes.sort_by(|a, b| a.settings.name.cmp(&b.settings.name));
     volumes

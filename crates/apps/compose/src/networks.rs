@@ -29,7 +29,9 @@ fn short_ports(text: &str) -> Option<Vec<Port>> {
     let guest_ports = range(guest_ports)?;
     let host_ports: Vec<_> = match host_ports {
         "" => vec![0; guest_ports.len()],
-        ports => range(ports).filter(|own| own.len() == guest_ports.len() || guest_ports.len() == 1)?.collect(),
+        ports => {
+            range(ports).filter(|host_ports| host_ports.len() == guest_ports.len() || guest_ports.len() == 1)?.collect()
+        }
     };
     let port = |(host, guest)| format!("{ip}:{host}:{guest}/{protocol}").parse().ok();
     host_ports.into_iter().zip(guest_ports).map(port).collect()
@@ -166,9 +168,9 @@ pub(crate) fn read_networks(scope: Scope<'_>, draft: &mut Draft<'_>) -> Parsed<(
     let listed = draft.node.get("networks");
     let mut networks = listed.map(Node::named_entries).transpose()?.unwrap_or_default();
     if draft.network_mode != NetworkMode::Networks || !draft.networks.is_empty() {
-        return match listed.filter(|_| !networks.is_empty()) {
-            Some(node) => Err(node.invalid("it excludes `network_mode`", "remove one of them")),
-            None => Ok(()),
+        return match listed {
+            Some(node) if !networks.is_empty() => Err(node.invalid("it excludes `network_mode`", "remove one of them")),
+            _ => Ok(()),
         };
     }
     let no_options = draft.node.with_value(crate::yaml::Value::Map(Vec::new()));

@@ -26,8 +26,9 @@ pub(crate) fn read_key<'a>(draft: &mut Draft<'a>, key: &str, node: &'a Node) -> 
             let added = node.texts()?;
             runtime.cap_add.clone_from(&added);
             for (name, feature) in LIMITED_CAPABILITIES {
-                if added.iter().any(|own| [name, "ALL"].contains(&own.to_ascii_uppercase().trim_start_matches("CAP_")))
-                {
+                if added.iter().any(|capability| {
+                    [name, "ALL"].contains(&capability.to_ascii_uppercase().trim_start_matches("CAP_"))
+                }) {
                     draft.note(format_args!("even with {name}, it cannot {feature}"));
                 }
             }

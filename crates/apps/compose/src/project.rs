@@ -124,7 +124,7 @@ impl Project {
 
     /// Returns the workloads that run `service`: one, unless the service has several replicas.
     pub fn workloads_of<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a Workload> {
-        self.workloads.iter().filter(move |workload| workload.services.iter().any(|own| own.name == service))
+        self.workloads.iter().filter(move |workload| workload.services.iter().any(|member| member.name == service))
     }
 }
 

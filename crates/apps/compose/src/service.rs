@@ -288,7 +288,7 @@ fn health_check(draft: &mut Draft<'_>, node: &Node) -> Parsed<HealthCheck> {
     }
     // As in Docker, zero stands for the default.
     let default = HealthCheck::default();
-    let duration = |key| Ok(node.parse_key::<pollux_api::Interval>(key)?.filter(|own| !own.0.is_zero()));
+    let duration = |key| Ok(node.parse_key::<pollux_api::Interval>(key)?.filter(|interval| !interval.0.is_zero()));
     Ok(HealthCheck {
         command,
         interval: duration("interval")?.unwrap_or(default.interval),

@@ -86,7 +86,7 @@ impl Variables {
         let (name, rest) = split_name(expression);
         // With a colon, an empty variable counts as not set.
         let value = self.get(name).filter(|value| !value.is_empty() || !rest.starts_with(':'));
-        let operation = rest.strip_prefix(':').unwrap_or(rest).split_at_checked(1).filter(|_| !name.is_empty());
+        let operation = if name.is_empty() { None } else { rest.strip_prefix(':').unwrap_or(rest).split_at_checked(1) };
         match (operation, value) {
             _ if depth > MAX_DEPTH => Err("the variables are nested too deeply".into()),
             (None, None) if rest.is_empty() && !name.is_empty() => {
@@ -167,7 +167,7 @@ pub fn parse_env_file(text: &str, outer: &Variables) -> Result<Variables, (usize
                     after
                         .split(['\n'])
                         .next()
-                        .and_then(|own| own.split(" #").next())
+                        .and_then(|value| value.split(" #").next())
                         .map_or(Ok(String::new()), |raw| interpolate(raw.trim_end()))?,
                 )
             }

@@ -333,7 +333,7 @@ impl Node {
 
     /// The value of `key`, even if it is null.
     pub(crate) fn entry(&self, key: &str) -> Option<&Self> {
-        self.entries().ok()?.iter().find(|(own, _)| own == key).map(|(_, node)| node)
+        self.entries().ok()?.iter().find(|(name, _)| name == key).map(|(_, node)| node)
     }
 
     /// The value of `key`, unless it is null.

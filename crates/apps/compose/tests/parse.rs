@@ -132,7 +132,10 @@ fn later_files_reset_and_override_and_included_ones_add_services() {
     let [a, b] = &project.workloads[..] else { panic!("{project:?}") };
     assert_eq!(Vec::from_iter(a.spec.ports.iter().map(|port| port.guest_port)), [2]);
     assert_eq!(native(a).resolver.servers.len(), 2);
-    assert_eq!(Vec::from_iter(native(a).volumes.iter().map(|own| own.name.as_deref())), [None, Some("project_y")]);
+    assert_eq!(
+        Vec::from_iter(native(a).volumes.iter().map(|volume| volume.name.as_deref())),
+        [None, Some("project_y")]
+    );
     assert_eq!(native(a).user, None);
     assert_eq!(b.services[0].build.as_ref().unwrap().context, format!("{DIRECTORY}/base"));
     assert_eq!(b.generated_files[&native(b).binds[0].host.path].content, "mode test");

@@ -291,7 +291,7 @@ fn parent_if_alive(pid: i32) -> Option<i32> {
     // proc_pid_stat(5), from field 3 on: state, ppid, and num_threads as field 20.
     let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let has_exited = matches!(*fields.first()?, "Z" | "X") && matches!(*fields.get(17)?, "0" | "1");
-    fields.get(1)?.parse().ok().filter(|_| !has_exited)
+    if has_exited { None } else { fields.get(1)?.parse().ok() }
 }
 
 impl Drop for LocalCluster {

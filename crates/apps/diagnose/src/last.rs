@@ -246,7 +246,7 @@ fn describe_hit(timeline: &mut Timeline<RecordingReader>, hit: Hit, change: Opti
         TriggerHit::Breakpoint(pc) => pc,
         TriggerHit::Watchpoint(_) => registers.get("pc").unwrap_or(0),
     };
-    let name = kernel.as_ref().filter(|_| pc >> 63 != 0).map(|kernel| kernel.symbolize(pc));
+    let name = if pc >> 63 != 0 { kernel.as_ref().map(|kernel| kernel.symbolize(pc)) } else { None };
     let tasks = kernel.as_ref().and_then(Kernel::task_layout);
     Event {
         icount,

@@ -136,7 +136,9 @@ impl NativeTimeline {
     }
 
     pub(crate) fn seek(&mut self, to: Position) -> Result<()> {
-        if let Some((path, _)) = self.recording.as_ref().filter(|_| to < self.position()) {
+        if let Some((path, _)) = self.recording.as_ref()
+            && to < self.position()
+        {
             *self = Self { stops: self.stops.clone(), ..Self::open(path)? };
         }
         if to.icount > self.position().icount {

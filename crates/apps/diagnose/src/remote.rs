@@ -73,7 +73,9 @@ impl RemoteView {
         if cache.len() >= MAX_CHUNKS {
             cache.clear();
         }
-        cache.extend(chunks.filter(|_| is_ram));
+        if is_ram {
+            cache.extend(chunks);
+        }
         is_ram.then_some(())
     }
 }
@@ -145,7 +147,10 @@ impl MemoryView for RemoteView {
     }
 
     fn find_page(&self, from: u64, prefix: &[u8]) -> Option<u64> {
-        let text = str::from_utf8(prefix).ok().filter(|_| !self.has_failed())?;
+        if self.has_failed() {
+            return None;
+        }
+        let text = str::from_utf8(prefix).ok()?;
         self.record_error(self.session.borrow_mut().find(from, text))?
     }
 }

@@ -169,7 +169,8 @@ fn replica_lines(name: &str, status: &ReplicaStatus, log_rate: f64) -> Vec<Line<
     let ms = |ns: u64| ns as f64 / 1e6;
     let ReplicaStatus { name: workload, role, protection, generation, strategy, outputs, .. } = status;
     let peer = match &status.backups[..] {
-        [] => status.peer.clone().filter(|_| !role.is_primary()).unwrap_or_else(|| "none".into()),
+        [] if role.is_primary() => "none".into(),
+        [] => status.peer.clone().unwrap_or_else(|| "none".into()),
         backups => backups.join(", "),
     };
     let colour = if role.is_paired() { Color::Green } else { Color::Yellow };

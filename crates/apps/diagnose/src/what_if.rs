@@ -224,7 +224,9 @@ fn run_copy<M: Subject>(
     let mut history = FindingHistory::new();
     for second in 0..WARMUP_SECONDS + args.seconds() {
         cancel.check()?;
-        if let Some(text) = text.filter(|_| second == WARMUP_SECONDS) {
+        if let Some(text) = text
+            && second == WARMUP_SECONDS
+        {
             output.clear();
             vm.write_console(&M::encode_command(text)?);
         }

@@ -152,8 +152,9 @@ pub(crate) async fn run(client: Client, settings: Settings) -> Result<()> {
     let link = || (queue.clone(), sets.clone());
 
     let stateful_sets =
-        cache(Api::all(client.clone()), SET_LABEL, link(), |own| Vec::from_iter(labelled_set(own))).await?;
-    let slices = cache(Api::all(client.clone()), SET_LABEL, link(), |own| Vec::from_iter(labelled_set(own))).await?;
+        cache(Api::all(client.clone()), SET_LABEL, link(), |object| Vec::from_iter(labelled_set(object))).await?;
+    let slices =
+        cache(Api::all(client.clone()), SET_LABEL, link(), |slice| Vec::from_iter(labelled_set(slice))).await?;
     let known_sets = sets.clone();
     let known_slices = slices.clone();
     let affected = move |service: &Service| sets_of_service(service, &known_sets, &known_slices);
@@ -248,7 +249,7 @@ const NOT_FOUND: u16 = 404;
 const CONFLICT: u16 = 409;
 
 fn is_owned(object: &impl Resource, owner: &Owner) -> bool {
-    object.owner_references().iter().any(|own| own.uid == owner.uid)
+    object.owner_references().iter().any(|reference| reference.uid == owner.uid)
 }
 
 /// Returns whether `existing` is what the operator has written for `wanted`.
@@ -286,12 +287,12 @@ impl Context {
             uid: set.uid().unwrap_or_default(),
         };
         let mut finalizers = set.finalizers().to_vec();
-        let has_finalizer = finalizers.iter().any(|own| own == FINALIZER);
+        let has_finalizer = finalizers.iter().any(|finalizer| finalizer == FINALIZER);
         if let Some(deleted_at) = &set.metadata.deletion_timestamp {
             if has_finalizer && !self.stop(set, &owner, deleted_at.0).await? {
                 return Ok(Action::requeue(RETRY_DELAY));
             }
-            finalizers.retain(|own| own != FINALIZER);
+            finalizers.retain(|finalizer| finalizer != FINALIZER);
         } else if !has_finalizer {
             finalizers.push(FINALIZER.into());
         } else {
@@ -311,7 +312,7 @@ impl Context {
     fn cached_stateful_set(&self, owner: &Owner) -> Option<Arc<StatefulSet>> {
         self.stateful_sets
             .get(&ObjectRef::new(&owner.name).within(&owner.namespace))
-            .filter(|own| is_owned(&**own, owner))
+            .filter(|cached| is_owned(&**cached, owner))
     }
 
     /// Ends the pods of a deleted set, which shut the guest down. Returns whether the set may go.
@@ -346,7 +347,7 @@ impl Context {
             Err(refusals) => Some(("Invalid", Vec::from_iter(refusals.iter().map(ToString::to_string)).join(". "))),
         };
         let is_valid = workload.is_ok();
-        let accepted = workload.ok().filter(|_| refusal.is_none());
+        let accepted = if refusal.is_none() { workload.ok() } else { None };
         if let Some(workload) = &accepted {
             status.revision = Some(objects::revision(owner, workload));
         }
@@ -508,7 +509,7 @@ impl Context {
     /// Writes or deletes the Service to which the headless ones lead. `all` are the Services of the namespace.
     async fn apply_own_service(&self, owner: &Owner, services: &Services<'_>, all: &[Arc<Service>]) -> Result<()> {
         match (services.wanted_own(), &services.own) {
-            (Some(wanted), own) if own.as_deref().is_none_or(|own| !is_current(own, &wanted)) => {
+            (Some(wanted), own) if own.as_deref().is_none_or(|service| !is_current(service, &wanted)) => {
                 let name = wanted.name_any();
                 // An earlier set with this name may have left its Service, which has the annotation.
                 let is_foreign = |service: &Arc<Service>| {
@@ -546,7 +547,7 @@ impl Context {
         gateways.sort();
         let wanted = services.slices(&gateways, &gateway_ports, is_ready);
         let existing = self.slices.state_filter(|slice| is_owned(slice, owner));
-        for slice in wanted.iter().filter(|slice| !existing.iter().any(|own| is_current(&**own, *slice))) {
+        for slice in wanted.iter().filter(|slice| !existing.iter().any(|cached| is_current(&**cached, *slice))) {
             if let Err(error) = self.apply(slice).await {
                 result = Err(error).context("cannot write an EndpointSlice");
             }
@@ -589,7 +590,9 @@ impl Context {
         })?;
         if table != old {
             // A set whose finalizer was removed by hand has left its ports.
-            table.release(now_s, |own| self.sets.get(&set_ref(Some(&own.set.namespace), &own.set.name)).is_none());
+            table.release(now_s, |target| {
+                self.sets.get(&set_ref(Some(&target.set.namespace), &target.set.name)).is_none()
+            });
             config_map.metadata.name = Some(ports::CONFIG_MAP.into());
             config_map.data = Some(table.to_data());
             let written = match config_map.metadata.resource_version {

@@ -71,7 +71,8 @@ impl<'a> Services<'a> {
     pub(crate) fn new(owner: &'a Owner, workload: &'a Workload, all: &[Arc<Service>]) -> Self {
         let labels = workload.template_labels();
         let selecting = all.iter().filter(|service| selects(service, &labels)).cloned().collect();
-        let is_own = |service: &&Arc<Service>| service.owner_references().iter().any(|own| own.uid == owner.uid);
+        let is_own =
+            |service: &&Arc<Service>| service.owner_references().iter().any(|reference| reference.uid == owner.uid);
         Self { owner, workload, selecting, own: all.iter().find(is_own).cloned() }
     }
 
@@ -81,8 +82,8 @@ impl<'a> Services<'a> {
         for port in service.spec.iter().flat_map(|spec| spec.ports.iter().flatten()) {
             let target = port.target_port.clone().unwrap_or(IntOrString::Int(port.port));
             let is_udp = port.protocol.as_deref() == Some("UDP");
-            if let Some(number) =
-                self.workload.port_number(&target).filter(|_| port.protocol.as_deref() != Some("SCTP"))
+            if let Some(number) = self.workload.port_number(&target)
+                && port.protocol.as_deref() != Some("SCTP")
             {
                 ports.insert(port.name.clone().unwrap_or_default(), GuestPort { number, is_udp });
             }

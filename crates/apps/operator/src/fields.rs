@@ -119,7 +119,7 @@ fn check_objects(value: &Value, path: &str, pattern: &[&str], allowed: &str, ref
         [name, rest @ ..] => check_objects(&value[name], &format!("{path}.{name}"), rest, allowed, refusals),
         [] => {
             for (name, value) in value.as_object().into_iter().flatten() {
-                if allowed.split(' ').any(|own| own == name) || is_default(name, value) {
+                if allowed.split(' ').any(|field| field == name) || is_default(name, value) {
                     continue;
                 }
                 let hint = HINTS.iter().find(|(field, _)| field == name).map_or("remove it", |(_, hint)| hint);

@@ -447,7 +447,8 @@ fn environment(owner: &Owner, workload: &Workload, installation: &Installation) 
         let source = variable.value_from.clone().unwrap_or_default();
         let is_name = source.field_ref.is_some_and(|field| field.field_path == "metadata.name");
         let memory = source.resource_field_ref.filter(|field| field.resource.ends_with(".memory"));
-        let divisor = memory.map(|field| field.divisor.and_then(|own| parse_quantity(&own.0)).unwrap_or(1).max(1));
+        let divisor =
+            memory.map(|field| field.divisor.and_then(|divisor| parse_quantity(&divisor.0)).unwrap_or(1).max(1));
         // The guest must see neither the name of a particular pod, nor the memory that Pollux adds.
         let value = match divisor {
             Some(divisor) => Some(workload.spec.memory_bytes().div_ceil(divisor).to_string()),

@@ -79,7 +79,8 @@ fn stateful_set_json(installation: &Installation) -> Value {
 
 fn pod_config(stateful_set: &Value) -> PodConfig {
     let variables = stateful_set.pointer(&format!("{CONTAINER}/env")).and_then(Value::as_array).expect("find env");
-    let variable = variables.iter().find(|own| own["name"] == "POLLUX_POD_CONFIG").expect("find the configuration");
+    let variable =
+        variables.iter().find(|variable| variable["name"] == "POLLUX_POD_CONFIG").expect("find the configuration");
     let text = variable["value"].as_str().expect("it is text");
     assert!(!text.contains('$'), "kubelet would expand it");
     serde_json::from_str(text).expect("parse the configuration")

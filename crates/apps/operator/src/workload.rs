@@ -145,7 +145,8 @@ impl Workload {
         let stateful = &self.set.stateful;
         let labels = self.template_labels();
         let selector = kube::core::Selector::try_from(stateful.selector.clone());
-        let matches = selector.is_ok_and(|own| !own.selects_all() && kube::core::SelectorExt::matches(&own, &labels));
+        let matches = selector
+            .is_ok_and(|selector| !selector.selects_all() && kube::core::SelectorExt::matches(&selector, &labels));
         require(matches, "spec.selector", "it does not select the template", "repeat spec.template.metadata.labels")
     }
 
@@ -203,7 +204,10 @@ impl Workload {
         let limits = self.container.resources.clone().unwrap_or_default().limits.unwrap_or_default();
         let may_be_parallel =
             self.set.protection.strategy.is_none() || self.spec.protection.strategy == StrategyKind::Remus;
-        let Some(limit) = limits.get("cpu").filter(|_| may_be_parallel) else { return Ok(()) };
+        let Some(limit) = limits.get("cpu") else { return Ok(()) };
+        if !may_be_parallel {
+            return Ok(());
+        }
         let field = format!("{CONTAINER}.resources.limits.cpu");
         let refusal = || Refusal::new(field, format!("{:?} is no quantity", limit.0), "write one such as 2 or 500m");
         let count = parse_quantity(&limit.0).ok_or_else(refusal)?;
@@ -260,7 +264,7 @@ impl Workload {
         self.startup_probe = self.map_probe("startupProbe", self.container.startup_probe.as_ref())?;
         self.readiness_probe = self.map_probe("readinessProbe", self.container.readiness_probe.as_ref())?;
         self.spec.health =
-            self.map_probe("livenessProbe", self.container.liveness_probe.as_ref())?.map(|own| own.check);
+            self.map_probe("livenessProbe", self.container.liveness_probe.as_ref())?.map(|probe| probe.check);
         if let (Some(health), Some(Probe { check, .. })) = (&mut self.spec.health, &self.startup_probe) {
             let startup_s =
                 check.interval.0.as_secs().saturating_mul(check.retries.into()) + check.start_period.0.as_secs();
@@ -320,7 +324,9 @@ impl Workload {
     /// expanded again. Returns `None` if the result would exceed [`MAX_PROBE_BYTES`].
     fn expand_variables(&self, command: &[String]) -> Option<Vec<String>> {
         let variables = self.container.env.iter().flatten();
-        let values = BTreeMap::from_iter(variables.filter_map(|own| Some((own.name.as_str(), own.value.as_deref()?))));
+        let values = BTreeMap::from_iter(
+            variables.filter_map(|variable| Some((variable.name.as_str(), variable.value.as_deref()?))),
+        );
         if command.iter().map(String::len).sum::<usize>() > MAX_PROBE_BYTES {
             return None;
         }
@@ -360,10 +366,13 @@ impl Workload {
     /// Returns the volume with this name if kubelet fills it, so that it stays a volume of the pod.
     pub(crate) fn projected_volume(&self, name: &str) -> Option<&core::Volume> {
         let is_claimed = self.claim_templates().iter().any(|claim| claim.metadata.name.as_deref() == Some(name));
-        let is_projected = |own: &&core::Volume| {
-            own.config_map.is_some() || own.secret.is_some() || own.projected.is_some() || own.downward_api.is_some()
+        let is_projected = |volume: &&core::Volume| {
+            volume.config_map.is_some()
+                || volume.secret.is_some()
+                || volume.projected.is_some()
+                || volume.downward_api.is_some()
         };
-        self.pod.volumes.iter().flatten().find(|own| own.name == name && !is_claimed).filter(is_projected)
+        self.pod.volumes.iter().flatten().find(|volume| volume.name == name && !is_claimed).filter(is_projected)
     }
 
     fn map_volumes(&mut self) -> Checked<()> {
@@ -383,7 +392,9 @@ impl Workload {
             let subpath = mount.sub_path.clone().filter(|path| !path.is_empty());
             let read_only = mount.read_only == Some(true);
             let target = mount.mount_path.clone();
-            if let Some(volume) = self.native().volumes.iter_mut().find(|own| own.name.as_ref() == Some(&mount.name)) {
+            if let Some(volume) =
+                self.native().volumes.iter_mut().find(|volume| volume.name.as_ref() == Some(&mount.name))
+            {
                 volume.mounts.insert(0, VolumeMount { target, subpath, read_only, no_copy: true, container: None });
                 continue;
             }
@@ -402,11 +413,11 @@ impl Workload {
             let volume =
                 volume.ok_or_else(|| Refusal::new(format!("{field}.name"), "no volume has it", "define one"))?;
             let is_only =
-                mounts.iter().filter(|own| own.name == mount.name && own.sub_path == mount.sub_path).count() == 1;
-            let is_whole = |own: &core::VolumeMount| own.name == mount.name && own.sub_path.is_none();
+                mounts.iter().filter(|other| other.name == mount.name && other.sub_path == mount.sub_path).count() == 1;
+            let is_whole = |other: &core::VolumeMount| other.name == mount.name && other.sub_path.is_none();
             let is_separate = is_only && (subpath.is_none() || !mounts.iter().any(is_whole));
             require(is_separate, &field, "two mounts cannot share the files of an emptyDir", "mount it once")?;
-            let size = volume.empty_dir.and_then(|own| own.size_limit);
+            let size = volume.empty_dir.and_then(|empty_dir| empty_dir.size_limit);
             let size = size.map(|size| parse_bytes(&size, format!("{POD}.volumes: {}", mount.name))).transpose()?;
             let size = size.map(ByteSize);
             self.native().tmpfs.push(Tmpfs { target, size, mode: Some(0o777), exec: true, read_only, uid: 0, gid: 0 });

@@ -45,7 +45,7 @@ mod tests {
             let mut histogram = Histogram::default();
             histogram.observe(ns);
             assert_eq!(
-                histogram.buckets().iter().find(|(bound, _)| *bound > ns as f64 / 1e9).map(|own| own.1),
+                histogram.buckets().iter().find(|(bound, _)| *bound > ns as f64 / 1e9).map(|bucket| bucket.1),
                 Some(1)
             );
         }

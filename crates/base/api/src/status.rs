@@ -386,7 +386,9 @@ impl std::fmt::Display for ContainerStatus {
     /// Writes the state without the name.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.state.serialize(&mut *f)?;
-        if let Some(status) = self.exit_status.filter(|_| self.state != ContainerState::Running) {
+        if let Some(status) = self.exit_status
+            && self.state != ContainerState::Running
+        {
             write!(f, " (status {status})")?;
         }
         if let Some(is_healthy) = self.is_healthy {

@@ -561,7 +561,9 @@ impl Trust {
         let key = tls::peer_key(&tls).ok_or_else(|| AcceptError::Handshake("the peer presented no key".into()))?;
         let is_join = tls.alpn_protocol() == Some(JOIN_ALPN);
         let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
-        if let Some(join) = client_hello.join.filter(|_| is_join) {
+        if let Some(join) = client_hello.join
+            && is_join
+        {
             return match self.validate_and_redeem(key, join)? {
                 Ok(peer) => {
                     handshake.send(&HandshakeResponse::Welcome).map_err(handshake_error)?;

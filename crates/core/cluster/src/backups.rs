@@ -66,12 +66,12 @@ fn without_backup(workload: &WorkloadState, backup: &BackupAssignment, event: Op
 /// Makes the record list the backups that the primary counts, also after the store was restored.
 fn record_backups(view: &ClusterView, workload: &WorkloadState, primary: PrimaryInfo<'_>) -> Option<Step> {
     let is_lost =
-        |backup: &&BackupAssignment| backup.address.as_ref().is_some_and(|own| !primary.backups.contains(own));
+        |backup: &&BackupAssignment| backup.address.as_ref().is_some_and(|address| !primary.backups.contains(address));
     if let Some(backup) = workload.backups.iter().find(is_lost) {
         let text = format!("the backup of {} on {} has left", workload.name, backup.host);
         return Some(without_backup(workload, backup, Some(Event::new(EventKind::BackupLost, text))));
     }
-    let is_recorded = |address: &String| workload.backups.iter().any(|own| own.address.as_ref() == Some(address));
+    let is_recorded = |address: &String| workload.backups.iter().any(|backup| backup.address.as_ref() == Some(address));
     let (host, replica) = view.last_reports(&workload.name).find(|(_, replica)| {
         replica.address.iter().any(|address| primary.backups.contains(address) && !is_recorded(address))
     })?;
@@ -118,9 +118,12 @@ impl Reconciler {
         let worst = least_wanted(view, workload, target);
         // A new backup may share the rack of the one that it was chosen to replace.
         let in_same_rack = workload.pending_backup().and_then(|pending| {
-            workload.backups.iter().find(|own| own.address.is_some() && share_rack(view, &own.host, &pending.host))
+            workload
+                .backups
+                .iter()
+                .find(|backup| backup.address.is_some() && share_rack(view, &backup.host, &pending.host))
         });
-        let replaced = in_same_rack.or(worst.filter(|_| primary.backups.len() >= wanted));
+        let replaced = if primary.backups.len() >= wanted { in_same_rack.or(worst) } else { in_same_rack };
         if let Some(pending) = workload.pending_backup() {
             return match wanted {
                 0 => Some(without_backup(workload, pending, None)),

@@ -81,7 +81,7 @@ impl DiskCopy {
         if self.versions.len() != other.versions.len() {
             return Containment::Unproven;
         }
-        let disks = self.versions.iter().zip(&other.versions).map(|(own, other)| own.containment_in(other));
+        let disks = self.versions.iter().zip(&other.versions).map(|(version, other)| version.containment_in(other));
         disks.max().unwrap_or(Containment::Unproven)
     }
 
@@ -344,7 +344,7 @@ impl ClusterView {
             }
             losses.extend(self.data_losses(workload, claim, host, copy, newest));
         }
-        let number = own.map_or(0, |own| own.number).max(workload.base_number.saturating_add(1));
+        let number = own.map_or(0, |replica| replica.number).max(workload.base_number.saturating_add(1));
         // A released claim uses up one more generation.
         let generation = newest.max(workload.recovered_generation).saturating_add(2);
         Ok(Recovery { host: host.clone(), number, generation, losses })

@@ -319,7 +319,7 @@ impl ClusterView {
             return protecting(format!("it is being cloned to a new backup: {stage}, {sent_mib} MiB sent{eta_text}"));
         }
         if let Some(backup) = workload.pending_backup() {
-            let is_fetching = self.replica(&backup.host, &workload.name).is_some_and(|own| own.is_fetching);
+            let is_fetching = self.replica(&backup.host, &workload.name).is_some_and(|replica| replica.is_fetching);
             let activity = if is_fetching { "receiving the image" } else { "starting" };
             return protecting(format!("the backup on {} is {activity}", backup.host));
         }
@@ -421,11 +421,11 @@ impl ClusterView {
         };
         let is_automatic =
             !workload.requirements.has_data || block.is_err_and(|block| block.allows_automatic_recovery());
-        Some(match self.automatic_recovery(workload, claim).filter(|_| is_automatic) {
-            Some(recovery) => {
+        Some(match self.automatic_recovery(workload, claim) {
+            Some(recovery) if is_automatic => {
                 new_diagnosis(State::Starting, format!("{cause}; it continues on {}", recovery.host), NO_HINT)
             }
-            None => new_diagnosis(State::Down, cause, hint),
+            _ => new_diagnosis(State::Down, cause, hint),
         })
     }
 
@@ -455,9 +455,9 @@ impl ClusterView {
                 down(format!("its host {host} is shutting down"), format!("it starts again when {host} returns"))
             }
             (Some(ReplicaState::Failed { cause }), _)
-                if self.replica(host, name).is_some_and(|own| own.number > claim.number) =>
+                if self.replica(host, name).is_some_and(|replica| replica.number > claim.number) =>
             {
-                let hint = match self.replica(host, name).is_some_and(|own| own.lacks_boot_files) {
+                let hint = match self.replica(host, name).is_some_and(|replica| replica.lacks_boot_files) {
                     true => "bring back the host on which `pollux apply` ran, or apply the files again",
                     false => "fix the cause, for example with `pollux apply`; the start is retried",
                 };

@@ -97,7 +97,10 @@ pub fn check_eligible(
         return Err(RejectReason::SameRack(rack.clone()));
     }
     require(!member.draining, RejectReason::Draining(host.clone()))?;
-    let report = view.reports.get(host).filter(|_| view.is_alive(host)).ok_or(RejectReason::Down)?;
+    if !view.is_alive(host) {
+        return Err(RejectReason::Down);
+    }
+    let report = view.reports.get(host).ok_or(RejectReason::Down)?;
     require(!report.is_shutting_down, RejectReason::ShuttingDown)?;
     require(!report.is_disk_full, RejectReason::DiskFull)?;
     require(report.has_kvm || !workload.requirements.needs_kvm, RejectReason::NoKvm)?;

@@ -246,7 +246,7 @@ impl Reconciler {
             return local.map(|_| Step::RemoveFiles { sets_aside: workload.keeps_data });
         }
         let should_run = workload.desired == DesiredState::Running;
-        let assignment = workload.backup_on(&self.local_host).filter(|_| should_run);
+        let assignment = if should_run { workload.backup_on(&self.local_host) } else { None };
         // A record that is older than the process cannot say whether the process is assigned.
         let is_record_current = *number <= workload.last_number;
         // A backup that waits for a lost primary would block a recovery.
@@ -278,7 +278,8 @@ impl Reconciler {
         if !is_stopping && !has_rival && self.may_restore_claim(view, workload, replica) {
             return Some(Step::RestoreClaim { generation: replica.generation() });
         }
-        let Some(primary) = primary.filter(|_| !state.has_process()) else {
+        let primary = if state.has_process() { None } else { primary };
+        let Some(primary) = primary else {
             self.stop_timer(workload, Timer::Forked);
             return None;
         };
@@ -321,7 +322,7 @@ impl Reconciler {
     /// tells the operator, and keeps it from blocking the next start.
     fn is_copy_forked(&mut self, workload: &WorkloadState, local: &ReplicaReport, primary: PrimaryInfo<'_>) -> bool {
         let copies = local.copy.as_ref().zip(primary.replica.copy.as_ref());
-        let is_forked = copies.is_some_and(|(own, source)| own.containment_in(source) == Containment::Forked);
+        let is_forked = copies.is_some_and(|(copy, source)| copy.containment_in(source) == Containment::Forked);
         // A report from before this copy was written, or was chosen in a recovery, says nothing about it.
         let is_current = primary.generation >= local.generation() && primary.generation > workload.recovered_generation;
         if !is_forked || !is_current || primary.replica.lacks_claim() {

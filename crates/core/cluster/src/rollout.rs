@@ -80,7 +80,8 @@ impl WorkloadState {
     /// Returns whether the write that replaces this state by `next` must also restore the previous specification.
     #[must_use]
     pub fn is_reverted_by(&self, next: &Self) -> bool {
-        self.pending_rollout().is_some() && next.rollout.as_ref().is_some_and(|own| own.state == RolloutState::Reverted)
+        self.pending_rollout().is_some()
+            && next.rollout.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Reverted)
     }
 }
 
@@ -97,11 +98,15 @@ impl Reconciler {
         // says nothing about the new version.
         let has_exited =
             workload.crashes > 0 || workload.recent_failures > 1 || workload.desired == DesiredState::Stopped;
-        let result = if let Some(ReplicaState::Failed { cause }) = local.filter(|_| workload.recent_failures > 0) {
+        let result = if let Some(ReplicaState::Failed { cause }) = local
+            && workload.recent_failures > 0
+        {
             Err(cause.clone())
         } else if has_exited {
             Err(workload.note.clone().unwrap_or_else(|| "its process has exited before the workload ran".into()))
-        } else if let Some(primary) = primary.filter(|own| *own.host == self.local_host && workload.start.is_none()) {
+        } else if let Some(primary) =
+            primary.filter(|primary| *primary.host == self.local_host && workload.start.is_none())
+        {
             self.check_new_version(view, workload, primary, rollout.number)?
         } else {
             self.stop_timer(workload, Timer::Healthy);

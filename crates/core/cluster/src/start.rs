@@ -64,7 +64,8 @@ impl Reconciler {
         let block = view.check_start(workload, claim).err();
         let can_move = !workload.requirements.has_data && !view.is_alive(view.disk_host(workload));
         if can_move || block.as_ref().is_some_and(StartBlock::allows_automatic_recovery) {
-            let recovery = view.automatic_recovery(workload, claim).filter(|_| self.connected_for() > REPORT_DELAY);
+            let recovery =
+                if self.connected_for() > REPORT_DELAY { view.automatic_recovery(workload, claim) } else { None };
             return recovery.filter(|recovery| recovery.host == self.local_host).map(Step::Recover);
         }
         if *view.disk_host(workload) != self.local_host || block.is_some() {
@@ -116,7 +117,7 @@ impl Reconciler {
 
     /// Records the end of the run that has released `claim`, and applies the restart policy.
     fn end_run(&self, view: &ClusterView, workload: &WorkloadState, claim: &ClaimState, local: &ReplicaReport) -> Step {
-        let exit = local.exit.filter(|_| local.number == claim.number);
+        let exit = if local.number == claim.number { local.exit } else { None };
         let has_next_start = workload.start.is_some_and(|start| start > claim.number);
         let is_requested = has_next_start || workload.desired != DesiredState::Running;
         let reason = exit.map(|exit| exit.reason);

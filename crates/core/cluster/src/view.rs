@@ -194,7 +194,7 @@ impl ClusterView {
     /// Returns what `host` reports about `workload`, if the host is alive.
     #[must_use]
     pub fn replica(&self, host: &HostName, workload: &WorkloadName) -> Option<&ReplicaReport> {
-        self.last_report(host, workload).filter(|_| self.is_alive(host))
+        if self.is_alive(host) { self.last_report(host, workload) } else { None }
     }
 
     /// Returns what all hosts that are alive report about `workload`.
@@ -232,7 +232,8 @@ impl ClusterView {
     #[must_use]
     pub fn backup_hosts<'a>(&'a self, workload: &'a WorkloadState) -> Vec<&'a HostName> {
         let addresses = self.primary(&workload.name).map_or(&[][..], |primary| primary.backups);
-        let counted = workload.backups.iter().filter(|backup| backup.address.iter().any(|own| addresses.contains(own)));
+        let counted =
+            workload.backups.iter().filter(|backup| backup.address.iter().any(|address| addresses.contains(address)));
         counted.map(|backup| &backup.host).collect()
     }
 

@@ -272,7 +272,8 @@ impl Simulation {
             let has_recovered = wait_until_protected(cluster, name, Duration::from_secs(80));
             assert!(has_recovered, "{name} does not recover: {}", cluster.describe());
         }
-        let has_no_crashes = |cluster: &SimCluster| cluster.store.view.workloads.values().all(|own| own.crashes == 0);
+        let has_no_crashes =
+            |cluster: &SimCluster| cluster.store.view.workloads.values().all(|workload| workload.crashes == 0);
         assert!(cluster.run_until(Duration::from_secs(80), has_no_crashes), "a crash counts: {}", cluster.describe());
         // Let tasks finish, and failed attempts expire.
         cluster.run_for(25);

@@ -261,7 +261,10 @@ impl ResyncMessage {
             kind::FAILED => core::str::from_utf8(cursor.rest()).ok().map(|text| Self::Failed { reason: text.into() }),
             _ => None,
         };
-        message.filter(|_| cursor.remaining() == 0).ok_or(ResyncDecodeError::Malformed(kind))
+        if cursor.remaining() != 0 {
+            return Err(ResyncDecodeError::Malformed(kind));
+        }
+        message.ok_or(ResyncDecodeError::Malformed(kind))
     }
 }
 
@@ -385,7 +388,7 @@ fn decode_zero(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
     let slot = cursor.u8()?;
     let offset = cursor.varint()?;
     let len = cursor.varint()?;
-    offset.checked_add(len).filter(|_| len > 0).map(|_| ResyncMessage::Zero { slot, offset, len })
+    if len > 0 { offset.checked_add(len).map(|_| ResyncMessage::Zero { slot, offset, len }) } else { None }
 }
 
 #[cfg(test)]

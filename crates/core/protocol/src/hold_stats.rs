@@ -102,8 +102,10 @@ impl HoldStats {
             self.max_ns
         };
         let mut octaves = [0; OCTAVES];
-        for (octave, buckets) in self.buckets.chunks(1 << SUB_BITS).enumerate().filter(|_| self.count > 0) {
-            octaves[octave.clamp(1, OCTAVES) - 1] += buckets.iter().map(|count| u64::from(*count)).sum::<u64>();
+        if self.count > 0 {
+            for (octave, buckets) in self.buckets.chunks(1 << SUB_BITS).enumerate() {
+                octaves[octave.clamp(1, OCTAVES) - 1] += buckets.iter().map(|count| u64::from(*count)).sum::<u64>();
+            }
         }
         HoldSummary {
             p50_ns: percentile(500),

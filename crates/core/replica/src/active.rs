@@ -525,7 +525,9 @@ impl<M: Replayable> Active<M> {
         let until = self.protocol.strategy().run_limit(from, slice_end);
         assert!(from <= until && until <= slice_end, "a strategy only shortens a time slice");
         loop {
-            if let Some(preemption) = self.machine.preemption_mut().filter(|_| self.config.pacing == Pacing::RealTime) {
+            if let Some(preemption) = self.machine.preemption_mut()
+                && self.config.pacing == Pacing::RealTime
+            {
                 preemption.follow_host_clock(self.pacer.target_time(io.now()));
             }
             let stop = self.machine.run(until);

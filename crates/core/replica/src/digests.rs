@@ -64,7 +64,11 @@ impl<M: Replayable> Active<M> {
     /// Returns when to wake an idle machine for a digest. With checkpoints, the digest is taken at the next
     /// checkpoint instead, and a free-running machine has no others.
     pub(crate) fn next_digest_time(&self) -> Option<HostTime> {
-        self.digests.next_due().filter(|_| !self.protocol.is_checkpointing() && !self.machine.is_free_running())
+        if !self.protocol.is_checkpointing() && !self.machine.is_free_running() {
+            self.digests.next_due()
+        } else {
+            None
+        }
     }
 
     /// Returns the icount of the next digest, if a step interval is configured.

@@ -230,7 +230,7 @@ impl<'a> Clients<'a> {
             if let Some(error) = error {
                 bail!("a client of {service} on node {node} has lost its connection: {error}");
             }
-            let index = self.services.iter().position(|own| own == service).unwrap_or_default();
+            let index = self.services.iter().position(|name| name == service).unwrap_or_default();
             waits[index] = waits[index].max(std::mem::take(&mut client.record().longest_wait));
         }
         for service in self.services {

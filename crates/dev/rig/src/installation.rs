@@ -56,7 +56,7 @@ pub(crate) fn wait_for_condition(
         let set = cluster.get(&format!("protectedset {name}"))?;
         let found = condition(&set, kind);
         ensure!(
-            found["status"] == status && found["message"].as_str().is_some_and(|own| own.contains(text)),
+            found["status"] == status && found["message"].as_str().is_some_and(|message| message.contains(text)),
             "{found}"
         );
         Ok(set)

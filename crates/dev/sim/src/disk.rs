@@ -137,7 +137,9 @@ impl Disk {
         self.queue.clear();
         self.snapshot_after = None;
         self.fence.close();
-        if let Some((at, old)) = self.torn_write_undo.take().filter(|_| power_loss) {
+        if let Some((at, old)) = self.torn_write_undo.take()
+            && power_loss
+        {
             image[at..][..old.len()].copy_from_slice(&old);
         }
     }

@@ -286,7 +286,7 @@ impl HostIo for SimIo<'_> {
 
     fn on_digest(&mut self, icount: Icount, digest: &Digest) {
         let host = &self.sim.hosts[self.host_id];
-        let primary = host.peer.filter(|_| host.is_backup);
+        let primary = if host.is_backup { host.peer } else { None };
         let result = self.sim.checks.digests.record_digest(self.host_id, primary, icount, digest);
         if let Err(failure) = result {
             self.failure.get_or_insert(failure);

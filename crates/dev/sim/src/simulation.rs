@@ -376,7 +376,7 @@ impl Simulation {
         {
             let line = format_args!("receives the claim result for generation {generation}: {claim_result:?}");
             self.timeline.log(self.now, HOST_NAMES[host], line);
-            let stop_delay = self.hosts[host].stop_after_win_ns.filter(|_| *claim_result == ClaimResult::Won);
+            let stop_delay = if *claim_result == ClaimResult::Won { self.hosts[host].stop_after_win_ns } else { None };
             if let Some(after_ns) = stop_delay {
                 self.schedule(self.now + after_ns, SimEvent::Deliver(host, Event::Stop));
             }

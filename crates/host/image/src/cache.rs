@@ -75,8 +75,8 @@ fn inspect_entry(path: PathBuf) -> CacheEntry {
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     // Images being built or removed have temporary names.
     let has_final_name = !name.starts_with('.') && path.extension().is_none_or(|_| path.is_file());
-    let image = Image::open(&path).ok().filter(|_| has_final_name);
-    let files = image_files(&path).filter(|_| has_final_name);
+    let image = if has_final_name { Image::open(&path).ok() } else { None };
+    let files = if has_final_name { image_files(&path) } else { None };
     let timestamp_paths = [path.join("manifest.json"), path.clone()];
     let last_used =
         timestamp_paths.iter().find_map(|candidate| candidate.metadata().and_then(|meta| meta.modified()).ok());
@@ -143,12 +143,12 @@ pub fn prune(cache: &Path, options: PruneOptions) -> Result<PruneReport, ImageEr
 
 /// Removes an image. Returns `false` if another process has started to use it.
 fn remove(entry: &CacheEntry) -> Result<bool, ImageError> {
-    let locks = match image_files(&entry.path).filter(|_| entry.complete) {
-        Some(files) => match try_lock_all(&files) {
+    let locks = match image_files(&entry.path) {
+        Some(files) if entry.complete => match try_lock_all(&files) {
             Some(locks) => locks,
             None => return Ok(false),
         },
-        None => Vec::new(),
+        _ => Vec::new(),
     };
     let hidden_path = entry.path.with_file_name(format!(".{}", entry.name));
     fs::rename(&entry.path, &hidden_path).map_err(io_error("cannot rename", &entry.path))?;

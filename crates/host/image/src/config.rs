@@ -67,7 +67,7 @@ impl ImageConfig {
             let is_config = *first.path_bytes() == *CONFIG_FILE_NAME.as_bytes();
             let mut bytes = Vec::new();
             first.take(MAX_CONFIG_BYTES).read_to_end(&mut bytes).ok()?;
-            serde_json::from_slice(&bytes).ok().filter(|_| is_config)
+            if is_config { serde_json::from_slice(&bytes).ok() } else { None }
         };
         read().unwrap_or_default()
     }

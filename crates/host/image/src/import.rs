@@ -315,7 +315,7 @@ fn read_boot_files(filesystem: &Ext4, prefix: &str, root: Option<Partition>) -> 
     // A path may be relative to the root file system or to the boot partition.
     let read = |path: &str, limit: u64| {
         let path = format!("/{}", path.trim_start_matches('/'));
-        let without_boot_prefix = path.strip_prefix("/boot").filter(|_| prefix.is_empty()).map(str::to_owned);
+        let without_boot_prefix = if prefix.is_empty() { path.strip_prefix("/boot").map(str::to_owned) } else { None };
         let candidates = [Some(path.clone()), without_boot_prefix, Some(format!("{prefix}{path}"))];
         let found = candidates.into_iter().flatten().find(|p| filesystem.exists(p.as_str()).unwrap_or(false));
         let found = found.ok_or_else(|| {

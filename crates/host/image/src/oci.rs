@@ -252,7 +252,8 @@ impl Manifest {
     /// run.
     pub fn select(&self) -> Result<&Descriptor, OciError> {
         let platforms = self.manifests.iter().filter_map(|image| Some((image, image.platform.as_ref()?)));
-        let matching = platforms.clone().filter(|(_, own)| own.os == "linux" && own.architecture == ARCHITECTURE);
+        let matching =
+            platforms.clone().filter(|(_, platform)| platform.os == "linux" && platform.architecture == ARCHITECTURE);
         if let Some((image, _)) = matching.min_by_key(|(_, platform)| platform.variant.as_deref().unwrap_or("v1")) {
             return Ok(image);
         }

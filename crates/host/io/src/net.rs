@@ -306,7 +306,8 @@ impl NetPort {
     pub fn drain(&mut self, deadline: Instant) {
         use rustix::event::{PollFd, PollFlags, poll};
         self.flush();
-        while let Some(fd) = self.fd().filter(|_| self.is_blocked)
+        while let Some(fd) = self.fd()
+            && self.is_blocked
             && let Some(remaining) = deadline.checked_duration_since(Instant::now())
         {
             let _ = poll(&mut [PollFd::new(&fd, PollFlags::OUT)], remaining.try_into().ok().as_ref());

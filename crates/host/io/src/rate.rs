@@ -45,7 +45,7 @@ mod tests {
     fn flood_is_limited_and_counted() {
         let mut rate = RateLimiter::default();
         let start = HostTime(nanos(WINDOW));
-        let logged = (0..1000).filter(|_| rate.try_acquire_at(start).is_some()).count();
+        let logged = (0..1000).filter_map(|_| rate.try_acquire_at(start)).count();
         assert_eq!(logged, MAX_LINES_PER_WINDOW as usize);
         assert_eq!(rate.try_acquire_at(HostTime(2 * nanos(WINDOW))), Some(1000 - u64::from(MAX_LINES_PER_WINDOW)));
         assert_eq!(rate.try_acquire_at(HostTime(2 * nanos(WINDOW) + 1)), Some(0));

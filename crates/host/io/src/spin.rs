@@ -57,6 +57,7 @@ mod tests {
             });
             polls > 0
         };
-        assert!((1..15).contains(&(0..10_000).filter(|_| has_polled()).count()));
+        let polled: u32 = (0..10_000).map(|_| u32::from(has_polled())).sum();
+        assert!((1..15).contains(&polled));
     }
 }

@@ -83,7 +83,7 @@ impl Session {
             .user_agent(concat!("pollux/", env!("CARGO_PKG_VERSION")))
             .http_status_as_error(false)
             .max_redirects(0)
-            .proxy(Proxy::try_from_env().filter(|_| !settings::is_loopback(registry)))
+            .proxy(if settings::is_loopback(registry) { None } else { Proxy::try_from_env() })
             .timeout_resolve(timeout)
             .timeout_connect(timeout)
             .timeout_send_request(timeout);
@@ -153,10 +153,13 @@ impl Session {
         let mut current = url.to_owned();
         for _ in 0..MAX_REDIRECTS {
             let is_own = origin(&current) == origin(url);
-            let login = authorization.filter(|_| is_own).map(|value| ("authorization", value));
+            let login = if is_own { authorization.map(|value| ("authorization", value)) } else { None };
             let request = self.agent.get(&current).query_pairs(std::mem::take(&mut query).iter().copied());
-            let request =
-                headers.iter().copied().chain(login).fold(request, |own, (name, value)| own.header(name, value));
+            let request = headers
+                .iter()
+                .copied()
+                .chain(login)
+                .fold(request, |request, (name, value)| request.header(name, value));
             let response = self.with_timeout(move || request.call())?;
             match header(&response, "location") {
                 location if response.status().is_redirection() && !location.is_empty() => {
@@ -170,9 +173,9 @@ impl Session {
 
     /// Requests `path` of the repository, such as `manifests/latest`. Returns only a successful response.
     pub(crate) fn get(&mut self, path: &str, headers: Pairs<'_>) -> Result<Response<Body>, RegistryError> {
-        let send = |own: &Self| {
-            let url = format!("{}/v2/{}/{path}", own.origin, own.repository);
-            own.follow((&url, &[]), headers, own.authorization.as_deref())
+        let send = |client: &Self| {
+            let url = format!("{}/v2/{}/{path}", client.origin, client.repository);
+            client.follow((&url, &[]), headers, client.authorization.as_deref())
         };
         let (response, is_own) = match (send(self), std::mem::take(&mut self.may_use_http)) {
             (Err(RegistryError::Connection { .. }), true) => {
@@ -206,7 +209,7 @@ impl Session {
         self.login = description;
         let basic = if let Some(Login::Basic(header)) = &login { Some(header.clone()) } else { None };
         let challenges = http_auth::parse_challenges(challenges).unwrap_or_default();
-        let Some(bearer) = challenges.iter().find(|own| own.scheme.eq_ignore_ascii_case("bearer")) else {
+        let Some(bearer) = challenges.iter().find(|challenge| challenge.scheme.eq_ignore_ascii_case("bearer")) else {
             return Ok(basic);
         };
         let parameter = |name| {
@@ -219,7 +222,7 @@ impl Session {
         }
         let scope = format!("repository:{}:pull", self.repository);
         let query: Vec<_> =
-            [("scope", &*scope)].into_iter().chain(service.as_deref().map(|own| ("service", own))).collect();
+            [("scope", &*scope)].into_iter().chain(service.as_deref().map(|service| ("service", service))).collect();
         let response = match &login {
             Some(Login::IdentityToken(token)) => self.refresh(&realm, &query, token)?,
             _ => self.follow((&realm, &query), &[], basic.as_deref())?.0,

@@ -65,7 +65,7 @@ impl RegistrySettings {
 
     /// The mirrors of `registry`, in the order in which they are tried.
     pub(crate) fn mirrors_of<'a>(&'a self, registry: &'a str) -> impl Iterator<Item = &'a str> {
-        self.mirrors.iter().filter(move |(own, _)| own == registry).map(|(_, mirror)| &**mirror)
+        self.mirrors.iter().filter(move |(mirrored, _)| mirrored == registry).map(|(_, mirror)| &**mirror)
     }
 
     /// Whether `registry` may be used without TLS. As with Docker, a loopback address may.
@@ -86,7 +86,8 @@ pub(crate) fn certificates(registry: &str) -> Result<Vec<Certificate<'static>>, 
     let directories = own.into_iter().chain(["/etc/docker", "/etc/containers"].map(PathBuf::from));
     let entries =
         directories.filter_map(|base| base.join("certs.d").join(registry).read_dir().ok()).flatten().flatten();
-    let files = entries.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|own| own == "crt"));
+    let files =
+        entries.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|extension| extension == "crt"));
     let system = rustls_native_certs::load_native_certs().certs;
     let mut certificates: Vec<_> = system.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
     for path in files {

@@ -71,7 +71,8 @@ impl ImageStore {
     /// Returns the archive's size in bytes, and how long ago the image was last used.
     #[must_use]
     pub fn usage(&self, image: &StoredImage) -> (u64, Duration) {
-        let usage = |own: fs::Metadata| Some((own.len(), own.modified().ok()?.elapsed().unwrap_or_default()));
+        let usage =
+            |metadata: fs::Metadata| Some((metadata.len(), metadata.modified().ok()?.elapsed().unwrap_or_default()));
         self.archive(image).metadata().ok().and_then(usage).unwrap_or_default()
     }
 

@@ -105,7 +105,7 @@ impl DiskImage {
         configure(&mut worker);
         let immediate = Some(worker.events.clone());
         #[cfg(any(test, feature = "fault-injection"))]
-        let immediate = immediate.filter(|_| worker.faults.is_none());
+        let immediate = if worker.faults.is_none() { immediate } else { None };
         std::thread::Builder::new().name(format!("disk{slot}")).spawn(move || worker.serve(&inbox))?;
         Ok(DiskServer {
             requests: Some(requests),
@@ -289,7 +289,7 @@ impl DiskServer {
     /// Returns the write tracker for a resync, or `None` for a shared disk, which is never copied.
     #[must_use]
     pub fn tracker(&self) -> Option<&WriteTracker> {
-        Some(&self.tracker).filter(|_| self.fence.is_none())
+        self.fence.is_none().then_some(&self.tracker)
     }
 
     /// Returns the fence of a shared disk, or `None` for a replicated disk.

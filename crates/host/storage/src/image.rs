@@ -491,7 +491,7 @@ impl DiskImage {
     fn zero(&self, offset: u64, len: u64, unmap: bool) -> io::Result<()> {
         let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let zero = FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE;
-        for flags in [Some(punch).filter(|_| unmap), Some(zero)].into_iter().flatten() {
+        for flags in [unmap.then_some(punch), Some(zero)].into_iter().flatten() {
             match fallocate(&self.file, flags, offset, len) {
                 Ok(()) if self.block_size.is_some() => return self.sync(),
                 Ok(()) => return Ok(()),

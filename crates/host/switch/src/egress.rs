@@ -68,8 +68,10 @@ impl ClusterAddresses {
         if self.store.contains(&to) {
             return ports.any(|port| port == Some(to.port()));
         }
-        let is_published = |(own_proto, own): &(Proto, SocketAddr)| {
-            *own_proto == proto && own.port() == to.port() && (own.ip().is_unspecified() || own.ip() == to.ip())
+        let is_published = |(own_proto, published): &(Proto, SocketAddr)| {
+            *own_proto == proto
+                && published.port() == to.port()
+                && (published.ip().is_unspecified() || published.ip() == to.ip())
         };
         !self.is_restricted(to.ip())
             || is_host && self.published.iter().any(is_published)

@@ -130,7 +130,7 @@ impl Mesh {
 
     /// Returns whether `port` has a replica of the workload with `address`, of any generation.
     pub(crate) fn is_registered_for(&self, port: PortId, address: Ipv4Addr) -> bool {
-        self.local.get(&port).is_some_and(|own| self.members.get(&address) == Some(&own.workload))
+        self.local.get(&port).is_some_and(|local| self.members.get(&address) == Some(&local.workload))
     }
 
     /// Returns whether `address` belongs to a workload that has no route now but should run, as during a failover.
@@ -230,7 +230,10 @@ impl Mesh {
         let mut wanted = self.wanted_relay_messages();
         // Of two hosts that advertise a workload, the one with the newer generation counts.
         wanted.sort_by_key(|(_, message)| message.generation);
-        let wanted = wanted.into_iter().map(|(link, own)| ((link, own.mac, own.workload.clone()), own)).collect();
+        let wanted = wanted
+            .into_iter()
+            .map(|(link, announcement)| ((link, announcement.mac, announcement.workload.clone()), announcement))
+            .collect();
         let sent = std::mem::replace(&mut self.relay_messages, wanted);
         let mut changes = Vec::new();
         for ((link, ..), old) in sent.iter().filter(|(key, _)| !self.relay_messages.contains_key(*key)) {
@@ -269,7 +272,9 @@ impl Mesh {
                 candidates.push((*address, *port, route, remote));
             }
         }
-        candidates.sort_by_key(|(_, port, route, own)| (own.generation, !matches!(route, Route::Relayed(_)), *port));
+        candidates.sort_by_key(|(_, port, route, announcement)| {
+            (announcement.generation, !matches!(route, Route::Relayed(_)), *port)
+        });
         let mut routes = BTreeMap::new();
         let mut newest = BTreeMap::new();
         let mut advertised = BTreeMap::new();

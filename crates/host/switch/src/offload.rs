@@ -179,9 +179,11 @@ pub(crate) fn is_pushed_large_frame(frame: &[u8]) -> bool {
 
 /// Passes the segments of a large frame to `emit`, and any other frame unchanged.
 pub fn to_plain_frames(frame: &[u8], mut emit: impl FnMut(Vec<u8>)) {
-    match TcpLayout::of(frame).filter(|_| frame.len() > MAX_PLAIN_FRAME_BYTES) {
-        Some(layout) => layout.divide(frame, word(frame, layout.header + TCP_CHECKSUM_OFFSET).unwrap_or(0), emit),
-        None => emit(frame.to_vec()),
+    match TcpLayout::of(frame) {
+        Some(layout) if frame.len() > MAX_PLAIN_FRAME_BYTES => {
+            layout.divide(frame, word(frame, layout.header + TCP_CHECKSUM_OFFSET).unwrap_or(0), emit)
+        }
+        _ => emit(frame.to_vec()),
     }
 }
 

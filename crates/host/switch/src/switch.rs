@@ -317,7 +317,9 @@ impl Switch {
         if !had_hello && port.hello_received() {
             info!(port = id, peer = port.peer(), "port connected");
         }
-        if let Some(mesh) = self.mesh.as_mut().filter(|_| !registrations.is_empty()) {
+        if let Some(mesh) = self.mesh.as_mut()
+            && !registrations.is_empty()
+        {
             for registration in registrations {
                 mesh.register(PortId(id), registration);
             }

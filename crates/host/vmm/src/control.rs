@@ -352,7 +352,7 @@ impl RequestHandler {
     fn restore_claim(&self, generation: u64, placeholder: &str) -> Result<(), Error> {
         let verb = "restore the claim of";
         let is_current = self.status.lock().generation == generation;
-        let probe = self.join.probe().filter(|_| is_current);
+        let probe = if is_current { self.join.probe() } else { None };
         let probe = probe.ok_or_else(|| self.error(ErrorCode::WrongState, verb, "it has another generation"))?;
         let result = probe.clone().restore_claim(Generation(generation), placeholder);
         result.map_err(|cause| self.error(ErrorCode::StoreUnavailable, verb, &cause))

@@ -91,9 +91,9 @@ impl AddressSource {
 /// Converts the key `allow-egress` of a specification.
 #[must_use]
 pub fn rules(destinations: &[spec::Destination]) -> Vec<EgressRule> {
-    let rule = |own: &spec::Destination| EgressRule {
-        network: own.network.map(|(network, prefix)| Subnet { network, prefix }),
-        port: own.port,
+    let rule = |destination: &spec::Destination| EgressRule {
+        network: destination.network.map(|(network, prefix)| Subnet { network, prefix }),
+        port: destination.port,
     };
     destinations.iter().map(rule).collect()
 }

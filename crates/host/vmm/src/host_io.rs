@@ -301,7 +301,9 @@ impl SystemIo {
     /// Pages out the memory of a backup that has reached log position `lsn` and is idle until the next checkpoint.
     pub(crate) fn page_out(&mut self, lsn: Lsn) {
         let is_due = self.paged_out_lsn != lsn;
-        if let Some(memory) = self.memory.as_ref().filter(|_| is_due) {
+        if let Some(memory) = self.memory.as_ref()
+            && is_due
+        {
             memory.page_out();
             self.paged_out_lsn = lsn;
         }
@@ -499,7 +501,7 @@ impl HostIo for SystemIo {
         let Some((_, disk)) = self.disks.iter().find(|(slot, _)| *slot == range.slot) else { return };
         // A comparison gets down to single blocks if the replicas differ, and this one may be the damaged one.
         let is_narrowed = range.len <= MAX_CHECKSUMS * BLOCK_BYTES;
-        let suspect = disk.tracker().filter(|_| is_narrowed && self.has_backup_label).cloned();
+        let suspect = if is_narrowed && self.has_backup_label { disk.tracker().cloned() } else { None };
         let callback = move |checksums: Vec<u64>| {
             if let Some(tracker) = suspect {
                 tracker.request_scrub();

@@ -21,7 +21,11 @@ pub(crate) fn settings(spec: &Spec) -> ReplicaConfig {
         handover_timeout: default.handover_timeout.max(failure_timeout),
         // Longer than the peer needs to detect the failure and to request the primary role.
         isolated_claim_delay: default.isolated_claim_delay.max(failure_timeout.saturating_mul(3)),
-        network_loss_timeout: default.network_loss_timeout.filter(|_| protection.on_net_loss == OnNetLoss::Handover),
+        network_loss_timeout: if protection.on_net_loss == OnNetLoss::Handover {
+            default.network_loss_timeout
+        } else {
+            None
+        },
         wait_for_lease_expiry: disks.iter().any(|disk| disk.mode == DiskMode::Shared),
         ..default
     };

@@ -263,7 +263,7 @@ impl Libos {
                 Some(Err(_)) => fault.kind = FaultKind::BeyondEof,
             }
         }
-        let mapped = self.mapped_at(fault.addr).filter(|_| matches!(fault.kind, FaultKind::Page(_)));
+        let mapped = if matches!(fault.kind, FaultKind::Page(_)) { self.mapped_at(fault.addr) } else { None };
         if mapped == Some(Backing::BeyondEof) {
             fault.kind = FaultKind::BeyondEof;
         }
@@ -321,7 +321,7 @@ impl Libos {
     /// Returns when the next alarm is due and [`Libos::tick`] must be called.
     #[must_use]
     pub fn wake_time(&self) -> Option<VirtTime> {
-        self.alarms.next_deadline().filter(|_| self.exit_status.is_none())
+        if self.exit_status.is_none() { self.alarms.next_deadline() } else { None }
     }
 
     /// Returns whether another task is runnable, or a request or a disk completion awaits the next syscall or tick.

@@ -217,7 +217,7 @@ impl<'a> Reader<'a> {
     }
 
     fn thread(&mut self, process: &Process, task: &Task) -> QueryResult<view::Thread> {
-        let call = task.blocked_syscall.filter(|_| state_letter(process, task) == 'S');
+        let call = if state_letter(process, task) == 'S' { task.blocked_syscall } else { None };
         let wait = call.map(|(number, [first, second, third, fourth, ..])| match number as u32 {
             nr::__NR_futex => Wait::Futex(FutexWait::new([first, second, third, fourth], |at| {
                 self.read(process, &(at..u64::MAX), 4).try_into().ok()
@@ -271,13 +271,13 @@ impl<'a> Reader<'a> {
     }
 
     fn executable(&self, process: &Process) -> Vec<u8> {
-        let ino = process.program.ino.filter(|_| !process.tasks.is_empty());
+        let ino = if process.tasks.is_empty() { None } else { process.program.ino };
         ino.map(|ino| self.file_name(process.id, ino, &process.program.path)).unwrap_or_default()
     }
 
     fn mappings(&mut self, pid: u32, is_wanted: fn(&Vma) -> bool) -> QueryResult<Vec<view::Mapping>> {
         let process = self.process(pid)?;
-        let space = self.os.spaces.get(&process.space).filter(|_| !process.tasks.is_empty());
+        let space = if process.tasks.is_empty() { None } else { self.os.spaces.get(&process.space) };
         let describe = |(Range { start, end }, vma): (Range<u64>, &Vma)| {
             let name = match vma.file {
                 Some((ino, _)) if Some(ino) == process.program.ino => self.executable(process),

@@ -230,7 +230,8 @@ impl PreemptionPolicy {
 
     /// Records whether costly counters exist, and whether any counter was needed just now.
     pub(crate) fn record_counters(&mut self, has_costly: bool, was_needed: bool, now: Instant) {
-        self.counter_needed_at = has_costly.then(|| self.counter_needed_at.filter(|_| !was_needed).unwrap_or(now));
+        self.counter_needed_at =
+            has_costly.then(|| if was_needed { now } else { self.counter_needed_at.unwrap_or(now) });
     }
 
     pub(crate) fn have_counters_expired(&self, now: Instant) -> bool {

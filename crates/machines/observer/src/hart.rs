@@ -27,7 +27,7 @@ impl<'a> HartMemory<'a> {
     /// Creates the address space of the hart with these registers.
     pub fn new(view: &'a dyn MemoryView, hart: &Registers) -> Self {
         let is_translated = hart.get("mode") != Some(MACHINE);
-        let space = hart.get("satp").filter(|_| is_translated).and_then(AddressSpace::from_satp);
+        let space = if is_translated { hart.get("satp").and_then(AddressSpace::from_satp) } else { None };
         Self { memory: MeteredReader::new(view), space }
     }
 

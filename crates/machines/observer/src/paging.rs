@@ -41,7 +41,7 @@ impl AddressSpace {
     /// Returns the address spaces in which a CPU may see the kernel. With page table isolation, the kernel's root table
     /// is one page below that of the running program.
     pub(crate) fn of_cpu(cpu: &Registers) -> impl Iterator<Item = Self> + use<> {
-        let cr3 = cpu.get("cr3").filter(|_| cpu.get("efer").is_some_and(|efer| efer & X86_LONG_MODE != 0));
+        let cr3 = if cpu.get("efer").is_some_and(|efer| efer & X86_LONG_MODE != 0) { cpu.get("cr3") } else { None };
         let roots = cr3.into_iter().flat_map(|cr3| [cr3 & X86_ADDRESS, cr3 & X86_ADDRESS & !PAGE_BYTES]);
         roots.map(|root| Self::new(root, 4).with_x86(true)).chain(cpu.get("satp").and_then(Self::from_satp))
     }
@@ -162,11 +162,13 @@ pub fn walk(root: u64, levels: u32, addr: u64, entry: impl Fn(u64) -> Option<u64
 
 /// Like [`walk`], for the four levels of x86-64.
 fn walk_x86(mut table: u64, addr: u64, entry: impl Fn(u64) -> Option<u64>) -> Option<u64> {
-    for shift in [39, 30, 21, 12].into_iter().filter(|_| matches!(addr.cast_signed() >> 47, 0 | -1)) {
-        let pte = entry(table.checked_add((addr >> shift & 0x1ff) * 8)?).filter(|pte| pte & VALID != 0)?;
-        table = pte & X86_ADDRESS;
-        if shift == 12 || pte & X86_LARGE_PAGE != 0 {
-            return Some(table >> shift << shift | addr & ((1 << shift) - 1));
+    if matches!(addr.cast_signed() >> 47, 0 | -1) {
+        for shift in [39, 30, 21, 12] {
+            let pte = entry(table.checked_add((addr >> shift & 0x1ff) * 8)?).filter(|pte| pte & VALID != 0)?;
+            table = pte & X86_ADDRESS;
+            if shift == 12 || pte & X86_LARGE_PAGE != 0 {
+                return Some(table >> shift << shift | addr & ((1 << shift) - 1));
+            }
         }
     }
     None

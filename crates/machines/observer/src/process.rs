@@ -137,11 +137,11 @@ impl Kernel<'_> {
     pub(crate) fn comm(&self, task: &Record<'_>) -> String {
         let comm = task.read_string("comm").unwrap_or_default();
         let flags = task.read_u64("flags").unwrap_or(0);
-        let thread = task.follow("worker_private", "kthread").filter(|_| flags & PF_KTHREAD != 0);
+        let thread = if flags & PF_KTHREAD != 0 { task.follow("worker_private", "kthread") } else { None };
         let Some(thread) = thread else { return comm };
         let full = thread.read_u64("full_name").filter(|name| *name != 0).and_then(|name| self.read_string(name));
         let comm = full.unwrap_or(comm);
-        let worker = thread.follow("data", "worker").filter(|_| flags & PF_WQ_WORKER != 0);
+        let worker = if flags & PF_WQ_WORKER != 0 { thread.follow("data", "worker") } else { None };
         let Some(worker) = worker.filter(|worker| worker.read_u64("pool") != Some(0)) else { return comm };
         let is_busy = worker.read_u64("current_work").is_some_and(|work| work != 0);
         match worker.read_string("desc").filter(|desc| !desc.is_empty()) {

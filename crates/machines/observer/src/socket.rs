@@ -48,7 +48,10 @@ impl Kernel<'_> {
         let kind = self.read_field_u64("super_block", block, "s_type")?;
         let is_socket = self.read_string(self.read_field_u64("file_system_type", kind, "name")?)? == "sockfs";
         // The file's private data is its `struct socket`.
-        let socket = file.read_u64("private_data").filter(|_| is_socket)?;
+        if !is_socket {
+            return None;
+        }
+        let socket = file.read_u64("private_data")?;
         self.read_field_u64("socket", socket, "sk").filter(|sock| *sock != 0)
     }
 

@@ -130,9 +130,9 @@ impl Kernel<'_> {
                 None => format!("{addr:#x} [{name}]"),
             };
         }
-        match self.symbol_at(addr).filter(|_| self.is_text(addr)) {
-            Some((symbol, distance, size)) => format!("{symbol}+{distance:#x}/{size:#x}"),
-            None => format!("{addr:#x}"),
+        match self.symbol_at(addr) {
+            Some((symbol, distance, size)) if self.is_text(addr) => format!("{symbol}+{distance:#x}/{size:#x}"),
+            _ => format!("{addr:#x}"),
         }
     }
 

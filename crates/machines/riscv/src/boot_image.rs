@@ -179,7 +179,10 @@ impl ImageReader {
     /// Returns the image, or `None` if it is incomplete or does not fit into `ram_bytes`.
     pub(crate) fn finish(self, ram_bytes: u64) -> Option<BootImage> {
         let is_in_range = self.pages.last().is_none_or(|last| u64::from(*last) < ram_bytes / PAGE_BYTES);
-        let state = self.state.filter(|_| is_in_range && self.entries.is_complete())?;
+        if !is_in_range || !self.entries.is_complete() {
+            return None;
+        }
+        let state = self.state?;
         Some(BootImage::from_parts(state, self.pages, self.contents))
     }
 }

@@ -174,8 +174,9 @@ impl ComposeArgs {
     /// Returns the project for a command that acts on what the cluster has. A mistake in a file must not keep an operator
     /// from that, so the result may have only the name.
     fn running_project(&self, global: &GlobalArgs) -> Result<Project> {
-        let is_missing =
-            |error: &anyhow::Error| error.downcast_ref::<Error>().is_some_and(|own| own.code == ErrorCode::NotFound);
+        let is_missing = |error: &anyhow::Error| {
+            error.downcast_ref::<Error>().is_some_and(|error| error.code == ErrorCode::NotFound)
+        };
         let document = match (self.load(), &self.project_name) {
             (Err(error), Some(name)) if self.file.is_empty() && is_missing(&error) => {
                 return Ok(Project { name: name.clone(), ..Project::default() });
@@ -229,7 +230,8 @@ pub fn run(args: &ComposeArgs, global: &GlobalArgs) -> Result<u8> {
 fn exec(project: &Project, args: &ExecArgs, global: &GlobalArgs) -> Result<u8> {
     let selections = select(project, std::slice::from_ref(&args.service), global)?;
     let missing = || Error::new(ErrorCode::NotFound, format!("cannot find replica {} of {}", args.index, args.service));
-    let service = selections.iter().flat_map(|own| own.services()).nth(args.index.get() - 1).ok_or_else(missing)?;
+    let service =
+        selections.iter().flat_map(|selection| selection.services()).nth(args.index.get() - 1).ok_or_else(missing)?;
     let has_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
     let exec_args = session::ExecArgs {
         name: service.workload.name.clone(),
@@ -297,17 +299,19 @@ fn print_config(project: &Project, args: &ConfigArgs, global: &GlobalArgs) -> Re
     if args.services {
         return named_services(project, &[]).iter().try_for_each(|service| global.print(&service.name, &service.name));
     }
-    for workload in project.workloads.iter().filter(|_| !args.quiet) {
-        let workload = Workload { notes: all_notes(workload), ..workload.clone() };
-        for note in &workload.notes {
-            tracing::warn!("{}", sanitize(note));
+    if !args.quiet {
+        for workload in project.workloads.iter() {
+            let workload = Workload { notes: all_notes(workload), ..workload.clone() };
+            for note in &workload.notes {
+                tracing::warn!("{}", sanitize(note));
+            }
+            let mut comments =
+                String::from_iter(workload.services.iter().map(|service| format!("# service {}\n", service.name)));
+            for (name, dependency) in &workload.depends_on {
+                comments += &format!("# after {name}: {}\n", serde_json::json!(dependency.condition));
+            }
+            global.print(&workload, format_args!("{comments}{}", workload.spec.to_toml()?))?;
         }
-        let mut comments =
-            String::from_iter(workload.services.iter().map(|service| format!("# service {}\n", service.name)));
-        for (name, dependency) in &workload.depends_on {
-            comments += &format!("# after {name}: {}\n", serde_json::json!(dependency.condition));
-        }
-        global.print(&workload, format_args!("{comments}{}", workload.spec.to_toml()?))?;
     }
     Ok(())
 }
@@ -315,8 +319,10 @@ fn print_config(project: &Project, args: &ConfigArgs, global: &GlobalArgs) -> Re
 /// Prints the output of the workloads in `names` until all have stopped. A termination signal stops them.
 fn attach(project: Project, names: &[String], global: &GlobalArgs) -> Result<()> {
     let mut workloads = select(&project, &[], global)?;
-    workloads.retain(|own| names.contains(&own.info.name));
-    let services = Vec::from_iter(workloads.iter().flat_map(|own| own.services()).map(|own| own.name.to_owned()));
+    workloads.retain(|workload| names.contains(&workload.info.name));
+    let services = Vec::from_iter(
+        workloads.iter().flat_map(|workload| workload.services()).map(|service| service.name.to_owned()),
+    );
     let mut signals = pollux_io::signals::termination_signals()?;
     let own_global = global.clone();
     std::thread::Builder::new().name("signals".into()).spawn(move || {

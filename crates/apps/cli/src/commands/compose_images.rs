@@ -31,8 +31,9 @@ fn find_builder() -> Result<PathBuf, Error> {
         return Ok(chosen.into());
     }
     let search_path = std::env::var_os("PATH").unwrap_or_default();
-    let in_path =
-        |name: &str| std::env::split_paths(&search_path).map(|own| own.join(name)).find(|path| path.is_file());
+    let in_path = |name: &str| {
+        std::env::split_paths(&search_path).map(|directory| directory.join(name)).find(|path| path.is_file())
+    };
     BUILDERS.into_iter().find_map(in_path).ok_or_else(|| {
         Error::new(ErrorCode::NotFound, "this machine has none of docker, podman and buildah")
             .hint("install one; or build the image elsewhere, and load it with `pollux image import FILE --tag NAME`")
@@ -95,7 +96,8 @@ pub fn provide(service: &Service, pull: Option<container::PullPolicy>, builds: B
         Some(PullPolicy::Never) => Some(container::PullPolicy::Never),
         Some(PullPolicy::Build) | None => None,
     };
-    let Some(own_build) = service.build.as_ref().filter(|_| builds != BuildPolicy::Never) else {
+    let own_build = if builds != BuildPolicy::Never { service.build.as_ref() } else { None };
+    let Some(own_build) = own_build else {
         return Ok(find_or_pull(
             &store,
             &service.image,

@@ -40,7 +40,8 @@ fn to_row(service: &SelectedService<'_>, workload: &Description) -> Row {
     let info = &workload.info;
     let mut containers = workload.primary.iter().flat_map(|primary| &primary.containers);
     let container = containers.find(|container| container.name == service.name);
-    let has_ended = container.is_some_and(|own| matches!(own.state, ContainerState::Exited | ContainerState::Stopped));
+    let has_ended =
+        container.is_some_and(|container| matches!(container.state, ContainerState::Exited | ContainerState::Stopped));
     Row {
         service: service.name.into(),
         workload: info.name.clone(),
@@ -54,7 +55,7 @@ fn to_row(service: &SelectedService<'_>, workload: &Description) -> Row {
 
 pub fn ps(project: &Project, args: &PsArgs, global: &GlobalArgs) -> Result<()> {
     let selections = select(project, &args.services, global)?;
-    let workloads = Description::of_all(selections.iter().map(|own| own.info.clone()).collect(), global);
+    let workloads = Description::of_all(selections.iter().map(|selection| selection.info.clone()).collect(), global);
     let mut rows = Vec::new();
     for (selection, workload) in selections.iter().zip(&workloads) {
         rows.extend(selection.services().iter().map(|service| to_row(service, workload)));

@@ -30,8 +30,9 @@ pub fn members(project: &Project, global: &GlobalArgs) -> Result<Vec<WorkloadInf
     workloads.retain(|info| {
         info.spec.labels.get(PROJECT_LABEL) == Some(&project.name) && info.desired != DesiredState::Deleted
     });
-    workloads
-        .sort_by_key(|info| project.workloads.iter().position(|own| own.spec.name == info.name).unwrap_or(usize::MAX));
+    workloads.sort_by_key(|info| {
+        project.workloads.iter().position(|workload| workload.spec.name == info.name).unwrap_or(usize::MAX)
+    });
     Ok(workloads)
 }
 
@@ -77,7 +78,7 @@ pub struct SelectedService<'a> {
 impl Selection {
     pub fn services(&self) -> Vec<SelectedService<'_>> {
         let mut names = services_of(&self.info);
-        names.retain(|name| self.containers.is_empty() || self.containers.iter().any(|own| own == name));
+        names.retain(|name| self.containers.is_empty() || self.containers.iter().any(|container| container == name));
         names.into_iter().map(|name| SelectedService { name, workload: &self.info }).collect()
     }
 }
@@ -104,7 +105,7 @@ pub fn select(project: &Project, names: &[String], global: &GlobalArgs) -> Resul
         if !names.is_empty() && containers.is_empty() {
             continue;
         }
-        if services.iter().all(|service| containers.iter().any(|own| own == service)) {
+        if services.iter().all(|service| containers.iter().any(|container| container == service)) {
             containers.clear();
         }
         selections.push(Selection { info, containers });
@@ -244,7 +245,9 @@ pub fn start_workload(name: &str, containers: &[String], global: &GlobalArgs) ->
 /// `pollux compose start`.
 pub fn start(project: &Project, names: &[String], global: &GlobalArgs) -> Result<()> {
     for Selection { info, containers } in select(project, names, global)? {
-        if let Some(workload) = project.workloads.iter().find(|own| own.spec.name == info.name && names.is_empty()) {
+        if let Some(workload) =
+            project.workloads.iter().find(|workload| workload.spec.name == info.name && names.is_empty())
+        {
             wait_for_dependencies(project, workload, global)?;
         }
         if info.desired != DesiredState::Running {
@@ -367,7 +370,7 @@ pub fn down(project: &Project, args: &DownArgs, global: &GlobalArgs) -> Result<(
         let is_removed = |user: &String| workloads.iter().any(|info| info.name == *user);
         // Another directory may have a project with the same name. Without files, only the label is known.
         let is_declared = project.defined_services().is_empty()
-            || project.volumes.iter().any(|own| !own.is_external && own.settings.name == volume.name);
+            || project.volumes.iter().any(|planned| !planned.is_external && planned.settings.name == volume.name);
         let is_own = volume.labels.get(PROJECT_LABEL) == Some(&project.name) && is_declared;
         let is_shared = workloads.iter().any(|info| has_shared_volume(project, info, &volume.name));
         match &volume.workload {

@@ -65,7 +65,9 @@ fn select(project: &Project, args: &UpArgs) -> Vec<Workload> {
     let mut selected = Vec::new();
     for workload in project.workloads.iter().rev() {
         if args.services.is_empty() || workload.services.iter().any(|service| names.contains(&service.name)) {
-            names.extend(workload.depends_on.keys().filter(|_| !args.no_deps));
+            if !args.no_deps {
+                names.extend(workload.depends_on.keys());
+            }
             selected.insert(0, workload.clone());
         }
     }
@@ -116,8 +118,9 @@ fn find_anonymous_volume<'a>(
     target: &str,
 ) -> Option<&'a VolumeInfo> {
     let info = existing.iter().find(|info| services_of(info).contains(&service))?;
-    let is_same =
-        |mount: &VolumeMount| mount.target == target && mount.container.as_ref().is_none_or(|own| own == service);
+    let is_same = |mount: &VolumeMount| {
+        mount.target == target && mount.container.as_ref().is_none_or(|container| container == service)
+    };
     let used = info.spec.machine.volumes().iter().find(|volume| volume.all_mounts().iter().any(is_same))?;
     let volume = volumes.iter().find(|volume| used.name.as_ref() == Some(&volume.name))?;
     (volume.is_anonymous || volume.name == shared_volume_name(project, service, target)).then_some(volume)
@@ -203,7 +206,7 @@ fn check_successors(daemon: &DaemonClient, old: &WorkloadInfo, workloads: &[Work
     let services = services_of(old);
     // Another one would need ports or volumes that further workloads still have.
     for workload in
-        workloads.iter().filter(|workload| workload.services.iter().all(|own| services.contains(&&*own.name)))
+        workloads.iter().filter(|workload| workload.services.iter().all(|service| services.contains(&&*service.name)))
     {
         let spec = Spec { name: old.name.clone(), ..workload.spec.clone() };
         upload::apply(daemon, &old.spec, spec, packing(workload, true)).with_context(|| context(workload))?;
@@ -219,8 +222,8 @@ fn remove_obsolete(project: &Project, workloads: &[Workload], args: &UpArgs, glo
         let is_planned = project.workloads.iter().any(|workload| workload.spec.name == info.name);
         let services = services_of(&info);
         let has_moved =
-            !is_planned && others().flat_map(|other| &other.services).any(|own| services.contains(&&*own.name));
-        let has_no_replicas = |name: &&str| project.services_without_replicas.iter().any(|own| own == name);
+            !is_planned && others().flat_map(|other| &other.services).any(|service| services.contains(&&*service.name));
+        let has_no_replicas = |name: &&str| project.services_without_replicas.iter().any(|service| service == name);
         let is_unscaled = args.services.is_empty() && services.iter().all(has_no_replicas);
         let wanted = BTreeSet::from_iter(others().flat_map(|other| volume_names(&other.spec)));
         let lost_volume = volume_names(&info.spec).find(|name| wanted.contains(name));
@@ -251,8 +254,8 @@ fn create_volumes(daemon: &DaemonClient, project: &Project, workloads: &[Workloa
     for volume in &project.volumes {
         let name = &volume.settings.name;
         let mut uses = workloads.iter().flat_map(|workload| workload.spec.machine.volumes());
-        let Some(used) = uses.find(|own| own.name.as_ref() == Some(name)) else { continue };
-        if existing.iter().any(|own| own.name == *name) {
+        let Some(used) = uses.find(|used| used.name.as_ref() == Some(name)) else { continue };
+        if existing.iter().any(|volume| volume.name == *name) {
             continue;
         }
         if volume.is_external {
@@ -339,18 +342,23 @@ pub fn up(project: &Project, args: &UpArgs, global: &GlobalArgs) -> Result<Vec<S
         let name = &workload.spec.name;
         if let Some(info) = old(workload) {
             let mut has_restarted = !args.no_recreate && update(&daemon, info, workload, global)?;
-            let follows = workload.depends_on.iter().any(|(other, own)| own.restarts && restarted.contains(other));
+            let follows =
+                workload.depends_on.iter().any(|(other, dependency)| dependency.restarts && restarted.contains(other));
             if !has_restarted && (args.force_recreate || follows) && info.desired == DesiredState::Running {
                 wait::for_job(&daemon, daemon.restart(name, None)?)?;
                 has_restarted = true;
             }
-            restarted.extend(workload.services.iter().filter(|_| has_restarted).map(|service| &service.name));
+            if has_restarted {
+                restarted.extend(workload.services.iter().map(|service| &service.name));
+            }
         }
         compose_services::start_workload(name, &[], global)?;
     }
-    for workload in workloads.iter().filter(|_| args.wait) {
-        for service in workload.services.iter().filter(|service| has_health_check(&workload.spec, &service.name)) {
-            compose_services::wait_for(&workload.spec.name, &service.name, Condition::Healthy, global)?;
+    if args.wait {
+        for workload in workloads.iter() {
+            for service in workload.services.iter().filter(|service| has_health_check(&workload.spec, &service.name)) {
+                compose_services::wait_for(&workload.spec.name, &service.name, Condition::Healthy, global)?;
+            }
         }
     }
     Ok(workloads.into_iter().map(|workload| workload.spec.name).collect())

@@ -65,7 +65,10 @@ fn has_primary(info: &WorkloadInfo) -> bool {
 pub fn primary_statuses(workloads: &[WorkloadInfo], global: &GlobalArgs) -> Vec<Option<ReplicaStatus>> {
     const MAX_THREADS: usize = 16;
     let status = |info: &WorkloadInfo| {
-        let workload = global.workload(&info.name).ok().filter(|_| has_primary(info))?;
+        if !has_primary(info) {
+            return None;
+        }
+        let workload = global.workload(&info.name).ok()?;
         workload.with_timeout(Some(STATUS_TIMEOUT)).status().ok()
     };
     let mut statuses = Vec::new();
@@ -92,7 +95,8 @@ impl Description {
             // The cluster keeps only the recent events.
             let estimate = info.runs.last().map_or(info.created_ms, |run| Some(run.exit?.at_ms));
             let started_ms = events.iter().rfind(is_start).map(|event| event.at_ms);
-            Self { started_ms: started_ms.or(estimate.filter(|_| has_primary(&info))), info, primary }
+            let estimate = if has_primary(&info) { estimate } else { None };
+            Self { started_ms: started_ms.or(estimate), info, primary }
         };
         workloads.into_iter().zip(statuses).map(describe).collect()
     }
@@ -132,7 +136,7 @@ impl Description {
 
     /// The exit status of the last run, or 0 while the workload runs.
     pub fn exit_code(&self) -> u8 {
-        self.info.runs.last().filter(|_| !has_primary(&self.info)).map_or(0, super::workload::exit_status)
+        if has_primary(&self.info) { 0 } else { self.info.runs.last().map_or(0, super::workload::exit_status) }
     }
 
     pub fn finished_ms(&self) -> Option<u64> {

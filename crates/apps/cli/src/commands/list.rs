@@ -139,7 +139,7 @@ impl Filter {
             // Docker's names start with a slash, and patterns such as `^/web$` rely on it.
             Self::Name(pattern) => pattern.is_match(&info.name) || pattern.is_match(&format!("/{}", info.name)),
             Self::Label(label) => match label.split_once('=') {
-                Some((name, value)) => info.spec.labels.get(name).is_some_and(|own| own == value),
+                Some((name, value)) => info.spec.labels.get(name).is_some_and(|label| label == value),
                 None => info.spec.labels.contains_key(label),
             },
             Self::Status(status) => workload.status() == status,

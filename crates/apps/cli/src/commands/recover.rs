@@ -50,7 +50,9 @@ fn list(name: &str, copies: &[CopyInfo], global: &GlobalArgs) -> Result<()> {
         let time = copy.map(|copy| copy.written_ms.map_or_else(|| in_use.into(), format_time));
         [info.host.to_string(), or_dash(generation), or_dash(commits), or_dash(writer), or_dash(time), outcome]
     })?;
-    if let Some(best) = copies.iter().find(|copy| copy.unusable.is_none()).filter(|_| !global.json) {
+    if let Some(best) = copies.iter().find(|copy| copy.unusable.is_none())
+        && !global.json
+    {
         let warning = if best.losses.is_empty() { "" } else { ", and may lose data as listed" };
         println!(
             "hint: `pollux cluster recover {name} --from {}` continues from that copy{warning}",

@@ -359,8 +359,9 @@ impl<'a> Source<'a> {
         }
         // A volume often has the name of its workload.
         let in_workload = Self::in_workload(text, name, path, global);
-        let is_missing =
-            |error: &anyhow::Error| error.downcast_ref::<Error>().is_some_and(|own| own.code == ErrorCode::NotFound);
+        let is_missing = |error: &anyhow::Error| {
+            error.downcast_ref::<Error>().is_some_and(|error| error.code == ErrorCode::NotFound)
+        };
         match in_workload {
             Err(error) if is_missing(&error) && global.client().is_in_cluster() => {
                 let is_workload = global.workload(name).and_then(|workload| workload.info()).is_ok();
@@ -409,7 +410,7 @@ impl<'a> Source<'a> {
             let client = global.workload(&workload)?.with_timeout(None);
             let (machine, is_running) = find_machine(&client)?;
             let mut slots = (0..=u8::MAX).zip(machine.volumes());
-            if let Some((slot, _)) = slots.find(|(_, own)| own.name.as_deref() == Some(name)) {
+            if let Some((slot, _)) = slots.find(|(_, volume)| volume.name.as_deref() == Some(name)) {
                 volume = RemoteVolume::of_workload(client, slot, is_running);
             }
         }
@@ -469,8 +470,10 @@ impl<'a> Source<'a> {
     fn copy(&self, to: &Path, is_damaged: bool, global: &GlobalArgs) -> Result<()> {
         check_destination(to, global)?;
         let (volume, id) = self.open(if to.is_dir() { to } else { to.parent().unwrap_or(to) }, is_damaged, global)?;
-        let to =
-            Path::new(&self.path).file_name().filter(|_| to.is_dir()).map_or_else(|| to.into(), |name| to.join(name));
+        let to = match Path::new(&self.path).file_name() {
+            Some(name) if to.is_dir() => to.join(name),
+            _ => to.into(),
+        };
         let add_hint = |error| match Error::from_chain(&error) {
             found if found.code == ErrorCode::AlreadyExists => {
                 found.hint("no file is overwritten; name a new directory").into()
@@ -497,7 +500,7 @@ impl<'a> Source<'a> {
             outfile::check(output, Content::Archive)?;
         }
         let (volume, id) = self.open(output.and_then(Path::parent).unwrap_or(&std::env::temp_dir()), false, global)?;
-        let name = Path::new(&self.path).file_name().filter(|_| !volume.tree.nodes[&id].is_directory());
+        let name = if volume.tree.nodes[&id].is_directory() { None } else { Path::new(&self.path).file_name() };
         let name = name.map_or(Path::new("."), Path::new);
         let Some(output) = output else { return Ok(volume.export(id, name, BufWriter::new(io::stdout().lock()))?) };
         outfile::replace(output, Content::Archive, |file| volume.export(id, name, BufWriter::new(file)))?;

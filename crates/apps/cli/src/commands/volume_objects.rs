@@ -96,7 +96,7 @@ fn is_selected(filters: &[Filter], volume: &VolumeInfo) -> bool {
         Filter::Dangling(is_dangling) => volume.workload.is_none() == *is_dangling,
         Filter::Name(part) => volume.name.contains(part),
         Filter::Label { name, value } => {
-            volume.labels.get(name).is_some_and(|own| value.as_ref().is_none_or(|value| value == own))
+            volume.labels.get(name).is_some_and(|label| value.as_ref().is_none_or(|value| value == label))
         }
     };
     let (names, others): (Vec<_>, Vec<_>) = filters.iter().partition(|filter| matches!(filter, Filter::Name(_)));
@@ -167,8 +167,15 @@ pub fn list(args: &ListArgs, global: &GlobalArgs) -> Result<()> {
         };
         let user = volume.workload.as_ref().map(|workload| format!("{workload}:{}", volume.targets.join(",")));
         let hosts = volume.hosts.iter().map(ToString::to_string).reduce(|list, host| format!("{list},{host}"));
-        let capacity = if volume.size.is_some() { size(|own| own.capacity) } else { "grows".into() };
-        [volume.name.clone(), or_dash(user), or_dash(hosts), capacity, size(|own| own.used), size(|own| own.on_disk)]
+        let capacity = if volume.size.is_some() { size(|usage| usage.capacity) } else { "grows".into() };
+        [
+            volume.name.clone(),
+            or_dash(user),
+            or_dash(hosts),
+            capacity,
+            size(|usage| usage.used),
+            size(|usage| usage.on_disk),
+        ]
     })
 }
 

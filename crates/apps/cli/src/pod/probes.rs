@@ -60,7 +60,8 @@ impl Prober<'_> {
         let was_ready = lock(&self.pod.set).as_ref().is_some_and(|set| set.status.is_true(ConditionKind::Ready));
         let has_verdict = lock(&self.pod.readiness).as_ref().is_some_and(|readiness| readiness.pid == self.pid);
         let is_starting = has_booted && !has_verdict;
-        if let Some(probe) = config.startup_probe.as_ref().filter(|_| is_starting || !was_ready)
+        if let Some(probe) = config.startup_probe.as_ref()
+            && (is_starting || !was_ready)
             && !self.wait_for_start(probe)
         {
             return;

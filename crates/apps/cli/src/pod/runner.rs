@@ -15,7 +15,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns the stored runner with this digest.
 pub fn read(digest: &str) -> Option<Vec<u8>> {
     let store = RunnerStore::get();
-    let known = store.list().into_iter().find(|own| own == digest)?;
+    let known = store.list().into_iter().find(|stored| stored == digest)?;
     std::fs::read(store.directory().join(known)).ok()
 }
 

@@ -198,7 +198,9 @@ fn create_event(pod: &Pod, id: &str, kind: &str, reason: &str, text: &str, at: S
     });
     let response = pod.api.request(Method::Post, &format!("/api/v1/namespaces/{namespace}/events"), Some(&event))?;
     // The status matters more than an Event, which a quota or the namespace's deletion may refuse.
-    if let Some(error) = response.check().err().filter(|_| !response.is_conflict()) {
+    if let Some(error) = response.check().err()
+        && !response.is_conflict()
+    {
         tracing::warn!(%error, "cannot create an Event");
     }
     Ok(())

@@ -77,7 +77,8 @@ impl Browser {
 
     fn click(&self, selector: &str) {
         let element = self.post("/element", &json!({ "using": "css selector", "value": selector }));
-        let id = element.as_object().and_then(|own| own.values().next()?.as_str()).expect("the element has an ID");
+        let id =
+            element.as_object().and_then(|object| object.values().next()?.as_str()).expect("the element has an ID");
         self.post(&format!("/element/{id}/click"), &json!({}));
     }
 

@@ -79,7 +79,7 @@ fn failed_change_is_reverted_with_its_files_and_rollback_returns_on_request() {
     // No client waits for this one, which exits with status 0.
     let program = path_in(cluster.directory(), "service");
     cluster.run_ok(1, &apply_args(&format!("--no-wait -- {program} check")));
-    let is_reverted = || cluster.info(0).rollout.is_some_and(|own| own.state == RolloutState::Reverted);
+    let is_reverted = || cluster.info(0).rollout.is_some_and(|rollout| rollout.state == RolloutState::Reverted);
     eventually("the change is reverted", || is_reverted().then_some(()));
     cluster.wait_for_primary_and_backup();
     counter.check(0);

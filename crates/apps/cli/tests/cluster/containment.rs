@@ -140,6 +140,7 @@ fn volume_cannot_take_the_space_that_another_was_promised() {
     run_service(&cluster, 0, "vm", &format!("--no-protect {large}"));
     cluster.run_ok(0, &["protect", "--no-wait", "vm"]);
     eventually("the backup is refused", || {
-        Some(cluster.info(0).diagnosis).filter(|own| own.state == State::Unprotected && own.cause.contains("promised"))
+        Some(cluster.info(0).diagnosis)
+            .filter(|diagnosis| diagnosis.state == State::Unprotected && diagnosis.cause.contains("promised"))
     });
 }

@@ -174,7 +174,7 @@ fn secrets_reach_every_replica_and_no_other_reader() {
     for file in files(&cluster.directory().join("store")) {
         assert!(!String::from_utf8_lossy(&std::fs::read(&file).unwrap_or_default()).contains("-secret"), "{file:?}");
     }
-    let is_readable = |file: &PathBuf| file.metadata().is_ok_and(|own| own.permissions().mode() & 0o077 != 0);
+    let is_readable = |file: &PathBuf| file.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0);
     let workload_files = (0..3).flat_map(|host| files(&cluster.host_dir(host).join("vms")));
     let all = workload_files.chain([cluster.directory().join("data.img"), cluster.host_dir(1).join("record.key")]);
     assert_eq!(Vec::from_iter(all.filter(is_readable)), [] as [PathBuf; 0]);

@@ -9,7 +9,8 @@ use pollux_testbed::HostNetwork;
 
 fn wait_until_degraded(cluster: &Cluster, cause: &str) {
     let diagnosis = eventually("the workload is degraded", || {
-        Some(cluster.info(0).diagnosis).filter(|own| own.state == State::Degraded && own.cause.contains(cause))
+        Some(cluster.info(0).diagnosis)
+            .filter(|diagnosis| diagnosis.state == State::Degraded && diagnosis.cause.contains(cause))
     });
     assert!(diagnosis.hint.is_some(), "{diagnosis:?}");
 }

@@ -46,7 +46,7 @@ fn daemon_rejects_unauthenticated_peers() {
     let other = Cluster::start(1);
     let foreign = HostDir(other.host_dir(0)).trust();
     let known = dir(backup).trust().known_peers().expect("read the known peers");
-    foreign.update_known(|own| known.peers().iter().try_for_each(|peer| own.add(peer.clone()))).unwrap();
+    foreign.update_known(|peers| known.peers().iter().try_for_each(|peer| peers.add(peer.clone()))).unwrap();
     assert!(is_rejected(&foreign));
     // With the key of a removed host.
     let removed = 3 - primary - backup;

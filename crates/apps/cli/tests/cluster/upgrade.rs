@@ -122,7 +122,9 @@ impl Installation {
         let runner = upgrade["to"].as_str().expect("the result has a digest");
         assert_ne!(upgrade["from"], runner);
         client.wait_for_responses();
-        eventually("the backup has that runner", || cluster.status(replicas[1]).runner.filter(|own| own == runner));
+        eventually("the backup has that runner", || {
+            cluster.status(replicas[1]).runner.filter(|digest| digest == runner)
+        });
         assert_eq!(cluster.status(replicas[1]).pid, backup_pid);
         cluster.run_ok(0, &["test-failover", "vm"]);
         client.wait_for_responses();

@@ -78,7 +78,7 @@ impl Cluster {
     #[track_caller]
     pub fn run_expect_err(&self, host: usize, args: &[&str]) -> Error {
         let output = self.command(host).arg("--json").args(args).output().expect("run the command");
-        let error = super::json_error(&output.stderr).filter(|_| !output.status.success());
+        let error = if output.status.success() { None } else { super::json_error(&output.stderr) };
         error.unwrap_or_else(|| panic!("{args:?}: {output:?}"))
     }
 

@@ -200,7 +200,10 @@ fn login_does_not_follow_redirects_to_another_host() {
     user.log_in(&server.address, LOGIN);
     user.expect(0, &server.pull());
     let requests = storage.requests();
-    assert!(requests.len() == 4 && requests.iter().all(|own| own.header("authorization").is_none()), "{requests:?}");
+    assert!(
+        requests.len() == 4 && requests.iter().all(|request| request.header("authorization").is_none()),
+        "{requests:?}"
+    );
 }
 
 #[test]

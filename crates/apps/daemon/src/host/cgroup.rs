@@ -54,7 +54,7 @@ impl DelegatedGroup {
 
     fn find_in(mount_point: &Path, membership: &str) -> Result<Self, String> {
         let own = membership.lines().find_map(|line| line.strip_prefix("0::/")).ok_or("the host has no cgroup v2")?;
-        let parent = Path::new(own).parent().filter(|_| Path::new(own).ends_with(DAEMON_GROUP));
+        let parent = if Path::new(own).ends_with(DAEMON_GROUP) { Path::new(own).parent() } else { None };
         let parent = parent.ok_or_else(|| format!("the daemon is in /{own}, not in a subgroup `{DAEMON_GROUP}`"))?;
         let path = mount_point.join(parent);
         let available = fs::read_to_string(path.join("cgroup.controllers")).unwrap_or_default();

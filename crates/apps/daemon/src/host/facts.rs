@@ -32,6 +32,6 @@ fn cpu_features() -> Vec<String> {
     let field = |name: &str| {
         text.lines().find_map(|line| Some(line.strip_prefix(name)?.split_once(':')?.1.trim())).unwrap_or_default()
     };
-    let flags = CPU_FLAGS.split(' ').filter(|flag| field("flags").split(' ').any(|own| own == *flag));
+    let flags = CPU_FLAGS.split(' ').filter(|flag| field("flags").split(' ').any(|present| present == *flag));
     [field("vendor_id")].into_iter().chain(flags).map(Into::into).collect()
 }

@@ -118,9 +118,12 @@ impl ReplicaProcess {
         let predates_restore = self.directory().join(RESTORE_MARKER).exists();
         let read = |file: &PathBuf| {
             let path = self.directory().join(file);
-            let modified = path.metadata().ok().filter(|_| record.has_file(self.directory(), file))?.modified().ok()?;
+            if !record.has_file(self.directory(), file) {
+                return None;
+            }
+            let modified = path.metadata().ok()?.modified().ok()?;
             let written_ms = modified.duration_since(SystemTime::UNIX_EPOCH).ok().map(|since| since.as_millis() as u64);
-            let written_ms = written_ms.filter(|_| is_dead);
+            let written_ms = if is_dead { written_ms } else { None };
             let unlabeled = DiskCopy { predates_restore, written_ms, ..DiskCopy::default() };
             Some(match label::read(&path) {
                 Ok(Some(label)) => DiskCopy {

@@ -29,7 +29,9 @@ pub(crate) fn mark_verified(file: &File) {
 pub(crate) fn store_runner() {
     let store = pollux_native::runner::RunnerStore::get();
     let stored = store.current().map_err(std::io::Error::other).and_then(|runner| store.add(&runner));
-    if let Some(error) = stored.err().filter(|_| cfg!(target_arch = "x86_64")) {
+    if let Some(error) = stored.err()
+        && cfg!(target_arch = "x86_64")
+    {
         tracing::warn!(%error, "cannot store the runner; native workloads may not return to this host after an upgrade");
     }
 }
@@ -41,7 +43,10 @@ impl HostDir {
 
     /// Returns where the store has the image `file` of `record`, or `None` if the file is no image.
     fn stored_path(&self, record: &WorkloadRecord, file: &Path) -> Option<PathBuf> {
-        self.digest_path(record.digests.get(file).filter(|_| record.spec.machine.image_files().contains(&file.into()))?)
+        if !record.spec.machine.image_files().contains(&file.into()) {
+            return None;
+        }
+        self.digest_path(record.digests.get(file)?)
     }
 
     fn digest_path(&self, digest: &str) -> Option<PathBuf> {
@@ -69,7 +74,7 @@ impl HostDir {
     pub(crate) fn link_stored_image(&self, digest: &str, link: &Path) -> bool {
         let Some(stored) = self.digest_path(digest) else { return false };
         let inode = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
-        if inode(link).is_some_and(|own| Some(own) == inode(&stored)) {
+        if inode(link).is_some_and(|linked| Some(linked) == inode(&stored)) {
             return true;
         }
         if !stored.metadata().is_ok_and(|found| found.modified().ok() == Some(VERIFIED_TIME)) {
@@ -100,7 +105,8 @@ impl HostDir {
 
     /// Removes the images that no workload has used for a day, or all unused ones if space is short.
     pub(crate) fn remove_unused_images(&self) {
-        let is_full = self.space().is_ok_and(Space::is_nearly_full) || self.budget().is_ok_and(|own| own.is_exceeded());
+        let is_full =
+            self.space().is_ok_and(Space::is_nearly_full) || self.budget().is_ok_and(|budget| budget.is_exceeded());
         self.remove_images_unused_for(if is_full { Duration::ZERO } else { UNUSED_IMAGE_AGE });
     }
 
@@ -135,7 +141,10 @@ mod tests {
         let dir = HostDir(temp.path().into());
         let [first, copy, empty] = ["a", "b", "c"].map(|name| temp.path().join(name));
         [&first, &copy, &empty].iter().try_for_each(fs::create_dir).expect("create the directories");
-        [&first, &copy].iter().try_for_each(|own| fs::write(own.join("root"), "image")).expect("write the images");
+        [&first, &copy]
+            .iter()
+            .try_for_each(|directory| fs::write(directory.join("root"), "image"))
+            .expect("write the images");
         let machine = Machine::Native(Native { rootfs: Some("root".into()), ..Native::default() });
         let digests = [("root".into(), pollux_fs::file_digest(&first.join("root")).unwrap())].into();
         let record =

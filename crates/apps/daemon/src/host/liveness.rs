@@ -104,7 +104,9 @@ impl Liveness {
             if !is_within(peer.direct, SUSPECT_AGE, now) {
                 heartbeat.suspects.push(name.clone());
             }
-            if let Some(at) = peer.direct.filter(|_| asked.contains(name)) {
+            if let Some(at) = peer.direct
+                && asked.contains(name)
+            {
                 heartbeat.relayed_ages_ms.insert(name.clone(), age_ms(at, now));
             }
         }

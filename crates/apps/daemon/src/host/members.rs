@@ -53,7 +53,10 @@ fn read_store_files(store: &str) -> io::Result<BTreeMap<String, String>> {
 /// Saves the store's TLS files in the host's directory with mode 0600. Returns the store's URL with their new
 /// paths.
 fn save_store_files(dir: &HostDir, store: &str, files: &BTreeMap<String, String>) -> io::Result<String> {
-    let Some(location) = etcd_location(store).filter(|_| !files.is_empty()) else { return Ok(store.into()) };
+    let Some(location) = etcd_location(store) else { return Ok(store.into()) };
+    if files.is_empty() {
+        return Ok(store.into());
+    }
     // The URL must not depend on the daemon's working directory.
     let host_dir = std::path::absolute(dir.path())?;
     let mut saved_paths = BTreeMap::new();
@@ -145,7 +148,8 @@ fn trust_host(trust: &Trust, member: &Host, key: PublicKey) -> Result<(), TrustE
     // An entry with this name and another key means that the host has rotated its key or was reinstalled. A witness with
     // the same name is a different peer.
     let old = known.by_name(name).filter(|old| old.key != key && old.has_any_role(&[Role::Host]));
-    for stale in old.into_iter().chain(peer.filter(|_| member.is_removed)) {
+    let removed = if member.is_removed { peer } else { None };
+    for stale in old.into_iter().chain(removed) {
         trust.forget(&stale.name)?;
     }
     let roles = vec![Role::Host];

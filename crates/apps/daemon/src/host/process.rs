@@ -275,7 +275,10 @@ impl ReplicaProcess {
     pub(crate) fn signal(&self, number: Option<u64>, signal: Signal) {
         let started: StartRecord = self.read_json("last");
         let pid = i32::try_from(started.pid).ok().and_then(Pid::from_raw);
-        if let Some(pid) = pid.filter(|_| number.is_none_or(|number| started.number == number) && !self.is_dead()) {
+        if let Some(pid) = pid
+            && number.is_none_or(|number| started.number == number)
+            && !self.is_dead()
+        {
             let _ = kill_process(pid, signal);
         }
     }

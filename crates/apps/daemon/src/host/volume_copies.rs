@@ -86,7 +86,8 @@ impl HostDir {
             }
         }
         for name in volume.hosts.iter().filter(|name| *name != local_host) {
-            let Some(host) = view.hosts.get(name).filter(|_| view.is_alive(name)) else {
+            let host = if view.is_alive(name) { view.hosts.get(name) } else { None };
+            let Some(host) = host else {
                 causes.push(format!("{name} is down"));
                 continue;
             };
@@ -171,7 +172,8 @@ fn choose_fate(image: &Path, id: u64, stored: Option<&VolumeRecord>) -> Fate {
     // The last primary's host has linked its image already.
     let has_other_name = image.metadata().is_ok_and(|found| found.nlink() > 1);
     let is_incomplete = matches!(label::read(image), Ok(Some(label)) if label.unfinished);
-    let is_deleted = stored.is_some_and(|own| own.id == id && own.is_deleted || own.replaced_id == Some(id));
+    let is_deleted =
+        stored.is_some_and(|volume| volume.id == id && volume.is_deleted || volume.replaced_id == Some(id));
     if has_other_name || is_incomplete || is_deleted {
         return Fate::Delete;
     }

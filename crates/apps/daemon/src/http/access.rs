@@ -30,8 +30,9 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
 /// Whether a browser has sent the request for a page of another origin (RFC 6454, 7; W3C Fetch Metadata).
 fn is_cross_origin(headers: &HeaderMap) -> bool {
     let host = headers.get(header::HOST).map(HeaderValue::as_bytes);
-    let is_foreign =
-        |origin: &HeaderValue| origin.as_bytes().strip_prefix(b"https://").is_none_or(|own| Some(own) != host);
+    let is_foreign = |origin: &HeaderValue| {
+        origin.as_bytes().strip_prefix(b"https://").is_none_or(|authority| Some(authority) != host)
+    };
     headers.get(header::ORIGIN).is_some_and(is_foreign)
         || headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none")
 }

@@ -65,7 +65,7 @@ impl Entry {
         let (name, from) = match (caller.peer, &caller.token) {
             (Peer::Unix(uid), _) => (format!("uid:{uid}"), "unix".into()),
             (Peer::Tcp(address), token) => {
-                (token.iter().map(|(own, _)| format!("token:{}", own.name)).collect(), address.to_string())
+                (token.iter().map(|(info, _)| format!("token:{}", info.name)).collect(), address.to_string())
             }
         };
         let file = if caller.is_admin() { FILE } else { DENIED_FILE };

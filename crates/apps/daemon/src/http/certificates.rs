@@ -47,7 +47,8 @@ impl<S: Store> Handler<S> {
                 return records::decode_encrypted(&entry, &self.key).map_err(error);
             }
             let key = KeyPair::generate().map_err(error)?;
-            let chain = authority_parameters().and_then(|own| own.self_signed(&key)).map_err(error)?.pem();
+            let chain =
+                authority_parameters().and_then(|parameters| parameters.self_signed(&key)).map_err(error)?.pem();
             let authority = Certificate { chain, key: key.serialize_pem() };
             if records::create_encrypted(&mut self.store, &self.key, KEY, &authority)? {
                 return Ok(authority);

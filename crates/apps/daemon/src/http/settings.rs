@@ -69,7 +69,7 @@ async fn revoke_token(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    if caller.token.is_some_and(|(own, _)| own.name == name) {
+    if caller.token.is_some_and(|(info, _)| info.name == name) {
         let error = Error::new(ErrorCode::WrongState, format!("cannot revoke the token {name}: the request uses it"));
         return Err(error.hint("use another token, or run the command on a host").into());
     }

@@ -198,7 +198,7 @@ fn assign(mut claim: Claim, spec: &Spec, subnet: Subnet, existing: Vec<Claim>) -
             return Err(error(ErrorCode::InvalidSpec, format!("{address} is no workload address of {subnet}")));
         }
         let used: BTreeSet<_> = others.iter().filter_map(|other| other.address).collect();
-        let known = net.ip.map(|address| address.ip).or(own.iter().find_map(|own| own.address));
+        let known = net.ip.map(|address| address.ip).or(own.iter().find_map(|claim| claim.address));
         let address = known.or_else(|| subnet.workloads().map(|address| address.ip).find(|ip| !used.contains(ip)));
         let full =
             || error(ErrorCode::Failed, format!("{subnet} is full")).hint("remove a workload, or use --net none");
@@ -216,7 +216,7 @@ fn assign(mut claim: Claim, spec: &Spec, subnet: Subnet, existing: Vec<Claim>) -
         let with_number = |number| Port { host: (port.host.ip(), number).into(), ..port };
         let taken = || others.iter().flat_map(|other| &other.ports).chain(&claim.ports);
         let is_free = |new: &Port| !taken().any(|taken| taken.conflicts_with(new));
-        let mut earlier = own.iter().flat_map(|own| &own.ports).filter(|old| **old == with_number(old.host.port()));
+        let mut earlier = own.iter().flat_map(|claim| &claim.ports).filter(|old| **old == with_number(old.host.port()));
         let mut unused = AUTOMATIC_PORTS.map(with_number).filter(is_free);
         let chosen = earlier.find(|old| is_free(old)).copied();
         let chosen =
@@ -234,7 +234,8 @@ fn conflict(new: &Claim, old: &Claim) -> Option<(String, &'static str)> {
     if let Some(port) = old.ports.iter().find(|port| new.ports.iter().any(|new| new.conflicts_with(port))) {
         return Some((format!("the host port {}", port.host), "choose another port"));
     }
-    match (new.address.filter(|_| new.address == old.address), new.floating.zip(old.floating)) {
+    let shared_address = if new.address == old.address { new.address } else { None };
+    match (shared_address, new.floating.zip(old.floating)) {
         (Some(ip), _) => Some((format!("the address {ip}"), "choose another address")),
         (_, Some(((ip, _), (old, _)))) if ip == old => Some((format!("the address {ip}"), "choose another address")),
         (_, Some(((_, mac), (_, old)))) if mac == old => Some(("the same MAC address".into(), "set `net.mac`")),

@@ -111,7 +111,8 @@ fn direct_address(config: &Config, spec: &Spec) -> Result<Ipv4Addr, &'static str
 
 /// Checks that this host could run the TCP or HTTP health check of `spec`.
 pub(crate) fn check_health_path(config: &Config, spec: &Spec) -> Result<(), Error> {
-    let mut checks = spec.containers().iter().filter_map(|own| own.health_check()).chain(spec.health_check());
+    let mut checks =
+        spec.containers().iter().filter_map(|container| container.health_check()).chain(spec.health_check());
     if checks.all(|health| !health.command.is_empty()) || spec.cluster_net().is_some() {
         return Ok(());
     }

@@ -70,7 +70,7 @@ pub(super) struct Workload {
 impl Workload {
     /// Returns whether both have the same address or publish the same port.
     fn conflicts_with(&self, other: &Self) -> bool {
-        let shares_port = |port: &Port| other.ports.iter().any(|own| own.conflicts_with(port));
+        let shares_port = |port: &Port| other.ports.iter().any(|other_port| other_port.conflicts_with(port));
         self.address.is_some() && self.address == other.address || self.ports.iter().any(shares_port)
     }
 
@@ -178,10 +178,10 @@ impl Plan {
         let mut workloads: Vec<_> = self.workloads.values().collect();
         workloads.sort_by_key(|workload| !workload.is_stopped);
         let mut groups = BTreeMap::<String, Vec<(String, Ipv4Addr)>>::new();
-        for (address, aliases) in workloads.iter().filter_map(|own| Some((own.address?, &own.aliases))) {
+        for (address, aliases) in workloads.iter().filter_map(|workload| Some((workload.address?, &workload.aliases))) {
             for (name, group) in aliases.iter().filter_map(|alias| alias.rsplit_once('.')) {
                 let names =
-                    [name.into(), format!("{name}.{group}")].map(|own: String| (own.to_ascii_lowercase(), address));
+                    [name.into(), format!("{name}.{group}")].map(|alias: String| (alias.to_ascii_lowercase(), address));
                 groups.entry(group.to_ascii_lowercase()).or_default().extend(names);
             }
         }
@@ -204,8 +204,12 @@ impl Plan {
                 directory.egress.insert(*address, pollux_vmm::egress::rules(&workload.allow_egress));
             }
             directory.members.extend(address.map(|address| (name.clone(), address)));
-            directory.internal.extend(address.filter(|_| workload.is_internal));
-            directory.stopped.extend(address.filter(|_| *is_stopped));
+            if workload.is_internal {
+                directory.internal.extend(address);
+            }
+            if *is_stopped {
+                directory.stopped.extend(address);
+            }
             directory.names.common.extend(address.or(*floating).map(|address| (name.to_ascii_lowercase(), address)));
             let forward = |port| Forward { guest: *address, ..pollux_vmm::publish::forward(port) };
             directory.forwards.extend(ports.iter().map(forward));

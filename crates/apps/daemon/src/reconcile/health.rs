@@ -43,7 +43,8 @@ pub(crate) fn subjects(number: u64, spec: &Spec, states: &[ContainerStatus]) -> 
     let mut subjects =
         Vec::from_iter(spec.health_check().map(|check| Subject { number, check: check.clone(), container: None }));
     for state in states.iter().filter(|state| state.state == ContainerState::Running) {
-        let check = spec.containers().iter().find(|own| own.name == state.name).and_then(Container::health_check);
+        let check =
+            spec.containers().iter().find(|container| container.name == state.name).and_then(Container::health_check);
         let container = Some((state.name.clone(), state.starts));
         subjects.extend(check.map(|check| Subject { number, check: check.clone(), container }));
     }
@@ -53,7 +54,7 @@ pub(crate) fn subjects(number: u64, spec: &Spec, states: &[ContainerStatus]) -> 
 /// Returns the health of a workload, or `None` if it has no check and no problem.
 pub(crate) fn workload_health(spec: &Spec, states: &[ContainerStatus], monitors: &[HealthMonitor]) -> Option<Health> {
     let result_for = |name: Option<&String>| {
-        let monitor = monitors.iter().find(|own| own.subject.container.as_ref().map(|(name, _)| name) == name);
+        let monitor = monitors.iter().find(|monitor| monitor.subject.container.as_ref().map(|(name, _)| name) == name);
         monitor.map(HealthMonitor::health)
     };
     if states.is_empty() && !spec.containers().is_empty() {

@@ -155,8 +155,9 @@ impl LocalReplica {
         process.remove_old_run_logs(record);
         dir.add_images(record, process.directory());
         self.missing_files = record.shared_files();
-        self.missing_files
-            .retain(|(file, bytes)| !process.directory().join(file).metadata().is_ok_and(|own| own.len() == *bytes));
+        self.missing_files.retain(|(file, bytes)| {
+            !process.directory().join(file).metadata().is_ok_and(|metadata| metadata.len() == *bytes)
+        });
         // Only the first start, on the host that has created the workload, uses a snapshot.
         self.missing_files.retain(|(file, _)| record.spec.machine.snapshot() != Some(file));
         self.report.lacks_boot_files = self.missing_files.iter().any(|(file, _)| record.files.contains_key(file));
@@ -189,7 +190,7 @@ fn claim_fault(
 }
 
 fn has_growing_volume(spec: &pollux_api::Spec) -> bool {
-    matches!(&spec.machine, pollux_api::spec::Machine::Native(native) if native.volumes.iter().any(|own| own.size.is_none()))
+    matches!(&spec.machine, pollux_api::spec::Machine::Native(native) if native.volumes.iter().any(|volume| volume.size.is_none()))
 }
 
 impl<S: Store> Daemon<S> {
@@ -230,13 +231,14 @@ impl<S: Store> Daemon<S> {
         if state.has_process() && local.watch.as_ref().is_none_or(ReplicaWatch::is_finished) {
             local.watch = Some(ReplicaWatch::spawn(process.clone(), self.shared.clone())?);
         }
-        let record = self.records.known_workload(name).filter(|_| state.has_process());
+        let record = if state.has_process() { self.records.known_workload(name) } else { None };
         let states = local.status.as_ref().map_or(&[][..], |status| &status.containers);
         let subjects = record.map(|record| health::subjects(*number, &record.spec, states)).unwrap_or_default();
         // A replica that does not respond has not restarted its containers.
         let is_unknown = local.status.is_none() && record.is_some_and(|record| !record.spec.containers().is_empty());
         local.health.retain(|monitor| is_unknown || subjects.contains(&monitor.subject));
-        let Some(record) = record.filter(|_| matches!(state, ReplicaState::Primary { .. })) else {
+        let record = if matches!(state, ReplicaState::Primary { .. }) { record } else { None };
+        let Some(record) = record else {
             local.report.health = None;
             return Ok(());
         };
@@ -353,7 +355,8 @@ impl<S: Store> Daemon<S> {
             let current = AppliedSettings { number: local.report.number, changed_ms: state.changed_ms };
             let hosts = state.backups.iter().map(|backup| &backup.host).chain([&self.config.name]);
             let reports = hosts.filter_map(|host| self.view.reports.get(host));
-            let space = reports.map(|report| report.unpromised_bytes).min().filter(|_| has_growing_volume(spec));
+            let space =
+                if has_growing_volume(spec) { reports.map(|report| report.unpromised_bytes).min() } else { None };
             if let Some(bytes) = space.filter(|&bytes| local.reported_space != Some((current.number, bytes)))
                 && self.dir.replica(name).call(ReplicaRequest::SetUnpromisedSpace { bytes }).is_ok()
             {

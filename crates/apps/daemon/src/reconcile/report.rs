@@ -48,7 +48,7 @@ impl Written {
             .ok()
             .and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
         let own = written.filter(|written| written.store_id == store_id);
-        own.map_or(Self { store_id, ..Self::default() }, |own| Self { saved_sequence: own.sequence, ..own })
+        own.map_or(Self { store_id, ..Self::default() }, |saved| Self { saved_sequence: saved.sequence, ..saved })
     }
 
     /// Returns the `stored` records of the hosts, sorted by name, with the members, removals and changes of keys that

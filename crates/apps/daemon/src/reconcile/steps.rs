@@ -57,7 +57,7 @@ impl<S: Store> Daemon<S> {
             Step::ExchangeVolumes => return self.exchange_volumes(&record, &process),
             // A recovery has chosen a copy from before a volume was attached.
             Step::Start(_)
-                if record.attached.iter().any(|own| !process.directory().join(&own.file).exists())
+                if record.attached.iter().any(|attached| !process.directory().join(&attached.file).exists())
                     && process.read_copy(&record, true).is_some() =>
             {
                 return self.exchange_volumes(&record, &process);
@@ -120,14 +120,17 @@ impl<S: Store> Daemon<S> {
     /// Starts an exchange of the workload's volumes in the background, or handles the result of the last one.
     fn exchange_volumes(&mut self, record: &WorkloadRecord, process: &ReplicaProcess) -> Result<(), Error> {
         let name = &record.state.name;
-        let start = record.state.start.filter(|_| record.state.desired == DesiredState::Running);
+        let start = if record.state.desired == DesiredState::Running { record.state.start } else { None };
         let local = self.replicas.entry(name.clone()).or_default();
         if let Some(thread) = local.exchange.take_if(|thread| thread.is_finished())
             && let Ok(Err(error)) = thread.join()
         {
             local.exchange_failed_at = Some(Instant::now());
             // The failure counts as one of the start, which has its own back-off, and reverts a change.
-            let Some(number) = start.filter(|_| error.code != ErrorCode::StoreUnavailable) else { return Err(error) };
+            let Some(number) = start else { return Err(error) };
+            if error.code == ErrorCode::StoreUnavailable {
+                return Err(error);
+            }
             self.record_start(name, number, Err(error));
             self.shared.notify_replica_changed(name);
             return Ok(());
@@ -162,8 +165,11 @@ impl<S: Store> Daemon<S> {
 
     /// Logs an event of the reconciler. If a local backup has taken over, also records how long that took.
     fn log_event(&mut self, name: &WorkloadName, event: &Event, is_requested: bool) -> Result<(), Error> {
-        let status =
-            self.replicas.get(name).and_then(|local| local.status.as_ref()).filter(|_| event.kind == EventKind::Moved);
+        let status = if event.kind == EventKind::Moved {
+            self.replicas.get(name).and_then(|local| local.status.as_ref())
+        } else {
+            None
+        };
         let takeover = status.and_then(|status| Takeover::from_timeline(&status.timeline, is_requested));
         if let Some(takeover) = takeover {
             self.shared.lock().takeover_gaps.entry(name.clone()).or_default()[usize::from(is_requested)]
@@ -180,7 +186,9 @@ impl<S: Store> Daemon<S> {
     ) -> Result<(), Error> {
         if process.is_dead() && process.belongs_to(record.id) {
             // The host's own copy of the record names the images that are still here.
-            if let Some(saved) = process.saved_record().filter(|_| sets_aside) {
+            if let Some(saved) = process.saved_record()
+                && sets_aside
+            {
                 self.set_aside(&saved, process, "the workload was removed")?;
             }
             // One rename, so that a crash leaves no directory with only some of the files.

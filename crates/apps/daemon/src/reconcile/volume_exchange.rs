@@ -49,24 +49,24 @@ impl<S: Store> VolumeExchange<S> {
             return Ok(());
         }
         let directory = self.dir.replica(&record.state.name).directory().to_owned();
-        let present = Vec::from_iter(record.attached.iter().filter(|own| directory.join(&own.file).exists()));
+        let present = Vec::from_iter(record.attached.iter().filter(|attached| directory.join(&attached.file).exists()));
         let wanted = record.wanted_volumes();
         let staging = self.dir.create_staging_dir().map_err(disk_error)?;
         let mut gained = Vec::new();
-        for name in wanted.iter().filter(|name| present.iter().all(|own| own.volume.name != **name)) {
+        for name in wanted.iter().filter(|name| present.iter().all(|attached| attached.volume.name != **name)) {
             let volume = self.take(name)?;
             let image = staging.path().join(name);
             self.dir.obtain_volume(&volume, &self.view, &self.local_host, &image)?;
             gained.push(GainedVolume { volume, image });
         }
-        for lost in present.iter().filter(|own| !wanted.contains(&&*own.volume.name)) {
+        for lost in present.iter().filter(|attached| !wanted.contains(&&*attached.volume.name)) {
             self.detach(lost)?;
         }
         let locks = self.locks.clone();
         let space = locks.space();
         let mut attached = self.link(&space, &gained)?;
-        attached.extend(present.into_iter().filter(|own| wanted.contains(&&*own.volume.name)).cloned());
-        attached.sort_by_key(|own| wanted.iter().position(|name| *name == own.volume.name));
+        attached.extend(present.into_iter().filter(|attached| wanted.contains(&&*attached.volume.name)).cloned());
+        attached.sort_by_key(|attached| wanted.iter().position(|name| *name == attached.volume.name));
         let committed = self.commit(&attached)?;
         for GainedVolume { volume, .. } in &gained {
             // The copy may be another name of the image that the workload is going to change.
@@ -110,8 +110,8 @@ impl<S: Store> VolumeExchange<S> {
             volume.taken_by = Some(workload.clone());
             // A project's directory may have moved.
             let mut specified =
-                self.record.spec.machine.volumes().iter().filter(|own| own.name.as_deref() == Some(name));
-            if let Some(host) = specified.find_map(|own| own.host.as_ref()) {
+                self.record.spec.machine.volumes().iter().filter(|volume| volume.name.as_deref() == Some(name));
+            if let Some(host) = specified.find_map(|volume| volume.host.as_ref()) {
                 volume.host_path = Some(host.path.clone());
             }
             Ok(volume.clone())
@@ -154,7 +154,7 @@ impl<S: Store> VolumeExchange<S> {
         let name = &self.record.spec.name;
         let process = self.dir.replica(&self.record.state.name);
         let outstanding =
-            |own: &GainedVolume| own.volume.promised_bytes().saturating_sub(own.volume.content.usage.on_disk);
+            |gained: &GainedVolume| gained.volume.promised_bytes().saturating_sub(gained.volume.content.usage.on_disk);
         let needed = gained.iter().map(outstanding).fold(0, u64::saturating_add);
         space.require(needed, name)?;
         // The names are used up first. An image that an interrupted attempt leaves behind may be another name of a
@@ -185,7 +185,7 @@ impl<S: Store> VolumeExchange<S> {
                 return Err(Error::new(ErrorCode::WrongState, message));
             }
             record.attached = attached.to_vec();
-            record.grown.retain(|file, _| attached.iter().any(|own| own.file == *file));
+            record.grown.retain(|file, _| attached.iter().any(|volume| volume.file == *file));
             // The other hosts' reports describe other disks, and this host's copy is known to be the newest.
             record.state.recovered_generation = record.state.recovered_generation.max(self.generation());
             if record.state.is_removal_requested {

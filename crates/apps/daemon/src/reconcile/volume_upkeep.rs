@@ -75,8 +75,9 @@ fn next_holder<'a>(view: &'a ClusterView, volume: &VolumeRecord) -> Option<&'a H
     if !has_source || volume.hosts.iter().filter(|host| is_eligible(host)).count() >= WANTED_COPIES {
         return None;
     }
-    let has_space =
-        |host: &HostName| view.reports.get(host).is_some_and(|own| own.unpromised_bytes > volume.content.usage.on_disk);
+    let has_space = |host: &HostName| {
+        view.reports.get(host).is_some_and(|report| report.unpromised_bytes > volume.content.usage.on_disk)
+    };
     let others = view.hosts.keys().filter(|host| is_eligible(host) && has_space(host) && !volume.hosts.contains(host));
     let candidates = Vec::from_iter(others);
     candidates.get(volume.id.checked_rem(candidates.len() as u64)? as usize).copied()

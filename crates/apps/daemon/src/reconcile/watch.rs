@@ -38,7 +38,7 @@ pub(crate) fn watch_store(mut store: impl Store, local_host: HostName, state: Sh
             if next != revision || !responds {
                 state.notify_store_changed();
             }
-            revision = next.filter(|_| responds);
+            revision = if responds { next } else { None };
             if !responds {
                 sleep(RETRY_INTERVAL);
                 continue;

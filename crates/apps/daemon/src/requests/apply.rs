@@ -109,7 +109,7 @@ fn keep_disks(old: &Spec, new: &mut Spec) -> Result<(), &'static str> {
         (Machine::Native(old), Machine::Native(new)) => {
             new.inherit_volume_names(old);
             // The order of the volumes has no meaning, and another one would need an exchange.
-            let slot = |volume: &Volume| old.volumes.iter().position(|own| own.name == volume.name);
+            let slot = |volume: &Volume| old.volumes.iter().position(|earlier| earlier.name == volume.name);
             new.volumes.sort_by_key(|volume| slot(volume).unwrap_or(usize::MAX));
             if old.snapshot.is_some() != new.snapshot.is_some() {
                 return Err("a snapshot cannot be added or removed");
@@ -145,7 +145,8 @@ fn import_boot_files(
 ) -> Result<(), Error> {
     let staged = upload.directory.path();
     for path in new.spec.machine.boot_files_mut().into_iter().map(|file| file.path) {
-        let Some(digest) = upload.digests.get(path).filter(|_| old.spec.machine.snapshot() != Some(path)) else {
+        let digest = if old.spec.machine.snapshot() != Some(path) { upload.digests.get(path) } else { None };
+        let Some(digest) = digest else {
             old.digests.get(path).ok_or_else(|| missing_file_error(path))?;
             continue;
         };
@@ -283,7 +284,7 @@ impl<S: Store> Handler<S> {
             let pending = record.state.pending_rollout().cloned();
             let previous = if pending.is_some() { record.previous.clone() } else { Some(record.version()) };
             let has_way_back =
-                pending.as_ref().map_or(has_primary && !record.state.is_crash_looping(), |own| own.reverts);
+                pending.as_ref().map_or(has_primary && !record.state.is_crash_looping(), |rollout| rollout.reverts);
             let state = snapshot.view.with_current_number(&record.state);
             let WorkloadRecord { grown, attached, volume_files, .. } = record.clone();
             *record = WorkloadRecord { state, previous, grown, attached, volume_files, ..new.clone() };

@@ -163,11 +163,12 @@ impl<S: Store> Handler<S> {
     /// Checks that each member is up, reachable from this host, and has no fault.
     fn check_hosts(&self, view: &ClusterView) -> Vec<Check> {
         let mut checks = Vec::new();
-        let own_versions = view.reports.get(&self.config.name).map(|own| own.versions);
+        let own_versions = view.reports.get(&self.config.name).map(|report| report.versions);
         for (name, host) in &view.hosts {
             let error =
                 |detail: String, hint: &str| failed("hosts", CheckResult::Error, format!("{name} {detail}"), hint);
-            let Some(report) = view.reports.get(name).filter(|_| view.is_alive(name)) else {
+            let report = if view.is_alive(name) { view.reports.get(name) } else { None };
+            let Some(report) = report else {
                 checks.push(error("is down".into(), "bring it back, or start its daemon"));
                 continue;
             };
@@ -179,7 +180,7 @@ impl<S: Store> Handler<S> {
                     "allow all TCP traffic between the hosts",
                 ));
             }
-            if own_versions.is_some_and(|own| !own.overlaps(report.versions)) {
+            if own_versions.is_some_and(|versions| !versions.overlaps(report.versions)) {
                 checks.push(error(
                     format!("runs {}, which cannot replicate with this host", report.software),
                     "upgrade the older one",
@@ -200,8 +201,12 @@ impl<S: Store> Handler<S> {
 fn check_cpus(view: &ClusterView, uses_host_cpu: bool) -> Check {
     let pairs = view.reports.iter().flat_map(|first| view.reports.iter().map(move |second| (first, second)));
     for ((name, report), (other_name, other)) in pairs {
-        let lacking: Vec<_> =
-            report.cpu_features.iter().filter(|own| !other.cpu_features.contains(own)).map(String::as_str).collect();
+        let lacking: Vec<_> = report
+            .cpu_features
+            .iter()
+            .filter(|feature| !other.cpu_features.contains(feature))
+            .map(String::as_str)
+            .collect();
         if report.cpu_features.first() != other.cpu_features.first() {
             let detail =
                 format!("{name} and {other_name} have CPUs of different vendors, and cannot share a native workload");

@@ -97,12 +97,14 @@ impl<S: Store> Handler<S> {
         let snapshot = self.shared.wait_fresh()?;
         check_removable(&snapshot.view, host, force)?;
         let users = snapshot.records.volume_users();
-        for (name, (_, volume)) in snapshot.records.volumes.iter().filter(|_| !force) {
-            let mut members = volume.hosts.iter().filter(|own| snapshot.view.hosts.contains_key(own));
-            let is_only_holder = volume.hosts.contains(host) && members.all(|own| own == host);
-            if is_only_holder && !volume.is_deleted && !users.contains_key(&**name) {
-                let error = wrong_state(format!("cannot remove {host}: it has the only copy of the volume {name}"));
-                return Err(error.hint("wait until another host has copied it; `pollux volume ls` shows that"));
+        if !force {
+            for (name, (_, volume)) in snapshot.records.volumes.iter() {
+                let mut members = volume.hosts.iter().filter(|holder| snapshot.view.hosts.contains_key(holder));
+                let is_only_holder = volume.hosts.contains(host) && members.all(|member| member == host);
+                if is_only_holder && !volume.is_deleted && !users.contains_key(&**name) {
+                    let error = wrong_state(format!("cannot remove {host}: it has the only copy of the volume {name}"));
+                    return Err(error.hint("wait until another host has copied it; `pollux volume ls` shows that"));
+                }
             }
         }
         records::modify_host(&mut self.store, host, |host| host.is_removed = true)
@@ -112,7 +114,9 @@ impl<S: Store> Handler<S> {
     /// read, and says so.
     pub(crate) fn current_view(&mut self) -> Result<(ClusterView, ClusterSnapshot), Error> {
         let snapshot = self.shared.wait_fresh_or_stale();
-        if let Some(error) = snapshot.error.clone().filter(|_| snapshot.records.hosts.is_empty()) {
+        if let Some(error) = snapshot.error.clone()
+            && snapshot.records.hosts.is_empty()
+        {
             return Err(error);
         }
         let mut view = ClusterView::clone(&snapshot.view);
@@ -223,16 +227,17 @@ impl<S: Store> Handler<S> {
             }
             if disk_host.is_err() {
                 // The workload has not run with these, so the copies from which it has got them are still current.
-                record.attached.retain(|own| {
-                    let stored = snapshot.records.volume(&own.volume.name);
+                record.attached.retain(|attached| {
+                    let stored = snapshot.records.volume(&attached.volume.name);
                     let mut holders = stored.iter().flat_map(|stored| &stored.hosts);
-                    let has_copy = own.volume.serial == 0 || holders.any(|host| snapshot.view.is_alive(host));
-                    claim.generation > own.after_generation || !has_copy
+                    let has_copy = attached.volume.serial == 0 || holders.any(|host| snapshot.view.is_alive(host));
+                    claim.generation > attached.after_generation || !has_copy
                 });
             }
             let mut attached = record.attached.iter().map(|attached| &attached.volume);
             let kept = attached.find(|volume| !delete_data || !volume.is_anonymous);
-            match (kept.filter(|_| record.state.desired != DesiredState::Deleted), &disk_host) {
+            let kept = if record.state.desired == DesiredState::Deleted { None } else { kept };
+            match (kept, &disk_host) {
                 (None, _) => record.state.desired = DesiredState::Deleted,
                 (Some(_), Ok(_)) => record.state.is_removal_requested = true,
                 (Some(VolumeRecord { name: volume, .. }), Err(cause)) => {

@@ -59,13 +59,13 @@ pub(crate) fn store_status(view: &ClusterView, health: StoreHealth) -> StoreStat
             .to_socket_addrs()
             .into_iter()
             .flatten()
-            .map(|own| own.ip())
+            .map(|address| address.ip())
             .filter(|ip| !ip.is_loopback())
             .collect();
         let host = view
             .hosts
             .values()
-            .find(|host| host.address.parse::<SocketAddr>().is_ok_and(|own| ips.contains(&own.ip())));
+            .find(|host| host.address.parse::<SocketAddr>().is_ok_and(|address| ips.contains(&address.ip())));
         StoreMember { host: host.map(|host| host.name.clone()), address, is_up }
     };
     StoreStatus { fault: health.fault, members: health.members.into_iter().map(member).collect() }
@@ -92,7 +92,7 @@ pub(crate) fn host_loss(view: &ClusterView, host: &HostName) -> HostLoss {
 }
 
 pub(crate) fn host(view: &ClusterView, host: &Host) -> HostInfo {
-    let live_report = |name| view.reports.get(name).filter(|_| view.is_alive(name));
+    let live_report = |name| if view.is_alive(name) { view.reports.get(name) } else { None };
     let report = live_report(&host.name);
     let replicas = report.into_iter().flat_map(|report| &report.replicas);
     let mut others = view.hosts.keys().filter_map(live_report);
@@ -106,7 +106,7 @@ pub(crate) fn host(view: &ClusterView, host: &Host) -> HostInfo {
             Some(_) => HostState::Up,
         },
         software: report.map(|report| report.software.clone()),
-        compatible: report.is_none_or(|own| others.all(|other| own.versions.overlaps(other.versions))),
+        compatible: report.is_none_or(|report| others.all(|other| report.versions.overlaps(other.versions))),
         memory_bytes: report.map(|report| report.memory_bytes),
         cpus: report.map(|report| report.cpus),
         if_lost: report.map(|_| host_loss(view, &host.name)).unwrap_or_default(),

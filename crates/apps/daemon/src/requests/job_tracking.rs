@@ -180,8 +180,9 @@ impl Tracker {
             Goal::Changed(number) => return self.check_rollout(&info, number, elapsed),
             Goal::Configured => {
                 let strategy = info.spec.protection.strategy().with_defaults();
-                let has_strategy =
-                    || handler.replica_status(&info.name, Side::Primary).is_ok_and(|own| own.strategy == strategy);
+                let has_strategy = || {
+                    handler.replica_status(&info.name, Side::Primary).is_ok_and(|status| status.strategy == strategy)
+                };
                 info.desired != DesiredState::Running || info.has_requested_backups() && has_strategy()
             }
             Goal::Recovered => info.has_requested_backups() || info.diagnosis.state == State::Unprotected,
@@ -259,7 +260,8 @@ impl<S: Store> Handler<S> {
         let (mut job, undo) = self.jobs.table.borrow().get(&id).cloned().ok_or_else(|| job_not_found(id))?;
         let refuse = |cause: &str| Error::new(ErrorCode::WrongState, format!("cannot cancel job {id}: {cause}"));
         let name = job.subject.clone();
-        match undo.filter(|_| job.is_cancellable) {
+        let undo = if job.is_cancellable { undo } else { None };
+        match undo {
             None if job.state == JobState::Running => return Err(refuse("its request cannot be withdrawn any more")),
             None => return Err(refuse("it has ended")),
             Some(Undo::Start) => _ = self.stop(&name, None)?,
@@ -267,7 +269,7 @@ impl<S: Store> Handler<S> {
             Some(Undo::Drain) => self.set_draining(&HostName(name), false)?,
             Some(Undo::Task(task)) => {
                 records::modify_workload(&mut self.store, &self.key, &name, |WorkloadRecord { state, .. }| {
-                    state.task.take_if(|own| own.number == task).ok_or_else(|| refuse("its task is done"))?;
+                    state.task.take_if(|pending| pending.number == task).ok_or_else(|| refuse("its task is done"))?;
                     state.done = Some(TaskResult { task, failure: Some("an operator has cancelled it".into()) });
                     Ok(())
                 })?;

@@ -72,7 +72,9 @@ const WORKLOADS: [Metric<Workload>; 13] = [
     (
         "workload_reverted",
         "1 if the workload's last change has failed, and was reverted",
-        Gauge(|(w, _)| flag(w.rollout.as_ref().is_some_and(|own| own.state == pollux_api::RolloutState::Reverted))),
+        Gauge(|(w, _)| {
+            flag(w.rollout.as_ref().is_some_and(|rollout| rollout.state == pollux_api::RolloutState::Reverted))
+        }),
     ),
     (
         "workload_desired_backups",

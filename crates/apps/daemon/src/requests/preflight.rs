@@ -77,7 +77,9 @@ impl<S: Store> Handler<S> {
 
     /// Fails if this host's gateway could not publish a port that `new` adds.
     fn check_ports(&self, old: &WorkloadRecord, new: &WorkloadRecord) -> Result<(), Error> {
-        for port in new.spec.ports.iter().filter(|port| !old.spec.ports.iter().any(|own| own.conflicts_with(port))) {
+        for port in
+            new.spec.ports.iter().filter(|port| !old.spec.ports.iter().any(|old_port| old_port.conflicts_with(port)))
+        {
             let mut address = port.host;
             if address.ip().is_unspecified() {
                 address.set_ip(self.config.network.publish_address.unwrap_or(address.ip()));
@@ -112,7 +114,8 @@ impl<S: Store> Handler<S> {
         for host in view.hosts_in_use(state).into_iter().chain([view.disk_host(state)]) {
             if *host == self.config.name {
                 space.require(local_bytes, &format!("{} on {host}", state.name))?;
-            } else if let Some(report) = view.reports.get(host).filter(|own| own.unpromised_bytes < remote_bytes) {
+            } else if let Some(report) = view.reports.get(host).filter(|report| report.unpromised_bytes < remote_bytes)
+            {
                 let [needed, left] = [remote_bytes, report.unpromised_bytes].map(|bytes| bytes >> 20);
                 let cause = format!("it needs {needed} MiB more, and about {left} MiB are free and not promised");
                 let message = format!("cannot find space for {} on {host}: {cause}", state.name);

@@ -45,14 +45,16 @@ impl<S: Store> Handler<S> {
             }
         }
         for (host, report) in &view.reports {
-            copies.extend(report.set_aside.iter().filter(|own| own.workload == workload).map(|own| CopyInfo {
-                host: host.clone(),
-                is_up: view.is_alive(host),
-                copy: Some(own.copy.clone()),
-                set_aside: Some(own.directory.clone()),
-                losses: Vec::new(),
-                unusable: Some("it was set aside".into()),
-            }));
+            copies.extend(report.set_aside.iter().filter(|set_aside| set_aside.workload == workload).map(
+                |set_aside| CopyInfo {
+                    host: host.clone(),
+                    is_up: view.is_alive(host),
+                    copy: Some(set_aside.copy.clone()),
+                    set_aside: Some(set_aside.directory.clone()),
+                    losses: Vec::new(),
+                    unusable: Some("it was set aside".into()),
+                },
+            ));
         }
         if copies.is_empty() && !view.workloads.contains_key(&workload) {
             return Err(records::not_found(name));

@@ -18,7 +18,10 @@ pub(super) fn choose(
         return Err(error(ErrorCode::WrongState, "it has no primary".into()));
     };
     let has_runner = view.replica(primary, name).is_some_and(|replica| replica.runner.is_some());
-    let Some(report) = view.reports.get(primary).filter(|_| has_runner) else { return Ok(None) };
+    let Some(report) = view.reports.get(primary) else { return Ok(None) };
+    if !has_runner {
+        return Ok(None);
+    }
     let wanted = prefix.or(report.current_runner.as_deref()).unwrap_or_default();
     let matches = Vec::from_iter(report.runners.iter().filter(|digest| digest.starts_with(wanted)));
     let [digest] = matches[..] else {

@@ -52,7 +52,7 @@ fn check_existing(volume: &Volume, stored: &VolumeRecord, old: Option<&WorkloadR
         let hint = format!("leave out `source`; `pollux volume import {name}` replaces the data");
         return Err(spec_error(name, "it exists, and would not get the data of `source`").hint(hint));
     }
-    let earlier = old.and_then(|old| old.spec.machine.volumes().iter().find(|own| own.name == volume.name));
+    let earlier = old.and_then(|old| old.spec.machine.volumes().iter().find(|earlier| earlier.name == volume.name));
     if volume.size.is_some() && volume.size != stored.size && earlier.is_none_or(|earlier| earlier.size != volume.size)
     {
         let hint = format!("leave out the size; `pollux volume resize {name} SIZE` changes it");
@@ -63,8 +63,9 @@ fn check_existing(volume: &Volume, stored: &VolumeRecord, old: Option<&WorkloadR
 
 fn volume_info(view: &ClusterView, volume: &VolumeRecord, stored: Option<&StoredWorkload>) -> VolumeInfo {
     let user = stored.and_then(StoredWorkload::known);
-    let specified =
-        user.and_then(|user| user.spec.machine.volumes().iter().find(|own| own.name.as_ref() == Some(&volume.name)));
+    let specified = user.and_then(|user| {
+        user.spec.machine.volumes().iter().find(|specified| specified.name.as_ref() == Some(&volume.name))
+    });
     let mut hosts = volume.hosts.clone();
     let mut usage = Some(volume.content.usage);
     if volume.serial == 0 {
@@ -77,7 +78,7 @@ fn volume_info(view: &ClusterView, volume: &VolumeRecord, stored: Option<&Stored
     VolumeInfo {
         name: volume.name.clone(),
         workload: stored.map(|stored| stored.name().0.clone()),
-        targets: specified.iter().flat_map(|own| own.all_mounts()).map(|mount| mount.target).collect(),
+        targets: specified.iter().flat_map(|volume| volume.all_mounts()).map(|mount| mount.target).collect(),
         hosts,
         labels: volume.labels.clone(),
         created_ms: volume.created_ms,
@@ -114,10 +115,11 @@ impl<S: Store> Handler<S> {
                 return Err(volumes::in_use(name, user.name()));
             }
             let attached = old.into_iter().flat_map(|old| &old.attached).map(|attached| &attached.volume);
-            let attached = attached.into_iter().find(|own| volume.name.as_ref() == Some(&own.name));
+            let attached = attached.into_iter().find(|attached| volume.name.as_ref() == Some(&attached.name));
             if let Some(stored) = stored.filter(|stored| !stored.is_deleted).or(attached) {
                 check_existing(volume, stored, old)?;
-                let earlier = old.and_then(|old| old.spec.machine.volumes().iter().find(|own| own.name == volume.name));
+                let earlier =
+                    old.and_then(|old| old.spec.machine.volumes().iter().find(|earlier| earlier.name == volume.name));
                 volume.size = volume.size.or(earlier.map_or(stored.size, |earlier| earlier.size));
                 if attached.is_none() {
                     if stored.serial > 0 && !stored.hosts.iter().any(|host| snapshot.view.is_alive(host)) {
@@ -140,7 +142,7 @@ impl<S: Store> Handler<S> {
             record.host_path = volume.host.as_ref().map(|host| host.path.clone());
             check_size(&record)?;
             let source = std::mem::take(&mut volume.source);
-            let upload = upload.filter(|_| !source.as_os_str().is_empty());
+            let upload = if source.as_os_str().is_empty() { None } else { upload };
             let image = upload.map(|upload| upload.volume_image(&source)).transpose()?;
             if let Some(image) = &image {
                 let invalid = |error| Error { code: ErrorCode::DiskError, ..spec_error(&record.name, error) };

@@ -183,7 +183,9 @@ impl WorkloadRecord {
         }
         let mut names = self.wanted_volumes();
         names.extend(self.attached.iter().map(|attached| &*attached.volume.name));
-        if let Some(previous) = self.previous.as_ref().filter(|_| self.state.pending_rollout().is_some()) {
+        if let Some(previous) = self.previous.as_ref()
+            && self.state.pending_rollout().is_some()
+        {
             names.extend(previous.spec.machine.volumes().iter().filter_map(|volume| volume.name.as_deref()));
         }
         names
@@ -321,8 +323,8 @@ impl StoredWorkload {
         if !is_valid(spec) || previous.as_ref().is_some_and(|previous| !is_valid(&previous.spec)) {
             return Err("its specification names another workload, or a file outside its directory".into());
         }
-        let is_valid = |own: &AttachedVolume| {
-            is_simple_file_name(&own.file) && pollux_arbiter::validate_name(&own.volume.name).is_ok()
+        let is_valid = |attached: &AttachedVolume| {
+            is_simple_file_name(&attached.file) && pollux_arbiter::validate_name(&attached.volume.name).is_ok()
         };
         if !attached.iter().all(is_valid) || spec.machine.volumes().iter().any(|volume| volume.name.is_none()) {
             return Err("it has a volume without a valid name".into());

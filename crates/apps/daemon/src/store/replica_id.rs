@@ -75,10 +75,12 @@ impl ReplicaId {
 /// Interprets the newest claim for `workload`.
 pub(crate) fn claim_state(latest_claim: Option<&Claim>, workload: &WorkloadState) -> ClaimState {
     let id = latest_claim.and_then(ReplicaId::from_claim);
-    let Some(claim) = latest_claim.filter(|_| !id.as_ref().is_some_and(|id| id.belongs_to_removed_workload(workload)))
-    else {
+    let Some(claim) = latest_claim else {
         return ClaimState::default();
     };
+    if id.as_ref().is_some_and(|id| id.belongs_to_removed_workload(workload)) {
+        return ClaimState::default();
+    }
     let (host, number) = id.map_or((None, 0), |id| (Some(id.host), id.number));
     let is_held = !claim.is_tombstone();
     ClaimState { generation: claim.generation.0.saturating_sub(u64::from(!is_held)), host, number, is_held }

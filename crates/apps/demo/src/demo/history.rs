@@ -141,9 +141,9 @@ impl DemoReport {
         }
         for failover in &mut report.failovers {
             let next = exchanges.iter().find(|e| e.replied_ns >= failover.live_ns);
-            match next.filter(|_| failover.live_ns > 0) {
-                Some(next) => failover.resume_ms = ns_to_ms(next.replied_ns - failover.live_ns),
-                None => report.faults.push(format!("no reply after {}", failover.killed)),
+            match next {
+                Some(next) if failover.live_ns > 0 => failover.resume_ms = ns_to_ms(next.replied_ns - failover.live_ns),
+                _ => report.faults.push(format!("no reply after {}", failover.killed)),
             }
         }
         report.requests_per_s = report.request_rates(exchanges);

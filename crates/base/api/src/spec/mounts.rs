@@ -153,7 +153,7 @@ impl Volume {
         let is_same = |a: &VolumeMount, b: &VolumeMount| {
             a.target == b.target && (a.container == b.container || a.container.is_none() || b.container.is_none())
         };
-        self.all_mounts().iter().any(|own| other.all_mounts().iter().any(|theirs| is_same(own, theirs)))
+        self.all_mounts().iter().any(|mount| other.all_mounts().iter().any(|theirs| is_same(mount, theirs)))
     }
 
     /// The first mount point, by which messages name the volume.
@@ -171,7 +171,8 @@ impl Native {
             if self.volumes[index].name.is_some() {
                 continue;
             }
-            let is_free = |old: &&Volume| old.host.is_none() && self.volumes.iter().all(|own| own.name != old.name);
+            let is_free =
+                |old: &&Volume| old.host.is_none() && self.volumes.iter().all(|volume| volume.name != old.name);
             let found = old.volumes.iter().filter(is_free).find(|old| old.shares_mount_point(&self.volumes[index]));
             if let Some(found) = found {
                 self.volumes[index].name.clone_from(&found.name);

@@ -49,7 +49,8 @@ impl Spec {
                 error
             })?;
         }
-        let own_files: usize = containers.iter().map(|own| 1 + own.binds.len() + own.secrets.len()).sum();
+        let own_files: usize =
+            containers.iter().map(|container| 1 + container.binds.len() + container.secrets.len()).sum();
         let files = own_files + native.volumes.iter().filter(|volume| volume.host.is_some()).count();
         let cause = format!("more than {MAX_MAPPED_FILES} images, binds and secrets");
         ensure(files <= MAX_MAPPED_FILES, "machine.native.bind", cause, "mount a directory instead of its files")?;
@@ -102,8 +103,9 @@ impl Spec {
             }
         }
         let mut blocked = Vec::from_iter(containers);
-        while let Some(index) =
-            blocked.iter().position(|own| blocked.iter().all(|other| !own.depends_on.contains_key(&other.name)))
+        while let Some(index) = blocked
+            .iter()
+            .position(|container| blocked.iter().all(|other| !container.depends_on.contains_key(&other.name)))
         {
             blocked.remove(index);
         }
@@ -225,7 +227,9 @@ fn validate_mount_points(native: &Native, container: &Container, table: &str) ->
         let cause = format!("{target:?} is not an absolute path below /");
         ensure(target.starts_with('/') && is_plain, &key, cause, "write a path such as /data")?;
         let is_below = |directory: &&str| Path::new(&path).starts_with(directory);
-        if let Some(reserved) = RESERVED_MOUNTS.into_iter().find(is_below).filter(|_| !is_below(&SHM_PATH)) {
+        if let Some(reserved) = RESERVED_MOUNTS.into_iter().find(is_below)
+            && !is_below(&SHM_PATH)
+        {
             ensure(
                 false,
                 &key,

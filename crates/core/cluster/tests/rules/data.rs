@@ -165,7 +165,7 @@ fn lost_or_older_disk_is_not_replaced_silently() {
         cluster.run_for(10);
         cluster.change("vm", WorkloadState::request_stop);
         cluster.run_for(5);
-        cluster.directory_mut("a", "vm").disk = old_disk.filter(|_| !is_lost);
+        cluster.directory_mut("a", "vm").disk = if is_lost { None } else { old_disk };
         cluster.change("vm", WorkloadState::request_start);
         assert_down(&mut cluster, "are gone");
         assert!(!cluster.recover("vm", "b", false) && cluster.recover("vm", "b", true));

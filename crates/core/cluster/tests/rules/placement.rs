@@ -61,7 +61,7 @@ fn clone_moves_on_when_its_target_dies_or_is_full() {
         let mut cluster = SimCluster::new(9, &[("a", None), ("b", None), ("c", None)]);
         cluster.create_workload("vm", "a");
         let is_cloning = |cluster: &SimCluster| {
-            cluster.process(&host("a"), &workload_name("vm")).is_some_and(|own| own.clone.is_some())
+            cluster.process(&host("a"), &workload_name("vm")).is_some_and(|process| process.clone.is_some())
         };
         assert!(cluster.run_until(SHORT_TIMEOUT, is_cloning));
         // The clone hangs: the primary does not notice the failure.

@@ -186,7 +186,11 @@ impl SimCluster {
             is_fetching: directory.is_fetching,
             faults: [network_fault, store_fault, disk_fault, claim_fault].into_iter().flatten().collect(),
             health: process.filter(|process| process.is_unhealthy).map(|_| Health::Unhealthy("timed out".into())),
-            failures: sim_host.reconciler.as_ref().map(|own| own.failed_attempts(workload)).unwrap_or_default(),
+            failures: sim_host
+                .reconciler
+                .as_ref()
+                .map(|reconciler| reconciler.failed_attempts(workload))
+                .unwrap_or_default(),
             state,
         }
     }
@@ -199,7 +203,7 @@ impl SimCluster {
             return None;
         }
         let own = self.store.arbiter.get_claim(&workload.0, Generation(process.generation)).ok()?;
-        match own.filter(|own| own.holder == process.primary_holder) {
+        match own.filter(|claim| claim.holder == process.primary_holder) {
             None => Some(ReplicaFault::ClaimMissing),
             Some(own) => {
                 let is_superseded = is_primary && self.store.arbiter.latest_claim(&workload.0) != Some(&own);
@@ -223,7 +227,8 @@ impl SimCluster {
     /// Runs one iteration of a host's daemon.
     fn reconcile(&mut self, name: &HostName) {
         let is_stale = self.random.below(100) < self.stale_read_percent;
-        let stale_view = self.stale_view.clone().filter(|_| is_stale).map(|mut view| {
+        let stale_view = if is_stale { self.stale_view.clone() } else { None };
+        let stale_view = stale_view.map(|mut view| {
             view.reports.insert(name.clone(), self.store.view.reports[name].clone());
             view.alive.insert(name.clone());
             view.index();
@@ -241,7 +246,9 @@ impl SimCluster {
                 || workload.backup_on(name).is_some()
                 || self.hosts[name].directories.contains_key(&workload.name)
         };
-        for workload in view.workloads.values().filter(is_relevant).map(|own| own.name.clone()).collect::<Vec<_>>() {
+        for workload in
+            view.workloads.values().filter(is_relevant).map(|workload| workload.name.clone()).collect::<Vec<_>>()
+        {
             let view = stale_view.as_ref().unwrap_or(&self.store.view);
             let Some(step) = reconciler.next_step(view, &view.workloads[&workload]) else { continue };
             let record = view.workloads[&workload].clone();
@@ -327,7 +334,7 @@ impl SimCluster {
                 self.release_backups(name, workload, &primary.expect("checked above").backups);
             }
             Step::SwitchOver(address)
-                if primary.as_ref().is_some_and(|own| own.backups.contains(&host_of(&address))) =>
+                if primary.as_ref().is_some_and(|primary| primary.backups.contains(&host_of(&address))) =>
             {
                 self.hand_over(name, workload, &host_of(&address));
             }

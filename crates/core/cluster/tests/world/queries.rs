@@ -6,7 +6,8 @@ impl SimCluster {
     /// Returns the host of the workload's primary.
     pub fn primary_host(&self, name: &str) -> Option<HostName> {
         let name = workload_name(name);
-        let runs_primary = |host: &&HostName| self.process(host, &name).is_some_and(|own| own.role == Role::Primary);
+        let runs_primary =
+            |host: &&HostName| self.process(host, &name).is_some_and(|process| process.role == Role::Primary);
         self.hosts.keys().find(runs_primary).cloned()
     }
 

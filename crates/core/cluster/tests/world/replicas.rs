@@ -96,7 +96,8 @@ impl SimCluster {
 
     /// Returns the process of `peer`, if the process on `host` can reach it.
     fn peer(&self, host: &HostName, peer: &HostName, workload: &WorkloadName) -> Option<&Process> {
-        self.process(peer, workload).filter(|_| self.is_connected(host) && self.is_connected(peer))
+        let process = self.process(peer, workload)?;
+        (self.is_connected(host) && self.is_connected(peer)).then_some(process)
     }
 
     fn step_process(&mut self, host: &HostName, workload: &WorkloadName) {
@@ -151,7 +152,8 @@ impl SimCluster {
         }
         let SimHost { is_shutting_down, is_network_down, is_disk_full, .. } = self.hosts[host];
         let is_usable = |peer: &&HostName| !self.hosts[*peer].is_network_down && !self.hosts[*peer].is_disk_full;
-        let successor = survivors.iter().find(is_usable).or(survivors.first().filter(|_| is_shutting_down));
+        let fallback = if is_shutting_down { survivors.first() } else { None };
+        let successor = survivors.iter().find(is_usable).or(fallback);
         match successor.cloned() {
             Some(to) if is_shutting_down => {
                 self.hand_over(host, workload, &to);

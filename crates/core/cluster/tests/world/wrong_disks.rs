@@ -35,7 +35,10 @@ impl SimCluster {
 
     /// Switches the host `to` off, and replaces its disk of `workload` with a copy of the one on `from`.
     pub fn clone_disk(&mut self, from: &str, to: &str, workload: &str) {
-        let Some(disk) = self.disk(from, workload).cloned().filter(|_| from != to) else { return };
+        let Some(disk) = self.disk(from, workload).cloned() else { return };
+        if from == to {
+            return;
+        }
         self.kill_host(to);
         self.directory_mut(to, workload).disk = Some(disk);
         self.note_wrong_disks();

@@ -354,7 +354,9 @@ impl BackupPairing {
             PairingFailure::Stopped => Some("the backup is shutting down".to_string()),
             _ => None,
         };
-        if let Some(reason) = reply.filter(|_| peer_is_waiting) {
+        if let Some(reason) = reply
+            && peer_is_waiting
+        {
             self.actions.push_back(BackupAction::Send(HandshakeMessage::Refuse(reason)));
         }
         self.abort(failure);

@@ -280,7 +280,7 @@ impl PrimaryPairing {
     fn send_offer(&mut self, now: HostTime, proof: [u8; 32]) {
         let Some(offer) = self.offer.clone() else { return };
         // The disks of a running workload are copied later, so the backup does not hash them now.
-        let hashed_disks = offer.disks.iter().filter(|_| !offer.running);
+        let hashed_disks = if offer.running { [].iter() } else { offer.disks.iter() };
         let bytes = hashed_disks.map(|disk| disk.bytes).fold(0, u64::saturating_add);
         self.actions.push_back(PrimaryAction::Send(HandshakeMessage::Proof(proof)));
         if offer.running {

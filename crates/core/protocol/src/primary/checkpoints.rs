@@ -165,10 +165,12 @@ impl Primary {
 
     /// Like [`Primary::queue_part`], for some of the replicas.
     pub fn queue_part_for(&mut self, recipients: Recipients, part: CheckpointPart) {
-        if let Some(lsn) = self.checkpoints.in_flight.filter(|_| self.is_checkpointing()) {
+        if let Some(lsn) = self.checkpoints.in_flight
+            && self.is_checkpointing()
+        {
             self.checkpoints.is_queued = part == CheckpointPart::End;
             let backups = if recipients == Recipients::Joining { &mut [] } else { &mut self.peers[..] };
-            let joining = self.joining.as_mut().filter(|_| recipients != Recipients::Backups);
+            let joining = if recipients != Recipients::Backups { self.joining.as_mut() } else { None };
             let joining = joining.and_then(|joining| joining.count_part(&part));
             let copies = core::iter::repeat_n(part, backups.len() + usize::from(joining.is_some()));
             for (peer, part) in backups.iter_mut().chain(joining).zip(copies) {

@@ -146,7 +146,10 @@ impl Primary {
 
     /// Opens the gate up to the in-flight checkpoint once every backup has all of it, installed or not.
     pub(super) fn commit_if_received(&mut self) {
-        let Some(lsn) = self.checkpoints.in_flight.filter(|_| self.is_speculating()) else { return };
+        let Some(lsn) = self.checkpoints.in_flight else { return };
+        if !self.is_speculating() {
+            return;
+        }
         let has_all = |peer: &Peer| peer.executed_lsn >= lsn || peer.part_bytes_in_flight().is_none();
         if self.checkpoints.is_queued && self.peers.iter().all(has_all) {
             self.checkpoints.committed = lsn;
@@ -156,7 +159,8 @@ impl Primary {
 
     /// Returns the replicas that receive checkpoints.
     pub(super) fn recipients(&self) -> impl Iterator<Item = &Peer> {
-        let joining = self.joining.as_ref().filter(|_| self.joining_rounds().is_some_and(|rounds| rounds.has_begun));
+        let joining =
+            if self.joining_rounds().is_some_and(|rounds| rounds.has_begun) { self.joining.as_ref() } else { None };
         self.peers.iter().chain(joining.and_then(|joining| joining.peer.as_ref()))
     }
 

@@ -133,8 +133,10 @@ impl Load {
         if let Instance::Pollux(workload) = &self.instance {
             workload.wait_for_replay(TIMEOUT)?;
             workload.check()?;
-            for host in workload.testbed.hosts().filter(|_| command.starts_with("forget")) {
-                drop_cached_files(&workload.testbed.host_dir(host))?;
+            if command.starts_with("forget") {
+                for host in workload.testbed.hosts() {
+                    drop_cached_files(&workload.testbed.host_dir(host))?;
+                }
             }
         }
         Ok(())

@@ -35,14 +35,15 @@ impl DigestChecker {
     ) -> Result<(), Failure> {
         let own_entry = (icount, hash_digest(digest));
         let mut index = self.digests_by_host.get(&host).map_or(0, Vec::len);
-        if let Some(primary) = primary.filter(|_| self.uses_checkpoints) {
+        if let Some(primary) = primary
+            && self.uses_checkpoints
+        {
             let skipped = self.primary_digests(host, primary).get(index..).unwrap_or_default();
             // One icount can have several digests, with events between them.
             let is_skipped =
                 |candidate: &&(Icount, u64)| candidate.0 < icount || candidate.0 == icount && **candidate != own_entry;
             let count = skipped.iter().take_while(is_skipped).count();
-            let skipped =
-                skipped.get(..count).filter(|_| skipped.get(count) == Some(&own_entry)).unwrap_or_default().to_vec();
+            let skipped = if skipped.get(count) == Some(&own_entry) { skipped[..count].to_vec() } else { Vec::new() };
             index += skipped.len();
             self.digests_by_host.entry(host).or_default().extend(skipped);
         }

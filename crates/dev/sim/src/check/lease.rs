@@ -150,7 +150,7 @@ impl LeaseChecker {
             .backups
             .values()
             .map(|backup| backup.acked_send_time.after(Duration::from_nanos(self.failure_timeout_ns)).0);
-        expiries.min().filter(|_| !self.has_claimed()).unwrap_or(0)
+        if self.has_claimed() { 0 } else { expiries.min().unwrap_or(0) }
     }
 
     /// Checks the lease expiry that a loop iteration set. Released outputs may leave until then.

@@ -84,7 +84,9 @@ fn check_run(run: &[ReplicaOutputs]) -> Result<(), Failure> {
                 Err(error) => failure = Some(error),
             }
         }
-        if let Some(failure) = failure.filter(|_| next.is_empty()) {
+        if let Some(failure) = failure
+            && next.is_empty()
+        {
             return Err(failure);
         }
         observed = next;

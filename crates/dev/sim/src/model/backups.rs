@@ -61,7 +61,7 @@ impl Host {
 
     fn lease_expiry(&self) -> u64 {
         let earliest = self.leases.iter().map(|lease| lease.acked_send_time + FAILURE_TIMEOUT_UNITS).min();
-        earliest.filter(|_| !self.handed_over).unwrap_or(0)
+        if self.handed_over { 0 } else { earliest.unwrap_or(0) }
     }
 
     /// Returns whether a backup may have taken over, as far as this host knows.

@@ -73,7 +73,7 @@ impl ModelState {
         let now = host_state.now();
         let ProcessState::Active(primary) = &mut host_state.process else { return false };
         let generation = primary.status().generation;
-        let replaces = primary.backups().next().filter(|_| self.budget.allow_replacement);
+        let replaces = if self.budget.allow_replacement { primary.backups().next() } else { None };
         let Some(last_lsn) = Arc::make_mut(primary).begin_join(now) else { return false };
         host_state.machine_copy =
             Some(Arc::new(MachineCopy { to, machine: host_state.machine.clone(), last_lsn, generation, replaces }));

@@ -405,8 +405,11 @@ impl ModelState {
     #[must_use]
     pub fn claim_request(&self, host: usize, generation: Generation) -> ClaimRequest {
         // For a primary, the previous holder is the primary itself.
-        let primary =
-            self.hosts[host].primary_holder.filter(|_| !matches!(self.hosts[host].process, ProcessState::Active(_)));
+        let primary = if matches!(self.hosts[host].process, ProcessState::Active(_)) {
+            None
+        } else {
+            self.hosts[host].primary_holder
+        };
         ClaimRequest { generation, holder: self.holder(host), primary }
     }
 
@@ -418,7 +421,9 @@ impl ModelState {
             let holder = before.map(|(_, holder)| holder).filter(|holder| holder_name(*holder) == newest_claim.holder);
             self.newest = Some((newest_claim.generation, holder.unwrap_or(request.holder)));
         }
-        if let Some((_, holder)) = before.filter(|_| before.map(generation_of) < self.newest.map(generation_of)) {
+        if let Some((_, holder)) = before
+            && before.map(generation_of) < self.newest.map(generation_of)
+        {
             self.check_winner(request.holder, holder == request.holder);
         }
         claim_result

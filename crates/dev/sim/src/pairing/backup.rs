@@ -88,7 +88,7 @@ impl Session {
     /// authentication fails.
     fn prove(&mut self, identity: &PeerIdentity, known: bool, random: u64) -> BackupInput {
         let random_secret = Secret([random as u8; 32]);
-        let secret = self.secret.filter(|_| known).unwrap_or(random_secret);
+        let secret = if known { self.secret.unwrap_or(random_secret) } else { random_secret };
         self.secret = Some(secret);
         self.nonce[..8].copy_from_slice(&random.to_le_bytes());
         let nonce = self.nonce;

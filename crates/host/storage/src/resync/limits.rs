@@ -91,7 +91,10 @@ pub(super) struct WriteThrottle {
 impl WriteThrottle {
     /// Returns the delay after a write that has added `bytes` to the remaining ones.
     pub(super) fn delay(&mut self, now: Instant, bytes: u64) -> Duration {
-        let Some(rate) = self.rate.filter(|_| bytes > 0) else { return Duration::ZERO };
+        let Some(rate) = self.rate else { return Duration::ZERO };
+        if bytes == 0 {
+            return Duration::ZERO;
+        }
         let start = self.due_at.map_or(now, |due_at| due_at.max(now));
         let delay = (start - now + Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64)).min(MAX_WRITE_DELAY);
         self.due_at = Some(now + delay);
@@ -128,7 +131,8 @@ mod tests {
         let mut seconds = 0;
         while sample.remaining_bytes > 0 && !monitor.has_stalled() {
             monitor.add_sample(sample);
-            let written = monitor.write_rate().filter(|_| obeys_limit).unwrap_or(u64::MAX).min(write_rate);
+            let written =
+                if obeys_limit { monitor.write_rate().unwrap_or(u64::MAX).min(write_rate) } else { write_rate };
             sample.remaining_bytes = (sample.remaining_bytes + written).saturating_sub(100 * MIB);
             sample.copied_bytes += 100 * MIB;
             sample.at += RATE_INTERVAL;

@@ -226,7 +226,8 @@ impl ResyncSource {
         }
         let image = disk.tracker.image()?;
         let mut checksums = Vec::new();
-        while let Some(run) = disk.to_compare.next_run(disk.cursor, 1).filter(|_| checksums.len() < CHECKSUMS_PER_FRAME)
+        while let Some(run) = disk.to_compare.next_run(disk.cursor, 1)
+            && checksums.len() < CHECKSUMS_PER_FRAME
         {
             disk.cursor = run.end;
             checksums.push((run.start, self.checksummer.extent_checksum(&image, run.start)?));

@@ -214,7 +214,7 @@ fn attributes(entry: &mut tar::Entry<'_, impl Read>) -> io::Result<(FileMetadata
         gid: header.gid()?.try_into().map_err(io::Error::other)?,
         times: [header.mtime()?.saturating_mul(NS_PER_SECOND).min(i64::MAX as u64); 3],
         size,
-        target: entry.link_name_bytes().filter(|_| kind.is_symlink()).unwrap_or_default().into_owned(),
+        target: if kind.is_symlink() { entry.link_name_bytes().unwrap_or_default().into_owned() } else { Vec::new() },
     };
     Ok((meta, xattrs))
 }

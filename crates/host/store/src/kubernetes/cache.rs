@@ -145,7 +145,10 @@ impl EntryCache {
     fn apply(&self, number: u64, event: WatchEvent<Record>) -> bool {
         let mut state = self.lock();
         let is_current = state.watch == number;
-        let Some(entries) = state.entries.as_mut().filter(|_| is_current) else { return false };
+        if !is_current {
+            return false;
+        }
+        let Some(entries) = state.entries.as_mut() else { return false };
         entries.apply(event);
         self.changed.notify_all();
         true
@@ -160,7 +163,8 @@ impl EntryCache {
     /// Discards the copy unless it soon meets `condition`.
     fn catch_up(&self, condition: impl Fn(&Entries) -> bool) {
         drop(self.wait_until_started());
-        let is_behind = self.wait_until(LAG_TIMEOUT, &condition).entries.as_ref().is_some_and(|own| !condition(own));
+        let is_behind =
+            self.wait_until(LAG_TIMEOUT, &condition).entries.as_ref().is_some_and(|entries| !condition(entries));
         if is_behind {
             self.discard();
         }

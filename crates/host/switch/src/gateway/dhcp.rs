@@ -249,7 +249,7 @@ impl Options {
             client_ip: if is_nak { Ipv4Addr::UNSPECIFIED } else { request.client_ip },
             your_ip: address.unwrap_or(Ipv4Addr::UNSPECIFIED),
             server_ip: Ipv4Addr::UNSPECIFIED,
-            router: self.router.filter(|_| !is_nak),
+            router: if is_nak { None } else { self.router },
             subnet_mask: (!is_nak).then_some(self.mask),
             relay_agent_ip: Ipv4Addr::UNSPECIFIED,
             broadcast: request.broadcast,
@@ -269,11 +269,11 @@ impl Options {
         // Cannot fail: the buffer was sized for this message.
         let _ = repr.emit(&mut DhcpPacket::new_unchecked(&mut payload[..]));
         let mac = request.client_hardware_address.0;
-        let binding = address.filter(|_| message == Message::Ack).map(|address| (address, mac));
+        let binding = if message == Message::Ack { address.map(|address| (address, mac)) } else { None };
         let unicast = if request.client_ip.is_unspecified() { address } else { Some(request.client_ip) };
-        match unicast.filter(|_| !is_nak && !request.broadcast) {
-            Some(address) => Reply { mac, address, payload, binding },
-            None => Reply { mac: [0xff; 6], address: Ipv4Addr::BROADCAST, payload, binding },
+        match unicast {
+            Some(address) if !is_nak && !request.broadcast => Reply { mac, address, payload, binding },
+            _ => Reply { mac: [0xff; 6], address: Ipv4Addr::BROADCAST, payload, binding },
         }
     }
 }

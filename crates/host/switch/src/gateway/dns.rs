@@ -56,7 +56,7 @@ pub(crate) fn respond(query: &[u8], (names, guest): (&Names, Ipv4Addr), has_upst
         .get(&guest)
         .into_iter()
         .chain([&names.common])
-        .find_map(|own| own.get(in_domain.unwrap_or(&name)))
+        .find_map(|names| names.get(in_domain.unwrap_or(&name)))
         .filter(|address| !names.are_separated(guest, **address));
     let code = match (address, in_domain) {
         (Some(_), _) => NO_ERROR,
@@ -64,7 +64,7 @@ pub(crate) fn respond(query: &[u8], (names, guest): (&Names, Ipv4Addr), has_upst
         (None, None) if has_upstream => return None,
         (None, None) => SERVER_FAILURE,
     };
-    let answer = address.filter(|_| kind == TYPE_A_CLASS_IN);
+    let answer = if kind == TYPE_A_CLASS_IN { address } else { None };
     // An authoritative response, with the query's recursion flag; recursion is available.
     let flags = [0x84 | header[2] & 1, 0x80 | code];
     let mut response = [&header[..2], &flags, &[0, 1, 0, answer.is_some().into(), 0, 0, 0, 0], question].concat();

@@ -228,7 +228,8 @@ fn forged_segment(rng: &mut Rng, observed_flows: &[ObservedFlow], server: u16) -
     let payload = rng.bytes(length);
     let jitter = |rng: &mut Rng| if rng.one_in(4) { rng.below(9000) as i32 - 4500 } else { 0 };
     let known = observed_flows.get(rng.below(observed_flows.len())).copied();
-    let Some((port, next, ack)) = known.filter(|_| !rng.one_in(8)) else {
+    let known = if known.is_some() && rng.one_in(8) { None } else { known };
+    let Some((port, next, ack)) = known else {
         let from = 1000 + rng.below(40) as u16;
         let control = if rng.one_in(2) { TcpControl::Syn } else { controls[rng.below(5)] };
         return tcp_frame((gateway, server), from, control, |tcp| tcp.window_len = rng.0.next() as u16);

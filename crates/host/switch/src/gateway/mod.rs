@@ -111,8 +111,8 @@ impl Gateway {
         let mac = mac_of(config.gateway);
         let upstream =
             config.dns_upstream.or_else(|| first_nameserver(&std::fs::read_to_string("/etc/resolv.conf").ok()?));
-        let dns_upstream = upstream.filter(|_| config.nat);
-        let dns = config.dns.filter(|_| dns_upstream.is_some() || config.cluster_address.is_some());
+        let dns_upstream = if config.nat { upstream } else { None };
+        let dns = if dns_upstream.is_some() || config.cluster_address.is_some() { config.dns } else { None };
         let virtual_addresses =
             VirtualAddresses { gateway: config.gateway, source: config.source(), dns, subnet: config.subnet };
         Self {
@@ -323,10 +323,12 @@ impl Gateway {
     }
 
     fn handle_tcp(&mut self, poller: &Poller, packet: Packet<'_>, frame: &[u8], now: Instant) {
-        let Some((from, to, syn)) = packet::parse_tcp(&packet).filter(|_| crate::offload::is_intact_on_switch(frame))
-        else {
+        let Some((from, to, syn)) = packet::parse_tcp(&packet) else {
             return;
         };
+        if !crate::offload::is_intact_on_switch(frame) {
+            return;
+        }
         let tuple = (SocketAddrV4::new(packet.source, from), SocketAddrV4::new(packet.destination, to));
         if let Some(sequence) = syn
             && let Some(server) = self.allowed_destination(packet.source, Proto::Tcp, tuple.1, now)
@@ -419,7 +421,7 @@ impl Gateway {
             return None;
         }
         if self.dns == Some(address) {
-            return self.dns_upstream.filter(|_| to.port() == DNS_PORT);
+            return if to.port() == DNS_PORT { self.dns_upstream } else { None };
         }
         if address == self.config.gateway {
             let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, to.port()));

@@ -36,7 +36,7 @@ impl StaticLease {
             return false;
         }
         let Some(ParsedFrame::Ipv4(ip)) = packet::parse(frame) else { return false };
-        let datagram = packet::parse_udp(&ip).filter(|_| ip.protocol == IpProtocol::Udp);
+        let datagram = if ip.protocol == IpProtocol::Udp { packet::parse_udp(&ip) } else { None };
         let Some((dhcp::CLIENT_PORT, _, payload)) = datagram else { return false };
         if let Some(response) = self.respond(payload) {
             deliver(response);

@@ -357,7 +357,7 @@ impl TcpFlows {
         let Some(flow) = self.flows.get_mut(&id) else { return Ok(false) };
         flow.is_queued = false;
         flow.pump(counters, now)?;
-        let opening_deadline = flow.deadline().filter(|_| matches!(flow.phase, Phase::Opening { .. }));
+        let opening_deadline = if matches!(flow.phase, Phase::Opening { .. }) { flow.deadline() } else { None };
         let retry_at = opening_deadline.map(|at| at - self.connect_timeout + RETRY_DELAY.min(self.connect_timeout / 4));
         let timer =
             [flow.transmit(stack, now), flow.deadline(), retry_at.filter(|at| now < *at)].into_iter().flatten().min();

@@ -158,7 +158,9 @@ impl Shutdown {
         let directory = std::fs::File::open(&path)?;
         let shutdown = self.clone();
         let is_gone = move || match path.metadata() {
-            Ok(found) => directory.metadata().is_ok_and(|own| (own.dev(), own.ino()) != (found.dev(), found.ino())),
+            Ok(found) => directory
+                .metadata()
+                .is_ok_and(|metadata| (metadata.dev(), metadata.ino()) != (found.dev(), found.ino())),
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         };
         let watch = move || {

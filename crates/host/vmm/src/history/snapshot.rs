@@ -128,7 +128,7 @@ fn spec_for_snapshot(spec: Spec) -> Result<Spec, Error> {
         Machine::Native(native) => {
             // The copies are volumes of their own.
             let volumes = native.volumes.iter().map(|volume| Volume { name: None, host: None, ..volume.clone() });
-            let cpus = native.cpus.filter(|_| native.cpu_count() > 1);
+            let cpus = if native.cpu_count() > 1 { native.cpus } else { None };
             *native = Native { snapshot, cpus, volumes: volumes.collect(), ..Native::default() };
         }
         Machine::Riscv(vm) | Machine::Kvm(vm) => {

@@ -67,7 +67,9 @@ pub(crate) fn attach_nets(
     let has_offloads = spec.machine.kind() == MachineKind::Native;
     let mut nets: Vec<_> = spec.nets.iter().map(|net| (net, lease(net))).collect();
     let mut cluster_translation = None;
-    if let Some((slot, mac)) = nics.first().copied().filter(|_| spec.shares_interface()) {
+    if let Some((slot, mac)) = nics.first().copied()
+        && spec.shares_interface()
+    {
         // The guest has the other entry's address. The first port that carries a frame gets it.
         let (cluster, cluster_lease) = nets.remove(usize::from(spec.nets[1].cluster));
         let leases =
@@ -135,7 +137,9 @@ pub(crate) fn open_console(
         }
         ConsoleSpec::None => (ConsoleTarget::None, false),
     };
-    if let Some(event) = on_eof.clone().filter(|_| !has_input) {
+    if let Some(event) = on_eof.clone()
+        && !has_input
+    {
         let _ = io.sender().send(event);
     }
     let console = Console::open(&target, console_clients, &io.sender(), on_eof);

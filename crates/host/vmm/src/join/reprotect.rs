@@ -131,7 +131,7 @@ impl Worker {
             bytes: self
                 .disks
                 .iter()
-                .find(|own| own.slot() == disk_layout.slot)
+                .find(|disk| disk.slot() == disk_layout.slot)
                 .map_or(disk_layout.bytes, WriteTracker::bytes),
             content_hash: None,
         });

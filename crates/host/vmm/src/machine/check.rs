@@ -113,7 +113,10 @@ fn check_container(config: &ContainerConfig, root: &[u8]) -> Result<Report> {
         let mut args = line.split(u8::is_ascii_whitespace);
         let interpreter = args.next().unwrap_or_default();
         let env_program = args.find(|arg| !arg.is_empty() && !arg.starts_with(b"-"));
-        name = env_program.filter(|_| interpreter.ends_with(b"/env")).unwrap_or(interpreter).to_vec();
+        name = match env_program {
+            Some(program) if interpreter.ends_with(b"/env") => program.to_vec(),
+            _ => interpreter.to_vec(),
+        };
     }
     bail!("cannot check {}: too many levels of interpreters", checker.report.files[0])
 }

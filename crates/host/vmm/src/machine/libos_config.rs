@@ -239,7 +239,7 @@ fn mounts(native: &Native, files: &BootFiles, own: &ContainerFiles, disk_count: 
 /// On the cluster network, the gateway stays the first name server, and forwards other names to one of `servers`.
 fn resolver_config(resolver: &spec::Resolver, is_in_cluster: bool) -> ResolverConfig {
     let hosts = resolver.hosts.iter().filter_map(|entry| entry.split_once('='));
-    let forwarded = resolver.forwarded_server().filter(|_| is_in_cluster);
+    let forwarded = if is_in_cluster { resolver.forwarded_server() } else { None };
     let servers = resolver.servers.iter().filter(|ip| Some(ip.to_canonical()) != forwarded);
     let mut settings: String = servers.map(|ip| format!("nameserver {ip}\n")).collect();
     for (keyword, words) in [("search", &resolver.search), ("options", &resolver.options)] {

@@ -95,7 +95,7 @@ pub(super) fn open_rootfs(container: &mut Container) -> Result<Arc<Image>> {
 /// Finds a program as a shell does. Resolves symbolic links in its directory path, because the archive will
 /// not contain them.
 fn find_program(name: &str) -> Option<PathBuf> {
-    let search = std::env::var_os("PATH").filter(|_| !name.contains('/'));
+    let search = if name.contains('/') { None } else { std::env::var_os("PATH") };
     let directories = search.map_or_else(|| vec![".".into()], |path| std::env::split_paths(&path).collect());
     let path = directories.iter().map(|directory| directory.join(name)).find(|path| path.is_file())?;
     Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?))

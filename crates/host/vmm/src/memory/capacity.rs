@@ -76,7 +76,7 @@ mod tests {
         let found = MemoryCapacity::of_host("MemTotal:  16 kB\nMemFree: 1 kB\nMemAvailable:       12 kB\n");
         assert_eq!(found, Some(MemoryCapacity { total: 16 << 10, available: 12 << 10 }));
         assert_eq!(MemoryCapacity::of_host("MemTotal:  16 kB\n"), None);
-        assert!(MemoryCapacity::read().is_some_and(|own| own.available <= own.total));
+        assert!(MemoryCapacity::read().is_some_and(|capacity| capacity.available <= capacity.total));
     }
 
     #[test]

@@ -86,7 +86,8 @@ pub(crate) fn join(
 fn receive(context: &mut ReplicaContext, store: &StoreUrl, mut session: PairingSession) -> Result<ReceivedWorkload> {
     // If the offered specification is invalid, the receiver rejects it and reports the reason to the primary.
     let offered = offered_spec(&session.hello);
-    let memory_dir = context.host.state_dir.as_deref().filter(|_| offered.as_ref().is_ok_and(keeps_memory_on_disk));
+    let memory_dir =
+        if offered.as_ref().is_ok_and(keeps_memory_on_disk) { context.host.state_dir.as_deref() } else { None };
     let memory = memory_dir.map(FileMemory::new);
     let source: Box<dyn MemorySource> = match &memory {
         Some(memory) => Box::new(memory.clone()),

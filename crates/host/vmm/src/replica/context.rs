@@ -168,7 +168,7 @@ impl ReplicaContext {
             Some(Console::Attach) => true,
             Some(_) => status != 0,
         };
-        let saved = kept.filter(|_| is_unseen).unwrap_or_default();
+        let saved = if is_unseen { kept.unwrap_or_default() } else { Default::default() };
         let output = Vec::from_iter(OutputRecord::decode_log(&saved, None).into_iter().flat_map(|record| record.bytes));
         let text = String::from_utf8_lossy(&output[output.len().saturating_sub(LOGGED_OUTPUT_BYTES)..]);
         if !text.trim().is_empty() {

@@ -101,7 +101,10 @@ impl VolumeGrowth {
             }
         }
         let is_new = std::mem::replace(&mut self.answered, request) != request;
-        let Some(resize) = request.filter(|_| is_new) else { return };
+        let Some(resize) = request else { return };
+        if !is_new {
+            return;
+        }
         let index = self.volumes.iter().position(|volume| volume.slot == resize.slot);
         let headroom = index.and_then(|index| self.sent[index]).unwrap_or(0);
         let old_bytes = image_bytes(resize.slot);

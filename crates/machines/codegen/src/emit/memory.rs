@@ -212,7 +212,10 @@ impl Emitter<'_, '_> {
         let rs2 = planned.decoded.inst.rs2;
         self.ensure_canonical(rs2);
         // `fsw` stores the lower half of a double-precision register.
-        let cached_xmm = self.floats.find(rs2, true).or_else(|| self.floats.find(rs2, false).filter(|_| !double));
+        let mut cached_xmm = self.floats.find(rs2, true);
+        if cached_xmm.is_none() && !double {
+            cached_xmm = self.floats.find(rs2, false);
+        }
         match cached_xmm {
             Some(xmm) => self.asm.store_xmm(double, to, xmm),
             None => {

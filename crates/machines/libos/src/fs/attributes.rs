@@ -34,7 +34,9 @@ impl Libos {
         let old = Permissions::from(self.stat(node)?);
         let new = old.after_chown(self.credentials_of(pid)?, uid, gid)?;
         self.set_permissions(node, new, uid.or(gid).is_some() || new != old)?;
-        if let Some(ino) = self.ino_of(node).filter(|_| old.mode & S_IFMT != S_IFDIR) {
+        if let Some(ino) = self.ino_of(node)
+            && old.mode & S_IFMT != S_IFDIR
+        {
             self.vfs.remove_file_capabilities(ino);
         }
         Ok(())

@@ -141,7 +141,7 @@ impl Mounts {
 
     /// Returns the mounts of a container. Each follows the one that it lies in.
     pub(crate) fn of_container(&self, container: usize) -> impl Iterator<Item = (MountId, &Mount)> {
-        self.namespaces.get(container).into_iter().flat_map(|own| &own.mounts).map(|&id| (id, self.get(id)))
+        self.namespaces.get(container).into_iter().flat_map(|namespace| &namespace.mounts).map(|&id| (id, self.get(id)))
     }
 
     pub(crate) fn root_of(&self, container: usize) -> Node {
@@ -176,7 +176,8 @@ impl Mounts {
     /// Returns what `node` covers if it is the root of a mount, and otherwise `node`.
     fn leave(&self, mut node: Node) -> Node {
         while let Node::File(ino, id) = node
-            && let Some(point) = self.get(id).point.filter(|_| self.get(id).root == ino)
+            && let Some(point) = self.get(id).point
+            && self.get(id).root == ino
         {
             node = point;
         }

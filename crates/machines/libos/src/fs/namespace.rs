@@ -157,7 +157,8 @@ impl Vfs {
 
     /// Keeps the files of the resolver visible above a mount on `/etc`.
     fn plan_resolver_mounts(&self, root: Ino, container: &ContainerConfig) -> Vec<PlannedMount> {
-        let etc = self.child(root, b"etc").filter(|_| container.mounts.iter().any(|mount| mount.target == b"/etc"));
+        let etc =
+            if container.mounts.iter().any(|mount| mount.target == b"/etc") { self.child(root, b"etc") } else { None };
         let plan = |name: &[u8]| {
             let file = self.child(etc?, name).filter(|&ino| self.get(ino).is_ok_and(|file| file.kind() == S_IFREG))?;
             Some(PlannedMount {
@@ -181,7 +182,8 @@ impl Vfs {
                     _ => None,
                 };
                 self.volumes.get(*index).ok_or(Errno::ENODEV).map_err(invalid)?;
-                self.offer_seed(*index, container, covered.filter(|_| *seeds && subpath.is_empty()));
+                let seed = if *seeds && subpath.is_empty() { covered } else { None };
+                self.offer_seed(*index, container, seed);
                 mount.root = ino_of(*index, pollux_volume::ROOT);
                 mount.kind = FileSystemType::Volume;
                 mount.subpath = subpath.clone();
@@ -221,7 +223,7 @@ impl Vfs {
         let root = self.add_root(minor, now);
         let is_directory = load(self, root)?;
         let file = self.directory(root).ok().and_then(|root| root.entries.values().next()).map(|entry| entry.ino);
-        Ok(file.filter(|_| !is_directory).unwrap_or(root))
+        Ok(if is_directory { root } else { file.unwrap_or(root) })
     }
 
     fn set_tmpfs_attributes(&mut self, root: Ino, config: TmpfsConfig) {

@@ -66,7 +66,9 @@ impl Pipe {
     fn take(&mut self, max: usize) -> Vec<u8> {
         let mut len = 0;
         let mut discarded = 0;
-        while let Some(page) = self.pages.front_mut().filter(|_| len < max) {
+        while let Some(page) = self.pages.front_mut()
+            && len < max
+        {
             let chunk = (max - len).min(page.end - page.start);
             page.start += chunk;
             len += chunk;

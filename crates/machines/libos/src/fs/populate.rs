@@ -98,7 +98,7 @@ pub(super) fn add_resolver_files(vfs: &mut Vfs, root: Ino, config: &LibosConfig)
     if !needs_resolv_conf {
         return None;
     }
-    let own = read_etc_file(vfs, etc, b"resolv.conf").filter(|_| resolver.settings.is_empty());
+    let own = if resolver.settings.is_empty() { read_etc_file(vfs, etc, b"resolv.conf") } else { None };
     let text = own.unwrap_or_else(|| resolver.settings.clone().into_bytes());
     install(vfs, root, "/etc/resolv.conf", S_IFREG | 0o644, text_file(&text), now);
     vfs.child(etc, b"resolv.conf")
@@ -174,7 +174,7 @@ impl Libos {
         let text: String = servers.iter().map(|ip| format!("nameserver {ip}\n")).collect();
         let text = text + &self.config.resolver.settings;
         let now = self.wall_clock();
-        let files: Vec<Ino> = self.vfs.mounts.namespaces.iter().filter_map(|own| own.resolv_conf).collect();
+        let files: Vec<Ino> = self.vfs.mounts.namespaces.iter().filter_map(|namespace| namespace.resolv_conf).collect();
         for ino in files {
             // The inode stays, because it may be mounted or be a mount point. A mapping keeps the old content.
             if let Some(inode) = self.vfs.inodes.get_mut(&ino).filter(|inode| !inode.was_mapped) {

@@ -78,7 +78,8 @@ impl Libos {
         if self.vfs.is_full() || is_volume_full || self.is_memory_short() {
             return Err(Errno::ENOSPC);
         }
-        let umask = self.processes.get(&pid).filter(|_| mode & S_IFMT != S_IFLNK).map_or(0, |process| process.umask);
+        let umask =
+            if mode & S_IFMT != S_IFLNK { self.processes.get(&pid).map_or(0, |process| process.umask) } else { 0 };
         let Permissions { mode, uid, gid } = self.permissions(directory)?.of_new_file(who, mode, umask);
         let ino = self.vfs.add_beside(directory, mode, data, self.wall_clock());
         let inode = self.vfs.get_mut(ino)?;
@@ -107,10 +108,10 @@ impl Libos {
     pub(crate) fn link(&mut self, pid: u32, source: Node, target: &PathLookup) -> Result<(), Errno> {
         let (directory, name) = target.new_entry(false)?;
         self.check_writable(target.parent)?;
-        let ino = self
-            .ino_of(source)
-            .filter(|_| self.file_system(source) == self.file_system(target.parent))
-            .ok_or(Errno::EXDEV)?;
+        let ino = self.ino_of(source).ok_or(Errno::EXDEV)?;
+        if self.file_system(source) != self.file_system(target.parent) {
+            return Err(Errno::EXDEV);
+        }
         self.check_creation(pid, directory)?;
         let inode = self.vfs.get(ino)?;
         if inode.kind() == S_IFDIR {
@@ -207,7 +208,7 @@ impl Libos {
         };
         let is_directory = |ino| self.vfs.directory(ino).is_ok();
         // The file whose type the target's name must suit.
-        let at_target = existing.filter(|_| exchanges).unwrap_or(ino);
+        let at_target = if exchanges { existing.unwrap_or(ino) } else { ino };
         if source.must_be_directory && !is_directory(ino) || target.must_be_directory && !is_directory(at_target) {
             return Err(Errno::ENOTDIR);
         }

@@ -88,7 +88,10 @@ impl Libos {
         if [USER, TRUSTED, SECURITY].contains(&name) {
             return Err(Errno::EINVAL);
         }
-        self.ino_of(node).filter(|_| is_supported(name)).ok_or(Errno::EOPNOTSUPP)
+        if !is_supported(name) {
+            return Err(Errno::EOPNOTSUPP);
+        }
+        self.ino_of(node).ok_or(Errno::EOPNOTSUPP)
     }
 
     pub(crate) fn get_xattr(&self, pid: u32, node: Node, name: &[u8]) -> Result<Vec<u8>, Errno> {

@@ -25,7 +25,10 @@ impl Libos {
 
     /// Returns `None` if the count is 0.
     pub(crate) fn read_eventfd(&mut self, id: EventFdId, max: usize) -> Result<Option<Vec<u8>>, Errno> {
-        let event = self.eventfds.get_mut(id).filter(|_| max >= size_of::<u64>()).ok_or(Errno::EINVAL)?;
+        if max < size_of::<u64>() {
+            return Err(Errno::EINVAL);
+        }
+        let event = self.eventfds.get_mut(id).ok_or(Errno::EINVAL)?;
         if event.count == 0 {
             return Ok(None);
         }

@@ -231,7 +231,9 @@ impl Libos {
             self.semaphores.undo.range((pid, 0, 0)..(pid + 1, 0, 0)).next()
         {
             self.semaphores.undo.remove(&key);
-            if let Some(set) = self.semaphores.sets.get(id).ok().filter(|_| delta != 0) {
+            if let Ok(set) = self.semaphores.sets.get(id)
+                && delta != 0
+            {
                 let semaphore = &mut set.body.semaphores[usize::from(index)];
                 *semaphore = Semaphore { value: semaphore.value.saturating_add(delta).max(0), pid };
                 changed.push(id);

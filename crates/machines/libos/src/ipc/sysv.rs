@@ -162,7 +162,10 @@ impl<T> IpcTable<T> {
 
     /// Returns the ID at an index, for commands such as `SEM_STAT`.
     pub(crate) fn id_at(&self, index: i32) -> Result<IpcId, Errno> {
-        self.objects.get(index_of(index)).filter(|_| index >= 0).map(|object| object.id).ok_or(Errno::EINVAL)
+        if index < 0 {
+            return Err(Errno::EINVAL);
+        }
+        self.objects.get(index_of(index)).map(|object| object.id).ok_or(Errno::EINVAL)
     }
 
     /// Makes an object private, so that its key is free again.

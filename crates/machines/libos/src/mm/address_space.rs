@@ -124,7 +124,7 @@ impl Vma {
 
     /// Returns the file that stores to this mapping modify.
     pub(crate) fn written_file(&self) -> Option<Ino> {
-        self.file.filter(|_| self.is_shared() && self.protection.write).map(|(ino, _)| ino)
+        if self.is_shared() && self.protection.write { self.file.map(|(ino, _)| ino) } else { None }
     }
 }
 
@@ -200,7 +200,9 @@ impl AddressSpace {
     /// Returns the end of the part of `range` that is mapped without a hole.
     pub(crate) fn mapped_end(&self, range: Range<u64>) -> u64 {
         let mut at = range.start;
-        while let Some((found, _)) = self.vmas.get(at).filter(|_| at < range.end) {
+        while let Some((found, _)) = self.vmas.get(at)
+            && at < range.end
+        {
             at = found.end;
         }
         at.min(range.end)

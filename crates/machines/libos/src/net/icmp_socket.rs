@@ -101,7 +101,10 @@ impl Libos {
 
     /// Returns the ping socket whose identifier an echo message has.
     fn find_ping_socket(&self, local: Ip, message: &[u8]) -> Option<SocketId> {
-        let identifier = u16_at(message, IDENTIFIER_OFFSET).filter(|_| message.len() >= HEADER_LEN)?;
+        if message.len() < HEADER_LEN {
+            return None;
+        }
+        let identifier = u16_at(message, IDENTIFIER_OFFSET)?;
         self.sockets.find_receiver(PING_PORTS, (local, identifier), 0, |socket| socket.has_version_of(local))
     }
 

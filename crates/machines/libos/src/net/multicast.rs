@@ -115,7 +115,7 @@ impl Libos {
             return self.source_for(if group.ip.is_v4() { Ip::v4([0; 4]) } else { Ip::default() });
         }
         let routes = self.routes()?;
-        let link_local = routes.addresses.first().filter(|_| !group.ip.is_v4()).map(|entry| entry.ip);
+        let link_local = if group.ip.is_v4() { None } else { routes.addresses.first().map(|entry| entry.ip) };
         routes.source_for(group.ip, self.now.0).or(link_local)
     }
 

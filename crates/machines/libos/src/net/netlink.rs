@@ -228,7 +228,10 @@ impl Interface {
 
     /// Encodes the routes of the main table.
     fn encode_routes(&self) -> Vec<Vec<u8>> {
-        let Some(address @ (_, prefix)) = self.address.filter(|_| !self.is_loopback()) else { return Vec::new() };
+        let Some(address @ (_, prefix)) = self.address else { return Vec::new() };
+        if self.is_loopback() {
+            return Vec::new();
+        }
         let default = self.gateway.map(|gateway| self.encode_route(([0; 4], 0), RT_SCOPE_UNIVERSE, Some(gateway)));
         default
             .into_iter()
@@ -280,7 +283,7 @@ impl Libos {
 
     /// Returns the interface that carries packets to `ip`.
     pub(crate) fn interface_to(&self, ip: Ip) -> Interface {
-        self.interfaces().last().filter(|_| !ip.is_loopback()).unwrap_or(LOOPBACK)
+        if ip.is_loopback() { LOOPBACK } else { self.interfaces().last().unwrap_or(LOOPBACK) }
     }
 
     /// Binds an unbound netlink socket to a port ID, choosing one if `requested` is 0. Returns the socket's

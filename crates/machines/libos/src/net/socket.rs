@@ -430,7 +430,10 @@ impl Libos {
 
     /// Returns whether a stream has some data but less than `wanted` bytes, and can still get more.
     pub(crate) fn is_short_of(&self, id: SocketId, wanted: usize) -> bool {
-        let Some(socket) = self.sockets.table.get(id).filter(|_| wanted > 1) else { return false };
+        let Some(socket) = self.sockets.table.get(id) else { return false };
+        if wanted <= 1 {
+            return false;
+        }
         let can_grow = match socket.transport {
             Transport::Tcp(handle) => self.tcp(handle).is_some_and(Connection::can_receive_more),
             Transport::Peer(_) => socket.is_writable_for_peer() && !socket.peer_finished,

@@ -125,7 +125,7 @@ impl Status {
 
 fn settings(options: &Options, to: Ip) -> Settings {
     let get = |name| options.get(SOL_TCP, name).unwrap_or(0) as u64;
-    let if_set = |level, name| options.get(level, name).filter(|_| options.is_on(level, name));
+    let if_set = |level, name| if options.is_on(level, name) { options.get(level, name) } else { None };
     let (hop_limit, traffic_class) = options.ip_fields(to);
     Settings {
         keep_alive: options.is_on(SOL_SOCKET, SO_KEEPALIVE).then(|| KeepAlive {
@@ -407,7 +407,10 @@ impl Libos {
 
     /// Starts connecting to an external peer.
     pub(crate) fn connect_tcp(&mut self, owner: SocketId, ip: Ip, port: u16) -> Result<(), Errno> {
-        let source = self.source_for(ip).filter(|_| !ip.is_multicast()).ok_or(Errno::ENETUNREACH)?;
+        if ip.is_multicast() {
+            return Err(Errno::ENETUNREACH);
+        }
+        let source = self.source_for(ip).ok_or(Errno::ENETUNREACH)?;
         if self.is_at_connection_limit() {
             return Err(Errno::ENOBUFS);
         }

@@ -92,7 +92,10 @@ impl View<'_> {
     }
 
     fn usage(&self) -> Usage {
-        self.task.filter(|_| self.subject.thread.is_some()).map_or(self.process.usage, |task| task.usage)
+        match self.task {
+            Some(task) if self.subject.thread.is_some() => task.usage,
+            _ => self.process.usage,
+        }
     }
 
     /// Returns the pending, blocked, ignored and caught signals.
@@ -173,8 +176,10 @@ impl View<'_> {
             ("VmStk", space.bytes_where(|vma| vma.flags.contains(VmaFlags::GROWS_DOWN))),
             ("VmSwap", 0),
         ];
-        for (label, bytes) in sizes.into_iter().filter(|_| process.exit_status.is_none()) {
-            let _ = writeln!(text, "{label}:\t{:>8} kB", bytes / 1024);
+        if process.exit_status.is_none() {
+            for (label, bytes) in sizes {
+                let _ = writeln!(text, "{label}:\t{:>8} kB", bytes / 1024);
+            }
         }
         let queued = process.pending.len() + self.task.map_or(0, |task| task.pending_signals.len());
         let threads = process.tasks.len().max(1);
@@ -265,7 +270,11 @@ impl Libos {
     ) -> Result<Vec<u8>, Errno> {
         let process = self.processes.get(&subject.pid).ok_or(Errno::ESRCH)?;
         let no_space = AddressSpace::default();
-        let space = self.spaces.get(&process.space).filter(|_| process.exit_status.is_none()).unwrap_or(&no_space);
+        let space = if process.exit_status.is_none() {
+            self.spaces.get(&process.space).unwrap_or(&no_space)
+        } else {
+            &no_space
+        };
         let task = self.tasks.get(&subject.thread.unwrap_or(TaskId(subject.pid)));
         let view = View { subject, process, task, space, cpus: self.cpus.all() };
         let container = container_of(subject.pid);

@@ -19,9 +19,9 @@ fn format_address(address: &Address, family: u16) -> String {
         Address::Inet(ip, port @ 1..) => (*ip, port.to_string()),
         _ => (Ip::any(family), "*".into()),
     };
-    match ip.as_v4().filter(|_| family == AF_INET) {
-        Some(ip) => format!("{}:{port}", Ipv4Addr::from(ip)),
-        None => format!("[{}]:{port}", Ipv6Addr::from(ip.0)),
+    match ip.as_v4() {
+        Some(ip) if family == AF_INET => format!("{}:{port}", Ipv4Addr::from(ip)),
+        _ => format!("[{}]:{port}", Ipv6Addr::from(ip.0)),
     }
 }
 

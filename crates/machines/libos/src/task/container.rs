@@ -204,7 +204,10 @@ impl Libos {
     /// Applies a request of the host. A first process that it asks to exit is killed after `timeout_ns`.
     pub(crate) fn control_container(&mut self, index: usize, action: ContainerAction, timeout_ns: u64) {
         let is_shutting_down = self.containers.shutdown.is_some();
-        let Some(container) = self.containers.list.get_mut(index).filter(|_| !is_shutting_down) else { return };
+        if is_shutting_down {
+            return;
+        }
+        let Some(container) = self.containers.list.get_mut(index) else { return };
         self.containers.has_event = true;
         let request = match action {
             ContainerAction::Stop => Request::Stop,
@@ -252,7 +255,7 @@ impl Libos {
             let is_needed = (0..self.containers.list.len())
                 .any(|other| is_running(other) && dependencies(other).any(|it| it == index));
             if is_running(index) && !is_needed {
-                let deadline = deadline.filter(|_| dependencies(index).any(is_running));
+                let deadline = if dependencies(index).any(is_running) { deadline } else { None };
                 self.ask_to_exit(index, deadline.map(|deadline| VirtTime(self.now.0.midpoint(deadline.0))));
             }
         }
@@ -308,12 +311,15 @@ impl Libos {
     /// Ends the machine with the earliest status other than 0, if no container can run again.
     fn exit_if_containers_are_done(&mut self) {
         let is_shutting_down = self.containers.shutdown.is_some();
-        let is_done = |own: &Container| own.report.phase == Phase::Exited || is_shutting_down && !own.is_running();
+        let is_done = |container: &Container| {
+            container.report.phase == Phase::Exited || is_shutting_down && !container.is_running()
+        };
         if self.exit_status.is_none() && self.containers.list.iter().all(is_done) {
-            let has_failed =
-                |own: &&Container| own.report.phase != Phase::Stopped && own.report.exit_status.unwrap_or(0) != 0;
-            let first = self.containers.list.iter().filter(has_failed).min_by_key(|own| own.changed_at);
-            self.exit_status = Some(first.and_then(|own| own.report.exit_status).unwrap_or(0));
+            let has_failed = |container: &&Container| {
+                container.report.phase != Phase::Stopped && container.report.exit_status.unwrap_or(0) != 0
+            };
+            let first = self.containers.list.iter().filter(has_failed).min_by_key(|container| container.changed_at);
+            self.exit_status = Some(first.and_then(|container| container.report.exit_status).unwrap_or(0));
         }
     }
 

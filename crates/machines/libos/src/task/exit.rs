@@ -134,7 +134,7 @@ impl Libos {
         let reaper = ancestors.find(|process| process.is_subreaper && process.exit_status.is_none());
         let container = container_of(pid);
         let first = self.processes.get(&first_pid(container)).filter(|first| first.exit_status.is_none());
-        let first = first.filter(|_| !self.config.containers[container].reaps_orphans);
+        let first = if first.is_some() && self.config.containers[container].reaps_orphans { None } else { first };
         let reaper = reaper.or(first).map_or(0, |process| process.id);
         // The groups for which the process may have been the last link to the rest of their session.
         let is_link = self.processes.get(&exited.parent).is_some_and(|parent| parent.group != exited.group);

@@ -77,7 +77,10 @@ impl Limits {
 
     /// Fails with `EINVAL` if the soft limit exceeds the hard one, and with `EPERM` if the hard limit is too high.
     pub(crate) fn set(&mut self, resource: u32, new: Limit, may_raise: bool) -> Result<(), Errno> {
-        let limit = self.0.get_mut(resource as usize).filter(|_| new.soft <= new.hard).ok_or(Errno::EINVAL)?;
+        if new.soft > new.hard {
+            return Err(Errno::EINVAL);
+        }
+        let limit = self.0.get_mut(resource as usize).ok_or(Errno::EINVAL)?;
         if new.hard > limit.hard && !may_raise || resource == RLIMIT_NOFILE && new.hard > MAX_FDS.max(limit.hard) {
             return Err(Errno::EPERM);
         }

@@ -42,7 +42,7 @@ impl Sharing {
 
     pub(crate) fn is_shared(&self, resource: Resource, pid: u32) -> bool {
         self.identity(resource, pid)
-            .is_ok_and(|own| self.groups.iter().any(|(key, &group)| group == own && key.0 != pid))
+            .is_ok_and(|found| self.groups.iter().any(|(key, &group)| group == found && key.0 != pid))
     }
 
     /// Returns a value that is equal for exactly those processes that share the resource.

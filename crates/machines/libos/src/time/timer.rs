@@ -158,7 +158,7 @@ impl Libos {
         if let Some(alarm) = timer.alarm {
             self.alarms.cancel(alarm);
         }
-        let due_ns = timer.due_ns.filter(|_| timer.action != TimerAction::Nothing);
+        let due_ns = if timer.action != TimerAction::Nothing { timer.due_ns } else { None };
         // All CPUs may advance the clock of a process at once.
         let speed = if matches!(timer.clock, Clock::Process(_)) { self.config.cpus.into() } else { 1 };
         let delay_ns =

@@ -40,7 +40,7 @@ pub(crate) fn initial_terminals(containers: &[ContainerConfig]) -> Table<Termina
 impl Libos {
     /// Returns the container whose console has this end.
     pub(crate) fn console_owner(&self, end: TerminalEnd) -> Option<&ContainerConfig> {
-        self.config.containers.get(end.id as usize).filter(|_| !end.is_master)
+        if end.is_master { None } else { self.config.containers.get(end.id as usize) }
     }
 
     /// Makes a container's console the controlling terminal of its new first process, if it is a terminal.

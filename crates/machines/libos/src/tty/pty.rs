@@ -69,7 +69,10 @@ impl Libos {
 
     pub(crate) fn close_terminal(&mut self, end: TerminalEnd) {
         let is_console = self.console_owner(end).is_some();
-        let Some(terminal) = self.terminals.get_mut(end.id).filter(|_| !is_console) else { return };
+        if is_console {
+            return;
+        }
+        let Some(terminal) = self.terminals.get_mut(end.id) else { return };
         if end.is_master {
             terminal.is_hung_up = true;
             terminal.flush_input();

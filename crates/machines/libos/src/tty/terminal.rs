@@ -197,7 +197,9 @@ impl Terminal {
         let control_chars = self.settings.control_chars;
         let is_char = |key: u32| byte != 0 && control_chars[key as usize] == byte;
         let signal = [(VINTR, SIGINT), (VQUIT, SIGQUIT), (VSUSP, SIGTSTP)].into_iter().find(|key| is_char(key.0));
-        if let Some((_, signal)) = signal.filter(|_| self.has_lflag(ISIG)) {
+        if let Some((_, signal)) = signal
+            && self.has_lflag(ISIG)
+        {
             if !self.has_lflag(NOFLSH) {
                 self.flush_input();
                 self.flush_output();

@@ -147,7 +147,7 @@ impl Placement {
         let Some(cpu) = self.cpu else { return sched_getcpu() };
         // Two machines on one CPU must not both move.
         let may_move = RandomState::new().hash_one(elapsed) & 1 == 0;
-        better_cpu(cpu, &idle_shares, used_share).filter(|_| may_move).unwrap_or(cpu)
+        if may_move { better_cpu(cpu, &idle_shares, used_share).unwrap_or(cpu) } else { cpu }
     }
 }
 

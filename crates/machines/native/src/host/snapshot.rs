@@ -427,10 +427,12 @@ impl MemoryBuilder {
             let (buffer, rest) = content.split_at(content.len().min(ENTRY_BYTES - self.entry.len()));
             self.entry.extend_from_slice(buffer);
             content = rest;
-            let Some((page_index, page)) = self.entry.split_first_chunk().filter(|_| self.entry.len() == ENTRY_BYTES)
-            else {
+            let Some((page_index, page)) = self.entry.split_first_chunk() else {
                 continue;
             };
+            if self.entry.len() != ENTRY_BYTES {
+                continue;
+            }
             let offset = u64::from_le_bytes(*page_index).saturating_mul(PAGE);
             if offset >= HEAP + HEAP_BYTES {
                 return Err(section_error(kind::MEMORY));

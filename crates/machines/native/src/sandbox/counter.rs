@@ -227,7 +227,10 @@ impl Counters {
 
     /// Returns the address in the program that corresponds to `pc`, which may be that of a moved instruction.
     pub(crate) fn original_pc(&self, pc: u64) -> u64 {
-        let mut counters = self.by_stub.iter().filter(|_| !is_guest_address(pc));
+        if is_guest_address(pc) {
+            return pc;
+        }
+        let mut counters = self.by_stub.iter();
         counters.find(|(index, _)| stub_address(**index) == pc).map_or(pc, |(_, counter)| counter.site)
     }
 }

@@ -49,7 +49,10 @@ pub(crate) fn covers(offset: u64) -> bool {
 /// Records a change of the machine's state, if tracking is on. A signal handler may call this.
 pub(crate) fn record(kind: WriteKind, extent: Range<u64>) {
     let is_state = !extent.is_empty() && extent.end <= STATE.end;
-    if let Some(log) = LOG.get().filter(|_| is_state && PRIVATE_END.load(Relaxed) != 0) {
+    if let Some(log) = LOG.get()
+        && is_state
+        && PRIVATE_END.load(Relaxed) != 0
+    {
         log.append(kind, extent);
     }
 }

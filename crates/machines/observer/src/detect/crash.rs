@@ -57,9 +57,11 @@ impl Detector for Crash {
         }
         let masks = word("__cpu_present_mask").zip(word("__cpu_online_mask"));
         // A panic stops all other CPUs.
-        let offline_mask = masks
-            .filter(|_| guest_state.is_system_running() && !has_panicked)
-            .map_or(0, |(present, online)| present & !online);
+        let offline_mask = if guest_state.is_system_running() && !has_panicked {
+            masks.map_or(0, |(present, online)| present & !online)
+        } else {
+            0
+        };
         for cpu in (0..u64::BITS).filter(|cpu| offline_mask >> cpu & 1 != 0) {
             let message = format!("CPU {cpu} is offline");
             findings.push(Finding::new("cpu-offline", message).with_dedup_key(cpu.into()));
@@ -77,7 +79,9 @@ pub(super) fn find_logged_errors(view: &GuestView, findings: &mut Vec<Finding>) 
             |line: &&LogRecord| line.text.contains(pattern) && (*pattern != "XFS (" || line.level < 3);
         let is_already_reported = LOG_PATTERNS[..index].iter().any(|(other, ..)| other == kind)
             && findings.iter().any(|finding| finding.kind == *kind);
-        if let Some(line) = log.iter().rev().filter(is_recent).find(matches_pattern).filter(|_| !is_already_reported) {
+        if let Some(line) = log.iter().rev().filter(is_recent).find(matches_pattern)
+            && !is_already_reported
+        {
             let finding =
                 Finding::new(kind, *message).with_evidence(alloc::vec![line.text.clone()]).with_dedup_key(line.seq);
             findings.push(finding.suggest_command("dmesg"));

@@ -30,7 +30,9 @@ pub(super) fn find_suspicious_programs(view: &GuestView, findings: &mut Vec<Find
         }
         // A program that is itself in such a directory gains no risk from its libraries.
         let is_untrusted = |code: &&Mapping| is_world_writable(&code.name) && code.name.contains(".so");
-        if let Some(library) = program.code.iter().find(is_untrusted).filter(|_| !is_world_writable(executable)) {
+        if let Some(library) = program.code.iter().find(is_untrusted)
+            && !is_world_writable(executable)
+        {
             report("untrusted-library", "has loaded a library from a world-writable directory", library.name.clone());
         }
         if let Some(preload) = program.preload.as_ref().filter(|list| list.split([':', ' ']).any(is_world_writable)) {

@@ -55,11 +55,12 @@ impl Ram {
         }
         let page = page as usize;
         match &self.cow_snapshot.old_memory {
-            None => self.page(page).filter(|_| self.is_written(page)),
+            None if self.is_written(page) => self.page(page),
+            None => None,
             Some((memory, written)) => {
                 let is_written = written.get(page / 64).is_some_and(|word| word >> (page % 64) & 1 != 0);
                 let bytes = memory.get(page.checked_mul(PAGE)?..)?;
-                bytes.first_chunk().filter(|_| is_written)
+                if is_written { bytes.first_chunk() } else { None }
             }
         }
     }

@@ -64,7 +64,10 @@ impl Ram {
             *flags &= !flag::WATCHED;
         }
         for (addr, len) in &self.debug.triggers.watchpoints {
-            let Some(first) = self.offset(addr.0, *len).filter(|_| *len > 0) else { continue };
+            let Some(first) = self.offset(addr.0, *len) else { continue };
+            if *len == 0 {
+                continue;
+            }
             let last = first + *len as usize - 1;
             for flags in self.flags[first / PAGE..=last / PAGE].iter_mut() {
                 *flags |= flag::WATCHED;

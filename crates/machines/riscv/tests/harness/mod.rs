@@ -208,7 +208,10 @@ impl TestVm {
             return true;
         }
         self.idle_waits += 1;
-        let Some(time) = wake.filter(|_| self.idle_waits <= MAX_IDLE_WAITS) else { return false };
+        let Some(time) = wake else { return false };
+        if self.idle_waits > MAX_IDLE_WAITS {
+            return false;
+        }
         self.apply(Input::Clock { time, rate: ClockRate::default() });
         true
     }

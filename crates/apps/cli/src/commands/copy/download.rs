@@ -189,7 +189,9 @@ fn set_attributes(path: &Path, entry: &FileEntry, keeps_owner: bool) -> io::Resu
     if matches!(entry.kind, EntryKind::HardLink(_)) {
         return Ok(());
     }
-    if let Some((uid, gid)) = entry.owner.filter(|_| keeps_owner) {
+    if let Some((uid, gid)) = entry.owner
+        && keeps_owner
+    {
         std::os::unix::fs::lchown(path, Some(uid), Some(gid))?;
     }
     if !matches!(entry.kind, EntryKind::Symlink(_)) {

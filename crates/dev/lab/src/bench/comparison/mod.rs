@@ -182,7 +182,7 @@ fn median_of(cells: &Cells, system: System, field: impl Fn(&Sample) -> f64) -> O
 /// Formats a system's value: if the row is a speed, as the median fraction of the kernel's in the same round.
 fn cell(row: &Row, cells: &Cells, system: System) -> String {
     let [own, kernel] = [system, System::Linux].map(|system| cells.get(&system).into_iter().flatten());
-    let ratio = median(&Vec::from_iter(own.zip(kernel).map(|(own, kernel)| own.value / kernel.value)));
+    let ratio = median(&Vec::from_iter(own.zip(kernel).map(|(sample, kernel)| sample.value / kernel.value)));
     match (median_of(cells, system, |sample| sample.value), ratio) {
         (_, Some(ratio)) if system != System::Linux && !matches!(row.target, Target::Limit(_)) => {
             format!("{ratio:.2}")

@@ -168,7 +168,7 @@ fn needed<'a>(
         RestorePoint::Icount(at) => it.end.0 > at.0,
         RestorePoint::Clock(ns) => it.end.1 > ns,
     };
-    let last = later.clone().filter(passes_instant).map(|it| it.end.0).min().filter(|_| snapshot.is_some());
+    let last = if snapshot.is_some() { later.clone().filter(passes_instant).map(|it| it.end.0).min() } else { None };
     later.filter(move |it| last.is_none_or(|last| it.start <= last))
 }
 

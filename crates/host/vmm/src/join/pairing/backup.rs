@@ -89,9 +89,9 @@ pub(crate) fn authenticate(
             }
             (BackupAction::ComputeProof { use_claim_secret, .. }, Some(greet), _) => {
                 // If the claim is unknown, use a random secret so that authentication fails.
-                let secret = match claim_secret.filter(|_| use_claim_secret) {
-                    Some(secret) => secret,
-                    None => Secret(random_bytes()?),
+                let secret = match claim_secret {
+                    Some(secret) if use_claim_secret => secret,
+                    _ => Secret(random_bytes()?),
                 };
                 nonce = random_bytes()?;
                 claim_secret = Some(secret);

@@ -148,8 +148,13 @@ impl Disks {
 impl Disk {
     /// Returns a commit's result, or `None` if it has not finished.
     pub(crate) fn commit_result(&self, commit: u64) -> Option<Result<(), Errno>> {
-        (self.finished_commit >= commit)
-            .then_some(self.error.filter(|_| self.durable_commit < commit).map_or(Ok(()), Err))
+        if self.finished_commit < commit {
+            return None;
+        }
+        match self.error {
+            Some(error) if self.durable_commit < commit => Some(Err(error)),
+            _ => Some(Ok(())),
+        }
     }
 
     /// Returns whether the volume is mounted, and no resize is in progress.
@@ -291,7 +296,10 @@ impl Libos {
     pub(crate) fn poll_disks(&mut self, backend: &mut dyn Backend) {
         for (read, status) in core::mem::take(&mut self.disks.finished_reads) {
             self.wake_all(WaitKey::PageCache);
-            if let Some(index) = volume_of(read.ino).filter(|_| status != DiskStatus::Ok && read.extent.pages == 1) {
+            if let Some(index) = volume_of(read.ino)
+                && status != DiskStatus::Ok
+                && read.extent.pages == 1
+            {
                 let name = self.vfs.newest_name(read.ino).unwrap_or_default().1;
                 let name = String::from_utf8_lossy(&name);
                 let offset = read.extent.page * PAGE;

@@ -117,7 +117,10 @@ impl Vfs {
         let mut removed_entries = BTreeMap::<&[Vec<u8>], usize>::new();
         for (path, &applied) in old.iter().rev() {
             let is_kept = new.get(path).is_some_and(|entry| entry.is_directory() == applied.is_directory());
-            let Some(ino) = self.inode_at(root, path).filter(|_| !is_kept) else { continue };
+            let Some(ino) = self.inode_at(root, path) else { continue };
+            if is_kept {
+                continue;
+            }
             let is_removed = match self.directory(ino) {
                 Ok(directory) => {
                     applied.is_directory()
@@ -136,7 +139,10 @@ impl Vfs {
     fn plan_host_changes(&self, root: Ino, old: &Manifest, new: &Manifest) -> Plan {
         let mut plan = Plan { removals: self.plan_removals(root, old, new), ..Plan::default() };
         let is_removed = |path: &[Vec<u8>]| plan.removals.binary_search_by(|other| path.cmp(other)).is_ok();
-        let remaining = |path: &[Vec<u8>]| self.get(self.inode_at(root, path).filter(|_| !is_removed(path))?).ok();
+        let remaining = |path: &[Vec<u8>]| {
+            let ino = self.inode_at(root, path)?;
+            if is_removed(path) { None } else { self.get(ino).ok() }
+        };
         // An archive has whole seconds.
         let seconds = |ns: i64| ns.div_euclid(NS_PER_SECOND as i64);
         for (path, &entry) in new {
@@ -248,8 +254,10 @@ impl Libos {
         let root = ino_of(index, pollux_volume::ROOT);
         let (name, parent) = path.split_last().ok_or(INVALID)?;
         let directory = self.vfs.inode_at(root, parent).ok_or(INVALID)?;
-        let from =
-            self.vfs.inode_at(source, path).filter(|_| name.len() <= NAME_MAX && !name.contains(&0)).ok_or(INVALID)?;
+        if name.len() > NAME_MAX || name.contains(&0) {
+            return Err(INVALID);
+        }
+        let from = self.vfs.inode_at(source, path).ok_or(INVALID)?;
         let old = self.vfs.child(directory, name).and_then(|ino| self.permissions(ino).ok());
         let new = self.permissions(from).map_err(|_| INVALID)?;
         if new.mode & S_IFMT == S_IFDIR && old.is_some_and(|old| old.mode & S_IFMT == S_IFDIR) {

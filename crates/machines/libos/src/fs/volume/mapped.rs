@@ -199,8 +199,11 @@ impl Libos {
     /// Frees the objects of files that are no longer mapped. Returns a volume on which a commit would free more.
     pub(super) fn release_unmapped_files(&mut self, is_periodic: bool, backend: &mut dyn Backend) -> Option<usize> {
         let files = self.resident_files();
+        if files.is_empty() {
+            return None;
+        }
         let mut unwritten = None;
-        let vmas = self.spaces.values().filter(|_| !files.is_empty()).flat_map(|space| space.vmas.iter());
+        let vmas = self.spaces.values().flat_map(|space| space.vmas.iter());
         let mapped: BTreeSet<Ino> = vmas.filter_map(|(_, vma)| Some(vma.file?.0)).collect();
         for ino in files {
             let Some(mut file) = self.volume_file(ino, backend) else { continue };

@@ -199,7 +199,10 @@ impl Libos {
 
     /// Fails with `WAIT_FOR_DISK` until the chunk is in the object, and with `EIO` if it cannot be read.
     fn page_in(&mut self, ino: Ino, index: u64, backend: &mut dyn Backend) -> Result<(), Errno> {
-        let Some(volume) = volume_of(ino).filter(|_| !self.is_paged_in(ino, index)) else { return Ok(()) };
+        let Some(volume) = volume_of(ino) else { return Ok(()) };
+        if self.is_paged_in(ino, index) {
+            return Ok(());
+        }
         // Only a commit finds the stores through a mapping, and it copies all of them at once.
         if self.vfs.volumes[volume].paged_in_bytes > self.disks.max_dirty_pages() * PAGE
             && self.disks.list[volume].error().is_none()
@@ -231,7 +234,10 @@ impl Libos {
         }
         // Changes that the volume cannot take would fill the memory.
         let error = volume_of(ino).and_then(|volume| self.disks.list[volume].error());
-        if let Some(errno) = error.filter(|_| access == Access::Store && self.disks.paging.is_over_limit()) {
+        if let Some(errno) = error
+            && access == Access::Store
+            && self.disks.paging.is_over_limit()
+        {
             return Some(Err(errno));
         }
         self.disks.paging.begin_use(self.current, Chunk { ino, index }, FAULTS_IN_USE);
@@ -280,7 +286,7 @@ impl Libos {
 
     /// Returns how many bytes at the start of an accessible range are in memory.
     pub(crate) fn paged_in_len(&self, space: AddressSpaceId, range: Range<u64>) -> u64 {
-        let space = self.spaces.get(&space).filter(|_| self.disks.paging.is_active());
+        let space = if self.disks.paging.is_active() { self.spaces.get(&space) } else { None };
         for (part, vma) in space.map(|space| space.clipped(range.clone())).unwrap_or_default() {
             let Some((ino, offset)) = self.disks.paging.file_of(&vma) else { continue };
             let mut indices = offset / CHUNK_BYTES..(offset + (part.end - part.start)).div_ceil(CHUNK_BYTES);

@@ -63,7 +63,10 @@ pub(super) struct Autoconfiguration {
 fn parse_options(mut bytes: &[u8]) -> Option<Vec<(u8, &[u8])>> {
     let mut options = Vec::new();
     while let &[kind, words, ..] = bytes {
-        let (option, rest) = bytes.split_at_checked(8 * usize::from(words)).filter(|_| words > 0)?;
+        if words == 0 {
+            return None;
+        }
+        let (option, rest) = bytes.split_at_checked(8 * usize::from(words))?;
         options.push((kind, option));
         bytes = rest;
     }

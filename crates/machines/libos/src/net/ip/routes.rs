@@ -103,7 +103,7 @@ impl Routes {
     }
 
     pub(crate) fn link_mtu(&self, to: Ip) -> usize {
-        self.mtu_v6.filter(|_| !to.is_v4()).unwrap_or(MTU)
+        if to.is_v4() { MTU } else { self.mtu_v6.unwrap_or(MTU) }
     }
 
     pub(crate) fn path_mtu(&self, to: Ip, now: u64) -> usize {

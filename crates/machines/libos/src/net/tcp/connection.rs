@@ -345,9 +345,9 @@ impl Connection {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<u64> {
-        let ack_at = self.receiver.ack_at.filter(|_| self.phase == Phase::Open);
+        let ack_at = if self.phase == Phase::Open { self.receiver.ack_at } else { None };
         let timers = [ack_at, self.retry_at, self.recovery.poll_timeout(), self.liveness.poll_timeout()];
-        timers.into_iter().flatten().min().filter(|_| self.phase != Phase::Closed)
+        if self.phase != Phase::Closed { timers.into_iter().flatten().min() } else { None }
     }
 
     /// An overdue timer shows that the workload has not run, which must not count against the peer.

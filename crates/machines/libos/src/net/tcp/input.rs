@@ -75,7 +75,8 @@ impl Connection {
             }
             return;
         }
-        let Some(start) = in_window.filter(|_| !segment.has(SYN)) else {
+        let start = if segment.has(SYN) { None } else { in_window };
+        let Some(start) = start else {
             if len == 0 || segment.has(SYN) {
                 return self.challenge(now);
             }

@@ -72,9 +72,12 @@ impl Liveness {
 
     pub(super) fn handle_timeout(&mut self, now: u64) -> Option<Verdict> {
         self.poll_timeout().filter(|&time| time <= now)?;
-        let Some(keep_alive) = self.keep_alive.filter(|_| !self.is_waiting && !self.is_orphan) else {
+        let Some(keep_alive) = self.keep_alive else {
             return Some(Verdict::GiveUp);
         };
+        if self.is_waiting || self.is_orphan {
+            return Some(Verdict::GiveUp);
+        }
         let is_over = match self.user_timeout_ns {
             Some(timeout) => self.probes > 0 && now - self.heard_at >= timeout,
             None => self.probes >= keep_alive.count,

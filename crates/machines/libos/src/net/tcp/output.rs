@@ -82,8 +82,10 @@ impl Connection {
         let mut segment = self.acknowledging(self.acceptable_offset());
         let blocks = self.receiver.duplicate.take().into_iter().chain(self.receiver.blocks.iter().cloned());
         let sequence = |offset: u64| self.peer_initial_sequence.wrapping_add(offset as u32);
-        for (field, block) in segment.sacks.iter_mut().zip(blocks).filter(|_| self.recovery.has_sack) {
-            *field = Some((sequence(block.start), sequence(block.end)));
+        if self.recovery.has_sack {
+            for (field, block) in segment.sacks.iter_mut().zip(blocks) {
+                *field = Some((sequence(block.start), sequence(block.end)));
+            }
         }
         segment
     }

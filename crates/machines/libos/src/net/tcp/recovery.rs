@@ -132,7 +132,9 @@ impl Recovery {
             self.next = range.end;
             self.board.record_new(range, now);
         } else {
-            if let Some(undo) = self.undo.as_mut().filter(|_| self.recover.is_some()) {
+            if let Some(undo) = self.undo.as_mut()
+                && self.recover.is_some()
+            {
                 undo.unexplained_bytes += range.end - range.start;
             } else if is_probe {
                 self.probe_end = Some(range.end);
@@ -149,7 +151,7 @@ impl Recovery {
         let is_single = self.next - self.unacked <= self.mss && self.recover.is_none();
         let time = now.saturating_add(2 * self.rtt.smoothed + if is_single { MIN_TIMEOUT } else { PROBE_MARGIN });
         let may_probe = self.has_sack && !self.is_probing && self.backoff == 0 && self.rtt.smoothed > 0;
-        self.probe_at = self.timeout_at.filter(|_| may_probe).map(|timeout_at| timeout_at.min(time));
+        self.probe_at = if may_probe { self.timeout_at.map(|timeout_at| timeout_at.min(time)) } else { None };
     }
 
     /// Processes an acknowledgement that is not beyond `next`.

@@ -138,7 +138,8 @@ impl SyscallContext<'_> {
             _ => vec![(request.addr, request.len.min(MAX_RW_COUNT))],
         };
         match self.transfer(&mut transfer, direction, iovecs) {
-            Ok(len) => Ok((len as i64, transfer.durable_file().filter(|_| direction == Direction::Write))),
+            Ok(len) if direction == Direction::Write => Ok((len as i64, transfer.durable_file())),
+            Ok(len) => Ok((len as i64, None)),
             Err(SyscallExit::Error(errno)) => Ok((-i64::from(errno.0), None)),
             Err(exit) => Err(exit),
         }

@@ -297,7 +297,10 @@ impl SyscallContext<'_> {
 
     /// Returns `written`. With `O_SYNC` or `O_DSYNC`, first waits until the data is durable.
     pub(super) fn finish_write(&mut self, target: &Transfer, written: u64) -> SyscallResult {
-        target.durable_file().filter(|_| written > 0).map_or(Ok(written), |ino| self.sync_volume(ino, written))
+        match target.durable_file() {
+            Some(ino) if written > 0 => self.sync_volume(ino, written),
+            _ => Ok(written),
+        }
     }
 
     fn read_to_guest(&mut self, source: &mut Transfer, iovecs: IoVecs) -> SyscallResult {

@@ -86,7 +86,8 @@ impl SyscallContext<'_> {
         encode: fn(u64) -> T,
     ) -> SyscallResult {
         let returns = !matches!(result, Err(SyscallExit::Block(_))) || self.has_signal();
-        if let Some(deadline) = self.task().progress.deadline.filter(|_| returns)
+        if let Some(deadline) = self.task().progress.deadline
+            && returns
             && !self.process().personality.has_sticky_timeouts()
         {
             // As on Linux, a read-only timeout is not an error.

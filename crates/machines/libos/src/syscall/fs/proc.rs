@@ -21,7 +21,9 @@ impl SyscallContext<'_> {
                 let space = process.map(|process| process.space);
                 let reads_memory = matches!(item, ProcessFile::CommandLine | ProcessFile::Environment);
                 self.wait_for_detached(reads_memory && space.is_some_and(|space| self.os.is_detached(space)))?;
-                if let Some(space) = space.filter(|_| item.needs_measurement()) {
+                if let Some(space) = space
+                    && item.needs_measurement()
+                {
                     self.measure_memory(Some(space))?;
                 }
                 self.os.render_process_file(subject, item, self.backend)?

@@ -136,7 +136,10 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_mseal(&mut self, addr: u64, len: u64, flags: u64) -> SyscallResult {
-        let range = page_range(addr, len, Errno::EINVAL).ok().filter(|_| flags == 0).ok_or(Errno::EINVAL)?;
+        if flags != 0 {
+            return Err(Errno::EINVAL.into());
+        }
+        let range = page_range(addr, len, Errno::EINVAL).map_err(|_| Errno::EINVAL)?;
         self.require_mapped(range.clone())?;
         self.address_space().has_seals = true;
         self.set_vma_flag(range, VmaFlags::SEALED, true)?;

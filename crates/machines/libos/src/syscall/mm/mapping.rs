@@ -257,8 +257,10 @@ impl SyscallContext<'_> {
         if let Some((last, _)) = vmas[..allowed].last() {
             let new_data = vmas.iter().filter(|(_, vma)| !vma.is_data() && Vma { protection, ..*vma }.is_data());
             self.check_data_growth(new_data.map(|(range, _)| range.end - range.start).sum())?;
-            for (ino, _) in vmas[..allowed].iter().filter_map(|(_, vma)| vma.file).filter(|_| protection.execute) {
-                self.os.pin_file(ino, self.backend)?;
+            if protection.execute {
+                for (ino, _) in vmas[..allowed].iter().filter_map(|(_, vma)| vma.file) {
+                    self.os.pin_file(ino, self.backend)?;
+                }
             }
             let change = MapChange::Protect { start: range.start, len: last.end - range.start, protection };
             self.backend.change_map(self.space, change).map_err(|_| Errno::ENOMEM)?;
@@ -266,8 +268,10 @@ impl SyscallContext<'_> {
                 self.os.track_mapping(&Vma { protection, ..*vma }, self.backend);
             }
             self.address_space().update(range.start..last.end, |vma| flags.apply_to(vma));
-            for (range, _) in vmas[..allowed].iter().filter(|_| protection.execute) {
-                self.prepare_code(range.clone())?;
+            if protection.execute {
+                for (range, _) in vmas[..allowed].iter() {
+                    self.prepare_code(range.clone())?;
+                }
             }
         }
         match vmas.last() {

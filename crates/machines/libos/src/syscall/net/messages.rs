@@ -399,7 +399,9 @@ impl SyscallContext<'_> {
                 Err(exit) => Err(exit),
             }
         })?;
-        if let Some(deadline) = deadline.filter(|_| received > 0) {
+        if let Some(deadline) = deadline
+            && received > 0
+        {
             self.write_value(timeout, &Timespec::from_ns(deadline.0.saturating_sub(self.os.now.0)))?;
         }
         Ok(received)

@@ -245,7 +245,7 @@ impl SyscallContext<'_> {
             (SOL_SOCKET, SO_INCOMING_NAPI_ID) => 0,
             (SOL_IP, IP_MTU) | (SOL_IPV6, IPV6_MTU) => {
                 let Address::Inet(ip, _) = socket.remote else { return Err(Errno::ENOTCONN) };
-                let routes = self.os.routes().filter(|_| !ip.is_loopback());
+                let routes = if ip.is_loopback() { None } else { self.os.routes() };
                 let mtu =
                     routes.map_or(self.os.interface_to(ip).mtu, |routes| routes.path_mtu(ip, self.os.now.0) as u32);
                 mtu.min(if ip.is_v4() { u16::MAX.into() } else { u32::MAX })

@@ -127,7 +127,10 @@ impl SyscallContext<'_> {
         let mut depth = 0;
         while let Some(command) = self.read_script_line(ino)? {
             depth += 1;
-            let interpreter = command.first().filter(|_| depth <= MAX_SCRIPT_DEPTH).ok_or(Errno::ELOOP)?.clone();
+            if depth > MAX_SCRIPT_DEPTH {
+                return Err(Errno::ELOOP);
+            }
+            let interpreter = command.first().ok_or(Errno::ELOOP)?.clone();
             ino = self.resolve_executable(&interpreter)?;
             let script = core::mem::replace(&mut script_path, interpreter);
             args = command.into_iter().chain([script]).chain(args.into_iter().skip(1)).collect();

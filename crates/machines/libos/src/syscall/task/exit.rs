@@ -98,7 +98,10 @@ impl SyscallContext<'_> {
             let mut entry = head.first & !ROBUST_PI_BIT;
             let pending = head.pending & !ROBUST_PI_BIT;
             for _ in 0..ROBUST_LIST_LIMIT {
-                let Some(next) = self.read_value::<u64>(entry).ok().filter(|_| entry != list) else { break };
+                let Ok(next) = self.read_value::<u64>(entry) else { break };
+                if entry == list {
+                    break;
+                }
                 self.release_robust_futex(id, entry.wrapping_add(head.futex_offset));
                 entry = next & !ROBUST_PI_BIT;
             }

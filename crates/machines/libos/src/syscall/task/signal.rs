@@ -76,7 +76,10 @@ impl SyscallContext<'_> {
         }
         let requested = self.read_optional::<SigAction>(new)?;
         let is_fixed = requested.is_some() && bit(signal) & UNBLOCKABLE != 0;
-        let action = self.process().action_mut(signal).filter(|_| !is_fixed).ok_or(Errno::EINVAL)?;
+        if is_fixed {
+            return Err(Errno::EINVAL.into());
+        }
+        let action = self.process().action_mut(signal).ok_or(Errno::EINVAL)?;
         let previous = *action;
         if let Some(new) = requested {
             *action = SigAction {

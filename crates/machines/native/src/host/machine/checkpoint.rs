@@ -356,7 +356,8 @@ impl TrackChanges for NativeMachine {
 
     fn stop_tracking(&mut self) {
         // A joining backup learns of the strategy after it has restored its snapshot.
-        let base = self.checkpoints.base.take().filter(|_| self.is_join_snapshot);
+        let base = self.checkpoints.base.take();
+        let base = if self.is_join_snapshot { base } else { None };
         self.checkpoints = Checkpoints { base, ..Checkpoints::default() };
     }
 }

@@ -71,7 +71,7 @@ impl NativeMachine {
 
     /// Waits briefly for the child that copies the memory. Returns whether there is none any more.
     pub(super) fn wait_for_fork(&mut self, watches_events: bool) -> bool {
-        let control = self.event_fds.as_ref().filter(|_| watches_events).map(|fds| fds.control.as_fd());
+        let control = if watches_events { self.event_fds.as_ref().map(|fds| fds.control.as_fd()) } else { None };
         self.fork_pause.take_if(|pause| {
             let fds = std::iter::once((*pause).as_fd()).chain(control);
             let mut fds = Vec::from_iter(fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));

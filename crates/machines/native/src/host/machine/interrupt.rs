@@ -36,7 +36,9 @@ impl NativeMachine {
         let worker = self.pool.holder();
         state.is_report_stale = false;
         self.policy.record_counters(self.report.has_costly_counters, self.report.has_used_counter, now);
-        if let Some(computation) = self.report.computation.as_ref().filter(|_| self.readers.is_some()) {
+        if let Some(computation) = self.report.computation.as_ref()
+            && self.readers.is_some()
+        {
             // The wall clock would also count the time that a busy host spends elsewhere.
             let cpu_time = self.pool.cpu_time(worker);
             match state.last.replace((computation.id, worker, cpu_time)) {
@@ -50,8 +52,8 @@ impl NativeMachine {
                     self.policy.start_computation();
                 }
             }
-            if let Some((since, _)) =
-                state.detached.get(&computation.thread.thread).filter(|_| computation.was_detached)
+            if let Some((since, _)) = state.detached.get(&computation.thread.thread)
+                && computation.was_detached
             {
                 state.time = state.time.max(now.saturating_duration_since(*since));
             }

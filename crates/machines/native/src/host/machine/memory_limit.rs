@@ -236,7 +236,7 @@ impl NativeMachine {
         }
         self.kill_times.retain(|&time| now - time < KILL_WINDOW);
         let is_hopeless = self.kill_times.len() >= MAX_KILLS;
-        if let Some(input) = victim.filter(|_| !is_hopeless).and_then(|victim| self.kill(&victim)) {
+        if !is_hopeless && let Some(input) = victim.and_then(|victim| self.kill(&victim)) {
             return Some(input);
         }
         // A running thread whose state is too large to log gets some room to reach its next syscall.

@@ -57,7 +57,7 @@ impl NativeMachine {
     /// Waits briefly for the query in progress. Returns whether there is none any more.
     pub(super) fn wait_for_query(&mut self, watches_events: bool) -> bool {
         if matches!(self.query, QueryState::Sent) {
-            let control = self.event_fds.as_ref().filter(|_| watches_events).map(|fds| fds.control.as_fd());
+            let control = if watches_events { self.event_fds.as_ref().map(|fds| fds.control.as_fd()) } else { None };
             self.pool.wait(&[control], RESPONSE_TIMEOUT);
             match self.pool.receive() {
                 Some(GuestResponse::QueryResult(response)) => self.query = QueryState::Done(response.into_vec()),

@@ -175,7 +175,7 @@ impl NativeMachine {
             release_snapshot: self.take_cow_release(),
             stop_dirty_tracking: self.policy.take_tracking_expiry(started),
             may_preempt: self.readers == Some(LogReaders::None),
-            clock_origin_ns: self.clock_origin_ns.filter(|_| !self.is_parallel()),
+            clock_origin_ns: if self.is_parallel() { None } else { self.clock_origin_ns },
             suspends,
         };
         let stop_at = started + self.run_limit(started);
@@ -221,9 +221,10 @@ impl NativeMachine {
             } else if !run.is_stopping && self.has_arrival() {
                 run = self.stop_run(run, StopCause::Input, now);
             }
-            let fds = self.event_fds.as_ref().filter(|_| watches_events && !run.is_stopping);
+            let fds = if watches_events && !run.is_stopping { self.event_fds.as_ref() } else { None };
             // A frame interrupts only a computation. Other threads soon take it, together with later ones.
-            let nic = fds.filter(|_| self.readers.is_some() && self.report.is_cpu_bound).map(|fds| fds.nic.as_fd());
+            let nic =
+                if self.readers.is_some() && self.report.is_cpu_bound { fds.map(|fds| fds.nic.as_fd()) } else { None };
             let has_event =
                 self.pool.wait(&[fds.map(|fds| fds.control.as_fd()), nic], run.stop_at.saturating_duration_since(now));
             now = Instant::now();

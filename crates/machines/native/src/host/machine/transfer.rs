@@ -140,7 +140,9 @@ impl NativeMachine {
             }
             return None;
         }
-        if let Some(bytes) = transfer.logged_bytes.filter(|_| transfer.ranges.is_empty()) {
+        if let Some(bytes) = transfer.logged_bytes
+            && transfer.ranges.is_empty()
+        {
             return Some(self.finish_preemption(&transfer, bytes));
         }
         let ranges = take_chunk(&mut transfer.ranges, CHUNK_BYTES);

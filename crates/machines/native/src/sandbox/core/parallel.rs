@@ -130,7 +130,10 @@ impl UnlockedThread {
         };
         let trap = enter::run(&mut regs, &mut 0, |regs, stub| {
             let is_clock_syscall = stub & COUNTER_STUB == 0 && ClockSyscalls::destination(regs).is_some();
-            let Some(clocks) = clocks.filter(|_| is_clock_syscall) else { return false };
+            let Some(clocks) = clocks else { return false };
+            if !is_clock_syscall {
+                return false;
+            }
             let now = peers::read_time(host_clock.now_ns(is_faulting), VirtTime(0));
             if !clocks.try_syscall(regs, now, store) {
                 return false;
@@ -215,7 +218,7 @@ impl Core {
             self.platform.release_worker();
         }
         let mut wakeups = self.dispatch(own_cpu.unwrap_or(0));
-        let deadline = self.next_deadline().filter(|_| !self.is_idle());
+        let deadline = if self.is_idle() { None } else { self.next_deadline() };
         let is_earlier = deadline.is_some_and(|deadline| self.parallel.timer.is_none_or(|timer| deadline < timer));
         if is_earlier {
             self.parallel.timer = deadline;

@@ -77,7 +77,10 @@ impl BackgroundThread {
 impl Core {
     /// Describes the running thread, if it is between two steps.
     pub(crate) fn computation(&self) -> Option<Computation> {
-        let task = self.os.current_task().filter(|_| self.is_mid_step)?;
+        if !self.is_mid_step {
+            return None;
+        }
+        let task = self.os.current_task()?;
         let name = String::from_utf8_lossy(self.os.task_name(task)).into_owned();
         let may_detach = self.platform.can_run_detached() && !self.platform.has_patched_in_step();
         Some(Computation {
@@ -192,7 +195,9 @@ impl Core {
         let holder = self.platform.holder();
         let thread = self.detached.get_mut(&task)?;
         let next = self.platform.other_worker(holder);
-        thread.worker = thread.worker.filter(|_| next.is_some() && !thread.is_attached);
+        if next.is_none() || thread.is_attached {
+            thread.worker = None;
+        }
         self.platform.set_worker_detached(thread.worker?, true);
         self.platform.refresh_faulting();
         self.platform.unload_fpstate();
@@ -293,7 +298,8 @@ impl Core {
     }
 
     pub(crate) fn dirty_ranges(&self, shared_only: bool, max_bytes: u64) -> Option<Vec<Range<u64>>> {
-        self.platform.dirty_ranges(max_bytes, shared_only).filter(|_| self.is_mid_step)
+        let ranges = self.platform.dirty_ranges(max_bytes, shared_only)?;
+        self.is_mid_step.then_some(ranges)
     }
 
     pub(crate) fn hash_pages(&self, seed: u64, ranges: &[Range<u64>]) -> Vec<u8> {

@@ -43,7 +43,8 @@ impl Core {
     }
 
     fn debug_state(&mut self, instructions: u64, stops: &DebugStops) -> Stepped {
-        let ids = self.os.current_pid().zip(self.os.current_task()).filter(|_| self.state == RunState::Running);
+        let ids =
+            if self.state == RunState::Running { self.os.current_pid().zip(self.os.current_task()) } else { None };
         let running =
             ids.map(|(pid, task)| RunningThread { pid, tid: task.0, pc: visible_pc(&self.regs, &self.counters) });
         let watched = stops.watchpoints.iter().map(|range| self.os.peek_memory(stops.pid, range, &mut self.platform));

@@ -219,10 +219,12 @@ impl Backend for Platform {
         let old_len = self.objects.insert(id, SharedObject { offset, len }).map_or(0, |object| object.len);
         let changed = offset + len.min(old_len)..offset + len.max(old_len);
         let mut parts = Vec::new();
-        for (&space, state) in self.spaces.iter().filter(|_| !is_new) {
-            for (range, region) in state.regions.iter().filter(|(_, region)| region.object == Some(id)) {
-                let to_addr = |offset: u64| range.start + offset.saturating_sub(region.offset);
-                parts.push((space, clip(&range, region, &(to_addr(changed.start)..to_addr(changed.end)))));
+        if !is_new {
+            for (&space, state) in self.spaces.iter() {
+                for (range, region) in state.regions.iter().filter(|(_, region)| region.object == Some(id)) {
+                    let to_addr = |offset: u64| range.start + offset.saturating_sub(region.offset);
+                    parts.push((space, clip(&range, region, &(to_addr(changed.start)..to_addr(changed.end)))));
+                }
             }
         }
         for (space, (range, region)) in parts.into_iter().filter(|(_, (range, _))| !range.is_empty()) {

@@ -76,7 +76,10 @@ impl Platform {
         let len = source.end - source.start;
         let is_worthwhile =
             self.is_parallel && (len >= PAGE || self.pending_copies.is_some()) && self.holder() != CONTROL_WORKER;
-        let Some(task) = self.current_task.filter(|_| is_worthwhile) else { return false };
+        let Some(task) = self.current_task else { return false };
+        if !is_worthwhile {
+            return false;
+        }
         if self.pending_copies.as_ref().is_some_and(|pending| pending.task != task || pending.space != space) {
             self.finish_copies();
         }

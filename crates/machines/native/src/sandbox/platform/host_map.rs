@@ -166,7 +166,7 @@ impl Workers {
     /// Returns how many bytes from `addr` on this process can access directly in `space`.
     #[inline]
     pub(super) fn direct_len(&self, space: AddressSpaceId, addr: u64, writes: bool) -> u64 {
-        let found = self.all[self.holder].mappings.get_cached(addr).filter(|_| self.is_current(space));
+        let found = if self.is_current(space) { self.all[self.holder].mappings.get_cached(addr) } else { None };
         let is_allowed = |mapping: &Mapping| if writes { mapping.protection.write } else { mapping.protection.read };
         found.filter(|(_, mapping)| is_allowed(mapping)).map_or(0, |(range, _)| range.end - addr)
     }

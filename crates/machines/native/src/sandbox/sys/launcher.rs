@@ -48,8 +48,10 @@ pub(crate) fn launch(index: u64, sizes: &[u64]) -> io::Result<Infallible> {
         return execute_again();
     }
     let files = Vec::from_iter(receive_files()?.into_iter().zip(sizes.iter().copied()));
-    let (runner, root) =
-        files.split_at_checked(1).filter(|_| files.len() == sizes.len()).ok_or(io::ErrorKind::NotFound)?;
+    if files.len() != sizes.len() {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    let (runner, root) = files.split_at_checked(1).ok_or(io::ErrorKind::NotFound)?;
     let program = elf::parse(FileMapping::new(runner, None)?.bytes()).map_err(io::Error::other)?;
     program.segments.iter().try_for_each(|segment| map_segment(&runner[0].0, segment))?;
     // This function does not return, so the mapping stays.

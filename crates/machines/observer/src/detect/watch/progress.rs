@@ -38,7 +38,8 @@ impl Progress {
                 && hart.get("activity") == Some(RUNNING)
                 && hart.get("mstatus").is_some_and(|status| status & STATUS_SIE == 0);
             let x86_task = crate::x86::runs_without_interrupts(hart).then(|| Some(kernel.running_on(index)?.addr));
-            let Some(task) = hart.get("tp").filter(|_| has_interrupts_off).or(x86_task.flatten()) else {
+            let riscv_task = if has_interrupts_off { hart.get("tp") } else { None };
+            let Some(task) = riscv_task.or(x86_task.flatten()) else {
                 self.harts.remove(&index);
                 continue;
             };
