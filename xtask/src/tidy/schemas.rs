@@ -340,7 +340,7 @@ mod tests {
         let document = serde_json::from_str(include_str!("../../../docs/reference/openapi.json")).expect("parse it");
         let mut lines = BTreeSet::new();
         add_operations(&document, &preview(), &mut lines);
-        assert!(lines.contains("get /v1/workloads 200.diagnosis.cause"));
+        assert!(lines.contains("get /v1/workloads 200.cause"));
         assert!(!lines.iter().any(|line| line.contains("WorkloadInfo") || line.contains("/session")));
     }
 }
