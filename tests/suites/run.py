@@ -96,7 +96,7 @@ def commands(script, pollux, cpus):
     cpu = ",".join(map(str, sorted(os.sched_getaffinity(0))[-cpus:]))
     chroot = shlex.join(["exec", "taskset", "-c", cpu, "chroot", f"--userspec={USER}", ".", *words])
     machine = ["--name", f"suite{os.getpid()}", "--memory", "4G", "--user", USER, "--rootfs", "root.tar"]
-    machine += ["--cpus", str(cpus)] if cpus > 1 else []
+    machine += ["--parallel-threads", str(cpus)] if cpus > 1 else []
     return {
         # The outer shell keeps its user, and so is killed with `unshare`.
         "host": ["unshare", "-mpniu", "--fork", "--kill-child", "sh", "-c", f"{CHROOT}({chroot}); exit $?"],

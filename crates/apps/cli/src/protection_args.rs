@@ -7,7 +7,7 @@ use pollux_api::{ByteSize, Interval};
 
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub struct StrategyArgs {
-    /// How the backup is kept identical [default: lockstep; remus on KVM]
+    /// How the backup is kept identical [default: lockstep; remus with parallel threads or on KVM]
     #[arg(long)]
     strategy: Option<StrategyKind>,
     /// Instructions per epoch of the strategies epoch and epoch-original, which exist for comparison [default: 32768]

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::spec::{
     Clock, Console, CpuModel, Cpus, Destination, Disk, Engine, HealthCheck, History, HttpTarget, InterfaceAddress,
-    Machine, Native, Net, OnExit, Port, Restart, Secret, Seed, Signal, SpecError, SpecFile, StrategyKind, VmSpec,
+    Machine, Native, Net, OnExit, Port, Restart, Secret, Seed, Signal, SpecError, SpecFile, VmSpec,
 };
 use pollux_api::{ByteSize, Interval, Spec};
 use pollux_io::outfile::InputFiles;
@@ -35,7 +35,7 @@ pub struct SpecArgs {
     /// Guest memory [default: 2G for a native workload, 512M for a VM]
     #[arg(short, long, value_name = "SIZE")]
     memory: Option<ByteSize>,
-    /// CPUs, up to 32, or 8 for a RISC-V VM; several make a native workload use remus, and a quota such as 0.5 needs -d [default: 1]
+    /// Limit the CPU time to that of N CPUs, such as 0.5; needs -d. For a VM: its virtual CPUs [default: no limit; 1 for a VM]
     #[arg(long, value_name = "N")]
     cpus: Option<Cpus>,
     /// Publish a port, with -d on every host; /proxy-v1 or /proxy-v2 sends the client's address first
@@ -185,6 +185,9 @@ struct NativeArgs {
     /// The CPU features that the program sees; every backup needs them [default: host]
     #[arg(long, value_name = "MODEL")]
     cpu: Option<CpuModel>,
+    /// Run up to N threads at once. Above 1, each response waits for a checkpoint, which is slow for short requests [default: 1]
+    #[arg(long, value_name = "N")]
+    parallel_threads: Option<u32>,
     /// How much of the recent output `pollux logs` can show, at most 16M [default: 256K]
     #[arg(long, value_name = "SIZE")]
     log_size: Option<ByteSize>,
@@ -402,7 +405,7 @@ impl SpecArgs {
             || self.runtime != RuntimeArgs::default()
             || self.mounts != MountArgs::default();
         let has_vm = self.vm != VmArgs::default();
-        let could_replay = spec.machine.can_replay();
+        let old_default_strategy = spec.machine.default_strategy();
         if has_vm && spec.machine == Machine::default() {
             spec.machine = if self.vm.kvm { Machine::Kvm } else { Machine::Riscv }(VmSpec::default());
         }
@@ -430,9 +433,7 @@ impl SpecArgs {
             }
             _ => return Err(conflict_error("machine", "a VM cannot have a fraction of a CPU", "round --cpus up")),
         }
-        if could_replay && spec.protection.strategy == StrategyKind::default() {
-            spec.protection.strategy = spec.machine.default_strategy();
-        }
+        spec.follow_default_strategy(old_default_strategy);
         self.protection.apply(&mut spec.protection);
         let (Machine::Native(Native { orbit, .. })
         | Machine::Riscv(VmSpec { orbit, .. })
@@ -485,6 +486,7 @@ impl NativeArgs {
         override_key(&mut native.workdir, self.workdir);
         override_key(&mut native.entrypoint, self.entrypoint.map(|program| vec![program]));
         override_key(&mut native.cpu, self.cpu);
+        override_key(&mut native.parallel_threads, self.parallel_threads);
         override_key(&mut native.log_size, self.log_size);
         native.trace |= self.trace;
         override_list(&mut native.command, self.command);
@@ -571,7 +573,7 @@ impl HistoryArgs {
 mod tests {
     use super::*;
     use clap::Parser;
-    use pollux_api::spec::Strategy;
+    use pollux_api::spec::{Strategy, StrategyKind};
 
     #[derive(Parser)]
     struct TestCli {
@@ -603,6 +605,30 @@ mod tests {
     }
 
     #[test]
+    fn parallel_threads_select_the_strategy_and_a_cpu_limit_does_not() {
+        let parallel = "machine.native.parallel-threads = 2\nprotection.checkpoint-interval = '9ms'";
+        for (file, flags, cpu_count, strategy) in [
+            ("", "--cpus 4", 1, StrategyKind::Lockstep),
+            ("", "--cpus 0.5 --parallel-threads 4", 4, StrategyKind::Remus),
+            (parallel, "", 2, StrategyKind::Remus),
+            (parallel, "--parallel-threads 1", 1, StrategyKind::Lockstep),
+            (parallel, "--parallel-threads 1 --strategy remus", 1, StrategyKind::Remus),
+            ("protection.strategy = 'remus'", "--parallel-threads 1", 1, StrategyKind::Remus),
+        ] {
+            let spec = load(file, &format!("{flags} -- a")).unwrap();
+            let Machine::Native(native) = &spec.machine else { panic!("{spec:?}") };
+            assert_eq!(native.cpu_count(), cpu_count, "{flags}");
+            assert_eq!(spec.protection.strategy, strategy, "{flags}");
+        }
+    }
+
+    #[test]
+    fn cpu_limit_is_refused_in_the_foreground() {
+        let error = load("", "--cpus 2 -- a").unwrap().validate_foreground().unwrap_err();
+        assert_eq!(error.key, "machine.native.cpus");
+    }
+
+    #[test]
     fn remus_is_the_default_on_kvm() {
         for (file, flags) in [("", "--kvm --kernel k --checkpoint-interval 9ms"), ("machine.kvm.kernel = 'k'", "")] {
             assert_eq!(load(file, flags).unwrap().protection.strategy, StrategyKind::Remus);
@@ -614,6 +640,9 @@ mod tests {
         for (file, flags) in [
             ("", "--kernel k -v a:/b"),
             ("", "--cpus 1.5 --kernel k"),
+            ("", "--parallel-threads 2 --kernel k"),
+            ("", "--parallel-threads 0 -- a"),
+            ("", "--parallel-threads 33 -- a"),
             ("[machine.riscv]\nkernel = 'k'", "-e A=1"),
             ("", "--kernel k --history-keep 1G"),
             ("", "--kernel k --epoch-length 5000"),

@@ -342,7 +342,6 @@ impl Services<'_> {
         let cpus: Option<f64> = drafts.iter().map(|draft| draft.cpus).sum();
         native.cpus = cpus.and_then(|cpus| Cpus::try_from(cpus.clamp(0.1, Cpus::MAX)).ok());
         spec.machine = Machine::Native(native);
-        spec.protection.strategy = spec.machine.default_strategy();
         set_memory(&drafts, &mut spec, notes);
         self.set_network(members, &mut spec, notes);
         spec

@@ -6,7 +6,8 @@ use pollux_api::spec::{Machine, Net};
 use pollux_api::{ByteSize, Spec};
 use serde::de::DeserializeOwned;
 
-const KEYS: [&str; 7] = ["cpu", "volume-size", "ip", "gateway", "allow-egress", "update", "protection"];
+const KEYS: [&str; 8] =
+    ["cpu", "parallel-threads", "volume-size", "ip", "gateway", "allow-egress", "update", "protection"];
 /// Keys of the specification, each with the Compose key that sets it.
 const REPLACED_KEYS: [(&str, &str); 4] =
     [("memory", "mem_limit"), ("cpus", "cpus"), ("stop-signal", "stop_signal"), ("stop-timeout", "stop_grace_period")];
@@ -38,9 +39,12 @@ pub(crate) fn apply(node: &Node, spec: &mut Spec) -> Parsed<()> {
         }
     }
     node.check_keys(&KEYS)?;
+    let old_default_strategy = spec.machine.default_strategy();
     if let Machine::Native(native) = &mut spec.machine {
         native.cpu = node.get("cpu").map_or(Ok(native.cpu), |cpu| from_json(cpu, cpu.to_json()))?;
+        native.parallel_threads = node.parse_key("parallel-threads")?.or(native.parallel_threads);
     }
+    spec.follow_default_strategy(old_default_strategy);
     if let Some(destinations) = node.get("allow-egress") {
         spec.allow_egress = from_json(destinations, destinations.to_json())?;
     }

@@ -1,6 +1,6 @@
 //! Converts the project in `project`, variations of it, and invalid files.
 
-use pollux_api::spec::{Condition, Machine, Native};
+use pollux_api::spec::{Condition, Machine, Native, StrategyKind};
 use pollux_api::{Error, ErrorCode};
 use pollux_compose::{Document, Project, Sources, Variables, Workload, read_text};
 use std::path::Path;
@@ -112,6 +112,20 @@ fn file_means_the_same_as_after_docker_compose_config() {
     assert_eq!(ours.len(), theirs.len());
     for (ours, theirs) in ours.iter().zip(&theirs) {
         assert_eq!(ours, theirs, "{normalized}");
+    }
+}
+
+#[test]
+fn parallel_threads_select_the_strategy_and_a_cpu_limit_does_not() {
+    for (keys, cpu_count, strategy) in [
+        ("cpus: 2", 1, StrategyKind::Lockstep),
+        ("deploy: { resources: { limits: { cpus: '2' } } }", 1, StrategyKind::Lockstep),
+        ("cpus: 2, x-pollux: { parallel-threads: 4 }", 4, StrategyKind::Remus),
+    ] {
+        let workload = parse(&format!("services: {{ a: {{ image: i, {keys} }} }}")).unwrap().workloads.remove(0);
+        assert_eq!(native(&workload).cpus, "2".parse().ok(), "{keys}");
+        assert_eq!(native(&workload).cpu_count(), cpu_count, "{keys}");
+        assert_eq!(workload.spec.protection.strategy, strategy, "{keys}");
     }
 }
 

@@ -42,10 +42,15 @@ pub(crate) struct Protection {
     /// How long a replica may be silent before it counts as failed, such as `1s`. The default is 300ms.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) failure_timeout: Option<String>,
-    /// How the backup is kept identical: `lockstep`, `checkpoint` or `remus`. The default is `remus` with a CPU limit above
-    /// 1, and `lockstep` otherwise. Only with `remus` does the workload get several CPUs.
+    /// How the backup is kept identical: `lockstep`, `checkpoint` or `remus`. The default is `lockstep`. With parallel
+    /// threads, `remus` is the default and the only choice.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) strategy: Option<String>,
+    /// How many threads run at once, whatever the container's CPU limit. Above 1, each response waits for a checkpoint,
+    /// which is much slower for short requests. The default is 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 32))]
+    pub(crate) parallel_threads: Option<u8>,
     /// The CPU features that the workload sees, and that every node of the set needs: `x86-64-v2`, `x86-64-v3`, or by
     /// default `host`, which are those of the node on which it starts.
     #[serde(skip_serializing_if = "Option::is_none")]

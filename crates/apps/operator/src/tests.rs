@@ -348,22 +348,23 @@ fn small_request_of_memory_is_no_limit() {
 }
 
 #[test]
-fn cpu_limit_gives_several_cpus_unless_the_strategy_replays() {
+fn parallel_threads_select_the_strategy_and_a_cpu_limit_does_not() {
     use pollux_api::spec::StrategyKind::{Lockstep, Remus};
-    for (limit, strategy, expected) in [
-        ("1", None, (1, Lockstep)),
-        ("500m", Some("remus"), (1, Remus)),
-        ("1500m", None, (2, Remus)),
-        ("64", Some("remus"), (32, Remus)),
-        ("4", Some("lockstep"), (1, Lockstep)),
-    ] {
+    let convert = |protection| {
         let mut set = example();
-        set.pointer_mut(CONTAINER).unwrap()["resources"]["limits"]["cpu"] = limit.into();
-        if let Some(strategy) = strategy {
-            set["spec"]["protection"] = json!({ "strategy": strategy });
-        }
-        let spec = Workload::new("db", &set).unwrap().spec;
+        set.pointer_mut(CONTAINER).unwrap()["resources"]["limits"]["cpu"] = "4".into();
+        set["spec"]["protection"] = protection;
+        Workload::new("db", &set)
+    };
+    for (protection, cpu_count, strategy) in [
+        (json!({}), 1, Lockstep),
+        (json!({ "strategy": "remus" }), 1, Remus),
+        (json!({ "parallelThreads": 2 }), 2, Remus),
+    ] {
+        let spec = convert(protection).unwrap().spec;
         let pollux_api::spec::Machine::Native(native) = &spec.machine else { panic!("not native") };
-        assert_eq!((native.cpu_count(), spec.protection.strategy), expected, "{limit}");
+        assert_eq!(native.cpu_count(), cpu_count);
+        assert_eq!(spec.protection.strategy, strategy);
     }
+    assert!(convert(json!({ "parallelThreads": 2, "strategy": "lockstep" })).is_err());
 }

@@ -7,9 +7,7 @@ use crate::resource::ProtectedSetSpec;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use pollux_api::spec::{
-    self, Cpus, HealthCheck, Machine, Native, Protocol, Restart, StrategyKind, Tmpfs, Update, Volume, VolumeMount,
-};
+use pollux_api::spec::{self, HealthCheck, Machine, Native, Protocol, Restart, Tmpfs, Update, Volume, VolumeMount};
 use pollux_api::{ByteSize, Interval, Spec};
 use pollux_kubernetes::parse_quantity;
 use pollux_kubernetes::pod::{self, Probe};
@@ -101,7 +99,8 @@ impl Workload {
         workload.check_variables()?;
         workload.map_protection()?;
         workload.map_memory()?;
-        workload.map_cpus()?;
+        workload.map_parallel_threads();
+        workload.check_cpu_limit()?;
         workload.map_network()?;
         workload.map_lifecycle()?;
         workload.map_security_context();
@@ -199,23 +198,20 @@ impl Workload {
         Ok(())
     }
 
-    /// The pod's control group enforces the limit. A strategy that replays keeps one CPU.
-    fn map_cpus(&mut self) -> Checked<()> {
+    fn map_parallel_threads(&mut self) {
+        self.native().parallel_threads = self.set.protection.parallel_threads.map(u32::from);
+        if self.set.protection.strategy.is_none() {
+            self.spec.protection.strategy = self.spec.machine.default_strategy();
+        }
+    }
+
+    /// The pod's control group enforces the limit, so the workload's specification does not have it.
+    fn check_cpu_limit(&self) -> Checked<()> {
         let limits = self.container.resources.clone().unwrap_or_default().limits.unwrap_or_default();
-        let may_be_parallel =
-            self.set.protection.strategy.is_none() || self.spec.protection.strategy == StrategyKind::Remus;
-        let Some(limit) = limits.get("cpu") else { return Ok(()) };
-        if !may_be_parallel {
-            return Ok(());
-        }
+        let Some(Quantity(limit)) = limits.get("cpu") else { return Ok(()) };
         let field = format!("{CONTAINER}.resources.limits.cpu");
-        let refusal = || Refusal::new(field, format!("{:?} is no quantity", limit.0), "write one such as 2 or 500m");
-        let count = parse_quantity(&limit.0).ok_or_else(refusal)?;
-        if count > 1 {
-            self.native().cpus = Cpus::try_from((count as f64).min(Cpus::MAX)).ok();
-            self.spec.protection.strategy = StrategyKind::Remus;
-        }
-        Ok(())
+        let cause = format!("{limit:?} is no quantity");
+        require(parse_quantity(limit).is_some(), field, &cause, "write one such as 2 or 500m")
     }
 
     fn map_network(&mut self) -> Checked<()> {

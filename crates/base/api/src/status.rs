@@ -323,6 +323,8 @@ pub struct ReplicaStatus {
     pub machine: MachineStats,
     #[serde(default)]
     pub usage: ResourceUsage,
+    /// What a native workload has mostly waited for in the last period of 10 s. Only the primary measures it.
+    pub bottleneck: Option<Bottleneck>,
     pub log: LogStats,
     pub outputs: OutputStats,
     pub checkpoints: CheckpointStats,
@@ -341,6 +343,7 @@ impl ReplicaStatus {
     pub fn summary(mut self) -> Self {
         self.machine = MachineStats { stalled: self.machine.stalled, ..MachineStats::default() };
         self.usage = Default::default();
+        self.bottleneck = None;
         self.log = Default::default();
         self.outputs = Default::default();
         self.checkpoints = Default::default();
@@ -350,6 +353,27 @@ impl ReplicaStatus {
         self.clock_origin_ms = 0;
         self.join = self.join.map(|join| JoinProgress { backup: join.backup, ..JoinProgress::default() });
         self
+    }
+}
+
+/// A cause of waiting that another value of `parallel-threads` would remove.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Bottleneck {
+    /// The threads run in parallel but compute little, and their outputs wait for checkpoints.
+    Checkpoints,
+    /// Threads wait while another computes on the only CPU.
+    OneCpu,
+}
+
+impl Bottleneck {
+    /// Says what to change. `setting` is the user's name for `parallel-threads`.
+    #[must_use]
+    pub fn advice(self, setting: &str) -> String {
+        match self {
+            Self::Checkpoints => format!("the workload mostly waits for checkpoints, so set {setting} to 1"),
+            Self::OneCpu => format!("the workload mostly waits for its one CPU, so try {setting} above 1"),
+        }
     }
 }
 

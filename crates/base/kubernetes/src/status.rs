@@ -91,6 +91,8 @@ pub enum ConditionKind {
     Ready,
     /// The workload serves, and would survive the loss of any one node.
     Protected,
+    /// The workload's threads run in parallel. Neither value is a fault.
+    ParallelThreads,
 }
 
 fn now() -> String {

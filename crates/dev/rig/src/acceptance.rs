@@ -395,12 +395,16 @@ fn use_pod_features(cluster: &Cluster) -> Result<()> {
 
     // Without a request, each pod would need two free cores.
     let resources = json!({ "limits": { "memory": "96Mi", "cpu": 2 }, "requests": { "cpu": "50m" } });
-    let patch = json!([{ "op": "replace", "path": "/spec/template/spec/containers/0/resources", "value": resources }]);
+    let patch = json!([
+        { "op": "replace", "path": "/spec/template/spec/containers/0/resources", "value": resources },
+        { "op": "add", "path": "/spec/protection/parallelThreads", "value": 2 },
+    ]);
     cluster.run(&format!("kubectl patch protectedset features --type json --patch '{patch}'"))?;
     wait_for_output("the guest has less memory", "98304 kB", || in_guest(cluster, "grep MemTotal /proc/meminfo"))?;
     cluster.run("kubectl rollout status statefulset features --timeout 240s")?;
     wait_until_settled(cluster, &["features"])?;
     wait_for_output("the guest has two CPUs", "0-1", || in_guest(cluster, "cat /sys/devices/system/cpu/online"))?;
+    wait_for_condition(cluster, "features", ("ParallelThreads", "True"), "2 threads")?;
     in_guest(cluster, "echo kept > /tmp/memory")?;
     let node = placement(cluster, "features")?.primary;
     cluster.power_off(node)?;

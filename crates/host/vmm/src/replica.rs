@@ -14,6 +14,7 @@
 //! resources.
 
 mod backup;
+mod bottleneck;
 mod context;
 mod primary;
 mod run_loop;

@@ -110,8 +110,6 @@ pub fn run(args: RunArgs, global: &GlobalArgs) -> Result<u8> {
         return create_and_start(spec, false, global).map(|()| 0);
     }
     let mut spec = args.spec.load(Target::Foreground)?;
-    let quota_error = Error::new(ErrorCode::InvalidSpec, "cannot enforce `cpus`: only a daemon creates control groups");
-    ensure!(!spec.has_cpu_quota(), quota_error.hint("add -d, or use `systemd-run -p CPUQuota=`"));
     let is_taken = global.client().daemon().workload(&spec.name).is_ok();
     ensure!(!is_taken, name_taken_error(format!("cannot run {}: a workload of the cluster has this name", spec.name)));
     let host = args.local.into_host_settings(&spec)?;

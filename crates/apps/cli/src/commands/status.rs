@@ -5,6 +5,7 @@ use crate::global::GlobalArgs;
 use crate::output::{format_time, or_dash, sanitize};
 use anyhow::Result;
 use clap::Args;
+use pollux_api::spec::Machine;
 use pollux_api::{
     ExitReason, Health, ReplicaRequest, ReplicaStatus, Response, RolloutState, Run, State, UnsupportedSyscall,
     WorkloadClient, WorkloadInfo,
@@ -75,6 +76,12 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
     let mut lines = vec![format!("{}: {} ({})", info.name, info.diagnosis.state, sanitize(&info.diagnosis.cause))];
     let mut add_line = |label: &str, value: String| lines.push(format!("  {label:<12} {}", sanitize(&value)));
     add_line("kind", info.kind.to_string());
+    if let Machine::Native(native) = &info.spec.machine {
+        add_line("threads", native.describe_threads());
+        if let Some(cpus) = native.cpus {
+            add_line("CPU limit", format!("{}, where `pollux doctor` finds control groups", f64::from(cpus)));
+        }
+    }
     if let Some(runner) = &info.runner {
         let advice = format!(" (old; `pollux runner upgrade {}` moves it to the current one)", info.name);
         add_line("runner", format!("{runner:.12}{}", if info.has_old_runner { &advice } else { "" }));
@@ -118,6 +125,9 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
             "output hold",
             format!("{} median, {} p99", format_ms(status.outputs.hold.p50_ns), format_ms(status.outputs.hold.p99_ns)),
         );
+        if let Some(bottleneck) = status.bottleneck {
+            add_line("advice", bottleneck.advice("`parallel-threads`"));
+        }
         if let Some(address) = &info.address {
             add_line("address", address.to_string());
         }

@@ -5,7 +5,8 @@
 use super::set::{self, ProtectedSet};
 use super::{Observation, Pod, probes, workload};
 use anyhow::Result;
-use pollux_api::{Diagnosis, EventKind, HostName, LoggedEvent, State, WorkloadInfo};
+use pollux_api::spec::Machine;
+use pollux_api::{Bottleneck, Diagnosis, EventKind, HostName, LoggedEvent, State, WorkloadInfo};
 use pollux_kubernetes::{API_VERSION, ConditionKind, KIND, Member, SetStatus};
 use pollux_store::kubernetes::Method;
 use serde_json::json;
@@ -158,6 +159,7 @@ fn describe_workload(pod: &Pod, observation: &Observation, info: &WorkloadInfo, 
         status.set_condition(ConditionKind::Ready, false, &state_name, &message);
     } else if let Some(primary) = pod.local_primary() {
         status.generation = primary.generation.try_into().ok();
+        describe_threads(&info.spec.machine, primary.bottleneck, status);
         match probes::readiness(pod, &primary) {
             Some(Ok(())) => status.set_condition(ConditionKind::Ready, true, "Running", "the workload serves"),
             Some(Err(cause)) => status.set_condition(ConditionKind::Ready, false, "ProbeFailed", &cause),
@@ -166,6 +168,22 @@ fn describe_workload(pod: &Pod, observation: &Observation, info: &WorkloadInfo, 
         }
     }
     status.set_condition(ConditionKind::Protected, *state == State::Protected, &state_name, &message);
+}
+
+fn describe_threads(machine: &Machine, bottleneck: Option<Bottleneck>, status: &mut SetStatus) {
+    let Machine::Native(native) = machine else { return };
+    let is_parallel = native.cpu_count() > 1;
+    let reason = match bottleneck {
+        Some(Bottleneck::Checkpoints) => "WaitsForCheckpoints",
+        Some(Bottleneck::OneCpu) => "WaitsForCpu",
+        None if is_parallel => "SeveralCpus",
+        None => "OneCpu",
+    };
+    let mut message = native.describe_threads();
+    if let Some(bottleneck) = bottleneck {
+        message = format!("{message}; {}", bottleneck.advice("spec.protection.parallelThreads"));
+    }
+    status.set_condition(ConditionKind::ParallelThreads, is_parallel, reason, &message);
 }
 
 /// Creates an Event for each new event of the cluster. Returns the number of the last one.

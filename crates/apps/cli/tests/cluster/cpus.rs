@@ -44,7 +44,9 @@ const INSERT: &str = "insert into t (v) values (random() * 1e9) \
 fn start(cluster: &Cluster, guest_port: u16, args: &[&str]) -> u16 {
     let port = free_port();
     let publish = format!("--publish={port}:{guest_port}");
-    cluster.run_detached(0, &[&["--name=vm", "--cpus=2", &publish], args].concat()).expect("start the workload");
+    cluster
+        .run_detached(0, &[&["--name=vm", "--parallel-threads=2", &publish], args].concat())
+        .expect("start the workload");
     port
 }
 
@@ -156,7 +158,7 @@ fn connections_and_volumes_survive_takeovers_with_two_backups() {
     let cluster = Cluster::start(3);
     let port = free_port();
     let volume = path_in(cluster.directory(), "data.img");
-    let flags = "--cpus 2 --backups 2 --digest-interval 20ms";
+    let flags = "--parallel-threads 2 --backups 2 --digest-interval 20ms";
     run_service(&cluster, 0, "vm", &format!("--memory 64M -p {port}:7000 -v {volume}:/data,size=16M {flags}"));
     let mut session = Session::open(0, port);
     assert_eq!(session.request("cat /sys/devices/system/cpu/online").as_deref(), Some("0-1"));
@@ -196,10 +198,12 @@ fn what_needs_replay_is_refused_by_name() {
         (&seed, "rng-seed"),
         ("--orbit", "machine.native.orbit"),
     ] {
-        let (_, error) = run_expect_err(dir.path(), &["run", "--dry-run", "--cpus=2", flag, "--", "/bin/true"]);
+        let (_, error) =
+            run_expect_err(dir.path(), &["run", "--dry-run", "--parallel-threads=2", flag, "--", "/bin/true"]);
         assert!(error.message.contains(key) && error.message.contains("several CPUs"), "{flag}: {error:?}");
     }
     let log = path_in(dir.path(), "recording");
-    let (_, error) = run_expect_err(dir.path(), &["debug", "record", "--log", &log, "--cpus=2", "--", "/bin/true"]);
+    let (_, error) =
+        run_expect_err(dir.path(), &["debug", "record", "--log", &log, "--parallel-threads=2", "--", "/bin/true"]);
     assert_eq!(error.code, ErrorCode::Unsupported, "{error:?}");
 }

@@ -141,7 +141,7 @@ fn hosts_are_upgraded_one_by_one_under_load() {
 #[test]
 #[ignore = "needs cargo, git and bash, and compiles an earlier commit"]
 fn soak_hosts_are_upgraded_under_a_workload_with_two_cpus() {
-    check_upgrade(" --cpus 2");
+    check_upgrade(" --parallel-threads 2");
 }
 
 fn check_upgrade(flags: &str) {

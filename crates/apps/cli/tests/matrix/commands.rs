@@ -169,6 +169,10 @@ fn status(s: &mut TestWorkload<'_>) {
     for (args, host) in [("status vm", s.hosts[0]), ("status vm --backup", s.hosts[1])] {
         assert_eq!(s.json(args)["replica"]["pid"], s.cluster.status(host).pid);
     }
+    if s.kind == MachineKind::Native {
+        let text = s.cluster.run_ok(s.hosts[2], &["status", "vm"]);
+        assert!(text.contains(if s.is_parallel() { "run in parallel" } else { "share one CPU" }), "{text}");
+    }
 }
 
 fn inspect(s: &mut TestWorkload<'_>) {

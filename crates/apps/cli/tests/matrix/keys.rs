@@ -103,7 +103,8 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("machine.native.user", 0, [NotApplicable, Effect(r#""1234:99""#, user)]),
     ("machine.native.workdir", 0, [NotApplicable, Effect(r#""/data""#, |s| assert_eq!(s.shell("pwd"), "/data"))]),
     ("machine.native.snapshot", 0, [NotApplicable, TestedIn("snapshots.rs")]),
-    ("machine.native.cpus", 0, [NotApplicable, Accepted("0.5")]),
+    ("machine.native.cpus", 0, [NotApplicable, Accepted("1.5")]),
+    ("machine.native.parallel-threads", 0, [NotApplicable, TestedIn("cluster/cpus.rs")]),
     ("machine.native.cpu", 0, [NotApplicable, Accepted(r#""x86-64-v2""#)]),
     (
         "machine.native.orbit",
@@ -436,6 +437,7 @@ fn every_key_has_a_row() {
             "secret": [{ "name": "", "source": "" }],
             "bind": [{ "target": "", "host": { "path": "" } }],
             "tmpfs": [{}],
+            "parallel-threads": 1,
             "runtime": { "ulimits": { "NAME": { "soft": 0, "hard": 0 } } },
             "sysctls": { "NAME": "" },
             "resolver": { "search": [""] },

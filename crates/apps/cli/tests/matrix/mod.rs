@@ -167,7 +167,7 @@ fn soak_native_passes_all_rows_in_every_scenario() {
 #[test]
 #[ignore = "takes minutes"]
 fn soak_native_with_two_cpus_passes_all_commands_after_failovers() {
-    commands::check(&Cluster::start(3), MachineKind::Native, Scenario::Failover, &["--cpus", "2"]);
+    commands::check(&Cluster::start(3), MachineKind::Native, Scenario::Failover, &["--parallel-threads", "2"]);
 }
 
 #[test]

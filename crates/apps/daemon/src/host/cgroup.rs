@@ -34,9 +34,8 @@ pub(crate) struct DelegatedGroup(PathBuf);
 /// Returns the content of `cpu.max`.
 fn cpu_max(spec: &Spec) -> String {
     let millicpus = match &spec.machine {
-        Machine::Native(native) if native.cpus == native.cpu_quota() => native.cpus.map(|cpus| cpus.millis()),
+        Machine::Native(native) => native.cpus.map(|cpus| cpus.millis()),
         // The replica's own threads get one more.
-        Machine::Native(native) => Some((native.cpu_count() + 1) * 1000),
         Machine::Riscv(vm) | Machine::Kvm(vm) => Some((vm.cpus + 1) * 1000),
     };
     match millicpus {
@@ -113,10 +112,13 @@ mod tests {
         }
 
         let native = |cpus: &str| Machine::Native(Native { cpus: Some(cpus.parse().unwrap()), ..Native::default() });
+        let parallel = |cpus| Machine::Native(Native { cpus, parallel_threads: Some(4), ..Native::default() });
         for (machine, quota) in [
             (native("0.5"), "5000 10000"),
             (native("1.5"), "15000 10000"),
-            (native("2"), "30000 10000"),
+            (native("2"), "20000 10000"),
+            (parallel(None), "max 10000"),
+            (parallel("2.5".parse().ok()), "25000 10000"),
             (Machine::Native(Native::default()), "max 10000"),
             (Machine::Kvm(VmSpec { cpus: 2, ..VmSpec::default() }), "30000 10000"),
         ] {

@@ -72,7 +72,7 @@ impl Machine {
     #[must_use]
     pub fn can_replay(&self) -> bool {
         match self {
-            Self::Native(native) => native.cpu_count() == 1,
+            Self::Native(native) => native.cpu_count() <= 1,
             Self::Riscv(_) | Self::Kvm(_) => self.kind().can_replay(),
         }
     }
@@ -259,11 +259,14 @@ pub struct Native {
     pub snapshot: Option<PathBuf>,
     /// The CPU features that the program sees. Every backup's host needs all of them.
     pub cpu: CpuModel,
-    /// The number of CPUs, from 0.1 to 32. Above 1, that many threads run at once, rounded up, and the strategy is
-    /// `remus`. A number up to 1, or a fraction, limits each replica's CPU time, which needs a daemon with a delegated
-    /// control group. The default is one CPU without a limit.
+    /// A limit on the CPU time of each replica, in CPUs from 0.1 to 32. It includes the work of replication, and needs a
+    /// daemon with a delegated control group. It does not make threads run in parallel. The default is no limit.
     #[schema(value_type = Option<f64>)]
     pub cpus: Option<Cpus>,
+    /// How many threads run at once, from 1 to 32. The program sees that many CPUs. Above 1 the strategy is `remus`, which
+    /// is much slower for short requests. The default is 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parallel_threads: Option<u32>,
     /// Writes each syscall to the replica's standard error.
     pub trace: bool,
     /// Adds the port for Orbit tasks.
@@ -301,13 +304,16 @@ impl Native {
     /// The number of CPUs that the program sees.
     #[must_use]
     pub fn cpu_count(&self) -> u32 {
-        self.cpus.map_or(1, |cpus| cpus.millis().div_ceil(1000))
+        self.parallel_threads.unwrap_or(1)
     }
 
-    /// The limit of each replica's CPU time. Several whole CPUs need none, since no more threads run at once.
+    /// Says whether the threads run in parallel, for a status.
     #[must_use]
-    pub fn cpu_quota(&self) -> Option<Cpus> {
-        self.cpus.filter(|cpus| self.cpu_count() == 1 || !cpus.millis().is_multiple_of(1000))
+    pub fn describe_threads(&self) -> String {
+        match self.cpu_count() {
+            1 => "all threads share one CPU".into(),
+            count => format!("{count} threads run in parallel"),
+        }
     }
 }
 

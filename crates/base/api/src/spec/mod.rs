@@ -135,7 +135,20 @@ impl Spec {
     /// Whether the workload limits its CPU time, which needs a control group.
     #[must_use]
     pub fn has_cpu_quota(&self) -> bool {
-        matches!(&self.machine, Machine::Native(native) if native.cpu_quota().is_some())
+        matches!(&self.machine, Machine::Native(native) if native.cpus.is_some())
+    }
+
+    /// Call this after a change of the machine, whose default strategy was `old_default`. A workload with that strategy gets
+    /// the new default.
+    pub fn follow_default_strategy(&mut self, old_default: StrategyKind) {
+        let kind = self.machine.default_strategy();
+        if kind == old_default || self.protection.strategy != old_default {
+            return;
+        }
+        self.protection.strategy = kind;
+        if kind == StrategyKind::Lockstep {
+            self.protection.checkpoint_interval = None;
+        }
     }
 
     /// Guest memory in bytes. The default is 2 GiB for a native workload and 512 MiB for a VM.

@@ -11,6 +11,7 @@ use std::time::Duration;
 const VM_SLOTS: usize = 8;
 const MAX_RISCV_CPUS: u32 = 8;
 const MAX_KVM_CPUS: u32 = 32;
+const MAX_PARALLEL_THREADS: u32 = 32;
 /// `HOST_NAME_MAX` of Linux.
 const MAX_HOST_NAME_BYTES: usize = 64;
 const LOG_BYTES: std::ops::RangeInclusive<u64> = 1 << 10..=16 << 20;
@@ -121,7 +122,7 @@ impl Spec {
             "use remus, or a native workload or a RISC-V VM",
         )?;
         let cause = "this strategy replays a log, and threads that run on several CPUs cannot be replayed";
-        ensure(is_remus || self.machine.can_replay(), key, cause, "use remus, or one CPU")?;
+        ensure(is_remus || self.machine.can_replay(), key, cause, "use remus, or no parallel threads")?;
         let cause = "remus keeps no log, from which a history is made";
         ensure(!is_remus || self.history.is_none(), key, cause, "remove the history, or use another strategy")
     }
@@ -142,6 +143,9 @@ impl Spec {
         ensure(!has_checks, "machine.native.container.health", "only a daemon runs health checks", hint)?;
         ensure(self.update.is_none(), "update", cause, hint)?;
         let Machine::Native(native) = &self.machine else { return Ok(()) };
+        let cause = "only a daemon creates the control group that limits the CPU time";
+        let hint = "add -d, or use `systemd-run -p CPUQuota=`; for more than one CPU, set `parallel-threads`";
+        ensure(native.cpus.is_none(), "machine.native.cpus", cause, hint)?;
         let is_local = native.volumes.iter().all(|volume| volume.name.is_none() && !volume.has_no_source());
         let cause = "only a cluster keeps named and anonymous volumes";
         let hint = "add -d; to look into a volume, use `pollux volume ls`, `cp` or `export`";
@@ -180,12 +184,19 @@ impl Spec {
             cause,
             "use letters, digits, '-', '_' and '.'",
         )?;
+        ensure(
+            (1..=MAX_PARALLEL_THREADS).contains(&native.cpu_count()),
+            "machine.native.parallel-threads",
+            format!("not from 1 to {MAX_PARALLEL_THREADS}"),
+            "write at most the number of the host's cores",
+        )?;
         if native.cpu_count() > 1 {
             self.validate_parallel(native)?;
         }
-        let Native { snapshot, cpus, trace, volumes, .. } = native.clone();
+        let Native { snapshot, cpus, parallel_threads, trace, volumes, .. } = native.clone();
         ensure(
-            snapshot.is_none() || *native == Native { snapshot, cpus, trace, volumes, ..Native::default() },
+            snapshot.is_none()
+                || *native == Native { snapshot, cpus, parallel_threads, trace, volumes, ..Native::default() },
             "machine.native.snapshot",
             "a snapshot continues the program that it holds",
             "remove the root file system, command, environment, user, working directory and CPU model",
@@ -206,7 +217,7 @@ impl Spec {
             (self.rng_seed.is_some(), "rng-seed", "is not deterministic"),
             (native.orbit, "machine.native.orbit", "cannot run Orbit tasks"),
         ] {
-            ensure(!is_set, key, format!("a workload with several CPUs {cause}"), "remove it, or use one CPU")?;
+            ensure(!is_set, key, format!("a workload with several CPUs {cause}"), "remove it or `parallel-threads`")?;
         }
         Ok(())
     }

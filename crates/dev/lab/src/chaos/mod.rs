@@ -151,7 +151,8 @@ fn plan(args: &ChaosArgs) -> Result<Plan> {
         let mut workload = Workload::prepare(service, access)?;
         workload.flags.push(format!("--backups={}", args.backups));
         if args.cpus > 1 {
-            workload.flags.push(format!("--cpus={}", args.cpus));
+            let flag = if workload.service.is_native() { "--parallel-threads" } else { "--cpus" };
+            workload.flags.push(format!("{flag}={}", args.cpus));
         }
         workloads.push(workload);
     }

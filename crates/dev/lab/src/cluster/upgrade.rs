@@ -54,7 +54,7 @@ pub fn run(args: &UpgradeArgs) -> Result<Report> {
     let mut postgres = Workload::prepare(Service::Postgres, Access::Gateway)?;
     postgres.set_root(&DebianSource::default().build_rootfs(&["postgresql"], &[])?);
     postgres.volume_size = "1G";
-    postgres.flags.push(format!("--cpus={}", args.cpus));
+    postgres.flags.push(format!("--parallel-threads={}", args.cpus));
     let pause = Duration::from_millis(1);
     let plan = Plan {
         replica_hosts: 2,

@@ -118,11 +118,11 @@ impl Vm {
         match guest {
             Guest::Debian(image) => args.extend(super::image_args(image)),
             Guest::Busy { program, cpus } => {
-                args.extend((*cpus > 1).then(|| format!("--cpus={cpus}")));
+                args.extend((*cpus > 1).then(|| format!("--parallel-threads={cpus}")));
                 args.extend(["--".into(), program.display().to_string(), PORTS[Service::Redis as usize].to_string()]);
             }
             Guest::Native { root, cpus } => {
-                args.extend((*cpus > 1).then(|| format!("--cpus={cpus}")));
+                args.extend((*cpus > 1).then(|| format!("--parallel-threads={cpus}")));
                 args.push(format!("--rootfs={}", root.display()));
                 args.extend(["--", "/usr/bin/redis-server", "--protected-mode", "no", "--save", ""].map(String::from));
             }

@@ -128,8 +128,8 @@ fn spec_for_snapshot(spec: Spec) -> Result<Spec, Error> {
         Machine::Native(native) => {
             // The copies are volumes of their own.
             let volumes = native.volumes.iter().map(|volume| Volume { name: None, host: None, ..volume.clone() });
-            let cpus = if native.cpu_count() > 1 { native.cpus } else { None };
-            *native = Native { snapshot, cpus, volumes: volumes.collect(), ..Native::default() };
+            let parallel_threads = native.parallel_threads;
+            *native = Native { snapshot, parallel_threads, volumes: volumes.collect(), ..Native::default() };
         }
         Machine::Riscv(vm) | Machine::Kvm(vm) => {
             *vm = VmSpec { kernel: None, initrd: None, bios: None, engine: None, snapshot, ..vm.clone() };

@@ -54,6 +54,10 @@ pub trait GuestProcess {
     fn poll_upgrade(&mut self) -> Option<pollux_native::UpgradeResult>;
     /// Returns the CPU time, the memory and the threads of the guest.
     fn usage(&self) -> pollux_api::ResourceUsage;
+    /// Returns whether the guest has several CPUs.
+    fn has_parallel_threads(&self) -> bool;
+    /// Returns whether the thread that computes delays others, or `None` if no thread is in a long computation.
+    fn is_computation_contended(&self) -> Option<bool>;
     /// Returns a probe with which another thread can detect a stall.
     fn probe(&self) -> Box<dyn StallProbe>;
     /// Exchanges what the process needs beyond the log with the host and the other replicas, between two iterations of

@@ -156,6 +156,14 @@ impl GuestProcess for NativeMachine {
         }
     }
 
+    fn has_parallel_threads(&self) -> bool {
+        self.cpu_count() > 1
+    }
+
+    fn is_computation_contended(&self) -> Option<bool> {
+        Self::is_computation_contended(self)
+    }
+
     fn probe(&self) -> Box<dyn StallProbe> {
         Box::new(self.progress_probe())
     }

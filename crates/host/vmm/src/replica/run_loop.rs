@@ -1,6 +1,7 @@
 //! The main loop of the guest's thread: one step of the replication loop, then a bounded amount of work for
 //! each background job.
 
+use super::bottleneck::{BottleneckDetector, Sample};
 use super::volume_growth::VolumeGrowth;
 use crate::election::probe::StoreProbe;
 use crate::history::HistoryWriter;
@@ -45,6 +46,7 @@ impl RunLoop {
     pub(crate) fn run(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) -> Outcome {
         let Self { copier, inspector, history, orbits, growth, upgrades } = self;
         let mut status_at = 0;
+        let mut detector = BottleneckDetector::default();
         let mut stall_log_limiter = RateLimiter::default();
         loop {
             let iteration_start = clock::now().0;
@@ -76,7 +78,7 @@ impl RunLoop {
             }
             if now >= status_at {
                 status_at = now + STATUS_INTERVAL_NS;
-                update_status(replicator, io);
+                update_status(replicator, io, &mut detector);
             }
             match next {
                 NextStep::Continue => {}
@@ -86,7 +88,7 @@ impl RunLoop {
                     io.wait(deadlines.into_iter().flatten().fold(at, HostTime::min));
                 }
                 NextStep::Finished(outcome) => {
-                    update_status(replicator, io);
+                    update_status(replicator, io, &mut detector);
                     io.close(!matches!(outcome, Outcome::Halted(_)));
                     if let Some(history) = history {
                         history.close(replicator.machine().icount(), io);
@@ -133,8 +135,7 @@ fn histogram(summary: &HoldSummary) -> Histogram {
 }
 
 /// Leaves out the memory of a VM, which is measured on request.
-fn measure_usage(machine: &mut AnyMachine, io: &SystemIo) -> ResourceUsage {
-    let guest = machine.guest_process().map(|process| process.usage()).unwrap_or_default();
+fn measure_usage(guest: ResourceUsage, io: &SystemIo) -> ResourceUsage {
     let cpu_ns = guest.cpu_ns + clock::process_cpu_time_ns();
     ResourceUsage {
         at_ns: clock::now().0,
@@ -145,7 +146,7 @@ fn measure_usage(machine: &mut AnyMachine, io: &SystemIo) -> ResourceUsage {
     }
 }
 
-fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
+fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo, detector: &mut BottleneckDetector) {
     let report = replicator.status();
     let strategy = replicator.strategy();
     let checkpoints = replicator.checkpoint_stats();
@@ -175,9 +176,22 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
         repaired_blocks,
     };
     let store_fault = io.join.probe().and_then(StoreProbe::fault);
-    let usage = measure_usage(replicator.machine(), io);
+    let guest_usage = replicator.machine().guest_process().map(|process| process.usage()).unwrap_or_default();
+    let usage = measure_usage(guest_usage, io);
+    let is_primary = matches!(replicator, Replicator::Active(_));
+    let bottleneck = match replicator.machine().guest_process() {
+        Some(process) if is_primary => detector.handle_sample(Sample {
+            at_ns: usage.at_ns,
+            is_parallel: process.has_parallel_threads(),
+            guest_cpu_ns: guest_usage.cpu_ns,
+            delay_ns: hold_times.sum_ns.saturating_add(checkpoints.pauses.sum_ns),
+            is_contended: process.is_computation_contended(),
+        }),
+        _ => None,
+    };
     let mut status = io.status.lock();
     status.usage = usage;
+    status.bottleneck = bottleneck;
     status.store_fault = store_fault;
     status.role = settings::role(report.role);
     status.generation = report.generation.0;

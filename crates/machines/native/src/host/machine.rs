@@ -321,6 +321,13 @@ impl NativeMachine {
         self.report.thread_count
     }
 
+    /// Returns whether the running thread delayed other work at the end of the last run, or `None` if it was not CPU-bound.
+    #[must_use]
+    pub fn is_computation_contended(&self) -> Option<bool> {
+        let computation = self.report.computation.as_ref()?;
+        self.report.is_cpu_bound.then_some(computation.is_contended)
+    }
+
     /// Returns the most recent console output, as `pollux_view::OutputLog::save` encodes it.
     pub fn recent_output(&mut self) -> Vec<u8> {
         match self.round_trip(&GuestRequest::RecentOutput) {

@@ -88,7 +88,7 @@ impl Server {
                 format!("--rootfs={}", archive.display()),
             ];
             if row.cpus > 1 {
-                args.push(format!("--cpus={}", row.cpus));
+                args.push(format!("--parallel-threads={}", row.cpus));
             }
             args.push("--".into());
             args.extend(program);
