@@ -133,7 +133,7 @@ impl GuestOutput {
         let stack = observe_view(&["stack", "1"]);
         let output: Vec<&str> = self.stack.iter().map(|line| line.trim_start_matches("[<0>] ")).collect();
         assert_eq!(stack[0]["stack"], serde_json::json!(output));
-        let load = &observe_view(&["top"])["system"];
+        let load = observe_view(&["load"]);
         assert_eq!((load["hostname"].as_str(), load["cpu"]["some"].is_array()), (Some("pollux"), true), "{load}");
     }
 }
@@ -159,8 +159,7 @@ fn soak_observer_views_match_the_guest_tools() {
     assert_eq!(observe(dir_path, &end, &["check"]), serde_json::json!([]), "a healthy guest has no findings");
     check_intrusion_detectors(Path::new(&end));
     check_last_call(dir_path, &log);
-    check_timeline(dir_path, &log);
-    check_profile(dir_path, &log);
+    check_last_exec_and_exit(dir_path, &log);
     check_symbols_and_core(dir_path, &end);
     check_gdb_threads(dir_path, &log);
     let early = observe(dir_path, &log, &["--at", "200000000", "dmesg"]);
@@ -178,43 +177,17 @@ fn check_last_call(dir: &Path, log: &str) {
     assert!(text("task").ends_with(", kernel") && text("task").contains('('), "{output}");
 }
 
-/// Checks the start and the exit of `ps` on the timeline.
-fn check_timeline(dir: &Path, log: &str) {
-    let (code, output) = pollux(dir, &["debug", "timeline", log, "--json"]);
-    assert_eq!(code, Some(0), "{output}");
-    let events: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).expect("parse the JSON")).collect();
-    let exec_event =
-        events.iter().find(|event| event["program"] == "/usr/bin/ps").expect("the timeline has the exec of ps");
-    let is_its_exit = |event: &&Value| event["task"]["pid"] == exec_event["task"]["pid"] && event["kind"] == "exit";
-    let exit_event = events.iter().find(is_its_exit).expect("the timeline has the exit of ps");
-    assert_eq!((&exit_event["status"], &exit_event["task"]["comm"]), (&0.into(), &"ps".into()), "{exit_event}");
-    assert!(exec_event["icount"].as_u64() < exit_event["icount"].as_u64());
-    assert!(events.iter().any(|event| event["program"] == "/usr/bin/redis-server"), "{output}");
-    for (query, event) in
-        [(["last-exec", "ps"], exec_event), (["last-exit", &exit_event["task"]["pid"].to_string()], exit_event)]
-    {
-        let (_, output) = pollux(dir, &["debug", query[0], log, query[1], "--json"]);
-        assert_eq!(&serde_json::from_str::<Value>(&output).expect(&output), event);
-    }
-    let sum = |of: &str, direction: usize| events.iter().filter_map(|event| event[of][direction].as_u64()).sum::<u64>();
-    assert!(sum("disk_bytes", 0) > 1 << 20 && (1..sum("console_bytes", 1)).contains(&sum("console_bytes", 0)));
-}
-
-/// Each sample is attributed, and a second run gives the same result.
-fn check_profile(dir: &Path, log: &str) {
-    let args = ["debug", "profile", log, "--every", "2000000", "--json"];
-    let (code, output) = pollux(dir, &args);
-    assert_eq!(code, Some(0), "{output}");
-    let profile: Value = serde_json::from_str(&output).expect("parse the JSON");
-    let sum = |table: &str, of: &dyn Fn(&Value) -> u64| {
-        profile[table].as_object().expect("the value is an object").values().map(of).sum::<u64>()
+/// Finds the start and the exit of `ps`.
+fn check_last_exec_and_exit(dir: &Path, log: &str) {
+    let find = |command: &str, argument: &str| {
+        let (_, output) = pollux(dir, &["debug", command, log, argument, "--json"]);
+        serde_json::from_str::<Value>(&output).expect(&output)
     };
-    let number = |value: &Value| value.as_u64().expect("the value is a number");
-    let [user, kernel] = ["user", "kernel"].map(|part| sum("programs", &|share| number(&share[part])));
-    assert_eq!(user + kernel, number(&profile["samples"]), "{output}");
-    assert_eq!(kernel, sum("functions", &number), "{output}");
-    assert!(user > 10 && kernel > 10 && !profile["programs"]["redis-server"].is_null(), "{output}");
-    assert_eq!(pollux(dir, &args), (code, output));
+    let exec = find("last-exec", "ps");
+    assert_eq!(exec["program"], "/usr/bin/ps");
+    let exit = find("last-exit", &exec["task"]["pid"].to_string());
+    assert!(exit["status"] == 0 && exit["task"]["comm"] == "ps", "{exit}");
+    assert!(exec["icount"].as_u64() < exit["icount"].as_u64());
 }
 
 /// Checks that binutils read the symbol file and the core file, and that both match the guest's memory.
@@ -449,18 +422,5 @@ fn soak_detectors_find_intrusions_and_hangs() {
             .filter(|status| status.findings.clone().unwrap_or_default().concat().contains("touch has been in"))
     };
     eventually("the status lists the finding", status_with_finding);
-    check_what_if(dir_path);
-    assert!(wait_for_finding("touch has been in uninterruptible sleep").is_object());
     drop(watcher);
-}
-
-fn check_what_if(dir_path: &Path) {
-    let (code, output) =
-        pollux(dir_path, &["debug", "what-if", "vm", "--type", "fsfreeze -u /", "--for", "25s", "--json"]);
-    let report: Value = serde_json::from_str(output.lines().find(|line| line.starts_with('{')).expect(&output))
-        .expect("parse the JSON");
-    let mut comparisons = report["findings"].as_array().expect("the value is an array").iter();
-    let touch = comparisons.find(|comparison| comparison["message"].to_string().contains("touch"));
-    let resolved = &touch.expect(&output)["resolved_after_s"];
-    assert!(resolved[0].is_null() && resolved[1].is_u64() && code == Some(0), "{output}");
 }

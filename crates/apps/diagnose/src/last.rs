@@ -2,10 +2,10 @@
 //! or watchpoint.
 
 mod native;
+mod process_events;
 
 use crate::RecordingArgs;
 use crate::gdb_server::describe_hart;
-use crate::timeline::{self, EventKind};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use pollux_machine::{Inspect, Machine};
@@ -15,8 +15,8 @@ use pollux_replay::{Hit, StopReason, Timeline};
 use pollux_riscv::TriggerHit;
 use pollux_types::GuestAddr;
 use pollux_vmm::history::recording::RecordingReader;
+use process_events::EventKind;
 use std::collections::VecDeque;
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 #[derive(Args, Debug)]
@@ -166,15 +166,18 @@ fn exit_status(found: usize, start_icount: u64) -> u8 {
 
 /// Prints the last events that match. Most program starts and exits do not match, so one forward pass is faster than
 /// going back to each.
-fn print_last_matching(search: &SearchArgs, json: bool, matches: impl Fn(&timeline::Event) -> bool) -> Result<u8> {
+fn print_last_matching(
+    search: &SearchArgs,
+    json: bool,
+    matches: impl Fn(&process_events::Event) -> bool,
+) -> Result<u8> {
     let mut timeline = search.recording.open_at(search.before)?;
     let mut newest = VecDeque::new();
-    timeline::for_each_event(&mut timeline, None, |event| {
+    process_events::for_each_event(&mut timeline, |event| {
         if matches(&event) && search.before.is_none_or(|before| event.icount < before) {
             newest.push_front(event);
             newest.truncate(search.count);
         }
-        ControlFlow::Continue(())
     })?;
     newest.iter().try_for_each(|event| event.print(json))?;
     Ok(exit_status(newest.len(), timeline.start_icount().0))

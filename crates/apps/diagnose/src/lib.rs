@@ -11,18 +11,12 @@ mod last;
 mod native_guest;
 mod native_replay;
 mod observe;
-mod profile;
 mod remote;
 mod replay;
-mod timeline;
-mod top;
-mod top_view;
 mod views;
 mod watch;
-mod what_if;
 
-pub use observe::{ObserveArgs, observe};
-pub use top::{TopArgs, top};
+pub use observe::{ObserveArgs, TopArgs, observe, top};
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
@@ -79,12 +73,6 @@ pub enum DebugCommand {
     LastExec(last::ExecArgs),
     /// Find the exit of a process or thread in a recording
     LastExit(last::ExitArgs),
-    /// List the program starts, exits, kernel faults and I/O of a recording
-    Timeline(timeline::TimelineArgs),
-    /// Show where the guest of a recording spent its instructions
-    Profile(profile::ProfileArgs),
-    /// Try a command on a copy of a workload, and compare it with an unchanged copy
-    WhatIf(what_if::WhatIfArgs),
 }
 
 /// Runs a subcommand of `pollux debug`.
@@ -97,9 +85,6 @@ pub fn debug(command: DebugCommand, options: &Options) -> Result<u8> {
         DebugCommand::LastCall(args) => last::last_call(&args, json),
         DebugCommand::LastExec(args) => last::last_exec(&args, json),
         DebugCommand::LastExit(args) => last::last_exit(&args, json),
-        DebugCommand::Timeline(args) => timeline::run(&args, json),
-        DebugCommand::Profile(args) => profile::run(&args, json),
-        DebugCommand::WhatIf(args) => what_if::run(&args, options),
     }
 }
 

@@ -53,8 +53,23 @@ enum Command {
     Watch(WatchArgs),
 }
 
+/// The arguments of `pollux top`.
+#[derive(Args, Debug)]
+pub struct TopArgs {
+    /// The workload
+    name: String,
+    /// Inspect the backup, which does not slow the guest down
+    #[arg(long)]
+    backup: bool,
+}
+
+/// Runs `pollux top`, which is Docker's name for the view `ps` of a running workload.
+pub fn top(args: TopArgs, options: &Options) -> Result<u8> {
+    show_running(&options.workload(&args.name, args.backup)?, &View::Ps, options.json)
+}
+
 /// Prints a view of a running workload. The process stays in the sandbox.
-pub(crate) fn show_running(workload: &WorkloadClient, view: &View, json: bool) -> Result<u8> {
+fn show_running(workload: &WorkloadClient, view: &View, json: bool) -> Result<u8> {
     let settings = watch_settings(workload)?;
     let (mut session, mut cache) = KernelInfoCache::open_with_session(workload)?;
     let observation = Observation { age_ms: Some(age_ms(&session.state)), settings };

@@ -1,4 +1,4 @@
-//! The views of `pollux observe`, in the formats of `ps`, `top`, `dmesg`, `lsmod` and `ss`.
+//! The views of `pollux observe`, in the formats of `ps`, `dmesg`, `lsmod` and `ss`.
 
 use crate::core_file as core;
 use crate::guest::{Guest, Observation, ThreadStack, format_age};
@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 pub(crate) enum View {
     /// List the processes
     Ps,
-    /// Show load, memory, pressure and the processes with the most CPU time
-    Top,
+    /// Show the load, the memory and the pressure
+    Load,
     /// Print the kernel log, or the crashes of a native workload's programs
     Dmesg,
     /// List the loaded kernel modules
@@ -80,9 +80,6 @@ impl View {
     }
 }
 
-/// The number of processes that `top` shows.
-const TOP_PROCESSES: usize = 20;
-
 /// Prints a view, and on standard error the instant and the age of its state.
 pub(crate) fn show(guest: &dyn Guest, observation: Observation, view: &View, json: bool) -> Result<()> {
     let icount = guest.icount();
@@ -106,7 +103,7 @@ pub(crate) fn write(
 ) -> Result<()> {
     let written = match view {
         View::Ps => write_list(out, json, &guest.processes(), PS_HEADER, ps_line),
-        View::Top => write_top(out, json, guest),
+        View::Load => write_load(out, json, guest),
         View::Dmesg => write_list(out, json, &guest.log(), "", log_line),
         View::Modules => write_list(out, json, &guest.kernel()?.modules(), MODULES_HEADER, module_line),
         View::Sockets => write_list(out, json, &guest.sockets(), SOCKETS_HEADER, socket_line),
@@ -189,7 +186,7 @@ fn thread_line(Thread { tid, state, cpu_ns, name, wait, .. }: &Thread) -> String
 }
 
 /// Formats nanoseconds as `1:02:03` or `2:03`.
-pub(crate) fn format_time(ns: u64) -> String {
+fn format_time(ns: u64) -> String {
     let seconds = ns / 1_000_000_000;
     let hours = seconds / 3600;
     let minutes = seconds / 60 % 60;
@@ -197,19 +194,14 @@ pub(crate) fn format_time(ns: u64) -> String {
     if hours > 0 { format!("{hours}:{minutes:02}:{seconds:02}") } else { format!("{minutes}:{seconds:02}") }
 }
 
-fn write_top(out: &mut impl Write, json: bool, guest: &dyn Guest) -> io::Result<()> {
+fn write_load(out: &mut impl Write, json: bool, guest: &dyn Guest) -> io::Result<()> {
     let system = guest.system();
-    let mut processes = guest.processes();
-    let count = processes.len();
-    processes.sort_by_key(|process| std::cmp::Reverse(process.cpu_ns));
-    processes.truncate(TOP_PROCESSES);
     if json {
-        let value = serde_json::json!({ "system": system, "processes": processes });
-        return writeln!(out, "{value}");
+        return writeln!(out, "{}", serde_json::to_string(&system)?);
     }
     let System { hostname, release, load, memory_kib, free_kib, files_kib, .. } = &system;
     writeln!(out, "{} (Linux {}), up {}", sanitize(hostname), sanitize(release), format_time(system.up_ns))?;
-    writeln!(out, "load {:.2} {:.2} {:.2}, {count} processes", load[0], load[1], load[2])?;
+    writeln!(out, "load {:.2} {:.2} {:.2}", load[0], load[1], load[2])?;
     let mib = |kib: &u64| kib / 1024;
     writeln!(out, "memory {} MiB: free {}, files {}", mib(memory_kib), mib(free_kib), mib(files_kib))?;
     for (name, pressure) in [("cpu", system.cpu), ("memory", system.memory), ("io", system.io)] {
@@ -222,8 +214,7 @@ fn write_top(out: &mut impl Write, json: bool, guest: &dyn Guest) -> io::Result<
             )?;
         }
     }
-    writeln!(out)?;
-    write_list(out, false, &processes, PS_HEADER, ps_line)
+    Ok(())
 }
 
 fn log_line(line: &LogRecord) -> String {

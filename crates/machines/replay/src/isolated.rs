@@ -1,5 +1,5 @@
-//! A copy of a machine that runs without external I/O. It is used by `pollux debug what-if`, by Orbit tasks (guest functions
-//! that run in a forked VM) and by `pollux-lab`.
+//! A copy of a machine that runs without external I/O. It is used by Orbit tasks (guest functions that run in a forked
+//! VM) and by `pollux-lab`.
 //!
 //! Invariants: packets are dropped, and disk writes go to an in-memory overlay. The clock advances with the number of
 //! steps (instructions), so a run of a VM gives the same result on every host. A native machine counts no instructions, so

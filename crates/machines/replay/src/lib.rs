@@ -15,7 +15,5 @@ pub mod isolated;
 pub mod orbit;
 mod snapshots;
 mod timeline;
-mod traffic;
 
 pub use timeline::{EngineFactory, Hit, RecordSource, SeekError, StopReason, Timeline};
-pub use traffic::Traffic;

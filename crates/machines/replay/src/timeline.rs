@@ -6,7 +6,6 @@
 //! that snapshot.
 
 use crate::snapshots::Snapshots;
-use crate::traffic::Traffic;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::fmt;
@@ -16,7 +15,7 @@ use pollux_replica::replay::{Replay, ReplayProgress};
 use pollux_riscv::engine::Engine;
 use pollux_riscv::snapshot::SnapshotError;
 use pollux_riscv::{DebugTriggers, RiscvMachine, TriggerHit};
-use pollux_types::{Icount, Record, VirtTime};
+use pollux_types::{Icount, Record};
 
 /// The number of steps between checks for an interruption; about 10 ms.
 const SLICE_STEPS: u64 = 10_000_000;
@@ -99,9 +98,6 @@ pub struct Timeline<R: RecordSource> {
     start_icount: Icount,
     /// The icount of the last snapshot, even if it was dropped.
     last_snapshot_attempt: Icount,
-    /// The guest time at which [`Timeline::run_until_time`] stops.
-    stop_time: Option<VirtTime>,
-    traffic: Traffic,
 }
 
 impl<R: RecordSource> Timeline<R> {
@@ -126,8 +122,6 @@ impl<R: RecordSource> Timeline<R> {
             stops: DebugTriggers::default(),
             start_icount,
             last_snapshot_attempt: start_icount,
-            stop_time: None,
-            traffic: Traffic::default(),
         };
         // Apply the inputs of the first instant.
         timeline.run_to(start_icount, &mut || true)?;
@@ -174,23 +168,6 @@ impl<R: RecordSource> Timeline<R> {
     ) -> Result<StopReason, SeekError<R::Error>> {
         self.arm_stops(true);
         self.run_to(until, should_continue)
-    }
-
-    /// Runs to the next hit, or returns [`StopReason::Interrupted`] shortly after guest time `until`. Adds
-    /// the I/O on the way to `traffic`. `skip_current` ignores a hit at the current instant.
-    pub fn run_until_time(
-        &mut self,
-        until: VirtTime,
-        skip_current: bool,
-        traffic: &mut Traffic,
-    ) -> Result<StopReason, SeekError<R::Error>> {
-        self.arm_stops(skip_current);
-        self.stop_time = Some(until);
-        self.traffic = *traffic;
-        let reason = self.run_to(Icount(u64::MAX), &mut || true);
-        self.stop_time = None;
-        *traffic = self.traffic;
-        reason
     }
 
     /// Moves to an instant, clamped to the recording. Ignores breakpoints.
@@ -352,7 +329,6 @@ impl<R: RecordSource> Timeline<R> {
                 if replayed == ReplayProgress::Ended {
                     return Ok(StopReason::EndOfRecording);
                 }
-                self.traffic.count_record(next);
                 self.next_record = self.records.next().map_err(SeekError::RecordSource)?;
             } else if now >= until {
                 return Ok(StopReason::Reached);
@@ -360,15 +336,10 @@ impl<R: RecordSource> Timeline<R> {
                 let limit = next.icount.min(until);
                 self.replay.run(limit, next, &mut outputs).map_err(SeekError::Diverged)?;
             }
-            for output in outputs.drain(..) {
-                self.traffic.count_output(&output);
-            }
+            outputs.clear();
             if let Some(cause) = self.replay.machine().take_trigger_hit() {
                 let hart = (!is_record_due).then(|| self.replay.machine().current_hart());
                 return Ok(StopReason::Hit(Hit { cause, hart }));
-            }
-            if self.stop_time.is_some_and(|until| self.replay.machine().time() >= until) {
-                return Ok(StopReason::Interrupted);
             }
         }
     }

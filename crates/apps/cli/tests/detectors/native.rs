@@ -50,7 +50,8 @@ fn views_agree_with_the_guest() {
     eventually("the threads are deadlocked", || show("check").contains("2 threads of server").then_some(()));
     for (view, text, count) in [
         ("ps", "Ssl", 1),
-        ("top", "/faults server 80", 1),
+        ("ps", "/faults server 80", 1),
+        ("load", " MiB: free ", 1),
         ("threads 1", "futex 0x", 2),
         ("files 1", "/loads", 1),
         ("sockets", "server(1):3", 1),
@@ -82,23 +83,6 @@ fn backup_is_observed_and_ages_without_its_primary_until_the_failure_timeout() {
         (observe(dir, "backup", &["check"])[0]["age_ms"].as_u64() > Some(500)).then_some(())
     });
     assert_eq!(status(dir, "backup").expect("query the status").role, pollux_api::Role::Backup);
-}
-
-#[test]
-fn what_if_resolves_a_finding_only_in_its_copy() {
-    let (temp, flags) = prepare("/faults deadlock & echo $! > /tmp/pid; /faults short 999");
-    let dir = temp.path();
-    let _pair = start_pair(temp.path(), &flags);
-    let is_deadlocked = || observe(dir, "vm", &["check"]).to_string().contains("deadlock");
-    eventually("the threads are deadlocked", || is_deadlocked().then_some(()));
-    let what_if = |script| pollux(dir, &["debug", "what-if", "vm", "--for=30s", "--type", script]);
-    // The loop makes no syscall, and the memory usage is a measurement by the host.
-    let (code, output) =
-        what_if("while :; do :; done & /faults short 1; read a < /proc/meminfo; read a < /tmp/pid; kill -9 $a $!");
-    assert!(code == Some(0) && output.contains("unchanged: persists; with the command: resolved"), "{output}");
-    let (code, output) = what_if("printf '%0300000d\\n' 0; exit 3");
-    assert!(code == Some(1) && output.contains("command: persists") && output.contains("exit status 3"), "{output}");
-    assert!(is_deadlocked());
 }
 
 #[test]

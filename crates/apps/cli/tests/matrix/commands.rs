@@ -2,7 +2,7 @@
 
 use super::{Check, KINDS, Scenario, TestWorkload, host_name};
 use crate::common::cluster::Cluster;
-use crate::common::{ErrorCode, POLLUX, Process, Role, TIMEOUT, eventually, ms, release_binary};
+use crate::common::{ErrorCode, POLLUX, Process, Role, TIMEOUT, eventually, ms};
 use pollux_api::State;
 use pollux_api::spec::{MachineKind, StrategyKind};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -25,7 +25,7 @@ use Cell::{ChangesPair, KeepsPair, NeedsLinux, Refused};
 
 /// The commands that do not act on a running workload, and so need no row. A command group includes all its
 /// subcommands.
-const EXEMPT_COMMANDS: [&str; 32] = [
+const EXEMPT_COMMANDS: [&str; 30] = [
     "image",
     "images",
     "pull",
@@ -49,8 +49,6 @@ const EXEMPT_COMMANDS: [&str; 32] = [
     "debug last-call",
     "debug last-exec",
     "debug last-exit",
-    "debug timeline",
-    "debug profile",
     "runner ls",
     "runner import",
     "runner rm",
@@ -93,7 +91,6 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("snapshot create", [KeepsPair(snapshot), KeepsPair(native_snapshot)]),
     ("observe", [NeedsLinux("observe vm ps", NO_KERNEL), KeepsPair(observe)]),
     ("debug gdb", [KeepsPair(gdb); 2]),
-    ("debug what-if", [NeedsLinux("debug what-if vm --type true", NO_KERNEL), KeepsPair(what_if)]),
     ("runner upgrade", [Refused("runner upgrade vm"), KeepsPair(upgrade_runner)]),
     ("cluster hosts", [KeepsPair(hosts); 2]),
     ("cluster events", [KeepsPair(events); 2]),
@@ -246,19 +243,6 @@ fn copy(s: &mut TestWorkload<'_>) {
     assert!(error.message.contains("No such file"), "{error:?}");
 }
 
-fn what_if(s: &mut TestWorkload<'_>) {
-    if s.is_parallel() {
-        let error = s.cluster.run_expect_err(s.hosts[2], &["debug", "what-if", "vm", "--type", "true"]);
-        return assert_eq!(error.code, ErrorCode::Unsupported);
-    }
-    s.shell("echo real > /data/tried");
-    let script = "read a < /data/tried; echo copy > /data/tried; read b < /data/tried; echo $a $b";
-    let args = ["debug", "what-if", "vm", "--for=2s", "--type", script];
-    let output = s.cluster.command(s.hosts[2]).args(args).output().expect("run pollux");
-    assert!(output.stdout.ends_with(b"real copy\n"), "{output:?}");
-    assert_eq!(s.shell("read a < /data/tried; echo $a"), "real");
-}
-
 fn observe(s: &mut TestWorkload<'_>) {
     for side in ["", " --backup"] {
         assert_eq!(s.json(&format!("observe vm ps{side}"))[0]["comm"], "counter");
@@ -267,23 +251,9 @@ fn observe(s: &mut TestWorkload<'_>) {
     assert!(s.cluster.status(s.hosts[1]).findings.is_some());
 }
 
-/// `script` provides the terminal.
 fn top(s: &mut TestWorkload<'_>) {
-    let pollux = s.cluster.command(s.hosts[2]);
-    let log = s.dir.join("top.log");
-    let args: Vec<_> = pollux.get_args().map(|arg| arg.to_string_lossy()).collect();
-    let mut script = Command::new("script");
-    script.args([
-        "-qec",
-        &format!("stty rows 20 cols 120; exec {} {} top vm --backup", release_binary(), args.join(" ")),
-        "/dev/null",
-    ]);
-    script.envs(pollux.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let child = script.stdin(Stdio::piped()).stdout(std::fs::File::create(&log).unwrap()).spawn().expect("run script");
-    let mut process = Process { child, log };
-    eventually("top shows the process", || process.log().contains("/counter").then_some(()));
-    process.child.stdin.as_mut().expect("the stream is piped").write_all(b"q").expect("press a key");
-    process.expect_exit(0);
+    let text = s.cluster.run_ok(s.hosts[2], &["top", "vm", "--backup"]);
+    assert!(text.contains("/counter"), "{text}");
 }
 
 fn gdb(s: &mut TestWorkload<'_>) {
@@ -523,7 +493,7 @@ pub fn table() -> String {
     let rows: String = ROWS.iter().map(row).collect();
     format!(
         "Each works on every host. A native workload with two CPUs passes the same rows after a failover, except that it\n\
-        refuses `debug what-if` and every strategy but `remus`.\n\n\
+        refuses every strategy but `remus`.\n\n\
         | Command | RISC-V VM | Native | VM on KVM |\n|---|---|---|---|\n{rows}"
     )
 }

@@ -97,7 +97,7 @@ pub struct Spec {
     pub update: Option<Update>,
     /// Keeps the recent execution as recordings.
     pub history: Option<History>,
-    /// Defaults for `pollux observe watch`, `check` and `pollux top`.
+    /// Defaults for `pollux observe watch` and `check`.
     pub watch: Option<Watch>,
 }
 
@@ -294,7 +294,7 @@ pub struct Watch {
     pub pressure: Option<u32>,
     /// Reactions, each `KIND=ACTION`.
     pub on: Vec<String>,
-    /// Findings that `watch`, `check` and `top` leave out, each `KIND` or `KIND=TEXT`. KIND is a finding's kind or its
+    /// Findings that `watch` and `check` leave out, each `KIND` or `KIND=TEXT`. KIND is a finding's kind or its
     /// detector. With TEXT, the message or the evidence must contain it.
     pub ignore: Vec<String>,
 }

@@ -22,7 +22,7 @@ impl Detector for Performance {
             let [avg10, avg60, avg300] = pressure.full;
             let resource = format!("all tasks stalled on {resource} for {avg10:.0}% of the last 10 s");
             let evidence = alloc::vec![format!("pressure {avg10:.2} {avg60:.2} {avg300:.2}")];
-            findings.push(Finding::new(kind, resource).with_evidence(evidence).suggest_command("top"));
+            findings.push(Finding::new(kind, resource).with_evidence(evidence).suggest_command("load"));
         }
     }
 }

@@ -47,7 +47,7 @@ impl Growth {
                 findings.push(
                     Finding::new("memory-growth", message)
                         .with_pid(process.pid)
-                        .suggest_command("top")
+                        .suggest_command("ps")
                         .with_likely_confidence(),
                 );
             }

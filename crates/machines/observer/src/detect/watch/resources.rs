@@ -101,7 +101,7 @@ fn check_rates(current: &Sample<'_, '_>, earlier: &Counters, counters: &Counters
             findings.push(
                 Finding::new("cpu-starvation", message)
                     .with_process(Some((*pid).into()))
-                    .suggest_command("top")
+                    .suggest_command("ps")
                     .with_likely_confidence(),
             );
         }
@@ -111,7 +111,7 @@ fn check_rates(current: &Sample<'_, '_>, earlier: &Counters, counters: &Counters
             findings.push(
                 Finding::new("major-faults", message)
                     .with_process(Some((*pid).into()))
-                    .suggest_command("top")
+                    .suggest_command("load")
                     .with_likely_confidence(),
             );
         }
@@ -119,7 +119,7 @@ fn check_rates(current: &Sample<'_, '_>, earlier: &Counters, counters: &Counters
     let stalls = per_s(counters.reclaim_stalls, earlier.reclaim_stalls);
     if stalls >= STALLS_PER_S {
         let message = format!("tasks enter direct reclaim {stalls} times a second");
-        findings.push(Finding::new("reclaim", message).suggest_command("top").with_likely_confidence());
+        findings.push(Finding::new("reclaim", message).suggest_command("load").with_likely_confidence());
     }
     let listen_drops = counters.listen_drops.saturating_sub(earlier.listen_drops);
     if listen_drops > 0 {
