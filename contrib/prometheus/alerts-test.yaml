@@ -49,7 +49,7 @@ tests:
         alertname: PolluxFailover
         exp_alerts:
           - exp_labels: { name: db, severity: info }
-            exp_annotations: { summary: "A backup of db has taken over; see `pollux cluster events`" }
+            exp_annotations: { summary: "A backup of db has taken over; see `pollux events --until 0s`" }
   - interval: 1m
     input_series:
       - { series: 'pollux_host_up{host="c", instance="a"}', values: "0x9" }

@@ -118,7 +118,7 @@ on 3 pollux migrate redis --to host1
 on 1 systemctl poweroff || true
 wait "${containers[1]}"
 check
-on 3 pollux cluster events | tail -n 6
+on 3 pollux events --until 0s | tail -n 6
 boot 1
 retry on 1 pollux doctor
 

@@ -42,7 +42,7 @@ groups:
         expr: max by (job, name) (increase(pollux_workload_failovers_total[10m])) > 0
         labels: { severity: info }
         annotations:
-          summary: "A backup of {{ $labels.name }} has taken over; see `pollux cluster events`"
+          summary: "A backup of {{ $labels.name }} has taken over; see `pollux events --until 0s`"
       - alert: PolluxHostDown
         expr: max by (job, host) (pollux_host_up) == 0
         for: 1m

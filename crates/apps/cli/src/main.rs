@@ -92,6 +92,10 @@ enum Command {
     Stop(workload::Several<workload::StopArgs>),
     /// Stop workloads and start them again
     Restart(workload::Several<workload::StopArgs>),
+    /// Stop executing workloads; they stay protected, and a failover resumes them
+    Pause(workload::NamesArgs),
+    /// Continue paused workloads
+    Unpause(workload::NamesArgs),
     /// Kill workloads, or send them a signal
     Kill(workload::KillArgs),
     /// Wait until workloads exit, and print their exit statuses
@@ -136,7 +140,7 @@ enum Command {
     /// Manage the runners, which contain the library OS of native workloads
     #[command(subcommand)]
     Runner(runner::RunnerCommand),
-    /// Pause, resume or log in to a guest
+    /// Log in to a VM
     #[command(subcommand)]
     Vm(VmCommand),
     /// Run the services of a Compose file
@@ -144,7 +148,7 @@ enum Command {
     /// Set up a cluster and manage its hosts
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Follow the events of the cluster
+    /// Follow the events of the cluster, or print the past ones
     Events(events::EventsArgs),
     /// Serve the HTTP API and the dashboard on TCP, and manage their tokens
     #[command(subcommand)]
@@ -166,12 +170,6 @@ enum Command {
         /// The shell
         shell: clap_complete::Shell,
     },
-    /// Docker's name for `vm pause`
-    #[command(hide = true)]
-    Pause(workload::NamesArgs),
-    /// Docker's name for `vm resume`
-    #[command(hide = true)]
-    Unpause(workload::NamesArgs),
     /// Write the manual pages into a directory
     #[command(hide = true)]
     Manual { directory: std::path::PathBuf },
@@ -188,10 +186,6 @@ enum Command {
 
 #[derive(Subcommand, Debug)]
 enum VmCommand {
-    /// Stop executing the guest; it stays protected, and a failover resumes it
-    Pause(workload::NamesArgs),
-    /// Continue a paused guest
-    Resume(workload::NamesArgs),
     /// Log in to a VM, or run a command there, with ssh
     Ssh(ssh::SshArgs),
 }
@@ -277,10 +271,8 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Rm(args) => return args.run("remove", workload::remove_if_present, global),
         Command::Kill(args) => return workload::kill(&args, global),
         Command::Wait(args) => return workload::wait(&args, global),
-        Command::Pause(args) | Command::Vm(VmCommand::Pause(args)) => return workload::set_paused(&args, true, global),
-        Command::Unpause(args) | Command::Vm(VmCommand::Resume(args)) => {
-            return workload::set_paused(&args, false, global);
-        }
+        Command::Pause(args) => return workload::set_paused(&args, true, global),
+        Command::Unpause(args) => return workload::set_paused(&args, false, global),
         Command::Rmi(args) => return image_cache::remove(&args, global),
         Command::Ls(args) => list::list(&args, global),
         Command::Apply(args) => apply::run(*args, global),

@@ -100,7 +100,7 @@ impl TokenArgs {
 }
 
 /// Redeems a token, and returns the address at which its server responded.
-pub fn redeem_token(trust: &Trust, token: &Token) -> Result<String, JoinError> {
+fn redeem_token(trust: &Trust, token: &Token) -> Result<String, JoinError> {
     let peer = trust.join(token, &[], HANDSHAKE_TIMEOUT)?;
     tracing::info!(peer = peer.name, key = %peer.key, "added a known peer; later connections need no token");
     Ok(peer.addresses.into_iter().next().unwrap_or_default())

@@ -2,6 +2,7 @@
 //! rejected.
 
 use crate::common::*;
+use pollux_trust::{Invitation, Trust};
 use pollux_types::Message;
 use std::fs;
 use std::io::{Read, Write};
@@ -37,6 +38,19 @@ fn replica_flags(dir: &Path, name: &str) -> Vec<String> {
     strings(&[&TINY_VM[..], &["--net", "cluster", "--disk", &path_in(dir, &format!("{name}.img"))]].concat())
 }
 
+/// Lets host `a` redeem a token of host `b`, which listens on `address`.
+fn exchange_keys(dir: &Path, address: &str) {
+    let invitation = Invitation {
+        name: None,
+        joiner_role: pollux_trust::Role::Host,
+        issuer_role: pollux_trust::Role::Host,
+        addresses: vec![address.into()],
+        validity: Invitation::DEFAULT_VALIDITY,
+    };
+    let token = Trust::at(dir.join("b")).invite(&invitation).expect("issue a token");
+    Trust::at(dir.join("a")).join(&token, &[], pollux_trust::HANDSHAKE_TIMEOUT).expect("redeem the token");
+}
+
 impl Hosts {
     fn start(dir: &Path) -> Self {
         let switch = Switch::start(dir, &["7000/udp"]);
@@ -44,7 +58,7 @@ impl Hosts {
             trust(dir, name, &["name", name]);
         }
         let (backup, listen) = host(dir, "b").start_backup(dir, "backup", &replica_flags(dir, "b"));
-        trust(dir, "a", &["join", trust(dir, "b", &["token", &listen]).trim()]);
+        exchange_keys(dir, &listen);
         blank_disk(dir, "a.img", 8 << 20);
         let primary = host(dir, "a").start_primary(dir, &listen, &replica_flags(dir, "a"));
         wait_paired(dir);
@@ -72,6 +86,14 @@ fn hosts_pair_after_token_exchange_and_key_rotation() {
     wait_for_role(dir, "again", Role::Backup);
     hosts.primary.kill();
     client.run_load(ms(200)).and_then(|()| client.verify()).expect("no acknowledged write is lost");
+}
+
+#[test]
+fn trust_token_admits_a_peer_to_a_witness() {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let text = trust(temp.path(), "witness", &["token", "192.0.2.1:7879"]);
+    let token: pollux_trust::Token = text.trim().parse().expect("parse the token");
+    assert_eq!(token.role, pollux_trust::Role::Witness);
 }
 
 /// Sends `bytes` to `address`, and returns the response.

@@ -1,5 +1,5 @@
 //! `pollux observe watch` across failures, reverse debugging of the problems that it reports (*findings*), and `pollux
-//! vm pause`.
+//! pause`.
 
 use crate::common::guest::*;
 use crate::common::*;
@@ -132,10 +132,10 @@ fn paused_guest_stays_protected_and_loses_nothing() {
     let mut client = pair.client();
     let pause = |instance| {
         wait_for(&dir, instance, "the guest is running", |status| !status.paused && status.role.is_primary());
-        run_ok(&dir, &["vm", "pause", instance]);
+        run_ok(&dir, &["pause", instance]);
         wait_for(&dir, instance, "the guest is paused", |status| status.paused).machine.icount
     };
-    assert_eq!(run_expect_err(&dir, &["vm", "pause", "backup"]).1.code, ErrorCode::WrongState);
+    assert_eq!(run_expect_err(&dir, &["pause", "backup"]).1.code, ErrorCode::WrongState);
     let at = pause("vm");
     std::thread::scope(|scope| {
         let work = scope.spawn(|| client.run_load(ms(200)));
@@ -143,7 +143,7 @@ fn paused_guest_stays_protected_and_loses_nothing() {
         std::thread::sleep(ms(3500));
         let status = pair.primary_status().map(|status| (status.machine.icount, status.role));
         assert_eq!((status, work.is_finished()), (Some((at, Role::Primary)), false));
-        run_ok(&dir, &["vm", "resume", "vm"]);
+        run_ok(&dir, &["unpause", "vm"]);
         work.join().expect("join the thread").expect("the client continues after the resume");
     });
     pause("vm");

@@ -170,7 +170,7 @@ pub enum ConnectError {
     /// The server's key is unknown.
     #[error(
         "this host does not know the key of {address} ({key})\n\
-         hint: run `pollux cluster trust token` there and use the token once in place of the address"
+         hint: join with a token from there: `pollux cluster token`, or on a witness `pollux cluster trust token`"
     )]
     Unknown {
         /// The server's address.
@@ -283,7 +283,10 @@ pub enum AcceptError {
     #[error("handshake failed: {0}")]
     Handshake(String),
     /// The client's key is unknown.
-    #[error("unknown client key {0}\nhint: issue a join token with `pollux cluster trust token`")]
+    #[error(
+        "unknown client key {0}\nhint: issue a join token with `pollux cluster token`, or on a witness with \
+         `pollux cluster trust token`"
+    )]
     Unknown(PublicKey),
     /// The client's roles do not allow the service.
     #[error("{name} is known as {roles}, which is not authorised for {service}")]

@@ -242,7 +242,7 @@ impl ClusterView {
                 ),
                 format!("check the store, and the route and the credentials with which {host} reaches it"),
             ),
-            (Some(ReplicaFault::Paused), _) => degraded("it is paused".into(), format!("pollux vm resume {name}")),
+            (Some(ReplicaFault::Paused), _) => degraded("it is paused".into(), format!("pollux unpause {name}")),
             (None, Some(Health::NotReady(cause))) => {
                 degraded(format!("its health check has not passed yet: {cause}"), NO_HINT)
             }

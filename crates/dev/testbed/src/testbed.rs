@@ -190,7 +190,7 @@ impl Testbed {
         self.keep_directory();
         for host in self.hosts() {
             let mut view = String::new();
-            for args in [&["ls"][..], &["--json", "ls"], &["cluster", "hosts"], &["cluster", "events"]] {
+            for args in [&["ls"][..], &["--json", "ls"], &["cluster", "hosts"], &["events", "--until=0s"]] {
                 view += &self.run(host, args).unwrap_or_else(|error| format!("{error}\n"));
             }
             std::fs::write(self.host_dir(host).with_extension("txt"), view)?;

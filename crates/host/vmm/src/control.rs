@@ -190,7 +190,7 @@ impl RequestHandler {
             return Err(self.error(ErrorCode::WrongState, verb, "it is waiting for its first backup"));
         }
         let is_paused = self.status.lock().paused;
-        let paused = || self.error(ErrorCode::WrongState, verb, "it is paused").hint("use `pollux vm resume`");
+        let paused = || self.error(ErrorCode::WrongState, verb, "it is paused").hint("use `pollux unpause`");
         if is_paused { Err(paused()) } else { Ok(()) }
     }
 

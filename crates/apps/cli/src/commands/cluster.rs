@@ -1,4 +1,4 @@
-//! `pollux cluster`: membership, hosts and events.
+//! `pollux cluster`: membership, hosts and jobs.
 
 use super::network::NetworkArgs;
 use super::{daemon, recover, store, trust};
@@ -70,15 +70,6 @@ pub enum ClusterCommand {
         /// Remove a host that is down; data that exists only on its disks is lost
         #[arg(long)]
         force: bool,
-    },
-    /// Print the cluster's events
-    Events {
-        /// Keep printing new events
-        #[arg(short, long)]
-        follow: bool,
-        /// Print only events with higher numbers
-        #[arg(long, value_name = "NUMBER", default_value_t = 0)]
-        after: u64,
     },
     /// List the running and the recent jobs of this host's daemon
     Jobs,
@@ -161,7 +152,6 @@ pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
             global.daemon()?.remove_host(&HostName(host.clone()), force)?;
             global.print_message(format_args!("{host} has been removed"))
         }
-        ClusterCommand::Events { follow, after } => super::events::list(follow, after, global),
         ClusterCommand::Jobs => jobs(&global.daemon()?.jobs()?, global),
         ClusterCommand::Cancel { id } => jobs(&[global.daemon()?.cancel_job(id)?], global),
         ClusterCommand::Recover(args) => recover::run(&args, global),

@@ -1,7 +1,7 @@
-//! `pollux events` and `pollux cluster events`. The first has the defaults of `docker system events`.
+//! `pollux events`, with the defaults of `docker system events`.
 
 use crate::global::GlobalArgs;
-use crate::output::{format_time, sanitize};
+use crate::output::sanitize;
 use crate::template::Format;
 use crate::time_args::Timestamp;
 use anyhow::Result;
@@ -102,14 +102,6 @@ fn read(
         // Ignore errors, so that following continues across a daemon restart.
         events = daemon.events(after).unwrap_or_default();
     }
-}
-
-pub fn list(follow: bool, after: u64, global: &GlobalArgs) -> Result<()> {
-    let print = |event: &LoggedEvent| {
-        global
-            .print(event, format_args!("{} {} {}", event.number, format_time(event.at_ms), sanitize(&event.event.text)))
-    };
-    read(&global.daemon()?, after, || follow, print)
 }
 
 pub fn run(args: &EventsArgs, global: &GlobalArgs) -> Result<()> {

@@ -1,11 +1,10 @@
 //! `pollux cluster trust`: manages this host's key, known peers and join tokens.
 
 use crate::global::GlobalArgs;
-use crate::tokens;
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use pollux_api::{Error, ErrorCode};
-use pollux_trust::{Invitation, Role, Token, Trust};
+use pollux_trust::{Invitation, Role, Trust};
 use serde_json::json;
 use std::path::PathBuf;
 
@@ -22,7 +21,6 @@ pub struct TrustCommand {
 enum RoleArg {
     Host,
     Operator,
-    Witness,
 }
 
 impl From<RoleArg> for Role {
@@ -30,7 +28,6 @@ impl From<RoleArg> for Role {
         match role {
             RoleArg::Host => Self::Host,
             RoleArg::Operator => Self::Operator,
-            RoleArg::Witness => Self::Witness,
         }
     }
 }
@@ -39,14 +36,11 @@ impl From<RoleArg> for Role {
 enum Action {
     /// Show this host's key, its known peers and its unused tokens
     Show,
-    /// Print a token that admits one peer to a server on this host
+    /// Print a token that admits one peer to the witness on this host; the peer uses it as its --store
     Token {
-        /// The server's address, as the peer reaches it; may be repeated
+        /// The witness's address, as the peer reaches it; may be repeated
         #[arg(value_name = "HOST:PORT", required = true)]
         address: Vec<String>,
-        /// The server's role
-        #[arg(long, value_enum, default_value = "host")]
-        of: RoleArg,
         /// The peer's role
         #[arg(long, value_enum, default_value = "host")]
         role: RoleArg,
@@ -56,11 +50,6 @@ enum Action {
         /// How long the token is valid
         #[arg(long, value_name = "DURATION", default_value = "1h")]
         valid: pollux_api::Interval,
-    },
-    /// Use a token to exchange keys with a server
-    Join {
-        /// The token that the server has printed
-        token: String,
     },
     /// Revoke a peer's key; existing connections stay open
     Forget {
@@ -91,27 +80,18 @@ pub fn run(args: &TrustCommand, global: &GlobalArgs) -> Result<()> {
     };
     match &args.action {
         Action::Show => show(&trust, global.json),
-        Action::Token { address, of, role, name, valid } => {
-            let issuer = (*of).into();
+        Action::Token { address, role, name, valid } => {
             let joiner = (*role).into();
             let name = name.clone();
             let addresses = address.clone();
             let token = trust.invite(&Invitation {
                 name,
                 joiner_role: joiner,
-                issuer_role: issuer,
+                issuer_role: Role::Witness,
                 addresses,
                 validity: valid.0,
             })?;
             global.print(&json!({ "token": token.to_string() }), token)
-        }
-        Action::Join { token } => {
-            let token: Token = token.parse()?;
-            let address = tokens::redeem_token(&trust, &token)?;
-            global.print(
-                &json!({ "name": token.name, "address": address }),
-                format_args!("added {} at {address} as a known peer", token.name),
-            )
         }
         Action::Forget { name } => {
             let peer = trust.forget(name)?;

@@ -58,7 +58,9 @@ fn command_line_manages_a_remote_cluster_while_a_host_is_down() {
         command.env("POLLUX_TOKEN", token);
         command
     };
-    assert!(["status vm", "logs vm", "cluster events"].iter().all(|args| error(with_token(args, &api.read)).is_none()));
+    assert!(
+        ["status vm", "logs vm", "events --until 0s"].iter().all(|args| error(with_token(args, &api.read)).is_none())
+    );
     assert_eq!(error(with_token("exec vm true", &api.read)), Some(ErrorCode::PermissionDenied));
     assert_eq!(error(with_token("ls", "other")), Some(ErrorCode::Unauthenticated));
     assert!(

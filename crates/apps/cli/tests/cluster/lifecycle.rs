@@ -260,7 +260,7 @@ fn workload_without_data_starts_and_restarts_while_its_last_host_is_down() {
     let port = free_port();
     run_service(&cluster, 0, "vm", &format!("-p {port}:7000"));
     let [primary, backup] = cluster.wait_for_primary_and_backup();
-    cluster.run_ok(0, &["vm", "pause", "vm"]);
+    cluster.run_ok(0, &["pause", "vm"]);
     eventually("the pause is reported", || (cluster.info(0).diagnosis.state == State::Degraded).then_some(()));
     cluster.run_ok(0, &["stop", "vm"]);
     cluster.signal(primary, Signal::KILL);

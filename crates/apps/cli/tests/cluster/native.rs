@@ -94,7 +94,7 @@ fn diverged_backup_is_replaced_and_the_second_one_changes_the_strategy() {
     cluster.wait_for_new_pair_after(diverge);
     eventually("the strategy changes", || (cluster.status(primary).strategy.kind == StrategyKind::Remus).then_some(()));
     eventually("an event says why", || {
-        cluster.run_ok(0, &["cluster", "events"]).contains("have diverged").then_some(())
+        cluster.run_ok(0, &["events", "--until=0s"]).contains("have diverged").then_some(())
     });
     cluster.wait_for_primary_and_backup();
     let generation = cluster.status(primary).generation;

@@ -79,7 +79,7 @@ fn newer_workload_keeps_its_record_its_volume_and_its_port() {
         assert_eq!(primary_of(&cluster, "vm"), primary);
         session.check();
     }
-    assert!(!cluster.run_ok(0, &["cluster", "events"]).contains("was changed outside the cluster"));
+    assert!(!cluster.run_ok(0, &["events", "--until=0s"]).contains("was changed outside the cluster"));
 }
 
 #[test]

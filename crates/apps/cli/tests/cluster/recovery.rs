@@ -109,7 +109,7 @@ fn restored_store_costs_no_write() {
     cluster.restart(primary);
     counter.check(old);
     assert_eq!(cluster.wait_for_primary_and_backup()[0], primary);
-    assert!(cluster.run_ok(old, &["cluster", "events"]).contains("nothing is lost"));
+    assert!(cluster.run_ok(old, &["events", "--until=0s"]).contains("nothing is lost"));
     cluster.signal(primary, Signal::KILL);
     counter.check(old);
 }
@@ -153,7 +153,7 @@ fn restored_host_does_not_overwrite_the_newer_copy() {
     signal_process(daemon, Signal::CONT);
     counter.check(0);
     // Two reports must follow the copy.
-    cluster.run_ok(0, &["vm", "pause", "vm"]);
+    cluster.run_ok(0, &["pause", "vm"]);
     counter.wait_for(0, State::Degraded, "paused");
     cluster.run_ok(0, &["stop", "vm"]);
     cluster.signal(primary, Signal::KILL);

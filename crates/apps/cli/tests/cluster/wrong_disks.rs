@@ -252,7 +252,7 @@ fn clone_of_a_running_host_does_not_act() {
         let stale = pollux_api::DaemonClient::local(&clone).hosts().ok()?.stale?;
         stale.contains("another daemon with this name").then_some(())
     });
-    assert!(cluster.run_ok(0, &["cluster", "events"]).contains("that host was cloned"));
+    assert!(cluster.run_ok(0, &["events", "--until=0s"]).contains("that host was cloned"));
     counter.wait_for(0, State::Unprotected, "");
     session.check();
     daemon.kill().and_then(|()| daemon.wait()).expect("kill the clone's daemon");

@@ -128,7 +128,7 @@ fn forged_and_replayed_records_command_nothing() {
         session.check();
         counter.check(0);
     }
-    assert!(cluster.run_ok(0, &["cluster", "events"]).contains("was changed outside the cluster"));
+    assert!(cluster.run_ok(0, &["events", "--until=0s"]).contains("was changed outside the cluster"));
 
     cluster.run_ok(0, &["stop", "vm"]);
     eventually("the attacker has deleted the record", || {

@@ -80,8 +80,8 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("cp", [NeedsLinux("cp --port 1 vm:/a b", "ssh"), KeepsPair(copy)]),
     ("top", [NeedsLinux("top vm", NO_KERNEL), KeepsPair(top)]),
     ("vm ssh", [NeedsLinux("vm ssh --port 1 vm", "ssh"), Refused("vm ssh vm")]),
-    ("vm pause", [KeepsPair(pause); 2]),
-    ("vm resume", [KeepsPair(resume); 2]),
+    ("pause", [KeepsPair(pause); 2]),
+    ("unpause", [KeepsPair(resume); 2]),
     ("volume ls", [Refused("volume ls vm"), KeepsPair(|s| assert_eq!(s.json("volume ls vm:/data/n")["size"], 8))]),
     ("volume inspect", [KeepsPair(inspect_volumes); 2]),
     ("volume cp", [Refused("volume cp vm:/a b"), KeepsPair(|s| copies_volume(s, "cp vm:/data/n", 8))]),
@@ -93,8 +93,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("debug gdb", [KeepsPair(gdb); 2]),
     ("runner upgrade", [Refused("runner upgrade vm"), KeepsPair(upgrade_runner)]),
     ("cluster hosts", [KeepsPair(hosts); 2]),
-    ("cluster events", [KeepsPair(events); 2]),
-    ("events", [KeepsPair(|s| assert_eq!(s.json("events --until 0s -f event=create")["subject"], "vm")); 2]),
+    ("events", [KeepsPair(events); 2]),
     ("cluster jobs", [KeepsPair(|s| _ = start_again(s)); 2]),
     ("cluster cancel", [KeepsPair(ended_job_cannot_be_cancelled); 2]),
     // The store is intact, so this changes nothing. `cluster::wrong_stores` loses it first.
@@ -295,7 +294,7 @@ fn exec(s: &mut TestWorkload<'_>) {
 }
 
 fn pause(s: &mut TestWorkload<'_>) {
-    s.json("vm pause vm");
+    s.json("pause vm");
     let icount =
         eventually("the status shows the pause", || Some(s.status()).filter(|status| status.paused)).machine.icount;
     std::thread::sleep(ms(300));
@@ -303,7 +302,7 @@ fn pause(s: &mut TestWorkload<'_>) {
 }
 
 fn resume(s: &mut TestWorkload<'_>) {
-    s.json("vm resume vm");
+    s.json("unpause vm");
     s.service.check();
 }
 
@@ -360,12 +359,13 @@ fn hosts(s: &mut TestWorkload<'_>) {
 }
 
 fn events(s: &mut TestWorkload<'_>) {
+    assert_eq!(s.json("events --until 0s -f event=create")["subject"], "vm");
     let kind = match s.scenario {
         Scenario::Fresh => "started",
         Scenario::Failover | Scenario::Switchover => "moved",
         Scenario::Reprotection => "backup-lost",
     };
-    let events = || s.cluster.run_ok(s.hosts[2], &["--json", "cluster", "events"]);
+    let events = || s.cluster.run_ok(s.hosts[2], &["--json", "events", "--until=0s"]);
     eventually(kind, || events().contains(&format!("\"{kind}\"")).then_some(()));
 }
 

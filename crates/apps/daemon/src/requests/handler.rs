@@ -266,7 +266,7 @@ impl<S: Store> Handler<S> {
     pub(crate) fn protect(&mut self, name: &str, enabled: bool, strategy: Option<Strategy>) -> Result<Job, Error> {
         if strategy.is_some() && self.replica_status(name, Side::Primary).is_ok_and(|status| status.paused) {
             let error = wrong_state(format!("cannot change the strategy of {name}: it is paused"));
-            return Err(error.hint("use `pollux vm resume`"));
+            return Err(error.hint("use `pollux unpause`"));
         }
         let was_enabled =
             records::modify_workload(&mut self.store, &self.key, name, |WorkloadRecord { spec, previous, .. }| {

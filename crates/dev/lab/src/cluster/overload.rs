@@ -150,7 +150,7 @@ fn incidents(testbed: &Testbed, name: &str) -> Result<Vec<String>> {
     let generation = testbed.replica(primary, name).status()?.generation;
     let mut incidents = Vec::new();
     let mut planned_moves = 0;
-    for line in testbed.run(primary, &["--json", "cluster", "events"])?.lines() {
+    for line in testbed.run(primary, &["--json", "events", "--until=0s"])?.lines() {
         let event: pollux_api::LoggedEvent = serde_json::from_str(line).context("cannot parse an event")?;
         if event.subject != name {
             continue;

@@ -11,7 +11,7 @@ use std::path::Path;
 /// support table is generated from this file too.
 const COMMANDS: &str = include_str!("commands.txt");
 /// After these commands, the guest does not respond.
-const STOPPING: [&str; 3] = ["vm pause", "stop", "rm"];
+const STOPPING: [&str; 3] = ["pause", "stop", "rm"];
 /// After these commands, another host has the primary.
 const MOVING: [&str; 4] = ["cluster drain PRIMARY", "switchover", "migrate", "test-failover"];
 

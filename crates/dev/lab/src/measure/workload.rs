@@ -143,7 +143,7 @@ impl Workload {
     /// Returns the last lines of the workload's output and of the cluster's events.
     pub fn log_tails(&self) -> String {
         let mut text = String::from("last log lines:");
-        for args in [&["logs", NAME][..], &["cluster", "events"]] {
+        for args in [&["logs", NAME][..], &["events", "--until=0s"]] {
             let output = self.testbed.run(Side::Primary.host(), args).unwrap_or_else(|error| error.to_string());
             let lines: Vec<_> = output.lines().collect();
             for line in &lines[lines.len().saturating_sub(8)..] {
