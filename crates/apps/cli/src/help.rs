@@ -71,7 +71,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("image pull", "pull the image", &["image pull redis:7"]),
     ("image build", "build the image", &[
         "image build --native --packages redis-server",
-        "image build --packages nginx --ssh --copy web.img",
+        "image build --packages nginx --copy web.img",
     ]),
     ("image import", "import the image", &["image import app.tar --tag app:1", "image import debian.qcow2 --size 8G"]),
     ("image resize", "resize the image", &["image resize web.img 8G"]),

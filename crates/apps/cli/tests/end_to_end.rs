@@ -26,6 +26,7 @@ mod faults;
 mod formats;
 mod history;
 mod hostile;
+#[cfg(target_arch = "x86_64")]
 mod image_build;
 #[cfg(target_arch = "x86_64")]
 mod images;

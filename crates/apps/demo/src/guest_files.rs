@@ -75,7 +75,6 @@ impl DebianSource {
             overlay: Some(overlay.path().into()),
             mirror: self.mirror.clone(),
             keyring: self.keyring.clone(),
-            init: pollux_image::InitSystem::Minimal,
         };
         pollux_image::build(&options, &mut ProgressDisplay::default()).context("cannot build the Debian guest")
     }

@@ -4,7 +4,7 @@
 //! differ. The host's package database is neither read nor written.
 
 use crate::tools::{classify_error, command, is_signature_error, output, output_tail, run};
-use crate::{Architecture, BuildOptions, ImageError, InitSystem, Progress, io_error};
+use crate::{Architecture, BuildOptions, ImageError, Progress, io_error};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -35,8 +35,6 @@ const BASE_PACKAGES: [&str; 19] = [
     "sysvinit-core",
     "util-linux",
 ];
-/// Suffixes of the update suites.
-const UPDATE_SUFFIXES: [&str; 2] = ["-updates", "-security"];
 /// Interval between download progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -50,22 +48,22 @@ pub(crate) struct Debs {
 
 /// The downloaded packages of an installation, in apt's installation order.
 #[derive(Default)]
-pub(crate) struct PackageSelection {
+pub struct PackageSelection {
     /// The name and file of each package.
-    pub(crate) debs: Vec<(String, PathBuf)>,
+    pub debs: Vec<(String, PathBuf)>,
     /// The output of `apt-get --simulate`, one step per line.
-    pub(crate) simulation: String,
+    pub simulation: String,
 }
 
 /// An apt instance with private state.
-pub(crate) struct Apt {
+pub struct Apt {
     state_dir: PathBuf,
     config: PathBuf,
 }
 
 impl Apt {
     /// Creates the state directory in `cache`. `status` is the content of dpkg's status file.
-    pub(crate) fn prepare(
+    pub fn prepare(
         cache: &Path,
         options: &BuildOptions,
         status: &str,
@@ -117,7 +115,7 @@ impl Apt {
     }
 
     /// Updates the package lists.
-    pub(crate) fn update(&self) -> Result<(), ImageError> {
+    pub fn update(&self) -> Result<(), ImageError> {
         const OPERATION: &str = "apt-get update";
         let output = output(OPERATION, self.command("apt-get").args(["update", "-q"]), &mut || ())?;
         // apt-get update can exit with 0 after a failed fetch if it has an older list, so check its output
@@ -127,27 +125,16 @@ impl Apt {
         if output.status.success() && !has_errors {
             return Ok(());
         }
-        let error = classify_error(OPERATION, text.clone());
-        let suite = UPDATE_SUFFIXES.iter().find(|suite| {
-            text.lines().any(|line| line.starts_with("E:") && line.contains(&format!("/{SUITE}{suite}")))
-        });
-        match suite {
-            Some(suite) if !matches!(error, ImageError::Signature { .. }) => {
-                Err(ImageError::NoUpdates { suite: format!("{SUITE}{suite}"), output: text })
-            }
-            _ => Err(error),
-        }
+        Err(classify_error(OPERATION, text))
     }
 
     /// Downloads `wanted` and its dependencies that are not yet installed.
-    pub(crate) fn download_with_dependencies(
+    pub fn download_with_dependencies(
         &self,
         wanted: &[&str],
-        recommends: bool,
         progress: &mut dyn Progress,
     ) -> Result<PackageSelection, ImageError> {
-        let flag = if recommends { "--install-recommends" } else { "--no-install-recommends" };
-        let install = ["install", "-y", "-q", flag];
+        let install = ["install", "-y", "-q", "--no-install-recommends"];
         self.fetch(&install, wanted, progress)?;
         let list = run(
             "apt-get install (listing the packages)",
@@ -285,45 +272,7 @@ fn run_with_progress(
 fn sources(options: &BuildOptions) -> Result<String, ImageError> {
     let keyring = options.keyring.clone().unwrap_or_else(|| DEBIAN_KEYRING.into());
     let keyring = std::path::absolute(&keyring).unwrap_or(keyring);
-    let line = |uri: &str, suite: &str| format!("deb [signed-by={}] {uri} {suite} main\n", keyring.display());
-    let uri = archive_uri(options)?;
-    let mut text = line(&uri, SUITE);
-    if let InitSystem::Systemd(system) = &options.init
-        && system.updates
-    {
-        for (uri, suite) in update_suites(&uri) {
-            text += &line(&uri, &suite);
-        }
-    }
-    Ok(text)
-}
-
-/// Returns the `(URI, suite)` pairs for updates. Mirrors keep security updates next to the archive, in
-/// `debian-security`.
-fn update_suites(uri: &str) -> Vec<(String, String)> {
-    let base_uri = uri.trim_end_matches('/');
-    UPDATE_SUFFIXES
-        .iter()
-        .map(|suffix| {
-            let uri = if *suffix == "-security" { format!("{base_uri}-security") } else { base_uri.to_owned() };
-            (uri, format!("{SUITE}{suffix}"))
-        })
-        .collect()
-}
-
-/// Returns the guest's `debian.sources`.
-pub(crate) fn guest_sources(options: &BuildOptions) -> Result<String, ImageError> {
-    const GUEST_KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
-    let stanza = |uri: &str, suites: &str| {
-        format!("Types: deb\nURIs: {uri}\nSuites: {suites}\nComponents: main\nSigned-By: {GUEST_KEYRING}\n")
-    };
-    let uri = archive_uri(options)?;
-    let updates = update_suites(&uri);
-    let mut text = stanza(&uri, SUITE);
-    for (uri, suite) in &updates {
-        text += &format!("\n{}", stanza(uri, suite));
-    }
-    Ok(text)
+    Ok(format!("deb [signed-by={}] {} {SUITE} main\n", keyring.display(), archive_uri(options)?))
 }
 
 /// Returns the configured mirror, or else the host's Debian archive.

@@ -54,7 +54,7 @@ impl Architecture {
     }
 
     /// The package that depends on the current kernel.
-    pub(crate) fn kernel_metapackage(self) -> &'static str {
+    pub fn kernel_metapackage(self) -> &'static str {
         match self {
             Self::Riscv64 => "linux-image-riscv64",
             Self::Amd64 => "linux-image-cloud-amd64",
@@ -68,7 +68,7 @@ impl Architecture {
         }
     }
 
-    pub(crate) fn command_line(self) -> &'static str {
+    pub fn command_line(self) -> &'static str {
         match self {
             Self::Riscv64 => RISCV_COMMAND_LINE,
             Self::Amd64 => AMD64_COMMAND_LINE,

@@ -65,8 +65,8 @@ pub(crate) fn assemble(
     Ok(image)
 }
 
-/// Like [`commit_image`], for a directory of the cache, which may have a damaged image.
-pub(crate) fn replace_image(image: &Image, staging: &Path, dir: &Path) -> Result<(), ImageError> {
+/// Like `commit_image`, for a directory of the cache, which may have a damaged image.
+pub fn replace_image(image: &Image, staging: &Path, dir: &Path) -> Result<(), ImageError> {
     if dir.exists() {
         fs::remove_dir_all(dir).map_err(io_error("cannot clear", dir))?;
     }
@@ -157,7 +157,7 @@ fn configure(root: &Path, options: &BuildOptions) -> Result<(), ImageError> {
 }
 
 /// Copies the kernel out of its unpacked package.
-pub(crate) fn extract_kernel(package: &Path, to: &Path) -> Result<(), ImageError> {
+pub fn extract_kernel(package: &Path, to: &Path) -> Result<(), ImageError> {
     let boot = package.join("boot");
     let entries = fs::read_dir(&boot).map_err(io_error("cannot read", &boot))?;
     let is_kernel = |name: &std::ffi::OsString| name.to_string_lossy().starts_with("vmlinu");
@@ -170,7 +170,7 @@ pub(crate) fn extract_kernel(package: &Path, to: &Path) -> Result<(), ImageError
 }
 
 /// Creates an ext4 image of `root` with all files owned by root.
-pub(crate) fn create_disk(to: &Path, root: &Path, bytes: u64) -> Result<(), ImageError> {
+pub fn create_disk(to: &Path, root: &Path, bytes: u64) -> Result<(), ImageError> {
     let mke2fs = find("mke2fs").ok_or(ImageError::MissingTool { tool: "mke2fs", package: "e2fsprogs" })?;
     let add_arguments = |command: &mut Command| {
         command.env("LC_ALL", "C").args(["-q", "-F", "-t", "ext4", "-m", "0", "-L", "pollux"]);

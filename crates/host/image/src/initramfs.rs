@@ -11,9 +11,6 @@ use std::path::{Path, PathBuf};
 
 /// Modules for the root disk, network, entropy and power button. Dependencies are added automatically.
 const MODULES: [&str; 6] = ["virtio_mmio", "virtio_blk", "ext4", "virtio_net", "virtio-rng", "evdev"];
-/// Modules that systemd loads at every boot. Decompressing and verifying Debian's copies would take an eighth
-/// of the boot's instructions.
-pub(crate) const SYSTEMD_MODULES: [&str; 5] = ["autofs4", "configfs", "fuse", "ip_tables", "nfnetlink"];
 /// The init script for minimal guests.
 pub(crate) const INIT: &str = include_str!("guest/init");
 const DIRECTORY_MODE: u32 = 0o040_755;
@@ -21,7 +18,7 @@ const EXECUTABLE_MODE: u32 = 0o100_755;
 const FILE_MODE: u32 = 0o100_644;
 
 /// Writes the initramfs for the kernel package unpacked in `kernel`, with the busybox from `root`.
-pub(crate) fn write(
+pub fn write(
     to: &Path,
     root: &Path,
     kernel: &Path,
@@ -60,7 +57,7 @@ pub(crate) fn write(
 }
 
 /// Finds the static busybox under `root`.
-pub(crate) fn busybox(root: &Path) -> Result<PathBuf, ImageError> {
+pub fn busybox(root: &Path) -> Result<PathBuf, ImageError> {
     let paths = ["usr/bin/busybox", "bin/busybox"].map(|p| root.join(p));
     paths.into_iter().find(|p| p.is_file()).ok_or(ImageError::Missing("busybox"))
 }

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! No maintainer script runs on the host. Minimal guests (`assemble`) boot quickly, run no package scripts
-//! and use the files in `guest/`. For systemd guests (`system`), the packages are installed inside a VM. For
-//! the root file systems of native workloads (`root`), they are installed inside a native workload.
+//! and use the files in `guest/`. For the root file systems of native workloads (`root`), the packages
+//! are installed inside a native workload.
 //!
 //! Every result is built under a temporary name and renamed when complete. An interrupted build reuses what
 //! is already cached.
@@ -28,10 +28,8 @@ pub mod oci;
 mod plan;
 mod root;
 pub mod rootfs;
-mod settings;
 mod stage1;
 mod stage2;
-mod system;
 mod tools;
 mod tree;
 
@@ -41,10 +39,20 @@ pub use copy::copy_disk_image;
 pub use import::{import, print_boot_files, resize};
 pub use oci::{fuzz_image, fuzz_layer};
 pub use root::{NativeConfig, NativeRunner, build_root};
-pub use stage2::{BootConfig, VmRunner};
-pub use system::{AccessOptions, SystemdOptions};
 pub use tools::{interrupt, is_interrupted};
 pub use tree::{LayerTree, TreeError};
+
+/// The single steps of a build. The tests of services in VMs install Debian with systemd from them.
+pub mod stages {
+    pub use crate::apt::{Apt, PackageSelection};
+    pub use crate::assemble::{create_disk, extract_kernel, replace_image};
+    pub use crate::initramfs::{busybox, write as write_initramfs};
+    pub use crate::plan::plan;
+    pub use crate::stage1::{
+        REQUIRED_PACKAGES, control_of, fresh_staging, status_entry, unpack, unpack_required, write,
+    };
+    pub use crate::stage2::STEPS_SCRIPT;
+}
 
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -74,19 +82,6 @@ pub struct BuildOptions {
     pub mirror: Option<String>,
     /// The keyring for the mirror.
     pub keyring: Option<PathBuf>,
-    /// The guest's init system.
-    #[serde(skip)]
-    pub init: InitSystem,
-}
-
-/// A guest's init system.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub enum InitSystem {
-    /// sysvinit and a few shell scripts. Boots fastest, but runs no package scripts.
-    #[default]
-    Minimal,
-    /// systemd, with fully installed packages.
-    Systemd(Box<SystemdOptions>),
 }
 
 impl BuildOptions {
@@ -115,7 +110,6 @@ impl Default for BuildOptions {
             overlay: None,
             mirror: None,
             keyring: None,
-            init: InitSystem::Minimal,
         }
     }
 }
@@ -192,17 +186,6 @@ pub enum ImageError {
          --keyring FILE"
     )]
     Signature {
-        /// The last lines of apt's output.
-        output: String,
-    },
-    /// The mirror lacks Debian's updates, or they cannot be fetched.
-    #[error(
-        "cannot fetch {suite}, so the guest would lack security updates:\n{output}\n\
-         hint: retry later, choose another --mirror URI, or pass --no-updates"
-    )]
-    NoUpdates {
-        /// The suite that failed.
-        suite: String,
         /// The last lines of apt's output.
         output: String,
     },
@@ -288,18 +271,6 @@ pub fn build(options: &BuildOptions, progress: &mut dyn Progress) -> Result<Imag
         let debs = apt.download_minimal_guest(options, progress)?;
         assemble::assemble(options, &debs, dir, progress)
     })
-}
-
-/// Builds an image with either init system. `runner` runs the VM that installs the packages.
-pub fn build_with(
-    options: &BuildOptions,
-    runner: &mut dyn VmRunner,
-    progress: &mut dyn Progress,
-) -> Result<Image, ImageError> {
-    match &options.init {
-        InitSystem::Minimal => build(options, progress),
-        InitSystem::Systemd(system) => system::build(options, system, runner, progress),
-    }
 }
 
 /// Returns the cached image named `cache_key`, building it if necessary.

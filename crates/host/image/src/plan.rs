@@ -12,7 +12,7 @@ const CORE: [&str; 7] = ["base-passwd", "base-files", "dpkg", "libc6", "perl-bas
 
 /// Returns the plan, one step per line: a verb followed by files (`core`, `unpack`) or packages
 /// (`configure`, `remove`).
-pub(crate) fn plan(required: &BTreeSet<String>, debs: &[(String, PathBuf)], simulation: &str) -> String {
+pub fn plan(required: &BTreeSet<String>, debs: &[(String, PathBuf)], simulation: &str) -> String {
     let file = |name: &str| {
         let path = debs.iter().find(|(n, _)| n == name).map(|(_, path)| path.as_path());
         path.and_then(Path::file_name).map(|f| f.to_string_lossy().into_owned())

@@ -151,7 +151,7 @@ impl Builder<'_> {
         if !std::mem::replace(&mut self.has_fresh_lists, true) {
             apt.update()?;
         }
-        apt.download_with_dependencies(wanted, false, self.progress)
+        apt.download_with_dependencies(wanted, self.progress)
     }
 
     /// Builds `archive` on top of the archive `lower`.

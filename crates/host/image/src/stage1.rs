@@ -12,7 +12,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 /// Packages that dpkg and its scripts need. They are unpacked on the host, as in debootstrap.
-pub(crate) const REQUIRED_PACKAGES: [&str; 31] = [
+pub const REQUIRED_PACKAGES: [&str; 31] = [
     "base-files",
     "base-passwd",
     "bash",
@@ -46,19 +46,19 @@ pub(crate) const REQUIRED_PACKAGES: [&str; 31] = [
     "tzdata",
 ];
 
-pub(crate) fn write(dir: &Path, name: &str, text: &str) -> Result<(), ImageError> {
+pub fn write(dir: &Path, name: &str, text: &str) -> Result<(), ImageError> {
     let path = dir.join(name);
     let parent = path.parent().unwrap_or(dir);
     fs::create_dir_all(parent).map_err(io_error("cannot create", parent))?;
     fs::write(&path, text).map_err(io_error("cannot write", &path))
 }
 
-pub(crate) fn unpack(deb: &Path, to: &Path) -> Result<(), ImageError> {
+pub fn unpack(deb: &Path, to: &Path) -> Result<(), ImageError> {
     run(&format!("unpacking {}", deb.display()), command("dpkg-deb").arg("-x").arg(deb).arg(to)).map(drop)
 }
 
 /// Creates an empty staging directory next to `dir`.
-pub(crate) fn fresh_staging(dir: &Path) -> Result<PathBuf, ImageError> {
+pub fn fresh_staging(dir: &Path) -> Result<PathBuf, ImageError> {
     let staging = dir.with_extension("new");
     if staging.exists() {
         fs::remove_dir_all(&staging).map_err(io_error("cannot clear", &staging))?;
@@ -68,7 +68,7 @@ pub(crate) fn fresh_staging(dir: &Path) -> Result<PathBuf, ImageError> {
 }
 
 /// Unpacks the required packages and creates a dpkg database that lists only dpkg.
-pub(crate) fn unpack_required(
+pub fn unpack_required(
     root: &Path,
     required: &BTreeSet<String>,
     selection: &PackageSelection,
@@ -102,12 +102,23 @@ fn find_deb(selection: &PackageSelection, name: &str) -> Result<PathBuf, ImageEr
 }
 
 /// Returns a package's control fields.
-pub(crate) fn control_of(deb: &Path) -> Result<String, ImageError> {
+pub fn control_of(deb: &Path) -> Result<String, ImageError> {
     let output = run(&format!("reading {}", deb.display()), command("dpkg-deb").arg("-f").arg(deb))?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Converts control fields to the dpkg status entry of an installed package.
-pub(crate) fn status_entry(control: &str) -> String {
+pub fn status_entry(control: &str) -> String {
     control.trim_end().replacen('\n', "\nStatus: install ok installed\n", 1) + "\n\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_entry_matches_dpkg_format() {
+        let text = status_entry("Package: a\nVersion: 1\nDescription: x\n y\n");
+        assert_eq!(text, "Package: a\nStatus: install ok installed\nVersion: 1\nDescription: x\n y\n\n");
+    }
 }

@@ -16,7 +16,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// Aborts all builds and copies in this process, for use on a signal. Child processes and the VM are killed,
+/// Aborts all builds and copies in this process, for use on a signal. Child processes are killed,
 /// partial results are removed, and callers get [`ImageError::Interrupted`]. This cannot be undone.
 pub fn interrupt() {
     INTERRUPTED.store(true, Ordering::Relaxed);

@@ -1,22 +1,21 @@
 //! `pollux image`: pulls container images, and builds Debian guests with the host's apt, without root.
 
-use super::image_installer::{Installer, machine_for};
-use crate::errors::invalid_argument;
+use super::image_installer::Installer;
 use crate::global::GlobalArgs;
 use crate::spec_args::{SpecArgs, Target};
-use anyhow::{Context, Result, ensure};
-use clap::{Args, Subcommand, ValueEnum};
+use anyhow::{Context, Result};
+use clap::{Args, Subcommand};
 use pollux_api::ByteSize;
 use pollux_api::spec::{Disk, Machine, VmSpec};
 use pollux_demo::ProgressDisplay;
-use pollux_image::{AccessOptions, Architecture, BuildOptions, Image, InitSystem, SystemdOptions};
-use std::path::{Path, PathBuf};
+use pollux_image::{Architecture, BuildOptions, Image};
+use std::path::PathBuf;
 
 #[derive(Subcommand, Debug)]
 pub enum ImageCommand {
     /// Download a container image from a registry, or update it
     Pull(super::image_cache::PullArgs),
-    /// Build a Debian 13 VM image, or with --native a root file system
+    /// Build a minimal Debian 13 VM image, or with --native a root file system
     Build(Box<BuildArgs>),
     /// Import a container image from an archive, or a bootable disk image
     Import(super::image_import::ImportArgs),
@@ -45,19 +44,16 @@ pub struct BuildArgs {
     /// Debian packages to add to the base system
     #[arg(long, value_delimiter = ',')]
     packages: Vec<String>,
-    /// The guest's init system
-    #[arg(long, value_enum, default_value_t = InitKind::Systemd)]
-    init: InitKind,
     /// Build an x86-64 guest for KVM instead of a RISC-V guest (experimental: tested under nested emulation of AMD only, speed not measured)
     #[arg(long)]
     kvm: bool,
     /// Build a root file system for `pollux run --rootfs` instead: amd64 packages, without a kernel
-    #[arg(long, conflicts_with_all = ["init", "size", "copy", "kvm"])]
+    #[arg(long, conflicts_with_all = ["size", "copy", "kvm"])]
     native: bool,
     /// With --native: keep only these paths, the libraries of the programs among them, the overlay, /etc, /run and /var
     #[arg(long, value_name = "PATH,...", value_delimiter = ',', requires = "native")]
     only: Vec<String>,
-    /// Size of the root disk [default: 2G, or 1G with --init minimal]
+    /// Size of the root disk [default: 1G]
     #[arg(long)]
     size: Option<ByteSize>,
     /// The image cache [default: the user's cache directory]
@@ -75,93 +71,6 @@ pub struct BuildArgs {
     /// Copy the root disk to this file, and use the copy in the printed specification
     #[arg(long, value_name = "FILE")]
     copy: Option<PathBuf>,
-    #[command(flatten)]
-    system: SystemArgs,
-}
-
-/// Options for guests with systemd.
-#[derive(Args, Debug)]
-#[command(next_help_heading = "Guests with systemd")]
-struct SystemArgs {
-    /// Do not use trixie-updates and trixie-security
-    #[arg(long)]
-    no_updates: bool,
-    /// Also install recommended packages
-    #[arg(long)]
-    recommends: bool,
-    /// The guest's host name
-    #[arg(long, value_name = "NAME")]
-    hostname: Option<String>,
-    /// Public keys that may log in as root over ssh (installs openssh-server)
-    #[arg(long, value_name = "FILE")]
-    ssh_key: Option<PathBuf>,
-    /// Allow `pollux vm ssh`, with a key pair that is created in the image cache
-    #[arg(long)]
-    ssh: bool,
-    /// Read root's password from the first line of this file
-    #[arg(long, value_name = "FILE")]
-    root_password: Option<PathBuf>,
-    /// Start a root shell on the console, without a password
-    #[arg(long)]
-    autologin: bool,
-    /// cloud-init's user-data (NoCloud; installs cloud-init)
-    #[arg(long, value_name = "FILE")]
-    user_data: Option<PathBuf>,
-    /// cloud-init's meta-data [default: an instance-id and the host name]
-    #[arg(long, value_name = "FILE")]
-    meta_data: Option<PathBuf>,
-}
-
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-enum InitKind {
-    /// A standard Debian installation
-    Systemd,
-    /// Fastest boot: package scripts are not run, and the console has a root shell
-    Minimal,
-}
-
-impl SystemArgs {
-    /// Whether any of these flags was given.
-    fn is_any_set(&self) -> bool {
-        let files = [&self.ssh_key, &self.root_password, &self.user_data, &self.meta_data];
-        let flags = self.no_updates || self.recommends || self.autologin || self.ssh || self.hostname.is_some();
-        flags || files.into_iter().any(Option::is_some)
-    }
-
-    fn to_options(&self, cache: Option<&Path>) -> Result<SystemdOptions> {
-        let file = |path: &Option<PathBuf>| path.as_deref().map(read_text).transpose();
-        let password = file(&self.root_password)?.map(|text| text.lines().next().unwrap_or("").to_owned());
-        let mut keys = file(&self.ssh_key)?;
-        if self.ssh {
-            keys = Some(keys.unwrap_or_default() + &super::ssh::ensure_public_key(cache)?);
-        }
-        Ok(SystemdOptions {
-            updates: !self.no_updates,
-            recommends: self.recommends,
-            access: AccessOptions {
-                hostname: self.hostname.clone(),
-                ssh_keys: keys,
-                root_password: password,
-                autologin: self.autologin,
-                user_data: file(&self.user_data)?,
-                meta_data: file(&self.meta_data)?,
-            },
-        })
-    }
-}
-
-/// Reads a key or configuration file of at most 1 MiB.
-fn read_text(path: &Path) -> Result<String> {
-    const MAX_BYTES: u64 = 1 << 20;
-    let read = || -> std::io::Result<String> {
-        let mut text = String::new();
-        let file = std::fs::File::open(path)?;
-        std::io::Read::read_to_string(&mut std::io::Read::take(file, MAX_BYTES + 1), &mut text)?;
-        Ok(text)
-    };
-    let text = read().with_context(|| format!("cannot read {}", path.display()))?;
-    ensure!(text.len() as u64 <= MAX_BYTES, "cannot read {}: larger than 1 MiB", path.display());
-    Ok(text)
 }
 
 pub fn run(command: ImageCommand, global: &GlobalArgs) -> Result<u8> {
@@ -212,62 +121,21 @@ fn cancel_on_signals() -> Result<()> {
     Ok(())
 }
 
-/// Builds a root file system for native workloads (sandboxed Linux processes).
-fn build_rootfs(args: BuildArgs, global: &GlobalArgs) -> Result<()> {
-    ensure!(
-        !args.system.is_any_set(),
-        invalid_argument("--native conflicts with the options for guests with systemd", "leave those options out")
-    );
-    let options = BuildOptions {
-        packages: args.packages.into_iter().filter(|name| !name.is_empty()).collect(),
-        cache_dir: args.cache,
-        overlay: args.overlay,
-        mirror: args.mirror,
-        keyring: args.keyring,
-        ..BuildOptions::default()
-    };
-    let rootfs = pollux_image::build_root(&options, &args.only, &mut Installer, &mut ProgressDisplay::default())?;
-    global.print(&serde_json::json!({ "root": rootfs }), rootfs.display())
-}
-
 fn build(args: BuildArgs, global: &GlobalArgs) -> Result<()> {
-    if args.native {
-        return build_rootfs(args, global);
-    }
-    if args.kvm && args.init == InitKind::Systemd {
-        let hint = "the packages are installed in a VM; build on a host with KVM, or use --init minimal";
-        pollux_vmm::machine::check_kvm().map_err(|error| error.hint(hint))?;
-    }
-    let init = match args.init {
-        InitKind::Systemd => InitSystem::Systemd(Box::new(args.system.to_options(args.cache.as_deref())?)),
-        InitKind::Minimal => {
-            ensure!(
-                !args.system.is_any_set(),
-                invalid_argument(
-                    "--init minimal conflicts with the options for guests with systemd",
-                    "use --init systemd"
-                )
-            );
-            InitSystem::Minimal
-        }
-    };
-    let default_size = if args.init == InitKind::Minimal { 1 << 30 } else { 2 << 30 };
     let options = BuildOptions {
         packages: args.packages.into_iter().filter(|name| !name.is_empty()).collect(),
-        size_bytes: args.size.map_or(default_size, |size| size.0),
+        size_bytes: args.size.map_or(1 << 30, |size| size.0),
         cache_dir: args.cache,
         overlay: args.overlay,
         mirror: args.mirror,
         keyring: args.keyring,
-        init,
         architecture: if args.kvm { Architecture::Amd64 } else { Architecture::Riscv64 },
     };
-    let mut image: Image = pollux_image::build_with(&options, &mut Installer, &mut ProgressDisplay::default())?;
-    if let InitSystem::Systemd(system) = &options.init
-        && system.access == AccessOptions::default()
-    {
-        eprintln!("note: this guest has no login; see --ssh, --ssh-key, --root-password, --user-data, --autologin");
+    if args.native {
+        let rootfs = pollux_image::build_root(&options, &args.only, &mut Installer, &mut ProgressDisplay::default())?;
+        return global.print(&serde_json::json!({ "root": rootfs }), rootfs.display());
     }
+    let mut image = pollux_image::build(&options, &mut ProgressDisplay::default())?;
     if let Some(copy) = args.copy {
         pollux_image::copy_disk_image(&image.disk, &copy)
             .with_context(|| format!("cannot copy the disk to {}", copy.display()))?;
@@ -287,12 +155,16 @@ fn print_image(image: &Image, global: &GlobalArgs) -> Result<()> {
     struct File {
         machine: Machine,
     }
-    let machine = machine_for(image.architecture)(VmSpec {
+    let vm = VmSpec {
         kernel: Some(image.kernel.clone()),
         initrd: Some(image.initrd.clone()),
         append: Some(image.command_line.clone()),
         disks: vec![Disk { path: image.disk.clone(), ..Disk::default() }],
         ..VmSpec::default()
-    });
+    };
+    let machine = match image.architecture {
+        Architecture::Riscv64 => Machine::Riscv(vm),
+        Architecture::Amd64 => Machine::Kvm(vm),
+    };
     global.print(image, toml::to_string(&File { machine })?.trim_end())
 }

@@ -1,9 +1,9 @@
-//! Runs the VM or the native workload in which an image's packages are installed, as a child `pollux run` process.
+//! Runs the native workload in which an image's packages are installed, as a child `pollux run` process.
 
-use pollux_api::spec::{Disk, Machine, Native, OnExit, VmSpec, Volume};
+use pollux_api::spec::{Machine, Native, Volume};
 use pollux_api::{ByteSize, Spec};
 use pollux_demo::PARENT_PID_ENV;
-use pollux_image::{Architecture, BootConfig, NativeConfig, NativeRunner, VmRunner};
+use pollux_image::{NativeConfig, NativeRunner};
 use pollux_storage::volume;
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
@@ -31,29 +31,6 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// Returns the variant of [`Machine`] that runs guests of `architecture`.
-pub fn machine_for(architecture: Architecture) -> fn(VmSpec) -> Machine {
-    match architecture {
-        Architecture::Riscv64 => Machine::Riscv,
-        Architecture::Amd64 => Machine::Kvm,
-    }
-}
-
-impl VmRunner for Installer {
-    fn run(&mut self, boot: &BootConfig<'_>, on_line: &mut dyn FnMut(&str)) -> Result<(), String> {
-        let disk = |path: &std::path::Path, readonly| Disk { path: path.into(), readonly, ..Disk::default() };
-        let machine = machine_for(boot.architecture)(VmSpec {
-            kernel: Some(boot.kernel.into()),
-            initrd: Some(boot.initrd.into()),
-            append: Some(boot.command_line.into()),
-            disks: vec![disk(boot.disk, false), disk(boot.second_disk, true)],
-            on_reset: OnExit::Stop,
-            ..VmSpec::default()
-        });
-        run_workload(machine, boot.ram_bytes, on_line)
-    }
-}
-
 impl NativeRunner for Installer {
     fn run(&mut self, config: &NativeConfig<'_>, on_line: &mut dyn FnMut(&str)) -> Result<(), String> {
         let target = config.mount_point.clone();
@@ -78,7 +55,6 @@ impl NativeRunner for Installer {
 fn run_workload(machine: Machine, memory_bytes: u64, on_line: &mut dyn FnMut(&str)) -> Result<(), String> {
     // Package scripts copy the host name into configuration files.
     let mut spec = Spec { name: "localhost".into(), memory: Some(ByteSize(memory_bytes)), machine, ..Spec::default() };
-    spec.protection.strategy = spec.machine.default_strategy();
     spec.resolve_paths(&std::env::current_dir().map_err(|error| error.to_string())?);
     let directory = tempfile::tempdir().map_err(|e| format!("cannot create a temporary directory: {e}"))?;
     let file = directory.path().join("install.toml");

@@ -1,7 +1,7 @@
 //! `pollux vm ssh` and `pollux cp`: run the host's `ssh` and `scp` against a guest's published port 22.
 //!
 //! All guests with published ports share the host's address, so host keys are stored under the VM's name.
-//! The login key and the known hosts are in the image cache.
+//! The known hosts are in the image cache.
 
 use super::copy::{CopyOptions, NativeCopy};
 use crate::errors::invalid_argument;
@@ -27,13 +27,13 @@ pub struct SshOptions {
     /// The published port for the guest's port 22 (`-p 127.0.0.1:2222:22`)
     #[arg(long, default_value_t = DEFAULT_PORT)]
     port: u16,
-    /// A private key [default: the key from `image build --ssh`]
+    /// A private key [default: those that ssh uses]
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
     /// The user in the guest
     #[arg(long, default_value = "root")]
     user: String,
-    /// The image cache [default: the user's cache directory]
+    /// The image cache, which has the known host keys [default: the user's cache directory]
     #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
 }
@@ -70,22 +70,6 @@ fn key_dir(cache: Option<&Path>) -> PathBuf {
     cache.map_or_else(pollux_image::default_cache, Path::to_owned).join("ssh")
 }
 
-/// The public key of `image build --ssh`. The key pair is created on first use.
-pub fn ensure_public_key(cache: Option<&Path>) -> Result<String> {
-    let key_dir = key_dir(cache);
-    let key = key_dir.join("id_ed25519");
-    let public_key_path = key_dir.join("id_ed25519.pub");
-    if !key.exists() || !public_key_path.exists() {
-        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&key_dir);
-        created.with_context(|| format!("cannot create {}", key_dir.display()))?;
-        let mut command = Command::new("ssh-keygen");
-        command.args(["-q", "-t", "ed25519", "-N", "", "-C", "pollux", "-f"]).arg(&key);
-        let status = command.status().context("cannot run ssh-keygen\nhint: install openssh-client")?;
-        ensure!(status.success(), "cannot create an SSH key: ssh-keygen failed with {status}");
-    }
-    fs::read_to_string(&public_key_path).with_context(|| format!("cannot read {}", public_key_path.display()))
-}
-
 /// Builds a command with the options that ssh and scp share. `port_flag` is the program's flag for the port.
 fn command(program: &str, port_flag: &str, options: &SshOptions, name: &str) -> Result<Command> {
     ensure!(
@@ -93,8 +77,6 @@ fn command(program: &str, port_flag: &str, options: &SshOptions, name: &str) -> 
         invalid_argument(format!("invalid VM name {name:?}"), "`pollux ls` lists the names")
     );
     let key_dir = key_dir(options.cache.as_deref());
-    let default_key = key_dir.join("id_ed25519");
-    let key = options.key.clone().or_else(|| default_key.exists().then_some(default_key));
     let mut command = Command::new(program);
     command.args([port_flag, &options.port.to_string()]);
     command.arg("-o").arg(format!("HostKeyAlias={name}"));
@@ -104,7 +86,7 @@ fn command(program: &str, port_flag: &str, options: &SshOptions, name: &str) -> 
         let known_hosts = key_dir.join("known_hosts");
         command.arg("-o").arg(format!("UserKnownHostsFile=\"{}\"", known_hosts.display()));
     }
-    if let Some(key) = key {
+    if let Some(key) = &options.key {
         command.arg("-i").arg(key);
     }
     Ok(command)

@@ -1,12 +1,14 @@
-//! Services in a Debian VM that is built with `--packages` alone. They must start at boot and survive a
+//! Services in a Debian VM with systemd, as their packages install them. They must start at boot and survive a
 //! failover.
 //!
 //! A client increments a counter in each service through the switch, and the primary is killed in the middle.
 //! Every response must be the previous one plus one.
 //!
 //! These are soak tests, because the first builds take many minutes. They need apt and ssh.
-//! `POLLUX_TEST_CACHE` names a directory for the images, and `POLLUX_TEST_NO_UPDATES=1` is for mirrors
-//! without update suites. Run one test at a time, because each uses two cores.
+//! `POLLUX_TEST_CACHE` names a directory for the images. Run one test at a time, because each uses two cores.
+
+mod image;
+mod settings;
 
 use crate::common::*;
 use std::fs;
@@ -26,7 +28,7 @@ const MIN_RESPONSES: usize = 5;
 /// Services that can share a guest.
 const COMMON_PACKAGES: &str = "redis-server,nginx,postgresql,memcached";
 
-/// An image from `pollux image build`, and its ssh key.
+/// An image and its ssh key.
 struct BuiltImage {
     image: pollux_image::Image,
     key: PathBuf,
@@ -37,21 +39,21 @@ fn build(packages: &str) -> BuiltImage {
     build_with(packages, &[])
 }
 
-fn build_with(packages: &str, build_flags: &[&str]) -> BuiltImage {
+/// `files` are paths in the guest and their contents.
+fn build_with(packages: &str, files: &[(&str, &str)]) -> BuiltImage {
     pollux_testing::require!("apt-get", "ssh");
     let cache = std::env::var_os("POLLUX_TEST_CACHE").map(PathBuf::from);
-    let cache = cache.unwrap_or_else(pollux_image::default_cache);
-    let run_build = |update_flags: &[&str]| {
-        let mut command = Command::new(POLLUX);
-        command.args(["image", "build", "--packages", packages, "--size", "4G", "--json", "--ssh"]);
-        command.args(build_flags).args(update_flags).arg("--cache").arg(&cache);
-        command.output().expect("run the command")
-    };
-    let no_updates = std::env::var_os("POLLUX_TEST_NO_UPDATES").is_some();
-    let output = run_build(if no_updates { &["--no-updates"] } else { &[] });
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let image = serde_json::from_slice(&output.stdout).expect("parse the JSON");
-    BuiltImage { image, key: cache.join("ssh/id_ed25519") }
+    let cache = std::path::absolute(cache.unwrap_or_else(pollux_image::default_cache)).unwrap();
+    let key = cache.join("ssh/id_ed25519");
+    if !key.exists() {
+        fs::create_dir_all(cache.join("ssh")).unwrap();
+        let status = Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&key).status();
+        assert!(status.expect("run ssh-keygen").success());
+    }
+    let public_key = fs::read_to_string(key.with_extension("pub")).expect("read the public key");
+    let files = [files, &[("root/.ssh/authorized_keys", public_key.as_str())]].concat();
+    let packages = Vec::from_iter(packages.split(',').chain(["openssh-server"]));
+    BuiltImage { image: image::build(&cache, &packages, &files).expect("build the image"), key }
 }
 
 /// A VM, protected or not, behind a switch that publishes its ports.
@@ -223,20 +225,20 @@ const META_DATA: &str = "instance-id: i-1\nlocal-hostname: obeys\n";
 #[ignore = "needs Debian images and ssh"]
 fn soak_cloud_init_ssh_and_cp_work() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    let file = |name: &str, text: &str| {
-        let path = temp.path().join(name);
-        fs::write(&path, text).unwrap();
-        path.display().to_string()
-    };
-    let seed = [file("user-data", USER_DATA), file("meta-data", META_DATA)];
-    let built = build_with("cloud-init", &["--user-data", &seed[0], "--meta-data", &seed[1]]);
+    let original = path_in(temp.path(), "original");
+    fs::write(&original, USER_DATA).unwrap();
+    let seed =
+        [("var/lib/cloud/seed/nocloud/user-data", USER_DATA), ("var/lib/cloud/seed/nocloud/meta-data", META_DATA)];
+    let built = build_with("cloud-init", &seed);
     let mut guest = Guest::start(&built, &[], false);
     guest.wait_for_ssh();
 
-    let cache = built.key.ancestors().nth(2).expect("the key is inside the cache directory").display().to_string();
+    let cache = path_in(temp.path(), "cache");
+    let key = built.key.display().to_string();
     let port = guest.ports[0].port().to_string();
     let pollux = |command: &[&str], args: &[&str]| {
-        let (status, output) = pollux(temp.path(), &[command, &["--cache", &cache, "--port", &port], args].concat());
+        let (status, output) =
+            pollux(temp.path(), &[command, &["--cache", &cache, "--key", &key, "--port", &port], args].concat());
         assert_eq!(status, Some(0), "{command:?} {args:?}: {output}");
         output
     };
@@ -245,7 +247,7 @@ fn soak_cloud_init_ssh_and_cp_work() {
         assert!(output.contains(expected), "{expected:?} is missing: {output}");
     }
     let copied_back = temp.path().join("back").display().to_string();
-    pollux(&["cp"], &[&seed[0], "vm:/root/copy"]);
+    pollux(&["cp"], &[&original, "vm:/root/copy"]);
     pollux(&["cp"], &["vm:/root/copy", &copied_back]);
     assert_eq!(fs::read_to_string(copied_back).expect("read the copied file"), USER_DATA);
     guest.assert_units_active("ssh");
