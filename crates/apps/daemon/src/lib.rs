@@ -37,6 +37,7 @@ mod store;
 
 pub use host::config::{Config, HostDir, NetworkConfig};
 pub use host::members::{fetch_membership, trust_members};
+#[cfg(feature = "openapi")]
 pub use http::openapi_document;
 pub use reconcile::health::check_health;
 pub use requests::doctor;

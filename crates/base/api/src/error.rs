@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::io::ErrorKind;
-use utoipa::ToSchema;
 
 /// The class of an error. Programs match codes; messages may change.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum ErrorCode {
     /// A flag or argument is unknown, invalid, or conflicts with another.
@@ -77,7 +77,8 @@ impl fmt::Display for ErrorCode {
 }
 
 /// An error with a code, a message of the form `cannot VERB OBJECT: cause`, and what to do about it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Error {
     pub code: ErrorCode,
     pub message: String,

@@ -14,6 +14,7 @@ mod launch;
 mod management;
 pub mod paths;
 mod request;
+#[cfg(feature = "openapi")]
 mod schema;
 pub mod server;
 mod snapshot_index;

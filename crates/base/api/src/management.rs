@@ -6,11 +6,11 @@ use crate::status::{HostInfo, WorkloadInfo};
 use pollux_cluster::HostName;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
-use utoipa::ToSchema;
 
 /// The progress of a request that the cluster has accepted. Only the daemon that has accepted the request knows its
 /// job, and only until it exits. The cluster carries out the request in any case.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Job {
     pub id: u64,
     /// What was requested, as a verb such as `switch over`.
@@ -31,7 +31,8 @@ pub struct Job {
 }
 
 /// The state of a job. All but `running` are final, except that a failed migration can still be cancelled.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum JobState {
     Running,
@@ -42,7 +43,8 @@ pub enum JobState {
 }
 
 /// The result of replacing a specification.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Applied {
     pub changes: Vec<Change>,
     /// `null` for a dry run, and if nothing has changed.
@@ -50,7 +52,8 @@ pub struct Applied {
 }
 
 /// A key whose value differs between two specifications.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Change {
     /// The dotted path of the key.
     pub key: String,
@@ -61,7 +64,8 @@ pub struct Change {
 }
 
 /// The protection that a workload is to have.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ProtectionRequest {
     pub enabled: bool,
@@ -70,7 +74,8 @@ pub struct ProtectionRequest {
 }
 
 /// The copy of a workload's disks from which it is to continue.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RecoveryRequest {
     pub from: HostName,
@@ -79,7 +84,8 @@ pub struct RecoveryRequest {
 }
 
 /// The members of a cluster.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostList {
     /// The host that has responded.
     pub local: HostName,
@@ -91,7 +97,8 @@ pub struct HostList {
 }
 
 /// What would happen if a host failed now. Each list has names of workloads.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostLoss {
     /// A backup would take over.
     pub fails_over: Vec<String>,
@@ -103,7 +110,8 @@ pub struct HostLoss {
 }
 
 /// What a token allows.
-#[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum TokenRole {
     /// Read states, events, metrics and the workloads' output
@@ -113,7 +121,8 @@ pub enum TokenRole {
 }
 
 /// A token of the HTTP API, without its secret.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct TokenInfo {
     /// Unique in the cluster, and shown in the audit log. Letters, digits, `-`, `_` and `.`.
@@ -125,18 +134,20 @@ pub struct TokenInfo {
 }
 
 /// A token that has just been created.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NewToken {
     /// The value for `Authorization: Bearer`. The cluster keeps only its digest.
     pub token: String,
 }
 
 /// Where and how a daemon serves the HTTP API on TCP.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ListenerSettings {
     /// `IP:PORT`. With port 0, a free port is chosen once.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub address: SocketAddr,
     /// DNS names or IP addresses by which clients reach the host. The first is used in its URL.
     #[serde(default)]
@@ -146,7 +157,8 @@ pub struct ListenerSettings {
 }
 
 /// A certificate chain and its private key, both as PEM text (RFC 7468).
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Certificate {
     pub chain: String,
@@ -154,7 +166,8 @@ pub struct Certificate {
 }
 
 /// How clients reach a daemon on TCP.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ListenerInfo {
     /// `null` if the daemon serves only its Unix socket.
     pub url: Option<String>,

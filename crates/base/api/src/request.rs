@@ -13,7 +13,6 @@ use pollux_view::OutputHeader;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
-use utoipa::ToSchema;
 
 /// Flow-control window: bytes of [`StreamRequest::Stdin`] that may be in flight to an exec session.
 /// [`Response::StdinConsumed`] reopens the window.
@@ -49,7 +48,8 @@ pub enum Request {
 }
 
 /// One of a workload's two replicas.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Side {
     /// The replica that runs the workload.
@@ -76,7 +76,8 @@ pub enum Task {
 }
 
 /// A request that a replica serves. The response is [`Response::Ok`] unless stated otherwise.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ReplicaRequest {
     /// Returns [`Response::Status`].
@@ -217,7 +218,8 @@ pub enum ReplicaRequest {
 }
 
 /// What to do with a container. Its first process gets its stop signal, and is killed after `stop-timeout`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum ContainerAction {
     /// Starts it unless it runs, regardless of its dependencies.
@@ -229,7 +231,8 @@ pub enum ContainerAction {
 
 /// A program to run inside a native workload (a sandboxed Linux process). Unset fields are inherited from the
 /// workload's first process.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ExecRequest {
     pub command: Vec<String>,
     /// Additional `NAME=VALUE` entries.
@@ -248,7 +251,8 @@ pub struct ExecRequest {
 }
 
 /// The size of a terminal in characters.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WindowSize {
     pub rows: u16,
     pub columns: u16,

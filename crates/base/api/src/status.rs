@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use utoipa::ToSchema;
 
 /// A workload as its cluster sees it.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WorkloadInfo {
     pub name: String,
     pub kind: MachineKind,
@@ -36,7 +36,7 @@ pub struct WorkloadInfo {
     /// The number of the task (switchover, migration or kill) in progress.
     pub task: Option<u64>,
     /// The floating address, or else the address on the cluster network.
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub address: Option<Ipv4Addr>,
     /// The outcome of the last task.
     pub done: Option<TaskResult>,
@@ -106,7 +106,8 @@ impl WorkloadInfo {
 }
 
 /// A copy of a workload's disks on one host.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CopyInfo {
     pub host: HostName,
     /// Whether the host is up. Otherwise this is what it has reported last.
@@ -122,7 +123,8 @@ pub struct CopyInfo {
 }
 
 /// One result of `pollux doctor`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Check {
     /// What was checked, such as `kernel`.
     pub name: String,
@@ -132,7 +134,8 @@ pub struct Check {
 }
 
 /// The severity of a [`Check`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum CheckResult {
     Ok,
@@ -143,7 +146,8 @@ pub enum CheckResult {
 }
 
 /// A member of a cluster.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostInfo {
     pub name: HostName,
     /// `IP:PORT` of its daemon.
@@ -165,7 +169,8 @@ pub struct HostInfo {
 }
 
 /// Whether a host accepts replicas.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum HostState {
     Up,
@@ -175,7 +180,8 @@ pub enum HostState {
 }
 
 /// An event with its position in the cluster's event log.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LoggedEvent {
     /// Counts from 1 without gaps.
     pub number: u64,
@@ -190,7 +196,8 @@ pub struct LoggedEvent {
 }
 
 /// The phases of a takeover on the new primary, in their order, in nanoseconds.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Takeover {
     /// Whether it was a switchover, and not a failover.
     pub is_requested: bool,
@@ -225,7 +232,8 @@ impl Takeover {
 }
 
 /// The state of a replica process.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
     /// Opens its resources and claims a generation.
@@ -266,7 +274,8 @@ impl Role {
 }
 
 /// Whether a replica is one of a pair, and otherwise why not.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum ProtectionState {
     /// It has never had a peer.
@@ -280,7 +289,8 @@ pub enum ProtectionState {
 }
 
 /// The status of one replica.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ReplicaStatus {
     /// The workload's name.
     pub name: String,
@@ -302,7 +312,7 @@ pub struct ReplicaStatus {
     /// The address at which this replica waited for its primary.
     pub listen: Option<String>,
     /// The host addresses of the ports that this process publishes, in the order of the specification.
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub ports: Vec<SocketAddr>,
     pub strategy: Strategy,
     /// Why this replica could not write a claim to the store now. It checks that every few seconds.
@@ -357,7 +367,8 @@ impl ReplicaStatus {
 }
 
 /// A cause of waiting that another value of `parallel-threads` would remove.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Bottleneck {
     /// The threads run in parallel but compute little, and their outputs wait for checkpoints.
@@ -378,7 +389,8 @@ impl Bottleneck {
 }
 
 /// One of several containers.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ContainerStatus {
     pub name: String,
     pub state: ContainerState,
@@ -393,7 +405,8 @@ pub struct ContainerStatus {
 }
 
 /// Where a container is in its life cycle.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum ContainerState {
     /// It waits for its dependencies, or for the delay before a restart.
@@ -427,7 +440,8 @@ impl std::fmt::Display for ContainerStatus {
 }
 
 /// The state of this replica's history.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HistoryStatus {
     pub is_recording: bool,
     /// When this replica began to run as the primary without recording, in milliseconds since 1970. A later snapshot
@@ -438,7 +452,8 @@ pub struct HistoryStatus {
 }
 
 /// Progress of the guest.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MachineStats {
     /// The logical clock, in *steps* since boot: instructions of a VM, syscalls of a native workload.
     pub icount: u64,
@@ -452,7 +467,8 @@ pub struct MachineStats {
 }
 
 /// What a replica uses on its host. The totals count from the start of its process.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ResourceUsage {
     /// When this was measured, in nanoseconds of the host's monotonic clock.
     pub at_ns: u64,
@@ -471,7 +487,8 @@ pub struct ResourceUsage {
 }
 
 /// The replication log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LogStats {
     /// Sequence number of the newest record.
     pub lsn: u64,
@@ -494,7 +511,8 @@ pub struct LogStats {
 }
 
 /// A distribution of durations.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Latency {
     pub p50_ns: u64,
     pub p99_ns: u64,
@@ -502,7 +520,8 @@ pub struct Latency {
 }
 
 /// Outputs, which the primary holds until the backup has acknowledged the log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OutputStats {
     /// Outputs that wait for an acknowledgement now.
     pub held: u64,
@@ -513,7 +532,8 @@ pub struct OutputStats {
 }
 
 /// Checkpoints since this replica became the primary.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CheckpointStats {
     pub count: u64,
     /// Total size before compression.
@@ -525,7 +545,8 @@ pub struct CheckpointStats {
 }
 
 /// How much copying the workload to new backups has delayed the guest.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CopyStats {
     /// Duration of each guest pause; pauses below 10 µs are not counted.
     pub pause: Latency,
@@ -534,7 +555,8 @@ pub struct CopyStats {
 }
 
 /// Why a replica could not continue without its peer.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum StoreFault {
     /// The store does not respond to this replica, or refuses its writes, with this error.
@@ -544,7 +566,8 @@ pub enum StoreFault {
 }
 
 /// Faults of the host's devices.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DeviceStats {
     /// Packets that a full queue dropped on this host.
     pub packets_dropped: u64,
@@ -566,7 +589,8 @@ pub struct DeviceStats {
 
 /// The time of the last occurrence of each event, in nanoseconds of the host's monotonic clock; 0 if it has not
 /// occurred.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Timeline {
     /// The machine started on this replica.
     pub started_ns: u64,
@@ -585,7 +609,8 @@ pub struct Timeline {
 }
 
 /// The progress of a copy to a new backup, or to a snapshot.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct JoinProgress {
     /// The address of the receiver.
     pub backup: String,
@@ -608,7 +633,8 @@ pub struct JoinProgress {
 }
 
 /// The steps of a join, in order.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum JoinStage {
     /// Connects and compares capabilities.
@@ -641,7 +667,8 @@ pub struct DiskReport {
 }
 
 /// A syscall, or an option of one, that a native workload used and the library OS lacks.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UnsupportedSyscall {
     /// Such as `prctl(37)`.
     pub syscall: String,

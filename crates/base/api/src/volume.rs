@@ -4,10 +4,10 @@ use crate::units::ByteSize;
 use pollux_cluster::HostName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use utoipa::ToSchema;
 
 /// The sizes of a volume as of its last commit, in bytes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeUsage {
     pub capacity: u64,
     /// The part of the capacity that files take.
@@ -31,7 +31,8 @@ pub struct VolumeEntry {
 }
 
 /// A request about one volume.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum VolumeRequest {
     /// Returns the capacity and the space in use.
@@ -43,7 +44,8 @@ pub enum VolumeRequest {
 }
 
 /// A request for a volume that no workload has.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum DetachedRequest {
     /// Reads or resizes the volume, as a replica does.
@@ -56,7 +58,8 @@ pub enum DetachedRequest {
 }
 
 /// The settings of a new volume.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct VolumeSettings {
     /// Unique in the cluster. Letters, digits, `-`, `_` and `.`.
@@ -70,7 +73,8 @@ pub struct VolumeSettings {
 }
 
 /// A volume of the cluster.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeInfo {
     pub name: String,
     /// The workload that uses it, whether that runs or not.

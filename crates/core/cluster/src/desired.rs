@@ -424,7 +424,7 @@ mod tests {
     #[test]
     fn later_record_of_a_host_prevails_in_either_order() {
         let mut record = Host { key_since_ms: Some(1000), ..host("first") };
-        let mut history = vec![record.clone()];
+        let mut history = alloc::vec![record.clone()];
         for next in [host("rotated"), Host { is_removed: true, ..host("rotated") }, host("reinstalled")] {
             // This host's clock is behind.
             record.replace(next, 500);

@@ -1,6 +1,7 @@
 //! The routes for a cluster's hosts, events, checks and metrics, and for this daemon's jobs.
 
 use super::caller::Caller;
+use super::routing::routes;
 use super::{Accepted, ApiError, App, Reply};
 use crate::requests::jobs::{Goal, Undo, job_not_found};
 use crate::requests::metrics;
@@ -14,9 +15,6 @@ use futures_util::StreamExt;
 use pollux_api::{Check, Error, HostList, HostName, Job, JobState, LoggedEvent};
 use serde::Deserialize;
 use std::time::{Duration, Instant};
-use utoipa::IntoParams;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 /// How often a stream of events checks whether the daemon has read the store again.
 const EVENTS_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -24,28 +22,27 @@ const EVENTS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const JOB_WAIT: Duration = Duration::from_secs(2);
 
-pub(super) fn routes() -> OpenApiRouter<App> {
-    let routes = [
-        routes!(list_hosts),
-        routes!(remove_host),
-        routes!(drain_host, undo_drain),
-        routes!(list_events),
-        routes!(list_checks),
-        routes!(get_metrics),
-        routes!(list_jobs),
-        routes!(get_job),
-        routes!(cancel_job),
-    ];
-    routes.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::routes)
+routes! {
+    get "/v1/hosts" => list_hosts,
+    delete "/v1/hosts/{host}" => remove_host,
+    put "/v1/hosts/{host}/drain" => drain_host,
+    delete "/v1/hosts/{host}/drain" => undo_drain,
+    get "/v1/events" => list_events,
+    get "/v1/checks" => list_checks,
+    get "/metrics" => get_metrics,
+    get "/v1/jobs" => list_jobs,
+    get "/v1/jobs/{id}" => get_job,
+    post "/v1/jobs/{id}/cancel" => cancel_job,
 }
 
 /// List the hosts, and what would happen if each one failed now.
-#[utoipa::path(get, path = "/v1/hosts", tag = "cluster", responses((status = 200, description = "Sorted by name.", body = HostList)))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/hosts", tag = "cluster", responses((status = 200, description = "Sorted by name.", body = HostList))))]
 async fn list_hosts(State(app): State<App>) -> Reply<HostList> {
     app.run(|handler| Ok(handler.hosts())).await.map(Json)
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct RemoveQuery {
     /// Remove a host that is down, and give up the data that only it has.
@@ -54,7 +51,7 @@ struct RemoveQuery {
 }
 
 /// Remove a host from the cluster.
-#[utoipa::path(delete, path = "/v1/hosts/{host}", tag = "cluster", params(RemoveQuery), responses((status = 204, description = "Removed.")))]
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/hosts/{host}", tag = "cluster", params(RemoveQuery), responses((status = 204, description = "Removed."))))]
 async fn remove_host(
     State(app): State<App>,
     Path(host): Path<String>,
@@ -66,7 +63,7 @@ async fn remove_host(
 /// Move all replicas off a host while the workloads run.
 ///
 /// Cancelling the job allows replicas on the host again.
-#[utoipa::path(put, path = "/v1/hosts/{host}/drain", tag = "cluster", responses((status = 202, description = "Accepted.", body = Job)))]
+#[cfg_attr(feature = "openapi", utoipa::path(put, path = "/v1/hosts/{host}/drain", tag = "cluster", responses((status = 202, description = "Accepted.", body = Job))))]
 async fn drain_host(State(app): State<App>, Path(host): Path<String>) -> Accepted {
     app.accept(move |handler| {
         handler.set_draining(&HostName(host.clone()), true)?;
@@ -76,12 +73,13 @@ async fn drain_host(State(app): State<App>, Path(host): Path<String>) -> Accepte
 }
 
 /// Allow replicas on a host again.
-#[utoipa::path(delete, path = "/v1/hosts/{host}/drain", tag = "cluster", responses((status = 204, description = "The store has the change.")))]
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/hosts/{host}/drain", tag = "cluster", responses((status = 204, description = "The store has the change."))))]
 async fn undo_drain(State(app): State<App>, Path(host): Path<String>) -> Result<StatusCode, ApiError> {
     app.run(move |handler| handler.set_draining(&HostName(host), false)).await.map(|()| StatusCode::NO_CONTENT)
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct EventsQuery {
     /// Return only events with higher numbers. The header `Last-Event-ID` overrides it.
@@ -118,9 +116,9 @@ async fn next_events(app: &App, after: &mut u64, read_at: &mut Option<Instant>) 
 ///
 /// The cluster keeps at least the last 1,000. Their numbers have no gaps and are the same on every host, so a client can
 /// resume on any host, and can tell whether it has missed some.
-#[utoipa::path(get, path = "/v1/events", tag = "cluster", params(EventsQuery), responses((status = 200, description = "Oldest first.",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/events", tag = "cluster", params(EventsQuery), responses((status = 200, description = "Oldest first.",
     content((Vec<LoggedEvent> = "application/json"), (String = "text/event-stream"))
-)))]
+))))]
 async fn list_events(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
@@ -139,24 +137,25 @@ async fn list_events(
 }
 
 /// Check the cluster, as `pollux doctor` does.
-#[utoipa::path(get, path = "/v1/checks", tag = "cluster", responses((status = 200, description = "All checks.", body = Vec<Check>)))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/checks", tag = "cluster", responses((status = 200, description = "All checks.", body = Vec<Check>))))]
 async fn list_checks(State(app): State<App>) -> Reply<Vec<Check>> {
     app.run(|handler| Ok(handler.check_cluster())).await.map(Json)
 }
 
 /// Read the metrics.
-#[utoipa::path(get, path = "/metrics", tag = "cluster", responses((status = 200, description = "OpenMetrics 1.0.", content_type = "application/openmetrics-text", body = String)))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/metrics", tag = "cluster", responses((status = 200, description = "OpenMetrics 1.0.", content_type = "application/openmetrics-text", body = String))))]
 async fn get_metrics(State(app): State<App>) -> Result<impl IntoResponse, ApiError> {
     Ok(([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], app.run(|handler| Ok(handler.metrics())).await?))
 }
 
 /// List the running and the recent jobs of this daemon.
-#[utoipa::path(get, path = "/v1/jobs", tag = "jobs", responses((status = 200, description = "Oldest first, without `workload`.", body = Vec<Job>)))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/jobs", tag = "jobs", responses((status = 200, description = "Oldest first, without `workload`.", body = Vec<Job>))))]
 async fn list_jobs(State(app): State<App>) -> Json<Vec<Job>> {
     Json(app.handler().jobs.table.borrow().values().map(|(job, _)| Job { workload: None, ..job.clone() }).collect())
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct JobQuery {
     /// Wait up to two seconds for the job to end.
@@ -165,7 +164,7 @@ struct JobQuery {
 }
 
 /// Show a job.
-#[utoipa::path(get, path = "/v1/jobs/{id}", tag = "jobs", params(JobQuery), responses((status = 200, description = "Its state.", body = Job)))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/jobs/{id}", tag = "jobs", params(JobQuery), responses((status = 200, description = "Its state.", body = Job))))]
 async fn get_job(State(app): State<App>, Path(id): Path<u64>, Query(query): Query<JobQuery>) -> Reply<Job> {
     let mut table = app.handler().jobs.table.subscribe();
     if query.wait {
@@ -177,7 +176,7 @@ async fn get_job(State(app): State<App>, Path(id): Path<u64>, Query(query): Quer
 }
 
 /// Withdraw the request of a job whose `is_cancellable` is true.
-#[utoipa::path(post, path = "/v1/jobs/{id}/cancel", tag = "jobs", responses((status = 200, description = "The store has the change.", body = Job)))]
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/jobs/{id}/cancel", tag = "jobs", responses((status = 200, description = "The store has the change.", body = Job))))]
 async fn cancel_job(State(app): State<App>, Path(id): Path<u64>) -> Reply<Job> {
     app.run(move |handler| handler.cancel_job(id)).await.map(Json)
 }

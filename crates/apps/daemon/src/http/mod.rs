@@ -10,12 +10,17 @@ mod certificates;
 mod cluster;
 mod dashboard;
 mod listener;
+#[cfg(feature = "openapi")]
+mod openapi;
 mod replicas;
+mod routing;
 mod settings;
 mod volumes;
 mod workloads;
 
 pub(crate) use listener::{restore_authority, serve};
+#[cfg(feature = "openapi")]
+pub use openapi::openapi_document;
 
 use crate::requests::handler::Handler;
 use crate::store::authenticated::Authenticated;
@@ -26,9 +31,6 @@ use axum::{Json, Router};
 use pollux_api::{Error, ErrorCode, Job, MAX_JSON_BYTES};
 use pollux_store::AnyStore;
 use std::sync::{Arc, Mutex, OnceLock};
-use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
-use utoipa::openapi::{Content, OpenApi, Ref, ResponseBuilder};
-use utoipa_axum::router::OpenApiRouter;
 
 /// What the request handlers share.
 #[derive(Clone)]
@@ -103,45 +105,30 @@ impl IntoResponse for ApiError {
     }
 }
 
-#[derive(utoipa::OpenApi)]
-#[openapi(
-    info(
-        title = "Pollux",
-        description = "Manages a Pollux cluster. Every host serves the whole cluster. A GET request needs a token with \
-            the role `read` or `admin`, and every other request needs `admin`. The Unix socket needs no token."
-    ),
-    security(("token" = [])),
-    components(schemas(Error, pollux_api::Side, pollux_api::Interval))
-)]
-struct Document;
-
-fn routes() -> (Router<App>, OpenApi) {
-    let router = OpenApiRouter::with_openapi(<Document as utoipa::OpenApi>::openapi());
-    let groups = [workloads::routes(), replicas::routes(), volumes::routes(), cluster::routes(), settings::routes()];
-    let (router, mut document) = groups.into_iter().fold(router, OpenApiRouter::merge).split_for_parts();
-    let scheme = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
-    document.components.get_or_insert_default().add_security_scheme("token", scheme);
-    for item in document.paths.paths.values_mut() {
-        for operation in [&mut item.get, &mut item.put, &mut item.post, &mut item.delete].into_iter().flatten() {
-            for (class, description) in [("4XX", "The request was refused."), ("5XX", "The request has failed.")] {
-                let content = Content::new(Some(Ref::from_schema_name("Error")));
-                let response = ResponseBuilder::new().description(description).content("application/json", content);
-                operation.responses.responses.insert(class.into(), response.build().into());
-            }
-        }
-    }
-    (router, document)
-}
-
-/// Returns the OpenAPI 3.1 document of the HTTP API, as JSON.
-#[must_use]
-pub fn openapi_document() -> String {
-    routes().1.to_pretty_json().unwrap_or_default() + "\n"
-}
-
 fn router(app: &App) -> Router {
-    let api = routes().0.layer(DefaultBodyLimit::max(MAX_JSON_BYTES));
+    let groups = [workloads::router(), replicas::router(), volumes::router(), cluster::router(), settings::router()];
+    let api = groups.into_iter().fold(Router::new(), Router::merge).layer(DefaultBodyLimit::max(MAX_JSON_BYTES));
     let guard = axum::middleware::from_fn_with_state(app.clone(), access::guard);
     // The guard is the outer service, so that it also sees the requests that match no route.
     Router::new().fallback_service(api.merge(dashboard::routes()).with_state(app.clone())).layer(guard)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    /// The tests of access control take their requests from the document.
+    #[test]
+    fn served_document_has_exactly_the_routes() {
+        let document: serde_json::Value = serde_json::from_str(settings::DOCUMENT).unwrap();
+        let mut documented = BTreeSet::new();
+        for (path, operations) in document["paths"].as_object().unwrap() {
+            for (method, operation) in operations.as_object().unwrap() {
+                documented.insert([method.as_str(), path.as_str(), operation["operationId"].as_str().unwrap()]);
+            }
+        }
+        let routes = [workloads::ROUTES, replicas::ROUTES, volumes::ROUTES, cluster::ROUTES, settings::ROUTES].concat();
+        assert_eq!(documented, BTreeSet::from_iter(routes));
+    }
 }

@@ -4,6 +4,7 @@
 
 use super::audit::Detail;
 use super::caller::{Caller, ConnectionPermit};
+use super::routing::routes;
 use super::{ApiError, App, Reply};
 use crate::requests::forward::Destination;
 use axum::body::Body;
@@ -24,29 +25,23 @@ use std::net::Shutdown;
 use std::num::NonZeroUsize;
 use std::os::unix::net::UnixStream;
 use std::pin::pin;
-use utoipa::IntoParams;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-pub(super) fn routes() -> OpenApiRouter<App> {
-    let routes = [
-        routes!(get_replica),
-        routes!(list_unsupported),
-        routes!(open_session),
-        routes!(open_storage),
-        routes!(get_logs),
-    ];
-    routes.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::routes)
+routes! {
+    get "/v1/workloads/{name}/replicas/{side}" => get_replica,
+    get "/v1/workloads/{name}/replicas/{side}/unsupported" => list_unsupported,
+    post "/v1/workloads/{name}/replicas/{side}/session" => open_session,
+    post "/v1/workloads/{name}/storage/session" => open_storage,
+    get "/v1/workloads/{name}/logs" => get_logs,
 }
 
 /// Show the status of a replica, with its lag, output delay, clone progress and findings.
-#[utoipa::path(get, path = "/v1/workloads/{name}/replicas/{side}", tag = "replicas", responses((status = 200, description = "From the replica itself.", body = ReplicaStatus)))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/workloads/{name}/replicas/{side}", tag = "replicas", responses((status = 200, description = "From the replica itself.", body = ReplicaStatus))))]
 async fn get_replica(State(app): State<App>, Path((name, side)): Path<(String, Side)>) -> Reply<ReplicaStatus> {
     app.run(move |handler| handler.replica_status(&name, side)).await.map(Json)
 }
 
 /// List the syscalls that a native workload has used and that the library OS lacks.
-#[utoipa::path(get, path = "/v1/workloads/{name}/replicas/{side}/unsupported", tag = "replicas", responses((status = 200, description = "From the replica itself.", body = Vec<UnsupportedSyscall>)))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/workloads/{name}/replicas/{side}/unsupported", tag = "replicas", responses((status = 200, description = "From the replica itself.", body = Vec<UnsupportedSyscall>))))]
 async fn list_unsupported(
     State(app): State<App>,
     Path((name, side)): Path<(String, Side)>,
@@ -101,7 +96,7 @@ pub(super) fn start_session(
 /// This carries `pollux exec`, `console` and the observers. It needs the headers `Connection: Upgrade` and
 /// `Upgrade: pollux-session`. Each message of the session is a line of JSON; if it has a payload, the line ends with a tab
 /// and the payload's length. The messages may change between versions.
-#[utoipa::path(post, path = "/v1/workloads/{name}/replicas/{side}/session", tag = "replicas", request_body = ReplicaRequest, responses((status = 101, description = "The session has started.")))]
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/workloads/{name}/replicas/{side}/session", tag = "replicas", request_body = ReplicaRequest, responses((status = 101, description = "The session has started."))))]
 async fn open_session(
     State(app): State<App>,
     Path((name, side)): Path<(String, Side)>,
@@ -124,7 +119,7 @@ async fn open_session(
 /// Read or change the files that the hosts keep for a workload: its history, and its volumes while it does not run.
 ///
 /// The connection becomes a session, as with a replica.
-#[utoipa::path(post, path = "/v1/workloads/{name}/storage/session", tag = "replicas", request_body = StorageRequest, responses((status = 101, description = "The session has started.")))]
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/workloads/{name}/storage/session", tag = "replicas", request_body = StorageRequest, responses((status = 101, description = "The session has started."))))]
 async fn open_storage(
     State(app): State<App>,
     Path(name): Path<String>,
@@ -146,14 +141,15 @@ pub(super) fn variant_name(request: &impl std::fmt::Debug) -> Detail {
     )
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct LogsQuery {
     /// Keep sending until the workload exits or moves to another host.
     #[serde(default)]
     follow: bool,
     /// Send the output of the N-th last run that has ended, which has no continuation to follow.
-    #[param(value_type = Option<u32>, minimum = 1)]
+    #[cfg_attr(feature = "openapi", param(value_type = Option<u32>, minimum = 1))]
     previous: Option<NonZeroUsize>,
     /// Send only the output of this container, without its name before each line.
     container: Option<String>,
@@ -171,10 +167,10 @@ impl Drop for ShutdownOnDrop {
 /// Read a workload's recent output.
 ///
 /// With the upgrade headers of a session, the output comes as its messages.
-#[utoipa::path(get, path = "/v1/workloads/{name}/logs", tag = "replicas", params(LogsQuery), responses(
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/workloads/{name}/logs", tag = "replicas", params(LogsQuery), responses(
     (status = 200, description = "The bytes as the workload has written them.", content_type = "text/plain", body = String),
     (status = 101, description = "The session has started.")
-))]
+)))]
 async fn get_logs(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,

@@ -3,6 +3,7 @@
 use super::audit::Detail;
 use super::caller::{Caller, ConnectionPermit};
 use super::listener::SavedSettings;
+use super::routing::routes;
 use super::{ApiError, App, Reply};
 use axum::extract::{Path, Query, State};
 use axum::http::{StatusCode, header};
@@ -10,43 +11,42 @@ use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use pollux_api::{Error, ErrorCode, ListenerInfo, ListenerSettings, NewToken, TokenInfo, TokenRole};
 use serde::Deserialize;
-use utoipa::IntoParams;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-pub(super) fn routes() -> OpenApiRouter<App> {
-    let routes = [
-        routes!(get_document),
-        routes!(get_role),
-        routes!(list_tokens, create_token),
-        routes!(revoke_token),
-        routes!(get_listener, set_listener, close_listener),
-        routes!(shut_down),
-    ];
-    routes.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::routes)
+pub(super) const DOCUMENT: &str = include_str!("../../../../../docs/reference/openapi.json");
+
+routes! {
+    get "/v1/openapi.json" => get_document,
+    get "/v1/role" => get_role,
+    get "/v1/tokens" => list_tokens,
+    post "/v1/tokens" => create_token,
+    delete "/v1/tokens/{name}" => revoke_token,
+    get "/v1/listener" => get_listener,
+    put "/v1/listener" => set_listener,
+    delete "/v1/listener" => close_listener,
+    post "/v1/shutdown" => shut_down,
 }
 
 /// Read this document.
-#[utoipa::path(get, path = "/v1/openapi.json", tag = "api", responses((status = 200, description = "OpenAPI 3.1.", content_type = "application/json", body = Object)))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/openapi.json", tag = "api", responses((status = 200, description = "OpenAPI 3.1.", content_type = "application/json", body = Object))))]
 async fn get_document() -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, "application/json")], super::openapi_document())
+    ([(header::CONTENT_TYPE, "application/json")], DOCUMENT)
 }
 
 /// Show the role of the request's sender.
-#[utoipa::path(get, path = "/v1/role", tag = "api", responses((status = 200, description = "`admin` on the Unix socket.", body = TokenRole)))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/role", tag = "api", responses((status = 200, description = "`admin` on the Unix socket.", body = TokenRole))))]
 async fn get_role(Extension(caller): Extension<Caller>) -> Json<TokenRole> {
     Json(if caller.is_admin() { TokenRole::Admin } else { TokenRole::Read })
 }
 
 /// List the tokens.
-#[utoipa::path(get, path = "/v1/tokens", tag = "api", responses((status = 200, description = "Sorted by name.", body = Vec<TokenInfo>)))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/tokens", tag = "api", responses((status = 200, description = "Sorted by name.", body = Vec<TokenInfo>))))]
 async fn list_tokens(State(app): State<App>) -> Reply<Vec<TokenInfo>> {
     let snapshot = app.run(|handler| handler.shared.wait_fresh()).await?;
     Ok(Json(snapshot.records.tokens.values().map(|(_, record)| record.info.clone()).collect()))
 }
 
 /// Create a token that every host accepts.
-#[utoipa::path(post, path = "/v1/tokens", tag = "api", request_body = TokenInfo, responses((status = 201, description = "The token cannot be read again.", body = NewToken)))]
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/tokens", tag = "api", request_body = TokenInfo, responses((status = 201, description = "The token cannot be read again.", body = NewToken))))]
 async fn create_token(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
@@ -63,7 +63,7 @@ async fn create_token(
 /// Revoke a token other than the request's own.
 ///
 /// Its open streams and sessions end. A host that cannot read the store accepts the token until it can.
-#[utoipa::path(delete, path = "/v1/tokens/{name}", tag = "api", responses((status = 204, description = "Revoked.")))]
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/tokens/{name}", tag = "api", responses((status = 204, description = "Revoked."))))]
 async fn revoke_token(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
@@ -77,7 +77,7 @@ async fn revoke_token(
 }
 
 /// Show how clients reach this daemon on TCP.
-#[utoipa::path(get, path = "/v1/listener", tag = "api", responses((status = 200, description = "The URL and the CA.", body = ListenerInfo)))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/listener", tag = "api", responses((status = 200, description = "The URL and the CA.", body = ListenerInfo))))]
 async fn get_listener(State(app): State<App>) -> Reply<ListenerInfo> {
     let ca = app.run(|handler| handler.authority()).await?.chain;
     let url = app.handler().shared.lock().api_url.clone();
@@ -85,7 +85,7 @@ async fn get_listener(State(app): State<App>) -> Reply<ListenerInfo> {
 }
 
 /// Serve the API on TCP, now and after each start. Only on the Unix socket.
-#[utoipa::path(put, path = "/v1/listener", tag = "api", request_body = ListenerSettings, responses((status = 200, description = "The daemon listens.", body = ListenerInfo)))]
+#[cfg_attr(feature = "openapi", utoipa::path(put, path = "/v1/listener", tag = "api", request_body = ListenerSettings, responses((status = 200, description = "The daemon listens.", body = ListenerInfo))))]
 async fn set_listener(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
@@ -106,14 +106,15 @@ async fn set_listener(
 }
 
 /// Stop serving the API on TCP. Only on the Unix socket.
-#[utoipa::path(delete, path = "/v1/listener", tag = "api", responses((status = 204, description = "The daemon accepts no TCP connection.")))]
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/listener", tag = "api", responses((status = 204, description = "The daemon accepts no TCP connection."))))]
 async fn close_listener(State(app): State<App>, Extension(caller): Extension<Caller>) -> Result<StatusCode, ApiError> {
     caller.require_local()?;
     app.set_listener(None).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct ShutdownQuery {
     /// First hand this host's workloads over, and shut down those without a backup until the host returns.
@@ -122,7 +123,7 @@ struct ShutdownQuery {
 }
 
 /// Make the daemon exit. Only on the Unix socket.
-#[utoipa::path(post, path = "/v1/shutdown", tag = "api", params(ShutdownQuery), responses((status = 204, description = "The daemon is about to exit.")))]
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/shutdown", tag = "api", params(ShutdownQuery), responses((status = 204, description = "The daemon is about to exit."))))]
 async fn shut_down(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,

@@ -2,6 +2,7 @@
 
 use super::audit::Detail;
 use super::replicas::{require_upgrade, start_session, variant_name};
+use super::routing::routes;
 use super::{ApiError, App, Reply};
 use crate::requests::forward::Destination;
 use crate::store::volumes;
@@ -12,16 +13,17 @@ use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use pollux_api::{DetachedRequest, VolumeInfo, VolumeRequest, VolumeSettings};
 use serde::Deserialize;
-use utoipa::IntoParams;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-pub(super) fn routes() -> OpenApiRouter<App> {
-    let routes = [routes!(list_volumes, create_volume), routes!(get_volume, remove_volume), routes!(open_volume)];
-    routes.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::routes)
+routes! {
+    get "/v1/volumes" => list_volumes,
+    post "/v1/volumes" => create_volume,
+    get "/v1/volumes/{name}" => get_volume,
+    delete "/v1/volumes/{name}" => remove_volume,
+    post "/v1/volumes/{name}/session" => open_volume,
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct ListQuery {
     /// Ask the hosts how full the volumes of workloads are. The default is true.
@@ -29,7 +31,7 @@ struct ListQuery {
 }
 
 /// List the volumes.
-#[utoipa::path(get, path = "/v1/volumes", tag = "volumes", params(ListQuery), responses((status = 200, description = "Sorted by name.", body = Vec<VolumeInfo>)))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/volumes", tag = "volumes", params(ListQuery), responses((status = 200, description = "Sorted by name.", body = Vec<VolumeInfo>))))]
 async fn list_volumes(State(app): State<App>, Query(query): Query<ListQuery>) -> Reply<Vec<VolumeInfo>> {
     app.run(move |handler| handler.list_volumes(None, query.usage.unwrap_or(true))).await.map(Json)
 }
@@ -37,21 +39,22 @@ async fn list_volumes(State(app): State<App>, Query(query): Query<ListQuery>) ->
 /// Create an empty volume.
 ///
 /// It takes no space until a workload uses it.
-#[utoipa::path(post, path = "/v1/volumes", tag = "volumes", request_body = VolumeSettings, responses((status = 201, description = "The store has the volume.")))]
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/volumes", tag = "volumes", request_body = VolumeSettings, responses((status = 201, description = "The store has the volume."))))]
 async fn create_volume(State(app): State<App>, Json(settings): Json<VolumeSettings>) -> impl IntoResponse {
     let subject = Detail::Subject(settings.name.chars().take(64).collect());
     (Extension(subject), app.run(|handler| handler.create_volume(settings)).await.map(|()| StatusCode::CREATED))
 }
 
 /// Show a volume.
-#[utoipa::path(get, path = "/v1/volumes/{name}", tag = "volumes", responses((status = 200, description = "Its settings and its use.", body = VolumeInfo)))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/volumes/{name}", tag = "volumes", responses((status = 200, description = "Its settings and its use.", body = VolumeInfo))))]
 async fn get_volume(State(app): State<App>, Path(name): Path<String>) -> Reply<VolumeInfo> {
     let info =
         app.run(move |handler| handler.list_volumes(Some(&name), true)?.pop().ok_or_else(|| volumes::not_found(&name)));
     info.await.map(Json)
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
 struct RemoveQuery {
     /// Also delete the volume of a stopped workload, which gets an empty one.
@@ -60,7 +63,7 @@ struct RemoveQuery {
 }
 
 /// Delete a volume that no workload uses, with all its copies.
-#[utoipa::path(delete, path = "/v1/volumes/{name}", tag = "volumes", params(RemoveQuery), responses((status = 204, description = "The hosts delete their copies.")))]
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/volumes/{name}", tag = "volumes", params(RemoveQuery), responses((status = 204, description = "The hosts delete their copies."))))]
 async fn remove_volume(
     State(app): State<App>,
     Path(name): Path<String>,
@@ -72,7 +75,7 @@ async fn remove_volume(
 /// Read or change the files of a volume that no workload has.
 ///
 /// The connection becomes a session, as with a replica.
-#[utoipa::path(post, path = "/v1/volumes/{name}/session", tag = "volumes", request_body = DetachedRequest, responses((status = 101, description = "The session has started.")))]
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/volumes/{name}/session", tag = "volumes", request_body = DetachedRequest, responses((status = 101, description = "The session has started."))))]
 async fn open_volume(
     State(app): State<App>,
     Path(name): Path<String>,

@@ -10,10 +10,10 @@ use super::mounts::{Bind, Tmpfs};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use utoipa::ToSchema;
 
 /// One of several containers. A key that `[machine.native]` also has means the same here.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Container {
     /// Unique in the workload. Letters, digits, `-`, `_` and `.`.
@@ -21,10 +21,10 @@ pub struct Container {
     /// A container image, instead of `rootfs`.
     pub image: Option<String>,
     /// The root file system: a directory or a tar archive.
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub rootfs: Option<PathBuf>,
     /// A directory or a tar archive that is laid over the root file system.
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub overlay: Option<PathBuf>,
     /// Arguments before `command`.
     pub entrypoint: Vec<String>,
@@ -59,7 +59,8 @@ pub struct Container {
 }
 
 /// What a container or a service waits for.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Condition {
     /// The other one has started.
@@ -71,7 +72,8 @@ pub enum Condition {
 }
 
 /// The privileges and limits of a container. They apply inside the library OS, and give no access to the host.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Runtime {
     /// Reaps orphaned processes, as an init process before the program would. The program remains PID 1.
@@ -95,7 +97,8 @@ pub struct Runtime {
 }
 
 /// A resource limit (getrlimit(2)). -1 means no limit.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Ulimit {
     /// The limit that applies.
@@ -105,13 +108,14 @@ pub struct Ulimit {
 }
 
 /// What the containers find in `/etc/hosts` and `/etc/resolv.conf`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Resolver {
     /// Further entries of `/etc/hosts`, each `NAME=IP`.
     pub hosts: Vec<String>,
     /// At most three DNS servers for all names other than those of the cluster network. The default is the host's.
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub servers: Vec<std::net::IpAddr>,
     /// Search domains.
     pub search: Vec<String>,

@@ -8,14 +8,14 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
-use utoipa::ToSchema;
 
 /// A raw disk image. Flag: `PATH[,mode=replicated|shared][,readonly][,serial=TEXT]`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Disk {
     /// The raw image.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub path: PathBuf,
     /// Where the replicas keep the disk.
     #[serde(default)]
@@ -28,7 +28,8 @@ pub struct Disk {
 }
 
 /// Where the replicas keep a disk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum DiskMode {
     /// Each host has its own image.
@@ -60,7 +61,8 @@ impl FromStr for Disk {
 }
 
 /// A network interface. Flag: `cluster`, `tap=NAME` or `none`, then `[,mac=MAC][,ip=IP/PREFIX]`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Net {
     /// Attaches to the cluster network. Under a daemon, a workload without `net` gets such an interface.
@@ -73,10 +75,10 @@ pub struct Net {
     /// address, for which the daemon creates a device on each host; in the foreground, `ports` lead to it.
     pub ip: Option<InterfaceAddress>,
     /// With `ip`: the default route.
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub gateway: Option<Ipv4Addr>,
     /// With `ip`: at most three DNS servers.
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub dns: Vec<Ipv4Addr>,
 }
 

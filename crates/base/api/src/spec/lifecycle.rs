@@ -7,7 +7,6 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
-use utoipa::ToSchema;
 
 /// The names of the signals 1 to 31 on x86-64 Linux (signal(7)).
 const SIGNAL_NAMES: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP \
@@ -17,7 +16,8 @@ const FIRST_REAL_TIME_SIGNAL: u32 = 34;
 const MAX_SIGNAL: u32 = 64;
 
 /// When a daemon starts a workload again that has ended without an operator's request.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Restart {
     /// Only after an orderly shutdown of its host
@@ -89,7 +89,8 @@ impl fmt::Display for HttpTarget {
 serde_as_text!(Signal, HttpTarget);
 
 /// A check that the daemon of the primary's host repeats. Exactly one of `command`, `tcp` and `http` is set.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct HealthCheck {
     /// A program in the workload, which must exit with status 0. Native workloads only.
@@ -149,7 +150,8 @@ impl HealthCheck {
 }
 
 /// The conditions that a running workload must meet after `pollux apply`. The names are those of Nomad.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Update {
     /// How long the new version must run, and pass its health check if it has one.

@@ -37,13 +37,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use utoipa::ToSchema;
 
 /// The version of the specification that this build reads and writes.
 pub const VERSION: u32 = 1;
 
 /// What a workload is and how it is protected. [`Spec::validate`] checks what the types cannot.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Spec {
     /// The version of this format.
@@ -204,7 +204,8 @@ impl Spec {
 }
 
 /// How the guest's clock advances.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Clock {
     /// Follow the host's clock
@@ -239,11 +240,12 @@ impl fmt::Display for Seed {
 serde_as_text!(Seed);
 
 /// Recordings of the recent execution, for `pollux debug` and `pollux snapshot restore`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct History {
     /// The directory for the recordings. Under a daemon, a replica uses the subdirectory with its host's name.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub dir: PathBuf,
     /// The space that all recordings may take; the oldest are removed first.
     #[serde(default = "History::default_keep")]
@@ -283,7 +285,8 @@ impl History {
 }
 
 /// Defaults for the flags of `pollux observe watch`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Watch {
     /// The time between two checks. The default is 1s.

@@ -11,7 +11,6 @@ use crate::units::ByteSize;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use utoipa::ToSchema;
 
 /// The directories that the library OS provides. Only `/dev/shm` can have another mount.
 pub const RESERVED_MOUNTS: [&str; 3] = ["/dev", "/proc", "/sys"];
@@ -24,13 +23,14 @@ pub fn normalize_target(target: &str) -> String {
 }
 
 /// A persistent file system of a native workload, which is kept in a disk image.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Volume {
     /// The volume of the cluster with this name, which is created if needed and outlives the workload.
     pub name: Option<String>,
     /// The image, which is created if it does not exist. Without it, a daemon provides one.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     #[serde(skip_serializing_if = "is_empty_path")]
     pub source: PathBuf,
     /// The absolute path at which the whole volume is mounted, writable. It excludes `mount`.
@@ -51,7 +51,8 @@ fn is_empty_path(path: &std::path::Path) -> bool {
 }
 
 /// One place at which a container sees a volume.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct VolumeMount {
     /// The container's name, if the workload has `container` tables.
@@ -67,15 +68,16 @@ pub struct VolumeMount {
 }
 
 /// A directory or a file of the host on which the command runs.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct HostFiles {
     /// Where `pollux run`, `apply` and `compose up` read the files.
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub path: PathBuf,
     /// The files as a tar archive, which those commands create. Its first entry is `.` for a directory; otherwise its
     /// only entry is the file.
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub archive: Option<PathBuf>,
     /// The name of the machine on which they have read the files. There, `pollux start` and `restart` read them again.
     pub machine: Option<String>,
@@ -90,7 +92,8 @@ impl HostFiles {
 }
 
 /// Read-only files of the host in a container.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Bind {
     /// The absolute path of the mount point.
@@ -100,7 +103,8 @@ pub struct Bind {
 }
 
 /// A directory in the workload's memory, which is empty at each start of its container.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Tmpfs {
     /// The absolute path of the mount point.

@@ -1,0 +1,58 @@
+//! Derives the OpenAPI document from the handlers and their types. A daemon serves the committed copy, so only the check of
+//! that copy needs this code.
+
+use super::{cluster, replicas, settings, volumes, workloads};
+use pollux_api::Error;
+use utoipa::OpenApi;
+use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
+use utoipa::openapi::{Content, Ref, ResponseBuilder};
+
+#[derive(OpenApi)]
+#[openapi(
+    info(
+        title = "Pollux",
+        description = "Manages a Pollux cluster. Every host serves the whole cluster. A GET request needs a token with \
+            the role `read` or `admin`, and every other request needs `admin`. The Unix socket needs no token."
+    ),
+    security(("token" = [])),
+    components(schemas(Error, pollux_api::Side, pollux_api::Interval))
+)]
+struct Document;
+
+/// Returns the OpenAPI 3.1 document of the HTTP API, as JSON.
+#[must_use]
+pub fn openapi_document() -> String {
+    let mut document = Document::openapi();
+    document.merge(workloads::Document::openapi());
+    document.merge(replicas::Document::openapi());
+    document.merge(volumes::Document::openapi());
+    document.merge(cluster::Document::openapi());
+    document.merge(settings::Document::openapi());
+    let scheme = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
+    document.components.get_or_insert_default().add_security_scheme("token", scheme);
+    for item in document.paths.paths.values_mut() {
+        for operation in [&mut item.get, &mut item.put, &mut item.post, &mut item.delete].into_iter().flatten() {
+            for (class, description) in [("4XX", "The request was refused."), ("5XX", "The request has failed.")] {
+                let content = Content::new(Some(Ref::from_schema_name("Error")));
+                let response = ResponseBuilder::new().description(description).content("application/json", content);
+                operation.responses.responses.insert(class.into(), response.build().into());
+            }
+        }
+    }
+    document.to_pretty_json().expect("the document is JSON") + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/openapi.json");
+    const BLESS: &str = "POLLUX_BLESS=1 cargo test -p pollux-daemon --features openapi reference";
+
+    #[test]
+    fn reference_document_is_up_to_date() {
+        let document = super::openapi_document();
+        if std::env::var_os("POLLUX_BLESS").is_some() {
+            std::fs::write(FILE, &document).unwrap();
+        }
+        assert!(std::fs::read_to_string(FILE).unwrap() == document, "openapi.json is out of date; run `{BLESS}`");
+    }
+}
