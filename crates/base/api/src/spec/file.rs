@@ -1,8 +1,11 @@
 //! Reads and writes workload specifications as TOML, and adds line numbers to errors.
 
+use super::encoding::decode;
 use super::validate::check_version;
 use super::{Spec, SpecError};
 use crate::error::{Error, ErrorCode};
+use serde_json::Value;
+use serde_path_to_error::Segment;
 use std::io::Read;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -50,16 +53,13 @@ impl SpecFile {
         if let Some(version) = self.version() {
             check_version(version).map_err(|error| self.locate(error))?;
         }
-        let mut spec: Spec = toml::from_str(&self.text).map_err(|error| {
-            let offset = error.span().map(|span| span.start);
-            let keys = self.key_spans();
-            let enclosing_keys = keys.iter().filter(|(_, span)| offset.is_some_and(|at| span.contains(&at)));
-            let key = enclosing_keys.min_by_key(|(_, span)| span.len()).map(|(key, _)| key.clone());
-            let hint =
-                "`pollux run --dry-run` prints a valid file; docs/reference/specification.md lists the keys".into();
-            SpecError { key: key.unwrap_or_default(), cause: error.message().trim().into(), hint }
-                .into_error(Some(self.location(offset)))
-        })?;
+        let value: Value = toml::from_str(&self.text)
+            .map_err(|error| self.error_at(error.span().map(|span| span.start), error.message().trim()))?;
+        if has_null(&value) {
+            return Err(self.error_at(None, "a number is nan or inf"));
+        }
+        let mut spec =
+            decode(&value).map_err(|error| self.error_at(self.offset_of(error.path()), &error.inner().to_string()))?;
         spec.resolve_paths(self.path.parent().unwrap_or(Path::new(".")));
         if self.key_spans().iter().all(|(key, _)| key != "protection.strategy") {
             spec.protection.strategy = spec.machine.default_strategy();
@@ -75,6 +75,33 @@ impl SpecFile {
     pub fn locate(&self, error: SpecError) -> Error {
         let found = self.key_spans().into_iter().find(|(key, _)| *key == error.key);
         error.into_error(found.map(|(_, span)| self.location(Some(span.start))))
+    }
+
+    /// Returns the error for the innermost key around the byte at `offset`.
+    fn error_at(&self, offset: Option<usize>, cause: &str) -> Error {
+        let keys = self.key_spans();
+        let enclosing_keys = keys.iter().filter(|(_, span)| offset.is_some_and(|at| span.contains(&at)));
+        let key = enclosing_keys.min_by_key(|(_, span)| span.len()).map(|(key, _)| key.clone());
+        let hint = "`pollux run --dry-run` prints a valid file; docs/reference/specification.md lists the keys".into();
+        SpecError { key: key.unwrap_or_default(), cause: cause.into(), hint }.into_error(Some(self.location(offset)))
+    }
+
+    /// Returns the offset of the last value on `path` that the file has.
+    fn offset_of(&self, path: &serde_path_to_error::Path) -> Option<usize> {
+        let root = DeValue::Table(DeTable::parse(&self.text).ok()?.into_inner());
+        let mut value = &root;
+        let mut offset = None;
+        for segment in path {
+            let child = match segment {
+                Segment::Seq { index } => value.get(*index),
+                Segment::Map { key } | Segment::Enum { variant: key } => value.get(key.as_str()),
+                Segment::Unknown => None,
+            };
+            let Some(child) = child else { break };
+            offset = Some(child.span().start);
+            value = child.get_ref();
+        }
+        offset
     }
 
     fn version(&self) -> Option<u32> {
@@ -95,6 +122,15 @@ impl SpecFile {
             collect_keys(&DeValue::Table(table.into_inner()), "", &mut keys);
         }
         keys
+    }
+}
+
+/// TOML has no null. A number that is not finite becomes one, and would count as a missing key.
+fn has_null(value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.iter().any(has_null),
+        Value::Object(table) => table.values().any(has_null),
+        _ => value.is_null(),
     }
 }
 
@@ -119,7 +155,7 @@ fn collect_keys(value: &DeValue<'_>, prefix: &str, keys: &mut Vec<(String, Range
 }
 
 impl Spec {
-    /// Parses the form in which replicas exchange it. With this function, other crates need not compile the decoder.
+    /// Parses the form in which replicas exchange it.
     pub fn from_json(bytes: &[u8]) -> serde_json::Result<Self> {
         serde_json::from_slice(bytes)
     }

@@ -5,6 +5,7 @@
 
 mod container;
 mod devices;
+mod encoding;
 mod file;
 mod lifecycle;
 mod machine;
@@ -44,7 +45,7 @@ pub const VERSION: u32 = 1;
 /// What a workload is and how it is protected. [`Spec::validate`] checks what the types cannot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default, remote = "Self")]
 pub struct Spec {
     /// The version of this format.
     pub version: u32,

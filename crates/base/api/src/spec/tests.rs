@@ -81,6 +81,8 @@ fn an_error_names_key_and_line_and_has_a_hint() {
         (format!("[[net]]\nip = '10.1.0.5/24'\ngateway = '10.1.1.1'\n{NATIVE_TABLE}"), ":3: net.gateway:"),
         (format!("[[net]]\ndns = ['10.1.1.1']\n{NATIVE_TABLE}"), ":2: net.dns:"),
         (format!("{NATIVE_TABLE}{RISCV_TABLE}"), "machine"),
+        (format!("{NATIVE_TABLE}cpus = nan"), "nan or inf"),
+        (container("a", "user = 'a'") + &container("b", "user = 1"), ":8: machine.native.container.user:"),
         ("name = \n".into(), "db.toml:1:"),
         (String::new(), "machine.native.command:"),
     ] {
