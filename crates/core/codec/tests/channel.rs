@@ -100,12 +100,7 @@ fn only_compressible_payloads_are_compressed() {
     let zeros = WireMessage::State { offset: 0, bytes: vec![0; 1 << 20] };
     assert!(zeros.encode().len() < 1 << 13, "{}", zeros.encode().len());
     assert_eq!(decode_all(&zeros.encode()).0, [zeros]);
-    let mut seed = 1u64;
-    let mut random = || {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (seed >> 33) as u8
-    };
-    let random_state = WireMessage::State { offset: 0, bytes: (0..1 << 16).map(|_| random()).collect() };
+    let random_state = WireMessage::State { offset: 0, bytes: common::random_bytes(1 << 16) };
     assert_eq!(random_state.encode().len(), HEADER_BYTES + 8 + (1 << 16));
     assert_eq!(decode_all(&random_state.encode()).0, [random_state]);
 }

@@ -2,7 +2,7 @@
 
 use crate::common::{
     checkpoint_messages, control_messages, decode_all, disk_checksum_messages, every_message, handover_message,
-    join_messages, network_messages, record, remus_messages,
+    join_messages, network_messages, random_bytes, record, remus_messages,
 };
 use pollux_codec::chunk::MAX_CHUNK_BYTES;
 use pollux_codec::frame::{self, Compression, FrameDecoder, FrameError, HEADER_BYTES};
@@ -12,16 +12,6 @@ use pollux_types::*;
 
 const GENERATION: Generation = Generation(3);
 const GOLDEN_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/channel");
-
-/// Returns incompressible bytes.
-fn random_bytes(bytes: usize) -> Vec<u8> {
-    let mut seed = 1u64;
-    let mut next = || {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (seed >> 33) as u8
-    };
-    (0..bytes).map(|_| next()).collect()
-}
 
 fn long_records(bytes: usize) -> WireMessage {
     let body =

@@ -1,6 +1,9 @@
 //! Resync between two processes, one of which is killed at varying points. Each test re-executes the test
 //! binary as the peer.
 
+#[path = "../../../../tests/prng.rs"]
+mod prng;
+
 use pollux_api::{BranchId, Lineage};
 use pollux_io::events::{Inbox, inbox};
 use pollux_storage::disk::{DiskImage, DiskServer};
@@ -63,8 +66,7 @@ impl FakeGuest {
     }
 
     fn random_below(&mut self, bound: u64) -> u64 {
-        self.rng_state = self.rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.rng_state >> 33) % bound
+        prng::splitmix(&mut self.rng_state) % bound
     }
 
     fn write_random(&mut self) {

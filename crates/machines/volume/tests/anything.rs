@@ -2,18 +2,14 @@
 
 #[path = "anything/drive.rs"]
 mod drive;
+#[path = "../../../../tests/prng.rs"]
+mod prng;
 
 use pollux_volume::{BLOCK_BYTES, FileMetadata, ROOT, Record, Transaction, VolumeReader};
 
 /// Returns a generator of pseudo-random numbers below a given bound.
-fn seeded_rng(seed: u64) -> impl FnMut(usize) -> usize {
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    move |end| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        (state >> 33) as usize % end
-    }
+fn seeded_rng(mut seed: u64) -> impl FnMut(usize) -> usize {
+    move |end| prng::splitmix(&mut seed) as usize % end
 }
 
 /// Generates well-formed records over a few inodes, so that they interact.

@@ -8,6 +8,16 @@ use pollux_types::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+/// Returns incompressible bytes. The golden files contain this sequence.
+pub fn random_bytes(bytes: usize) -> Vec<u8> {
+    let mut seed = 1u64;
+    let mut next = || {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (seed >> 33) as u8
+    };
+    (0..bytes).map(|_| next()).collect()
+}
+
 pub fn record(lsn: u64, icount: u64, body: RecordBody) -> Record {
     Record { lsn: Lsn(lsn), icount: Icount(icount), body }
 }

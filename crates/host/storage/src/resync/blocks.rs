@@ -81,24 +81,19 @@ impl BlockSet {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::resync::prng::Xorshift;
     use std::collections::BTreeSet;
 
     #[test]
     fn matches_btree_set_model() {
-        let mut random = 0x2545_f491_4f6c_dd1d_u64;
-        let mut random_below = |bound: u64| {
-            random ^= random << 13;
-            random ^= random >> 7;
-            random ^= random << 17;
-            random % bound
-        };
+        let mut random = Xorshift(1);
         for len in [1, 63, 64, 65, 200, 1000] {
             let mut blocks = BlockSet::new(len);
             let mut expected = BTreeSet::new();
             for _ in 0..300 {
-                let start = random_below(len + 5);
-                let range = start..start + random_below(90);
-                if random_below(2) == 0 {
+                let start = random.below(len + 5);
+                let range = start..start + random.below(90);
+                if random.below(2) == 0 {
                     blocks.insert(range.clone());
                     expected.extend(range.filter(|b| *b < len));
                 } else {
@@ -114,7 +109,7 @@ mod tests {
                     result.extend(run);
                 }
                 assert_eq!(result, expected);
-                let within = random_below(len)..random_below(len + 90);
+                let within = random.below(len)..random.below(len + 90);
                 let first = expected.iter().find(|b| within.contains(b)).copied();
                 assert_eq!(blocks.first_run(within, 3).map(|run| run.start), first);
             }

@@ -33,6 +33,9 @@ mod blocks;
 pub mod checksum;
 mod limits;
 mod priority_mutex;
+#[cfg(test)]
+#[path = "../../../../../tests/prng.rs"]
+mod prng;
 mod source;
 mod target;
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 use super::asm::r::*;
 use super::asm::*;
+use super::prng::Xorshift;
 use super::{UNREACHABLE_ICOUNT, new_machine, register_value, run_steps};
 use crate::hart::csr::{envcfg, irq, status};
 use crate::hart::{Activity, trap::cause};
@@ -51,16 +52,6 @@ fn busy_machine(harts: u32) -> RiscvMachine {
     m
 }
 
-/// A deterministic generator for choosing run boundaries.
-struct Lcg(u64);
-
-impl Lcg {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % bound
-    }
-}
-
 #[test]
 fn split_run_with_cold_caches_matches_single_run() {
     for harts in [1, 2, 5] {
@@ -71,7 +62,7 @@ fn split_run_with_cold_caches_matches_single_run() {
         assert!(single_run.harts[0].x[A7 as usize] > 10, "interrupts were taken");
         for seed in 1..4 {
             let mut split_run = busy_machine(harts);
-            let mut rng = Lcg(seed);
+            let mut rng = Xorshift(seed + 1);
             while split_run.icount() < end {
                 let until = Icount(end.0.min(split_run.icount().0 + rng.below(700)));
                 assert_eq!(split_run.run(until), StopReason::Limit);
