@@ -158,6 +158,7 @@ pub(crate) fn list() {
 /// Runs `count` rounds, each on the commit that is then checked out. Fails if one of these has an open failure.
 pub(crate) fn run_rounds(root: &Path, count: u32) -> Result<()> {
     let results = root.join(RESULTS);
+    let _lock = lock_machine()?;
     let mut commits = Vec::new();
     for _ in 0..count {
         let steps = find_steps(&next_round(&read_records(&results)?))?;
@@ -179,10 +180,20 @@ pub(crate) fn check_release(root: &Path) -> Result<()> {
 /// Runs the named steps. Fails if the current commit has an open failure.
 pub(crate) fn run(root: &Path, names: &[&str]) -> Result<()> {
     let steps = find_steps(names)?;
+    let _lock = lock_machine()?;
     let commit = current_commit(root)?;
     let results = root.join(RESULTS);
     run_steps(root, &steps, random_seed(), &commit, &results)?;
     report(&read_records(&results)?, &[commit])
+}
+
+/// Excludes other soaks until the file is closed. Some steps need all CPU time to meet their limits.
+fn lock_machine() -> Result<File> {
+    let path = std::env::temp_dir().join("pollux-soak.lock");
+    let file = File::open(&path).or_else(|_| File::create_new(&path));
+    let file = file.with_context(|| format!("cannot open {}", path.display()))?;
+    file.try_lock().context("cannot start a soak beside another one")?;
+    Ok(file)
 }
 
 fn find_steps(names: &[&str]) -> Result<Vec<Step>> {
@@ -256,10 +267,7 @@ fn read_records(path: &Path) -> Result<Vec<Record>> {
     serde_json::from_slice(&bytes).with_context(|| format!("cannot parse {}", path.display()))
 }
 
-/// Appends a record. Another soak may run other steps at the same time.
 fn append_record(results: &Path, record: Record) -> Result<()> {
-    let directory = File::open(results.parent().context("the path has no directory")?)?;
-    directory.lock()?;
     let mut records = read_records(results)?;
     records.push(record);
     let text = serde_json::to_string_pretty(&records)? + "\n";

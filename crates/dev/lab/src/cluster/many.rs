@@ -1,5 +1,7 @@
 //! Many small workloads on three hosts. After the host with the most primaries has lost power, all must serve again on
 //! the same connections within [`MAX_GAP`], and be protected again within [`MAX_UNPROTECTED`].
+//!
+//! These limits need two cores that nothing else uses.
 
 use super::deployment::{Deployment, Plan, StoreChoice};
 use super::workload::{Access, Service, Workload};
