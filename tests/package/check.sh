@@ -89,7 +89,7 @@ for _ in $(seq 13); do
 done
 on 1 pollux run -d --ip 10.78.0.50/24 -v /data -w /data redis redis-server --protected-mode no
 on 1 pollux api listen 0.0.0.0:7878
-[ "$(on 1 ps -C pollux -o user= | sort -u)" = pollux ]
+[ "$(on 1 ps -C pollux-daemon,pollux-gateway,pollux-replica,pollux-worker -o user= | sort -u)" = pollux ]
 
 # One connection must last until the end.
 retry ip netns exec "$net-hub" redis-cli -h 10.78.0.50 ping

@@ -109,6 +109,7 @@ const STEPS: &[Step] = &[
     ("kvm", "POLLUX_NESTED_CPUS=2 .ci/lab kvm-check"),
     ("papers", ".ci/lab papers --quick --out target/papers"),
     ("bench-native", ".ci/lab bench native --out target/bench"),
+    ("instructions", ".ci/instructions"),
     ("bench-reprotect", ".ci/lab bench reprotect --out target/bench"),
     ("suite-stress", "cargo test --workspace --no-run; tests/suites/run.py stress"),
     ("suite-stress-cpus", "cargo test --workspace --no-run; tests/suites/run.py stress --cpus 2"),

@@ -2,7 +2,7 @@
 //! invariants.
 //!
 //! A lower-case name in backticks with at least three underscores counts as a test name, unless it starts with
-//! `pollux_`.
+//! `pollux_`, like a metric, or with `serde_`, like a crate.
 
 use super::{Problems, Source};
 use std::collections::BTreeSet;
@@ -26,6 +26,7 @@ fn referenced_tests(line: &str) -> impl Iterator<Item = &str> {
         name.bytes().all(|b| b == b'_' || b.is_ascii_lowercase() || b.is_ascii_digit())
             && name.matches('_').count() >= 3
             && !name.starts_with("pollux_")
+            && !name.starts_with("serde_")
     };
     line.split('`').skip(1).step_by(2).filter(is_test_name)
 }

@@ -3,7 +3,7 @@
 //! Each benchmark handles [`REQUESTS`] requests. Those of the library OS include the test backend's copies.
 #![allow(unreachable_pub, reason = "the macros of the harness generate public items")]
 
-// These helpers of the tests need `linux_raw_sys` and `smoltcp`.
+// These helpers of the tests need `pollux_libos`, `linux_raw_sys` and `smoltcp`.
 #[path = "../../../machines/libos/tests/hostile/drive.rs"]
 #[allow(dead_code)]
 mod drive;
