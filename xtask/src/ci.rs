@@ -166,7 +166,8 @@ pub(crate) fn run(root: &Path, all: bool, from: Option<&str>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the script of [`Action::OtherTests`]. It finds the targets itself, so that no new one is forgotten.
+/// Returns the script of [`Action::OtherTests`]. It finds the targets itself, so that no new one is forgotten. No crate has
+/// a documentation test.
 fn other_tests(root: &Path, has_release_build: bool) -> Result<String> {
     let config: toml::Table = toml::from_str(&std::fs::read_to_string(root.join(".cargo/config.toml"))?)?;
     let quick: Vec<String> = config["alias"]["quick-test"].clone().try_into()?;
@@ -176,7 +177,7 @@ fn other_tests(root: &Path, has_release_build: bool) -> Result<String> {
     if has_release_build {
         script += "export POLLUX_TEST_RELEASE=\"$PWD/target/release/pollux\"\n";
     }
-    script += "cargo test --workspace --doc\ncargo test --workspace --bins";
+    script += "cargo test --workspace --bins";
     for package in metadata["packages"].as_array().context("cargo has listed no packages")? {
         for target in package["targets"].as_array().context("a package has no targets")? {
             let flag = format!("--test={}", target["name"].as_str().context("a target has no name")?);
