@@ -23,6 +23,7 @@ pub type Figures = BTreeMap<String, f64>;
 
 /// The name of the CPU time.
 pub const CPU_TIME: &str = "CPU µs";
+const WORKERS: &str = "workers";
 /// The section in which the allocator of `pollux-native` counts.
 const ALLOCATIONS_SECTION: &str = ".pollux.allocations";
 
@@ -70,7 +71,7 @@ impl<'a> Counters<'a> {
         for (side, host) in [(Side::Primary, "primary"), (Side::Backup, "backup")] {
             for pid in server.processes(side)? {
                 let Some(kind) = process_kind(pid) else { continue };
-                let mut sources = vec![("allocations", open_allocations(pid)?)];
+                let mut sources = vec![("allocations", open_allocations(pid, kind)?)];
                 for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
                     let tid = thread?.file_name().to_string_lossy().parse()?;
                     sources.push(("syscalls", open_counter(syscalls, tid)?));
@@ -125,7 +126,7 @@ fn process_kind(pid: u32) -> Option<&'static str> {
         "daemon" => Some("daemon"),
         "gateway" => Some("gateway"),
         "replica" => Some("replica"),
-        "guest-process" => Some("workers"),
+        "guest-process" => Some(WORKERS),
         _ => None,
     })
 }
@@ -147,12 +148,13 @@ fn open_counter(event: impl Event, tid: i32) -> Result<Option<Source>> {
 }
 
 /// Returns `None` if the build does not count its allocations.
-fn open_allocations(pid: u32) -> Result<Option<Source>> {
+fn open_allocations(pid: u32, kind: &str) -> Result<Option<Source>> {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
     let program = fs::read_link(format!("/proc/{pid}/exe"))?;
-    let first_mapping = |name: &str| maps.lines().find(|line| line.contains(name))?.split(' ').next();
-    let range = first_mapping(pollux_native::runner::MEMFD_NAME).or_else(|| first_mapping(&program.to_string_lossy()));
-    let range = range.context("cannot find the mapping of a program")?;
+    // A replica maps the runner too, but only a worker executes it.
+    let name = if kind == WORKERS { pollux_native::runner::MEMFD_NAME } else { &program.to_string_lossy() };
+    let Some(first_mapping) = maps.lines().find(|line| line.contains(name)) else { return Ok(None) };
+    let (range, _) = first_mapping.split_once(' ').context("cannot parse a mapping")?;
     let (start, _) = range.split_once('-').context("cannot parse a mapping")?;
     let elf = object::ReadCache::new(File::open(format!("/proc/{pid}/map_files/{range}"))?);
     let elf = object::File::parse(&elf)?;
