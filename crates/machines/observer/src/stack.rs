@@ -61,9 +61,10 @@ impl Kernel<'_> {
 
     /// Returns the top of a task's kernel stack.
     pub(crate) fn stack_top(&self, task: &Record<'_>) -> Option<u64> {
-        let top = task.read_u64("thread_info.kernel_sp").filter(|top| *top != 0);
-        // A kernel thread has no `kernel_sp`.
-        top.or_else(|| task.read_u64("stack")?.checked_add(STACK_BYTES))
+        let top = task.read_u64("stack")?.checked_add(STACK_BYTES)?;
+        // `kernel_sp` shows the top of a larger stack. But a trap in the kernel lowers it until the task returns to user
+        // mode. Source: Linux, `handle_exception` in `arch/riscv/kernel/entry.S`.
+        Some(top.max(task.read_u64("thread_info.kernel_sp").unwrap_or(0)))
     }
 
     /// Returns the `pt_regs` saved when the task entered the kernel.
@@ -71,7 +72,7 @@ impl Kernel<'_> {
         if self.space.is_x86 {
             return self.x86_user_registers(task);
         }
-        let top = task.read_u64("thread_info.kernel_sp").filter(|top| *top != 0)?;
+        let top = self.stack_top(task)?;
         let size = self.size_of("pt_regs")?.next_multiple_of(16);
         self.read_record("pt_regs", top.checked_sub(size)?)
     }

@@ -26,6 +26,18 @@ fn run_all_queries(view: &dyn MemoryView) -> Result<usize, InspectError> {
 }
 
 #[test]
+fn registers_of_a_syscall_are_found_after_an_interrupt_in_the_kernel() {
+    for depth_bytes in [0, 512] {
+        let mut fake = FakeKernel::sample();
+        let task = Kernel::open(&fake).expect("open the kernel").thread_group_leader(1).expect("init exists").addr;
+        fake.enter_syscall(task, 0x1234, depth_bytes);
+        let kernel = Kernel::open(&fake).expect("open the kernel");
+        let init = kernel.thread_group_leader(1).expect("init exists");
+        assert_eq!(kernel.thread(&init).pc, 0x1234, "at a depth of {depth_bytes}");
+    }
+}
+
+#[test]
 fn queries_match_the_fake_kernel() {
     let fake = FakeKernel::sample();
     let kernel = Kernel::open(&fake).expect("open the kernel");

@@ -34,12 +34,14 @@ const TYPES: &[(&str, &str)] = &[
     ("cred", "euid u32 pad u32"),
     ("thread_struct", "ra u64 sp u64 s u64*12"),
     ("sched_entity", "sum_exec_runtime u64 exec_start u64"),
+    ("thread_info", "kernel_sp u64"),
+    ("pt_regs", "epc u64 sp u64"),
     ("rq", "clock u64 clock_task u64"),
     (
         "task_struct",
         "__state u32 flags u32 on_cpu u32 exit_state u32 pid u32 tgid u32 static_prio u32 pad u32 comm u8*16 tasks list_head \
          thread_node list_head se sched_entity mm u64 signal u64 real_parent u64 real_cred u64 worker_private u64 \
-         start_boottime u64 files u64 fs u64 thread thread_struct",
+         start_boottime u64 files u64 fs u64 thread thread_struct stack u64 thread_info thread_info",
     ),
     ("module_memory", "base u64 size u32 pad u32"),
     ("module", "list list_head name u8*56 refcnt u32 pad u32 source_list list_head mem module_memory*2"),
@@ -191,6 +193,13 @@ impl FakeKernel {
         self.write(self.field_addr("task_struct", task, "comm"), comm.as_bytes());
         self.set("task_struct", task, extra_fields);
         task
+    }
+
+    /// Gives `task` a kernel stack for a syscall at `pc`, which an interrupt has met at a depth of `depth_bytes`.
+    pub(crate) fn enter_syscall(&mut self, task: u64, pc: u64, depth_bytes: u64) {
+        let registers = self.create("pt_regs", &[("epc", pc)]);
+        let top = registers + 16;
+        self.set("task_struct", task, &[("stack", top - (16 << 10)), ("thread_info.kernel_sp", top - depth_bytes)]);
     }
 
     /// Mounts `/` and `/run`. Returns the `fs_struct`, and the `path` fields of `/run/lock`.
