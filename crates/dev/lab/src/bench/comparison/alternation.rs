@@ -10,6 +10,7 @@ use super::group::Group;
 use super::load::{Clients, ScriptOutput, TIMEOUT};
 use super::rows::{Load, ROWS, Row};
 use super::server::Server;
+use crate::measure::workload::DISK_DIRECTORY;
 use crate::process::Process;
 use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValuesParser;
@@ -79,7 +80,9 @@ pub fn measure_round(
     let script = row.request_script().context("the row has no client script")?;
     let root = &environment.roots.debian;
     let is_timed = matches!(row.load, Load::Timed(..));
-    let mut servers = start_servers(row, builds, environment)?;
+    let directory = tempfile::Builder::new().prefix("pollux-bench-").tempdir_in(DISK_DIRECTORY)?;
+    let copies = copy_builds(builds, directory.path())?;
+    let mut servers = start_servers(row, &copies, environment)?;
     let mut count = 0;
     for server in &mut servers {
         server.enter_network()?;
@@ -118,6 +121,21 @@ pub fn measure_round(
     }
     in_parallel(servers, |mut server| server.check())?;
     Ok(results)
+}
+
+/// Two files with the same bytes can differ in speed by 1%, probably through their pages in the page cache. With new
+/// copies in each round, that is part of the variance instead of a bias.
+fn copy_builds(builds: &[PathBuf], directory: &Path) -> Result<Vec<PathBuf>> {
+    let mut copies = Vec::new();
+    for (index, build) in builds.iter().enumerate() {
+        let copy = directory.join(format!("pollux{index}"));
+        // With `fs::copy`, the size of the writes would depend on the source's pages.
+        let bytes = std::fs::read(build).with_context(|| format!("cannot read {}", build.display()))?;
+        std::fs::write(&copy, bytes)?;
+        std::fs::set_permissions(&copy, build.metadata()?.permissions())?;
+        copies.push(copy);
+    }
+    Ok(copies)
 }
 
 fn start_servers(row: &Row, builds: &[PathBuf], environment: &Environment) -> Result<Vec<Server>> {
