@@ -196,6 +196,7 @@ impl FakeKernel {
     }
 
     /// Gives `task` a kernel stack for a syscall at `pc`, which an interrupt has met at a depth of `depth_bytes`.
+    #[allow(dead_code, reason = "a fuzz target includes this file too")]
     pub(crate) fn enter_syscall(&mut self, task: u64, pc: u64, depth_bytes: u64) {
         let registers = self.create("pt_regs", &[("epc", pc)]);
         let top = registers + 16;
