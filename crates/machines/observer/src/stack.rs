@@ -59,9 +59,9 @@ impl Kernel<'_> {
         Some(Registers(known.into_iter().chain(saved).map(|(name, value)| (name.into(), value)).collect()))
     }
 
-    /// Returns the top of a task's kernel stack.
+    /// Returns the top of a task's kernel stack. A task that has exited has none.
     pub(crate) fn stack_top(&self, task: &Record<'_>) -> Option<u64> {
-        let top = task.read_u64("stack")?.checked_add(STACK_BYTES)?;
+        let top = task.read_u64("stack").filter(|stack| *stack != 0)?.checked_add(STACK_BYTES)?;
         // `kernel_sp` shows the top of a larger stack. But a trap in the kernel lowers it until the task returns to user
         // mode. Source: Linux, `handle_exception` in `arch/riscv/kernel/entry.S`.
         Some(top.max(task.read_u64("thread_info.kernel_sp").unwrap_or(0)))

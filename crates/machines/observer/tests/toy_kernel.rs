@@ -149,16 +149,11 @@ fn queries_terminate_with_any_word_corrupted() {
     assert!(changed > 100, "too few corruptions had an effect: {changed} of {}", words.len());
 }
 
-/// A fuzzing regression: BTF that declares four billion elements in each module.
+/// A fuzzing regression: BTF that declares four gigabytes of elements in each module.
 #[test]
 fn array_length_is_limited_by_its_structure() {
     let mut fake = FakeKernel::sample();
-    let words: Vec<usize> = (0..fake.ram.len()).step_by(8).filter(|at| fake.ram[*at..at + 8] != [0; 8]).collect();
-    for (at, to, offset) in [(2047, 2048, 24), (187, 0, 0)] {
-        let [at, to] = [at, to].map(|word| words[word % words.len()]);
-        let corrupt = 0xffff_ffff_8000_0000 + to as u64 + offset;
-        fake.ram[at..at + 8].copy_from_slice(&corrupt.to_le_bytes());
-    }
+    fake.set_array_lengths(2, u32::MAX / 16);
     run_all_queries(&fake).expect("query the corrupted kernel");
 }
 

@@ -203,6 +203,19 @@ impl FakeKernel {
         self.set("task_struct", task, &[("stack", top - (16 << 10)), ("thread_info.kernel_sp", top - depth_bytes)]);
     }
 
+    /// Makes the BTF declare `new` elements for each array that has `old` ones.
+    pub(crate) fn set_array_lengths(&mut self, old: u32, new: u32) {
+        let (words, _) = self.ram.as_chunks_mut::<4>();
+        let mut changed = 0;
+        for index in 4..words.len() {
+            if words[index - 4] == ARRAY.to_le_bytes() && words[index] == old.to_le_bytes() {
+                words[index] = new.to_le_bytes();
+                changed += 1;
+            }
+        }
+        assert!(changed > 0, "an array has {old} elements");
+    }
+
     /// Mounts `/` and `/run`. Returns the `fs_struct`, and the `path` fields of `/run/lock`.
     fn add_mounts(&mut self) -> (u64, [(&'static str, u64); 2]) {
         let name = self.append_string("ext4");
