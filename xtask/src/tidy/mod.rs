@@ -8,6 +8,7 @@ mod deps;
 mod formats;
 mod graph;
 mod headers;
+mod hints;
 mod ignored;
 mod layers;
 mod limits;
@@ -58,6 +59,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     problems.extend(test_modules::check(&tree));
     problems.extend(statements::check(&sources));
     problems.extend(closures::check(&sources));
+    problems.extend(hints::check(&tree));
     problems.extend(unsafe_code::check(&sources));
     problems.extend(purity::check(&sources));
     problems.extend(graph::check(&metadata, tree.text("docs/internals/layout.md").unwrap_or_default())?);

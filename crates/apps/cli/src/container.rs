@@ -82,7 +82,7 @@ pub fn end_flags_after_image(mut command: &clap::Command, mut args: Vec<OsString
 
 /// Converts an error of `VERB` on the image `name`. The image and the registry may have chosen parts of its text.
 pub fn image_error(verb: &str, name: impl std::fmt::Display, error: &RegistryError) -> Error {
-    let found = Error::from_chain(error);
+    let found = crate::errors::flatten(error);
     let code = match error {
         RegistryError::InvalidName { .. } | RegistryError::InvalidSetting { .. } => ErrorCode::InvalidArgument,
         RegistryError::NotFound { .. } | RegistryError::NotStored => ErrorCode::NotFound,

@@ -1,10 +1,11 @@
 //! Converts every error to the form that users see: a code, `cannot VERB OBJECT: cause`, and a hint.
 
 use pollux_api::{Error, ErrorCode};
+use pollux_vmm::{ErrorExt, hint_of};
 
 /// Converts the error of a command. If the message states only a cause, it is prefixed with `cannot {action}`.
 pub fn from_command(error: &anyhow::Error, action: &str) -> Error {
-    let mut result = Error::from_chain(error.as_ref());
+    let mut result = flatten(error.as_ref());
     if result.code == ErrorCode::Failed {
         result.code = error.chain().find_map(pollux_vmm::error_code).unwrap_or(ErrorCode::Failed);
     }
@@ -12,6 +13,16 @@ pub fn from_command(error: &anyhow::Error, action: &str) -> Error {
         result.message = format!("cannot {action}: {}", result.message);
     }
     result.hint = result.hint.or_else(|| default_hint(result.code).map(Into::into));
+    result
+}
+
+/// Extends [`ErrorExt::from_chain`] to the crates on which `pollux-vmm` does not depend.
+pub fn flatten(error: &(dyn std::error::Error + 'static)) -> Error {
+    let mut result = Error::from_chain(error);
+    let mut chain = std::iter::successors(Some(error), |error| error.source());
+    if let Some(hint) = chain.find_map(hint_of::<pollux_registry::RegistryError>) {
+        result.hint = Some(hint);
+    }
     result
 }
 
@@ -45,7 +56,19 @@ pub fn invalid_argument(message: impl Into<String>, hint: &str) -> Error {
 
 /// The text for standard error.
 pub fn render(error: &Error, json: bool) -> String {
-    if json { serde_json::json!({ "error": error }).to_string() } else { format!("error[{}]: {error}", error.code) }
+    if json {
+        return serde_json::json!({ "error": error }).to_string();
+    }
+    let line = format!("error[{}]: {error}", error.code);
+    match &error.hint {
+        Some(hint) => format!("{line}\n{}", hint_line(hint)),
+        None => line,
+    }
+}
+
+/// The line that shows a hint.
+pub fn hint_line(hint: &str) -> String {
+    format!("hint: {hint}")
 }
 
 #[cfg(test)]

@@ -51,6 +51,7 @@ use host::{cleanup, images, members};
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::Arbiter;
 use pollux_cluster::{Host, HostName};
+use pollux_vmm::ErrorExt;
 use reconcile::Daemon;
 use reconcile::heartbeats::Heartbeats;
 use reconcile::report::Written;
@@ -106,7 +107,7 @@ pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: T
         members::trust_hosts(&dir.trust(), &written.correct_hosts(&stored)).map_err(|error| Error::from_chain(&error))
     };
     if let Err(error) = records::hosts(&mut store.clone()).and_then(trust) {
-        tracing::warn!(%error, "cannot read the list of members");
+        tracing::warn!(error = %error.to_line(), "cannot read the list of members");
     }
     if !pollux_api::DaemonClient::local(dir.path()).is_listening() {
         let staging = dir.path().join("staging");

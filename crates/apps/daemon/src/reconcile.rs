@@ -35,6 +35,7 @@ use pollux_cluster::{
     ClaimState, ClusterView, DesiredState, Event, EventKind, Host, HostName, HostReport, Reconciler, ReplicaState,
     WorkloadName,
 };
+use pollux_vmm::error_line;
 use report::Written;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -155,7 +156,7 @@ impl<S: Store> Daemon<S> {
                 Ok(()) => last_error = None,
                 Err(error) => {
                     if last_error.as_ref() != Some(&error) {
-                        tracing::warn!("{error}; the workloads on this host keep running");
+                        tracing::warn!("{}; the workloads on this host keep running", error.to_line());
                     }
                     last_error = Some(error.clone());
                     self.shared.update(|state| {
@@ -275,7 +276,7 @@ impl<S: Store> Daemon<S> {
             tracing::debug!(workload = %name, ?step, "executing a step");
             match self.execute(&name, step) {
                 Err(error) if error.code == ErrorCode::StoreUnavailable => return Err(error),
-                Err(error) => tracing::warn!(workload = %name, "{}", error.message),
+                Err(error) => tracing::warn!(workload = %name, "{}", error.to_line()),
                 Ok(()) => {}
             }
         }
@@ -295,12 +296,12 @@ impl<S: Store> Daemon<S> {
         if let Some(local_record) = local_record
             && let Err(error) = members::update_own_record(&trust, &self.config.address, &mut self.store, local_record)
         {
-            tracing::warn!(%error, "cannot publish this host's key and address");
+            tracing::warn!(error = %error_line(&error), "cannot publish this host's key and address");
         }
         if self.trusted_hosts == hosts {
             return;
         }
-        let error = members::trust_hosts(&trust, hosts).err().map(|error| error.to_string());
+        let error = members::trust_hosts(&trust, hosts).err().map(|error| error_line(&error));
         match &error {
             None => self.trusted_hosts = hosts.to_vec(),
             Some(cause) if self.trust_error != error => {

@@ -6,7 +6,7 @@
 use crate::host::config::HostDir;
 use crate::host::liveness::Liveness;
 use crate::host::locks::HostLocks;
-use crate::store::records::{ClusterRecords, TokenRecord, store_unavailable};
+use crate::store::records::{ClusterRecords, TokenRecord, store_unavailable_because};
 use pollux_api::{Error, Heartbeat, Histogram};
 use pollux_cluster::{ClusterView, HostName, WorkloadName};
 use std::collections::{BTreeMap, BTreeSet};
@@ -119,7 +119,7 @@ impl SharedState {
         let is_stale = |state: &mut Inner| state.snapshot.started_at.is_none_or(|at| at < called_at);
         let wait_result = self.changed.wait_timeout_while(self.lock(), READ_TIMEOUT, is_stale);
         let (state, wait) = wait_result.unwrap_or_else(PoisonError::into_inner);
-        let timeout_error = wait.timed_out().then(|| store_unavailable("timed out"));
+        let timeout_error = wait.timed_out().then(|| store_unavailable_because("timed out"));
         ClusterSnapshot { error: state.snapshot.error.clone().or(timeout_error), ..state.snapshot.clone() }
     }
 

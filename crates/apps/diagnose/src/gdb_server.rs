@@ -88,7 +88,9 @@ pub(crate) fn run(args: &GdbArgs, options: &Options) -> Result<u8> {
 }
 
 /// A gdb target of any kind of machine.
-pub(crate) trait Resumable: Target<Arch: Arch<Usize = u64>, Error: std::fmt::Display> {
+pub(crate) trait Resumable:
+    Target<Arch: Arch<Usize = u64>, Error: std::fmt::Display + Into<anyhow::Error>>
+{
     fn icount(&mut self) -> u64;
     /// Forgets the breakpoints of a client that has left.
     fn reset(&mut self);
@@ -129,7 +131,10 @@ fn serve<T: Resumable>(listener: &TcpListener, mut target: T) -> Result<u8> {
         match result {
             Ok(DisconnectReason::Kill) => return Ok(0),
             Ok(_) => {}
-            Err(error) if error.is_target_error() => return Err(anyhow::anyhow!("{error}")),
+            Err(error) if error.is_target_error() => {
+                let cause = error.into_target_error().expect("the guard has checked the kind");
+                return Err(cause.into());
+            }
             // A broken connection does not affect the recording, so wait for the next client.
             Err(error) => tracing::warn!("gdb has disconnected: {error}"),
         }

@@ -1,7 +1,7 @@
 //! What the views need from a guest, and its implementation for a Linux kernel in a VM.
 
-use anyhow::{Context, Result};
-use pollux_api::{InspectSnapshotInfo, WorkloadClient, spec};
+use anyhow::Result;
+use pollux_api::{Error, ErrorCode, InspectSnapshotInfo, WorkloadClient, spec};
 use pollux_observer::detect::{Finding, Thresholds};
 use pollux_observer::{Kernel, Record};
 use pollux_view::{File, LogRecord, Mapping, Mount, Process, Socket, System, Thread};
@@ -34,8 +34,9 @@ pub(crate) trait Guest {
     fn kernel(&self) -> Result<&Kernel<'_>>;
 }
 
-pub(crate) fn no_process(pid: u32) -> String {
-    format!("cannot find process {pid} in the guest\nhint: the view `ps` lists the processes")
+pub(crate) fn no_process(pid: u32) -> Error {
+    let message = format!("cannot find process {pid} in the guest");
+    Error::new(ErrorCode::Failed, message).hint("the view `ps` lists the processes")
 }
 
 /// The circumstances of an inspection. The default suits a snapshot or a recording.
@@ -78,7 +79,7 @@ impl Observation {
 }
 
 fn find_process<'k>(kernel: &'k Kernel<'k>, pid: u32) -> Result<Record<'k>> {
-    kernel.thread_group_leader(pid).with_context(|| no_process(pid))
+    kernel.thread_group_leader(pid).ok_or_else(|| no_process(pid).into())
 }
 
 impl Guest for Kernel<'_> {

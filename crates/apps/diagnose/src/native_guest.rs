@@ -3,6 +3,7 @@
 use crate::guest::{Guest, ThreadStack, no_process};
 use crate::unsupported;
 use anyhow::{Context, Result, bail};
+use pollux_api::{Error, ErrorCode};
 use pollux_native::NativeMachine;
 use pollux_observer::Kernel;
 use pollux_observer::detect::{Finding, Thresholds, check_view};
@@ -30,7 +31,8 @@ pub(crate) trait LibraryOs {
             Some(Ok(response)) => Ok(Some(response)),
             Some(Err(QueryError::NotFound)) => Ok(None),
             Some(Err(QueryError::Unknown)) => {
-                bail!("{CONTEXT}: it is older than this view\nhint: restart the workload")
+                let message = format!("{CONTEXT}: it is older than this view");
+                Err(Error::new(ErrorCode::Failed, message).hint("restart the workload").into())
             }
             Some(Err(QueryError::TooLarge)) => bail!("{CONTEXT}: it has too many threads, sockets or mappings"),
             None => bail!("{CONTEXT}: its response is damaged"),
@@ -43,7 +45,7 @@ pub(crate) trait LibraryOs {
 
     /// Returns the symbols and the unwind tables of a process.
     fn mapped_files(&mut self, pid: u32) -> Result<MappedFiles<impl FnMut(&str) -> Option<Vec<u8>>>> {
-        let mappings = self.request(&Query::Mappings { pid })?.with_context(|| no_process(pid))?;
+        let mappings = self.request(&Query::Mappings { pid })?.ok_or_else(|| no_process(pid))?;
         Ok(MappedFiles::new(mappings, |path: &str| {
             let mut file = Vec::new();
             loop {
@@ -83,7 +85,7 @@ impl<'a, L: LibraryOs> NativeGuest<'a, L> {
     }
 
     fn list<T: DeserializeOwned>(&self, pid: u32, query: &Query) -> Result<Vec<T>> {
-        self.os.borrow_mut().request(query)?.with_context(|| no_process(pid))
+        self.os.borrow_mut().request(query)?.ok_or_else(|| no_process(pid).into())
     }
 }
 
@@ -114,7 +116,7 @@ impl<L: LibraryOs> Guest for NativeGuest<'_, L> {
 
     fn threads(&self, pid: u32) -> Result<Vec<Thread>> {
         let program = self.view.programs.iter().find(|program| program.process.pid == pid);
-        Ok(program.with_context(|| no_process(pid))?.threads.clone())
+        Ok(program.ok_or_else(|| no_process(pid))?.threads.clone())
     }
 
     fn files(&self, pid: u32) -> Result<Vec<File>> {

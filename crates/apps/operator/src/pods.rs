@@ -21,7 +21,8 @@ fn container_problem(container: &ContainerStatus) -> Option<String> {
     let reason = waiting.reason.as_deref().filter(|reason| !NORMAL_WAITS.contains(reason))?;
     let last_words = container.last_state.as_ref().and_then(|state| state.terminated.as_ref()?.message.as_deref());
     let message = last_words.or(waiting.message.as_deref()).unwrap_or_default().trim();
-    Some(format!("{reason}: {}", message.replace("\nhint: ", "; ")))
+    let lines: Vec<&str> = message.lines().collect();
+    Some(format!("{reason}: {}", lines.join("; ")))
 }
 
 /// Returns why `pod` is not ready, if its own status says so. Otherwise only an Event can.

@@ -211,7 +211,7 @@ fn check_readable(path: &Path) -> io::Result<()> {
 }
 
 fn file_error(verb: &str, path: &Path, cause: &io::Error) -> Error {
-    Error::new(Error::from_chain(cause).code, format!("cannot {verb} {}: {cause}", path.display()))
+    Error::new(Error::without_hint(cause).code, format!("cannot {verb} {}: {cause}", path.display()))
 }
 
 #[cfg(test)]

@@ -107,26 +107,28 @@ impl Error {
         }
     }
 
-    /// Flattens `error` and its causes into one message.
+    /// Puts `context`, such as `cannot open x`, before the message.
+    #[must_use]
+    pub fn context(self, context: impl fmt::Display) -> Self {
+        Self { message: format!("{context}: {}", self.message), ..self }
+    }
+
+    /// Flattens `error` and its causes into one message. The code comes from the first [`Error`] in the chain, or else
+    /// from an I/O error.
     ///
-    /// The code comes from the first [`Error`] in the chain, or else from an I/O error. The outermost hint is kept. Any
-    /// error in the chain can supply a hint by ending its text with a line `hint: …`.
-    pub fn from_chain(error: &(dyn std::error::Error + 'static)) -> Self {
+    /// This crate does not know the types that have hints. `pollux_vmm::ErrorExt::from_chain` also finds the hint.
+    pub fn without_hint(error: &(dyn std::error::Error + 'static)) -> Self {
         let mut message = String::new();
-        let mut hint = None;
         for cause in error_chain(error) {
             let text = cause.to_string();
-            let mut parts = text.split("\nhint: ");
-            let text = parts.next().unwrap_or_default();
-            hint = hint.or_else(|| parts.last().map(str::to_owned));
             // Many errors include their cause in their own text.
-            if !message.contains(text) {
-                message = if message.is_empty() { text.into() } else { format!("{message}: {text}") };
+            if !message.contains(&text) {
+                message = if message.is_empty() { text } else { format!("{message}: {text}") };
             }
         }
         let code = error_chain(error).find_map(|error| Some(error.downcast_ref::<Self>()?.code));
         let code = code.or_else(|| error_chain(error).find_map(|error| ErrorCode::from_io(error.downcast_ref()?)));
-        Self { code: code.unwrap_or(ErrorCode::Failed), message, hint }
+        Self { code: code.unwrap_or(ErrorCode::Failed), message, hint: None }
     }
 }
 
@@ -138,13 +140,13 @@ fn error_chain<'a>(
 
 /// An error and its causes on one line, without the hint.
 pub fn describe(error: &impl AsRef<dyn std::error::Error + 'static>) -> String {
-    Error::from_chain(error.as_ref()).message
+    Error::without_hint(error.as_ref()).message
 }
 
+/// Writes only the message.
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)?;
-        self.hint.iter().try_for_each(|hint| write!(f, "\nhint: {hint}"))
+        f.write_str(&self.message)
     }
 }
 
@@ -170,20 +172,19 @@ mod tests {
     }
 
     #[test]
-    fn hint_is_split_from_message_and_placed_after_causes() {
-        let inner = Error::new(ErrorCode::Failed, "locked");
-        let flattened = Error::from_chain(&WrapperError("cannot open x\nhint: stop the VM", inner));
-        assert_eq!((&*flattened.message, flattened.hint.as_deref()), ("cannot open x: locked", Some("stop the VM")));
+    fn hint_is_in_the_line_but_not_in_the_display_text() {
+        let error = Error::new(ErrorCode::Failed, "locked").hint("stop the VM").context("cannot open x");
+        assert_eq!(error.to_string(), "cannot open x: locked");
+        assert_eq!(error.to_line(), "cannot open x: locked; stop the VM");
     }
 
     #[test]
-    fn flattening_keeps_code_and_hint_and_lists_each_cause_once() {
+    fn flattening_keeps_code_and_lists_each_cause_once() {
         let inner = Error::new(ErrorCode::NotFound, "no such file").hint("create it");
         for outer in ["cannot open x", "cannot open x: no such file"] {
-            let flattened = Error::from_chain(&WrapperError(outer, inner.clone()));
+            let flattened = Error::without_hint(&WrapperError(outer, inner.clone()));
             assert_eq!(flattened.code, ErrorCode::NotFound);
-            assert_eq!(flattened.to_line(), "cannot open x: no such file; create it");
-            assert_eq!(flattened.to_string(), "cannot open x: no such file\nhint: create it");
+            assert_eq!(flattened.to_line(), "cannot open x: no such file");
         }
     }
 }

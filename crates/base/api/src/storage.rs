@@ -89,7 +89,7 @@ pub fn send_file(file: &File, mut to: impl Write, check: impl Fn() -> io::Result
 
 /// Fills the empty `file` from the messages that `next` returns. Fails unless the transfer is complete.
 pub fn receive_file(file: &File, mut next: impl FnMut() -> Result<(Response, Vec<u8>), Error>) -> Result<(), Error> {
-    let write_error = |error: io::Error| Error::from_chain(&error);
+    let write_error = |error: io::Error| Error::without_hint(&error);
     loop {
         match next()? {
             (Response::Chunk { offset }, chunk) => file.write_all_at(&chunk, offset).map_err(write_error)?,

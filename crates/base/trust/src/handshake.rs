@@ -22,6 +22,7 @@ use crate::stream::Stream;
 use crate::tls::{self, DeadlineSocket};
 use crate::token::Token;
 use crate::trust::{KeyRotation, Trust, TrustError};
+use pollux_types::Hint;
 use rustls::Connection;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -138,12 +139,7 @@ pub enum TokenRejection {
         local: String,
     },
     /// Another key has the requested name.
-    #[error(
-        "name {name} is already registered with another key\n\
-         hint: if that is this host's old key, run `pollux cluster trust forget {name}` on the \
-         issuer; otherwise rename this host with `pollux cluster trust name NEW`; the token is still \
-         valid"
-    )]
+    #[error("name {name} is already registered with another key")]
     NameTaken {
         /// The conflicting name.
         name: String,
@@ -151,6 +147,18 @@ pub enum TokenRejection {
     /// Any other reason.
     #[error("{0}")]
     Other(String),
+}
+
+impl Hint for TokenRejection {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::NameTaken { name, .. } => Some(format!(
+                "if that is this host's old key, run `pollux cluster trust forget {name}` on the issuer; otherwise \
+                 rename this host with `pollux cluster trust name NEW`; the token is still valid"
+            )),
+            _ => None,
+        }
+    }
 }
 
 /// An error from connecting to a peer.
@@ -168,10 +176,7 @@ pub enum ConnectError {
         reason: String,
     },
     /// The server's key is unknown.
-    #[error(
-        "this host does not know the key of {address} ({key})\n\
-         hint: join with a token from there: `pollux cluster token`, or on a witness `pollux cluster trust token`"
-    )]
+    #[error("this host does not know the key of {address} ({key})")]
     Unknown {
         /// The server's address.
         address: SocketAddr,
@@ -180,10 +185,7 @@ pub enum ConnectError {
     },
     /// The address belongs to a known peer with a different key.
     #[error(
-        "the key of {name} at {address} has changed (old: {old}, new: {new}); another host may be \
-         impersonating it\n\
-         hint: if {name} was reinstalled, run `pollux cluster trust forget {name}` and join with a \
-         new token"
+        "the key of {name} at {address} has changed (old: {old}, new: {new}); another host may be impersonating it"
     )]
     KeyChanged {
         /// The server's address.
@@ -208,11 +210,7 @@ pub enum ConnectError {
         service: Service,
     },
     /// The server rejected this host.
-    #[error(
-        "{address} rejected this host: it does not know this host's key ({own_key}) in the required \
-         role\n\
-         hint: check its log, and join with a token issued there"
-    )]
+    #[error("{address} rejected this host: it does not know this host's key ({own_key}) in the required role")]
     Rejected {
         /// The server's address.
         address: SocketAddr,
@@ -222,6 +220,24 @@ pub enum ConnectError {
     /// The local trust directory is unusable.
     #[error(transparent)]
     Trust(#[from] TrustError),
+}
+
+impl Hint for ConnectError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Unknown { .. } => Some(
+                "join with a token from there: `pollux cluster token`, or on a witness `pollux cluster trust \
+                 token`"
+                    .into(),
+            ),
+            Self::KeyChanged { name, .. } => Some(format!(
+                "if {name} was reinstalled, run `pollux cluster trust forget {name}` and join with a new token"
+            )),
+            Self::Rejected { .. } => Some("check its log, and join with a token issued there".into()),
+            Self::Trust(error) => error.hint(),
+            _ => None,
+        }
+    }
 }
 
 /// An error from joining with a token.
@@ -254,10 +270,7 @@ pub enum JoinError {
         reason: TokenRejection,
     },
     /// The token is for another cluster.
-    #[error(
-        "cannot join cluster {remote}: this host belongs to cluster {local}\n\
-         hint: run `pollux cluster leave` first"
-    )]
+    #[error("cannot join cluster {remote}: this host belongs to cluster {local}")]
     ClusterMismatch {
         /// This host's cluster.
         local: String,
@@ -275,6 +288,19 @@ pub enum JoinError {
     Known(#[from] KnownPeersError),
 }
 
+impl Hint for JoinError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::ClusterMismatch { .. } => Some("run `pollux cluster leave` first".into()),
+            Self::Refused { reason, .. } => reason.hint(),
+            Self::Connect(error) => error.hint(),
+            Self::Trust(error) => error.hint(),
+            Self::Known(error) => error.hint(),
+            _ => None,
+        }
+    }
+}
+
 /// The reason a client was rejected. It is for the server's log; only token rejections are sent to the
 /// client.
 #[derive(Debug, thiserror::Error)]
@@ -283,10 +309,7 @@ pub enum AcceptError {
     #[error("handshake failed: {0}")]
     Handshake(String),
     /// The client's key is unknown.
-    #[error(
-        "unknown client key {0}\nhint: issue a join token with `pollux cluster token`, or on a witness with \
-         `pollux cluster trust token`"
-    )]
+    #[error("unknown client key {0}")]
     Unknown(PublicKey),
     /// The client's roles do not allow the service.
     #[error("{name} is known as {roles}, which is not authorised for {service}")]
@@ -304,6 +327,20 @@ pub enum AcceptError {
     /// The local trust directory is unusable.
     #[error(transparent)]
     Trust(#[from] TrustError),
+}
+
+impl Hint for AcceptError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Unknown(..) => Some(
+                "issue a join token with `pollux cluster token`, or on a witness with `pollux cluster trust token`"
+                    .into(),
+            ),
+            Self::Token(error) => error.hint(),
+            Self::Trust(error) => error.hint(),
+            _ => None,
+        }
+    }
 }
 
 /// The result of a successful server handshake.
@@ -513,7 +550,7 @@ impl Trust {
                     }
                     Err(error @ JoinError::Refused { .. }) => return Err(error),
                     // Another address may still reach the issuer.
-                    Err(error) => tried.push(error.to_string()),
+                    Err(error) => tried.push(error.to_line()),
                 }
             }
         }

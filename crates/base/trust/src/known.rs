@@ -9,6 +9,7 @@
 //! drop a peer.
 
 use crate::key::PublicKey;
+use pollux_types::Hint;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -113,11 +114,7 @@ pub enum KnownPeersError {
         reason: String,
     },
     /// The name is registered with another key.
-    #[error(
-        "{name} is already registered with another key (old: {old}, new: {new})\n\
-         hint: if the host has a new key, run `pollux cluster trust forget {name}`; if two hosts \
-         share the name, rename one with `pollux cluster trust name NEW`"
-    )]
+    #[error("{name} is already registered with another key (old: {old}, new: {new})")]
     KeyChanged {
         /// The conflicting name.
         name: String,
@@ -126,6 +123,18 @@ pub enum KnownPeersError {
         /// The rejected key.
         new: Box<PublicKey>,
     },
+}
+
+impl Hint for KnownPeersError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::KeyChanged { name, .. } => Some(format!(
+                "if the host has a new key, run `pollux cluster trust forget {name}`; if two hosts share the name, \
+                 rename one with `pollux cluster trust name NEW`"
+            )),
+            _ => None,
+        }
+    }
 }
 
 /// Validates a peer name.
@@ -252,7 +261,7 @@ impl FromStr for KnownPeers {
             if known.by_key(&peer.key).is_some() {
                 return Err(invalid("duplicate key".into()));
             }
-            known.add(peer).map_err(|error| invalid(error.to_string()))?;
+            known.add(peer).map_err(|error| invalid(error.to_line()))?;
         }
         Ok(known)
     }
@@ -303,7 +312,7 @@ mod tests {
         known.add(peer("a", 1, "h:1")).expect("add peer a");
         let error = known.add(peer("a", 2, "h:1")).expect_err("the name has another key");
         assert!(matches!(&error, KnownPeersError::KeyChanged { old, new, .. } if (old.0[0], new.0[0]) == (1, 2)));
-        assert!(error.to_string().contains("pollux cluster trust forget a"), "{error}");
+        assert!(error.to_line().contains("pollux cluster trust forget a"), "{error}");
         known.add(peer("b", 2, "h:1")).expect("add peer b");
         assert!(known.by_name("a").expect("find peer a").addresses.is_empty(), "the address moved to b");
         assert!(known.forget("a").is_some() && known.forget("a").is_none());

@@ -9,6 +9,7 @@ use crate::key::PublicKey;
 use crate::known::{self, KnownPeersError, Role};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use pollux_types::Hint;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -26,11 +27,20 @@ pub enum TokenError {
     #[error("invalid token: expected the prefix {PREFIX}")]
     Prefix,
     /// The token is truncated or corrupt.
-    #[error("token is truncated or corrupt\nhint: copy the entire line without line breaks")]
+    #[error("token is truncated or corrupt")]
     Damaged,
     /// The content is invalid despite a correct checksum.
     #[error("token is from an incompatible Pollux version: {0}")]
     Content(String),
+}
+
+impl Hint for TokenError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Damaged => Some("copy the entire line without line breaks".into()),
+            _ => None,
+        }
+    }
 }
 
 /// A decoded join token.

@@ -16,6 +16,7 @@ use crate::key::{HostKey, KeyError, PublicKey};
 use crate::known::{KnownPeers, KnownPeersError, Peer, Role, check_name};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use pollux_types::Hint;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -47,7 +48,7 @@ pub enum TrustError {
     #[error("cannot access the trust directory: {0}")]
     Directory(#[from] io::Error),
     /// Other users can access the private key.
-    #[error("private key {0} is accessible to other users\nhint: run `chmod 600 {0}`")]
+    #[error("private key {0} is accessible to other users")]
     InsecurePermissions(PathBuf),
     /// The key cannot be parsed or generated.
     #[error("{path}: {source}")]
@@ -68,6 +69,17 @@ pub enum TrustError {
     /// The requested change is invalid.
     #[error(transparent)]
     Refused(#[from] KnownPeersError),
+}
+
+impl Hint for TrustError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::InsecurePermissions(path) => Some(format!("run `chmod 600 {}`", path.display())),
+            Self::Known { source, .. } => source.hint(),
+            Self::Refused(error) => error.hint(),
+            _ => None,
+        }
+    }
 }
 
 /// A key rotation, signed by the old key.
@@ -360,7 +372,7 @@ mod tests {
         let mode = |path: &Path| std::fs::metadata(path).expect("stat the file").permissions().mode() & 0o777;
         assert_eq!((mode(&path), mode(trust.directory())), (0o600, 0o700));
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).expect("change the mode");
-        let error = trust.key().expect_err("the key is group-readable").to_string();
+        let error = trust.key().expect_err("the key is group-readable").to_line();
         assert!(error.contains("chmod 600"), "{error}");
     }
 

@@ -4,6 +4,7 @@ mod common;
 
 use common::{TIMEOUT, accept_during, connect_pair, host, invitation, join, listener};
 use pollux_trust::{AcceptError, Accepted, ConnectError, Invitation, JoinError, Role, Service, Token, TokenRejection};
+use pollux_types::Hint;
 use std::time::Duration;
 
 #[test]
@@ -89,7 +90,7 @@ fn rejected_token_reports_reason() {
     b.trust.set_cluster(Some("north")).expect("set the cluster");
     a.trust.set_cluster(Some("south")).expect("set the cluster");
     let other = b.trust.invite(&invitation(address)).expect("issue a token");
-    let error = a.trust.join(&other, &[], TIMEOUT).expect_err("the clusters differ").to_string();
+    let error = a.trust.join(&other, &[], TIMEOUT).expect_err("the clusters differ").to_line();
     assert!(error.contains("north") && error.contains("south"), "{error}");
     a.trust.set_cluster(None).expect("leave the cluster");
     let (_, joined) = accept_during(&b.trust, &listener, Service::Replication, || a.trust.join(&other, &[], TIMEOUT));
@@ -110,7 +111,7 @@ fn changed_key_error_suggests_forget() {
     let error = error.expect_err("the key has changed");
     let [old_key, new_key] = [&b, &reinstalled].map(|host| host.trust.key().expect("read the key").to_string());
     assert!(matches!(error, ConnectError::KeyChanged { .. }), "{error}");
-    let text = error.to_string();
+    let text = error.to_line();
     assert!(
         [old_key, new_key, "pollux cluster trust forget b".into()].iter().all(|part| text.contains(part)),
         "{text}"
@@ -119,7 +120,7 @@ fn changed_key_error_suggests_forget() {
     // resolved.
     let token = reinstalled.trust.invite(&invitation(address)).expect("issue a token");
     let error = a.trust.join(&token, &[], TIMEOUT).expect_err("the name has another key");
-    assert!(error.to_string().contains("pollux cluster trust forget b"), "{error}");
+    assert!(error.to_line().contains("pollux cluster trust forget b"), "{error}");
     a.trust.forget("b").expect("remove the peer").expect("the peer was known");
     let (_, joined) =
         accept_during(&reinstalled.trust, &listener, Service::Replication, || a.trust.join(&token, &[], TIMEOUT));

@@ -4,6 +4,7 @@ mod common;
 
 use common::{TIMEOUT, accept_during, host, invitation, listener};
 use pollux_trust::{Invitation, JoinError, Service, TokenRejection};
+use pollux_types::Hint;
 
 #[test]
 fn chosen_names_get_suffix_and_assigned_names_conflict() {
@@ -24,7 +25,7 @@ fn chosen_names_get_suffix_and_assigned_names_conflict() {
     assert_eq!(names(), ["debian", "debian-2"]);
     let error = join(&third, Some("debian")).expect_err("the name is taken");
     let JoinError::Refused { reason: reason @ TokenRejection::NameTaken { .. }, .. } = error else { panic!("{error}") };
-    assert!(reason.to_string().contains("pollux cluster trust forget debian"), "{reason}");
+    assert!(reason.to_line().contains("pollux cluster trust forget debian"), "{reason}");
     join(&third, Some("third")).expect("join with an assigned name");
     assert_eq!(names(), ["debian", "debian-2", "third"]);
 }

@@ -14,8 +14,9 @@ use crate::crc::crc32c;
 use crate::message::{WireMessage, kind};
 use crate::record::RecordError;
 use crate::varint::Cursor;
+use alloc::string::String;
 use alloc::vec::Vec;
-use pollux_types::Generation;
+use pollux_types::{Generation, Hint};
 
 /// The first three bytes of every frame.
 pub const MAGIC: [u8; 3] = *b"PLX";
@@ -48,19 +49,13 @@ pub enum FrameError {
         found: [u8; 4],
     },
     /// The frame version is not supported.
-    #[error(
-        "byte {offset}: unsupported frame version {found} (this build uses version {VERSION})\n\
-         hint: run the same version of Pollux on both sides"
-    )]
+    #[error("byte {offset}: unsupported frame version {found} (this build uses version {VERSION})")]
     Version { offset: u64, found: u8 },
     /// The header checksum does not match.
     #[error("byte {offset}: checksum mismatch in frame header")]
     HeaderCorrupt { offset: u64 },
     /// The header has unknown flags.
-    #[error(
-        "byte {offset}: unknown frame flags {flags:#04x}\n\
-         hint: run the same version of Pollux on both sides"
-    )]
+    #[error("byte {offset}: unknown frame flags {flags:#04x}")]
     Flags { offset: u64, flags: u8 },
     /// The payload exceeds [`MAX_PAYLOAD_BYTES`].
     #[error("byte {offset}: frame has {bytes} bytes, but the maximum is {MAX_PAYLOAD_BYTES}")]
@@ -76,7 +71,7 @@ pub enum FrameError {
     #[error("byte {offset}: cannot decompress frame payload")]
     Decompress { offset: u64 },
     /// The message kind is unknown.
-    #[error("byte {offset}: unknown message kind {kind}\nhint: run the same version of Pollux on both sides")]
+    #[error("byte {offset}: unknown message kind {kind}")]
     UnknownKind { offset: u64, kind: u8 },
     /// The payload does not match the message kind.
     #[error("byte {offset}: malformed {name} message")]
@@ -91,6 +86,18 @@ pub enum FrameError {
     /// A chunk violates the reassembly rules.
     #[error("byte {offset}: frame chunk {reason}")]
     Chunk { offset: u64, reason: &'static str },
+}
+
+impl Hint for FrameError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Version { .. } | Self::Flags { .. } | Self::UnknownKind { .. } => {
+                Some("run the same version of Pollux on both sides".into())
+            }
+            Self::Records { error, .. } => error.hint(),
+            _ => None,
+        }
+    }
 }
 
 impl FrameError {

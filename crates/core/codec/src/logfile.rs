@@ -16,7 +16,7 @@ use crate::message::{WireMessage, put_records};
 use crate::varint::Cursor;
 use alloc::string::String;
 use alloc::vec::Vec;
-use pollux_types::{Generation, Icount, Lsn, Message, Record};
+use pollux_types::{Generation, Hint, Icount, Lsn, Message, Record};
 
 /// The first eight bytes of every log file.
 pub const MAGIC: [u8; 8] = *b"POLLUXLG";
@@ -91,19 +91,16 @@ pub fn encode_end(records: u64) -> Vec<u8> {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LogError {
     /// The magic does not match.
-    #[error("not a Pollux log (starts with {found:02x?})\nhint: check the file path")]
+    #[error("not a Pollux log (starts with {found:02x?})")]
     NotALog {
         /// The first bytes.
         found: [u8; 8],
     },
     /// The format version is not supported.
-    #[error(
-        "unsupported log format version {found} (this build reads version {FORMAT_VERSION})\n\
-         hint: use the version of Pollux that wrote the log"
-    )]
+    #[error("unsupported log format version {found} (this build reads version {FORMAT_VERSION})")]
     UnknownFormat { found: u16 },
     /// The header is corrupt.
-    #[error("corrupt log header: {reason}\nhint: restore the file from a copy")]
+    #[error("corrupt log header: {reason}")]
     HeaderCorrupt { reason: &'static str },
     /// The file ends inside the header or the snapshot.
     #[error("log is truncated in its {part} at byte {at} and cannot be replayed")]
@@ -147,6 +144,18 @@ pub enum LogError {
         /// Icount of the preceding record.
         last_icount: Icount,
     },
+}
+
+impl Hint for LogError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::NotALog { .. } => Some("check the file path".into()),
+            Self::UnknownFormat { .. } => Some("use the version of Pollux that wrote the log".into()),
+            Self::HeaderCorrupt { .. } => Some("restore the file from a copy".into()),
+            Self::Corrupt(error) => error.hint(),
+            _ => None,
+        }
+    }
 }
 
 /// An item of a log file. The variants are in file order.

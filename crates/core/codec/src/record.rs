@@ -9,11 +9,12 @@
 //! See `docs/internals/wire.md` for the layout.
 
 use crate::varint::{self, Cursor, unzigzag, zigzag};
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::num::NonZeroU32;
 use pollux_types::{
-    CheckpointConfig, ClockRate, ConsoleId, Control, Digest, DiskRange, DiskStatus, EpochConfig, Icount, Input, Lsn,
-    OutputHash, PageHash, Record, RecordBody, VirtTime,
+    CheckpointConfig, ClockRate, ConsoleId, Control, Digest, DiskRange, DiskStatus, EpochConfig, Hint, Icount, Input,
+    Lsn, OutputHash, PageHash, Record, RecordBody, VirtTime,
 };
 
 /// The version of the batch that this build writes, and the only one it reads.
@@ -55,10 +56,7 @@ mod tag {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecordError {
     /// The batch version is not supported.
-    #[error(
-        "unsupported record batch version {found} (this build reads version {BATCH_VERSION})\n\
-         hint: use the version of Pollux that wrote the batch"
-    )]
+    #[error("unsupported record batch version {found} (this build reads version {BATCH_VERSION})")]
     Version { found: u8 },
     /// The batch exceeds [`MAX_BATCH_RECORDS`].
     #[error("batch has {count} records, but the maximum is {MAX_BATCH_RECORDS}")]
@@ -82,6 +80,15 @@ pub enum RecordError {
     /// Bytes follow the last record.
     #[error("{extra} trailing bytes after the last record of the batch")]
     TrailingBytes { extra: usize },
+}
+
+impl Hint for RecordError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Version { .. } => Some("use the version of Pollux that wrote the batch".into()),
+            _ => None,
+        }
+    }
 }
 
 /// The previous values in the batch, from which deltas are computed.

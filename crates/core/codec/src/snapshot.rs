@@ -12,7 +12,9 @@ mod reader;
 
 use crate::crc::{Crc32c, crc32c};
 use crate::varint::Cursor;
+use alloc::string::String;
 use alloc::vec::Vec;
+use pollux_types::Hint;
 pub use reader::{Item, Reader};
 
 /// The first eight bytes of every snapshot.
@@ -28,19 +30,16 @@ pub const SECTION_HEADER_BYTES: usize = 20;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ContainerError {
     /// The magic does not match.
-    #[error("not a Pollux snapshot (starts with {found:02x?})\nhint: check the file path")]
+    #[error("not a Pollux snapshot (starts with {found:02x?})")]
     NotASnapshot {
         /// Up to eight leading bytes.
         found: Vec<u8>,
     },
     /// The container version is not supported.
-    #[error(
-        "unsupported snapshot format version {found} (this build reads version {FORMAT_VERSION})\n\
-         hint: use the version of Pollux that wrote the snapshot"
-    )]
+    #[error("unsupported snapshot format version {found} (this build reads version {FORMAT_VERSION})")]
     UnknownFormat { found: u16 },
     /// The snapshot is shorter than its header specifies.
-    #[error("snapshot is truncated at byte {at} of {expected}\nhint: copy the snapshot again")]
+    #[error("snapshot is truncated at byte {at} of {expected}")]
     Truncated {
         /// Actual length.
         at: u64,
@@ -56,17 +55,17 @@ pub enum ContainerError {
         extra: u64,
     },
     /// The container header is corrupt.
-    #[error("checksum mismatch in the snapshot header (bytes 0 to 27)\nhint: copy the snapshot again")]
+    #[error("checksum mismatch in the snapshot header (bytes 0 to 27)")]
     HeaderCorrupt,
     /// A section header is corrupt or inconsistent with the container.
-    #[error("corrupt snapshot section at byte {at}: {reason}\nhint: copy the snapshot again")]
+    #[error("corrupt snapshot section at byte {at}: {reason}")]
     SectionCorrupt {
         /// Offset of the section.
         at: u64,
         reason: &'static str,
     },
     /// The content of a section is corrupt.
-    #[error("checksum mismatch in section {kind:#06x} at byte {at} of the snapshot\nhint: copy the snapshot again")]
+    #[error("checksum mismatch in section {kind:#06x} at byte {at} of the snapshot")]
     Checksum {
         kind: u16,
         /// Offset of the content.
@@ -75,6 +74,19 @@ pub enum ContainerError {
     /// Two sections have the same kind.
     #[error("duplicate snapshot section {kind:#06x}")]
     Duplicate { kind: u16 },
+}
+
+impl Hint for ContainerError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::NotASnapshot { .. } => Some("check the file path".into()),
+            Self::UnknownFormat { .. } => Some("use the version of Pollux that wrote the snapshot".into()),
+            Self::Truncated { .. } | Self::HeaderCorrupt | Self::SectionCorrupt { .. } | Self::Checksum { .. } => {
+                Some("copy the snapshot again".into())
+            }
+            _ => None,
+        }
+    }
 }
 
 /// A section: (kind, version, content).

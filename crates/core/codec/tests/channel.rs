@@ -6,8 +6,8 @@ use crate::common::{decode_all, every_message, every_record, record, records};
 use pollux_codec::frame::{self, Compression, FrameDecoder, FrameError, HEADER_BYTES};
 use pollux_codec::message::WireMessage;
 use pollux_codec::record::{MAX_BATCH_RECORDS, RecordError};
-use pollux_types::Message;
 use pollux_types::*;
+use pollux_types::{Hint, Message};
 use proptest::prelude::*;
 
 const RECORDS: u8 = pollux_codec::message::kind::RECORDS;
@@ -84,7 +84,7 @@ fn unsupported_version_is_reported_first() {
     bytes[4..].fill(0xee);
     let (_, error) = decode_all(&bytes[..4]);
     assert_eq!(error, Some(FrameError::Version { offset: 0, found: 9 }));
-    assert!(error.is_some_and(|e| e.to_string().contains("both sides")));
+    assert!(error.is_some_and(|e| e.to_line().contains("both sides")));
 }
 
 #[test]

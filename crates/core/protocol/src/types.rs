@@ -10,7 +10,7 @@ use alloc::string::String;
 use core::fmt;
 use core::time::Duration;
 use pollux_types::{
-    CheckpointPart, DiskAction, DiskOp, DiskRequest, Generation, Input, Lsn, Output, Record, RecordBody, nanos,
+    CheckpointPart, DiskAction, DiskOp, DiskRequest, Generation, Hint, Input, Lsn, Output, Record, RecordBody, nanos,
 };
 pub use pollux_types::{GoodbyeReason, Message};
 
@@ -123,11 +123,7 @@ pub enum HaltReason {
     #[error("the VM was handed over to the other replica in generation {0}")]
     HandedOver(Generation),
     /// The primary failed before it sent any message.
-    #[error(
-        "cannot take over: the primary failed before it sent any message and may never have started \
-         the VM\n\
-         hint: start the pair again"
-    )]
+    #[error("cannot take over: the primary failed before it sent any message and may never have started the VM")]
     NoMessageFromPrimary,
     /// The primary failed or cancelled the join before this replica became its backup.
     #[error("the copy of the running VM was interrupted before this replica became its backup")]
@@ -139,10 +135,7 @@ pub enum HaltReason {
     #[error("this backup is no longer needed; the VM continues without it")]
     Dismissed,
     /// This replica made no progress on its log.
-    #[error(
-        "this replica left the pair because its replay stalled; the VM continues without it\n\
-         hint: check this host for a hung disk or a stopped guest process"
-    )]
+    #[error("this replica left the pair because its replay stalled; the VM continues without it")]
     Stalled,
     /// This replica was asked to leave the pair.
     #[error("this replica has left the pair; the VM continues without it")]
@@ -156,6 +149,16 @@ pub enum HaltReason {
     /// The peer violated the protocol.
     #[error("this backup left the pair after a protocol violation by the primary: {0}")]
     ProtocolViolation(String),
+}
+
+impl Hint for HaltReason {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::NoMessageFromPrimary => Some("start the pair again".into()),
+            Self::Stalled => Some("check this host for a hung disk or a stopped guest process".into()),
+            _ => None,
+        }
+    }
 }
 
 /// Why a joining backup did not become a full backup.

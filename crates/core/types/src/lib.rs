@@ -11,6 +11,7 @@ extern crate alloc;
 
 mod checkpoint;
 mod digest;
+mod hint;
 mod io;
 mod message;
 mod record;
@@ -18,6 +19,7 @@ mod units;
 
 pub use checkpoint::{CheckpointConfig, CheckpointPart, DiskAction};
 pub use digest::{Digest, OutputHash, PageHash};
+pub use hint::Hint;
 pub use io::{ConsoleId, DiskOp, DiskRequest, DiskStatus, Input, Output, RequestId, SlotId};
 pub use message::{GoodbyeReason, Message};
 pub use record::{Control, DiskRange, EpochConfig, Record, RecordBody, WALL_CLOCK_PERIOD_NS};

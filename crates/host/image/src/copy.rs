@@ -1,7 +1,7 @@
 //! Atomic copies of disk images. The destination is replaced only when the copy is complete.
 
 use crate::file_lock::FileLock;
-use crate::is_interrupted;
+use crate::{ImageError, is_interrupted};
 use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
 use std::fs::{self, File};
 use std::io;
@@ -29,7 +29,8 @@ pub fn copy_disk_image(from: &Path, to: &Path) -> io::Result<()> {
 /// Checks that `to` is absent or may be replaced by a copy of `source`.
 fn check_replaceable(source: &File, to: &Path) -> io::Result<()> {
     let refuse = |problem: &str| {
-        Err(io::Error::other(format!("the destination is {problem} and was left unchanged\nhint: choose another file")))
+        let message = format!("the destination is {problem} and was left unchanged");
+        Err(io::Error::other(ImageError::UnusableFile { message, hint: "choose another file".into() }))
     };
     let existing = match fs::metadata(to) {
         Ok(existing) => existing,

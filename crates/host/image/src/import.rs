@@ -15,6 +15,7 @@ use crate::file_lock::FileLock;
 use crate::tools::{find, output, run};
 use crate::{Architecture, Image, ImageError, Progress, copy_disk_image, io_error};
 use ext4_view::{Ext4, Ext4Read};
+use pollux_types::Hint;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -67,7 +68,7 @@ struct BootFiles {
 #[derive(Serialize, Deserialize)]
 enum ReaderResponse {
     Found { architecture: Architecture, command_line: String, kernel_bytes: usize },
-    Failed { message: String },
+    Failed { message: String, hint: Option<String> },
 }
 
 /// Imports the disk in `file` into the new image directory `dir`. `file` is not modified.
@@ -79,13 +80,13 @@ pub fn import(file: &Path, dir: &Path, mut reader: Command, progress: &mut dyn P
 
 fn run_reader(reader: &mut Command, disk: &Path, display_path: &Path) -> Result<BootFiles, ImageError> {
     let output = output("reading the image", reader.arg(disk).arg(display_path), &mut || ())?;
-    let damaged = || {
-        ImageError::InvalidInput(format!(
-            "cannot read {}: its partition table or a file system is damaged (the reader ended with {})\n\
-             hint: check it with fdisk and e2fsck, or download it again",
+    let damaged = || ImageError::UnusableFile {
+        message: format!(
+            "cannot read {}: its partition table or a file system is damaged (the reader ended with {})",
             display_path.display(),
             output.status
-        ))
+        ),
+        hint: "check it with fdisk and e2fsck, or download it again".into(),
     };
     if !output.status.success() {
         return Err(damaged());
@@ -98,7 +99,8 @@ fn run_reader(reader: &mut Command, disk: &Path, display_path: &Path) -> Result<
             let (kernel, initrd) = files.split_at_checked(kernel_bytes).ok_or_else(damaged)?;
             Ok(BootFiles { architecture, kernel: kernel.into(), initrd: initrd.into(), command_line })
         }
-        ReaderResponse::Failed { message } => Err(ImageError::InvalidInput(message)),
+        ReaderResponse::Failed { message, hint: None } => Err(ImageError::InvalidInput(message)),
+        ReaderResponse::Failed { message, hint: Some(hint) } => Err(ImageError::UnusableFile { message, hint }),
     }
 }
 
@@ -118,7 +120,7 @@ pub fn print_boot_files(disk: &Path, display_path: &Path) -> io::Result<()> {
             stdout.write_all(&initrd)?;
         }
         Err(error) => {
-            let response = ReaderResponse::Failed { message: error.to_string() };
+            let response = ReaderResponse::Failed { message: error.to_string(), hint: error.hint() };
             writeln!(stdout, "{}", serde_json::to_string(&response)?)?;
         }
     }
@@ -185,12 +187,9 @@ fn copy_raw(from: &Path, to: &Path) -> Result<(), ImageError> {
         return copy_disk_image(from, to).map_err(io_error("cannot copy", from));
     }
     reject_external_files(&header, from)?;
-    let program = find("qemu-img").ok_or_else(|| {
-        ImageError::InvalidInput(format!(
-            "cannot read qcow2 image {}: qemu-img is not installed\n\
-             hint: install the Debian package qemu-utils",
-            from.display()
-        ))
+    let program = find("qemu-img").ok_or_else(|| ImageError::UnusableFile {
+        message: format!("cannot read qcow2 image {}: qemu-img is not installed", from.display()),
+        hint: "install the Debian package qemu-utils".into(),
     })?;
     let absolute = std::path::absolute(from).map_err(io_error("cannot find", from))?;
     let mut convert = Command::new(program);
@@ -207,10 +206,10 @@ fn reject_external_files(header: &[u8], from: &Path) -> Result<(), ImageError> {
     // From version 3, feature bit 2 indicates an external data file.
     let external = read_be(4, 4) != Some(2) && read_be(72, 8).is_none_or(|features| features & 4 != 0);
     if backing || external {
-        return Err(ImageError::InvalidInput(format!(
-            "qcow2 image {} needs another file\nhint: flatten it with `qemu-img convert -O raw`",
-            from.display()
-        )));
+        return Err(ImageError::UnusableFile {
+            message: format!("qcow2 image {} needs another file", from.display()),
+            hint: "flatten it with `qemu-img convert -O raw`".into(),
+        });
     }
     Ok(())
 }
@@ -243,12 +242,13 @@ fn find_boot_files(disk: &Path, display_path: &Path) -> Result<BootFiles, ImageE
             }
         }
     }
-    Err(ImageError::InvalidInput(format!(
-        "no /boot/extlinux/extlinux.conf, /boot/grub/grub.cfg or /boot/vmlinuz-* found in {}\n\
-         hint: extract the kernel and initrd yourself and pass --kernel FILE --initrd FILE --disk \
-         FILE",
-        display_path.display()
-    )))
+    Err(ImageError::UnusableFile {
+        message: format!(
+            "no /boot/extlinux/extlinux.conf, /boot/grub/grub.cfg or /boot/vmlinuz-* found in {}",
+            display_path.display()
+        ),
+        hint: "extract the kernel and initrd yourself and pass --kernel FILE --initrd FILE --disk FILE".into(),
+    })
 }
 
 /// Returns the partitions, or the entire disk if it has none.
@@ -325,22 +325,24 @@ fn read_boot_files(filesystem: &Ext4, prefix: &str, root: Option<Partition>) -> 
     };
     let kernel = read(&entry.kernel, MAX_KERNEL_BYTES)?;
     let Some(architecture) = Architecture::of_kernel(&kernel) else {
-        return Err(ImageError::InvalidInput(format!(
-            "{} in the image is neither an uncompressed RISC-V `Image` nor an x86-64 `bzImage`\n\
-             hint: decompress it and pass it with --kernel",
-            entry.kernel
-        )));
+        return Err(ImageError::UnusableFile {
+            message: format!(
+                "{} in the image is neither an uncompressed RISC-V `Image` nor an x86-64 `bzImage`",
+                entry.kernel
+            ),
+            hint: "decompress it and pass it with --kernel".into(),
+        });
     };
     let initrd = match &entry.initrd {
         Some(path) => read(path, MAX_INITRD_BYTES)?,
         None => match version_needing_initrd(filesystem, &entry.kernel) {
             Some(version) => {
-                return Err(ImageError::InvalidInput(format!(
-                    "{} needs an initrd to access its disk, but the image has none\n\
-                     hint: in the guest, run `apt install initramfs-tools && update-initramfs -c -k \
-                     {version}`",
-                    entry.kernel
-                )));
+                return Err(ImageError::UnusableFile {
+                    message: format!("{} needs an initrd to access its disk, but the image has none", entry.kernel),
+                    hint: format!(
+                        "in the guest, run `apt install initramfs-tools && update-initramfs -c -k {version}`"
+                    ),
+                });
             }
             None => Vec::new(),
         },
@@ -398,8 +400,10 @@ fn command_line(configured: &str, root: Option<Partition>) -> String {
 /// resized.
 pub fn resize(disk: &Path, bytes: u64) -> Result<bool, ImageError> {
     let file = File::options().read(true).write(true).open(disk).map_err(io_error("cannot open", disk))?;
-    let FileLock(file) = &FileLock::try_exclusive(file)
-        .map_err(|_| ImageError::InvalidInput(format!("{} is in use\nhint: stop its VM first", disk.display())))?;
+    let FileLock(file) = &FileLock::try_exclusive(file).map_err(|_| ImageError::UnusableFile {
+        message: format!("{} is in use", disk.display()),
+        hint: "stop its VM first".into(),
+    })?;
     let current_bytes = file.metadata().map_err(io_error("cannot read", disk))?.len();
     if bytes < current_bytes {
         return Err(ImageError::InvalidInput(format!(
@@ -409,10 +413,10 @@ pub fn resize(disk: &Path, bytes: u64) -> Result<bool, ImageError> {
     }
     let mut header = [0; 4];
     if file.read_exact_at(&mut header, 0).is_ok() && header == *b"QFI\xfb" {
-        return Err(ImageError::InvalidInput(format!(
-            "cannot resize qcow2 image {}\nhint: import it first",
-            disk.display()
-        )));
+        return Err(ImageError::UnusableFile {
+            message: format!("cannot resize qcow2 image {}", disk.display()),
+            hint: "import it first".into(),
+        });
     }
     let mut magic = [0; 2];
     let is_unpartitioned_ext4 = matches!(file.read_exact_at(&mut magic, 1024 + 0x38), Ok(())) && magic == [0x53, 0xef];

@@ -121,7 +121,7 @@ fn missing_required_initrd_is_rejected() {
         [("boot/vmlinux-6.12-riscv64", &fake_kernel()), (module, b"module"), ("etc/fstab", b"")];
     let disk = dir.path().join("upgraded.raw");
     fs::write(&disk, build_ext4(dir.path(), &files)).expect("write the disk");
-    let error = reimport(dir.path(), &disk).expect_err("the initrd is missing").to_string();
+    let error = reimport(dir.path(), &disk).expect_err("the initrd is missing").to_line();
     assert!(error.contains("update-initramfs -c -k 6.12-riscv64"), "{error}");
 }
 

@@ -54,6 +54,7 @@ pub mod stages {
     pub use crate::stage2::STEPS_SCRIPT;
 }
 
+use pollux_types::Hint;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
@@ -156,11 +157,7 @@ impl Progress for () {
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     /// A program is missing.
-    #[error(
-        "{tool} is not installed\n\
-         hint: install the Debian package {package}, or supply your own image with --kernel and \
-         --disk"
-    )]
+    #[error("{tool} is not installed")]
     MissingTool {
         /// The program.
         tool: &'static str,
@@ -168,29 +165,22 @@ pub enum ImageError {
         package: &'static str,
     },
     /// The host's apt has no Debian source.
-    #[error(
-        "no Debian source is configured in this host's apt\n\
-         hint: pass --mirror URI and --keyring FILE (from the package debian-archive-keyring)"
-    )]
+    #[error("no Debian source is configured in this host's apt")]
     NoSource,
     /// The archive keyring is missing.
-    #[error("keyring {path} not found\nhint: install debian-archive-keyring, or pass --keyring FILE")]
+    #[error("keyring {path} not found")]
     NoKeyring {
         /// The expected path.
         path: PathBuf,
     },
     /// The archive's signature is missing, bad, or made by a key that this host does not have.
-    #[error(
-        "cannot verify the archive signature:\n{output}\n\
-         hint: if debian-archive-keyring is older than Debian 13 (trixie), update it or pass a newer \
-         --keyring FILE"
-    )]
+    #[error("cannot verify the archive signature:\n{output}")]
     Signature {
         /// The last lines of apt's output.
         output: String,
     },
     /// Package installation inside the guest failed.
-    #[error("cannot build the image: {context}\n{output}\nhint: see the full log in {log}")]
+    #[error("cannot build the image: {context}\n{output}")]
     SecondStage {
         /// The cause.
         context: String,
@@ -205,8 +195,11 @@ pub enum ImageError {
     /// An option or input file is invalid.
     #[error("{0}")]
     InvalidInput(String),
+    /// A file cannot be used, and the user can correct that.
+    #[error("{message}")]
+    UnusableFile { message: String, hint: String },
     /// A build holds the cache lock.
-    #[error("the cache is locked by a running build\nhint: retry when the build has finished")]
+    #[error("the cache is locked by a running build")]
     CacheLocked,
     /// Debian has no such package.
     #[error("Debian 13 (trixie) has no package {name} for this architecture")]
@@ -215,13 +208,10 @@ pub enum ImageError {
         name: String,
     },
     /// The packages do not fit on the root disk.
-    #[error("the root disk is too small for the packages\nhint: increase --size")]
+    #[error("the root disk is too small for the packages")]
     DiskTooSmall,
     /// The host's disk is full.
-    #[error(
-        "{context}: no space left on this host's disk\n\
-         hint: free some space and retry; downloads are kept"
-    )]
+    #[error("{context}: no space left on this host's disk")]
     HostDiskFull {
         /// The failed operation.
         context: String,
@@ -248,12 +238,34 @@ pub enum ImageError {
     #[error("no {0} found; Debian's package layout may have changed")]
     Missing(&'static str),
     /// Ownership cannot be set without root.
-    #[error(
-        "cannot make root the owner of the image's files: neither `unshare -r` nor `fakeroot` \
-         works\n\
-         hint: install fakeroot, or run as root"
-    )]
+    #[error("cannot make root the owner of the image's files: neither `unshare -r` nor `fakeroot` works")]
     Ownership,
+}
+
+impl Hint for ImageError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::MissingTool { package, .. } => {
+                Some(format!("install the Debian package {package}, or supply your own image with --kernel and --disk"))
+            }
+            Self::NoSource => {
+                Some("pass --mirror URI and --keyring FILE (from the package debian-archive-keyring)".into())
+            }
+            Self::NoKeyring { .. } => Some("install debian-archive-keyring, or pass --keyring FILE".into()),
+            Self::Signature { .. } => Some(
+                "if debian-archive-keyring is older than Debian 13 (trixie), update it or pass a newer --keyring \
+                 FILE"
+                    .into(),
+            ),
+            Self::SecondStage { log, .. } => Some(format!("see the full log in {}", log.display())),
+            Self::CacheLocked => Some("retry when the build has finished".into()),
+            Self::DiskTooSmall => Some("increase --size".into()),
+            Self::HostDiskFull { .. } => Some("free some space and retry; downloads are kept".into()),
+            Self::Ownership => Some("install fakeroot, or run as root".into()),
+            Self::UnusableFile { hint, .. } => Some(hint.clone()),
+            _ => None,
+        }
+    }
 }
 
 pub(crate) fn io_error<'a>(context: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> ImageError + 'a {

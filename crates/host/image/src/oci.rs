@@ -16,6 +16,7 @@ use crate::config::{self, ImageConfig, ImageHealthCheck};
 use crate::tree::{LayerTree, MAX_ENTRIES, MAX_NAME_BYTES, TreeError};
 use flate2::read::MultiGzDecoder;
 use pollux_fs::HeaderLimit;
+use pollux_types::Hint;
 use rustix::fs::{Mode, OFlags};
 use ruzstd::decoding::StreamingDecoder;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
@@ -49,13 +50,10 @@ pub enum OciError {
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The input is not a container image.
-    #[error(
-        "neither manifest.json nor index.json found\n\
-         hint: create the image with `docker save` or `skopeo copy`"
-    )]
+    #[error("neither manifest.json nor index.json found")]
     NotAnImage,
     /// A referenced file is missing.
-    #[error("{0} is missing\nhint: save the image again")]
+    #[error("{0} is missing")]
     Missing(String),
     /// A manifest or configuration is invalid.
     #[error("invalid {name}: {reason}")]
@@ -66,20 +64,17 @@ pub enum OciError {
         reason: String,
     },
     /// The archive does not contain exactly one image.
-    #[error("found {0} images\nhint: save only the image to run")]
+    #[error("found {0} images")]
     MultipleImages(usize),
     /// The image is for another platform.
-    #[error(
-        "the image is for {0}, but native workloads require linux/amd64\n\
-         hint: choose an image for linux/amd64"
-    )]
+    #[error("the image is for {0}, but native workloads require linux/amd64")]
     Architecture(String),
     /// The image has too many layers.
     #[error("the image has more than {MAX_LAYERS} layers")]
     TooManyLayers,
     /// The image exceeds this many bytes.
     #[error(
-        "the image is larger than {} MiB\nhint: an image may have 64 GiB, or a third of the free disk space if that is less",
+        "the image is larger than {} MiB",
         .0 >> 20
     )]
     TooLarge(u64),
@@ -94,6 +89,22 @@ pub enum OciError {
         /// The cause.
         reason: TreeError,
     },
+}
+
+impl Hint for OciError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::NotAnImage => Some("create the image with `docker save` or `skopeo copy`".into()),
+            Self::Missing(..) => Some("save the image again".into()),
+            Self::MultipleImages(..) => Some("save only the image to run".into()),
+            Self::Architecture(..) => Some("choose an image for linux/amd64".into()),
+            Self::TooLarge(..) => {
+                Some("an image may have 64 GiB, or a third of the free disk space if that is less".into())
+            }
+            Self::Io(error) => error.get_ref()?.downcast_ref::<Self>()?.hint(),
+            _ => None,
+        }
+    }
 }
 
 /// An image archive, or a directory with the same layout.

@@ -158,6 +158,7 @@ pub(crate) fn output_tail(output: &Output) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pollux_types::Hint;
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
@@ -170,7 +171,7 @@ mod tests {
                 fs::write(&file, "").expect("write the tool");
                 fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).expect("set the mode");
             }
-            let error = check_installed_in(&[dir.path().into()]).expect_err("a tool is missing").to_string();
+            let error = check_installed_in(&[dir.path().into()]).expect_err("a tool is missing").to_line();
             assert!(error.contains(missing) && error.contains(package), "{error}");
             assert!(error.contains("--kernel") && error.contains("--disk"), "{error}");
             fs::write(dir.path().join(missing), "").expect("write the tool");

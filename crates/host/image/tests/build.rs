@@ -5,6 +5,7 @@
 //! tests booting.
 
 use pollux_image::{BuildOptions, Image, ImageError, Progress};
+use pollux_types::Hint;
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
@@ -49,7 +50,7 @@ fn build_in_child() {
         keyring: Some("keys.gpg".into()),
         ..BuildOptions::default()
     };
-    println!("{}", pollux_image::build(&options, &mut ()).expect_err("the fake tools fail"));
+    println!("{}", pollux_image::build(&options, &mut ()).expect_err("the fake tools fail").to_line());
 }
 
 #[test]

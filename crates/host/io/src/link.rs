@@ -19,7 +19,7 @@ use crate::backlog::Backlog;
 use crate::events::EventSender;
 use pollux_codec::frame::FrameDecoder;
 use pollux_codec::message::WireMessage;
-use pollux_types::Message;
+use pollux_types::{Hint, Message};
 
 use std::io;
 use std::net::Shutdown;
@@ -85,11 +85,7 @@ pub enum LinkError {
     #[error("handshake with the peer timed out")]
     TimedOut,
     /// The peer requires TLS, and this side uses plain text.
-    #[error(
-        "the peer requires authentication, but this side uses plain text\n\
-         hint: give both sides a trust directory (--trust), or neither; see `pollux cluster trust \
-         --help`"
-    )]
+    #[error("the peer requires authentication, but this side uses plain text")]
     TlsRequired,
     /// This process received a stop request.
     #[error("handshake interrupted by a stop request")]
@@ -97,6 +93,17 @@ pub enum LinkError {
     /// The received bytes violate the protocol.
     #[error("invalid message from the peer: {0}")]
     Protocol(String),
+}
+
+impl Hint for LinkError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::TlsRequired => Some(
+                "give both sides a trust directory (--trust), or neither; see `pollux cluster trust --help`".into(),
+            ),
+            _ => None,
+        }
+    }
 }
 
 /// The receiving half of a link.
@@ -168,7 +175,7 @@ impl LinkReader {
     }
 
     fn poll(&mut self) -> Result<Option<WireMessage>, LinkError> {
-        self.decoder.poll().map_err(|error| LinkError::Protocol(error.to_string()))
+        self.decoder.poll().map_err(|error| LinkError::Protocol(error.to_line()))
     }
 
     /// Reads into the decoder, waiting up to `timeout` (`None`: forever). Returns the number of bytes, which

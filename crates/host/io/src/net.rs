@@ -26,7 +26,7 @@ use crate::queue::MAX_QUEUED_BYTES;
 use announcer::Announcer;
 use pollux_replica::Event;
 use pollux_switch::{EgressRule, FrameFilter, MacRegistration, SharedAddresses, StaticLease, Subnet, Translation};
-use pollux_types::SlotId;
+use pollux_types::{Hint, SlotId};
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -72,14 +72,23 @@ pub enum NetError {
     #[error(transparent)]
     Switch(#[from] pollux_switch::PortError),
     /// The TAP device cannot be opened.
-    #[error(
-        "cannot open the TAP device {name}: {source}\n\
-         hint: create it with `ip tuntap add {name} mode tap user USER`, or use --ip under a daemon"
-    )]
+    #[error("cannot open the TAP device {name}: {source}")]
     Tap { name: String, source: std::io::Error },
     /// A thread cannot be spawned.
     #[error("cannot spawn a network thread: {0}")]
     Thread(std::io::Error),
+}
+
+impl Hint for NetError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Tap { name, .. } => {
+                Some(format!("create it with `ip tuntap add {name} mode tap user USER`, or use --ip under a daemon"))
+            }
+            Self::Switch(error) => error.hint(),
+            _ => None,
+        }
+    }
 }
 
 /// A guest's network interface.

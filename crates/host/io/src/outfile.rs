@@ -4,6 +4,7 @@
 //! input of this process, and is not locked by another process.
 
 use crate::lock::lock_with_retry;
+use pollux_types::Hint;
 use rustix::fs::FlockOperation;
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -66,20 +67,27 @@ pub enum OutFileError {
     #[error("cannot write {path}: {source}")]
     Write { path: PathBuf, source: io::Error },
     /// The path is not a regular file, pipe or character device.
-    #[error("cannot overwrite {path}: it is {description}\nhint: choose another path")]
+    #[error("cannot overwrite {path}: it is {description}")]
     FileType { path: PathBuf, description: &'static str },
     /// The file has a different type of content.
-    #[error(
-        "cannot overwrite {path}: it is not {expected}\n\
-         hint: choose another path, or remove the file first"
-    )]
+    #[error("cannot overwrite {path}: it is not {expected}")]
     Content { path: PathBuf, expected: &'static str },
     /// The file is an input of this process.
-    #[error("cannot overwrite {path}: it is also the {description}\nhint: choose another path")]
+    #[error("cannot overwrite {path}: it is also the {description}")]
     Input { path: PathBuf, description: String },
     /// Another process has locked the file.
-    #[error("cannot overwrite {path}: it is in use by another process\nhint: choose another path")]
+    #[error("cannot overwrite {path}: it is in use by another process")]
     InUse { path: PathBuf },
+}
+
+impl Hint for OutFileError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::FileType { .. } | Self::Input { .. } | Self::InUse { .. } => Some("choose another path".into()),
+            Self::Content { .. } => Some("choose another path, or remove the file first".into()),
+            _ => None,
+        }
+    }
 }
 
 /// The input files of a process, identified by device and inode number.

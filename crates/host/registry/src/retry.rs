@@ -56,7 +56,7 @@ pub(crate) fn retry<T>(
         if delay > MAX_DELAY || spent >= policy.max_time {
             return Err(error);
         }
-        tracing::warn!("{}; trying again in {delay:.1?}", error.to_string().lines().next().unwrap_or_default());
+        tracing::warn!("{error}; trying again in {delay:.1?}");
         std::thread::sleep(delay);
     }
     request()

@@ -83,8 +83,7 @@ impl ImageStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             bytes => bytes?,
         };
-        let damaged =
-            |_| io::Error::other(format!("{} is damaged\nhint: delete it, and pull the images again", path.display()));
+        let damaged = |_| RegistryError::DamagedList { path };
         let images: Vec<StoredImage> = serde_json::from_slice(&bytes).map_err(damaged)?;
         Ok(images.into_iter().filter(|image| self.archive(image).is_file()).collect())
     }
@@ -129,10 +128,7 @@ impl ImageStore {
         for mirror in settings.mirrors_of(registry) {
             match self.pull_from(name, mirror, settings, progress) {
                 Ok(image) => return Ok(image),
-                Err(error) => {
-                    let cause = error.to_string();
-                    progress.note(&format!("skipping a mirror: {}", cause.lines().next().unwrap_or_default()));
-                }
+                Err(error) => progress.note(&format!("skipping a mirror: {error}")),
             }
         }
         self.pull_from(name, registry, settings, progress)

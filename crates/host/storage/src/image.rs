@@ -12,7 +12,7 @@ use crate::commit::{DiskFormat, FlushCounter};
 use crate::dirty_map::{self, DirtyMapFile};
 use pollux_codec::resync::{BLOCK_BYTES, FlushCount};
 use pollux_io::lock::lock_with_retry;
-use pollux_types::{DiskOp, RequestId, SECTOR_BYTES};
+use pollux_types::{DiskOp, Hint, RequestId, SECTOR_BYTES};
 use rustix::fs::{FallocateFlags, FlockOperation, OFlags, SeekFrom, fallocate};
 use rustix::io::{Errno, ReadWriteFlags};
 use std::fs::{File, OpenOptions};
@@ -38,43 +38,27 @@ const EARLY_WRITEBACK_BYTES: usize = 128 << 10;
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
     /// The image cannot be opened.
-    #[error("cannot open disk image {path}: {source}\n\
-         hint: check that it exists and that you have permission to {}", if *.read_only { "read it" } else { "read and write it" })]
+    #[error("cannot open disk image {path}: {source}")]
     Open { path: PathBuf, read_only: bool, source: io::Error },
     /// The size is not a positive multiple of the sector size.
-    #[error(
-        "cannot open disk image {path}: its size of {bytes} bytes is not a positive multiple of \
-         {SECTOR_BYTES}\n\
-         hint: check that it is a complete raw image; `qemu-img convert -O raw` creates one"
-    )]
+    #[error("cannot open disk image {path}: its size of {bytes} bytes is not a positive multiple of {SECTOR_BYTES}")]
     Size { path: PathBuf, bytes: u64 },
     /// Another process has locked the image.
-    #[error(
-        "cannot open disk image {path}: it is in use by another process\n\
-         hint: give each replica its own image, or share it with mode = \"shared\""
-    )]
+    #[error("cannot open disk image {path}: it is in use by another process")]
     InUse { path: PathBuf },
     /// The image is not in raw format.
-    #[error(
-        "cannot open disk image {path}: it is in {format} format, but only raw images are \
-         supported\n\
-         hint: convert it with `qemu-img convert -O raw {path} NEW`"
-    )]
+    #[error("cannot open disk image {path}: it is in {format} format, but only raw images are supported")]
     Format { path: PathBuf, format: &'static str },
     /// A read failed.
     #[error("cannot read disk image {path} at byte {offset}: {source}")]
     Read { path: PathBuf, offset: u64, source: io::Error },
     /// The file system of a shared image does not support direct I/O.
-    #[error(
-        "cannot share disk image {path}: its file system does not support direct I/O ({source})\n\
-         hint: move it to ext4, XFS, NFS or a block device, or give each replica its own image"
-    )]
+    #[error("cannot share disk image {path}: its file system does not support direct I/O ({source})")]
     NoDirectIo { path: PathBuf, source: io::Error },
     /// The size of a shared image is not a multiple of the direct I/O block size.
     #[error(
-        "cannot share disk image {path}: its size of {bytes} bytes is not a multiple of the block \
-         size {block_size}\n\
-         hint: extend it with `truncate -s %{block_size} {path}`"
+        "cannot share disk image {path}: its size of {bytes} bytes is not a multiple of the block size \
+         {block_size}"
     )]
     UnalignedSize {
         path: PathBuf,
@@ -82,6 +66,31 @@ pub enum DiskError {
         /// The direct I/O block size, in bytes.
         block_size: u64,
     },
+}
+
+impl Hint for DiskError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Open { read_only: true, .. } => {
+                Some("check that it exists and that you have permission to read it".into())
+            }
+            Self::Open { .. } => Some("check that it exists and that you have permission to read and write it".into()),
+            Self::Size { .. } => {
+                Some("check that it is a complete raw image; `qemu-img convert -O raw` creates one".into())
+            }
+            Self::InUse { .. } => Some("give each replica its own image, or share it with mode = \"shared\"".into()),
+            Self::Format { path, .. } => {
+                Some(format!("convert it with `qemu-img convert -O raw {} NEW`", path.display()))
+            }
+            Self::NoDirectIo { .. } => {
+                Some("move it to ext4, XFS, NFS or a block device, or give each replica its own image".into())
+            }
+            Self::UnalignedSize { block_size, path, .. } => {
+                Some(format!("extend it with `truncate -s %{block_size} {}`", path.display()))
+            }
+            _ => None,
+        }
+    }
 }
 
 /// An open raw disk image.

@@ -17,7 +17,7 @@
 
 use pollux_api::{BranchId, LabelId, Lineage};
 use pollux_store::StoreUrl;
-use pollux_types::Generation;
+use pollux_types::{Generation, Hint};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -88,24 +88,34 @@ pub enum LabelError {
         source: io::Error,
     },
     /// The label cannot be parsed.
-    #[error(
-        "disk label {path} is damaged: {reason}\n\
-         hint: remove the label if its VM is not running anywhere and the image is the VM's newest"
-    )]
+    #[error("disk label {path} is damaged: {reason}")]
     Damaged { path: PathBuf, reason: String },
     /// The label has a format that this version does not know.
-    #[error(
-        "cannot read the disk label {path}: it has version {version}, from a newer Pollux\nhint: upgrade this host"
-    )]
+    #[error("cannot read the disk label {path}: it has version {version}, from a newer Pollux")]
     NewerVersion { path: PathBuf, version: u64 },
     /// The label forbids the intended use.
     #[error(
-        "cannot use disk image {image} of VM {} (generation {}, store {}): {reason}\n\
-         hint: {hint}; if the VM is not running anywhere and you accept the loss of newer data, pass \
-         --allow-stale-disk {}@{}",
-        label.vm, label.generation, label.store, label.vm, label.generation
+        "cannot use disk image {image} of VM {} (generation {}, store {}): {reason}",
+        label.vm, label.generation, label.store
     )]
     Refused { image: PathBuf, label: Box<DiskLabel>, reason: String, hint: String },
+}
+
+impl Hint for LabelError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Damaged { .. } => {
+                Some("remove the label if its VM is not running anywhere and the image is the VM's newest".into())
+            }
+            Self::NewerVersion { .. } => Some("upgrade this host".into()),
+            Self::Refused { hint, label, .. } => Some(format!(
+                "{hint}; if the VM is not running anywhere and you accept the loss of newer data, pass \
+                 --allow-stale-disk {}@{}",
+                label.vm, label.generation
+            )),
+            _ => None,
+        }
+    }
 }
 
 impl DiskLabel {
@@ -313,7 +323,7 @@ impl Labeler {
                 failed.retain(|(image, label)| {
                     let result = update_label(image, label);
                     if let (Err(error), Ok(_)) = (&result, &request) {
-                        tracing::warn!(%error, "cannot label the disk image; retrying");
+                        tracing::warn!(error = %error.to_line(), "cannot label the disk image; retrying");
                     }
                     result.is_err()
                 });
@@ -425,7 +435,7 @@ mod tests {
     fn stale_or_foreign_image_is_rejected_unless_allowed() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let image = image(directory.path());
-        let rejection = |usage, allowed: &[LabelId]| check(&image, usage, allowed).err().map(|e| e.to_string());
+        let rejection = |usage, allowed: &[LabelId]| check(&image, usage, allowed).err().map(|e| e.to_line());
         assert_eq!(rejection(ImageUse::Standalone, &[]), None, "an unlabeled image must be accepted");
         assert!(write(&image, &label(3)).expect("write the label"));
         let other = ImageUse::Primary { vm: "other", generation: Generation(4), arbiter: ARBITER_ID };

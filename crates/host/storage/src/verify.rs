@@ -17,7 +17,7 @@ use pollux_api::DiskReport;
 use pollux_codec::resync::BLOCK_BYTES;
 use pollux_io::events::EventSender;
 use pollux_replica::{Event, PeerId};
-use pollux_types::{DiskRange, SlotId};
+use pollux_types::{DiskRange, Hint, SlotId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -156,7 +156,7 @@ fn find_damage(disk: &WriteTracker) -> Result<Vec<String>, VerifyError> {
         Ok(()) => disk.damage().files(),
         Err(VolumeError::Damaged { .. }) => vec![crate::scrub::METADATA.into()],
         Err(error) => {
-            tracing::error!("{error}");
+            tracing::error!("{}", error.to_line());
             return Err(VerifyError::ReadFailed { slot: disk.slot(), is_local: true });
         }
     };

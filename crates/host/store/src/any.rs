@@ -6,7 +6,7 @@ use crate::kubernetes::{KubernetesError, KubernetesStore};
 use crate::witness::{WitnessClient, WitnessError};
 use pollux_arbiter::kv::{Entry, KvStore, StoreHealth, StoreRevision, WriteOutcome};
 use pollux_arbiter::{Arbiter, ArbiterId, Claim, Decision};
-use pollux_types::Generation;
+use pollux_types::{Generation, Hint};
 use std::time::Duration;
 
 /// A store with any back end. It implements primary election (`Arbiter`) and `KvStore`. Clones refer to the same store;
@@ -31,6 +31,17 @@ pub enum StoreError {
     Etcd(#[from] EtcdError),
     #[error(transparent)]
     Kubernetes(#[from] KubernetesError),
+}
+
+impl Hint for StoreError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Directory(error) => error.hint(),
+            Self::Witness(error) => error.hint(),
+            Self::Etcd(error) => error.hint(),
+            Self::Kubernetes(error) => error.hint(),
+        }
+    }
 }
 
 /// Forwards a call to the back end and converts its error.

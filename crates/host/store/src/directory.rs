@@ -26,7 +26,7 @@ use pollux_arbiter::{
     Arbiter, ArbiterId, Claim, ClaimError, Decision, MAX_GENERATION, decide, decode, decode_marker, encode,
     encode_marker, has_predecessor,
 };
-use pollux_types::Generation;
+use pollux_types::{Generation, Hint};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, RawDir, StatxFlags};
 use rustix::io::Errno;
 use std::fs::File;
@@ -74,38 +74,22 @@ struct OpenDirectory {
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
     /// An I/O error.
-    #[error(
-        "cannot access the store at {path}: {source}\n\
-         hint: both hosts need read and write access to the store directory"
-    )]
+    #[error("cannot access the store at {path}: {source}")]
     Io { path: PathBuf, source: io::Error },
     /// A file has invalid content.
-    #[error(
-        "store file {path} is damaged ({reason}); workloads cannot run until it is repaired\n\
-         hint: remove the file if its VM is not running anywhere"
-    )]
+    #[error("store file {path} is damaged ({reason}); workloads cannot run until it is repaired")]
     Damaged { path: PathBuf, reason: String },
     /// A file has a format that this version does not know.
-    #[error(
-        "cannot read the store file {path}: it has the format {header:?}, from another version of Pollux\n\
-         hint: upgrade Pollux on this host"
-    )]
+    #[error("cannot read the store file {path}: it has the format {header:?}, from another version of Pollux")]
     OtherVersion { path: PathBuf, header: String },
     /// The store's ID file is missing.
-    #[error(
-        "store {path} is not initialized\n\
-         hint: if the shared storage is mounted and the store is new, run `pollux cluster store init \
-         {path}` once, on one host; if its content was lost, run `pollux cluster rebuild`"
-    )]
+    #[error("store {path} is not initialized")]
     NotInitialized { path: PathBuf },
     /// A store that is to get another ID has content.
-    #[error("store {path} belongs to another cluster\nhint: use an empty directory")]
+    #[error("store {path} belongs to another cluster")]
     InUse { path: PathBuf },
     /// The store's ID has changed since it was opened.
-    #[error(
-        "store {path} was replaced: its ID is {found}, expected {expected}\n\
-         hint: if the old store is lost, run `pollux cluster rebuild`"
-    )]
+    #[error("store {path} was replaced: its ID is {found}, expected {expected}")]
     IdMismatch {
         path: PathBuf,
         /// The ID that is now stored.
@@ -114,10 +98,7 @@ pub enum DirectoryError {
         expected: ArbiterId,
     },
     /// A concurrent update made the outcome of a write unknown.
-    #[error(
-        "{key} in {path} was updated concurrently, so the outcome of the write is unknown\n\
-         hint: read it again"
-    )]
+    #[error("{key} in {path} was updated concurrently, so the outcome of the write is unknown")]
     ConcurrentUpdate { path: PathBuf, key: String },
     /// The key or value to write is invalid.
     #[error(transparent)]
@@ -125,6 +106,25 @@ pub enum DirectoryError {
     /// A witness client sent an invalid claim.
     #[error("invalid claim in request: {0}")]
     InvalidClaim(ClaimError),
+}
+
+impl Hint for DirectoryError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Io { .. } => Some("both hosts need read and write access to the store directory".into()),
+            Self::Damaged { .. } => Some("remove the file if its VM is not running anywhere".into()),
+            Self::OtherVersion { .. } => Some("upgrade Pollux on this host".into()),
+            Self::NotInitialized { path, .. } => Some(format!(
+                "if the shared storage is mounted and the store is new, run `pollux cluster store init {}` once, \
+                 on one host; if its content was lost, run `pollux cluster rebuild`",
+                path.display()
+            )),
+            Self::InUse { .. } => Some("use an empty directory".into()),
+            Self::IdMismatch { .. } => Some("if the old store is lost, run `pollux cluster rebuild`".into()),
+            Self::ConcurrentUpdate { .. } => Some("read it again".into()),
+            _ => None,
+        }
+    }
 }
 
 fn decode_error(path: PathBuf, error: ClaimError) -> DirectoryError {

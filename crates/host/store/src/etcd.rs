@@ -33,7 +33,7 @@ use pollux_arbiter::{
     Arbiter, ArbiterId, Claim, ClaimError, Decision, MAX_GENERATION, decide, decode, decode_marker, encode,
     encode_marker, has_predecessor,
 };
-use pollux_types::Generation;
+use pollux_types::{Generation, Hint};
 use serde_json::{Value, json};
 
 /// A store in etcd. It implements primary election (`Arbiter`) and `KvStore`.
@@ -54,17 +54,10 @@ pub enum EtcdError {
     #[error("cannot reach the store etcd:{url}: {source}")]
     Unreachable { url: EtcdUrl, source: GatewayError },
     /// The store ID record is missing.
-    #[error(
-        "store etcd:{0} is not initialized\n\
-         hint: if it is new, run `pollux cluster store init etcd:{0}` once; if its content was lost, run \
-         `pollux cluster rebuild`"
-    )]
+    #[error("store etcd:{0} is not initialized")]
     NotInitialized(EtcdUrl),
     /// The store's ID has changed since it was opened.
-    #[error(
-        "store etcd:{url} was replaced: its ID is {found}, expected {expected}\n\
-         hint: if the old store is lost, run `pollux cluster rebuild`"
-    )]
+    #[error("store etcd:{url} was replaced: its ID is {found}, expected {expected}")]
     IdMismatch {
         url: EtcdUrl,
         /// The ID that is now stored.
@@ -73,32 +66,22 @@ pub enum EtcdError {
         expected: ArbiterId,
     },
     /// The etcd cluster is not the one in which the store was initialized.
-    #[error(
-        "store etcd:{0} was restored into a new etcd cluster and may have lost primary election records\n\
-         hint: stop every workload that uses it (`pollux cluster store show` lists the last known primaries), \
-         then run `pollux cluster store init etcd:{0}`"
-    )]
+    #[error("store etcd:{0} was restored into a new etcd cluster and may have lost primary election records")]
     Restored(EtcdUrl),
     /// A store that is to get another ID has content.
-    #[error("store etcd:{0} belongs to another cluster\nhint: delete the keys under its prefix")]
+    #[error("store etcd:{0} belongs to another cluster")]
     InUse(EtcdUrl),
     /// A key has an invalid value.
     #[error("key {key} in etcd:{url} is damaged ({reason}); workloads cannot run until it is repaired")]
     Damaged { url: EtcdUrl, key: String, reason: ClaimError },
     /// A value has a format that this version does not know.
-    #[error(
-        "cannot read the key {key} in etcd:{url}: it has the format {header:?}, from another version of Pollux\n\
-         hint: upgrade Pollux on this host"
-    )]
+    #[error("cannot read the key {key} in etcd:{url}: it has the format {header:?}, from another version of Pollux")]
     OtherVersion { url: EtcdUrl, key: String, header: String },
     /// The key or value to write is invalid.
     #[error(transparent)]
     Entry(#[from] EntryError),
     /// A concurrent update made the outcome of a write unknown.
-    #[error(
-        "{key} in etcd:{url} was updated concurrently, so the outcome of the write is unknown\n\
-         hint: read it again"
-    )]
+    #[error("{key} in etcd:{url} was updated concurrently, so the outcome of the write is unknown")]
     ConcurrentUpdate {
         url: EtcdUrl,
         /// The entry's key, or the workload's name.
@@ -107,6 +90,26 @@ pub enum EtcdError {
     /// The host cannot supply random bytes.
     #[error("cannot read random bytes: {0}")]
     Random(#[from] std::io::Error),
+}
+
+impl Hint for EtcdError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::NotInitialized(url) => Some(format!(
+                "if it is new, run `pollux cluster store init etcd:{url}` once; if its content was lost, run \
+                 `pollux cluster rebuild`"
+            )),
+            Self::IdMismatch { .. } => Some("if the old store is lost, run `pollux cluster rebuild`".into()),
+            Self::Restored(url) => Some(format!(
+                "stop every workload that uses it (`pollux cluster store show` lists the last known primaries), \
+                 then run `pollux cluster store init etcd:{url}`"
+            )),
+            Self::InUse(..) => Some("delete the keys under its prefix".into()),
+            Self::OtherVersion { .. } => Some("upgrade Pollux on this host".into()),
+            Self::ConcurrentUpdate { .. } => Some("read it again".into()),
+            _ => None,
+        }
+    }
 }
 
 fn format_generation(generation: Generation) -> String {

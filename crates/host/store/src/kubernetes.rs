@@ -29,7 +29,7 @@ pub use url::KubernetesUrl;
 use cache::EntryCache;
 use pollux_arbiter::kv::EntryError;
 use pollux_arbiter::{Arbiter, ArbiterId, Claim, ClaimError, Decision, decide, decode, encode, has_predecessor};
-use pollux_types::Generation;
+use pollux_types::{Generation, Hint};
 use record::{Record, RecordKind};
 use std::sync::Arc;
 
@@ -42,10 +42,7 @@ pub enum KubernetesError {
     #[error("the StoreRecord {name} is damaged: {reason}")]
     Damaged { name: String, reason: ClaimError },
     /// An object has a format that this version does not know.
-    #[error(
-        "cannot read the StoreRecord {name}: it has the format {header:?}, from another version of Pollux\n\
-         hint: upgrade Pollux"
-    )]
+    #[error("cannot read the StoreRecord {name}: it has the format {header:?}, from another version of Pollux")]
     OtherVersion { name: String, header: String },
     /// Another client has changed an object, and an earlier attempt of this write may have come first.
     #[error("cannot tell whether the write of {0} was applied")]
@@ -55,6 +52,15 @@ pub enum KubernetesError {
     /// The system has no random numbers.
     #[error("cannot create the ID of a write: {0}")]
     Random(#[from] std::io::Error),
+}
+
+impl Hint for KubernetesError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::OtherVersion { .. } => Some("upgrade Pollux".into()),
+            _ => None,
+        }
+    }
 }
 
 /// A client of the store. Clones share their connections and their cache.

@@ -10,6 +10,7 @@ use crate::wire::{
     self, FrameBuffer, HEARTBEAT, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, HELLO, MAX_FRAME_BYTES, MIN_FRAME_BYTES,
     MacRegistration, WireError,
 };
+use pollux_types::Hint;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -52,6 +53,15 @@ pub enum PortError {
     /// An I/O error on the stream.
     #[error("connection to the switch failed: {0}")]
     Io(#[from] io::Error),
+}
+
+impl Hint for PortError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Wire(error) => error.hint(),
+            _ => None,
+        }
+    }
 }
 
 /// A connected port that has completed the hello exchange.

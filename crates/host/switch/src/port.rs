@@ -10,6 +10,7 @@ use crate::wire::{
     self, FrameBuffer, HEARTBEAT, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, HELLO, MacRegistration, PREFIX_BYTES,
     PortMessage, WireError,
 };
+use pollux_types::Hint;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -36,6 +37,15 @@ pub(crate) enum CloseReason {
     Wire(#[from] WireError),
     #[error("{0}")]
     Io(#[from] io::Error),
+}
+
+impl Hint for CloseReason {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Wire(error) => error.hint(),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Debug)]

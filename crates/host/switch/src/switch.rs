@@ -16,6 +16,7 @@ use crate::port::Port;
 use crate::stats::Stats;
 use crate::stream::{Listener, Stream};
 use crate::wire::PortMessage;
+use pollux_types::Hint;
 use rustix::event::{EventfdFlags, eventfd};
 use std::collections::BTreeMap;
 use std::io;
@@ -335,7 +336,7 @@ impl Switch {
         batch.clear();
         self.batch = batch;
         if let Err(reason) = read {
-            self.close_port(id, &reason);
+            self.close_port(id, &reason.to_line());
         }
     }
 

@@ -12,6 +12,7 @@
 //! A reader buffers at most one incomplete frame. An invalid length closes the connection, because the framing is lost.
 
 use crate::config::MacAddr;
+use pollux_types::Hint;
 use std::time::Duration;
 
 /// Fits a 64 KiB TSO segment with its headers.
@@ -101,14 +102,20 @@ pub enum WireError {
     #[error("the peer does not speak the Pollux switch protocol: bad magic {0:02x?}, expected \"PLXP\"")]
     Magic([u8; 4]),
     /// The peer uses another protocol version.
-    #[error(
-        "unsupported port protocol version {0} (expected {VERSION})\n\
-         hint: run the same Pollux release on both ends"
-    )]
+    #[error("unsupported port protocol version {0} (expected {VERSION})")]
     Version(u16),
     /// A length prefix is out of range.
     #[error("invalid frame length {0}: must be {MIN_FRAME_BYTES} to {MAX_FRAME_BYTES}")]
     Length(u32),
+}
+
+impl Hint for WireError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Version(..) => Some("run the same Pollux release on both ends".into()),
+            _ => None,
+        }
+    }
 }
 
 /// Validates a hello. Ignores the reserved bytes, for forward compatibility.

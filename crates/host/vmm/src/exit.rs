@@ -3,6 +3,7 @@
 use pollux_api::{Error, ErrorCode, ExitRecord};
 use pollux_protocol::HaltReason;
 use pollux_replica::{DiskFault, HaltCause, Outcome};
+use pollux_types::Hint;
 use std::io::Write;
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -75,8 +76,8 @@ pub(crate) fn report(outcome: &Outcome) -> ReplicaExit {
             tracing::info!("{reason}");
             return ReplicaExit::with_status(0);
         }
-        Outcome::Halted(HaltCause::Protocol(reason @ HaltReason::Stalled)) => (DISK, reason.to_string()),
-        Outcome::Halted(HaltCause::Protocol(reason)) => (HALTED, reason.to_string()),
+        Outcome::Halted(HaltCause::Protocol(reason @ HaltReason::Stalled)) => (DISK, reason.to_line()),
+        Outcome::Halted(HaltCause::Protocol(reason)) => (HALTED, reason.to_line()),
         Outcome::Halted(HaltCause::Diverged(divergence)) => {
             (DIVERGED, format!("the replicas differ at icount {}: {}", divergence.icount, divergence.difference))
         }

@@ -22,6 +22,7 @@ pub mod egress;
 mod election;
 mod error_code;
 pub mod exit;
+mod hints;
 pub mod history;
 pub mod host_io;
 mod host_settings;
@@ -39,6 +40,7 @@ mod status;
 mod sys;
 
 pub use error_code::error_code;
+pub use hints::{ErrorExt, error_line, hint_of};
 pub use host_settings::HostSettings;
 pub use machine::{PackedFiles, pack_files};
 pub use memory::MemoryCapacity;

@@ -34,7 +34,7 @@ pub fn runner(_: TokenStream) -> TokenStream {
         Ok(bytes) => TokenTree::from(Literal::byte_string(&bytes)).into(),
         Err(error) => {
             let hint = "this needs the static C library: libc6-dev on Debian, glibc-static on Fedora";
-            let message = format!("cannot link the runner: {error}\nhint: {hint}");
+            let message = format!("cannot link the runner: {error}; {hint}");
             format!("compile_error!({message:?})").parse().expect("a quoted string is a valid token")
         }
     }

@@ -1,6 +1,7 @@
 //! The errors of creating, restoring and running a machine.
 
 use pollux_codec::snapshot::ContainerError;
+use pollux_types::Hint;
 use std::fmt::Display;
 
 /// This host cannot run the machine.
@@ -40,14 +41,21 @@ pub enum BootError {
 pub enum SnapshotError {
     #[error(transparent)]
     Container(#[from] ContainerError),
-    #[error(
-        "cannot read version {version} of snapshot section {kind:#06x}\n\
-         hint: use the version of Pollux that wrote the snapshot"
-    )]
+    #[error("cannot read version {version} of snapshot section {kind:#06x}")]
     Version { kind: u16, version: u16 },
     /// The text names the invalid part.
     #[error("cannot restore the x86-64 VM: invalid {0}")]
     Malformed(&'static str),
     #[error("cannot allocate {bytes} bytes of guest memory")]
     Memory { bytes: u64 },
+}
+
+impl Hint for SnapshotError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Version { .. } => Some("use the version of Pollux that wrote the snapshot".into()),
+            Self::Container(error) => error.hint(),
+            _ => None,
+        }
+    }
 }

@@ -10,6 +10,7 @@
 pub(crate) mod elf;
 
 use crate::image::Image;
+use pollux_types::Hint;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use std::fs::{DirBuilder, File};
@@ -70,24 +71,32 @@ impl std::fmt::Display for RunnerId {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum RunnerError {
     /// The store does not have it.
-    #[error(
-        "cannot use runner {0}: it is not installed on this host\n\
-         hint: if you trust its source, run `pollux runner import FILE` with the snapshot or the recording, or with the \
-         file that `pollux runner ls` shows on another host"
-    )]
+    #[error("cannot use runner {0}: it is not installed on this host")]
     Unknown(RunnerId),
     /// The stored file does not have the digest in its name.
-    #[error("cannot use runner {}: the file is damaged\nhint: replace it with `pollux runner import FILE`", .0.display())]
+    #[error("cannot use runner {}: the file is damaged", .0.display())]
     Damaged(PathBuf),
     /// It has the given interface version.
-    #[error(
-        "cannot use runner {0}: it has interface version {1}, and this build supports {INTERFACE_VERSION}\n\
-         hint: use the version of Pollux that it came with, or restart the workload"
-    )]
+    #[error("cannot use runner {0}: it has interface version {1}, and this build supports {INTERFACE_VERSION}")]
     Version(RunnerId, u32),
     /// The runner with this digest or path cannot be read, or is no valid program.
     #[error("cannot use runner {0}: {1}")]
     Invalid(String, String),
+}
+
+impl Hint for RunnerError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Unknown(..) => Some(
+                "if you trust its source, run `pollux runner import FILE` with the snapshot or the recording, or \
+                 with the file that `pollux runner ls` shows on another host"
+                    .into(),
+            ),
+            Self::Damaged(..) => Some("replace it with `pollux runner import FILE`".into()),
+            Self::Version(..) => Some("use the version of Pollux that it came with, or restart the workload".into()),
+            _ => None,
+        }
+    }
 }
 
 fn invalid(name: impl ToString, cause: impl ToString) -> RunnerError {

@@ -20,7 +20,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::cell::{OnceCell, RefCell};
 use core::ops::Range;
-use pollux_types::{Icount, PAGE_BYTES};
+use pollux_types::{Hint, Icount, PAGE_BYTES};
 
 /// The maximum number of VMCOREINFO candidates that are tried.
 const MAX_CANDIDATES: usize = 256;
@@ -89,19 +89,25 @@ pub(crate) const SYMBOLS: &[&str] = &[
 pub enum InspectError {
     #[error("no CPU has paging enabled: the guest is still booting, or does not run Linux")]
     NoPaging,
-    #[error(
-        "no Linux kernel found in guest memory\n\
-         hint: wait for the boot; the kernel must be 6.0 or later, with CONFIG_VMCORE_INFO and \
-         CONFIG_KALLSYMS"
-    )]
+    #[error("no Linux kernel found in guest memory")]
     NoKernel,
     #[error("the inspection is incomplete: the read limit was reached, or the memory snapshot expired")]
     Incomplete,
-    #[error(
-        "Linux {release} has no usable type information: {cause}\n\
-         hint: use a kernel built with CONFIG_DEBUG_INFO_BTF"
-    )]
+    #[error("Linux {release} has no usable type information: {cause}")]
     NoTypes { release: String, cause: BtfError },
+}
+
+impl Hint for InspectError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::NoKernel => Some(
+                "wait for the boot; the kernel must be 6.0 or later, with CONFIG_VMCORE_INFO and CONFIG_KALLSYMS"
+                    .into(),
+            ),
+            Self::NoTypes { .. } => Some("use a kernel built with CONFIG_DEBUG_INFO_BTF".into()),
+            _ => None,
+        }
+    }
 }
 
 impl KernelInfo {

@@ -28,7 +28,7 @@ use entries::PageEntryParser;
 use pollux_codec::snapshot::{self as container, ContainerError};
 use pollux_machine::{HeapMemory, MemorySource};
 use pollux_persist::{Fields, INCONSISTENT, Persist, decode, encode};
-use pollux_types::{GuestAddr, PAGE_BYTES};
+use pollux_types::{GuestAddr, Hint, PAGE_BYTES};
 
 /// Section kinds of the machine itself; the board's are below `0xff00`.
 mod kind {
@@ -88,8 +88,9 @@ pub enum SnapshotError {
     #[error(transparent)]
     Container(#[from] ContainerError),
     /// A section has an unsupported version.
-    #[error("{} has version {version}, but this build reads version {}\n\
-         hint: use the version of Pollux that wrote the snapshot", SectionName(.kind), supported_version(.kind))]
+    #[error(
+        "{} has version {version}, but this build reads version {}", SectionName(.kind), supported_version(.kind)
+    )]
     Version {
         /// Section kind.
         kind: u16,
@@ -103,8 +104,7 @@ pub enum SnapshotError {
         kind: u16,
     },
     /// A section's contents are invalid.
-    #[error("{} is malformed for version {}: invalid field {field}\n\
-         hint: use the version of Pollux that wrote the snapshot", SectionName(.kind), supported_version(.kind))]
+    #[error("{} is malformed for version {}: invalid field {field}", SectionName(.kind), supported_version(.kind))]
     Malformed {
         /// Section kind.
         kind: u16,
@@ -129,6 +129,18 @@ pub enum SnapshotError {
         /// Section kind.
         kind: u16,
     },
+}
+
+impl Hint for SnapshotError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Version { .. } | Self::Malformed { .. } => {
+                Some("use the version of Pollux that wrote the snapshot".into())
+            }
+            Self::Container(error) => error.hint(),
+            _ => None,
+        }
+    }
 }
 
 /// Writes each non-zero page as its number (32 bits, little-endian) and contents. A page that equals the boot

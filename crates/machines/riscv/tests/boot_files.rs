@@ -3,7 +3,7 @@
 use crate::harness::Random;
 use pollux_riscv::board::{BootError, ROM_BASE};
 use pollux_riscv::{Boot, Config, DeviceConfig, Machine, RAM_BASE, RiscvMachine};
-use pollux_types::{GuestAddr, Icount};
+use pollux_types::{GuestAddr, Hint, Icount};
 
 const TINY: &[u8] = include_bytes!("../../../../guests/tiny/tiny.elf");
 const MIB: u64 = 1 << 20;
@@ -32,7 +32,7 @@ fn load_firmware(image: &[u8]) -> Result<RiscvMachine, BootError> {
 /// Returns the boot error's message, after checking that it is short and contains `expected`.
 fn error_message(result: Result<RiscvMachine, BootError>, expected: &str) -> String {
     let Err(error) = result else { panic!("boot succeeded unexpectedly") };
-    let text = error.to_string();
+    let text = error.to_line();
     assert!(text.contains(expected) && text.len() < 200, "{text}");
     text
 }

@@ -10,7 +10,7 @@ use crate::harness::{NET, Random};
 use pollux_codec::snapshot::{self as container, ContainerError};
 use pollux_riscv::snapshot::SnapshotError;
 use pollux_riscv::{Config, DeviceConfig, Machine, Replayable, RiscvMachine, StopReason};
-use pollux_types::{ClockRate, Input, Output};
+use pollux_types::{ClockRate, Hint, Input, Output};
 
 const SLOTS: u16 = 6;
 const CONFIG: u16 = 0xff00;
@@ -42,7 +42,7 @@ fn find_section(sections: &mut Sections, kind: u16) -> &mut (u16, u16, Vec<u8>) 
 /// Returns the error from restoring an invalid snapshot.
 fn restore_error(snapshot: &[u8]) -> SnapshotError {
     let Err(error) = RiscvMachine::restore(snapshot) else { panic!("an invalid snapshot was restored") };
-    let text = error.to_string();
+    let text = error.to_line();
     assert!(text.len() > 10 && text.len() < 200, "{text}");
     error
 }

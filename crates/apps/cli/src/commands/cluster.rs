@@ -12,6 +12,7 @@ use pollux_api::{ByteSize, Error, ErrorCode, HostList, HostName, Job};
 use pollux_daemon::network::Subnet;
 use pollux_daemon::{Config, check_host_name};
 use pollux_trust::{Invitation, Policy, Role, Token};
+use pollux_vmm::ErrorExt;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -286,8 +287,9 @@ fn join(token: &Token, config: Config, global: &GlobalArgs) -> Result<Config> {
     let peer = dir.trust().join(token, std::slice::from_ref(&config.address), JOIN_TIMEOUT)?;
     let membership = pollux_daemon::fetch_membership(&dir, &peer.addresses)
         .with_context(|| format!("cannot get the cluster's configuration from {}", peer.name))?;
+    let hint = "choose one with `pollux cluster token NAME`";
     check_host_name(&membership.name.0)
-        .context("cannot use this host's name\nhint: choose one with `pollux cluster token NAME`")?;
+        .map_err(|error| Error::from_chain(&error).context("cannot use this host's name").hint(hint))?;
     dir.trust().set_name(&membership.name.0)?;
     let mut config = Config { name: membership.name, store: membership.store, ..config };
     daemon::register(&dir, &mut config, None).map(|()| config)

@@ -141,10 +141,10 @@ impl NativeCopy<'_> {
     fn download(&self, session: &mut FileSession, from: &str, to: &str, needs_directory: bool) -> Result<()> {
         let source = session.stat(from, self.options.follow_link)?;
         let source = source.ok_or_else(|| Error::new(ErrorCode::NotFound, "No such file or directory"))?;
-        ensure!(
-            source.kind != EntryKind::Special,
-            "it is a device, a socket or a generated file\nhint: read it with `pollux exec`"
-        );
+        if source.kind == EntryKind::Special {
+            let error = Error::new(ErrorCode::Failed, "it is a device, a socket or a generated file");
+            return Err(error.hint("read it with `pollux exec`").into());
+        }
         if to == ARCHIVE {
             let name = Path::new(source_name(from).unwrap_or("."));
             return download::write_archive(session, &source, name, std::io::stdout().lock());

@@ -10,6 +10,7 @@ use pollux_arbiter::{Arbiter, ArbiterId};
 use pollux_daemon::network::{Subnet, allocate_gateway, kill_gateway};
 use pollux_daemon::{Authenticated, Config, HostDir, check_host_name};
 use pollux_store::{AnyStore, StoreUrl};
+use pollux_vmm::ErrorExt;
 use rustix::process::{Gid, Uid};
 use std::fs::File;
 use std::net::{SocketAddr, TcpListener};
@@ -76,7 +77,10 @@ pub fn open_store(dir: &HostDir, config: &Config) -> Result<AnyStore> {
 /// Makes the empty store at the cluster's URL the successor of the lost one. The daemons then write back what they know.
 pub fn rebuild_store(dir: &HostDir, config: &Config) -> Result<()> {
     let id = dir.trust().cluster()?.as_deref().and_then(ArbiterId::from_hex);
-    let id = id.context("cannot rebuild the store: this host does not know its ID\nhint: run this on another host")?;
+    let Some(id) = id else {
+        let error = Error::new(ErrorCode::Failed, "cannot rebuild the store: this host does not know its ID");
+        return Err(error.hint("run this on another host").into());
+    };
     config.store.parse::<StoreUrl>()?.rebuild(&dir.auth_policy(), id).context("cannot rebuild the store")
 }
 
@@ -89,8 +93,9 @@ pub fn create_cluster(dir: &HostDir, mut config: Config, subnet: Option<Subnet>)
     if config.name.0.is_empty() {
         config.name = HostName(trust.name());
     }
+    let hint = "choose one with `pollux cluster init --name`";
     check_host_name(&config.name.0)
-        .context("cannot use this host's name\nhint: choose one with `pollux cluster init --name`")?;
+        .map_err(|error| Error::from_chain(&error).context("cannot use this host's name").hint(hint))?;
     trust.set_name(&config.name.0)?;
     let store = tokens::resolve_store(&config.store, &policy)?;
     trust.set_cluster(Some(&store.init(&policy)?.to_string()))?;
@@ -151,10 +156,10 @@ pub fn start(global: &GlobalArgs) -> Result<()> {
     while daemon.hosts().is_err() {
         // Another command may have started a daemon at the same time.
         let has_failed = child.as_mut().map(Child::try_wait).transpose()?.flatten().is_some() && !daemon.is_listening();
-        ensure!(
-            !has_failed && started.elapsed() < TIMEOUT,
-            "cannot start the daemon: it does not respond\nhint: see {log}"
-        );
+        if has_failed || started.elapsed() >= TIMEOUT {
+            let error = Error::new(ErrorCode::Failed, "cannot start the daemon: it does not respond");
+            return Err(error.hint(format!("see {log}")).into());
+        }
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
@@ -223,8 +228,9 @@ pub fn serve(global: &GlobalArgs) -> Result<()> {
     // Without its key, the host would count as up, and no other could connect to it.
     dir.trust().key().context("cannot start the daemon")?;
     let store = open_store(&dir, &config)?;
-    let listener = TcpListener::bind(&config.address).with_context(|| {
-        format!("cannot listen on {}\nhint: check whether this host's daemon is already running", config.address)
+    let listener = TcpListener::bind(&config.address).map_err(|error| {
+        let error = Error::from_chain(&error).context(format!("cannot listen on {}", config.address));
+        error.hint("check whether this host's daemon is already running")
     })?;
     pollux_daemon::run(config, dir, store, listener).context("cannot start the daemon")
 }

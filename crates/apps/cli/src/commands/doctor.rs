@@ -12,15 +12,19 @@ use std::process::Stdio;
 #[derive(clap::Args, Debug)]
 pub struct DoctorArgs {
     /// Also check that this image's registry and login work from here. No layer is downloaded
-    #[arg(long, value_name = "IMAGE")]
+    #[arg(long, value_name = "IMAGE", value_parser = parse_image)]
     image: Vec<ImageName>,
+}
+
+fn parse_image(text: &str) -> Result<ImageName, String> {
+    text.parse::<ImageName>().map_err(|error| crate::errors::flatten(&error).to_line())
 }
 
 fn check_image(name: &ImageName) -> Check {
     match RegistrySettings::from_env().and_then(|settings| pollux_registry::fetch_config(name, &settings)) {
         Ok(_) => passed("image", format!("{name} can be pulled")),
         Err(error) => {
-            let pollux_api::Error { message, hint, .. } = pollux_api::Error::from_chain(&error);
+            let pollux_api::Error { message, hint, .. } = crate::errors::flatten(&error);
             Check { name: "image".into(), result: CheckResult::Error, detail: message, hint }
         }
     }

@@ -5,6 +5,7 @@ use pollux_api::{ByteSize, Spec};
 use pollux_demo::PARENT_PID_ENV;
 use pollux_image::{NativeConfig, NativeRunner};
 use pollux_storage::volume;
+use pollux_vmm::error_line;
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -42,12 +43,12 @@ impl NativeRunner for Installer {
             ..Native::default()
         });
         run_workload(machine, config.memory_bytes, on_line)?;
-        let volume = volume::Volume::open(config.volume).map_err(|error| error.to_string())?;
+        let volume = volume::Volume::open(config.volume).map_err(|error| error_line(&error))?;
         let name = config.output.file_name().unwrap_or_default().as_encoded_bytes();
         // Package scripts are untrusted, and could leave a symlink here.
         let file = volume.tree.lookup(name).filter(|id| volume.tree.nodes.get(id).is_some_and(|node| node.is_file()));
         let file = file.ok_or("the guest has written no archive")?;
-        volume.copy_to(file, config.output).map(drop).map_err(|error| error.to_string())
+        volume.copy_to(file, config.output).map(drop).map_err(|error| error_line(&error))
     }
 }
 

@@ -90,7 +90,9 @@ impl FromStr for Filter {
             "health" if HEALTH_STATES.contains(&value) => Self::Health(value.into()),
             "health" => return Err(format!("expected one of {}", HEALTH_STATES.join(", "))),
             "host" => Self::Host(value.into()),
-            "ancestor" => Self::Image(find_image(value).map_err(|error| error.to_string())?),
+            "ancestor" => {
+                Self::Image(find_image(value).map_err(|error| crate::errors::flatten(error.as_ref()).to_line())?)
+            }
             "exited" => Self::Exited(value.parse().map_err(|_| "expected an exit status")?),
             "volume" => Self::Volume(value.into()),
             "publish" => Self::Publish(with_protocol(value)),

@@ -54,10 +54,11 @@ fn list(name: &str, copies: &[CopyInfo], global: &GlobalArgs) -> Result<()> {
         && !global.json
     {
         let warning = if best.losses.is_empty() { "" } else { ", and may lose data as listed" };
-        println!(
-            "hint: `pollux cluster recover {name} --from {}` continues from that copy{warning}",
+        let hint = format!(
+            "`pollux cluster recover {name} --from {}` continues from that copy{warning}",
             sanitize(&best.host.0)
         );
+        println!("{}", crate::errors::hint_line(&hint));
     }
     Ok(())
 }

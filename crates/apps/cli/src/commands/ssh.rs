@@ -6,10 +6,11 @@
 use super::copy::{CopyOptions, NativeCopy};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::Args;
 use pollux_api::spec::MachineKind;
 use pollux_api::{Error, ErrorCode};
+use pollux_vmm::ErrorExt;
 use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
@@ -93,7 +94,9 @@ fn command(program: &str, port_flag: &str, options: &SshOptions, name: &str) -> 
 }
 
 fn run(mut command: Command, program: &str) -> Result<u8> {
-    let status = command.status().with_context(|| format!("cannot run {program}\nhint: install openssh-client"))?;
+    let status = command.status().map_err(|error| {
+        Error::from_chain(&error).context(format!("cannot run {program}")).hint("install openssh-client")
+    })?;
     Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(pollux_vmm::exit::FAILED))
 }
 

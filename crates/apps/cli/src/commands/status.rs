@@ -158,7 +158,7 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
     for UnsupportedSyscall { syscall, program, args, count } in unsupported {
         add_line("unsupported", format!("{syscall} by {program}, {count} times, first with {args:x?}"));
     }
-    lines.extend(info.diagnosis.hint.iter().map(|hint| format!("hint: {hint}")));
+    lines.extend(info.diagnosis.hint.iter().map(|hint| crate::errors::hint_line(hint)));
     lines
 }
 

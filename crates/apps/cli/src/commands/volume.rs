@@ -16,6 +16,7 @@ use pollux_api::{
 };
 use pollux_io::outfile::{self, Content};
 use pollux_storage::volume::{self, Volume, VolumeError};
+use pollux_vmm::ErrorExt;
 use pollux_vmm::control::termination::Cancellation;
 use pollux_vmm::history::restore::cluster::{receive_download, temporary_directory};
 use pollux_vmm::history::snapshot;

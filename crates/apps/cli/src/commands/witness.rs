@@ -9,6 +9,7 @@ use pollux_arbiter::Arbiter;
 use pollux_store::DirectoryStore;
 use pollux_store::witness::{Acceptor, ReadWrite, serve};
 use pollux_trust::{Policy, Role};
+use pollux_vmm::error_line;
 use std::io;
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
@@ -39,7 +40,7 @@ impl Acceptor for MemberAcceptor {
         if !self.policy.is_plaintext(stream.peer_addr()?.ip())
             && let Err(error) = pollux_daemon::trust_members(self.policy.trust(), &mut self.store.clone())
         {
-            tracing::warn!(%error, "cannot read the cluster's members");
+            tracing::warn!(error = %error_line(&error), "cannot read the cluster's members");
         }
         self.policy.handshake(stream)
     }

@@ -3,9 +3,9 @@
 //! Sources: proc_pid_mountinfo(5), resolv.conf(5); Kubernetes, "Define a Command and Arguments for a Container".
 
 use super::{Pod, image};
-use anyhow::{Context, Result, ensure};
-use pollux_api::Spec;
+use anyhow::{Context, Result};
 use pollux_api::spec::{Machine, Native, Resolver, Signal};
+use pollux_api::{Error, ErrorCode, Spec};
 use pollux_image::ImageConfig;
 use pollux_image::rootfs::{EmptyDirectory, pack_container_root};
 use pollux_kubernetes::pod::{self, OWN_VARIABLES};
@@ -65,7 +65,10 @@ pub fn build_workload(pod: &Pod) -> Result<Workload> {
     spec.stop_signal = spec.stop_signal.or(image.as_ref().and_then(|image| image.stop_signal.parse::<Signal>().ok()));
     let Machine::Native(native) = &mut spec.machine else { anyhow::bail!("the workload is not a native one") };
     native.command = command(&pod.args, image);
-    ensure!(!native.command.is_empty(), "the image has no command\nhint: set spec.template.spec.containers[0].command");
+    if native.command.is_empty() {
+        let error = Error::new(ErrorCode::Failed, "the image has no command");
+        return Err(error.hint("set spec.template.spec.containers[0].command").into());
+    }
     native.env = environment(native.hostname.as_deref().unwrap_or_default());
     native.workdir = Some(std::env::current_dir()?.to_string_lossy().into_owned());
     native.user = Some(format!("{}:{}", geteuid().as_raw(), getegid().as_raw()));

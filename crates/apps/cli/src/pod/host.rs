@@ -2,13 +2,14 @@
 
 use super::set::{self, ProtectedSet};
 use super::{Observation, POLL_INTERVAL, Pod, container};
-use anyhow::{Context, Result, anyhow, ensure};
-use pollux_api::{HostInfo, HostState};
+use anyhow::{Context, Result, anyhow};
+use pollux_api::{Error, ErrorCode, HostInfo, HostState};
 use pollux_daemon::network::Subnet;
 use pollux_daemon::{Authenticated, Config, NetworkConfig, RecordKey};
 use pollux_kubernetes::pod;
 use pollux_store::{KubernetesStore, StoreUrl};
 use pollux_trust::{Peer, Role};
+use pollux_vmm::{ErrorExt, error_line};
 use rustix::process::{Pid, Signal, WaitOptions};
 use signal_hook::iterator::Signals;
 use std::path::Path;
@@ -22,11 +23,16 @@ const GATEWAY_PEER: &str = "Gateway";
 /// Writes the daemon's configuration, and waits until the store has this pod's address and key.
 pub fn join(pod: &Pod) -> Result<()> {
     let hint = "let the container's user write to the volume, with securityContext.fsGroup";
-    pod.dir.create().with_context(|| format!("cannot create {}\nhint: {hint}", pod.dir.path().display()))?;
+    pod.dir.create().map_err(|error| {
+        Error::from_chain(&error).context(format!("cannot create {}", pod.dir.path().display())).hint(hint)
+    })?;
     if let Some(old) = pod.dir.read_config()? {
         let old = old.name;
         let new = &pod.name;
-        ensure!(old == *new, "cannot start {new}: its volume has the data of {old}\nhint: give the set its old name");
+        if old != *new {
+            let message = format!("cannot start {new}: its volume has the data of {old}");
+            return Err(Error::new(ErrorCode::Failed, message).hint("give the set its old name").into());
+        }
     }
     let trust = pod.dir.trust();
     trust.set_name(&pod.name.0)?;
@@ -47,7 +53,7 @@ pub fn join(pod: &Pod) -> Result<()> {
     let store = Authenticated::new(KubernetesStore::open(&pod.store)?, record_key);
     let own_key = trust.key()?.to_string();
     while let Err(error) = pollux_daemon::replace_host(&config, &own_key, store.clone()) {
-        tracing::warn!("{error}");
+        tracing::warn!("{}", error.to_line());
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
@@ -112,11 +118,11 @@ pub fn terminate_on_signal(pod: &Pod, mut signals: Signals) {
         _ => drain(pod),
     };
     if let Err(error) = result {
-        tracing::warn!("{error:#}");
+        tracing::warn!("{}", error_line(error.as_ref()));
     }
     // A primary that is still here hands over to its backup, or else shuts its guest down.
     if let Err(error) = pod.daemon.clone().with_timeout(None).shut_down(true) {
-        tracing::warn!("cannot stop the daemon: {error}");
+        tracing::warn!("cannot stop the daemon: {}", error.to_line());
     }
     std::process::exit(0);
 }
@@ -133,7 +139,7 @@ fn stop_workload(pod: &Pod) -> Result<()> {
 pub fn end_stale_drain(pod: &Pod, observation: &Observation) {
     let is_draining = observation.hosts.iter().any(|host| host.name == pod.name && host.state == HostState::Draining);
     if is_draining && let Err(error) = pod.daemon.undo_drain(&pod.name) {
-        tracing::warn!("{error}");
+        tracing::warn!("{}", error.to_line());
     }
 }
 

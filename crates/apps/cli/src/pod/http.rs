@@ -8,6 +8,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use pollux_api::Role;
 use pollux_kubernetes::pod::HTTP_PORT;
+use pollux_vmm::error_line;
 use std::sync::Arc;
 
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -38,7 +39,7 @@ pub fn unready_cause(pod: &Pod, observation: &Observation, import: Result<()>) -
         return Some("the pod has not joined its set".into());
     }
     if let Err(error) = import {
-        return Some(format!("cannot import the workload's runner: {error:#}"));
+        return Some(format!("cannot import the workload's runner: {}", error_line(error.as_ref())));
     }
     let info = observation.workload.as_ref()?;
     // A new template must be able to replace one that cannot be protected.

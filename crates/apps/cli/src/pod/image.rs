@@ -5,7 +5,8 @@
 //! the pull secrets.
 
 use super::Pod;
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
+use pollux_api::{Error, ErrorCode};
 use pollux_image::ImageConfig;
 use pollux_kubernetes::pod::{BIN_DIR, PROGRAM, PULL_SECRETS_DIR};
 use pollux_registry::{ImageName, RegistrySettings};
@@ -23,10 +24,11 @@ fn lookup_path() -> PathBuf {
 pub fn init(image: Option<&str>) -> Result<()> {
     std::fs::copy("/proc/self/exe", PROGRAM).with_context(|| format!("cannot write {PROGRAM}"))?;
     let Some(image) = image else { return Ok(()) };
-    let lookup: Lookup = fetch(image).map_err(|error| format!("{image}: {error:#}"));
-    if let Err(cause) = &lookup {
-        tracing::warn!("cannot read the entry point of {cause}");
+    let fetched = fetch(image).map_err(|error| crate::errors::flatten(error.as_ref()).context(image));
+    if let Err(error) = &fetched {
+        tracing::warn!("cannot read the entry point of {}", error.to_line());
     }
+    let lookup: Lookup = fetched.map_err(|error| error.message);
     std::fs::write(lookup_path(), serde_json::to_vec(&lookup)?).context("cannot record the image's entry point")
 }
 
@@ -53,11 +55,11 @@ pub fn recorded_config(pod: &Pod) -> Result<Option<ImageConfig>> {
     }
     let lookup: Lookup = serde_json::from_slice(&std::fs::read(lookup_path())?)?;
     lookup.map(Some).map_err(|cause| {
-        let cause = cause.lines().next().unwrap_or_default();
-        anyhow!(
-            "cannot read the entry point of {cause}\nhint: set spec.template.spec.containers[0].command, or a \
-             mirror in the chart's registryEnv, or delete the pod {} to try again",
+        let hint = format!(
+            "set spec.template.spec.containers[0].command, or a mirror in the chart's registryEnv, or delete the \
+             pod {} to try again",
             pod.name
-        )
+        );
+        Error::new(ErrorCode::Failed, format!("cannot read the entry point of {cause}")).hint(hint).into()
     })
 }

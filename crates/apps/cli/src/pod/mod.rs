@@ -35,11 +35,12 @@ pub use image::init;
 use crate::global::GlobalArgs;
 use anyhow::{Context, Result};
 use pollux_api::{
-    DaemonClient, ErrorCode, HostInfo, HostName, HostState, ReplicaStatus, WorkloadClient, WorkloadInfo, paths,
+    DaemonClient, Error, ErrorCode, HostInfo, HostName, HostState, ReplicaStatus, WorkloadClient, WorkloadInfo, paths,
 };
 use pollux_daemon::HostDir;
 use pollux_kubernetes::pod::{self, PodConfig};
 use pollux_store::kubernetes::{ApiClient, KubernetesUrl};
+use pollux_vmm::{ErrorExt, error_line};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -83,7 +84,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn variable(name: &str) -> Result<String> {
-    std::env::var(name).with_context(|| format!("cannot read {name}\nhint: this command runs only in a ProtectedSet"))
+    let hint = "this command runs only in a ProtectedSet";
+    std::env::var(name)
+        .map_err(|error| Error::from_chain(&error).context(format!("cannot read {name}")).hint(hint).into())
 }
 
 impl Pod {
@@ -196,7 +199,7 @@ pub fn run(args: Vec<String>, global: &GlobalArgs) -> Result<()> {
                 workload.reconcile(&pod, &set, &observation);
             }
             if let Err(error) = reporter.report(&pod, &set, &observation, workload.failure()) {
-                tracing::warn!("cannot write the status of {}: {error:#}", pod.workload_name());
+                tracing::warn!("cannot write the status of {}: {}", pod.workload_name(), error_line(error.as_ref()));
             }
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -10,6 +10,7 @@ use super::{POLL_INTERVAL, Pod, container};
 use crate::commands::copy::session::{FileSession, unexpected};
 use anyhow::{Context, Result, ensure};
 use pollux_libos::file_transfer::{DATA_BYTES, EntryKind, FileEntry, FileRequest, FileResponse};
+use pollux_vmm::error_line;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -54,7 +55,7 @@ pub fn pass_on_changes(pod: &Pod) {
         }
         match version.links.keys().try_for_each(|mount| update(pod, mount)) {
             Ok(()) => passed_on = Some(version),
-            Err(error) => tracing::warn!("cannot update the guest's files: {error:#}"),
+            Err(error) => tracing::warn!("cannot update the guest's files: {}", error_line(error.as_ref())),
         }
     }
 }

@@ -104,7 +104,7 @@ impl Prober<'_> {
             let daemon = &self.pod.daemon;
             if let Err(error) = daemon.restart(self.pod.workload_name(), None).and_then(|job| daemon.wait(job, |_| {}))
             {
-                tracing::warn!("{error}");
+                tracing::warn!("{}", error.to_line());
             }
         }
         false

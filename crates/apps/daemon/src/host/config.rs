@@ -17,10 +17,11 @@
 
 use crate::store::record_key::RecordKey;
 use pollux_api::spec::{Bind, HostFiles, InterfaceAddress, Machine};
-use pollux_api::{ByteSize, Spec, paths};
+use pollux_api::{ByteSize, Error, ErrorCode, Spec, paths};
 use pollux_cluster::{HostName, WorkloadName};
 use pollux_io::net::Uplink;
 use pollux_trust::{Policy, Trust};
+use pollux_vmm::ErrorExt;
 use serde::{Deserialize, Serialize};
 use std::fs::DirBuilder;
 use std::io;
@@ -154,10 +155,8 @@ impl HostDir {
         };
         let Header { format } = serde_json::from_slice(&bytes)?;
         if format > HOST_FORMAT {
-            let cause = format!(
-                "the state directory has format {format}, and this version reads up to {HOST_FORMAT}\n\
-                 hint: install the newer version of Pollux again"
-            );
+            let cause = format!("the state directory has format {format}, and this version reads up to {HOST_FORMAT}");
+            let cause = Error::new(ErrorCode::Failed, cause).hint("install the newer version of Pollux again");
             return Err(io::Error::new(io::ErrorKind::InvalidData, cause));
         }
         Ok(Some(serde_json::from_slice(&bytes)?))
@@ -183,7 +182,8 @@ impl HostDir {
             std::fs::read(&path).and_then(|bytes| bytes.try_into().map_err(|_| io::ErrorKind::InvalidData.into()));
         key.map(RecordKey).map_err(|error| {
             let hint = "copy the file from another host of the cluster";
-            io::Error::new(error.kind(), format!("cannot read {}: {error}\nhint: {hint}", path.display()))
+            let cause = Error::from_chain(&error).context(format!("cannot read {}", path.display()));
+            io::Error::new(error.kind(), cause.hint(hint))
         })
     }
 

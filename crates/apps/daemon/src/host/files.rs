@@ -14,6 +14,7 @@ use pollux_fs::FileVersion;
 use pollux_fs::copy_with_digest;
 use pollux_storage::commit::{self, DiskFormat};
 use pollux_storage::label;
+use pollux_vmm::ErrorExt;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File};

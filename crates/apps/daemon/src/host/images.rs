@@ -9,6 +9,7 @@
 
 use crate::host::config::{HostDir, Space};
 use crate::store::records::WorkloadRecord;
+use pollux_vmm::error_line;
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -32,6 +33,7 @@ pub(crate) fn store_runner() {
     if let Some(error) = stored.err()
         && cfg!(target_arch = "x86_64")
     {
+        let error = error_line(&error);
         tracing::warn!(%error, "cannot store the runner; native workloads may not return to this host after an upgrade");
     }
 }

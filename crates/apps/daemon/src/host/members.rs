@@ -8,6 +8,7 @@ use pollux_cluster::{Host, HostName};
 use pollux_store::StoreUrl;
 use pollux_store::etcd::EtcdUrl;
 use pollux_trust::{KnownPeers, Peer, PublicKey, Role, Trust, TrustError};
+use pollux_vmm::ErrorExt;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, BufReader};

@@ -11,6 +11,7 @@ use crate::store::records::{self, ClusterRecords, Store, TOKEN_PREFIX, TokenReco
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use pollux_api::{Error, TokenInfo, TokenRole};
+use pollux_vmm::{ErrorExt, error_line};
 use std::io;
 
 const FILE: &str = "revoked-tokens.json";
@@ -91,7 +92,7 @@ impl Revocations {
             }
         }
         if let Err(error) = result {
-            tracing::warn!(%error, "cannot record the revocation of a token");
+            tracing::warn!(error = %error_line(&error), "cannot record the revocation of a token");
         }
     }
 

@@ -11,6 +11,7 @@ use crate::store::volume_record::VolumeRecord;
 use pollux_api::spec::MachineKind;
 use pollux_api::{Error, ErrorCode};
 use pollux_cluster::{HostFault, HostName, WorkloadName};
+use pollux_vmm::ErrorExt;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;

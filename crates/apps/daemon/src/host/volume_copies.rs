@@ -13,6 +13,7 @@ use pollux_api::{DetachedRequest, Error, ErrorCode, Request, Response, receive_f
 use pollux_cluster::{ClusterView, Containment, DiskCopy, DiskVersion, HostName, WorkloadName};
 use pollux_storage::label;
 use pollux_storage::volume::Volume;
+use pollux_vmm::{ErrorExt, error_line};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufReader};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
@@ -82,7 +83,7 @@ impl HostDir {
         if let Some(own) = self.volume_image(volume) {
             match check_image(&own, volume).and_then(|()| fs::hard_link(&own, image)) {
                 Ok(()) => return Ok(()),
-                Err(error) => causes.push(format!("{local_host}: {error}")),
+                Err(error) => causes.push(format!("{local_host}: {}", error_line(&error))),
             }
         }
         for name in volume.hosts.iter().filter(|name| *name != local_host) {
@@ -93,7 +94,7 @@ impl HostDir {
             };
             match self.fetch_volume(&host.address, volume, image) {
                 Ok(()) => return Ok(()),
-                Err(error) => causes.push(format!("{name}: {error}")),
+                Err(error) => causes.push(format!("{name}: {}", error_line(&error))),
             }
         }
         let cause = if causes.is_empty() { "no host has a copy".into() } else { causes.join("; ") };

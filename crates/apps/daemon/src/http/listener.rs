@@ -15,6 +15,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use pollux_api::{Certificate, Error, ListenerSettings, paths};
 use pollux_store::AnyStore;
+use pollux_vmm::{ErrorExt, error_line};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -201,7 +202,7 @@ impl App {
             match saved.and_then(|saved| self.start_tcp_server(saved)) {
                 Ok(started) => return *server = Some(started),
                 Err(error) if last_error.replace(error.clone()).as_ref() == Some(&error) => {}
-                Err(error) => tracing::warn!("cannot serve the API as {} says: {error}", path.display()),
+                Err(error) => tracing::warn!("cannot serve the API as {} says: {}", path.display(), error_line(&error)),
             }
             drop(server);
             tokio::time::sleep(LISTEN_RETRY_INTERVAL).await;

@@ -30,6 +30,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use pollux_api::{Error, ErrorCode, Job, MAX_JSON_BYTES};
 use pollux_store::AnyStore;
+use pollux_vmm::ErrorExt;
 use std::sync::{Arc, Mutex, OnceLock};
 
 /// What the request handlers share.

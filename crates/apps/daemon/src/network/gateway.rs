@@ -14,6 +14,7 @@ use pollux_fs::FileVersion;
 use pollux_switch::{Control, StopHandle, Switch};
 use pollux_trust::{Accepted, ConnectionLimit, HANDSHAKE_TIMEOUT, Role, Service, Stream};
 use pollux_vmm::egress::AddressSource;
+use pollux_vmm::{ErrorExt, error_line};
 use std::collections::BTreeMap;
 use std::io::{self, BufReader};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -166,7 +167,7 @@ impl Gateway {
             let _ = spawn("handshake", move || {
                 let _permit = permit;
                 if let Err(error) = gateway.accept_link(socket) {
-                    tracing::info!(%peer_address, %error, "cannot accept a link");
+                    tracing::info!(%peer_address, error = %error_line(&error), "cannot accept a link");
                 }
             });
         }
@@ -223,7 +224,7 @@ impl Gateway {
         let Ok(address) = find() else { return drop(lock(&self.link_errors).remove(&host)) };
         let link = self.dir.trust().connect(address, Service::GatewayLink, LINK_TIMEOUT).map_err(io::Error::other);
         if let Err(error) = link.and_then(|link| self.add_link(link)) {
-            lock(&self.link_errors).insert(host, error.to_string());
+            lock(&self.link_errors).insert(host, error_line(&error));
         }
     }
 }

@@ -13,6 +13,7 @@ use crate::store::replica_id::ReplicaId;
 use pollux_api::{Error, ProtectionState, ReplicaRequest, ReplicaStatus, StoreFault};
 use pollux_cluster::{DesiredState, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
 use pollux_types::Generation;
+use pollux_vmm::error_line;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -206,7 +207,7 @@ impl<S: Store> Daemon<S> {
             for (name, local) in self.replicas.iter_mut().filter(|(name, _)| names.contains(name)) {
                 let observe = move || local.observe(dir, locks, &dir.replica(name), records);
                 if let Err(error) = std::thread::Builder::new().name("observe".into()).spawn_scoped(scope, observe) {
-                    tracing::warn!(workload = %name, %error, "cannot observe a replica");
+                    tracing::warn!(workload = %name, error = %error_line(&error), "cannot observe a replica");
                 }
             }
         });
@@ -322,6 +323,7 @@ impl<S: Store> Daemon<S> {
                         && let Err(error) = files::fetch(&dir, &sources, &workload, &file, bytes, digest)
                     {
                         if digest.is_some() && !has_failed.swap(true, Ordering::AcqRel) {
+                            let error = error_line(&error);
                             tracing::warn!(%workload, ?file, %error, "cannot fetch a file; retrying");
                         } else {
                             tracing::debug!(%workload, ?file, %error, "cannot fetch a file");

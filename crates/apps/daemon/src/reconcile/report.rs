@@ -10,7 +10,9 @@ use crate::host::config::Space;
 use crate::host::process::ReplicaProcess;
 use crate::reconcile::Daemon;
 use crate::reconcile::local::StartFailure;
-use crate::store::records::{self, Store, StoredWorkload, WorkloadRecord, store_unavailable};
+use crate::store::records::{
+    self, Store, StoredWorkload, WorkloadRecord, store_unavailable, store_unavailable_because,
+};
 use crate::store::{events, sizes};
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::{Entry, WriteOutcome};
@@ -194,7 +196,7 @@ impl<S: Store> Daemon<S> {
             let outcome =
                 self.store.compare_and_swap(&key, expected.as_ref(), Some(&value)).map_err(store_unavailable)?;
             let WriteOutcome::Committed(revision) = outcome else {
-                return Err(store_unavailable("another daemon has written this host's report"));
+                return Err(store_unavailable_because("another daemon has written this host's report"));
             };
             self.written.sequence = report.sequence;
             self.written.first_sequence = Some(report.first_sequence);
@@ -343,7 +345,7 @@ impl<S: Store> Daemon<S> {
     fn replace_record(&mut self, entry: &Entry, record: &WorkloadRecord) -> Result<(), Error> {
         let is_replaced = records::replace(&mut self.store, entry, &record.encode(&self.key)?)?;
         if !is_replaced {
-            return Err(store_unavailable("another host is repairing it"));
+            return Err(store_unavailable_because("another host is repairing it"));
         }
         Ok(())
     }

@@ -12,6 +12,7 @@ use pollux_api::{Error, ErrorCode, Interval, LabelId, Launch, LaunchHost, Launch
 use pollux_arbiter::Claim;
 use pollux_cluster::{DesiredState, Event, EventKind, Step, WorkloadName, WorkloadState};
 use pollux_storage::label;
+use pollux_vmm::ErrorExt;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 

@@ -16,6 +16,7 @@ use crate::store::volume_record::{AttachedVolume, VolumeRecord};
 use crate::store::volumes;
 use pollux_api::{Error, ErrorCode};
 use pollux_cluster::{ClusterView, DesiredState, HostName};
+use pollux_vmm::{ErrorExt, error_line};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fs, io};
@@ -127,7 +128,7 @@ impl<S: Store> VolumeExchange<S> {
             Ok(content) => content,
             // The volume can still be removed, replaced, or copied with `--damaged`.
             Err(error) => {
-                tracing::warn!(volume = name, %error, "detaching a damaged volume");
+                tracing::warn!(volume = name, error = %error_line(&error), "detaching a damaged volume");
                 Default::default()
             }
         };

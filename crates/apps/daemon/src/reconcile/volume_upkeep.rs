@@ -11,6 +11,7 @@ use crate::store::volume_record::VolumeRecord;
 use crate::store::volumes;
 use pollux_api::Error;
 use pollux_cluster::{ClusterView, Containment, HostName, State};
+use pollux_vmm::ErrorExt;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;

@@ -7,6 +7,7 @@ use crate::store::records::Store;
 use pollux_api::{ReplicaRequest, Response, WorkloadClient};
 use pollux_arbiter::kv::{ABSENT_KEY, StoreRevision};
 use pollux_cluster::HostName;
+use pollux_vmm::error_line;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -51,7 +52,9 @@ pub(crate) fn watch_store(mut store: impl Store, local_host: HostName, state: Sh
             drop(shared);
             if must_compact {
                 compacted_at = Instant::now();
-                store.compact().unwrap_or_else(|error| tracing::warn!(%error, "cannot compact the store"));
+                store
+                    .compact()
+                    .unwrap_or_else(|error| tracing::warn!(error = %error_line(&error), "cannot compact the store"));
             }
         }
     };

@@ -15,6 +15,7 @@ use crate::store::records::{self, Store, WorkloadRecord};
 use pollux_api::spec::{DiskMode, Machine, Volume};
 use pollux_api::{Applied, Change, Error, ErrorCode, Spec};
 use pollux_cluster::{ClusterView, DesiredState, Event, EventKind};
+use pollux_vmm::ErrorExt;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -252,7 +253,8 @@ impl<S: Store> Handler<S> {
     ) -> Result<Applied, Error> {
         let name = &new.spec.name.clone();
         let old = find_record(snapshot, name)?;
-        let io_error = |error: io::Error| apply_error(name, Error::from_chain(&error).code, error);
+        let io_error =
+            |error: io::Error| apply_error(name, Error::from_chain(&error).code, &error).with_hint_of(&error);
         let reservation = crate::network::reserve(&self.store, &self.key, &mut new.spec)?;
         new.address = reservation.address;
         let changes = changes(&old.spec, &new.spec);

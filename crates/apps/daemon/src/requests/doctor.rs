@@ -8,6 +8,7 @@ use crate::store::records::{self, Store};
 use pollux_api::spec::{CpuModel, Machine};
 use pollux_api::{Check, CheckResult, Request, State};
 use pollux_cluster::{ClusterView, DesiredState, HostName};
+use pollux_vmm::{ErrorExt, error_line};
 use std::time::{Duration, Instant};
 
 /// The oldest kernel with `close_range(2)`, which the sandbox needs.
@@ -55,7 +56,7 @@ pub fn check_host(dir: &HostDir) -> Vec<Check> {
         }
     });
     let space = space
-        .unwrap_or_else(|error| failed("disk", CheckResult::Error, error.to_string(), "check the state directory"));
+        .unwrap_or_else(|error| failed("disk", CheckResult::Error, error_line(&error), "check the state directory"));
     // Only one kind of workload needs KVM, so its absence is no fault of the host.
     let kvm = match pollux_vmm::machine::check_kvm() {
         Ok(()) => passed("kvm", "x86-64 VMs can run here"),
@@ -176,7 +177,7 @@ impl<S: Store> Handler<S> {
                 && let Err(cause) = remote::send(&self.dir, &host.address, &Request::GatewayStatus)
             {
                 checks.push(error(
-                    format!("is unreachable at {}: {cause}", host.address),
+                    format!("is unreachable at {}: {}", host.address, error_line(&cause)),
                     "allow all TCP traffic between the hosts",
                 ));
             }

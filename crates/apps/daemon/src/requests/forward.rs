@@ -13,6 +13,7 @@ use pollux_api::{
 };
 use pollux_cluster::{Host, WorkloadName};
 use pollux_trust::Stream;
+use pollux_vmm::ErrorExt;
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
@@ -257,9 +258,9 @@ pub(crate) fn to_local(
 
 /// Relays `client` to the daemon of `host`.
 pub(crate) fn to_host(dir: &HostDir, host: &Host, request: &Request, client: &dyn Duplex) -> Result<(), Error> {
-    remote::send(dir, &host.address, request)
-        .and_then(|daemon| relay(client, &daemon))
-        .map_err(|error| Error::new(ErrorCode::Unreachable, format!("cannot reach host {}: {error}", host.name)))
+    remote::send(dir, &host.address, request).and_then(|daemon| relay(client, &daemon)).map_err(|error| {
+        Error::new(ErrorCode::Unreachable, format!("cannot reach host {}: {error}", host.name)).with_hint_of(&error)
+    })
 }
 
 /// Returns when either side has closed its connection. The protocol has no half-close.

@@ -21,6 +21,7 @@ use pollux_api::{Error, ErrorCode, HostList, Interval, Job, Side, Spec, Task};
 use pollux_cluster::{
     ClusterView, DesiredState, Event, EventKind, HostName, RECORD_FORMAT, StoreStatus, TaskKind, WorkloadState,
 };
+use pollux_vmm::ErrorExt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -82,7 +83,7 @@ pub(crate) fn require_known_host(view: &ClusterView, host: &HostName) -> Result<
 impl<S: Store> Handler<S> {
     pub(crate) fn hosts(&mut self) -> HostList {
         let view = self.current_view().map(|(view, _)| view);
-        let stale = view.as_ref().map_or_else(|error| Some(error.message.clone()), |view| view.store.fault.clone());
+        let stale = view.as_ref().map_or_else(|error| Some(error.to_line()), |view| view.store.fault.clone());
         let hosts = view.iter().flat_map(|view| view.hosts.values().map(|host| info::host(view, host))).collect();
         let age_ms = self.shared.lock().read_at.map_or(0, |at| at.elapsed().as_millis() as u64);
         HostList { local: self.config.name.clone(), hosts, stale, age_ms }
@@ -354,7 +355,8 @@ impl<S: Store> Handler<S> {
         let create_error = |cause: String| Error::new(ErrorCode::Failed, format!("cannot create {name}: {cause}"));
         // Process numbers continue after those of a removed workload with this name, because its primary-election
         // records are still in the store.
-        let latest_claim = self.store.latest_claim(name).map_err(|error| create_error(error.to_string()))?;
+        let latest_claim =
+            self.store.latest_claim(name).map_err(|error| create_error(error.to_string()).with_hint_of(&error))?;
         let base_number = latest_claim.as_ref().and_then(ReplicaId::from_claim).map_or(0, |id| id.number);
         let base_number = base_number.max(removed.map_or(0, |removed| removed.state.last_number));
         let state = WorkloadState {

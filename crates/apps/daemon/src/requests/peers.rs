@@ -10,6 +10,7 @@ use crate::store::records::{self, Store};
 use pollux_api::server::HandlerResult;
 use pollux_api::{Error, ErrorCode, Heartbeat, ReplicaRequest, Request, Response, wire};
 use pollux_trust::{Accepted, ConnectionLimit, ConnectionPermit, HANDSHAKE_TIMEOUT, Role, Service, Stream};
+use pollux_vmm::{ErrorExt, error_line};
 use std::fs::File;
 use std::io::{self, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -36,7 +37,7 @@ pub(crate) fn serve(listener: TcpListener, handler: Handler<impl Store>) -> io::
             // If no thread can be spawned, the peer is disconnected and may retry.
             let _ = std::thread::Builder::new().name("peer".into()).spawn(move || {
                 if let Err(error) = respond(socket, permit, &log_limit, &mut handler) {
-                    tracing::info!(%peer_address, %error, "cannot respond to a peer");
+                    tracing::info!(%peer_address, error = %error_line(&error), "cannot respond to a peer");
                 }
             });
         }

@@ -10,6 +10,7 @@ use pollux_api::spec::{MachineKind, Protocol};
 use pollux_api::{ByteSize, Error, ErrorCode};
 use pollux_cluster::{ClusterView, HostName};
 use pollux_fs::copy_with_digest;
+use pollux_vmm::ErrorExt;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::net::{TcpListener, UdpSocket};

@@ -10,6 +10,7 @@ use crate::store::records::{self, Store, WorkloadRecord};
 use pollux_api::{Error, ErrorCode, Request, Response, StorageRequest, VolumeRequest, receive_file, send_file, wire};
 use pollux_cluster::{DesiredState, HostName};
 use pollux_storage::volume::{self, Volume, VolumeError};
+use pollux_vmm::ErrorExt;
 use pollux_vmm::history::restore::cluster;
 use std::fs::{self, File};
 use std::io::{self, BufReader};

@@ -10,6 +10,7 @@ use crate::store::records::{self, Store, TOKEN_PREFIX, TokenRecord, store_unavai
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use pollux_api::{Error, ErrorCode, NewToken, TokenInfo};
+use pollux_vmm::ErrorExt;
 
 pub(crate) fn digest(token: &[u8]) -> Vec<u8> {
     ring::digest::digest(&ring::digest::SHA256, token).as_ref().into()

@@ -14,6 +14,7 @@ use pollux_api::{
     VolumeUsage,
 };
 use pollux_cluster::{ClusterView, DesiredState};
+use pollux_vmm::ErrorExt;
 use std::path::PathBuf;
 
 /// The most bytes of a workload's name in the name of its anonymous volume.
@@ -145,7 +146,10 @@ impl<S: Store> Handler<S> {
             let upload = if source.as_os_str().is_empty() { None } else { upload };
             let image = upload.map(|upload| upload.volume_image(&source)).transpose()?;
             if let Some(image) = &image {
-                let invalid = |error| Error { code: ErrorCode::DiskError, ..spec_error(&record.name, error) };
+                let invalid = |error: std::io::Error| Error {
+                    code: ErrorCode::DiskError,
+                    ..spec_error(&record.name, &error).with_hint_of(&error)
+                };
                 record.content = describe_image(image).map_err(invalid)?;
                 record.serial = 1;
                 record.is_copied_once = volume.host.as_ref().is_some_and(|host| host.archive.is_none());

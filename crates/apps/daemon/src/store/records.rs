@@ -16,6 +16,7 @@ use pollux_cluster::{
     ClusterView, DesiredState, EXTENDED_FORMAT, Host, HostName, HostReport, RECORD_FORMAT, Requirements, RestartPolicy,
     WorkloadName, WorkloadState,
 };
+use pollux_vmm::ErrorExt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -31,12 +32,19 @@ pub(crate) const MAX_ATTEMPTS: u32 = 20;
 const UNDECRYPTABLE: &str = "it is damaged, or this host has another record.key";
 
 /// The shared store: a key-value store that also provides primary election.
-pub trait Store: KvStore<Error: std::error::Error> + Arbiter<Error: Display> + Clone + Send + 'static {}
+pub trait Store:
+    KvStore<Error: std::error::Error> + Arbiter<Error: std::error::Error> + Clone + Send + 'static
+{
+}
 
-impl<S: KvStore<Error: std::error::Error> + Arbiter<Error: Display> + Clone + Send + 'static> Store for S {}
+impl<S: KvStore<Error: std::error::Error> + Arbiter<Error: std::error::Error> + Clone + Send + 'static> Store for S {}
 
-pub(crate) fn store_unavailable(error: impl Display) -> Error {
-    Error::new(ErrorCode::StoreUnavailable, format!("cannot reach the cluster's store: {error}"))
+pub(crate) fn store_unavailable(error: impl std::error::Error + 'static) -> Error {
+    store_unavailable_because(&error.to_string()).with_hint_of(&error)
+}
+
+pub(crate) fn store_unavailable_because(cause: &str) -> Error {
+    Error::new(ErrorCode::StoreUnavailable, format!("cannot reach the cluster's store: {cause}"))
 }
 
 pub(crate) fn not_found(name: &str) -> Error {

@@ -7,6 +7,7 @@ use crate::store::volume_record::{VOLUME_PREFIX, VolumeRecord};
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::{Entry, WriteOutcome};
 use pollux_cluster::WorkloadName;
+use pollux_vmm::ErrorExt;
 
 pub(crate) fn not_found(name: &str) -> Error {
     Error::new(ErrorCode::NotFound, format!("cannot find volume {name:?}")).hint("`pollux volume ls` lists the volumes")

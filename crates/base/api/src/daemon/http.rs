@@ -146,7 +146,7 @@ impl Transport {
         let (stream, peer, common_headers) = self.connect(timeout.unwrap_or(CONNECT_TIMEOUT))?;
         stream.set_read_timeout(timeout).map_err(|error| unreachable_error(&peer, &error))?;
         let head = format!("{method} {target} HTTP/1.1\r\n{common_headers}{headers}");
-        send(&stream, &head, body).map_err(|error| Error::from_chain(&error))?;
+        send(&stream, &head, body).map_err(|error| Error::without_hint(&error))?;
         let mut reader = BufReader::new(stream);
         match receive(&mut reader).map_err(|error| unreachable_error(&peer, &error))? {
             (status @ ..300, body) => Ok((status, body, Connection { reader, peer })),

@@ -59,7 +59,7 @@ fn timeout_query(timeout: Option<Interval>) -> String {
 }
 
 fn json_body(value: &impl Serialize) -> Result<Body<'static>, Error> {
-    serde_json::to_vec(value).map(Body::Json).map_err(|error| Error::from_chain(&error))
+    serde_json::to_vec(value).map(Body::Json).map_err(|error| Error::without_hint(&error))
 }
 
 impl DaemonClient {

@@ -86,7 +86,7 @@ impl Remote {
         });
         #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds with only a C compiler")]
         let builder = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
-        let builder = builder.with_safe_default_protocol_versions().map_err(|error| Error::from_chain(&error))?;
+        let builder = builder.with_safe_default_protocol_versions().map_err(|error| Error::without_hint(&error))?;
         Ok(builder.with_root_certificates(roots).with_no_client_auth().into())
     }
 

@@ -2,6 +2,7 @@
 
 use super::{Attachment, Connection, lock};
 use pollux_switch::{HEARTBEAT_INTERVAL, PortClient, PortError, PortMonitor, PortReceiver, PortSender, offload};
+use pollux_types::Hint;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -64,7 +65,7 @@ impl Drop for Stream {
 }
 
 fn lost_connection(socket: &Path, error: &PortError) -> String {
-    format!("lost the connection to {}: {error}", socket.display())
+    format!("lost the connection to {}: {}", socket.display(), error.to_line())
 }
 
 /// The state of the port's thread. It sends the heartbeats, so that the port outlasts a busy replication loop.
@@ -133,6 +134,7 @@ impl Monitor {
             };
             let is_refused = matches!(&error, PortError::Connect { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied);
             if (is_refused || matches!(error, PortError::Wire(_))) && !std::mem::replace(&mut logged, true) {
+                let error = error.to_line();
                 tracing::error!(socket = %self.socket.display(), %error, "the switch refused the connection or is incompatible; retrying");
             }
             // Also sleep after a protocol error, which would otherwise cause a busy loop.

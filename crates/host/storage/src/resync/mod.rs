@@ -50,6 +50,7 @@ pub use tracker::WriteTracker;
 use crate::image::DiskImage;
 use crate::label::LabelError;
 use pollux_codec::resync::{BLOCK_BYTES, EXTENT_BLOCKS, EXTENT_BYTES, ResyncDecodeError};
+use pollux_types::Hint;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -65,11 +66,7 @@ pub enum ResyncError {
     #[error("cannot write disk image {path} at byte {offset}: {source}")]
     Write { path: PathBuf, offset: u64, source: Arc<io::Error> },
     /// The target's file system has too little free space.
-    #[error(
-        "cannot resync disk image {path}: it needs {needed_bytes} more bytes, but only {free_bytes} \
-         are free\n\
-         hint: free up space, or move the image to another file system"
-    )]
+    #[error("cannot resync disk image {path}: it needs {needed_bytes} more bytes, but only {free_bytes} are free")]
     NoSpace {
         path: PathBuf,
         /// Space needed in addition to what the image already occupies.
@@ -81,7 +78,7 @@ pub enum ResyncError {
     #[error("{0}")]
     DiskMismatch(String),
     /// The target's copy has data that the resync would destroy.
-    #[error("cannot overwrite disk image {path}: {reason}\nhint: a cluster sets the image aside, and tries again")]
+    #[error("cannot overwrite disk image {path}: {reason}")]
     MustKeep { path: PathBuf, reason: &'static str },
     /// The disk thread has exited.
     #[error("the disk was closed; the workload may have exited")]
@@ -90,10 +87,7 @@ pub enum ResyncError {
     #[error("the disk snapshot was started before the resync converged")]
     NotConverged,
     /// The guest writes faster than the resync can send.
-    #[error(
-        "the guest writes to {path} faster than the resync can copy\n\
-         hint: increase clone-bandwidth, or retry when the guest writes less"
-    )]
+    #[error("the guest writes to {path} faster than the resync can copy")]
     TooSlow { path: PathBuf },
     /// The peer did not respond in time.
     #[error("timed out waiting for the peer; its disk or the network may be stalled")]
@@ -110,6 +104,18 @@ pub enum ResyncError {
     /// The peer aborted with this error.
     #[error("{0}")]
     Peer(String),
+}
+
+impl Hint for ResyncError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::NoSpace { .. } => Some("free up space, or move the image to another file system".into()),
+            Self::MustKeep { .. } => Some("a cluster sets the image aside, and tries again".into()),
+            Self::TooSlow { .. } => Some("increase clone-bandwidth, or retry when the guest writes less".into()),
+            Self::DiskLabel(error) => error.hint(),
+            _ => None,
+        }
+    }
 }
 
 /// Returns the number of extents in a disk of `bytes` bytes.

@@ -17,7 +17,7 @@ use crate::label::{self, DiskLabel};
 use crate::volume::{Volume, VolumeError};
 use pollux_api::{Containment, DiskVersion, LabelId};
 use pollux_codec::resync::{EXTENT_BYTES, ResyncMessage, SourceDisk, SyncPoint, TargetState};
-use pollux_types::{DiskOp, SlotId};
+use pollux_types::{DiskOp, Hint, SlotId};
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
@@ -118,7 +118,7 @@ impl ResyncTarget {
         // Close the image first: its lock would make the second open fail.
         let path = self.disks.remove(index).1.path().to_owned();
         let image =
-            DiskImage::open(&path, read_only, true).map_err(|error| ResyncError::DiskMismatch(error.to_string()))?;
+            DiskImage::open(&path, read_only, true).map_err(|error| ResyncError::DiskMismatch(error.to_line()))?;
         self.disks.insert(index, (slot, image));
         Ok(())
     }
@@ -227,7 +227,7 @@ impl ResyncTarget {
         if let Err(error) = &result
             && !matches!(error, ResyncError::Peer(_))
         {
-            self.outbox.push_back(ResyncMessage::Failed { reason: error.to_string() }.encode());
+            self.outbox.push_back(ResyncMessage::Failed { reason: error.to_line() }.encode());
         }
         result
     }
@@ -375,8 +375,8 @@ fn verify_read_only_image(image: &DiskImage, offset: u64, len: u64, op: &DiskOp)
     let path = image.path().display();
     let mismatch_error = || {
         ResyncError::DiskMismatch(format!(
-            "disk image {path} is read-only and differs from the VM's disk\n\
-             hint: give this host a copy of the VM's image, or a blank image for the resync to fill"
+            "disk image {path} is read-only and differs from the VM's disk; \
+             give this host a copy of the VM's image, or a blank image for the resync to fill"
         ))
     };
     is_equal.then_some(()).ok_or_else(mismatch_error)

@@ -4,7 +4,7 @@ use super::{Caching, METADATA, Scan};
 use crate::resync::WriteTracker;
 use crate::volume::VolumeError;
 use pollux_codec::resync::ResyncMessage;
-use pollux_types::SlotId;
+use pollux_types::{Hint, SlotId};
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
@@ -149,14 +149,14 @@ impl ScrubbedVolume {
                 match self.scan(is_due) {
                     Ok(()) => has_damaged_log = false,
                     Err(error @ VolumeError::Damaged { .. }) => {
-                        tracing::error!("rewriting the volume's metadata: {error}");
+                        tracing::error!("rewriting the volume's metadata: {}", error.to_line());
                         // The first rewrite usually repairs it.
                         if std::mem::replace(&mut has_damaged_log, true) {
                             unrepaired.push(format!("{METADATA} of {}", self.mount_point));
                         }
                         _ = outbox.send(RepairAction::RewriteMetadata(self.tracker.slot()));
                     }
-                    Err(error) => tracing::warn!("cannot scrub the volume: {error}"),
+                    Err(error) => tracing::warn!("cannot scrub the volume: {}", error.to_line()),
                 }
                 self.fetch_damaged_blocks(outbox);
             }

@@ -7,6 +7,7 @@ use super::{Result, Volume, VolumeError, file_error};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
+use pollux_api::{Error, ErrorCode};
 use pollux_volume::{BLOCK_BYTES, FileMetadata, ROOT, Record, VolumeInode, Xattrs, extents};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -186,9 +187,11 @@ fn attributes(entry: &mut tar::Entry<'_, impl Read>) -> io::Result<(FileMetadata
     for extension in entry.pax_extensions()?.into_iter().flatten() {
         let hint =
             "if an attribute's value has a newline, unpack the archive, and create the volume from the directory";
-        let extension = extension.map_err(|error| io::Error::other(format!("{error}\nhint: {hint}")))?;
+        let extension = extension.map_err(|error| io::Error::other(Error::without_hint(&error).hint(hint)))?;
         if extension.key_bytes().starts_with(b"GNU.sparse.") {
-            return Err(io::Error::other("sparse files in pax format are not supported\nhint: use tar --format=gnu"));
+            let error = Error::new(ErrorCode::Failed, "sparse files in pax format are not supported")
+                .hint("use tar --format=gnu");
+            return Err(io::Error::other(error));
         }
         if let Some(name) = extension.key_bytes().strip_prefix(XATTR_PREFIX.as_bytes()) {
             xattrs.insert(name.to_vec(), extension.value_bytes().to_vec());

@@ -174,6 +174,7 @@ fn set_attributes(node: &VolumeInode, path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pollux_types::Hint;
 
     #[test]
     fn directory_round_trips_through_volume() {
@@ -204,7 +205,7 @@ mod tests {
         assert_eq!(time(&directory), time(&out));
         let error = create(&temp.path().join("small"), 1 << 20, Some(&directory))
             .expect_err("a volume that is too small must be rejected");
-        assert!(error.to_string().contains("increase the size"), "{error}");
+        assert!(error.to_line().contains("increase the size"), "{error}");
         assert!(!temp.path().join("small").exists() && !temp.path().join("small.part").exists());
     }
 

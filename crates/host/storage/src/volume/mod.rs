@@ -11,8 +11,8 @@ pub use archive::import;
 pub use directory::{CopySummary, create};
 
 use crate::image::{AlignedBuffer, DiskError, DiskImage};
-use pollux_api::{BranchId, ByteSize, VolumeEntry, VolumeUsage};
-use pollux_types::DiskOp;
+use pollux_api::{BranchId, ByteSize, Error, ErrorCode, VolumeEntry, VolumeUsage};
+use pollux_types::{DiskOp, Hint};
 use pollux_volume::WrittenLog;
 use pollux_volume::{
     BLOCK_BYTES, CAPACITY_BYTES, Corruption, Extent, Geometry, LogPosition, NEWER_VERSION, ROOT, VolumeInode,
@@ -42,32 +42,48 @@ pub enum VolumeError {
     #[error(transparent)]
     Image(#[from] DiskError),
     /// The log is damaged, or the image is not a volume.
-    #[error(
-        "cannot read volume {path}: {cause}\n\
-         hint: recover the undamaged data with `pollux volume cp --damaged {path}:/ DIRECTORY`"
-    )]
+    #[error("cannot read volume {path}: {cause}")]
     Damaged { path: PathBuf, cause: Corruption },
     /// The image has a format that this version does not know.
-    #[error("cannot read volume {path}: it was {NEWER_VERSION}\nhint: upgrade this host")]
+    #[error("cannot read volume {path}: it was {NEWER_VERSION}")]
     NewerVersion { path: PathBuf },
     /// The data of `file` does not match its checksum, at or shortly after byte `offset`.
-    #[error(
-        "cannot read {file:?} from the volume: its data near byte {offset} is damaged, or has just been replaced\n\
-         hint: if the workload runs, name it instead of its image; `pollux volume cp --damaged` copies damaged files"
-    )]
+    #[error("cannot read {file:?} from the volume: its data near byte {offset} is damaged, or has just been replaced")]
     DamagedFile { file: PathBuf, offset: u64 },
     /// [`Volume::is_cancelled`] has returned true.
     #[error("interrupted")]
     Cancelled,
     /// The files do not fit into this capacity.
-    #[error("cannot fit the files into a volume of {0}\nhint: increase the size")]
+    #[error("cannot fit the files into a volume of {0}")]
     Full(ByteSize),
     /// The capacity is outside [`CAPACITY_BYTES`].
-    #[error(
-        "cannot give a volume the size {size}\nhint: choose between {} and {}",
-        ByteSize(*CAPACITY_BYTES.start()), ByteSize(*CAPACITY_BYTES.end())
-    )]
+    #[error("cannot give a volume the size {size}")]
     Size { size: ByteSize },
+}
+
+impl Hint for VolumeError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Damaged { path, .. } => Some(format!(
+                "recover the undamaged data with `pollux volume cp --damaged {}:/ DIRECTORY`",
+                path.display()
+            )),
+            Self::NewerVersion { .. } => Some("upgrade this host".into()),
+            Self::DamagedFile { .. } => Some(
+                "if the workload runs, name it instead of its image; `pollux volume cp --damaged` copies damaged \
+                 files"
+                    .into(),
+            ),
+            Self::Full(..) => Some("increase the size".into()),
+            Self::Size { .. } => Some(format!(
+                "choose between {} and {}",
+                ByteSize(*CAPACITY_BYTES.start()),
+                ByteSize(*CAPACITY_BYTES.end())
+            )),
+            Self::Image(error) => error.hint(),
+            _ => None,
+        }
+    }
 }
 
 type Result<T> = std::result::Result<T, VolumeError>;
@@ -345,7 +361,8 @@ fn entry(node: &VolumeInode, name: String) -> VolumeEntry {
 fn lock(path: &Path, read_only: bool) -> Result<DiskImage> {
     DiskImage::open(path, read_only, true).map_err(|error| match error {
         DiskError::InUse { .. } => {
-            file_error(path)(io::Error::other("a workload uses the volume\nhint: stop it first"))
+            let error = Error::new(ErrorCode::Failed, "a workload uses the volume").hint("stop it first");
+            file_error(path)(io::Error::other(error))
         }
         error => error.into(),
     })

@@ -13,6 +13,7 @@ use pollux_arbiter::kv::{
     Entry, EntryVersion, KvStore, MAX_VALUE_BYTES, Revision, StoreHealth, StoreRevision, WriteOutcome, validate_entry,
     validate_key,
 };
+use pollux_types::Hint;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, ErrorKind};
@@ -253,7 +254,7 @@ impl KvStore for DirectoryStore {
                         Ok(None) => continue 'listing,
                         // One damaged entry must not hide the others.
                         Err(error @ (DirectoryError::Damaged { .. } | DirectoryError::OtherVersion { .. })) => {
-                            tracing::warn!(%error, "skipping an entry");
+                            tracing::warn!(error = %error.to_line(), "skipping an entry");
                             continue;
                         }
                         Err(error) => return Err(error),

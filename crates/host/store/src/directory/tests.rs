@@ -116,7 +116,7 @@ fn newer_files_are_refused_by_their_version() {
     let mut store = init_and_open(directory.path());
     let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text).expect("write the file");
     let check = |error: DirectoryError| {
-        let text = error.to_string();
+        let text = error.to_line();
         assert!(text.contains(" 9\"") && text.contains("upgrade") && !text.contains("remove"), "{text}");
     };
     write("vm.generation-1", "pollux-claim 9\n");
@@ -146,7 +146,7 @@ fn only_init_creates_store_and_id_is_stable() {
     std::fs::create_dir(&path).expect("create the directory");
     let error =
         DirectoryStore::open(&path).expect_err("an empty directory, such as a bare mount point, must be rejected");
-    assert!(error.to_string().contains("pollux cluster store init"), "{error}");
+    assert!(error.to_line().contains("pollux cluster store init"), "{error}");
     assert_eq!(std::fs::read_dir(&path).expect("list the directory").count(), 0);
     let id = DirectoryStore::init(&path).expect("initialize the store");
     assert_eq!(DirectoryStore::init(&path).expect("initialize the store"), id);

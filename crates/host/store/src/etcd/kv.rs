@@ -9,6 +9,7 @@ use pollux_arbiter::ClaimError;
 use pollux_arbiter::kv::{
     Entry, EntryVersion, KvStore, Revision, StoreHealth, StoreRevision, WriteOutcome, validate_entry,
 };
+use pollux_types::Hint;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -60,7 +61,9 @@ impl EtcdStore {
         let mut is_continuous = newest.is_none();
         for found in changed {
             // One damaged entry must not hide the others.
-            let entry = self.parse_entry(found).inspect_err(|error| tracing::warn!(%error, "skipping an entry"));
+            let entry = self
+                .parse_entry(found)
+                .inspect_err(|error| tracing::warn!(error = %error.to_line(), "skipping an entry"));
             let current = (found.mod_revision, entry.ok().map(|(entry, _)| entry));
             is_continuous |= newest.as_ref().is_some_and(|(key, known)| {
                 *key == found.key && (current == *known || found.mod_revision > listing.revision)

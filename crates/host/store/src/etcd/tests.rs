@@ -261,7 +261,7 @@ fn restored_cluster_requires_reinitialization() {
     // Without the cluster ID check, an open client would win generation 2 a second time.
     let result = store.claim(&claim(2, "b", Some("a")));
     assert!(matches!(result, Err(EtcdError::Restored(_))), "{result:?}");
-    let error = EtcdStore::open(&url).expect_err("opening a restored store must fail").to_string();
+    let error = EtcdStore::open(&url).expect_err("opening a restored store must fail").to_line();
     assert!(error.contains("was restored") && error.contains("pollux cluster store init"), "{error}");
     assert_eq!(EtcdStore::init(&url).expect("initialize the store"), id);
     assert_eq!(EtcdStore::open(&url).expect("open the store").id(), id);
@@ -319,7 +319,7 @@ fn missing_or_replaced_store_id_is_reported() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let etcd = etcd(directory.path(), 1);
     let url = etcd.url("empty");
-    let error = EtcdStore::open(&url).expect_err("opening an uninitialized store must fail").to_string();
+    let error = EtcdStore::open(&url).expect_err("opening an uninitialized store must fail").to_line();
     assert!(error.contains("pollux cluster store init etcd:"), "{error}");
     let mut store = init_and_open(&url);
     let request = json!({ "key": encode_bytes("empty/arbiter") });

@@ -7,6 +7,7 @@
 use super::record::Record;
 use super::{ApiClient, ApiError, KubernetesError, ObjectList, WatchEvent};
 use pollux_arbiter::kv::{Entry, Revision, StoreRevision};
+use pollux_types::Hint;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -43,7 +44,7 @@ impl Entries {
             match record.entry() {
                 Ok(entry) => entries.push(entry),
                 // One damaged entry must not hide the others.
-                Err(error) => tracing::warn!(%error, "skipping an entry"),
+                Err(error) => tracing::warn!(error = %error.to_line(), "skipping an entry"),
             }
         }
         entries

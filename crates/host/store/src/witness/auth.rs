@@ -4,6 +4,7 @@
 use super::client::Connector;
 use super::server::{Acceptor, ReadWrite};
 use pollux_trust::{Channel, HANDSHAKE_TIMEOUT, Policy, Service};
+use pollux_types::Hint;
 use std::io::{self, ErrorKind};
 use std::net::TcpStream;
 
@@ -30,7 +31,7 @@ impl Acceptor for Policy {
                 "the client has joined with a token and will reconnect",
             )),
             Err(error) => {
-                tracing::warn!("client rejected: {error}");
+                tracing::warn!("client rejected: {}", error.to_line());
                 Err(io::Error::new(ErrorKind::PermissionDenied, error))
             }
         }

@@ -13,7 +13,7 @@ use pollux_arbiter::kv::{
     validate_key,
 };
 use pollux_arbiter::{Arbiter, ArbiterId, Claim, ClaimError, Decision, decode, encode};
-use pollux_types::Generation;
+use pollux_types::{Generation, Hint};
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -78,16 +78,10 @@ impl fmt::Debug for WitnessClient {
 #[derive(Debug, thiserror::Error)]
 pub enum WitnessError {
     /// The connection failed, or the response timed out.
-    #[error(
-        "cannot reach the witness {address}: {source}\n\
-         hint: check that `pollux serve witness` is running there"
-    )]
+    #[error("cannot reach the witness {address}: {source}")]
     Unreachable { address: String, source: io::Error },
     /// The store's ID has changed since it was opened.
-    #[error(
-        "the store of witness {address} was replaced: its ID is {found}, expected {expected}\n\
-         hint: if the old store is lost, run `pollux cluster rebuild`"
-    )]
+    #[error("the store of witness {address} was replaced: its ID is {found}, expected {expected}")]
     IdMismatch {
         address: String,
         /// The ID that the witness reports.
@@ -108,6 +102,20 @@ pub enum WitnessError {
     /// The key or value to write is invalid.
     #[error(transparent)]
     Entry(#[from] EntryError),
+}
+
+impl Hint for WitnessError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Unreachable { source, .. } => {
+                let refusal = source.get_ref().and_then(|cause| cause.downcast_ref::<pollux_trust::ConnectError>());
+                let hint = refusal.and_then(Hint::hint);
+                Some(hint.unwrap_or_else(|| "check that `pollux serve witness` is running there".into()))
+            }
+            Self::IdMismatch { .. } => Some("if the old store is lost, run `pollux cluster rebuild`".into()),
+            _ => None,
+        }
+    }
 }
 
 impl WitnessClient {
@@ -319,7 +327,7 @@ impl KvStore for WitnessClient {
     }
 
     fn health(&mut self) -> StoreHealth {
-        let fault = self.get(ABSENT_KEY).err().map(|error| error.to_string());
+        let fault = self.get(ABSENT_KEY).err().map(|error| error.to_line());
         StoreHealth { members: vec![(self.address.clone(), fault.is_none())], fault, usage: None }
     }
 }

@@ -12,7 +12,7 @@ use crate::directory::{DirectoryError, DirectoryStore};
 use pollux_arbiter::kv::{KvStore, StoreRevision, WriteOutcome, validate_key};
 use pollux_arbiter::{Arbiter, ArbiterId, Decision, decode, encode, validate_name};
 use pollux_trust::ConnectionLimit;
-use pollux_types::Generation;
+use pollux_types::{Generation, Hint};
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
@@ -65,7 +65,7 @@ pub fn serve(listener: &TcpListener, store: &DirectoryStore, acceptor: Arc<dyn A
     std::thread::Builder::new().name("sweeper".into()).spawn(move || {
         loop {
             if let Err(error) = sweeper_store.sweep() {
-                tracing::warn!(%error, "cannot sweep the store");
+                tracing::warn!(error = %error.to_line(), "cannot sweep the store");
             }
             std::thread::sleep(SWEEP_INTERVAL);
         }
@@ -121,8 +121,8 @@ fn serve_connection(stream: TcpStream, acceptor: &dyn Acceptor, store: &mut Dire
             return Ok(());
         }
         let response = response(store, request).unwrap_or_else(|error| {
-            tracing::warn!(%error, "request failed");
-            Response::Error(error.to_string())
+            tracing::warn!(error = %error.to_line(), "request failed");
+            Response::Error(error.to_line())
         });
         send(&mut stream, &response)?;
     }
@@ -136,7 +136,7 @@ pub fn handle_request_bytes(store: &mut DirectoryStore, bytes: &[u8]) -> io::Res
     if let Request::Wait { .. } = request {
         return Ok(Vec::new());
     }
-    let response = response(store, request).unwrap_or_else(|error| Response::Error(error.to_string()));
+    let response = response(store, request).unwrap_or_else(|error| Response::Error(error.to_line()));
     let mut bytes = Vec::new();
     send(&mut bytes, &response)?;
     Ok(bytes)

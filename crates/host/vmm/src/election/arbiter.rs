@@ -5,12 +5,12 @@
 //! may hang on a dead server, so the thread reports results as events. The protocol treats a missing result as
 //! "unreachable", and waits.
 
+use crate::hints::error_line;
 use pollux_arbiter::{Arbiter, Claim, Decision, Secret};
 use pollux_io::events::EventSender;
 use pollux_protocol::ClaimResult;
 use pollux_replica::Event;
 use pollux_types::Generation;
-use std::fmt::Display;
 use std::io;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -57,7 +57,7 @@ impl Claimant {
     /// Spawns a thread that claims each generation sent to the returned channel, and reports the result to `events`.
     pub(crate) fn spawn<A>(self, mut arbiter: A, events: EventSender) -> io::Result<Sender<Generation>>
     where
-        A: Arbiter<Error: Display> + Send + 'static,
+        A: Arbiter<Error: std::error::Error> + Send + 'static,
     {
         let (claims, inbox) = channel::<Generation>();
         std::thread::Builder::new().name("arbiter".into()).spawn(move || {
@@ -75,7 +75,11 @@ impl Claimant {
         Ok(claims)
     }
 
-    fn try_claim(&self, arbiter: &mut impl Arbiter<Error: Display>, generation: Generation) -> ClaimResult {
+    fn try_claim(
+        &self,
+        arbiter: &mut impl Arbiter<Error: std::error::Error + 'static>,
+        generation: Generation,
+    ) -> ClaimResult {
         let Some(claim) = self.build_claim(generation) else {
             tracing::error!(%generation, "cannot claim the generation: the previous primary is unknown");
             return ClaimResult::Unreachable;
@@ -85,7 +89,7 @@ impl Claimant {
             Ok(Decision::Lost { holder }) => ClaimResult::lost_to(&holder, claim.predecessor.as_deref()),
             Ok(Decision::WrongStore) => ClaimResult::Unreachable,
             Err(error) => {
-                tracing::warn!(%error, "the store is unreachable; waiting");
+                tracing::warn!(error = %error_line(&error), "the store is unreachable; waiting");
                 ClaimResult::Unreachable
             }
         }

@@ -7,6 +7,7 @@
 //! generation that it holds, so its exit never stops a workload that runs elsewhere.
 
 use crate::election::arbiter::Claimant;
+use crate::hints::{ErrorExt, error_line};
 use anyhow::{Context, Result};
 use pollux_api::{BranchId, LabelId};
 use pollux_api::{Error, ErrorCode, Spec};
@@ -102,7 +103,7 @@ impl ElectionState {
         let Self { name, store, .. } = self;
         if let Err(error) = self.arbiter.retire(name, generation, &self.holder) {
             tracing::warn!(
-                %error,
+                error = %error_line(&error),
                 "the store still lists {name} as running; run `pollux cluster store forget {name} \
                  --store {store}` to correct this"
             );
@@ -154,7 +155,9 @@ fn writable_images(spec: &Spec) -> Vec<PathBuf> {
 /// Refuses images whose labels forbid this use, unless they are `allowed`. Fails with `HeldElsewhere`.
 pub(crate) fn check_labels(spec: &Spec, usage: ImageUse<'_>, allowed: &[LabelId]) -> Result<()> {
     writable_images(spec).iter().try_for_each(|image| match label::check(image, usage, allowed) {
-        Err(error @ LabelError::Refused { .. }) => Err(Error::new(ErrorCode::HeldElsewhere, error.to_string()).into()),
+        Err(error @ LabelError::Refused { .. }) => {
+            Err(Error::new(ErrorCode::HeldElsewhere, error.to_string()).with_hint_of(&error).into())
+        }
         checked => Ok(checked?),
     })
 }

@@ -10,6 +10,7 @@
 //! than a healthy one, or the probes of many replicas would keep it from recovering.
 
 use crate::election::arbiter::Claimant;
+use crate::hints::error_line;
 use pollux_api::{Role, StoreFault};
 use pollux_arbiter::{Arbiter, Decision};
 use pollux_store::AnyStore;
@@ -89,7 +90,7 @@ impl StoreProbe {
     }
 
     fn probe(&mut self, generation: Generation) -> Result<(), StoreFault> {
-        let unusable = |error| StoreFault::Unusable(pollux_api::Error::from_chain(&error).message);
+        let unusable = |error| StoreFault::Unusable(pollux_api::Error::without_hint(&error).message);
         let current = self.claimant.current_claim(generation);
         self.store.probe(&current.vm).map_err(unusable)?;
         self.store.latest_claim(&current.vm).map_err(unusable)?;
@@ -108,7 +109,7 @@ impl StoreProbe {
             return false;
         }
         let result = self.store.remove_old_claims(&current.vm, current.generation);
-        result.inspect_err(|error| tracing::warn!(%error, "cannot delete old claims")).is_ok()
+        result.inspect_err(|error| tracing::warn!(error = %error_line(error), "cannot delete old claims")).is_ok()
     }
 
     /// Returns why the last probe has failed, or that the current one hangs.
@@ -123,7 +124,7 @@ impl StoreProbe {
     /// not. Fails if that takes longer than `timeout`; a hung call still blocks the caller.
     pub(crate) fn check(mut self, timeout: Duration) -> Result<(), String> {
         let started = Instant::now();
-        let result = self.store.probe(&self.claimant.vm).map_err(|error| error.to_string());
+        let result = self.store.probe(&self.claimant.vm).map_err(|error| error_line(&error));
         if started.elapsed() > timeout { Err(format!("response took longer than {timeout:?}")) } else { result }
     }
 
@@ -131,7 +132,7 @@ impl StoreProbe {
     pub(crate) fn restore_claim(mut self, generation: Generation, placeholder: &str) -> Result<(), String> {
         pollux_arbiter::validate_name(placeholder).map_err(|error| error.to_string())?;
         let lost = self.claimant.current_claim(generation);
-        match self.store.restore(&lost, placeholder).map_err(|error| error.to_string())? {
+        match self.store.restore(&lost, placeholder).map_err(|error| error_line(&error))? {
             Decision::Won => {
                 tracing::warn!(generation = %lost.generation, "wrote the claim again, which the store had lost");
                 self.result().fault.take_if(|fault| *fault == StoreFault::ClaimMissing);

@@ -6,8 +6,8 @@ use crate::machine::load::load_snapshot;
 use crate::machine::require_determinism;
 use crate::machine::snapshot_file::MAX_SNAPSHOT_BYTES;
 use anyhow::{Context, Result, bail, ensure};
-use pollux_api::WorkloadClient;
 use pollux_api::spec::Engine;
+use pollux_api::{Error, ErrorCode, WorkloadClient};
 use pollux_codec::logfile::{LogEnd, LogItem, LogReader};
 use pollux_machine::{HeapMemory, Restore, RestoreBuilder};
 use pollux_native::PROBE_BYTES;
@@ -185,12 +185,11 @@ pub fn is_snapshot(path: &Path) -> Result<bool> {
 pub fn timeline(path: &PathBuf, memory: u64, engine_choice: Option<Engine>) -> Result<Timeline<RecordingReader>> {
     // Read errors are reported below.
     let prefix = snapshot_prefix(path).unwrap_or_default();
-    ensure!(
-        !pollux_native::is_native(&prefix),
-        "cannot open {}: it is a recording of a native workload\n\
-         hint: such recordings support `observe`, and `debug replay`, `gdb` and `last-write`",
-        path.display()
-    );
+    if pollux_native::is_native(&prefix) {
+        let message = format!("cannot open {}: it is a recording of a native workload", path.display());
+        let hint = "such recordings support `observe`, and `debug replay`, `gdb` and `last-write`";
+        return Err(Error::new(ErrorCode::Failed, message).hint(hint).into());
+    }
     let (machine, log) = if is_snapshot(path)? {
         (load_snapshot(path)?, RecordingReader::empty(path)?)
     } else {

@@ -20,14 +20,15 @@ mod recordings;
 pub mod spans;
 
 use crate::control::termination::Cancellation;
+use crate::hints::error_line;
 use crate::history::recording::{RESTORE_CONTEXT, RecordingReader};
 use crate::history::snapshot;
 use crate::machine::snapshot_file;
 use crate::machine::snapshot_file::MAX_SNAPSHOT_BYTES;
 use crate::machine::{self, AnyBuilder, AnyMachine};
 use anyhow::{Context, Result, anyhow, ensure};
-use pollux_api::Spec;
 use pollux_api::spec::{Engine, Machine, SpecFile};
+use pollux_api::{Error, ErrorCode, Spec};
 use pollux_io::files::read_chunks;
 use pollux_machine::{HeapMemory, RestoreBuilder};
 use pollux_replica::Divergence;
@@ -164,12 +165,13 @@ fn copy_disks(options: &RestoreOptions) -> Result<BTreeMap<SlotId, (PathBuf, Dis
             pollux_image::copy_disk_image(&from, &to)
                 .with_context(|| format!("cannot copy the disk {} to {}", from.display(), to.display()))?;
             let checksum = snapshot_file::checksum(&to)?;
-            ensure!(
-                checksums.lines().any(|line| line == checksum),
-                "{} has been written to since the snapshot, perhaps by a workload started from it\n\
-                 hint: restore from an unmodified snapshot",
-                from.display()
-            );
+            if !checksums.lines().any(|line| line == checksum) {
+                let message = format!(
+                    "{} has been written to since the snapshot, perhaps by a workload started from it",
+                    from.display()
+                );
+                return Err(Error::new(ErrorCode::Failed, message).hint("restore from an unmodified snapshot").into());
+            }
             disks.insert(slot, (to.clone(), DiskImage::open(&to, false, true)?));
         }
     }
@@ -202,10 +204,8 @@ struct Cursor {
 
 impl Restorer<'_> {
     fn too_early(&self) -> anyhow::Error {
-        anyhow!(
-            "cannot restore an instant before the snapshot (icount {})\nhint: use an earlier snapshot",
-            self.base.icount
-        )
+        let message = format!("cannot restore an instant before the snapshot (icount {})", self.base.icount);
+        Error::new(ErrorCode::Failed, message).hint("use an earlier snapshot").into()
     }
 
     /// Explains why no chain reaches the instant.
@@ -213,21 +213,20 @@ impl Restorer<'_> {
         let damage = self.recordings.iter().filter_map(|recording| recording.damage.as_ref());
         let damage = String::from_iter(damage.map(|cause| format!("; {cause}")));
         let Some((end, ns)) = self.furthest else {
-            return anyhow!(
-                "no recording passes through the snapshot (icount {}){damage}\nhint: use a later snapshot",
-                self.base.icount
-            );
+            let message = format!("no recording passes through the snapshot (icount {}){damage}", self.base.icount);
+            return Error::new(ErrorCode::Failed, message).hint("use a later snapshot").into();
         };
         // A workload with a virtual clock logs no times.
         let time = if ns == 0 { "without wall-clock times".into() } else { format!("at @{:.2}", ns as f64 / 1e9) };
         let has_later = self.recordings.iter().any(|recording| recording.start > end && recording.end.1 >= ns);
         let is_icount = matches!(self.options.at, RestorePoint::Icount(_));
         let syntax = if is_icount { " (a number without @ is an icount)" } else { "" };
-        anyhow!(
-            "the history {} before the requested instant, at icount {end} and {time}{damage}\n\
-             hint: choose an earlier instant{syntax}, or give --history for each host that has run a replica",
+        let message = format!(
+            "the history {} before the requested instant, at icount {end} and {time}{damage}",
             if has_later { "has a gap" } else { "ends" }
-        )
+        );
+        let hint = format!("choose an earlier instant{syntax}, or give --history for each host that has run a replica");
+        Error::new(ErrorCode::Failed, message).hint(hint).into()
     }
 
     /// Opens the recording that continues `previous`, or the snapshot, and reaches furthest.
@@ -250,7 +249,7 @@ impl Restorer<'_> {
                 }
                 Ok(_) => {}
                 // An earlier run may have been recorded by another build.
-                Err(error) => tracing::warn!("skipping {}: {error:#}", recording.path.display()),
+                Err(error) => tracing::warn!("skipping {}: {}", recording.path.display(), error_line(error.as_ref())),
             }
             self.cancel.check()?;
             self.rejected.insert((previous, index));

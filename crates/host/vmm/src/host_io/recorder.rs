@@ -7,6 +7,7 @@
 //! the workload, and a recording of the rolling history (`crate::history`) ends. A write error is logged and ends the
 //! recording, but not the workload.
 
+use crate::hints::error_line;
 use pollux_codec::logfile;
 use pollux_io::outfile::{self, Content};
 use pollux_replica::HostTime;
@@ -104,7 +105,8 @@ impl Recorder {
             let written =
                 file.and_then(|file| write_batches(&inbox, &mut BufWriter::with_capacity(1 << 20, file)));
             if let Err(error) = &written {
-                tracing::error!(path = %path.display(), %error, "cannot write the recording; the history will have a gap");
+                let error = error_line(error);
+tracing::error!(path = %path.display(), %error, "cannot write the recording; the history will have a gap");
             }
             if !snapshot_complete.load(Ordering::Relaxed) {
                 let _ = std::fs::remove_file(&path);

@@ -5,6 +5,7 @@
 //! the same store, it is limited to a few seconds and to one of a bounded number of threads. A peer that arrives while
 //! the backup is busy gets a busy response.
 
+use crate::hints::error_line;
 use crate::join::pairing;
 use crate::join::pairing::PairingSession;
 use anyhow::{Context, Result};
@@ -135,7 +136,7 @@ where
             let channel = match policy.accept(stream, Service::Replication, AUTH_TIMEOUT) {
                 Ok(Some(channel)) => channel,
                 Ok(None) => return,
-                Err(error) => return tracing::warn!(%peer, "peer rejected: {error}"),
+                Err(error) => return tracing::warn!(%peer, "peer rejected: {}", error_line(&error)),
             };
             let (link, reader) = match link::split(channel) {
                 Ok(halves) => halves,

@@ -21,6 +21,7 @@ pub(crate) use primary::{Offer, PrimaryHost, StateSource, start};
 
 use pollux_io::link::LinkError;
 use pollux_protocol::pairing::{PeerRole, REFUSAL_TIMEOUT};
+use pollux_types::Hint;
 
 /// A failure to pair two hosts.
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +36,7 @@ pub(crate) enum PairingError {
     #[error("pairing refused: {0}")]
     Incompatible(String),
     /// The peer does not know the claim's secret.
-    #[error("{0} could not prove that it uses the same arbiter\nhint: both replicas need the same store")]
+    #[error("{0} could not prove that it uses the same arbiter")]
     Unauthenticated(&'static str),
     /// The peer's claim does not match the store.
     #[error("{0}")]
@@ -44,14 +45,24 @@ pub(crate) enum PairingError {
     #[error("pairing failed: expected {expected}, but the peer sent {got}")]
     UnexpectedMessage { expected: &'static str, got: &'static str },
     /// The backup's restored machine differs from the primary's.
-    #[error(
-        "after restoring the primary's snapshot, the backup's state differs from the primary's ({difference})\n\
-         hint: check that both hosts run the same version of Pollux, and test their memory"
-    )]
+    #[error("after restoring the primary's snapshot, the backup's state differs from the primary's ({difference})")]
     StateMismatch { difference: String },
     /// The workload cannot start.
     #[error("{0}")]
     NotStarted(PairingFailure),
+}
+
+impl Hint for PairingError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Unauthenticated(..) => Some("both replicas need the same store".into()),
+            Self::StateMismatch { .. } => {
+                Some("check that both hosts run the same version of Pollux, and test their memory".into())
+            }
+            Self::Link(error) => error.hint(),
+            _ => None,
+        }
+    }
 }
 
 impl From<std::io::Error> for PairingError {

@@ -1,6 +1,7 @@
 //! Receives the machine and the disks of a running workload, for a backup or for a snapshot.
 
 use crate::election::claim::check_labels;
+use crate::hints::error_line;
 use crate::host_io::devices::{self, Images};
 use crate::join::pairing::{BackupHost, LocalDisk, PairingSession};
 use crate::machine::{self, AnyMachine};
@@ -149,12 +150,12 @@ impl BackupHost for Transfer<'_> {
             // The label stays unfinished until this replica has become the backup.
             ResyncTarget::new(replicated, label.unfinished()).with_allowed_stale(self.receiver.allow_stale)
         });
-        target.handle_frame(frame).map_err(|error| error.to_string())?;
+        target.handle_frame(frame).map_err(|error| error_line(&error))?;
         Ok(std::iter::from_fn(|| target.poll_frame()).collect())
     }
 }
 
 /// Formats an error for the primary on one line. It keeps the hint, because the operator reads the primary's status.
 fn refusal_message(error: &impl AsRef<dyn std::error::Error + 'static>) -> String {
-    pollux_api::Error::from_chain(error.as_ref()).to_line()
+    error_line(error.as_ref())
 }

@@ -12,6 +12,7 @@
 mod handshake;
 
 use crate::election::claim::ElectionState;
+use crate::hints::error_line;
 use crate::host_io::SystemIo;
 use crate::host_io::join_state::{JoinRequest, JoinState, NewBackup};
 use crate::join::machine_copy::{CopyHandle, CopyMessage, CopyReceiver, CopyStream};
@@ -33,7 +34,7 @@ use pollux_protocol::pairing::HANDSHAKE_TIMEOUT;
 use pollux_replica::{Event, JoinSnapshot, PeerId};
 use pollux_storage::resync::{ResyncProgress, ResyncSource, SourceAction, WriteTracker};
 use pollux_trust::Policy;
-use pollux_types::{Digest, Generation};
+use pollux_types::{Digest, Generation, Hint};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -200,9 +201,9 @@ impl Worker {
             return Err(match (outcome, host.connect_error, host_error) {
                 _ if stop.is_stopping() => "cancelled".into(),
                 (Some(Err(cause)), ..) => cause.to_string(),
-                (_, Some(cause), _) => format!("cannot connect: {cause}"),
-                (_, _, Some(cause)) => cause.to_string(),
-                _ => cause.to_string(),
+                (_, Some(cause), _) => format!("cannot connect: {}", error_line(&cause)),
+                (_, _, Some(cause)) => error_line(&cause),
+                _ => cause.to_line(),
             });
         }
         self.wait_for_catch_up(stop)

@@ -193,11 +193,10 @@ pub(super) fn read_boot_file(path: &Path, description: &str) -> Result<Vec<u8>> 
 }
 
 /// Returns the message for a snapshot whose `description` has the value `found`, and not that of the specification.
-pub(super) fn snapshot_mismatch(path: &Path, description: &str, found: &dyn std::fmt::Debug) -> String {
-    format!(
-        "cannot start from {}: its {description} {found:?}\nhint: use the spec.toml next to the snapshot, without flags that change this",
-        path.display()
-    )
+pub(super) fn snapshot_mismatch(path: &Path, description: &str, found: &dyn std::fmt::Debug) -> Error {
+    let message = format!("cannot start from {}: its {description} {found:?}", path.display());
+    let hint = "use the spec.toml next to the snapshot, without flags that change this";
+    Error::new(ErrorCode::Failed, message).hint(hint)
 }
 
 /// Returns the guest's wall-clock time at boot, in nanoseconds since the Unix epoch.

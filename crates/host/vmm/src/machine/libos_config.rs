@@ -1,7 +1,7 @@
 //! Converts the specification of a native workload to the configuration of its library OS.
 
 use super::interface::{boot_time_ns, read_boot_file, rng_seed};
-use super::native_files::{NO_PROGRAM, open_boot_image, open_rootfs, read_secret};
+use super::native_files::{no_program, open_boot_image, open_rootfs, read_secret};
 use anyhow::{Context, Result, ensure};
 use pollux_api::OutputLog;
 use pollux_api::Spec;
@@ -149,7 +149,7 @@ fn container_config(
     let root = &(*files.image).as_ref()[files.range(own.root)];
     let image = ImageConfig::from_archive(root);
     let args = argv(container, &image);
-    ensure!(!args.is_empty(), NO_PROGRAM);
+    ensure!(!args.is_empty(), no_program());
     let mut env = DEFAULT_ENV.map(str::to_owned).to_vec();
     // The entry points of some images rely on it.
     env.extend(container.image.as_ref().map(|_| format!("HOSTNAME={hostname}")));

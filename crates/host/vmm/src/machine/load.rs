@@ -4,8 +4,9 @@ use super::interface::AnyMachine;
 use super::interface::require_replay;
 use super::kvm;
 use super::snapshot_file::{load_machine, load_with};
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use pollux_api::spec::MachineKind;
+use pollux_api::{Error, ErrorCode};
 use pollux_machine::HeapMemory;
 use pollux_native::PROBE_BYTES;
 use pollux_riscv::RiscvMachine;
@@ -36,10 +37,10 @@ pub fn load_vm(path: &Path) -> Result<AnyMachine> {
 pub fn load_snapshot(path: &Path) -> Result<RiscvMachine> {
     let kind = snapshot_kind(path);
     require_replay(kind, &format!("use {}", path.display()))?;
-    ensure!(
-        kind != MachineKind::Native,
-        "cannot use {} as a VM: it holds a native workload\nhint: continue it with `pollux run` and the spec.toml beside it",
-        path.display()
-    );
+    if kind == MachineKind::Native {
+        let message = format!("cannot use {} as a VM: it holds a native workload", path.display());
+        let hint = "continue it with `pollux run` and the spec.toml beside it";
+        return Err(Error::new(ErrorCode::Failed, message).hint(hint).into());
+    }
     load_machine(path)
 }

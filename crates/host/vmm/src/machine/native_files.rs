@@ -1,8 +1,9 @@
 //! Opens the boot files of a native workload, and packs those that are directories or programs of the host.
 
 use super::interface::{MAX_BOOT_FILE_BYTES, keep_locked};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use pollux_api::spec::{Container, Native, Secret};
+use pollux_api::{Error, ErrorCode};
 use pollux_image::rootfs;
 use pollux_native::Image;
 use pollux_native::runner::RunnerStore;
@@ -46,7 +47,11 @@ pub(super) fn pack_files(native: &mut Native, directory: &Path) -> Result<()> {
             volume::Volume::open(image)?;
         } else {
             let has_parent = image.parent().is_some_and(Path::is_dir);
-            ensure!(has_parent, "cannot find the volume {image:?}\nhint: for a new volume, name an existing directory");
+            if !has_parent {
+                let message = format!("cannot find the volume {image:?}");
+                let error = Error::new(ErrorCode::Failed, message);
+                return Err(error.hint("for a new volume, name an existing directory").into());
+            }
             volume.source = PathBuf::new();
         }
     }
@@ -79,12 +84,12 @@ pub(super) fn open_rootfs(container: &mut Container) -> Result<Arc<Image>> {
         Some(path) if path.is_dir() => Ok(Image::copy(&rootfs::pack_directory(path)?[..])?),
         Some(path) => open_boot_image(path, "root file system"),
         None => {
-            let program = container.entrypoint.iter_mut().chain(&mut container.command).next().context(NO_PROGRAM)?;
-            let path = find_program(program).with_context(|| {
-                format!(
-                    "cannot find the program {program}\n\
-                     hint: use --rootfs to name the directory or archive that contains it"
-                )
+            let program =
+                container.entrypoint.iter_mut().chain(&mut container.command).next().ok_or_else(no_program)?;
+            let path = find_program(program).ok_or_else(|| {
+                let message = format!("cannot find the program {program}");
+                let hint = "use --rootfs to name the directory or archive that contains it";
+                Error::new(ErrorCode::Failed, message).hint(hint)
             })?;
             *program = path.to_str().context("the program's path is not UTF-8")?.into();
             Ok(Image::copy(&rootfs::pack_program(&path)?[..])?)
@@ -101,5 +106,6 @@ fn find_program(name: &str) -> Option<PathBuf> {
     Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?))
 }
 
-pub(super) const NO_PROGRAM: &str =
-    "no program to run\nhint: name one after `--`, or as `command` in the specification";
+pub(super) fn no_program() -> Error {
+    Error::new(ErrorCode::Failed, "no program to run").hint("name one after `--`, or as `command` in the specification")
+}

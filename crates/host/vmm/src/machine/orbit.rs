@@ -7,7 +7,7 @@ use crate::machine::engine;
 use crate::machine::readonly_disks::ReadOnlyDisks;
 use crate::orbit::{Job, Runner, Turn};
 use crate::sandbox::{self, SandboxScope};
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use pollux_api::spec::{Disk, VmSpec};
 use pollux_libos::ORBIT_CONSOLE;
 use pollux_machine::{CowSnapshot, TrackChanges};
@@ -63,7 +63,7 @@ fn isolate(machine: &mut AnyMachine, riscv: &VmSpec) -> Result<IsolatedVm<ReadOn
         (&mut **machine as &mut dyn Any).downcast_mut().context("not a RISC-V machine")?;
     let dummy_boot = Boot::Firmware { image: &[0; 4], kernel: None, initrd: None, command_line: "" };
     let placeholder = RiscvMachine::new(&Config { ram_bytes: 4 << 20, ..Config::default() }, dummy_boot);
-    let mut machine = std::mem::replace(riscv_machine, placeholder.map_err(|error| anyhow!("{error}"))?);
+    let mut machine = std::mem::replace(riscv_machine, placeholder?);
     // The child does not inherit the translated code. Dropping the engine would trigger copy-on-write of its
     // pages, which costs half the run time of a short task.
     std::mem::forget(machine.take_engine());

@@ -3,11 +3,12 @@
 use super::hardware::{self, Hardware};
 use super::interface::{AnyBuilder, AnyMachine, GuestProcess, HostedMachine, boot_time_ns, read_boot_file, rng_seed};
 use super::load::load_snapshot;
+use crate::hints::ErrorExt;
 use crate::machine::engine;
 use crate::orbit::Runner;
-use anyhow::{Result, anyhow, bail, ensure};
-use pollux_api::Spec;
+use anyhow::{Result, bail};
 use pollux_api::spec::{Engine, Machine as MachineSpec, OnExit, VmSpec};
+use pollux_api::{Error, ErrorCode, Spec};
 use pollux_image::Architecture;
 use pollux_machine::{CowSnapshot, MachineLayout, MemorySource, Restore};
 use pollux_observer::{Kernel, SnapshotView};
@@ -48,10 +49,10 @@ fn cold_boot(riscv: &VmSpec, config: &Config) -> Result<RiscvMachine> {
         |path: &Option<PathBuf>, description| path.as_deref().map(|path| read_boot_file(path, description)).transpose();
     let kernel = read(&riscv.kernel, "kernel")?;
     let bios = read(&riscv.bios, "firmware")?;
-    ensure!(
-        kernel.as_deref().and_then(Architecture::of_kernel) != Some(Architecture::Amd64),
-        "cannot start a RISC-V machine: the kernel is for x86-64\nhint: add --kvm, or write [machine.kvm]"
-    );
+    if kernel.as_deref().and_then(Architecture::of_kernel) == Some(Architecture::Amd64) {
+        let message = "cannot start a RISC-V machine: the kernel is for x86-64";
+        return Err(Error::new(ErrorCode::Failed, message).hint("add --kvm, or write [machine.kvm]").into());
+    }
     let initrd = read(&riscv.initrd, "initial RAM disk")?;
     let initrd = initrd.as_deref();
     let command_line = riscv.append.as_deref().unwrap_or("");
@@ -60,7 +61,8 @@ fn cold_boot(riscv: &VmSpec, config: &Config) -> Result<RiscvMachine> {
         (None, Some(image)) => Boot::Kernel { image, initrd, command_line },
         (None, None) => bail!("cannot start the machine: it has neither a kernel nor firmware"),
     };
-    RiscvMachine::new(config, boot).map_err(|error| anyhow!("cannot start the machine: {error}"))
+    RiscvMachine::new(config, boot)
+        .map_err(|error| Error::from_chain(&error).context("cannot start the machine").into())
 }
 
 /// Restores the machine from a snapshot, with fresh entropy. Fails if the specification describes a different machine.

@@ -1,7 +1,8 @@
 //! Reads the file with a machine's state, and checks that the disks beside it still belong to it.
 
-use anyhow::{Context, Result, anyhow, ensure};
-use pollux_api::Spec;
+use crate::hints::ErrorExt;
+use anyhow::{Context, Result, anyhow};
+use pollux_api::{Error, ErrorCode, Spec};
 use pollux_io::files::read_chunks;
 use pollux_machine::{HeapMemory, Restore, RestoreBuilder};
 use pollux_storage::image::DiskImage;
@@ -21,7 +22,10 @@ pub fn load_machine<M: Restore>(path: &Path) -> Result<M> {
 }
 
 pub(super) fn load_with<B: RestoreBuilder>(mut builder: B, path: &Path) -> Result<B::Machine> {
-    let invalid = |error| anyhow!("cannot load snapshot {}: {error}", path.display());
+    let invalid = |error: B::Error| {
+        let message = format!("cannot load snapshot {}: {error}", path.display());
+        anyhow!(Error::new(ErrorCode::Failed, message).with_hint_of(&error))
+    };
     read_chunks(path, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| builder.push(chunk).map_err(invalid))?;
     builder.finish().map_err(invalid)
 }
@@ -41,18 +45,16 @@ pub(crate) fn check_disks(spec: &Spec) -> Result<()> {
     for (disk, expected) in spec.machine.disks().iter().zip(checksums.lines()) {
         let path = path.display();
         let disk = &disk.path;
-        ensure!(
-            disk.exists(),
-            "cannot start from {path}: {} is missing\nhint: copy the snapshot's whole directory",
-            disk.display()
-        );
+        if !disk.exists() {
+            let message = format!("cannot start from {path}: {} is missing", disk.display());
+            return Err(Error::new(ErrorCode::Failed, message).hint("copy the snapshot's whole directory").into());
+        }
         let found = checksum(disk).with_context(|| format!("cannot start from {path}"))?;
-        ensure!(
-            hash(&found) == hash(expected),
-            "cannot start from {path}: {} has changed since the snapshot\n\
-             hint: a snapshot starts only once; to keep one, run a copy of its directory",
-            disk.display()
-        );
+        if hash(&found) != hash(expected) {
+            let message = format!("cannot start from {path}: {} has changed since the snapshot", disk.display());
+            let hint = "a snapshot starts only once; to keep one, run a copy of its directory";
+            return Err(Error::new(ErrorCode::Failed, message).hint(hint).into());
+        }
     }
     Ok(())
 }

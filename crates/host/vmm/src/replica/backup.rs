@@ -1,6 +1,7 @@
 //! Starts a backup: waits for a running primary, receives a copy of its workload, and begins replaying its log.
 
 use crate::election::claim::ElectionState;
+use crate::hints::error_line;
 use crate::host_io::devices::{self, Images};
 use crate::join::listener::{AuthenticatedPeer, Listener};
 use crate::join::pairing::{self, BackupRequirements, ClaimLookup, PairingSession};
@@ -153,7 +154,7 @@ fn lookup_claim(greet: &Greet, arbiter: &mut AnyStore) -> Result<(ClaimLookup, O
     if *generation >= MAX_GENERATION {
         return Err(format!("the primary's generation {generation} is out of range"));
     }
-    let mut get_claim = |generation| arbiter.get_claim(vm, generation).map_err(|error| error.to_string());
+    let mut get_claim = |generation| arbiter.get_claim(vm, generation).map_err(|error| error_line(&error));
     let active_claim = get_claim(*generation)?.filter(|claim| !claim.is_tombstone());
     let is_retired = get_claim(generation.next())?.is_some();
     let (holder, secret) = active_claim.map(|claim| (claim.holder, claim.secret)).unzip();

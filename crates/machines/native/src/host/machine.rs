@@ -43,7 +43,7 @@ use pollux_machine::{
     Restore, StopReason, TrackChanges,
 };
 use pollux_types::{
-    Clock, ConsoleId, Digest, DiskOp, DiskRequest, Icount, Input, Output, OutputHash, SlotId, VirtTime,
+    Clock, ConsoleId, Digest, DiskOp, DiskRequest, Hint, Icount, Input, Output, OutputHash, SlotId, VirtTime,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -68,6 +68,15 @@ pub enum BuildError {
     /// This host cannot execute the machine's runner.
     #[error(transparent)]
     Runner(#[from] RunnerError),
+}
+
+impl Hint for BuildError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Runner(error) => error.hint(),
+            _ => None,
+        }
+    }
 }
 
 /// A machine that runs x86-64 programs on the host CPU.

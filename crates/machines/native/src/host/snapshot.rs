@@ -23,7 +23,7 @@ use pollux_codec::snapshot::{
     ContainerError, HEADER_BYTES, Item, Reader, SECTION_HEADER_BYTES, SectionChecksum, header, section_header,
 };
 use pollux_machine::RestoreBuilder;
-use pollux_types::DiskRequest;
+use pollux_types::{DiskRequest, Hint};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::fs::File;
@@ -56,16 +56,13 @@ pub enum SnapshotError {
     #[error(transparent)]
     Container(#[from] ContainerError),
     /// A section is missing or corrupt.
-    #[error("snapshot section {kind:#06x} is missing or corrupt\nhint: create the snapshot again")]
+    #[error("snapshot section {kind:#06x} is missing or corrupt")]
     Section {
         /// The section kind, as in `docs/internals/wire.md`.
         kind: u16,
     },
     /// Another version of Pollux wrote the snapshot.
-    #[error(
-        "snapshot section {kind:#06x} has version {found}, but this build supports {supported}\n\
-         hint: use the build that wrote it, or create the snapshot again"
-    )]
+    #[error("snapshot section {kind:#06x} has version {found}, but this build supports {supported}")]
     Version {
         /// The section kind, as in `docs/internals/wire.md`.
         kind: u16,
@@ -80,6 +77,18 @@ pub enum SnapshotError {
     /// The machine cannot be built.
     #[error(transparent)]
     Build(BuildError),
+}
+
+impl Hint for SnapshotError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Section { .. } => Some("create the snapshot again".into()),
+            Self::Version { .. } => Some("use the build that wrote it, or create the snapshot again".into()),
+            Self::Container(error) => error.hint(),
+            Self::Build(error) => error.hint(),
+            _ => None,
+        }
+    }
 }
 
 /// Size of a page with its index.

@@ -22,7 +22,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-const CORRUPT: &str = "the snapshot is corrupt\nhint: create the snapshot again";
+const CORRUPT: &str = "the snapshot is corrupt; create the snapshot again";
 
 struct Worker {
     index: usize,
@@ -327,7 +327,7 @@ impl Worker {
         match request {
             GuestRequest::Create { config, cpu, model } => {
                 let cpu = cpu.map_or_else(|| Some(host.as_model(model)), |bytes| Cpu::decode(&bytes));
-                let cpu = cpu.ok_or("unsupported CPU description in the snapshot\nhint: create the snapshot again")?;
+                let cpu = cpu.ok_or("unsupported CPU description in the snapshot; create the snapshot again")?;
                 self.confine_for(&cpu, host)?;
                 with_machine_heap(|| {
                     // Clone these so that they live in the machine's heap.
@@ -374,8 +374,8 @@ impl Worker {
     /// Checks that the host supports the guest's CPU, and sandboxes this process for it.
     fn confine_for(&self, cpu: &Cpu, host: &Cpu) -> Result<(), String> {
         if !cpu.is_supported_by(host) {
-            return Err("the host CPU lacks features that the workload uses\n\
-                hint: use CPUs from the same vendor on both hosts, and a --cpu model that both support \
+            return Err("the host CPU lacks features that the workload uses; \
+                use CPUs from the same vendor on both hosts, and a --cpu model that both support \
                 (x86-64-v3, x86-64-v2)"
                 .into());
         }
@@ -398,9 +398,7 @@ fn map_memory(file: &std::fs::File) -> Result<(), String> {
 
 fn enter_sandbox() -> Result<(), String> {
     if !enter::has_fsgsbase() {
-        return Err(
-            "the host does not support FSGSBASE\nhint: use Linux 5.9 or later on a CPU from 2013 or later".into()
-        );
+        return Err("the host does not support FSGSBASE; use Linux 5.9 or later on a CPU from 2013 or later".into());
     }
     enter::install_context().map_err(with_context("cannot map the context of a worker"))?;
     sandbox::confine().map_err(with_context("cannot sandbox the guest process"))

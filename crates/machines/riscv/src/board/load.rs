@@ -8,8 +8,9 @@ use super::image::{Image, Segment, parse_image};
 use super::{Board, ROM_BASE, fdt};
 use crate::config::{Boot, Config, DeviceConfig, MAX_HARTS, VIRTIO_SLOTS};
 use crate::ram::{RAM_BASE, Ram};
+use alloc::string::String;
 use alloc::vec::Vec;
-use pollux_types::GuestAddr;
+use pollux_types::{GuestAddr, Hint};
 
 /// RAM offset at which firmware expects the next boot stage (QEMU, OpenSBI's `fw_jump`).
 const NEXT_STAGE_OFFSET: u64 = 0x20_0000;
@@ -33,7 +34,7 @@ pub enum BootError {
     #[error("invalid machine config: {0}")]
     Config(&'static str),
     /// The host is out of memory.
-    #[error("cannot allocate {bytes} bytes of guest RAM\nhint: reduce --memory")]
+    #[error("cannot allocate {bytes} bytes of guest RAM")]
     NoMemory {
         /// Requested RAM size.
         bytes: u64,
@@ -53,19 +54,15 @@ pub enum BootError {
         reason: &'static str,
     },
     /// A boot file is compressed with gzip.
-    #[error(
-        "cannot load the {file_kind}: file is compressed with gzip\n\
-         hint: decompress it first: zcat FILE > Image"
-    )]
+    #[error("cannot load the {file_kind}: file is compressed with gzip")]
     Compressed {
         /// The role of the file, such as "kernel".
         file_kind: &'static str,
     },
     /// A boot file does not fit into RAM.
     #[error(
-        "cannot load the {file_kind}: {bytes} bytes at {addr:#x} do not fit into {ram} bytes of RAM \
-         at {RAM_BASE:#x}\n\
-         hint: increase --memory or use a smaller file"
+        "cannot load the {file_kind}: {bytes} bytes at {addr:#x} do not fit into {ram} bytes of RAM at \
+         {RAM_BASE:#x}"
     )]
     DoesNotFit {
         /// The role of the file, such as "kernel".
@@ -78,7 +75,7 @@ pub enum BootError {
         ram: u64,
     },
     /// Two boot files overlap in memory.
-    #[error("cannot load the {file_kind}: it overlaps the {other}\nhint: increase --memory")]
+    #[error("cannot load the {file_kind}: it overlaps the {other}")]
     Overlap {
         /// The role of the file being loaded.
         file_kind: &'static str,
@@ -94,6 +91,18 @@ pub enum BootError {
         /// Length of the command line.
         bytes: usize,
     },
+}
+
+impl Hint for BootError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::NoMemory { .. } => Some("reduce --memory".into()),
+            Self::Compressed { .. } => Some("decompress it first: zcat FILE > Image".into()),
+            Self::DoesNotFit { .. } => Some("increase --memory or use a smaller file".into()),
+            Self::Overlap { .. } => Some("increase --memory".into()),
+            _ => None,
+        }
+    }
 }
 
 /// The state in which harts leave reset.

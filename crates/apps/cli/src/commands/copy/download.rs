@@ -6,6 +6,7 @@
 use super::session::{FileSession, unexpected};
 use super::{Target, to_path};
 use anyhow::{Context, Result, ensure};
+use pollux_api::{Error, ErrorCode};
 use pollux_libos::file_transfer::{EntryKind, FileEntry, FileRequest, FileResponse};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps};
 use std::collections::BTreeSet;
@@ -67,7 +68,10 @@ fn read_tree(
             other => return Err(unexpected(other)),
         };
         tree_bytes += ENTRY_BYTES + entry.path.len();
-        ensure!(tree_bytes <= MAX_TREE_BYTES, "it has too many files\nhint: copy its directories separately");
+        if tree_bytes > MAX_TREE_BYTES {
+            let error = Error::new(ErrorCode::Failed, "it has too many files");
+            return Err(error.hint("copy its directories separately").into());
+        }
         let is_directory = |entry: &FileEntry| entry.kind == EntryKind::Directory;
         let is_consistent = !entry.path.is_empty() || is_directory(&entry) == is_directory(source);
         ensure!(
@@ -162,9 +166,9 @@ fn create(root: &Path, entry: &FileEntry) -> io::Result<Option<NamedTempFile>> {
         (Ok(_), true) => return Err(io::ErrorKind::NotADirectory.into()),
         (Ok(old), false) if old.is_dir() => return Err(rustix::io::Errno::ISDIR.into()),
         (Ok(old), false) if old.file_type().is_char_device() || old.file_type().is_block_device() => {
-            return Err(io::Error::other(
-                "it is a device\nhint: the destination `-` writes an archive to standard output",
-            ));
+            let error = Error::new(ErrorCode::Failed, "it is a device")
+                .hint("the destination `-` writes an archive to standard output");
+            return Err(io::Error::other(error));
         }
         (Ok(_), false) if matches!(entry.kind, EntryKind::File { .. }) => {}
         (Ok(_), false) => fs::remove_file(&path)?,

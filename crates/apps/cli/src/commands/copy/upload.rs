@@ -3,7 +3,9 @@
 use super::Target;
 use super::session::FileSession;
 use anyhow::{Context, Result, bail, ensure};
+use pollux_api::Error;
 use pollux_libos::file_transfer::{DATA_BYTES, EntryKind, FileEntry, FileRequest};
+use pollux_vmm::ErrorExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -112,8 +114,9 @@ pub fn send_archive(session: &mut FileSession, archive: impl Read, directory: &P
     let limit = pollux_fs::HeaderLimit::with_sparse_files();
     let mut archive = tar::Archive::new(limit.reader(archive));
     for member in limit.entries(archive.entries()?) {
+        let hint = "it must be a tar archive without compression";
         let mut member =
-            member.context("cannot read the archive\nhint: it must be a tar archive without compression")?;
+            member.map_err(|error| Error::from_chain(&error).context("cannot read the archive").hint(hint))?;
         let name = relative_path(&member.path()?)?;
         let header = member.header();
         let link = || member.link_name()?.context("a link has no target");

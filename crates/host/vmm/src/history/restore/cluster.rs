@@ -5,6 +5,7 @@
 
 use super::{RestoreOptions, RestorePoint, Restored, spans};
 use crate::control::termination::Cancellation;
+use crate::hints::{ErrorExt, error_line};
 use crate::history::parse_name;
 use crate::history::snapshot::{self, SPEC_FILE};
 use crate::machine::snapshot_file::{CHECKSUMS_FILE, MACHINE_FILE};
@@ -148,7 +149,7 @@ impl ClusterHistory {
             // Another host may have recorded the same time.
             if let Err(error) = download(host, name.clone()) {
                 cancel.check()?;
-                tracing::warn!("{error:#}");
+                tracing::warn!("{}", error_line(error.as_ref()));
             }
         }
         options.histories.push(temporary.path().into());

@@ -1,8 +1,10 @@
 //! The recordings of one workload in a history directory, from any number of replicas and runs.
 
+use crate::hints::error_line;
 use crate::history::parse_name;
 use crate::history::recording::RecordingReader;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use pollux_api::{Error, ErrorCode};
 use pollux_types::{Icount, Record, RecordBody};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -80,12 +82,12 @@ pub(super) fn find(directories: &[PathBuf], name: Option<&str>) -> Result<Vec<Re
         }
         names.insert(workload);
     }
-    ensure!(
-        names.len() < 2,
-        "the history has recordings of several workloads: {names:?}\nhint: select one with --name"
-    );
+    if names.len() >= 2 {
+        let message = format!("the history has recordings of several workloads: {names:?}");
+        return Err(Error::new(ErrorCode::Failed, message).hint("select one with --name").into());
+    }
     for it in recordings.iter_mut() {
-        it.damage = it.find_end().err().map(|error| format!("{error:#}"));
+        it.damage = it.find_end().err().map(|error| error_line(error.as_ref()));
     }
     recordings.sort_by_key(|recording| Reverse((recording.end, recording.start)));
     Ok(recordings)

@@ -4,9 +4,10 @@
 
 use super::RestorePoint;
 use super::recordings;
+use crate::hints::error_line;
 use crate::history::snapshot::INDEX_FILE;
-use anyhow::{Context, Result};
-use pollux_api::{HistoryListing, RecordingInfo, SnapshotIndex};
+use anyhow::Result;
+use pollux_api::{Error, ErrorCode, HistoryListing, RecordingInfo, SnapshotIndex};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -37,7 +38,7 @@ pub fn snapshots(directories: &[PathBuf], name: Option<&str>) -> Result<Vec<(Pat
         match read_index(&directory) {
             Ok(index) if name.is_some_and(|name| name != index.workload) => {}
             Ok(index) => found.push((directory, index)),
-            Err(error) => tracing::warn!("skipping {}: {error:#}", path.display()),
+            Err(error) => tracing::warn!("skipping {}: {}", path.display(), error_line(error.as_ref())),
         }
     }
     Ok(found)
@@ -104,7 +105,9 @@ pub fn latest_snapshot(snapshots: &[(PathBuf, SnapshotIndex)], at: RestorePoint)
         RestorePoint::Clock(ns) => index.time_ms <= ns / 1_000_000,
     };
     let found = snapshots.iter().filter(|(_, index)| is_earlier(index)).max_by_key(|(_, index)| index.time_ms);
-    found
-        .map(|(path, _)| path.clone())
-        .context("the history has no snapshot from before the instant\nhint: name one with --snapshot")
+    let Some((path, _)) = found else {
+        let error = Error::new(ErrorCode::Failed, "the history has no snapshot from before the instant");
+        return Err(error.hint("name one with --snapshot").into());
+    };
+    Ok(path.clone())
 }

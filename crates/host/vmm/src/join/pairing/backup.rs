@@ -306,7 +306,7 @@ fn check_kind(hello: &Hello, local: &str) -> Result<(), String> {
     }
     let software = &hello.software;
     Err(format!(
-        "the VM's machine kind is {remote:?} ({software}), but this backup runs {local:?}\n\
-         hint: start a backup of the same kind, with the same version of Pollux"
+        "the VM's machine kind is {remote:?} ({software}), but this backup runs {local:?}; \
+         start a backup of the same kind, with the same version of Pollux"
     ))
 }

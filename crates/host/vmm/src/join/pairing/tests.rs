@@ -384,7 +384,7 @@ fn unauthenticated_backup_receives_no_offer() {
     });
     let (result, _) = run_primary(primary_end, disk_pair(0, 4096, 7).0, false, &stop);
     let error = result.expect_err("an unauthenticated backup must be rejected");
-    assert!(error.to_string().contains("the same store"), "{error}");
+    assert!(error.to_line().contains("the same store"), "{error}");
     let next_message = backup.join().expect("join the thread");
     assert!(next_message.is_err(), "{next_message:?}");
 }

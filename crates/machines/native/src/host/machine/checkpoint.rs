@@ -9,6 +9,7 @@ use super::*;
 use crate::host::change_tracker::ChangeTracker;
 use crate::host::changes::{self, Base, COPIES, Encoder, Header, PageSource, Pages, SAMPLED_PAGES};
 use crate::memory_file::{CowBounds, PAGE, STATE, data_ranges, next_data};
+use pollux_types::Hint;
 
 /// A primary's state since tracking has started.
 struct Sender {
@@ -298,7 +299,7 @@ impl TrackChanges for NativeMachine {
         if !has_base {
             return Err(format!("it has number {}, and this replica lacks the previous one", header.number));
         }
-        let runner = self.find_runner(header.runner).map_err(|error| error.to_string())?;
+        let runner = self.find_runner(header.runner).map_err(|error| error.to_line())?;
         for (volume, &bytes) in self.libos_config.volumes.iter_mut().zip(&header.disk_bytes) {
             volume.bytes = bytes;
         }

@@ -17,6 +17,7 @@ use crate::host::process::HANG_TIMEOUT;
 use crate::mailbox::{MAX_EXPORT_BYTES, state_range};
 use crate::memory_file::data_ranges;
 use crate::runner::{MAX_STATE_BYTES, Runner};
+use pollux_types::Hint;
 use std::fs::File;
 use std::thread::JoinHandle;
 
@@ -177,7 +178,8 @@ impl NativeMachine {
     /// Applies [`PreemptionEvent::Upgrade`]. Exits the process if that fails, because the log continues with that runner.
     pub(super) fn apply_upgrade(&mut self, id: RunnerId) {
         let result = self.try_apply_upgrade(id);
-        let pause = result.unwrap_or_else(|error| self.pool.abort(&format!("cannot change the runner: {error}")));
+        let pause =
+            result.unwrap_or_else(|error| self.pool.abort(&format!("cannot change the runner: {}", error.to_line())));
         tracing::info!(pause_ms = pause.as_millis() as u64, "the workload continues with the runner {id}");
         self.upgrade = Upgrade::Ended(Ok(pause));
     }

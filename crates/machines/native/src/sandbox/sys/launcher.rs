@@ -107,7 +107,7 @@ fn execute_again() -> io::Result<Infallible> {
     let attempt: u32 = std::env::var(ATTEMPT_VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
     if attempt >= MAX_ATTEMPTS {
         let hint = "run Pollux on Linux 5.9 or later, with vm.legacy_va_layout=0";
-        return Err(io::Error::other(format!("the guest's addresses are already in use\nhint: {hint}")));
+        return Err(io::Error::other(format!("the guest's addresses are already in use; {hint}")));
     }
     let limit = getrlimit(Resource::Stack);
     if limit.current.is_none_or(|bytes| bytes > MAX_STACK_BYTES) {
