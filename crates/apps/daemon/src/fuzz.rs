@@ -7,7 +7,7 @@ use crate::store::authenticated::Authenticated;
 use crate::store::events;
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, ClusterRecords, Store, TOKEN_PREFIX, WorkloadRecord};
-use crate::store::volume_record::VOLUME_PREFIX;
+use crate::store::volumes::VOLUME_PREFIX;
 use pollux_api::Error;
 use pollux_cluster::{ClaimState, ClusterView, Reconciler, WorkloadName};
 use std::path::PathBuf;

@@ -14,3 +14,4 @@ pub(crate) mod remote;
 pub(crate) mod revocations;
 pub(crate) mod space;
 pub(crate) mod volume_copies;
+pub(crate) mod volume_transfer;

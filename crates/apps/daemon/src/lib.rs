@@ -55,7 +55,6 @@ use pollux_vmm::ErrorExt;
 use reconcile::Daemon;
 use reconcile::heartbeats::Heartbeats;
 use reconcile::report::Written;
-use reconcile::volume_upkeep::VolumeUpkeep;
 use reconcile::watch;
 use requests::handler::Handler;
 use requests::{jobs, peers};
@@ -132,7 +131,6 @@ pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: T
     peers::serve(peers, handler)?;
     watch::watch_store(store.clone(), config.name.clone(), shared.clone())?;
     let heartbeats = Heartbeats::start(config.name.clone(), dir.clone(), shared.clone())?;
-    VolumeUpkeep::spawn(config.name.clone(), dir.clone(), store.clone(), key, shared.clone())?;
     let network = network::Network::start(config.clone(), dir.clone())?;
     Daemon::new(config, dir, store, key, shared, network, heartbeats).run()
 }

@@ -12,8 +12,7 @@ pub(crate) mod heartbeats;
 mod local;
 pub(crate) mod report;
 mod steps;
-mod volume_exchange;
-pub(crate) mod volume_upkeep;
+mod volume_steps;
 pub(crate) mod watch;
 
 use crate::host::config::{Config, HostDir};
@@ -40,6 +39,7 @@ use report::Written;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use volume_steps::VolumeWork;
 
 /// How often the reconciler's timers are checked: for [`BUSY_PERIOD`] after a change, and otherwise.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
@@ -89,6 +89,7 @@ pub(crate) struct Daemon<S> {
     /// Why the trust directory could not be updated, so that it is logged once.
     trust_error: Option<String>,
     findings: FindingEvents,
+    volume_work: VolumeWork,
 }
 
 impl<S: Store> Daemon<S> {
@@ -122,6 +123,7 @@ impl<S: Store> Daemon<S> {
             trusted_hosts: Default::default(),
             trust_error: Default::default(),
             findings: Default::default(),
+            volume_work: Default::default(),
         }
     }
 
@@ -222,6 +224,8 @@ impl<S: Store> Daemon<S> {
             self.log_host_changes(&previous)?;
         }
         self.apply_settings();
+        self.reconciler.observe(self.started.elapsed(), &self.view);
+        self.execute_volume_steps(must_read || !wakeup.replicas.is_empty())?;
         self.execute_steps()?;
         self.fetch_files();
         self.fall_back_after_divergence()?;
@@ -270,7 +274,6 @@ impl<S: Store> Daemon<S> {
     }
 
     fn execute_steps(&mut self) -> Result<(), Error> {
-        self.reconciler.observe(self.started.elapsed(), &self.view);
         for name in self.view.workloads.keys().cloned().collect::<Vec<_>>() {
             let Some(step) = self.reconciler.next_step(&self.view, &self.view.workloads[&name]) else { continue };
             tracing::debug!(workload = %name, ?step, "executing a step");

@@ -7,5 +7,4 @@ pub(crate) mod records;
 pub(crate) mod recovery;
 pub(crate) mod replica_id;
 pub(crate) mod sizes;
-pub(crate) mod volume_record;
 pub(crate) mod volumes;

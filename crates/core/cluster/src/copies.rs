@@ -11,9 +11,11 @@
 //!   reports damage.
 
 use crate::desired::{DesiredState, HostName, WorkloadState};
-use crate::lineage::Containment;
+use crate::diagnosis::Problem;
+use crate::lineage::{Containment, DiskVersion};
 use crate::report::{DiskCopy, ReplicaFault};
 use crate::view::{ClaimState, ClusterView};
+use crate::volumes::VolumeRecord;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -49,7 +51,7 @@ impl StartBlock {
 /// The decision to continue a workload from the copy on `host`.
 ///
 /// To execute it, write [`Recovery::apply`] to the record, and then make the process `number` of `host` the last holder
-/// of all generations up to `generation`.
+/// of all generations up to `generation`. Write [`Recovery::volume_records`] last.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Recovery {
     pub host: HostName,
@@ -58,6 +60,8 @@ pub struct Recovery {
     pub generation: u64,
     /// What may be lost, as phrases. Empty if the copy is known to be the newest.
     pub losses: Vec<String>,
+    /// The records of the volumes as they were read, with the chosen contents.
+    pub volumes: Vec<VolumeRecord>,
 }
 
 impl Recovery {
@@ -75,7 +79,7 @@ impl DiskCopy {
     /// Returns whether `other` contains this copy: the worst result of any disk.
     #[must_use]
     pub fn containment_in(&self, other: &Self) -> Containment {
-        if self.is_incomplete || self.generation == 0 {
+        if self.is_incomplete || self.generation == 0 && self.versions.iter().all(DiskVersion::is_unlabeled) {
             return Containment::Contained;
         }
         if self.versions.len() != other.versions.len() {
@@ -108,18 +112,23 @@ impl DiskCopy {
         }
     }
 
-    /// Returns why the copy must be set aside before a clone from `source` replaces it.
-    pub(crate) fn reason_to_keep(&self, source: Option<&Self>) -> Option<String> {
-        let containment = self.containment_in(source.unwrap_or(&Self::default()));
+    /// Returns why the copy must be set aside, instead of being overwritten by `successor` or deleted in its favour. Every
+    /// such decision about a disk or a volume is made here.
+    pub fn reason_to_keep(&self, successor: Option<&Self>) -> Option<String> {
+        let containment = self.containment_in(successor.unwrap_or(&Self::default()));
         let own = self.describe();
-        let theirs = source.map_or_else(|| "an unknown generation".into(), Self::describe);
+        let theirs = successor.map_or_else(|| "an unknown generation".into(), Self::describe);
+        let is_successor_damaged = successor.is_some_and(|successor| {
+            let mut versions = self.versions.iter().zip(&successor.versions);
+            successor.is_damaged || versions.any(|(own, theirs)| own.has_more_commits_than(theirs))
+        });
         match containment {
             Containment::Ahead(_) | Containment::Forked => {
-                Some(format!("it has {own}, with writes that the primary's copy of {theirs} lacks"))
+                Some(format!("it has {own}, with writes that the current copy of {theirs} lacks"))
             }
-            Containment::Unproven => Some(format!("it has {own}, which the primary's copy of {theirs} may lack")),
-            Containment::Contained if self.must_be_kept && !self.is_incomplete => {
-                Some(format!("it has {own}, and the primary's copy is damaged or has lost writes"))
+            Containment::Unproven => Some(format!("it has {own}, which the current copy of {theirs} may lack")),
+            Containment::Contained if self.must_be_kept || is_successor_damaged => {
+                Some(format!("it has {own}, and the current copy is damaged or has lost writes"))
             }
             Containment::Contained => None,
         }
@@ -165,7 +174,7 @@ impl ClusterView {
     /// forget its branch, and the host would have to set it aside.
     pub(crate) fn is_copy_obsolete(&self, workload: &WorkloadState, host: &HostName) -> bool {
         let Some(own) = self.last_copy(host, workload) else { return false };
-        // Generation 0 means that one disk has no label, and the others are then not compared.
+        // Generation 0 means that one disk has no label, or that the workload has not used it.
         if own.generation == 0 || own.is_incomplete || own.predates_restore {
             return false;
         }
@@ -183,6 +192,30 @@ impl ClusterView {
             }
         }
         newer_copies >= 2
+    }
+
+    /// Checks that the cluster loses no replica and no data without `host`.
+    pub fn check_host_removal(&self, host: &HostName) -> Result<(), Problem> {
+        for workload in self.workloads.values() {
+            let name = &workload.name;
+            if workload.backup_on(host).is_some() || self.primary_host(name) == Some(host) {
+                let hint = format!("`pollux cluster drain {host}` moves its replicas without loss");
+                return Err(Problem { cause: format!("{name} has a replica there"), hint });
+            }
+            if self.disk_host(workload) == host || self.newest_copy(workload).is_some_and(|(newest, _)| newest == host)
+            {
+                let hint = format!(
+                    "start or recover {name}, and drain {host}; if {host} never returns, --force removes it, and the \
+                     writes that only these disks have are lost"
+                );
+                return Err(Problem { cause: format!("it has the newest disks of {name}"), hint });
+            }
+        }
+        let Some(volume) = self.volume_only_on(host) else { return Ok(()) };
+        Err(Problem {
+            cause: format!("it has the only copy of the volume {}", volume.name),
+            hint: "wait until another host has copied it; `pollux volume ls` shows that".into(),
+        })
     }
 
     /// Returns the copy that `host` has reported last, even if the host is down.
@@ -235,6 +268,10 @@ impl ClusterView {
         }
         // The label may be older than the claim, because it is written afterwards.
         let is_decided = claim.generation == workload.recovered_generation;
+        // The host gets the contents that it lacks from other hosts.
+        if is_decided && self.has_only_sealed_volumes(workload, claim) {
+            return Ok(());
+        }
         let Some(own) = self.last_report(self.disk_host(workload), &workload.name) else {
             return Err(StartBlock::CopyLost);
         };
@@ -261,7 +298,8 @@ impl ClusterView {
         if !down.is_empty() {
             return Err(StartBlock::HostsDown(down));
         }
-        self.compare_copies(workload, own)
+        self.compare_copies(workload, own)?;
+        if self.lacks_earlier_content(workload, claim, own) { Err(StartBlock::CopyLost) } else { Ok(()) }
     }
 
     /// Returns the host whose copy the next start of `workload` would use. `claim` is its newest claim. Fails with the
@@ -293,7 +331,7 @@ impl ClusterView {
                 return None;
             }
             let (host, _) = self.replicas(&workload.name).find(|(_, replica)| !replica.lacks_boot_files)?;
-            return self.plan_recovery(workload, claim, host).ok();
+            return self.plan_recovery(workload, claim, host).ok().filter(|recovery| recovery.volumes.is_empty());
         }
         let block = self.check_start(workload, claim);
         let host = match &block {
@@ -301,7 +339,9 @@ impl ClusterView {
             Err(StartBlock::CommitInterrupted { complete }) => complete,
             _ => self.newest_copy(workload)?.0,
         };
-        self.plan_recovery(workload, claim, host).ok().filter(|recovery| recovery.losses.is_empty())
+        let recovery = self.plan_recovery(workload, claim, host).ok().filter(|recovery| recovery.losses.is_empty())?;
+        // Only an operator's choice may supersede a record that a host is about to write back.
+        Some(Recovery { volumes: Vec::new(), ..recovery })
     }
 
     /// Returns the usable copy with the highest [`DiskCopy::rank`].
@@ -328,41 +368,64 @@ impl ClusterView {
             return Err(format!("{host} is down"));
         }
         let own = self.replica(host, name);
-        let newest = self.last_reports(name).map(|(_, replica)| replica.generation()).fold(claim.generation, u64::max);
+        let newest = self.newest_generation(workload, claim);
         let last_host = self.disk_host(workload);
         let mut losses = Vec::new();
         if claim.is_held && !self.is_alive(last_host) {
             losses.push(format!("it may still run on {last_host}, which is unreachable: switch that host off first"));
         }
-        if workload.requirements.has_data {
-            let copy = self.last_copy(host, workload).ok_or_else(|| format!("{host} has no copy of its disks"))?;
-            if copy.is_incomplete {
-                return Err(format!("the copy on {host} is incomplete, because a clone into it was interrupted"));
+        let usable_copy = self.usable_copy(workload, host);
+        let choices = match self.choose_volumes(workload, host) {
+            Ok(choices) => choices,
+            Err(cause) if self.last_copy(host, workload).is_none() => return Err(cause),
+            Err(cause) => return Err(usable_copy.err().unwrap_or(cause)),
+        };
+        if workload.requirements.has_data && (usable_copy.is_ok() || choices.volumes.is_empty()) {
+            losses.extend(self.data_losses(workload, claim, host, usable_copy?, choices.are_current));
+        }
+        for loss in choices.losses {
+            if !losses.contains(&loss) {
+                losses.push(loss);
             }
-            if copy.is_damaged {
-                return Err(format!("the metadata of the copy on {host} is damaged"));
-            }
-            losses.extend(self.data_losses(workload, claim, host, copy, newest));
         }
         let number = own.map_or(0, |replica| replica.number).max(workload.base_number.saturating_add(1));
         // A released claim uses up one more generation.
         let generation = newest.max(workload.recovered_generation).saturating_add(2);
-        Ok(Recovery { host: host.clone(), number, generation, losses })
+        Ok(Recovery { host: host.clone(), number, generation, losses, volumes: choices.volumes })
     }
 
-    /// Describes the writes that `copy` on `host` may lack. `newest` is the highest known generation.
+    /// Returns the disks on `host`. Fails with the reason if the workload could not start from them.
+    fn usable_copy(&self, workload: &WorkloadState, host: &HostName) -> Result<&DiskCopy, String> {
+        let copy = self.last_copy(host, workload).ok_or_else(|| format!("{host} has no copy of its disks"))?;
+        if copy.is_incomplete {
+            return Err(format!("the copy on {host} is incomplete, because a clone into it was interrupted"));
+        }
+        if copy.is_damaged {
+            return Err(format!("the metadata of the copy on {host} is damaged"));
+        }
+        Ok(copy)
+    }
+
+    /// Returns the highest generation that the store or a host knows.
+    fn newest_generation(&self, workload: &WorkloadState, claim: &ClaimState) -> u64 {
+        self.last_reports(&workload.name).map(|(_, replica)| replica.generation()).fold(claim.generation, u64::max)
+    }
+
+    /// Describes the writes that `copy` on `host` may lack. `is_sealed` says that it equals the final contents.
     fn data_losses(
         &self,
         workload: &WorkloadState,
         claim: &ClaimState,
         host: &HostName,
         copy: &DiskCopy,
-        newest: u64,
+        is_sealed: bool,
     ) -> Vec<String> {
+        let newest = self.newest_generation(workload, claim);
         let mut losses = Vec::new();
         let is_restored = newest > claim.generation;
         let is_last_primary = !is_restored && self.disk_host(workload) == host;
         let is_current = match self.check_start(workload, claim) {
+            _ if is_sealed && !copy.predates_restore => true,
             Err(StartBlock::CopyLost | StartBlock::CopyDamaged | StartBlock::CopyBehind { .. }) => false,
             Err(StartBlock::CommitInterrupted { complete }) => complete == *host,
             // The last report of a host that is down may predate the end of its takeover.
@@ -371,7 +434,10 @@ impl ClusterView {
             }
             _ => is_last_primary,
         };
-        if !is_current && copy.generation < newest {
+        if !is_current && copy.generation == 0 {
+            losses
+                .push("the workload has not run with this copy, so any write since it has got the data is lost".into());
+        } else if !is_current && copy.generation < newest {
             losses.push(format!("all writes after generation {} are lost; the newest is {newest}", copy.generation));
         } else if !is_current && !copy.is_from_primary {
             losses.push(

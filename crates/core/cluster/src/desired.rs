@@ -4,15 +4,16 @@
 
 use crate::report::Exit;
 use crate::rollout::{Rollout, RolloutState};
+use crate::volumes::Attachment;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
-/// The newest format of a workload's record that this version reads. A host never writes a record of a newer
+/// The format of a workload's record that this version reads. A host never writes a record of another
 /// format, because it would drop the fields that it does not know.
-pub const RECORD_FORMAT: u32 = 4;
+pub const RECORD_FORMAT: u32 = 5;
 /// Stands for the format of a record that has a key or a variant which this version does not know. It is never stored.
 pub const EXTENDED_FORMAT: u32 = u32::MAX;
 /// How many ended runs a workload's record lists. The hosts keep the output of these runs.
@@ -196,8 +197,10 @@ pub struct Requirements {
     pub has_data: bool,
     /// The number of volumes and disks in the specification.
     pub disks: usize,
-    /// Whether the volumes that its copies consist of differ from those that it should have.
-    pub needs_volume_exchange: bool,
+    /// The names of those volumes, in slot order.
+    pub volumes: Vec<String>,
+    /// A random number that distinguishes the workload from an earlier one with its name.
+    pub record_id: u64,
     pub needs_kvm: bool,
     pub restart: RestartPolicy,
     /// Whether the workload has several containers, which it restarts itself when they are unhealthy.
@@ -232,6 +235,11 @@ pub struct WorkloadState {
     pub keeps_data: bool,
     /// Whether the stopped workload is removed as soon as its volumes are detached.
     pub is_removal_requested: bool,
+    /// The volumes that the copies of its disks consist of, in slot order. They follow the specification while the
+    /// workload does not run.
+    pub attached: Vec<Attachment>,
+    /// How many numbers for the images of volumes have been used.
+    pub volume_files: u64,
     /// Set from an operator's start until the first backup exists. A workload that requires a backup does not run while
     /// this is set.
     pub awaits_backup: bool,
@@ -277,10 +285,10 @@ pub struct WorkloadState {
 }
 
 impl WorkloadState {
-    /// Whether a newer version of Pollux has written the record. Only its name and format are then known.
+    /// Whether a version of Pollux with another format has written the record. Only its name and format are then known.
     #[must_use]
-    pub fn has_newer_format(&self) -> bool {
-        self.format > RECORD_FORMAT
+    pub fn has_other_format(&self) -> bool {
+        self.format != RECORD_FORMAT
     }
 
     /// Allocates an unused number for a start, a backup or a task.
@@ -316,6 +324,8 @@ impl WorkloadState {
         self.desired = newer.desired;
         self.keeps_data = newer.keeps_data;
         self.is_removal_requested = newer.is_removal_requested;
+        self.attached.clone_from(&newer.attached);
+        self.volume_files = self.volume_files.max(newer.volume_files);
         self.note.clone_from(&newer.note);
         // The copy may be older than the end of its rollout.
         self.rollout = None;

@@ -64,6 +64,14 @@ pub struct Diagnosis {
     pub hint: Option<String>,
 }
 
+/// A fault of a volume, or the refusal of a request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Problem {
+    pub cause: String,
+    /// What an operator can do.
+    pub hint: String,
+}
+
 /// No hint: the state is the desired one, or changes without an operator.
 const NO_HINT: &str = "";
 
@@ -75,11 +83,11 @@ fn degraded(cause: String, hint: impl Into<String>) -> Option<Diagnosis> {
     Some(new_diagnosis(State::Degraded, cause, hint))
 }
 
-fn join<'a>(hosts: impl IntoIterator<Item = &'a HostName>) -> String {
+pub(crate) fn join<'a>(hosts: impl IntoIterator<Item = &'a HostName>) -> String {
     hosts.into_iter().map(|host| &*host.0).collect::<Vec<_>>().join(" and ")
 }
 
-fn recover_hint(workload: &WorkloadState) -> String {
+pub(crate) fn recover_hint(workload: &WorkloadState) -> String {
     format!("`pollux cluster recover {}` lists the copies, and the data that each one would lose", workload.name)
 }
 
@@ -91,12 +99,15 @@ impl ClusterView {
     /// Diagnoses `workload` from this host's view of the cluster.
     #[must_use]
     pub fn diagnose(&self, workload: &WorkloadState) -> Diagnosis {
-        if workload.has_newer_format() {
+        if workload.has_other_format() {
             let cause = match workload.format {
                 EXTENDED_FORMAT => "its record uses a feature of a newer version of Pollux".into(),
-                newer => format!("its record has format {newer}, but this host supports only {RECORD_FORMAT}"),
+                other => format!("its record has format {other}, but this host supports only {RECORD_FORMAT}"),
             };
-            return new_diagnosis(State::Down, cause, "upgrade Pollux on this host");
+            let is_older = workload.format < RECORD_FORMAT;
+            let hint =
+                if is_older { "use the version of Pollux that has created it" } else { "upgrade Pollux on this host" };
+            return new_diagnosis(State::Down, cause, hint);
         }
         if let Some(fault) = &self.store.fault {
             let has_stopped = workload.desired != DesiredState::Running && workload.start.is_none();
@@ -176,6 +187,11 @@ impl ClusterView {
             self.diagnose_replica(workload, host, "primary").or_else(|| self.diagnose_service(workload))
         {
             return fault;
+        }
+        if let Some(lost) = self.lost_attachment(workload) {
+            let cause = format!("the volume {} was used elsewhere before the store was restored", lost.name);
+            let hint = format!("`pollux restart {name}` continues with that data, and sets this run's copy aside");
+            return new_diagnosis(State::Degraded, cause, hint);
         }
         let backups = self.backup_hosts(workload);
         let wanted = workload.requirements.backups;
@@ -449,6 +465,9 @@ impl ClusterView {
             && !local.is_some_and(ReplicaState::has_process)
         {
             return blocked;
+        }
+        if let Some(problem) = self.volume_problem(workload) {
+            return down(problem.cause, problem.hint);
         }
         match (local, &workload.note) {
             _ if self.reports.get(host).is_some_and(|report| report.is_shutting_down) => {

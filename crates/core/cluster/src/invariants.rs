@@ -5,6 +5,9 @@
 use crate::desired::{DesiredState, HostName, WorkloadState};
 use crate::reconciler::Step;
 use crate::view::ClusterView;
+use crate::volumes::{
+    ImageLocation, Integrity, LocalVolume, VolumeKey, VolumeRecord, VolumeStep, WANTED_COPIES, is_released,
+};
 
 /// Panics if `step`, which `local_host` is about to take for `workload`, could lose data or start a second replica.
 pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &WorkloadState, step: &Step) {
@@ -37,12 +40,14 @@ pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &W
             assert!(!claim.is_held, "no backup can take over any more");
             assert_eq!(view.disk_host(workload), local_host, "a start uses the last primary's disks");
             assert_eq!(view.check_start(workload, claim), Ok(()), "no newer copy is known");
+            assert!(!workload.needs_volume_exchange(), "a workload starts with the volumes of its specification");
+            assert_eq!(view.lost_attachment(workload), None, "only the owner writes a volume");
         }
-        Step::ExchangeVolumes => {
-            let claim = &view.claims[name];
-            assert!(!has_local_process && primary_host.is_none() && !claim.is_held, "no process uses the volumes");
-            assert_eq!(view.disk_host(workload), local_host, "a volume is detached from the last primary's copy");
-            assert_eq!(view.check_start(workload, claim), Ok(()), "no newer copy is known");
+        Step::UpdateVolumes(volumes) => {
+            assert!(!has_local_process && primary_host.is_none(), "no process uses the volumes");
+            for volume in volumes {
+                check_ownership(view, local_host, workload, volume);
+            }
         }
         Step::StartBackup(number) => {
             let assigned = workload.backup_on(local_host).map(|backup| backup.number);
@@ -57,6 +62,7 @@ pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &W
             assert!(!has_local_process && primary_host.is_some(), "only an idle copy of a running workload is deleted");
             assert!(workload.backup_on(local_host).is_none(), "a backup keeps its disks");
         }
+        Step::KillPredecessor => assert!(!has_local_process, "the process belongs to another workload"),
         Step::RestoreClaim { .. } => assert!(has_local_process, "only a running replica knows its claim"),
         Step::AddBackup { .. } => {
             assert_eq!(primary_host, Some(local_host), "the primary's host manages the backups");
@@ -65,7 +71,7 @@ pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &W
         Step::CancelClone | Step::RemoveBackup(_) | Step::Unprotect | Step::SwitchOver(_) | Step::Stop => {
             assert_eq!(primary_host, Some(local_host), "the primary's host instructs the primary");
         }
-        Step::StopReplica(_) | Step::Kill(_) => {}
+        Step::StopReplica(_) | Step::Kill(_) | Step::FailStart { .. } => {}
     }
 }
 
@@ -73,9 +79,73 @@ fn check_update(old: &WorkloadState, new: &WorkloadState) {
     assert_eq!(new.name, old.name, "a record keeps its name");
     assert!(new.last_number >= old.last_number, "no number is used twice");
     assert!(new.ended_number >= old.ended_number, "no run ends twice");
-    assert_eq!(new.recovered_generation, old.recovered_generation, "only a recovery abandons a copy");
+    let is_removed = old.is_removal_requested && new.desired == DesiredState::Deleted && new.attached.is_empty();
+    if new.attached == old.attached && !is_removed {
+        assert_eq!(new.recovered_generation, old.recovered_generation, "only a recovery abandons a copy");
+    }
     assert_eq!(new.keeps_data, old.keeps_data, "only an operator decides about data");
     let has_stopped = old.desired == DesiredState::Running && new.desired == DesiredState::Stopped;
     let is_revived = old.desired == DesiredState::Stopped && old.is_reverted_by(new);
-    assert!(new.desired == old.desired || has_stopped || is_revived, "only an operator starts or deletes a workload");
+    assert!(
+        new.desired == old.desired || has_stopped || is_revived || is_removed,
+        "only an operator starts or deletes a workload"
+    );
+}
+
+/// Checks a change of a volume's record for `workload`.
+fn check_ownership(view: &ClusterView, local_host: &HostName, workload: &WorkloadState, new: &VolumeRecord) {
+    let old = &view.volumes[&new.name];
+    assert!(old.is_deleted || old.owner.is_none() || old.is_owned_by(workload), "a volume has one owner");
+    assert!(!new.is_deleted, "only an operator deletes a volume");
+    if new.owner.is_none() {
+        assert!(view.is_final(old) && new.content == old.content, "a volume is released with all its writes");
+    } else {
+        assert_eq!(view.disk_host(workload), local_host, "the last primary's host takes and seals a volume");
+        assert_eq!(view.check_start(workload, &view.claims[&workload.name]), Ok(()), "no newer copy is known");
+    }
+}
+
+/// Panics if `step`, which `local_host` is about to take for the volume `key`, could lose data.
+pub(crate) fn check_volume_step(
+    view: &ClusterView,
+    local_host: &HostName,
+    key: &VolumeKey,
+    local: &LocalVolume,
+    step: &VolumeStep,
+) {
+    let image_at = |location: &ImageLocation| local.images.iter().find(|image| image.location == *location);
+    let stored = view.volumes.get(&key.name);
+    match step {
+        VolumeStep::Delete(location) => {
+            let image = image_at(location).expect("the image exists");
+            let volume = stored.expect("the image of an unknown volume is kept");
+            let is_deleted = volume.is_deleted && volume.id == key.id || volume.replaced_id == Some(key.id);
+            let is_replaced = local.images.iter().any(|other| other != image && other.integrity == Integrity::Intact);
+            let mut verified = view.current_holders(volume);
+            verified.retain(|host| *host != local_host && volume.copies[*host].integrity == Integrity::Intact);
+            assert!(!image.is_open, "no process uses the image");
+            assert!(
+                image.content.is_none() || is_deleted || is_replaced || verified.len() >= WANTED_COPIES,
+                "a copy is deleted only on request, or in favour of verified ones"
+            );
+        }
+        VolumeStep::SetAside(location, _) | VolumeStep::Scrub(location) => {
+            assert!(image_at(location).is_some_and(|image| !image.is_open), "no process uses the image");
+        }
+        VolumeStep::Detach(location) => {
+            assert!(image_at(location).is_some_and(|image| is_released(view, image)), "no workload needs the image");
+            assert_eq!(local.images.len(), 1, "a move overwrites no image");
+        }
+        VolumeStep::Attach { attachment, .. } => {
+            assert!(stored.is_some_and(|volume| volume.matches(attachment)), "only the owner gets the image");
+            assert_eq!(local.images.len(), 1, "a move overwrites no image");
+        }
+        VolumeStep::Create | VolumeStep::Fetch { .. } => {
+            assert!(stored.is_some_and(|volume| view.is_final(volume)), "only a final content is copied");
+            assert_eq!(image_at(&ImageLocation::Incoming), None, "a new image overwrites no other");
+        }
+        VolumeStep::ForgetRecord => assert!(local.images.is_empty(), "the record outlives the images"),
+        VolumeStep::DeleteRecord => assert!(stored.is_some_and(|volume| volume.is_deleted), "only an operator deletes"),
+        VolumeStep::Update(_) | VolumeStep::SaveRecord => {}
+    }
 }

@@ -6,7 +6,8 @@
 //! workload's record, so concurrent decisions are harmless. This crate does not prevent split brain: primary election
 //! (`pollux-arbiter`) does, whenever a workload starts, gains a backup or fails over.
 //!
-//! Call [`Reconciler::observe`] with all records, then [`Reconciler::next_step`] for each workload. A step may fail or
+//! Call [`Reconciler::observe`] with all records and [`Reconciler::observe_volumes`] with the host's images, then
+//! [`Reconciler::volume_steps`], and [`Reconciler::next_step`] for each workload. A step may fail or
 //! its result may be lost; the reconciler then returns it again.
 //!
 //! `pollux-daemon` supplies the processes, the sockets, the store and the clock.
@@ -33,6 +34,7 @@ mod rollout;
 mod start;
 mod task;
 mod view;
+mod volumes;
 
 pub use backups::BALANCE_DIFFERENCE;
 pub use copies::Recovery;
@@ -40,7 +42,7 @@ pub use desired::{
     BackupAssignment, DesiredState, EXTENDED_FORMAT, Event, EventKind, Host, HostName, MAX_RUNS, RECORD_FORMAT,
     Requirements, RestartPolicy, Run, Task, TaskKind, TaskResult, WorkloadName, WorkloadState,
 };
-pub use diagnosis::{Diagnosis, State};
+pub use diagnosis::{Diagnosis, Problem, State};
 pub use lineage::{BranchId, Containment, DiskVersion, Lineage, MAX_ANCESTORS};
 pub use placement::{
     MAX_CLONES_PER_HOST, MAX_REPLICAS_PER_CPU, MAX_REPORT_ENTRIES, RejectReason, Replicas, check_eligible, choose_host,
@@ -54,3 +56,7 @@ pub use report::{
 pub use rollout::{Rollout, RolloutState};
 pub use start::{MAX_RESTART_DELAY, PARTITION_TIMEOUT, REPORT_DELAY};
 pub use view::{ClaimState, ClusterView, StoreMember, StoreStatus};
+pub use volumes::{
+    Attachment, ImageLocation, Integrity, LocalImage, LocalVolume, Owner, PlannedVolumeStep, VolumeContent, VolumeCopy,
+    VolumeKey, VolumeRecord, VolumeStep, WANTED_COPIES,
+};

@@ -24,6 +24,9 @@ pub const MAX_ANCESTORS: usize = 16;
 /// An idle copy is deleted when it is this many branches behind, while its containment can still be proved.
 const OBSOLETE_BRANCHES: usize = MAX_ANCESTORS / 2;
 
+/// The last generation of a branch that an import has replaced. No store grants it, and JSON represents it exactly.
+const ALL_GENERATIONS: u64 = 1 << 52;
+
 /// Identifies the primary that has written a branch. 0 means that it is unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -81,6 +84,12 @@ impl Lineage {
         self.with_branch(branch, Ancestor { branch: self.branch, generation, commit: None })
     }
 
+    /// Returns the lineage of data with which an operator replaces all that this branch has.
+    #[must_use]
+    pub fn after_import(&self, branch: BranchId) -> Self {
+        self.after_takeover(branch, ALL_GENERATIONS)
+    }
+
     /// Returns whether `other` remembers this branch, but will soon forget it.
     pub(crate) fn is_far_behind(&self, other: &Self) -> bool {
         other.ancestors.iter().skip(OBSOLETE_BRANCHES - 1).any(|ancestor| ancestor.branch == self.branch)
@@ -100,7 +109,7 @@ impl Lineage {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DiskVersion {
-    /// The generation in which the disk was last written; 0 before the first start.
+    /// The generation in which the disk was last written; 0 if its workload has not used it yet.
     pub generation: u64,
     pub lineage: Lineage,
     /// The commits of a volume, or the flushes of a VM's disk. `None` while a process writes the disk, and if the number
@@ -122,11 +131,42 @@ pub enum Containment {
 }
 
 impl DiskVersion {
+    /// Whether the disk has no label, as before its first use.
+    pub(crate) fn is_unlabeled(&self) -> bool {
+        self.generation == 0 && self.lineage.branch == BranchId::default()
+    }
+
+    /// Whether this stands for the image of a volume that an idle copy lacks.
+    #[must_use]
+    pub fn is_missing(&self) -> bool {
+        self.is_unlabeled() && self.commit == Some(0)
+    }
+
+    /// Whether both have the same writes.
+    #[must_use]
+    pub fn has_same_data(&self, other: &Self) -> bool {
+        self.lineage.branch == other.lineage.branch && self.commit == other.commit
+    }
+
+    /// Returns whether the idle `other` has fewer commits, without an import to explain that. If it has taken over from this
+    /// version's primary, its disk has lost writes since.
+    pub(crate) fn has_more_commits_than(&self, other: &Self) -> bool {
+        for ancestor in &other.lineage.ancestors {
+            if ancestor.generation == ALL_GENERATIONS {
+                return false;
+            }
+            if ancestor.branch == self.lineage.branch {
+                return other.commit.is_some() && self.commit > other.commit;
+            }
+        }
+        false
+    }
+
     /// Returns whether `other` contains this version.
     #[must_use]
     pub fn containment_in(&self, other: &Self) -> Containment {
         let branch = self.lineage.branch;
-        if self.generation == 0 {
+        if self.is_unlabeled() {
             return Containment::Contained;
         }
         if branch == BranchId::default() || other.lineage.branch == BranchId::default() {

@@ -157,7 +157,9 @@ pub(crate) fn suitability(view: &ClusterView, workload: &WorkloadState, host: &H
     let preferred = workload.requirements.preferred_hosts.iter().position(|other| other == host);
     let has_run = view.last_report(host, &workload.name).is_some_and(|replica| replica.number > 0);
     let lacks_disks = workload.requirements.has_data && view.last_copy(host, workload).is_none();
-    (preferred.unwrap_or(usize::MAX), !has_run || lacks_disks)
+    let mut volumes = workload.attached.iter().filter_map(|attachment| view.volumes.get(&attachment.name));
+    let has_volume = volumes.any(|volume| volume.copies.contains_key(host));
+    (preferred.unwrap_or(usize::MAX), !has_volume && (!has_run || lacks_disks))
 }
 
 /// Returns the best host for a new backup of `workload`, or the reason why each host was rejected.

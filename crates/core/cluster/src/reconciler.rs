@@ -27,6 +27,7 @@ use crate::placement::less_loaded_host;
 use crate::report::{FailedAttempt, Health, ReplicaFault, ReplicaReport, ReplicaState};
 use crate::start::REPORT_DELAY;
 use crate::view::{ClusterView, PrimaryInfo};
+use crate::volumes::{LocalVolume, VolumeKey, VolumeRecord};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -52,10 +53,12 @@ pub enum Step {
     ReleaseClaim,
     /// Make this host the last primary in a store that has lost that information.
     Recover(Recovery),
-    /// Start the workload from this host's disks, if the newest claim is unchanged.
+    /// Start the workload from this host's disks, if the newest claim and the owners of its volumes are unchanged.
     Start(u64),
-    /// Detach the volumes that the workload has lost from this host's copy, and attach those that it has gained.
-    ExchangeVolumes,
+    /// Report that the start with this number has failed.
+    FailStart { number: u64, cause: String },
+    /// Replace each of these records of volumes if it is unchanged.
+    UpdateVolumes(Vec<VolumeRecord>),
     /// Start a backup process that waits for the primary.
     StartBackup(u64),
     /// Move this host's disks to where no clone overwrites them, for this reason.
@@ -86,6 +89,8 @@ pub enum Step {
     StopReplica(u64),
     /// Kill a local process.
     Kill(u64),
+    /// Kill the local process of an earlier workload with this name, which uses a volume of this one.
+    KillPredecessor,
     /// Remove the workload's directory on this host.
     RemoveFiles {
         /// Whether to set the disks aside first.
@@ -143,6 +148,11 @@ pub(crate) struct RecentFailure {
 pub struct Reconciler {
     pub(crate) local_host: HostName,
     pub(crate) now: Duration,
+    /// Milliseconds since 1970.
+    pub(crate) now_ms: u64,
+    pub(crate) volumes: BTreeMap<VolumeKey, LocalVolume>,
+    /// Since when each volume has had too few copies, by its ID.
+    pub(crate) lacks_copy_since: BTreeMap<u64, Duration>,
     /// Since when this host has read the store without interruption.
     connected_at: Option<Duration>,
     liveness: BTreeMap<HostName, Liveness>,
@@ -170,6 +180,10 @@ impl Reconciler {
         }
         self.failures.retain(|_, failures| !failures.is_empty());
         self.timers.retain(|workload, _| view.workloads.contains_key(workload));
+        let earlier = core::mem::take(&mut self.lacks_copy_since);
+        for volume in view.volumes.values().filter(|volume| view.missing_copies(volume) > 0) {
+            self.lacks_copy_since.insert(volume.id, earlier.get(&volume.id).copied().unwrap_or(now));
+        }
     }
 
     /// Returns the recent failed attempts to start a backup of `workload`, for this host's report.
@@ -182,6 +196,12 @@ impl Reconciler {
     /// Returns how long this host has read the store without interruption.
     pub(crate) fn connected_for(&self) -> Duration {
         self.now.saturating_sub(self.connected_at.unwrap_or(self.now))
+    }
+
+    /// Returns whether every host has had the time to write back the records that the store has lost.
+    #[must_use]
+    pub fn have_all_hosts_reported(&self, view: &ClusterView) -> bool {
+        view.hosts.keys().all(|host| view.is_alive(host) && self.unchanged_for(host) > REPORT_DELAY)
     }
 
     /// Returns how long `host` has been up, or down, as far as this host has seen it.
@@ -221,7 +241,7 @@ impl Reconciler {
     }
 
     fn choose_step(&mut self, view: &ClusterView, workload: &WorkloadState) -> Option<Step> {
-        if workload.has_newer_format() || view.reports.get(&self.local_host)?.is_shutting_down {
+        if workload.has_other_format() || view.reports.get(&self.local_host)?.is_shutting_down {
             return None;
         }
         if let Some(step) = self.reconcile_local_process(view, workload) {
@@ -243,7 +263,13 @@ impl Reconciler {
         let absent = ReplicaReport::default();
         let replica @ ReplicaReport { number, state, .. } = local.unwrap_or(&absent);
         if workload.desired == DesiredState::Deleted && !state.has_process() {
+            if self.has_lost_images(workload) {
+                return None;
+            }
             return local.map(|_| Step::RemoveFiles { sets_aside: workload.keeps_data });
+        }
+        if !state.has_process() && self.is_volume_open(workload) {
+            return Some(Step::KillPredecessor);
         }
         let should_run = workload.desired == DesiredState::Running;
         let assignment = if should_run { workload.backup_on(&self.local_host) } else { None };
@@ -278,7 +304,7 @@ impl Reconciler {
         if !is_stopping && !has_rival && self.may_restore_claim(view, workload, replica) {
             return Some(Step::RestoreClaim { generation: replica.generation() });
         }
-        let primary = if state.has_process() { None } else { primary };
+        let primary = if state.has_process() || self.has_lost_images(workload) { None } else { primary };
         let Some(primary) = primary else {
             self.stop_timer(workload, Timer::Forked);
             return None;
@@ -296,7 +322,8 @@ impl Reconciler {
         if assignment.is_none() && is_settled && view.is_copy_obsolete(workload, &self.local_host) {
             return Some(Step::DeleteCopy);
         }
-        Some(Step::StartBackup(pending?.number))
+        let number = pending?.number;
+        self.are_copies_attached(workload).then_some(Step::StartBackup(number))
     }
 
     /// Returns whether another primary has replaced the local replica, as after a recovery while this host was unreachable.

@@ -39,6 +39,9 @@ pub struct HostReport {
     pub saved_sequence: u64,
     /// The sequence number of the running daemon's first report. Two daemons with one name differ in it.
     pub first_sequence: u64,
+    /// When the host has found that the store was restored, in milliseconds since 1970. It is reset once
+    /// [`crate::Reconciler::have_all_hosts_reported`].
+    pub restore_found_ms: Option<u64>,
     /// The host's version of Pollux.
     pub software: String,
     /// Where the host serves the HTTP API on TCP.

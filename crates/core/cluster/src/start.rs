@@ -62,6 +62,11 @@ impl Reconciler {
             return None;
         }
         let block = view.check_start(workload, claim).err();
+        if (block.is_some() || !view.is_member_up(view.disk_host(workload)))
+            && let Some(step) = self.exchange_without_disks(view, workload)
+        {
+            return Some(step);
+        }
         let can_move = !workload.requirements.has_data && !view.is_alive(view.disk_host(workload));
         if can_move || block.as_ref().is_some_and(StartBlock::allows_automatic_recovery) {
             let recovery =
@@ -82,8 +87,7 @@ impl Reconciler {
             return Some(self.end_run(view, workload, claim, local));
         }
         if workload.desired != DesiredState::Running {
-            let exchange = workload.requirements.needs_volume_exchange.then_some(Step::ExchangeVolumes);
-            return self.clear_stopped(workload).or(exchange);
+            return self.clear_stopped(workload).or_else(|| self.exchange_volumes(view, workload, claim));
         }
         let Some(start) = workload.start else { return Some(update_step(with_start(view, workload), None)) };
         if start > local.number {
@@ -91,9 +95,12 @@ impl Reconciler {
                 return None;
             }
             let is_due = self.elapsed(workload, Timer::StartPending, start) >= restart_delay(workload);
-            let step =
-                if workload.requirements.needs_volume_exchange { Step::ExchangeVolumes } else { Step::Start(start) };
-            return is_due.then_some(step);
+            if !is_due {
+                return None;
+            }
+            return self
+                .exchange_volumes(view, workload, claim)
+                .or_else(|| self.start_with_volumes(view, workload, start));
         }
         let cause = match &local.state {
             ReplicaState::Failed { cause } => cause,

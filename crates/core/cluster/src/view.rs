@@ -4,6 +4,7 @@
 
 use crate::desired::{DesiredState, Host, HostName, Task, TaskKind, WorkloadName, WorkloadState};
 use crate::report::{HostReport, ReplicaReport, ReplicaState};
+use crate::volumes::VolumeRecord;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -60,6 +61,8 @@ pub struct ClusterView {
     pub alive: BTreeSet<HostName>,
     /// The workloads.
     pub workloads: BTreeMap<WorkloadName, WorkloadState>,
+    /// The volumes by name, including deleted ones.
+    pub volumes: BTreeMap<String, VolumeRecord>,
     /// The state of the newest claim, for the workloads for which it was read.
     pub claims: BTreeMap<WorkloadName, ClaimState>,
     pub store: StoreStatus,

@@ -3,8 +3,10 @@
 //! may require an operator for that.
 //!
 //! `POLLUX_CLUSTER_SEEDS=N` sets the number of seeds, which start at `POLLUX_CLUSTER_FIRST_SEED`.
-//! `POLLUX_CLUSTER_SEED=N` repeats one seed, and prints its events.
+//! `POLLUX_CLUSTER_SEED=N` repeats one seed, and prints its events and steps.
 
+#[path = "simulation/volume_commands.rs"]
+mod volume_commands;
 mod world;
 
 use pollux_cluster::*;
@@ -20,6 +22,10 @@ fn env_number(name: &str) -> Option<u64> {
 
 #[test]
 fn random_faults_end_in_a_protected_cluster() {
+    run_seeds(|seed| Simulation::with_disks(seed).run());
+}
+
+fn run_seeds(run: fn(u64)) {
     let seeds = match env_number("POLLUX_CLUSTER_SEED") {
         Some(seed) => seed..=seed,
         None => {
@@ -27,7 +33,7 @@ fn random_faults_end_in_a_protected_cluster() {
             first..=first + env_number("POLLUX_CLUSTER_SEEDS").unwrap_or(40) - 1
         }
     };
-    let fails = |seed: &u64| std::panic::catch_unwind(|| Simulation::new(*seed).run()).is_err();
+    let fails = |seed: &u64| std::panic::catch_unwind(|| run(*seed)).is_err();
     let failed: Vec<_> = seeds.filter(fails).take(20).collect();
     assert!(failed.is_empty(), "seeds {failed:?} have failed; repeat one with POLLUX_CLUSTER_SEED");
 }
@@ -59,9 +65,7 @@ impl Simulation {
         let racks = if seed.is_multiple_of(3) { [Some("x"), Some("x"), Some("y"), None] } else { [None; 4] };
         let hosts: Vec<_> = HOSTS.into_iter().zip(racks).collect();
         let mut cluster = SimCluster::new(seed.wrapping_mul(0x9e37_79b9) | 1, &hosts);
-        for (n, workload) in WORKLOADS.iter().enumerate() {
-            cluster.create_workload(workload, HOSTS[n]);
-        }
+        cluster.prints_steps = env_number("POLLUX_CLUSTER_SEED").is_some();
         cluster.daemons_sleep = !seed.is_multiple_of(16);
         cluster.stale_read_percent = if seed.is_multiple_of(2) { 10 } else { 0 };
         if seed.is_multiple_of(7) {
@@ -69,6 +73,17 @@ impl Simulation {
         }
         let saved_hosts = HOSTS.map(|name| cluster.save_host(name));
         Self { saved_store: cluster.save_store(), saved_hosts, cluster, is_destructive: !seed.is_multiple_of(5) }
+    }
+
+    /// Returns a cluster whose workloads have disks of their own, as VMs do.
+    fn with_disks(seed: u64) -> Self {
+        let mut simulation = Self::new(seed);
+        for (workload, host) in WORKLOADS.iter().zip(HOSTS) {
+            simulation.cluster.create_workload(workload, host);
+        }
+        simulation.saved_store = simulation.cluster.save_store();
+        simulation.saved_hosts = HOSTS.map(|name| simulation.cluster.save_host(name));
+        simulation
     }
 
     fn run(mut self) {
@@ -236,8 +251,7 @@ impl Simulation {
         }
     }
 
-    /// Ends all faults, and checks that the cluster recovers.
-    fn converge(mut self) {
+    fn end_faults(&mut self) {
         self.cluster.stale_read_percent = 0;
         self.cluster.interrupts_takeover = false;
         for _ in 0..2 {
@@ -246,10 +260,15 @@ impl Simulation {
             }
             self.cluster.run_for(2);
         }
-        let cluster = &mut self.cluster;
         for name in HOSTS {
-            cluster.member_mut(name).draining = false;
+            self.cluster.member_mut(name).draining = false;
         }
+    }
+
+    /// Ends all faults, and checks that the cluster recovers.
+    fn converge(mut self) {
+        self.end_faults();
+        let cluster = &mut self.cluster;
         for name in WORKLOADS {
             cluster.change(name, |record| {
                 record.requirements.backups = 1;

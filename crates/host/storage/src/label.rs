@@ -39,13 +39,13 @@ pub const LABEL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The content of a label file.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DiskLabel {
     pub(crate) version: u32,
     /// The name of the workload.
     pub vm: String,
-    /// The generation in which the image was last written.
+    /// The generation in which the image was last written; 0 if this workload has not used it yet.
     pub generation: u64,
     /// The ID of the store that granted the generation.
     pub arbiter: String,
@@ -139,6 +139,12 @@ impl DiskLabel {
         }
     }
 
+    /// Returns the label of a volume's image that no workload has used yet. Any workload may use it.
+    #[must_use]
+    pub fn unused(lineage: Lineage) -> Self {
+        Self { version: VERSION, lineage, ..Self::default() }
+    }
+
     /// Returns a copy that marks a resync as in progress.
     #[must_use]
     pub fn unfinished(&self) -> Self {
@@ -152,6 +158,9 @@ impl DiskLabel {
             let reason = "a resync into the image was interrupted, so its content is inconsistent";
             let hint = "make this host the VM's backup again, or copy the image from the host that last ran the VM";
             return Some((reason.into(), hint.into()));
+        }
+        if self.generation == 0 {
+            return None;
         }
         let (vm, generation, arbiter) = match usage {
             ImageUse::Standalone => {

@@ -151,7 +151,11 @@ impl ReplicaProcess {
             let attached_after = record.attached_at(file).map_or(0, |attached| attached.after_generation);
             // A copy is complete without a volume that was attached after its last run.
             match labeled.filter(|labeled| !has_label && labeled.generation <= attached_after) {
-                Some(labeled) => copies.push(DiskCopy { versions: vec![Default::default()], ..labeled.clone() }),
+                Some(labeled) => {
+                    let version = disk.as_ref().map(|disk| disk.versions[0].clone()).unwrap_or_default();
+                    let must_be_kept = disk.as_ref().is_some_and(|disk| disk.must_be_kept);
+                    copies.push(DiskCopy { versions: vec![version], must_be_kept, ..labeled.clone() });
+                }
                 None => copies.push(disk.clone()?),
             }
         }
@@ -179,6 +183,18 @@ impl ReplicaProcess {
             copy.is_damaged |= version.commit.is_none();
         }
         Some(copy)
+    }
+
+    /// Returns whether the disks are volumes, and a clone can judge each image that exists by its own label.
+    pub(crate) fn has_only_labeled_volumes(&self, record: &WorkloadRecord) -> bool {
+        for file in record.state.attached.iter().map(records::volume_file) {
+            let image = self.directory().join(&file);
+            let is_labeled = matches!(label::read(&image), Ok(Some(label)) if !label.keep);
+            if image.exists() && !(is_labeled && record.has_file(self.directory(), &file)) {
+                return false;
+            }
+        }
+        !record.state.attached.is_empty()
     }
 
     /// Describes disks that are about to be set aside. A host reports many of those, so it omits their lineages.
@@ -219,7 +235,8 @@ impl ReplicaProcess {
         let files = record.data_files();
         let copy = self.describe_old_copy(record);
         let images: Vec<_> = files.iter().filter(|file| self.directory().join(file).exists()).collect();
-        if images.is_empty() || copy.as_ref().is_some_and(|copy| copy.is_incomplete && !copy.is_from_primary) {
+        let is_useless = |copy: &DiskCopy| copy.is_incomplete && !copy.is_from_primary && !copy.must_be_kept;
+        if images.is_empty() || copy.as_ref().is_some_and(is_useless) {
             return Ok(None);
         }
         let target = self.move_aside(dir, &images, &copy.unwrap_or_default())?;

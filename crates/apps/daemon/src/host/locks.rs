@@ -6,8 +6,8 @@
 //! ```text
 //!  idle_volumes
 //!    space
-//!      directories
 //!      volume_copies
+//!        directories
 //! ```
 //!
 //! The holder of `idle_volumes` or `space` may wait for the reconcile loop, so that loop takes neither.
@@ -32,7 +32,7 @@ impl HostLocks {
             idle_volumes: Mutex::new(IdleVolumes { dir: dir.clone() }),
             space: Mutex::new(SpaceAccount { dir: dir.clone() }),
             directories: Mutex::new(WorkloadDirectories { dir: dir.clone() }),
-            volume_copies: Mutex::new(VolumeCopies { dir: dir.clone() }),
+            volume_copies: Mutex::new(VolumeCopies::new(dir.clone())),
         }
     }
 

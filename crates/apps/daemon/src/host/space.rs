@@ -7,10 +7,9 @@
 
 use crate::host::config::HostDir;
 use crate::store::records::WorkloadRecord;
-use crate::store::volume_record::VolumeRecord;
 use pollux_api::spec::MachineKind;
 use pollux_api::{Error, ErrorCode};
-use pollux_cluster::{HostFault, HostName, WorkloadName};
+use pollux_cluster::{HostFault, HostName, VolumeRecord, WorkloadName};
 use pollux_vmm::ErrorExt;
 use std::collections::BTreeMap;
 use std::io;
@@ -35,13 +34,13 @@ pub(crate) fn promised_bytes(kind: MachineKind, image_bytes: u64) -> u64 {
     if kind == MachineKind::Native { image_bytes / 8 * 5 } else { image_bytes }
 }
 
-impl VolumeRecord {
-    /// Returns the space that a host promises to the detached volume when it attaches it.
-    pub(crate) fn promised_bytes(&self) -> u64 {
-        let is_empty = self.serial == 0;
-        let image_bytes = if is_empty { volume_image_bytes(self.initial_capacity()) } else { self.content.image_bytes };
-        promised_bytes(MachineKind::Native, image_bytes)
+/// Returns the space that `host` must have before a workload there may take `volume`. Data that the host has already
+/// needs none.
+pub(crate) fn required_bytes(volume: &VolumeRecord, host: &HostName) -> u64 {
+    if volume.is_empty() {
+        return promised_bytes(MachineKind::Native, volume.content.image_bytes);
     }
+    if volume.copies.contains_key(host) { 0 } else { volume.content.allocated_bytes }
 }
 
 impl WorkloadRecord {
@@ -107,7 +106,7 @@ impl Budget {
 
     /// Fails with `NoSpace` unless `needed_bytes` are free and not promised.
     pub(crate) fn require(&self, needed_bytes: u64, subject: &str) -> Result<(), Error> {
-        if self.promised_bytes().saturating_add(needed_bytes) <= self.free_bytes {
+        if needed_bytes <= self.unpromised_bytes() {
             return Ok(());
         }
         let [needed, free, promised] = [needed_bytes, self.free_bytes, self.promised_bytes()].map(|bytes| bytes >> 20);

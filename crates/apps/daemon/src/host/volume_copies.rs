@@ -1,227 +1,383 @@
-//! This host's copies of detached volumes: `volumes/NAME@ID-SERIAL/`, with the image and the volume's record.
+//! This host's copies of volumes. `pollux-cluster` decides what happens to them.
 //!
-//! Invariant: a copy appears and vanishes in one step. It is deleted only if its volume was deleted or has a later
-//! content, and is otherwise set aside.
+//! ```text
+//!  volumes/NAME@ID/volume.json     the host's own copy of the record
+//!  volumes/NAME@ID/volume.img      the image, while no workload has it
+//!  volumes/NAME@ID/incoming.img    an image that has just arrived
+//!  vms/WORKLOAD/volumeN.img        the image, while that workload has it
+//! ```
+//!
+//! Invariant: an image moves with one rename, overwrites no other, and has its label before and afterwards.
 
 use crate::host::config::HostDir;
 use crate::host::files::{COPY_FILE, with_sidecars};
-use crate::host::process::ReplicaProcess;
-use crate::host::remote;
-use crate::store::records::{ClusterRecords, WorkloadRecord};
-use crate::store::volume_record::{VolumeContent, VolumeRecord};
-use pollux_api::{DetachedRequest, Error, ErrorCode, Request, Response, receive_file, wire};
-use pollux_cluster::{ClusterView, Containment, DiskCopy, DiskVersion, HostName, WorkloadName};
-use pollux_storage::label;
-use pollux_storage::volume::Volume;
-use pollux_vmm::{ErrorExt, error_line};
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, BufReader};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use crate::store::records::volume_file;
+use pollux_cluster::{
+    DiskCopy, DiskVersion, ImageLocation, Integrity, Lineage, LocalImage, LocalVolume, VolumeContent, VolumeKey,
+    VolumeRecord, WorkloadName, WorkloadState,
+};
+use pollux_storage::label::{self, LabelError};
+use pollux_storage::scrub;
+use pollux_storage::volume::{Volume, VolumeError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::{Instant, SystemTime};
 
-const IMAGE_FILE: &str = "volume.img";
+const DETACHED_FILE: &str = "volume.img";
+const INCOMING_FILE: &str = "incoming.img";
 const RECORD_FILE: &str = "volume.json";
 
-/// Reads the metadata and the label of an image that no workload writes.
-pub(crate) fn describe_image(image: &Path) -> io::Result<VolumeContent> {
-    let volume = Volume::open(image).map_err(io::Error::other)?;
-    let commit = volume.commit_number();
-    let version = match label::read(image).map_err(io::Error::other)? {
-        Some(label) => label.disk_version(commit),
-        None => DiskVersion { commit, ..DiskVersion::default() },
-    };
-    Ok(VolumeContent { version, image_bytes: image.metadata()?.len(), usage: volume.usage() })
+/// Changes whenever an image is written or replaced, but not when it is moved.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct ImageId {
+    inode: u64,
+    modified: SystemTime,
 }
 
-/// Fails unless `image` has all commits of the volume's current content.
-fn check_image(image: &Path, volume: &VolumeRecord) -> io::Result<()> {
-    let commit = Volume::open(image).map_err(io::Error::other)?.commit_number();
-    if commit < volume.content.version.commit {
-        return Err(io::Error::other("its copy lacks the last commits"));
+impl ImageId {
+    pub(crate) fn of(image: &Path) -> io::Result<Self> {
+        let metadata = image.metadata()?;
+        Ok(Self { inode: metadata.ino(), modified: metadata.modified()? })
     }
-    Ok(())
+}
+
+/// Reads the metadata of an image that no workload writes. The version has only its commit number.
+pub(crate) fn read_content(image: &Path) -> Result<VolumeContent, VolumeError> {
+    let volume = Volume::open(image)?;
+    let usage = volume.usage();
+    Ok(VolumeContent {
+        version: DiskVersion { commit: volume.commit_number(), ..DiskVersion::default() },
+        image_bytes: image.metadata().map_err(|source| VolumeError::File { path: image.into(), source })?.len(),
+        capacity_bytes: usage.capacity,
+        used_bytes: usage.used,
+        allocated_bytes: usage.on_disk,
+    })
+}
+
+/// Returns the label, the dirty map and the other files that belong to `image`.
+fn sidecars(image: &Path) -> io::Result<Vec<PathBuf>> {
+    let directory = image.parent().expect("an image is in a directory");
+    let name = PathBuf::from(image.file_name().expect("an image has a name")).with_added_extension("pollux");
+    let paths = with_sidecars(directory, &[&name])?.into_iter().map(|file| directory.join(file));
+    Ok(paths.collect())
+}
+
+fn remove_sidecars(image: &Path) -> io::Result<()> {
+    for sidecar in sidecars(image)? {
+        fs::remove_file(sidecar)?;
+    }
+    pollux_fs::sync_parent(image)
+}
+
+fn move_image(from: &Path, to: &Path) -> io::Result<()> {
+    if to.try_exists()? {
+        return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{} exists", to.display())));
+    }
+    // An interrupted move or deletion may have left some.
+    remove_sidecars(to)?;
+    for sidecar in sidecars(from)? {
+        let suffix = &sidecar.as_os_str().as_encoded_bytes()[from.as_os_str().len()..];
+        let mut target = to.as_os_str().to_owned();
+        target.push(&*String::from_utf8_lossy(suffix));
+        fs::hard_link(&sidecar, target)?;
+    }
+    pollux_fs::sync_parent(to)?;
+    fs::rename(from, to)?;
+    pollux_fs::sync_parent(to)?;
+    remove_sidecars(from)
 }
 
 impl HostDir {
-    fn volume_copies(&self) -> PathBuf {
-        self.path().join("volumes")
+    fn volume_directory(&self, key: &VolumeKey) -> PathBuf {
+        self.path().join(format!("volumes/{}@{:016x}", key.name, key.id))
     }
 
-    fn volume_copy(&self, volume: &VolumeRecord) -> PathBuf {
-        self.volume_copies().join(format!("{}@{:016x}-{}", volume.name, volume.id, volume.serial))
-    }
-
-    /// Returns the image of this host's copy of the content that `volume` describes, if it has one.
-    pub(crate) fn volume_image(&self, volume: &VolumeRecord) -> Option<PathBuf> {
-        Some(self.volume_copy(volume).join(IMAGE_FILE)).filter(|image| image.exists())
-    }
-
-    /// Returns the records that this host's copies were made for.
-    pub(crate) fn list_volume_copies(&self) -> Vec<VolumeRecord> {
-        let mut copies = Vec::new();
-        for entry in fs::read_dir(self.volume_copies()).into_iter().flatten().flatten() {
-            let bytes = fs::read(entry.path().join(RECORD_FILE)).unwrap_or_default();
-            let record = serde_json::from_slice::<VolumeRecord>(&bytes).ok();
-            copies.extend(record.filter(|record| self.volume_copy(record) == entry.path()));
-        }
-        copies
-    }
-
-    /// Creates `image` with the current content of `volume`: as a link to this host's copy, or from another host.
-    pub(crate) fn obtain_volume(
-        &self,
-        volume: &VolumeRecord,
-        view: &ClusterView,
-        local_host: &HostName,
-        image: &Path,
-    ) -> Result<(), Error> {
-        if volume.serial == 0 {
-            let created = pollux_storage::volume::create(image, volume.initial_capacity(), None);
-            return created.map_err(|error| Error { code: ErrorCode::DiskError, ..Error::from_chain(&error) });
-        }
-        let mut causes = Vec::new();
-        if let Some(own) = self.volume_image(volume) {
-            match check_image(&own, volume).and_then(|()| fs::hard_link(&own, image)) {
-                Ok(()) => return Ok(()),
-                Err(error) => causes.push(format!("{local_host}: {}", error_line(&error))),
+    /// Returns the path of an image of the volume `key`.
+    pub(crate) fn volume_image(&self, key: &VolumeKey, location: &ImageLocation) -> PathBuf {
+        match location {
+            ImageLocation::Incoming => self.volume_directory(key).join(INCOMING_FILE),
+            ImageLocation::Detached => self.volume_directory(key).join(DETACHED_FILE),
+            ImageLocation::Workload { name, attachment, .. } => {
+                self.replica(name).directory().join(volume_file(attachment))
             }
         }
-        for name in volume.hosts.iter().filter(|name| *name != local_host) {
-            let host = if view.is_alive(name) { view.hosts.get(name) } else { None };
-            let Some(host) = host else {
-                causes.push(format!("{name} is down"));
-                continue;
-            };
-            match self.fetch_volume(&host.address, volume, image) {
-                Ok(()) => return Ok(()),
-                Err(error) => causes.push(format!("{name}: {}", error_line(&error))),
-            }
-        }
-        let cause = if causes.is_empty() { "no host has a copy".into() } else { causes.join("; ") };
-        let name = &volume.name;
-        let error = Error::new(ErrorCode::Unreachable, format!("cannot get the data of the volume {name}: {cause}"));
-        Err(error.hint(format!("bring such a host back; `pollux volume rm --abandon {name}` gives the data up")))
     }
 
-    fn fetch_volume(&self, address: &str, volume: &VolumeRecord, image: &Path) -> io::Result<()> {
-        let request = Request::Volume { name: volume.name.clone(), request: DetachedRequest::Read };
-        let mut reader = BufReader::new(remote::send(self, address, &request)?);
-        if remote::receive(&mut reader)? != Response::Attached {
-            return Err(io::Error::other("unexpected response"));
+    fn list_volume_directories(&self) -> Vec<VolumeKey> {
+        let mut keys = Vec::new();
+        for entry in fs::read_dir(self.path().join("volumes")).into_iter().flatten().flatten() {
+            if let Some((name, id)) = entry.file_name().to_str().and_then(|name| name.split_once('@'))
+                && let Ok(id) = u64::from_str_radix(id, 16)
+                && pollux_arbiter::validate_name(name).is_ok()
+            {
+                keys.push(VolumeKey { name: name.into(), id });
+            }
         }
-        let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(image)?;
-        let next = || wire::receive(&mut reader).map_err(|error| Error::from_chain(&error));
-        receive_file(&file, next).map_err(io::Error::other)?;
-        file.sync_all()?;
-        check_image(image, volume)
+        keys
     }
 }
 
-/// Adds and removes the copies.
+/// A workload's directory on this host.
+pub(crate) struct WorkloadDirectory<'a> {
+    /// The host's own copy of the record.
+    pub(crate) saved: &'a WorkloadState,
+    pub(crate) has_process: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ScrubResult {
+    integrity: Integrity,
+    at: Instant,
+}
+
+/// Reads, adds, moves and removes the images.
 #[derive(Debug)]
 pub(crate) struct VolumeCopies {
-    pub(super) dir: HostDir,
+    dir: HostDir,
+    /// The result of the last [`Self::refresh`].
+    volumes: BTreeMap<VolumeKey, LocalVolume>,
+    /// Reading the metadata of a large volume takes seconds.
+    contents: BTreeMap<ImageId, VolumeContent>,
+    scrubs: BTreeMap<ImageId, ScrubResult>,
+    /// The images that the last refresh has found.
+    found: BTreeSet<ImageId>,
 }
 
 impl VolumeCopies {
-    /// Makes `image`, which is on the same file system, the copy of the content that `volume` describes. The image keeps
-    /// its other name.
-    pub(crate) fn add(&mut self, volume: &VolumeRecord, image: &Path) -> io::Result<()> {
-        self.remove(volume)?;
-        let staged = self.dir.create_staging_dir()?;
-        File::open(image)?.sync_all()?;
-        fs::hard_link(image, staged.path().join(IMAGE_FILE))?;
-        pollux_fs::replace(&staged.path().join(RECORD_FILE), 0o600, &serde_json::to_vec(volume)?)?;
-        DirBuilder::new().recursive(true).mode(0o700).create(self.dir.volume_copies())?;
-        pollux_fs::sync_parent(&self.dir.volume_copies())?;
-        fs::rename(staged.path(), self.dir.volume_copy(volume))?;
-        pollux_fs::sync_parent(&self.dir.volume_copy(volume))
+    pub(super) fn new(dir: HostDir) -> Self {
+        Self {
+            dir,
+            volumes: BTreeMap::new(),
+            contents: BTreeMap::new(),
+            scrubs: BTreeMap::new(),
+            found: BTreeSet::new(),
+        }
     }
 
-    /// Deletes this host's copy of the content that `volume` describes, if it has one.
-    pub(crate) fn remove(&mut self, volume: &VolumeRecord) -> io::Result<()> {
-        let copy = self.dir.volume_copy(volume);
-        if !copy.exists() {
+    /// Returns what the last [`Self::refresh`] has found.
+    pub(crate) fn volumes(&self) -> &BTreeMap<VolumeKey, LocalVolume> {
+        &self.volumes
+    }
+
+    /// Looks for the images among the detached copies, and in `workloads`.
+    pub(crate) fn refresh(&mut self, workloads: &[WorkloadDirectory<'_>]) {
+        let previous = std::mem::take(&mut self.volumes);
+        self.found.clear();
+        for (key, local) in previous {
+            if local.saved.is_some() {
+                self.volumes.entry(key).or_default().saved = local.saved;
+            }
+        }
+        for key in self.dir.list_volume_directories() {
+            if !self.volumes.contains_key(&key) {
+                let bytes = fs::read(self.dir.volume_directory(&key).join(RECORD_FILE)).unwrap_or_default();
+                let saved = serde_json::from_slice(&bytes).ok().filter(|saved: &VolumeRecord| saved.key() == key);
+                self.volumes.entry(key.clone()).or_default().saved = saved;
+            }
+            self.add_image(&key, ImageLocation::Detached, false);
+            self.add_image(&key, ImageLocation::Incoming, false);
+        }
+        for WorkloadDirectory { saved, has_process } in workloads {
+            for attachment in &saved.attached {
+                let name = saved.name.clone();
+                let location =
+                    ImageLocation::Workload { name, changed_ms: saved.changed_ms, attachment: attachment.clone() };
+                self.add_image(&attachment.key(), location, *has_process);
+            }
+        }
+        self.contents.retain(|id, _| self.found.contains(id));
+        self.scrubs.retain(|id, _| self.found.contains(id));
+    }
+
+    fn add_image(&mut self, key: &VolumeKey, location: ImageLocation, is_open: bool) {
+        let path = self.dir.volume_image(key, &location);
+        let Ok(id) = ImageId::of(&path) else { return };
+        let mut image =
+            LocalImage { location, is_open, content: None, integrity: Integrity::Unverified, is_scrub_due: true };
+        if !is_open {
+            self.found.insert(id);
+            image.content = self.describe(&path, id);
+        }
+        if let Some(content) = &image.content
+            && let Some(scrub) = self.scrubs.get(&id)
+        {
+            image.integrity = scrub.integrity;
+            image.is_scrub_due = scrub.at.elapsed() > scrub::interval(content.allocated_bytes);
+        }
+        self.volumes.entry(key.clone()).or_default().images.push(image);
+    }
+
+    /// Like [`read_content`]. The version has no commit number if the metadata cannot be read.
+    fn cached_content(&mut self, image: &Path, id: ImageId) -> VolumeContent {
+        if let Some(content) = self.contents.get(&id) {
+            return content.clone();
+        }
+        let content = match read_content(image) {
+            // Such an error may not last.
+            Err(VolumeError::File { .. }) => return VolumeContent::default(),
+            result => result.unwrap_or_default(),
+        };
+        self.contents.insert(id, content.clone());
+        content
+    }
+
+    /// Returns `None` if the image is known to have no usable data.
+    fn describe(&mut self, image: &Path, id: ImageId) -> Option<VolumeContent> {
+        let label = label::read(image);
+        let is_blank = image.metadata().is_ok_and(|metadata| metadata.blocks() == 0);
+        if matches!(&label, Ok(Some(label)) if label.unfinished) {
+            return None;
+        }
+        let mut content = self.cached_content(image, id);
+        match label {
+            Ok(Some(label)) => content.version = label.disk_version(content.version.commit),
+            // A backup creates its image before it labels it.
+            Ok(None) if is_blank && content.version.commit.is_none() => return None,
+            Err(LabelError::NewerVersion { .. }) => content.version.commit = None,
+            Ok(None) | Err(_) => {}
+        }
+        Some(content)
+    }
+
+    /// Returns the image that has the content of `volume` now, or else one whose metadata is damaged.
+    pub(crate) fn current_image(&mut self, volume: &VolumeRecord) -> Option<PathBuf> {
+        let key = volume.key();
+        let mut locations = vec![ImageLocation::Incoming, ImageLocation::Detached];
+        let known = self.volumes.get(&key).into_iter().flat_map(|local| &local.images);
+        locations.extend(known.filter(|image| !image.is_open).map(|image| image.location.clone()));
+        let mut damaged = None;
+        for location in locations {
+            let image = self.dir.volume_image(&key, &location);
+            let Some(content) = ImageId::of(&image).ok().and_then(|id| self.describe(&image, id)) else { continue };
+            if volume.is_current(&content.version) {
+                return Some(image);
+            }
+            if content.version.commit.is_none() {
+                damaged = Some(image);
+            }
+        }
+        damaged
+    }
+
+    /// Remembers the result of a scrub for as long as the image is unchanged.
+    pub(crate) fn record_scrub(&mut self, id: ImageId, integrity: Integrity) {
+        self.scrubs.insert(id, ScrubResult { integrity, at: Instant::now() });
+        if integrity == Integrity::Damaged {
+            // The damage may be in the metadata.
+            self.contents.remove(&id);
+        }
+    }
+
+    fn create_directory(&self, key: &VolumeKey) -> io::Result<()> {
+        let directory = self.dir.volume_directory(key);
+        if directory.exists() {
             return Ok(());
         }
-        // A full disk may have no space for the directory through which a copy vanishes in one step.
-        let moved = self.dir.create_staging_dir().and_then(|trash| fs::rename(&copy, trash.path()));
-        moved.or_else(|_| fs::remove_dir_all(&copy))
+        DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+        pollux_fs::sync_parent(&self.dir.path().join("volumes"))?;
+        pollux_fs::sync_parent(&directory)
     }
 
-    /// Sets this host's copy aside, under the volume's name. Returns its new directory.
-    pub(crate) fn set_aside(&mut self, volume: &VolumeRecord) -> io::Result<PathBuf> {
-        let copy = self.dir.volume_copy(volume);
-        pollux_fs::replace(&copy.join(COPY_FILE), 0o600, &serde_json::to_vec(&DiskCopy::default())?)?;
-        let target = self.dir.new_set_aside_path(&WorkloadName(volume.name.clone()))?;
-        fs::rename(copy, &target)?;
+    /// Replaces the host's own copy of the record. After an error it is only in memory, so that a full disk delays no
+    /// other step.
+    pub(crate) fn save_record(&mut self, volume: &VolumeRecord) -> io::Result<()> {
+        let key = volume.key();
+        self.volumes.entry(key.clone()).or_default().saved = Some(volume.clone());
+        self.create_directory(&key)?;
+        pollux_fs::replace(&self.dir.volume_directory(&key).join(RECORD_FILE), 0o600, &serde_json::to_vec(volume)?)
+    }
+
+    /// Removes the volume's directory. Fails if it has an image.
+    pub(crate) fn forget(&mut self, key: &VolumeKey) -> io::Result<()> {
+        let directory = self.dir.volume_directory(key);
+        if directory.join(DETACHED_FILE).try_exists()? || directory.join(INCOMING_FILE).try_exists()? {
+            return Err(io::ErrorKind::DirectoryNotEmpty.into());
+        }
+        self.volumes.remove(key);
+        if directory.exists() { fs::remove_dir_all(directory) } else { Ok(()) }
+    }
+
+    /// Makes the synced and labeled `image`, which is on the same file system, the incoming image of `volume`.
+    pub(crate) fn add_incoming(&mut self, volume: &VolumeRecord, image: &Path, integrity: Integrity) -> io::Result<()> {
+        self.save_record(volume)?;
+        let id = ImageId::of(image)?;
+        move_image(image, &self.dir.volume_image(&volume.key(), &ImageLocation::Incoming))?;
+        self.record_scrub(id, integrity);
+        Ok(())
+    }
+
+    /// Moves an image with its label and its dirty map. Fails if the target exists.
+    pub(crate) fn relocate(&mut self, key: &VolumeKey, from: &ImageLocation, to: &ImageLocation) -> io::Result<()> {
+        self.create_directory(key)?;
+        move_image(&self.dir.volume_image(key, from), &self.dir.volume_image(key, to))?;
+        // Another host may request the image before the next refresh.
+        let mut images = self.volumes.get_mut(key).into_iter().flat_map(|local| &mut local.images);
+        if let Some(image) = images.find(|image| image.location == *from) {
+            image.location = to.clone();
+        }
+        Ok(())
+    }
+
+    /// Deletes an image. Fails if it has changed since the last refresh.
+    pub(crate) fn delete(&mut self, key: &VolumeKey, location: &ImageLocation) -> io::Result<()> {
+        let image = self.dir.volume_image(key, location);
+        if !self.found.contains(&ImageId::of(&image)?) {
+            return Err(io::Error::other("the image has just changed"));
+        }
+        fs::remove_file(&image)?;
+        remove_sidecars(&image)
+    }
+
+    /// Sets an image aside, under the volume's name. Returns its new directory.
+    pub(crate) fn set_aside(&mut self, key: &VolumeKey, location: &ImageLocation) -> io::Result<PathBuf> {
+        let image = self.dir.volume_image(key, location);
+        let content = self.describe(&image, ImageId::of(&image)?).unwrap_or_default();
+        // A host reports many such copies.
+        let version = DiskVersion { lineage: Lineage::default(), ..content.version };
+        let copy = idle_copy(version, &image);
+        let target = self.dir.new_set_aside_path(&WorkloadName(key.name.clone()))?;
+        DirBuilder::new().mode(0o700).create(&target)?;
         pollux_fs::sync_parent(&target)?;
+        pollux_fs::replace(&target.join(COPY_FILE), 0o600, &serde_json::to_vec(&copy)?)?;
+        move_image(&image, &target.join(DETACHED_FILE))?;
         Ok(target)
     }
 }
 
-/// What becomes of a host's image of a volume that its workload has lost.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fate {
-    /// It equals the detached content, and becomes one of its copies.
-    Adopt,
-    Delete,
-    SetAside,
+fn idle_copy(version: DiskVersion, image: &Path) -> DiskCopy {
+    let written_ms = image.metadata().ok().map(|metadata| metadata.mtime().unsigned_abs().saturating_mul(1000));
+    DiskCopy { generation: version.generation, versions: vec![version], written_ms, ..DiskCopy::default() }
 }
 
-fn choose_fate(image: &Path, id: u64, stored: Option<&VolumeRecord>) -> Fate {
-    // The last primary's host has linked its image already.
-    let has_other_name = image.metadata().is_ok_and(|found| found.nlink() > 1);
-    let is_incomplete = matches!(label::read(image), Ok(Some(label)) if label.unfinished);
-    let is_deleted =
-        stored.is_some_and(|volume| volume.id == id && volume.is_deleted || volume.replaced_id == Some(id));
-    if has_other_name || is_incomplete || is_deleted {
-        return Fate::Delete;
-    }
-    let (Some(stored), Ok(own)) = (stored.filter(|stored| stored.id == id), describe_image(image)) else {
-        return Fate::SetAside;
-    };
-    let own = own.version;
-    let detached = &stored.content.version;
-    if own.generation > 0
-        && own.lineage == detached.lineage
-        && own.commit == detached.commit
-        && !stored.hosts.is_empty()
-    {
-        return Fate::Adopt;
-    }
-    if own.containment_in(detached) == Containment::Contained { Fate::Delete } else { Fate::SetAside }
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl ReplicaProcess {
-    /// Removes the images that `old` has and `new` lacks from the workload's directory. No process may be running.
-    /// `adopt` makes an image a copy of a detached volume.
-    pub(crate) fn release_lost_volumes(
-        &self,
-        dir: &HostDir,
-        mut adopt: impl FnMut(&VolumeRecord, &Path) -> io::Result<()>,
-        old: &WorkloadRecord,
-        new: &WorkloadRecord,
-        records: &ClusterRecords,
-    ) -> io::Result<()> {
-        for lost in old.attached.iter().filter(|attached| new.attached_at(&attached.file).is_none()) {
-            let image = self.directory().join(&lost.file);
-            if !image.exists() {
-                continue;
-            }
-            let stored = records.volume(&lost.volume.name);
-            match (choose_fate(&image, lost.volume.id, stored), stored) {
-                (Fate::Adopt, Some(stored)) => adopt(stored, &image)?,
-                (Fate::Delete, _) => {}
-                _ => {
-                    let target = self.move_aside(dir, &[&lost.file], &DiskCopy::default())?;
-                    tracing::warn!(volume = lost.volume.name, directory = %target.display(), "keeping an old copy");
-                }
-            }
-            for file in with_sidecars(self.directory(), &[&lost.file])? {
-                fs::remove_file(self.directory().join(file))?;
-            }
+    #[test]
+    fn image_moves_with_its_own_sidecars_and_overwrites_no_image() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(name);
+        for name in ["a.img", "a.img.pollux", "b.img.pollux", "b.img.pollux-changes", "c.img"] {
+            fs::write(path(name), name).unwrap();
         }
-        Ok(())
+        assert!(move_image(&path("a.img"), &path("c.img")).is_err());
+        move_image(&path("a.img"), &path("b.img")).unwrap();
+        assert_eq!(fs::read_to_string(path("b.img.pollux")).unwrap(), "a.img.pollux");
+        assert_eq!(fs::read_to_string(path("c.img")).unwrap(), "c.img");
+        assert_eq!(directory.path().read_dir().unwrap().count(), 3);
+    }
+
+    #[test]
+    fn new_image_has_the_empty_content() {
+        let directory = tempfile::tempdir().unwrap();
+        let image = directory.path().join("volume.img");
+        let volume = crate::store::volumes::new_record("data", Some(1 << 20)).unwrap();
+        pollux_storage::volume::create(&image, volume.content.capacity_bytes, None).unwrap();
+        let content = read_content(&image).unwrap();
+        assert_eq!(content.version.commit, volume.empty_version().commit);
+        assert_eq!(content.image_bytes, volume.content.image_bytes);
     }
 }

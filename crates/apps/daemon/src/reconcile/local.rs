@@ -3,12 +3,11 @@
 
 use crate::host::config::HostDir;
 use crate::host::files::{self, CommitCache};
-use crate::host::locks::HostLocks;
 use crate::host::process::ReplicaProcess;
 use crate::reconcile::Daemon;
 use crate::reconcile::health::{self, HealthMonitor};
 use crate::reconcile::watch::ReplicaWatch;
-use crate::store::records::{ClusterRecords, Store, WorkloadRecord, store_unavailable};
+use crate::store::records::{ClusterRecords, Store, WorkloadRecord, store_unavailable, volume_file};
 use crate::store::replica_id::ReplicaId;
 use pollux_api::{Error, ProtectionState, ReplicaRequest, ReplicaStatus, StoreFault};
 use pollux_cluster::{DesiredState, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
@@ -65,9 +64,6 @@ pub(crate) struct LocalReplica {
     /// The last start that has failed. It is not on disk, because the disk may be full.
     pub(crate) start_failure: Option<StartFailure>,
     pub(crate) claim_check: Option<ClaimCheck>,
-    /// The thread that exchanges the workload's volumes, and when the last such exchange has failed.
-    pub(crate) exchange: Option<JoinHandle<Result<(), Error>>>,
-    pub(crate) exchange_failed_at: Option<Instant>,
     commits: CommitCache,
     applied: Option<AppliedSettings>,
     /// The number of the process, and the space that it was last told of.
@@ -89,29 +85,15 @@ impl LocalReplica {
     }
 
     /// Replaces the host's copy of the record by the store's `record`, if that is newer.
-    fn save_record(
-        &mut self,
-        dir: &HostDir,
-        locks: &HostLocks,
-        process: &ReplicaProcess,
-        record: &WorkloadRecord,
-        records: &ClusterRecords,
-    ) -> std::io::Result<()> {
+    fn save_record(&mut self, process: &ReplicaProcess, record: &WorkloadRecord) -> std::io::Result<()> {
         let is_older =
             |saved: &&WorkloadRecord| saved.id == record.id && saved.state.changed_ms < record.state.changed_ms;
         let Some(saved) = self.saved.as_ref().filter(is_older) else { return Ok(()) };
-        if saved.attached.iter().any(|attached| record.attached_at(&attached.file).is_none()) {
-            // The old record says what the images are, until the process has closed them.
-            if self.report.state.has_process() {
+        for lost in saved.state.attached.iter().filter(|attachment| !record.state.attached.contains(attachment)) {
+            // Only the old record says which volume the image belongs to.
+            if self.report.state.has_process() || process.directory().join(volume_file(lost)).try_exists()? {
                 return Ok(());
             }
-            process.release_lost_volumes(
-                dir,
-                |volume, image| locks.volume_copies().add(volume, image),
-                saved,
-                record,
-                records,
-            )?;
         }
         process.save_record(record)?;
         self.saved = Some(record.clone());
@@ -119,13 +101,13 @@ impl LocalReplica {
     }
 
     /// Reads the directory and asks the process.
-    fn observe(&mut self, dir: &HostDir, locks: &HostLocks, process: &ReplicaProcess, records: &ClusterRecords) {
+    fn observe(&mut self, dir: &HostDir, process: &ReplicaProcess, records: &ClusterRecords) {
         let record = records.known_workload(process.name()).map(|record| &**record);
         self.saved = process.saved_record();
         (self.report, self.status) = process.observe();
         self.report.record_id = self.saved.as_ref().map(|saved| saved.id);
         if let Some(record) = record
-            && let Err(error) = self.save_record(dir, locks, process, record, records)
+            && let Err(error) = self.save_record(process, record)
         {
             tracing::warn!(workload = %process.name(), %error, "cannot save a copy of the record");
         }
@@ -201,11 +183,10 @@ impl<S: Store> Daemon<S> {
             _ = self.replicas.entry(name.clone()).or_default();
         }
         let dir = &self.dir;
-        let locks = &self.shared.locks;
         let records = &self.records;
         std::thread::scope(|scope| {
             for (name, local) in self.replicas.iter_mut().filter(|(name, _)| names.contains(name)) {
-                let observe = move || local.observe(dir, locks, &dir.replica(name), records);
+                let observe = move || local.observe(dir, &dir.replica(name), records);
                 if let Err(error) = std::thread::Builder::new().name("observe".into()).spawn_scoped(scope, observe) {
                     tracing::warn!(workload = %name, error = %error_line(&error), "cannot observe a replica");
                 }

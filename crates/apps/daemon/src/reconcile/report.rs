@@ -29,6 +29,8 @@ pub(crate) struct Written {
     store_id: String,
     sequence: u64,
     hosts: Vec<Host>,
+    /// See [`HostReport::restore_found_ms`].
+    restore_found_ms: Option<u64>,
     /// Whether `hosts` has changed since the last report.
     #[serde(skip)]
     has_new_hosts: bool,
@@ -164,6 +166,7 @@ impl<S: Store> Daemon<S> {
             sequence: self.stored_sequence(),
             saved_sequence: self.stored_saved_sequence(),
             first_sequence: self.written.first_sequence.unwrap_or(u64::MAX),
+            restore_found_ms: self.written.restore_found_ms,
             is_disk_full: self.dir.space().is_ok_and(Space::is_full),
             is_shutting_down,
             api_url,
@@ -177,6 +180,9 @@ impl<S: Store> Daemon<S> {
 
     /// Writes this host's report if it has changed, or if `is_forced`. Returns whether it has written one.
     pub(crate) fn write_report(&mut self, is_forced: bool) -> Result<bool, Error> {
+        if !self.view.hosts.is_empty() && self.reconciler.have_all_hosts_reported(&self.view) {
+            self.written.restore_found_ms = None;
+        }
         let mut report = self.build_report();
         sizes::fit_report(&mut report);
         let key = self.report_key();
@@ -228,6 +234,7 @@ impl<S: Store> Daemon<S> {
         if !sequence.is_ok_and(|sequence| sequence < self.written.sequence) {
             return Ok(false);
         }
+        self.written.restore_found_ms = Some(records::now_ms());
         for name in self.dir.list_workloads().unwrap_or_default() {
             let process = self.dir.replica(&name);
             process.set_predates_restore(true).map_err(|error| {

@@ -4,20 +4,15 @@ use crate::host::process::ReplicaProcess;
 use crate::network::Attachment;
 use crate::reconcile::Daemon;
 use crate::reconcile::local::StartFailure;
-use crate::reconcile::volume_exchange::VolumeExchange;
 use crate::store::records::{self, Store, WorkloadRecord, store_unavailable};
 use crate::store::replica_id::{self, ReplicaId};
-use crate::store::{events, recovery};
+use crate::store::{events, recovery, volumes};
 use pollux_api::{Error, ErrorCode, Interval, LabelId, Launch, LaunchHost, LaunchRole, ReplicaRequest, Spec, Takeover};
 use pollux_arbiter::Claim;
-use pollux_cluster::{DesiredState, Event, EventKind, Step, WorkloadName, WorkloadState};
+use pollux_cluster::{Event, EventKind, Step, VolumeRecord, WorkloadName, WorkloadState};
 use pollux_storage::label;
 use pollux_vmm::ErrorExt;
-use std::time::{Duration, Instant};
 use std::{fs, io};
-
-/// The pause after a failed exchange of a stopped workload's volumes.
-const EXCHANGE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 fn to_api_error(error: io::Error) -> Error {
     Error::from_chain(&error)
@@ -36,6 +31,8 @@ impl<S: Store> Daemon<S> {
                 if state.is_reverted_by(&updated.state) {
                     updated = updated.reverted().unwrap_or(updated);
                 }
+                let attached = Vec::from_iter(updated.state.attached.iter().map(records::volume_file));
+                updated.grown.retain(|file, _| attached.contains(file));
                 if records::replace(&mut self.store, &entry, &updated.encode(&self.key)?)? {
                     let is_requested = updated.state.failovers == state.failovers;
                     self.view.set_workload(updated.state);
@@ -55,17 +52,13 @@ impl<S: Store> Daemon<S> {
                 self.forget_claim(name);
                 recovery::execute(&mut self.store, &self.key, state, &claim, &recovery)?;
             }
-            Step::ExchangeVolumes => return self.exchange_volumes(&record, &process),
-            // A recovery has chosen a copy from before a volume was attached.
-            Step::Start(_)
-                if record.attached.iter().any(|attached| !process.directory().join(&attached.file).exists())
-                    && process.read_copy(&record, true).is_some() =>
-            {
-                return self.exchange_volumes(&record, &process);
+            Step::UpdateVolumes(volumes) => return self.update_volumes(&record, volumes),
+            Step::FailStart { number, cause } => {
+                self.record_start(name, number, Err(Error::new(ErrorCode::DiskError, cause)));
             }
             Step::Start(number) => {
                 let is_released = self.release_claim(state, &process)?;
-                if is_released {
+                if is_released && self.owns_volumes(state)? {
                     let result = self.start_primary(&record, &process, number);
                     self.record_start(name, number, result);
                 }
@@ -112,56 +105,39 @@ impl<S: Store> Daemon<S> {
             }
             Step::StopReplica(number) => process.request_exit(number),
             Step::Kill(number) => process.kill(number),
+            Step::KillPredecessor => {
+                if !process.belongs_to(record.id) {
+                    process.signal(None, rustix::process::Signal::KILL);
+                }
+            }
             Step::RemoveFiles { sets_aside } => self.remove_files(&record, &process, sets_aside)?,
         }
         self.shared.notify_replica_changed(name);
         Ok(())
     }
 
-    /// Starts an exchange of the workload's volumes in the background, or handles the result of the last one.
-    fn exchange_volumes(&mut self, record: &WorkloadRecord, process: &ReplicaProcess) -> Result<(), Error> {
-        let name = &record.state.name;
-        let start = if record.state.desired == DesiredState::Running { record.state.start } else { None };
-        let local = self.replicas.entry(name.clone()).or_default();
-        if let Some(thread) = local.exchange.take_if(|thread| thread.is_finished())
-            && let Ok(Err(error)) = thread.join()
-        {
-            local.exchange_failed_at = Some(Instant::now());
-            // The failure counts as one of the start, which has its own back-off, and reverts a change.
-            let Some(number) = start else { return Err(error) };
-            if error.code == ErrorCode::StoreUnavailable {
-                return Err(error);
+    fn update_volumes(&mut self, record: &WorkloadRecord, volumes: Vec<VolumeRecord>) -> Result<(), Error> {
+        for mut volume in volumes {
+            // A project's directory may have moved.
+            let specified =
+                record.spec.machine.volumes().iter().find(|specified| specified.name.as_ref() == Some(&volume.name));
+            if let Some(host) = specified.and_then(|specified| specified.host.as_ref()) {
+                volume.host_path = Some(host.path.display().to_string());
             }
-            self.record_start(name, number, Err(error));
-            self.shared.notify_replica_changed(name);
-            return Ok(());
+            self.replace_volume(&volume.name, Some(&volume))?;
         }
-        let has_just_failed = local.exchange_failed_at.is_some_and(|at| at.elapsed() < EXCHANGE_RETRY_INTERVAL);
-        if local.exchange.is_some() || has_just_failed && start.is_none() && !record.state.is_removal_requested {
-            return Ok(());
-        }
-        self.shared.locks.directories().prepare(record, None).map_err(to_api_error)?;
-        let Some(no_start) = process.prevent_start().map_err(to_api_error)? else { return Ok(()) };
-        let exchange = VolumeExchange {
-            local_host: self.config.name.clone(),
-            dir: self.dir.clone(),
-            store: self.store.clone(),
-            key: self.key,
-            locks: self.shared.locks.clone(),
-            view: self.view.clone(),
-            record: record.clone(),
-        };
-        let shared = self.shared.clone();
-        let thread = std::thread::Builder::new().name("exchange".into()).spawn(move || {
-            let result = exchange.run();
-            drop(no_start);
-            if result.is_ok() {
-                shared.notify_store_changed();
-            }
-            result
-        });
-        local.exchange = Some(thread.map_err(to_api_error)?);
         Ok(())
+    }
+
+    /// Returns whether the store still gives the workload all its volumes. A listing may be stale.
+    fn owns_volumes(&mut self, state: &WorkloadState) -> Result<bool, Error> {
+        for attachment in &state.attached {
+            let volume = volumes::get(&mut self.store, &self.key, &attachment.name)?;
+            if volume.is_none_or(|volume| !volume.matches(attachment)) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Logs an event of the reconciler. If a local backup has taken over, also records how long that took.
@@ -249,7 +225,7 @@ impl<S: Store> Daemon<S> {
         self.dir.check_space(record, process.belongs_to(record.id))?;
         self.shared.locks.directories().prepare(record, None).map_err(to_api_error)?;
         // The reconciler cannot judge disks of which some are missing, or have another size.
-        if process.read_copy(record, true).is_none() {
+        if process.read_copy(record, true).is_none() && !process.has_only_labeled_volumes(record) {
             self.set_aside(record, process, "a disk is missing, or has another size")?;
         }
         process.set_predates_restore(false).map_err(to_api_error)?;

@@ -288,8 +288,8 @@ impl<S: Store> Handler<S> {
             let has_way_back =
                 pending.as_ref().map_or(has_primary && !record.state.is_crash_looping(), |rollout| rollout.reverts);
             let state = snapshot.view.with_current_number(&record.state);
-            let WorkloadRecord { grown, attached, volume_files, .. } = record.clone();
-            *record = WorkloadRecord { state, previous, grown, attached, volume_files, ..new.clone() };
+            let grown = record.grown.clone();
+            *record = WorkloadRecord { state, previous, grown, ..new.clone() };
             let state = &mut record.state;
             state.is_removal_requested = false;
             if state.desired != DesiredState::Running {

@@ -1,24 +1,54 @@
 //! Serves [`DetachedRequest`]s: reads, resizes and replaces a volume that no workload has.
 //!
-//! Invariant: a change gives the volume a new serial number, and fails if a workload has taken the volume meanwhile.
+//! Invariant: a change starts a new branch of the volume's lineage, and fails if a workload has taken the volume meanwhile.
 
-use crate::host::volume_copies::describe_image;
+use crate::host::volume_copies::read_content;
+use crate::host::volume_transfer::find_bad_blocks;
 use crate::requests::forward::{self, Duplex};
 use crate::requests::handler::{Handler, wrong_state};
 use crate::requests::storage::{receive_image, storage_error};
 use crate::store::records::{self, Store};
-use crate::store::volume_record::VolumeRecord;
 use crate::store::volumes;
-use pollux_api::{ByteSize, DetachedRequest, Error, ErrorCode, Request, Response, VolumeRequest, send_file, wire};
+use pollux_api::{DetachedRequest, Error, ErrorCode, Request, Response, VolumeRequest, send_file, wire};
+use pollux_cluster::{BranchId, DiskVersion, Integrity, Lineage, VolumeContent, VolumeRecord};
+use pollux_storage::label::{self, DiskLabel};
 use pollux_storage::volume::{self, Volume};
 use std::fs::{self, File};
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
 
 /// An error of the API, of a volume or of the host.
 type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
 
+fn new_branch() -> std::io::Result<BranchId> {
+    Ok(BranchId(u32::from_le_bytes(pollux_store::random::random_bytes()?).max(1)))
+}
+
+/// Gives `image` this lineage, and returns what it has.
+fn label_content(image: &Path, lineage: Lineage) -> Result<VolumeContent> {
+    let mut content = read_content(image)?;
+    label::write(image, &DiskLabel::unused(lineage.clone()))?;
+    content.version.lineage = lineage;
+    Ok(content)
+}
+
+/// Verifies and labels a client's `image`, which is to replace the content of `volume`. Returns what it has.
+pub(super) fn prepare_import(volume: &VolumeRecord, image: &Path) -> Result<VolumeContent> {
+    File::open(image)?.sync_all()?;
+    let content = label_content(image, volume.content.version.lineage.after_import(new_branch()?))?;
+    if !find_bad_blocks(image, content.version.commit, None, &AtomicBool::new(false))?.is_empty() {
+        let error = Error::new(ErrorCode::DiskError, "the image has damaged data");
+        return Err(error.hint("`pollux volume verify IMAGE` lists the damaged files").into());
+    }
+    Ok(content)
+}
+
+fn was_used(name: &str) -> Error {
+    wrong_state(format!("cannot change the volume {name}: it was used meanwhile")).hint("try again")
+}
+
 impl<S: Store> Handler<S> {
-    /// Serves `request`, or relays it to a host that has a copy.
+    /// Serves `request`, or relays it to the host with the best copy.
     pub(crate) fn forward_detached(
         &mut self,
         name: &str,
@@ -26,18 +56,29 @@ impl<S: Store> Handler<S> {
         client: &dyn Duplex,
     ) -> Result<(), Error> {
         let snapshot = self.shared.wait_fresh()?;
+        let view = &snapshot.view;
         let volume = volumes::require(&mut self.store, &self.key, name)?;
         if let Some(user) = snapshot.records.volume_users().get(name) {
             return Err(volumes::in_use(name, user.name()));
         }
-        if volume.serial == 0 || request == DetachedRequest::Replace || self.dir.volume_image(&volume).is_some() {
+        if let Some(owner) = &volume.owner {
+            let message =
+                format!("cannot use the volume {name}: {} was using it, and the store lacks that", owner.workload);
+            return Err(
+                wrong_state(message).hint("run a workload with it; `pollux cluster recover` then lists the copies")
+            );
+        }
+        if volume.is_empty() || request == DetachedRequest::Replace {
             return self.serve_detached(name, &request, client);
         }
-        let holder = volume.hosts.iter().find(|host| **host != self.config.name && snapshot.view.is_alive(host));
-        let holder = holder.and_then(|host| snapshot.view.hosts.get(host));
-        let holder =
-            holder.ok_or_else(|| wrong_state(format!("cannot read the volume {name}: no host with its data is up")))?;
-        forward::to_host(&self.dir, holder, &Request::Volume { name: name.into(), request }, client)
+        let Some(holder) = view.best_source(&volume, &self.config.name) else {
+            let error = wrong_state(format!("cannot read the volume {name}: no host with its data is up"));
+            return Err(Error { hint: view.diagnose_volume(&volume).map(|problem| problem.hint), ..error });
+        };
+        if *holder == self.config.name {
+            return self.serve_detached(name, &request, client);
+        }
+        forward::to_host(&self.dir, &view.hosts[holder], &Request::Volume { name: name.into(), request }, client)
     }
 
     /// Serves `request` from this host's copy. The caller sends an error to `client`.
@@ -54,81 +95,104 @@ impl<S: Store> Handler<S> {
         client.disable_timeouts()?;
         let record = volumes::require(&mut self.store, &self.key, name)?;
         let staging = self.dir.create_staging_dir()?;
-        let image = staging.path().join(name);
-        let not_found = |cause| Error::new(ErrorCode::NotFound, format!("cannot read the volume {name}: {cause}"));
-        if *request == DetachedRequest::Replace {
-            receive_image(client, &image)?;
-        } else if record.serial == 0 {
-            volume::create(&image, record.initial_capacity(), None)?;
-        } else {
-            fs::hard_link(self.dir.volume_image(&record).ok_or_else(|| not_found("this host has no copy"))?, &image)?;
-        }
+        let image = staging.path().join("volume.img");
         let response = match request {
-            DetachedRequest::Volume(VolumeRequest::Usage) => Response::Volume(Volume::open(&image)?.usage()),
+            DetachedRequest::Volume(VolumeRequest::Usage) => {
+                self.link_content(&record, &image)?;
+                Response::Volume(Volume::open(&image)?.usage())
+            }
             DetachedRequest::Volume(VolumeRequest::List { path, after }) => {
+                self.link_content(&record, &image)?;
                 let entries = Volume::open(&image)?.list_part(path, after.as_ref());
                 // A volume that was never mounted has no root directory yet.
                 let entries = entries.or_else(|| path.is_empty().then(Vec::new));
-                Response::Entries(entries.ok_or_else(|| not_found("no such file"))?)
+                Response::Entries(entries.ok_or_else(|| not_found(name, "no such file"))?)
             }
-            DetachedRequest::Volume(VolumeRequest::Resize { capacity }) => {
-                volume::resize(&image, *capacity)?;
-                self.replace_content(&record, &image, record.size.and(Some(ByteSize(*capacity))))?
+            DetachedRequest::Volume(VolumeRequest::Resize { capacity }) if record.is_empty() => {
+                volume::create(&image, *capacity, None)?;
+                self.import(&record, &image)?
             }
+            DetachedRequest::Volume(VolumeRequest::Resize { capacity }) => self.resize(&record, *capacity)?,
             DetachedRequest::Read => {
-                // A workload that takes the volume meanwhile writes to the same file.
-                let file = File::open(&image)?;
-                let modified = file.metadata()?.modified()?;
-                let check = || match file.metadata()?.modified()? == modified {
-                    true => Ok(()),
-                    false => {
-                        Err(std::io::Error::other(wrong_state(format!("a workload has changed the volume {name}"))))
-                    }
-                };
-                wire::send(client, &Response::Attached, &[])?;
-                return Ok(send_file(&file, client, check)?);
+                self.link_content(&record, &image)?;
+                return send_image(name, &image, client);
             }
             DetachedRequest::Replace => {
-                let capacity = Volume::open(&image)?.usage().capacity;
-                self.replace_content(&record, &image, record.size.and(Some(ByteSize(capacity))))?
+                receive_image(client, &image)?;
+                self.import(&record, &image)?
             }
         };
         Ok(wire::send(client, &response, &[])?)
     }
 
-    /// Makes `image` the content of the volume whose record was `old`.
-    fn replace_content(&mut self, old: &VolumeRecord, image: &Path, size: Option<ByteSize>) -> Result<Response> {
-        let name = &old.name;
-        let new = VolumeRecord {
-            size,
-            serial: old.serial.saturating_add(1),
-            content: describe_image(image)?,
-            hosts: vec![self.config.name.clone()],
-            changed_ms: records::now_ms(),
-            ..old.clone()
-        };
+    /// Makes `link` a name of the volume's content, which stays valid if the image is moved.
+    fn link_content(&self, volume: &VolumeRecord, link: &Path) -> Result<()> {
+        if volume.is_empty() {
+            return Ok(volume::create(link, volume.content.capacity_bytes, None)?);
+        }
         let mut copies = self.shared.locks.volume_copies();
-        let changed =
-            || wrong_state(format!("cannot change the volume {name}: it was used meanwhile")).hint("try again");
-        if self.dir.volume_image(&new).is_some() {
-            return Err(changed().into());
-        }
-        copies.add(&new, image)?;
-        let key = &self.key;
-        let result = volumes::modify(&mut self.store, key, name, |store, record| {
-            let is_same =
-                |stored: &&mut VolumeRecord| stored.id == old.id && stored.serial == old.serial && !stored.is_deleted;
-            let stored = record.as_mut().filter(is_same).ok_or_else(changed)?;
-            if volumes::current_user(store, key, stored)?.is_some() {
-                return Err(changed());
-            }
-            *stored = new.clone();
-            Ok(Response::Ok)
-        });
-        // After an error of the store, the record may have been written.
-        if result.as_ref().is_err_and(|error| error.code != ErrorCode::StoreUnavailable) {
-            copies.remove(&new)?;
-        }
-        Ok(result?)
+        let image = copies.current_image(volume).ok_or_else(|| not_found(&volume.name, "this host has no copy"))?;
+        Ok(fs::hard_link(image, link)?)
     }
+
+    fn import(&mut self, old: &VolumeRecord, image: &Path) -> Result<Response> {
+        let content = prepare_import(old, image)?;
+        let locks = self.shared.locks.clone();
+        let mut copies = locks.volume_copies();
+        // Until the new content has a verified copy, the hosts keep those of the old one.
+        let new = self.replace_content(old, content, Integrity::Intact)?;
+        copies.add_incoming(&new, image, Integrity::Intact)?;
+        self.shared.notify_store_changed();
+        Ok(Response::Ok)
+    }
+
+    fn resize(&mut self, old: &VolumeRecord, capacity: u64) -> Result<Response> {
+        let locks = self.shared.locks.clone();
+        let mut copies = locks.volume_copies();
+        if volumes::require(&mut self.store, &self.key, &old.name)?.changed_ms != old.changed_ms || old.owner.is_some()
+        {
+            return Err(was_used(&old.name).into());
+        }
+        let image = copies.current_image(old).ok_or_else(|| not_found(&old.name, "this host has no copy"))?;
+        volume::resize(&image, capacity)?;
+        let DiskVersion { generation, lineage, commit } = &old.content.version;
+        let content = label_content(&image, lineage.after_start(new_branch()?, *generation, commit.unwrap_or(0)))?;
+        self.shared.notify_store_changed();
+        self.replace_content(old, content, Integrity::Unverified)?;
+        Ok(Response::Ok)
+    }
+
+    /// Makes this host's `content` that of the volume whose record was `old`. Returns the new record.
+    fn replace_content(
+        &mut self,
+        old: &VolumeRecord,
+        content: VolumeContent,
+        integrity: Integrity,
+    ) -> Result<VolumeRecord, Error> {
+        volumes::modify(&mut self.store, &self.key, &old.name, |_, record| {
+            let is_unchanged =
+                |stored: &&mut VolumeRecord| stored.changed_ms == old.changed_ms && stored.owner.is_none();
+            let stored = record.as_mut().filter(is_unchanged).ok_or_else(|| was_used(&old.name))?;
+            stored.size = stored.size.and(Some(content.capacity_bytes));
+            stored.set_content(&self.config.name, content.clone(), integrity);
+            stored.mark_changed(records::now_ms());
+            Ok(stored.clone())
+        })
+    }
+}
+
+fn send_image(name: &str, image: &Path, client: &dyn Duplex) -> Result<()> {
+    // A workload that takes the volume meanwhile writes to the same file.
+    let file = File::open(image)?;
+    let modified = file.metadata()?.modified()?;
+    let check = || match file.metadata()?.modified()? == modified {
+        true => Ok(()),
+        false => Err(std::io::Error::other(wrong_state(format!("a workload has changed the volume {name}")))),
+    };
+    wire::send(client, &Response::Attached, &[])?;
+    Ok(send_file(&file, client, check)?)
+}
+
+fn not_found(name: &str, cause: &str) -> Error {
+    Error::new(ErrorCode::NotFound, format!("cannot read the volume {name}: {cause}"))
 }

@@ -105,6 +105,9 @@ impl<S: Store> Handler<S> {
             let detail = format!("{} is {}: {}", workload.name, diagnosis.state, diagnosis.cause);
             checks.push(Check { name: "workload".into(), result, detail, hint: diagnosis.hint });
         }
+        for problem in view.volumes.values().filter_map(|volume| view.diagnose_volume(volume)) {
+            checks.push(failed("volume", CheckResult::Error, problem.cause, problem.hint));
+        }
         checks.extend(view.hosts.keys().filter(|host| view.is_alive(host)).map(|host| check_loss_of(&view, host)));
         for (host, report) in view.reports.iter().filter(|(_, report)| !report.set_aside.is_empty()) {
             let names: std::collections::BTreeSet<_> = report.set_aside.iter().map(|copy| &*copy.workload.0).collect();

@@ -14,12 +14,12 @@ use crate::store::record_key::RecordKey;
 use crate::store::records::{self, Store, StoredWorkload, WorkloadRecord};
 use crate::store::replica_id::ReplicaId;
 use crate::store::sizes;
-use crate::store::volume_record::VolumeRecord;
 use crate::store::volumes;
 use pollux_api::spec::{Console, Machine, Strategy};
 use pollux_api::{Error, ErrorCode, HostList, Interval, Job, Side, Spec, Task};
 use pollux_cluster::{
-    ClusterView, DesiredState, Event, EventKind, HostName, RECORD_FORMAT, StoreStatus, TaskKind, WorkloadState,
+    ClusterView, DesiredState, DiskVersion, Event, EventKind, HostName, RECORD_FORMAT, StoreStatus, TaskKind,
+    WorkloadState,
 };
 use pollux_vmm::ErrorExt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -97,17 +97,6 @@ impl<S: Store> Handler<S> {
     pub(crate) fn remove_host(&mut self, host: &HostName, force: bool) -> Result<(), Error> {
         let snapshot = self.shared.wait_fresh()?;
         check_removable(&snapshot.view, host, force)?;
-        let users = snapshot.records.volume_users();
-        if !force {
-            for (name, (_, volume)) in snapshot.records.volumes.iter() {
-                let mut members = volume.hosts.iter().filter(|holder| snapshot.view.hosts.contains_key(holder));
-                let is_only_holder = volume.hosts.contains(host) && members.all(|member| member == host);
-                if is_only_holder && !volume.is_deleted && !users.contains_key(&**name) {
-                    let error = wrong_state(format!("cannot remove {host}: it has the only copy of the volume {name}"));
-                    return Err(error.hint("wait until another host has copied it; `pollux volume ls` shows that"));
-                }
-            }
-        }
         records::modify_host(&mut self.store, host, |host| host.is_removed = true)
     }
 
@@ -205,8 +194,10 @@ impl<S: Store> Handler<S> {
             let record = find_record(&snapshot, name)?;
             let host = snapshot.view.disk_host(&record.state);
             let copy = snapshot.view.replica(host, &record.state.name).and_then(|replica| replica.copy.as_ref());
-            let is_reported = copy.map_or(0, |copy| copy.versions.len()) == record.data_files().len();
-            let is_settled = is_reported && !record.needs_volume_exchange();
+            let versions = copy.map_or(&[][..], |copy| &copy.versions);
+            let lacks_volume = !record.state.attached.is_empty() && versions.iter().any(DiskVersion::is_missing);
+            let is_reported = versions.len() == record.data_files().len() && !lacks_volume;
+            let is_settled = is_reported && !record.state.needs_volume_exchange();
             let may_settle = record.state.desired == DesiredState::Stopped && snapshot.view.is_alive(host);
             if is_settled || !may_settle || started.elapsed() > VOLUME_TIMEOUT {
                 return Ok(snapshot);
@@ -220,39 +211,17 @@ impl<S: Store> Handler<S> {
         let state = &find_record(&snapshot, name)?.state;
         let is_running = snapshot.view.primary_host(&state.name).is_some();
         let claim = self.current_claim(state)?;
-        let disk_host = snapshot.view.idle_disk_host(state, &claim);
         let removed = records::modify_workload(&mut self.store, &self.key, name, |record| {
             if is_running || record.state.desired == DesiredState::Running {
                 let error = wrong_state(format!("cannot remove {name}: it is not stopped"));
                 return Err(error.hint(format!("run `pollux stop {name}` first, or use `pollux rm --force`")));
             }
-            if disk_host.is_err() {
-                // The workload has not run with these, so the copies from which it has got them are still current.
-                record.attached.retain(|attached| {
-                    let stored = snapshot.records.volume(&attached.volume.name);
-                    let mut holders = stored.iter().flat_map(|stored| &stored.hosts);
-                    let has_copy = attached.volume.serial == 0 || holders.any(|host| snapshot.view.is_alive(host));
-                    claim.generation > attached.after_generation || !has_copy
-                });
+            if let Err(problem) = snapshot.view.request_removal(&mut record.state, &claim, delete_data) {
+                return Err(wrong_state(problem.cause).hint(problem.hint));
             }
-            let mut attached = record.attached.iter().map(|attached| &attached.volume);
-            let kept = attached.find(|volume| !delete_data || !volume.is_anonymous);
-            let kept = if record.state.desired == DesiredState::Deleted { None } else { kept };
-            match (kept, &disk_host) {
-                (None, _) => record.state.desired = DesiredState::Deleted,
-                (Some(_), Ok(_)) => record.state.is_removal_requested = true,
-                (Some(VolumeRecord { name: volume, .. }), Err(cause)) => {
-                    let error = wrong_state(format!("cannot remove {name} and keep its volume {volume}: {cause}"));
-                    return Err(error.hint(format!(
-                        "`pollux cluster recover {name}` lists the copies; `pollux volume rm --abandon {volume}` \
-                         gives the data up"
-                    )));
-                }
-            }
-            record.state.keeps_data = !delete_data;
             Ok(record.clone())
         })?;
-        if delete_data && removed.state.desired == DesiredState::Deleted {
+        if delete_data {
             volumes::delete_anonymous(&mut self.store, &self.key, &removed)?;
         }
         Ok(self.jobs.submit("remove", name, Goal::Removed(removed.id), None))
@@ -459,30 +428,13 @@ fn check_removable(view: &ClusterView, host: &HostName, force: bool) -> Result<(
     if force {
         return if view.is_alive(host) { refuse("it is up".into(), drain_hint) } else { Ok(()) };
     }
-    for workload in view.workloads.values().filter(|workload| workload.has_newer_format()) {
+    for workload in view.workloads.values().filter(|workload| workload.has_other_format()) {
         // Only the record says whether the workload needs what the host has.
         if view.last_reports(&workload.name).any(|(reporter, _)| reporter == host) {
             return Err(records::newer_record(&format!("remove {host}"), &workload.name.0));
         }
     }
-    let has_replica = |workload: &&WorkloadState| {
-        workload.backup_on(host).is_some() || view.primary_host(&workload.name) == Some(host)
-    };
-    if let Some(workload) = view.workloads.values().find(has_replica) {
-        return refuse(format!("{} has a replica there", workload.name), drain_hint);
-    }
-    let has_newest_disks = |workload: &&WorkloadState| {
-        view.disk_host(workload) == host || view.newest_copy(workload).is_some_and(|(newest, _)| newest == host)
-    };
-    match view.workloads.values().find(has_newest_disks) {
-        Some(WorkloadState { name, .. }) => refuse(
-            format!("it has the newest disks of {name}"),
-            format!(
-                "start or recover {name}, and drain {host}; if {host} never returns, --force removes it, and the writes that only these disks have are lost"
-            ),
-        ),
-        None => Ok(()),
-    }
+    view.check_host_removal(host).or_else(|problem| refuse(problem.cause, problem.hint))
 }
 
 #[cfg(test)]

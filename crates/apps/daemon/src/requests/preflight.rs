@@ -4,10 +4,9 @@ use crate::host::files;
 use crate::host::space::{SPACE_HINT, SpaceAccount, promised_bytes, volume_image_bytes};
 use crate::requests::handler::{Handler, find_record};
 use crate::store::records::{self, Store, WorkloadRecord};
-use crate::store::volume_record::AttachedVolume;
 use crate::store::{sizes, volumes};
 use pollux_api::spec::{MachineKind, Protocol};
-use pollux_api::{ByteSize, Error, ErrorCode};
+use pollux_api::{Error, ErrorCode};
 use pollux_cluster::{ClusterView, HostName};
 use pollux_fs::copy_with_digest;
 use pollux_vmm::ErrorExt;
@@ -132,7 +131,7 @@ impl<S: Store> Handler<S> {
         let snapshot = self.shared.wait_fresh()?;
         let record = find_record(&snapshot, name)?;
         // The request itself reports that there is no such volume.
-        let Some(AttachedVolume { file, .. }) = record.attached.get(usize::from(slot)) else { return Ok(()) };
+        let Some(file) = &record.state.attached.get(usize::from(slot)).map(records::volume_file) else { return Ok(()) };
         let added = promised_bytes(MachineKind::Native, image_bytes.saturating_sub(record.image_bytes(file)));
         if added == 0 {
             return Ok(());
@@ -148,10 +147,11 @@ impl<S: Store> Handler<S> {
     pub(crate) fn prepare_resize(&mut self, name: &str, slot: u8, capacity: u64) -> Result<(), Error> {
         self.promise_volume(name, slot, volume_image_bytes(capacity))?;
         let workload = records::get_known(&mut self.store, &self.key, name)?;
-        let Some(attached) = workload.attached.get(usize::from(slot)) else { return Ok(()) };
-        volumes::modify(&mut self.store, &self.key, &attached.volume.name, |_, record| {
-            if let Some(size) = record.as_mut().and_then(|volume| volume.size.as_mut()) {
-                *size = ByteSize(capacity);
+        let Some(attached) = workload.state.attached.get(usize::from(slot)) else { return Ok(()) };
+        volumes::modify(&mut self.store, &self.key, &attached.name, |_, record| {
+            if let Some(volume) = record.as_mut().filter(|volume| volume.size.is_some()) {
+                volume.size = Some(capacity);
+                volume.mark_changed(records::now_ms());
             }
             Ok(())
         })

@@ -23,17 +23,13 @@ impl<S: Store> Handler<S> {
         let mut copies = Vec::new();
         if let Some(state) = view.workloads.get(&workload) {
             let claim = self.current_claim(state)?;
-            for (host, replica) in view
-                .last_reports(&workload)
-                .filter(|(_, replica)| replica.copy.is_some() || !state.requirements.has_data)
-            {
+            for host in view.recovery_candidates(state) {
                 let plan = view.plan_recovery(state, &claim, host);
                 let (losses, unusable) =
                     plan.map_or_else(|cause| (Vec::new(), Some(cause)), |plan| (plan.losses, None));
-                let copy = replica
-                    .copy
-                    .clone()
-                    .map(|copy| pollux_cluster::DiskCopy { generation: replica.generation(), ..copy });
+                let copy = view.last_report(host, &workload).and_then(|replica| {
+                    Some(pollux_cluster::DiskCopy { generation: replica.generation(), ..replica.copy.clone()? })
+                });
                 copies.push(CopyInfo {
                     host: host.clone(),
                     is_up: view.is_alive(host),
@@ -44,17 +40,22 @@ impl<S: Store> Handler<S> {
                 });
             }
         }
+        let volumes = view.workloads.get(&workload).map_or(&[][..], |state| &state.requirements.volumes);
         for (host, report) in &view.reports {
-            copies.extend(report.set_aside.iter().filter(|set_aside| set_aside.workload == workload).map(
-                |set_aside| CopyInfo {
-                    host: host.clone(),
-                    is_up: view.is_alive(host),
-                    copy: Some(set_aside.copy.clone()),
-                    set_aside: Some(set_aside.directory.clone()),
-                    losses: Vec::new(),
-                    unusable: Some("it was set aside".into()),
-                },
-            ));
+            copies.extend(
+                report
+                    .set_aside
+                    .iter()
+                    .filter(|set_aside| set_aside.workload == workload || volumes.contains(&set_aside.workload.0))
+                    .map(|set_aside| CopyInfo {
+                        host: host.clone(),
+                        is_up: view.is_alive(host),
+                        copy: Some(set_aside.copy.clone()),
+                        set_aside: Some(set_aside.directory.clone()),
+                        losses: Vec::new(),
+                        unusable: Some("it was set aside".into()),
+                    }),
+            );
         }
         if copies.is_empty() && !view.workloads.contains_key(&workload) {
             return Err(records::not_found(name));

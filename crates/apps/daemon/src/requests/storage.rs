@@ -105,7 +105,7 @@ impl<S: Store> Handler<S> {
         if is_write && claim.generation == 0 && record.spec.machine.snapshot().is_some() {
             return Err(refusal("it will start from a snapshot, whose memory must match the volume"));
         }
-        if record.needs_volume_exchange() {
+        if record.state.needs_volume_exchange() {
             return Err(refusal("its volumes are being exchanged").hint("try again; the daemon's log has any error"));
         }
         let host = snapshot.view.idle_disk_host(&record.state, &claim).cloned();
@@ -120,8 +120,9 @@ impl<S: Store> Handler<S> {
         if host != self.config.name || !replica.belongs_to(record.id) || !replica.is_dead() {
             return Err(has_started(name));
         }
-        let attached = record.attached.get(usize::from(slot));
-        let found = attached.map(|attached| (replica.directory().join(&attached.file), attached.image_bytes));
+        let attached = record.state.attached.get(usize::from(slot));
+        let found =
+            attached.map(|attached| (replica.directory().join(records::volume_file(attached)), attached.image_bytes));
         found.ok_or_else(|| not_found(name, "no such volume"))
     }
 
@@ -163,10 +164,14 @@ impl<S: Store> Handler<S> {
         change: impl FnOnce(&Path, u64) -> Result<()>,
     ) -> Result<Response> {
         let locks = self.shared.locks.clone();
-        let result = locks.idle_volumes().change(&records::name(name)?, || {
+        let workload = records::name(name)?;
+        let result = locks.idle_volumes().change(&workload, || {
             let (image, min_bytes) = self.local_volume(name, slot, true)?;
+            // The reconciler must not seal or repair an image that is half changed.
+            let _copies = locks.volume_copies();
             change(&image, min_bytes).map(|()| Response::Ok)
         })?;
+        self.shared.notify_replica_changed(&workload);
         result.ok_or_else(|| has_started(name))?
     }
 }

@@ -1,19 +1,19 @@
 //! The requests about volumes as objects of the cluster, and the volumes that a new specification names.
 
-use crate::host::volume_copies::describe_image;
+use crate::host::space::{promised_bytes, required_bytes};
+use crate::requests::detached::prepare_import;
 use crate::requests::forward::Destination;
 use crate::requests::handler::{Handler, wrong_state};
 use crate::requests::upload::Upload;
 use crate::state::ClusterSnapshot;
 use crate::store::records::{self, Store, StoredWorkload, WorkloadRecord};
-use crate::store::volume_record::VolumeRecord;
 use crate::store::volumes;
-use pollux_api::spec::{Machine, Volume};
+use pollux_api::spec::{Machine, MachineKind, Volume};
 use pollux_api::{
-    Error, ErrorCode, ReplicaRequest, Response, Side, Spec, StorageRequest, VolumeInfo, VolumeRequest, VolumeSettings,
-    VolumeUsage,
+    ByteSize, Error, ErrorCode, ReplicaRequest, Response, Side, Spec, StorageRequest, VolumeInfo, VolumeRequest,
+    VolumeSettings, VolumeUsage,
 };
-use pollux_cluster::{ClusterView, DesiredState};
+use pollux_cluster::{ClusterView, DesiredState, Integrity, VolumeRecord};
 use pollux_vmm::ErrorExt;
 use std::path::PathBuf;
 
@@ -41,11 +41,6 @@ fn spec_error(name: &str, cause: impl std::fmt::Display) -> Error {
     Error::new(ErrorCode::InvalidSpec, format!("cannot use the volume {name}: {cause}"))
 }
 
-fn check_size(volume: &VolumeRecord) -> Result<(), Error> {
-    pollux_storage::volume::check_capacity(volume.initial_capacity())
-        .map_err(|error| Error { code: ErrorCode::DiskError, ..Error::from_chain(&error) })
-}
-
 /// Checks that the workload with the record `old` may have the existing volume `stored` as `volume` describes it.
 fn check_existing(volume: &Volume, stored: &VolumeRecord, old: Option<&WorkloadRecord>) -> Result<(), Error> {
     let name = &stored.name;
@@ -54,7 +49,9 @@ fn check_existing(volume: &Volume, stored: &VolumeRecord, old: Option<&WorkloadR
         return Err(spec_error(name, "it exists, and would not get the data of `source`").hint(hint));
     }
     let earlier = old.and_then(|old| old.spec.machine.volumes().iter().find(|earlier| earlier.name == volume.name));
-    if volume.size.is_some() && volume.size != stored.size && earlier.is_none_or(|earlier| earlier.size != volume.size)
+    if volume.size.is_some()
+        && volume.size != stored.size.map(ByteSize)
+        && earlier.is_none_or(|earlier| earlier.size != volume.size)
     {
         let hint = format!("leave out the size; `pollux volume resize {name} SIZE` changes it");
         return Err(spec_error(name, "it exists with another size").hint(hint));
@@ -67,13 +64,22 @@ fn volume_info(view: &ClusterView, volume: &VolumeRecord, stored: Option<&Stored
     let specified = user.and_then(|user| {
         user.spec.machine.volumes().iter().find(|specified| specified.name.as_ref() == Some(&volume.name))
     });
-    let mut hosts = volume.hosts.clone();
-    let mut usage = Some(volume.content.usage);
-    if volume.serial == 0 {
-        usage = Some(VolumeUsage { capacity: volume.initial_capacity(), ..VolumeUsage::default() });
-    }
+    let current =
+        volume.copies.iter().filter(|(host, copy)| view.hosts.contains_key(host) && volume.is_current(&copy.version));
+    let mut hosts = Vec::from_iter(current.map(|(host, _)| host.clone()));
+    let content = &volume.content;
+    let mut usage = Some(VolumeUsage {
+        capacity: content.capacity_bytes,
+        used: content.used_bytes,
+        on_disk: content.allocated_bytes,
+    });
     if let Some(user) = user.filter(|user| slot_of(user, &volume.name).is_some()) {
-        hosts = [view.disk_host(&user.state)].into_iter().chain(view.backup_hosts(&user.state)).cloned().collect();
+        let disk_host = view.disk_host(&user.state);
+        if !view.is_final(volume) {
+            hosts = view.backup_hosts(&user.state).into_iter().cloned().collect();
+        }
+        hosts.retain(|host| host != disk_host);
+        hosts.insert(0, disk_host.clone());
         usage = None;
     }
     VolumeInfo {
@@ -84,15 +90,15 @@ fn volume_info(view: &ClusterView, volume: &VolumeRecord, stored: Option<&Stored
         labels: volume.labels.clone(),
         created_ms: volume.created_ms,
         is_anonymous: volume.is_anonymous,
-        host_path: volume.host_path.as_ref().map(|path| path.display().to_string()),
+        host_path: volume.host_path.clone(),
         is_copied_once: volume.is_copied_once,
-        size: volume.size,
+        size: volume.size.map(ByteSize),
         usage,
     }
 }
 
 fn slot_of(workload: &WorkloadRecord, name: &str) -> Option<u8> {
-    workload.attached.iter().position(|attached| attached.volume.name == name)?.try_into().ok()
+    workload.state.attached.iter().position(|attachment| attachment.name == name)?.try_into().ok()
 }
 
 impl<S: Store> Handler<S> {
@@ -115,47 +121,50 @@ impl<S: Store> Handler<S> {
             {
                 return Err(volumes::in_use(name, user.name()));
             }
-            let attached = old.into_iter().flat_map(|old| &old.attached).map(|attached| &attached.volume);
-            let attached = attached.into_iter().find(|attached| volume.name.as_ref() == Some(&attached.name));
-            if let Some(stored) = stored.filter(|stored| !stored.is_deleted).or(attached) {
+            let is_attached = old.zip(volume.name.as_ref()).is_some_and(|(old, name)| slot_of(old, name).is_some());
+            // A host is about to write the lost record back.
+            if is_attached && stored.is_none() {
+                continue;
+            }
+            if let Some(stored) = stored.filter(|stored| !stored.is_deleted) {
                 check_existing(volume, stored, old)?;
                 let earlier =
                     old.and_then(|old| old.spec.machine.volumes().iter().find(|earlier| earlier.name == volume.name));
-                volume.size = volume.size.or(earlier.map_or(stored.size, |earlier| earlier.size));
-                if attached.is_none() {
-                    if stored.serial > 0 && !stored.hosts.iter().any(|host| snapshot.view.is_alive(host)) {
+                volume.size = volume.size.or(earlier.map_or(stored.size.map(ByteSize), |earlier| earlier.size));
+                if !is_attached {
+                    if !stored.is_empty() && !stored.copies.keys().any(|host| snapshot.view.is_alive(host)) {
                         let name = &stored.name;
-                        let hint = format!("`pollux volume inspect {name}` lists its hosts; `volume rm` gives it up");
+                        let hint = format!("bring back one of the hosts that `pollux volume inspect {name}` lists");
                         return Err(wrong_state(format!("cannot use the volume {name}: no host with its data is up"))
                             .hint(hint));
                     }
-                    plan.gained_bytes = plan.gained_bytes.saturating_add(stored.promised_bytes());
+                    let host = old.map_or(&self.config.name, |old| snapshot.view.disk_host(&old.state));
+                    plan.gained_bytes = plan.gained_bytes.saturating_add(required_bytes(stored, host));
                 }
                 continue;
             }
-            let mut record = volumes::new_record(volume.name.as_deref().unwrap_or_default())?;
+            let mut record =
+                volumes::new_record(volume.name.as_deref().unwrap_or_default(), volume.size.map(|size| size.0))?;
             if volume.name.is_none() {
                 record.name = format!("{:.MAX_NAME_PREFIX_BYTES$}-{:08x}", spec.name, record.id as u32);
                 record.is_anonymous = true;
                 volume.name = Some(record.name.clone());
             }
-            record.size = volume.size;
-            record.host_path = volume.host.as_ref().map(|host| host.path.clone());
-            check_size(&record)?;
+            record.host_path = volume.host.as_ref().map(|host| host.path.display().to_string());
             let source = std::mem::take(&mut volume.source);
             let upload = if source.as_os_str().is_empty() { None } else { upload };
             let image = upload.map(|upload| upload.volume_image(&source)).transpose()?;
             if let Some(image) = &image {
-                let invalid = |error: std::io::Error| Error {
+                let invalid = |error: Box<dyn std::error::Error>| Error {
                     code: ErrorCode::DiskError,
-                    ..spec_error(&record.name, &error).with_hint_of(&error)
+                    ..spec_error(&record.name, &error).with_hint_of(&*error)
                 };
-                record.content = describe_image(image).map_err(invalid)?;
-                record.serial = 1;
+                let content = prepare_import(&record, image).map_err(invalid)?;
+                record.set_content(&self.config.name, content, Integrity::Intact);
                 record.is_copied_once = volume.host.as_ref().is_some_and(|host| host.archive.is_none());
-                record.hosts = vec![self.config.name.clone()];
             }
-            plan.gained_bytes = plan.gained_bytes.saturating_add(record.promised_bytes());
+            plan.gained_bytes =
+                plan.gained_bytes.saturating_add(promised_bytes(MachineKind::Native, record.content.image_bytes));
             plan.new.push(NewVolume { record, image });
         }
         Ok(plan)
@@ -189,16 +198,15 @@ impl<S: Store> Handler<S> {
     }
 
     fn create_planned(&mut self, NewVolume { record, image }: &NewVolume) -> Result<(), Error> {
-        let disk_error = |error: std::io::Error| Error::from_chain(&error);
         let mut copies = self.shared.locks.volume_copies();
-        if let Some(image) = image {
-            copies.add(record, image).and_then(|()| std::fs::remove_file(image)).map_err(disk_error)?;
+        let stored = volumes::create(&mut self.store, &self.key, record)?;
+        if let Some(image) = image
+            && let Err(error) = copies.add_incoming(&stored, image, Integrity::Intact)
+        {
+            volumes::delete(&mut self.store, &self.key, &record.name, None)?;
+            return Err(Error::from_chain(&error));
         }
-        let result = volumes::create(&mut self.store, &self.key, record);
-        if result.as_ref().is_err_and(|error| error.code == ErrorCode::AlreadyExists) {
-            copies.remove(record).map_err(disk_error)?;
-        }
-        result
+        Ok(())
     }
 
     pub(crate) fn create_volume(&mut self, settings: VolumeSettings) -> Result<(), Error> {
@@ -207,9 +215,8 @@ impl<S: Store> Handler<S> {
             let error = Error::new(ErrorCode::InvalidSpec, format!("cannot create the volume {name:?}: {error}"));
             return Err(error.hint("use letters, digits, '-', '_' and '.'"));
         }
-        let record = VolumeRecord { size, labels, ..volumes::new_record(&name)? };
-        check_size(&record)?;
-        volumes::create(&mut self.store, &self.key, &record)
+        let record = VolumeRecord { labels, ..volumes::new_record(&name, size.map(|size| size.0))? };
+        volumes::create(&mut self.store, &self.key, &record).map(drop)
     }
 
     /// Lists the volume `only`, or all. `with_usage` asks the hosts of the attached ones.
@@ -271,7 +278,7 @@ impl<S: Store> Handler<S> {
         volumes::delete(&mut self.store, &self.key, name, Some(&user))?;
         records::modify_workload(&mut self.store, &self.key, &user.0, |record| {
             require_stopped(record)?;
-            record.attached.retain(|attached| attached.volume.name != name);
+            record.state.attached.retain(|attachment| attachment.name != name);
             record.state.is_removal_requested = false;
             Ok(())
         })

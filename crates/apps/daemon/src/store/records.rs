@@ -7,14 +7,14 @@
 use crate::store::authenticated::{is_forged, strip_tag};
 use crate::store::record_key::RecordKey;
 use crate::store::sizes::{MAX_RECORD_BYTES, disk_count};
-use crate::store::volume_record::{AttachedVolume, VOLUME_PREFIX, VolumeRecord};
+use crate::store::volumes::VOLUME_PREFIX;
 use pollux_api::spec::{DiskMode, Machine, Restart};
 use pollux_api::{Error, ErrorCode, Spec, TokenInfo};
 use pollux_arbiter::Arbiter;
 use pollux_arbiter::kv::{Entry, KvStore, WriteOutcome};
 use pollux_cluster::{
-    ClusterView, DesiredState, EXTENDED_FORMAT, Host, HostName, HostReport, RECORD_FORMAT, Requirements, RestartPolicy,
-    WorkloadName, WorkloadState,
+    Attachment, ClusterView, DesiredState, EXTENDED_FORMAT, Host, HostName, HostReport, RECORD_FORMAT, Requirements,
+    RestartPolicy, VolumeRecord, WorkloadName, WorkloadState,
 };
 use pollux_vmm::ErrorExt;
 use serde::de::DeserializeOwned;
@@ -118,13 +118,6 @@ pub(crate) struct WorkloadRecord {
     /// The length in bytes of the image of each volume that has grown.
     #[serde(default)]
     pub(crate) grown: BTreeMap<PathBuf, u64>,
-    /// The volumes that the copies of its disks consist of, in slot order. They follow the specification while the
-    /// workload does not run.
-    #[serde(default)]
-    pub(crate) attached: Vec<AttachedVolume>,
-    /// How many names for the images of volumes have been used.
-    #[serde(default)]
-    pub(crate) volume_files: u64,
     /// A digest of each archive of read-only files of the host that leaves out their times.
     #[serde(default)]
     pub(crate) contents: BTreeMap<PathBuf, String>,
@@ -176,21 +169,13 @@ impl WorkloadRecord {
         Some(reverted)
     }
 
-    /// Returns the names of the volumes that it should have, in slot order.
-    pub(crate) fn wanted_volumes(&self) -> Vec<&str> {
-        if self.state.is_removal_requested || self.state.desired == DesiredState::Deleted {
-            return Vec::new();
-        }
-        self.spec.machine.volumes().iter().filter_map(|volume| volume.name.as_deref()).collect()
-    }
-
     /// Returns the names of the volumes that no other workload may take. A change that is reverted needs its old ones.
     pub(crate) fn used_volumes(&self) -> Vec<&str> {
         if self.state.desired == DesiredState::Deleted {
             return Vec::new();
         }
-        let mut names = self.wanted_volumes();
-        names.extend(self.attached.iter().map(|attached| &*attached.volume.name));
+        let mut names = Vec::from_iter(self.state.wanted_volumes().iter().map(String::as_str));
+        names.extend(self.state.attached.iter().map(|attachment| &*attachment.name));
         if let Some(previous) = self.previous.as_ref()
             && self.state.pending_rollout().is_some()
         {
@@ -199,25 +184,20 @@ impl WorkloadRecord {
         names
     }
 
-    /// Whether the attached volumes differ from the wanted ones.
-    pub(crate) fn needs_volume_exchange(&self) -> bool {
-        !self.attached.iter().map(|attached| &*attached.volume.name).eq(self.wanted_volumes())
-    }
-
     /// Returns the attached volume whose image is `file`.
-    pub(crate) fn attached_at(&self, file: &Path) -> Option<&AttachedVolume> {
-        self.attached.iter().find(|attached| attached.file == file)
+    pub(crate) fn attached_at(&self, file: &Path) -> Option<&Attachment> {
+        self.state.attached.iter().find(|attachment| volume_file(attachment) == file)
     }
 
     /// Returns the specification for a replica, in which each volume names its image.
     pub(crate) fn launch_spec(&self) -> Result<Spec, Error> {
-        if self.needs_volume_exchange() {
+        if self.state.needs_volume_exchange() {
             return Err(Error::new(ErrorCode::WrongState, "its volumes are being exchanged"));
         }
         let mut spec = self.spec.clone();
         if let Machine::Native(native) = &mut spec.machine {
-            for (volume, attached) in native.volumes.iter_mut().zip(&self.attached) {
-                volume.source.clone_from(&attached.file);
+            for (volume, attached) in native.volumes.iter_mut().zip(&self.state.attached) {
+                volume.source = volume_file(attached);
             }
         }
         Ok(spec)
@@ -226,7 +206,7 @@ impl WorkloadRecord {
     /// Returns the replicated disks that the workload can write to.
     pub(crate) fn data_files(&self) -> Vec<PathBuf> {
         let (Machine::Riscv(vm) | Machine::Kvm(vm)) = &self.spec.machine else {
-            return self.attached.iter().map(|attached| attached.file.clone()).collect();
+            return self.state.attached.iter().map(volume_file).collect();
         };
         let disks = vm.disks.iter().filter(|disk| disk.mode == DiskMode::Replicated && !disk.readonly);
         disks.map(|disk| disk.path.clone()).collect()
@@ -275,7 +255,8 @@ impl WorkloadRecord {
             needs_kvm: spec.machine.kind() == pollux_api::spec::MachineKind::Kvm,
             disks: disk_count(spec),
             has_data: !self.data_files().is_empty(),
-            needs_volume_exchange: self.needs_volume_exchange(),
+            volumes: spec.machine.volumes().iter().filter_map(|volume| volume.name.clone()).collect(),
+            record_id: self.id,
             restart: match spec.restart.unwrap_or_default() {
                 Restart::No => RestartPolicy::No,
                 Restart::OnFailure => RestartPolicy::OnFailure,
@@ -294,7 +275,7 @@ impl WorkloadRecord {
 #[derive(Clone, Debug)]
 pub(crate) enum StoredWorkload {
     Known(Arc<WorkloadRecord>),
-    /// A newer version has written the record. It has a higher format, or it is authentic and has a key or a variant that
+    /// Another version has written the record. It has another format, or it is authentic and has a key or a variant that
     /// this version does not know.
     Newer {
         name: WorkloadName,
@@ -312,7 +293,7 @@ impl StoredWorkload {
         }
         let Header { format, name } = decode::<StoredRecord<Header>>(entry)?.state;
         check_key(entry, &name.0)?;
-        if format > RECORD_FORMAT {
+        if format != RECORD_FORMAT {
             return Ok(Self::Newer { name, format });
         }
         let Ok(StoredRecord { state, encrypted }) = decode(entry) else {
@@ -323,7 +304,7 @@ impl StoredWorkload {
             return Ok(Self::Newer { name, format: EXTENDED_FORMAT });
         };
         let mut record = WorkloadRecord { state, ..fields };
-        let WorkloadRecord { spec, previous, attached, .. } = &record;
+        let WorkloadRecord { spec, previous, state, .. } = &record;
         // These files are written and removed on every host, so none may lie outside the workload's directory.
         let is_simple_file_name =
             |file: &PathBuf| file.to_str().is_some_and(|file| pollux_arbiter::validate_name(file).is_ok());
@@ -331,10 +312,8 @@ impl StoredWorkload {
         if !is_valid(spec) || previous.as_ref().is_some_and(|previous| !is_valid(&previous.spec)) {
             return Err("its specification names another workload, or a file outside its directory".into());
         }
-        let is_valid = |attached: &AttachedVolume| {
-            is_simple_file_name(&attached.file) && pollux_arbiter::validate_name(&attached.volume.name).is_ok()
-        };
-        if !attached.iter().all(is_valid) || spec.machine.volumes().iter().any(|volume| volume.name.is_none()) {
+        let is_valid = |attachment: &Attachment| pollux_arbiter::validate_name(&attachment.name).is_ok();
+        if !state.attached.iter().all(is_valid) || spec.machine.volumes().iter().any(|volume| volume.name.is_none()) {
             return Err("it has a volume without a valid name".into());
         }
         record.state.requirements = record.requirements();
@@ -359,6 +338,12 @@ impl StoredWorkload {
     pub(crate) fn require_known(&self, verb: &str) -> Result<&WorkloadRecord, Error> {
         match self {
             Self::Known(record) => Ok(record),
+            Self::Newer { name, format } if *format < RECORD_FORMAT => {
+                let message = format!(
+                    "cannot {verb} {name}: its record has format {format}, and this version reads {RECORD_FORMAT}"
+                );
+                Err(Error::new(ErrorCode::Unsupported, message).hint("use the version of Pollux that has created it"))
+            }
             Self::Newer { name, .. } => Err(newer_record(&format!("{verb} {name}"), &name.0)),
         }
     }
@@ -382,6 +367,11 @@ pub(crate) fn own_files(spec: &Spec) -> Vec<PathBuf> {
         files.extend(vm.disks.iter().filter(|disk| disk.mode == DiskMode::Replicated).map(|disk| disk.path.clone()));
     }
     files
+}
+
+/// Returns the name of a volume's image in its workload's directory.
+pub(crate) fn volume_file(attachment: &Attachment) -> PathBuf {
+    format!("volume{}.img", attachment.file_number).into()
 }
 
 pub(crate) fn decode_volume(entry: &Entry, key: &RecordKey) -> Result<VolumeRecord, String> {
@@ -468,20 +458,20 @@ impl ClusterRecords {
         self.volumes.get(name).map(|(_, record)| &**record)
     }
 
-    /// Returns the workload that uses each volume, by the volume's name. A workload with a newer record counts as the user
-    /// of every volume that it has taken last.
+    /// Returns the workload that uses each volume, by the volume's name: its owner, or else one that wants it.
     pub(crate) fn volume_users(&self) -> BTreeMap<&str, &StoredWorkload> {
         let mut users = BTreeMap::new();
-        for (name, (_, volume)) in self.volumes.iter().filter(|(_, (_, volume))| !volume.is_deleted) {
-            if let Some(user) = &volume.taken_by
-                && let Some(stored @ StoredWorkload::Newer { .. }) = self.workload(user)
-            {
-                users.insert(&**name, stored);
-            }
-        }
         for (_, stored) in self.workloads.values() {
             if let Some(record) = stored.known() {
                 users.extend(record.used_volumes().into_iter().map(|name| (name, &**stored)));
+            }
+        }
+        for (name, (_, volume)) in &self.volumes {
+            if let Some(owner) = &volume.owner
+                && let Some(stored) = self.workload(&owner.workload)
+                && volume.belongs_to(&stored.view_state())
+            {
+                users.insert(&**name, stored);
             }
         }
         users
@@ -501,6 +491,8 @@ impl ClusterRecords {
         }
         view.workloads =
             self.workloads.iter().map(|(name, (_, stored))| (name.clone(), stored.view_state().into_owned())).collect();
+        view.volumes =
+            self.volumes.iter().map(|(name, (_, volume))| (name.clone(), VolumeRecord::clone(volume))).collect();
         view
     }
 }

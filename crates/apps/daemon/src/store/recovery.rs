@@ -1,9 +1,9 @@
 //! Writes a recovery to the store: the workload's record, and the claims up to the generation of the chosen copy.
 
-use crate::store::events;
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, Store, store_unavailable};
 use crate::store::replica_id::{self, ReplicaId};
+use crate::store::{events, volumes};
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::Decision;
 use pollux_cluster::{ClaimState, Event, EventKind, Recovery, WorkloadState};
@@ -45,6 +45,16 @@ pub(crate) fn execute(
     let decision = store.reassign(name, latest.as_ref(), Generation(recovery.generation), &holder);
     if decision.map_err(store_unavailable)? != Decision::Won {
         return Err(changed());
+    }
+    let chosen = recovery.volume_records(workload, records::now_ms());
+    for (old, new) in recovery.volumes.iter().zip(chosen) {
+        volumes::modify(store, key, &old.name, |_, record| {
+            // The chosen host may have sealed its copy already.
+            if record.as_ref().is_some_and(|stored| stored.id == old.id && stored.changed_ms == old.changed_ms) {
+                *record = Some(new.clone());
+            }
+            Ok(())
+        })?;
     }
     let losses = if recovery.losses.is_empty() { "nothing is lost".into() } else { recovery.losses.join("; ") };
     events::log(

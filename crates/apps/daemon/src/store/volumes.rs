@@ -3,11 +3,14 @@
 use crate::store::authenticated::is_forged;
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, MAX_ATTEMPTS, Store, StoredWorkload, WorkloadRecord, store_unavailable};
-use crate::store::volume_record::{VOLUME_PREFIX, VolumeRecord};
+use pollux_api::spec::Volume;
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::{Entry, WriteOutcome};
-use pollux_cluster::WorkloadName;
+use pollux_cluster::{VolumeRecord, WorkloadName};
 use pollux_vmm::ErrorExt;
+
+/// The start of the key of each [`VolumeRecord`].
+pub(crate) const VOLUME_PREFIX: &str = "volumes/";
 
 pub(crate) fn not_found(name: &str) -> Error {
     Error::new(ErrorCode::NotFound, format!("cannot find volume {name:?}")).hint("`pollux volume ls` lists the volumes")
@@ -42,8 +45,7 @@ pub(crate) fn require(store: &mut impl Store, key: &RecordKey, name: &str) -> Re
     get(store, key, name)?.filter(|volume| !volume.is_deleted).ok_or_else(|| not_found(name))
 }
 
-/// Applies `change` to the current record, or to its absence, until the compare-and-swap succeeds. The entry is written
-/// even if it is unchanged, so that a concurrent change which has read it fails.
+/// Applies `change` to the current record, or to its absence, until the compare-and-swap succeeds.
 pub(crate) fn modify<S: Store, O>(
     store: &mut S,
     key: &RecordKey,
@@ -54,11 +56,12 @@ pub(crate) fn modify<S: Store, O>(
     for _ in 0..MAX_ATTEMPTS {
         let entry = get_entry(store, name)?;
         let mut record = decode(entry.as_ref(), key, name)?;
+        let old = record.clone();
         let result = change(store, &mut record)?;
-        let value = record.map(|record| records::encode_encrypted(key, &store_key, &record)).transpose()?;
-        if entry.is_none() && value.is_none() {
+        if record == old {
             return Ok(result);
         }
+        let value = record.map(|record| records::encode_encrypted(key, &store_key, &record)).transpose()?;
         let outcome = store.compare_and_swap(&store_key, entry.as_ref(), value.as_deref());
         if let WriteOutcome::Committed(_) = outcome.map_err(store_unavailable)? {
             return Ok(result);
@@ -68,40 +71,66 @@ pub(crate) fn modify<S: Store, O>(
     Err(Error::new(ErrorCode::Failed, message).hint("try again"))
 }
 
-/// Returns the record for a new, empty volume.
-pub(crate) fn new_record(name: &str) -> Result<VolumeRecord, Error> {
-    let id = u64::from_le_bytes(pollux_store::random::random_bytes().map_err(|error| Error::from_chain(&error))?);
-    let now_ms = records::now_ms();
-    Ok(VolumeRecord { name: name.into(), id, created_ms: now_ms, changed_ms: now_ms, ..VolumeRecord::default() })
-}
-
-/// Writes the record of a new volume. Fails with `AlreadyExists` if the name is taken.
-pub(crate) fn create(store: &mut impl Store, key: &RecordKey, new: &VolumeRecord) -> Result<(), Error> {
-    modify(store, key, &new.name, |_, record| {
-        if record.as_ref().is_some_and(|old| !old.is_deleted) {
-            let message = format!("cannot create the volume {}: a volume has this name", new.name);
-            return Err(Error::new(ErrorCode::AlreadyExists, message));
+/// Replaces the record, or its absence, if it is still `old`.
+pub(crate) fn replace(
+    store: &mut impl Store,
+    key: &RecordKey,
+    name: &str,
+    old: Option<&VolumeRecord>,
+    new: Option<&VolumeRecord>,
+) -> Result<(), Error> {
+    modify(store, key, name, |_, record| {
+        if record.as_ref() == old {
+            *record = new.cloned();
         }
-        *record = Some(VolumeRecord { replaced_id: record.as_ref().map(|old| old.id), ..new.clone() });
         Ok(())
     })
 }
 
-/// Returns the workload that has taken `volume`, if it still uses it. The caller must write the volume's record
-/// afterwards, because another workload may be taking it. Fails if a newer version has written that workload's record.
-pub(crate) fn current_user(
+/// Returns the record for a new, empty volume. Without a `size` in bytes, it grows as needed. Fails with `DiskError` if no
+/// volume can have that size.
+pub(crate) fn new_record(name: &str, size: Option<u64>) -> Result<VolumeRecord, Error> {
+    let id = u64::from_le_bytes(pollux_store::random::random_bytes().map_err(|error| Error::from_chain(&error))?);
+    let mut volume =
+        VolumeRecord { name: name.into(), id, size, created_ms: records::now_ms(), ..VolumeRecord::default() };
+    volume.content.version = volume.empty_version();
+    volume.content.capacity_bytes = size.unwrap_or(Volume::INITIAL_CAPACITY);
+    volume.content.image_bytes = pollux_storage::volume::image_bytes(volume.content.capacity_bytes)
+        .map_err(|error| Error { code: ErrorCode::DiskError, ..Error::from_chain(&error) })?;
+    Ok(volume)
+}
+
+/// Writes the record of a new volume, and returns it as stored. Fails with `AlreadyExists` if the name is taken.
+pub(crate) fn create(store: &mut impl Store, key: &RecordKey, new: &VolumeRecord) -> Result<VolumeRecord, Error> {
+    modify(store, key, &new.name, |_, record| {
+        let mut volume = new.clone();
+        if let Some(old) = record {
+            if !old.is_deleted {
+                let message = format!("cannot create the volume {}: a volume has this name", new.name);
+                return Err(Error::new(ErrorCode::AlreadyExists, message));
+            }
+            volume.replaced_id = Some(old.id);
+            volume.changed_ms = old.changed_ms;
+        }
+        volume.mark_changed(records::now_ms());
+        *record = Some(volume.clone());
+        Ok(volume)
+    })
+}
+
+/// Returns the owner of `volume`, unless the store lacks that workload. Fails if a newer version has written its record.
+fn current_owner(
     store: &mut impl Store,
     key: &RecordKey,
     volume: &VolumeRecord,
 ) -> Result<Option<WorkloadName>, Error> {
-    let Some(user) = &volume.taken_by else { return Ok(None) };
-    match records::get(store, key, &user.0) {
+    let Some(owner) = &volume.owner else { return Ok(None) };
+    let name = &owner.workload;
+    match records::get(store, key, &name.0) {
         Ok(StoredWorkload::Newer { .. }) => {
-            Err(records::newer_record(&format!("use the volume {}", volume.name), &user.0))
+            Err(records::newer_record(&format!("use the volume {}", volume.name), &name.0))
         }
-        Ok(StoredWorkload::Known(workload)) => {
-            Ok(workload.used_volumes().contains(&&*volume.name).then(|| user.clone()))
-        }
+        Ok(StoredWorkload::Known(workload)) => Ok(volume.belongs_to(&workload.state).then(|| name.clone())),
         Err(error) if error.code == ErrorCode::NotFound => Ok(None),
         Err(error) => Err(error),
     }
@@ -116,11 +145,11 @@ pub(crate) fn delete(
 ) -> Result<(), Error> {
     modify(store, key, name, |store, record| {
         let volume = record.as_mut().filter(|volume| !volume.is_deleted).ok_or_else(|| not_found(name))?;
-        if let Some(other) = current_user(store, key, volume)?.filter(|other| Some(other) != user) {
+        if let Some(other) = current_owner(store, key, volume)?.filter(|other| Some(other) != user) {
             return Err(in_use(name, &other));
         }
         volume.is_deleted = true;
-        volume.changed_ms = records::now_ms();
+        volume.mark_changed(records::now_ms());
         Ok(())
     })
 }
@@ -131,11 +160,11 @@ pub(crate) fn delete_anonymous(
     key: &RecordKey,
     workload: &WorkloadRecord,
 ) -> Result<(), Error> {
-    let attached = workload.attached.iter().map(|attached| &attached.volume.name);
+    let attached = workload.state.attached.iter().map(|attachment| &attachment.name);
     let named = workload.spec.machine.volumes().iter().filter_map(|volume| volume.name.as_ref());
     for name in attached.chain(named) {
         if get(store, key, name)?.is_some_and(|volume| volume.is_anonymous && !volume.is_deleted) {
-            delete(store, key, name, None)?;
+            delete(store, key, name, Some(&workload.state.name))?;
         }
     }
     Ok(())

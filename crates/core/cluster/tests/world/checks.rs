@@ -77,7 +77,7 @@ impl History {
         Data { branch: self.branches.len() - 1, writes: data.writes + 1 }
     }
 
-    fn acknowledged_part(&self, mut data: Data) -> Data {
+    pub(super) fn acknowledged_part(&self, mut data: Data) -> Data {
         while self.branches[data.branch].is_unacknowledged {
             data = self.branches[data.branch].base;
         }
@@ -144,7 +144,7 @@ impl SimCluster {
         let history = &self.histories[workload];
         let is_newest = history.contains(data, history.acknowledged);
         let is_better = |name: &HostName| {
-            let disk = self.disk(&name.0, &workload.0).filter(|disk| !disk.copy.is_damaged);
+            let disk = self.any_disk(&name.0, &workload.0).filter(|disk| !disk.copy.is_damaged);
             disk.is_some_and(|disk| history.contains(disk.data, history.acknowledged))
         };
         let is_traceless = match history.has_wrong_disks || history.may_be_split {

@@ -26,7 +26,7 @@ impl SimCluster {
     pub(super) fn step_daemons(&mut self) -> bool {
         let work = |cluster: &Self| {
             let reports: u64 = cluster.hosts.values().map(|sim_host| sim_host.sequence).sum();
-            reports + cluster.steps.len() as u64
+            reports + (cluster.steps.len() + cluster.volume_steps.len()) as u64
         };
         let before = work(self);
         // The daemons' timers are not aligned in reality, but one round in which all run shows that they are idle.
@@ -82,6 +82,10 @@ impl SimCluster {
         };
         let fault = (!self.accepts_writes()).then(|| "it refuses writes".into());
         self.store.view.store = StoreStatus { fault, members: self.store_hosts.iter().map(member).collect() };
+        let ClusterView { reports, workloads, .. } = &mut self.store.view;
+        for report in reports.values_mut() {
+            report.replicas.retain(|name, replica| is_of_workload(replica, workloads.get(name)));
+        }
         self.store.view.index();
         let view = &self.store.view;
         let without_primary = view.workloads.keys().filter(|name| view.primary_host(name).is_none());
@@ -96,16 +100,37 @@ impl SimCluster {
         let is_restored = stored_sequence < self.hosts[name].sequence;
         // The host's own number is one behind if it has failed right after a report.
         let is_rolled_back = (1..stored_sequence.saturating_sub(1)).contains(&self.hosts[name].sequence);
+        let now_ms = self.now_ms();
         let sim_host = self.hosts.get_mut(name).expect("find the host");
+        if is_restored {
+            sim_host.restore_found_ms = Some(now_ms);
+        } else if sim_host
+            .reconciler
+            .as_ref()
+            .is_some_and(|reconciler| reconciler.have_all_hosts_reported(&self.store.view))
+        {
+            sim_host.restore_found_ms = None;
+        }
         for (workload, directory) in &mut sim_host.directories {
-            let Some(record) = self.store.view.workloads.get_mut(workload) else { continue };
-            let saved_ms = directory.record.as_ref().map(|saved| saved.changed_ms);
-            if saved_ms < Some(record.changed_ms) {
-                directory.record = Some(record.clone());
-            } else if let Some(saved) =
-                directory.record.as_ref().filter(|saved| saved.changed_ms > record.changed_ms && is_restored)
+            let has_process = sim_host.processes.contains_key(workload);
+            // A daemon also notices an old record without a restore of its own report.
+            if let Some(saved) = &directory.record
+                && (is_restored || saved.requirements.record_id > 0 && self.store.view.workloads.contains_key(workload))
             {
-                record.restore_requests(saved);
+                repair_record(
+                    self.store.view.workloads.entry(workload.clone()).or_insert_with(|| saved.clone()),
+                    saved,
+                );
+            }
+            let Some(record) = self.store.view.workloads.get(workload) else { continue };
+            let has_lost_volume =
+                directory.attachment().is_some_and(|attachment| !record.attached.contains(attachment));
+            let needs_old_record = has_lost_volume && (has_process || directory.disk.is_some());
+            let is_older = |saved: &WorkloadState| {
+                saved.requirements.record_id == record.requirements.record_id && saved.changed_ms < record.changed_ms
+            };
+            if directory.record.as_ref().is_none_or(is_older) && !needs_old_record {
+                directory.record = Some(record.clone());
             }
             if let Some(Disk { copy, .. }) = &mut directory.disk {
                 copy.predates_restore |= is_restored;
@@ -113,6 +138,7 @@ impl SimCluster {
             }
         }
         let mut report = self.report(name);
+        report.replicas.retain(|workload, replica| is_of_workload(replica, self.store.view.workloads.get(workload)));
         report.sequence = stored_sequence;
         if is_forced || is_restored || is_rolled_back || self.store.view.reports.get(name) != Some(&report) {
             report.sequence = stored_sequence.max(self.hosts[name].sequence) + 1;
@@ -128,10 +154,11 @@ impl SimCluster {
         let workloads: Vec<_> = self.hosts[name].directories.keys().cloned().collect();
         let replicas =
             workloads.into_iter().map(|workload| (workload.clone(), self.replica_report(name, &workload))).collect();
-        let SimHost { is_disk_full, is_shutting_down, .. } = self.hosts[name];
+        let SimHost { is_disk_full, is_shutting_down, restore_found_ms, .. } = self.hosts[name];
         let versions = SUPPORTED_VERSIONS;
         let memory_bytes = 64 << 30;
         HostReport {
+            restore_found_ms,
             versions,
             memory_bytes,
             cpus: 4,
@@ -174,7 +201,7 @@ impl SimCluster {
         let disk_fault = (has_bad_block && is_running).then_some(ReplicaFault::DiskDamaged);
         let to_copy = |disk: &Disk| DiskCopy { versions: vec![disk.version(process.is_none())], ..disk.copy.clone() };
         ReplicaReport {
-            record_id: Default::default(),
+            record_id: directory.record.as_ref().map(|record| record.requirements.record_id),
             runner: None,
             store_error: None,
             damaged_file: None,
@@ -213,6 +240,13 @@ impl SimCluster {
     }
 
     pub(super) fn claim_state(&self, workload: &WorkloadName) -> ClaimState {
+        let claim = self.latest_claim(workload);
+        let base_number = self.store.view.workloads.get(workload).map_or(0, |record| record.base_number);
+        if claim.number > base_number { claim } else { ClaimState::default() }
+    }
+
+    /// Like [`Self::claim_state`], even if a removed workload with this name has made the claim.
+    pub(super) fn latest_claim(&self, workload: &WorkloadName) -> ClaimState {
         let Some(claim) = MemoryArbiter::latest_claim(&self.store.arbiter, &workload.0) else {
             return ClaimState::default();
         };
@@ -241,8 +275,19 @@ impl SimCluster {
         let mut reconciler = self.host_mut(&name.0).reconciler.take().expect("the daemon is running");
         let view = stale_view.as_ref().unwrap_or(&self.store.view);
         reconciler.observe(TICK * self.tick as u32, view);
+        reconciler.observe_volumes(self.now_ms(), self.hosts[name].local_volumes(self.tick));
+        let volume_steps = reconciler.volume_steps(view);
+        // A daemon derives all steps of one round from one reading of the store.
+        let stale_view = if volume_steps.is_empty() { stale_view } else { Some(view.clone()) };
+        for planned in volume_steps {
+            self.trace(name, &planned.step);
+            self.volume_steps.push((name.clone(), planned.step.clone()));
+            self.execute_volume_step(name, stale_view.as_ref().expect("set above"), planned);
+        }
+        let view = stale_view.as_ref().unwrap_or(&self.store.view);
         let is_relevant = |workload: &&WorkloadState| {
             workload.desired == DesiredState::Deleted
+                || workload.requirements.record_id > 0
                 || workload.backup_on(name).is_some()
                 || self.hosts[name].directories.contains_key(&workload.name)
         };
@@ -254,7 +299,13 @@ impl SimCluster {
             let record = view.workloads[&workload].clone();
             let claim = view.claims.get(&workload).cloned();
             self.steps.push((name.clone(), step.clone()));
-            let is_current = self.store.view.workloads.get(&workload) == Some(&record);
+            self.trace(name, &step);
+            let is_current = self.store.view.workloads.get(&workload) == Some(&record)
+                && (self.store.view.volumes.get(&workload.0) == view.volumes.get(&workload.0)
+                    || matches!(step, Step::Update(..)));
+            if matches!(step, Step::StartBackup(_) | Step::FailStart { .. }) && !self.prepare_directory(name, &record) {
+                continue;
+            }
             if is_current && claim.is_none_or(|claim| claim == self.claim_state(&workload))
                 || !needs_current_view(&step)
             {
@@ -264,6 +315,27 @@ impl SimCluster {
             }
         }
         self.host_mut(&name.0).reconciler = Some(reconciler);
+    }
+
+    fn trace(&self, name: &HostName, step: &impl std::fmt::Debug) {
+        if self.prints_steps {
+            println!("    tick {}, {name}: {step:?}", self.tick);
+        }
+    }
+
+    /// Makes the directory on the host `name` belong to `record`. Returns false if an earlier workload still runs there.
+    pub(super) fn prepare_directory(&mut self, name: &HostName, record: &WorkloadState) -> bool {
+        let saved = self.directory_mut(&name.0, &record.name.0).record.get_or_insert_with(|| record.clone());
+        if saved.requirements.record_id == record.requirements.record_id {
+            return true;
+        }
+        if self.process(name, &record.name).is_some() {
+            return false;
+        }
+        self.set_aside(name, &record.name);
+        *self.directory_mut(&name.0, &record.name.0) =
+            Directory { record: Some(record.clone()), ..Directory::default() };
+        true
     }
 
     fn execute(&mut self, name: &HostName, workload: &WorkloadName, step: Step) {
@@ -287,7 +359,12 @@ impl SimCluster {
                 let _ = self.store.arbiter.retire(&workload.0, Generation(generation), &holder(name, number));
             }
             Step::Recover(recovery) => self.execute_recovery(workload, &recovery),
-            Step::ExchangeVolumes => unreachable!("the workloads keep their volumes"),
+            Step::UpdateVolumes(volumes) => self.write_volumes(volumes),
+            Step::FailStart { number, cause } => {
+                let directory = self.directory_mut(&name.0, &workload.0);
+                directory.number = number;
+                directory.failure = Some(cause);
+            }
             Step::Start(number) => self.start(name, workload, number),
             Step::SetAside(_) => self.set_aside(name, workload),
             Step::DeleteCopy => self.delete_copy(name, workload),
@@ -315,6 +392,7 @@ impl SimCluster {
                     self.kill_process(name, workload);
                 }
             }
+            Step::KillPredecessor => self.kill_process(name, workload),
             Step::RemoveFiles { sets_aside } => {
                 if sets_aside {
                     self.set_aside(name, workload);
@@ -344,11 +422,21 @@ impl SimCluster {
     }
 
     pub(super) fn execute_recovery(&mut self, workload: &WorkloadName, recovery: &Recovery) {
-        self.change(&workload.0, |record| recovery.apply(record));
         let latest = MemoryArbiter::latest_claim(&self.store.arbiter, &workload.0).cloned();
+        // The claims of a removed workload with this name count too.
+        let known = latest.as_ref().map_or(0, |latest| latest.generation.0);
+        let recovery = Recovery { generation: recovery.generation.max(known + 1), ..recovery.clone() };
+        self.change(&workload.0, |record| recovery.apply(record));
+        self.write_volumes(recovery.volume_records(self.workload(&workload.0), self.now_ms()));
         let generation = Generation(recovery.generation);
         let holder = holder(&recovery.host, recovery.number);
         assert_eq!(self.store.arbiter.reassign(&workload.0, latest.as_ref(), generation, &holder), Ok(Decision::Won));
+    }
+
+    fn write_volumes(&mut self, volumes: Vec<VolumeRecord>) {
+        for volume in volumes {
+            self.store.view.volumes.insert(volume.name.clone(), volume);
+        }
     }
 
     fn delete_copy(&mut self, name: &HostName, workload: &WorkloadName) {
@@ -387,6 +475,10 @@ impl SimCluster {
             directory.failure = Some("cannot read the volume".into());
             return;
         }
+        if self.latest_claim(workload).is_held && !self.claim_state(workload).is_held {
+            let removed = MemoryArbiter::latest_claim(&self.store.arbiter, &workload.0).cloned().expect("it is held");
+            let _ = self.store.arbiter.retire(&workload.0, removed.generation, &removed.holder);
+        }
         let latest = MemoryArbiter::latest_claim(&self.store.arbiter, &workload.0);
         assert!(latest.is_none_or(Claim::is_tombstone), "{workload} starts although its claim is held");
         let (generation, primary_holder) =
@@ -404,5 +496,29 @@ impl SimCluster {
 
 /// Returns whether the daemon compares the record and the claim with the store when it executes `step`.
 fn needs_current_view(step: &Step) -> bool {
-    matches!(step, Step::Update(..) | Step::DeleteRecord | Step::ReleaseClaim | Step::Recover(_) | Step::Start(_))
+    matches!(
+        step,
+        Step::Update(..)
+            | Step::DeleteRecord
+            | Step::ReleaseClaim
+            | Step::Recover(_)
+            | Step::Start(_)
+            | Step::UpdateVolumes(_)
+    )
+}
+
+/// Returns whether a report is about the workload with this `record`, and not about an earlier one with its name.
+fn is_of_workload(replica: &ReplicaReport, record: Option<&WorkloadState>) -> bool {
+    record.zip(replica.record_id).is_none_or(|(record, id)| record.requirements.record_id == id)
+}
+
+/// Writes back a host's own copy of a record, if that is newer.
+fn repair_record(stored: &mut WorkloadState, saved: &WorkloadState) {
+    if stored.requirements.record_id < saved.requirements.record_id {
+        stored.clone_from(saved);
+    } else if stored.requirements.record_id == saved.requirements.record_id && stored.changed_ms < saved.changed_ms {
+        stored.restore_requests(saved);
+        stored.requirements.volumes.clone_from(&saved.requirements.volumes);
+        stored.requirements.has_data = saved.requirements.has_data;
+    }
 }

@@ -2,7 +2,8 @@
 //! the real ones.
 //!
 //! This file has the state, the faults and the operator's commands. `replicas` models the replication protocol, `daemon`
-//! executes the reconciler's steps, `wrong_disks` has the faults that leave wrong data, and `checks` has the invariants.
+//! executes the reconciler's steps, `volumes` has named volumes,
+//! `wrong_disks` has the faults that leave wrong data, and `checks` has the invariants.
 
 #![allow(dead_code, unreachable_pub, reason = "each test file uses only some of these helpers")]
 
@@ -19,6 +20,7 @@ mod daemon;
 mod prng;
 mod queries;
 mod replicas;
+mod volumes;
 mod wrong_disks;
 pub use checks::{Data, History};
 pub use daemon::StoreLoad;
@@ -43,6 +45,7 @@ pub struct Disk {
     pub lineage: Lineage,
     pub data: Data,
     pub has_bad_block: bool,
+    scrub: Option<volumes::Scrub>,
 }
 
 impl Disk {
@@ -81,9 +84,13 @@ pub struct SimHost {
     pub reconciler: Option<Reconciler>,
     pub processes: BTreeMap<WorkloadName, Process>,
     pub directories: BTreeMap<WorkloadName, Directory>,
+    pub volumes: BTreeMap<VolumeKey, volumes::VolumeDirectory>,
+    /// The tick of the last failed fetch of each volume.
+    failed_fetches: BTreeMap<VolumeKey, u64>,
     pub set_aside: Vec<(WorkloadName, Data)>,
     /// The sequence number of the last report that the store has accepted.
     sequence: u64,
+    restore_found_ms: Option<u64>,
 }
 
 /// The content of the store. The view's heartbeats, claims and indexes are derived at each tick.
@@ -122,7 +129,12 @@ pub struct SimCluster {
     /// The tick until which they sleep, unless a process changes its role.
     idle_until: u64,
     last_branch: u32,
+    /// Only workloads with a named volume have an ID other than 0.
+    last_record_id: u64,
+    deleted_volumes: BTreeSet<VolumeKey>,
+    pub volume_steps: Vec<(HostName, VolumeStep)>,
     pub steps: Vec<(HostName, Step)>,
+    pub prints_steps: bool,
     pub events: Vec<Event>,
     pub load: Option<StoreLoad>,
 }
@@ -135,7 +147,24 @@ pub fn workload_name(name: &str) -> WorkloadName {
     WorkloadName(name.into())
 }
 
+fn new_workload(name: &str, home: &str) -> WorkloadState {
+    let stop_timeout = Duration::from_secs(1);
+    let requirements =
+        Requirements { memory_bytes: 64 << 20, backups: 1, has_data: true, stop_timeout, ..Default::default() };
+    WorkloadState {
+        format: RECORD_FORMAT,
+        name: workload_name(name),
+        requirements,
+        home: host(home),
+        ..Default::default()
+    }
+}
+
 impl SimCluster {
+    fn now_ms(&self) -> u64 {
+        self.tick * TICK.as_millis() as u64
+    }
+
     pub fn new(seed: u64, hosts: &[(&str, Option<&str>)]) -> Self {
         let mut cluster = Self {
             random: Xorshift(seed),
@@ -154,7 +183,11 @@ impl SimCluster {
             daemons_sleep: false,
             idle_until: 0,
             last_branch: 0,
+            last_record_id: 0,
+            deleted_volumes: BTreeSet::new(),
+            volume_steps: Vec::new(),
             steps: Vec::new(),
+            prints_steps: false,
             events: Vec::new(),
             load: None,
         };
@@ -169,14 +202,8 @@ impl SimCluster {
 
     /// Creates a workload with a disk on `home`, and requests its start.
     pub fn create_workload(&mut self, name: &str, home: &str) {
-        let stop_timeout = Duration::from_secs(1);
-        let requirements =
-            Requirements { memory_bytes: 64 << 20, backups: 1, has_data: true, stop_timeout, ..Default::default() };
-        let format = RECORD_FORMAT;
         let workload = workload_name(name);
-        let record =
-            WorkloadState { format, name: workload.clone(), requirements, home: host(home), ..Default::default() };
-        self.store.view.workloads.insert(workload.clone(), record);
+        self.store.view.workloads.insert(workload.clone(), new_workload(name, home));
         self.change(name, WorkloadState::request_start);
         let directory = Directory { disk: Some(Default::default()), ..Directory::default() };
         self.host_mut(home).directories.insert(workload.clone(), directory);
@@ -201,10 +228,14 @@ impl SimCluster {
 
     /// Changes a record as an operator's command does.
     pub fn change(&mut self, name: &str, change: impl FnOnce(&mut WorkloadState)) {
-        let now_ms = self.tick * 100;
+        let now_ms = self.now_ms();
         let view = &mut self.store.view;
         let mut workload = view.with_current_number(&view.workloads[&workload_name(name)]);
         change(&mut workload);
+        // The model of a replica needs a disk.
+        if workload.requirements.record_id > 0 && workload.desired == DesiredState::Running {
+            workload.requirements.volumes = vec![name.into()];
+        }
         workload.changed_ms = now_ms.max(workload.changed_ms + 1);
         view.workloads.insert(workload_name(name), workload);
     }
@@ -235,7 +266,7 @@ impl SimCluster {
             for name in unreachable.collect::<Vec<_>>().iter() {
                 self.kill_host(&name.0);
             }
-            let data = self.disk(from, name).expect("the chosen host has a disk").data;
+            let data = self.any_disk_mut(from, name).map_or_else(Data::default, |disk| disk.data);
             self.histories.get_mut(&workload).expect("find the history").accept_loss(data);
         }
         self.execute_recovery(&workload, &recovery);
@@ -270,6 +301,7 @@ impl SimCluster {
         self.kill_host(name);
         let sim_host = self.host_mut(name);
         sim_host.directories = Default::default();
+        sim_host.volumes = Default::default();
         sim_host.set_aside = Default::default();
         sim_host.sequence = Default::default();
     }
@@ -284,7 +316,9 @@ impl SimCluster {
             // The host that is to start the workload knows of no later run: it was restored too, or is off.
             let home = &self.hosts[&record.home];
             let last_number = home.directories.get(name).map_or(0, |directory| directory.number);
-            let erases_recovery = self.store.view.workloads[name].recovered_generation > record.recovered_generation;
+            let current = self.store.view.workloads.get(name);
+            let erases_recovery =
+                current.is_some_and(|current| current.recovered_generation > record.recovered_generation);
             let history = self.histories.get_mut(name).expect("find the history");
             let repeats_start = history.has_wrong_disks && record.start.is_some_and(|start| start > last_number);
             history.may_be_split |= repeats_start || erases_recovery && !home.is_up;

@@ -25,6 +25,19 @@ impl SimCluster {
         self.hosts[&host(name)].directories.get(&workload_name(workload))?.disk.as_ref()
     }
 
+    /// Like [`Self::disk`], or else the detached image of the workload's volume.
+    pub fn any_disk(&self, name: &str, workload: &str) -> Option<&Disk> {
+        let mut volumes = self.hosts[&host(name)].volumes.iter().filter(|(key, _)| key.name == workload);
+        self.disk(name, workload).or_else(|| volumes.find_map(|(_, directory)| directory.detached.as_ref()))
+    }
+
+    pub fn any_disk_mut(&mut self, name: &str, workload: &str) -> Option<&mut Disk> {
+        let SimHost { directories, volumes, .. } = self.host_mut(name);
+        let attached = directories.get_mut(&workload_name(workload)).and_then(|directory| directory.disk.as_mut());
+        let mut volumes = volumes.iter_mut().filter(|(key, _)| key.name == workload);
+        attached.or_else(|| volumes.find_map(|(_, directory)| directory.detached.as_mut()))
+    }
+
     pub fn workload(&self, name: &str) -> &WorkloadState {
         &self.store.view.workloads[&workload_name(name)]
     }
@@ -52,6 +65,13 @@ impl SimCluster {
             for (host, sim_host) in &self.hosts {
                 let directory = sim_host.directories.get(name).map(|directory| (directory.number, &directory.disk));
                 text += &format!("  {host}: {directory:?} {:?}\n", sim_host.processes.get(name));
+            }
+        }
+        for volume in self.store.view.volumes.values() {
+            text += &format!("{volume:?}\n");
+            for (host, sim_host) in &self.hosts {
+                let detached = sim_host.volumes.get(&volume.key()).map(|directory| &directory.detached);
+                text += &format!("  {host}: {detached:?}\n");
             }
         }
         for (name, SimHost { is_up, is_partitioned, reconciler, .. }) in &self.hosts {

@@ -295,12 +295,12 @@ impl SimCluster {
         let disk = self.disk_mut(&to, workload);
         let predates_restore = disk.copy.predates_restore;
         let copy = DiskCopy { generation, is_incomplete: true, predates_restore, ..DiskCopy::default() };
-        *disk = Disk { copy, lineage, data: Data::default(), has_bad_block };
+        *disk = Disk { copy, lineage, data: Data::default(), has_bad_block, scrub: None };
     }
 
     /// The checks of a resync: the source contains the target's copy, and has no damage that the target cannot repair.
     fn may_overwrite(&mut self, from: &HostName, to: &HostName, workload: &WorkloadName) -> bool {
-        let is_usable = |disk: &&Disk| disk.copy.generation > 0 && !disk.copy.is_incomplete;
+        let is_usable = |disk: &&Disk| disk.lineage != Lineage::default() && !disk.copy.is_incomplete;
         let Some(target) = self.disk(&to.0, &workload.0).filter(is_usable).cloned() else { return true };
         // An older copy may have an earlier version of the block.
         let has_same_block = self.random.below(2) == 0;

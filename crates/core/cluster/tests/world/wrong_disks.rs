@@ -6,13 +6,18 @@ use super::*;
 #[derive(Clone, Debug, Default)]
 pub struct HostSnapshot {
     directories: BTreeMap<WorkloadName, Directory>,
+    volumes: BTreeMap<VolumeKey, volumes::VolumeDirectory>,
     sequence: u64,
 }
 
 impl SimCluster {
     pub fn save_host(&self, name: &str) -> HostSnapshot {
         let sim_host = &self.hosts[&host(name)];
-        HostSnapshot { directories: sim_host.directories.clone(), sequence: sim_host.sequence }
+        HostSnapshot {
+            directories: sim_host.directories.clone(),
+            volumes: sim_host.volumes.clone(),
+            sequence: sim_host.sequence,
+        }
     }
 
     /// Switches a host off, and replaces its state directory with an older copy.
@@ -20,6 +25,7 @@ impl SimCluster {
         self.kill_host(name);
         let sim_host = self.host_mut(name);
         sim_host.directories.clone_from(&saved.directories);
+        sim_host.volumes.clone_from(&saved.volumes);
         sim_host.sequence = saved.sequence;
         self.note_wrong_disks();
     }
@@ -27,16 +33,17 @@ impl SimCluster {
     /// Switches a host off, and makes its disk of `workload` lose its last `writes`. The label stays.
     pub fn lose_writes(&mut self, name: &str, workload: &str, writes: u64) {
         self.kill_host(name);
-        let Some(data) = self.disk(name, workload).map(|disk| disk.data) else { return };
+        let Some(data) = self.any_disk(name, workload).map(|disk| disk.data) else { return };
         let older = self.histories[&workload_name(workload)].rewind(data, writes);
-        self.disk_mut(&host(name), &workload_name(workload)).data = older;
+        self.any_disk_mut(name, workload).expect("found above").data = older;
         self.note_wrong_disks();
     }
 
     /// Switches the host `to` off, and replaces its disk of `workload` with a copy of the one on `from`.
     pub fn clone_disk(&mut self, from: &str, to: &str, workload: &str) {
         let Some(disk) = self.disk(from, workload).cloned() else { return };
-        if from == to {
+        let attachment = |name| self.hosts[&host(name)].directories.get(&workload_name(workload))?.attachment();
+        if from == to || attachment(from) != attachment(to) {
             return;
         }
         self.kill_host(to);
@@ -47,16 +54,16 @@ impl SimCluster {
     /// Switches a host off, and damages the metadata of its disk of `workload`.
     pub fn damage_metadata(&mut self, name: &str, workload: &str) {
         self.kill_host(name);
-        if self.disk(name, workload).is_some() {
-            self.disk_mut(&host(name), &workload_name(workload)).copy.is_damaged = true;
+        if let Some(disk) = self.any_disk_mut(name, workload) {
+            disk.copy.is_damaged = true;
         }
         self.note_wrong_disks();
     }
 
     /// Damages a block that the workload has written long ago, and never reads.
     pub fn damage_block(&mut self, name: &str, workload: &str) {
-        if self.disk(name, workload).is_some() {
-            self.disk_mut(&host(name), &workload_name(workload)).has_bad_block = true;
+        if let Some(disk) = self.any_disk_mut(name, workload) {
+            disk.has_bad_block = true;
         }
     }
 

@@ -17,7 +17,7 @@ mod tests;
 
 pub(crate) use damage_map::DamageMap;
 pub(crate) use scan::{Caching, Scan};
-pub use scrubber::{RepairAction, Scrubber};
+pub use scrubber::{MAX_BYTES_PER_S, RepairAction, Scrubber, interval};
 
 /// Stands for the log in a list of damaged files.
 pub(crate) const METADATA: &str = "the metadata";

@@ -19,7 +19,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(7 * 86_400);
 /// The longest wait for a process's first pass, so that a workload which often moves is scrubbed too.
 const MAX_FIRST_INTERVAL: Duration = Duration::from_secs(3600);
 /// The most that a pass reads in a second.
-const MAX_BYTES_PER_S: u64 = 32 << 20;
+pub const MAX_BYTES_PER_S: u64 = 32 << 20;
 /// How often damage that could not be repaired is checked, and requested again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How many blocks are requested at a time, and how long their responses may take.
@@ -30,6 +30,12 @@ const FETCH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_QUEUED_FRAMES: usize = 4 * FETCH_BLOCKS;
 /// How many damaged files the status lists.
 const MAX_REPORTED_FILES: usize = 10;
+
+/// Returns the pause between two passes over a file that takes this many bytes on its disk.
+#[must_use]
+pub fn interval(allocated_bytes: u64) -> Duration {
+    Duration::from_secs(allocated_bytes / AVERAGE_BYTES_PER_S).clamp(MIN_INTERVAL, MAX_INTERVAL)
+}
 
 /// What the replica must do for a [`Scrubber`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -140,7 +146,7 @@ impl ScrubbedVolume {
             self.tracker.written_log().set_initial_commit(commit);
         }
         while let Ok(bytes) = self.tracker.image().map(|image| image.allocated_bytes()) {
-            let interval = Duration::from_secs(bytes / AVERAGE_BYTES_PER_S).clamp(MIN_INTERVAL, longest);
+            let interval = interval(bytes).min(longest);
             let is_requested = requests.recv_timeout(RETRY_INTERVAL).is_ok();
             let is_due = self.tracker.take_scrub_request() || has_damaged_log || scrubbed_at.elapsed() >= interval;
             let has_damage = !self.tracker.damage().offsets().is_empty();

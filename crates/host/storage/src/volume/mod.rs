@@ -6,9 +6,11 @@
 mod archive;
 mod builder;
 mod directory;
+mod integrity;
 
 pub use archive::import;
 pub use directory::{CopySummary, create};
+pub use integrity::{BadBlock, repair_blocks};
 
 use crate::image::{AlignedBuffer, DiskError, DiskImage};
 use pollux_api::{BranchId, ByteSize, Error, ErrorCode, VolumeEntry, VolumeUsage};
@@ -368,9 +370,9 @@ fn lock(path: &Path, read_only: bool) -> Result<DiskImage> {
     })
 }
 
-/// Fails unless a volume can have this capacity in bytes.
-pub fn check_capacity(capacity: u64) -> Result<()> {
-    Geometry::new(capacity).map(drop).ok_or(VolumeError::Size { size: ByteSize(capacity) })
+/// Returns the length of a new image with this capacity in bytes. Fails unless a volume can have it.
+pub fn image_bytes(capacity: u64) -> Result<u64> {
+    Geometry::new(capacity).map(|geometry| geometry.image_bytes).ok_or(VolumeError::Size { size: ByteSize(capacity) })
 }
 
 /// Changes the capacity of an image that no workload uses, in bytes. An interruption leaves the old one.
@@ -395,7 +397,7 @@ pub fn replace(path: &Path, new: &Path) -> Result<()> {
     let label_error = |error| file_error(path)(io::Error::other(error));
     if let Some(mut label) = crate::label::read(path).map_err(label_error)? {
         let branch = u32::from_le_bytes(pollux_store::random::random_bytes().map_err(file_error(path))?);
-        label.lineage = label.lineage.after_takeover(BranchId(branch.max(1)), label.generation);
+        label.lineage = label.lineage.after_import(BranchId(branch.max(1)));
         crate::label::write(path, &label).map_err(label_error)?;
     }
     crate::dirty_map::remove(path);

@@ -1,0 +1,114 @@
+//! The work on a volume's image that takes long: a scrub, and a copy from other hosts.
+//!
+//! Invariant: a copy is called intact only after all its data has been read back from this host's disk.
+
+use crate::host::config::HostDir;
+use crate::host::remote;
+use pollux_api::{DetachedRequest, Error, ErrorCode, Request, Response, receive_file, wire};
+use pollux_cluster::{Host, Integrity, VolumeRecord};
+use pollux_storage::volume::{self, BadBlock, Volume, VolumeError};
+use pollux_vmm::ErrorExt;
+use std::fs::{self, File};
+use std::io::{self, BufReader};
+use std::ops::ControlFlow;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// Returns the bad blocks of `image`. `bytes_per_s` limits the reads. Fails if the metadata is damaged or does not end at
+/// `commit`, and once `is_cancelled` is set.
+pub(crate) fn find_bad_blocks(
+    image: &Path,
+    commit: Option<u64>,
+    bytes_per_s: Option<u64>,
+    is_cancelled: &AtomicBool,
+) -> Result<Vec<BadBlock>, VolumeError> {
+    let volume = Volume::open_uncached(image)?;
+    if volume.commit_number() != commit {
+        return Err(VolumeError::File { path: image.into(), source: io::Error::other("it has other commits") });
+    }
+    volume.find_bad_blocks(|bytes| {
+        if let Some(bytes_per_s) = bytes_per_s {
+            std::thread::sleep(Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64));
+        }
+        if is_cancelled.load(Ordering::Relaxed) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })
+}
+
+/// A copy of a volume's content from other hosts.
+pub(crate) struct Fetch {
+    pub(crate) dir: HostDir,
+    pub(crate) volume: VolumeRecord,
+    pub(crate) sources: Vec<Host>,
+    /// This host's old or damaged image.
+    pub(crate) local_image: Option<File>,
+    pub(crate) accepts_damage: bool,
+}
+
+impl Fetch {
+    /// Creates and syncs `image`, and returns its integrity. Fails with `Unreachable` if the sources have no good enough copy.
+    pub(crate) fn run(&self, image: &Path, is_cancelled: &AtomicBool) -> Result<Integrity, Error> {
+        let mut causes = Vec::new();
+        let mut bad_blocks = None;
+        for source in &self.sources {
+            let result = match bad_blocks.clone() {
+                None => self.copy_first(source, image, is_cancelled),
+                Some(bad_blocks) => self.repair(source, image, bad_blocks, is_cancelled),
+            };
+            match result {
+                Ok(remaining) if remaining.is_empty() => return Ok(Integrity::Intact),
+                Ok(remaining) => {
+                    causes.push(format!("{}: {} blocks are damaged", source.name, remaining.len()));
+                    bad_blocks = Some(remaining);
+                }
+                Err(error) => causes.push(format!("{}: {error}", source.name)),
+            }
+        }
+        if bad_blocks.is_some() && self.accepts_damage {
+            return Ok(Integrity::Damaged);
+        }
+        let message = format!("cannot get the data of the volume {}: {}", self.volume.name, causes.join("; "));
+        Err(Error::new(ErrorCode::Unreachable, message))
+    }
+
+    fn copy_first(&self, source: &Host, image: &Path, is_cancelled: &AtomicBool) -> io::Result<Vec<BadBlock>> {
+        self.download(source, image, is_cancelled)?.sync_all()?;
+        let commit = self.volume.content.version.commit;
+        let bad_blocks = find_bad_blocks(image, commit, None, is_cancelled).map_err(io::Error::other)?;
+        match &self.local_image {
+            Some(donor) => volume::repair_blocks(image, bad_blocks, donor).map_err(io::Error::other),
+            None => Ok(bad_blocks),
+        }
+    }
+
+    fn repair(
+        &self,
+        source: &Host,
+        image: &Path,
+        bad_blocks: Vec<BadBlock>,
+        is_cancelled: &AtomicBool,
+    ) -> io::Result<Vec<BadBlock>> {
+        let path = image.with_file_name("donor");
+        let donor = self.download(source, &path, is_cancelled)?;
+        fs::remove_file(path)?;
+        volume::repair_blocks(image, bad_blocks, &donor).map_err(io::Error::other)
+    }
+
+    fn download(&self, source: &Host, image: &Path, is_cancelled: &AtomicBool) -> io::Result<File> {
+        let request = Request::Volume { name: self.volume.name.clone(), request: DetachedRequest::Read };
+        let mut reader = BufReader::new(remote::send(&self.dir, &source.address, &request)?);
+        if remote::receive(&mut reader)? != Response::Attached {
+            return Err(io::Error::other("unexpected response"));
+        }
+        let file = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(image)?;
+        let next = || {
+            if is_cancelled.load(Ordering::Relaxed) {
+                return Err(Error::new(ErrorCode::Failed, "interrupted"));
+            }
+            wire::receive(&mut reader).map_err(|error| Error::from_chain(&error))
+        };
+        receive_file(&file, next).map_err(io::Error::other)?;
+        Ok(file)
+    }
+}

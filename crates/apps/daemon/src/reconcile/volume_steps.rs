@@ -1,0 +1,351 @@
+//! Executes the reconciler's steps for volumes. A fetch or a scrub runs on a thread of its own, and changes no copy: this
+//! loop uses its result, and only if the reconciler still asks for it.
+
+use crate::host::volume_copies::{ImageId, VolumeCopies, WorkloadDirectory};
+use crate::host::volume_transfer::{self, Fetch};
+use crate::reconcile::Daemon;
+use crate::store::records::{self, Store};
+use crate::store::{events, volumes};
+use pollux_api::{Error, ErrorCode};
+use pollux_cluster::{
+    Attachment, DiskVersion, Event, EventKind, HostName, ImageLocation, Integrity, MAX_CLONES_PER_HOST,
+    PlannedVolumeStep, VolumeKey, VolumeRecord, VolumeStep, WorkloadName,
+};
+use pollux_storage::label::{self, DiskLabel};
+use pollux_storage::{scrub, volume};
+use pollux_types::Generation;
+use pollux_vmm::ErrorExt;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+/// The pause after a failed step. It doubles with each repetition, up to the maximum.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
+/// The name of a new image in its staging directory.
+const STAGED_FILE: &str = "volume.img";
+
+type StepResult = Result<(), Box<dyn std::error::Error>>;
+
+/// What a thread works on.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Work {
+    Fetch(DiskVersion),
+    Scrub(ImageId),
+}
+
+#[derive(Debug)]
+struct WorkResult {
+    integrity: Integrity,
+    /// Has the image that was fetched.
+    staging: Option<TempDir>,
+}
+
+/// Dropping it cancels the thread.
+#[derive(Debug)]
+struct Worker {
+    work: Work,
+    result: Receiver<Result<WorkResult, Error>>,
+    is_cancelled: Arc<AtomicBool>,
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        self.is_cancelled.store(true, Ordering::Relaxed);
+    }
+}
+
+#[derive(Debug)]
+struct FailedStep {
+    step: VolumeStep,
+    cause: String,
+    at: Instant,
+    delay: Duration,
+}
+
+impl FailedStep {
+    fn is_recent(&self) -> bool {
+        self.at.elapsed() < self.delay
+    }
+}
+
+/// The steps that are in progress, or have failed.
+#[derive(Debug, Default)]
+pub(crate) struct VolumeWork {
+    workers: BTreeMap<VolumeKey, Worker>,
+    failures: BTreeMap<VolumeKey, FailedStep>,
+}
+
+impl VolumeWork {
+    /// Forgets the work that the reconciler no longer asks for.
+    fn retain(&mut self, steps: &[PlannedVolumeStep]) {
+        let step_of =
+            |key: &VolumeKey| steps.iter().find(|planned| planned.volume == *key).map(|planned| &planned.step);
+        self.failures.retain(|key, failed| step_of(key) == Some(&failed.step));
+        self.workers.retain(|key, _| {
+            let Some(step) = step_of(key) else { return false };
+            // A change of the record comes between two rounds of the same work.
+            let is_record_step = matches!(step, VolumeStep::Update(_) | VolumeStep::SaveRecord);
+            is_record_step || matches!(step, VolumeStep::Fetch { .. } | VolumeStep::Scrub(_))
+        });
+    }
+
+    fn record_failure(&mut self, PlannedVolumeStep { volume, step }: PlannedVolumeStep, cause: String) {
+        let delay = self.failures.get(&volume).map_or(FIRST_RETRY_DELAY, |last| MAX_RETRY_DELAY.min(last.delay * 2));
+        self.failures.insert(volume, FailedStep { step, cause, at: Instant::now(), delay });
+    }
+
+    /// Returns whether a thread does `work`. Cancels one that does anything else for the volume.
+    fn is_doing(&mut self, key: &VolumeKey, work: &Work) -> bool {
+        self.workers.retain(|other, worker| other != key || worker.work == *work);
+        self.workers.contains_key(key)
+    }
+
+    /// Returns the result of the volume's thread, if it has ended.
+    fn take_result(&mut self, key: &VolumeKey) -> Result<Option<WorkResult>, Error> {
+        let result = match self.workers[key].result.try_recv() {
+            Ok(result) => result,
+            Err(TryRecvError::Empty) => return Ok(None),
+            Err(TryRecvError::Disconnected) => Err(Error::new(ErrorCode::Failed, "its thread has panicked")),
+        };
+        self.workers.remove(key);
+        result.map(Some)
+    }
+
+    fn fetch_count(&self) -> usize {
+        self.workers.values().filter(|worker| matches!(worker.work, Work::Fetch(_))).count()
+    }
+}
+
+impl<S: Store> Daemon<S> {
+    /// Tells the reconciler what this host has, and executes its steps. `must_read` looks at the files again.
+    pub(crate) fn execute_volume_steps(&mut self, must_read: bool) -> Result<(), Error> {
+        let locks = self.shared.locks.clone();
+        let mut copies = locks.volume_copies();
+        if must_read {
+            let mut directories = Vec::new();
+            for local in self.replicas.values() {
+                if let Some(saved) = &local.saved {
+                    directories
+                        .push(WorkloadDirectory { saved: &saved.state, has_process: local.report.state.has_process() });
+                }
+            }
+            copies.refresh(&directories);
+        }
+        let mut volumes = copies.volumes().clone();
+        for (key, worker) in &self.volume_work.workers {
+            volumes.entry(key.clone()).or_default().is_fetching = matches!(worker.work, Work::Fetch(_));
+        }
+        for (key, failed) in self.volume_work.failures.iter().filter(|(_, failed)| failed.is_recent()) {
+            volumes.entry(key.clone()).or_default().failure = Some(failed.cause.clone());
+        }
+        self.reconciler.observe_volumes(records::now_ms(), volumes);
+        let steps = self.reconciler.volume_steps(&self.view);
+        self.volume_work.retain(&steps);
+        for planned in steps {
+            if self.volume_work.failures.get(&planned.volume).is_some_and(FailedStep::is_recent) {
+                continue;
+            }
+            tracing::debug!(volume = planned.volume.name, step = ?planned.step, "executing a step");
+            let Err(error) = self.execute_volume_step(&mut copies, &planned.volume, &planned.step) else { continue };
+            let error = Error::from_chain(&*error);
+            if error.code == ErrorCode::StoreUnavailable {
+                return Err(error);
+            }
+            tracing::warn!(volume = planned.volume.name, "{}", error.message);
+            self.volume_work.record_failure(planned, error.message);
+            self.shared.notify_store_changed();
+        }
+        Ok(())
+    }
+
+    fn execute_volume_step(&mut self, copies: &mut VolumeCopies, key: &VolumeKey, step: &VolumeStep) -> StepResult {
+        match step {
+            VolumeStep::Update(volume) => self.replace_volume(&key.name, Some(volume))?,
+            VolumeStep::DeleteRecord => self.replace_volume(&key.name, None)?,
+            VolumeStep::SaveRecord => copies.save_record(&self.view.volumes[&key.name])?,
+            VolumeStep::ForgetRecord => copies.forget(key)?,
+            VolumeStep::Create => {
+                let staging = self.dir.create_staging_dir()?;
+                let capacity_bytes = self.view.volumes[&key.name].content.capacity_bytes;
+                volume::create(&staging.path().join(STAGED_FILE), capacity_bytes, None)?;
+                self.add_staged(copies, key, &staging, Integrity::Intact)?;
+            }
+            VolumeStep::Fetch { sources, accepts_damage } => return self.fetch(copies, key, sources, *accepts_damage),
+            VolumeStep::Scrub(location) => return self.scrub(copies, key, location),
+            VolumeStep::Attach { workload, attachment, generation, is_from_primary } => {
+                return self.attach(copies, workload, attachment, *generation, *is_from_primary);
+            }
+            VolumeStep::Detach(location) => {
+                let _no_start = self.lock_location(location)?;
+                copies.relocate(key, location, &ImageLocation::Detached)?;
+            }
+            VolumeStep::Delete(location) => {
+                let _no_start = self.lock_location(location)?;
+                copies.delete(key, location)?;
+                tracing::info!(volume = key.name, "deleted a copy that is no longer needed");
+            }
+            VolumeStep::SetAside(location, reason) => {
+                let _no_start = self.lock_location(location)?;
+                let directory = copies.set_aside(key, location)?;
+                self.facts.set_aside = self.dir.list_set_aside();
+                let host = &self.config.name;
+                let text =
+                    format!("{host} has set its copy of {} aside in {}: {reason}", key.name, directory.display());
+                events::log(&mut self.store, &key.name, &Event::new(EventKind::SetAside, text))?;
+            }
+        }
+        self.shared.notify_store_changed();
+        Ok(())
+    }
+
+    /// Replaces or deletes a volume's record, unless it has changed since this loop has read it.
+    pub(crate) fn replace_volume(&mut self, name: &str, new: Option<&VolumeRecord>) -> Result<(), Error> {
+        self.shared.notify_store_changed();
+        volumes::replace(&mut self.store, &self.key, name, self.view.volumes.get(name), new)
+    }
+
+    /// Keeps a replica from starting at `location`, and has that directory observed again. Fails if one runs.
+    fn lock_location(&self, location: &ImageLocation) -> std::io::Result<Option<File>> {
+        let ImageLocation::Workload { name, .. } = location else { return Ok(None) };
+        self.shared.notify_replica_changed(name);
+        let lock = self.dir.replica(name).prevent_start()?;
+        lock.map(Some).ok_or_else(|| std::io::Error::other(format!("a replica of {name} uses the image")))
+    }
+
+    /// Labels the image in `staging` as the volume's content, and makes it the incoming one.
+    fn add_staged(
+        &self,
+        copies: &mut VolumeCopies,
+        key: &VolumeKey,
+        staging: &TempDir,
+        integrity: Integrity,
+    ) -> StepResult {
+        let volume = &self.view.volumes[&key.name];
+        let image = staging.path().join(STAGED_FILE);
+        label::write(&image, &DiskLabel::unused(volume.content.version.lineage.clone()))?;
+        Ok(copies.add_incoming(volume, &image, integrity)?)
+    }
+
+    fn attach(
+        &mut self,
+        copies: &mut VolumeCopies,
+        name: &WorkloadName,
+        attachment: &Attachment,
+        generation: u64,
+        is_from_primary: bool,
+    ) -> StepResult {
+        let Some(record) = self.records.known_workload(name) else { return Ok(()) };
+        self.shared.locks.directories().prepare(record, None)?;
+        let changed_ms = record.state.changed_ms;
+        let target = ImageLocation::Workload { name: name.clone(), changed_ms, attachment: attachment.clone() };
+        let _no_start = self.lock_location(&target)?;
+        // Only that copy of the record says which volume an image belongs to.
+        if self.dir.replica(name).saved_record().is_none_or(|saved| !saved.state.attached.contains(attachment)) {
+            return Err(format!("cannot save the record of {name}").into());
+        }
+        let key = attachment.key();
+        let image = self.dir.volume_image(&key, &ImageLocation::Detached);
+        let mut new = DiskLabel::new(&name.0, Generation(generation), &self.store.id().to_string(), &self.config.store);
+        new.primary = is_from_primary && generation > 0;
+        // An operator may have chosen an image whose label is damaged.
+        new.lineage = label::read(&image).ok().flatten().map(|old| old.lineage).unwrap_or_default();
+        label::write(&image, &new)?;
+        // An older copy may be shorter, which would count as a truncation.
+        if image.metadata()?.len() < attachment.image_bytes {
+            let file = File::options().write(true).open(&image)?;
+            file.set_len(attachment.image_bytes)?;
+            file.sync_all()?;
+        }
+        Ok(copies.relocate(&key, &ImageLocation::Detached, &target)?)
+    }
+
+    fn fetch(
+        &mut self,
+        copies: &mut VolumeCopies,
+        key: &VolumeKey,
+        sources: &[HostName],
+        accepts_damage: bool,
+    ) -> StepResult {
+        let volume = self.view.volumes[&key.name].clone();
+        // A new owner changes only the generation.
+        let work = Work::Fetch(DiskVersion { generation: 0, ..volume.content.version.clone() });
+        if self.volume_work.is_doing(key, &work) {
+            if let Some(WorkResult { integrity, staging: Some(staging) }) = self.volume_work.take_result(key)? {
+                self.shared.notify_store_changed();
+                self.add_staged(copies, key, &staging, integrity)?;
+            }
+            return Ok(());
+        }
+        if self.volume_work.fetch_count() as u64 >= MAX_CLONES_PER_HOST {
+            return Ok(());
+        }
+        self.dir.budget()?.require(volume.content.allocated_bytes, &format!("a copy of the volume {}", key.name))?;
+        let old = copies.volumes().get(key).and_then(|local| local.images.first());
+        let local_image = old.and_then(|old| File::open(self.dir.volume_image(key, &old.location)).ok());
+        let sources = sources.iter().map(|source| self.view.hosts[source].clone()).collect();
+        let fetch = Fetch { dir: self.dir.clone(), volume, sources, local_image, accepts_damage };
+        let staging = self.dir.create_staging_dir()?;
+        self.spawn_worker(key, work, move |is_cancelled| {
+            let integrity = fetch.run(&staging.path().join(STAGED_FILE), is_cancelled)?;
+            Ok(WorkResult { integrity, staging: Some(staging) })
+        })
+    }
+
+    fn scrub(&mut self, copies: &mut VolumeCopies, key: &VolumeKey, location: &ImageLocation) -> StepResult {
+        let path = self.dir.volume_image(key, location);
+        let id = ImageId::of(&path)?;
+        if self.volume_work.is_doing(key, &Work::Scrub(id)) {
+            if let Some(result) = self.volume_work.take_result(key)? {
+                copies.record_scrub(id, result.integrity);
+                self.shared.notify_store_changed();
+            }
+            return Ok(());
+        }
+        let images = &copies.volumes()[key].images;
+        // A start may be waiting for the choice between two images.
+        let is_routine = images.len() == 1;
+        if is_routine && self.volume_work.workers.len() > self.volume_work.fetch_count() {
+            return Ok(());
+        }
+        let image = images.iter().find(|image| image.location == *location);
+        let commit = image.and_then(|image| image.content.as_ref()?.version.commit);
+        let bytes_per_s = is_routine.then_some(scrub::MAX_BYTES_PER_S);
+        self.spawn_worker(key, Work::Scrub(id), move |is_cancelled| {
+            let cause = match volume_transfer::find_bad_blocks(&path, commit, bytes_per_s, is_cancelled) {
+                Ok(bad_blocks) if bad_blocks.is_empty() => {
+                    return Ok(WorkResult { integrity: Integrity::Intact, staging: None });
+                }
+                Ok(bad_blocks) => format!("{} blocks do not match their checksums", bad_blocks.len()),
+                Err(error) => error.to_string(),
+            };
+            if !is_cancelled.load(Ordering::Relaxed) {
+                tracing::warn!(image = %path.display(), "a copy of a volume is damaged: {cause}");
+            }
+            Ok(WorkResult { integrity: Integrity::Damaged, staging: None })
+        })
+    }
+
+    fn spawn_worker(
+        &mut self,
+        key: &VolumeKey,
+        work: Work,
+        run: impl FnOnce(&AtomicBool) -> Result<WorkResult, Error> + Send + 'static,
+    ) -> StepResult {
+        let (sender, result) = channel();
+        let worker = Worker { work, result, is_cancelled: Arc::default() };
+        let is_cancelled = worker.is_cancelled.clone();
+        let shared = self.shared.clone();
+        std::thread::Builder::new().name("volume".into()).spawn(move || {
+            if sender.send(run(&is_cancelled)).is_ok() {
+                shared.notify_store_changed();
+            }
+        })?;
+        self.volume_work.workers.insert(key.clone(), worker);
+        Ok(())
+    }
+}

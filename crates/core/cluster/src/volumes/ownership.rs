@@ -1,0 +1,342 @@
+//! Makes a workload that does not run own the volumes that it should have.
+//!
+//! The volume's record decides who owns it. The workload's list of attachments follows the volumes' records, and each
+//! host's images follow that list (`upkeep`). Each of these is one step, so an interruption needs no rollback.
+
+use super::local::{ImageLocation, LocalImage};
+use super::record::{Attachment, Integrity, Owner, VolumeRecord};
+use crate::desired::{DesiredState, WorkloadState};
+use crate::diagnosis::{Problem, recover_hint};
+use crate::reconciler::{Reconciler, Step, update_step};
+use crate::start::REPORT_DELAY;
+use crate::view::{ClaimState, ClusterView};
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+impl WorkloadState {
+    /// Returns the names of the volumes that it should have, in slot order.
+    #[must_use]
+    pub fn wanted_volumes(&self) -> &[String] {
+        let is_leaving = self.is_removal_requested || self.desired == DesiredState::Deleted;
+        if is_leaving { &[] } else { &self.requirements.volumes }
+    }
+
+    /// Whether the attached volumes differ from the wanted ones.
+    #[must_use]
+    pub fn needs_volume_exchange(&self) -> bool {
+        !self.attached.iter().map(|attachment| &attachment.name).eq(self.wanted_volumes())
+    }
+}
+
+impl VolumeRecord {
+    /// Records that the content has all writes of the owner, whose last generation is `generation`.
+    pub(crate) fn seal(&mut self, generation: u64, now_ms: u64) {
+        let owner = self.owner.as_mut().expect("only an owner seals a volume");
+        owner.generation = generation;
+        owner.has_written = false;
+        self.mark_changed(now_ms);
+    }
+
+    /// Makes `workload`, whose last generation is `generation`, the owner.
+    pub(crate) fn take(&mut self, workload: &WorkloadState, generation: u64, now_ms: u64) {
+        self.mark_changed(now_ms);
+        self.owner = Some(Owner {
+            workload: workload.name.clone(),
+            record_id: workload.requirements.record_id,
+            since_ms: self.changed_ms,
+            generation,
+            has_written: false,
+        });
+        // Each workload counts its own generations.
+        self.content.version.generation = 0;
+    }
+}
+
+impl ClusterView {
+    /// Requests the removal of the stopped `workload`, whose newest claim is `claim`. With `deletes_data`, the caller must then
+    /// delete its anonymous volumes. Fails, and changes nothing, if another volume could not keep all its data.
+    pub fn request_removal(
+        &self,
+        workload: &mut WorkloadState,
+        claim: &ClaimState,
+        deletes_data: bool,
+    ) -> Result<(), Problem> {
+        assert_ne!(workload.desired, DesiredState::Running, "the caller has stopped it");
+        let mut keeps_volume = false;
+        for volume in self.volumes.values() {
+            if volume.is_deleted || deletes_data && volume.is_anonymous {
+                continue;
+            }
+            let is_owned = volume.belongs_to(workload);
+            // Its host may be taking the volume now.
+            keeps_volume |= is_owned || workload.wanted_volumes().contains(&volume.name);
+            if is_owned
+                && !(volume.is_sealed(claim) && self.is_final(volume))
+                && let Err(cause) = self.idle_disk_host(workload, claim)
+            {
+                let cause = format!("cannot remove {} and keep its volume {}: {cause}", workload.name, volume.name);
+                return Err(Problem { cause, hint: self.removal_hint(workload, volume) });
+            }
+        }
+        if keeps_volume {
+            workload.is_removal_requested = true;
+        } else {
+            workload.desired = DesiredState::Deleted;
+        }
+        workload.keeps_data = !deletes_data;
+        Ok(())
+    }
+
+    fn removal_hint(&self, workload: &WorkloadState, volume: &VolumeRecord) -> String {
+        let is_everyone_up = self.hosts.keys().all(|host| self.is_alive(host));
+        if is_everyone_up && self.recovery_candidates(workload).is_empty() {
+            return format!("no host has a copy; `pollux volume rm --abandon {}` frees the name", volume.name);
+        }
+        recover_hint(workload)
+    }
+}
+
+fn update_volumes(volumes: Vec<VolumeRecord>) -> Option<Step> {
+    if volumes.is_empty() { None } else { Some(Step::UpdateVolumes(volumes)) }
+}
+
+impl Reconciler {
+    /// Returns this host's image of `attachment`, if it is in the workload's directory and the only one.
+    fn attached_image(&self, attachment: &Attachment) -> Option<&LocalImage> {
+        let [image] = &self.volumes.get(&attachment.key())?.images[..] else { return None };
+        match &image.location {
+            ImageLocation::Workload { attachment: found, .. } if found == attachment => Some(image),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a replica of `workload` on this host would use the copies that the host has, and whether the host
+    /// could repair their records.
+    pub(crate) fn are_copies_attached(&self, workload: &WorkloadState) -> bool {
+        workload.attached.iter().all(|attachment| {
+            let Some(local) = self.volumes.get(&attachment.key()) else { return false };
+            local.saved.is_some() && (local.images.is_empty() || self.attached_image(attachment).is_some())
+        })
+    }
+
+    /// Returns whether the directory of `workload` on this host still has the image of a volume that it has lost.
+    pub(crate) fn has_lost_images(&self, workload: &WorkloadState) -> bool {
+        let is_removed = workload.desired == DesiredState::Deleted;
+        for image in self.volumes.values().flat_map(|local| &local.images) {
+            if let ImageLocation::Workload { name, attachment, .. } = &image.location
+                && *name == workload.name
+                && (is_removed || !workload.attached.contains(attachment))
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns whether a process in the directory of `workload` uses one of its volumes under an earlier ownership.
+    pub(crate) fn is_volume_open(&self, workload: &WorkloadState) -> bool {
+        for current in &workload.attached {
+            for image in self.volumes.get(&current.key()).into_iter().flat_map(|local| &local.images) {
+                if let ImageLocation::Workload { name, attachment, .. } = &image.location
+                    && image.is_open
+                    && *name == workload.name
+                    && attachment.since_ms < current.since_ms
+                {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// Returns the next step towards the wanted volumes. This host must have the newest disks of `workload`, and no replica
+    /// may be able to write them.
+    pub(crate) fn exchange_volumes(
+        &self,
+        view: &ClusterView,
+        workload: &WorkloadState,
+        claim: &ClaimState,
+    ) -> Option<Step> {
+        assert!(!claim.is_held, "no backup can take over any more");
+        let is_settled = !workload.needs_volume_exchange() && self.attachments(view, workload) == workload.attached;
+        // An ordinary restart does not wait for the store to take its volumes' contents.
+        if is_settled && workload.desired == DesiredState::Running {
+            return None;
+        }
+        if let Some(step) = self.seal(view, workload, claim) {
+            return Some(step);
+        }
+        let mut changed = self.released_volumes(view, workload);
+        changed.extend(self.taken_volumes(view, workload, claim));
+        if !changed.is_empty() {
+            return update_volumes(changed);
+        }
+        let mut updated = self.with_attachments(view, workload)?;
+        // The other hosts' reports describe other disks, and this host's copy is known to be the newest.
+        updated.recovered_generation = workload.recovered_generation.max(claim.generation);
+        Some(update_step(updated, None))
+    }
+
+    /// Returns the steps of an exchange that need no copy, for a workload whose newest disks cannot be used.
+    pub(crate) fn exchange_without_disks(&self, view: &ClusterView, workload: &WorkloadState) -> Option<Step> {
+        let has_process = view.replicas(&workload.name).any(|(_, replica)| replica.state.has_process());
+        if has_process || self.connected_for() <= REPORT_DELAY {
+            return None;
+        }
+        if workload.is_removal_requested
+            && let Some(step) = update_volumes(self.released_volumes(view, workload))
+        {
+            return Some(step);
+        }
+        let updated = self.with_attachments(view, workload)?;
+        // A new order alone would make the reports of hosts that are down seem to describe other volumes.
+        let is_reordered = updated.attached.len() == workload.attached.len()
+            && updated.attached.iter().all(|attachment| workload.attached.contains(attachment));
+        (!is_reordered || updated.desired == DesiredState::Deleted).then(|| update_step(updated, None))
+    }
+
+    /// Makes this host's copies the contents of the workload's volumes.
+    fn seal(&self, view: &ClusterView, workload: &WorkloadState, claim: &ClaimState) -> Option<Step> {
+        let mut sealed = Vec::new();
+        for attachment in &workload.attached {
+            let Some(volume) = view.volumes.get(&attachment.name) else { continue };
+            let Some(image) = self.attached_image(attachment) else { continue };
+            let Some(content) = &image.content else { continue };
+            // An operator may have imported data since the last seal. A copy that has lost data is repaired instead.
+            let is_newer = volume.is_contained_in(&content.version) && !volume.is_current(&content.version);
+            if !volume.matches(attachment) || view.may_be_outdated(volume) || volume.is_sealed(claim) && !is_newer {
+                continue;
+            }
+            let mut volume = volume.clone();
+            volume.set_content(&self.local_host, content.clone(), image.integrity);
+            volume.seal(claim.generation, self.now_ms);
+            sealed.push(volume);
+        }
+        update_volumes(sealed)
+    }
+
+    fn released_volumes(&self, view: &ClusterView, workload: &WorkloadState) -> Vec<VolumeRecord> {
+        let mut released = Vec::new();
+        for volume in view.owned_volumes(workload) {
+            if !workload.wanted_volumes().contains(&volume.name)
+                && view.is_final(volume)
+                && !view.may_be_outdated(volume)
+            {
+                let mut volume = VolumeRecord { owner: None, ..volume.clone() };
+                volume.mark_changed(self.now_ms);
+                released.push(volume);
+            }
+        }
+        released
+    }
+
+    fn taken_volumes(&self, view: &ClusterView, workload: &WorkloadState, claim: &ClaimState) -> Vec<VolumeRecord> {
+        let mut taken = Vec::new();
+        for name in workload.wanted_volumes() {
+            let Some(volume) = view.volumes.get(name) else { continue };
+            let is_attached = workload.attached.iter().any(|attachment| attachment.name == *name);
+            if is_attached || self.is_in_doubt(view, volume) || volume.owner.is_some() && !volume.is_deleted {
+                continue;
+            }
+            let mut volume = if volume.is_deleted { volume.recreated(self.now_ms) } else { volume.clone() };
+            volume.take(workload, claim.generation, self.now_ms);
+            taken.push(volume);
+        }
+        taken
+    }
+
+    /// Returns whether this host or another one may be about to write a newer record back.
+    fn is_in_doubt(&self, view: &ClusterView, volume: &VolumeRecord) -> bool {
+        let saved = self.volumes.get(&volume.key()).and_then(|local| local.saved.as_ref());
+        view.may_be_outdated(volume) || saved.is_some_and(|saved| saved.changed_ms > volume.changed_ms)
+    }
+
+    /// Returns the attachments that the volumes' records give `workload`, in slot order.
+    fn attachments(&self, view: &ClusterView, workload: &WorkloadState) -> Vec<Attachment> {
+        let is_store_repaired = self.have_all_hosts_reported(view);
+        let mut attached = workload.attached.clone();
+        attached.retain(|attachment| match view.volumes.get(&attachment.name) {
+            Some(volume) if volume.matches(attachment) => true,
+            Some(volume) if volume.has_left(attachment) => false,
+            _ => !is_store_repaired,
+        });
+        let slot = |name: &String| workload.requirements.volumes.iter().position(|specified| specified == name);
+        let mut added = Vec::from_iter(view.owned_volumes(workload));
+        added.retain(|volume| attached.iter().all(|attachment| attachment.name != volume.name));
+        added.sort_by_key(|volume| slot(&volume.name));
+        for (volume, file_number) in added.into_iter().zip(workload.volume_files..=u64::MAX) {
+            let owner = volume.owner.as_ref().expect("the workload owns it");
+            attached.push(Attachment {
+                name: volume.name.clone(),
+                id: volume.id,
+                since_ms: owner.since_ms,
+                file_number,
+                image_bytes: volume.content.image_bytes,
+                after_generation: owner.generation,
+            });
+        }
+        attached.sort_by_key(|attachment| slot(&attachment.name));
+        attached
+    }
+
+    /// Returns the record with its current attachments, unless it has them. A requested removal follows the last one.
+    fn with_attachments(&self, view: &ClusterView, workload: &WorkloadState) -> Option<WorkloadState> {
+        let attached = self.attachments(view, workload);
+        let is_removed = workload.is_removal_requested && attached.is_empty();
+        if attached == workload.attached && !is_removed {
+            return None;
+        }
+        let mut updated = workload.clone();
+        for attachment in &attached {
+            updated.volume_files = updated.volume_files.max(attachment.file_number.saturating_add(1));
+        }
+        updated.requirements.has_data = !attached.is_empty();
+        updated.attached = attached;
+        updated.changed_ms = self.now_ms.max(workload.changed_ms.saturating_add(1));
+        if is_removed {
+            updated.desired = DesiredState::Deleted;
+        }
+        Some(updated)
+    }
+
+    /// Returns whether this host's directory has all that `workload` must start from.
+    pub(crate) fn has_all_volumes(&self, view: &ClusterView, workload: &WorkloadState) -> bool {
+        for attachment in &workload.attached {
+            let Some(volume) = view.volumes.get(&attachment.name) else { return false };
+            let registered = volume.copies.get(&self.local_host);
+            let Some(copy) = self.attached_image(attachment).and_then(|image| image.to_copy(registered)) else {
+                return false;
+            };
+            if !volume.matches(attachment) || self.is_in_doubt(view, volume) {
+                return false;
+            }
+            if !view.is_final(volume) {
+                continue;
+            }
+            let has_source = view.current_holders(volume).iter().any(|host| **host != self.local_host);
+            let can_repair =
+                has_source && volume.is_current(&copy.version) && self.volume_failure(attachment).is_none();
+            if !volume.is_contained_in(&copy.version) || copy.integrity == Integrity::Damaged && can_repair {
+                return false;
+            }
+        }
+        !workload.needs_volume_exchange() && !self.has_lost_images(workload)
+    }
+
+    fn volume_failure(&self, attachment: &Attachment) -> Option<&String> {
+        self.volumes.get(&attachment.key())?.failure.as_ref()
+    }
+
+    /// Returns the step that executes the pending start `number`, or that ends it because a volume cannot be had.
+    pub(crate) fn start_with_volumes(&self, view: &ClusterView, workload: &WorkloadState, number: u64) -> Option<Step> {
+        if self.has_all_volumes(view, workload) {
+            return Some(Step::Start(number));
+        }
+        let cause = match view.volume_problem(workload) {
+            Some(problem) => problem.cause,
+            None => workload.attached.iter().find_map(|attachment| self.volume_failure(attachment))?.clone(),
+        };
+        Some(Step::FailStart { number, cause })
+    }
+}

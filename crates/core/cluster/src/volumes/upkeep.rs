@@ -1,0 +1,392 @@
+//! Decides what a host does about its copy of each volume: where it keeps it, and when it scrubs, fetches or deletes it.
+
+use super::local::{ImageLocation, LocalImage, LocalVolume, PlannedVolumeStep, VolumeKey, VolumeStep};
+use super::queries::WANTED_COPIES;
+use super::record::{Integrity, VolumeCopy, VolumeRecord};
+use crate::desired::{DesiredState, HostName, WorkloadState};
+use crate::invariants;
+use crate::lineage::Containment;
+use crate::placement::has_report_space;
+use crate::reconciler::Reconciler;
+use crate::start::REPORT_DELAY;
+use crate::view::ClusterView;
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::time::Duration;
+
+/// How long the hosts have to register their copies of a new content, before another host fetches it. `rm` followed by
+/// `run` then reads and sends nothing.
+const REGISTRATION_DELAY: Duration = Duration::from_secs(2);
+/// How long a host may take to make a missing copy, plus the time at this rate, before the next host tries too.
+const COPY_TIMEOUT: Duration = Duration::from_secs(20);
+const MIN_COPY_BYTES_PER_S: u64 = 4 << 20;
+/// How long the record of a deleted volume remains. Every host that is up deletes its copy in that time.
+const TOMBSTONE_AGE: Duration = Duration::from_secs(600);
+
+impl Reconciler {
+    /// Processes what this host has of each volume. It must have been read after the view. `now_ms` is the time in
+    /// milliseconds since 1970.
+    pub fn observe_volumes(&mut self, now_ms: u64, volumes: BTreeMap<VolumeKey, LocalVolume>) {
+        self.now_ms = now_ms;
+        self.volumes = volumes;
+    }
+
+    /// Returns this host's next step for each volume that needs one. A host that is shutting down takes no step.
+    #[must_use]
+    pub fn volume_steps(&self, view: &ClusterView) -> Vec<PlannedVolumeStep> {
+        let mut steps = Vec::new();
+        if view.reports.get(&self.local_host).is_none_or(|report| report.is_shutting_down) {
+            return steps;
+        }
+        let absent = LocalVolume::default();
+        let mut keys = BTreeSet::from_iter(self.volumes.keys().cloned());
+        keys.extend(view.volumes.values().map(VolumeRecord::key));
+        for key in keys {
+            let local = self.volumes.get(&key).unwrap_or(&absent);
+            if let Some(step) = self.choose_volume_step(view, &key, local) {
+                invariants::check_volume_step(view, &self.local_host, &key, local, &step);
+                steps.push(PlannedVolumeStep { volume: key, step });
+            }
+        }
+        steps
+    }
+
+    fn choose_volume_step(&self, view: &ClusterView, key: &VolumeKey, local: &LocalVolume) -> Option<VolumeStep> {
+        let stored = view.volumes.get(&key.name);
+        if let Some(saved) = &local.saved
+            && stored.is_none_or(|stored| stored.changed_ms < saved.changed_ms && stored.replaced_id != Some(saved.id))
+        {
+            // The hosts register their copies again. Until then, the entries say where to look.
+            let mut restored = saved.clone();
+            for copy in restored.copies.values_mut() {
+                copy.integrity = copy.integrity.min(Integrity::Unverified);
+            }
+            return Some(VolumeStep::Update(Box::new(restored)));
+        }
+        let Some(volume) = stored else {
+            let image = local.images.iter().find(|image| is_released(view, image))?;
+            return Some(VolumeStep::SetAside(image.location.clone(), "no record of its volume exists".into()));
+        };
+        let age = Duration::from_millis(self.now_ms.abs_diff(volume.changed_ms)).min(self.connected_for());
+        let upkeep = Upkeep { reconciler: self, view, host: &self.local_host, volume, local, age };
+        if volume.is_deleted || volume.id != key.id { upkeep.remove(key) } else { upkeep.maintain() }
+    }
+}
+
+/// Returns whether no process and no workload has a use for `image`.
+pub(crate) fn is_released(view: &ClusterView, image: &LocalImage) -> bool {
+    let ImageLocation::Workload { name, changed_ms, attachment } = &image.location else { return true };
+    if image.is_open {
+        return false;
+    }
+    let has_left = view.volumes.get(&attachment.name).is_some_and(|volume| volume.has_left(attachment));
+    match view.workloads.get(name) {
+        None => has_left,
+        Some(workload) if workload.has_other_format() => false,
+        Some(workload) if workload.desired == DesiredState::Deleted => has_left || workload.changed_ms >= *changed_ms,
+        // The record may be older than the attachment.
+        Some(workload) => !workload.attached.contains(attachment) && (has_left || workload.changed_ms > *changed_ms),
+    }
+}
+
+/// Orders two images of a volume on one host. The greater one stays.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Preference {
+    /// The rules for a workload's disks decide about it.
+    is_in_use: bool,
+    has_content: bool,
+    is_usable: bool,
+    is_attached: bool,
+    /// It has a dirty map, which makes the next clone cheap.
+    is_established: bool,
+}
+
+/// What one host knows about one volume.
+struct Upkeep<'a> {
+    reconciler: &'a Reconciler,
+    view: &'a ClusterView,
+    host: &'a HostName,
+    volume: &'a VolumeRecord,
+    local: &'a LocalVolume,
+    /// The time since the record's last change, or since the store may have been restored.
+    age: Duration,
+}
+
+impl Upkeep<'_> {
+    fn copy_of(&self, image: &LocalImage) -> Option<VolumeCopy> {
+        image.to_copy(self.volume.copies.get(self.host))
+    }
+
+    /// Returns the owner, if its next start is on this host.
+    fn local_owner(&self) -> Option<&WorkloadState> {
+        self.view.owner_of(self.volume).filter(|owner| self.view.disk_host(owner) == self.host)
+    }
+
+    fn is_backup_host(&self) -> bool {
+        self.view.owner_of(self.volume).is_some_and(|owner| owner.backup_on(self.host).is_some())
+    }
+
+    /// Returns whether the content has all writes of `copy`.
+    fn is_outdated_or_current(&self, copy: &VolumeCopy) -> bool {
+        let content = VolumeCopy { version: self.volume.content.version.clone(), integrity: Integrity::Unverified };
+        self.volume.is_current(&copy.version) || copy.reason_to_keep(&content).is_none()
+    }
+
+    /// Removes what this host has of the volume `key`, which was deleted or has lost its name.
+    fn remove(&self, key: &VolumeKey) -> Option<VolumeStep> {
+        let Self { view, volume, local, .. } = self;
+        if let Some(image) = local.images.iter().find(|image| is_released(view, image)) {
+            let location = image.location.clone();
+            let Some(copy) = self.copy_of(image) else { return Some(VolumeStep::Delete(location)) };
+            if volume.id != key.id && volume.replaced_id != Some(key.id) {
+                return Some(VolumeStep::SetAside(location, "another volume has got its name".into()));
+            }
+            // A restored store may have shown the operator an unused volume.
+            let is_unknown = copy.version.containment_in(&volume.content.version) == Containment::Forked;
+            if volume.id == key.id && volume.owner.is_none() && is_unknown {
+                return Some(VolumeStep::SetAside(location, "it has writes that the deleted volume lacked".into()));
+            }
+            return Some(VolumeStep::Delete(location));
+        }
+        if !local.images.is_empty() {
+            return None;
+        }
+        if local.saved.is_some() {
+            return Some(VolumeStep::ForgetRecord);
+        }
+        let is_everyone_up = view.hosts.keys().all(|host| view.is_alive(host));
+        let is_first_host = view.hosts.keys().next() == Some(self.host);
+        let is_expired = volume.id == key.id && self.age > TOMBSTONE_AGE;
+        let is_wanted = || view.workloads.values().any(|workload| workload.requirements.volumes.contains(&key.name));
+        (is_expired && is_everyone_up && is_first_host && !is_wanted()).then_some(VolumeStep::DeleteRecord)
+    }
+
+    fn maintain(&self) -> Option<VolumeStep> {
+        let Self { volume, local, .. } = self;
+        let needs_record = !local.images.is_empty() || self.local_owner().is_some() || self.is_backup_host();
+        if needs_record && local.saved.as_ref().is_none_or(|saved| saved.changed_ms < volume.changed_ms) {
+            return Some(VolumeStep::SaveRecord);
+        }
+        if !needs_record && local.saved.is_some() {
+            return Some(VolumeStep::ForgetRecord);
+        }
+        if let Some(step) = self.record_first_write() {
+            return Some(step);
+        }
+        if let [first, second, ..] = &local.images[..] {
+            return self.drop_duplicate(first, second);
+        }
+        let image = local.images.first();
+        if image.is_some_and(|image| image.is_open) {
+            return None;
+        }
+        if let Some(step) = image.and_then(|image| self.relocate(image)) {
+            return Some(step);
+        }
+        let copy = image.and_then(|image| self.copy_of(image));
+        if volume.copies.get(self.host) != copy.as_ref() {
+            let mut updated = VolumeRecord::clone(volume);
+            updated.copies.retain(|host, _| host != self.host && self.view.hosts.contains_key(host));
+            updated.copies.extend(copy.map(|copy| (self.host.clone(), copy)));
+            return Some(VolumeStep::Update(Box::new(updated)));
+        }
+        if let Some(step) = self.obtain(image, copy.as_ref()) {
+            return Some(step);
+        }
+        let image = image?;
+        if !self.view.is_at_rest(volume) || self.age < REGISTRATION_DELAY {
+            return None;
+        }
+        if let Some(step) = self.drop_surplus(image, &copy?) {
+            return Some(step);
+        }
+        image.is_scrub_due.then(|| VolumeStep::Scrub(image.location.clone()))
+    }
+
+    /// Records that this host has a replica from after the last seal.
+    fn record_first_write(&self) -> Option<VolumeStep> {
+        let owner = self.volume.owner.as_ref().filter(|owner| !owner.has_written)?;
+        let replica = self.view.replica(self.host, &self.view.owner_of(self.volume)?.name)?;
+        if replica.generation() <= owner.generation {
+            return None;
+        }
+        let mut updated = self.volume.clone();
+        updated.owner.as_mut()?.has_written = true;
+        // If the store was restored, any later record of another host must still prevail.
+        updated.changed_ms = updated.changed_ms.saturating_add(1);
+        Some(VolumeStep::Update(Box::new(updated)))
+    }
+
+    /// Returns whether `copy`, which is `image`, can serve as this host's copy of the content.
+    fn has_content(&self, image: &LocalImage, copy: &VolumeCopy) -> bool {
+        let is_next_sealed = self.local_owner().is_some() && !is_released(self.view, image);
+        self.volume.is_current(&copy.version) || is_next_sealed && self.volume.is_contained_in(&copy.version)
+    }
+
+    fn preference(&self, image: &LocalImage) -> Preference {
+        let copy = self.copy_of(image);
+        let is_attached = !is_released(self.view, image);
+        Preference {
+            is_in_use: image.is_open || is_attached && copy.is_some() && !self.view.is_final(self.volume),
+            has_content: copy.as_ref().is_some_and(|copy| self.has_content(image, copy)),
+            is_usable: copy.is_some_and(|copy| copy.integrity != Integrity::Damaged),
+            is_attached,
+            is_established: image.location != ImageLocation::Incoming,
+        }
+    }
+
+    /// Removes the worse of two images.
+    fn drop_duplicate(&self, first: &LocalImage, second: &LocalImage) -> Option<VolumeStep> {
+        let is_first_better = self.preference(first) >= self.preference(second);
+        let kept = if is_first_better { first } else { second };
+        let dropped = if is_first_better { second } else { first };
+        if dropped.is_open {
+            return None;
+        }
+        let location = dropped.location.clone();
+        let Some(copy) = self.copy_of(dropped) else { return Some(VolumeStep::Delete(location)) };
+        let Some(successor) = self.copy_of(kept) else {
+            return Some(VolumeStep::SetAside(location, "a workload uses another copy on this host".into()));
+        };
+        if kept.integrity == Integrity::Unverified {
+            return Some(VolumeStep::Scrub(kept.location.clone()));
+        }
+        // The damage that the record lists may be that of the other image.
+        if kept.integrity == Integrity::Damaged && dropped.integrity == Integrity::Unverified {
+            return Some(VolumeStep::Scrub(location));
+        }
+        Some(match copy.reason_to_keep(&successor) {
+            Some(reason) => VolumeStep::SetAside(location, reason),
+            None => VolumeStep::Delete(location),
+        })
+    }
+
+    /// Moves this host's only image to where the records want it.
+    fn relocate(&self, image: &LocalImage) -> Option<VolumeStep> {
+        let Self { view, volume, .. } = self;
+        if !is_released(view, image) {
+            return None;
+        }
+        let Some(copy) = self.copy_of(image) else { return Some(VolumeStep::Delete(image.location.clone())) };
+        if image.location != ImageLocation::Detached {
+            return Some(VolumeStep::Detach(image.location.clone()));
+        }
+        let owner = view.owner_of(volume)?;
+        let attachment = owner.attached.iter().find(|attachment| volume.matches(attachment))?;
+        if !self.is_outdated_or_current(&copy) {
+            // Until the owner runs, a recovery may choose this copy.
+            view.primary_host(&owner.name)?;
+            let reason = "it has writes that the workload has not started from".into();
+            return Some(VolumeStep::SetAside(ImageLocation::Detached, reason));
+        }
+        let is_current = view.is_final(volume) && volume.is_current(&copy.version);
+        let is_disk_host = self.local_owner().is_some();
+        let has_process = view.replica(self.host, &owner.name).is_some_and(|replica| replica.state.has_process());
+        let has_space = is_disk_host
+            || self.is_backup_host()
+            || has_report_space(view, self.host, &owner.name, owner.requirements.disks);
+        // An older copy in the directory of the last primary would pass for that primary's.
+        if has_process || !has_space || self.reconciler.has_lost_images(owner) || is_disk_host && !is_current {
+            return None;
+        }
+        Some(VolumeStep::Attach {
+            workload: owner.name.clone(),
+            attachment: attachment.clone(),
+            generation: if is_current { volume.content.version.generation } else { 0 },
+            is_from_primary: is_disk_host,
+        })
+    }
+
+    /// Gets the content, if this host should have it and lacks it.
+    fn obtain(&self, image: Option<&LocalImage>, copy: Option<&VolumeCopy>) -> Option<VolumeStep> {
+        let Self { view, volume, .. } = self;
+        let has_content = image.zip(copy).is_some_and(|(image, copy)| self.has_content(image, copy));
+        let needs_repair =
+            copy.is_some_and(|copy| copy.integrity == Integrity::Damaged && volume.is_current(&copy.version));
+        if has_content && !needs_repair || !view.is_final(volume) || view.may_be_outdated(volume) {
+            return None;
+        }
+        let is_needed_here = self.local_owner().is_some_and(|owner| self.is_needed_by(owner));
+        if !is_needed_here && !self.should_add_copy() {
+            return None;
+        }
+        if volume.is_empty() {
+            return Some(VolumeStep::Create);
+        }
+        let mut sources = Vec::from_iter(view.current_holders(volume).into_iter().cloned());
+        sources.retain(|host| host != self.host);
+        let is_source_damaged = volume.copies[sources.first()?].integrity == Integrity::Damaged;
+        // Damage is spread only if the workload could not run otherwise, or to keep the other files twice.
+        let accepts_damage =
+            !has_content && (is_needed_here || copy.is_none() && is_source_damaged && sources.len() < WANTED_COPIES);
+        if is_source_damaged && !accepts_damage && !needs_repair {
+            return None;
+        }
+        Some(VolumeStep::Fetch { sources, accepts_damage })
+    }
+
+    /// Returns whether nothing but its volumes keeps `owner` from starting on this host.
+    fn is_needed_by(&self, owner: &WorkloadState) -> bool {
+        let claim = self.view.claims.get(&owner.name);
+        let may_start = claim.is_some_and(|claim| self.view.check_start(owner, claim).is_ok());
+        may_start && owner.wanted_volumes().contains(&self.volume.name)
+    }
+
+    fn should_add_copy(&self) -> bool {
+        let Some(since) = self.reconciler.lacks_copy_since.get(&self.volume.id) else { return false };
+        // The transfer itself uses up the space for which this host was chosen.
+        if self.local.is_fetching {
+            return true;
+        }
+        let Some(rank) = self.next_holders().iter().position(|host| *host == self.host) else { return false };
+        let timeout = COPY_TIMEOUT + Duration::from_secs(self.volume.content.allocated_bytes / MIN_COPY_BYTES_PER_S);
+        self.reconciler.now.saturating_sub(*since) >= REGISTRATION_DELAY + timeout.saturating_mul(rank as u32)
+    }
+
+    /// Returns the hosts that could make another copy: first those in another rack, and those whose copy it replaces.
+    fn next_holders(&self) -> Vec<&HostName> {
+        let Self { view, volume, .. } = self;
+        let holders = view.reliable_holders(volume);
+        let mut candidates = Vec::new();
+        for (name, host) in &view.hosts {
+            let Some(report) = view.reports.get(name) else { continue };
+            let has_space = !report.is_disk_full && report.unpromised_bytes >= volume.content.allocated_bytes;
+            // Such a copy makes the owner's next start wait for an operator.
+            let is_disputed = volume.copies.get(name).is_some_and(|copy| {
+                volume.owner.is_some() && copy.version.containment_in(&volume.content.version) > Containment::Unproven
+            });
+            if view.is_alive(name) && !host.draining && has_space && !is_disputed && !holders.contains(&name) {
+                candidates.push(host);
+            }
+        }
+        let first = volume.id.checked_rem(candidates.len() as u64).unwrap_or(0);
+        candidates.rotate_left(first as usize);
+        candidates.sort_by_key(|host| {
+            let shares_rack = host.rack.is_some() && holders.iter().any(|holder| view.hosts[*holder].rack == host.rack);
+            let copy = volume.copies.get(&host.name);
+            let can_repair = copy.is_some_and(|copy| volume.is_current(&copy.version));
+            (shares_rack, copy.is_none(), !can_repair)
+        });
+        candidates.into_iter().map(|host| &host.name).collect()
+    }
+
+    /// Removes an old or damaged detached copy, once enough other hosts have verified theirs.
+    fn drop_surplus(&self, image: &LocalImage, copy: &VolumeCopy) -> Option<VolumeStep> {
+        let Self { view, volume, .. } = self;
+        let is_useful = volume.is_current(&copy.version) && copy.integrity != Integrity::Damaged;
+        let is_settled = self.age > REPORT_DELAY && !view.may_be_outdated(volume);
+        if is_useful || image.location != ImageLocation::Detached || !is_settled {
+            return None;
+        }
+        let mut verified = view.reliable_holders(volume);
+        verified.retain(|host| volume.copies[*host].integrity == Integrity::Intact);
+        if verified.len() < WANTED_COPIES {
+            return None;
+        }
+        Some(match copy.reason_to_keep(&volume.copies[verified[0]]) {
+            Some(reason) => VolumeStep::SetAside(ImageLocation::Detached, reason),
+            None => VolumeStep::Delete(ImageLocation::Detached),
+        })
+    }
+}

@@ -1,0 +1,148 @@
+//! Random sequences of an operator's commands on a workload and its named volume, under all faults.
+//!
+//! - No last intact copy is destroyed (`world::volumes`).
+//! - When the faults have ended, following the hints brings the workload back, if any host has a readable copy.
+//! - A volume that no workload runs with then has two copies.
+
+use super::*;
+
+const NAME: &str = "db";
+/// How many hints an operator follows.
+const MAX_HINTS: usize = 5;
+
+#[test]
+fn random_commands_lose_no_volume() {
+    run_seeds(|seed| Simulation::new(seed).run_volume_commands());
+}
+
+/// Whether the workload exists, and accepts commands.
+fn exists(cluster: &SimCluster) -> bool {
+    cluster.has_workload_record(NAME) && cluster.workload(NAME).desired != DesiredState::Deleted
+}
+
+fn stop(cluster: &mut SimCluster) {
+    cluster.change(NAME, WorkloadState::request_stop);
+    cluster.run_until(Duration::from_secs(3), |cluster| {
+        !exists(cluster) || cluster.diagnose(NAME).state == State::Stopped
+    });
+}
+
+impl Simulation {
+    fn run_volume_commands(mut self) {
+        self.cluster.run_with_volume(NAME, HOSTS[0]);
+        for _ in 0..40 {
+            let name = HOSTS[self.cluster.random.below(4) as usize];
+            let kind = self.cluster.random.below(60);
+            if self.cluster.prints_steps {
+                println!("tick {}: event {kind}, {name}", self.cluster.tick);
+            }
+            match kind {
+                0..=15 => self.inject_fault(kind, name, NAME),
+                16..=20 => self.make_wrong(name, NAME),
+                21..=22 if self.is_destructive => self.cluster.damage_block(name, NAME),
+                21..=33 => self.repair(name),
+                _ if !self.cluster.accepts_writes() => {}
+                34..=42 if exists(&self.cluster) => self.command(kind - 34, name, NAME),
+                _ => self.volume_command(name),
+            }
+            // Short pauses put the next fault between the steps of a command.
+            let max_ticks = if self.cluster.random.below(2) == 0 { 15 } else { 90 };
+            let ticks = self.cluster.random.below(max_ticks);
+            self.cluster.run_until(TICK * ticks as u32, |_| false);
+        }
+        self.end_faults();
+        if self.follow_hints() {
+            self.check_copies_at_rest();
+        }
+    }
+
+    fn volume_command(&mut self, name: &str) {
+        let cluster = &mut self.cluster;
+        let kind = cluster.random.below(20);
+        if cluster.prints_steps {
+            println!("  command {kind}");
+        }
+        match kind {
+            0 => cluster.remove_volume(NAME, false),
+            1 | 2 if self.is_destructive => _ = cluster.replace_host(name),
+            _ if !exists(cluster) => cluster.run_with_volume(NAME, name),
+            // `apply` takes the volume away. The next start gives it back.
+            3..=6 => cluster.change(NAME, |record| {
+                record.request_stop();
+                record.is_removal_requested = false;
+                record.requirements.volumes.clear();
+            }),
+            7..=9 => cluster.change(NAME, WorkloadState::request_start),
+            _ => {
+                stop(cluster);
+                if exists(cluster) && cluster.accepts_writes() {
+                    _ = cluster.remove_workload(NAME);
+                }
+            }
+        }
+    }
+
+    /// Runs the workload, and does what its status advises. Returns false if no copy is left.
+    fn follow_hints(&mut self) -> bool {
+        let cluster = &mut self.cluster;
+        cluster.run_for(15);
+        for _ in 0..MAX_HINTS {
+            for name in HOSTS {
+                cluster.run_with_volume(NAME, name);
+            }
+            assert!(exists(cluster), "the name does not become free: {}", cluster.describe());
+            cluster.change(NAME, |record| {
+                record.requirements.backups = 1;
+                record.requirements.restart = RestartPolicy::Always;
+                record.request_start();
+            });
+            cluster.run_for(1);
+            if wait_until_protected(cluster, NAME, Duration::from_secs(40)) {
+                return true;
+            }
+            assert!(self.is_destructive, "it needs an operator: {}", cluster.describe());
+            let hint = cluster.diagnose(NAME).hint.unwrap_or_default();
+            if hint.contains("volume create") {
+                cluster.create_volume(NAME);
+                continue;
+            }
+            if cluster.hosts_with_volume(NAME).is_empty() {
+                return false;
+            }
+            assert!(!hint.contains("volume rm"), "a hint deletes the last copy: {}", cluster.describe());
+            if hint.contains("cluster recover") {
+                recover_from_any_copy(cluster);
+            }
+        }
+        panic!("the hints do not bring it back: {}", cluster.describe());
+    }
+
+    fn check_copies_at_rest(&mut self) {
+        let cluster = &mut self.cluster;
+        stop(cluster);
+        cluster.run_for(2);
+        if cluster.random.below(2) == 0 {
+            assert_eq!(cluster.remove_workload(NAME), Ok(()), "{}", cluster.describe());
+        }
+        let has_two_copies = |cluster: &SimCluster| {
+            let view = &cluster.store.view;
+            let volume = &view.volumes[NAME];
+            let is_damaged = view.diagnose_volume(volume).is_some_and(|problem| problem.cause.contains("damaged"));
+            view.is_final(volume) && (is_damaged || view.current_holders(volume).len() >= WANTED_COPIES)
+        };
+        assert!(
+            cluster.run_until(Duration::from_secs(60), has_two_copies),
+            "a copy is missing: {}",
+            cluster.describe()
+        );
+    }
+}
+
+fn recover_from_any_copy(cluster: &mut SimCluster) {
+    let listed = Vec::from_iter(cluster.store.view.recovery_candidates(cluster.workload(NAME)).into_iter().cloned());
+    for host in listed {
+        if cluster.recover(NAME, &host.0, true) {
+            return;
+        }
+    }
+}

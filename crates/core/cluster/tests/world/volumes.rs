@@ -1,0 +1,335 @@
+//! A model of named volumes: the hosts' images, the execution of the reconciler's steps, and the operator's commands.
+//!
+//! A workload has at most one volume, which has the workload's name. Its [`History`] outlives the workload.
+
+use super::*;
+
+/// How often an idle image is scrubbed, in ticks.
+const SCRUB_TICKS: u64 = 300;
+
+/// The result of a scrub, which is void once the data changes.
+#[derive(Clone, Copy, Debug)]
+pub struct Scrub {
+    data: Data,
+    integrity: Integrity,
+    tick: u64,
+}
+
+/// What a host has of one volume outside a workload's directory.
+#[derive(Clone, Debug, Default)]
+pub struct VolumeDirectory {
+    saved: Option<VolumeRecord>,
+    pub detached: Option<Disk>,
+    incoming: Option<Disk>,
+}
+
+impl Disk {
+    fn last_scrub(&self) -> Option<Scrub> {
+        self.scrub.filter(|scrub| scrub.data == self.data)
+    }
+
+    pub fn is_readable(&self) -> bool {
+        !self.copy.is_incomplete && !self.copy.is_damaged && self.lineage.branch != BranchId::default()
+    }
+
+    fn scrub(&mut self, tick: u64) {
+        let integrity = if self.has_bad_block || self.copy.is_damaged { Integrity::Damaged } else { Integrity::Intact };
+        self.scrub = Some(Scrub { data: self.data, integrity, tick });
+    }
+
+    fn to_image(&self, location: ImageLocation, is_open: bool, tick: u64) -> LocalImage {
+        let has_data = !is_open && !self.copy.is_incomplete && self.lineage.branch != BranchId::default();
+        let scrub = if has_data { self.last_scrub() } else { None };
+        LocalImage {
+            location,
+            is_open,
+            content: has_data.then(|| VolumeContent { version: self.version(true), ..VolumeContent::default() }),
+            integrity: scrub.map_or(Integrity::Unverified, |scrub| scrub.integrity),
+            is_scrub_due: scrub.is_none_or(|scrub| tick > scrub.tick + SCRUB_TICKS),
+        }
+    }
+}
+
+impl SimHost {
+    /// Returns the images of the volume `key`.
+    pub fn images(&self, key: &VolumeKey) -> Vec<&Disk> {
+        let mut images = Vec::new();
+        if let Some(directory) = self.volumes.get(key) {
+            images.extend(&directory.incoming);
+            images.extend(&directory.detached);
+        }
+        for directory in self.directories.values() {
+            if directory.attachment().is_some_and(|attachment| attachment.key() == *key) {
+                images.extend(&directory.disk);
+            }
+        }
+        images
+    }
+
+    pub(super) fn local_volumes(&self, tick: u64) -> BTreeMap<VolumeKey, LocalVolume> {
+        let mut volumes = BTreeMap::<VolumeKey, LocalVolume>::new();
+        for (key, VolumeDirectory { saved, detached, incoming }) in &self.volumes {
+            let local = volumes.entry(key.clone()).or_default();
+            local.saved.clone_from(saved);
+            local.images.extend(detached.iter().map(|disk| disk.to_image(ImageLocation::Detached, false, tick)));
+            local.images.extend(incoming.iter().map(|disk| disk.to_image(ImageLocation::Incoming, false, tick)));
+        }
+        for (name, directory) in &self.directories {
+            let (Some(record), Some(attachment), Some(disk)) =
+                (&directory.record, directory.attachment(), &directory.disk)
+            else {
+                continue;
+            };
+            let location = ImageLocation::Workload {
+                name: name.clone(),
+                changed_ms: record.changed_ms,
+                attachment: attachment.clone(),
+            };
+            let image = disk.to_image(location, self.processes.contains_key(name), tick);
+            volumes.entry(attachment.key()).or_default().images.push(image);
+        }
+        for (key, failed_at) in &self.failed_fetches {
+            if tick < failed_at + SCRUB_TICKS / 10 {
+                volumes.entry(key.clone()).or_default().failure = Some("cannot get the data".into());
+            }
+        }
+        volumes
+    }
+
+    fn image_slot(&mut self, key: &VolumeKey, location: &ImageLocation) -> &mut Option<Disk> {
+        match location {
+            ImageLocation::Incoming => &mut self.volumes.entry(key.clone()).or_default().incoming,
+            ImageLocation::Detached => &mut self.volumes.entry(key.clone()).or_default().detached,
+            ImageLocation::Workload { name, .. } => {
+                &mut self.directories.get_mut(name).expect("find the directory").disk
+            }
+        }
+    }
+
+    fn take_image(&mut self, key: &VolumeKey, location: &ImageLocation) -> Disk {
+        self.image_slot(key, location).take().expect("the image exists")
+    }
+
+    fn put_image(&mut self, key: &VolumeKey, location: &ImageLocation, disk: Disk) {
+        assert!(self.image_slot(key, location).replace(disk).is_none(), "an image of {key:?} is overwritten");
+    }
+}
+
+impl Directory {
+    pub(super) fn attachment(&self) -> Option<&Attachment> {
+        self.record.as_ref()?.attached.first()
+    }
+}
+
+impl SimCluster {
+    /// Replaces a volume's record if it is still `old`.
+    pub(super) fn replace_volume(&mut self, old: Option<&VolumeRecord>, new: VolumeRecord) {
+        if self.store.view.volumes.get(&new.name) == old {
+            self.store.view.volumes.insert(new.name.clone(), new);
+        }
+    }
+
+    /// Executes a step that the host `name` has derived from `view`.
+    pub(super) fn execute_volume_step(&mut self, name: &HostName, view: &ClusterView, planned: PlannedVolumeStep) {
+        let PlannedVolumeStep { volume: key, step } = planned;
+        let stored = view.volumes.get(&key.name);
+        let tick = self.tick;
+        let sim_host = self.host_mut(&name.0);
+        match step {
+            VolumeStep::Update(new) => self.replace_volume(stored, *new),
+            VolumeStep::DeleteRecord => self.store.view.volumes.retain(|_, volume| Some(&*volume) != stored),
+            VolumeStep::SaveRecord => sim_host.volumes.entry(key).or_default().saved = stored.cloned(),
+            VolumeStep::ForgetRecord => drop(sim_host.volumes.remove(&key)),
+            VolumeStep::Create => self.add_incoming(name, &view.volumes[&key.name], Disk::default()),
+            VolumeStep::Fetch { sources, accepts_damage } => {
+                self.fetch(name, &view.volumes[&key.name], &sources, accepts_damage)
+            }
+            VolumeStep::Scrub(location) => {
+                sim_host.image_slot(&key, &location).as_mut().expect("the image exists").scrub(tick)
+            }
+            VolumeStep::Detach(location) => {
+                let disk = sim_host.take_image(&key, &location);
+                sim_host.put_image(&key, &ImageLocation::Detached, disk);
+            }
+            VolumeStep::Attach { workload, attachment, generation, is_from_primary } => {
+                let is_prepared = self.prepare_directory(name, &view.workloads[&workload]);
+                let sim_host = self.host_mut(&name.0);
+                if is_prepared && sim_host.directories[&workload].attachment() == Some(&attachment) {
+                    let mut disk = sim_host.take_image(&key, &ImageLocation::Detached);
+                    let is_from_primary = is_from_primary && generation > 0;
+                    disk.copy = DiskCopy {
+                        generation,
+                        is_from_primary,
+                        is_damaged: disk.copy.is_damaged,
+                        ..DiskCopy::default()
+                    };
+                    sim_host.put_image(
+                        &key,
+                        &ImageLocation::Workload { name: workload, changed_ms: 0, attachment },
+                        disk,
+                    );
+                }
+            }
+            VolumeStep::Delete(location) => {
+                let disk = sim_host.take_image(&key, &location);
+                self.assert_not_last_copy(name, &key, &disk);
+            }
+            VolumeStep::SetAside(location, _) => {
+                let disk = sim_host.take_image(&key, &location);
+                sim_host.set_aside.push((workload_name(&key.name), disk.data));
+            }
+        }
+    }
+
+    fn add_incoming(&mut self, name: &HostName, volume: &VolumeRecord, source: Disk) {
+        let mut disk = Disk { copy: DiskCopy::default(), lineage: volume.content.version.lineage.clone(), ..source };
+        disk.scrub(self.tick);
+        let sim_host = self.host_mut(&name.0);
+        if !sim_host.is_disk_full {
+            sim_host.volumes.entry(volume.key()).or_default().saved = Some(volume.clone());
+            sim_host.put_image(&volume.key(), &ImageLocation::Incoming, disk);
+        }
+    }
+
+    fn fetch(&mut self, name: &HostName, volume: &VolumeRecord, sources: &[HostName], accepts_damage: bool) {
+        // A transfer takes some rounds.
+        if self.random.below(MAX_DELAY_TICKS) > 0 {
+            return;
+        }
+        let reachable = sources.iter().filter(|source| self.is_daemon_connected(source));
+        let images = reachable.flat_map(|source| self.hosts[source].images(&volume.key()));
+        let current = images.filter(|disk| disk.is_readable() && volume.is_current(&disk.version(true)));
+        let tick = self.tick;
+        match current.min_by_key(|disk| disk.has_bad_block).cloned() {
+            Some(disk) if accepts_damage || !disk.has_bad_block => self.add_incoming(name, volume, disk),
+            _ => _ = self.host_mut(&name.0).failed_fetches.insert(volume.key(), tick),
+        }
+    }
+
+    /// Checks that another image has all that `disk`, which `name` has just destroyed, had.
+    fn assert_not_last_copy(&self, name: &HostName, key: &VolumeKey, disk: &Disk) {
+        let history = &self.histories[&workload_name(&key.name)];
+        let data = history.acknowledged_part(disk.data);
+        if !disk.is_readable() || data == Data::default() || self.deleted_volumes.contains(key) {
+            return;
+        }
+        let is_as_good = |other: &Disk| {
+            // No rule can foresee damage after a scrub.
+            let was_intact = other.last_scrub().is_some_and(|scrub| scrub.integrity == Integrity::Intact);
+            let is_intact = other.is_readable() && (disk.has_bad_block || !other.has_bad_block);
+            history.contains(other.data, data) && (is_intact || was_intact)
+        };
+        let has_other = self.hosts.values().flat_map(|sim_host| sim_host.images(key)).any(is_as_good);
+        assert!(has_other, "{name} destroys the last intact copy of {key:?}, {disk:?}: {}", self.describe());
+    }
+
+    /// Returns the hosts that have a readable image of the volume `name`, apart from those that were set aside.
+    pub fn hosts_with_volume(&self, name: &str) -> Vec<HostName> {
+        let Some(volume) = self.store.view.volumes.get(name).filter(|volume| !volume.is_deleted) else {
+            return Vec::new();
+        };
+        let has_image =
+            |host: &&HostName| self.hosts[*host].images(&volume.key()).iter().any(|disk| disk.is_readable());
+        self.hosts.keys().filter(has_image).cloned().collect()
+    }
+
+    /// Runs `pollux volume create NAME`.
+    pub fn create_volume(&mut self, name: &str) {
+        let old = self.store.view.volumes.get(name);
+        if old.is_some_and(|old| !old.is_deleted) {
+            return;
+        }
+        let mut volume = VolumeRecord { name: name.into(), id: self.random.below(u64::MAX), ..VolumeRecord::default() };
+        volume.replaced_id = old.map(|old| old.id);
+        volume.changed_ms = old.map_or(0, |old| old.changed_ms);
+        volume.content.version = volume.empty_version();
+        volume.mark_changed(self.now_ms());
+        self.store.view.volumes.insert(name.into(), volume);
+        // A restored store lacks a volume that a host still has, and may still write.
+        let mut known = self.hosts.values().flat_map(|sim_host| sim_host.volumes.keys());
+        let is_name_taken = known.any(|key| key.name == name && !self.deleted_volumes.contains(key));
+        let history = self.histories.entry(workload_name(name)).or_default();
+        history.may_be_split |= is_name_taken;
+        history.accept_loss(Data::default());
+    }
+
+    /// Runs `pollux volume rm NAME`, with or without `--abandon`.
+    pub fn remove_volume(&mut self, name: &str, abandons: bool) {
+        let view = &self.store.view;
+        let Some(volume) = view.volumes.get(name) else { return };
+        let user = view.workloads.get(&workload_name(name)).filter(|user| user.desired != DesiredState::Deleted);
+        if user.is_some_and(|user| {
+            !abandons || user.desired == DesiredState::Running || view.primary_host(&user.name).is_some()
+        }) {
+            return;
+        }
+        let mut deleted = VolumeRecord { is_deleted: true, ..volume.clone() };
+        deleted.mark_changed(self.now_ms());
+        self.deleted_volumes.insert(deleted.key());
+        self.store.view.volumes.insert(name.into(), deleted);
+        self.histories.entry(workload_name(name)).or_default().accept_loss(Data::default());
+    }
+
+    /// Runs `pollux run --name NAME --volume NAME:/data` on the host `home`.
+    pub fn run_with_volume(&mut self, name: &str, home: &str) {
+        if !self.is_daemon_connected(&host(home)) {
+            return;
+        }
+        self.update_reports(&[host(home)]);
+        let workload = workload_name(name);
+        let view = &self.store.view;
+        let old = view.workloads.get(&workload);
+        let is_gone = |old: &WorkloadState| {
+            old.desired == DesiredState::Deleted
+                && view.replicas(&workload).next().is_none()
+                && !self.claim_state(&workload).is_held
+        };
+        if !old.is_none_or(is_gone) {
+            return;
+        }
+        let base_number = self.latest_claim(&workload).number.max(old.map_or(0, |old| old.last_number));
+        let mut record = WorkloadState {
+            base_number,
+            last_number: base_number,
+            ended_number: base_number,
+            ..new_workload(name, home)
+        };
+        self.last_record_id += 1;
+        record.requirements.record_id = self.last_record_id;
+        record.requirements.has_data = false;
+        record.changed_ms = self.now_ms();
+        if self.prepare_directory(&host(home), &record) {
+            self.create_volume(name);
+            self.store.view.workloads.insert(workload, record);
+            self.update_reports(&[]);
+            self.change(name, WorkloadState::request_start);
+        }
+    }
+
+    /// Runs `pollux rm NAME`. Fails with the hint of its refusal.
+    pub fn remove_workload(&mut self, name: &str) -> Result<(), String> {
+        self.update_reports(&self.hosts.keys().cloned().collect::<Vec<_>>());
+        let mut record = self.workload(name).clone();
+        if record.desired == DesiredState::Running || self.store.view.primary_host(&record.name).is_some() {
+            return Err("stop it".into());
+        }
+        let claim = self.claim_state(&record.name);
+        self.store.view.request_removal(&mut record, &claim, false).map_err(|problem| problem.hint)?;
+        self.change(name, |stored| *stored = record);
+        Ok(())
+    }
+
+    /// Runs `pollux cluster remove NAME`. If that succeeds, a new host takes the name.
+    pub fn replace_host(&mut self, name: &str) -> bool {
+        self.update_reports(&self.hosts.keys().cloned().collect::<Vec<_>>());
+        if self.store.view.check_host_removal(&host(name)).is_err() {
+            return false;
+        }
+        self.lose_disk(name);
+        self.store.view.reports.remove(&host(name));
+        self.store.heartbeats.remove(&host(name));
+        self.store.view.alive.remove(&host(name));
+        self.member_mut(name).draining = false;
+        true
+    }
+}
