@@ -169,3 +169,28 @@ tests:
         exp_alerts:
           - exp_labels: { name: db, severity: info }
             exp_annotations: { summary: "The last change of db has failed; see `pollux status db`" }
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_volume_missing_copies{volume="data", instance="a"}', values: "0 0 1x20" }
+      - { series: 'pollux_volume_size_bytes{volume="data", instance="a"}', values: "100x22" }
+      - { series: 'pollux_volume_allocated_bytes{volume="data", instance="a"}', values: "80 80 95x20" }
+      - { series: 'pollux_host_unpromised_bytes{host="a", instance="a"}', values: "2e9 2e9 1e9x20" }
+    alert_rule_test:
+      - { eval_time: 16m, alertname: PolluxVolumeCopyMissing }
+      - { eval_time: 16m, alertname: PolluxVolumeNearlyFull }
+      - { eval_time: 16m, alertname: PolluxHostSpaceLow }
+      - eval_time: 20m
+        alertname: PolluxVolumeCopyMissing
+        exp_alerts:
+          - exp_labels: { volume: data, severity: warning }
+            exp_annotations: { summary: "The volume data has too few intact copies; see `pollux doctor`" }
+      - eval_time: 20m
+        alertname: PolluxVolumeNearlyFull
+        exp_alerts:
+          - exp_labels: { volume: data, severity: warning }
+            exp_annotations: { summary: "The volume data is nearly full; see `pollux volume resize`" }
+      - eval_time: 20m
+        alertname: PolluxHostSpaceLow
+        exp_alerts:
+          - exp_labels: { host: a, severity: warning }
+            exp_annotations: { summary: "a has less than 1 GiB for new or growing volumes" }

@@ -66,6 +66,24 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.name }} has a damaged file that no replica can repair; see `pollux status {{ $labels.name }}`"
+      - alert: PolluxVolumeCopyMissing
+        expr: max by (job, volume) (pollux_volume_missing_copies) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The volume {{ $labels.volume }} has too few intact copies; see `pollux doctor`"
+      - alert: PolluxVolumeNearlyFull
+        expr: max by (job, volume) (pollux_volume_allocated_bytes / pollux_volume_size_bytes) > 0.9
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The volume {{ $labels.volume }} is nearly full; see `pollux volume resize`"
+      - alert: PolluxHostSpaceLow
+        expr: min by (job, host) (pollux_host_unpromised_bytes) < 2 ^ 30
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.host }} has less than 1 GiB for new or growing volumes"
       - alert: PolluxBlocksRepaired
         expr: increase(pollux_repaired_blocks_total[1h]) > 0
         labels: { severity: warning }

@@ -5,13 +5,15 @@
 
 use crate::requests::handler::Handler;
 use crate::requests::info;
-use crate::store::records::Store;
+use crate::store::records::{Store, volume_file};
 use pollux_api::{DesiredState, Health, Histogram, HostInfo, HostState, ReplicaStatus, State, WorkloadInfo};
+use pollux_cluster::{ClusterView, HostReport, ImageLocation, Integrity, VolumeRecord};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use std::fmt;
+use std::os::unix::fs::MetadataExt;
 
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
@@ -48,6 +50,41 @@ const HOSTS: [Metric<HostInfo>; 3] = [
         "host_workloads_at_risk",
         "The workloads that would stop if the host failed",
         Gauge(|h| Some(h.if_lost.stops.len() as f64)),
+    ),
+];
+
+const HOST_SPACE: [Metric<HostReport>; 1] = [(
+    "host_unpromised_bytes",
+    "The host's free space that is not promised to a volume or a disk, rounded down",
+    Gauge(|report| Some(report.unpromised_bytes as f64)),
+)];
+
+/// The state of a volume at one scrape.
+#[derive(Debug)]
+struct Volume {
+    size_bytes: Option<u64>,
+    /// Of this host's copy.
+    allocated_bytes: Option<u64>,
+    missing_copies: usize,
+    damaged_copies: usize,
+}
+
+const VOLUMES: [Metric<Volume>; 4] = [
+    ("volume_size_bytes", "The volume's size, unless it grows as needed", Gauge(|v| Some(v.size_bytes? as f64))),
+    (
+        "volume_allocated_bytes",
+        "The space that this host's copy takes: the files, their metadata, and up to a sixth more",
+        Gauge(|v| Some(v.allocated_bytes? as f64)),
+    ),
+    (
+        "volume_missing_copies",
+        "How many more copies the volume should have; 0 while its workload runs",
+        Gauge(|v| Some(v.missing_copies as f64)),
+    ),
+    (
+        "volume_damaged_copies",
+        "The copies in which a scrub has found damage; 0 while its workload runs",
+        Gauge(|v| Some(v.damaged_copies as f64)),
     ),
 ];
 
@@ -182,7 +219,7 @@ impl<T> Value<T> {
 
 /// Returns the name, the type and the meaning of each metric, grouped by what its series describe.
 #[must_use]
-pub fn describe_metrics() -> [(&'static str, Vec<[String; 3]>); 4] {
+pub fn describe_metrics() -> [(&'static str, Vec<[String; 3]>); 5] {
     fn rows<T>(metrics: &[Metric<T>]) -> Vec<[String; 3]> {
         let row = |(name, help, value): &Metric<T>| {
             let suffix = if matches!(value, Counter(_)) { "_total" } else { "" };
@@ -192,7 +229,8 @@ pub fn describe_metrics() -> [(&'static str, Vec<[String; 3]>); 4] {
     }
     [
         ("The daemon", rows(&DAEMON)),
-        ("Each host of the cluster, with the label `host`", rows(&HOSTS)),
+        ("Each host of the cluster, with the label `host`", [rows(&HOSTS), rows(&HOST_SPACE)].concat()),
+        ("Each volume of the cluster, with the label `volume`", rows(&VOLUMES)),
         ("Each workload of the cluster, with the label `name`", rows(&WORKLOADS)),
         ("Each replica on this host, with the label `name`", rows(&REPLICAS)),
     ]
@@ -203,6 +241,8 @@ pub fn describe_metrics() -> [(&'static str, Vec<[String; 3]>); 4] {
 struct Scrape {
     is_store_up: bool,
     hosts: Vec<(String, HostInfo)>,
+    reports: Vec<(String, HostReport)>,
+    volumes: Vec<(String, Volume)>,
     workloads: Vec<(String, Workload)>,
     replicas: Vec<(String, Replica)>,
 }
@@ -217,7 +257,7 @@ fn encode<T>(
         let name = format!("pollux_{name}");
         let mut family = encoder.encode_descriptor(&name, help, None, value.metric_type())?;
         for (subject_name, subject) in subjects {
-            // Names of hosts and workloads have no character that needs an escape.
+            // Names of hosts, volumes and workloads have no character that needs an escape.
             let labels = Vec::from_iter(label.map(|label| (label, subject_name.as_str())));
             let mut series = family.encode_family(&labels)?;
             match value {
@@ -239,12 +279,30 @@ impl Collector for Scrape {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         encode(&mut encoder, &DAEMON, None, &[(String::new(), self.is_store_up)])?;
         encode(&mut encoder, &HOSTS, Some("host"), &self.hosts)?;
+        encode(&mut encoder, &HOST_SPACE, Some("host"), &self.reports)?;
+        encode(&mut encoder, &VOLUMES, Some("volume"), &self.volumes)?;
         encode(&mut encoder, &WORKLOADS, Some("name"), &self.workloads)?;
         encode(&mut encoder, &REPLICAS, Some("name"), &self.replicas)
     }
 }
 
 impl<S: Store> Handler<S> {
+    fn measure_volume(&self, view: &ClusterView, volume: &VolumeRecord) -> Volume {
+        let mut image = self.dir.volume_image(&volume.key(), &ImageLocation::Detached);
+        if let Some(owner) = view.owner_of(volume)
+            && let Some(attachment) = owner.attached.iter().find(|attachment| volume.matches(attachment))
+        {
+            image = self.dir.replica(&owner.name).directory().join(volume_file(attachment));
+        }
+        let damaged = volume.copies.values().filter(|copy| copy.integrity == Integrity::Damaged);
+        Volume {
+            size_bytes: volume.size,
+            allocated_bytes: image.metadata().ok().map(|metadata| metadata.blocks().saturating_mul(512)),
+            missing_copies: view.missing_copies(volume),
+            damaged_copies: if view.is_final(volume) { damaged.count() } else { 0 },
+        }
+    }
+
     /// Returns the metrics. It takes up to 4 s if the store hangs, and 1 s more if a replica does.
     pub(crate) fn metrics(&mut self) -> String {
         let mut scrape = Scrape::default();
@@ -259,6 +317,10 @@ impl<S: Store> Handler<S> {
                 let gaps = gaps.get(name).copied().unwrap_or_default();
                 scrape.workloads.push((name.0.clone(), (info::stored_workload_info(&view, record), gaps)));
             }
+            for volume in view.volumes.values().filter(|volume| !volume.is_deleted) {
+                scrape.volumes.push((volume.name.clone(), self.measure_volume(&view, volume)));
+            }
+            scrape.reports = view.reports.into_iter().map(|(host, report)| (host.0, report)).collect();
         }
         let processes = self.dir.list_workloads().unwrap_or_default().into_iter().map(|name| self.dir.replica(&name));
         let processes: Vec<_> = processes.filter(|process| !process.is_dead()).collect();
