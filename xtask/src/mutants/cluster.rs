@@ -13,11 +13,56 @@ const BACKUPS: &str = "crates/core/cluster/src/backups.rs";
 const COPIES: &str = "crates/core/cluster/src/copies.rs";
 const DIAGNOSIS: &str = "crates/core/cluster/src/diagnosis.rs";
 const LINEAGE: &str = "crates/core/cluster/src/lineage.rs";
+const QUERIES: &str = "crates/core/cluster/src/volumes/queries.rs";
+const RECOVERY: &str = "crates/core/cluster/src/volumes/recovery.rs";
+const UPKEEP: &str = "crates/core/cluster/src/volumes/upkeep.rs";
 const PLACEMENT: &str = "crates/core/cluster/src/placement.rs";
 const RECONCILER: &str = "crates/core/cluster/src/reconciler.rs";
 const START: &str = "crates/core/cluster/src/start.rs";
 
-pub(super) const MUTANTS: [Mutant; 48] = [
+pub(super) const MUTANTS: [Mutant; 54] = [
+    Mutant {
+        name: "damaged-volume-replaces-intact-copy",
+        rule: "no copy is deleted in favour of a damaged one",
+        file: COPIES,
+        old: "successor.is_damaged || versions",
+        new: "false || versions",
+    },
+    Mutant {
+        name: "shortened-volume-replaces-longer-copy",
+        rule: "no copy is deleted in favour of one that has lost writes",
+        file: COPIES,
+        old: "own.has_more_commits_than(theirs))",
+        new: "own.has_more_commits_than(theirs) && false)",
+    },
+    Mutant {
+        name: "recovery-ignores-detached-copies",
+        rule: "a recovery can continue from any copy of a volume",
+        file: RECOVERY,
+        old: "if !self.is_member_up(holder) ||",
+        new: "if true || !self.is_member_up(holder) ||",
+    },
+    Mutant {
+        name: "restored-volume-record-is-trusted",
+        rule: "after a restore of the store, a volume waits for all hosts",
+        file: QUERIES,
+        old: "Some(volume.changed_ms) < self.restore_found_ms()",
+        new: "false && Some(volume.changed_ms) < self.restore_found_ms()",
+    },
+    Mutant {
+        name: "idle-volume-is-not-scrubbed",
+        rule: "a volume is scrubbed while no workload runs with it",
+        file: UPKEEP,
+        old: "image.is_scrub_due.then(",
+        new: "(image.is_scrub_due && false).then(",
+    },
+    Mutant {
+        name: "only-copy-leaves-with-its-host",
+        rule: "a host with a volume's only copy is not removed",
+        file: QUERIES,
+        old: "if !self.current_holders(volume).iter().any(is_as_good)",
+        new: "if false && !self.current_holders(volume).iter().any(is_as_good)",
+    },
     Mutant {
         name: "start-after-interrupted-takeover",
         rule: "no cold start from the copy of a backup that has not replayed its whole log",
@@ -267,8 +312,8 @@ pub(super) const MUTANTS: [Mutant; 48] = [
         name: "refused-copy-is-not-set-aside",
         rule: "a copy that a clone has refused to overwrite is set aside",
         file: COPIES,
-        old: "if self.must_be_kept &&",
-        new: "if false &&",
+        old: "if self.must_be_kept ||",
+        new: "if false ||",
     },
     Mutant {
         name: "commits-are-not-compared",

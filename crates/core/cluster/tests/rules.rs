@@ -6,6 +6,8 @@ mod data;
 mod lifecycle;
 #[path = "rules/placement.rs"]
 mod placement;
+#[path = "rules/volumes.rs"]
+mod volumes;
 mod world;
 
 use pollux_cluster::*;

@@ -189,7 +189,17 @@ impl Reconciler {
         {
             return Some(step);
         }
-        let updated = self.with_attachments(view, workload)?;
+        let mut updated = self.with_attachments(view, workload)?;
+        let host = view.disk_host(workload);
+        // An operator has removed the workload, and a restored store has brought it back.
+        let is_removed = view.is_alive(host) && view.replica(host, &workload.name).is_none();
+        if is_removed
+            && updated.desired == DesiredState::Running
+            && let Some(lost) = view.lost_attachment(workload)
+        {
+            updated.request_stop();
+            updated.note = Some(format!("it had released the volume {} before the store was restored", lost.name));
+        }
         // A new order alone would make the reports of hosts that are down seem to describe other volumes.
         let is_reordered = updated.attached.len() == workload.attached.len()
             && updated.attached.iter().all(|attachment| workload.attached.contains(attachment));

@@ -1,0 +1,158 @@
+//! The rules for named volumes.
+
+use super::*;
+
+fn run_protected(cluster: &mut SimCluster, home: &str) {
+    cluster.run_with_volume("vm", home);
+    wait_for(cluster, |cluster| cluster.diagnose("vm").state == State::Protected);
+    cluster.run_for(6);
+}
+
+#[track_caller]
+fn wait_for(cluster: &mut SimCluster, condition: impl FnMut(&SimCluster) -> bool) {
+    assert!(cluster.run_until(Duration::from_secs(60), condition), "{}", cluster.describe());
+}
+
+fn stop(cluster: &mut SimCluster) {
+    cluster.change("vm", WorkloadState::request_stop);
+    cluster.run_for(10);
+}
+
+fn remove(cluster: &mut SimCluster) {
+    stop(cluster);
+    assert_eq!(cluster.remove_workload("vm"), Ok(()));
+    cluster.run_for(10);
+}
+
+fn holders(cluster: &SimCluster) -> Vec<&str> {
+    let view = &cluster.store.view;
+    let mut holders = Vec::from_iter(view.current_holders(&view.volumes["vm"]).into_iter().map(|host| &*host.0));
+    holders.sort_unstable();
+    holders
+}
+
+/// Returns a cluster of three hosts, in which a workload with a volume runs on `a` and `b`.
+fn running_cluster() -> SimCluster {
+    let mut cluster = SimCluster::new(1, &[("a", None), ("b", None), ("c", None)]);
+    cluster.member_mut("c").draining = true;
+    run_protected(&mut cluster, "a");
+    cluster.member_mut("c").draining = false;
+    cluster
+}
+
+fn cluster_with_detached_volume() -> SimCluster {
+    let mut cluster = running_cluster();
+    remove(&mut cluster);
+    assert_eq!(holders(&cluster), ["a", "b"]);
+    cluster
+}
+
+fn has_intact_copy(cluster: &SimCluster, host: &str) -> bool {
+    cluster.any_disk(host, "vm").is_some_and(|disk| disk.is_readable() && !disk.has_bad_block)
+}
+
+#[test]
+fn next_workload_uses_the_copies_that_the_hosts_have() {
+    let mut cluster = cluster_with_detached_volume();
+    cluster.volume_steps.clear();
+    run_protected(&mut cluster, "b");
+    assert_eq!(cluster.backup_host("vm"), Some(host("a")));
+    for (host, step) in &cluster.volume_steps {
+        assert!(
+            matches!(step, VolumeStep::Update(_) | VolumeStep::SaveRecord | VolumeStep::Attach { .. }),
+            "{host}: {step:?}"
+        );
+    }
+}
+
+#[test]
+fn damaged_copy_at_rest_is_repaired() {
+    for end_run in [stop, remove] {
+        for damaged in ["a", "b"] {
+            let mut cluster = running_cluster();
+            end_run(&mut cluster);
+            cluster.damage_block(damaged, "vm");
+            wait_for(&mut cluster, |cluster| has_intact_copy(cluster, damaged));
+            assert!(cluster.hosts.values().all(|host| host.set_aside.is_empty()));
+        }
+    }
+}
+
+#[test]
+fn intact_copy_survives_a_start_from_a_damaged_one() {
+    let mut cluster = cluster_with_detached_volume();
+    cluster.member_mut("b").draining = true;
+    cluster.damage_block("a", "vm");
+    cluster.run_with_volume("vm", "a");
+    cluster.run_for(20);
+    remove(&mut cluster);
+    cluster.run_for(60);
+    assert!(has_intact_copy(&cluster, "b"), "{}", cluster.describe());
+}
+
+#[test]
+fn volume_is_recovered_whenever_its_new_host_fails() {
+    for ticks in 0..40 {
+        let mut cluster = cluster_with_detached_volume();
+        let data = cluster.any_disk("b", "vm").expect("b has a copy").data;
+        // The first backup goes to the host without a copy.
+        cluster.member_mut("b").draining = true;
+        cluster.run_with_volume("vm", "a");
+        cluster.run_until(world::TICK * ticks, |_| false);
+        cluster.lose_disk("a");
+        cluster.run_for(10);
+        assert!(cluster.primary_host("vm").is_some() || cluster.recover("vm", "b", true), "{}", cluster.describe());
+        wait_for(&mut cluster, |cluster| cluster.primary_host("vm").is_some());
+        let history = &cluster.histories[&world::workload_name("vm")];
+        assert!(history.contains(history.acknowledged, data), "after {ticks} ticks");
+    }
+}
+
+#[test]
+fn workload_that_a_restored_store_brings_back_stays_stopped_and_can_be_removed() {
+    let mut cluster = running_cluster();
+    let saved = cluster.save_store();
+    remove(&mut cluster);
+    cluster.restore_store(&saved);
+    cluster.run_for(20);
+    assert_eq!(cluster.diagnose("vm").state, State::Stopped, "{}", cluster.describe());
+    remove(&mut cluster);
+    run_protected(&mut cluster, "c");
+}
+
+#[test]
+fn restored_record_of_a_volume_waits_for_the_hosts_that_are_down() {
+    let mut cluster = running_cluster();
+    let saved = cluster.save_store();
+    remove(&mut cluster);
+    cluster.kill_host("b");
+    run_protected(&mut cluster, "a");
+    cluster.kill_host("a");
+    cluster.kill_host("c");
+    cluster.restore_store(&saved);
+    cluster.start_host("b");
+    cluster.run_for(10);
+    let view = &cluster.store.view;
+    let workload = cluster.workload("vm");
+    let recovery = view.plan_recovery(workload, &view.claims[&workload.name], &host("b")).expect("b has a copy");
+    assert!(recovery.losses.contains(&"c is down, and may have newer data".into()), "{recovery:?}");
+}
+
+#[test]
+fn volume_of_a_stopped_workload_gets_a_new_second_copy_which_loses_nothing() {
+    let mut cluster = running_cluster();
+    stop(&mut cluster);
+    assert!(cluster.replace_host("b"));
+    wait_for(&mut cluster, |cluster| holders(cluster) == ["a", "c"]);
+    cluster.lose_disk("a");
+    cluster.run_for(10);
+    assert!(cluster.recover("vm", "c", false), "{}", cluster.describe());
+    wait_for(&mut cluster, |cluster| cluster.primary_host("vm") == Some(host("c")));
+}
+
+#[test]
+fn host_with_the_only_copy_is_not_removed() {
+    let mut cluster = cluster_with_detached_volume();
+    assert!(cluster.replace_host("a"));
+    assert!(!cluster.replace_host("b"));
+}
