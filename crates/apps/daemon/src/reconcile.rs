@@ -5,6 +5,7 @@
 //!
 //! A running workload does not depend on this loop, so a daemon can hang or restart at any time.
 
+mod boot_scrub;
 mod fallback;
 mod findings;
 pub(crate) mod health;
@@ -228,6 +229,7 @@ impl<S: Store> Daemon<S> {
         self.execute_volume_steps(must_read || !wakeup.replicas.is_empty())?;
         self.execute_steps()?;
         self.fetch_files();
+        self.scrub_boot_files();
         self.fall_back_after_divergence()?;
         self.log_findings()
     }

@@ -96,3 +96,26 @@ fn clone_sends_the_image_if_the_backup_has_a_damaged_copy() {
     let log = std::fs::read_to_string(cluster.host_dir(backup).join("vms/vm/log.1")).expect("read the log");
     assert!(log.contains("differs from the primary's"), "{log}");
 }
+
+#[test]
+fn start_replaces_a_damaged_image_with_that_of_another_host() {
+    let cluster = Cluster::start(2);
+    let user = User::new();
+    import_service(&user, "1");
+    user.run_on(&cluster, 0, "run -d vm:1");
+    let [primary, _] = cluster.wait_for_primary_and_backup();
+    user.run_on(&cluster, 0, "stop vm");
+    let path = cluster.host_dir(primary).join("vms/vm/rootfs.tar");
+    let intact = std::fs::read(&path).expect("read the image");
+    damage_silently(&path, 2 << 20);
+    user.run_on(&cluster, 0, "start vm");
+    assert!(std::fs::read(&path).expect("read the image") == intact, "the workload has started from a damaged image");
+}
+
+/// Changes a file as a failing disk does, without changing its time of modification.
+pub(super) fn damage_silently(path: &std::path::Path, offset: u64) {
+    let file = std::fs::File::options().write(true).open(path).expect("open the file");
+    let modified = file.metadata().and_then(|metadata| metadata.modified()).expect("read the time");
+    std::os::unix::fs::FileExt::write_all_at(&file, b"damage", offset).expect("damage the file");
+    file.set_modified(modified).expect("restore the time");
+}

@@ -4,6 +4,7 @@ use super::*;
 use crate::cluster::gateway::primary_of;
 use crate::common::cluster::copy_programs;
 use crate::common::{Signal, eventually};
+use std::os::unix::fs::MetadataExt;
 
 /// Writes `shell.tar`, and imports it as the image `shell`.
 pub(super) fn import_shell(user: &User) {
@@ -122,6 +123,38 @@ fn soak_volume_survives_the_host_of_a_workload_that_has_not_used_it_yet() {
     cluster.signal(lost, Signal::KILL);
     eventually("the workload is removed", || cluster.run(1 - lost, &["rm", "second"]).ok());
     run(1 - lost, "volume ls data:/file");
+}
+
+#[test]
+fn copies_of_a_volume_are_repaired_and_reused_by_the_next_workload() {
+    let cluster = Cluster::start(2);
+    let user = User::new();
+    import_shell(&user);
+    let run = |args: &str| user.run_on(&cluster, 0, args);
+    run("run -d --name first -v data:/seed,size=1M shell");
+    run("exec first cp /seed/file /seed/copy");
+    run("rm -f first");
+    wait_for_copies(&cluster, 0, "data");
+    let detached = [0, 1].map(|host| {
+        let mut directories = cluster.host_dir(host).join("volumes").read_dir().expect("list the volumes");
+        directories.next().expect("the host has a copy").expect("read the entry").path().join("volume.img")
+    });
+    let bytes = std::fs::read(&detached[0]).expect("read the image");
+    let offset = bytes.windows(14).rposition(|window| window == b"from the image").expect("find the file's block");
+    super::cluster::damage_silently(&detached[0], offset as u64);
+    // A new daemon scrubs at once.
+    cluster.signal(0, Signal::KILL);
+    cluster.restart(0);
+    eventually("the copy is repaired", || std::fs::read(&detached[0]).ok().filter(|now| now[offset] == bytes[offset]));
+
+    // An open file keeps its inode number from being used again.
+    let images = detached.map(|path| std::fs::File::open(path).expect("open the image"));
+    run("run -d --name second -v data:/data shell");
+    assert_eq!(run("exec second cat /data/copy"), "from the image");
+    for (host, image) in images.iter().enumerate() {
+        let attached = cluster.host_dir(host).join("vms/second/volume0.img").metadata().expect("find the image");
+        assert_eq!(attached.ino(), image.metadata().expect("read the inode").ino(), "host {host} has got a new image");
+    }
 }
 
 #[test]

@@ -26,6 +26,11 @@ pub(crate) fn mark_verified(file: &File) {
     let _ = file.set_modified(VERIFIED_TIME);
 }
 
+/// Makes the store check the file at `path` before it uses it again.
+pub(crate) fn mark_unverified(path: &Path) -> std::io::Result<()> {
+    File::open(path)?.set_modified(SystemTime::now())
+}
+
 /// Keeps this build's runner for the workloads that will still use it after an upgrade.
 pub(crate) fn store_runner() {
     let store = pollux_native::runner::RunnerStore::get();

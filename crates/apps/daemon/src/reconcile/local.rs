@@ -5,6 +5,7 @@ use crate::host::config::HostDir;
 use crate::host::files::{self, CommitCache};
 use crate::host::process::ReplicaProcess;
 use crate::reconcile::Daemon;
+use crate::reconcile::boot_scrub::BootScrub;
 use crate::reconcile::health::{self, HealthMonitor};
 use crate::reconcile::watch::ReplicaWatch;
 use crate::store::records::{ClusterRecords, Store, WorkloadRecord, store_unavailable, volume_file};
@@ -64,6 +65,7 @@ pub(crate) struct LocalReplica {
     /// The last start that has failed. It is not on disk, because the disk may be full.
     pub(crate) start_failure: Option<StartFailure>,
     pub(crate) claim_check: Option<ClaimCheck>,
+    pub(crate) boot_scrub: BootScrub,
     commits: CommitCache,
     applied: Option<AppliedSettings>,
     /// The number of the process, and the space that it was last told of.

@@ -158,6 +158,7 @@ impl<S: Store> Daemon<S> {
         let saved = self.replicas.values().filter_map(|local| local.saved.as_ref());
         let budget = self.dir.budget_of(saved).unwrap_or_default();
         faults.extend(budget.faults(&self.config.name));
+        faults.extend(self.replicas.iter().filter_map(|(name, local)| local.boot_scrub.fault(name, &local.report)));
         let state = self.shared.lock();
         let is_shutting_down = state.is_shutting_down;
         let api_url = state.api_url.clone();

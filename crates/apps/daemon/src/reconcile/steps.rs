@@ -57,6 +57,10 @@ impl<S: Store> Daemon<S> {
                 self.record_start(name, number, Err(Error::new(ErrorCode::DiskError, cause)));
             }
             Step::Start(number) => {
+                let local = self.replicas.get(name).filter(|local| local.has_seen_record);
+                if local.is_some_and(|local| !local.boot_scrub.allows_start(&record, number)) {
+                    return Ok(());
+                }
                 let is_released = self.release_claim(state, &process)?;
                 if is_released && self.owns_volumes(state)? {
                     let result = self.start_primary(&record, &process, number);
