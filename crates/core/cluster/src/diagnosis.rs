@@ -157,7 +157,8 @@ impl ClusterView {
             return new_diagnosis(State::Stopped, "it is being removed", hint);
         }
         let is_unrecorded = |claim: &ClaimState| {
-            claim.number > workload.ended_number && !claim.is_held && self.check_start(workload, claim).is_ok()
+            let is_pending = claim.number > workload.ended_number || self.awaits_seal(workload, claim);
+            is_pending && !claim.is_held && self.check_start(workload, claim).is_ok()
         };
         if claim.is_some_and(is_unrecorded) && self.is_alive(host) {
             return new_diagnosis(State::Stopping, format!("its process on {host} has just exited"), NO_HINT);

@@ -160,11 +160,14 @@ fn restored_host_does_not_overwrite_the_newer_copy() {
     for (own, saved) in files.iter() {
         copy_directory(&cluster, saved, own);
     }
-    cluster.restart(primary);
+    // While the workload is stopped, the host would repair its copy by itself.
     cluster.run_ok(backup, &["start", "--no-wait", "vm"]);
+    cluster.restart(primary);
     counter.wait_for(backup, State::Down, "are gone");
     let listed = copies(&cluster, backup);
-    assert!(listed.iter().all(|copy| !copy.losses.is_empty()), "{listed:?}");
+    // The stop has recorded the last commit, so the backup's copy can be known to be complete.
+    assert_eq!(listed[0].host.0, name(backup), "{listed:?}");
+    assert!(!listed[1].losses.is_empty(), "{listed:?}");
     assert!(cluster.run_expect_err(backup, &["cluster", "leave"]).message.contains("newest disks"));
     cluster.run_ok(backup, &["cluster", "recover", "vm", "--from", &name(backup), "--yes"]);
     counter.check(0);

@@ -102,6 +102,13 @@ impl ClusterView {
         !workload.attached.is_empty()
     }
 
+    /// Returns whether the host with the newest disks of the stopped `workload` is about to seal one of its volumes.
+    pub(crate) fn awaits_seal(&self, workload: &WorkloadState, claim: &ClaimState) -> bool {
+        let host = self.disk_host(workload);
+        let mut unsealed = self.owned_volumes(workload).filter(|volume| !volume.is_sealed(claim));
+        unsealed.any(|volume| self.reported_version(workload, host, volume).is_some())
+    }
+
     /// Returns whether `copy` lacks a volume of `workload`, or writes that the volume had before the last run.
     pub(crate) fn lacks_earlier_content(&self, workload: &WorkloadState, claim: &ClaimState, copy: &DiskCopy) -> bool {
         for (attachment, version) in workload.attached.iter().zip(&copy.versions) {

@@ -86,6 +86,9 @@ impl Simulation {
     fn follow_hints(&mut self) -> bool {
         let cluster = &mut self.cluster;
         cluster.run_for(15);
+        if exists(cluster) {
+            assert!(!cluster.diagnose(NAME).cause.contains("has just exited"), "a stop hangs: {}", cluster.describe());
+        }
         for _ in 0..MAX_HINTS {
             for name in HOSTS {
                 cluster.run_with_volume(NAME, name);
