@@ -147,6 +147,13 @@ impl DirtyMapFile {
         self.map.dirty_since(point)
     }
 
+    /// Records that this process has set the image's modification time.
+    pub(crate) fn adopt_modification_time(&mut self, image: &File) -> io::Result<()> {
+        self.last_timestamp = None;
+        self.map.header.last_write_ns = mtime_ns(&image.metadata()?);
+        self.write_header()
+    }
+
     /// Marks the map as cleanly closed. The image must be synced and must not be written again.
     pub(crate) fn close(&mut self, image: &File) -> io::Result<()> {
         self.file.sync_data()?;

@@ -52,6 +52,9 @@ pub enum DiskError {
     /// A read failed.
     #[error("cannot read disk image {path} at byte {offset}: {source}")]
     Read { path: PathBuf, offset: u64, source: io::Error },
+    /// An interrupted resync can be neither rolled back nor completed.
+    #[error("cannot recover disk image {path} from an interrupted resync: {source}")]
+    Recover { path: PathBuf, source: io::Error },
     /// The file system of a shared image does not support direct I/O.
     #[error("cannot share disk image {path}: its file system does not support direct I/O ({source})")]
     NoDirectIo { path: PathBuf, source: io::Error },
@@ -282,6 +285,13 @@ impl DiskImage {
         Ok(())
     }
 
+    /// Sets the modification time, without invalidating the dirty map.
+    pub(crate) fn set_modified(&self, time: std::time::SystemTime) -> io::Result<()> {
+        self.file.set_modified(time)?;
+        self.with_dirty_map(|dirty_map| dirty_map.adopt_modification_time(&self.file));
+        Ok(())
+    }
+
     fn reset_dirty_map(&self) {
         let was_enabled = self.dirty_map().take().is_some();
         dirty_map::remove(&self.path);
@@ -440,7 +450,9 @@ impl DiskImage {
 
     /// Flushes all completed writes to stable storage.
     pub(crate) fn sync(&self) -> io::Result<()> {
-        self.file.sync_data()
+        self.file.sync_data()?;
+        crate::undo::crash_point(Some(&self.path));
+        Ok(())
     }
 
     /// Extends a byte range to block boundaries. Returns the new start offset and a buffer of the new length.

@@ -5,6 +5,7 @@
 //! - [`commit`]: how far an image is along its history.
 //! - [`resync`]: copies disks to a new backup.
 //! - [`scrub`]: finds and repairs damaged blocks.
+//! - [`undo`]: rolls an interrupted resync back.
 //! - [`verify`]: compares the disks of two replicas.
 //! - [`volume`]: volume images of native workloads (sandboxed processes).
 #![forbid(unsafe_code)]
@@ -18,5 +19,6 @@ pub mod image;
 pub mod label;
 pub mod resync;
 pub mod scrub;
+pub mod undo;
 pub mod verify;
 pub mod volume;

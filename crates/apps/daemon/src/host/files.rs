@@ -13,7 +13,8 @@ use pollux_cluster::{DiskCopy, Lineage, SetAsideCopy, WorkloadName};
 use pollux_fs::FileVersion;
 use pollux_fs::copy_with_digest;
 use pollux_storage::commit::{self, DiskFormat};
-use pollux_storage::label;
+use pollux_storage::image::DiskImage;
+use pollux_storage::{label, undo};
 use pollux_vmm::ErrorExt;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -170,6 +171,27 @@ impl ReplicaProcess {
         })
     }
 
+    /// Ends a resync that the last process has left unfinished. No process may be running. Call it before the disks are
+    /// judged, relabeled or moved.
+    pub(crate) fn recover_disks(&self, record: &WorkloadRecord) {
+        let images = Vec::from_iter(record.data_files().iter().map(|file| self.directory().join(file)));
+        if let Err(error) = undo::recover(&images) {
+            tracing::warn!(workload = %self.name(), "{error}");
+        }
+        let is_usable = |image: &PathBuf| matches!(label::read(image), Ok(Some(label)) if !label.unfinished);
+        if !self.was_backup() || !images.iter().any(is_usable) {
+            return;
+        }
+        // A backup creates a blank image for a volume that its copy lacks. That image would count as damaged.
+        for file in record.state.attached.iter().map(records::volume_file) {
+            let image = self.directory().join(file);
+            let is_unlabeled = matches!(label::read(&image), Ok(None));
+            if is_unlabeled && DiskImage::open(&image, true, true).is_ok_and(|image| image.is_blank()) {
+                warn_unless_missing("remove", &image, fs::remove_file(&image));
+            }
+        }
+    }
+
     /// Like [`Self::read_copy`], with the commit numbers. No process may be running.
     pub(crate) fn read_idle_copy(&self, record: &WorkloadRecord, cache: &mut CommitCache) -> Option<DiskCopy> {
         let mut copy = self.read_copy(record, true)?;
@@ -199,6 +221,7 @@ impl ReplicaProcess {
 
     /// Describes disks that are about to be set aside. A host reports many of those, so it omits their lineages.
     fn describe_old_copy(&self, record: &WorkloadRecord) -> Option<DiskCopy> {
+        self.recover_disks(record);
         let mut copy = self.read_idle_copy(record, &mut CommitCache::default())?;
         for version in &mut copy.versions {
             version.lineage = Lineage::default();
@@ -208,7 +231,9 @@ impl ReplicaProcess {
 
     /// Records that the disks may lack the last writes of their generation, so that no cold start uses them.
     pub(crate) fn label_as_backup(&self) -> Result<(), Error> {
-        for file in self.saved_record().iter().flat_map(WorkloadRecord::data_files) {
+        let Some(record) = self.saved_record() else { return Ok(()) };
+        self.recover_disks(&record);
+        for file in record.data_files() {
             let image = self.directory().join(file);
             if let Ok(Some(mut label)) = label::read(&image) {
                 label.primary = false;
@@ -267,7 +292,7 @@ impl ReplicaProcess {
     }
 }
 
-/// Returns those of `images` that are in `directory`, and their labels, dirty maps and counts of flushes.
+/// Returns those of `images` that are in `directory`, and their labels, dirty maps, undo logs and counts of flushes.
 pub(crate) fn with_sidecars(directory: &Path, images: &[&PathBuf]) -> io::Result<Vec<OsString>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(directory)? {

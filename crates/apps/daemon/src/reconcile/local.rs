@@ -108,6 +108,11 @@ impl LocalReplica {
         self.saved = process.saved_record();
         (self.report, self.status) = process.observe();
         self.report.record_id = self.saved.as_ref().map(|saved| saved.id);
+        if let Some(saved) = &self.saved
+            && !self.report.state.has_process()
+        {
+            process.recover_disks(saved);
+        }
         if let Some(record) = record
             && let Err(error) = self.save_record(process, record)
         {

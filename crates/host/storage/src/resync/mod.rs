@@ -26,10 +26,11 @@
 //! returned by [`ResyncSource`] or [`ResyncTarget`], and dropping them releases all state.
 //!
 //! Invariant: a usable copy is overwritten only if the source is proved to contain it, and what it sends is intact.
+//! An interruption restores that copy ([`crate::undo`]).
 //!
 //! Holes are not sent, and zero blocks become holes. Shared disks need no resync.
 
-mod blocks;
+pub(crate) mod blocks;
 pub mod checksum;
 mod limits;
 mod priority_mutex;
@@ -47,7 +48,7 @@ pub use source::{ResyncProgress, ResyncSource, SourceAction};
 pub use target::ResyncTarget;
 pub use tracker::WriteTracker;
 
-use crate::image::DiskImage;
+use crate::image::{DiskError, DiskImage};
 use crate::label::LabelError;
 use pollux_codec::resync::{BLOCK_BYTES, EXTENT_BLOCKS, EXTENT_BYTES, ResyncDecodeError};
 use pollux_types::Hint;
@@ -74,6 +75,12 @@ pub enum ResyncError {
         /// Free space of the file system.
         free_bytes: u64,
     },
+    /// The target cannot write to an image while it keeps the old content.
+    #[error("cannot update disk image {path} and keep its old blocks until the resync is complete: {source}")]
+    Undo { path: PathBuf, source: Arc<io::Error> },
+    /// The target cannot apply or remove its undo logs.
+    #[error(transparent)]
+    Recover(Arc<DiskError>),
     /// The target's disks do not match the source's.
     #[error("{0}")]
     DiskMismatch(String),
@@ -110,6 +117,9 @@ impl Hint for ResyncError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::NoSpace { .. } => Some("free up space, or move the image to another file system".into()),
+            Self::Undo { source, .. } if source.kind() == io::ErrorKind::StorageFull => {
+                Some("free up as much space as the changed data needs; the old copy stays until then".into())
+            }
             Self::MustKeep { .. } => Some("a cluster sets the image aside, and tries again".into()),
             Self::TooSlow { .. } => Some("increase clone-bandwidth, or retry when the guest writes less".into()),
             Self::DiskLabel(error) => error.hint(),

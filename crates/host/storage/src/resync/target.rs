@@ -5,7 +5,7 @@
 //! - A usable image is changed only if the source contains it, and sends no damaged block. Otherwise its label says that
 //!   it must be kept.
 //! - An image is labeled as unfinished before its first byte changes, so that no workload starts from an incomplete
-//!   copy.
+//!   copy. After an interruption, the images of a usable copy are rolled back together ([`crate::undo`]).
 //! - A read-only image is only compared, unless it is blank or left over from an interrupted resync.
 
 use super::{Checksummer, ResyncError, extent_count};
@@ -14,16 +14,19 @@ use crate::commit::{self, DiskFormat};
 use crate::fault::DiskFaults;
 use crate::image::DiskImage;
 use crate::label::{self, DiskLabel};
+use crate::undo::{self, UndoWriter, crash_point};
 use crate::volume::{Volume, VolumeError};
 use pollux_api::{Containment, DiskVersion, LabelId};
-use pollux_codec::resync::{EXTENT_BYTES, ResyncMessage, SourceDisk, SyncPoint, TargetState};
+use pollux_codec::resync::{BLOCK_BYTES, EXTENT_BYTES, FlushCount, ResyncMessage, SourceDisk, SyncPoint, TargetState};
 use pollux_types::{DiskOp, Hint, SlotId};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 
 /// The images are synced after this many bytes, so that no single sync exceeds the source's response timeout.
 const SYNC_INTERVAL_BYTES: u64 = 256 << 20;
+/// Writes of this total size share one sync of the undo logs.
+const MAX_QUEUED_BYTES: u64 = 16 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
@@ -32,7 +35,7 @@ enum Phase {
     Complete,
 }
 
-/// Receives a resync.
+/// Receives a resync. Dropping it before the end rolls the images back, which may block on them.
 #[derive(Debug)]
 pub struct ResyncTarget {
     disks: Vec<(SlotId, DiskImage)>,
@@ -46,6 +49,10 @@ pub struct ResyncTarget {
     allow_stale: Vec<LabelId>,
     /// The images have been modified, and are labeled as unfinished.
     has_written: bool,
+    /// The writers of the images whose old state is kept, until the resync is committed.
+    undo_writers: BTreeMap<SlotId, UndoWriter>,
+    /// The size of the writes that they have queued.
+    queued_bytes: u64,
     /// Bytes written since the last sync.
     unsynced_bytes: u64,
     /// Read-only images that were reopened for writing, so that the resync can fill them.
@@ -71,6 +78,8 @@ impl ResyncTarget {
             source_versions: Vec::new(),
             allow_stale: Vec::new(),
             has_written: false,
+            undo_writers: BTreeMap::new(),
+            queued_bytes: 0,
             unsynced_bytes: 0,
             temporarily_writable: Vec::new(),
             #[cfg(any(test, feature = "fault-injection"))]
@@ -80,8 +89,9 @@ impl ResyncTarget {
 
     /// Lets the resync overwrite the images with these labels, whatever they have.
     #[must_use]
-    pub fn with_allowed_stale(self, allow_stale: &[LabelId]) -> Self {
-        Self { allow_stale: allow_stale.to_vec(), ..self }
+    pub fn with_allowed_stale(mut self, allow_stale: &[LabelId]) -> Self {
+        self.allow_stale = allow_stale.to_vec();
+        self
     }
 
     #[cfg(test)]
@@ -106,11 +116,9 @@ impl ResyncTarget {
             return Err(ResyncError::Protocol("the resync is incomplete"));
         }
         for slot in std::mem::take(&mut self.temporarily_writable) {
-            // A read-only image has no label, because it would never be updated.
-            label::remove(self.image(slot)?.path()).map_err(|error| ResyncError::DiskLabel(Arc::new(error)))?;
             self.reopen(slot, true)?;
         }
-        Ok(self.disks)
+        Ok(std::mem::take(&mut self.disks))
     }
 
     fn reopen(&mut self, slot: SlotId, read_only: bool) -> Result<(), ResyncError> {
@@ -137,23 +145,87 @@ impl ResyncTarget {
         Ok(())
     }
 
-    /// Overwrites the labels of all writable images, even those of a later generation, because the old
-    /// content is being replaced.
-    fn write_labels(&self, label: &DiskLabel) -> Result<(), ResyncError> {
-        for (slot, version) in &self.source_versions {
-            let image = self.image(*slot)?;
-            if !image.is_read_only() {
-                write_label(image, &DiskLabel { lineage: version.lineage.clone(), ..label.clone() })?;
+    fn writable_images(&self) -> Vec<&DiskImage> {
+        self.disks.iter().map(|(_, image)| image).filter(|image| !image.is_read_only()).collect()
+    }
+
+    /// Rolls back or completes the resync that has written the undo logs.
+    fn recover(&self) -> Result<(), ResyncError> {
+        undo::recover_open(&self.writable_images()).map_err(|error| ResyncError::Recover(Arc::new(error)))
+    }
+
+    /// Creates the undo logs, unless no image has a state to return to. The next attempt then continues this one.
+    fn create_undo_logs(&mut self) -> Result<(), ResyncError> {
+        // A block device has no log, and the other images must not seem usable without it.
+        if self.writable_images().iter().any(|image| !image.path().is_file()) {
+            return Ok(());
+        }
+        let mut old_labels = BTreeMap::new();
+        let mut has_old_state = false;
+        for (slot, image) in &self.disks {
+            if image.is_read_only() || self.temporarily_writable.contains(slot) {
+                continue;
             }
+            let label = label::read(image.path()).map_err(label_error)?;
+            if label.as_ref().is_none_or(|label| !label.unfinished) {
+                has_old_state |= label.is_some() || !image.is_blank();
+                old_labels.insert(*slot, label);
+            }
+        }
+        if !has_old_state {
+            return Ok(());
+        }
+        for (slot, label) in old_labels {
+            let image = self.image(slot)?;
+            // The source chooses a random seed for each resync.
+            let writer = UndoWriter::create(image, label, self.checksummer.seed).map_err(undo_error(image))?;
+            self.undo_writers.insert(slot, writer);
         }
         Ok(())
     }
 
-    /// Labels the images as unfinished, before the first one changes.
+    /// Saves the old labels, and labels the images as unfinished, before the first one changes.
     fn begin_writing(&mut self) -> Result<(), ResyncError> {
-        if !self.has_written {
-            self.write_labels(&self.label.unfinished())?;
-            self.has_written = true;
+        if self.has_written {
+            return Ok(());
+        }
+        self.create_undo_logs()?;
+        for (slot, version) in &self.source_versions {
+            let image = self.image(*slot)?;
+            if !image.is_read_only() {
+                write_label(image, &DiskLabel { lineage: version.lineage.clone(), ..self.label.unfinished() })?;
+            }
+        }
+        self.has_written = true;
+        Ok(())
+    }
+
+    /// Makes the received state the usable one, on all images at once.
+    fn commit(&mut self, sync_point: SyncPoint, flushes: Vec<FlushCount>) -> Result<(), ResyncError> {
+        self.sync()?;
+        // A count of flushes says nothing under the old label.
+        self.begin_writing()?;
+        for ((slot, _), flushes) in self.source_versions.iter().zip(flushes) {
+            let image = self.image(*slot)?;
+            image.set_flushes(flushes).map_err(read_error(image, 0))?;
+            crash_point(None);
+        }
+        if let Some((slot, writer)) = self.undo_writers.first_key_value() {
+            writer.commit().map_err(undo_error(self.image(*slot)?))?;
+            self.recover()?;
+        }
+        for (slot, version) in &self.source_versions {
+            let image = find_image(&self.disks, *slot)?;
+            if let Some(writer) = self.undo_writers.remove(slot) {
+                writer.unmap_zeros(image).map_err(read_error(image, 0))?;
+            } else if self.temporarily_writable.contains(slot) {
+                // A read-only image has no label, because it would never be updated.
+                label::remove(image.path()).map_err(label_error)?;
+            } else if !image.is_read_only() {
+                write_label(image, &DiskLabel { lineage: version.lineage.clone(), ..self.label.clone() })?;
+            }
+            // A rollback would not remove the sync point, so it follows the commit.
+            image.with_dirty_map(|dirty_map| dirty_map.add_sync_point(sync_point));
         }
         Ok(())
     }
@@ -183,6 +255,7 @@ impl ResyncTarget {
     }
 
     fn begin(&mut self, source_disks: &[SourceDisk]) -> Result<(), ResyncError> {
+        self.recover()?;
         self.reopen_fillable_images()?;
         if source_disks.len() != self.disks.len() {
             let remote = source_disks.len();
@@ -194,6 +267,9 @@ impl ResyncTarget {
             if self.image(*slot).is_err() {
                 let message = format!("this host has no image for the VM's replicated disk {slot}");
                 return Err(ResyncError::DiskMismatch(message));
+            }
+            if self.source_versions.iter().any(|(other, _)| other == slot) {
+                return Err(ResyncError::Protocol("duplicate disk slot"));
             }
             let version = serde_json::from_slice(version).map_err(|_| ResyncError::Protocol("invalid lineage"))?;
             self.check_containment(*slot, &version)?;
@@ -216,6 +292,10 @@ impl ResyncTarget {
         // A volume stays usable in a longer image.
         if bytes < image.bytes() {
             self.begin_writing()?;
+            let image = find_image(&self.disks, slot)?;
+            if let Some(writer) = self.undo_writers.get_mut(&slot) {
+                writer.save_tail(image, bytes).map_err(undo_error(image))?;
+            }
         }
         let image = self.image(slot)?;
         image.set_bytes(bytes).map_err(read_error(image, bytes))
@@ -241,6 +321,7 @@ impl ResyncTarget {
                 self.phase = Phase::Copying;
             }
             (ResyncMessage::Fetch { slot, offset }, Phase::Copying) => {
+                self.flush()?;
                 let bytes = self.image(slot)?.read_block_or_zeros(offset);
                 self.outbox.push_back(ResyncMessage::Data { slot, offset, bytes }.encode());
             }
@@ -251,6 +332,7 @@ impl ResyncTarget {
                 }
             }
             (ResyncMessage::Checksums { slot, checksums }, Phase::Copying) => {
+                self.flush()?;
                 let image = self.image(slot)?;
                 let mut extents = Vec::new();
                 for (extent, remote) in checksums {
@@ -264,23 +346,13 @@ impl ResyncTarget {
                 self.outbox.push_back(ResyncMessage::Mismatches { slot, extents }.encode());
             }
             (ResyncMessage::Data { slot, offset, bytes: data }, Phase::Copying) => {
-                self.write(slot, offset, data.len() as u64, &DiskOp::Write { offset, data })?;
+                self.write(slot, offset, data.len() as u64, DiskOp::Write { offset, data })?;
             }
             (ResyncMessage::Zero { slot, offset, len }, Phase::Copying) => {
-                self.write(slot, offset, len, &DiskOp::Zero { offset, len, unmap: true })?;
+                self.write(slot, offset, len, DiskOp::Zero { offset, len, unmap: true })?;
             }
             (ResyncMessage::End { point: sync_point, flushes }, Phase::Copying) => {
-                self.sync()?;
-                // A count of flushes says nothing under the old label.
-                self.begin_writing()?;
-                for ((slot, _), flushes) in self.source_versions.iter().zip(flushes) {
-                    let image = self.image(*slot)?;
-                    image.set_flushes(flushes).map_err(read_error(image, 0))?;
-                }
-                for (_, image) in self.disks.iter() {
-                    image.with_dirty_map(|dirty_map| dirty_map.add_sync_point(sync_point));
-                }
-                self.write_labels(&self.label)?;
+                self.commit(sync_point, flushes)?;
                 self.outbox.push_back(ResyncMessage::Complete.encode());
                 self.phase = Phase::Complete;
             }
@@ -290,33 +362,51 @@ impl ResyncTarget {
     }
 
     fn image(&self, slot: SlotId) -> Result<&DiskImage, ResyncError> {
-        let disk = self.disks.iter().find(|(other, _)| *other == slot);
-        disk.map(|(_, image)| image).ok_or(ResyncError::Protocol("unknown disk slot"))
+        find_image(&self.disks, slot)
+    }
+
+    /// Performs the writes that wait for the undo logs.
+    fn flush(&mut self) -> Result<(), ResyncError> {
+        self.queued_bytes = 0;
+        for (slot, writer) in &mut self.undo_writers {
+            let image = find_image(&self.disks, *slot)?;
+            writer.flush(image).map_err(undo_error(image))?;
+        }
+        Ok(())
     }
 
     fn sync(&mut self) -> Result<(), ResyncError> {
+        self.flush()?;
         self.unsynced_bytes = 0;
-        for (_, image) in self.disks.iter().filter(|(_, image)| !image.is_read_only()) {
+        for image in self.writable_images() {
             image.sync().map_err(read_error(image, 0))?;
         }
         Ok(())
     }
 
-    fn write(&mut self, slot: SlotId, offset: u64, len: u64, op: &DiskOp) -> Result<(), ResyncError> {
+    fn write(&mut self, slot: SlotId, offset: u64, len: u64, op: DiskOp) -> Result<(), ResyncError> {
         let image = self.image(slot)?;
         if offset.checked_add(len).is_none_or(|end| end > image.bytes()) {
             return Err(ResyncError::Protocol("write is past the end of the disk"));
         }
         if image.is_read_only() {
-            return verify_read_only_image(image, offset, len, op);
+            return verify_read_only_image(image, offset, len, &op);
         }
         self.begin_writing()?;
-        let image = self.image(slot)?;
+        let image = find_image(&self.disks, slot)?;
         #[cfg(any(test, feature = "fault-injection"))]
         if let Some(faults) = &self.faults {
-            faults.inject(op, image).map_err(read_error(image, offset))?;
+            faults.inject(&op, image).map_err(read_error(image, offset))?;
         }
-        image.perform(op).map_err(read_error(image, offset))?;
+        if let Some(writer) = self.undo_writers.get_mut(&slot) {
+            writer.queue(image, op).map_err(undo_error(image))?;
+            self.queued_bytes += len.max(BLOCK_BYTES);
+        } else {
+            image.perform(&op).map_err(read_error(image, offset))?;
+        }
+        if self.queued_bytes >= MAX_QUEUED_BYTES {
+            self.flush()?;
+        }
         self.unsynced_bytes += len;
         if self.unsynced_bytes >= SYNC_INTERVAL_BYTES { self.sync() } else { Ok(()) }
     }
@@ -351,8 +441,33 @@ impl ResyncTarget {
     }
 }
 
+impl Drop for ResyncTarget {
+    fn drop(&mut self) {
+        if !self.undo_writers.is_empty()
+            && let Err(error) = self.recover()
+        {
+            tracing::error!("{error}; the next use of the image tries again");
+        }
+    }
+}
+
+fn find_image(disks: &[(SlotId, DiskImage)], slot: SlotId) -> Result<&DiskImage, ResyncError> {
+    let disk = disks.iter().find(|(other, _)| *other == slot);
+    disk.map(|(_, image)| image).ok_or(ResyncError::Protocol("unknown disk slot"))
+}
+
 fn write_label(image: &DiskImage, label: &DiskLabel) -> Result<(), ResyncError> {
-    label::write(image.path(), label).map(drop).map_err(|error| ResyncError::DiskLabel(Arc::new(error)))
+    label::write(image.path(), label).map_err(label_error)?;
+    crash_point(None);
+    Ok(())
+}
+
+fn label_error(error: label::LabelError) -> ResyncError {
+    ResyncError::DiskLabel(Arc::new(error))
+}
+
+fn undo_error(image: &DiskImage) -> impl FnOnce(io::Error) -> ResyncError + '_ {
+    move |source| ResyncError::Undo { path: image.path().into(), source: Arc::new(source) }
 }
 
 /// Records in the label that the image must be kept, and fails the resync.

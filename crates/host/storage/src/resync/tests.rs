@@ -347,7 +347,7 @@ fn read_only_image_is_filled_if_blank_and_compared_otherwise() {
     let partial = create_image(directory.path(), "half", &[(1 << 20, &[7; 5000])]);
     crate::label::write(&partial, &label(1).unfinished()).expect("write the label");
     let read_only = |path: &Path| {
-        ResyncTarget::new(vec![(0, DiskImage::open(path, true, true).expect("open the image"))], label(1).unfinished())
+        ResyncTarget::new(vec![(0, DiskImage::open(path, true, true).expect("open the image"))], label(1))
     };
     // The second resync of `blank` finds it filled, and only compares.
     for path in [&blank, &blank, &partial] {

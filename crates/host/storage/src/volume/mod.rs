@@ -359,9 +359,10 @@ fn entry(node: &VolumeInode, name: String) -> VolumeEntry {
     }
 }
 
-/// Locks an image against workloads.
+/// Ends an interrupted resync into an image, and locks the image against workloads.
 fn lock(path: &Path, read_only: bool) -> Result<DiskImage> {
-    DiskImage::open(path, read_only, true).map_err(|error| match error {
+    let opened = crate::undo::recover(&[path.into()]).and_then(|()| DiskImage::open(path, read_only, true));
+    opened.map_err(|error| match error {
         DiskError::InUse { .. } => {
             let error = Error::new(ErrorCode::Failed, "a workload uses the volume").hint("stop it first");
             file_error(path)(io::Error::other(error))

@@ -25,8 +25,10 @@ const DNS_PORT: u16 = 53;
 /// Open images by slot.
 pub(crate) type Images = Vec<(SlotId, DiskImage)>;
 
-/// Opens every disk. A replicated image is locked against other processes.
+/// Ends an interrupted resync, and opens every disk. A replicated image is locked against other processes.
 pub(crate) fn open_disks(spec: &Spec) -> Result<Images> {
+    let paths = Vec::from_iter(spec.machine.disks().into_iter().map(|disk| disk.path));
+    pollux_storage::undo::recover(&paths)?;
     let mut images = Vec::new();
     for (slot, disk) in (0..=SlotId::MAX).zip(spec.machine.disks()) {
         let image = DiskImage::open(&disk.path, disk.readonly, disk.mode == DiskMode::Replicated)?;

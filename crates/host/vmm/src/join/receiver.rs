@@ -147,8 +147,7 @@ impl BackupHost for Transfer<'_> {
         let label = self.label.as_ref().ok_or("the primary sent disk data before its offer was accepted")?;
         let target = self.target.get_or_insert_with(|| {
             let replicated = self.images.extract_if(.., |(_, image)| !image.is_shared()).collect();
-            // The label stays unfinished until this replica has become the backup.
-            ResyncTarget::new(replicated, label.unfinished()).with_allowed_stale(self.receiver.allow_stale)
+            ResyncTarget::new(replicated, label.clone()).with_allowed_stale(self.receiver.allow_stale)
         });
         target.handle_frame(frame).map_err(|error| error_line(&error))?;
         Ok(std::iter::from_fn(|| target.poll_frame()).collect())
