@@ -622,6 +622,11 @@ pub struct JoinProgress {
     pub disk_sent_bytes: u64,
     /// Disk bytes that are known to differ and have not been sent yet.
     pub disk_left_bytes: u64,
+    /// Bytes of the log since the snapshot that the new backup has not executed.
+    #[serde(default)]
+    pub log_left_bytes: u64,
+    /// Why and how far the workload is slowed down so that the copy ends.
+    pub slowdown: Option<String>,
     /// The recent rate, machine and disks together.
     pub bytes_per_s: u64,
     /// The estimated time remaining in seconds, if the size is known.

@@ -329,11 +329,14 @@ impl ClusterView {
 
     fn diagnose_missing_backup(&self, workload: &WorkloadState, primary: PrimaryInfo<'_>) -> Diagnosis {
         let protecting = |cause: String| new_diagnosis(State::Protecting, cause, NO_HINT);
-        if let ReplicaState::Primary { clone: Some(CloneProgress { stage, sent_mib, left_s }), .. } =
+        if let ReplicaState::Primary { clone: Some(CloneProgress { stage, sent_mib, left_s, slowdown }), .. } =
             &primary.replica.state
         {
             let eta_text = left_s.map_or_else(String::new, |left_s| format!(", about {left_s} s left"));
-            return protecting(format!("it is being cloned to a new backup: {stage}, {sent_mib} MiB sent{eta_text}"));
+            let slowdown_text = slowdown.as_ref().map_or_else(String::new, |slowdown| format!("; {slowdown}"));
+            return protecting(format!(
+                "it is being cloned to a new backup: {stage}, {sent_mib} MiB sent{eta_text}{slowdown_text}"
+            ));
         }
         if let Some(backup) = workload.pending_backup() {
             let is_fetching = self.replica(&backup.host, &workload.name).is_some_and(|replica| replica.is_fetching);

@@ -283,6 +283,9 @@ pub struct CloneProgress {
     /// The estimated remaining time in seconds.
     #[serde(default)]
     pub left_s: Option<u64>,
+    /// Why and how far the workload is slowed down so that the clone ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slowdown: Option<String>,
 }
 
 /// A failed attempt to start a backup.

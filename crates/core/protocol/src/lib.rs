@@ -41,9 +41,9 @@ pub use backup::{Backup, BackupCommand, Checkpoint};
 pub use hold_stats::{HoldStats, HoldSummary};
 pub use output_gate::OutputGate;
 pub use peer::PeerId;
-pub use primary::{MAX_BACKUPS, Primary, PrimaryCommand, Recipients};
+pub use primary::{JoinLogStatus, MAX_BACKUPS, Primary, PrimaryCommand, Recipients};
 pub use strategy::Strategy;
 pub use types::{
-    ClaimResult, GoodbyeReason, HaltReason, HostTime, JoinFailure, Message, ProtocolConfig, ProtocolStatus, Role,
-    RunMode, output_buffer_bytes, part_buffer_bytes, record_buffer_bytes,
+    ClaimResult, GoodbyeReason, HaltReason, HostTime, JOIN_LOG_BUDGET_BYTES, JoinFailure, Message, ProtocolConfig,
+    ProtocolStatus, Role, RunMode, output_buffer_bytes, part_buffer_bytes, record_buffer_bytes,
 };

@@ -30,6 +30,7 @@ mod checkpoints;
 mod command;
 mod handover;
 mod joining;
+mod log_limiter;
 mod network;
 mod remus;
 mod status;
@@ -41,6 +42,7 @@ use self::command::MAX_COMMANDS;
 pub use self::command::PrimaryCommand;
 use self::handover::PendingHandover;
 use self::joining::JoiningBackup;
+pub use self::log_limiter::JoinLogStatus;
 use self::network::NetworkState;
 pub use self::remus::Recipients;
 use crate::claim::{ClaimOutcome, PendingClaim};
@@ -475,6 +477,7 @@ impl Primary {
             }
             State::HandingOver(_) | State::Claiming(_) | State::Halted => {}
         }
+        self.limit_join_log(now);
         self.check_invariants();
     }
 

@@ -14,6 +14,9 @@ use pollux_types::{
 };
 pub use pollux_types::{GoodbyeReason, Message};
 
+/// The default of [`ProtocolConfig::join_log_budget_bytes`].
+pub const JOIN_LOG_BUDGET_BYTES: u64 = 512 << 20;
+
 /// Monotonic host time in nanoseconds. Only differences are meaningful.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct HostTime(pub u64);
@@ -61,8 +64,12 @@ pub struct ProtocolConfig {
     pub wait_for_lease_expiry: bool,
     /// Delay before a replica claims if it cannot reach the clients' network (the service network).
     pub isolated_claim_delay: Duration,
-    /// Maximum bytes of log buffered for a joining backup. Above this limit the join fails.
-    pub max_join_log_bytes: u64,
+    /// Bytes of log that may wait for a joining backup. The workload is slowed down to stay below this size.
+    pub join_log_budget_bytes: u64,
+    /// How long a joining backup may catch up before the workload's log is limited to half of the backup's rate.
+    pub join_grace_period: Duration,
+    /// Maximum bytes of disk writes buffered for a backup that joins with `remus`. Above this limit the join fails.
+    pub max_join_disk_bytes: u64,
     /// Maximum size of a checkpoint in bytes, including memory and disk writes.
     pub max_checkpoint_bytes: u64,
     /// Time without the service network after which the primary hands over to a backup that can reach it.
@@ -85,7 +92,9 @@ impl Default for ProtocolConfig {
             stall_timeout: Duration::from_secs(5),
             wait_for_lease_expiry: false,
             isolated_claim_delay: Duration::from_secs(2),
-            max_join_log_bytes: 512 << 20,
+            join_log_budget_bytes: JOIN_LOG_BUDGET_BYTES,
+            join_grace_period: Duration::from_secs(5),
+            max_join_disk_bytes: 512 << 20,
             max_checkpoint_bytes: 8 << 30,
             network_loss_timeout: Some(Duration::from_secs(1)),
         }
@@ -176,7 +185,7 @@ pub enum JoinFailure {
     ProtocolViolation,
     /// The backup made no progress on its log.
     Stalled,
-    /// The buffered log exceeded its limit.
+    /// With `remus`, the buffered disk writes exceeded their limit.
     TooFarBehind,
     /// The caller cancelled the join.
     Cancelled,
@@ -201,7 +210,7 @@ impl fmt::Display for JoinFailure {
             Self::Diverged => "the backup's machine diverged",
             Self::ProtocolViolation => "the backup violated the protocol",
             Self::Stalled => "the backup's replay stalled",
-            Self::TooFarBehind => "the log or the buffered disk writes grew faster than the backup could receive them",
+            Self::TooFarBehind => "the buffered disk writes grew faster than the backup could receive them",
             Self::Cancelled => "the join was cancelled",
             Self::TooSlow => "the backup did not catch up, although the VM was throttled to 40%",
             Self::NoMemory => "the primary's host has too little memory for a snapshot",

@@ -3,6 +3,7 @@
 mod checkpoints;
 mod faults;
 mod handover;
+mod join_limits;
 mod joining;
 mod pairing;
 mod peers;

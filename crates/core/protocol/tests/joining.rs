@@ -295,18 +295,6 @@ fn lease_starts_at_join() {
     assert_eq!(p.lease_expiry(), at(301));
 }
 
-#[test]
-fn log_overflow_aborts_only_the_join() {
-    let mut p = primary_after_snapshot();
-    for n in 0..600 {
-        let frame = vec![0; 1 << 20];
-        p.append_record(Icount(200 + n), RecordBody::Input(Input::Packet { slot: 0, frame }));
-    }
-    p.flush(at(5), Icount(1000), VirtTime(0));
-    assert_eq!(drain(|| p.poll_command()), [PrimaryCommand::JoinFailed(JoinFailure::TooFarBehind)]);
-    assert_eq!(p.run_mode(at(5)), RunMode::Run { share_permille: 1000 });
-}
-
 /// Simulates a joining backup that lags by `lag_ms(t)` at each millisecond `t`, for `max_ms` or until the join fails.
 /// Returns the end time, the workload's lowest CPU share and the primary's commands.
 fn simulate_lagging_join(lag_ms: impl Fn(u64) -> u64, max_ms: u64) -> (u64, u16, Vec<PrimaryCommand>) {

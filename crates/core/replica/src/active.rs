@@ -210,6 +210,10 @@ impl<M: Replayable> Active<M> {
             self.protocol.flush(now, self.machine.icount(), self.machine.time());
             return self.finish_step(io, now, None);
         }
+        if let Some(wait_end) = self.protocol.join_wait_end(now) {
+            self.protocol.flush(now, self.machine.icount(), self.machine.time());
+            return self.finish_step(io, now, Some(wait_end));
+        }
         let awaits_checkpoint = self.is_waiting_for_checkpoint() && !must_reach_boundary;
         if self.protocol.is_waiting_for_ack() || awaits_checkpoint || self.is_ahead_of_checkpoint(now) {
             return self.wait_until(now, [None, None]);

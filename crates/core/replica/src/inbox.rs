@@ -162,9 +162,14 @@ impl<M: Replayable> Active<M> {
             self.log_and_apply(io, RecordBody::Input(Input::LinkUp { slot }));
         }
         let now = io.now();
+        let mut burst_bytes = self.protocol.input_burst_bytes();
         while self.inbox.completions_held_until.is_none()
+            && burst_bytes > 0
             && let Some(completion) = self.pop_if_deliverable(|inbox| &mut inbox.completions, now)
         {
+            if self.disks.mode(completion.slot) == DiskMode::Shared {
+                burst_bytes = burst_bytes.saturating_sub(completion.data.len() as u64);
+            }
             self.deliver_completion(io, completion);
         }
         while let Some((slot, request, bytes)) = self.pop_if_deliverable(|inbox| &mut inbox.entropy, now) {
@@ -187,8 +192,12 @@ impl<M: Replayable> Active<M> {
 
     fn deliver_packets(&mut self, io: &mut impl HostIo, now: HostTime) {
         let mut undelivered = VecDeque::new();
-        while let Some((slot, frame)) = self.pop_if_deliverable(|inbox| &mut inbox.packets, now) {
+        let mut burst_bytes = self.protocol.input_burst_bytes();
+        while burst_bytes > 0
+            && let Some((slot, frame)) = self.pop_if_deliverable(|inbox| &mut inbox.packets, now)
+        {
             if self.machine.can_receive_packet(slot) {
+                burst_bytes = burst_bytes.saturating_sub(frame.len() as u64);
                 self.log_and_apply(io, RecordBody::Input(Input::Packet { slot, frame }));
             } else {
                 undelivered.push_back((slot, frame));

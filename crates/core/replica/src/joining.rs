@@ -17,7 +17,7 @@ use crate::{MAX_DIGEST_PAGES_PER_STEP, Replicator};
 use alloc::vec::Vec;
 use core::time::Duration;
 use pollux_machine::Replayable;
-use pollux_protocol::{HostTime, JoinFailure, PeerId, Role};
+use pollux_protocol::{HostTime, JoinFailure, JoinLogStatus, PeerId, Role};
 use pollux_types::{Digest, Generation, Lsn, RecordBody};
 
 /// Host time to spend hashing pages in advance. After that, the guest pauses while the rest is hashed.
@@ -96,6 +96,29 @@ impl<M: Replayable> Replicator<M> {
     pub fn handle_joining_backup_ready(&mut self, now: HostTime, id: PeerId, replaces: Option<PeerId>) {
         if let Self::Active(active) = self {
             active.protocol.handle_joining_backup_ready(now, id, replaces);
+        }
+    }
+
+    /// Buffers no log for the join in progress, whose receiver only takes a snapshot.
+    pub fn discard_join_log(&mut self) {
+        if let Self::Active(active) = self {
+            active.protocol.discard_join_log();
+        }
+    }
+
+    /// Sets the estimated time until the snapshot has been sent, over which the budget of the log is spread.
+    pub fn set_copy_time_left(&mut self, time_left: Option<Duration>) {
+        if let Self::Active(active) = self {
+            active.protocol.set_copy_time_left(time_left);
+        }
+    }
+
+    /// Returns `None` unless a backup joins by replaying the log.
+    #[must_use]
+    pub fn join_log_status(&self, now: HostTime) -> Option<JoinLogStatus> {
+        match self {
+            Self::Active(active) => active.protocol.join_log_status(now),
+            Self::Standby(_) | Self::Transitioning => None,
         }
     }
 

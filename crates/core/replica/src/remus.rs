@@ -126,7 +126,7 @@ impl<M: Replayable> Active<M> {
 
     /// Delays the disk completions of a guest that writes too fast before the first checkpoint of a joining backup.
     pub(crate) fn throttle_disks(&mut self, now: HostTime) {
-        let quarter = self.config.protocol.max_join_log_bytes / 4;
+        let quarter = self.config.protocol.max_join_disk_bytes / 4;
         self.inbox.completions_held_until = self.checkpoints.joining_disks.as_mut().and_then(|disks| {
             let ns_per_byte = nanos(JOIN_BUFFER_TIME) / (3 * quarter).max(1);
             let delay = Duration::from_nanos(disks.bytes.checked_sub(quarter)?.saturating_mul(ns_per_byte));
@@ -137,7 +137,7 @@ impl<M: Replayable> Active<M> {
     /// Frees what was collected for replicas that are gone or too far behind.
     pub(crate) fn limit_tracking(&mut self) {
         let buffered_bytes = self.checkpoints.joining_disks.as_ref().map_or(0, |disks| disks.bytes);
-        if buffered_bytes > self.config.protocol.max_join_log_bytes {
+        if buffered_bytes > self.config.protocol.max_join_disk_bytes {
             self.protocol.abort_join(JoinFailure::TooFarBehind);
         }
         if self.checkpoints.has_join_mark && self.protocol.join_backlog_bytes().is_none() {

@@ -65,7 +65,7 @@ fn fast_disk_writes_are_slowed_only_at_the_end_of_a_remus_join() {
     let outputs_on_completion = (0..20_000).map(|request| (request, write(request + 1))).collect();
     let machine = FakeMachine { encoder: Some(Default::default()), outputs_on_completion, ..Default::default() };
     let mut config = ReplicaConfig { disk_modes: vec![(1, DiskMode::Replicated)], ..test_config() };
-    config.protocol.max_join_log_bytes = 1 << 20;
+    config.protocol.max_join_disk_bytes = 1 << 20;
     config.protocol.strategy = pollux_protocol::Strategy::Remus { every_ms: 25.try_into().unwrap() };
     let mut replicator = unprotected_primary(machine, config);
     let mut host = FakeHost::default();
@@ -89,6 +89,29 @@ fn fast_disk_writes_are_slowed_only_at_the_end_of_a_remus_join() {
     assert!((150..170).contains(&run_for_a_minute(&mut replicator, &mut host)));
     replicator.cancel_join();
     assert!(run_for_a_minute(&mut replicator, &mut host) > 2000);
+}
+
+#[test]
+fn packets_are_slowed_so_that_the_log_of_a_join_stays_within_its_budget() {
+    let mut config = test_config();
+    config.protocol.join_log_budget_bytes = 1 << 20;
+    let mut replicator = unprotected_primary(FakeMachine::default(), config);
+    let mut host = FakeHost::default();
+    while replicator.begin_join(&mut host, HostTime(0)) == pollux_replica::JoinStart::Retry {
+        replicator.step(&mut host);
+    }
+    for second in 0..20 {
+        replicator.machine().applied.clear();
+        for _ in 0..100 {
+            host.events.extend((0..10).map(|_| Event::Packet { slot: 0, frame: vec![0; 1000] }));
+            host.now += 10 * MS;
+            replicator.step(&mut host);
+        }
+        let has_packet =
+            replicator.machine().applied.iter().any(|(_, input)| matches!(input, pollux_types::Input::Packet { .. }));
+        assert!(has_packet, "second {second}");
+    }
+    assert!(replicator.join_backlog_bytes().is_some_and(|bytes| bytes < 1 << 20));
 }
 
 #[test]

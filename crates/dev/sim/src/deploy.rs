@@ -52,6 +52,8 @@ impl ProcessConfig {
             heartbeat_interval: Duration::from_nanos(plan.heartbeat_ns),
             failure_timeout: Duration::from_nanos(plan.failure_timeout_ns),
             send_window_bytes: plan.send_window_bytes,
+            join_log_budget_bytes: plan.join_log_budget_bytes,
+            join_grace_period: Duration::from_nanos(plan.failure_timeout_ns),
             claim_retry: Duration::from_nanos(plan.max_claim_retry_ns / 4),
             max_claim_retry: Duration::from_nanos(plan.max_claim_retry_ns),
             handover_timeout: Duration::from_nanos(2 * plan.failure_timeout_ns),

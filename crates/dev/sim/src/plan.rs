@@ -91,6 +91,7 @@ pub struct Plan {
     pub(crate) heartbeat_ns: u64,
     pub(crate) max_claim_retry_ns: u64,
     pub(crate) send_window_bytes: u64,
+    pub(crate) join_log_budget_bytes: u64,
     pub(crate) digest_interval_ns: u64,
     /// Duration of 1000 machine steps on each host.
     pub(crate) ns_per_kstep: Vec<u64>,
@@ -160,6 +161,7 @@ impl Plan {
             heartbeat_ns: failure_timeout_ns / 6,
             max_claim_retry_ns: random.pick(&[100, 200, 400]) * MS,
             send_window_bytes: random.pick(&[8 << 10, 256 << 10, 64 << 20]),
+            join_log_budget_bytes: Rng::new(seed, "join log").pick(&[1 << 10, 16 << 10, 512 << 20]),
             digest_interval_ns: random.pick(&[20, 60, 150]) * MS,
             ns_per_kstep: hosts.clone().map(|_| random_speed(&mut random)).collect(),
             drift_ppm: hosts.map(|_| random_drift(&mut random)).collect(),

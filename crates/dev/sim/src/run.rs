@@ -31,6 +31,8 @@ pub struct Stats {
     pub faults: u64,
     /// Disk copies that sent only changed blocks.
     pub incremental_resyncs: u64,
+    /// Iterations in which a join has limited the rate of the log.
+    pub limited_iterations: u64,
     /// Claims after which a primary still had a backup.
     pub kept_backups: u64,
     /// Crashes of two hosts of a VM with two backups.

@@ -94,12 +94,14 @@ fn vm_is_reprotected_without_data_loss() {
     let mut starts = 0;
     let mut takeovers = 0;
     let mut incremental_resyncs = 0;
+    let mut limited_runs = 0;
     for seed in 1..=SPARE_SEEDS {
         let plan = Plan::from_seed(seed, None, Some(3 + seed as usize % 3));
         let report = run(&plan, &booted_guest, false);
         assert_eq!(report.violation, None, "seed {seed}: {plan}");
         joins += report.joins;
         incremental_resyncs += report.stats.incremental_resyncs;
+        limited_runs += u64::from(report.stats.limited_iterations > 0);
         starts += report.vm_starts;
         takeovers += report.stats.takeovers.iter().sum::<u64>();
     }
@@ -107,6 +109,7 @@ fn vm_is_reprotected_without_data_loss() {
         joins > 2 * SPARE_SEEDS && incremental_resyncs > SPARE_SEEDS / 2,
         "{joins} new backups, {incremental_resyncs} incremental resyncs"
     );
+    assert!(limited_runs > SPARE_SEEDS / 10, "a join has slowed the VM in {limited_runs} runs");
     assert!(starts > SPARE_SEEDS && takeovers > SPARE_SEEDS, "{starts} starts, {takeovers} takeovers");
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod auth;
 pub(crate) mod listener;
 pub(crate) mod machine_copy;
 pub(crate) mod pairing;
+pub(crate) mod progress;
 pub(crate) mod receiver;
 pub(crate) mod reprotect;
 mod throttle;

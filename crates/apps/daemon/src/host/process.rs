@@ -323,6 +323,7 @@ fn state_of(status: &ReplicaStatus) -> ReplicaState {
                 stage: join.stage.to_string(),
                 sent_mib: (join.sent_bytes + join.disk_sent_bytes) >> 20,
                 left_s: join.left_s,
+                slowdown: join.slowdown.clone(),
             });
             ReplicaState::Primary {
                 generation,

@@ -4,7 +4,7 @@
 //! ```text
 //!  none ── snapshot at record S ──► buffering ── restored ──► sending log ── caught up ──► backup
 //!   ▲                           (log since S)  │                 │       (once the replaced backup is gone)
-//!   └── dropped: timeout, link lost, left, too slow, too far behind, handover, lost claim, workload exit
+//!   └── dropped: timeout, link lost, left, too slow, handover, lost claim, workload exit
 //! ```
 //!
 //! A *claim* is a replica's attempt to become primary for the next generation (failover number), decided by the shared
@@ -19,11 +19,14 @@
 //! [`Message::Joined`] is queued after all records so far. From then on, new outputs wait for its acknowledgements.
 //! Joining needs no claim, because the current primary decides which replica may claim the next generation.
 //!
+//! The size of the log fails no join: `log_limiter.rs` slows the workload down instead.
+//!
 //! With the `remus` strategy, the new backup catches up by checkpoints: see `remus.rs`.
 //!
 //! `backup/joining.rs` is the other side. `pollux-replica` copies the machine, and the host selects the new backup.
 
 use super::checkpoints::CheckpointState;
+use super::log_limiter::{Backlog, JoinLogStatus, LogLimiter};
 use super::remus::Rounds;
 use super::{MAX_BACKUPS, Primary, PrimaryCommand, State};
 use crate::peer::{Peer, PeerId};
@@ -58,6 +61,9 @@ pub(super) struct JoiningBackup {
     /// Records not yet sent.
     pub(super) log: VecDeque<Record>,
     log_bytes: u64,
+    /// False if the receiver only takes a snapshot.
+    needs_log: bool,
+    limiter: LogLimiter,
     /// Records up to this LSN were buffered instead of being sent when they were written.
     backlog_end: Lsn,
     throttle: JoinThrottle,
@@ -122,10 +128,24 @@ impl JoinThrottle {
 impl JoiningBackup {
     /// Buffers a record for the joining backup.
     pub(super) fn push_record(&mut self, record: &Record) {
+        if !self.needs_log {
+            return;
+        }
         let body = self.rounds.as_mut().and_then(Rounds::replace_record).unwrap_or_else(|| record.body.clone());
         let record = Record { body, ..*record };
-        self.log_bytes += record_buffer_bytes(&record);
+        let bytes = record_buffer_bytes(&record);
+        self.log_bytes += bytes;
+        self.limiter.handle_logged(bytes);
         self.log.push_back(record);
+    }
+
+    fn backlog(&self) -> Backlog {
+        let mut backlog = Backlog { unsent_bytes: self.log_bytes, ..Backlog::default() };
+        if let Some(peer) = &self.peer {
+            backlog.in_flight_bytes = peer.in_flight_bytes();
+            backlog.received_bytes = peer.backlog_bytes() - peer.in_flight_bytes();
+        }
+        backlog
     }
 
     /// Removes as many buffered records as may be sent now.
@@ -178,6 +198,8 @@ impl Primary {
             rounds: Rounds::new(self.config.strategy),
             log,
             log_bytes: 0,
+            needs_log: true,
+            limiter: LogLimiter::new(now),
             backlog_end,
             throttle,
             replaces: None,
@@ -190,6 +212,52 @@ impl Primary {
         Some(snapshot_lsn)
     }
 
+    /// Buffers no log for the join in progress, whose receiver only takes a snapshot and never becomes ready.
+    pub fn discard_join_log(&mut self) {
+        if let Some(joining) = &mut self.joining {
+            assert!(joining.peer.is_none(), "a backup needs the whole log");
+            joining.needs_log = false;
+            joining.log.clear();
+            joining.log_bytes = 0;
+        }
+    }
+
+    /// Sets the estimated time until the snapshot has been sent. Without one, the copy is assumed to be half done.
+    pub fn set_copy_time_left(&mut self, time_left: Option<Duration>) {
+        if let Some(joining) = &mut self.joining {
+            joining.limiter.copy_time_left = time_left;
+        }
+    }
+
+    /// Returns until when the workload must wait because its log grows too fast for the join. Keep calling
+    /// [`Primary::flush`] meanwhile, which sends that log.
+    #[must_use]
+    pub fn join_wait_end(&self, now: HostTime) -> Option<HostTime> {
+        self.joining.as_ref()?.limiter.wait_end(now)
+    }
+
+    /// Returns the bytes of input from one source after which the rest must wait for the next flush; at least 1.
+    #[must_use]
+    pub fn input_burst_bytes(&self) -> u64 {
+        self.joining.as_ref().and_then(|joining| joining.limiter.burst_bytes()).unwrap_or(u64::MAX)
+    }
+
+    /// Returns `None` unless a backup joins by replaying the log.
+    #[must_use]
+    pub fn join_log_status(&self, now: HostTime) -> Option<JoinLogStatus> {
+        let joining = self.joining.as_ref().filter(|joining| joining.needs_log && joining.rounds.is_none())?;
+        Some(joining.limiter.status(now, joining.backlog()))
+    }
+
+    pub(super) fn limit_join_log(&mut self, now: HostTime) {
+        // With `remus`, the log has no inputs.
+        if let Some(joining) = &mut self.joining
+            && joining.rounds.is_none()
+        {
+            joining.limiter.update(&self.config, now, joining.backlog());
+        }
+    }
+
     /// Records that the joining backup has restored its machine and can receive the log. It joins beside the other
     /// backups, unless it `replaces` one of them. The join fails if it would exceed [`MAX_BACKUPS`].
     pub fn handle_joining_backup_ready(&mut self, now: HostTime, id: PeerId, replaces: Option<PeerId>) {
@@ -200,11 +268,13 @@ impl Primary {
             config.failure_timeout = config.stall_timeout;
         }
         if let Some(joining) = &mut self.joining {
+            assert!(joining.needs_log, "a backup needs the whole log");
             // A backup accepts parts of older generations, so it must not get those for an earlier peer with its ID.
             self.messages.retain(|(to, message)| *to != id || !matches!(message, Message::Checkpoint { .. }));
             joining.peer = Some(Peer::new(id, &config, now, joining.snapshot_lsn));
             joining.backlog_end = self.lsn;
             joining.replaces = replaces;
+            joining.limiter.begin_catch_up(now, joining.backlog());
         }
         if self.backups().filter(|backup| Some(*backup) != replaces).count() >= MAX_BACKUPS {
             self.drop_joining_backup(JoinFailure::TooManyBackups);
@@ -302,12 +372,10 @@ impl Primary {
     }
 
     pub(super) fn tick_joining_backup(&mut self, now: HostTime) {
-        let Some(JoiningBackup { peer: Some(peer), log_bytes, .. }) = &mut self.joining else { return };
+        let Some(JoiningBackup { peer: Some(peer), .. }) = &mut self.joining else { return };
         peer.handle_tick(now);
         if now >= peer.failure_deadline() {
             self.drop_joining_backup(JoinFailure::Timeout);
-        } else if *log_bytes > self.config.max_join_log_bytes {
-            self.drop_joining_backup(JoinFailure::TooFarBehind);
         } else if peer.check_stalled(now, self.config.send_window_bytes, !self.config.strategy.is_speculative()) {
             self.drop_joining_backup(JoinFailure::Stalled);
         } else if now >= peer.next_heartbeat_at(&self.config) {
@@ -335,9 +403,6 @@ impl Primary {
             // The flush has just logged this progress.
             self.progress_at = now;
             self.progress_icount = icount;
-        }
-        if joining.log_bytes > self.config.max_join_log_bytes {
-            return self.drop_joining_backup(JoinFailure::TooFarBehind);
         }
         let records = joining.take_records(&self.config);
         let Some(peer) = &mut joining.peer else { return };
@@ -367,7 +432,7 @@ impl Primary {
         joining.is_ready = joining.log.is_empty() && has_caught_up && outputs_released;
         if !joining.is_ready {
             joining.throttle.adjust(now, peer.virtual_lag(time));
-            if joining.throttle.check_not_converging(now) {
+            if joining.throttle.check_not_converging(now) && !joining.limiter.is_converging(now) {
                 self.drop_joining_backup(JoinFailure::TooSlow);
             }
         } else if !self.peers.iter().any(|peer| Some(peer.id) == joining.replaces) {
@@ -375,6 +440,7 @@ impl Primary {
         } else {
             // Do not throttle the workload for a backup that is only waiting.
             joining.throttle = JoinThrottle::full_speed(now);
+            joining.limiter.begin_catch_up(now, joining.backlog());
         }
     }
 

@@ -145,6 +145,8 @@ impl SimIo<'_> {
     /// Advances the copy in progress, if any, between two iterations.
     pub(crate) fn advance_copy(&mut self, replicator: &mut Replicator<TracedMachine>) {
         let host_id = self.host_id;
+        let log = replicator.join_log_status(self.sim.hosts[host_id].clock.read(self.now_ns()));
+        self.sim.stats.limited_iterations += u64::from(log.is_some_and(|log| log.limit_bytes_per_s.is_some()));
         let Some((live_copy, backup, _)) = self.sim.copy_in_progress(host_id) else { return };
         match live_copy.stage {
             CopyStage::Requested(since) => match replicator.begin_join(self, since) {

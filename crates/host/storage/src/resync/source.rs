@@ -48,6 +48,8 @@ pub struct ResyncProgress {
     pub is_compared: bool,
     /// Number of passes over the disks.
     pub rounds: u32,
+    /// The limit of the guest's writes before the snapshot, if they have outrun the copy.
+    pub write_limit_bytes_per_s: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Debug)]
@@ -176,7 +178,12 @@ impl ResyncSource {
     #[must_use]
     pub fn progress(&self) -> ResyncProgress {
         let is_compared = self.phase >= Phase::Copying;
-        let mut progress = ResyncProgress { sent_bytes: self.sent_bytes, is_compared, ..ResyncProgress::default() };
+        let mut progress = ResyncProgress {
+            sent_bytes: self.sent_bytes,
+            is_compared,
+            write_limit_bytes_per_s: self.convergence.write_rate(),
+            ..ResyncProgress::default()
+        };
         for disk in &self.disks {
             let DiskProgress { remaining_bytes, rounds, .. } = disk.tracker.progress();
             progress.disk_bytes += disk.tracker.bytes();

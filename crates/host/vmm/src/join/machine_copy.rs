@@ -26,7 +26,7 @@ use pollux_api::{CopyStats, Latency};
 use pollux_io::clock;
 use pollux_io::events::EventSender;
 use pollux_io::link::{LinkReader, LinkSender};
-use pollux_protocol::{HoldStats, JoinFailure};
+use pollux_protocol::{HoldStats, JOIN_LOG_BUDGET_BYTES, JoinFailure};
 use pollux_replica::{Event, HostTime, JoinSnapshot, JoinStart, Replicator};
 use std::io;
 use std::sync::atomic::Ordering;
@@ -236,6 +236,10 @@ impl MachineCopier {
     pub(crate) fn poll(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) -> Option<HostTime> {
         self.handle_requests(replicator, io);
         io.join.is_replacement_ready.store(replicator.is_replacement_ready(), Ordering::Release);
+        // Even the slowest workload makes progress, so its log can exceed the budget.
+        if replicator.join_backlog_bytes() > Some(JOIN_LOG_BUDGET_BYTES) && self.is_short_of_memory() {
+            replicator.abort_join(JoinFailure::NoMemory);
+        }
         if !self.is_active() {
             return None;
         }
@@ -353,6 +357,9 @@ impl MachineCopier {
         let requested_at = HostTime(clock::now().0.saturating_sub(cpu_ns));
         match replicator.begin_join(io, requested_at) {
             JoinStart::Ready(snapshot) => {
+                if !self.receiver.is_backup {
+                    replicator.discard_join_log();
+                }
                 // The history or an observer may have a snapshot. They give it up because the copy is active.
                 replicator.machine().discard_snapshot();
                 if self.receiver.has_boot_files

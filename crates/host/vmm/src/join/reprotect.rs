@@ -17,6 +17,7 @@ use crate::host_io::SystemIo;
 use crate::host_io::join_state::{JoinRequest, JoinState, NewBackup};
 use crate::join::machine_copy::{CopyHandle, CopyMessage, CopyReceiver, CopyStream};
 use crate::join::pairing::{self, Offer, StateSource};
+use crate::join::progress::{MAX_ESTIMATE_S, describe_slowdown, unsent_bytes};
 use crate::join::throttle::Throttle;
 use crate::memory::max_snapshot_bytes;
 use crate::status::SharedStatus;
@@ -42,8 +43,6 @@ use std::time::{Duration, Instant};
 
 /// How often a wait checks for completion or cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A longer estimate of the remaining time only means that the transfer has paused.
-const MAX_ESTIMATE_S: u64 = 24 * 3600;
 /// Timeout of the store check that must succeed before the old backup is dropped.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -251,6 +250,7 @@ fn set_stage(status: &SharedStatus, stage: JoinStage) {
     if let Some(join) = &mut status.lock().join {
         join.stage = stage;
         join.left_s = None;
+        join.slowdown = None;
     }
 }
 
@@ -297,11 +297,14 @@ impl LiveSource<'_> {
                 join.sent_bytes = machine.sent;
                 join.total_bytes = machine.bytes.unwrap_or(join.total_bytes);
             }
-            if let Some(ResyncProgress { sent_bytes, remaining_bytes, .. }) = disks {
+            if let Some(ResyncProgress { sent_bytes, remaining_bytes, write_limit_bytes_per_s, .. }) = disks {
                 join.disk_sent_bytes = sent_bytes;
                 join.disk_left_bytes = remaining_bytes;
+                if machine.is_none() {
+                    join.slowdown = write_limit_bytes_per_s.map(|limit| describe_slowdown("the link", "writes", limit));
+                }
             }
-            let remaining_bytes = join.total_bytes.saturating_sub(join.sent_bytes) + join.disk_left_bytes;
+            let remaining_bytes = unsent_bytes(join).saturating_add(join.log_left_bytes);
             let is_known = bytes_per_s > 0 && disks.is_none_or(|disks| disks.is_compared);
             join.left_s =
                 is_known.then(|| remaining_bytes.div_ceil(bytes_per_s)).filter(|left_s| *left_s < MAX_ESTIMATE_S);

@@ -190,6 +190,9 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo, det
         _ => None,
     };
     let mut status = io.status.lock();
+    if let Some(join) = &mut status.join {
+        crate::join::progress::update(replicator, join);
+    }
     status.usage = usage;
     status.bottleneck = bottleneck;
     status.store_fault = store_fault;
