@@ -60,6 +60,31 @@ fn verify(cluster: &Cluster) -> Option<String> {
 }
 
 #[test]
+fn copy_is_recovered_after_a_power_failure_during_its_resync() {
+    let cluster = Cluster::start(2);
+    let mut counter = Counter::start(&cluster, "--clone-bandwidth 2M");
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    counter.check(primary);
+    let icount = cluster.status(primary).machine.icount;
+    eventually("the backup has caught up", || (cluster.status(backup).machine.icount > icount).then_some(()));
+    power_off(&cluster, &[backup]);
+
+    // These blocks are unused, and make the resync last four seconds.
+    let source = File::options().write(true).open(image(&cluster, primary)).unwrap();
+    source.write_all_at(&vec![1; 8 << 20], 4 << 20).unwrap();
+    let target = image(&cluster, backup);
+    std::fs::remove_file(target.with_extension("img.pollux-changes")).unwrap();
+    cluster.restart(backup);
+    eventually("the resync writes", || pollux_storage::label::read(&target).ok()?.filter(|label| label.unfinished));
+    power_off(&cluster, &[primary, backup]);
+
+    cluster.restart(backup);
+    counter.wait_for(backup, State::Down, "which is down");
+    cluster.run_ok(backup, &["cluster", "recover", "vm", "--from", &name(backup), "--yes"]);
+    counter.check(backup);
+}
+
+#[test]
 #[ignore = "too slow for CI"]
 fn soak_damage_is_repaired_by_a_resync_and_by_the_scrub_or_else_reported() {
     let cluster = Cluster::start(2);

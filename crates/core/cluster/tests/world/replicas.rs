@@ -281,7 +281,6 @@ impl SimCluster {
         if !is_waiting || process.clone.is_some() {
             return;
         }
-        let generation = process.generation;
         let data = process.data;
         if !self.may_overwrite(host, &to, workload) {
             self.disk_mut(&to, workload).copy.must_be_kept = true;
@@ -291,11 +290,26 @@ impl SimCluster {
         self.process_mut(host, workload).clone = Some((to.clone(), replaces));
         self.process_mut(&to, workload).role = Role::Joining { primary: host.clone(), until };
         self.assert_may_overwrite(&to, workload, data);
-        let Disk { lineage, has_bad_block, .. } = self.disk_mut(host, workload).clone();
-        let disk = self.disk_mut(&to, workload);
+        // An interruption leaves the old copy, the complete new one, or an incomplete one if there is no undo log.
+        let has_old_copy = self.disk_mut(&to, workload).lineage != Lineage::default();
+        match until % 3 {
+            0 if has_old_copy => {}
+            1 => self.copy_disk(host, &to, workload),
+            _ => {
+                self.copy_disk(host, &to, workload);
+                let disk = self.disk_mut(&to, workload);
+                disk.copy.is_incomplete = true;
+                disk.data = Data::default();
+            }
+        }
+    }
+
+    fn copy_disk(&mut self, from: &HostName, to: &HostName, workload: &WorkloadName) {
+        let generation = self.process_mut(from, workload).generation;
+        let source = self.disk_mut(from, workload).clone();
+        let disk = self.disk_mut(to, workload);
         let predates_restore = disk.copy.predates_restore;
-        let copy = DiskCopy { generation, is_incomplete: true, predates_restore, ..DiskCopy::default() };
-        *disk = Disk { copy, lineage, data: Data::default(), has_bad_block, scrub: None };
+        *disk = Disk { copy: DiskCopy { generation, predates_restore, ..DiskCopy::default() }, scrub: None, ..source };
     }
 
     /// The checks of a resync: the source contains the target's copy, and has no damage that the target cannot repair.
@@ -330,6 +344,7 @@ impl SimCluster {
         backup.primary_holder = primary_holder;
         backup.data = data;
         backup.role = Role::Backup { primary: primary_host.clone(), silent_ticks: 0 };
+        self.copy_disk(primary_host, host, workload);
         self.label(host, workload);
     }
 
