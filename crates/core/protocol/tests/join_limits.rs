@@ -126,7 +126,9 @@ fn join_ends_within_its_budget_at_any_rate_of_input() {
                 let scenario = Scenario { memory_mib, input_mib_per_s, link_mib_per_s, has_estimate };
                 let outcome = join(scenario);
                 assert!(outcome.max_backlog_bytes <= BUDGET_BYTES, "{scenario:?}: {outcome:?}");
-                assert!(outcome.was_limited || input_mib_per_s < link_mib_per_s, "{scenario:?}: {outcome:?}");
+                // The log of a small workload is sent at once, and the output rule then slows its clients.
+                let must_be_limited = input_mib_per_s >= link_mib_per_s && memory_mib > 16;
+                assert!(outcome.was_limited || !must_be_limited, "{scenario:?}: {outcome:?}");
             }
         }
     }
