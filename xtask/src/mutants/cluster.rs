@@ -18,9 +18,24 @@ const RECOVERY: &str = "crates/core/cluster/src/volumes/recovery.rs";
 const UPKEEP: &str = "crates/core/cluster/src/volumes/upkeep.rs";
 const PLACEMENT: &str = "crates/core/cluster/src/placement.rs";
 const RECONCILER: &str = "crates/core/cluster/src/reconciler.rs";
+const SPACE: &str = "crates/core/cluster/src/space.rs";
 const START: &str = "crates/core/cluster/src/start.rs";
 
-pub(super) const MUTANTS: [Mutant; 54] = [
+pub(super) const MUTANTS: [Mutant; 56] = [
+    Mutant {
+        name: "growth-keeps-space",
+        rule: "a volume without a size shrinks when it is mostly empty",
+        file: SPACE,
+        old: "if used_bytes > capacity / 3 {",
+        new: "if used_bytes > 0 {",
+    },
+    Mutant {
+        name: "idle-copy-keeps-space",
+        rule: "an idle copy loses the promise for its growth",
+        file: SPACE,
+        old: "if self.grows && is_idle {",
+        new: "if !self.grows && is_idle {",
+    },
     Mutant {
         name: "damaged-volume-replaces-intact-copy",
         rule: "no copy is deleted in favour of a damaged one",

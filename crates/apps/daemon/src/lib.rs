@@ -113,7 +113,7 @@ pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: T
         cleanup::warn_unless_missing("remove", &staging, std::fs::remove_dir_all(&staging));
     }
     images::store_runner();
-    let shared = SharedState::new(&dir);
+    let shared = SharedState::new(&dir, &config.name);
     let store_status = Default::default();
     let (jobs, submitted) = jobs::Jobs::new();
     let handler = Handler {

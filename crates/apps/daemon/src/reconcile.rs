@@ -152,7 +152,7 @@ impl<S: Store> Daemon<S> {
                 wakeup.must_read_store = true;
                 wakeup.replicas.extend(self.replicas.keys().cloned());
                 self.facts.set_aside = self.dir.list_set_aside();
-                self.dir.remove_unused_images();
+                self.dir.remove_unused_images(&self.shared.space);
                 files::rotate_log(&self.dir.path().join("log"));
             }
             match self.reconcile(wakeup, started_at) {

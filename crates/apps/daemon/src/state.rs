@@ -6,6 +6,7 @@
 use crate::host::config::HostDir;
 use crate::host::liveness::Liveness;
 use crate::host::locks::HostLocks;
+use crate::host::space::HostSpace;
 use crate::store::records::{ClusterRecords, TokenRecord, store_unavailable_because};
 use pollux_api::{Error, Heartbeat, Histogram};
 use pollux_cluster::{ClusterView, HostName, WorkloadName};
@@ -61,11 +62,17 @@ pub(crate) struct SharedState {
     inner: Arc<Mutex<Inner>>,
     changed: Arc<Condvar>,
     pub(crate) locks: Arc<HostLocks>,
+    pub(crate) space: Arc<HostSpace>,
 }
 
 impl SharedState {
-    pub(crate) fn new(dir: &HostDir) -> Self {
-        Self { inner: Arc::default(), changed: Arc::default(), locks: Arc::new(HostLocks::new(dir)) }
+    pub(crate) fn new(dir: &HostDir, host: &HostName) -> Self {
+        Self {
+            inner: Arc::default(),
+            changed: Arc::default(),
+            locks: Arc::new(HostLocks::new(dir)),
+            space: Arc::new(HostSpace::new(dir.clone(), host.clone())),
+        }
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Inner> {

@@ -33,7 +33,7 @@ pub use launch::{ExitRecord, FloatingDevice, LabelId, Launch, LaunchHost, Launch
 pub use management::*;
 pub use pollux_cluster::{
     BranchId, Containment, DesiredState, Diagnosis, DiskCopy, DiskVersion, Event, EventKind, Exit, ExitReason, Health,
-    HostName, Lineage, Rollout, RolloutState, Run, State, TaskResult,
+    HostName, Lineage, Rollout, RolloutState, Run, State, TaskResult, space,
 };
 pub use pollux_view::{OutputHeader, OutputLog, OutputRecord, OutputStream};
 pub use request::{
@@ -45,4 +45,4 @@ pub use spec::Spec;
 pub use status::*;
 pub use storage::{HistoryListing, RecordingInfo, StorageRequest, receive_file, send_file};
 pub use units::{ByteSize, Interval};
-pub use volume::{DetachedRequest, VolumeEntry, VolumeInfo, VolumeRequest, VolumeSettings, VolumeUsage};
+pub use volume::{DetachedRequest, SpaceLimits, VolumeEntry, VolumeInfo, VolumeRequest, VolumeSettings, VolumeUsage};

@@ -96,9 +96,9 @@ pub enum ReplicaRequest {
         signal: Option<Signal>,
         timeout: Interval,
     },
-    /// Says how much space all hosts of the workload have left, which bounds the growth of its volumes without a size.
-    SetUnpromisedSpace {
-        bytes: u64,
+    /// Bounds the capacities of the volumes without a size.
+    SetSpaceLimits {
+        limits: crate::SpaceLimits,
     },
     /// Starts or stops one of several containers. It returns at once; [`ReplicaStatus::containers`] shows the result.
     Container {

@@ -16,6 +16,16 @@ pub struct VolumeUsage {
     pub on_disk: u64,
 }
 
+/// How far the volumes of a workload may grow and shrink by themselves.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SpaceLimits {
+    /// The space that each of its hosts can promise to all of them together.
+    pub max_bytes: u64,
+    /// The least capacity of each, in bytes.
+    pub min_capacities: Vec<u64>,
+}
+
 /// A file in a volume.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VolumeEntry {

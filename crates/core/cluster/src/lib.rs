@@ -31,6 +31,7 @@ mod placement;
 mod reconciler;
 mod report;
 mod rollout;
+pub mod space;
 mod start;
 mod task;
 mod view;

@@ -119,6 +119,9 @@ pub struct ReplicaReport {
     /// Whether the host is copying those files from another host, and has not failed to.
     pub is_fetching: bool,
     pub faults: Vec<ReplicaFault>,
+    /// The space that the host has promised to the workload's disks, including what they have taken.
+    #[serde(default)]
+    pub promised_bytes: u64,
     /// The error of a [`ReplicaFault::StoreUnusable`].
     pub store_error: Option<String>,
     /// The first file of a [`ReplicaFault::DiskDamaged`].

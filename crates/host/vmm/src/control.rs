@@ -111,8 +111,8 @@ impl RequestHandler {
                 self.status.set_spec(&Spec { stop_signal: signal, stop_timeout: timeout, ..self.status.spec() });
                 Ok(())
             }
-            ReplicaRequest::SetUnpromisedSpace { bytes } => {
-                self.status.set_unpromised_bytes(bytes);
+            ReplicaRequest::SetSpaceLimits { limits } => {
+                self.status.set_space_limits(limits);
                 Ok(())
             }
             ReplicaRequest::Container { name, action } => {

@@ -1,6 +1,6 @@
 //! The status and the specification of a replica, shared between its threads.
 
-use pollux_api::{ReplicaStatus, Role, Spec};
+use pollux_api::{ReplicaStatus, Role, SpaceLimits, Spec};
 use pollux_io::clock;
 use pollux_replica::{HostTime, PeerId};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,7 +18,7 @@ pub(crate) struct SharedStatus {
     /// The backups that count, with their addresses, oldest first.
     backups: Arc<Mutex<Vec<(PeerId, String)>>>,
     findings_at: Arc<Mutex<Option<Instant>>>,
-    unpromised_bytes: Arc<Mutex<Option<u64>>>,
+    space_limits: Arc<Mutex<Option<SpaceLimits>>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -74,13 +74,13 @@ impl SharedStatus {
         status.findings_age_ms = Some(age_ms);
     }
 
-    /// Returns the least space that a host of the workload has not promised, once a daemon has reported that.
-    pub(crate) fn unpromised_bytes(&self) -> Option<u64> {
-        *lock(&self.unpromised_bytes)
+    /// Returns the limits of the volumes, once a daemon has sent them.
+    pub(crate) fn space_limits(&self) -> Option<SpaceLimits> {
+        lock(&self.space_limits).clone()
     }
 
-    pub(crate) fn set_unpromised_bytes(&self, bytes: u64) {
-        *lock(&self.unpromised_bytes) = Some(bytes);
+    pub(crate) fn set_space_limits(&self, limits: SpaceLimits) {
+        *lock(&self.space_limits) = Some(limits);
     }
 
     pub(crate) fn set_spec(&self, spec: &Spec) {

@@ -143,4 +143,8 @@ fn volume_cannot_take_the_space_that_another_was_promised() {
         Some(cluster.info(0).diagnosis)
             .filter(|diagnosis| diagnosis.state == State::Unprotected && diagnosis.cause.contains("promised"))
     });
+
+    // The image keeps its length, and the promise follows the capacity.
+    cluster.run_ok(1, &["volume", "resize", "large", "16M"]);
+    run_service(&cluster, 1, "third", &format!("--no-protect {large}"));
 }

@@ -61,3 +61,27 @@ fn containers_share_a_growing_volume_through_a_failover_and_are_checked_one_by_o
     let error = cluster.run_expect_err(backup, &["apply", &save("exit 3")]);
     assert!(error.message.contains("the container reader keeps exiting"), "{error:?}");
 }
+
+#[test]
+fn volume_shrinks_to_its_last_explicit_size_and_grows_again() {
+    let cluster = Cluster::start(2);
+    let dir = cluster.directory().join("pod");
+    create_root(&dir.join("root"));
+    let spec = [
+        "memory = '64M'\n",
+        &container("writer", "", "exec sleep 100000"),
+        "[[machine.native.volume]]\nname = 'logs'\nmount = [{ container = 'writer', target = '/logs' }]",
+    ];
+    std::fs::write(dir.join("vm.toml"), spec.concat().replace("DIR/", "")).unwrap();
+    cluster.run_ok(0, &["run", "-d", &path_in(&dir, "vm.toml")]);
+    cluster.run_ok(0, &["volume", "resize", "logs", "16M"]);
+    let run = |script| cluster.run_ok(0, &["exec", "-c", "writer", "vm", "sh", "-c", script]);
+    run("dd if=/dev/zero of=/logs/first bs=1M count=30 conv=fsync status=none");
+    run("rm /logs/first");
+    eventually("the volume has shrunk", || {
+        let usage = cluster.client(0).daemon().volumes(true).ok()?.pop()?.usage?;
+        (usage.capacity == 16 << 20).then_some(())
+    });
+    run("dd if=/dev/zero of=/logs/second bs=1M count=30 conv=fsync status=none");
+    cluster.run_ok(0, &["volume", "verify", "vm"]);
+}

@@ -8,6 +8,7 @@
 //! The exception is `images/runners/`, which `pollux_native::runner` describes.
 
 use crate::host::config::{HostDir, Space};
+use crate::host::space::HostSpace;
 use crate::store::records::WorkloadRecord;
 use pollux_vmm::error_line;
 use std::fs::{self, DirBuilder, File};
@@ -111,9 +112,9 @@ impl HostDir {
     }
 
     /// Removes the images that no workload has used for a day, or all unused ones if space is short.
-    pub(crate) fn remove_unused_images(&self) {
+    pub(crate) fn remove_unused_images(&self, space: &HostSpace) {
         let is_full =
-            self.space().is_ok_and(Space::is_nearly_full) || self.budget().is_ok_and(|budget| budget.is_exceeded());
+            self.space().is_ok_and(Space::is_nearly_full) || space.budget().is_ok_and(|budget| budget.is_exceeded());
         self.remove_images_unused_for(if is_full { Duration::ZERO } else { UNUSED_IMAGE_AGE });
     }
 

@@ -5,23 +5,26 @@
 //!
 //! ```text
 //!  idle_volumes
-//!    space
+//!    creation
 //!      volume_copies
 //!        directories
 //! ```
 //!
-//! The holder of `idle_volumes` or `space` may wait for the reconcile loop, so that loop takes neither.
+//! The holder of `idle_volumes` or `creation` may wait for the reconcile loop, so that loop takes neither.
 
 use crate::host::config::HostDir;
 use crate::host::files::{IdleVolumes, WorkloadDirectories};
-use crate::host::space::SpaceAccount;
 use crate::host::volume_copies::VolumeCopies;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The right to create a directory for a workload that the store does not have yet.
+#[derive(Debug)]
+pub(crate) struct WorkloadCreation;
 
 #[derive(Debug)]
 pub(crate) struct HostLocks {
     idle_volumes: Mutex<IdleVolumes>,
-    space: Mutex<SpaceAccount>,
+    creation: Mutex<WorkloadCreation>,
     directories: Mutex<WorkloadDirectories>,
     volume_copies: Mutex<VolumeCopies>,
 }
@@ -30,7 +33,7 @@ impl HostLocks {
     pub(crate) fn new(dir: &HostDir) -> Self {
         Self {
             idle_volumes: Mutex::new(IdleVolumes { dir: dir.clone() }),
-            space: Mutex::new(SpaceAccount { dir: dir.clone() }),
+            creation: Mutex::new(WorkloadCreation),
             directories: Mutex::new(WorkloadDirectories { dir: dir.clone() }),
             volume_copies: Mutex::new(VolumeCopies::new(dir.clone())),
         }
@@ -40,9 +43,9 @@ impl HostLocks {
         self.idle_volumes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Held from the check of the budget until the store has the promise.
-    pub(crate) fn space(&self) -> MutexGuard<'_, SpaceAccount> {
-        self.space.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Held from the check of a new workload's name until the store has its record.
+    pub(crate) fn creation(&self) -> MutexGuard<'_, WorkloadCreation> {
+        self.creation.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn directories(&self) -> MutexGuard<'_, WorkloadDirectories> {

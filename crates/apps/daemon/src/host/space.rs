@@ -1,172 +1,208 @@
-//! Accounts for the space that a host has promised to disks and volumes. Their images are sparse, so the file system
-//! does not.
+//! Owns this host's space: measures what is promised, and grants reservations. [`pollux_cluster::space`] has the rules.
 //!
-//! Invariant: a host accepts a disk, a larger volume or a new image only if all disks can then still be filled. Every
-//! other file on the file system, such as a history or a copy that was set aside, counts with its current size. If such
-//! files take promised space, the workloads are degraded.
+//! Invariant: no space is granted twice. A caller keeps its [`Reservation`] until the host's files show the promise. The
+//! lock is held only while local files are read, so no thread waits for the holder of a reservation.
 
 use crate::host::config::HostDir;
-use crate::store::records::WorkloadRecord;
-use pollux_api::spec::MachineKind;
+use crate::store::records::{self, WorkloadRecord};
+use pollux_api::spec::{MachineKind, Volume};
 use pollux_api::{Error, ErrorCode};
-use pollux_cluster::{HostFault, HostName, VolumeRecord, WorkloadName};
+use pollux_cluster::space::{Budget, Promise, VolumeCapacity, volume_bytes};
+use pollux_cluster::{ClusterView, DesiredState, HostName, WorkloadName};
+use pollux_storage::volume::read_capacity;
 use pollux_vmm::ErrorExt;
-use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-/// How many leading bits of the unpromised space a host reports, so that its report rarely changes.
-const REPORTED_BITS: u32 = 4;
 pub(crate) const SPACE_HINT: &str =
     "choose a smaller size, or free some space; `pollux volume ls` lists the old copies";
 
-/// Returns the length of the image of a volume with `capacity` bytes, apart from a constant.
-pub(crate) fn volume_image_bytes(capacity: u64) -> u64 {
-    (capacity / 8).saturating_mul(17)
-}
-
-/// Returns the space that is promised to an image of this length.
-///
-/// A volume's image is 17/8 of its capacity. Its data and the freed blocks that it keeps take 7/6 of the capacity, and
-/// its logs 1/8.
-pub(crate) fn promised_bytes(kind: MachineKind, image_bytes: u64) -> u64 {
-    if kind == MachineKind::Native { image_bytes / 8 * 5 } else { image_bytes }
-}
-
-/// Returns the space that `host` must have before a workload there may take `volume`. Data that the host has already
-/// needs none.
-pub(crate) fn required_bytes(volume: &VolumeRecord, host: &HostName) -> u64 {
-    if volume.is_empty() {
-        return promised_bytes(MachineKind::Native, volume.content.image_bytes);
-    }
-    if volume.copies.contains_key(host) { 0 } else { volume.content.allocated_bytes }
+/// Returns what a file takes on the host, or 0 if it is missing.
+pub(crate) fn allocated_bytes(file: &Path) -> u64 {
+    file.metadata().map_or(0, |metadata| metadata.blocks().saturating_mul(512))
 }
 
 impl WorkloadRecord {
-    /// Returns the length that the image `file` has on every host.
+    /// Returns the length with which the image `file` was created, or 0 if it is unknown.
     pub(crate) fn image_bytes(&self, file: &Path) -> u64 {
-        self.created_bytes(file).max(self.grown.get(file).copied()).unwrap_or(0)
+        self.created_bytes(file).unwrap_or(0)
     }
 
-    /// Returns how much more space the disks may take, if the copies in `directory` are used.
-    pub(crate) fn outstanding_bytes(&self, directory: Option<&Path>) -> u64 {
-        let mut total = 0u64;
-        for file in self.data_files() {
-            let found = directory.and_then(|directory| directory.join(&file).metadata().ok());
-            let length = self.image_bytes(&file).max(found.as_ref().map_or(0, MetadataExt::size));
-            let allocated = found.map_or(0, |found| found.blocks().saturating_mul(512));
-            total = total.saturating_add(promised_bytes(self.spec.machine.kind(), length).saturating_sub(allocated));
+    fn file_of(&self, volume: &Volume) -> Option<PathBuf> {
+        let mut attached = self.state.attached.iter();
+        attached.find(|attachment| volume.name.as_ref() == Some(&attachment.name)).map(records::volume_file)
+    }
+
+    /// Returns what is known about the capacity of `volume`, from this record and from its image in `directory`.
+    pub(crate) fn capacity_of(&self, volume: &Volume, directory: Option<&Path>) -> VolumeCapacity {
+        let mut capacity =
+            VolumeCapacity { initial: volume.capacity(), requested: None, stored: None, grows: volume.size.is_none() };
+        if let Some(file) = self.file_of(volume) {
+            capacity.requested = self.capacities.get(&file).copied();
+            capacity.stored = directory.and_then(|directory| read_capacity(&directory.join(file)));
         }
-        total
+        capacity
+    }
+
+    fn vm_disks(&self) -> Vec<PathBuf> {
+        if self.spec.machine.kind() == MachineKind::Native { Vec::new() } else { self.data_files() }
+    }
+
+    /// Returns the promise to the disks of a VM in `directory`.
+    pub(crate) fn promise_to_vm_disks(&self, directory: &Path) -> Promise {
+        let mut promise = Promise::default();
+        for file in self.vm_disks() {
+            promise.add_disk(self.image_bytes(&file), allocated_bytes(&directory.join(&file)));
+        }
+        promise
+    }
+
+    fn promise(&self, directory: &Path, is_idle: bool) -> Promise {
+        let mut promise = self.promise_to_vm_disks(directory);
+        for volume in self.spec.machine.volumes() {
+            let capacity = self.capacity_of(volume, Some(directory)).promised(is_idle);
+            let allocated = self.file_of(volume).map_or(0, |file| allocated_bytes(&directory.join(file)));
+            promise.add_disk(volume_bytes(capacity), allocated);
+        }
+        promise
     }
 }
 
-/// The free space of a host, and the promises that it must cover.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Budget {
-    free_bytes: u64,
-    /// How much more the disks of each workload may take.
-    outstanding: BTreeMap<WorkloadName, u64>,
+/// The space that an operation needs.
+#[derive(Debug, Default)]
+pub(crate) struct SpaceRequest {
+    pub(crate) bytes: u64,
+    /// The file that takes this space while it is written.
+    pub(crate) file: Option<PathBuf>,
+    /// The workload whose promise the operation may use.
+    pub(crate) workload: Option<WorkloadName>,
 }
 
-impl Budget {
-    fn promised_bytes(&self) -> u64 {
-        self.outstanding.values().copied().fold(0, u64::saturating_add)
+impl SpaceRequest {
+    pub(crate) fn new(bytes: u64) -> Self {
+        Self { bytes, ..Self::default() }
     }
 
-    pub(crate) fn is_exceeded(&self) -> bool {
-        self.promised_bytes() > self.free_bytes
-    }
-
-    pub(crate) fn unpromised_bytes(&self) -> u64 {
-        self.free_bytes.saturating_sub(self.promised_bytes())
-    }
-
-    pub(crate) fn rounded_unpromised_bytes(&self) -> u64 {
-        let bytes = self.unpromised_bytes();
-        let shift = (u64::BITS - bytes.leading_zeros()).saturating_sub(REPORTED_BITS);
-        bytes >> shift << shift
-    }
-
-    /// Returns a fault for each workload whose promise `host` might not keep.
-    pub(crate) fn faults(&self, host: &HostName) -> Vec<HostFault> {
-        if !self.is_exceeded() {
-            return Vec::new();
-        }
-        let fault = |(name, _): (&WorkloadName, _)| {
-            HostFault::new(
-                Some(name.clone()),
-                "the disk has less free space than is promised to volumes and disks".into(),
-                format!("free some space on {host}: histories, old copies (`pollux volume ls`) or other files"),
-            )
-        };
-        self.outstanding.iter().filter(|(_, bytes)| **bytes > 0).map(fault).collect()
-    }
-
-    /// Fails with `NoSpace` unless `needed_bytes` are free and not promised.
-    pub(crate) fn require(&self, needed_bytes: u64, subject: &str) -> Result<(), Error> {
-        if needed_bytes <= self.unpromised_bytes() {
-            return Ok(());
-        }
-        let [needed, free, promised] = [needed_bytes, self.free_bytes, self.promised_bytes()].map(|bytes| bytes >> 20);
-        let cause =
-            format!("it needs {needed} MiB more; {free} MiB are free, and {promised} MiB are promised to others");
-        Err(Error::new(ErrorCode::NoSpace, format!("cannot find space for {subject}: {cause}")).hint(SPACE_HINT))
+    fn outstanding_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(self.file.as_deref().map_or(0, allocated_bytes))
     }
 }
 
-/// Decides on the promises to new workloads, and to volumes that are attached or grow.
+/// Space that no other operation gets until this is dropped.
 #[derive(Debug)]
-pub(crate) struct SpaceAccount {
-    pub(super) dir: HostDir,
+#[must_use]
+pub(crate) struct Reservation {
+    _request: Arc<SpaceRequest>,
 }
 
-impl SpaceAccount {
-    /// Like [`Budget::require`], for the current budget.
-    pub(crate) fn require(&self, needed_bytes: u64, subject: &str) -> Result<(), Error> {
-        self.dir.budget().map_err(|error| Error::from_chain(&error))?.require(needed_bytes, subject)
+#[derive(Debug)]
+pub(crate) struct HostSpace {
+    dir: HostDir,
+    host: HostName,
+    granted: Mutex<Vec<Weak<SpaceRequest>>>,
+}
+
+impl HostSpace {
+    pub(crate) fn new(dir: HostDir, host: HostName) -> Self {
+        Self { dir, host, granted: Mutex::default() }
     }
-}
 
-impl HostDir {
-    /// Returns the budget, given this host's own copies of the records.
+    /// Returns the budget without reservations, given this host's own copies of the records.
     pub(crate) fn budget_of<'a>(&self, saved: impl Iterator<Item = &'a WorkloadRecord>) -> io::Result<Budget> {
-        let mut outstanding = BTreeMap::new();
+        let mut budget = Budget::default();
         for record in saved {
-            let process = self.replica(&record.state.name);
+            let state = &record.state;
             let files = record.data_files();
-            let has_image = files.iter().any(|file| process.directory().join(file).exists());
-            // A new backup has no image yet.
-            if has_image || !files.is_empty() && !process.is_dead() {
-                outstanding.insert(record.state.name.clone(), record.outstanding_bytes(Some(process.directory())));
+            if files.is_empty() && record.spec.machine.volumes().is_empty() {
+                continue;
+            }
+            let process = self.dir.replica(&state.name);
+            let is_home = state.home == self.host && state.desired != DesiredState::Deleted;
+            let is_in_use = is_home && state.desired == DesiredState::Running || !process.is_dead();
+            // A new workload or a new backup has no image yet.
+            if is_home || is_in_use || files.iter().any(|file| process.directory().join(file).exists()) {
+                budget.promises.insert(state.name.clone(), record.promise(process.directory(), !is_in_use));
             }
         }
-        Ok(Budget { free_bytes: self.space()?.free.0, outstanding })
+        budget.free_bytes = self.dir.space()?.free.0;
+        Ok(budget)
     }
 
+    /// Like [`Self::budget_of`], and reads the records.
     pub(crate) fn budget(&self) -> io::Result<Budget> {
-        let saved: Vec<_> =
-            self.list_workloads()?.iter().filter_map(|name| self.replica(name).saved_record()).collect();
+        let names = self.dir.list_workloads()?;
+        let saved = Vec::from_iter(names.iter().filter_map(|name| self.dir.replica(name).saved_record()));
         self.budget_of(saved.iter())
     }
 
-    /// Fails with `NoSpace` unless a backup of `record` fits: its disks, and the boot files that this host lacks.
-    pub(crate) fn check_space(&self, record: &WorkloadRecord, reuses_copy: bool) -> Result<(), Error> {
-        let process = self.replica(&record.state.name);
-        let stored = self.list_images();
-        let mut needed = record.outstanding_bytes(reuses_copy.then_some(process.directory()));
-        for (file, digest) in &record.digests {
-            if !stored.contains(digest) && !record.has_file(process.directory(), file) {
-                needed = needed.saturating_add(record.image_bytes(file));
+    /// Fails with `NoSpace` unless the space is free, and neither promised nor reserved. The error names `subject`.
+    pub(crate) fn reserve(&self, request: SpaceRequest, subject: &str) -> Result<Reservation, Error> {
+        let request = Arc::new(request);
+        let needed_bytes = request.outstanding_bytes();
+        if needed_bytes == 0 {
+            return Ok(Reservation { _request: request });
+        }
+        let mut granted = self.granted.lock().unwrap_or_else(PoisonError::into_inner);
+        granted.retain(|other| other.strong_count() > 0);
+        // Reservations are read first, so that one which becomes a promise meanwhile is not missed.
+        let others = granted.iter().filter_map(Weak::upgrade);
+        let reserved_bytes = others.map(|other| other.outstanding_bytes()).fold(0, u64::saturating_add);
+        let mut budget = Budget { reserved_bytes, ..self.budget().map_err(|error| Error::from_chain(&error))? };
+        if let Some(workload) = &request.workload {
+            budget.promises.remove(workload);
+        }
+        if !budget.admits(needed_bytes) {
+            let message = format!(
+                "cannot find space for {subject}: it needs {} MiB more; {} MiB are free, and {} MiB are promised to others",
+                needed_bytes >> 20,
+                budget.free_bytes >> 20,
+                budget.promised_bytes() >> 20
+            );
+            return Err(Error::new(ErrorCode::NoSpace, message).hint(SPACE_HINT));
+        }
+        granted.push(Arc::downgrade(&request));
+        Ok(Reservation { _request: request })
+    }
+
+    /// Reserves the space for what this host lacks of a backup: boot files, disks, and the capacity that the primary's
+    /// volumes have gained.
+    pub(crate) fn reserve_backup(&self, view: &ClusterView, record: &WorkloadRecord) -> Result<Reservation, Error> {
+        let name = &record.state.name;
+        let process = self.dir.replica(name);
+        let directory = process.belongs_to(record.id).then_some(process.directory());
+        let mut wanted = Promise::default();
+        let mut present = Promise::default();
+        for file in record.vm_disks() {
+            wanted.add_disk(record.image_bytes(&file), 0);
+            if directory.is_some_and(|directory| record.has_file(directory, &file)) {
+                present.add_disk(record.image_bytes(&file), 0);
             }
         }
-        if needed == 0 {
-            return Ok(());
+        for volume in record.spec.machine.volumes() {
+            let mut capacity = record.capacity_of(volume, directory);
+            if let Some(stored) = volume.name.as_ref().and_then(|name| view.volumes.get(name))
+                && stored.copies.contains_key(&self.host)
+            {
+                capacity.stored.get_or_insert(stored.content.capacity_bytes);
+            }
+            wanted.add_disk(volume_bytes(capacity.promised(true)), 0);
+            present.add_disk(volume_bytes(capacity.stored.unwrap_or(0)), 0);
         }
-        let mut budget = self.budget().map_err(|error| Error::from_chain(&error))?;
-        budget.outstanding.remove(&record.state.name);
-        budget.require(needed, "a backup")
+        let primary = view.replica(view.disk_host(&record.state), name);
+        let wanted_bytes = wanted.total_bytes.max(primary.map_or(0, |primary| primary.promised_bytes));
+        let mut request = SpaceRequest::new(wanted_bytes.saturating_sub(present.total_bytes));
+        if present.total_bytes == 0 {
+            request.workload = Some(name.clone());
+        }
+        let images = self.dir.list_images();
+        for (file, digest) in &record.digests {
+            if !images.contains(digest) && !record.has_file(process.directory(), file) {
+                request.bytes = request.bytes.saturating_add(record.image_bytes(file));
+            }
+        }
+        self.reserve(request, "a backup")
     }
 }
 
@@ -175,15 +211,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_files_that_take_promised_space_degrade_the_workloads_that_could_still_grow() {
-        let outstanding = [("empty", 100), ("full", 0)].map(|(name, bytes)| (WorkloadName(name.into()), bytes)).into();
-        let mut budget = Budget { free_bytes: 133, outstanding };
-        let degraded = |budget: &Budget| {
-            Vec::from_iter(budget.faults(&HostName::default()).into_iter().filter_map(|fault| fault.workload))
-        };
-        assert!(budget.require(33, "").is_ok() && budget.require(34, "").is_err());
-        assert_eq!((budget.rounded_unpromised_bytes(), degraded(&budget)), (32, Vec::new()));
-        budget.free_bytes = 99;
-        assert_eq!((budget.rounded_unpromised_bytes(), degraded(&budget)), (0, vec![WorkloadName("empty".into())]));
+    fn reserved_space_is_not_granted_again_until_it_is_released() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let dir = HostDir(directory.path().into());
+        std::fs::create_dir_all(dir.replica(&WorkloadName("db".into())).directory()).expect("create a directory");
+        let bytes = dir.space().expect("query the file system").free.0 / 3 * 2;
+        let space = HostSpace::new(dir, HostName::default());
+        let reserve = || space.reserve(SpaceRequest::new(bytes), "a test");
+        let first = reserve().expect("the space is free");
+        assert_eq!(reserve().expect_err("the space is reserved").code, ErrorCode::NoSpace);
+        drop(first);
+        assert!(reserve().is_ok());
     }
 }

@@ -10,8 +10,8 @@ use crate::reconcile::health::{self, HealthMonitor};
 use crate::reconcile::watch::ReplicaWatch;
 use crate::store::records::{ClusterRecords, Store, WorkloadRecord, store_unavailable, volume_file};
 use crate::store::replica_id::ReplicaId;
-use pollux_api::{Error, ProtectionState, ReplicaRequest, ReplicaStatus, StoreFault};
-use pollux_cluster::{DesiredState, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
+use pollux_api::{Error, ProtectionState, ReplicaRequest, ReplicaStatus, SpaceLimits, StoreFault};
+use pollux_cluster::{ClusterView, DesiredState, HostName, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
 use pollux_types::Generation;
 use pollux_vmm::error_line;
 use std::collections::BTreeSet;
@@ -69,7 +69,7 @@ pub(crate) struct LocalReplica {
     commits: CommitCache,
     applied: Option<AppliedSettings>,
     /// The number of the process, and the space that it was last told of.
-    reported_space: Option<(u64, u64)>,
+    reported_space: Option<(u64, SpaceLimits)>,
     missing_files: Vec<(PathBuf, u64)>,
     fetch: Option<(JoinHandle<()>, Instant)>,
     /// Set once no host could supply a boot file, until this host has them all.
@@ -343,14 +343,11 @@ impl<S: Store> Daemon<S> {
             };
             let strategy = spec.protection.strategy().with_defaults();
             let current = AppliedSettings { number: local.report.number, changed_ms: state.changed_ms };
-            let hosts = state.backups.iter().map(|backup| &backup.host).chain([&self.config.name]);
-            let reports = hosts.filter_map(|host| self.view.reports.get(host));
-            let space =
-                if has_growing_volume(spec) { reports.map(|report| report.unpromised_bytes).min() } else { None };
-            if let Some(bytes) = space.filter(|&bytes| local.reported_space != Some((current.number, bytes)))
-                && self.dir.replica(name).call(ReplicaRequest::SetUnpromisedSpace { bytes }).is_ok()
+            if let Some(limits) = record.and_then(|record| space_limits(&self.view, record, &self.config.name))
+                && local.reported_space != Some((current.number, limits.clone()))
+                && self.dir.replica(name).call(ReplicaRequest::SetSpaceLimits { limits: limits.clone() }).is_ok()
             {
-                local.reported_space = Some((current.number, bytes));
+                local.reported_space = Some((current.number, limits));
             }
             let request = match status.protection {
                 _ if !status.role.is_primary() => continue,
@@ -368,4 +365,21 @@ impl<S: Store> Daemon<S> {
             }
         }
     }
+}
+
+/// Returns the limits for the replica on `local`, if it has a volume without a size.
+fn space_limits(view: &ClusterView, record: &WorkloadRecord, local: &HostName) -> Option<SpaceLimits> {
+    if !has_growing_volume(&record.spec) {
+        return None;
+    }
+    // Growth does not change this sum, so a report from before it cannot grant the same space again.
+    let limit_of = |host: &HostName| {
+        let report = view.reports.get(host)?;
+        Some(report.unpromised_bytes.saturating_add(report.replicas.get(&record.state.name)?.promised_bytes))
+    };
+    let hosts = record.state.backups.iter().map(|backup| &backup.host).chain([local]);
+    let max_bytes = hosts.filter_map(limit_of).min()?;
+    let volumes = record.spec.machine.volumes().iter();
+    let min_capacities = volumes.map(|volume| record.capacity_of(volume, None).minimum()).collect();
+    Some(SpaceLimits { max_bytes, min_capacities })
 }

@@ -132,6 +132,8 @@ impl<S: Store> Daemon<S> {
     }
 
     fn build_report(&self) -> HostReport {
+        let saved = self.replicas.values().filter_map(|local| local.saved.as_ref());
+        let budget = self.shared.space.budget_of(saved).unwrap_or_default();
         // The directory of an earlier workload with the same name says nothing about the current one.
         let replicas = self.replicas.iter().filter_map(|(name, local)| {
             let id = self.records.known_workload(name).map(|record| record.id);
@@ -152,11 +154,10 @@ impl<S: Store> Daemon<S> {
             {
                 report.faults.extend(check.fault);
             }
+            report.promised_bytes = budget.promises.get(name).map_or(0, |promise| promise.total_bytes);
             Some((name.clone(), report))
         });
         let mut faults = self.network.faults(&self.view, &self.records);
-        let saved = self.replicas.values().filter_map(|local| local.saved.as_ref());
-        let budget = self.dir.budget_of(saved).unwrap_or_default();
         faults.extend(budget.faults(&self.config.name));
         faults.extend(self.replicas.iter().filter_map(|(name, local)| local.boot_scrub.fault(name, &local.report)));
         let state = self.shared.lock();

@@ -32,7 +32,7 @@ impl<S: Store> Daemon<S> {
                     updated = updated.reverted().unwrap_or(updated);
                 }
                 let attached = Vec::from_iter(updated.state.attached.iter().map(records::volume_file));
-                updated.grown.retain(|file, _| attached.contains(file));
+                updated.capacities.retain(|file, _| attached.contains(file));
                 if records::replace(&mut self.store, &entry, &updated.encode(&self.key)?)? {
                     let is_requested = updated.state.failovers == state.failovers;
                     self.view.set_workload(updated.state);
@@ -226,7 +226,7 @@ impl<S: Store> Daemon<S> {
     }
 
     fn start_backup(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
-        self.dir.check_space(record, process.belongs_to(record.id))?;
+        let _space = self.shared.space.reserve_backup(&self.view, record)?;
         self.shared.locks.directories().prepare(record, None).map_err(to_api_error)?;
         // The reconciler cannot judge disks of which some are missing, or have another size.
         if process.read_copy(record, true).is_none() && !process.has_only_labeled_volumes(record) {

@@ -1,6 +1,7 @@
 //! Executes the reconciler's steps for volumes. A fetch or a scrub runs on a thread of its own, and changes no copy: this
 //! loop uses its result, and only if the reconciler still asks for it.
 
+use crate::host::space::SpaceRequest;
 use crate::host::volume_copies::{ImageId, VolumeCopies, WorkloadDirectory};
 use crate::host::volume_transfer::{self, Fetch};
 use crate::reconcile::Daemon;
@@ -285,13 +286,19 @@ impl<S: Store> Daemon<S> {
         if self.volume_work.fetch_count() as u64 >= MAX_CLONES_PER_HOST {
             return Ok(());
         }
-        self.dir.budget()?.require(volume.content.allocated_bytes, &format!("a copy of the volume {}", key.name))?;
         let old = copies.volumes().get(key).and_then(|local| local.images.first());
         let local_image = old.and_then(|old| File::open(self.dir.volume_image(key, &old.location)).ok());
         let sources = sources.iter().map(|source| self.view.hosts[source].clone()).collect();
         let fetch = Fetch { dir: self.dir.clone(), volume, sources, local_image, accepts_damage };
         let staging = self.dir.create_staging_dir()?;
+        let request = SpaceRequest {
+            bytes: fetch.volume.content.allocated_bytes,
+            file: Some(staging.path().join(STAGED_FILE)),
+            workload: fetch.volume.owner.as_ref().map(|owner| owner.workload.clone()),
+        };
+        let space = self.shared.space.reserve(request, &format!("a copy of the volume {}", key.name))?;
         self.spawn_worker(key, work, move |is_cancelled| {
+            let _space = space;
             let integrity = fetch.run(&staging.path().join(STAGED_FILE), is_cancelled)?;
             Ok(WorkResult { integrity, staging: Some(staging) })
         })

@@ -264,7 +264,8 @@ impl<S: Store> Handler<S> {
         if needs_restart && bootable.validate().is_err() {
             return Err(apply_error(name, ErrorCode::WrongState, "it runs from a snapshot, and could not start again"));
         }
-        self.check_change(&snapshot.view, (old, &new), staged, needs_restart, volumes.gained_bytes)
+        let space = self
+            .check_change(&snapshot.view, (old, &new), staged, needs_restart, volumes.gained_bytes)
             .map_err(|error| Error { hint: error.hint, ..apply_error(name, error.code, error.message) })?;
         if is_dry_run {
             return Ok(Applied { changes, job: None });
@@ -288,8 +289,8 @@ impl<S: Store> Handler<S> {
             let has_way_back =
                 pending.as_ref().map_or(has_primary && !record.state.is_crash_looping(), |rollout| rollout.reverts);
             let state = snapshot.view.with_current_number(&record.state);
-            let grown = record.grown.clone();
-            *record = WorkloadRecord { state, previous, grown, ..new.clone() };
+            let capacities = record.capacities.clone();
+            *record = WorkloadRecord { state, previous, capacities, ..new.clone() };
             let state = &mut record.state;
             state.is_removal_requested = false;
             if state.desired != DesiredState::Running {
@@ -311,6 +312,9 @@ impl<S: Store> Handler<S> {
         let goal = self.with_new_volumes(volumes, |handler| {
             records::modify_workload(&mut handler.store, &handler.key, name, write_change)
         })?;
+        if volumes.gained_bytes > 0 {
+            self.release_when_saved(space);
+        }
         let keys: Vec<_> = changes.iter().map(|change| &*change.key).collect();
         let event = Event::new(EventKind::Applied, format!("{name} has a new specification: {}", keys.join(", ")));
         events::log(&mut self.store, name, &event)?;

@@ -5,6 +5,7 @@
 
 use crate::host::cleanup::warn_unless_missing;
 use crate::host::config::{Config, HostDir};
+use crate::host::space::SpaceRequest;
 use crate::requests::info;
 use crate::requests::jobs::{Goal, Jobs, Undo};
 use crate::requests::upload::{Upload, missing_file_error};
@@ -310,7 +311,7 @@ impl<S: Store> Handler<S> {
         let mut spec = upload.spec.clone();
         let volumes = self.plan_volumes(&snapshot, None, &mut spec, Some(&upload))?;
         upload.spec = spec;
-        self.dir.budget().map_err(|error| Error::from_chain(&error))?.require(volumes.gained_bytes, &name.0)?;
+        let _space = self.shared.space.reserve(SpaceRequest::new(volumes.gained_bytes), &name.0)?;
         let removed = snapshot.records.known_workload(&name).map(Arc::as_ref);
         self.with_new_volumes(&volumes, |handler| handler.import_workload(upload, removed))?;
         let text = format!("{name} was created on {}", self.config.name);
@@ -345,15 +346,16 @@ impl<S: Store> Handler<S> {
         for file in record.digests.keys() {
             _ = self.dir.link_image(&record, staged.path(), file);
         }
-        // This lock also keeps a concurrent request from mistaking the new directory for that of an earlier workload.
-        let space = self.shared.locks.space();
+        // This lock keeps a concurrent request from mistaking the new directory for that of an earlier workload.
+        let _creation = self.shared.locks.creation();
         let is_free = match records::get(&mut self.store, &self.key, name) {
             Ok(StoredWorkload::Known(stored)) => removed.is_some_and(|removed| removed.id == stored.id),
             Ok(StoredWorkload::Newer { .. }) => false,
             Err(error) => error.code == ErrorCode::NotFound,
         };
         if is_free {
-            space.require(record.outstanding_bytes(Some(staged.path())), name)?;
+            let disks = record.promise_to_vm_disks(staged.path());
+            let _space = self.shared.space.reserve(SpaceRequest::new(disks.outstanding_bytes), name)?;
             let reservation = crate::network::reserve(&self.store, &self.key, &mut record.spec)?;
             record.address = reservation.address;
             self.shared.locks.directories().prepare(&record, Some(staged.path())).map_err(io_error)?;

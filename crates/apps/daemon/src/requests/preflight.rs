@@ -1,12 +1,13 @@
 //! The checks that precede a change of a workload, while its old version still runs.
 
 use crate::host::files;
-use crate::host::space::{SPACE_HINT, SpaceAccount, promised_bytes, volume_image_bytes};
+use crate::host::space::{Reservation, SPACE_HINT, SpaceRequest};
 use crate::requests::handler::{Handler, find_record};
 use crate::store::records::{self, Store, WorkloadRecord};
 use crate::store::{sizes, volumes};
 use pollux_api::spec::{MachineKind, Protocol};
 use pollux_api::{Error, ErrorCode};
+use pollux_cluster::space::volume_bytes;
 use pollux_cluster::{ClusterView, HostName};
 use pollux_fs::copy_with_digest;
 use pollux_vmm::ErrorExt;
@@ -52,7 +53,7 @@ impl<S: Store> Handler<S> {
         staged: &Path,
         needs_restart: bool,
         gained_bytes: u64,
-    ) -> Result<(), Error> {
+    ) -> Result<Reservation, Error> {
         check_memory(view, old, new)?;
         for (host, _) in view.last_reports(&old.state.name) {
             sizes::check_report(view, host, &new.spec)?;
@@ -61,18 +62,12 @@ impl<S: Store> Handler<S> {
         let known = old.all_digests();
         let added = new.digests.keys().filter(|file| !known.contains_key(file)).map(|file| new.image_bytes(file));
         // This host has stored the new files already.
-        self.check_space(
-            &self.shared.locks.space(),
-            view,
-            old,
-            gained_bytes,
-            added.fold(gained_bytes, u64::saturating_add),
-        )?;
+        let space = self.reserve_space(view, old, gained_bytes, added.fold(gained_bytes, u64::saturating_add))?;
         // This host may have no KVM.
         if needs_restart && new.spec.machine.kind() != MachineKind::Kvm {
             self.check_boot(view, new, staged)?;
         }
-        Ok(())
+        Ok(space)
     }
 
     /// Fails if this host's gateway could not publish a port that `new` adds.
@@ -99,21 +94,18 @@ impl<S: Store> Handler<S> {
 
     /// Fails unless each host with a replica of `record` has more space than it has promised: this host by
     /// `local_bytes`, and the others by `remote_bytes`.
-    fn check_space(
+    fn reserve_space(
         &self,
-        space: &SpaceAccount,
         view: &ClusterView,
         record: &WorkloadRecord,
         local_bytes: u64,
         remote_bytes: u64,
-    ) -> Result<(), Error> {
-        if remote_bytes == 0 {
-            return Ok(());
-        }
+    ) -> Result<Reservation, Error> {
+        let mut request = SpaceRequest::default();
         let state = &record.state;
         for host in view.hosts_in_use(state).into_iter().chain([view.disk_host(state)]) {
             if *host == self.config.name {
-                space.require(local_bytes, &format!("{} on {host}", state.name))?;
+                request.bytes = local_bytes;
             } else if let Some(report) = view.reports.get(host).filter(|report| report.unpromised_bytes < remote_bytes)
             {
                 let [needed, left] = [remote_bytes, report.unpromised_bytes].map(|bytes| bytes >> 20);
@@ -122,32 +114,50 @@ impl<S: Store> Handler<S> {
                 return Err(Error::new(ErrorCode::NoSpace, message).hint(SPACE_HINT));
             }
         }
-        Ok(())
+        self.shared.space.reserve(request, &format!("{} on {}", state.name, self.config.name))
     }
 
-    /// Records that the image of a volume may grow to `image_bytes`. Fails with `NoSpace` if a host lacks the space.
-    pub(crate) fn promise_volume(&mut self, name: &str, slot: u8, image_bytes: u64) -> Result<(), Error> {
-        let space = self.shared.locks.space();
+    /// Keeps `space` until the reconcile loop has saved the record with the promise that replaces it.
+    pub(crate) fn release_when_saved(&self, space: Reservation) {
+        // The second round starts after the first one has ended.
+        self.shared.wait_fresh_or_stale();
+        self.shared.wait_fresh_or_stale();
+        drop(space);
+    }
+
+    /// Reserves the space for a new capacity of a volume, of which this host has already stored `staged_bytes`. Fails with
+    /// `NoSpace` if a host lacks it.
+    pub(crate) fn reserve_capacity(
+        &self,
+        name: &str,
+        slot: u8,
+        capacity: u64,
+        staged_bytes: u64,
+    ) -> Result<Reservation, Error> {
         let snapshot = self.shared.wait_fresh()?;
         let record = find_record(&snapshot, name)?;
+        let mut added_bytes = 0;
         // The request itself reports that there is no such volume.
-        let Some(file) = &record.state.attached.get(usize::from(slot)).map(records::volume_file) else { return Ok(()) };
-        let added = promised_bytes(MachineKind::Native, image_bytes.saturating_sub(record.image_bytes(file)));
-        if added == 0 {
-            return Ok(());
+        if let Some(volume) = record.spec.machine.volumes().get(usize::from(slot)) {
+            let is_running = snapshot.view.primary_host(&record.state.name).is_some();
+            let mut old = record.capacity_of(volume, None);
+            let usage = volume.name.as_ref().and_then(|volume| self.attached_usage(record, volume, is_running));
+            old.stored = usage.map(|usage| usage.capacity);
+            added_bytes = volume_bytes(capacity.saturating_sub(old.promised(false)));
         }
-        self.check_space(&space, &snapshot.view, record, added, added)?;
-        records::modify_workload(&mut self.store, &self.key, name, |record| {
-            record.grown.insert(file.clone(), image_bytes.max(record.image_bytes(file)));
-            Ok(())
-        })
+        self.reserve_space(&snapshot.view, record, added_bytes.saturating_sub(staged_bytes), added_bytes)
     }
 
     /// Promises the space for a new capacity in bytes, which becomes the size of a volume that has one.
     pub(crate) fn prepare_resize(&mut self, name: &str, slot: u8, capacity: u64) -> Result<(), Error> {
-        self.promise_volume(name, slot, volume_image_bytes(capacity))?;
+        let space = self.reserve_capacity(name, slot, capacity, 0)?;
         let workload = records::get_known(&mut self.store, &self.key, name)?;
         let Some(attached) = workload.state.attached.get(usize::from(slot)) else { return Ok(()) };
+        records::modify_workload(&mut self.store, &self.key, name, |record| {
+            record.capacities.insert(records::volume_file(attached), capacity);
+            Ok(())
+        })?;
+        self.release_when_saved(space);
         volumes::modify(&mut self.store, &self.key, &attached.name, |_, record| {
             if let Some(volume) = record.as_mut().filter(|volume| volume.size.is_some()) {
                 volume.size = Some(capacity);

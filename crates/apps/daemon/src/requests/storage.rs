@@ -145,7 +145,8 @@ impl<S: Store> Handler<S> {
         let staging = self.dir.create_staging_dir()?;
         let new = staging.path().join("volume.img");
         let file = receive_image(client, &new)?;
-        self.promise_volume(name, slot, file.metadata()?.len())?;
+        let usage = Volume::open(&new)?.usage();
+        let _space = self.reserve_capacity(name, slot, usage.capacity, usage.on_disk)?;
         self.change_volume(name, slot, |image, min_bytes| {
             // The operator has not agreed to lose what was written during the upload.
             if identify(image)? != confirmed {

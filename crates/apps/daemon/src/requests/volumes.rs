@@ -1,6 +1,5 @@
 //! The requests about volumes as objects of the cluster, and the volumes that a new specification names.
 
-use crate::host::space::{promised_bytes, required_bytes};
 use crate::requests::detached::prepare_import;
 use crate::requests::forward::Destination;
 use crate::requests::handler::{Handler, wrong_state};
@@ -8,11 +7,12 @@ use crate::requests::upload::Upload;
 use crate::state::ClusterSnapshot;
 use crate::store::records::{self, Store, StoredWorkload, WorkloadRecord};
 use crate::store::volumes;
-use pollux_api::spec::{Machine, MachineKind, Volume};
+use pollux_api::spec::{Machine, Volume};
 use pollux_api::{
     ByteSize, Error, ErrorCode, ReplicaRequest, Response, Side, Spec, StorageRequest, VolumeInfo, VolumeRequest,
     VolumeSettings, VolumeUsage,
 };
+use pollux_cluster::space::{bytes_to_take, volume_bytes};
 use pollux_cluster::{ClusterView, DesiredState, Integrity, VolumeRecord};
 use pollux_vmm::ErrorExt;
 use std::path::PathBuf;
@@ -139,7 +139,7 @@ impl<S: Store> Handler<S> {
                             .hint(hint));
                     }
                     let host = old.map_or(&self.config.name, |old| snapshot.view.disk_host(&old.state));
-                    plan.gained_bytes = plan.gained_bytes.saturating_add(required_bytes(stored, host));
+                    plan.gained_bytes = plan.gained_bytes.saturating_add(bytes_to_take(stored, host));
                 }
                 continue;
             }
@@ -163,8 +163,7 @@ impl<S: Store> Handler<S> {
                 record.set_content(&self.config.name, content, Integrity::Intact);
                 record.is_copied_once = volume.host.as_ref().is_some_and(|host| host.archive.is_none());
             }
-            plan.gained_bytes =
-                plan.gained_bytes.saturating_add(promised_bytes(MachineKind::Native, record.content.image_bytes));
+            plan.gained_bytes = plan.gained_bytes.saturating_add(volume_bytes(record.content.capacity_bytes));
             plan.new.push(NewVolume { record, image });
         }
         Ok(plan)
@@ -245,7 +244,7 @@ impl<S: Store> Handler<S> {
         Ok(infos)
     }
 
-    fn attached_usage(&self, user: &WorkloadRecord, name: &str, is_running: bool) -> Option<VolumeUsage> {
+    pub(crate) fn attached_usage(&self, user: &WorkloadRecord, name: &str, is_running: bool) -> Option<VolumeUsage> {
         let slot = slot_of(user, name)?;
         let request = VolumeRequest::Usage;
         let destination = match is_running {

@@ -115,9 +115,9 @@ pub(crate) struct WorkloadRecord {
     /// What a rollback returns to. The hosts keep its boot files.
     #[serde(default)]
     pub(crate) previous: Option<Box<Version>>,
-    /// The length in bytes of the image of each volume that has grown.
+    /// The capacity in bytes that an operator has last given to each volume's image.
     #[serde(default)]
-    pub(crate) grown: BTreeMap<PathBuf, u64>,
+    pub(crate) capacities: BTreeMap<PathBuf, u64>,
     /// A digest of each archive of read-only files of the host that leaves out their times.
     #[serde(default)]
     pub(crate) contents: BTreeMap<PathBuf, String>,

@@ -201,6 +201,7 @@ impl SimCluster {
         let disk_fault = (has_bad_block && is_running).then_some(ReplicaFault::DiskDamaged);
         let to_copy = |disk: &Disk| DiskCopy { versions: vec![disk.version(process.is_none())], ..disk.copy.clone() };
         ReplicaReport {
+            promised_bytes: 0,
             record_id: directory.record.as_ref().map(|record| record.requirements.record_id),
             runner: None,
             store_error: None,

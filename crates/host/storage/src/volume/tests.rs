@@ -64,3 +64,15 @@ fn hard_links_are_listed_in_parts_and_checked_once() {
     assert!(first.into_iter().chain(rest).eq(volume.list("", None).expect("list the root")));
     assert_eq!(volume.inodes().count(), 2);
 }
+
+#[test]
+fn capacity_is_read_from_the_newer_superblock() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let image = volume_with(directory.path(), hole(0), Xattrs::new(), 1).path;
+    for capacity in [4 * CAPACITY, CAPACITY / 2] {
+        resize(&image, capacity).expect("resize the volume");
+        assert_eq!(read_capacity(&image), Some(capacity));
+    }
+    std::fs::write(&image, [0; 8192]).expect("overwrite the image");
+    assert_eq!(read_capacity(&image), None);
+}
