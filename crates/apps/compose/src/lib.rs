@@ -15,6 +15,7 @@ mod load;
 mod merge;
 mod mounts;
 mod networks;
+mod plan;
 mod privileges;
 mod project;
 mod resources;
@@ -24,6 +25,7 @@ mod variables;
 mod yaml;
 
 pub use document::{Document, FILE_NAMES, Sources};
+pub use plan::{Existing, Plan, PlanOptions, Trial, has_health_check, is_orphan, services_of, volume_names};
 pub use project::{
     Build, Dependency, GeneratedFile, PROJECT_LABEL, Project, ProjectVolume, PullPolicy, SERVICE_LABEL, Service,
     Workload, shared_volume_name,

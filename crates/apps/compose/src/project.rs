@@ -129,6 +129,13 @@ impl Project {
 }
 
 impl Workload {
+    /// Returns the start of an error message about it.
+    #[must_use]
+    pub fn error_context(&self) -> String {
+        let names = Vec::from_iter(self.services.iter().map(|service| &*service.name));
+        format!("cannot run the service {}", names.join(" with "))
+    }
+
     /// Changes its name, also in the notes.
     pub fn rename(&mut self, name: &str) {
         for note in &mut self.notes {

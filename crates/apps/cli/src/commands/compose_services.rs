@@ -11,18 +11,13 @@ use pollux_api::{
     ContainerAction, ContainerState, ContainerStatus, DesiredState, Error, ErrorCode, ExitReason, Health, Interval,
     ReplicaRequest, State, WorkloadClient, WorkloadInfo,
 };
-use pollux_compose::{PROJECT_LABEL, Project, SERVICE_LABEL, Workload, shared_volume_name};
+use pollux_compose::{PROJECT_LABEL, Project, Workload, is_orphan, services_of, shared_volume_name};
 use std::time::{Duration, Instant};
 
 /// How often a dependency is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a container may take to start or to end, beyond its stop timeout.
 const CONTAINER_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The services that a workload runs.
-pub fn services_of(info: &WorkloadInfo) -> Vec<&str> {
-    info.spec.labels.get(SERVICE_LABEL).map(|names| names.split(',').collect()).unwrap_or_default()
-}
 
 /// The project's workloads in the order of their starts, and then those that the files no longer have.
 pub fn members(project: &Project, global: &GlobalArgs) -> Result<Vec<WorkloadInfo>> {
@@ -47,19 +42,13 @@ pub fn keep_names(project: &mut Project, global: &GlobalArgs) -> Result<()> {
             continue;
         }
         let runs_one =
-            |info: &&WorkloadInfo| services.iter().any(|service| services_of(info).contains(&&*service.name));
+            |info: &&WorkloadInfo| services.iter().any(|service| services_of(&info.spec).contains(&&*service.name));
         let is_free = |info: &&WorkloadInfo| project.workloads.iter().all(|other| other.spec.name != info.name);
         if let Some(info) = members.iter().filter(runs_one).find(is_free) {
             project.workloads[index].rename(&info.name);
         }
     }
     Ok(())
-}
-
-/// Whether the files have none of the workload's services. If the files could not be read, no workload is an orphan.
-pub fn is_orphan(project: &Project, info: &WorkloadInfo) -> bool {
-    let defined = project.defined_services();
-    !defined.is_empty() && !services_of(info).iter().any(|name| defined.contains(name))
 }
 
 /// Some or all services of one workload.
@@ -77,7 +66,7 @@ pub struct SelectedService<'a> {
 
 impl Selection {
     pub fn services(&self) -> Vec<SelectedService<'_>> {
-        let mut names = services_of(&self.info);
+        let mut names = services_of(&self.info.spec);
         names.retain(|name| self.containers.is_empty() || self.containers.iter().any(|container| container == name));
         names.into_iter().map(|name| SelectedService { name, workload: &self.info }).collect()
     }
@@ -93,14 +82,15 @@ impl SelectedService<'_> {
 /// Returns the workloads that run the services in `names`, or all of the project if there is no name.
 pub fn select(project: &Project, names: &[String], global: &GlobalArgs) -> Result<Vec<Selection>> {
     let members = members(project, global)?;
-    if let Some(name) = names.iter().find(|name| members.iter().all(|info| !services_of(info).contains(&name.as_str())))
+    if let Some(name) =
+        names.iter().find(|name| members.iter().all(|info| !services_of(&info.spec).contains(&name.as_str())))
     {
         let error = Error::new(ErrorCode::NotFound, format!("cannot find the service {name:?} of {}", project.name));
         return Err(error.hint("`pollux compose ps --all` lists the services; `up` creates them").into());
     }
     let mut selections = Vec::new();
     for info in members {
-        let services = services_of(&info);
+        let services = services_of(&info.spec);
         let mut containers = Vec::from_iter(names.iter().filter(|name| services.contains(&name.as_str())).cloned());
         if !names.is_empty() && containers.is_empty() {
             continue;
@@ -253,7 +243,7 @@ pub fn start(project: &Project, names: &[String], global: &GlobalArgs) -> Result
         if info.desired != DesiredState::Running {
             upload::refresh_host_files(&global.daemon()?, &info.name)?;
             if !containers.is_empty() {
-                tracing::warn!("{} starts with all its services: {}", info.name, services_of(&info).join(", "));
+                tracing::warn!("{} starts with all its services: {}", info.name, services_of(&info.spec).join(", "));
             }
         }
         start_workload(&info.name, &containers, global)?;
@@ -330,7 +320,10 @@ pub struct DownArgs {
 /// Whether `name` is an anonymous volume of one of the workload's services, which `volumes_from` has shared.
 fn has_shared_volume(project: &Project, info: &WorkloadInfo, name: &str) -> bool {
     for mount in info.spec.machine.volumes().iter().flat_map(|volume| volume.all_mounts()) {
-        if services_of(info).iter().any(|service| shared_volume_name(&project.name, service, &mount.target) == name) {
+        if services_of(&info.spec)
+            .iter()
+            .any(|service| shared_volume_name(&project.name, service, &mount.target) == name)
+        {
             return true;
         }
     }
@@ -346,13 +339,13 @@ pub fn down(project: &Project, args: &DownArgs, global: &GlobalArgs) -> Result<(
                 "cannot remove only {}: {} runs {}",
                 containers.join(" and "),
                 info.name,
-                services_of(&info).join(" and ")
+                services_of(&info.spec).join(" and ")
             );
             return Err(Error::new(ErrorCode::InvalidArgument, message)
                 .hint("name all of them, or use `compose stop`")
                 .into());
         }
-        if is_orphan(project, &info) && !args.remove_orphans && args.services.is_empty() {
+        if is_orphan(project, &info.spec) && !args.remove_orphans && args.services.is_empty() {
             tracing::warn!("{} belongs to no service of the project; --remove-orphans removes it", info.name);
         } else {
             workloads.push(info);

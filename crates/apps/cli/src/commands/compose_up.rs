@@ -1,10 +1,10 @@
 //! `pollux compose up`: creates or changes the workloads of a project, and starts them in order.
 //!
-//! Invariant: all images are present, and all changes of existing workloads are checked, before any workload changes.
+//! Invariant: all images are present, and the whole [`Plan`] is checked, before the cluster changes.
 //! A workload whose services or volumes move to another one is removed before that one is created, and is not restored.
 
 use super::compose_images::{self, BuildPolicy};
-use super::compose_services::{self, members, remove_workload, services_of};
+use super::compose_services::{self, members, remove_workload};
 use super::daemon;
 use crate::container::{ContainerArgs, PullArgs};
 use crate::global::GlobalArgs;
@@ -13,10 +13,10 @@ use crate::output::sanitize;
 use crate::{upload, wait};
 use anyhow::{Context, Result};
 use clap::Args;
-use pollux_api::spec::{Condition, Machine, VolumeMount};
-use pollux_api::{DaemonClient, DesiredState, Error, ErrorCode, Spec, VolumeInfo, VolumeSettings, WorkloadInfo};
-use pollux_compose::{PROJECT_LABEL, Project, Workload, shared_volume_name};
-use std::collections::{BTreeMap, BTreeSet};
+use pollux_api::spec::Condition;
+use pollux_api::{DaemonClient, DesiredState, Error, WorkloadInfo};
+use pollux_compose::{Existing, Plan, PlanOptions, Project, Trial, Workload, has_health_check, volume_names};
+use std::collections::BTreeSet;
 
 #[derive(Args, Debug)]
 pub struct UpArgs {
@@ -48,15 +48,6 @@ pub struct UpArgs {
     remove_orphans: bool,
     /// Only these services, and those that they depend on
     pub services: Vec<String>,
-}
-
-fn context(workload: &Workload) -> String {
-    let names = Vec::from_iter(workload.services.iter().map(|service| &*service.name));
-    format!("cannot run the service {}", names.join(" with "))
-}
-
-fn volume_names(spec: &Spec) -> impl Iterator<Item = &String> {
-    spec.machine.volumes().iter().filter_map(|volume| volume.name.as_ref())
 }
 
 /// Returns the workloads of the named services and of their dependencies, or all if there is no name.
@@ -91,182 +82,6 @@ fn prepare(workload: &mut Workload, args: &UpArgs) -> Result<()> {
     Ok(workload.spec.validate_managed().map_err(Error::from)?)
 }
 
-fn has_health_check(spec: &Spec, service: &str) -> bool {
-    let Machine::Native(native) = &spec.machine else { return false };
-    let container = native.containers.iter().find(|container| container.name == service);
-    container.map_or(&spec.health, |container| &container.health).as_ref().is_some_and(|health| !health.disable)
-}
-
-fn check_health_conditions(workloads: &[Workload]) -> Result<(), Error> {
-    let awaited = workloads.iter().flat_map(|workload| &workload.depends_on);
-    for (name, _) in awaited.filter(|(_, dependency)| dependency.condition == Condition::Healthy) {
-        let mut others = workloads.iter().filter(|other| other.services.iter().any(|service| service.name == *name));
-        if others.any(|other| !has_health_check(&other.spec, name)) {
-            let message = format!("cannot wait until {name} is healthy: it has no health check");
-            return Err(Error::new(ErrorCode::InvalidSpec, message).hint("add `healthcheck` to it"));
-        }
-    }
-    Ok(())
-}
-
-/// Returns the anonymous volume that `service` has at `target` in one of the `existing` workloads.
-fn find_anonymous_volume<'a>(
-    project: &str,
-    existing: &[WorkloadInfo],
-    volumes: &'a [VolumeInfo],
-    service: &str,
-    target: &str,
-) -> Option<&'a VolumeInfo> {
-    let info = existing.iter().find(|info| services_of(info).contains(&service))?;
-    let is_same = |mount: &VolumeMount| {
-        mount.target == target && mount.container.as_ref().is_none_or(|container| container == service)
-    };
-    let used = info.spec.machine.volumes().iter().find(|volume| volume.all_mounts().iter().any(is_same))?;
-    let volume = volumes.iter().find(|volume| used.name.as_ref() == Some(&volume.name))?;
-    (volume.is_anonymous || volume.name == shared_volume_name(project, service, target)).then_some(volume)
-}
-
-/// Makes each service of `workload` keep its anonymous volumes, even if it has run in another workload.
-fn inherit_anonymous_volumes(
-    project: &str,
-    workload: &mut Workload,
-    existing: &[WorkloadInfo],
-    volumes: &[VolumeInfo],
-) {
-    // Each replica of a service has its own volumes.
-    let (mut candidates, others): (Vec<_>, Vec<_>) =
-        existing.iter().cloned().partition(|info| info.name == workload.spec.name);
-    let is_replicated =
-        |info: &WorkloadInfo| existing.iter().filter(|other| services_of(other) == services_of(info)).count() > 1;
-    candidates.extend(others.into_iter().filter(|info| !workload.is_replica && !is_replicated(info)));
-    let Machine::Native(native) = &mut workload.spec.machine else { return };
-    for volume in &mut native.volumes {
-        for mount in volume.all_mounts() {
-            let service = mount.container.as_ref().unwrap_or(&workload.services[0].name);
-            let shared_name = shared_volume_name(project, service, &mount.target);
-            if volume.name.as_ref().is_none_or(|name| *name == shared_name)
-                && let Some(found) = find_anonymous_volume(project, &candidates, volumes, service, &mount.target)
-            {
-                volume.name = Some(found.name.clone());
-            }
-        }
-    }
-}
-
-/// Fails if two workloads have inherited one volume, which `volumes_from` has shared between them.
-fn check_inherited_volumes(workloads: &[Workload]) -> Result<(), Error> {
-    let mut users = BTreeMap::new();
-    for Workload { spec, .. } in workloads {
-        for volume in volume_names(spec) {
-            if let Some(other) = users.insert(volume, &spec.name) {
-                let message = format!("cannot give the volume {volume} to both {other} and {}", spec.name);
-                let hint = "give the service that does not need its files a named volume at that path";
-                return Err(Error::new(ErrorCode::InvalidSpec, message).hint(hint));
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Fails if a workload outside the project has the name of one of `workloads`.
-fn check_names(project: &Project, workloads: &[Workload], existing: &[WorkloadInfo]) -> Result<(), Error> {
-    for info in existing.iter().filter(|info| info.desired != DesiredState::Deleted) {
-        if info.spec.labels.get(PROJECT_LABEL) != Some(&project.name)
-            && let Some(workload) = workloads.iter().find(|workload| workload.spec.name == info.name)
-        {
-            let message = format!("{}: the workload {} is not part of this project", context(workload), info.name);
-            let hint = "choose another --project-name or container_name";
-            return Err(Error::new(ErrorCode::AlreadyExists, message).hint(hint));
-        }
-    }
-    Ok(())
-}
-
-/// Fails if `old`, which is about to be changed or removed, has a service that the files keep and `workloads` lack.
-fn check_no_service_is_lost(project: &Project, old: &WorkloadInfo, workloads: &[Workload]) -> Result<(), Error> {
-    for name in services_of(old) {
-        if workloads.iter().flat_map(|workload| &workload.services).any(|service| service.name == name) {
-            continue;
-        }
-        let hint = if project.inactive_services.iter().any(|inactive| inactive == name) {
-            "add its --profile to keep it, or run `compose down` first"
-        } else if project.workloads_of(name).next().is_some() {
-            "name that service too"
-        } else {
-            continue;
-        };
-        let message = format!("cannot change {}: that would remove its service {name}", old.name);
-        return Err(Error::new(ErrorCode::WrongState, message).hint(hint));
-    }
-    Ok(())
-}
-
-/// Checks the workloads that replace `old` as if each were a change of it, because `old` cannot be restored.
-fn check_successors(daemon: &DaemonClient, old: &WorkloadInfo, workloads: &[Workload]) -> Result<()> {
-    let services = services_of(old);
-    // Another one would need ports or volumes that further workloads still have.
-    for workload in
-        workloads.iter().filter(|workload| workload.services.iter().all(|service| services.contains(&&*service.name)))
-    {
-        let spec = Spec { name: old.name.clone(), ..workload.spec.clone() };
-        upload::apply(daemon, &old.spec, spec, packing(workload, true)).with_context(|| context(workload))?;
-    }
-    Ok(())
-}
-
-/// Removes the workloads of the project that stand in the way of `workloads`, and the orphans if `args` says so.
-fn remove_obsolete(project: &Project, workloads: &[Workload], args: &UpArgs, global: &GlobalArgs) -> Result<()> {
-    let mut obsolete = Vec::new();
-    for info in members(project, global)? {
-        let others = || workloads.iter().filter(|workload| workload.spec.name != info.name);
-        let is_planned = project.workloads.iter().any(|workload| workload.spec.name == info.name);
-        let services = services_of(&info);
-        let has_moved =
-            !is_planned && others().flat_map(|other| &other.services).any(|service| services.contains(&&*service.name));
-        let has_no_replicas = |name: &&str| project.services_without_replicas.iter().any(|service| service == name);
-        let is_unscaled = args.services.is_empty() && services.iter().all(has_no_replicas);
-        let wanted = BTreeSet::from_iter(others().flat_map(|other| volume_names(&other.spec)));
-        let lost_volume = volume_names(&info.spec).find(|name| wanted.contains(name));
-        if compose_services::is_orphan(project, &info) && !args.remove_orphans {
-            let hint = "add --remove-orphans, which keeps its volumes";
-            if let Some(volume) = lost_volume {
-                let message =
-                    format!("cannot use the volume {volume}: {} has it, and belongs to no service", info.name);
-                return Err(Error::new(ErrorCode::WrongState, message).hint(hint).into());
-            }
-            tracing::warn!("{} belongs to no service of the project; --remove-orphans removes it", info.name);
-        } else if compose_services::is_orphan(project, &info) || has_moved || lost_volume.is_some() || is_unscaled {
-            check_no_service_is_lost(project, &info, workloads)?;
-            obsolete.push(info);
-        } else if !args.no_recreate && workloads.iter().any(|workload| workload.spec.name == info.name) {
-            check_no_service_is_lost(project, &info, workloads)?;
-        }
-    }
-    for info in &obsolete {
-        check_successors(&global.daemon()?, info, workloads)?;
-    }
-    obsolete.iter().rev().try_for_each(|info| remove_workload(info, None, false, global))
-}
-
-/// Creates the top-level volumes that `workloads` use, so that they have their labels.
-fn create_volumes(daemon: &DaemonClient, project: &Project, workloads: &[Workload]) -> Result<(), Error> {
-    let existing = daemon.volumes(false)?;
-    for volume in &project.volumes {
-        let name = &volume.settings.name;
-        let mut uses = workloads.iter().flat_map(|workload| workload.spec.machine.volumes());
-        let Some(used) = uses.find(|used| used.name.as_ref() == Some(name)) else { continue };
-        if existing.iter().any(|volume| volume.name == *name) {
-            continue;
-        }
-        if volume.is_external {
-            let error = Error::new(ErrorCode::NotFound, format!("cannot find the external volume {name}"));
-            return Err(error.hint(format!("create it with `pollux volume create {name}`")));
-        }
-        daemon.create_volume(&VolumeSettings { size: used.size, ..volume.settings.clone() })?;
-    }
-    Ok(())
-}
-
 fn packing(workload: &Workload, is_dry_run: bool) -> Packing<'_> {
     Packing { generated: Some(&workload.generated_files), is_dry_run, ..Packing::default() }
 }
@@ -289,7 +104,7 @@ fn create_all(daemon: &DaemonClient, workloads: &[&Workload]) -> Result<()> {
                 // The first error is the one to report.
                 let _ = daemon.remove(&created.spec.name, !has_data).and_then(|job| wait::for_job(daemon, job));
             }
-            return Err(error.context(context(workload)));
+            return Err(error.context(workload.error_context()));
         }
     }
     Ok(())
@@ -306,38 +121,52 @@ fn update(daemon: &DaemonClient, old: &WorkloadInfo, workload: &Workload, global
     Ok(applied.changes.iter().any(|change| change.needs_restart))
 }
 
+/// Returns a plan whose trials the daemon has accepted. Changes nothing.
+fn checked_plan(daemon: &DaemonClient, project: &Project, workloads: Vec<Workload>, args: &UpArgs) -> Result<Plan> {
+    let present = daemon.list()?.into_iter().filter(|info| info.desired != DesiredState::Deleted);
+    let existing = Existing { workloads: present.map(|info| info.spec).collect(), volumes: daemon.volumes(false)? };
+    let options = PlanOptions {
+        is_partial: !args.services.is_empty(),
+        keeps_existing: args.no_recreate,
+        removes_orphans: args.remove_orphans,
+    };
+    let plan = Plan::new(project, workloads, &existing, options)?;
+    for name in &plan.kept_orphans {
+        tracing::warn!("{name} belongs to no service of the project; --remove-orphans removes it");
+    }
+    for workload in &plan.workloads {
+        check_writable_paths(&workload.spec, &existing.volumes).with_context(|| workload.error_context())?;
+    }
+    for Trial { old, new } in &plan.trials {
+        upload::apply(daemon, old, new.spec.clone(), packing(new, true)).with_context(|| new.error_context())?;
+    }
+    Ok(plan)
+}
+
 /// Returns the names of the workloads that it has started.
 pub fn up(project: &Project, args: &UpArgs, global: &GlobalArgs) -> Result<Vec<String>> {
     let mut workloads = select(project, args);
     for workload in &mut workloads {
-        prepare(workload, args).with_context(|| context(workload))?;
+        prepare(workload, args).with_context(|| workload.error_context())?;
     }
-    check_health_conditions(&workloads)?;
     daemon::ensure_running(global)?;
     let daemon = global.daemon()?;
-    let volumes = daemon.volumes(false)?;
-    let running = members(project, global)?;
-    for workload in &mut workloads {
-        inherit_anonymous_volumes(&project.name, workload, &running, &volumes);
-        check_writable_paths(&workload.spec, &volumes).with_context(|| context(workload))?;
+    let Plan { new_volumes, removals, workloads, .. } = checked_plan(&daemon, project, workloads, args)?;
+    for volume in &new_volumes {
+        daemon.create_volume(volume)?;
     }
-    check_inherited_volumes(&workloads)?;
-    check_names(project, &workloads, &daemon.list()?)?;
-    create_volumes(&daemon, project, &workloads)?;
-    remove_obsolete(project, &workloads, args, global)?;
+    for old in &removals {
+        remove_workload(&daemon.workload(&old.name)?, None, false, global)?;
+    }
     let existing = members(project, global)?;
     let old = |workload: &Workload| existing.iter().find(|info| info.name == workload.spec.name);
-    for (workload, info) in workloads.iter().filter_map(|workload| Some((workload, old(workload)?))) {
-        if !args.no_recreate {
-            upload::apply(&daemon, &info.spec, workload.spec.clone(), packing(workload, true))?;
-        }
-    }
     // All names exist before any service starts.
     create_all(&daemon, &Vec::from_iter(workloads.iter().filter(|workload| old(workload).is_none())))?;
     let mut restarted = BTreeSet::new();
     for workload in &workloads {
         if !args.no_deps {
-            compose_services::wait_for_dependencies(project, workload, global).with_context(|| context(workload))?;
+            compose_services::wait_for_dependencies(project, workload, global)
+                .with_context(|| workload.error_context())?;
         }
         let name = &workload.spec.name;
         if let Some(info) = old(workload) {

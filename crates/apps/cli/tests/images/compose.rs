@@ -94,8 +94,14 @@ fn project_keeps_its_names_and_its_data_through_a_failover_and_down() {
         ["second", "5", "2"]
     );
 
+    // A refused change of one service keeps the old workload of another one.
+    let renamed = FILE.replace("  setup:\n", "    container_name: renamed\n  setup:\n");
+    user.write("compose.yaml", renamed.replace("hostname: front", "entrypoint: /absent"));
+    user.fail_on(&cluster, 0, "compose up -d", "absent");
+    assert!(run(0, "compose ps -q").contains("shop-db"));
+
     // A service keeps its volume under another name.
-    user.write("compose.yaml", FILE.replace("  setup:\n", "    container_name: renamed\n  setup:\n"));
+    user.write("compose.yaml", renamed);
     run(0, "compose up -d db");
     assert_eq!(responses(db_port, &["add"]), ["3"]);
     // Readers of the log leave room for the health check.
