@@ -33,7 +33,7 @@ pub enum ApiCommand {
     },
     /// List the tokens
     Tokens,
-    /// Revoke a token
+    /// Revoke a token, and all tokens that were created with it
     Revoke {
         /// The token's name
         name: String,

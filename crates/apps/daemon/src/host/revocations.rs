@@ -3,11 +3,11 @@
 //! A revocation is a record in the store, and each host keeps a copy. A host whose copy has more than the store, as
 //! after the store was restored, writes the records again.
 //!
-//! Invariant: a host never accepts a token whose revocation it has read.
+//! Invariant: a host never accepts a token whose revocation it has read, nor one that descends from such a token.
 
 use crate::host::config::HostDir;
 use crate::store::record_key::RecordKey;
-use crate::store::records::{self, ClusterRecords, Store, TOKEN_PREFIX, TokenRecord, store_unavailable};
+use crate::store::records::{self, ClusterRecords, Store, TOKEN_PREFIX, TokenId, TokenRecord, store_unavailable};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use pollux_api::{Error, TokenInfo, TokenRole};
@@ -28,7 +28,11 @@ pub(crate) fn publish_name(store: &mut impl Store, key: &RecordKey, name: &str) 
     let created_ms = records::now_ms();
     let info = TokenInfo { name: name.into(), role: TokenRole::Read, expires_s: None };
     let digest = pollux_store::random::random_bytes::<32>().map_err(|cause| Error::from_chain(&cause))?.into();
-    publish(store, key, &TokenRecord { info, digest, is_revoked: true, created_ms, covers_name: true })
+    publish(
+        store,
+        key,
+        &TokenRecord { info, digest, is_revoked: true, created_ms, covers_name: true, ancestors: Vec::new() },
+    )
 }
 
 /// The revocations that this host knows.
@@ -57,10 +61,12 @@ impl Revocations {
     }
 
     fn covers(&self, token: &TokenRecord) -> bool {
+        token.chain().iter().any(|id| self.is_revoked(id))
+    }
+
+    fn is_revoked(&self, token: &TokenId) -> bool {
         let covers_name = |revocation: &TokenRecord| {
-            revocation.covers_name
-                && revocation.info.name == token.info.name
-                && token.created_ms <= revocation.created_ms
+            revocation.covers_name && revocation.info.name == token.name && token.created_ms <= revocation.created_ms
         };
         self.contains(&token.digest) || self.tokens.iter().any(covers_name)
     }
@@ -102,5 +108,32 @@ impl Revocations {
             self.saved = self.tokens.len();
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn token(name: &str, created_ms: u64, creator: Option<&TokenRecord>) -> TokenRecord {
+        let info = TokenInfo { name: name.into(), role: TokenRole::Admin, expires_s: None };
+        let ancestors = creator.map(TokenRecord::chain).unwrap_or_default();
+        let digest = created_ms.to_le_bytes().into();
+        TokenRecord { info, digest, is_revoked: false, created_ms, covers_name: false, ancestors }
+    }
+
+    #[test]
+    fn revocation_covers_all_descendants_and_no_other_token() {
+        let root = token("root", 1, None);
+        let alice = token("alice", 2, Some(&root));
+        let child = token("child", 3, Some(&alice));
+        let grandchild = token("grandchild", 4, Some(&child));
+        let by_name = TokenRecord { covers_name: true, ..token("alice", 5, None) };
+        let later = token("later", 7, Some(&token("alice", 6, Some(&root))));
+        for revocation in [alice, by_name] {
+            let revocations = Revocations { dir: HostDir("unused".into()), tokens: vec![revocation], saved: 0 };
+            assert!(revocations.covers(&child) && revocations.covers(&grandchild));
+            assert!(!revocations.covers(&root) && !revocations.covers(&later));
+        }
     }
 }

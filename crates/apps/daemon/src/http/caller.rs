@@ -34,6 +34,10 @@ impl Caller {
         self.token.as_ref().is_none_or(|(token, _)| token.role == TokenRole::Admin)
     }
 
+    pub(super) fn digest(&self) -> Option<&[u8]> {
+        self.token.as_ref().map(|(_, digest)| digest.as_slice())
+    }
+
     /// Fails unless the request came through the Unix socket.
     pub(super) fn require_local(&self) -> Result<(), Error> {
         let refused = || denied("only the daemon's Unix socket serves it").hint("run the command on that host");

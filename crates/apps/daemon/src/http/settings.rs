@@ -54,7 +54,7 @@ async fn create_token(
 ) -> impl IntoResponse {
     let subject = Detail::Subject(info.name.chars().take(64).collect());
     let token: Result<NewToken, _> = match caller.check_expiry(&info) {
-        Ok(()) => app.run(|handler| handler.create_token(info)).await,
+        Ok(()) => app.run(move |handler| handler.create_token(info, caller.digest())).await,
         Err(error) => Err(error.into()),
     };
     (Extension(subject), token.map(|token| (StatusCode::CREATED, Json(token))))
@@ -62,18 +62,15 @@ async fn create_token(
 
 /// Revoke a token other than the request's own.
 ///
-/// Its open streams and sessions end. A host that cannot read the store accepts the token until it can.
+/// The tokens that it has created are revoked too, and so are theirs. Their open streams and sessions end.
+/// A host that cannot read the store accepts the token until it can.
 #[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/tokens/{name}", tag = "api", responses((status = 204, description = "Revoked."))))]
 async fn revoke_token(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    if caller.token.is_some_and(|(info, _)| info.name == name) {
-        let error = Error::new(ErrorCode::WrongState, format!("cannot revoke the token {name}: the request uses it"));
-        return Err(error.hint("use another token, or run the command on a host").into());
-    }
-    app.run(move |handler| handler.revoke_token(&name)).await.map(|()| StatusCode::NO_CONTENT)
+    app.run(move |handler| handler.revoke_token(&name, caller.digest())).await.map(|()| StatusCode::NO_CONTENT)
 }
 
 /// Show how clients reach this daemon on TCP.

@@ -84,9 +84,28 @@ pub(crate) struct TokenRecord {
     /// The revocation covers every token with this name that was created until `created_ms`.
     #[serde(default)]
     pub(crate) covers_name: bool,
+    /// The token that has created this one, the one that has created that, and so on. A revocation of any covers it.
+    #[serde(default)]
+    pub(crate) ancestors: Vec<TokenId>,
+}
+
+/// The fields of a [`TokenRecord`] that a revocation can match.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct TokenId {
+    pub(crate) name: String,
+    pub(crate) digest: Vec<u8>,
+    pub(crate) created_ms: u64,
 }
 
 impl TokenRecord {
+    /// Returns this token, followed by its ancestors.
+    pub(crate) fn chain(&self) -> Vec<TokenId> {
+        let mut chain =
+            vec![TokenId { name: self.info.name.clone(), digest: self.digest.clone(), created_ms: self.created_ms }];
+        chain.extend_from_slice(&self.ancestors);
+        chain
+    }
+
     fn decode(entry: &Entry, key: &RecordKey) -> Result<Self, String> {
         decode_encrypted(entry, key)
     }
