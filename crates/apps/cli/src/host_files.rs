@@ -9,6 +9,7 @@ use pollux_api::spec::{HostFiles, Machine, Volume};
 use pollux_api::{ByteSize, Error, ErrorCode, Spec, VolumeInfo};
 use pollux_compose::GeneratedFile;
 use pollux_image::rootfs::pack_host_files;
+use pollux_storage::volume::Capacity;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -344,7 +345,7 @@ fn seed(image: &Path, capacity: u64, path: &Path) -> Result<()> {
     archive.append_path_with_name(path, path.file_name().unwrap_or_default())?;
     let mut archive = archive.into_inner()?;
     io::Seek::rewind(&mut archive)?;
-    Ok(pollux_storage::volume::import(image, capacity, io::BufReader::new(archive), path)?)
+    Ok(pollux_storage::volume::import(image, Capacity::Fixed(capacity), io::BufReader::new(archive), path)?)
 }
 
 fn single_entry_archive(name: &Path, kind: tar::EntryType, file: &GeneratedFile) -> io::Result<Vec<u8>> {

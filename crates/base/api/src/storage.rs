@@ -24,6 +24,8 @@ pub enum StorageRequest {
     Volume { slot: u8, request: VolumeRequest },
     /// Returns [`Response::Attached`], and then the volume's image.
     ReadVolume { slot: u8 },
+    /// Like `ReadVolume`, but only while the workload runs. The daemon that receives the request takes a snapshot.
+    SnapshotVolume { slot: u8 },
     /// Returns [`Response::Attached`], receives an image, and returns [`Response::Ok`] once it has replaced the old one.
     ReplaceVolume { slot: u8 },
     /// Deletes the disks in `set-aside/NAME@TIME`. Returns [`Response::Ok`].

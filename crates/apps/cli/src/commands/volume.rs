@@ -15,7 +15,7 @@ use pollux_api::{
     StorageRequest, VolumeEntry, VolumeRequest, VolumeUsage, WorkloadClient,
 };
 use pollux_io::outfile::{self, Content};
-use pollux_storage::volume::{self, Volume, VolumeError};
+use pollux_storage::volume::{self, Capacity, Volume, VolumeError};
 use pollux_vmm::ErrorExt;
 use pollux_vmm::control::termination::Cancellation;
 use pollux_vmm::history::restore::cluster::{receive_download, temporary_directory};
@@ -116,37 +116,46 @@ pub struct NewVolume {
     yes: bool,
 }
 
-/// Creates an image with a capacity in bytes.
-type BuildImage<'a> = &'a dyn Fn(&Path, u64) -> Result<()>;
+/// Creates an image.
+type BuildImage<'a> = &'a dyn Fn(&Path, Capacity) -> Result<()>;
+
+/// Creates an image that is empty, or has the files of the directory `from`.
+fn create_image(image: &Path, capacity: Capacity, from: Option<&Path>) -> Result<()> {
+    let bytes = match capacity {
+        Capacity::Fixed(bytes) => bytes,
+        Capacity::AtLeast(bytes) => bytes.max(from.map_or(0, crate::host_files::volume_bytes).saturating_mul(2)),
+    };
+    Ok(volume::create(image, bytes, from)?)
+}
 
 impl NewVolume {
-    /// Without `build`, a volume of the cluster that exists keeps its files. `content_bytes` estimates what `build` adds.
-    fn create(
-        &self,
-        settings: &CreateArgs,
-        build: Option<BuildImage<'_>>,
-        content_bytes: u64,
-        global: &GlobalArgs,
-    ) -> Result<()> {
+    fn capacity(&self) -> Capacity {
+        match self.size {
+            Some(size) => Capacity::Fixed(size.0),
+            None => Capacity::AtLeast(pollux_api::spec::Volume::INITIAL_CAPACITY),
+        }
+    }
+
+    /// Without `build`, a volume of the cluster that exists keeps its files.
+    fn create(&self, settings: &CreateArgs, build: Option<BuildImage<'_>>, global: &GlobalArgs) -> Result<()> {
         let Self { image, size, .. } = self;
         let text = &*image.to_string_lossy();
         let (name, path) = text.split_once(":/").map_or((text, None), |(name, path)| (name, Some(path)));
-        let create_empty = |image: &Path, capacity| Ok(volume::create(image, capacity, None)?);
-        let default_capacity = content_bytes.saturating_mul(2).max(pollux_api::spec::Volume::INITIAL_CAPACITY);
+        let create_empty = |image: &Path, capacity| create_image(image, capacity, None);
         if is_image(name) {
             ensure!(*settings == CreateArgs::default(), invalid_argument("an image has no labels", "leave them out"));
             let message = format!("cannot create {text}: the file exists");
             ensure!(!image.exists(), Error::new(ErrorCode::AlreadyExists, message).hint("choose another path"));
-            build.unwrap_or(&create_empty)(image, size.map_or(default_capacity, |size| size.0))?;
+            build.unwrap_or(&create_empty)(image, self.capacity())?;
             return global.print_message(format_args!("created {text}"));
         }
         if path.is_some() {
             let source = Source::parse(text, global)?;
-            return self.replace(&source, build.unwrap_or(&create_empty), default_capacity, false, global);
+            return self.replace(&source, build.unwrap_or(&create_empty), false, global);
         }
         let is_new = volume_objects::create(name, *size, settings, build.is_some(), global)?;
         let Some(build) = build else { return global.print_message(name) };
-        let result = self.replace(&Source::named(text, "", global)?, build, default_capacity, is_new, global);
+        let result = self.replace(&Source::named(text, "", global)?, build, is_new, global);
         if result.is_err() && is_new {
             // The volume is empty, and the first error is the one to report.
             let _ = global.daemon()?.remove_volume(name, false);
@@ -154,14 +163,7 @@ impl NewVolume {
         result
     }
 
-    fn replace(
-        &self,
-        source: &Source<'_>,
-        build: BuildImage<'_>,
-        default_capacity: u64,
-        is_new: bool,
-        global: &GlobalArgs,
-    ) -> Result<()> {
+    fn replace(&self, source: &Source<'_>, build: BuildImage<'_>, is_new: bool, global: &GlobalArgs) -> Result<()> {
         let text = source.text;
         source.require_root()?;
         let Location::Remote(volume @ (RemoteVolume::Stopped { .. } | RemoteVolume::Detached { .. })) =
@@ -170,11 +172,8 @@ impl NewVolume {
             let error = Error::new(ErrorCode::WrongState, format!("cannot replace {text}: the workload runs"));
             return Err(error.hint("stop it first, or add files with `pollux cp`").into());
         };
-        let capacity = match self.size {
-            Some(size) => size.0,
-            None if is_new => default_capacity,
-            None => volume.usage()?.capacity,
-        };
+        let keeps_size = self.size.is_none() && volume.has_size()?;
+        let capacity = if keeps_size { Capacity::Fixed(volume.usage()?.capacity) } else { self.capacity() };
         if !self.yes && !is_new {
             output::confirm(&format!("replace {text}"), "its files are deleted")?;
         }
@@ -195,7 +194,7 @@ impl NewVolume {
     }
 }
 
-fn import(image: &Path, capacity: u64, archive: &Path) -> Result<()> {
+fn import(image: &Path, capacity: Capacity, archive: &Path) -> Result<()> {
     if archive == Path::new("-") {
         volume::import(image, capacity, io::stdin().lock(), Path::new("standard input"))?;
         // Padding follows the archive's end, and its writer must not fail with a closed pipe.
@@ -208,14 +207,14 @@ fn import(image: &Path, capacity: u64, archive: &Path) -> Result<()> {
 pub fn run(command: &VolumeCommand, global: &GlobalArgs) -> Result<u8> {
     match command {
         VolumeCommand::Verify { name } => return verify(name, global),
-        VolumeCommand::Create { target, from: None, settings } => target.create(settings, None, 0, global),
+        VolumeCommand::Create { target, from: None, settings } => target.create(settings, None, global),
         VolumeCommand::Create { target, from: Some(from), settings } => {
-            let build = |image: &Path, capacity| Ok(volume::create(image, capacity, Some(from))?);
-            target.create(settings, Some(&build), crate::host_files::volume_bytes(from), global)
+            let build = |image: &Path, capacity| create_image(image, capacity, Some(from));
+            target.create(settings, Some(&build), global)
         }
         VolumeCommand::Import { target, archive } => {
             let build = |image: &Path, capacity| import(image, capacity, archive);
-            target.create(&CreateArgs::default(), Some(&build), crate::host_files::volume_bytes(archive), global)
+            target.create(&CreateArgs::default(), Some(&build), global)
         }
         VolumeCommand::Rm(args) => return volume_objects::remove(args, global),
         VolumeCommand::Inspect { names, format } => volume_objects::inspect(names, format.as_deref(), global),
@@ -296,6 +295,9 @@ impl RemoteVolume {
                 let slot = *slot;
                 let request = match request {
                     DetachedRequest::Volume(request) => StorageRequest::Volume { slot, request },
+                    DetachedRequest::Read if matches!(self, Self::Running { .. }) => {
+                        StorageRequest::SnapshotVolume { slot }
+                    }
                     DetachedRequest::Read => StorageRequest::ReadVolume { slot },
                     DetachedRequest::Replace => StorageRequest::ReplaceVolume { slot },
                 };
@@ -308,6 +310,16 @@ impl RemoteVolume {
         match self {
             Self::Running { client, slot } => client.call(ReplicaRequest::Volume { slot: *slot, request }),
             _ => Ok(self.open(DetachedRequest::Volume(request))?.0),
+        }
+    }
+
+    fn has_size(&self) -> Result<bool, Error> {
+        match self {
+            Self::Detached { daemon, name } => Ok(daemon.volume(name)?.size.is_some()),
+            Self::Running { client, slot } | Self::Stopped { client, slot } => {
+                let (machine, _) = find_machine(client)?;
+                Ok(machine.volumes().get(usize::from(*slot)).is_some_and(|volume| volume.size.is_some()))
+            }
         }
     }
 
@@ -327,8 +339,9 @@ impl RemoteVolume {
     ) -> Result<T> {
         let temporary = temporary_directory(directory)?;
         let mut image = temporary.path().join("volume.img");
-        if let Self::Running { client, slot } = self {
-            global.require_local()?;
+        if let Self::Running { client, slot } = self
+            && global.require_local().is_ok()
+        {
             snapshot::copy_disks(client, temporary.path(), &global.snapshot_options(Some(&client.name))?, cancel)?;
             image.set_file_name(snapshot::disk_name(*slot));
         } else {

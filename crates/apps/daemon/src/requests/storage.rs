@@ -4,6 +4,7 @@
 //! Invariant: only the copy that the next start would use is read or changed, and a change excludes that start. The copy
 //! keeps its label and loses its dirty map, so the next backup compares its whole image with it.
 
+use crate::host::space::SpaceRequest;
 use crate::requests::forward::{self, Duplex};
 use crate::requests::handler::{Handler, find_record, require_known_host, wrong_state};
 use crate::store::records::{self, Store, WorkloadRecord};
@@ -12,6 +13,7 @@ use pollux_cluster::{DesiredState, HostName};
 use pollux_storage::volume::{self, Volume, VolumeError};
 use pollux_vmm::ErrorExt;
 use pollux_vmm::history::restore::cluster;
+use pollux_vmm::history::snapshot::{self, PrimaryRoute};
 use std::fs::{self, File};
 use std::io::{self, BufReader};
 use std::os::unix::fs::OpenOptionsExt;
@@ -32,6 +34,7 @@ impl<S: Store> Handler<S> {
             StorageRequest::RemoveSetAside { host, .. }
             | StorageRequest::ListHistory { host }
             | StorageRequest::ReadHistory { host, .. } => host.clone(),
+            StorageRequest::SnapshotVolume { .. } => self.config.name.clone(),
             _ => self.locate_volumes(name, request.is_write())?.0,
         };
         if host == self.config.name {
@@ -67,6 +70,7 @@ impl<S: Store> Handler<S> {
                 self.change_volume(name, slot, |image, _| Ok(volume::resize(image, capacity)?))?
             }
             StorageRequest::ReadVolume { slot } => return self.send_volume(name, slot, client),
+            StorageRequest::SnapshotVolume { slot } => return self.send_running_volume(name, slot, client),
             StorageRequest::ReplaceVolume { slot } => self.replace_volume(name, slot, client)?,
             StorageRequest::RemoveSetAside { time_ms, .. } => {
                 fs::remove_dir_all(self.dir.set_aside_path(&records::name(name)?, time_ms))?;
@@ -137,6 +141,29 @@ impl<S: Store> Handler<S> {
             false => Err(io::Error::other(has_started(name))),
         };
         Ok(send_file(&file, client, check)?)
+    }
+
+    fn send_running_volume(&self, name: &str, slot: u8, client: &dyn Duplex) -> Result<()> {
+        let cluster = self.shared.wait_fresh_or_stale();
+        let record = find_record(&cluster, name)?;
+        if usize::from(slot) >= record.state.attached.len() {
+            return Err(not_found(name, "no such volume").into());
+        }
+        let mut bytes = record.spec.memory_bytes();
+        for attachment in &record.state.attached {
+            let usage = self.attached_usage(record, &attachment.name, true);
+            bytes = bytes.saturating_add(usage.map_or(0, |usage| usage.on_disk));
+        }
+        let space = self.shared.space.reserve(SpaceRequest::new(bytes), &format!("a snapshot of {name}"))?;
+        let staging = self.dir.create_staging_dir()?;
+        let directory = staging.path().join("snapshot");
+        wire::send(client, &Response::Attached, &[])?;
+        snapshot::create_in_child(PrimaryRoute::Daemon { host_dir: self.dir.path() }, name, &directory)?;
+        let file = File::open(directory.join(snapshot::disk_name(slot)))?;
+        // A slow client holds only the space of this file.
+        drop(staging);
+        drop(space);
+        Ok(send_file(&file, client, || Ok(()))?)
     }
 
     fn replace_volume(&mut self, name: &str, slot: u8, client: &dyn Duplex) -> Result<Response> {

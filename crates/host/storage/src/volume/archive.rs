@@ -3,7 +3,7 @@
 //! Source: POSIX.1-2017, pax; GNU long names; star's `SCHILY.xattr` records; `LIBARCHIVE.xattr` in libarchive's tar(5).
 
 use super::builder::{Builder, build};
-use super::{Result, Volume, VolumeError, file_error};
+use super::{Capacity, Result, Volume, VolumeError, file_error};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
@@ -127,8 +127,8 @@ impl Volume {
     }
 }
 
-/// Creates an image with a capacity in bytes from a tar archive, which errors call `name`.
-pub fn import(image: &Path, capacity: u64, archive: impl Read, name: &Path) -> Result<()> {
+/// Creates an image from a tar archive, which errors call `name`.
+pub fn import(image: &Path, capacity: Capacity, archive: impl Read, name: &Path) -> Result<()> {
     build(image, capacity, |builder| {
         builder.set_inode(ROOT, implicit_directory(), Xattrs::new(), name)?;
         let limit = pollux_fs::HeaderLimit::with_sparse_files();

@@ -4,12 +4,21 @@ use super::{Result, VolumeError, file_error, new_writer, run_job, scan};
 use pollux_api::ByteSize;
 use pollux_types::DiskOp;
 use pollux_volume::{
-    BLOCK_BYTES, FileMetadata, Geometry, MAX_REQUEST_BLOCKS, Record, VolumeTree, VolumeWriter, Xattrs,
+    BLOCK_BYTES, CAPACITY_BYTES, FileMetadata, Geometry, MAX_REQUEST_BLOCKS, Record, VolumeTree, VolumeWriter, Xattrs,
 };
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+
+/// The capacity of a new image, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub enum Capacity {
+    /// Files that exceed it cause [`VolumeError::Full`].
+    Fixed(u64),
+    /// It grows until the files fit.
+    AtLeast(u64),
+}
 
 pub(super) struct Builder<'a> {
     file: &'a File,
@@ -17,17 +26,20 @@ pub(super) struct Builder<'a> {
     writer: VolumeWriter,
     pub(super) tree: VolumeTree,
     data_bytes: u64,
+    grows: bool,
 }
 
-/// Creates an image with a capacity in bytes. If `fill` adds no file, the volume counts as unused.
-pub(super) fn build(path: &Path, capacity: u64, fill: impl FnOnce(&mut Builder<'_>) -> Result<()>) -> Result<()> {
+/// Creates an image. If `fill` adds no file, the volume counts as unused.
+pub(super) fn build(path: &Path, capacity: Capacity, fill: impl FnOnce(&mut Builder<'_>) -> Result<()>) -> Result<()> {
+    let grows = matches!(capacity, Capacity::AtLeast(_));
+    let (Capacity::Fixed(capacity) | Capacity::AtLeast(capacity)) = capacity;
     let geometry = Geometry::new(capacity).ok_or(VolumeError::Size { size: ByteSize(capacity) })?;
     let result = pollux_fs::replace_with(path, 0o600, |file| {
         file.set_len(geometry.image_bytes)?;
         file.write_all_at(&geometry.initial_superblocks(), 0)?;
         let (tree, position) = scan(file, pollux_volume::VolumeReader::new)?;
         let mut builder =
-            Builder { file, path, writer: new_writer(position.map_err(io::Error::other)?), tree, data_bytes: 0 };
+            Builder { file, path, writer: new_writer(position.map_err(io::Error::other)?), tree, data_bytes: 0, grows };
         fill(&mut builder).and_then(|()| builder.finish()).map_err(io::Error::other)
     });
     result.map_err(|error| error.downcast().unwrap_or_else(file_error(path)))
@@ -54,6 +66,23 @@ impl Builder<'_> {
         VolumeError::Full(ByteSize(self.writer.geometry().capacity))
     }
 
+    /// Adds half of the capacity. The log is still empty.
+    fn grow(&mut self) -> Result<()> {
+        let old = self.writer.geometry();
+        let capacity = (old.capacity / 2 * 3).min(*CAPACITY_BYTES.end());
+        if !self.grows || capacity <= old.capacity {
+            return Err(self.full());
+        }
+        let geometry = old.resized(capacity).ok_or_else(|| self.full())?;
+        let file = self.file;
+        let error = file_error(self.path);
+        file.set_len(geometry.image_bytes).map_err(&error)?;
+        run_job(&mut self.writer, |op| perform(file, op)).map_err(&error)?;
+        let fits = self.writer.compact(Vec::new(), Vec::new(), geometry);
+        assert!(fits, "an empty log fits into any area");
+        run_job(&mut self.writer, |op| perform(file, op)).map_err(error)
+    }
+
     /// Stores the content of a regular file, which must have the size in its attributes. Pages of zeros become holes.
     pub(super) fn add_data(&mut self, id: u64, mut from: impl Read, source: &Path) -> Result<()> {
         let size = self.tree.nodes[&id].meta.size;
@@ -65,8 +94,8 @@ impl Builder<'_> {
             from.read_exact(&mut chunk[..len as usize]).map_err(file_error(source))?;
             for run in chunk.as_chunks().0.split(|page| *page == [0; BLOCK_BYTES as usize]) {
                 self.data_bytes += run.as_flattened().len() as u64;
-                if self.data_bytes > self.writer.geometry().capacity {
-                    return Err(self.full());
+                while self.data_bytes > self.writer.geometry().capacity {
+                    self.grow()?;
                 }
                 let blocks = self.writer.store(run.as_flattened().to_vec());
                 self.tree.nodes.entry(id).or_default().blocks.set(page, blocks);
@@ -83,16 +112,18 @@ impl Builder<'_> {
         if self.tree.nodes.is_empty() {
             return Ok(());
         }
-        let geometry = self.writer.geometry();
         let file = self.file;
         let error = file_error(self.path);
         self.tree.prune_and_validate().map_err(|reason| error(io::Error::other(reason)))?;
         run_job(&mut self.writer, |op| perform(file, op)).map_err(&error)?;
-        if self.tree.used_pages() * BLOCK_BYTES > geometry.capacity
-            || self.tree.metadata_bytes() > geometry.max_metadata_bytes()
-            || !self.writer.compact(self.tree.to_transactions(), Vec::new(), geometry)
-        {
-            return Err(self.full());
+        loop {
+            let geometry = self.writer.geometry();
+            let fits = self.tree.used_pages() * BLOCK_BYTES <= geometry.capacity
+                && self.tree.metadata_bytes() <= geometry.max_metadata_bytes();
+            if fits && self.writer.compact(self.tree.to_transactions(), Vec::new(), geometry) {
+                break;
+            }
+            self.grow()?;
         }
         run_job(&mut self.writer, |op| perform(file, op)).map_err(&error)?;
         self.writer.close();

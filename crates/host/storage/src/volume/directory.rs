@@ -3,7 +3,7 @@
 //! Invariant: a copy stays inside its destination, because names in a volume cannot be paths.
 
 use super::builder::{Builder, build};
-use super::{Result, Volume, VolumeError, file_error};
+use super::{Capacity, Result, Volume, VolumeError, file_error};
 use pollux_volume::{BLOCK_BYTES, FileMetadata, ROOT, Record, VolumeInode, Xattrs, extents};
 use rustix::fs::{XattrFlags, lgetxattr, llistxattr, lsetxattr};
 use rustix::io::Errno;
@@ -20,7 +20,7 @@ const MAX_XATTR_BYTES: usize = 64 << 10;
 
 /// Creates an image with a capacity in bytes, optionally filled from the host directory `from`.
 pub fn create(image: &Path, capacity: u64, from: Option<&Path>) -> Result<()> {
-    build(image, capacity, |builder| {
+    build(image, Capacity::Fixed(capacity), |builder| {
         from.map_or(Ok(()), |from| add(builder, &from.join(""), ROOT, &mut BTreeMap::new()))
     })
 }

@@ -9,6 +9,7 @@ mod directory;
 mod integrity;
 
 pub use archive::import;
+pub use builder::Capacity;
 pub use directory::{CopySummary, create};
 pub use integrity::{BadBlock, repair_blocks};
 

@@ -17,7 +17,7 @@ fn volume_with(directory: &Path, meta: FileMetadata, xattrs: Xattrs, links: usiz
         }
         Ok(())
     };
-    builder::build(&image, CAPACITY, fill).expect("create the volume");
+    builder::build(&image, Capacity::Fixed(CAPACITY), fill).expect("create the volume");
     Volume::open(&image).expect("open the volume")
 }
 
@@ -37,7 +37,7 @@ fn any_attribute_and_hard_link_survives_an_export_and_an_import() {
     let volume = volume_with(directory.path(), hole(0), xattrs.clone(), 2);
     volume.export(ROOT, Path::new("."), &mut archive).expect("export the volume");
     let image = directory.path().join("copy.img");
-    import(&image, CAPACITY, &archive[..], Path::new("archive")).expect("import the archive");
+    import(&image, Capacity::Fixed(CAPACITY), &archive[..], Path::new("archive")).expect("import the archive");
     let tree = Volume::open(&image).expect("open the copy").tree;
     let id = tree.lookup(b"0").expect("find the file");
     assert_eq!(tree.nodes[&id].xattrs, xattrs);
@@ -75,4 +75,30 @@ fn capacity_is_read_from_the_newer_superblock() {
     }
     std::fs::write(&image, [0; 8192]).expect("overwrite the image");
     assert_eq!(read_capacity(&image), None);
+}
+
+#[test]
+fn import_grows_for_data_and_for_many_files_unless_the_capacity_is_fixed() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let image = directory.path().join("volume.img");
+    let smallest = *CAPACITY_BYTES.start();
+    for (files, file_bytes) in [(2, 3 << 20), (1000, 0)] {
+        let mut archive = tar::Builder::new(Vec::new());
+        for index in 0..files {
+            let mut header = tar::Header::new_gnu();
+            header.set_metadata(&directory.path().metadata().expect("query the directory"));
+            header.set_entry_type(tar::EntryType::Regular);
+            header.set_size(file_bytes as u64);
+            archive.append_data(&mut header, index.to_string(), &vec![1; file_bytes][..]).expect("add a file");
+        }
+        let archive = archive.into_inner().expect("finish the archive");
+        let import = |capacity| import(&image, capacity, &archive[..], Path::new("archive"));
+        assert!(matches!(import(Capacity::Fixed(smallest)), Err(VolumeError::Full(_))));
+        import(Capacity::AtLeast(smallest)).expect("import the archive");
+        assert!(find_damage(&image).expect("read the volume").is_empty());
+        let volume = Volume::open(&image).expect("open the volume");
+        assert_eq!(volume.inodes().count(), files + 1);
+        let usage = volume.usage();
+        assert!((usage.used..2 * usage.used).contains(&usage.capacity), "{usage:?}");
+    }
 }

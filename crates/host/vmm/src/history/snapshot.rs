@@ -28,6 +28,7 @@ use std::io::Write;
 use std::net::{IpAddr, TcpListener};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -91,6 +92,42 @@ pub fn create(
         Ok(icount)
     })
     .with_context(|| format!("cannot snapshot {}", workload.name))
+}
+
+/// How a child process reaches a workload's primary.
+#[derive(Clone, Copy, Debug)]
+pub enum PrimaryRoute<'a> {
+    /// Through its socket, with a trust directory if it authenticates even its own host.
+    Socket { path: &'a Path, trust_dir: Option<&'a Path> },
+    /// Through the daemon with this state directory.
+    Daemon { host_dir: &'a Path },
+}
+
+/// Runs [`create`] in a child process, because it holds a second machine. Fails with `Failed` and the child's message.
+pub fn create_in_child(route: PrimaryRoute<'_>, workload: &str, directory: &Path) -> Result<(), Error> {
+    let mut command = Command::new("/proc/self/exe");
+    command.args(["snapshot", "create"]).stdin(Stdio::null());
+    for variable in ["POLLUX_TRUST", "POLLUX_HOST", "POLLUX_CONTEXT"] {
+        command.env_remove(variable);
+    }
+    match route {
+        PrimaryRoute::Socket { path, trust_dir } => {
+            command.arg("--socket").arg(path);
+            command.envs(trust_dir.map(|directory| ("POLLUX_TRUST", directory)));
+        }
+        PrimaryRoute::Daemon { host_dir } => {
+            command.arg("--host-dir").arg(host_dir);
+        }
+    }
+    command.arg("--").arg(workload).arg(directory);
+    let failed = |cause: String| Error::new(ErrorCode::Failed, cause);
+    let output = command.output().map_err(|error| failed(format!("cannot snapshot {workload}: {error}")))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let text = String::from_utf8_lossy(&output.stderr);
+    let cause = text.lines().rev().find_map(|line| Some(line.strip_prefix("error[")?.split_once("]: ")?.1.to_owned()));
+    Err(failed(cause.unwrap_or_else(|| format!("cannot snapshot {workload}: {}", output.status))))
 }
 
 /// Copies the disks of `workload`, as of one instant, into the empty `directory`. [`disk_name`] gives their names.
