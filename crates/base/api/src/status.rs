@@ -449,6 +449,9 @@ pub struct HistoryStatus {
     pub gap_ms: Option<u64>,
     /// Why the last scheduled snapshot has failed.
     pub snapshot_error: Option<String>,
+    /// The size limit has removed recordings that follow the last scheduled snapshot.
+    #[serde(default)]
+    pub is_truncated: bool,
 }
 
 /// Progress of the guest.

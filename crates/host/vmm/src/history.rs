@@ -17,6 +17,7 @@
 
 pub mod recording;
 pub mod restore;
+mod retention;
 pub(crate) mod schedule;
 pub mod snapshot;
 

@@ -21,6 +21,8 @@ pub struct HostSettings {
     /// The workload's directory under a daemon. A primary records its exit there, and a backup keeps the guest's memory
     /// there under the `journal` strategy.
     pub state_dir: Option<PathBuf>,
+    /// The state directory of the daemon that has started the replica.
+    pub host_dir: Option<PathBuf>,
     /// Labels of disk images that are used although they are stale or belong to another workload.
     pub allow_stale: Vec<LabelId>,
     /// The socket to which an interface on the cluster network attaches.
@@ -39,6 +41,7 @@ impl HostSettings {
             policy,
             id: None,
             state_dir: None,
+            host_dir: None,
             allow_stale: Vec::new(),
             gateway_socket: None,
             floating: None,

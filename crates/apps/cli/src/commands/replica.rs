@@ -58,6 +58,7 @@ fn host_settings(host: LaunchHost) -> Result<HostSettings> {
         store: Some(host.store.parse()?),
         policy: Policy::new(host.trust_dir),
         id: host.id,
+        host_dir: host.state_dir.is_some().then_some(host.host_dir),
         state_dir: host.state_dir,
         allow_stale: host.allow_stale_disks,
         gateway_socket: host.gateway_socket,

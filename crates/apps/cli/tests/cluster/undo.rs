@@ -247,7 +247,8 @@ fn history_comes_from_all_reachable_hosts_and_the_others_are_named() {
     let [spec, history, restored] = ["vm.toml", "history", "restored"].map(|name| path_in(&dir, name));
     cluster.run_ok(0, &["run", "-d", &spec, "--history-dir", &history, "--snapshot-interval=1h"]);
     let mut client = ServiceClient::connect(MachineKind::Riscv, address);
-    let snapshot = eventually("a snapshot is taken", || scheduled_snapshots(&history).pop());
+    let both = || Some(scheduled_snapshots(&history)).filter(|found| found.len() == 2);
+    let snapshot = eventually("each replica has a snapshot", both).into_iter().min().unwrap();
     // The primary serves one copy at a time, so these wait for each other.
     let copies = ["a", "b", "c"].map(|name| path_in(&dir, name));
     std::thread::scope(|scope| {
@@ -260,7 +261,7 @@ fn history_comes_from_all_reachable_hosts_and_the_others_are_named() {
     cluster.run_ok(0, &["stop", "--force", "vm"]);
 
     let name = snapshot.file_name().unwrap().to_str().unwrap();
-    assert_eq!(cluster.run_json(2, &["snapshot", "ls", "--workload=vm"])["snapshot"], format!("host1:{name}"));
+    assert!(cluster.run_ok(2, &["snapshot", "ls", "--workload=vm"]).contains(&format!("host1:{name}")));
     std::os::unix::fs::symlink(&spec, snapshot.join("link")).unwrap();
     std::fs::write(snapshot.with_file_name("other"), "").unwrap();
     for path in [spec, "other".into(), "../../vm.toml".into(), format!("{name}/../other"), format!("{name}/link")] {
@@ -272,7 +273,11 @@ fn history_comes_from_all_reachable_hosts_and_the_others_are_named() {
     let listed = cluster.command(2).args(["snapshot", "ls", "--workload=vm"]).output().unwrap();
     assert!(listed.status.success() && String::from_utf8_lossy(&listed.stderr).contains("host1"), "{listed:?}");
     let restore = ["snapshot", "restore", &restored, "--workload=vm", "--at", &at, "--snapshot"];
-    assert!(cluster.run_expect_err(2, &restore[..6]).message.contains("host1"));
+    let too_early = [&restore[..5], &["@1"]].concat();
+    assert!(cluster.run_expect_err(2, &too_early).message.contains("host1"));
+    // The backup's host has all that a restore needs.
+    cluster.run_ok(2, &restore[..6]);
+    std::fs::remove_dir_all(&restored).unwrap();
     std::fs::remove_file(dir.join("a/disk0.img")).unwrap();
     assert!(cluster.run_expect_err(2, &[&restore[..], &[&copies[0]]].concat()).message.contains("a/disk0.img"));
     cluster.run_ok(2, &[&restore[..], &[snapshot.to_str().unwrap()]].concat());
@@ -288,4 +293,8 @@ fn status_has_the_cause_of_a_failed_scheduled_snapshot() {
     std::fs::rename(&history, dir.join("moved")).unwrap();
     let cause = eventually("a snapshot fails", || cluster.status(0).history.snapshot_error);
     assert!(cause.starts_with("cannot "), "{cause}");
+    eventually("the workload is degraded", || {
+        let diagnosis = cluster.info(0).diagnosis;
+        (diagnosis.state == pollux_api::State::Degraded && diagnosis.cause.contains("history")).then_some(())
+    });
 }

@@ -14,9 +14,9 @@ use crate::store::records::{
     self, Store, StoredWorkload, WorkloadRecord, store_unavailable, store_unavailable_because,
 };
 use crate::store::{events, sizes};
-use pollux_api::{Error, ErrorCode};
+use pollux_api::{Error, ErrorCode, ReplicaStatus};
 use pollux_arbiter::kv::{Entry, WriteOutcome};
-use pollux_cluster::{DesiredState, Event, EventKind, Host, HostReport, ReplicaReport};
+use pollux_cluster::{DesiredState, Event, EventKind, Host, HostFault, HostName, HostReport, ReplicaReport};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Instant;
@@ -80,6 +80,29 @@ impl Written {
     /// Returns the hosts that [`Self::correct_hosts`] adds or changes.
     fn outdated_hosts(&self, stored: &[Host]) -> Vec<Host> {
         self.correct_hosts(stored).into_iter().filter(|host| !stored.contains(host)).collect()
+    }
+}
+
+/// Returns a fault if a history with scheduled snapshots cannot restore the present. It is a fault of the host, because
+/// the replica can still take over.
+fn history_fault(record: &WorkloadRecord, status: &ReplicaStatus, host: &HostName) -> Option<HostFault> {
+    record.spec.history.as_ref()?.snapshot_interval?;
+    let name = &record.state.name;
+    let fault = |cause: &str, hint: String| {
+        Some(HostFault::new(Some(name.clone()), format!("the history of {name} {cause}"), hint))
+    };
+    let history = &status.history;
+    if history.snapshot_error.is_some() {
+        fault("lacks a scheduled snapshot", format!("the replica's log on {host} has the cause"))
+    } else if history.gap_ms.is_some() && status.role.is_primary() {
+        fault("has a gap until the next snapshot", format!("if this persists, check the history's disk on {host}"))
+    } else if history.is_truncated {
+        fault(
+            "has lost the recordings after its last snapshot",
+            "raise --history-keep, or shorten --snapshot-interval".into(),
+        )
+    } else {
+        None
     }
 }
 
@@ -159,6 +182,13 @@ impl<S: Store> Daemon<S> {
         });
         let mut faults = self.network.faults(&self.view, &self.records);
         faults.extend(budget.faults(&self.config.name));
+        for local in self.replicas.values() {
+            if let Some(record) = &local.saved
+                && let Some(status) = &local.status
+            {
+                faults.extend(history_fault(record, status, &self.config.name));
+            }
+        }
         faults.extend(self.replicas.iter().filter_map(|(name, local)| local.boot_scrub.fault(name, &local.report)));
         let state = self.shared.lock();
         let is_shutting_down = state.is_shutting_down;

@@ -254,9 +254,9 @@ pub struct History {
     /// How often a new recording starts, each with a snapshot of its own. At least 1 s.
     #[serde(default = "History::default_interval")]
     pub interval: Interval,
-    /// How often the primary saves a snapshot with the disks in the directory. At least 1 s.
+    /// How often each replica saves a snapshot with the disks in the directory. At least 1 s.
     pub snapshot_interval: Option<Interval>,
-    /// How many of those snapshots each host keeps. The default is 2.
+    /// How many of those snapshots each host keeps, besides those after starts and failovers. The default is 2.
     pub keep_snapshots: Option<u32>,
 }
 

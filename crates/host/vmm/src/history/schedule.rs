@@ -1,16 +1,18 @@
-//! Scheduled snapshots, which the primary keeps beside its recordings as `NAME.MILLISECONDS.snapshot`.
+//! Scheduled snapshots, which a replica keeps beside its recordings as `NAME.MILLISECONDS.snapshot`.
 //!
-//! A replica takes its first one soon after it has become the primary, and another after a gap, so that its directory
-//! alone can restore what follows. A child process receives the copy, because it holds a second machine.
+//! A replica takes one soon after it has got its role, and another after a gap, so that its directory alone can restore
+//! what follows. A backup in a cluster takes its own from the primary, so the loss of one host loses no restore point.
 
-use crate::history::snapshot::INDEX_FILE;
+use crate::hints::ErrorExt;
+use crate::history::restore::spans::read_index;
+use crate::history::snapshot::{self, INDEX_FILE, PrimaryRoute};
+use crate::history::{parse_name, recordings, retention};
 use crate::host_settings::HostSettings;
 use crate::status::SharedStatus;
 use pollux_api::spec::History;
-use pollux_api::{ProtectionState, Role};
+use pollux_api::{Error, ProtectionState, Role, SnapshotIndex};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -18,6 +20,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const BACKUP_PRIORITY: Duration = Duration::from_secs(10);
 /// The longest wait after a failure, or between two snapshots that follow gaps.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// The wait after the first failure. It doubles with each further one.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A new backup lets the primary take its snapshot first.
+const BACKUP_DELAY: Duration = Duration::from_secs(2);
 const SUFFIX: &str = ".snapshot";
 /// The digits of the milliseconds since the Unix epoch, from the year 2001 to 2286.
 const TIME_DIGITS: usize = 13;
@@ -35,6 +41,7 @@ struct Schedule {
     /// The trust directory, if the replica authenticates even its own host.
     trust: Option<PathBuf>,
     has_store: bool,
+    host_dir: Option<PathBuf>,
 }
 
 /// Starts the thread, if the specification schedules snapshots.
@@ -44,8 +51,14 @@ pub(crate) fn spawn(status: SharedStatus, host: &HostSettings) -> std::io::Resul
         return Ok(());
     };
     let trust = (!host.policy.is_plaintext(Ipv4Addr::LOCALHOST.into())).then(|| host.policy.trust().directory().into());
-    let schedule =
-        Schedule { history, workload: spec.name, socket: host.socket.clone(), trust, has_store: host.store.is_some() };
+    let schedule = Schedule {
+        history,
+        workload: spec.name,
+        socket: host.socket.clone(),
+        trust,
+        has_store: host.store.is_some(),
+        host_dir: host.host_dir.clone(),
+    };
     std::thread::Builder::new().name("snapshots".into()).spawn(move || schedule.run(&status, interval.0)).map(drop)
 }
 
@@ -53,61 +66,87 @@ impl Schedule {
     fn run(&self, shared: &SharedStatus, interval: Duration) {
         let mut last_attempt = None::<Instant>;
         let mut unprotected_since = Instant::now();
+        let mut backup_since = None::<Instant>;
+        let mut retry_delay = None::<Duration>;
+        let mut newest = None::<SnapshotIndex>;
         loop {
             std::thread::sleep(POLL_INTERVAL);
             let status = shared.report();
+            let is_backup = status.role == Role::Backup;
+            if is_backup != backup_since.is_some() {
+                backup_since = is_backup.then(Instant::now);
+                last_attempt = None;
+                shared.lock().history.snapshot_error = None;
+            }
+            if status.history.is_recording && newest.as_ref().is_some_and(|index| self.has_lost_recordings(index)) {
+                newest = None;
+                shared.lock().history.is_truncated = true;
+            }
             let is_available = status.join.is_none() && status.protection != ProtectionState::AwaitingBackup;
             if status.role != Role::Unprotected || !is_available {
                 unprotected_since = Instant::now();
             }
             let is_settled = status.role == Role::Primary
+                || self.host_dir.is_some() && backup_since.is_some_and(|since| since.elapsed() >= BACKUP_DELAY)
                 || status.role == Role::Unprotected
                     && (!self.has_store || unprotected_since.elapsed() >= BACKUP_PRIORITY);
-            let is_urgent = status.history.gap_ms.is_some() || status.history.snapshot_error.is_some();
-            let delay = if is_urgent { interval.min(RETRY_INTERVAL) } else { interval };
+            let urgent_delay = retry_delay.or(status.history.gap_ms.map(|_| RETRY_INTERVAL));
+            let delay = urgent_delay.map_or(interval, |delay| delay.min(interval));
             if is_available
                 && is_settled
                 && status.history.is_recording
                 && last_attempt.is_none_or(|at| at.elapsed() >= delay)
             {
-                let error = self.take_snapshot().err();
-                if let Some(cause) = &error {
-                    tracing::warn!("cannot take the scheduled snapshot: {cause}");
+                match self.take_snapshot(is_backup) {
+                    Ok(index) => {
+                        newest = Some(index);
+                        retry_delay = None;
+                        let history = &mut shared.lock().history;
+                        history.snapshot_error = None;
+                        history.is_truncated = false;
+                    }
+                    Err(error) => {
+                        tracing::warn!("cannot take the scheduled snapshot: {}", error.message);
+                        retry_delay = Some(retry_delay.map_or(FIRST_RETRY_DELAY, |last| RETRY_INTERVAL.min(last * 2)));
+                        shared.lock().history.snapshot_error = Some(error.message);
+                    }
                 }
-                shared.lock().history.snapshot_error = error;
                 last_attempt = Some(Instant::now());
-                self.prune();
+                self.prune(interval);
             }
         }
     }
 
-    fn take_snapshot(&self) -> Result<(), String> {
-        let name =
-            format!("{}.{:0TIME_DIGITS$}{SUFFIX}", self.workload, UNIX_EPOCH.elapsed().unwrap_or_default().as_millis());
-        let mut command = Command::new("/proc/self/exe");
-        command.args(["snapshot", "create", "--socket"]).arg(&self.socket);
-        command.arg("--").arg(&self.workload).arg(self.history.dir.join(name)).stdin(Stdio::null());
-        command.env_remove("POLLUX_TRUST").envs(self.trust.iter().map(|directory| ("POLLUX_TRUST", directory)));
-        let output = command.output().map_err(|error| error.to_string())?;
-        let text = String::from_utf8_lossy(&output.stderr);
-        let cause =
-            text.lines().rev().find_map(|line| Some(line.strip_prefix("error[")?.split_once("]: ")?.1.to_owned()));
-        if output.status.success() { Ok(()) } else { Err(cause.unwrap_or_else(|| output.status.to_string())) }
+    fn take_snapshot(&self, is_backup: bool) -> Result<SnapshotIndex, Error> {
+        let time_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+        let directory = self.history.dir.join(format!("{}.{time_ms:0TIME_DIGITS$}{SUFFIX}", self.workload));
+        let route = match &self.host_dir {
+            Some(host_dir) if is_backup => PrimaryRoute::Daemon { host_dir },
+            _ => PrimaryRoute::Socket { path: &self.socket, trust_dir: self.trust.as_deref() },
+        };
+        snapshot::create_in_child(route, &self.workload, &directory)?;
+        read_index(&directory).map_err(|error| Error::from_chain(error.as_ref()))
     }
 
-    /// Removes the incomplete scheduled snapshots, and the oldest beyond the limit.
-    fn prune(&self) {
+    /// Returns whether the oldest recording of the snapshot's run starts after the snapshot.
+    fn has_lost_recordings(&self, snapshot: &SnapshotIndex) -> bool {
+        let names = recordings(&self.history.dir, &self.workload);
+        let of_run = names.iter().filter_map(|name| parse_name(name)).filter(|(_, run, _)| *run == snapshot.run);
+        of_run.map(|(.., start)| start.0).min().is_some_and(|start| start > snapshot.icount)
+    }
+
+    /// Removes the scheduled snapshots that are incomplete, or no longer needed.
+    fn prune(&self, interval: Duration) {
         let time = |name: &str| scheduled_time(&self.workload, name);
         let entries = std::fs::read_dir(&self.history.dir).into_iter().flatten().flatten();
         let mut found =
             Vec::from_iter(entries.filter_map(|entry| Some((time(entry.file_name().to_str()?)?, entry.path()))));
         found.sort();
-        let mut to_keep = self.history.keep_snapshots.unwrap_or(History::DEFAULT_KEPT_SNAPSHOTS);
-        for (_, path) in found.into_iter().rev() {
-            if to_keep > 0 && path.join(INDEX_FILE).exists() {
-                to_keep -= 1;
-                continue;
-            }
+        let complete = found.iter().filter(|(_, path)| path.join(INDEX_FILE).exists());
+        let times_ms = Vec::from_iter(complete.map(|(time_ms, _)| *time_ms));
+        let count = self.history.keep_snapshots.unwrap_or(History::DEFAULT_KEPT_SNAPSHOTS);
+        let kept = retention::kept_times(&times_ms, count, interval);
+        for (_, path) in found.into_iter().filter(|(time_ms, _)| !kept.contains(time_ms)) {
             // Without its index, a partly removed snapshot is not listed.
             let _ = std::fs::remove_file(path.join(INDEX_FILE));
             if let Err(error) = std::fs::remove_dir_all(&path) {

@@ -25,7 +25,7 @@ pub struct Span {
     pub ends_at_gap: bool,
 }
 
-pub(super) fn read_index(snapshot: &Path) -> Result<SnapshotIndex> {
+pub(crate) fn read_index(snapshot: &Path) -> Result<SnapshotIndex> {
     let bytes = pollux_io::files::read_file(&snapshot.join(INDEX_FILE), "snapshot index", 4096)?;
     SnapshotIndex::decode(&bytes).map_err(anyhow::Error::msg)
 }

@@ -1,0 +1,59 @@
+//! Decides which scheduled snapshots a host keeps.
+//!
+//! A snapshot restores the time until the next one. Keeping N snapshots at an interval therefore promises the last N - 1
+//! intervals.
+//!
+//! Invariant: the additional snapshots after starts, failovers and gaps do not shorten that period.
+
+use std::time::Duration;
+
+/// Bounds the space that a workload takes if it restarts again and again.
+const MAX_ADDITIONAL_SNAPSHOTS: usize = 8;
+
+/// Returns those of the ascending times, in milliseconds, whose snapshots stay.
+pub(super) fn kept_times(times_ms: &[u64], count: u32, interval: Duration) -> Vec<u64> {
+    assert!(times_ms.is_sorted(), "the snapshots are in the order of their times");
+    let Some(&newest_ms) = times_ms.last() else { return Vec::new() };
+    let period = interval.saturating_mul(count.saturating_sub(1));
+    // The last snapshot before the period restores its start.
+    let first = times_ms.iter().rposition(|time_ms| Duration::from_millis(newest_ms - time_ms) >= period).unwrap_or(0);
+    let first = first.min(times_ms.len().saturating_sub(count as usize));
+    let mut kept = times_ms[first..].to_vec();
+    // Of those between the oldest and the newest, the one that restores the shortest time goes first.
+    while kept.len() > count as usize + MAX_ADDITIONAL_SNAPSHOTS
+        && let Some(shortest) = (1..kept.len() - 1).min_by_key(|&index| kept[index + 1] - kept[index])
+    {
+        kept.remove(shortest);
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const INTERVAL: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn regular_snapshots_are_kept_by_count() {
+        assert_eq!(kept_times(&[0, 1001, 2002, 9000], 3, INTERVAL), [1001, 2002, 9000]);
+        assert_eq!(kept_times(&[0, 1001], 1, INTERVAL), [1001]);
+    }
+
+    #[test]
+    fn snapshots_after_crashes_displace_none_and_expire_by_age() {
+        assert_eq!(kept_times(&[0, 1000, 1500, 1510], 2, INTERVAL), [0, 1000, 1500, 1510]);
+        assert_eq!(kept_times(&[0, 1000, 1500, 1510, 2510], 2, INTERVAL), [1510, 2510]);
+    }
+
+    #[test]
+    fn crash_loop_keeps_the_time_before_it_in_bounded_space() {
+        let mut kept = vec![0, 1000];
+        for time_ms in 1500..1900 {
+            kept.push(time_ms);
+            kept = kept_times(&kept, 2, INTERVAL);
+            assert!(kept.starts_with(&[0, 1000]) && kept.ends_with(&[time_ms]));
+            assert!(kept.len() <= 2 + MAX_ADDITIONAL_SNAPSHOTS);
+        }
+    }
+}
