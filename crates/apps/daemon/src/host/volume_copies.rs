@@ -17,8 +17,8 @@ use pollux_cluster::{
     VolumeRecord, WorkloadName, WorkloadState,
 };
 use pollux_storage::label::{self, LabelError};
-use pollux_storage::scrub;
 use pollux_storage::volume::{Volume, VolumeError};
+use pollux_storage::{scrub, undo};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -229,7 +229,8 @@ impl VolumeCopies {
         let label = label::read(image);
         let is_blank = image.metadata().is_ok_and(|metadata| metadata.blocks() == 0);
         if matches!(&label, Ok(Some(label)) if label.unfinished) {
-            return None;
+            // After a failed rollback it counts as damaged, and is so never deleted.
+            return undo::is_pending(image).then(VolumeContent::default);
         }
         let mut content = self.cached_content(image, id);
         match label {

@@ -127,6 +127,12 @@ pub fn recover(images: &[PathBuf]) -> Result<(), DiskError> {
     recover_open(&Vec::from_iter(&opened))
 }
 
+/// Returns whether [`recover`] may still give `image` a usable state.
+#[must_use]
+pub fn is_pending(image: &Path) -> bool {
+    !matches!(find_log(image), Ok(None))
+}
+
 /// Like [`recover`], for images that the caller has locked.
 pub(crate) fn recover_open(images: &[&DiskImage]) -> Result<(), DiskError> {
     let mut committed_ids = Vec::new();
