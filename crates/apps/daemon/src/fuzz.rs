@@ -83,6 +83,7 @@ fn reconcile(view: &ClusterView, records: &ClusterRecords) {
         // The second round follows the expiry of the timers that the first has started.
         for now in [Duration::ZERO, Duration::from_secs(3600)] {
             reconciler.observe(now, view);
+            let _ = reconciler.volume_steps(view);
             for (name, workload) in &view.workloads {
                 let _ = reconciler.next_step(view, workload);
                 let _ = view.plan_recovery(workload, &view.claims[name], host_name);

@@ -174,8 +174,8 @@ impl ClusterView {
     /// forget its branch, and the host would have to set it aside.
     pub(crate) fn is_copy_obsolete(&self, workload: &WorkloadState, host: &HostName) -> bool {
         let Some(own) = self.last_copy(host, workload) else { return false };
-        // Generation 0 means that one disk has no label, or that the workload has not used it.
-        if own.generation == 0 || own.is_incomplete || own.predates_restore {
+        let lacks_label = own.generation == 0 && own.versions.iter().any(DiskVersion::is_unlabeled);
+        if lacks_label || own.is_incomplete || own.predates_restore {
             return false;
         }
         let mut newer_copies = 0;

@@ -95,6 +95,10 @@ impl Lineage {
         other.ancestors.iter().skip(OBSOLETE_BRANCHES - 1).any(|ancestor| ancestor.branch == self.branch)
     }
 
+    fn has_branch(&self, branch: BranchId) -> bool {
+        self.branch == branch || self.ancestors.iter().any(|ancestor| ancestor.branch == branch)
+    }
+
     fn with_branch(&self, branch: BranchId, parent: Ancestor) -> Self {
         let mut ancestors = self.ancestors.clone();
         if parent.branch != BranchId::default() {
@@ -186,6 +190,10 @@ impl DiskVersion {
             }
             lowest_start = lowest_start.min(ancestor.commit.unwrap_or(u64::MAX));
         }
+        // A branch that follows a remembered one is not forgotten. Generations would not show that across workloads.
+        if self.lineage.ancestors.iter().any(|ancestor| other.lineage.has_branch(ancestor.branch)) {
+            return Containment::Forked;
+        }
         let oldest = other.lineage.ancestors.get(MAX_ANCESTORS - 1);
         let is_forgotten = oldest.is_some_and(|oldest| self.generation < oldest.generation);
         if is_forgotten { Containment::Unproven } else { Containment::Forked }
@@ -260,5 +268,7 @@ mod tests {
             newest = newest.after_takeover(BranchId(generation + 1), generation.into());
         }
         assert_eq!(version(&first, 1, 0).containment_in(&version(&newest, 99, 0)), Containment::Unproven);
+        let of_next_workload = version(&newest.after_start(BranchId(99), 0, 0), 1, 5);
+        assert_eq!(of_next_workload.containment_in(&version(&newest, 99, 0)), Containment::Forked);
     }
 }

@@ -10,7 +10,7 @@ use crate::requests::storage::{receive_image, storage_error};
 use crate::store::records::{self, Store};
 use crate::store::volumes;
 use pollux_api::{DetachedRequest, Error, ErrorCode, Request, Response, VolumeRequest, send_file, wire};
-use pollux_cluster::{BranchId, DiskVersion, Integrity, Lineage, VolumeContent, VolumeRecord};
+use pollux_cluster::{BranchId, ClusterView, DiskVersion, Integrity, Lineage, VolumeContent, VolumeRecord};
 use pollux_storage::label::{self, DiskLabel};
 use pollux_storage::volume::{self, Volume};
 use std::fs::{self, File};
@@ -43,6 +43,15 @@ pub(super) fn prepare_import(volume: &VolumeRecord, image: &Path) -> Result<Volu
     Ok(content)
 }
 
+/// Fails while a host may be about to write back a newer record of the volume.
+pub(super) fn require_up_to_date(view: &ClusterView, name: &str) -> Result<(), Error> {
+    if !view.volumes.get(name).is_some_and(|volume| view.may_be_outdated(volume)) {
+        return Ok(());
+    }
+    let error = wrong_state(format!("cannot use the volume {name}: the store was restored, and may name an old copy"));
+    Err(error.hint("try again when all hosts have been up for some seconds, or were removed"))
+}
+
 fn was_used(name: &str) -> Error {
     wrong_state(format!("cannot change the volume {name}: it was used meanwhile")).hint("try again")
 }
@@ -61,6 +70,7 @@ impl<S: Store> Handler<S> {
         if let Some(user) = snapshot.records.volume_users().get(name) {
             return Err(volumes::in_use(name, user.name()));
         }
+        require_up_to_date(view, name)?;
         if let Some(owner) = &volume.owner {
             let message =
                 format!("cannot use the volume {name}: {} was using it, and the store lacks that", owner.workload);

@@ -3,13 +3,15 @@
 use crate::host::files;
 use crate::host::space::{Reservation, SPACE_HINT, SpaceRequest};
 use crate::requests::handler::{Handler, find_record};
+use crate::requests::storage::storage_error;
 use crate::store::records::{self, Store, WorkloadRecord};
 use crate::store::{sizes, volumes};
 use pollux_api::spec::{MachineKind, Protocol};
-use pollux_api::{Error, ErrorCode};
+use pollux_api::{ByteSize, Error, ErrorCode};
 use pollux_cluster::space::volume_bytes;
 use pollux_cluster::{ClusterView, HostName};
 use pollux_fs::copy_with_digest;
+use pollux_storage::volume::{self, VolumeError};
 use pollux_vmm::ErrorExt;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -150,9 +152,15 @@ impl<S: Store> Handler<S> {
 
     /// Promises the space for a new capacity in bytes, which becomes the size of a volume that has one.
     pub(crate) fn prepare_resize(&mut self, name: &str, slot: u8, capacity: u64) -> Result<(), Error> {
-        let space = self.reserve_capacity(name, slot, capacity, 0)?;
         let workload = records::get_known(&mut self.store, &self.key, name)?;
         let Some(attached) = workload.state.attached.get(usize::from(slot)) else { return Ok(()) };
+        // A capacity that the resize would refuse must not be recorded.
+        volume::image_bytes(capacity).map_err(|error| storage_error(&error))?;
+        let is_running = self.shared.wait_fresh()?.view.primary_host(&workload.state.name).is_some();
+        if self.attached_usage(&workload, &attached.name, is_running).is_some_and(|usage| usage.used > capacity) {
+            return Err(storage_error(&VolumeError::Full(ByteSize(capacity))));
+        }
+        let space = self.reserve_capacity(name, slot, capacity, 0)?;
         records::modify_workload(&mut self.store, &self.key, name, |record| {
             record.capacities.insert(records::volume_file(attached), capacity);
             Ok(())

@@ -5,6 +5,7 @@
 //! keeps its label and loses its dirty map, so the next backup compares its whole image with it.
 
 use crate::host::space::SpaceRequest;
+use crate::requests::detached::require_up_to_date;
 use crate::requests::forward::{self, Duplex};
 use crate::requests::handler::{Handler, find_record, require_known_host, wrong_state};
 use crate::store::records::{self, Store, WorkloadRecord};
@@ -111,6 +112,9 @@ impl<S: Store> Handler<S> {
         }
         if record.state.needs_volume_exchange() {
             return Err(refusal("its volumes are being exchanged").hint("try again; the daemon's log has any error"));
+        }
+        for attachment in &record.state.attached {
+            require_up_to_date(&snapshot.view, &attachment.name)?;
         }
         let host = snapshot.view.idle_disk_host(&record.state, &claim).cloned();
         let hint = format!("`pollux cluster recover {name}` lists the copies");

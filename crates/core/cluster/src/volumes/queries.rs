@@ -78,7 +78,8 @@ impl ClusterView {
     }
 
     /// Returns whether a content only seems final because the store was restored.
-    pub(crate) fn may_be_outdated(&self, volume: &VolumeRecord) -> bool {
+    #[must_use]
+    pub fn may_be_outdated(&self, volume: &VolumeRecord) -> bool {
         Some(volume.changed_ms) < self.restore_found_ms() && !volume.is_deleted && self.is_final(volume)
     }
 
@@ -172,7 +173,8 @@ impl ClusterView {
             return 0;
         }
         let is_unprotected = self.owner_of(volume).is_some_and(|owner| owner.requirements.backups == 0);
-        let wanted = if is_unprotected { 1 } else { WANTED_COPIES.min(self.hosts.len()) };
+        let remaining_hosts = self.hosts.values().filter(|host| !host.draining).count();
+        let wanted = remaining_hosts.min(if is_unprotected { 1 } else { WANTED_COPIES });
         wanted.saturating_sub(self.reliable_holders(volume).len())
     }
 

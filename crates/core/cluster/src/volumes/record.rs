@@ -132,7 +132,12 @@ impl VolumeRecord {
     /// Makes the copy on `host` the content.
     pub fn set_content(&mut self, host: &HostName, content: VolumeContent, integrity: Integrity) {
         self.copies.insert(host.clone(), VolumeCopy { version: content.version.clone(), integrity });
-        self.content = content;
+        // Damaged metadata shows no sizes.
+        if content.version.commit.is_some() {
+            self.content = content;
+        } else {
+            self.content.version = content.version;
+        }
     }
 
     /// Returns an empty volume with the settings of this deleted one.

@@ -198,6 +198,9 @@ impl Upkeep<'_> {
         if !self.view.is_at_rest(volume) || self.age < REGISTRATION_DELAY {
             return None;
         }
+        if let Some(step) = self.adopt(image) {
+            return Some(step);
+        }
         if let Some(step) = self.drop_surplus(image, &copy?) {
             return Some(step);
         }
@@ -369,6 +372,21 @@ impl Upkeep<'_> {
             (shares_rack, copy.is_none(), !can_repair)
         });
         candidates.into_iter().map(|host| &host.name).collect()
+    }
+
+    /// Makes `image` the content of a detached volume, if it contains that and no copy equals it. An interrupted resize
+    /// leaves such an image.
+    fn adopt(&self, image: &LocalImage) -> Option<VolumeStep> {
+        let Self { view, volume, .. } = self;
+        let content = image.content.as_ref().filter(|content| volume.is_contained_in(&content.version))?;
+        let has_current_copy = volume.copies.values().any(|copy| volume.is_current(&copy.version));
+        if has_current_copy || volume.owner.is_some() || view.may_be_outdated(volume) {
+            return None;
+        }
+        let mut updated = VolumeRecord::clone(volume);
+        updated.set_content(self.host, content.clone(), image.integrity);
+        updated.mark_changed(self.reconciler.now_ms);
+        Some(VolumeStep::Update(Box::new(updated)))
     }
 
     /// Removes an old or damaged detached copy, once enough other hosts have verified theirs.

@@ -367,11 +367,15 @@ fn idle_copy_is_deleted_before_its_branch_is_forgotten() {
 
 #[test]
 fn idle_copy_in_doubt_is_not_deleted() {
-    let doubts: [fn(&mut pollux_cluster::DiskCopy); 3] =
-        [|copy| copy.must_be_kept = true, |copy| copy.generation = 0, |copy| copy.is_damaged = true];
+    let remove_label = |disk: &mut world::Disk| {
+        disk.copy.generation = 0;
+        disk.lineage = Default::default();
+    };
+    let doubts: [fn(&mut world::Disk); 3] =
+        [|disk| disk.copy.must_be_kept = true, remove_label, |disk| disk.copy.is_damaged = true];
     for (index, doubt) in doubts.into_iter().enumerate() {
         let mut cluster = cluster_with_idle_copy();
-        doubt(&mut cluster.directory_mut("c", "vm").disk.as_mut().expect("the host has a disk").copy);
+        doubt(cluster.directory_mut("c", "vm").disk.as_mut().expect("the host has a disk"));
         fail_over_and_back(&mut cluster, 6);
         assert!(cluster.disk("c", "vm").is_some(), "case {index}");
     }

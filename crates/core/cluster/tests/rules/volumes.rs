@@ -156,3 +156,26 @@ fn host_with_the_only_copy_is_not_removed() {
     assert!(cluster.replace_host("a"));
     assert!(!cluster.replace_host("b"));
 }
+
+#[test]
+fn only_copy_becomes_the_content_after_an_interrupted_resize() {
+    let mut cluster = cluster_with_detached_volume();
+    cluster.member_mut("b").draining = true;
+    cluster.member_mut("c").draining = true;
+    cluster.lose_disk("b");
+    cluster.start_host("b");
+    let disk = cluster.any_disk_mut("a", "vm").expect("a has a copy");
+    disk.lineage = disk.lineage.after_start(BranchId(99), 0, disk.data.writes);
+    cluster.run_for(10);
+    assert_eq!(holders(&cluster), ["a"]);
+    let view = &cluster.store.view;
+    assert_eq!(view.diagnose_volume(&view.volumes["vm"]), None, "no other host could keep a copy");
+}
+
+#[test]
+fn content_with_damaged_metadata_keeps_the_capacity() {
+    let mut volume = VolumeRecord::default();
+    volume.content.capacity_bytes = 1 << 30;
+    volume.set_content(&host("a"), VolumeContent::default(), Integrity::Damaged);
+    assert_eq!(volume.content.capacity_bytes, 1 << 30);
+}
