@@ -47,8 +47,8 @@ pub(super) const MUTANTS: [Mutant; 56] = [
         name: "shortened-volume-replaces-longer-copy",
         rule: "no copy is deleted in favour of one that has lost writes",
         file: COPIES,
-        old: "own.has_more_commits_than(theirs))",
-        new: "own.has_more_commits_than(theirs) && false)",
+        old: "old.has_more_commits_than(new))",
+        new: "old.has_more_commits_than(new) && false)",
     },
     Mutant {
         name: "recovery-ignores-detached-copies",

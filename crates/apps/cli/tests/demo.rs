@@ -1,5 +1,7 @@
 //! `cargo demo`: executes `pollux demo` from the build of the tests. `.cargo/config.toml` says why this is a test target.
 
+// Cargo.toml says why the tests depend on it.
+use regex as _;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 

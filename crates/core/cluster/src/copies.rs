@@ -120,7 +120,7 @@ impl DiskCopy {
         let theirs = successor.map_or_else(|| "an unknown generation".into(), Self::describe);
         let is_successor_damaged = successor.is_some_and(|successor| {
             let mut versions = self.versions.iter().zip(&successor.versions);
-            successor.is_damaged || versions.any(|(own, theirs)| own.has_more_commits_than(theirs))
+            successor.is_damaged || versions.any(|(old, new)| old.has_more_commits_than(new))
         });
         match containment {
             Containment::Ahead(_) | Containment::Forked => {

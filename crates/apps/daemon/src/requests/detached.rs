@@ -6,11 +6,11 @@ use crate::host::volume_copies::read_content;
 use crate::host::volume_transfer::find_bad_blocks;
 use crate::requests::forward::{self, Duplex};
 use crate::requests::handler::{Handler, wrong_state};
-use crate::requests::storage::{receive_image, storage_error};
+use crate::requests::storage::{receive_image, require_up_to_date, storage_error};
 use crate::store::records::{self, Store};
 use crate::store::volumes;
 use pollux_api::{DetachedRequest, Error, ErrorCode, Request, Response, VolumeRequest, send_file, wire};
-use pollux_cluster::{BranchId, ClusterView, DiskVersion, Integrity, Lineage, VolumeContent, VolumeRecord};
+use pollux_cluster::{BranchId, DiskVersion, Integrity, Lineage, VolumeContent, VolumeRecord};
 use pollux_storage::label::{self, DiskLabel};
 use pollux_storage::volume::{self, Volume};
 use std::fs::{self, File};
@@ -41,15 +41,6 @@ pub(super) fn prepare_import(volume: &VolumeRecord, image: &Path) -> Result<Volu
         return Err(error.hint("`pollux volume verify IMAGE` lists the damaged files").into());
     }
     Ok(content)
-}
-
-/// Fails while a host may be about to write back a newer record of the volume.
-pub(super) fn require_up_to_date(view: &ClusterView, name: &str) -> Result<(), Error> {
-    if !view.volumes.get(name).is_some_and(|volume| view.may_be_outdated(volume)) {
-        return Ok(());
-    }
-    let error = wrong_state(format!("cannot use the volume {name}: the store was restored, and may name an old copy"));
-    Err(error.hint("try again when all hosts have been up for some seconds, or were removed"))
 }
 
 fn was_used(name: &str) -> Error {

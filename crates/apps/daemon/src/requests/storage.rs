@@ -5,12 +5,11 @@
 //! keeps its label and loses its dirty map, so the next backup compares its whole image with it.
 
 use crate::host::space::SpaceRequest;
-use crate::requests::detached::require_up_to_date;
 use crate::requests::forward::{self, Duplex};
 use crate::requests::handler::{Handler, find_record, require_known_host, wrong_state};
 use crate::store::records::{self, Store, WorkloadRecord};
 use pollux_api::{Error, ErrorCode, Request, Response, StorageRequest, VolumeRequest, receive_file, send_file, wire};
-use pollux_cluster::{DesiredState, HostName};
+use pollux_cluster::{ClusterView, DesiredState, HostName};
 use pollux_storage::volume::{self, Volume, VolumeError};
 use pollux_vmm::ErrorExt;
 use pollux_vmm::history::restore::cluster;
@@ -206,6 +205,15 @@ impl<S: Store> Handler<S> {
         self.shared.notify_replica_changed(&workload);
         result.ok_or_else(|| has_started(name))?
     }
+}
+
+/// Fails while a host may be about to write back a newer record of the volume.
+pub(super) fn require_up_to_date(view: &ClusterView, name: &str) -> Result<(), Error> {
+    if !view.volumes.get(name).is_some_and(|volume| view.may_be_outdated(volume)) {
+        return Ok(());
+    }
+    let error = wrong_state(format!("cannot use the volume {name}: the store was restored, and may name an old copy"));
+    Err(error.hint("try again when all hosts have been up for some seconds, or were removed"))
 }
 
 /// Converts the error of a request for a volume's files.

@@ -2,7 +2,6 @@
 
 use super::transport::{self, Transfer};
 use super::{PairingError, REFUSAL_TIMEOUT};
-use crate::hints::error_line;
 use crate::join::auth::{Side, bind_secret, prove, verify_proof};
 use crate::memory::{self, check_snapshot};
 use pollux_arbiter::Secret;
@@ -141,7 +140,7 @@ impl PairingSession {
                 }
                 BackupAction::StoreChunk => match builder.as_mut().map(|builder| builder.push(&handshake.payload)) {
                     Some(Ok(())) => BackupInput::Stored,
-                    Some(Err(error)) => BackupInput::Rejected(error_line(&error)),
+                    Some(Err(error)) => BackupInput::Rejected(error.to_string()),
                     None => BackupInput::Failed,
                 },
                 BackupAction::ApplyResync => match host.handle_resync_frame(&handshake.payload) {
@@ -162,7 +161,7 @@ impl PairingSession {
                         machine = Some(built);
                         BackupInput::Built { ram_bytes: layout.memory_bytes, read_only }
                     }
-                    Some(Err(error)) => BackupInput::Rejected(error_line(&error)),
+                    Some(Err(error)) => BackupInput::Rejected(error.to_string()),
                     None => BackupInput::Failed,
                 },
                 BackupAction::AttachDevices => match machine.take() {
