@@ -730,7 +730,11 @@ mod tests {
             let machine = Machine::Riscv(VmSpec { kernel: Some(kernel.into()), disks, ..VmSpec::default() });
             let spec = Spec { name: name.into(), machine, ..Spec::default() };
             let record = WorkloadRecord {
-                state: WorkloadState { name: WorkloadName(name.into()), ..WorkloadState::default() },
+                state: WorkloadState {
+                    format: RECORD_FORMAT,
+                    name: WorkloadName(name.into()),
+                    ..WorkloadState::default()
+                },
                 spec,
                 ..WorkloadRecord::default()
             };
