@@ -76,8 +76,11 @@ impl Chaos<'_> {
             return Ok(());
         }
         let state = || Ok(testbed.client(0).workload(name)?.info()?.diagnosis.state);
-        let is_down = || state().map(|state| (state == State::Down).then_some(()));
-        wait_until(TIMEOUT, is_down).context("the workload does not wait for an operator")?;
+        let is_settled = || state().map(|state| matches!(state, State::Down | State::Protected).then_some(state));
+        // A host repairs the copy of a stopped workload if it has the time. The client then checks the data.
+        if wait_until(TIMEOUT, is_settled).context("the workload does not wait for an operator")? == State::Protected {
+            return Ok(());
+        }
         testbed.run(0, &["cluster", "recover", name, "--yes", "--from", &LocalCluster::host_name(placement[1]).0])?;
         self.statistics.manual_recoveries += 1;
         Ok(())
