@@ -15,7 +15,7 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     archive.resize(archive.len().next_multiple_of(512) + 1024, 0);
     std::fs::create_dir_all(&directory).unwrap();
     let image = directory.join("image");
-    if volume::import(&image, 1 << 20, &archive[..], "archive".as_ref()).is_ok() {
+    if volume::import(&image, volume::Capacity::Fixed(1 << 20), &archive[..], "archive".as_ref()).is_ok() {
         assert!(volume::find_damage(&image).unwrap().is_empty());
         volume::remove(&image).unwrap();
     }

@@ -7,7 +7,6 @@
 use crate::store::authenticated::{is_forged, strip_tag};
 use crate::store::record_key::RecordKey;
 use crate::store::sizes::{MAX_RECORD_BYTES, disk_count};
-use crate::store::volumes::VOLUME_PREFIX;
 use pollux_api::spec::{DiskMode, Machine, Restart};
 use pollux_api::{Error, ErrorCode, Spec, TokenInfo};
 use pollux_arbiter::Arbiter;
@@ -66,6 +65,9 @@ pub(crate) fn name(name: &str) -> Result<WorkloadName, Error> {
 pub(crate) fn now_ms() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
 }
+
+/// The start of the key of each [`VolumeRecord`].
+pub(crate) const VOLUME_PREFIX: &str = "volumes/";
 
 /// The start of the key of each [`TokenRecord`].
 pub(crate) const TOKEN_PREFIX: &str = "tokens/";

@@ -2,15 +2,14 @@
 
 use crate::store::authenticated::is_forged;
 use crate::store::record_key::RecordKey;
-use crate::store::records::{self, MAX_ATTEMPTS, Store, StoredWorkload, WorkloadRecord, store_unavailable};
+use crate::store::records::{
+    self, MAX_ATTEMPTS, Store, StoredWorkload, VOLUME_PREFIX, WorkloadRecord, store_unavailable,
+};
 use pollux_api::spec::Volume;
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::{Entry, WriteOutcome};
 use pollux_cluster::{VolumeRecord, WorkloadName};
 use pollux_vmm::ErrorExt;
-
-/// The start of the key of each [`VolumeRecord`].
-pub(crate) const VOLUME_PREFIX: &str = "volumes/";
 
 pub(crate) fn not_found(name: &str) -> Error {
     Error::new(ErrorCode::NotFound, format!("cannot find volume {name:?}")).hint("`pollux volume ls` lists the volumes")

@@ -204,6 +204,7 @@ impl FakeKernel {
     }
 
     /// Makes the BTF declare `new` elements for each array that has `old` ones.
+    #[allow(dead_code, reason = "a fuzz target includes this file too")]
     pub(crate) fn set_array_lengths(&mut self, old: u32, new: u32) {
         let (words, _) = self.ram.as_chunks_mut::<4>();
         let mut changed = 0;
