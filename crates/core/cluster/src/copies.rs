@@ -112,8 +112,8 @@ impl DiskCopy {
         }
     }
 
-    /// Returns why the copy must be set aside, instead of being overwritten by `successor` or deleted in its favour. Every
-    /// such decision about a disk or a volume is made here.
+    /// Returns why the copy must be set aside, instead of being overwritten by `successor` or deleted in its favour. The
+    /// reconciler makes each such decision here. The target of a resync checks the containment again.
     pub fn reason_to_keep(&self, successor: Option<&Self>) -> Option<String> {
         let containment = self.containment_in(successor.unwrap_or(&Self::default()));
         let own = self.describe();

@@ -53,6 +53,7 @@ impl ProcessConfig {
             failure_timeout: Duration::from_nanos(plan.failure_timeout_ns),
             send_window_bytes: plan.send_window_bytes,
             join_log_budget_bytes: plan.join_log_budget_bytes,
+            // Shorter than the default, so that the short joins of a simulation reach the limit after it.
             join_grace_period: Duration::from_nanos(plan.failure_timeout_ns),
             claim_retry: Duration::from_nanos(plan.max_claim_retry_ns / 4),
             max_claim_retry: Duration::from_nanos(plan.max_claim_retry_ns),

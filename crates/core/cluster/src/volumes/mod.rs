@@ -19,8 +19,8 @@
 //! Invariants:
 //! - A volume has at most one owner, and leaves it only with a final content, or by an operator's decision.
 //! - A workload starts from a final content only if its host's copy contains that.
-//! - A copy of a volume that exists is deleted only if [`crate::DiskCopy::reason_to_keep`] finds no reason against it, and
-//!   all data of its successor has been verified.
+//! - These steps delete a copy of an existing volume only if [`crate::DiskCopy::reason_to_keep`] finds no reason against
+//!   it, and all data of its successor has been verified.
 
 mod local;
 mod ownership;
