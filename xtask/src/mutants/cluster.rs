@@ -18,10 +18,11 @@ const RECOVERY: &str = "crates/core/cluster/src/volumes/recovery.rs";
 const UPKEEP: &str = "crates/core/cluster/src/volumes/upkeep.rs";
 const PLACEMENT: &str = "crates/core/cluster/src/placement.rs";
 const RECONCILER: &str = "crates/core/cluster/src/reconciler.rs";
+const SEEN: &str = "crates/core/cluster/src/seen.rs";
 const SPACE: &str = "crates/core/cluster/src/space.rs";
 const START: &str = "crates/core/cluster/src/start.rs";
 
-pub(super) const MUTANTS: [Mutant; 56] = [
+pub(super) const MUTANTS: [Mutant; 57] = [
     Mutant {
         name: "growth-keeps-space",
         rule: "a volume without a size shrinks when it is mostly empty",
@@ -413,5 +414,12 @@ pub(super) const MUTANTS: [Mutant; 56] = [
         file: COPIES,
         old: "is_far_ahead && own.reason_to_keep(Some(copy)).is_none()",
         new: "is_far_ahead",
+    },
+    Mutant {
+        name: "reader-misses-restore",
+        rule: "a host that has only read a newer record notices a restore",
+        file: SEEN,
+        old: "earlier_ms > changed_ms",
+        new: "earlier_ms > changed_ms && false",
     },
 ];

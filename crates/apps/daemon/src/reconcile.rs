@@ -261,7 +261,8 @@ impl<S: Store> Daemon<S> {
         self.check_clone()?;
         self.check_rollback()?;
         let is_restored = self.check_restore()?;
-        if is_restored || self.repair_tampering()? {
+        let has_older_record = self.check_seen_records()?;
+        if is_restored || self.repair_tampering()? || has_older_record {
             self.refresh_records()?;
             self.reconciler = Reconciler::new(self.config.name.clone());
             self.claims.clear();

@@ -31,6 +31,7 @@ mod placement;
 mod reconciler;
 mod report;
 mod rollout;
+mod seen;
 pub mod space;
 mod start;
 mod task;
@@ -55,6 +56,7 @@ pub use report::{
     ReplicaReport, ReplicaState, SUPPORTED_VERSIONS, SetAsideCopy, VersionRange,
 };
 pub use rollout::{Rollout, RolloutState};
+pub use seen::{RecordName, SeenRecords};
 pub use start::{MAX_RESTART_DELAY, PARTITION_TIMEOUT, REPORT_DELAY};
 pub use view::{ClaimState, ClusterView, StoreMember, StoreStatus};
 pub use volumes::{

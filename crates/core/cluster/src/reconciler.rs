@@ -113,6 +113,7 @@ pub(crate) enum Timer {
     BackupFaulty,
     CloneRequested,
     ClaimMissing,
+    Orphaned,
     Rival,
     Forked,
     Rollout,
@@ -273,10 +274,14 @@ impl Reconciler {
         }
         let should_run = workload.desired == DesiredState::Running;
         let assignment = if should_run { workload.backup_on(&self.local_host) } else { None };
-        // A record that is older than the process cannot say whether the process is assigned.
-        let is_record_current = *number <= workload.last_number;
         // A backup that waits for a lost primary would block a recovery.
         let is_orphaned = *state == ReplicaState::Waiting && view.primary(&workload.name).is_none();
+        // A record that is older than the process cannot say whether the process is assigned. In a restored store, it
+        // stays older.
+        let mut is_record_current = *number <= workload.last_number;
+        if is_orphaned && !is_record_current {
+            is_record_current = self.elapsed(workload, Timer::Orphaned, *number) > REPORT_DELAY;
+        }
         let is_wanted = should_run && workload.start == Some(*number)
             || !is_orphaned && assignment.is_some_and(|backup| backup.number == *number);
         if is_record_current

@@ -4,6 +4,8 @@
 //! than what this host has seen. The host then marks its disks, so that a start waits for all hosts, and writes back what
 //! it knows about hosts and workloads. A host with a lower number than it has once kept was restored itself, and its
 //! disks may lack writes. If another daemon writes reports under this host's name, the one that started later stops.
+//!
+//! A host that has written no report since the backup recognises the restore by [`SeenRecords`].
 
 use crate::host::config::HostDir;
 use crate::host::config::Space;
@@ -13,10 +15,12 @@ use crate::reconcile::local::StartFailure;
 use crate::store::records::{
     self, Store, StoredWorkload, WorkloadRecord, store_unavailable, store_unavailable_because,
 };
-use crate::store::{events, sizes};
+use crate::store::{events, sizes, volumes};
 use pollux_api::{Error, ErrorCode, ReplicaStatus};
 use pollux_arbiter::kv::{Entry, WriteOutcome};
-use pollux_cluster::{DesiredState, Event, EventKind, Host, HostFault, HostName, HostReport, ReplicaReport};
+use pollux_cluster::{
+    DesiredState, Event, EventKind, Host, HostFault, HostName, HostReport, RecordName, ReplicaReport, SeenRecords,
+};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Instant;
@@ -31,6 +35,8 @@ pub(crate) struct Written {
     hosts: Vec<Host>,
     /// See [`HostReport::restore_found_ms`].
     restore_found_ms: Option<u64>,
+    #[serde(default)]
+    seen: SeenRecords,
     /// Whether `hosts` has changed since the last report.
     #[serde(skip)]
     has_new_hosts: bool,
@@ -53,6 +59,15 @@ impl Written {
             .and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
         let own = written.filter(|written| written.store_id == store_id);
         own.map_or(Self { store_id, ..Self::default() }, |saved| Self { saved_sequence: saved.sequence, ..saved })
+    }
+
+    /// Writes `store.json`. A full disk must not keep the host from reporting.
+    fn save(&mut self, dir: &HostDir) {
+        let bytes = serde_json::to_vec(self).unwrap_or_default();
+        match pollux_fs::replace(&dir.path().join(WRITTEN_FILE), 0o600, &bytes) {
+            Ok(()) => self.saved_sequence = self.sequence,
+            Err(error) => tracing::debug!(%error, "cannot record the state of the store"),
+        }
     }
 
     /// Returns the `stored` records of the hosts, sorted by name, with the members, removals and changes of keys that
@@ -239,11 +254,7 @@ impl<S: Store> Daemon<S> {
             self.written.sequence = report.sequence;
             self.written.first_sequence = Some(report.first_sequence);
             self.written.has_new_hosts = false;
-            let bytes = serde_json::to_vec(&self.written).unwrap_or_default();
-            match pollux_fs::replace(&self.dir.path().join(WRITTEN_FILE), 0o600, &bytes) {
-                Ok(()) => self.written.saved_sequence = report.sequence,
-                Err(error) => tracing::debug!(%error, "cannot record the report's sequence number"),
-            }
+            self.written.save(&self.dir);
             let entry = Entry { key, value, revision };
             self.records.reports.insert(self.config.name.clone(), (entry, Arc::new(report)));
         }
@@ -287,6 +298,40 @@ impl<S: Store> Daemon<S> {
         let text = format!("{} has found that the store was restored or rebuilt", self.config.name);
         events::log(&mut self.store, &self.config.name.0, &Event::new(EventKind::StoreRestored, text))?;
         Ok(true)
+    }
+
+    /// Remembers how new the records are. Returns true if one has become older; the volumes at rest then wait for all hosts.
+    pub(crate) fn check_seen_records(&mut self) -> Result<bool, Error> {
+        let mut seen = SeenRecords::default();
+        for (_, volume) in self.records.volumes.values() {
+            seen.set_volume(volume);
+        }
+        for record in self.records.workloads.values().filter_map(|(_, stored)| stored.known()) {
+            seen.set_workload(&record.state);
+        }
+        // A listing may be stale.
+        for name in seen.older_than(&self.written.seen) {
+            match name {
+                RecordName::Volume(name) => {
+                    if let Some(volume) = volumes::get(&mut self.store, &self.key, &name)? {
+                        seen.set_volume(&volume);
+                    }
+                }
+                RecordName::Workload(name) => {
+                    seen.set_workload(&records::get_known(&mut self.store, &self.key, &name.0)?.state);
+                }
+            }
+        }
+        let older = seen.older_than(&self.written.seen);
+        if let Some(record) = older.first() {
+            tracing::warn!(?record, "the store has an older record than this host has read before");
+            self.written.restore_found_ms = Some(records::now_ms());
+        }
+        if seen != self.written.seen {
+            self.written.seen = seen;
+            self.written.save(&self.dir);
+        }
+        Ok(!older.is_empty())
     }
 
     /// Writes back the members that this host knows, and its gateway.

@@ -74,7 +74,7 @@ impl ClusterView {
 
     /// Returns the last time at which a host has found a restored store, unless all hosts have reported since.
     pub(crate) fn restore_found_ms(&self) -> Option<u64> {
-        self.alive.iter().filter_map(|host| self.reports.get(host)?.restore_found_ms).max()
+        self.hosts.keys().filter_map(|host| self.reports.get(host)?.restore_found_ms).max()
     }
 
     /// Returns whether a content only seems final because the store was restored.

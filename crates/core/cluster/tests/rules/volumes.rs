@@ -179,3 +179,53 @@ fn content_with_damaged_metadata_keeps_the_capacity() {
     volume.set_content(&host("a"), VolumeContent::default(), Integrity::Damaged);
     assert_eq!(volume.content.capacity_bytes, 1 << 30);
 }
+
+/// Returns a cluster that is switched off, and whose store has an empty volume that `a` and `b` have written since.
+fn cluster_with_restored_empty_volume(was_c_up: bool) -> SimCluster {
+    let mut cluster = SimCluster::new(1, &[("a", None), ("b", None), ("c", None)]);
+    cluster.create_volume("vm");
+    cluster.run_for(2);
+    let saved = cluster.save_store();
+    cluster.member_mut("c").draining = true;
+    if !was_c_up {
+        cluster.kill_host("c");
+    }
+    run_protected(&mut cluster, "a");
+    for name in ["a", "b", "c"] {
+        cluster.kill_host(name);
+    }
+    cluster.restore_store(&saved);
+    cluster
+}
+
+#[test]
+fn host_that_has_only_read_the_store_notices_a_restore() {
+    let mut cluster = cluster_with_restored_empty_volume(true);
+    cluster.start_host("c");
+    cluster.run_with_volume("vm", "c");
+    cluster.run_for(20);
+    assert!(cluster.diagnose("vm").cause.contains("a and b may have newer data"), "{}", cluster.describe());
+}
+
+#[test]
+fn restore_stays_known_when_the_host_that_has_found_it_fails() {
+    let mut cluster = cluster_with_restored_empty_volume(true);
+    cluster.start_host("c");
+    cluster.run_for(2);
+    cluster.kill_host("c");
+    cluster.lose_disk("b");
+    cluster.start_host("b");
+    cluster.run_with_volume("vm", "b");
+    cluster.run_for(20);
+    assert!(cluster.diagnose("vm").cause.contains("a and c may have newer data"), "{}", cluster.describe());
+}
+
+#[test]
+fn waiting_backup_that_a_restored_store_does_not_know_is_stopped() {
+    let mut cluster = running_cluster();
+    stop(&mut cluster);
+    let number = cluster.workload("vm").last_number + 2;
+    cluster.directory_mut("b", "vm").number = number;
+    cluster.host_mut("b").processes.insert(workload_name("vm"), world::Process::new(number, world::Role::Waiting));
+    wait_for(&mut cluster, |cluster| cluster.hosts[&host("b")].processes.is_empty());
+}

@@ -102,7 +102,10 @@ impl SimCluster {
         let is_rolled_back = (1..stored_sequence.saturating_sub(1)).contains(&self.hosts[name].sequence);
         let now_ms = self.now_ms();
         let sim_host = self.hosts.get_mut(name).expect("find the host");
-        if is_restored {
+        let seen = seen_records(&self.store.view);
+        let has_older_record = !seen.older_than(&sim_host.seen).is_empty();
+        sim_host.seen = seen;
+        if is_restored || has_older_record {
             sim_host.restore_found_ms = Some(now_ms);
         } else if sim_host
             .reconciler
@@ -493,6 +496,17 @@ impl SimCluster {
             self.claim(name, workload);
         }
     }
+}
+
+fn seen_records(view: &ClusterView) -> SeenRecords {
+    let mut seen = SeenRecords::default();
+    for volume in view.volumes.values() {
+        seen.set_volume(volume);
+    }
+    for workload in view.workloads.values() {
+        seen.set_workload(workload);
+    }
+    seen
 }
 
 /// Returns whether the daemon compares the record and the claim with the store when it executes `step`.

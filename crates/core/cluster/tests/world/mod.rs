@@ -90,6 +90,7 @@ pub struct SimHost {
     pub set_aside: Vec<(WorkloadName, Data)>,
     /// The sequence number of the last report that the store has accepted.
     sequence: u64,
+    seen: SeenRecords,
     restore_found_ms: Option<u64>,
 }
 
@@ -303,6 +304,7 @@ impl SimCluster {
         sim_host.directories = Default::default();
         sim_host.volumes = Default::default();
         sim_host.set_aside = Default::default();
+        sim_host.seen = Default::default();
         sim_host.sequence = Default::default();
     }
 

@@ -8,6 +8,7 @@ pub struct HostSnapshot {
     directories: BTreeMap<WorkloadName, Directory>,
     volumes: BTreeMap<VolumeKey, volumes::VolumeDirectory>,
     sequence: u64,
+    seen: SeenRecords,
 }
 
 impl SimCluster {
@@ -17,6 +18,7 @@ impl SimCluster {
             directories: sim_host.directories.clone(),
             volumes: sim_host.volumes.clone(),
             sequence: sim_host.sequence,
+            seen: sim_host.seen.clone(),
         }
     }
 
@@ -27,6 +29,7 @@ impl SimCluster {
         sim_host.directories.clone_from(&saved.directories);
         sim_host.volumes.clone_from(&saved.volumes);
         sim_host.sequence = saved.sequence;
+        sim_host.seen.clone_from(&saved.seen);
         self.note_wrong_disks();
     }
 

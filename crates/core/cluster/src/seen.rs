@@ -1,0 +1,67 @@
+//! Remembers how new the records in the store were, so that a host without a part in a volume notices a restore too.
+//!
+//! A host's own report shows a restore only if the host has written one since the backup. But a volume at rest is
+//! written only after a change of its record or of its workload's, and every host reads those.
+//!
+//! Invariant: a host that has read such a change recognises every store that has the record from before it.
+
+use crate::desired::{WorkloadName, WorkloadState};
+use crate::volumes::VolumeRecord;
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::vec::Vec;
+use serde::{Deserialize, Serialize};
+
+/// The `changed_ms` of each volume, and of each workload with a volume. A host keeps it on its disk.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SeenRecords {
+    volumes: BTreeMap<String, u64>,
+    workloads: BTreeMap<WorkloadName, SeenWorkload>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct SeenWorkload {
+    record_id: u64,
+    changed_ms: u64,
+}
+
+/// Identifies a record in the store.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RecordName {
+    Volume(String),
+    Workload(WorkloadName),
+}
+
+impl SeenRecords {
+    /// Adds the record of `volume`, or replaces it.
+    pub fn set_volume(&mut self, volume: &VolumeRecord) {
+        self.volumes.insert(volume.name.clone(), volume.changed_ms);
+    }
+
+    /// Adds or replaces the record of `workload`, if that has a volume.
+    pub fn set_workload(&mut self, workload: &WorkloadState) {
+        if !workload.requirements.volumes.is_empty() {
+            let seen = SeenWorkload { record_id: workload.requirements.record_id, changed_ms: workload.changed_ms };
+            self.workloads.insert(workload.name.clone(), seen);
+        }
+    }
+
+    /// Returns the records that are older than they were in the `earlier` reading. One that is gone may have been deleted.
+    #[must_use]
+    pub fn older_than(&self, earlier: &Self) -> Vec<RecordName> {
+        let mut older = Vec::new();
+        for (name, changed_ms) in &self.volumes {
+            if earlier.volumes.get(name).is_some_and(|earlier_ms| earlier_ms > changed_ms) {
+                older.push(RecordName::Volume(name.clone()));
+            }
+        }
+        for (name, current) in &self.workloads {
+            let Some(seen) = earlier.workloads.get(name) else { continue };
+            // The times of two workloads with one name may come from different clocks.
+            if seen.record_id == current.record_id && seen.changed_ms > current.changed_ms {
+                older.push(RecordName::Workload(name.clone()));
+            }
+        }
+        older
+    }
+}
