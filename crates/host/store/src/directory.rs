@@ -212,8 +212,12 @@ impl DirectoryStore {
         })
     }
 
+    pub(crate) fn id_file(&self) -> PathBuf {
+        self.path.join(ID_FILE_NAME)
+    }
+
     fn read_store_id(&self) -> Result<ArbiterId, DirectoryError> {
-        let path = self.path.join(ID_FILE_NAME);
+        let path = self.id_file();
         match self.read_file(ID_FILE_NAME, MAX_FILE_BYTES) {
             Ok(bytes) => decode_marker(&bytes).map_err(|error| decode_error(path, error)),
             Err(source) if source.kind() == io::ErrorKind::NotFound => {

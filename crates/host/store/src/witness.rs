@@ -9,6 +9,7 @@
 
 mod auth;
 mod client;
+mod grace;
 mod message;
 mod server;
 

@@ -7,6 +7,7 @@
 //! Each connection has a thread and timeouts; there are at most [`MAX_CONNECTIONS`]. An [`Acceptor`] authenticates
 //! clients, and [`super::message`] defines the protocol.
 
+use super::grace::GracePeriod;
 use super::message::{MAX_REQUEST_BYTES, PREAMBLE, Request, Response, receive, send};
 use crate::directory::{DirectoryError, DirectoryStore};
 use pollux_arbiter::kv::{KvStore, StoreRevision, WriteOutcome, validate_key};
@@ -61,6 +62,7 @@ impl Acceptor for PlainAcceptor {
 
 /// Serves `store` to the clients that `acceptor` admits, until the process exits.
 pub fn serve(listener: &TcpListener, store: &DirectoryStore, acceptor: Arc<dyn Acceptor>) -> io::Result<()> {
+    let grace = GracePeriod::start(store, Instant::now())?;
     let sweeper_store = store.clone();
     std::thread::Builder::new().name("sweeper".into()).spawn(move || {
         loop {
@@ -89,7 +91,7 @@ pub fn serve(listener: &TcpListener, store: &DirectoryStore, acceptor: Arc<dyn A
         let mut store = store.clone();
         let spawned = std::thread::Builder::new().name("witness".into()).spawn(move || {
             let _permit = permit;
-            if let Err(error) = serve_connection(stream, &*acceptor, &mut store) {
+            if let Err(error) = serve_connection(stream, &*acceptor, &mut store, grace) {
                 tracing::debug!(%peer, %error, "connection closed");
             }
         });
@@ -100,7 +102,12 @@ pub fn serve(listener: &TcpListener, store: &DirectoryStore, acceptor: Arc<dyn A
     }
 }
 
-fn serve_connection(stream: TcpStream, acceptor: &dyn Acceptor, store: &mut DirectoryStore) -> io::Result<()> {
+fn serve_connection(
+    stream: TcpStream,
+    acceptor: &dyn Acceptor,
+    store: &mut DirectoryStore,
+    grace: GracePeriod,
+) -> io::Result<()> {
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
     stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
@@ -120,7 +127,7 @@ fn serve_connection(stream: TcpStream, acceptor: &dyn Acceptor, store: &mut Dire
         if accepted_at.elapsed() >= acceptor.session_lifetime() {
             return Ok(());
         }
-        let response = response(store, request).unwrap_or_else(|error| {
+        let response = response(store, request, grace).unwrap_or_else(|error| {
             tracing::warn!(error = %error.to_line(), "request failed");
             Response::Error(error.to_line())
         });
@@ -136,17 +143,21 @@ pub fn handle_request_bytes(store: &mut DirectoryStore, bytes: &[u8]) -> io::Res
     if let Request::Wait { .. } = request {
         return Ok(Vec::new());
     }
-    let response = response(store, request).unwrap_or_else(|error| Response::Error(error.to_line()));
+    let response =
+        response(store, request, GracePeriod::default()).unwrap_or_else(|error| Response::Error(error.to_line()));
     let mut bytes = Vec::new();
     send(&mut bytes, &response)?;
     Ok(bytes)
 }
 
-fn response(store: &mut DirectoryStore, request: Request) -> Result<Response, DirectoryError> {
+fn response(store: &mut DirectoryStore, request: Request, grace: GracePeriod) -> Result<Response, DirectoryError> {
     let claim_response = |found: Option<_>| Response::Claim(found.map(|claim_response| encode(&claim_response)));
     Ok(match request {
         Request::Claim(bytes) => {
             let requested = decode(&bytes).map_err(DirectoryError::InvalidClaim)?;
+            if grace.defers(&requested, Instant::now()) {
+                return Ok(Response::Error("its store was restored, and it decides no takeover yet".into()));
+            }
             match store.record_claim(&requested)? {
                 Decision::Won => Response::Won,
                 Decision::Lost { holder } => Response::Lost { holder },
