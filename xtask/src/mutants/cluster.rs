@@ -12,6 +12,7 @@ pub(super) const CHECKER: Checker = Checker {
 const BACKUPS: &str = "crates/core/cluster/src/backups.rs";
 const COPIES: &str = "crates/core/cluster/src/copies.rs";
 const DIAGNOSIS: &str = "crates/core/cluster/src/diagnosis.rs";
+const FORKS: &str = "crates/core/cluster/src/forks.rs";
 const LINEAGE: &str = "crates/core/cluster/src/lineage.rs";
 const QUERIES: &str = "crates/core/cluster/src/volumes/queries.rs";
 const RECOVERY: &str = "crates/core/cluster/src/volumes/recovery.rs";
@@ -22,7 +23,7 @@ const SEEN: &str = "crates/core/cluster/src/seen.rs";
 const SPACE: &str = "crates/core/cluster/src/space.rs";
 const START: &str = "crates/core/cluster/src/start.rs";
 
-pub(super) const MUTANTS: [Mutant; 57] = [
+pub(super) const MUTANTS: [Mutant; 59] = [
     Mutant {
         name: "growth-keeps-space",
         rule: "a volume without a size shrinks when it is mostly empty",
@@ -421,5 +422,19 @@ pub(super) const MUTANTS: [Mutant; 57] = [
         file: SEEN,
         old: "earlier_ms > changed_ms",
         new: "earlier_ms > changed_ms && false",
+    },
+    Mutant {
+        name: "replaced-replica-wins-again",
+        rule: "a replica whose successor a restored store has forgotten is killed",
+        file: FORKS,
+        old: "&& replica.is_succeeded_by(other, workload)",
+        new: "&& replica.is_succeeded_by(other, workload) && false",
+    },
+    Mutant {
+        name: "fork-is-called-protected",
+        rule: "a fork is shown until an operator accepts it",
+        file: FORKS,
+        old: "|_, fork| !fork.is_accepted",
+        new: "|_, _| false",
     },
 ];

@@ -2,9 +2,11 @@
 //!
 //! Each start, backup process and task of a workload is identified by a *number* from one counter per workload.
 
+use crate::forks::Fork;
 use crate::report::Exit;
 use crate::rollout::{Rollout, RolloutState};
 use crate::volumes::Attachment;
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
@@ -276,6 +278,9 @@ pub struct WorkloadState {
     pub failovers: u64,
     /// The generation of the last recovery. Copies up to this generation no longer prevent a start.
     pub recovered_generation: u64,
+    /// The last copy of each host that has left the workload's history without an operator's decision.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub forks: BTreeMap<HostName, Fork>,
     /// The task in progress.
     pub task: Option<Task>,
     /// The result of the last task.
@@ -327,6 +332,7 @@ impl WorkloadState {
         self.attached.clone_from(&newer.attached);
         self.volume_files = self.volume_files.max(newer.volume_files);
         self.note.clone_from(&newer.note);
+        self.forks.extend(newer.forks.clone());
         // The copy may be older than the end of its rollout.
         self.rollout = None;
         self.recovered_generation = self.recovered_generation.max(newer.recovered_generation);

@@ -194,6 +194,9 @@ impl ClusterView {
             let hint = format!("`pollux restart {name}` continues with that data, and sets this run's copy aside");
             return new_diagnosis(State::Degraded, cause, hint);
         }
+        if let Some(problem) = self.fork_problem(workload, host) {
+            return new_diagnosis(State::Degraded, problem.cause, problem.hint);
+        }
         let backups = self.backup_hosts(workload);
         let wanted = workload.requirements.backups;
         if wanted == 0 && primary.backups.is_empty() && workload.backups.is_empty() {

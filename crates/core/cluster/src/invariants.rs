@@ -57,6 +57,7 @@ pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &W
         }
         Step::SetAside(_) => {
             assert!(!has_local_process && primary_host.is_some(), "only an idle copy of a running workload is moved");
+            assert_eq!(view.unrecorded_fork(workload, local_host), None, "a fork is recorded while it can be seen");
         }
         Step::DeleteCopy => {
             assert!(!has_local_process && primary_host.is_some(), "only an idle copy of a running workload is deleted");

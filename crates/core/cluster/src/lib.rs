@@ -25,6 +25,7 @@ mod backups;
 mod copies;
 mod desired;
 mod diagnosis;
+mod forks;
 mod invariants;
 mod lineage;
 mod placement;
@@ -45,6 +46,7 @@ pub use desired::{
     Requirements, RestartPolicy, Run, Task, TaskKind, TaskResult, WorkloadName, WorkloadState,
 };
 pub use diagnosis::{Diagnosis, Problem, State};
+pub use forks::Fork;
 pub use lineage::{BranchId, Containment, DiskVersion, Lineage, MAX_ANCESTORS};
 pub use placement::{
     MAX_CLONES_PER_HOST, MAX_REPLICAS_PER_CPU, MAX_REPORT_ENTRIES, RejectReason, Replicas, check_eligible, choose_host,

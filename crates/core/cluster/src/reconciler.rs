@@ -291,7 +291,8 @@ impl Reconciler {
             return Some(Step::StopReplica(*number));
         }
         let primary = view.primary(&workload.name);
-        let is_replaced = self.is_replaced(workload, replica, primary);
+        let is_replaced =
+            self.is_replaced(workload, replica, primary) || view.has_forgotten_successor(workload, replica);
         let is_test_target = matches!(state, ReplicaState::Backup { .. })
             && workload.task.as_ref().is_some_and(|task| task.kind == TaskKind::TestBackupLoss { number: *number });
         // A process that hangs, or that waits for a store without its claim, does not carry out a shutdown.
@@ -309,6 +310,11 @@ impl Reconciler {
         if !is_stopping && !has_rival && self.may_restore_claim(view, workload, replica) {
             return Some(Step::RestoreClaim { generation: replica.generation() });
         }
+        if primary.is_some()
+            && let Some(fork) = self.unrecorded_volume_fork(view, workload)
+        {
+            return Some(self.record_fork(workload, fork));
+        }
         let primary = if state.has_process() || self.has_lost_images(workload) { None } else { primary };
         let Some(primary) = primary else {
             self.stop_timer(workload, Timer::Forked);
@@ -320,7 +326,10 @@ impl Reconciler {
             && let Some(copy) = &replica.copy
             && let Some(reason) = copy.reason_to_keep(primary.replica.copy.as_ref())
         {
-            return Some(Step::SetAside(reason));
+            return Some(match view.unrecorded_fork(workload, &self.local_host) {
+                Some(fork) => self.record_fork(workload, fork),
+                None => Step::SetAside(reason),
+            });
         }
         // A restart may change the volumes, and a recovery may choose any copy.
         let is_settled = should_run && !workload.needs_restart && primary.generation > workload.recovered_generation;
@@ -342,7 +351,7 @@ impl Reconciler {
             return true;
         }
         let rival = primary.filter(|primary| local.lacks_claim() && !primary.replica.lacks_claim());
-        let Some(rival) = rival else {
+        let Some(rival) = rival.filter(|rival| !rival.replica.is_succeeded_by(local, workload)) else {
             self.stop_timer(workload, Timer::Rival);
             return false;
         };

@@ -39,17 +39,30 @@ fn run_seeds(run: fn(u64)) {
 }
 
 /// Returns whether the workload becomes protected, or has a backup and damage that no copy can repair. The state
-/// `crash-loop` outlasts the recovery by [`CRASH_FREE_RUN`].
+/// `crash-loop` outlasts the recovery by [`CRASH_FREE_RUN`]. The operator accepts a fork.
 fn wait_until_protected(cluster: &mut SimCluster, name: &str, timeout: Duration) -> bool {
     let is_protected = |cluster: &SimCluster| {
         let diagnosis = cluster.diagnose(name);
         let is_damaged = diagnosis.cause.contains("no replica has an intact copy");
         diagnosis.state == State::Protected || is_damaged && cluster.backup_host(name).is_some()
     };
-    if cluster.run_until(timeout, is_protected) {
-        return true;
+    let is_forked = |cluster: &SimCluster| cluster.diagnose(name).cause.contains("its history has forked");
+    let has_settled = |cluster: &SimCluster| is_protected(cluster) || is_forked(cluster);
+    // Each host may show a fork.
+    for _ in HOSTS {
+        cluster.run_until(timeout, has_settled);
+        if cluster.diagnose(name).state == State::CrashLoop {
+            cluster.run_until(CRASH_FREE_RUN, has_settled);
+        }
+        if !is_forked(cluster) {
+            break;
+        }
+        let history = &cluster.histories[&workload_name(name)];
+        assert!(history.restores > 0 || history.has_wrong_disks, "a fork has no cause: {}", cluster.describe());
+        let primary = cluster.store.view.disk_host(cluster.workload(name)).clone();
+        cluster.recover(name, &primary.0, true);
     }
-    cluster.diagnose(name).state == State::CrashLoop && cluster.run_until(CRASH_FREE_RUN, is_protected)
+    is_protected(cluster)
 }
 
 struct Simulation {

@@ -1,13 +1,14 @@
 //! `pollux cluster recover`: lists the copies of a workload's disks, and continues the workload from one of them.
 //!
 //! `pollux-cluster` decides what each copy would lose. A copy that the chosen one does not contain is set aside.
+//! Choosing the copy of a running primary only accepts the forks of its history.
 
 use crate::requests::handler::{Handler, find_record};
 use crate::store::records::{self, Store, store_unavailable};
 use crate::store::recovery::{self, recover_error};
-use crate::store::replica_id;
+use crate::store::{events, replica_id};
 use pollux_api::{CopyInfo, Error};
-use pollux_cluster::{ClaimState, HostName, WorkloadState};
+use pollux_cluster::{ClaimState, Event, EventKind, HostName, WorkloadState};
 
 impl<S: Store> Handler<S> {
     pub(crate) fn current_claim(&mut self, workload: &WorkloadState) -> Result<ClaimState, Error> {
@@ -24,9 +25,12 @@ impl<S: Store> Handler<S> {
         if let Some(state) = view.workloads.get(&workload) {
             let claim = self.current_claim(state)?;
             for host in view.recovery_candidates(state) {
-                let plan = view.plan_recovery(state, &claim, host);
-                let (losses, unusable) =
-                    plan.map_or_else(|cause| (Vec::new(), Some(cause)), |plan| (plan.losses, None));
+                let fork_losses = view.fork_losses(state, host);
+                let plan = match fork_losses.is_empty() {
+                    true => view.plan_recovery(state, &claim, host).map(|plan| plan.losses),
+                    false => Ok(fork_losses),
+                };
+                let (losses, unusable) = plan.map_or_else(|cause| (Vec::new(), Some(cause)), |losses| (losses, None));
                 let copy = view.last_report(host, &workload).and_then(|replica| {
                     Some(pollux_cluster::DiskCopy { generation: replica.generation(), ..replica.copy.clone()? })
                 });
@@ -70,14 +74,23 @@ impl<S: Store> Handler<S> {
         let view = &snapshot.view;
         let state = &find_record(&snapshot, name)?.state;
         crate::requests::handler::require_known_host(view, from)?;
+        let fork_losses = view.fork_losses(state, from);
+        if !fork_losses.is_empty() {
+            require_accepted(name, &fork_losses, accepted_losses)?;
+            let forks = view.open_forks(state);
+            self.change_state(name, &snapshot, |state| {
+                state.accept_forks(&forks);
+                Ok(())
+            })?;
+            let text = format!("{name} continues on {from}, although {}", fork_losses.join("; "));
+            return events::log(&mut self.store, name, &Event::new(EventKind::Recovered, text));
+        }
         let claim = self.current_claim(state)?;
         let recovery = view.plan_recovery(state, &claim, from).map_err(|cause| {
             recover_error(name, cause)
                 .hint(format!("stop it if it runs; `pollux cluster recover {name}` lists the copies"))
         })?;
-        if !recovery.losses.iter().all(|loss| accepted_losses.contains(loss)) {
-            return Err(recover_error(name, recovery.losses.join("; ")).hint("add --yes to accept this loss"));
-        }
+        require_accepted(name, &recovery.losses, accepted_losses)?;
         recovery::execute(&mut self.store, &self.key, state, &claim, &recovery)?;
         self.change_state(name, &snapshot, |state| {
             state.request_start();
@@ -87,4 +100,11 @@ impl<S: Store> Handler<S> {
             Ok(())
         })
     }
+}
+
+fn require_accepted(name: &str, losses: &[String], accepted_losses: &[String]) -> Result<(), Error> {
+    if losses.iter().all(|loss| accepted_losses.contains(loss)) {
+        return Ok(());
+    }
+    Err(recover_error(name, losses.join("; ")).hint("add --yes to accept this loss"))
 }

@@ -280,6 +280,9 @@ impl Upkeep<'_> {
         if !self.is_outdated_or_current(&copy) {
             // Until the owner runs, a recovery may choose this copy.
             view.primary_host(&owner.name)?;
+            if self.reconciler.unrecorded_volume_fork(view, owner).is_some() {
+                return None;
+            }
             let reason = "it has writes that the workload has not started from".into();
             return Some(VolumeStep::SetAside(ImageLocation::Detached, reason));
         }

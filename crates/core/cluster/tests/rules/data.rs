@@ -506,3 +506,42 @@ fn restart_waits_for_a_backup_that_is_taking_over() {
     cluster.run_for(2);
     assert_eq!(cluster.primary_host("vm"), Some(host("b")), "{}", cluster.describe());
 }
+
+/// Returns a cluster whose store has forgotten that `b` has taken over from `a`, which is cut off and still waits.
+fn cluster_with_forgotten_takeover() -> SimCluster {
+    let mut cluster = protected_cluster();
+    let saved = cluster.save_store();
+    cluster.host_mut("a").is_partitioned = true;
+    assert!(converges_to(&mut cluster, "b", "c"));
+    cluster.restore_store(&saved);
+    cluster
+}
+
+#[test]
+fn replica_whose_successor_the_store_has_forgotten_never_serves() {
+    let mut cluster = cluster_with_forgotten_takeover();
+    cluster.histories.get_mut(&workload_name("vm")).expect("find the history").may_be_split = false;
+    // As a restored witness does, the store serves the daemons before it decides a takeover.
+    cluster.host_mut("a").has_bad_credentials = true;
+    cluster.host_mut("a").is_partitioned = false;
+    cluster.run_for(2);
+    cluster.host_mut("a").has_bad_credentials = false;
+    assert!(cluster.run_until(Duration::from_secs(30), is_protected), "{}", cluster.describe());
+    assert_eq!(cluster.primary_host("vm"), Some(host("b")));
+    assert_eq!(set_aside_copies(&cluster), [0; 3]);
+}
+
+#[test]
+fn fork_is_not_called_protected_until_an_operator_accepts_it() {
+    let mut cluster = cluster_with_forgotten_takeover();
+    cluster.host_mut("a").is_partitioned = false;
+    cluster.run_for(1);
+    assert!(!cluster.run_until(Duration::from_secs(60), is_protected), "{}", cluster.describe());
+    assert!(cluster.diagnose("vm").cause.contains("has forked"), "{}", cluster.describe());
+    assert!(cluster.backup_host("vm").is_some(), "a fork does not delay the backup");
+    assert!(!cluster.recover("vm", "a", false));
+    assert!(cluster.recover("vm", "a", true));
+    assert!(cluster.run_until(SHORT_TIMEOUT, is_protected), "{}", cluster.describe());
+    assert_eq!(set_aside_copies(&cluster), [0, 1, 1]);
+    assert_eq!(cluster.histories[&workload_name("vm")].cold_starts, 1);
+}

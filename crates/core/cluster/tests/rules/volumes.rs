@@ -229,3 +229,20 @@ fn waiting_backup_that_a_restored_store_does_not_know_is_stopped() {
     cluster.host_mut("b").processes.insert(workload_name("vm"), world::Process::new(number, world::Role::Waiting));
     wait_for(&mut cluster, |cluster| cluster.hosts[&host("b")].processes.is_empty());
 }
+
+#[test]
+fn restore_that_no_host_could_notice_keeps_the_newer_copy_and_is_reported() {
+    let mut cluster = cluster_with_restored_empty_volume(false);
+    let history = cluster.histories.get_mut(&workload_name("vm")).expect("find the history");
+    history.may_be_split = true;
+    let newest = history.acknowledged;
+    cluster.start_host("c");
+    cluster.run_with_volume("vm", "c");
+    wait_for(&mut cluster, |cluster| cluster.primary_host("vm").is_some());
+    cluster.start_host("a");
+    cluster.run_for(30);
+    assert_eq!(cluster.hosts[&host("a")].set_aside, [(workload_name("vm"), newest)]);
+    assert!(cluster.diagnose("vm").cause.contains("on a has writes"), "{}", cluster.describe());
+    assert!(cluster.recover("vm", "c", true));
+    wait_for(&mut cluster, |cluster| cluster.diagnose("vm").state == State::Protected);
+}

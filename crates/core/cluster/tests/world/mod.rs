@@ -258,6 +258,11 @@ impl SimCluster {
         self.update_reports(&self.hosts.keys().cloned().collect::<Vec<_>>());
         let view = &self.store.view;
         let workload = workload_name(name);
+        if is_confirmed && !view.fork_losses(&view.workloads[&workload], &host(from)).is_empty() {
+            let forks = view.open_forks(&view.workloads[&workload]);
+            self.change(name, |record| record.accept_forks(&forks));
+            return true;
+        }
         let plan = view.plan_recovery(&view.workloads[&workload], &self.claim_state(&workload), &host(from));
         let Some(recovery) = plan.ok().filter(|recovery| is_confirmed || recovery.losses.is_empty()) else {
             return false;
