@@ -7,7 +7,7 @@
 //!   directions. Space that is freed therefore becomes free again.
 //! - A replica needs no space for the data that its host has already.
 
-use crate::{HostFault, HostName, VolumeRecord, WorkloadName};
+use crate::{ClusterView, HostFault, HostName, VolumeRecord, WorkloadName, WorkloadState};
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::vec::Vec;
@@ -50,6 +50,27 @@ pub fn bytes_to_take(volume: &VolumeRecord, host: &HostName) -> u64 {
         return volume_bytes(volume.content.capacity_bytes);
     }
     if volume.copies.contains_key(host) { 0 } else { volume.content.allocated_bytes }
+}
+
+/// Returns the space that the disks of `workload` may take on `local_host` and on each backup's host, if one has reported it.
+#[must_use]
+pub fn growth_limit(view: &ClusterView, workload: &WorkloadState, local_host: &HostName) -> Option<u64> {
+    // Growth does not change this sum, so a report from before it cannot grant the same space again.
+    let limit_of = |host: &HostName| {
+        let report = view.reports.get(host)?;
+        Some(report.unpromised_bytes.saturating_add(report.replicas.get(&workload.name)?.promised_bytes))
+    };
+    let hosts = workload.backups.iter().map(|backup| &backup.host).chain([local_host]);
+    hosts.filter_map(limit_of).min()
+}
+
+/// Returns the space that a host must have for a new backup of `workload`. The disks need `min_bytes` without their growth,
+/// and the host's own copies may take `present_bytes` already.
+#[must_use]
+pub fn bytes_for_backup(view: &ClusterView, workload: &WorkloadState, min_bytes: u64, present_bytes: u64) -> u64 {
+    let primary = view.replica(view.disk_host(workload), &workload.name);
+    let wanted_bytes = min_bytes.max(primary.map_or(0, |primary| primary.promised_bytes));
+    wanted_bytes.saturating_sub(present_bytes)
 }
 
 /// What a host knows about the capacity of one of a workload's volumes.

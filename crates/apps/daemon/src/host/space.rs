@@ -7,7 +7,7 @@ use crate::host::config::HostDir;
 use crate::store::records::{self, WorkloadRecord};
 use pollux_api::spec::{MachineKind, Volume};
 use pollux_api::{Error, ErrorCode};
-use pollux_cluster::space::{Budget, Promise, VolumeCapacity, volume_bytes};
+use pollux_cluster::space::{Budget, Promise, VolumeCapacity, bytes_for_backup, volume_bytes};
 use pollux_cluster::{ClusterView, DesiredState, HostName, WorkloadName};
 use pollux_storage::volume::read_capacity;
 use pollux_vmm::ErrorExt;
@@ -190,9 +190,8 @@ impl HostSpace {
             wanted.add_disk(volume_bytes(capacity.promised(true)), 0);
             present.add_disk(volume_bytes(capacity.stored.unwrap_or(0)), 0);
         }
-        let primary = view.replica(view.disk_host(&record.state), name);
-        let wanted_bytes = wanted.total_bytes.max(primary.map_or(0, |primary| primary.promised_bytes));
-        let mut request = SpaceRequest::new(wanted_bytes.saturating_sub(present.total_bytes));
+        let mut request =
+            SpaceRequest::new(bytes_for_backup(view, &record.state, wanted.total_bytes, present.total_bytes));
         if present.total_bytes == 0 {
             request.workload = Some(name.clone());
         }

@@ -372,13 +372,7 @@ fn space_limits(view: &ClusterView, record: &WorkloadRecord, local: &HostName) -
     if !has_growing_volume(&record.spec) {
         return None;
     }
-    // Growth does not change this sum, so a report from before it cannot grant the same space again.
-    let limit_of = |host: &HostName| {
-        let report = view.reports.get(host)?;
-        Some(report.unpromised_bytes.saturating_add(report.replicas.get(&record.state.name)?.promised_bytes))
-    };
-    let hosts = record.state.backups.iter().map(|backup| &backup.host).chain([local]);
-    let max_bytes = hosts.filter_map(limit_of).min()?;
+    let max_bytes = pollux_cluster::space::growth_limit(view, &record.state, local)?;
     let volumes = record.spec.machine.volumes().iter();
     let min_capacities = volumes.map(|volume| record.capacity_of(volume, None).minimum()).collect();
     Some(SpaceLimits { max_bytes, min_capacities })

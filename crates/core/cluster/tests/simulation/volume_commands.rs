@@ -3,12 +3,16 @@
 //! - No last intact copy is destroyed (`world::volumes`).
 //! - When the faults have ended, following the hints brings the workload back, if any host has a readable copy.
 //! - A volume that no workload runs with then has two copies.
+//! - Once its files are deleted, each host has the space for another volume again.
 
 use super::*;
+use world::host_space::{HOST_BYTES, INITIAL_CAPACITY};
 
 const NAME: &str = "db";
 /// How many hints an operator follows.
 const MAX_HINTS: usize = 5;
+/// What remains in a volume whose large files were deleted.
+const SMALL_FILES_BYTES: u64 = 1 << 20;
 
 #[test]
 fn random_commands_lose_no_volume() {
@@ -45,13 +49,17 @@ impl Simulation {
                 34..=42 if exists(&self.cluster) => self.command(kind - 34, name, NAME),
                 _ => self.volume_command(name),
             }
+            self.space_command(name);
             // Short pauses put the next fault between the steps of a command.
             let max_ticks = if self.cluster.random.below(2) == 0 { 15 } else { 90 };
             let ticks = self.cluster.random.below(max_ticks);
             self.cluster.run_until(TICK * ticks as u32, |_| false);
         }
         self.end_faults();
+        self.cluster.guest_bytes = SMALL_FILES_BYTES;
+        self.cluster.requested_capacity = None;
         if self.follow_hints() {
+            self.check_space_is_free();
             self.check_copies_at_rest();
         }
     }
@@ -79,6 +87,38 @@ impl Simulation {
                     _ = cluster.remove_workload(NAME);
                 }
             }
+        }
+    }
+
+    /// Sometimes changes what the volume, or its neighbour on the host `name`, needs.
+    fn space_command(&mut self, name: &str) {
+        let cluster = &mut self.cluster;
+        let kind = cluster.random.below(30);
+        match kind {
+            0 | 1 => cluster.guest_bytes = HOST_BYTES,
+            2 => cluster.guest_bytes = cluster.random.below(HOST_BYTES),
+            3 | 4 => cluster.guest_bytes = SMALL_FILES_BYTES,
+            5 => _ = cluster.run_neighbour(name),
+            6 => cluster.host_mut(name).has_neighbour = false,
+            7 if exists(cluster) && cluster.accepts_writes() => {
+                let capacity_bytes = INITIAL_CAPACITY / 2 * (1 + cluster.random.below(4));
+                cluster.resize_volume(NAME, capacity_bytes);
+            }
+            _ => return,
+        }
+        if cluster.prints_steps {
+            println!("  space {kind}");
+        }
+    }
+
+    fn check_space_is_free(&mut self) {
+        let cluster = &mut self.cluster;
+        cluster.run_for(6);
+        for name in HOSTS {
+            // An idle copy still has the files.
+            let has_files = cluster.any_disk(name, NAME).is_some_and(|disk| disk.usage.used_bytes > SMALL_FILES_BYTES);
+            let is_admitted = cluster.run_neighbour(name);
+            assert!(is_admitted || has_files, "{name} keeps the space of deleted files: {}", cluster.describe());
         }
     }
 

@@ -155,8 +155,13 @@ impl SimCluster {
 
     fn report(&mut self, name: &HostName) -> HostReport {
         let workloads: Vec<_> = self.hosts[name].directories.keys().cloned().collect();
-        let replicas =
-            workloads.into_iter().map(|workload| (workload.clone(), self.replica_report(name, &workload))).collect();
+        let budget = self.budget(name);
+        let mut replicas = BTreeMap::new();
+        for workload in workloads {
+            let mut replica = self.replica_report(name, &workload);
+            replica.promised_bytes = budget.promises.get(&workload).map_or(0, |promise| promise.total_bytes);
+            replicas.insert(workload, replica);
+        }
         let SimHost { is_disk_full, is_shutting_down, restore_found_ms, .. } = self.hosts[name];
         let versions = SUPPORTED_VERSIONS;
         let memory_bytes = 64 << 30;
@@ -168,6 +173,8 @@ impl SimCluster {
             is_disk_full,
             is_shutting_down,
             replicas,
+            unpromised_bytes: budget.rounded_unpromised_bytes(),
+            faults: budget.faults(name),
             ..HostReport::default()
         }
     }
@@ -462,7 +469,8 @@ impl SimCluster {
         self.last_branch += 1;
         process.branch = BranchId(self.last_branch);
         assert!(self.process(name, workload).is_none(), "{workload} has a process on {name} already");
-        let failure = self.hosts[name].is_disk_full.then(|| "No space left on device".to_owned());
+        let has_space = process.is_start || self.has_space_for_backup(name, workload);
+        let failure = (self.hosts[name].is_disk_full || !has_space).then(|| "No space left on device".to_owned());
         let directory = self.directory_mut(&name.0, &workload.0);
         assert!(directory.number < process.number, "number {} of {workload} is used twice on {name}", process.number);
         directory.number = process.number;

@@ -2,7 +2,7 @@
 //! the real ones.
 //!
 //! This file has the state, the faults and the operator's commands. `replicas` models the replication protocol, `daemon`
-//! executes the reconciler's steps, `volumes` has named volumes,
+//! executes the reconciler's steps, `volumes` has named volumes, `host_space` their sizes,
 //! `wrong_disks` has the faults that leave wrong data, and `checks` has the invariants.
 
 #![allow(dead_code, unreachable_pub, reason = "each test file uses only some of these helpers")]
@@ -16,6 +16,7 @@ use std::time::Duration;
 
 mod checks;
 mod daemon;
+pub mod host_space;
 #[path = "../../../../../tests/prng.rs"]
 mod prng;
 mod queries;
@@ -45,6 +46,7 @@ pub struct Disk {
     pub lineage: Lineage,
     pub data: Data,
     pub has_bad_block: bool,
+    pub usage: host_space::Usage,
     scrub: Option<volumes::Scrub>,
 }
 
@@ -78,6 +80,7 @@ pub struct SimHost {
     /// The host does not reach the clients.
     pub is_network_down: bool,
     pub is_disk_full: bool,
+    pub has_neighbour: bool,
     /// The store refuses the replicas of this host, and accepts its daemon.
     pub has_bad_credentials: bool,
     pub is_shutting_down: bool,
@@ -133,6 +136,10 @@ pub struct SimCluster {
     /// Only workloads with a named volume have an ID other than 0.
     last_record_id: u64,
     deleted_volumes: BTreeSet<VolumeKey>,
+    /// How much a guest tries to keep in its volume.
+    pub guest_bytes: u64,
+    /// The capacity in bytes of the last `volume resize`.
+    pub requested_capacity: Option<u64>,
     pub volume_steps: Vec<(HostName, VolumeStep)>,
     pub steps: Vec<(HostName, Step)>,
     pub prints_steps: bool,
@@ -186,6 +193,8 @@ impl SimCluster {
             last_branch: 0,
             last_record_id: 0,
             deleted_volumes: BTreeSet::new(),
+            guest_bytes: 0,
+            requested_capacity: None,
             volume_steps: Vec::new(),
             steps: Vec::new(),
             prints_steps: false,

@@ -171,10 +171,13 @@ impl SimCluster {
     fn write(&mut self, host: &HostName, workload: &WorkloadName, backups: &[HostName]) {
         let data = self.process(host, workload).expect("find the process").data;
         let data = self.histories.get_mut(workload).expect("find the history").append(data);
+        let usage = self.next_usage(host, workload);
         for replica in backups.iter().chain([host]) {
             let previous = std::mem::replace(&mut self.process_mut(replica, workload).data, data);
             let written = if replica == host || self.random.below(2) == 0 { data } else { previous };
-            self.disk_mut(replica, workload).data = written;
+            let disk = self.disk_mut(replica, workload);
+            disk.data = written;
+            disk.usage = usage;
         }
         // The scrubbers repair a block that any replica has.
         let replicas = Vec::from_iter(backups.iter().chain([host]));

@@ -37,13 +37,24 @@ impl Disk {
         self.scrub = Some(Scrub { data: self.data, integrity, tick });
     }
 
+    fn content(&self) -> VolumeContent {
+        let host_space::Usage { capacity_bytes, used_bytes } = self.usage;
+        VolumeContent {
+            version: self.version(true),
+            image_bytes: 0,
+            capacity_bytes,
+            used_bytes,
+            allocated_bytes: used_bytes,
+        }
+    }
+
     fn to_image(&self, location: ImageLocation, is_open: bool, tick: u64) -> LocalImage {
         let has_data = !is_open && !self.copy.is_incomplete && self.lineage.branch != BranchId::default();
         let scrub = if has_data { self.last_scrub() } else { None };
         LocalImage {
             location,
             is_open,
-            content: has_data.then(|| VolumeContent { version: self.version(true), ..VolumeContent::default() }),
+            content: has_data.then(|| self.content()),
             integrity: scrub.map_or(Integrity::Unverified, |scrub| scrub.integrity),
             is_scrub_due: scrub.is_none_or(|scrub| tick > scrub.tick + SCRUB_TICKS),
         }
