@@ -73,6 +73,7 @@ impl Simulation {
         match kind {
             0 => cluster.remove_volume(NAME, false),
             1 | 2 if self.is_destructive => _ = cluster.replace_host(name),
+            3..=6 if !exists(cluster) => cluster.import_volume(NAME, name),
             _ if !exists(cluster) => cluster.run_with_volume(NAME, name),
             // `apply` takes the volume away. The next start gives it back.
             3..=6 => cluster.change(NAME, |record| {

@@ -281,6 +281,35 @@ impl SimCluster {
         self.histories.entry(workload_name(name)).or_default().accept_loss(Data::default());
     }
 
+    /// Runs `pollux volume import NAME` on the host `on`, for a volume without a workload.
+    pub fn import_volume(&mut self, name: &str, on: &str) {
+        self.update_reports(&[host(on)]);
+        let view = &self.store.view;
+        let Some(mut volume) = view.volumes.get(name).cloned() else { return };
+        let key = volume.key();
+        let sim_host = &self.hosts[&host(on)];
+        let is_receiving = sim_host.volumes.get(&key).is_some_and(|directory| directory.incoming.is_some());
+        let can_receive = self.is_daemon_connected(&host(on)) && !sim_host.is_disk_full && !is_receiving;
+        if !can_receive || volume.is_deleted || volume.owner.is_some() || view.may_be_outdated(&volume) {
+            return;
+        }
+        // In the history, an import is one more write after all that it replaces.
+        let lineage = &volume.content.version.lineage;
+        let images = self.hosts.values().flat_map(|sim_host| sim_host.images(&key));
+        let replaced = images.filter(|disk| disk.lineage.branch == lineage.branch).max_by_key(|disk| disk.data.writes);
+        let history = self.histories.get_mut(&workload_name(name)).expect("find the history");
+        let replaced = replaced.map(|disk| disk.data).filter(|data| !history.contains(history.acknowledged, *data));
+        let base = replaced.unwrap_or(history.acknowledged);
+        history.accept_loss(base);
+        self.last_branch += 1;
+        let lineage = lineage.after_import(BranchId(self.last_branch));
+        let disk = Disk { data: history.append(base), lineage, ..Disk::default() };
+        volume.set_content(&host(on), disk.content(), Integrity::Intact);
+        volume.mark_changed(self.now_ms());
+        self.add_incoming(&host(on), &volume, disk);
+        self.store.view.volumes.insert(name.into(), volume);
+    }
+
     /// Runs `pollux run --name NAME --volume NAME:/data` on the host `home`.
     pub fn run_with_volume(&mut self, name: &str, home: &str) {
         if !self.is_daemon_connected(&host(home)) {
