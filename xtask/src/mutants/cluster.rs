@@ -11,6 +11,7 @@ pub(super) const CHECKER: Checker = Checker {
 
 const BACKUPS: &str = "crates/core/cluster/src/backups.rs";
 const COPIES: &str = "crates/core/cluster/src/copies.rs";
+const DESIRED: &str = "crates/core/cluster/src/desired.rs";
 const DIAGNOSIS: &str = "crates/core/cluster/src/diagnosis.rs";
 const FORKS: &str = "crates/core/cluster/src/forks.rs";
 const LINEAGE: &str = "crates/core/cluster/src/lineage.rs";
@@ -23,7 +24,7 @@ const SEEN: &str = "crates/core/cluster/src/seen.rs";
 const SPACE: &str = "crates/core/cluster/src/space.rs";
 const START: &str = "crates/core/cluster/src/start.rs";
 
-pub(super) const MUTANTS: [Mutant; 59] = [
+pub(super) const MUTANTS: [Mutant; 60] = [
     Mutant {
         name: "growth-keeps-space",
         rule: "a volume without a size shrinks when it is mostly empty",
@@ -436,5 +437,12 @@ pub(super) const MUTANTS: [Mutant; 59] = [
         file: FORKS,
         old: "|_, fork| !fork.is_accepted",
         new: "|_, _| false",
+    },
+    Mutant {
+        name: "former-home-keeps-space",
+        rule: "the former host of a primary loses the promise for its growth",
+        file: DESIRED,
+        old: "&& self.home != saved.home",
+        new: "&& false",
     },
 ];

@@ -323,6 +323,13 @@ impl WorkloadState {
         }
     }
 
+    /// Returns whether a host replaces `saved`, its own copy of this record. A former home would otherwise keep the space
+    /// that it has promised to a running workload.
+    #[must_use]
+    pub fn supersedes(&self, saved: &Self) -> bool {
+        self.changed_ms > saved.changed_ms || self.changed_ms == saved.changed_ms && self.home != saved.home
+    }
+
     /// Takes over the operator's requests from `newer`, a host's own copy of a record that the store has rolled back.
     pub fn restore_requests(&mut self, newer: &Self) {
         self.changed_ms = newer.changed_ms;

@@ -88,8 +88,7 @@ impl LocalReplica {
 
     /// Replaces the host's copy of the record by the store's `record`, if that is newer.
     fn save_record(&mut self, process: &ReplicaProcess, record: &WorkloadRecord) -> std::io::Result<()> {
-        let is_older =
-            |saved: &&WorkloadRecord| saved.id == record.id && saved.state.changed_ms < record.state.changed_ms;
+        let is_older = |saved: &&WorkloadRecord| saved.id == record.id && record.state.supersedes(&saved.state);
         let Some(saved) = self.saved.as_ref().filter(is_older) else { return Ok(()) };
         for lost in saved.state.attached.iter().filter(|attachment| !record.state.attached.contains(attachment)) {
             // Only the old record says which volume the image belongs to.

@@ -246,3 +246,18 @@ fn restore_that_no_host_could_notice_keeps_the_newer_copy_and_is_reported() {
     assert!(cluster.recover("vm", "c", true));
     wait_for(&mut cluster, |cluster| cluster.diagnose("vm").state == State::Protected);
 }
+
+#[test]
+fn former_home_gives_back_the_space_of_a_grown_volume() {
+    let mut cluster = running_cluster();
+    cluster.guest_bytes = world::host_space::HOST_BYTES;
+    cluster.run_for(2);
+    assert!(!cluster.run_neighbour("a"));
+    cluster.guest_bytes = 0;
+    cluster.step();
+    cluster.kill_host("a");
+    assert!(converges_to(&mut cluster, "b", "c"), "{}", cluster.describe());
+    cluster.start_host("a");
+    cluster.run_for(2);
+    assert!(cluster.run_neighbour("a"), "{}", cluster.describe());
+}

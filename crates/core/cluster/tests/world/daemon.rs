@@ -130,7 +130,7 @@ impl SimCluster {
                 directory.attachment().is_some_and(|attachment| !record.attached.contains(attachment));
             let needs_old_record = has_lost_volume && (has_process || directory.disk.is_some());
             let is_older = |saved: &WorkloadState| {
-                saved.requirements.record_id == record.requirements.record_id && saved.changed_ms < record.changed_ms
+                saved.requirements.record_id == record.requirements.record_id && record.supersedes(saved)
             };
             if directory.record.as_ref().is_none_or(is_older) && !needs_old_record {
                 directory.record = Some(record.clone());
