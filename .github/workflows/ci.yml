@@ -22,3 +22,6 @@ jobs:
           fetch-depth: 0
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run
+        env:
+          # A hosted runner has the time to optimise all crates, as a release does.
+          CARGO_PROFILE_RELEASE_OPT_LEVEL: 3

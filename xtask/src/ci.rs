@@ -91,7 +91,8 @@ const IGNORED_TESTS: &str = "
 /// In a directory of its own, it can run while the tests do.
 const LINTS: &str = "cargo clippy --workspace --all-targets --target-dir target/lints -- -D warnings";
 
-const FUZZ_TARGETS: &str = "cargo check --manifest-path fuzz/Cargo.toml --all-targets --target-dir target/lints";
+const FUZZ_TARGETS: &str =
+    "cargo check --manifest-path fuzz/Cargo.toml --all-targets --no-default-features --target-dir target/lints";
 
 /// This step comes after all builds, so that nothing else runs.
 const COUNTS: &str = "target/debug/pollux-lab --pollux target/release/pollux \
@@ -155,7 +156,7 @@ pub(crate) fn run(root: &Path, all: bool, from: Option<&str>) -> Result<()> {
                 Ok(())
             }
         };
-        let command = if all { "cargo xtask ci full" } else { "cargo xtask ci" };
+        let command = if all { ".ci/run" } else { "cargo xtask ci" };
         let name = step.name;
         result.with_context(|| format!("step {name} has failed\nhint: `{command} --from {name}` resumes there"))?;
     }
