@@ -16,6 +16,7 @@ use pollux_arbiter::{Arbiter, Decision};
 use pollux_store::AnyStore;
 use pollux_types::Generation;
 use std::io;
+use std::mem::discriminant;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -28,9 +29,30 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 struct ProbeResult {
+    /// The fault that the replica reports.
     fault: Option<StoreFault>,
+    /// What the last probe has found.
+    last_found: Option<StoreFault>,
     /// When the probe in progress has started.
     running_since: Option<Instant>,
+}
+
+impl ProbeResult {
+    /// Records what a probe has found.
+    fn record(&mut self, found: Option<StoreFault>) {
+        self.running_since = None;
+        let is_other_kind = self.fault.as_ref().map(discriminant) != found.as_ref().map(discriminant);
+        // An error's text may vary, and each change makes the host write a report. A new text must therefore repeat.
+        let has_new_cause = found != self.fault && found == self.last_found;
+        if is_other_kind || has_new_cause {
+            match &found {
+                Some(fault) => tracing::warn!(?fault, "this replica could not write a claim now"),
+                None => tracing::info!("this replica can write a claim again"),
+            }
+            self.fault.clone_from(&found);
+        }
+        self.last_found = found;
+    }
 }
 
 /// A handle to the probe of one replica. Clones share the results.
@@ -76,15 +98,7 @@ impl StoreProbe {
         // A claim is repeated after an error, so one error does not prevent a failover.
         let fault = self.probe(generation).or_else(|_| self.probe(generation)).err();
         let mut result = self.result();
-        result.running_since = None;
-        // An error's text may vary. Keeping the first one keeps this host's report from changing.
-        if result.fault.as_ref().map(std::mem::discriminant) != fault.as_ref().map(std::mem::discriminant) {
-            match &fault {
-                Some(fault) => tracing::warn!(?fault, "this replica could not write a claim now"),
-                None => tracing::info!("this replica can write a claim again"),
-            }
-            result.fault = fault;
-        }
+        result.record(fault);
         let interval = self.store.probe_interval();
         if result.fault.is_some() { started_at.elapsed().clamp(RETRY_INTERVAL, interval) } else { interval }
     }
@@ -141,5 +155,24 @@ impl StoreProbe {
             Decision::Lost { holder } => Err(format!("the store has granted generation {generation} to {holder}")),
             Decision::WrongStore => Err("the store has changed meanwhile".into()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lasting_error_replaces_the_first_one_and_varying_texts_do_not() {
+        let unusable = |text: &str| Some(StoreFault::Unusable(text.into()));
+        let mut result = ProbeResult::default();
+        for text in ["connection refused", "timeout after 1.1 s", "timeout after 1.2 s", "invalid certificate"] {
+            result.record(unusable(text));
+            assert_eq!(result.fault, unusable("connection refused"));
+        }
+        result.record(unusable("invalid certificate"));
+        assert_eq!(result.fault, unusable("invalid certificate"));
+        result.record(None);
+        assert_eq!(result.fault, None);
     }
 }
