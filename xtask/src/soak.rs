@@ -24,7 +24,7 @@ type Step = (&'static str, &'static str);
 const RANDOM_STEPS: [&str; 4] = ["seeds", "reconciler-seeds", "fuzz", "chaos-short"];
 
 /// What the release check runs after [`RANDOM_STEPS`]. Both must fit into two hours on two cores.
-const RELEASE_STEPS: [&str; 15] = [
+const RELEASE_STEPS: [&str; 16] = [
     "advisories",
     "oldest-rust",
     "cross",
@@ -32,6 +32,7 @@ const RELEASE_STEPS: [&str; 15] = [
     "tests-cluster",
     "tests-observers",
     "tests-other",
+    "tests-seeds",
     "matrix",
     "faults",
     "debian",
@@ -65,6 +66,11 @@ const STEPS: &[Step] = &[
     ("tests-observers", ".ci/soak-tests observers"),
     ("tests-volumes", ".ci/soak-tests volumes"),
     ("tests-other", ".ci/soak-tests other"),
+    (
+        "tests-seeds",
+        "POLLUX_JIT_SEEDS=160 POLLUX_VOLUME_SEEDS=20 POLLUX_GUESTS=60 cargo test --workspace --tests -- \
+         random::jit_ volume_is_crash_consistent random_syscalls_never_panic_or_hang",
+    ),
     ("matrix", ".ci/soak-tests matrix"),
     ("idle", "POLLUX_TEST_TIME_SCALE=400 RUST_TEST_NOCAPTURE=1 .ci/soak-tests idle"),
     (

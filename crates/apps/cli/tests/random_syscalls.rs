@@ -6,7 +6,9 @@
 use crate::common::{command, compile_guest_program, env_number};
 use pollux_libos::{SYSCALLS, Support};
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 use tempfile::TempDir;
 
 const CALLS_PER_SEED: u64 = 5000;
@@ -22,6 +24,10 @@ const WITHOUT_FAILURE: &str = "alarm brk eventfd exit exit_group fork getegid ge
     gettid getuid inotify_init munlockall personality rt_sigreturn sched_yield set_tid_address setfsgid setfsuid sync \
     umask vfork";
 
+/// Compiling it takes longer than most tests.
+static PROGRAM: LazyLock<PathBuf> =
+    LazyLock::new(|| compile_guest_program(env!("CARGO_TARGET_TMPDIR").as_ref(), "calls"));
+
 /// The compiled generator, in a root directory of its own.
 struct Generator {
     /// On tmpfs, which the library OS's file system imitates.
@@ -29,10 +35,12 @@ struct Generator {
 }
 
 impl Generator {
-    fn compile() -> Self {
+    fn install() -> Self {
         let temp = tempfile::tempdir_in("/dev/shm").expect("create a temporary directory in /dev/shm");
         std::fs::create_dir(temp.path().join("root")).expect("create the root directory");
-        compile_guest_program(&temp.path().join("root"), "calls");
+        // If this process wrote the file, the child of another thread could keep it open, and cause ETXTBSY.
+        let status = Command::new("cp").arg(&*PROGRAM).arg(temp.path().join("root")).status().expect("run cp");
+        assert!(status.success(), "cannot copy the generator");
         Self { temp }
     }
 
@@ -85,7 +93,7 @@ fn first_difference(in_pollux: &str, on_host: &str) -> Option<String> {
 }
 
 fn compare_with_host(default_calls: u64) {
-    let generator = Generator::compile();
+    let generator = Generator::install();
     let probed = generator.run_on_host(&["features".into()]).parse().expect("the generator prints a number");
     let features = env_number("POLLUX_CALL_FEATURES", probed);
     let first_seed = env_number("POLLUX_CALL_SEED", 1);
@@ -132,7 +140,7 @@ fn generator_covers_every_implemented_syscall() {
             missing.insert((name, "failure"));
         }
     }
-    let generator = Generator::compile();
+    let generator = Generator::install();
     for seed in 1..=MAX_SEEDS {
         let output = generator.run_in_pollux(&arguments(seed, ALL_FEATURES));
         let outcome = |(name, result)| (name, if result < 0 { "failure" } else { "success" });
@@ -153,7 +161,7 @@ fn refused_syscalls_fail_as_the_table_says() {
         _ => None,
     });
     let args = ["refused".to_owned()].into_iter().chain(refused.clone().map(|(row, _)| row.number.to_string()));
-    let output = Generator::compile().run_in_pollux(&args.collect::<Vec<_>>());
+    let output = Generator::install().run_in_pollux(&args.collect::<Vec<_>>());
     let mut results = output.lines();
     for (row, errno) in refused {
         assert_eq!(results.next(), Some(format!("-{}", errno.0).as_str()), "{}", row.name());

@@ -9,7 +9,7 @@ use crate::fuzz::duel::{RunConfig, RunStats, run_seed};
 /// Default number of instructions per seed.
 const STEPS: u64 = 30_000;
 /// Default number of seeds per test.
-const SEEDS: u64 = 160;
+const SEEDS: u64 = 60;
 
 fn env_number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().map(|text| text.parse().expect("parse the environment variable as a number"))

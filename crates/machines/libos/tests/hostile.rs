@@ -21,7 +21,7 @@ fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
 
 #[test]
 fn random_syscalls_never_panic_or_hang() {
-    let guests: u64 = std::env::var("POLLUX_GUESTS").map_or(60, |guests| guests.parse().expect("parse POLLUX_GUESTS"));
+    let guests: u64 = std::env::var("POLLUX_GUESTS").map_or(30, |guests| guests.parse().expect("parse POLLUX_GUESTS"));
     for seed in 0..guests {
         println!("guest {seed}");
         syscalls::check(&random_bytes(seed, 400 * syscalls::OPERATION_BYTES));

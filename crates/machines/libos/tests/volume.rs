@@ -349,7 +349,7 @@ fn describe_differences(candidates: &[TreeSnapshot], recovered: &TreeSnapshot) -
 #[test]
 fn volume_is_crash_consistent() {
     let seeds =
-        std::env::var("POLLUX_VOLUME_SEEDS").map_or(20, |seeds| seeds.parse().expect("parse POLLUX_VOLUME_SEEDS"));
+        std::env::var("POLLUX_VOLUME_SEEDS").map_or(10, |seeds| seeds.parse().expect("parse POLLUX_VOLUME_SEEDS"));
     let first = std::env::var("POLLUX_VOLUME_SEED").map_or(1, |seed| seed.parse().expect("parse POLLUX_VOLUME_SEED"));
     for seed in first..first + seeds {
         run_boots(seed);

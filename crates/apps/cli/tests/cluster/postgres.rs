@@ -17,12 +17,15 @@ enum Failure {
     PowerOff,
 }
 
-/// Applies each failure to each host while it has the primary, and then to the backup's host.
-fn inject_host_failures(cluster: &Cluster, acknowledged: &AtomicU64) {
+/// Applies each failure to `hosts` of the three hosts while they have the primary, and then to the backup's host.
+fn inject_host_failures(cluster: &Cluster, hosts: usize, acknowledged: &AtomicU64) {
     for failure in [Failure::Kill, Failure::Terminate, Failure::PowerOff] {
         let first = cluster.wait_for_primary_and_backup();
         // Failovers usually move the primary through the hosts in this order, so a migration is rarely needed.
-        for target in [Some(first[0]), Some(first[1]), Some(3 - first[0] - first[1]), None] {
+        let mut targets = vec![Some(first[0]), Some(first[1]), Some(3 - first[0] - first[1])];
+        targets.truncate(hosts);
+        targets.push(None);
+        for target in targets {
             let [primary, backup] = cluster.wait_for_primary_and_backup();
             let host = target.unwrap_or(backup);
             if target.is_some_and(|target| target != primary) {
@@ -46,9 +49,19 @@ fn inject_host_failures(cluster: &Cluster, acknowledged: &AtomicU64) {
 #[test]
 #[ignore = "needs root, iproute2, psql and Debian packages"]
 fn postgresql_keeps_session_and_rows_through_host_failures() {
+    check_host_failures(1);
+}
+
+#[test]
+#[ignore = "needs root, iproute2, psql and Debian packages"]
+fn soak_postgresql_keeps_session_and_rows_through_failures_of_every_host() {
+    check_host_failures(3);
+}
+
+fn check_host_failures(hosts: usize) {
     pollux_testing::require!(root, "ip", "psql");
     let root = crate::common::build_root("postgresql", &[]).display().to_string();
-    let network = bridged_network("pg");
+    let network = bridged_network(&format!("pg{hosts}"));
     let layout = Layout::namespaces(release_binary().as_ref(), network.clone());
     let cluster =
         Cluster::start_with(Layout { store: StoreKind::Witness, flags: strings(&["--bridge", "br0"]), ..layout });
@@ -65,7 +78,7 @@ fn postgresql_keeps_session_and_rows_through_host_failures() {
     let acknowledged = AtomicU64::new(0);
     let mut longest = Duration::ZERO;
     std::thread::scope(|scope| {
-        let failures = scope.spawn(|| inject_host_failures(&cluster, &acknowledged));
+        let failures = scope.spawn(|| inject_host_failures(&cluster, hosts, &acknowledged));
         while !failures.is_finished() {
             let row = acknowledged.load(Ordering::Relaxed) + 1;
             let started = Instant::now();
@@ -82,5 +95,5 @@ fn postgresql_keeps_session_and_rows_through_host_failures() {
     // The rows are in the volume, and not only in memory.
     cluster.run_ok(0, &["restart", "--force", "vm"]);
     assert_eq!(connect().query(count), expected);
-    println!("12 host failures, {rows} rows; the longest insert took {longest:.2?}");
+    println!("{rows} rows; the longest insert took {longest:.2?}");
 }
