@@ -92,18 +92,29 @@ impl LocalCluster {
 
     /// Makes the hosts join, and starts their daemons. `store` is the value of `cluster init --store`.
     pub fn initialize(&self, store: &str) -> Result<()> {
-        for (host, HostOptions { address, flags, .. }) in self.hosts.iter().enumerate() {
-            let name = Self::host_name(host).0;
-            let mut host_flags = vec!["--no-start", "--address", address];
-            host_flags.extend(flags.iter().map(String::as_str));
+        for host in 0..self.hosts.len() {
             if host == 0 {
-                self.run(0, &[&["cluster", "init", "--name", &name, "--store", store], &host_flags[..]].concat())?;
+                self.set_up_host(0, &["cluster", "init", "--name", &Self::host_name(0).0, "--store", store])?;
             } else {
-                let token = self.run(0, &["cluster", "token", &name])?;
-                self.run(host, &[&["cluster", "join", token.trim()], &host_flags[..]].concat())?;
+                self.join(host, 0)?;
             }
             self.restart_host(host)?;
         }
+        Ok(())
+    }
+
+    /// Makes `host` join with a token of `member`, and does not start its daemon. Fails if it is in a cluster.
+    pub fn join(&self, host: usize, member: usize) -> Result<()> {
+        let token = self.run(member, &["cluster", "token", &Self::host_name(host).0])?;
+        self.set_up_host(host, &["cluster", "join", token.trim()])
+    }
+
+    fn set_up_host(&self, host: usize, command: &[&str]) -> Result<()> {
+        let HostOptions { address, flags, .. } = &self.hosts[host];
+        let mut args = command.to_vec();
+        args.extend(["--no-start", "--address", address]);
+        args.extend(flags.iter().map(String::as_str));
+        self.run(host, &args)?;
         Ok(())
     }
 

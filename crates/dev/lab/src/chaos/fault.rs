@@ -57,6 +57,22 @@ pub enum Fault {
     CloneTarget,
     /// An operator's command without a fault. Other faults are sometimes combined with one too
     Command,
+    /// A host fails for good and is removed, and an empty one with its name joins
+    ReplaceHost,
+    /// `stop` and `start`. During this and the following procedures, a host loses power in two of three rounds
+    StopStart,
+    /// `rm`, and `run` with the same volume
+    RemoveRun,
+    /// `apply` adds a volume and takes it away again
+    AddVolume,
+    /// The volume of a stopped or removed workload is exported, sometimes deleted, and imported
+    ExportImport,
+    /// The volume of a stopped or removed workload is resized
+    ResizeIdle,
+    /// The volume of a running workload is resized, exported and copied
+    LiveVolume,
+    /// A host is drained, leaves the cluster, and joins it again
+    RejoinHost,
 }
 
 impl Fault {
@@ -71,9 +87,15 @@ impl Fault {
             // A host that is cut off would still reach the test bed's directory, and could win the election.
             Self::Partition | Self::OneWayCut => args.store != StoreChoice::Directory,
             Self::FullStore => matches!(args.store, StoreChoice::Etcd | StoreChoice::SingleEtcd),
-            Self::CrashGuest | Self::DamagedBlock | Self::DamagedMetadata | Self::LostWrites => {
-                args.workloads.iter().all(|service| service.is_native())
-            }
+            Self::CrashGuest
+            | Self::DamagedBlock
+            | Self::DamagedMetadata
+            | Self::LostWrites
+            | Self::RemoveRun
+            | Self::AddVolume
+            | Self::ExportImport
+            | Self::ResizeIdle
+            | Self::LiveVolume => args.workloads.iter().all(|service| service.is_native()),
             _ => true,
         }
     }
@@ -86,12 +108,20 @@ impl Fault {
     /// Whether the workload that the fault hits is started again from its disk.
     pub fn restarts_its_workload(self) -> bool {
         matches!(self, Self::CrashGuest | Self::LostWrites | Self::OlderCopy)
+            || self.is_procedure() && !matches!(self, Self::LiveVolume | Self::RejoinHost)
+    }
+
+    /// Whether it is a sequence of a user's commands.
+    pub fn is_procedure(self) -> bool {
+        use Fault::{AddVolume, ExportImport, LiveVolume, RejoinHost, RemoveRun, ResizeIdle, StopStart};
+        matches!(self, StopStart | RemoveRun | AddVolume | ExportImport | ResizeIdle | LiveVolume | RejoinHost)
     }
 
     /// Whether the fault is tolerated only by a workload that has its backup, which a command may take away.
     pub fn needs_backup(self) -> bool {
         use Fault::{DamagedBlock, DamagedMetadata, EmptyStore, FullStore, LostDisk, LostWrites, OlderCopy};
         matches!(self, LostDisk | DamagedBlock | DamagedMetadata | LostWrites | OlderCopy | FullStore | EmptyStore)
+            || self == Self::ReplaceHost
     }
 
     /// Whether the fault can end at any moment, such as in the middle of the takeover that it causes.

@@ -50,7 +50,7 @@ impl Chaos<'_> {
         let any_replica = self.random.pick(&target.placement);
         let coin = self.choose(2) == 0;
         match fault {
-            Fault::PowerOff | Fault::LostDisk => testbed.power_off(&[host])?,
+            Fault::PowerOff | Fault::LostDisk | Fault::ReplaceHost => testbed.power_off(&[host])?,
             Fault::PowerOffTwo => {
                 let hosts: Vec<_> = target.placement.iter().copied().filter(|host| *host != any_replica).collect();
                 testbed.power_off(&hosts)?;
@@ -99,7 +99,15 @@ impl Chaos<'_> {
             }
             Fault::RestoreStore => return self.power_off_for_restore(),
             Fault::CloneTarget => self.power_off_clone_target(target)?,
-            Fault::Command => {}
+            // The round has run their commands.
+            Fault::Command
+            | Fault::StopStart
+            | Fault::RemoveRun
+            | Fault::AddVolume
+            | Fault::ExportImport
+            | Fault::ResizeIdle
+            | Fault::LiveVolume
+            | Fault::RejoinHost => {}
         }
         Ok(Vec::new())
     }
@@ -174,6 +182,7 @@ impl Chaos<'_> {
                     std::fs::remove_dir_all(entry?.path())?;
                 }
             }
+            Fault::ReplaceHost => self.replace_host(target)?,
             Fault::StoreOutage | Fault::KillWithoutStore => testbed.store().set_available(true)?,
             Fault::FullStore => testbed.store().set_full(false)?,
             Fault::EmptyStore => _ = testbed.run(host, &["cluster", "rebuild", "--yes"])?,

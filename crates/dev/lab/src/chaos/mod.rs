@@ -9,6 +9,7 @@
 //! - [`fault`]: the faults, and which guarantees hold during each.
 //! - [`round`]: one fault with its checks.
 //! - [`inject`], [`operator`]: start and repair a fault, and run an operator's command.
+//! - [`procedure`], [`steps`]: sequences of a user's commands, and the loss of a host during one.
 //! - [`wrong_data`]: the faults that leave a disk or the store with wrong content.
 //! - [`history`], [`checker`]: concurrent redis clients, and the linearizability of what they saw.
 
@@ -17,7 +18,9 @@ mod fault;
 mod history;
 mod inject;
 mod operator;
+mod procedure;
 mod round;
+mod steps;
 mod wrong_data;
 
 use crate::cluster::deployment::{Deployment, Plan, StoreChoice};
@@ -72,7 +75,11 @@ struct Statistics {
     repair_to_protected: BTreeMap<Fault, Vec<Duration>>,
     /// The gaps of the clients whose connections had to stay open.
     gaps: BTreeMap<Fault, Vec<Duration>>,
-    commands: BTreeMap<&'static str, u64>,
+    commands: BTreeMap<String, u64>,
+    /// The attempts that have failed, of the commands in procedures.
+    repeated_commands: u64,
+    /// The procedures during which a host has lost power.
+    interrupted_procedures: u64,
     manual_recoveries: u64,
     /// The rounds in which no clone was seen, so that only the backup was killed.
     missed_clones: u64,
@@ -80,6 +87,12 @@ struct Statistics {
     operations: usize,
     /// The keys for which that check has reached its limit of states.
     undecided_keys: u64,
+}
+
+impl Statistics {
+    fn count_command(&mut self, name: &str) {
+        *self.commands.entry(name.into()).or_default() += 1;
+    }
 }
 
 /// One run.
@@ -189,6 +202,8 @@ impl Chaos<'_> {
             "seconds": started.elapsed().as_secs(),
             "faults": self.round,
             "commands": statistics.commands,
+            "repeated_commands": statistics.repeated_commands,
+            "interrupted_procedures": statistics.interrupted_procedures,
             "manual_recoveries": statistics.manual_recoveries,
             "resources": resources.samples,
             "missed_clones": statistics.missed_clones,

@@ -97,7 +97,7 @@ impl Chaos<'_> {
             tracing::info!("  {error}");
             return Outcome { effect: Effect::None, undo: None };
         }
-        *self.statistics.commands.entry(command.name()).or_default() += 1;
+        self.statistics.count_command(command.name());
         let undo = match command {
             Command::Drain => Some(format!("cluster drain {host} --undo")),
             Command::Stop => Some(format!("start {name} --no-wait")),
@@ -114,7 +114,7 @@ impl Chaos<'_> {
         let strategy = self.random.pick(strategies);
         tracing::info!("pollux protect {} --strategy {strategy}", client.name);
         self.deployment.testbed.run(0, &["protect", &client.name, "--strategy", strategy])?;
-        *self.statistics.commands.entry("protect").or_default() += 1;
+        self.statistics.count_command("protect");
         Ok(())
     }
 

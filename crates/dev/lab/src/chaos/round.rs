@@ -60,7 +60,14 @@ impl Chaos<'_> {
         // A command may leave one disk with the only copy of the data, which must then not be lost.
         let adds_command = self.choose(4) == 0;
         let mut undo = None;
-        if fault == Fault::Command || (adds_command && !fault.needs_backup()) {
+        if fault.is_procedure() {
+            let loses_host = self.choose(3) != 0;
+            for observer in &mut observers {
+                // A drain leaves each workload without a backup for a moment.
+                observer.may_be_interrupted |= loses_host && fault == Fault::RejoinHost;
+            }
+            self.run_procedure(fault, &target, loses_host)?;
+        } else if fault == Fault::Command || (adds_command && !fault.needs_backup()) {
             let outcome = self.run_command(workload);
             for (index, observer) in observers.iter_mut().enumerate() {
                 observer.may_be_interrupted |= match outcome.effect {

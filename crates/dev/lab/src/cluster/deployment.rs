@@ -140,15 +140,26 @@ impl Deployment {
         }
         for (index, workload) in self.plan.workloads.iter().enumerate() {
             let address = self.address_of(index, workload)?;
-            let network_flag = match workload.access {
-                Access::FloatingAddress => format!("--ip={}/24", address.ip()),
-                Access::Gateway => format!("--publish={}:{}", address.port(), workload.service.port()),
-            };
-            let args = workload.run_args(network_flag, self.testbed.directory());
+            let args = self.run_args(index)?;
             self.testbed.run_detached(index % self.plan.replica_hosts, &args)?;
             self.clients.push(Client::start(&workload.name, workload.service, address, self.plan.pause));
         }
         Ok(())
+    }
+
+    pub fn workload(&self, index: usize) -> &Workload {
+        &self.plan.workloads[index]
+    }
+
+    /// Returns the arguments of `pollux run -d` for a workload of the plan.
+    pub fn run_args(&self, index: usize) -> Result<Vec<String>> {
+        let workload = self.workload(index);
+        let address = self.address_of(index, workload)?;
+        let network_flag = match workload.access {
+            Access::FloatingAddress => format!("--ip={}/24", address.ip()),
+            Access::Gateway => format!("--publish={}:{}", address.port(), workload.service.port()),
+        };
+        Ok(workload.run_args(network_flag))
     }
 
     fn address_of(&self, index: usize, workload: &Workload) -> Result<SocketAddr> {

@@ -101,11 +101,16 @@ impl Workload {
         self.machine_args[0] = format!("--rootfs={}", root.display());
     }
 
-    /// Returns the arguments of `pollux run -d`. `network_flag` gives access, and the volume is created in `directory`.
-    pub fn run_args(&self, network_flag: String, directory: &Path) -> Vec<String> {
+    /// The name of a native workload's volume.
+    pub fn volume_name(&self) -> String {
+        format!("{}-data", self.name)
+    }
+
+    /// Returns the arguments of `pollux run -d`. `network_flag` gives access.
+    pub fn run_args(&self, network_flag: String) -> Vec<String> {
         let mut args = vec![format!("--name={}", self.name), network_flag];
         if self.service.is_native() {
-            args.push(format!("--volume={}/{}.img:/data,size={}", directory.display(), self.name, self.volume_size));
+            args.push(format!("--volume={}:/data,size={}", self.volume_name(), self.volume_size));
         }
         args.extend_from_slice(&self.flags);
         args.extend_from_slice(&self.machine_args);
