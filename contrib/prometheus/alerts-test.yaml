@@ -194,3 +194,31 @@ tests:
         exp_alerts:
           - exp_labels: { host: a, severity: warning }
             exp_annotations: { summary: "a has less than 1 GiB for new or growing volumes" }
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_workload_running{name="old", instance="a"}', values: "1x40" }
+      - { series: 'pollux_workload_snapshot_interval_seconds{name="old", instance="a"}', values: "300x40" }
+      - { series: 'pollux_restore_point_age_seconds{name="old", instance="a"}', values: "0+60x40" }
+      - { series: 'pollux_workload_running{name="none", instance="a"}', values: "1x40" }
+      - { series: 'pollux_workload_snapshot_interval_seconds{name="none", instance="a"}', values: "300x40" }
+      - { series: 'pollux_workload_running{name="recent", instance="a"}', values: "1x40" }
+      - { series: 'pollux_workload_snapshot_interval_seconds{name="recent", instance="a"}', values: "300x40" }
+      - { series: 'pollux_restore_point_age_seconds{name="recent", instance="a"}', values: "0+60x40" }
+      - { series: 'pollux_restore_point_age_seconds{name="recent", instance="b"}', values: "200x40" }
+      - { series: 'pollux_workload_running{name="stopped", instance="a"}', values: "0x40" }
+      - { series: 'pollux_workload_snapshot_interval_seconds{name="stopped", instance="a"}', values: "300x40" }
+      - { series: 'pollux_workload_running{name="unscheduled", instance="a"}', values: "1x40" }
+    alert_rule_test:
+      - { eval_time: 14m, alertname: PolluxRestorePointOld }
+      - eval_time: 34m
+        alertname: PolluxRestorePointOld
+        exp_alerts:
+          - exp_labels: { name: none, severity: warning }
+            exp_annotations: { summary: "none has no recent restore point; see `pollux status none`" }
+      - eval_time: 36m
+        alertname: PolluxRestorePointOld
+        exp_alerts:
+          - exp_labels: { name: none, severity: warning }
+            exp_annotations: { summary: "none has no recent restore point; see `pollux status none`" }
+          - exp_labels: { name: old, severity: warning }
+            exp_annotations: { summary: "old has no recent restore point; see `pollux status old`" }

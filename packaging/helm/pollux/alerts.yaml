@@ -84,6 +84,16 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.host }} has less than 1 GiB for new or growing volumes"
+      # It also fires if there is no restore point. A snapshot may take ten minutes, however short the interval is.
+      - alert: PolluxRestorePointOld
+        expr: >-
+          max by (job, name) (pollux_workload_running * pollux_workload_snapshot_interval_seconds) > 0
+          unless min by (job, name) (pollux_restore_point_age_seconds)
+          < 2 * max by (job, name) (pollux_workload_snapshot_interval_seconds) + 600
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.name }} has no recent restore point; see `pollux status {{ $labels.name }}`"
       - alert: PolluxBlocksRepaired
         expr: increase(pollux_repaired_blocks_total[1h]) > 0
         labels: { severity: warning }

@@ -11,6 +11,8 @@ const EVENT_TONES = {
   restarted: "warn",
 };
 const PHASES = ["detect", "claim", "replay", "resume"];
+// As in the alert PolluxHostSpaceLow.
+const LOW_SPACE_BYTES = 2 ** 30;
 // Older data is marked as such.
 export const FRESH_MS = 3000;
 export const HISTORY_LENGTH = 60;
@@ -116,6 +118,12 @@ function ifLost({ if_lost: loss }) {
   return [h("span", { class: "muted" }, "If it failed now"), h("br", {}), effects.length > 0 ? effects : "No workload is affected."];
 }
 
+function space({ unpromised_bytes: bytes }) {
+  if (bytes == null) return null;
+  const tone = bytes < LOW_SPACE_BYTES ? "warn" : "muted";
+  return h("small", { class: `space ${tone}` }, `${size(bytes)} free for new or growing volumes`);
+}
+
 function host(state, own) {
   const role = (workload) => (workload.primary === own.name ? "primary" : workload.backups.includes(own.name) ? "backup" : "joining");
   const replicas = state.workloads.filter((workload) => role(workload) !== "joining" || own.workloads.includes(workload.name));
@@ -124,6 +132,7 @@ function host(state, own) {
     h("div", { class: "row" }, h("h3", {}, own.name), badge(own.state),
       h("span", { class: "end" }, button(state, ...action, own.name, own.state === "down" && "The host is down."))),
     h("small", { class: "muted" }, [own.address, own.rack && `rack ${own.rack}`, !own.compatible && "incompatible version"].filter(Boolean).join(" · ")),
+    space(own),
     h("ul", { class: "row" }, replicas.map((workload) => h("li", { class: `replica ${role(workload)}` }, `${workload.name} · ${role(workload)}`))),
     h("p", { class: "if-lost" }, own.state === "down" ? h("span", { class: "bad" }, "Its daemon sends no heartbeats.") : ifLost(own)));
 }
@@ -139,13 +148,22 @@ const diagnosis = (workload) => [
   workload.hint && h("p", { class: "muted" }, "Hint: ", withCode(workload.hint)),
 ];
 
+// The age of the newest scheduled snapshot on the primary's host.
+function restorePoint(workload, sample) {
+  if (!workload.spec.history?.["snapshot-interval"] || !sample) return "–";
+  const takenAt = sample.status.history.restore_point_ms;
+  if (takenAt == null) return h("span", { class: "warn" }, "none");
+  return `${age(Math.max(0, Date.now() - takenAt))} ago`;
+}
+
 function workloadRow(state, workload) {
   const [sample, isSelected] = [newest(state, workload.name), workload.name === state.selected];
   const select = { type: "button", class: "link", "data-action": "select", "data-subject": workload.name, "aria-current": isSelected };
   const cells = {
     Primary: workload.primary ?? "–", Backup: list(workload.backups) || "–", Failovers: workload.failovers,
     CPU: percentage(sample?.cpu), Memory: size(sample?.status.usage.memory_bytes),
-    Lag: duration(sample?.lag), "Output delay": duration(sample?.delay), Address: workload.address ?? "–",
+    Lag: duration(sample?.lag), "Output delay": duration(sample?.delay),
+    "Restore point": restorePoint(workload, sample), Address: workload.address ?? "–",
   };
   return h("tr", { class: isSelected ? "selected" : null, "data-workload": workload.name },
     h("th", { scope: "row" }, h("button", select, workload.name)),
@@ -161,13 +179,14 @@ function workloads(state) {
   if (state.workloads.length === 0) {
     return h("p", { class: "card muted" }, withCode("The cluster has no workloads. Start one with `pollux run -d IMAGE`."));
   }
-  const columns = ["Name", "State", "Primary", "Backup", "Failovers", "CPU", "Memory", "Lag", "Output delay", "Address"];
+  const columns = ["Name", "State", "Primary", "Backup", "Failovers", "CPU", "Memory", "Lag", "Output delay", "Restore point", "Address"];
   return table(columns, state.workloads.map((workload) => workloadRow(state, workload)));
 }
 
-function volumeRow({ name, workload, targets, hosts, usage }) {
+function volumeRow({ name, workload, targets, hosts, usage, missing_copies: missing }) {
+  const warning = missing > 0 && h("p", { class: "warn" }, `${missing} ${missing === 1 ? "copy" : "copies"} missing`);
   const meter = usage && h("meter", { value: usage.used, max: usage.capacity, high: 0.9 * usage.capacity, "aria-label": `Use of ${name}` });
-  const cells = { Workload: workload ?? "–", Hosts: list(hosts) || "–", Used: [size(usage?.used), meter], Size: size(usage?.capacity), "On disk": size(usage?.on_disk) };
+  const cells = { Workload: workload ?? "–", Hosts: [list(hosts) || "–", warning], Used: [size(usage?.used), meter], Size: size(usage?.capacity), "On disk": size(usage?.on_disk) };
   return h("tr", { "data-volume": name },
     h("th", { scope: "row" }, name),
     h("td", {}, list(targets) || h("span", { class: "muted" }, "not mounted")),

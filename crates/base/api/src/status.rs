@@ -161,6 +161,9 @@ pub struct HostInfo {
     /// Memory for workloads.
     pub memory_bytes: Option<u64>,
     pub cpus: Option<u32>,
+    /// The free space that is not promised to a volume or a disk, rounded down.
+    #[serde(default)]
+    pub unpromised_bytes: Option<u64>,
     /// The workloads that have a replica process there.
     pub workloads: Vec<String>,
     pub if_lost: HostLoss,
@@ -452,6 +455,9 @@ pub struct HistoryStatus {
     /// The size limit has removed recordings that follow the last scheduled snapshot.
     #[serde(default)]
     pub is_truncated: bool,
+    /// When the newest scheduled snapshot on this host was started, in milliseconds since 1970.
+    #[serde(default)]
+    pub restore_point_ms: Option<u64>,
 }
 
 /// Progress of the guest.

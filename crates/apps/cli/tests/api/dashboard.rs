@@ -162,6 +162,7 @@ fn page_shows_a_failover_and_switches_over() {
     browser.expect("#login-error", "does not know");
     browser.press(&format!("{}{ENTER}", api.admin));
     browser.expect(&card(primary), "Fails over: vm");
+    browser.expect(&card(primary), "iB free");
     browser.expect("#log", "started");
     browser.expect("[data-volume=data]", "vm");
     session.check();

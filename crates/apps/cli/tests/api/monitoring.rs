@@ -67,7 +67,8 @@ fn prometheus_scrapes_the_hosts_and_accepts_the_rules_and_panels() {
         .unwrap();
     assert!(rules.status.success(), "{rules:?}");
     let api = Api::start(2);
-    api.run_service("");
+    let history = api.cluster.directory().join("history");
+    api.run_service(&format!("-v data:/data,size=16M --history-dir {} --snapshot-interval 1h", history.display()));
     let job = serde_json::json!({
         "job_name": "pollux", "scheme": "https", "scrape_interval": "1s",
         "authorization": { "credentials_file": api.write("token", &api.read) },

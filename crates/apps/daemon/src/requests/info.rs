@@ -109,6 +109,7 @@ pub(crate) fn host(view: &ClusterView, host: &Host) -> HostInfo {
         compatible: report.is_none_or(|report| others.all(|other| report.versions.overlaps(other.versions))),
         memory_bytes: report.map(|report| report.memory_bytes),
         cpus: report.map(|report| report.cpus),
+        unpromised_bytes: report.map(|report| report.unpromised_bytes),
         if_lost: report.map(|_| host_loss(view, &host.name)).unwrap_or_default(),
         api_url: view.reports.get(&host.name).and_then(|last| last.api_url.clone()),
         workloads: replicas

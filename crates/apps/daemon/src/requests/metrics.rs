@@ -5,7 +5,7 @@
 
 use crate::requests::handler::Handler;
 use crate::requests::info;
-use crate::store::records::{Store, volume_file};
+use crate::store::records::{Store, now_ms, volume_file};
 use pollux_api::{DesiredState, Health, Histogram, HostInfo, HostState, ReplicaStatus, State, WorkloadInfo};
 use pollux_cluster::{ClusterView, HostReport, ImageLocation, Integrity, VolumeRecord};
 use prometheus_client::collector::Collector;
@@ -88,7 +88,7 @@ const VOLUMES: [Metric<Volume>; 4] = [
     ),
 ];
 
-const WORKLOADS: [Metric<Workload>; 13] = [
+const WORKLOADS: [Metric<Workload>; 14] = [
     ("workload_desired", "1 if the workload should run", Gauge(|(w, _)| flag(w.desired == DesiredState::Running))),
     ("workload_running", "1 if the workload has a primary", Gauge(|(w, _)| flag(w.primary.is_some()))),
     (
@@ -124,6 +124,11 @@ const WORKLOADS: [Metric<Workload>; 13] = [
         "1 if the health check passes; absent without a check",
         Gauge(|(w, _)| flag(w.spec.health_check().map(|_| w.health == Some(Health::Healthy))?)),
     ),
+    (
+        "workload_snapshot_interval_seconds",
+        "The time between two scheduled snapshots; absent without them",
+        Gauge(|(w, _)| Some(w.spec.history.as_ref()?.snapshot_interval?.0.as_secs_f64())),
+    ),
     ("workload_restarts", "Automatic restarts", Counter(|(w, _)| Some(w.restarts))),
     ("workload_failovers", "Takeovers that no operator has requested", Counter(|(w, _)| Some(w.failovers))),
     (
@@ -138,7 +143,7 @@ const WORKLOADS: [Metric<Workload>; 13] = [
     ),
 ];
 
-const REPLICAS: [Metric<Replica>; 18] = [
+const REPLICAS: [Metric<Replica>; 19] = [
     ("up", "1 if the replica responds", Gauge(|s| flag(s.is_some()))),
     (
         "primary",
@@ -200,6 +205,11 @@ const REPLICAS: [Metric<Replica>; 18] = [
         "interfaces_down",
         "Network interfaces that are disconnected",
         Gauge(|s| Some(s.as_ref()?.devices.nets_down.len() as f64)),
+    ),
+    (
+        "restore_point_age_seconds",
+        "The age of the newest scheduled snapshot on this host; absent without one",
+        Gauge(|s| Some(now_ms().saturating_sub(s.as_ref()?.history.restore_point_ms?) as f64 / 1e3)),
     ),
     ("steps", "Instructions of a VM, or syscalls of a native workload", Counter(|s| Some(s.as_ref()?.machine.icount))),
     ("sent_bytes", "Bytes sent to the other replicas", Counter(|s| Some(s.as_ref()?.log.sent_bytes))),
@@ -349,6 +359,19 @@ fn render(scrape: Scrape) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_replica_with_a_restore_point_reports_its_age() {
+        let mut status = ReplicaStatus::default();
+        status.history.restore_point_ms = Some(now_ms() - 3_600_000);
+        let replicas = vec![("db".into(), Some(status)), ("other".into(), Some(ReplicaStatus::default()))];
+        let text = render(Scrape { replicas, ..Scrape::default() });
+        let series =
+            Vec::from_iter(text.lines().filter_map(|line| line.strip_prefix("pollux_restore_point_age_seconds")));
+        assert_eq!(series.len(), 1, "{text}");
+        let seconds: f64 = series[0].trim_start_matches(r#"{name="db"} "#).parse().expect("the value is a number");
+        assert!((3500.0..7200.0).contains(&seconds), "{seconds}");
+    }
 
     #[test]
     fn unwatched_guest_has_no_findings_series_and_hung_replica_is_down() {

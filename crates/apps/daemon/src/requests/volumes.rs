@@ -87,6 +87,7 @@ fn volume_info(view: &ClusterView, volume: &VolumeRecord, stored: Option<&Stored
         workload: stored.map(|stored| stored.name().0.clone()),
         targets: specified.iter().flat_map(|volume| volume.all_mounts()).map(|mount| mount.target).collect(),
         hosts,
+        missing_copies: view.missing_copies(volume),
         labels: volume.labels.clone(),
         created_ms: volume.created_ms,
         is_anonymous: volume.is_anonymous,

@@ -11,8 +11,9 @@ use crate::host_settings::HostSettings;
 use crate::status::SharedStatus;
 use pollux_api::spec::History;
 use pollux_api::{Error, ProtectionState, Role, SnapshotIndex};
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -32,6 +33,23 @@ const TIME_DIGITS: usize = 13;
 fn scheduled_time(workload: &str, name: &str) -> Option<u64> {
     let digits = name.strip_prefix(workload)?.strip_prefix('.')?.strip_suffix(SUFFIX)?;
     if digits.len() == TIME_DIGITS { digits.parse().ok() } else { None }
+}
+
+/// Returns the scheduled snapshots in `directory` by their times. A directory that cannot be read has none.
+fn list_scheduled(directory: &Path, workload: &str) -> BTreeMap<u64, PathBuf> {
+    let mut found = BTreeMap::new();
+    for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
+        if let Some(time_ms) = scheduled_time(workload, &entry.file_name().to_string_lossy()) {
+            found.insert(time_ms, entry.path());
+        }
+    }
+    found
+}
+
+/// Returns the times of the complete `snapshots`, the oldest first.
+fn complete_times(snapshots: &BTreeMap<u64, PathBuf>) -> Vec<u64> {
+    let complete = snapshots.iter().filter(|(_, path)| path.join(INDEX_FILE).exists());
+    complete.map(|(time_ms, _)| *time_ms).collect()
 }
 
 struct Schedule {
@@ -69,6 +87,7 @@ impl Schedule {
         let mut backup_since = None::<Instant>;
         let mut retry_delay = None::<Duration>;
         let mut newest = None::<SnapshotIndex>;
+        self.report_restore_point(shared);
         loop {
             std::thread::sleep(POLL_INTERVAL);
             let status = shared.report();
@@ -113,8 +132,15 @@ impl Schedule {
                 }
                 last_attempt = Some(Instant::now());
                 self.prune(interval);
+                self.report_restore_point(shared);
             }
         }
+    }
+
+    /// Reads the directory, so that the snapshots of earlier replicas count, and those that were deleted do not.
+    fn report_restore_point(&self, shared: &SharedStatus) {
+        let times_ms = complete_times(&list_scheduled(&self.history.dir, &self.workload));
+        shared.lock().history.restore_point_ms = times_ms.last().copied();
     }
 
     fn take_snapshot(&self, is_backup: bool) -> Result<SnapshotIndex, Error> {
@@ -137,13 +163,8 @@ impl Schedule {
 
     /// Removes the scheduled snapshots that are incomplete, or no longer needed.
     fn prune(&self, interval: Duration) {
-        let time = |name: &str| scheduled_time(&self.workload, name);
-        let entries = std::fs::read_dir(&self.history.dir).into_iter().flatten().flatten();
-        let mut found =
-            Vec::from_iter(entries.filter_map(|entry| Some((time(entry.file_name().to_str()?)?, entry.path()))));
-        found.sort();
-        let complete = found.iter().filter(|(_, path)| path.join(INDEX_FILE).exists());
-        let times_ms = Vec::from_iter(complete.map(|(time_ms, _)| *time_ms));
+        let found = list_scheduled(&self.history.dir, &self.workload);
+        let times_ms = complete_times(&found);
         let count = self.history.keep_snapshots.unwrap_or(History::DEFAULT_KEPT_SNAPSHOTS);
         let kept = retention::kept_times(&times_ms, count, interval);
         for (_, path) in found.into_iter().filter(|(time_ms, _)| !kept.contains(time_ms)) {
@@ -159,6 +180,18 @@ impl Schedule {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_complete_snapshots_of_the_workload_are_restore_points() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        for name in ["db.1798769020000.snapshot", "db.1798769010000.snapshot", "web.1798769030000.snapshot"] {
+            let snapshot = directory.path().join(name);
+            std::fs::create_dir(&snapshot).expect("create a snapshot");
+            std::fs::write(snapshot.join(INDEX_FILE), "").expect("write its index");
+        }
+        std::fs::create_dir(directory.path().join("db.1798769040000.snapshot")).expect("create a snapshot");
+        assert_eq!(complete_times(&list_scheduled(directory.path(), "db")), [1_798_769_010_000, 1_798_769_020_000]);
+    }
 
     #[test]
     fn snapshot_with_a_date_is_not_a_scheduled_one() {
