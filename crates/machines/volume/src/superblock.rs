@@ -36,6 +36,14 @@ impl Geometry {
         Self::default().resized(capacity)
     }
 
+    /// Returns the geometry in the newer valid one of an image's first two blocks. `None` if neither is valid, or if a
+    /// newer version has written one. The image may be shorter than the result says.
+    #[must_use]
+    pub fn from_superblocks(superblocks: &[u8]) -> Option<Self> {
+        let (superblock, _) = Superblock::select_newest(superblocks, u64::MAX).ok()?;
+        Some(superblock.geometry)
+    }
+
     /// Returns the geometry after a change of the capacity. The image never shrinks.
     #[must_use]
     pub fn resized(self, capacity: u64) -> Option<Self> {

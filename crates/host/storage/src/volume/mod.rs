@@ -380,16 +380,8 @@ pub fn image_bytes(capacity: u64) -> Result<u64> {
 /// Returns the capacity of an image in bytes, and reads only its superblocks. `None` if it has no intact one.
 #[must_use]
 pub fn read_capacity(path: &Path) -> Option<u64> {
-    // The positions of these 64-bit fields in a superblock.
-    const CAPACITY: usize = 3;
-    const SEQUENCE: usize = 6;
-    const CHECKSUM: usize = 14;
     let superblocks = read_aligned(&File::open(path).ok()?, 0, 2 * BLOCK_BYTES as usize).ok()?;
-    let field = |block: &[u8], index: usize| u64::from_le_bytes(block.as_chunks().0[index]);
-    let is_intact = |block: &&[u8]| pollux_volume::checksum(&block[..CHECKSUM * 8]) == field(block, CHECKSUM);
-    let newest =
-        superblocks.chunks(BLOCK_BYTES as usize).filter(is_intact).max_by_key(|block| field(block, SEQUENCE))?;
-    Some(field(newest, CAPACITY)).filter(|capacity| CAPACITY_BYTES.contains(capacity))
+    Some(Geometry::from_superblocks(&superblocks)?.capacity)
 }
 
 /// Changes the capacity of an image that no workload uses, in bytes. An interruption leaves the old one.

@@ -17,6 +17,8 @@ pub(crate) fn new_image() -> Vec<u8> {
 }
 
 fn read_image(image: &[u8]) -> (VolumeTree, Option<LogPosition>, Option<Corruption>) {
+    let geometry = Geometry::from_superblocks(&image[..image.len().min(2 * BLOCK_BYTES as usize)]);
+    assert!(geometry.is_none_or(|geometry| CAPACITY_BYTES.contains(&geometry.capacity)));
     let mut reader = VolumeReader::new(image.len() as u64);
     while let Some((offset, len)) = reader.next_read() {
         assert!(len > 0, "an empty read would loop forever");
@@ -27,6 +29,7 @@ fn read_image(image: &[u8]) -> (VolumeTree, Option<LogPosition>, Option<Corrupti
         }
     }
     let (tree, position) = reader.into_parts();
+    assert!(position.is_none() || geometry.is_some(), "a readable image has a geometry");
     (tree, position, None)
 }
 
