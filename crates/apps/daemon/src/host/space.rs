@@ -205,6 +205,41 @@ impl HostSpace {
     }
 }
 
+/// The space of a file that is being received, and whose final size is unknown.
+#[derive(Debug)]
+pub(crate) struct GrowingFile<'a> {
+    space: &'a HostSpace,
+    pub(crate) path: &'a Path,
+    /// The workload whose promise the file may use.
+    workload: Option<WorkloadName>,
+    written_bytes: u64,
+    reserved_bytes: u64,
+    reservation: Option<Reservation>,
+}
+
+impl<'a> GrowingFile<'a> {
+    pub(crate) fn new(space: &'a HostSpace, path: &'a Path, workload: Option<WorkloadName>) -> Self {
+        Self { space, path, workload, written_bytes: 0, reserved_bytes: 0, reservation: None }
+    }
+
+    /// Reserves the space for a write of `bytes` more. Fails as [`HostSpace::reserve`] does.
+    pub(crate) fn prepare_write(&mut self, bytes: u64) -> Result<(), Error> {
+        let needed_bytes = self.written_bytes.saturating_add(bytes);
+        if needed_bytes > self.reserved_bytes {
+            // The new reservation includes the old one.
+            self.reservation = None;
+            self.reserved_bytes = 0;
+            // Each reservation reads all records, so it covers some later writes too.
+            let bytes = needed_bytes.saturating_add(self.written_bytes / 32);
+            let request = SpaceRequest { bytes, file: Some(self.path.into()), workload: self.workload.clone() };
+            self.reservation = Some(self.space.reserve(request, "the rest of the upload")?);
+            self.reserved_bytes = bytes;
+        }
+        self.written_bytes = needed_bytes;
+        Ok(())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -221,5 +256,25 @@ mod tests {
         assert_eq!(reserve().expect_err("the space is reserved").code, ErrorCode::NoSpace);
         drop(first);
         assert!(reserve().is_ok());
+    }
+
+    #[test]
+    fn growing_file_and_other_operations_do_not_share_space() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let dir = HostDir(directory.path().into());
+        std::fs::create_dir_all(dir.replica(&WorkloadName("db".into())).directory()).expect("create a directory");
+        let bytes = dir.space().expect("query the file system").free.0 / 3 * 2;
+        let space = HostSpace::new(dir, HostName::default());
+        let reserve = || space.reserve(SpaceRequest::new(bytes), "a test");
+        let path = directory.path().join("upload");
+        let mut file = GrowingFile::new(&space, &path, None);
+
+        let other = reserve().expect("the space is free");
+        file.prepare_write(1).expect("some space is left");
+        assert_eq!(file.prepare_write(bytes).expect_err("the space is reserved").code, ErrorCode::NoSpace);
+        drop(other);
+        file.prepare_write(bytes).expect("the space is free again");
+        file.prepare_write(1).expect("its own reservation does not count");
+        assert_eq!(reserve().expect_err("the file has the space").code, ErrorCode::NoSpace);
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a change starts a new branch of the volume's lineage, and fails if a workload has taken the volume meanwhile.
 
+use crate::host::space::GrowingFile;
 use crate::host::volume_copies::read_content;
 use crate::host::volume_transfer::find_bad_blocks;
 use crate::requests::forward::{self, Duplex};
@@ -119,7 +120,7 @@ impl<S: Store> Handler<S> {
                 return send_image(name, &image, client);
             }
             DetachedRequest::Replace => {
-                receive_image(client, &image)?;
+                receive_image(client, GrowingFile::new(&self.shared.space, &image, None))?;
                 self.import(&record, &image)?
             }
         };

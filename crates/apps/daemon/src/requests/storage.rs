@@ -4,7 +4,7 @@
 //! Invariant: only the copy that the next start would use is read or changed, and a change excludes that start. The copy
 //! keeps its label and loses its dirty map, so the next backup compares its whole image with it.
 
-use crate::host::space::SpaceRequest;
+use crate::host::space::{GrowingFile, SpaceRequest};
 use crate::requests::forward::{self, Duplex};
 use crate::requests::handler::{Handler, find_record, require_known_host, wrong_state};
 use crate::store::records::{self, Store, WorkloadRecord};
@@ -174,7 +174,7 @@ impl<S: Store> Handler<S> {
         let confirmed = identify(&self.local_volume(name, slot, true)?.0)?;
         let staging = self.dir.create_staging_dir()?;
         let new = staging.path().join("volume.img");
-        let file = receive_image(client, &new)?;
+        let file = receive_image(client, GrowingFile::new(&self.shared.space, &new, Some(records::name(name)?)))?;
         let usage = Volume::open(&new)?.usage();
         let _space = self.reserve_capacity(name, slot, usage.capacity, usage.on_disk)?;
         self.change_volume(name, slot, |image, min_bytes| {
@@ -228,13 +228,18 @@ pub(super) fn storage_error(error: &(dyn std::error::Error + 'static)) -> Error 
     }
 }
 
-/// Asks `client` for the image of a volume, and writes it to the new file `image`.
-pub(super) fn receive_image(client: &dyn Duplex, image: &Path) -> Result<File> {
-    let file = File::options().write(true).create_new(true).mode(0o600).open(image)?;
+/// Asks `client` for the image of a volume, and writes it to the new file `image`. Fails with `NoSpace` before
+/// that takes space which is promised to others.
+pub(super) fn receive_image(client: &dyn Duplex, mut image: GrowingFile<'_>) -> Result<File> {
+    let file = File::options().write(true).create_new(true).mode(0o600).open(image.path)?;
     let mut reader = BufReader::new(client);
     wire::send(client, &Response::Attached, &[])?;
-    receive_file(&file, || wire::receive(&mut reader).map_err(|error| Error::from_chain(&error)))?;
-    Volume::open(image)?;
+    receive_file(&file, || {
+        let (response, data) = wire::receive(&mut reader).map_err(|error| Error::from_chain(&error))?;
+        image.prepare_write(data.len() as u64)?;
+        Ok((response, data))
+    })?;
+    Volume::open(image.path)?;
     file.sync_all()?;
     Ok(file)
 }
