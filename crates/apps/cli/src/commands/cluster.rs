@@ -176,6 +176,8 @@ fn leave(global: &GlobalArgs) -> Result<()> {
     // The API must not come back with the CA of this cluster if the host joins another one.
     global.client().daemon().close_listener()?;
     daemon::stop(false, global)?;
+    // The cluster has revoked the key for good, and would remove this host again if it joined with it.
+    dir.trust().rotate()?;
     dir.trust().set_cluster(None)?;
     dir.set_config(None)?;
     global.print_message(format_args!("{host} has left the cluster"))

@@ -53,6 +53,14 @@ fn daemon_rejects_unauthenticated_peers() {
     eventually("the member is admitted", || (!is_rejected(&dir(removed).trust())).then_some(()));
     cluster.run_ok(primary, &["cluster", "remove", &format!("host{}", removed + 1)]);
     eventually("the removed host is rejected", || is_rejected(&dir(removed).trust()).then_some(()));
+
+    // It leaves with a new key, which only a token makes valid.
+    let revoked = dir(removed).trust().key().expect("read the key");
+    cluster.run_ok(removed, &["cluster", "leave"]);
+    assert_ne!(dir(removed).trust().key().expect("read the key"), revoked);
+    assert!(is_rejected(&dir(removed).trust()));
+    cluster.join(removed, primary).expect("join again");
+    eventually("the new member is admitted", || (!is_rejected(&dir(removed).trust())).then_some(()));
     service.check();
     assert_eq!(cluster.wait_for_primary_and_backup(), [primary, backup]);
 }

@@ -7,7 +7,7 @@ use super::fault::Fault;
 use super::round::Target;
 use super::steps::{STEP_TIMEOUT, Step};
 use anyhow::{Context, Result};
-use pollux_api::ErrorCode;
+use pollux_api::{ErrorCode, HostState};
 use pollux_testbed::{LocalCluster, timeout_flags, wait_until};
 use std::fs;
 use std::path::Path;
@@ -97,6 +97,17 @@ impl Chaos<'_> {
         }
         testbed.power_on(target.host)?;
         self.join(target.host)
+    }
+
+    /// Checks that a host which has joined accepts replicas. The workloads are protected without it too.
+    pub(super) fn check_member(&self, host: usize) -> Result<()> {
+        let name = LocalCluster::host_name(host);
+        let daemon = self.deployment.testbed.client(host).daemon();
+        let is_up = || {
+            let hosts = daemon.hosts()?.hosts;
+            Ok(hosts.iter().any(|host| host.name == name && host.state == HostState::Up).then_some(()))
+        };
+        wait_until(STEP_TIMEOUT, is_up).with_context(|| format!("{name} has joined, but is not up"))
     }
 
     fn join(&mut self, host: usize) -> Result<()> {

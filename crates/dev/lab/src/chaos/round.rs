@@ -90,6 +90,9 @@ impl Chaos<'_> {
         }
         self.wait_until_recovered(fault, &last_primaries)?;
         self.check(fault, observers)?;
+        if matches!(fault, Fault::RejoinHost | Fault::ReplaceHost) {
+            self.check_member(target.host)?;
+        }
         if self.choose(8) == 0 {
             self.save_store()?;
         }
