@@ -118,8 +118,9 @@ const SEEDS: &str = "
     target/debug/pollux-lab simulate --seeds 100 --from \"$from\"";
 
 /// The run prints its seed. It has as many faults as start within its time, and at least one. The release binary has
-/// no hook that hangs a disk.
-const CHAOS: &str = "target/debug/pollux-lab --pollux target/release/pollux chaos --except hung-disk --minutes 0.7";
+/// no hook that hangs a disk. One of the users' procedures would take the whole time, so only the soak has them.
+const CHAOS: &str = "target/debug/pollux-lab --pollux target/release/pollux chaos --minutes 0.7 --except hung-disk,\
+    replace-host,stop-start,remove-run,add-volume,export-import,resize-idle,live-volume,rejoin-host";
 
 const CLUSTER: &str = "target/debug/pollux-lab --pollux target/release/pollux cluster double --rounds 2";
 
