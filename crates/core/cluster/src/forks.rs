@@ -77,8 +77,11 @@ impl ClusterView {
         if !matches!(replica.state, ReplicaState::TakingOver { .. } | ReplicaState::Primary { .. }) {
             return false;
         }
-        self.last_reports(&workload.name).any(|(_, other)| {
-            matches!(other.state, ReplicaState::Primary { .. })
+        self.last_reports(&workload.name).any(|(host, other)| {
+            // Without data, a workload restarts in a low generation, whatever a failed host has last reported.
+            let is_report_valid = workload.requirements.has_data || self.is_alive(host);
+            is_report_valid
+                && matches!(other.state, ReplicaState::Primary { .. })
                 && other.faults.contains(&ReplicaFault::ClaimMissing)
                 && replica.is_succeeded_by(other, workload)
         })

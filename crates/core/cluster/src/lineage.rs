@@ -195,7 +195,8 @@ impl DiskVersion {
             return Containment::Forked;
         }
         let oldest = other.lineage.ancestors.get(MAX_ANCESTORS - 1);
-        let is_forgotten = oldest.is_some_and(|oldest| self.generation < oldest.generation);
+        // An import starts a branch without a new generation.
+        let is_forgotten = oldest.is_some_and(|oldest| self.generation <= oldest.generation);
         if is_forgotten { Containment::Unproven } else { Containment::Forked }
     }
 
@@ -268,6 +269,7 @@ mod tests {
             newest = newest.after_takeover(BranchId(generation + 1), generation.into());
         }
         assert_eq!(version(&first, 1, 0).containment_in(&version(&newest, 99, 0)), Containment::Unproven);
+        assert_eq!(version(&first, 2, 0).containment_in(&version(&newest, 99, 0)), Containment::Unproven);
         let of_next_workload = version(&newest.after_start(BranchId(99), 0, 0), 1, 5);
         assert_eq!(of_next_workload.containment_in(&version(&newest, 99, 0)), Containment::Forked);
     }
