@@ -26,23 +26,24 @@ pub(super) struct GracePeriod {
 impl GracePeriod {
     /// Starts the period at `now`, if the files of `store` were copied since a witness last started with them.
     pub(super) fn start(store: &DirectoryStore, now: Instant) -> io::Result<Self> {
-        let id_file = store.id_file();
-        let metadata = id_file.metadata()?;
-        let stamp = format!("{} {}.{:09}\n", metadata.ino(), metadata.ctime(), metadata.ctime_nsec());
-        let stamp_file = id_file.with_file_name(STAMP_FILE);
-        let earlier = fs::read_to_string(&stamp_file).unwrap_or_default();
-        if earlier == stamp {
+        let earlier = fs::read_to_string(store.id_file().with_file_name(STAMP_FILE)).unwrap_or_default();
+        if earlier.is_empty() {
+            write_stamp(store);
             return Ok(Self::default());
         }
-        // A witness with a full disk still serves reads.
-        if let Err(error) = fs::write(&stamp_file, stamp) {
-            tracing::warn!(%error, "cannot write {}", stamp_file.display());
-        }
-        if earlier.is_empty() {
+        if earlier == current_stamp(store)? {
             return Ok(Self::default());
         }
         tracing::warn!("the store's directory is a copy; no takeover is decided for {GRACE_PERIOD:?}");
         Ok(Self { end: Some(now + GRACE_PERIOD) })
+    }
+
+    /// Waits for the period's end, and records it. A witness that restarts before that starts a new period.
+    pub(super) fn finish(self, store: &DirectoryStore, now: Instant) {
+        if let Some(end) = self.end {
+            std::thread::sleep(end.saturating_duration_since(now));
+            write_stamp(store);
+        }
     }
 
     /// Returns whether `claim` must be repeated later. Starts, exits and recoveries need not.
@@ -52,6 +53,20 @@ impl GracePeriod {
         // Only a claim with which a replica runs has a secret.
         let is_takeover = claim.secret != Secret::default() && follows_primary;
         is_takeover && self.end.is_some_and(|end| now < end)
+    }
+}
+
+fn current_stamp(store: &DirectoryStore) -> io::Result<String> {
+    let metadata = store.id_file().metadata()?;
+    Ok(format!("{} {}.{:09}\n", metadata.ino(), metadata.ctime(), metadata.ctime_nsec()))
+}
+
+/// Only logs an error, because a witness with a full disk still serves reads.
+fn write_stamp(store: &DirectoryStore) {
+    let path = store.id_file().with_file_name(STAMP_FILE);
+    let result = current_stamp(store).and_then(|stamp| pollux_fs::replace(&path, 0o644, stamp.as_bytes()));
+    if let Err(error) = result {
+        tracing::warn!(%error, "cannot write {}", path.display());
     }
 }
 
@@ -79,6 +94,8 @@ mod tests {
         assert!(grace.defers(&takeover, now));
         assert!(!grace.defers(&exit, now) && !grace.defers(&restart, now));
         assert!(!grace.defers(&takeover, now + GRACE_PERIOD));
+        assert!(start(copy.path()).defers(&takeover, now), "a restart does not end the period");
+        grace.finish(&DirectoryStore::open(copy.path()).unwrap(), now + GRACE_PERIOD);
         assert!(!start(copy.path()).defers(&takeover, now));
     }
 }

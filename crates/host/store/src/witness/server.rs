@@ -65,6 +65,7 @@ pub fn serve(listener: &TcpListener, store: &DirectoryStore, acceptor: Arc<dyn A
     let grace = GracePeriod::start(store, Instant::now())?;
     let sweeper_store = store.clone();
     std::thread::Builder::new().name("sweeper".into()).spawn(move || {
+        grace.finish(&sweeper_store, Instant::now());
         loop {
             if let Err(error) = sweeper_store.sweep() {
                 tracing::warn!(error = %error.to_line(), "cannot sweep the store");
