@@ -226,16 +226,23 @@ impl<'a> GrowingFile<'a> {
     pub(crate) fn prepare_write(&mut self, bytes: u64) -> Result<(), Error> {
         let needed_bytes = self.written_bytes.saturating_add(bytes);
         if needed_bytes > self.reserved_bytes {
-            // The new reservation includes the old one.
-            self.reservation = None;
-            self.reserved_bytes = 0;
-            // Each reservation reads all records, so it covers some later writes too.
-            let bytes = needed_bytes.saturating_add(self.written_bytes / 32);
-            let request = SpaceRequest { bytes, file: Some(self.path.into()), workload: self.workload.clone() };
-            self.reservation = Some(self.space.reserve(request, "the rest of the upload")?);
-            self.reserved_bytes = bytes;
+            // Each reservation reads all records, so it covers some later writes too, if they fit.
+            let preferred_bytes = needed_bytes.saturating_add(self.written_bytes / 32);
+            if self.reserve(preferred_bytes).is_err() {
+                self.reserve(needed_bytes)?;
+            }
         }
         self.written_bytes = needed_bytes;
+        Ok(())
+    }
+
+    /// Replaces the reservation by one for a file of `bytes`.
+    fn reserve(&mut self, bytes: u64) -> Result<(), Error> {
+        self.reservation = None;
+        self.reserved_bytes = 0;
+        let request = SpaceRequest { bytes, file: Some(self.path.into()), workload: self.workload.clone() };
+        self.reservation = Some(self.space.reserve(request, "the rest of the upload")?);
+        self.reserved_bytes = bytes;
         Ok(())
     }
 }
