@@ -152,7 +152,8 @@ impl Chaos<'_> {
         let testbed = &self.deployment.testbed;
         let repaired_at = Instant::now();
         self.deployment.recover_with(|reason| {
-            if repaired_at.elapsed() < RECOVER_DELAY {
+            // No fault of a round may cause a fork, so none is accepted.
+            if repaired_at.elapsed() < RECOVER_DELAY || reason.contains("has forked") {
                 return;
             }
             for LastPrimary { name, host } in last_primaries {
