@@ -59,7 +59,7 @@ pub enum Step {
     FailStart { number: u64, cause: String },
     /// Replace each of these records of volumes if it is unchanged.
     UpdateVolumes(Vec<VolumeRecord>),
-    /// Start a backup process that waits for the primary.
+    /// Start a backup process that waits for the primary, if the store still has the workload with this record's ID.
     StartBackup(u64),
     /// Move this host's disks to where no clone overwrites them, for this reason.
     SetAside(String),

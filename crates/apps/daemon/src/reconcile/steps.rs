@@ -68,6 +68,10 @@ impl<S: Store> Daemon<S> {
                 }
             }
             Step::StartBackup(number) => {
+                // A stale listing can show a removed workload, whose backup would take the directory of its successor.
+                if records::get_known(&mut self.store, &self.key, &name.0)?.id != record.id {
+                    return Ok(());
+                }
                 let result = self.start_backup(&record, &process, number);
                 self.record_start(name, number, result);
             }

@@ -19,6 +19,12 @@ fn random_commands_lose_no_volume() {
     run_seeds(|seed| Simulation::new(seed).run_volume_commands());
 }
 
+/// In this seed, a host reads a stale listing twice, just after `rm` and `run`.
+#[test]
+fn stale_listing_starts_no_backup_of_a_removed_workload() {
+    Simulation::new(10156).run_volume_commands();
+}
+
 /// Whether the workload exists, and accepts commands.
 fn exists(cluster: &SimCluster) -> bool {
     cluster.has_workload_record(NAME) && cluster.workload(NAME).desired != DesiredState::Deleted

@@ -314,6 +314,10 @@ impl SimCluster {
             let is_current = self.store.view.workloads.get(&workload) == Some(&record)
                 && (self.store.view.volumes.get(&workload.0) == view.volumes.get(&workload.0)
                     || matches!(step, Step::Update(..)));
+            let stored_id = self.store.view.workloads.get(&workload).map(|stored| stored.requirements.record_id);
+            if matches!(step, Step::StartBackup(_)) && stored_id != Some(record.requirements.record_id) {
+                continue;
+            }
             if matches!(step, Step::StartBackup(_) | Step::FailStart { .. }) && !self.prepare_directory(name, &record) {
                 continue;
             }
