@@ -23,6 +23,8 @@ pub type Figures = BTreeMap<String, f64>;
 
 /// The name of the CPU time.
 pub const CPU_TIME: &str = "CPU µs";
+/// The name of the workers' calls of lseek(2). They count as syscalls too.
+pub const SEEKS: &str = "seeks";
 const WORKERS: &str = "workers";
 /// The section in which the allocator of `pollux-native` counts.
 const ALLOCATIONS_SECTION: &str = ".pollux.allocations";
@@ -65,7 +67,8 @@ pub struct Counters<'a> {
 impl<'a> Counters<'a> {
     /// Starts counting. Fails if the kernel has no tracepoint for syscalls.
     pub fn start(server: &'a Server, scratch: &Path) -> Result<Self> {
-        let syscalls = syscall_tracepoint(scratch)?;
+        let syscalls = find_tracepoint("raw_syscalls/sys_enter", scratch)?;
+        let seeks = find_tracepoint("syscalls/sys_enter_lseek", scratch)?;
         let status = replayed_status(server)?;
         let mut probes = Vec::new();
         for (side, host) in [(Side::Primary, "primary"), (Side::Backup, "backup")] {
@@ -75,6 +78,9 @@ impl<'a> Counters<'a> {
                 for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
                     let tid = thread?.file_name().to_string_lossy().parse()?;
                     sources.push(("syscalls", open_counter(syscalls, tid)?));
+                    if kind == WORKERS {
+                        sources.push((SEEKS, open_counter(seeks, tid)?));
+                    }
                     sources.push(("context switches", open_counter(Software::CONTEXT_SWITCHES, tid)?));
                     sources.push(("page faults", open_counter(Software::PAGE_FAULTS, tid)?));
                 }
@@ -131,10 +137,10 @@ fn process_kind(pid: u32) -> Option<&'static str> {
     })
 }
 
-fn syscall_tracepoint(scratch: &Path) -> Result<Tracepoint> {
-    let script =
-        r#"at=$(mktemp -d -p "$SCRATCH"); mount -t tracefs none "$at"; cat "$at/events/raw_syscalls/sys_enter/id""#;
-    let id = super::shell(script, &[("SCRATCH", scratch)]).context("cannot find the tracepoint for syscalls")?;
+fn find_tracepoint(name: &str, scratch: &Path) -> Result<Tracepoint> {
+    let script = r#"at=$(mktemp -d -p "$SCRATCH"); mount -t tracefs none "$at"; cat "$at/events/$EVENT/id""#;
+    let id = super::shell(script, &[("SCRATCH", scratch), ("EVENT", Path::new(name))])
+        .with_context(|| format!("cannot find the tracepoint {name}"))?;
     Ok(Tracepoint::with_id(id.trim().parse()?))
 }
 

@@ -4,7 +4,7 @@
 //! rounds is the result.
 
 use super::alternation::{RATE, measure_round};
-use super::counters::{CPU_TIME, Figures};
+use super::counters::{CPU_TIME, Figures, SEEKS};
 use super::environment::{CpuLayout, Environment};
 use super::{rows, write_json};
 use anyhow::{Context, Result};
@@ -14,7 +14,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const ROW: &str = "redis-1";
-const ROUNDS: usize = 3;
+const MIN_ROUNDS: usize = 3;
+/// Further rounds follow while a count is too high. They cannot lower what every request costs.
+const MAX_ROUNDS: usize = 15;
 const DURATION: Duration = Duration::from_secs(2);
 /// A count may exceed the recorded one by this fraction and this number together.
 const RELATIVE_TOLERANCE: f64 = 0.15;
@@ -40,8 +42,12 @@ pub fn count(args: &CountsArgs, out: &Path) -> Result<bool> {
     let environment = Environment::prepare(&rows, CpuLayout::EqualHosts, &args.debian)?;
     let builds = [pollux_demo::processes::binary()?];
     let mut counts = Figures::new();
-    for _ in 0..ROUNDS {
-        for (name, value) in measure_round(rows[0], &builds, DURATION, &environment)?.remove(0) {
+    for round in 0..MAX_ROUNDS {
+        if round >= MIN_ROUNDS && regressions(&counts, &recorded).is_empty() {
+            break;
+        }
+        let figures = measure_round(rows[0], &builds, DURATION, &environment)?.remove(0);
+        for (name, value) in without_seeks(&figures) {
             // A daemon has no part in a request.
             let depends_on_time = name == RATE || name.starts_with(CPU_TIME) || name.ends_with("daemon");
             if !depends_on_time {
@@ -62,6 +68,18 @@ pub fn count(args: &CountsArgs, out: &Path) -> Result<bool> {
     Ok(regressions.is_empty())
 }
 
+/// A worker seeks when it scans its memory file. That count for each request varies threefold with the machine's speed.
+fn without_seeks(figures: &Figures) -> Figures {
+    let mut result = figures.clone();
+    for (name, seeks) in figures {
+        if let Some(process) = name.strip_prefix(SEEKS) {
+            result.remove(name);
+            *result.entry(format!("syscalls{process}")).or_default() -= seeks;
+        }
+    }
+    result
+}
+
 fn regressions(counts: &Figures, recorded: &Figures) -> Vec<String> {
     let mut found = Vec::new();
     for (name, &expected) in recorded {
@@ -78,6 +96,13 @@ fn regressions(counts: &Figures, recorded: &Figures) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn seeks_are_subtracted_from_the_syscalls() {
+        let figures =
+            Figures::from([("seeks: primary workers".into(), 4.0), ("syscalls: primary workers".into(), 6.0)]);
+        assert_eq!(without_seeks(&figures), Figures::from([("syscalls: primary workers".into(), 2.0)]));
+    }
 
     #[test]
     fn higher_and_missing_counts_are_regressions() {
