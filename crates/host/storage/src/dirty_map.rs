@@ -147,6 +147,17 @@ impl DirtyMapFile {
         self.map.dirty_since(point)
     }
 
+    /// Records that the image was extended to `bytes`. The new extents are unchanged: any extended copy has zeros there.
+    pub(crate) fn grow(&mut self, image: &File, bytes: u64) -> io::Result<()> {
+        let old_count = self.map.extent_eras.len();
+        let new_count = old_count.max(bytes.div_ceil(EXTENT_BYTES) as usize);
+        self.map.extent_eras.resize(new_count, 0);
+        self.write_extent_eras(old_count..new_count)?;
+        // Until the header has the new size, the map is invalid.
+        self.map.header.image_bytes = bytes;
+        self.adopt_modification_time(image)
+    }
+
     /// Records that this process has set the image's modification time.
     pub(crate) fn adopt_modification_time(&mut self, image: &File) -> io::Result<()> {
         self.last_timestamp = None;
@@ -316,5 +327,23 @@ pub(crate) mod tests {
         write(&image, 7, 512);
         drop(image);
         assert_eq!(dirty_extents(&open(&path)), Some(vec![(7, 1)]));
+    }
+
+    #[test]
+    fn map_survives_growth_but_not_truncation() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let path = directory.path().join("disk.img");
+        File::create(&path).and_then(|file| file.set_len(10 * EXTENT_BYTES)).expect("write the test file");
+        let image = open(&path);
+        image.with_dirty_map(|dirty_map| dirty_map.add_sync_point(SYNC_POINT)).expect("access the dirty map");
+        write(&image, 3, 512);
+        image.set_bytes(20 * EXTENT_BYTES).expect("extend the image");
+        write(&image, 15, 512);
+        image.close().expect("close the image");
+        drop(image);
+        let image = open(&path);
+        assert_eq!(dirty_extents(&image), Some(vec![(3, 1), (15, 1)]));
+        image.set_bytes(10 * EXTENT_BYTES).expect("truncate the image");
+        assert_eq!(dirty_extents(&image), None);
     }
 }

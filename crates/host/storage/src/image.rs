@@ -277,11 +277,14 @@ impl DiskImage {
         self.bytes.load(Ordering::Acquire)
     }
 
-    /// Changes the size of a volume's image, in bytes. The next resync compares all of it.
+    /// Changes the size of a volume's image, in bytes. Unless it grows with an open dirty map, the next resync compares
+    /// all of it.
     pub fn set_bytes(&self, bytes: u64) -> io::Result<()> {
         self.file.set_len(bytes)?;
-        self.bytes.store(bytes, Ordering::Release);
-        self.reset_dirty_map();
+        let old_bytes = self.bytes.swap(bytes, Ordering::AcqRel);
+        if bytes < old_bytes || self.with_dirty_map(|dirty_map| dirty_map.grow(&self.file, bytes)).is_none() {
+            self.reset_dirty_map();
+        }
         Ok(())
     }
 

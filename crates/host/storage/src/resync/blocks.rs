@@ -22,6 +22,12 @@ impl BlockSet {
         Self { words: vec![0; len.div_ceil(64) as usize], len, count: 0 }
     }
 
+    /// Makes room for the blocks `0..len`, unless the set has it.
+    pub(crate) fn grow(&mut self, len: u64) {
+        self.len = self.len.max(len);
+        self.words.resize(self.len.div_ceil(64) as usize, 0);
+    }
+
     /// Returns the number of blocks in the set.
     pub(crate) fn count(&self) -> u64 {
         self.count

@@ -28,6 +28,8 @@
 //! Invariant: a usable copy is overwritten only if the source is proved to contain it, and what it sends is intact.
 //! An interruption restores that copy ([`crate::undo`]).
 //!
+//! If a volume grows before the marker, the source extends the copy. After it, the target's own machine does.
+//!
 //! Holes are not sent, and zero blocks become holes. Shared disks need no resync.
 
 pub(crate) mod blocks;

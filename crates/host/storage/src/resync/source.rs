@@ -102,26 +102,24 @@ impl ResyncSource {
         let seed = u64::from_le_bytes(random_bytes().map_err(rng_error)?);
         let sync_point: SyncPoint = random_bytes().map_err(rng_error)?;
         let mut source_disks = Vec::new();
+        let mut states = Vec::new();
         for tracker in &disks {
-            tracker.start_resync(sync_point);
+            let bytes = tracker.start_resync(sync_point);
+            let to_compare = BlockSet::new(extent_count(bytes));
+            states.push(DiskState { tracker: tracker.clone(), to_compare, cursor: 0 });
             let image = tracker.image()?;
             let sync_points =
                 image.with_dirty_map(|dirty_map| Ok(dirty_map.sync_points().to_vec())).unwrap_or_default();
             let data_bytes = image.allocated_bytes();
             let version = serde_json::to_vec(&tracker.version()?).unwrap_or_default();
             let slot = tracker.slot();
-            source_disks.push(SourceDisk { slot, bytes: tracker.bytes(), data_bytes, sync_points, version });
+            source_disks.push(SourceDisk { slot, bytes, data_bytes, sync_points, version });
         }
         let begin = ResyncMessage::Begin { seed, disks: source_disks }.encode();
-        let disk = |tracker: WriteTracker| DiskState {
-            to_compare: BlockSet::new(extent_count(tracker.bytes())),
-            cursor: 0,
-            tracker,
-        };
         Ok(Self {
             unverified: disks.iter().filter(|disk| disk.format() == DiskFormat::Volume).cloned().collect(),
             verification: None,
-            disks: disks.into_iter().map(disk).collect(),
+            disks: states,
             phase: Phase::AwaitingTargetStates,
             checksummer: Checksummer::new(seed),
             pending_frames: 0,

@@ -283,7 +283,7 @@ impl ResyncTarget {
         Ok(())
     }
 
-    /// Follows a volume that was resized while this host had no replica.
+    /// Follows a volume that was resized while this host had no replica, or that grows during the resync.
     fn resize_volume(&mut self, slot: SlotId, bytes: u64) -> Result<(), ResyncError> {
         let image = self.image(slot)?;
         if image.format() != DiskFormat::Volume || image.bytes() == bytes {
@@ -349,7 +349,12 @@ impl ResyncTarget {
                 self.write(slot, offset, data.len() as u64, DiskOp::Write { offset, data })?;
             }
             (ResyncMessage::Zero { slot, offset, len }, Phase::Copying) => {
-                self.write(slot, offset, len, DiskOp::Zero { offset, len, unmap: true })?;
+                let image = self.image(slot)?;
+                if image.format() == DiskFormat::Volume && offset == image.bytes() {
+                    self.resize_volume(slot, offset.saturating_add(len))?;
+                } else {
+                    self.write(slot, offset, len, DiskOp::Zero { offset, len, unmap: true })?;
+                }
             }
             (ResyncMessage::End { point: sync_point, flushes }, Phase::Copying) => {
                 self.commit(sync_point, flushes)?;

@@ -92,6 +92,13 @@ impl FakeGuest {
         }
     }
 
+    /// Extends the image as a volume does, and writes to the new part.
+    fn grow(&mut self) {
+        let end = self.server.tracker().expect("the disk is replicated").bytes();
+        self.submit(DiskOp::Zero { offset: end + EXTENT_BYTES, len: BLOCK_BYTES, unmap: true });
+        self.submit_and_wait(DiskOp::Write { offset: end, data: vec![7; BLOCK_BYTES as usize] });
+    }
+
     fn wait_one(&mut self) {
         match self.inbox.wait(TIMEOUT) {
             Some(Event::DiskDone(done)) => assert_eq!(done.status, DiskStatus::Ok),
@@ -200,6 +207,45 @@ pub(crate) fn resync_idle(server: &DiskServer, target: &mut ResyncTarget) -> Res
     }
     let progress = source.progress();
     Ok(ResyncProgress { sent_bytes: progress.sent_bytes + received, ..progress })
+}
+
+#[test]
+fn volume_may_grow_at_every_step_of_a_resync() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let source_path = create_image(directory.path(), "from", &[(0, &[5; 1 << 18])]);
+    let file = std::fs::File::options().write(true).open(&source_path).expect("open the file");
+    file.set_len(41 * EXTENT_BYTES + BLOCK_BYTES).expect("give it whole blocks, as a volume has");
+    let mut guest = FakeGuest::new(&source_path, 1);
+    let tracker = guest.server.tracker().expect("the disk is replicated").clone();
+    tracker.enable_dirty_map();
+    let blank = create_image(directory.path(), "blank", &[]);
+    let unrelated = create_image(directory.path(), "unrelated", &[(0, &[9; 5000])]);
+    // The second resync into `blank` starts from a sync point.
+    for path in [&blank, &blank, &unrelated] {
+        let image = DiskImage::open(path, false, true).expect("open the image");
+        let disks = vec![(0, image.with_format(crate::commit::DiskFormat::Volume))];
+        let stale = ["vm@1".parse().expect("parse the label ID")];
+        let mut target = ResyncTarget::new(disks, label(1)).with_allowed_stale(&stale);
+        let mut source = ResyncSource::new(vec![tracker.clone()]).expect("start the resync");
+        let mut snapshot_content = Vec::new();
+        for step in 0..1000 {
+            guest.grow();
+            if step == 10 {
+                guest.server.begin_snapshot();
+                snapshot_content = std::fs::read(&source_path).expect("read the file");
+            }
+            match source.poll().expect("poll the source") {
+                SourceAction::Send(frame) => target.handle_frame(&frame).expect("handle the frame"),
+                SourceAction::Wait(_) => {}
+                SourceAction::Done => break,
+            }
+            while let Some(frame) = target.poll_frame() {
+                source.handle_frame(&frame).expect("handle the response");
+            }
+        }
+        assert!(target.is_complete());
+        assert!(std::fs::read(path).expect("read the file") == snapshot_content);
+    }
 }
 
 #[test]

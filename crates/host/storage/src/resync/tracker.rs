@@ -63,6 +63,10 @@ struct TrackerState {
 /// The state of a resync in progress.
 #[derive(Debug)]
 struct ResyncState {
+    /// The size that the copy must get. It follows a volume's growth until the snapshot point.
+    image_bytes: u64,
+    /// The size that the target has been told.
+    announced_bytes: u64,
     /// Blocks that need to be sent.
     pending: BlockSet,
     /// Where the search for the next pending block starts.
@@ -252,10 +256,17 @@ impl WriteTracker {
         move |source| ResyncError::Read { path: self.0.path.clone(), offset, source: Arc::new(source) }
     }
 
-    /// Starts tracking writes, with no block pending. `sync_point` will identify the snapshot point.
-    pub(crate) fn start_resync(&self, sync_point: SyncPoint) {
-        *self.0.resync.lock_low() = Some(ResyncState {
-            pending: BlockSet::new(self.bytes().div_ceil(BLOCK_BYTES)),
+    /// Starts tracking writes, with no block pending. `sync_point` will identify the snapshot point. Returns the size
+    /// in bytes that the caller must tell the target.
+    pub(crate) fn start_resync(&self, sync_point: SyncPoint) -> u64 {
+        let mut resync = self.0.resync.lock_low();
+        // The flag is set first, so that `after_write` reports any growth beyond this size.
+        self.0.is_resyncing.store(true, Ordering::SeqCst);
+        let image_bytes = self.bytes();
+        *resync = Some(ResyncState {
+            image_bytes,
+            announced_bytes: image_bytes,
+            pending: BlockSet::new(image_bytes.div_ceil(BLOCK_BYTES)),
             cursor: 0,
             rounds: 0,
             copied_bytes: 0,
@@ -268,7 +279,7 @@ impl WriteTracker {
             saved_bytes: 0,
             error: None,
         });
-        self.0.is_resyncing.store(true, Ordering::SeqCst);
+        image_bytes
     }
 
     /// Stops tracking writes and discards the resync state.
@@ -391,13 +402,12 @@ impl WriteTracker {
             && let Ok(image) = self.image()
         {
             self.0.bytes.store(image.bytes(), Ordering::SeqCst);
-            if let Some(state) = &mut *self.0.resync.lock_high() {
-                state.error = Some(ResyncError::DiskMismatch("the volume was resized during the copy".into()));
-            }
         }
         if self.0.is_resyncing.load(Ordering::SeqCst)
             && let Some(state) = self.0.resync.lock_high().as_mut().filter(|state| !state.has_snapshot)
         {
+            state.image_bytes = self.bytes();
+            state.pending.grow(state.image_bytes.div_ceil(BLOCK_BYTES));
             let count = state.pending.count();
             state.pending.insert(overlapping_blocks(bytes));
             state.added_bytes += (state.pending.count() - count) * BLOCK_BYTES;
@@ -416,6 +426,12 @@ impl WriteTracker {
         let state = guard.as_mut().ok_or(ResyncError::DiskClosed)?;
         if let Some(error) = &state.error {
             return Err(error.clone());
+        }
+        if state.announced_bytes < state.image_bytes {
+            let offset = state.announced_bytes;
+            let growth = ResyncMessage::Zero { slot: self.slot(), offset, len: state.image_bytes - offset };
+            frames.push_back(growth.encode());
+            state.announced_bytes = state.image_bytes;
         }
         let (first, content) = if let Some((first, old)) = state.saved.pop_front() {
             state.saved_bytes -= old.len() as u64;

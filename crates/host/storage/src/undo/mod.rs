@@ -63,6 +63,7 @@ impl UndoWriter {
     pub(crate) fn queue(&mut self, image: &DiskImage, mut op: DiskOp) -> io::Result<()> {
         let bytes = written_range(&op).expect("a resync only writes");
         self.log.save(image, &bytes)?;
+        self.to_unmap.grow(image.bytes() / BLOCK_BYTES);
         self.to_unmap.remove(bytes.start / BLOCK_BYTES..bytes.end.div_ceil(BLOCK_BYTES));
         if let DiskOp::Zero { unmap, .. } = &mut op {
             self.to_unmap.insert(bytes.start.div_ceil(BLOCK_BYTES)..bytes.end / BLOCK_BYTES);
