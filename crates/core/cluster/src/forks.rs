@@ -165,3 +165,33 @@ impl Reconciler {
         update_step(updated, None)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::desired::WorkloadName;
+    use alloc::vec;
+
+    #[test]
+    fn report_of_a_dead_host_replaces_no_replica_without_data() {
+        let mut workload = WorkloadState { name: WorkloadName("web".into()), ..WorkloadState::default() };
+        workload.requirements.has_data = false;
+        let replica = ReplicaReport { state: ReplicaState::TakingOver { generation: 1 }, ..ReplicaReport::default() };
+        let successor = ReplicaReport {
+            state: ReplicaState::Primary { generation: 5, backups: Vec::new(), clone: None, failure: None },
+            faults: vec![ReplicaFault::ClaimMissing],
+            ..ReplicaReport::default()
+        };
+        let host = HostName("a".into());
+        let mut view = ClusterView::default();
+        view.hosts.entry(host.clone()).or_default().name = host.clone();
+        view.workloads.insert(workload.name.clone(), workload.clone());
+        view.reports.entry(host.clone()).or_default().replicas.insert(workload.name.clone(), successor);
+        view.index();
+        assert!(!view.has_forgotten_successor(&workload, &replica));
+
+        view.alive.insert(host);
+        view.index();
+        assert!(view.has_forgotten_successor(&workload, &replica));
+    }
+}

@@ -284,4 +284,19 @@ mod tests {
         file.prepare_write(1).expect("its own reservation does not count");
         assert_eq!(reserve().expect_err("the file has the space").code, ErrorCode::NoSpace);
     }
+
+    #[test]
+    fn upload_that_only_just_fits_is_accepted() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let dir = HostDir(directory.path().into());
+        std::fs::create_dir_all(dir.replica(&WorkloadName("db".into())).directory()).expect("create a directory");
+        let space = HostSpace::new(dir, HostName::default());
+        let path = directory.path().join("upload");
+        let mut file = GrowingFile::new(&space, &path, None);
+        // Less than 1/32 is left, but enough for what other programs write during the test.
+        let bytes = space.budget().expect("query the file system").free_bytes / 64 * 63;
+        file.prepare_write(bytes).expect("the space is free");
+        file.prepare_write(1).expect("this write fits, although the preferred reservation does not");
+        assert_eq!(file.prepare_write(bytes).expect_err("the space is used up").code, ErrorCode::NoSpace);
+    }
 }
