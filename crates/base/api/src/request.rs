@@ -40,6 +40,9 @@ pub enum Request {
     Storage { name: String, request: crate::StorageRequest },
     /// Between hosts only, for the receiver's copy of the detached volume `name`.
     Volume { name: String, request: crate::DetachedRequest },
+    /// Between hosts only. Returns [`Response::Attached`], receives the checksums of an older copy of the volume `name`,
+    /// and returns what differs from that.
+    VolumeChanges { name: String, seed: u64 },
     /// To a host's gateway, or between hosts. Returns [`Response::Gateway`].
     GatewayStatus,
     /// To a host's gateway. Returns [`Response::Attached`] once the guest has accepted, and then carries the bytes of

@@ -6,7 +6,8 @@ use crate::host::config::HostDir;
 use crate::host::remote;
 use pollux_api::{DetachedRequest, Error, ErrorCode, Request, Response, receive_file, wire};
 use pollux_cluster::{Host, Integrity, VolumeRecord};
-use pollux_storage::volume::{self, BadBlock, Volume, VolumeError};
+use pollux_storage::volume::{self, BadBlock, OldCopy, Volume, VolumeError};
+use pollux_trust::Stream;
 use pollux_vmm::ErrorExt;
 use std::fs::{self, File};
 use std::io::{self, BufReader};
@@ -96,19 +97,42 @@ impl Fetch {
     }
 
     fn download(&self, source: &Host, image: &Path, is_cancelled: &AtomicBool) -> io::Result<File> {
-        let request = Request::Volume { name: self.volume.name.clone(), request: DetachedRequest::Read };
-        let mut reader = BufReader::new(remote::send(&self.dir, &source.address, &request)?);
-        if remote::receive(&mut reader)? != Response::Attached {
-            return Err(io::Error::other("unexpected response"));
-        }
         let file = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(image)?;
+        if let Some(old) = &self.local_image {
+            let Err(error) = self.download_changes(source, old, &file, is_cancelled) else { return Ok(file) };
+            check_cancelled(is_cancelled)?;
+            // An image that this host cannot read must not prevent its own replacement.
+            tracing::info!(volume = self.volume.name, %error, "cannot fetch only the changes");
+            file.set_len(0)?;
+        }
+        let request = Request::Volume { name: self.volume.name.clone(), request: DetachedRequest::Read };
+        let mut reader = self.open_session(source, &request)?;
         let next = || {
-            if is_cancelled.load(Ordering::Relaxed) {
-                return Err(Error::new(ErrorCode::Failed, "interrupted"));
-            }
+            check_cancelled(is_cancelled).map_err(|error| Error::from_chain(&error))?;
             wire::receive(&mut reader).map_err(|error| Error::from_chain(&error))
         };
         receive_file(&file, next).map_err(io::Error::other)?;
         Ok(file)
     }
+
+    fn download_changes(&self, source: &Host, old: &File, new: &File, is_cancelled: &AtomicBool) -> io::Result<()> {
+        let check = || check_cancelled(is_cancelled);
+        let old = OldCopy::read(old, check)?;
+        let request = Request::VolumeChanges { name: self.volume.name.clone(), seed: old.seed };
+        let mut reader = self.open_session(source, &request)?;
+        old.send_checksums(reader.get_ref())?;
+        old.receive(new, &mut reader, check)
+    }
+
+    fn open_session(&self, source: &Host, request: &Request) -> io::Result<BufReader<Stream>> {
+        let mut reader = BufReader::new(remote::send(&self.dir, &source.address, request)?);
+        if remote::receive(&mut reader)? != Response::Attached {
+            return Err(io::Error::other("unexpected response"));
+        }
+        Ok(reader)
+    }
+}
+
+fn check_cancelled(is_cancelled: &AtomicBool) -> io::Result<()> {
+    if is_cancelled.load(Ordering::Relaxed) { Err(io::Error::other("interrupted")) } else { Ok(()) }
 }

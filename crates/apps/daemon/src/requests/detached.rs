@@ -15,6 +15,7 @@ use pollux_cluster::{BranchId, DiskVersion, Integrity, Lineage, VolumeContent, V
 use pollux_storage::label::{self, DiskLabel};
 use pollux_storage::volume::{self, Volume};
 use std::fs::{self, File};
+use std::io::BufReader;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
@@ -93,6 +94,20 @@ impl<S: Store> Handler<S> {
         self.respond_detached(name, request, client).map_err(|error| storage_error(&*error))
     }
 
+    /// Serves [`Request::VolumeChanges`]. The caller sends an error to `client`.
+    pub(crate) fn serve_changes(&mut self, name: &str, seed: u64, client: &dyn Duplex) -> Result<(), Error> {
+        self.send_changes(name, seed, client).map_err(|error| storage_error(&*error))
+    }
+
+    fn send_changes(&mut self, name: &str, seed: u64, client: &dyn Duplex) -> Result<()> {
+        client.disable_timeouts()?;
+        let record = volumes::require(&mut self.store, &self.key, name)?;
+        let staging = self.dir.create_staging_dir()?;
+        let image = staging.path().join("volume.img");
+        self.link_content(&record, &image)?;
+        send_image(name, &image, Some(seed), client)
+    }
+
     fn respond_detached(&mut self, name: &str, request: &DetachedRequest, client: &dyn Duplex) -> Result<()> {
         client.disable_timeouts()?;
         let record = volumes::require(&mut self.store, &self.key, name)?;
@@ -117,7 +132,7 @@ impl<S: Store> Handler<S> {
             DetachedRequest::Volume(VolumeRequest::Resize { capacity }) => self.resize(&record, *capacity)?,
             DetachedRequest::Read => {
                 self.link_content(&record, &image)?;
-                return send_image(name, &image, client);
+                return send_image(name, &image, None, client);
             }
             DetachedRequest::Replace => {
                 receive_image(client, GrowingFile::new(&self.shared.space, &image, None))?;
@@ -183,7 +198,8 @@ impl<S: Store> Handler<S> {
     }
 }
 
-fn send_image(name: &str, image: &Path, client: &dyn Duplex) -> Result<()> {
+/// Sends all of `image`, or with a `seed` what the client's older copy lacks.
+fn send_image(name: &str, image: &Path, seed: Option<u64>, client: &dyn Duplex) -> Result<()> {
     // A workload that takes the volume meanwhile writes to the same file.
     let file = File::open(image)?;
     let modified = file.metadata()?.modified()?;
@@ -192,7 +208,11 @@ fn send_image(name: &str, image: &Path, client: &dyn Duplex) -> Result<()> {
         false => Err(std::io::Error::other(wrong_state(format!("a workload has changed the volume {name}")))),
     };
     wire::send(client, &Response::Attached, &[])?;
-    Ok(send_file(&file, client, check)?)
+    match seed {
+        Some(seed) => volume::send_changes(&file, seed, &mut BufReader::new(client), client, check)?,
+        None => send_file(&file, client, check)?,
+    }
+    Ok(())
 }
 
 fn not_found(name: &str, cause: &str) -> Error {

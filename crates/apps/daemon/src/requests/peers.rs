@@ -120,6 +120,7 @@ fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>)
         }
         Request::Storage { name, request } => handler.serve_storage(name, request, stream).map(|()| None),
         Request::Volume { name, request } => handler.serve_detached(name, request, stream).map(|()| None),
+        Request::VolumeChanges { name, seed } => handler.serve_changes(name, *seed, stream).map(|()| None),
         Request::GatewayStatus => Ok(Some(Response::Gateway(crate::network::gateway_status(dir)?))),
         Request::Replica { name, .. } => forward::to_local(dir, &records::name(name)?, request, stream).map(|()| None),
         _ => Err(Error::new(ErrorCode::InvalidRequest, "this request is allowed only from the local host")),

@@ -5,11 +5,13 @@
 
 mod archive;
 mod builder;
+mod changes;
 mod directory;
 mod integrity;
 
 pub use archive::import;
 pub use builder::Capacity;
+pub use changes::{OldCopy, send_changes};
 pub use directory::{CopySummary, create};
 pub use integrity::{BadBlock, repair_blocks};
 
