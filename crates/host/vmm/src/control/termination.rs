@@ -46,6 +46,12 @@ impl Cancellation {
         Ok(Self { events, _inbox: Mutex::new(inbox) })
     }
 
+    /// Ignores the signals, for work that ends with its process.
+    pub(crate) fn never() -> Self {
+        let (events, inbox) = inbox();
+        Self { events, _inbox: Mutex::new(inbox) }
+    }
+
     /// Fails once a signal has arrived.
     pub fn check(&self) -> Result<()> {
         anyhow::ensure!(!self.events.is_stopping(), "interrupted");

@@ -28,6 +28,31 @@ pub(super) fn kept_times(times_ms: &[u64], count: u32, interval: Duration) -> Ve
     kept
 }
 
+/// Returns those of the `offered_ms` times whose snapshots a backup copies from other hosts, the oldest first. It has those of
+/// `own_ms`, and takes its own since `started_ms`.
+pub(super) fn missing_times(
+    own_ms: &[u64],
+    offered_ms: &[u64],
+    started_ms: u64,
+    count: u32,
+    interval: Duration,
+) -> Vec<u64> {
+    assert!(offered_ms.is_sorted(), "the snapshots are in the order of their times");
+    let mut times_ms = own_ms.to_vec();
+    for &offer_ms in offered_ms {
+        // Two replicas take the same restore point at different times.
+        let is_equivalent =
+            |&time_ms: &u64| time_ms < started_ms && Duration::from_millis(time_ms.abs_diff(offer_ms)) <= interval / 2;
+        if offer_ms < started_ms && !times_ms.iter().any(is_equivalent) {
+            times_ms.push(offer_ms);
+        }
+    }
+    times_ms.sort_unstable();
+    let mut missing = kept_times(&times_ms, count, interval);
+    missing.retain(|time_ms| !own_ms.contains(time_ms));
+    missing
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -55,5 +80,13 @@ mod tests {
             assert!(kept.starts_with(&[0, 1000]) && kept.ends_with(&[time_ms]));
             assert!(kept.len() <= 2 + MAX_ADDITIONAL_SNAPSHOTS);
         }
+    }
+
+    #[test]
+    fn new_backup_copies_each_earlier_restore_point_that_it_would_keep() {
+        let offered = [0, 1000, 1020, 2000, 3000, 3110];
+        assert_eq!(missing_times(&[3120], &offered, 3100, 3, INTERVAL), [1000, 2000, 3000]);
+        assert_eq!(missing_times(&[1020, 2020, 3120], &offered, 3100, 3, INTERVAL), [3000]);
+        assert!(missing_times(&[30], &[20, 30], 10, 3, INTERVAL).is_empty(), "the first backup has missed nothing");
     }
 }

@@ -2,15 +2,17 @@
 //!
 //! A replica takes one soon after it has got its role, and another after a gap, so that its directory alone can restore
 //! what follows. A backup in a cluster takes its own from the primary, so the loss of one host loses no restore point.
+//! After its first one, it copies the earlier ones that it lacks from the other hosts.
 
-use crate::hints::ErrorExt;
+use crate::hints::{ErrorExt, error_line};
+use crate::history::restore::cluster::ClusterHistory;
 use crate::history::restore::spans::read_index;
 use crate::history::snapshot::{self, INDEX_FILE, PrimaryRoute};
 use crate::history::{parse_name, recordings, retention};
 use crate::host_settings::HostSettings;
 use crate::status::SharedStatus;
 use pollux_api::spec::History;
-use pollux_api::{Error, ProtectionState, Role, SnapshotIndex};
+use pollux_api::{DaemonClient, Error, ProtectionState, Role, SnapshotIndex};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -52,6 +54,7 @@ fn complete_times(snapshots: &BTreeMap<u64, PathBuf>) -> Vec<u64> {
     complete.map(|(time_ms, _)| *time_ms).collect()
 }
 
+#[derive(Clone)]
 struct Schedule {
     history: History,
     workload: String,
@@ -60,6 +63,8 @@ struct Schedule {
     trust: Option<PathBuf>,
     has_store: bool,
     host_dir: Option<PathBuf>,
+    /// When this replica has started, in milliseconds since 1970.
+    started_ms: u64,
 }
 
 /// Starts the thread, if the specification schedules snapshots.
@@ -76,6 +81,7 @@ pub(crate) fn spawn(status: SharedStatus, host: &HostSettings) -> std::io::Resul
         trust,
         has_store: host.store.is_some(),
         host_dir: host.host_dir.clone(),
+        started_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
     };
     std::thread::Builder::new().name("snapshots".into()).spawn(move || schedule.run(&status, interval.0)).map(drop)
 }
@@ -87,6 +93,8 @@ impl Schedule {
         let mut backup_since = None::<Instant>;
         let mut retry_delay = None::<Duration>;
         let mut newest = None::<SnapshotIndex>;
+        let mut has_started_copy = false;
+        self.remove_staging_dir();
         self.report_restore_point(shared);
         loop {
             std::thread::sleep(POLL_INTERVAL);
@@ -118,6 +126,9 @@ impl Schedule {
             {
                 match self.take_snapshot(is_backup) {
                     Ok(index) => {
+                        if is_backup && !has_started_copy {
+                            has_started_copy = self.spawn_copy(interval).is_ok();
+                        }
                         newest = Some(index);
                         retry_delay = None;
                         let history = &mut shared.lock().history;
@@ -135,6 +146,57 @@ impl Schedule {
                 self.report_restore_point(shared);
             }
         }
+    }
+
+    /// Copies the earlier snapshots on a thread, so that a slow host delays no new one.
+    fn spawn_copy(&self, interval: Duration) -> std::io::Result<()> {
+        let schedule = self.clone();
+        let copy = move || {
+            let mut delay = RETRY_INTERVAL;
+            while let Err(error) = schedule.copy_earlier_snapshots(interval) {
+                tracing::warn!("cannot copy all earlier snapshots: {}", error_line(error.as_ref()));
+                std::thread::sleep(delay);
+                delay = delay.saturating_mul(2);
+            }
+        };
+        std::thread::Builder::new().name("old-snapshots".into()).spawn(copy).map(drop)
+    }
+
+    /// Copies as many as possible. Fails if another attempt may get more.
+    fn copy_earlier_snapshots(&self, interval: Duration) -> anyhow::Result<()> {
+        let Some(host_dir) = &self.host_dir else { return Ok(()) };
+        let cluster = ClusterHistory::list(DaemonClient::local(host_dir), &self.workload, &[])?;
+        let mut offered = BTreeMap::new();
+        for name in cluster.snapshot_names() {
+            if let Some(time_ms) = scheduled_time(&self.workload, name) {
+                offered.insert(time_ms, name);
+            }
+        }
+        let offered_ms = Vec::from_iter(offered.keys().copied());
+        let own_ms = complete_times(&list_scheduled(&self.history.dir, &self.workload));
+        let count = self.history.keep_snapshots.unwrap_or(History::DEFAULT_KEPT_SNAPSHOTS);
+        let mut result = Ok(());
+        for time_ms in retention::missing_times(&own_ms, &offered_ms, self.started_ms, count, interval) {
+            let name = offered[&time_ms];
+            let staging = self.staging_dir();
+            match snapshot::in_new_directory(&staging, || cluster.copy_snapshot(name, &staging, &self.history.dir)) {
+                Ok(()) => tracing::info!(name, "copied an earlier snapshot from another host"),
+                Err(error) => result = Err(error),
+            }
+            self.remove_staging_dir();
+        }
+        result?;
+        anyhow::ensure!(cluster.missing_hosts.is_empty(), "no response from {}", cluster.missing_hosts.join(", "));
+        Ok(())
+    }
+
+    fn staging_dir(&self) -> PathBuf {
+        self.history.dir.join(format!(".{}.incoming", self.workload))
+    }
+
+    fn remove_staging_dir(&self) {
+        // It seldom exists. If it stays, the next copy reports that.
+        let _ = std::fs::remove_dir_all(self.staging_dir());
     }
 
     /// Reads the directory, so that the snapshots of earlier replicas count, and those that were deleted do not.

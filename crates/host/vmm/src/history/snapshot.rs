@@ -224,9 +224,9 @@ fn receive(
 }
 
 /// Sends `request`, and returns the generation before it. The primary serves one copy at a time, so this waits for other
-/// snapshots: the caller cannot know when a scheduled one runs.
+/// snapshots and for new backups: the caller cannot know when the cluster starts one.
 fn start_copy(workload: &WorkloadClient, request: &ReplicaRequest, cancel: &Cancellation) -> Result<u64> {
-    let is_busy = |status: &ReplicaStatus| status.join.as_ref().is_some_and(|join| join.for_snapshot);
+    let is_busy = |status: &ReplicaStatus| status.join.is_some();
     let mut has_logged = false;
     loop {
         let status = workload.status()?;
@@ -237,7 +237,7 @@ fn start_copy(workload: &WorkloadClient, request: &ReplicaRequest, cancel: &Canc
             }
         }
         if !std::mem::replace(&mut has_logged, true) {
-            tracing::info!("waiting for another snapshot of {}", workload.name);
+            tracing::info!("waiting for another snapshot or a new backup of {}", workload.name);
         }
         cancel.check()?;
         std::thread::sleep(5 * POLL_INTERVAL);
@@ -285,4 +285,30 @@ pub(crate) fn save(
         let _ = fs::remove_file(format!("{}.pollux-changes", disk.display()));
     }
     Ok(machine.icount())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pollux_api::{JoinProgress, Request, Response};
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    #[test]
+    fn snapshot_waits_for_the_copy_to_a_new_backup() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let socket = directory.path().join("db.sock");
+        let request_count = AtomicU32::new(0);
+        let server = pollux_api::server::serve(&socket, move |request, _| {
+            let is_joining = request_count.fetch_add(1, Ordering::Relaxed) < 3;
+            let status = ReplicaStatus { join: is_joining.then(JoinProgress::default), ..ReplicaStatus::default() };
+            match request {
+                Request::Replica { request: ReplicaRequest::Status, .. } => Ok(Some(Response::Status(status.into()))),
+                _ if is_joining => Err(Error::new(ErrorCode::WrongState, "it is being copied")),
+                _ => Ok(Some(Response::Ok)),
+            }
+        });
+        let _server = server.expect("serve the socket");
+        let request = ReplicaRequest::Snapshot { address: String::new(), secret: Default::default(), bandwidth: None };
+        start_copy(&WorkloadClient::for_socket(&socket), &request, &Cancellation::never()).expect("start the copy");
+    }
 }

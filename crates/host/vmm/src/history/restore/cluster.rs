@@ -8,7 +8,7 @@ use crate::control::termination::Cancellation;
 use crate::hints::{ErrorExt, error_line};
 use crate::history::parse_name;
 use crate::history::snapshot::{self, SPEC_FILE};
-use crate::machine::snapshot_file::{CHECKSUMS_FILE, MACHINE_FILE};
+use crate::machine::snapshot_file::{CHECKSUMS_FILE, MACHINE_FILE, check_disks};
 use anyhow::{Context, Result, ensure};
 use pollux_api::spec::SpecFile;
 use pollux_api::{
@@ -125,21 +125,8 @@ impl ClusterHistory {
         let cannot_create = || format!("cannot create the directory {}", target.display());
         ensure!(!target.exists(), Error::new(ErrorCode::AlreadyExists, cannot_create() + ": it exists"));
         let temporary = temporary_directory(target.parent().unwrap_or(target))?;
-        let download = |host: &HostName, path: String| {
-            let to = temporary.path().join(&host.0).join(&path);
-            let context = format!("cannot copy {host}:{path}");
-            fs::create_dir_all(to.parent().unwrap_or(&to))?;
-            let request = StorageRequest::ReadHistory { host: host.clone(), path };
-            download(&self.daemon, (&self.workload, &request), &to, cancel).context(context).map(|()| to)
-        };
         if let Some((host, name)) = self.sources.get(&options.snapshot) {
-            let spec = SpecFile::read(&download(host, format!("{name}/{SPEC_FILE}"))?)?.parse()?;
-            let disks = (0..=SlotId::MAX).take(spec.machine.disks().len()).map(snapshot::disk_name);
-            for file in [snapshot::INDEX_FILE, CHECKSUMS_FILE, MACHINE_FILE].map(String::from).into_iter().chain(disks)
-            {
-                download(host, format!("{name}/{file}"))?;
-            }
-            options.snapshot = temporary.path().join(&host.0).join(name);
+            options.snapshot = self.download_snapshot(host, name, temporary.path(), cancel)?;
         }
         // The result of a restore is a snapshot without an index.
         let index = spans::read_index(&options.snapshot).ok();
@@ -147,13 +134,66 @@ impl ClusterHistory {
         let needed = needed(&self.listing.recordings, index.as_ref(), options.at);
         for (host, name) in needed.filter_map(|recording| self.sources.get(&recording.path)) {
             // Another host may have recorded the same time.
-            if let Err(error) = download(host, name.clone()) {
+            if let Err(error) = self.download(host, name, temporary.path(), cancel) {
                 cancel.check()?;
                 tracing::warn!("{}", error_line(error.as_ref()));
             }
         }
         options.histories.push(temporary.path().into());
         super::restore(&options, cancel)
+    }
+
+    /// Returns the file names of the hosts' snapshots.
+    pub(crate) fn snapshot_names(&self) -> impl Iterator<Item = &str> {
+        let sources = self.listing.snapshots.iter().filter_map(|(path, _)| self.sources.get(path));
+        sources.map(|(_, name)| name.as_str())
+    }
+
+    /// Copies the snapshot `name` durably into `directory`, through `staging` on the same file system. Fails if its disks
+    /// do not match their checksums.
+    pub(crate) fn copy_snapshot(&self, name: &str, staging: &Path, directory: &Path) -> Result<()> {
+        let (host, _) = self.sources.values().find(|(_, other)| other == name).context("no host has the snapshot")?;
+        let staged = self.download_snapshot(host, name, staging, &Cancellation::never())?;
+        let spec = SpecFile::read(&staged.join(SPEC_FILE))?.parse()?;
+        check_disks(&spec)?;
+        for entry in fs::read_dir(&staged)? {
+            File::open(entry?.path())?.sync_all()?;
+        }
+        fs::set_permissions(&staged, PermissionsExt::from_mode(0o700))?;
+        File::open(&staged)?.sync_all()?;
+        let target = directory.join(name);
+        fs::rename(&staged, &target)?;
+        Ok(pollux_fs::sync_parent(&target)?)
+    }
+
+    /// Creates and returns `directory/HOST/NAME`. A failure may leave a part of it.
+    fn download_snapshot(
+        &self,
+        host: &HostName,
+        name: &str,
+        directory: &Path,
+        cancel: &Cancellation,
+    ) -> Result<PathBuf> {
+        let download = |file: &str| self.download(host, &format!("{name}/{file}"), directory, cancel);
+        let spec = SpecFile::read(&download(SPEC_FILE)?)?.parse()?;
+        for slot in (0..=SlotId::MAX).take(spec.machine.disks().len()) {
+            download(&snapshot::disk_name(slot))?;
+        }
+        for file in [CHECKSUMS_FILE, MACHINE_FILE, snapshot::INDEX_FILE] {
+            download(file)?;
+        }
+        Ok(directory.join(&host.0).join(name))
+    }
+
+    /// Creates and returns the file `directory/HOST/PATH`. A failure may leave a part of it.
+    fn download(&self, host: &HostName, path: &str, directory: &Path, cancel: &Cancellation) -> Result<PathBuf> {
+        let to = directory.join(&host.0).join(path);
+        let context = || format!("cannot copy {host}:{path}");
+        fs::create_dir_all(to.parent().unwrap_or(&to))?;
+        let request = StorageRequest::ReadHistory { host: host.clone(), path: path.into() };
+        let (_, connection) = self.daemon.storage(&self.workload, &request).with_context(context)?;
+        receive_download(connection, &to, cancel).with_context(context)?;
+        Ok(to)
     }
 }
 
@@ -178,16 +218,6 @@ pub fn temporary_directory(parent: &Path) -> Result<tempfile::TempDir> {
     let created =
         tempfile::Builder::new().prefix(".pollux-").permissions(PermissionsExt::from_mode(0o700)).tempdir_in(parent);
     created.context("cannot create a temporary directory")
-}
-
-/// Creates the file `to` from the response to `ReadHistory` or `ReadVolume`. A failure may leave a part of it.
-fn download(
-    daemon: &DaemonClient,
-    (workload, request): (&str, &StorageRequest),
-    to: &Path,
-    cancel: &Cancellation,
-) -> Result<()> {
-    receive_download(daemon.storage(workload, request)?.1, to, cancel)
 }
 
 /// Creates the file `to` from a session in which a daemon sends one. A failure may leave a part of it.
