@@ -8,6 +8,9 @@
 //! process but not a power loss. It stores the boot ID, and after a reboot it is trusted only if it was closed cleanly,
 //! with image and map on stable storage. Writes by other programs are detected through the image's modification time.
 //!
+//! Two images that have performed the same writes since a sync point are identical again. When a volume is closed, the
+//! digest of those writes therefore becomes a sync point too, and the join after a clean stop compares nothing.
+//!
 //! Invariant: an extent that the map does not list is unchanged. A map that may be wrong is discarded, and the entire
 //! disk is compared.
 //!
@@ -16,12 +19,14 @@
 use crate::label::sidecar_path;
 use pollux_codec::dirty_map::{DirtyMap, DirtyMapHeader, HEADER_BYTES, decode_eras};
 use pollux_codec::resync::{EXTENT_BYTES, SyncPoint};
+use pollux_types::DiskOp;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
 
 /// Appended to the image's file name.
 const SUFFIX: &str = ".pollux-changes";
@@ -31,6 +36,8 @@ const TIMESTAMP_INTERVAL: Duration = Duration::from_secs(1);
 const TIMESTAMP_SLACK_NS: u64 = 3_000_000_000;
 /// How far it may be behind, because file system timestamps are coarse.
 const MTIME_GRANULARITY_NS: u64 = 50_000_000;
+/// The number of recent sync points that have a digest. Each backup and each snapshot adds one on the primary.
+const MAX_WRITE_DIGESTS: usize = 64;
 
 /// The open dirty map of an image.
 #[derive(Debug)]
@@ -38,6 +45,8 @@ pub(crate) struct DirtyMapFile {
     file: File,
     map: DirtyMap,
     last_timestamp: Option<Instant>,
+    /// Each covers a sync point that this process has added, and all writes since. The newest is first.
+    write_digests: Vec<SyncPoint>,
 }
 
 /// Returns a file's modification time in nanoseconds since the Unix epoch.
@@ -91,7 +100,8 @@ impl DirtyMapFile {
             last_write_ns: mtime_ns(&metadata),
             ..header
         };
-        let mut dirty_map = Self { file, map: DirtyMap { header, extent_eras }, last_timestamp: None };
+        let mut dirty_map =
+            Self { file, map: DirtyMap { header, extent_eras }, last_timestamp: None, write_digests: Vec::new() };
         if is_new {
             // Clear the old extent eras first, so that a crash cannot leave them under the new header.
             dirty_map.file.set_len(0)?;
@@ -115,6 +125,32 @@ impl DirtyMapFile {
 
     /// Records that the image now equals another host's image. Both hosts name this instant `point`.
     pub(crate) fn add_sync_point(&mut self, point: SyncPoint) -> io::Result<()> {
+        self.write_digests.insert(0, point);
+        self.write_digests.truncate(MAX_WRITE_DIGESTS);
+        self.begin_era(point)
+    }
+
+    /// Adds a request that has succeeded to the digests.
+    pub(crate) fn add_to_digests(&mut self, op: &DiskOp) {
+        if self.write_digests.is_empty() {
+            return;
+        }
+        let write = match op {
+            DiskOp::Write { offset, data } => xxh3_128_with_seed(data, *offset),
+            DiskOp::Zero { offset, len, .. } => u128::from(*offset) << 64 | u128::from(*len),
+            DiskOp::Read { .. } | DiskOp::ReadChecked { .. } | DiskOp::Flush => return,
+        };
+        for digest in &mut self.write_digests {
+            *digest = xxh3_128([*digest, write.to_le_bytes()].as_flattened()).to_le_bytes();
+        }
+    }
+
+    /// Records that the digests no longer describe the image.
+    pub(crate) fn discard_digests(&mut self) {
+        self.write_digests.clear();
+    }
+
+    fn begin_era(&mut self, point: SyncPoint) -> io::Result<()> {
         if self.map.reset_if_exhausted() {
             // Write the header first, which invalidates the map until the renumbered extent eras are written.
             self.write_header()?;
@@ -167,6 +203,11 @@ impl DirtyMapFile {
 
     /// Marks the map as cleanly closed. The image must be synced and must not be written again.
     pub(crate) fn close(&mut self, image: &File) -> io::Result<()> {
+        while let Some(digest) = self.write_digests.pop() {
+            if !self.sync_points().contains(&digest) {
+                self.begin_era(digest)?;
+            }
+        }
         self.file.sync_data()?;
         self.map.header.last_write_ns = mtime_ns(&image.metadata()?);
         self.map.header.closed = true;
@@ -206,7 +247,6 @@ fn read(file: &File, extents: usize) -> Option<(DirtyMapHeader, Vec<u16>)> {
 pub(crate) mod tests {
     use super::*;
     use crate::image::DiskImage;
-    use pollux_types::DiskOp;
 
     const SYNC_POINT: SyncPoint = [7; 16];
 
@@ -345,5 +385,28 @@ pub(crate) mod tests {
         assert_eq!(dirty_extents(&image), Some(vec![(3, 1), (15, 1)]));
         image.set_bytes(10 * EXTENT_BYTES).expect("truncate the image");
         assert_eq!(dirty_extents(&image), None);
+    }
+
+    #[test]
+    fn closed_volumes_share_a_new_sync_point_only_after_equal_writes() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let run = |name: &str, points: &[SyncPoint], fill: u8| {
+            let path = directory.path().join(name);
+            File::create(&path).and_then(|file| file.set_len(10 * EXTENT_BYTES)).expect("write the test file");
+            let image = open(&path).with_format(crate::commit::DiskFormat::Volume);
+            for point in points {
+                image.with_dirty_map(|dirty_map| dirty_map.add_sync_point(*point)).expect("access the dirty map");
+            }
+            image.perform(&DiskOp::Write { offset: 0, data: vec![fill; 512] }).expect("perform the disk request");
+            image.close().expect("close the image");
+            drop(image);
+            open(&path)
+        };
+        let backup = run("backup", &[SYNC_POINT], 1);
+        let point = backup.with_dirty_map(|dirty_map| Ok(dirty_map.sync_points()[0])).expect("access the dirty map");
+        let changes = |image: DiskImage| image.with_dirty_map(|dirty_map| Ok(dirty_map.dirty_since(&point))).flatten();
+        assert_eq!(changes(run("primary-with-snapshot", &[SYNC_POINT, [8; 16]], 1)), Some(vec![]));
+        assert_eq!(changes(run("other-data", &[SYNC_POINT], 2)), None);
+        assert_eq!(changes(run("other-origin", &[[8; 16]], 1)), None);
     }
 }

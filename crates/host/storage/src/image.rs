@@ -433,6 +433,19 @@ impl DiskImage {
 
     /// Performs a request. Returns the data of a read, and an empty vector otherwise.
     pub fn perform(&self, op: &DiskOp) -> io::Result<Vec<u8>> {
+        let result = self.execute(op);
+        if let Some(dirty_map) = &mut *self.dirty_map() {
+            // A VM's disk has no checksums, so only a comparison finds its damage.
+            if result.is_ok() && self.format == DiskFormat::Volume {
+                dirty_map.add_to_digests(op);
+            } else {
+                dirty_map.discard_digests();
+            }
+        }
+        result
+    }
+
+    fn execute(&self, op: &DiskOp) -> io::Result<Vec<u8>> {
         if let Some(range) = written_range(op) {
             if matches!(op, DiskOp::Zero { .. }) && range.end > self.bytes() {
                 self.set_bytes(range.end)?;
