@@ -158,6 +158,11 @@ pub enum ReplicaRequest {
         /// The backup's address. The default is a backup that clients can reach and that has the least log to replay.
         to: Option<String>,
     },
+    /// Like `Switchover`, and this replica continues as the backup if it can.
+    ExchangeRoles {
+        /// The backup's address.
+        with: String,
+    },
     SetStrategy {
         strategy: Strategy,
     },

@@ -314,6 +314,9 @@ pub struct ReplicaStatus {
     pub backups: Vec<String>,
     /// The address at which this replica waited for its primary.
     pub listen: Option<String>,
+    /// The name in this replica's claims, once it has been the primary. If it is a backup again after a switchover, its
+    /// primary lists this name in place of an address.
+    pub holder: Option<String>,
     /// The host addresses of the ports that this process publishes, in the order of the specification.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub ports: Vec<SocketAddr>,
@@ -351,6 +354,12 @@ pub struct ReplicaStatus {
 }
 
 impl ReplicaStatus {
+    /// Returns the entry that this replica has, or would have, in the `backups` of a primary.
+    #[must_use]
+    pub fn backup_address(&self) -> Option<&String> {
+        self.holder.as_ref().or(self.listen.as_ref())
+    }
+
     /// Returns the status without the counters that change while the workload runs normally.
     #[must_use]
     pub fn summary(mut self) -> Self {

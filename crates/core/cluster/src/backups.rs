@@ -2,7 +2,7 @@
 //!
 //! Invariant: the record lists every host that may have a backup. An assignment is written before its clone starts, and
 //! is removed only after the primary has reported that it neither counts nor clones to that backup. A cold start relies
-//! on this list ([`crate::copies`]).
+//! on this list ([`crate::copies`]). During a handover, the task stands for the assignment of the old primary.
 
 use crate::desired::{BackupAssignment, Event, EventKind, HostName, Task, TaskKind, WorkloadName, WorkloadState};
 use crate::placement::{
@@ -85,6 +85,22 @@ fn record_backups(view: &ClusterView, workload: &WorkloadState, primary: Primary
     Some(update_step(updated, None))
 }
 
+/// Returns the assignment of the old primary, if `primary` has just taken over from it and is making it a backup.
+pub(crate) fn rejoining_backup(
+    view: &ClusterView,
+    workload: &WorkloadState,
+    primary: PrimaryInfo<'_>,
+) -> Option<BackupAssignment> {
+    let host = workload.rejoining_host()?;
+    let has_backup = primary.is_cloning || !primary.backups.is_empty();
+    if host == primary.host || !has_backup || workload.backup_on(host).is_some() {
+        return None;
+    }
+    let replica = view.last_report(host, &workload.name)?;
+    let address = replica.address.clone().filter(|address| primary.backups.contains(address));
+    Some(BackupAssignment { host: host.clone(), number: replica.number, address })
+}
+
 impl Reconciler {
     /// Records that an attempt to start a backup of `workload` on `host` has failed. The host is not chosen again for
     /// 10 s.
@@ -151,7 +167,23 @@ impl Reconciler {
             Some(host) => backup.host == *host,
             None => !is_draining(view, &backup.host) && !has_fault(view, workload, &backup.host),
         };
-        workload.backups.iter().find(can_take_over)?.address.clone().map(Step::SwitchOver)
+        let address = workload.backups.iter().find(can_take_over)?.address.clone()?;
+        Some(if self.should_keep_replica(view, workload) {
+            Step::ExchangeRoles(address)
+        } else {
+            Step::SwitchOver(address)
+        })
+    }
+
+    /// Returns whether this host should have a backup after its primary has handed over.
+    fn should_keep_replica(&self, view: &ClusterView, workload: &WorkloadState) -> bool {
+        let host = &self.local_host;
+        let preferred = &workload.requirements.preferred_hosts;
+        workload.rejoining_host() == Some(host)
+            && workload.requirements.backups > 0
+            && !is_draining(view, host)
+            && !has_fault(view, workload, host)
+            && (preferred.is_empty() || preferred.contains(host))
     }
 
     /// Returns whether a working backup must move, because its host is drained or could not serve the workload.
@@ -277,7 +309,10 @@ impl Reconciler {
             }
             _ => return None,
         };
-        self.record_failure(&workload.name, host, cause.clone());
+        // A new process on the old primary's host may well succeed.
+        if !self.is_timer_running(workload, Timer::Rejoining, *number) {
+            self.record_failure(&workload.name, host, cause.clone());
+        }
         if primary.is_cloning {
             return Some(Step::CancelClone);
         }

@@ -162,7 +162,8 @@ impl ClusterView {
         }
         let mut hosts = Vec::new();
         for host in self.hosts.keys() {
-            let is_backup = backups.iter().any(|backup| backup.host == *host);
+            let may_have_rejoined = claim.is_held && workload.rejoining_host() == Some(host);
+            let is_backup = may_have_rejoined || backups.iter().any(|backup| backup.host == *host);
             if host != disk_host && (is_unknown || is_backup) {
                 hosts.push(host);
             }

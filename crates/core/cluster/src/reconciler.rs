@@ -83,6 +83,8 @@ pub enum Step {
     Unprotect,
     /// Tell the local primary to hand over to the backup at this address.
     SwitchOver(String),
+    /// Like `SwitchOver`, and the local replica continues as the backup if it can.
+    ExchangeRoles(String),
     /// Shut down the workload, whose primary is on this host.
     Stop,
     /// Stop a local process that is no longer assigned.
@@ -112,6 +114,7 @@ pub(crate) enum Timer {
     BackupPending,
     BackupFaulty,
     CloneRequested,
+    Rejoining,
     ClaimMissing,
     Orphaned,
     Rival,
@@ -282,7 +285,8 @@ impl Reconciler {
         if is_orphaned && !is_record_current {
             is_record_current = self.elapsed(workload, Timer::Orphaned, *number) > REPORT_DELAY;
         }
-        let is_wanted = should_run && workload.start == Some(*number)
+        let is_rejoining = *state == ReplicaState::Joining && workload.rejoining_host() == Some(&self.local_host);
+        let is_wanted = should_run && (workload.start == Some(*number) || is_rejoining)
             || !is_orphaned && assignment.is_some_and(|backup| backup.number == *number);
         if is_record_current
             && !is_wanted
@@ -445,6 +449,13 @@ impl Reconciler {
         observed.home.clone_from(&self.local_host);
         observed.is_protected = !primary.backups.is_empty();
         observed.backups.retain(|backup| backup.host != self.local_host);
+        if let Some(backup) = crate::backups::rejoining_backup(view, workload, primary) {
+            self.elapsed(workload, Timer::Rejoining, backup.number);
+            // The same process may have joined before.
+            self.stop_timer(workload, Timer::BackupPending);
+            self.stop_timer(workload, Timer::CloneRequested);
+            observed.backups.push(backup);
+        }
         observed.last_number = observed.last_number.max(number);
         observed.start = workload.start.filter(|start| workload.needs_restart && *start > number);
         if observed.start.is_none() && workload.desired == DesiredState::Running {

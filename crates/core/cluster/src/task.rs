@@ -23,6 +23,14 @@ impl TaskKind {
     }
 }
 
+impl WorkloadState {
+    /// Returns the host whose primary may become a backup in the pending handover. The new primary's host replaces `home`
+    /// and assigns that backup in one update.
+    pub(crate) fn rejoining_host(&self) -> Option<&HostName> {
+        self.task.as_ref()?.kind.is_handover().then_some(&self.home)
+    }
+}
+
 impl Reconciler {
     /// Returns the hosts on which the replicas must run, for a workload whose primary is on this host. `Err` is a step
     /// that the task requires immediately.

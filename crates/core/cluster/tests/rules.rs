@@ -248,6 +248,23 @@ fn drain_moves_primaries_and_backups() {
 }
 
 #[test]
+fn switchover_starts_no_process() {
+    let mut cluster = protected_cluster();
+    let numbers = |cluster: &SimCluster| {
+        ["a", "b"].map(|name| {
+            cluster.process(&host(name), &pollux_cluster::WorkloadName("vm".into())).map(|process| process.number)
+        })
+    };
+    let before = numbers(&cluster);
+    for [from, to] in [["a", "b"], ["b", "a"]].repeat(10) {
+        let task = cluster.add_task("vm", TaskKind::SwitchOver { from: host(from) });
+        cluster.run_until(Duration::from_secs(5), |cluster| cluster.is_task_done("vm", task));
+        assert!(converges_to(&mut cluster, to, from), "{}", cluster.describe());
+        assert_eq!(numbers(&cluster), before);
+    }
+}
+
+#[test]
 fn tasks_complete_or_report_failure() {
     let mut cluster = protected_cluster();
     for kind in [

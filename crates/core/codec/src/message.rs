@@ -281,6 +281,8 @@ const fn kind_name(kind: u8) -> Option<&'static str> {
         kind::SNAPSHOT_LSN => "SnapshotLsn",
         kind::DISKS => "Disks",
         kind::JOINED => "Joined",
+        kind::REJOIN_REQUEST => "RejoinRequest",
+        kind::REJOIN_OFFER => "RejoinOffer",
         kind::RETAIN => "Retain",
         kind::NETWORK => "Network",
         kind::DISK_CHECKSUMS => "DiskChecksums",

@@ -166,6 +166,16 @@ fn golden_channel_decodes() {
         case("remus", remus_messages()),
         case("orbit", vec![WireMessage::Orbit { lines: b"done 1 0 7 0\n".into() }]),
         case("machine-reply", vec![WireMessage::MachineReply { bytes: vec![1, 2, 3] }]),
+        case(
+            "rejoin",
+            vec![
+                WireMessage::Protocol(Message::RejoinRequest { generation: GENERATION, last: pollux_types::Lsn(300) }),
+                WireMessage::Protocol(Message::RejoinOffer {
+                    generation: GENERATION,
+                    primary: pollux_types::PrimaryIdentity { holder: "b-2".into(), branch: u32::MAX },
+                }),
+            ],
+        ),
         case("keepalive", vec![WireMessage::Keepalive]),
         case("retain", vec![WireMessage::Protocol(Message::Retain { generation: GENERATION })]),
     ] {

@@ -218,6 +218,8 @@ impl Backup {
                 | Message::Ack { .. }
                 | Message::Network { .. }
                 | Message::CheckpointAck { .. }
+                | Message::RejoinRequest { .. }
+                | Message::RejoinOffer { .. }
                 | Message::Handover { .. } => {}
             }
         }

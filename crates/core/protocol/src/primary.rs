@@ -241,6 +241,8 @@ impl Primary {
             | Message::Checkpoint { .. }
             | Message::Records { .. }
             | Message::Joined { .. }
+            | Message::RejoinRequest { .. }
+            | Message::RejoinOffer { .. }
             | Message::Handover { .. } => {}
         }
     }

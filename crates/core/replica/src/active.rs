@@ -15,6 +15,7 @@
 use crate::checkpoints::CheckpointBuilder;
 use crate::digests::DigestSchedule;
 use crate::disks::{DiskMode, DiskModes};
+use crate::exchange::Rejoin;
 use crate::handover::HandoverState;
 use crate::host_io::{DiskCompletion, DiskFault, Event, HostIo, ReplicaEvent};
 use crate::inbox::Inbox;
@@ -26,7 +27,7 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::time::Duration;
 use pollux_machine::{Preempt, Replayable, StopReason};
-use pollux_protocol::{GoodbyeReason, HostTime, Message, Primary, PrimaryCommand, RunMode, Strategy};
+use pollux_protocol::{GoodbyeReason, HaltReason, HostTime, Message, Primary, PrimaryCommand, RunMode, Strategy};
 use pollux_types::{
     DiskAction, DiskStatus, Generation, Icount, Output, RecordBody, RequestId, SlotId, VirtTime, WALL_CLOCK_PERIOD_NS,
 };
@@ -67,6 +68,8 @@ pub struct Active<M> {
     /// Number of guest reboots already reported to the host.
     reboot_count: u64,
     pub(crate) handover: HandoverState,
+    /// `Some` after a handover in which the replicas exchange their roles.
+    pub(crate) rejoin: Option<Rejoin>,
     /// `Some` while the machine waits for an interrupt.
     idle_wait: Option<IdleWait>,
     /// Whether the machine has run in this iteration.
@@ -120,6 +123,7 @@ impl<M: Replayable> Active<M> {
             inbox: Inbox::new(unlogged_completions, logged_strategy),
             shutdown: ShutdownState::default(),
             handover: HandoverState::default(),
+            rejoin: None,
             is_releasing_backup: false,
             idle_wait: None,
             has_run: false,
@@ -162,12 +166,12 @@ impl<M: Replayable> Active<M> {
         let now = io.now();
         // Tick first, so that a suspended process detects the pause before it handles queued messages.
         self.protocol.handle_tick(now);
-        for _ in 0..MAX_EVENTS_PER_STEP {
-            let Some(event) = io.poll_event() else { break };
-            self.handle_event(io, now, event);
-        }
+        self.poll_events(io, now);
         if let Some(outcome) = self.process_protocol_effects(io) {
             return Err(NextStep::Finished(outcome));
+        }
+        if self.awaits_rejoin() {
+            return Err(NextStep::Continue);
         }
         if self.shutdown.has_exited() {
             return Err(self.step_shutdown(io, now));
@@ -275,6 +279,16 @@ impl<M: Replayable> Active<M> {
         self.machine.preemption().is_some_and(Preempt::needs_step_boundary)
     }
 
+    pub(crate) fn poll_events(&mut self, io: &mut impl HostIo, now: HostTime) {
+        for _ in 0..MAX_EVENTS_PER_STEP {
+            let Some(event) = io.poll_event() else { break };
+            if let Some(rejoin) = &mut self.rejoin {
+                rejoin.observe(&event);
+            }
+            self.handle_event(io, now, event);
+        }
+    }
+
     fn handle_event(&mut self, io: &mut impl HostIo, now: HostTime, event: Event) {
         match event {
             Event::Packet { slot, frame } => self.inbox.push_packet(slot, frame),
@@ -321,7 +335,8 @@ impl<M: Replayable> Active<M> {
                 self.is_releasing_backup |= self.protocol.is_replacement_ready();
                 self.protocol.replace_backup(now);
             }
-            Event::Wakeup | Event::Leave => {}
+            Event::Leave => self.handover.cannot_rejoin = true,
+            Event::Wakeup => {}
             Event::ChecksumDisk(range) => self.inbox.push_checksum_request(range),
             // The host has refused this with an explanation.
             Event::Strategy(strategy) if self.machine.is_free_running() && !strategy.is_speculative() => {}
@@ -384,6 +399,7 @@ impl<M: Replayable> Active<M> {
                     self.continue_after_claim(io, generation);
                     io.report_event(ReplicaEvent::KeptBackups(generation));
                 }
+                PrimaryCommand::Halt(HaltReason::HandedOver(_)) if self.rejoin.is_some() => {}
                 PrimaryCommand::Halt(reason) => return Some(Outcome::Halted(HaltCause::Protocol(reason))),
             }
         }
@@ -398,6 +414,7 @@ impl<M: Replayable> Active<M> {
     fn continue_after_claim(&mut self, io: &mut impl HostIo, generation: Generation) {
         assert!(generation <= self.protocol.status().generation, "fences open only in a generation that was won");
         self.handover.handle_claim_won();
+        self.rejoin = None;
         io.set_backups(&self.protocol.backups().collect::<Vec<_>>());
         io.open_fences(generation);
     }

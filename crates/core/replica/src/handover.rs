@@ -9,6 +9,7 @@
 use crate::NextStep;
 use crate::active::Active;
 use crate::host_io::{DiskCompletion, HandoverCause, HostIo, ReplicaEvent};
+use crate::joining::is_between_steps;
 use alloc::collections::BTreeSet;
 use core::time::Duration;
 use pollux_machine::Replayable;
@@ -17,6 +18,8 @@ use pollux_types::{RequestId, SlotId};
 
 /// Host time to wait for requests to shared disks before the handover is abandoned.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Host time to wait for a step boundary, after which the replicas do not exchange their roles. The workload runs meanwhile.
+const BOUNDARY_TIMEOUT: Duration = Duration::from_secs(3);
 /// A checkpoint that covers at most this much execution time counts as small.
 const SMALL_CHECKPOINT: Duration = Duration::from_millis(5);
 
@@ -30,23 +33,29 @@ pub(crate) struct HandoverState {
     has_failed: bool,
     /// Whether the workload is paused until the backup has the final checkpoint.
     is_paused: bool,
+    /// This replica must not become a backup: its host shuts down, or a disk has failed and may differ from the backup's.
+    pub(crate) cannot_rejoin: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct HandoverRequest {
     cause: HandoverCause,
     deadline: HostTime,
+    boundary_deadline: HostTime,
 }
 
 impl HandoverState {
     /// Requests a handover. `Terminate` overrides the cause of a pending request, because the process must
-    /// exit in any case.
+    /// exit in any case. Any other cause overrides an exchange of roles.
     pub(crate) fn request(&mut self, now: HostTime, cause: HandoverCause) {
         let deadline = now.after(DRAIN_TIMEOUT);
         match &mut self.pending {
             Some(pending) if cause == HandoverCause::Terminate => pending.cause = cause,
+            Some(pending) if matches!(pending.cause, HandoverCause::Exchange(_)) => pending.cause = cause,
             Some(_) => {}
-            None => self.pending = Some(HandoverRequest { cause, deadline }),
+            None => {
+                self.pending = Some(HandoverRequest { cause, deadline, boundary_deadline: now.after(BOUNDARY_TIMEOUT) })
+            }
         }
     }
 
@@ -70,6 +79,7 @@ impl<M: Replayable> Active<M> {
     /// Requests a handover after a local disk has failed or hung, so that the guest is not affected while a
     /// backup exists.
     pub(crate) fn handle_disk_failure(&mut self, now: HostTime, slot: SlotId) {
+        self.handover.cannot_rejoin = true;
         if !self.handover.has_failed && self.protocol.status().role == Role::Primary {
             self.handover.request(now, HandoverCause::Disk(slot));
         }
@@ -80,13 +90,25 @@ impl<M: Replayable> Active<M> {
         if !self.handover.has_failed && self.protocol.wants_handover(now) {
             self.handover.request(now, HandoverCause::Network);
         }
-        let HandoverRequest { cause, deadline } = self.handover.pending?;
-        let to = if let HandoverCause::Operator(to) = cause { to } else { None };
+        let request @ HandoverRequest { cause, deadline, boundary_deadline } = self.handover.pending?;
+        let to = match cause {
+            HandoverCause::Operator(to) => to,
+            HandoverCause::Exchange(to) => Some(to),
+            _ => None,
+        };
+        let is_exchange = matches!(cause, HandoverCause::Exchange(_)) && self.can_exchange();
         match self.protocol.status().role {
             Role::Primary if to.is_some_and(|to| self.protocol.backups().all(|backup| backup != to)) => {
                 self.handover.pending = None;
                 self.handover.is_paused = false;
                 io.report_event(ReplicaEvent::HandoverFailed(cause));
+                None
+            }
+            // The backup stops at the last step, and could not follow a thread that has computed beyond it.
+            Role::Primary if is_exchange && now < boundary_deadline && is_between_steps(&self.machine) => {
+                self.wants_step_boundary = true;
+                self.force_step_boundary = true;
+                self.handover.pending = Some(HandoverRequest { deadline: now.after(DRAIN_TIMEOUT), ..request });
                 None
             }
             // After a disk failure, hand over without waiting for a checkpoint.
@@ -107,6 +129,12 @@ impl<M: Replayable> Active<M> {
                     // arrives.
                     io.hold_fences();
                     io.report_event(ReplicaEvent::HandingOver(cause));
+                    if let Some(successor) = to
+                        && is_exchange
+                        && !is_between_steps(&self.machine)
+                    {
+                        self.request_rejoin(io, now, successor);
+                    }
                 }
                 Some(self.finish_step(io, now, None))
             }
@@ -136,7 +164,7 @@ impl<M: Replayable> Active<M> {
         }
         let is_last = self.protocol.is_checkpointed_within(SMALL_CHECKPOINT) || deadline.since(now) < DRAIN_TIMEOUT / 2;
         // A machine that is paused between two steps would never get to the checkpoint.
-        self.handover.is_paused |= is_last && !crate::joining::is_between_steps(&self.machine);
+        self.handover.is_paused |= is_last && !is_between_steps(&self.machine);
         self.advance_checkpoint(io, now, true);
         false
     }

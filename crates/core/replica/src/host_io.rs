@@ -12,7 +12,8 @@ use core::fmt;
 use pollux_machine::Difference;
 use pollux_protocol::{ClaimResult, HostTime, JoinFailure, Message, PeerId, Strategy};
 use pollux_types::{
-    ConsoleId, Digest, DiskRange, DiskRequest, DiskStatus, Generation, Icount, Output, Record, RequestId, SlotId,
+    ConsoleId, Digest, DiskRange, DiskRequest, DiskStatus, Generation, Icount, Output, PrimaryIdentity, Record,
+    RequestId, SlotId,
 };
 
 /// An input from the host to the replication loop. Events are delivered in the order in which they occurred,
@@ -60,7 +61,7 @@ pub enum Event {
     /// Keeps the guest from executing until its first backup has joined (`true`), or lets it start (`false`).
     /// Independent of [`Self::Pause`].
     AwaitBackup(bool),
-    /// A backup leaves, unless it has started to take over. A primary ignores this.
+    /// A backup leaves, unless it has started to take over. A primary only notes that it must not become a backup.
     Leave,
     /// The host has made a decision that the primary must log as an [`pollux_types::Input::ControlEvent`].
     Control { bytes: Vec<u8> },
@@ -87,6 +88,8 @@ pub enum HandoverCause {
     Terminate,
     /// An operator requested it, possibly to a given backup. If the handover fails, the workload keeps running here.
     Operator(Option<PeerId>),
+    /// Like `Operator`, and this replica continues as the backup of that one if it can.
+    Exchange(PeerId),
     /// The machine makes no progress, although it has work. If the handover fails, the workload stays here. A backup leaves.
     Stalled,
     /// This host has lost the service network. If the handover fails, the workload keeps running here.
@@ -99,7 +102,7 @@ impl fmt::Display for HandoverCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Terminate => f.write_str("this process is terminating"),
-            Self::Operator(_) => f.write_str("an operator requested a switchover"),
+            Self::Operator(_) | Self::Exchange(_) => f.write_str("an operator requested a switchover"),
             Self::Stalled => f.write_str("the guest process makes no progress"),
             Self::Network => f.write_str("this host has lost its service network"),
             Self::Disk(slot) => write!(f, "disk {slot} of this host has failed or hung"),
@@ -217,6 +220,13 @@ pub trait HostIo {
     fn set_backups(&mut self, _backups: &[PeerId]) {}
     /// Reports that a join has completed or failed. The host's search for a backup waits for this call.
     fn finish_join(&mut self, result: Result<(), JoinFailure>);
+    /// Reports that the old primary joins on its existing link, after [`HostIo::open_fences`]. Returns what it must know of
+    /// this replica. [`HostIo::finish_join`] follows.
+    fn begin_rejoin(&mut self, predecessor: PeerId) -> PrimaryIdentity;
+    /// Makes the host of a former primary that of a joining backup of `successor`: discards the queued outputs, gives the
+    /// guest's addresses up, labels the disks, and makes the next claim follow that of `primary`. Returns false if that has
+    /// failed, after which the replica halts.
+    fn follow_successor(&mut self, successor: PeerId, generation: Generation, primary: &PrimaryIdentity) -> bool;
     /// Announces on the network that the guest's addresses are now reachable through this host.
     fn announce_addresses(&mut self);
     /// Appends a record to the recording, if there is one. `read_data` is the data of a

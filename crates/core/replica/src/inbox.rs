@@ -73,6 +73,10 @@ impl Inbox {
         self.completions.push_back(completion);
     }
 
+    pub(crate) fn take_completions(&mut self) -> Vec<DiskCompletion> {
+        core::mem::take(&mut self.completions).into()
+    }
+
     pub(crate) fn push_entropy(&mut self, slot: SlotId, request: RequestId, bytes: Vec<u8>) {
         self.entropy.push_back((slot, request, bytes));
     }

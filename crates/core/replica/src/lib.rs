@@ -11,6 +11,8 @@
 //!     └───────────────────────────────► Finished(Outcome) ◄────────────────┘
 //! ```
 //!
+//! In a switchover, the active replica returns to standby (`exchange`).
+//!
 //! `pollux-protocol` defines the terms generation, claim, LSN, icount and lease.
 #![no_std]
 #![forbid(unsafe_code)]
@@ -24,6 +26,7 @@ mod completions;
 mod digests;
 pub mod disks;
 pub mod divergence;
+mod exchange;
 pub mod fence;
 mod handover;
 pub mod handshake;
@@ -48,7 +51,7 @@ pub use joining::{JoinSnapshot, JoinStart};
 pub use pacer::Pacing;
 use pollux_machine::Replayable;
 use pollux_protocol::shutdown::{ExitKind, ReplicaRole};
-use pollux_protocol::{HaltReason, HoldSummary, Strategy};
+use pollux_protocol::{HaltReason, HoldSummary, ProtocolStatus, Role, Strategy};
 pub use pollux_protocol::{HostTime, PeerId};
 use pollux_types::{DiskStatus, RequestId, SlotId};
 pub use standby::Standby;
@@ -145,7 +148,7 @@ pub enum Replicator<M> {
     Active(Box<Active<M>>),
     /// The replica replays the log as a backup.
     Standby(Box<Standby<M>>),
-    /// Placeholder during a takeover, only inside [`Replicator::step`].
+    /// Placeholder during a change of the role, only inside [`Replicator::step`].
     Transitioning,
 }
 
@@ -165,6 +168,15 @@ impl<M: Replayable> Replicator<M> {
 
     fn step_inner(&mut self, io: &mut impl HostIo) -> NextStep {
         match self {
+            Self::Active(active) if active.awaits_rejoin() => {
+                if let Some(next) = active.step_rejoin(io) {
+                    return next;
+                }
+                if let Self::Active(active) = core::mem::replace(self, Self::Transitioning) {
+                    *self = Self::Standby(Box::new(active.into_standby(io)));
+                }
+                NextStep::Continue
+            }
             Self::Active(active) => active.step(io),
             Self::Standby(standby) => match standby.step(io) {
                 Ok(next) => next,
@@ -246,8 +258,11 @@ impl<M: Replayable> Replicator<M> {
     }
 
     /// Returns the protocol status.
-    pub fn status(&self) -> pollux_protocol::ProtocolStatus {
+    pub fn status(&self) -> ProtocolStatus {
         match self {
+            Self::Active(active) if active.awaits_rejoin() => {
+                ProtocolStatus { role: Role::HandingOver, ..active.protocol.status() }
+            }
             Self::Active(active) => active.protocol.status(),
             Self::Standby(standby) => standby.protocol.status(),
             Self::Transitioning => unreachable!("the replicator is transitioning only inside step()"),

@@ -76,6 +76,8 @@ pub struct Standby<M> {
     stop_requested: bool,
     /// Whether the primary has asked this replica to take over.
     handover_received: bool,
+    /// The last record of a primary that wants to become this replica's backup.
+    rejoin_lsn: Option<Lsn>,
     /// Number of guest reboots already reported to the host.
     reboot_count: u64,
 }
@@ -122,6 +124,7 @@ impl<M: Replayable> Standby<M> {
             disk_fault: None,
             stop_requested: false,
             handover_received: false,
+            rejoin_lsn: None,
         }
     }
 
@@ -146,6 +149,24 @@ impl<M: Replayable> Standby<M> {
         }
         for output in self.machine.pending_requests() {
             self.handle_output(io, output);
+        }
+    }
+
+    /// Continues the requests that this host has submitted as the primary. `completions` are those that it has not logged.
+    pub(crate) fn adopt_requests(&mut self, completions: alloc::vec::Vec<DiskCompletion>) {
+        self.awaits_first_record = false;
+        for output in self.machine.pending_requests() {
+            if let Output::Disk(request) = output
+                && self.disks.mode(request.slot) == DiskMode::Replicated
+            {
+                self.in_flight.insert((request.slot, request.request), None);
+                self.last_submitted = Some((request.slot, request.request));
+            }
+        }
+        for completion in completions {
+            if let Some(entry) = self.in_flight.get_mut(&(completion.slot, completion.request)) {
+                *entry = Some(completion);
+            }
         }
     }
 
@@ -226,10 +247,16 @@ impl<M: Replayable> Standby<M> {
             && status.buffered_bytes < BATCH_BYTES
     }
 
-    fn handle_event(&mut self, io: &mut impl HostIo, now: HostTime, event: Event) {
+    pub(crate) fn handle_event(&mut self, io: &mut impl HostIo, now: HostTime, event: Event) {
         match event {
             Event::Message(from, message) => {
                 self.handover_received |= matches!(message, Message::Handover { .. });
+                if let Message::RejoinRequest { generation, last } = message
+                    && from == self.protocol.primary()
+                    && generation == self.protocol.status().generation
+                {
+                    self.rejoin_lsn = Some(last);
+                }
                 if self.awaits_first_record
                     && let Message::Records { records, .. } = &message
                     && let Some(first) = records.first()
@@ -239,7 +266,12 @@ impl<M: Replayable> Standby<M> {
                 self.protocol.handle_message(now, from, message);
             }
             Event::SignOfLife(from) => self.protocol.handle_sign_of_life(now, from),
-            Event::LinkLost(from) => self.protocol.handle_link_lost(now, from),
+            Event::LinkLost(from) => {
+                if from == self.protocol.primary() {
+                    self.rejoin_lsn = None;
+                }
+                self.protocol.handle_link_lost(now, from);
+            }
             Event::ClaimResult(generation, result) => {
                 if result == pollux_protocol::ClaimResult::Won {
                     io.report_event(ReplicaEvent::ClaimWon(generation));
@@ -521,6 +553,9 @@ impl<M: Replayable> Standby<M> {
         io.announce_addresses();
         active.reissue(io, &in_flight);
         io.open_fences(grant.generation);
+        if let Some(last) = self.rejoin_lsn {
+            active.handle_rejoin_request(io, self.protocol.primary(), last);
+        }
         io.report_event(ReplicaEvent::TookOver(grant.generation));
         active
     }

@@ -5,6 +5,7 @@ mod active;
 mod common;
 mod completions;
 mod epochs;
+mod exchange;
 mod fences;
 mod handover;
 mod standby;

@@ -21,7 +21,7 @@ pub use checkpoint::{CheckpointConfig, CheckpointPart, DiskAction};
 pub use digest::{Digest, OutputHash, PageHash};
 pub use hint::Hint;
 pub use io::{ConsoleId, DiskOp, DiskRequest, DiskStatus, Input, Output, RequestId, SlotId};
-pub use message::{GoodbyeReason, Message};
+pub use message::{GoodbyeReason, Message, PrimaryIdentity};
 pub use record::{Control, DiskRange, EpochConfig, Record, RecordBody, WALL_CLOCK_PERIOD_NS};
 pub use units::{Clock, ClockRate, Generation, GuestAddr, Icount, Lsn, VirtTime, nanos};
 

@@ -1,6 +1,7 @@
 //! The messages of the replication protocol. `pollux-protocol` decides when each is sent, and `pollux-codec` encodes it.
 
 use crate::{CheckpointPart, Generation, Icount, Lsn, Record, VirtTime};
+use alloc::string::String;
 use alloc::vec::Vec;
 
 /// A message between the replicas of an established pair.
@@ -48,6 +49,19 @@ pub enum Message {
         generation: Generation,
         /// LSN of the final record.
         last: Lsn,
+    },
+    /// From the primary, before `Handover`: it keeps its state, and wants to become the recipient's backup.
+    RejoinRequest {
+        /// The primary's generation.
+        generation: Generation,
+        /// LSN of the final record.
+        last: Lsn,
+    },
+    /// From the new primary to the old one: the log after that record follows, as in a join.
+    RejoinOffer {
+        /// The new primary's generation.
+        generation: Generation,
+        primary: PrimaryIdentity,
     },
     /// From the primary, before it claims the next generation: the recipient also counts in that generation. From the
     /// backup: its confirmation.
@@ -98,12 +112,23 @@ impl Message {
             | Self::Retain { generation }
             | Self::Joined { generation, .. }
             | Self::Handover { generation, .. }
+            | Self::RejoinRequest { generation, .. }
+            | Self::RejoinOffer { generation, .. }
             | Self::Network { generation, .. }
             | Self::Checkpoint { generation, .. }
             | Self::CheckpointAck { generation, .. }
             | Self::Goodbye { generation, .. } => *generation,
         }
     }
+}
+
+/// What a backup must know of its primary, and otherwise learns from the handshake and the resync of a join.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
+pub struct PrimaryIdentity {
+    /// The name in the primary's claim.
+    pub holder: String,
+    /// The branch of the disks' history that the primary writes.
+    pub branch: u32,
 }
 
 /// Why a replica sends a goodbye.

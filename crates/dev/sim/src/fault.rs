@@ -92,6 +92,8 @@ pub enum OperatorCommand {
     PowerButton,
     /// Hands the VM over to the backup. The primary keeps running the VM if no backup takes over.
     HandOver,
+    /// `pollux switchover`: the primary and its oldest backup exchange their roles.
+    Exchange,
     /// `pollux unprotect`.
     Unprotect,
     /// Releases the oldest backup.
@@ -301,6 +303,7 @@ impl fmt::Display for OperatorCommand {
             Self::Stop => "stops",
             Self::PowerButton => "presses the power button at",
             Self::HandOver => "requests a handover from",
+            Self::Exchange => "requests an exchange of roles from",
             Self::Unprotect => "unprotects",
             Self::RemoveBackup => "removes a backup of",
         })

@@ -63,6 +63,8 @@ pub(crate) struct Host {
     pub(crate) disk: Disk,
     pub(crate) random: Rng,
     pub(crate) is_backup: bool,
+    /// What the process has last been told about the clients' network.
+    pub(crate) has_network: bool,
     /// Generation of the process as of its last iteration.
     pub(crate) generation: u64,
     pub(crate) stop_after_win_ns: Option<u64>,
@@ -106,6 +108,7 @@ impl Host {
             disk: Disk::new(),
             random,
             is_backup: false,
+            has_network: true,
             generation: 0,
             stop_after_win_ns: None,
             lease_checker,
@@ -133,6 +136,7 @@ impl Host {
         self.peer = None;
         self.state = ProcessState::Idle;
         self.history = ProcessHistory::default();
+        self.has_network = true;
         self.known_holders.clear();
         self.inbox.clear();
         self.disk.reset_for_new_process();

@@ -4,6 +4,7 @@
 //! iteration has no further side effects.
 
 use crate::check::Failure;
+use crate::check::lease::LeaseChecker;
 use crate::check::mutual_exclusion::ExclusionChecker;
 use crate::fault::{Direction, HOST_NAMES, HostId, TimeBase, host_of};
 use crate::machines::fingerprint;
@@ -12,8 +13,8 @@ use crate::simulation::{SimEvent, Simulation};
 use pollux_codec::message::WireMessage;
 use pollux_protocol::{ClaimResult, GoodbyeReason, JoinFailure, Message};
 use pollux_replica::fence::Fence;
-use pollux_replica::{Event, HostIo, HostTime, PeerId, ReplicaEvent};
-use pollux_types::{CheckpointPart, Digest, DiskRequest, Generation, Icount, Output, Record};
+use pollux_replica::{Event, HostIo, HostTime, PeerId, ReplicaEvent, Replicator};
+use pollux_types::{CheckpointPart, Digest, DiskRequest, Generation, Icount, Output, PrimaryIdentity, Record};
 
 /// Cost of one clock read.
 const CLOCK_READ_NS: u64 = 50;
@@ -150,6 +151,7 @@ impl HostIo for SimIo<'_> {
                 // A backup that has already tried to become primary ignores the dismissal, and the election decides.
                 host.history.was_dismissed |= is_dismissal && host.is_backup && !host.history.claimed_as_backup;
             }
+            Some(Event::Network { reachable }) => host.has_network = reachable,
             Some(Event::Stop) => host.history.won_before_stop |= host.lease_checker.has_won(),
             _ => {}
         }
@@ -268,6 +270,39 @@ impl HostIo for SimIo<'_> {
         }
     }
 
+    fn begin_rejoin(&mut self, predecessor: PeerId) -> PrimaryIdentity {
+        self.sim.join_started_ns = self.sim.now;
+        let predecessor = host_of(predecessor);
+        // The host may already have another process.
+        if matches!(self.sim.hosts[predecessor].replicator, Some(Replicator::Active(_))) {
+            let count = self.sim.checks.digests.count(self.host_id);
+            self.sim.checks.digests.inherit_digests(predecessor, self.host_id, count);
+        }
+        PrimaryIdentity { holder: self.sim.hosts[self.host_id].process_id(self.host_id).name(), branch: 0 }
+    }
+
+    fn follow_successor(&mut self, successor: PeerId, generation: Generation, primary: &PrimaryIdentity) -> bool {
+        self.log(format_args!("rejoins in generation {generation}"));
+        let now = self.now();
+        let successor = host_of(successor);
+        self.sim.stats.exchanges += 1;
+        self.sim.net.forget(self.host_id);
+        self.sim.cancel_pairing(self.host_id);
+        let host = &mut self.sim.hosts[self.host_id];
+        host.known_holders.insert(generation.0, primary.holder.clone());
+        host.peer = Some(successor);
+        host.lease_checker = LeaseChecker::new(self.sim.plan.failure_timeout_ns, now);
+        host.history.is_joining = true;
+        host.history.joined_at = None;
+        host.history.claimed_as_backup = false;
+        // The real host reports a fault of its network again.
+        if !host.has_network {
+            host.inbox.push_front(Event::Network { reachable: false });
+        }
+        self.sim.checks.outputs.handle_join(self.host_id, self.host_id, host.trace.clone());
+        true
+    }
+
     fn announce_addresses(&mut self) {
         if self.begin_effect() {
             let at = self.now_ns();
@@ -319,6 +354,8 @@ pub(crate) fn describe_message(message: &Message) -> String {
             format!("client network reachable: {reachable}, generation {generation}")
         }
         Message::Joined { generation, last } => format!("joined in generation {generation} at {last}"),
+        Message::RejoinRequest { generation, last } => format!("rejoin request of generation {generation} at {last}"),
+        Message::RejoinOffer { generation, .. } => format!("rejoin offer of generation {generation}"),
         Message::Retain { generation } => format!("retain after generation {generation}"),
         Message::Handover { generation, last } => format!("handover of generation {generation} at {last}"),
         Message::Goodbye { generation, reason } => format!("goodbye of generation {generation}: {reason:?}"),

@@ -181,6 +181,10 @@ impl Simulation {
             OperatorCommand::Stop => Event::Stop,
             OperatorCommand::PowerButton => Event::PowerButton,
             OperatorCommand::HandOver => Event::HandOver(HandoverCause::Network),
+            OperatorCommand::Exchange => {
+                let Some(backup) = self.hosts[host].backups().first().copied() else { return };
+                Event::HandOver(HandoverCause::Exchange(peer_of(backup)))
+            }
             OperatorCommand::Unprotect => Event::Unprotect,
             OperatorCommand::RemoveBackup => {
                 Event::RemoveBackup(peer_of(self.hosts[host].backups().first().copied().unwrap_or(host)))

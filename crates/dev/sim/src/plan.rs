@@ -133,6 +133,9 @@ impl Plan {
         if wants_two_backups && hosts > PAIR_HOSTS + 1 {
             plan.add_second_backup();
         }
+        if seed % 10 == 7 {
+            plan.add_exchanges();
+        }
         plan.faults.sort_by_key(|fault| (fault.time_base, fault.at_ns));
         plan
     }
@@ -218,6 +221,25 @@ impl Plan {
             self.faults.iter().any(|fault| matches!(fault.kind, FaultKind::Partition { for_ns: FOREVER_NS }));
         if busy.chance(BUSY_PERMILLE) && !is_partitioned {
             self.add_busy_loop(&mut busy);
+        }
+    }
+
+    /// Adds switchovers at random times, and one shortly before each fault.
+    fn add_exchanges(&mut self) {
+        // A switchover releases the second backup.
+        if self.has_only_double_crashes() {
+            return;
+        }
+        let mut random = Rng::new(self.seed, "exchanges");
+        let mut times = Vec::from_iter((0..4).map(|_| self.random_fault_time(&mut random)));
+        for fault in self.faults.iter().filter(|fault| fault.time_base == TimeBase::Run) {
+            times.push(fault.at_ns.saturating_sub(random.log_between(100 * US, 50 * MS)));
+        }
+        for at_ns in times {
+            self.add(
+                at_ns,
+                FaultKind::Operator { host: crate::fault::PRIMARY_HOST, command: OperatorCommand::Exchange },
+            );
         }
     }
 

@@ -35,6 +35,8 @@ pub struct Stats {
     pub limited_iterations: u64,
     /// Claims after which a primary still had a backup.
     pub kept_backups: u64,
+    /// Primaries that have continued as a joining backup.
+    pub exchanges: u64,
     /// Crashes of two hosts of a VM with two backups.
     pub double_crashes: u64,
     /// Maximum client latency in nanoseconds.

@@ -129,6 +129,18 @@ fn vm_with_two_backups_survives_double_crashes() {
 }
 
 #[test]
+fn replicas_exchange_their_roles_under_faults() {
+    let booted_guest = BootedGuest::boot();
+    let mut exchanges = 0;
+    for seed in (7..600).step_by(10) {
+        let report = run(&Plan::from_seed(seed, None, None), &booted_guest, false);
+        assert_eq!(report.violation, None, "replay: pollux-lab simulate --seed {seed}");
+        exchanges += report.stats.exchanges;
+    }
+    assert!(exchanges > 60, "{exchanges} exchanges");
+}
+
+#[test]
 fn run_waits_for_late_failover() {
     let plan = Plan::from_seed(5731, None, None).with_strategy(pollux_sim::StrategyKind::Checkpoint);
     assert_eq!(run(&plan, &BootedGuest::boot(), false).violation, None);

@@ -32,7 +32,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::Thread;
+use std::thread::JoinHandle;
 use std::time::Instant;
 
 /// The frames of one write to a switch, which pass the fence together, in bytes.
@@ -124,7 +124,7 @@ pub struct NetPort {
     attachment: Option<Attachment>,
     connection: Arc<Connection>,
     /// The thread that checks the attachment.
-    monitor: Option<Thread>,
+    monitor: Option<JoinHandle<()>>,
     /// Contains the attachment's descriptor.
     fds: FdSet,
     /// Frames that have not passed the fence, each with its segment size if it must be divided.
@@ -141,7 +141,7 @@ pub struct NetPort {
     addresses: Option<SharedAddresses>,
     /// Set once the guest was announced on a TAP device.
     announcer: Option<Announcer>,
-    tap: Option<TapConfig>,
+    target: NetTarget,
 }
 
 /// State shared between a port's threads and the replication loop.
@@ -203,7 +203,7 @@ impl NetPort {
             }
             NetTarget::None => None,
         };
-        let monitor = monitor.transpose().map_err(NetError::Thread)?.map(|handle| handle.thread().clone());
+        let monitor = monitor.transpose().map_err(NetError::Thread)?;
         Ok(Self {
             nic,
             addressing,
@@ -219,13 +219,48 @@ impl NetPort {
             other_translation: None,
             addresses: None,
             announcer: None,
-            tap: if let NetTarget::Tap(config) = target { Some(config.clone()) } else { None },
+            target: target.clone(),
         })
+    }
+
+    /// Makes the port of a former primary that of a backup. It has no queued frames afterwards, the switch has forgotten
+    /// its address, and the host attracts no traffic for it. After an error, the port stays closed.
+    pub fn reopen(&mut self) -> Result<(), NetError> {
+        self.close();
+        if let NetTarget::Tap(config) = &self.target {
+            // A check in progress could activate the device again, or open it.
+            if let Some(monitor) = self.monitor.take() {
+                // The thread has already reported its own panic.
+                let _ = monitor.join();
+            }
+            *lock(&self.connection.offered) = None;
+            let address = self.addressing.lease().map(|lease| lease.address);
+            tap::deactivate(config, address).map_err(|source| NetError::Tap { name: config.name.clone(), source })?;
+        }
+        let events = self.connection.events.clone();
+        let mut port = Self::open(&self.target, self.addressing.clone(), self.nic, events, self.fds.clone())?;
+        port.dropped = self.dropped;
+        port.filter = self.filter.take();
+        port.other_translation = self.other_translation.take();
+        port.addresses = self.addresses.take();
+        *self = port;
+        Ok(())
+    }
+
+    fn close(&mut self) {
+        self.connection.closed.store(true, Ordering::SeqCst);
+        self.connection.fence.close();
+        if let Some(old) = self.attachment.take() {
+            self.fds.remove(old);
+        }
+        if let Some(monitor) = &self.monitor {
+            monitor.thread().unpark();
+        }
     }
 
     /// Restricts the guest's destinations as a gateway does, and lets the other hosts confirm its announcements.
     pub fn join_cluster(&mut self, addresses: SharedAddresses, rules: Vec<EgressRule>) {
-        let uplink = self.tap.as_ref().and_then(|tap| tap.uplink.as_ref());
+        let uplink = if let NetTarget::Tap(tap) = &self.target { tap.uplink.as_ref() } else { None };
         if uplink.is_some_and(|uplink| uplink.mode != UplinkMode::Routed) {
             self.addresses = Some(addresses.clone());
         }
@@ -358,7 +393,7 @@ impl NetPort {
             self.connection.set_fault(self.fault().or(Some(cause)));
             self.connection.is_detached.store(true, Ordering::SeqCst);
             if let Some(monitor) = &self.monitor {
-                monitor.unpark();
+                monitor.thread().unpark();
             }
         }
     }
@@ -440,7 +475,7 @@ impl NetPort {
         if let Some(address) = address {
             self.send(gratuitous_arp(mac, address), None);
         }
-        if self.tap.is_some() && self.announcer.is_none() {
+        if matches!(self.target, NetTarget::Tap(_)) && self.announcer.is_none() {
             self.announcer = Some(Announcer::new(Instant::now()));
         }
     }
@@ -492,14 +527,7 @@ impl NetPort {
 
 impl Drop for NetPort {
     fn drop(&mut self) {
-        self.connection.closed.store(true, Ordering::SeqCst);
-        self.connection.fence.close();
-        if let Some(old) = self.attachment.take() {
-            self.fds.remove(old);
-        }
-        if let Some(monitor) = &self.monitor {
-            monitor.unpark();
-        }
+        self.close();
     }
 }
 

@@ -306,6 +306,13 @@ struct Update {
     labels: Vec<(PathBuf, DiskLabel)>,
 }
 
+/// The result of the first attempt at an [`Update`].
+#[derive(Debug)]
+struct Completion {
+    generation: Generation,
+    is_written: bool,
+}
+
 /// A thread that updates the labels of a workload's images, so that a hung disk does not block the caller.
 #[derive(Debug)]
 pub struct Labeler {
@@ -314,7 +321,7 @@ pub struct Labeler {
     /// The branch that this process writes as the primary.
     branch: BranchId,
     requests: Sender<Update>,
-    completions: Receiver<Generation>,
+    completions: Receiver<Completion>,
 }
 
 impl Labeler {
@@ -338,7 +345,9 @@ impl Labeler {
                 });
                 match request {
                     // No caller waits for the result after the labeler was dropped.
-                    Ok(update) => _ = outbox.send(update.generation),
+                    Ok(update) => {
+                        _ = outbox.send(Completion { generation: update.generation, is_written: failed.is_empty() })
+                    }
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
@@ -362,19 +371,35 @@ impl Labeler {
         let _ = self.requests.send(Update { generation, labels });
     }
 
+    /// Returns the branch that this replica writes as the primary.
+    #[must_use]
+    pub fn branch(&self) -> BranchId {
+        self.branch
+    }
+
+    /// Requests that the images of a former primary be labeled as a backup's. Its successor writes `successor_branch` in
+    /// `generation`. If this replica takes over again, it writes `next_branch`. Does not block.
+    pub fn follow(&mut self, generation: Generation, successor_branch: BranchId, next_branch: BranchId) {
+        for image in &mut self.images {
+            image.lineage = image.lineage.after_takeover(successor_branch, generation.0.saturating_sub(1));
+        }
+        self.branch = next_branch;
+        self.set_generation(generation, false);
+    }
+
     /// Returns the lineage of `image` as of the last request, which may not be on the disk yet.
     #[must_use]
     pub fn lineage(&self, image: &Path) -> Option<&Lineage> {
         self.images.iter().find(|labeled| labeled.path == image).map(|labeled| &labeled.lineage)
     }
 
-    /// Waits until the update for `generation` has been processed. Returns false on timeout.
+    /// Waits until the update for `generation` has been tried. Returns false on timeout, or if a label was not written.
     #[must_use]
     pub fn wait(&self, generation: Generation, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         loop {
             match self.completions.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-                Ok(completed) if completed >= generation => return true,
+                Ok(completion) if completion.generation >= generation => return completion.is_written,
                 Ok(_) => {}
                 Err(_) => return false,
             }
@@ -559,7 +584,7 @@ mod tests {
         fs::create_dir(&obstacle).unwrap();
         let mut labeler = labeler(&image);
         labeler.set_generation(Generation(2), true);
-        assert!(labeler.wait(Generation(2), Duration::from_secs(60)));
+        assert!(!labeler.wait(Generation(2), Duration::from_secs(60)));
         fs::remove_dir(obstacle).unwrap();
         labeler.finish(Duration::from_secs(60));
         assert_eq!(read(&image).unwrap().map(|label| label.generation), Some(2));

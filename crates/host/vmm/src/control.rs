@@ -7,10 +7,12 @@ mod containers;
 pub(crate) mod exec;
 mod logs;
 mod runner;
+pub(crate) mod sessions;
 pub(crate) mod shutdown;
 pub mod termination;
 mod volumes;
 
+use crate::hints::ErrorExt;
 use crate::host_io::join_state::{JoinRequest, JoinState};
 use crate::inspect::{InspectSessions, Purpose};
 use crate::runner_upgrade::UpgradeRequest;
@@ -64,6 +66,7 @@ pub(crate) struct RequestHandler {
     pub(crate) inspect: InspectSessions,
     /// `None` if the machine has no exec agent.
     pub(crate) exec: Option<ExecSessions>,
+    pub(crate) sessions: sessions::GuestSessions,
     pub(crate) shutdown: Shutdown,
 }
 
@@ -73,6 +76,19 @@ impl RequestHandler {
             Request::Get => Ok(Some(Response::Workload(Box::new(self.info())))),
             Request::Stop { timeout } => {
                 self.stop(timeout.unwrap_or(self.status.spec().stop_timeout).0).map(|()| Some(Response::Ok))
+            }
+            Request::Replica {
+                request:
+                    request @ (ReplicaRequest::Console
+                    | ReplicaRequest::Logs { .. }
+                    | ReplicaRequest::Exec(_)
+                    | ReplicaRequest::TransferFiles(_)
+                    | ReplicaRequest::Unsupported),
+                ..
+            } => {
+                let _session =
+                    self.sessions.register(connection.get_ref()).map_err(|error| Error::from_chain(&error))?;
+                self.serve(request, connection)
             }
             Request::Replica { request, .. } => self.serve(request, connection),
             _ => Err(self.error(ErrorCode::InvalidRequest, "manage", "a replica does not serve this request")),
@@ -142,6 +158,7 @@ impl RequestHandler {
             }
             ReplicaRequest::Unprotect => self.unprotect(),
             ReplicaRequest::Switchover { to } => self.switch_over(to.as_deref()),
+            ReplicaRequest::ExchangeRoles { with } => self.exchange_roles(&with),
             ReplicaRequest::SetStrategy { strategy } => self.set_strategy(strategy),
             ReplicaRequest::Findings { mut findings, age_ms } => {
                 findings.truncate(MAX_FINDINGS);
@@ -331,6 +348,13 @@ impl RequestHandler {
         self.send(Event::HandOver(HandoverCause::Operator(to)))
     }
 
+    fn exchange_roles(&self, address: &str) -> Result<(), Error> {
+        let verb = "switch over";
+        self.require_backup(verb)?;
+        let backup = self.find_backup(verb, address)?;
+        self.send(Event::HandOver(HandoverCause::Exchange(backup)))
+    }
+
     fn remove_backup(&self, address: &str) -> Result<(), Error> {
         let verb = "remove a backup of";
         self.require_backup(verb)?;
@@ -485,6 +509,7 @@ mod tests {
         let (events, inbox) = inbox();
         let status = SharedStatus::default();
         let control = RequestHandler {
+            sessions: sessions::GuestSessions::new(None, ConsoleClients::default()),
             shutdown: Shutdown::new(status.clone(), events.clone(), None, None),
             status,
             inspect: Inspector::new(events.clone()).1,

@@ -8,6 +8,7 @@
 
 mod compression;
 pub(crate) mod devices;
+mod exchange;
 pub(crate) mod join_state;
 mod network;
 pub(crate) mod orbit_port;
@@ -48,7 +49,8 @@ use pollux_store::AnyStore;
 use recorder::{Recorder, Recorders};
 
 use pollux_types::{
-    ConsoleId, DiskOp, DiskRange, DiskRequest, Generation, Input, Lsn, Output, Record, RecordBody, SlotId,
+    ConsoleId, DiskOp, DiskRange, DiskRequest, Generation, Input, Lsn, Output, PrimaryIdentity, Record, RecordBody,
+    SlotId,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -79,6 +81,7 @@ pub struct SystemIo {
     disks: Vec<(SlotId, DiskServer)>,
     consoles: Vec<(ConsoleId, Console)>,
     arbiter: Option<Sender<Generation>>,
+    claimant: Option<Claimant>,
     labeler: Option<Labeler>,
     has_backup_label: bool,
     pub(crate) recorders: Recorders,
@@ -96,6 +99,8 @@ pub struct SystemIo {
     /// The bytes of the guest's network and disk I/O.
     pub(crate) traffic: pollux_api::ResourceUsage,
     pub(crate) join: JoinState,
+    /// Whether the join in progress is that of the old primary after a switchover.
+    is_rejoining: bool,
     announcements_left: u32,
     announce_at: HostTime,
 
@@ -131,6 +136,7 @@ impl SystemIo {
             disks: Vec::new(),
             consoles: Vec::new(),
             arbiter: None,
+            claimant: None,
             labeler: None,
             has_backup_label: false,
             recorders: Recorders::default(),
@@ -143,6 +149,7 @@ impl SystemIo {
             status: SharedStatus::default(),
             traffic: Default::default(),
             join: JoinState::default(),
+            is_rejoining: false,
             announcements_left: 0,
             announce_at: HostTime(0),
 
@@ -203,8 +210,13 @@ impl SystemIo {
 
     /// Attaches the link to `peer`, and closes all links to peers that are not in `needed`.
     pub fn set_link(&mut self, peer: PeerId, address: String, link: LinkSender, needed: &[PeerId]) {
-        self.addresses.retain(|id, _| needed.contains(id));
+        self.close_links_except(needed);
         self.addresses.insert(peer, address);
+        self.links.insert(peer, link, self.status.spec().protection.heartbeat_interval.0);
+    }
+
+    fn close_links_except(&mut self, needed: &[PeerId]) {
+        self.addresses.retain(|id, _| needed.contains(id));
         if needed.is_empty() {
             // Discard chunks that were compressed for the closed links.
             self.compressor = None;
@@ -213,7 +225,6 @@ impl SystemIo {
             // Dropping a link flushes it and may block, so do that on another thread.
             let _ = std::thread::Builder::new().name("link-close".into()).spawn(move || drop(old));
         }
-        self.links.insert(peer, link, self.status.spec().protection.heartbeat_interval.0);
     }
 
     /// Receives the messages of `peer` from now on.
@@ -265,6 +276,7 @@ impl SystemIo {
             (status.role, Generation(status.generation))
         };
         self.join.set_probe(StoreProbe::spawn(arbiter.clone(), claimant.clone(), state)?);
+        self.claimant = Some(claimant.clone());
         self.arbiter = Some(claimant.spawn(arbiter, self.sender())?);
         Ok(())
     }
@@ -542,7 +554,7 @@ impl HostIo for SystemIo {
             labeler.set_generation(generation, true);
             // While the label is a backup's, a cold start uses the previous primary's disks, which lack new writes.
             if std::mem::take(&mut self.has_backup_label) && !labeler.wait(generation, LABEL_TIMEOUT) {
-                tracing::warn!("the disks still have a backup's label after {LABEL_TIMEOUT:?}");
+                tracing::warn!("the disks still have a backup's label");
             }
         }
         self.update_lineages();
@@ -574,6 +586,7 @@ impl HostIo for SystemIo {
     }
 
     fn finish_join(&mut self, outcome: Result<(), JoinFailure>) {
+        self.finish_rejoin(outcome);
         match outcome {
             // The canceller knows the outcome, and may already have started the next join.
             Err(JoinFailure::Cancelled) => return tracing::debug!("join cancelled"),
@@ -581,6 +594,18 @@ impl HostIo for SystemIo {
             Err(reason) => tracing::warn!("the new backup failed to join: {reason}"),
         }
         *self.join.outcome() = Some(outcome);
+    }
+
+    fn begin_rejoin(&mut self, predecessor: PeerId) -> PrimaryIdentity {
+        self.accept_predecessor(predecessor)
+    }
+
+    fn follow_successor(&mut self, successor: PeerId, generation: Generation, primary: &PrimaryIdentity) -> bool {
+        let result = self.become_backup(successor, generation, primary);
+        if let Err(error) = &result {
+            tracing::warn!("cannot continue as the backup: {}", pollux_api::describe(error));
+        }
+        result.is_ok()
     }
 
     fn announce_addresses(&mut self) {

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A backup that has lost its primary asks the shared store to make it primary (claiming), and then replays the rest of
-//! its log (draining).
+//! its log (draining). After a switchover, the replica that has handed over continues as a joining one.
 //!
 //! Every change of role happens within one call of [`Replica::run`], with the same specification and the same
 //! resources.

@@ -43,6 +43,10 @@ fn check_failovers(network: &HostNetwork, cluster: &Cluster) -> (Session, Proces
                 for name in ["db", "vm"] {
                     _ = cluster.run_ok(0, &["switchover", name]);
                 }
+                assert!(
+                    !network.ip(primary, "route").expect("run ip").contains("10.79.0.50"),
+                    "a backup attracts nothing"
+                );
             }
             2 => {
                 for name in ["db", "vm"] {

@@ -163,6 +163,32 @@ fn leftover_files_are_neither_reused_nor_deleted() {
 }
 
 #[test]
+fn switchover_keeps_both_processes_and_a_failover_still_works() {
+    for kind in [MachineKind::Native, MachineKind::Riscv] {
+        let cluster = Cluster::start(2);
+        let mut service = cluster.run_workload(kind);
+        let [mut primary, _] = cluster.wait_for_primary_and_backup();
+        let pids = || [0, 1].map(|host| cluster.status(host).pid);
+        let first_pids = pids();
+        for _ in 0..3 {
+            cluster.run_ok(0, &["switchover", "vm"]);
+            primary = 1 - primary;
+            assert_eq!(cluster.wait_for_primary_and_backup(), [primary, 1 - primary]);
+            assert_eq!(pids(), first_pids);
+            service.check();
+        }
+        cluster.run_ok(0, &["volume", "verify", "vm"]);
+        cluster.run_ok(0, &["test-failover", "vm"]);
+        service.check();
+        cluster.run_ok(0, &["restart", "--force", "vm"]);
+        service.check_restarted();
+        for host in [0, 1] {
+            assert!(!cluster.host_dir(host).join("set-aside").exists(), "both copies have one lineage");
+        }
+    }
+}
+
+#[test]
 fn checkpoints_keep_connections_and_volumes_through_takeovers() {
     let cluster = Cluster::start(3);
     let port = free_port();

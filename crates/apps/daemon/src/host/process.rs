@@ -238,7 +238,7 @@ impl ReplicaProcess {
         match self.status() {
             Ok(status) => {
                 let report = ReplicaReport {
-                    address: status.listen.clone(),
+                    address: status.backup_address().cloned(),
                     runner: status.runner.clone(),
                     faults: faults_of(&status),
                     store_error: store_error(&status),

@@ -225,6 +225,10 @@ impl<S: Store> Daemon<S> {
         // A replica that does not respond has not restarted its containers.
         let is_unknown = local.status.is_none() && record.is_some_and(|record| !record.spec.containers().is_empty());
         local.health.retain(|monitor| is_unknown || subjects.contains(&monitor.subject));
+        // The results of a former primary say nothing about its next term.
+        if matches!(state, ReplicaState::Joining | ReplicaState::Backup { .. }) {
+            local.health.clear();
+        }
         let record = if matches!(state, ReplicaState::Primary { .. }) { record } else { None };
         let Some(record) = record else {
             local.report.health = None;
@@ -261,6 +265,16 @@ impl<S: Store> Daemon<S> {
                 continue;
             }
             let fault = claim_fault(&mut self.store, name, &own, Generation(generation))?;
+            // The replica may have handed over since it was observed, and is then about to be the backup.
+            if fault == Some(ReplicaFault::ClaimSuperseded)
+                && self
+                    .dir
+                    .replica(name)
+                    .status()
+                    .is_ok_and(|status| !status.role.is_primary() || status.generation != generation)
+            {
+                continue;
+            }
             local.claim_check = Some(ClaimCheck { number, generation, fault });
             if fault.is_none()
                 && let Some(copy) = &mut local.report.copy

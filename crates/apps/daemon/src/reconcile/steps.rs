@@ -104,6 +104,15 @@ impl<S: Store> Daemon<S> {
             Step::RemoveBackup(address) => call(&process, ReplicaRequest::RemoveBackup { address })?,
             Step::Unprotect => call(&process, ReplicaRequest::Unprotect)?,
             Step::SwitchOver(address) => call(&process, ReplicaRequest::Switchover { to: Some(address) })?,
+            Step::ExchangeRoles(address) => {
+                let status = self.replicas.get(name).and_then(|local| local.status.as_ref());
+                // A process from before an upgrade of this host takes the opportunity to exit.
+                if status.is_some_and(|status| status.version == env!("CARGO_PKG_VERSION") && status.holder.is_some()) {
+                    call(&process, ReplicaRequest::ExchangeRoles { with: address })?;
+                } else {
+                    call(&process, ReplicaRequest::Switchover { to: Some(address) })?;
+                }
+            }
             Step::Stop => {
                 // After an error, either the replica has already exited, or the step is repeated.
                 if let Err(error) = process.call(ReplicaRequest::Stop { timeout: Interval(state.stop_timeout()) }) {

@@ -431,7 +431,12 @@ impl SimCluster {
             {
                 self.hand_over(name, workload, &host_of(&address));
             }
-            Step::SwitchOver(_) => {}
+            Step::ExchangeRoles(address)
+                if primary.as_ref().is_some_and(|primary| primary.backups.contains(&host_of(&address))) =>
+            {
+                self.exchange_roles(name, workload, &host_of(&address));
+            }
+            Step::SwitchOver(_) | Step::ExchangeRoles(_) => {}
             Step::Stop => self.exit_guest(name, workload, 0, ExitReason::Requested),
         }
     }

@@ -258,6 +258,32 @@ impl SimCluster {
         }
     }
 
+    /// Like [`Self::hand_over`], and the old primary joins its successor with the data that it has.
+    pub(super) fn exchange_roles(&mut self, host: &HostName, workload: &WorkloadName, to: &HostName) {
+        if !matches!(self.peer(host, to, workload), Some(Process { role: Role::Backup { .. }, .. }))
+            || !self.claim(to, workload)
+        {
+            return;
+        }
+        let Some(generation) = self.process(to, workload).map(|successor| successor.generation) else {
+            return self.kill_process(host, workload);
+        };
+        self.process_mut(to, workload).clone = Some((host.clone(), None));
+        self.last_branch += 1;
+        let branch = BranchId(self.last_branch);
+        let until = self.tick + self.random.below(MAX_DELAY_TICKS);
+        let process = self.process_mut(host, workload);
+        process.role = Role::Joining { primary: to.clone(), until };
+        process.generation = generation;
+        process.branch = branch;
+        process.is_start = false;
+        process.backups.clear();
+        process.clone = None;
+        process.clone_failure = None;
+        self.disk_mut(host, workload).lineage = self.disk_mut(to, workload).lineage.clone();
+        self.label(host, workload);
+    }
+
     /// Makes the primary on `host` release the backups in `released`.
     pub(super) fn release_backups(&mut self, host: &HostName, workload: &WorkloadName, released: &[HostName]) {
         let reachable: Vec<_> = released.iter().filter(|peer| self.peer(host, peer, workload).is_some()).collect();

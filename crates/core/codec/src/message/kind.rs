@@ -56,3 +56,7 @@ pub const RETAIN: u8 = 28;
 pub const MACHINE_REPLY: u8 = 29;
 /// [`super::WireMessage::Keepalive`]
 pub const KEEPALIVE: u8 = 30;
+/// [`pollux_types::Message::RejoinRequest`]
+pub const REJOIN_REQUEST: u8 = 31;
+/// [`pollux_types::Message::RejoinOffer`]
+pub const REJOIN_OFFER: u8 = 32;

@@ -5,7 +5,7 @@ use crate::checkpoint;
 use crate::frame::{self, Compression};
 use crate::varint::{self, Cursor};
 use alloc::vec::Vec;
-use pollux_types::{Generation, GoodbyeReason, Icount, Lsn, Message, VirtTime};
+use pollux_types::{Generation, GoodbyeReason, Icount, Lsn, Message, PrimaryIdentity, VirtTime};
 
 /// Appends the frames of `message` to `out`.
 pub(super) fn put_message(out: &mut Vec<u8>, message: &Message) {
@@ -22,6 +22,12 @@ pub(super) fn put_message(out: &mut Vec<u8>, message: &Message) {
         Message::Heartbeat { .. } => put(out, kind::HEARTBEAT, generation, &[]),
         Message::Joined { last, .. } => put(out, kind::JOINED, generation, &encode_varint(last.0)),
         Message::Handover { last, .. } => put(out, kind::HANDOVER, generation, &encode_varint(last.0)),
+        Message::RejoinRequest { last, .. } => put(out, kind::REJOIN_REQUEST, generation, &encode_varint(last.0)),
+        Message::RejoinOffer { primary, .. } => {
+            let mut payload = encode_varint(primary.branch.into());
+            varint::put_bytes(&mut payload, primary.holder.as_bytes());
+            put(out, kind::REJOIN_OFFER, generation, &payload);
+        }
         Message::Retain { .. } => put(out, kind::RETAIN, generation, &[]),
         Message::Network { reachable, .. } => put(out, kind::NETWORK, generation, &[u8::from(*reachable)]),
         Message::Checkpoint { lsn, number, part, .. } => {
@@ -56,6 +62,12 @@ pub(super) fn decode(frame_kind: u8, generation: Generation, cursor: &mut Cursor
         kind::HEARTBEAT => Message::Heartbeat { generation },
         kind::JOINED => Message::Joined { generation, last: Lsn(cursor.varint()?) },
         kind::HANDOVER => Message::Handover { generation, last: Lsn(cursor.varint()?) },
+        kind::REJOIN_REQUEST => Message::RejoinRequest { generation, last: Lsn(cursor.varint()?) },
+        kind::REJOIN_OFFER => {
+            let branch = u32::try_from(cursor.varint()?).ok()?;
+            let holder = str::from_utf8(cursor.bytes()?).ok()?.into();
+            Message::RejoinOffer { generation, primary: PrimaryIdentity { holder, branch } }
+        }
         kind::RETAIN => Message::Retain { generation },
         kind::NETWORK => {
             let reachable = match cursor.u8()? {
@@ -92,6 +104,8 @@ pub(super) const fn name(message: &Message) -> &'static str {
         Message::Heartbeat { .. } => "Heartbeat",
         Message::Joined { .. } => "Joined",
         Message::Handover { .. } => "Handover",
+        Message::RejoinRequest { .. } => "RejoinRequest",
+        Message::RejoinOffer { .. } => "RejoinOffer",
         Message::Retain { .. } => "Retain",
         Message::Network { .. } => "Network",
         Message::Checkpoint { .. } => "Checkpoint",

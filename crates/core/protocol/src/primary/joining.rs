@@ -212,6 +212,19 @@ impl Primary {
         Some(snapshot_lsn)
     }
 
+    /// Starts the join of the replica `id`, which already has the current state. Call this after a flush. Returns false
+    /// if no backup can join now.
+    pub fn begin_rejoin(&mut self, now: HostTime, id: PeerId) -> bool {
+        assert!(!self.config.strategy.is_speculative(), "the replica catches up by the log");
+        if self.begin_join(now).is_none() {
+            return false;
+        }
+        // The replica has not said that it is ready. Without a record to execute, it would count as caught up at once.
+        self.append_record(self.icount, RecordBody::Progress);
+        self.handle_joining_backup_ready(now, id, None);
+        true
+    }
+
     /// Buffers no log for the join in progress, whose receiver only takes a snapshot and never becomes ready.
     pub fn discard_join_log(&mut self) {
         if let Some(joining) = &mut self.joining {
@@ -349,6 +362,8 @@ impl Primary {
             Message::Goodbye { .. } => self.drop_joining_backup(JoinFailure::Left),
             Message::Records { .. }
             | Message::Heartbeat { .. }
+            | Message::RejoinRequest { .. }
+            | Message::RejoinOffer { .. }
             | Message::Handover { .. }
             | Message::Retain { .. }
             | Message::Checkpoint { .. }

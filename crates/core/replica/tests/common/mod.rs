@@ -242,6 +242,7 @@ pub(crate) enum HostCall {
     OpenFences(Generation),
     LabelDisks(Generation),
     Claim(Generation),
+    Follow(Generation),
     Send,
     Release,
     SetLease(HostTime),
@@ -293,6 +294,15 @@ impl HostIo for FakeHost {
     fn on_console_output(&mut self, _: ConsoleId, _: &[u8]) -> bool {
         self.stops_on_console_output
     }
+    fn begin_rejoin(&mut self, _: PeerId) -> PrimaryIdentity {
+        PrimaryIdentity::default()
+    }
+
+    fn follow_successor(&mut self, _: PeerId, generation: Generation, _: &PrimaryIdentity) -> bool {
+        self.calls.push(HostCall::Follow(generation));
+        true
+    }
+
     fn announce_addresses(&mut self) {}
     fn append_to_recording(&mut self, record: &Record, _read_data: Option<&[u8]>) {
         self.recorded.push(record.clone());

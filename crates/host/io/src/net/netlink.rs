@@ -6,6 +6,7 @@
 //!
 //! Source: netlink(7), rtnetlink(7).
 
+use rustix::io::Errno;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
 use std::io;
 use std::net::Ipv4Addr;
@@ -15,6 +16,7 @@ const NLMSG_DONE: u16 = 3;
 const RTM_GETLINK: u16 = 18;
 const RTM_SETLINK: u16 = 19;
 const RTM_NEWROUTE: u16 = 24;
+const RTM_DELROUTE: u16 = 25;
 const NLM_F_REQUEST_AND_ACK: u16 = 0x5;
 const NLM_F_DUMP: u16 = 0x300;
 const NLM_F_CREATE_OR_REPLACE: u16 = 0x500;
@@ -69,12 +71,29 @@ impl Link {
         request(RTM_SETLINK, 0, &link_header(self.index, IFF_UP)).map(drop)
     }
 
+    pub(super) fn set_down(&self) -> io::Result<()> {
+        // struct ifinfomsg, whose last word selects the flags to change.
+        let header = [0, self.index, 0, IFF_UP].map(u32::to_ne_bytes).concat();
+        request(RTM_SETLINK, 0, &header).map(drop)
+    }
+
     /// Routes `address` to this device.
     pub(super) fn replace_route(&self, address: Ipv4Addr) -> io::Result<()> {
+        request(RTM_NEWROUTE, NLM_F_CREATE_OR_REPLACE, &self.route(address)).map(drop)
+    }
+
+    /// Removes the route of `address` to this device, if it exists.
+    pub(super) fn delete_route(&self, address: Ipv4Addr) -> io::Result<()> {
+        match request(RTM_DELROUTE, 0, &self.route(address)) {
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::SRCH) => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    fn route(&self, address: Ipv4Addr) -> Vec<u8> {
         // struct rtmsg: AF_INET, /32, the main table, RTPROT_STATIC, RT_SCOPE_LINK, RTN_UNICAST.
         let header = vec![2, 32, 0, 0, 254, 4, 253, 1, 0, 0, 0, 0];
-        let body = [header, attribute(RTA_DST, &address.octets()), attribute(RTA_OIF, &self.index.to_ne_bytes())];
-        request(RTM_NEWROUTE, NLM_F_CREATE_OR_REPLACE, &body.concat()).map(drop)
+        [header, attribute(RTA_DST, &address.octets()), attribute(RTA_OIF, &self.index.to_ne_bytes())].concat()
     }
 
     fn parse(message: &[u8]) -> Option<Self> {

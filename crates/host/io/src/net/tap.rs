@@ -139,6 +139,16 @@ impl Tap {
     }
 }
 
+/// Makes the host stop passing the traffic of `address` to the device. The thread of its port must have ended.
+pub(super) fn deactivate(config: &TapConfig, address: Option<Ipv4Addr>) -> io::Result<()> {
+    let link = Link::by_name(&config.name)?;
+    match (config.uplink.as_ref().map(|uplink| uplink.mode), address) {
+        (Some(UplinkMode::Interface), _) => link.set_down(),
+        (Some(UplinkMode::Routed), Some(address)) => link.delete_route(address),
+        _ => Ok(()),
+    }
+}
+
 /// An open device. Each frame is preceded by a `struct virtio_net_hdr` (virtio 1.2, 5.1.6).
 #[derive(Debug)]
 pub(super) struct Device {

@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 use std::io::{self, BufReader};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 const _: () = assert!(STDIN_WINDOW == INPUT_WINDOW && MAX_STDIN_BYTES <= MAX_MESSAGE_BYTES / 2);
@@ -44,14 +44,15 @@ const DECODE_BYTES: usize = 4096;
 pub(crate) struct ExecSessions {
     queues: Arc<Mutex<BTreeMap<u64, OutputQueue>>>,
     events: EventSender,
-    first_session: Arc<Once>,
+    /// Whether the agent has only the sessions of this replica.
+    has_detached_all: Arc<Mutex<bool>>,
     log_limit: ConnectionLimit,
 }
 
 impl ExecSessions {
     pub(crate) fn new(events: EventSender) -> Self {
         let log_limit = ConnectionLimit::new(MAX_LOG_SESSIONS);
-        Self { queues: Arc::default(), events, first_session: Arc::new(Once::new()), log_limit }
+        Self { queues: Arc::default(), events, has_detached_all: Arc::default(), log_limit }
     }
 
     /// Attaches to the agent's console. Returns the event that closes the workload's standard input.
@@ -69,6 +70,11 @@ impl ExecSessions {
         })?;
         io.add_console(AGENT, Console::from_queue(queue));
         Ok(Event::Console { console: AGENT, bytes: encode_message(0, &AgentRequest::CloseConsoleInput) })
+    }
+
+    /// Notes that another replica is the primary now, and opens sessions of its own.
+    pub(super) fn expect_foreign_sessions(&self) {
+        *self.has_detached_all.lock().unwrap_or_else(PoisonError::into_inner) = false;
     }
 
     fn queues(&self) -> MutexGuard<'_, BTreeMap<u64, OutputQueue>> {
@@ -143,7 +149,11 @@ impl ExecSessions {
     fn run(&self, first_request: &AgentRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         let stream = *connection.get_ref();
         // An idle session of an earlier primary would otherwise count against the limit for ever.
-        self.first_session.call_once(|| _ = self.send(0, &AgentRequest::DetachAll));
+        let mut has_detached_all = self.has_detached_all.lock().unwrap_or_else(PoisonError::into_inner);
+        if !*has_detached_all {
+            *has_detached_all = self.send(0, &AgentRequest::DetachAll);
+        }
+        drop(has_detached_all);
         let id = self.open(first_request, stream);
         let id = id.map_err(|error| Error::new(ErrorCode::Failed, format!("cannot open a session: {error}")))?;
         let mut is_open = self.send(id, first_request);

@@ -33,6 +33,20 @@ impl Claimant {
         self.known_holders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Records that `holder` has won `generation`.
+    pub(crate) fn add_holder(&self, generation: Generation, holder: &str) {
+        let mut known = self.known_holders();
+        // The store also confirms a repeated claim, which may be older.
+        if known.last().is_none_or(|(last, _)| *last < generation) {
+            known.push((generation, holder.into()));
+        }
+    }
+
+    /// Returns the last primary that this replica has followed.
+    pub(crate) fn last_other_holder(&self) -> Option<String> {
+        self.known_holders().iter().map(|(_, holder)| holder).rfind(|holder| **holder != self.holder).cloned()
+    }
+
     /// Returns the claim that this replica's next one would follow, without its predecessor. `generation` is the last one
     /// that the replica has learned from its primary.
     pub(crate) fn current_claim(&self, generation: Generation) -> Claim {
@@ -64,7 +78,7 @@ impl Claimant {
             while let Ok(generation) = inbox.recv() {
                 let result = self.try_claim(&mut arbiter, generation);
                 if result == ClaimResult::Won {
-                    self.known_holders().push((generation, self.holder.clone()));
+                    self.add_holder(generation, &self.holder);
                 }
                 tracing::info!(%generation, ?result, "the store decided the primary election");
                 if events.send(Event::ClaimResult(generation, result)).is_err() {

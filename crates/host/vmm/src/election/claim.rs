@@ -132,7 +132,7 @@ impl ElectionState {
 
     /// Starts the thread that labels the images whenever the generation changes. Call it before the guest runs.
     pub(crate) fn spawn_labeler(&self, spec: &Spec) -> Result<Labeler> {
-        let branch = BranchId(u32::from_le_bytes(random_bytes().context("cannot read random bytes")?).max(1));
+        let branch = random_branch()?;
         let mut images = Vec::new();
         for path in writable_images(spec) {
             let mut version = label::read(&path)?.map(|label| label.disk_version(None)).unwrap_or_default();
@@ -166,6 +166,10 @@ pub(crate) fn check_labels(spec: &Spec, usage: ImageUse<'_>, allowed: &[LabelId]
 pub(crate) fn remove_labels(spec: &Spec, allowed: &[LabelId]) -> Result<()> {
     check_labels(spec, ImageUse::Standalone, allowed)?;
     Ok(writable_images(spec).iter().try_for_each(|image| label::remove(image))?)
+}
+
+pub(crate) fn random_branch() -> Result<BranchId> {
+    Ok(BranchId(u32::from_le_bytes(random_bytes().context("cannot read random bytes")?).max(1)))
 }
 
 fn random_secret() -> Result<Secret> {

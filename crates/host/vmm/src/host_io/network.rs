@@ -22,6 +22,19 @@ impl SystemIo {
         Ok(&mut self.poller.nets[index])
     }
 
+    /// Gives the guest's addresses up, and discards the frames that have not passed the fence.
+    pub(super) fn reopen_nets(&mut self) -> Result<(), NetError> {
+        self.has_booted = false;
+        self.announcements_left = 0;
+        // A new backup assumes that it has a network.
+        self.net_up = true;
+        self.net_event = None;
+        for port in &mut self.poller.nets {
+            port.reopen()?;
+        }
+        Ok(())
+    }
+
     /// Makes each NIC register its MAC address for `generation` at the switch, before its next frame.
     pub fn register_macs(&self, generation: Generation) {
         let name = self.status.lock().name.clone();

@@ -55,12 +55,12 @@ impl SystemIo {
                 self.with_status(|s| s.timeline.suspected_ns = now);
             }
             ReplicaEvent::HandingOver(cause) => {
-                if matches!(cause, HandoverCause::Terminate | HandoverCause::Operator(_)) {
+                if matches!(cause, HandoverCause::Terminate | HandoverCause::Operator(_) | HandoverCause::Exchange(_)) {
                     tracing::info!("{cause}: handing the workload over to the backup");
                 } else {
                     tracing::warn!("{cause}: handing the workload over to the backup");
                 }
-                self.with_status(|s| s.timeline.suspected_ns = now);
+                self.status.set_role(Role::HandingOver, |s| s.timeline.suspected_ns = now);
             }
             ReplicaEvent::HandoverFailed(HandoverCause::Terminate) if self.status.lock().role != Role::Primary => {
                 tracing::info!("this process is terminating, and has no backup; stopping the workload");
@@ -92,6 +92,7 @@ impl SystemIo {
                 self.status.set_role(Role::Unprotected, |s| {
                     s.generation = generation.0;
                     s.timeline.live_ns = now;
+                    s.holder = self.claimant.as_ref().map(|claimant| claimant.holder.clone());
                     s.protection = ProtectionState::TookOver;
                 });
                 tracing::info!(%generation, "took over; running without a backup");

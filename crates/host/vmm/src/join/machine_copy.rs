@@ -235,6 +235,9 @@ impl MachineCopier {
     /// Advances the copy. Call this between iterations. Returns the time of the next call, if work remains.
     pub(crate) fn poll(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) -> Option<HostTime> {
         self.handle_requests(replicator, io);
+        if io.is_rejoin_cancelled() {
+            replicator.cancel_join();
+        }
         io.join.is_replacement_ready.store(replicator.is_replacement_ready(), Ordering::Release);
         // Even the slowest workload makes progress, so its log can exceed the budget.
         if replicator.join_backlog_bytes() > Some(JOIN_LOG_BUDGET_BYTES) && self.is_short_of_memory() {

@@ -100,7 +100,7 @@ struct Worker {
     status: SharedStatus,
     copy_handle: CopyHandle,
     join: JoinState,
-    /// The last peer ID that was assigned. ID 0 is reserved for this replica's former primary.
+    /// The last peer ID that was assigned. ID 0 is reserved for this replica's first primary.
     last_peer: u16,
 }
 

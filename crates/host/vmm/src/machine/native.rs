@@ -169,8 +169,9 @@ impl GuestProcess for NativeMachine {
     }
 
     fn poll_host(&mut self, io: &mut SystemIo, readers: Option<LogReaders>) -> bool {
-        if let Some(readers) = readers {
-            self.set_log_readers(readers);
+        match readers {
+            Some(readers) => self.set_log_readers(readers),
+            None => self.begin_replay(),
         }
         self.watch_events(|| {
             let fds = io.event_fds();

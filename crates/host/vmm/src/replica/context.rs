@@ -3,6 +3,7 @@
 
 use crate::control::RequestHandler;
 use crate::control::exec::ExecSessions;
+use crate::control::sessions::GuestSessions;
 use crate::control::shutdown::Shutdown;
 use crate::control::termination;
 use crate::election::claim::ElectionState;
@@ -67,6 +68,7 @@ impl ReplicaContext {
         let exec = machine::factory(&spec).has_exec_agent().then(|| ExecSessions::new(events.clone()));
         let shutdown = Shutdown::new(status.clone(), events.clone(), exec.clone(), host.state_dir.clone());
         shutdown.watch_directory().context("cannot open the workload's directory")?;
+        let sessions = GuestSessions::new(exec.clone(), console_clients.clone());
         let control = RequestHandler {
             status: status.clone(),
             events: events.clone(),
@@ -78,6 +80,7 @@ impl ReplicaContext {
             console_clients: console_clients.clone(),
             inspect,
             exec: exec.clone(),
+            sessions: sessions.clone(),
             shutdown: shutdown.clone(),
         };
         // Install the handler before the socket exists, because a client that sees the socket may send a
@@ -94,8 +97,15 @@ impl ReplicaContext {
         })?;
         let growth = super::volume_growth::VolumeGrowth::start(&spec, status.clone())?;
         crate::history::schedule::spawn(status, &host)?;
-        let run_loop =
-            RunLoop { copier, inspector, history: HistoryWriter::open(&spec)?, orbits: None, growth, upgrades };
+        let run_loop = RunLoop {
+            copier,
+            inspector,
+            history: HistoryWriter::open(&spec)?,
+            orbits: None,
+            growth,
+            upgrades,
+            sessions,
+        };
         let join_requests = Some(join_requests);
         let switch = None;
         Ok(Self {

@@ -41,6 +41,7 @@ pub(crate) fn start(
         context.io.count_flushes().context("cannot count the flushes of a disk")?;
         // Claim the generation last, so that a local failure cannot leave this process recorded as primary.
         acquire(claim, &context.spec, &mut context.io)?;
+        context.io.status.lock().holder = Some(claim.claimant().holder);
         context.io.track_disk_changes();
     }
     if claim.is_some() || context.spec.machine.snapshot().is_some() {
@@ -165,10 +166,7 @@ impl PrimaryHost for InitialStart<'_> {
         let generation = self.claim.generation;
         labeler.set_generation(generation, true);
         if !labeler.wait(generation, LABEL_TIMEOUT) {
-            tracing::warn!(
-                "the disks are still unlabeled after {LABEL_TIMEOUT:?}; nothing prevents a start \
-                 without the store"
-            );
+            tracing::warn!("the disks are still unlabeled; nothing prevents a start without the store");
         }
         self.io.set_labeler(labeler);
         Ok(())

@@ -3,6 +3,7 @@
 
 use super::bottleneck::{BottleneckDetector, Sample};
 use super::volume_growth::VolumeGrowth;
+use crate::control::sessions::GuestSessions;
 use crate::election::probe::StoreProbe;
 use crate::history::HistoryWriter;
 use crate::host_io::SystemIo;
@@ -39,24 +40,29 @@ pub(crate) struct RunLoop {
     pub(crate) orbits: Option<Orbits<AnyMachine>>,
     pub(crate) growth: VolumeGrowth,
     pub(crate) upgrades: RunnerUpgrades,
+    pub(crate) sessions: GuestSessions,
 }
 
 impl RunLoop {
     /// Runs `replicator` until it finishes.
     pub(crate) fn run(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) -> Outcome {
-        let Self { copier, inspector, history, orbits, growth, upgrades } = self;
+        let Self { copier, inspector, history, orbits, growth, upgrades, sessions } = self;
         let mut status_at = 0;
         let mut detector = BottleneckDetector::default();
         let mut stall_log_limiter = RateLimiter::default();
         loop {
             let iteration_start = clock::now().0;
-            io.begin_iteration(matches!(replicator, Replicator::Active(_)));
+            let is_primary = matches!(replicator, Replicator::Active(_));
+            io.begin_iteration(is_primary);
             let readers = log_readers(replicator, io);
             let has_work = match replicator.machine().guest_process() {
                 Some(process) => process.poll_host(io, readers),
                 None => false,
             };
             let next = replicator.step(io);
+            if is_primary && matches!(replicator, Replicator::Standby(_)) {
+                sessions.end_all();
+            }
             io.links.set_monitored(|peer| replicator.is_monitored_by(peer));
             if let Some(orbits) = orbits {
                 orbits.poll(replicator, io);

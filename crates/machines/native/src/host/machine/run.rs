@@ -55,6 +55,15 @@ impl NativeMachine {
         self.is_join_snapshot = false;
     }
 
+    /// Makes a primary's machine replay a log from now on. It must be at a step boundary. Has no effect on a backup's.
+    pub fn begin_replay(&mut self) {
+        if self.readers.take().is_some() {
+            self.computations = Default::default();
+            self.watchdog = Default::default();
+            self.is_over_memory_limit = false;
+        }
+    }
+
     /// Finishes any run in progress, sends a request and waits for its response.
     pub(super) fn round_trip(&mut self, request: &GuestRequest) -> GuestResponse {
         self.stop_cpus();
