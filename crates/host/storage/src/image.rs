@@ -379,6 +379,12 @@ impl DiskImage {
         (start < end).then_some(start..end)
     }
 
+    /// Starts a thread that syncs the data. The caller must check its result, because the kernel reports an error once.
+    pub(crate) fn sync_in_background(&self) -> io::Result<std::thread::JoinHandle<io::Result<()>>> {
+        let file = self.file.try_clone()?;
+        std::thread::Builder::new().name("sync".into()).spawn(move || file.sync_data())
+    }
+
     /// Returns the space that the image occupies, in bytes. For a block device this is its size.
     pub(crate) fn allocated_bytes(&self) -> u64 {
         match self.file.metadata() {

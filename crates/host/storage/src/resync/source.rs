@@ -75,6 +75,8 @@ struct DiskState {
     to_compare: BlockSet,
     /// All extents before this one have been compared.
     cursor: u64,
+    /// Set for a volume whose target is blank.
+    concurrent_verification: Option<Verification>,
 }
 
 /// Copies the disks of a running workload.
@@ -106,7 +108,7 @@ impl ResyncSource {
         for tracker in &disks {
             let bytes = tracker.start_resync(sync_point);
             let to_compare = BlockSet::new(extent_count(bytes));
-            states.push(DiskState { tracker: tracker.clone(), to_compare, cursor: 0 });
+            states.push(DiskState { tracker: tracker.clone(), to_compare, cursor: 0, concurrent_verification: None });
             let image = tracker.image()?;
             let sync_points =
                 image.with_dirty_map(|dirty_map| Ok(dirty_map.sync_points().to_vec())).unwrap_or_default();
@@ -117,7 +119,7 @@ impl ResyncSource {
         }
         let begin = ResyncMessage::Begin { seed, disks: source_disks }.encode();
         Ok(Self {
-            unverified: disks.iter().filter(|disk| disk.format() == DiskFormat::Volume).cloned().collect(),
+            unverified: Vec::new(),
             verification: None,
             disks: states,
             phase: Phase::AwaitingTargetStates,
@@ -272,6 +274,9 @@ impl ResyncSource {
     /// Queues the next data frames. Returns false if there is currently nothing to send.
     fn copy(&mut self) -> Result<bool, ResyncError> {
         self.limit_writes()?;
+        for disk in &mut self.disks {
+            disk.verify_ahead()?;
+        }
         let mut disks: Vec<_> = self.disks.iter().map(|disk| (disk.tracker.progress(), &disk.tracker)).collect();
         // Serve the disk with the fewest rounds first, so that a busy disk does not starve the others.
         disks.sort_by_key(|(progress, _)| progress.rounds);
@@ -301,6 +306,9 @@ impl ResyncSource {
             {
                 for (disk, target_state) in self.disks.iter_mut().zip(target_state) {
                     disk.handle_target_state(target_state)?;
+                    if disk.tracker.format() == DiskFormat::Volume && disk.concurrent_verification.is_none() {
+                        self.unverified.push(disk.tracker.clone());
+                    }
                 }
                 self.phase = Phase::Comparing;
                 Ok(())
@@ -351,6 +359,14 @@ impl ResyncSource {
 }
 
 impl DiskState {
+    /// Keeps the verification just ahead of the copy, so that the device reads each block once and the link stays busy.
+    fn verify_ahead(&mut self) -> Result<(), ResyncError> {
+        let Some(verification) = &mut self.concurrent_verification else { return Ok(()) };
+        let progress = self.tracker.progress();
+        let is_at_end = progress.remaining_bytes <= CONVERGED_BYTES;
+        verification.advance_to(if is_at_end { u64::MAX } else { progress.copied_bytes + CONVERGED_BYTES })
+    }
+
     fn handle_target_state(&mut self, target_state: TargetState) -> Result<(), ResyncError> {
         match target_state {
             TargetState::Blank => {
@@ -359,6 +375,9 @@ impl DiskState {
                 while let Some(data) = image.next_data(offset) {
                     offset = data.end;
                     self.tracker.mark_pending(&data);
+                }
+                if self.tracker.format() == DiskFormat::Volume {
+                    self.concurrent_verification = Some(Verification::start(&self.tracker)?);
                 }
             }
             TargetState::Unknown => self.to_compare.insert(0..extent_count(self.tracker.bytes())),

@@ -22,9 +22,10 @@ use pollux_types::{DiskOp, Hint, SlotId};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 
 /// The images are synced after this many bytes, so that no single sync exceeds the source's response timeout.
-const SYNC_INTERVAL_BYTES: u64 = 256 << 20;
+const SYNC_INTERVAL_BYTES: u64 = 64 << 20;
 /// Writes of this total size share one sync of the undo logs.
 const MAX_QUEUED_BYTES: u64 = 16 << 20;
 
@@ -55,6 +56,8 @@ pub struct ResyncTarget {
     queued_bytes: u64,
     /// Bytes written since the last sync.
     unsynced_bytes: u64,
+    /// The syncs in progress. The link would be idle if this thread waited for them.
+    syncs: BTreeMap<SlotId, JoinHandle<io::Result<()>>>,
     /// Read-only images that were reopened for writing, so that the resync can fill them.
     temporarily_writable: Vec<SlotId>,
     #[cfg(any(test, feature = "fault-injection"))]
@@ -81,6 +84,7 @@ impl ResyncTarget {
             undo_writers: BTreeMap::new(),
             queued_bytes: 0,
             unsynced_bytes: 0,
+            syncs: BTreeMap::new(),
             temporarily_writable: Vec::new(),
             #[cfg(any(test, feature = "fault-injection"))]
             faults: DiskFaults::from_env(),
@@ -380,9 +384,27 @@ impl ResyncTarget {
         Ok(())
     }
 
+    /// Starts to sync all that was written, after the previous syncs have ended.
+    fn start_syncs(&mut self) -> Result<(), ResyncError> {
+        self.flush()?;
+        self.finish_syncs()?;
+        self.unsynced_bytes = 0;
+        for (slot, image) in self.disks.iter().filter(|(_, image)| !image.is_read_only()) {
+            self.syncs.insert(*slot, image.sync_in_background().map_err(read_error(image, 0))?);
+        }
+        Ok(())
+    }
+
+    fn finish_syncs(&mut self) -> Result<(), ResyncError> {
+        while let Some((slot, sync)) = self.syncs.pop_first() {
+            sync.join().expect("a sync does not panic").map_err(read_error(self.image(slot)?, 0))?;
+        }
+        Ok(())
+    }
+
     fn sync(&mut self) -> Result<(), ResyncError> {
         self.flush()?;
-        self.unsynced_bytes = 0;
+        self.finish_syncs()?;
         for image in self.writable_images() {
             image.sync().map_err(read_error(image, 0))?;
         }
@@ -413,7 +435,7 @@ impl ResyncTarget {
             self.flush()?;
         }
         self.unsynced_bytes += len;
-        if self.unsynced_bytes >= SYNC_INTERVAL_BYTES { self.sync() } else { Ok(()) }
+        if self.unsynced_bytes >= SYNC_INTERVAL_BYTES { self.start_syncs() } else { Ok(()) }
     }
 
     /// Checks the local disks against `source_disks`, and returns the state of each image.
@@ -448,6 +470,10 @@ impl ResyncTarget {
 
 impl Drop for ResyncTarget {
     fn drop(&mut self) {
+        // Their descriptors hold the locks of the images.
+        while let Err(error) = self.finish_syncs() {
+            tracing::warn!("{error}");
+        }
         if !self.undo_writers.is_empty()
             && let Err(error) = self.recover()
         {

@@ -1,6 +1,7 @@
 //! Checks the blocks of a volume that a resync is about to send, and repairs damaged ones from the target.
 //!
 //! Invariant: the target is told about damage that remains before it receives any data, so that it can keep its copy.
+//! A blank target has nothing to keep or to repair from, so its blocks are checked during the copy.
 
 use super::{ResyncError, WriteTracker};
 use crate::scrub::{Caching, Scan};
@@ -21,6 +22,8 @@ pub(super) struct Verification {
     /// The offsets of the damaged blocks that were not requested yet.
     unrequested: Vec<u64>,
     is_log_damaged: bool,
+    /// The bytes that [`Verification::advance_to`] has checked.
+    checked_bytes: u64,
 }
 
 impl std::fmt::Debug for Verification {
@@ -32,8 +35,13 @@ impl std::fmt::Debug for Verification {
 impl Verification {
     /// Starts to verify the blocks that are pending in `tracker`.
     pub(super) fn start(tracker: &WriteTracker) -> Result<Self, ResyncError> {
-        let mut verification =
-            Self { tracker: tracker.clone(), scan: None, unrequested: Vec::new(), is_log_damaged: false };
+        let mut verification = Self {
+            tracker: tracker.clone(),
+            scan: None,
+            unrequested: Vec::new(),
+            is_log_damaged: false,
+            checked_bytes: 0,
+        };
         match Scan::start(tracker, Caching::Cached, |bytes| tracker.is_pending(bytes)) {
             Ok(scan) => verification.scan = Some(scan),
             Err(error) => verification.handle_error(error)?,
@@ -68,6 +76,23 @@ impl Verification {
             self.unrequested = self.tracker.damage().offsets();
         }
         Ok(self.unrequested.pop().map(|offset| ResyncMessage::Fetch { slot, offset }))
+    }
+
+    /// Reads until a total of `bytes` is checked, for a blank target. Damage is left to the scrubber.
+    pub(super) fn advance_to(&mut self, bytes: u64) -> Result<(), ResyncError> {
+        while self.checked_bytes < bytes
+            && let Some(mut scan) = self.scan.take()
+        {
+            if let Some(extent_bytes) = scan.step() {
+                self.checked_bytes += extent_bytes;
+                self.scan = Some(scan);
+            } else if let Err(error) = scan.finish() {
+                self.handle_error(error)?;
+            } else if !self.tracker.damage().offsets().is_empty() {
+                self.tracker.request_scrub();
+            }
+        }
+        Ok(())
     }
 
     /// Returns the message that reports the damage which the copy would carry. Call it after the last response.
