@@ -226,8 +226,10 @@ impl Plan {
 
     /// Adds switchovers at random times, and one shortly before each fault.
     fn add_exchanges(&mut self) {
-        // A switchover releases the second backup.
-        if self.has_only_double_crashes() {
+        // A switchover releases the second backup, and like any takeover it needs the backup's disk.
+        let has_dead_disk =
+            self.faults.iter().any(|fault| matches!(fault.kind, FaultKind::Disk { for_ns: FOREVER_NS, .. }));
+        if self.has_only_double_crashes() || has_dead_disk {
             return;
         }
         let mut random = Rng::new(self.seed, "exchanges");
