@@ -16,7 +16,7 @@ use pollux_api::{ByteSize, Error, ErrorCode, ReplicaRequest, ReplicaStatus, Snap
 use pollux_arbiter::Secret;
 use pollux_codec::message::Greet;
 use pollux_io::outfile::{self, Content};
-use pollux_machine::{CowSnapshot, HeapMemory, SnapshotChunks};
+use pollux_machine::{DiskLayout, HeapMemory, SnapshotChunks};
 use pollux_replica::Event;
 use pollux_storage::label;
 use pollux_store::StoreUrl;
@@ -263,7 +263,7 @@ fn cancel_on_new_generation(workload: WorkloadClient, generation: u64, cancel: &
 
 /// Writes the machine state and the disk checksums into `directory`. `disks` must be complete and closed.
 pub(crate) fn save(
-    machine: &mut impl CowSnapshot,
+    machine: &mut AnyMachine,
     disks: &[PathBuf],
     directory: &Path,
     cancel: &Cancellation,
@@ -276,6 +276,7 @@ pub(crate) fn save(
         file.write_all(&chunk).with_context(error_context)?;
     }
     file.sync_all().with_context(error_context)?;
+    extend_images(disks, &machine.layout().disks)?;
     let checksums = disks.iter().map(|disk| Ok(checksum(disk)? + "\n")).collect::<Result<String>>()?;
     pollux_fs::replace(&directory.join(CHECKSUMS_FILE), 0o600, checksums.as_bytes()).with_context(error_context)?;
     for disk in disks {
@@ -285,6 +286,20 @@ pub(crate) fn save(
         let _ = fs::remove_file(format!("{}.pollux-changes", disk.display()));
     }
     Ok(machine.icount())
+}
+
+/// Gives each image the length that the machine expects at a start. A machine has the new length of a volume as soon as
+/// a resize is granted, and the guest extends the image later.
+fn extend_images(images: &[PathBuf], layouts: &[DiskLayout]) -> Result<()> {
+    for (image, layout) in images.iter().zip(layouts) {
+        let context = || format!("cannot extend {}", image.display());
+        if image.metadata().with_context(context)?.len() < layout.bytes {
+            let file = fs::File::options().write(true).open(image).with_context(context)?;
+            file.set_len(layout.bytes).with_context(context)?;
+            file.sync_all().with_context(context)?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -310,5 +325,16 @@ mod tests {
         let _server = server.expect("serve the socket");
         let request = ReplicaRequest::Snapshot { address: String::new(), secret: Default::default(), bandwidth: None };
         start_copy(&WorkloadClient::for_socket(&socket), &request, &Cancellation::never()).expect("start the copy");
+    }
+
+    #[test]
+    fn image_gets_the_length_of_a_granted_resize_and_is_never_truncated() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let images = [directory.path().join(disk_name(0))];
+        fs::write(&images[0], [7; 4096]).expect("write the image");
+        for bytes in [8192, 4096] {
+            extend_images(&images, &[DiskLayout { slot: 0, bytes, read_only: false }]).expect("extend the image");
+            assert!(fs::read(&images[0]).expect("read the image") == [[7; 4096], [0; 4096]].concat());
+        }
     }
 }
