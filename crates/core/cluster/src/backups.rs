@@ -108,6 +108,11 @@ impl Reconciler {
         self.avoid_host(workload, host, RETRY_DELAY, cause);
     }
 
+    /// Records that the primary is busy with a snapshot, so that [`Step::AddBackup`] has had no effect and is returned again.
+    pub fn postpone_clone(&mut self, workload: &WorkloadState) {
+        self.stop_timer(workload, Timer::CloneRequested);
+    }
+
     fn avoid_host(&mut self, workload: &WorkloadName, host: &HostName, duration: Duration, cause: String) {
         let failure = RecentFailure { until: self.now + duration, cause };
         self.failures.entry(workload.clone()).or_default().insert(host.clone(), failure);

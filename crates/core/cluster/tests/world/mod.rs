@@ -85,6 +85,8 @@ pub struct SimHost {
     pub has_bad_credentials: bool,
     pub is_shutting_down: bool,
     pub reconciler: Option<Reconciler>,
+    /// Whether its primaries are busy with snapshots.
+    pub is_sending_snapshots: bool,
     pub processes: BTreeMap<WorkloadName, Process>,
     pub directories: BTreeMap<WorkloadName, Directory>,
     pub volumes: BTreeMap<VolumeKey, volumes::VolumeDirectory>,
