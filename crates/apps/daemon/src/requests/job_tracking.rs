@@ -7,7 +7,7 @@ use crate::state::ClusterSnapshot;
 use crate::store::events;
 use crate::store::records::{self, Store, WorkloadRecord};
 use pollux_api::{Diagnosis, Error, ErrorCode, Job, JobState, RolloutState, Side, State, WorkloadInfo};
-use pollux_cluster::{ClusterView, DesiredState, Event, EventKind, HostName, TaskResult};
+use pollux_cluster::{ClusterView, DesiredState, Event, EventKind, HostName, TaskKind, TaskResult, WorkloadState};
 use std::collections::BTreeMap;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
@@ -269,9 +269,7 @@ impl<S: Store> Handler<S> {
             Some(Undo::Drain) => self.set_draining(&HostName(name), false)?,
             Some(Undo::Task(task)) => {
                 records::modify_workload(&mut self.store, &self.key, &name, |WorkloadRecord { state, .. }| {
-                    state.task.take_if(|pending| pending.number == task).ok_or_else(|| refuse("its task is done"))?;
-                    state.done = Some(TaskResult { task, failure: Some("an operator has cancelled it".into()) });
-                    Ok(())
+                    cancel_task(state, task).map_err(refuse)
                 })?;
                 let text = format!("task {task} of {name} was cancelled");
                 events::log(&mut self.store, &name, &Event::new(EventKind::TaskFailed, text))?;
@@ -282,5 +280,45 @@ impl<S: Store> Handler<S> {
         job.error = None;
         self.jobs.table.send_modify(|table| _ = table.insert(id, (job.clone(), None)));
         Ok(job)
+    }
+}
+
+/// Withdraws the task `number`, or returns why it is too late.
+///
+/// A primary hands over as soon as the record has the address of a backup on the destination. Until the new primary is
+/// recorded, only the task shows that the old one may be its backup.
+fn cancel_task(state: &mut WorkloadState, number: u64) -> Result<(), &'static str> {
+    let task = state.task.as_ref().filter(|task| task.number == number).ok_or("its task is done")?;
+    if let TaskKind::MovePrimary { to } = &task.kind {
+        let is_destination_ready = state.backup_on(to).is_some_and(|backup| backup.address.is_some());
+        if is_destination_ready || state.home == *to {
+            return Err("the primary may have handed over already");
+        }
+    }
+    state.task = None;
+    state.done = Some(TaskResult { task: number, failure: Some("an operator has cancelled it".into()) });
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pollux_cluster::{BackupAssignment, Task};
+
+    #[test]
+    fn migration_can_be_cancelled_only_until_its_handover_may_begin() {
+        let to = HostName("b".into());
+        let mut state = WorkloadState {
+            task: Some(Task { number: 3, kind: TaskKind::MovePrimary { to: to.clone() } }),
+            backups: vec![BackupAssignment { host: to.clone(), number: 4, address: None }],
+            ..WorkloadState::default()
+        };
+        assert_eq!(cancel_task(&mut state.clone(), 3), Ok(()));
+        state.backups[0].address = Some("b:1".into());
+        assert!(cancel_task(&mut state, 3).is_err());
+        state.backups.clear();
+        state.home = to;
+        assert!(cancel_task(&mut state, 3).is_err());
+        assert!(state.task.is_some());
     }
 }
