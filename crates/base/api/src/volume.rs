@@ -93,6 +93,9 @@ pub struct VolumeInfo {
     pub targets: Vec<String>,
     /// The hosts that have its data.
     pub hosts: Vec<HostName>,
+    /// Those of them that are down.
+    #[serde(default)]
+    pub down_hosts: Vec<HostName>,
     /// How many more copies it should have. 0 while its workload runs, whose state shows a missing backup.
     #[serde(default)]
     pub missing_copies: usize,

@@ -166,17 +166,25 @@ pub fn list(args: &ListArgs, global: &GlobalArgs) -> Result<()> {
             or_dash(volume.usage.map(|usage| ByteSize(field(usage).next_multiple_of(1 << 20))))
         };
         let user = volume.workload.as_ref().map(|workload| format!("{workload}:{}", volume.targets.join(",")));
-        let hosts = volume.hosts.iter().map(ToString::to_string).reduce(|list, host| format!("{list},{host}"));
         let capacity = if volume.size.is_some() { size(|usage| usage.capacity) } else { "grows".into() };
         [
             volume.name.clone(),
             or_dash(user),
-            or_dash(hosts),
+            or_dash(format_hosts(volume)),
             capacity,
             size(|usage| usage.used),
             size(|usage| usage.on_disk),
         ]
     })
+}
+
+fn format_hosts(volume: &VolumeInfo) -> Option<String> {
+    let mut names = Vec::new();
+    for host in &volume.hosts {
+        let suffix = if volume.down_hosts.contains(host) { "(down)" } else { "" };
+        names.push(format!("{host}{suffix}"));
+    }
+    if names.is_empty() { None } else { Some(names.join(",")) }
 }
 
 pub fn inspect(names: &[String], format: Option<&str>, global: &GlobalArgs) -> Result<()> {
@@ -276,4 +284,17 @@ pub fn prune(args: &PruneArgs, global: &GlobalArgs) -> Result<()> {
         global.print_message(format_args!("removed {}", volume.name))?;
     }
     global.print_message(format_args!("{} freed on each host with a copy", ByteSize(bytes.next_multiple_of(1 << 20))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pollux_api::HostName;
+
+    #[test]
+    fn copy_on_a_host_that_is_down_is_marked() {
+        let hosts = vec![HostName("a".into()), HostName("b".into())];
+        let volume = VolumeInfo { down_hosts: hosts[1..].to_vec(), hosts, ..VolumeInfo::default() };
+        assert_eq!(format_hosts(&volume).as_deref(), Some("a,b(down)"));
+    }
 }

@@ -86,6 +86,7 @@ fn volume_info(view: &ClusterView, volume: &VolumeRecord, stored: Option<&Stored
         name: volume.name.clone(),
         workload: stored.map(|stored| stored.name().0.clone()),
         targets: specified.iter().flat_map(|volume| volume.all_mounts()).map(|mount| mount.target).collect(),
+        down_hosts: hosts.iter().filter(|host| !view.is_alive(host)).cloned().collect(),
         hosts,
         missing_copies: view.missing_copies(volume),
         labels: volume.labels.clone(),
