@@ -168,7 +168,8 @@ fn restore_reaches_an_instant_after_the_snapshot() {
     };
     run_load_until(1);
     let [copy, restored] = ["copy", "undone"].map(|name| path_in(&pair.dir, name));
-    run_ok(&pair.dir, &["snapshot", "create", "vm", &copy]);
+    let created = run_ok(&pair.dir, &["snapshot", "create", "vm", &copy, "--json"]);
+    let created: serde_json::Value = serde_json::from_str(&created).expect("parse the JSON");
     run_load_until(recordings().len() + 2);
     let count_before = client.expected_count;
     let written = client.written.clone();
@@ -190,6 +191,13 @@ fn restore_reaches_an_instant_after_the_snapshot() {
     assert_rejected("5", &history, "before the snapshot");
     assert_rejected(&format!("@{}", BOOT_TIME + 3600), &history, "before the snapshot");
     assert_rejected(&at, &copy, "no recording");
+    let own_icount = created["icount"].to_string();
+    assert!(run_ok(&pair.dir, &restore(&own_icount, &copy)).contains(&format!("at icount {own_icount};")));
+    let resumed = resume(&pair, &restored, &mut client);
+    let count = client.call("GET", "", TIMEOUT).expect("the copy responds");
+    assert!(count.parse::<u64>().expect("the value is a number") < count_before);
+    drop(resumed);
+    fs::remove_dir_all(&restored).expect("delete the restored directory");
     assert_rejected("9999999999999", &history, "ends before");
     // Simulate a VM that was run directly from the snapshot.
     let disk = Path::new(&copy).join("disk0.img");

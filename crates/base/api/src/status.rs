@@ -464,6 +464,9 @@ pub struct HistoryStatus {
     /// The size limit has removed recordings that follow the last scheduled snapshot.
     #[serde(default)]
     pub is_truncated: bool,
+    /// The last attempt to copy an earlier scheduled snapshot from another host has failed.
+    #[serde(default)]
+    pub lacks_earlier_snapshot: bool,
     /// When the newest scheduled snapshot on this host was started, in milliseconds since 1970.
     #[serde(default)]
     pub restore_point_ms: Option<u64>,

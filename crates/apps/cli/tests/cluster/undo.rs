@@ -2,8 +2,8 @@
 
 use crate::common::cluster::{Cluster, ServiceClient};
 use crate::common::{CounterClient, PublishedPort, Signal, eventually, free_port, path_in, spawn_release, strings};
-use pollux_api::StorageRequest;
 use pollux_api::spec::MachineKind;
+use pollux_api::{ReplicaRequest, Role, StorageRequest};
 use pollux_testbed::LocalCluster;
 use pollux_vmm::history::recording::RecordingReader;
 use pollux_vmm::history::recordings;
@@ -240,6 +240,37 @@ fn soak_snapshots_are_pruned_and_a_gap_is_reported() {
     eventually("it is replaced", || (!oldest.exists() && scheduled_snapshots(&history).len() == 1).then_some(()));
 }
 
+fn move_backup_during_snapshot(cluster: &Cluster, primary: usize, to: usize) {
+    // The snapshot lasts until this listener is closed.
+    let receiver = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = receiver.local_addr().unwrap().to_string();
+    let request = ReplicaRequest::Snapshot { address, secret: Default::default(), bandwidth: None };
+    eventually("the snapshot starts", || cluster.replica(primary, "vm").call(request.clone()).ok());
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.run_ok(primary, &["migrate", "vm", "--backup", "--to", &LocalCluster::host_name(to).0]));
+        eventually("the new backup waits", || {
+            cluster.replica(to, "vm").status().ok().filter(|status| status.role == Role::Waiting)
+        });
+        // Nothing shows when the primary's daemon has seen that.
+        std::thread::sleep(Duration::from_millis(500));
+        drop(receiver);
+    });
+}
+
+/// Restores from the history of `host` alone, whose backup has started after the time `at`.
+fn restore_copied_snapshot(cluster: &Cluster, history: &str, host: usize, at: &str) {
+    let part = path_in(history.as_ref(), &LocalCluster::host_name(host).0);
+    eventually("the backup has its own snapshot and an earlier one", || {
+        let count = scheduled_snapshots(history).iter().filter(|path| path.starts_with(&part)).count();
+        (count == 2).then_some(())
+    });
+    let restored = path_in(cluster.directory(), "from-copy");
+    let error = cluster.run_expect_err(host, &["snapshot", "restore", &restored, "--history", &part, "--at", at]);
+    let hint = error.hint.expect("the error has a hint");
+    let own_time = hint.split('`').find_map(|text| text.strip_prefix("--at ")).expect("the hint has an instant");
+    cluster.run_ok(host, &["snapshot", "restore", &restored, "--history", &part, "--at", own_time]);
+}
+
 #[test]
 fn history_comes_from_all_reachable_hosts_and_the_others_are_named() {
     let cluster = Cluster::start(3);
@@ -257,7 +288,11 @@ fn history_comes_from_all_reachable_hosts_and_the_others_are_named() {
         }
     });
     let at = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
-    wait_for_recording(history.as_ref(), cluster.wait_for_primary_and_backup()[1], &mut client);
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    wait_for_recording(history.as_ref(), backup, &mut client);
+    let third = 3 - primary - backup;
+    move_backup_during_snapshot(&cluster, primary, third);
+    restore_copied_snapshot(&cluster, &history, third, &at);
     cluster.run_ok(0, &["stop", "--force", "vm"]);
 
     let name = snapshot.file_name().unwrap().to_str().unwrap();

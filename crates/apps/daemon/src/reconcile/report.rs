@@ -116,6 +116,8 @@ fn history_fault(record: &WorkloadRecord, status: &ReplicaStatus, host: &HostNam
             "has lost the recordings after its last snapshot",
             "raise --history-keep, or shorten --snapshot-interval".into(),
         )
+    } else if history.lacks_earlier_snapshot {
+        fault("lacks a copy of an earlier snapshot", format!("the replica's log on {host} has the cause"))
     } else {
         None
     }

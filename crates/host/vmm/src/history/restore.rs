@@ -11,6 +11,8 @@
 //! host3                        ├──────────────────┤
 //! ```
 //!
+//! A snapshot that no recording continues restores only its own instant.
+//!
 //! Invariant: the disks and the recordings belong to one execution. The replayed machine must equal the snapshot's, and
 //! that at the start of each further recording. Icounts alone do not show that: they start at zero with each run, and a
 //! failed primary's recording can end with inputs that its backup never received.
@@ -28,7 +30,7 @@ use crate::machine::snapshot_file::MAX_SNAPSHOT_BYTES;
 use crate::machine::{self, AnyBuilder, AnyMachine};
 use anyhow::{Context, Result, anyhow, ensure};
 use pollux_api::spec::{Engine, Machine, SpecFile};
-use pollux_api::{Error, ErrorCode, Spec};
+use pollux_api::{Error, ErrorCode, SnapshotIndex, Spec};
 use pollux_io::files::read_chunks;
 use pollux_machine::{HeapMemory, RestoreBuilder};
 use pollux_replica::Divergence;
@@ -38,7 +40,8 @@ use pollux_types::{Digest, DiskOp, DiskRequest, Icount, Output, Record, SlotId, 
 use recordings::{Recording, wall_clock_ns};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
 /// Steps between two checks for a cancellation.
 const SLICE_STEPS: u64 = 1_000_000;
@@ -67,6 +70,16 @@ pub enum RestorePoint {
     Clock(u64),
 }
 
+impl RestorePoint {
+    /// Returns whether this is the snapshot's `icount`, or to the nearest millisecond the time in its `index`.
+    fn names_snapshot(self, icount: Icount, index: Option<&SnapshotIndex>) -> bool {
+        match self {
+            Self::Icount(at) => at == icount,
+            Self::Clock(ns) => index.is_some_and(|index| ns.saturating_add(500_000) / 1_000_000 == index.time_ms),
+        }
+    }
+}
+
 impl std::str::FromStr for RestorePoint {
     type Err = String;
 
@@ -90,7 +103,7 @@ impl std::str::FromStr for RestorePoint {
 pub struct Restored {
     pub icount: Icount,
     /// For a [`RestorePoint::Clock`], when the workload had this state: at that time, or less than
-    /// [`WALL_CLOCK_PERIOD_NS`] earlier.
+    /// [`WALL_CLOCK_PERIOD_NS`] earlier. It is unknown for a snapshot without a recording.
     pub wall_clock_ns: Option<u64>,
 }
 
@@ -112,22 +125,21 @@ impl State {
 
 /// Restores the workload. A failure removes the new directory.
 pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Restored> {
-    let [spec_path, path] = [snapshot::SPEC_FILE, snapshot_file::MACHINE_FILE].map(|file| options.snapshot.join(file));
+    let spec_path = options.snapshot.join(snapshot::SPEC_FILE);
     let mut spec = SpecFile::read(&spec_path)?.parse()?;
     machine::require_determinism(&spec.machine, "restore the workload")?;
     match &mut spec.machine {
         Machine::Riscv(vm) | Machine::Kvm(vm) => vm.engine = options.engine,
         Machine::Native(_) => ensure!(options.engine.is_none(), "cannot use --engine for a native workload"),
     }
-    let mut builder = builder(&spec)?;
-    let invalid = || format!("cannot load snapshot {}", path.display());
-    read_chunks(&path, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| builder.push(chunk).with_context(invalid))?;
-    let base = State::of(&mut builder.finish().with_context(invalid)?);
+    let base = State::of(&mut load_machine(&spec, &options.snapshot)?);
     let recordings = recordings::find(&options.histories, options.name.as_deref())?;
     let mut restorer = Restorer {
         options,
         spec,
         base,
+        // The result of a restore is a snapshot without an index.
+        index: spans::read_index(&options.snapshot).ok(),
         recordings: &recordings,
         cancel,
         disks: Default::default(),
@@ -150,6 +162,14 @@ pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Restor
 
 fn builder(spec: &Spec) -> Result<AnyBuilder> {
     machine::factory(spec).builder(spec, Box::new(HeapMemory))
+}
+
+fn load_machine(spec: &Spec, snapshot: &Path) -> Result<AnyMachine> {
+    let path = snapshot.join(snapshot_file::MACHINE_FILE);
+    let mut builder = builder(spec)?;
+    let invalid = || format!("cannot load snapshot {}", path.display());
+    read_chunks(&path, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| builder.push(chunk).with_context(invalid))?;
+    builder.finish().with_context(invalid)
 }
 
 /// Copies the snapshot's disks into the new directory, verifies their checksums, and returns them by slot.
@@ -186,6 +206,7 @@ struct Restorer<'a> {
     options: &'a RestoreOptions,
     spec: Spec,
     base: State,
+    index: Option<SnapshotIndex>,
     recordings: &'a [Recording],
     cancel: &'a Cancellation,
     disks: BTreeMap<SlotId, (PathBuf, DiskImage)>,
@@ -208,13 +229,47 @@ impl Restorer<'_> {
         Error::new(ErrorCode::Failed, message).hint("use an earlier snapshot").into()
     }
 
+    /// Returns the value of `--at` for the snapshot's own instant. A time is preferred, because each run repeats the icounts.
+    fn snapshot_instant(&self) -> String {
+        let Some(index) = &self.index else { return self.base.icount.0.to_string() };
+        humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(index.time_ms)).to_string()
+    }
+
+    /// Saves the snapshot's own state if that was requested, and otherwise fails. Call this if no chain reaches the instant.
+    fn restore_without_chain(&mut self) -> Result<Restored> {
+        if !self.options.at.names_snapshot(self.base.icount, self.index.as_ref()) {
+            return Err(self.no_chain());
+        }
+        if matches!(self.options.at, RestorePoint::Clock(_)) {
+            let time = self.snapshot_instant();
+            tracing::warn!("no recording reaches {time}; restoring the snapshot that was completed at that time");
+        }
+        self.reset_disks()?;
+        let mut machine = load_machine(&self.spec, &self.options.snapshot)?;
+        self.save(&mut machine)?;
+        Ok(Restored { icount: self.base.icount, wall_clock_ns: None })
+    }
+
+    /// Gives the new directory the disks of the snapshot, in place of those that a replay has changed.
+    fn reset_disks(&mut self) -> Result<()> {
+        for (path, _) in std::mem::take(&mut self.disks).into_values() {
+            fs::remove_file(path)?;
+        }
+        self.disks = copy_disks(self.options)?;
+        Ok(())
+    }
+
     /// Explains why no chain reaches the instant.
     fn no_chain(&self) -> anyhow::Error {
         let damage = self.recordings.iter().filter_map(|recording| recording.damage.as_ref());
         let damage = String::from_iter(damage.map(|cause| format!("; {cause}")));
         let Some((end, ns)) = self.furthest else {
             let message = format!("no recording passes through the snapshot (icount {}){damage}", self.base.icount);
-            return Error::new(ErrorCode::Failed, message).hint("use a later snapshot").into();
+            let hint = format!(
+                "restore the snapshot's own instant with `--at {}`, or use another snapshot",
+                self.snapshot_instant()
+            );
+            return Error::new(ErrorCode::Failed, message).hint(hint).into();
         };
         // A workload with a virtual clock logs no times.
         let time = if ns == 0 { "without wall-clock times".into() } else { format!("at @{:.2}", ns as f64 / 1e9) };
@@ -265,9 +320,10 @@ impl Restorer<'_> {
 
     /// Replays the best chain without a rejected link, and saves the result. Returns `None` after it has rejected one.
     fn try_chain(&mut self) -> Result<Option<Restored>> {
-        let Some((first, mut cursor)) = self.open_successor(None)? else { return Err(self.no_chain()) };
-        std::mem::take(&mut self.disks).values().try_for_each(|(path, _)| fs::remove_file(path))?;
-        self.disks = copy_disks(self.options)?;
+        let Some((first, mut cursor)) = self.open_successor(None)? else {
+            return self.restore_without_chain().map(Some);
+        };
+        self.reset_disks()?;
         let mut link = (None, first);
         let mut is_linked = self.replay(&mut cursor, self.base.icount, Some(&self.base))?;
         if !is_linked && matches!(self.options.at, RestorePoint::Clock(_)) && self.reached(&cursor).is_some() {
@@ -292,7 +348,9 @@ impl Restorer<'_> {
                     cursor = next;
                 }
                 // Without a mismatch so far, no other chain reaches further.
-                None if self.rejected.iter().all(|rejected| rejected.0 != Some(link.1)) => return Err(self.no_chain()),
+                None if self.rejected.iter().all(|rejected| rejected.0 != Some(link.1)) => {
+                    return self.restore_without_chain().map(Some);
+                }
                 None => {}
             }
         }
@@ -376,6 +434,19 @@ mod tests {
         assert_eq!("@1766596800.5".parse(), Ok(RestorePoint::Clock(1_766_596_800_500_000_000)));
         for invalid in ["", "@", "@-1", "@1e300", "yesterday", "-5", "@NaN"] {
             assert!(invalid.parse::<RestorePoint>().is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn only_its_own_icount_or_time_names_a_snapshot() {
+        let index = SnapshotIndex { workload: "db".into(), run: 1, icount: 70, time_ms: 1_767_268_800_123 };
+        let names_snapshot =
+            |text: &str| text.parse::<RestorePoint>().unwrap().names_snapshot(Icount(70), Some(&index));
+        for own in ["70", "2026-01-01T12:00:00.123Z", "@1767268800.123"] {
+            assert!(names_snapshot(own), "{own}");
+        }
+        for other in ["69", "71", "2026-01-01T12:00:00.122Z", "2026-01-01T12:00:00.124Z"] {
+            assert!(!names_snapshot(other), "{other}");
         }
     }
 }

@@ -25,6 +25,8 @@ const BACKUP_PRIORITY: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The wait after the first failure. It doubles with each further one.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The same for the copy of earlier snapshots, for which every host reads all its recordings.
+const FIRST_COPY_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// A new backup lets the primary take its snapshot first.
 const BACKUP_DELAY: Duration = Duration::from_secs(2);
 const SUFFIX: &str = ".snapshot";
@@ -127,7 +129,7 @@ impl Schedule {
                 match self.take_snapshot(is_backup) {
                     Ok(index) => {
                         if is_backup && !has_started_copy {
-                            has_started_copy = self.spawn_copy(interval).is_ok();
+                            has_started_copy = self.spawn_copy(shared.clone(), interval).is_ok();
                         }
                         newest = Some(index);
                         retry_delay = None;
@@ -149,21 +151,21 @@ impl Schedule {
     }
 
     /// Copies the earlier snapshots on a thread, so that a slow host delays no new one.
-    fn spawn_copy(&self, interval: Duration) -> std::io::Result<()> {
+    fn spawn_copy(&self, shared: SharedStatus, interval: Duration) -> std::io::Result<()> {
         let schedule = self.clone();
         let copy = move || {
-            let mut delay = RETRY_INTERVAL;
-            while let Err(error) = schedule.copy_earlier_snapshots(interval) {
+            let mut delay = FIRST_COPY_RETRY_DELAY;
+            while let Err(error) = schedule.copy_earlier_snapshots(&shared, interval) {
                 tracing::warn!("cannot copy all earlier snapshots: {}", error_line(error.as_ref()));
                 std::thread::sleep(delay);
-                delay = delay.saturating_mul(2);
+                delay = delay.saturating_mul(2).min(interval.max(RETRY_INTERVAL));
             }
         };
         std::thread::Builder::new().name("old-snapshots".into()).spawn(copy).map(drop)
     }
 
     /// Copies as many as possible. Fails if another attempt may get more.
-    fn copy_earlier_snapshots(&self, interval: Duration) -> anyhow::Result<()> {
+    fn copy_earlier_snapshots(&self, shared: &SharedStatus, interval: Duration) -> anyhow::Result<()> {
         let Some(host_dir) = &self.host_dir else { return Ok(()) };
         let cluster = ClusterHistory::list(DaemonClient::local(host_dir), &self.workload, &[])?;
         let mut offered = BTreeMap::new();
@@ -185,6 +187,8 @@ impl Schedule {
             }
             self.remove_staging_dir();
         }
+        // A host that does not respond may have no snapshot, and may never return.
+        shared.lock().history.lacks_earlier_snapshot = result.is_err();
         result?;
         anyhow::ensure!(cluster.missing_hosts.is_empty(), "no response from {}", cluster.missing_hosts.join(", "));
         Ok(())
