@@ -13,12 +13,11 @@ use syn::{Attribute, Fields, Item};
 
 /// The commands, groups of flags, flags, tables, keys and paths of the features that the README does not call stable.
 const PREVIEW: &[&str] = &[
-    r"^pollux (compose|debug|demo|images?|observe|pull|rmi|runner|snapshot|top|vm)\b",
-    r"^pollux volume (create|inspect|prune)\b",
-    r"^(Container images|History|VMs):$",
+    r"^pollux (compose|debug|demo|images?|observe|pull|rmi|runner|top|vm)\b",
+    r"^(Container images|VMs):$",
     r"^--(backups|checkpoint-interval|epoch-length|image|orbit|parallel-threads|platform|strategy)$",
-    r"^\[+(history|watch|machine\.(riscv|kvm|native\.(bind|container)))\b|^host of ",
-    r"^(backups|bind|checkpoint-interval|container|epoch-length|history|host|image)$",
+    r"^\[+(watch|machine\.(riscv|kvm|native\.(bind|container)))\b|^host of ",
+    r"^(backups|bind|checkpoint-interval|container|epoch-length|host|image)$",
     r"^(orbit|parallel-threads|snapshot|strategy|watch)$",
     r"^/v1/images|/session$",
 ];
