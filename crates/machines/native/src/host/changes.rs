@@ -280,10 +280,10 @@ fn apply_page(file: &File, mapped: &mut MappedPages, offset: u64, change: &PageC
     }
     // A page with a shadow on the primary probably changes again.
     let page = mapped.page(file, offset)?;
-    let mut content = [0; PAGE as usize];
-    page.read(&mut content);
-    change.apply(&mut content);
-    page.write(&content);
+    // The change is a XOR, so applying it to zeros gives the bits that differ.
+    let mut difference = [0; PAGE as usize];
+    change.apply(&mut difference);
+    page.xor(&difference);
     Ok(())
 }
 
@@ -356,6 +356,22 @@ mod tests {
             target.read_exact_at(&mut bytes, range.start).expect("read the target");
             assert_eq!(bytes, [expected; PAGE as usize], "page {page}");
         }
+    }
+
+    #[test]
+    fn difference_turns_the_old_page_into_the_new_one() {
+        let file = memory_file::create().expect("create the memory file");
+        let mut page = [5; PAGE as usize];
+        file.write_all_at(&page, PAGE).expect("write the page");
+        let mut new = page;
+        new[60..70].fill(0);
+        new[PAGE as usize - 1] = 6;
+        let mut encoded = Vec::new();
+        encode_page(1, Some(&mut page), &new, &mut encoded);
+        let (change, _) = PageChange::parse(&encoded).expect("parse the change");
+        apply_page(&file, &mut MappedPages::default(), PAGE, &change).expect("apply the change");
+        file.read_exact_at(&mut page, PAGE).expect("read the page");
+        assert_eq!(page, new);
     }
 
     #[test]

@@ -14,6 +14,7 @@ use std::io;
 const WINDOW_BYTES: u64 = 2 << 20;
 /// Their page tables take 32 MiB, and Linux allows 65,530 mappings by default.
 const MAX_WINDOWS: usize = 8192;
+const LINE_BYTES: usize = 64;
 
 /// Mappings of parts of one file, by their offsets.
 #[derive(Default)]
@@ -49,7 +50,19 @@ impl MappedPage<'_> {
         self.window.read_exact(self.offset, content);
     }
 
-    pub(crate) fn write(&self, content: &Page) {
-        self.window.write(self.offset, content);
+    /// Inverts the bits that are set in `difference`. Accesses only the cache lines that change.
+    pub(crate) fn xor(&self, difference: &Page) {
+        for (index, bits) in difference.as_chunks::<LINE_BYTES>().0.iter().enumerate() {
+            if bits.iter().fold(0, |any, byte| any | byte) == 0 {
+                continue;
+            }
+            let offset = self.offset + index * LINE_BYTES;
+            let mut line = [0; LINE_BYTES];
+            self.window.read_exact(offset, &mut line);
+            for (byte, inverted) in line.iter_mut().zip(bits) {
+                *byte ^= inverted;
+            }
+            self.window.write(offset, &line);
+        }
     }
 }
