@@ -110,8 +110,12 @@ impl NativeMachine {
         let is_current = |sender: &Sender| sender.collected_at == requests && self.inputs.is_empty();
         if !self.checkpoints.sender.as_ref().is_some_and(is_current) || self.is_active {
             self.is_unstarted = false;
-            let inputs = self.take_inputs();
-            self.round_trip(&GuestRequest::ApplyInputs { inputs });
+            // Several CPUs leave all their state in the file when they stop.
+            let is_saved = self.is_parallel() && !self.is_active && self.inputs.is_empty();
+            if !is_saved {
+                let inputs = self.take_inputs();
+                self.round_trip(&GuestRequest::ApplyInputs { inputs });
+            }
             let mut sender = match self.checkpoints.sender.take() {
                 Some(sender) => sender,
                 None => self.start_sender()?,
