@@ -206,6 +206,12 @@ impl Clients<'_> {
                 let requests = output.figure("requests").context("the client has printed no number of requests")?;
                 Measurement { value, requests, p99_ms: output.p99_ms() }
             }
+            Load::Paced(script) => {
+                let output = self.run_for(script, self.duration.as_secs().max(1))?;
+                let median_us = output.figure("p50_us").context("the client has printed no median")?;
+                let requests = output.figure("requests").context("the client has printed no number of requests")?;
+                Measurement { value: median_us / 1e3, requests, p99_ms: output.p99_ms() }
+            }
             Load::Clients(clients, request) => {
                 let requests = std::thread::scope(|scope| {
                     let threads: Vec<_> = (0..clients).map(|_| scope.spawn(|| self.exchange(request))).collect();
@@ -289,7 +295,7 @@ impl Clients<'_> {
         if row.cpus == 1 {
             self.server.wait_for_replay(TIMEOUT)?;
         }
-        Ok(())
+        self.server.add_round_trip(Duration::from_micros(row.round_trip_us))
     }
 
     /// Returns the number of requests for a load that needs one, and otherwise 0.
@@ -299,6 +305,10 @@ impl Clients<'_> {
             Load::Fixed(_, count) => count,
             Load::Timed(script, warm_up_s) if warm_up_s > self.loaded_s => {
                 self.run_for(script, warm_up_s - self.loaded_s)?;
+                0
+            }
+            Load::Paced(script) => {
+                self.run_for(script, 1)?;
                 0
             }
             // The backup may still be installing the checkpoint of the preparation.

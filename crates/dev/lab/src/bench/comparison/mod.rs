@@ -4,6 +4,7 @@
 //! The command needs root. It runs in namespaces of its own, so it leaves no device or mount behind.
 
 mod alternation;
+mod chart;
 mod compare;
 mod counters;
 mod counts;
@@ -95,6 +96,7 @@ impl System {
 
     fn applies_to(self, row: &Row) -> bool {
         match self {
+            Self::Alone if row.round_trip_us > 0 => false,
             Self::Linux | Self::Alone => !matches!(row.load, Load::Reprotect),
             Self::Protected => true,
             Self::Relay | Self::Acknowledged => !matches!(row.target, Target::Limit(_)),
@@ -123,7 +125,8 @@ fn measure(rows: &[&Row], system: System, args: &ComparisonArgs, environment: &E
     checked.map_err(|error| anyhow::anyhow!("{error:#}\n{}", server.logs()))
 }
 
-/// Measures the selected rows, prints the tables and writes `native.json`. Returns false if a measurement failed.
+/// Measures the selected rows, prints the tables and writes `native.json` and `native.svg`. Returns false if a
+/// measurement failed.
 pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
     ensure!(args.floor_rounds <= args.rounds, "--floor-rounds exceeds --rounds");
     let selected = rows::select(&args.only);
@@ -162,6 +165,7 @@ pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
         "table": table,
     });
     write_json(&out.join("native.json"), &data)?;
+    chart::draw(&results, &out.join("native.svg"))?;
     Ok(succeeded)
 }
 
@@ -179,10 +183,15 @@ fn median_of(cells: &Cells, system: System, field: impl Fn(&Sample) -> f64) -> O
     median(&cells.get(&system)?.iter().map(field).collect::<Vec<_>>())
 }
 
+/// Returns a system's value in each round, as a fraction of the kernel's.
+fn speeds(cells: &Cells, system: System) -> Vec<f64> {
+    let [own, kernel] = [system, System::Linux].map(|system| cells.get(&system).into_iter().flatten());
+    own.zip(kernel).map(|(sample, kernel)| sample.value / kernel.value).collect()
+}
+
 /// Formats a system's value: if the row is a speed, as the median fraction of the kernel's in the same round.
 fn cell(row: &Row, cells: &Cells, system: System) -> String {
-    let [own, kernel] = [system, System::Linux].map(|system| cells.get(&system).into_iter().flatten());
-    let ratio = median(&Vec::from_iter(own.zip(kernel).map(|(sample, kernel)| sample.value / kernel.value)));
+    let ratio = median(&speeds(cells, system));
     match (median_of(cells, system, |sample| sample.value), ratio) {
         (_, Some(ratio)) if system != System::Linux && !matches!(row.target, Target::Limit(_)) => {
             format!("{ratio:.2}")

@@ -2,7 +2,7 @@
 //!
 //! Every server listens on [`PORT`]. One that stores data has it in `/data`, and syncs it as it does by default. Client
 //! scripts get `$HOST` and `$PORT`, and a load also gets the number of requests or of seconds, `$N`. It may print lines
-//! `NAME VALUE` with the figures that it has measured: `requests`, `rate` for requests per second, and `p99_us`.
+//! `NAME VALUE` with the figures that it has measured: `requests`, `rate` for requests per second, `p50_us` and `p99_us`.
 
 /// The port that the scripts name.
 pub const PORT: u16 = 8000;
@@ -233,7 +233,8 @@ set_get() { redis-benchmark -h $HOST -p $PORT --csv -t set,get -n $((N / 2)) "$@
 pgbench() { log=/tmp/pgbench.$$
     /usr/lib/postgresql/*/bin/pgbench -h $HOST -p $PORT -U postgres -n -c 4 -T $N -l --log-prefix $log "$@" postgres |
         awk '/actually processed/ { print "requests", $6 } /^tps/ { print "rate", $3 }'
-    cut -d ' ' -f 3 $log.* | sort -n | awk '{ us[NR] = $1 } END { print "p99_us", us[int(NR * 0.99) + 1] }'; rm $log.*; }
+    cut -d ' ' -f 3 $log.* | sort -n | awk '{ us[NR] = $1 }
+        END { print "p50_us", us[int(NR / 2) + 1]; print "p99_us", us[int(NR * 0.99) + 1] }'; rm $log.*; }
 json() { wrk -t 1 -c 16 -d $N --timeout 20 --latency http://$HOST:$PORT/$PAGE |
     awk '/Non-2xx|Socket errors/ { print > "/dev/stderr"; exit 1 } /requests in/ { print "requests", $1 }
         /^Requests/ { print "rate", $2 } $1 == "99%" { print "p99_us", $2 * ($2 ~ /us/ ? 1 : $2 ~ /ms/ ? 1e3 : 1e6) }'; }
@@ -251,6 +252,8 @@ pub enum Load {
     /// The `rate` that a script prints, which runs for `$N` seconds. It starts when the server has had this load for so
     /// many seconds. If the previous row has had the same program and script, its server continues.
     Timed(&'static str, u64),
+    /// The median response time in ms that a script prints, which sends at a fixed rate for `$N` seconds.
+    Paced(&'static str),
     /// Requests per second of so many clients, which each send this request and wait for a line.
     Clients(usize, &'static str),
     /// This percentile of the response time of one such client, in ms.
@@ -297,6 +300,8 @@ pub struct Row {
     pub is_on_one_core: bool,
     /// The workload's number of CPUs.
     pub cpus: u32,
+    /// What is added to each round trip between the hosts, in µs.
+    pub round_trip_us: u64,
 }
 
 const fn row(name: &'static str, title: &'static str, program: &'static Program, load: Load, target: Target) -> Row {
@@ -311,11 +316,16 @@ const fn row(name: &'static str, title: &'static str, program: &'static Program,
         resident_mib: 0,
         is_on_one_core: false,
         cpus: 1,
+        round_trip_us: 0,
     }
 }
 
 const fn on_two_cpus(row: Row) -> Row {
     Row { cpus: 2, ..row }
+}
+
+const fn distant(round_trip_us: u64, row: Row) -> Row {
+    Row { round_trip_us, ..row }
 }
 
 impl Row {
@@ -337,7 +347,7 @@ const fn both(alone: f64, protected: f64) -> Target {
     Speed(alone, Some(protected))
 }
 
-use Load::{Clients, Fixed, Idle, Latency, Memory, Reprotect, Script, Start, Ticks, Timed};
+use Load::{Clients, Fixed, Idle, Latency, Memory, Paced, Reprotect, Script, Start, Ticks, Timed};
 use Target::{Limit, Speed, Untuned};
 
 const LARGE_VALUE: &str = "redis-benchmark -h $HOST -p $PORT -q -t set -d 60000 -n 1 -c 1";
@@ -346,6 +356,7 @@ const PARALLEL_QUERIES: &str = "seq -f 'select sum(hashtext(filler || aid)) + %.
     PGOPTIONS='-c max_parallel_workers_per_gather=1 -c parallel_setup_cost=0 -c jit=off' \
     /usr/lib/postgresql/*/bin/psql -Xq -v ON_ERROR_STOP=1 -h $HOST -p $PORT -U postgres";
 const GIBIBYTE: &str = "redis-cli -e -h $HOST -p $PORT debug populate 1000000 key 1000";
+const MODERATE_LOAD: Load = Paced("pgbench -S -c 16 -R 1000");
 const SET: &str = "SET key:1 abc\r\n";
 const PING: &str = "PING\r\n";
 
@@ -354,18 +365,18 @@ pub const ROWS: &[Row] = &[
     row("token", "4 processes pass a token and write 100 pages each turn", &JOBS, Script("job token"), both(0.8, 0.7)),
     row("fork", "`fork`", &JOBS, Script("job fork"), Speed(0.4, None)),
     row("exec", "`fork` and `exec`", &JOBS, Script("job exec"), Speed(0.55, None)),
-    row("pgbench", "pgbench, 4 clients", &POSTGRES, Timed("pgbench", 2), both(0.55, 0.4)),
-    row("pgbench-select", "the same, read-only", &POSTGRES, Timed("pgbench -S", 2), both(0.55, 0.4)),
-    row("node", "Node.js, JSON over HTTP, 16 clients", &NODE, Timed("json", 3), both(0.75, 0.55)),
-    row("go", "Go, the same", &GO, Timed("json", 1), both(0.75, 0.55)),
-    row("java", "Java, the same, after 5 s of load", &JAVA, Timed("json", 5), both(0.6, 0.4)),
+    row("pgbench", "pgbench, 4 clients", &POSTGRES, Timed("pgbench", 2), both(0.7, 0.55)),
+    row("pgbench-select", "the same, read-only", &POSTGRES, Timed("pgbench -S", 2), both(0.7, 0.55)),
+    row("node", "Node.js, JSON over HTTP, 16 clients", &NODE, Timed("json", 3), both(0.8, 0.65)),
+    row("go", "Go, the same", &GO, Timed("json", 1), both(0.8, 0.65)),
+    row("java", "Java, the same, after 5 s of load", &JAVA, Timed("json", 5), both(0.75, 0.6)),
     row("java-warm", "the same after 45 s", &JAVA, Timed("json", 45), both(0.7, 0.55)),
     row("tomcat", "Tomcat, the same, after 30 s", &TOMCAT, Timed("PAGE=page.jsp json", 30), both(0.7, 0.55)),
     row("gunicorn", "gunicorn, 3 workers, 4 clients", &GUNICORN, Script("http -c 4 -n $N"), both(0.5, 0.35)),
     row("apache", "Apache with PHP, 4 clients", &APACHE, Script("http -k -c 4 -n $N"), both(0.5, 0.35)),
     row("postfix", "Postfix, 4 clients", &POSTFIX, Script("mail -s 4 -m $N"), both(0.5, 0.35)),
-    row("redis-1", "Redis, `SET` and `GET`, 1 client", &REDIS, Script("set_get -c 1"), both(0.45, 0.25)),
-    row("redis-50", "Redis, `SET` and `GET`, 50 clients", &REDIS, Script("set_get -c 50"), both(0.75, 0.5)),
+    row("redis-1", "Redis, `SET` and `GET`, 1 client", &REDIS, Script("set_get -c 1"), both(0.35, 0.25)),
+    row("redis-50", "Redis, `SET` and `GET`, 50 clients", &REDIS, Script("set_get -c 50"), both(0.8, 0.65)),
     row("redis-pipelined", "the same, 16 pipelined", &REDIS, Script("set_get -c 50 -P 16"), both(0.8, 0.55)),
     Row { prepare: LARGE_VALUE,
         ..row("redis-60k", "Redis, `GET`, 1 client, values of 60 KB", &REDIS, Script("get -c 1"), both(0.45, 0.25)) },
@@ -374,11 +385,18 @@ pub const ROWS: &[Row] = &[
     Row { resident_mib: 200,
         ..row("sleeps", "200 sleeps of 2 ms beside a spinning thread, 200 MB", &JOBS, Fixed("job sleep", 200), both(0.5, 0.3)) },
     row("compute", "2 computing processes", &JOBS, Script("job compute"), Speed(0.85, None)),
-    row("download", "download (64 KiB)", &JOBS, Script("job download"), Untuned),
-    row("nginx", "nginx, 2 workers, 16 clients", &NGINX, Script("http -k -c 16 -n $N"), Untuned),
+    row("download", "download (64 KiB)", &JOBS, Script("job download"), both(0.35, 0.25)),
+    row("nginx", "nginx, 2 workers, 16 clients", &NGINX, Script("http -k -c 16 -n $N"), both(0.8, 0.65)),
     row("memcached", "memcached, 4 threads, 8 clients", &MEMCACHED, Clients(8, "set k 0 0 3\r\nabc\r\n"), Untuned),
     row("sqlite", "SQLite, one insert in each transaction", &SQLITE, Script("job sqlite"), Untuned),
     row("latency", "Redis, median response time, ms", &REDIS, Latency(50.0, PING), Limit("protection adds 0.15")),
+    row("moderate", "PostgreSQL at 1,000 queries per second, median, ms", &POSTGRES, MODERATE_LOAD, Limit("none")),
+    distant(200, row("moderate-0.2ms", "the same, 0.2 ms between the hosts", &POSTGRES, MODERATE_LOAD, Limit("none"))),
+    distant(1000, row("moderate-1ms", "the same, 1 ms between the hosts", &POSTGRES, MODERATE_LOAD, Limit("none"))),
+    distant(5000, row("moderate-5ms", "the same, 5 ms between the hosts", &POSTGRES, MODERATE_LOAD, Limit("none"))),
+    distant(200, row("redis-0.2ms", "Redis, 50 clients, 0.2 ms between the hosts", &REDIS, Script("set_get -c 50"), Untuned)),
+    distant(1000, row("redis-1ms", "Redis, 50 clients, 1 ms between the hosts", &REDIS, Script("set_get -c 50"), Untuned)),
+    distant(5000, row("redis-5ms", "Redis, 50 clients, 5 ms between the hosts", &REDIS, Script("set_get -c 50"), Untuned)),
     Row { resident_mib: 700,
         ..row("timer", "10 ms timer beside a computing thread, 700 MB, p99, ms", &JOBS, Ticks, Limit("20")) },
     Row { prepare: "redis-cli -e -h $HOST -p $PORT debug populate 1000000",

@@ -7,8 +7,10 @@ use super::System;
 use super::environment::Environment;
 use super::group::{GROUP_EXIT_TIMEOUT, Group};
 use super::rows::{PORT, Row, SERVER_FUNCTIONS};
+use crate::link::Link;
 use crate::measure::workload::{self, DISK_DIRECTORY, Side, Workload};
 use crate::process::{Process, output_of};
+use crate::wire::LinkConditions;
 use anyhow::{Result, ensure};
 use pollux_demo::processes::command_with_prefix;
 use pollux_testbed::{HostNetwork, Signal, wait_until};
@@ -17,6 +19,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -49,7 +52,9 @@ pub struct Server {
     primary_group: Group,
     backup_group: Group,
     directory: TempDir,
-    network: HostNetwork,
+    /// That of the backup's host, if it is delayed.
+    link: Option<Link>,
+    network: Arc<HostNetwork>,
 }
 
 impl Server {
@@ -59,7 +64,9 @@ impl Server {
         static STARTS: AtomicU32 = AtomicU32::new(0);
         let id = STARTS.fetch_add(1, Ordering::Relaxed);
         // A network namespace of its own gives each server a free port, and no sockets in TIME_WAIT.
-        let network = HostNetwork::create(&format!("bench{id}"), 0)?;
+        let is_distant = row.round_trip_us > 0 && system == System::Protected;
+        let hosts = if is_distant { workload::HOSTS } else { 0 };
+        let network = Arc::new(HostNetwork::create(&format!("bench{id}"), hosts)?);
         network.enter(network.hub())?;
         let scratch = &environment.scratch;
         let archive = &environment.roots.archive(row.program, scratch)?;
@@ -76,7 +83,7 @@ impl Server {
             let mut command = Box::new(chroot_command(row, archive, directory.path(), &primary_prefix, &program)?);
             Instance::Linux { process: Process::spawn(&mut command)?, command }
         } else {
-            let mut layout = workload::layout(None)?;
+            let mut layout = workload::layout(is_distant.then(|| network.clone()))?;
             for host in &mut layout.hosts {
                 host.pollux = pollux.into();
             }
@@ -96,7 +103,16 @@ impl Server {
         };
         // Otherwise the program's first `fsync` would wait for the files that the start has written.
         rustix::fs::syncfs(File::open(directory.path())?)?;
-        Ok(Self { instance, relay, primary_group, backup_group, directory, network })
+        Ok(Self { instance, relay, primary_group, backup_group, directory, link: None, network })
+    }
+
+    /// Delays the frames to and from the backup's host, if there is one, by half of `round_trip` each.
+    pub fn add_round_trip(&mut self, round_trip: Duration) -> Result<()> {
+        if round_trip.is_zero() || self.protected_status()?.is_none() {
+            return Ok(());
+        }
+        let link = self.link.insert(Link::create(self.network.clone(), Side::Backup.host(), 0)?);
+        link.set_conditions(LinkConditions { delay: round_trip / 2, ..LinkConditions::default() })
     }
 
     /// Moves the calling thread into the server's network namespace.
