@@ -33,7 +33,7 @@ pub(super) const MUTANTS: [Mutant; 8] = [
         name: "epoch-forgets-interrupts",
         rule: "P3: a backup delivers the interrupts that the primary has logged",
         file: STANDBY,
-        old: "self.machine.apply(input);",
+        old: "self.machine.apply_owned(input);",
         new: "let _ = input;",
     },
     Mutant {

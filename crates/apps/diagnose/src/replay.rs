@@ -216,6 +216,9 @@ impl std::fmt::Debug for WithoutPayload<'_> {
             RecordBody::Input(Input::Packet { slot, frame }) => {
                 write!(f, "Packet {slot} {} bytes", frame.len())
             }
+            RecordBody::Input(Input::Frames { slot, frames }) => {
+                write!(f, "Frames {slot} {} frames, {} bytes", frames.count(), frames.frame_bytes())
+            }
             RecordBody::Input(Input::DiskDone { slot, request, .. }) => {
                 write!(f, "DiskDone {slot} {request}")
             }

@@ -5,7 +5,7 @@
 
 use crate::varint::{self, Cursor};
 use alloc::vec::Vec;
-use pollux_types::{CheckpointPart, ConsoleId, DiskAction, DiskOp, DiskRange, DiskRequest, Output};
+use pollux_types::{CheckpointPart, ConsoleId, DiskAction, DiskOp, DiskRange, DiskRequest, Frames, Output};
 
 mod part {
     pub(super) const DISKS: u8 = 0;
@@ -16,7 +16,7 @@ mod part {
 
 mod output {
     pub(super) const PACKET: u8 = 0;
-    pub(super) const SEGMENTS: u8 = 1;
+    pub(super) const FRAMES: u8 = 1;
     pub(super) const UART: u8 = 2;
     pub(super) const VIRTIO_CONSOLE: u8 = 3;
     pub(super) const RESET: u8 = 4;
@@ -64,7 +64,7 @@ pub(crate) fn put(out: &mut Vec<u8>, value: &CheckpointPart) {
 fn put_output(out: &mut Vec<u8>, value: &Output) {
     let (tag, slot, number, bytes): (_, _, u32, &[u8]) = match value {
         Output::Packet { slot, frame } => (output::PACKET, *slot, 0, frame),
-        Output::Segments { slot, frame, segment_bytes } => (output::SEGMENTS, *slot, (*segment_bytes).into(), frame),
+        Output::Frames { slot, frames } => (output::FRAMES, *slot, 0, frames.as_bytes()),
         Output::Console { console: ConsoleId::Uart, bytes } => (output::UART, 0, 0, bytes),
         Output::Console { console: ConsoleId::Virtio(slot), bytes } => (output::VIRTIO_CONSOLE, *slot, 0, bytes),
         Output::Reset => (output::RESET, 0, 0, &[]),
@@ -80,9 +80,7 @@ fn put_output(out: &mut Vec<u8>, value: &Output) {
 fn output(cursor: &mut Cursor<'_>) -> Option<Output> {
     Some(match (cursor.u8()?, cursor.u8()?, cursor.u32()?, cursor.bytes()?) {
         (output::PACKET, slot, 0, frame) => Output::Packet { slot, frame: frame.into() },
-        (output::SEGMENTS, slot, bytes @ 1.., frame) => {
-            Output::Segments { slot, frame: frame.into(), segment_bytes: bytes.try_into().ok()? }
-        }
+        (output::FRAMES, slot, 0, bytes) => Output::Frames { slot, frames: Frames::from_bytes(bytes.into()) },
         (output::UART, 0, 0, bytes) => Output::Console { console: ConsoleId::Uart, bytes: bytes.into() },
         (output::VIRTIO_CONSOLE, slot, 0, bytes) => {
             Output::Console { console: ConsoleId::Virtio(slot), bytes: bytes.into() }

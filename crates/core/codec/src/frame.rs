@@ -21,7 +21,7 @@ use pollux_types::{Generation, Hint};
 /// The first three bytes of every frame.
 pub const MAGIC: [u8; 3] = *b"PLX";
 /// The version of frames and messages that this build writes, and the only one it reads.
-pub const VERSION: u8 = 3;
+pub const VERSION: u8 = 4;
 /// Size of the frame header in bytes.
 pub const HEADER_BYTES: usize = 28;
 /// Maximum payload size, compressed or uncompressed: 64 MiB.

@@ -21,7 +21,7 @@ use pollux_types::{Generation, Hint, Icount, Lsn, Message, Record};
 /// The first eight bytes of every log file.
 pub const MAGIC: [u8; 8] = *b"POLLUXLG";
 /// The version of the file that this build writes, and the only one it reads.
-pub const FORMAT_VERSION: u16 = 1;
+pub const FORMAT_VERSION: u16 = 2;
 /// Maximum length of the workload name in bytes.
 pub const MAX_VM_NAME_BYTES: usize = 255;
 /// Maximum size of the configuration in bytes.

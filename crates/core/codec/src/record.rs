@@ -13,8 +13,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::num::NonZeroU32;
 use pollux_types::{
-    CheckpointConfig, ClockRate, ConsoleId, Control, Digest, DiskRange, DiskStatus, EpochConfig, Hint, Icount, Input,
-    Lsn, OutputHash, PageHash, Record, RecordBody, VirtTime,
+    CheckpointConfig, ClockRate, ConsoleId, Control, Digest, DiskRange, DiskStatus, EpochConfig, Frames, Hint, Icount,
+    Input, Lsn, OutputHash, PageHash, Record, RecordBody, VirtTime,
 };
 
 /// The version of the batch that this build writes, and the only one it reads.
@@ -23,6 +23,8 @@ pub const BATCH_VERSION: u8 = 1;
 pub const MAX_BATCH_RECORDS: usize = 65_536;
 /// A batch is closed once it reaches this size in bytes.
 const TARGET_BATCH_BYTES: usize = 1 << 20;
+/// Room for the records of a few requests, so that the buffer does not grow field by field.
+const TYPICAL_BATCH_BYTES: usize = 1024;
 
 /// Tags, in the low seven bits of a record's first byte.
 mod tag {
@@ -48,6 +50,7 @@ mod tag {
     pub(super) const WALL_CLOCK: u8 = 20;
     pub(super) const REMUS: u8 = 21;
     pub(super) const CONTROL_EVENT: u8 = 22;
+    pub(super) const FRAMES: u8 = 23;
     /// Flag: the LSN is not the previous LSN plus one, and an explicit delta follows.
     pub(super) const LSN_DELTA: u8 = 0x80;
 }
@@ -105,7 +108,7 @@ struct DeltaBase {
 #[must_use]
 pub fn encode(released: Lsn, records: &[Record]) -> (Vec<u8>, &[Record]) {
     let mut base = DeltaBase::default();
-    let mut bodies = Vec::new();
+    let mut bodies = Vec::with_capacity(TYPICAL_BATCH_BYTES);
     let mut count = 0;
     for record in records.iter().take(MAX_BATCH_RECORDS) {
         put_record(&mut bodies, &mut base, record);
@@ -175,6 +178,7 @@ const fn tag_of(body: &RecordBody) -> u8 {
         RecordBody::DiskDoneWithoutData { status: DiskStatus::Ok, .. } => tag::DISK_LOCAL_OK,
         RecordBody::DiskDoneWithoutData { status: DiskStatus::IoError, .. } => tag::DISK_LOCAL_ERROR,
         RecordBody::Input(Input::Packet { .. }) => tag::PACKET,
+        RecordBody::Input(Input::Frames { .. }) => tag::FRAMES,
         RecordBody::Input(Input::DiskDone { status: DiskStatus::Ok, .. }) => tag::DISK_OK,
         RecordBody::Input(Input::DiskDone { status: DiskStatus::IoError, .. }) => tag::DISK_ERROR,
         RecordBody::Input(Input::Console { console: ConsoleId::Uart, .. }) => tag::CONSOLE_UART,
@@ -258,6 +262,10 @@ fn put_input(out: &mut Vec<u8>, base: &mut DeltaBase, input: &Input) {
             base.time = time.0;
             base.rate = rate.0;
         }
+        Input::Frames { slot, frames } => {
+            out.push(*slot);
+            varint::put_bytes(out, frames.as_bytes());
+        }
         Input::PowerButton => {}
         Input::LinkUp { slot } => out.push(*slot),
         Input::ControlEvent { bytes } => varint::put_bytes(out, bytes),
@@ -285,6 +293,10 @@ fn decode_body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option
             status: status(tag::DISK_LOCAL_ERROR),
         },
         tag::PACKET => RecordBody::Input(Input::Packet { slot: cursor.u8()?, frame: cursor.bytes()?.to_vec() }),
+        tag::FRAMES => RecordBody::Input(Input::Frames {
+            slot: cursor.u8()?,
+            frames: Frames::from_bytes(cursor.bytes()?.to_vec()),
+        }),
         tag::DISK_OK | tag::DISK_ERROR => RecordBody::Input(Input::DiskDone {
             slot: cursor.u8()?,
             request: cursor.varint()?,

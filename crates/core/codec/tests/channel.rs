@@ -261,7 +261,7 @@ fn golden_handshake_decodes() {
         WireMessage::Challenge { nonce: [1; 32], proof: [2; 32] },
         WireMessage::Proof { proof: core::array::from_fn(|i| i as u8) },
     ];
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/channel/v3/introduction");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/channel/v4/introduction");
     let written: Vec<u8> = messages.iter().flat_map(WireMessage::encode).collect();
     let bytes = std::fs::read(path).expect("read the golden file");
     assert_eq!(decode_all(&bytes), (messages, None));

@@ -144,8 +144,8 @@ fn bit_flip_is_reported_as_corruption() {
 fn wrong_magic_version_and_message_are_distinguished() {
     assert!(matches!(read(b"PK\x03\x04 a zip file", 64).1, Err(LogError::NotALog { .. })));
     let mut newer_version = closed_recording();
-    newer_version[8] = 2;
-    assert_eq!(read(&newer_version, 64).1, Err(LogError::UnknownFormat { found: 2 }));
+    newer_version[8] = 9;
+    assert_eq!(read(&newer_version, 64).1, Err(LogError::UnknownFormat { found: 9 }));
     let (mut bytes, _) = unclosed_recording();
     let at = bytes.len() as u64;
     bytes.extend_from_slice(&WireMessage::Welcome.encode());
@@ -183,8 +183,8 @@ fn header_lengths_are_bounded() {
 }
 
 #[test]
-fn golden_recording_v1_decodes() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/log/v1/every-record");
+fn golden_recording_decodes() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/log/v2/every-record");
     let (contents, end) = read(&std::fs::read(path).expect("read the golden file"), 64);
     assert_eq!(end, Ok(LogEnd::Closed));
     assert_eq!(contents.header, Some(header()));

@@ -94,6 +94,11 @@ pub trait Preempt {
     /// later run completes the step. Implies [`Machine::is_mid_step`].
     fn is_in_long_step(&self) -> bool;
 
+    /// Returns whether [`Machine::run`] would return [`StopReason::Idle`] at once.
+    fn is_idle(&self) -> bool {
+        false
+    }
+
     /// Ends that run soon, because an input waits.
     fn request_stop(&mut self);
 

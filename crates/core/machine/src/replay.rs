@@ -62,6 +62,9 @@ pub trait ScheduleInputs {
     /// before that of another scheduled input. Until then [`Machine::is_mid_step`] holds, and no other input may be
     /// applied.
     fn schedule(&mut self, icount: Icount, input: Input);
+    /// Returns how many more scheduled disk completions the guest has received before its next output, or so far if it
+    /// has no output. A caller that schedules completions must call this before each [`Machine::take_output`].
+    fn take_completions(&mut self) -> usize;
 }
 
 /// Transfers state changes to a replica, so that the replica does not need to execute.

@@ -128,6 +128,8 @@ pub struct Backup {
     received_lsn: Lsn,
     received_icount: Icount,
     executed_lsn: Lsn,
+    /// See [`Backup::set_awaited_completion`].
+    awaited_completion: Option<Lsn>,
     icount: Icount,
     time: VirtTime,
     /// The primary has reported that it has sent all outputs up to this LSN.
@@ -171,6 +173,7 @@ impl Backup {
             received_lsn: Lsn(0),
             received_icount: Icount(0),
             executed_lsn: Lsn(0),
+            awaited_completion: None,
             icount: Icount(0),
             time: VirtTime(0),
             released_lsn: Lsn(0),
@@ -313,8 +316,9 @@ impl Backup {
         let timers = self.timers();
         match &self.state {
             State::Joining | State::Backup => {
-                let has_work = !self.log.is_empty() && self.should_execute() && !self.checkpoints.is_installing;
-                let position = has_work.then_some((self.executed_lsn, self.icount.0)).or(self.awaited_install());
+                let has_records = !self.log.is_empty() && self.should_execute() && !self.checkpoints.is_installing;
+                let has_work = has_records || self.awaited_completion.is_some();
+                let position = has_work.then_some((self.confirmed_lsn(), self.icount.0)).or(self.awaited_install());
                 let stalled = self.stall_detector.check(now, position);
                 if stalled {
                     self.transition(Trigger::Stalled);
@@ -463,6 +467,7 @@ impl Backup {
         if let State::Draining(generation) = self.state
             && self.detector.last_tick_at() >= self.takeover_not_before
             && self.config.strategy.may_take_over(self.log.len())
+            && self.awaited_completion.is_none()
         {
             self.state = State::Active;
             self.commands.push_back(BackupCommand::TakeOver { generation, next_lsn: self.received_lsn.next() });
@@ -472,7 +477,7 @@ impl Backup {
     /// Halts once the log of an exited workload is fully replayed.
     fn halt_if_replayed(&mut self) {
         self.discard_speculation();
-        if self.log.is_empty() {
+        if self.log.is_empty() && self.awaited_completion.is_none() {
             self.halt(HaltReason::WorkloadExited);
         }
     }
@@ -528,6 +533,24 @@ impl Backup {
         Some(record)
     }
 
+    /// Sets the oldest record that leaves the log before this host's disk has performed the request that it completes.
+    /// It and all later records count as unexecuted for acknowledgements, stall detection, a takeover and an exit. Call
+    /// this before the log becomes empty.
+    pub fn set_awaited_completion(&mut self, lsn: Option<Lsn>) {
+        self.has_unreported_progress |= self.awaited_completion != lsn;
+        self.awaited_completion = lsn;
+        self.transition(Trigger::Replayed);
+        self.check_invariants();
+    }
+
+    /// Returns the last record that both the machine and the disks have executed.
+    fn confirmed_lsn(&self) -> Lsn {
+        match self.awaited_completion {
+            Some(lsn) => Lsn(lsn.0.saturating_sub(1)),
+            None => self.executed_lsn,
+        }
+    }
+
     /// Records the machine's current icount and virtual time.
     pub fn handle_executed(&mut self, now: HostTime, icount: Icount, time: VirtTime) {
         self.has_unreported_progress |= icount > self.icount || time > self.time;
@@ -573,7 +596,7 @@ impl Backup {
             Message::Ack {
                 generation: self.generation,
                 received: self.received_lsn,
-                executed: self.executed_lsn,
+                executed: self.confirmed_lsn(),
                 icount: self.icount,
                 time: self.time,
                 buffered_bytes: self.log_bytes,

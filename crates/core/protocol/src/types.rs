@@ -297,6 +297,7 @@ pub fn record_buffer_bytes(record: &Record) -> u64 {
     const OVERHEAD_BYTES: u64 = 64;
     let payload = match &record.body {
         RecordBody::Input(Input::Packet { frame, .. }) => frame.len(),
+        RecordBody::Input(Input::Frames { frames, .. }) => frames.as_bytes().len(),
         RecordBody::Input(Input::DiskDone { data, .. }) => data.len(),
         RecordBody::Input(
             Input::Console { bytes, .. } | Input::Entropy { bytes, .. } | Input::ControlEvent { bytes },
@@ -312,7 +313,8 @@ pub fn record_buffer_bytes(record: &Record) -> u64 {
 pub fn output_buffer_bytes(output: &Output) -> u64 {
     const OVERHEAD_BYTES: u64 = 64;
     let payload = match output {
-        Output::Packet { frame, .. } | Output::Segments { frame, .. } => frame.len(),
+        Output::Packet { frame, .. } => frame.len(),
+        Output::Frames { frames, .. } => frames.as_bytes().len(),
         Output::Console { bytes, .. } => bytes.len(),
         Output::Disk(request) => match &request.op {
             DiskOp::Write { data, .. } => data.len(),

@@ -36,6 +36,9 @@ use pollux_types::{
 const SLICE: Duration = Duration::from_micros(200);
 /// The time slice for a native workload. It is longer because each run wakes two processes.
 const NATIVE_SLICE: Duration = Duration::from_millis(1);
+/// For this long after a flush, a native workload's log is sent only for an output. Each message wakes the backup, which
+/// replays in batches anyway.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(2);
 /// Minimum steps per time slice, however slow the host is.
 const MIN_SLICE_STEPS: u64 = 1_000;
 /// Maximum run time charged for one time slice. A longer slice was delayed by the host, and must not lengthen
@@ -84,6 +87,10 @@ pub struct Active<M> {
     last_wake_icount: Option<Icount>,
     /// The time in the last [`RecordBody::WallClock`].
     logged_wall_clock_ns: u64,
+    /// End of the current [`FLUSH_INTERVAL`].
+    next_flush_at: HostTime,
+    /// Whether records wait for it.
+    is_flush_delayed: bool,
     /// End of the current throttling pause.
     run_not_before: HostTime,
     /// Run time since the last throttling pause. A pause cannot begin while the machine still runs.
@@ -115,6 +122,8 @@ impl<M: Replayable> Active<M> {
             machine,
             digests: DigestSchedule::new(config.digest_interval, now),
             checkpoints: CheckpointBuilder::default(),
+            next_flush_at: now,
+            is_flush_delayed: false,
             run_not_before: now,
             unthrottled: Duration::ZERO,
             wants_step_boundary: false,
@@ -167,6 +176,9 @@ impl<M: Replayable> Active<M> {
         // Tick first, so that a suspended process detects the pause before it handles queued messages.
         self.protocol.handle_tick(now);
         self.poll_events(io, now);
+        if self.is_flush_delayed && now >= self.next_flush_at {
+            self.flush_log(now);
+        }
         if let Some(outcome) = self.process_protocol_effects(io) {
             return Err(NextStep::Finished(outcome));
         }
@@ -236,13 +248,14 @@ impl<M: Replayable> Active<M> {
         let max_run_time =
             if self.machine.preemption().is_some() { MAX_COUNTED_NATIVE_SLICE } else { MAX_COUNTED_SLICE };
         let from = self.machine.icount();
+        let needs_step_boundary = self.wants_step_boundary;
         let run_time = self.run_slice(io).min(max_run_time);
         self.count_run_time(run_time, from);
         let now = io.now();
         if self.shutdown.has_exited() {
             return self.step_shutdown(io, now);
         }
-        self.protocol.flush(now, self.machine.icount(), self.machine.time());
+        self.flush_log(now);
         if let Some(outcome) = self.process_protocol_effects(io) {
             return NextStep::Finished(outcome);
         }
@@ -255,7 +268,41 @@ impl<M: Replayable> Active<M> {
                 return self.wait_until(now, [None, None]);
             }
         }
+        if let Some(IdleWait { wake_time }) = self.idle_wait
+            && share == 1000
+            && !is_hashing
+            && !needs_step_boundary
+            && self.can_wait_after_run(now)
+        {
+            return self
+                .wait_until(now, [wake_time.map(|time| self.pacer.host_time_of(time)), self.next_digest_time()]);
+        }
         self.throttle(now, run_time, share)
+    }
+
+    /// Returns whether the next iteration would only find that a native workload is idle, and wait.
+    fn can_wait_after_run(&self, now: HostTime) -> bool {
+        let wake_time = self.idle_wait.and_then(|wait| wait.wake_time);
+        self.machine.preemption().is_some_and(Preempt::is_idle)
+            && self.protocol.strategy() == Strategy::Lockstep
+            && self.inbox.strategy.is_none()
+            && (self.is_flush_delayed || !self.protocol.has_unsent_records())
+            && !self.handover.is_pending()
+            && !self.has_pending_input()
+            && !wake_time.is_some_and(|time| self.pacer.should_wake(now, time))
+    }
+
+    /// Sends the log, or leaves it for the end of the [`FLUSH_INTERVAL`].
+    fn flush_log(&mut self, now: HostTime) {
+        let is_native = self.machine.preemption().is_some();
+        self.is_flush_delayed = is_native && now < self.next_flush_at && self.protocol.can_delay_flush();
+        if self.is_flush_delayed {
+            return;
+        }
+        if self.protocol.has_unsent_records() {
+            self.next_flush_at = now.after(FLUSH_INTERVAL);
+        }
+        self.protocol.flush(now, self.machine.icount(), self.machine.time());
     }
 
     /// Starts the pause that limits the guest to `share` permille of the time, after it has run for `run_time`.
@@ -292,6 +339,7 @@ impl<M: Replayable> Active<M> {
     fn handle_event(&mut self, io: &mut impl HostIo, now: HostTime, event: Event) {
         match event {
             Event::Packet { slot, frame } => self.inbox.push_packet(slot, frame),
+            Event::Frames { slot, frames } => self.inbox.push_frames(slot, frames),
             Event::DiskDone(completion) => {
                 self.handover.handle_completion(&completion);
                 if completion.status != DiskStatus::Ok {
@@ -452,7 +500,7 @@ impl<M: Replayable> Active<M> {
         if !timer_expired && !self.has_pending_input() {
             let at = wake_time.map(|virt| self.pacer.host_time_of(virt));
             let has_more = self.advance_digest(io, now);
-            self.protocol.flush(now, self.machine.icount(), self.machine.time());
+            self.flush_log(now);
             return Some(match self.process_protocol_effects(io) {
                 Some(outcome) => NextStep::Finished(outcome),
                 None if has_more => NextStep::Continue,
@@ -557,7 +605,7 @@ impl<M: Replayable> Active<M> {
             while let Some(output) = self.machine.take_output() {
                 is_urgent |= matches!(
                     output,
-                    Output::Packet { .. } | Output::Segments { .. } | Output::Disk(_) | Output::EntropyWanted { .. }
+                    Output::Packet { .. } | Output::Frames { .. } | Output::Disk(_) | Output::EntropyWanted { .. }
                 );
                 if let Output::Console { console, bytes } = &output {
                     is_urgent |= io.on_console_output(*console, bytes);
@@ -567,6 +615,7 @@ impl<M: Replayable> Active<M> {
             match stop {
                 // A few steps can produce many outputs, so a full gate ends the time slice.
                 StopReason::Output if !is_urgent && self.protocol.run_mode(started_at) != RunMode::Pause => continue,
+                StopReason::Output if self.machine.preemption().is_some_and(Preempt::is_idle) => continue,
                 StopReason::Idle { wake } => self.idle_wait = Some(IdleWait { wake_time: wake }),
                 StopReason::Halted => self.shutdown.set_exited(),
                 StopReason::Output | StopReason::Limit => {}
@@ -625,7 +674,8 @@ impl<M: Replayable> Active<M> {
     /// that the current state acts on; any other would stay expired and cause a busy loop.
     pub(crate) fn wait_until(&self, now: HostTime, deadlines: [Option<HostTime>; 2]) -> NextStep {
         let hold_end = self.inbox.completions_held_until.filter(|at| *at > now);
-        let timers = [self.protocol.next_timeout(), self.next_checkpoint_time(), hold_end];
+        let flush_at = self.is_flush_delayed.then_some(self.next_flush_at);
+        let timers = [self.protocol.next_timeout(), self.next_checkpoint_time(), hold_end, flush_at];
         let at = deadlines.into_iter().chain(timers).flatten().min();
         NextStep::WaitUntil(at.unwrap_or(HostTime(now.0 + 50_000_000)).max(HostTime(now.0 + 1)))
     }

@@ -3,15 +3,16 @@
 //! Each run wakes the guest's process and then this thread, which costs as much as a small request does. The backup
 //! therefore hands the machine the inputs of many runs at once, each with its icount.
 //!
-//! Invariants: a batch ends before a record that needs this thread, such as a digest or a disk completion. An output
-//! hash and an output barrier are skipped only if the log has a later one, which covers the same outputs. The record
-//! after a batch stays in the log until the machine has reached it, so a takeover waits for the batch.
+//! Invariants: a batch ends before a record that needs this thread, such as a digest or the completion of a read. An
+//! output hash and an output barrier are skipped only if the log has a later one, which covers the same outputs. The
+//! record after a batch stays in the log until the machine has reached it, so a takeover waits for the batch.
 
+use crate::disks::DiskMode;
 use crate::host_io::HostIo;
 use crate::standby::Standby;
 use pollux_machine::Replayable;
 use pollux_protocol::record_buffer_bytes;
-use pollux_types::{Icount, Input, Record, RecordBody};
+use pollux_types::{DiskStatus, Icount, Input, Record, RecordBody};
 
 /// A batch is chosen from this many records, and from this many bytes of them. A run that ends early sends the
 /// remaining inputs again.
@@ -48,17 +49,26 @@ impl<M: Replayable> Standby<M> {
             return;
         }
         let Some(scheduler) = self.machine.input_scheduler() else { return };
-        let end = batch_end(self.protocol.unexecuted_records(), |input| scheduler.can_schedule(input));
+        let can_schedule = |input: &Input| match input {
+            Input::DiskDone { slot, .. } if self.disks.mode(*slot) == DiskMode::Shared => false,
+            Input::DiskDone { status, .. } if *status != DiskStatus::Ok => false,
+            _ => scheduler.can_schedule(input),
+        };
+        let end = batch_end(self.protocol.unexecuted_records(), can_schedule);
         while self.protocol.next_record().is_some_and(|record| record.icount < end)
             && let Some(record) = self.protocol.pop_record()
         {
             if !matches!(record.body, RecordBody::OutputBarrier | RecordBody::Progress) {
                 io.append_to_recording(&record, None);
             }
+            if let Some(success) = self.disks.logged_success(&record) {
+                self.disk_queue.push_success(success);
+            }
             if let RecordBody::Input(input) = record.body {
                 scheduler.schedule(record.icount, input);
             }
         }
+        self.report_disk_position();
     }
 }
 

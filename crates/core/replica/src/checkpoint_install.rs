@@ -3,7 +3,7 @@
 //!
 //! Invariants: the machine state is updated before the checkpoint's disk writes are submitted, so the guest never reads
 //! disk contents that are newer than its memory. Replay resumes only after the disks have completed the checkpoint's
-//! requests, so a failed request can be retried in order.
+//! requests, so a failed request can be retried in order. An installation begins only when `disk_queue` is empty.
 //!
 //! `checkpoints` is the sending side. `pollux-protocol` decides when a checkpoint may be used.
 
@@ -65,6 +65,7 @@ impl<M: Replayable> Standby<M> {
     /// Starts or continues to install the newest checkpoint. Returns `Ok(false)` while replay must wait.
     pub(crate) fn advance_install(&mut self, io: &mut impl HostIo) -> Result<bool, Box<Outcome>> {
         if self.install.is_none()
+            && self.disk_queue.is_empty()
             && let Some(checkpoint) = self.protocol.poll_checkpoint()
         {
             self.begin_install(io, checkpoint)?;
@@ -170,6 +171,7 @@ impl<M: Replayable> Standby<M> {
                 DiskAction::Checksum(range) => io.checksum_disk(&range),
             }
         }
+        self.copy_submitted_from_machine();
         let mut install = CheckpointInstall { lsn, requests, retry: None };
         install.drop_completed();
         self.install = Some(install);

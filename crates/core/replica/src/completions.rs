@@ -1,5 +1,5 @@
-//! Applies logged completions of replicated disks on the backup. The backup's own request must have finished, and its
-//! result may differ from the primary's.
+//! Matches the logged completions of replicated disks with the backup's own results, which may differ. The completion
+//! of a read or of a failed request waits for the local one. The guest gets the others at once (`disk_queue`).
 //!
 //! Invariants: the guest reads the same data on both replicas, or the backup halts. A transient disk failure does not
 //! halt a replica. Both hold whether or not the primary is alive.
@@ -12,8 +12,9 @@
 //!
 //! `Standby::take_over` handles requests that have no completion in the log.
 
+use crate::disk_queue::LoggedSuccess;
 use crate::host_io::HostIo;
-use crate::standby::{ApplyResult, Standby};
+use crate::standby::Standby;
 use crate::{HaltCause, Outcome};
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -23,7 +24,7 @@ use core::ops::Range;
 use core::time::Duration;
 use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, Role};
-use pollux_types::{DiskOp, DiskRequest, DiskStatus, Input, Output, Record, RequestId, SlotId};
+use pollux_types::{DiskOp, DiskRequest, DiskStatus, Output, RequestId, SlotId};
 
 /// Delay before a failed disk request is retried.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -125,30 +126,74 @@ impl DiskFailures {
 }
 
 impl<M: Replayable> Standby<M> {
-    /// Applies a logged completion whose status on the primary was `remote`.
-    pub(crate) fn apply_completion(
+    /// Submits the queued requests that wait for no completion.
+    pub(crate) fn submit_queued(&mut self, io: &mut impl HostIo) {
+        while let Some(request) = self.disk_queue.pop_request() {
+            self.in_flight.insert((request.slot, request.request), None);
+            self.last_submitted = Some((request.slot, request.request));
+            self.submitted.push(request.clone());
+            io.submit_disk(request);
+        }
+    }
+
+    /// Confirms the queued completions whose requests have succeeded on this host, and submits what has waited for them.
+    pub(crate) fn advance_disk_queue(&mut self, io: &mut impl HostIo) -> Result<(), Box<Outcome>> {
+        while let Some(LoggedSuccess { slot, request, .. }) = self.disk_queue.awaited() {
+            let result = self.finish_request(io, slot, request, DiskStatus::Ok)?;
+            if result.is_none() {
+                break;
+            }
+            self.disk_queue.confirm();
+            self.submit_queued(io);
+            self.report_disk_position();
+        }
+        Ok(())
+    }
+
+    pub(crate) fn report_disk_position(&mut self) {
+        let oldest = self.disk_queue.oldest_unconfirmed();
+        self.protocol.set_awaited_completion(oldest.map(|success| success.lsn));
+    }
+
+    /// Copies the requests in flight from a machine whose state this replica has not reached by replay.
+    pub(crate) fn copy_submitted_from_machine(&mut self) {
+        assert!(self.disk_queue.is_empty(), "the machine is not ahead of the disks");
+        self.submitted.clear();
+        for output in self.machine.pending_requests() {
+            if let Output::Disk(request) = output
+                && self.in_flight.contains_key(&(request.slot, request.request))
+            {
+                self.submitted.push(request);
+            }
+        }
+    }
+
+    /// Ends a request whose status on the primary was `remote`. Returns the data for the guest, or `None` while this
+    /// host's disk has no usable result.
+    pub(crate) fn finish_request(
         &mut self,
         io: &mut impl HostIo,
-        record: &Record,
         slot: SlotId,
         request: RequestId,
         remote: DiskStatus,
-    ) -> Result<ApplyResult, Box<Outcome>> {
+    ) -> Result<Option<Vec<u8>>, Box<Outcome>> {
         let local = match self.in_flight.get(&(slot, request)) {
             None => {
                 let description =
                     format!("the log completes request {request} of disk {slot}, which this replica never issued");
                 return Err(self.divergence_outcome(description.into()));
             }
-            Some(None) => return Ok(ApplyResult::WaitingForDisk),
+            Some(None) => return Ok(None),
             Some(Some(completion)) => completion.status,
         };
         if local != DiskStatus::Ok && remote == DiskStatus::Ok {
-            return self.retry_request(io, slot, request, local, remote);
+            self.retry_request(io, slot, request, local, remote)?;
+            return Ok(None);
         }
         self.failures.retry = None;
+        let submitted = self.take_submitted(slot, request);
         if remote != DiskStatus::Ok || !self.failures.undefined.is_empty() {
-            match self.pending_request(slot, request).map(|pending_request| byte_range(&pending_request.op)) {
+            match submitted.map(|submitted| byte_range(&submitted.op)) {
                 Some((written, true)) if remote == DiskStatus::Ok => self.failures.mark_defined(slot, &written),
                 Some((written, true)) => self.failures.mark_undefined(slot, written),
                 Some((read, false)) if remote == DiskStatus::Ok && self.failures.is_undefined(slot, &read) => {
@@ -163,19 +208,12 @@ impl<M: Replayable> Standby<M> {
             "the guest never gets data of a failed read"
         );
         let data = if remote == DiskStatus::Ok { completion.data } else { Vec::new() };
-        io.append_to_recording(record, Some(&data));
-        self.machine.apply_owned(Input::DiskDone { slot, request, status: remote, data });
-        Ok(ApplyResult::Done)
+        Ok(Some(data))
     }
 
-    /// Returns the machine's uncompleted request with this ID.
-    fn pending_request(&self, slot: SlotId, request: RequestId) -> Option<DiskRequest> {
-        self.machine.pending_requests().into_iter().find_map(|output| match output {
-            Output::Disk(pending_request) if (pending_request.slot, pending_request.request) == (slot, request) => {
-                Some(pending_request)
-            }
-            _ => None,
-        })
+    fn take_submitted(&mut self, slot: SlotId, request: RequestId) -> Option<DiskRequest> {
+        let index = self.submitted.iter().position(|other| other.slot == slot && other.request == request)?;
+        Some(self.submitted.remove(index))
     }
 
     fn retry_request(
@@ -185,7 +223,7 @@ impl<M: Replayable> Standby<M> {
         request: RequestId,
         local: DiskStatus,
         remote: DiskStatus,
-    ) -> Result<ApplyResult, Box<Outcome>> {
+    ) -> Result<(), Box<Outcome>> {
         let now = io.now();
         let role = self.protocol.status().role;
         let initial_retry = Retry { role, since: now, due_at: now.after(RETRY_INTERVAL) };
@@ -200,10 +238,10 @@ impl<M: Replayable> Standby<M> {
             self.failures.retry = Some(Retry { due_at: now.after(RETRY_INTERVAL), ..retry });
             self.resubmit(io, slot);
         }
-        Ok(ApplyResult::WaitingForDisk)
+        Ok(())
     }
 
-    /// Resubmits the unapplied requests of all disks.
+    /// Resubmits the requests in flight of all disks.
     pub(crate) fn resubmit_all(&mut self, io: &mut impl HostIo) {
         let slots: BTreeSet<_> = self.in_flight.keys().map(|(slot, _)| *slot).collect();
         for slot in slots {
@@ -211,15 +249,12 @@ impl<M: Replayable> Standby<M> {
         }
     }
 
-    /// Resubmits every request to this disk whose completion has not been applied.
+    /// Resubmits every request in flight to this disk.
     fn resubmit(&mut self, io: &mut impl HostIo, slot: SlotId) {
-        for output in self.machine.pending_requests() {
-            if let Output::Disk(pending_request) = output
-                && pending_request.slot == slot
-                && let Some(completion) = self.in_flight.get_mut(&(slot, pending_request.request))
-            {
-                *completion = None;
-                io.submit_disk(pending_request);
+        for request in &self.submitted {
+            if request.slot == slot {
+                self.in_flight.insert((slot, request.request), None);
+                io.submit_disk(request.clone());
             }
         }
     }

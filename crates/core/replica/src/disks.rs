@@ -1,7 +1,8 @@
 //! How each disk is shared between the replicas.
 
+use crate::disk_queue::LoggedSuccess;
 use alloc::vec::Vec;
-use pollux_types::SlotId;
+use pollux_types::{DiskStatus, Input, Record, RecordBody, SlotId};
 
 /// Whether the replicas have separate images or share one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -22,6 +23,16 @@ pub(crate) struct DiskModes(Vec<(SlotId, DiskMode)>);
 impl DiskModes {
     pub(crate) fn new(modes: Vec<(SlotId, DiskMode)>) -> Self {
         Self(modes)
+    }
+
+    /// Returns `Some` if `record` is a completion that the guest may get before this host's disk has performed the request.
+    pub(crate) fn logged_success(&self, record: &Record) -> Option<LoggedSuccess> {
+        if let RecordBody::Input(Input::DiskDone { slot, request, status: DiskStatus::Ok, .. }) = record.body
+            && self.mode(slot) == DiskMode::Replicated
+        {
+            return Some(LoggedSuccess { lsn: record.lsn, icount: record.icount, slot, request });
+        }
+        None
     }
 
     pub(crate) fn mode(&self, slot: SlotId) -> DiskMode {

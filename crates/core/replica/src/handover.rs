@@ -45,6 +45,10 @@ struct HandoverRequest {
 }
 
 impl HandoverState {
+    pub(crate) fn is_pending(&self) -> bool {
+        self.pending.is_some()
+    }
+
     /// Requests a handover. `Terminate` overrides the cause of a pending request, because the process must
     /// exit in any case. Any other cause overrides an exchange of roles.
     pub(crate) fn request(&mut self, now: HostTime, cause: HandoverCause) {

@@ -12,7 +12,7 @@ use core::fmt;
 use pollux_machine::Difference;
 use pollux_protocol::{ClaimResult, HostTime, JoinFailure, Message, PeerId, Strategy};
 use pollux_types::{
-    ConsoleId, Digest, DiskRange, DiskRequest, DiskStatus, Generation, Icount, Output, PrimaryIdentity, Record,
+    ConsoleId, Digest, DiskRange, DiskRequest, DiskStatus, Frames, Generation, Icount, Output, PrimaryIdentity, Record,
     RequestId, SlotId,
 };
 
@@ -26,6 +26,8 @@ pub enum Event {
         /// The frame, without FCS.
         frame: Vec<u8>,
     },
+    /// Frames arrived for a native workload.
+    Frames { slot: SlotId, frames: Frames },
     /// A local disk has completed a request.
     DiskDone(DiskCompletion),
     /// A local disk is faulty. A request that fails with an error is reported as `DiskDone` instead.
@@ -237,6 +239,10 @@ pub trait HostIo {
     /// Shows console output to the host before it is released. Return true to stop the machine at this point for the
     /// rest of the iteration.
     fn on_console_output(&mut self, _console: ConsoleId, _bytes: &[u8]) -> bool {
+        false
+    }
+    /// Returns whether the guest can start Orbit tasks. They read a backup's images, which must not lag behind its machine.
+    fn has_orbit_port(&self) -> bool {
         false
     }
     /// Reports an informational event. Correctness must not depend on it.

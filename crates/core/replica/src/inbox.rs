@@ -11,7 +11,9 @@ use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, RunMode, Strategy};
-use pollux_types::{ConsoleId, Control, DiskAction, DiskRange, DiskStatus, Input, RecordBody, RequestId, SlotId};
+use pollux_types::{
+    ConsoleId, Control, DiskAction, DiskRange, DiskStatus, Frames, Input, RecordBody, RequestId, SlotId,
+};
 
 /// Maximum packets waiting for guest receive buffers. Further packets are dropped, as on a NIC.
 const MAX_QUEUED_PACKETS: usize = 1024;
@@ -21,10 +23,21 @@ const MAX_QUEUED_CONSOLE_BYTES: usize = 8 << 20;
 /// Maximum control events waiting for the log. Further events are dropped. A host sends a few in each second.
 const MAX_QUEUED_CONTROL_EVENTS: usize = 1 << 16;
 
+/// One frame or a batch, which waits for the guest.
+#[derive(Debug)]
+struct QueuedFrames {
+    slot: SlotId,
+    count: usize,
+    bytes: usize,
+    input: Input,
+}
+
 /// All pending input.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
-    packets: VecDeque<(SlotId, Vec<u8>)>,
+    packets: VecDeque<QueuedFrames>,
+    /// The number of frames in `packets`.
+    packet_count: usize,
     console_input: Vec<(ConsoleId, VecDeque<u8>)>,
     control_events: VecDeque<Vec<u8>>,
     completions: VecDeque<DiskCompletion>,
@@ -48,8 +61,19 @@ impl Inbox {
     }
 
     pub(crate) fn push_packet(&mut self, slot: SlotId, frame: Vec<u8>) {
-        if self.packets.len() < MAX_QUEUED_PACKETS {
-            self.packets.push_back((slot, frame));
+        self.queue_frames(QueuedFrames { slot, count: 1, bytes: frame.len(), input: Input::Packet { slot, frame } });
+    }
+
+    pub(crate) fn push_frames(&mut self, slot: SlotId, frames: Frames) {
+        let count = frames.count();
+        let bytes = frames.as_bytes().len();
+        self.queue_frames(QueuedFrames { slot, count, bytes, input: Input::Frames { slot, frames } });
+    }
+
+    fn queue_frames(&mut self, frames: QueuedFrames) {
+        if self.packet_count < MAX_QUEUED_PACKETS {
+            self.packet_count += frames.count;
+            self.packets.push_back(frames);
         }
     }
 
@@ -110,7 +134,7 @@ impl Inbox {
             || self.power_button
             || !self.links_up.is_empty()
             || !self.checksum_requests.is_empty()
-            || self.packets.iter().any(|(slot, _)| machine.can_receive_packet(*slot))
+            || self.packets.iter().any(|queued| machine.can_receive_packet(queued.slot))
             || self.console_input.iter().any(|(id, bytes)| !bytes.is_empty() && machine.console_capacity(*id) > 0)
     }
 }
@@ -135,7 +159,7 @@ impl<M: Replayable> Active<M> {
 
     /// Pops the next item of `queue`, unless too much log or too many outputs are waiting for the backup.
     fn pop_if_deliverable<T>(&mut self, queue: impl Fn(&mut Inbox) -> &mut VecDeque<T>, now: HostTime) -> Option<T> {
-        if self.protocol.run_mode(now) == RunMode::Pause {
+        if queue(&mut self.inbox).is_empty() || self.protocol.run_mode(now) == RunMode::Pause {
             return None;
         }
         queue(&mut self.inbox).pop_front()
@@ -195,26 +219,31 @@ impl<M: Replayable> Active<M> {
     }
 
     fn deliver_packets(&mut self, io: &mut impl HostIo, now: HostTime) {
-        let mut undelivered = VecDeque::new();
+        let mut undelivered = Vec::new();
         let mut burst_bytes = self.protocol.input_burst_bytes();
         while burst_bytes > 0
-            && let Some((slot, frame)) = self.pop_if_deliverable(|inbox| &mut inbox.packets, now)
+            && let Some(queued) = self.pop_if_deliverable(|inbox| &mut inbox.packets, now)
         {
-            if self.machine.can_receive_packet(slot) {
-                burst_bytes = burst_bytes.saturating_sub(frame.len() as u64);
-                self.log_and_apply(io, RecordBody::Input(Input::Packet { slot, frame }));
+            if self.machine.can_receive_packet(queued.slot) {
+                burst_bytes = burst_bytes.saturating_sub(queued.bytes as u64);
+                self.inbox.packet_count -= queued.count;
+                self.log_and_apply(io, RecordBody::Input(queued.input));
             } else {
-                undelivered.push_back((slot, frame));
+                undelivered.push(queued);
             }
         }
-        undelivered.append(&mut self.inbox.packets);
-        self.inbox.packets = undelivered;
+        while let Some(queued) = undelivered.pop() {
+            self.inbox.packets.push_front(queued);
+        }
     }
 
     fn deliver_completion(&mut self, io: &mut impl HostIo, completion: DiskCompletion) {
         let DiskCompletion { slot, request, status, data } = completion;
+        // The backup needs nothing from its own disk to replay this (`disk_queue`).
+        let may_run_ahead = self.protocol.strategy().backup_executes() && !io.has_orbit_port();
+        let is_plain_input = may_run_ahead && status == DiskStatus::Ok && data.is_empty();
         match self.disks.mode(slot) {
-            DiskMode::Replicated => {
+            DiskMode::Replicated if !is_plain_input => {
                 if status != DiskStatus::Ok {
                     self.record_disk_failure(slot, request);
                 }
@@ -223,7 +252,7 @@ impl<M: Replayable> Active<M> {
                 io.append_to_recording(&record, Some(&data));
                 self.machine.apply_owned(Input::DiskDone { slot, request, status, data });
             }
-            DiskMode::Shared => {
+            DiskMode::Replicated | DiskMode::Shared => {
                 self.log_and_apply(io, RecordBody::Input(Input::DiskDone { slot, request, status, data }));
             }
         }

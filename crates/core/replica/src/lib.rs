@@ -24,6 +24,7 @@ mod checkpoint_install;
 mod checkpoints;
 mod completions;
 mod digests;
+mod disk_queue;
 pub mod disks;
 pub mod divergence;
 mod exchange;

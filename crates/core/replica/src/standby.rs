@@ -3,9 +3,9 @@
 //!
 //! The machine advances in *steps* (instructions or syscalls), and the *icount* is the number of steps so far.
 //!
-//! Invariants: each record is applied at exactly its icount. A completion is applied only after this host's own request
-//! has finished. The machine never runs past the last received record. A divergence is reported and halts only this
-//! replica.
+//! Invariants: each record is applied at exactly its icount. The machine may be ahead of this host's disks
+//! (`disk_queue`), but not at a control record, the completion of a read or of a failed request, a takeover or an exit.
+//! The machine never runs past the last received record. A divergence is reported and halts only this replica.
 //!
 //! `completions` handles disk results that differ from the primary's. `pollux-protocol` decides when to acknowledge and
 //! when to take over.
@@ -13,6 +13,7 @@
 use crate::active::Active;
 use crate::checkpoint_install::CheckpointInstall;
 use crate::completions::DiskFailures;
+use crate::disk_queue::DiskQueue;
 use crate::disks::{DiskMode, DiskModes};
 use crate::divergence::compare;
 use crate::host_io::{DiskCompletion, DiskFault, Divergence, Event, HandoverCause, HostIo, ReplicaEvent};
@@ -23,7 +24,9 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use core::time::Duration;
 use pollux_machine::{Difference, Replayable, StopReason};
 use pollux_protocol::{Backup, BackupCommand, HaltReason, HostTime, Message, Primary, Role, Strategy};
-use pollux_types::{Control, Generation, Icount, Lsn, Output, Record, RecordBody, RequestId, SlotId};
+use pollux_types::{
+    Control, DiskRequest, Generation, Icount, Input, Lsn, Output, Record, RecordBody, RequestId, SlotId,
+};
 
 /// Target host time of replay between polls for events. Polling is cheap, and a short slice keeps
 /// acknowledgements prompt.
@@ -43,10 +46,13 @@ const BATCH_BYTES: u64 = 1 << 20;
 pub struct Standby<M> {
     pub(crate) machine: M,
     pub(crate) protocol: Backup,
-    disks: DiskModes,
+    pub(crate) disks: DiskModes,
     config: ReplicaConfig,
-    /// Requests submitted on this host but not yet applied, with their completions once available.
+    /// Requests submitted on this host but not yet matched with the log, with their completions once available.
     pub(crate) in_flight: BTreeMap<(SlotId, RequestId), Option<DiskCompletion>>,
+    /// The same requests in their order, for a retry. The machine forgets a request when it gets its completion.
+    pub(crate) submitted: alloc::vec::Vec<DiskRequest>,
+    pub(crate) disk_queue: DiskQueue,
     /// No record has arrived, so the requests that were in flight in the initial snapshot have not been submitted.
     awaits_first_record: bool,
     /// The last disk request that this replica's own machine issued.
@@ -91,7 +97,7 @@ enum Progress {
 }
 
 /// The result of applying a record.
-pub(crate) enum ApplyResult {
+enum ApplyResult {
     /// The record is applied.
     Done,
     /// The record needs more than one time slice. Continue after handling events.
@@ -110,6 +116,8 @@ impl<M: Replayable> Standby<M> {
             protocol,
             config,
             in_flight: BTreeMap::new(),
+            submitted: alloc::vec::Vec::new(),
+            disk_queue: DiskQueue::default(),
             awaits_first_record: true,
             last_submitted: None,
             failures: DiskFailures::default(),
@@ -163,6 +171,7 @@ impl<M: Replayable> Standby<M> {
                 self.last_submitted = Some((request.slot, request.request));
             }
         }
+        self.copy_submitted_from_machine();
         for completion in completions {
             if let Some(entry) = self.in_flight.get_mut(&(completion.slot, completion.request)) {
                 *entry = Some(completion);
@@ -195,9 +204,7 @@ impl<M: Replayable> Standby<M> {
         }
         let started_at = io.now();
         let from = self.machine.icount();
-        let is_collecting = self.is_collecting_batch(started_at);
-        let result = if is_collecting { Ok(Progress::Blocked) } else { self.replay_slice(io, started_at) };
-        match result {
+        match self.advance(io, started_at) {
             Ok(progress) => {
                 let now = io.now();
                 let steps = self.machine.icount().since(from);
@@ -206,15 +213,16 @@ impl<M: Replayable> Standby<M> {
                     self.reboot_count = self.machine.reboot_count();
                     io.report_event(ReplicaEvent::Rebooted(self.reboot_count));
                 }
-                self.protocol.handle_executed(now, self.machine.icount(), self.machine.time());
+                let time = self.disk_queue.awaited_time().unwrap_or(self.machine.time());
+                self.protocol.handle_executed(now, self.confirmed_icount(), time);
                 if let Some(outcome) = self.process_protocol_effects(io)? {
                     return Ok(NextStep::Finished(outcome));
                 }
                 Ok(match progress {
-                    Progress::Advanced => NextStep::Continue,
-                    Progress::Blocked => {
+                    Progress::Advanced if !self.is_waiting_for_records(now) => NextStep::Continue,
+                    Progress::Advanced | Progress::Blocked => {
                         let install_retry_at = self.install.as_ref().and_then(CheckpointInstall::retry_at);
-                        let batch_at = is_collecting.then_some(self.next_batch_at);
+                        let batch_at = self.is_collecting_batch(started_at).then_some(self.next_batch_at);
                         let timeouts =
                             [self.protocol.next_timeout(), batch_at, self.failures.retry_at(), install_retry_at];
                         let at = timeouts.into_iter().flatten().min();
@@ -235,6 +243,31 @@ impl<M: Replayable> Standby<M> {
                 Ok(NextStep::Finished(*outcome))
             }
         }
+    }
+
+    /// Lets the disks continue, and replays one time slice if a batch is due.
+    fn advance(&mut self, io: &mut impl HostIo, now: HostTime) -> Result<Progress, alloc::boxed::Box<Outcome>> {
+        self.advance_disk_queue(io)?;
+        if self.is_collecting_batch(now) {
+            return Ok(Progress::Blocked);
+        }
+        self.replay_slice(io, now)
+    }
+
+    /// Returns the icount that both the machine and the disks have reached. Only that counts as progress.
+    fn confirmed_icount(&self) -> Icount {
+        match self.disk_queue.oldest_unconfirmed() {
+            Some(success) => success.icount.min(self.machine.icount()),
+            None => self.machine.icount(),
+        }
+    }
+
+    /// Returns whether another iteration would do nothing before the next event or batch.
+    fn is_waiting_for_records(&self, now: HostTime) -> bool {
+        if !self.protocol.strategy().backup_executes() || self.install.is_some() || self.yield_requested {
+            return false;
+        }
+        self.protocol.next_record().is_none() || self.is_collecting_batch(now)
     }
 
     /// Returns whether records wait for the next batch. A replica that joins or takes over does not wait.
@@ -305,6 +338,7 @@ impl<M: Replayable> Standby<M> {
             Event::Network { reachable } => self.protocol.handle_network(now, reachable),
             // A backup ignores external input and requests that are meant for the primary.
             Event::Packet { .. }
+            | Event::Frames { .. }
             | Event::Console { .. }
             | Event::Control { .. }
             | Event::Entropy { .. }
@@ -372,6 +406,10 @@ impl<M: Replayable> Standby<M> {
         let limit = self.machine.icount().after(self.slice_steps);
         let mut advanced = false;
         self.yield_requested = false;
+        if !self.disk_queue.is_empty() {
+            // The caller may have ended a run between two iterations.
+            self.take_outputs(io)?;
+        }
         self.stop_at_marker();
         if self.machine.preemption().is_some() && self.batch_end.is_none() && self.protocol.next_record().is_some() {
             self.batch_end = Some(self.protocol.status().lsn);
@@ -380,8 +418,11 @@ impl<M: Replayable> Standby<M> {
         if self.protocol.next_record().is_some_and(|record| record.icount > self.machine.icount()) {
             self.schedule_batch(io);
         }
-        while let Some(record) = self.protocol.next_record() {
+        while let Some(record) = self.protocol.next_record()
+            && !self.disk_queue.is_full()
+        {
             let at = record.icount;
+            let lsn = record.lsn;
             if self.machine.icount() > at {
                 return Err(self.divergence_outcome(
                     "the log contains a record at an icount that this replica has already passed".into(),
@@ -398,24 +439,20 @@ impl<M: Replayable> Standby<M> {
             if self.machine.icount() < at || self.yield_requested {
                 break;
             }
-            let record = self.protocol.next_record().cloned().expect("running the machine does not change the log");
-            match self.apply(io, &record)? {
+            match self.apply_next_record(io)? {
+                ApplyResult::WaitingForDisk if self.protocol.strategy().backup_executes() => {
+                    return Ok(Progress::Blocked);
+                }
                 ApplyResult::WaitingForDisk => break,
                 ApplyResult::Incomplete => return Ok(Progress::Advanced),
                 ApplyResult::Done => {}
             }
             advanced = true;
-            let executed = self.protocol.pop_record();
-            assert_eq!(
-                executed.map(|executed| executed.lsn),
-                Some(record.lsn),
-                "each record is applied once, in order"
-            );
             self.stop_at_marker();
             self.unconfirmed.discard_released(self.protocol.released_lsn());
             // A native workload's steps have no fixed duration, and acknowledgements must not wait for a whole batch.
             if self.machine.preemption().is_some() {
-                self.batch_end = self.batch_end.filter(|&end| record.lsn < end);
+                self.batch_end = self.batch_end.filter(|&end| lsn < end);
                 if self.batch_end.is_none() || io.now().since(started_at) >= SLICE {
                     break;
                 }
@@ -427,10 +464,11 @@ impl<M: Replayable> Standby<M> {
     fn run_towards(&mut self, io: &mut impl HostIo, until: Icount) -> Result<(), alloc::boxed::Box<Outcome>> {
         loop {
             let stop = self.machine.run(until);
-            self.take_outputs(io);
+            self.take_outputs(io)?;
             match stop {
                 StopReason::Limit => return Ok(()),
                 StopReason::Output if self.yield_requested => return Ok(()),
+                StopReason::Output if self.disk_queue.is_full() && self.machine.icount() < until => return Ok(()),
                 StopReason::Output => {}
                 // The primary also became idle or halted at this icount.
                 StopReason::Idle { .. } | StopReason::Halted if self.machine.icount() >= until => return Ok(()),
@@ -447,18 +485,25 @@ impl<M: Replayable> Standby<M> {
         }
     }
 
-    fn take_outputs(&mut self, io: &mut impl HostIo) {
-        while let Some(output) = self.machine.take_output() {
+    /// Handles the machine's outputs and the scheduled completions between them, in their order.
+    fn take_outputs(&mut self, io: &mut impl HostIo) -> Result<(), alloc::boxed::Box<Outcome>> {
+        loop {
+            if let Some(scheduler) = self.machine.input_scheduler() {
+                for _ in 0..scheduler.take_completions() {
+                    self.disk_queue.handle_applied(self.machine.time());
+                }
+            }
+            let Some(output) = self.machine.take_output() else { break };
             self.handle_output(io, output);
         }
+        self.advance_disk_queue(io)
     }
 
     fn handle_output(&mut self, io: &mut impl HostIo, output: Output) {
         match output {
             Output::Disk(request) if self.disks.mode(request.slot) == DiskMode::Replicated => {
-                self.in_flight.insert((request.slot, request.request), None);
-                self.last_submitted = Some((request.slot, request.request));
-                io.submit_disk(request);
+                self.disk_queue.push_request(request);
+                self.submit_queued(io);
             }
             Output::Disk(_) | Output::EntropyWanted { .. } => {}
             other => {
@@ -471,17 +516,28 @@ impl<M: Replayable> Standby<M> {
         }
     }
 
-    /// Applies a record. The machine must be at the record's icount.
-    fn apply(&mut self, io: &mut impl HostIo, record: &Record) -> Result<ApplyResult, alloc::boxed::Box<Outcome>> {
+    /// Applies the next record, and removes it from the log. The machine must be at the record's icount.
+    fn apply_next_record(&mut self, io: &mut impl HostIo) -> Result<ApplyResult, alloc::boxed::Box<Outcome>> {
+        let record = self.protocol.next_record().expect("running the machine does not change the log");
         match &record.body {
-            RecordBody::Input(input) => {
+            RecordBody::Input(_) => {
                 io.append_to_recording(record, None);
-                self.machine.apply(input);
-            }
-            RecordBody::DiskDoneWithoutData { slot, request, status } => {
-                if let ApplyResult::WaitingForDisk = self.apply_completion(io, record, *slot, *request, *status)? {
-                    return Ok(ApplyResult::WaitingForDisk);
+                if let Some(success) = self.disks.logged_success(record) {
+                    self.disk_queue.push_success(success);
+                    self.disk_queue.handle_applied(self.machine.time());
+                    self.report_disk_position();
                 }
+            }
+            RecordBody::DiskDoneWithoutData { .. } | RecordBody::Control(_) if !self.disk_queue.is_empty() => {
+                return Ok(ApplyResult::WaitingForDisk);
+            }
+            &RecordBody::DiskDoneWithoutData { slot, request, status } => {
+                let record = record.clone();
+                let Some(data) = self.finish_request(io, slot, request, status)? else {
+                    return Ok(ApplyResult::WaitingForDisk);
+                };
+                io.append_to_recording(&record, Some(&data));
+                self.machine.apply_owned(Input::DiskDone { slot, request, status, data });
             }
             // Hash in batches and keep acknowledging, because the primary's outputs wait for that.
             RecordBody::Digest(_) if !self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) => {
@@ -517,9 +573,13 @@ impl<M: Replayable> Standby<M> {
             }
             RecordBody::Progress => {}
         }
+        let record = self.protocol.pop_record().expect("each record is applied once");
+        if let RecordBody::Input(input) = record.body {
+            self.machine.apply_owned(input);
+        }
         // Collect the outputs that this event caused, such as a request unblocked by a completion. The next
         // record may refer to them.
-        self.take_outputs(io);
+        self.take_outputs(io)?;
         Ok(ApplyResult::Done)
     }
 
@@ -536,6 +596,7 @@ impl<M: Replayable> Standby<M> {
         assert_eq!(status.role, Role::Unprotected, "a backup takes over only after it has won and replayed its log");
         assert_eq!(grant.generation, status.generation.next(), "a takeover enters the next generation");
         assert_eq!(grant.next_lsn, status.lsn.next(), "the new primary continues the log without a gap");
+        assert!(self.disk_queue.is_empty(), "the disks have everything that the guest has seen complete");
         self.unconfirmed.discard_released(self.protocol.released_lsn());
         io.report_event(ReplicaEvent::Replayed(self.machine.icount()));
         let now = io.now();

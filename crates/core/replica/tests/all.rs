@@ -4,8 +4,10 @@
 mod active;
 mod common;
 mod completions;
+mod disk_queue;
 mod epochs;
 mod exchange;
 mod fences;
 mod handover;
+mod log_flush;
 mod standby;

@@ -3,6 +3,7 @@
 //! `serde_bytes` produces the same encoding as serde's default for sequences, but copies in bulk. This
 //! matters because a digest may have to serialise 64 MiB of pending writes.
 
+use crate::Frames;
 use crate::units::{ClockRate, VirtTime};
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -75,6 +76,9 @@ pub enum Input {
         #[serde(with = "serde_bytes")]
         bytes: Vec<u8>,
     },
+    /// Frames for a native workload, with the same effect as an [`Input::Packet`] for each. A VM gets none, because each
+    /// of its frames needs a receive buffer.
+    Frames { slot: SlotId, frames: Frames },
 }
 
 /// Result of a disk request.
@@ -170,15 +174,7 @@ pub enum Output {
         /// 0 for a clean power-off; otherwise the code that the guest wrote to the test finisher device.
         status: i32,
     },
-    /// An Ethernet frame with one TCP segment that is too large for the network. The host, or its kernel, divides it
-    /// and computes the TCP checksums. Source: virtio 1.2, 5.1.6.2.
-    Segments {
-        slot: SlotId,
-        /// At most 65,535 bytes. The IP header is complete. The TCP checksum field holds the sum of the pseudo-header,
-        /// not complemented.
-        #[serde(with = "serde_bytes")]
-        frame: Vec<u8>,
-        /// The TCP payload of each resulting frame except the last, in bytes.
-        segment_bytes: u16,
-    },
+    /// Frames that a native workload transmits, of at most 65,535 bytes each. Replicas produce the same frames, and may
+    /// divide them into batches differently.
+    Frames { slot: SlotId, frames: Frames },
 }

@@ -11,6 +11,7 @@ extern crate alloc;
 
 mod checkpoint;
 mod digest;
+mod frames;
 mod hint;
 mod io;
 mod message;
@@ -19,6 +20,7 @@ mod units;
 
 pub use checkpoint::{CheckpointConfig, CheckpointPart, DiskAction};
 pub use digest::{Digest, OutputHash, PageHash};
+pub use frames::{Frame, Frames};
 pub use hint::Hint;
 pub use io::{ConsoleId, DiskOp, DiskRequest, DiskStatus, Input, Output, RequestId, SlotId};
 pub use message::{GoodbyeReason, Message, PrimaryIdentity};

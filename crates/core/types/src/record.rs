@@ -26,7 +26,8 @@ pub enum RecordBody {
     /// An event to apply to the machine.
     Input(Input),
     /// Completion of a request to a replicated disk. Each replica performs the request on its own image and
-    /// applies its own data. Shared disks use [`Input::DiskDone`], which carries the data.
+    /// applies its own data. Shared disks use [`Input::DiskDone`], which carries the data. So does a success without
+    /// data, if the backup executes the log.
     DiskDoneWithoutData {
         slot: SlotId,
         request: RequestId,

@@ -50,11 +50,13 @@ unit! {
 impl Icount {
     /// Returns the icount `steps` later, saturating at `u64::MAX`.
     #[must_use]
+    #[inline]
     pub const fn after(self, steps: u64) -> Self {
         Self(self.0.saturating_add(steps))
     }
     /// Returns the steps from `earlier` to `self`, or 0 if `earlier` is later.
     #[must_use]
+    #[inline]
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
@@ -63,11 +65,13 @@ impl Icount {
 impl VirtTime {
     /// Returns the time `duration` later, saturating.
     #[must_use]
+    #[inline]
     pub const fn after(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(nanos(duration)))
     }
     /// Returns the time since `earlier`, or zero if `earlier` is later.
     #[must_use]
+    #[inline]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -75,6 +79,7 @@ impl VirtTime {
 
 /// Returns `duration` in nanoseconds, as the formats store it. It saturates at 584 years.
 #[must_use]
+#[inline]
 pub const fn nanos(duration: Duration) -> u64 {
     duration.as_secs().saturating_mul(1_000_000_000).saturating_add(duration.subsec_nanos() as u64)
 }
@@ -119,6 +124,7 @@ pub struct Clock {
 impl Clock {
     /// Returns the virtual time at `icount`, or `base` if `icount` precedes `base_icount`.
     #[must_use]
+    #[inline]
     pub const fn time_at(&self, icount: Icount) -> VirtTime {
         let ns = (icount.since(self.base_icount) as u128 * self.rate.0 as u128) >> 32;
         VirtTime(self.base.0.saturating_add(if ns > u64::MAX as u128 { u64::MAX } else { ns as u64 }))

@@ -58,8 +58,8 @@ fn tcp_exchange(connection: Connection, bytes: usize) -> Network {
             assert_eq!(machines[from].send(fds[from], &message), Ok(bytes));
             machines[from].block();
             for output in machines[from].take_outputs() {
-                if let Output::Packet { frame, .. } | Output::Segments { frame, .. } = output {
-                    machines[to].inject(frame);
+                if let Output::Frames { slot, frames } = output {
+                    machines[to].apply(&Input::Frames { slot, frames });
                 }
             }
             assert_eq!(machines[to].read(fds[to], bytes).map(|read| read.len()), Ok(bytes));

@@ -26,7 +26,7 @@ use crate::queue::MAX_QUEUED_BYTES;
 use announcer::Announcer;
 use pollux_replica::Event;
 use pollux_switch::{EgressRule, FrameFilter, MacRegistration, SharedAddresses, StaticLease, Subnet, Translation};
-use pollux_types::{Hint, SlotId};
+use pollux_types::{Frames, Hint, SlotId};
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -37,8 +37,10 @@ use std::time::Instant;
 
 /// The frames of one write to a switch, which pass the fence together, in bytes.
 const BATCH_BYTES: usize = 64 * 1024;
-/// Bytes that each queued frame counts in addition to its length.
-const FRAME_OVERHEAD_BYTES: usize = 32;
+/// Room for several small requests, so that most received batches take one allocation.
+const INITIAL_BATCH_BYTES: usize = 1024;
+/// Bytes that each queued batch counts in addition to its length.
+const BATCH_OVERHEAD_BYTES: usize = 32;
 
 /// How many other hosts an announcement asks for a reply, in addition to the router.
 const MAX_ASKED_HOSTS: usize = 2;
@@ -96,7 +98,7 @@ impl Hint for NetError {
 pub struct Nic {
     pub slot: SlotId,
     pub mac: [u8; 6],
-    /// Whether the guest accepts frames of 64 KiB, and relies on the host to verify TCP and UDP checksums.
+    /// Whether the guest accepts batches and frames of 64 KiB, and relies on the host to verify TCP and UDP checksums.
     pub has_offloads: bool,
 }
 
@@ -127,8 +129,10 @@ pub struct NetPort {
     monitor: Option<JoinHandle<()>>,
     /// Contains the attachment's descriptor.
     fds: FdSet,
-    /// Frames that have not passed the fence, each with its segment size if it must be divided.
-    queue: VecDeque<(Vec<u8>, Option<u16>)>,
+    /// Frames that have not passed the fence. No batch is empty.
+    queue: VecDeque<Frames>,
+    /// The offset of the next frame in the first batch.
+    next_frame: usize,
     queued_bytes: usize,
     /// Whether the attachment has not accepted all frames that have passed the fence.
     is_blocked: bool,
@@ -212,6 +216,7 @@ impl NetPort {
             monitor,
             fds,
             queue: Default::default(),
+            next_frame: 0,
             queued_bytes: Default::default(),
             is_blocked: Default::default(),
             dropped: Default::default(),
@@ -279,40 +284,74 @@ impl NetPort {
         self.nic
     }
 
-    /// Returns whether the guest's `frame` is for this port, if its NIC has two.
-    #[must_use]
-    pub fn carries(&self, frame: &[u8]) -> bool {
-        !matches!(&self.addressing, Addressing::Translated(translation) if !translation.carries(frame))
-    }
-
-    /// Queues a frame at most until [`NetPort::flush`], or drops it if the queue is full. With `segment_bytes`, the frame is
-    /// that of a [`pollux_types::Output::Segments`].
-    pub fn send(&mut self, mut frame: Vec<u8>, segment_bytes: Option<u16>) {
-        let deliver = |frame| _ = self.connection.events.send(Event::Packet { slot: self.nic.slot, frame });
-        let is_for_network = self.monitor.is_some()
-            && match &self.addressing {
-                Addressing::ByNetwork => true,
-                Addressing::Lease(lease) => !lease.intercept(&frame, deliver),
-                Addressing::Translated(translation) => translation.outbound(&mut frame, deliver),
-            };
-        if is_for_network && self.filter.as_ref().is_some_and(|filter| !filter.allows(&frame)) {
-            self.dropped += 1;
-        } else if is_for_network {
-            self.enqueue(frame, segment_bytes);
-        }
+    /// Queues the guest's frames at most until [`NetPort::flush`], or drops them if the queue is full. If the NIC has two
+    /// ports, returns the frames for the other.
+    pub fn send(&mut self, mut frames: Frames) -> Frames {
+        let mut others = Frames::default();
+        frames.retain_mut(|frame| {
+            if matches!(&self.addressing, Addressing::Translated(translation) if !translation.carries(frame.bytes)) {
+                others.push(frame.bytes, frame.segment_bytes);
+                return false;
+            }
+            self.prepare_outbound(frame.bytes)
+        });
+        self.enqueue(frames);
         // One release can exceed the queue, as when all connections retransmit after a takeover.
         if self.queued_bytes >= BATCH_BYTES && !self.is_blocked {
             self.flush();
         }
+        others
     }
 
-    fn enqueue(&mut self, frame: Vec<u8>, segment_bytes: Option<u16>) {
-        if self.queued_bytes + frame.len() > MAX_QUEUED_BYTES {
-            self.dropped += 1;
-        } else {
-            self.queued_bytes += frame.len() + FRAME_OVERHEAD_BYTES;
-            self.queue.push_back((frame, segment_bytes));
+    /// Queues a frame that the port sends in the guest's name.
+    fn send_own(&mut self, mut frame: Vec<u8>) {
+        if self.prepare_outbound(&mut frame) {
+            self.enqueue(Frames::single(&frame, None));
         }
+    }
+
+    /// Translates or answers a frame of the guest. Returns whether it goes to the network.
+    fn prepare_outbound(&mut self, frame: &mut [u8]) -> bool {
+        let deliver = |frame| _ = self.connection.events.send(Event::Packet { slot: self.nic.slot, frame });
+        let is_for_network = self.monitor.is_some()
+            && match &self.addressing {
+                Addressing::ByNetwork => true,
+                Addressing::Lease(lease) => !lease.intercept(frame, deliver),
+                Addressing::Translated(translation) => translation.outbound(frame, deliver),
+            };
+        if is_for_network && self.filter.as_ref().is_some_and(|filter| !filter.allows(frame)) {
+            self.dropped += 1;
+            return false;
+        }
+        is_for_network
+    }
+
+    fn enqueue(&mut self, frames: Frames) {
+        if self.queued_bytes + frames.as_bytes().len() > MAX_QUEUED_BYTES {
+            self.dropped += frames.count() as u64;
+        } else if !frames.is_empty() {
+            self.queued_bytes += frames.as_bytes().len() + BATCH_OVERHEAD_BYTES;
+            self.queue.push_back(frames);
+        }
+    }
+
+    /// Passes the oldest frame to the attachment, and returns its length.
+    fn send_next_frame(&mut self) -> Option<usize> {
+        let batch = self.queue.front_mut()?;
+        let frame = batch.next_mut(&mut self.next_frame).expect("a queued batch has only complete frames");
+        let len = frame.bytes.len();
+        let is_sent = match &mut self.attachment {
+            Some(Attachment::Tap(device)) => device.send(frame.bytes, frame.segment_bytes, &self.connection),
+            Some(Attachment::Switch(stream)) => stream.queue(frame),
+            None => false,
+        };
+        self.dropped += u64::from(!is_sent);
+        if self.next_frame == batch.as_bytes().len() {
+            self.queued_bytes -= self.next_frame + BATCH_OVERHEAD_BYTES;
+            self.next_frame = 0;
+            self.queue.pop_front();
+        }
+        Some(len)
     }
 
     /// Sends queued frames while the fence is open and the attachment accepts them. Without an attachment, drops them.
@@ -320,21 +359,21 @@ impl NetPort {
         while self.is_blocked || (!self.queue.is_empty() && self.connection.fence.is_open()) {
             self.adopt_attachment();
             // A TAP device takes one frame in each write.
-            let limit = if matches!(self.attachment, Some(Attachment::Switch(_))) { BATCH_BYTES } else { 1 };
+            let mut limit = 1;
+            if let Some(Attachment::Switch(stream)) = &mut self.attachment
+                && !self.is_blocked
+            {
+                stream.queue_registration(&self.connection);
+                limit = BATCH_BYTES;
+            }
             let mut bytes = 0;
             while !self.is_blocked
                 && bytes < limit
-                && let Some((frame, segment_bytes)) = self.queue.pop_front()
+                && let Some(len) = self.send_next_frame()
             {
-                bytes += frame.len() + FRAME_OVERHEAD_BYTES;
-                let is_sent = match &mut self.attachment {
-                    Some(Attachment::Tap(device)) => device.send(&frame, segment_bytes, &self.connection),
-                    Some(Attachment::Switch(stream)) => stream.queue(frame, segment_bytes, &self.connection),
-                    None => false,
-                };
-                self.dropped += u64::from(!is_sent);
+                // Empty frames must not postpone the next check of the fence.
+                bytes += len + BATCH_OVERHEAD_BYTES;
             }
-            self.queued_bytes -= bytes;
             // The next read reports an error of the stream.
             self.is_blocked = match &mut self.attachment {
                 Some(Attachment::Switch(stream)) => matches!(stream.sender.try_flush(), Ok(false)),
@@ -398,36 +437,44 @@ impl NetPort {
         }
     }
 
-    /// Reads a bounded number of frames without blocking, and passes those for the guest to `deliver`.
-    pub(crate) fn receive(&mut self, mut deliver: impl FnMut(Vec<u8>)) {
-        let mut replies = Vec::new();
-        let accept = |mut frame: Vec<u8>| match &self.addressing {
-            Addressing::Translated(translation) if !translation.inbound(&mut frame, |reply| replies.push(reply)) => {}
-            _ if self.other_translation.as_ref().is_some_and(|other| other.has_cluster_source(&frame)) => {}
-            _ => {
-                if let Some(filter) = &mut self.filter {
-                    filter.handle_inbound(&frame);
-                }
-                if let Some(announcer) = &mut self.announcer
-                    && announcer.handle_frame(&frame, self.nic.mac)
-                {
-                    self.connection.reconnected.store(true, Ordering::Release);
-                }
-                deliver(frame);
-            }
-        };
+    /// Reads a bounded number of frames without blocking, and returns those for the guest.
+    pub(crate) fn receive(&mut self) -> Frames {
+        let mut frames = Frames::from_bytes(Vec::with_capacity(INITIAL_BATCH_BYTES));
         let result = match &mut self.attachment {
-            Some(Attachment::Tap(device)) => device.receive(accept),
-            Some(Attachment::Switch(stream)) => stream.receive(self.nic.has_offloads, accept),
-            None => return,
+            Some(Attachment::Tap(device)) => device.receive(&mut frames),
+            Some(Attachment::Switch(stream)) => stream.receive(self.nic.has_offloads, &mut frames),
+            None => Ok(0),
         };
-        for reply in replies {
-            self.enqueue(reply, None);
-        }
+        frames.retain_mut(|frame| self.prepare_inbound(frame.bytes));
         match result {
             Ok(dropped) => self.dropped += dropped,
             Err(cause) => self.detach(cause),
         }
+        frames
+    }
+
+    /// Translates or answers a frame from the network. Returns whether it goes to the guest.
+    fn prepare_inbound(&mut self, frame: &mut [u8]) -> bool {
+        if let Addressing::Translated(translation) = &self.addressing {
+            let mut replies = Frames::default();
+            let is_for_guest = translation.inbound(frame, |reply| replies.push(&reply, None));
+            self.enqueue(replies);
+            if !is_for_guest {
+                return false;
+            }
+        }
+        if self.other_translation.as_ref().is_some_and(|other| other.has_cluster_source(frame)) {
+            return false;
+        }
+        if let Some(filter) = &mut self.filter {
+            filter.handle_inbound(frame);
+        }
+        if let Some(announcer) = &mut self.announcer
+            && announcer.handle_frame(frame, self.nic.mac)
+        {
+            self.connection.reconnected.store(true, Ordering::Release);
+        }
+        true
     }
 
     /// Returns the fence that blocks outgoing frames while the peer may have taken over. A frame sent after
@@ -471,9 +518,9 @@ impl NetPort {
     pub fn announce(&mut self) {
         let mac = self.nic.mac;
         let address = self.addressing.lease().map(|lease| lease.address);
-        self.send(rarp_announcement(mac), None);
+        self.send_own(rarp_announcement(mac));
         if let Some(address) = address {
-            self.send(gratuitous_arp(mac, address), None);
+            self.send_own(gratuitous_arp(mac, address));
         }
         if matches!(self.target, NetTarget::Tap(_)) && self.announcer.is_none() {
             self.announcer = Some(Announcer::new(Instant::now()));
@@ -489,7 +536,7 @@ impl NetPort {
         let neighbors = self.neighbors();
         if let Some(address) = self.addressing.lease().map(|lease| lease.address) {
             for neighbor in &neighbors {
-                self.send(arp_request(self.nic.mac, address, *neighbor), None);
+                self.send_own(arp_request(self.nic.mac, address, *neighbor));
             }
         }
         if let Some(announcer) = &mut self.announcer {

@@ -6,17 +6,21 @@
 
 use crate::events::{EventSender, Inbox, inbox_with_eventfd};
 use crate::link::{LinkReader, PolledLink};
-use crate::net::NetPort;
+use crate::net::{NetPort, Nic};
 use crate::spin::Spinner;
 use pollux_codec::message::WireMessage;
 use pollux_replica::{Event, PeerId};
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, epoll, eventfd, poll};
+use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Polling up to this many descriptors allocates nothing.
+const USUAL_FDS: usize = 8;
 
 /// An input of the replication loop.
 #[derive(Debug)]
@@ -150,7 +154,7 @@ impl Poller {
             net.adopt_attachment();
         }
         let flags = |is_blocked| if is_blocked { PollFlags::IN | PollFlags::OUT } else { PollFlags::IN };
-        let mut fds = Vec::with_capacity(1 + self.links.len() + self.nets.len());
+        let mut fds = SmallVec::<[_; USUAL_FDS]>::new();
         fds.push(PollFd::new(&self.wakeup, PollFlags::IN));
         fds.extend(self.links.iter().map(|link| PollFd::new(link, flags(blocked_peers.contains(&link.peer)))));
         fds.extend(
@@ -160,7 +164,8 @@ impl Poller {
         if !(may_spin && self.spinner.spin(timeout, || is_ready(Duration::ZERO)) || is_ready(timeout)) {
             return;
         }
-        let readable: Vec<bool> = fds.iter().map(|fd| !fd.revents().difference(PollFlags::OUT).is_empty()).collect();
+        let readable: SmallVec<[bool; USUAL_FDS]> =
+            fds.into_iter().map(|fd| !fd.revents().difference(PollFlags::OUT).is_empty()).collect();
         let mut readable = readable.into_iter();
         let mut is_next_readable = || readable.next() == Some(true);
         if is_next_readable() {
@@ -168,8 +173,15 @@ impl Poller {
         }
         self.links.retain_mut(|link| !is_next_readable() || link.receive(&mut self.received));
         for net in self.nets.iter_mut().filter(|net| net.fd().is_some() && is_next_readable()) {
-            let slot = net.nic().slot;
-            net.receive(|frame| self.received.push_back(Received::Event(Event::Packet { slot, frame })));
+            let Nic { slot, has_offloads, .. } = net.nic();
+            let frames = net.receive();
+            if !has_offloads {
+                for frame in frames.iter() {
+                    self.received.push_back(Received::Event(Event::Packet { slot, frame: frame.bytes.to_vec() }));
+                }
+            } else if !frames.is_empty() {
+                self.received.push_back(Received::Event(Event::Frames { slot, frames }));
+            }
         }
     }
 }

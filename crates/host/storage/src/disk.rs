@@ -27,8 +27,8 @@ use pollux_replica::{DiskCompletion, Event, HostTime};
 use pollux_types::{DiskOp, DiskRange, DiskRequest, DiskStatus, RequestId, SlotId};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, TryRecvError, channel, sync_channel};
 use std::time::Duration;
 
 /// Default time after which an unfinished request counts as a hang.
@@ -106,9 +106,11 @@ impl DiskImage {
         let immediate = Some(worker.events.clone());
         #[cfg(any(test, feature = "fault-injection"))]
         let immediate = if worker.faults.is_none() { immediate } else { None };
-        std::thread::Builder::new().name(format!("disk{slot}")).spawn(move || worker.serve(&inbox))?;
+        let thread = std::thread::Builder::new().name(format!("disk{slot}")).spawn(move || worker.serve(&inbox))?;
         Ok(DiskServer {
             requests: Some(requests),
+            thread: thread.thread().clone(),
+            has_queued: AtomicBool::new(false),
             immediate,
             tracker,
             fence,
@@ -127,6 +129,21 @@ enum Command {
     BeginSnapshot,
     /// Computes the checksums of a range after all earlier requests have completed.
     Checksum(DiskRange, ChecksumCallback),
+}
+
+fn is_small_write(op: &DiskOp) -> bool {
+    matches!(op, DiskOp::Write { data, .. } if data.len() <= SMALL_REQUEST_BYTES as usize)
+}
+
+/// Waits for a command. The sender decides when to wake this thread, which a blocking receive would not allow.
+fn next_command(inbox: &Receiver<Command>) -> Option<Command> {
+    loop {
+        match inbox.try_recv() {
+            Ok(command) => return Some(command),
+            Err(TryRecvError::Empty) => std::thread::park(),
+            Err(TryRecvError::Disconnected) => return None,
+        }
+    }
 }
 
 /// The state of the disk thread.
@@ -149,7 +166,7 @@ impl Worker {
         drop(std::hint::black_box(Vec::<u8>::with_capacity(BUFFERED_BYTES)));
         let mut limiter = RateLimiter::default();
         let mut next = None;
-        while let Some(command) = next.take().or_else(|| inbox.recv().ok()) {
+        while let Some(command) = next.take().or_else(|| next_command(inbox)) {
             let DiskRequest { slot, request, op } = match command {
                 Command::Request(request) => request,
                 Command::BeginSnapshot => {
@@ -186,8 +203,6 @@ impl Worker {
             };
             next = inbox.try_recv().ok();
             // The writes and the flush of a small commit then wake the guest only once.
-            let is_small_write =
-                |op: &DiskOp| matches!(op, DiskOp::Write { data, .. } if data.len() <= SMALL_REQUEST_BYTES as usize);
             let is_followed =
                 matches!(&next, Some(Command::Request(next)) if next.op == DiskOp::Flush || is_small_write(&next.op));
             let is_deferred = is_followed && is_small_write(&op) && status == DiskStatus::Ok && self.fence.is_none();
@@ -243,6 +258,9 @@ impl Worker {
 #[derive(Debug)]
 pub struct DiskServer {
     requests: Option<Sender<Command>>,
+    thread: std::thread::Thread,
+    /// The thread has not been woken for the last command.
+    has_queued: AtomicBool,
     /// Receives the reads that need no thread.
     immediate: Option<EventSender>,
     tracker: WriteTracker,
@@ -254,8 +272,22 @@ pub struct DiskServer {
 }
 
 impl DiskServer {
-    /// Queues a request.
+    /// Queues a request, and starts it.
     pub fn submit(&self, request: DiskRequest) {
+        self.enqueue(request);
+        self.start_queued();
+    }
+
+    /// Starts the requests that [`DiskServer::enqueue`] has left waiting.
+    pub fn start_queued(&self) {
+        if self.has_queued.swap(false, Ordering::Relaxed) {
+            self.thread.unpark();
+        }
+    }
+
+    /// Queues a request. A small write may wait for any other request or for [`DiskServer::start_queued`], so that the
+    /// thread gets a whole commit at once.
+    pub fn enqueue(&self, request: DiskRequest) {
         if let DiskOp::ReadChecked { offset, len: len @ ..=SMALL_REQUEST_BYTES, checksum } = request.op
             && let (Some(events), Ok(image)) = (&self.immediate, self.tracker.image())
             && let Some(data) = image.read_cached(offset, len as usize, checksum)
@@ -280,9 +312,14 @@ impl DiskServer {
     }
 
     fn send(&self, command: Command) {
+        let may_wait = matches!(&command, Command::Request(request) if is_small_write(&request.op));
         if let Some(requests) = &self.requests {
             // The thread runs until this sender is dropped.
             let _ = requests.send(command);
+        }
+        self.has_queued.store(true, Ordering::Relaxed);
+        if !may_wait {
+            self.start_queued();
         }
     }
 
@@ -325,6 +362,7 @@ impl DiskServer {
 impl Drop for DiskServer {
     fn drop(&mut self) {
         self.requests = None;
+        self.thread.unpark();
         if let Some(fence) = &self.fence {
             fence.close();
         }

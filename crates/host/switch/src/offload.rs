@@ -163,12 +163,21 @@ impl TcpLayout {
 /// Passes a TCP frame without a checksum to `emit` in the form that a switch accepts: as one large frame, or as segments
 /// of `segment_bytes` if it is too short for that. Drops any other frame.
 pub fn to_large_frame(mut frame: Vec<u8>, segment_bytes: u16, mut emit: impl FnMut(Vec<u8>)) {
-    let Some(layout) = TcpLayout::of(&frame) else { return };
-    if frame.len() <= MAX_PLAIN_FRAME_BYTES {
-        return layout.divide(&frame, segment_bytes, emit);
+    if mark_large_frame(&mut frame, segment_bytes) {
+        emit(frame);
+    } else if let Some(layout) = TcpLayout::of(&frame) {
+        layout.divide(&frame, segment_bytes, emit);
     }
-    set_word(&mut frame, layout.header + TCP_CHECKSUM_OFFSET, segment_bytes);
-    emit(frame);
+}
+
+/// Makes a TCP frame without a checksum a large frame. Returns false, and changes nothing, for a short or another frame.
+pub fn mark_large_frame(frame: &mut [u8], segment_bytes: u16) -> bool {
+    if frame.len() <= MAX_PLAIN_FRAME_BYTES {
+        return false;
+    }
+    let Some(layout) = TcpLayout::of(frame) else { return false };
+    set_word(frame, layout.header + TCP_CHECKSUM_OFFSET, segment_bytes);
+    true
 }
 
 /// Returns whether `frame` is a large frame with the flag PSH.

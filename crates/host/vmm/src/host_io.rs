@@ -49,8 +49,8 @@ use pollux_store::AnyStore;
 use recorder::{Recorder, Recorders};
 
 use pollux_types::{
-    ConsoleId, DiskOp, DiskRange, DiskRequest, Generation, Input, Lsn, Output, PrimaryIdentity, Record, RecordBody,
-    SlotId,
+    ConsoleId, DiskOp, DiskRange, DiskRequest, Frames, Generation, Input, Lsn, Output, PrimaryIdentity, Record,
+    RecordBody, SlotId,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -333,7 +333,14 @@ impl SystemIo {
             remaining = remaining.min(self.announce_at.0.saturating_sub(clock::now().0));
         }
         let blocked_peers = self.flush_links();
+        self.start_disk_requests();
         self.poller.wait(Duration::from_nanos(remaining), &blocked_peers);
+    }
+
+    fn start_disk_requests(&self) {
+        for (_, disk) in &self.disks {
+            disk.start_queued();
+        }
     }
 
     /// Shuts down the I/O after the replication loop has finished. Released output gets a short time to drain, and
@@ -441,8 +448,10 @@ impl HostIo for SystemIo {
             }
         });
         self.heard_ns = if matches!(event, Some(Event::Message(..))) { clock::now().0 } else { self.heard_ns };
-        if let Some(Event::Packet { frame, .. }) = &event {
-            self.traffic.received_bytes += frame.len() as u64;
+        match &event {
+            Some(Event::Packet { frame, .. }) => self.traffic.received_bytes += frame.len() as u64,
+            Some(Event::Frames { frames, .. }) => self.traffic.received_bytes += frames.frame_bytes() as u64,
+            _ => {}
         }
         event
     }
@@ -462,8 +471,8 @@ impl HostIo for SystemIo {
 
     fn emit_output(&mut self, output: Output) {
         match output {
-            Output::Packet { slot, frame } => self.send_frame(slot, frame, None),
-            Output::Segments { slot, frame, segment_bytes } => self.send_frame(slot, frame, Some(segment_bytes)),
+            Output::Packet { slot, frame } => self.send_frames(slot, Frames::single(&frame, None)),
+            Output::Frames { slot, frames } => self.send_frames(slot, frames),
             Output::Console { console, bytes } => {
                 if let Some((_, target)) = self.consoles.iter().find(|(id, _)| *id == console) {
                     target.write(bytes);
@@ -493,6 +502,7 @@ impl HostIo for SystemIo {
         for net in self.poller.nets.iter_mut() {
             net.flush();
         }
+        self.start_disk_requests();
     }
 
     fn submit_disk(&mut self, request: DiskRequest) {
@@ -502,7 +512,7 @@ impl HostIo for SystemIo {
             DiskOp::Flush | DiskOp::Zero { .. } => {}
         }
         if let Some((_, disk)) = self.disks.iter().find(|(slot, _)| *slot == request.slot) {
-            disk.submit(request);
+            disk.enqueue(request);
         }
     }
 
@@ -576,7 +586,7 @@ impl HostIo for SystemIo {
         for fence in self.fences() {
             fence.set_lease(until);
         }
-        // Frames may have waited for the lease, or for room in a socket.
+        // Frames may have waited for the lease, or for room in a socket. This also starts a backup's disk requests.
         self.flush_outputs();
     }
 
@@ -631,6 +641,10 @@ impl HostIo for SystemIo {
 
     fn on_console_output(&mut self, console: ConsoleId, bytes: &[u8]) -> bool {
         self.orbit_requests.push(console, bytes)
+    }
+
+    fn has_orbit_port(&self) -> bool {
+        self.orbit_requests.port.is_some()
     }
 
     fn report_event(&mut self, event: ReplicaEvent) {

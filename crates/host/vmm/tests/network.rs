@@ -9,7 +9,7 @@ use pollux_io::clock;
 use pollux_io::net::{Addressing, NetTarget, Nic, rarp_announcement};
 use pollux_replica::{Event, HostIo, HostTime};
 use pollux_switch::{Config, PortClient, PortReceiver, PortSender, StopHandle, Switch, SwitchError};
-use pollux_types::{Generation, Output};
+use pollux_types::{Frames, Generation, Output};
 use pollux_vmm::host_io::SystemIo;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
@@ -271,6 +271,18 @@ fn long_release_does_not_wait_for_its_end() {
     switch.stop();
 }
 
+fn frames_in(events: &[Event]) -> Vec<&[u8]> {
+    let mut all = Vec::new();
+    for event in events {
+        match event {
+            Event::Packet { frame, .. } => all.push(&frame[..]),
+            Event::Frames { frames, .. } => all.extend(frames.iter().map(|frame| frame.bytes)),
+            _ => {}
+        }
+    }
+    all
+}
+
 #[test]
 fn large_frame_reaches_a_native_guest_whole_and_a_vm_as_segments() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
@@ -280,19 +292,14 @@ fn large_frame_reaches_a_native_guest_whole_and_a_vm_as_segments() {
     let headers = [8, 0, 0x45, 0, 0xea, 0x88, 0, 0, 0x40, 0, 64, 6, 0, 0, 10, 0, 2, 15, 10, 0, 2, 16, 0, 1, 0, 2];
     let mut large =
         [&OTHER_MAC[..], &GUEST_MAC, &headers, &[0; 8], &[0x50, 0x10, 1, 0, 0, 0, 0, 0], &[7; 60_000]].concat();
-    sender.emit_output(Output::Segments { slot: 0, frame: large.clone(), segment_bytes: 1000 });
+    sender.emit_output(Output::Frames { slot: 0, frames: Frames::single(&large, Some(1000)) });
     // The same segment with 10 bytes of payload, and with a wrong checksum.
     large[16..18].copy_from_slice(&[0, 50]);
     send(&mut sender, large[..64].to_vec());
     send(&mut sender, frame(OTHER_MAC, GUEST_MAC, 1));
     let lengths = |io: &mut SystemIo| {
-        let last = Event::Packet { slot: 0, frame: frame(OTHER_MAC, GUEST_MAC, 1) };
-        let events = run_until(io, true, |_, events| events.contains(&last));
-        Vec::from_iter(
-            events
-                .iter()
-                .filter_map(|event| if let Event::Packet { frame, .. } = event { Some(frame.len()) } else { None }),
-        )
+        let events = run_until(io, true, |_, events| frames_in(events).contains(&&frame(OTHER_MAC, GUEST_MAC, 1)[..]));
+        Vec::from_iter(frames_in(&events).iter().map(|frame| frame.len()))
     };
     assert_eq!((lengths(&mut native), native.packets_dropped()), (vec![60_054, 60], 1));
     assert_eq!(lengths(&mut vm), [&[1054; 60][..], &[64, 60]].concat());

@@ -267,7 +267,7 @@ impl Board {
                 self.registers.pm_status |= PM_POWER_BUTTON;
             }
             Input::PowerButton => self.shut_down(Output::PowerOff { status: 0 }),
-            Input::Clock { .. } | Input::LinkUp { .. } | Input::ControlEvent { .. } => {}
+            Input::Clock { .. } | Input::Frames { .. } | Input::LinkUp { .. } | Input::ControlEvent { .. } => {}
         }
     }
 

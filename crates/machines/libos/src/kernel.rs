@@ -341,6 +341,11 @@ impl Libos {
         self.now = self.now.max(now);
         match input {
             Input::Packet { frame, .. } => self.receive_frame(frame),
+            Input::Frames { frames, .. } => {
+                for frame in frames.iter() {
+                    self.receive_frame(frame.bytes);
+                }
+            }
             Input::Console { console: AGENT_CONSOLE, bytes } => self.handle_agent_input(bytes),
             Input::Console { console: ORBIT_CONSOLE, bytes } => self.push_orbit_input(bytes),
             Input::Console { bytes, .. } => self.push_console_input(bytes),

@@ -9,6 +9,7 @@ use alloc::vec::Vec;
 use linux_raw_sys::general::{POLLERR, POLLHUP, POLLIN, POLLOUT, POLLPRI, POLLRDHUP, POLLRDNORM, POLLWRNORM};
 use pollux_types::VirtTime;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 /// `poll` and `epoll` event bits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -114,7 +115,7 @@ impl WaitQueues {
     }
 
     /// Dequeues up to `count` waiters of `key` that match `bits`.
-    pub(crate) fn take(&mut self, key: WaitKey, bits: u32, count: usize) -> Vec<TaskId> {
+    pub(crate) fn take(&mut self, key: WaitKey, bits: u32, count: usize) -> SmallVec<[TaskId; 4]> {
         let range = (key, 0)..=(key, u64::MAX);
         let waiting = self.queue.extract_if(range, |_, waiter| waiter.bits & bits != 0);
         waiting.take(count).map(|(_, waiter)| waiter.task).collect()

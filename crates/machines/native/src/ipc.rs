@@ -182,6 +182,8 @@ pub(crate) struct RunReport {
     /// `Some` while the guest waits for a measurement of its memory.
     pub(crate) memory_request: Option<MeasurementRequest>,
     pub(crate) outputs: Vec<(Output, Writer)>,
+    /// For each scheduled disk completion that the run has applied, how many of its outputs precede it.
+    pub(crate) completion_positions: Vec<u32>,
     /// How many of the scheduled inputs the run has applied.
     pub(crate) applied_inputs: u32,
     /// Bytes of input that the console can accept.

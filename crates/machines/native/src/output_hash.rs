@@ -7,7 +7,7 @@ use pollux_types::{ConsoleId, DiskOp, Output, OutputHash};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::hash::Hash;
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 /// How many outputs a backup can be ahead of the hash that it verifies.
 const MAX_UNVERIFIED: usize = 4096;
@@ -47,11 +47,17 @@ impl OutputHasher {
     }
 
     pub(crate) fn add(&mut self, output: &Output, writer: Writer) {
+        // Each frame counts by itself, because replicas form different batches.
+        if let Output::Frames { slot, frames } = output {
+            for frame in frames.iter() {
+                let header = u64::from(*slot) << 16 | u64::from(frame.segment_bytes.unwrap_or(0));
+                self.add_hash(xxh3_64(frame.bytes) ^ header, "a network frame", frame.bytes.len(), writer);
+            }
+            return;
+        }
         let mut hasher = Xxh3::new();
-        (self.current.hash, output).hash(&mut hasher);
-        self.current = OutputHash { count: self.current.count + 1, hash: hasher.digest() };
+        output.hash(&mut hasher);
         let (kind, bytes) = match output {
-            Output::Packet { frame, .. } | Output::Segments { frame, .. } => ("a network frame", frame.len()),
             Output::Console { console: ConsoleId::Uart, bytes } => ("console output", bytes.len()),
             Output::Console { bytes, .. } => ("output for `pollux exec`", bytes.len()),
             Output::Disk(request) => match &request.op {
@@ -60,6 +66,12 @@ impl OutputHasher {
             },
             _ => ("the exit status", 0),
         };
+        self.add_hash(hasher.digest(), kind, bytes, writer);
+    }
+
+    fn add_hash(&mut self, hash: u64, kind: &'static str, bytes: usize, writer: Writer) {
+        let both = u128::from(self.current.hash) << 64 | u128::from(hash);
+        self.current = OutputHash { count: self.current.count + 1, hash: xxh3_64(&both.to_le_bytes()) };
         if self.unverified.len() == MAX_UNVERIFIED {
             self.unverified.pop_front();
         }
@@ -114,6 +126,24 @@ mod tests {
                 .add(&Output::Console { console: ConsoleId::Uart, bytes: text.as_bytes().to_vec() }, Writer::default());
         }
         hasher
+    }
+
+    #[test]
+    fn hash_depends_on_the_frames_and_not_on_their_batches() {
+        let hash_of = |batches: &[&[&str]]| {
+            let mut hasher = OutputHasher::default();
+            for batch in batches {
+                let mut frames = pollux_types::Frames::default();
+                for text in *batch {
+                    frames.push(text.as_bytes(), None);
+                }
+                hasher.add(&Output::Frames { slot: 0, frames }, Writer::default());
+            }
+            hasher.current()
+        };
+        assert_eq!(hash_of(&[&["a", "b"], &["c"]]), hash_of(&[&["a"], &["b", "c"]]));
+        assert_ne!(hash_of(&[&["a", "b"]]), hash_of(&[&["b", "a"]]));
+        assert_ne!(hash_of(&[&["a", "bc"]]), hash_of(&[&["ab", "c"]]));
     }
 
     #[test]

@@ -257,7 +257,7 @@ impl<D: BaseDisks, M: Machine> IsolatedVm<D, M> {
             // Other outputs are dropped.
             Output::Console { .. }
             | Output::Packet { .. }
-            | Output::Segments { .. }
+            | Output::Frames { .. }
             | Output::PowerOff { .. }
             | Output::Reset => {}
         }

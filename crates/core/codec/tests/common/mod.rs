@@ -181,7 +181,7 @@ pub fn remus_messages() -> Vec<WireMessage> {
     let records = vec![record(1, 1000, RecordBody::Control(Control::Remus { every_ms }))];
     let part = CheckpointPart::Outputs(vec![
         Output::Packet { slot: 1, frame: vec![1, 2] },
-        Output::Segments { slot: 2, frame: vec![3], segment_bytes: 1448 },
+        Output::Frames { slot: 2, frames: Frames::single(&[3], Some(1448)) },
         Output::Console { console: ConsoleId::Uart, bytes: vec![4] },
         Output::Console { console: ConsoleId::Virtio(3), bytes: vec![] },
         Output::Reset,
@@ -239,6 +239,7 @@ fn input() -> impl Strategy<Value = Input> {
         (any::<u64>(), any::<u64>())
             .prop_map(|(time, rate)| Input::Clock { time: VirtTime(time), rate: ClockRate(rate) }),
         Just(Input::PowerButton),
+        (any::<u8>(), bytes()).prop_map(|(slot, bytes)| Input::Frames { slot, frames: Frames::from_bytes(bytes) }),
         any::<u8>().prop_map(|slot| Input::LinkUp { slot }),
         bytes().prop_map(|bytes| Input::ControlEvent { bytes }),
     ]

@@ -3,6 +3,7 @@
 use super::{MAX_BACKUPS, MAX_COMMANDS, MAX_HELD_BYTES, MAX_HELD_OUTPUTS, Primary, State};
 use crate::hold_stats::HoldSummary;
 use crate::peer::{Peer, PeerId};
+use crate::strategy::Strategy;
 use crate::timer::{Timer, TimerTable};
 use crate::types::{HostTime, ProtocolStatus, Role, RunMode};
 
@@ -18,6 +19,23 @@ impl Primary {
             _ if self.is_window_full() || self.is_gate_full() => RunMode::Pause,
             _ => RunMode::Run { share_permille: self.lag.share_permille().min(self.join_share_permille()) },
         }
+    }
+
+    /// Returns whether records wait for the next [`Primary::flush`].
+    #[must_use]
+    pub fn has_unsent_records(&self) -> bool {
+        !self.unsent.is_empty()
+    }
+
+    /// Returns whether the next [`Primary::flush`] would send records for which neither an output nor the workload waits.
+    #[must_use]
+    pub fn can_delay_flush(&self) -> bool {
+        matches!(self.state, State::Primary)
+            && self.config.strategy == Strategy::Lockstep
+            && self.joining.is_none()
+            && !self.unsent.is_empty()
+            && !self.gate.has_unassigned()
+            && !self.is_window_full()
     }
 
     /// Returns whether any backup's send window is full, which pauses the workload.

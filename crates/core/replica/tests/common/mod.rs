@@ -3,7 +3,7 @@
 //! Each test file uses only some of these helpers, hence the `allow`.
 #![allow(dead_code)]
 
-use pollux_machine::{Machine, Preempt, Replayable, StopReason, TrackChanges};
+use pollux_machine::{Machine, Preempt, Replayable, ScheduleInputs, StopReason, TrackChanges};
 use pollux_protocol::{Backup, ClaimResult, JoinFailure, Message, Primary, Role};
 use pollux_replica::{
     Active, DiskCompletion, Event, HostIo, HostTime, JoinStart, NextStep, Pacing, PeerId, ReplicaConfig, ReplicaEvent,
@@ -44,6 +44,11 @@ pub(crate) struct FakeMachine {
     /// `Some` makes the machine free-running, like a VM on KVM.
     pub(crate) encoder: Option<pollux_machine::PageEncoder>,
     pub(crate) uncopied_pages: usize,
+    /// Whether the machine accepts disk completions for later steps. Those steps must have no outputs.
+    pub(crate) schedules_inputs: bool,
+    pub(crate) scheduled: VecDeque<(u64, Input)>,
+    pub(crate) scheduled_count: usize,
+    pub(crate) untaken_completions: usize,
 }
 
 impl FakeMachine {
@@ -83,7 +88,14 @@ impl Machine for FakeMachine {
             }
             let next = self.outputs_at.range(self.icount + 1..).next().map_or(u64::MAX, |(at, _)| *at);
             let idle = self.idle.map_or(u64::MAX, |(at, _)| at);
-            self.icount = until.0.min(next).min(idle);
+            let next_input = self.scheduled.front().map_or(u64::MAX, |(at, _)| *at);
+            self.icount = until.0.min(next).min(idle).min(next_input);
+            if self.icount == next_input
+                && let Some((_, input)) = self.scheduled.pop_front()
+            {
+                self.apply(&input);
+                self.untaken_completions += 1;
+            }
             for output in self.outputs_at.get(&self.icount).cloned().unwrap_or_default() {
                 self.emit(output);
             }
@@ -125,7 +137,7 @@ impl Machine for FakeMachine {
     }
 
     fn is_mid_step(&self) -> bool {
-        false
+        !self.scheduled.is_empty()
     }
 
     fn is_free_running(&self) -> bool {
@@ -149,6 +161,9 @@ impl Preempt for FakeMachine {
     fn is_in_long_step(&self) -> bool {
         false
     }
+    fn is_idle(&self) -> bool {
+        self.outputs.is_empty() && !self.halted && self.idle.is_some_and(|(at, _)| self.icount >= at)
+    }
     fn request_stop(&mut self) {}
     fn follow_host_clock(&mut self, _time: VirtTime) {}
     fn take_generated_input(&mut self) -> Option<pollux_machine::GeneratedInput> {
@@ -162,7 +177,23 @@ impl Preempt for FakeMachine {
     }
 }
 
+impl ScheduleInputs for FakeMachine {
+    fn can_schedule(&self, input: &Input) -> bool {
+        matches!(input, Input::DiskDone { .. })
+    }
+    fn schedule(&mut self, icount: Icount, input: Input) {
+        self.scheduled.push_back((icount.0, input));
+        self.scheduled_count += 1;
+    }
+    fn take_completions(&mut self) -> usize {
+        std::mem::take(&mut self.untaken_completions)
+    }
+}
+
 impl Replayable for FakeMachine {
+    fn input_scheduler(&mut self) -> Option<&mut dyn ScheduleInputs> {
+        if self.schedules_inputs { Some(self) } else { None }
+    }
     fn prepare_digest(&mut self, max_pages: usize) -> bool {
         let batch = self.dirty_pages.min(max_pages);
         self.dirty_pages -= batch;

@@ -63,7 +63,8 @@ pub(crate) struct MachineTrace {
 /// Returns the fingerprint of an externally visible output, or `None` for other outputs.
 pub(crate) fn fingerprint(output: &Output) -> Option<u64> {
     match output {
-        Output::Packet { frame, .. } | Output::Segments { frame, .. } => Some(xxh3_64(frame)),
+        Output::Packet { frame, .. } => Some(xxh3_64(frame)),
+        Output::Frames { frames, .. } => Some(xxh3_64(frames.as_bytes())),
         Output::Console { bytes, .. } => Some(xxh3_64(bytes) ^ 1),
         Output::Disk(_) | Output::EntropyWanted { .. } | Output::Reset | Output::PowerOff { .. } => None,
     }

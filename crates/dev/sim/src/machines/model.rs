@@ -257,7 +257,7 @@ impl Machine for ModelMachine {
     fn apply(&mut self, input: &Input) {
         match input {
             Input::Packet { slot: NET_SLOT, frame } if self.can_receive_packet(NET_SLOT) => self.receive_frame(frame),
-            Input::Packet { .. } | Input::LinkUp { .. } => {}
+            Input::Packet { .. } | Input::Frames { .. } | Input::LinkUp { .. } => {}
             Input::DiskDone { request, status, data, .. } => self.disk_done(*request, *status, data),
             Input::Console { bytes, .. } | Input::Entropy { bytes, .. } | Input::ControlEvent { bytes } => {
                 self.mix_into_hash(bytes)

@@ -2,7 +2,7 @@
 
 use super::{Attachment, Connection, lock};
 use pollux_switch::{HEARTBEAT_INTERVAL, PortClient, PortError, PortMonitor, PortReceiver, PortSender, offload};
-use pollux_types::Hint;
+use pollux_types::{Frame, Frames, Hint};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,27 +25,34 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// Queues a frame that has passed the fence. Returns false if it is malformed.
-    pub(super) fn queue(&mut self, frame: Vec<u8>, segment_bytes: Option<u16>, connection: &Connection) -> bool {
+    /// Queues the MAC address registration, unless this stream has sent it. Call it after the fence and before a frame.
+    pub(super) fn queue_registration(&mut self, connection: &Connection) {
         if let (Some(registration), is_sent @ false) = &mut *lock(&connection.registration) {
             self.sender.register_mac(registration);
             *is_sent = true;
         }
-        let mut is_queued = false;
-        let mut queue = |frame: Vec<u8>| is_queued = self.sender.send(&frame).is_ok();
-        match segment_bytes {
-            Some(segment_bytes) => offload::to_large_frame(frame, segment_bytes, queue),
-            None => queue(frame),
-        }
-        is_queued
     }
 
-    /// Passes received frames to `deliver`. Returns the number of dropped frames, or why the stream has failed.
-    pub(super) fn receive(&mut self, has_offloads: bool, mut deliver: impl FnMut(Vec<u8>)) -> Result<u64, String> {
+    /// Queues a frame that has passed the fence. Returns false if it is malformed.
+    pub(super) fn queue(&mut self, frame: Frame<&mut [u8]>) -> bool {
+        if let Some(segment_bytes) = frame.segment_bytes
+            && !offload::mark_large_frame(frame.bytes, segment_bytes)
+        {
+            let mut is_queued = false;
+            offload::to_large_frame(frame.bytes.to_vec(), segment_bytes, |part| {
+                is_queued = self.sender.send(&part).is_ok()
+            });
+            return is_queued;
+        }
+        self.sender.send(frame.bytes).is_ok()
+    }
+
+    /// Appends the received frames to `frames`. Returns the number of dropped frames, or why the stream has failed.
+    pub(super) fn receive(&mut self, has_offloads: bool, frames: &mut Frames) -> Result<u64, String> {
         let mut dropped = 0;
         let result = self.receiver.try_recv(|frame| match has_offloads {
-            false => offload::to_plain_frames(frame, &mut deliver),
-            true if offload::is_intact_on_switch(frame) => deliver(frame.to_vec()),
+            false => offload::to_plain_frames(frame, |part| frames.push(&part, None)),
+            true if offload::is_intact_on_switch(frame) => frames.push(frame, None),
             true => dropped += 1,
         });
         result.map(|()| dropped).map_err(|error| lost_connection(&self.socket, &error))

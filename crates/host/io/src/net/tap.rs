@@ -9,6 +9,7 @@ use super::{Attachment, Connection, gratuitous_arp, hook, lock};
 use crate::sys::tap;
 use pollux_switch::MAX_FRAME_BYTES;
 use pollux_switch::offload::{self, TcpLayout};
+use pollux_types::Frames;
 use std::fs::File;
 use std::io::{self, IoSlice, Read, Write};
 use std::net::Ipv4Addr;
@@ -193,8 +194,8 @@ impl Device {
         header.is_some_and(|header| (&self.file).write_vectored(&[IoSlice::new(&header), IoSlice::new(frame)]).is_ok())
     }
 
-    /// Passes received frames to `deliver`. Returns the number of dropped frames, or why the device has failed.
-    pub(super) fn receive(&mut self, mut deliver: impl FnMut(Vec<u8>)) -> Result<u64, String> {
+    /// Appends received frames to `frames`. Returns the number of dropped frames, or why the device has failed.
+    pub(super) fn receive(&mut self, frames: &mut Frames) -> Result<u64, String> {
         let mut dropped = 0;
         let mut bytes = 0;
         for _ in 0..MAX_FRAMES_PER_POLL {
@@ -215,7 +216,7 @@ impl Device {
             if frame.len() <= MAX_FRAME_BYTES
                 && (!self.tap.has_offloads || is_verified || offload::has_valid_checksum(frame))
             {
-                deliver(frame.to_vec());
+                frames.push(frame, None);
             } else {
                 dropped += 1;
             }

@@ -5,7 +5,7 @@ use pollux_io::clock;
 use pollux_io::net::{Addressing, NetError, NetPort, NetTarget, Nic};
 use pollux_replica::{Event, HostTime};
 use pollux_switch::MacRegistration;
-use pollux_types::{Generation, SlotId};
+use pollux_types::{Frames, Generation, SlotId};
 use std::time::Duration;
 
 /// Number and spacing of the announcements of the guest's address after a takeover. They are repeated because
@@ -64,10 +64,10 @@ impl SystemIo {
         self.poller.nets.iter()
     }
 
-    pub(super) fn send_frame(&mut self, slot: SlotId, frame: Vec<u8>, segment_bytes: Option<u16>) {
-        if let Some(port) = self.poller.nets.iter_mut().find(|port| port.nic().slot == slot && port.carries(&frame)) {
-            self.traffic.sent_bytes += frame.len() as u64;
-            port.send(frame, segment_bytes);
+    pub(super) fn send_frames(&mut self, slot: SlotId, mut frames: Frames) {
+        self.traffic.sent_bytes += frames.frame_bytes() as u64;
+        for port in self.poller.nets.iter_mut().filter(|port| port.nic().slot == slot) {
+            frames = port.send(frames);
         }
     }
 

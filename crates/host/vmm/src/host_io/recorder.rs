@@ -239,6 +239,7 @@ tracing::error!(path = %path.display(), %error, "cannot write the recording; the
         record.lsn = pollux_types::Lsn(self.records);
         self.batch_bytes += match &record.body {
             RecordBody::Input(Input::DiskDone { data, .. }) => data.len(),
+            RecordBody::Input(Input::Frames { frames, .. }) => frames.as_bytes().len(),
             _ => 0,
         };
         self.batch.push(record);

@@ -15,6 +15,7 @@ use crate::wait_queue::{Readiness, WaitKey, WaitQueues};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use linux_raw_sys::general::{
     EPOLLERR, EPOLLET, EPOLLEXCLUSIVE, EPOLLHUP, EPOLLIN, EPOLLONESHOT, EPOLLOUT, EPOLLWAKEUP,
@@ -32,9 +33,13 @@ const MAX_WATCHES: usize = 1 << 20;
 
 /// The descriptor and open file that identify a watch.
 pub(crate) type WatchKey = (u32, FileId);
+/// The index of a watch in its instance, with which an event finds it without a search.
+type WatchId = u32;
+type EpollIds = SmallVec<[EpollId; 4]>;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Watch {
+    file: FileId,
     /// Includes [`ALWAYS_REPORTED`], except after a one-shot watch has fired.
     events: u32,
     data: u64,
@@ -47,24 +52,42 @@ struct Epoll {
     /// The instances that this one watches, and those that watch it, with the key of each watch.
     inner: BTreeSet<(EpollId, WatchKey)>,
     outer: BTreeSet<(EpollId, WatchKey)>,
-    watches: BTreeMap<WatchKey, Watch>,
+    watches: Table<Watch, WatchId>,
+    watch_ids: BTreeMap<WatchKey, WatchId>,
     /// Watches that may be ready.
-    ready_list: VecDeque<WatchKey>,
+    ready_list: VecDeque<WatchId>,
 }
 
 /// All epoll instances, with indices of their watches.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Epolls {
     table: Table<Epoll, EpollId>,
-    by_key: BTreeSet<(WaitKey, EpollId, WatchKey)>,
+    by_key: BTreeMap<(WaitKey, EpollId, WatchKey), WatchId>,
     by_file: BTreeSet<(FileId, EpollId, u32)>,
 }
 
 impl Epoll {
-    fn mark_ready(&mut self, watch_key: WatchKey) {
-        if let Some(watch) = self.watches.get_mut(&watch_key).filter(|watch| !watch.is_on_ready_list) {
+    fn watch(&self, watch_key: WatchKey) -> Option<Watch> {
+        self.watches.get(*self.watch_ids.get(&watch_key)?).copied()
+    }
+
+    /// Adds or replaces a watch.
+    fn set_watch(&mut self, watch_key: WatchKey, watch: Watch) -> WatchId {
+        if let Some(&watch_id) = self.watch_ids.get(&watch_key)
+            && let Some(existing) = self.watches.get_mut(watch_id)
+        {
+            *existing = watch;
+            return watch_id;
+        }
+        let watch_id = self.watches.insert(watch);
+        self.watch_ids.insert(watch_key, watch_id);
+        watch_id
+    }
+
+    fn mark_ready(&mut self, watch_id: WatchId) {
+        if let Some(watch) = self.watches.get_mut(watch_id).filter(|watch| !watch.is_on_ready_list) {
             watch.is_on_ready_list = true;
-            self.ready_list.push_back(watch_key);
+            self.ready_list.push_back(watch_id);
         }
     }
 }
@@ -77,21 +100,21 @@ impl Epolls {
     /// Marks the watches of `key` as ready, and appends the affected instances to `notified`.
     ///
     /// Of the exclusive watches, those after the first whose instance has a waiter miss the event.
-    fn propagate(&mut self, key: WaitKey, ready: Readiness, waiters: &WaitQueues, notified: &mut Vec<EpollId>) {
+    fn propagate(&mut self, key: WaitKey, ready: Readiness, waiters: &WaitQueues, notified: &mut EpollIds) {
         let mut has_woken_one = false;
         // On Linux, a nested instance signals only `EPOLLIN`.
         let ready = if matches!(key, WaitKey::Epoll(_)) { ready } else { ready.with_norm_flags() };
-        for &(_, id, watch_key) in
-            self.by_key.range((key, EpollId::MIN, (0, FileId::MIN))..).take_while(|(other, ..)| *other == key)
+        for (&(_, id, _), &watch_id) in
+            self.by_key.range((key, EpollId::MIN, (0, FileId::MIN))..).take_while(|(entry, _)| entry.0 == key)
         {
             let Some(epoll) = self.table.get_mut(id) else { continue };
-            let events = epoll.watches.get(&watch_key).map_or(0, |watch| watch.events);
+            let events = epoll.watches.get(watch_id).map_or(0, |watch| watch.events);
             let is_exclusive = events & EPOLLEXCLUSIVE != 0 && ready != Readiness::ALL;
             if ready.0 & events & !MODE_FLAGS == 0 || is_exclusive && has_woken_one {
                 continue;
             }
             has_woken_one |= is_exclusive && waiters.has_waiter(WaitKey::Epoll(id));
-            epoll.mark_ready(watch_key);
+            epoll.mark_ready(watch_id);
             if notified.last() != Some(&id) {
                 notified.push(id);
             }
@@ -127,9 +150,14 @@ impl Epolls {
 
     fn remove(&mut self, id: EpollId, watch_key: WatchKey) -> Option<Watch> {
         let epoll = self.table.get_mut(id)?;
-        let watch = epoll.watches.remove(&watch_key)?;
+        let watch_id = epoll.watch_ids.remove(&watch_key)?;
+        let watch = epoll.watches.remove(watch_id)?;
+        if epoll.watch_ids.is_empty() {
+            // The table keeps the slots of removed watches.
+            epoll.watches = Table::default();
+        }
         if watch.is_on_ready_list
-            && let Some(at) = epoll.ready_list.iter().position(|listed| *listed == watch_key)
+            && let Some(at) = epoll.ready_list.iter().position(|listed| *listed == watch_id)
         {
             epoll.ready_list.remove(at);
         }
@@ -157,7 +185,7 @@ impl Epolls {
 
     pub(crate) fn close(&mut self, id: EpollId) {
         let watch_keys: Vec<WatchKey> =
-            self.table.get(id).map_or(Vec::new(), |epoll| epoll.watches.keys().copied().collect());
+            self.table.get(id).map_or(Vec::new(), |epoll| epoll.watch_ids.keys().copied().collect());
         for watch_key in watch_keys {
             self.remove(id, watch_key);
         }
@@ -168,12 +196,14 @@ impl Epolls {
 impl Libos {
     /// Passes an event to the instances that watch `key`, and on to those that watch them, once per level.
     pub(super) fn notify_epolls(&mut self, key: WaitKey, ready: Readiness) {
-        let mut level = Vec::new();
+        let mut level = EpollIds::new();
         self.epolls.propagate(key, ready, &self.wait_queues, &mut level);
         while !level.is_empty() {
             for id in core::mem::take(&mut level) {
                 self.wake_all(WaitKey::Epoll(id));
-                self.epolls.propagate(WaitKey::Epoll(id), Readiness::IN, &self.wait_queues, &mut level);
+                if self.epolls.table.get(id).is_some_and(|epoll| !epoll.outer.is_empty()) {
+                    self.epolls.propagate(WaitKey::Epoll(id), Readiness::IN, &self.wait_queues, &mut level);
+                }
             }
             level.sort_unstable();
             level.dedup();
@@ -185,12 +215,12 @@ impl Libos {
         let mut pending = Vec::from([id]);
         let mut seen = BTreeSet::new();
         while let Some(epoll) = pending.pop().and_then(|id| self.epolls.table.get(id)) {
-            for (file, watch) in epoll.ready_list.iter().filter_map(|key| Some((key.1, epoll.watches.get(key)?))) {
+            for watch in epoll.ready_list.iter().filter_map(|&watch_id| epoll.watches.get(watch_id)) {
                 if let Some(WaitKey::Epoll(inner)) = watch.wait_key {
                     if watch.events & Readiness::IN.with_norm_flags().0 != 0 && seen.insert(inner) {
                         pending.push(inner);
                     }
-                } else if self.poll_events(file).0.0 & watch.events & !MODE_FLAGS != 0 {
+                } else if self.poll_events(watch.file).0.0 & watch.events & !MODE_FLAGS != 0 {
                     return true;
                 }
             }
@@ -213,7 +243,7 @@ impl Libos {
         if events & EPOLLEXCLUSIVE != 0 && (!is_new || inner.is_some() || events & !ALLOWED_IF_EXCLUSIVE != 0) {
             return Err(Errno::EINVAL);
         }
-        let existing = self.epolls.table.get(id).ok_or(Errno::EBADF)?.watches.get(&watch_key).copied();
+        let existing = self.epolls.table.get(id).ok_or(Errno::EBADF)?.watch(watch_key);
         match (existing, inner) {
             (Some(_), _) if is_new => return Err(Errno::EEXIST),
             (Some(watch), _) if watch.events & EPOLLEXCLUSIVE != 0 => return Err(Errno::EINVAL),
@@ -230,13 +260,15 @@ impl Libos {
                 _ => events,
             };
         let wait_key = existing.map_or(wait_key, |watch| watch.wait_key);
-        self.epolls.by_key.extend(wait_key.map(|key| (key, id, watch_key)));
         self.epolls.by_file.insert((file, id, fd));
         let epoll = self.epolls.table.get_mut(id).ok_or(Errno::EBADF)?;
         let is_on_ready_list = existing.is_some_and(|watch| watch.is_on_ready_list);
-        epoll.watches.insert(watch_key, Watch { events, data, wait_key, is_on_ready_list });
+        let watch_id = epoll.set_watch(watch_key, Watch { file, events, data, wait_key, is_on_ready_list });
+        if let Some(key) = wait_key {
+            self.epolls.by_key.insert((key, id, watch_key), watch_id);
+        }
         if ready.0 & events & !MODE_FLAGS != 0 {
-            epoll.mark_ready(watch_key);
+            epoll.mark_ready(watch_id);
             self.notify(WaitKey::Epoll(id), Readiness::IN);
         }
         Ok(())
@@ -244,17 +276,16 @@ impl Libos {
 
     /// Takes up to `max` ready events.
     pub(crate) fn take_events(&mut self, id: EpollId, max: usize) -> Vec<(u32, u64)> {
-        let mut events = Vec::new();
-        let mut requeue = Vec::new();
         let mut remaining = self.epolls.table.get(id).map_or(0, |epoll| epoll.ready_list.len());
+        let mut events = Vec::with_capacity(remaining.min(max));
         while remaining > 0 && events.len() < max {
             remaining -= 1;
-            let Some(watch_key) = self.epolls.table.get_mut(id).and_then(|epoll| epoll.ready_list.pop_front()) else {
-                break;
-            };
-            let ready = self.poll_events(watch_key.1).0;
             let Some(epoll) = self.epolls.table.get_mut(id) else { break };
-            let Some(watch) = epoll.watches.get_mut(&watch_key) else { continue };
+            let Some(watch_id) = epoll.ready_list.pop_front() else { break };
+            let Some(&Watch { file, .. }) = epoll.watches.get(watch_id) else { continue };
+            let ready = self.poll_events(file).0;
+            let Some(epoll) = self.epolls.table.get_mut(id) else { break };
+            let Some(watch) = epoll.watches.get_mut(watch_id) else { continue };
             watch.is_on_ready_list = false;
             let revents = ready.0 & watch.events & !MODE_FLAGS;
             if revents == 0 {
@@ -264,12 +295,7 @@ impl Libos {
             if watch.events & EPOLLONESHOT != 0 {
                 watch.events &= MODE_FLAGS;
             } else if watch.events & EPOLLET == 0 {
-                requeue.push(watch_key);
-            }
-        }
-        if let Some(epoll) = self.epolls.table.get_mut(id) {
-            for watch_key in requeue {
-                epoll.mark_ready(watch_key);
+                epoll.mark_ready(watch_id);
             }
         }
         events

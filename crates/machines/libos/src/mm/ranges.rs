@@ -10,7 +10,7 @@ use core::ops::Range;
 use serde::{Deserialize, Serialize};
 
 /// Syscalls mostly access a few ranges, such as a stack and a heap.
-const CACHED_RANGES: usize = 4;
+const CACHED_RANGES: usize = 8;
 
 /// A value whose range can be split.
 pub trait Split: Copy {

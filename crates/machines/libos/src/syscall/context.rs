@@ -3,6 +3,7 @@
 //! The accessors here check every range against the memory map, so a bad pointer yields `EFAULT` and has no
 //! other effect.
 
+use super::fs::io::IoVecs;
 use crate::abi::time::Timespec;
 use crate::abi::{Errno, Regs};
 use crate::backend::{AddressSpaceId, Backend, TaskId};
@@ -285,12 +286,12 @@ impl<'a> SyscallContext<'a> {
     }
 
     /// Reads an `iovec` array, clamping the total length to [`MAX_RW_COUNT`].
-    pub(crate) fn read_iovecs(&mut self, addr: u64, count: u64) -> Result<Vec<(u64, u64)>, Errno> {
+    pub(crate) fn read_iovecs(&mut self, addr: u64, count: u64) -> Result<IoVecs, Errno> {
         if count > IOV_MAX {
             return Err(Errno::EINVAL);
         }
         let mut remaining = MAX_RW_COUNT;
-        let mut iovecs = Vec::with_capacity(count as usize);
+        let mut iovecs = IoVecs::with_capacity(count as usize);
         for [at, len] in self.read_array::<[u64; 2]>(addr, count as usize)? {
             if len > i64::MAX as u64 {
                 return Err(Errno::EINVAL);

@@ -154,13 +154,18 @@ pub(crate) fn dhcp_response(request: &[u8], kind: u8) -> Vec<u8> {
 
 /// Checks an output against the contract with the host. Returns its frames on the wire.
 pub(crate) fn divide(output: Output) -> Vec<Vec<u8>> {
-    match output {
-        Output::Packet { frame, .. } => {
+    let Output::Frames { frames, .. } = output else { return Vec::new() };
+    frames.iter().flat_map(|frame| divide_frame(frame.bytes.to_vec(), frame.segment_bytes)).collect()
+}
+
+fn divide_frame(frame: Vec<u8>, segment_bytes: Option<u16>) -> Vec<Vec<u8>> {
+    match segment_bytes {
+        None => {
             assert!(frame.len() <= 1514, "a frame has {} bytes", frame.len());
             assert_eq!(seal(frame.clone()), frame, "wrong length or checksum");
             vec![frame]
         }
-        Output::Segments { frame, segment_bytes, .. } => {
+        Some(segment_bytes) => {
             let Some((TCP, start)) = transport(&frame) else { panic!("only TCP can be divided") };
             let (header, payload) = frame.split_at(start + 20);
             assert!(frame.len() <= 65535 && payload.len() > segment_bytes.into());
@@ -178,6 +183,5 @@ pub(crate) fn divide(output: Output) -> Vec<Vec<u8>> {
             });
             segments.collect()
         }
-        _ => Vec::new(),
     }
 }

@@ -43,9 +43,9 @@ fn request_and_response_cost_one_frame_each() {
             while received < len {
                 machines[from].block();
                 for output in machines[from].take_outputs() {
-                    let (Output::Packet { frame, .. } | Output::Segments { frame, .. }) = output else { continue };
-                    machines[to].inject(frame);
-                    frame_count += 1;
+                    let Output::Frames { slot, frames } = output else { continue };
+                    frame_count += frames.count();
+                    machines[to].apply(&Input::Frames { slot, frames });
                 }
                 received += machines[to].read(fds[to], BUFFER_BYTES).expect("read the message").len();
                 // The first rounds open the congestion window.

@@ -115,6 +115,9 @@ pub struct NativeMachine {
     inputs: Vec<Input>,
     /// Inputs for later steps, in their order.
     scheduled: Vec<ScheduledInput>,
+    applied_completions: VecDeque<schedule::AppliedCompletion>,
+    /// How many outputs the caller has taken.
+    taken_outputs: u64,
     outputs: VecDeque<Output>,
     /// Outstanding disk requests, oldest first.
     pending_requests: Vec<DiskRequest>,
@@ -232,6 +235,8 @@ impl NativeMachine {
             max_compute_time: Duration::ZERO,
             inputs: Vec::new(),
             scheduled: Vec::new(),
+            applied_completions: VecDeque::new(),
+            taken_outputs: 0,
             outputs: VecDeque::new(),
             pending_requests: Vec::new(),
             snapshot: None,
@@ -420,7 +425,8 @@ impl NativeMachine {
                 _ => {}
             }
         }
-        if disk_requests > MAX_DISK_REQUESTS { Err("too many disk requests") } else { Ok(()) }
+        let outstanding = disk_requests.saturating_sub(self.applied_completions.len());
+        if outstanding > MAX_DISK_REQUESTS { Err("too many disk requests") } else { Ok(()) }
     }
 
     fn is_within_volume(&self, request: &DiskRequest) -> bool {
@@ -484,6 +490,7 @@ impl Machine for NativeMachine {
 
     fn take_output(&mut self) -> Option<Output> {
         let output = self.outputs.pop_front();
+        self.taken_outputs += u64::from(output.is_some());
         if let Some(Output::Disk(request)) = &output {
             self.pending_requests.push(request.clone());
         }
@@ -514,6 +521,7 @@ impl Machine for NativeMachine {
             || self.fork_pause.is_some()
             || !self.pool.unwritten.is_empty()
             || !self.scheduled.is_empty()
+            || !self.applied_completions.is_empty()
     }
 
     fn reboot_count(&self) -> u64 {

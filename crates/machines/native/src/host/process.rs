@@ -480,7 +480,7 @@ impl WorkerPool {
         self.mailbox.get(Word::Responses) == self.requests
     }
 
-    /// Waits for a response, for a detached thread to stop, for one of `others` to be readable, or for `timeout`.
+    /// Waits for a response, for a detached thread to stop, for one of at most two `others` to be readable, or for `timeout`.
     /// Returns whether one of `others` is readable.
     pub(crate) fn wait(&mut self, others: &[Option<BorrowedFd<'_>>], timeout: Duration) -> bool {
         self.wait_unless(Self::has_response, others, timeout)
@@ -496,9 +496,13 @@ impl WorkerPool {
         self.mailbox.set(Word::HostWaits, 1);
         let mut is_readable = false;
         if !is_done(self) {
-            let fds = std::iter::once(self.doorbell.as_fd()).chain(others.iter().flatten().copied());
-            let mut fds: Vec<_> = fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
-            let _ = rustix::event::poll(&mut fds, Timespec::try_from(timeout).ok().as_ref());
+            let mut fds: [_; 3] = std::array::from_fn(|_| PollFd::new(&self.doorbell, PollFlags::IN));
+            let mut count = 1;
+            for fd in others.iter().flatten() {
+                fds[count] = PollFd::from_borrowed_fd(*fd, PollFlags::IN);
+                count += 1;
+            }
+            let _ = rustix::event::poll(&mut fds[..count], Timespec::try_from(timeout).ok().as_ref());
             is_readable = fds[1..].iter().any(|fd| !fd.revents().is_empty());
             if !fds[0].revents().is_empty() {
                 let _ = (&self.doorbell).read(&mut [0; 64]);

@@ -2,6 +2,7 @@
 //!
 //! Source: proc_pid_status(5).
 
+use std::io::{self, Read};
 use std::process::Child;
 use std::time::Duration;
 
@@ -23,6 +24,13 @@ pub(crate) struct WorkerMemory {
     updates: usize,
 }
 
+/// `fs::read_to_string` would start with a tiny buffer, because the file has no size.
+fn read_status(pid: u32) -> io::Result<String> {
+    let mut status = String::with_capacity(4096);
+    std::fs::File::open(format!("/proc/{pid}/status"))?.take(u64::MAX).read_to_string(&mut status)?;
+    Ok(status)
+}
+
 /// Returns the size in the line of `status` that starts with `key`, or 0.
 fn size_in(status: &str, key: &str) -> u64 {
     let kib = status.lines().find_map(|line| line.strip_prefix(key)?.strip_suffix("kB")?.trim().parse::<u64>().ok());
@@ -41,7 +49,7 @@ impl WorkerMemory {
             let is_next = index == self.updates % workers.len() && !used.is_zero();
             if sample.pid != pid || used >= SAMPLE_CPU_TIME || is_next {
                 // A worker that has exited uses no memory.
-                let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+                let status = read_status(pid).unwrap_or_default();
                 let page_table_bytes = size_in(&status, "VmPTE:");
                 *sample = Sample { pid, cpu_time, page_table_bytes, private_bytes: size_in(&status, "RssAnon:") };
             }

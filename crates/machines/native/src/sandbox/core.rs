@@ -44,9 +44,12 @@ const QUANTUM_STEPS: u64 = 1000;
 /// A run ends at this many outputs, or `MAX_OUTPUT_DELAY_STEPS` after the first, to bound output latency.
 const MAX_OUTPUTS: usize = 64;
 const MAX_OUTPUT_DELAY_STEPS: u64 = 256;
+/// Beyond this size, copying frames into a batch costs more than another output.
+const MAX_BATCH_BYTES: usize = 8 << 10;
 /// A machine without a backup ends a run at this many frames, if so many steps have passed since its first output.
 /// Otherwise the machine would serve all clients while they wait, and then wait for all of them.
 const BATCH_FRAMES: usize = 8;
+const PROTECTED_BATCH_FRAMES: usize = 64;
 const BATCH_STEPS: u64 = 24;
 /// A run ends when the heap has grown by this fraction of the memory size, so that the host process can react in time.
 const HEAP_STEP_DIVISOR: u64 = 64;
@@ -107,6 +110,9 @@ pub struct Core {
     detaching: Option<TaskId>,
     /// Outputs not yet sent to the host process.
     outputs: Vec<(Output, Writer)>,
+    /// The number of frames among them.
+    #[serde(skip)]
+    frame_count: usize,
     first_output_step: u64,
     scheduled: inputs::ScheduledInputs,
     /// The thread that made the last step.
@@ -163,6 +169,7 @@ impl Core {
             detached: BTreeMap::new(),
             detaching: None,
             outputs: Vec::new(),
+            frame_count: 0,
             first_output_step: 0,
             scheduled: Default::default(),
             last_task: None,
@@ -221,6 +228,7 @@ impl Core {
     /// Ends the run, and returns its report.
     pub(crate) fn report(&mut self, reason: RunnerStop) -> RunReport {
         self.run = None;
+        self.frame_count = 0;
         heap::trim(self.os.config().max_memory / HEAP_SLACK_DIVISOR);
         let has_names = !self.os.config().containers[0].name.is_empty();
         RunReport {
@@ -246,6 +254,7 @@ impl Core {
                 .memory_request()
                 .map(|request| MeasurementRequest { space: request.space.map(|space| space.0) }),
             outputs: std::mem::take(&mut self.outputs),
+            completion_positions: std::mem::take(&mut self.scheduled.completion_positions),
             applied_inputs: std::mem::take(&mut self.scheduled).applied,
             console_space: self.os.console_input_space() as u64,
             growth_request: self
@@ -289,8 +298,22 @@ impl Core {
             if self.outputs.is_empty() {
                 self.first_output_step = self.platform.steps.0;
             }
-            self.outputs.push((output, self.last_writer()));
+            self.push_output(output);
         }
+    }
+
+    /// Queues an output for the host process. Consecutive frames of one thread form a batch.
+    fn push_output(&mut self, output: Output) {
+        if let Output::Frames { frames, .. } = &output {
+            self.frame_count += 1;
+            if let Some((Output::Frames { frames: batch, .. }, writer)) = self.outputs.last_mut()
+                && Some(TaskId(writer.thread)) == self.last_task
+                && batch.as_bytes().len() + frames.as_bytes().len() <= MAX_BATCH_BYTES
+            {
+                return batch.append(frames);
+            }
+        }
+        self.outputs.push((output, self.last_writer()));
     }
 
     /// Returns the thread that ran last.
@@ -460,25 +483,21 @@ impl Core {
         // The clients can work meanwhile if the next thread computes, or if they get enough responses.
         let is_end_of_batch = || {
             let is_computing = self.os.current_task() != self.last_task && self.is_cpu_bound();
-            is_computing && !self.scheduled.is_replaying() || self.has_batch_of_frames()
+            (is_computing || self.has_batch_of_frames()) && !self.scheduled.is_replaying()
         };
         let should_flush = !self.outputs.is_empty()
             && (self.outputs.len() >= MAX_OUTPUTS
                 || self.platform.steps.0 - self.first_output_step >= MAX_OUTPUT_DELAY_STEPS
                 || is_end_of_batch());
-        let has_grown = heap::live_bytes() > self.max_heap_bytes;
+        let has_grown = heap::live_bytes() > self.max_heap_bytes || self.scheduled.has_many_writes;
         (should_flush || has_grown || self.platform.steps >= until).then_some(RunnerStop::Limit)
     }
 
-    /// Returns whether [`BATCH_FRAMES`] frames wait, and the log has no reader. With a backup, each batch also costs a
-    /// message and its acknowledgement, which outweigh the gain.
+    /// Returns whether enough frames wait. With a backup, each batch also costs a message and its acknowledgement.
     fn has_batch_of_frames(&self) -> bool {
-        let is_frame =
-            |(output, _): &&(Output, Writer)| matches!(output, Output::Packet { .. } | Output::Segments { .. });
-        self.outputs.len() >= BATCH_FRAMES
-            && self.platform.steps.0 - self.first_output_step >= BATCH_STEPS
-            && self.run.is_some_and(|run| run.may_preempt)
-            && self.outputs.iter().filter(is_frame).count() >= BATCH_FRAMES
+        let is_alone = self.run.is_some_and(|run| run.may_preempt);
+        let frames = if is_alone { BATCH_FRAMES } else { PROTECTED_BATCH_FRAMES };
+        self.frame_count >= frames && self.platform.steps.0 - self.first_output_step >= BATCH_STEPS
     }
 
     /// Runs guest code to the next step and handles it. Returns `false` if the host process has interrupted it.

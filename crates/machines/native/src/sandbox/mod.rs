@@ -18,3 +18,4 @@ pub(crate) mod serve;
 pub(crate) mod sys;
 mod tracking;
 mod unfilled;
+mod written_pages;

@@ -7,14 +7,11 @@ use std::time::Duration;
 
 /// Returns the CPU time of the process `pid`, or of the calling thread. Returns zero for a process that has exited.
 pub(crate) fn cpu_time(pid: Option<u32>) -> Duration {
-    let mut clock = libc::CLOCK_THREAD_CPUTIME_ID;
+    // This is Linux's `MAKE_PROCESS_CPUCLOCK(pid, CPUCLOCK_SCHED)`. clock_getcpuclockid(3) would add a syscall.
+    let clock = pid.map_or(libc::CLOCK_THREAD_CPUTIME_ID, |pid| (!pid << 3 | 2).cast_signed());
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: both functions only write to their last argument.
-    unsafe {
-        if pid.is_none_or(|pid| libc::clock_getcpuclockid(pid as i32, &raw mut clock) == 0) {
-            libc::clock_gettime(clock, &raw mut time);
-        }
-    }
+    // SAFETY: the function only writes to its last argument.
+    unsafe { libc::clock_gettime(clock, &raw mut time) };
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 

@@ -178,7 +178,7 @@ impl Board {
                 }
             }
             Input::PowerButton => self.press_button(ram),
-            Input::Clock { .. } | Input::LinkUp { .. } | Input::ControlEvent { .. } => {}
+            Input::Clock { .. } | Input::Frames { .. } | Input::LinkUp { .. } | Input::ControlEvent { .. } => {}
         }
     }
 

@@ -142,7 +142,8 @@ impl TestVm {
                     self.uart.push_str(&String::from_utf8_lossy(&bytes));
                 }
                 Output::Console { bytes, .. } => self.virtio_console.push_str(&String::from_utf8_lossy(&bytes)),
-                Output::Packet { frame, .. } | Output::Segments { frame, .. } => self.frames.push(frame),
+                Output::Packet { frame, .. } => self.frames.push(frame),
+                Output::Frames { .. } => unreachable!("a VM sends single frames"),
                 Output::Disk(request) => {
                     let input = self.execute_disk_request(&request);
                     self.schedule_input(input);

@@ -28,7 +28,7 @@ use packet::{
     ETHERNET_HEADER_LEN, ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, FRAGMENT_HEADER_LEN, Fragment, Frame, Header,
     ICMP, ICMPV6, IGMP, Mac, NO_NEXT_HEADER, Packet, TCP, UDP, bytes_at, header_len, u16_at,
 };
-use pollux_types::{Output, SlotId};
+use pollux_types::{Frames, Output, SlotId};
 use routes::{Ipv4Config, Routes};
 use serde::{Deserialize, Serialize};
 use smoltcp::wire::{DHCP_CLIENT_PORT, DHCP_SERVER_PORT, UDP_HEADER_LEN, UdpPacket};
@@ -352,9 +352,6 @@ impl IpLayer {
         frame[6..12].copy_from_slice(&self.mac);
         frame[12..ETHERNET_HEADER_LEN].copy_from_slice(&ethertype.to_be_bytes());
         io.counters.nic.sent.add(frame.len());
-        io.outputs.push_back(match segment_bytes {
-            Some(segment_bytes) => Output::Segments { slot, frame, segment_bytes },
-            None => Output::Packet { slot, frame },
-        });
+        io.outputs.push_back(Output::Frames { slot, frames: Frames::single(&frame, segment_bytes) });
     }
 }

@@ -72,7 +72,11 @@ impl Receiver {
             self.duplicate = Some(start..end.min(self.next)).filter(|range| !range.is_empty());
         }
         if !self.has_fin {
-            if !new.is_empty() && self.add_block(new.clone()) {
+            if is_in_order && self.buffer.bytes.len() == self.readable {
+                self.buffer.bytes.extend(payload);
+                self.readable += payload.len();
+                self.next = end;
+            } else if !new.is_empty() && self.add_block(new.clone()) {
                 let bytes = &payload[(new.start - start) as usize..(new.end - start) as usize];
                 self.buffer.write_at(self.readable + (new.start - self.next) as usize, bytes);
             }

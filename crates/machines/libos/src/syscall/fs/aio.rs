@@ -5,7 +5,7 @@
 //!
 //! Source: io_setup(2), io_submit(2), io_getevents(2), io_cancel(2), io_destroy(2); `linux/aio_abi.h`.
 
-use super::io::Direction;
+use super::io::{Direction, single_buffer};
 use crate::abi::{Errno, abi_structs};
 use crate::fs::aio::{Completion, ContextId, IoEvent};
 use crate::fs::file::FileKind;
@@ -14,7 +14,6 @@ use crate::ids::Ino;
 use crate::mm::address_space::PAGE;
 use crate::syscall::context::{MAX_RW_COUNT, Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::wait_queue::WaitKey;
-use alloc::vec;
 use linux_raw_sys::general::{MAP_ANONYMOUS, MAP_PRIVATE, O_NONBLOCK, PROT_READ, PROT_WRITE};
 
 const IOCB_CMD_PREAD: u16 = 0;
@@ -135,7 +134,7 @@ impl SyscallContext<'_> {
         transfer.flags |= O_NONBLOCK;
         let iovecs = match request.opcode {
             IOCB_CMD_PREADV | IOCB_CMD_PWRITEV => self.read_iovecs(request.addr, request.len)?,
-            _ => vec![(request.addr, request.len.min(MAX_RW_COUNT))],
+            _ => single_buffer(request.addr, request.len.min(MAX_RW_COUNT)),
         };
         match self.transfer(&mut transfer, direction, iovecs) {
             Ok(len) if direction == Direction::Write => Ok((len as i64, transfer.durable_file())),

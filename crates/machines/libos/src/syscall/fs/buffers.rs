@@ -8,9 +8,14 @@ use crate::abi::Errno;
 use crate::syscall::context::SyscallContext;
 use alloc::vec;
 use alloc::vec::Vec;
+use smallvec::SmallVec;
 
 /// Guest buffers as address and length.
-pub(crate) type IoVecs = Vec<(u64, u64)>;
+pub(crate) type IoVecs = SmallVec<[(u64, u64); 2]>;
+
+pub(crate) fn single_buffer(addr: u64, len: u64) -> IoVecs {
+    IoVecs::from_slice(&[(addr, len)])
+}
 
 pub(crate) fn total_len(iovecs: &IoVecs) -> u64 {
     iovecs.iter().map(|chunk| chunk.1).sum()
@@ -18,7 +23,7 @@ pub(crate) fn total_len(iovecs: &IoVecs) -> u64 {
 
 /// Skips `skip` bytes and returns at most the next `max`.
 pub(crate) fn slice_iovecs(iovecs: &IoVecs, mut skip: u64, mut max: u64) -> IoVecs {
-    let mut remaining = Vec::new();
+    let mut remaining = IoVecs::new();
     for &(addr, len) in iovecs {
         let skipped = skip.min(len);
         skip -= skipped;
@@ -45,7 +50,7 @@ impl SyscallContext<'_> {
             is_truncated |= available < *len;
             *len = available;
         }
-        iovecs.retain(|&(_, len)| len > 0);
+        iovecs.retain(|(_, len)| *len > 0);
         if is_truncated && iovecs.is_empty() { Err(Errno::EFAULT) } else { Ok(iovecs) }
     }
 

@@ -5,7 +5,7 @@
 //!
 //! Source: read(2), write(2), readv(2), pipe(7).
 
-pub(crate) use super::buffers::{IoVecs, slice_iovecs, total_len};
+pub(crate) use super::buffers::{IoVecs, single_buffer, slice_iovecs, total_len};
 use crate::abi::Errno;
 use crate::fs::contents::MAX_FILE_SIZE;
 use crate::fs::file::{FileKind, O_NONBLOCK, is_readable, is_writable};
@@ -184,7 +184,7 @@ impl SyscallContext<'_> {
         if len > i64::MAX as u64 {
             return Err(Errno::EFAULT.into());
         }
-        let len = self.transfer(&mut transfer, direction, vec![(addr, len.min(MAX_RW_COUNT))])?;
+        let len = self.transfer(&mut transfer, direction, single_buffer(addr, len.min(MAX_RW_COUNT)))?;
         if direction == Direction::Write { self.finish_write(&transfer, len) } else { Ok(len) }
     }
 
@@ -317,7 +317,7 @@ impl SyscallContext<'_> {
             Ok(usable) => usable,
             Err(Errno::WAIT_FOR_DISK) => return Err(SyscallExit::WaitForDisk),
             // The buffer is not checked if there is no data to copy.
-            Err(_) if !self.os.has_data(source.file, source.offset) => Vec::new(),
+            Err(_) if !self.os.has_data(source.file, source.offset) => IoVecs::new(),
             Err(errno) if matches!(source.kind, FileKind::SignalFd(_)) => {
                 // One signal is consumed even if the copy faults.
                 self.read_stream(source, requested.min(SIGNAL_RECORD_BYTES) as usize)?;

@@ -13,10 +13,9 @@ use crate::net::rights::Rights;
 use crate::net::socket::{Envelope, SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM, Socket, SocketState};
 use crate::net::transfer::SendOptions;
 use crate::syscall::context::{MAX_RW_COUNT, SyscallContext, SyscallExit, SyscallResult};
-use crate::syscall::fs::io::{IoVecs, slice_iovecs, total_len};
+use crate::syscall::fs::io::{IoVecs, single_buffer, slice_iovecs, total_len};
 use crate::wait_queue::WaitKey;
 use alloc::vec;
-use alloc::vec::Vec;
 use core::mem::offset_of;
 use linux_raw_sys::general::UIO_MAXIOV;
 use linux_raw_sys::net::{
@@ -84,7 +83,7 @@ impl SyscallContext<'_> {
     ) -> SyscallResult {
         let (id, flags) = self.socket_with_flags(fd, flags)?;
         let header = MessageHeader { name, name_len, ..MessageHeader::default() };
-        self.send(id, &header, vec![(addr, len.min(MAX_RW_COUNT))], flags)
+        self.send(id, &header, single_buffer(addr, len.min(MAX_RW_COUNT)), flags)
     }
 
     pub(crate) fn sys_sendmsg(&mut self, fd: i32, addr: u64, flags: u32) -> SyscallResult {
@@ -205,7 +204,7 @@ impl SyscallContext<'_> {
     ) -> SyscallResult {
         let (id, flags) = self.socket_with_flags(fd, flags)?;
         let family = self.os.socket(id)?.family;
-        let received = self.receive(id, vec![(addr, len.min(MAX_RW_COUNT))], flags)?;
+        let received = self.receive(id, single_buffer(addr, len.min(MAX_RW_COUNT)), flags)?;
         self.os.discard_rights(received.rights);
         if name != 0 {
             self.write_sender(&received.envelope.from, family, name, len_addr)?;
@@ -324,7 +323,7 @@ impl SyscallContext<'_> {
             Ok(usable) => usable,
             Err(Errno::WAIT_FOR_DISK) => return Err(SyscallExit::WaitForDisk),
             // A bad buffer is no error while there is no data to copy.
-            Err(_) if self.os.socket_readable_bytes(id) == 0 => Vec::new(),
+            Err(_) if self.os.socket_readable_bytes(id) == 0 => IoVecs::new(),
             Err(errno) => return Err(errno.into()),
         };
         let total = total_len(&iovecs);

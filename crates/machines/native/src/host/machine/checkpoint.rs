@@ -337,6 +337,7 @@ impl TrackChanges for NativeMachine {
         self.pending_requests = pending_requests;
         self.inputs = Default::default();
         self.scheduled = Default::default();
+        self.applied_completions.clear();
         self.outputs = Default::default();
         self.computations = Default::default();
         self.hash_request = Default::default();

@@ -1,7 +1,7 @@
 //! Implements [`Preempt`] for [`NativeMachine`]: the inputs that the primary generates itself.
 
 use super::*;
-use crate::ipc::{Computation, DetachedThread};
+use crate::ipc::{Computation, DetachedThread, RunnerStop};
 use crate::mailbox::StopCause;
 use crate::preemption::{COUNT_AFTER, CounterSite, DETACH_AFTER, MAX_REPLAYED_STEP, max_dirty_bytes};
 
@@ -207,6 +207,12 @@ impl NativeMachine {
 impl Preempt for NativeMachine {
     fn is_in_long_step(&self) -> bool {
         self.run.is_some()
+    }
+
+    fn is_idle(&self) -> bool {
+        let has_work =
+            self.run.is_some() || self.transfer.is_some() || !self.inputs.is_empty() || !self.outputs.is_empty();
+        matches!(self.report.reason, RunnerStop::Idle(_)) && !has_work && self.report.detached.is_empty()
     }
 
     fn request_stop(&mut self) {

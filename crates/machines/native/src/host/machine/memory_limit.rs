@@ -94,16 +94,18 @@ impl NativeMachine {
     }
 
     /// Checks that the workers run and measures them, unless they cannot have brought the machine near its limit.
-    fn check_workers(&mut self) {
-        let headroom = (self.libos_config.max_memory / 8 * 7).saturating_sub(self.used_bytes());
+    /// Returns the memory in use, which was `used_bytes` before.
+    fn check_workers(&mut self, used_bytes: u64) -> u64 {
+        let headroom = (self.libos_config.max_memory / 8 * 7).saturating_sub(used_bytes);
         let may_skip = self.skipped_checks < (headroom / WORKER_BYTES_PER_CHECK).min(MAX_SKIPPED_CHECKS);
         if may_skip && self.pool.has_measured_all_workers() {
             self.skipped_checks += 1;
-            return;
+            return used_bytes;
         }
         self.skipped_checks = 0;
         self.pool.check();
         self.pool.measure_workers();
+        self.used_bytes()
     }
 
     /// Bounds the workers of a machine that replays a log. The primary has bounded everything else.
@@ -112,8 +114,8 @@ impl NativeMachine {
             return;
         }
         self.next_memory_check = Instant::now() + CHECK_INTERVAL;
-        self.check_workers();
-        if self.used_bytes() > self.libos_config.max_memory {
+        let used_bytes = self.check_workers(self.used_bytes());
+        if used_bytes > self.libos_config.max_memory {
             self.release_page_tables();
         }
     }
@@ -135,10 +137,10 @@ impl NativeMachine {
     }
 
     /// Returns the input that starts or ends the refusal of new objects, if one is due.
-    fn update_pressure(&mut self, now: Instant) -> Option<Input> {
+    fn update_pressure(&mut self, used_bytes: u64, now: Instant) -> Option<Input> {
         let limit = self.libos_config.max_memory;
         // The pages that a snapshot retains are no reason to refuse anything.
-        let used_bytes = if self.pool.cow.is_some() { 0 } else { self.used_bytes() };
+        let used_bytes = if self.pool.cow.is_some() { 0 } else { used_bytes };
         let is_short = is_short(limit, used_bytes, self.report.kernel_bytes);
         if is_short == self.report.is_memory_short {
             return None;
@@ -193,18 +195,19 @@ impl NativeMachine {
         if now < self.next_memory_check && !has_changed || self.report.reason == RunnerStop::Halted {
             return None;
         }
-        if let Some(input) = self.update_pressure(now) {
+        let used_bytes = self.used_bytes();
+        if let Some(input) = self.update_pressure(used_bytes, now) {
             return Some(input);
         }
         self.next_memory_check = now + CHECK_INTERVAL;
         self.checked_kernel_bytes = self.report.kernel_bytes;
-        self.check_workers();
+        let used_bytes = self.check_workers(used_bytes);
         if let Some(input) = self.update_paging_limit() {
             self.next_memory_check = now;
             return Some(input);
         }
         let limit = self.limit_bytes(self.pool.cow.is_some());
-        self.is_over_memory_limit = self.used_bytes() > limit;
+        self.is_over_memory_limit = used_bytes > limit;
         // The victim may be detached, and must have stopped before its memory is freed.
         if !self.is_over_memory_limit
             || self.has_background_threads()

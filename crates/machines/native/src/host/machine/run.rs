@@ -197,8 +197,11 @@ impl NativeMachine {
             }
         }
         let attached = attachments.iter().map(|data| data.len() as u32).collect();
-        let request = GuestRequest::Run { inputs, attached, scheduled: self.scheduled.clone(), options };
+        let request = GuestRequest::Run { inputs, attached, scheduled: std::mem::take(&mut self.scheduled), options };
         self.pool.send_with_attachments(&request, &attachments);
+        if let GuestRequest::Run { scheduled, .. } = request {
+            self.scheduled = scheduled;
+        }
     }
 
     /// Interrupts the worker, and returns the updated run.
@@ -269,7 +272,7 @@ impl NativeMachine {
             self.pool.abort("invalid step count");
         }
         let start_time = self.time();
-        self.accept_scheduled(report.applied_inputs as usize, report.steps);
+        self.accept_scheduled(&report);
         if report.detached.len() > MAX_DETACHED_THREADS {
             self.pool.abort("too many detached threads");
         }

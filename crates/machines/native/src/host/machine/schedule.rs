@@ -6,6 +6,16 @@
 use super::*;
 use crate::ipc::ScheduledInput;
 use pollux_machine::ScheduleInputs;
+use pollux_types::RequestId;
+
+/// A scheduled disk completion that a run has applied. Its request may be among the outputs of the same run.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct AppliedCompletion {
+    slot: SlotId,
+    request: RequestId,
+    /// The value of `taken_outputs` when all earlier outputs are taken.
+    position: u64,
+}
 
 impl ScheduleInputs for NativeMachine {
     fn can_schedule(&self, input: &Input) -> bool {
@@ -13,7 +23,7 @@ impl ScheduleInputs for NativeMachine {
         match input {
             _ if self.libos_config.has_orbit_port => false,
             Input::ControlEvent { bytes } => !ControlEvent::is_preemption(bytes),
-            Input::DiskDone { .. } => false,
+            Input::DiskDone { data, .. } => data.is_empty(),
             _ => true,
         }
     }
@@ -21,19 +31,44 @@ impl ScheduleInputs for NativeMachine {
     fn schedule(&mut self, icount: Icount, input: Input) {
         self.scheduled.push(ScheduledInput { icount, input });
     }
+
+    fn take_completions(&mut self) -> usize {
+        let mut count = 0;
+        while let Some(&AppliedCompletion { slot, request, position }) = self.applied_completions.front()
+            && position <= self.taken_outputs
+        {
+            self.applied_completions.pop_front();
+            self.pending_requests.retain(|pending| (pending.slot, pending.request) != (slot, request));
+            count += 1;
+        }
+        count
+    }
 }
 
 impl NativeMachine {
-    /// Follows the `count` scheduled inputs that a run has applied on its way to step `end`.
-    pub(super) fn accept_scheduled(&mut self, count: usize, end: Icount) {
-        let due = self.scheduled.partition_point(|scheduled| scheduled.icount <= end);
+    /// Follows the scheduled inputs that a run has applied. Call this before its outputs are queued.
+    pub(super) fn accept_scheduled(&mut self, report: &RunReport) {
+        let count = report.applied_inputs as usize;
+        let due = self.scheduled.partition_point(|scheduled| scheduled.icount <= report.steps);
         if count != due {
             self.pool.abort("invalid number of scheduled inputs");
         }
+        let earlier_outputs = self.taken_outputs + self.outputs.len() as u64;
+        let mut positions = report.completion_positions.iter();
         let remaining = self.scheduled.split_off(count);
         for ScheduledInput { icount, input } in std::mem::replace(&mut self.scheduled, remaining) {
             self.steps = icount;
-            self.observe_input(&input);
+            if let Input::DiskDone { slot, request, .. } = input {
+                let position = match positions.next() {
+                    Some(&position) if position as usize <= report.outputs.len() => {
+                        earlier_outputs + u64::from(position)
+                    }
+                    _ => self.pool.abort("invalid position of a disk completion"),
+                };
+                self.applied_completions.push_back(AppliedCompletion { slot, request, position });
+            } else {
+                self.observe_input(&input);
+            }
         }
     }
 }

@@ -7,6 +7,7 @@ use crate::memory_file::{self, CHUNK, OBJECTS, PAGE, PRESERVED, PRESERVED_FLAGS}
 use crate::sandbox::file_writes::FileWrites;
 use crate::sandbox::tracking;
 use crate::sandbox::unfilled::{Part, Source, Unfilled};
+use crate::sandbox::written_pages;
 use crate::write_log::WriteKind;
 use pollux_libos::{Protection, RESERVED_ADDRESSES, RootImage, USER_ADDRESSES};
 use rustix::mm::{Advice, MapFlags, MprotectFlags, ProtFlags};
@@ -258,7 +259,7 @@ impl GuestMemory {
         let extent = offset..offset + from.len() as u64;
         self.fill_from_image(extent.start / PAGE * PAGE..extent.end.next_multiple_of(PAGE))?;
         self.prepare_write(WriteKind::Written, extent)?;
-        file().write_all_at(from, offset)
+        written_pages::write(offset, from)
     }
 
     /// Fills the parts of `extent`, which has whole pages, whose content is in the root image.
@@ -398,7 +399,7 @@ pub(crate) fn write_page_cache(extent: Range<u64>, offset: u64, from: &[u8]) -> 
     /// The cache fills from its start, and this process has probably used the pages before this offset.
     static USED_END: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
     let end = offset + from.len() as u64;
-    if end > USED_END.fetch_max(end, std::sync::atomic::Ordering::Relaxed) || (from.len() as u64) < CHUNK / 2 {
+    if end > USED_END.fetch_max(end.next_multiple_of(PAGE), std::sync::atomic::Ordering::Relaxed) {
         return false;
     }
     let Some(addr) = with_page_cache(extent, offset..end, |bytes| bytes.as_ptr().addr()) else { return false };
