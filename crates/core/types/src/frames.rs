@@ -26,7 +26,30 @@ pub struct Frame<B> {
     pub segment_bytes: Option<u16>,
 }
 
+#[inline]
+fn encode_header(len: usize, segment_bytes: Option<u16>) -> [u8; HEADER_BYTES] {
+    let [a, b, c, d] = (len as u32).to_le_bytes();
+    let [low, high] = segment_bytes.unwrap_or(0).to_le_bytes();
+    [a, b, c, d, low, high]
+}
+
 impl Frames {
+    /// The space that [`Frames::with_headroom`] needs before a frame, in bytes.
+    pub const HEADROOM_BYTES: usize = HEADER_BYTES;
+
+    /// Returns a batch with the frame that follows the first [`Frames::HEADROOM_BYTES`] of `buffer`, without a copy.
+    ///
+    /// # Panics
+    ///
+    /// If `buffer` is shorter than that.
+    #[must_use]
+    #[inline]
+    pub fn with_headroom(mut buffer: Vec<u8>, segment_bytes: Option<u16>) -> Self {
+        let (header, frame) = buffer.split_at_mut(HEADER_BYTES);
+        header.copy_from_slice(&encode_header(frame.len(), segment_bytes));
+        Self(buffer)
+    }
+
     /// Returns a batch with one frame.
     #[must_use]
     pub fn single(bytes: &[u8], segment_bytes: Option<u16>) -> Self {
@@ -56,8 +79,7 @@ impl Frames {
     #[inline]
     pub fn push(&mut self, bytes: &[u8], segment_bytes: Option<u16>) {
         self.0.reserve(HEADER_BYTES + bytes.len());
-        self.0.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
-        self.0.extend_from_slice(&segment_bytes.unwrap_or(0).to_le_bytes());
+        self.0.extend_from_slice(&encode_header(bytes.len(), segment_bytes));
         self.0.extend_from_slice(bytes);
     }
 
@@ -141,6 +163,14 @@ mod tests {
             frames.append(&Frames::single(frame.bytes, frame.segment_bytes));
         }
         frames
+    }
+
+    #[test]
+    fn frame_with_headroom_is_the_same_batch() {
+        for frame in FRAMES {
+            let buffer = [&[9; Frames::HEADROOM_BYTES], frame.bytes].concat();
+            assert!(Frames::with_headroom(buffer, frame.segment_bytes).iter().eq([frame]));
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::ids::SocketId;
 use crate::kernel::Libos;
 use crate::net::address::{AF_INET, Address, Ip};
 use crate::net::ip::icmp::{HEADER_LEN, PathError, Version};
-use crate::net::ip::packet::{ETHERNET_HEADER_LEN, Header, header_len, u16_at};
+use crate::net::ip::packet::{Header, header_len, u16_at};
 use crate::net::multicast::Group;
 use crate::net::socket::{IcmpKind, PING_PORTS, SOCK_RAW, Socket};
 use crate::net::transfer::SendOptions;
@@ -120,7 +120,7 @@ impl Libos {
         let raw: Vec<SocketId> = self.raw_sockets(to, header.from).filter(|it| wants(it.1)).map(|it| it.0).collect();
         if !raw.is_empty() {
             let frame = header.frame(message, None);
-            let packet = if to.is_v4() { &frame.bytes[ETHERNET_HEADER_LEN..] } else { message };
+            let packet = if to.is_v4() { frame.packet() } else { message };
             for id in raw {
                 self.offer_datagram(id, packet, envelope.clone());
             }

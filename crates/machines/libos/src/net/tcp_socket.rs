@@ -11,7 +11,7 @@ use crate::ids::SocketId;
 use crate::kernel::Libos;
 use crate::net::address::{Address, Ip};
 use crate::net::ip::icmp::{PathError, Problem};
-use crate::net::ip::packet::{ETHERNET_HEADER_LEN, Frame, header_len};
+use crate::net::ip::packet::{Frame, header_len};
 use crate::net::ip::{Datagram, Io, IpLayer, MILLISECOND, SECOND};
 use crate::net::nic::update_alarm;
 use crate::net::options::Options;
@@ -146,7 +146,7 @@ fn settings(options: &Options, to: Ip) -> Settings {
 /// Counts and sends a frame with one or more segments.
 pub(super) fn send_segment(ip: &mut IpLayer, io: &mut Io<'_>, to: Ip, frame: Frame) {
     const FLAGS_OFFSET: usize = 13;
-    let segment = &frame.bytes[ETHERNET_HEADER_LEN + header_len(to)..];
+    let segment = &frame.packet()[header_len(to)..];
     let count = frame.segment_bytes.map_or(1, |bytes| (segment.len() - TCP_HEADER_LEN).div_ceil(bytes.into()));
     io.counters.tcp.segments_sent += count as u64;
     io.counters.tcp.resets_sent += u64::from(segment[FLAGS_OFFSET] & RST != 0);
@@ -240,7 +240,7 @@ impl Libos {
         while !(may_wait && burst.is_full())
             && let Some(frame) = tcp.poll_transmit(now)
         {
-            burst.add_frame(frame.bytes.len());
+            burst.add_frame(frame.len());
             send_segment(
                 &mut nic.ip,
                 &mut Io { now, outputs: &mut self.outputs, counters },

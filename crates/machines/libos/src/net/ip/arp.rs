@@ -3,9 +3,8 @@
 //! Source: RFC 826; RFC 5227, 3, for announcements.
 
 use crate::net::address::Ip;
-use crate::net::ip::packet::{ETHERNET_HEADER_LEN, ETHERTYPE_ARP, Frame, Mac};
+use crate::net::ip::packet::{ETHERTYPE_ARP, Frame, Mac};
 use crate::net::ip::{BROADCAST_MAC, Event, Io, IpLayer};
-use alloc::vec;
 use smoltcp::wire::{ArpOperation, ArpPacket, ArpRepr, EthernetAddress};
 
 impl IpLayer {
@@ -19,9 +18,9 @@ impl IpLayer {
             target_hardware_addr: EthernetAddress(requester.unwrap_or_default()),
             target_protocol_addr: target.into(),
         };
-        let mut bytes = vec![0; ETHERNET_HEADER_LEN + message.buffer_len()];
-        message.emit(&mut ArpPacket::new_unchecked(&mut bytes[ETHERNET_HEADER_LEN..]));
-        self.emit(io, requester.unwrap_or(BROADCAST_MAC), ETHERTYPE_ARP, Frame { bytes, segment_bytes: None });
+        let mut frame = Frame::zeroed(message.buffer_len(), message.buffer_len());
+        message.emit(&mut ArpPacket::new_unchecked(frame.packet_mut()));
+        self.emit(io, requester.unwrap_or(BROADCAST_MAC), ETHERTYPE_ARP, frame);
     }
 
     pub(super) fn handle_arp(&mut self, io: &mut Io<'_>, bytes: &[u8]) {

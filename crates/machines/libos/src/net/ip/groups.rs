@@ -7,7 +7,7 @@
 
 use crate::net::address::Ip;
 use crate::net::ip::ndp::{link_multicast, solicited_node};
-use crate::net::ip::packet::{ETHERNET_HEADER_LEN, HOP_BY_HOP, Header, ICMPV6, IGMP, bytes_at};
+use crate::net::ip::packet::{HOP_BY_HOP, Header, ICMPV6, IGMP, bytes_at};
 use crate::net::ip::{Io, IpLayer, MILLISECOND, SECOND};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -214,7 +214,7 @@ impl IpLayer {
         header.fill_checksum(&mut message);
         if to.is_v4() {
             let mut frame = header.frame(&[&ROUTER_ALERT_V4[..], &message].concat(), None);
-            let mut packet = Ipv4Packet::new_unchecked(&mut frame.bytes[ETHERNET_HEADER_LEN..]);
+            let mut packet = Ipv4Packet::new_unchecked(frame.packet_mut());
             packet.set_header_len((IPV4_HEADER_LEN + ROUTER_ALERT_V4.len()) as u8);
             packet.fill_checksum();
             self.send_frame(io, to, frame);

@@ -4,7 +4,7 @@
 
 use crate::abi::Errno;
 use crate::net::address::Ip;
-use crate::net::ip::packet::{ETHERNET_HEADER_LEN, Header, ICMP, ICMPV6, Packet, bytes_at, header_len, u16_at, u32_at};
+use crate::net::ip::packet::{Header, ICMP, ICMPV6, Packet, bytes_at, header_len, u16_at, u32_at};
 use crate::net::ip::routes::{MIN_MTU_V6, min_mtu};
 use crate::net::ip::{Datagram, Event, Io, IpLayer, MILLISECOND};
 use alloc::vec::Vec;
@@ -199,9 +199,9 @@ impl IpLayer {
         }
         self.next_error_at = next_error_at.saturating_add(ERROR_INTERVAL);
         let (protocol, max) = if header.to.is_v4() { (ICMP, MAX_ERROR_BYTES_V4) } else { (ICMPV6, MIN_MTU_V6) };
-        let quoted_header = header.start_frame(payload.len(), None).bytes;
+        let quoted_header = header.start_frame(payload.len(), None);
         let quoted = &payload[..payload.len().min(max - 2 * header_len(header.to) - HEADER_LEN)];
-        let message = [&[kind, code, 0, 0, 0, 0, 0, pointer], &quoted_header[ETHERNET_HEADER_LEN..], quoted].concat();
+        let message = [&[kind, code, 0, 0, 0, 0, 0, pointer], quoted_header.packet(), quoted].concat();
         self.send_icmp(io, Header::new(header.to, header.from, protocol), message);
     }
 }

@@ -28,7 +28,7 @@ use packet::{
     ETHERNET_HEADER_LEN, ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, FRAGMENT_HEADER_LEN, Fragment, Frame, Header,
     ICMP, ICMPV6, IGMP, Mac, NO_NEXT_HEADER, Packet, TCP, UDP, bytes_at, header_len, u16_at,
 };
-use pollux_types::{Frames, Output, SlotId};
+use pollux_types::{Output, SlotId};
 use routes::{Ipv4Config, Routes};
 use serde::{Deserialize, Serialize};
 use smoltcp::wire::{DHCP_CLIENT_PORT, DHCP_SERVER_PORT, UDP_HEADER_LEN, UdpPacket};
@@ -174,8 +174,7 @@ impl IpLayer {
                 Expiry::Unreachable(ip, frames) => {
                     // Another default router, if there is one, gets the next packets (RFC 4861, 6.3.6).
                     self.routes.routers.sort_by_key(|router| router.ip == ip);
-                    let errors =
-                        frames.iter().filter_map(|it| PathError::host_unreachable(&it.bytes[ETHERNET_HEADER_LEN..]));
+                    let errors = frames.iter().filter_map(|it| PathError::host_unreachable(it.packet()));
                     self.events.extend(errors.map(Event::Error));
                 }
             }
@@ -315,7 +314,7 @@ impl IpLayer {
     /// Sends a frame to the next hop for `to`, once its address is known. Drops it if there is no route.
     pub(crate) fn send_frame(&mut self, io: &mut Io<'_>, to: Ip, frame: Frame) {
         let Some(hop) = self.routes.next_hop(to) else { return };
-        io.counters.ip(to).sent.add(frame.bytes.len() - ETHERNET_HEADER_LEN);
+        io.counters.ip(to).sent.add(frame.packet().len());
         let [.., a, b, c, d] = hop.0;
         let (mac, needs_request) = match (hop.is_multicast(), hop.is_v4()) {
             (true, true) => (Some([1, 0, 0x5e, b & 0x7f, c, d]), false),
@@ -346,12 +345,7 @@ impl IpLayer {
     }
 
     fn emit(&self, io: &mut Io<'_>, to: Mac, ethertype: u16, frame: Frame) {
-        let slot = self.slot;
-        let Frame { bytes: mut frame, segment_bytes } = frame;
-        frame[..6].copy_from_slice(&to);
-        frame[6..12].copy_from_slice(&self.mac);
-        frame[12..ETHERNET_HEADER_LEN].copy_from_slice(&ethertype.to_be_bytes());
         io.counters.nic.sent.add(frame.len());
-        io.outputs.push_back(Output::Frames { slot, frames: Frames::single(&frame, segment_bytes) });
+        io.outputs.push_back(Output::Frames { slot: self.slot, frames: frame.finish(self.mac, to, ethertype) });
     }
 }

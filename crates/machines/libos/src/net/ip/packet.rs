@@ -4,6 +4,7 @@
 
 use crate::net::address::Ip;
 use alloc::vec::Vec;
+use pollux_types::Frames;
 use serde::{Deserialize, Serialize};
 use smoltcp::wire::{IPV4_HEADER_LEN, Ipv4Packet, checksum};
 
@@ -26,6 +27,7 @@ pub(crate) const ICMPV6: u8 = 58;
 pub(super) const NO_NEXT_HEADER: u8 = 59;
 const DESTINATION_OPTIONS: u8 = 60;
 
+const PACKET_OFFSET: usize = Frames::HEADROOM_BYTES + ETHERNET_HEADER_LEN;
 const IPV6_HEADER_LEN: usize = 40;
 pub(super) const FRAGMENT_HEADER_LEN: usize = 8;
 
@@ -65,13 +67,46 @@ pub(crate) struct Fragment {
     pub(super) has_more: bool,
 }
 
-/// An outgoing frame whose Ethernet header is not yet filled in.
+/// An outgoing frame whose Ethernet header is not yet filled in. Its buffer becomes a batch without a copy.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Frame {
+    /// The packet starts at [`PACKET_OFFSET`].
     #[serde(with = "serde_bytes")]
     pub(crate) bytes: Vec<u8>,
     /// If set, the host divides the TCP payload into segments of this size.
     pub(crate) segment_bytes: Option<u16>,
+}
+
+impl Frame {
+    /// Returns a frame whose packet has `len` zero bytes, and room for `capacity` bytes.
+    pub(super) fn zeroed(len: usize, capacity: usize) -> Self {
+        let mut bytes = Vec::with_capacity(PACKET_OFFSET + capacity);
+        bytes.resize(PACKET_OFFSET + len, 0);
+        Self { bytes, segment_bytes: None }
+    }
+
+    /// Returns the length on the link, in bytes.
+    pub(crate) fn len(&self) -> usize {
+        self.bytes.len() - Frames::HEADROOM_BYTES
+    }
+
+    /// Returns what follows the Ethernet header.
+    pub(crate) fn packet(&self) -> &[u8] {
+        &self.bytes[PACKET_OFFSET..]
+    }
+
+    pub(super) fn packet_mut(&mut self) -> &mut [u8] {
+        &mut self.bytes[PACKET_OFFSET..]
+    }
+
+    /// Fills in the Ethernet header.
+    pub(super) fn finish(mut self, from: Mac, to: Mac, ethertype: u16) -> Frames {
+        let header = &mut self.bytes[Frames::HEADROOM_BYTES..PACKET_OFFSET];
+        header[..6].copy_from_slice(&to);
+        header[6..12].copy_from_slice(&from);
+        header[12..].copy_from_slice(&ethertype.to_be_bytes());
+        Frames::with_headroom(self.bytes, self.segment_bytes)
+    }
 }
 
 impl Header {
@@ -101,11 +136,11 @@ impl Header {
 
     /// Returns a frame to which the caller appends `payload_len` bytes. Without `fragment`, routers must not divide it.
     pub(crate) fn start_frame(&self, payload_len: usize, fragment: Option<Fragment>) -> Frame {
-        let mut bytes = Vec::with_capacity(ETHERNET_HEADER_LEN + IPV6_HEADER_LEN + FRAGMENT_HEADER_LEN + payload_len);
-        bytes.resize(ETHERNET_HEADER_LEN, 0);
+        let mut frame = Frame::zeroed(0, IPV6_HEADER_LEN + FRAGMENT_HEADER_LEN + payload_len);
+        let bytes = &mut frame.bytes;
         if let Some((from, to)) = self.from.as_v4().zip(self.to.as_v4()) {
-            bytes.resize(ETHERNET_HEADER_LEN + IPV4_HEADER_LEN, 0);
-            let mut packet = Ipv4Packet::new_unchecked(&mut bytes[ETHERNET_HEADER_LEN..]);
+            bytes.resize(PACKET_OFFSET + IPV4_HEADER_LEN, 0);
+            let mut packet = Ipv4Packet::new_unchecked(&mut bytes[PACKET_OFFSET..]);
             packet.set_version(4);
             packet.set_header_len(IPV4_HEADER_LEN as u8);
             packet.set_dscp(self.traffic_class >> 2);
@@ -135,7 +170,7 @@ impl Header {
                 bytes.extend(id.to_be_bytes());
             }
         }
-        Frame { bytes, segment_bytes: None }
+        frame
     }
 
     pub(crate) fn frame(&self, payload: &[u8], fragment: Option<Fragment>) -> Frame {
