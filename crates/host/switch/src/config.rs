@@ -77,7 +77,7 @@ pub struct Config {
     pub max_udp_flows: usize,
     /// Size of each port's output queue. Frames that do not fit are dropped and counted.
     pub port_queue_bytes: usize,
-    /// Bytes of buffer in the gateway per TCP connection and direction.
+    /// Bytes of buffer in the gateway per TCP connection and direction. While there are few, each gets several times as much.
     pub tcp_buffer_bytes: usize,
 }
 

@@ -36,6 +36,11 @@ const SYN_TIMEOUT: Duration = Duration::from_secs(127);
 /// guest's TIME-WAIT.
 const FIRST_PORT: u16 = 10_000;
 
+/// A buffer is the window of a connection, which a protected guest moves once for each acknowledgement of its backup. Flows
+/// get buffers that are larger by this factor while there are few, which bounds the additional memory.
+const LARGE_BUFFER_FACTOR: usize = 4;
+const MAX_FLOWS_WITH_LARGE_BUFFERS: usize = 128;
+
 /// The flows of one guest.
 #[derive(Clone, Copy, Debug, Default)]
 struct FlowCounts {
@@ -144,6 +149,12 @@ impl TcpFlows {
         Token::TcpFlow(self.next_id)
     }
 
+    /// Returns the size of each buffer of the next flow.
+    fn next_buffer_bytes(&self) -> usize {
+        let has_few_flows = self.flows.len() < MAX_FLOWS_WITH_LARGE_BUFFERS;
+        if has_few_flows { LARGE_BUFFER_FACTOR * self.buffer_bytes } else { self.buffer_bytes }
+    }
+
     /// Connects to `guest` for a client.
     pub(crate) fn open_forward(
         &mut self,
@@ -160,7 +171,7 @@ impl TcpFlows {
         }
         let tuple = self.allocate_tuple(guest);
         let phase = Phase::Opening { started_at: now, deadline: now + self.connect_timeout };
-        let mut flow = Flow::new(host, tuple, phase, self.buffer_bytes);
+        let mut flow = Flow::new(host, tuple, phase, self.next_buffer_bytes());
         flow.preamble = preamble;
         if flow.connection.socket().connect(stack.context(), endpoint(guest), endpoint(tuple.1)).is_err() {
             flow.host.reset_on_close();
@@ -220,7 +231,7 @@ impl TcpFlows {
         match host_socket::dial(server).and_then(register) {
             Ok(host) => {
                 let phase = Phase::Dialing { syn: frame.to_vec(), deadline: now + DIAL_TIMEOUT };
-                let mut flow = Flow::new(Box::new(host), tuple, phase, self.buffer_bytes);
+                let mut flow = Flow::new(Box::new(host), tuple, phase, self.next_buffer_bytes());
                 flow.outbound_syn = Some(sequence);
                 self.insert(flow);
             }
