@@ -93,15 +93,15 @@ pub fn fuzz_runner(bytes: &[u8]) {
 }
 
 /// For tests: returns the offsets of the bytes that are patched if all of an ELF file is mapped as executable, and
-/// whether the CPU must trap the time-stamp instructions instead.
+/// the offsets of the pages in which the CPU must trap the time-stamp instructions instead.
 #[doc(hidden)]
 #[must_use]
 #[cfg(target_arch = "x86_64")]
-pub fn patched_positions(file: &[u8]) -> (Vec<u64>, bool) {
+pub fn patched_positions(file: &[u8]) -> (Vec<u64>, std::collections::BTreeSet<u64>) {
     let reader = sandbox::code::slice_reader(file);
     let sites = sandbox::code::elf::find_sites_in_file(&reader, &reader, 0..file.len() as u64, Default::default());
     let sites = sites.unwrap_or_default();
-    (sites.patches.iter().map(|site| site.position).collect(), sites.needs_faulting)
+    (sites.patches.iter().map(|site| site.position).collect(), sites.uncertain_pages)
 }
 
 /// Fuzzing entry point: returns whether `bytes` parse as the snapshot of a workload.

@@ -12,10 +12,11 @@ const TRAPPED: [&str; 5] = ["cpuid", "xgetbv", "rdrand", "rdseed", "rdpid"];
 const TIME_STAMPS: [&str; 3] = ["rdtsc", "rdtscp", "rdpru"];
 /// `objdump` also decodes tables between functions. It finds an invalid instruction within this many bytes of a table.
 const TABLE_DISTANCE: u64 = 200;
+const PAGE: u64 = 4096;
 
 /// Returns the file offset of the byte after `0f` in each trapped instruction, and whether it seems to lie in a table.
 /// Also returns the offset of the second byte of each `pause`.
-fn disassemble(path: &Path, needs_faulting: bool) -> (BTreeMap<u64, bool>, BTreeSet<u64>) {
+fn disassemble(path: &Path, uncertain_pages: &BTreeSet<u64>) -> (BTreeMap<u64, bool>, BTreeSet<u64>) {
     let mut objdump = Command::new("objdump");
     let mut objdump = objdump.args(["-d", "-w", "-F"]).arg(path).stdout(Stdio::piped()).spawn().expect("run objdump");
     let hex = |text: &str| u64::from_str_radix(text.trim().trim_end_matches([')', ':']), 16).ok();
@@ -31,10 +32,10 @@ fn disassemble(path: &Path, needs_faulting: bool) -> (BTreeMap<u64, bool>, BTree
                 invalid.insert(offset());
             } else if bytes.trim() == "f3 90" {
                 pauses.insert(offset() + 1);
-            } else if text
-                .split(' ')
-                .any(|word| TRAPPED.contains(&word) || !needs_faulting && TIME_STAMPS.contains(&word))
-            {
+            } else if text.split(' ').any(|word| {
+                TRAPPED.contains(&word)
+                    || TIME_STAMPS.contains(&word) && !uncertain_pages.contains(&(offset() / PAGE * PAGE))
+            }) {
                 sites.push(offset() + bytes.split(' ').take_while(|byte| *byte != "0f").count() as u64 + 1);
             }
         } else if let Some((label, offset)) = line.rsplit_once(" (File Offset: 0x") {
@@ -64,14 +65,14 @@ fn check_root(test: &ServiceTest<'_>) -> String {
         if !is_x86_64 || !CHECKED.lock().unwrap().insert((name.clone(), bytes.len())) {
             continue;
         }
-        let (positions, needs_faulting) = pollux_native::patched_positions(&bytes);
+        let (positions, uncertain_pages) = pollux_native::patched_positions(&bytes);
         let (yielding, patched): (Vec<_>, Vec<_>) = positions.into_iter().partition(|&at| bytes[at as usize] == 0x90);
         let has_opcode = bytes
             .windows(3)
             .any(|bytes| matches!(bytes, [0x0f, 0xa2 | 0x31, _] | [0x0f, 1, 0xd0 | 0xf9] | [0x0f, 0xc7, 0xf0..=0xff]));
         std::fs::write(&path, &bytes).expect("extract the file");
         let (found, pauses) =
-            if has_opcode || !yielding.is_empty() { disassemble(&path, needs_faulting) } else { Default::default() };
+            if has_opcode || !yielding.is_empty() { disassemble(&path, &uncertain_pages) } else { Default::default() };
         assert!(
             yielding.iter().all(|at| pauses.contains(at)),
             "{name}: patched {yielding:x?}, but `pause` is at {pauses:x?}"

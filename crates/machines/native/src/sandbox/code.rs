@@ -12,7 +12,9 @@
 
 pub(crate) mod elf;
 
+use crate::memory_file::PAGE;
 use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic, OpKind, Register};
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// Replacement bytes after `0f`, which make the instruction trap on every CPU. `SYSTEM` and `RANDOM` cover the
@@ -70,8 +72,9 @@ pub(crate) struct Faulting {
 pub(crate) struct Sites {
     /// In ascending order.
     pub(crate) patches: Vec<Site>,
-    /// A match that the CPU can trap may or may not be an instruction. No such match is patched then.
-    pub(crate) needs_faulting: bool,
+    /// The starts of the pages that must run with faulting, because a match that the CPU can trap may or may not be an
+    /// instruction. No such match is patched in them.
+    pub(crate) uncertain_pages: BTreeSet<u64>,
 }
 
 /// Builds the decoder's tables. Call it before the machine's heap is used: the tables are not machine state.
@@ -281,12 +284,13 @@ pub(crate) fn find_sites(
     boundary_before: impl Fn(u64) -> Option<u64>,
 ) -> Sites {
     let mut patches = Vec::new();
-    let mut needs_faulting = faulting.is_required;
+    let mut uncertain_pages = BTreeSet::new();
+    let mut guessed_pages = BTreeSet::new();
     let mut cursor = 0;
     let mut judged = (0, 0);
     for_each_match(code, range, |opcode, trap, reads_counter| {
         let can_fault = reads_counter || trap == CPUID && faulting.covers_cpuid;
-        if can_fault && needs_faulting {
+        if can_fault && faulting.is_required {
             return;
         }
         let exact = boundary_before(opcode).and_then(|start| {
@@ -304,11 +308,23 @@ pub(crate) fn find_sites(
             code(opcode - before, &mut context[CONTEXT_BYTES - before as usize..]);
             is_site_in_context(&context)
         });
-        needs_faulting |= can_fault && is_site.is_none();
+        if can_fault && is_site.is_none() {
+            uncertain_pages.insert(page_of(opcode));
+        } else if can_fault && is_site == Some(true) && exact.is_none() {
+            guessed_pages.insert(page_of(opcode));
+        }
         patches.extend((is_site == Some(true)).then_some((Site { position: opcode + 1, trap }, can_fault)));
     });
-    patches.retain(|(_, can_fault)| !(needs_faulting && *can_fault));
-    Sites { patches: patches.into_iter().map(|(site, _)| site).collect(), needs_faulting }
+    // This code probably contains tables, which a wrong guess would damage.
+    if !uncertain_pages.is_empty() {
+        uncertain_pages.append(&mut guessed_pages);
+    }
+    patches.retain(|(site, can_fault)| !(*can_fault && uncertain_pages.contains(&page_of(site.position - 1))));
+    Sites { patches: patches.into_iter().map(|(site, _)| site).collect(), uncertain_pages }
+}
+
+fn page_of(position: u64) -> u64 {
+    position / PAGE * PAGE
 }
 
 /// Returns a reader that takes the bytes in `range` from `inside`, and the others from `outside`.
@@ -363,7 +379,7 @@ mod tests {
         let search = |start, covers_cpuid, function| {
             let faulting = Faulting { covers_cpuid, is_required: false };
             let sites = find_sites(&slice_reader(&code), start..code.len() as u64, faulting, |_| function);
-            (sites.patches.len(), sites.needs_faulting)
+            (sites.patches.len(), !sites.uncertain_pages.is_empty())
         };
         assert_eq!(positions(&code, Some(0)), [5, 7, 10]);
         assert_eq!([search(0, true, Some(0)), search(0, false, None)], [(3, false), (0, true)]);
@@ -377,8 +393,20 @@ mod tests {
         for (len, byte) in (0..40).flat_map(|len| [0, 0x90, 0xcc, 0xff].map(|byte| (len, byte))) {
             let code = [&function[2..].repeat(20)[..], &vec![byte; len], &function].concat();
             let sites = find_sites(&slice_reader(&code), 0..code.len() as u64, Faulting::default(), |_| None);
-            assert!(sites.needs_faulting || sites.patches.len() == 1, "after {len} bytes {byte:#x}");
+            assert!(sites.uncertain_pages.len() + sites.patches.len() == 1, "after {len} bytes {byte:#x}");
         }
+    }
+
+    #[test]
+    fn table_leaves_only_its_own_page_to_faulting() {
+        let mut code = vec![0xff; 2 * PAGE as usize];
+        // `rdtsc; ret` as a function, and the same bytes in a table.
+        code[..3].copy_from_slice(&[0x0f, 0x31, 0xc3]);
+        code.copy_within(..3, PAGE as usize + 500);
+        let function = |position| (position < 3).then_some(0);
+        let sites = find_sites(&slice_reader(&code), 0..2 * PAGE, Faulting::default(), function);
+        assert_eq!(Vec::from_iter(sites.patches.iter().map(|site| site.position)), [1]);
+        assert_eq!(Vec::from_iter(sites.uncertain_pages), [PAGE]);
     }
 
     #[test]

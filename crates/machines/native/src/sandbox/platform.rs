@@ -30,7 +30,7 @@ use pollux_libos::{
     AddressSpaceId, IdMap, LibosConfig, OutOfMemory, Protection, RangeMap, SharedMemoryId, Split, TaskId,
 };
 use pollux_types::{Clock, Icount};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -122,8 +122,11 @@ pub(crate) struct Platform {
     pending_copies: Option<copies::PendingCopies>,
     /// The host can trap `cpuid`.
     has_cpuid_faulting: bool,
-    /// Some code may contain `rdtsc` or `cpuid` without a patch.
+    /// Some code that can run may contain `rdtsc` or `cpuid` without a patch.
     needs_faulting: bool,
+    /// The file offsets of pages that may contain them too. The host does not execute these until `needs_faulting` is set.
+    #[serde(default)]
+    uncertain_pages: BTreeSet<u64>,
     /// The step after which a scan last changed code.
     patched_at: Option<Icount>,
     /// File offsets of destroyed objects, for reuse.
@@ -183,6 +186,7 @@ impl Platform {
             pending_copies: None,
             has_cpuid_faulting,
             needs_faulting: false,
+            uncertain_pages: BTreeSet::new(),
             patched_at: None,
             free_objects: Vec::new(),
             object_slots_used: 0,

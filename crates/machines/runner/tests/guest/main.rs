@@ -174,7 +174,7 @@ fn second_process_gets_a_worker(name: &str, directory: &Path) {
 fn time_stamps_are_virtual_in_all_code(_: &str, directory: &Path) {
     let program = compile(directory, "tests/guest/time_stamps.c", &["-Wl,--eh-frame-hdr"]);
     let status = |kind| run(&mut create_machine(&program, &[kind]), END, 50).1;
-    for kind in ["file", "generated", "shared", "rewritten", "padding", "children"] {
+    for kind in ["file", "uncertain", "copied", "generated", "shared", "rewritten", "padding", "children"] {
         assert_eq!(status(kind), Some(0), "{kind}");
     }
     // Only faulting would trap a jump into an operand.

@@ -1,5 +1,6 @@
 /* Executes `rdtsc` in the kind of code that the argument names. Exits with 0 if it yields the virtual time. */
 #define _GNU_SOURCE
+#include <fcntl.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <string.h>
@@ -15,9 +16,11 @@ enum { PAGE = 4096, RX = PROT_READ | PROT_EXEC, RW = PROT_READ | PROT_WRITE };
 
 /* `rdtsc`, followed by RETURN_STAMP. It is not constant, so that it does not become an operand. */
 char code[] = "\x0f\x31\x48\xc1\xe2\x20\x48\x09\xd0\xc3";
-extern char plain[], with_core[], operand[], empty[], etext[];
+extern char plain[], with_core[], operand[], empty[], uncertain[], etext[];
 asm(".text; .cfi_startproc; plain: rdtsc;" RETURN_STAMP "with_core: rdtscp;" RETURN_STAMP
     "operand: mov $0x9090310f, %eax;" RETURN_STAMP ".cfi_endproc; .balign 4096; empty: .fill 4096, 1, 0xc3");
+/* No scan can tell whether this is code. Other kinds must run without faulting although it exists. */
+asm(".text; .balign 4096; .fill 500, 1, 0xff; uncertain: rdtsc;" RETURN_STAMP ".balign 4096, 0xff");
 
 static uint64_t now_ns(void)
 {
@@ -53,6 +56,12 @@ int main(int count, char **args)
 {
     KIND("file") return check(plain) || check(with_core);
     KIND("operand") return check(operand + 1);
+    KIND("uncertain") return check(uncertain) || check(operand + 1);
+    KIND("copied") {
+        /* The write gives this process its own copy of the page. */
+        must(pwrite(open("/proc/self/mem", O_RDWR), "", 1, (off_t)(uncertain - 1)) == 1);
+        return check(uncertain);
+    }
     KIND("generated") return check(generate(MAP_PRIVATE));
     KIND("shared") return check(generate(MAP_SHARED));
     KIND("rewritten") return check(rewrite(empty));

@@ -101,7 +101,7 @@ pub(crate) fn find_sites_in_file(
             searched = range.end;
             let found = find_sites(&code, range, faulting, |offset| functions.start_of(offset));
             let sites = sites.get_or_insert_with(Sites::default);
-            sites.needs_faulting |= found.needs_faulting;
+            sites.uncertain_pages.extend(found.uncertain_pages);
             sites.patches.extend(found.patches.into_iter().filter(|site| site.position < mapped.end));
         }
     }

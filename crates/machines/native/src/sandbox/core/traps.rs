@@ -42,7 +42,9 @@ impl Core {
         }
         access.is_some_and(|access| self.platform.map_missing(trap.addr, access))
             || match access {
-                Some(Access::Fetch) => self.platform.scan_code(trap.addr, self.regs.pc),
+                Some(Access::Fetch) => {
+                    self.platform.enter_uncertain_page(trap.addr) || self.platform.scan_code(trap.addr, self.regs.pc)
+                }
                 Some(Access::Store) => self.platform.handle_write_fault(trap.addr),
                 _ => trap.number == INVALID_OPCODE && self.redirect_into_stub(),
             }

@@ -129,6 +129,7 @@ impl Platform {
 
     fn copy_of(&mut self, range: &Range<u64>, region: Region) -> Result<Region, OutOfMemory> {
         let offset = self.allocate(range.end - range.start)?;
+        self.start_faulting_for(region.file_range(range));
         self.ram.copy(region.file_range(range), offset).map_err(to_oom)?;
         Ok(Region { offset, is_cow: false, ..region })
     }
@@ -217,6 +218,7 @@ impl Platform {
         self.spaces.get_mut(&space).ok_or(OutOfMemory)?.copies.windows.insert(window, base);
         let source = region.skip_bytes(chunk.start - range.start).file_range(&chunk);
         let offset = base + chunk.start % WINDOW_BYTES;
+        self.start_faulting_for(source.clone());
         self.ram.copy(source.clone(), offset).map_err(to_oom)?;
         self.insert_exclusive(space, chunk, Region { offset, ..region })?;
         self.unref_extent(source)
@@ -253,6 +255,7 @@ impl Platform {
         // A write during the copy would be lost.
         self.workers.stop_others();
         for (range, region) in run {
+            self.start_faulting_for(region.file_range(range));
             self.ram.copy(region.file_range(range), offset + (range.start - merged_range.start)).map_err(to_oom)?;
         }
         self.insert_region(

@@ -9,6 +9,7 @@
 
 use super::copies::CacheCopy;
 use super::{Platform, Region, clip, to_oom};
+use crate::memory_file::PAGE;
 use crate::sandbox::peers;
 use crate::sandbox::sys::memory::GuestMemory;
 use crate::sandbox::unfilled::{Part, Source};
@@ -405,15 +406,25 @@ impl Platform {
         mappings: &mut Vec<(Range<u64>, Mapping)>,
     ) {
         let backed = region.offset..region.offset + self.backed_len(range, region);
-        let mut add = |Part { extent, source }: Part| {
+        let mut push = |extent: Range<u64>, protection, is_zeros| {
             let start = range.start + (extent.start - region.offset);
+            let mapping = Mapping { offset: extent.start, protection, is_zeros };
+            mappings.push((start..start + (extent.end - extent.start), mapping));
+        };
+        let mut add = |Part { mut extent, source }: Part| {
             let protection = match source {
                 None => protection,
                 Some(Source::Zeros) => Protection { read: protection.read, ..Protection::default() },
                 Some(Source::Image(_) | Source::Volume) => return,
             };
-            let mapping = Mapping { offset: extent.start, protection, is_zeros: source.is_some() };
-            mappings.push((start..start + (extent.end - extent.start), mapping));
+            if protection.execute && !self.needs_faulting {
+                for &page in self.uncertain_pages.range(extent.clone()) {
+                    push(extent.start..page, protection, false);
+                    push(page..page + PAGE, Protection { read: true, execute: false, ..protection }, false);
+                    extent.start = page + PAGE;
+                }
+            }
+            push(extent, protection, source.is_some());
         };
         if self.ram.unfilled.is_filled(&backed) {
             return add(Part { extent: backed, source: None });

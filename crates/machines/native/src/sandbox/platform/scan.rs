@@ -6,14 +6,19 @@
 //!
 //! The CPU can also trap `rdtsc` and `cpuid` itself (*faulting*). The host's kernel then writes a control register at each
 //! switch to or from a worker, which in a VM costs several times as much as the switch. Faulting therefore starts only
-//! when code may run in which a scan can have missed these instructions. The guest cannot tell when that is.
+//! when code runs in which a scan can have missed these instructions. Most such *uncertain* pages of an ELF file are
+//! tables, and never run. The guest cannot tell when faulting starts, so replicas need not agree on it.
 
 use super::{Platform, Region, to_oom};
+use crate::memory_file::PAGE;
 use crate::sandbox::code::{self, Faulting};
 use crate::sandbox::sys::sandbox;
 use pollux_libos::{AddressSpaceId, Backend, FileReader, OutOfMemory, Protection};
 use std::cell::RefCell;
 use std::ops::Range;
+
+/// Each uncertain page costs the workers a mapping. With more, faulting starts at once.
+const MAX_UNCERTAIN_PAGES: usize = 1024;
 
 impl Region {
     /// Changes the protection. Code that may have been rewritten in the meantime must be scanned again.
@@ -38,6 +43,32 @@ impl Platform {
     #[inline]
     pub(crate) fn needs_faulting(&self) -> bool {
         self.needs_faulting
+    }
+
+    /// Starts faulting, and makes the uncertain pages executable.
+    fn start_faulting(&mut self) {
+        if !self.needs_faulting && !self.uncertain_pages.is_empty() {
+            self.workers.invalidate(None);
+        }
+        self.needs_faulting = true;
+    }
+
+    /// Starts faulting if `extent` has an uncertain page. Call it before the extent is copied.
+    pub(super) fn start_faulting_for(&mut self, extent: Range<u64>) {
+        if self.uncertain_pages.range(extent).next().is_some() {
+            self.start_faulting();
+        }
+    }
+
+    /// Resolves the fault of a fetch from `addr`, if that is in an uncertain page. Faulting may have started since the fault.
+    pub(crate) fn enter_uncertain_page(&mut self, addr: u64) -> bool {
+        let Some((range, region)) = self.region_at(addr) else { return false };
+        let page = (region.offset + (addr - range.start)) / PAGE * PAGE;
+        if !region.effective_protection().execute || !self.uncertain_pages.contains(&page) {
+            return false;
+        }
+        self.start_faulting();
+        true
     }
 
     /// With several CPUs nothing is replayed, and no thread has to give way at `pause`. The other traps hide that the guest
@@ -72,9 +103,21 @@ impl Platform {
             file_offset..file_offset + (range.end - range.start),
             faulting,
         );
-        self.needs_faulting |= sites.as_ref().is_none_or(|sites| sites.needs_faulting);
         // Anything that the program has put there is scanned when it runs.
-        let Some(sites) = sites else { return Ok(()) };
+        let Some(sites) = sites else {
+            self.start_faulting();
+            return Ok(());
+        };
+        if is_required || self.uncertain_pages.len() + sites.uncertain_pages.len() > MAX_UNCERTAIN_PAGES {
+            self.start_faulting();
+        }
+        for addr in sites.uncertain_pages.into_iter().map(to_addr) {
+            let (found, region) = self.regions_of(space).and_then(|regions| regions.get(addr)).ok_or(OutOfMemory)?;
+            let page = region.offset + (addr - found.start);
+            if !self.needs_faulting {
+                self.uncertain_pages.insert(page);
+            }
+        }
         for site in sites.patches.into_iter().filter(|site| self.needs_trap(site)) {
             let addr = to_addr(site.position);
             let (found, region) = self.regions_of(space).and_then(|regions| regions.get(addr)).ok_or(OutOfMemory)?;
@@ -168,7 +211,7 @@ impl Platform {
     }
 
     fn allow_execution(&mut self, range: Range<u64>, region: Region) -> bool {
-        self.needs_faulting = true;
+        self.start_faulting();
         let region = Region { is_scanned: true, ..region };
         self.regions(self.space).map(|regions| regions.insert(range.clone(), region)).is_ok()
             && self.map_region(self.space, &range, &region).is_ok()
