@@ -25,6 +25,6 @@ pub use cow_snapshot::{CowSnapshot, DeviceState, Inspect, SnapshotChunks};
 pub use difference::Difference;
 pub use machine::{GeneratedInput, Machine, Preempt, StopReason};
 pub use memory::{HeapMemory, Memory, MemorySource};
-pub use pages::{PageChange, PageEncoder, encode_page};
+pub use pages::{LINE_BYTES, PageChange, PageEncoder, encode_page};
 pub use replay::{LogReaders, Replayable, ScheduleInputs, TrackChanges};
 pub use restore::{DiskLayout, MachineLayout, Restore, RestoreBuilder};

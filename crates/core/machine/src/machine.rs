@@ -106,6 +106,9 @@ pub trait Preempt {
     /// The caller must then log the results of [`Preempt::take_generated_input`].
     fn follow_host_clock(&mut self, time: VirtTime);
 
+    /// Makes the next [`Machine::run`] of a free-running machine return after about `timeout`, if nothing happens before.
+    fn limit_wait(&mut self, _timeout: core::time::Duration) {}
+
     /// Takes the oldest generated input. It must precede all records with a later icount in the log, and must not be applied
     /// to this machine. [`Machine::is_mid_step`] holds while there is one.
     fn take_generated_input(&mut self) -> Option<GeneratedInput>;

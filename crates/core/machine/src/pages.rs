@@ -16,7 +16,8 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 const PAGE: usize = pollux_types::PAGE_BYTES as usize;
-const LINE: usize = PAGE / u64::BITS as usize;
+/// The unit of a difference, which is a cache line.
+pub const LINE_BYTES: usize = PAGE / u64::BITS as usize;
 const FORM_MASK: u32 = 3 << 30;
 const WHOLE: u32 = 0;
 const DIFFERENCE: u32 = 1 << 30;
@@ -91,19 +92,19 @@ pub fn encode_page(page: u32, old: Option<&mut [u8; PAGE]>, content: &[u8; PAGE]
 }
 
 fn line_indices(mask: u64) -> impl Iterator<Item = usize> {
-    (0..PAGE / LINE).filter(move |line| mask >> line & 1 == 1)
+    (0..PAGE / LINE_BYTES).filter(move |line| mask >> line & 1 == 1)
 }
 
-fn xor(a: &[u8; LINE], b: &[u8; LINE]) -> [u8; LINE] {
+fn xor(a: &[u8; LINE_BYTES], b: &[u8; LINE_BYTES]) -> [u8; LINE_BYTES] {
     core::array::from_fn(|index| a[index] ^ b[index])
 }
 
 /// Appends the difference and updates `old`. Returns false, with no effect, if every line has changed.
 fn put_difference(page: u32, old: &mut [u8; PAGE], new: &[u8; PAGE], out: &mut Vec<u8>) -> bool {
-    let old = old.as_chunks_mut::<LINE>().0;
-    let new = new.as_chunks::<LINE>().0;
+    let old = old.as_chunks_mut::<LINE_BYTES>().0;
+    let new = new.as_chunks::<LINE_BYTES>().0;
     let differs = |line: usize| xor(&old[line], &new[line]).iter().fold(0, |any, byte| any | byte) != 0;
-    let mask = (0..PAGE / LINE).fold(0, |mask, line| mask | u64::from(differs(line)) << line);
+    let mask = (0..PAGE / LINE_BYTES).fold(0, |mask, line| mask | u64::from(differs(line)) << line);
     if mask != u64::MAX {
         out.extend((page | DIFFERENCE).to_le_bytes());
         out.extend(mask.to_le_bytes());
@@ -134,7 +135,7 @@ impl<'a> PageChange<'a> {
             ZERO => (None, (&[0; PAGE][..], rest)),
             DIFFERENCE => {
                 let (mask, rest) = rest.split_first_chunk().map(|(mask, rest)| (u64::from_le_bytes(*mask), rest))?;
-                (Some(mask), rest.split_at_checked(mask.count_ones() as usize * LINE)?)
+                (Some(mask), rest.split_at_checked(mask.count_ones() as usize * LINE_BYTES)?)
             }
             _ => return None,
         };
@@ -147,11 +148,19 @@ impl<'a> PageChange<'a> {
         self.changed_lines.is_none().then_some(self.bytes)
     }
 
+    /// Returns the index of each changed line, and the XOR of its old and new content. Returns none if the page has a
+    /// [`PageChange::content`].
+    pub fn changed_lines(&self) -> impl Iterator<Item = (usize, &'a [u8; LINE_BYTES])> {
+        line_indices(self.changed_lines.unwrap_or(0)).zip(self.bytes.as_chunks().0)
+    }
+
     /// Turns the page's old content into the new one.
     pub fn apply(&self, content: &mut [u8; PAGE]) {
-        let Some(mask) = self.changed_lines else { return content.copy_from_slice(self.bytes) };
-        let lines = content.as_chunks_mut::<LINE>().0;
-        for (line, change) in line_indices(mask).zip(self.bytes.as_chunks().0) {
+        if let Some(new) = self.content() {
+            return content.copy_from_slice(new);
+        }
+        let lines = content.as_chunks_mut::<LINE_BYTES>().0;
+        for (line, change) in self.changed_lines() {
             lines[line] = xor(&lines[line], change);
         }
     }

@@ -594,6 +594,11 @@ impl<M: Replayable> Active<M> {
         let until = self.protocol.strategy().run_limit(from, slice_end);
         assert!(from <= until && until <= slice_end, "a strategy only shortens a time slice");
         loop {
+            if let Some(timeout) = self.remaining_group_wait(started_at)
+                && let Some(preemption) = self.machine.preemption_mut()
+            {
+                preemption.limit_wait(timeout);
+            }
             if let Some(preemption) = self.machine.preemption_mut()
                 && self.config.pacing == Pacing::RealTime
             {
@@ -666,7 +671,11 @@ impl<M: Replayable> Active<M> {
                 self.shutdown.set_exited();
                 self.protocol.hold_output(io.now(), self.machine.icount(), output);
             }
-            other => self.protocol.hold_output(io.now(), self.machine.icount(), other),
+            other => {
+                let now = io.now();
+                self.count_frames(now, &other);
+                self.protocol.hold_output(now, self.machine.icount(), other);
+            }
         }
     }
 

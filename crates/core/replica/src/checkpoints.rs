@@ -9,6 +9,7 @@
 
 use crate::MAX_DIGEST_PAGES_PER_STEP;
 use crate::active::Active;
+use crate::group_commit::GroupCommit;
 use crate::host_io::{HostIo, ReplicaEvent};
 use crate::joining::is_between_steps;
 use alloc::collections::VecDeque;
@@ -61,6 +62,8 @@ pub(crate) struct CheckpointBuilder {
     pub(crate) captured_at: HostTime,
     /// When the checkpoint in flight began.
     pub(crate) began_at: Option<HostTime>,
+    /// Gets the frames of a native workload with several CPUs only.
+    pub(crate) group: GroupCommit,
     /// Parts that have been read but not sent.
     parts: VecDeque<(Recipients, CheckpointPart)>,
     /// Whether machine changes remain to be read, or End remains to be queued.
@@ -241,7 +244,7 @@ impl<M: Replayable> Active<M> {
         self.adapt_interval(now);
         let is_due = force
             || self.checkpoints.is_requested
-            || self.protocol.is_checkpoint_due()
+            || self.protocol.is_checkpoint_due() && self.remaining_group_wait(now).is_none()
             || self.next_checkpoint_time().is_some_and(|at| now >= at)
             || self.checkpoints.disks.bytes > DISK_TRIGGER_BYTES
             || self.checkpoints.disks.has_overdue_write(now);
@@ -307,6 +310,7 @@ impl<M: Replayable> Active<M> {
         }
         self.checkpoints.capture_started_at = Some(started_at);
         self.checkpoints.began_at = Some(started_at);
+        self.checkpoints.group.handle_begin();
         self.continue_capture(io);
     }
 

@@ -29,6 +29,7 @@ pub mod disks;
 pub mod divergence;
 mod exchange;
 pub mod fence;
+mod group_commit;
 mod handover;
 pub mod handshake;
 pub mod host_io;

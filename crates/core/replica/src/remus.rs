@@ -57,16 +57,33 @@ impl<M: Replayable> Active<M> {
     }
 
     /// Lengthens the interval of a native workload whose checkpoints are slow. It would otherwise spend most of its time on
-    /// checkpoints for which nothing waits.
+    /// checkpoints for which nothing waits. Also tells [`crate::group_commit`] when a checkpoint has ended.
     pub(crate) fn adapt_interval(&mut self, now: HostTime) {
         if self.protocol.is_speculating()
             && self.machine.preemption().is_some()
             && !self.protocol.has_checkpoint_in_flight()
             && let Some(began_at) = self.checkpoints.began_at.take()
         {
-            self.protocol
-                .set_min_checkpoint_interval((now.since(began_at) * INTERVAL_FACTOR).min(MAX_ADAPTED_INTERVAL));
+            let duration = now.since(began_at);
+            self.protocol.set_min_checkpoint_interval((duration * INTERVAL_FACTOR).min(MAX_ADAPTED_INTERVAL));
+            self.checkpoints.group.handle_commit(now, duration);
         }
+    }
+
+    /// Counts the frames of an output for [`crate::group_commit`].
+    pub(crate) fn count_frames(&mut self, now: HostTime, output: &Output) {
+        if let Output::Frames { frames, .. } = output
+            && self.protocol.is_checkpointing()
+            && self.machine.is_free_running()
+        {
+            self.checkpoints.group.handle_frames(now, frames.count());
+        }
+    }
+
+    /// Returns how much longer a checkpoint that is due waits for further frames.
+    pub(crate) fn remaining_group_wait(&self, now: HostTime) -> Option<Duration> {
+        let end = self.checkpoints.group.wait_end()?;
+        (now < end && self.protocol.may_begin_checkpoint()).then(|| end.since(now))
     }
 
     /// Returns when the next checkpoint is due. A VM's interval counts host time, so that a takeover sets the clock of an
@@ -75,7 +92,7 @@ impl<M: Replayable> Active<M> {
         if !self.protocol.is_speculating() || !self.protocol.may_begin_checkpoint() {
             None
         } else if self.protocol.is_checkpoint_due() {
-            Some(HostTime(0))
+            Some(self.checkpoints.group.wait_end().unwrap_or(HostTime(0)))
         } else if self.machine.preemption().is_some() {
             None
         } else {

@@ -8,20 +8,23 @@
 //! Open pages that no longer change waste comparisons. A restart closes all pages, and costs a fault for each that is written
 //! again. Tracking restarts when the waste has reached that cost.
 
-use crate::host::mapped_pages::MappedPages;
-use crate::memory_file::{CowBounds, PAGE, STATE, data_ranges};
+use crate::host::mapped_pages::{MappedPage, MappedPages};
+use crate::memory_file::{CowBounds, PAGE, STATE, data_ranges, next_data};
 use crate::write_log::{LoggedWrite, WriteKind, WriteLog};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::sync::{Mutex, PoisonError};
 
 /// A write fault, and protecting its page again, costs as much as this many comparisons.
 const COMPARISONS_PER_FAULT: u64 = 150;
 /// The same for the rest of a restart.
 const COMPARISONS_PER_RESTART: u64 = 8192;
-/// The same for reading a page with a syscall.
-const COMPARISONS_PER_READ: u64 = 3;
+/// Another thread shortens the comparison if it gets this many pages.
+const MIN_PAGES_PER_THREAD: usize = 384;
+/// The pages that a thread takes at a time.
+const PAGES_PER_TURN: usize = 32;
 /// The most shadows (64 MiB). A checkpoint with more than half as many pages creates none, and restarts the tracking.
 const MAX_SHADOWS: usize = 16384;
 /// How much larger than the file the pages of a checkpoint may be, because some of them are holes.
@@ -85,10 +88,54 @@ impl Changes {
 
 struct Shadow {
     content: Box<Page>,
-    /// The file may have a hole there.
-    is_zero: bool,
+    /// The content is zero, and the page is not known to be allocated. Reading it through a mapping would allocate it.
+    may_be_hole: bool,
     /// It has changed since tracking last restarted.
     is_recent: bool,
+}
+
+/// A page of the file and its shadow.
+struct Comparison<'a> {
+    offset: u64,
+    page: MappedPage<'a>,
+    shadow: &'a Page,
+    is_equal: bool,
+}
+
+/// Sets the result of each comparison, on up to `max_threads` threads including the caller's.
+fn compare_all(comparisons: &mut [Comparison<'_>], max_threads: usize) {
+    let threads = max_threads.min(comparisons.len() / MIN_PAGES_PER_THREAD);
+    let turns = Mutex::new(comparisons.chunks_mut(PAGES_PER_TURN));
+    let next_turn = || turns.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let compare = || {
+        while let Some(turn) = next_turn() {
+            for comparison in turn {
+                comparison.is_equal = comparison.page.equals(comparison.shadow);
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 1..threads {
+            // After an error, the other threads do its part.
+            let _ = std::thread::Builder::new().name("compare".into()).spawn_scoped(scope, compare);
+        }
+        compare();
+    });
+}
+
+/// Returns normalized `extents` without the pages at `offsets`, which are sorted and lie within them.
+fn without_pages(extents: Vec<Range<u64>>, offsets: Vec<u64>) -> Vec<Range<u64>> {
+    let mut offsets = offsets.into_iter().peekable();
+    let mut remaining = Vec::new();
+    for mut extent in extents {
+        while let Some(offset) = offsets.next_if(|offset| *offset < extent.end) {
+            remaining.push(extent.start..offset);
+            extent.start = offset + PAGE;
+        }
+        remaining.push(extent);
+    }
+    remaining.retain(|extent| !extent.is_empty());
+    remaining
 }
 
 /// Tracking ends on drop.
@@ -223,20 +270,56 @@ impl ChangeTracker {
         Ok(changes)
     }
 
-    /// Returns whether [`ChangeTracker::read_if_changed`] can read the page at `offset`.
-    pub(crate) fn is_mappable(&self, offset: u64) -> bool {
-        self.shadows.get(&offset).is_some_and(|shadow| !shadow.is_zero)
+    /// Returns normalized `extents` without the pages that equal their shadows. No worker may run. Uses up to `max_threads`
+    /// threads, because the guest waits meanwhile.
+    pub(crate) fn remove_unchanged(
+        &mut self,
+        file: &File,
+        extents: Vec<Range<u64>>,
+        max_threads: usize,
+    ) -> io::Result<Vec<Range<u64>>> {
+        let mut unchanged = self.find_holes(file, &extents)?;
+        let mut comparisons = Vec::new();
+        for extent in &extents {
+            for (&offset, shadow) in self.shadows.range(extent.clone()) {
+                if !shadow.may_be_hole
+                    && let Some(page) = self.mapped.get(offset)
+                {
+                    comparisons.push(Comparison { offset, page, shadow: &shadow.content, is_equal: false });
+                }
+            }
+        }
+        compare_all(&mut comparisons, max_threads);
+        unchanged.extend(comparisons.iter().filter(|it| it.is_equal).map(|it| it.offset));
+        unchanged.sort();
+        self.waste += unchanged.len() as u64;
+        Ok(without_pages(extents, unchanged))
     }
 
-    /// Copies the page at `offset` to `content` and returns `true`, unless it equals its shadow.
-    pub(crate) fn read_if_changed(&mut self, file: &File, offset: u64, content: &mut Page) -> io::Result<bool> {
-        let page = self.mapped.page(file, offset)?;
-        if self.shadows.get(&offset).is_some_and(|shadow| page.equals(&shadow.content)) {
-            self.waste += 1;
-            return Ok(false);
+    /// Returns the offsets of the holes in `extents` whose shadows are zero, and maps the other pages with a shadow.
+    fn find_holes(&mut self, file: &File, extents: &[Range<u64>]) -> io::Result<Vec<u64>> {
+        let mut holes = Vec::new();
+        let mut hole = 0..0;
+        for extent in extents {
+            for (&offset, shadow) in self.shadows.range_mut(extent.clone()) {
+                if shadow.may_be_hole && !hole.contains(&offset) {
+                    hole = offset..next_data(file, offset..STATE.end).unwrap_or(STATE.end);
+                }
+                shadow.may_be_hole &= hole.contains(&offset);
+                if shadow.may_be_hole {
+                    holes.push(offset);
+                } else {
+                    self.mapped.page(file, offset)?;
+                }
+            }
         }
-        page.read(content);
-        Ok(true)
+        Ok(holes)
+    }
+
+    /// Returns the page at `offset` if it is mapped, and known to be allocated.
+    pub(crate) fn mapped_page(&self, offset: u64) -> Option<MappedPage<'_>> {
+        self.shadows.get(&offset).filter(|shadow| !shadow.may_be_hole)?;
+        self.mapped.get(offset)
     }
 
     /// Calls `encode` with what the receivers have of the page at `offset`, if that is known and differs from `content`.
@@ -244,9 +327,9 @@ impl ChangeTracker {
     pub(crate) fn compare(&mut self, offset: u64, content: &Page, encode: impl FnOnce(Option<&mut Page>)) {
         if let Some(shadow) = self.shadows.get_mut(&offset) {
             if *shadow.content == *content {
-                self.waste += COMPARISONS_PER_READ;
+                self.waste += 1;
             } else {
-                shadow.is_zero = is_zero(content);
+                shadow.may_be_hole = is_zero(content);
                 shadow.is_recent = true;
                 encode(Some(&mut shadow.content));
             }
@@ -255,7 +338,7 @@ impl ChangeTracker {
         encode(None);
         if self.may_add_shadows && self.shadows.len() < MAX_SHADOWS {
             self.shadows
-                .insert(offset, Shadow { content: Box::new(*content), is_zero: is_zero(content), is_recent: true });
+                .insert(offset, Shadow { content: Box::new(*content), may_be_hole: is_zero(content), is_recent: true });
         } else if self.may_add_shadows {
             // It is sent again at each checkpoint.
             self.waste += COMPARISONS_PER_FAULT;
@@ -297,6 +380,31 @@ mod tests {
         tracker.restart(&file, CowBounds { private_bytes: 2 * CHUNK, ..bounds }).expect("restart");
         assert_eq!(next_pages(&mut tracker).len(), 2, "the pages were open until the restart");
         assert_eq!(next_pages(&mut tracker), []);
+    }
+
+    #[test]
+    fn only_changed_pages_remain_and_holes_stay_holes() {
+        const PAGES: u64 = 4 * MIN_PAGES_PER_THREAD as u64;
+        let file = memory_file::create().expect("create the memory file");
+        let mut tracker = ChangeTracker::start(&file, CowBounds::default()).expect("start tracking");
+        // Of each four pages, two have data, one is allocated and zero, and one is a hole. The last has no shadow.
+        for page in 0..PAGES - 1 {
+            let content = [u8::from(page % 4 < 2); PAGE as usize];
+            if page % 4 < 3 {
+                file.write_all_at(&content, page * PAGE).expect("write a page");
+            }
+            tracker.compare(page * PAGE, &content, |_| {});
+        }
+        let changed = [0, 6, 11, 1001, PAGES - 1].map(|page| page * PAGE..(page + 1) * PAGE);
+        for page in &changed {
+            file.write_all_at(&[2], page.end - 1).expect("change a page");
+        }
+        let allocated = data_ranges(&file, STATE);
+        for threads in [1, 2] {
+            let extents = vec![0..7 * PAGE, 8 * PAGE..PAGES * PAGE];
+            assert_eq!(tracker.remove_unchanged(&file, extents, threads).expect("compare the pages"), changed);
+        }
+        assert_eq!(data_ranges(&file, STATE), allocated);
     }
 
     #[test]

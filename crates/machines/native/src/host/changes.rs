@@ -206,24 +206,24 @@ impl Encoder {
             && let Some(Range { start, end }) = self.ranges.pop_front()
         {
             let mut len = (end - start).min(CHUNK - start % CHUNK);
-            let is_mappable = |offset: u64| self.source == PageSource::File && tracker.is_mappable(offset);
-            let is_mapped = is_mappable(start);
+            let mapped_page = |offset: u64| tracker.mapped_page(offset).filter(|_| self.source == PageSource::File);
+            let mapped = mapped_page(start);
             // One syscall reads all pages up to the next mapped one.
             let mut offsets = (PAGE..len).step_by(PAGE as usize);
-            len = if is_mapped { PAGE } else { offsets.find(|offset| is_mappable(start + offset)).unwrap_or(len) };
+            len = if mapped.is_some() {
+                PAGE
+            } else {
+                offsets.find(|offset| mapped_page(start + offset).is_some()).unwrap_or(len)
+            };
             if start + len < end {
                 self.ranges.push_front(start + len..end);
             }
             pages_read += (len / PAGE) as usize;
             let bytes = &mut self.buffer[..len as usize];
-            match self.source {
-                PageSource::File if is_mapped => {
-                    if !tracker.read_if_changed(file, start, &mut bytes.as_chunks_mut().0[0])? {
-                        continue;
-                    }
-                }
-                PageSource::File => file.read_exact_at(bytes, start)?,
-                PageSource::Snapshot => memory_file::read_snapshot_pages(file, start, bytes)?,
+            match (mapped, self.source) {
+                (Some(page), _) => page.read(&mut bytes.as_chunks_mut().0[0]),
+                (None, PageSource::File) => file.read_exact_at(bytes, start)?,
+                (None, PageSource::Snapshot) => memory_file::read_snapshot_pages(file, start, bytes)?,
             }
             for (index, page) in (start / PAGE..).zip(bytes.as_chunks().0) {
                 let mut encode = |old: Option<&mut Page>| {
@@ -280,10 +280,9 @@ fn apply_page(file: &File, mapped: &mut MappedPages, offset: u64, change: &PageC
     }
     // A page with a shadow on the primary probably changes again.
     let page = mapped.page(file, offset)?;
-    // The change is a XOR, so applying it to zeros gives the bits that differ.
-    let mut difference = [0; PAGE as usize];
-    change.apply(&mut difference);
-    page.xor(&difference);
+    for (index, difference) in change.changed_lines() {
+        page.xor_line(index, difference);
+    }
     Ok(())
 }
 

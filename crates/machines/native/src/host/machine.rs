@@ -99,6 +99,8 @@ pub struct NativeMachine {
     clock: Clock,
     /// See [`crate::ipc::RunOptions::clock_origin_ns`]. It applies to the next call of [`Machine::run`] only.
     clock_origin_ns: Option<u64>,
+    /// See [`Preempt::limit_wait`]. Likewise for the next call only.
+    wait_deadline: Option<Instant>,
     /// The inputs that runs have generated, and that are not in the log yet.
     generated_inputs: VecDeque<GeneratedInput>,
     /// The state after the last run, without its outputs, and updated for the inputs since.
@@ -224,6 +226,7 @@ impl NativeMachine {
             steps: Icount(0),
             clock: Clock::default(),
             clock_origin_ns: None,
+            wait_deadline: None,
             generated_inputs: VecDeque::new(),
             // Without room from the start, the end of the input would overtake the input.
             report: RunReport { console_space: pollux_libos::CONSOLE_INPUT_BYTES as u64, ..RunReport::default() },

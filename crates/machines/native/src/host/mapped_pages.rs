@@ -5,6 +5,7 @@
 
 use crate::host::change_tracker::Page;
 use crate::sys::shared_memory::SharedMemory;
+use pollux_machine::LINE_BYTES;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fs::File;
@@ -14,7 +15,6 @@ use std::io;
 const WINDOW_BYTES: u64 = 2 << 20;
 /// Their page tables take 32 MiB, and Linux allows 65,530 mappings by default.
 const MAX_WINDOWS: usize = 8192;
-const LINE_BYTES: usize = 64;
 
 /// Mappings of parts of one file, by their offsets.
 #[derive(Default)]
@@ -39,6 +39,12 @@ impl MappedPages {
         };
         Ok(MappedPage { window, offset: (offset - start) as usize })
     }
+
+    /// Returns the page at `offset` if an earlier call has mapped it, and that mapping still exists.
+    pub(crate) fn get(&self, offset: u64) -> Option<MappedPage<'_>> {
+        let start = offset / WINDOW_BYTES * WINDOW_BYTES;
+        Some(MappedPage { window: self.0.get(&start)?, offset: (offset - start) as usize })
+    }
 }
 
 impl MappedPage<'_> {
@@ -50,19 +56,14 @@ impl MappedPage<'_> {
         self.window.read_exact(self.offset, content);
     }
 
-    /// Inverts the bits that are set in `difference`. Accesses only the cache lines that change.
-    pub(crate) fn xor(&self, difference: &Page) {
-        for (index, bits) in difference.as_chunks::<LINE_BYTES>().0.iter().enumerate() {
-            if bits.iter().fold(0, |any, byte| any | byte) == 0 {
-                continue;
-            }
-            let offset = self.offset + index * LINE_BYTES;
-            let mut line = [0; LINE_BYTES];
-            self.window.read_exact(offset, &mut line);
-            for (byte, inverted) in line.iter_mut().zip(bits) {
-                *byte ^= inverted;
-            }
-            self.window.write(offset, &line);
+    /// Inverts the bits that are set in `difference`, in the cache line with this index.
+    pub(crate) fn xor_line(&self, index: usize, difference: &[u8; LINE_BYTES]) {
+        let offset = self.offset + index * LINE_BYTES;
+        let mut line = [0; LINE_BYTES];
+        self.window.read_exact(offset, &mut line);
+        for (byte, inverted) in line.iter_mut().zip(difference) {
+            *byte ^= inverted;
         }
+        self.window.write(offset, &line);
     }
 }

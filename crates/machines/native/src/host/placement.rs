@@ -29,6 +29,8 @@ pub(crate) struct Placement {
     /// A bit for each worker that runs a detached thread.
     detached: u64,
     has_short_slice: bool,
+    /// How many workers, from the first on, have [`SchedulingHint::Background`].
+    background_workers: usize,
     sampled_at: Instant,
     requests: u32,
     /// The idle time of each allowed CPU, and the CPU time of the host thread and of each worker, at that instant.
@@ -47,6 +49,7 @@ impl Placement {
             cpu: None,
             detached: 0,
             has_short_slice: false,
+            background_workers: 0,
             sampled_at: Instant::now(),
             requests: 0,
             idle: Vec::new(),
@@ -73,8 +76,12 @@ fn better_cpu(cpu: usize, idle: &[(usize, f64)], used: f64) -> Option<usize> {
 }
 
 impl Placement {
+    pub(crate) fn cpu_count(&self) -> usize {
+        self.allowed.count() as usize
+    }
+
     pub(crate) fn has_several_cpus(&self) -> bool {
-        self.allowed.count() > 1
+        self.cpu_count() > 1
     }
 
     /// Returns the CPUs for the group, or for a worker that runs a detached thread.
@@ -91,6 +98,24 @@ impl Placement {
         self.detached = self.detached & !(1 << worker) | u64::from(is_detached) << worker;
         // An error leaves the affinity as it was, which costs only speed.
         let _ = sched_setaffinity(Some(Pid::from_child(child)), &self.cpus(is_detached));
+    }
+
+    /// Lets the host's other threads preempt the workers of a machine that replays, because no client waits for those.
+    /// `workers` must have started, because each sets its own hint until then.
+    pub(crate) fn set_replaying(&mut self, workers: &[Child], is_replaying: bool) {
+        let count = if is_replaying && !self.is_parallel { workers.len() } else { 0 };
+        for worker in workers.iter().take(count).skip(self.background_workers) {
+            set_scheduling_hint(Some(worker.id()), SchedulingHint::Background);
+        }
+        for worker in workers.iter().take(self.background_workers).skip(count) {
+            set_scheduling_hint(Some(worker.id()), SchedulingHint::Batch);
+        }
+        self.background_workers = count;
+    }
+
+    /// Records that all workers have exited.
+    pub(crate) fn forget_workers(&mut self) {
+        self.background_workers = 0;
     }
 
     /// Counts a request, and revises the choice if that is due.
@@ -162,6 +187,22 @@ impl Drop for Placement {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn worker_has_a_long_time_slice_only_while_it_replays() {
+        let mut workers = [std::process::Command::new("sleep").arg("60").spawn().expect("start a process")];
+        let mut placement = Placement::new(false);
+        let mut slice_after = |is_replaying| {
+            placement.set_replaying(&workers, is_replaying);
+            crate::sys::time_slice(workers[0].id())
+        };
+        let [before, during, after] = [false, true, false].map(&mut slice_after);
+        workers[0].kill().expect("kill the process");
+        workers[0].wait().expect("reap the process");
+        // Before Linux 6.12, each is zero.
+        assert!(during > before || during.is_zero(), "{before:?}, then {during:?}");
+        assert_eq!(after, before);
+    }
 
     #[test]
     fn group_moves_only_away_from_other_work() {

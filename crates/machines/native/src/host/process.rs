@@ -249,6 +249,7 @@ impl WorkerPool {
             _ = child.wait();
         }
         self.interrupter = None;
+        self.placement.forget_workers();
         // A worker that was still starting has left its descriptors in the socket.
         while let Some([_, stderr]) = &self.pipes
             && matches!(rustix::net::recv(stderr, &mut [0], RecvFlags::DONTWAIT), Ok((1, _)))
@@ -274,6 +275,12 @@ impl WorkerPool {
     /// Lets this thread and the workers run on all CPUs for a while, for work that several of them do at once.
     pub(crate) fn unpin(&mut self) {
         self.placement.unpin(&self.children);
+    }
+
+    /// See [`Placement::set_replaying`].
+    pub(crate) fn set_replaying(&mut self, is_replaying: bool) {
+        let started = (self.mailbox.get(Word::Workers) as usize).min(self.children.len());
+        self.placement.set_replaying(&self.children[..started], is_replaying && self.kind == PoolKind::Full);
     }
 
     /// Writes up to `max_pages` more pages of the checkpoint that is being applied.
@@ -445,6 +452,11 @@ impl WorkerPool {
     /// Returns whether a detached thread could get a CPU of its own.
     pub(crate) fn has_several_cpus(&self) -> bool {
         self.placement.has_several_cpus()
+    }
+
+    /// Returns the number of the host's CPUs that this machine may use.
+    pub(crate) fn host_cpu_count(&self) -> usize {
+        self.placement.cpu_count()
     }
 
     /// Moves a worker that runs a detached thread to the other CPUs, or back.

@@ -30,12 +30,17 @@ pub(crate) enum SchedulingHint {
     Urgent,
     /// `SCHED_BATCH`: the thread never preempts the one that has woken it.
     Batch,
+    /// Like `Batch`, with a long time slice. Since Linux 6.12, other threads preempt such a thread when they wake. Its
+    /// share of the CPU stays the same.
+    Background,
 }
 
 /// Applies a hint to the process `pid` or to the calling thread, unless the operator has chosen a policy. Source:
 /// sched_setattr(2).
 pub(crate) fn set_scheduling_hint(pid: Option<u32>, hint: SchedulingHint) {
     const MIN_SLICE_NS: u64 = 100_000;
+    // The default is at most 3 ms.
+    const LONG_SLICE_NS: u64 = 10_000_000;
     let pid = pid.unwrap_or(0);
     // SAFETY: zero is valid for all fields, and the kernel accesses at most `size` bytes.
     unsafe {
@@ -48,8 +53,20 @@ pub(crate) fn set_scheduling_hint(pid: Option<u32>, hint: SchedulingHint) {
             (attributes.sched_policy, attributes.sched_runtime) = match hint {
                 SchedulingHint::Urgent => (libc::SCHED_OTHER as u32, MIN_SLICE_NS),
                 SchedulingHint::Batch => (libc::SCHED_BATCH as u32, 0),
+                SchedulingHint::Background => (libc::SCHED_BATCH as u32, LONG_SLICE_NS),
             };
             libc::syscall(libc::SYS_sched_setattr, pid, &raw const attributes, 0);
         }
+    }
+}
+
+/// Returns the time slice of the process `pid`.
+#[cfg(test)]
+pub(crate) fn time_slice(pid: u32) -> Duration {
+    // SAFETY: as in `set_scheduling_hint`.
+    unsafe {
+        let mut attributes = std::mem::zeroed::<libc::sched_attr>();
+        libc::syscall(libc::SYS_sched_getattr, pid, &raw mut attributes, size_of::<libc::sched_attr>(), 0);
+        Duration::from_nanos(attributes.sched_runtime)
     }
 }

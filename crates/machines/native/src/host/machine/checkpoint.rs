@@ -167,6 +167,10 @@ impl NativeMachine {
             sender.tracker.forget_shadows();
             changes.cleared.clear();
             changes.pages = data_ranges(file, STATE);
+        } else {
+            // The stopped workers have left their CPUs idle.
+            let threads = self.pool.host_cpu_count().min(self.libos_config.cpus as usize);
+            changes.pages = sender.tracker.remove_unchanged(file, changes.pages, threads)?;
         }
         let header = Header {
             number: sender.next_number,

@@ -226,6 +226,10 @@ impl Preempt for NativeMachine {
         self.clock_origin_ns = Some(crate::sys::monotonic_ns().wrapping_sub(time.0));
     }
 
+    fn limit_wait(&mut self, timeout: Duration) {
+        self.wait_deadline = Instant::now().checked_add(timeout);
+    }
+
     fn take_generated_input(&mut self) -> Option<GeneratedInput> {
         self.generated_inputs.pop_front()
     }

@@ -25,7 +25,8 @@ impl NativeMachine {
         }
         let due_at = self.reported_at + REPORT_INTERVAL;
         let fds = self.event_fds.as_ref().map_or([None; 2], |fds| [Some(fds.control.as_fd()), Some(fds.nic.as_fd())]);
-        self.pool.wait_unless(WorkerPool::needs_attention, &fds, due_at.saturating_duration_since(Instant::now()));
+        let return_at = self.wait_deadline.map_or(due_at, |deadline| deadline.min(due_at));
+        self.pool.wait_unless(WorkerPool::needs_attention, &fds, return_at.saturating_duration_since(Instant::now()));
         self.pool.needs_attention() || Instant::now() >= due_at
     }
 

@@ -81,6 +81,7 @@ impl NativeMachine {
     pub(super) fn run_until(&mut self, until: Icount) -> StopReason {
         let reason = self.run_or_wait(until);
         self.clock_origin_ns = None;
+        self.wait_deadline = None;
         reason
     }
 
@@ -173,6 +174,7 @@ impl NativeMachine {
             self.pool.prepare_cpus();
             self.publish_clock();
         }
+        self.pool.set_replaying(self.readers.is_none());
         self.overdue_run_bytes = None;
         let started = Instant::now();
         if self.report.computation.is_some() && self.has_counter_change(started) {
