@@ -3,6 +3,7 @@
 mod ci;
 mod follow;
 mod guests;
+mod hot_functions;
 mod mutants;
 mod package;
 mod pure;
@@ -33,6 +34,8 @@ const USAGE: &str = "usage: cargo xtask COMMAND
   tables  regenerate the limits and the tables of measurements in docs/
   release-formats
           freeze the stable formats and names of this version, before it is tagged
+  hot-functions
+          write the linker script that orders the functions of the data path, from a profile on standard input
   screencast
           record the demo as the picture in the README
   follow [PAGE]...
@@ -81,6 +84,7 @@ fn run() -> Result<()> {
         ["package", "image"] => package::build_image(&root),
         ["tables"] => tidy::write_tables(&root),
         ["release-formats"] => tidy::release_formats(&root),
+        ["hot-functions"] => hot_functions::run(&root),
         ["screencast"] => screencast::run(&root),
         ["follow", ref pages @ ..] => follow::run(&root, pages),
         ["mutants", ref names @ ..] => mutants::run(&root, names),
