@@ -5,7 +5,7 @@
 use crate::net::address::Ip;
 use alloc::vec::Vec;
 use pollux_types::Frames;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smoltcp::wire::{IPV4_HEADER_LEN, Ipv4Packet, checksum};
 
 pub(crate) use smoltcp::wire::ETHERNET_HEADER_LEN;
@@ -71,10 +71,19 @@ pub(crate) struct Fragment {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Frame {
     /// The packet starts at [`PACKET_OFFSET`].
-    #[serde(with = "serde_bytes")]
+    #[serde(serialize_with = "serialize_without_headroom", deserialize_with = "deserialize_with_headroom")]
     pub(crate) bytes: Vec<u8>,
     /// If set, the host divides the TCP payload into segments of this size.
     pub(crate) segment_bytes: Option<u16>,
+}
+
+fn serialize_without_headroom<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(&bytes[Frames::HEADROOM_BYTES..])
+}
+
+fn deserialize_with_headroom<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+    let frame: Vec<u8> = serde_bytes::deserialize(deserializer)?;
+    Ok([&[0; Frames::HEADROOM_BYTES], &frame[..]].concat())
 }
 
 impl Frame {
