@@ -10,6 +10,9 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+/// The smallest buffer of a TCP connection.
+pub(crate) const MIN_TCP_BUFFER_BYTES: usize = 4096;
+
 /// Upper bound for [`Config::max_tcp_flows`]. It is below the number of the gateway's source ports.
 const MAX_TCP_FLOWS: usize = 55_000;
 /// The DNS domain of a cluster's workloads.
@@ -77,7 +80,7 @@ pub struct Config {
     pub max_udp_flows: usize,
     /// Size of each port's output queue. Frames that do not fit are dropped and counted.
     pub port_queue_bytes: usize,
-    /// Bytes of buffer in the gateway per TCP connection and direction. While there are few, each gets several times as much.
+    /// Bytes of buffer in the gateway per TCP connection and direction. All but the first few get a quarter.
     pub tcp_buffer_bytes: usize,
 }
 
@@ -106,7 +109,7 @@ impl Config {
             max_tcp_flows_per_guest: 16_384,
             max_udp_flows: 1024,
             port_queue_bytes: 4 * 1024 * 1024,
-            tcp_buffer_bytes: 128 * 1024,
+            tcp_buffer_bytes: 512 * 1024,
         }
     }
 
@@ -173,7 +176,7 @@ impl Config {
         if self.max_tcp_flows > MAX_TCP_FLOWS {
             return Err(format!("the TCP connection limit must not exceed {MAX_TCP_FLOWS}"));
         }
-        if !(4096..=1 << 20).contains(&self.tcp_buffer_bytes) {
+        if !(MIN_TCP_BUFFER_BYTES..=1 << 20).contains(&self.tcp_buffer_bytes) {
             return Err("the TCP buffer must have 4096 to 1048576 bytes".to_owned());
         }
         Ok(())

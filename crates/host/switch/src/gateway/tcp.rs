@@ -12,7 +12,7 @@
 //! Invariant: a flow is visited only for a frame, an event on its host socket or its timer, so idle flows add nothing
 //! to the cost of a request.
 
-use crate::config::{Config, connection_share};
+use crate::config::{Config, MIN_TCP_BUFFER_BYTES, connection_share};
 use crate::gateway::flow::{Flow, Phase, Preamble, Tuple};
 use crate::gateway::host_socket::{self, HostSocket};
 use crate::gateway::stack::Stack;
@@ -36,10 +36,13 @@ const SYN_TIMEOUT: Duration = Duration::from_secs(127);
 /// guest's TIME-WAIT.
 const FIRST_PORT: u16 = 10_000;
 
-/// A buffer is the window of a connection, which a protected guest moves once for each acknowledgement of its backup. Flows
-/// get buffers that are larger by this factor while there are few, which bounds the additional memory.
-const LARGE_BUFFER_FACTOR: usize = 4;
-const MAX_FLOWS_WITH_LARGE_BUFFERS: usize = 128;
+/// A buffer is the window of a connection, which a protected guest moves once for each acknowledgement of its backup. Only
+/// a flow that opens beside fewer flows than these gets full buffers. More would overflow the queue of the guest's port,
+/// or take too much memory.
+const MAX_FULL_FLOWS_PER_GUEST: usize = 4;
+const MAX_FULL_FLOWS: usize = 128;
+/// The other flows get this fraction, but at least [`MIN_TCP_BUFFER_BYTES`].
+const SMALL_BUFFER_DIVISOR: usize = 4;
 
 /// The flows of one guest.
 #[derive(Clone, Copy, Debug, Default)]
@@ -149,10 +152,12 @@ impl TcpFlows {
         Token::TcpFlow(self.next_id)
     }
 
-    /// Returns the size of each buffer of the next flow.
-    fn next_buffer_bytes(&self) -> usize {
-        let has_few_flows = self.flows.len() < MAX_FLOWS_WITH_LARGE_BUFFERS;
-        if has_few_flows { LARGE_BUFFER_FACTOR * self.buffer_bytes } else { self.buffer_bytes }
+    /// Returns the size of each buffer of the next flow of `guest`.
+    fn buffer_bytes_for(&self, guest: Ipv4Addr) -> usize {
+        if self.counts_of(guest).all < MAX_FULL_FLOWS_PER_GUEST && self.flows.len() < MAX_FULL_FLOWS {
+            return self.buffer_bytes;
+        }
+        MIN_TCP_BUFFER_BYTES.max(self.buffer_bytes / SMALL_BUFFER_DIVISOR)
     }
 
     /// Connects to `guest` for a client.
@@ -171,7 +176,7 @@ impl TcpFlows {
         }
         let tuple = self.allocate_tuple(guest);
         let phase = Phase::Opening { started_at: now, deadline: now + self.connect_timeout };
-        let mut flow = Flow::new(host, tuple, phase, self.next_buffer_bytes());
+        let mut flow = Flow::new(host, tuple, phase, self.buffer_bytes_for(*guest.ip()));
         flow.preamble = preamble;
         if flow.connection.socket().connect(stack.context(), endpoint(guest), endpoint(tuple.1)).is_err() {
             flow.host.reset_on_close();
@@ -231,7 +236,7 @@ impl TcpFlows {
         match host_socket::dial(server).and_then(register) {
             Ok(host) => {
                 let phase = Phase::Dialing { syn: frame.to_vec(), deadline: now + DIAL_TIMEOUT };
-                let mut flow = Flow::new(Box::new(host), tuple, phase, self.next_buffer_bytes());
+                let mut flow = Flow::new(Box::new(host), tuple, phase, self.buffer_bytes_for(guest));
                 flow.outbound_syn = Some(sequence);
                 self.insert(flow);
             }
