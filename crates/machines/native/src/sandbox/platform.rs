@@ -122,9 +122,13 @@ pub(crate) struct Platform {
     pending_copies: Option<copies::PendingCopies>,
     /// The host can trap `cpuid`.
     has_cpuid_faulting: bool,
-    /// Some code that can run may contain `rdtsc` or `cpuid` without a patch.
+    /// Some code may contain `rdtsc` or `cpuid` without a patch.
     needs_faulting: bool,
-    /// The file offsets of pages that may contain them too. The host does not execute these until `needs_faulting` is set.
+    /// All such code is in `uncertain_pages`, and the host does not execute those. A runner that lacks this field
+    /// starts faulting.
+    #[serde(default)]
+    is_faulting_deferred: bool,
+    /// Offsets in the memory file.
     #[serde(default)]
     uncertain_pages: BTreeSet<u64>,
     /// The step after which a scan last changed code.
@@ -186,6 +190,7 @@ impl Platform {
             pending_copies: None,
             has_cpuid_faulting,
             needs_faulting: false,
+            is_faulting_deferred: false,
             uncertain_pages: BTreeSet::new(),
             patched_at: None,
             free_objects: Vec::new(),

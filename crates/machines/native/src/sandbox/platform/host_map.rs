@@ -417,7 +417,7 @@ impl Platform {
                 Some(Source::Zeros) => Protection { read: protection.read, ..Protection::default() },
                 Some(Source::Image(_) | Source::Volume) => return,
             };
-            if protection.execute && !self.needs_faulting {
+            if protection.execute && self.is_faulting_deferred {
                 for &page in self.uncertain_pages.range(extent.clone()) {
                     push(extent.start..page, protection, false);
                     push(page..page + PAGE, Protection { read: true, execute: false, ..protection }, false);

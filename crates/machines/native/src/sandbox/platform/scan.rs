@@ -34,7 +34,7 @@ impl Platform {
     /// Enables faulting in this process if the machine needs it. Call it before guest code runs.
     #[inline]
     pub(crate) fn refresh_faulting(&self) {
-        if self.needs_faulting {
+        if self.needs_faulting() {
             sandbox::enable_faulting(self.has_cpuid_faulting);
         }
     }
@@ -42,15 +42,25 @@ impl Platform {
     /// Returns whether this process may have enabled faulting.
     #[inline]
     pub(crate) fn needs_faulting(&self) -> bool {
-        self.needs_faulting
+        self.needs_faulting && !self.is_faulting_deferred
     }
 
     /// Starts faulting, and makes the uncertain pages executable.
     fn start_faulting(&mut self) {
-        if !self.needs_faulting && !self.uncertain_pages.is_empty() {
+        if self.is_faulting_deferred {
             self.workers.invalidate(None);
         }
+        self.is_faulting_deferred = false;
         self.needs_faulting = true;
+    }
+
+    /// Defers faulting until the page at `offset` in the memory file runs, unless faulting has started.
+    fn add_uncertain_page(&mut self, offset: u64) {
+        if !self.needs_faulting() {
+            self.uncertain_pages.insert(offset);
+            self.is_faulting_deferred = true;
+            self.needs_faulting = true;
+        }
     }
 
     /// Starts faulting if `extent` has an uncertain page. Call it before the extent is copied.
@@ -113,10 +123,7 @@ impl Platform {
         }
         for addr in sites.uncertain_pages.into_iter().map(to_addr) {
             let (found, region) = self.regions_of(space).and_then(|regions| regions.get(addr)).ok_or(OutOfMemory)?;
-            let page = region.offset + (addr - found.start);
-            if !self.needs_faulting {
-                self.uncertain_pages.insert(page);
-            }
+            self.add_uncertain_page(region.offset + (addr - found.start));
         }
         for site in sites.patches.into_iter().filter(|site| self.needs_trap(site)) {
             let addr = to_addr(site.position);
