@@ -594,11 +594,7 @@ impl<M: Replayable> Active<M> {
         let until = self.protocol.strategy().run_limit(from, slice_end);
         assert!(from <= until && until <= slice_end, "a strategy only shortens a time slice");
         loop {
-            if let Some(timeout) = self.remaining_group_wait(started_at)
-                && let Some(preemption) = self.machine.preemption_mut()
-            {
-                preemption.limit_wait(timeout);
-            }
+            self.limit_run_to_group_wait(io);
             if let Some(preemption) = self.machine.preemption_mut()
                 && self.config.pacing == Pacing::RealTime
             {

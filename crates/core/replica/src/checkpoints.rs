@@ -62,7 +62,7 @@ pub(crate) struct CheckpointBuilder {
     pub(crate) captured_at: HostTime,
     /// When the checkpoint in flight began.
     pub(crate) began_at: Option<HostTime>,
-    /// Gets the frames of a native workload with several CPUs only.
+    /// Whether the next checkpoint waits for further frames. Only a native workload with several CPUs uses it.
     pub(crate) group: GroupCommit,
     /// Parts that have been read but not sent.
     parts: VecDeque<(Recipients, CheckpointPart)>,
@@ -244,7 +244,7 @@ impl<M: Replayable> Active<M> {
         self.adapt_interval(now);
         let is_due = force
             || self.checkpoints.is_requested
-            || self.protocol.is_checkpoint_due() && self.remaining_group_wait(now).is_none()
+            || self.protocol.is_checkpoint_due() && self.checkpoints.group.wait_end().is_none_or(|end| now >= end)
             || self.next_checkpoint_time().is_some_and(|at| now >= at)
             || self.checkpoints.disks.bytes > DISK_TRIGGER_BYTES
             || self.checkpoints.disks.has_overdue_write(now);

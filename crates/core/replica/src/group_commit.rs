@@ -2,8 +2,8 @@
 //!
 //! Clients that wait for each response form two groups: one is in the checkpoint in flight, and the other waits for the
 //! next. Each request then takes two checkpoints. If the next checkpoint waits until the first group has sent its requests
-//! again, the groups merge, and each request takes one. Waiting only delays clients that send at their own pace. They
-//! are recognised by the responses that still arise during a checkpoint, and are delayed exponentially less often.
+//! again, the groups merge, and each request takes one. A wait *fails* if it gains no frame, as with a single client, or
+//! if many frames still arise during its checkpoint, as with open-loop clients. Failures make waits exponentially rarer.
 //!
 //! Invariant: a wait ends at most [`MAX_WAIT`] after the previous checkpoint, and never outlasts that one's duration.
 //!
@@ -13,17 +13,19 @@ use core::time::Duration;
 use pollux_protocol::HostTime;
 
 const MAX_WAIT: Duration = Duration::from_millis(8);
-/// One client alone can cause fewer frames.
+/// Fewer frames are usually the response and the acknowledgement for one client.
 const MIN_GROUP_FRAMES: usize = 3;
 /// A wait has failed if the frames that arise during its checkpoint exceed this fraction of those in it.
 const LATE_FRAMES_DIVISOR: usize = 3;
-/// After a failure, so many checkpoints do not wait as two to the power of the failures in a row, which have this limit.
+/// With n recent failures, another one makes the next 2^n - 1 checkpoints begin at once. This is the limit of n.
 const MAX_FAILURES: u32 = 8;
 
 #[derive(Clone, Copy, Debug)]
 struct Wait {
     /// The wait ends when the guest has sent so many frames since the previous checkpoint began.
     frames: usize,
+    /// The frames with which the checkpoint would have begun without the wait, or 0 until there are any.
+    initial_frames: usize,
     /// It also ends when the guest has sent none for `max_gap` since `active_at`, and at `deadline`.
     active_at: HostTime,
     max_gap: Duration,
@@ -38,6 +40,7 @@ pub(crate) struct GroupCommit {
     carried_frames: usize,
     /// Set from one commit to the next, if the checkpoint between them waits.
     wait: Option<Wait>,
+    /// Rises with each wait that fails, and falls with each that succeeds.
     failures: u32,
     checkpoints_to_skip: u32,
 }
@@ -46,8 +49,15 @@ impl GroupCommit {
     /// Records that the guest has sent `count` frames.
     pub(crate) fn handle_frames(&mut self, now: HostTime, count: usize) {
         self.waiting_frames += count;
-        if let Some(wait) = &mut self.wait {
-            wait.active_at = now;
+        let Some(wait) = &mut self.wait else { return };
+        wait.active_at = now;
+        if wait.initial_frames > 0 {
+            return;
+        }
+        wait.initial_frames = count;
+        if count >= wait.frames || now >= wait.deadline {
+            // Nothing is delayed, so this is neither a success nor a failure.
+            self.wait = None;
         }
     }
 
@@ -58,20 +68,29 @@ impl GroupCommit {
 
     /// Records that the backups have acknowledged a checkpoint, `duration` after it began.
     pub(crate) fn handle_commit(&mut self, now: HostTime, duration: Duration) {
-        if self.wait.take().is_some() {
-            if self.waiting_frames * LATE_FRAMES_DIVISOR > self.carried_frames {
+        if let Some(wait) = self.wait.take()
+            && self.carried_frames > 0
+        {
+            let has_gained = self.carried_frames > wait.initial_frames;
+            if !has_gained || self.waiting_frames * LATE_FRAMES_DIVISOR > self.carried_frames {
                 self.checkpoints_to_skip = (1 << self.failures) - 1;
                 self.failures = MAX_FAILURES.min(self.failures + 1);
             } else {
-                self.failures = 0;
+                self.failures = self.failures.saturating_sub(1);
             }
         }
         let frames = self.carried_frames + self.waiting_frames;
         if self.checkpoints_to_skip > 0 {
             self.checkpoints_to_skip -= 1;
-        } else if frames >= MIN_GROUP_FRAMES {
+        } else if frames >= MIN_GROUP_FRAMES && self.carried_frames > 0 {
             let max_wait = duration.min(MAX_WAIT);
-            self.wait = Some(Wait { frames, active_at: now, max_gap: max_wait / 2, deadline: now.after(max_wait) });
+            self.wait = Some(Wait {
+                frames,
+                initial_frames: self.waiting_frames,
+                active_at: now,
+                max_gap: max_wait / 2,
+                deadline: now.after(max_wait),
+            });
         }
     }
 
@@ -149,7 +168,22 @@ mod tests {
     }
 
     #[test]
-    fn clients_with_their_own_pace_are_rarely_delayed() {
+    fn single_client_with_responses_of_different_sizes_is_rarely_delayed() {
+        let mut group = GroupCommit::default();
+        let mut now = HostTime(0);
+        let mut delayed = 0;
+        for frames in [3, 3, 1].repeat(2000) {
+            group.handle_frames(now, frames);
+            delayed += usize::from(group.wait_end().is_some_and(|end| now < end));
+            group.handle_begin();
+            now = now.after(Duration::from_micros(CHECKPOINT_US));
+            group.handle_commit(now, Duration::from_micros(CHECKPOINT_US));
+        }
+        assert!(delayed <= 60, "{delayed} of 6,000 checkpoints");
+    }
+
+    #[test]
+    fn open_loop_clients_are_rarely_delayed() {
         for interval_us in [100, 500, 1000, 1500, 5000] {
             let counts = simulate((0..SIMULATED_US).step_by(interval_us).collect(), false);
             assert!(counts.delayed * 100 <= counts.checkpoints, "a request each {interval_us} µs: {counts:?}");
@@ -163,7 +197,7 @@ mod tests {
         group.handle_begin();
         group.handle_commit(HostTime(0), Duration::from_secs(1));
         assert_eq!(group.wait_end(), Some(HostTime(0).after(MAX_WAIT / 2)));
-        group.handle_frames(HostTime(0).after(MAX_WAIT), 1);
+        group.handle_frames(HostTime(0).after(MAX_WAIT * 3 / 4), 1);
         assert_eq!(group.wait_end(), Some(HostTime(0).after(MAX_WAIT)));
     }
 }

@@ -57,7 +57,7 @@ impl<M: Replayable> Active<M> {
     }
 
     /// Lengthens the interval of a native workload whose checkpoints are slow. It would otherwise spend most of its time on
-    /// checkpoints for which nothing waits. Also tells [`crate::group_commit`] when a checkpoint has ended.
+    /// checkpoints for which nothing waits. Also notifies [`crate::group_commit`] when a checkpoint has ended.
     pub(crate) fn adapt_interval(&mut self, now: HostTime) {
         if self.protocol.is_speculating()
             && self.machine.preemption().is_some()
@@ -80,10 +80,14 @@ impl<M: Replayable> Active<M> {
         }
     }
 
-    /// Returns how much longer a checkpoint that is due waits for further frames.
-    pub(crate) fn remaining_group_wait(&self, now: HostTime) -> Option<Duration> {
-        let end = self.checkpoints.group.wait_end()?;
-        (now < end && self.protocol.may_begin_checkpoint()).then(|| end.since(now))
+    /// Makes the next run return when a checkpoint that is due stops waiting for further frames.
+    pub(crate) fn limit_run_to_group_wait(&mut self, io: &mut impl HostIo) {
+        if let Some(end) = self.checkpoints.group.wait_end()
+            && self.protocol.is_checkpoint_due()
+            && let Some(preemption) = self.machine.preemption_mut()
+        {
+            preemption.limit_wait(end.since(io.now()));
+        }
     }
 
     /// Returns when the next checkpoint is due. A VM's interval counts host time, so that a takeover sets the clock of an
