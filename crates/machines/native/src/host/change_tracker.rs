@@ -9,8 +9,10 @@
 //! again. Tracking restarts when the waste has reached that cost.
 
 use crate::host::mapped_pages::{MappedPage, MappedPages};
-use crate::memory_file::{CowBounds, PAGE, STATE, data_ranges, next_data};
+use crate::memory_file::{CowBounds, PAGE, STATE, data_ranges};
 use crate::write_log::{LoggedWrite, WriteKind, WriteLog};
+use rustix::fs::SeekFrom;
+use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
@@ -24,7 +26,7 @@ const COMPARISONS_PER_RESTART: u64 = 8192;
 /// Another thread shortens the comparison if it gets this many pages.
 const MIN_PAGES_PER_THREAD: usize = 384;
 /// The pages that a thread takes at a time.
-const PAGES_PER_TURN: usize = 32;
+const PAGES_PER_BATCH: usize = 32;
 /// The most shadows (64 MiB). A checkpoint with more than half as many pages creates none, and restarts the tracking.
 const MAX_SHADOWS: usize = 16384;
 /// How much larger than the file the pages of a checkpoint may be, because some of them are holes.
@@ -105,11 +107,11 @@ struct Comparison<'a> {
 /// Sets the result of each comparison, on up to `max_threads` threads including the caller's.
 fn compare_all(comparisons: &mut [Comparison<'_>], max_threads: usize) {
     let threads = max_threads.min(comparisons.len() / MIN_PAGES_PER_THREAD);
-    let turns = Mutex::new(comparisons.chunks_mut(PAGES_PER_TURN));
-    let next_turn = || turns.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let batches = Mutex::new(comparisons.chunks_mut(PAGES_PER_BATCH));
+    let next_batch = || batches.lock().unwrap_or_else(PoisonError::into_inner).next();
     let compare = || {
-        while let Some(turn) = next_turn() {
-            for comparison in turn {
+        while let Some(batch) = next_batch() {
+            for comparison in batch {
                 comparison.is_equal = comparison.page.equals(comparison.shadow);
             }
         }
@@ -303,7 +305,10 @@ impl ChangeTracker {
         for extent in extents {
             for (&offset, shadow) in self.shadows.range_mut(extent.clone()) {
                 if shadow.may_be_hole && !hole.contains(&offset) {
-                    hole = offset..next_data(file, offset..STATE.end).unwrap_or(STATE.end);
+                    hole = match rustix::fs::seek(file, SeekFrom::Data(offset)) {
+                        Err(Errno::NXIO) => offset..STATE.end,
+                        result => offset..result?,
+                    };
                 }
                 shadow.may_be_hole &= hole.contains(&offset);
                 if shadow.may_be_hole {

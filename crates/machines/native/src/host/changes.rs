@@ -206,7 +206,8 @@ impl Encoder {
             && let Some(Range { start, end }) = self.ranges.pop_front()
         {
             let mut len = (end - start).min(CHUNK - start % CHUNK);
-            let mapped_page = |offset: u64| tracker.mapped_page(offset).filter(|_| self.source == PageSource::File);
+            let mapped_page =
+                |offset: u64| if self.source == PageSource::File { tracker.mapped_page(offset) } else { None };
             let mapped = mapped_page(start);
             // One syscall reads all pages up to the next mapped one.
             let mut offsets = (PAGE..len).step_by(PAGE as usize);
