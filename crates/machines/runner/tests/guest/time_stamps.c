@@ -1,6 +1,5 @@
 /* Executes `rdtsc` in the kind of code that the argument names. Exits with 0 if it yields the virtual time. */
 #define _GNU_SOURCE
-#include <fcntl.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <string.h>
@@ -58,8 +57,8 @@ int main(int count, char **args)
     KIND("operand") return check(operand + 1);
     KIND("uncertain") return check(uncertain) || check(operand + 1);
     KIND("copied") {
-        /* The write gives this process its own copy of the page. */
-        must(pwrite(open("/proc/self/mem", O_RDWR), "", 1, (off_t)(uncertain - 1)) == 1);
+        /* This gives the process its own copy of the page. */
+        must(!mprotect((void *)((uintptr_t)uncertain & -PAGE), PAGE, RX));
         return check(uncertain);
     }
     KIND("generated") return check(generate(MAP_PRIVATE));
