@@ -1,6 +1,6 @@
 //! `cargo xtask hot-functions`: writes the linker script that puts the functions of the data path next to each other.
 //!
-//! A request runs about a thousand small functions once, each time after a context switch has emptied the TLB. Packed
+//! A request runs hundreds of small functions once, each time after a context switch has emptied the TLB. Packed
 //! together, they need fewer of its entries. A function that the script lacks only costs speed.
 //!
 //! Source: GNU ld manual, "Input Section Wildcard Patterns" and "Miscellaneous Commands" (`INSERT`).

@@ -80,7 +80,8 @@ pub struct Config {
     pub max_udp_flows: usize,
     /// Size of each port's output queue. Frames that do not fit are dropped and counted.
     pub port_queue_bytes: usize,
-    /// Bytes of buffer in the gateway per TCP connection and direction. All but the first few get a quarter.
+    /// Bytes of buffer in the gateway per TCP connection and direction. A new connection gets a quarter if its
+    /// guest or the gateway already has many.
     pub tcp_buffer_bytes: usize,
 }
 
