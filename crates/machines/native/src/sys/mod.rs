@@ -66,7 +66,9 @@ pub(crate) fn time_slice(pid: u32) -> Duration {
     // SAFETY: as in `set_scheduling_hint`.
     unsafe {
         let mut attributes = std::mem::zeroed::<libc::sched_attr>();
-        libc::syscall(libc::SYS_sched_getattr, pid, &raw mut attributes, size_of::<libc::sched_attr>(), 0);
+        let size = size_of::<libc::sched_attr>();
+        let result = libc::syscall(libc::SYS_sched_getattr, pid, &raw mut attributes, size, 0);
+        assert_eq!(result, 0, "cannot read the scheduling attributes of process {pid}");
         Duration::from_nanos(attributes.sched_runtime)
     }
 }
