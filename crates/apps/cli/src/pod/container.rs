@@ -95,10 +95,6 @@ fn command(args: &[String], image: Option<ImageConfig>) -> Vec<String> {
 
 fn environment(hostname: &str) -> Vec<String> {
     let mut entries = Vec::new();
-    // Pollux's default is a locale that the image may lack. To POSIX, an empty value is none.
-    if std::env::var_os("LANG").is_none() {
-        entries.push("LANG=".into());
-    }
     for (name, value) in std::env::vars_os() {
         let name = name.to_string_lossy();
         if name == "HOSTNAME" {

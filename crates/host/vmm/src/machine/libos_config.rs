@@ -18,8 +18,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// The base environment, which the image and the specification extend.
-const DEFAULT_ENV: [&str; 3] =
-    ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C.UTF-8", "TERM=xterm"];
+const DEFAULT_ENV: [&str; 2] = ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "TERM=xterm"];
 /// The permissions of a tmpfs without `mode`.
 const TMPFS_MODE: u32 = 0o1777;
 
