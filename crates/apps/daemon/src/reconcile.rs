@@ -10,6 +10,7 @@ mod fallback;
 mod findings;
 pub(crate) mod health;
 pub(crate) mod heartbeats;
+mod limit_events;
 mod local;
 pub(crate) mod report;
 mod steps;
@@ -28,6 +29,7 @@ use crate::store::records::{ClusterRecords, Store, store_unavailable};
 use crate::store::{events, replica_id};
 use findings::FindingEvents;
 use heartbeats::Heartbeats;
+use limit_events::LimitEvents;
 use local::LocalReplica;
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::Revision;
@@ -90,6 +92,7 @@ pub(crate) struct Daemon<S> {
     /// Why the trust directory could not be updated, so that it is logged once.
     trust_error: Option<String>,
     findings: FindingEvents,
+    limit_events: LimitEvents,
     volume_work: VolumeWork,
 }
 
@@ -124,6 +127,7 @@ impl<S: Store> Daemon<S> {
             trusted_hosts: Default::default(),
             trust_error: Default::default(),
             findings: Default::default(),
+            limit_events: Default::default(),
             volume_work: Default::default(),
         }
     }
@@ -231,7 +235,8 @@ impl<S: Store> Daemon<S> {
         self.fetch_files();
         self.scrub_boot_files();
         self.fall_back_after_divergence()?;
-        self.log_findings()
+        self.log_findings()?;
+        self.log_limits()
     }
 
     fn refresh_records(&mut self) -> Result<(), Error> {
@@ -328,6 +333,17 @@ impl<S: Store> Daemon<S> {
         let up = self.alive.difference(previously_alive).map(|host| (host, EventKind::HostUp, "up"));
         for (host, kind, state) in down.chain(up).filter(|(host, ..)| self.view.hosts.contains_key(host)) {
             events::log(&mut self.store, &host.0, &Event::new(kind, format!("{host} is {state}")))?;
+        }
+        Ok(())
+    }
+
+    fn log_limits(&mut self) -> Result<(), Error> {
+        self.limit_events.retain(|name| self.replicas.contains_key(name));
+        for (name, local) in &self.replicas {
+            if let Some(status) = &local.status {
+                let log = |event| events::log(&mut self.store, &name.0, &event);
+                self.limit_events.update(name, status, self.started.elapsed(), log)?;
+            }
         }
         Ok(())
     }

@@ -339,6 +339,9 @@ pub struct ReplicaStatus {
     pub machine: MachineStats,
     #[serde(default)]
     pub usage: ResourceUsage,
+    /// How often a native workload has reached each limit since its start. Limits that it has not reached are absent.
+    #[serde(default)]
+    pub limits_reached: std::collections::BTreeMap<String, u64>,
     /// What a native workload has mostly waited for in the last period of 10 s. Only the primary measures it.
     pub bottleneck: Option<Bottleneck>,
     pub log: LogStats,

@@ -432,6 +432,8 @@ pub enum EventKind {
     /// `pollux observe watch` has found a problem in the guest.
     Finding,
     FindingsCleared,
+    /// A native workload has reached a limit, such as that of its memory or its descriptors.
+    LimitReached,
     HostDown,
     HostUp,
 }

@@ -44,4 +44,5 @@ pub use hints::{ErrorExt, error_line, hint_of};
 pub use host_settings::HostSettings;
 pub use machine::{PackedFiles, pack_files};
 pub use memory::MemoryCapacity;
+pub use pollux_libos::LimitKind;
 pub use replica::{Replica, StartAs};

@@ -18,6 +18,8 @@ pub const CONSOLE_INPUT_BYTES: usize = 4096;
 
 /// The most CPUs of a machine.
 pub const MAX_CPUS: u32 = 32;
+/// The most shared memory objects, which include mapped files, that a backend must hold at a time.
+pub const MAX_OBJECTS: usize = 1 << 17;
 
 /// The read-only bytes of a root file system archive.
 pub type RootImage = Arc<dyn AsRef<[u8]> + Send + Sync>;

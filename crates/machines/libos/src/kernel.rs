@@ -25,6 +25,7 @@ use crate::ipc::mqueue::PosixQueues;
 use crate::ipc::msg::MessageQueues;
 use crate::ipc::sem::Semaphores;
 use crate::ipc::shm::Segments;
+use crate::limit_counts::LimitCounts;
 use crate::mm::address_space::{AddressSpace, Backing, SharedObject};
 use crate::mm::libraries::LibraryAddresses;
 use crate::mm::usage::MemoryState;
@@ -32,6 +33,7 @@ use crate::net::socket::Sockets;
 use crate::procfs::{all_cache_files, random_uuid, system_files};
 use crate::random::ChaChaRng;
 use crate::report::UnsupportedReport;
+use crate::run_queue::RunQueue;
 use crate::scheduler::Scheduler;
 use crate::signal;
 use crate::signal::SigInfo;
@@ -39,7 +41,7 @@ use crate::syscall::context::{SyscallContext, SyscallExit};
 use crate::sysctl::Sysctls;
 use crate::table::Table;
 use crate::task::container::Containers;
-use crate::task::process::Process;
+use crate::task::process_table::ProcessTable;
 use crate::task::seccomp::Seccomp;
 use crate::task::sharing::Sharing;
 use crate::task::thread::{Task, TaskState};
@@ -77,11 +79,10 @@ pub struct Libos {
     pub(crate) config: LibosConfig,
     pub(crate) now: VirtTime,
     pub(crate) tasks: IdMap<TaskId, Task>,
-    pub(crate) processes: IdMap<u32, Process>,
+    pub(crate) processes: ProcessTable,
     pub(crate) sharing: Sharing,
     pub(crate) spaces: IdMap<AddressSpaceId, AddressSpace>,
-    /// Runnable tasks in FIFO order.
-    pub(crate) run_queue: VecDeque<TaskId>,
+    pub(crate) run_queue: RunQueue,
     /// The task of the selected CPU.
     pub(crate) current: Option<TaskId>,
     pub(crate) cpus: Cpus,
@@ -134,6 +135,7 @@ pub struct Libos {
     pub(crate) random: ChaChaRng,
     pub(crate) outputs: VecDeque<Output>,
     pub(crate) report: UnsupportedReport,
+    pub(crate) limit_counts: LimitCounts,
     /// The most recent crashes of programs and actions of seccomp filters, oldest first. Only observers read it.
     pub(crate) kernel_log: VecDeque<pollux_view::LogRecord>,
     pub(crate) trace: Option<VecDeque<String>>,
@@ -160,10 +162,10 @@ impl Libos {
         Ok(Self {
             now: VirtTime(0),
             tasks: IdMap::default(),
-            processes: IdMap::default(),
+            processes: ProcessTable::default(),
             sharing: Sharing::default(),
             spaces: IdMap::default(),
-            run_queue: VecDeque::new(),
+            run_queue: RunQueue::default(),
             current: None,
             cpus: Cpus::new(config.cpus),
             scheduler: Scheduler::default(),
@@ -207,6 +209,7 @@ impl Libos {
             posix_queues: PosixQueues::default(),
             outputs: VecDeque::new(),
             report: UnsupportedReport::default(),
+            limit_counts: LimitCounts::default(),
             kernel_log: VecDeque::new(),
             trace: None,
             exit_status: None,
@@ -414,6 +417,12 @@ impl Libos {
         &self.report
     }
 
+    /// Returns how often the guest has reached each limit.
+    #[must_use]
+    pub fn limit_counts(&self) -> &LimitCounts {
+        &self.limit_counts
+    }
+
     /// Returns the number of threads in all processes.
     #[must_use]
     pub fn thread_count(&self) -> usize {
@@ -564,7 +573,9 @@ impl Libos {
             task.regs = *regs;
             task.state = state;
             self.scheduler.end_quantum(task, self.now);
-            self.run_queue.extend(is_ready.then_some(task.id));
+            if is_ready {
+                self.run_queue.push_preempted(task.id, task.runtime.is_cpu_bound());
+            }
         }
     }
 

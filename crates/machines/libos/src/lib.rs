@@ -63,15 +63,17 @@ mod config;
 pub mod container;
 pub mod exec_agent;
 pub mod file_transfer;
+mod limit_counts;
 #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code, reason = "only the kernel records features"))]
 mod report;
 #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code, reason = "only the kernel has such fields"))]
 mod serde_support;
 
 pub use config::{
-    CONSOLE_INPUT_BYTES, LibosConfig, MAX_CPUS, NicConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES, ResolverConfig, RootImage,
-    VolumeConfig,
+    CONSOLE_INPUT_BYTES, LibosConfig, MAX_CPUS, MAX_OBJECTS, NicConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES,
+    ResolverConfig, RootImage, VolumeConfig,
 };
+pub use limit_counts::{LimitCounts, LimitKind};
 pub use report::{UnsupportedFeature, UnsupportedReport};
 pub use serde_support::empty_root_image;
 
@@ -110,6 +112,8 @@ mod procfs;
 mod query;
 #[cfg(target_arch = "x86_64")]
 mod random;
+#[cfg(target_arch = "x86_64")]
+mod run_queue;
 #[cfg(target_arch = "x86_64")]
 mod scheduler;
 #[cfg(target_arch = "x86_64")]

@@ -30,6 +30,10 @@ const CPU_BOUND_NS: u64 = 2_000_000;
 const MIN_OWED_NS: u64 = 1_000_000;
 
 impl Runtime {
+    pub(crate) fn is_cpu_bound(self) -> bool {
+        self.run_ns >= CPU_BOUND_NS
+    }
+
     fn owed_ns(self, now: VirtTime) -> u64 {
         (self.owed_ns + now.0.saturating_sub(self.preempted_at.0) / 2).min(CPU_BOUND_NS)
     }
@@ -120,7 +124,7 @@ impl Libos {
         let cpu = 1 << self.cpus.selected?;
         let mut chosen = None;
         for (index, id) in self.run_queue.iter().enumerate() {
-            let task = self.tasks.get(id);
+            let task = self.tasks.get(&id);
             if task.is_some_and(|task| task.scheduling.affinity & cpu == 0) {
                 continue;
             }
@@ -133,16 +137,10 @@ impl Libos {
         self.run_queue.remove(chosen?)
     }
 
-    /// Returns whether threads wait for a CPU, and all of them are CPU-bound.
-    fn are_waiting_threads_cpu_bound(&self) -> bool {
-        let is_cpu_bound = |id| self.tasks.get(id).is_some_and(|task| task.runtime.run_ns >= CPU_BOUND_NS);
-        !self.run_queue.is_empty() && self.run_queue.iter().all(is_cpu_bound)
-    }
-
     /// Returns when the running thread must give way, or `None` if no other work waits.
     #[must_use]
     pub fn quantum_end(&self) -> Option<VirtTime> {
-        self.has_pending_work().then(|| self.scheduler.quantum.end(self.are_waiting_threads_cpu_bound()))
+        self.has_pending_work().then(|| self.scheduler.quantum.end(self.run_queue.has_only_cpu_bound()))
     }
 
     /// Returns the CPU whose quantum ends first, or `None` if no work waits.
@@ -151,7 +149,7 @@ impl Libos {
         if !self.has_pending_work() {
             return None;
         }
-        let is_full_length = self.are_waiting_threads_cpu_bound();
+        let is_full_length = self.run_queue.has_only_cpu_bound();
         let ends =
             self.running_tasks().map(|task| Preemption { cpu: task.cpu, time: task.quantum.end(is_full_length) });
         ends.min_by_key(|end| end.time)
@@ -220,7 +218,7 @@ impl Libos {
         let is_alarm_due = self.wake_time().is_some_and(|time| time <= now);
         (!self.run_queue.is_empty() || is_alarm_due && is_only_thread)
             && !self.is_awaited(task)
-            && self.run_queue.iter().all(|&other| self.space_of_task(other) != Some(space))
+            && self.run_queue.iter().all(|other| self.space_of_task(other) != Some(space))
             && self.unchanging_files(space).is_some()
     }
 
@@ -258,7 +256,9 @@ impl Libos {
     pub fn end_detachment(&mut self, task: TaskId) {
         let space = self.scheduler.detached.iter().find(|(_, detached)| detached.task == task).map(|(space, _)| *space);
         if let Some(detached) = space.and_then(|space| self.scheduler.detached.remove(&space)) {
-            self.run_queue.extend(detached.parked);
+            for task in detached.parked {
+                self.run_queue.push_back(task);
+            }
             self.wake_all(WaitKey::Detached);
         }
     }

@@ -260,19 +260,29 @@ pub(crate) fn send_to_process(os: &mut Libos, pid: u32, info: SigInfo) -> bool {
 
 /// Sends a signal without a sender to a process group.
 pub(crate) fn send_to_group(os: &mut Libos, group: u32, signal: u32) {
-    let members = os.processes.values().filter(|process| process.group == group);
+    let members = os.processes.members_of(group);
     for pid in members.map(|process| process.id).collect::<Vec<_>>() {
         send_to_process(os, pid, SigInfo::kernel(signal));
     }
 }
 
-/// Wakes all threads of a process if any of `signals` is pending for the process. Call it when a thread blocks those
-/// signals or exits, so that another thread handles them.
+/// Wakes a thread for each of `signals` that is pending for the process. Call it when a thread blocks those signals or
+/// exits, so that another thread handles them.
 pub(crate) fn retarget_shared_signals(os: &mut Libos, pid: u32, signals: u64) {
-    if let Some(process) = os.processes.get(&pid).filter(|process| process.pending.set & signals != 0) {
-        for id in process.tasks.clone() {
-            os.wake_task(id);
+    let Some(process) = os.processes.get(&pid) else { return };
+    let mut remaining = process.pending.set & signals;
+    let mut targets = Vec::new();
+    for id in &process.tasks {
+        if remaining == 0 {
+            break;
         }
+        if let Some(task) = os.tasks.get(id).filter(|task| remaining & !task.signal_mask != 0) {
+            remaining &= task.signal_mask;
+            targets.push(*id);
+        }
+    }
+    for id in targets {
+        os.wake_task(id);
     }
 }
 

@@ -84,7 +84,7 @@ impl Libos {
         process.limits = Limits::with(&self.config.containers[container].limits);
         process.tasks.insert(id);
         self.vfs.acquire(cwd);
-        self.processes.insert(pid, process);
+        self.processes.insert(process);
         let blocked_syscall = pseudo_syscall.map(|number| (number, [0; 6]));
         self.tasks.insert(id, Task { blocked_syscall, ..Task::new(id, pid, Regs::default(), credentials) });
         if pseudo_syscall.is_some() {

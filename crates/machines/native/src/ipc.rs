@@ -98,7 +98,7 @@ pub(crate) enum GuestRequest {
     /// Executes single instructions of the running thread, but makes no step.
     SingleStep { max_instructions: u64, stops: crate::DebugStops },
     /// Makes a worker free its page tables, unless it runs a detached thread. `holder` has the token before and after.
-    ReleaseMappings { worker: u8, holder: u8 },
+    ReleaseMappings { worker: u16, holder: u16 },
     /// Requests the memory in use, for a restart of the write log. Later allocations lie outside it.
     EndAllocations,
     /// Applies inputs, and writes all state but the guest's memory to `mailbox::state_range`, for another runner.
@@ -111,6 +111,10 @@ pub(crate) enum GuestRequest {
     ImportState { len: u64 },
     /// Like `Resume`, for a memory file that has received such a heap. A snapshot in progress continues.
     Continue,
+    /// Frees up to `bytes` of the pages that are copies of the root image. No worker may be running a detached thread.
+    EvictCleanPages { bytes: u64 },
+    /// Makes the machine use only its first `count` workers. None may be running a detached thread.
+    RemoveWorkers { count: u16 },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -142,7 +146,7 @@ pub(crate) struct Computation {
 pub(crate) struct DetachedThread {
     pub(crate) thread: u32,
     /// The worker that runs it.
-    pub(crate) worker: Option<u8>,
+    pub(crate) worker: Option<u16>,
     /// It has been attached again, and runs when the scheduler picks it.
     pub(crate) is_attached: bool,
     /// It has a signal, or another thread waits for it.
@@ -168,6 +172,11 @@ pub(crate) struct RunReport {
     pub(crate) has_costly_counters: bool,
     /// No worker is free for another address space.
     pub(crate) needs_worker: bool,
+    /// An address space has taken the worker of another since the last report.
+    pub(crate) has_shared_worker: bool,
+    /// What `GuestRequest::EvictCleanPages` can free.
+    pub(crate) evictable_bytes: u64,
+    pub(crate) limit_counts: pollux_libos::LimitCounts,
     /// Upper bound on the memory that holds copies of volumes and of the root image.
     pub(crate) cache_bytes: u64,
     /// The memory of mapped files that can be paged out, and its limit.
@@ -245,6 +254,11 @@ pub(crate) enum GuestResponse {
         len: u64,
         /// The size of the heap's blocks in use.
         heap_bytes: u64,
+    },
+    /// The fields are as in [`RunReport`].
+    Evicted {
+        cache_bytes: u64,
+        evictable_bytes: u64,
     },
 }
 

@@ -28,18 +28,19 @@ use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::time::Duration;
 
 /// The most workers of one machine.
-pub(crate) const MAX_WORKERS: usize = 64;
+pub(crate) const MAX_WORKERS: usize = 4096;
 /// Large enough for the largest input of a recording.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 256 << 20;
 /// The buffer keeps at most this much memory between messages.
 const RETAINED_BYTES: usize = 4 << 20;
-/// The first page holds the words. A page for each worker follows, and then the message.
-pub(crate) const MESSAGE_OFFSET: usize = (1 + MAX_WORKERS) * PAGE as usize;
+/// The words come first. A page for each worker follows, and then the message.
+const WORDS_BYTES: usize = (WORKER_LENGTHS + MAX_WORKERS) * size_of::<u32>();
+pub(crate) const MESSAGE_OFFSET: usize = WORDS_BYTES + MAX_WORKERS * PAGE as usize;
 /// Where the state that a runner exports lies in the message's buffer. The requests and responses for it are short.
 pub(crate) const STATE_OFFSET: usize = MESSAGE_OFFSET + PAGE as usize;
 pub(crate) const MAX_EXPORT_BYTES: u64 = MAX_MESSAGE_BYTES as u64 - PAGE;
-/// The index of the first worker's state, and of its PID.
-pub(crate) const WORKER_STATES: usize = 64;
+/// The index of the first worker's state, and of its PID. The other words have the first page.
+pub(crate) const WORKER_STATES: usize = PAGE as usize / size_of::<u32>();
 const WORKER_PIDS: usize = WORKER_STATES + MAX_WORKERS;
 /// The index of the length of the first worker's message.
 const WORKER_LENGTHS: usize = WORKER_PIDS + MAX_WORKERS;
@@ -203,7 +204,7 @@ impl Mailbox {
     fn buffer_of(worker: Option<usize>) -> (usize, usize, usize) {
         match worker.map(|worker| worker % MAX_WORKERS) {
             None => (MESSAGE_OFFSET, MAX_MESSAGE_BYTES, Word::Length as usize),
-            Some(worker) => ((1 + worker) * PAGE as usize, PAGE as usize, WORKER_LENGTHS + worker),
+            Some(worker) => (WORDS_BYTES + worker * PAGE as usize, PAGE as usize, WORKER_LENGTHS + worker),
         }
     }
 
@@ -269,9 +270,9 @@ impl Mailbox {
         }
     }
 
-    /// Returns an upper bound on the memory that the mailbox occupies, in bytes.
+    /// Returns an upper bound on the memory that the mailbox occupies without the workers' pages, in bytes.
     pub(crate) fn used_bytes(&self) -> u64 {
-        (MESSAGE_OFFSET + self.used_bytes.min(RETAINED_BYTES)) as u64
+        (WORDS_BYTES + self.used_bytes.min(RETAINED_BYTES)) as u64
     }
 
     /// Overwrites the words and the message with `bytes`, as a hostile guest can.

@@ -23,7 +23,9 @@ use std::os::unix::fs::FileExt;
 pub(crate) const OBJECTS: u64 = 1 << 60;
 /// Spacing of objects, equal to the maximum file size.
 pub(crate) const OBJECT_BYTES: u64 = 1 << 43;
-pub(crate) const HEAP: u64 = 1 << 61;
+/// The most shared objects that exist at a time.
+pub(crate) const MAX_OBJECTS: u64 = pollux_libos::MAX_OBJECTS as u64;
+pub(crate) const HEAP: u64 = OBJECTS + MAX_OBJECTS * OBJECT_BYTES;
 /// Maximum size of the library OS heap.
 pub(crate) const HEAP_BYTES: u64 = 64 << 30;
 pub(crate) const MAILBOX: u64 = HEAP + (1 << 39);
@@ -47,11 +49,26 @@ pub(crate) const CHUNK: u64 = 64 << 10;
 /// The part of the file that checkpoints cover.
 pub(crate) const STATE: Range<u64> = 0..HEAP + HEAP_BYTES;
 
-/// The bytes of private memory and of the heap that were in use when copy-on-write or tracking started. It covers no
-/// others.
+/// The offsets of private memory that were unused at some instant, and from which later allocations come. They need no
+/// write protection. `start` is never 0.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct UnusedOffsets {
+    pub(crate) start: u64,
+    pub(crate) end: u64,
+}
+
+impl UnusedOffsets {
+    #[inline]
+    pub(crate) fn contains(self, offset: u64) -> bool {
+        (self.start..self.end).contains(&offset)
+    }
+}
+
+/// What copy-on-write or tracking covers: all guest memory but `private`, and the bytes of the heap that were in use at
+/// its start.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CowBounds {
-    pub(crate) private_bytes: u64,
+    pub(crate) private: UnusedOffsets,
     pub(crate) heap_bytes: u64,
 }
 
@@ -59,7 +76,8 @@ impl CowBounds {
     /// Returns the ranges that were unused. A worker may report any numbers.
     pub(crate) fn unused(self) -> [Range<u64>; 2] {
         let round = |bytes: u64, limit: u64| bytes.min(limit) / CHUNK * CHUNK;
-        [round(self.private_bytes, OBJECTS)..OBJECTS, HEAP + round(self.heap_bytes, HEAP_BYTES)..STATE.end]
+        let private_end = round(self.private.end, OBJECTS);
+        [round(self.private.start, private_end)..private_end, HEAP + round(self.heap_bytes, HEAP_BYTES)..STATE.end]
     }
 }
 

@@ -6,7 +6,7 @@
 //! Invariants: only the worker with the token or the lock appends. The host process reads the log only while no worker
 //! runs, and trusts nothing in it.
 
-use crate::memory_file::{self, CowBounds, PAGE, STATE, WRITE_LOG};
+use crate::memory_file::{self, CowBounds, PAGE, STATE, UnusedOffsets, WRITE_LOG};
 use crate::sys::shared_memory::SharedMemory;
 use std::fs::File;
 use std::io;
@@ -15,9 +15,10 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
 /// The indices of the 64-bit words. The epoch changes with the bounds.
 const EPOCH: usize = 0;
-const PRIVATE_BYTES: usize = 1;
-const HEAP_BYTES: usize = 2;
-const COUNT: usize = 3;
+const UNUSED_START: usize = 1;
+const UNUSED_END: usize = 2;
+const HEAP_BYTES: usize = 3;
+const COUNT: usize = 4;
 /// Each entry has two words: the start of an extent with the kind in its low bits, and the end.
 pub(crate) const FIRST_ENTRY: usize = PAGE as usize / size_of::<u64>();
 pub(crate) const MAX_ENTRIES: usize = 1 << 20;
@@ -55,15 +56,17 @@ impl WriteLog {
         self.0.wide_word(EPOCH).load(SeqCst)
     }
 
-    /// Returns the memory that is write-protected. Both sizes are zero while tracking is off.
+    /// Returns the memory that is write-protected. All numbers are zero while tracking is off.
     pub(crate) fn bounds(&self) -> CowBounds {
-        let private_bytes = self.0.wide_word(PRIVATE_BYTES).load(SeqCst);
-        CowBounds { private_bytes, heap_bytes: self.0.wide_word(HEAP_BYTES).load(SeqCst) }
+        let [start, end, heap_bytes] =
+            [UNUSED_START, UNUSED_END, HEAP_BYTES].map(|index| self.0.wide_word(index).load(SeqCst));
+        CowBounds { private: UnusedOffsets { start, end }, heap_bytes }
     }
 
     /// Makes each worker protect `bounds` before it uses the machine again.
     pub(crate) fn set_bounds(&self, bounds: CowBounds) {
-        self.0.wide_word(PRIVATE_BYTES).store(bounds.private_bytes, SeqCst);
+        self.0.wide_word(UNUSED_START).store(bounds.private.start, SeqCst);
+        self.0.wide_word(UNUSED_END).store(bounds.private.end, SeqCst);
         self.0.wide_word(HEAP_BYTES).store(bounds.heap_bytes, SeqCst);
         self.0.wide_word(EPOCH).fetch_add(1, SeqCst);
     }

@@ -19,7 +19,7 @@ const NO_PRIMARY_DELAY: Duration = Duration::from_secs(4);
 /// The most events that are reported at a time. Older ones are left out.
 const MAX_EVENTS: usize = 20;
 
-const WARNINGS: [EventKind; 13] = [
+const WARNINGS: [EventKind; 14] = [
     EventKind::StartFailed,
     EventKind::Restarted,
     EventKind::ChangeFailed,
@@ -32,6 +32,7 @@ const WARNINGS: [EventKind; 13] = [
     EventKind::Unprotected,
     EventKind::TaskFailed,
     EventKind::Finding,
+    EventKind::LimitReached,
     EventKind::HostDown,
 ];
 

@@ -21,8 +21,8 @@ const MOUNT_POINT: &str = "/sys/fs/cgroup";
 const DAEMON_GROUP: &str = "daemon";
 const REPLICA_PREFIX: &str = "replica-";
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
-/// Several times the threads of a replica with all its workers or vCPUs.
-const MAX_TASKS: u32 = 1024;
+/// Enough for a replica with all its vCPUs, or with all its workers, which have two threads each.
+const MAX_TASKS: u32 = 10_000;
 /// A replica that has used its quota sends no keepalive for the rest of the period. The kernel's default of 100 ms would
 /// be a third of the failure timeout.
 const CPU_PERIOD_US: u64 = 10_000;
@@ -126,7 +126,7 @@ mod tests {
             let group = find(delegated).unwrap().prepare(&spec).unwrap();
             assert_eq!(group, unit.join("replica-db"));
             let read = |file| fs::read_to_string(group.join(file)).unwrap();
-            assert_eq!(["cpu.max", "memory.max", "pids.max"].map(read), [quota, "6442450944", "1024"]);
+            assert_eq!(["cpu.max", "memory.max", "pids.max"].map(read), [quota, "6442450944", "10000"]);
             assert_eq!(read("../cgroup.subtree_control"), "+cpu +memory +pids");
         }
     }

@@ -8,6 +8,7 @@ use crate::requests::info;
 use crate::store::records::{Store, now_ms, volume_file};
 use pollux_api::{DesiredState, Health, Histogram, HostInfo, HostState, ReplicaStatus, State, WorkloadInfo};
 use pollux_cluster::{ClusterView, HostReport, ImageLocation, Integrity, VolumeRecord};
+use pollux_vmm::LimitKind;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
@@ -22,6 +23,8 @@ enum Value<T> {
     Gauge(fn(&T) -> Option<f64>),
     Counter(fn(&T) -> Option<u64>),
     Histogram(fn(&T) -> Option<Histogram>),
+    /// A counter for each value of a second label, which has this name.
+    Counters(&'static str, fn(&T) -> Vec<(&'static str, u64)>),
 }
 use Value::{Counter, Gauge};
 
@@ -143,7 +146,14 @@ const WORKLOADS: [Metric<Workload>; 14] = [
     ),
 ];
 
-const REPLICAS: [Metric<Replica>; 19] = [
+/// Returns the count of each limit of a native workload. A series that appeared with its first count would not rise.
+fn limits_reached(replica: &Replica) -> Vec<(&'static str, u64)> {
+    let Some(status) = replica.as_ref().filter(|status| status.runner.is_some()) else { return Vec::new() };
+    let count = |name: &str| status.limits_reached.get(name).copied().unwrap_or(0);
+    LimitKind::ALL.iter().map(|kind| (kind.name(), count(kind.name()))).collect()
+}
+
+const REPLICAS: [Metric<Replica>; 20] = [
     ("up", "1 if the replica responds", Gauge(|s| flag(s.is_some()))),
     (
         "primary",
@@ -165,6 +175,11 @@ const REPLICAS: [Metric<Replica>; 19] = [
         "findings",
         "Faults detected in the guest; absent unless `pollux observe watch` runs",
         Gauge(|s| Some(s.as_ref()?.findings.as_ref()?.len() as f64)),
+    ),
+    (
+        "limit_reached",
+        "How often a native workload has reached the limit that the label `limit` names",
+        Value::Counters("limit", limits_reached),
     ),
     (
         "lag_seconds",
@@ -221,7 +236,7 @@ impl<T> Value<T> {
     fn metric_type(&self) -> MetricType {
         match self {
             Gauge(_) => MetricType::Gauge,
-            Counter(_) => MetricType::Counter,
+            Counter(_) | Self::Counters(..) => MetricType::Counter,
             Self::Histogram(_) => MetricType::Histogram,
         }
     }
@@ -232,7 +247,7 @@ impl<T> Value<T> {
 pub fn describe_metrics() -> [(&'static str, Vec<[String; 3]>); 5] {
     fn rows<T>(metrics: &[Metric<T>]) -> Vec<[String; 3]> {
         let row = |(name, help, value): &Metric<T>| {
-            let suffix = if matches!(value, Counter(_)) { "_total" } else { "" };
+            let suffix = if matches!(value, Counter(_) | Value::Counters(..)) { "_total" } else { "" };
             [format!("pollux_{name}{suffix}"), value.metric_type().as_str().into(), (*help).into()]
         };
         metrics.iter().map(row).collect()
@@ -269,8 +284,16 @@ fn encode<T>(
         for (subject_name, subject) in subjects {
             // Names of hosts, volumes and workloads have no character that needs an escape.
             let labels = Vec::from_iter(label.map(|label| (label, subject_name.as_str())));
+            if let Value::Counters(second_label, values) = value {
+                for (label_value, count) in values(subject) {
+                    let labels = [&labels[..], &[(*second_label, label_value)]].concat();
+                    family.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&count, None)?;
+                }
+                continue;
+            }
             let mut series = family.encode_family(&labels)?;
             match value {
+                Value::Counters(..) => None,
                 Gauge(value) => value(subject).map(|value| series.encode_gauge(&value)),
                 Counter(value) => value(subject).map(|value| series.encode_counter::<NoLabelSet, _, u64>(&value, None)),
                 Value::Histogram(value) => value(subject).map(|histogram| {
@@ -359,6 +382,17 @@ fn render(scrape: Scrape) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn native_workload_has_a_series_for_each_limit() {
+        let limits_reached = [("tasks".into(), 3)].into();
+        let native = ReplicaStatus { runner: Some(String::new()), limits_reached, ..ReplicaStatus::default() };
+        let replicas = vec![("db".into(), Some(native)), ("vm".into(), Some(ReplicaStatus::default()))];
+        let text = render(Scrape { replicas, ..Scrape::default() });
+        let series = Vec::from_iter(text.lines().filter_map(|line| line.strip_prefix("pollux_limit_reached_total")));
+        assert_eq!(series.len(), LimitKind::ALL.len(), "{text}");
+        assert!(series.contains(&r#"{name="db",limit="tasks"} 3"#), "{text}");
+    }
 
     #[test]
     fn only_a_replica_with_a_restore_point_reports_its_age() {

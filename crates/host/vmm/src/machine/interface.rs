@@ -54,6 +54,8 @@ pub trait GuestProcess {
     fn poll_upgrade(&mut self) -> Option<pollux_native::UpgradeResult>;
     /// Returns the CPU time, the memory and the threads of the guest.
     fn usage(&self) -> pollux_api::ResourceUsage;
+    /// Returns the untrusted number of times that the guest has reached each limit, by its name.
+    fn limits_reached(&self) -> std::collections::BTreeMap<String, u64>;
     /// Returns whether the guest has several CPUs.
     fn has_parallel_threads(&self) -> bool;
     /// Returns whether the thread that computes delays others, or `None` if no thread is in a long computation.

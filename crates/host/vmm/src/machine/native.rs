@@ -156,6 +156,10 @@ impl GuestProcess for NativeMachine {
         }
     }
 
+    fn limits_reached(&self) -> std::collections::BTreeMap<String, u64> {
+        self.limit_counts().map(|(kind, count)| (kind.name().into(), count)).collect()
+    }
+
     fn has_parallel_threads(&self) -> bool {
         self.cpu_count() > 1
     }

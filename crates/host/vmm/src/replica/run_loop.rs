@@ -164,6 +164,8 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo, det
     let time = replicator.machine().time();
     let containers = replicator.machine().guest_process().map(|process| process.containers()).unwrap_or_default();
     let runner = replicator.machine().guest_process().map(|process| process.runner_digest());
+    let limits_reached =
+        replicator.machine().guest_process().map(|process| process.limits_reached()).unwrap_or_default();
     let nets_down = io.nets_down();
     let disks_hung = io.hung_disks();
     let net_faults = io.net_ports().filter_map(NetPort::fault).collect();
@@ -199,6 +201,10 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo, det
     if let Some(join) = &mut status.join {
         crate::join::progress::update(replicator, join);
     }
+    for limit in limits_reached.keys().filter(|limit| is_primary && !status.limits_reached.contains_key(*limit)) {
+        tracing::warn!("the workload has reached its limit \"{limit}\"; see Limits in the reference");
+    }
+    status.limits_reached = limits_reached;
     status.usage = usage;
     status.bottleneck = bottleneck;
     status.store_fault = store_fault;

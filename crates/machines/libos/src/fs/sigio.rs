@@ -99,7 +99,7 @@ impl Libos {
         match recipient {
             Recipient::Thread(tid) => self.tasks.get(&TaskId(tid)).map(|task| task.process).into_iter().collect(),
             Recipient::Process(pid) => self.processes.contains_key(&pid).then_some(pid).into_iter().collect(),
-            Recipient::Group(group) => self.processes.values().filter(|it| it.group == group).map(|it| it.id).collect(),
+            Recipient::Group(group) => self.processes.members_of(group).map(|member| member.id).collect(),
         }
     }
 

@@ -64,7 +64,8 @@ pub(crate) enum Device {
 }
 
 const fn device_number(major: u64, minor: u64) -> u64 {
-    major << 8 | minor
+    // See makedev(3).
+    (minor & !0xff) << 12 | major << 8 | minor & 0xff
 }
 
 /// Source: Linux, `Documentation/admin-guide/devices.txt`.
@@ -84,7 +85,7 @@ impl Device {
     /// Returns the device number as in `st_rdev`.
     pub(crate) fn number(self) -> u64 {
         match self {
-            Self::Pty(id) => device_number(PTY_MAJOR, 0) + u64::from(id) - 1,
+            Self::Pty(id) => device_number(PTY_MAJOR, u64::from(id.saturating_sub(1))),
             Self::Unknown(number) => number,
             _ => DEVICE_NUMBERS.iter().find(|entry| entry.0 == self).map_or(0, |entry| entry.1),
         }

@@ -7,6 +7,7 @@
 use crate::abi::{Errno, RESERVED_ADDRESSES, USER_ADDRESSES};
 use crate::backend::{Protection, SharedMemoryId};
 use crate::ids::Ino;
+use crate::mm::gaps::Gaps;
 use crate::mm::ranges::{RangeMap, Split};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -29,6 +30,9 @@ pub(crate) const LIBRARY_ADDRESSES: Range<u64> = LIBRARIES_END - (640 << 20)..LI
 pub(crate) const MMAP_ADDRESSES: Range<u64> = USER_ADDRESSES.start..LIBRARY_ADDRESSES.start;
 /// The address behind a `syscall` instruction tells a backend whose code that is, so the last page stays unused.
 const LOW_ADDRESSES_END: u64 = RESERVED_ADDRESSES.start - PAGE;
+/// The parts of [`MMAP_ADDRESSES`] that are not reserved, the higher one first.
+pub(super) const MMAP_AREAS: [Range<u64>; 2] =
+    [RESERVED_ADDRESSES.end..MMAP_ADDRESSES.end, MMAP_ADDRESSES.start..LOW_ADDRESSES_END];
 pub(crate) const READ_WRITE: Protection = Protection { read: true, write: true, execute: false };
 
 /// Rounds up to a page boundary. Returns 0 on overflow.
@@ -141,7 +145,9 @@ impl Split for Vma {
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct AddressSpace {
+    /// After a change of the addresses that these cover, call [`AddressSpace::update_gaps`].
     pub(crate) vmas: RangeMap<Vma>,
+    pub(super) gaps: Gaps,
     /// From the initial to the current program break.
     pub(crate) heap: Range<u64>,
     /// The lowest address of the main thread's stack.
@@ -152,8 +158,9 @@ pub(crate) struct AddressSpace {
     pub(crate) locks_new_mappings: bool,
     /// The `membarrier` commands that were issued, including registrations.
     pub(crate) membarrier_commands: u32,
-    /// The resident size at the last measurement.
+    /// The resident size at the last measurement, and the largest at any.
     pub(crate) resident_bytes: u64,
+    pub(crate) peak_resident_bytes: u64,
     /// How many processes share this address space with the first.
     pub(crate) extra_users: u32,
 }
@@ -228,8 +235,14 @@ impl AddressSpace {
 
     /// Returns the start of the highest free range of `len` bytes in [`MMAP_ADDRESSES`].
     pub(crate) fn highest_gap(&self, len: u64) -> Option<u64> {
-        let high = self.vmas.highest_gap(RESERVED_ADDRESSES.end..MMAP_ADDRESSES.end, len);
-        high.or_else(|| self.vmas.highest_gap(MMAP_ADDRESSES.start..LOW_ADDRESSES_END, len))
+        let start = self.gaps.highest(len)?;
+        assert!(self.is_free(start..start + len), "the gaps match the mappings");
+        Some(start)
+    }
+
+    /// Follows a change that has mapped or unmapped addresses in `range`.
+    pub(crate) fn update_gaps(&mut self, range: &Range<u64>) {
+        self.gaps.update(&self.vmas, range);
     }
 
     /// Returns the total size of the mappings that match `predicate`.

@@ -25,7 +25,15 @@ impl Libos {
         backend.create_space(id, parent).map_err(|_| Errno::ENOMEM)?;
         self.next_space = id.0.wrapping_add(1).max(1);
         let copy = parent.and_then(|parent| self.spaces.get(&parent)).cloned().unwrap_or_default();
-        self.spaces.insert(id, AddressSpace { extra_users: 0, locks_new_mappings: false, ..copy });
+        self.spaces.insert(
+            id,
+            AddressSpace {
+                extra_users: 0,
+                locks_new_mappings: false,
+                peak_resident_bytes: copy.resident_bytes,
+                ..copy
+            },
+        );
         Ok(id)
     }
 
@@ -110,7 +118,7 @@ impl Libos {
         let space = self.space_mut(id)?;
         let replaced = space.vmas.remove(range.clone());
         space.vmas.insert(range.clone(), vma);
-
+        space.update_gaps(&range);
         space.merge_adjacent(range);
         self.release_vmas(replaced.into_iter().map(|(_, vma)| vma), backend);
         Ok(())
@@ -126,7 +134,8 @@ impl Libos {
         if !range.is_empty() && !space.is_free(range.clone()) {
             let change = MapChange::Unmap { start: range.start, len: range.end - range.start };
             backend.change_map(id, change).map_err(|_| Errno::ENOMEM)?;
-            let removed = space.vmas.remove(range);
+            let removed = space.vmas.remove(range.clone());
+            space.update_gaps(&range);
             self.release_vmas(removed.into_iter().map(|(_, vma)| vma), backend);
         }
         Ok(())

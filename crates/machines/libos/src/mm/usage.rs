@@ -8,11 +8,9 @@
 
 use super::PAGE;
 use crate::abi::time::NS_PER_SECOND;
-use crate::backend::{AddressSpaceId, Backend, TaskId};
+use crate::backend::{AddressSpaceId, TaskId};
 use crate::kernel::Libos;
-use crate::signal::SIGKILL;
 use alloc::string::String;
-use alloc::vec::Vec;
 use pollux_types::VirtTime;
 use serde::{Deserialize, Serialize};
 
@@ -53,23 +51,29 @@ pub(crate) struct MemorySummary {
 pub(crate) struct MemoryState {
     request: Option<(TaskId, MemoryRequest)>,
     used_bytes: u64,
-    /// The current second of virtual time, and the optional measurements in it.
-    optional_measurements: (u64, u32),
-    oom_kills: u64,
+    /// For syscalls that report a peak, and for those that end one.
+    pub(crate) reports: OptionalMeasurements,
+    pub(crate) releases: OptionalMeasurements,
     is_short: bool,
 }
 
-impl MemoryState {
-    /// Returns whether a syscall that could also report the last measurement may ask for a new one.
-    pub(crate) fn take_optional_measurement(&mut self, now: VirtTime) -> bool {
-        let second = now.0 / NS_PER_SECOND;
-        let (last_second, count) = self.optional_measurements;
-        self.optional_measurements = (second, if second == last_second { count.saturating_add(1) } else { 1 });
-        self.optional_measurements.1 <= OPTIONAL_MEASUREMENTS_PER_SECOND
-    }
+/// Limits the rate of measurements that a syscall can do without.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct OptionalMeasurements {
+    /// The current second of virtual time, and the measurements in it.
+    second: u64,
+    count: u32,
+}
 
-    pub(crate) fn oom_kills(&self) -> u64 {
-        self.oom_kills
+impl OptionalMeasurements {
+    /// Returns whether a syscall may ask for a measurement now.
+    pub(crate) fn take(&mut self, now: VirtTime) -> bool {
+        let second = now.0 / NS_PER_SECOND;
+        if second != self.second {
+            *self = Self { second, count: 0 };
+        }
+        self.count = self.count.saturating_add(1);
+        self.count <= OPTIONAL_MEASUREMENTS_PER_SECOND
     }
 }
 
@@ -95,16 +99,23 @@ impl Libos {
         self.memory.used_bytes = used_bytes;
         if let Some(space) = request.space.and_then(|id| self.spaces.get_mut(&id)) {
             space.resident_bytes = resident_bytes;
-            let users = self.processes.values_mut().filter(|process| Some(process.space) == request.space);
-            for user in users {
-                user.usage.peak_resident_bytes = user.usage.peak_resident_bytes.max(resident_bytes);
-            }
+            space.peak_resident_bytes = space.peak_resident_bytes.max(resident_bytes);
         }
         if let Some(task) = self.tasks.get_mut(&id) {
             task.progress.has_measurement = true;
             self.wake_task(id);
-            self.run_queue.retain(|&other| other != id);
-            self.run_queue.push_front(id);
+            self.run_queue.move_to_front(id);
+        }
+    }
+
+    /// Adds the measurements of a process's address space to its usage. Call it before the usage is reported, and before the
+    /// process leaves that address space.
+    pub(crate) fn update_peak_resident_size(&mut self, pid: u32) {
+        let Some(process) = self.processes.get_mut(&pid) else { return };
+        if let Some(space) = self.spaces.get(&process.space)
+            && process.exit_status.is_none()
+        {
+            process.usage.peak_resident_bytes = process.usage.peak_resident_bytes.max(space.peak_resident_bytes);
         }
     }
 
@@ -138,19 +149,5 @@ impl Libos {
         })?;
         let name = String::from_utf8_lossy(self.task_name(*victim.tasks.first()?)).into_owned();
         Some(OomVictim { space: victim.space, pid: victim.id, name })
-    }
-
-    /// Kills all processes in an address space at once. If [`Libos::current_task`] is then `None`, the backend must
-    /// call [`Libos::tick`].
-    ///
-    /// The victims' private memory is not read, so it need not be equal on all replicas. Their robust futexes stay
-    /// locked.
-    pub fn kill_out_of_memory(&mut self, space: AddressSpaceId, backend: &mut dyn Backend) {
-        let victims = self.processes.values().filter(|process| process.space == space && !process.tasks.is_empty());
-        for pid in victims.map(|process| process.id).collect::<Vec<_>>() {
-            self.memory.oom_kills += 1;
-            self.log_crash(pid, |name| alloc::format!("Out of memory: Killed process {pid} ({name})"));
-            self.exit_process(pid, SIGKILL as i32, backend);
-        }
     }
 }

@@ -167,7 +167,7 @@ impl View<'_> {
             ("VmPeak", space.bytes_where(|_| true)),
             ("VmSize", space.bytes_where(|_| true)),
             ("VmLck", space.bytes_where(|vma| vma.flags.contains(VmaFlags::LOCKED))),
-            ("VmHWM", process.usage.peak_resident_bytes.max(resident)),
+            ("VmHWM", process.usage.peak_resident_bytes.max(space.peak_resident_bytes)),
             ("VmRSS", resident),
             ("RssAnon", resident),
             ("RssFile", 0),
@@ -304,10 +304,12 @@ impl Libos {
             ProcessFile::Cgroup => "0::/\n".into(),
             ProcessFile::Cpuset => "/\n".into(),
             ProcessFile::Children => {
-                let is_child = |child: &&Process| {
-                    child.parent == subject.pid && subject.thread.is_none_or(|id| id == child.parent_thread)
-                };
-                self.processes.values().filter(is_child).map(|child| format!("{} ", local_id(child.id))).collect()
+                let is_child = |child: &&Process| subject.thread.is_none_or(|id| id == child.parent_thread);
+                self.processes
+                    .children_of(subject.pid)
+                    .filter(is_child)
+                    .map(|child| format!("{} ", local_id(child.id)))
+                    .collect()
             }
             ProcessFile::Comm => view.name() + "\n",
             ProcessFile::CoredumpFilter => format!("{:08x}\n", process.core_filter),

@@ -13,18 +13,19 @@ use crate::fs::proc::SystemFile::{self, Generated, Link, Measured, Number, OfDev
 use crate::fs::{aio, inotify};
 use crate::ids::{PID_MAX, container_of, local_id};
 use crate::kernel::Libos;
+use crate::limit_counts::LimitKind;
 use crate::mm::address_space::{MAX_MAP_COUNT, PAGE, Vma};
 use crate::net::address::{AF_INET, AF_INET6};
 use crate::net::multicast::{IGMP_MAX_MEMBERSHIPS, IGMP_MAX_SOURCES, MLD_MAX_SOURCES};
 use crate::net::socket::{MAX_RECV_QUEUE_BYTES, PING_PORTS, SOCK_DGRAM, SOCK_RAW, SOCK_STREAM};
 use crate::random::ChaChaRng;
 use crate::sysctl::SemaphoreLimits;
-use crate::task::limits::{Limits, MAX_FDS, MAX_TASKS};
+use crate::task::limits::{MAX_FDS, MAX_TASKS};
 use crate::time::clock::LOAD_ONE;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use linux_raw_sys::general::{CAP_LAST_CAP, NGROUPS_MAX, RLIMIT_NOFILE};
+use linux_raw_sys::general::{CAP_LAST_CAP, NGROUPS_MAX};
 
 pub(crate) const FILE_SYSTEM_TYPES: [&str; 4] = ["proc", "tmpfs", "sysfs", "cgroup2"];
 
@@ -171,7 +172,9 @@ const SYSTEM_FILES: &[(&str, SystemFile)] = &[
     ("/sys/fs/cgroup/memory.current", Measured(|os| (os.config.max_memory - os.memory_summary().free).to_string())),
     (
         "/sys/fs/cgroup/memory.events",
-        Generated(|os| format!("low 0\nhigh 0\nmax {0}\noom {0}\noom_kill {0}", os.memory.oom_kills())),
+        Generated(|os| {
+            format!("low 0\nhigh 0\nmax {0}\noom {0}\noom_kill {0}", os.limit_counts.get(LimitKind::Memory))
+        }),
     ),
     ("/sys/fs/cgroup/memory.high", Text("max")),
     ("/sys/fs/cgroup/memory.low", Number(0)),
@@ -232,9 +235,8 @@ fn ping_groups(os: &mut Libos) -> String {
     format!("{}\t{}", os.sysctls.ping_groups.start(), os.sysctls.ping_groups.end())
 }
 
-fn max_open_files(os: &mut Libos) -> String {
-    let limits = Limits::with(&os.config.containers[os.current_container()].limits);
-    limits.get(RLIMIT_NOFILE).hard.max(MAX_FDS).to_string()
+fn max_open_files(_: &mut Libos) -> String {
+    MAX_FDS.to_string()
 }
 
 fn max_tasks(os: &mut Libos) -> String {
@@ -331,7 +333,7 @@ fn memory_statistics(os: &mut Libos) -> String {
         ("pswpout", 0),
         ("pgfault", 0),
         ("pgmajfault", 0),
-        ("oom_kill", os.memory.oom_kills()),
+        ("oom_kill", os.limit_counts.get(LimitKind::Memory)),
     ];
     lines.map(|(name, value)| format!("{name} {value}\n")).concat()
 }

@@ -10,6 +10,7 @@ mod handler;
 pub(crate) mod ipc;
 pub(crate) mod mm;
 pub(crate) mod net;
+mod reached_limit;
 mod shortage;
 mod system;
 mod table;
@@ -81,6 +82,9 @@ impl SyscallContext<'_> {
         };
         if result != Err(SyscallExit::WaitForDisk) {
             self.os.disks.paging.end_use(self.tid);
+        }
+        if let Err(SyscallExit::Error(errno)) = result {
+            self.count_reached_limit(errno);
         }
         let result = self.block_for_disk(result);
         let blocks = matches!(result, Err(SyscallExit::Block(_)));

@@ -71,7 +71,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_sysinfo(&mut self, to: u64) -> SyscallResult {
         // The C library calls this for the total size, for example in `qsort`.
-        if self.os.memory.take_optional_measurement(self.os.now) {
+        if self.os.memory.reports.take(self.os.now) {
             self.measure_memory(None)?;
         }
         let memory = self.os.memory_summary();

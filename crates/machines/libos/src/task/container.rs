@@ -52,8 +52,6 @@ pub(crate) struct Container {
     pub(crate) user: Option<User>,
     /// The local ID of the next process or thread.
     pub(crate) next_pid: u32,
-    /// `next_pid` has wrapped around, so it may be in use.
-    pub(crate) has_wrapped_pids: bool,
 }
 
 impl Container {
@@ -270,7 +268,6 @@ impl Libos {
         container.changed_at = self.now;
         container.is_signalled = false;
         container.next_pid = 2;
-        container.has_wrapped_pids = false;
         self.containers.has_event = true;
     }
 

@@ -58,6 +58,7 @@ impl Libos {
         for id in tasks {
             self.remove_task(id, backend);
         }
+        self.update_peak_resident_size(pid);
         self.sharing.remove_process(pid);
         self.close_all(pid);
         let Some(process) = self.processes.get_mut(&pid) else { return };
@@ -66,6 +67,7 @@ impl Libos {
         process.unreported = None;
         let directory = process.cwd;
         let space = process.space;
+        let leads_session = process.session == pid;
         let timers = core::mem::take(&mut process.timers);
         let timers = timers.posix.into_values().chain(timers.interval.into_iter().flatten()).chain(timers.cpu_limit);
         for timer in timers {
@@ -77,7 +79,9 @@ impl Libos {
         self.wake_all(WaitKey::VforkDone(pid));
         self.notify(WaitKey::Exited(pid), Readiness::IN);
         self.undo_semaphores(pid);
-        self.release_controlling_terminal(pid);
+        if leads_session {
+            self.release_controlling_terminal(pid);
+        }
         self.reparent_children(pid);
         if local_id(pid) == 1 {
             self.mark_container_exited(container_of(pid), shell_status(status));
@@ -140,10 +144,10 @@ impl Libos {
         let is_link = self.processes.get(&exited.parent).is_some_and(|parent| parent.group != exited.group);
         let own_group = exited.group;
         let mut groups = BTreeSet::from_iter(is_link.then_some(exited.group));
-        let children = self.processes.values().filter(|child| child.parent == pid).map(|child| child.id);
+        let children = self.processes.children_of(pid).map(|child| child.id);
         for id in children.collect::<Vec<_>>() {
+            self.processes.set_parent(id, reaper);
             let Some(child) = self.processes.get_mut(&id) else { continue };
-            child.parent = reaper;
             child.is_orphan = true;
             child.parent_thread = TaskId(reaper);
             child.exit_signal = SIGCHLD;
@@ -156,7 +160,7 @@ impl Libos {
             }
         }
         for group in groups {
-            let is_stopped = self.processes.values().any(|member| member.group == group && member.is_stopped);
+            let is_stopped = self.processes.members_of(group).any(|member| member.is_stopped);
             if is_stopped && self.is_orphaned_group(group) {
                 signal::send_to_group(self, group, SIGHUP);
                 signal::send_to_group(self, group, SIGCONT);

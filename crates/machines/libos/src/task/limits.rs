@@ -12,18 +12,16 @@ use linux_raw_sys::general::{
 use serde::{Deserialize, Serialize};
 
 pub(crate) const UNLIMITED: u64 = u64::MAX;
-/// The most descriptors of a process (`fs.nr_open`), unless its container is configured with more.
-pub(crate) const MAX_FDS: u64 = 1 << 16;
-/// The most that a container can be configured with.
-const MAX_CONFIGURED_FDS: u64 = 1 << 20;
+/// The most descriptors of a process (`fs.nr_open`).
+pub(crate) const MAX_FDS: u64 = 1 << 20;
 /// The most threads of a machine (`kernel.threads-max`).
 pub(crate) const MAX_TASKS: u64 = 32 << 10;
-/// Linux's defaults, as resource, soft limit and hard limit.
+/// Linux's defaults, with Docker's for descriptors, as resource, soft limit and hard limit.
 const DEFAULTS: [(u32, u64, u64); 9] = [
     (RLIMIT_STACK, 8 << 20, UNLIMITED),
     (RLIMIT_CORE, 0, UNLIMITED),
     (RLIMIT_NPROC, MAX_TASKS, MAX_TASKS),
-    (RLIMIT_NOFILE, 1024, MAX_FDS),
+    (RLIMIT_NOFILE, MAX_FDS, MAX_FDS),
     (RLIMIT_MEMLOCK, 8 << 20, 8 << 20),
     (RLIMIT_SIGPENDING, MAX_QUEUED_SIGNALS / 4, MAX_QUEUED_SIGNALS / 4),
     (RLIMIT_MSGQUEUE, 819_200, 819_200),
@@ -58,7 +56,7 @@ impl Limits {
     pub(crate) fn with(configured: &[ResourceLimit]) -> Self {
         let mut limits = Self::default();
         for &ResourceLimit { resource, soft, hard } in configured {
-            let hard = if resource == RLIMIT_NOFILE { hard.min(MAX_CONFIGURED_FDS) } else { hard };
+            let hard = if resource == RLIMIT_NOFILE { hard.min(MAX_FDS) } else { hard };
             if let Some(limit) = limits.0.get_mut(resource as usize) {
                 *limit = Limit { soft: soft.min(hard), hard };
             }
@@ -81,7 +79,7 @@ impl Limits {
             return Err(Errno::EINVAL);
         }
         let limit = self.0.get_mut(resource as usize).ok_or(Errno::EINVAL)?;
-        if new.hard > limit.hard && !may_raise || resource == RLIMIT_NOFILE && new.hard > MAX_FDS.max(limit.hard) {
+        if new.hard > limit.hard && !may_raise || resource == RLIMIT_NOFILE && new.hard > MAX_FDS {
             return Err(Errno::EPERM);
         }
         *limit = new;

@@ -8,6 +8,7 @@ pub(crate) mod limits;
 pub(crate) mod personality;
 pub(crate) mod pidfd;
 pub(crate) mod process;
+pub(crate) mod process_table;
 pub(crate) mod seccomp;
 pub(crate) mod sharing;
 pub(crate) mod start_error;

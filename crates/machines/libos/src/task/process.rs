@@ -288,7 +288,7 @@ impl Libos {
 
     /// Returns whether a process runs this file as its program.
     pub(crate) fn is_executing(&self, ino: Ino) -> bool {
-        self.processes.values().any(|process| process.program.ino == Some(ino) && process.exit_status.is_none())
+        self.processes.is_executing(ino)
     }
 
     /// Returns the pending signals of a thread, or else of the process `pid`.
@@ -304,13 +304,9 @@ impl Libos {
         loop {
             let container = &mut self.containers.list[index];
             let number = container.next_pid;
-            container.has_wrapped_pids |= number + 1 >= PID_MAX;
             container.next_pid = if number + 1 >= PID_MAX { RESERVED_PIDS } else { number + 1 };
             let id = global_id(first_pid(index), number);
-            let uses_id = |process: &Process| [process.id, process.group, process.session].contains(&id);
-            if !container.has_wrapped_pids
-                || !self.tasks.contains_key(&TaskId(id)) && !self.processes.values().any(uses_id)
-            {
+            if !self.tasks.contains_key(&TaskId(id)) && !self.processes.uses_id(id) {
                 return id;
             }
         }
@@ -319,7 +315,7 @@ impl Libos {
     /// Returns whether no member of the group has a parent in another group of its session. The host, which can
     /// continue the processes that it has started, counts as such a parent.
     pub(crate) fn is_orphaned_group(&self, group: u32) -> bool {
-        !self.processes.values().filter(|member| member.group == group && member.exit_status.is_none()).any(|member| {
+        !self.processes.members_of(group).filter(|member| member.exit_status.is_none()).any(|member| {
             self.processes
                 .get(&member.parent)
                 .is_none_or(|parent| parent.group != group && parent.session == member.session)

@@ -15,7 +15,8 @@ use crate::wait_queue::{Readiness, WaitKey};
 use alloc::format;
 use alloc::vec::Vec;
 
-const MAX_PTYS: usize = 256;
+/// Linux's default `kernel.pty.max`.
+const MAX_PTYS: usize = 4096;
 const TTY_GID: u32 = 5;
 
 /// The first console is terminal 0, and so `/dev/pts/0` is terminal 1.
@@ -24,9 +25,13 @@ pub(crate) fn path(id: u32) -> Vec<u8> {
 }
 
 impl Libos {
+    pub(crate) fn has_all_ptys(&self) -> bool {
+        self.terminals.len() > MAX_PTYS
+    }
+
     /// Creates a locked pseudo-terminal that belongs to the user of process `pid`. The caller holds its master.
     pub(crate) fn create_pty(&mut self, pid: u32) -> Result<u32, Errno> {
-        if self.terminals.len() > MAX_PTYS || self.vfs.is_full() {
+        if self.has_all_ptys() || self.vfs.is_full() {
             return Err(Errno::ENOSPC);
         }
         let uid = self.credentials_of(pid)?.uid().effective;

@@ -366,7 +366,8 @@ mod tests {
     #[test]
     fn open_page_is_examined_until_the_waste_pays_for_a_restart() {
         let file = memory_file::create().expect("create the memory file");
-        let bounds = CowBounds { private_bytes: CHUNK, heap_bytes: CHUNK };
+        let unused_from = |start| memory_file::UnusedOffsets { start, end: memory_file::OBJECTS };
+        let bounds = CowBounds { private: unused_from(CHUNK), heap_bytes: CHUNK };
         let mut tracker = ChangeTracker::start(&file, bounds).expect("start tracking");
         tracker.log.append(WriteKind::Opened, 0..PAGE);
         tracker.log.append(WriteKind::Written, 2 * PAGE..3 * PAGE);
@@ -382,7 +383,7 @@ mod tests {
             tracker.compare(0, &[7; PAGE as usize], |_| encoded += 1);
         }
         assert_eq!(encoded, 1, "an unchanged page is sent once");
-        tracker.restart(&file, CowBounds { private_bytes: 2 * CHUNK, ..bounds }).expect("restart");
+        tracker.restart(&file, CowBounds { private: unused_from(2 * CHUNK), ..bounds }).expect("restart");
         assert_eq!(next_pages(&mut tracker).len(), 2, "the pages were open until the restart");
         assert_eq!(next_pages(&mut tracker), []);
     }

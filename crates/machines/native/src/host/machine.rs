@@ -36,7 +36,7 @@ use crate::preemption::{PreemptionEvent, PreemptionPolicy};
 use crate::runner::{RunnerError, RunnerId, RunnerStore};
 use pollux_libos::container::ContainerReport;
 use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
-use pollux_libos::{LibosConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
+use pollux_libos::{LibosConfig, LimitCounts, LimitKind, ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
 use pollux_machine::LogReaders;
 use pollux_machine::{
     CowSnapshot, Difference, GeneratedInput, Inspect, Machine, MachineLayout, MemorySource, Preempt, Replayable,
@@ -135,8 +135,9 @@ pub struct NativeMachine {
 
     /// The part of the caches that does not count against the limit, or `u64::MAX` before the first report.
     cache_bytes: u64,
-    /// [`RunReport::kernel_bytes`] at the last check.
+    /// [`RunReport::kernel_bytes`] and [`NativeMachine::used_bytes`] at the last check.
     checked_kernel_bytes: u64,
+    checked_used_bytes: u64,
     shortage_logged_at: Option<Instant>,
     /// The memory in use when the current run first failed to stop in time.
     overdue_run_bytes: Option<u64>,
@@ -146,6 +147,8 @@ pub struct NativeMachine {
     skipped_checks: u64,
     /// When processes were recently killed for lack of memory.
     kill_times: Vec<Instant>,
+    /// The limits that only this host has reached.
+    host_limit_counts: LimitCounts,
 
     resident_sizes: ResidentSizeCache,
     output_hasher: OutputHasher,
@@ -253,10 +256,12 @@ impl NativeMachine {
 
             cache_bytes: u64::MAX,
             checked_kernel_bytes: 0,
+            checked_used_bytes: 0,
             shortage_logged_at: None,
             overdue_run_bytes: None,
             next_memory_check: Instant::now(),
             kill_times: Vec::new(),
+            host_limit_counts: LimitCounts::default(),
             is_over_memory_limit: false,
             skipped_checks: 0,
             resident_sizes: ResidentSizeCache::default(),
@@ -321,7 +326,7 @@ impl NativeMachine {
     /// Returns the CPU time that the workers have used.
     #[must_use]
     pub fn cpu_time(&self) -> Duration {
-        (0..crate::mailbox::MAX_WORKERS).map(|worker| self.pool.cpu_time(worker)).sum()
+        (0..self.pool.worker_count()).map(|worker| self.pool.cpu_time(worker)).sum()
     }
 
     /// Returns the host memory that the programs and the library OS occupy, in bytes.
@@ -336,6 +341,11 @@ impl NativeMachine {
     #[must_use]
     pub fn thread_count(&self) -> u32 {
         self.report.thread_count
+    }
+
+    /// Returns how often the guest has reached each limit, as of its last run. The counts are untrusted.
+    pub fn limit_counts(&self) -> impl Iterator<Item = (LimitKind, u64)> {
+        self.report.limit_counts.iter().chain(self.host_limit_counts.iter())
     }
 
     /// Returns whether the running thread delayed other work at the end of the last run, or `None` if it was not CPU-bound.

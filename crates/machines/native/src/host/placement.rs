@@ -8,6 +8,7 @@
 use crate::sys::{SchedulingHint, cpu_time, set_scheduling_hint};
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::process::Child;
 use std::time::{Duration, Instant};
@@ -26,8 +27,8 @@ pub(crate) struct Placement {
     is_parallel: bool,
     /// The CPU to which the group is pinned.
     cpu: Option<usize>,
-    /// A bit for each worker that runs a detached thread.
-    detached: u64,
+    /// The workers that run a detached thread.
+    detached: BTreeSet<usize>,
     has_short_slice: bool,
     /// How many workers, from the first on, have [`SchedulingHint::Background`].
     background_workers: usize,
@@ -47,7 +48,7 @@ impl Placement {
             allowed,
             is_parallel,
             cpu: None,
-            detached: 0,
+            detached: BTreeSet::new(),
             has_short_slice: false,
             background_workers: 0,
             sampled_at: Instant::now(),
@@ -95,7 +96,11 @@ impl Placement {
 
     pub(crate) fn set_detached(&mut self, workers: &[Child], worker: usize, is_detached: bool) {
         let Some(child) = workers.get(worker) else { return };
-        self.detached = self.detached & !(1 << worker) | u64::from(is_detached) << worker;
+        if is_detached {
+            self.detached.insert(worker);
+        } else {
+            self.detached.remove(&worker);
+        }
         // An error leaves the affinity as it was, which costs only speed.
         let _ = sched_setaffinity(Some(Pid::from_child(child)), &self.cpus(is_detached));
     }
@@ -113,9 +118,9 @@ impl Placement {
         self.background_workers = count;
     }
 
-    /// Records that all workers have exited.
-    pub(crate) fn forget_workers(&mut self) {
-        self.background_workers = 0;
+    /// Records that the workers from `first` on have exited.
+    pub(crate) fn forget_workers(&mut self, first: usize) {
+        self.background_workers = self.background_workers.min(first);
     }
 
     /// Counts a request, and revises the choice if that is due.
@@ -149,7 +154,7 @@ impl Placement {
         self.cpu = cpu;
         let _ = sched_setaffinity(None, &self.cpus(false));
         for worker in 0..workers.len() {
-            self.set_detached(workers, worker, self.detached >> worker & 1 != 0);
+            self.set_detached(workers, worker, self.detached.contains(&worker));
         }
     }
 
@@ -162,7 +167,7 @@ impl Placement {
         let share = |now: Duration, before: Duration| now.saturating_sub(before).div_duration_f64(elapsed);
         let idle_shares: Vec<_> =
             idle.iter().zip(&self.idle).map(|(now, before)| (now.0, share(now.1, before.1))).collect();
-        let is_in_group = |index: &usize| *index == 0 || self.detached >> (index - 1) & 1 == 0;
+        let is_in_group = |index: &usize| *index == 0 || !self.detached.contains(&(index - 1));
         let used_share = (0..self.used.len().min(used.len()))
             .filter(is_in_group)
             .map(|index| share(used[index], self.used[index]))

@@ -24,7 +24,7 @@ use crate::runner::{Runner, TUNABLES};
 use crate::sys::{SchedulingHint, set_scheduling_hint};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
-use rustix::process::{Pid, Signal};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions};
 use std::fs::File;
 use std::io::{self, IoSlice, PipeReader, Read, Write};
 use std::os::fd::AsFd;
@@ -43,6 +43,8 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_millis(10);
 /// The library OS is considered hung after this many timeouts in a row.
 const MAX_RESPONSE_TIMEOUTS: u32 = 6000;
 pub(crate) const HANG_TIMEOUT: Duration = RESPONSE_TIMEOUT.saturating_mul(MAX_RESPONSE_TIMEOUTS);
+/// With more workers, one syscall first checks whether any has exited.
+const MAX_POLLED_WORKERS: usize = 8;
 /// The environment variable that lowers the number of workers.
 const WORKERS_VARIABLE: &str = "POLLUX_WORKERS";
 
@@ -83,6 +85,12 @@ pub fn find_guest_process(host_pid: u64) -> Option<u32> {
     let memory = File::options().read(true).write(true).open(format!("/proc/{}/fd/1", pids.find(is_worker)?));
     let mailbox = Mailbox::open(&memory.ok()?).ok()?;
     Some(mailbox.pid(mailbox.get(Word::Holder) as usize).load(Relaxed)).filter(is_worker)
+}
+
+/// Returns whether a child of this process may have exited. It reaps none.
+fn has_exited_child() -> bool {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    !matches!(rustix::process::waitid(WaitId::All, options), Ok(None))
 }
 
 fn max_workers() -> Result<usize, BuildError> {
@@ -241,15 +249,31 @@ impl WorkerPool {
 
     /// Kills and reaps the workers, so that this process may change the memory file. The next request wakes the machine.
     pub(crate) fn sleep(&mut self) {
+        self.kill_workers(0);
+        self.interrupter = None;
+    }
+
+    /// Kills and reaps the workers from `first` on, after the machine has stopped using them.
+    pub(crate) fn remove_workers(&mut self, first: usize) {
+        let count = self.children.len();
+        self.kill_workers(first);
+        for worker in first..count {
+            self.mailbox.state(worker).store(WorkerState::Waiting as u32, SeqCst);
+        }
+        self.mailbox.set(Word::Workers, first as u32);
+        self.measure_workers();
+    }
+
+    fn kill_workers(&mut self, first: usize) {
         self.activity.pid.store(0, Relaxed);
-        self.pids.lock().clear();
+        self.pids.lock().truncate(first);
+        let mut killed = self.children.split_off(first);
         // An observer's sandbox allows no signals. Its workers exit when the doorbell is closed.
-        self.children.retain_mut(|child| child.kill().is_ok());
-        for mut child in self.children.drain(..) {
+        killed.retain_mut(|child| child.kill().is_ok());
+        for mut child in killed {
             _ = child.wait();
         }
-        self.interrupter = None;
-        self.placement.forget_workers();
+        self.placement.forget_workers(first);
         // A worker that was still starting has left its descriptors in the socket.
         while let Some([_, stderr]) = &self.pipes
             && matches!(rustix::net::recv(stderr, &mut [0], RecvFlags::DONTWAIT), Ok((1, _)))
@@ -391,6 +415,20 @@ impl WorkerPool {
         Ok(())
     }
 
+    /// Returns the number of workers, including one that is still starting.
+    pub(crate) fn worker_count(&self) -> usize {
+        self.children.len()
+    }
+
+    /// Returns the most workers that the host allows.
+    pub(crate) fn max_workers(&self) -> usize {
+        self.max_workers
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.children.len() >= self.max_workers
+    }
+
     /// Spawns another worker, unless one is still starting or the pool is full.
     pub(crate) fn grow(&mut self) {
         let count = self.children.len();
@@ -408,7 +446,8 @@ impl WorkerPool {
             self.abort(&format!("cannot start a worker: {error}"));
         }
         tracing::warn!(%error, "cannot start another worker; switches between processes may be slow");
-        self.max_workers = self.children.len();
+        // The host may limit the tasks of this process, whose own threads must still be able to start.
+        self.max_workers = self.children.len() - self.children.len() / 8;
     }
 
     /// Returns the index of the worker that holds the token.
@@ -422,7 +461,7 @@ impl WorkerPool {
 
     /// Returns whether no worker has been added since [`WorkerPool::measure_workers`].
     pub(crate) fn has_measured_all_workers(&self) -> bool {
-        self.worker_memory.page_table_bytes().count() == self.children.len()
+        self.worker_memory.worker_count() == self.children.len()
     }
 
     /// Returns the CPU time that a worker has used.
@@ -555,6 +594,9 @@ impl WorkerPool {
 
     /// Fails if a worker that the machine may use has exited. One that has not finished its start is only forgotten.
     fn check_exits(&mut self) -> io::Result<()> {
+        if self.children.len() > MAX_POLLED_WORKERS && !has_exited_child() {
+            return Ok(());
+        }
         let mut pids = self.pids.lock();
         let mut children = self.children.iter_mut().enumerate();
         let Some((index, status)) = children.find_map(|(index, child)| Some((index, child.try_wait().ok()??))) else {

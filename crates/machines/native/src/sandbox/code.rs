@@ -13,6 +13,7 @@
 pub(crate) mod elf;
 
 use crate::memory_file::PAGE;
+use crate::sandbox::sys::heap;
 use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic, OpKind, Register};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -77,13 +78,20 @@ pub(crate) struct Sites {
     pub(crate) uncertain_pages: BTreeSet<u64>,
 }
 
-/// Builds the decoder's tables. Call it before the machine's heap is used: the tables are not machine state.
+/// Builds the decoder's tables, which are not machine state. They take half a megabyte, and most workers never need them.
 pub(crate) fn initialize() {
-    decode(&[]);
+    static ONCE: std::sync::Once = std::sync::Once::new();
+    ONCE.call_once(|| heap::with_process_heap(|| drop(Decoder::new(64, &[], DecoderOptions::NONE))));
+}
+
+/// Returns a decoder for `code`, which is at `pc`.
+pub(crate) fn new_decoder(code: &[u8], pc: u64) -> Decoder<'_> {
+    initialize();
+    Decoder::with_ip(64, code, pc, DecoderOptions::NONE)
 }
 
 fn decode(code: &[u8]) -> Instruction {
-    Decoder::new(64, code, DecoderOptions::NONE).decode()
+    new_decoder(code, 0).decode()
 }
 
 /// Returns the length of the first instruction, or `None` if it is invalid or truncated.
@@ -162,7 +170,7 @@ fn is_frequent(instruction: &Instruction) -> bool {
 /// Decodes `code` from `start`, and skips invalid bytes one at a time.
 fn instructions(code: &[u8], start: usize) -> impl Iterator<Item = (usize, Instruction)> {
     let mut next = start;
-    let mut decoder = Decoder::new(64, code, DecoderOptions::NONE);
+    let mut decoder = new_decoder(code, 0);
     std::iter::from_fn(move || {
         let at = next;
         let rest = code.get(next..).filter(|rest| !rest.is_empty())?;

@@ -14,10 +14,11 @@
 //! not move code, and neither reads nor changes these instructions. Source: OpenJDK, JEP 312, "Thread-Local Handshakes".
 
 use crate::preemption::CounterSite;
+use crate::sandbox::code::new_decoder;
 use crate::sandbox::patch::{Patch, Stubs, distance, encode_jump, encode_leave, encode_store, stub_address};
 use crate::sandbox::sys::enter::{COUNTDOWN_ADDRESS, COUNTER_STUB, SCRATCH_ADDRESS, STUB_INDEX_ADDRESS};
 use crate::sandbox::sys::memory::is_guest_address;
-use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic, Register};
+use iced_x86::{Code, FlowControl, Instruction, Mnemonic, Register};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -43,7 +44,7 @@ pub(crate) struct Counters {
 }
 
 pub(crate) fn decode(code: &[u8], pc: u64) -> Instruction {
-    Decoder::with_ip(64, code, pc, DecoderOptions::NONE).decode()
+    new_decoder(code, pc).decode()
 }
 
 fn is_long_branch(instruction: &Instruction) -> bool {
@@ -179,7 +180,7 @@ fn encode_count(stub: &mut Vec<u8>, index: usize, next: u64) -> Option<()> {
 
 /// Returns the first instruction of `code`, which is at `site`, as it must be encoded at `to`.
 fn relocate(code: &[u8], site: u64, to: u64) -> Option<Vec<u8>> {
-    let mut decoder = Decoder::with_ip(64, code, site, DecoderOptions::NONE);
+    let mut decoder = new_decoder(code, site);
     let instruction = decoder.decode();
     let mut moved = code[..instruction.len()].to_vec();
     if instruction.is_ip_rel_memory_operand() {
@@ -250,7 +251,7 @@ mod tests {
         let Patch { site, stub } = patch(&[0x0f, 0x85, 0x10, 0, 0, 0]).expect("patch a jne");
         assert_eq!(site.0, SITE + 2);
         assert_eq!(decode(&[&[0x0f, 0x85], &site.1[..]].concat(), SITE).near_branch_target(), stub.0);
-        let instructions: Vec<_> = Decoder::with_ip(64, &stub.1, stub.0, DecoderOptions::NONE).into_iter().collect();
+        let instructions: Vec<_> = new_decoder(&stub.1, stub.0).into_iter().collect();
         assert!(instructions.iter().all(|instruction| instruction.rflags_modified() == 0 && !instruction.is_invalid()));
         assert!(instructions.iter().any(|instruction| instruction.near_branch_target() == SITE + 0x16));
     }

@@ -159,6 +159,26 @@ impl Cpu {
         found.map_or([0; 4], |entry| entry.2)
     }
 
+    /// Like [`Cpu::lookup`], on the CPU `index` of `count`. They are the cores of one package, with one thread each.
+    pub(crate) fn lookup_on(&self, leaf: u32, subleaf: u32, index: u32, count: u32) -> [u32; 4] {
+        const HAS_SEVERAL_IDS: u32 = 1 << 28;
+        const THREAD_LEVEL: u32 = 1 << 8;
+        const CORE_LEVEL: u32 = 2 << 8;
+        let [a, b, c, d] = self.lookup(leaf, subleaf);
+        let id_count = count.next_power_of_two();
+        match (leaf, subleaf) {
+            _ if count == 1 => [a, b, c, d],
+            (1, _) => [a, b & 0xffff | id_count << 16 | index << 24, c, d | HAS_SEVERAL_IDS],
+            (4, _) if a != 0 => [a | (id_count - 1) << 26, b, c, d],
+            (0xb, 0) => [0, 1, THREAD_LEVEL, index],
+            (0xb, 1) => [id_count.ilog2(), count, CORE_LEVEL | 1, index],
+            (0xb, _) => [0, 0, subleaf & 0xff, index],
+            // Intel reserves this register.
+            (0x8000_0008, _) => [a, b, (count - 1) | id_count.ilog2() << 12, d],
+            _ => [a, b, c, d],
+        }
+    }
+
     /// Returns whether `host` has all features of this CPU and a compatible XSAVE layout.
     pub(crate) fn is_supported_by(&self, host: &Self) -> bool {
         let features = |cpu: &Self| {
@@ -196,6 +216,14 @@ mod tests {
             entry.2[3] &= !(1 << 26);
         }
         assert!(reduced.is_supported_by(&cpu) && !cpu.is_supported_by(&reduced));
+    }
+
+    #[test]
+    fn each_cpu_is_a_core_with_its_own_apic_id() {
+        let cpu = Cpu::of_host();
+        assert_eq!(cpu.lookup_on(1, 0, 0, 1), cpu.lookup(1, 0));
+        assert_eq!(cpu.lookup_on(1, 0, 2, 3)[1] >> 16, 2 << 8 | 4);
+        assert_eq!(cpu.lookup_on(0xb, 1, 2, 3), [2, 3, 0x201, 2]);
     }
 
     #[test]

@@ -7,19 +7,22 @@
 //!
 //! A region may execute only after it has been *scanned* for non-deterministic instructions (`scan`).
 
+mod assignment;
 mod backend;
 mod copies;
 mod cow;
 mod dirty;
+mod extents;
 mod fill;
 mod host_map;
 mod image_cache;
+mod objects;
 mod scan;
 
 pub(crate) use copies::UnlockedCopies;
 pub(crate) use host_map::CONTROL_WORKER;
 
-use crate::memory_file::{CHUNK, OBJECT_BYTES, OBJECTS, PAGE};
+use crate::memory_file::{CHUNK, PAGE, UnusedOffsets};
 use serde::{Deserialize, Serialize};
 
 use crate::sandbox::sys::memory::{self, GuestMemory, HIGH_STUBS, LOW_STUBS};
@@ -34,8 +37,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The largest page size that the host may use for the file.
-const HUGE_PAGE: u64 = 2 << 20;
 /// Approximate number of pages sampled per digest.
 const DIGEST_PAGES: u64 = 1024;
 
@@ -99,20 +100,14 @@ struct Space {
     last_fill: Range<u64>,
 }
 
-/// A shared memory object.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct SharedObject {
-    offset: u64,
-    len: u64,
-}
-
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Platform {
     ram: GuestMemory,
     spaces: IdMap<AddressSpaceId, Space>,
     #[serde(skip)]
     workers: host_map::Workers,
-    objects: BTreeMap<SharedMemoryId, SharedObject>,
+    objects: objects::SharedObjects,
+    extents: extents::Extents,
     cow: cow::CowState,
     image_cache: image_cache::ImageCache,
     has_several_spaces: bool,
@@ -124,20 +119,12 @@ pub(crate) struct Platform {
     has_cpuid_faulting: bool,
     /// Some code may contain `rdtsc` or `cpuid` without a patch.
     needs_faulting: bool,
-    /// All such code is in `uncertain_pages`, and the host does not execute those. A runner that lacks this field
-    /// starts faulting.
-    #[serde(default)]
+    /// All such code is in `uncertain_pages`, and the host does not execute those.
     is_faulting_deferred: bool,
     /// Offsets in the memory file.
-    #[serde(default)]
     uncertain_pages: BTreeSet<u64>,
     /// The step after which a scan last changed code.
     patched_at: Option<Icount>,
-    /// File offsets of destroyed objects, for reuse.
-    free_objects: Vec<u64>,
-    object_slots_used: u64,
-    /// Start of the unused part of the file.
-    next_offset: u64,
     /// The vector registers of each task. Those of `loaded_task` are in the CPU instead.
     fpstates: BTreeMap<TaskId, Box<VectorState>>,
     loaded_task: Option<TaskId>,
@@ -182,8 +169,9 @@ impl Platform {
             ram: GuestMemory::new(config.root.clone()),
             spaces: IdMap::default(),
             workers: host_map::Workers::default(),
-            objects: BTreeMap::new(),
-            cow: cow::CowState::default(),
+            objects: objects::SharedObjects::default(),
+            extents: extents::Extents::new((LOW_STUBS.end - LOW_STUBS.start) + (HIGH_STUBS.end - HIGH_STUBS.start)),
+            cow: cow::CowState::new(config.max_memory),
             image_cache: image_cache::ImageCache::new(config.max_memory),
             has_several_spaces: false,
             is_parallel: config.cpus > 1,
@@ -193,9 +181,6 @@ impl Platform {
             is_faulting_deferred: false,
             uncertain_pages: BTreeSet::new(),
             patched_at: None,
-            free_objects: Vec::new(),
-            object_slots_used: 0,
-            next_offset: (LOW_STUBS.end - LOW_STUBS.start) + (HIGH_STUBS.end - HIGH_STUBS.start),
             fpstates: BTreeMap::new(),
             loaded_task: None,
             current_task: None,
@@ -244,8 +229,8 @@ impl Platform {
     }
 
     /// Forgets the workers of the host process that saved this machine. If `keeps_snapshot`, starts a snapshot before
-    /// anything changes, and returns the end of the private memory in use. Otherwise ends any that the machine had.
-    pub(crate) fn resume(&mut self, keeps_snapshot: bool) -> Option<u64> {
+    /// anything changes, and returns the offsets that it does not cover. Otherwise ends any that the machine had.
+    pub(crate) fn resume(&mut self, keeps_snapshot: bool) -> Option<UnusedOffsets> {
         self.workers = Default::default();
         self.stop_dirty_tracking();
         if keeps_snapshot {
@@ -255,29 +240,26 @@ impl Platform {
         None
     }
 
-    /// Makes all later allocations start above the returned offset, so that they need no write protection.
-    pub(crate) fn end_allocations(&mut self) -> u64 {
-        // Keep new allocations off the host's huge pages that hold older data (see `memory_file::data_ranges`), and keep
-        // new regions from merging with old ones.
-        self.next_offset = (self.next_offset + PAGE).next_multiple_of(HUGE_PAGE);
+    /// Returns the offsets of the next allocations, which need no write protection.
+    pub(crate) fn end_allocations(&mut self) -> UnusedOffsets {
         for space in self.spaces.values_mut() {
-            space.copies.reset();
+            space.copies.forget_windows();
         }
-        self.next_offset
+        self.extents.end_allocations()
     }
 
     /// Starts a copy-on-write snapshot that lasts until [`Platform::discard_snapshot`]. The first write to each chunk
-    /// faults into [`Platform::handle_write_fault`]. Returns the end of the private memory in use.
-    pub(crate) fn begin_snapshot(&mut self) -> u64 {
+    /// faults into [`Platform::handle_write_fault`]. Returns the offsets that it does not cover.
+    pub(crate) fn begin_snapshot(&mut self) -> UnusedOffsets {
         self.ram.free_retained().expect("free the earlier snapshot's memory");
         self.restart_snapshot()
     }
 
-    fn restart_snapshot(&mut self) -> u64 {
-        let allocated_end = self.end_allocations();
+    fn restart_snapshot(&mut self) -> UnusedOffsets {
+        let unused = self.end_allocations();
         self.workers.invalidate(None);
-        self.ram.begin_snapshot(allocated_end);
-        allocated_end
+        self.ram.begin_snapshot(unused);
+        unused
     }
 
     pub(crate) fn discard_snapshot(&mut self) {
@@ -395,35 +377,53 @@ impl Platform {
         }
     }
 
-    /// Allocates a zeroed extent.
+    /// Allocates a zeroed extent with one user.
     fn allocate(&mut self, len: u64) -> Result<u64, OutOfMemory> {
-        let offset = self.next_offset;
-        self.next_offset = offset.checked_add(len).filter(|&end| end <= OBJECTS).ok_or(OutOfMemory)?;
+        let offset = self.reserve(len)?;
+        self.extents.add_user(offset..offset + len);
         Ok(offset)
+    }
+
+    /// Allocates a zeroed extent without a user. It stays reserved as long as a window of `cow` names it.
+    fn reserve(&mut self, len: u64) -> Result<u64, OutOfMemory> {
+        if let Some(offset) = self.extents.reserve(len) {
+            return Ok(offset);
+        }
+        // A tracker would take the copies in the new arena for unchanged.
+        self.stop_dirty_tracking();
+        for space in self.spaces.values_mut() {
+            space.copies.forget_windows();
+        }
+        let arena = self.extents.replace_arena(self.ram.reserved_extents());
+        self.uncertain_pages.retain(|page| !arena.contains(page));
+        self.extents.reserve(len).ok_or(OutOfMemory)
     }
 
     /// Returns how many bytes of a region lie within its backing object.
     fn backed_len(&self, range: &Range<u64>, region: &Region) -> u64 {
         let len = range.end - range.start;
         let Some(object) = region.object else { return len };
-        let end = self.objects.get(&object).map_or(0, |object| object.offset + object.len);
+        let end = self.objects.get(object).map_or(0, |object| object.offset + object.len);
         end.saturating_sub(region.offset).min(len)
     }
 
     /// Releases the extents of removed regions.
     fn free_regions(&mut self, removed: &[(Range<u64>, Region)]) -> Result<(), OutOfMemory> {
-        let private = removed.iter().filter(|(_, region)| region.object.is_none());
-        let unused = private.flat_map(|(range, region)| self.cow.adjust_refs(region.file_range(range), -1));
-        let mut unused: Vec<_> = unused.collect();
+        let mut unused = Vec::new();
+        for (range, region) in removed.iter().filter(|(_, region)| region.object.is_none()) {
+            self.extents.remove_user(region.file_range(range), &mut unused);
+        }
         // Adjacent extents are freed with one syscall.
         unused.sort_unstable_by_key(|extent| extent.start);
         let mut runs = unused.chunk_by(|a, b| a.end == b.start);
         runs.try_for_each(|run| self.ram.free(run[0].start..run[run.len() - 1].end)).map_err(to_oom)
     }
 
-    /// Drops one reference to an extent, and frees the unreferenced parts.
-    fn unref_extent(&mut self, extent: Range<u64>) -> Result<(), OutOfMemory> {
-        self.cow.adjust_refs(extent, -1).into_iter().try_for_each(|free| self.ram.free(free)).map_err(to_oom)
+    /// Removes one user of an extent, and frees the parts that have no other.
+    fn release_extent(&mut self, extent: Range<u64>) -> Result<(), OutOfMemory> {
+        let mut unused = Vec::new();
+        self.extents.remove_user(extent, &mut unused);
+        unused.into_iter().try_for_each(|free| self.ram.free(free)).map_err(to_oom)
     }
 
     fn regions(&mut self, space: AddressSpaceId) -> Result<&mut RangeMap<Region>, OutOfMemory> {
@@ -437,6 +437,9 @@ impl Platform {
         }
         let removed = self.regions(space)?.remove(range.clone());
         self.regions(space)?.insert(range.clone(), region);
+        if let Some(object) = region.object {
+            self.objects.add_mapping(object, space, &range);
+        }
         let mapped = self.map_region(space, &range, &region);
         self.free_regions(&removed).and(mapped)
     }

@@ -65,9 +65,9 @@ fn serve(index: usize, root_bytes: usize, encoding: StateEncoding) -> io::Result
         Worker { index, mailbox: Mailbox::open(file)?, snapshot: 0, host_clock: HostClock::default(), encoding };
     let root = MappedRootImage::new(root_bytes);
     let mapped = map_memory(file);
-    // This and the host's CPU description take milliseconds, which must not follow the first request of an upgrade.
-    code::initialize();
     if index == 0 {
+        // This and the host's CPU description take milliseconds, which must not follow the first request of an upgrade.
+        code::initialize();
         let host = Cpu::of_host();
         worker.mailbox.wait_for_token(index);
         if mapped.is_ok() {
@@ -261,12 +261,12 @@ impl Worker {
             }
             GuestRequest::BeginSnapshot { inputs } => {
                 apply(core, &inputs);
-                let private_bytes = with_machine_heap(|| core.saved_platform().begin_snapshot());
-                GuestResponse::Bounds(CowBounds { private_bytes, heap_bytes: heap::high_water_mark() })
+                let private = with_machine_heap(|| core.saved_platform().begin_snapshot());
+                GuestResponse::Bounds(CowBounds { private, heap_bytes: heap::high_water_mark() })
             }
             GuestRequest::EndAllocations => {
-                let private_bytes = with_machine_heap(|| core.saved_platform().end_allocations());
-                GuestResponse::Bounds(CowBounds { private_bytes, heap_bytes: heap::high_water_mark() })
+                let private = with_machine_heap(|| core.saved_platform().end_allocations());
+                GuestResponse::Bounds(CowBounds { private, heap_bytes: heap::high_water_mark() })
             }
             GuestRequest::FindCounterSite => GuestResponse::CounterSite(with_machine_heap(|| core.find_counter_site())),
             GuestRequest::DirtyRanges { shared_only, max_bytes } => {
@@ -288,6 +288,20 @@ impl Worker {
             }
             GuestRequest::ReleaseMappings { worker, holder } => {
                 return Ok(Some(self.release_mappings(core, worker.into(), holder.into())));
+            }
+            GuestRequest::EvictCleanPages { .. } | GuestRequest::RemoveWorkers { .. }
+                if core.has_background_thread() =>
+            {
+                return Err(io::Error::other("received a request that a detached thread does not allow"));
+            }
+            GuestRequest::EvictCleanPages { bytes } => {
+                let platform = with_machine_heap(|| core.saved_platform());
+                with_machine_heap(|| platform.evict_clean_pages(bytes));
+                GuestResponse::Evicted { evictable_bytes: platform.evictable_bytes(), cache_bytes: core.cache_bytes() }
+            }
+            GuestRequest::RemoveWorkers { count } => {
+                with_machine_heap(|| core.saved_platform().remove_workers(count.into()));
+                return Ok(Some(Release::Respond(GuestResponse::Done, 0)));
             }
             GuestRequest::ApplyInputs { inputs } => {
                 apply(core, &inputs);
@@ -341,8 +355,8 @@ impl Worker {
                 let core = heap::root::<Core>().ok_or(CORRUPT)?;
                 self.confine_for(core.cpu(), host)?;
                 let heap_bytes = heap::high_water_mark();
-                let private_bytes = with_machine_heap(|| core.saved_platform().resume(self.snapshot != 0));
-                let cow = private_bytes.map(|private_bytes| CowBounds { private_bytes, heap_bytes });
+                let private = with_machine_heap(|| core.saved_platform().resume(self.snapshot != 0));
+                let cow = private.map(|private| CowBounds { private, heap_bytes });
                 self.mailbox.set(Word::Cpus, core.cpu_count());
                 let clock = core.clock();
                 Ok(GuestResponse::Resumed {

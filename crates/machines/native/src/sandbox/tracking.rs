@@ -1,8 +1,7 @@
 //! A worker's side of the [write log](crate::write_log). Its state belongs to the process, and not to the machine.
 
-use crate::memory_file::STATE;
+use crate::memory_file::{STATE, UnusedOffsets};
 use crate::sandbox::sys::heap;
-use crate::sandbox::sys::memory::existed_at;
 use crate::write_log::{WriteKind, WriteLog};
 use std::fs::File;
 use std::io;
@@ -12,10 +11,11 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 static LOG: OnceLock<WriteLog> = OnceLock::new();
-/// The epoch of the log that this process has applied, and the end of the tracked private memory then. That is 0 while
-/// tracking is off.
+/// The epoch of the log that this process has applied, and the private memory that it does not track. The start of that
+/// is 0 while tracking is off.
 static EPOCH: AtomicU64 = AtomicU64::new(0);
-static PRIVATE_END: AtomicU64 = AtomicU64::new(0);
+static UNUSED_START: AtomicU64 = AtomicU64::new(0);
+static UNUSED_END: AtomicU64 = AtomicU64::new(0);
 
 /// Maps the log. Call it once.
 pub(crate) fn open_log(file: &File) -> io::Result<()> {
@@ -34,16 +34,23 @@ pub(crate) fn refresh() -> bool {
     }
     EPOCH.store(epoch, Relaxed);
     let bounds = log.bounds();
-    PRIVATE_END.store(bounds.private_bytes, Relaxed);
+    UNUSED_START.store(bounds.private.start, Relaxed);
+    UNUSED_END.store(bounds.private.end, Relaxed);
     heap::set_tracked_bytes(bounds.heap_bytes);
     true
+}
+
+/// Returns the offsets of the guest memory that is not tracked, or `None` while tracking is off.
+#[inline]
+pub(crate) fn untracked() -> Option<UnusedOffsets> {
+    let start = UNUSED_START.load(Relaxed);
+    (start != 0).then(|| UnusedOffsets { start, end: UNUSED_END.load(Relaxed) })
 }
 
 /// Returns whether a write to the guest memory at `offset` in the file must be recorded.
 #[inline]
 pub(crate) fn covers(offset: u64) -> bool {
-    let end = PRIVATE_END.load(Relaxed);
-    end != 0 && existed_at(offset, end)
+    untracked().is_some_and(|unused| !unused.contains(offset))
 }
 
 /// Records a change of the machine's state, if tracking is on. A signal handler may call this.
@@ -51,7 +58,7 @@ pub(crate) fn record(kind: WriteKind, extent: Range<u64>) {
     let is_state = !extent.is_empty() && extent.end <= STATE.end;
     if let Some(log) = LOG.get()
         && is_state
-        && PRIVATE_END.load(Relaxed) != 0
+        && untracked().is_some()
     {
         log.append(kind, extent);
     }

@@ -20,6 +20,8 @@ use linux_raw_sys::general::{
 
 /// Where `MAP_32BIT` places mappings.
 const LOW_ADDRESSES: Range<u64> = 1 << 30..2 << 30;
+/// Before a process unmaps this much data, its resident size is measured, because that may be its peak.
+const MEASURED_UNMAP_BYTES: u64 = 32 << 20;
 
 abi_flags! {
     struct ProtFlags: general { PROT_READ PROT_WRITE PROT_EXEC PROT_SEM PROT_GROWSDOWN }
@@ -221,6 +223,16 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_munmap(&mut self, addr: u64, len: u64) -> SyscallResult {
+        if len >= MEASURED_UNMAP_BYTES
+            && self.address_space().vmas.get(addr).is_some_and(|(_, vma)| vma.is_data())
+            && self.os.memory.releases.take(self.os.now)
+        {
+            self.measure_memory(Some(self.space))?;
+        }
+        self.unmap_pages(addr, len)
+    }
+
+    fn unmap_pages(&mut self, addr: u64, len: u64) -> SyscallResult {
         let range = page_range(addr, len, Errno::EINVAL)?;
         // Linux's user addresses have 47 bits.
         if len == 0 || range.end >= 1 << 47 {
@@ -348,7 +360,7 @@ impl SyscallContext<'_> {
         let moved_len = old_len.min(new_len);
         if !must_move && new_len <= old_len {
             return if new_len < old_len {
-                self.sys_munmap(addr + new_len, old_len - new_len).map(|_| addr)
+                self.unmap_pages(addr + new_len, old_len - new_len).map(|_| addr)
             } else {
                 Ok(addr)
             };
@@ -375,7 +387,7 @@ impl SyscallContext<'_> {
         if to != addr && moved_len > 0 {
             self.move_mapping(addr..addr + moved_len, to, keeps_source)?;
             if old_len > moved_len {
-                self.sys_munmap(addr + moved_len, old_len - moved_len)?;
+                self.unmap_pages(addr + moved_len, old_len - moved_len)?;
             }
         }
         if new_len > moved_len {
@@ -396,8 +408,12 @@ impl SyscallContext<'_> {
     fn move_mapping(&mut self, source: Range<u64>, to: u64, keeps_source: bool) -> Result<(), Errno> {
         let change = MapChange::Move { from: source.start, to, len: source.end - source.start };
         self.backend.change_map(self.space, change).map_err(|_| Errno::ENOMEM)?;
-        for (range, vma) in self.address_space().vmas.remove(source.clone()) {
-            self.address_space().vmas.insert(range.start - source.start + to..range.end - source.start + to, vma);
+        let moved = self.address_space().vmas.remove(source.clone());
+        self.address_space().update_gaps(&source);
+        for (range, vma) in moved {
+            let target = range.start - source.start + to..range.end - source.start + to;
+            self.address_space().vmas.insert(target.clone(), vma);
+            self.address_space().update_gaps(&target);
             if keeps_source {
                 self.populate(range, Vma { flags: vma.flags - VmaFlags::LOCKED, ..vma })?;
             }

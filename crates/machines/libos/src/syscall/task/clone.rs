@@ -182,8 +182,9 @@ impl SyscallContext<'_> {
         self.check_clone_flags(CloneFlags::from_bits_truncate(args.flags as u32))?;
         let container = container_of(self.pid);
         let max_tasks = self.os.config.containers[container].max_tasks;
+        let upper_bound = self.os.tasks.len() + self.os.processes.len();
         if self.os.tasks.len().max(self.os.processes.len()) as u64 >= MAX_TASKS
-            || max_tasks.is_some_and(|max| self.os.task_count(container) >= max as usize)
+            || max_tasks.is_some_and(|max| upper_bound >= max as usize && self.os.task_count(container) >= max as usize)
             || self.is_at_task_limit()
         {
             return Err(Errno::EAGAIN.into());
@@ -296,7 +297,7 @@ impl SyscallContext<'_> {
             self.os.files.add_ref(fd.file);
         }
         self.os.vfs.acquire(child.cwd);
-        self.os.processes.insert(id, child);
+        self.os.processes.insert(child);
         self.os.apply_cpu_limit(id);
         for resource in CloneFlags::from_bits_truncate(args.flags as u32).resources() {
             self.os.sharing.share(resource, self.pid, id);

@@ -242,7 +242,7 @@ impl SyscallContext<'_> {
         {
             self.os.tasks.insert(leader, Task { id: leader, ..task });
             self.process().tasks = [leader].into();
-            self.os.run_queue.retain(|&id| id != leader);
+            self.os.run_queue.remove_task(leader);
             self.tid = leader;
             self.os.current = Some(leader);
             self.backend.copy_fpstate_to(leader);
@@ -252,6 +252,7 @@ impl SyscallContext<'_> {
     }
 
     fn load(&mut self, program: &Program) -> Result<Regs, Errno> {
+        self.os.update_peak_resident_size(self.pid);
         self.space = self.os.replace_space(self.space, self.backend)?;
         self.process().space = self.space;
         self.backend.switch(self.tid, self.space);
@@ -290,7 +291,7 @@ impl SyscallContext<'_> {
         ];
         let info = self.build_stack(program, auxv)?;
         let regs = Regs::at_entry(entry, info.stack);
-        self.process().program = info;
+        self.os.processes.set_program(self.pid, info);
         Ok(regs)
     }
 

@@ -1,34 +1,22 @@
 //! Syscalls that end threads and processes, and that wait for children.
 //!
-//! Source: _exit(2), wait(2), set_robust_list(2), set_tid_address(2).
+//! Source: _exit(2), wait(2).
 
 use super::resources::ResourceUsage;
-use crate::abi::{Errno, abi_flags, abi_structs};
-use crate::backend::TaskId;
+use crate::abi::{Errno, abi_flags};
 use crate::fs::file::O_NONBLOCK;
-use crate::ids::local_id;
 use crate::signal::{SIGCHLD, SigInfo};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::task::process::{ChildEvent, Process};
+use crate::time::clock::Usage;
 use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
-use linux_raw_sys::general::{
-    FUTEX_OWNER_DIED, FUTEX_TID_MASK, FUTEX_WAITERS, P_ALL, P_PGID, P_PID, P_PIDFD, ROBUST_LIST_LIMIT, robust_list_head,
-};
+use linux_raw_sys::general::{P_ALL, P_PGID, P_PID, P_PIDFD};
 use zerocopy::IntoBytes;
 
-/// The lowest bit of a pointer in a robust list marks a futex with priority inheritance.
-const ROBUST_PI_BIT: u64 = 1;
-
-abi_structs! {
-    struct RobustListHead = robust_list_head {
-        first: u64,
-        /// From an entry to its futex word.
-        futex_offset: u64,
-        /// An entry that the thread was adding or removing.
-        pending: u64,
-    }
-}
+/// A process that has used this much CPU time always has its resident size measured at its exit. A measurement would slow
+/// shorter ones down.
+const MEASURED_EXIT_CPU_NS: u64 = 20_000_000;
 
 abi_flags! {
     struct WaitFlags: general { WNOHANG WSTOPPED WEXITED WCONTINUED WNOWAIT __WNOTHREAD __WALL __WCLONE }
@@ -65,6 +53,13 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_exit_group(&mut self, code: i32) -> SyscallResult {
+        // The parent may ask for the peak resident size.
+        if self.process().parent != 0 && self.address_space().extra_users == 0 {
+            self.os.charge(Usage::default());
+            if self.process().usage.cpu_ns >= MEASURED_EXIT_CPU_NS || self.os.memory.releases.take(self.os.now) {
+                self.measure_memory(Some(self.space))?;
+            }
+        }
         self.exit_process((code & 0xff) << 8);
         Err(SyscallExit::NoReturn)
     }
@@ -89,67 +84,6 @@ impl SyscallContext<'_> {
         }
     }
 
-    /// Marks the robust futexes that an exiting thread holds as abandoned, and wakes a thread that joins it.
-    pub(super) fn release_futexes(&mut self, id: TaskId) {
-        let Some(task) = self.os.tasks.get_mut(&id) else { return };
-        let list = core::mem::take(&mut task.robust_list);
-        let tid_addr = core::mem::take(&mut task.clear_child_tid);
-        if let Ok(head) = self.read_value::<RobustListHead>(list) {
-            let mut entry = head.first & !ROBUST_PI_BIT;
-            let pending = head.pending & !ROBUST_PI_BIT;
-            for _ in 0..ROBUST_LIST_LIMIT {
-                let Ok(next) = self.read_value::<u64>(entry) else { break };
-                if entry == list {
-                    break;
-                }
-                self.release_robust_futex(id, entry.wrapping_add(head.futex_offset));
-                entry = next & !ROBUST_PI_BIT;
-            }
-            if pending != 0 {
-                self.release_robust_futex(id, pending.wrapping_add(head.futex_offset));
-            }
-        }
-        if tid_addr != 0 && self.write_value(tid_addr, &0u32).is_ok() {
-            self.futex_wake(tid_addr, 1);
-        }
-    }
-
-    fn release_robust_futex(&mut self, owner: TaskId, addr: u64) {
-        self.backend.stop_other_cpus();
-        match self.read_value::<u32>(addr) {
-            // The thread died between unlocking the futex and waking a waiter.
-            Ok(0) => self.futex_wake(addr, 1),
-            Ok(value) if addr.is_multiple_of(4) && value & FUTEX_TID_MASK == local_id(owner.0) => {
-                let _ = self.write_value(addr, &(value & FUTEX_WAITERS | FUTEX_OWNER_DIED));
-                self.futex_wake(addr, 1);
-            }
-            _ => {}
-        }
-    }
-
-    pub(crate) fn sys_set_tid_address(&mut self, addr: u64) -> SyscallResult {
-        self.task().clear_child_tid = addr;
-        Ok(local_id(self.tid.0).into())
-    }
-
-    pub(crate) fn sys_set_robust_list(&mut self, list: u64, size: u64) -> SyscallResult {
-        if size != size_of::<RobustListHead>() as u64 {
-            return Err(Errno::EINVAL.into());
-        }
-        self.task().robust_list = list;
-        Ok(0)
-    }
-
-    pub(crate) fn sys_get_robust_list(&mut self, tid: i32, list_addr: u64, size_addr: u64) -> SyscallResult {
-        let task = self.target_task(tid).map_err(|_| Errno::ESRCH)?;
-        let pid = task.process;
-        let list = task.robust_list;
-        self.os.inspect_process(self.pid, pid)?;
-        self.write_value(size_addr, &(size_of::<RobustListHead>() as u64))?;
-        self.write_value(list_addr, &list)?;
-        Ok(0)
-    }
-
     /// Returns the first event of a selected child, and consumes it unless `WNOWAIT` is set. Without an event, it blocks
     /// or, with `WNOHANG`, returns `None`.
     fn wait_for_child(&mut self, target: WaitTarget, flags: WaitFlags) -> Result<Option<Waited>, SyscallExit> {
@@ -168,7 +102,11 @@ impl SyscallContext<'_> {
                 && !(flags.contains(WaitFlags::__WNOTHREAD) && belongs_to_other_thread)
                 && (child.exit_status.is_none() || flags.contains(WaitFlags::WEXITED))
         };
-        let mut children = self.os.processes.values().filter(is_selected).peekable();
+        let (named, all) = match target {
+            WaitTarget::Process(pid) => (self.os.processes.get(&pid), None),
+            WaitTarget::Any | WaitTarget::Group(_) => (None, Some(self.os.processes.children_of(self.pid))),
+        };
+        let mut children = named.into_iter().chain(all.into_iter().flatten()).filter(is_selected).peekable();
         children.peek().ok_or(Errno::ECHILD)?;
         let found = children.find_map(|child| {
             let event = child.exit_status.map(ChildEvent::Exited).or(child.unreported).filter(|event| match event {

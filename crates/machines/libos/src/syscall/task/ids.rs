@@ -44,19 +44,17 @@ impl SyscallContext<'_> {
         let pid = self.global_id(pid as u32);
         let session = self.process().session;
         let target = self.target_process(pid)?;
-        let is_in_session = |other: &Process| other.group == group && other.session == session;
+        let is_in_session = |member: &Process| member.session == session;
         let errno = match target.parent == self.pid {
             _ if target.id != pid => Errno::EINVAL,
             false if pid != self.pid => Errno::ESRCH,
             true if target.session != session => Errno::EPERM,
             true if target.exec_count > 0 => Errno::EACCES,
-            _ if target.session == pid || group != pid && !self.os.processes.values().any(is_in_session) => {
+            _ if target.session == pid || group != pid && !self.os.processes.members_of(group).any(is_in_session) => {
                 Errno::EPERM
             }
             _ => {
-                if let Some(target) = self.os.processes.get_mut(&pid) {
-                    target.group = group;
-                }
+                self.os.processes.set_group(pid, group);
                 return Ok(0);
             }
         };
@@ -65,12 +63,10 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_setsid(&mut self) -> SyscallResult {
         let pid = self.pid;
-        if self.os.processes.values().any(|process| process.group == pid) {
+        if self.os.processes.members_of(pid).next().is_some() {
             return Err(Errno::EPERM.into());
         }
-        let process = self.process();
-        process.session = pid;
-        process.group = pid;
+        self.os.processes.start_session(pid);
         Ok(local_id(pid).into())
     }
 }

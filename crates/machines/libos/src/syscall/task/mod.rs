@@ -11,6 +11,7 @@ mod ids;
 pub(crate) mod pidfd;
 mod prctl;
 mod resources;
+mod robust_futex;
 pub(crate) mod sched;
 mod seccomp;
 pub(crate) mod signal;

@@ -43,9 +43,10 @@ impl SyscallContext<'_> {
             _ if target == RUSAGE_CHILDREN => self.process().children_usage,
             RUSAGE_SELF | RUSAGE_THREAD => {
                 // Programs that only want the CPU time call this very often.
-                if self.os.memory.take_optional_measurement(self.os.now) {
+                if self.os.memory.reports.take(self.os.now) {
                     self.measure_memory(Some(self.space))?;
                 }
+                self.os.update_peak_resident_size(self.pid);
                 let own = self.task().usage;
                 let process = self.process().usage;
                 let peak_resident_bytes = process.peak_resident_bytes;

@@ -152,7 +152,7 @@ impl SyscallContext<'_> {
             TIOCSPGRP if session == own_session => {
                 let group = self.read_value::<u32>(arg)?;
                 let group = self.global_id(group);
-                let member = self.os.processes.values().find(|entry| entry.group == group || entry.id == group);
+                let member = self.os.processes.members_of(group).next().or_else(|| self.os.processes.get(&group));
                 if member.ok_or(Errno::ESRCH)?.session != own_session {
                     return Err(Errno::EPERM);
                 }

@@ -3,8 +3,9 @@
 //!
 //! The primary measures, and logs each decision that the guest can observe. As the usage grows,
 //!
-//! 1. the library OS pages mapped files out, and refuses new objects if they are a large part of it;
-//! 2. the workers free their page tables, and the library OS its unused slabs;
+//! 1. clean pages of the root image are evicted, and the library OS pages mapped files out, and refuses new objects if they
+//!    are a large part of it;
+//! 2. the pool of workers shrinks, they free their page tables, and the library OS frees its unused slabs;
 //! 3. the largest process is killed;
 //! 4. the machine is aborted, if it does not get to the end of a step.
 //!
@@ -26,8 +27,11 @@ const KILL_WINDOW: Duration = Duration::from_secs(60);
 const BASE_CACHE_BYTES: u64 = 32 << 20;
 /// The workers may use this much beyond the limit.
 const BASE_WORKER_BYTES: u64 = 16 << 20;
-/// The pool stops growing when the workers' private pages take that and this fraction of the limit.
+/// The workers' private pages may always take that and this fraction of the limit. Beyond it, the pool grows only while
+/// as much stays free, and shrinks before a process is killed.
 const WORKER_DIVISOR: u64 = 8;
+/// Clean pages are evicted when less than this fraction of the limit is free, until a quarter more is free.
+const EVICTION_DIVISOR: u64 = 8;
 /// Page tables are freed only if they take more than this fraction of the limit.
 const PAGE_TABLE_DIVISOR: u64 = 16;
 /// Smaller page tables are mostly those of the runner itself.
@@ -53,6 +57,15 @@ fn paging_limit(limit: u64, used_bytes: u64, paged_bytes: u64, current: u64) -> 
     (paged_bytes > 0 && matters && wanted.abs_diff(current) > reserve / 4).then_some(wanted)
 }
 
+/// Returns how many bytes of clean pages to evict.
+fn eviction_bytes(limit: u64, used_bytes: u64) -> u64 {
+    let reserve = limit / EVICTION_DIVISOR;
+    match used_bytes.saturating_sub(limit - reserve) {
+        0 => 0,
+        excess => excess + reserve / 4,
+    }
+}
+
 impl NativeMachine {
     /// Records the size of the caches that a worker reports, as far as they are exempt from the limit.
     pub(super) fn set_cache_bytes(&mut self, bytes: u64) {
@@ -71,10 +84,51 @@ impl NativeMachine {
         self.libos_config.max_memory.saturating_mul(if retains_pages { 3 } else { 1 })
     }
 
+    /// Returns the size of the private pages that the workers may have even if memory is short.
+    fn assured_worker_bytes(&self) -> u64 {
+        BASE_WORKER_BYTES + self.libos_config.max_memory / WORKER_DIVISOR
+    }
+
     pub(super) fn can_afford_worker(&self) -> bool {
+        let limit = self.libos_config.max_memory;
         self.pool.lacks_workers()
-            || self.pool.worker_memory.private_bytes()
-                < BASE_WORKER_BYTES + self.libos_config.max_memory / WORKER_DIVISOR
+            || self.pool.worker_memory.private_bytes() < self.assured_worker_bytes()
+            || self.checked_used_bytes < limit - limit / WORKER_DIVISOR
+    }
+
+    /// Ends the workers that the pool has only because memory was free. The guest cannot observe that.
+    fn shrink_pool(&mut self) {
+        let count = self.pool.worker_count() as u64;
+        let private_bytes = self.pool.worker_memory.private_bytes().max(1);
+        self.keep_workers((count * self.assured_worker_bytes()).div_ceil(private_bytes) as usize);
+    }
+
+    /// Ends the workers beyond `count`, unless the CPUs or a detached thread may need them.
+    fn keep_workers(&mut self, count: usize) {
+        let kept = count.max(self.libos_config.cpus as usize + 1);
+        if kept >= self.pool.worker_count() || self.has_background_threads() {
+            return;
+        }
+        if !matches!(self.round_trip(&GuestRequest::RemoveWorkers { count: kept as u16 }), GuestResponse::Done) {
+            self.pool.abort("unexpected response");
+        }
+        self.pool.remove_workers(kept);
+    }
+
+    /// Evicts clean pages if little memory is free. Returns the memory in use, which was `used_bytes` before.
+    fn evict_clean_pages(&mut self, used_bytes: u64) -> u64 {
+        let bytes = eviction_bytes(self.libos_config.max_memory, used_bytes).min(self.report.evictable_bytes);
+        if bytes == 0 || self.has_background_threads() {
+            return used_bytes;
+        }
+        let GuestResponse::Evicted { cache_bytes, evictable_bytes } =
+            self.round_trip(&GuestRequest::EvictCleanPages { bytes })
+        else {
+            self.pool.abort("unexpected response")
+        };
+        self.set_cache_bytes(cache_bytes);
+        self.report.evictable_bytes = evictable_bytes;
+        self.used_bytes()
     }
 
     /// Frees the workers' page tables if they are large. The guest cannot observe that.
@@ -84,7 +138,7 @@ impl NativeMachine {
             return;
         }
         for (worker, _) in sizes.into_iter().enumerate().filter(|&(_, bytes)| bytes >= MIN_RELEASED_BYTES) {
-            let request = GuestRequest::ReleaseMappings { worker: worker as u8, holder: self.pool.holder() as u8 };
+            let request = GuestRequest::ReleaseMappings { worker: worker as u16, holder: self.pool.holder() as u16 };
             if !matches!(self.round_trip(&request), GuestResponse::Done) {
                 self.pool.abort("unexpected response");
             }
@@ -104,18 +158,21 @@ impl NativeMachine {
         }
         self.skipped_checks = 0;
         self.pool.check();
+        self.keep_workers(self.pool.max_workers());
         self.pool.measure_workers();
         self.used_bytes()
     }
 
-    /// Bounds the workers of a machine that replays a log. The primary has bounded everything else.
+    /// Bounds the workers and the clean pages of a machine that replays a log. The primary has bounded everything else.
     pub(super) fn limit_replay_memory(&mut self) {
         if self.readers.is_some() || Instant::now() < self.next_memory_check {
             return;
         }
         self.next_memory_check = Instant::now() + CHECK_INTERVAL;
         let used_bytes = self.check_workers(self.used_bytes());
-        if used_bytes > self.libos_config.max_memory {
+        self.checked_used_bytes = self.evict_clean_pages(used_bytes);
+        if self.checked_used_bytes > self.libos_config.max_memory {
+            self.shrink_pool();
             self.release_page_tables();
         }
     }
@@ -202,6 +259,8 @@ impl NativeMachine {
         self.next_memory_check = now + CHECK_INTERVAL;
         self.checked_kernel_bytes = self.report.kernel_bytes;
         let used_bytes = self.check_workers(used_bytes);
+        let used_bytes = self.evict_clean_pages(used_bytes);
+        self.checked_used_bytes = used_bytes;
         if let Some(input) = self.update_paging_limit() {
             self.next_memory_check = now;
             return Some(input);
@@ -222,7 +281,10 @@ impl NativeMachine {
                 .begin_preemption(false, max_state_bytes(self.computations.time))
                 .map(PreemptionEvent::into_input);
         }
-        self.release_page_tables();
+        self.shrink_pool();
+        if self.used_bytes() > limit {
+            self.release_page_tables();
+        }
         if self.used_bytes() <= limit {
             return None;
         }

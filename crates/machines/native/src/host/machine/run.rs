@@ -290,8 +290,10 @@ impl NativeMachine {
             }
             self.outputs.push_back(output);
         }
-        if report.needs_worker && self.can_afford_worker() {
+        if report.needs_worker && !self.pool.is_full() && self.can_afford_worker() {
             self.pool.grow();
+        } else if report.needs_worker && report.has_shared_worker {
+            self.host_limit_counts.record(LimitKind::Workers);
         }
         self.set_cache_bytes(report.cache_bytes);
         let stepless = if report.steps == self.steps { now - started } else { Duration::ZERO };

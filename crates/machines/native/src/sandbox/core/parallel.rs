@@ -13,10 +13,10 @@ use crate::ipc::RunnerStop;
 use crate::sandbox::host_clock::HostClock;
 use crate::sandbox::patch::Stubs;
 use crate::sandbox::peers;
-use crate::sandbox::platform::{CONTROL_WORKER, UnlockedCopies};
+use crate::sandbox::platform::UnlockedCopies;
 use crate::sandbox::sys::enter::{self, COUNTER_STUB, ENTRY_CANCELLED, INTERRUPTED, PAGE_FAULT, Trap};
 use crate::sandbox::sys::{heap, memory};
-use pollux_libos::{Backend, ClockSyscalls, Regs, TaskId};
+use pollux_libos::{Backend, ClockSyscalls, MAX_CPUS, Regs, TaskId};
 use pollux_types::{Clock, ClockRate, VirtTime};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -78,8 +78,9 @@ impl ParallelState {
 /// The processes that a worker wakes after it has released the lock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Wakeups {
-    /// A bit for each worker.
-    pub(crate) workers: u64,
+    /// The worker that each CPU has just got.
+    pub(crate) workers: [Option<u16>; MAX_CPUS as usize],
+    pub(crate) wakes_control_worker: bool,
     /// The host process should send a request.
     pub(crate) needs_attention: bool,
 }
@@ -224,9 +225,7 @@ impl Core {
             self.parallel.timer = deadline;
         }
         let has_stopped = self.parallel.must_stop() && !self.parallel.has_workers();
-        if is_earlier || has_stopped {
-            wakeups.workers |= 1 << CONTROL_WORKER;
-        }
+        wakeups.wakes_control_worker = is_earlier || has_stopped;
         let thread = self.parallel.cpu_of(holder).map(|cpu| self.unlocked_thread(cpu, copies));
         if thread.is_none() {
             self.platform.finish_copies();
@@ -336,7 +335,7 @@ impl Core {
         let mut wakeups = Wakeups::default();
         if !self.parallel.must_stop() && !self.is_throttled() {
             self.schedule_free_cpus();
-            wakeups.workers = self.assign_workers(first);
+            self.assign_workers(first, &mut wakeups);
         }
         if self.os.has_output() || self.os.is_traced() {
             self.collect_outputs();
@@ -375,9 +374,8 @@ impl Core {
         }
     }
 
-    /// Gives each running CPU a worker, as far as there are any. Returns a bit for each worker that must be woken.
-    fn assign_workers(&mut self, first: usize) -> u64 {
-        let mut woken = 0;
+    /// Gives each running CPU a worker, as far as there are any.
+    fn assign_workers(&mut self, first: usize, wakeups: &mut Wakeups) {
         for index in (first..self.parallel.cpus.len()).chain(0..first) {
             let cpu = &mut self.parallel.cpus[index];
             if cpu.state != RunState::Running || cpu.worker.is_some() || self.parallel.has_exited {
@@ -386,10 +384,9 @@ impl Core {
             let space = self.os.task_on(index).and_then(|task| self.os.space_of_task(task));
             cpu.worker = space.and_then(|space| self.platform.claim_worker(space));
             if let Some(worker) = cpu.worker.filter(|&worker| worker != self.platform.holder()) {
-                woken |= 1 << worker;
+                wakeups.workers[index] = Some(worker as u16);
             }
         }
-        woken
     }
 
     /// Returns when the control worker must fire a timer or end a quantum.

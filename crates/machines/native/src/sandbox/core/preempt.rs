@@ -3,6 +3,7 @@
 use super::{Core, RunState};
 use crate::ipc::BusyThread;
 use crate::ipc::{Computation, DetachedThread};
+use crate::memory_file::PAGE;
 use crate::preemption::{CHUNK_BYTES, CounterSite, DirtyRange, PreemptionEvent, ThreadState};
 use crate::sandbox::counter::{MAX_INSTRUCTION_BYTES, Trace, decode, is_traceable, reads_thread_state};
 use crate::sandbox::sys::enter::{self, COUNTER_PASSES, DEBUG_TRAP, ENTRY_CANCELLED, INTERRUPTED, PAGE_FAULT, Trap};
@@ -103,7 +104,7 @@ impl Core {
     pub(crate) fn detached_threads(&self) -> Vec<DetachedThread> {
         let describe = |(&task, thread): (&TaskId, &Detached)| DetachedThread {
             thread: task.0,
-            worker: thread.worker.map(|worker| worker as u8),
+            worker: thread.worker.map(|worker| worker as u16),
             is_attached: thread.is_attached,
             is_awaited: self.os.is_awaited(task),
         };
@@ -205,6 +206,11 @@ impl Core {
         Some((next?, BackgroundThread { regs: thread.regs, countdown: thread.countdown, vectors }))
     }
 
+    /// Returns whether a worker runs a detached thread, or is about to.
+    pub(crate) fn has_background_thread(&self) -> bool {
+        self.detached.values().any(|thread| thread.worker.is_some())
+    }
+
     /// Returns the workers that run detached threads.
     pub(crate) fn background_workers(&self) -> Vec<usize> {
         self.detached
@@ -297,8 +303,13 @@ impl Core {
         trace.best(space.0, 2).or_else(|| trace.best(space.0, 1))
     }
 
-    pub(crate) fn dirty_ranges(&self, shared_only: bool, max_bytes: u64) -> Option<Vec<Range<u64>>> {
-        let ranges = self.platform.dirty_ranges(max_bytes, shared_only)?;
+    /// With `shared_only`, returns what a replica needs to kill the running process: its shared memory and its robust lists.
+    pub(crate) fn dirty_ranges(&mut self, shared_only: bool, max_bytes: u64) -> Option<Vec<Range<u64>>> {
+        let mut ranges = self.platform.dirty_ranges(max_bytes, shared_only)?;
+        if shared_only {
+            let pages = self.os.robust_list_pages(self.platform.space, &mut self.platform);
+            ranges.extend(pages.into_iter().map(|page| page..page + PAGE));
+        }
         self.is_mid_step.then_some(ranges)
     }
 

@@ -121,7 +121,8 @@ impl Core {
                 self.emulate_rdtsc();
             }
             (GENERAL_PROTECTION, [0x0f, 0xa2 | CPUID, ..]) => {
-                let result = self.cpu.lookup(general[RAX] as u32, general[RCX] as u32);
+                let index = self.os.selected_cpu().unwrap_or(0) as u32;
+                let result = self.cpu.lookup_on(general[RAX] as u32, general[RCX] as u32, index, self.os.config().cpus);
                 [general[RAX], general[RBX], general[RCX], general[RDX]] = result.map(u64::from);
             }
             (GENERAL_PROTECTION, [PAUSE, ..]) if prefixes == [0xf3] => return Some((2, true)),

@@ -3,8 +3,9 @@
 //! The location that `for_each_chunk` passes is `Ok(address)` for directly accessible memory, and otherwise
 //! `Err(offset)` in the memory file, which is not an error.
 
-use super::{OBJECT_BYTES, Platform, Region, SharedObject, Space, clip, to_oom};
-use crate::memory_file::OBJECTS;
+use super::objects::SharedObject;
+use super::{Platform, Region, Space, clip, to_oom};
+use crate::memory_file::OBJECT_BYTES;
 use crate::sandbox::sys::memory;
 use crate::sandbox::sys::vectors::VectorState;
 use crate::sandbox::unfilled::Source;
@@ -47,19 +48,15 @@ impl Platform {
 
     /// Makes the workers that map an object check their mappings, such as after its chunks have become read-only.
     fn invalidate_users(&mut self, object: SharedMemoryId) {
-        let users = self
-            .spaces
-            .iter()
-            .filter(|(_, space)| space.regions.iter().any(|(_, region)| region.object == Some(object)));
-        for (&id, _) in users {
-            self.workers.invalidate(Some(id));
+        for (space, addresses) in self.objects.mappings(object) {
+            self.workers.invalidate_range(space, &addresses);
         }
     }
 
     fn zero(&mut self, space: AddressSpaceId, target: Range<u64>) -> Result<(), OutOfMemory> {
         let private = self.regions(space)?.overlapping(target.clone()).filter(|(_, region)| region.object.is_none());
         for (range, region) in private.map(|(range, region)| clip(&range, region, &target)).collect::<Vec<_>>() {
-            if self.is_shared(region.file_range(&range)) {
+            if self.extents.is_shared(region.file_range(&range)) {
                 let offset = self.allocate(range.end - range.start)?;
                 let region = Region { offset, is_cow: false, ..region };
                 self.mark_untouched(&range, &region);
@@ -144,7 +141,7 @@ impl Backend for Platform {
                 self.insert_region(space, start..start + len, region)
             }
             MapChange::Object { start, len, protection, object, offset, is_private } => {
-                let offset = self.objects.get(&object).ok_or(OutOfMemory)?.offset + offset;
+                let offset = self.objects.get(object).ok_or(OutOfMemory)?.offset + offset;
                 let region = Region {
                     offset,
                     protection,
@@ -172,10 +169,13 @@ impl Backend for Platform {
                 }
                 let moved = self.regions(space)?.remove(from..from + len);
                 self.unmap_on_host(space, from..from + len)?;
-                self.spaces.get_mut(&space).ok_or(OutOfMemory)?.copies.reset();
+                self.spaces.get_mut(&space).ok_or(OutOfMemory)?.copies.forget_windows();
                 for (range, region) in moved {
                     let range = range.start - from + to..range.end - from + to;
                     self.regions(space)?.insert(range.clone(), region);
+                    if let Some(object) = region.object {
+                        self.objects.add_mapping(object, space, &range);
+                    }
                     self.map_region(space, &range, &region)?;
                 }
                 Ok(())
@@ -186,42 +186,32 @@ impl Backend for Platform {
     fn create_space(&mut self, id: AddressSpaceId, parent: Option<AddressSpaceId>) -> Result<(), OutOfMemory> {
         self.has_several_spaces |= !self.spaces.is_empty();
         let regions = parent.map_or(Ok(RangeMap::default()), |parent| self.fork(parent))?;
+        for (range, region) in regions.iter() {
+            if let Some(object) = region.object {
+                self.objects.add_mapping(object, id, &range);
+            }
+        }
         self.spaces.insert(id, Space { regions, parent, ..Space::default() });
         Ok(())
     }
 
     fn drop_space(&mut self, id: AddressSpaceId) {
         self.workers.release(id);
+        self.objects.remove_space(id);
         self.cow.dropped_spaces += 1;
         let regions = self.spaces.remove(&id).unwrap_or_default().regions;
         let removed: Vec<_> = regions.iter().map(|(range, region)| (range, *region)).collect();
-        // Memory that cannot be freed stays allocated until the machine exits.
-        let _ = self.free_regions(&removed);
+        self.free_regions(&removed).expect("free the memory of an address space");
     }
 
     fn resize_object(&mut self, id: SharedMemoryId, len: u64) -> Result<(), OutOfMemory> {
         self.wait_for_copies(id, len..u64::MAX);
-        let offset = match self.objects.get(&id) {
-            Some(object) => object.offset,
-            None => match self.free_objects.pop() {
-                Some(offset) => offset,
-                None => {
-                    self.object_slots_used += 1;
-                    let offset = OBJECTS + (self.object_slots_used - 1) * OBJECT_BYTES;
-                    if offset + OBJECT_BYTES > OBJECTS * 2 {
-                        return Err(OutOfMemory);
-                    }
-                    offset
-                }
-            },
-        };
-        let is_new = !self.objects.contains_key(&id);
-        let old_len = self.objects.insert(id, SharedObject { offset, len }).map_or(0, |object| object.len);
+        let SharedObject { offset, len: old_len } = self.objects.resize(id, len).ok_or(OutOfMemory)?;
         let changed = offset + len.min(old_len)..offset + len.max(old_len);
         let mut parts = Vec::new();
-        if !is_new {
-            for (&space, state) in self.spaces.iter() {
-                for (range, region) in state.regions.iter().filter(|(_, region)| region.object == Some(id)) {
+        for (space, addresses) in self.objects.mappings(id) {
+            for (range, region) in self.regions(space)?.overlapping(addresses) {
+                if region.object == Some(id) {
                     let to_addr = |offset: u64| range.start + offset.saturating_sub(region.offset);
                     parts.push((space, clip(&range, region, &(to_addr(changed.start)..to_addr(changed.end)))));
                 }
@@ -243,12 +233,12 @@ impl Backend for Platform {
         image_offset: u64,
         from: &[u8],
     ) -> Result<(), OutOfMemory> {
-        let object = self.objects.get(&id).ok_or(OutOfMemory)?;
+        let object = self.objects.get(id).ok_or(OutOfMemory)?;
         self.show_image(object.offset, image_offset, from).map_err(end_replica)
     }
 
     fn page_out(&mut self, id: SharedMemoryId, ranges: &[Range<u64>]) -> Result<(), OutOfMemory> {
-        let offset = self.objects.get(&id).ok_or(OutOfMemory)?.offset;
+        let offset = self.objects.get(id).ok_or(OutOfMemory)?.offset;
         self.invalidate_users(id);
         for range in ranges {
             let extent = offset + range.start..offset + range.end.min(OBJECT_BYTES);
@@ -259,13 +249,13 @@ impl Backend for Platform {
     }
 
     fn page_in(&mut self, id: SharedMemoryId, range: Range<u64>) {
-        if let Some(object) = self.objects.get(&id) {
+        if let Some(object) = self.objects.get(id) {
             self.ram.unfilled.remove(object.offset + range.start..object.offset + range.end.min(OBJECT_BYTES));
         }
     }
 
     fn read_object(&mut self, id: SharedMemoryId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
-        let object = self.objects.get(&id).ok_or(OutOfMemory)?;
+        let object = self.objects.get(id).ok_or(OutOfMemory)?;
         let extent = object.offset..object.offset + object.len;
         let range = offset..offset + to.len() as u64;
         if id == PAGE_CACHE && memory::with_page_cache(extent, range, |bytes| to.copy_from_slice(bytes)).is_some() {
@@ -281,7 +271,7 @@ impl Backend for Platform {
         space: AddressSpaceId,
         addr: u64,
     ) -> Result<(), OutOfMemory> {
-        let &SharedObject { offset, len } = self.objects.get(&id).ok_or(OutOfMemory)?;
+        let SharedObject { offset, len } = self.objects.get(id).ok_or(OutOfMemory)?;
         if id == PAGE_CACHE && self.defer_copy(offset..offset + len, range.clone(), space, addr) {
             return Ok(());
         }
@@ -297,14 +287,14 @@ impl Backend for Platform {
     }
 
     fn track_writes(&mut self, id: SharedMemoryId) {
-        if let Some(object) = self.objects.get(&id) {
+        if let Some(object) = self.objects.get(id) {
             self.ram.file_writes.start(object.offset);
         }
         self.invalidate_users(id);
     }
 
     fn written_ranges(&mut self, id: SharedMemoryId, _: u64, is_periodic: bool) -> Vec<Range<u64>> {
-        let written = self.objects.get(&id).map(|object| self.ram.file_writes.take(object.offset, is_periodic));
+        let written = self.objects.get(id).map(|object| self.ram.file_writes.take(object.offset, is_periodic));
         let (ranges, is_forgotten) = written.unwrap_or_default();
         // The other ranges are write-protected.
         if !ranges.is_empty() {
@@ -318,7 +308,7 @@ impl Backend for Platform {
 
     fn write_object(&mut self, id: SharedMemoryId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory> {
         self.wait_for_copies(id, offset..offset + from.len() as u64);
-        let object = self.objects.get(&id).ok_or(OutOfMemory)?;
+        let object = self.objects.get(id).ok_or(OutOfMemory)?;
         if id == PAGE_CACHE {
             let start = object.offset + offset;
             self.ram.prepare_write(WriteKind::Written, start..start + from.len() as u64).map_err(end_replica)?;
@@ -331,22 +321,20 @@ impl Backend for Platform {
 
     fn clear_object(&mut self, id: SharedMemoryId, range: Range<u64>) -> Result<(), OutOfMemory> {
         self.wait_for_copies(id, range.clone());
-        let object = self.objects.get(&id).ok_or(OutOfMemory)?;
+        let object = self.objects.get(id).ok_or(OutOfMemory)?;
         let extent = object.offset + range.start..object.offset + range.end.min(object.len);
         if extent.is_empty() { Ok(()) } else { self.ram.clear(extent).map_err(end_replica) }
     }
 
     fn drop_object(&mut self, id: SharedMemoryId) {
         self.wait_for_copies(id, 0..u64::MAX);
-        if let Some(object) = self.objects.get(&id) {
-            self.ram.file_writes.stop(object.offset);
-            self.ram.unfilled.remove(object.offset..object.offset + OBJECT_BYTES);
+        let Some(object) = self.objects.get(id) else { return };
+        self.ram.file_writes.stop(object.offset);
+        self.ram.unfilled.remove(object.offset..object.offset + OBJECT_BYTES);
+        if object.len > 0 {
+            self.ram.clear(object.offset..object.offset + object.len).expect("free a shared object");
         }
-        if let Some(object) = self.objects.remove(&id)
-            && (object.len == 0 || self.ram.clear(object.offset..object.offset + object.len).is_ok())
-        {
-            self.free_objects.push(object.offset);
-        }
+        self.objects.remove(id);
     }
 
     fn switch(&mut self, task: TaskId, space: AddressSpaceId) {

@@ -4,8 +4,7 @@
 //! faults. Tracking starts at a step, so its pages include those of all later intervals between steps.
 
 use super::Platform;
-use crate::memory_file::{CHUNK, PAGE};
-use crate::sandbox::sys::memory::existed_at;
+use crate::memory_file::{CHUNK, PAGE, UnusedOffsets};
 use pollux_libos::AddressSpaceId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -15,15 +14,15 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 /// The pages that an address space has written since tracking started.
 #[derive(Serialize, Deserialize)]
 pub(super) struct DirtyTracker {
-    /// End of the allocated extents when tracking started. Later extents count as dirty.
-    allocated_end: u64,
+    /// The extents that are allocated later count as dirty.
+    unused: UnusedOffsets,
     /// Indices of pages in the file.
     pages: BTreeSet<u64>,
 }
 
 impl DirtyTracker {
     pub(super) fn covers(&self, offset: u64) -> bool {
-        existed_at(offset, self.allocated_end)
+        !self.unused.contains(offset)
     }
 
     fn ranges(&self, extent: Range<u64>) -> Vec<Range<u64>> {
@@ -45,11 +44,10 @@ impl Platform {
 
     /// Starts or restarts tracking in the running address space.
     pub(crate) fn start_dirty_tracking(&mut self) {
-        // The gap keeps tracked regions from merging with later ones.
-        self.next_offset += PAGE;
+        let unused = self.extents.end_allocations();
         if let Some(space) = self.spaces.get_mut(&self.space) {
-            space.tracker = Some(DirtyTracker { allocated_end: self.next_offset - PAGE, pages: BTreeSet::new() });
-            space.copies.reset();
+            space.tracker = Some(DirtyTracker { unused, pages: BTreeSet::new() });
+            space.copies.forget_windows();
             self.workers.invalidate(Some(self.space));
         }
     }

@@ -128,7 +128,9 @@ impl Platform {
         let start = (region.offset + (addr - range.start)) / CHUNK * CHUNK;
         let extent = region.file_range(range);
         self.ram.fill_from_image(start.max(extent.start)..(start + CHUNK).min(extent.end)).map_err(to_oom)?;
-        self.count_cached_bytes();
+        if region.object.is_none() {
+            self.count_cached_bytes();
+        }
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Assigns address spaces to workers, and keeps each worker's host mappings equal to its address space.
+//! Keeps each worker's host mappings equal to its address space.
 //!
 //! Only a worker itself can change its mappings. A change to the address space of another worker marks that worker as
 //! *stale*, and it catches up before it runs guest code again. If it is running guest code on another CPU, it is stopped
@@ -7,6 +7,7 @@
 //! (`vm.max_map_count`); a missing region is mapped when it is accessed. The guest cannot observe any of this, so
 //! replicas need not agree on it.
 
+use super::assignment::Assignment;
 use super::copies::CacheCopy;
 use super::{Platform, Region, clip, to_oom};
 use crate::memory_file::PAGE;
@@ -52,21 +53,13 @@ impl Split for Mapping {
 #[derive(Default)]
 struct Worker {
     mappings: RangeMap<Mapping>,
-    space: Option<AddressSpaceId>,
-    /// The parent of the last address space that it had, whose other children need nearly the same mappings.
-    parent: Option<AddressSpaceId>,
     /// All its mappings may be out of date, or only those in these ranges.
     is_stale: bool,
     stale_ranges: Vec<Range<u64>>,
-    /// It has one of several CPUs, and may be running guest code without the lock.
-    has_cpu: bool,
-    /// The task that it has run last in that way.
+    /// The task that it has run last without the lock.
     task: Option<TaskId>,
     /// What it may be copying for that task.
     copies: Vec<CacheCopy>,
-    /// It runs a detached thread, and cannot take the token.
-    is_detached: bool,
-    last_use: u64,
 }
 
 /// What the workers have mapped.
@@ -74,12 +67,19 @@ pub(super) struct Workers {
     all: Vec<Worker>,
     /// The worker that holds the token.
     holder: usize,
-    uses: u64,
+    assignment: Assignment,
+    /// Those that have one of several CPUs, and may be running guest code without the lock.
+    with_cpu: Vec<usize>,
+    /// Those that run a detached thread, and cannot take the token.
+    detached: Vec<usize>,
 }
 
 impl Default for Workers {
     fn default() -> Self {
-        Self { all: vec![Worker::default()], holder: 0, uses: 0 }
+        let assignment = Assignment::default();
+        let mut workers = Self { all: Vec::new(), holder: 0, assignment, with_cpu: Vec::new(), detached: Vec::new() };
+        workers.resize(1);
+        workers
     }
 }
 
@@ -88,21 +88,20 @@ impl Workers {
         &mut self.all[self.holder]
     }
 
-    fn of(&self, space: AddressSpaceId) -> Option<usize> {
-        self.all.iter().position(|worker| worker.space == Some(space))
+    fn resize(&mut self, count: usize) {
+        self.all.resize_with(count, Worker::default);
+        self.assignment.resize(count);
     }
 
     /// Returns whether this process maps `space` and is not stale.
     fn is_current(&self, space: AddressSpaceId) -> bool {
         let holder = &self.all[self.holder];
-        holder.space == Some(space) && !holder.is_stale && holder.stale_ranges.is_empty()
+        self.assignment.space_of(self.holder) == Some(space) && !holder.is_stale && holder.stale_ranges.is_empty()
     }
 
     /// Returns when none of the other workers for which `is_affected` holds runs guest code.
-    fn stop(&self, is_affected: impl Fn(&Worker) -> bool) {
-        let must_stop =
-            |&index: &usize| self.all[index].has_cpu && index != self.holder && is_affected(&self.all[index]);
-        peers::stop((0..self.all.len()).filter(must_stop));
+    fn stop(&self, is_affected: impl Fn(usize) -> bool) {
+        peers::stop(self.with_cpu.iter().copied().filter(|&index| index != self.holder && is_affected(index)));
     }
 
     pub(super) fn stop_others(&self) {
@@ -110,12 +109,12 @@ impl Workers {
     }
 
     pub(super) fn stop_task(&self, task: TaskId) {
-        self.stop(|worker| worker.task == Some(task));
+        self.stop(|index| self.all[index].task == Some(task));
     }
 
     /// Returns when no other worker copies from this range of the page cache.
     pub(super) fn stop_readers(&self, range: &Range<u64>) {
-        self.stop(|worker| worker.copies.iter().any(|copy| copy.reads(range)));
+        self.stop(|index| self.all[index].copies.iter().any(|copy| copy.reads(range)));
     }
 
     /// Records what this process copies after it has released the lock.
@@ -125,26 +124,34 @@ impl Workers {
 
     /// Marks the workers of `space` as stale, or all workers.
     pub(super) fn invalidate(&mut self, space: Option<AddressSpaceId>) {
-        let is_affected = |worker: &Worker| space.is_none() || worker.space == space;
-        self.stop(is_affected);
-        for worker in self.all.iter_mut() {
-            worker.is_stale |= is_affected(worker);
+        self.stop(|index| space.is_none() || self.assignment.space_of(index) == space);
+        if let Some(space) = space {
+            for index in self.assignment.workers_of(space) {
+                self.all[index].is_stale = true;
+            }
+        } else {
+            for worker in &mut self.all {
+                worker.is_stale = true;
+            }
+        }
+    }
+
+    /// Marks `range` as stale in all workers of `space`.
+    pub(super) fn invalidate_range(&mut self, space: AddressSpaceId, range: &Range<u64>) {
+        if self.announce_change(space, range) {
+            self.holder_mut().mark_stale(range);
         }
     }
 
     /// Announces a change of `range` in `space`. Returns whether this process can apply it at once. It is stale in all other
     /// workers of `space`.
     fn announce_change(&mut self, space: AddressSpaceId, range: &Range<u64>) -> bool {
-        self.stop(|worker| worker.space == Some(space) && worker.mappings.overlapping(range.clone()).next().is_some());
+        let maps_range = |index: usize| self.all[index].mappings.overlapping(range.clone()).next().is_some();
+        self.stop(|index| self.assignment.space_of(index) == Some(space) && maps_range(index));
         let is_current = self.is_current(space);
-        for (index, worker) in self.all.iter_mut().enumerate() {
-            if worker.space != Some(space) || worker.is_stale || is_current && index == self.holder {
-                continue;
-            }
-            if worker.stale_ranges.len() < MAX_STALE_RANGES {
-                worker.stale_ranges.push(range.clone());
-            } else {
-                worker.is_stale = true;
+        for index in self.assignment.workers_of(space) {
+            if !is_current || index != self.holder {
+                self.all[index].mark_stale(range);
             }
         }
         is_current
@@ -152,9 +159,7 @@ impl Workers {
 
     /// Frees the workers of a destroyed address space. They keep their mappings for a similar one.
     pub(super) fn release(&mut self, space: AddressSpaceId) {
-        for worker in self.all.iter_mut().filter(|worker| worker.space == Some(space)) {
-            worker.space = None;
-        }
+        self.assignment.release(space);
     }
 
     /// Returns how many bytes of `range` this process can write.
@@ -174,6 +179,16 @@ impl Workers {
 }
 
 impl Worker {
+    fn mark_stale(&mut self, range: &Range<u64>) {
+        if self.stale_ranges.len() >= MAX_STALE_RANGES {
+            self.is_stale = true;
+        }
+        let is_known = self.stale_ranges.last().is_some_and(|last| last.start <= range.start && range.end <= last.end);
+        if !self.is_stale && !is_known {
+            self.stale_ranges.push(range.clone());
+        }
+    }
+
     fn unmap_all(&mut self) -> Result<(), OutOfMemory> {
         self.mappings = RangeMap::default();
         GuestMemory::unmap(USER_ADDRESSES).map_err(to_oom)
@@ -246,8 +261,18 @@ impl Worker {
 impl Platform {
     /// Records that the worker `index` has received the token, and that `count` workers have started.
     pub(crate) fn set_workers(&mut self, index: usize, count: usize) {
-        self.workers.all.resize_with(count.max(self.workers.all.len()).max(index + 1), Worker::default);
+        let count = count.max(index + 1);
+        if count > self.workers.all.len() {
+            self.workers.resize(count);
+        }
         self.workers.holder = index;
+    }
+
+    /// Forgets the workers from `count` on, and gives the token to the first. None may be running guest code.
+    pub(crate) fn remove_workers(&mut self, count: usize) {
+        assert!(self.workers.with_cpu.is_empty() && self.workers.detached.is_empty(), "no worker runs guest code");
+        self.workers.resize(count.clamp(1, self.workers.all.len()));
+        self.workers.holder = 0;
     }
 
     pub(crate) fn holder(&self) -> usize {
@@ -256,17 +281,22 @@ impl Platform {
 
     /// Returns whether another address space, or another CPU, would have to take a worker that is in use.
     pub(crate) fn needs_worker(&self) -> bool {
+        let unassigned = self.workers.assignment.unassigned();
         if self.is_parallel {
-            return self.workers.all[CONTROL_WORKER + 1..].iter().all(|worker| worker.space.is_some());
+            return unassigned.iter().all(|&index| index == CONTROL_WORKER);
         }
-        self.has_several_spaces && self.workers.all.iter().all(|worker| worker.space.is_some())
+        self.has_several_spaces && unassigned.is_empty()
+    }
+
+    /// Returns whether an address space has taken the worker of another since the last call.
+    pub(crate) fn take_has_shared_worker(&mut self) -> bool {
+        std::mem::take(&mut self.workers.assignment.has_displaced)
     }
 
     /// Returns the worker that can take the token best, other than `index`.
     pub(crate) fn other_worker(&self, index: usize) -> Option<usize> {
-        let others =
-            self.workers.all.iter().enumerate().filter(|(other, worker)| *other != index && !worker.is_detached);
-        others.max_by_key(|(_, worker)| (worker.space == Some(self.space), worker.last_use)).map(|(other, _)| other)
+        let Workers { all, assignment, detached, .. } = &self.workers;
+        assignment.workers_of(self.space).chain(0..all.len()).find(|other| *other != index && !detached.contains(other))
     }
 
     /// Returns whether this process has the running address space mapped.
@@ -280,7 +310,7 @@ impl Platform {
     }
 
     pub(crate) fn is_worker_available(&self, index: usize) -> bool {
-        self.workers.all.get(index).is_some_and(|worker| !worker.is_detached)
+        index < self.workers.all.len() && !self.workers.detached.contains(&index)
     }
 
     /// Removes this process's mappings, which frees its page tables.
@@ -291,45 +321,43 @@ impl Platform {
     }
 
     pub(crate) fn set_worker_detached(&mut self, index: usize, is_detached: bool) {
-        self.workers.all[index].is_detached = is_detached;
+        self.workers.detached.retain(|&other| other != index);
+        if is_detached {
+            self.workers.detached.push(index);
+        }
     }
 
     /// Returns the worker for the running address space, and assigns one if it has none.
     #[inline]
     pub(crate) fn assign_worker(&mut self) -> usize {
-        if self.workers.all[self.workers.holder].space == Some(self.space) {
+        if self.workers.assignment.space_of(self.workers.holder) == Some(self.space) {
             return self.workers.holder;
         }
-        let mapped = self.workers.of(self.space);
-        let index = mapped.or_else(|| self.choose_worker(self.space, |_, worker| !worker.is_detached));
+        let mapped = self.workers.assignment.workers_of(self.space).next();
+        let index = mapped.or_else(|| self.choose_worker(self.space));
         let index = index.expect("the worker with the token runs no detached thread");
-        self.record_use(index);
+        self.workers.assignment.record_use(index);
         index
-    }
-
-    fn record_use(&mut self, index: usize) {
-        self.workers.uses += 1;
-        self.workers.all[index].last_use = self.workers.uses;
     }
 
     /// Gives a CPU that runs `space` to a worker without one, preferably to this process. Returns `None` if there is none.
     pub(crate) fn claim_worker(&mut self, space: AddressSpaceId) -> Option<usize> {
-        let is_free = |index: usize, worker: &Worker| index != CONTROL_WORKER && !worker.has_cpu;
-        let mut index = self.workers.holder;
-        if !is_free(index, &self.workers.all[index]) || self.workers.all[index].space != Some(space) {
-            let free = self.workers.all.iter().enumerate().filter(|(index, worker)| is_free(*index, worker));
-            let mapped =
-                free.filter(|(_, worker)| worker.space == Some(space)).max_by_key(|(_, worker)| worker.last_use);
-            index = mapped.map(|(index, _)| index).or_else(|| self.choose_worker(space, is_free))?;
-            self.record_use(index);
+        let Workers { assignment, with_cpu, holder, .. } = &self.workers;
+        let is_free = |index: &usize| *index != CONTROL_WORKER && !with_cpu.contains(index);
+        let mut index = *holder;
+        if !is_free(&index) || assignment.space_of(index) != Some(space) {
+            let mapped = assignment.workers_of(space).filter(is_free).max_by_key(|&index| assignment.last_use(index));
+            index = mapped.or_else(|| self.choose_worker(space))?;
+            self.workers.assignment.record_use(index);
         }
-        self.workers.all[index].has_cpu = true;
+        self.workers.with_cpu.push(index);
         Some(index)
     }
 
     /// Takes this process's CPU away.
     pub(crate) fn release_worker(&mut self) {
-        self.workers.holder_mut().has_cpu = false;
+        let holder = self.workers.holder;
+        self.workers.with_cpu.retain(|&index| index != holder);
     }
 
     /// Prepares this process for running the current task without the lock.
@@ -346,21 +374,14 @@ impl Platform {
         found.filter(|(_, mapping)| mapping.protection.write).map_or(0..0, |(range, _)| range)
     }
 
-    /// Assigns one of the workers that `is_free` accepts to `space`. Prefers the former worker of a sibling, then an unused
-    /// one, then any without an address space, then the least recently used.
-    fn choose_worker(&mut self, space: AddressSpaceId, is_free: impl Fn(usize, &Worker) -> bool) -> Option<usize> {
+    /// Assigns a worker that runs no guest code to `space`.
+    fn choose_worker(&mut self, space: AddressSpaceId) -> Option<usize> {
         let parent = self.spaces.get(&space).and_then(|space| space.parent);
-        let rank = |worker: &Worker| match worker.space {
-            None if worker.last_use != 0 && worker.parent == parent => (0, u64::MAX - worker.last_use),
-            None => (1, worker.last_use),
-            Some(_) => (2, worker.last_use),
-        };
-        let candidates = self.workers.all.iter().enumerate().filter(|(index, worker)| is_free(*index, worker));
-        let (index, _) = candidates.min_by_key(|(_, worker)| rank(worker))?;
-        let worker = &mut self.workers.all[index];
-        worker.space = Some(space);
-        worker.parent = parent;
-        worker.is_stale = true;
+        let Workers { all, assignment, with_cpu, detached, .. } = &mut self.workers;
+        let is_control = |index: usize| self.is_parallel && index == CONTROL_WORKER;
+        let is_free = |index: usize| !is_control(index) && !with_cpu.contains(&index) && !detached.contains(&index);
+        let index = assignment.assign(space, parent, is_free)?;
+        all[index].is_stale = true;
         Some(index)
     }
 
@@ -406,6 +427,9 @@ impl Platform {
         mappings: &mut Vec<(Range<u64>, Mapping)>,
     ) {
         let backed = region.offset..region.offset + self.backed_len(range, region);
+        if protection.write {
+            self.ram.mark_changed(backed.clone());
+        }
         let mut push = |extent: Range<u64>, protection, is_zeros| {
             let start = range.start + (extent.start - region.offset);
             let mapping = Mapping { offset: extent.start, protection, is_zeros };

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// Segments without a user may have this fraction of the machine's memory size, and at least `MIN_UNUSED_BYTES`.
+/// Segments without a user may have this fraction of the machine's memory size, and at least `MIN_UNUSED_BYTES`. As many
+/// clean pages are never evicted, so that a workload near its limit keeps the code that it runs.
 const UNUSED_DIVISOR: u64 = 8;
 const MIN_UNUSED_BYTES: u64 = 32 << 20;
 const MAX_UNUSED_SEGMENTS: usize = 1024;
@@ -55,6 +56,18 @@ impl Platform {
     /// Returns the memory of the cache. Like Linux's page cache, it must not cause a process to be killed.
     pub(crate) fn cached_bytes(&self) -> u64 {
         self.image_cache.filled_bytes
+    }
+
+    /// Returns the size of the clean pages, of segments and of mapped files, that [`Platform::evict_clean_pages`] can free.
+    pub(crate) fn evictable_bytes(&self) -> u64 {
+        self.ram.clean_bytes().saturating_sub(self.image_cache.max_unused_bytes)
+    }
+
+    /// Frees up to `bytes` of those pages. No worker may be running guest code. The guest cannot observe this.
+    pub(crate) fn evict_clean_pages(&mut self, bytes: u64) {
+        self.workers.invalidate(None);
+        self.ram.evict_clean_pages(bytes.min(self.evictable_bytes())).expect("free clean pages");
+        self.count_cached_bytes();
     }
 
     pub(super) fn count_cached_bytes(&mut self) {
@@ -102,8 +115,8 @@ impl Platform {
             was_writable: false,
             is_cow: true,
         };
-        self.cow.add_ref(extent);
-        self.spaces.get_mut(&space).ok_or(OutOfMemory)?.copies.reset();
+        self.extents.add_user(extent);
+        self.spaces.get_mut(&space).ok_or(OutOfMemory)?.copies.forget_windows();
         self.insert_region(space, addr..addr + len, region)
     }
 
@@ -132,7 +145,7 @@ impl Platform {
         for (segment, extent) in unused {
             self.image_cache.extents.remove(&segment);
             self.image_cache.scanned.remove(&extent.start);
-            self.unref_extent(extent)?;
+            self.release_extent(extent)?;
         }
         self.count_cached_bytes();
         Ok(())

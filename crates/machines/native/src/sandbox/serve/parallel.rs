@@ -20,7 +20,7 @@ impl Worker {
             return self.control(root);
         }
         // A CPU may be waiting for a worker.
-        self.wake(Wakeups { workers: 0, needs_attention: true });
+        self.wake(&Wakeups { needs_attention: true, ..Wakeups::default() });
         let mut copies = UnlockedCopies::new();
         loop {
             self.mailbox.wait_for_token(self.index);
@@ -46,11 +46,12 @@ impl Worker {
         lock::unlock(self.mailbox.word(Word::Lock));
     }
 
-    fn wake(&self, wakeups: Wakeups) {
-        let mut workers = wakeups.workers;
-        while workers != 0 {
-            self.mailbox.give_token(workers.trailing_zeros() as usize);
-            workers &= workers - 1;
+    fn wake(&self, wakeups: &Wakeups) {
+        if wakeups.wakes_control_worker {
+            self.mailbox.give_token(CONTROL_WORKER);
+        }
+        for &worker in wakeups.workers.iter().flatten() {
+            self.mailbox.give_token(worker.into());
         }
         if wakeups.needs_attention && self.mailbox.word(Word::Attention).swap(1, SeqCst) == 0 {
             self.wake_host();
@@ -92,7 +93,7 @@ impl Worker {
                 None => self.mailbox.state(self.index).store(WAITING, SeqCst),
             }
             self.unlock();
-            self.wake(outcome.wakeups);
+            self.wake(&outcome.wakeups);
             let Some(thread) = outcome.thread else { return Ok(()) };
             copies.run();
             exit = Some(thread.run(&mut self.host_clock));
@@ -124,7 +125,7 @@ impl Worker {
                 self.store_response(GuestResponse::Ran(core.report(reason)))?;
             }
             self.unlock();
-            self.wake(outcome.wakeups);
+            self.wake(&outcome.wakeups);
             if outcome.stop.is_some() {
                 self.announce_response(self.index);
             }

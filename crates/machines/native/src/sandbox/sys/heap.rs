@@ -176,6 +176,13 @@ pub(crate) fn with_machine_heap<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
+/// Runs `work` with all its allocations in this process's own memory, also within [`with_machine_heap`].
+pub(crate) fn with_process_heap(work: impl FnOnce()) {
+    let was_in_use = USE_MACHINE_HEAP.replace(false);
+    work();
+    USE_MACHINE_HEAP.set(was_in_use);
+}
+
 /// Maps the heap, which may already hold data. Call it once per process.
 pub(crate) fn map(file: &File) -> io::Result<()> {
     // SAFETY: `FIXED_NOREPLACE` fails if the range is in use, and the mapping is never removed.

@@ -22,7 +22,6 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::ops::Range;
 use std::os::fd::IntoRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
@@ -56,6 +55,7 @@ pub(crate) fn launch(index: u64, sizes: &[u64]) -> io::Result<Infallible> {
     program.segments.iter().try_for_each(|segment| map_segment(&runner[0].0, segment))?;
     // This function does not return, so the mapping stays.
     let root = FileMapping::new(root, Some(ROOT_ADDRESS as usize))?;
+    let leftovers = leftover_ranges()?;
     let stack = initial_stack(&program, [index, root.bytes().len() as u64]);
     drop(files);
     close_inherited_files()?;
@@ -63,18 +63,17 @@ pub(crate) fn launch(index: u64, sizes: &[u64]) -> io::Result<Infallible> {
     // The host thread must get to its wait before a worker runs, or no input can wake it.
     set_scheduling_hint(None, SchedulingHint::Batch);
     sandbox::confine_launcher()?;
-    let unused = relocated_data();
     // SAFETY: this discards data that only the launcher's code uses, copies the words to the unused part of the stack,
     // and never returns. Whatever the runner does is confined to this process.
     unsafe {
         std::arch::asm!(
-            "syscall",
+            "2:", "mov rdi, [r15]", "mov rsi, [r15 + 8]", "add r15, 16",
+            "mov eax, {madvise}", "syscall", "test rsi, rsi", "jnz 2b",
             "mov rsi, r13", "mov rcx, r14", "xor edx, edx",
             "sub rsp, rcx", "and rsp, -16", "mov rdi, rsp", "rep movsb", "jmp r12",
-            in("rax") libc::SYS_madvise,
-            in("rdi") unused.start,
-            in("rsi") unused.end - unused.start,
+            madvise = const libc::SYS_madvise,
             in("rdx") i64::from(libc::MADV_DONTNEED),
+            in("r15") leftovers.as_ptr(),
             in("r12") RUNNER_ADDRESS + program.entry,
             in("r13") stack.as_ptr(),
             in("r14") size_of_val(&stack[..]),
@@ -83,20 +82,20 @@ pub(crate) fn launch(index: u64, sizes: &[u64]) -> io::Result<Infallible> {
     }
 }
 
-/// Returns the whole pages of this program's `PT_GNU_RELRO` segment. The dynamic linker has written to them, so they
-/// would cost each worker about 2 MiB.
-fn relocated_data() -> Range<u64> {
-    // SAFETY: the auxiliary vector describes the program headers, which stay mapped.
-    let headers: &[libc::Elf64_Phdr] = unsafe {
-        let first = std::ptr::with_exposed_provenance(libc::getauxval(libc::AT_PHDR) as usize);
-        std::slice::from_raw_parts(first, libc::getauxval(libc::AT_PHNUM) as usize)
-    };
-    let find = |kind: u32| headers.iter().find(|header| header.p_type == kind);
-    let (Some(table), Some(segment)) = (find(libc::PT_PHDR), find(libc::PT_GNU_RELRO)) else { return 0..0 };
-    let address = headers.as_ptr().addr() as u64 - table.p_vaddr + segment.p_vaddr;
-    let start = address.next_multiple_of(PAGE);
-    let end = (address + segment.p_memsz) / PAGE * PAGE;
-    start..end.max(start)
+/// Returns the start and the length of each private mapping of this program and its libraries, and then a length of 0.
+/// The dynamic linker has written to them, so they would cost each worker about 2 MiB.
+fn leftover_ranges() -> io::Result<Vec<[u64; 2]>> {
+    let mut ranges = Vec::new();
+    for line in std::fs::read_to_string("/proc/self/maps")?.lines() {
+        let [range, permissions, _, _, inode, ..] = Vec::from_iter(line.split_whitespace())[..] else { continue };
+        let Some((start, end)) = range.split_once('-') else { continue };
+        let [Ok(start), Ok(end)] = [start, end].map(|text| u64::from_str_radix(text, 16)) else { continue };
+        if inode != "0" && permissions.ends_with("-p") && memory::is_launcher_address(start) {
+            ranges.push([start, end - start]);
+        }
+    }
+    ranges.push([0, 0]);
+    Ok(ranges)
 }
 
 /// Replaces this process with a new launcher, because the host's kernel has placed this one at the guest's addresses.

@@ -3,7 +3,8 @@
 //! All mappings and direct accesses lie in [`GUEST_RANGES`] or the stub ranges, where this process has no memory of
 //! its own ([`is_guest_range_free`]). No function here can therefore modify Rust memory.
 
-use crate::memory_file::{self, CHUNK, OBJECTS, PAGE, PRESERVED, PRESERVED_FLAGS};
+use crate::memory_file::{self, CHUNK, PAGE, PRESERVED, PRESERVED_FLAGS, UnusedOffsets};
+use crate::sandbox::clean_pages::{CleanPages, EvictedPages};
 use crate::sandbox::file_writes::FileWrites;
 use crate::sandbox::tracking;
 use crate::sandbox::unfilled::{Part, Source, Unfilled};
@@ -36,6 +37,9 @@ const PAGE_CACHE: Range<u64> = 0x5656_0000_0000..RESERVED_ADDRESSES.end;
 const LAUNCHER_RANGES: [Range<u64>; 2] =
     [0x5555_0000_0000..PAGE_CACHE.start, USER_ADDRESSES.end + (16 << 30)..u64::MAX];
 
+/// Copies pass through a buffer of this size on the stack, whose pages each worker keeps.
+const COPY_BYTES: u64 = 16 << 10;
+
 /// Whether this process has copied pages of the root image since [`MappedRootImage::release_copied_pages`].
 static HAS_COPIED_FROM_IMAGE: AtomicBool = AtomicBool::new(false);
 
@@ -56,20 +60,15 @@ pub(crate) struct GuestMemory {
     /// Unlike a snapshot, the other fields belong to the machine's state.
     pub(crate) file_writes: FileWrites,
     pub(crate) unfilled: Unfilled,
+    clean: RefCell<CleanPages>,
     #[serde(skip, default = "pollux_libos::empty_root_image")]
     pub(crate) image: RootImage,
-}
-
-/// Returns whether `offset` was in use when allocation had reached `allocated_end`.
-pub(crate) fn existed_at(offset: u64, allocated_end: u64) -> bool {
-    offset < allocated_end || offset >= OBJECTS
 }
 
 /// The state of a copy-on-write snapshot.
 #[derive(Serialize, Deserialize)]
 struct SnapshotState {
-    /// The file was unused from here to [`OBJECTS`] when the snapshot started.
-    allocated_end: u64,
+    unused: UnusedOffsets,
     /// Indices of the preserved chunks.
     preserved: BTreeSet<u64>,
     /// Unmapped extents to free when the snapshot ends.
@@ -96,12 +95,16 @@ pub(crate) fn is_guest_range(range: &Range<u64>) -> bool {
     range.start <= range.end && [high, low, LOW_STUBS, HIGH_STUBS].iter().any(contains)
 }
 
+/// Returns whether the host's kernel may have placed the launcher or its libraries at `addr`.
+pub(super) fn is_launcher_address(addr: u64) -> bool {
+    LAUNCHER_RANGES.iter().any(|range| range.contains(&addr))
+}
+
 /// Returns whether the mappings of this process leave all addresses free that the guest and the runner need.
 pub(crate) fn is_guest_range_free() -> io::Result<bool> {
     let maps = std::fs::read_to_string("/proc/self/maps")?;
     let start = |line: &str| u64::from_str_radix(line.split('-').next().unwrap_or_default(), 16).ok();
-    let is_allowed = |start: u64| LAUNCHER_RANGES.iter().any(|range| range.contains(&start));
-    Ok(maps.lines().all(|line| start(line).is_some_and(is_allowed)))
+    Ok(maps.lines().all(|line| start(line).is_some_and(is_launcher_address)))
 }
 
 fn punch_hole(extent: Range<u64>) -> io::Result<()> {
@@ -111,14 +114,35 @@ fn punch_hole(extent: Range<u64>) -> io::Result<()> {
 
 impl GuestMemory {
     pub(crate) fn new(image: RootImage) -> Self {
-        Self { snapshot: RefCell::default(), file_writes: FileWrites::default(), unfilled: Unfilled::default(), image }
+        Self {
+            snapshot: RefCell::default(),
+            file_writes: FileWrites::default(),
+            unfilled: Unfilled::default(),
+            clean: RefCell::default(),
+            image,
+        }
     }
 
-    /// Starts a snapshot of all private memory below `allocated_end` and of all shared objects. The extents that an earlier
+    /// Starts a snapshot of all private memory outside `unused` and of all shared objects. The extents that an earlier
     /// snapshot has retained stay. The host process frees that snapshot's preserved chunks.
-    pub(crate) fn begin_snapshot(&self, allocated_end: u64) {
+    pub(crate) fn begin_snapshot(&self, unused: UnusedOffsets) {
         let deferred_frees = self.snapshot.take().map_or_else(Vec::new, |earlier| earlier.deferred_frees);
-        self.snapshot.replace(Some(SnapshotState { allocated_end, preserved: BTreeSet::new(), deferred_frees }));
+        self.snapshot.replace(Some(SnapshotState { unused, preserved: BTreeSet::new(), deferred_frees }));
+    }
+
+    pub(crate) fn has_snapshot(&self) -> bool {
+        self.snapshot.borrow().is_some()
+    }
+
+    /// Returns what a new arena must not include: the extents that a snapshot retains, and the offsets at which write
+    /// protection begins.
+    pub(crate) fn reserved_extents(&self) -> Vec<Range<u64>> {
+        let mut extents = Vec::from_iter(tracking::untracked().map(|unused| unused.end..unused.end));
+        if let Some(snapshot) = &*self.snapshot.borrow() {
+            extents.push(snapshot.unused.end..snapshot.unused.end);
+            extents.extend_from_slice(&snapshot.deferred_frees);
+        }
+        extents
     }
 
     /// Frees the extents that the snapshot has retained. It must have no reader.
@@ -139,7 +163,7 @@ impl GuestMemory {
     pub(crate) fn is_write_protected(&self, offset: u64) -> bool {
         self.file_writes.is_tracked(offset)
             || tracking::covers(offset)
-            || self.snapshot.borrow().as_ref().is_some_and(|snapshot| existed_at(offset, snapshot.allocated_end))
+            || self.snapshot.borrow().as_ref().is_some_and(|snapshot| !snapshot.unused.contains(offset))
     }
 
     /// Precedes one write to an extent with [`WriteKind::Written`], and any number with [`WriteKind::Opened`].
@@ -157,16 +181,22 @@ impl GuestMemory {
         let Some(snapshot) = &mut *snapshot else { return Ok(()) };
         for chunk in extent.start / CHUNK..extent.end.div_ceil(CHUNK) {
             let offset = chunk * CHUNK;
-            if offset >= snapshot.allocated_end && offset < OBJECTS || !snapshot.preserved.insert(chunk) {
+            if snapshot.unused.contains(offset) || !snapshot.preserved.insert(chunk) {
                 continue;
             }
-            let mut bytes = [0; CHUNK as usize];
-            file().read_exact_at(&mut bytes, offset)?;
-            self.write_sparse(PRESERVED + offset, &bytes)?;
-            // Set the flag before the original changes. See `memory_file::read_snapshot_pages`.
-            file().write_all_at(&[1], PRESERVED_FLAGS + chunk)?;
+            self.preserve_chunk(offset)?;
         }
         Ok(())
+    }
+
+    /// It is not inlined, so that a worker touches the stack for its buffer only during a snapshot.
+    #[inline(never)]
+    fn preserve_chunk(&self, offset: u64) -> io::Result<()> {
+        let mut bytes = [0; CHUNK as usize];
+        file().read_exact_at(&mut bytes, offset)?;
+        self.write_sparse(PRESERVED + offset, &bytes)?;
+        // Set the flag before the original changes. See `memory_file::read_snapshot_pages`.
+        file().write_all_at(&[1], PRESERVED_FLAGS + offset / CHUNK)
     }
 
     /// Maps the file at `offset` to `range`, replacing any existing mapping.
@@ -257,7 +287,9 @@ impl GuestMemory {
     /// Writes to the file, and thus to all its mappings. The extent must not have the source [`Source::Zeros`].
     pub(crate) fn write(&self, offset: u64, from: &[u8]) -> io::Result<()> {
         let extent = offset..offset + from.len() as u64;
-        self.fill_from_image(extent.start / PAGE * PAGE..extent.end.next_multiple_of(PAGE))?;
+        let pages = extent.start / PAGE * PAGE..extent.end.next_multiple_of(PAGE);
+        self.fill_from_image(pages.clone())?;
+        self.mark_changed(pages);
         self.prepare_write(WriteKind::Written, extent)?;
         written_pages::write(offset, from)
     }
@@ -271,8 +303,31 @@ impl GuestMemory {
             if let Some(Source::Image(at)) = source {
                 self.prepare_write(WriteKind::Written, extent.clone())?;
                 file().write_all_at(self.image_bytes(at, extent.end - extent.start)?, extent.start)?;
-                self.unfilled.remove(extent);
+                self.unfilled.remove(extent.clone());
+                self.clean.borrow_mut().insert(extent, Source::Image(at));
             }
+        }
+        Ok(())
+    }
+
+    /// Keeps whole pages from being evicted. Call it before they change, or before a worker maps them as writable.
+    pub(crate) fn mark_changed(&self, extent: Range<u64>) {
+        self.clean.borrow_mut().remove(extent);
+    }
+
+    /// Returns the size of the pages that were filled from the root image and have not changed.
+    pub(crate) fn clean_bytes(&self) -> u64 {
+        self.clean.borrow().bytes()
+    }
+
+    /// Frees up to `bytes` of those pages, rounded up to whole chunks. No worker may use its mappings of them afterwards.
+    pub(crate) fn evict_clean_pages(&self, bytes: u64) -> io::Result<()> {
+        let mut remaining = bytes.next_multiple_of(CHUNK);
+        while remaining > 0 {
+            let Some(EvictedPages { extent, source }) = self.clean.borrow_mut().evict(remaining) else { break };
+            remaining -= extent.end - extent.start;
+            self.clear(extent.clone())?;
+            self.unfilled.insert(extent, source);
         }
         Ok(())
     }
@@ -290,8 +345,9 @@ impl GuestMemory {
     /// Frees an unused extent, or defers that until the snapshot ends.
     pub(crate) fn free(&self, extent: Range<u64>) -> io::Result<()> {
         self.unfilled.remove(extent.clone());
+        self.mark_changed(extent.clone());
         if let Some(snapshot) = &mut *self.snapshot.borrow_mut()
-            && existed_at(extent.start, snapshot.allocated_end)
+            && !snapshot.unused.contains(extent.start)
         {
             snapshot.deferred_frees.push(extent);
             return Ok(());
@@ -301,6 +357,7 @@ impl GuestMemory {
 
     /// Zeroes an extent and frees its memory.
     pub(crate) fn clear(&self, extent: Range<u64>) -> io::Result<()> {
+        self.mark_changed(extent.clone());
         for part in self.unfilled.in_image(extent.clone()) {
             self.unfilled.remove(part);
         }
@@ -335,12 +392,14 @@ impl GuestMemory {
 
     /// Copies an extent into a hole at `to`, and allocates every page there, even if it contains only zeros.
     pub(crate) fn copy_dense(&self, extent: Range<u64>, to: u64) -> io::Result<()> {
-        let mut buffer = [0; CHUNK as usize];
-        extent.clone().step_by(buffer.len()).try_for_each(|at| {
-            let chunk = &mut buffer[..CHUNK.min(extent.end - at) as usize];
+        let mut buffer = [0; COPY_BYTES as usize];
+        self.prepare_write(WriteKind::Written, to..to + (extent.end - extent.start))?;
+        for at in extent.clone().step_by(buffer.len()) {
+            let chunk = &mut buffer[..COPY_BYTES.min(extent.end - at) as usize];
             self.read(at, chunk)?;
-            file().write_all_at(chunk, to + (at - extent.start))
-        })
+            file().write_all_at(chunk, to + (at - extent.start))?;
+        }
+        Ok(())
     }
 
     /// Copies an extent into a hole at `to`, and allocates only the pages that the extent has.
@@ -359,13 +418,15 @@ impl GuestMemory {
     }
 
     fn copy_allocated(&self, extent: Range<u64>, to: u64) -> io::Result<()> {
-        let mut buffer = [0; CHUNK as usize];
+        let mut buffer = [0; COPY_BYTES as usize];
         let mut at = extent.start;
         // Avoid `data_ranges`: `SEEK_HOLE` scans all contiguous data, even beyond the range.
         while let Some(start) = memory_file::next_data(file(), at..extent.end) {
-            let chunk = &mut buffer[..CHUNK.min(extent.end - start) as usize];
+            let chunk = &mut buffer[..COPY_BYTES.min(extent.end - start) as usize];
+            let target = to + (start - extent.start);
             self.read(start, chunk)?;
-            self.write_sparse(to + (start - extent.start), chunk)?;
+            self.prepare_write(WriteKind::Written, target..target + chunk.len() as u64)?;
+            self.write_sparse(target, chunk)?;
             at = start + chunk.len() as u64;
         }
         Ok(())
