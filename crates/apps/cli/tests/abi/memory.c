@@ -93,3 +93,80 @@ POLLUX_TEST(largest_process_is_killed_at_the_limit) {
         EQUAL(wait_status(small), SIGTERM);
     }
 }
+
+static char *map_private(long bytes) {
+    return OK(mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0));
+}
+
+// The reservations add up to several times the offsets of the memory file.
+TEST(addresses_can_be_reserved_for_ever) {
+    long bytes = 1L << 45;
+    char *kept[64];
+    for (int round = 0; round < 64; round++) {
+        kept[round] = map_private(4096);
+        *kept[round] = round + 1;
+        for (int i = 0; i < 1200; i++) OK(munmap(OK(mmap(NULL, bytes, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0)), bytes));
+        char *fresh = map_private(MIB);
+        for (long at = 0; at < MIB; at += 4096) EQUAL(fresh[at]++, 0);
+        EQUAL(wait_status(CHILD(EQUAL(fresh[0]++, 1); *kept[round] = 0)), 0);
+        OK(munmap(fresh, MIB));
+    }
+    for (int round = 0; round < 64; round++) EQUAL(*kept[round], round + 1);
+}
+
+// Enough pages change for their copies to be moved back when the child has exited.
+POLLUX_TEST(fork_copies_only_the_pages_that_change) {
+    enum { PAGES = 16384, ROUNDS = 4, STRIDE = 16 };
+    char *data = map_private(PAGES * 4096L);
+    memset(data, 1, PAGES * 4096L);
+    for (int round = 0; round < ROUNDS; round++) {
+        int ends[2];
+        OK(pipe(ends));
+        long before = read_number("/sys/fs/cgroup/memory.current", "");
+        pid_t child = CHILD(
+            OK(read(ends[0], &(char){0}, 1));
+            for (long page = 0; page < PAGES; page++) EQUAL(data[page * 4096], 1 + (page % STRIDE < 2 * round && page % 2 == 0)));
+        for (long page = 2 * round; page < PAGES; page += STRIDE) data[page * 4096]++;
+        BETWEEN(read_number("/sys/fs/cgroup/memory.current", "") - before, 0, 2 * PAGES / STRIDE * 4096);
+        OK(write(ends[1], "", 1));
+        EQUAL(wait_status(child), 0);
+        // Both a write and the next `fork` move the copies back.
+        for (long page = 1; round % 2 && page < PAGES; page += 512) ((volatile char *)data)[page * 4096] = 1;
+    }
+    for (long page = 0; page < PAGES; page++) EQUAL(data[page * 4096], 1 + (page % STRIDE < 2 * ROUNDS && page % 2 == 0));
+}
+
+TEST(parent_learns_the_peak_resident_size) {
+    for (int unmaps = 0; unmaps < 2; unmaps++) {
+        struct rusage usage;
+        pid_t child = CHILD(char *data = memset(map_private(48 * MIB), 1, 48 * MIB); if (unmaps) OK(munmap(data, 48 * MIB)));
+        OK(wait4(child, NULL, 0, &usage));
+        BETWEEN(usage.ru_maxrss, 46 << 10, 64 << 10);
+    }
+}
+
+// One victim is between two syscalls, and the other is blocked while another process takes the memory.
+POLLUX_TEST(kill_for_memory_releases_robust_mutexes) {
+    pthread_mutex_t *mutexes = OK(mmap(NULL, 4096, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0));
+    pthread_mutex_t private;
+    pthread_mutexattr_t attributes;
+    pthread_mutexattr_init(&attributes);
+    pthread_mutexattr_setpshared(&attributes, PTHREAD_PROCESS_SHARED);
+    pthread_mutexattr_setrobust(&attributes, PTHREAD_MUTEX_ROBUST);
+    pthread_mutex_init(&private, &attributes);
+    for (int i = 0; i < 2; i++) pthread_mutex_init(&mutexes[i], &attributes);
+    pid_t blocked = CHILD(
+        OK(write(OK(open("/proc/self/oom_score_adj", O_WRONLY)), "1000", 4));
+        pthread_mutex_lock(&mutexes[0]);
+        pause());
+    wait_until_blocked(blocked);
+    pid_t running = CHILD(
+        char *data = map_private(2048 * MIB);
+        pthread_mutex_lock(&mutexes[1]);
+        pthread_mutex_lock(&private);
+        memset(data, 1, 2048 * MIB);
+        OK(write(2, data, 1)));
+    EQUAL(wait_status(blocked), SIGKILL);
+    EQUAL(wait_status(running), SIGKILL);
+    for (int i = 0; i < 2; i++) EQUAL(pthread_mutex_trylock(&mutexes[i]), EOWNERDEAD);
+}

@@ -401,6 +401,37 @@ static void large_map_count(void)
         must(copy[i * 2 * PAGE] == 1 && !copy[(i * 2 + 1) * PAGE]);
 }
 
+static volatile int is_terminated;
+
+static void note_termination(int signal)
+{
+    is_terminated = 1;
+}
+
+/* Processes take turns. After SIGTERM, the first needs the memory that their workers have. */
+static void large_pool(void)
+{
+    enum { PROCESSES = 260, BYTES = 150 << 20 };
+    int requests[PROCESSES], responses[2];
+    char byte = 0;
+    signal(SIGTERM, note_termination);
+    must(!pipe(responses));
+    for (int i = 0; i < PROCESSES; i++) {
+        int ends[2];
+        must(!pipe(ends));
+        if (!fork())
+            for (;;)
+                must(read(ends[0], &byte, 1) == 1 && write(responses[1], &byte, 1) == 1);
+        requests[i] = ends[1];
+    }
+    char *data = mmap(0, BYTES, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    for (long turn = 0, used = 0; used < BYTES; turn++) {
+        must(write(requests[turn % PROCESSES], &byte, 1) == 1 && read(responses[0], &byte, 1) == 1);
+        if (is_terminated)
+            memset(data + used, 1, 64 << 10), used += 64 << 10;
+    }
+}
+
 static void sleeper(void)
 {
     for (puts("asleep"), fflush(stdout);; count(7))
@@ -416,5 +447,6 @@ int main(int, char **words)
     SCENARIO(own_seccomp); SCENARIO(flags); SCENARIO(cpu); SCENARIO(sleeper); SCENARIO(large_map_count);
     SCENARIO(escape_from_child); SCENARIO(exit_worker); SCENARIO(forge_mailbox); SCENARIO(overwrite_image);
     SCENARIO(move_to_another_worker); SCENARIO(escape_by_madvise); SCENARIO(syscall_bomb); SCENARIO(large_transfers);
+    SCENARIO(large_pool);
     return strcmp(words[1], "without_personality") ? 2 : without_personality(words + 2);
 }

@@ -180,3 +180,45 @@ fn processes_share_a_program_that_is_large_beside_the_memory() {
     let (status, output) = pollux(temp.path(), &["run", "--memory=32M", "--", &program]);
     assert!(status == Some(0) && output.contains("shared"), "{status:?}: {output}");
 }
+
+#[test]
+fn clean_pages_of_the_image_may_exceed_the_memory() {
+    const SOURCE: &str = r#"
+        #include <fcntl.h>
+        #include <stdio.h>
+        #include <sys/mman.h>
+        #include <unistd.h>
+        #define BYTES (80 << 20)
+        static const char table[BYTES] = {[BYTES - 4096] = 1};
+        static long sum_of(const volatile char *bytes) {
+            long sum = 0;
+            for (long at = 0; at < BYTES; at += 4096) sum += bytes[at];
+            return sum;
+        }
+        // Reads its table and its own file twice. A page that it has changed must keep the change.
+        int main(void) {
+            char *file = mmap(0, BYTES, PROT_READ | PROT_WRITE, MAP_PRIVATE, open("/proc/self/exe", O_RDONLY), 0);
+            long before = sum_of(file) + sum_of(table);
+            file[BYTES / 2] = 7;
+            return sum_of(table) != 1 || sum_of(file) + 1 != before + 7 || puts("evicted") < 0;
+        }"#;
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let program = crate::programs::compile_with_libc(temp.path(), "large", SOURCE).display().to_string();
+    let (status, output) = pollux(temp.path(), &["run", "--memory=32M", "--", &program]);
+    assert!(status == Some(0) && output.contains("evicted"), "{status:?}: {output}");
+}
+
+#[test]
+fn each_busy_process_gets_a_worker_until_memory_is_short() {
+    let guest = Guest::new();
+    let mut vm = guest.start("large_pool", &["run"]);
+    let children = format!("/proc/{0}/task", vm.child.id());
+    let count_workers = || {
+        let threads = std::fs::read_dir(&children).expect("list the threads").flatten();
+        let lists = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
+        lists.map(|list| list.split_whitespace().count()).sum::<usize>()
+    };
+    crate::common::eventually("each process has a worker", || (count_workers() > 250).then_some(()));
+    vm.signal(crate::common::Signal::TERM);
+    assert_eq!(vm.wait(Duration::from_secs(120)).and_then(|status| status.code()), Some(0), "{}", vm.log());
+}

@@ -34,6 +34,7 @@ pub(super) fn checkpoints_reproduce_the_memory_file(_: &str, directory: &Path) {
     let pairs = [
         ([(); 2].map(|()| random_syscall_machine(directory)), 90),
         ([(); 2].map(|()| machine(directory, "ring")), 700),
+        ([(); 2].map(|()| machine(directory, "reserving")), 5000),
     ];
     for ([mut primary, mut backup], steps) in pairs {
         let mut sizes = Vec::new();

@@ -259,6 +259,28 @@ static void ring(void)
     printf("%lx\n", token);
 }
 
+/* Uses up the offsets of the memory file several times, while a child shares pages that the parent changes. */
+static void reserving(void)
+{
+    enum { PAGES = 4096, PROTECTION = PROT_READ | PROT_WRITE, FLAGS = MAP_PRIVATE | MAP_ANONYMOUS };
+    uint64_t (*data)[512] = mmap(0, PAGES * 4096, PROTECTION, FLAGS, -1, 0), sum = 1;
+    for (int page = 0; page < PAGES; page++)
+        data[page][0] = page;
+    for (int round = 0; round < 30; round++) {
+        pid_t child = fork();
+        if (!child)
+            pause();
+        uint64_t *fresh = mmap(0, 4096, PROTECTION, FLAGS, -1, 0);
+        for (int i = 0; i < 2400; i++) {
+            must(!munmap(mmap(0, 1L << 45, PROT_NONE, FLAGS, -1, 0), 1L << 45));
+            if (i % 4 == 0)
+                sum = mix(sum + (data[sum % PAGES][0] += fresh[i % 512]++ + 1)) >> 7;
+        }
+        must(!kill(child, SIGKILL) && waitpid(child, 0, 0) == child);
+    }
+    printf("%lx\n", sum);
+}
+
 /* One step of at least six billion cycles, while nothing else waits. */
 static void lonely(void)
 {
@@ -287,6 +309,6 @@ int main(int count, char **args)
 #define SCENARIO(name) if (!strcmp(args[1], #name)) return name(), 0
     SCENARIO(loops); SCENARIO(large); SCENARIO(generated); SCENARIO(pausing); SCENARIO(parallel); SCENARIO(recalled);
     SCENARIO(ring); SCENARIO(writable_code); SCENARIO(responding); SCENARIO(spinning); SCENARIO(signalled);
-    SCENARIO(lonely);
+    SCENARIO(lonely); SCENARIO(reserving);
     return 2;
 }
