@@ -18,6 +18,7 @@ mod guest;
 mod native;
 mod report;
 pub(crate) mod results;
+mod scaling;
 mod series;
 mod services;
 mod system;
@@ -58,6 +59,8 @@ enum Command {
     Counts(comparison::CountsArgs),
     /// Compare the volume of an unprotected and of a protected workload with the host's file system (volume.json)
     Volume(volume::VolumeArgs),
+    /// Compare the cost of operations with the host's kernel, beside more and more objects (scaling.json, scaling.svg)
+    Scaling(scaling::ScalingArgs),
     /// Measure the time to a new backup, and the pauses during the copy (reprotect.json)
     Reprotect {
         /// Run redis natively instead of in a VM
@@ -138,6 +141,7 @@ pub fn run(args: &BenchArgs) -> Result<bool> {
         Command::Compare(args) => comparison::compare(args, out),
         Command::Counts(args) => comparison::count(args, out),
         Command::Volume(args) => volume::run(args, out),
+        Command::Scaling(args) => scaling::run(args, out),
         Command::Reprotect { native, args } => services::bench_reprotect(args, *native, out),
     }
 }

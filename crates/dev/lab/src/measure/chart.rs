@@ -121,6 +121,41 @@ impl Figure {
     }
 }
 
+/// Writes small figures side by side to an SVG file. They have logarithmic axes, and the legend of the first.
+pub fn draw_grid(figures: &[Figure], path: &Path) -> Result<()> {
+    const COLUMNS: usize = 3;
+    const CELL_PX: (u32, u32) = (300, 190);
+    const LEGEND_HEIGHT_PX: u32 = 26;
+    let rows = figures.len().div_ceil(COLUMNS);
+    let size = (CELL_PX.0 * COLUMNS as u32, CELL_PX.1 * rows as u32 + LEGEND_HEIGHT_PX);
+    let root = SVGBackend::new(path, size).into_drawing_area();
+    root.fill(&WHITE)?;
+    let (legend, grid) = root.split_vertically(LEGEND_HEIGHT_PX);
+    for ((line, colour), column) in figures.iter().take(1).flat_map(|figure| &figure.lines).zip(COLOURS).zip(0..) {
+        let x = 50 + 100 * column;
+        legend.draw(&Circle::new((x, 13), 5, colour.filled()))?;
+        legend.draw(&Text::new(line.name.as_str(), (x + 12, 9), ("sans-serif", 14)))?;
+    }
+    for (figure, cell) in figures.iter().zip(grid.split_evenly((rows, COLUMNS))) {
+        let points = || figure.lines.iter().flat_map(|line| &line.points);
+        let (left, right) = points().fold((f64::MAX, f64::MIN), |(low, high), (x, _)| (low.min(*x), high.max(*x)));
+        let (bottom, top) = points().fold((f64::MAX, f64::MIN), |(low, high), (_, y)| (low.min(*y), high.max(*y)));
+        // Whole powers of ten, so that noise does not look like growth.
+        let y_range = 10f64.powf(bottom.log10().floor())..10f64.powf(top.log10().ceil());
+        let mut builder = ChartBuilder::on(&cell);
+        builder.caption(figure.title, ("sans-serif", 14)).margin(8).x_label_area_size(34).y_label_area_size(44);
+        let mut chart = builder.build_cartesian_2d((left * 0.8..right * 1.25).log_scale(), y_range.log_scale())?;
+        let mut mesh = chart.configure_mesh();
+        mesh.x_desc(figure.axes[0]).y_desc(figure.axes[1]).light_line_style(WHITE).x_labels(5).y_labels(4);
+        mesh.x_label_formatter(&format_tick).y_label_formatter(&format_tick).draw()?;
+        for (line, colour) in figure.lines.iter().zip(COLOURS) {
+            chart.draw_series(LineSeries::new(line.points.iter().copied(), colour.stroke_width(2)))?;
+            chart.draw_series(line.points.iter().map(|point| Circle::new(*point, 3, colour.filled())))?;
+        }
+    }
+    Ok(root.present()?)
+}
+
 /// Formats an axis label, for example 32000 as 32K.
 fn format_tick(value: &f64) -> String {
     if *value >= 1000.0 { format!("{:.0}K", value / 1000.0) } else { format!("{}", (value * 1000.0).round() / 1000.0) }
