@@ -446,6 +446,61 @@ fn power_failure_during_a_resize_keeps_the_files() {
     }
 }
 
+/// Adds metadata for several parts of a compaction, one of which ends within a directory.
+fn add_long_names(machine: &mut Machine) {
+    let directory = machine.copy_path_to_guest(0, "/data/links");
+    assert_eq!(machine.syscall(MKDIR, &[AT_FDCWD, directory, 0o755]), 0);
+    let target = machine.copy_path_to_guest(1, &"t".repeat(4000));
+    let first = machine.copy_path_to_guest(2, &format!("/data/links/{:0250}", 0));
+    for index in 0..80 {
+        let name = machine.copy_path_to_guest(0, &format!("/data/links/{index:0250}"));
+        let result = match index {
+            0..12 => machine.syscall(SYMLINK, &[target, AT_FDCWD, name]),
+            _ => machine.syscall(LINK, &[AT_FDCWD, first, AT_FDCWD, name, 0]),
+        };
+        assert_eq!(result, 0);
+    }
+}
+
+#[test]
+fn commits_continue_between_the_parts_of_a_compaction() {
+    let larger =
+        pollux_volume::Geometry::new(256 << 10).and_then(|old| old.resized(1 << 20)).expect("the size is valid");
+    let mut interrupted = 0;
+    for seed in 0..12 {
+        let mut rng = Rng(seed);
+        let mut machine = Machine::start(Disk::new(new_image(256 << 10), seed));
+        // These files precede the long names in the new log, and the later ones follow them.
+        for name in ["/data/a", "/data/b"] {
+            machine.open(name, O_RDWR_CREAT);
+        }
+        add_long_names(&mut machine);
+        machine.open("/data/c", O_RDWR_CREAT);
+        assert_eq!(machine.syscall(SYNC, &[]), 0);
+        machine.os.resize_volume(0, larger.capacity, larger.image_bytes);
+        let commits = seed % 6;
+        for _ in 0..commits {
+            for _ in 0..3 {
+                random_operation(&mut machine, &mut rng, &mut Vec::new());
+            }
+            let name = machine.copy_path_to_guest(0, &format!("/data/links/{:0250}", 12 + rng.below(68)));
+            machine.syscall(UNLINK, &[AT_FDCWD, name, 0]);
+            assert_eq!(machine.syscall(SYNC, &[]), 0);
+        }
+        assert_eq!(machine.syscall(SYNC, &[]), 0);
+        let image = machine.disk.crash_image();
+        if commits > 0 && pollux_volume::Geometry::from_superblocks(&image) != Some(larger) {
+            interrupted += 1;
+        }
+        let expected = machine.snapshot_tree();
+        assert!(Machine::start(Disk::new(image, 1)).snapshot_tree() == expected, "seed {seed}, after a crash");
+        let image = machine.shut_down();
+        assert_eq!(pollux_volume::Geometry::from_superblocks(&image), Some(larger));
+        assert!(Machine::start(Disk::new(image, 1)).snapshot_tree() == expected, "seed {seed}, after the compaction");
+    }
+    assert!(interrupted > 0, "no sync has finished during a compaction");
+}
+
 #[test]
 fn volume_stays_writable_if_its_image_cannot_grow() {
     let larger =

@@ -12,7 +12,7 @@
 //! Everything is aligned to 4096 bytes. A **transaction** ([`Transaction`]) is a numbered, checksummed header followed
 //! by [`Record`]s. One area holds the log, and the newer **superblock** names that area. When the log grows long, the
 //! writer compacts it: it writes a full copy of the metadata (a *checkpoint*) to the other area, then a superblock
-//! that names that area.
+//! that names that area. A large checkpoint is written in parts, between which commits continue.
 //!
 //! # Invariants
 //!
@@ -32,6 +32,8 @@
 extern crate alloc;
 
 mod block;
+mod entries;
+mod packed_map;
 mod page_map;
 mod reader;
 mod record;
@@ -42,11 +44,13 @@ mod writer;
 mod written_log;
 
 pub use block::{Block, BlockMap, Extent, MAX_REQUEST_BLOCKS, extent_checksum, extents};
+pub use entries::{Entries, EntriesByName, Entry};
+pub use packed_map::PackedMap;
 pub use page_map::PageMap;
 pub use reader::{Corruption, LogPosition, VolumeReader};
 pub use record::{Checkpoint, FileMetadata, Record, Transaction, Xattrs, inode_bytes, name_bytes, xattr_bytes};
 pub use superblock::{CAPACITY_BYTES, Geometry, NEWER_VERSION};
-pub use tree::{MAX_FILE_SIZE, NAME_MAX, ROOT, VolumeInode, VolumeTree};
+pub use tree::{ID_BITS, MAX_FILE_SIZE, NAME_MAX, ROOT, VolumeInode, VolumeTree};
 pub use writer::{VolumeWriter, WriterState};
 pub use written_log::WrittenLog;
 

@@ -113,14 +113,19 @@ pub fn xattr_bytes(xattrs: &Xattrs) -> u64 {
 
 /// Collects the metadata of all files, for a compaction. Transactions stay small, since a reader buffers each one.
 #[derive(Debug, Default)]
-pub struct Checkpoint(Vec<Transaction>);
+pub struct Checkpoint {
+    transactions: Vec<Transaction>,
+    /// The size of all transactions but the last.
+    earlier_bytes: usize,
+}
 
 impl Checkpoint {
     fn current(&mut self) -> &mut Transaction {
-        if self.0.last().is_none_or(|last| last.len() >= 512 << 10) {
-            self.0.push(Transaction::default());
+        if self.transactions.last().is_none_or(|last| last.len() >= 512 << 10) {
+            self.earlier_bytes = self.bytes();
+            self.transactions.push(Transaction::default());
         }
-        self.0.last_mut().expect("a transaction has been added")
+        self.transactions.last_mut().expect("a transaction has been added")
     }
 
     /// Adds an inode, which must precede its entries and blocks.
@@ -136,19 +141,30 @@ impl Checkpoint {
         self.current().push(&Record::Link { directory, name, id });
     }
 
-    /// Adds the blocks of a regular file.
-    pub fn add_blocks(&mut self, id: u64, blocks: &BlockMap) {
-        let mut end = 0;
-        while let Some((start, _)) = blocks.range(end..u64::MAX).next() {
-            end = start + (32 << 10);
-            self.current().push_blocks(id, blocks, start..end);
-        }
+    /// Adds the next blocks of a regular file from `page` on. Returns the page at which to continue, or `None` if it
+    /// has found no block.
+    pub fn add_blocks(&mut self, id: u64, blocks: &BlockMap, page: u64) -> Option<u64> {
+        let (start, _) = blocks.range(page..u64::MAX).next()?;
+        let end = start + (32 << 10);
+        self.current().push_blocks(id, blocks, start..end);
+        Some(end)
+    }
+
+    /// Adds the records of a commit, which brings the earlier parts of a compaction up to date.
+    pub fn add_commit(&mut self, transaction: &Transaction) {
+        self.current().push_bytes(transaction.records());
+    }
+
+    /// Returns the size of the records so far, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.earlier_bytes + self.transactions.last().map_or(0, Transaction::len)
     }
 
     /// Returns the transactions for [`crate::VolumeWriter::compact`].
     #[must_use]
     pub fn into_transactions(self) -> Vec<Transaction> {
-        self.0
+        self.transactions
     }
 }
 
@@ -181,7 +197,7 @@ impl Transaction {
         }
     }
 
-    /// Appends raw bytes that need not be valid records. For tests.
+    /// Appends encoded records, without checking them.
     pub fn push_bytes(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }

@@ -1,12 +1,14 @@
 //! Writes a volume, one job at a time, by emitting disk requests and consuming their completions.
 //!
 //! A *commit* writes data to free blocks, and appends a transaction that names them. A *compaction* instead writes all
-//! metadata to the other log area. The *horizon* is the offset in the superblock that no transaction extends beyond.
+//! metadata to the other log area. It may do so in *parts*, each of which is written together with a commit. Only its
+//! last superblock makes the new log valid. The *horizon* is the offset in the superblock that no transaction extends beyond.
 //!
 //! ```text
 //! open:     [erase an incomplete transaction]  flush
 //! commit:   [superblock, flush, if past the horizon]  data, transaction, flush
 //! compact:  superblock (reserves a generation), flush;  data, transactions, flush;  superblock, flush
+//! part:     [superblock (reserves a generation), flush, if the first]  transactions of the new log;  commit
 //! close:    superblock (horizon = tail), flush
 //! ```
 //!
@@ -39,6 +41,14 @@ const LOG_SLACK_BYTES: Range<u64> = 1 << 20..64 << 20;
 pub(crate) struct LogTail {
     pub(crate) sequence_number: u64,
     pub(crate) offset: u64,
+}
+
+/// The log that a compaction has started to write.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct NewLog {
+    geometry: Geometry,
+    generation: u64,
+    tail: LogTail,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -82,6 +92,7 @@ pub struct VolumeWriter {
     job: Job,
     old_log: Range<u64>,
     discard: Option<RequestId>,
+    new_log: Option<NewLog>,
 }
 
 impl VolumeWriter {
@@ -102,7 +113,18 @@ impl VolumeWriter {
         }
         job.ops.push_back(DiskOp::Flush);
         let written_end = tail.offset;
-        Self { superblock, slot, tail, written_end, space, data: Vec::new(), job, old_log: 0..0, discard: None }
+        Self {
+            superblock,
+            slot,
+            tail,
+            written_end,
+            space,
+            data: Vec::new(),
+            job,
+            old_log: 0..0,
+            discard: None,
+            new_log: None,
+        }
     }
 
     /// Returns the sizes of the volume.
@@ -227,15 +249,20 @@ impl VolumeWriter {
         self.job.ops.extend([write, DiskOp::Flush]);
     }
 
+    /// Queues the write of a transaction at `tail`, and returns the new tail.
+    fn write_transaction(&mut self, transaction: Transaction, generation: u64, tail: LogTail) -> LogTail {
+        let LogTail { sequence_number, offset } = tail;
+        let bytes = transaction.encode(self.superblock.id, generation, sequence_number, offset);
+        let parts = (offset..).step_by(WRITE_BYTES as usize).zip(bytes.chunks(WRITE_BYTES as usize));
+        self.job.ops.extend(parts.map(|(offset, part)| DiskOp::Write { offset, data: part.to_vec() }));
+        LogTail { sequence_number: sequence_number + 1, offset: offset + bytes.len() as u64 }
+    }
+
     /// Queues the stored data, the transactions and a flush.
     fn append(&mut self, transactions: impl IntoIterator<Item = Transaction>) {
         self.job.ops.extend(self.data.drain(..));
         for transaction in transactions {
-            let LogTail { sequence_number, offset } = self.tail;
-            let bytes = transaction.encode(self.superblock.id, self.superblock.generation, sequence_number, offset);
-            let parts = (offset..).step_by(WRITE_BYTES as usize).zip(bytes.chunks(WRITE_BYTES as usize));
-            self.job.ops.extend(parts.map(|(offset, part)| DiskOp::Write { offset, data: part.to_vec() }));
-            self.tail = LogTail { sequence_number: sequence_number + 1, offset: offset + bytes.len() as u64 };
+            self.tail = self.write_transaction(transaction, self.superblock.generation, self.tail);
         }
         // A flush after a write into a hole takes about twice as long, so the space for the next commits is filled now.
         let offset = self.tail.offset;
@@ -248,35 +275,60 @@ impl VolumeWriter {
         self.job.ops.push_back(DiskOp::Flush);
     }
 
-    /// Returns whether the next job must be a compaction instead of a commit of `transaction`. `metadata_bytes` is an
-    /// estimate of the size of all inodes and names.
+    /// Returns whether a compaction should start instead of a plain commit of `transaction`. `metadata_bytes` is an
+    /// estimate of the size of all inodes and names. A quarter of the area remains for the commits during its parts.
     #[must_use]
     pub fn needs_compaction(&self, transaction: &Transaction, metadata_bytes: u64) -> bool {
-        let area = self.superblock.log_area();
         let needed = metadata_bytes + self.space.used * size_of::<Block>() as u64;
         let slack = (self.space.used * BLOCK_BYTES / 16).clamp(LOG_SLACK_BYTES.start, LOG_SLACK_BYTES.end);
-        self.tail.offset + transaction.padded_len() > area.end.min(area.start + 2 * needed + slack)
+        let max_bytes = (self.geometry().area_bytes / 4 * 3).min(2 * needed + slack);
+        self.tail.offset + transaction.padded_len() > self.superblock.log_area().start + max_bytes
     }
 
-    /// Starts to append a transaction, for which [`Self::needs_compaction`] must be false. `released` has the numbers
-    /// of the blocks that it replaces or drops.
-    pub fn commit(&mut self, transaction: Transaction, released: Vec<Range<u64>>) {
-        assert_eq!(self.state(), WriterState::Idle, "a transaction starts after the previous one is durable");
+    /// Returns whether the log has room for a transaction.
+    #[must_use]
+    pub fn can_commit(&self, transaction: &Transaction) -> bool {
+        self.tail.offset + transaction.padded_len() <= self.superblock.log_area().end
+    }
+
+    /// Lets the log reach to the end of a transaction.
+    fn extend_horizon(&mut self, transaction: &Transaction) {
         let end = self.tail.offset + transaction.padded_len();
         if end > self.superblock.horizon {
             self.superblock.horizon = self.superblock.log_area().end.min(end + HORIZON_STEP_BYTES);
             self.write_superblock();
         }
+    }
+
+    /// Starts to append a transaction, for which [`Self::can_commit`] must be true. `released` has the numbers of the
+    /// blocks that it replaces or drops.
+    pub fn commit(&mut self, transaction: Transaction, released: Vec<Range<u64>>) {
+        assert_eq!(self.state(), WriterState::Idle, "a transaction starts after the previous one is durable");
+        assert!(self.new_log.is_none(), "a compaction includes every commit");
+        self.extend_horizon(&transaction);
         self.append([transaction]);
         self.job.released = released;
     }
 
-    /// Starts to replace the log with `transactions`, which describe all files, and adopts `geometry`. A request
-    /// beyond the end extends the image. Returns `false` and changes nothing if they do not fit.
-    pub fn compact(&mut self, transactions: Vec<Transaction>, released: Vec<Range<u64>>, geometry: Geometry) -> bool {
-        assert_eq!(self.state(), WriterState::Idle, "a compaction starts after the previous job is durable");
-        if transactions.iter().map(Transaction::padded_len).sum::<u64>() > geometry.area_bytes {
-            return false;
+    /// Returns the bytes of the area that a compaction writes.
+    fn other_area(&self, geometry: Geometry) -> Range<u64> {
+        Superblock { geometry, area: 1 - self.superblock.area, ..self.superblock }.log_area()
+    }
+
+    /// Returns whether the new log has room for `transactions` after the earlier parts.
+    #[must_use]
+    pub fn can_compact(&self, transactions: &[Transaction], geometry: Geometry) -> bool {
+        let area = self.other_area(geometry);
+        let start = self.new_log.map_or(area.start, |log| log.tail.offset);
+        start + transactions.iter().map(Transaction::padded_len).sum::<u64>() <= area.end
+    }
+
+    /// Takes the log of the running compaction, or queues the start of one.
+    fn take_new_log(&mut self, geometry: Geometry) -> NewLog {
+        assert_eq!(self.state(), WriterState::Idle, "a compaction proceeds after the previous job is durable");
+        if let Some(log) = self.new_log.take() {
+            assert_eq!(log.geometry, geometry, "all parts of a compaction have one geometry");
+            return log;
         }
         if geometry.image_bytes > self.geometry().image_bytes {
             self.job.ops.push_back(DiskOp::Zero {
@@ -287,19 +339,55 @@ impl VolumeWriter {
         }
         self.superblock.max_generation += 1;
         self.write_superblock();
+        let tail = LogTail { sequence_number: 1, offset: self.other_area(geometry).start };
+        NewLog { geometry, generation: self.superblock.max_generation, tail }
+    }
+
+    /// Like [`Self::commit`], and also writes a part of a compaction, for which [`Self::can_compact`] must be true.
+    /// Each part after the first must repeat the records of its `transaction`. [`Self::compact`] writes the last.
+    pub fn commit_with_part(
+        &mut self,
+        transaction: Transaction,
+        released: Vec<Range<u64>>,
+        part: Vec<Transaction>,
+        geometry: Geometry,
+    ) {
+        assert!(self.can_compact(&part, geometry), "the new log stays within its area");
+        let mut log = self.take_new_log(geometry);
+        self.extend_horizon(&transaction);
+        for transaction in part {
+            log.tail = self.write_transaction(transaction, log.generation, log.tail);
+        }
+        self.new_log = Some(log);
+        self.append([transaction]);
+        self.job.released = released;
+    }
+
+    /// Forgets the parts that have been written.
+    pub fn abandon_compaction(&mut self) {
+        self.new_log = None;
+    }
+
+    /// Starts to replace the log with the earlier parts and `transactions`, which together describe all files, and
+    /// adopts `geometry`. A request beyond the end extends the image. Returns `false` and changes nothing if they do
+    /// not fit.
+    pub fn compact(&mut self, transactions: Vec<Transaction>, released: Vec<Range<u64>>, geometry: Geometry) -> bool {
+        if !self.can_compact(&transactions, geometry) {
+            return false;
+        }
+        let log = self.take_new_log(geometry);
         let old = self.superblock;
         self.job.old_log = old.log_area().start..old.log_area().end.min(self.tail.offset + WRITE_BYTES);
         self.job.released = released;
         self.job.added = old.geometry.data_blocks().end..geometry.data_blocks().end;
-        self.superblock = Superblock { geometry, area: 1 - old.area, generation: old.max_generation, ..old };
+        self.superblock = Superblock { geometry, area: 1 - old.area, generation: log.generation, ..old };
         // A compaction is one commit, however many transactions it has.
         let commit_number = old.commit_number(self.tail.sequence_number).wrapping_add(1);
-        self.superblock.commit_offset = commit_number.wrapping_sub(transactions.len() as u64);
-        let area = self.superblock.log_area();
-        self.tail = LogTail { sequence_number: 1, offset: area.start };
-        self.written_end = area.start;
+        self.tail = log.tail;
+        self.written_end = log.tail.offset;
         self.append(transactions);
-        self.superblock.horizon = area.end.min(self.tail.offset + HORIZON_STEP_BYTES);
+        self.superblock.commit_offset = commit_number.wrapping_sub(self.tail.sequence_number - 1);
+        self.superblock.horizon = self.superblock.log_area().end.min(self.tail.offset + HORIZON_STEP_BYTES);
         self.write_superblock();
         true
     }

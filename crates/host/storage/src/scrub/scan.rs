@@ -49,10 +49,10 @@ impl Scan {
     ) -> Result<Self, VolumeError> {
         let volume = open_volume(tracker, caching)?;
         let mut remaining = Vec::new();
-        for (id, node) in &volume.tree.nodes {
+        for (id, node) in volume.tree.nodes.iter() {
             for extent in extents(node.blocks.range(0..u64::MAX)) {
                 if is_wanted(&(extent.offset..extent.offset + u64::from(extent.bytes()))) {
-                    remaining.push((*id, extent));
+                    remaining.push((id, extent));
                 }
             }
         }

@@ -86,8 +86,8 @@ impl Volume {
     pub fn export(&self, id: u64, name: &Path, to: impl Write) -> io::Result<()> {
         let mut archive = tar::Builder::new(to);
         let mut link_counts = BTreeMap::<u64, u64>::new();
-        for id in self.tree.nodes.values().flat_map(|node| node.entries.values()) {
-            *link_counts.entry(*id).or_default() += 1;
+        for id in self.tree.nodes.values().flat_map(|node| node.entries().ids()) {
+            *link_counts.entry(id).or_default() += 1;
         }
         let mut first_names = BTreeMap::<u64, PathBuf>::new();
         for (path, id, node) in self.walk(id, name.into()) {
@@ -110,7 +110,7 @@ impl Volume {
                 header.set_device_major((meta.size >> 8) as u32)?;
                 header.set_device_minor(meta.size as u32 & 0xff)?;
             }
-            let records = encode_xattrs(&node.xattrs);
+            let records = encode_xattrs(node.xattrs());
             archive.append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
             let content = FileReader { volume: self, node, path: &path, next_page: 0, buffer: Default::default() };
             let content = content.take(header.size()?);
@@ -157,7 +157,7 @@ fn add_entry(builder: &mut Builder<'_>, mut entry: tar::Entry<'_, impl Read>) ->
     let last = parts.next_back();
     let mut directory = ROOT;
     for name in parts {
-        let existing = builder.tree.nodes[&directory].entries.get(name).copied();
+        let existing = builder.tree.nodes[&directory].entries().get(name);
         let id = existing.unwrap_or(builder.tree.next_id);
         if existing.is_none() {
             builder.set_inode(id, implicit_directory(), Xattrs::new(), path)?;

@@ -98,7 +98,7 @@ impl Builder<'_> {
                     self.grow()?;
                 }
                 let blocks = self.writer.store(run.as_flattened().to_vec());
-                self.tree.nodes.entry(id).or_default().blocks.set(page, blocks);
+                self.tree.nodes.get_mut(&id).expect("the file exists").blocks.set(page, blocks);
                 page += run.len() as u64 + 1;
             }
             for op in self.writer.take_data() {

@@ -155,7 +155,7 @@ impl Volume {
 /// As with `cp`, ownership is preserved only where permitted.
 fn set_owner(node: &VolumeInode, path: &Path) {
     let _ = lchown(path, Some(node.meta.uid), Some(node.meta.gid));
-    write_xattrs(path, &node.xattrs);
+    write_xattrs(path, node.xattrs());
 }
 
 fn set_attributes(node: &VolumeInode, path: &Path) -> io::Result<()> {

@@ -254,8 +254,8 @@ impl Volume {
         if !node.is_directory() {
             found.push((path.rsplit('/').next().unwrap_or_default().to_owned().into(), node));
         }
-        for (name, id) in &node.entries {
-            found.push((String::from_utf8_lossy(name), self.tree.nodes.get(id)?));
+        for entry in node.entries() {
+            found.push((String::from_utf8_lossy(&entry.name), self.tree.nodes.get(&entry.id)?));
         }
         found.retain(|(name, _)| after.is_none_or(|after| **name > **after));
         found.sort_by(|(a, _), (b, _)| a.cmp(b));
@@ -310,17 +310,17 @@ impl Volume {
     pub(crate) fn walk(&self, id: u64, mut path: PathBuf) -> impl Iterator<Item = (PathBuf, u64, &VolumeInode)> {
         let first = self.tree.nodes.get(&id).map(|node| (path.clone(), id, node));
         // One path serves all levels, because a guest can make a tree very deep.
-        let mut levels = Vec::from_iter(first.iter().map(|(.., node)| node.entries.iter()));
+        let mut levels = Vec::from_iter(first.iter().map(|(.., node)| node.entries().iter()));
         first.into_iter().chain(std::iter::from_fn(move || {
             loop {
-                let Some((name, &id)) = levels.last_mut()?.next() else {
+                let Some(&pollux_volume::Entry { ref name, id }) = levels.last_mut()?.next() else {
                     levels.pop();
                     path.pop();
                     continue;
                 };
                 let node = self.tree.nodes.get(&id)?;
                 path.push(OsStr::from_bytes(name));
-                levels.push(node.entries.iter());
+                levels.push(node.entries().iter());
                 return Some((path.clone(), id, node));
             }
         }))

@@ -40,7 +40,7 @@ fn any_attribute_and_hard_link_survives_an_export_and_an_import() {
     import(&image, Capacity::Fixed(CAPACITY), &archive[..], Path::new("archive")).expect("import the archive");
     let tree = Volume::open(&image).expect("open the copy").tree;
     let id = tree.lookup(b"0").expect("find the file");
-    assert_eq!(tree.nodes[&id].xattrs, xattrs);
+    assert_eq!(tree.nodes[&id].xattrs(), &xattrs);
     assert_eq!(tree.lookup(b"1"), Some(id));
 }
 

@@ -115,9 +115,7 @@ impl Libos {
         inode.times[1] = now;
         inode.times[2] = now;
         let permissions = Permissions::from(&*inode);
-        if !inode.xattrs.is_empty() {
-            self.vfs.remove_file_capabilities(ino);
-        }
+        self.vfs.remove_file_capabilities(ino);
         if permissions.mode & (S_ISUID | S_ISGID) != 0
             && let who = self.credentials_of(pid)?
             && !who.has(CAP_FSETID)

@@ -30,8 +30,15 @@ const ALL_SEALS: u32 = F_SEAL_SEAL | F_SEAL_SHRINK | F_SEAL_GROW | SEAL_WRITES;
 /// The unit of `st_blocks`.
 pub(crate) const BLOCK_BYTES: u64 = 512;
 
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum FileContents {
+    InMemory(Box<MemoryFile>),
+    OnVolume { size: u64, data: StoredData },
+}
+
+/// The data of a file that is not on a volume.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct FileContents {
+pub(crate) struct MemoryFile {
     pub(crate) size: u64,
     /// The part of the root image that still backs this file.
     pub(crate) image: Range<usize>,
@@ -39,80 +46,125 @@ pub(crate) struct FileContents {
     pub(crate) pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     object: Option<SharedMemoryId>,
-    /// For a file on a volume, this replaces `image`, `pages` and `object`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) stored: Option<Box<StoredData>>,
     /// The active seals, if the file supports sealing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     seals: Option<u32>,
 }
 
+impl Default for FileContents {
+    fn default() -> Self {
+        Self::InMemory(Box::default())
+    }
+}
+
 impl FileContents {
     pub(crate) fn from_image(range: Range<usize>) -> Self {
-        Self { size: range.len() as u64, image: range, ..Self::default() }
+        Self::InMemory(Box::new(MemoryFile { size: range.len() as u64, image: range, ..MemoryFile::default() }))
     }
 
     pub(crate) fn for_memfd(allows_seals: bool) -> Self {
-        Self { seals: allows_seals.then_some(0), ..Self::default() }
-    }
-
-    /// Fails with `EPERM` if the seals forbid resizing to `size` or include `seal`.
-    fn check_seals(&self, size: u64, seal: u32) -> Result<(), Errno> {
-        let seal =
-            seal | if size < self.size { F_SEAL_SHRINK } else { 0 } | if size > self.size { F_SEAL_GROW } else { 0 };
-        if self.seals.unwrap_or(0) & seal == 0 { Ok(()) } else { Err(Errno::EPERM) }
+        Self::InMemory(Box::new(MemoryFile { seals: allows_seals.then_some(0), ..MemoryFile::default() }))
     }
 
     pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
-        let mut contents = Self { size: bytes.len() as u64, ..Self::default() };
+        let mut contents = MemoryFile { size: bytes.len() as u64, ..MemoryFile::default() };
         for (page, chunk) in bytes.chunks(PAGE as usize).enumerate() {
             let mut page_data = Box::new([0; PAGE as usize]);
             page_data[..chunk.len()].copy_from_slice(chunk);
             contents.pages.insert(page as u64, page_data);
         }
-        contents
+        Self::InMemory(Box::new(contents))
     }
 
     pub(crate) fn on_volume(size: u64, blocks: BlockMap) -> Self {
-        let mut stored = Box::<StoredData>::default();
-        stored.blocks = blocks;
-        Self { size, stored: Some(stored), ..Self::default() }
+        Self::OnVolume { size, data: StoredData::Unmapped(blocks) }
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        match self {
+            Self::InMemory(file) => file.size,
+            Self::OnVolume { size, .. } => *size,
+        }
+    }
+
+    /// Returns the part of the root image that still backs the file.
+    pub(crate) fn image_range(&self) -> Range<usize> {
+        if let Self::InMemory(file) = self { file.image.clone() } else { 0..0 }
+    }
+
+    /// Returns the number of pages in the heap.
+    pub(crate) fn private_pages(&self) -> u64 {
+        if let Self::InMemory(file) = self { file.pages.len() as u64 } else { 0 }
+    }
+
+    /// Returns the backend's object that holds a file outside the volumes, once that has been mapped.
+    pub(crate) fn object(&self) -> Option<SharedMemoryId> {
+        if let Self::InMemory(file) = self { file.object } else { None }
     }
 
     /// Returns whether any page may have data, because stores through a mapping cannot be observed.
     fn is_dense(&self) -> bool {
-        self.object.is_some() || self.stored.as_ref().is_some_and(|stored| stored.has_unseen_writes())
+        match self {
+            Self::InMemory(file) => file.object.is_some(),
+            Self::OnVolume { data, .. } => data.has_unseen_writes(),
+        }
     }
 
     /// Returns an upper bound on the pages that have data.
     fn page_count(&self) -> u64 {
-        match &self.stored {
-            _ if self.is_dense() => self.size.div_ceil(PAGE),
-            Some(stored) => stored.blocks.len(),
-            None => self.pages.len() as u64 + (self.image.len() as u64).div_ceil(PAGE),
+        match self {
+            _ if self.is_dense() => self.size().div_ceil(PAGE),
+            Self::OnVolume { data, .. } => data.blocks().len(),
+            Self::InMemory(file) => file.pages.len() as u64 + (file.image.len() as u64).div_ceil(PAGE),
         }
     }
 
     /// Returns the first offset at or after `from` that is not in a hole.
     pub(crate) fn next_data(&self, from: u64) -> Option<u64> {
-        let page = match &self.stored {
-            _ if self.is_dense() || from < page_align_up(self.image.len() as u64) => from / PAGE,
-            Some(stored) => stored.blocks.range(from / PAGE..u64::MAX).next()?.0,
-            None => *self.pages.range(from / PAGE..).next()?.0,
+        let page = match self {
+            _ if self.is_dense() || from < page_align_up(self.image_range().len() as u64) => from / PAGE,
+            Self::OnVolume { data, .. } => data.blocks().range(from / PAGE..u64::MAX).next()?.0,
+            Self::InMemory(file) => *file.pages.range(from / PAGE..).next()?.0,
         };
-        Some(from.max(page * PAGE)).filter(|&at| at < self.size)
+        Some(from.max(page * PAGE)).filter(|&at| at < self.size())
     }
 
     /// Returns the first offset in `range` that is in a hole, or the end of the range.
     pub(crate) fn next_hole(&self, range: Range<u64>) -> u64 {
-        let start = range.start.max(page_align_up(self.image.len() as u64));
+        let start = range.start.max(page_align_up(self.image_range().len() as u64));
         let pages = start / PAGE..range.end.div_ceil(PAGE);
-        let page = match &self.stored {
+        let page = match self {
             _ if self.is_dense() => pages.end,
-            Some(stored) => stored.blocks.first_missing(pages),
-            None => pages.clone().find(|page| !self.pages.contains_key(page)).unwrap_or(pages.end),
+            Self::OnVolume { data, .. } => data.blocks().first_missing(pages),
+            Self::InMemory(file) => pages.clone().find(|page| !file.pages.contains_key(page)).unwrap_or(pages.end),
         };
         start.max(page * PAGE).min(range.end)
+    }
+
+    /// Returns the number of pages within `range` that are not holes. The range must start at a page.
+    pub(crate) fn data_pages(&self, range: Range<u64>) -> u64 {
+        let mut at = range.start;
+        let end = range.end.min(self.size());
+        let mut pages = 0;
+        while let Some(start) = self.next_data(at).filter(|&start| start < end) {
+            at = self.next_hole(start..end);
+            pages += (at - start).div_ceil(PAGE);
+        }
+        pages
+    }
+
+    /// Returns `st_blocks`.
+    pub(crate) fn block_count(&self) -> u64 {
+        self.page_count().min(self.size().div_ceil(PAGE)) * (PAGE / BLOCK_BYTES)
+    }
+}
+
+impl MemoryFile {
+    /// Fails with `EPERM` if the seals forbid resizing to `size` or include `seal`.
+    fn check_seals(&self, size: u64, seal: u32) -> Result<(), Errno> {
+        let seal =
+            seal | if size < self.size { F_SEAL_SHRINK } else { 0 } | if size > self.size { F_SEAL_GROW } else { 0 };
+        if self.seals.unwrap_or(0) & seal == 0 { Ok(()) } else { Err(Errno::EPERM) }
     }
 
     /// Zeroes a range of the private pages, and frees those that it covers. Returns how many it has freed.
@@ -127,23 +179,6 @@ impl FileContents {
             end - start == PAGE
         });
         covered.count() as u64
-    }
-
-    /// Returns the number of pages within `range` that are not holes. The range must start at a page.
-    pub(crate) fn data_pages(&self, range: Range<u64>) -> u64 {
-        let mut at = range.start;
-        let end = range.end.min(self.size);
-        let mut pages = 0;
-        while let Some(start) = self.next_data(at).filter(|&start| start < end) {
-            at = self.next_hole(start..end);
-            pages += (at - start).div_ceil(PAGE);
-        }
-        pages
-    }
-
-    /// Returns `st_blocks`.
-    pub(crate) fn block_count(&self) -> u64 {
-        self.page_count().min(self.size.div_ceil(PAGE)) * (PAGE / BLOCK_BYTES)
     }
 
     /// Reads at `offset`. The range must lie within one page.
@@ -202,14 +237,22 @@ impl Libos {
         }
     }
 
+    /// Like [`Self::contents`], and fails with `EINVAL` for a file on a volume.
+    pub(crate) fn memory_file(&mut self, ino: Ino) -> Result<&mut MemoryFile, Errno> {
+        match self.contents(ino)? {
+            FileContents::InMemory(file) => Ok(file),
+            FileContents::OnVolume { .. } => Err(Errno::EINVAL),
+        }
+    }
+
     pub(crate) fn seals(&mut self, ino: Ino) -> u32 {
-        self.contents(ino).ok().and_then(|contents| contents.seals).unwrap_or(F_SEAL_SEAL)
+        self.memory_file(ino).ok().and_then(|contents| contents.seals).unwrap_or(F_SEAL_SEAL)
     }
 
     /// `F_ADD_SEALS`.
     pub(crate) fn add_seals(&mut self, ino: Ino, additional: u32) -> Result<(), Errno> {
         let before = self.seals(ino);
-        let object = self.contents(ino)?.object;
+        let object = self.contents(ino)?.object();
         if additional & !ALL_SEALS != 0 {
             return Err(Errno::EINVAL);
         }
@@ -223,7 +266,7 @@ impl Libos {
         {
             return Err(Errno::EBUSY);
         }
-        self.contents(ino)?.seals = Some(before | additional);
+        self.memory_file(ino)?.seals = Some(before | additional);
         Ok(())
     }
 
@@ -239,7 +282,7 @@ impl Libos {
             return file.read(offset, to);
         }
         let image = self.vfs.image.clone();
-        let contents = self.contents(ino)?;
+        let contents = self.memory_file(ino)?;
         let len = contents.size.saturating_sub(offset).min(to.len() as u64) as usize;
         let to = &mut to[..len];
         match contents.object {
@@ -270,7 +313,7 @@ impl Libos {
         }
         let image = self.vfs.image.clone();
         let space_left = if self.is_memory_short() { 0 } else { self.vfs.free_pages(ino) };
-        let contents = self.contents(ino)?;
+        let contents = self.memory_file(ino)?;
         contents.check_seals(end.max(contents.size), SEAL_WRITES)?;
         if let Some(object) = contents.object {
             if end > contents.size {
@@ -310,7 +353,7 @@ impl Libos {
         if let Some(mut file) = self.volume_file(ino, backend) {
             return file.resize(size);
         }
-        let contents = self.contents(ino)?;
+        let contents = self.memory_file(ino)?;
         contents.check_seals(size, 0)?;
         let object = contents.object;
         let old_size = contents.size;
@@ -322,7 +365,7 @@ impl Libos {
                 backend.write_object(object, size, &zero_tail).map_err(|_| Errno::ENOSPC)?;
             }
         }
-        let contents = self.contents(ino)?;
+        let contents = self.memory_file(ino)?;
         let freed = contents.resize(size);
         self.vfs.account_pages(ino, 0, freed);
         Ok(())
@@ -336,7 +379,7 @@ impl Libos {
             return file.punch_hole(range).inspect(|()| self.notify_file(ino, IN_MODIFY));
         }
         let max_len = self.config.max_memory;
-        let contents = self.contents(ino)?;
+        let contents = self.memory_file(ino)?;
         contents.check_seals(contents.size, SEAL_WRITES)?;
         let dense_len =
             if contents.object.is_some() { contents.size } else { page_align_up(contents.image.len() as u64) };
@@ -368,7 +411,7 @@ impl Libos {
         }
         let image = self.vfs.image.clone();
         let new_object_id = SharedMemoryId(self.next_object);
-        let contents = self.contents(ino)?;
+        let contents = self.memory_file(ino)?;
         if let Some(object) = contents.object {
             return Ok(object);
         }
@@ -417,11 +460,13 @@ impl Libos {
             if let Some(mut file) = self.volume_file(ino, backend) {
                 file.delete();
             }
-            let pages = self.contents(ino).map_or(0, |contents| contents.pages.len() as u64);
+            let pages = self.memory_file(ino).map_or(0, |contents| contents.pages.len() as u64);
             self.vfs.account_pages(ino, 0, pages);
             let Some(inode) = self.vfs.inodes.remove(&ino) else { continue };
             self.vfs.mark_deleted(ino, &inode.data);
-            if let InodeData::File(FileContents { object: Some(object), .. }) = inode.data {
+            if let InodeData::File(contents) = inode.data
+                && let Some(object) = contents.object()
+            {
                 self.objects.remove(&object);
                 backend.drop_object(object);
             }

@@ -72,15 +72,14 @@ impl Libos {
         listing: &mut Vec<ListedEntry>,
     ) -> Result<(), Errno> {
         let directory = self.vfs.directory(ino)?;
-        for (&position, name) in directory.order.range(from.saturating_sub(DOT_ENTRIES) + 1..).take(count) {
-            let ino = directory.entries.get(name).map_or(0, |entry| entry.ino);
+        for (position, entry) in directory.entries.iter_from(from.saturating_sub(DOT_ENTRIES) + 1).take(count) {
             // The `DT_*` value is the file type without its shift.
-            let kind = (self.vfs.get(ino)?.mode >> 12) as u8;
+            let kind = (self.vfs.get(entry.id)?.mode >> 12) as u8;
             listing.push(ListedEntry {
                 next_offset: position + DOT_ENTRIES,
-                ino: id_of(ino),
+                ino: id_of(entry.id),
                 kind,
-                name: name.clone(),
+                name: entry.name.to_vec(),
             });
         }
         if directory.is_proc_root {

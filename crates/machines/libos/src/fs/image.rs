@@ -7,7 +7,7 @@
 //! and base-256 numbers; star's `SCHILY.xattr` records.
 
 use crate::fs::contents::FileContents;
-use crate::fs::vfs::{Device, Directory, InodeData, S_IFBLK, S_IFCHR, S_IFDIR, S_IFIFO, S_IFLNK, S_IFREG, Vfs};
+use crate::fs::vfs::{Device, InodeData, S_IFBLK, S_IFCHR, S_IFDIR, S_IFIFO, S_IFLNK, S_IFREG, Vfs};
 use crate::ids::Ino;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -161,17 +161,11 @@ pub(crate) fn create_directories(
 ) -> Result<Ino, &'static str> {
     let mut directory = root;
     for part in components {
-        let found = vfs
-            .directory(directory)
-            .map_err(|_| "path component is not a directory")?
-            .entries
-            .get(*part)
-            .map(|e| e.ino);
+        let found = vfs.directory(directory).map_err(|_| "path component is not a directory")?.entries.get(part);
         directory = match found {
             Some(ino) => ino,
             None => {
-                let new =
-                    vfs.add_beside(directory, S_IFDIR | 0o755, InodeData::Directory(Directory::default()), now_ns);
+                let new = vfs.add_beside(directory, S_IFDIR | 0o755, InodeData::empty_directory(), now_ns);
                 vfs.link(directory, part, new, now_ns).map_err(|_| "path component is not a directory")?;
                 new
             }
@@ -206,7 +200,7 @@ fn add_entry(
     let mode = field(100..108).unwrap_or(0o644) as u32 & 0o7777;
     let device = || field(329..337).unwrap_or(0) << 8 | field(337..345).unwrap_or(0) & 0xff;
     let components = components(path)?;
-    let page_count = contents.pages.len() as u64;
+    let page_count = contents.private_pages();
     let (kind, inode_data) = match header[156] {
         b'0' | 0 | b'7' if !path.ends_with(b"/") => (S_IFREG, InodeData::File(contents)),
         b'1' => {
@@ -216,10 +210,10 @@ fn add_entry(
             }
             return link_at(vfs, root, &components, target, now_ns).map(|()| target);
         }
-        b'2' => (S_IFLNK, InodeData::Symlink(link.to_vec())),
+        b'2' => (S_IFLNK, InodeData::Symlink(link.into())),
         b'3' => (S_IFCHR, InodeData::Device(Device::from_number(device()))),
         b'4' => (S_IFBLK, InodeData::Device(Device::Unknown(device()))),
-        b'5' | b'0' | 0 | b'7' => (S_IFDIR, InodeData::Directory(Directory::default())),
+        b'5' | b'0' | 0 | b'7' => (S_IFDIR, InodeData::empty_directory()),
         b'6' => (S_IFIFO, InodeData::Pipe(None)),
         _ => return Err("unknown entry type"),
     };
@@ -248,10 +242,11 @@ fn add_entry(
 fn link_at(vfs: &mut Vfs, root: Ino, components: &[&[u8]], ino: Ino, now_ns: u64) -> Result<(), &'static str> {
     let (name, ancestors) = components.split_last().ok_or("empty file name")?;
     let directory = create_directories(vfs, root, ancestors, now_ns)?;
-    if vfs.directory(directory).is_ok_and(|directory| directory.entries.contains_key(*name)) {
+    if vfs.child(directory, name).is_some() {
         let old = vfs.unlink(directory, name, now_ns).map_err(|_| "cannot replace an existing entry")?;
         if old != ino && vfs.get(old).is_ok_and(|inode| inode.nlink == 0) {
             vfs.inodes.remove(&old);
+            vfs.xattrs.remove(&old);
         }
     }
     vfs.link(directory, name, ino, now_ns).map_err(|_| "path component is not a directory")

@@ -185,12 +185,13 @@ impl Mounts {
     }
 }
 
-impl super::vfs::DirEntry {
-    /// Returns what a path finds at this entry of a directory in `mount`.
+impl super::vfs::Directory {
+    /// Returns what a path finds under `name`, if it has reached the directory through `mount`.
     #[inline]
-    pub(super) fn node(&self, mount: MountId, mounts: &Mounts) -> Result<Node, Errno> {
-        let node = Node::File(self.ino, mount);
-        if self.is_mount_point { mounts.enter(node) } else { Ok(node) }
+    pub(super) fn lookup(&self, name: &[u8], mount: MountId, mounts: &Mounts) -> Result<Option<Node>, Errno> {
+        let Some(ino) = self.entries.get(name) else { return Ok(None) };
+        let node = Node::File(ino, mount);
+        if self.has_mount_point(name) { mounts.enter(node).map(Some) } else { Ok(Some(node)) }
     }
 }
 
@@ -203,15 +204,6 @@ impl Vfs {
         }
     }
 
-    /// Returns the directory and name of an inode's link.
-    fn name_of(&self, ino: Ino) -> Option<(Ino, Vec<u8>)> {
-        self.newest_name(ino).or_else(|| {
-            let parent = self.directory(ino).ok()?.parent;
-            let (name, _) = self.directory(parent).ok()?.entries.iter().find(|(_, entry)| entry.ino == ino)?;
-            Some((parent, name.clone()))
-        })
-    }
-
     /// Returns the path of a node in its container. Returns `None` if it has no name there, or if the path is longer
     /// than `PATH_MAX`.
     pub(crate) fn path_of(&self, mut node: Node) -> Option<Vec<u8>> {
@@ -220,7 +212,7 @@ impl Vfs {
         while let Node::File(ino, mount) = self.mounts.leave(node)
             && ino != self.mounts.get(mount).root
         {
-            let (directory, name) = self.name_of(ino)?;
+            let (directory, name) = self.newest_name(ino)?;
             len += name.len() + 1;
             if len >= PATH_MAX as usize {
                 return None;
@@ -234,7 +226,7 @@ impl Vfs {
 
     /// Like [`Self::path_of`], through the nearest mount of a container that shows the inode.
     pub(crate) fn path_in(&self, container: usize, ino: Ino) -> Option<Vec<u8>> {
-        let ancestors = core::iter::successors(Some(ino), |&at| Some(self.name_of(at)?.0));
+        let ancestors = core::iter::successors(Some(ino), |&at| Some(self.newest_name(at)?.0));
         let is_mounted = |at| self.mounts.of_container(container).find(|(_, mount)| mount.root == at);
         let (mount, _) = ancestors.take(PATH_MAX as usize).find_map(is_mounted)?;
         self.path_of(Node::File(ino, mount))

@@ -14,7 +14,7 @@ use crate::fs::path::MAX_SYMLINKS;
 use crate::fs::permission::MODE_BITS;
 use crate::fs::proc::SystemFile;
 use crate::fs::stat::PROC_MINOR;
-use crate::fs::vfs::{Directory, FIRST_MINOR, InodeData, NAME_MAX, Node, S_IFDIR, S_IFREG, Vfs};
+use crate::fs::vfs::{FIRST_MINOR, InodeData, NAME_MAX, Node, S_IFDIR, S_IFREG, Vfs};
 use crate::fs::volume::ino_of;
 use crate::ids::{Ino, MountId};
 use alloc::string::String;
@@ -142,7 +142,9 @@ impl Vfs {
                 continue;
             }
             let minor = if kind == FileSystemType::Proc { PROC_MINOR } else { self.mounts.allocate_minor() };
-            self.inodes.entry(directory).and_modify(|inode| inode.minor = minor);
+            if let Some(inode) = self.inodes.get_mut(&directory) {
+                inode.minor = minor;
+            }
             if path == SHM_PATH {
                 self.mounts
                     .tmpfs
@@ -206,7 +208,9 @@ impl Vfs {
                 let minor = self.mounts.allocate_minor();
                 mount.root =
                     self.add(minor, S_IFREG | 0o444, InodeData::File(FileContents::from_image(range.clone())), now);
-                self.inodes.entry(mount.root).and_modify(|file| file.nlink = 1);
+                if let Some(file) = self.inodes.get_mut(&mount.root) {
+                    file.nlink = 1;
+                }
             }
         }
         Ok(PlannedMount { target: config.target.clone(), depth: in_image.len(), mount })
@@ -222,7 +226,7 @@ impl Vfs {
         let minor = self.mounts.allocate_minor();
         let root = self.add_root(minor, now);
         let is_directory = load(self, root)?;
-        let file = self.directory(root).ok().and_then(|root| root.entries.values().next()).map(|entry| entry.ino);
+        let file = self.directory(root).ok().and_then(|root| root.entries.iter().next()).map(|entry| entry.id);
         Ok(if is_directory { root } else { file.unwrap_or(root) })
     }
 
@@ -284,7 +288,7 @@ impl Vfs {
             }
         };
         if let Some(InodeData::Directory(parent)) = self.inodes.get_mut(&directory).map(|inode| &mut inode.data) {
-            parent.entries.entry(name).and_modify(|entry| entry.is_mount_point = true);
+            parent.mount_points.extend(parent.entries.position_of(&name));
         }
         Ok(point)
     }
@@ -296,7 +300,7 @@ impl Vfs {
             self.mounts.covering.keys().any(|point| matches!(point, Node::File(other, _) if *other == ino));
         match &self.get(ino)?.data {
             InodeData::Directory(old) if old.entries.is_empty() && !is_covered => {}
-            InodeData::File(old) if old.size == 0 && !is_covered => {}
+            InodeData::File(old) if old.size() == 0 && !is_covered => {}
             InodeData::Directory(_) => return Err(Errno::EISDIR),
             _ => return Err(Errno::ENOTDIR),
         }
@@ -318,7 +322,7 @@ impl Vfs {
             return Err(Errno::ENAMETOOLONG);
         }
         let ino = match is_directory {
-            true => self.add_beside(directory, S_IFDIR | 0o755, InodeData::Directory(Directory::default()), now),
+            true => self.add_beside(directory, S_IFDIR | 0o755, InodeData::empty_directory(), now),
             false => self.add_beside(directory, S_IFREG | 0o644, InodeData::File(FileContents::default()), now),
         };
         self.link(directory, name, ino, now)?;
@@ -374,8 +378,7 @@ impl Vfs {
         while let Some(name) = rest.pop() {
             let node = match resolved.last().map_or(Some(self.mounts.root_of(container)), |parent| parent.node) {
                 Some(Node::File(parent, mount)) => {
-                    let entry = self.directory(parent).ok().and_then(|parent| parent.entries.get(&name));
-                    entry.map(|entry| entry.node(mount, &self.mounts)).transpose()?
+                    self.directory(parent).map_or(Ok(None), |parent| parent.lookup(&name, mount, &self.mounts))?
                 }
                 _ => None,
             };
@@ -416,10 +419,10 @@ impl Vfs {
             let mut directories = Vec::from([root]);
             let mut entries = Vec::new();
             while let Some(directory) = directories.pop() {
-                let Ok(Directory { entries: listed, .. }) = self.directory(directory) else { continue };
-                for (name, entry) in listed.iter().filter(|(_, entry)| !entry.is_mount_point) {
-                    entries.push((directory, name.clone(), entry.ino));
-                    directories.push(entry.ino);
+                let Ok(listed) = self.directory(directory) else { continue };
+                for entry in listed.entries.iter().filter(|entry| !listed.has_mount_point(&entry.name)) {
+                    entries.push((directory, entry.name.clone(), entry.id));
+                    directories.push(entry.id);
                 }
             }
             for (directory, name, ino) in entries.into_iter().rev() {

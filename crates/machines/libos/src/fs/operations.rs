@@ -128,14 +128,14 @@ impl Libos {
             (_, SEEK_CUR) => from(description.offset)?,
             (FileKind::Directory(Node::Proc(_)), SEEK_END) => from(0)?,
             (FileKind::Synthetic(text), SEEK_END) => from(text.len() as u64)?,
-            (&FileKind::File(ino), SEEK_END) => from(self.contents(ino)?.size)?,
+            (&FileKind::File(ino), SEEK_END) => from(self.contents(ino)?.size())?,
             (&FileKind::File(ino), SEEK_DATA) => self.contents(ino)?.next_data(offset as u64).ok_or(Errno::ENXIO)?,
             (&FileKind::File(ino), SEEK_HOLE) => {
                 let contents = self.contents(ino)?;
-                if offset as u64 >= contents.size {
+                if offset as u64 >= contents.size() {
                     return Err(Errno::ENXIO);
                 }
-                contents.next_hole(offset as u64..contents.size)
+                contents.next_hole(offset as u64..contents.size())
             }
             _ => return Err(Errno::EINVAL),
         };

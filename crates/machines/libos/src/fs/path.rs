@@ -94,7 +94,7 @@ impl Libos {
                         self.vfs.parent_of(directory)?
                     }));
                 }
-                let entry = dir.entries.get(name).map(|entry| entry.node(mount, &self.vfs.mounts)).transpose()?;
+                let entry = dir.lookup(name, mount, &self.vfs.mounts)?;
                 if entry.is_none() && dir.is_proc_root {
                     return Ok(self.proc_process_named(pid, name).map(Node::Proc));
                 }
@@ -109,7 +109,7 @@ impl Libos {
     pub(crate) fn link_target(&self, node: Node) -> Option<Vec<u8>> {
         match node {
             Node::File(ino, _) => match &self.vfs.get(ino).ok()?.data {
-                InodeData::Symlink(target) => Some(target.clone()),
+                InodeData::Symlink(target) => Some(target.to_vec()),
                 _ => None,
             },
             Node::Proc(at) => self.proc_link_target(at),

@@ -7,9 +7,10 @@ use crate::LibosConfig;
 use crate::fs::contents::FileContents;
 use crate::fs::image::create_directories;
 use crate::fs::proc::SystemFile;
-use crate::fs::vfs::{Device, InodeData, Node, S_IFCHR, S_IFLNK, S_IFREG, Vfs};
+use crate::fs::vfs::{Device, InodeData, Node, S_IFCHR, S_IFLNK, S_IFREG, SyntheticFile, Vfs};
 use crate::ids::Ino;
 use crate::kernel::Libos;
+use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
@@ -71,7 +72,7 @@ fn text_file(text: &[u8]) -> InodeData {
 /// Returns the content of a regular file in the image's `/etc`.
 fn read_etc_file(vfs: &Vfs, etc: Ino, name: &[u8]) -> Option<Vec<u8>> {
     let InodeData::File(contents) = &vfs.get(vfs.child(etc, name)?).ok()?.data else { return None };
-    Some((*vfs.image).as_ref().get(contents.image.clone())?.to_vec())
+    Some((*vfs.image).as_ref().get(contents.image_range())?.to_vec())
 }
 
 /// Adds the machine's own names and the configured ones to `/etc/hosts`, as container engines do: programs look them up
@@ -108,10 +109,11 @@ fn install_system_files(vfs: &mut Vfs, root: Ino, files: &[(String, SystemFile)]
     for (path, file) in files {
         match *file {
             SystemFile::Link(target) => {
-                install(vfs, root, path, S_IFLNK | 0o777, InodeData::Symlink(target.into()), now_ns)
+                install(vfs, root, path, S_IFLNK | 0o777, InodeData::Symlink(target.as_bytes().into()), now_ns)
             }
             content => {
-                install(vfs, root, path, S_IFREG | 0o444, InodeData::Synthetic { path: path.clone(), content }, now_ns)
+                let file = Box::new(SyntheticFile { path: path.clone(), content });
+                install(vfs, root, path, S_IFREG | 0o444, InodeData::Synthetic(file), now_ns)
             }
         }
     }
@@ -134,7 +136,7 @@ pub(super) fn add_builtin_files(vfs: &mut Vfs, root: Ino, config: &LibosConfig, 
     }
     install_system_files(vfs, root, system_files, now);
     for (path, target) in SYMLINKS {
-        install(vfs, root, path, S_IFLNK | 0o777, InodeData::Symlink(target.into()), now);
+        install(vfs, root, path, S_IFLNK | 0o777, InodeData::Symlink(target.as_bytes().into()), now);
     }
     if let Ok(proc) = create_directories(vfs, root, &[b"proc"], now)
         && let Ok(directory) = vfs.directory_mut(proc)
@@ -158,10 +160,8 @@ impl Libos {
         let mut by_path = BTreeMap::new();
         by_path.extend(files);
         for inode in self.vfs.inodes.values_mut() {
-            match &mut inode.data {
-                InodeData::Synthetic { path, content } => *content = by_path.get(path).copied().unwrap_or_default(),
-                InodeData::Directory(directory) => directory.restore_order(),
-                _ => {}
+            if let InodeData::Synthetic(file) = &mut inode.data {
+                file.content = by_path.get(&file.path).copied().unwrap_or_default();
             }
         }
     }

@@ -61,7 +61,8 @@ impl Libos {
         self.check_permission(pid, directory, W_OK | X_OK)
     }
 
-    fn check_metadata_space(&self, directory: Ino, bytes: u64) -> Result<(), Errno> {
+    fn check_metadata_space(&mut self, directory: Ino, bytes: u64) -> Result<(), Errno> {
+        self.throttle_changes(directory)?;
         self.wait_for_growth(directory)?;
         if bytes > self.vfs.free_metadata_bytes(directory) { Err(Errno::ENOSPC) } else { Ok(()) }
     }
@@ -69,9 +70,8 @@ impl Libos {
     /// Creates an inode for `directory` without linking it. Applies the umask.
     pub(crate) fn create_inode(&mut self, pid: u32, directory: Ino, mode: u32, data: InodeData) -> Result<Ino, Errno> {
         self.check_creation(pid, directory)?;
-        let who = self.credentials_of(pid)?;
         if matches!(data, InodeData::Device(_)) {
-            who.require(CAP_MKNOD)?;
+            self.credentials_of(pid)?.require(CAP_MKNOD)?;
         }
         self.check_metadata_space(directory, data.metadata_bytes() + name_bytes(&[0; pollux_volume::NAME_MAX]))?;
         let is_volume_full = volume_of(directory).is_some() && self.vfs.free_pages(directory) == 0;
@@ -80,6 +80,7 @@ impl Libos {
         }
         let umask =
             if mode & S_IFMT != S_IFLNK { self.processes.get(&pid).map_or(0, |process| process.umask) } else { 0 };
+        let who = self.credentials_of(pid)?;
         let Permissions { mode, uid, gid } = self.permissions(directory)?.of_new_file(who, mode, umask);
         let ino = self.vfs.add_beside(directory, mode, data, self.wall_clock());
         let inode = self.vfs.get_mut(ino)?;
@@ -113,12 +114,11 @@ impl Libos {
             return Err(Errno::EXDEV);
         }
         self.check_creation(pid, directory)?;
-        let inode = self.vfs.get(ino)?;
-        if inode.kind() == S_IFDIR {
+        if self.vfs.get(ino)?.kind() == S_IFDIR {
             return Err(Errno::EPERM);
         }
         self.check_metadata_space(directory, name_bytes(name))?;
-        if inode.nlink == 0 && !self.vfs.linkable.remove(&ino) {
+        if self.vfs.get(ino)?.nlink == 0 && !self.vfs.linkable.remove(&ino) {
             return Err(Errno::ENOENT);
         }
         self.vfs.link(directory, name, ino, self.wall_clock())?;
@@ -135,7 +135,7 @@ impl Libos {
         ino: Ino,
         expects_directory: bool,
     ) -> Result<(), Errno> {
-        let is_mount_point = self.vfs.directory(directory)?.entries.get(name).is_some_and(|entry| entry.is_mount_point);
+        let is_mount_point = self.vfs.directory(directory)?.has_mount_point(name);
         self.permissions(directory)?.check_removal(self.credentials_of(pid)?, self.permissions(ino)?)?;
         match (self.vfs.directory(ino).is_ok(), expects_directory) {
             (true, false) => Err(Errno::EISDIR),

@@ -15,8 +15,11 @@ use crate::fs::volume::writeback::VolumeState;
 use crate::ids::{FileId, Ino, MountId, PipeId};
 use crate::serde_support::is_default;
 use crate::{LibosConfig, RootImage};
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+use core::num::NonZeroI64;
+use pollux_volume::{Entries, PackedMap, Xattrs};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use linux_raw_sys::general::{S_IFBLK, S_IFCHR, S_IFDIR, S_IFIFO, S_IFLNK, S_IFMT, S_IFREG, S_IFSOCK};
@@ -104,84 +107,55 @@ impl Device {
     }
 }
 
-#[derive(Clone, Debug)]
-pub(crate) struct DirEntry {
-    pub(crate) ino: Ino,
-    /// Position in the directory listing.
-    pub(crate) position: u64,
-    /// Whether a mount of some container covers the entry.
-    pub(crate) is_mount_point: bool,
-}
-
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Directory {
-    #[serde(with = "encoded_entries")]
-    pub(crate) entries: BTreeMap<Vec<u8>, DirEntry>,
-    /// The names by position. [`Directory::restore_order`] completes it after an import.
-    #[serde(skip)]
-    pub(crate) order: BTreeMap<u64, Vec<u8>>,
-    pub(crate) last_position: u64,
+    /// Their `id` is an [`Ino`].
+    pub(crate) entries: Entries,
+    /// The positions of the entries that a mount of some container covers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) mount_points: BTreeSet<u64>,
     /// The root of a file system is its own parent.
     pub(crate) parent: Ino,
     /// Whether this is `/proc`, which also lists processes.
     pub(crate) is_proc_root: bool,
 }
 
-/// Encodes each entry as a tuple, because a root image has many.
-mod encoded_entries {
-    use super::*;
-    use serde_bytes::{ByteBuf, Bytes};
-
-    type Entries = BTreeMap<Vec<u8>, DirEntry>;
-
-    pub(super) fn serialize<S: serde::Serializer>(entries: &Entries, serializer: S) -> Result<S::Ok, S::Error> {
-        let encoded =
-            entries.iter().map(|(name, entry)| (Bytes::new(name), entry.ino, entry.position, entry.is_mount_point));
-        serializer.collect_seq(encoded)
-    }
-
-    pub(super) fn deserialize<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Entries, D::Error> {
-        let mut entries = Entries::new();
-        for (name, ino, position, is_mount_point) in Vec::<(ByteBuf, Ino, u64, bool)>::deserialize(deserializer)? {
-            entries.insert(name.into_vec(), DirEntry { ino, position, is_mount_point });
-        }
-        Ok(entries)
+impl Directory {
+    pub(super) fn has_mount_point(&self, name: &[u8]) -> bool {
+        !self.mount_points.is_empty()
+            && self.entries.position_of(name).is_some_and(|position| self.mount_points.contains(&position))
     }
 }
 
-impl Directory {
-    pub(crate) fn restore_order(&mut self) {
-        for (name, entry) in &self.entries {
-            self.order.insert(entry.position, name.clone());
-        }
-    }
-
-    pub(crate) fn add(&mut self, name: Vec<u8>, ino: Ino) {
-        self.last_position += 1;
-        self.order.insert(self.last_position, name.clone());
-        self.entries.insert(name, DirEntry { ino, position: self.last_position, is_mount_point: false });
-    }
+/// A file whose content is generated on read.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SyntheticFile {
+    /// Where it was created. Another version of the library OS finds the content by it.
+    pub(crate) path: alloc::string::String,
+    #[serde(skip)]
+    pub(crate) content: SystemFile,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum InodeData {
     File(FileContents),
-    Directory(Directory),
-    Symlink(#[serde(with = "serde_bytes")] Vec<u8>),
+    Directory(Box<Directory>),
+    Symlink(#[serde(with = "serde_bytes")] Box<[u8]>),
     Device(Device),
     /// A FIFO, with its pipe while it is open.
     Pipe(Option<PipeId>),
     /// A UNIX socket file.
     Socket,
-    /// A file whose content is generated on read.
-    Synthetic {
-        /// Where it was created. Another version of the library OS finds the content by it.
-        path: alloc::string::String,
-        #[serde(skip)]
-        content: SystemFile,
-    },
+    Synthetic(Box<SyntheticFile>),
 }
 
+impl InodeData {
+    pub(crate) fn empty_directory() -> Self {
+        Self::Directory(Box::default())
+    }
+}
+
+/// All inodes of a volume stay in memory, so whatever most of them lack is boxed or stored elsewhere.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Inode {
     /// File type and permissions.
@@ -203,14 +177,13 @@ pub(crate) struct Inode {
     pub(crate) times: [i64; 3],
     /// The creation time. A volume does not store it.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) birth_ns: Option<i64>,
+    pub(crate) birth_ns: Option<NonZeroI64>,
     /// Directory and position of the most recently created link.
     pub(crate) latest_entry: (Ino, u64),
-    /// Extended attributes by their full names.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
     pub(crate) data: InodeData,
 }
+
+const _: () = assert!(size_of::<Inode>() <= 96, "the size decides how many files fit into memory");
 
 impl Inode {
     pub(crate) fn kind(&self) -> u32 {
@@ -220,7 +193,9 @@ impl Inode {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Vfs {
-    pub(crate) inodes: BTreeMap<Ino, Inode>,
+    pub(crate) inodes: PackedMap<Inode>,
+    /// The extended attributes of the inodes that have any.
+    pub(super) xattrs: BTreeMap<Ino, Xattrs>,
     next_ino: Ino,
     #[serde(skip, default = "crate::empty_root_image")]
     pub(crate) image: RootImage,
@@ -242,7 +217,8 @@ impl Vfs {
         system_files: &[(alloc::string::String, SystemFile)],
     ) -> Result<Self, RootImageError> {
         let mut vfs = Self {
-            inodes: BTreeMap::new(),
+            inodes: PackedMap::new(),
+            xattrs: BTreeMap::new(),
             next_ino: 1,
             image: config.root.clone(),
             orphans: BTreeSet::new(),
@@ -269,8 +245,10 @@ impl Vfs {
     /// Creates the root directory of a file system in memory.
     pub(crate) fn add_root(&mut self, minor: u16, now_ns: u64) -> Ino {
         let root = Directory { parent: self.next_ino, ..Directory::default() };
-        let ino = self.add(minor, S_IFDIR | 0o755, InodeData::Directory(root), now_ns);
-        self.inodes.entry(ino).and_modify(|root| root.nlink = 2);
+        let ino = self.add(minor, S_IFDIR | 0o755, InodeData::Directory(Box::new(root)), now_ns);
+        if let Some(root) = self.inodes.get_mut(&ino) {
+            root.nlink = 2;
+        }
         ino
     }
 
@@ -285,7 +263,7 @@ impl Vfs {
 
     /// Returns the inode of a directory entry, whatever is mounted on it.
     pub(crate) fn child(&self, directory: Ino, name: &[u8]) -> Option<Ino> {
-        Some(self.directory(directory).ok()?.entries.get(name)?.ino)
+        self.directory(directory).ok()?.entries.get(name)
     }
 
     /// Records that a file outside the volumes has gained and lost pages.
@@ -312,9 +290,8 @@ impl Vfs {
                 refs: 0,
                 was_mapped: false,
                 times: [now_ns as i64; 3],
-                birth_ns: Some(now_ns as i64),
+                birth_ns: NonZeroI64::new(now_ns as i64),
                 latest_entry: (0, 0),
-                xattrs: BTreeMap::new(),
                 data,
             },
         );
@@ -351,9 +328,7 @@ impl Vfs {
 
     /// Adds a directory entry. The name must be unused.
     pub(crate) fn link(&mut self, directory: Ino, name: &[u8], ino: Ino, now_ns: u64) -> Result<(), Errno> {
-        let parent_dir = self.directory_mut(directory)?;
-        parent_dir.add(name.to_vec(), ino);
-        let position = parent_dir.last_position;
+        let position = self.directory_mut(directory)?.entries.insert(name, ino);
         self.mark_entry_dirty(directory, name, true);
         let inode = self.get_mut(ino)?;
         inode.latest_entry = (directory, position);
@@ -370,16 +345,14 @@ impl Vfs {
     /// Returns the directory and name of the most recent link, if it still exists.
     pub(crate) fn newest_name(&self, ino: Ino) -> Option<(Ino, Vec<u8>)> {
         let (directory, position) = self.get(ino).ok()?.latest_entry;
-        Some((directory, self.directory(directory).ok()?.order.get(&position)?.clone()))
+        Some((directory, self.directory(directory).ok()?.entries.at(position)?.name.to_vec()))
     }
 
     /// Removes a directory entry but keeps the inode. See [`Vfs::queue_if_orphaned`].
     pub(crate) fn unlink(&mut self, directory: Ino, name: &[u8], now_ns: u64) -> Result<Ino, Errno> {
-        let parent_dir = self.directory_mut(directory)?;
-        let entry = parent_dir.entries.remove(name).ok_or(Errno::ENOENT)?;
-        parent_dir.order.remove(&entry.position);
+        let ino = self.directory_mut(directory)?.entries.remove(name).ok_or(Errno::ENOENT)?;
         self.mark_entry_dirty(directory, name, false);
-        let inode = self.get_mut(entry.ino)?;
+        let inode = self.get_mut(ino)?;
         inode.nlink = inode.nlink.saturating_sub(1);
         inode.times[2] = now_ns as i64;
         if inode.kind() == S_IFDIR {
@@ -387,7 +360,7 @@ impl Vfs {
             directory.nlink = directory.nlink.saturating_sub(1);
         }
         self.touch(directory, now_ns);
-        Ok(entry.ino)
+        Ok(ino)
     }
 
     /// Updates mtime and ctime.
@@ -445,11 +418,11 @@ impl Vfs {
     pub(crate) fn stat(&self, ino: Ino) -> Result<Stat, Errno> {
         let inode = self.get(ino)?;
         let (size, blocks, rdev) = match &inode.data {
-            InodeData::File(contents) => (contents.size, contents.block_count(), 0),
+            InodeData::File(contents) => (contents.size(), contents.block_count(), 0),
             InodeData::Directory(directory) => (directory.entries.len() as u64 * 20 + 40, 0, 0),
             InodeData::Symlink(target) => (target.len() as u64, 0, 0),
             InodeData::Device(device) => (0, 0, device.number()),
-            InodeData::Pipe(_) | InodeData::Socket | InodeData::Synthetic { .. } => (0, 0, 0),
+            InodeData::Pipe(_) | InodeData::Socket | InodeData::Synthetic(_) => (0, 0, 0),
         };
         Ok(Stat {
             dev: anonymous_device(inode.minor),

@@ -44,12 +44,23 @@ fn page_count(xattrs: &Xattrs) -> u64 {
 }
 
 impl Vfs {
+    /// Returns the attributes of a file by their full names.
+    pub(crate) fn xattrs(&self, ino: Ino) -> &Xattrs {
+        static NONE: Xattrs = Xattrs::new();
+        self.xattrs.get(&ino).unwrap_or(&NONE)
+    }
+
     /// Replaces all attributes of a file, without checking any limit.
     pub(super) fn replace_xattrs(&mut self, ino: Ino, xattrs: Xattrs) {
-        let Some(inode) = self.inodes.get_mut(&ino).filter(|inode| inode.xattrs != xattrs) else { return };
+        if *self.xattrs(ino) == xattrs || !self.inodes.contains_key(&ino) {
+            return;
+        }
         let pages = page_count(&xattrs);
         let bytes = xattr_bytes(&xattrs);
-        let old = core::mem::replace(&mut inode.xattrs, xattrs);
+        let old = self.xattrs.remove(&ino).unwrap_or_default();
+        if !xattrs.is_empty() {
+            self.xattrs.insert(ino, xattrs);
+        }
         if volume_of(ino).is_none() {
             self.account_pages(ino, pages, page_count(&old));
         }
@@ -57,8 +68,8 @@ impl Vfs {
     }
 
     pub(super) fn remove_file_capabilities(&mut self, ino: Ino) {
-        if let Some(inode) = self.inodes.get(&ino).filter(|inode| inode.xattrs.contains_key(CAPABILITY)) {
-            let mut xattrs = inode.xattrs.clone();
+        if self.xattrs(ino).contains_key(CAPABILITY) {
+            let mut xattrs = self.xattrs(ino).clone();
             xattrs.remove(CAPABILITY);
             self.replace_xattrs(ino, xattrs);
         }
@@ -96,14 +107,14 @@ impl Libos {
 
     pub(crate) fn get_xattr(&self, pid: u32, node: Node, name: &[u8]) -> Result<Vec<u8>, Errno> {
         let ino = self.check_xattr_access(pid, node, name, R_OK)?;
-        self.vfs.get(ino)?.xattrs.get(name).cloned().ok_or(Errno::ENODATA)
+        self.vfs.xattrs(ino).get(name).cloned().ok_or(Errno::ENODATA)
     }
 
     /// Returns the names that the process may see, each followed by a NUL.
     pub(crate) fn list_xattrs(&self, pid: u32, node: Node) -> Result<Vec<u8>, Errno> {
         let Some(ino) = self.ino_of(node) else { return Ok(Vec::new()) };
         let sees_trusted = self.credentials_of(pid)?.has(CAP_SYS_ADMIN);
-        let names = self.vfs.get(ino)?.xattrs.keys().filter(|name| is_supported(name));
+        let names = self.vfs.xattrs(ino).keys().filter(|name| is_supported(name));
         let names = names.filter(|name| sees_trusted || !name.starts_with(TRUSTED));
         Ok(names.flat_map(|name| name.iter().copied().chain([0])).collect())
     }
@@ -123,7 +134,7 @@ impl Libos {
         self.check_writable(node)?;
         let ino = self.check_xattr_access(pid, node, name, W_OK)?;
         self.wait_for_growth(ino)?;
-        let mut xattrs = self.vfs.get(ino)?.xattrs.clone();
+        let mut xattrs = self.vfs.xattrs(ino).clone();
         let before = page_count(&xattrs);
         let max_bytes = xattr_bytes(&xattrs).saturating_add(self.vfs.free_metadata_bytes(ino));
         let old = match value {

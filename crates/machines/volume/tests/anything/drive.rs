@@ -35,9 +35,9 @@ fn read_image(image: &[u8]) -> (VolumeTree, Option<LogPosition>, Option<Corrupti
 
 /// Asserts that no entry dangles and no inode is orphaned.
 fn check_tree(tree: &VolumeTree) {
-    let linked_ids: Vec<u64> = tree.nodes.values().flat_map(|node| node.entries.values().copied()).collect();
+    let linked_ids: Vec<u64> = tree.nodes.values().flat_map(|node| node.entries().ids()).collect();
     assert!(linked_ids.iter().all(|id| tree.nodes.contains_key(id) && *id < tree.next_id));
-    assert!(tree.nodes.keys().all(|id| *id == ROOT || linked_ids.contains(id)));
+    assert!(tree.nodes.keys().all(|id| id == ROOT || linked_ids.contains(&id)));
 }
 
 fn commit_transaction(image: &mut [u8], position: LogPosition, transaction: Transaction) {
@@ -76,7 +76,7 @@ fn check_round_trip(image: &mut [u8]) {
     let (reread, position, corruption) = read_image(image);
     assert_eq!((position.is_some(), corruption), (true, None), "a commit corrupted a valid volume");
     if let Some(directory) = tree.nodes.get(&ROOT) {
-        assert_eq!(reread.nodes[&ROOT].entries, directory.entries);
+        assert!(reread.nodes[&ROOT].entries().iter().eq(directory.entries()));
     }
 }
 

@@ -286,7 +286,7 @@ impl PageCache {
         if self.loading_pages >= 3 * max_pages {
             return Ok(());
         }
-        let stored = file.blocks.range(pages.start..pages.end.min(pages.start + max_pages));
+        let stored = file.blocks().range(pages.start..pages.end.min(pages.start + max_pages));
         // The block of a page in the object of a mapped file may be out of date, or not written yet.
         let stored = stored.filter(|&(page, _)| file.object_with(page).is_none());
         for extent in extents(stored.filter(|&(page, _)| self.index(ino, page).is_none())).collect::<Vec<_>>() {

@@ -5,10 +5,12 @@
 //! after all are flushed.
 
 use super::cache::{PageCache, Read};
+use super::compaction::Compaction;
 use super::paging::Paging;
 use super::volume_of;
 use crate::abi::Errno;
 use crate::backend::Backend;
+use crate::ids::Ino;
 use crate::kernel::Libos;
 use crate::mm::address_space::PAGE;
 use crate::wait_queue::{Alarm, WaitKey};
@@ -26,6 +28,8 @@ use serde::{Deserialize, Serialize};
 const WRITEBACK_DELAY_NS: u64 = 5_000_000_000;
 /// The most requests in flight on all disks together.
 const MAX_REQUESTS: usize = 128;
+/// A commit starts when so many inodes and directory entries have changed. At twice as many, new entries wait.
+const MAX_CHANGES: usize = 16 << 10;
 /// Exit status when a volume cannot be used.
 const EXIT_VOLUME_FAILED: i32 = 1;
 /// How many errors of a volume are printed.
@@ -72,8 +76,9 @@ pub(crate) struct Disk {
     error: Option<Errno>,
     /// The writer's current failure has been reported.
     awaits_retry: bool,
-    /// The capacity that the next commit sets, in bytes.
-    new_capacity: Option<u64>,
+    /// The capacity that the next compaction sets, in bytes.
+    pub(super) new_capacity: Option<u64>,
+    pub(super) compaction: Option<Compaction>,
     /// A resize for which the image has yet to be extended.
     extension: Option<Resize>,
     reports: u32,
@@ -160,7 +165,12 @@ impl Disk {
     /// Returns whether the volume is mounted, and no resize is in progress.
     pub(super) fn can_resize(&self) -> bool {
         let is_extending = || self.requests.values().any(|purpose| matches!(purpose, Purpose::Resize(_)));
-        self.is_mounted && self.extension.is_none() && self.new_capacity.is_none() && !is_extending()
+        self.is_mounted && self.extension.is_none() && !self.has_compaction() && !is_extending()
+    }
+
+    /// Returns whether a compaction is running or requested.
+    fn has_compaction(&self) -> bool {
+        self.compaction.is_some() || self.new_capacity.is_some()
     }
 
     pub(super) fn error(&self) -> Option<Errno> {
@@ -213,8 +223,8 @@ impl Libos {
         }
     }
 
-    /// Extends the image of a volume to `image_bytes`. If that succeeds, the next commit sets `capacity`, in bytes. Files
-    /// that exceed it stay, and cannot grow. That commit rewrites all metadata, even if `capacity` is 0 and so changes nothing.
+    /// Extends the image of a volume to `image_bytes`. If that succeeds, a compaction sets `capacity`, in bytes. Files
+    /// that exceed it stay, and cannot grow. It rewrites all metadata, even if `capacity` is 0 and so changes nothing.
     pub fn resize_volume(&mut self, slot: SlotId, capacity: u64, image_bytes: u64) {
         let mut disks = self.disks.list.iter_mut().zip(&self.config.volumes);
         if let Some((disk, config)) = disks.find(|(disk, _)| disk.slot == slot) {
@@ -251,8 +261,17 @@ impl Libos {
                 .any(|(volume, disk)| volume.may_be_dirty() || !volume.resident.is_empty() || disk.error.is_some())
     }
 
-    /// Schedules background write-back if any volume may be dirty.
+    fn has_many_changes(&self, index: usize) -> bool {
+        self.vfs.volumes[index].change_count() >= MAX_CHANGES && self.disks.list[index].error.is_none()
+    }
+
+    /// Schedules background write-back if any volume may be dirty, and requests it at once for one with many changes.
     pub(crate) fn arm_writeback_timer(&mut self) {
+        for index in 0..self.disks.list.len() {
+            if self.has_many_changes(index) {
+                self.request_commit(index);
+            }
+        }
         if self.needs_writeback_timer() {
             self.disks.is_writeback_armed = true;
             self.alarms.set(VirtTime(self.now.0 + WRITEBACK_DELAY_NS), Alarm::Writeback);
@@ -290,6 +309,16 @@ impl Libos {
             self.request_commit(index);
         }
         if dirty > max { Err(self.disks.list[index].error.unwrap_or(Errno::WAIT_FOR_DISK)) } else { Ok(()) }
+    }
+
+    /// Makes the caller wait while a file's volume has too many changes for one commit.
+    pub(crate) fn throttle_changes(&mut self, ino: Ino) -> Result<(), Errno> {
+        let Some(index) = volume_of(ino) else { return Ok(()) };
+        if self.vfs.volumes[index].change_count() < 2 * MAX_CHANGES || self.disks.list[index].error.is_some() {
+            return Ok(());
+        }
+        self.request_commit(index);
+        Err(Errno::WAIT_FOR_DISK)
     }
 
     /// Advances each disk's state machine. Must run during a syscall, fault or tick, not while an input is applied.
@@ -403,6 +432,9 @@ impl Libos {
                     self.finish_commit(index, None);
                 }
                 WriterState::Idle if is_requested => self.commit(index, &mut writer, backend)?,
+                WriterState::Idle if disk.has_compaction() && disk.error.is_none() => {
+                    disk.requested_commit = disk.started_commit + 1;
+                }
                 WriterState::Idle => {
                     disk.is_mounted = true;
                     if self.disks.is_closing {
@@ -439,23 +471,7 @@ impl Libos {
         }
         let transaction = self.begin_commit(index, writer, backend).ok_or("cannot be written: out of memory")?;
         self.wake_all(WaitKey::PageCache);
-        let volume = &mut self.vfs.volumes[index];
-        let released = core::mem::take(&mut volume.released);
-        let new_capacity = self.disks.list[index].new_capacity.take();
-        let resized = new_capacity.and_then(|capacity| volume.geometry.resized(capacity));
-        let geometry =
-            resized.filter(|new| new.image_bytes <= self.config.volumes[index].bytes).unwrap_or(volume.geometry);
-        if new_capacity.is_some() || writer.needs_compaction(&transaction, volume.metadata_bytes) {
-            let growth = geometry.capacity.saturating_sub(volume.geometry.capacity);
-            volume.headroom_bytes = volume.headroom_bytes.saturating_sub(growth);
-            volume.geometry = geometry;
-            if !writer.compact(self.vfs.encode_volume(index), released, geometry) {
-                return Err("cannot be written: its metadata exceeds the log".into());
-            }
-        } else if !transaction.is_empty() {
-            writer.commit(transaction, released);
-        }
-        Ok(())
+        Ok(self.write_metadata(index, writer, transaction)?)
     }
 
     /// Flushes all volumes for shutdown. Returns whether that has finished.

@@ -11,10 +11,11 @@ use super::writeback::VolumeState;
 use crate::abi::Errno;
 use crate::backend::{Backend, PAGE_CACHE, SharedMemoryId};
 use crate::fs::contents::{FileContents, page_chunks};
-use crate::fs::vfs::InodeData;
+use crate::fs::vfs::{InodeData, Vfs};
 use crate::ids::Ino;
 use crate::kernel::Libos;
 use crate::mm::address_space::{PAGE, SharedObject, page_align_up};
+use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -24,21 +25,43 @@ use serde::{Deserialize, Serialize};
 pub(super) static ZERO_PAGE: [u8; PAGE as usize] = [0; PAGE as usize];
 
 /// The data of a file on a volume.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct StoredData {
-    pub(crate) blocks: BlockMap,
-    pub(super) resident: Option<Resident>,
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum StoredData {
+    Unmapped(BlockMap),
+    Resident(Box<Resident>),
 }
 
 impl StoredData {
+    pub(crate) fn blocks(&self) -> &BlockMap {
+        match self {
+            Self::Unmapped(blocks) => blocks,
+            Self::Resident(resident) => &resident.blocks,
+        }
+    }
+
+    pub(super) fn blocks_mut(&mut self) -> &mut BlockMap {
+        match self {
+            Self::Unmapped(blocks) => blocks,
+            Self::Resident(resident) => &mut resident.blocks,
+        }
+    }
+
+    pub(super) fn resident(&self) -> Option<&Resident> {
+        if let Self::Resident(resident) = self { Some(resident) } else { None }
+    }
+
+    pub(super) fn resident_mut(&mut self) -> Option<&mut Resident> {
+        if let Self::Resident(resident) = self { Some(resident) } else { None }
+    }
+
     /// Returns whether a mapping may have put data where `blocks` still has a hole.
     pub(crate) fn has_unseen_writes(&self) -> bool {
-        self.resident.as_ref().is_some_and(|resident| resident.is_writable)
+        self.resident().is_some_and(|resident| resident.is_writable)
     }
 
     /// Returns the object of a mapped file, if `page` is in it.
     pub(super) fn object_with(&self, page: u64) -> Option<SharedMemoryId> {
-        self.resident.as_ref().filter(|resident| resident.has_page(page)).map(|resident| resident.object)
+        self.resident().filter(|resident| resident.has_page(page)).map(|resident| resident.object)
     }
 }
 
@@ -69,12 +92,21 @@ pub(crate) struct VolumeFile<'a> {
     pub(super) backend: &'a mut dyn Backend,
 }
 
+impl Vfs {
+    /// Returns `None` unless `ino` is a regular file on a volume.
+    pub(super) fn stored_data(&self, ino: Ino) -> Option<&StoredData> {
+        match &self.inodes.get(&ino)?.data {
+            InodeData::File(FileContents::OnVolume { data, .. }) => Some(data),
+            _ => None,
+        }
+    }
+}
+
 impl Libos {
     /// Returns `None` unless `ino` is a regular file on a volume.
     pub(crate) fn volume_file<'a>(&'a mut self, ino: Ino, backend: &'a mut dyn Backend) -> Option<VolumeFile<'a>> {
         let volume = self.vfs.volumes.get_mut(volume_of(ino)?)?;
-        let InodeData::File(FileContents { size, stored: Some(data), .. }) = &mut self.vfs.inodes.get_mut(&ino)?.data
-        else {
+        let InodeData::File(FileContents::OnVolume { size, data }) = &mut self.vfs.inodes.get_mut(&ino)?.data else {
             return None;
         };
         let cache = &mut self.disks.cache;
@@ -98,7 +130,7 @@ impl VolumeFile<'_> {
                     self.cache.read_ahead(self.ino, self.data, page, self.backend);
                 }
                 Some((PAGE_CACHE, slot + at % PAGE))
-            } else if self.data.blocks.get(page).is_some() {
+            } else if self.data.blocks().get(page).is_some() {
                 return Err(self.cache.miss(self.ino, self.data, page..end.div_ceil(PAGE), self.backend));
             } else {
                 None
@@ -127,7 +159,7 @@ impl VolumeFile<'_> {
         let head = (!range.start.is_multiple_of(PAGE)).then_some(range.start / PAGE);
         let tail = (!range.end.is_multiple_of(PAGE) && range.end < *self.size).then_some(range.end / PAGE);
         for page in head.into_iter().chain(tail) {
-            let is_stored = self.data.object_with(page).is_none() && self.data.blocks.get(page).is_some();
+            let is_stored = self.data.object_with(page).is_none() && self.data.blocks().get(page).is_some();
             if is_stored && self.cache.find(self.ino, page).is_none() {
                 return Err(self.cache.miss(self.ino, self.data, page..page + 1, self.backend));
             }
@@ -137,7 +169,7 @@ impl VolumeFile<'_> {
 
     /// Writes as much as there is space for, and returns the number of bytes. Fails with `ENOSPC` if that is none.
     pub(crate) fn write(&mut self, offset: u64, from: &[u8]) -> Result<usize, Errno> {
-        let mut holes = page_chunks(offset, from.len()).filter(|(at, _)| self.data.blocks.get(at / PAGE).is_none());
+        let mut holes = page_chunks(offset, from.len()).filter(|(at, _)| self.data.blocks().get(at / PAGE).is_none());
         let len = holes.nth(self.volume.free_pages() as usize).map_or(from.len(), |(_, range)| range.start);
         if len == 0 {
             return if from.is_empty() { Ok(0) } else { Err(Errno::ENOSPC) };
@@ -180,17 +212,17 @@ impl VolumeFile<'_> {
 
     pub(super) fn mark_dirty(&mut self, pages: Range<u64>) {
         let count = pages.end - pages.start;
-        self.volume.release(&self.data.blocks, pages.clone());
-        self.data.blocks.set(pages.start, core::iter::repeat_n(Block::DIRTY, count as usize));
+        self.volume.release(self.data.blocks(), pages.clone());
+        self.data.blocks_mut().set(pages.start, core::iter::repeat_n(Block::DIRTY, count as usize));
         self.volume.pages += count;
         self.volume.dirty_pages += count;
         self.volume.change(self.ino).add_pages(pages);
     }
 
     fn remove_pages(&mut self, pages: Range<u64>) {
-        self.volume.release(&self.data.blocks, pages.clone());
-        self.data.blocks.remove(pages.clone());
-        if let Some(resident) = &mut self.data.resident {
+        self.volume.release(self.data.blocks(), pages.clone());
+        self.data.blocks_mut().remove(pages.clone());
+        if let Some(resident) = self.data.resident_mut() {
             resident.hashes.remove(pages.clone());
         }
         self.cache.remove(self.ino, pages);
@@ -202,14 +234,14 @@ impl VolumeFile<'_> {
         let zeros = &ZERO_PAGE[..range.end.saturating_sub(range.start) as usize];
         match self.data.object_with(page) {
             _ if zeros.is_empty() => Ok(()),
-            _ if self.data.blocks.get(page).is_some() => self.overwrite(range.start, zeros),
+            _ if self.data.blocks().get(page).is_some() => self.overwrite(range.start, zeros),
             Some(object) => self.backend.write_object(object, range.start, zeros).map_err(|_| Errno::ENOMEM),
             None => Ok(()),
         }
     }
 
     fn set_size(&mut self, size: u64) -> Result<(), Errno> {
-        if let Some(&Resident { object, is_writable, .. }) = self.data.resident.as_ref() {
+        if let Some(&Resident { object, is_writable, .. }) = self.data.resident() {
             let old_len = page_align_up(*self.size);
             let len = page_align_up(size);
             if is_writable && size > *self.size && self.data.object_with(*self.size / PAGE).is_some() {
@@ -249,7 +281,7 @@ impl VolumeFile<'_> {
         self.zero(start..whole.start.min(end))?;
         self.zero(whole.end.max(whole.start)..end)?;
         if !whole.is_empty() {
-            if let Some(resident) = &self.data.resident {
+            if let Some(resident) = self.data.resident() {
                 self.backend.clear_object(resident.object, whole.clone()).map_err(|_| Errno::ENOMEM)?;
             }
             self.remove_pages(whole.start / PAGE..whole.end / PAGE);
@@ -277,7 +309,7 @@ impl VolumeFile<'_> {
 
     /// Returns how many pages of a byte range are in memory.
     pub(crate) fn cached_pages(&self, range: Range<u64>) -> u64 {
-        let stored = self.data.blocks.range(range.start / PAGE..range.end.div_ceil(PAGE));
+        let stored = self.data.blocks().range(range.start / PAGE..range.end.div_ceil(PAGE));
         let is_in_memory =
             |page: u64| self.data.object_with(page).is_some() || self.cache.count(self.ino, page..page + 1) > 0;
         stored.filter(|&(page, _)| is_in_memory(page)).count() as u64

@@ -7,7 +7,8 @@
 use super::volume_of;
 use super::writeback::VolumeState;
 use crate::abi::Errno;
-use crate::fs::vfs::Vfs;
+use crate::fs::contents::FileContents;
+use crate::fs::vfs::{InodeData, Vfs};
 use crate::ids::Ino;
 use crate::kernel::Libos;
 use crate::mm::address_space::PAGE;
@@ -91,9 +92,9 @@ impl Libos {
     fn mapped_hole_bytes(&self, volume: &VolumeState) -> u64 {
         let holes = volume.writably_mapped.iter().take(MAX_MAPPED_FILES).map(|&ino| {
             match self.vfs.get(ino).map(|inode| &inode.data) {
-                Ok(crate::fs::vfs::InodeData::File(contents)) => contents
-                    .size
-                    .saturating_sub(contents.stored.as_ref().map_or(0, |stored| stored.blocks.len() * PAGE)),
+                Ok(InodeData::File(FileContents::OnVolume { size, data })) => {
+                    size.saturating_sub(data.blocks().len() * PAGE)
+                }
                 _ => 0,
             }
         });

@@ -88,16 +88,16 @@ impl Vfs {
         let mut manifest = Manifest::new();
         let mut directories = Vec::from([(Path::new(), root)]);
         while let Some((parent, directory)) = directories.pop() {
-            for (name, entry) in self.directory(directory).iter().flat_map(|directory| &directory.entries) {
-                let Ok(inode) = self.get(entry.ino) else { continue };
-                let path = [&parent[..], core::slice::from_ref(name)].concat();
+            for entry in self.directory(directory).iter().flat_map(|directory| &directory.entries) {
+                let Ok(inode) = self.get(entry.id) else { continue };
+                let path = [&parent[..], &[entry.name.to_vec()]].concat();
                 let content = match &inode.data {
-                    InodeData::File(contents) => (*self.image).as_ref().get(contents.image.clone()).unwrap_or_default(),
+                    InodeData::File(contents) => (*self.image).as_ref().get(contents.image_range()).unwrap_or_default(),
                     InodeData::Symlink(target) => target,
                     _ => &[],
                 };
                 if inode.kind() == S_IFDIR {
-                    directories.push((path.clone(), entry.ino));
+                    directories.push((path.clone(), entry.id));
                 }
                 let hash = xxh3_128(content);
                 manifest.insert(path, Entry { mode: inode.mode, hash, mtime_ns: inode.times[1], previous_hash: None });
@@ -209,7 +209,7 @@ impl Libos {
         if new.is_empty() {
             return Ok(());
         }
-        let mut xattrs = self.vfs.get(root).map(|root| root.xattrs.clone()).unwrap_or_default();
+        let mut xattrs = self.vfs.xattrs(root).clone();
         let old = xattrs.get(MANIFEST_NAME).and_then(|bytes| postcard::from_bytes(bytes).ok()).unwrap_or_default();
         let plan = self.vfs.plan_host_changes(root, &old, &new);
         if !plan.conflicts.is_empty() {
@@ -268,8 +268,8 @@ impl Libos {
         let original = self.vfs.get(from).map_err(|_| INVALID)?;
         let times = original.times;
         let data = match &original.data {
-            InodeData::File(contents) => InodeData::File(FileContents::on_volume(contents.size, blocks)),
-            InodeData::Directory(_) => InodeData::Directory(Default::default()),
+            InodeData::File(contents) => InodeData::File(FileContents::on_volume(contents.size(), blocks)),
+            InodeData::Directory(_) => InodeData::empty_directory(),
             other => other.clone(),
         };
         let now = self.wall_clock();

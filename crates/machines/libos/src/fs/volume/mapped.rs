@@ -4,7 +4,7 @@
 //! A commit finds the stores through shared mappings by comparing hashes. The backend narrows down which pages to hash.
 //! Its answer may differ between replicas, but the pages whose hashes differ are the same.
 
-use super::file::{VolumeFile, ZERO_PAGE};
+use super::file::{StoredData, VolumeFile, ZERO_PAGE};
 use super::paging::{CHUNK_BYTES, CHUNK_PAGES, chunk_pages};
 use super::volume_of;
 use crate::abi::Errno;
@@ -12,10 +12,11 @@ use crate::backend::{Backend, SharedMemoryId};
 use crate::ids::Ino;
 use crate::kernel::Libos;
 use crate::mm::address_space::{PAGE, SharedObject, Vma, page_align_up};
+use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec;
 use alloc::vec::Vec;
-use pollux_volume::{Block, PageMap, checksum};
+use pollux_volume::{Block, BlockMap, PageMap, checksum};
 use serde::{Deserialize, Serialize};
 
 /// Which data of a resident file is in its object.
@@ -30,7 +31,8 @@ pub(super) enum Residence {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Resident {
+pub(crate) struct Resident {
+    pub(super) blocks: BlockMap,
     pub(super) object: SharedMemoryId,
     pub(super) residence: Residence,
     /// The indices of the chunks in the object, unless the file is pinned. Other data uses the page cache.
@@ -51,12 +53,12 @@ impl Resident {
 
 impl VolumeFile<'_> {
     fn is_pinned(&self) -> bool {
-        self.data.resident.as_ref().is_some_and(|resident| resident.residence != Residence::Paged)
+        self.data.resident().is_some_and(|resident| resident.residence != Residence::Paged)
     }
 
     /// Moves the remaining data into the object, for good.
     fn pin(&mut self) -> Result<(), Errno> {
-        let resident = self.data.resident.as_mut().ok_or(Errno::EINVAL)?;
+        let resident = self.data.resident_mut().ok_or(Errno::EINVAL)?;
         resident.is_awaited = true;
         match resident.residence {
             Residence::Pinned => return Ok(()),
@@ -65,12 +67,12 @@ impl VolumeFile<'_> {
         }
         resident.residence = Residence::Pinning;
         let mut next_page = 0;
-        while let Some((page, _)) = { self.data.blocks.range(next_page..u64::MAX).next() } {
+        while let Some((page, _)) = { self.data.blocks().range(next_page..u64::MAX).next() } {
             self.prefetch(page * PAGE..*self.size);
             self.load_chunk(page / CHUNK_PAGES)?;
             next_page = chunk_pages(page / CHUNK_PAGES).end;
         }
-        let resident = self.data.resident.as_mut().ok_or(Errno::EINVAL)?;
+        let resident = self.data.resident_mut().ok_or(Errno::EINVAL)?;
         resident.residence = Residence::Pinned;
         resident.chunks.clear();
         self.backend.page_in(resident.object, 0..u64::MAX);
@@ -80,14 +82,14 @@ impl VolumeFile<'_> {
 
     /// Records the stored content of the pages from `page` on.
     pub(super) fn set_hashes(&mut self, page: u64, bytes: &[u8]) {
-        if let Some(it) = &mut self.data.resident {
+        if let Some(it) = self.data.resident_mut() {
             it.hashes.set(page, bytes.chunks(PAGE as usize).map(checksum));
         }
     }
 
     /// Marks the pages that mappings have changed as dirty.
     fn scan(&mut self, is_periodic: bool) {
-        let Some(&Resident { object, is_writable: true, .. }) = self.data.resident.as_ref() else { return };
+        let Some(&Resident { object, is_writable: true, .. }) = self.data.resident() else { return };
         for range in self.backend.written_ranges(object, *self.size, is_periodic) {
             let mut bytes = vec![0; CHUNK_BYTES as usize];
             let zeros = checksum(&ZERO_PAGE);
@@ -100,8 +102,9 @@ impl VolumeFile<'_> {
                 for (page, content) in
                     (start / PAGE..(start + len as u64).div_ceil(PAGE)).zip(bytes.chunks(PAGE as usize))
                 {
-                    let stored = self.data.resident.as_ref().and_then(|resident| resident.hashes.get(page));
-                    if self.data.blocks.get(page) != Some(Block::DIRTY) && checksum(content) != stored.unwrap_or(zeros)
+                    let stored = self.data.resident().and_then(|resident| resident.hashes.get(page));
+                    if self.data.blocks().get(page) != Some(Block::DIRTY)
+                        && checksum(content) != stored.unwrap_or(zeros)
                     {
                         self.mark_dirty(page..page + 1);
                     }
@@ -111,7 +114,9 @@ impl VolumeFile<'_> {
     }
 
     pub(super) fn drop_object(&mut self) {
-        if let Some(Resident { object, .. }) = self.data.resident.take() {
+        if let Some(resident) = self.data.resident_mut() {
+            let object = resident.object;
+            *self.data = StoredData::Unmapped(core::mem::take(&mut resident.blocks));
             self.paging.forget_chunks(self.ino);
             self.paging.files.remove(&self.ino);
             self.objects.remove(&object);
@@ -131,21 +136,22 @@ impl Libos {
     ) -> Result<Option<SharedMemoryId>, Errno> {
         let object = SharedMemoryId(self.next_object);
         let Some(file) = self.volume_file(ino, backend) else { return Ok(None) };
-        if let Some(resident) = &file.data.resident {
+        if let Some(resident) = file.data.resident() {
             return Ok(Some(resident.object));
         }
         let len = page_align_up(*file.size);
         file.backend.resize_object(object, len).map_err(|_| Errno::ENOMEM)?;
         file.backend.page_out(object, core::slice::from_ref(&(0..u64::MAX))).map_err(|_| Errno::ENOMEM)?;
         file.objects.insert(object, SharedObject { is_file: true, len });
-        file.data.resident = Some(Resident {
+        *file.data = StoredData::Resident(Box::new(Resident {
+            blocks: core::mem::take(file.data.blocks_mut()),
             object,
             residence: Residence::Paged,
             chunks: BTreeSet::new(),
             hashes: PageMap::default(),
             is_writable: false,
             is_awaited: true,
-        });
+        }));
         file.volume.resident.insert(ino);
         file.paging.files.insert(ino);
         self.next_object += 1;
@@ -156,7 +162,7 @@ impl Libos {
     pub(crate) fn pin_file(&mut self, ino: Ino, backend: &mut dyn Backend) -> Result<(), Errno> {
         let Some(file) = self.volume_file(ino, backend) else { return Ok(()) };
         if !file.is_pinned() {
-            let pages = file.data.blocks.len();
+            let pages = file.data.blocks().len();
             self.reserve_pinned_pages(ino, pages, backend)?;
         }
         self.volume_object(ino, backend)?;
@@ -171,8 +177,10 @@ impl Libos {
         let fits = |os: &mut Self, backend: &mut dyn Backend| {
             let mut total = pages;
             for ino in os.resident_files() {
-                total +=
-                    os.volume_file(ino, backend).filter(VolumeFile::is_pinned).map_or(0, |file| file.data.blocks.len());
+                total += os
+                    .volume_file(ino, backend)
+                    .filter(VolumeFile::is_pinned)
+                    .map_or(0, |file| file.data.blocks().len());
             }
             total * PAGE <= os.config.max_memory
         };
@@ -208,7 +216,7 @@ impl Libos {
         for ino in files {
             let Some(mut file) = self.volume_file(ino, backend) else { continue };
             file.scan(is_periodic);
-            let Some(resident) = &mut file.data.resident else { continue };
+            let Some(resident) = file.data.resident_mut() else { continue };
             if mapped.contains(&ino) || resident.is_awaited {
                 resident.is_awaited &= !is_periodic;
             } else if file.volume.has_unwritten_data(ino) {
@@ -223,7 +231,7 @@ impl Libos {
     /// Records a new mapping or protection, which may be of a file on a volume.
     pub(crate) fn track_mapping(&mut self, vma: &Vma, backend: &mut dyn Backend) {
         let Some(file) = vma.file.and_then(|(ino, _)| self.volume_file(ino, backend)) else { return };
-        let Some(resident) = &mut file.data.resident else { return };
+        let Some(resident) = file.data.resident_mut() else { return };
         resident.is_awaited = false;
         if vma.written_file().is_some() && !core::mem::replace(&mut resident.is_writable, true) {
             file.backend.track_writes(resident.object);

@@ -8,6 +8,7 @@
 //! it has changed anything. Its syscall then blocks, and runs again.
 
 pub(crate) mod cache;
+mod compaction;
 pub(crate) mod disk;
 pub(crate) mod file;
 pub(crate) mod growth;
@@ -20,7 +21,7 @@ pub(crate) mod writeback;
 use crate::ids::Ino;
 
 /// Bit position of the volume index in an inode number.
-const VOLUME_SHIFT: u32 = 48;
+const VOLUME_SHIFT: u32 = pollux_volume::ID_BITS;
 
 /// Returns the index of the volume that holds an inode.
 pub(crate) fn volume_of(ino: Ino) -> Option<usize> {

@@ -4,14 +4,14 @@ use super::{ino_of, minor};
 use crate::Libos;
 use crate::backend::Backend;
 use crate::fs::contents::FileContents;
-use crate::fs::vfs::{Device, Directory, FIRST_MINOR, Inode, InodeData, S_IFDIR, S_IFMT, S_IFSOCK, Vfs};
+use crate::fs::vfs::{Device, FIRST_MINOR, Inode, InodeData, S_IFDIR, S_IFMT, S_IFSOCK, Vfs};
 use crate::ids::Ino;
 use crate::mm::address_space::{PAGE, page_align_up};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
-use pollux_volume::{BlockMap, FileMetadata, MAX_REQUEST_BLOCKS, VolumeTree, VolumeWriter, xattr_bytes};
+use pollux_volume::{BlockMap, Entries, FileMetadata, MAX_REQUEST_BLOCKS, VolumeTree, VolumeWriter};
 use serde::{Deserialize, Serialize};
 
 const TOO_SMALL: &str = "too small for the root image's files at the mount point";
@@ -40,21 +40,27 @@ impl Vfs {
     fn load_volume(&mut self, index: usize, tree: VolumeTree) {
         let volume = &mut self.volumes[index];
         volume.next_id = tree.next_id;
+        volume.first_unwritten_id = tree.next_id;
         volume.pages = tree.used_pages();
         volume.metadata_bytes = tree.metadata_bytes();
-        volume.on_disk = tree.nodes.iter().map(|(&id, node)| (ino_of(index, id), node.meta.clone())).collect();
-        let mut names = Vec::new();
-        for (id, node) in tree.nodes {
+        let mut directories = Vec::new();
+        for (id, mut node) in tree.nodes.into_entries() {
+            let ino = ino_of(index, id);
+            if !node.xattrs().is_empty() {
+                self.xattrs.insert(ino, node.take_xattrs());
+            }
+            if node.is_directory() {
+                directories.push((ino, node.take_entries()));
+            }
             let FileMetadata { mode, uid, gid, times, size, target } = node.meta;
             let inode_data = match mode & S_IFMT {
-                S_IFDIR => InodeData::Directory(Directory::default()),
+                S_IFDIR => InodeData::empty_directory(),
                 crate::fs::vfs::S_IFREG => InodeData::File(FileContents::on_volume(size, node.blocks)),
-                crate::fs::vfs::S_IFLNK => InodeData::Symlink(target),
+                crate::fs::vfs::S_IFLNK => InodeData::Symlink(target.into()),
                 crate::fs::vfs::S_IFIFO => InodeData::Pipe(None),
                 S_IFSOCK => InodeData::Socket,
                 _ => InodeData::Device(Device::from_number(size)),
             };
-            names.extend(node.entries.into_iter().map(|(name, to)| (id, name, to)));
             self.install_inode(
                 index,
                 id,
@@ -69,12 +75,13 @@ impl Vfs {
                     times: times.map(u64::cast_signed),
                     birth_ns: None,
                     latest_entry: (0, 0),
-                    xattrs: node.xattrs,
                     data: inode_data,
                 },
             );
         }
-        self.link_entries(index, names);
+        for (directory, entries) in directories {
+            self.install_entries(index, directory, entries);
+        }
     }
 
     /// Installs a volume's inode, without any entry that leads to it.
@@ -91,23 +98,24 @@ impl Vfs {
         self.inodes.insert(ino, inode);
     }
 
-    fn link_entries(&mut self, index: usize, names: Vec<(u64, Vec<u8>, u64)>) {
-        for (directory, name, id) in names {
-            let directory = ino_of(index, directory);
-            let ino = ino_of(index, id);
-            let Some(child) = self.inodes.get_mut(&ino) else { continue };
+    /// Fills an empty directory with `entries`, which have the inode numbers of the volume's log.
+    fn install_entries(&mut self, index: usize, directory: Ino, mut entries: Entries) {
+        for id in entries.ids_mut() {
+            *id = ino_of(index, *id);
+        }
+        let mut subdirectories = 0;
+        for (position, entry) in entries.iter_from(0) {
+            let Some(child) = self.inodes.get_mut(&entry.id) else { continue };
             child.nlink += 1;
+            child.latest_entry = (directory, position);
             if let InodeData::Directory(child) = &mut child.data {
                 child.parent = directory;
-                if let Some(directory) = self.inodes.get_mut(&directory) {
-                    directory.nlink += 1;
-                }
+                subdirectories += 1;
             }
-            if let Some(Inode { data: InodeData::Directory(parent_dir), .. }) = self.inodes.get_mut(&directory) {
-                parent_dir.add(name, ino);
-                let entry_position = (directory, parent_dir.last_position);
-                self.inodes.entry(ino).and_modify(|child| child.latest_entry = entry_position);
-            }
+        }
+        if let Some(Inode { data: InodeData::Directory(parent), nlink, .. }) = self.inodes.get_mut(&directory) {
+            parent.entries = entries;
+            *nlink += subdirectories;
         }
     }
 }
@@ -162,7 +170,7 @@ impl Libos {
     ) -> Result<(), &'static str> {
         let mut ids = BTreeMap::from([(covered_dir, pollux_volume::ROOT)]);
         let mut queue = VecDeque::from([covered_dir]);
-        let mut names = Vec::new();
+        let mut directories = Vec::new();
         let mut next = pollux_volume::ROOT + 1;
         while let Some(old) = queue.pop_front() {
             let id = ids[&old];
@@ -178,25 +186,27 @@ impl Libos {
             }
             match &mut inode.data {
                 InodeData::Directory(directory) => {
-                    for (name, entry) in core::mem::take(directory).entries {
-                        let to = *ids.entry(entry.ino).or_insert_with(|| {
-                            queue.push_back(entry.ino);
+                    let mut entries = Entries::new();
+                    for entry in &core::mem::take(directory).entries {
+                        let to = *ids.entry(entry.id).or_insert_with(|| {
+                            queue.push_back(entry.id);
                             next += 1;
                             next - 1
                         });
-                        self.vfs.mark_entry_dirty(ino, &name, true);
-                        names.push((id, name, to));
+                        self.vfs.mark_entry_dirty(ino, &entry.name, true);
+                        entries.insert(&entry.name, to);
                     }
+                    directories.push((ino, entries));
                 }
-                InodeData::File(contents) => *contents = FileContents::on_volume(contents.size, blocks),
+                InodeData::File(contents) => *contents = FileContents::on_volume(contents.size(), blocks),
                 _ => {}
             }
-            if !inode.xattrs.is_empty() {
-                self.vfs.mark_xattrs_dirty(ino, 0, xattr_bytes(&inode.xattrs));
-            }
             self.vfs.install_inode(index, id, inode);
+            self.vfs.replace_xattrs(ino, self.vfs.xattrs(old).clone());
         }
-        self.vfs.link_entries(index, names);
+        for (directory, entries) in directories {
+            self.vfs.install_entries(index, directory, entries);
+        }
         self.vfs.volumes[index].next_id = next;
         Ok(())
     }
@@ -209,7 +219,7 @@ impl Libos {
         backend: &mut dyn Backend,
     ) -> Result<BlockMap, &'static str> {
         let mut blocks = BlockMap::default();
-        let len = self.contents(ino).map_or(0, |contents| page_align_up(contents.size));
+        let len = self.contents(ino).map_or(0, |contents| page_align_up(contents.size()));
         if len / PAGE > writer.free_blocks() {
             return Err(TOO_SMALL);
         }

@@ -11,7 +11,6 @@ use super::mapped::Residence;
 use super::volume_of;
 use crate::abi::Errno;
 use crate::backend::{Access, AddressSpaceId, Backend, TaskId};
-use crate::fs::vfs::InodeData;
 use crate::ids::Ino;
 use crate::kernel::Libos;
 use crate::mm::address_space::{Backing, PAGE, Vma};
@@ -121,9 +120,9 @@ impl VolumeFile<'_> {
         if self.data.object_with(pages.start).is_some() {
             return Ok(());
         }
-        let object = self.data.resident.as_ref().ok_or(Errno::EINVAL)?.object;
+        let object = self.data.resident().ok_or(Errno::EINVAL)?.object;
         let start = pages.start * PAGE;
-        if self.data.blocks.range(pages.clone()).next().is_some() {
+        if self.data.blocks().range(pages.clone()).next().is_some() {
             let mut bytes = vec![0; CHUNK_BYTES as usize];
             let len = self.read(start, &mut bytes)?.next_multiple_of(PAGE as usize);
             self.backend.write_object(object, start, &bytes[..len]).map_err(|_| Errno::ENOMEM)?;
@@ -131,7 +130,7 @@ impl VolumeFile<'_> {
             self.cache.remove(self.ino, pages);
         }
         self.backend.page_in(object, start..start + CHUNK_BYTES);
-        let resident = self.data.resident.as_mut().ok_or(Errno::EINVAL)?;
+        let resident = self.data.resident_mut().ok_or(Errno::EINVAL)?;
         resident.chunks.insert(index);
         if resident.residence == Residence::Paged {
             self.paging.chunks.push_back(Chunk { ino: self.ino, index });
@@ -162,7 +161,7 @@ impl VolumeFile<'_> {
     /// Removes a chunk from the object's state if the volume has its content. Returns whether it did.
     fn release_chunk(&mut self, index: u64) -> bool {
         let pages = chunk_pages(index);
-        let Some(resident) = &mut self.data.resident else { return false };
+        let Some(resident) = self.data.resident_mut() else { return false };
         if self.volume.has_unwritten_pages(self.ino, &pages) {
             return false;
         }
@@ -192,8 +191,7 @@ impl Libos {
     }
 
     fn is_paged_in(&self, ino: Ino, index: u64) -> bool {
-        let Some(InodeData::File(contents)) = self.vfs.inodes.get(&ino).map(|inode| &inode.data) else { return true };
-        let resident = contents.stored.as_ref().and_then(|stored| stored.resident.as_ref());
+        let resident = self.vfs.stored_data(ino).and_then(|data| data.resident());
         resident.is_none_or(|resident| resident.has_page(chunk_pages(index).start))
     }
 
@@ -332,7 +330,7 @@ impl Libos {
         }
         for (ino, ranges) in released {
             let Some(file) = self.volume_file(ino, backend) else { continue };
-            if let Some(resident) = &file.data.resident {
+            if let Some(resident) = file.data.resident() {
                 // A failure leaves the chunks allocated, and they are overwritten when they are paged in.
                 let _ = file.backend.page_out(resident.object, &ranges);
             }

@@ -15,9 +15,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
-use pollux_volume::{
-    Block, BlockMap, Checkpoint, FileMetadata, Geometry, MAX_REQUEST_BLOCKS, Record, Transaction, VolumeWriter,
-};
+use pollux_volume::{Block, BlockMap, FileMetadata, Geometry, MAX_REQUEST_BLOCKS, Record, Transaction, VolumeWriter};
 use serde::{Deserialize, Serialize};
 
 /// The unwritten changes of one file.
@@ -63,8 +61,10 @@ pub(crate) struct VolumeState {
     /// The numbers of the blocks that `changes` have replaced or dropped.
     pub(super) released: Vec<Range<u64>>,
     pub(super) dirty_pages: u64,
-    /// The attributes last written for each file.
-    pub(super) on_disk: BTreeMap<Ino, FileMetadata>,
+    /// The number of directory entries in `changes`.
+    changed_names: usize,
+    /// The log has no inode from this number on.
+    pub(super) first_unwritten_id: u64,
     pub(crate) resident: BTreeSet<Ino>,
     pub(super) writably_mapped: BTreeSet<Ino>,
     /// How much of those files has been paged in since the last commit has started.
@@ -85,6 +85,11 @@ pub(crate) struct VolumeState {
 impl VolumeState {
     pub(super) fn may_be_dirty(&self) -> bool {
         !self.changes.is_empty() || !self.writably_mapped.is_empty()
+    }
+
+    /// Returns the number of inodes and directory entries that the next commit writes.
+    pub(super) fn change_count(&self) -> usize {
+        self.changes.len() + self.changed_names
     }
 
     pub(super) fn has_unwritten_data(&self, ino: Ino) -> bool {
@@ -124,9 +129,9 @@ impl VolumeState {
 
 impl Inode {
     /// Returns the on-disk attributes.
-    fn file_metadata(&self) -> FileMetadata {
+    pub(super) fn file_metadata(&self) -> FileMetadata {
         let size = match &self.data {
-            InodeData::File(contents) => contents.size,
+            InodeData::File(contents) => contents.size(),
             InodeData::Device(device) => device.number(),
             _ => 0,
         };
@@ -162,7 +167,9 @@ impl Vfs {
     /// Records that a directory entry was added or removed.
     pub(crate) fn mark_entry_dirty(&mut self, directory: Ino, name: &[u8], is_added: bool) {
         let Some(volume) = self.volume_mut(directory) else { return };
-        volume.change(directory).names.insert(name.to_vec());
+        if volume.change(directory).names.insert(name.to_vec()) {
+            volume.changed_names += 1;
+        }
         let used = volume.metadata_bytes;
         let bytes = pollux_volume::name_bytes(name);
         volume.metadata_bytes = if is_added { used + bytes } else { used.saturating_sub(bytes) };
@@ -208,64 +215,41 @@ impl Vfs {
         volume.pages += 1;
         volume.metadata_bytes += data.metadata_bytes();
         volume.change(ino);
-        if let InodeData::File(contents) = data {
-            contents.stored.get_or_insert_default();
+        if let InodeData::File(contents @ FileContents::InMemory(_)) = data {
+            *contents = FileContents::on_volume(contents.size(), BlockMap::default());
         }
         Some(ino)
     }
 
-    /// Encodes the metadata of all files on a volume, none of which may have a dirty page.
-    pub(super) fn encode_volume(&self, index: usize) -> Vec<Transaction> {
-        let mut checkpoint = Checkpoint::default();
-        for (&ino, inode) in self.inodes.range(ino_of(index, 0)..ino_of(index + 1, 0)) {
-            checkpoint.add_inode(id_of(ino), inode.file_metadata(), &inode.xattrs);
-            match &inode.data {
-                InodeData::File(FileContents { stored: Some(data), .. }) => {
-                    checkpoint.add_blocks(id_of(ino), &data.blocks)
-                }
-                InodeData::Directory(directory) => {
-                    for (name, entry) in directory.entries.iter() {
-                        checkpoint.add_entry(id_of(ino), name, id_of(entry.ino));
-                    }
-                }
-                _ => {}
-            }
-        }
-        checkpoint.into_transactions()
-    }
-
-    fn encode_change(&mut self, transaction: &mut Transaction, index: usize, ino: Ino, change: &FileChange) {
+    /// The records start with the inode, so they also apply to the log of a compaction that has not reached it.
+    fn encode_change(&self, transaction: &mut Transaction, index: usize, ino: Ino, change: &FileChange) {
         let id = id_of(ino);
-        let on_disk = &mut self.volumes[index].on_disk;
         let Some(inode) = self.inodes.get(&ino) else {
-            if on_disk.remove(&ino).is_some() {
+            if id < self.volumes[index].first_unwritten_id {
                 transaction.push(&Record::Delete { id });
             }
             return;
         };
-        let meta = inode.file_metadata();
-        if change.kept_pages.is_some() || on_disk.get(&ino) != Some(&meta) {
-            transaction.push(&Record::File { id, kept: change.kept_pages.unwrap_or(u64::MAX), meta: meta.clone() });
-            on_disk.insert(ino, meta);
-        }
+        let kept = change.kept_pages.unwrap_or(u64::MAX);
+        transaction.push(&Record::File { id, kept, meta: inode.file_metadata() });
         if change.has_new_xattrs {
-            transaction.push(&Record::Xattrs { id, xattrs: inode.xattrs.clone() });
+            transaction.push(&Record::Xattrs { id, xattrs: self.xattrs(ino).clone() });
         }
         match &inode.data {
             InodeData::Directory(directory) => {
                 for name in change.names.iter() {
                     transaction.push(&match directory.entries.get(name) {
-                        Some(entry) => Record::Link { directory: id, name, id: id_of(entry.ino) },
+                        Some(target) => Record::Link { directory: id, name, id: id_of(target) },
                         None => Record::Unlink { directory: id, name },
                     });
                 }
             }
-            InodeData::File(FileContents { stored: Some(data), .. }) => {
+            InodeData::File(FileContents::OnVolume { data, .. }) => {
                 for pages in change.page_ranges() {
-                    if data.blocks.first_missing(pages.clone()) < pages.end {
+                    if data.blocks().first_missing(pages.clone()) < pages.end {
                         transaction.push(&Record::Hole { id, pages: pages.clone() });
                     }
-                    transaction.push_blocks(id, &data.blocks, pages);
+                    transaction.push_blocks(id, data.blocks(), pages);
                 }
             }
             _ => {}
@@ -286,7 +270,7 @@ impl Libos {
         let mut dirty = Vec::new();
         for (&ino, change) in &changes {
             let Some(file) = self.volume_file(ino, backend) else { continue };
-            let blocks = change.page_ranges().flat_map(|pages| file.data.blocks.range(pages));
+            let blocks = change.page_ranges().flat_map(|pages| file.data.blocks().range(pages));
             dirty.extend(blocks.filter(|(_, block)| *block == Block::DIRTY).map(|(page, _)| (ino, page)));
         }
         // Scattered pages go to consecutive blocks, with one request.
@@ -303,15 +287,18 @@ impl Libos {
             }
             let mut blocks = writer.store(data).into_iter();
             for (ino, page, count) in runs() {
-                self.volume_file(ino, backend)?.data.blocks.set(page, blocks.by_ref().take(count));
+                self.volume_file(ino, backend)?.data.blocks_mut().set(page, blocks.by_ref().take(count));
             }
         }
         let mut transaction = Transaction::default();
         for (&ino, change) in changes.iter() {
             self.vfs.encode_change(&mut transaction, index, ino, change);
         }
-        self.vfs.volumes[index].committing = changes;
-        self.vfs.volumes[index].dirty_pages = 0;
+        let volume = &mut self.vfs.volumes[index];
+        volume.committing = changes;
+        volume.dirty_pages = 0;
+        volume.changed_names = 0;
+        volume.first_unwritten_id = volume.next_id;
         Some(transaction)
     }
 

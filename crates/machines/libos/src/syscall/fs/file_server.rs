@@ -13,7 +13,7 @@ use crate::fs::file::{FileKind, O_RDONLY, O_WRONLY};
 use crate::fs::path::{Follow, PathLookup, Resolve};
 use crate::fs::permission::MODE_BITS;
 use crate::fs::tree::RenameFlags;
-use crate::fs::vfs::{Directory, InodeData, Node};
+use crate::fs::vfs::{InodeData, Node};
 use crate::ids::{FileId, Ino, PipeId};
 use crate::syscall::context::{PATH_MAX, SyscallContext, SyscallExit, SyscallResult};
 use crate::wait_queue::WaitKey;
@@ -199,7 +199,7 @@ impl SyscallContext<'_> {
             Node::File(ino, _) => match &self.os.vfs.get(ino)?.data {
                 InodeData::File(_) => EntryKind::File { size: stat.size },
                 InodeData::Directory(_) => EntryKind::Directory,
-                InodeData::Symlink(target) => EntryKind::Symlink(target.clone()),
+                InodeData::Symlink(target) => EntryKind::Symlink(target.to_vec()),
                 InodeData::Pipe(_) => EntryKind::Fifo,
                 _ => EntryKind::Special,
             },
@@ -295,10 +295,10 @@ impl SyscallContext<'_> {
         }
         let (mode, data) = match &entry.kind {
             EntryKind::File { .. } => (S_IFREG | 0o600, InodeData::File(FileContents::default())),
-            EntryKind::Directory => (S_IFDIR | 0o700, InodeData::Directory(Directory::default())),
+            EntryKind::Directory => (S_IFDIR | 0o700, InodeData::empty_directory()),
             EntryKind::Fifo => (S_IFIFO | 0o600, InodeData::Pipe(None)),
             EntryKind::Symlink(target) if (1..PATH_MAX).contains(&target.len()) && !target.contains(&0) => {
-                (S_IFLNK | 0o777, InodeData::Symlink(target.clone()))
+                (S_IFLNK | 0o777, InodeData::Symlink(target[..].into()))
             }
             EntryKind::HardLink(source) => {
                 let source = self.find_file(source, Follow::Never)?.existing_node()?;

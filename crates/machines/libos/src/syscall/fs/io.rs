@@ -498,7 +498,7 @@ impl SyscallContext<'_> {
     ) -> SyscallResult {
         self.wait_to_write(ino)?;
         if target.flags & O_APPEND != 0 {
-            target.offset = self.os.contents(ino)?.size;
+            target.offset = self.os.contents(ino)?.size();
         }
         let mut len =
             len.min(self.check_file_size_limit(target.offset)?).min(MAX_FILE_SIZE.saturating_sub(target.offset).max(1));

@@ -7,7 +7,7 @@ use crate::abi::Errno;
 use crate::fs::contents::FileContents;
 use crate::fs::permission::MODE_BITS;
 use crate::fs::tree::RenameFlags;
-use crate::fs::vfs::{Device, Directory, InodeData};
+use crate::fs::vfs::{Device, InodeData};
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use linux_raw_sys::general::{
     AT_EMPTY_PATH, AT_FDCWD, AT_REMOVEDIR, AT_SYMLINK_FOLLOW, RENAME_WHITEOUT, S_IFBLK, S_IFCHR, S_IFDIR, S_IFIFO,
@@ -26,12 +26,7 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_mkdirat(&mut self, fd: i32, path: u64, mode: u32) -> SyscallResult {
-        self.create_at(
-            fd,
-            path,
-            S_IFDIR | mode & MODE_BITS & !(S_ISUID | S_ISGID),
-            InodeData::Directory(Directory::default()),
-        )
+        self.create_at(fd, path, S_IFDIR | mode & MODE_BITS & !(S_ISUID | S_ISGID), InodeData::empty_directory())
     }
 
     pub(crate) fn sys_mknod(&mut self, path: u64, mode: u32, device: u32) -> SyscallResult {
@@ -61,7 +56,7 @@ impl SyscallContext<'_> {
         if target.is_empty() {
             return Err(Errno::ENOENT.into());
         }
-        self.create_at(fd, path, S_IFLNK | 0o777, InodeData::Symlink(target))
+        self.create_at(fd, path, S_IFLNK | 0o777, InodeData::Symlink(target.into()))
     }
 
     pub(crate) fn sys_readlink(&mut self, path: u64, addr: u64, len: i32) -> SyscallResult {

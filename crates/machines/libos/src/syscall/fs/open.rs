@@ -146,7 +146,7 @@ impl SyscallContext<'_> {
             },
             Node::File(ino, _) => match self.os.vfs.get(ino)?.data {
                 InodeData::File(_) => Ok(FileKind::File(ino)),
-                InodeData::Synthetic { .. } => Ok(FileKind::Synthetic(Vec::new())),
+                InodeData::Synthetic(_) => Ok(FileKind::Synthetic(Vec::new())),
                 InodeData::Pipe(pipe) => self.os.open_fifo(ino, pipe, flags),
                 InodeData::Device(device) => self.open_device(device, flags),
                 InodeData::Symlink(_) => Err(Errno::ELOOP),

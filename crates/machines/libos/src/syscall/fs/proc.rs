@@ -29,9 +29,10 @@ impl SyscallContext<'_> {
                 self.os.render_process_file(subject, item, self.backend)?
             }
             Some(Node::File(ino, _)) => {
-                let InodeData::Synthetic { content: system_file, .. } = self.os.vfs.get(ino)?.data else {
+                let InodeData::Synthetic(synthetic) = &self.os.vfs.get(ino)?.data else {
                     return Err(Errno::EIO.into());
                 };
+                let system_file = synthetic.content;
                 if matches!(system_file, SystemFile::Measured(_)) {
                     self.measure_memory(None)?;
                 }

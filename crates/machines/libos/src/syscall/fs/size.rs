@@ -38,7 +38,7 @@ impl SyscallContext<'_> {
     }
 
     pub(super) fn resize(&mut self, ino: Ino, size: u64) -> SyscallResult {
-        if size > self.os.contents(ino)?.size {
+        if size > self.os.contents(ino)?.size() {
             self.check_file_size_limit(size - 1)?;
         }
         // A cut within a page makes it dirty.
@@ -69,7 +69,7 @@ impl SyscallContext<'_> {
             return Err(Errno::EFBIG.into());
         }
         if operation != FALLOC_FL_PUNCH_HOLE
-            && end > self.os.contents(ino)?.size
+            && end > self.os.contents(ino)?.size()
             && self.os.seals(ino) & F_SEAL_GROW != 0
         {
             return Err(Errno::EPERM.into());
@@ -81,7 +81,7 @@ impl SyscallContext<'_> {
         {
             return Err(Errno::ENOSPC.into());
         }
-        if !keeps_size && end > self.os.contents(ino)?.size {
+        if !keeps_size && end > self.os.contents(ino)?.size() {
             self.resize(ino, end)?;
         }
         if operation != 0 {

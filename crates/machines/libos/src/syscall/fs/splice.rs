@@ -94,7 +94,7 @@ impl SyscallContext<'_> {
         }
         self.load_offset(&mut source, source_offset_addr)?;
         self.load_offset(&mut target, target_offset_addr)?;
-        let available = self.os.contents(source_ino)?.size.saturating_sub(source.offset);
+        let available = self.os.contents(source_ino)?.size().saturating_sub(source.offset);
         let count = count.min(self.task().progress.done + available);
         if source_ino == target_ino && source.offset.abs_diff(target.offset) < count {
             return Err(Errno::EINVAL.into());

@@ -75,7 +75,7 @@ impl SyscallContext<'_> {
         let node = self.lookup_at(fd, path, AtFlags::parse(flags & !IGNORED_FLAGS)?)?;
         let file_system = self.os.file_system(node);
         let ino = if file_system.is_stored() { self.os.ino_of(node) } else { None };
-        let birth_ns = ino.and_then(|ino| self.os.vfs.get(ino).ok()?.birth_ns);
+        let birth_ns = ino.and_then(|ino| self.os.vfs.get(ino).ok()?.birth_ns).map(i64::from);
         self.write_value(addr, &Statx::new(self.os.stat(node)?, birth_ns, file_system.mount_id()))?;
         Ok(0)
     }

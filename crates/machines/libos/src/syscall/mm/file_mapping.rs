@@ -15,7 +15,7 @@ impl SyscallContext<'_> {
     /// Returns the object that backs shared mappings of a file.
     pub(crate) fn file_object(&mut self, ino: Ino) -> Result<SharedMemoryId, Errno> {
         let object = self.os.share_file(ino, self.backend)?;
-        let len = page_align_up(self.os.contents(ino)?.size);
+        let len = page_align_up(self.os.contents(ino)?.size());
         self.os.objects.insert(object, SharedObject { is_file: true, len });
         Ok(object)
     }
@@ -80,8 +80,11 @@ impl SyscallContext<'_> {
         const CHUNK_BYTES: usize = 64 << 10;
         let is_elf = self.is_elf_file(ino)?;
         let image = self.os.vfs.image.clone();
-        let contents = self.os.contents(ino)?;
-        if is_elf && contents.pages.is_empty() && offset < contents.image.len() as u64 {
+        if let Ok(contents) = self.os.memory_file(ino)
+            && is_elf
+            && contents.pages.is_empty()
+            && offset < contents.image.len() as u64
+        {
             let at = contents.image.start + offset as usize;
             let bytes = (*image).as_ref().get(at..contents.image.end.min(at.saturating_add(len as usize)));
             return self

@@ -146,8 +146,10 @@ impl SyscallContext<'_> {
         let privileges = FilePrivileges {
             uid: (inode.mode & S_ISUID != 0).then_some(inode.uid),
             gid: (inode.mode & (S_ISGID | S_IXGRP) == S_ISGID | S_IXGRP).then_some(inode.gid),
-            capabilities: inode
-                .xattrs
+            capabilities: self
+                .os
+                .vfs
+                .xattrs(ino)
                 .get(&b"security.capability"[..])
                 .and_then(|value| FileCapabilities::parse(value)),
         };
