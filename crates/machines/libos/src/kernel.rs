@@ -524,32 +524,31 @@ impl Libos {
         self.run_queue.push_back(id);
     }
 
-    /// Removes a task from all wait queues, and cancels its timeout.
+    /// Removes a task from all wait queues, cancels its timeout, and passes on its exclusive wake-up.
     pub(crate) fn leave_wait_queues(&mut self, id: TaskId) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
         for entry in task.wait_entries.drain(..) {
             self.wait_queues.remove(entry);
+            if matches!(entry.0, WaitKey::Semaphore { .. }) {
+                self.semaphores.forget_waiter(id);
+            }
         }
         if let Some(alarm) = task.alarm.take() {
             self.alarms.cancel(alarm);
         }
+        if task.wakeup.is_some() {
+            self.abandon_wakeup(id);
+        }
     }
 
-    /// Wakes up to `count` waiters of `key` that match `bits`. Returns how many were woken.
-    pub(crate) fn wake(&mut self, key: WaitKey, bits: u32, count: usize) -> u64 {
-        let woken = self.wait_queues.take(key, bits, count);
-        let woken_count = woken.len() as u64;
-        for id in woken {
+    /// Wakes the waiters of `key` in all modes.
+    pub(crate) fn wake_all(&mut self, key: WaitKey) {
+        for id in self.wait_queues.take(key, u32::MAX, usize::MAX) {
             if let Some(task) = self.tasks.get_mut(&id) {
                 task.progress.is_woken = true;
             }
             self.wake_task(id);
         }
-        woken_count
-    }
-
-    pub(crate) fn wake_all(&mut self, key: WaitKey) {
-        self.wake(key, u32::MAX, usize::MAX);
     }
 
     /// Saves the running task's registers, gives it `state`, and leaves no task running.
@@ -643,10 +642,12 @@ impl Libos {
             // The task was woken while its process is stopped.
             if self.processes.get(&task.process).is_some_and(|process| process.is_stopped) {
                 task.state = TaskState::Stopped;
+                self.abandon_wakeup(id);
                 continue;
             }
             let space = self.processes.get(&task.process).map_or(AddressSpaceId(0), |process| process.space);
             if self.scheduler.park(id, space) {
+                self.abandon_wakeup(id);
                 continue;
             }
             task.state = TaskState::Running;
@@ -664,6 +665,7 @@ impl Libos {
                 Some(mut ctx) => ctx.execute(number, args),
                 None => continue,
             };
+            self.finish_wakeup(id);
             self.finish_syscall(result, (number, args), regs, backend);
         }
     }

@@ -1,11 +1,13 @@
 //! Wait queues, and alarms (one-shot timers on the virtual clock).
 //!
-//! Waiters on one key wake in FIFO order. Alarms with the same deadline fire in the order in which they were set.
+//! Waiters with the same key and mode wake in FIFO order, except in `epoll_wait`. Alarms with the same deadline fire in
+//! the order in which they were set.
 
 use crate::backend::{AddressSpaceId, SharedMemoryId, TaskId};
 use crate::ids::{EpollId, EventFdId, InotifyId, PipeId, QueueId, SocketId, TimerId};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
+use core::ops::{Bound, RangeInclusive};
 use linux_raw_sys::general::{POLLERR, POLLHUP, POLLIN, POLLOUT, POLLPRI, POLLRDHUP, POLLRDNORM, POLLWRNORM};
 use pollux_types::VirtTime;
 use serde::{Deserialize, Serialize};
@@ -27,6 +29,10 @@ impl Readiness {
     #[must_use]
     pub(crate) fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
+    }
+
+    pub(crate) fn intersects(self, other: Self) -> bool {
+        self.0 & other.0 != 0
     }
 
     #[must_use]
@@ -62,10 +68,20 @@ pub(crate) enum WaitKey {
     Inotify(InotifyId),
     Terminal(u32),
     Exited(u32),
-    /// A System V semaphore set changed.
-    Semaphores(i32),
-    /// A System V message queue changed.
-    Messages(i32),
+    /// A System V semaphore reached the value `exactly`, or without that the waiter's own value or more.
+    Semaphore {
+        set: i32,
+        index: u16,
+        exactly: Option<i16>,
+    },
+    /// A System V message queue has space for as many bytes as the waiter's value.
+    MessageSender(i32),
+    /// A System V message queue has a message for `msgrcv` with this type, and with or without `MSG_EXCEPT`.
+    MessageReceiver {
+        queue: i32,
+        is_negated: bool,
+        kind: i64,
+    },
     /// A POSIX message queue changed. Its receivers wait apart, because they take precedence over notification.
     Queue(QueueId),
     QueueReceiver(QueueId),
@@ -83,15 +99,32 @@ pub(crate) enum WaitKey {
     OrbitPort,
 }
 
+/// Which events of its key wake a task. An error or a hang-up wakes all.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) enum WaitMode {
+    /// Every event.
+    Shared,
+    /// Exclusive: data, a connection or a free lock wakes one such task.
+    Consumer,
+    /// Exclusive: space in the object's own queue wakes one such task.
+    Producer,
+    /// No other event.
+    Hangup,
+}
+
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Waiter {
     task: TaskId,
-    /// A futex's bitset.
-    bits: u32,
+    /// A futex's bitset, or what the key says.
+    value: u32,
 }
 
-/// A waiter's key and sequence number.
-pub(crate) type WaitEntry = (WaitKey, u64);
+/// A waiter's key, mode and sequence number.
+pub(crate) type WaitEntry = (WaitKey, WaitMode, u64);
+
+fn entries_of(key: WaitKey) -> RangeInclusive<WaitEntry> {
+    (key, WaitMode::Shared, 0)..=(key, WaitMode::Hangup, u64::MAX)
+}
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct WaitQueues {
@@ -100,10 +133,11 @@ pub(crate) struct WaitQueues {
 }
 
 impl WaitQueues {
-    pub(crate) fn enqueue(&mut self, key: WaitKey, task: TaskId, bits: u32) -> WaitEntry {
+    pub(crate) fn enqueue(&mut self, key: WaitKey, mode: WaitMode, task: TaskId, value: u32) -> WaitEntry {
         self.last_sequence += 1;
-        self.queue.insert((key, self.last_sequence), Waiter { task, bits });
-        (key, self.last_sequence)
+        let entry = (key, mode, self.last_sequence);
+        self.queue.insert(entry, Waiter { task, value });
+        entry
     }
 
     pub(crate) fn remove(&mut self, entry: WaitEntry) {
@@ -111,25 +145,58 @@ impl WaitQueues {
     }
 
     pub(crate) fn has_waiter(&self, key: WaitKey) -> bool {
-        self.queue.range((key, 0)..=(key, u64::MAX)).next().is_some()
+        self.queue.range(entries_of(key)).next().is_some()
+    }
+
+    pub(crate) fn has_waiter_in(&self, key: WaitKey, mode: WaitMode) -> bool {
+        self.find(key, mode, |_| true).is_some()
+    }
+
+    /// Returns the next waiter to wake among those whose value `is_wanted` accepts.
+    pub(crate) fn find(&self, key: WaitKey, mode: WaitMode, is_wanted: impl Fn(u32) -> bool) -> Option<TaskId> {
+        let entries = self.queue.range((key, mode, 0)..=(key, mode, u64::MAX));
+        let mut wanted = entries.map(|(_, waiter)| waiter).filter(|waiter| is_wanted(waiter.value));
+        // As on Linux, a pool of threads reuses the one that has run last.
+        let is_lifo = matches!((key, mode), (WaitKey::Epoll(_), WaitMode::Consumer));
+        let next = if is_lifo { wanted.next_back() } else { wanted.next() };
+        next.map(|waiter| waiter.task)
+    }
+
+    /// Returns the waiters of all keys in a range.
+    pub(crate) fn tasks_in(&self, keys: RangeInclusive<WaitKey>) -> impl Iterator<Item = TaskId> {
+        let entries = *entries_of(*keys.start()).start()..=*entries_of(*keys.end()).end();
+        self.queue.range(entries).map(|(_, waiter)| waiter.task)
+    }
+
+    /// Returns the keys in a range that have waiters, without visiting each waiter.
+    pub(crate) fn keys_in(&self, keys: RangeInclusive<WaitKey>) -> SmallVec<[WaitKey; 4]> {
+        let mut found = SmallVec::new();
+        let mut start = Bound::Included(*entries_of(*keys.start()).start());
+        while let Some((&(key, ..), _)) = self.queue.range((start, Bound::Unbounded)).next()
+            && key <= *keys.end()
+        {
+            found.push(key);
+            start = Bound::Excluded(*entries_of(key).end());
+        }
+        found
     }
 
     /// Dequeues up to `count` waiters of `key` that match `bits`.
     pub(crate) fn take(&mut self, key: WaitKey, bits: u32, count: usize) -> SmallVec<[TaskId; 4]> {
-        let range = (key, 0)..=(key, u64::MAX);
-        let waiting = self.queue.extract_if(range, |_, waiter| waiter.bits & bits != 0);
+        let matches = |waiter: &Waiter| bits == u32::MAX || waiter.value & bits != 0;
+        let waiting = self.queue.extract_if(entries_of(key), |_, waiter| matches(waiter));
         waiting.take(count).map(|(_, waiter)| waiter.task).collect()
     }
 
     /// Moves up to `count` waiters to another key. Returns each task with its old and new entry.
     pub(crate) fn requeue(&mut self, from: WaitKey, to: WaitKey, count: usize) -> Vec<(TaskId, WaitEntry, WaitEntry)> {
-        let waiting = self.queue.range((from, 0)..=(from, u64::MAX)).take(count);
+        let waiting = self.queue.range(entries_of(from)).take(count);
         let moved: Vec<_> = waiting.map(|(&entry, &waiter)| (entry, waiter)).collect();
         moved
             .into_iter()
             .map(|(entry, waiter)| {
                 self.queue.remove(&entry);
-                (waiter.task, entry, self.enqueue(to, waiter.task, waiter.bits))
+                (waiter.task, entry, self.enqueue(to, entry.1, waiter.task, waiter.value))
             })
             .collect()
     }

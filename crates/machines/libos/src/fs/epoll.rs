@@ -11,7 +11,7 @@ use crate::fs::file::FileKind;
 use crate::ids::{EpollId, FileId};
 use crate::kernel::Libos;
 use crate::table::Table;
-use crate::wait_queue::{Readiness, WaitKey, WaitQueues};
+use crate::wait_queue::{Readiness, WaitKey, WaitMode, WaitQueues};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -45,6 +45,8 @@ struct Watch {
     data: u64,
     wait_key: Option<WaitKey>,
     is_on_ready_list: bool,
+    /// It has no events, and keeps its ID only until it leaves the ready list.
+    is_removed: bool,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -56,17 +58,72 @@ struct Epoll {
     watch_ids: BTreeMap<WatchKey, WatchId>,
     /// Watches that may be ready.
     ready_list: VecDeque<WatchId>,
+    /// The removed watches on the ready list. They are at most half of it after each removal.
+    removed_count: usize,
+}
+
+/// A change of the object behind `key`.
+#[derive(Clone, Copy)]
+struct Event {
+    key: WaitKey,
+    ready: Readiness,
+    is_only_for_exclusive: bool,
 }
 
 /// All epoll instances, with indices of their watches.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Epolls {
     table: Table<Epoll, EpollId>,
-    by_key: BTreeMap<(WaitKey, EpollId, WatchKey), WatchId>,
+    /// The flag is `EPOLLEXCLUSIVE`, so that an event reaches all other watches first.
+    by_key: BTreeMap<(WaitKey, bool, EpollId, WatchKey), WatchId>,
     by_file: BTreeSet<(FileId, EpollId, u32)>,
 }
 
+impl Watch {
+    fn is_exclusive(&self) -> bool {
+        self.events & EPOLLEXCLUSIVE != 0
+    }
+}
+
 impl Epoll {
+    /// Removes a watch, in amortized constant time even if it is on the ready list.
+    fn remove_watch(&mut self, watch_key: WatchKey) -> Option<Watch> {
+        let watch_id = self.watch_ids.remove(&watch_key)?;
+        let slot = self.watches.get_mut(watch_id)?;
+        let watch = *slot;
+        if watch.is_on_ready_list {
+            slot.events = 0;
+            slot.is_removed = true;
+            self.removed_count += 1;
+        } else {
+            self.watches.remove(watch_id);
+        }
+        if 2 * self.removed_count > self.ready_list.len() {
+            for _ in 0..self.ready_list.len() {
+                if let Some(listed) = self.pop_ready() {
+                    self.ready_list.push_back(listed);
+                }
+            }
+        }
+        if self.watch_ids.is_empty() {
+            assert!(self.ready_list.is_empty(), "only removed watches were on the ready list");
+            // The table keeps the slots of removed watches.
+            self.watches = Table::default();
+        }
+        Some(watch)
+    }
+
+    /// Takes the first entry of the ready list. Returns `None` if that was a removed watch.
+    fn pop_ready(&mut self) -> Option<WatchId> {
+        let watch_id = self.ready_list.pop_front()?;
+        if !self.watches.get(watch_id)?.is_removed {
+            return Some(watch_id);
+        }
+        self.watches.remove(watch_id);
+        self.removed_count -= 1;
+        None
+    }
+
     fn watch(&self, watch_key: WatchKey) -> Option<Watch> {
         self.watches.get(*self.watch_ids.get(&watch_key)?).copied()
     }
@@ -97,26 +154,31 @@ impl Epolls {
         self.table.insert(Epoll::default())
     }
 
+    pub(super) fn may_have_events(&self, id: EpollId) -> bool {
+        self.table.get(id).is_some_and(|epoll| epoll.ready_list.len() > epoll.removed_count)
+    }
+
     /// Marks the watches of `key` as ready, and appends the affected instances to `notified`.
     ///
     /// Of the exclusive watches, those after the first whose instance has a waiter miss the event.
-    fn propagate(&mut self, key: WaitKey, ready: Readiness, waiters: &WaitQueues, notified: &mut EpollIds) {
-        let mut has_woken_one = false;
+    fn propagate(&mut self, event: Event, waiters: &WaitQueues, notified: &mut EpollIds) {
+        let Event { key, ready, is_only_for_exclusive } = event;
         // On Linux, a nested instance signals only `EPOLLIN`.
         let ready = if matches!(key, WaitKey::Epoll(_)) { ready } else { ready.with_norm_flags() };
-        for (&(_, id, _), &watch_id) in
-            self.by_key.range((key, EpollId::MIN, (0, FileId::MIN))..).take_while(|(entry, _)| entry.0 == key)
-        {
+        let watches = self.by_key.range((key, is_only_for_exclusive, EpollId::MIN, (0, FileId::MIN))..);
+        for (&(_, is_exclusive, id, _), &watch_id) in watches.take_while(|(entry, _)| entry.0 == key) {
             let Some(epoll) = self.table.get_mut(id) else { continue };
             let events = epoll.watches.get(watch_id).map_or(0, |watch| watch.events);
-            let is_exclusive = events & EPOLLEXCLUSIVE != 0 && ready != Readiness::ALL;
-            if ready.0 & events & !MODE_FLAGS == 0 || is_exclusive && has_woken_one {
+            if ready.0 & events & !MODE_FLAGS == 0 {
                 continue;
             }
-            has_woken_one |= is_exclusive && waiters.has_waiter(WaitKey::Epoll(id));
             epoll.mark_ready(watch_id);
             if notified.last() != Some(&id) {
                 notified.push(id);
+            }
+            if is_exclusive && ready != Readiness::ALL && waiters.has_waiter_in(WaitKey::Epoll(id), WaitMode::Consumer)
+            {
+                break;
             }
         }
     }
@@ -150,17 +212,7 @@ impl Epolls {
 
     fn remove(&mut self, id: EpollId, watch_key: WatchKey) -> Option<Watch> {
         let epoll = self.table.get_mut(id)?;
-        let watch_id = epoll.watch_ids.remove(&watch_key)?;
-        let watch = epoll.watches.remove(watch_id)?;
-        if epoll.watch_ids.is_empty() {
-            // The table keeps the slots of removed watches.
-            epoll.watches = Table::default();
-        }
-        if watch.is_on_ready_list
-            && let Some(at) = epoll.ready_list.iter().position(|listed| *listed == watch_id)
-        {
-            epoll.ready_list.remove(at);
-        }
+        let watch = epoll.remove_watch(watch_key)?;
         if let Some(WaitKey::Epoll(inner)) = watch.wait_key {
             epoll.inner.remove(&(inner, watch_key));
             if let Some(inner) = self.table.get_mut(inner) {
@@ -168,7 +220,7 @@ impl Epolls {
             }
         }
         if let Some(key) = watch.wait_key {
-            self.by_key.remove(&(key, id, watch_key));
+            self.by_key.remove(&(key, watch.is_exclusive(), id, watch_key));
         }
         self.by_file.remove(&(watch_key.1, id, watch_key.0));
         Some(watch)
@@ -196,13 +248,31 @@ impl Epolls {
 impl Libos {
     /// Passes an event to the instances that watch `key`, and on to those that watch them, once per level.
     pub(super) fn notify_epolls(&mut self, key: WaitKey, ready: Readiness) {
+        self.deliver_to_epolls(Event { key, ready, is_only_for_exclusive: false });
+    }
+
+    /// Offers the events of an instance's exclusive watches to other instances, because no task will take them.
+    pub(super) fn repeat_exclusive_events(&mut self, id: EpollId) {
+        let Some(epoll) = self.epolls.table.get(id) else { return };
+        let listed = epoll.ready_list.iter().filter_map(|&watch_id| epoll.watches.get(watch_id));
+        let files: Vec<FileId> = listed.filter(|watch| watch.is_exclusive()).map(|watch| watch.file).collect();
+        for file in files {
+            if let (ready, Some(key)) = self.poll_events(file) {
+                self.deliver_to_epolls(Event { key, ready, is_only_for_exclusive: true });
+            }
+        }
+    }
+
+    fn deliver_to_epolls(&mut self, event: Event) {
         let mut level = EpollIds::new();
-        self.epolls.propagate(key, ready, &self.wait_queues, &mut level);
+        self.epolls.propagate(event, &self.wait_queues, &mut level);
         while !level.is_empty() {
             for id in core::mem::take(&mut level) {
-                self.wake_all(WaitKey::Epoll(id));
+                let key = WaitKey::Epoll(id);
+                self.wake_for_event(key, Readiness::IN);
                 if self.epolls.table.get(id).is_some_and(|epoll| !epoll.outer.is_empty()) {
-                    self.epolls.propagate(WaitKey::Epoll(id), Readiness::IN, &self.wait_queues, &mut level);
+                    let event = Event { key, ready: Readiness::IN, is_only_for_exclusive: false };
+                    self.epolls.propagate(event, &self.wait_queues, &mut level);
                 }
             }
             level.sort_unstable();
@@ -246,7 +316,7 @@ impl Libos {
         let existing = self.epolls.table.get(id).ok_or(Errno::EBADF)?.watch(watch_key);
         match (existing, inner) {
             (Some(_), _) if is_new => return Err(Errno::EEXIST),
-            (Some(watch), _) if watch.events & EPOLLEXCLUSIVE != 0 => return Err(Errno::EINVAL),
+            (Some(watch), _) if watch.is_exclusive() => return Err(Errno::EINVAL),
             (None, _) if !is_new => return Err(Errno::ENOENT),
             (None, _) if self.epolls.by_file.len() >= MAX_WATCHES => return Err(Errno::ENOSPC),
             (None, Some(inner)) => self.epolls.nest(id, inner, watch_key)?,
@@ -263,9 +333,10 @@ impl Libos {
         self.epolls.by_file.insert((file, id, fd));
         let epoll = self.epolls.table.get_mut(id).ok_or(Errno::EBADF)?;
         let is_on_ready_list = existing.is_some_and(|watch| watch.is_on_ready_list);
-        let watch_id = epoll.set_watch(watch_key, Watch { file, events, data, wait_key, is_on_ready_list });
+        let watch = Watch { file, events, data, wait_key, is_on_ready_list, is_removed: false };
+        let watch_id = epoll.set_watch(watch_key, watch);
         if let Some(key) = wait_key {
-            self.epolls.by_key.insert((key, id, watch_key), watch_id);
+            self.epolls.by_key.insert((key, watch.is_exclusive(), id, watch_key), watch_id);
         }
         if ready.0 & events & !MODE_FLAGS != 0 {
             epoll.mark_ready(watch_id);
@@ -281,7 +352,7 @@ impl Libos {
         while remaining > 0 && events.len() < max {
             remaining -= 1;
             let Some(epoll) = self.epolls.table.get_mut(id) else { break };
-            let Some(watch_id) = epoll.ready_list.pop_front() else { break };
+            let Some(watch_id) = epoll.pop_ready() else { continue };
             let Some(&Watch { file, .. }) = epoll.watches.get(watch_id) else { continue };
             let ready = self.poll_events(file).0;
             let Some(epoll) = self.epolls.table.get_mut(id) else { break };

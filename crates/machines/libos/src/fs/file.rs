@@ -232,7 +232,7 @@ impl Libos {
 
     /// Wakes the tasks and epoll instances that wait for `key`, and signals the owners of files with `O_ASYNC`.
     pub(crate) fn notify(&mut self, key: WaitKey, ready: Readiness) {
-        self.wake_all(key);
+        self.wake_for_event(key, ready);
         self.notify_epolls(key, ready);
         self.signal_owners(key, ready);
     }

@@ -27,4 +27,5 @@ pub(crate) mod stat;
 pub(crate) mod tree;
 pub(crate) mod vfs;
 pub(crate) mod volume;
+mod wakeup;
 pub(crate) mod xattr;

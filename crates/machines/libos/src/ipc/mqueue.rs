@@ -11,7 +11,7 @@ use crate::ipc::sysv::IpcPermissions;
 use crate::kernel::Libos;
 use crate::signal::{self, SigInfo};
 use crate::table::Table;
-use crate::wait_queue::{Readiness, WaitKey};
+use crate::wait_queue::{Readiness, WaitKey, WaitMode};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
@@ -195,7 +195,7 @@ impl Libos {
             Some((_, Notification::Netlink(file, cookie))) => self.send_cookie(file, cookie, NOTIFY_WOKENUP),
             _ => {}
         }
-        self.wake_all(WaitKey::QueueReceiver(id));
+        self.wake_one(WaitKey::QueueReceiver(id), WaitMode::Consumer);
         self.notify(WaitKey::Queue(id), Readiness::IN);
         Ok(true)
     }

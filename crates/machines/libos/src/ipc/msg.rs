@@ -5,7 +5,7 @@
 use crate::abi::Errno;
 use crate::ipc::sysv::{IpcId, IpcTable};
 use crate::kernel::Libos;
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{WaitKey, WaitMode};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -34,13 +34,27 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
+    /// Returns the length of the longest text that fits, or `None` if no message does.
+    fn space(&self) -> Option<u64> {
+        if self.messages.len() as u64 >= self.capacity { None } else { self.capacity.checked_sub(self.bytes) }
+    }
+
     /// Returns the position of the message that `msgrcv` takes for the type `wanted`.
     pub(crate) fn select(&self, wanted: i64, is_negated: bool) -> Option<usize> {
         let mut kinds = self.messages.iter().map(|message| message.kind);
         match wanted {
-            ..0 => kinds.zip(0..).filter(|&(kind, _)| kind <= wanted.saturating_neg()).min().map(|(_, at)| at),
-            _ => kinds.position(|kind| wanted == 0 || (kind == wanted) != is_negated),
+            ..0 => kinds.zip(0..).filter(|&(kind, _)| is_selected(kind, wanted, is_negated)).min().map(|(_, at)| at),
+            _ => kinds.position(|kind| is_selected(kind, wanted, is_negated)),
         }
+    }
+}
+
+/// Returns whether `msgrcv` with the type `wanted` can take a message of the type `kind`.
+fn is_selected(kind: i64, wanted: i64, is_negated: bool) -> bool {
+    match wanted {
+        ..0 => kind <= wanted.saturating_neg(),
+        0 => true,
+        _ => (kind == wanted) != is_negated,
     }
 }
 
@@ -57,7 +71,7 @@ impl Libos {
         let now = self.ipc_time();
         let queues = &mut self.message_queues;
         let queue = &mut queues.table.get(id)?.body;
-        if queue.bytes + len > queue.capacity || queue.messages.len() as u64 >= queue.capacity {
+        if queue.space().is_none_or(|space| len > space) {
             return Ok(false);
         }
         if queues.used_bytes > self.config.max_memory / MEMORY_DIVISOR {
@@ -66,9 +80,44 @@ impl Libos {
         queues.used_bytes += len + OVERHEAD_BYTES;
         queue.bytes += len;
         queue.last_send = (pid, now);
+        let kind = message.kind;
         queue.messages.push_back(message);
-        self.wake_all(WaitKey::Messages(id));
+        self.wake_message_receivers(id, kind);
         Ok(true)
+    }
+
+    /// Wakes one receiver for each selection that a new message matches. Those of other single types are not visited.
+    fn wake_message_receivers(&mut self, queue: IpcId, new_kind: i64) {
+        let key = |is_negated, kind| WaitKey::MessageReceiver { queue, is_negated, kind };
+        let mut keys = self.wait_queues.keys_in(key(false, i64::MIN)..=key(false, 0));
+        keys.push(key(false, new_kind));
+        keys.extend(self.wait_queues.keys_in(key(true, i64::MIN)..=key(true, i64::MAX)));
+        for key in keys {
+            if let WaitKey::MessageReceiver { is_negated, kind, .. } = key
+                && is_selected(new_kind, kind, is_negated)
+            {
+                self.wake_one(key, WaitMode::Consumer);
+            }
+        }
+    }
+
+    /// Wakes the first sender whose message fits.
+    pub(crate) fn wake_message_sender(&mut self, id: IpcId) {
+        let Some(space) = self.message_queues.table.get(id).ok().and_then(|queue| queue.body.space()) else { return };
+        self.wake_one_if(WaitKey::MessageSender(id), WaitMode::Producer, |len| u64::from(len) <= space);
+    }
+
+    /// Wakes all senders and receivers, because the queue's permissions or size have changed, or it is gone.
+    pub(crate) fn wake_message_waiters(&mut self, queue: IpcId) {
+        let key = |is_negated, kind| WaitKey::MessageReceiver { queue, is_negated, kind };
+        for key in self.wait_queues.keys_in(key(false, i64::MIN)..=key(true, i64::MAX)) {
+            self.wake_all(key);
+        }
+        self.wake_all(WaitKey::MessageSender(queue));
+    }
+
+    pub(crate) fn has_message(&mut self, id: IpcId, wanted: i64, is_negated: bool) -> bool {
+        self.message_queues.table.get(id).is_ok_and(|queue| queue.body.select(wanted, is_negated).is_some())
     }
 
     pub(crate) fn take_message(&mut self, id: IpcId, position: usize, pid: u32) -> Result<Message, Errno> {
@@ -79,13 +128,13 @@ impl Libos {
         queue.bytes -= message.text.len() as u64;
         queue.last_receive = (pid, now);
         queues.used_bytes -= message.text.len() as u64 + OVERHEAD_BYTES;
-        self.wake_all(WaitKey::Messages(id));
+        self.wake_message_sender(id);
         Ok(message)
     }
 
     pub(crate) fn remove_message_queue(&mut self, id: IpcId) {
         let queue = self.message_queues.table.remove(id).unwrap_or_default();
         self.message_queues.used_bytes -= queue.bytes + queue.messages.len() as u64 * OVERHEAD_BYTES;
-        self.wake_all(WaitKey::Messages(id));
+        self.wake_message_waiters(id);
     }
 }

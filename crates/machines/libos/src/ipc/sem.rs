@@ -2,6 +2,7 @@
 //!
 //! The operations of one syscall apply atomically. A change to a set also completes the operations that wait on it,
 //! so a waiter cannot miss a value that lasts only briefly. `SEM_UNDO` operations are reverted when the process exits.
+//! A task waits for the value that its first blocked operation needs, so a change visits only waiters that it can help.
 //!
 //! Source: semget(2), semop(2), semctl(2); `linux/sem.h`.
 
@@ -11,8 +12,8 @@ use crate::credentials::Credentials;
 use crate::ipc::sysv::{IPC_NOWAIT, IpcId, IpcTable};
 use crate::kernel::Libos;
 use crate::sysctl::{MAX_SEMAPHORES, SemaphoreLimits};
-use crate::wait_queue::WaitKey;
-use alloc::collections::BTreeMap;
+use crate::wait_queue::{WaitKey, WaitMode};
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -39,18 +40,22 @@ pub(crate) struct Semaphore {
 
 #[derive(Serialize, Deserialize)]
 struct Waiter {
-    task: TaskId,
     pid: u32,
     operations: Vec<Operation>,
-    blocked_at: Operation,
+}
+
+/// What a blocked operation waits for.
+#[derive(Clone, Copy)]
+struct Condition {
+    key: WaitKey,
+    /// The least value of the semaphore that helps, if the key names no exact one.
+    min_value: u32,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SemaphoreSet {
     pub(crate) semaphores: Vec<Semaphore>,
     pub(crate) operation_time: u64,
-    /// In order of arrival. Some may have stopped waiting.
-    waiters: Vec<Waiter>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -59,11 +64,27 @@ pub(crate) struct Semaphores {
     total: usize,
     /// Adjustments to apply at exit, by PID, set and index.
     undo: BTreeMap<(u32, IpcId, u16), i16>,
+    /// The keys of `undo`, by set, index and PID.
+    undo_by_set: BTreeSet<(IpcId, u16, u32)>,
+    /// The tasks that are in the wait queue of a semaphore.
+    waiters: BTreeMap<TaskId, Waiter>,
 }
 
 impl Semaphores {
     pub(crate) fn total(&self) -> usize {
         self.total
+    }
+
+    pub(crate) fn forget_waiter(&mut self, task: TaskId) {
+        self.waiters.remove(&task);
+    }
+
+    /// Forgets the adjustments of all processes for some semaphores of a set.
+    fn clear_undo(&mut self, id: IpcId, first: u16, last: u16) {
+        for (_, index, pid) in self.undo_by_set.extract_if((id, first, 0)..=(id, last, u32::MAX), |_| true) {
+            self.undo.remove(&(pid, id, index));
+        }
+        assert_eq!(self.undo.len(), self.undo_by_set.len(), "both indices have every adjustment");
     }
 
     /// `semget`.
@@ -86,28 +107,29 @@ impl Semaphores {
             None if count > 0 => {
                 self.total += count;
                 let semaphores = vec![Semaphore::default(); count];
-                Ok(self.sets.add(
-                    (key, flags),
-                    caller,
-                    now,
-                    SemaphoreSet { semaphores, operation_time: 0, waiters: vec![] },
-                ))
+                Ok(self.sets.add((key, flags), caller, now, SemaphoreSet { semaphores, operation_time: 0 }))
             }
             _ => Err(Errno::EINVAL),
         }
     }
 
-    /// Applies all operations or none. Returns the one that must wait, if any.
-    fn apply(&mut self, id: IpcId, pid: u32, operations: &[Operation], now: u64) -> Result<Option<Operation>, Errno> {
+    /// Applies all operations or none. Returns what they must wait for, if anything.
+    fn apply(&mut self, id: IpcId, pid: u32, operations: &[Operation], now: u64) -> Result<Option<Condition>, Errno> {
         let set = &mut self.sets.get(id)?.body;
         let mut values = BTreeMap::new();
         let mut undo = BTreeMap::new();
-        for &operation @ Operation { index, delta, flags } in operations {
-            let value =
-                values.entry(index).or_insert(set.semaphores.get(usize::from(index)).ok_or(Errno::EFBIG)?.value);
+        for &Operation { index, delta, flags } in operations {
+            let initial = set.semaphores.get(usize::from(index)).ok_or(Errno::EFBIG)?.value;
+            let value = values.entry(index).or_insert(initial);
             *value = value.checked_add(delta).ok_or(Errno::ERANGE)?;
             if *value < 0 || delta == 0 && *value != 0 {
-                return if u32::from(flags) & IPC_NOWAIT != 0 { Err(Errno::EAGAIN) } else { Ok(Some(operation)) };
+                if u32::from(flags) & IPC_NOWAIT != 0 {
+                    return Err(Errno::EAGAIN);
+                }
+                // With this initial value, the operation would result in 0.
+                let needed = i32::from(initial) - i32::from(*value);
+                let key = WaitKey::Semaphore { set: id, index, exactly: (delta == 0).then_some(needed as i16) };
+                return Ok(Some(Condition { key, min_value: needed.max(0) as u32 }));
             }
             if u32::from(flags) & SEM_UNDO != 0 {
                 let key = (pid, id, index);
@@ -121,41 +143,42 @@ impl Semaphores {
         for (index, value) in values {
             set.semaphores[usize::from(index)] = Semaphore { value, pid };
         }
+        self.undo_by_set.extend(undo.keys().map(|&(pid, id, index)| (id, index, pid)));
         self.undo.extend(undo);
         set.operation_time = now;
         Ok(None)
     }
 }
 
+fn changed_indices(operations: &[Operation]) -> impl Iterator<Item = u16> {
+    operations.iter().filter(|operation| operation.delta != 0).map(|operation| operation.index)
+}
+
 impl Libos {
-    /// Returns whether the operations were applied. If not and `task` blocks on the set, they are applied once they can
-    /// be, and the task wakes with the result in `progress.outcome`.
+    /// Returns whether the operations were applied. If not, `task` is in a wait queue. They are then applied once they
+    /// can be, and the task wakes with the result in `progress.outcome`.
     pub(crate) fn operate_semaphores(
         &mut self,
         id: IpcId,
         (task, pid): (TaskId, u32),
         operations: Vec<Operation>,
     ) -> Result<bool, Errno> {
-        let Some(blocked_at) = self.semaphores.apply(id, pid, &operations, self.ipc_time())? else {
-            self.complete_semaphore_waiters(id);
+        let Some(condition) = self.semaphores.apply(id, pid, &operations, self.ipc_time())? else {
+            self.complete_semaphore_waiters(id, changed_indices(&operations).collect());
             return Ok(true);
         };
-        let mut waiters = self.take_semaphore_waiters(id);
-        waiters.push(Waiter { task, pid, operations, blocked_at });
-        self.semaphores.sets.get(id)?.body.waiters = waiters;
+        self.enqueue_semaphore_waiter(task, Waiter { pid, operations }, condition);
         Ok(false)
     }
 
-    fn is_waiting_on_set(&self, task: TaskId, id: IpcId) -> bool {
-        self.tasks
-            .get(&task)
-            .is_some_and(|task| task.wait_entries.iter().any(|entry| entry.0 == WaitKey::Semaphores(id)))
-    }
-
-    fn take_semaphore_waiters(&mut self, id: IpcId) -> Vec<Waiter> {
-        let mut waiters = self.semaphores.sets.get(id).map_or(Vec::new(), |set| core::mem::take(&mut set.body.waiters));
-        waiters.retain(|waiter| self.is_waiting_on_set(waiter.task, id));
-        waiters
+    /// Makes `condition` the only one that a task waits for.
+    fn enqueue_semaphore_waiter(&mut self, id: TaskId, waiter: Waiter, condition: Condition) {
+        let Some(task) = self.tasks.get_mut(&id) else { return };
+        for entry in task.wait_entries.drain(..) {
+            self.wait_queues.remove(entry);
+        }
+        task.wait_entries.push(self.wait_queues.enqueue(condition.key, WaitMode::Shared, id, condition.min_value));
+        self.semaphores.waiters.insert(id, waiter);
     }
 
     fn finish_semaphore_wait(&mut self, id: TaskId, outcome: Result<(), Errno>) {
@@ -163,34 +186,43 @@ impl Libos {
             task.progress.outcome = Some(outcome);
         }
         self.wake_task(id);
+        self.leave_wait_queues(id);
     }
 
-    fn complete_semaphore_waiters(&mut self, id: IpcId) {
-        let mut waiters = self.take_semaphore_waiters(id);
-        let mut before = 0;
-        // A completed waiter may have changed the values for one that was tried before it.
-        while core::mem::replace(&mut before, waiters.len()) != waiters.len() {
-            waiters.retain_mut(|waiter| {
-                let result = self.semaphores.apply(id, waiter.pid, &waiter.operations, self.ipc_time());
-                match result {
-                    Ok(Some(blocked_at)) => waiter.blocked_at = blocked_at,
-                    _ => self.finish_semaphore_wait(waiter.task, result.map(drop)),
-                }
-                matches!(result, Ok(Some(_)))
-            });
+    /// Returns a waiter whose condition on a semaphore holds. Those that need an exact value come first, because the
+    /// others change it.
+    fn next_semaphore_waiter(&mut self, set: IpcId, index: u16) -> Option<TaskId> {
+        let value = self.semaphores.sets.get(set).ok()?.body.semaphores.get(usize::from(index))?.value;
+        let key = |exactly| WaitKey::Semaphore { set, index, exactly };
+        match self.wait_queues.find(key(Some(value)), WaitMode::Shared, |_| true) {
+            None if value > 0 => self.wait_queues.find(key(None), WaitMode::Shared, |min| min <= value as u32),
+            found => found,
         }
-        if let Ok(set) = self.semaphores.sets.get(id) {
-            set.body.waiters = core::mem::take(&mut waiters);
+    }
+
+    /// Applies the operations that the semaphores at the `changed` indices no longer block.
+    fn complete_semaphore_waiters(&mut self, id: IpcId, mut changed: Vec<u16>) {
+        while let Some(&index) = changed.last() {
+            let Some(task) = self.next_semaphore_waiter(id, index) else {
+                changed.pop();
+                continue;
+            };
+            let waiter = self.semaphores.waiters.remove(&task).expect("a task in the wait queue has operations");
+            match self.semaphores.apply(id, waiter.pid, &waiter.operations, self.ipc_time()) {
+                Ok(Some(condition)) => self.enqueue_semaphore_waiter(task, waiter, condition),
+                result => {
+                    changed.extend(changed_indices(&waiter.operations));
+                    self.finish_semaphore_wait(task, result.map(drop));
+                }
+            }
         }
     }
 
     /// `GETZCNT` and `GETNCNT`.
-    pub(crate) fn count_semaphore_waiters(&mut self, id: IpcId, index: usize, for_zero: bool) -> Result<usize, Errno> {
-        let waiters = self.take_semaphore_waiters(id);
-        let blocked = waiters.iter().map(|waiter| waiter.blocked_at);
-        let count = blocked.filter(|it| usize::from(it.index) == index && (it.delta == 0) == for_zero).count();
-        self.semaphores.sets.get(id)?.body.waiters = waiters;
-        Ok(count)
+    pub(crate) fn count_semaphore_waiters(&self, set: IpcId, index: u16, for_zero: bool) -> usize {
+        let key = |exactly| WaitKey::Semaphore { set, index, exactly };
+        let keys = if for_zero { key(Some(i16::MIN))..=key(Some(i16::MAX)) } else { key(None)..=key(None) };
+        self.wait_queues.tasks_in(keys).count()
     }
 
     /// `SETVAL` and `SETALL`, which also clear the undo entries.
@@ -211,37 +243,42 @@ impl Libos {
             *semaphore = Semaphore { value, pid };
         }
         set.change_time = now;
-        self.semaphores.undo.retain(|key, _| key.1 != id || !indices.contains(&key.2.into()));
-        self.complete_semaphore_waiters(id);
+        let changed: Vec<u16> = indices.map(|index| index as u16).collect();
+        if let (Some(&first), Some(&last)) = (changed.first(), changed.last()) {
+            self.semaphores.clear_undo(id, first, last);
+        }
+        self.complete_semaphore_waiters(id, changed);
         Ok(())
     }
 
     pub(crate) fn remove_semaphores(&mut self, id: IpcId) {
-        for waiter in self.take_semaphore_waiters(id) {
-            self.finish_semaphore_wait(waiter.task, Err(Errno::EIDRM));
+        let key = |index, exactly| WaitKey::Semaphore { set: id, index, exactly };
+        let waiters: Vec<TaskId> = self.wait_queues.tasks_in(key(0, None)..=key(u16::MAX, Some(i16::MAX))).collect();
+        for task in waiters {
+            self.finish_semaphore_wait(task, Err(Errno::EIDRM));
         }
         self.semaphores.total -= self.semaphores.sets.remove(id).map_or(0, |set| set.semaphores.len());
-        self.semaphores.undo.retain(|key, _| key.1 != id);
+        self.semaphores.clear_undo(id, 0, u16::MAX);
     }
 
     /// Applies the `SEM_UNDO` adjustments of an exited process.
     pub(crate) fn undo_semaphores(&mut self, pid: u32) {
-        let mut changed = Vec::new();
+        let mut changed: BTreeMap<IpcId, Vec<u16>> = BTreeMap::new();
         while let Some((&key @ (_, id, index), &delta)) =
             self.semaphores.undo.range((pid, 0, 0)..(pid + 1, 0, 0)).next()
         {
             self.semaphores.undo.remove(&key);
+            self.semaphores.undo_by_set.remove(&(id, index, pid));
             if let Ok(set) = self.semaphores.sets.get(id)
                 && delta != 0
             {
                 let semaphore = &mut set.body.semaphores[usize::from(index)];
                 *semaphore = Semaphore { value: semaphore.value.saturating_add(delta).max(0), pid };
-                changed.push(id);
+                changed.entry(id).or_default().push(index);
             }
         }
-        changed.dedup();
-        for id in changed {
-            self.complete_semaphore_waiters(id);
+        for (id, indices) in changed {
+            self.complete_semaphore_waiters(id, indices);
         }
     }
 }

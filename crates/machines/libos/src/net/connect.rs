@@ -8,7 +8,7 @@ use crate::kernel::Libos;
 use crate::net::address::{AF_INET6, AF_UNIX, Address, Ip};
 use crate::net::socket::{Identity, SOCK_DGRAM, SOCK_RAW, SOCK_STREAM, Socket, SocketState, Transport};
 use crate::table::Key;
-use crate::wait_queue::{Readiness, WaitKey};
+use crate::wait_queue::{Readiness, WaitKey, WaitMode};
 use alloc::collections::VecDeque;
 use alloc::format;
 use linux_raw_sys::net::{IP_FREEBIND, IPV6_FREEBIND, SO_REUSEADDR, SO_REUSEPORT, SOL_IP, SOL_IPV6, SOL_SOCKET};
@@ -126,7 +126,7 @@ impl Libos {
         }
         socket.peer_identity = (socket.family == AF_UNIX).then_some(caller);
         // A larger backlog admits waiting clients.
-        self.wake_all(WaitKey::Socket(id));
+        self.admit_clients(id);
         Ok(())
     }
 
@@ -147,7 +147,18 @@ impl Libos {
         let SocketState::Listening { queue, .. } = &mut socket.state else {
             return Err(if socket.kind == SOCK_DGRAM { Errno::EOPNOTSUPP } else { Errno::EINVAL });
         };
-        Ok(queue.pop_front().inspect(|_| self.wake_all(WaitKey::Socket(id))))
+        let accepted = queue.pop_front();
+        if accepted.is_some() {
+            self.admit_clients(id);
+        }
+        Ok(accepted)
+    }
+
+    /// Continues with the clients that wait for space in a listener's queue, if it has some.
+    fn admit_clients(&mut self, id: SocketId) {
+        if self.socket(id).is_ok_and(Socket::admits_peers) {
+            self.wake_one(WaitKey::Socket(id), WaitMode::Producer);
+        }
     }
 
     /// Sets the default destination of a UDP or ICMP socket, or with `None` removes it.
@@ -198,6 +209,8 @@ impl Libos {
         }
         self.notify(WaitKey::Socket(id), Readiness::OUT);
         self.notify_datagram_senders(id);
+        // Tasks that wait to send to this socket or through it may have to fail, or have another receiver.
+        self.wake_all(WaitKey::Socket(id));
         Ok(())
     }
 

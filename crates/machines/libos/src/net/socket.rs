@@ -208,6 +208,20 @@ impl Socket {
         matches!(self.state, SocketState::Listening { .. })
     }
 
+    /// Returns whether an event wakes only one task that waits to read or accept. The readers of a stream can wait for
+    /// different amounts.
+    pub(crate) fn has_exclusive_readers(&self) -> bool {
+        self.kind != SOCK_STREAM || self.is_listening()
+    }
+
+    /// Returns whether a local peer that waits to connect or to send should try again.
+    pub(crate) fn admits_peers(&self) -> bool {
+        match &self.state {
+            SocketState::Listening { queue, backlog } => queue.len() <= *backlog,
+            _ => !self.was_full,
+        }
+    }
+
     pub(super) fn is_v6_only(&self) -> bool {
         self.options.is_on(SOL_IPV6, IPV6_V6ONLY)
     }

@@ -10,7 +10,7 @@ use crate::net::address::{AF_UNIX, Address, Ip};
 use crate::net::socket::{
     Envelope, MAX_RECV_QUEUE_BYTES, Message, SOCK_DGRAM, SOCK_STREAM, Socket, SocketState, Transport, Ucred,
 };
-use crate::wait_queue::{Readiness, WaitKey};
+use crate::wait_queue::{Readiness, WaitKey, WaitMode};
 use alloc::vec::Vec;
 use linux_raw_sys::net::{SO_PASSCRED, SOL_SOCKET};
 
@@ -153,20 +153,23 @@ impl Libos {
         let has_other_senders = core::mem::take(&mut socket.was_full)
             && (socket.family, socket.kind) == (AF_UNIX, SOCK_DGRAM)
             && socket.local != Address::None;
+        let has_exclusive_senders = socket.family == AF_UNIX && socket.kind != SOCK_STREAM;
         if let Transport::Peer(peer) = socket.transport {
             self.notify(WaitKey::Socket(peer), Readiness::OUT);
+        }
+        if has_exclusive_senders {
+            self.wake_one(WaitKey::Socket(id), WaitMode::Producer);
         }
         if has_other_senders {
             self.notify_datagram_senders(id);
         }
     }
 
+    /// Notifies the tasks and epoll instances that poll the sockets connected to `id`.
     pub(super) fn notify_datagram_senders(&mut self, id: SocketId) {
         for sender in self.senders_to(id) {
             self.notify(WaitKey::Socket(sender), Readiness::OUT);
         }
-        // Unconnected senders wait on the receiver's key.
-        self.wake_all(WaitKey::Socket(id));
     }
 
     /// Sends to the peer. Returns the number of bytes accepted.

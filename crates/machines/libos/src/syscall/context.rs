@@ -11,7 +11,7 @@ use crate::kernel::Libos;
 use crate::mm::address_space::AddressSpace;
 use crate::task::process::Process;
 use crate::task::thread::Task;
-use crate::wait_queue::{Alarm, WaitKey};
+use crate::wait_queue::{Alarm, WaitKey, WaitMode};
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
@@ -121,12 +121,35 @@ impl<'a> SyscallContext<'a> {
 
     /// Adds the task to the wait queue of `key`.
     pub(crate) fn enqueue_waiter(&mut self, key: WaitKey) {
-        self.enqueue_waiter_with_bits(key, u32::MAX);
+        self.enqueue_waiter_as(key, WaitMode::Shared);
     }
 
-    pub(crate) fn enqueue_waiter_with_bits(&mut self, key: WaitKey, bits: u32) {
-        let entry = self.os.wait_queues.enqueue(key, self.tid, bits);
+    pub(crate) fn enqueue_waiter_as(&mut self, key: WaitKey, mode: WaitMode) {
+        self.enqueue_waiter_with_value(key, mode, u32::MAX);
+    }
+
+    pub(crate) fn enqueue_waiter_with_value(&mut self, key: WaitKey, mode: WaitMode, value: u32) {
+        let entry = self.os.wait_queues.enqueue(key, mode, self.tid, value);
         self.task().wait_entries.push(entry);
+    }
+
+    /// Makes the task wait until it can read from the object behind `key`.
+    pub(crate) fn enqueue_reader(&mut self, key: WaitKey) {
+        let is_exclusive = match key {
+            WaitKey::Pipe(_) | WaitKey::Event(_) => true,
+            WaitKey::Socket(id) => self.os.socket(id).is_ok_and(|socket| socket.has_exclusive_readers()),
+            _ => false,
+        };
+        self.enqueue_waiter_as(key, if is_exclusive { WaitMode::Consumer } else { WaitMode::Shared });
+    }
+
+    /// Makes the task wait until it can write to the object behind `key`.
+    pub(crate) fn enqueue_writer(&mut self, key: WaitKey) {
+        match key {
+            WaitKey::Pipe(_) => self.enqueue_waiter_as(key, WaitMode::Producer),
+            WaitKey::Socket(id) => self.enqueue_sender(id, None),
+            _ => self.enqueue_waiter(key),
+        }
     }
 
     /// Sets the syscall's timeout. Retries keep the first deadline.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::signal::PendingSignals;
 use crate::task::seccomp::Seccomp;
 use crate::time::clock::Usage;
-use crate::wait_queue::{AlarmId, WaitEntry};
+use crate::wait_queue::{AlarmId, WaitEntry, WaitKey, WaitMode};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{SCHED_NORMAL, SCHED_RESET_ON_FORK};
@@ -130,6 +130,8 @@ pub(crate) struct Task {
     /// The open files that its blocked syscall refers to.
     pub(crate) pinned_files: Vec<crate::fs::file::ResolvedFd>,
     pub(crate) wait_entries: Vec<WaitEntry>,
+    /// The exclusive wait from which it was woken, until it has retried its syscall.
+    pub(crate) wakeup: Option<(WaitKey, WaitMode)>,
     pub(crate) alarm: Option<AlarmId>,
     /// Blocked signals.
     pub(crate) signal_mask: u64,
@@ -161,6 +163,7 @@ impl Task {
             pinned_files: Vec::new(),
             progress: SyscallProgress::default(),
             wait_entries: Vec::new(),
+            wakeup: None,
             alarm: None,
             signal_mask: 0,
             saved_signal_mask: None,

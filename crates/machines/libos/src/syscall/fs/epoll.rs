@@ -6,7 +6,7 @@ use crate::abi::{Errno, abi_structs};
 use crate::fs::file::FileKind;
 use crate::ids::EpollId;
 use crate::syscall::context::{SyscallContext, SyscallResult};
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{WaitKey, WaitMode};
 use alloc::vec::Vec;
 use linux_raw_sys::general::{self, EPOLL_CLOEXEC, EPOLL_CTL_ADD, EPOLL_CTL_DEL, EPOLL_CTL_MOD, O_RDWR};
 use pollux_types::VirtTime;
@@ -108,7 +108,7 @@ impl SyscallContext<'_> {
         self.page_in_result(addr, room * SIZE)?;
         let events = self.os.take_events(id, room as usize);
         if events.is_empty() {
-            return self.block_or_time_out(&[WaitKey::Epoll(id)], deadline);
+            return self.block_or_time_out_as(&[WaitKey::Epoll(id)], WaitMode::Consumer, deadline);
         }
         let events: Vec<EpollEvent> =
             events.into_iter().map(|(events, data)| EpollEvent { events, data: data.to_ne_bytes() }).collect();

@@ -409,7 +409,7 @@ impl SyscallContext<'_> {
             None if !source.is_blocking() || self.task().progress.timed_out => Err(Errno::EAGAIN.into()),
             None if matches!(key, WaitKey::Socket(id) if self.os.socket(id)?.is_read_shut) => Ok(Vec::new()),
             None => {
-                self.enqueue_waiter(key);
+                self.enqueue_reader(key);
                 Err(SyscallExit::Block(self.set_socket_deadline(key, Direction::Read)))
             }
         }
@@ -588,6 +588,7 @@ impl SyscallContext<'_> {
             return if done > 0 { Ok(done) } else { Err(Errno::EAGAIN.into()) };
         }
         self.task().progress.done = done;
-        Err(self.block_on(key))
+        self.enqueue_writer(key);
+        Err(SyscallExit::Block(Restart::IfRequested))
     }
 }

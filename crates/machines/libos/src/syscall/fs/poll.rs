@@ -6,7 +6,7 @@ use crate::abi::time::{Timespec, Timeval};
 use crate::abi::{Errno, abi_structs};
 use crate::fs::epoll::ALWAYS_REPORTED;
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
-use crate::wait_queue::{Readiness, WaitKey};
+use crate::wait_queue::{Readiness, WaitKey, WaitMode};
 use alloc::vec;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{self, __FD_SETSIZE, POLLERR, POLLHUP, POLLIN, POLLNVAL, POLLOUT, POLLPRI};
@@ -112,11 +112,20 @@ impl SyscallContext<'_> {
 
     /// Blocks on any of `keys`, or returns 0 if the deadline has passed.
     pub(super) fn block_or_time_out(&mut self, keys: &[WaitKey], deadline: Option<VirtTime>) -> SyscallResult {
+        self.block_or_time_out_as(keys, WaitMode::Shared, deadline)
+    }
+
+    pub(super) fn block_or_time_out_as(
+        &mut self,
+        keys: &[WaitKey],
+        mode: WaitMode,
+        deadline: Option<VirtTime>,
+    ) -> SyscallResult {
         if self.task().progress.timed_out || deadline.is_some_and(|deadline| deadline <= self.os.now) {
             return Ok(0);
         }
         for &key in keys.iter() {
-            self.enqueue_waiter(key);
+            self.enqueue_waiter_as(key, mode);
         }
         if let Some(deadline) = deadline {
             self.set_wait_deadline(deadline);

@@ -12,7 +12,7 @@ use crate::backend::TaskId;
 use crate::ids::local_id;
 use crate::mm::address_space::Backing;
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{WaitKey, WaitMode};
 use alloc::vec::Vec;
 use linux_raw_sys::general::*;
 use pollux_types::VirtTime;
@@ -166,7 +166,7 @@ impl SyscallContext<'_> {
                 let key = self.futex_key(futex)?;
                 self.backend.stop_other_cpus();
                 self.write_value(addr, &0u32)?;
-                self.wake_futex(key, FUTEX_BITSET_MATCH_ANY, usize::MAX);
+                self.os.wake_one(key, WaitMode::Consumer);
                 Ok(0)
             }
             _ => Err(Errno::ENOSYS.into()),
@@ -197,7 +197,7 @@ impl SyscallContext<'_> {
             return Err(Errno::EAGAIN.into());
         }
         self.arm_deadline(deadline)?;
-        self.enqueue_waiter_with_bits(key, bits);
+        self.enqueue_waiter_with_value(key, WaitMode::Shared, bits);
         // Linux resumes a timed wait through `restart_syscall`, which a signal handler turns into `EINTR`.
         Err(SyscallExit::Block(if deadline.is_some() { Restart::Eintr } else { Restart::IfRequested }))
     }
@@ -233,14 +233,20 @@ impl SyscallContext<'_> {
         self.backend.stop_other_cpus();
         let value = self.read_value::<u32>(futex.addr)?;
         match TaskId(self.global_id(value & FUTEX_TID_MASK)) {
-            TaskId(0) => Ok(self.write_value(futex.addr, &(value | local_id(self.tid.0))).map(|()| 0)?),
+            TaskId(0) => {
+                // The flag makes the new owner unlock with a syscall, which wakes the next waiter.
+                let waiters = if self.os.wait_queues.has_waiter(key) { FUTEX_WAITERS } else { 0 };
+                self.write_value(futex.addr, &(value | waiters | local_id(self.tid.0)))?;
+                self.task().wakeup = None;
+                Ok(0)
+            }
             owner if owner == self.tid => Err(Errno::EDEADLK.into()),
             owner if !self.os.tasks.contains_key(&owner) => Err(Errno::ESRCH.into()),
             _ if !may_wait => Err(Errno::EAGAIN.into()),
             _ => {
                 self.write_value(futex.addr, &(value | FUTEX_WAITERS))?;
                 self.arm_deadline(deadline)?;
-                self.enqueue_waiter(key);
+                self.enqueue_waiter_as(key, WaitMode::Consumer);
                 Err(SyscallExit::Block(Restart::Always))
             }
         }

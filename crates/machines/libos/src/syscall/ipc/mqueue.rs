@@ -9,7 +9,7 @@ use crate::ipc::mqueue::{Notification, PosixQueue};
 use crate::ipc::sysv::{IpcPermissions, MODE_BITS};
 use crate::net::address::AF_NETLINK;
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{WaitKey, WaitMode};
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
     _NSIG, CAP_FOWNER, CAP_SYS_RESOURCE, NAME_MAX, O_ACCMODE, O_CLOEXEC, O_CREAT, O_EXCL, O_NONBLOCK, R_OK,
@@ -114,12 +114,18 @@ impl SyscallContext<'_> {
         }
     }
 
-    fn wait_for_queue(&mut self, key: WaitKey, flags: u32, deadline: Option<VirtTime>) -> SyscallResult {
+    fn wait_for_queue(
+        &mut self,
+        key: WaitKey,
+        mode: WaitMode,
+        flags: u32,
+        deadline: Option<VirtTime>,
+    ) -> SyscallResult {
         if flags & O_NONBLOCK != 0 {
             return Err(Errno::EAGAIN.into());
         }
         self.arm_deadline(deadline)?;
-        self.enqueue_waiter(key);
+        self.enqueue_waiter_as(key, mode);
         Err(SyscallExit::Block(Restart::AbsoluteTimeout))
     }
 
@@ -144,7 +150,7 @@ impl SyscallContext<'_> {
         if self.os.send_to_queue(id, priority, text, (crate::ids::local_id(self.pid), uid))? {
             return Ok(0);
         }
-        self.wait_for_queue(WaitKey::Queue(id), flags, deadline)
+        self.wait_for_queue(WaitKey::Queue(id), WaitMode::Producer, flags, deadline)
     }
 
     pub(crate) fn sys_mq_timedreceive(
@@ -161,7 +167,7 @@ impl SyscallContext<'_> {
             return Err(Errno::EMSGSIZE.into());
         }
         let Some((priority, text)) = self.os.receive_from_queue(id) else {
-            return self.wait_for_queue(WaitKey::QueueReceiver(id), flags, deadline);
+            return self.wait_for_queue(WaitKey::QueueReceiver(id), WaitMode::Consumer, flags, deadline);
         };
         self.write_optional(priority_addr, &priority.to_le_bytes())?;
         self.write(addr, &text)?;

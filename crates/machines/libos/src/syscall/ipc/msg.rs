@@ -7,7 +7,7 @@ use crate::ids::local_id;
 use crate::ipc::msg::{Message, Queue};
 use crate::ipc::sysv::{IPC_INFO, IPC_NOWAIT, IPC_RMID, IPC_SET, IPC_STAT, IpcId, IpcPermissions};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{WaitKey, WaitMode};
 use linux_raw_sys::general::{CAP_SYS_RESOURCE, R_OK, W_OK};
 
 const MSG_NOERROR: u32 = 0o10000;
@@ -70,14 +70,6 @@ impl SyscallContext<'_> {
         }
     }
 
-    fn wait_for_message_queue(&mut self, id: IpcId, flags: u32, error: Errno) -> SyscallResult {
-        if flags & IPC_NOWAIT != 0 {
-            return Err(error.into());
-        }
-        self.enqueue_waiter(WaitKey::Messages(id));
-        Err(SyscallExit::Block(Restart::Eintr))
-    }
-
     pub(crate) fn sys_msgsnd(&mut self, id: IpcId, addr: u64, len: u64, flags: u32) -> SyscallResult {
         let kind: i64 = self.read_value(addr)?;
         if len > self.os.sysctls.msgmax || kind < 1 {
@@ -88,7 +80,11 @@ impl SyscallContext<'_> {
         if self.os.push_message(id, Message { kind, text }, local_id(self.pid))? {
             return Ok(0);
         }
-        self.wait_for_message_queue(id, flags, Errno::EAGAIN)
+        if flags & IPC_NOWAIT != 0 {
+            return Err(Errno::EAGAIN.into());
+        }
+        self.enqueue_waiter_with_value(WaitKey::MessageSender(id), WaitMode::Producer, len as u32);
+        Err(SyscallExit::Block(Restart::Eintr))
     }
 
     pub(crate) fn sys_msgrcv(&mut self, id: IpcId, addr: u64, max: i64, kind: i64, flags: u32) -> SyscallResult {
@@ -100,8 +96,13 @@ impl SyscallContext<'_> {
         let queue = self.message_queue(id, R_OK)?;
         // With `MSG_COPY`, the type is a position in the queue.
         let copied = usize::try_from(kind).ok().filter(|&position| position < queue.messages.len());
-        let Some(position) = (if is_copy { copied } else { queue.select(kind, flags & MSG_EXCEPT != 0) }) else {
-            return self.wait_for_message_queue(id, flags, Errno::ENOMSG);
+        let is_negated = flags & MSG_EXCEPT != 0;
+        let Some(position) = (if is_copy { copied } else { queue.select(kind, is_negated) }) else {
+            if flags & IPC_NOWAIT != 0 {
+                return Err(Errno::ENOMSG.into());
+            }
+            self.enqueue_waiter_as(WaitKey::MessageReceiver { queue: id, is_negated, kind }, WaitMode::Consumer);
+            return Err(SyscallExit::Block(Restart::Eintr));
         };
         if queue.messages[position].text.len() > max && flags & MSG_NOERROR == 0 {
             return Err(Errno::E2BIG.into());
@@ -132,7 +133,7 @@ impl SyscallContext<'_> {
                 }
                 queue.set_permissions(new.permissions, now)?;
                 queue.body.capacity = new.capacity;
-                self.os.wake_all(WaitKey::Messages(id));
+                self.os.wake_message_waiters(id);
             }
             IPC_STAT | MSG_STAT | MSG_STAT_ANY => {
                 let id = if command == IPC_STAT { id } else { queues.id_at(id)? };

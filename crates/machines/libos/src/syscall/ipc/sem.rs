@@ -7,7 +7,6 @@ use crate::ids::visible_id;
 use crate::ipc::sem::Operation;
 use crate::ipc::sysv::{IPC_INFO, IPC_RMID, IPC_SET, IPC_STAT, IpcId, IpcPermissions};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
-use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{R_OK, W_OK};
 
@@ -81,7 +80,6 @@ impl SyscallContext<'_> {
         if let Some(deadline) = deadline {
             self.set_wait_deadline(deadline);
         }
-        self.enqueue_waiter(WaitKey::Semaphores(id));
         Err(SyscallExit::Block(Restart::Eintr))
     }
 
@@ -116,7 +114,7 @@ impl SyscallContext<'_> {
                 return Ok(match command {
                     GETPID => visible_id(self.pid, semaphore.pid).into(),
                     GETVAL => semaphore.value as u64,
-                    _ => self.os.count_semaphore_waiters(id, index, command == GETZCNT)? as u64,
+                    _ => self.os.count_semaphore_waiters(id, index as u16, command == GETZCNT) as u64,
                 });
             }
             GETALL => {

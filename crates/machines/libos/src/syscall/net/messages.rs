@@ -172,10 +172,7 @@ impl SyscallContext<'_> {
             return if done > 0 { Ok(done) } else { Err(Errno::EAGAIN.into()) };
         }
         self.task().progress.done = done;
-        if let Some(receiver) = options.receiver {
-            self.enqueue_waiter(WaitKey::Socket(receiver));
-        }
-        Err(self.block_on_socket(id, false))
+        Err(self.wait_to_send(id, options.receiver))
     }
 
     /// Returns the error that ends a wait for space in a UNIX stream. Unlike a new send, the wait reports a reset, and
@@ -274,7 +271,7 @@ impl SyscallContext<'_> {
             return match self.must_return(flags, 0) {
                 true => Err(Errno::EAGAIN.into()),
                 false if self.os.socket(id)?.is_read_shut => Ok(Received::default()),
-                false => Err(self.block_on_socket(id, true)),
+                false => Err(self.wait_to_receive(id)),
             };
         };
         let full_len = message.bytes.len() as u64;
@@ -336,7 +333,7 @@ impl SyscallContext<'_> {
             (false, _) => self.is_below_low_water(id, total as usize),
         };
         if is_short {
-            return Err(self.block_on_socket(id, true));
+            return Err(self.wait_to_receive(id));
         }
         loop {
             // After some data, TCP keeps an error for the next call, and a UNIX socket discards it.
@@ -366,7 +363,7 @@ impl SyscallContext<'_> {
             return if received.len > 0 { Ok(received) } else { Err(Errno::EAGAIN.into()) };
         }
         self.task().progress.done = received.len;
-        Err(self.block_on_socket(id, true))
+        Err(self.wait_to_receive(id))
     }
 
     pub(crate) fn sys_sendmmsg(&mut self, fd: i32, addr: u64, count: u32, flags: u32) -> SyscallResult {

@@ -7,9 +7,9 @@ use crate::fs::file::{FileKind, O_CLOEXEC, O_NONBLOCK, O_RDWR};
 use crate::fs::vfs::{InodeData, Node};
 use crate::ids::SocketId;
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip, SockaddrIn, decode};
-use crate::net::socket::{IcmpKind, Identity, SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM, Socket, SocketState};
+use crate::net::socket::{IcmpKind, Identity, SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM, Socket, SocketState, Transport};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{WaitKey, WaitMode};
 use alloc::format;
 use alloc::vec::Vec;
 use linux_raw_sys::general::CAP_NET_BIND_SERVICE;
@@ -152,9 +152,27 @@ impl SyscallContext<'_> {
         Restart::Eintr
     }
 
-    pub(super) fn block_on_socket(&mut self, id: SocketId, is_read: bool) -> SyscallExit {
-        self.enqueue_waiter(WaitKey::Socket(id));
-        SyscallExit::Block(self.apply_socket_timeout(id, is_read))
+    /// Blocks until the socket has data, or a connection to accept.
+    pub(super) fn wait_to_receive(&mut self, id: SocketId) -> SyscallExit {
+        self.enqueue_reader(WaitKey::Socket(id));
+        SyscallExit::Block(self.apply_socket_timeout(id, true))
+    }
+
+    /// Blocks until the socket can send or connect to `receiver`, or else to its peer.
+    pub(super) fn wait_to_send(&mut self, id: SocketId, receiver: Option<SocketId>) -> SyscallExit {
+        self.enqueue_sender(id, receiver);
+        SyscallExit::Block(self.apply_socket_timeout(id, false))
+    }
+
+    /// Messages and connections wait exclusively for space in the receiver's queue, which many sockets may share.
+    pub(crate) fn enqueue_sender(&mut self, id: SocketId, receiver: Option<SocketId>) {
+        let peer = match self.os.socket(id) {
+            Ok(&Socket { transport: Transport::Peer(peer), kind: SOCK_DGRAM | SOCK_SEQPACKET, .. }) => Some(peer),
+            _ => None,
+        };
+        let Some(receiver) = receiver.or(peer) else { return self.enqueue_waiter(WaitKey::Socket(id)) };
+        self.enqueue_waiter_as(WaitKey::Socket(receiver), WaitMode::Producer);
+        self.enqueue_waiter_as(WaitKey::Socket(id), WaitMode::Hangup);
     }
 
     pub(super) fn read_sockaddr(&mut self, addr: u64, len: i32) -> Result<Vec<u8>, Errno> {
@@ -264,7 +282,7 @@ impl SyscallContext<'_> {
             return Err(match is_blocking && !self.task().progress.timed_out {
                 false => Errno::EAGAIN.into(),
                 true if self.os.socket(id)?.is_read_shut => Errno::EINVAL.into(),
-                true => self.block_on_socket(id, true),
+                true => self.wait_to_receive(id),
             });
         };
         if addr != 0 {
@@ -301,14 +319,9 @@ impl SyscallContext<'_> {
         let caller = self.identity();
         match self.os.connect_local(id, (listener, Address::None), caller, false)? {
             true => Ok(()),
-            false if may_wait => Err(self.wait_for_listener(id, listener)),
+            false if may_wait => Err(self.wait_to_send(id, Some(listener))),
             false => Err(Errno::EAGAIN.into()),
         }
-    }
-
-    fn wait_for_listener(&mut self, id: SocketId, listener: SocketId) -> SyscallExit {
-        self.enqueue_waiter(WaitKey::Socket(listener));
-        self.block_on_socket(id, false)
     }
 
     fn connect_tcp(&mut self, id: SocketId, (ip, port): (Ip, u16), may_wait: bool) -> Result<(), SyscallExit> {
@@ -320,7 +333,7 @@ impl SyscallContext<'_> {
             if let Some(listener) = self.os.start_tcp(id, ip, port)?
                 && !self.os.connect_local(id, (listener, Address::Inet(ip, port)), caller, !may_wait)?
             {
-                return Err(if may_wait { self.wait_for_listener(id, listener) } else { Errno::EAGAIN.into() });
+                return Err(if may_wait { self.wait_to_send(id, Some(listener)) } else { Errno::EAGAIN.into() });
             }
             self.os.socket_mut(id)?.connect_unreported = true;
             if !may_wait {
@@ -330,7 +343,7 @@ impl SyscallContext<'_> {
         }
         let socket = self.os.socket_mut(id)?;
         Err(match socket.state {
-            SocketState::Connecting if may_wait => self.block_on_socket(id, false),
+            SocketState::Connecting if may_wait => self.wait_to_send(id, None),
             SocketState::Connecting => if has_started { Errno::EINPROGRESS } else { Errno::EALREADY }.into(),
             SocketState::Connected if core::mem::take(&mut socket.connect_unreported) || has_started => return Ok(()),
             SocketState::Idle => socket.error.take().unwrap_or(Errno::ECONNABORTED).into(),
