@@ -100,3 +100,68 @@ TEST(cycle_of_sockets_is_collected) {
     // Linux collects when a UNIX socket closes or sends a file.
     while (!poll(&(struct pollfd){pipe_ends[0], POLLIN}, 1, 10)) close(socket(AF_UNIX, SOCK_STREAM, 0));
 }
+
+static char payload[8 * MIB];
+
+// Returns how many bytes `fd` takes in writes of `size` while nothing is read.
+static long capacity(int fd, int size) {
+    long total = 0, sent;
+    do
+        while ((sent = send(fd, payload, size, MSG_DONTWAIT)) > 0) total += sent;
+    while (errno == EAGAIN && poll(&(struct pollfd){fd, POLLOUT}, 1, 50));
+    EQUAL(errno, EAGAIN);
+    return total;
+}
+
+TEST(loopback_connection_grows_for_one_large_write) {
+    int listener = bound(SOCK_STREAM), client = connected(SOCK_STREAM), server = OK(accept(listener, NULL, NULL));
+    for (int i = 0; i < 2 * MIB; i++) payload[i] = i % 251;
+    EQUAL(write(client, payload, 2 * MIB), 2 * MIB);
+    EQUAL(send(server, payload, 2 * MIB, 0), 2 * MIB);
+    EQUAL(recv(server, payload + 2 * MIB, 2 * MIB, MSG_WAITALL), 2 * MIB);
+    ASSERT(!memcmp(payload, payload + 2 * MIB, 2 * MIB));
+    BETWEEN(capacity(client, 65536), 2 * MIB, 40 * MIB);
+}
+
+TEST(loopback_connection_follows_its_buffer_sizes) {
+    int listener = bound(SOCK_STREAM);
+    set(listener, SOL_SOCKET, SO_RCVBUF, 16384);
+    int client = connected(SOCK_STREAM);
+    set(client, SOL_SOCKET, SO_SNDBUF, 16384);
+    BETWEEN(capacity(client, 4096), 16384, 100000);
+    set(client, SOL_SOCKET, SO_SNDBUF, 200000);
+    BETWEEN(capacity(client, 4096), 200000, 500000);
+}
+
+POLLUX_TEST(loopback_connections_share_their_growth_and_return_it) {
+    int listener = bound(SOCK_STREAM);
+    long total = 0;
+    for (int i = 0; i < 24; i++) total += OK(send(connected(SOCK_STREAM), payload, 8 * MIB, MSG_DONTWAIT));
+    BETWEEN(total, 60 * MIB, 70 * MIB);
+    close(OK(accept(listener, NULL, NULL)));
+    BETWEEN(send(connected(SOCK_STREAM), payload, 8 * MIB, MSG_DONTWAIT), 4 * MIB, 5 * MIB);
+}
+
+TEST(unix_socket_follows_the_send_buffer) {
+    int stream[2], datagram[2];
+    OK(socketpair(AF_UNIX, SOCK_STREAM, 0, stream)), OK(socketpair(AF_UNIX, SOCK_DGRAM, 0, datagram));
+    set(stream[0], SOL_SOCKET, SO_SNDBUF, 8192), set(stream[1], SOL_SOCKET, SO_SNDBUF, 200000);
+    BETWEEN(capacity(stream[0], 4096), 8192, 32768);
+    BETWEEN(capacity(stream[1], 65536), 300000, 500000);
+    FAILS(send(datagram[0], payload, 300000, 0), EMSGSIZE);
+    set(datagram[0], SOL_SOCKET, SO_SNDBUF, 200000);
+    EQUAL(write(datagram[0], payload, 300000), 300000);
+    EQUAL(read(datagram[1], payload, MIB), 300000);
+    FAILS(write(datagram[0], payload, 2 * MIB), EMSGSIZE);
+}
+
+TEST(udp_socket_follows_the_receive_buffer) {
+    int server = bound(SOCK_DGRAM), client = connected(SOCK_DGRAM);
+    for (int size = 20000; size <= 200000; size *= 10) {
+        long total = 0, len;
+        set(server, SOL_SOCKET, SO_RCVBUF, size);
+        for (int i = 0; i < 100; i++) OK(send(client, payload, 20000, 0));
+        while ((len = recv(server, payload, MIB, MSG_DONTWAIT)) > 0) total += len;
+        BETWEEN(total, size + size / 4 - 5000, 2 * size + 20000);
+    }
+}

@@ -178,7 +178,7 @@ impl Libos {
     pub(super) fn offer_datagram(&mut self, id: SocketId, bytes: &[u8], envelope: Envelope) -> bool {
         let is_memory_short = self.is_memory_short();
         let Ok(socket) = self.socket_mut(id) else { return false };
-        if !socket.has_space(bytes.len()) || is_memory_short && socket.has_backlog() {
+        if !socket.has_space(bytes.len(), socket.datagram_capacity()) || is_memory_short && socket.has_backlog() {
             socket.dropped += 1;
             return false;
         }

@@ -1,6 +1,7 @@
 //! Sockets and the TCP/IP stack.
 
 pub(crate) mod address;
+pub(crate) mod buffers;
 pub(crate) mod connect;
 pub(crate) mod counters;
 pub(crate) mod datagram;

@@ -8,6 +8,7 @@ use crate::abi::{Errno, abi_structs};
 use crate::ids::SocketId;
 use crate::kernel::Libos;
 use crate::net::address::{AF_INET, AF_INET6, Address, Ip, LOOPBACK_INDEX, NIC_INDEX, decode};
+use crate::net::buffers::DEFAULT_BUFFER_BYTES;
 use crate::net::counters::LinkCounters;
 use crate::net::ip::MTU;
 use crate::net::ip::routes::Routes;
@@ -383,7 +384,9 @@ impl Libos {
     }
 
     pub(crate) fn queue_netlink_response(&mut self, id: SocketId, bytes: Vec<u8>) -> Result<(), Errno> {
-        if !self.socket(id)?.has_space(bytes.len()) {
+        let socket = self.socket(id)?;
+        // A dump is queued at once, so a small `SO_RCVBUF` must not cut it short.
+        if !socket.has_space(bytes.len(), socket.datagram_capacity().max(DEFAULT_BUFFER_BYTES)) {
             return Err(Errno::ENOBUFS);
         }
         let envelope = Envelope { from: Address::Netlink(0), time_ns: self.wall_clock(), ..Envelope::default() };

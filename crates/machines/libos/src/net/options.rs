@@ -6,7 +6,7 @@
 
 use crate::abi::{Errno, abi_structs};
 use crate::net::address::Ip;
-use crate::net::socket::MAX_RECV_QUEUE_BYTES;
+use crate::net::buffers::{DEFAULT_BUFFER_BYTES, MAX_BUFFER_BYTES};
 use alloc::collections::BTreeMap;
 use linux_raw_sys::net::*;
 use linux_raw_sys::netlink::{NETLINK_CAP_ACK, NETLINK_EXT_ACK, NETLINK_NO_ENOBUFS};
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) const UDP_CORK: u32 = 1;
 pub(crate) const DEFAULT_HOP_LIMIT: i32 = 64;
-const BUFFER_BYTES: i32 = MAX_RECV_QUEUE_BYTES as i32;
+const BUFFER_BYTES: i32 = DEFAULT_BUFFER_BYTES as i32;
 /// Linux's `SOCK_MIN_SNDBUF` and `SOCK_MIN_RCVBUF`.
 const MIN_SEND_BUFFER: i32 = 4608;
 const MIN_RECEIVE_BUFFER: i32 = 2304;
@@ -39,8 +39,8 @@ enum Rule {
     Range(i32, i32),
     /// A byte, or -1 for the default.
     ByteOrDefault,
-    /// The value is limited to `rmem_max` or `wmem_max`, doubled, and raised to this minimum.
-    Buffer(i32),
+    /// The value is limited to `rmem_max` or `wmem_max`, doubled, and raised to a minimum.
+    Buffer,
 }
 
 /// Returns the default and the rule of an integer option, or `None` if it is not supported.
@@ -58,8 +58,7 @@ fn describe(level: u32, name: u32) -> Option<(i32, Rule)> {
         (SOL_IP, IP_MULTICAST_LOOP | IP_MULTICAST_ALL)
         | (SOL_IPV6, IPV6_MULTICAST_LOOP | IPV6_MULTICAST_ALL)
         | (SOL_TCP, TCP_QUICKACK) => (1, Rule::Flag),
-        (SOL_SOCKET, SO_SNDBUF) => (BUFFER_BYTES, Rule::Buffer(MIN_SEND_BUFFER)),
-        (SOL_SOCKET, SO_RCVBUF) => (BUFFER_BYTES, Rule::Buffer(MIN_RECEIVE_BUFFER)),
+        (SOL_SOCKET, SO_SNDBUF | SO_RCVBUF) => (BUFFER_BYTES, Rule::Buffer),
         (SOL_SOCKET, SO_PRIORITY | SO_MARK) | (SOL_IP, IP_TOS) | (SOL_TCP, TCP_DEFER_ACCEPT | TCP_NOTSENT_LOWAT) => {
             (0, Rule::Any)
         }
@@ -91,6 +90,9 @@ pub(crate) struct Options {
     integers: BTreeMap<(u32, u32), i32>,
     /// `SO_RCVLOWAT` if it is above 1, and otherwise 0. Every read looks at it.
     low_water: usize,
+    /// `SO_SNDBUF` and `SO_RCVBUF`, if they were set. Every local send looks at them.
+    send_buffer_bytes: Option<u32>,
+    receive_buffer_bytes: Option<u32>,
     /// `IP_MULTICAST_IF`: an interface index and a source address, or zeros.
     pub(crate) multicast_interface: u32,
     pub(crate) multicast_source: [u8; 4],
@@ -135,6 +137,14 @@ impl Options {
         self.low_water
     }
 
+    pub(super) fn send_buffer_bytes(&self) -> Option<usize> {
+        self.send_buffer_bytes.map(|bytes| bytes as usize)
+    }
+
+    pub(super) fn receive_buffer_bytes(&self) -> Option<usize> {
+        self.receive_buffer_bytes.map(|bytes| bytes as usize)
+    }
+
     /// Returns whether `close` resets the connection.
     pub(crate) fn aborts_on_close(&self) -> bool {
         self.linger.is_on != 0 && self.linger.seconds == 0
@@ -161,7 +171,10 @@ impl Options {
             (.., Rule::Range(min, max)) if (min..=max).contains(&value) => value,
             (.., Rule::ByteOrDefault) if value == -1 => default,
             (.., Rule::ByteOrDefault) if (0..=MAX_BYTE).contains(&value) => value,
-            (.., Rule::Buffer(min)) => ((value as u32).min(BUFFER_BYTES as u32) as i32 * 2).max(min),
+            (.., Rule::Buffer) => {
+                self.force_buffer(name, (value as u32).min(MAX_BUFFER_BYTES as u32) as i32);
+                return Ok(());
+            }
             _ => return Err(Errno::EINVAL),
         };
         self.integers.insert((level, name), value);
@@ -180,8 +193,13 @@ impl Options {
 
     /// `SO_SNDBUFFORCE` and `SO_RCVBUFFORCE`, which set the option `name` without the upper limit.
     pub(crate) fn force_buffer(&mut self, name: u32, value: i32) {
-        let min = if name == SO_SNDBUF { MIN_SEND_BUFFER } else { MIN_RECEIVE_BUFFER };
-        self.integers.insert((SOL_SOCKET, name), (value.clamp(0, i32::MAX / 2) * 2).max(min));
+        let (field, min) = match name {
+            SO_SNDBUF => (&mut self.send_buffer_bytes, MIN_SEND_BUFFER),
+            _ => (&mut self.receive_buffer_bytes, MIN_RECEIVE_BUFFER),
+        };
+        let bytes = (value.clamp(0, i32::MAX / 2) * 2).max(min);
+        *field = Some(bytes as u32);
+        self.integers.insert((SOL_SOCKET, name), bytes);
     }
 }
 

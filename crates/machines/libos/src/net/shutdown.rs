@@ -187,7 +187,9 @@ impl Libos {
         let socket = self.socket_mut(id)?;
         let groups = core::mem::take(&mut socket.groups);
         let fresh = Socket { local: socket.local.clone(), groups, mode: socket.mode, ..socket.new_connection() };
-        match core::mem::replace(socket, fresh).transport {
+        let mut old = core::mem::replace(socket, fresh);
+        self.sockets.growth.release(&mut old);
+        match old.transport {
             Transport::Tcp(handle) => self.close_tcp(handle, true),
             Transport::Peer(peer) => self.disconnect_peer(peer, false, true),
             _ => {}
@@ -209,7 +211,8 @@ impl Libos {
 
     /// Frees a socket that is not listening. With `abort`, its peer sees a reset.
     fn release_socket(&mut self, id: SocketId, abort: bool) {
-        let Some(socket) = self.sockets.table.remove(id) else { return };
+        let Some(mut socket) = self.sockets.table.remove(id) else { return };
+        self.sockets.growth.release(&mut socket);
         if let Some(port) = socket.port() {
             self.sockets.ports.remove(&(socket.port_space(), port, id));
         }

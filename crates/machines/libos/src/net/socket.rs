@@ -11,6 +11,7 @@ use crate::credentials::Credentials;
 use crate::ids::{Ino, SocketId};
 use crate::kernel::Libos;
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip};
+use crate::net::buffers::{MAX_DATAGRAM_BYTES, QueueGrowth};
 use crate::net::counters::Counters;
 use crate::net::datagram::QueuedError;
 use crate::net::multicast::{Group, SourceFilter};
@@ -34,10 +35,6 @@ pub(crate) use linux_raw_sys::net::{SOCK_DGRAM, SOCK_RAW, SOCK_SEQPACKET, SOCK_S
 /// The port space of ping sockets. The other spaces have the numbers of their socket types.
 pub(crate) const PING_PORTS: u32 = 0;
 
-pub(crate) const MAX_RECV_QUEUE_BYTES: usize = 208 << 10;
-const MAX_QUEUED_MESSAGES: usize = 1024;
-/// Free bytes needed for a socket to poll as writable.
-const WRITABLE_THRESHOLD: usize = 4096;
 const MAX_SOCKETS: usize = 1 << 17;
 /// 2^32 divided by the golden ratio.
 const HASH_MULTIPLIER: u32 = 0x9e37_79b9;
@@ -121,6 +118,8 @@ pub(crate) struct Socket {
     pub(crate) wildcard: Option<Ip>,
     pub(crate) recv_queue: VecDeque<Message>,
     pub(crate) recv_queue_bytes: usize,
+    /// How far the queue of a local TCP connection has grown beyond its initial capacity.
+    pub(super) grown_bytes: usize,
     /// The datagrams for which the queue had no room.
     pub(super) dropped: u64,
     pub(crate) error_queue: VecDeque<QueuedError>,
@@ -171,6 +170,7 @@ impl Socket {
             remote: if family == AF_NETLINK { Address::Netlink(0) } else { Address::None },
             recv_queue: VecDeque::new(),
             recv_queue_bytes: 0,
+            grown_bytes: 0,
             local_traffic: Default::default(),
             was_full: false,
             peer_finished: false,
@@ -231,15 +231,6 @@ impl Socket {
         core::mem::take(&mut self.recv_queue)
     }
 
-    pub(super) fn is_writable_for_peer(&self) -> bool {
-        self.has_space(WRITABLE_THRESHOLD)
-    }
-
-    pub(super) fn has_space(&self, bytes: usize) -> bool {
-        self.recv_queue.is_empty()
-            || self.recv_queue_bytes + bytes <= MAX_RECV_QUEUE_BYTES && self.recv_queue.len() < MAX_QUEUED_MESSAGES
-    }
-
     /// Ranks how closely the bound address matches `to`, where 0 is exact. Returns `None` if it does not
     /// match.
     pub(crate) fn address_rank(&self, to: Ip) -> Option<u8> {
@@ -289,6 +280,7 @@ pub(crate) struct Sockets {
     pub(super) members: BTreeSet<(Group, SocketId)>,
     pub(super) counters: Counters,
     pub(super) in_flight: InFlight,
+    pub(super) growth: QueueGrowth,
     pub(super) nic: Option<Nic>,
 }
 
@@ -304,6 +296,7 @@ impl Sockets {
             members: BTreeSet::new(),
             counters: Counters::default(),
             in_flight: InFlight::default(),
+            growth: QueueGrowth::default(),
             nic: nic.map(|nic| Nic::new(nic, sysctls.has_ipv6_on_nic, seed)),
         }
     }
@@ -414,7 +407,8 @@ impl Libos {
             }
             (_, Transport::Peer(peer)) => {
                 let other = self.sockets.table.get(peer);
-                let writes = Readiness::OUT.when(other.is_none_or(Socket::is_writable_for_peer));
+                let writes =
+                    Readiness::OUT.when(other.is_none_or(|other| other.is_writable_with(other.capacity_for(socket))));
                 reads.union(writes).union(hangup).union(error)
             }
             _ => reads.union(Readiness::OUT).union(hangup).union(error),
@@ -450,7 +444,10 @@ impl Libos {
         }
         let can_grow = match socket.transport {
             Transport::Tcp(handle) => self.tcp(handle).is_some_and(Connection::can_receive_more),
-            Transport::Peer(_) => socket.is_writable_for_peer() && !socket.peer_finished,
+            Transport::Peer(peer) => {
+                let has_space = self.socket(peer).is_ok_and(|peer| socket.is_writable_with(socket.capacity_for(peer)));
+                has_space && !socket.peer_finished
+            }
             _ => false,
         };
         socket.kind == SOCK_STREAM
@@ -459,14 +456,16 @@ impl Libos {
             && (1..wanted).contains(&self.socket_readable_bytes(id))
     }
 
-    /// Returns how many bytes to copy from the guest for a send. For a stream, this is one more than fits.
+    /// Returns how many bytes to copy from the guest for a send: one more than fits, and for a stream at most `max`.
     pub(crate) fn send_size_limit(&self, id: SocketId, max: u64) -> u64 {
-        let space = match self.socket(id).map(|socket| (socket.transport, socket.kind)) {
-            Ok((Transport::Tcp(handle), _)) => self.tcp(handle).map_or(0, Connection::send_space),
-            Ok((Transport::Peer(peer), SOCK_STREAM)) => {
-                MAX_RECV_QUEUE_BYTES.saturating_sub(self.socket(peer).map_or(0, |peer| peer.recv_queue_bytes))
+        let Ok(socket) = self.socket(id) else { return max };
+        let space = match socket.transport {
+            _ if socket.kind != SOCK_STREAM => return MAX_DATAGRAM_BYTES as u64 + 1,
+            Transport::Tcp(handle) => self.tcp(handle).map_or(0, Connection::send_space),
+            Transport::Peer(peer) => {
+                self.socket(peer).map_or(0, |peer| peer.capacity_for(socket).saturating_sub(peer.recv_queue_bytes))
             }
-            _ => return max,
+            Transport::None => return max,
         };
         max.min(space as u64 + 1)
     }

@@ -29,8 +29,8 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use linux_raw_sys::net::{
-    SO_KEEPALIVE, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, SOL_TCP, TCP_KEEPCNT, TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_MAXSEG,
-    TCP_SYNCNT, TCP_USER_TIMEOUT,
+    SO_KEEPALIVE, SOL_SOCKET, SOL_TCP, TCP_KEEPCNT, TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_MAXSEG, TCP_SYNCNT,
+    TCP_USER_TIMEOUT,
 };
 use serde::{Deserialize, Serialize};
 use smoltcp::wire::TCP_HEADER_LEN;
@@ -134,8 +134,8 @@ fn settings(options: &Options, to: Ip) -> Settings {
             count: get(TCP_KEEPCNT) as u8,
         }),
         user_timeout_ns: if_set(SOL_TCP, TCP_USER_TIMEOUT).map(|ms| ms as u64 * MILLISECOND),
-        send_buffer_bytes: if_set(SOL_SOCKET, SO_SNDBUF).map(|bytes| bytes as usize),
-        receive_buffer_bytes: if_set(SOL_SOCKET, SO_RCVBUF).map(|bytes| bytes as usize),
+        send_buffer_bytes: options.send_buffer_bytes(),
+        receive_buffer_bytes: options.receive_buffer_bytes(),
         max_segment_bytes: if_set(SOL_TCP, TCP_MAXSEG).map(|bytes| bytes as u16),
         syn_retries: get(TCP_SYNCNT) as u8,
         hop_limit,

@@ -7,9 +7,7 @@ use crate::fs::pipe::copy_front;
 use crate::ids::{FileId, SocketId};
 use crate::kernel::Libos;
 use crate::net::address::{AF_UNIX, Address, Ip};
-use crate::net::socket::{
-    Envelope, MAX_RECV_QUEUE_BYTES, Message, SOCK_DGRAM, SOCK_STREAM, Socket, SocketState, Transport, Ucred,
-};
+use crate::net::socket::{Envelope, Message, SOCK_DGRAM, SOCK_STREAM, Socket, SocketState, Transport, Ucred};
 use crate::wait_queue::{Readiness, WaitKey, WaitMode};
 use alloc::vec::Vec;
 use linux_raw_sys::net::{SO_PASSCRED, SOL_SOCKET};
@@ -35,6 +33,8 @@ pub(crate) struct SendOptions {
 /// What a socket may still receive while memory is short.
 const GUARANTEED_BYTES: usize = 4096;
 const GUARANTEED_MESSAGES: usize = 8;
+/// Stream data is appended only to a smaller message, so that the reader frees memory as it goes.
+const MAX_EXTENDED_BYTES: usize = 128 << 10;
 
 impl Socket {
     /// Returns whether the socket gets no more data while memory is short.
@@ -66,7 +66,7 @@ impl Socket {
         for _ in 0..self.readable_parts(max).count() {
             let room = max - taken.as_ref().map_or(0, |taken| taken.bytes.len());
             let next = self.recv_queue.front_mut()?;
-            let part = if next.bytes.len() <= room {
+            let mut part = if next.bytes.len() <= room {
                 self.recv_queue.pop_front()?
             } else {
                 let bytes = copy_front(&next.bytes, room).into();
@@ -77,7 +77,7 @@ impl Socket {
             match &mut taken {
                 None => taken = Some(part),
                 Some(taken) => {
-                    taken.bytes.extend(part.bytes);
+                    taken.bytes.append(&mut part.bytes);
                     taken.rights = part.rights;
                 }
             }
@@ -98,7 +98,7 @@ impl Libos {
 
     /// Receives up to `max` bytes of a stream, or a whole datagram.
     pub(crate) fn receive_message(&mut self, id: SocketId, max: usize, peek: bool) -> Result<Option<Message>, Errno> {
-        let socket = self.socket_mut(id)?;
+        let socket = self.sockets.table.get_mut(id).ok_or(Errno::EBADF)?;
         if let Transport::Tcp(handle) = socket.transport {
             return self.receive_tcp(id, handle, max, peek);
         }
@@ -123,6 +123,9 @@ impl Libos {
         } else {
             socket.recv_queue.pop_front().inspect(|message| socket.recv_queue_bytes -= message.bytes.len())
         };
+        if socket.recv_queue.is_empty() {
+            self.sockets.growth.release(socket);
+        }
         self.notify_senders(id);
         Ok(message)
     }
@@ -144,6 +147,15 @@ impl Libos {
         let (files, user) = last.rights.parts();
         copy.rights = self.hold_files(&files, user);
         Ok(copy)
+    }
+
+    /// Applies a new `SO_SNDBUF` or `SO_RCVBUF`, which may have made space for a sender.
+    pub(crate) fn apply_buffer_sizes(&mut self, id: SocketId) {
+        self.apply_tcp_options(id);
+        if let Ok(&Socket { transport: Transport::Peer(peer), .. }) = self.socket(id) {
+            self.notify_senders(id);
+            self.notify_senders(peer);
+        }
     }
 
     /// Notifies senders that the receive queue has space again.
@@ -233,6 +245,9 @@ impl Libos {
         let kind = sender.kind;
         let is_unix = sender.family == AF_UNIX;
         let tcp_source = sender.ip();
+        let may_grow = !is_unix && sender.options.send_buffer_bytes().is_none();
+        let capacity = self.socket(to).map_err(|_| Errno::EPIPE)?.capacity_for(sender);
+        let max_datagram_bytes = sender.max_datagram_bytes();
         let own = if is_unix { self.real_credentials() } else { Ucred::default() };
         let credentials = options.credentials.unwrap_or(own);
         if is_unix && sender.local == Address::None && sender.options.is_on(SOL_SOCKET, SO_PASSCRED) {
@@ -241,12 +256,12 @@ impl Libos {
         let is_memory_short = self.is_memory_short();
         let receiver = self.socket_mut(to).map_err(|_| Errno::EPIPE)?;
         let len = match kind {
-            SOCK_STREAM => MAX_RECV_QUEUE_BYTES.saturating_sub(receiver.recv_queue_bytes).min(bytes.len()),
-            _ if bytes.len() > MAX_RECV_QUEUE_BYTES => return Err(Errno::EMSGSIZE),
+            SOCK_STREAM => capacity.saturating_sub(receiver.recv_queue_bytes).min(bytes.len()),
+            _ if bytes.len() > max_datagram_bytes => return Err(Errno::EMSGSIZE),
             _ if receiver.is_read_shut => return receiver.check_sender(id, kind).and(Err(Errno::EPIPE)),
             _ => receiver.check_sender(id, kind).map(|()| bytes.len())?,
         };
-        if !receiver.has_space(len) || len == 0 && kind == SOCK_STREAM {
+        if !receiver.has_space(len, capacity) || len == 0 && kind == SOCK_STREAM {
             receiver.was_full = true;
             return Ok(None);
         }
@@ -257,6 +272,7 @@ impl Libos {
         receiver.local_traffic.has_received_last = true;
         let can_extend = |last: &&mut Message| {
             kind == SOCK_STREAM
+                && last.bytes.len() < MAX_EXTENDED_BYTES
                 && options.files.is_empty()
                 && last.rights.is_empty()
                 && last.envelope.credentials == credentials
@@ -270,6 +286,12 @@ impl Libos {
             let envelope = Envelope { from, credentials, time_ns, ..Envelope::default() };
             let rights = self.hold_files(&options.files, own.uid);
             self.deliver(to, Message { bytes: bytes[..len].to_vec().into(), rights, envelope });
+        }
+        if let Some(receiver) = self.sockets.table.get_mut(to) {
+            receiver.was_full |= !receiver.is_writable_with(capacity);
+            if may_grow && !is_memory_short {
+                self.sockets.growth.grow(receiver, self.config.max_memory);
+            }
         }
         if let Ok(Socket { local_traffic, .. }) = self.socket_mut(id) {
             local_traffic.sent_bytes += len as u64;
@@ -295,7 +317,6 @@ impl Libos {
         let Ok(receiver) = self.socket_mut(to) else { return self.discard_rights(message.rights) };
         receiver.recv_queue_bytes += message.bytes.len();
         receiver.recv_queue.push_back(message);
-        receiver.was_full |= !receiver.is_writable_for_peer();
         self.notify(WaitKey::Socket(to), Readiness::IN);
     }
 }

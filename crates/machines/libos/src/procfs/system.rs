@@ -15,8 +15,9 @@ use crate::ids::{PID_MAX, container_of, local_id};
 use crate::kernel::Libos;
 use crate::mm::address_space::{MAX_MAP_COUNT, PAGE, Vma};
 use crate::net::address::{AF_INET, AF_INET6};
+use crate::net::buffers::{DEFAULT_BUFFER_BYTES, MAX_BUFFER_BYTES};
 use crate::net::multicast::{IGMP_MAX_MEMBERSHIPS, IGMP_MAX_SOURCES, MLD_MAX_SOURCES};
-use crate::net::socket::{MAX_RECV_QUEUE_BYTES, PING_PORTS, SOCK_DGRAM, SOCK_RAW, SOCK_STREAM};
+use crate::net::socket::{PING_PORTS, SOCK_DGRAM, SOCK_RAW, SOCK_STREAM};
 use crate::random::ChaChaRng;
 use crate::sysctl::SemaphoreLimits;
 use crate::task::limits::{Limits, MAX_FDS, MAX_TASKS};
@@ -113,11 +114,11 @@ const SYSTEM_FILES: &[(&str, SystemFile)] = &[
     ("/proc/sys/kernel/tainted", Number(0)),
     ("/proc/sys/kernel/threads-max", Number(MAX_TASKS)),
     ("/proc/sys/kernel/version", Text(KERNEL_VERSION)),
-    ("/proc/sys/net/core/rmem_default", Number(MAX_RECV_QUEUE_BYTES as u64)),
-    ("/proc/sys/net/core/rmem_max", Number(MAX_RECV_QUEUE_BYTES as u64)),
+    ("/proc/sys/net/core/rmem_default", Number(DEFAULT_BUFFER_BYTES as u64)),
+    ("/proc/sys/net/core/rmem_max", Number(MAX_BUFFER_BYTES as u64)),
     ("/proc/sys/net/core/somaxconn", Generated(|os| os.sysctls.somaxconn.to_string())),
-    ("/proc/sys/net/core/wmem_default", Number(MAX_RECV_QUEUE_BYTES as u64)),
-    ("/proc/sys/net/core/wmem_max", Number(MAX_RECV_QUEUE_BYTES as u64)),
+    ("/proc/sys/net/core/wmem_default", Number(DEFAULT_BUFFER_BYTES as u64)),
+    ("/proc/sys/net/core/wmem_max", Number(MAX_BUFFER_BYTES as u64)),
     ("/proc/sys/net/ipv4/igmp_max_memberships", Number(IGMP_MAX_MEMBERSHIPS as u64)),
     ("/proc/sys/net/ipv4/igmp_max_msf", Number(IGMP_MAX_SOURCES as u64)),
     (

@@ -199,7 +199,7 @@ syscall_table! {
              `SO_DEBUG`, `SO_NO_CHECK`, `SO_PASSSEC`, `SO_BUSY_POLL`, `SO_INCOMING_CPU`, a time in `SO_LINGER`, \
              `IP_BIND_ADDRESS_NO_PORT`, `IP_RETOPTS`, `IPV6_MTU`, those of netlink, and those of TCP except \
              `TCP_INQ`, `TCP_MAXSEG`, `TCP_SYNCNT`, keep-alive and the user timeout. TCP always sends as with \
-             `TCP_NODELAY`. Buffer sizes affect only TCP with other machines. Socket filters, \
+             `TCP_NODELAY`. Socket filters, \
              `IP_MSFILTER`, `MCAST_MSFILTER`, `IP_HDRINCL`, \
              `SO_BINDTODEVICE`, `SO_PEEK_OFF`, `SO_TIMESTAMPING`, `SO_ZEROCOPY`, IP header options, UDP offloads and \
              other rare options fail with `ENOPROTOOPT`.";

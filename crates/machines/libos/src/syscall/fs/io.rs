@@ -531,7 +531,6 @@ impl SyscallContext<'_> {
             return if done > 0 { Ok(done) } else { Err(errno.into()) };
         }
         let (len, max) = match target.kind {
-            FileKind::Socket(id) => (total_len(iovecs), self.os.send_size_limit(id, MAX_STREAM_TRANSFER)),
             // An eventfd takes one value from the first buffer.
             FileKind::EventFd(_) => {
                 let len = iovecs.first().map_or(0, |buffer| buffer.1);
@@ -541,11 +540,16 @@ impl SyscallContext<'_> {
             _ => (total_len(iovecs), MAX_STREAM_TRANSFER),
         };
         loop {
+            let max = if let FileKind::Socket(id) = target.kind { self.os.send_size_limit(id, max) } else { max };
             let bytes = self.gather(&slice_iovecs(iovecs, done, max))?;
             let (accepted, key) = self.os.write_stream(&target.kind, target.flags, &bytes).ok_or(Errno::EINVAL)?;
-            // A file that took everything, such as the console, may never signal free space.
-            if accepted == Ok(bytes.len()) && !bytes.is_empty() && done + (bytes.len() as u64) < len {
-                done += bytes.len() as u64;
+            // A file that took everything, such as the console, may never signal free space. Nor may a socket whose
+            // buffer has just grown.
+            if let Ok(written @ 1..) = accepted
+                && (written == bytes.len() || matches!(key, WaitKey::Socket(_)))
+                && done + (written as u64) < len
+            {
+                done += written as u64;
                 continue;
             }
             let result = self.complete_stream_write(accepted, done, len, target.is_blocking(), key);

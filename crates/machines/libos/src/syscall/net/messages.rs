@@ -8,6 +8,7 @@ use crate::abi::{Errno, abi_structs};
 use crate::ids::SocketId;
 use crate::mm::address_space::PAGE;
 use crate::net::address::{AF_UNIX, Address};
+use crate::net::buffers::MAX_DATAGRAM_BYTES;
 use crate::net::datagram::QueuedError;
 use crate::net::rights::Rights;
 use crate::net::socket::{Envelope, SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM, Socket, SocketState};
@@ -25,8 +26,8 @@ use linux_raw_sys::net::{
 
 const MSG_WAITFORONE: u32 = 0x1_0000;
 const MSG_FASTOPEN: u32 = 0x2000_0000;
-/// More than any socket's queue holds.
-const MAX_MESSAGE_BYTES: u64 = 1 << 20;
+/// The most that is copied at once. It is more than any datagram has.
+const MAX_MESSAGE_BYTES: u64 = MAX_DATAGRAM_BYTES as u64 + 1;
 
 abi_structs! {
     struct MessageHeader = msghdr {
@@ -142,7 +143,7 @@ impl SyscallContext<'_> {
             _ if flags & MSG_OOB != 0 => return Err(Errno::EOPNOTSUPP.into()),
             _ => {}
         }
-        let done = self.task().progress.done;
+        let mut done = self.task().progress.done;
         if let Some(errno) = self.take_error_after_wait(id) {
             return if done > 0 { Ok(done) } else { Err(errno.into()) };
         }
@@ -155,18 +156,29 @@ impl SyscallContext<'_> {
             SOCK_STREAM => self.accessible_prefix(iovecs, false)?,
             _ => self.accessible_buffers(&iovecs, MAX_MESSAGE_BYTES, false)?,
         };
-        let bytes = self.gather(&slice_iovecs(&iovecs, done, self.os.send_size_limit(id, MAX_MESSAGE_BYTES)))?;
-        let done = match self.os.send_message(id, &bytes, &options) {
-            Ok(Some(sent)) if done + sent as u64 >= total_len(&iovecs) => return Ok(done + sent as u64),
-            Ok(sent) => done + sent.unwrap_or(0) as u64,
-            Err(_) if done > 0 => return Ok(done),
-            Err(errno) => {
-                if errno == Errno::EPIPE && kind == SOCK_STREAM && flags & MSG_NOSIGNAL == 0 {
-                    self.raise_sigpipe();
+        loop {
+            let bytes = self.gather(&slice_iovecs(&iovecs, done, self.os.send_size_limit(id, MAX_MESSAGE_BYTES)))?;
+            let sent = match self.os.send_message(id, &bytes, &options) {
+                Ok(Some(sent)) => sent,
+                Ok(None) => break,
+                Err(_) if done > 0 => return Ok(done),
+                Err(errno) => {
+                    if errno == Errno::EPIPE && kind == SOCK_STREAM && flags & MSG_NOSIGNAL == 0 {
+                        self.raise_sigpipe();
+                    }
+                    return Err(errno.into());
                 }
-                return Err(errno.into());
+            };
+            done += sent as u64;
+            if done >= total_len(&iovecs) {
+                return Ok(done);
             }
-        };
+            if sent == 0 {
+                break;
+            }
+            // The stream may have more space, and then signals none.
+            options = SendOptions::default();
+        }
         self.os.files.signal_owners.await_space(WaitKey::Socket(id));
         if self.must_return(flags, done) {
             return if done > 0 { Ok(done) } else { Err(Errno::EAGAIN.into()) };

@@ -133,7 +133,7 @@ impl SyscallContext<'_> {
                 self.credentials().require(CAP_NET_ADMIN)?;
                 let name = if name == SO_SNDBUFFORCE { SO_SNDBUF } else { SO_RCVBUF };
                 self.os.socket_mut(id)?.options.force_buffer(name, value);
-                self.os.apply_tcp_options(id);
+                self.os.apply_buffer_sizes(id);
             }
             // These remove what was never set.
             (SOL_SOCKET, SO_BINDTODEVICE) | (SOL_IP, IP_OPTIONS) if len == 0 => {}
@@ -201,6 +201,7 @@ impl SyscallContext<'_> {
             (SOL_IP, IP_RECVERR) | (SOL_IPV6, IPV6_RECVERR) if value == 0 => socket.error_queue.clear(),
             (SOL_UDP, UDP_CORK) if value == 0 => self.os.uncork(id)?,
             (SOL_SOCKET, SO_RCVLOWAT) => self.os.notify(WaitKey::Socket(id), self.os.socket_ready(id)),
+            (SOL_SOCKET, SO_SNDBUF | SO_RCVBUF) => self.os.apply_buffer_sizes(id),
             _ => self.os.apply_tcp_options(id),
         }
         Ok(())
