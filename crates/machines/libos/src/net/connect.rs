@@ -158,6 +158,7 @@ impl Libos {
     fn admit_clients(&mut self, id: SocketId) {
         if self.socket(id).is_ok_and(Socket::admits_peers) {
             self.wake_one(WaitKey::Socket(id), WaitMode::Producer);
+            self.receive_deferred_syns(id);
         }
     }
 
@@ -253,7 +254,9 @@ impl Libos {
         let (SocketState::Listening { queue, backlog }, false) = (&listener.state, listener.is_read_shut) else {
             return Err(Errno::ECONNREFUSED);
         };
-        if queue.len() > if may_exceed_backlog { self.sysctls.somaxconn } else { *backlog } {
+        // On Linux, as many clients can retransmit as there are ephemeral ports.
+        let max_clients = self.sysctls.somaxconn.max(self.sysctls.local_ports.len());
+        if queue.len() > if may_exceed_backlog { max_clients } else { *backlog } {
             return Ok(false);
         }
         match self.socket(id)?.state {

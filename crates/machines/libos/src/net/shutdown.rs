@@ -134,6 +134,7 @@ impl Libos {
     fn stop_listening(&mut self, id: SocketId) {
         let Some(socket) = self.sockets.table.get_mut(id).filter(|socket| socket.is_listening()) else { return };
         let state = core::mem::replace(&mut socket.state, SocketState::Idle);
+        socket.deferred_syns.clear();
         for &id in core::mem::take(&mut socket.pending_handshakes).iter() {
             self.close_tcp(id, true);
         }

@@ -18,7 +18,9 @@ use crate::net::multicast::{Group, SourceFilter};
 use crate::net::nic::Nic;
 use crate::net::options::Options;
 use crate::net::rights::{InFlight, Rights};
+use crate::net::tcp::Endpoints;
 use crate::net::tcp::connection::Connection;
+use crate::net::tcp::segment::Segment;
 use crate::sysctl::Sysctls;
 use crate::table::Table;
 use crate::wait_queue::Readiness;
@@ -146,6 +148,8 @@ pub(crate) struct Socket {
     pub(super) corked: Option<((Ip, u16), Vec<u8>)>,
     /// External connections to this listener that are still in the handshake.
     pub(crate) pending_handshakes: Vec<u32>,
+    /// The SYNs that arrived while the listener's queue was full.
+    pub(super) deferred_syns: BTreeMap<Endpoints, Segment>,
     /// Until when a SYN cookie of this listener can return, in nanoseconds of virtual time.
     pub(super) accepts_cookies_until: u64,
     /// The inode that a UNIX socket is bound to.
@@ -184,6 +188,7 @@ impl Socket {
             owner,
             corked: None,
             pending_handshakes: Vec::new(),
+            deferred_syns: BTreeMap::new(),
             accepts_cookies_until: 0,
             ino: None,
             mode: 0o777,

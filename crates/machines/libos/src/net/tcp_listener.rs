@@ -1,6 +1,8 @@
 //! Segments that belong to no connection: new connections for listeners, TIME-WAIT, and resets.
 //!
-//! A listener with too many handshakes in progress responds with SYN cookies, and keeps no state for them.
+//! A listener with too many handshakes in progress responds with SYN cookies, and keeps no state for them. A full
+//! queue delays SYNs. It never refuses the end of a handshake, because the client is then connected, and may never send
+//! again.
 //!
 //! Source: listen(2); RFC 9293, 3.10.7; RFC 4987.
 
@@ -16,7 +18,7 @@ use crate::net::tcp::sequence::{COOKIE_LIFETIME, check_cookie, make_cookie};
 use crate::net::tcp_socket::{Owner, send_segment};
 use crate::wait_queue::{Readiness, WaitKey};
 
-/// The limit on the handshakes for which one listener keeps state.
+/// The limit on the handshakes for which one listener keeps state, and on its deferred SYNs.
 const MAX_HANDSHAKES: usize = 256;
 
 impl Libos {
@@ -44,12 +46,26 @@ impl Libos {
         }
     }
 
-    /// Returns `None` if the SYN is dropped, as Linux does when the queue is full. The client retransmits it.
+    /// Responds to the SYNs that a full queue has delayed, so that their clients need not wait for a timeout.
+    pub(super) fn receive_deferred_syns(&mut self, listener: SocketId) {
+        let Ok(socket) = self.socket_mut(listener) else { return };
+        for (endpoints, syn) in core::mem::take(&mut socket.deferred_syns) {
+            if self.find_connection(&endpoints).is_none() {
+                self.receive_unmatched_segment(endpoints, &syn, &[]);
+            }
+        }
+    }
+
+    /// Returns `None` if the SYN gets no response now. The client retransmits it.
     fn receive_syn(&mut self, listener: SocketId, endpoints: Endpoints, syn: &Segment) -> Option<()> {
-        let socket = self.socket(listener).ok()?;
         let now = self.now.0;
-        let is_full = matches!(&socket.state, SocketState::Listening { queue, backlog } if queue.len() > *backlog);
-        if is_full || self.is_at_connection_limit() {
+        let is_at_limit = self.is_at_connection_limit();
+        let socket = self.socket_mut(listener).ok()?;
+        let is_full = !socket.admits_peers();
+        if is_full && socket.deferred_syns.len() < MAX_HANDSHAKES {
+            socket.deferred_syns.insert(endpoints, *syn);
+        }
+        if is_full || is_at_limit {
             self.sockets.counters.tcp.listen_overflows += 1;
             return None;
         }
@@ -86,9 +102,7 @@ impl Libos {
             // Only the client's first segment proves the cookie. If that was lost, a reset would end a good connection.
             return (!payload.is_empty()).then_some(());
         };
-        let is_full =
-            matches!(&socket.state, SocketState::Listening { queue, .. } if queue.len() > self.sysctls.somaxconn);
-        if is_full || self.is_at_connection_limit() {
+        if self.is_at_connection_limit() {
             self.sockets.counters.tcp.listen_overflows += 1;
             return Some(());
         }

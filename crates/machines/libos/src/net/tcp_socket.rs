@@ -162,7 +162,7 @@ impl Libos {
         Some(self.sockets.nic.as_mut()?.connections.table.get_mut(id)?)
     }
 
-    fn find_connection(&self, endpoints: &Endpoints) -> Option<u32> {
+    pub(super) fn find_connection(&self, endpoints: &Endpoints) -> Option<u32> {
         self.sockets.nic.as_ref()?.connections.by_endpoints.get(endpoints).copied()
     }
 
@@ -322,6 +322,13 @@ impl Libos {
         let Some(id) = self.find_connection(&endpoints) else {
             return self.receive_unmatched_segment(endpoints, &segment, payload);
         };
+        if let Some(nic) = &mut self.sockets.nic
+            && let Some(entry) = nic.connections.table.get_mut(id)
+            && let Owner::Listener(listener) = entry.owner
+            && self.sockets.table.get(listener).is_some_and(|socket| self.now.0 < socket.accepts_cookies_until)
+        {
+            entry.tcp.adopt_cookie(&nic.ip.secret, &segment, self.now.0);
+        }
         self.deliver_segment(id, &segment, payload);
         if self.runnable_count() == 0 {
             self.send_urgent_acks();

@@ -2,7 +2,7 @@
 
 use super::{drive, frames};
 use linux_raw_sys::net::{IP_ADD_MEMBERSHIP, IPV6_ADD_MEMBERSHIP, SOL_IP, SOL_IPV6};
-use pollux_libos::{AddressSpaceId, Backend, Libos, NextAction, NicConfig, Regs};
+use pollux_libos::{AddressSpaceId, Backend, Libos, LibosConfig, NextAction, NicConfig, Regs};
 use pollux_types::{Input, Output, VirtTime};
 use std::net::IpAddr;
 
@@ -71,7 +71,16 @@ impl Machine {
     }
 
     pub(crate) fn with_address(number: u8, address: Option<([u8; 4], u8, [u8; 4])>) -> Self {
+        Self::start(drive::config(drive::root_image()), number, address)
+    }
+
+    pub(crate) fn with_sysctl(number: u8, name: &str, value: &str) -> Self {
         let mut config = drive::config(drive::root_image());
+        config.sysctls.insert(name.into(), value.into());
+        Self::start(config, number, Some(([10, 0, 0, number], 24, [10, 0, 0, 9])))
+    }
+
+    fn start(mut config: LibosConfig, number: u8, address: Option<([u8; 4], u8, [u8; 4])>) -> Self {
         config.net = Some(NicConfig { slot: 0, mac: frames::mac(number), address });
         let mut backend = drive::FakeBackend::default();
         let mut regs = Regs::default();

@@ -2,7 +2,7 @@
 
 use super::frames::{self, ACK, RST, SYN, TCP, ipv4, u32_at};
 use super::link::{LAN, Network};
-use super::machine::{BUFFER_BYTES, CLOSE, EAGAIN, MS, Machine, SECOND, STREAM, pattern};
+use super::machine::{BUFFER_BYTES, CLOSE, EAGAIN, LISTEN, MS, Machine, SECOND, STREAM, pattern};
 use linux_raw_sys::errno;
 use linux_raw_sys::net::{SOL_TCP, TCP_INFO};
 use pollux_types::{Input, Output};
@@ -131,6 +131,56 @@ fn clients_connect_during_a_syn_flood() {
     let options = server.option(accepted, linux_raw_sys::net::SOL_TCP, linux_raw_sys::net::TCP_INFO, 4);
     assert_eq!(options >> 8, 0x7706, "the cookie keeps SACK and the window scale");
     assert_eq!(server.accept(listener), EAGAIN);
+}
+
+#[test]
+fn cookie_is_valid_after_a_repeated_syn_has_got_state() {
+    let (mut network, _) = connected();
+    let server = &mut network.machines[0];
+    let acks: Vec<u32> = (1000..1256).map(|port| start_handshake(server, port)).collect();
+    let cookie_ack = start_handshake(server, 2000);
+    server.inject(segment(1000, 1, acks[0], ACK, b""));
+    assert_ne!(start_handshake(server, 2000), cookie_ack);
+    server.inject(segment(2000, 1, cookie_ack, ACK, b"x"));
+    assert!(server.take_frames().iter().all(|frame| frame[FLAGS] & RST == 0));
+    assert_eq!(established_count(server), 3);
+}
+
+#[test]
+fn every_client_that_got_a_cookie_is_connected() {
+    let mut network = Network::new(LAN, 0);
+    network.machines[0] = Machine::with_sysctl(1, "net.core.somaxconn", "300");
+    network.run_for(20 * SECOND);
+    network.connect(ipv4(1));
+    let server = &mut network.machines[0];
+    let acks: Vec<u32> = (1000..2000).map(|port| start_handshake(server, port)).collect();
+    for (port, ack) in (1000..).zip(acks) {
+        server.inject(segment(port, 1, ack, ACK, b""));
+    }
+    assert_eq!(established_count(server), 1001);
+}
+
+#[test]
+fn accept_responds_to_the_syn_that_a_full_queue_has_delayed() {
+    let mut network = Network::new(LAN, 0);
+    let listener = network.machines[0].serve(STREAM);
+    network.machines[0].syscall(LISTEN, &[listener, 0]);
+    for _ in 0..2 {
+        network.machines[1].connect(STREAM, ipv4(1));
+        network.run_for(10 * MS);
+    }
+    assert_eq!(established_count(&mut network.machines[0]), 1);
+    for _ in 0..2 {
+        assert_ne!(network.machines[0].accept(listener), EAGAIN);
+        network.run_for(10 * MS);
+    }
+}
+
+/// Returns `CurrEstab`.
+fn established_count(server: &mut Machine) -> usize {
+    let text = server.read_file("/proc/net/snmp");
+    let values = text.lines().rfind(|line| line.starts_with("Tcp:")).expect("find the line of TCP");
+    values.split(' ').nth(9).expect("find the column").parse().expect("parse the count")
 }
 
 #[test]

@@ -13,8 +13,10 @@ use crate::net::tcp::liveness::{KeepAlive, Liveness, Verdict};
 use crate::net::tcp::path_mtu::PathMtu;
 use crate::net::tcp::receiver::Receiver;
 use crate::net::tcp::recovery::Recovery;
-use crate::net::tcp::segment::{Segment, SynOptions};
+use crate::net::tcp::segment::{ACK, Segment, SynOptions};
+use crate::net::tcp::sequence::check_cookie;
 use crate::net::tcp::time_wait::TimeWait;
+use crate::random::KeyedHash;
 use alloc::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use smoltcp::wire::TCP_HEADER_LEN;
@@ -163,6 +165,18 @@ impl Connection {
         self.receive_syn(syn, now);
         self.phase = Phase::SynReceived;
         self.syn_retries = MAX_SYN_ACK_RETRIES;
+    }
+
+    /// Continues a passive open with a cookie as its sequence number, if `segment` acknowledges one. The peer has then
+    /// repeated its SYN, and has taken the response to an earlier one, for which the listener kept no state.
+    pub(crate) fn adopt_cookie(&mut self, secret: &KeyedHash, segment: &Segment, now: u64) {
+        let first = Segment { sequence: self.peer_initial_sequence.wrapping_add(1), ..*segment };
+        if self.phase == Phase::SynReceived
+            && segment.has(ACK)
+            && check_cookie(secret, &self.endpoints, &first, now).is_some()
+        {
+            self.initial_sequence = segment.ack.wrapping_sub(1);
+        }
     }
 
     pub(super) fn receive_syn(&mut self, syn: &Segment, now: u64) {
