@@ -17,7 +17,7 @@ use tracing::{info, warn};
 /// Interval between attempts to bind an address.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The kernel reduces this to `net.core.somaxconn`.
-const BACKLOG: i32 = 4096;
+const BACKLOG: i32 = i32::MAX;
 
 #[derive(Debug)]
 struct Entry {

@@ -24,6 +24,7 @@ const HALF_CLOSED_TIMEOUT: smoltcp::time::Duration = smoltcp::time::Duration::fr
 const ACK_DELAY: Duration = Duration::from_millis(1);
 /// The most data whose ACK is delayed. smoltcp itself delays it for only one segment.
 const MAX_UNACKNOWLEDGED_BYTES: usize = 64 * 1024;
+pub(super) const TIMED_OUT: &str = "connection timed out";
 const STACK_FAILURE: &str = "the TCP stack has failed";
 
 /// A connection's two ends as the guest sees them: its own, then the remote one.
@@ -33,6 +34,8 @@ pub(super) type Tuple = (SocketAddrV4, SocketAddrV4);
 pub(super) enum Phase {
     /// The host is connecting to the server while the guest's SYN is held.
     Dialing { syn: Vec<u8>, deadline: Instant },
+    /// A client waits for its turn to connect to the guest. `is_due` is set when that has come.
+    Waiting { since: Instant, is_due: bool },
     /// The TCP handshake with the guest is in progress.
     Opening { started_at: Instant, deadline: Instant },
     /// The connection is established.
@@ -69,7 +72,7 @@ pub(super) struct Flow {
     readable: bool,
     writable: bool,
     /// The peer has closed its direction, so reading must continue after a short read.
-    read_closed: bool,
+    pub(super) read_closed: bool,
     pub(super) error: bool,
     /// Whether EOF from the host (or the guest) has been propagated.
     host_eof: bool,
@@ -126,7 +129,7 @@ impl Flow {
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self.phase {
             Phase::Dialing { deadline, .. } | Phase::Opening { deadline, .. } => Some(deadline),
-            Phase::Open => None,
+            Phase::Waiting { .. } | Phase::Open => None,
         }
     }
 
@@ -137,12 +140,12 @@ impl Flow {
             return Err(STACK_FAILURE);
         }
         if self.deadline().is_some_and(|deadline| now >= deadline) {
-            return Err("connection timed out");
+            return Err(TIMED_OUT);
         }
         match (&self.phase, self.connection.socket().state()) {
             (Phase::Dialing { .. }, _) => return Ok(()),
             _ if self.error => return Err(HOST_RESET),
-            (Phase::Opening { .. }, State::SynSent | State::SynReceived) => return Ok(()),
+            (Phase::Waiting { .. }, _) | (Phase::Opening { .. }, State::SynSent | State::SynReceived) => return Ok(()),
             (Phase::Opening { .. }, State::Closed | State::Listen) => return Err("refused by the guest"),
             (Phase::Opening { .. }, _) => {
                 increment(&counters.tcp_opened, 1);

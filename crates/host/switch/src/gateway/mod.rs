@@ -14,6 +14,7 @@ mod flow;
 mod fragments;
 #[cfg(test)]
 mod fuzz_tests;
+mod handshakes;
 mod host_socket;
 #[cfg(test)]
 mod isolation_tests;
@@ -180,10 +181,10 @@ impl Gateway {
         for guest in self.tcp.take_failed_connects() {
             self.prober.connect_failed(guest, now);
         }
-        for guest in self.tcp.take_unresponsive_guests() {
+        for (guest, flows) in self.tcp.take_unanswered() {
             self.request_mac(guest);
             if is_present(guest, self.mac_of_guest(guest)) {
-                self.tcp.retry_connects(guest, now);
+                self.tcp.retry_connects(&mut self.stack, flows, now);
             }
         }
         let is_present = |guest| is_present(guest, self.neighbors.get(&guest).map(|(mac, _)| *mac));
@@ -518,7 +519,7 @@ impl Gateway {
                 preamble.to_guest = proxy_protocol::header(version, client.peer_addr()?, client.local_addr()?);
             }
             poller.add(&client, self.tcp.next_token(), Interest::EdgeTriggered)?;
-            self.tcp.open_forward(&mut self.stack, Box::new(client), guest, preamble, now)
+            self.tcp.open_forward(Box::new(client), guest, preamble, now)
         };
         if let Err(error) = open() {
             debug!(%guest, %error, "rejected forwarded connection");
@@ -537,7 +538,7 @@ impl Gateway {
         client.set_nonblocking(true)?;
         poller.add(&client, self.tcp.next_token(), Interest::EdgeTriggered)?;
         let preamble = Preamble { to_host: on_accept, ..Preamble::default() };
-        self.tcp.open_forward(&mut self.stack, Box::new(client), guest, preamble, now)
+        self.tcp.open_local(Box::new(client), guest, preamble, now)
     }
 
     pub(crate) fn remove_forward(&mut self, index: usize) {

@@ -5,7 +5,8 @@
 //!  outbound: server ── host socket ═ flow ═ smoltcp ── guest
 //! ```
 //!
-//! A forward accepts the client first, then connects to the guest, and resets the client on failure. An
+//! A forward accepts the client first, then connects to the guest when its turn comes (`handshakes`), and resets
+//! the client on failure. A guest that is present and does not respond is no failure: the client waits. An
 //! outbound flow holds the guest's SYN until the server accepts. On failure, the SYN goes to smoltcp, which
 //! has no matching socket and sends RST.
 //!
@@ -13,7 +14,8 @@
 //! to the cost of a request.
 
 use crate::config::{Config, MIN_TCP_BUFFER_BYTES, connection_share};
-use crate::gateway::flow::{Flow, Phase, Preamble, Tuple};
+use crate::gateway::flow::{Flow, Phase, Preamble, TIMED_OUT, Tuple};
+use crate::gateway::handshakes::Handshakes;
 use crate::gateway::host_socket::{self, HostSocket};
 use crate::gateway::stack::Stack;
 use crate::poller::{Event, Interest, Poller, Token};
@@ -30,7 +32,8 @@ use tracing::debug;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a SYN may go unanswered before the gateway checks that the guest is present, and repeats ARP for it.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a client waits for a guest that is present. Linux's default `tcp_syn_retries` gives the same; see tcp(7).
+/// How long a handshake with a guest that is present may take, unless a client is still connected. Linux's default
+/// `tcp_syn_retries` gives the same; see tcp(7).
 const SYN_TIMEOUT: Duration = Duration::from_secs(127);
 /// First source port for forwarded connections. The range is large, so that a port is reused only after the
 /// guest's TIME-WAIT.
@@ -63,8 +66,9 @@ pub(crate) struct TcpFlows {
     counts: BTreeMap<Ipv4Addr, FlowCounts>,
     /// Guests that refused or ignored a forwarded connection.
     failed_connects: Vec<SocketAddrV4>,
-    /// Guests that have left a SYN unanswered for [`RETRY_DELAY`].
-    unresponsive_guests: BTreeSet<Ipv4Addr>,
+    handshakes: Handshakes,
+    /// The flows whose SYN a guest has left unanswered for [`RETRY_DELAY`].
+    unanswered: BTreeMap<Ipv4Addr, BTreeSet<u64>>,
     next_id: u64,
     next_port: u16,
     /// The source address of forwarded connections.
@@ -85,7 +89,8 @@ impl TcpFlows {
             timers: BTreeSet::new(),
             counts: BTreeMap::new(),
             failed_connects: Vec::new(),
-            unresponsive_guests: BTreeSet::new(),
+            handshakes: Handshakes::default(),
+            unanswered: BTreeMap::new(),
             next_id: 0,
             next_port: FIRST_PORT + seed as u16 % (u16::MAX - FIRST_PORT),
             source: config.source(),
@@ -116,24 +121,28 @@ impl TcpFlows {
         self.flows.len() < self.max_share()
     }
 
-    /// Repeats the SYNs of the clients of `guest`, which is present, and renews their timeouts. It may be paused, or have
-    /// a full backlog.
-    pub(crate) fn retry_connects(&mut self, guest: Ipv4Addr, now: Instant) {
-        for id in self.flows_of(guest, |flow| flow.deadline().is_some()) {
-            if let Some(flow) = self.flows.get_mut(&id)
-                && let Phase::Opening { deadline, started_at } = &mut flow.phase
-                && now < *started_at + SYN_TIMEOUT
-            {
+    /// Repeats the SYNs of flows whose guest is present, and renews their timeouts. It may be paused, or have a full
+    /// backlog.
+    pub(crate) fn retry_connects(&mut self, stack: &mut Stack, ids: BTreeSet<u64>, now: Instant) {
+        for id in ids {
+            let Some(flow) = self.flows.get_mut(&id) else { continue };
+            let Phase::Opening { deadline, started_at } = &mut flow.phase else { continue };
+            let has_client = flow.outbound_syn.is_none() && !flow.read_closed;
+            if has_client || now < *started_at + SYN_TIMEOUT {
                 *deadline = now + self.connect_timeout;
                 flow.connection.force_retransmit();
                 self.wake(id);
+            } else {
+                // This says nothing about the port, so its forward stays open for the other clients.
+                flow.error = true;
+                self.reset(stack, id, "the guest has not accepted", now);
             }
         }
     }
 
-    /// Returns the guests that have left a SYN unanswered. Their MAC address may be out of date.
-    pub(crate) fn take_unresponsive_guests(&mut self) -> BTreeSet<Ipv4Addr> {
-        std::mem::take(&mut self.unresponsive_guests)
+    /// Returns the flows whose SYN is unanswered, by guest. The guest's MAC address may be out of date.
+    pub(crate) fn take_unanswered(&mut self) -> BTreeMap<Ipv4Addr, BTreeSet<u64>> {
+        std::mem::take(&mut self.unanswered)
     }
 
     /// Returns the guests that refused or ignored a forwarded connection since the last call.
@@ -143,7 +152,7 @@ impl TcpFlows {
 
     /// Returns when [`TcpFlows::poll`] next has work.
     pub(crate) fn deadline(&self, now: Instant) -> Option<Instant> {
-        let is_idle = self.ready.is_empty() && self.unresponsive_guests.is_empty();
+        let is_idle = self.ready.is_empty() && self.unanswered.is_empty();
         if is_idle { self.timers.first().map(|(at, _)| *at) } else { Some(now) }
     }
 
@@ -160,30 +169,61 @@ impl TcpFlows {
         MIN_TCP_BUFFER_BYTES.max(self.buffer_bytes / SMALL_BUFFER_DIVISOR)
     }
 
-    /// Connects to `guest` for a client.
+    /// Connects to `guest` for a client, after the clients that have come before it.
     pub(crate) fn open_forward(
         &mut self,
-        stack: &mut Stack,
         host: Box<dyn HostSocket>,
         guest: SocketAddrV4,
         preamble: Preamble,
         now: Instant,
     ) -> io::Result<()> {
+        let mut flow = self.new_inbound(host, guest, preamble, now)?;
+        flow.phase = Phase::Waiting { since: now, is_due: self.handshakes.add(guest, self.next_id) };
+        self.insert(flow);
+        Ok(())
+    }
+
+    /// Connects to `guest` for a local process, such as a health check, which does not wait for the clients.
+    pub(crate) fn open_local(
+        &mut self,
+        host: Box<dyn HostSocket>,
+        guest: SocketAddrV4,
+        preamble: Preamble,
+        now: Instant,
+    ) -> io::Result<()> {
+        let flow = self.new_inbound(host, guest, preamble, now)?;
+        self.insert(flow);
+        Ok(())
+    }
+
+    /// Returns a flow that connects to `guest` when it is first served.
+    fn new_inbound(
+        &mut self,
+        host: Box<dyn HostSocket>,
+        guest: SocketAddrV4,
+        preamble: Preamble,
+        now: Instant,
+    ) -> io::Result<Flow> {
         // Not the guest's share: clients that use it up must not make its health check fail.
         if self.flows.len() >= self.max_flows {
             host.reset_on_close();
             return Err(io::Error::other("too many TCP connections"));
         }
         let tuple = self.allocate_tuple(guest);
-        let phase = Phase::Opening { started_at: now, deadline: now + self.connect_timeout };
+        let phase = Phase::Waiting { since: now, is_due: true };
         let mut flow = Flow::new(host, tuple, phase, self.buffer_bytes_for(*guest.ip()));
         flow.preamble = preamble;
-        if flow.connection.socket().connect(stack.context(), endpoint(guest), endpoint(tuple.1)).is_err() {
-            flow.host.reset_on_close();
-            return Err(io::Error::other("cannot connect to the guest"));
+        Ok(flow)
+    }
+
+    /// Lets the next client of `guest` connect in the place of the flow `id`.
+    fn end_handshake(&mut self, guest: SocketAddrV4, id: u64) {
+        let Some(next) = self.handshakes.remove(guest, id) else { return };
+        let flow = self.flows.get_mut(&next).expect("a flow that is removed no longer waits");
+        if let Phase::Waiting { is_due, .. } = &mut flow.phase {
+            *is_due = true;
         }
-        self.insert(flow);
-        Ok(())
+        self.wake(next);
     }
 
     fn allocate_tuple(&mut self, guest: SocketAddrV4) -> Tuple {
@@ -284,6 +324,7 @@ impl TcpFlows {
     fn remove(&mut self, id: u64) -> Option<Box<Flow>> {
         let flow = self.flows.remove(&id)?;
         self.by_tuple.remove(&flow.tuple);
+        self.end_handshake(flow.tuple.0, id);
         if let Some(at) = flow.timer {
             _ = self.timers.remove(&(at, id));
         }
@@ -355,8 +396,16 @@ impl TcpFlows {
                 Ok(false) => {}
                 Ok(true) => drop(self.remove(id)),
                 Err(reason) => {
-                    increment(&counters.tcp_failed, 1);
-                    self.reset(stack, id, reason, now);
+                    // Only an absent guest lets a handshake time out. The clients behind it would fare no better.
+                    let guest = self.flows.get(&id).filter(|flow| flow.outbound_syn.is_none()).map(|flow| flow.tuple.0);
+                    let waiting = match guest {
+                        Some(guest) if reason == TIMED_OUT => self.handshakes.take_waiting(guest),
+                        _ => BTreeSet::new(),
+                    };
+                    for failed in waiting.into_iter().chain([id]) {
+                        increment(&counters.tcp_failed, 1);
+                        self.reset(stack, failed, reason, now);
+                    }
                 }
             }
         }
@@ -372,7 +421,16 @@ impl TcpFlows {
     ) -> Result<bool, &'static str> {
         let Some(flow) = self.flows.get_mut(&id) else { return Ok(false) };
         flow.is_queued = false;
+        let (guest, source) = flow.tuple;
+        if let Phase::Waiting { since, is_due: true } = flow.phase {
+            flow.phase = Phase::Opening { started_at: since, deadline: now + self.connect_timeout };
+            if flow.connection.socket().connect(stack.context(), endpoint(guest), endpoint(source)).is_err() {
+                return Err("cannot connect to the guest");
+            }
+        }
+        let was_open = matches!(flow.phase, Phase::Open);
         flow.pump(counters, now)?;
+        let has_opened = !was_open && matches!(flow.phase, Phase::Open);
         let opening_deadline = if matches!(flow.phase, Phase::Opening { .. }) { flow.deadline() } else { None };
         let retry_at = opening_deadline.map(|at| at - self.connect_timeout + RETRY_DELAY.min(self.connect_timeout / 4));
         let timer =
@@ -382,9 +440,13 @@ impl TcpFlows {
         }
         self.timers.extend(timer.map(|at| (at, id)));
         if retry_at.is_some_and(|at| now >= at) {
-            self.unresponsive_guests.insert(*flow.tuple.0.ip());
+            self.unanswered.entry(*guest.ip()).or_default().insert(id);
         }
-        flow.is_done()
+        let is_done = flow.is_done();
+        if has_opened {
+            self.end_handshake(guest, id);
+        }
+        is_done
     }
 }
 
