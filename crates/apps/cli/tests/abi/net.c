@@ -42,6 +42,17 @@ TEST(reuseport_spreads_connections) {
     EQUAL(poll(listeners, 2, -1), 2);
 }
 
+TEST(datagram_goes_to_the_socket_that_is_connected_to_its_sender) {
+    int server = bound(SOCK_DGRAM), session = bound(SOCK_DGRAM), client = connected(SOCK_DGRAM);
+    struct sockaddr_in peer;
+    OK(getsockname(client, (void *)&peer, &(socklen_t){sizeof peer}));
+    OK(connect(session, (void *)&peer, sizeof peer));
+    OK(write(client, "a", 1)), OK(write(connected(SOCK_DGRAM), "bc", 2));
+    EQUAL(read(session, (char[8]){0}, 8), 1), EQUAL(read(server, (char[8]){0}, 8), 2);
+    close(session), OK(write(client, "def", 3));
+    EQUAL(read(server, (char[8]){0}, 8), 3);
+}
+
 TEST(closed_listener_resets_and_then_refuses) {
     int listener = bound(SOCK_STREAM), client = connected(SOCK_STREAM);
     close(listener);

@@ -96,7 +96,7 @@ impl Libos {
         let port = if port == 0 { self.sockets.allocate_port(space)? } else { port };
         self.sockets.ports.insert((space, port, id));
         self.socket_mut(id)?.local = Address::Inet(ip, port);
-
+        self.sockets.update_receiver(id);
         Ok(port)
     }
 
@@ -125,6 +125,7 @@ impl Libos {
             state => *state = SocketState::Listening { queue: VecDeque::new(), backlog },
         }
         socket.peer_identity = (socket.family == AF_UNIX).then_some(caller);
+        self.sockets.update_receiver(id);
         // A larger backlog admits waiting clients.
         self.admit_clients(id);
         Ok(())
@@ -178,6 +179,7 @@ impl Libos {
             *ip = source.unwrap_or(wildcard);
         }
         socket.remote = to.map_or(Address::None, |(ip, port)| Address::Inet(ip, port));
+        self.sockets.update_receiver(id);
         Ok(())
     }
 
@@ -190,8 +192,14 @@ impl Libos {
             }
             None => (Transport::None, SocketState::Idle, Address::None),
         };
-        let socket = self.socket_mut(id)?;
+        let socket = self.sockets.table.get_mut(id).ok_or(Errno::EBADF)?;
         let old = socket.transport;
+        if let Transport::Peer(peer) = old {
+            self.sockets.datagram_senders.remove(&(peer, id));
+        }
+        if let Some(peer) = to {
+            self.sockets.datagram_senders.insert((peer, id));
+        }
         let had_lost_peer = socket.has_lost_peer;
         socket.transport = transport;
         socket.state = state;
@@ -225,7 +233,8 @@ impl Libos {
             return self.connect_tcp(id, ip, port).map(|()| None);
         }
         let source_port = self.autobind(id).map_err(|_| Errno::EADDRNOTAVAIL)?;
-        let listener = self.sockets.find_receiver(SOCK_STREAM, (ip, port), source_port, Socket::is_listening);
+        let listener =
+            self.sockets.find_receiver(SOCK_STREAM, (ip, port), (ip, source_port), self.interface_to(ip).index);
         if listener.is_none() {
             let counters = &mut self.sockets.counters.tcp;
             counters.active_opens += 1;
@@ -298,6 +307,9 @@ impl Libos {
             if let Ok(socket) = self.socket_mut(id) {
                 socket.transport = Transport::Peer(peer);
                 socket.state = SocketState::Connected;
+                if socket.kind == SOCK_DGRAM {
+                    self.sockets.datagram_senders.insert((peer, id));
+                }
             }
         }
     }

@@ -7,7 +7,7 @@
 use crate::abi::Errno;
 use crate::ids::SocketId;
 use crate::kernel::Libos;
-use crate::net::address::{AF_INET, Address, Ip};
+use crate::net::address::{AF_INET, Address, Ip, NIC_INDEX};
 use crate::net::ip::icmp::{HEADER_LEN, PathError, Version};
 use crate::net::ip::packet::{Header, header_len, u16_at};
 use crate::net::multicast::Group;
@@ -95,17 +95,17 @@ impl Libos {
     fn raw_sockets(&self, local: Ip, remote: Ip) -> impl Iterator<Item = (SocketId, &Socket)> {
         self.sockets.bound_to(SOCK_RAW, Version::of(local).protocol.into()).filter(move |(_, socket)| {
             let is_peer = !matches!(socket.remote, Address::Inet(peer, _) if peer != remote);
-            is_peer && socket.address_rank(local).is_some()
+            is_peer && socket.is_bound_to(local)
         })
     }
 
     /// Returns the ping socket whose identifier an echo message has.
-    fn find_ping_socket(&self, local: Ip, message: &[u8]) -> Option<SocketId> {
+    fn find_ping_socket(&self, local: Ip, message: &[u8], interface: u32) -> Option<SocketId> {
         if message.len() < HEADER_LEN {
             return None;
         }
         let identifier = u16_at(message, IDENTIFIER_OFFSET)?;
-        self.sockets.find_receiver(PING_PORTS, (local, identifier), 0, |socket| socket.has_version_of(local))
+        self.sockets.find_receiver(PING_PORTS, (local, identifier), (local, 0), interface)
     }
 
     /// Gives a message to all raw sockets that want it, and an echo reply also to its ping socket.
@@ -115,6 +115,7 @@ impl Libos {
         let envelope = self.envelope_of(header, 0, interface);
         let wants = |socket: &Socket| {
             !socket.options.blocks_icmp_type(kind)
+                && socket.options.allows_interface(interface)
                 && (!to.is_multicast() || socket.admits_multicast(Group { interface, ip: to }, header.from))
         };
         let raw: Vec<SocketId> = self.raw_sockets(to, header.from).filter(|it| wants(it.1)).map(|it| it.0).collect();
@@ -126,7 +127,7 @@ impl Libos {
             }
         }
         if kind == Version::of(to).echo_reply
-            && let Some(id) = self.find_ping_socket(to, message)
+            && let Some(id) = self.find_ping_socket(to, message, interface)
             && header.checksum(message) == 0
         {
             self.offer_datagram(id, message, envelope);
@@ -138,7 +139,7 @@ impl Libos {
         let remote = error.remote.0;
         let mut senders: Vec<SocketId> = self.raw_sockets(local, remote).map(|(id, _)| id).collect();
         if error.payload.first() == Some(&Version::of(local).echo_request) {
-            senders.extend(self.find_ping_socket(local, &error.payload));
+            senders.extend(self.find_ping_socket(local, &error.payload, NIC_INDEX));
         }
         for id in senders {
             self.report_path_error(id, error, Address::Inet(remote, 0), &error.payload);

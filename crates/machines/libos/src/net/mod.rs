@@ -12,6 +12,7 @@ pub(crate) mod netlink;
 pub(crate) mod nic;
 pub(crate) mod options;
 pub(crate) mod proc;
+mod receivers;
 pub(crate) mod rights;
 pub(crate) mod shutdown;
 mod snmp;

@@ -93,6 +93,8 @@ pub(crate) struct Options {
     /// `SO_SNDBUF` and `SO_RCVBUF`, if they were set. Every local send looks at them.
     send_buffer_bytes: Option<u32>,
     receive_buffer_bytes: Option<u32>,
+    /// `SO_BINDTODEVICE`: the index of the only interface that the socket uses, or 0.
+    pub(crate) device: u32,
     /// `IP_MULTICAST_IF`: an interface index and a source address, or zeros.
     pub(crate) multicast_interface: u32,
     pub(crate) multicast_source: [u8; 4],
@@ -123,6 +125,10 @@ impl Options {
             (false, true) => (SOL_IPV6, [IPV6_MULTICAST_HOPS, IPV6_TCLASS]),
         };
         names.map(|name| self.get(level, name).unwrap_or(0) as u8).into()
+    }
+
+    pub(super) fn allows_interface(&self, index: u32) -> bool {
+        self.device == 0 || self.device == index
     }
 
     pub(super) fn wants_errors(&self, to: Ip) -> bool {

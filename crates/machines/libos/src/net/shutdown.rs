@@ -11,7 +11,6 @@ use crate::kernel::Libos;
 use crate::net::address::{AF_NETLINK, AF_UNIX, Address};
 use crate::net::socket::{SOCK_DGRAM, SOCK_STREAM, Socket, SocketState, Transport};
 use crate::wait_queue::{Readiness, WaitKey};
-use alloc::vec::Vec;
 
 impl Socket {
     /// Returns whether this is a TCP socket that is emulated with local queues.
@@ -98,14 +97,10 @@ impl Libos {
         self.notify(WaitKey::Socket(id), Readiness::ALL);
     }
 
-    /// Returns the sockets connected to `id`, which need not be connected back to them.
-    pub(crate) fn senders_to(&self, id: SocketId) -> Vec<SocketId> {
-        self.sockets.table.iter().filter(|(_, s)| s.transport == Transport::Peer(id)).map(|s| s.0).collect()
-    }
-
     /// Disconnects the datagram sockets that were connected to a closed socket.
     fn disconnect_datagram_peers(&mut self, id: SocketId, has_unread: bool) {
-        for peer in self.senders_to(id) {
+        for peer in self.sockets.senders_to(id) {
+            self.sockets.datagram_senders.remove(&(id, peer));
             if let Some(socket) = self.sockets.table.get_mut(peer) {
                 socket.transport = Transport::None;
                 socket.has_lost_peer = true;
@@ -138,6 +133,7 @@ impl Libos {
         for &id in core::mem::take(&mut socket.pending_handshakes).iter() {
             self.close_tcp(id, true);
         }
+        self.sockets.update_receiver(id);
         if let SocketState::Listening { queue, .. } = state {
             for unaccepted in queue {
                 self.release_socket(unaccepted, true);
@@ -217,6 +213,9 @@ impl Libos {
         if let Some(port) = socket.port() {
             self.sockets.ports.remove(&(socket.port_space(), port, id));
         }
+        if let Some(key) = socket.receiver_key {
+            self.sockets.receivers.remove(key, id);
+        }
         for &group in socket.groups.keys() {
             self.remove_member(id, group);
         }
@@ -236,9 +235,9 @@ impl Libos {
         }
         match socket.transport {
             Transport::Peer(peer) if socket.kind != SOCK_DGRAM => self.disconnect_peer(peer, has_unread, abort),
+            Transport::Peer(peer) => _ = self.sockets.datagram_senders.remove(&(peer, id)),
             Transport::Tcp(handle) => self.close_tcp(handle, abort),
-
-            Transport::Peer(_) | Transport::None => {}
+            Transport::None => {}
         }
         self.discard_messages(socket.recv_queue);
     }

@@ -17,6 +17,7 @@ use crate::net::datagram::QueuedError;
 use crate::net::multicast::{Group, SourceFilter};
 use crate::net::nic::Nic;
 use crate::net::options::Options;
+use crate::net::receivers::{ReceiverKey, Receivers};
 use crate::net::rights::{InFlight, Rights};
 use crate::net::tcp::Endpoints;
 use crate::net::tcp::connection::Connection;
@@ -28,7 +29,7 @@ use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::RangeInclusive;
-use linux_raw_sys::net::{IPV6_V6ONLY, SO_REUSEPORT, SOL_IPV6, SOL_SOCKET, ucred};
+use linux_raw_sys::net::{IPV6_V6ONLY, SOL_IPV6, ucred};
 use pollux_types::VirtTime;
 use serde::{Deserialize, Serialize};
 
@@ -38,8 +39,6 @@ pub(crate) use linux_raw_sys::net::{SOCK_DGRAM, SOCK_RAW, SOCK_SEQPACKET, SOCK_S
 pub(crate) const PING_PORTS: u32 = 0;
 
 const MAX_SOCKETS: usize = 1 << 17;
-/// 2^32 divided by the golden ratio.
-const HASH_MULTIPLIER: u32 = 0x9e37_79b9;
 
 abi_structs! {
     #[derive(Serialize, Deserialize)]
@@ -118,6 +117,8 @@ pub(crate) struct Socket {
     pub(crate) remote: Address,
     /// The wildcard address that the socket had before `connect` chose a local address.
     pub(crate) wildcard: Option<Ip>,
+    /// Its entry in [`Sockets::receivers`].
+    pub(super) receiver_key: Option<ReceiverKey>,
     pub(crate) recv_queue: VecDeque<Message>,
     pub(crate) recv_queue_bytes: usize,
     /// How far the queue of a local TCP connection has grown beyond its initial capacity.
@@ -171,6 +172,7 @@ impl Socket {
             transport: Transport::None,
             local: Address::None,
             wildcard: None,
+            receiver_key: None,
             remote: if family == AF_NETLINK { Address::Netlink(0) } else { Address::None },
             recv_queue: VecDeque::new(),
             recv_queue_bytes: 0,
@@ -236,18 +238,12 @@ impl Socket {
         core::mem::take(&mut self.recv_queue)
     }
 
-    /// Ranks how closely the bound address matches `to`, where 0 is exact. Returns `None` if it does not
-    /// match.
-    pub(crate) fn address_rank(&self, to: Ip) -> Option<u8> {
-        match self.local {
-            Address::Inet(bound_ip, _) if bound_ip == to => Some(0),
-            Address::Inet(bound_ip, _) if bound_ip.is_any() && bound_ip.as_v4().is_some() == to.as_v4().is_some() => {
-                Some(1)
-            }
-            // `::` also matches IPv4, unless `IPV6_V6ONLY` is set.
-            Address::Inet(bound_ip, _) if bound_ip == Ip::default() && !self.is_v6_only() => Some(2),
-            _ => None,
-        }
+    /// Returns whether the bound address matches `to`.
+    pub(super) fn is_bound_to(&self, to: Ip) -> bool {
+        // `::` also matches IPv4, unless `IPV6_V6ONLY` is set.
+        self.ip().is_some_and(|ip| {
+            ip == to || ip.is_any() && (ip.is_v4() == to.is_v4() || !ip.is_v4() && !self.is_v6_only())
+        })
     }
 
     /// Returns whether the socket was bound to a loopback address, in which case it cannot use the NIC.
@@ -279,6 +275,9 @@ pub(crate) struct Sockets {
     pub(crate) by_abstract_name: BTreeMap<Vec<u8>, SocketId>,
     /// Port bindings as port space, port and socket ID.
     pub(crate) ports: BTreeSet<(u32, u16, SocketId)>,
+    pub(super) receivers: Receivers,
+    /// The connected UNIX datagram sockets, each after its peer.
+    pub(super) datagram_senders: BTreeSet<(SocketId, SocketId)>,
     ephemeral_ports: RangeInclusive<u16>,
     next_port: u16,
     /// The members of multicast groups.
@@ -296,6 +295,8 @@ impl Sockets {
             by_inode: BTreeMap::new(),
             by_abstract_name: BTreeMap::new(),
             ports: BTreeSet::new(),
+            receivers: Receivers::default(),
+            datagram_senders: BTreeSet::new(),
             ephemeral_ports: sysctls.local_ports.clone(),
             next_port: *sysctls.local_ports.start(),
             members: BTreeSet::new(),
@@ -312,25 +313,9 @@ impl Sockets {
         entries.filter_map(|&(.., id)| Some((id, self.table.get(id)?)))
     }
 
-    /// Selects the receiving socket for an address. Connected sockets and exact bindings win over wildcards. The source
-    /// port chooses among equal sockets with `SO_REUSEPORT`.
-    pub(super) fn find_receiver(
-        &self,
-        kind: u32,
-        (ip, port): (Ip, u16),
-        source_port: u16,
-        accepts: impl Fn(&Socket) -> bool,
-    ) -> Option<SocketId> {
-        let rank = |socket: &Socket| Some((socket.remote == Address::None, socket.address_rank(ip)?));
-        let candidates = || self.bound_to(kind, port).filter(|(_, socket)| accepts(socket));
-        let (best, first) = candidates().filter_map(|(id, socket)| Some((rank(socket)?, id))).min()?;
-        if !self.table.get(first)?.options.is_on(SOL_SOCKET, SO_REUSEPORT) {
-            return Some(first);
-        }
-        let group = || candidates().filter(|(_, socket)| rank(socket) == Some(best));
-        // Linux's clients use only even ports, so the remainder of the port itself would not spread them.
-        let hash = u32::from(source_port).wrapping_mul(HASH_MULTIPLIER) >> u16::BITS;
-        group().nth(hash as usize % group().count()).map(|(id, _)| id)
+    /// Returns the UNIX datagram sockets connected to `id`, which need not be connected back to them.
+    pub(super) fn senders_to(&self, id: SocketId) -> Vec<SocketId> {
+        self.datagram_senders.range((id, SocketId::MIN)..=(id, SocketId::MAX)).map(|&(_, sender)| sender).collect()
     }
 
     /// Returns an unused ephemeral port.

@@ -8,9 +8,9 @@
 
 use crate::ids::SocketId;
 use crate::kernel::Libos;
-use crate::net::address::Address;
+use crate::net::address::{Address, NIC_INDEX};
 use crate::net::ip::packet::{Header, TCP};
-use crate::net::socket::{SOCK_STREAM, Socket, SocketState, Transport};
+use crate::net::socket::{SOCK_STREAM, SocketState, Transport};
 use crate::net::tcp::Endpoints;
 use crate::net::tcp::connection::Phase;
 use crate::net::tcp::segment::{ACK, RST, SYN, Segment};
@@ -28,17 +28,14 @@ impl Libos {
         let response = match time_wait {
             Some(old) if old.is_reset_by(segment) => return nic.connections.time_wait.remove(&endpoints),
             Some(old) if !old.admits(segment) => old.respond(segment, payload.len()),
-            _ => {
-                match self.sockets.find_receiver(SOCK_STREAM, endpoints.local, endpoints.remote.1, Socket::is_listening)
-                {
-                    Some(listener) if segment.is_request() => {
-                        return self.receive_syn(listener, endpoints, segment).unwrap_or(());
-                    }
-                    Some(listener) if self.receive_cookie(listener, endpoints, segment, payload).is_some() => return,
-                    Some(_) if !segment.has(ACK) => None,
-                    _ => segment.reset(payload.len()),
+            _ => match self.sockets.find_receiver(SOCK_STREAM, endpoints.local, endpoints.remote, NIC_INDEX) {
+                Some(listener) if segment.is_request() => {
+                    return self.receive_syn(listener, endpoints, segment).unwrap_or(());
                 }
-            }
+                Some(listener) if self.receive_cookie(listener, endpoints, segment, payload).is_some() => return,
+                Some(_) if !segment.has(ACK) => None,
+                _ => segment.reset(payload.len()),
+            },
         };
         if let Some(response) = response {
             let header = Header::new(endpoints.local.0, endpoints.remote.0, TCP);

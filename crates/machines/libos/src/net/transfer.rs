@@ -179,7 +179,7 @@ impl Libos {
 
     /// Notifies the tasks and epoll instances that poll the sockets connected to `id`.
     pub(super) fn notify_datagram_senders(&mut self, id: SocketId) {
-        for sender in self.senders_to(id) {
+        for sender in self.sockets.senders_to(id) {
             self.notify(WaitKey::Socket(sender), Readiness::OUT);
         }
     }

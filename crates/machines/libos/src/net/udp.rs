@@ -101,15 +101,17 @@ impl Libos {
         let [source_port, port] = ports;
         let to = header.to;
         let envelope = self.envelope_of(header, source_port, interface);
-        let accepts = |socket: &Socket| socket.remote == Address::None || socket.remote == envelope.from;
         let receivers: Vec<SocketId> = if self.is_group_address(to) {
             let wants = |socket: &Socket| {
-                accepts(socket)
-                    && socket.address_rank(to).is_some()
+                (socket.remote == Address::None || socket.remote == envelope.from)
+                    && socket.is_bound_to(to)
+                    && socket.options.allows_interface(interface)
                     && (!to.is_multicast() || socket.admits_multicast(Group { interface, ip: to }, header.from))
             };
             self.sockets.bound_to(SOCK_DGRAM, port).filter(|(_, socket)| wants(socket)).map(|(id, _)| id).collect()
-        } else if let Some(id) = self.sockets.find_receiver(SOCK_DGRAM, (to, port), source_port, accepts) {
+        } else if let Some(id) =
+            self.sockets.find_receiver(SOCK_DGRAM, (to, port), (header.from, source_port), interface)
+        {
             Vec::from([id])
         } else {
             self.sockets.counters.ip(to).udp_without_port += 1;
@@ -128,8 +130,7 @@ impl Libos {
     pub(super) fn handle_udp_error(&mut self, error: &PathError) {
         let (ip, port) = error.remote;
         let destination = Address::Inet(ip, port);
-        let has_sent = |socket: &Socket| socket.remote == Address::None || socket.remote == destination;
-        if let Some(id) = self.sockets.find_receiver(SOCK_DGRAM, error.local, port, has_sent) {
+        if let Some(id) = self.sockets.find_receiver(SOCK_DGRAM, error.local, error.remote, NIC_INDEX) {
             self.report_path_error(id, error, destination, error.payload.get(UDP_HEADER_LEN..).unwrap_or_default());
         }
     }
