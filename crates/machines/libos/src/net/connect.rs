@@ -8,7 +8,7 @@ use crate::kernel::Libos;
 use crate::net::address::{AF_INET6, AF_UNIX, Address, Ip};
 use crate::net::socket::{Identity, SOCK_DGRAM, SOCK_RAW, SOCK_STREAM, Socket, SocketState, Transport};
 use crate::table::Key;
-use crate::wait_queue::{Readiness, WaitKey};
+use crate::wait_queue::{Readiness, WaitKey, WaitMode};
 use alloc::collections::VecDeque;
 use alloc::format;
 use linux_raw_sys::net::{IP_FREEBIND, IPV6_FREEBIND, SO_REUSEADDR, SO_REUSEPORT, SOL_IP, SOL_IPV6, SOL_SOCKET};
@@ -96,7 +96,7 @@ impl Libos {
         let port = if port == 0 { self.sockets.allocate_port(space)? } else { port };
         self.sockets.ports.insert((space, port, id));
         self.socket_mut(id)?.local = Address::Inet(ip, port);
-
+        self.sockets.update_receiver(id);
         Ok(port)
     }
 
@@ -125,8 +125,9 @@ impl Libos {
             state => *state = SocketState::Listening { queue: VecDeque::new(), backlog },
         }
         socket.peer_identity = (socket.family == AF_UNIX).then_some(caller);
+        self.sockets.update_receiver(id);
         // A larger backlog admits waiting clients.
-        self.wake_all(WaitKey::Socket(id));
+        self.admit_clients(id);
         Ok(())
     }
 
@@ -147,7 +148,19 @@ impl Libos {
         let SocketState::Listening { queue, .. } = &mut socket.state else {
             return Err(if socket.kind == SOCK_DGRAM { Errno::EOPNOTSUPP } else { Errno::EINVAL });
         };
-        Ok(queue.pop_front().inspect(|_| self.wake_all(WaitKey::Socket(id))))
+        let accepted = queue.pop_front();
+        if accepted.is_some() {
+            self.admit_clients(id);
+        }
+        Ok(accepted)
+    }
+
+    /// Continues with the clients that wait for space in a listener's queue, if it has some.
+    fn admit_clients(&mut self, id: SocketId) {
+        if self.socket(id).is_ok_and(Socket::admits_peers) {
+            self.wake_one(WaitKey::Socket(id), WaitMode::Producer);
+            self.receive_deferred_syns(id);
+        }
     }
 
     /// Sets the default destination of a UDP or ICMP socket, or with `None` removes it.
@@ -166,6 +179,7 @@ impl Libos {
             *ip = source.unwrap_or(wildcard);
         }
         socket.remote = to.map_or(Address::None, |(ip, port)| Address::Inet(ip, port));
+        self.sockets.update_receiver(id);
         Ok(())
     }
 
@@ -178,8 +192,14 @@ impl Libos {
             }
             None => (Transport::None, SocketState::Idle, Address::None),
         };
-        let socket = self.socket_mut(id)?;
+        let socket = self.sockets.table.get_mut(id).ok_or(Errno::EBADF)?;
         let old = socket.transport;
+        if let Transport::Peer(peer) = old {
+            self.sockets.datagram_senders.remove(&(peer, id));
+        }
+        if let Some(peer) = to {
+            self.sockets.datagram_senders.insert((peer, id));
+        }
         let had_lost_peer = socket.has_lost_peer;
         socket.transport = transport;
         socket.state = state;
@@ -198,6 +218,8 @@ impl Libos {
         }
         self.notify(WaitKey::Socket(id), Readiness::OUT);
         self.notify_datagram_senders(id);
+        // Tasks that wait to send to this socket or through it may have to fail, or have another receiver.
+        self.wake_all(WaitKey::Socket(id));
         Ok(())
     }
 
@@ -211,7 +233,8 @@ impl Libos {
             return self.connect_tcp(id, ip, port).map(|()| None);
         }
         let source_port = self.autobind(id).map_err(|_| Errno::EADDRNOTAVAIL)?;
-        let listener = self.sockets.find_receiver(SOCK_STREAM, (ip, port), source_port, Socket::is_listening);
+        let listener =
+            self.sockets.find_receiver(SOCK_STREAM, (ip, port), (ip, source_port), self.interface_to(ip).index);
         if listener.is_none() {
             let counters = &mut self.sockets.counters.tcp;
             counters.active_opens += 1;
@@ -240,7 +263,9 @@ impl Libos {
         let (SocketState::Listening { queue, backlog }, false) = (&listener.state, listener.is_read_shut) else {
             return Err(Errno::ECONNREFUSED);
         };
-        if queue.len() > if may_exceed_backlog { self.sysctls.somaxconn } else { *backlog } {
+        // On Linux, as many clients can retransmit as there are ephemeral ports.
+        let max_clients = self.sysctls.somaxconn.max(self.sysctls.local_ports.len());
+        if queue.len() > if may_exceed_backlog { max_clients } else { *backlog } {
             return Ok(false);
         }
         match self.socket(id)?.state {
@@ -282,6 +307,9 @@ impl Libos {
             if let Ok(socket) = self.socket_mut(id) {
                 socket.transport = Transport::Peer(peer);
                 socket.state = SocketState::Connected;
+                if socket.kind == SOCK_DGRAM {
+                    self.sockets.datagram_senders.insert((peer, id));
+                }
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Sockets and the TCP/IP stack.
 
 pub(crate) mod address;
+pub(crate) mod buffers;
 pub(crate) mod connect;
 pub(crate) mod counters;
 pub(crate) mod datagram;
@@ -11,6 +12,7 @@ pub(crate) mod netlink;
 pub(crate) mod nic;
 pub(crate) mod options;
 pub(crate) mod proc;
+mod receivers;
 pub(crate) mod rights;
 pub(crate) mod shutdown;
 mod snmp;

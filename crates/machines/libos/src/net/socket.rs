@@ -11,13 +11,17 @@ use crate::credentials::Credentials;
 use crate::ids::{Ino, SocketId};
 use crate::kernel::Libos;
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip};
+use crate::net::buffers::{MAX_DATAGRAM_BYTES, QueueGrowth};
 use crate::net::counters::Counters;
 use crate::net::datagram::QueuedError;
 use crate::net::multicast::{Group, SourceFilter};
 use crate::net::nic::Nic;
 use crate::net::options::Options;
+use crate::net::receivers::{ReceiverKey, Receivers};
 use crate::net::rights::{InFlight, Rights};
+use crate::net::tcp::Endpoints;
 use crate::net::tcp::connection::Connection;
+use crate::net::tcp::segment::Segment;
 use crate::sysctl::Sysctls;
 use crate::table::Table;
 use crate::wait_queue::Readiness;
@@ -25,7 +29,7 @@ use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::RangeInclusive;
-use linux_raw_sys::net::{IPV6_V6ONLY, SO_REUSEPORT, SOL_IPV6, SOL_SOCKET, ucred};
+use linux_raw_sys::net::{IPV6_V6ONLY, SOL_IPV6, ucred};
 use pollux_types::VirtTime;
 use serde::{Deserialize, Serialize};
 
@@ -34,13 +38,7 @@ pub(crate) use linux_raw_sys::net::{SOCK_DGRAM, SOCK_RAW, SOCK_SEQPACKET, SOCK_S
 /// The port space of ping sockets. The other spaces have the numbers of their socket types.
 pub(crate) const PING_PORTS: u32 = 0;
 
-pub(crate) const MAX_RECV_QUEUE_BYTES: usize = 208 << 10;
-const MAX_QUEUED_MESSAGES: usize = 1024;
-/// Free bytes needed for a socket to poll as writable.
-const WRITABLE_THRESHOLD: usize = 4096;
 const MAX_SOCKETS: usize = 1 << 17;
-/// 2^32 divided by the golden ratio.
-const HASH_MULTIPLIER: u32 = 0x9e37_79b9;
 
 abi_structs! {
     #[derive(Serialize, Deserialize)]
@@ -119,8 +117,12 @@ pub(crate) struct Socket {
     pub(crate) remote: Address,
     /// The wildcard address that the socket had before `connect` chose a local address.
     pub(crate) wildcard: Option<Ip>,
+    /// Its entry in [`Sockets::receivers`].
+    pub(super) receiver_key: Option<ReceiverKey>,
     pub(crate) recv_queue: VecDeque<Message>,
     pub(crate) recv_queue_bytes: usize,
+    /// How far the queue of a local TCP connection has grown beyond its initial capacity.
+    pub(super) grown_bytes: usize,
     /// The datagrams for which the queue had no room.
     pub(super) dropped: u64,
     pub(crate) error_queue: VecDeque<QueuedError>,
@@ -147,6 +149,8 @@ pub(crate) struct Socket {
     pub(super) corked: Option<((Ip, u16), Vec<u8>)>,
     /// External connections to this listener that are still in the handshake.
     pub(crate) pending_handshakes: Vec<u32>,
+    /// The SYNs that arrived while the listener's queue was full.
+    pub(super) deferred_syns: BTreeMap<Endpoints, Segment>,
     /// Until when a SYN cookie of this listener can return, in nanoseconds of virtual time.
     pub(super) accepts_cookies_until: u64,
     /// The inode that a UNIX socket is bound to.
@@ -168,9 +172,11 @@ impl Socket {
             transport: Transport::None,
             local: Address::None,
             wildcard: None,
+            receiver_key: None,
             remote: if family == AF_NETLINK { Address::Netlink(0) } else { Address::None },
             recv_queue: VecDeque::new(),
             recv_queue_bytes: 0,
+            grown_bytes: 0,
             local_traffic: Default::default(),
             was_full: false,
             peer_finished: false,
@@ -184,6 +190,7 @@ impl Socket {
             owner,
             corked: None,
             pending_handshakes: Vec::new(),
+            deferred_syns: BTreeMap::new(),
             accepts_cookies_until: 0,
             ino: None,
             mode: 0o777,
@@ -208,6 +215,20 @@ impl Socket {
         matches!(self.state, SocketState::Listening { .. })
     }
 
+    /// Returns whether an event wakes only one task that waits to read or accept. The readers of a stream can wait for
+    /// different amounts.
+    pub(crate) fn has_exclusive_readers(&self) -> bool {
+        self.kind != SOCK_STREAM || self.is_listening()
+    }
+
+    /// Returns whether a local peer that waits to connect or to send should try again.
+    pub(crate) fn admits_peers(&self) -> bool {
+        match &self.state {
+            SocketState::Listening { queue, backlog } => queue.len() <= *backlog,
+            _ => !self.was_full,
+        }
+    }
+
     pub(super) fn is_v6_only(&self) -> bool {
         self.options.is_on(SOL_IPV6, IPV6_V6ONLY)
     }
@@ -217,27 +238,12 @@ impl Socket {
         core::mem::take(&mut self.recv_queue)
     }
 
-    pub(super) fn is_writable_for_peer(&self) -> bool {
-        self.has_space(WRITABLE_THRESHOLD)
-    }
-
-    pub(super) fn has_space(&self, bytes: usize) -> bool {
-        self.recv_queue.is_empty()
-            || self.recv_queue_bytes + bytes <= MAX_RECV_QUEUE_BYTES && self.recv_queue.len() < MAX_QUEUED_MESSAGES
-    }
-
-    /// Ranks how closely the bound address matches `to`, where 0 is exact. Returns `None` if it does not
-    /// match.
-    pub(crate) fn address_rank(&self, to: Ip) -> Option<u8> {
-        match self.local {
-            Address::Inet(bound_ip, _) if bound_ip == to => Some(0),
-            Address::Inet(bound_ip, _) if bound_ip.is_any() && bound_ip.as_v4().is_some() == to.as_v4().is_some() => {
-                Some(1)
-            }
-            // `::` also matches IPv4, unless `IPV6_V6ONLY` is set.
-            Address::Inet(bound_ip, _) if bound_ip == Ip::default() && !self.is_v6_only() => Some(2),
-            _ => None,
-        }
+    /// Returns whether the bound address matches `to`.
+    pub(super) fn is_bound_to(&self, to: Ip) -> bool {
+        // `::` also matches IPv4, unless `IPV6_V6ONLY` is set.
+        self.ip().is_some_and(|ip| {
+            ip == to || ip.is_any() && (ip.is_v4() == to.is_v4() || !ip.is_v4() && !self.is_v6_only())
+        })
     }
 
     /// Returns whether the socket was bound to a loopback address, in which case it cannot use the NIC.
@@ -269,12 +275,16 @@ pub(crate) struct Sockets {
     pub(crate) by_abstract_name: BTreeMap<Vec<u8>, SocketId>,
     /// Port bindings as port space, port and socket ID.
     pub(crate) ports: BTreeSet<(u32, u16, SocketId)>,
+    pub(super) receivers: Receivers,
+    /// The connected UNIX datagram sockets, each after its peer.
+    pub(super) datagram_senders: BTreeSet<(SocketId, SocketId)>,
     ephemeral_ports: RangeInclusive<u16>,
     next_port: u16,
     /// The members of multicast groups.
     pub(super) members: BTreeSet<(Group, SocketId)>,
     pub(super) counters: Counters,
     pub(super) in_flight: InFlight,
+    pub(super) growth: QueueGrowth,
     pub(super) nic: Option<Nic>,
 }
 
@@ -285,11 +295,14 @@ impl Sockets {
             by_inode: BTreeMap::new(),
             by_abstract_name: BTreeMap::new(),
             ports: BTreeSet::new(),
+            receivers: Receivers::default(),
+            datagram_senders: BTreeSet::new(),
             ephemeral_ports: sysctls.local_ports.clone(),
             next_port: *sysctls.local_ports.start(),
             members: BTreeSet::new(),
             counters: Counters::default(),
             in_flight: InFlight::default(),
+            growth: QueueGrowth::default(),
             nic: nic.map(|nic| Nic::new(nic, sysctls.has_ipv6_on_nic, seed)),
         }
     }
@@ -300,25 +313,9 @@ impl Sockets {
         entries.filter_map(|&(.., id)| Some((id, self.table.get(id)?)))
     }
 
-    /// Selects the receiving socket for an address. Connected sockets and exact bindings win over wildcards. The source
-    /// port chooses among equal sockets with `SO_REUSEPORT`.
-    pub(super) fn find_receiver(
-        &self,
-        kind: u32,
-        (ip, port): (Ip, u16),
-        source_port: u16,
-        accepts: impl Fn(&Socket) -> bool,
-    ) -> Option<SocketId> {
-        let rank = |socket: &Socket| Some((socket.remote == Address::None, socket.address_rank(ip)?));
-        let candidates = || self.bound_to(kind, port).filter(|(_, socket)| accepts(socket));
-        let (best, first) = candidates().filter_map(|(id, socket)| Some((rank(socket)?, id))).min()?;
-        if !self.table.get(first)?.options.is_on(SOL_SOCKET, SO_REUSEPORT) {
-            return Some(first);
-        }
-        let group = || candidates().filter(|(_, socket)| rank(socket) == Some(best));
-        // Linux's clients use only even ports, so the remainder of the port itself would not spread them.
-        let hash = u32::from(source_port).wrapping_mul(HASH_MULTIPLIER) >> u16::BITS;
-        group().nth(hash as usize % group().count()).map(|(id, _)| id)
+    /// Returns the UNIX datagram sockets connected to `id`, which need not be connected back to them.
+    pub(super) fn senders_to(&self, id: SocketId) -> Vec<SocketId> {
+        self.datagram_senders.range((id, SocketId::MIN)..=(id, SocketId::MAX)).map(|&(_, sender)| sender).collect()
     }
 
     /// Returns an unused ephemeral port.
@@ -400,7 +397,8 @@ impl Libos {
             }
             (_, Transport::Peer(peer)) => {
                 let other = self.sockets.table.get(peer);
-                let writes = Readiness::OUT.when(other.is_none_or(Socket::is_writable_for_peer));
+                let writes =
+                    Readiness::OUT.when(other.is_none_or(|other| other.is_writable_with(other.capacity_for(socket))));
                 reads.union(writes).union(hangup).union(error)
             }
             _ => reads.union(Readiness::OUT).union(hangup).union(error),
@@ -436,7 +434,10 @@ impl Libos {
         }
         let can_grow = match socket.transport {
             Transport::Tcp(handle) => self.tcp(handle).is_some_and(Connection::can_receive_more),
-            Transport::Peer(_) => socket.is_writable_for_peer() && !socket.peer_finished,
+            Transport::Peer(peer) => {
+                let has_space = self.socket(peer).is_ok_and(|peer| socket.is_writable_with(socket.capacity_for(peer)));
+                has_space && !socket.peer_finished
+            }
             _ => false,
         };
         socket.kind == SOCK_STREAM
@@ -445,14 +446,16 @@ impl Libos {
             && (1..wanted).contains(&self.socket_readable_bytes(id))
     }
 
-    /// Returns how many bytes to copy from the guest for a send. For a stream, this is one more than fits.
+    /// Returns how many bytes to copy from the guest for a send: one more than fits, and for a stream at most `max`.
     pub(crate) fn send_size_limit(&self, id: SocketId, max: u64) -> u64 {
-        let space = match self.socket(id).map(|socket| (socket.transport, socket.kind)) {
-            Ok((Transport::Tcp(handle), _)) => self.tcp(handle).map_or(0, Connection::send_space),
-            Ok((Transport::Peer(peer), SOCK_STREAM)) => {
-                MAX_RECV_QUEUE_BYTES.saturating_sub(self.socket(peer).map_or(0, |peer| peer.recv_queue_bytes))
+        let Ok(socket) = self.socket(id) else { return max };
+        let space = match socket.transport {
+            _ if socket.kind != SOCK_STREAM => return MAX_DATAGRAM_BYTES as u64 + 1,
+            Transport::Tcp(handle) => self.tcp(handle).map_or(0, Connection::send_space),
+            Transport::Peer(peer) => {
+                self.socket(peer).map_or(0, |peer| peer.capacity_for(socket).saturating_sub(peer.recv_queue_bytes))
             }
-            _ => return max,
+            Transport::None => return max,
         };
         max.min(space as u64 + 1)
     }

@@ -1,14 +1,16 @@
 //! Segments that belong to no connection: new connections for listeners, TIME-WAIT, and resets.
 //!
-//! A listener with too many handshakes in progress responds with SYN cookies, and keeps no state for them.
+//! A listener with too many handshakes in progress responds with SYN cookies, and keeps no state for them. A full
+//! queue delays SYNs. It never refuses the end of a handshake, because the client is then connected, and may never send
+//! again.
 //!
 //! Source: listen(2); RFC 9293, 3.10.7; RFC 4987.
 
 use crate::ids::SocketId;
 use crate::kernel::Libos;
-use crate::net::address::Address;
+use crate::net::address::{Address, NIC_INDEX};
 use crate::net::ip::packet::{Header, TCP};
-use crate::net::socket::{SOCK_STREAM, Socket, SocketState, Transport};
+use crate::net::socket::{SOCK_STREAM, SocketState, Transport};
 use crate::net::tcp::Endpoints;
 use crate::net::tcp::connection::Phase;
 use crate::net::tcp::segment::{ACK, RST, SYN, Segment};
@@ -16,7 +18,7 @@ use crate::net::tcp::sequence::{COOKIE_LIFETIME, check_cookie, make_cookie};
 use crate::net::tcp_socket::{Owner, send_segment};
 use crate::wait_queue::{Readiness, WaitKey};
 
-/// The limit on the handshakes for which one listener keeps state.
+/// The limit on the handshakes for which one listener keeps state, and on its deferred SYNs.
 const MAX_HANDSHAKES: usize = 256;
 
 impl Libos {
@@ -26,17 +28,14 @@ impl Libos {
         let response = match time_wait {
             Some(old) if old.is_reset_by(segment) => return nic.connections.time_wait.remove(&endpoints),
             Some(old) if !old.admits(segment) => old.respond(segment, payload.len()),
-            _ => {
-                match self.sockets.find_receiver(SOCK_STREAM, endpoints.local, endpoints.remote.1, Socket::is_listening)
-                {
-                    Some(listener) if segment.is_request() => {
-                        return self.receive_syn(listener, endpoints, segment).unwrap_or(());
-                    }
-                    Some(listener) if self.receive_cookie(listener, endpoints, segment, payload).is_some() => return,
-                    Some(_) if !segment.has(ACK) => None,
-                    _ => segment.reset(payload.len()),
+            _ => match self.sockets.find_receiver(SOCK_STREAM, endpoints.local, endpoints.remote, NIC_INDEX) {
+                Some(listener) if segment.is_request() => {
+                    return self.receive_syn(listener, endpoints, segment).unwrap_or(());
                 }
-            }
+                Some(listener) if self.receive_cookie(listener, endpoints, segment, payload).is_some() => return,
+                Some(_) if !segment.has(ACK) => None,
+                _ => segment.reset(payload.len()),
+            },
         };
         if let Some(response) = response {
             let header = Header::new(endpoints.local.0, endpoints.remote.0, TCP);
@@ -44,12 +43,26 @@ impl Libos {
         }
     }
 
-    /// Returns `None` if the SYN is dropped, as Linux does when the queue is full. The client retransmits it.
+    /// Responds to the SYNs that a full queue has delayed, so that their clients need not wait for a timeout.
+    pub(super) fn receive_deferred_syns(&mut self, listener: SocketId) {
+        let Ok(socket) = self.socket_mut(listener) else { return };
+        for (endpoints, syn) in core::mem::take(&mut socket.deferred_syns) {
+            if self.find_connection(&endpoints).is_none() {
+                self.receive_unmatched_segment(endpoints, &syn, &[]);
+            }
+        }
+    }
+
+    /// Returns `None` if the SYN gets no response now. The client retransmits it.
     fn receive_syn(&mut self, listener: SocketId, endpoints: Endpoints, syn: &Segment) -> Option<()> {
-        let socket = self.socket(listener).ok()?;
         let now = self.now.0;
-        let is_full = matches!(&socket.state, SocketState::Listening { queue, backlog } if queue.len() > *backlog);
-        if is_full || self.is_at_connection_limit() {
+        let is_at_limit = self.is_at_connection_limit();
+        let socket = self.socket_mut(listener).ok()?;
+        let is_full = !socket.admits_peers();
+        if is_full && socket.deferred_syns.len() < MAX_HANDSHAKES {
+            socket.deferred_syns.insert(endpoints, *syn);
+        }
+        if is_full || is_at_limit {
             self.sockets.counters.tcp.listen_overflows += 1;
             return None;
         }
@@ -86,9 +99,7 @@ impl Libos {
             // Only the client's first segment proves the cookie. If that was lost, a reset would end a good connection.
             return (!payload.is_empty()).then_some(());
         };
-        let is_full =
-            matches!(&socket.state, SocketState::Listening { queue, .. } if queue.len() > self.sysctls.somaxconn);
-        if is_full || self.is_at_connection_limit() {
+        if self.is_at_connection_limit() {
             self.sockets.counters.tcp.listen_overflows += 1;
             return Some(());
         }
