@@ -27,6 +27,7 @@ use crate::ipc::sem::Semaphores;
 use crate::ipc::shm::Segments;
 use crate::mm::address_space::{AddressSpace, Backing, SharedObject};
 use crate::mm::libraries::LibraryAddresses;
+use crate::mm::objects::ObjectUsage;
 use crate::mm::usage::MemoryState;
 use crate::net::socket::Sockets;
 use crate::procfs::{all_cache_files, random_uuid, system_files};
@@ -89,7 +90,7 @@ pub struct Libos {
     pub(crate) quantum_start: VirtTime,
     pub(crate) containers: Containers,
     pub(crate) next_space: u32,
-    pub(crate) next_object: u32,
+    pub(crate) object_usage: ObjectUsage,
     /// Shared memory objects.
     pub(crate) objects: BTreeMap<SharedMemoryId, SharedObject>,
     pub(crate) wait_queues: WaitQueues,
@@ -129,6 +130,8 @@ pub struct Libos {
     #[serde(with = "crate::serde_support::byte_queue")]
     pub(crate) orbit_input: VecDeque<u8>,
     pub(crate) shm_segments: Segments,
+    /// The segments that end with their last mapping, by their objects.
+    pub(crate) removed_segments: BTreeMap<SharedMemoryId, crate::ipc::sysv::IpcId>,
     pub(crate) message_queues: MessageQueues,
     pub(crate) posix_queues: PosixQueues,
     pub(crate) random: ChaChaRng,
@@ -170,7 +173,7 @@ impl Libos {
             quantum_start: VirtTime(0),
             containers: Containers::new(config.containers.len()),
             next_space: 1,
-            next_object: 1,
+            object_usage: ObjectUsage::default(),
             objects: BTreeMap::new(),
             wait_queues: WaitQueues::default(),
             alarms: AlarmQueue::default(),
@@ -202,6 +205,7 @@ impl Libos {
             exec_agent: ExecAgent::new(config.log_bytes as usize, &config.containers),
             orbit_input: VecDeque::new(),
             shm_segments: Segments::default(),
+            removed_segments: BTreeMap::new(),
             random,
             message_queues: MessageQueues::default(),
             posix_queues: PosixQueues::default(),
@@ -396,10 +400,7 @@ impl Libos {
     /// Returns an upper bound on the memory that holds data of volumes: the page cache, and the mapped files.
     #[must_use]
     pub fn cache_bytes(&self) -> u64 {
-        let resident = self.vfs.volumes.iter().flat_map(|volume| &volume.resident);
-        let pinned = resident.filter(|&&ino| !self.disks.paging.is_paged(ino));
-        let sizes = pinned.filter_map(|&ino| Some(self.vfs.stat(ino).ok()?.size));
-        sizes.fold(self.disks.cache.bytes() + self.paged_bytes(), u64::saturating_add)
+        self.disks.cache.bytes() + self.paged_bytes() + self.disks.paging.pinned_bytes
     }
 
     /// Returns the machine config.

@@ -9,7 +9,6 @@
 
 use crate::abi::Regs;
 use crate::backend::{AddressSpaceId, Backend, TaskId};
-use crate::fs::file::{FileKind, is_writable};
 use crate::ids::Ino;
 use crate::kernel::{Libos, NextAction};
 use crate::mm::address_space::{Backing, Vma};
@@ -199,12 +198,7 @@ impl Libos {
         if files.iter().any(|&ino| self.disks.paging.is_paged(ino)) {
             return None;
         }
-        let may_write = |vma: &Vma| vma.is_shared() && !vma.deny_write;
-        let mut mapped = self.spaces.values().flat_map(|space| space.vmas.iter()).filter(|(_, vma)| may_write(vma));
-        let mut open = self.files.iter().filter(|(_, file)| is_writable(file.flags));
-        let is_writable = !files.is_empty()
-            && (open.any(|(_, file)| matches!(file.kind, FileKind::File(ino) if files.contains(&ino)))
-                || mapped.any(|(_, vma)| vma.file.is_some_and(|(ino, _)| files.contains(&ino))));
+        let is_writable = files.iter().any(|&ino| self.vfs.usage.of(ino).may_write());
         (!is_writable).then_some(files)
     }
 

@@ -4,7 +4,7 @@
 //! the order in which they were set.
 
 use crate::backend::{AddressSpaceId, SharedMemoryId, TaskId};
-use crate::ids::{EpollId, EventFdId, InotifyId, PipeId, QueueId, SocketId, TimerId};
+use crate::ids::{EpollId, EventFdId, Ino, InotifyId, PipeId, QueueId, SocketId, TimerId};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::{Bound, RangeInclusive};
@@ -86,8 +86,8 @@ pub(crate) enum WaitKey {
     Queue(QueueId),
     QueueReceiver(QueueId),
     Lock,
-    /// A lease ended or became weaker.
-    Lease,
+    /// A lease on this file ended or became weaker.
+    Lease(Ino),
     /// A detached thread has reached a syscall.
     Detached,
     /// An event arrived in an AIO context.

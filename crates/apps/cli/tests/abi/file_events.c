@@ -4,6 +4,7 @@
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
 #include <sys/file.h>
+#include <sys/inotify.h>
 #include <sys/select.h>
 
 static int lock(int fd, int command, int type, long start, long len) {
@@ -131,6 +132,33 @@ TEST(timeouts_of_ppoll_and_select) {
     raise(SIGUSR1);
     sigemptyset(&mask);
     FAILS(ppoll(NULL, 0, &timeout, &mask), EINTR);
+}
+
+TEST(deleted_file_lives_until_its_last_page_is_unmapped) {
+    int fd = create_file("file", ""), events = OK(inotify_init1(IN_NONBLOCK));
+    OK(ftruncate(fd, 3 * 4096));
+    OK(inotify_add_watch(events, "file", IN_DELETE_SELF));
+    char *pages = OK(mmap(NULL, 3 * 4096, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0)), event[64];
+    OK(close(fd));
+    OK(unlink("file"));
+    EQUAL(wait_status(CHILD(pages[8192] = 7)), 0);
+    OK(munmap(pages + 4096, 4096));
+    OK(munmap(pages, 4096));
+    EQUAL(pages[8192], 7);
+    FAILS(read(events, event, sizeof event), EAGAIN);
+    OK(munmap(pages + 8192, 4096));
+    OK(poll(&(struct pollfd){events, POLLIN, 0}, 1, -1));
+}
+
+TEST(write_seal_waits_for_the_last_writable_mapping) {
+    int fd = OK(memfd_create("file", MFD_ALLOW_SEALING));
+    OK(ftruncate(fd, 2 * 4096));
+    char *pages = OK(mmap(NULL, 2 * 4096, PROT_READ, MAP_SHARED, fd, 0));
+    OK(mmap(NULL, 4096, PROT_READ | PROT_WRITE, MAP_PRIVATE, fd, 0));
+    OK(munmap(pages, 4096));
+    FAILS(fcntl(fd, F_ADD_SEALS, F_SEAL_WRITE), EBUSY);
+    OK(munmap(pages + 4096, 4096));
+    OK(fcntl(fd, F_ADD_SEALS, F_SEAL_WRITE));
 }
 
 TEST(aio_completes_requests_and_counts_them) {

@@ -14,7 +14,7 @@ use crate::fs::vfs::InodeData;
 use crate::fs::volume::file::StoredData;
 use crate::ids::Ino;
 use crate::kernel::Libos;
-use crate::mm::address_space::{AddressSpace, Backing, PAGE, SharedObject, Vma, page_align_up};
+use crate::mm::address_space::{PAGE, SharedObject, page_align_up};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec;
@@ -252,18 +252,14 @@ impl Libos {
     /// `F_ADD_SEALS`.
     pub(crate) fn add_seals(&mut self, ino: Ino, additional: u32) -> Result<(), Errno> {
         let before = self.seals(ino);
-        let object = self.contents(ino)?.object();
+        self.contents(ino)?;
         if additional & !ALL_SEALS != 0 {
             return Err(Errno::EINVAL);
         }
         if before & F_SEAL_SEAL != 0 {
             return Err(Errno::EPERM);
         }
-        let may_write =
-            |vma: &Vma| !vma.deny_write && matches!(vma.backing, Backing::Shared(mapped, _) if Some(mapped) == object);
-        if additional & F_SEAL_WRITE != 0
-            && self.spaces.values().any(|space| space.vmas.iter().any(|(_, vma)| may_write(vma)))
-        {
+        if additional & F_SEAL_WRITE != 0 && self.vfs.usage.of(ino).is_mapped_writable() {
             return Err(Errno::EBUSY);
         }
         self.memory_file(ino)?.seals = Some(before | additional);
@@ -410,12 +406,13 @@ impl Libos {
             return Ok(object);
         }
         let image = self.vfs.image.clone();
-        let new_object_id = SharedMemoryId(self.next_object);
-        let contents = self.memory_file(ino)?;
-        if let Some(object) = contents.object {
+        if let Some(object) = self.memory_file(ino)?.object {
             return Ok(object);
         }
-        backend.resize_object(new_object_id, page_align_up(contents.size)).map_err(|_| Errno::ENOMEM)?;
+        let new_object_id = self.object_usage.allocate_id(&self.objects);
+        let contents = self.memory_file(ino)?;
+        let len = page_align_up(contents.size);
+        backend.resize_object(new_object_id, len).map_err(|_| Errno::ENOMEM)?;
         let from_image = (*image).as_ref().get(contents.image.clone()).unwrap_or_default();
         let mut result = backend.load_object_from_image(new_object_id, contents.image.start as u64, from_image);
         for (index, page) in &contents.pages {
@@ -430,7 +427,7 @@ impl Libos {
         contents.image = 0..0;
         contents.object = Some(new_object_id);
         self.vfs.account_pages(ino, 0, freed);
-        self.next_object += 1;
+        self.objects.insert(new_object_id, SharedObject { is_file: true, len });
         Ok(new_object_id)
     }
 
@@ -442,16 +439,8 @@ impl Libos {
         let orphans = core::mem::take(&mut self.vfs.orphans);
         for ino in orphans {
             let Some(inode) = self.vfs.inodes.get(&ino) else { continue };
-            let is_file = matches!(inode.data, InodeData::File(_));
-            let is_used =
-                inode.refs > 0 || inode.nlink > u32::from(!is_file && inode.kind() == crate::fs::vfs::S_IFDIR);
-            if is_used {
-                continue;
-            }
-            let maps_file =
-                |space: &AddressSpace| space.vmas.iter().any(|(_, vma)| vma.file.is_some_and(|(file, _)| file == ino));
-            if is_file && inode.was_mapped && self.spaces.values().any(maps_file) {
-                self.vfs.orphans.insert(ino);
+            let own_links = u32::from(inode.kind() == crate::fs::vfs::S_IFDIR);
+            if inode.refs > 0 || inode.nlink > own_links || self.vfs.usage.of(ino).is_mapped() {
                 continue;
             }
             self.notify_deleted(ino);
@@ -475,9 +464,9 @@ impl Libos {
 
     /// Frees an anonymous object if it is no longer mapped. A file's object lives as long as the file.
     pub(crate) fn release_object(&mut self, object: SharedMemoryId, backend: &mut dyn Backend) {
-        let maps_object = |vma: &Vma| matches!(vma.backing, Backing::Shared(other, _) if other == object);
         let has_file = self.objects.get(&object).is_none_or(|object| object.is_file);
-        if !has_file && !self.spaces.values().any(|space| space.vmas.iter().any(|(_, vma)| maps_object(vma))) {
+        if !has_file && !self.object_usage.is_mapped(object) {
+            self.forget_segment_of(object);
             self.objects.remove(&object);
             backend.drop_object(object);
         }

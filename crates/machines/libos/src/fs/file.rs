@@ -146,6 +146,10 @@ impl OpenFiles {
         self.table.get(file).map_or(0, |file| file.refs)
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.table.len()
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = (FileId, &OpenFile)> {
         self.table.iter()
     }
@@ -168,6 +172,9 @@ impl Libos {
         }
         if let (Some(Node::File(ino, _)), 0) = (node, flags & O_PATH) {
             self.notify_file(ino, IN_OPEN);
+        }
+        if let FileKind::File(ino) = kind {
+            self.vfs.usage.add_open_file(ino, is_writable(flags));
         }
         let owner = self.current_owner();
         Ok(self.files.table.insert(OpenFile { refs: 1, kind, flags, offset: 0, node, path, owner }))
@@ -198,7 +205,10 @@ impl Libos {
         let Some(OpenFile { kind, node, flags, .. }) = self.files.table.remove(file) else { return };
         self.files.signal_owners.remove(file);
         match kind {
-            FileKind::File(ino) => _ = self.drop_lease(ino, file),
+            FileKind::File(ino) => {
+                self.vfs.usage.remove_open_file(ino, is_writable(flags));
+                self.drop_lease(ino, file);
+            }
             FileKind::Directory(Node::File(ino, _)) => self.files.directory_watches.remove(ino, file),
             _ => {}
         }

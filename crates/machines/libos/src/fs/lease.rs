@@ -3,7 +3,6 @@
 //! Source: fcntl(2), "Leases".
 
 use crate::abi::Errno;
-use crate::fs::file::{FileKind, is_writable};
 use crate::fs::sigio::Recipient;
 use crate::ids::{FileId, Ino};
 use crate::kernel::Libos;
@@ -64,11 +63,8 @@ impl Libos {
         if kind == LeaseKind::None {
             return if self.drop_lease(ino, file) { Ok(()) } else { Err(Errno::EAGAIN) };
         }
-        let conflicts = self
-            .files
-            .iter()
-            .filter(|(_, other)| other.kind == FileKind::File(ino))
-            .any(|(id, other)| if kind == LeaseKind::Write { id != file } else { is_writable(other.flags) });
+        let users = self.vfs.usage.of(ino);
+        let conflicts = if kind == LeaseKind::Write { users.open_files > 1 } else { users.open_writers > 0 };
         let is_breaking = |(other, lease): &(FileId, Lease)| *other != file && lease.breaking.is_some();
         if conflicts || self.files.leases.of(ino).iter().any(is_breaking) {
             return Err(Errno::EAGAIN);
@@ -79,7 +75,7 @@ impl Libos {
         let owner = self.files.signal_owners.get_mut(file);
         owner.fd = fd;
         owner.recipient.get_or_insert((Recipient::Process(pid), sender));
-        self.wake_all(WaitKey::Lease);
+        self.wake_all(WaitKey::Lease(ino));
         Ok(())
     }
 
@@ -87,7 +83,7 @@ impl Libos {
     pub(super) fn drop_lease(&mut self, ino: Ino, file: FileId) -> bool {
         let existed = self.files.leases.0.remove(&(ino, file)).is_some();
         if existed {
-            self.wake_all(WaitKey::Lease);
+            self.wake_all(WaitKey::Lease(ino));
         }
         existed
     }

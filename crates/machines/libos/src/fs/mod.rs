@@ -25,6 +25,7 @@ pub(crate) mod proc;
 pub(crate) mod sigio;
 pub(crate) mod stat;
 pub(crate) mod tree;
+pub(crate) mod usage;
 pub(crate) mod vfs;
 pub(crate) mod volume;
 mod wakeup;

@@ -11,6 +11,7 @@ use crate::fs::contents::FileContents;
 use crate::fs::image::RootImageError;
 use crate::fs::mount::Mounts;
 use crate::fs::proc::{ProcNode, SystemFile};
+use crate::fs::usage::FileUsage;
 use crate::fs::volume::writeback::VolumeState;
 use crate::ids::{FileId, Ino, MountId, PipeId};
 use crate::serde_support::is_default;
@@ -170,9 +171,6 @@ pub(crate) struct Inode {
     /// References from open files and working directories.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) refs: u32,
-    /// The file has been mapped at some time. Otherwise no address space needs to be searched for it.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) was_mapped: bool,
     /// atime, mtime and ctime, in nanoseconds since the Unix epoch.
     pub(crate) times: [i64; 3],
     /// The creation time. A volume does not store it.
@@ -199,7 +197,8 @@ pub(crate) struct Vfs {
     next_ino: Ino,
     #[serde(skip, default = "crate::empty_root_image")]
     pub(crate) image: RootImage,
-    /// Inodes that are unlinked and closed, but possibly still mapped.
+    pub(crate) usage: FileUsage,
+    /// Inodes that have lost a user since the last [`crate::Libos::reap_orphans`], and may have none left.
     pub(crate) orphans: BTreeSet<Ino>,
     /// Files from `O_TMPFILE` that may still get their first link.
     pub(crate) linkable: BTreeSet<Ino>,
@@ -221,6 +220,7 @@ impl Vfs {
             xattrs: BTreeMap::new(),
             next_ino: 1,
             image: config.root.clone(),
+            usage: FileUsage::default(),
             orphans: BTreeSet::new(),
             linkable: BTreeSet::new(),
             used_pages: 0,
@@ -288,7 +288,6 @@ impl Vfs {
                 nlink,
                 minor,
                 refs: 0,
-                was_mapped: false,
                 times: [now_ns as i64; 3],
                 birth_ns: NonZeroI64::new(now_ns as i64),
                 latest_entry: (0, 0),

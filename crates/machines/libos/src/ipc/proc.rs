@@ -40,7 +40,7 @@ impl Libos {
     }
 
     pub(crate) fn list_segments(&mut self) -> String {
-        let lines = self.shm_segments.iter().filter(|it| self.objects.contains_key(&it.body.object)).map(|it| {
+        let lines = self.shm_segments.iter().map(|it| {
             let Segment { size, attach_time, detach_time, creator_pid, last_pid, .. } = it.body;
             let counts = [size, creator_pid.into(), last_pid.into(), self.count_attachments(&it.body)];
             line(it, &counts, &[attach_time, detach_time, it.change_time, page_align_up(size), 0])

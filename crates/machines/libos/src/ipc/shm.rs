@@ -8,8 +8,6 @@ use crate::abi::Errno;
 use crate::backend::{Backend, SharedMemoryId};
 use crate::ipc::sysv::{IpcId, IpcTable};
 use crate::kernel::Libos;
-use crate::mm::address_space::Backing;
-use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 /// A bit in the mode of a removed segment.
@@ -29,18 +27,15 @@ pub(crate) struct Segment {
 pub(crate) type Segments = IpcTable<Segment>;
 
 impl Libos {
-    /// Returns the segments, after dropping those whose pages were freed.
-    pub(crate) fn segments(&mut self) -> &mut Segments {
-        let freed = self.shm_segments.iter().filter(|segment| !self.objects.contains_key(&segment.body.object));
-        for id in freed.map(|segment| segment.id).collect::<Vec<_>>() {
+    /// Removes the segment whose pages are being freed, if the object belongs to one.
+    pub(crate) fn forget_segment_of(&mut self, object: SharedMemoryId) {
+        if let Some(id) = self.removed_segments.remove(&object) {
             _ = self.shm_segments.remove(id);
         }
-        &mut self.shm_segments
     }
 
     pub(crate) fn count_attachments(&self, segment: &Segment) -> u64 {
-        let vmas = self.spaces.values().flat_map(|space| space.vmas.iter());
-        vmas.filter(|(_, vma)| vma.backing == Backing::Shared(segment.object, 0)).count() as u64
+        self.object_usage.attachments(segment.object)
     }
 
     /// Sets whether an object survives without a mapping.
@@ -55,6 +50,7 @@ impl Libos {
         let segment = self.shm_segments.get(id)?;
         segment.permissions.mode |= SHM_DEST;
         let object = segment.body.object;
+        self.removed_segments.insert(object, id);
         self.set_object_persistent(object, false);
         self.release_object(object, backend);
         Ok(())

@@ -25,6 +25,9 @@ impl Libos {
         backend.create_space(id, parent).map_err(|_| Errno::ENOMEM)?;
         self.next_space = id.0.wrapping_add(1).max(1);
         let copy = parent.and_then(|parent| self.spaces.get(&parent)).cloned().unwrap_or_default();
+        for (range, vma) in copy.vmas.iter() {
+            self.acquire_vma(&range, vma);
+        }
         self.spaces.insert(id, AddressSpace { extra_users: 0, locks_new_mappings: false, ..copy });
         Ok(id)
     }
@@ -66,7 +69,7 @@ impl Libos {
             space.extra_users -= 1;
         } else if let Some(space) = self.spaces.remove(&id) {
             backend.drop_space(id);
-            self.release_vmas(space.vmas.iter().map(|(_, vma)| *vma), backend);
+            self.release_vmas(space.vmas.iter().map(|(range, vma)| (range, *vma)), backend);
         }
     }
 
@@ -92,6 +95,9 @@ impl Libos {
         vma: Vma,
         backend: &mut dyn Backend,
     ) -> Result<(), Errno> {
+        if range.is_empty() {
+            return Ok(());
+        }
         let start = range.start;
         let len = range.end - range.start;
         let protection = vma.protection;
@@ -104,15 +110,13 @@ impl Libos {
         };
         backend.change_map(id, change).map_err(|_| Errno::ENOMEM)?;
         self.track_mapping(&vma, backend);
-        if let Some(it) = vma.file.and_then(|(ino, _)| self.vfs.inodes.get_mut(&ino)) {
-            it.was_mapped = true;
-        }
+        self.acquire_vma(&range, &vma);
         let space = self.space_mut(id)?;
         let replaced = space.vmas.remove(range.clone());
         space.vmas.insert(range.clone(), vma);
 
         space.merge_adjacent(range);
-        self.release_vmas(replaced.into_iter().map(|(_, vma)| vma), backend);
+        self.release_vmas(replaced.into_iter(), backend);
         Ok(())
     }
 
@@ -127,19 +131,36 @@ impl Libos {
             let change = MapChange::Unmap { start: range.start, len: range.end - range.start };
             backend.change_map(id, change).map_err(|_| Errno::ENOMEM)?;
             let removed = space.vmas.remove(range);
-            self.release_vmas(removed.into_iter().map(|(_, vma)| vma), backend);
+            self.release_vmas(removed.into_iter(), backend);
         }
         Ok(())
     }
 
+    /// Counts a new mapping among the users of its file and of its object.
+    fn acquire_vma(&mut self, range: &Range<u64>, vma: &Vma) {
+        let pages = (range.end - range.start) / PAGE;
+        if let Some((ino, _)) = vma.file {
+            self.vfs.usage.add_mapping(ino, vma, pages);
+        }
+        if let Backing::Shared(object, offset) = vma.backing {
+            self.object_usage.add_mapping(object, offset, pages);
+        }
+    }
+
     /// Frees what only the removed mappings have used. Stores cannot be observed, so a file that could be written
     /// counts as modified.
-    fn release_vmas(&mut self, removed: impl Iterator<Item = Vma>, backend: &mut dyn Backend) {
-        for vma in removed {
+    fn release_vmas(&mut self, removed: impl Iterator<Item = (Range<u64>, Vma)>, backend: &mut dyn Backend) {
+        for (range, vma) in removed {
+            let pages = (range.end - range.start) / PAGE;
             if let Some(ino) = vma.written_file() {
                 self.vfs.touch(ino, self.wall_clock());
             }
-            if let Backing::Shared(object, _) = vma.backing {
+            if let Some((ino, _)) = vma.file {
+                self.vfs.usage.remove_mapping(ino, &vma, pages);
+                self.vfs.queue_if_orphaned(ino);
+            }
+            if let Backing::Shared(object, offset) = vma.backing {
+                self.object_usage.remove_mapping(object, offset, pages);
                 self.release_object(object, backend);
             }
         }

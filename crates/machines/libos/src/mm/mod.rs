@@ -3,6 +3,7 @@
 pub(crate) mod address_space;
 pub(crate) mod libraries;
 mod mapping;
+pub(crate) mod objects;
 pub(crate) mod ranges;
 pub(crate) mod usage;
 

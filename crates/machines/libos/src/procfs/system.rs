@@ -81,7 +81,7 @@ const SYSTEM_FILES: &[(&str, SystemFile)] = &[
     ("/proc/swaps", Text("Filename\t\t\t\tType\t\tSize\t\tUsed\t\tPriority")),
     ("/proc/sys/fs/aio-max-nr", Number(aio::MAX_REQUESTS as u64)),
     ("/proc/sys/fs/file-max", Number(FILE_MAX)),
-    ("/proc/sys/fs/file-nr", Generated(|os| format!("{}\t0\t{FILE_MAX}", os.files.iter().count()))),
+    ("/proc/sys/fs/file-nr", Generated(|os| format!("{}\t0\t{FILE_MAX}", os.files.len()))),
     ("/proc/sys/fs/inotify/max_queued_events", Number(16384)),
     ("/proc/sys/fs/inotify/max_user_instances", Number(inotify::MAX_INSTANCES as u64)),
     ("/proc/sys/fs/inotify/max_user_watches", Number(inotify::MAX_WATCHES as u64)),

@@ -254,6 +254,9 @@ impl VolumeFile<'_> {
                 self.objects.insert(object, SharedObject { is_file: true, len });
             }
         }
+        if self.is_pinned() {
+            self.paging.pinned_bytes = self.paging.pinned_bytes - *self.size + size;
+        }
         *self.size = size;
         self.volume.change(self.ino);
         Ok(())

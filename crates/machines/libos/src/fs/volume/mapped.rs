@@ -52,7 +52,7 @@ impl Resident {
 }
 
 impl VolumeFile<'_> {
-    fn is_pinned(&self) -> bool {
+    pub(super) fn is_pinned(&self) -> bool {
         self.data.resident().is_some_and(|resident| resident.residence != Residence::Paged)
     }
 
@@ -63,7 +63,10 @@ impl VolumeFile<'_> {
         match resident.residence {
             Residence::Pinned => return Ok(()),
             Residence::Pinning => {}
-            Residence::Paged => self.paging.forget_chunks(self.ino),
+            Residence::Paged => {
+                self.paging.forget_chunks(self.ino);
+                self.paging.pinned_bytes += *self.size;
+            }
         }
         resident.residence = Residence::Pinning;
         let mut next_page = 0;
@@ -114,6 +117,9 @@ impl VolumeFile<'_> {
     }
 
     pub(super) fn drop_object(&mut self) {
+        if self.is_pinned() {
+            self.paging.pinned_bytes -= *self.size;
+        }
         if let Some(resident) = self.data.resident_mut() {
             let object = resident.object;
             *self.data = StoredData::Unmapped(core::mem::take(&mut resident.blocks));
@@ -134,11 +140,12 @@ impl Libos {
         ino: Ino,
         backend: &mut dyn Backend,
     ) -> Result<Option<SharedMemoryId>, Errno> {
-        let object = SharedMemoryId(self.next_object);
-        let Some(file) = self.volume_file(ino, backend) else { return Ok(None) };
-        if let Some(resident) = file.data.resident() {
+        let Some(data) = self.vfs.stored_data(ino) else { return Ok(None) };
+        if let Some(resident) = data.resident() {
             return Ok(Some(resident.object));
         }
+        let object = self.object_usage.allocate_id(&self.objects);
+        let file = self.volume_file(ino, backend).ok_or(Errno::ENOENT)?;
         let len = page_align_up(*file.size);
         file.backend.resize_object(object, len).map_err(|_| Errno::ENOMEM)?;
         file.backend.page_out(object, core::slice::from_ref(&(0..u64::MAX))).map_err(|_| Errno::ENOMEM)?;
@@ -154,7 +161,6 @@ impl Libos {
         }));
         file.volume.resident.insert(ino);
         file.paging.files.insert(ino);
-        self.next_object += 1;
         Ok(Some(object))
     }
 
@@ -184,7 +190,8 @@ impl Libos {
             }
             total * PAGE <= os.config.max_memory
         };
-        if fits(self, backend) {
+        // The sizes include holes, so they are an upper bound.
+        if self.disks.paging.pinned_bytes + pages * PAGE <= self.config.max_memory || fits(self, backend) {
             return Ok(());
         }
         let unwritten = self.release_unmapped_files(false, backend);
@@ -206,18 +213,13 @@ impl Libos {
 
     /// Frees the objects of files that are no longer mapped. Returns a volume on which a commit would free more.
     pub(super) fn release_unmapped_files(&mut self, is_periodic: bool, backend: &mut dyn Backend) -> Option<usize> {
-        let files = self.resident_files();
-        if files.is_empty() {
-            return None;
-        }
         let mut unwritten = None;
-        let vmas = self.spaces.values().flat_map(|space| space.vmas.iter());
-        let mapped: BTreeSet<Ino> = vmas.filter_map(|(_, vma)| Some(vma.file?.0)).collect();
-        for ino in files {
+        for ino in self.resident_files() {
+            let is_mapped = self.vfs.usage.of(ino).is_mapped();
             let Some(mut file) = self.volume_file(ino, backend) else { continue };
             file.scan(is_periodic);
             let Some(resident) = file.data.resident_mut() else { continue };
-            if mapped.contains(&ino) || resident.is_awaited {
+            if is_mapped || resident.is_awaited {
                 resident.is_awaited &= !is_periodic;
             } else if file.volume.has_unwritten_data(ino) {
                 unwritten = volume_of(ino);
@@ -233,9 +235,11 @@ impl Libos {
         let Some(file) = vma.file.and_then(|(ino, _)| self.volume_file(ino, backend)) else { return };
         let Some(resident) = file.data.resident_mut() else { return };
         resident.is_awaited = false;
-        if vma.written_file().is_some() && !core::mem::replace(&mut resident.is_writable, true) {
-            file.backend.track_writes(resident.object);
+        if vma.written_file().is_some() {
             file.volume.writably_mapped.insert(file.ino);
+            if !core::mem::replace(&mut resident.is_writable, true) {
+                file.backend.track_writes(resident.object);
+            }
         }
     }
 
@@ -244,6 +248,9 @@ impl Libos {
         for ino in self.vfs.volumes[index].writably_mapped.clone() {
             if let Some(mut file) = self.volume_file(ino, backend) {
                 file.scan(false);
+            }
+            if !self.vfs.usage.of(ino).is_mapped_writable() {
+                self.vfs.volumes[index].writably_mapped.remove(&ino);
             }
         }
     }

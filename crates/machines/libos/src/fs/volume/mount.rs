@@ -71,7 +71,6 @@ impl Vfs {
                     nlink: 0,
                     minor: minor(index),
                     refs: 0,
-                    was_mapped: false,
                     times: times.map(u64::cast_signed),
                     birth_ns: None,
                     latest_entry: (0, 0),

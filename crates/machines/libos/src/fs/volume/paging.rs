@@ -53,8 +53,13 @@ struct Chunk {
 pub(crate) struct Paging {
     /// The resident files that are not pinned.
     pub(super) files: BTreeSet<Ino>,
-    /// The chunks that may be paged out, oldest first.
-    chunks: VecDeque<Chunk>,
+    /// The sum of the sizes of the files that are pinned, or being pinned.
+    pub(crate) pinned_bytes: u64,
+    /// The chunks that may be paged out, by a sequence number that puts the oldest first.
+    chunks: BTreeMap<u64, Chunk>,
+    /// The sequence number of each of those chunks.
+    sequence_numbers: BTreeMap<Chunk, u64>,
+    last_sequence: u64,
     /// The chunks that the current syscall or instruction of a thread needs. They stay, or it might never have all.
     in_use: BTreeMap<TaskId, VecDeque<Chunk>>,
     limit_bytes: u64,
@@ -64,7 +69,10 @@ impl Paging {
     pub(super) fn new(memory_bytes: u64) -> Self {
         Self {
             files: BTreeSet::new(),
-            chunks: VecDeque::new(),
+            pinned_bytes: 0,
+            chunks: BTreeMap::new(),
+            sequence_numbers: BTreeMap::new(),
+            last_sequence: 0,
             in_use: BTreeMap::new(),
             limit_bytes: MIN_LIMIT_BYTES.max(memory_bytes / 2),
         }
@@ -79,7 +87,23 @@ impl Paging {
     }
 
     pub(super) fn forget_chunks(&mut self, ino: Ino) {
-        self.chunks.retain(|chunk| chunk.ino != ino);
+        let of_file = Chunk { ino, index: 0 }..=Chunk { ino, index: u64::MAX };
+        for (_, sequence) in self.sequence_numbers.extract_if(of_file, |_, _| true) {
+            self.chunks.remove(&sequence);
+        }
+    }
+
+    fn push_newest(&mut self, chunk: Chunk) {
+        self.last_sequence += 1;
+        self.chunks.insert(self.last_sequence, chunk);
+        let old = self.sequence_numbers.insert(chunk, self.last_sequence);
+        assert_eq!(old, None, "a chunk is paged in once");
+    }
+
+    fn pop_oldest(&mut self) -> Option<Chunk> {
+        let (_, chunk) = self.chunks.pop_first()?;
+        self.sequence_numbers.remove(&chunk);
+        Some(chunk)
     }
 
     /// Returns whether any mapping may have pages that are not in memory.
@@ -133,7 +157,7 @@ impl VolumeFile<'_> {
         let resident = self.data.resident_mut().ok_or(Errno::EINVAL)?;
         resident.chunks.insert(index);
         if resident.residence == Residence::Paged {
-            self.paging.chunks.push_back(Chunk { ino: self.ino, index });
+            self.paging.push_newest(Chunk { ino: self.ino, index });
             self.volume.paged_in_bytes += if resident.is_writable { CHUNK_BYTES } else { 0 };
         }
         Ok(())
@@ -312,7 +336,7 @@ impl Libos {
             if self.disks.paging.bytes() <= target_bytes {
                 break;
             }
-            let Some(chunk @ Chunk { ino, index }) = self.disks.paging.chunks.pop_front() else { break };
+            let Some(chunk @ Chunk { ino, index }) = self.disks.paging.pop_oldest() else { break };
             let Some(mut file) = self.volume_file(ino, backend) else { continue };
             if file.is_lock_file() && lock_file_chunks > 0 {
                 lock_file_chunks -= 1;
@@ -320,7 +344,7 @@ impl Libos {
                 released.entry(ino).or_default().push(index * CHUNK_BYTES..(index + 1) * CHUNK_BYTES);
                 continue;
             }
-            self.disks.paging.chunks.push_back(chunk);
+            self.disks.paging.push_newest(chunk);
             if let Some(volume) = volume_of(ino)
                 && self.vfs.volumes[volume].dirty_pages > 0
                 && self.disks.list[volume].error().is_none()

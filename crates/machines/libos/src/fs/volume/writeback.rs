@@ -66,6 +66,7 @@ pub(crate) struct VolumeState {
     /// The log has no inode from this number on.
     pub(super) first_unwritten_id: u64,
     pub(crate) resident: BTreeSet<Ino>,
+    /// The files that a mapping may have changed since they were last scanned.
     pub(super) writably_mapped: BTreeSet<Ino>,
     /// How much of those files has been paged in since the last commit has started.
     pub(super) paged_in_bytes: u64,

@@ -81,7 +81,7 @@ impl SyscallContext<'_> {
         // Another break may have moved the deadline since the last attempt.
         self.task().progress.deadline = None;
         self.set_wait_deadline(deadline);
-        Err(self.block_on(WaitKey::Lease))
+        Err(self.block_on(WaitKey::Lease(ino)))
     }
 
     fn lock_range(&self, file: FileId, request: Flock) -> Result<Range<u64>, Errno> {

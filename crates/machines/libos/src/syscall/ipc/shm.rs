@@ -64,7 +64,7 @@ impl SyscallContext<'_> {
         let caller = self.task().credentials.clone();
         let now = self.os.ipc_time();
         let len = page_align_up(size);
-        if let Some(segment) = self.os.segments().find(key, flags, &caller)? {
+        if let Some(segment) = self.os.shm_segments.find(key, flags, &caller)? {
             return if size > segment.body.size { Err(Errno::EINVAL.into()) } else { Ok(segment.id as u64) };
         }
         if len == 0 || size > self.os.sysctls.shmmax {
@@ -92,7 +92,7 @@ impl SyscallContext<'_> {
         let caller = self.task().credentials.clone();
         let is_read_only = flags & SHM_RDONLY != 0;
         let now = self.os.ipc_time();
-        let segment = self.os.segments().access(id, &caller, if is_read_only { R_OK } else { R_OK | W_OK })?.body;
+        let segment = self.os.shm_segments.access(id, &caller, if is_read_only { R_OK } else { R_OK | W_OK })?.body;
         if flags & SHM_EXEC != 0 {
             return Err(self.refuse("SHM_EXEC", Errno::EACCES).into());
         }
@@ -146,7 +146,7 @@ impl SyscallContext<'_> {
         let shmmax = self.os.sysctls.shmmax;
         let shmmni = self.os.sysctls.shmmni as u64;
         let shmall = self.os.sysctls.shmall.unwrap_or(self.os.config.max_memory / PAGE);
-        let segments = self.os.segments();
+        let segments = &mut self.os.shm_segments;
         match command {
             _ if id < 0 => return Err(Errno::EINVAL.into()),
             IPC_RMID => {

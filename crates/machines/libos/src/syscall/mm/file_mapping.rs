@@ -14,10 +14,7 @@ use linux_raw_sys::general::RLIMIT_FSIZE;
 impl SyscallContext<'_> {
     /// Returns the object that backs shared mappings of a file.
     pub(crate) fn file_object(&mut self, ino: Ino) -> Result<SharedMemoryId, Errno> {
-        let object = self.os.share_file(ino, self.backend)?;
-        let len = page_align_up(self.os.contents(ino)?.size());
-        self.os.objects.insert(object, SharedObject { is_file: true, len });
-        Ok(object)
+        self.os.share_file(ino, self.backend)
     }
 
     /// Returns how many bytes `RLIMIT_FSIZE` allows after `offset`. If none, raises `SIGXFSZ` and fails.
@@ -32,9 +29,8 @@ impl SyscallContext<'_> {
 
     /// Creates an anonymous shared object.
     pub(crate) fn new_object(&mut self, len: u64) -> Result<SharedMemoryId, Errno> {
-        let object = SharedMemoryId(self.os.next_object);
+        let object = self.os.object_usage.allocate_id(&self.os.objects);
         self.backend.resize_object(object, len).map_err(|_| Errno::ENOMEM)?;
-        self.os.next_object += 1;
         self.os.objects.insert(object, SharedObject { is_file: false, len });
         Ok(object)
     }

@@ -9,7 +9,6 @@ use crate::abi::time::{NS_PER_SECOND, NS_PER_TICK};
 use crate::abi::{Errno, HWCAP, MACHINE, PIE_BASE, Regs};
 use crate::backend::{MapChange, Protection, TaskId};
 use crate::credentials::{Credentials, FileCapabilities, FilePrivileges};
-use crate::fs::file::{FileKind, is_writable};
 use crate::fs::vfs::Node;
 use crate::ids::{Ino, container_of};
 use crate::mm::address_space::{PAGE, READ_WRITE, STACK_END, Vma, VmaName, page_align_up};
@@ -77,9 +76,8 @@ impl SyscallContext<'_> {
             _ => return Err(errno),
         }
         // A file without a name, such as a memfd, can be executed through the descriptor that has written it.
-        let mut writers =
-            self.os.files.iter().filter(|(_, file)| file.kind == FileKind::File(ino) && is_writable(file.flags));
-        if self.os.vfs.get(ino)?.nlink > 0 && writers.next().is_some() { Err(Errno::ETXTBSY) } else { Ok(ino) }
+        let has_writers = self.os.vfs.usage.of(ino).open_writers > 0;
+        if self.os.vfs.get(ino)?.nlink > 0 && has_writers { Err(Errno::ETXTBSY) } else { Ok(ino) }
     }
 
     /// Finds a program in `PATH`, as a shell does.
