@@ -25,7 +25,6 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::format;
 use alloc::string::String;
 use alloc::string::ToString;
-use alloc::vec;
 use alloc::vec::Vec;
 use pollux_view::OutputStream;
 use serde::{Deserialize, Serialize};
@@ -396,7 +395,7 @@ impl Libos {
         self.files.add_ref(file);
         self.files.add_ref(file);
         if let Some(process) = self.processes.get_mut(&pid) {
-            process.fds = vec![Some(Fd { file, close_on_exec: false }); 3];
+            process.fds = [Fd { file, close_on_exec: false }; 3].into_iter().collect();
         }
         let terminal = self.terminal(number)?;
         terminal.is_locked = false;
@@ -428,7 +427,7 @@ impl Libos {
                 session.pipes[fd_number] = Some(pipe);
             }
             if let Some(process) = self.processes.get_mut(&pid) {
-                process.fds.push(Some(Fd { file, close_on_exec: false }));
+                process.fds.replace(fd_number, Some(Fd { file, close_on_exec: false }));
             }
         }
         self.forward_stdin(id);

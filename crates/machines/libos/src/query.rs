@@ -294,7 +294,7 @@ impl<'a> Reader<'a> {
 
     fn files(&mut self, pid: u32) -> QueryResult<Vec<view::File>> {
         let mut files = Vec::new();
-        for (fd, entry) in (0..).zip(&self.process(pid)?.fds) {
+        for (fd, entry) in (0..).zip(self.process(pid)?.fds.iter()) {
             let Some(file) = entry.and_then(|entry| self.os.files.get(entry.file)) else { continue };
             let mode = letters(&[(is_readable(file.flags), 'r'), (is_writable(file.flags), 'w')]);
             let name = if let Some(Node::File(ino, _)) = file.node {

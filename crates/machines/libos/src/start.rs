@@ -136,7 +136,7 @@ impl Libos {
         let root = self.vfs.mounts.root_of(container);
         self.add_process(pid, space, root, root_credentials(), Some(START_PSEUDO_SYSCALL));
         if let Some(process) = self.processes.get_mut(&pid) {
-            process.fds = [file, file, error_file].map(|file| Some(Fd { file, close_on_exec: false })).into();
+            process.fds = [file, file, error_file].into_iter().map(|file| Fd { file, close_on_exec: false }).collect();
             self.files.add_ref(file);
         }
         self.attach_console(container);

@@ -52,7 +52,8 @@ impl Libos {
             Node::Proc(at) => {
                 // Offsets derive from numeric names, so they stay stable while descriptors close during a listing.
                 let parse_number = |name: &[u8]| core::str::from_utf8(name).ok()?.parse::<u64>().ok();
-                listing.extend(self.proc_entries(at).into_iter().enumerate().map(|(index, (name, kind))| {
+                let entries = self.proc_entries(at, from.saturating_sub(DOT_ENTRIES), count);
+                listing.extend(entries.into_iter().enumerate().map(|(index, (name, kind))| {
                     let next_offset = parse_number(&name).unwrap_or(index as u64) + DOT_ENTRIES + 1;
                     ListedEntry { next_offset, ino: next_offset, kind, name }
                 }));

@@ -235,7 +235,7 @@ impl Libos {
     pub(crate) fn close_all(&mut self, pid: u32) {
         let fds = self.processes.get_mut(&pid).map(|process| core::mem::take(&mut process.fds)).unwrap_or_default();
         self.drop_process_locks(pid);
-        for fd in fds.into_iter().flatten() {
+        for fd in fds.iter().flatten() {
             self.close_file(fd.file);
         }
     }

@@ -4,6 +4,7 @@ pub(crate) mod aio;
 pub(crate) mod attributes;
 pub(crate) mod block_statistics;
 pub(crate) mod contents;
+pub(crate) mod descriptors;
 pub(crate) mod directory;
 pub(crate) mod dnotify;
 pub(crate) mod epoll;

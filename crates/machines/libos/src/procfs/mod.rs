@@ -133,8 +133,8 @@ impl Libos {
         }
     }
 
-    /// Returns a directory's entries with their `DT_*` types.
-    pub(crate) fn proc_entries(&self, at: ProcNode) -> Vec<(Vec<u8>, u8)> {
+    /// Returns a directory's entries with their `DT_*` types. Of descriptors, it returns `count` from `first_fd` on.
+    pub(crate) fn proc_entries(&self, at: ProcNode, first_fd: u64, count: usize) -> Vec<(Vec<u8>, u8)> {
         let Some(process) = self.processes.get(&at.pid()) else { return Vec::new() };
         let entry = |name: &str, node| {
             let kind = if is_directory(node) {
@@ -155,7 +155,10 @@ impl Libos {
             (ProcNode::Tasks(pid), _) => {
                 process.tasks.iter().map(|id| id.0).filter(|&id| id != pid).chain([pid]).map(local_id).collect()
             }
-            _ => (0..process.fds.len() as u32).collect(),
+            _ => {
+                let is_open = |&fd: &u64| process.fds[fd as usize].is_some();
+                (first_fd..process.fds.len() as u64).filter(is_open).take(count).map(|fd| fd as u32).collect()
+            }
         };
         numbers
             .into_iter()

@@ -30,7 +30,7 @@ impl Reader<'_> {
         let os = self.os;
         let mut users = BTreeMap::<SocketId, Vec<SocketUser>>::new();
         for process in os.processes.values() {
-            for (fd, entry) in (0..).zip(&process.fds) {
+            for (fd, entry) in (0..).zip(process.fds.iter()) {
                 if let Some(FileKind::Socket(id)) = entry.and_then(|entry| Some(&os.files.get(entry.file)?.kind)) {
                     users.entry(*id).or_default().push(SocketUser {
                         comm: self.text(self.name(process))?,

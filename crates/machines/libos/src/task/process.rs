@@ -8,7 +8,7 @@ use crate::abi::Errno;
 use crate::abi::time::NS_PER_TICK;
 use crate::backend::{AddressSpaceId, TaskId};
 use crate::credentials::Credentials;
-use crate::fs::file::Fd;
+use crate::fs::descriptors::FdTable;
 use crate::fs::vfs::Node;
 use crate::ids::{Ino, PID_MAX, TimerId, first_pid, global_id, local_id};
 use crate::kernel::Libos;
@@ -121,7 +121,7 @@ pub(crate) struct Process {
     /// The main thread's name, once that thread has exited.
     pub(crate) last_name: [u8; 16],
     pub(crate) space: AddressSpaceId,
-    pub(crate) fds: Vec<Option<Fd>>,
+    pub(crate) fds: FdTable,
     pub(crate) cwd: Node,
     /// The root directory (`chroot`).
     pub(crate) root: Node,
@@ -172,7 +172,7 @@ impl Process {
             tasks: BTreeSet::new(),
             last_name: [0; 16],
             space,
-            fds: Vec::new(),
+            fds: FdTable::default(),
             cwd,
             root: cwd,
             umask: 0o22,

@@ -76,7 +76,7 @@ impl Libos {
                     self.files.add_ref(fd.file);
                 }
                 let old = core::mem::replace(&mut self.processes.get_mut(&to)?.fds, fds);
-                for fd in old.into_iter().flatten() {
+                for fd in old.iter().flatten() {
                     self.close_file(fd.file);
                 }
             }

@@ -73,19 +73,14 @@ impl SyscallContext<'_> {
     /// Returns the lowest free descriptor that is at least `min`.
     pub(crate) fn lowest_free_fd(&mut self, min: usize) -> Result<usize, Errno> {
         let process = self.process();
-        let fds = &process.fds;
-        let fd = (min..fds.len()).find(|&fd| fds[fd].is_none()).unwrap_or(fds.len().max(min));
+        let fd = process.fds.lowest_free(min);
         if fd < process.limits.soft(RLIMIT_NOFILE) as usize { Ok(fd) } else { Err(Errno::EMFILE) }
     }
 
     /// Assigns a descriptor to an open file. Closes the file if no descriptor is free.
     pub(crate) fn install_fd(&mut self, file: FileId, close_on_exec: bool, min: usize) -> Result<u64, Errno> {
         let fd = self.lowest_free_fd(min).inspect_err(|_| self.os.close_file(file))?;
-        let fds = &mut self.process().fds;
-        if fd >= fds.len() {
-            fds.resize(fd + 1, None);
-        }
-        fds[fd] = Some(Fd { file, close_on_exec });
+        self.process().fds.replace(fd, Some(Fd { file, close_on_exec }));
         Ok(fd as u64)
     }
 
@@ -100,7 +95,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn close(&mut self, fd: i32) -> SyscallResult {
         let file = self.installed_file(fd)?;
-        self.process().fds[fd as usize] = None;
+        self.process().fds.replace(fd as usize, None);
         if self.os.files.get(file).is_some_and(|file| file.flags & O_PATH == 0) {
             self.os.drop_record_locks(self.pid, file);
         }
@@ -134,7 +129,7 @@ impl SyscallContext<'_> {
     }
 
     pub(super) fn descriptor(&mut self, fd: i32) -> Result<&mut Fd, Errno> {
-        self.process().fds.get_mut(fd as usize).and_then(Option::as_mut).ok_or(Errno::EBADF)
+        self.process().fds.entry_mut(fd as usize).ok_or(Errno::EBADF)
     }
 
     pub(super) fn descriptor_limit(&mut self) -> u64 {

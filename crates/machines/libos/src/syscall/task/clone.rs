@@ -265,9 +265,9 @@ impl SyscallContext<'_> {
         }
         let fd = self.open_pidfd(ProcessHandle { pid, started_ns: self.os.now.0 }, 0)?;
         // The child must not inherit the pidfd.
-        let entry = self.process().fds[fd as usize].take();
+        let entry = self.process().fds.replace(fd as usize, None);
         let result = self.write_value(args.pidfd_addr, &(fd as u32)).and_then(|()| self.create_process(pid, args));
-        self.process().fds[fd as usize] = entry;
+        self.process().fds.replace(fd as usize, entry);
         if result.is_err() {
             let _ = self.close(fd as i32);
         }
