@@ -85,7 +85,8 @@ pub(crate) enum WaitKey {
     /// A POSIX message queue changed. Its receivers wait apart, because they take precedence over notification.
     Queue(QueueId),
     QueueReceiver(QueueId),
-    Lock,
+    /// The lock that the tasks in this queue request may have become free.
+    Lock(u64),
     /// A lease on this file ended or became weaker.
     Lease(Ino),
     /// A detached thread has reached a syscall.

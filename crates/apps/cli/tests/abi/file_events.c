@@ -43,6 +43,31 @@ TEST(record_lock_deadlock_is_detected) {
     EQUAL(wait_status(child), 0);
 }
 
+TEST(reader_upgrades_its_lock_behind_another_waiter) {
+    int fd = create_file("file", "");
+    OK(lock(fd, F_SETLK, F_RDLCK, 0, 1));
+    pid_t writer = CHILD(OK(lock(fd, F_SETLKW, F_WRLCK, 0, 1)));
+    wait_until_blocked(writer);
+    pid_t reader = CHILD(OK(lock(fd, F_SETLK, F_RDLCK, 0, 1)); OK(lock(fd, F_SETLKW, F_WRLCK, 0, 1)));
+    wait_until_blocked(reader);
+    OK(lock(fd, F_SETLK, F_UNLCK, 0, 1));
+    EQUAL(wait_status(reader), 0);
+    EQUAL(wait_status(writer), 0);
+}
+
+TEST(lock_reaches_every_waiter_although_the_first_is_killed) {
+    int fd = create_file("file", "");
+    OK(flock(fd, LOCK_EX));
+    pid_t waiters[4];
+    for (int i = 0; i < 4; i++) {
+        waiters[i] = CHILD(OK(flock(OK(open("file", O_RDONLY)), LOCK_EX)));
+        wait_until_blocked(waiters[i]);
+    }
+    OK(flock(fd, LOCK_UN));
+    OK(kill(waiters[0], SIGKILL));
+    for (int i = 1; i < 4; i++) EQUAL(wait_status(waiters[i]), 0);
+}
+
 TEST(getlk_reports_the_lowest_merged_lock) {
     int fd = create_file("file", "");
     long starts[] = {50, 20, 10};

@@ -3,6 +3,9 @@
 //! A lock is released with its owning process or open file. As on Linux, the locks of a file are grouped by owner,
 //! oldest owner first, and sorted within a group. That order decides which lock `F_GETLK` reports.
 //!
+//! Tasks that wait for the same lock share a queue. A release concerns only the queues whose ranges it overlaps, and
+//! wakes one task of those that want to write.
+//!
 //! Source: flock(2), fcntl_locking(2).
 
 use crate::abi::Errno;
@@ -10,7 +13,7 @@ use crate::backend::TaskId;
 use crate::fs::vfs::Node;
 use crate::ids::{FileId, visible_id};
 use crate::kernel::Libos;
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{WaitKey, WaitMode};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -40,29 +43,76 @@ pub(crate) struct Lock {
     pub(crate) range: Range<u64>,
 }
 
+impl LockOwner {
+    fn is_flock(self) -> bool {
+        matches!(self, Self::Flock(_))
+    }
+}
+
 impl Lock {
     /// `flock` locks and record locks never conflict with each other.
     fn conflicts_with(&self, other: &Lock) -> bool {
-        let is_flock = |owner| matches!(owner, LockOwner::Flock(_));
         self.owner != other.owner
-            && is_flock(self.owner) == is_flock(other.owner)
+            && self.owner.is_flock() == other.owner.is_flock()
             && (self.is_write || other.is_write)
             && self.range.start < other.range.end
             && other.range.start < self.range.end
     }
 }
 
+/// What the tasks in a queue wait for. If one of them cannot have it, none can.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Request {
+    is_flock: bool,
+    is_write: bool,
+    range: Range<u64>,
+    /// An owner that has locks on the file gets its own queue, because those are not in its way.
+    holder: Option<LockOwner>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Queue {
+    id: u64,
+    request: Request,
+}
+
+/// The latest wait of a task for a lock. The task may have left it.
+#[derive(Serialize, Deserialize)]
+struct Wait {
+    target: LockTarget,
+    requested: Lock,
+    queue: u64,
+}
+
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Locks {
     by_target: BTreeMap<LockTarget, Vec<Lock>>,
     count: usize,
-    /// For each task that has waited for a lock, the owner that it acted for and the owner in its way.
-    waits: BTreeMap<TaskId, (LockOwner, LockOwner)>,
+    /// The files on which each process has record locks.
+    by_process: BTreeSet<(u32, LockTarget)>,
+    /// A queue without tasks stays until the next wait or release on its file.
+    queues: BTreeMap<LockTarget, Vec<Queue>>,
+    last_queue: u64,
+    waits: BTreeMap<LockOwner, BTreeMap<TaskId, Wait>>,
 }
 
 impl Locks {
     pub(crate) fn conflict(&self, target: LockTarget, requested: &Lock) -> Option<&Lock> {
         self.by_target.get(&target)?.iter().find(|lock| lock.conflicts_with(requested))
+    }
+
+    /// Returns the ID of the queue in which a task waits for `requested`.
+    fn queue_for(&mut self, target: LockTarget, requested: &Lock) -> u64 {
+        let Lock { owner, is_write, range } = requested.clone();
+        let has_locks = self.by_target.get(&target).is_some_and(|locks| locks.iter().any(|lock| lock.owner == owner));
+        let request = Request { is_flock: owner.is_flock(), is_write, range, holder: has_locks.then_some(owner) };
+        let queues = self.queues.entry(target).or_default();
+        if let Some(queue) = queues.iter().find(|queue| queue.request == request) {
+            return queue.id;
+        }
+        self.last_queue += 1;
+        queues.push(Queue { id: self.last_queue, request });
+        self.last_queue
     }
 
     /// Replaces the owner's locks in a range, or only unlocks the range. Returns whether any lock was there before.
@@ -93,6 +143,13 @@ impl Locks {
             return Err(Errno::ENOLCK);
         }
         self.count = count;
+        if let LockOwner::Process(pid) = requested.owner {
+            if new.is_empty() {
+                self.by_process.remove(&(pid, target));
+            } else {
+                self.by_process.insert((pid, target));
+            }
+        }
         let locks = self.by_target.entry(target).or_default();
         locks.splice(first..first + old_len, new);
         if locks.is_empty() {
@@ -109,10 +166,57 @@ impl Libos {
 
     /// Replaces the owner's locks in a range, or only unlocks the range. The caller must have checked for conflicts.
     pub(crate) fn set_lock(&mut self, target: LockTarget, requested: &Lock, acquires: bool) -> Result<(), Errno> {
-        if self.locks.set(target, requested, acquires)? {
-            self.wake_all(WaitKey::Lock);
+        let had_locks = self.locks.set(target, requested, acquires)?;
+        if had_locks && !(acquires && requested.is_write) {
+            self.wake_lock_queues(target, requested);
+        }
+        if acquires && !had_locks {
+            // The other threads of this owner must move to its own queue.
+            self.drop_ended_lock_waits(requested.owner);
+            let waits = self.locks.waits.get(&requested.owner).into_iter().flat_map(BTreeMap::values);
+            for queue in waits.filter(|wait| wait.target == target).map(|wait| wait.queue).collect::<Vec<_>>() {
+                self.wake_all(WaitKey::Lock(queue));
+            }
         }
         Ok(())
+    }
+
+    /// Wakes the tasks that may have waited for a lock that has been released, or turned into a read lock.
+    fn wake_lock_queues(&mut self, target: LockTarget, released: &Lock) {
+        self.drop_empty_lock_queues(target);
+        let is_affected = |queue: &&Queue| {
+            let Request { is_flock, ref range, .. } = queue.request;
+            is_flock == released.owner.is_flock()
+                && range.start < released.range.end
+                && released.range.start < range.end
+        };
+        let queues = self.locks.queues.get(&target).into_iter().flatten().filter(is_affected);
+        for (id, is_write) in queues.map(|queue| (queue.id, queue.request.is_write)).collect::<Vec<_>>() {
+            if is_write {
+                self.wake_one(WaitKey::Lock(id), WaitMode::Consumer);
+            } else {
+                self.wake_all(WaitKey::Lock(id));
+            }
+        }
+    }
+
+    fn drop_empty_lock_queues(&mut self, target: LockTarget) {
+        let Some(queues) = self.locks.queues.get_mut(&target) else { return };
+        queues.retain(|queue| self.wait_queues.has_waiter(WaitKey::Lock(queue.id)));
+        if queues.is_empty() {
+            self.locks.queues.remove(&target);
+        }
+    }
+
+    fn drop_ended_lock_waits(&mut self, owner: LockOwner) {
+        let Some(waits) = self.locks.waits.get_mut(&owner) else { return };
+        waits.retain(|id, wait| {
+            let key = WaitKey::Lock(wait.queue);
+            self.tasks.get(id).is_some_and(|task| task.wait_entries.iter().any(|entry| entry.0 == key))
+        });
+        if waits.is_empty() {
+            self.locks.waits.remove(&owner);
+        }
     }
 
     /// Returns the text of `/proc/locks`. It omits waiters, and the locks of other containers.
@@ -166,6 +270,8 @@ impl Libos {
 
     /// Releases the locks owned by an open file.
     pub(super) fn drop_file_locks(&mut self, file: FileId) {
+        self.locks.waits.remove(&LockOwner::OpenFile(file));
+        self.locks.waits.remove(&LockOwner::Flock(file));
         self.drop_locks(file, &[LockOwner::OpenFile(file), LockOwner::Flock(file)]);
     }
 
@@ -176,38 +282,66 @@ impl Libos {
 
     pub(crate) fn drop_process_locks(&mut self, pid: u32) {
         let owner = LockOwner::Process(pid);
-        let held = self.locks.by_target.iter().filter(|(_, locks)| locks.iter().any(|lock| lock.owner == owner));
-        let targets: Vec<LockTarget> = held.map(|(&target, _)| target).collect();
+        self.locks.waits.remove(&owner);
+        let held = self.locks.by_process.range((pid, (0, 0))..=(pid, (u64::MAX, u64::MAX)));
+        let targets: Vec<LockTarget> = held.map(|&(_, target)| target).collect();
         for target in targets {
             self.unlock(target, owner);
         }
     }
 
-    /// Records that a task is about to wait for `holder`. Fails with `EDEADLK` if processes would then wait in a cycle.
-    pub(crate) fn begin_lock_wait(&mut self, id: TaskId, owner: LockOwner, holder: LockOwner) -> Result<(), Errno> {
-        let tasks = &self.tasks;
-        let waits = &mut self.locks.waits;
-        waits.retain(|id, _| {
-            tasks.get(id).is_some_and(|task| task.wait_entries.iter().any(|entry| entry.0 == WaitKey::Lock))
-        });
+    /// Returns whether processes would wait in a cycle if `owner` waited for `holder`.
+    fn would_deadlock(&mut self, owner: LockOwner, holder: LockOwner) -> bool {
         let mut next = Some(holder);
         let mut seen = BTreeSet::new();
         while let (LockOwner::Process(_), Some(holder @ LockOwner::Process(_))) = (owner, next)
             && seen.insert(holder)
         {
             if holder == owner {
-                return Err(Errno::EDEADLK);
+                return true;
             }
-            next = waits.values().find(|wait| wait.0 == holder).map(|wait| wait.1);
+            self.drop_ended_lock_waits(holder);
+            let mut waits = self.locks.waits.get(&holder).into_iter().flat_map(BTreeMap::values);
+            next = waits.find_map(|wait| self.locks.conflict(wait.target, &wait.requested)).map(|lock| lock.owner);
         }
-        waits.insert(id, (owner, holder));
-        Ok(())
+        false
+    }
+
+    /// Records that a task is about to wait for `holder`, and returns its queue. Fails with `EDEADLK`.
+    pub(crate) fn begin_lock_wait(
+        &mut self,
+        id: TaskId,
+        target: LockTarget,
+        requested: &Lock,
+        holder: LockOwner,
+    ) -> Result<WaitKey, Errno> {
+        if self.would_deadlock(requested.owner, holder) {
+            return Err(Errno::EDEADLK);
+        }
+        self.drop_empty_lock_queues(target);
+        self.drop_ended_lock_waits(requested.owner);
+        let queue = self.locks.queue_for(target, requested);
+        let wait = Wait { target, requested: requested.clone(), queue };
+        self.locks.waits.entry(requested.owner).or_default().insert(id, wait);
+        Ok(WaitKey::Lock(queue))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_equal_requests_share_a_queue() {
+        let mut locks = Locks::default();
+        let lock = |pid, range| Lock { owner: LockOwner::Process(pid), is_write: true, range };
+        locks.set((0, 0), &lock(1, 0..5), true).unwrap();
+        let queue = locks.queue_for((0, 0), &lock(2, 0..9));
+        assert_eq!(locks.queue_for((0, 0), &lock(3, 0..9)), queue);
+        assert_ne!(locks.queue_for((0, 1), &lock(3, 0..9)), queue);
+        assert_ne!(locks.queue_for((0, 0), &lock(3, 1..9)), queue);
+        assert_ne!(locks.queue_for((0, 0), &lock(1, 0..9)), queue);
+    }
 
     #[test]
     fn adjacent_locks_merge_and_unlocking_splits_them() {

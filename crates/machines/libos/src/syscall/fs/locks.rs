@@ -7,8 +7,8 @@ use crate::fs::file::{is_readable, is_writable};
 use crate::fs::locks::{END_OF_FILE, Lock, LockOwner, LockTarget};
 use crate::fs::vfs::Node;
 use crate::ids::{FileId, Ino};
-use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
-use crate::wait_queue::WaitKey;
+use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
+use crate::wait_queue::{WaitKey, WaitMode};
 use core::ops::Range;
 use linux_raw_sys::general::{
     self, F_GETLK, F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW, F_RDLCK, F_SETLKW, F_UNLCK, F_WRLCK, LOCK_EX, LOCK_NB,
@@ -66,8 +66,9 @@ impl SyscallContext<'_> {
         if !may_block {
             return Err(Errno::EAGAIN.into());
         }
-        self.os.begin_lock_wait(self.tid, requested.owner, holder)?;
-        Err(self.block_on(WaitKey::Lock))
+        let key = self.os.begin_lock_wait(self.tid, target, requested, holder)?;
+        self.enqueue_waiter_as(key, if requested.is_write { WaitMode::Consumer } else { WaitMode::Shared });
+        Err(SyscallExit::Block(Restart::IfRequested))
     }
 
     /// Waits until no lease conflicts with opening a file with `flags`.
