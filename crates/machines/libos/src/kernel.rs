@@ -282,7 +282,8 @@ impl Libos {
         if let Some(mut ctx) = SyscallContext::new(self, regs, backend)
             && !ctx.has_signal()
         {
-            ctx.enqueue_waiter(WaitKey::PageCache);
+            let key = ctx.os.disks.take_wait_key();
+            ctx.enqueue_waiter(key);
             self.deschedule(regs, TaskState::Blocked);
         }
         self.issue_requests();

@@ -95,8 +95,10 @@ pub(crate) enum WaitKey {
     Aio,
     /// A commit finished on this volume.
     Disk(usize),
-    /// Pages have been read from a volume, or more may be written.
+    /// Some pages have been read from a volume, or more may be written.
     PageCache,
+    /// This read of the page cache has finished.
+    DiskRead(u32),
     OrbitPort,
 }
 

@@ -23,7 +23,6 @@ pub use table::SYSCALLS;
 
 use crate::abi::Errno;
 use crate::task::thread::Task;
-use crate::wait_queue::WaitKey;
 use alloc::format;
 use alloc::string::String;
 use context::{Restart, SyscallContext, SyscallExit, SyscallResult};
@@ -103,7 +102,8 @@ impl SyscallContext<'_> {
         if result != Err(SyscallExit::WaitForDisk) {
             return result;
         }
-        self.enqueue_waiter(WaitKey::PageCache);
+        let key = self.os.disks.take_wait_key();
+        self.enqueue_waiter(key);
         self.os.issue_requests();
         Err(SyscallExit::Block(Restart::Uninterruptible))
     }

@@ -64,7 +64,7 @@ struct Slot {
 /// A read from the disk into slots.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Read {
-    id: u32,
+    pub(super) id: u32,
     pub(super) ino: Ino,
     pub(super) extent: Extent,
 }
@@ -82,6 +82,8 @@ pub(crate) struct PageCache {
     /// Reads that have not been issued.
     pub(super) reads: VecDeque<Read>,
     last_read: u32,
+    /// The read that the latest miss needs, until its waiters are woken.
+    pub(super) awaited_read: Option<u32>,
     loading_pages: u64,
 }
 
@@ -250,6 +252,10 @@ impl PageCache {
                 }
                 result
             }
+        };
+        self.awaited_read = match self.index(ino, pages.start).map(|index| self.slots[index].state) {
+            Some(SlotState::Loading(id)) => Some(id),
+            _ => None,
         };
         result.err().unwrap_or(Errno::WAIT_FOR_DISK)
     }

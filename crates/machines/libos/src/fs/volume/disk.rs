@@ -123,6 +123,12 @@ impl Disks {
         self.needs_poll || !self.cache.reads.is_empty() && self.has_room()
     }
 
+    /// Returns what a task waits for after [`Errno::WAIT_FOR_DISK`]. If an earlier miss has been ignored, that may be an
+    /// unrelated read, after which the task tries again.
+    pub(crate) fn take_wait_key(&mut self) -> WaitKey {
+        self.cache.awaited_read.take().map_or(WaitKey::PageCache, WaitKey::DiskRead)
+    }
+
     fn has_room(&self) -> bool {
         self.in_flight < MAX_REQUESTS
     }
@@ -324,6 +330,8 @@ impl Libos {
     /// Advances each disk's state machine. Must run during a syscall, fault or tick, not while an input is applied.
     pub(crate) fn poll_disks(&mut self, backend: &mut dyn Backend) {
         for (read, status) in core::mem::take(&mut self.disks.finished_reads) {
+            self.disks.cache.awaited_read.take_if(|id| *id == read.id);
+            self.wake_all(WaitKey::DiskRead(read.id));
             self.wake_all(WaitKey::PageCache);
             if let Some(index) = volume_of(read.ino)
                 && status != DiskStatus::Ok
