@@ -248,3 +248,17 @@ impl VolumeTree {
         self.nodes.contains_key(&found).then_some(found)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn accepts_inode_numbers_for_a_century() {
+        let id = 2_000_000 * 3600 * 24 * 366 * 100;
+        let mut tree = VolumeTree::default();
+        let meta = FileMetadata { mode: 0o100_644, ..FileMetadata::default() };
+        assert_eq!(tree.apply(&Record::File { id, kept: 0, meta }), Ok(()));
+        assert_eq!(tree.next_id, id + 1);
+    }
+}

@@ -77,10 +77,16 @@ impl Inotify {
             return Ok(watch.wd);
         }
         let instance = self.instances.get_mut(id).ok_or(Errno::EBADF)?;
-        if self.watches.len() >= MAX_WATCHES || instance.last_wd == i32::MAX as u32 {
+        if self.watches.len() >= MAX_WATCHES {
             return Err(Errno::ENOSPC);
         }
-        instance.last_wd += 1;
+        // As on Linux, the descriptors wrap around and skip those in use.
+        loop {
+            instance.last_wd = instance.last_wd % i32::MAX as u32 + 1;
+            if !instance.watched.contains_key(&instance.last_wd) {
+                break;
+            }
+        }
         instance.watched.insert(instance.last_wd, ino);
         self.watches.insert((ino, id), Watch { wd: instance.last_wd, mask });
         Ok(instance.last_wd)
@@ -215,5 +221,20 @@ impl Libos {
         for (id, watch) in self.inotify.watches_of(ino) {
             self.remove_watch(id, watch.wd);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn watch_descriptors_wrap_around_and_skip_those_in_use() {
+        let mut inotify = Inotify::default();
+        let id = inotify.create().unwrap();
+        assert_eq!(inotify.watch(id, 1, IN_ATTRIB), Ok(1));
+        inotify.instances.get_mut(id).unwrap().last_wd = i32::MAX as u32 - 1;
+        assert_eq!(inotify.watch(id, 2, IN_ATTRIB), Ok(i32::MAX as u32));
+        assert_eq!(inotify.watch(id, 3, IN_ATTRIB), Ok(2));
     }
 }
