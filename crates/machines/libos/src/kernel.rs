@@ -333,7 +333,7 @@ impl Libos {
     #[must_use]
     pub fn has_pending_work(&self) -> bool {
         let has_work = !self.run_queue.is_empty() || self.exec_agent.has_pending_exec() || self.containers.needs_poll();
-        self.disks.needs_poll() || has_work && self.may_run()
+        self.disks.needs_poll() || self.aio.has_woken_polls() || has_work && self.may_run()
     }
 
     /// Returns whether the machine has booted and is not exiting.
@@ -488,6 +488,7 @@ impl Libos {
                 self.poll_disks(backend);
             }
         }
+        self.complete_aio_polls(backend);
     }
 
     /// Returns the number of tasks that have a CPU or wait for one.

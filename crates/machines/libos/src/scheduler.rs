@@ -195,7 +195,7 @@ impl Libos {
         let is_object = |vma: &&Vma| matches!(vma.backing, Backing::Shared(..) | Backing::CopyOnWrite(..));
         let objects = self.spaces.get(&space)?.vmas.iter().map(|(_, vma)| vma).filter(is_object);
         let files: Vec<Ino> = objects.map(|vma| vma.file.map(|(ino, _)| ino)).collect::<Option<_>>()?;
-        if files.iter().any(|&ino| self.disks.paging.is_paged(ino)) {
+        if files.iter().any(|&ino| self.disks.paging.is_paged(ino)) || self.aio.may_write_to(space) {
             return None;
         }
         let is_writable = files.iter().any(|&ino| self.vfs.usage.of(ino).may_write());

@@ -91,8 +91,8 @@ pub(crate) enum WaitKey {
     Lease(Ino),
     /// A detached thread has reached a syscall.
     Detached,
-    /// An event arrived in an AIO context.
-    Aio,
+    /// An event arrived in the AIO context at this address.
+    Aio(AddressSpaceId, u64),
     /// A commit finished on this volume.
     Disk(usize),
     /// Some pages have been read from a volume, or more may be written.

@@ -6,6 +6,8 @@
 #include <sys/file.h>
 #include <sys/inotify.h>
 #include <sys/select.h>
+#include <sys/timerfd.h>
+#include <sys/uio.h>
 
 static int lock(int fd, int command, int type, long start, long len) {
     return fcntl(fd, command, &(struct flock){.l_type = type, .l_start = start, .l_len = len});
@@ -211,6 +213,68 @@ TEST(aio_completes_requests_and_counts_them) {
     EQUAL(syscall(SYS_io_getevents, context, 1, 1, &event, &(struct timespec){0, 1000}), 0);
     OK(syscall(SYS_io_destroy, context));
     FAILS(syscall(SYS_io_destroy, context), EINVAL);
+}
+
+struct aio_ring {
+    unsigned id, slots;
+    _Atomic unsigned head, tail;
+    unsigned magic, compatible_features, incompatible_features, header_bytes;
+    struct io_event events[];
+};
+
+TEST(aio_events_can_be_taken_from_the_ring) {
+    struct aio_ring *ring = NULL;
+    OK(syscall(SYS_io_setup, 1, &ring));
+    ASSERT(ring->magic == 0xa10a10a1 && !ring->incompatible_features);
+    struct iocb request = {.aio_lio_opcode = IOCB_CMD_POLL, .aio_fildes = OK(eventfd(1, 0)), .aio_buf = POLLIN};
+    for (unsigned i = 0; i < 2 * ring->slots; i++) {
+        request.aio_data = i;
+        EQUAL(syscall(SYS_io_submit, ring, 1, &(struct iocb *){&request}), 1);
+        EQUAL(ring->tail, (ring->head + 1) % ring->slots);
+        ASSERT(ring->events[ring->head].data == i && ring->events[ring->head].res == POLLIN);
+        if (i % 2) ring->head = ring->tail;
+        else EQUAL(syscall(SYS_io_getevents, ring, 1, 2, (struct io_event[2]){0}, NULL), 1);
+    }
+}
+
+TEST(aio_poll_waits_for_its_file_or_is_cancelled) {
+    aio_context_t context = 0;
+    OK(syscall(SYS_io_setup, 8, &context));
+    int ends[2];
+    OK(pipe(ends));
+    struct iocb request = {.aio_lio_opcode = IOCB_CMD_POLL, .aio_fildes = ends[0], .aio_buf = POLLIN};
+    struct io_event event;
+    EQUAL(syscall(SYS_io_submit, context, 1, &(struct iocb *){&request}), 1);
+    EQUAL(syscall(SYS_io_getevents, context, 0, 1, &event, NULL), 0);
+    FAILS(syscall(SYS_io_cancel, context, &request, &event), EINPROGRESS);
+    EQUAL(syscall(SYS_io_getevents, context, 1, 1, &event, NULL), 1);
+    EQUAL(event.res, 0);
+
+    int timer = OK(timerfd_create(CLOCK_MONOTONIC, 0)), epoll = OK(epoll_create1(0));
+    OK(epoll_ctl(epoll, EPOLL_CTL_ADD, timer, &(struct epoll_event){.events = EPOLLIN}));
+    for (int i = 0; i < 2; i++) {
+        OK(timerfd_settime(timer, 0, &(struct itimerspec){.it_value.tv_nsec = 2000000}, NULL));
+        request.aio_fildes = i ? epoll : timer;
+        EQUAL(syscall(SYS_io_submit, context, 1, &(struct iocb *){&request}), 1);
+        EQUAL(syscall(SYS_io_getevents, context, 1, 1, &event, NULL), 1);
+        ASSERT(event.res & POLLIN);
+    }
+
+    // The exit of the child ends its poll, and so closes the last reader.
+    request.aio_fildes = ends[0];
+    EQUAL(wait_status(CHILD(
+        context = 0;
+        OK(syscall(SYS_io_setup, 8, &context));
+        EQUAL(syscall(SYS_io_submit, context, 1, &(struct iocb *){&request}), 1))), 0);
+    OK(close(ends[0]));
+    OK(poll(&(struct pollfd){ends[1], 0, 0}, 1, -1));
+}
+
+POLLUX_TEST(only_direct_writes_accept_nowait) {
+    static _Alignas(4096) char block[4096];
+    int buffered = create_file("file", ""), direct = OK(open("file", O_WRONLY | O_DIRECT));
+    FAILS(pwritev2(buffered, &(struct iovec){block, sizeof block}, 1, 0, RWF_NOWAIT), EOPNOTSUPP);
+    EQUAL(pwritev2(direct, &(struct iovec){block, sizeof block}, 1, 0, RWF_NOWAIT), sizeof block);
 }
 
 // Each socket is in an unread message of the next. A limit on files in flight may end the chain early.

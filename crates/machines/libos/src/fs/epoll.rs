@@ -270,6 +270,7 @@ impl Libos {
             for id in core::mem::take(&mut level) {
                 let key = WaitKey::Epoll(id);
                 self.wake_for_event(key, Readiness::IN);
+                self.aio.wake_polls(key);
                 if self.epolls.table.get(id).is_some_and(|epoll| !epoll.outer.is_empty()) {
                     let event = Event { key, ready: Readiness::IN, is_only_for_exclusive: false };
                     self.epolls.propagate(event, &self.wait_queues, &mut level);

@@ -244,6 +244,7 @@ impl Libos {
     pub(crate) fn notify(&mut self, key: WaitKey, ready: Readiness) {
         self.wake_for_event(key, ready);
         self.notify_epolls(key, ready);
+        self.aio.wake_polls(key);
         self.signal_owners(key, ready);
     }
 }

@@ -69,6 +69,7 @@ impl Libos {
             space.extra_users -= 1;
         } else if let Some(space) = self.spaces.remove(&id) {
             backend.drop_space(id);
+            self.drop_aio_contexts(id, backend);
             self.release_vmas(space.vmas.iter().map(|(range, vma)| (range, *vma)), backend);
         }
     }
@@ -83,6 +84,7 @@ impl Libos {
             return self.create_space(None, backend).inspect(|_| self.release_space(id, backend));
         }
         self.unmap(id, USER_ADDRESSES, backend)?;
+        self.drop_aio_contexts(id, backend);
         *self.space_mut(id)? = AddressSpace::default();
         Ok(id)
     }

@@ -81,6 +81,7 @@ impl SyscallContext<'_> {
         if result != Err(SyscallExit::WaitForDisk) {
             self.os.disks.paging.end_use(self.tid);
         }
+        self.os.complete_aio_polls(self.backend);
         let result = self.block_for_disk(result);
         let blocks = matches!(result, Err(SyscallExit::Block(_)));
         if blocks {

@@ -21,7 +21,8 @@ syscall_table! {
         __NR_preadv => sys_preadv;
         __NR_pwritev => sys_pwritev;
         __NR_preadv2 => sys_preadv2;
-        __NR_pwritev2 => sys_pwritev2, "`RWF_NOWAIT` fails with `EOPNOTSUPP` on regular files.";
+        __NR_pwritev2 => sys_pwritev2,
+            "As on ext4, `RWF_NOWAIT` fails with `EOPNOTSUPP` on a regular file without `O_DIRECT`.";
         __NR_close => sys_close;
         __NR_close_range => sys_close_range,
             "`CLOSE_RANGE_UNSHARE` fails with `EINVAL` in a process with several threads.";
@@ -150,12 +151,11 @@ syscall_table! {
         __NR_removexattr => sys_removexattr;
         __NR_lremovexattr => sys_lremovexattr;
         __NR_fremovexattr => sys_fremovexattr;
-        __NR_io_setup => sys_io_setup,
-            "Events are not published in the context's memory. libaio then calls `io_getevents`.";
+        __NR_io_setup => sys_io_setup;
         __NR_io_destroy => sys_io_destroy;
         __NR_io_submit => sys_io_submit,
-            "`IOCB_CMD_POLL` fails with `EINVAL`. A request on a pipe, socket or terminal completes with `EAGAIN` \
-             instead of waiting.";
+            "A read waits for the disk within the syscall, unless it has `RWF_NOWAIT`. A transfer on a pipe, socket \
+             or terminal completes with `EAGAIN` instead of waiting.";
         __NR_io_cancel => sys_io_cancel;
         __NR_io_getevents => sys_io_getevents;
         __NR_io_pgetevents => sys_io_pgetevents;

@@ -362,7 +362,7 @@ impl Libos {
         }
         self.issue_requests();
         self.disks.needs_poll = false;
-        self.complete_durable_requests();
+        self.complete_durable_requests(backend);
     }
 
     pub(crate) fn issue_requests(&mut self) {

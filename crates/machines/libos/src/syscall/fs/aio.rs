@@ -1,19 +1,16 @@
 //! The syscalls of Linux's asynchronous I/O.
 //!
-//! A context is named by the address of a page of zeros. libaio looks there for a ring of events, finds no magic
-//! number, and makes the syscall.
-//!
 //! Source: io_setup(2), io_submit(2), io_getevents(2), io_cancel(2), io_destroy(2); `linux/aio_abi.h`.
 
 use super::io::{Direction, single_buffer};
 use crate::abi::{Errno, abi_structs};
-use crate::fs::aio::{Completion, ContextId, IoEvent};
+use crate::fs::aio::{Completion, ContextId, IoEvent, MAX_REQUESTS, ring_bytes};
 use crate::fs::file::FileKind;
 use crate::fs::volume::volume_of;
 use crate::ids::Ino;
-use crate::mm::address_space::PAGE;
 use crate::syscall::context::{MAX_RW_COUNT, Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::wait_queue::WaitKey;
+use alloc::vec::Vec;
 use linux_raw_sys::general::{MAP_ANONYMOUS, MAP_PRIVATE, O_NONBLOCK, PROT_READ, PROT_WRITE};
 
 const IOCB_CMD_PREAD: u16 = 0;
@@ -50,34 +47,37 @@ impl SyscallContext<'_> {
         if self.read_value::<u64>(id_addr)? != 0 || size == 0 || size > MAX_CONTEXT_SIZE {
             return Err(Errno::EINVAL.into());
         }
-        let addr = self.sys_mmap(0, PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0)?;
-        let result = self
-            .os
-            .create_aio_context((self.space, addr), size as usize)
-            .and_then(|()| self.write_value(id_addr, &addr));
-        if result.is_err() {
-            self.destroy_context(addr)?;
+        if size as usize > MAX_REQUESTS {
+            return Err(Errno::EAGAIN.into());
         }
-        Ok(result.map(|()| 0)?)
+        let len = ring_bytes(size);
+        let addr = self.sys_mmap(0, len, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0)?;
+        if let Err(errno) = self.os.create_aio_context((self.space, addr), size, self.backend) {
+            self.sys_munmap(addr, len)?;
+            return Err(errno.into());
+        }
+        if let Err(errno) = self.write_value(id_addr, &addr) {
+            self.sys_io_destroy(addr)?;
+            return Err(errno.into());
+        }
+        Ok(0)
     }
 
-    pub(crate) fn sys_io_destroy(&mut self, context: u64) -> SyscallResult {
-        if self.os.aio.has_requests_in_flight((self.space, context))? {
-            self.enqueue_waiter(WaitKey::Aio);
+    pub(crate) fn sys_io_destroy(&mut self, addr: u64) -> SyscallResult {
+        let context = (self.space, addr);
+        self.os.cancel_aio_polls(context, &(0..=u64::MAX), self.backend);
+        if self.os.aio.has_requests_in_flight(context)? {
+            self.enqueue_waiter(WaitKey::Aio(self.space, addr));
             return Err(SyscallExit::Block(Restart::Uninterruptible));
         }
-        self.destroy_context(context)
-    }
-
-    fn destroy_context(&mut self, addr: u64) -> SyscallResult {
-        self.os.destroy_aio_context((self.space, addr));
-        self.sys_munmap(addr, PAGE)
+        let len = self.os.destroy_aio_context(context)?;
+        self.sys_munmap(addr, len)
     }
 
     pub(crate) fn sys_io_submit(&mut self, context: u64, count: i64, requests: u64) -> SyscallResult {
         let context = (self.space, context);
         let count = u64::try_from(count).map_err(|_| Errno::EINVAL)?;
-        self.os.aio.event_count(context)?;
+        self.os.aio_ring(context, self.backend)?;
         // A write to a stream would take the progress for a count of its own bytes.
         let mut done = core::mem::take(&mut self.task().progress.done);
         while done < count {
@@ -101,12 +101,16 @@ impl SyscallContext<'_> {
         if request.reserved != 0 || request.len > i64::MAX as u64 {
             return Err(Errno::EINVAL.into());
         }
-        self.os.aio.check_room(context)?;
-        self.file(request.fd)?;
+        if !self.os.aio_ring(context, self.backend)?.has_room() {
+            return Err(Errno::EAGAIN.into());
+        }
+        let file = self.file(request.fd)?;
         let eventfd = (request.flags & IOCB_FLAG_RESFD != 0).then(|| self.file(request.eventfd)).transpose()?;
         if eventfd.is_some() && !matches!(self.file_description(request.eventfd)?.kind, FileKind::EventFd(_)) {
             return Err(Errno::EINVAL.into());
         }
+        let event = IoEvent { data: request.data, request_addr, result: 0, unused: 0 };
+        let mut completion = Completion { context, event, eventfd };
         let (result, durable_file) = match request.opcode {
             IOCB_CMD_PREAD | IOCB_CMD_PREADV => self.run_transfer(&request, Direction::Read)?,
             IOCB_CMD_PWRITE | IOCB_CMD_PWRITEV => self.run_transfer(&request, Direction::Write)?,
@@ -115,13 +119,16 @@ impl SyscallContext<'_> {
             {
                 (0, self.sync_target(request.fd)?)
             }
-            IOCB_CMD_POLL => return Err(self.refuse("IOCB_CMD_POLL", Errno::EINVAL).into()),
+            IOCB_CMD_POLL if (request.len, request.offset, request.rw_flags) == (0, 0, 0) => {
+                let events = u16::try_from(request.addr).map_err(|_| Errno::EINVAL)?;
+                return Ok(self.os.start_aio_poll(completion, file, events.into(), self.backend)?);
+            }
             _ => return Err(Errno::EINVAL.into()),
         };
         // Another thread may receive the event before this one continues.
         self.backend.finish_copies();
-        let event = IoEvent { data: request.data, request_addr, result, unused: 0 };
-        self.os.complete_request(Completion { context, event, eventfd }, durable_file.and_then(volume_of));
+        completion.event.result = result;
+        self.os.complete_request(completion, durable_file.and_then(volume_of), self.backend);
         Ok(())
     }
 
@@ -144,10 +151,11 @@ impl SyscallContext<'_> {
         }
     }
 
-    /// As on Linux, reads, writes and syncs cannot be cancelled.
-    pub(crate) fn sys_io_cancel(&mut self, _context: u64, request: u64) -> SyscallResult {
+    /// As on Linux, only a poll can be cancelled. Its event goes to the ring.
+    pub(crate) fn sys_io_cancel(&mut self, context: u64, request: u64) -> SyscallResult {
         self.read_value::<Request>(request)?;
-        Err(Errno::EINVAL.into())
+        let is_cancelled = self.os.cancel_aio_polls((self.space, context), &(request..=request), self.backend);
+        Err(if is_cancelled { Errno::EINPROGRESS } else { Errno::EINVAL }.into())
     }
 
     pub(crate) fn sys_io_getevents(
@@ -170,22 +178,27 @@ impl SyscallContext<'_> {
         timeout: u64,
         mask: u64,
     ) -> SyscallResult {
-        let context = (self.space, context);
         let deadline = self.read_wait_deadline(timeout)?;
         self.install_indirect_wait_mask(mask)?;
-        let available = self.os.aio.event_count(context)?;
+        let ring = self.os.aio_ring((self.space, context), self.backend)?;
+        let available = i64::from(ring.event_count);
         if min < 0 || min > max {
             return Err(Errno::EINVAL.into());
         }
-        if available < min as usize && (available == 0 || !self.has_signal()) {
-            self.block_or_time_out(&[WaitKey::Aio], deadline)?;
+        if available < min && (available == 0 || !self.has_signal()) {
+            self.block_or_time_out(&[WaitKey::Aio(self.space, context)], deadline)?;
         }
         if available == 0 && self.has_signal() {
             return Err(SyscallExit::Block(Restart::Eintr));
         }
-        let events = self.os.aio.peek_events(context, max as usize)?;
+        let count = available.min(max) as u32;
+        let mut events = Vec::new();
+        for index in 0..count {
+            events.push(self.read_value::<IoEvent>(ring.event_addr(index))?);
+        }
         self.write_value(addr, &events[..])?;
-        self.os.aio.consume_events(context, events.len());
-        Ok(events.len() as u64)
+        let (head_addr, head) = ring.head_after(count);
+        self.write_value(head_addr, &head)?;
+        Ok(count.into())
     }
 }

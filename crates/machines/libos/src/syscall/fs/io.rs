@@ -21,7 +21,7 @@ use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
-    O_APPEND, O_DSYNC, RLIMIT_FSIZE, RWF_APPEND, RWF_DSYNC, RWF_HIPRI, RWF_NOWAIT, RWF_SYNC, SI_USER, SIGPIPE,
+    O_APPEND, O_DIRECT, O_DSYNC, RLIMIT_FSIZE, RWF_APPEND, RWF_DSYNC, RWF_HIPRI, RWF_NOWAIT, RWF_SYNC, SI_USER, SIGPIPE,
 };
 
 /// Size of the bounce buffer between a file and guest memory.
@@ -57,8 +57,9 @@ pub(super) struct Transfer {
 impl Transfer {
     /// Applies the `RWF_*` flags of `preadv2` or `pwritev2`. `RWF_HIPRI` has no effect on buffered I/O.
     pub(super) fn apply_flags(&mut self, rwf: u32, direction: Direction) -> Result<(), Errno> {
-        // A file write may have to wait for its volume. Linux also rejects `RWF_NOWAIT` for buffered writes.
-        let must_wait = direction == Direction::Write && matches!(self.kind, FileKind::File(_));
+        // As ext4 does, this rejects `RWF_NOWAIT` for buffered writes.
+        let must_wait =
+            direction == Direction::Write && matches!(self.kind, FileKind::File(_)) && self.flags & O_DIRECT == 0;
         if rwf & !(RWF_HIPRI | RWF_DSYNC | RWF_SYNC | RWF_NOWAIT | RWF_APPEND | RWF_NOAPPEND) != 0
             || must_wait && rwf & RWF_NOWAIT != 0
         {

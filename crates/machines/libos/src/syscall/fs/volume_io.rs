@@ -72,6 +72,7 @@ impl SyscallContext<'_> {
             let chunk = |context: &mut Self, at, max| context.gather(&slice_iovecs(iovecs, done + at, max));
             match self.write_regular(target, ino, len - done, chunk) {
                 Ok(written) => done += written,
+                Err(SyscallExit::WaitForDisk) if target.avoids_disk => exit = Some(Errno::EAGAIN.into()),
                 Err(cause) => exit = Some(cause),
             }
         }
