@@ -28,6 +28,7 @@ use crate::ipc::shm::Segments;
 use crate::limit_counts::LimitCounts;
 use crate::mm::address_space::{AddressSpace, Backing, SharedObject};
 use crate::mm::libraries::LibraryAddresses;
+use crate::mm::objects::ObjectUsage;
 use crate::mm::usage::MemoryState;
 use crate::net::socket::Sockets;
 use crate::procfs::{all_cache_files, random_uuid, system_files};
@@ -90,7 +91,7 @@ pub struct Libos {
     pub(crate) quantum_start: VirtTime,
     pub(crate) containers: Containers,
     pub(crate) next_space: u32,
-    pub(crate) next_object: u32,
+    pub(crate) object_usage: ObjectUsage,
     /// Shared memory objects.
     pub(crate) objects: BTreeMap<SharedMemoryId, SharedObject>,
     pub(crate) wait_queues: WaitQueues,
@@ -130,6 +131,8 @@ pub struct Libos {
     #[serde(with = "crate::serde_support::byte_queue")]
     pub(crate) orbit_input: VecDeque<u8>,
     pub(crate) shm_segments: Segments,
+    /// The segments that end with their last mapping, by their objects.
+    pub(crate) removed_segments: BTreeMap<SharedMemoryId, crate::ipc::sysv::IpcId>,
     pub(crate) message_queues: MessageQueues,
     pub(crate) posix_queues: PosixQueues,
     pub(crate) random: ChaChaRng,
@@ -172,7 +175,7 @@ impl Libos {
             quantum_start: VirtTime(0),
             containers: Containers::new(config.containers.len()),
             next_space: 1,
-            next_object: 1,
+            object_usage: ObjectUsage::default(),
             objects: BTreeMap::new(),
             wait_queues: WaitQueues::default(),
             alarms: AlarmQueue::default(),
@@ -204,6 +207,7 @@ impl Libos {
             exec_agent: ExecAgent::new(config.log_bytes as usize, &config.containers),
             orbit_input: VecDeque::new(),
             shm_segments: Segments::default(),
+            removed_segments: BTreeMap::new(),
             random,
             message_queues: MessageQueues::default(),
             posix_queues: PosixQueues::default(),
@@ -281,7 +285,8 @@ impl Libos {
         if let Some(mut ctx) = SyscallContext::new(self, regs, backend)
             && !ctx.has_signal()
         {
-            ctx.enqueue_waiter(WaitKey::PageCache);
+            let key = ctx.os.disks.take_wait_key();
+            ctx.enqueue_waiter(key);
             self.deschedule(regs, TaskState::Blocked);
         }
         self.issue_requests();
@@ -331,7 +336,7 @@ impl Libos {
     #[must_use]
     pub fn has_pending_work(&self) -> bool {
         let has_work = !self.run_queue.is_empty() || self.exec_agent.has_pending_exec() || self.containers.needs_poll();
-        self.disks.needs_poll() || has_work && self.may_run()
+        self.disks.needs_poll() || self.aio.has_woken_polls() || has_work && self.may_run()
     }
 
     /// Returns whether the machine has booted and is not exiting.
@@ -399,10 +404,7 @@ impl Libos {
     /// Returns an upper bound on the memory that holds data of volumes: the page cache, and the mapped files.
     #[must_use]
     pub fn cache_bytes(&self) -> u64 {
-        let resident = self.vfs.volumes.iter().flat_map(|volume| &volume.resident);
-        let pinned = resident.filter(|&&ino| !self.disks.paging.is_paged(ino));
-        let sizes = pinned.filter_map(|&ino| Some(self.vfs.stat(ino).ok()?.size));
-        sizes.fold(self.disks.cache.bytes() + self.paged_bytes(), u64::saturating_add)
+        self.disks.cache.bytes() + self.paged_bytes() + self.disks.paging.pinned_bytes
     }
 
     /// Returns the machine config.
@@ -495,6 +497,7 @@ impl Libos {
                 self.poll_disks(backend);
             }
         }
+        self.complete_aio_polls(backend);
     }
 
     /// Returns the number of tasks that have a CPU or wait for one.
@@ -533,32 +536,31 @@ impl Libos {
         self.run_queue.push_back(id);
     }
 
-    /// Removes a task from all wait queues, and cancels its timeout.
+    /// Removes a task from all wait queues, cancels its timeout, and passes on its exclusive wake-up.
     pub(crate) fn leave_wait_queues(&mut self, id: TaskId) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
         for entry in task.wait_entries.drain(..) {
             self.wait_queues.remove(entry);
+            if matches!(entry.0, WaitKey::Semaphore { .. }) {
+                self.semaphores.forget_waiter(id);
+            }
         }
         if let Some(alarm) = task.alarm.take() {
             self.alarms.cancel(alarm);
         }
+        if task.wakeup.is_some() {
+            self.abandon_wakeup(id);
+        }
     }
 
-    /// Wakes up to `count` waiters of `key` that match `bits`. Returns how many were woken.
-    pub(crate) fn wake(&mut self, key: WaitKey, bits: u32, count: usize) -> u64 {
-        let woken = self.wait_queues.take(key, bits, count);
-        let woken_count = woken.len() as u64;
-        for id in woken {
+    /// Wakes the waiters of `key` in all modes.
+    pub(crate) fn wake_all(&mut self, key: WaitKey) {
+        for id in self.wait_queues.take(key, u32::MAX, usize::MAX) {
             if let Some(task) = self.tasks.get_mut(&id) {
                 task.progress.is_woken = true;
             }
             self.wake_task(id);
         }
-        woken_count
-    }
-
-    pub(crate) fn wake_all(&mut self, key: WaitKey) {
-        self.wake(key, u32::MAX, usize::MAX);
     }
 
     /// Saves the running task's registers, gives it `state`, and leaves no task running.
@@ -654,10 +656,12 @@ impl Libos {
             // The task was woken while its process is stopped.
             if self.processes.get(&task.process).is_some_and(|process| process.is_stopped) {
                 task.state = TaskState::Stopped;
+                self.abandon_wakeup(id);
                 continue;
             }
             let space = self.processes.get(&task.process).map_or(AddressSpaceId(0), |process| process.space);
             if self.scheduler.park(id, space) {
+                self.abandon_wakeup(id);
                 continue;
             }
             task.state = TaskState::Running;
@@ -675,6 +679,7 @@ impl Libos {
                 Some(mut ctx) => ctx.execute(number, args),
                 None => continue,
             };
+            self.finish_wakeup(id);
             self.finish_syscall(result, (number, args), regs, backend);
         }
     }

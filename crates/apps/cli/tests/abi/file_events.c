@@ -4,7 +4,10 @@
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
 #include <sys/file.h>
+#include <sys/inotify.h>
 #include <sys/select.h>
+#include <sys/timerfd.h>
+#include <sys/uio.h>
 
 static int lock(int fd, int command, int type, long start, long len) {
     return fcntl(fd, command, &(struct flock){.l_type = type, .l_start = start, .l_len = len});
@@ -40,6 +43,31 @@ TEST(record_lock_deadlock_is_detected) {
     FAILS(lock(fd, F_SETLKW, F_WRLCK, 1, 1), EDEADLK);
     close(fd);
     EQUAL(wait_status(child), 0);
+}
+
+TEST(reader_upgrades_its_lock_behind_another_waiter) {
+    int fd = create_file("file", "");
+    OK(lock(fd, F_SETLK, F_RDLCK, 0, 1));
+    pid_t writer = CHILD(OK(lock(fd, F_SETLKW, F_WRLCK, 0, 1)));
+    wait_until_blocked(writer);
+    pid_t reader = CHILD(OK(lock(fd, F_SETLK, F_RDLCK, 0, 1)); OK(lock(fd, F_SETLKW, F_WRLCK, 0, 1)));
+    wait_until_blocked(reader);
+    OK(lock(fd, F_SETLK, F_UNLCK, 0, 1));
+    EQUAL(wait_status(reader), 0);
+    EQUAL(wait_status(writer), 0);
+}
+
+TEST(lock_reaches_every_waiter_although_the_first_is_killed) {
+    int fd = create_file("file", "");
+    OK(flock(fd, LOCK_EX));
+    pid_t waiters[4];
+    for (int i = 0; i < 4; i++) {
+        waiters[i] = CHILD(OK(flock(OK(open("file", O_RDONLY)), LOCK_EX)));
+        wait_until_blocked(waiters[i]);
+    }
+    OK(flock(fd, LOCK_UN));
+    OK(kill(waiters[0], SIGKILL));
+    for (int i = 1; i < 4; i++) EQUAL(wait_status(waiters[i]), 0);
 }
 
 TEST(getlk_reports_the_lowest_merged_lock) {
@@ -133,6 +161,33 @@ TEST(timeouts_of_ppoll_and_select) {
     FAILS(ppoll(NULL, 0, &timeout, &mask), EINTR);
 }
 
+TEST(deleted_file_lives_until_its_last_page_is_unmapped) {
+    int fd = create_file("file", ""), events = OK(inotify_init1(IN_NONBLOCK));
+    OK(ftruncate(fd, 3 * 4096));
+    OK(inotify_add_watch(events, "file", IN_DELETE_SELF));
+    char *pages = OK(mmap(NULL, 3 * 4096, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0)), event[64];
+    OK(close(fd));
+    OK(unlink("file"));
+    EQUAL(wait_status(CHILD(pages[8192] = 7)), 0);
+    OK(munmap(pages + 4096, 4096));
+    OK(munmap(pages, 4096));
+    EQUAL(pages[8192], 7);
+    FAILS(read(events, event, sizeof event), EAGAIN);
+    OK(munmap(pages + 8192, 4096));
+    OK(poll(&(struct pollfd){events, POLLIN, 0}, 1, -1));
+}
+
+TEST(write_seal_waits_for_the_last_writable_mapping) {
+    int fd = OK(memfd_create("file", MFD_ALLOW_SEALING));
+    OK(ftruncate(fd, 2 * 4096));
+    char *pages = OK(mmap(NULL, 2 * 4096, PROT_READ, MAP_SHARED, fd, 0));
+    OK(mmap(NULL, 4096, PROT_READ | PROT_WRITE, MAP_PRIVATE, fd, 0));
+    OK(munmap(pages, 4096));
+    FAILS(fcntl(fd, F_ADD_SEALS, F_SEAL_WRITE), EBUSY);
+    OK(munmap(pages + 4096, 4096));
+    OK(fcntl(fd, F_ADD_SEALS, F_SEAL_WRITE));
+}
+
 TEST(aio_completes_requests_and_counts_them) {
     aio_context_t context = 0;
     OK(syscall(SYS_io_setup, 8, &context));
@@ -158,6 +213,68 @@ TEST(aio_completes_requests_and_counts_them) {
     EQUAL(syscall(SYS_io_getevents, context, 1, 1, &event, &(struct timespec){0, 1000}), 0);
     OK(syscall(SYS_io_destroy, context));
     FAILS(syscall(SYS_io_destroy, context), EINVAL);
+}
+
+struct aio_ring {
+    unsigned id, slots;
+    _Atomic unsigned head, tail;
+    unsigned magic, compatible_features, incompatible_features, header_bytes;
+    struct io_event events[];
+};
+
+TEST(aio_events_can_be_taken_from_the_ring) {
+    struct aio_ring *ring = NULL;
+    OK(syscall(SYS_io_setup, 1, &ring));
+    ASSERT(ring->magic == 0xa10a10a1 && !ring->incompatible_features);
+    struct iocb request = {.aio_lio_opcode = IOCB_CMD_POLL, .aio_fildes = OK(eventfd(1, 0)), .aio_buf = POLLIN};
+    for (unsigned i = 0; i < 2 * ring->slots; i++) {
+        request.aio_data = i;
+        EQUAL(syscall(SYS_io_submit, ring, 1, &(struct iocb *){&request}), 1);
+        EQUAL(ring->tail, (ring->head + 1) % ring->slots);
+        ASSERT(ring->events[ring->head].data == i && ring->events[ring->head].res == POLLIN);
+        if (i % 2) ring->head = ring->tail;
+        else EQUAL(syscall(SYS_io_getevents, ring, 1, 2, (struct io_event[2]){0}, NULL), 1);
+    }
+}
+
+TEST(aio_poll_waits_for_its_file_or_is_cancelled) {
+    aio_context_t context = 0;
+    OK(syscall(SYS_io_setup, 8, &context));
+    int ends[2];
+    OK(pipe(ends));
+    struct iocb request = {.aio_lio_opcode = IOCB_CMD_POLL, .aio_fildes = ends[0], .aio_buf = POLLIN};
+    struct io_event event;
+    EQUAL(syscall(SYS_io_submit, context, 1, &(struct iocb *){&request}), 1);
+    EQUAL(syscall(SYS_io_getevents, context, 0, 1, &event, NULL), 0);
+    FAILS(syscall(SYS_io_cancel, context, &request, &event), EINPROGRESS);
+    EQUAL(syscall(SYS_io_getevents, context, 1, 1, &event, NULL), 1);
+    EQUAL(event.res, 0);
+
+    int timer = OK(timerfd_create(CLOCK_MONOTONIC, 0)), epoll = OK(epoll_create1(0));
+    OK(epoll_ctl(epoll, EPOLL_CTL_ADD, timer, &(struct epoll_event){.events = EPOLLIN}));
+    for (int i = 0; i < 2; i++) {
+        OK(timerfd_settime(timer, 0, &(struct itimerspec){.it_value.tv_nsec = 2000000}, NULL));
+        request.aio_fildes = i ? epoll : timer;
+        EQUAL(syscall(SYS_io_submit, context, 1, &(struct iocb *){&request}), 1);
+        EQUAL(syscall(SYS_io_getevents, context, 1, 1, &event, NULL), 1);
+        ASSERT(event.res & POLLIN);
+    }
+
+    // The exit of the child ends its poll, and so closes the last reader.
+    request.aio_fildes = ends[0];
+    EQUAL(wait_status(CHILD(
+        context = 0;
+        OK(syscall(SYS_io_setup, 8, &context));
+        EQUAL(syscall(SYS_io_submit, context, 1, &(struct iocb *){&request}), 1))), 0);
+    OK(close(ends[0]));
+    OK(poll(&(struct pollfd){ends[1], 0, 0}, 1, -1));
+}
+
+POLLUX_TEST(only_direct_writes_accept_nowait) {
+    static _Alignas(4096) char block[4096];
+    int buffered = create_file("file", ""), direct = OK(open("file", O_WRONLY | O_DIRECT));
+    FAILS(pwritev2(buffered, &(struct iovec){block, sizeof block}, 1, 0, RWF_NOWAIT), EOPNOTSUPP);
+    EQUAL(pwritev2(direct, &(struct iovec){block, sizeof block}, 1, 0, RWF_NOWAIT), sizeof block);
 }
 
 // Each socket is in an unread message of the next. A limit on files in flight may end the chain early.

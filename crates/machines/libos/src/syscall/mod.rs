@@ -24,7 +24,6 @@ pub use table::SYSCALLS;
 
 use crate::abi::Errno;
 use crate::task::thread::Task;
-use crate::wait_queue::WaitKey;
 use alloc::format;
 use alloc::string::String;
 use context::{Restart, SyscallContext, SyscallExit, SyscallResult};
@@ -86,6 +85,7 @@ impl SyscallContext<'_> {
         if let Err(SyscallExit::Error(errno)) = result {
             self.count_reached_limit(errno);
         }
+        self.os.complete_aio_polls(self.backend);
         let result = self.block_for_disk(result);
         let blocks = matches!(result, Err(SyscallExit::Block(_)));
         if blocks {
@@ -107,7 +107,8 @@ impl SyscallContext<'_> {
         if result != Err(SyscallExit::WaitForDisk) {
             return result;
         }
-        self.enqueue_waiter(WaitKey::PageCache);
+        let key = self.os.disks.take_wait_key();
+        self.enqueue_waiter(key);
         self.os.issue_requests();
         Err(SyscallExit::Block(Restart::Uninterruptible))
     }

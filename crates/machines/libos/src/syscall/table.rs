@@ -21,7 +21,8 @@ syscall_table! {
         __NR_preadv => sys_preadv;
         __NR_pwritev => sys_pwritev;
         __NR_preadv2 => sys_preadv2;
-        __NR_pwritev2 => sys_pwritev2, "`RWF_NOWAIT` fails with `EOPNOTSUPP` on regular files.";
+        __NR_pwritev2 => sys_pwritev2,
+            "As on ext4, `RWF_NOWAIT` fails with `EOPNOTSUPP` on a regular file without `O_DIRECT`.";
         __NR_close => sys_close;
         __NR_close_range => sys_close_range,
             "`CLOSE_RANGE_UNSHARE` fails with `EINVAL` in a process with several threads.";
@@ -150,12 +151,11 @@ syscall_table! {
         __NR_removexattr => sys_removexattr;
         __NR_lremovexattr => sys_lremovexattr;
         __NR_fremovexattr => sys_fremovexattr;
-        __NR_io_setup => sys_io_setup,
-            "Events are not published in the context's memory. libaio then calls `io_getevents`.";
+        __NR_io_setup => sys_io_setup;
         __NR_io_destroy => sys_io_destroy;
         __NR_io_submit => sys_io_submit,
-            "`IOCB_CMD_POLL` fails with `EINVAL`. A request on a pipe, socket or terminal completes with `EAGAIN` \
-             instead of waiting.";
+            "A read waits for the disk within the syscall, unless it has `RWF_NOWAIT`. A transfer on a pipe, socket \
+             or terminal completes with `EAGAIN` instead of waiting.";
         __NR_io_cancel => sys_io_cancel;
         __NR_io_getevents => sys_io_getevents;
         __NR_io_pgetevents => sys_io_pgetevents;
@@ -199,7 +199,7 @@ syscall_table! {
              `SO_DEBUG`, `SO_NO_CHECK`, `SO_PASSSEC`, `SO_BUSY_POLL`, `SO_INCOMING_CPU`, a time in `SO_LINGER`, \
              `IP_BIND_ADDRESS_NO_PORT`, `IP_RETOPTS`, `IPV6_MTU`, those of netlink, and those of TCP except \
              `TCP_INQ`, `TCP_MAXSEG`, `TCP_SYNCNT`, keep-alive and the user timeout. TCP always sends as with \
-             `TCP_NODELAY`. Buffer sizes affect only TCP with other machines. Socket filters, \
+             `TCP_NODELAY`. Socket filters, \
              `IP_MSFILTER`, `MCAST_MSFILTER`, `IP_HDRINCL`, \
              `SO_BINDTODEVICE`, `SO_PEEK_OFF`, `SO_TIMESTAMPING`, `SO_ZEROCOPY`, IP header options, UDP offloads and \
              other rare options fail with `ENOPROTOOPT`.";

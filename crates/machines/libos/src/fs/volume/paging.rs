@@ -11,7 +11,6 @@ use super::mapped::Residence;
 use super::volume_of;
 use crate::abi::Errno;
 use crate::backend::{Access, AddressSpaceId, Backend, TaskId};
-use crate::fs::vfs::InodeData;
 use crate::ids::Ino;
 use crate::kernel::Libos;
 use crate::mm::address_space::{Backing, PAGE, Vma};
@@ -54,8 +53,13 @@ struct Chunk {
 pub(crate) struct Paging {
     /// The resident files that are not pinned.
     pub(super) files: BTreeSet<Ino>,
-    /// The chunks that may be paged out, oldest first.
-    chunks: VecDeque<Chunk>,
+    /// The sum of the sizes of the files that are pinned, or being pinned.
+    pub(crate) pinned_bytes: u64,
+    /// The chunks that may be paged out, by a sequence number that puts the oldest first.
+    chunks: BTreeMap<u64, Chunk>,
+    /// The sequence number of each of those chunks.
+    sequence_numbers: BTreeMap<Chunk, u64>,
+    last_sequence: u64,
     /// The chunks that the current syscall or instruction of a thread needs. They stay, or it might never have all.
     in_use: BTreeMap<TaskId, VecDeque<Chunk>>,
     limit_bytes: u64,
@@ -65,7 +69,10 @@ impl Paging {
     pub(super) fn new(memory_bytes: u64) -> Self {
         Self {
             files: BTreeSet::new(),
-            chunks: VecDeque::new(),
+            pinned_bytes: 0,
+            chunks: BTreeMap::new(),
+            sequence_numbers: BTreeMap::new(),
+            last_sequence: 0,
             in_use: BTreeMap::new(),
             limit_bytes: MIN_LIMIT_BYTES.max(memory_bytes / 2),
         }
@@ -80,7 +87,23 @@ impl Paging {
     }
 
     pub(super) fn forget_chunks(&mut self, ino: Ino) {
-        self.chunks.retain(|chunk| chunk.ino != ino);
+        let of_file = Chunk { ino, index: 0 }..=Chunk { ino, index: u64::MAX };
+        for (_, sequence) in self.sequence_numbers.extract_if(of_file, |_, _| true) {
+            self.chunks.remove(&sequence);
+        }
+    }
+
+    fn push_newest(&mut self, chunk: Chunk) {
+        self.last_sequence += 1;
+        self.chunks.insert(self.last_sequence, chunk);
+        let old = self.sequence_numbers.insert(chunk, self.last_sequence);
+        assert_eq!(old, None, "a chunk is paged in once");
+    }
+
+    fn pop_oldest(&mut self) -> Option<Chunk> {
+        let (_, chunk) = self.chunks.pop_first()?;
+        self.sequence_numbers.remove(&chunk);
+        Some(chunk)
     }
 
     /// Returns whether any mapping may have pages that are not in memory.
@@ -121,9 +144,9 @@ impl VolumeFile<'_> {
         if self.data.object_with(pages.start).is_some() {
             return Ok(());
         }
-        let object = self.data.resident.as_ref().ok_or(Errno::EINVAL)?.object;
+        let object = self.data.resident().ok_or(Errno::EINVAL)?.object;
         let start = pages.start * PAGE;
-        if self.data.blocks.range(pages.clone()).next().is_some() {
+        if self.data.blocks().range(pages.clone()).next().is_some() {
             let mut bytes = vec![0; CHUNK_BYTES as usize];
             let len = self.read(start, &mut bytes)?.next_multiple_of(PAGE as usize);
             self.backend.write_object(object, start, &bytes[..len]).map_err(|_| Errno::ENOMEM)?;
@@ -131,10 +154,10 @@ impl VolumeFile<'_> {
             self.cache.remove(self.ino, pages);
         }
         self.backend.page_in(object, start..start + CHUNK_BYTES);
-        let resident = self.data.resident.as_mut().ok_or(Errno::EINVAL)?;
+        let resident = self.data.resident_mut().ok_or(Errno::EINVAL)?;
         resident.chunks.insert(index);
         if resident.residence == Residence::Paged {
-            self.paging.chunks.push_back(Chunk { ino: self.ino, index });
+            self.paging.push_newest(Chunk { ino: self.ino, index });
             self.volume.paged_in_bytes += if resident.is_writable { CHUNK_BYTES } else { 0 };
         }
         Ok(())
@@ -162,7 +185,7 @@ impl VolumeFile<'_> {
     /// Removes a chunk from the object's state if the volume has its content. Returns whether it did.
     fn release_chunk(&mut self, index: u64) -> bool {
         let pages = chunk_pages(index);
-        let Some(resident) = &mut self.data.resident else { return false };
+        let Some(resident) = self.data.resident_mut() else { return false };
         if self.volume.has_unwritten_pages(self.ino, &pages) {
             return false;
         }
@@ -192,8 +215,7 @@ impl Libos {
     }
 
     fn is_paged_in(&self, ino: Ino, index: u64) -> bool {
-        let Some(InodeData::File(contents)) = self.vfs.inodes.get(&ino).map(|inode| &inode.data) else { return true };
-        let resident = contents.stored.as_ref().and_then(|stored| stored.resident.as_ref());
+        let resident = self.vfs.stored_data(ino).and_then(|data| data.resident());
         resident.is_none_or(|resident| resident.has_page(chunk_pages(index).start))
     }
 
@@ -314,7 +336,7 @@ impl Libos {
             if self.disks.paging.bytes() <= target_bytes {
                 break;
             }
-            let Some(chunk @ Chunk { ino, index }) = self.disks.paging.chunks.pop_front() else { break };
+            let Some(chunk @ Chunk { ino, index }) = self.disks.paging.pop_oldest() else { break };
             let Some(mut file) = self.volume_file(ino, backend) else { continue };
             if file.is_lock_file() && lock_file_chunks > 0 {
                 lock_file_chunks -= 1;
@@ -322,7 +344,7 @@ impl Libos {
                 released.entry(ino).or_default().push(index * CHUNK_BYTES..(index + 1) * CHUNK_BYTES);
                 continue;
             }
-            self.disks.paging.chunks.push_back(chunk);
+            self.disks.paging.push_newest(chunk);
             if let Some(volume) = volume_of(ino)
                 && self.vfs.volumes[volume].dirty_pages > 0
                 && self.disks.list[volume].error().is_none()
@@ -332,7 +354,7 @@ impl Libos {
         }
         for (ino, ranges) in released {
             let Some(file) = self.volume_file(ino, backend) else { continue };
-            if let Some(resident) = &file.data.resident {
+            if let Some(resident) = file.data.resident() {
                 // A failure leaves the chunks allocated, and they are overwritten when they are paged in.
                 let _ = file.backend.page_out(resident.object, &ranges);
             }

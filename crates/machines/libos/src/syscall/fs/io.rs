@@ -21,7 +21,7 @@ use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
-    O_APPEND, O_DSYNC, RLIMIT_FSIZE, RWF_APPEND, RWF_DSYNC, RWF_HIPRI, RWF_NOWAIT, RWF_SYNC, SI_USER, SIGPIPE,
+    O_APPEND, O_DIRECT, O_DSYNC, RLIMIT_FSIZE, RWF_APPEND, RWF_DSYNC, RWF_HIPRI, RWF_NOWAIT, RWF_SYNC, SI_USER, SIGPIPE,
 };
 
 /// Size of the bounce buffer between a file and guest memory.
@@ -57,8 +57,9 @@ pub(super) struct Transfer {
 impl Transfer {
     /// Applies the `RWF_*` flags of `preadv2` or `pwritev2`. `RWF_HIPRI` has no effect on buffered I/O.
     pub(super) fn apply_flags(&mut self, rwf: u32, direction: Direction) -> Result<(), Errno> {
-        // A file write may have to wait for its volume. Linux also rejects `RWF_NOWAIT` for buffered writes.
-        let must_wait = direction == Direction::Write && matches!(self.kind, FileKind::File(_));
+        // As ext4 does, this rejects `RWF_NOWAIT` for buffered writes.
+        let must_wait =
+            direction == Direction::Write && matches!(self.kind, FileKind::File(_)) && self.flags & O_DIRECT == 0;
         if rwf & !(RWF_HIPRI | RWF_DSYNC | RWF_SYNC | RWF_NOWAIT | RWF_APPEND | RWF_NOAPPEND) != 0
             || must_wait && rwf & RWF_NOWAIT != 0
         {
@@ -409,7 +410,7 @@ impl SyscallContext<'_> {
             None if !source.is_blocking() || self.task().progress.timed_out => Err(Errno::EAGAIN.into()),
             None if matches!(key, WaitKey::Socket(id) if self.os.socket(id)?.is_read_shut) => Ok(Vec::new()),
             None => {
-                self.enqueue_waiter(key);
+                self.enqueue_reader(key);
                 Err(SyscallExit::Block(self.set_socket_deadline(key, Direction::Read)))
             }
         }
@@ -498,7 +499,7 @@ impl SyscallContext<'_> {
     ) -> SyscallResult {
         self.wait_to_write(ino)?;
         if target.flags & O_APPEND != 0 {
-            target.offset = self.os.contents(ino)?.size;
+            target.offset = self.os.contents(ino)?.size();
         }
         let mut len =
             len.min(self.check_file_size_limit(target.offset)?).min(MAX_FILE_SIZE.saturating_sub(target.offset).max(1));
@@ -531,7 +532,6 @@ impl SyscallContext<'_> {
             return if done > 0 { Ok(done) } else { Err(errno.into()) };
         }
         let (len, max) = match target.kind {
-            FileKind::Socket(id) => (total_len(iovecs), self.os.send_size_limit(id, MAX_STREAM_TRANSFER)),
             // An eventfd takes one value from the first buffer.
             FileKind::EventFd(_) => {
                 let len = iovecs.first().map_or(0, |buffer| buffer.1);
@@ -541,11 +541,16 @@ impl SyscallContext<'_> {
             _ => (total_len(iovecs), MAX_STREAM_TRANSFER),
         };
         loop {
+            let max = if let FileKind::Socket(id) = target.kind { self.os.send_size_limit(id, max) } else { max };
             let bytes = self.gather(&slice_iovecs(iovecs, done, max))?;
             let (accepted, key) = self.os.write_stream(&target.kind, target.flags, &bytes).ok_or(Errno::EINVAL)?;
-            // A file that took everything, such as the console, may never signal free space.
-            if accepted == Ok(bytes.len()) && !bytes.is_empty() && done + (bytes.len() as u64) < len {
-                done += bytes.len() as u64;
+            // A file that took everything, such as the console, may never signal free space. Nor may a socket whose
+            // buffer has just grown.
+            if let Ok(written @ 1..) = accepted
+                && (written == bytes.len() || matches!(key, WaitKey::Socket(_)))
+                && done + (written as u64) < len
+            {
+                done += written as u64;
                 continue;
             }
             let result = self.complete_stream_write(accepted, done, len, target.is_blocking(), key);
@@ -588,6 +593,7 @@ impl SyscallContext<'_> {
             return if done > 0 { Ok(done) } else { Err(Errno::EAGAIN.into()) };
         }
         self.task().progress.done = done;
-        Err(self.block_on(key))
+        self.enqueue_writer(key);
+        Err(SyscallExit::Block(Restart::IfRequested))
     }
 }
