@@ -219,12 +219,22 @@ impl Libos {
             && self.install_vma(id, start..above.start, vma, backend).is_ok()
     }
 
-    /// Returns whether an address space has code from a file called `name`.
+    /// Returns whether an address space has code from a file whose name `matches`.
     #[must_use]
-    pub fn has_code_from(&self, id: AddressSpaceId, name: &[u8]) -> bool {
+    pub fn has_code_from(&self, id: AddressSpaceId, matches: impl Fn(&[u8]) -> bool) -> bool {
         let vmas = self.spaces.get(&id).into_iter().flat_map(|space| space.vmas.iter());
         let mut files = vmas.filter(|(_, vma)| vma.protection.execute).filter_map(|(_, vma)| vma.file);
-        files.any(|(ino, _)| self.vfs.newest_name(ino).is_some_and(|(_, found)| found == name))
+        files.any(|(ino, _)| self.vfs.newest_name(ino).is_some_and(|(_, name)| matches(&name)))
+    }
+
+    /// Returns whether `range` lies in one executable mapping of anonymous memory, or of a file without a name.
+    #[must_use]
+    pub fn is_generated_code(&self, id: AddressSpaceId, range: Range<u64>) -> bool {
+        let Some((mapped, vma)) = self.spaces.get(&id).and_then(|space| space.vmas.get(range.start)) else {
+            return false;
+        };
+        let has_name = vma.file.is_some_and(|(ino, _)| self.vfs.get(ino).is_ok_and(|inode| inode.nlink > 0));
+        vma.protection.execute && range.end <= mapped.end && !has_name
     }
 
     /// Reads the readable bytes at the start of a range of any address space, as far as they are in memory.

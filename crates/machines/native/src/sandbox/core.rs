@@ -29,7 +29,7 @@ use crate::sandbox::clock::ClockReader;
 use crate::sandbox::counter::Counters;
 use crate::sandbox::cpu::Cpu;
 use crate::sandbox::patch::{BYTES_BEFORE, BYTES_FROM_SITE, Stubs};
-use crate::sandbox::platform::{AppliedPatch, Platform};
+use crate::sandbox::platform::Platform;
 use crate::sandbox::sys::enter::{self, COUNTER_PASSES, COUNTER_STUB, ENTRY_CANCELLED, INTERRUPTED, Trap};
 use crate::sandbox::sys::heap;
 use pollux_libos::GrowthRequest;
@@ -87,7 +87,7 @@ pub struct Core {
     clock_reader: ClockReader,
     stubs: Stubs,
     counters: Counters,
-    costly_counters: Vec<AppliedPatch>,
+    costly_counters: Vec<preempt::CostlyCounter>,
     has_used_counter: bool,
     state: RunState,
     /// The run in progress.
@@ -524,7 +524,7 @@ impl Core {
             }
             0 if trap.stub & COUNTER_STUB != 0 => {
                 self.count_step();
-                self.regs.pc = self.counters.next_pc(trap.stub);
+                self.regs.pc = self.counters.next_pc(trap.stub, self.regs.pc);
                 self.finish_emulation(false);
                 self.has_used_counter |= self.os.current_task() != self.last_task;
             }
@@ -578,7 +578,7 @@ impl Core {
                     if !self.os.try_fast_poll(&mut fast_path_state, now) {
                         return false;
                     }
-                    regs.pc = self.counters.next_pc(stub);
+                    regs.pc = self.counters.next_pc(stub, regs.pc);
                 } else if self.os.try_fast_syscall(&mut fast_path_state, regs, now, store) {
                     regs.restart_pc = regs.pc.wrapping_sub(2);
                 } else {

@@ -10,20 +10,24 @@
 //!
 //! Only one instruction changes, so no jump can land inside a patch. The primary chooses the site and logs it.
 //!
-//! Generated code may be read, moved and rewritten, so it gets a counter only at a safepoint poll of HotSpot. That JVM does
-//! not move code, and neither reads nor changes these instructions. Source: OpenJDK, JEP 312, "Thread-Local Handshakes".
+//! Generated code may be read, moved and rewritten, so it gets such a counter only at a safepoint poll of HotSpot. That JVM
+//! does not move code, and neither reads nor changes these instructions. Source: OpenJDK, JEP 312, "Thread-Local
+//! Handshakes". The code of V8 and .NET gets another kind: [`super::call_counter`].
 
 use crate::preemption::CounterSite;
+use crate::sandbox::call_counter::{self, CallCounters};
 use crate::sandbox::code::new_decoder;
 use crate::sandbox::patch::{Patch, Stubs, distance, encode_jump, encode_leave, encode_store, stub_address};
 use crate::sandbox::sys::enter::{COUNTDOWN_ADDRESS, COUNTER_STUB, SCRATCH_ADDRESS, STUB_INDEX_ADDRESS};
-use crate::sandbox::sys::memory::is_guest_address;
+use crate::sandbox::sys::memory::{LOW_STUBS, is_guest_address};
 use iced_x86::{Code, FlowControl, Instruction, Mnemonic, Register};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) const MAX_INSTRUCTION_BYTES: usize = 15;
 const JUMP_BYTES: usize = 5;
+/// The length of the instruction that restores `rcx`.
+const RESTORE_BYTES: usize = 8;
 /// Stubs are never freed, and syscalls need the others.
 const MAX_COUNTERS: usize = 2048;
 /// A counter that runs more often than once in this many instructions slows its loop down noticeably.
@@ -41,6 +45,7 @@ struct Counter {
 pub(crate) struct Counters {
     by_stub: BTreeMap<usize, Counter>,
     by_site: BTreeMap<(u64, Vec<u8>), usize>,
+    pub(crate) calls: CallCounters,
 }
 
 pub(crate) fn decode(code: &[u8], pc: u64) -> Instruction {
@@ -51,13 +56,17 @@ fn is_long_branch(instruction: &Instruction) -> bool {
     matches!(instruction.code(), Code::Call_rel32_64 | Code::Jmp_rel32_64) || instruction.is_jcc_near()
 }
 
-/// Returns whether the instruction does the same at another address. x87 instructions record their address.
+/// Returns whether `code` may begin with an x87 instruction. Those record their address.
+pub(super) fn is_x87(code: &[u8]) -> bool {
+    code.iter().take(3).any(|byte| (0xd8..=0xdf).contains(byte))
+}
+
+/// Returns whether the instruction does the same at another address.
 fn is_movable(instruction: &Instruction, code: &[u8]) -> bool {
-    let is_x87 = code.iter().take(3).any(|byte| (0xd8..=0xdf).contains(byte));
     instruction.len() >= JUMP_BYTES
         && instruction.flow_control() == FlowControl::Next
         && instruction.memory_base() != Register::EIP
-        && !is_x87
+        && !is_x87(code)
 }
 
 /// Returns whether the instruction can be a part of a safepoint poll, which reads a field of the thread in `r15`.
@@ -84,14 +93,25 @@ fn polled_register(instruction: &Instruction) -> Option<Register> {
 pub(crate) fn is_traceable(instruction: &Instruction) -> bool {
     use Mnemonic::*;
     let leaves_guest = is_long_branch(instruction) && !is_guest_address(instruction.near_branch_target());
+    let calls_stub = instruction.code() == Code::Call_rm64 && LOW_STUBS.contains(&instruction.memory_displacement64());
     !(instruction.is_invalid()
         || leaves_guest
+        || calls_stub
         || instruction.flow_control() == FlowControl::Interrupt
         || instruction.op0_register() == Register::SS
         || matches!(instruction.mnemonic(), Pushf | Pushfq | Popf | Popfq | Iret | Iretd | Iretq | Syscall | Sysenter))
 }
 
-/// An instruction that could have a counter.
+/// What has generated a process's code, as far as counters are concerned.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Generator {
+    Unknown,
+    HotSpot,
+    /// V8 or .NET.
+    AllowsCalls,
+}
+
+/// Instructions that could have a counter.
 #[derive(Clone, Debug)]
 struct Candidate {
     addr: u64,
@@ -104,22 +124,35 @@ struct Candidate {
 
 /// The candidates for a counter among the instructions that a thread executes.
 pub(crate) struct Trace {
-    /// The generated code is HotSpot's.
-    has_polls: bool,
-    candidates: BTreeMap<u64, Candidate>,
+    generator: Generator,
+    /// Keyed by address and length.
+    candidates: BTreeMap<(u64, usize), Candidate>,
     /// In generated code, the last instruction that has loaded each register from the thread's state.
     loads: BTreeMap<Register, Candidate>,
+    /// In generated code, the instructions since the last one that a call cannot replace.
+    run: Vec<Candidate>,
+    branch_targets: BTreeSet<u64>,
     len: usize,
 }
 
 impl Trace {
-    pub(crate) fn new(has_polls: bool) -> Self {
-        Self { has_polls, candidates: BTreeMap::new(), loads: BTreeMap::new(), len: 0 }
+    pub(crate) fn new(generator: Generator) -> Self {
+        Self {
+            generator,
+            candidates: BTreeMap::new(),
+            loads: BTreeMap::new(),
+            run: Vec::new(),
+            branch_targets: BTreeSet::new(),
+            len: 0,
+        }
     }
 
     /// Records an instruction that has led to `next_pc`.
     pub(crate) fn add(&mut self, instruction: &Instruction, code: &[u8], next_pc: u64, is_file_code: bool) {
         self.len += 1;
+        if next_pc != instruction.next_ip() {
+            self.branch_targets.insert(next_pc);
+        }
         let is_taken = is_long_branch(instruction) && next_pc == instruction.near_branch_target();
         let is_movable = is_movable(instruction, code);
         let candidate = Candidate {
@@ -132,7 +165,9 @@ impl Trace {
             if is_taken || is_movable {
                 self.count(candidate);
             }
-        } else if self.has_polls && is_movable && reads_thread_state(instruction) {
+        } else if self.generator == Generator::AllowsCalls {
+            self.extend_run(instruction, candidate);
+        } else if self.generator == Generator::HotSpot && is_movable && reads_thread_state(instruction) {
             if is_whole_poll(instruction) {
                 self.count(candidate);
             } else {
@@ -143,14 +178,40 @@ impl Trace {
         }
     }
 
+    /// Counts the fewest instructions up to this one that a call can replace.
+    fn extend_run(&mut self, instruction: &Instruction, last: Candidate) {
+        if !call_counter::is_movable(instruction, &last.code) {
+            self.run.clear();
+            return;
+        }
+        self.run.push(last.clone());
+        let mut candidate = last;
+        for previous in self.run.iter().rev().skip(1) {
+            if candidate.code.len() >= call_counter::CALL_BYTES {
+                break;
+            }
+            candidate.addr = previous.addr;
+            candidate.code.splice(0..0, previous.code.iter().copied());
+        }
+        if call_counter::inner_offsets(&candidate.code).is_some() {
+            self.count(candidate);
+        }
+    }
+
     fn count(&mut self, candidate: Candidate) {
-        self.candidates.entry(candidate.addr).or_insert(candidate).passes += 1;
+        self.candidates.entry((candidate.addr, candidate.code.len())).or_insert(candidate).passes += 1;
+    }
+
+    fn has_branch_into(&self, candidate: &Candidate) -> bool {
+        let inside = candidate.addr + 1..candidate.addr + candidate.code.len() as u64;
+        self.branch_targets.range(inside).next().is_some()
     }
 
     /// Returns the rarest candidate that has run at least `min_passes` times. A branch is preferred.
     pub(crate) fn best(&self, space: u32, min_passes: usize) -> Option<CounterSite> {
         let repeated = self.candidates.values().filter(|candidate| candidate.passes >= min_passes);
-        let best = repeated.min_by_key(|candidate| candidate.passes + usize::from(candidate.is_moved))?;
+        let whole = repeated.filter(|candidate| !self.has_branch_into(candidate));
+        let best = whole.min_by_key(|candidate| candidate.passes + usize::from(candidate.is_moved))?;
         let is_costly = best.passes * COSTLY_PERIOD > self.len;
         Some(CounterSite { space, addr: best.addr, code: best.code.clone(), is_costly })
     }
@@ -161,20 +222,32 @@ fn encode_with_rcx(opcode: &[u8], addr: u32) -> Vec<u8> {
     [opcode, &[0x0c, 0x25], &addr.to_le_bytes()].concat()
 }
 
+/// Encodes the code that counts. At zero, it jumps to the exit with `rcx` saved in the context.
+///
+/// `exit_distance` gets the length of the code up to the end of that jump, and returns the jump's distance.
+pub(super) fn encode_countdown(exit_distance: impl FnOnce(usize) -> i8) -> Vec<u8> {
+    let mut code = encode_with_rcx(&[0x48, 0x89], SCRATCH_ADDRESS);
+    code.extend(encode_with_rcx(&[0x8b], COUNTDOWN_ADDRESS));
+    // `lea -1(%rcx), %ecx`
+    code.extend([0x8d, 0x49, 0xff]);
+    code.extend(encode_with_rcx(&[0x89], COUNTDOWN_ADDRESS));
+    // `jrcxz`
+    let distance = exit_distance(code.len() + 2);
+    code.extend([0xe3, distance as u8]);
+    code.extend(encode_with_rcx(&[0x48, 0x8b], SCRATCH_ADDRESS));
+    code
+}
+
+/// Encodes the exit of the stub `index`.
+pub(super) fn encode_exit(index: usize) -> Vec<u8> {
+    [encode_store(STUB_INDEX_ADDRESS, index as u32 | COUNTER_STUB), encode_leave()].concat()
+}
+
 /// Appends the code that counts and continues at `next` to the stub `index`.
 fn encode_count(stub: &mut Vec<u8>, index: usize, next: u64) -> Option<()> {
-    let restore = encode_with_rcx(&[0x48, 0x8b], SCRATCH_ADDRESS);
-    stub.extend(encode_with_rcx(&[0x48, 0x89], SCRATCH_ADDRESS));
-    stub.extend(encode_with_rcx(&[0x8b], COUNTDOWN_ADDRESS));
-    // `lea -1(%rcx), %ecx`
-    stub.extend([0x8d, 0x49, 0xff]);
-    stub.extend(encode_with_rcx(&[0x89], COUNTDOWN_ADDRESS));
-    // `jrcxz` to the exit.
-    stub.extend([0xe3, (restore.len() + JUMP_BYTES) as u8]);
-    stub.extend(restore);
+    stub.extend(encode_countdown(|_| (RESTORE_BYTES + JUMP_BYTES) as i8));
     stub.extend(encode_jump(distance(stub_address(index) + stub.len() as u64, next)?));
-    stub.extend(encode_store(STUB_INDEX_ADDRESS, index as u32 | COUNTER_STUB));
-    stub.extend(encode_leave());
+    stub.extend(encode_exit(index));
     Some(())
 }
 
@@ -202,8 +275,8 @@ impl Counters {
         }
         let index = match self.by_site.get(&(site, code.to_vec())) {
             Some(&index) => index,
-            None if self.by_site.len() < MAX_COUNTERS => stubs.allocate_pair(site)?,
-            None => return None,
+            None if self.by_site.len() >= MAX_COUNTERS => return None,
+            None => stubs.allocate_pair(|index| distance(site, stub_address(index)).is_some())?,
         };
         self.by_site.insert((site, code.to_vec()), index);
         let (jump_at, next, mut stub) = match is_branch {
@@ -220,10 +293,14 @@ impl Counters {
     }
 
     /// Returns where a thread continues that has exited through the counter in [`super::sys::enter::Trap::stub`]. A
-    /// forged value yields an address that faults.
+    /// forged value yields an address that faults. `pc` is the context's, where a called stub stores its return address.
     #[inline]
-    pub(crate) fn next_pc(&self, stub: u32) -> u64 {
-        self.by_stub.get(&((stub & !COUNTER_STUB) as usize)).map_or(0, |counter| counter.next)
+    pub(crate) fn next_pc(&self, stub: u32, pc: u64) -> u64 {
+        let index = (stub & !COUNTER_STUB) as usize;
+        match self.by_stub.get(&index) {
+            Some(counter) => counter.next,
+            None => self.calls.call_len(index).map_or(0, |len| pc.wrapping_sub(len)),
+        }
     }
 
     /// Returns the address in the program that corresponds to `pc`, which may be that of a moved instruction.
@@ -258,8 +335,8 @@ mod tests {
 
     #[test]
     fn generated_code_is_counted_only_at_safepoint_polls() {
-        let best = |has_polls, instructions: &[&[u8]]| {
-            let mut trace = Trace::new(has_polls);
+        let best = |generator, instructions: &[&[u8]]| {
+            let mut trace = Trace::new(generator);
             for (addr, code) in (SITE..).step_by(16).zip(instructions) {
                 trace.add(&decode(code, addr), code, addr + 16, false);
             }
@@ -270,10 +347,25 @@ mod tests {
         let test: &[u8] = &[0x41, 0x85, 0x02];
         let compare: &[u8] = &[0x49, 0x3b, 0xa7, 0x50, 4, 0, 0];
         let other: &[u8] = &[0xb8, 1, 0, 0, 0];
-        assert_eq!(best(true, &[other, load, other, test]), Some(SITE + 16));
-        assert_eq!(best(true, &[other, compare]), Some(SITE + 16));
-        assert_eq!(best(true, &[test, other, load]), None);
-        assert_eq!(best(false, &[load, test, compare]), None);
+        assert_eq!(best(Generator::HotSpot, &[other, load, other, test]), Some(SITE + 16));
+        assert_eq!(best(Generator::HotSpot, &[other, compare]), Some(SITE + 16));
+        assert_eq!(best(Generator::HotSpot, &[test, other, load]), None);
+        assert_eq!(best(Generator::Unknown, &[load, test, compare]), None);
+    }
+
+    #[test]
+    fn call_does_not_replace_the_target_of_a_branch() {
+        // `add $1, %r11d`, `mov %r11, %rdi`, and a short jump to either.
+        let code = [0x41, 0x83, 0xc3, 0x01, 0x49, 0x8b, 0xfb, 0xeb, 0];
+        let best = |target| {
+            let mut trace = Trace::new(Generator::AllowsCalls);
+            for (offset, next_pc) in [(0, SITE + 4), (4, SITE + 7), (7, target)] {
+                trace.add(&decode(&code[offset..], SITE + offset as u64), &code[offset..], next_pc, false);
+            }
+            trace.best(1, 1).map(|site| site.code)
+        };
+        assert_eq!(best(SITE).as_deref(), Some(&code[..7]));
+        assert_eq!(best(SITE + 4), None);
     }
 
     #[test]

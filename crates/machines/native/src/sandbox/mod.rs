@@ -3,6 +3,7 @@
 //! `core` is the run loop, `platform` the library OS backend, `patch` rewrites syscall sites, `counter` makes loops take
 //! steps, `code` finds non-deterministic instructions, and `cpu` emulates `cpuid`.
 
+mod call_counter;
 mod clean_pages;
 mod clock;
 pub(crate) mod code;

@@ -32,7 +32,7 @@ pub(crate) const BYTES_FROM_SITE: usize = 8;
 const SYSCALL: [u8; 2] = [0x0f, 0x05];
 
 /// Bytes that are neither an opcode nor a prefix in 64-bit mode.
-const INVALID_OPCODES: [u8; 17] =
+pub(super) const INVALID_OPCODES: [u8; 17] =
     [0x06, 0x07, 0x0e, 0x16, 0x17, 0x1e, 0x1f, 0x27, 0x2f, 0x37, 0x3f, 0x60, 0x61, 0x9a, 0xce, 0xd4, 0xea];
 
 /// The writes that patch one site.
@@ -130,14 +130,11 @@ impl Stubs {
         })
     }
 
-    /// Reserves two adjacent stubs within jump range of `from`, and returns the index of the first.
-    pub(super) fn allocate_pair(&mut self, from: u64) -> Option<usize> {
+    /// Reserves two adjacent stubs, and returns the index of the first, which `fits`.
+    pub(super) fn allocate_pair(&mut self, fits: impl Fn(usize) -> bool) -> Option<usize> {
         self.used.resize(stub_count(), false);
         let is_free = |&index: &usize| !self.used[index] && !self.used[index + 1];
-        let index = (2..stub_count())
-            .step_by(2)
-            .filter(is_free)
-            .find(|&index| distance(from, stub_address(index)).is_some())?;
+        let index = (2..stub_count()).step_by(2).filter(is_free).find(|&index| fits(index))?;
         self.used[index..index + 2].fill(true);
         Some(index)
     }

@@ -104,6 +104,48 @@ static void generated(void)
     must(!memcmp(page, code, sizeof code));
 }
 
+/* 1: mov 0(%rdi), %r8d; test %r8d, %r8d; je 1b; ret */
+static const char wait_code[] = "\x44\x8b\x44\x27\x00\x45\x85\xc0\x74\xf6\xc3";
+static char *wait_function;
+static sigjmp_buf after_fault;
+
+static void call_wait_function(void)
+{
+    ((void (*)(volatile int *))wait_function)(&done);
+}
+
+static void check_fault_address(int signal, siginfo_t *info, void *context)
+{
+    must(((ucontext_t *)context)->uc_mcontext.gregs[REG_RIP] == (greg_t)wait_function);
+    siglongjmp(after_fault, 1);
+}
+
+/* Has a library of .NET, and treats its generated code as V8 and .NET do. */
+static void runtime(void)
+{
+    int library = open("/libcoreclr.so", O_RDWR | O_CREAT, 0755);
+    must(!ftruncate(library, 4096) && mmap(0, 4096, PROT_EXEC, MAP_PRIVATE, library, 0) != MAP_FAILED);
+    int memory = memfd_create("code", 0);
+    must(!ftruncate(memory, 4096));
+    char *writable = mmap(0, 4096, PROT_READ | PROT_WRITE, MAP_SHARED, memory, 0);
+    memcpy(writable, wait_code, sizeof wait_code);
+    wait_function = mmap(0, 4096, PROT_READ | PROT_EXEC, MAP_SHARED, memory, 0);
+    beside_sleeper(100, call_wait_function);
+    must(memcmp(wait_function, wait_code, sizeof wait_code));
+
+    char *moved = mmap(0, 4096, PROT_READ | PROT_WRITE | PROT_EXEC, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    wait_function = memcpy(moved + 100, wait_function, sizeof wait_code);
+    beside_sleeper(10, call_wait_function);
+
+    sigaction(SIGSEGV, &(struct sigaction){.sa_sigaction = check_fault_address, .sa_flags = SA_SIGINFO}, 0);
+    if (!sigsetjmp(after_fault, 1))
+        ((void (*)(int *))wait_function)(0);
+
+    /* The fifth argument is in %r8. */
+    ((void (*)(int *, int, int, int, int))(wait_function + 5))(0, 0, 0, 0, 1);
+    must(!memcmp(wait_function, wait_code, sizeof wait_code));
+}
+
 static void pausing_loop(void)
 {
     while (!done)
@@ -309,6 +351,6 @@ int main(int count, char **args)
 #define SCENARIO(name) if (!strcmp(args[1], #name)) return name(), 0
     SCENARIO(loops); SCENARIO(large); SCENARIO(generated); SCENARIO(pausing); SCENARIO(parallel); SCENARIO(recalled);
     SCENARIO(ring); SCENARIO(writable_code); SCENARIO(responding); SCENARIO(spinning); SCENARIO(signalled);
-    SCENARIO(lonely); SCENARIO(reserving);
+    SCENARIO(lonely); SCENARIO(reserving); SCENARIO(runtime);
     return 2;
 }

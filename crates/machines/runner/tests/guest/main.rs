@@ -48,6 +48,7 @@ const TESTS: &[Test] = &[
     ("large_state_is_compared_with_the_backup", replication::large_state_is_compared_with_the_backup),
     ("loops_get_counters", replication::loops_get_counters),
     ("generated_code_keeps_logging_its_state", replication::generated_code_keeps_logging_its_state),
+    ("counter_of_a_runtime_survives_a_move", replication::counter_of_a_runtime_survives_a_move),
     ("backup_need_not_replay_a_long_step", replication::backup_need_not_replay_a_long_step),
     ("pause_yields", replication::pause_yields),
     ("unread_log_has_no_pages", replication::unread_log_has_no_pages),

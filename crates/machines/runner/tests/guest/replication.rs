@@ -134,6 +134,11 @@ pub(super) fn generated_code_keeps_logging_its_state(_: &str, directory: &Path) 
     assert!(pair.count(ADD_COUNTER) == 0 && pair.count(PREEMPT) >= 10, "{:?}", pair.events);
 }
 
+pub(super) fn counter_of_a_runtime_survives_a_move(_: &str, directory: &Path) {
+    let pair = Pair::run(directory, "runtime", LogReaders::Backup);
+    assert!(pair.count(ADD_COUNTER) >= 1 && pair.count(PREEMPT) < 20, "{:?}", pair.events);
+}
+
 pub(super) fn backup_need_not_replay_a_long_step(_: &str, directory: &Path) {
     let pair = Pair::run(directory, "lonely", LogReaders::Backup);
     assert!(pair.count(PREEMPT) >= 1 && pair.count(ADD_COUNTER) == 0, "{:?}", pair.events);

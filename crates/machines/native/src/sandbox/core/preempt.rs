@@ -5,7 +5,9 @@ use crate::ipc::BusyThread;
 use crate::ipc::{Computation, DetachedThread};
 use crate::memory_file::PAGE;
 use crate::preemption::{CHUNK_BYTES, CounterSite, DirtyRange, PreemptionEvent, ThreadState};
-use crate::sandbox::counter::{MAX_INSTRUCTION_BYTES, Trace, decode, is_traceable, reads_thread_state};
+use crate::sandbox::call_counter::{self, CALL_BYTES, INNER_DISTANCES};
+use crate::sandbox::counter::{Generator, MAX_INSTRUCTION_BYTES, Trace, decode, is_traceable, reads_thread_state};
+use crate::sandbox::platform::AppliedPatch;
 use crate::sandbox::sys::enter::{self, COUNTER_PASSES, DEBUG_TRAP, ENTRY_CANCELLED, INTERRUPTED, PAGE_FAULT, Trap};
 use crate::sandbox::sys::memory::is_guest_address;
 use crate::sandbox::sys::vectors::VectorState;
@@ -13,11 +15,23 @@ use pollux_libos::{AddressSpaceId, Backend, Regs, TaskId};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
+const STACK_POINTER: usize = 4;
 pub(super) const FLAGS: usize = 16;
 pub(super) const TRAP_FLAG: u64 = 1 << 8;
 /// A trace ends after the first of these numbers of instructions at which it has found a loop.
 const TRACE_LENGTHS: [usize; 3] = [400, 1200, 3600];
 const HOTSPOT_LIBRARY: &[u8] = b"libjvm.so";
+
+/// A counter in a short loop, which is removed when it is no longer needed.
+#[derive(Serialize, Deserialize)]
+pub(super) enum CostlyCounter {
+    Jump(AppliedPatch),
+    /// The call ends at `end`, unless the code has been moved.
+    Call {
+        space: AddressSpaceId,
+        end: u64,
+    },
+}
 
 /// A thread that has been detached, and has not run with the token since.
 #[derive(Serialize, Deserialize)]
@@ -129,8 +143,11 @@ impl Core {
             }
             PreemptionEvent::AddCounter(site) => _ = self.add_counter(&site),
             PreemptionEvent::RemoveCostlyCounters if self.detached.is_empty() => {
-                for patch in std::mem::take(&mut self.costly_counters).iter() {
-                    self.platform.revert_patch(patch);
+                for counter in std::mem::take(&mut self.costly_counters) {
+                    match counter {
+                        CostlyCounter::Jump(patch) => self.platform.revert_patch(&patch),
+                        CostlyCounter::Call { space, end } => _ = self.remove_call_counter(space, end),
+                    }
                 }
             }
             PreemptionEvent::RemoveCostlyCounters => {}
@@ -262,22 +279,92 @@ impl Core {
     fn add_counter(&mut self, site: &CounterSite) -> Option<()> {
         let space = AddressSpaceId(site.space);
         let mut code = vec![0; site.code.len().min(MAX_INSTRUCTION_BYTES)];
-        let is_poll = reads_thread_state(&decode(&site.code, site.addr));
-        if !(is_poll || self.platform.is_file_code(space, site.addr)) || !self.may_patch(space, site.addr) {
+        if !self.may_patch(space, site.addr) {
             return None;
         }
         self.platform.read(space, site.addr, &mut code).ok().filter(|()| code == site.code)?;
+        if !self.platform.is_file_code(space, site.addr) {
+            match self.generator(space) {
+                Generator::HotSpot if reads_thread_state(&decode(&code, site.addr)) => {}
+                Generator::AllowsCalls => return self.add_call_counter(site),
+                Generator::HotSpot | Generator::Unknown => return None,
+            }
+        }
         let patch = self.counters.patch(&mut self.stubs, site.addr, &code)?;
         self.platform.write_stub(patch.stub.0, &patch.stub.1).then_some(())?;
         let applied = self.platform.patch_code(space, patch.site.0, patch.site.1)?;
-        self.costly_counters.extend(site.is_costly.then_some(applied));
+        if site.is_costly {
+            self.costly_counters.push(CostlyCounter::Jump(applied));
+        }
         Some(())
+    }
+
+    fn generator(&self, space: AddressSpaceId) -> Generator {
+        if self.os.has_code_from(space, |name| name == HOTSPOT_LIBRARY) {
+            Generator::HotSpot
+        } else if self.os.has_code_from(space, call_counter::is_runtime) {
+            Generator::AllowsCalls
+        } else {
+            Generator::Unknown
+        }
+    }
+
+    fn add_call_counter(&mut self, site: &CounterSite) -> Option<()> {
+        let space = AddressSpaceId(site.space);
+        let end = site.addr.checked_add(site.code.len() as u64)?;
+        if !self.os.is_generated_code(space, site.addr..end) {
+            return None;
+        }
+        let patch = self.counters.calls.patch(&mut self.stubs, site.addr, &site.code)?;
+        self.platform.write_stub(patch.stub.0, &patch.stub.1).then_some(())?;
+        self.platform.write(space, site.addr, &patch.site.1).ok()?;
+        if site.is_costly {
+            self.costly_counters.push(CostlyCounter::Call { space, end });
+        }
+        Some(())
+    }
+
+    /// Restores the instructions in place of the counter's call that ends at `end`. Returns their address.
+    fn remove_call_counter(&mut self, space: AddressSpaceId, end: u64) -> Option<u64> {
+        let mut last_bytes = [0; CALL_BYTES];
+        let call = end.checked_sub(CALL_BYTES as u64)?..end;
+        if !self.os.is_generated_code(space, call.clone()) {
+            return None;
+        }
+        self.platform.read(space, call.start, &mut last_bytes).ok()?;
+        let code = self.counters.calls.replaced_code(last_bytes)?;
+        let start = end - code.len() as u64;
+        if !self.os.is_generated_code(space, start..end) {
+            return None;
+        }
+        self.platform.write(space, start, code).ok()?;
+        Some(start)
+    }
+
+    /// Removes a counter if the running thread is at an instruction inside its call. Returns whether it was.
+    pub(super) fn remove_counter_around_pc(&mut self) -> bool {
+        let pc = self.regs.pc;
+        let mut ends = INNER_DISTANCES.map(|distance| pc.wrapping_add(distance as u64));
+        ends.any(|end| self.remove_call_counter(self.platform.space, end).is_some())
+    }
+
+    /// Returns the address in the program of the running thread's instruction, which a counter may have moved.
+    pub(super) fn faulting_pc(&mut self) -> u64 {
+        let Some(distance) = self.counters.calls.distance_to_return(self.regs.pc) else {
+            return self.counters.original_pc(self.regs.pc);
+        };
+        let mut return_address = [0; 8];
+        let below_stack = self.regs.general[STACK_POINTER].wrapping_sub(8);
+        match self.platform.read(self.platform.space, below_stack, &mut return_address) {
+            Ok(()) => u64::from_le_bytes(return_address).wrapping_sub(distance),
+            Err(_) => self.regs.pc,
+        }
     }
 
     /// Single-steps the running thread, and returns the best place for a counter. Never makes a step.
     pub(crate) fn find_counter_site(&mut self) -> Option<CounterSite> {
         let space = self.platform.space;
-        let mut trace = Trace::new(self.os.has_code_from(space, HOTSPOT_LIBRARY));
+        let mut trace = Trace::new(self.generator(space));
         if !self.is_mid_step || self.regs.general[FLAGS] & TRAP_FLAG != 0 || !self.platform.is_mapped_here() {
             return None;
         }

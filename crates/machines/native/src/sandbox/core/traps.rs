@@ -69,7 +69,10 @@ impl Core {
             self.regs.pc += len;
             return self.finish_emulation(yields);
         }
-        self.regs.pc = self.counters.original_pc(self.regs.pc);
+        if trap.number == INVALID_OPCODE && self.remove_counter_around_pc() {
+            return self.finish_emulation(false);
+        }
+        self.regs.pc = self.faulting_pc();
         self.regs.restart_pc = self.regs.pc;
         let fault = self.to_guest_fault(trap);
         let next = self.os.fault(fault, &mut self.regs, &mut self.platform);
