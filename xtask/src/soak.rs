@@ -116,6 +116,7 @@ const STEPS: &[Step] = &[
     ("papers", ".ci/lab papers --quick --out target/papers"),
     ("bench-native", ".ci/lab bench native --out target/bench"),
     ("instructions", ".ci/instructions"),
+    ("bench-scaling", ".ci/lab bench scaling --out target/bench"),
     ("bench-reprotect", ".ci/lab bench reprotect --out target/bench"),
     ("suite-stress", "cargo test --workspace --no-run; tests/suites/run.py stress"),
     ("suite-stress-cpus", "cargo test --workspace --no-run; tests/suites/run.py stress --cpus 2"),

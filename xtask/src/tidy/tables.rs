@@ -18,6 +18,7 @@ pub(super) fn generate(tree: &Tree, sources: &[Source]) -> Result<Vec<(String, S
         ("services", native_table),
         ("cpus", native_table),
         ("volume", native_table),
+        ("scaling", native_table),
         ("vm", vm_table),
         ("soak", crate::soak::table),
     ] {
