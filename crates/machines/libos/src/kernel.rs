@@ -131,8 +131,8 @@ pub struct Libos {
     #[serde(with = "crate::serde_support::byte_queue")]
     pub(crate) orbit_input: VecDeque<u8>,
     pub(crate) shm_segments: Segments,
-    /// The segments that end with their last mapping, by their objects.
-    pub(crate) removed_segments: BTreeMap<SharedMemoryId, crate::ipc::sysv::IpcId>,
+    /// The IDs of those segments by their objects.
+    pub(crate) segment_ids: BTreeMap<SharedMemoryId, crate::ipc::sysv::IpcId>,
     pub(crate) message_queues: MessageQueues,
     pub(crate) posix_queues: PosixQueues,
     pub(crate) random: ChaChaRng,
@@ -207,7 +207,7 @@ impl Libos {
             exec_agent: ExecAgent::new(config.log_bytes as usize, &config.containers),
             orbit_input: VecDeque::new(),
             shm_segments: Segments::default(),
-            removed_segments: BTreeMap::new(),
+            segment_ids: BTreeMap::new(),
             random,
             message_queues: MessageQueues::default(),
             posix_queues: PosixQueues::default(),

@@ -455,7 +455,7 @@ fn add_long_names(machine: &mut Machine) {
     for index in 0..80 {
         let name = machine.copy_path_to_guest(0, &format!("/data/links/{index:0250}"));
         let result = match index {
-            0..12 => machine.syscall(SYMLINK, &[target, AT_FDCWD, name]),
+            0..24 => machine.syscall(SYMLINK, &[target, AT_FDCWD, name]),
             _ => machine.syscall(LINK, &[AT_FDCWD, first, AT_FDCWD, name, 0]),
         };
         assert_eq!(result, 0);
@@ -470,26 +470,25 @@ fn commits_continue_between_the_parts_of_a_compaction() {
     for seed in 0..12 {
         let mut rng = Rng(seed);
         let mut machine = Machine::start(Disk::new(new_image(256 << 10), seed));
-        // These files precede the long names in the new log, and the later ones follow them.
-        for name in ["/data/a", "/data/b"] {
-            machine.open(name, O_RDWR_CREAT);
-        }
+        // One file precedes the long names in the new log, and one follows them.
+        let early = machine.open("/data/a", O_RDWR_CREAT) as u64;
         add_long_names(&mut machine);
-        machine.open("/data/c", O_RDWR_CREAT);
+        let late = machine.open("/data/b", O_RDWR_CREAT) as u64;
         assert_eq!(machine.syscall(SYNC, &[]), 0);
         machine.os.resize_volume(0, larger.capacity, larger.image_bytes);
-        let commits = seed % 6;
-        for _ in 0..commits {
-            for _ in 0..3 {
-                random_operation(&mut machine, &mut rng, &mut Vec::new());
+        for round in 0..=seed % 6 {
+            let data = machine.copy_to_guest(1, &[round as u8 + 1; 8192]);
+            for fd in [early, late] {
+                assert_eq!(machine.syscall(FTRUNCATE, &[fd, rng.below(6) * 4096]), 0);
+                assert_eq!(machine.syscall(PWRITE, &[fd, data, 8192, rng.below(6) * 4096]), 8192);
             }
-            let name = machine.copy_path_to_guest(0, &format!("/data/links/{:0250}", 12 + rng.below(68)));
-            machine.syscall(UNLINK, &[AT_FDCWD, name, 0]);
+            let old = machine.copy_path_to_guest(0, &format!("/data/links/{:0250}", 1 + round * 13 + seed));
+            let new = machine.copy_path_to_guest(3, "/data/c");
+            assert_eq!(machine.syscall(RENAME, &[AT_FDCWD, old, AT_FDCWD, new, 0]), 0);
             assert_eq!(machine.syscall(SYNC, &[]), 0);
         }
-        assert_eq!(machine.syscall(SYNC, &[]), 0);
         let image = machine.disk.crash_image();
-        if commits > 0 && pollux_volume::Geometry::from_superblocks(&image) != Some(larger) {
+        if pollux_volume::Geometry::from_superblocks(&image) != Some(larger) {
             interrupted += 1;
         }
         let expected = machine.snapshot_tree();

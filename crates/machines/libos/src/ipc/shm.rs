@@ -29,7 +29,7 @@ pub(crate) type Segments = IpcTable<Segment>;
 impl Libos {
     /// Removes the segment whose pages are being freed, if the object belongs to one.
     pub(crate) fn forget_segment_of(&mut self, object: SharedMemoryId) {
-        if let Some(id) = self.removed_segments.remove(&object) {
+        if let Some(id) = self.segment_ids.remove(&object) {
             _ = self.shm_segments.remove(id);
         }
     }
@@ -50,7 +50,6 @@ impl Libos {
         let segment = self.shm_segments.get(id)?;
         segment.permissions.mode |= SHM_DEST;
         let object = segment.body.object;
-        self.removed_segments.insert(object, id);
         self.set_object_persistent(object, false);
         self.release_object(object, backend);
         Ok(())

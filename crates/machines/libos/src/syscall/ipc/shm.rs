@@ -85,7 +85,9 @@ impl SyscallContext<'_> {
         self.os.set_object_persistent(object, true);
         let segment =
             Segment { size, object, attach_time: 0, detach_time: 0, creator_pid: local_id(self.pid), last_pid: 0 };
-        Ok(self.os.shm_segments.add((key, flags), &caller, now, segment) as u64)
+        let id = self.os.shm_segments.add((key, flags), &caller, now, segment);
+        self.os.segment_ids.insert(object, id);
+        Ok(id as u64)
     }
 
     pub(crate) fn sys_shmat(&mut self, id: IpcId, addr: u64, flags: u32) -> SyscallResult {
@@ -124,8 +126,12 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_shmdt(&mut self, addr: u64) -> SyscallResult {
         let first =
             self.address_space().vmas.get(addr).filter(|(range, _)| range.start == addr).map(|(_, vma)| vma.backing);
-        let found = self.os.shm_segments.iter().find(|it| first == Some(Backing::Shared(it.body.object, 0)));
-        let (id, segment) = found.map(|it| (it.id, it.body)).ok_or(Errno::EINVAL)?;
+        let Some(Backing::Shared(object, 0)) = first else { return Err(Errno::EINVAL.into()) };
+        let id = *self.os.segment_ids.get(&object).ok_or(Errno::EINVAL)?;
+        let segment = self.os.shm_segments.get(id)?.body;
+        // This comes first, because a removed segment ends with its last mapping.
+        self.os.shm_segments.get(id)?.body =
+            Segment { detach_time: self.os.ipc_time(), last_pid: local_id(self.pid), ..segment };
         // `mprotect` may have split the mapping.
         let is_match = |(range, vma): (Range<u64>, &Vma)| {
             (vma.backing == Backing::Shared(segment.object, range.start.wrapping_sub(addr))).then_some(range)
@@ -135,8 +141,6 @@ impl SyscallContext<'_> {
         for part in parts {
             self.unmap(part.start, part.end - part.start)?;
         }
-        self.os.shm_segments.get(id)?.body =
-            Segment { detach_time: self.os.ipc_time(), last_pid: local_id(self.pid), ..segment };
         Ok(0)
     }
 
