@@ -505,6 +505,7 @@ impl Libos {
             Alarm::Timer(id) => self.handle_timer_alarm(id),
             Alarm::Net => self.handle_network_alarm(),
             Alarm::Tcp(id) => self.handle_tcp_alarm(id),
+            Alarm::Pacing(id) => self.end_pacing_pause(id),
             Alarm::Containers => self.containers.handle_alarm(),
             Alarm::Writeback => self.fire_writeback_timer(),
         }

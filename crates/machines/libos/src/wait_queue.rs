@@ -212,6 +212,8 @@ pub(crate) enum Alarm {
     Net,
     /// A timer of a TCP connection.
     Tcp(u32),
+    /// A local TCP socket with `SO_MAX_PACING_RATE` may send again.
+    Pacing(SocketId),
     /// Commit dirty volumes.
     Writeback,
     /// A container must start or be killed, or the wait for the network ends.

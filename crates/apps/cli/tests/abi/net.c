@@ -1,6 +1,7 @@
 // Sockets: options, control messages, blocked calls and limits.
 #include "test.h"
 #include <netinet/in.h>
+#include <netinet/udp.h>
 
 static struct sockaddr_in address;
 
@@ -175,4 +176,58 @@ TEST(udp_socket_follows_the_receive_buffer) {
         while ((len = recv(server, payload, MIB, MSG_DONTWAIT)) > 0) total += len;
         BETWEEN(total, size + size / 4 - 5000, 2 * size + 20000);
     }
+}
+
+// Receives a datagram of `len` bytes. Returns the value of its control message, which must have `type`, or else 0.
+static int receive_with_control(int fd, int len, int type) {
+    struct { struct cmsghdr header; int value; } control = {0};
+    EQUAL(recvmsg(fd, &(struct msghdr){0, 0, &(struct iovec){payload, MIB}, 1, &control, sizeof control}, 0), len);
+    ASSERT(!control.header.cmsg_len || control.header.cmsg_type == type);
+    return control.value;
+}
+
+TEST(datagram_reports_the_drops_before_it) {
+    int server = bound(SOCK_DGRAM), client = connected(SOCK_DGRAM), dropped = 50;
+    set(server, SOL_SOCKET, SO_RXQ_OVFL, 1), set(server, SOL_SOCKET, SO_RCVBUF, 4096);
+    for (int i = 0; i < 50; i++) OK(write(client, payload, 1000));
+    for (; poll(&(struct pollfd){server, POLLIN}, 1, 0); dropped--) EQUAL(receive_with_control(server, 1000, 0), 0);
+    OK(write(client, "x", 1));
+    BETWEEN(dropped, 40, 49), EQUAL(receive_with_control(server, 1, SO_RXQ_OVFL), dropped);
+}
+
+TEST(send_is_divided_into_segments_unless_the_receiver_joins_them) {
+    int server = bound(SOCK_DGRAM), client = connected(SOCK_DGRAM);
+    set(client, SOL_UDP, UDP_SEGMENT, 100);
+    EQUAL(write(client, payload, 250), 250);
+    for (int i = 0; i < 3; i++) EQUAL(receive_with_control(server, i < 2 ? 100 : 50, 0), 0);
+    FAILS(write(client, payload, 20000), EINVAL);
+    set(server, SOL_UDP, UDP_GRO, 1);
+    struct { struct cmsghdr header; uint16_t size; } control = {{CMSG_LEN(2), SOL_UDP, UDP_SEGMENT}, 70};
+    OK(sendmsg(client, &(struct msghdr){0, 0, &(struct iovec){payload, 250}, 1, &control, sizeof control}, 0));
+    EQUAL(receive_with_control(server, 250, UDP_GRO), 70);
+}
+
+TEST(socket_receives_only_on_its_device) {
+    int server = bound(SOCK_DGRAM), client = connected(SOCK_DGRAM);
+    char name[16];
+    FAILS(setsockopt(server, SOL_SOCKET, SO_BINDTODEVICE, "none", 4), ENODEV);
+    OK(setsockopt(server, SOL_SOCKET, SO_BINDTODEVICE, "lo", 2));
+    OK(getsockopt(server, SOL_SOCKET, SO_BINDTODEVICE, name, &(socklen_t){sizeof name}));
+    ASSERT(!strcmp(name, "lo"));
+    OK(write(client, "x", 1)), EQUAL(read(server, name, 8), 1);
+    set(server, SOL_SOCKET, SO_BINDTOIFINDEX, 99);
+    OK(write(client, "x", 1)), FAILS(read(client, name, 8), ECONNREFUSED);
+    become_user();
+    FAILS(setsockopt(server, SOL_SOCKET, SO_BINDTODEVICE, "", 0), EPERM);
+}
+
+POLLUX_TEST(pacing_delays_a_loopback_sender_until_the_rate_is_lifted) {
+    int listener = bound(SOCK_STREAM), client = connected(SOCK_STREAM), server = OK(accept(listener, NULL, NULL));
+    set(client, SOL_SOCKET, SO_MAX_PACING_RATE, 1);
+    BETWEEN(capacity(client, 65536), 1, 3000);
+    set(client, SOL_SOCKET, SO_MAX_PACING_RATE, 4 * MIB);
+    EQUAL(write(client, payload, 200000), 200000);
+    set(client, SOL_SOCKET, SO_MAX_PACING_RATE, -1);
+    EQUAL(send(client, payload, MIB, MSG_DONTWAIT), MIB);
+    EQUAL(recv(server, payload, MIB, MSG_WAITALL), MIB);
 }

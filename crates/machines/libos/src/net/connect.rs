@@ -22,7 +22,8 @@ impl Socket {
         };
         let both = |name| self.options.is_on(SOL_SOCKET, name) && other.options.is_on(SOL_SOCKET, name);
         let may_share = both(SO_REUSEPORT) && self.owner == other.owner || both(SO_REUSEADDR) && !other.is_listening();
-        (ip == other_ip || covers(self, ip, other_ip) || covers(other, other_ip, ip)) && !may_share
+        let shares_device = self.options.device == 0 || other.options.allows_interface(self.options.device);
+        shares_device && (ip == other_ip || covers(self, ip, other_ip) || covers(other, other_ip, ip)) && !may_share
     }
 
     /// Checks that the UNIX socket `sender`, of type `kind`, may connect or send to this one.

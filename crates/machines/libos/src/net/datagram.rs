@@ -74,6 +74,15 @@ impl Libos {
         ip.is_multicast() || self.is_broadcast(ip)
     }
 
+    /// Returns whether a socket that is bound to the interface `device`, or to none with 0, has a route to `ip`.
+    fn is_reachable_through(&self, device: u32, ip: Ip) -> bool {
+        match device {
+            0 => true,
+            LOOPBACK_INDEX => self.is_local_address(ip) || ip.is_multicast(),
+            _ => self.check_interface(device).is_ok() && !ip.is_loopback(),
+        }
+    }
+
     /// Checks that a socket may address `ip`.
     pub(super) fn check_destination(&self, socket: &Socket, ip: Ip) -> Result<(), Errno> {
         let is_broadcast = self.is_broadcast(ip);
@@ -82,6 +91,7 @@ impl Libos {
             () if is_broadcast && socket.kind != SOCK_DGRAM => Err(Errno::ENETUNREACH),
             () if is_broadcast && !socket.options.is_on(SOL_SOCKET, SO_BROADCAST) => Err(Errno::EACCES),
             () if socket.is_on_loopback() && !self.is_local_address(ip) && !ip.is_multicast() => Err(Errno::EINVAL),
+            () if !self.is_reachable_through(socket.options.device, ip) => Err(Errno::ENETUNREACH),
             () => Ok(()),
         }
     }
@@ -182,6 +192,7 @@ impl Libos {
             socket.dropped += 1;
             return false;
         }
+        let envelope = Envelope { dropped: socket.dropped as u32, ..envelope };
         self.deliver(id, Message { bytes: bytes.to_vec().into(), envelope, ..Message::default() });
         true
     }

@@ -11,6 +11,7 @@ pub(crate) mod multicast;
 pub(crate) mod netlink;
 pub(crate) mod nic;
 pub(crate) mod options;
+mod pacer;
 pub(crate) mod proc;
 mod receivers;
 pub(crate) mod rights;

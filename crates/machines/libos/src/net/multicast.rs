@@ -126,6 +126,7 @@ impl Libos {
     /// Returns the interface on which a socket sends to a group, unless the call names one.
     pub(super) fn multicast_interface(&self, socket: &Socket, ip: Ip, source: Option<Ip>) -> u32 {
         let chosen = match ip.is_v4() {
+            _ if socket.options.device != 0 => socket.options.device,
             true => socket.options.multicast_interface,
             false => socket.options.get(SOL_IPV6, IPV6_MULTICAST_IF).unwrap_or(0) as u32,
         };

@@ -8,11 +8,14 @@ use crate::abi::{Errno, abi_structs};
 use crate::net::address::Ip;
 use crate::net::buffers::{DEFAULT_BUFFER_BYTES, MAX_BUFFER_BYTES};
 use alloc::collections::BTreeMap;
+use core::num::NonZeroU64;
 use linux_raw_sys::net::*;
 use linux_raw_sys::netlink::{NETLINK_CAP_ACK, NETLINK_EXT_ACK, NETLINK_NO_ENOBUFS};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const UDP_CORK: u32 = 1;
+pub(crate) const UDP_SEGMENT: u32 = 103;
+pub(crate) const UDP_GRO: u32 = 104;
 pub(crate) const DEFAULT_HOP_LIMIT: i32 = 64;
 const BUFFER_BYTES: i32 = DEFAULT_BUFFER_BYTES as i32;
 /// Linux's `SOCK_MIN_SNDBUF` and `SOCK_MIN_RCVBUF`.
@@ -53,7 +56,8 @@ fn describe(level: u32, name: u32) -> Option<(i32, Rule)> {
         | (SOL_IPV6, IPV6_V6ONLY | IPV6_RECVERR | IPV6_RECVPKTINFO | IPV6_RECVHOPLIMIT | IPV6_RECVTCLASS)
         | (SOL_IPV6, IPV6_RECVORIGDSTADDR | IPV6_FREEBIND | IPV6_DONTFRAG | IPV6_2292HOPLIMIT)
         | (SOL_TCP, TCP_NODELAY | TCP_CORK | TCP_INQ | TCP_THIN_LINEAR_TIMEOUTS)
-        | (SOL_UDP, UDP_CORK)
+        | (SOL_SOCKET, SO_RXQ_OVFL)
+        | (SOL_UDP, UDP_CORK | UDP_GRO)
         | (SOL_NETLINK, NETLINK_EXT_ACK | NETLINK_CAP_ACK | NETLINK_NO_ENOBUFS) => (0, Rule::Flag),
         (SOL_IP, IP_MULTICAST_LOOP | IP_MULTICAST_ALL)
         | (SOL_IPV6, IPV6_MULTICAST_LOOP | IPV6_MULTICAST_ALL)
@@ -73,6 +77,7 @@ fn describe(level: u32, name: u32) -> Option<(i32, Rule)> {
         (SOL_IP, IP_MTU_DISCOVER) | (SOL_IPV6, IPV6_MTU_DISCOVER) => {
             (IP_PMTUDISC_WANT as i32, Rule::Range(0, IP_PMTUDISC_OMIT as i32))
         }
+        (SOL_UDP, UDP_SEGMENT) => (0, Rule::Range(0, u16::MAX.into())),
         (SOL_TCP, TCP_MAXSEG) => (1460, Rule::Range(0, MAX_SHORT)),
         (SOL_TCP, TCP_KEEPIDLE) => (7200, Rule::Range(1, MAX_SHORT)),
         (SOL_TCP, TCP_KEEPINTVL) => (75, Rule::Range(1, MAX_SHORT)),
@@ -95,6 +100,8 @@ pub(crate) struct Options {
     receive_buffer_bytes: Option<u32>,
     /// `SO_BINDTODEVICE`: the index of the only interface that the socket uses, or 0.
     pub(crate) device: u32,
+    /// `SO_MAX_PACING_RATE` in bytes a second, if it was set.
+    pub(crate) max_pacing_rate: Option<u64>,
     /// `IP_MULTICAST_IF`: an interface index and a source address, or zeros.
     pub(crate) multicast_interface: u32,
     pub(crate) multicast_source: [u8; 4],
@@ -125,6 +132,11 @@ impl Options {
             (false, true) => (SOL_IPV6, [IPV6_MULTICAST_HOPS, IPV6_TCLASS]),
         };
         names.map(|name| self.get(level, name).unwrap_or(0) as u8).into()
+    }
+
+    /// Returns the limit in bytes a second. As on Linux, 0 and the largest value are none.
+    pub(super) fn pacing_rate(&self) -> Option<NonZeroU64> {
+        self.max_pacing_rate.filter(|&rate| rate != u64::MAX).and_then(NonZeroU64::new)
     }
 
     pub(super) fn allows_interface(&self, index: u32) -> bool {

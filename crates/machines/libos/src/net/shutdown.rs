@@ -185,7 +185,7 @@ impl Libos {
         let groups = core::mem::take(&mut socket.groups);
         let fresh = Socket { local: socket.local.clone(), groups, mode: socket.mode, ..socket.new_connection() };
         let mut old = core::mem::replace(socket, fresh);
-        self.sockets.growth.release(&mut old);
+        self.release_flow_control(&mut old);
         match old.transport {
             Transport::Tcp(handle) => self.close_tcp(handle, true),
             Transport::Peer(peer) => self.disconnect_peer(peer, false, true),
@@ -206,10 +206,18 @@ impl Libos {
         }
     }
 
+    /// Takes back what a socket's connection to a local peer has reserved.
+    fn release_flow_control(&mut self, socket: &mut Socket) {
+        self.sockets.growth.release(socket);
+        if let Some(alarm) = socket.pacing_alarm.take() {
+            self.alarms.cancel(alarm);
+        }
+    }
+
     /// Frees a socket that is not listening. With `abort`, its peer sees a reset.
     fn release_socket(&mut self, id: SocketId, abort: bool) {
         let Some(mut socket) = self.sockets.table.remove(id) else { return };
-        self.sockets.growth.release(&mut socket);
+        self.release_flow_control(&mut socket);
         if let Some(port) = socket.port() {
             self.sockets.ports.remove(&(socket.port_space(), port, id));
         }

@@ -17,6 +17,7 @@ use crate::net::datagram::QueuedError;
 use crate::net::multicast::{Group, SourceFilter};
 use crate::net::nic::Nic;
 use crate::net::options::Options;
+use crate::net::pacer::Pacer;
 use crate::net::receivers::{ReceiverKey, Receivers};
 use crate::net::rights::{InFlight, Rights};
 use crate::net::tcp::Endpoints;
@@ -24,7 +25,7 @@ use crate::net::tcp::connection::Connection;
 use crate::net::tcp::segment::Segment;
 use crate::sysctl::Sysctls;
 use crate::table::Table;
-use crate::wait_queue::Readiness;
+use crate::wait_queue::{AlarmId, Readiness};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -69,6 +70,10 @@ pub(crate) struct Envelope {
     pub(crate) to: Ip,
     pub(crate) hop_limit: u8,
     pub(crate) traffic_class: u8,
+    /// For `SO_RXQ_OVFL`: the datagrams that the socket had dropped before this one. It wraps.
+    pub(crate) dropped: u32,
+    /// For `UDP_GRO`: the size of the datagrams that the message consists of, if they are several.
+    pub(crate) segment_bytes: Option<u16>,
 }
 
 /// An entry in a receive queue.
@@ -129,6 +134,9 @@ pub(crate) struct Socket {
     pub(super) groups: BTreeMap<Group, SourceFilter>,
     /// What it has exchanged with local peers.
     pub(crate) local_traffic: pollux_view::Traffic,
+    pub(super) pacer: Pacer,
+    /// Set while the pacer keeps the socket from sending to its local peer.
+    pub(super) pacing_alarm: Option<AlarmId>,
     /// A sender ran out of space and must be notified when space frees up.
     pub(crate) was_full: bool,
     /// The peer will send no more data.
@@ -178,6 +186,8 @@ impl Socket {
             recv_queue_bytes: 0,
             grown_bytes: 0,
             local_traffic: Default::default(),
+            pacer: Pacer::default(),
+            pacing_alarm: None,
             was_full: false,
             peer_finished: false,
             has_lost_peer: false,
@@ -397,8 +407,8 @@ impl Libos {
             }
             (_, Transport::Peer(peer)) => {
                 let other = self.sockets.table.get(peer);
-                let writes =
-                    Readiness::OUT.when(other.is_none_or(|other| other.is_writable_with(other.capacity_for(socket))));
+                let has_space = other.is_none_or(|other| other.is_writable_with(other.capacity_for(socket)));
+                let writes = Readiness::OUT.when(has_space && socket.pacing_alarm.is_none());
                 reads.union(writes).union(hangup).union(error)
             }
             _ => reads.union(Readiness::OUT).union(hangup).union(error),
@@ -452,6 +462,7 @@ impl Libos {
         let space = match socket.transport {
             _ if socket.kind != SOCK_STREAM => return MAX_DATAGRAM_BYTES as u64 + 1,
             Transport::Tcp(handle) => self.tcp(handle).map_or(0, Connection::send_space),
+            Transport::Peer(_) if socket.pacing_alarm.is_some() => 0,
             Transport::Peer(peer) => {
                 self.socket(peer).map_or(0, |peer| peer.capacity_for(socket).saturating_sub(peer.recv_queue_bytes))
             }

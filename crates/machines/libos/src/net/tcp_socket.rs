@@ -137,6 +137,7 @@ fn settings(options: &Options, to: Ip) -> Settings {
         send_buffer_bytes: options.send_buffer_bytes(),
         receive_buffer_bytes: options.receive_buffer_bytes(),
         max_segment_bytes: if_set(SOL_TCP, TCP_MAXSEG).map(|bytes| bytes as u16),
+        pacing_rate: options.pacing_rate(),
         syn_retries: get(TCP_SYNCNT) as u8,
         hop_limit,
         traffic_class,

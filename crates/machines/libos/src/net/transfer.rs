@@ -7,9 +7,12 @@ use crate::fs::pipe::copy_front;
 use crate::ids::{FileId, SocketId};
 use crate::kernel::Libos;
 use crate::net::address::{AF_UNIX, Address, Ip};
+use crate::net::nic::update_alarm;
+use crate::net::pacer::Pacer;
 use crate::net::socket::{Envelope, Message, SOCK_DGRAM, SOCK_STREAM, Socket, SocketState, Transport, Ucred};
-use crate::wait_queue::{Readiness, WaitKey, WaitMode};
+use crate::wait_queue::{Alarm, Readiness, WaitKey, WaitMode};
 use alloc::vec::Vec;
+use core::num::NonZeroU64;
 use linux_raw_sys::net::{SO_PASSCRED, SOL_SOCKET};
 
 /// What a sender gives besides the data.
@@ -26,6 +29,8 @@ pub(crate) struct SendOptions {
     pub(crate) interface: Option<u32>,
     pub(crate) hop_limit: Option<u8>,
     pub(crate) traffic_class: Option<u8>,
+    /// `UDP_SEGMENT`.
+    pub(crate) segment_bytes: Option<u16>,
     /// `MSG_MORE`.
     pub(crate) has_more: bool,
 }
@@ -217,7 +222,10 @@ impl Libos {
                 Ok(Some(self.send_tcp(id, handle, bytes)?).filter(|&sent| sent > 0 || bytes.is_empty()))
             }
             (Transport::Peer(_), SOCK_STREAM) if bytes.is_empty() => Ok(Some(0)),
-            (Transport::Peer(receiver), _) => self.send_locally(id, receiver, bytes, options),
+            (Transport::Peer(receiver), _) => match socket.options.pacing_rate() {
+                Some(rate) if socket.is_local_tcp() => self.send_paced(id, receiver, bytes, rate),
+                _ => self.send_locally(id, receiver, bytes, options),
+            },
             _ => match *options.to.as_ref().unwrap_or(&socket.remote) {
                 _ if socket.corked.is_some() => self.send_or_cork(id, Default::default(), bytes, options),
                 Address::Inet(ip, _) if socket.icmp.is_some() => self.send_icmp(id, ip, bytes, options),
@@ -228,6 +236,45 @@ impl Libos {
             }
             .map(|()| Some(bytes.len())),
         }
+    }
+
+    /// Sends on a local TCP connection at `rate` bytes a second. It has no send buffer of its own, so the sender waits.
+    fn send_paced(
+        &mut self,
+        id: SocketId,
+        to: SocketId,
+        bytes: &[u8],
+        rate: NonZeroU64,
+    ) -> Result<Option<usize>, Errno> {
+        if self.socket(id)?.pacing_alarm.is_some() {
+            return Ok(None);
+        }
+        let len = bytes.len().min(Pacer::quantum_bytes(rate) as usize);
+        let sent = self.send_locally(id, to, &bytes[..len], &SendOptions::default())?;
+        let socket = self.sockets.table.get_mut(id).ok_or(Errno::EBADF)?;
+        socket.pacer.record_sent(sent.unwrap_or(0) as u64, rate, self.now.0);
+        let resumes_at = socket.pacer.paused_until(self.now.0);
+        update_alarm(&mut self.alarms, &mut socket.pacing_alarm, resumes_at, Alarm::Pacing(id));
+        Ok(sent)
+    }
+
+    /// Lets a local TCP socket send again, because its time has come or its rate has changed.
+    pub(crate) fn end_pacing_pause(&mut self, id: SocketId) {
+        if let Some(alarm) = self.sockets.table.get_mut(id).and_then(|socket| socket.pacing_alarm.take()) {
+            self.alarms.cancel(alarm);
+            self.notify(WaitKey::Socket(id), Readiness::OUT);
+        }
+    }
+
+    /// `SO_MAX_PACING_RATE`.
+    pub(crate) fn set_pacing_rate(&mut self, id: SocketId, rate: u64) -> Result<(), Errno> {
+        let socket = self.socket_mut(id)?;
+        if socket.options.max_pacing_rate.replace(rate) != Some(rate) {
+            socket.pacer = Pacer::default();
+            self.end_pacing_pause(id);
+            self.apply_tcp_options(id);
+        }
+        Ok(())
     }
 
     /// Sends on a UNIX socket or a local TCP connection.

@@ -7,19 +7,37 @@ use crate::ids::SocketId;
 use crate::kernel::Libos;
 use crate::net::address::{Address, Ip, NIC_INDEX};
 use crate::net::ip::icmp::PathError;
-use crate::net::ip::packet::{Header, UDP};
+use crate::net::ip::packet::{Header, UDP, header_len};
 use crate::net::ip::{Datagram, parse_udp};
 use crate::net::multicast::Group;
-use crate::net::options::UDP_CORK;
-use crate::net::socket::{SOCK_DGRAM, Socket};
+use crate::net::options::{UDP_CORK, UDP_GRO, UDP_SEGMENT};
+use crate::net::socket::{Envelope, SOCK_DGRAM, Socket};
 use crate::net::transfer::SendOptions;
 use alloc::vec::Vec;
-use linux_raw_sys::net::SOL_UDP;
+use linux_raw_sys::net::{SO_NO_CHECK, SOL_SOCKET, SOL_UDP};
 use smoltcp::wire::UDP_HEADER_LEN;
 
 /// The largest payloads.
 const MAX_UDP_V4_BYTES: usize = 65507;
 const MAX_UDP_V6_BYTES: usize = 65527;
+/// Linux's `UDP_MAX_SEGMENTS`.
+const MAX_SEGMENTS: usize = 128;
+
+/// The payload of one send, which `UDP_SEGMENT` may divide into several datagrams.
+#[derive(Clone, Copy)]
+struct Payload<'a> {
+    bytes: &'a [u8],
+    /// Not 0, and less than the length.
+    segment_bytes: Option<u16>,
+}
+
+impl<'a> Payload<'a> {
+    /// Returns at least one datagram. Only the last can be shorter than a segment.
+    fn datagrams(self) -> impl Iterator<Item = &'a [u8]> {
+        let size = self.segment_bytes.map_or(usize::MAX, usize::from);
+        self.bytes.chunks(size).chain(self.bytes.is_empty().then_some(self.bytes))
+    }
+}
 
 impl Libos {
     /// Sends a datagram, or with `MSG_MORE` or `UDP_CORK` keeps the bytes as the start of the next one.
@@ -51,6 +69,32 @@ impl Libos {
         self.send_udp(id, to, &bytes, &SendOptions::default())
     }
 
+    /// Applies `UDP_SEGMENT` to a send. Segments are never fragmented.
+    fn divide<'a>(
+        &self,
+        socket: &Socket,
+        to: Ip,
+        bytes: &'a [u8],
+        options: &SendOptions,
+    ) -> Result<Payload<'a>, Errno> {
+        let size =
+            options.segment_bytes.unwrap_or_else(|| socket.options.get(SOL_UDP, UDP_SEGMENT).unwrap_or(0) as u16);
+        if size == 0 {
+            return Ok(Payload { bytes, segment_bytes: None });
+        }
+        let mtu = match self.routes() {
+            Some(routes) if !self.is_local_address(to) => routes.path_mtu(to, self.now.0),
+            _ => self.interface_to(to.or_loopback()).mtu as usize,
+        };
+        if header_len(to) + UDP_HEADER_LEN + bytes.len().min(size.into()) > mtu {
+            return Err(Errno::EMSGSIZE);
+        }
+        if bytes.len() > usize::from(size) * MAX_SEGMENTS || socket.options.is_on(SOL_SOCKET, SO_NO_CHECK) {
+            return Err(Errno::EINVAL);
+        }
+        Ok(Payload { bytes, segment_bytes: (bytes.len() > size.into()).then_some(size) })
+    }
+
     fn send_udp(
         &mut self,
         id: SocketId,
@@ -62,18 +106,21 @@ impl Libos {
         let socket = self.socket(id)?;
         let route = self.route_datagram(socket, ip.or_loopback(), UDP, options)?;
         let header = &route.header;
-        let payload_len = UDP_HEADER_LEN + bytes.len();
-        if route.uses_nic {
-            if port == 0 {
-                return Err(Errno::EINVAL);
-            }
-            let discovers_mtu = self.check_path(id, header, port, payload_len)?;
-            self.with_ip(|ip, io| ip.send_udp(io, header, ports, bytes, discovers_mtu));
-        } else {
-            self.sockets.counters.add_local_packet(header.to, payload_len);
+        let payload = self.divide(socket, header.to, bytes, options)?;
+        if route.uses_nic && port == 0 {
+            return Err(Errno::EINVAL);
         }
-        self.sockets.counters.ip(header.to).udp_sent += 1;
-        if route.is_local && self.deliver_udp(header, ports, bytes, route.interface) == Err(Errno::ECONNREFUSED) {
+        for datagram in payload.datagrams() {
+            let payload_len = UDP_HEADER_LEN + datagram.len();
+            if route.uses_nic {
+                let discovers_mtu = self.check_path(id, header, port, payload_len)?;
+                self.with_ip(|ip, io| ip.send_udp(io, header, ports, datagram, discovers_mtu));
+            } else {
+                self.sockets.counters.add_local_packet(header.to, payload_len);
+            }
+            self.sockets.counters.ip(header.to).udp_sent += 1;
+        }
+        if route.is_local && self.deliver_udp(header, ports, payload, route.interface) == Err(Errno::ECONNREFUSED) {
             let destination = Address::Inet(header.to, port);
             let socket = self.socket(id)?;
             if socket.remote == destination || socket.options.wants_errors(header.to) {
@@ -90,14 +137,20 @@ impl Libos {
         if header.to.is_multicast() && !self.accepts_multicast(group, header.from) {
             return;
         }
-        if self.deliver_udp(header, [from_port, port], bytes, NIC_INDEX).is_err() {
+        if self.deliver_udp(header, [from_port, port], Payload { bytes, segment_bytes: None }, NIC_INDEX).is_err() {
             self.with_ip(|ip, io| ip.reject_port(io, datagram));
         }
     }
 
     /// Queues a datagram from the first port to the second. Every matching socket gets one that is for several hosts.
     /// Fails with `ECONNREFUSED` if it is for this host alone, and no socket is bound to its destination.
-    fn deliver_udp(&mut self, header: &Header, ports: [u16; 2], bytes: &[u8], interface: u32) -> Result<(), Errno> {
+    fn deliver_udp(
+        &mut self,
+        header: &Header,
+        ports: [u16; 2],
+        payload: Payload<'_>,
+        interface: u32,
+    ) -> Result<(), Errno> {
         let [source_port, port] = ports;
         let to = header.to;
         let envelope = self.envelope_of(header, source_port, interface);
@@ -118,13 +171,28 @@ impl Libos {
             return Err(Errno::ECONNREFUSED);
         };
         for id in receivers {
-            if self.offer_datagram(id, bytes, envelope.clone()) {
-                self.sockets.counters.ip(to).udp_received += 1;
-            } else {
-                self.sockets.counters.ip(to).udp_dropped += 1;
+            if payload.segment_bytes.is_some() && self.socket(id)?.options.is_on(SOL_UDP, UDP_GRO) {
+                self.offer_udp(
+                    id,
+                    payload.bytes,
+                    Envelope { segment_bytes: payload.segment_bytes, ..envelope.clone() },
+                );
+                continue;
+            }
+            for datagram in payload.datagrams() {
+                self.offer_udp(id, datagram, envelope.clone());
             }
         }
         Ok(())
+    }
+
+    fn offer_udp(&mut self, id: SocketId, bytes: &[u8], envelope: Envelope) {
+        let to = envelope.to;
+        if self.offer_datagram(id, bytes, envelope) {
+            self.sockets.counters.ip(to).udp_received += 1;
+        } else {
+            self.sockets.counters.ip(to).udp_dropped += 1;
+        }
     }
 
     pub(super) fn handle_udp_error(&mut self, error: &PathError) {

@@ -187,8 +187,9 @@ syscall_table! {
              for at most half the receive buffer from another machine, or 204 KiB from this one. A UNIX datagram may \
              lack a name that its sender took after sending it.";
         __NR_sendmsg => sys_sendmsg,
-            "As `sendto`. The control messages are `SCM_RIGHTS`, `SCM_CREDENTIALS`, and for IPv4 and IPv6 the source \
-             address, the interface for multicast, hop limit and traffic class. Others fail with `EINVAL`.";
+            "As `sendto`. The control messages are `SCM_RIGHTS`, `SCM_CREDENTIALS`, `UDP_SEGMENT`, and for IPv4 and \
+             IPv6 the source address, the interface for multicast, hop limit and traffic class. Others fail with \
+             `EINVAL`.";
         __NR_recvmsg => sys_recvmsg,
             "As `recvfrom`. Streams have no timestamps. An error comes with no other control message.";
         __NR_sendmmsg => sys_sendmmsg, "As `sendmsg`.";
@@ -199,10 +200,9 @@ syscall_table! {
              `SO_DEBUG`, `SO_NO_CHECK`, `SO_PASSSEC`, `SO_BUSY_POLL`, `SO_INCOMING_CPU`, a time in `SO_LINGER`, \
              `IP_BIND_ADDRESS_NO_PORT`, `IP_RETOPTS`, `IPV6_MTU`, those of netlink, and those of TCP except \
              `TCP_INQ`, `TCP_MAXSEG`, `TCP_SYNCNT`, keep-alive and the user timeout. TCP always sends as with \
-             `TCP_NODELAY`. Socket filters, \
-             `IP_MSFILTER`, `MCAST_MSFILTER`, `IP_HDRINCL`, \
-             `SO_BINDTODEVICE`, `SO_PEEK_OFF`, `SO_TIMESTAMPING`, `SO_ZEROCOPY`, IP header options, UDP offloads and \
-             other rare options fail with `ENOPROTOOPT`.";
+             `TCP_NODELAY`. `SO_MAX_PACING_RATE` limits only TCP, and `UDP_GRO` joins only what a local socket has \
+             sent with `UDP_SEGMENT`. Socket filters, `IP_MSFILTER`, `MCAST_MSFILTER`, `IP_HDRINCL`, `SO_PEEK_OFF`, \
+             `SO_TIMESTAMPING`, `SO_ZEROCOPY`, IP header options and other rare options fail with `ENOPROTOOPT`.";
         __NR_getsockopt => sys_getsockopt,
             "As `setsockopt`. `TCP_INFO` ends with `tcpi_bytes_retrans`, and has no delivery statistics. For a \
              connection within the machine it has only the state and the segment size. `TCP_CONGESTION` is always \

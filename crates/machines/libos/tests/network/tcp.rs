@@ -4,7 +4,7 @@ use super::frames::{self, ACK, RST, SYN, TCP, ipv4, u32_at};
 use super::link::{LAN, Network};
 use super::machine::{BUFFER_BYTES, CLOSE, EAGAIN, LISTEN, MS, Machine, SECOND, STREAM, pattern};
 use linux_raw_sys::errno;
-use linux_raw_sys::net::{SOL_TCP, TCP_INFO};
+use linux_raw_sys::net::{SO_BINDTOIFINDEX, SO_MAX_PACING_RATE, SOL_SOCKET, SOL_TCP, TCP_INFO};
 use pollux_types::{Input, Output};
 
 /// Offsets in an IPv4 frame.
@@ -173,6 +173,30 @@ fn accept_responds_to_the_syn_that_a_full_queue_has_delayed() {
     for _ in 0..2 {
         assert_ne!(network.machines[0].accept(listener), EAGAIN);
         network.run_for(10 * MS);
+    }
+}
+
+#[test]
+fn connection_sends_at_its_pacing_rate() {
+    let (mut network, [server_fd, client_fd]) = connected();
+    network.machines[0].set_option(server_fd, SOL_SOCKET, SO_MAX_PACING_RATE, 100_000);
+    assert_eq!(network.machines[0].send(server_fd, &pattern(0, 60_000)), Ok(60_000));
+    network.run_for(300 * MS);
+    let first = network.machines[1].read(client_fd, BUFFER_BYTES).expect("read the first half");
+    assert!((28_000..34_000).contains(&first.len()), "{} bytes", first.len());
+    network.run_for(320 * MS);
+    assert_eq!(network.machines[1].read(client_fd, BUFFER_BYTES), Ok(pattern(first.len(), 60_000 - first.len())));
+}
+
+#[test]
+fn listener_on_the_loopback_device_refuses_other_machines() {
+    let mut network = Network::new(LAN, 0);
+    let listener = network.machines[0].serve(STREAM);
+    for (device, expected) in [(1, 0), (2, 1)] {
+        network.machines[0].set_option(listener, SOL_SOCKET, SO_BINDTOIFINDEX, device);
+        network.machines[1].connect(STREAM, ipv4(1));
+        network.run_for(10 * MS);
+        assert_eq!(established_count(&mut network.machines[0]), expected);
     }
 }
 

@@ -7,6 +7,7 @@ use crate::net::ip::SECOND;
 use crate::net::ip::icmp::Problem;
 use crate::net::ip::packet::{Header, TCP, header_len};
 use crate::net::ip::routes::Routes;
+use crate::net::pacer::Pacer;
 use crate::net::tcp::Endpoints;
 use crate::net::tcp::buffer::Buffer;
 use crate::net::tcp::liveness::{KeepAlive, Liveness, Verdict};
@@ -18,6 +19,7 @@ use crate::net::tcp::sequence::check_cookie;
 use crate::net::tcp::time_wait::TimeWait;
 use crate::random::KeyedHash;
 use alloc::collections::VecDeque;
+use core::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 use smoltcp::wire::TCP_HEADER_LEN;
 
@@ -37,6 +39,8 @@ pub(crate) struct Settings {
     pub(crate) send_buffer_bytes: Option<usize>,
     pub(crate) receive_buffer_bytes: Option<usize>,
     pub(crate) max_segment_bytes: Option<u16>,
+    /// In bytes a second.
+    pub(crate) pacing_rate: Option<NonZeroU64>,
     pub(crate) syn_retries: u8,
     pub(crate) hop_limit: u8,
     pub(crate) traffic_class: u8,
@@ -97,6 +101,10 @@ pub(crate) struct Connection {
     pub(super) recovery: Recovery,
     pub(super) receiver: Receiver,
     pub(super) liveness: Liveness,
+    pub(super) pacing_rate: Option<NonZeroU64>,
+    pub(super) pacer: Pacer,
+    /// When the data that the pacer holds back is due.
+    pub(super) paced_at: Option<u64>,
     /// When the SYN or the next probe of a closed window is due, and how many were sent.
     pub(super) retry_at: Option<u64>,
     pub(super) retries: u8,
@@ -144,6 +152,9 @@ impl Connection {
             recovery: Recovery::new(own_mss.into(), false, now),
             receiver: Receiver::default(),
             liveness: Liveness::default(),
+            pacing_rate: None,
+            pacer: Pacer::default(),
+            paced_at: None,
             retry_at: Some(now.saturating_add(SECOND)),
             retries: 0,
             syn_retries: 0,
@@ -204,6 +215,10 @@ impl Connection {
         self.header.hop_limit = settings.hop_limit;
         self.header.traffic_class = settings.traffic_class & !3;
         self.syn_retries = settings.syn_retries;
+        if self.pacing_rate != settings.pacing_rate {
+            self.pacing_rate = settings.pacing_rate;
+            self.pacer = Pacer::default();
+        }
     }
 
     /// Returns the bytes that the connection has allocated.
@@ -360,7 +375,7 @@ impl Connection {
 
     pub(crate) fn poll_timeout(&self) -> Option<u64> {
         let ack_at = if self.phase == Phase::Open { self.receiver.ack_at } else { None };
-        let timers = [ack_at, self.retry_at, self.recovery.poll_timeout(), self.liveness.poll_timeout()];
+        let timers = [ack_at, self.retry_at, self.paced_at, self.recovery.poll_timeout(), self.liveness.poll_timeout()];
         if self.phase != Phase::Closed { timers.into_iter().flatten().min() } else { None }
     }
 

@@ -5,6 +5,7 @@
 //! Source: RFC 9293, 3.8.6; RFC 6675, 5; RFC 8985, 7.3.
 
 use crate::net::ip::packet::{ETHERNET_HEADER_LEN, Frame, header_len};
+use crate::net::pacer::Pacer;
 use crate::net::tcp::connection::{Connection, Phase, WINDOW_SCALE};
 use crate::net::tcp::segment::{ACK, FIN, PSH, RST, SYN, Segment, SynOptions};
 use core::ops::Range;
@@ -92,7 +93,12 @@ impl Connection {
 
     /// Chooses what to send: lost data, then new data, then a loss probe.
     fn next_range(&mut self, now: u64) -> Option<Range<u64>> {
+        self.paced_at = None;
         if self.recovery.next == self.send_end() && self.recovery.board.lost() == 0 && !self.recovery.is_probe_due {
+            return None;
+        }
+        self.paced_at = self.pacer.paused_until(now);
+        if self.paced_at.is_some() {
             return None;
         }
         self.recovery.mss = self.mss(now);
@@ -100,7 +106,8 @@ impl Connection {
         let mss = self.recovery.mss;
         let allowance = self.recovery.allowance();
         let room = (MAX_FRAME_BYTES - ETHERNET_HEADER_LEN - header_len(self.header.to) - TCP_HEADER_LEN) as u64;
-        let max = allowance.min(room) / mss * mss;
+        let quantum = self.pacing_rate.map_or(u64::MAX, |rate| Pacer::quantum_bytes(rate).max(mss));
+        let max = allowance.min(room).min(quantum) / mss * mss;
         if max == 0 {
             self.recovery.limited_at = self.recovery.next;
             return None;
@@ -143,6 +150,9 @@ impl Connection {
         segment.flags |= if range.end > self.data_end { FIN } else { 0 };
         segment.flags |= if end == self.data_end && range.start < end { PSH } else { 0 };
         let len = end - range.start;
+        if let Some(rate) = self.pacing_rate {
+            self.pacer.record_sent(len, rate, now);
+        }
         let statistics = &mut self.statistics;
         let count = len.div_ceil(self.recovery.mss);
         statistics.segments_out += count.max(1);

@@ -8,6 +8,7 @@ use crate::ids::{FileId, SocketId};
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip, decode};
 use crate::net::datagram::{ErrorOrigin, QueuedError};
 use crate::net::ip::icmp::ErrorMessage;
+use crate::net::options::{UDP_GRO, UDP_SEGMENT};
 use crate::net::socket::{Envelope, SOCK_DGRAM, SOCK_STREAM, Socket, Ucred};
 use crate::net::transfer::SendOptions;
 use crate::syscall::context::SyscallContext;
@@ -181,6 +182,8 @@ impl SyscallContext<'_> {
                 (SOL_IP, IP_TTL) | (SOL_IPV6, IPV6_HOPLIMIT) => options.hop_limit = header_byte(data)?,
                 (SOL_IP, IP_TOS) | (SOL_IPV6, IPV6_TCLASS) => options.traffic_class = header_byte(data)?,
                 (SOL_IPV6, IPV6_DONTFRAG) => {}
+                (SOL_UDP, UDP_SEGMENT) if data.len() != size_of::<u16>() => return Err(Errno::EINVAL),
+                (SOL_UDP, UDP_SEGMENT) => options.segment_bytes = Some(decode(data)?),
                 (level @ (SOL_SOCKET | SOL_IP | SOL_IPV6 | SOL_UDP), kind) => {
                     return Err(self.refuse(&format!("control message {kind} of level {level}"), Errno::EINVAL));
                 }
@@ -243,6 +246,12 @@ impl SyscallContext<'_> {
             } else if is_on(SOL_SOCKET, SO_TIMESTAMPNS) {
                 control.add(SOL_SOCKET, SCM_TIMESTAMPNS, &Timespec::from_ns(envelope.time_ns));
             }
+        }
+        if envelope.dropped != 0 && is_on(SOL_SOCKET, SO_RXQ_OVFL) {
+            control.add(SOL_SOCKET, SO_RXQ_OVFL, &envelope.dropped);
+        }
+        if let Some(bytes) = envelope.segment_bytes {
+            control.add(SOL_UDP, UDP_GRO, &i32::from(bytes));
         }
         if matches!(socket.family, AF_UNIX | AF_NETLINK) {
             if is_on(SOL_SOCKET, SO_PASSCRED) {

@@ -16,13 +16,11 @@ use crate::wait_queue::WaitKey;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use linux_raw_sys::general::CAP_NET_ADMIN;
+use linux_raw_sys::general::{CAP_NET_ADMIN, CAP_NET_RAW};
 use linux_raw_sys::net::*;
 use linux_raw_sys::netlink::NETLINK_GET_STRICT_CHK;
 use zerocopy::{FromBytes, IntoBytes};
 
-const UDP_SEGMENT: u32 = 103;
-const UDP_GRO: u32 = 104;
 /// The same number at `SOL_RAW` and at `SOL_ICMPV6`.
 const ICMP_FILTER: u32 = 1;
 const ICMPV6_CHECKSUM_OFFSET: u32 = 2;
@@ -43,13 +41,13 @@ fn option_name(level: u32, name: u32) -> String {
         };
     }
     names! {
-        SOL_SOCKET: SO_BINDTODEVICE SO_BINDTOIFINDEX SO_ATTACH_FILTER SO_DETACH_FILTER SO_LOCK_FILTER SO_ATTACH_BPF
-            SO_ATTACH_REUSEPORT_CBPF SO_ATTACH_REUSEPORT_EBPF SO_TIMESTAMPING SO_RXQ_OVFL SO_PEEK_OFF SO_ZEROCOPY
-            SO_MAX_PACING_RATE SO_MEMINFO SO_COOKIE SO_TXTIME;
+        SOL_SOCKET: SO_ATTACH_FILTER SO_DETACH_FILTER SO_LOCK_FILTER SO_ATTACH_BPF
+            SO_ATTACH_REUSEPORT_CBPF SO_ATTACH_REUSEPORT_EBPF SO_TIMESTAMPING SO_PEEK_OFF SO_ZEROCOPY
+            SO_MEMINFO SO_COOKIE SO_TXTIME;
         SOL_IP: IP_OPTIONS IP_HDRINCL IP_TRANSPARENT IP_MINTTL IP_MSFILTER MCAST_MSFILTER IP_UNICAST_IF;
         SOL_IPV6: IPV6_ADDRFORM MCAST_MSFILTER IPV6_TRANSPARENT IPV6_PKTINFO IPV6_MINHOPCOUNT IPV6_RECVPATHMTU;
         SOL_TCP: TCP_MD5SIG TCP_REPAIR TCP_FASTOPEN_CONNECT TCP_ULP TCP_SAVE_SYN TCP_ZEROCOPY_RECEIVE;
-        SOL_UDP: UDP_SEGMENT UDP_GRO;
+        SOL_UDP: ;
     }
 }
 
@@ -135,8 +133,20 @@ impl SyscallContext<'_> {
                 self.os.socket_mut(id)?.options.force_buffer(name, value);
                 self.os.apply_buffer_sizes(id);
             }
-            // These remove what was never set.
-            (SOL_SOCKET, SO_BINDTODEVICE) | (SOL_IP, IP_OPTIONS) if len == 0 => {}
+            (SOL_SOCKET, SO_BINDTODEVICE) => {
+                let index = self.read_device(addr, len)?;
+                self.bind_to_device(id, index)?;
+            }
+            (SOL_SOCKET, SO_BINDTOIFINDEX) => {
+                let index: i32 = self.read_option(addr, len)?;
+                self.bind_to_device(id, u32::try_from(index).map_err(|_| Errno::EINVAL)?)?;
+            }
+            (SOL_SOCKET, SO_MAX_PACING_RATE) => {
+                let rate = self.read_pacing_rate(addr, len)?;
+                self.os.set_pacing_rate(id, rate)?;
+            }
+            // This removes what was never set.
+            (SOL_IP, IP_OPTIONS) if len == 0 => {}
             (SOL_TCP, TCP_CONGESTION) => {
                 let mut name = self.read(addr, len.min(CONGESTION_CONTROL.len()))?;
                 name.truncate(name.iter().position(|&byte| byte == 0).unwrap_or(len));
@@ -170,6 +180,35 @@ impl SyscallContext<'_> {
             }
         }
         Ok(0)
+    }
+
+    /// Reads the name of an interface, and returns its index. An empty name gives 0.
+    fn read_device(&mut self, addr: u64, len: usize) -> Result<u32, Errno> {
+        let bytes = self.read(addr, len.min(IFNAMSIZ as usize - 1))?;
+        let name = bytes.split(|&byte| byte == 0).next().unwrap_or_default();
+        if name.is_empty() {
+            return Ok(0);
+        }
+        let interface = self.os.interfaces().find(|interface| interface.name.strip_suffix(&[0]) == Some(name));
+        Ok(interface.ok_or(Errno::ENODEV)?.index)
+    }
+
+    fn bind_to_device(&mut self, id: SocketId, index: u32) -> Result<(), Errno> {
+        if self.os.socket(id)?.options.device != 0 {
+            self.credentials().require(CAP_NET_RAW)?;
+        }
+        self.os.socket_mut(id)?.options.device = index;
+        self.os.sockets.update_receiver(id);
+        Ok(())
+    }
+
+    /// Reads a rate of 32 or 64 bits. The largest value of either size means no limit.
+    fn read_pacing_rate(&mut self, addr: u64, len: usize) -> Result<u64, Errno> {
+        if len >= size_of::<u64>() {
+            return self.read_value(addr);
+        }
+        let rate: u32 = self.read_option(addr, len)?;
+        Ok(if rate == u32::MAX { u64::MAX } else { rate.into() })
     }
 
     /// Reads a `timeval`. Zero means no limit, and a negative time means no waiting.
@@ -215,7 +254,7 @@ impl SyscallContext<'_> {
             return Err(if is_unknown { Errno::ENOPROTOOPT } else { Errno::EOPNOTSUPP }.into());
         }
         let capacity = self.read_capacity(len_addr)?;
-        let mut bytes = self.encode_option(id, level, name)?;
+        let mut bytes = self.encode_option(id, level, name, capacity)?;
         if (level, name) == (SOL_SOCKET, SO_PEERGROUPS) && bytes.len() > capacity {
             self.write_value(len_addr, &(bytes.len() as u32))?;
             return Err(Errno::ERANGE.into());
@@ -226,7 +265,7 @@ impl SyscallContext<'_> {
         Ok(0)
     }
 
-    fn encode_option(&mut self, id: SocketId, level: u32, name: u32) -> Result<Vec<u8>, Errno> {
+    fn encode_option(&mut self, id: SocketId, level: u32, name: u32, capacity: usize) -> Result<Vec<u8>, Errno> {
         let socket = self.os.socket_mut(id)?;
         let timeout = |ns: Option<u64>| Ok(Timeval::from_ns(ns.unwrap_or(0)).as_bytes().to_vec());
         let integer = match (level, name) {
@@ -273,7 +312,22 @@ impl SyscallContext<'_> {
             (SOL_SOCKET, SO_LINGER) => return Ok(socket.options.linger.as_bytes().to_vec()),
             (SOL_SOCKET, SO_RCVTIMEO | SO_RCVTIMEO_NEW) => return timeout(socket.options.receive_timeout_ns),
             (SOL_SOCKET, SO_SNDTIMEO | SO_SNDTIMEO_NEW) => return timeout(socket.options.send_timeout_ns),
-            (SOL_SOCKET, SO_BINDTODEVICE) | (SOL_IP, IP_OPTIONS) => return Ok(Vec::new()),
+            (SOL_SOCKET, SO_BINDTODEVICE) if socket.options.device == 0 => return Ok(Vec::new()),
+            (SOL_SOCKET, SO_BINDTODEVICE) if capacity < IFNAMSIZ as usize => return Err(Errno::EINVAL),
+            (SOL_SOCKET, SO_BINDTODEVICE) => {
+                let index = socket.options.device;
+                let interface = self.os.interfaces().find(|interface| interface.index == index);
+                return Ok(interface.ok_or(Errno::ENODEV)?.name.to_vec());
+            }
+            (SOL_SOCKET, SO_BINDTOIFINDEX) => socket.options.device,
+            (SOL_SOCKET, SO_MAX_PACING_RATE) => {
+                let rate = socket.options.max_pacing_rate.unwrap_or(u64::MAX);
+                if capacity >= size_of::<u64>() {
+                    return Ok(rate.as_bytes().to_vec());
+                }
+                u32::try_from(rate).unwrap_or(u32::MAX)
+            }
+            (SOL_IP, IP_OPTIONS) => return Ok(Vec::new()),
             (SOL_TCP, TCP_CONGESTION) => return Ok(CONGESTION_CONTROL.to_vec()),
             (SOL_TCP, TCP_INFO) => return Ok(tcp_info(self.os, self.os.socket(id)?).as_bytes().to_vec()),
             (SOL_TCP, TCP_MAXSEG) => tcp_info(self.os, self.os.socket(id)?).send_mss,
