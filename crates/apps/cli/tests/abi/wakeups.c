@@ -248,7 +248,8 @@ TEST(stopped_instance_leaves_the_event_to_the_next) { expect_second_waiter_to_wa
 
 static void peek_and_exit(void) { EQUAL(recv(ends[0], &(char){0}, 1, MSG_PEEK), 1); }
 
-TEST(killed_waiter_passes_its_wakeup_on) {
+// Linux can lose this wake-up.
+POLLUX_TEST(killed_waiter_passes_its_wakeup_on) {
     OK(socketpair(AF_UNIX, SOCK_DGRAM, 0, ends));
     pid_t first = blocked_child(peek_and_exit), second = blocked_child(peek_and_exit);
     write_byte(), OK(kill(first, SIGKILL));

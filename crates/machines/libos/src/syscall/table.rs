@@ -210,8 +210,9 @@ syscall_table! {
 
         // Interprocess communication
         __NR_futex => sys_futex,
-            "Locks with priority inheritance are plain locks. Waiters compete for one after it is unlocked or they \
-             are requeued, and are not woken if its owner exits without a robust list.";
+            "Locks with priority inheritance are plain locks. An unlock wakes one waiter, which competes with new \
+             callers. Waiters also compete after they are requeued, and are not woken if the owner exits without a \
+             robust list.";
         __NR_futex_waitv => sys_futex_waitv;
         __NR_mq_open => sys_mq_open,
             "There is no `/dev/mqueue`. `read` and `write` fail on a queue, and `fstat` does not describe it.";
