@@ -270,6 +270,23 @@ TEST(aio_poll_waits_for_its_file_or_is_cancelled) {
     OK(poll(&(struct pollfd){ends[1], 0, 0}, 1, -1));
 }
 
+// The second pipe is closed by the death of its writer, while the first event has already woken the parent.
+TEST(aio_poll_that_ends_with_a_process_wakes_its_waiter) {
+    int written[2], closed[2];
+    OK(pipe(written));
+    OK(pipe(closed));
+    pid_t parent = getpid();
+    pid_t child = CHILD(pid_t self = getpid(); wait_until_blocked(parent); usleep(50000); write(written[1], "", 1); kill(self, SIGTERM));
+    OK(close(closed[1]));
+    aio_context_t context = 0;
+    OK(syscall(SYS_io_setup, 8, &context));
+    struct iocb first = {.aio_lio_opcode = IOCB_CMD_POLL, .aio_fildes = written[0], .aio_buf = POLLIN}, second = first;
+    second.aio_fildes = closed[0];
+    EQUAL(syscall(SYS_io_submit, context, 2, ((struct iocb *[]){&first, &second})), 2);
+    EQUAL(syscall(SYS_io_getevents, context, 2, 2, (struct io_event[2]){0}, NULL), 2);
+    EQUAL(wait_status(child), SIGTERM);
+}
+
 POLLUX_TEST(only_direct_writes_accept_nowait) {
     static _Alignas(4096) char block[4096];
     int buffered = create_file("file", ""), direct = OK(open("file", O_WRONLY | O_DIRECT));

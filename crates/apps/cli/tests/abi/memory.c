@@ -136,6 +136,36 @@ POLLUX_TEST(fork_copies_only_the_pages_that_change) {
     for (long page = 0; page < PAGES; page++) EQUAL(data[page * 4096], 1 + (page % STRIDE < 2 * ROUNDS && page % 2 == 0));
 }
 
+static void touch_stack(void) {
+    volatile char bytes[64 << 10];
+    for (size_t i = 0; i < sizeof bytes; i += 512) bytes[i] = 1;
+}
+
+// The copies before and behind a range of 4 MiB enclose the place that is reserved for those of another range.
+TEST(page_that_is_moved_back_overwrites_no_later_copy) {
+    const long window = 4 * MIB;
+    volatile char *data = (char *)(((long)map_private(12 * window) + window) & -window);
+    memset((char *)data, 1, 10 * window);
+    volatile char *moved = data + window + 100 * 4096, *copied = moved + 4 * window;
+    OK(mmap((char *)moved, 4096, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0));
+    *moved = 1;
+    int ends[2];
+    OK(pipe(ends));
+    touch_stack();
+    pid_t child = CHILD(OK(munmap((char *)moved, 4096)); OK(write(ends[1], "", 1)); pause());
+    OK(read(ends[0], &(char){0}, 1));
+    touch_stack();
+    for (long offset = 10 * window - 4096; offset > 7 * window; offset -= 2 * 4096) data[offset] = 2;
+    data[window - 4096] = 3;
+    data[5 * window + 7 * 4096] = 3;
+    data[2 * window] = 3;
+    *moved = 4;
+    *copied = 5;
+    EQUAL(*moved, 4);
+    OK(kill(child, SIGKILL));
+    EQUAL(wait_status(child), SIGKILL);
+}
+
 TEST(parent_learns_the_peak_resident_size) {
     for (int unmaps = 0; unmaps < 2; unmaps++) {
         struct rusage usage;

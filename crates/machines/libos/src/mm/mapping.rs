@@ -219,12 +219,11 @@ impl Libos {
             && self.install_vma(id, start..above.start, vma, backend).is_ok()
     }
 
-    /// Returns whether an address space has code from a file whose name `matches`.
-    #[must_use]
-    pub fn has_code_from(&self, id: AddressSpaceId, matches: impl Fn(&[u8]) -> bool) -> bool {
+    /// Returns the names of the files from which an address space has code, without their directories.
+    pub fn code_file_names(&self, id: AddressSpaceId) -> impl Iterator<Item = Vec<u8>> {
         let vmas = self.spaces.get(&id).into_iter().flat_map(|space| space.vmas.iter());
-        let mut files = vmas.filter(|(_, vma)| vma.protection.execute).filter_map(|(_, vma)| vma.file);
-        files.any(|(ino, _)| self.vfs.newest_name(ino).is_some_and(|(_, name)| matches(&name)))
+        let files = vmas.filter(|(_, vma)| vma.protection.execute).filter_map(|(_, vma)| vma.file);
+        files.filter_map(|(ino, _)| self.vfs.newest_name(ino)).map(|(_, name)| name)
     }
 
     /// Returns whether `range` lies in one executable mapping of anonymous memory, or of a file without a name.

@@ -74,6 +74,8 @@ impl SyscallContext<'_> {
             self.os.disks.paging.end_use(self.tid);
             refusal = self.page_in_arguments(args).err();
         }
+        // Otherwise the call below could wake this task after it has joined a wait queue, and before it blocks.
+        self.os.complete_aio_polls(self.backend);
         let result = match (sync_wait, refusal) {
             (Some(sync_wait), _) => self.continue_sync(sync_wait),
             (None, Some(errno)) => Err(errno.into()),

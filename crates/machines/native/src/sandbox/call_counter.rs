@@ -8,7 +8,8 @@
 //! site:  cs ... cs call *slot        stub:  count; the instructions; ret
 //! ```
 //!
-//! - Neither runtime keeps data below the stack pointer, where the call writes.
+//! - Neither runtime keeps data below the stack pointer, where the call writes. Another compiler in the same process may.
+//!   A site must therefore be near one of V8's checks for interrupts, or in the memory that .NET maps twice.
 //! - Both read or change only branches, 32-bit and 64-bit constants, and the instructions that change the stack pointer.
 //!   Those stay in place.
 //! - Prefixes make the call end where the instructions did, because .NET's collector looks up the live registers for the
@@ -21,14 +22,10 @@ use crate::sandbox::counter::{MAX_INSTRUCTION_BYTES, encode_countdown, encode_ex
 use crate::sandbox::patch::{INVALID_OPCODES, Patch, Stubs, stub_address};
 use crate::sandbox::sys::enter::PC_ADDRESS;
 use crate::sandbox::sys::memory::LOW_STUBS;
-use iced_x86::{FlowControl, Instruction, Mnemonic, OpKind, Register};
+use iced_x86::{Code, FlowControl, Instruction, Mnemonic, OpKind, Register};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-
-/// The files that contain those runtimes. A version may follow the name of a library.
-const RUNTIME_LIBRARIES: [&[u8]; 2] = [b"libnode.so", b"libcoreclr.so"];
-const RUNTIME_PROGRAMS: [&[u8]; 3] = [b"node", b"nodejs", b"deno"];
 
 /// `call *disp32`, without the address.
 const CALL_OPCODE: [u8; 3] = [0xff, 0x14, 0x25];
@@ -46,9 +43,13 @@ const RET: u8 = 0xc3;
 /// Stubs are never freed, and syscalls need the others.
 const MAX_COUNTERS: usize = 1024;
 
-/// Returns whether a file with this name contains V8 or .NET.
-pub(crate) fn is_runtime(name: &[u8]) -> bool {
-    RUNTIME_PROGRAMS.contains(&name) || RUNTIME_LIBRARIES.iter().any(|library| name.starts_with(library))
+/// Returns whether the instruction is the check for interrupts that V8 has in each loop and function. It reads a field of
+/// the isolate in `r13`.
+pub(crate) fn is_v8_interrupt_check(instruction: &Instruction) -> bool {
+    let is_field = instruction.memory_base() == Register::R13 && instruction.memory_index() == Register::None;
+    let checks_stack = instruction.code() == Code::Cmp_r64_rm64 && instruction.op0_register() == Register::RSP;
+    let checks_flag = instruction.code() == Code::Cmp_rm8_imm8 && instruction.immediate8() == 0;
+    is_field && (checks_stack || checks_flag)
 }
 
 /// Returns whether the instruction, whose bytes are `code`, may run in a stub.
@@ -148,10 +149,10 @@ impl CallCounters {
         self.code_by_stub.get(&index).map(|code| code.len() as u64)
     }
 
-    /// Returns the instructions that a call has replaced, if `last_bytes` are the end of one.
-    pub(crate) fn replaced_code(&self, last_bytes: [u8; CALL_BYTES]) -> Option<&[u8]> {
+    /// Returns the instructions that a call has replaced, if `bytes` end with a whole one.
+    pub(crate) fn replaced_code(&self, bytes: &[u8]) -> Option<&[u8]> {
         let mut counters = self.code_by_stub.iter();
-        let (_, code) = counters.find(|(index, _)| encode_call(**index, CALL_BYTES) == last_bytes)?;
+        let (_, code) = counters.find(|(index, code)| bytes.ends_with(&encode_call(**index, code.len())))?;
         Some(code)
     }
 
@@ -192,8 +193,8 @@ mod tests {
                 offset += instruction.len();
                 assert!(new_decoder(&call[offset..], 0).decode().is_invalid(), "{call:x?} at {offset}");
             }
-            let last_bytes = *call.last_chunk().expect("a call has seven bytes");
-            assert_eq!(counters.replaced_code(last_bytes), Some(&code[..]));
+            assert_eq!(counters.replaced_code(&call), Some(&code[..]));
+            assert_eq!(counters.replaced_code(&[&[RET], &call[1..]].concat()), None, "the runtime has reused a byte");
             let moved = stub.windows(code.len()).position(|bytes| bytes == code).expect("the stub has the code");
             assert_eq!(counters.distance_to_return(start + moved as u64), Some(code.len() as u64));
             assert_eq!(counters.distance_to_return(start + moved as u64 - 1), None);

@@ -32,6 +32,8 @@ const RESTORE_BYTES: usize = 8;
 const MAX_COUNTERS: usize = 2048;
 /// A counter that runs more often than once in this many instructions slows its loop down noticeably.
 const COSTLY_PERIOD: usize = 48;
+/// Code that is this near to one of V8's checks is V8's too. Its code is in a range of its own, between guard pages.
+const V8_CODE_DISTANCE: u64 = 4096;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Counter {
@@ -107,8 +109,28 @@ pub(crate) fn is_traceable(instruction: &Instruction) -> bool {
 pub(crate) enum Generator {
     Unknown,
     HotSpot,
-    /// V8 or .NET.
-    AllowsCalls,
+    V8,
+    DotNet,
+}
+
+impl Generator {
+    /// Returns the compiler that a file with this name contains.
+    pub(crate) fn in_file(name: &[u8]) -> Option<Self> {
+        match name {
+            b"libjvm.so" => Some(Self::HotSpot),
+            b"libcoreclr.so" => Some(Self::DotNet),
+            b"node" | b"nodejs" | b"deno" => Some(Self::V8),
+            _ => name.starts_with(b"libnode.so").then_some(Self::V8),
+        }
+    }
+}
+
+/// Where an instruction is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Origin {
+    File,
+    PrivateMemory,
+    SharedMemory,
 }
 
 /// Instructions that could have a counter.
@@ -132,6 +154,7 @@ pub(crate) struct Trace {
     /// In generated code, the instructions since the last one that a call cannot replace.
     run: Vec<Candidate>,
     branch_targets: BTreeSet<u64>,
+    v8_checks: BTreeSet<u64>,
     len: usize,
 }
 
@@ -143,12 +166,13 @@ impl Trace {
             loads: BTreeMap::new(),
             run: Vec::new(),
             branch_targets: BTreeSet::new(),
+            v8_checks: BTreeSet::new(),
             len: 0,
         }
     }
 
     /// Records an instruction that has led to `next_pc`.
-    pub(crate) fn add(&mut self, instruction: &Instruction, code: &[u8], next_pc: u64, is_file_code: bool) {
+    pub(crate) fn add(&mut self, instruction: &Instruction, code: &[u8], next_pc: u64, origin: Origin) {
         self.len += 1;
         if next_pc != instruction.next_ip() {
             self.branch_targets.insert(next_pc);
@@ -161,11 +185,18 @@ impl Trace {
             is_moved: !is_taken,
             passes: 0,
         };
-        if is_file_code {
+        if origin == Origin::File {
             if is_taken || is_movable {
                 self.count(candidate);
             }
-        } else if self.generator == Generator::AllowsCalls {
+        } else if self.generator == Generator::V8 {
+            if call_counter::is_v8_interrupt_check(instruction) {
+                self.v8_checks.insert(instruction.ip());
+            }
+            if self.is_near_v8_check(instruction.ip()) {
+                self.extend_run(instruction, candidate);
+            }
+        } else if self.generator == Generator::DotNet && origin == Origin::SharedMemory {
             self.extend_run(instruction, candidate);
         } else if self.generator == Generator::HotSpot && is_movable && reads_thread_state(instruction) {
             if is_whole_poll(instruction) {
@@ -180,8 +211,10 @@ impl Trace {
 
     /// Counts the fewest instructions up to this one that a call can replace.
     fn extend_run(&mut self, instruction: &Instruction, last: Candidate) {
-        if !call_counter::is_movable(instruction, &last.code) {
+        if self.run.last().is_some_and(|previous| previous.addr + previous.code.len() as u64 != last.addr) {
             self.run.clear();
+        }
+        if !call_counter::is_movable(instruction, &last.code) {
             return;
         }
         self.run.push(last.clone());
@@ -200,6 +233,10 @@ impl Trace {
 
     fn count(&mut self, candidate: Candidate) {
         self.candidates.entry((candidate.addr, candidate.code.len())).or_insert(candidate).passes += 1;
+    }
+
+    fn is_near_v8_check(&self, addr: u64) -> bool {
+        self.v8_checks.range(addr.saturating_sub(V8_CODE_DISTANCE)..addr + V8_CODE_DISTANCE).next().is_some()
     }
 
     fn has_branch_into(&self, candidate: &Candidate) -> bool {
@@ -338,7 +375,7 @@ mod tests {
         let best = |generator, instructions: &[&[u8]]| {
             let mut trace = Trace::new(generator);
             for (addr, code) in (SITE..).step_by(16).zip(instructions) {
-                trace.add(&decode(code, addr), code, addr + 16, false);
+                trace.add(&decode(code, addr), code, addr + 16, Origin::PrivateMemory);
             }
             trace.best(1, 1).map(|site| site.addr)
         };
@@ -358,14 +395,35 @@ mod tests {
         // `add $1, %r11d`, `mov %r11, %rdi`, and a short jump to either.
         let code = [0x41, 0x83, 0xc3, 0x01, 0x49, 0x8b, 0xfb, 0xeb, 0];
         let best = |target| {
-            let mut trace = Trace::new(Generator::AllowsCalls);
+            let mut trace = Trace::new(Generator::DotNet);
             for (offset, next_pc) in [(0, SITE + 4), (4, SITE + 7), (7, target)] {
-                trace.add(&decode(&code[offset..], SITE + offset as u64), &code[offset..], next_pc, false);
+                trace.add(
+                    &decode(&code[offset..], SITE + offset as u64),
+                    &code[offset..],
+                    next_pc,
+                    Origin::SharedMemory,
+                );
             }
             trace.best(1, 1).map(|site| site.code)
         };
         assert_eq!(best(SITE).as_deref(), Some(&code[..7]));
         assert_eq!(best(SITE + 4), None);
+    }
+
+    #[test]
+    fn code_of_another_compiler_gets_no_call() {
+        // `cmp -0x60(%r13), %rsp` and `mov 0x100(%rdi), %rax`.
+        let check = [0x49, 0x3b, 0x65, 0xa0];
+        let load = [0x48, 0x8b, 0x87, 0, 1, 0, 0];
+        let has_site = |generator, addr| {
+            let mut trace = Trace::new(generator);
+            trace.add(&decode(&check, SITE), &check, SITE + 4, Origin::PrivateMemory);
+            trace.add(&decode(&load, addr), &load, addr + 7, Origin::PrivateMemory);
+            trace.best(1, 1).is_some()
+        };
+        assert!(has_site(Generator::V8, SITE + 100));
+        assert!(!has_site(Generator::V8, SITE + 2 * V8_CODE_DISTANCE));
+        assert!(!has_site(Generator::DotNet, SITE + 100));
     }
 
     #[test]

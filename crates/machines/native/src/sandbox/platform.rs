@@ -350,6 +350,11 @@ impl Platform {
         self.regions_of(space).and_then(|regions| regions.get(addr)).is_some_and(|(_, region)| region.is_file_code)
     }
 
+    /// Returns whether `addr` is in a mapping of a shared memory object.
+    pub(crate) fn is_shared_object(&self, space: AddressSpaceId, addr: u64) -> bool {
+        self.private_offset(space, addr, 1).is_none()
+    }
+
     /// Returns whether the second address space may share the first one's code at `addr`. If it can write there, only
     /// some replicas may have copied the page.
     pub(crate) fn shares_code(&self, spaces: [AddressSpaceId; 2], addr: u64) -> bool {

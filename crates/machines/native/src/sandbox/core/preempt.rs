@@ -5,8 +5,10 @@ use crate::ipc::BusyThread;
 use crate::ipc::{Computation, DetachedThread};
 use crate::memory_file::PAGE;
 use crate::preemption::{CHUNK_BYTES, CounterSite, DirtyRange, PreemptionEvent, ThreadState};
-use crate::sandbox::call_counter::{self, CALL_BYTES, INNER_DISTANCES};
-use crate::sandbox::counter::{Generator, MAX_INSTRUCTION_BYTES, Trace, decode, is_traceable, reads_thread_state};
+use crate::sandbox::call_counter::INNER_DISTANCES;
+use crate::sandbox::counter::{
+    Generator, MAX_INSTRUCTION_BYTES, Origin, Trace, decode, is_traceable, reads_thread_state,
+};
 use crate::sandbox::platform::AppliedPatch;
 use crate::sandbox::sys::enter::{self, COUNTER_PASSES, DEBUG_TRAP, ENTRY_CANCELLED, INTERRUPTED, PAGE_FAULT, Trap};
 use crate::sandbox::sys::memory::is_guest_address;
@@ -20,7 +22,6 @@ pub(super) const FLAGS: usize = 16;
 pub(super) const TRAP_FLAG: u64 = 1 << 8;
 /// A trace ends after the first of these numbers of instructions at which it has found a loop.
 const TRACE_LENGTHS: [usize; 3] = [400, 1200, 3600];
-const HOTSPOT_LIBRARY: &[u8] = b"libjvm.so";
 
 /// A counter in a short loop, which is removed when it is no longer needed.
 #[derive(Serialize, Deserialize)]
@@ -286,7 +287,7 @@ impl Core {
         if !self.platform.is_file_code(space, site.addr) {
             match self.generator(space) {
                 Generator::HotSpot if reads_thread_state(&decode(&code, site.addr)) => {}
-                Generator::AllowsCalls => return self.add_call_counter(site),
+                Generator::V8 | Generator::DotNet => return self.add_call_counter(site),
                 Generator::HotSpot | Generator::Unknown => return None,
             }
         }
@@ -300,13 +301,8 @@ impl Core {
     }
 
     fn generator(&self, space: AddressSpaceId) -> Generator {
-        if self.os.has_code_from(space, |name| name == HOTSPOT_LIBRARY) {
-            Generator::HotSpot
-        } else if self.os.has_code_from(space, call_counter::is_runtime) {
-            Generator::AllowsCalls
-        } else {
-            Generator::Unknown
-        }
+        let mut generators = self.os.code_file_names(space).filter_map(|name| Generator::in_file(&name));
+        generators.next().unwrap_or(Generator::Unknown)
     }
 
     fn add_call_counter(&mut self, site: &CounterSite) -> Option<()> {
@@ -326,17 +322,13 @@ impl Core {
 
     /// Restores the instructions in place of the counter's call that ends at `end`. Returns their address.
     fn remove_call_counter(&mut self, space: AddressSpaceId, end: u64) -> Option<u64> {
-        let mut last_bytes = [0; CALL_BYTES];
-        let call = end.checked_sub(CALL_BYTES as u64)?..end;
-        if !self.os.is_generated_code(space, call.clone()) {
-            return None;
-        }
-        self.platform.read(space, call.start, &mut last_bytes).ok()?;
-        let code = self.counters.calls.replaced_code(last_bytes)?;
+        // The call may be shorter than the longest instruction, and at the start of its mapping.
+        let mut starts = end.checked_sub(MAX_INSTRUCTION_BYTES as u64)?..end;
+        let first = starts.find(|&start| self.os.is_generated_code(space, start..end))?;
+        let mut bytes = vec![0; (end - first) as usize];
+        self.platform.read(space, first, &mut bytes).ok()?;
+        let code = self.counters.calls.replaced_code(&bytes)?;
         let start = end - code.len() as u64;
-        if !self.os.is_generated_code(space, start..end) {
-            return None;
-        }
         self.platform.write(space, start, code).ok()?;
         Some(start)
     }
@@ -382,7 +374,14 @@ impl Core {
             if (trap.signal, trap.number) != (libc::SIGTRAP as u64, DEBUG_TRAP) {
                 break;
             }
-            trace.add(&instruction, &code, self.regs.pc, self.platform.is_file_code(space, pc));
+            let origin = if self.platform.is_file_code(space, pc) {
+                Origin::File
+            } else if self.platform.is_shared_object(space, pc) {
+                Origin::SharedMemory
+            } else {
+                Origin::PrivateMemory
+            };
+            trace.add(&instruction, &code, self.regs.pc, origin);
             if TRACE_LENGTHS.contains(&len) && trace.best(space.0, 2).is_some() {
                 break;
             }

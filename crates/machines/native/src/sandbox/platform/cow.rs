@@ -295,9 +295,11 @@ impl Platform {
             let copy = self.copy_of(&chunk, region.skip_bytes(chunk.start - range.start))?;
             return self.insert_region(space, chunk, copy);
         }
+        // The extent of a window looks like any other hole, so a consolidation may have moved pages into it.
+        let place = |base: u64| base + chunk.start % WINDOW_BYTES..base + (chunk.end - 1) % WINDOW_BYTES + 1;
         let base = match state.copies.windows.get(&window) {
-            Some(&base) => base,
-            None => self.reserve(WINDOW_BYTES)?,
+            Some(&base) if self.extents.is_unused(place(base)) => base,
+            _ => self.reserve(WINDOW_BYTES)?,
         };
         self.spaces.get_mut(&space).ok_or(OutOfMemory)?.copies.windows.insert(window, base);
         let source = region.skip_bytes(chunk.start - range.start).file_range(&chunk);
