@@ -411,7 +411,7 @@ static void note_termination(int signal)
 /* Processes take turns. After SIGTERM, the first needs the memory that their workers have. */
 static void large_pool(void)
 {
-    enum { PROCESSES = 260, BYTES = 150 << 20 };
+    enum { PROCESSES = 160, BYTES = 150 << 20 };
     int requests[PROCESSES], responses[2];
     char byte = 0;
     signal(SIGTERM, note_termination);

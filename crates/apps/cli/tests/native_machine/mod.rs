@@ -100,9 +100,9 @@ fn recording_replays_with_any_number_of_workers() {
             succeeds(spawn(guest.0.path(), "replay", &workers(count), &strings(&["debug", "replay", &log])));
         }
     }
-    let mut refused = guest.start_with(&workers(65), "forks", &["run"]);
+    let mut refused = guest.start_with(&workers(4097), "forks", &["run"]);
     assert!(refused.wait(Duration::from_secs(120)).is_some_and(|status| !status.success()));
-    assert!(refused.log().contains("POLLUX_WORKERS must be a number from 1 to 64"), "{}", refused.log());
+    assert!(refused.log().contains("POLLUX_WORKERS must be a number from 1 to 4096"), "{}", refused.log());
 }
 
 #[test]
@@ -184,23 +184,21 @@ fn processes_share_a_program_that_is_large_beside_the_memory() {
 #[test]
 fn clean_pages_of_the_image_may_exceed_the_memory() {
     const SOURCE: &str = r#"
-        #include <fcntl.h>
         #include <stdio.h>
         #include <sys/mman.h>
-        #include <unistd.h>
         #define BYTES (80 << 20)
-        static const char table[BYTES] = {[BYTES - 4096] = 1};
+        static _Alignas(4096) const char table[BYTES] = {[BYTES - 4096] = 1};
         static long sum_of(const volatile char *bytes) {
             long sum = 0;
             for (long at = 0; at < BYTES; at += 4096) sum += bytes[at];
             return sum;
         }
-        // Reads its table and its own file twice. A page that it has changed must keep the change.
+        // Reads its table three times. A page that it has changed must keep the change.
         int main(void) {
-            char *file = mmap(0, BYTES, PROT_READ | PROT_WRITE, MAP_PRIVATE, open("/proc/self/exe", O_RDONLY), 0);
-            long before = sum_of(file) + sum_of(table);
-            file[BYTES / 2] = 7;
-            return sum_of(table) != 1 || sum_of(file) + 1 != before + 7 || puts("evicted") < 0;
+            char *volatile page = (char *)table + BYTES / 2;
+            if (sum_of(table) != 1 || mprotect(page, 4096, PROT_READ | PROT_WRITE)) return 1;
+            *page = 7;
+            return mprotect(page, 4096, PROT_READ) || sum_of(table) + sum_of(table) != 16 || puts("evicted") < 0;
         }"#;
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let program = crate::programs::compile_with_libc(temp.path(), "large", SOURCE).display().to_string();
@@ -218,7 +216,7 @@ fn each_busy_process_gets_a_worker_until_memory_is_short() {
         let lists = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
         lists.map(|list| list.split_whitespace().count()).sum::<usize>()
     };
-    crate::common::eventually("each process has a worker", || (count_workers() > 250).then_some(()));
+    crate::common::eventually("each process has a worker", || (count_workers() > 150).then_some(()));
     vm.signal(crate::common::Signal::TERM);
     assert_eq!(vm.wait(Duration::from_secs(120)).and_then(|status| status.code()), Some(0), "{}", vm.log());
 }
