@@ -187,13 +187,16 @@ POLLUX_TEST(kill_for_memory_releases_robust_mutexes) {
     for (int i = 0; i < 2; i++) pthread_mutex_init(&mutexes[i], &attributes);
     pid_t blocked = CHILD(
         OK(write(OK(open("/proc/self/oom_score_adj", O_WRONLY)), "1000", 4));
+        memset(map_private(200 * MIB), 1, 200 * MIB);
         pthread_mutex_lock(&mutexes[0]);
         pause());
-    wait_until_blocked(blocked);
+    while (!mutexes[0].__data.__lock) usleep(1000);
     pid_t running = CHILD(
         char *data = map_private(2048 * MIB);
         pthread_mutex_lock(&mutexes[1]);
         pthread_mutex_lock(&private);
+        // With a backup, another process can be killed only at a syscall of this one.
+        for (long at = 0; at < 450 * MIB; at += MIB) memset(data + at, 1, MIB), usleep(100);
         memset(data, 1, 2048 * MIB);
         OK(write(2, data, 1)));
     EQUAL(wait_status(blocked), SIGKILL);
