@@ -300,8 +300,7 @@ syscall_table! {
             `RLIMIT_RTTIME` have nothing to limit.";
         __NR_prlimit64 => sys_prlimit64, "As `setrlimit`.";
         __NR_getrusage => sys_getrusage, "All CPU time counts as user time. Page faults and block I/O are not \
-            counted. `ru_maxrss` is the largest resident size that the process or a reader of `/proc` has asked \
-            for.";
+            counted. `ru_maxrss` comes from occasional measurements, and can be too low.";
         __NR_prctl => sys_prctl, "Only the options for names, the parent-death signal, subreapers, dumpability, \
             capabilities, `no_new_privs`, seccomp, timer slack and huge pages exist. The parent-death signal is sent \
             when the parent process exits, not its thread.";
