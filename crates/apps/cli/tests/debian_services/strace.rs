@@ -21,7 +21,7 @@ mkdir root; mount -t tmpfs -o mode=755 none root; tar -C root -xf "$0"; user=$1;
 mkdir -p root/proc root/sys root/dev root/tmp; chmod 1777 root/tmp; hostname vm; echo 127.0.1.1 vm >> root/etc/hosts
 mount -t proc none root/proc; mount --rbind /sys root/sys; mount --rbind /dev root/dev; mount -t tmpfs none root/dev/shm
 exec strace -f -qq -e signal=none -e 'raw=!openat' -o strace.log chroot --userspec "$user" root \
-    /usr/bin/env -i PATH=/usr/sbin:/usr/bin LANG=C.UTF-8 TERM=xterm "$@"
+    /usr/bin/env -i PATH=/usr/sbin:/usr/bin TERM=xterm "$@"
 "#;
 /// The `execve` calls of `chroot`, `env` and the command itself.
 const SETUP_EXECS: usize = 3;
