@@ -351,8 +351,12 @@ impl Libos {
         self.sockets.table.get_mut(id).ok_or(Errno::EBADF)
     }
 
+    pub(super) fn is_at_socket_limit(&self) -> bool {
+        self.sockets.table.len() >= MAX_SOCKETS
+    }
+
     pub(crate) fn new_socket(&mut self, socket: Socket) -> Result<SocketId, Errno> {
-        if self.sockets.table.len() >= MAX_SOCKETS {
+        if self.is_at_socket_limit() {
             return Err(Errno::ENFILE);
         }
         let raw_address = (socket.icmp == Some(IcmpKind::Raw)).then(|| (Ip::any(socket.family), socket.icmp_version()));

@@ -8,6 +8,7 @@
 
 use crate::ids::SocketId;
 use crate::kernel::Libos;
+use crate::limit_counts::LimitKind;
 use crate::net::address::{Address, NIC_INDEX};
 use crate::net::ip::packet::{Header, TCP};
 use crate::net::socket::{SOCK_STREAM, SocketState, Transport};
@@ -56,7 +57,10 @@ impl Libos {
     /// Returns `None` if the SYN gets no response now. The client retransmits it.
     fn receive_syn(&mut self, listener: SocketId, endpoints: Endpoints, syn: &Segment) -> Option<()> {
         let now = self.now.0;
-        let is_at_limit = self.is_at_connection_limit();
+        let is_at_limit = self.is_at_connection_limit() || self.is_at_socket_limit();
+        if is_at_limit {
+            self.limit_counts.record(LimitKind::Network);
+        }
         let socket = self.socket_mut(listener).ok()?;
         let is_full = !socket.admits_peers();
         if is_full && socket.deferred_syns.len() < MAX_HANDSHAKES {
@@ -121,10 +125,11 @@ impl Libos {
         accepted.transport = Transport::Tcp(id);
         [accepted.local, accepted.remote] =
             [endpoints.local, endpoints.remote].map(|(ip, port)| Address::Inet(ip, port));
-        let is_established = phase == Phase::Open && listener.is_listening();
-        let Some(socket) = is_established.then(|| self.new_socket(accepted).ok()).flatten() else {
+        if phase != Phase::Open || !listener.is_listening() {
             return self.close_tcp(id, true);
-        };
+        }
+        // The limit on sockets does not apply, because the client is connected. The limit on connections bounds these.
+        let socket = self.sockets.table.insert(accepted);
         self.set_connection_owner(id, Owner::Socket(socket));
         self.sockets.counters.tcp.passive_opens += 1;
         if let Some(SocketState::Listening { queue, .. }) = self.sockets.table.get_mut(owner).map(|s| &mut s.state) {

@@ -183,6 +183,19 @@ impl Machine {
         fd
     }
 
+    /// Creates sockets until the machine has no room for another, and returns their descriptors.
+    pub(crate) fn open_all_sockets(&mut self) -> Vec<u64> {
+        let mut fds = Vec::new();
+        loop {
+            let result = self.syscall(SOCKET, &[2, STREAM, 0]);
+            if (result as i64) < 0 {
+                assert_eq!(result.wrapping_neg(), linux_raw_sys::errno::ENFILE.into());
+                return fds;
+            }
+            fds.push(result);
+        }
+    }
+
     pub(crate) fn accept(&mut self, listener: u64) -> u64 {
         self.syscall(ACCEPT4, &[listener, 0, 0, NONBLOCK])
     }

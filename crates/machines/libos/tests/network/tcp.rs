@@ -161,6 +161,22 @@ fn every_client_that_got_a_cookie_is_connected() {
 }
 
 #[test]
+fn clients_wait_at_the_limit_on_sockets() {
+    let (mut network, _) = connected();
+    let server = &mut network.machines[0];
+    let ack = start_handshake(server, 1000);
+    let fds = server.open_all_sockets();
+    server.inject(segment(1000, 1, ack, ACK, b""));
+    server.inject(segment(1001, 0, 0, SYN, b""));
+    assert!(server.take_frames().is_empty(), "neither client gets a reset");
+    assert_eq!(established_count(server), 2);
+    for &fd in &fds[..2] {
+        server.syscall(CLOSE, &[fd]);
+    }
+    start_handshake(server, 1001);
+}
+
+#[test]
 fn accept_responds_to_the_syn_that_a_full_queue_has_delayed() {
     let mut network = Network::new(LAN, 0);
     let listener = network.machines[0].serve(STREAM);
