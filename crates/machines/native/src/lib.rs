@@ -113,6 +113,6 @@ pub fn fuzz_snapshot(bytes: &[u8]) -> bool {
 
 /// Rejects every machine on hosts that cannot run guest code.
 #[cfg(not(target_arch = "x86_64"))]
-fn launch(_index: u64, _sizes: &[u64]) -> std::io::Result<std::convert::Infallible> {
+fn launch(_role: host::process::Role, _sizes: &[u64]) -> std::io::Result<std::convert::Infallible> {
     Err(std::io::Error::other("native workloads require an x86-64 host"))
 }

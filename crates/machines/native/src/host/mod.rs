@@ -5,6 +5,8 @@
 
 pub(crate) mod change_tracker;
 pub(crate) mod changes;
+mod child;
+pub(crate) mod fork_server;
 mod interrupter;
 pub(crate) mod machine;
 mod mapped_pages;

@@ -5,12 +5,11 @@
 //!
 //! Source: sched_setaffinity(2), proc_stat(5).
 
+use crate::host::child::Child;
 use crate::sys::{SchedulingHint, cpu_time, set_scheduling_hint};
-use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
-use std::process::Child;
 use std::time::{Duration, Instant};
 
 /// How often the choice is revised. `/proc/stat` counts in units of 10 ms.
@@ -27,8 +26,10 @@ pub(crate) struct Placement {
     is_parallel: bool,
     /// The CPU to which the group is pinned.
     cpu: Option<usize>,
-    /// The workers that run a detached thread.
+    /// The workers that run a detached thread, and the one that starts.
     detached: BTreeSet<usize>,
+    /// A worker that starts on the other CPUs.
+    starting: Option<usize>,
     has_short_slice: bool,
     /// How many workers, from the first on, have [`SchedulingHint::Background`].
     background_workers: usize,
@@ -49,6 +50,7 @@ impl Placement {
             is_parallel,
             cpu: None,
             detached: BTreeSet::new(),
+            starting: None,
             has_short_slice: false,
             background_workers: 0,
             sampled_at: Instant::now(),
@@ -102,7 +104,25 @@ impl Placement {
             self.detached.remove(&worker);
         }
         // An error leaves the affinity as it was, which costs only speed.
-        let _ = sched_setaffinity(Some(Pid::from_child(child)), &self.cpus(is_detached));
+        let _ = sched_setaffinity(Some(child.pid()), &self.cpus(is_detached));
+    }
+
+    /// Moves a new worker to the other CPUs. Its start takes milliseconds, which the group need not give up.
+    pub(crate) fn set_starting(&mut self, workers: &[Child], worker: usize) {
+        self.starting = Some(worker);
+        self.set_detached(workers, worker, true);
+    }
+
+    /// Leaves a child that is no worker to the kernel.
+    pub(crate) fn release(&self, child: &Child) {
+        let _ = sched_setaffinity(Some(child.pid()), &self.allowed);
+    }
+
+    /// Moves the worker of [`Placement::set_starting`] into the group, if it is among `started`.
+    pub(crate) fn add_started(&mut self, started: &[Child]) {
+        if let Some(worker) = self.starting.take_if(|worker| *worker < started.len()) {
+            self.set_detached(started, worker, false);
+        }
     }
 
     /// Lets the host's other threads preempt the workers of a machine that replays, because no client waits for those.
@@ -121,6 +141,9 @@ impl Placement {
     /// Records that the workers from `first` on have exited.
     pub(crate) fn forget_workers(&mut self, first: usize) {
         self.background_workers = self.background_workers.min(first);
+        if let Some(worker) = self.starting.take_if(|worker| *worker >= first) {
+            self.detached.remove(&worker);
+        }
     }
 
     /// Counts a request, and revises the choice if that is due.
@@ -195,7 +218,7 @@ mod tests {
 
     #[test]
     fn worker_has_a_long_time_slice_only_while_it_replays() {
-        let mut workers = [std::process::Command::new("sleep").arg("60").spawn().expect("start a process")];
+        let mut workers = [Child::spawn(std::process::Command::new("sleep").arg("60")).expect("start a process")];
         let mut placement = Placement::new(false);
         let mut slice_after = |is_replaying| {
             placement.set_replaying(&workers, is_replaying);

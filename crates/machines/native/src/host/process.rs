@@ -10,6 +10,8 @@
 //! that it could overwrite. Its launcher receives the runner and the root image through that socket.
 
 use crate::host::changes::{self, HEAP_RANGE, Pages};
+use crate::host::child::Child;
+use crate::host::fork_server::ForkServer;
 use crate::host::interrupter::{Interrupter, WorkerPids};
 use crate::host::machine::BuildError;
 use crate::host::mapped_pages::MappedPages;
@@ -23,15 +25,17 @@ use crate::memory_file::{self, CowBounds, END, MAILBOX, WRITE_LOG};
 use crate::runner::{Runner, TUNABLES};
 use crate::sys::{SchedulingHint, set_scheduling_hint};
 use rustix::event::{PollFd, PollFlags, Timespec};
-use rustix::net::{RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions};
+use rustix::net::{
+    AddressFamily, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketFlags, SocketType,
+};
+use rustix::process::{Signal, WaitId, WaitIdOptions};
 use std::fs::File;
 use std::io::{self, IoSlice, PipeReader, Read, Write};
 use std::os::fd::AsFd;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -45,21 +49,44 @@ const MAX_RESPONSE_TIMEOUTS: u32 = 6000;
 pub(crate) const HANG_TIMEOUT: Duration = RESPONSE_TIMEOUT.saturating_mul(MAX_RESPONSE_TIMEOUTS);
 /// With more workers, one syscall first checks whether any has exited.
 const MAX_POLLED_WORKERS: usize = 8;
+/// Further workers come from a fork server. A small pool saves its two processes.
+const MAX_EXECUTED_WORKERS: usize = 16;
 /// The environment variable that lowers the number of workers.
 const WORKERS_VARIABLE: &str = "POLLUX_WORKERS";
 
-/// The argument that selects the launcher. The worker's index and the sizes of its files follow it.
+/// The argument that selects the launcher. Its role and the sizes of its files follow it.
 const GUEST_PROCESS_ARG: &str = "guest-process";
+const FORK_SERVER_ARG: &str = "fork-server";
+
+/// What a launcher becomes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Role {
+    Worker { index: u64 },
+    ForkServer,
+}
+
+impl Role {
+    fn to_arg(self) -> String {
+        match self {
+            Self::Worker { index } => index.to_string(),
+            Self::ForkServer => FORK_SERVER_ARG.into(),
+        }
+    }
+
+    fn from_arg(arg: &str) -> Option<Self> {
+        if arg == FORK_SERVER_ARG { Some(Self::ForkServer) } else { Some(Self::Worker { index: arg.parse().ok()? }) }
+    }
+}
 
 /// Becomes a worker and never returns, if this process was spawned as one. A program that uses [`crate::NativeMachine`]
 /// must call this first in `main`.
 pub fn run_if_guest_process() {
     let mut args = std::env::args_os().skip(1);
     if args.next().is_some_and(|mode| mode == GUEST_PROCESS_ARG)
-        && let Some([index, sizes @ ..]) =
-            args.map(|arg| arg.to_str()?.parse().ok()).collect::<Option<Vec<_>>>().as_deref()
+        && let Some(role) = args.next().and_then(|arg| Role::from_arg(arg.to_str()?))
+        && let Some(sizes) = args.map(|arg| arg.to_str()?.parse().ok()).collect::<Option<Vec<_>>>()
     {
-        let Err(error) = crate::launch(*index, sizes);
+        let Err(error) = crate::launch(role, &sizes);
         eprintln!("cannot launch the runner: {error}");
         std::process::exit(1);
     }
@@ -121,6 +148,8 @@ pub(crate) struct PoolOptions {
 /// The workers of a machine, which are killed on drop.
 pub(crate) struct WorkerPool {
     children: Vec<Child>,
+    /// It has the current runner and memory file, because it ends whenever workers are killed.
+    fork_server: Option<ForkServer>,
     pids: WorkerPids,
     /// Runs from the first run of a machine with several CPUs.
     interrupter: Option<Interrupter>,
@@ -178,6 +207,7 @@ impl WorkerPool {
         let is_full = kind == PoolKind::Full;
         let mut pool = Self {
             children: Vec::new(),
+            fork_server: None,
             pids: WorkerPids::default(),
             interrupter: None,
             cpus,
@@ -269,15 +299,24 @@ impl WorkerPool {
         self.pids.lock().truncate(first);
         let mut killed = self.children.split_off(first);
         // An observer's sandbox allows no signals. Its workers exit when the doorbell is closed.
-        killed.retain_mut(|child| child.kill().is_ok());
+        killed.retain(|child| child.kill().is_ok());
         for mut child in killed {
             _ = child.wait();
         }
         self.placement.forget_workers(first);
-        // A worker that was still starting has left its descriptors in the socket.
+        self.stop_launchers();
+    }
+
+    /// Ends the fork server. No worker may be starting.
+    fn stop_launchers(&mut self) {
+        if let Some(server) = &mut self.fork_server {
+            server.kill();
+        }
+        // A launcher that was still starting has left its descriptors in the socket.
         while let Some([_, stderr]) = &self.pipes
             && matches!(rustix::net::recv(stderr, &mut [0], RecvFlags::DONTWAIT), Ok((1, _)))
         {}
+        self.fork_server = None;
     }
 
     /// Gives a sleeping machine another memory file.
@@ -303,7 +342,7 @@ impl WorkerPool {
 
     /// See [`Placement::set_replaying`].
     pub(crate) fn set_replaying(&mut self, is_replaying: bool) {
-        let started = (self.mailbox.get(Word::Workers) as usize).min(self.children.len());
+        let started = self.started_count();
         self.placement.set_replaying(&self.children[..started], is_replaying && self.kind == PoolKind::Full);
     }
 
@@ -332,9 +371,9 @@ impl WorkerPool {
     /// the machine is lost.
     pub(crate) fn replace_runner(&mut self, source: Self) -> Result<(), BuildError> {
         // The exits take milliseconds, and overlap with the copy. A worker that has started only waits for the token.
-        let started = (self.mailbox.get(Word::Workers) as usize).min(self.children.len());
-        let mut old = Vec::from_iter(self.children.drain(..started));
-        for child in &mut old {
+        let started = self.started_count();
+        let old = Vec::from_iter(self.children.drain(..started));
+        for child in &old {
             child.kill()?;
         }
         self.sleep();
@@ -391,15 +430,46 @@ impl WorkerPool {
     }
 
     fn spawn(&mut self) -> io::Result<()> {
+        let child = self.spawn_launcher(Role::Worker { index: self.children.len() as u64 }, None)?;
+        self.add_worker(child);
+        Ok(())
+    }
+
+    /// Adds a worker through the fork server, unless that has none ready.
+    fn fork_worker(&mut self) -> io::Result<()> {
+        let Some(server) = &self.fork_server else {
+            let (socket, server_socket) =
+                rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+            let process = self.spawn_launcher(Role::ForkServer, Some(server_socket.as_fd()))?;
+            self.placement.release(&process);
+            self.fork_server = Some(ForkServer::new(process, socket));
+            return Ok(());
+        };
+        if let Some(child) = server.start_worker(self.children.len())? {
+            self.add_worker(child);
+        }
+        Ok(())
+    }
+
+    fn add_worker(&mut self, child: Child) {
+        self.mailbox.pid(self.children.len()).store(child.id(), Relaxed);
+        self.pids.lock().push(child.pid());
+        self.children.push(child);
+    }
+
+    /// Executes a launcher. It receives the runner, the root image, and then `socket`.
+    fn spawn_launcher(&self, role: Role, socket: Option<BorrowedFd<'_>>) -> io::Result<Child> {
         let [doorbell, stderr] = self.pipes.as_ref().ok_or(io::ErrorKind::BrokenPipe)?;
         let parts = self.files.runner.image.parts.iter().chain(&self.files.root.parts);
-        let (fds, sizes): (Vec<_>, Vec<_>) = parts.map(|(file, len)| (file.as_fd(), len.to_string())).unzip();
-        let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(Image::MAX_PARTS + 1))];
+        let (mut fds, sizes): (Vec<_>, Vec<_>) = parts.map(|(file, len)| (file.as_fd(), len.to_string())).unzip();
+        fds.extend(socket);
+        let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(Image::MAX_PARTS + 2))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&fds));
         rustix::net::sendmsg(&self.socket, &[IoSlice::new(&[0])], &mut control, SendFlags::DONTWAIT)?;
-        let child = Command::new("/proc/self/exe")
-            .args([GUEST_PROCESS_ARG, &self.children.len().to_string()])
+        let mut command = Command::new("/proc/self/exe");
+        command
+            .args([GUEST_PROCESS_ARG, &role.to_arg()])
             .args(sizes)
             .env_clear()
             .env("GLIBC_TUNABLES", TUNABLES)
@@ -407,17 +477,17 @@ impl WorkerPool {
             .stdout(Stdio::from(self.memory.try_clone()?))
             .stderr(stderr.try_clone()?)
             // Ctrl-C must reach only the host process, which shuts the machine down cleanly.
-            .process_group(if self.kind == PoolKind::Full { 0 } else { rustix::process::getpgrp().as_raw_pid() })
-            .spawn()?;
-        self.mailbox.pid(self.children.len()).store(child.id(), Relaxed);
-        self.pids.lock().push(Pid::from_child(&child));
-        self.children.push(child);
-        Ok(())
+            .process_group(if self.kind == PoolKind::Full { 0 } else { rustix::process::getpgrp().as_raw_pid() });
+        Child::spawn(&mut command)
     }
 
     /// Returns the number of workers, including one that is still starting.
     pub(crate) fn worker_count(&self) -> usize {
         self.children.len()
+    }
+
+    fn started_count(&self) -> usize {
+        (self.mailbox.get(Word::Workers) as usize).min(self.children.len())
     }
 
     /// Returns the most workers that the host allows.
@@ -434,10 +504,14 @@ impl WorkerPool {
         let count = self.children.len();
         if self.mailbox.get(Word::Workers) as usize != count {
             self.check();
-        } else if count < self.max_workers
-            && let Err(error) = self.spawn()
-        {
-            self.stop_growing(&error);
+        } else if count < self.max_workers {
+            self.placement.add_started(&self.children);
+            let result = if count < MAX_EXECUTED_WORKERS { self.spawn() } else { self.fork_worker() };
+            if let Err(error) = result {
+                self.stop_growing(&error);
+            } else if self.children.len() > count {
+                self.placement.set_starting(&self.children, count);
+            }
         }
     }
 
@@ -446,6 +520,7 @@ impl WorkerPool {
             self.abort(&format!("cannot start a worker: {error}"));
         }
         tracing::warn!(%error, "cannot start another worker; switches between processes may be slow");
+        self.stop_launchers();
         // The host may limit the tasks of this process, whose own threads must still be able to start.
         self.max_workers = self.children.len() - self.children.len() / 8;
     }
@@ -472,7 +547,7 @@ impl WorkerPool {
     /// Interrupts the guest code that a worker runs.
     pub(crate) fn interrupt(&self, worker: usize) {
         if let Some(child) = self.children.get(worker) {
-            let _ = rustix::process::kill_process(Pid::from_child(child), Signal::VTALARM);
+            let _ = rustix::process::kill_process(child.pid(), Signal::VTALARM);
         }
     }
 
@@ -508,6 +583,8 @@ impl WorkerPool {
         self.mailbox.write_with_attachments(None, request, attachments)?;
         self.requests = self.requests.wrapping_add(1);
         self.checked_at = Instant::now();
+        let started = self.started_count();
+        self.placement.add_started(&self.children[..started]);
         self.placement.update(&self.children, self.checked_at);
         self.timeouts = self.timeouts.map(|_| 0);
         self.mailbox.word(Word::Stop).store(0, Relaxed);
@@ -597,6 +674,11 @@ impl WorkerPool {
         if self.children.len() > MAX_POLLED_WORKERS && !has_exited_child() {
             return Ok(());
         }
+        if self.started_count() == self.children.len()
+            && let Some(status) = self.fork_server.as_mut().and_then(ForkServer::exit_status)
+        {
+            self.stop_growing(&format!("the fork server has ended ({status})"));
+        }
         let mut pids = self.pids.lock();
         let mut children = self.children.iter_mut().enumerate();
         let Some((index, status)) = children.find_map(|(index, child)| Some((index, child.try_wait().ok()??))) else {
@@ -608,6 +690,7 @@ impl WorkerPool {
             return Err(io::Error::other(format!("a worker has ended ({status})")));
         }
         self.children.pop();
+        self.placement.forget_workers(index);
         // An init system sends these signals to every process, and a worker ignores them only once it has started.
         if !matches!(status.signal(), Some(libc::SIGTERM | libc::SIGHUP)) {
             self.stop_growing(&status);

@@ -2,8 +2,8 @@
 //!
 //! Source: proc_pid_status(5).
 
+use crate::host::child::Child;
 use std::io::{self, Read};
-use std::process::Child;
 use std::time::{Duration, Instant};
 
 /// A worker is measured again when it has used this much CPU time, because it allocates nothing while it waits.

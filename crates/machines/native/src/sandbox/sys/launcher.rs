@@ -9,6 +9,7 @@
 //! Source: the System V ABI for AMD64, 3.4, "Process Initialization".
 
 use super::{memory, sandbox};
+use crate::host::process::Role;
 use crate::memory_file::{PAGE, ROOT_ADDRESS, RUNNER_ADDRESS};
 use crate::runner::{INTERFACE_VERSION, TUNABLES, elf};
 use crate::sys::file_mapping::FileMapping;
@@ -20,7 +21,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::convert::Infallible;
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, IoSliceMut};
+use std::io::{self, IoSliceMut, Read, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::IntoRawFd;
 use std::os::unix::ffi::OsStrExt;
@@ -41,12 +42,14 @@ const INTERPRETER: &str = "/lib64/ld-linux-x86-64.so.2";
 #[unsafe(link_section = ".pollux.interface")]
 pub(crate) static VERSION: u32 = INTERFACE_VERSION;
 
-/// Starts the runner as worker `index`. `sizes` has the size of the runner, and then of each part of the root image.
-pub(crate) fn launch(index: u64, sizes: &[u64]) -> io::Result<Infallible> {
+/// Starts the runner as a worker. `sizes` has the size of the runner, and then of each part of the root image.
+pub(crate) fn launch(role: Role, sizes: &[u64]) -> io::Result<Infallible> {
     if !memory::is_guest_range_free()? {
         return execute_again();
     }
-    let files = Vec::from_iter(receive_files()?.into_iter().zip(sizes.iter().copied()));
+    let mut received = receive_files()?;
+    let socket = if role == Role::ForkServer { received.pop() } else { None };
+    let files = Vec::from_iter(received.into_iter().zip(sizes.iter().copied()));
     if files.len() != sizes.len() {
         return Err(io::ErrorKind::NotFound.into());
     }
@@ -56,8 +59,12 @@ pub(crate) fn launch(index: u64, sizes: &[u64]) -> io::Result<Infallible> {
     // This function does not return, so the mapping stays.
     let root = FileMapping::new(root, Some(ROOT_ADDRESS as usize))?;
     let leftovers = leftover_ranges()?;
-    let stack = initial_stack(&program, [index, root.bytes().len() as u64]);
     drop(files);
+    let index = match role {
+        Role::Worker { index } => index,
+        Role::ForkServer => serve_forks(socket.ok_or(io::ErrorKind::NotFound)?)?,
+    };
+    let stack = initial_stack(&program, [index, root.bytes().len() as u64]);
     close_inherited_files()?;
     rustix::thread::set_name(c"pollux-worker")?;
     // The host thread must get to its wait before a worker runs, or no input can wake it.
@@ -79,6 +86,37 @@ pub(crate) fn launch(index: u64, sizes: &[u64]) -> io::Result<Infallible> {
             in("r14") size_of_val(&stack[..]),
             options(noreturn),
         )
+    }
+}
+
+/// Runs the [fork server](crate::host::fork_server). Returns the worker's index in each spare process that gets one. The
+/// server and its last spare exit when the host process closes `socket`.
+fn serve_forks(mut socket: File) -> io::Result<u64> {
+    sandbox::ignore_termination_signals();
+    rustix::thread::set_name(c"pollux-launcher")?;
+    loop {
+        let (mut taken_reader, mut taken_writer) = io::pipe()?;
+        let flags = i64::from(libc::CLONE_PARENT | libc::SIGCHLD);
+        // SAFETY: this process has one thread, so its copy finds no lock held. The C library's copy of the thread's ID is
+        // stale there, and only names the owner of a lock.
+        let pid = unsafe { libc::syscall(libc::SYS_clone, flags, 0i64, 0i64, 0i64, 0i64) };
+        if pid < 0 {
+            return Err(io::Error::last_os_error());
+        }
+        if pid == 0 {
+            let mut index = [0; size_of::<u64>()];
+            let announced = socket.write_all(&rustix::process::getpid().as_raw_pid().to_ne_bytes());
+            if announced.and_then(|()| socket.read_exact(&mut index)).is_err() {
+                std::process::exit(0);
+            }
+            // The server may have been killed.
+            _ = taken_writer.write_all(&[0]);
+            return Ok(u64::from_ne_bytes(index));
+        }
+        drop(taken_writer);
+        if taken_reader.read_exact(&mut [0]).is_err() {
+            std::process::exit(0);
+        }
     }
 }
 
@@ -131,7 +169,7 @@ fn execute_again() -> io::Result<Infallible> {
 
 /// Receives the descriptors that the host process has queued on standard error, which is a socket.
 fn receive_files() -> io::Result<Vec<File>> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(crate::Image::MAX_PARTS + 1))];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(crate::Image::MAX_PARTS + 2))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     rustix::net::recvmsg(io::stderr(), &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::DONTWAIT)?;
     match control.drain().next() {

@@ -160,14 +160,18 @@ pub(crate) fn confine() -> io::Result<()> {
     install_filter(filter(ALLOWED_SYSCALLS, &exact, libc::SECCOMP_RET_TRAP))
 }
 
-/// Confines this process for a runner that has not started. Other syscalls fail with `ENOSYS`, because the C library of
-/// a later runner may try some that it can do without.
-pub(super) fn confine_launcher() -> io::Result<()> {
-    // An init system sends these to every process. The host process then needs this one to hand over or shut down.
+/// An init system sends these signals to every process. The host process then needs this one to hand over or shut down.
+pub(super) fn ignore_termination_signals() {
     for signal in [libc::SIGTERM, libc::SIGHUP] {
         // SAFETY: this installs no handler.
         unsafe { libc::signal(signal, libc::SIG_IGN) };
     }
+}
+
+/// Confines this process for a runner that has not started. Other syscalls fail with `ENOSYS`, because the C library of
+/// a later runner may try some that it can do without.
+pub(super) fn confine_launcher() -> io::Result<()> {
+    ignore_termination_signals();
     // Fail now if `enable_faulting` would.
     set_faulting((libc::SYS_prctl, [libc::PR_SET_TSC, libc::PR_TSC_ENABLE]))?;
     rustix::thread::set_no_new_privs(true)?;
