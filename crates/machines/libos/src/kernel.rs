@@ -25,7 +25,7 @@ use crate::ipc::mqueue::PosixQueues;
 use crate::ipc::msg::MessageQueues;
 use crate::ipc::sem::Semaphores;
 use crate::ipc::shm::Segments;
-use crate::limit_counts::LimitCounts;
+use crate::limit_counts::{LimitCounts, LimitKind};
 use crate::mm::address_space::{AddressSpace, Backing, SharedObject};
 use crate::mm::libraries::LibraryAddresses;
 use crate::mm::objects::ObjectUsage;
@@ -423,6 +423,11 @@ impl Libos {
     #[must_use]
     pub fn limit_counts(&self) -> &LimitCounts {
         &self.limit_counts
+    }
+
+    /// Counts that the guest has reached a limit of the backend.
+    pub fn record_limit(&mut self, kind: LimitKind) {
+        self.limit_counts.record(kind);
     }
 
     /// Returns the number of threads in all processes.

@@ -38,11 +38,13 @@ pub enum LimitKind {
     Network,
     /// A process had to share a worker. Only the backend counts this.
     Workers,
+    /// A syscall instruction or a loop could not be patched. Only the backend counts this.
+    Patches,
 }
 
 impl LimitKind {
     /// All kinds.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::Memory,
         Self::KernelMemory,
         Self::Tasks,
@@ -59,6 +61,7 @@ impl LimitKind {
         Self::Ports,
         Self::Network,
         Self::Workers,
+        Self::Patches,
     ];
 
     /// Returns the name in events and metrics.
@@ -81,6 +84,7 @@ impl LimitKind {
             Self::Ports => "ports",
             Self::Network => "network",
             Self::Workers => "workers",
+            Self::Patches => "patches",
         }
     }
 }

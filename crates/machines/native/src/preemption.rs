@@ -36,6 +36,9 @@ const MIN_DETACHED_LIMIT: Duration = Duration::from_millis(100);
 /// A backup starts a step only when the primary has finished it. A longer one would delay a takeover as much, and
 /// finally count as a stall.
 pub(crate) const MAX_REPLAYED_STEP: Duration = Duration::from_millis(500);
+/// A detached thread that may have changed more memory than this stays detached until [`MAX_REPLAYED_STEP`]. Most such
+/// computations end by themselves in less time than logging their state would take.
+pub(crate) const MAX_DETACHED_STATE_BYTES: u64 = 16 << 20;
 /// A thread runs for at least this multiple of the cost of preempting it.
 const COST_FACTOR: u32 = 5;
 /// Estimated cost of sending one byte to a replica, and of one tracking fault.

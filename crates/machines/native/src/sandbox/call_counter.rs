@@ -19,7 +19,7 @@
 
 use crate::sandbox::code::new_decoder;
 use crate::sandbox::counter::{MAX_INSTRUCTION_BYTES, encode_countdown, encode_exit, is_traceable, is_x87};
-use crate::sandbox::patch::{INVALID_OPCODES, Patch, Stubs, stub_address};
+use crate::sandbox::patch::{CS_PREFIX, INVALID_OPCODES, Patch, Stubs, stub_address};
 use crate::sandbox::sys::enter::PC_ADDRESS;
 use crate::sandbox::sys::memory::LOW_STUBS;
 use iced_x86::{Code, FlowControl, Instruction, Mnemonic, OpKind, Register};
@@ -30,7 +30,6 @@ use std::ops::RangeInclusive;
 /// `call *disp32`, without the address.
 const CALL_OPCODE: [u8; 3] = [0xff, 0x14, 0x25];
 pub(crate) const CALL_BYTES: usize = CALL_OPCODE.len() + 4;
-const CS_PREFIX: u8 = 0x2e;
 /// How far before the end of the call another instruction may have begun: in the three low bytes of the slot's address.
 pub(crate) const INNER_DISTANCES: RangeInclusive<usize> = 2..=4;
 /// Where a stub has its slot. The low byte of that address is an invalid opcode for every other stub.
@@ -40,7 +39,7 @@ const ENTRY_OFFSET: u64 = SLOT_OFFSET + 8;
 const SKIP_RETURN_ADDRESS: [u8; 5] = [0x48, 0x8d, 0x64, 0x24, 0x08];
 const RESTORE_RETURN_ADDRESS: [u8; 5] = [0x48, 0x8d, 0x64, 0x24, 0xf8];
 const RET: u8 = 0xc3;
-/// Stubs are never freed, and syscalls need the others.
+/// These stubs are never freed, because a runtime may copy or share its code. The same program needs the same ones again.
 const MAX_COUNTERS: usize = 1024;
 
 /// Returns whether the instruction is the check for interrupts that V8 has in each loop and function. It reads a field of
@@ -131,8 +130,11 @@ impl CallCounters {
         };
         let index = match self.stub_by_code.get(code) {
             Some(&index) => index,
-            None if self.stub_by_code.len() >= MAX_COUNTERS => return None,
-            None => stubs.allocate_pair(|index| LOW_STUBS.contains(&stub_address(index)) && traps_inside(index))?,
+            None if self.stub_by_code.len() >= MAX_COUNTERS => {
+                stubs.set_has_run_out();
+                return None;
+            }
+            None => stubs.allocate_pair(LOW_STUBS.start, traps_inside)?,
         };
         self.stub_by_code.insert(code.to_vec(), index);
         self.code_by_stub.insert(index, code.to_vec());

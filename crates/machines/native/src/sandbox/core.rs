@@ -33,7 +33,7 @@ use crate::sandbox::platform::Platform;
 use crate::sandbox::sys::enter::{self, COUNTER_PASSES, COUNTER_STUB, ENTRY_CANCELLED, INTERRUPTED, Trap};
 use crate::sandbox::sys::heap;
 use pollux_libos::GrowthRequest;
-use pollux_libos::{AddressSpaceId, Backend, Libos, LibosConfig, NextAction, ORBIT_CONSOLE, Regs, TaskId};
+use pollux_libos::{AddressSpaceId, Backend, Libos, LibosConfig, LimitKind, NextAction, ORBIT_CONSOLE, Regs, TaskId};
 use pollux_types::{Clock, Digest, Icount, Input, Output, VirtTime};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -674,11 +674,19 @@ impl Core {
         {
             return;
         }
-        let Some(patch) = self.stubs.patch(site, &code, self.regs.general[RAX]) else { return };
+        let Some(patch) = self.stubs.patch(site, &code, self.regs.general[RAX]) else {
+            return self.count_lack_of_stubs();
+        };
         let (stub, bytes) = patch.stub;
         if self.platform.write_stub(stub, &bytes) {
             // If this fails, the syscall keeps trapping.
             self.platform.patch_code(space, patch.site.0, patch.site.1);
+        }
+    }
+
+    fn count_lack_of_stubs(&mut self) {
+        if self.stubs.take_has_run_out() {
+            self.os.record_limit(LimitKind::Patches);
         }
     }
 

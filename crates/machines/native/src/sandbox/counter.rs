@@ -6,9 +6,12 @@
 //! ```text
 //! a branch with a 32-bit distance:  call stub         stub:  count; jmp target
 //! another long instruction:         jmp stub          stub:  the instruction; count; jmp next
+//! a pair of short instructions:     cs cs jmp stub    stub:  both instructions; count; jmp next
 //! ```
 //!
-//! Only one instruction changes, so no jump can land inside a patch. The primary chooses the site and logs it.
+//! A pair is used only in a loop that has neither of the others. Its prefixes and the choice of its stub put an invalid
+//! opcode where the second instruction began, whose trap [`Counters::enter_pair`] resolves. The primary chooses the site
+//! and logs it.
 //!
 //! Generated code may be read, moved and rewritten, so it gets such a counter only at a safepoint poll of HotSpot. That JVM
 //! does not move code, and neither reads nor changes these instructions. Source: OpenJDK, JEP 312, "Thread-Local
@@ -17,7 +20,9 @@
 use crate::preemption::CounterSite;
 use crate::sandbox::call_counter::{self, CallCounters};
 use crate::sandbox::code::new_decoder;
-use crate::sandbox::patch::{Patch, Stubs, distance, encode_jump, encode_leave, encode_store, stub_address};
+use crate::sandbox::patch::{
+    CS_PREFIX, INVALID_OPCODES, Patch, Stubs, distance, encode_jump, encode_leave, encode_store, stub_address,
+};
 use crate::sandbox::sys::enter::{COUNTDOWN_ADDRESS, COUNTER_STUB, SCRATCH_ADDRESS, STUB_INDEX_ADDRESS};
 use crate::sandbox::sys::memory::{LOW_STUBS, is_guest_address};
 use iced_x86::{Code, FlowControl, Instruction, Mnemonic, Register};
@@ -26,9 +31,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) const MAX_INSTRUCTION_BYTES: usize = 15;
 const JUMP_BYTES: usize = 5;
+/// The byte of a pair's jump at which the second instruction began. It is the second byte of the distance.
+const PAIR_TRAP_OFFSET: usize = 2;
+/// A thread may resume at the second instruction of a pair. After this many traps there, a branch must lead to it.
+const MAX_PAIR_ENTRIES: u32 = 64;
 /// The length of the instruction that restores `rcx`.
 const RESTORE_BYTES: usize = 8;
-/// Stubs are never freed, and syscalls need the others.
+/// Syscalls need the other stubs.
 const MAX_COUNTERS: usize = 2048;
 /// A counter that runs more often than once in this many instructions slows its loop down noticeably.
 const COSTLY_PERIOD: usize = 48;
@@ -42,12 +51,35 @@ struct Counter {
     next: u64,
 }
 
+/// The writes that add a counter, and the index of its stub.
+pub(crate) struct CounterPatch {
+    pub(crate) index: usize,
+    pub(crate) patch: Patch,
+}
+
+/// A thread's arrival at the second instruction of a pair.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) struct PairEntry {
+    /// Where that instruction is in the stub.
+    pub(crate) moved_pc: u64,
+    pub(crate) site: u64,
+    /// The original instructions, if the traps are so frequent that they should be restored.
+    pub(crate) code_to_restore: Option<Vec<u8>>,
+}
+
 /// A machine's counters, keyed by the index of their stubs.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Counters {
     by_stub: BTreeMap<usize, Counter>,
     by_site: BTreeMap<(u64, Vec<u8>), usize>,
     pub(crate) calls: CallCounters,
+    /// The stubs that only HotSpot's generated code uses. They are free when the address spaces with that code have ended. The
+    /// patched code of a file outlives its processes.
+    #[serde(default)]
+    generated: BTreeSet<usize>,
+    /// How often threads have arrived at the second instruction of a pair, by its address.
+    #[serde(default)]
+    pair_entries: BTreeMap<u64, u32>,
 }
 
 pub(crate) fn decode(code: &[u8], pc: u64) -> Instruction {
@@ -65,10 +97,47 @@ pub(super) fn is_x87(code: &[u8]) -> bool {
 
 /// Returns whether the instruction does the same at another address.
 fn is_movable(instruction: &Instruction, code: &[u8]) -> bool {
-    instruction.len() >= JUMP_BYTES
-        && instruction.flow_control() == FlowControl::Next
+    instruction.flow_control() == FlowControl::Next
         && instruction.memory_base() != Register::EIP
+        && !instruction.is_string_instruction()
         && !is_x87(code)
+}
+
+/// Returns the length of the first instruction, if `code` is exactly a pair that a jump can replace.
+fn first_of_pair(code: &[u8]) -> Option<usize> {
+    let first = decode(code, 0);
+    let (first_code, second_code) = code.split_at_checked(first.len())?;
+    let second = decode(second_code, 0);
+    let lengths_fit = (PAIR_TRAP_OFFSET..JUMP_BYTES).contains(&first.len())
+        && (JUMP_BYTES - PAIR_TRAP_OFFSET..JUMP_BYTES).contains(&second.len())
+        && second.len() == second_code.len();
+    let can_move = |instruction, code| is_traceable(instruction) && is_movable(instruction, code);
+    (lengths_fit && can_move(&first, first_code) && can_move(&second, second_code)).then_some(first.len())
+}
+
+/// Returns what replaces `code` at `site` so that it leads to the stub `index`, or `None` if that stub does not fit.
+fn encode_site(site: u64, code: &[u8], index: usize) -> Option<SitePatch> {
+    let stub = stub_address(index);
+    if is_long_branch(&decode(code, site)) {
+        // The branch keeps its opcode.
+        let jump_at = site + (code.len() - JUMP_BYTES) as u64;
+        let jump = encode_jump(distance(jump_at, stub)?);
+        return Some(SitePatch { addr: jump_at + 1, bytes: jump[1..].to_vec() });
+    }
+    let first_len = first_of_pair(code);
+    let mut bytes = vec![CS_PREFIX; first_len.map_or(0, |len| len - PAIR_TRAP_OFFSET)];
+    bytes.extend(encode_jump(distance(site + bytes.len() as u64, stub)?));
+    if first_len.is_some_and(|len| !INVALID_OPCODES.contains(&bytes[len])) {
+        return None;
+    }
+    // `nop`s follow the jump, so that a later scan can decode the function.
+    bytes.resize(code.len(), 0x90);
+    Some(SitePatch { addr: site, bytes })
+}
+
+struct SitePatch {
+    addr: u64,
+    bytes: Vec<u8>,
 }
 
 /// Returns whether the instruction can be a part of a safepoint poll, which reads a field of the thread in `r15`.
@@ -140,6 +209,7 @@ struct Candidate {
     code: Vec<u8>,
     /// It is no branch, and would be moved into the stub.
     is_moved: bool,
+    is_pair: bool,
     /// How often it would have counted.
     passes: usize,
 }
@@ -153,6 +223,8 @@ pub(crate) struct Trace {
     loads: BTreeMap<Register, Candidate>,
     /// In generated code, the instructions since the last one that a call cannot replace.
     run: Vec<Candidate>,
+    /// In the code of a file, the last instruction.
+    previous: Option<Candidate>,
     branch_targets: BTreeSet<u64>,
     v8_checks: BTreeSet<u64>,
     len: usize,
@@ -165,10 +237,17 @@ impl Trace {
             candidates: BTreeMap::new(),
             loads: BTreeMap::new(),
             run: Vec::new(),
+            previous: None,
             branch_targets: BTreeSet::new(),
             v8_checks: BTreeSet::new(),
             len: 0,
         }
+    }
+
+    /// Keeps patches away from the branch targets that `counters` has found.
+    pub(crate) fn avoid_known_targets(&mut self, counters: &Counters) {
+        let entered = counters.pair_entries.iter().filter(|(_, count)| **count >= MAX_PAIR_ENTRIES);
+        self.branch_targets.extend(entered.map(|(addr, _)| *addr));
     }
 
     /// Records an instruction that has led to `next_pc`.
@@ -177,15 +256,20 @@ impl Trace {
         if next_pc != instruction.next_ip() {
             self.branch_targets.insert(next_pc);
         }
+        if instruction.flow_control() == FlowControl::ConditionalBranch {
+            self.branch_targets.insert(instruction.near_branch_target());
+        }
         let is_taken = is_long_branch(instruction) && next_pc == instruction.near_branch_target();
-        let is_movable = is_movable(instruction, code);
+        let is_movable = instruction.len() >= JUMP_BYTES && is_movable(instruction, code);
         let candidate = Candidate {
             addr: instruction.ip(),
             code: code[..instruction.len()].to_vec(),
             is_moved: !is_taken,
+            is_pair: false,
             passes: 0,
         };
         if origin == Origin::File {
+            self.count_pair(candidate.clone());
             if is_taken || is_movable {
                 self.count(candidate);
             }
@@ -206,6 +290,17 @@ impl Trace {
             }
         } else if let Some(load) = polled_register(instruction).and_then(|register| self.loads.remove(&register)) {
             self.count(load);
+        }
+    }
+
+    /// Counts `second` together with the instruction before it, if a jump can replace them.
+    fn count_pair(&mut self, second: Candidate) {
+        let Some(mut pair) = self.previous.replace(second.clone()) else { return };
+        let is_adjacent = pair.addr + pair.code.len() as u64 == second.addr;
+        pair.code.extend(second.code);
+        pair.is_pair = true;
+        if is_adjacent && first_of_pair(&pair.code).is_some() {
+            self.count(pair);
         }
     }
 
@@ -244,12 +339,15 @@ impl Trace {
         self.branch_targets.range(inside).next().is_some()
     }
 
-    /// Returns the rarest candidate that has run at least `min_passes` times. A branch is preferred.
+    /// Returns the rarest candidate that has run at least `min_passes` times. A branch is preferred, and a pair
+    /// comes last.
     pub(crate) fn best(&self, space: u32, min_passes: usize) -> Option<CounterSite> {
         let repeated = self.candidates.values().filter(|candidate| candidate.passes >= min_passes);
         let whole = repeated.filter(|candidate| !self.has_branch_into(candidate));
-        let best = whole.min_by_key(|candidate| candidate.passes + usize::from(candidate.is_moved))?;
-        let is_costly = best.passes * COSTLY_PERIOD > self.len;
+        let cost = |candidate: &&Candidate| (candidate.is_pair, candidate.passes + usize::from(candidate.is_moved));
+        let best = whole.min_by_key(cost)?;
+        // Code that was not traced may jump into a pair, and then traps each time.
+        let is_costly = best.is_pair || best.passes * COSTLY_PERIOD > self.len;
         Some(CounterSite { space, addr: best.addr, code: best.code.clone(), is_costly })
     }
 }
@@ -288,11 +386,12 @@ fn encode_count(stub: &mut Vec<u8>, index: usize, next: u64) -> Option<()> {
     Some(())
 }
 
-/// Returns the first instruction of `code`, which is at `site`, as it must be encoded at `to`.
+/// Returns `code`, which is at `site`, as it must be encoded at `to`. The instructions of a pair are too short to contain
+/// an address.
 fn relocate(code: &[u8], site: u64, to: u64) -> Option<Vec<u8>> {
     let mut decoder = new_decoder(code, site);
     let instruction = decoder.decode();
-    let mut moved = code[..instruction.len()].to_vec();
+    let mut moved = code.to_vec();
     if instruction.is_ip_rel_memory_operand() {
         let at = decoder.get_constant_offsets(&instruction).displacement_offset();
         let displacement = instruction.ip_rel_memory_address().wrapping_sub(to + moved.len() as u64) as i64;
@@ -302,31 +401,77 @@ fn relocate(code: &[u8], site: u64, to: u64) -> Option<Vec<u8>> {
 }
 
 impl Counters {
-    /// Returns the patch that counts at `site`, where `code` is, or `None` if that instruction does not allow one.
-    pub(crate) fn patch(&mut self, stubs: &mut Stubs, site: u64, code: &[u8]) -> Option<Patch> {
+    /// Returns the patch that counts at `site`, where `code` is, or `None` if those instructions do not allow one.
+    pub(crate) fn patch(&mut self, stubs: &mut Stubs, site: u64, code: &[u8], origin: Origin) -> Option<CounterPatch> {
         let instruction = decode(code, site);
         let is_branch = is_long_branch(&instruction);
-        let code = &code[..instruction.len()];
-        if !is_traceable(&instruction) || !is_branch && !is_movable(&instruction, code) {
+        let is_single = instruction.len() == code.len()
+            && code.len() >= JUMP_BYTES
+            && is_traceable(&instruction)
+            && (is_branch || is_movable(&instruction, code));
+        if !is_single && first_of_pair(code).is_none() {
             return None;
         }
-        let index = match self.by_site.get(&(site, code.to_vec())) {
-            Some(&index) => index,
-            None if self.by_site.len() >= MAX_COUNTERS => return None,
-            None => stubs.allocate_pair(|index| distance(site, stub_address(index)).is_some())?,
-        };
-        self.by_site.insert((site, code.to_vec()), index);
-        let (jump_at, next, mut stub) = match is_branch {
-            true => (instruction.next_ip() - JUMP_BYTES as u64, instruction.near_branch_target(), Vec::new()),
-            false => (site, instruction.next_ip(), relocate(code, site, stub_address(index))?),
-        };
+        let index = self.stub_for(stubs, site, code, origin)?;
+        self.pair_entries.remove(&(site + instruction.len() as u64));
+        let next = if is_branch { instruction.near_branch_target() } else { site + code.len() as u64 };
+        let mut stub = if is_branch { Vec::new() } else { relocate(code, site, stub_address(index))? };
         encode_count(&mut stub, index, next)?;
-        let jump = encode_jump(distance(jump_at, stub_address(index))?);
+        let SitePatch { addr, bytes } = encode_site(site, code, index)?;
         self.by_stub.insert(index, Counter { site: if is_branch { next } else { site }, next });
-        // A branch keeps its opcode. Otherwise `nop`s follow the jump, so that a later scan can decode the function.
-        let padding = vec![0x90; code.len().saturating_sub(JUMP_BYTES)];
-        let site = if is_branch { (jump_at + 1, jump[1..].to_vec()) } else { (site, [jump, padding].concat()) };
-        Some(Patch { site, stub: (stub_address(index), stub) })
+        Some(CounterPatch { index, patch: Patch { site: (addr, bytes), stub: (stub_address(index), stub) } })
+    }
+
+    fn stub_for(&mut self, stubs: &mut Stubs, site: u64, code: &[u8], origin: Origin) -> Option<usize> {
+        if let Some(&index) = self.by_site.get(&(site, code.to_vec())) {
+            if origin == Origin::File {
+                self.generated.remove(&index);
+            }
+            return Some(index);
+        }
+        if self.by_site.len() >= MAX_COUNTERS {
+            stubs.set_has_run_out();
+            return None;
+        }
+        let index = stubs.allocate_pair(site, |index| encode_site(site, code, index).is_some())?;
+        self.by_site.insert((site, code.to_vec()), index);
+        if origin != Origin::File {
+            self.generated.insert(index);
+        }
+        Some(index)
+    }
+
+    /// Frees the stubs of generated code, except those in `used`.
+    pub(crate) fn free_unused(&mut self, stubs: &mut Stubs, used: &BTreeSet<usize>) {
+        let unused: BTreeSet<usize> = self.generated.difference(used).copied().collect();
+        if unused.is_empty() {
+            return;
+        }
+        self.generated.retain(|index| !unused.contains(index));
+        self.by_stub.retain(|index, _| !unused.contains(index));
+        self.by_site.retain(|_, index| !unused.contains(index));
+        for index in unused {
+            stubs.free_pair(index);
+        }
+    }
+
+    /// Records a trap at `pc`, if the second instruction of a pair began there. `has_code` tells whether the guest has
+    /// the given bytes at an address.
+    pub(crate) fn enter_pair(&mut self, pc: u64, mut has_code: impl FnMut(u64, &[u8]) -> bool) -> Option<PairEntry> {
+        let sites = (pc.saturating_sub(JUMP_BYTES as u64), Vec::new())..(pc, Vec::new());
+        for ((site, code), &index) in self.by_site.range(sites) {
+            let offset = pc - site;
+            if first_of_pair(code) == Some(offset as usize)
+                && let Some(patch) = encode_site(*site, code, index)
+                && has_code(patch.addr, &patch.bytes)
+            {
+                let count = self.pair_entries.entry(pc).or_default();
+                *count = count.saturating_add(1);
+                let code_to_restore = (*count >= MAX_PAIR_ENTRIES).then(|| code.clone());
+                return Some(PairEntry { moved_pc: stub_address(index) + offset, site: *site, code_to_restore });
+            }
+        }
+        None
     }
 
     /// Returns where a thread continues that has exited through the counter in [`super::sys::enter::Trap::stub`]. A
@@ -345,8 +490,11 @@ impl Counters {
         if is_guest_address(pc) {
             return pc;
         }
-        let mut counters = self.by_stub.iter();
-        counters.find(|(index, _)| stub_address(**index) == pc).map_or(pc, |(_, counter)| counter.site)
+        let Some((&index, counter)) = self.by_stub.iter().rfind(|(index, _)| stub_address(**index) <= pc) else {
+            return pc;
+        };
+        let offset = pc - stub_address(index);
+        if offset == 0 || offset < counter.next - counter.site { counter.site + offset } else { pc }
     }
 }
 
@@ -356,8 +504,82 @@ mod tests {
 
     const SITE: u64 = 0x4000_1000;
 
+    /// `add $1, %rax`, `add %r8, %rdx` and `inc %ecx`.
+    const SHORT: [&[u8]; 3] = [&[0x48, 0x83, 0xc0, 0x01], &[0x4c, 0x01, 0xc2], &[0xff, 0xc1]];
+
     fn patch(code: &[u8]) -> Option<Patch> {
-        Counters::default().patch(&mut Stubs::default(), SITE, code)
+        let counter = Counters::default().patch(&mut Stubs::default(), SITE, code, Origin::File)?;
+        Some(counter.patch)
+    }
+
+    #[test]
+    fn second_instruction_of_a_pair_continues_in_the_stub() {
+        for first in SHORT {
+            for second in &SHORT[..2] {
+                let code = [first, second].concat();
+                let mut counters = Counters::default();
+                let counter = counters.patch(&mut Stubs::default(), SITE, &code, Origin::File).expect("patch a pair");
+                let Patch { site: (_, jump), stub: (start, stub) } = counter.patch;
+                assert_eq!(jump.len(), code.len());
+                assert_eq!(decode(&jump, SITE).near_branch_target(), start);
+                assert!(decode(&jump[first.len()..], 0).is_invalid());
+                assert!(stub.starts_with(&code));
+
+                let original = SITE + first.len() as u64;
+                let moved = start + first.len() as u64;
+                let entry = counters.enter_pair(original, |addr, bytes| addr == SITE && bytes == jump);
+                assert_eq!(entry, Some(PairEntry { moved_pc: moved, site: SITE, code_to_restore: None }));
+                assert_eq!(counters.enter_pair(original, |_, _| false), None, "other code at the same address");
+                assert_eq!(counters.enter_pair(original - 1, |_, _| true), None);
+                assert_eq!(counters.original_pc(moved), original);
+            }
+        }
+        assert!(patch(&[SHORT[0], SHORT[2]].concat()).is_none(), "the jump would not fit");
+    }
+
+    #[test]
+    fn pair_is_not_chosen_if_a_branch_leads_into_it() {
+        let code = [SHORT[0], SHORT[1]].concat();
+        let has_site = |counters: &Counters, branch: [u8; 2]| {
+            let mut trace = Trace::new(Generator::Unknown);
+            trace.avoid_known_targets(counters);
+            for (addr, code) in [(SITE - 2, &branch[..]), (SITE, SHORT[0]), (SITE + 4, SHORT[1])] {
+                trace.add(&decode(code, addr), code, addr + code.len() as u64, Origin::File);
+            }
+            trace.best(1, 1).is_some()
+        };
+        let mut counters = Counters::default();
+        // A `je` that is not taken, to the second instruction or behind it.
+        assert!(!has_site(&counters, [0x74, 4]));
+        assert!(has_site(&counters, [0x74, 7]));
+
+        counters.patch(&mut Stubs::default(), SITE, &code, Origin::File).expect("patch the pair");
+        for count in 1..=MAX_PAIR_ENTRIES {
+            let entry = counters.enter_pair(SITE + 4, |_, _| true).expect("enter the pair");
+            assert_eq!(entry.code_to_restore.is_some(), count == MAX_PAIR_ENTRIES);
+        }
+        assert!(!has_site(&counters, [0x74, 7]));
+    }
+
+    #[test]
+    fn stubs_of_ended_processes_are_used_again() {
+        // `mov 0x458(%r15), %r10`
+        let poll = [0x4d, 0x8b, 0x97, 0x58, 4, 0, 0];
+        let mut counters = Counters::default();
+        let mut stubs = Stubs::default();
+        let of_file = counters.patch(&mut stubs, SITE, &poll, Origin::File).expect("patch a file").index;
+        let mut sites = (SITE + 16..).step_by(16);
+        for _ in 0..10 {
+            let mut indices = Vec::new();
+            while let Some(counter) =
+                counters.patch(&mut stubs, sites.next().expect("a site"), &poll, Origin::PrivateMemory)
+            {
+                indices.push(counter.index);
+            }
+            assert!(indices.len() >= MAX_COUNTERS - 2 && stubs.take_has_run_out());
+            counters.free_unused(&mut stubs, &BTreeSet::from([indices[0]]));
+            assert_eq!(Vec::from_iter(counters.by_stub.keys().copied()), [of_file, indices[0]]);
+        }
     }
 
     #[test]

@@ -22,6 +22,7 @@ use crate::sandbox::sys::enter::{LEAVE_ADDRESS, PC_ADDRESS, STUB_INDEX_ADDRESS};
 use crate::sandbox::sys::memory::{HIGH_STUBS, LOW_STUBS};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// Size of a stub. Its return path starts at `RETURN_OFFSET`.
 const STUB_BYTES: u64 = 64;
@@ -31,6 +32,8 @@ pub(crate) const BYTES_BEFORE: usize = 24;
 pub(crate) const BYTES_FROM_SITE: usize = 8;
 const SYSCALL: [u8; 2] = [0x0f, 0x05];
 
+/// A prefix without an effect in 64-bit mode.
+pub(super) const CS_PREFIX: u8 = 0x2e;
 /// Bytes that are neither an opcode nor a prefix in 64-bit mode.
 pub(super) const INVALID_OPCODES: [u8; 17] =
     [0x06, 0x07, 0x0e, 0x16, 0x17, 0x1e, 0x1f, 0x27, 0x2f, 0x37, 0x3f, 0x60, 0x61, 0x9a, 0xce, 0xd4, 0xea];
@@ -43,7 +46,7 @@ pub(crate) struct Patch {
     pub(crate) stub: (u64, Vec<u8>),
 }
 
-/// A machine's stubs. They are never freed, because any process with the same library may use them.
+/// A machine's stubs. Those of syscalls are never freed, because any process with the same library may use them.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Stubs {
     used: Vec<bool>,
@@ -52,6 +55,9 @@ pub(crate) struct Stubs {
     /// Resume address and stub index of each suffix patch. Different programs may have different sites at one
     /// address.
     return_paths: BTreeSet<(u64, usize)>,
+    /// The last attempt to patch has failed for lack of a stub.
+    #[serde(skip)]
+    has_run_out: bool,
 }
 
 pub(super) fn stub_address(index: usize) -> u64 {
@@ -62,6 +68,19 @@ pub(super) fn stub_address(index: usize) -> u64 {
 
 fn stub_count() -> usize {
     ((LOW_STUBS.end - LOW_STUBS.start + HIGH_STUBS.end - HIGH_STUBS.start) / STUB_BYTES) as usize
+}
+
+/// Returns the indices of the stubs that a jump at `from` can reach.
+fn stubs_in_range(from: u64) -> Range<usize> {
+    let low_count = ((LOW_STUBS.end - LOW_STUBS.start) / STUB_BYTES) as usize;
+    // Index 0 is reserved to mean no stub.
+    for indices in [1..low_count, low_count..stub_count()] {
+        let is_in_range = |index| distance(from, stub_address(index)).is_some();
+        if is_in_range(indices.start) && is_in_range(indices.end - 1) {
+            return indices;
+        }
+    }
+    0..0
 }
 
 /// Returns the displacement of a five-byte jump, if it is in range.
@@ -122,21 +141,44 @@ impl Stubs {
     /// be an invalid opcode.
     fn allocate(&mut self, from: u64, needs_invalid_byte: bool) -> Option<(usize, i32)> {
         self.used.resize(stub_count(), false);
-        let fits = |distance: i32| !needs_invalid_byte || INVALID_OPCODES.contains(&distance.to_le_bytes()[1]);
-        // Index 0 is reserved to mean no stub.
-        (1..stub_count()).filter(|&index| !self.used[index]).find_map(|index| {
+        let indices = stubs_in_range(from);
+        for index in indices.clone().filter(|&index| !self.used[index]) {
             let distance = distance(from, stub_address(index))?;
-            fits(distance).then_some((index, distance))
-        })
+            if !needs_invalid_byte || INVALID_OPCODES.contains(&distance.to_le_bytes()[1]) {
+                return Some((index, distance));
+            }
+        }
+        self.has_run_out = !indices.is_empty();
+        None
     }
 
-    /// Reserves two adjacent stubs, and returns the index of the first, which `fits`.
-    pub(super) fn allocate_pair(&mut self, fits: impl Fn(usize) -> bool) -> Option<usize> {
+    /// Reserves two adjacent stubs within jump range of `from`, and returns the index of the first, which `fits`.
+    pub(super) fn allocate_pair(&mut self, from: u64, fits: impl Fn(usize) -> bool) -> Option<usize> {
         self.used.resize(stub_count(), false);
-        let is_free = |&index: &usize| !self.used[index] && !self.used[index + 1];
-        let index = (2..stub_count()).step_by(2).filter(is_free).find(|&index| fits(index))?;
-        self.used[index..index + 2].fill(true);
-        Some(index)
+        let indices = stubs_in_range(from);
+        for index in indices.clone().filter(|index| index.is_multiple_of(2)) {
+            if !self.used[index] && !self.used[index + 1] && fits(index) {
+                self.used[index..index + 2].fill(true);
+                return Some(index);
+            }
+        }
+        self.has_run_out = !indices.is_empty();
+        None
+    }
+
+    /// Undoes [`Stubs::allocate_pair`].
+    pub(super) fn free_pair(&mut self, index: usize) {
+        assert!(self.used[index] && self.used[index + 1], "stub {index} is in use");
+        self.used[index..index + 2].fill(false);
+    }
+
+    pub(super) fn set_has_run_out(&mut self) {
+        self.has_run_out = true;
+    }
+
+    /// Returns whether the last attempt to patch has failed for lack of a stub.
+    pub(crate) fn take_has_run_out(&mut self) -> bool {
+        std::mem::take(&mut self.has_run_out)
     }
 
     /// Returns whether `before`, which ends at `site`, has the jump of an earlier patch. Such a site still traps when its
@@ -237,6 +279,17 @@ mod tests {
         assert!(stubs.patch(SITE, &code, 0xcb).is_none(), "the mov does not match the syscall number");
         let other = self::code(&[0x41, 0xb8, 0xca, 0, 0, 0], &SYSCALL);
         assert!(stubs.patch(SITE, &other, 0xca).is_none(), "the mov targets another register");
+    }
+
+    #[test]
+    fn only_a_site_in_range_runs_out_of_stubs() {
+        let mut stubs = Stubs { used: vec![true; stub_count()], ..Stubs::default() };
+        *stubs.used.last_mut().expect("there are stubs") = false;
+        let code = code(&[0xb8, 3, 0, 0, 0], &SYSCALL);
+        assert!(stubs.patch(SITE, &code, 3).is_some() && !stubs.take_has_run_out());
+        assert!(stubs.patch(SITE + 64, &code, 3).is_none() && stubs.take_has_run_out());
+        assert!(stubs.patch(SITE, &code, 3).is_some(), "a known site keeps its stub");
+        assert!(stubs.patch(1 << 40, &code, 3).is_none() && !stubs.take_has_run_out());
     }
 
     #[test]

@@ -98,6 +98,9 @@ struct Space {
     copied_file_bytes: u64,
     /// The addresses that the last first write to untouched memory has filled.
     last_fill: Range<u64>,
+    /// The indices of the stubs to which counters in its generated code may lead.
+    #[serde(default)]
+    counter_stubs: BTreeSet<usize>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -371,6 +374,22 @@ impl Platform {
         self.workers.stop_others();
         self.ram.read(offset, &mut old).and_then(|()| self.ram.write(offset, &new)).ok()?;
         Some(AppliedPatch { offset, old, new })
+    }
+
+    /// Records that the generated code at `addr` leads to the stub `index`, in `space` and wherever it shares that page.
+    pub(crate) fn add_counter_stub(&mut self, space: AddressSpaceId, addr: u64, index: usize) {
+        let offset = self.private_offset(space, addr, 1);
+        let ids = self.spaces.iter().map(|(id, _)| *id);
+        for id in Vec::from_iter(ids.filter(|&id| self.private_offset(id, addr, 1) == offset)) {
+            if let Some(space) = self.spaces.get_mut(&id) {
+                space.counter_stubs.insert(index);
+            }
+        }
+    }
+
+    /// Returns the stubs to which generated code of any address space may lead.
+    pub(crate) fn used_counter_stubs(&self) -> BTreeSet<usize> {
+        self.spaces.values().flat_map(|space| &space.counter_stubs).copied().collect()
     }
 
     /// Restores the original code, unless its memory has been freed or rewritten.

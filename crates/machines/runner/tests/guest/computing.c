@@ -87,6 +87,41 @@ static void loops(void)
         asm volatile(".globl faulting_load; faulting_load: mov 0x100(%0), %%rdx; jmp faulting_load" : : "a"(guarded) : "rdx");
 }
 
+/* No instruction is long enough for a jump. The loop's second one is first_short + 3, and has four bytes. */
+extern char first_short[];
+void sum_until(volatile int *flag, volatile uint64_t *word);
+asm("sum_until: first_short: mov (%rsi), %rax; add 8(%rsi), %rax; nop; cmpb $0, (%rdi); je sum_until; ret");
+static volatile uint64_t *summed;
+
+static void short_instructions(void)
+{
+    sum_until(&done, summed);
+}
+
+static void check_second_fault(int signal, siginfo_t *info, void *context)
+{
+    must(((ucontext_t *)context)->uc_mcontext.gregs[REG_RIP] == (greg_t)first_short + 3);
+    /* The thread returns into the middle of the patch. */
+    mprotect((char *)summed + 8, 4096, PROT_READ);
+    done = 1;
+}
+
+static void pairs(void)
+{
+    char *pages = mmap(0, 8192, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    summed = (uint64_t *)(pages + 4096 - 8);
+    beside_sleeper(100, short_instructions);
+    must(memcmp(first_short, "\x48\x8b\x06", 3));
+    sigaction(SIGSEGV, &(struct sigaction){.sa_sigaction = check_second_fault, .sa_flags = SA_SIGINFO}, 0);
+    mprotect(pages + 4096, 4096, PROT_NONE);
+    done = 0;
+    short_instructions();
+    /* Frequent jumps to the second instruction remove the patch. */
+    for (int i = 0; i < 100; i++)
+        ((void (*)(volatile int *, volatile uint64_t *))(first_short + 3))(&done, summed);
+    must(!memcmp(first_short, "\x48\x8b\x06", 3));
+}
+
 static void large(void)
 {
     memset(mmap(0, 100 << 20, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0), 1, 100 << 20);
@@ -351,6 +386,6 @@ int main(int count, char **args)
 #define SCENARIO(name) if (!strcmp(args[1], #name)) return name(), 0
     SCENARIO(loops); SCENARIO(large); SCENARIO(generated); SCENARIO(pausing); SCENARIO(parallel); SCENARIO(recalled);
     SCENARIO(ring); SCENARIO(writable_code); SCENARIO(responding); SCENARIO(spinning); SCENARIO(signalled);
-    SCENARIO(lonely); SCENARIO(reserving); SCENARIO(runtime);
+    SCENARIO(lonely); SCENARIO(reserving); SCENARIO(runtime); SCENARIO(pairs);
     return 2;
 }

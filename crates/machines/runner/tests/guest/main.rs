@@ -47,6 +47,7 @@ const TESTS: &[Test] = &[
     ("checkpoint_needs_its_predecessor", checkpoints::checkpoint_needs_its_predecessor),
     ("large_state_is_compared_with_the_backup", replication::large_state_is_compared_with_the_backup),
     ("loops_get_counters", replication::loops_get_counters),
+    ("loop_of_short_instructions_gets_a_counter", replication::loop_of_short_instructions_gets_a_counter),
     ("generated_code_keeps_logging_its_state", replication::generated_code_keeps_logging_its_state),
     ("counter_of_a_runtime_survives_a_move", replication::counter_of_a_runtime_survives_a_move),
     ("backup_need_not_replay_a_long_step", replication::backup_need_not_replay_a_long_step),

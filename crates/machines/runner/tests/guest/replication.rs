@@ -129,6 +129,11 @@ pub(super) fn loops_get_counters(_: &str, directory: &Path) {
     assert!(pair.count(ADD_COUNTER) >= 3 && pair.count(PREEMPT) < 20, "{:?}", pair.events);
 }
 
+pub(super) fn loop_of_short_instructions_gets_a_counter(_: &str, directory: &Path) {
+    let pair = Pair::run(directory, "pairs", LogReaders::Backup);
+    assert!(pair.count(ADD_COUNTER) >= 1 && pair.count(PREEMPT) < 20, "{:?}", pair.events);
+}
+
 pub(super) fn generated_code_keeps_logging_its_state(_: &str, directory: &Path) {
     let pair = Pair::run(directory, "generated", LogReaders::Backup);
     assert!(pair.count(ADD_COUNTER) == 0 && pair.count(PREEMPT) >= 10, "{:?}", pair.events);

@@ -3,7 +3,9 @@
 use super::*;
 use crate::ipc::{Computation, DetachedThread, RunnerStop};
 use crate::mailbox::StopCause;
-use crate::preemption::{COUNT_AFTER, CounterSite, DETACH_AFTER, MAX_REPLAYED_STEP, max_dirty_bytes};
+use crate::preemption::{
+    COUNT_AFTER, CounterSite, DETACH_AFTER, MAX_DETACHED_STATE_BYTES, MAX_REPLAYED_STEP, max_dirty_bytes,
+};
 
 /// Searches that fail take at most the inverse of this share of the time.
 const FAILED_SEARCH_FACTOR: u32 = 50;
@@ -17,16 +19,31 @@ pub(super) struct Computations {
     /// The CPU time of that computation, counted from its first report or from its last logged preemption.
     pub(super) time: Duration,
     has_searched: bool,
+    /// That computation may have changed more than [`MAX_DETACHED_STATE_BYTES`].
+    is_state_large: bool,
     /// No counter is searched for before this time, because the last search has failed.
     next_search_at: Option<Instant>,
     /// A counter that is added at the next step boundary.
     pub(super) site: Option<CounterSite>,
-    /// For each detached thread: when its computation would have started without pauses, and its worker.
-    detached: BTreeMap<u32, (Instant, Option<usize>)>,
+    /// That counter is for a thread that could stay detached, and is dropped if little of its memory has changed.
+    pub(super) is_site_optional: bool,
+    /// The thread whose loop has that site.
+    site_thread: u32,
+    detached: BTreeMap<u32, Detachment>,
     /// An event has been logged since the last report, which no longer describes the running thread.
     is_report_stale: bool,
     /// The last logged preemption cost so little that a detached thread needs no counter.
     pub(super) is_state_small: bool,
+}
+
+/// What the primary knows about a detached thread.
+#[derive(Clone, Copy, Debug)]
+struct Detachment {
+    /// When its computation would have started without pauses.
+    since: Instant,
+    /// When it is interrupted.
+    until: Instant,
+    worker: Option<usize>,
 }
 
 impl NativeMachine {
@@ -49,16 +66,17 @@ impl NativeMachine {
                     // Detaching costs so little that the wall clock may decide it.
                     state.time = stepless.min(DETACH_AFTER);
                     state.has_searched = false;
+                    state.is_state_large = false;
                     self.policy.start_computation();
                 }
             }
-            if let Some((since, _)) = state.detached.get(&computation.thread.thread)
+            if let Some(Detachment { since, .. }) = state.detached.get(&computation.thread.thread)
                 && computation.was_detached
             {
                 state.time = state.time.max(now.saturating_duration_since(*since));
             }
         }
-        state.detached.retain(|&thread, (_, worker)| {
+        state.detached.retain(|&thread, Detachment { worker, .. }| {
             let reported = self.report.detached.iter().find(|detached| detached.thread == thread);
             if reported.is_none_or(|detached| detached.worker.is_none())
                 && let Some(worker) = worker.take()
@@ -134,10 +152,8 @@ impl NativeMachine {
             if self.has_arrived(detached) {
                 return Some(PreemptionEvent::Attach { thread: detached.thread });
             }
-            let since = self.computations.detached.get(&detached.thread).map(|entry| entry.0);
-            if (is_needed
-                || detached.is_awaited
-                || since.is_none_or(|since| now - since >= self.policy.detached_limit()))
+            let is_overdue = self.computations.detached.get(&detached.thread).is_none_or(|entry| now >= entry.until);
+            if (is_needed || detached.is_awaited || is_overdue)
                 && let Some(worker) = detached.worker
             {
                 self.pool.interrupt(worker.into());
@@ -151,8 +167,14 @@ impl NativeMachine {
         self.computations.site.is_some() || self.policy.have_counters_expired(now) && self.report.detached.is_empty()
     }
 
+    /// Returns the thread for which a counter waits, if it is detached. Its code must not change until its next step.
+    pub(super) fn site_thread(&self) -> Option<&DetachedThread> {
+        self.computations.site.as_ref()?;
+        self.report.detached.iter().find(|detached| detached.thread == self.computations.site_thread)
+    }
+
     fn change_counters(&mut self, now: Instant) -> Option<PreemptionEvent> {
-        if !self.has_counter_change(now) || self.computations.is_report_stale {
+        if !self.has_counter_change(now) || self.computations.is_report_stale || self.site_thread().is_some() {
             return None;
         }
         let Some(site) = self.computations.site.take() else {
@@ -164,15 +186,33 @@ impl NativeMachine {
         Some(PreemptionEvent::AddCounter(site))
     }
 
+    /// Returns how long `computation` may last while its thread is detached.
+    fn detached_limit(&mut self, computation: &Computation, readers: LogReaders) -> Duration {
+        let limit = self.policy.detached_limit();
+        let needs_size = (limit..MAX_REPLAYED_STEP).contains(&self.computations.time)
+            && readers != LogReaders::None
+            && (computation.should_detach || computation.was_detached);
+        if needs_size && !self.computations.is_state_large {
+            let request = GuestRequest::DirtyRanges { shared_only: false, max_bytes: MAX_DETACHED_STATE_BYTES };
+            let GuestResponse::DirtyRanges(ranges) = self.round_trip(&request) else {
+                self.pool.abort("unexpected response")
+            };
+            self.computations.is_state_large = ranges.is_none();
+        }
+        if self.computations.is_state_large { limit.max(MAX_REPLAYED_STEP) } else { limit }
+    }
+
     /// Chooses how other work gets to run beside `computation`. See [`crate::preemption`].
     fn share_cpu(&mut self, computation: &Computation, force: bool, now: Instant) -> Option<PreemptionEvent> {
         let time = self.computations.time;
         let readers = self.readers.unwrap_or(LogReaders::Deferred);
-        let is_overdue = readers != LogReaders::None && time >= self.policy.detached_limit();
+        let limit = self.detached_limit(computation, readers);
+        let is_overdue = readers != LogReaders::None && time >= limit;
         let may_detach = !force && !is_overdue && !self.is_over_memory_limit && self.pool.has_several_cpus();
         if computation.should_detach && may_detach && time >= DETACH_AFTER {
             let since = if readers == LogReaders::None { now } else { now.checked_sub(time).unwrap_or(now) };
-            self.computations.detached.insert(computation.thread.thread, (since, Some(self.pool.holder())));
+            let detachment = Detachment { since, until: since + limit, worker: Some(self.pool.holder()) };
+            self.computations.detached.insert(computation.thread.thread, detachment);
             self.pool.set_detached(self.pool.holder(), true);
             return Some(PreemptionEvent::Detach);
         }
@@ -180,27 +220,35 @@ impl NativeMachine {
             return force.then(|| self.begin_preemption(false, 0))?;
         }
         let must_end = computation.is_contended || readers == LogReaders::Backup && time >= MAX_REPLAYED_STEP;
-        if !(must_end || force || computation.was_detached && is_overdue) {
+        let was_detached_too_long = computation.was_detached && is_overdue;
+        if !(must_end || force || was_detached_too_long) {
             return None;
         }
-        let can_stay_parallel = computation.should_detach && self.computations.is_state_small;
-        let needs_counter = must_end
-            && !can_stay_parallel
-            && time >= COUNT_AFTER
-            && self.computations.next_search_at.is_none_or(|at| now >= at);
-        if needs_counter && !std::mem::replace(&mut self.computations.has_searched, true) {
-            let GuestResponse::CounterSite(site) = self.round_trip(&GuestRequest::FindCounterSite) else {
-                self.pool.abort("unexpected response")
-            };
-            self.computations.site =
-                site.filter(|site| site.code.len() < 16 && (computation.is_contended || !site.is_costly));
-            self.computations.next_search_at = self
-                .computations
-                .site
-                .is_none()
-                .then(|| now + (now.elapsed() * FAILED_SEARCH_FACTOR).min(MAX_SEARCH_DELAY));
+        // A thread was detached because others had work, and they will have more.
+        let could_stay_parallel = computation.should_detach || computation.was_detached && !computation.is_contended;
+        let stays_parallel = could_stay_parallel && self.computations.is_state_small;
+        if (must_end || was_detached_too_long) && !stays_parallel && time >= COUNT_AFTER {
+            self.search_counter_site(computation, was_detached_too_long && could_stay_parallel, now);
         }
         self.policy.is_due(time).then(|| self.begin_preemption(false, max_dirty_bytes(time, readers)))?
+    }
+
+    /// Searches once in each computation.
+    fn search_counter_site(&mut self, computation: &Computation, is_optional: bool, now: Instant) {
+        if self.computations.has_searched || self.computations.next_search_at.is_some_and(|at| now < at) {
+            return;
+        }
+        let GuestResponse::CounterSite(site) = self.round_trip(&GuestRequest::FindCounterSite) else {
+            self.pool.abort("unexpected response")
+        };
+        let may_be_costly = computation.is_contended || computation.was_detached;
+        let state = &mut self.computations;
+        state.has_searched = true;
+        state.site = site.filter(|site| site.code.len() < 16 && (may_be_costly || !site.is_costly));
+        state.site_thread = computation.thread.thread;
+        state.is_site_optional = is_optional;
+        let delay = (now.elapsed() * FAILED_SEARCH_FACTOR).min(MAX_SEARCH_DELAY);
+        state.next_search_at = state.site.is_none().then(|| now + delay);
     }
 }
 

@@ -177,7 +177,8 @@ impl NativeMachine {
         self.pool.set_replaying(self.readers.is_none());
         self.overdue_run_bytes = None;
         let started = Instant::now();
-        if self.report.computation.is_some() && self.has_counter_change(started) {
+        let is_mid_step = self.report.computation.is_some() || self.site_thread().is_some_and(|it| it.is_attached);
+        if is_mid_step && self.has_counter_change(started) {
             until = until.min(self.steps.after(1));
         }
         self.hash_request.take_if(|_| until > self.steps);
@@ -290,7 +291,9 @@ impl NativeMachine {
             }
             self.outputs.push_back(output);
         }
-        if report.needs_worker && !self.pool.is_full() && self.can_afford_worker() {
+        // A worker that has just started is still unassigned, but the next one need not wait for another report.
+        let needs_worker = report.needs_worker || report.has_shared_worker;
+        if needs_worker && !self.pool.is_full() && self.can_afford_worker() {
             self.pool.grow();
         } else if report.needs_worker && report.has_shared_worker {
             self.host_limit_counts.record(LimitKind::Workers);

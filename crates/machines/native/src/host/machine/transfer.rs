@@ -195,6 +195,9 @@ impl NativeMachine {
         let now = Instant::now();
         let dirty_pages = self.report.computation.as_ref().and_then(|it| it.dirty_pages);
         let elapsed = now - transfer.started;
+        if self.computations.is_site_optional && bytes <= SMALL_STATE_BYTES {
+            self.computations.site = None;
+        }
         let has_counter = self.computations.site.is_some();
         tracing::debug!(bytes, ?elapsed, computed = ?self.computations.time, "logged the state of a computing thread");
         self.computations.is_state_small =

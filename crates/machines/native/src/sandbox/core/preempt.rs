@@ -7,7 +7,7 @@ use crate::memory_file::PAGE;
 use crate::preemption::{CHUNK_BYTES, CounterSite, DirtyRange, PreemptionEvent, ThreadState};
 use crate::sandbox::call_counter::INNER_DISTANCES;
 use crate::sandbox::counter::{
-    Generator, MAX_INSTRUCTION_BYTES, Origin, Trace, decode, is_traceable, reads_thread_state,
+    CounterPatch, Generator, MAX_INSTRUCTION_BYTES, Origin, Trace, decode, is_traceable, reads_thread_state,
 };
 use crate::sandbox::platform::AppliedPatch;
 use crate::sandbox::sys::enter::{self, COUNTER_PASSES, DEBUG_TRAP, ENTRY_CANCELLED, INTERRUPTED, PAGE_FAULT, Trap};
@@ -142,7 +142,11 @@ impl Core {
                 }
                 self.os.attach(TaskId(thread), self.platform.now());
             }
-            PreemptionEvent::AddCounter(site) => _ = self.add_counter(&site),
+            PreemptionEvent::AddCounter(site) => {
+                self.counters.free_unused(&mut self.stubs, &self.platform.used_counter_stubs());
+                self.add_counter(&site);
+                self.count_lack_of_stubs();
+            }
             PreemptionEvent::RemoveCostlyCounters if self.detached.is_empty() => {
                 for counter in std::mem::take(&mut self.costly_counters) {
                     match counter {
@@ -284,20 +288,34 @@ impl Core {
             return None;
         }
         self.platform.read(space, site.addr, &mut code).ok().filter(|()| code == site.code)?;
-        if !self.platform.is_file_code(space, site.addr) {
+        let origin = self.origin(space, site.addr);
+        if origin != Origin::File {
             match self.generator(space) {
                 Generator::HotSpot if reads_thread_state(&decode(&code, site.addr)) => {}
                 Generator::V8 | Generator::DotNet => return self.add_call_counter(site),
                 Generator::HotSpot | Generator::Unknown => return None,
             }
         }
-        let patch = self.counters.patch(&mut self.stubs, site.addr, &code)?;
+        let CounterPatch { index, patch } = self.counters.patch(&mut self.stubs, site.addr, &code, origin)?;
+        if origin != Origin::File {
+            self.platform.add_counter_stub(space, site.addr, index);
+        }
         self.platform.write_stub(patch.stub.0, &patch.stub.1).then_some(())?;
         let applied = self.platform.patch_code(space, patch.site.0, patch.site.1)?;
         if site.is_costly {
             self.costly_counters.push(CostlyCounter::Jump(applied));
         }
         Some(())
+    }
+
+    fn origin(&self, space: AddressSpaceId, addr: u64) -> Origin {
+        if self.platform.is_file_code(space, addr) {
+            Origin::File
+        } else if self.platform.is_shared_object(space, addr) {
+            Origin::SharedMemory
+        } else {
+            Origin::PrivateMemory
+        }
     }
 
     fn generator(&self, space: AddressSpaceId) -> Generator {
@@ -340,6 +358,28 @@ impl Core {
         ends.any(|end| self.remove_call_counter(self.platform.space, end).is_some())
     }
 
+    /// Lets the running thread continue, if it has trapped at the second instruction of a pair. Returns whether it has.
+    /// This is part of a step.
+    pub(super) fn enter_pair(&mut self) -> bool {
+        let platform = &mut self.platform;
+        let has_code = |addr: u64, expected: &[u8]| {
+            let mut bytes = vec![0; expected.len()];
+            platform.read(platform.space, addr, &mut bytes).is_ok() && bytes == expected
+        };
+        let Some(entry) = self.counters.enter_pair(self.regs.pc, has_code) else { return false };
+        let space = self.platform.space;
+        let is_restored = match entry.code_to_restore {
+            Some(code) if self.may_patch(space, entry.site) => {
+                self.platform.patch_code(space, entry.site, code).is_some()
+            }
+            _ => false,
+        };
+        if !is_restored {
+            self.regs.pc = entry.moved_pc;
+        }
+        true
+    }
+
     /// Returns the address in the program of the running thread's instruction, which a counter may have moved.
     pub(super) fn faulting_pc(&mut self) -> u64 {
         let Some(distance) = self.counters.calls.distance_to_return(self.regs.pc) else {
@@ -357,6 +397,7 @@ impl Core {
     pub(crate) fn find_counter_site(&mut self) -> Option<CounterSite> {
         let space = self.platform.space;
         let mut trace = Trace::new(self.generator(space));
+        trace.avoid_known_targets(&self.counters);
         if !self.is_mid_step || self.regs.general[FLAGS] & TRAP_FLAG != 0 || !self.platform.is_mapped_here() {
             return None;
         }
@@ -374,14 +415,7 @@ impl Core {
             if (trap.signal, trap.number) != (libc::SIGTRAP as u64, DEBUG_TRAP) {
                 break;
             }
-            let origin = if self.platform.is_file_code(space, pc) {
-                Origin::File
-            } else if self.platform.is_shared_object(space, pc) {
-                Origin::SharedMemory
-            } else {
-                Origin::PrivateMemory
-            };
-            trace.add(&instruction, &code, self.regs.pc, origin);
+            trace.add(&instruction, &code, self.regs.pc, self.origin(space, pc));
             if TRACE_LENGTHS.contains(&len) && trace.best(space.0, 2).is_some() {
                 break;
             }

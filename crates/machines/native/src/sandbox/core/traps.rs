@@ -69,7 +69,7 @@ impl Core {
             self.regs.pc += len;
             return self.finish_emulation(yields);
         }
-        if trap.number == INVALID_OPCODE && self.remove_counter_around_pc() {
+        if trap.number == INVALID_OPCODE && (self.enter_pair() || self.remove_counter_around_pc()) {
             return self.finish_emulation(false);
         }
         self.regs.pc = self.faulting_pc();

@@ -191,7 +191,9 @@ impl Backend for Platform {
                 self.objects.add_mapping(object, id, &range);
             }
         }
-        self.spaces.insert(id, Space { regions, parent, ..Space::default() });
+        let original = parent.and_then(|parent| self.spaces.get(&parent));
+        let counter_stubs = original.map(|space| space.counter_stubs.clone()).unwrap_or_default();
+        self.spaces.insert(id, Space { regions, parent, counter_stubs, ..Space::default() });
         Ok(())
     }
 
