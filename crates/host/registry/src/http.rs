@@ -10,6 +10,7 @@ use crate::settings::{self, Login, RegistrySettings};
 use crate::{ImageName, RegistryError};
 
 use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use ureq::http::{Response, Uri};
@@ -25,6 +26,15 @@ const MAX_CHALLENGE_BYTES: usize = 8 << 10;
 /// Names and values.
 type Pairs<'a> = &'a [(&'a str, &'a str)];
 
+/// The value of the `Authorization` header, by origin.
+type Authorizations = BTreeMap<String, String>;
+
+/// The last response in a chain of redirects.
+struct FinalResponse {
+    response: Response<Body>,
+    origin: String,
+}
+
 /// A client for the repository of an image, at its registry or at a mirror.
 pub(crate) struct Session {
     login_file: Option<std::path::PathBuf>,
@@ -37,8 +47,8 @@ pub(crate) struct Session {
     origin: String,
     /// Whether a failed connection may still be repeated without TLS.
     may_use_http: bool,
-    /// The response to the registry's last challenge.
-    authorization: Option<String>,
+    /// For each origin, the response to its last challenge.
+    authorizations: Authorizations,
     /// Describes the login for an error message.
     login: String,
     timeout: Duration,
@@ -72,6 +82,12 @@ fn header<'a>(response: &'a Response<Body>, name: &str) -> &'a str {
     response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
+/// Returns all challenges of a response, which may be in several header lines (RFC 9110, section 5.3).
+fn challenges(response: &Response<Body>) -> String {
+    let lines = response.headers().get_all("www-authenticate").iter().filter_map(|value| value.to_str().ok());
+    Vec::from_iter(lines).join(", ")
+}
+
 impl Session {
     pub(crate) fn new(name: &ImageName, registry: &str, settings: &RegistrySettings) -> Result<Self, RegistryError> {
         #[allow(deprecated, reason = "deprecated for its lack of post-quantum key exchange alone")]
@@ -97,7 +113,7 @@ impl Session {
             repository,
             origin: format!("https://{host}"),
             may_use_http: settings.allows_http(registry),
-            authorization: None,
+            authorizations: Authorizations::new(),
             login: "without a login".into(),
             timeout: settings.timeout,
             retry_policy: RetryPolicy::new(settings.timeout, registry != name.registry),
@@ -143,17 +159,17 @@ impl Session {
         Ok(serde_json::from_slice(&self.read(response, MAX_MESSAGE_BYTES)?).unwrap_or_default())
     }
 
-    /// Follows redirects from `url`. Returns the last response, and whether it is from the origin of `url`.
+    /// Follows redirects from `url`.
     fn follow(
         &self,
         (url, mut query): (&str, Pairs<'_>),
         headers: Pairs<'_>,
-        authorization: Option<&str>,
-    ) -> Result<(Response<Body>, bool), RegistryError> {
+        authorizations: &Authorizations,
+    ) -> Result<FinalResponse, RegistryError> {
         let mut current = url.to_owned();
         for _ in 0..MAX_REDIRECTS {
-            let is_own = origin(&current) == origin(url);
-            let login = if is_own { authorization.map(|value| ("authorization", value)) } else { None };
+            let origin = origin(&current).unwrap_or_default();
+            let login = authorizations.get(&origin).map(|value| ("authorization", value.as_str()));
             let request = self.agent.get(&current).query_pairs(std::mem::take(&mut query).iter().copied());
             let request = headers
                 .iter()
@@ -165,7 +181,7 @@ impl Session {
                 location if response.status().is_redirection() && !location.is_empty() => {
                     current = resolve(&current, location).ok_or_else(|| self.response_error("invalid redirect"))?;
                 }
-                _ => return Ok((response, is_own)),
+                _ => return Ok(FinalResponse { response, origin }),
             }
         }
         Err(self.response_error("too many redirects"))
@@ -175,9 +191,9 @@ impl Session {
     pub(crate) fn get(&mut self, path: &str, headers: Pairs<'_>) -> Result<Response<Body>, RegistryError> {
         let send = |client: &Self| {
             let url = format!("{}/v2/{}/{path}", client.origin, client.repository);
-            client.follow((&url, &[]), headers, client.authorization.as_deref())
+            client.follow((&url, &[]), headers, &client.authorizations)
         };
-        let (response, is_own) = match (send(self), std::mem::take(&mut self.may_use_http)) {
+        let mut last = match (send(self), std::mem::take(&mut self.may_use_http)) {
             (Err(RegistryError::Connection { .. }), true) => {
                 self.origin = self.origin.replacen("https", "http", 1);
                 send(self).inspect_err(|_| {
@@ -188,25 +204,35 @@ impl Session {
             }
             (result, _) => result?,
         };
-        // A token may also expire during a pull. Another host must not be able to ask for the login.
-        if response.status() == 401 && is_own {
-            self.authorization = self.answer(header(&response, "www-authenticate"))?;
-            return self.check_status(send(self)?.0);
+        // A token may also expire during a pull.
+        let mut answered = BTreeSet::new();
+        while last.response.status() == 401 && answered.len() < MAX_REDIRECTS && answered.insert(last.origin.clone()) {
+            match self.answer(&last.origin, &challenges(&last.response))? {
+                Some(authorization) => self.authorizations.insert(last.origin, authorization),
+                None => self.authorizations.remove(&last.origin),
+            };
+            last = send(self)?;
         }
-        self.check_status(response)
+        self.check_status(last.response)
     }
 
-    /// Returns the `Authorization` header for the registry's `challenges`.
-    fn answer(&mut self, challenges: &str) -> Result<Option<String>, RegistryError> {
-        if challenges.len() > MAX_CHALLENGE_BYTES {
-            return Err(self.response_error(&format!("its challenge has more than {MAX_CHALLENGE_BYTES} bytes")));
-        }
+    fn find_login(&mut self) -> Option<Login> {
         let registry = self.registry.clone();
         let file = self.login_file.clone();
         let found = self.with_timeout(move || Ok(settings::find_login(&registry, file)));
         let (login, description) =
             found.unwrap_or((None, "without a login (the credential helper does not respond)".into()));
         self.login = description;
+        login
+    }
+
+    /// Returns the `Authorization` header for the `challenges` from `challenger`, which is an origin.
+    fn answer(&mut self, challenger: &str, challenges: &str) -> Result<Option<String>, RegistryError> {
+        if challenges.len() > MAX_CHALLENGE_BYTES {
+            return Err(self.response_error(&format!("its challenge has more than {MAX_CHALLENGE_BYTES} bytes")));
+        }
+        // Another host must not be able to ask for the login. It gets an anonymous token.
+        let login = if origin(&self.origin).as_deref() == Some(challenger) { self.find_login() } else { None };
         let basic = if let Some(Login::Basic(header)) = &login { Some(header.clone()) } else { None };
         let challenges = http_auth::parse_challenges(challenges).unwrap_or_default();
         let Some(bearer) = challenges.iter().find(|challenge| challenge.scheme.eq_ignore_ascii_case("bearer")) else {
@@ -217,15 +243,20 @@ impl Session {
         };
         let realm = parameter("realm").unwrap_or_default();
         let service = parameter("service");
-        if self.origin.starts_with("https:") && !realm.starts_with("https://") {
+        if challenger.starts_with("https:") && !realm.starts_with("https://") {
             return Err(self.response_error("its token service has no TLS"));
         }
-        let scope = format!("repository:{}:pull", self.repository);
-        let query: Vec<_> =
-            [("scope", &*scope)].into_iter().chain(service.as_deref().map(|service| ("service", service))).collect();
-        let response = match &login {
-            Some(Login::IdentityToken(token)) => self.refresh(&realm, &query, token)?,
-            _ => self.follow((&realm, &query), &[], basic.as_deref())?.0,
+        // A registry may know the repository by another name, and some send only a placeholder.
+        let own_scope = format!("repository:{}:pull", self.repository);
+        let named_scope = parameter("scope").filter(|scope| !scope.is_empty() && *scope != own_scope);
+        let scopes = Vec::from_iter([own_scope].into_iter().chain(named_scope));
+        let service = service.as_deref().map(|service| ("service", service));
+        let response = if let Some(Login::IdentityToken(token)) = &login {
+            let scope = scopes.join(" ");
+            self.refresh(&realm, &Vec::from_iter([("scope", scope.as_str())].into_iter().chain(service)), token)?
+        } else {
+            let query = Vec::from_iter(scopes.iter().map(|scope| ("scope", scope.as_str())).chain(service));
+            self.follow((&realm, &query), &[], &Authorizations::from_iter(origin(&realm).zip(basic)))?.response
         };
         let response = self.check_status(response)?;
         let body = self.read_json(response)?;

@@ -207,6 +207,35 @@ fn login_does_not_follow_redirects_to_another_host() {
 }
 
 #[test]
+fn host_that_a_redirect_names_gets_an_anonymous_token_for_its_own_scope() {
+    let user = User::new();
+    let image = small_image();
+    let tokens = Server::start(|request| match request.path().contains("scope=repository%3Areal%3Apull") {
+        true => response(200, "", br#"{"token":"granted"}"#),
+        false => response(200, "", br#"{"token":"useless"}"#),
+    });
+    let challenges = format!(
+        "WWW-Authenticate: Basic realm=\"test\"\r\n\
+         WWW-Authenticate: Bearer realm=\"http://{}/token\",scope=\"repository:real:pull\"",
+        tokens.address
+    );
+    let moved = Server::start(move |request| match request.header("authorization") {
+        Some("Bearer granted") => serve(&image, request),
+        _ => response(401, &challenges, b""),
+    });
+    let location = format!("Location: http://{}", moved.address);
+    let server = Server::start(move |request| match request.header("authorization") {
+        None => response(401, "WWW-Authenticate: Basic realm=\"test\"", b""),
+        Some(_) => response(307, &format!("{location}{}", request.path()), b""),
+    });
+    user.log_in(&server.address, LOGIN);
+    user.expect(0, &server.pull());
+    let has_login = |request: &Request| request.header("authorization").is_some_and(|value| value.ends_with(LOGIN));
+    assert!(!tokens.requests().iter().chain(&moved.requests()).any(has_login));
+    assert!(server.requests().iter().all(|request| request.header("authorization") != Some("Bearer granted")));
+}
+
+#[test]
 fn interrupted_download_resumes_also_in_a_later_pull() {
     let mut user = User::new();
     let image = small_image();
