@@ -49,7 +49,7 @@ pub struct Config {
     pub other_gateways: Vec<Ipv4Addr>,
     /// The resolver address offered to guests, if any.
     pub dns: Option<Ipv4Addr>,
-    /// The upstream resolver. `None` selects the first `nameserver` in `/etc/resolv.conf`.
+    /// The upstream resolver. `None` selects the name servers in `/etc/resolv.conf`.
     pub dns_upstream: Option<SocketAddr>,
     /// Start of the DHCP pool, which extends to the end of the subnet, and the default target of forwards.
     /// `None` disables DHCP.

@@ -28,6 +28,8 @@ pub(crate) enum Token {
     TcpFlow(u64),
     /// The host socket of a UDP mapping.
     UdpFlow(u64),
+    /// A host socket of a forwarded DNS query.
+    DnsQuery(u64),
     /// A [`crate::Control`] has sent a command.
     Control,
 }
@@ -44,6 +46,7 @@ impl Token {
             Self::UdpForward(index) => (4, index as u64),
             Self::TcpFlow(id) => (5, id),
             Self::UdpFlow(id) => (6, id),
+            Self::DnsQuery(id) => (7, id),
             Self::Control => (8, 0),
         };
         (kind << Self::ID_BITS) | id
@@ -59,6 +62,7 @@ impl Token {
             4 => Self::UdpForward(id as usize),
             5 => Self::TcpFlow(id),
             6 => Self::UdpFlow(id),
+            7 => Self::DnsQuery(id),
             _ => Self::Control,
         }
     }

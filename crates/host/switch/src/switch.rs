@@ -209,6 +209,7 @@ impl Switch {
             self.handle_event(event, now);
         }
         self.run_timers(now);
+        self.gateway.poll_dns(&self.poller, now);
         self.gateway.poll(now);
         let is_present = |guest, mac: Option<_>| match &self.mesh {
             Some(mesh) => mesh.route(guest).is_some(),
@@ -244,6 +245,7 @@ impl Switch {
             Token::UdpForward(index) => self.gateway.handle_udp_forward_event(index, now),
             Token::TcpFlow(id) => self.gateway.handle_tcp_event(id, event, now),
             Token::UdpFlow(id) => self.gateway.handle_udp_event(id, now),
+            Token::DnsQuery(id) => self.gateway.handle_dns_event(&self.poller, id, now),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The gateway that guests see at 10.0.2.2, built from host sockets and a user-space TCP/IP stack.
 //!
 //! [`Gateway::handle_frame`] dispatches each frame to smoltcp (`stack`: ping, TCP), the DHCP server
-//! (`dhcp`), `dns` or the UDP mappings (`udp`, after reassembly in `fragments`). `tcp` connects smoltcp sockets to
+//! (`dhcp`), `dns` and `dns_forwarder`, or the UDP mappings (`udp`, after reassembly in `fragments`). `tcp` connects smoltcp sockets to
 //! host sockets.
 //!
 //! Invariants: apart from DHCP, a packet is accepted only if its source is a guest address in the subnet. A
@@ -10,6 +10,7 @@
 
 mod dhcp;
 pub(crate) mod dns;
+mod dns_forwarder;
 mod flow;
 mod fragments;
 #[cfg(test)]
@@ -18,6 +19,7 @@ mod handshakes;
 mod host_socket;
 #[cfg(test)]
 mod isolation_tests;
+mod name_servers;
 pub(crate) mod packet;
 mod probe;
 mod proxy_protocol;
@@ -38,8 +40,10 @@ use crate::owners::AddressOwners;
 use crate::poller::{Event, Interest, Poller};
 use crate::stats::{Stats, increment};
 use dhcp::DhcpServer;
+use dns_forwarder::{DnsForwarder, Response};
 use flow::Preamble;
 use fragments::{DatagramKey, IdentGenerator, Reassembly};
+use name_servers::{DNS_PORT, NameServers};
 use packet::{Arp, Fragment, Packet, ParsedFrame};
 use probe::ForwardProber;
 use smoltcp::wire::IpProtocol;
@@ -47,7 +51,7 @@ use stack::{Stack, UNRESOLVED_MAC};
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 use tcp::TcpFlows;
@@ -61,7 +65,6 @@ const MIN_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(50);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The least time between two log lines about refused destinations.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
-const DNS_PORT: u16 = 53;
 
 /// The gateway and all connections through it.
 #[derive(Debug)]
@@ -70,7 +73,7 @@ pub(crate) struct Gateway {
     mac: MacAddr,
     /// The resolver's address as guests see it.
     dns: Option<Ipv4Addr>,
-    dns_upstream: Option<SocketAddr>,
+    dns_forwarder: DnsForwarder,
     pub(crate) names: dns::Names,
     /// See [`crate::Directory::egress`].
     pub(crate) egress: BTreeMap<Ipv4Addr, Vec<EgressRule>>,
@@ -110,22 +113,25 @@ impl Gateway {
 
     fn seeded(config: Config, stats: Stats, seed: u64, now: Instant) -> Self {
         let mac = mac_of(config.gateway);
-        let upstream =
-            config.dns_upstream.or_else(|| first_nameserver(&std::fs::read_to_string("/etc/resolv.conf").ok()?));
-        let dns_upstream = if config.nat { upstream } else { None };
-        let dns = if dns_upstream.is_some() || config.cluster_address.is_some() { config.dns } else { None };
+        let mut name_servers = match config.dns_upstream {
+            _ if !config.nat => NameServers::fixed(Vec::new(), now),
+            Some(server) => NameServers::fixed(vec![server], now),
+            None => NameServers::from_file("/etc/resolv.conf".into(), now),
+        };
+        let has_upstream = !name_servers.in_order(now).is_empty();
+        let dns = if has_upstream || config.cluster_address.is_some() { config.dns } else { None };
         let virtual_addresses =
-            VirtualAddresses { gateway: config.gateway, source: config.source(), dns, subnet: config.subnet };
+            VirtualAddresses { gateway: config.gateway, source: config.source(), subnet: config.subnet };
         Self {
             mac,
             dns,
-            dns_upstream,
+            dns_forwarder: DnsForwarder::new(name_servers),
             names: dns::Names::default(),
             egress: BTreeMap::new(),
             internal: Default::default(),
             stack: Stack::new(mac, seed, now),
             neighbors: BTreeMap::new(),
-            dhcp: DhcpServer::new(&config, virtual_addresses.dns),
+            dhcp: DhcpServer::new(&config, dns),
             owners: AddressOwners::new(&config),
             tcp: TcpFlows::new(&config, seed),
             prober: ForwardProber::new(config.connect_timeout, seed, now),
@@ -166,7 +172,13 @@ impl Gateway {
     /// Returns the time until the gateway next needs polling.
     pub(crate) fn next_timeout(&self, now: Instant) -> Option<Duration> {
         let udp = (!self.udp.is_empty()).then_some(self.expire_at);
-        let deadlines = [self.tcp.deadline(now), udp, self.prober.next_deadline(), self.reassembly.next_deadline()];
+        let deadlines = [
+            self.tcp.deadline(now),
+            udp,
+            self.prober.next_deadline(),
+            self.reassembly.next_deadline(),
+            self.dns_forwarder.next_deadline(),
+        ];
         deadlines.into_iter().flatten().min().map(|deadline| deadline.saturating_duration_since(now))
     }
 
@@ -348,12 +360,8 @@ impl Gateway {
         let Some((from, to, payload)) = packet::parse_udp(&packet) else { return false };
         let guest = SocketAddrV4::new(packet.source, from);
         let to = SocketAddrV4::new(packet.destination, to);
-        let has_upstream = self.dns_upstream.is_some() || self.own_name_server(packet.source, to).is_some();
-        if self.dns.is_some_and(|dns| to == SocketAddrV4::new(dns, DNS_PORT))
-            && let Some(response) = dns::respond(payload, (&self.names, packet.source), has_upstream)
-        {
-            packet::emit_udp(&mut self.stack.queues, (UNRESOLVED_MAC, self.mac), to, guest, &response);
-            return true;
+        if self.dns == Some(*to.ip()) && to.port() == DNS_PORT {
+            return self.handle_dns_query(poller, (guest, to), payload, now);
         }
         let server = self.allowed_destination(packet.source, Proto::Udp, to, now);
         match self.udp.send_from_guest(poller, (guest, to), server, payload, now) {
@@ -365,6 +373,44 @@ impl Gateway {
                 debug!(%guest, %to, %error, "dropped datagram");
                 false
             }
+        }
+    }
+
+    fn handle_dns_query(
+        &mut self,
+        poller: &Poller,
+        (guest, resolver): (SocketAddrV4, SocketAddrV4),
+        query: &[u8],
+        now: Instant,
+    ) -> bool {
+        let own_server = self.own_name_server(*guest.ip(), resolver);
+        let servers = own_server.map_or_else(|| self.dns_forwarder.servers.in_order(now), |server| vec![server]);
+        if let Some(response) = dns::respond(query, (&self.names, *guest.ip()), !servers.is_empty()) {
+            packet::emit_udp(&mut self.stack.queues, (UNRESOLVED_MAC, self.mac), resolver, guest, &response);
+            return true;
+        }
+        let is_forwarded = self.allowed_destination(*guest.ip(), Proto::Udp, resolver, now).is_some()
+            && self.dns_forwarder.forward(poller, guest, query, servers, now);
+        increment(&self.stats.gateway().udp_datagrams, is_forwarded.into());
+        is_forwarded
+    }
+
+    /// Sends the queries that a name server has not answered in time to the next one.
+    pub(crate) fn poll_dns(&mut self, poller: &Poller, now: Instant) {
+        self.dns_forwarder.poll(poller, now);
+        self.deliver_dns_responses();
+    }
+
+    pub(crate) fn handle_dns_event(&mut self, poller: &Poller, id: u64, now: Instant) {
+        self.dns_forwarder.receive(poller, id, now);
+        self.deliver_dns_responses();
+    }
+
+    fn deliver_dns_responses(&mut self) {
+        while let Some(Response { guest, message }) = self.dns_forwarder.take_response() {
+            let resolver = self.dns.expect("only a gateway with a resolver forwards queries");
+            let datagram = GuestDatagram { from: SocketAddrV4::new(resolver, DNS_PORT), to: guest, payload: &message };
+            deliver(&mut self.stack, &mut self.ip_ids, &self.stats, self.mac, datagram);
         }
     }
 
@@ -401,7 +447,7 @@ impl Gateway {
             return None;
         }
         let own_name_server = self.own_name_server(guest, to);
-        let server = own_name_server.or_else(|| self.host_destination(to))?;
+        let server = own_name_server.or_else(|| self.host_destination(to, now))?;
         let rules = self.egress.get(&guest).unwrap_or(&self.config.egress);
         // The upstream resolver is often on the host, or link-local.
         let is_exempt = own_name_server.is_none() && self.is_gateway_address(*to.ip());
@@ -416,13 +462,16 @@ impl Gateway {
     }
 
     /// Translates a guest's destination to a host address. Returns `None` if the destination is forbidden.
-    fn host_destination(&self, to: SocketAddrV4) -> Option<SocketAddr> {
+    fn host_destination(&mut self, to: SocketAddrV4, now: Instant) -> Option<SocketAddr> {
         let address = *to.ip();
         if !self.config.nat || to.port() == 0 {
             return None;
         }
         if self.dns == Some(address) {
-            return if to.port() == DNS_PORT { self.dns_upstream } else { None };
+            if to.port() != DNS_PORT {
+                return None;
+            }
+            return self.dns_forwarder.servers.in_order(now).first().copied();
         }
         if address == self.config.gateway {
             let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, to.port()));
@@ -592,13 +641,6 @@ fn is_unicast(address: Ipv4Addr) -> bool {
     !address.is_multicast() && address.octets()[0] != 0 && address.octets()[0] < 240
 }
 
-/// Returns the first usable `nameserver` in a resolv.conf(5).
-fn first_nameserver(resolv_conf: &str) -> Option<SocketAddr> {
-    let servers = resolv_conf.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
-    let address = servers.filter_map(|rest| rest.trim().parse::<IpAddr>().ok()).next()?;
-    Some(SocketAddr::new(address, DNS_PORT))
-}
-
 /// Formats a MAC address as colon-separated hex.
 pub(crate) struct MacHex(pub(crate) MacAddr);
 
@@ -612,13 +654,6 @@ impl std::fmt::Debug for MacHex {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn picks_first_usable_nameserver() {
-        let text = "# comment\nsearch x\nnameserver fe80::1%eth0\nnameserver 192.0.2.1\nnameserver ::1\n";
-        assert_eq!(first_nameserver(text), Some("192.0.2.1:53".parse().unwrap()));
-        assert_eq!(first_nameserver("options ndots:1"), None);
-    }
 
     #[test]
     fn guest_may_choose_a_name_server_that_it_is_allowed_to_reach() {
@@ -637,7 +672,8 @@ mod tests {
         let mut config = Config::new("unused".into());
         config.dns_upstream = Some("127.0.0.53:53".parse().unwrap());
         let gateway = |config: &Config| Gateway::new(config.clone(), Stats::default(), Instant::now());
-        let host_destination = |config: &Config, to: &str| gateway(config).host_destination(to.parse().unwrap());
+        let host_destination =
+            |config: &Config, to: &str| gateway(config).host_destination(to.parse().unwrap(), Instant::now());
         assert_eq!(host_destination(&config, "10.0.2.2:80"), None, "disabled by default");
         config.host_loopback = true;
         assert_eq!(host_destination(&config, "10.0.2.2:80"), Some("127.0.0.1:80".parse().unwrap()));

@@ -1,8 +1,7 @@
-//! UDP NAT, DNS forwarding and UDP port forwards.
+//! UDP NAT and UDP port forwards.
 //!
-//! Each guest port gets one host socket for all destinations (endpoint-independent mapping, RFC 4787, REQ-1)
-//! and another for the resolver. Each client of a forward gets a gateway port, which routes the guest's
-//! replies back.
+//! Each guest port gets one host socket for all destinations (endpoint-independent mapping, RFC 4787, REQ-1).
+//! Each client of a forward gets a gateway port, which routes the guest's replies back.
 //!
 //! The number of mappings is bounded, and idle ones expire after [`IDLE_TIMEOUT`]. A guest that has few loses none to
 //! another guest, or to that one's clients.
@@ -15,7 +14,7 @@ use crate::gateway::udp_socket::{self, Peer};
 use crate::poller::{Interest, Poller, Token};
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::time::{Duration, Instant};
 
 /// RFC 4787, REQ-5, requires at least two minutes.
@@ -28,7 +27,7 @@ const MAX_BATCH_BYTES: usize = 256 * 1024;
 /// The NAT mapping of a guest's port.
 #[derive(Debug)]
 struct OutboundMapping {
-    key: (SocketAddrV4, bool),
+    guest: SocketAddrV4,
     socket: UdpSocket,
     last_used: Instant,
 }
@@ -53,7 +52,6 @@ pub(crate) struct VirtualAddresses {
     pub(crate) gateway: Ipv4Addr,
     /// The source address of forwarded datagrams.
     pub(crate) source: Ipv4Addr,
-    pub(crate) dns: Option<Ipv4Addr>,
     pub(crate) subnet: Subnet,
 }
 
@@ -63,7 +61,7 @@ pub(crate) struct UdpFlows {
     addresses: VirtualAddresses,
     forwards: BTreeMap<usize, UdpForward>,
     outbound: BTreeMap<u64, OutboundMapping>,
-    by_guest: BTreeMap<(SocketAddrV4, bool), u64>,
+    by_guest: BTreeMap<SocketAddrV4, u64>,
     /// By guest.
     clients: BTreeMap<Ipv4Addr, UdpClients>,
     next_id: u64,
@@ -124,58 +122,46 @@ impl UdpFlows {
             return udp_socket::send(&forward.socket, payload, client.peer);
         }
         let server = server.ok_or(io::ErrorKind::AddrNotAvailable)?;
-        let to_resolver = self.addresses.dns == Some(*to.ip());
-        let id = match self.by_guest.get(&(guest, to_resolver)) {
+        let id = match self.by_guest.get(&guest) {
             Some(&id) => id,
-            None => self.create_mapping(poller, (guest, to_resolver), server, now)?,
+            None => self.create_mapping(poller, guest, now)?,
         };
         let outbound = self.outbound.get_mut(&id).ok_or(io::ErrorKind::NotFound)?;
         outbound.last_used = now;
-        if to_resolver { outbound.socket.send(payload) } else { outbound.socket.send_to(payload, server) }.map(drop)
+        outbound.socket.send_to(payload, server).map(drop)
     }
 
     /// Creates a host socket for a guest's port.
-    fn create_mapping(
-        &mut self,
-        poller: &Poller,
-        key: (SocketAddrV4, bool),
-        server: SocketAddr,
-        now: Instant,
-    ) -> io::Result<u64> {
+    fn create_mapping(&mut self, poller: &Poller, guest: SocketAddrV4, now: Instant) -> io::Result<u64> {
         if self.outbound.len() >= self.max_flows
             && let Some(oldest) = self.mapping_to_evict()
         {
             self.remove_mapping(oldest);
         }
-        let wildcard: IpAddr =
-            if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        let socket = UdpSocket::bind((wildcard, 0))?;
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.set_nonblocking(true)?;
-        if key.1 {
-            socket.connect(server)?;
-        }
         let id = self.next_id;
         poller.add(&socket, Token::UdpFlow(id), Interest::Read)?;
         self.next_id += 1;
-        self.by_guest.insert(key, id);
-        self.outbound.insert(id, OutboundMapping { key, socket, last_used: now });
+        self.by_guest.insert(guest, id);
+        self.outbound.insert(id, OutboundMapping { guest, socket, last_used: now });
         Ok(id)
     }
 
     /// Returns the least recently used mapping of the guest that has the most.
     fn mapping_to_evict(&self) -> Option<u64> {
         let mut counts = BTreeMap::<&Ipv4Addr, usize>::new();
-        for (guest, _) in self.by_guest.keys() {
+        for guest in self.by_guest.keys() {
             *counts.entry(guest.ip()).or_default() += 1;
         }
         let (guest, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
-        let own = self.outbound.iter().filter(|(_, mapping)| mapping.key.0.ip() == guest);
+        let own = self.outbound.iter().filter(|(_, mapping)| mapping.guest.ip() == guest);
         own.min_by_key(|(_, mapping)| mapping.last_used).map(|(id, _)| *id)
     }
 
     fn remove_mapping(&mut self, id: u64) {
         if let Some(outbound) = self.outbound.remove(&id) {
-            self.by_guest.remove(&outbound.key);
+            self.by_guest.remove(&outbound.guest);
         }
     }
 
@@ -187,17 +173,16 @@ impl UdpFlows {
         mut deliver: impl FnMut(GuestDatagram<'_>),
     ) -> u64 {
         let Some(outbound) = self.outbound.get_mut(&id) else { return 0 };
-        let (guest, from_resolver) = outbound.key;
+        let guest = outbound.guest;
         let addresses = self.addresses;
         receive(&outbound.socket, &mut self.buffer, |sender, payload| {
             outbound.last_used = now;
-            let from = match (from_resolver, addresses.dns, sender.address) {
-                (true, Some(dns), _) => SocketAddrV4::new(dns, 53),
-                (false, _, SocketAddr::V4(sender)) if sender.ip().is_loopback() => {
+            let from = match sender.address {
+                SocketAddr::V4(sender) if sender.ip().is_loopback() => {
                     SocketAddrV4::new(addresses.gateway, sender.port())
                 }
                 // A sender outside must not pass for another guest, or for the resolver.
-                (false, _, SocketAddr::V4(sender)) if !addresses.subnet.contains(*sender.ip()) => sender,
+                SocketAddr::V4(sender) if !addresses.subnet.contains(*sender.ip()) => sender,
                 _ => return,
             };
             deliver(GuestDatagram { from, to: guest, payload });
