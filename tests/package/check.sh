@@ -87,6 +87,9 @@ for _ in $(seq 13); do
         pollux rm --force redis > /dev/null'
     sleep 2
 done
+on 1 pollux run -d -p 443:6379 redis redis-server --protected-mode no
+retry ip netns exec "$net-hub" redis-cli -h 10.78.0.1 -p 443 ping
+on 1 pollux rm --force redis
 on 1 pollux run -d --ip 10.78.0.50/24 -v /data -w /data redis redis-server --protected-mode no
 on 1 pollux api listen 0.0.0.0:7878
 [ "$(on 1 ps -C pollux-daemon,pollux-gateway,pollux-replica,pollux-worker -o user= | sort -u)" = pollux ]
