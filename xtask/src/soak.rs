@@ -113,6 +113,7 @@ const STEPS: &[Step] = &[
     ("many-workloads", ".ci/lab cluster many-workloads"),
     ("overload", "taskset -c 0,1 .ci/lab cluster overload"),
     ("kvm", "POLLUX_NESTED_CPUS=2 .ci/lab kvm-check"),
+    ("generic-cpus", ".ci/generic-cpus"),
     ("papers", ".ci/lab papers --quick --out target/papers"),
     ("bench-native", ".ci/lab bench native --out target/bench"),
     ("instructions", ".ci/instructions"),

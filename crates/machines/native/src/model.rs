@@ -9,7 +9,7 @@ pub enum CpuModel {
     #[default]
     #[serde(rename = "host")]
     Host,
-    /// Up to SSE4.2, plus AES and PCLMULQDQ, which servers of that generation also have.
+    /// Up to SSE4.2, plus AES and PCLMULQDQ if the host on which the machine starts has them.
     #[serde(rename = "x86-64-v2")]
     V2,
     /// Adds AVX2, FMA, BMI1 and BMI2.

@@ -395,7 +395,7 @@ pub enum CpuModel {
     #[default]
     #[serde(rename = "host")]
     Host,
-    /// Up to SSE4.2, with AES and PCLMULQDQ
+    /// Up to SSE4.2, with the first host's AES and PCLMULQDQ
     #[serde(rename = "x86-64-v2")]
     #[value(name = "x86-64-v2")]
     V2,

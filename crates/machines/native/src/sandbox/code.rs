@@ -21,10 +21,11 @@ use std::ops::Range;
 /// Replacement bytes after `0f`, which make the instruction trap on every CPU. `SYSTEM` and `RANDOM` cover the
 /// instructions that start with `0f 01` and `0f c7`.
 ///
-/// `RANDOM` is an invalid opcode with any prefix. The frequent ones are privileged instead (`clts`, `invd`, `sysret`),
-/// because KVM intercepts an invalid opcode, which then takes three times as long.
+/// `RANDOM` is an invalid opcode with any prefix. The frequent ones are privileged instead (`clts`, `rdmsr`, `sysret`),
+/// because KVM intercepts an invalid opcode, which then takes three times as long. QEMU 10 executes `invd` in user
+/// mode, so that would not do.
 pub(crate) const CPUID: u8 = 0x06;
-pub(crate) const SYSTEM: u8 = 0x08;
+pub(crate) const SYSTEM: u8 = 0x32;
 pub(crate) const RDTSC: u8 = 0x07;
 pub(crate) const RANDOM: u8 = 0x0c;
 /// The bytes that they replace.

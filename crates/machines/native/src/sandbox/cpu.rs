@@ -2,11 +2,12 @@
 //!
 //! The table comes from the host on which the machine started, minus everything that varies between cores or
 //! runs (topology, hardware randomness, transactions). It stays the same after migration. The host CPU must
-//! support every listed feature ([`Cpu::is_supported_by`]), because programs use them.
+//! support every listed feature ([`Cpu::differences`]), because programs use them.
 //!
 //! Source: Intel SDM, volume 2, `CPUID`; AMD APM, volume 3, appendix E.
 
 use crate::model::CpuModel;
+use crate::sandbox::cpu_features::FEATURE_WORDS;
 use crate::sandbox::sys::sandbox::supports_cpuid_faulting;
 use crate::sandbox::sys::vectors::{components, cpuid};
 use serde::{Deserialize, Serialize};
@@ -96,7 +97,8 @@ impl Cpu {
         Self { entries, components: components(), has_cpuid_faulting: supports_cpuid_faulting() }
     }
 
-    /// Returns this CPU with the features of `model`, whether or not the host has them.
+    /// Returns this CPU with the features of `model`, whether or not the host has them. It keeps the host's
+    /// instructions for AES and for carry-less multiplication.
     pub(crate) fn as_model(&self, model: CpuModel) -> Self {
         let bits = |bits: &[u32]| bits.iter().fold(0, |all, bit| all | 1 << bit);
         let v3 = |v3_bits: &[u32]| if model == CpuModel::V3 { bits(v3_bits) } else { 0 };
@@ -108,14 +110,15 @@ impl Cpu {
         cpu.has_cpuid_faulting = false;
         cpu.components = u64::from(bits(&[0, 1]) | v3(&[2]));
         for (leaf, subleaf, registers) in &mut cpu.entries {
-            let [a, b, ..] = *registers;
+            let [a, b, c, _] = *registers;
             *registers = match (*leaf, *subleaf) {
-                // ECX: SSE3, PCLMULQDQ, SSSE3, CX16, SSE4.1, SSE4.2, POPCNT and AES; v3 adds FMA, MOVBE, XSAVE,
-                // OSXSAVE, AVX and F16C. EDX: FPU, TSC, CX8, CMOV, CLFLUSH, MMX, FXSR, SSE and SSE2.
+                // ECX: SSE3, SSSE3, CX16, SSE4.1, SSE4.2 and POPCNT; v3 adds FMA, MOVBE, XSAVE, OSXSAVE, AVX and F16C.
+                // PCLMULQDQ and AES are in no level, and generic virtual CPUs may lack them. EDX: FPU, TSC, CX8, CMOV,
+                // CLFLUSH, MMX, FXSR, SSE and SSE2.
                 (1, _) => [
                     a,
                     b,
-                    bits(&[0, 1, 9, 13, 19, 20, 23, 25]) | v3(&[12, 22, 26, 27, 28, 29]),
+                    bits(&[0, 9, 13, 19, 20, 23]) | v3(&[12, 22, 26, 27, 28, 29]) | c & bits(&[1, 25]),
                     bits(&[0, 4, 8, 15, 19, 23, 24, 25, 26]),
                 ],
                 // v3 has BMI1, AVX2 and BMI2.
@@ -179,27 +182,57 @@ impl Cpu {
         }
     }
 
-    /// Returns whether `host` has all features of this CPU and a compatible XSAVE layout.
-    pub(crate) fn is_supported_by(&self, host: &Self) -> bool {
-        let features = |cpu: &Self| {
-            let [_, _, c1, d1] = cpu.lookup(1, 0);
-            let [_, b7, c7, d7] = cpu.lookup(7, 0);
-            let [_, _, c8, d8] = cpu.lookup(0x8000_0001, 0);
-            [c1, d1, b7, c7, d7, c8, d8]
-        };
-        let vendor = |cpu: &Self| cpu.lookup(0, 0)[1..].to_vec();
+    /// Returns what `host` lacks of this CPU, as far as a program can observe it. Features have Linux's names.
+    pub(crate) fn differences(&self, host: &Self) -> Vec<String> {
         // The results of some instructions (`rcpps`) depend on the vendor.
-        vendor(self) == vendor(host)
-            && (host.has_cpuid_faulting || !self.has_cpuid_faulting)
-            && self.components & !host.components == 0
-            && (self.components == host.components || self.lookup(0xd, 0) == [0; 4])
-            && features(self).iter().zip(features(host)).all(|(&required, available)| required & !available == 0)
+        if self.vendor() != host.vendor() {
+            return vec![format!("the vendor {}", self.vendor())];
+        }
+        let mut differences = Vec::new();
+        for word in FEATURE_WORDS {
+            let [required, available] = [self, host].map(|cpu| cpu.lookup(word.leaf, word.subleaf)[word.register]);
+            let missing = required & !available & !word.ignored_mask();
+            differences.extend((0..u32::BITS).filter(|bit| missing >> bit & 1 != 0).map(|bit| word.name(bit)));
+        }
+        if self.has_cpuid_faulting && !host.has_cpuid_faulting {
+            differences.push("cpuid_fault".into());
+        }
+        // A program that knows leaf 0xd sizes its `xsave` areas by it, and the instruction writes the host's components.
+        let needs_same_components = self.lookup(0xd, 0) != [0; 4];
+        if self.components & !host.components != 0 || needs_same_components && self.components != host.components {
+            differences.push(format!("the XSAVE components {:#x} (it has {:#x})", self.components, host.components));
+        }
+        differences
+    }
+
+    fn vendor(&self) -> String {
+        let [_, b, c, d] = self.lookup(0, 0);
+        String::from_utf8_lossy([b, d, c].map(u32::to_le_bytes).as_flattened()).escape_default().collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Cpu {
+        fn is_supported_by(&self, host: &Self) -> bool {
+            self.differences(host).is_empty()
+        }
+    }
+
+    #[test]
+    fn only_what_a_program_can_use_is_compared() {
+        let with = |leaf, subleaf, registers| Cpu {
+            entries: vec![(leaf, subleaf, registers)],
+            components: 3,
+            has_cpuid_faulting: false,
+        };
+        let differences = |cpu: Cpu| cpu.differences(&with(1, 0, [0; 4]));
+        assert_eq!(differences(with(1, 0, [0, 0, 1 << 5 | 1 << 20 | 1 << 25, 0])), ["sse4_2", "aes"], "not VMX");
+        assert_eq!(differences(with(7, 0, [0, 1 << 5 | 1 << 20, 0, 1 << 10])), ["avx2"], "not SMAP or MD_CLEAR");
+        assert_eq!(differences(with(7, 1, [1 << 4, 0, 0, 1 << 30])), ["avx_vnni", "CPUID.0x7.1:EDX[30]"]);
+    }
 
     #[test]
     fn cpuid_hides_apic_id_and_hardware_rng() {
@@ -233,6 +266,15 @@ mod tests {
         let [v2, v3] = [CpuModel::V2, CpuModel::V3].map(|model| host.as_model(model));
         assert!(v2.is_supported_by(&wider) && !host.is_supported_by(&wider));
         assert!(v2.is_supported_by(&v3) && !v3.is_supported_by(&v2));
+    }
+
+    #[test]
+    fn level_2_runs_on_the_generic_virtual_cpu() {
+        // `qemu64,+popcnt,+pni,+sse4.1,+sse4.2,+ssse3`
+        let entries = vec![(1, 0, [0, 0, 0x0098_2201, 0x078b_fbfd]), (0x8000_0001, 0, [0, 0, 1, 0x2191_abfd])];
+        let generic = Cpu { entries, components: 3, has_cpuid_faulting: false };
+        assert_eq!(generic.as_model(CpuModel::V2).differences(&generic), [""; 0]);
+        assert!(generic.as_model(CpuModel::V3).differences(&generic).contains(&"avx".into()));
     }
 
     #[test]

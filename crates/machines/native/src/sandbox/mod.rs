@@ -10,6 +10,7 @@ pub(crate) mod code;
 pub(crate) mod core;
 pub(crate) mod counter;
 pub(crate) mod cpu;
+mod cpu_features;
 mod file_writes;
 mod host_clock;
 mod lock;

@@ -387,11 +387,14 @@ impl Worker {
 
     /// Checks that the host supports the guest's CPU, and sandboxes this process for it.
     fn confine_for(&self, cpu: &Cpu, host: &Cpu) -> Result<(), String> {
-        if !cpu.is_supported_by(host) {
-            return Err("the host CPU lacks features that the workload uses; \
-                use CPUs from the same vendor on both hosts, and a --cpu model that both support \
-                (x86-64-v3, x86-64-v2)"
-                .into());
+        let differences = cpu.differences(host);
+        if !differences.is_empty() {
+            return Err(format!(
+                "the host CPU lacks features that the workload uses: {}; \
+                 use CPUs from the same vendor on both hosts, and a --cpu model that both support \
+                 (x86-64-v3, x86-64-v2); if the host is a VM, set its CPU type to that level or to \"host\"",
+                differences.join(", ")
+            ));
         }
         vectors::limit_components(cpu.components());
         self.mailbox.set(Word::Components, cpu.components() as u32);
@@ -411,9 +414,6 @@ fn map_memory(file: &std::fs::File) -> Result<(), String> {
 }
 
 fn enter_sandbox() -> Result<(), String> {
-    if !enter::has_fsgsbase() {
-        return Err("the host does not support FSGSBASE; use Linux 5.9 or later on a CPU from 2013 or later".into());
-    }
     enter::install_context().map_err(with_context("cannot map the context of a worker"))?;
     sandbox::confine().map_err(with_context("cannot sandbox the guest process"))
 }

@@ -11,6 +11,7 @@
 //! library accordingly. Those are saved on every exit, and the remaining vector state only on a task switch.
 
 use super::memory::{HIGH_STUBS, LOW_STUBS, is_guest_address};
+use super::segments::{self, Bases};
 use crate::memory_file::PAGE;
 use pollux_libos::Regs;
 use rustix::mm::{MapFlags, ProtFlags};
@@ -120,19 +121,9 @@ pub(crate) const COUNTER_STUB: u32 = 1 << 31;
 /// The passes through counters after which a thread makes a step.
 pub(crate) const COUNTER_PASSES: u32 = 128;
 
-/// Returns whether the host lets a program read and write the bases of FS and GS.
-pub(crate) fn has_fsgsbase() -> bool {
-    const HWCAP2_FSGSBASE: u64 = 1 << 1;
-    // SAFETY: this only reads the auxiliary vector.
-    unsafe { libc::getauxval(libc::AT_HWCAP2) & HWCAP2_FSGSBASE != 0 }
-}
-
 /// Maps this process's context. Call it once, before the functions below.
 pub(crate) fn install_context() -> std::io::Result<()> {
-    assert!(has_fsgsbase(), "the caller has checked the host");
-    let host_fs_base: u64;
-    // SAFETY: FSGSBASE support was checked above.
-    unsafe { asm!("rdfsbase {}", out(reg) host_fs_base, options(nomem, nostack, preserves_flags)) };
+    let host_fs_base = segments::initialize();
     let entry_state = EntryState { host_fs_base, leave: leave as *const () as u64, ..EntryState::default() };
     let sse = SseState { xmm: [[0; 2]; 16], mxcsr: INITIAL_MXCSR };
     let flags = MapFlags::PRIVATE | MapFlags::FIXED_NOREPLACE;
@@ -172,11 +163,6 @@ pub(crate) fn host_time_stamp() -> u64 {
     unsafe { std::arch::x86_64::_rdtsc() }
 }
 
-/// Returns the canonical form of an address: the CPU accepts no other as a base, but `clone` does.
-fn canonical(addr: u64) -> u64 {
-    ((addr << 16).cast_signed() >> 16).cast_unsigned()
-}
-
 /// Returns the SSE registers of the task whose vector state is loaded.
 pub(super) fn sse() -> SseState {
     // SAFETY: the context lives as long as the process, and only this thread uses it.
@@ -203,17 +189,15 @@ pub(crate) fn clear_exit_request() {
 pub(crate) fn run(regs: &mut Regs, countdown: &mut u32, mut fast_path: impl FnMut(&mut Regs, u32) -> bool) -> Trap {
     const MXCSR: usize = SSE + offset_of!(SseState, mxcsr);
     let context = context();
-    let fs_base = canonical(regs.general[FS_BASE]);
-    let gs_base = canonical(regs.general[GS_BASE]);
+    let bases = Bases { fs: regs.general[FS_BASE], gs: regs.general[GS_BASE] };
     // SAFETY: the context is mapped, and this is the only entry to guest code. All registers are restored
     // or declared clobbered. Guest code can corrupt this process, but the sandbox protects everything outside
     // it.
     unsafe {
         (*context).regs = *regs;
         (*context).entry_state.countdown = *countdown;
-        // Nothing else in this process uses GS, and reading it is faster than writing it.
-        asm!("rdgsbase {0}", "cmp {0}, {1}", "je 2f", "wrgsbase {1}", "2:", out(reg) _, in(reg) gs_base, options(nostack));
-        asm!("wrfsbase {}", "ldmxcsr [{}]", in(reg) fs_base, const MXCSR, options(nostack));
+        segments::load_guest(bases);
+        asm!("ldmxcsr [{}]", const MXCSR, options(nostack));
         loop {
             (*context).entry_state.trap.stub = 0;
             // Use jumps, because a call would make the guest's own returns mispredict.
@@ -241,15 +225,10 @@ pub(crate) fn run(regs: &mut Regs, countdown: &mut u32, mut fast_path: impl FnMu
             }
             (*context).entry_state.countdown = COUNTER_PASSES;
         }
-        asm!(
-            "rdfsbase {}",
-            "rdgsbase {}",
-            out(reg)(*context).regs.general[FS_BASE],
-            out(reg)(*context).regs.general[GS_BASE],
-            options(nostack)
-        );
-        asm!("wrfsbase {}", "stmxcsr [{}]", "ldmxcsr [{}]", in(reg) (*context).entry_state.host_fs_base,
-             const MXCSR, in(reg) &INITIAL_MXCSR, options(nostack));
+        let bases = segments::restore_host((*context).entry_state.host_fs_base, bases);
+        (*context).regs.general[FS_BASE] = bases.fs;
+        (*context).regs.general[GS_BASE] = bases.gs;
+        asm!("stmxcsr [{}]", "ldmxcsr [{}]", const MXCSR, in(reg) &INITIAL_MXCSR, options(nostack));
         *regs = (*context).regs;
         *countdown = (*context).entry_state.countdown;
         (*context).entry_state.trap

@@ -8,4 +8,5 @@ pub(crate) mod heap;
 pub(crate) mod launcher;
 pub(crate) mod memory;
 pub(crate) mod sandbox;
+mod segments;
 pub(crate) mod vectors;

@@ -10,6 +10,7 @@
 //! ([`super::enter`]).
 
 use super::enter::{self, STOP_SIGNAL};
+use super::segments::{self, ARCH_SET_FS, ARCH_SET_GS};
 use pollux_libos::{RESERVED_ADDRESSES, USER_ADDRESSES};
 use rustix::thread::{CapabilitySet, CapabilitySets};
 use std::io;
@@ -72,9 +73,9 @@ const ADD_FILTER: [i32; 2] = [
     (libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW | libc::SECCOMP_FILTER_FLAG_TSYNC) as i32,
 ];
 
-/// Builds a seccomp BPF program. It allows `syscalls`, `exact` with their first two arguments, and [`ALLOWED_ADVICE`].
-/// For any other syscall from this process's own code it returns `refusal`.
-fn filter(syscalls: &[i64], exact: &[(i64, [i32; 2])], refusal: u32) -> Vec<libc::sock_filter> {
+/// Builds a seccomp BPF program. It allows `syscalls`, `exact` with their first two arguments, `arch_prctl` with
+/// `arch_options`, and [`ALLOWED_ADVICE`]. For any other syscall from this process's own code it returns `refusal`.
+fn filter(syscalls: &[i64], exact: &[(i64, [i32; 2])], arch_options: &[i32], refusal: u32) -> Vec<libc::sock_filter> {
     const LOAD: u32 = libc::BPF_LD | libc::BPF_W | libc::BPF_ABS;
     const EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
     const AT_LEAST: u32 = libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K;
@@ -100,6 +101,11 @@ fn filter(syscalls: &[i64], exact: &[(i64, [i32; 2])], refusal: u32) -> Vec<libc
         field(offset_of!(libc::seccomp_data, nr)),
     ];
     program.extend(syscalls.iter().flat_map(|&syscall| [op(EQUAL, syscall as u32, 0, 1), allow]));
+    program.push(op(EQUAL, libc::SYS_arch_prctl as u32, 0, 2 * arch_options.len() as u8 + 2));
+    // The option is an `int`.
+    program.push(field(offset_of!(libc::seccomp_data, args)));
+    program.extend(arch_options.iter().flat_map(|&option| [op(EQUAL, option as u32, 0, 1), allow]));
+    program.push(field(offset_of!(libc::seccomp_data, nr)));
     for &(syscall, [first, second]) in exact {
         let words =
             [first as u32, 0, second as u32, 0].into_iter().zip((offset_of!(libc::seccomp_data, args)..).step_by(4));
@@ -157,7 +163,8 @@ pub(crate) fn confine() -> io::Result<()> {
         }
     }
     let exact = [READ_CLOCK, FAULTING_SYSCALLS[0], FAULTING_SYSCALLS[1]];
-    install_filter(filter(ALLOWED_SYSCALLS, &exact, libc::SECCOMP_RET_TRAP))
+    let arch_options: &[i32] = if segments::has_instructions() { &[] } else { &[ARCH_SET_FS, ARCH_SET_GS] };
+    install_filter(filter(ALLOWED_SYSCALLS, &exact, arch_options, libc::SECCOMP_RET_TRAP))
 }
 
 /// An init system sends these signals to every process. The host process then needs this one to hand over or shut down.
@@ -179,7 +186,7 @@ pub(super) fn confine_launcher() -> io::Result<()> {
     exit_with_host_process()?;
     let exact = [READ_CLOCK, FAULTING_SYSCALLS[0], (libc::SYS_seccomp, ADD_FILTER)];
     let refusal = libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32;
-    install_filter(filter(&[ALLOWED_SYSCALLS, START_SYSCALLS].concat(), &exact, refusal))
+    install_filter(filter(&[ALLOWED_SYSCALLS, START_SYSCALLS].concat(), &exact, &[], refusal))
 }
 
 /// Empties the capability sets of this thread, and so of those that it starts. See capabilities(7).

@@ -4,15 +4,18 @@
 
 use super::enter::{INITIAL_MXCSR, SseState, set_sse, sse};
 use std::arch::asm;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 /// The XSAVE components available to the guest: x87, SSE, AVX and the three of AVX-512.
 const COMPONENTS: u64 = 0xe7;
+/// x87 and SSE, which are all that `fxsave` stores.
+const LEGACY_COMPONENTS: u32 = 3;
 /// Size of the `xsave` area with and without AVX-512.
 const VECTOR_BYTES: usize = 2688;
 const AVX_BYTES: usize = 832;
-/// Offsets of `mxcsr`, `xmm0` and the XSAVE header.
+/// Offsets of `mxcsr`, `st0`, `xmm0` and the XSAVE header.
 const MXCSR: usize = 24;
+const ST: usize = 32;
 const XMM: usize = 160;
 const HEADER: usize = 512;
 /// The component with the upper halves of `ymm0` to `ymm15`, and the one with those of `zmm0` to `zmm15`.
@@ -71,10 +74,14 @@ impl VectorState {
         let vectors = self;
         let sse = sse();
         let components = components();
-        // SAFETY: the area has the size and alignment that these components need.
+        // SAFETY: the area has the size and alignment that these components need, and the host has the instruction.
         unsafe {
-            asm!("xsave64 [{}]", in(reg) &raw mut *vectors, in("eax") components as u32, in("edx") 0,
-                options(nostack, preserves_flags));
+            if HAS_XSAVE.load(Ordering::Relaxed) {
+                asm!("xsave64 [{}]", in(reg) &raw mut *vectors, in("eax") components as u32, in("edx") 0,
+                    options(nostack, preserves_flags));
+            } else {
+                asm!("fxsave64 [{}]", in(reg) &raw mut *vectors, options(nostack, preserves_flags));
+            }
         }
         for (i, xmm) in sse.xmm.iter().enumerate() {
             vectors.0[XMM + 16 * i..XMM + 16 * i + 8].copy_from_slice(&xmm[0].to_le_bytes());
@@ -88,6 +95,36 @@ impl VectorState {
 
     /// Loads the state into the CPU and the context.
     pub(crate) fn load(&mut self) {
+        if HAS_XSAVE.load(Ordering::Relaxed) {
+            self.load_with_xrstor();
+        } else {
+            self.load_with_fxrstor();
+        }
+        let word = |at: usize| u64::from_le_bytes(self.0[at..at + 8].try_into().expect("the slice has eight bytes"));
+        // An absent component has its initial value.
+        let is_present = self.0[HEADER] & 2 != 0;
+        let register = |i: usize| if is_present { [word(XMM + 16 * i), word(XMM + 16 * i + 8)] } else { [0; 2] };
+        set_sse(SseState { xmm: std::array::from_fn(register), mxcsr: word(MXCSR) as u32 });
+    }
+
+    fn load_with_fxrstor(&self) {
+        let mut state = Self::initial();
+        // Only the x87 unit is loaded from here, and it has its initial state if its component is absent.
+        if self.0[HEADER] & 1 != 0 {
+            state.0[..MXCSR].copy_from_slice(&self.0[..MXCSR]);
+            state.0[ST..XMM].copy_from_slice(&self.0[ST..XMM]);
+        }
+        // SAFETY: the area is aligned, and its `mxcsr` is this process's. Only guest state and declared registers change.
+        unsafe {
+            asm!("fxrstor64 [{}]", in(reg) &raw const state,
+                out("xmm0") _, out("xmm1") _, out("xmm2") _, out("xmm3") _, out("xmm4") _, out("xmm5") _,
+                out("xmm6") _, out("xmm7") _, out("xmm8") _, out("xmm9") _, out("xmm10") _, out("xmm11") _,
+                out("xmm12") _, out("xmm13") _, out("xmm14") _, out("xmm15") _,
+                options(nostack, preserves_flags));
+        }
+    }
+
+    fn load_with_xrstor(&mut self) {
         let host_mxcsr = INITIAL_MXCSR;
         let present = self.0[HEADER];
         // Upper halves that are marked as in use slow down all SSE code on Intel's CPUs, even if they are zero.
@@ -107,16 +144,13 @@ impl VectorState {
                 options(nostack, preserves_flags));
         }
         self.0[HEADER] = present;
-        let word = |at: usize| u64::from_le_bytes(self.0[at..at + 8].try_into().expect("the slice has eight bytes"));
-        // An absent component has its initial value.
-        let is_present = self.0[HEADER] & 2 != 0;
-        let register = |i: usize| if is_present { [word(XMM + 16 * i), word(XMM + 16 * i + 8)] } else { [0; 2] };
-        set_sse(SseState { xmm: std::array::from_fn(register), mxcsr: word(MXCSR) as u32 });
     }
 }
 
 /// The offset of [`ZMM_HIGH`], which depends on the CPU's vendor.
 static ZMM_HIGH_OFFSET: AtomicU32 = AtomicU32::new(0);
+/// Valid after the first call of [`components`]. The generic virtual CPUs of level 2 have no `xsave`.
+static HAS_XSAVE: AtomicBool = AtomicBool::new(false);
 /// The result of [`components`], or 0 before the first call.
 static CACHED_COMPONENTS: AtomicU32 = AtomicU32::new(0);
 
@@ -132,9 +166,14 @@ pub(crate) fn components() -> u64 {
     if found != 0 {
         return u64::from(found);
     }
-    let (eax, _high): (u32, u32);
-    // SAFETY: every CPU with FSGSBASE supports `xgetbv`, and its kernel enables it.
-    unsafe { asm!("xgetbv", in("ecx") 0, out("eax") eax, out("edx") _high, options(nomem, nostack)) };
+    const OSXSAVE: u32 = 1 << 27;
+    let has_xsave = cpuid(1, 0)[2] & OSXSAVE != 0;
+    HAS_XSAVE.store(has_xsave, Ordering::Relaxed);
+    let mut eax = LEGACY_COMPONENTS;
+    if has_xsave {
+        // SAFETY: the kernel has enabled `xgetbv`.
+        unsafe { asm!("xgetbv", in("ecx") 0, out("eax") eax, out("edx") _, options(nomem, nostack)) };
+    }
     CACHED_COMPONENTS.store(eax & COMPONENTS as u32, Ordering::Relaxed);
     u64::from(eax) & COMPONENTS
 }
