@@ -82,10 +82,9 @@ fn header<'a>(response: &'a Response<Body>, name: &str) -> &'a str {
     response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-/// Returns all challenges of a response, which may be in several header lines (RFC 9110, section 5.3).
-fn challenges(response: &Response<Body>) -> String {
-    let lines = response.headers().get_all("www-authenticate").iter().filter_map(|value| value.to_str().ok());
-    Vec::from_iter(lines).join(", ")
+/// Returns the header lines with a response's challenges (RFC 9110, section 11.6.1).
+fn challenges(response: &Response<Body>) -> Vec<&str> {
+    response.headers().get_all("www-authenticate").iter().filter_map(|value| value.to_str().ok()).collect()
 }
 
 impl Session {
@@ -227,14 +226,15 @@ impl Session {
     }
 
     /// Returns the `Authorization` header for the `challenges` from `challenger`, which is an origin.
-    fn answer(&mut self, challenger: &str, challenges: &str) -> Result<Option<String>, RegistryError> {
-        if challenges.len() > MAX_CHALLENGE_BYTES {
+    fn answer(&mut self, challenger: &str, challenges: &[&str]) -> Result<Option<String>, RegistryError> {
+        if challenges.iter().any(|line| line.len() > MAX_CHALLENGE_BYTES) {
             return Err(self.response_error(&format!("its challenge has more than {MAX_CHALLENGE_BYTES} bytes")));
         }
         // Another host must not be able to ask for the login. It gets an anonymous token.
         let login = if origin(&self.origin).as_deref() == Some(challenger) { self.find_login() } else { None };
         let basic = if let Some(Login::Basic(header)) = &login { Some(header.clone()) } else { None };
-        let challenges = http_auth::parse_challenges(challenges).unwrap_or_default();
+        let parsed = challenges.iter().flat_map(|line| http_auth::parse_challenges(line).unwrap_or_default());
+        let challenges = Vec::from_iter(parsed);
         let Some(bearer) = challenges.iter().find(|challenge| challenge.scheme.eq_ignore_ascii_case("bearer")) else {
             return Ok(basic);
         };
