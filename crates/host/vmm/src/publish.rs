@@ -110,6 +110,7 @@ fn scale_limits(config: &mut Config, descriptors: usize) -> bool {
     // A TCP forward uses one descriptor to reserve its address and one to listen.
     let reserved = RESERVED_DESCRIPTORS + 2 * config.forwards.len();
     let free = descriptors.saturating_sub(reserved);
+    // Pending DNS queries may have as many sockets as the UDP flows.
     let needed = config.max_ports + 2 * config.max_udp_flows + config.max_tcp_flows;
     let is_reduced = needed > free;
     if is_reduced {

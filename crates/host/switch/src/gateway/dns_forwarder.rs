@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 
 /// The third server still has time to respond before a guest's C library gives up after 5 s.
 const NEXT_SERVER_DELAY: Duration = Duration::from_millis(1500);
+/// The same after a server that has failed. It keeps its place, because one slow query must not hide its names.
+const FAILED_SERVER_DELAY: Duration = Duration::from_millis(100);
 /// A query ends this long after its last attempt.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Beyond this, the oldest query of the guest that has the most is dropped.
-const MAX_QUERIES: usize = 1024;
 /// A query has one name of at most 255 bytes, and options.
 const MAX_QUERY_BYTES: usize = 4096;
 const RESPONSE_CODE_OFFSET: usize = 3;
@@ -54,6 +54,8 @@ pub(super) struct Response {
 pub(super) struct DnsForwarder {
     pub(super) servers: NameServers,
     queries: BTreeMap<u64, Query>,
+    /// Beyond this, the oldest query of the guest that has the most is dropped.
+    max_queries: usize,
     deadlines: BTreeSet<(Instant, u64)>,
     next_id: u64,
     responses: VecDeque<Response>,
@@ -75,10 +77,11 @@ fn send(poller: &Poller, id: u64, server: SocketAddr, message: &[u8]) -> io::Res
 }
 
 impl DnsForwarder {
-    pub(super) fn new(servers: NameServers) -> Self {
+    pub(super) fn new(servers: NameServers, max_queries: usize) -> Self {
         Self {
             servers,
             queries: BTreeMap::new(),
+            max_queries,
             deadlines: BTreeSet::new(),
             next_id: 0,
             responses: VecDeque::new(),
@@ -98,7 +101,7 @@ impl DnsForwarder {
         if servers.is_empty() || message.len() > MAX_QUERY_BYTES {
             return false;
         }
-        if self.queries.len() >= MAX_QUERIES {
+        if self.queries.len() >= self.max_queries {
             self.evict();
         }
         let id = self.next_id;
@@ -133,15 +136,26 @@ impl DnsForwarder {
         Some(query)
     }
 
+    /// Returns how long `query` waits for `server`, which has just got it.
+    fn timeout(&self, query: &Query, server: SocketAddr) -> Duration {
+        if query.untried.is_empty() && query.failure.is_none() {
+            RESPONSE_TIMEOUT
+        } else if self.servers.has_failed(server) {
+            FAILED_SERVER_DELAY
+        } else {
+            NEXT_SERVER_DELAY
+        }
+    }
+
     /// The earlier attempts stay open, because a slow server may still respond first.
     fn try_next_server(&mut self, poller: &Poller, id: u64, mut query: Query, now: Instant) {
         while let Some(server) = query.untried.pop_front() {
             if let Ok(attempt) = send(poller, id, server, &query.message) {
                 query.attempts.push(attempt);
-                query.deadline = now + if query.untried.is_empty() { RESPONSE_TIMEOUT } else { NEXT_SERVER_DELAY };
+                query.deadline = now + self.timeout(&query, server);
                 return self.insert(id, query);
             }
-            self.servers.record_failure(server, now);
+            self.servers.record_failure(server);
         }
         if query.attempts.is_empty() || now >= query.deadline {
             self.responses.extend(query.failure.map(|message| Response { guest: query.guest, message }));
@@ -169,7 +183,7 @@ impl DnsForwarder {
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => query.attempts.push(attempt),
                 Err(_) => {
-                    self.servers.record_failure(attempt.server, now);
+                    self.servers.record_failure(attempt.server);
                     has_failed = true;
                 }
             }
@@ -188,7 +202,7 @@ impl DnsForwarder {
         {
             let query = self.remove(id).expect("each deadline has a query");
             for attempt in &query.attempts {
-                self.servers.record_failure(attempt.server, now);
+                self.servers.record_failure(attempt.server);
             }
             self.try_next_server(poller, id, query, now);
         }
@@ -224,7 +238,7 @@ mod tests {
             let servers = Vec::from_iter((0..2).map(|_| UdpSocket::bind("127.0.0.1:0").expect("bind a server")));
             let addresses = servers.iter().map(|server| server.local_addr().expect("get the address")).collect();
             let now = Instant::now();
-            let forwarder = DnsForwarder::new(NameServers::fixed(addresses, now));
+            let forwarder = DnsForwarder::new(NameServers::fixed(addresses, now), 3);
             Self { poller: Poller::new().expect("create the poller"), forwarder, servers, now }
         }
 
@@ -265,14 +279,18 @@ mod tests {
     }
 
     #[test]
-    fn silent_server_delays_only_the_first_query() {
+    fn silent_server_gets_less_time_until_it_responds() {
         let mut setup = Setup::new();
         setup.ask(GUEST);
         setup.pass(NEXT_SERVER_DELAY);
         assert_eq!(setup.respond(1, NO_ERROR), Some(NO_ERROR));
         setup.ask(GUEST);
+        setup.pass(FAILED_SERVER_DELAY);
         assert_eq!(setup.respond(1, NO_ERROR), Some(NO_ERROR));
-        assert_eq!(setup.forwarder.next_deadline(), None);
+        setup.ask(GUEST);
+        assert_eq!(setup.respond(0, NO_ERROR), Some(NO_ERROR));
+        setup.ask(GUEST);
+        assert_eq!(setup.forwarder.next_deadline(), Some(setup.now + NEXT_SERVER_DELAY));
     }
 
     #[test]
@@ -305,7 +323,7 @@ mod tests {
         }
         setup.ask(GUEST);
         setup.respond(0, REFUSED);
-        setup.pass(RESPONSE_TIMEOUT);
+        setup.pass(NEXT_SERVER_DELAY);
         assert_eq!(setup.code(), Some(REFUSED));
     }
 
@@ -313,11 +331,9 @@ mod tests {
     fn guest_with_many_queries_displaces_only_its_own() {
         let mut setup = Setup::new();
         let other = SocketAddrV4::new(Ipv4Addr::new(10, 0, 2, 16), 5000);
-        for (id, guest) in (0..).zip([other, GUEST, GUEST]) {
+        for guest in [other, GUEST, GUEST, GUEST] {
             setup.ask(guest);
-            assert!(setup.forwarder.queries.contains_key(&id));
         }
-        setup.forwarder.evict();
-        assert!(setup.forwarder.queries.keys().eq(&[0, 2]));
+        assert!(setup.forwarder.queries.keys().eq(&[0, 2, 3]));
     }
 }

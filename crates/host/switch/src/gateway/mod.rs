@@ -43,7 +43,7 @@ use dhcp::DhcpServer;
 use dns_forwarder::{DnsForwarder, Response};
 use flow::Preamble;
 use fragments::{DatagramKey, IdentGenerator, Reassembly};
-use name_servers::{DNS_PORT, NameServers};
+use name_servers::{DNS_PORT, MAX_SERVERS, NameServers};
 use packet::{Arp, Fragment, Packet, ParsedFrame};
 use probe::ForwardProber;
 use smoltcp::wire::IpProtocol;
@@ -125,7 +125,7 @@ impl Gateway {
         Self {
             mac,
             dns,
-            dns_forwarder: DnsForwarder::new(name_servers),
+            dns_forwarder: DnsForwarder::new(name_servers, config.max_udp_flows / MAX_SERVERS),
             names: dns::Names::default(),
             egress: BTreeMap::new(),
             internal: Default::default(),
@@ -471,7 +471,7 @@ impl Gateway {
             if to.port() != DNS_PORT {
                 return None;
             }
-            return self.dns_forwarder.servers.in_order(now).first().copied();
+            return self.dns_forwarder.servers.preferred(now);
         }
         if address == self.config.gateway {
             let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, to.port()));

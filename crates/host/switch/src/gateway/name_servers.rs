@@ -1,20 +1,18 @@
-//! The host's name servers, and the order in which to try them.
+//! The host's name servers, and which of them have failed.
 //!
 //! Source: resolv.conf(5).
 
 use resolv_conf::ScopedIp;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::net::{SocketAddr, SocketAddrV6};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 pub(super) const DNS_PORT: u16 = 53;
 /// The C library ignores further servers.
-const MAX_SERVERS: usize = 3;
+pub(super) const MAX_SERVERS: usize = 3;
 /// DHCP clients and VPNs rewrite the file.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// A server that has not responded is tried last for this long.
-const PENALTY: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct NameServers {
@@ -22,7 +20,8 @@ pub(super) struct NameServers {
     file: Option<PathBuf>,
     servers: Vec<SocketAddr>,
     loaded_at: Instant,
-    failed_at: BTreeMap<SocketAddr, Instant>,
+    /// The servers that have not responded since they last failed to.
+    failed: BTreeSet<SocketAddr>,
 }
 
 /// Returns `None` for an address on an interface that does not exist.
@@ -40,7 +39,7 @@ fn parse(text: &[u8]) -> Vec<SocketAddr> {
 
 impl NameServers {
     pub(super) fn fixed(servers: Vec<SocketAddr>, now: Instant) -> Self {
-        Self { file: None, servers, loaded_at: now, failed_at: BTreeMap::new() }
+        Self { file: None, servers, loaded_at: now, failed: BTreeSet::new() }
     }
 
     pub(super) fn from_file(file: PathBuf, now: Instant) -> Self {
@@ -55,29 +54,36 @@ impl NameServers {
         let Some(file) = &self.file else { return };
         let servers = parse(&std::fs::read(file).unwrap_or_default());
         if !servers.is_empty() {
-            self.failed_at.retain(|server, _| servers.contains(server));
+            self.failed.retain(|server| servers.contains(server));
             self.servers = servers;
         }
     }
 
-    /// Returns the servers in the order of the file, except that those that have failed recently come last.
+    /// Returns the servers in the order of the file.
     pub(super) fn in_order(&mut self, now: Instant) -> Vec<SocketAddr> {
         if now >= self.loaded_at + RELOAD_INTERVAL {
             self.load(now);
         }
-        let mut servers = self.servers.clone();
-        servers.sort_by_key(|server| self.failed_at.get(server).filter(|at| now < **at + PENALTY));
-        servers
+        self.servers.clone()
     }
 
-    pub(super) fn record_failure(&mut self, server: SocketAddr, now: Instant) {
+    /// Returns the server for a query that can go to only one.
+    pub(super) fn preferred(&mut self, now: Instant) -> Option<SocketAddr> {
+        self.in_order(now).into_iter().min_by_key(|server| self.has_failed(*server))
+    }
+
+    pub(super) fn has_failed(&self, server: SocketAddr) -> bool {
+        self.failed.contains(&server)
+    }
+
+    pub(super) fn record_failure(&mut self, server: SocketAddr) {
         if self.servers.contains(&server) {
-            self.failed_at.insert(server, now);
+            self.failed.insert(server);
         }
     }
 
     pub(super) fn record_response(&mut self, server: SocketAddr) {
-        self.failed_at.remove(&server);
+        self.failed.remove(&server);
     }
 }
 
@@ -109,12 +115,13 @@ mod tests {
     }
 
     #[test]
-    fn failed_server_comes_last_for_a_while() {
+    fn failed_server_is_not_preferred_until_it_responds() {
         let all = addresses(&["192.0.2.1:53", "192.0.2.2:53"]);
         let now = Instant::now();
         let mut servers = NameServers::fixed(all.clone(), now);
-        servers.record_failure(all[0], now);
-        assert_eq!(servers.in_order(now), [all[1], all[0]]);
-        assert_eq!(servers.in_order(now + PENALTY), all);
+        servers.record_failure(all[0]);
+        assert_eq!(servers.preferred(now), Some(all[1]));
+        servers.record_response(all[0]);
+        assert_eq!(servers.preferred(now), Some(all[0]));
     }
 }
