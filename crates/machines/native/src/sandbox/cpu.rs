@@ -9,7 +9,7 @@
 use crate::model::CpuModel;
 use crate::sandbox::cpu_features::FEATURE_WORDS;
 use crate::sandbox::sys::sandbox::supports_cpuid_faulting;
-use crate::sandbox::sys::vectors::{components, cpuid};
+use crate::sandbox::sys::vectors::{OSXSAVE, components, cpuid};
 use serde::{Deserialize, Serialize};
 
 /// Highest leaf queried, in both the basic and the extended range.
@@ -197,8 +197,8 @@ impl Cpu {
         if self.has_cpuid_faulting && !host.has_cpuid_faulting {
             differences.push("cpuid_fault".into());
         }
-        // A program that knows leaf 0xd sizes its `xsave` areas by it, and the instruction writes the host's components.
-        let needs_same_components = self.lookup(0xd, 0) != [0; 4];
+        // A program sizes its `xsave` areas by leaf 0xd, and the instruction writes the host's components.
+        let needs_same_components = self.lookup(1, 0)[2] & OSXSAVE != 0 && self.lookup(0xd, 0) != [0; 4];
         if self.components & !host.components != 0 || needs_same_components && self.components != host.components {
             differences.push(format!("the XSAVE components {:#x} (it has {:#x})", self.components, host.components));
         }

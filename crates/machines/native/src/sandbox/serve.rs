@@ -392,7 +392,8 @@ impl Worker {
             return Err(format!(
                 "the host CPU lacks features that the workload uses: {}; \
                  use CPUs from the same vendor on both hosts, and a --cpu model that both support \
-                 (x86-64-v3, x86-64-v2); if the host is a VM, set its CPU type to that level or to \"host\"",
+                 (x86-64-v3, x86-64-v2), or start the workload on the host with the fewest features; \
+                 if this host is a VM, set its CPU type to \"host\"",
                 differences.join(", ")
             ));
         }

@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 /// The XSAVE components available to the guest: x87, SSE, AVX and the three of AVX-512.
 const COMPONENTS: u64 = 0xe7;
+/// The bit in ECX of `cpuid` leaf 1 that tells that programs may use `xsave`.
+pub(crate) const OSXSAVE: u32 = 1 << 27;
 /// x87 and SSE, which are all that `fxsave` stores.
 const LEGACY_COMPONENTS: u32 = 3;
 /// Size of the `xsave` area with and without AVX-512.
@@ -166,7 +168,6 @@ pub(crate) fn components() -> u64 {
     if found != 0 {
         return u64::from(found);
     }
-    const OSXSAVE: u32 = 1 << 27;
     let has_xsave = cpuid(1, 0)[2] & OSXSAVE != 0;
     HAS_XSAVE.store(has_xsave, Ordering::Relaxed);
     let mut eax = LEGACY_COMPONENTS;
