@@ -17,7 +17,7 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeSet, VecDeque};
 use pollux_machine::Replayable;
 use pollux_protocol::{Checkpoint, HostTime};
-use pollux_types::{DiskAction, DiskOp, DiskRequest, DiskStatus, Lsn, Output, RecordBody};
+use pollux_types::{DiskAction, DiskOp, DiskRequest, DiskStatus, Lsn, Output, RecordBody, RequestId, SlotId};
 
 /// Maximum pages applied before events are polled again. Disk-backed pages must be read in first, which is
 /// slow.
@@ -30,6 +30,9 @@ pub(crate) struct CheckpointInstall {
     /// Disk requests that completed on the primary and must be repeated here, each with its local result if known.
     /// Successful entries are popped from the front.
     requests: VecDeque<(DiskRequest, Option<DiskStatus>)>,
+    /// Reads that completed on the primary and are still in flight here. Their results are not needed, but one that
+    /// arrived after a takeover would be logged as the completion of a request that the machine no longer has.
+    reads: BTreeSet<(SlotId, RequestId)>,
     /// When a request first failed, and when the next retry is due.
     retry: Option<(HostTime, HostTime)>,
 }
@@ -37,6 +40,9 @@ pub(crate) struct CheckpointInstall {
 impl CheckpointInstall {
     /// Records a local disk completion. Returns true if it belongs to this checkpoint.
     pub(crate) fn handle_completion(&mut self, completion: &DiskCompletion) -> bool {
+        if self.reads.remove(&(completion.slot, completion.request)) {
+            return true;
+        }
         let matches_completion = |(request, _): &&mut (DiskRequest, _)| {
             (request.slot, request.request) == (completion.slot, completion.request)
         };
@@ -80,6 +86,9 @@ impl<M: Replayable> Standby<M> {
         }
         if !install.requests.is_empty() {
             self.retry_failed_requests(io)?;
+            return Ok(false);
+        }
+        if !install.reads.is_empty() {
             return Ok(false);
         }
         if let Some(RecordBody::Digest(remote)) = self.protocol.record(lsn).map(|record| &record.body) {
@@ -132,14 +141,18 @@ impl<M: Replayable> Standby<M> {
         let pending: BTreeSet<_> = self.machine.pending_requests().into_iter().filter_map(disk_key).collect();
         // Requests that have completed on the primary may still be in flight here, or need a retry.
         let mut requests = VecDeque::new();
+        let mut reads = BTreeSet::new();
         for output in previously_pending {
             if let Output::Disk(request) = output
                 && let key = (request.slot, request.request)
                 && !pending.contains(&key)
                 && let Some(completion) = self.in_flight.remove(&key)
-                && !matches!(request.op, DiskOp::Read { .. } | DiskOp::ReadChecked { .. })
             {
-                requests.push_back((request, completion.map(|completion| completion.status)));
+                if !matches!(request.op, DiskOp::Read { .. } | DiskOp::ReadChecked { .. }) {
+                    requests.push_back((request, completion.map(|completion| completion.status)));
+                } else if completion.is_none() {
+                    reads.insert(key);
+                }
             }
         }
         self.in_flight.retain(|key, _| pending.contains(key));
@@ -172,7 +185,7 @@ impl<M: Replayable> Standby<M> {
             }
         }
         self.copy_submitted_from_machine();
-        let mut install = CheckpointInstall { lsn, requests, retry: None };
+        let mut install = CheckpointInstall { lsn, requests, reads, retry: None };
         install.drop_completed();
         self.install = Some(install);
         Ok(())
