@@ -101,13 +101,19 @@ impl<M: Replayable> Active<M> {
             _ => None,
         };
         let is_exchange = matches!(cause, HandoverCause::Exchange(_)) && self.can_exchange();
+        let is_requested = matches!(cause, HandoverCause::Operator(_) | HandoverCause::Exchange(_));
+        let lacks_successor = to.is_some_and(|to| self.protocol.backups().all(|backup| backup != to))
+            || is_requested && self.protocol.would_lose_network(to);
+        let is_strategy_unlogged = self.inbox.strategy == Some(self.protocol.strategy());
         match self.protocol.status().role {
-            Role::Primary if to.is_some_and(|to| self.protocol.backups().all(|backup| backup != to)) => {
+            Role::Primary if lacks_successor => {
                 self.handover.pending = None;
                 self.handover.is_paused = false;
                 io.report_event(ReplicaEvent::HandoverFailed(cause));
                 None
             }
+            // A backup learns the strategy only from the log, and would continue with another one.
+            Role::Primary if is_requested && is_strategy_unlogged && !self.handover.is_paused && now < deadline => None,
             // The backup stops at the last step, and could not follow a thread that has computed beyond it.
             Role::Primary if is_exchange && now < boundary_deadline && is_between_steps(&self.machine) => {
                 self.wants_step_boundary = true;

@@ -200,3 +200,15 @@ fn isolated_new_primary_hands_over_to_connected_backup() {
     replicator.step(&mut host);
     assert_eq!((replicator.status().role, handover_count(&host)), (Role::HandingOver, 1));
 }
+
+#[test]
+fn requested_handover_to_a_backup_without_a_network_is_refused() {
+    let mut replicator = protected_primary(periodic_output_machine(), test_config());
+    let mut host = FakeHost::default();
+    for (reachable, handovers) in [(false, 0), (true, 1)] {
+        let message = Message::Network { generation: GENERATION_1, reachable };
+        step_with(&mut replicator, &mut host, Event::Message(PEER, message));
+        step_with(&mut replicator, &mut host, Event::HandOver(HandoverCause::Operator(None)));
+        assert_eq!(handover_count(&host), handovers);
+    }
+}

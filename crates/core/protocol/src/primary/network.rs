@@ -42,4 +42,11 @@ impl Primary {
             && self.config.network_loss_timeout.is_some_and(|timeout| now.since(self.network.changed_at) >= timeout);
         lost && self.peers.iter().any(|peer| peer.has_network) && matches!(self.state, State::Primary)
     }
+
+    /// Returns whether a handover to the backup `to`, or to any backup, would take the workload away from its clients.
+    #[must_use]
+    pub fn would_lose_network(&self, to: Option<crate::PeerId>) -> bool {
+        let mut successors = self.peers.iter().filter(|peer| to.is_none_or(|to| peer.id == to));
+        self.network.reachable && successors.all(|peer| !peer.has_network)
+    }
 }
