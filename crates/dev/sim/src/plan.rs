@@ -137,13 +137,25 @@ impl Plan {
             plan.add_exchanges();
         }
         plan.faults.sort_by_key(|fault| (fault.time_base, fault.at_ns));
-        plan
+        plan.without_fatal_exchanges()
+    }
+
+    /// With `remus`, the old primary exits in a switchover. No replica could then serve if the new one's host loses its
+    /// clients for good.
+    fn without_fatal_exchanges(mut self) -> Self {
+        let is_permanent_cut =
+            |fault: &Fault| matches!(fault.kind, FaultKind::ClientNetworkCut { for_ns: FOREVER_NS, .. });
+        if self.strategy.is_speculative() && self.faults.iter().any(is_permanent_cut) {
+            self.faults
+                .retain(|fault| !matches!(fault.kind, FaultKind::Operator { command: OperatorCommand::Exchange, .. }));
+        }
+        self
     }
 
     /// Returns the plan with a different replication strategy.
     #[must_use]
     pub fn with_strategy(self, kind: StrategyKind) -> Self {
-        Self { strategy: strategy::for_kind(kind, self.seed), ..self }
+        Self { strategy: strategy::for_kind(kind, self.seed), ..self }.without_fatal_exchanges()
     }
 
     /// Generates a two-host deployment and the faults during its run.
