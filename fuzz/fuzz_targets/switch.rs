@@ -11,12 +11,16 @@
 mod cluster;
 #[path = "../../crates/host/switch/src/config.rs"]
 mod config;
+#[path = "../../crates/host/switch/src/conntrack/mod.rs"]
+mod conntrack;
 #[path = "../../crates/host/switch/src/control.rs"]
 mod control;
 #[path = "../../crates/host/switch/src/egress.rs"]
 mod egress;
 #[path = "../../crates/host/switch/src/fabric.rs"]
 mod fabric;
+#[path = "../../crates/host/switch/src/flow_sharing.rs"]
+mod flow_sharing;
 #[path = "../../crates/host/switch/src/forwards.rs"]
 mod forwards;
 #[path = "../../crates/host/switch/src/gateway/mod.rs"]
@@ -379,6 +383,10 @@ fuzz_target!(|bytes: &[u8]| {
     let mut filter = egress::FrameFilter::new(Default::default(), Vec::new());
     filter.handle_inbound(bytes);
     let _ = filter.allows(bytes);
+    let _ = gateway::packet::parse_flow(bytes);
+    if let Some((sender, message)) = conntrack::Message::parse(bytes) {
+        assert_eq!(conntrack::Message::parse(&message.encode(sender, GATEWAY)), Some((sender, message)));
+    }
     let mut scenario = Scenario::new(Choices(bytes));
     scenario.run();
     if std::env::var_os("POLLUX_FUZZ_STATS").is_some() {

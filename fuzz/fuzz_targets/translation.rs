@@ -6,7 +6,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_switch::{StaticLease, Translation, offload};
+use pollux_switch::{StaticLease, Translation, echo, offload};
 
 fuzz_target!(|frame: &[u8]| {
     let lease = |address: [u8; 4], router: Option<[u8; 4]>| StaticLease {
@@ -22,6 +22,7 @@ fuzz_target!(|frame: &[u8]| {
         translation.outbound(&mut frame.to_vec(), drop);
     }
     translation.inbound(&mut frame.to_vec(), drop);
+    std::hint::black_box((echo::parse_reply(frame), echo::parse_arp_reply(frame)));
     std::hint::black_box(offload::is_intact_on_switch(frame));
     let segment_bytes = frame.first_chunk().copied().map_or(0, u16::from_be_bytes);
     offload::to_large_frame(frame.to_vec(), segment_bytes, |large| {

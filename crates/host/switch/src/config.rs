@@ -67,6 +67,9 @@ pub struct Config {
     pub addresses: SharedAddresses,
     /// The rules of every guest. See also [`crate::Directory::egress`].
     pub egress: Vec<EgressRule>,
+    /// Whether guests see the IPv4 addresses of their clients. Their default route must then lead to this switch. See
+    /// also [`crate::Directory::multihomed`].
+    pub shows_clients: bool,
     /// How long a forwarded connection waits for a guest that has no port, before its client is reset.
     pub connect_timeout: Duration,
     /// Maximum number of connected ports.
@@ -104,6 +107,7 @@ impl Config {
             host_loopback: false,
             addresses: SharedAddresses::default(),
             egress: Vec::new(),
+            shows_clients: true,
             connect_timeout: Duration::from_secs(5),
             max_ports: 256,
             max_tcp_flows: 55_000,
@@ -130,7 +134,7 @@ impl Config {
             self.dhcp_first.map(|_| if subnet.has_host(nth_host(15)) { nth_host(15) } else { nth_host(4) });
     }
 
-    /// Returns the address from which forwarded connections reach a guest.
+    /// Returns the address from which probes reach a guest, and the clients whose own address it does not see.
     pub(crate) fn source(&self) -> Ipv4Addr {
         self.cluster_address.unwrap_or(self.gateway)
     }
@@ -242,7 +246,7 @@ impl FromStr for Subnet {
 }
 
 /// The transport protocol of a forward.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Proto {
     /// TCP.
     Tcp,

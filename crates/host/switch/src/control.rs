@@ -7,7 +7,7 @@ use crate::stream::{self, Stream};
 use rustix::event::{EventfdFlags, eventfd};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, TcpStream};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -31,6 +31,30 @@ pub struct Directory {
     pub forwards: Vec<Forward>,
     /// The names of the other hosts. Links to all others are closed.
     pub peers: BTreeSet<String>,
+    /// The addresses of the hosts' gateways. Each one may have connections of any member.
+    pub gateways: BTreeSet<Ipv4Addr>,
+    /// The gateways whose hosts are about to go down. They refuse new TCP clients, and their guests reach the outside
+    /// through another gateway if there is one.
+    pub draining: BTreeSet<Ipv4Addr>,
+    /// The members that have a route to the outside besides the gateway. Their responses to a client's own address could
+    /// take that route, so they see the gateway's address.
+    pub multihomed: BTreeSet<Ipv4Addr>,
+}
+
+/// The other end of a connection with a guest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Remote {
+    /// A client of the guest's `port`.
+    Client { ip: IpAddr, port: u16 },
+    /// A server to which the guest has connected.
+    Server(SocketAddrV4),
+}
+
+/// A TCP connection whose socket a gateway has.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct OpenConnection {
+    pub guest: Ipv4Addr,
+    pub remote: Remote,
 }
 
 /// The state of a gateway.
@@ -54,6 +78,7 @@ pub(crate) enum Command {
     Forward(TcpStream, SocketAddrV4),
     Connect(UnixStream, SocketAddrV4, Vec<u8>),
     Status(Sender<ControlStatus>),
+    Connections(Sender<BTreeMap<OpenConnection, usize>>),
 }
 
 /// A handle to a switch with a [`crate::Config::cluster_address`]. Commands take effect in order. Cheap to clone.
@@ -111,6 +136,15 @@ impl Control {
         let (sender, status) = channel();
         self.send(Command::Status(sender));
         status.recv_timeout(timeout).ok()
+    }
+
+    /// Returns the number of connections with each client and server, without those of [`Control::connect`]. Returns
+    /// `None` if the event loop does not respond within `timeout`.
+    #[must_use]
+    pub fn connections(&self, timeout: Duration) -> Option<BTreeMap<OpenConnection, usize>> {
+        let (sender, connections) = channel();
+        self.send(Command::Connections(sender));
+        connections.recv_timeout(timeout).ok()
     }
 }
 

@@ -18,6 +18,8 @@ use tracing::{info, warn};
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The kernel reduces this to `net.core.somaxconn`.
 const BACKLOG: i32 = i32::MAX;
+/// The most clients that are taken from a backlog at the start of a drain: the default of that limit.
+const MAX_LAST_CLIENTS: usize = 4096;
 
 #[derive(Debug)]
 struct Entry {
@@ -26,6 +28,8 @@ struct Entry {
     host: Option<SocketAddr>,
     reservation: Option<OwnedFd>,
     listener: Option<TcpListener>,
+    /// Whether the guest accepts connections.
+    is_reachable: bool,
     is_paused: bool,
     /// Why the last attempt to bind or listen failed.
     error: Option<String>,
@@ -58,6 +62,28 @@ impl Entry {
         Ok(host)
     }
 
+    fn listen(&mut self, index: usize, gateway: &mut Gateway, poller: &Poller, now: Instant) {
+        let Some(host) = self.host.filter(|_| self.listener.is_none()) else { return };
+        let listener = TcpListener::bind(host).and_then(|listener| {
+            net::listen(&listener, BACKLOG)?;
+            listener.set_nonblocking(true)?;
+            poller.add(&listener, Token::TcpForward(index), interest(self.is_paused))?;
+            Ok(listener)
+        });
+        match listener {
+            Ok(listener) => {
+                info!(%host, guest = %self.guest(), "guest is reachable; accepting clients");
+                self.listener = Some(listener);
+                self.error = None;
+            }
+            Err(error) => {
+                self.record_error(&error);
+                self.is_reachable = false;
+                gateway.prober.listen_failed(index, now);
+            }
+        }
+    }
+
     fn record_error(&mut self, error: &io::Error) {
         if self.error.replace(error.to_string()).is_none() {
             warn!(host = %self.forward.host, %error, "cannot listen on a forwarded port; will retry");
@@ -73,12 +99,22 @@ pub(crate) struct Forwards {
     /// Set while a forward is not bound.
     pub(crate) retry_at: Option<Instant>,
     is_any_paused: bool,
+    /// Whether all TCP clients are refused.
+    is_draining: bool,
 }
 
 impl Forwards {
     fn insert(&mut self, forward: Forward) -> (usize, &mut Entry) {
         self.next_index += 1;
-        let entry = Entry { forward, host: None, reservation: None, listener: None, is_paused: false, error: None };
+        let entry = Entry {
+            forward,
+            host: None,
+            reservation: None,
+            listener: None,
+            is_reachable: false,
+            is_paused: false,
+            error: None,
+        };
         (self.next_index, self.entries.entry(self.next_index).or_insert(entry))
     }
 
@@ -128,29 +164,30 @@ impl Forwards {
             self.bind_missing(gateway, poller, now);
         }
         for (index, open) in gateway.prober.take_changes() {
-            let Some((host, entry)) = self.entries.get_mut(&index).and_then(|entry| Some((entry.host?, entry))) else {
-                continue;
-            };
+            let Some(entry) = self.entries.get_mut(&index) else { continue };
+            entry.is_reachable = open;
             if !open {
-                info!(%host, guest = %entry.guest(), "guest is unreachable; refusing clients");
+                info!(host = %entry.forward.host, guest = %entry.guest(), "guest is unreachable; refusing clients");
                 entry.listener = None;
-                continue;
+            } else if !self.is_draining {
+                entry.listen(index, gateway, poller, now);
             }
-            let listener = TcpListener::bind(host).and_then(|listener| {
-                net::listen(&listener, BACKLOG)?;
-                listener.set_nonblocking(true)?;
-                poller.add(&listener, Token::TcpForward(index), interest(entry.is_paused))?;
-                Ok(listener)
-            });
-            match listener {
-                Ok(listener) => {
-                    info!(%host, guest = %entry.guest(), "guest is reachable; accepting clients");
-                    entry.listener = Some(listener);
-                    entry.error = None;
-                }
-                Err(error) => {
-                    entry.record_error(&error);
-                    gateway.prober.listen_failed(index, now);
+        }
+    }
+
+    /// Closes all listeners, or opens them again.
+    pub(crate) fn set_draining(&mut self, is_draining: bool, gateway: &mut Gateway, poller: &Poller, now: Instant) {
+        if std::mem::replace(&mut self.is_draining, is_draining) == is_draining {
+            return;
+        }
+        info!(is_draining, "the state of the host has changed");
+        for (index, entry) in &mut self.entries {
+            if !is_draining && entry.is_reachable {
+                entry.listen(*index, gateway, poller, now);
+            } else if let Some(listener) = entry.listener.take() {
+                // Closing the listener would reset the clients in its backlog.
+                for client in listener.incoming().map_while(Result::ok).take(MAX_LAST_CLIENTS) {
+                    gateway.accept_client(poller, client, (entry.guest(), entry.forward.proxy), now);
                 }
             }
         }

@@ -29,9 +29,11 @@
 mod client;
 mod cluster;
 mod config;
+mod conntrack;
 mod control;
 mod egress;
 mod fabric;
+mod flow_sharing;
 mod forwards;
 mod gateway;
 mod mesh;
@@ -46,9 +48,10 @@ mod wire;
 
 pub use client::{PortClient, PortError, PortMonitor, PortReceiver, PortSender};
 pub use config::{Config, Forward, MacAddr, ParseError, Proto, ProxyVersion, Subnet, connection_share};
-pub use control::{Control, ControlStatus, Directory};
+pub use control::{Control, ControlStatus, Directory, OpenConnection, Remote};
 pub use egress::{ClusterAddresses, EgressRule, FrameFilter, SharedAddresses};
 pub use gateway::dns::Names;
+pub use gateway::echo;
 pub use gateway::static_lease::StaticLease;
 pub use gateway::translation::Translation;
 pub use stats::{GatewaySnapshot, PortSnapshot, Snapshot, Stats};

@@ -128,6 +128,22 @@ impl Mesh {
         self.routes.get(&address).copied()
     }
 
+    /// Returns the addresses of all workloads.
+    pub(crate) fn members(&self) -> impl Iterator<Item = Ipv4Addr> {
+        self.members.keys().copied()
+    }
+
+    /// Returns the workloads whose primaries are on this host.
+    pub(crate) fn local_guests(&self) -> BTreeSet<Ipv4Addr> {
+        self.advertised.keys().filter(|guest| matches!(self.route(**guest), Some(Route::Local(..)))).copied().collect()
+    }
+
+    /// Returns the gateways of the other members that have a route.
+    pub(crate) fn routed_gateways(&self) -> BTreeSet<Ipv4Addr> {
+        let is_gateway = |address: &Ipv4Addr| self.subnet.contains(*address) && !self.members.contains_key(address);
+        self.routes.keys().copied().filter(is_gateway).collect()
+    }
+
     /// Returns whether `port` has a replica of the workload with `address`, of any generation.
     pub(crate) fn is_registered_for(&self, port: PortId, address: Ipv4Addr) -> bool {
         self.local.get(&port).is_some_and(|local| self.members.get(&address) == Some(&local.workload))

@@ -21,6 +21,8 @@ pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const FORGED_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Bytes read from one port per event loop iteration.
 const READ_BUDGET_BYTES: usize = 512 * 1024;
+/// The messages that may wait beyond the limit for frames: the lists of about 1.5 million flows.
+const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// Maximum size of one read.
 const READ_BYTES: usize = 256 * 1024;
 
@@ -31,6 +33,8 @@ pub(crate) enum CloseReason {
     Closed,
     #[error("no data for {} s: the peer's host or the network is down", HEARTBEAT_TIMEOUT.as_secs())]
     HeartbeatTimeout,
+    #[error("the peer does not read")]
+    Overflow,
     #[error("timed out waiting for the hello")]
     NoHello,
     #[error("{0}")]
@@ -208,7 +212,12 @@ impl Port {
         increment(&self.counters.bytes_out, frame.len() as u64);
     }
 
-    /// Queues a registration. It is never dropped; a peer that does not read times out.
+    /// Queues a frame that must not be lost. [`Port::flush`] fails if too many wait.
+    pub(crate) fn queue_message(&mut self, frame: &[u8]) {
+        wire::push_frame(&mut self.output, frame);
+    }
+
+    /// Queues a registration. It is never dropped.
     pub(crate) fn queue_registration(&mut self, registration: &MacRegistration) {
         registration.encode(&mut self.output);
     }
@@ -245,6 +254,9 @@ impl Port {
         }
         self.output.drain(..self.written);
         self.written = 0;
+        if self.output.len() > self.max_queue_bytes + MAX_MESSAGE_BYTES {
+            return Err(CloseReason::Overflow);
+        }
         Ok(())
     }
 }

@@ -6,8 +6,10 @@
 //! Only the poller blocks, and each iteration does a bounded amount of work.
 
 use crate::config::{Config, Forward};
+use crate::conntrack::FlowChange;
 use crate::control::{CommandQueue, Control};
 use crate::fabric::{Fabric, LearnResult, PortId, Verdict, frame_addresses};
+use crate::flow_sharing::FlowSharing;
 use crate::forwards::Forwards;
 use crate::gateway::{self, Gateway};
 use crate::mesh::Mesh;
@@ -101,6 +103,10 @@ pub struct Switch {
     fabric: Fabric,
     /// Replaces the fabric in a cluster.
     pub(crate) mesh: Option<Mesh>,
+    /// Set for the gateway of a cluster's member.
+    pub(crate) sharing: Option<FlowSharing>,
+    /// Reusable buffer for the changes of the gateway's flows.
+    pub(crate) flow_changes: Vec<FlowChange>,
     pub(crate) gateway: Gateway,
     pub(crate) ports: BTreeMap<u64, Port>,
     next_port: u64,
@@ -155,6 +161,8 @@ impl Switch {
             next_port: PortId::GATEWAY.0 + 1,
             commands,
             mesh,
+            sharing: FlowSharing::new(&config, now),
+            flow_changes: Vec::new(),
             config,
             last_iteration: now,
             accept_resume_at: None,
@@ -189,6 +197,7 @@ impl Switch {
             self.wait(timeout, &mut events)?;
             if !self.run_iteration(&events, Instant::now()) {
                 info!("switch is stopping");
+                self.reset_members(Instant::now());
                 return Ok(());
             }
         }
@@ -218,15 +227,28 @@ impl Switch {
         self.gateway.probe_guests(is_present, !self.ports.is_empty(), now);
         self.forwards.poll(&mut self.gateway, &self.poller, now);
         self.forwards.update_pauses(self.accept_resume_at.is_some(), &self.gateway, &self.poller);
+        if let Some(sharing) = &mut self.sharing {
+            sharing.conntrack.poll(now);
+        }
         self.switch_gateway_frames(now);
         self.flush_ports();
         true
     }
 
+    /// Resets the connections of a cluster's workloads, so that neither end has to wait for a timeout.
+    fn reset_members(&mut self, now: Instant) {
+        for guest in self.mesh.iter().flat_map(Mesh::members) {
+            self.gateway.reset_guest(guest, now);
+        }
+        self.switch_gateway_frames(now);
+        self.flush_ports();
+    }
+
     /// Returns the time until the next timer.
     fn next_timeout(&self, now: Instant) -> Option<Duration> {
         let port = self.ports.values().map(Port::next_deadline).min();
-        let due = [port, self.accept_resume_at, self.forwards.retry_at].into_iter().flatten().min();
+        let conntrack = self.sharing.as_ref().and_then(|sharing| sharing.conntrack.deadline());
+        let due = [port, conntrack, self.accept_resume_at, self.forwards.retry_at].into_iter().flatten().min();
         let due = due.map(|due| due.saturating_duration_since(now));
         [due, self.gateway.next_timeout(now)].into_iter().flatten().min()
     }
@@ -421,7 +443,10 @@ impl Switch {
 
     /// Switches the gateway's outgoing frames.
     fn switch_gateway_frames(&mut self, now: Instant) {
-        while let Some(mut frame) = self.gateway.next_frame() {
+        loop {
+            // A flow must be known before its first frame arrives.
+            self.share_flows(now);
+            let Some(mut frame) = self.gateway.next_frame() else { return };
             self.switch_frame(PortId::GATEWAY, &mut frame, now);
             self.gateway.recycle(frame);
         }

@@ -22,9 +22,9 @@ pub(crate) const MIN_FRAME_BYTES: usize = 14;
 /// Bytes of the length that precedes each frame.
 pub(crate) const PREFIX_BYTES: usize = 4;
 /// The first bytes from each side: magic, version (u16 LE) and two reserved zero bytes.
-pub(crate) const HELLO: [u8; 8] = *b"PLXP\x04\x00\x00\x00";
+pub(crate) const HELLO: [u8; 8] = *b"PLXP\x05\x00\x00\x00";
 /// The protocol version in [`HELLO`].
-const VERSION: u16 = 4;
+const VERSION: u16 = 5;
 /// Set in a length prefix that introduces a MAC registration.
 const REGISTRATION_FLAG: u32 = 1 << 31;
 /// Bytes of a MAC registration before the workload's name.

@@ -73,6 +73,8 @@ impl Tunnel {
             dhcp_first: None,
             // A guest reaches the outside from its own pod, whose network policies apply.
             nat: false,
+            // A pod accepts only frames with this gateway's own address.
+            shows_clients: false,
             ..pollux_switch::Config::new(directory.path().join("ports.sock"))
         })?;
         let (routes, new_routes) = channel();

@@ -5,6 +5,8 @@
 //! Keepalives detect dead peers: always on the host side, and on the guest side after a half-close
 //! ([`HALF_CLOSED_PROBE_INTERVAL`], [`HALF_CLOSED_TIMEOUT`]).
 
+use crate::config::Proto;
+use crate::conntrack::FlowKey;
 use crate::gateway::host_socket::HostSocket;
 use crate::gateway::stack::{CLOCK_SPEEDUP, Connection, Stack};
 use crate::offload;
@@ -12,7 +14,7 @@ use crate::poller::Event;
 use crate::stats::{GatewayCounters, increment};
 use smoltcp::socket::tcp::{Socket, SocketBuffer, State};
 use std::io::{self, Read, Write};
-use std::net::SocketAddrV4;
+use std::net::{IpAddr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
 /// Keepalive interval and timeout for half-closed connections to a guest. The timeout exceeds any recoverable
@@ -59,7 +61,13 @@ pub(super) struct Flow {
     pub(super) phase: Phase,
     /// The sequence number of the guest's SYN, if the guest opened the flow.
     pub(super) outbound_syn: Option<i32>,
+    /// The client of a forward.
+    pub(super) client: Option<IpAddr>,
     pub(super) preamble: Preamble,
+    /// How often its tuple has belonged to another gateway.
+    pub(super) conflicts: u8,
+    /// Whether the next transmission includes a keepalive probe.
+    pub(super) is_probe_due: bool,
     /// The flow's entry in the timer queue.
     pub(super) timer: Option<Instant>,
     /// Whether the flow is in the ready queue.
@@ -87,7 +95,10 @@ impl Flow {
             tuple,
             phase,
             outbound_syn: None,
+            client: None,
             preamble: Preamble::default(),
+            conflicts: 0,
+            is_probe_due: false,
             timer: None,
             is_queued: false,
             unacknowledged_bytes: 0,
@@ -98,6 +109,20 @@ impl Flow {
             error: false,
             host_eof: false,
             guest_eof: false,
+        }
+    }
+
+    pub(super) fn key(&self) -> FlowKey {
+        FlowKey { proto: Proto::Tcp, guest: self.tuple.0, remote: self.tuple.1 }
+    }
+
+    /// Discards the handshake with the guest, so that it can begin again with `tuple`.
+    pub(super) fn restart_handshake(&mut self, tuple: Tuple) {
+        self.tuple = tuple;
+        self.conflicts += 1;
+        if let Phase::Opening { started_at, .. } = self.phase {
+            self.connection = Connection::new(new_socket(self.connection.socket().send_capacity()));
+            self.phase = Phase::Waiting { since: started_at, is_due: true };
         }
     }
 
@@ -123,6 +148,12 @@ impl Flow {
             return Some(now + ACK_DELAY);
         }
         self.unacknowledged_bytes = 0;
+        if std::mem::take(&mut self.is_probe_due) && socket.state() == State::Established {
+            // smoltcp sends the first probe at once. It has no other way to send one.
+            socket.set_keep_alive(Some(HALF_CLOSED_PROBE_INTERVAL));
+            stack.transmit(&mut self.connection, now);
+            self.connection.socket().set_keep_alive(None);
+        }
         stack.transmit(&mut self.connection, now)
     }
 

@@ -71,6 +71,31 @@ fn connection_that_would_probe_a_closed_window_forever_is_reset() {
 }
 
 #[test]
+fn client_gets_another_port_if_another_gateway_has_its_tuple() {
+    let mut flow = Handshake::new();
+    let [first] = flow.gateway.flows_of(GUEST)[..] else { panic!("the gateway has one flow") };
+    flow.gateway.handle_conflict(first.key());
+    flow.gateway.poll(flow.now);
+    let frame = flow.gateway.next_frame().unwrap();
+    let syn = TcpPacket::new_checked(&frame[TCP_OFFSET..]).unwrap();
+    assert!(syn.syn() && syn.src_port() != flow.gateway_port);
+    flow.gateway_port = syn.src_port();
+    flow.first_sequence = syn.seq_number() + 1;
+    flow.send(TcpControl::Syn, 0, |_| {});
+    flow.gateway.poll(flow.now);
+    assert_eq!(flow.gateway.stats.snapshot().gateway.tcp_opened, 1);
+}
+
+#[test]
+fn client_is_reset_if_other_gateways_have_all_its_tuples() {
+    let mut flow = Handshake::new();
+    for _ in 0..=tcp::MAX_CONFLICTS {
+        flow.gateway.handle_conflict(flow.gateway.flows_of(GUEST)[0].key());
+    }
+    assert_eq!(flow.gateway.connections(), 0);
+}
+
+#[test]
 fn data_beyond_the_first_window_is_dropped() {
     let mut flow = Handshake::new();
     flow.send(TcpControl::Syn, 0, |tcp| tcp.window_scale = Some(0));

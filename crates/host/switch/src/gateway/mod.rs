@@ -8,9 +8,11 @@
 //! guest reaches the host's loopback only through the gateway's address, and only if configured. Nothing here
 //! blocks.
 
+mod client_address;
 mod dhcp;
 pub(crate) mod dns;
 mod dns_forwarder;
+pub mod echo;
 mod flow;
 mod fragments;
 #[cfg(test)]
@@ -34,17 +36,20 @@ mod udp_clients;
 mod udp_socket;
 
 use crate::config::{Config, MacAddr, Proto, ProxyVersion};
+use crate::conntrack::{FlowChange, FlowKey};
+use crate::control::OpenConnection;
 use crate::egress::EgressRule;
 use crate::fabric::{PortId, frame_addresses, is_group};
 use crate::owners::AddressOwners;
 use crate::poller::{Event, Interest, Poller};
 use crate::stats::{Stats, increment};
+use client_address::ClientAddresses;
 use dhcp::DhcpServer;
 use dns_forwarder::{DnsForwarder, Response};
 use flow::Preamble;
 use fragments::{DatagramKey, IdentGenerator, Reassembly};
 use name_servers::{DNS_PORT, MAX_SERVERS, NameServers};
-use packet::{Arp, Fragment, Packet, ParsedFrame};
+use packet::{Arp, FlowPacket, Fragment, Packet, ParsedFrame};
 use probe::ForwardProber;
 use smoltcp::wire::IpProtocol;
 use stack::{Stack, UNRESOLVED_MAC};
@@ -54,7 +59,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
-use tcp::TcpFlows;
+use tcp::{ClientAddress, TcpFlows};
 use tracing::{debug, info};
 use udp::{GuestDatagram, UdpFlows, VirtualAddresses};
 
@@ -79,6 +84,7 @@ pub(crate) struct Gateway {
     pub(crate) egress: BTreeMap<Ipv4Addr, Vec<EgressRule>>,
     /// See [`crate::Directory::internal`].
     pub(crate) internal: std::collections::BTreeSet<Ipv4Addr>,
+    pub(crate) client_addresses: ClientAddresses,
     stack: Stack,
     /// Each guest's MAC, and when its last announcement forced a retransmission. Empty in a cluster, where the mesh
     /// knows the MACs.
@@ -129,6 +135,7 @@ impl Gateway {
             names: dns::Names::default(),
             egress: BTreeMap::new(),
             internal: Default::default(),
+            client_addresses: ClientAddresses::new(&config),
             stack: Stack::new(mac, seed, now),
             neighbors: BTreeMap::new(),
             dhcp: DhcpServer::new(&config, dns),
@@ -528,9 +535,50 @@ impl Gateway {
         }
     }
 
-    /// Resets the connections that `guest` has opened, and unless `only_outbound`, those of its clients.
-    pub(crate) fn reset_guest(&mut self, guest: Ipv4Addr, only_outbound: bool, now: Instant) {
-        self.tcp.reset_guest(&mut self.stack, guest, only_outbound, now);
+    /// Resets the connections of `guest`.
+    pub(crate) fn reset_guest(&mut self, guest: Ipv4Addr, now: Instant) {
+        self.tcp.reset_guest(&mut self.stack, guest, now);
+    }
+
+    /// Checks that `guest` still has the connections that it has opened.
+    pub(crate) fn probe_outbound(&mut self, guest: Ipv4Addr) {
+        self.tcp.probe_outbound(guest);
+    }
+
+    /// Moves the changes of the flows since the last call to `changes`, in their order for each flow.
+    pub(crate) fn take_flow_changes(&mut self, changes: &mut Vec<FlowChange>) {
+        changes.append(&mut self.tcp.changes);
+        changes.append(&mut self.udp.changes);
+    }
+
+    /// Returns the changes that would open all flows of `guest`.
+    pub(crate) fn flows_of(&self, guest: Ipv4Addr) -> Vec<FlowChange> {
+        let mut flows = self.tcp.list(guest);
+        flows.extend(self.udp.keys_of(guest).into_iter().map(FlowChange::Opened));
+        flows
+    }
+
+    /// Returns whether a guest may open the flow of `frame`. A later fragment is of no use without the first.
+    pub(crate) fn allows_egress(&mut self, frame: &[u8], now: Instant) -> bool {
+        let (proto, guest, to) = match packet::parse_flow(frame) {
+            Some(FlowPacket::Tcp { source, destination, .. }) => (Proto::Tcp, source, destination),
+            Some(FlowPacket::Udp { source, destination, .. }) => (Proto::Udp, source, destination),
+            Some(FlowPacket::LaterFragment { .. }) | None => return true,
+        };
+        self.allowed_destination(*guest.ip(), proto, to, now).is_some()
+    }
+
+    /// Gives up a flow that belongs to another gateway.
+    pub(crate) fn handle_conflict(&mut self, key: FlowKey) {
+        match key.proto {
+            Proto::Tcp => self.tcp.handle_conflict((key.guest, key.remote)),
+            Proto::Udp => self.udp.handle_conflict(key),
+        }
+    }
+
+    /// See [`crate::Control::connections`].
+    pub(crate) fn open_connections(&self) -> BTreeMap<OpenConnection, usize> {
+        self.tcp.connections()
     }
 
     /// Sends `guest` a gratuitous ARP for `address`, through the mesh. A native workload then probes its connections
@@ -563,12 +611,15 @@ impl Gateway {
     ) {
         let open = || {
             host_socket::configure(&client)?;
+            let peer = client.peer_addr()?;
+            let shown = self.client_addresses.shown_to(*guest.ip(), peer.ip()).unwrap_or(self.config.source());
+            let address = ClientAddress { actual: peer.ip().to_canonical(), shown };
             let mut preamble = Preamble::default();
             if let Some(version) = proxy {
-                preamble.to_guest = proxy_protocol::header(version, client.peer_addr()?, client.local_addr()?);
+                preamble.to_guest = proxy_protocol::header(version, peer, client.local_addr()?);
             }
             poller.add(&client, self.tcp.next_token(), Interest::EdgeTriggered)?;
-            self.tcp.open_forward(Box::new(client), guest, preamble, now)
+            self.tcp.open_forward(Box::new(client), address, guest, preamble, now)
         };
         if let Err(error) = open() {
             debug!(%guest, %error, "rejected forwarded connection");
@@ -616,8 +667,9 @@ impl Gateway {
     }
 
     pub(crate) fn handle_udp_forward_event(&mut self, index: usize, now: Instant) {
-        let Self { udp, stack, ip_ids, stats, mac, .. } = self;
-        let dropped = udp.receive_forward(index, now, |datagram| deliver(stack, ip_ids, stats, *mac, datagram));
+        let Self { udp, stack, ip_ids, stats, mac, client_addresses, .. } = self;
+        let dropped =
+            udp.receive_forward(index, client_addresses, now, |datagram| deliver(stack, ip_ids, stats, *mac, datagram));
         increment(&stats.gateway().refused, dropped);
     }
 }

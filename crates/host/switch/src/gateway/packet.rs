@@ -136,6 +136,48 @@ pub(crate) fn ipv4_addresses(frame: &[u8]) -> Option<(Ipv4Addr, Ipv4Addr)> {
     (frame.get(12..14)? == [8, 0]).then_some((address(26)?, address(30)?))
 }
 
+/// The fields of an IPv4 packet that identify its flow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum FlowPacket {
+    Tcp {
+        source: SocketAddrV4,
+        destination: SocketAddrV4,
+        has_syn: bool,
+        has_ack: bool,
+    },
+    /// `fragment_ident` is set in the first fragment of a datagram.
+    Udp {
+        source: SocketAddrV4,
+        destination: SocketAddrV4,
+        fragment_ident: Option<u16>,
+    },
+    LaterFragment {
+        ident: u16,
+    },
+}
+
+/// Returns `None` for a frame that is neither TCP nor UDP. Verifies no checksum.
+pub(crate) fn parse_flow(frame: &[u8]) -> Option<FlowPacket> {
+    let (source, destination) = ipv4_addresses(frame)?;
+    let packet = Ipv4Packet::new_checked(&frame[14..]).ok()?;
+    if packet.frag_offset() != 0 {
+        return Some(FlowPacket::LaterFragment { ident: packet.ident() });
+    }
+    let [a, b, c, d] = *packet.payload().first_chunk()?;
+    let source = SocketAddrV4::new(source, u16::from_be_bytes([a, b]));
+    let destination = SocketAddrV4::new(destination, u16::from_be_bytes([c, d]));
+    match packet.next_header() {
+        IpProtocol::Tcp => {
+            let segment = TcpPacket::new_checked(packet.payload()).ok()?;
+            Some(FlowPacket::Tcp { source, destination, has_syn: segment.syn(), has_ack: segment.ack() })
+        }
+        IpProtocol::Udp => {
+            Some(FlowPacket::Udp { source, destination, fragment_ident: packet.more_frags().then(|| packet.ident()) })
+        }
+        _ => None,
+    }
+}
+
 /// A guest's response to a SYN.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SynResponse {
@@ -160,7 +202,7 @@ pub(crate) fn parse_syn_response(packet: &Packet<'_>) -> Option<(u16, u16, SynRe
 }
 
 /// Queues an IPv4 packet whose payload of `payload_bytes` is written by `fill`; `macs` are destination and source.
-fn emit_ipv4(
+pub(super) fn emit_ipv4(
     queues: &mut Queues,
     macs: (MacAddr, MacAddr),
     protocol: IpProtocol,

@@ -10,6 +10,9 @@ use smoltcp::wire::{TcpControl, TcpPacket, TcpSeqNumber};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+const CLIENT: ClientAddress =
+    ClientAddress { actual: std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), shown: Ipv4Addr::new(10, 0, 2, 2) };
+
 /// A client that sends nothing, and adds the bytes that it receives to a counter.
 #[derive(Debug)]
 struct Client(Arc<AtomicUsize>);
@@ -49,7 +52,7 @@ fn gateway_holds_50000_connections_without_timers() {
     for id in 0..CONNECTIONS as u64 {
         let client = Box::new(Client(received.clone()));
         let guest = SocketAddrV4::new(GUEST, 80);
-        gateway.tcp.open_forward(client, guest, Preamble::default(), now).unwrap();
+        gateway.tcp.open_forward(client, CLIENT, guest, Preamble::default(), now).unwrap();
         let event =
             Event { token: Token::TcpFlow(id), readable: true, writable: true, read_closed: false, error: false };
         gateway.handle_tcp_event(id, event, now);
@@ -90,7 +93,7 @@ impl Burst {
         gateway.learn_neighbor(GUEST, [0x52, 0x54, 0, 0, 0, 1], now);
         for _ in 0..clients {
             let client = Box::new(Client(Arc::default()));
-            gateway.tcp.open_forward(client, SocketAddrV4::new(GUEST, 80), Preamble::default(), now).unwrap();
+            gateway.tcp.open_forward(client, CLIENT, SocketAddrV4::new(GUEST, 80), Preamble::default(), now).unwrap();
         }
         Self { gateway, now }
     }

@@ -14,6 +14,8 @@
 //! to the cost of a request.
 
 use crate::config::{Config, MIN_TCP_BUFFER_BYTES, connection_share};
+use crate::conntrack::FlowChange;
+use crate::control::{OpenConnection, Remote};
 use crate::gateway::flow::{Flow, Phase, Preamble, TIMED_OUT, Tuple};
 use crate::gateway::handshakes::Handshakes;
 use crate::gateway::host_socket::{self, HostSocket};
@@ -24,7 +26,7 @@ use smoltcp::socket::tcp::State;
 use smoltcp::wire::IpEndpoint;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::{Duration, Instant};
 use tracing::debug;
 
@@ -38,6 +40,10 @@ const SYN_TIMEOUT: Duration = Duration::from_secs(127);
 /// First source port for forwarded connections. The range is large, so that a port is reused only after the
 /// guest's TIME-WAIT.
 const FIRST_PORT: u16 = 10_000;
+/// How many source ports are skipped after a conflict. The other gateway probably has the next ones too.
+const CONFLICT_STRIDE: u16 = 7919;
+/// After this many, a client is reset: its address has used up almost all ports, at all gateways together.
+pub(super) const MAX_CONFLICTS: u8 = 32;
 
 /// A buffer is the window of a connection, which a protected guest moves once for each acknowledgement of its backup. Only
 /// a flow that opens beside fewer flows than these gets full buffers. More would overflow the queue of the guest's port,
@@ -53,6 +59,14 @@ struct FlowCounts {
     all: usize,
     /// Those that the guest has opened.
     outbound: usize,
+}
+
+/// The client of a forward.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClientAddress {
+    pub(crate) actual: IpAddr,
+    /// The address that the guest sees.
+    pub(crate) shown: Ipv4Addr,
 }
 
 /// All TCP connections through the gateway.
@@ -71,7 +85,9 @@ pub(crate) struct TcpFlows {
     unanswered: BTreeMap<Ipv4Addr, BTreeSet<u64>>,
     next_id: u64,
     next_port: u16,
-    /// The source address of forwarded connections.
+    /// The flows that have been opened and closed since the caller has last taken them.
+    pub(crate) changes: Vec<FlowChange>,
+    /// The gateway's own address.
     source: Ipv4Addr,
     max_flows: usize,
     max_flows_per_guest: usize,
@@ -93,6 +109,7 @@ impl TcpFlows {
             unanswered: BTreeMap::new(),
             next_id: 0,
             next_port: FIRST_PORT + seed as u16 % (u16::MAX - FIRST_PORT),
+            changes: Vec::new(),
             source: config.source(),
             max_flows: config.max_tcp_flows,
             max_flows_per_guest: config.max_tcp_flows_per_guest,
@@ -173,11 +190,13 @@ impl TcpFlows {
     pub(crate) fn open_forward(
         &mut self,
         host: Box<dyn HostSocket>,
+        client: ClientAddress,
         guest: SocketAddrV4,
         preamble: Preamble,
         now: Instant,
     ) -> io::Result<()> {
-        let mut flow = self.new_inbound(host, guest, preamble, now)?;
+        let mut flow = self.new_inbound(host, client.shown, guest, preamble, now)?;
+        flow.client = Some(client.actual);
         flow.phase = Phase::Waiting { since: now, is_due: self.handshakes.add(guest, self.next_id) };
         self.insert(flow);
         Ok(())
@@ -191,7 +210,7 @@ impl TcpFlows {
         preamble: Preamble,
         now: Instant,
     ) -> io::Result<()> {
-        let flow = self.new_inbound(host, guest, preamble, now)?;
+        let flow = self.new_inbound(host, self.source, guest, preamble, now)?;
         self.insert(flow);
         Ok(())
     }
@@ -200,6 +219,7 @@ impl TcpFlows {
     fn new_inbound(
         &mut self,
         host: Box<dyn HostSocket>,
+        source: Ipv4Addr,
         guest: SocketAddrV4,
         preamble: Preamble,
         now: Instant,
@@ -209,7 +229,7 @@ impl TcpFlows {
             host.reset_on_close();
             return Err(io::Error::other("too many TCP connections"));
         }
-        let tuple = self.allocate_tuple(guest);
+        let tuple = self.allocate_tuple(guest, source);
         let phase = Phase::Waiting { since: now, is_due: true };
         let mut flow = Flow::new(host, tuple, phase, self.buffer_bytes_for(*guest.ip()));
         flow.preamble = preamble;
@@ -226,9 +246,9 @@ impl TcpFlows {
         self.wake(next);
     }
 
-    fn allocate_tuple(&mut self, guest: SocketAddrV4) -> Tuple {
+    fn allocate_tuple(&mut self, guest: SocketAddrV4, source: Ipv4Addr) -> Tuple {
         loop {
-            let tuple = (guest, SocketAddrV4::new(self.source, self.next_port));
+            let tuple = (guest, SocketAddrV4::new(source, self.next_port));
             self.next_port = self.next_port.checked_add(1).unwrap_or(FIRST_PORT);
             // Terminates because there are more ports than flows (`Config::check`).
             if !self.by_tuple.contains_key(&tuple) {
@@ -292,6 +312,7 @@ impl TcpFlows {
         counts.all += 1;
         counts.outbound += usize::from(flow.outbound_syn.is_some());
         self.by_tuple.insert(flow.tuple, self.next_id);
+        self.changes.push(FlowChange::Opened(flow.key()));
         self.flows.insert(self.next_id, Box::new(flow));
         self.wake(self.next_id);
         self.next_id += 1;
@@ -324,6 +345,7 @@ impl TcpFlows {
     fn remove(&mut self, id: u64) -> Option<Box<Flow>> {
         let flow = self.flows.remove(&id)?;
         self.by_tuple.remove(&flow.tuple);
+        self.changes.push(FlowChange::Closed(flow.key()));
         self.end_handshake(flow.tuple.0, id);
         if let Some(at) = flow.timer {
             _ = self.timers.remove(&(at, id));
@@ -371,12 +393,67 @@ impl TcpFlows {
         }
     }
 
-    /// Resets the flows that `guest` has opened, and unless `only_outbound`, those of its clients. A client
-    /// keeps its flow if the guest has yet to accept it, or has closed it: the client may still be reading.
-    pub(crate) fn reset_guest(&mut self, stack: &mut Stack, guest: Ipv4Addr, only_outbound: bool, now: Instant) {
+    /// Probes the connections that `guest` has opened. It may have given them up while this gateway had no route to it, and
+    /// their servers would never learn of that.
+    pub(crate) fn probe_outbound(&mut self, guest: Ipv4Addr) {
+        for id in self.flows_of(guest, |flow| flow.outbound_syn.is_some()) {
+            if let Some(flow) = self.flows.get_mut(&id) {
+                flow.is_probe_due = true;
+            }
+            self.wake(id);
+        }
+    }
+
+    /// Returns the changes that would open all flows of `guest`.
+    pub(crate) fn list(&self, guest: Ipv4Addr) -> Vec<FlowChange> {
+        let to_change = |flow: &Flow| match flow.phase {
+            Phase::Open => FlowChange::Established(flow.key()),
+            _ => FlowChange::Opened(flow.key()),
+        };
+        self.flows_of(guest, |_| true).iter().map(|id| to_change(&self.flows[id])).collect()
+    }
+
+    /// Returns the number of connections with each client and server.
+    pub(crate) fn connections(&self) -> BTreeMap<OpenConnection, usize> {
+        let mut counts = BTreeMap::new();
+        for flow in self.flows.values() {
+            let (guest, server) = flow.tuple;
+            let remote = match flow.client {
+                Some(ip) => Remote::Client { ip, port: guest.port() },
+                None if flow.outbound_syn.is_some() => Remote::Server(server),
+                None => continue,
+            };
+            *counts.entry(OpenConnection { guest: *guest.ip(), remote }).or_default() += 1;
+        }
+        counts
+    }
+
+    /// Gives up a tuple that belongs to another gateway. A client that the guest has yet to accept gets another port.
+    pub(crate) fn handle_conflict(&mut self, tuple: Tuple) {
+        let Some(&id) = self.by_tuple.get(&tuple) else { return };
+        let flow = &self.flows[&id];
+        if flow.outbound_syn.is_some() || matches!(flow.phase, Phase::Open) || flow.conflicts == MAX_CONFLICTS {
+            // The guest must get no reset, which would hit the other gateway's connection.
+            flow.host.reset_on_close();
+            self.remove(id);
+            return;
+        }
+        self.next_port = FIRST_PORT + (self.next_port - FIRST_PORT + CONFLICT_STRIDE) % (u16::MAX - FIRST_PORT);
+        let new_tuple = self.allocate_tuple(tuple.0, *tuple.1.ip());
+        self.by_tuple.remove(&tuple);
+        self.by_tuple.insert(new_tuple, id);
+        let flow = self.flows.get_mut(&id).expect("every tuple has a flow");
+        flow.restart_handshake(new_tuple);
+        self.changes.push(FlowChange::Opened(flow.key()));
+        self.wake(id);
+    }
+
+    /// Resets the flows of `guest`. A client keeps its flow if the guest has yet to accept it, or has closed it: the client
+    /// may still be reading.
+    pub(crate) fn reset_guest(&mut self, stack: &mut Stack, guest: Ipv4Addr, now: Instant) {
         let is_open =
             |flow: &Flow| matches!(flow.connection.state(), State::Established | State::FinWait1 | State::FinWait2);
-        for id in self.flows_of(guest, |flow| flow.outbound_syn.is_some() || !only_outbound && is_open(flow)) {
+        for id in self.flows_of(guest, |flow| flow.outbound_syn.is_some() || is_open(flow)) {
             self.reset(stack, id, "the guest has left", now);
         }
     }

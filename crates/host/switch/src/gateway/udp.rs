@@ -1,13 +1,15 @@
 //! UDP NAT and UDP port forwards.
 //!
 //! Each guest port gets one host socket for all destinations (endpoint-independent mapping, RFC 4787, REQ-1).
-//! Each client of a forward gets a gateway port, which routes the guest's replies back.
+//! The clients of forwards are in `udp_clients`.
 //!
 //! The number of mappings is bounded, and idle ones expire after [`IDLE_TIMEOUT`]. A guest that has few loses none to
 //! another guest, or to that one's clients.
 //! This module sees only complete datagrams (see `fragments`).
 
-use crate::config::Subnet;
+use crate::config::{Proto, Subnet};
+use crate::conntrack::{FlowChange, FlowKey};
+use crate::gateway::client_address::ClientAddresses;
 use crate::gateway::packet::MAX_UDP_PAYLOAD;
 use crate::gateway::udp_clients::{Client, UdpClients};
 use crate::gateway::udp_socket::{self, Peer};
@@ -50,7 +52,7 @@ pub(crate) struct GuestDatagram<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct VirtualAddresses {
     pub(crate) gateway: Ipv4Addr,
-    /// The source address of forwarded datagrams.
+    /// The source of the datagrams of clients whose own address a guest does not see.
     pub(crate) source: Ipv4Addr,
     pub(crate) subnet: Subnet,
 }
@@ -64,6 +66,8 @@ pub(crate) struct UdpFlows {
     by_guest: BTreeMap<SocketAddrV4, u64>,
     /// By guest.
     clients: BTreeMap<Ipv4Addr, UdpClients>,
+    /// The flows that have been opened and closed since the caller has last taken them.
+    pub(crate) changes: Vec<FlowChange>,
     next_id: u64,
     max_flows: usize,
     /// One byte larger than the maximum IPv4 payload, to detect truncated IPv6 datagrams.
@@ -78,6 +82,7 @@ impl UdpFlows {
             outbound: BTreeMap::new(),
             by_guest: BTreeMap::new(),
             clients: BTreeMap::new(),
+            changes: Vec::new(),
             next_id: 0,
             max_flows,
             buffer: vec![0; MAX_UDP_PAYLOAD + 1],
@@ -112,9 +117,12 @@ impl UdpFlows {
         now: Instant,
     ) -> io::Result<()> {
         let (guest, to) = endpoints;
-        if *to.ip() == self.addresses.source
-            && let Some(clients) = self.clients.get_mut(guest.ip())
-            && let Some(client) = clients.client_at(to.port())
+        let find_client = |clients: &UdpClients| match *to.ip() == self.addresses.source {
+            true => clients.client_at(to.port()),
+            false => clients.client_with(FlowKey { proto: Proto::Udp, guest, remote: to }),
+        };
+        if let Some(clients) = self.clients.get_mut(guest.ip())
+            && let Some(client) = find_client(clients)
             && let Some(forward) = self.forwards.get(&client.forward)
             && forward.guest == guest
         {
@@ -144,6 +152,7 @@ impl UdpFlows {
         poller.add(&socket, Token::UdpFlow(id), Interest::Read)?;
         self.next_id += 1;
         self.by_guest.insert(guest, id);
+        self.changes.push(FlowChange::Opened(FlowKey::udp_mapping(guest)));
         self.outbound.insert(id, OutboundMapping { guest, socket, last_used: now });
         Ok(id)
     }
@@ -162,6 +171,25 @@ impl UdpFlows {
     fn remove_mapping(&mut self, id: u64) {
         if let Some(outbound) = self.outbound.remove(&id) {
             self.by_guest.remove(&outbound.guest);
+            self.changes.push(FlowChange::Closed(FlowKey::udp_mapping(outbound.guest)));
+        }
+    }
+
+    pub(crate) fn keys_of(&self, guest: Ipv4Addr) -> Vec<FlowKey> {
+        let mappings = self.by_guest.range(SocketAddrV4::new(guest, 0)..=SocketAddrV4::new(guest, u16::MAX));
+        let clients = self.clients.get(&guest).into_iter().flat_map(UdpClients::keys);
+        mappings.map(|(port, _)| FlowKey::udp_mapping(*port)).chain(clients).collect()
+    }
+
+    /// Forgets a mapping or a client that has moved to another gateway.
+    pub(crate) fn handle_conflict(&mut self, key: FlowKey) {
+        if key == FlowKey::udp_mapping(key.guest) {
+            if let Some(&id) = self.by_guest.get(&key.guest) {
+                self.remove_mapping(id);
+            }
+        } else if let Some(clients) = self.clients.get_mut(key.guest.ip()) {
+            clients.remove_key(key);
+            self.changes.append(&mut clients.changes);
         }
     }
 
@@ -193,6 +221,7 @@ impl UdpFlows {
     pub(crate) fn receive_forward(
         &mut self,
         index: usize,
+        addresses: &ClientAddresses,
         now: Instant,
         mut deliver: impl FnMut(GuestDatagram<'_>),
     ) -> u64 {
@@ -200,13 +229,17 @@ impl UdpFlows {
         let clients = self.clients.entry(*forward.guest.ip()).or_insert_with(UdpClients::new);
         let mut refused = 0;
         let too_long = receive(&forward.socket, &mut self.buffer, |peer, payload| {
-            let Some(port) = clients.record_use(Client { forward: index, peer }, now) else {
+            let shown = addresses.shown_to(*forward.guest.ip(), peer.address.ip());
+            let own_source = shown.map(|ip| SocketAddrV4::new(ip, peer.address.port()));
+            let key = own_source.map(|remote| FlowKey { proto: Proto::Udp, guest: forward.guest, remote });
+            let Some(port) = clients.record_use(Client { forward: index, peer, key }, now) else {
                 refused += 1;
                 return;
             };
-            let from = SocketAddrV4::new(self.addresses.source, port);
+            let from = own_source.unwrap_or(SocketAddrV4::new(self.addresses.source, port));
             deliver(GuestDatagram { from, to: forward.guest, payload });
         });
+        self.changes.append(&mut clients.changes);
         too_long + refused
     }
 
@@ -219,6 +252,7 @@ impl UdpFlows {
         }
         for clients in self.clients.values_mut() {
             clients.expire(IDLE_TIMEOUT, now);
+            self.changes.append(&mut clients.changes);
         }
         let has_forward = |guest: &Ipv4Addr| self.forwards.values().any(|forward| forward.guest.ip() == guest);
         self.clients.retain(|guest, clients| !clients.is_empty() || has_forward(guest));

@@ -1,8 +1,10 @@
-//! Gives each UDP client of one guest a port of the gateway, to which the guest sends its responses.
+//! The UDP clients of one guest. Each gets a port of the gateway, to which the guest sends its responses unless it sees the
+//! client's own address.
 //!
 //! Invariant: a port goes to another client only after [`MIN_IDLE`] without a datagram. Otherwise a flood of new clients
 //! could receive the responses for earlier ones.
 
+use crate::conntrack::{FlowChange, FlowKey};
 use crate::gateway::udp_socket::Peer;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -16,6 +18,8 @@ pub(super) struct Client {
     /// The index of the forward that it has sent to.
     pub(super) forward: usize,
     pub(super) peer: Peer,
+    /// Set if the guest sees the client's own address and port.
+    pub(super) key: Option<FlowKey>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +32,9 @@ struct Mapping {
 pub(super) struct UdpClients {
     by_port: BTreeMap<u16, Mapping>,
     by_client: BTreeMap<Client, u16>,
+    by_key: BTreeMap<FlowKey, u16>,
+    /// The keys that have been added and removed since the caller has last taken them.
+    pub(super) changes: Vec<FlowChange>,
     by_last_use: BTreeSet<(Instant, u16)>,
     /// The one that has been free for the longest time comes first.
     free_ports: VecDeque<u16>,
@@ -38,6 +45,8 @@ impl UdpClients {
         Self {
             by_port: BTreeMap::new(),
             by_client: BTreeMap::new(),
+            by_key: BTreeMap::new(),
+            changes: Vec::new(),
             by_last_use: BTreeSet::new(),
             free_ports: (FIRST_PORT..=u16::MAX).collect(),
         }
@@ -49,6 +58,21 @@ impl UdpClients {
 
     pub(super) fn client_at(&self, port: u16) -> Option<Client> {
         self.by_port.get(&port).map(|mapping| mapping.client)
+    }
+
+    pub(super) fn client_with(&self, key: FlowKey) -> Option<Client> {
+        self.client_at(*self.by_key.get(&key)?)
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = FlowKey> {
+        self.by_key.keys().copied()
+    }
+
+    /// Removes the client with `key`, if there is one.
+    pub(super) fn remove_key(&mut self, key: FlowKey) {
+        if let Some(&port) = self.by_key.get(&key) {
+            self.remove(port);
+        }
     }
 
     /// Records a datagram from or to `client`, and returns its port. Returns `None` if no port is available.
@@ -65,11 +89,19 @@ impl UdpClients {
     }
 
     fn allocate_port(&mut self, client: Client, now: Instant) -> Option<u16> {
+        // One socket of a client may send to two addresses that lead to one port of the guest.
+        if let Some(key) = client.key {
+            self.remove_key(key);
+        }
         if self.free_ports.is_empty() {
             self.remove_oldest(MIN_IDLE, now);
         }
         let port = self.free_ports.pop_front()?;
         self.by_client.insert(client, port);
+        if let Some(key) = client.key {
+            self.by_key.insert(key, port);
+            self.changes.push(FlowChange::Opened(key));
+        }
         Some(port)
     }
 
@@ -84,11 +116,19 @@ impl UdpClients {
         if now < last_used + min_idle {
             return false;
         }
-        self.by_last_use.pop_first();
-        let mapping = self.by_port.remove(&port).expect("a port that is in use has a client");
-        self.by_client.remove(&mapping.client);
-        self.free_ports.push_back(port);
+        self.remove(port);
         true
+    }
+
+    fn remove(&mut self, port: u16) {
+        let mapping = self.by_port.remove(&port).expect("a port that is in use has a client");
+        self.by_last_use.remove(&(mapping.last_used, port));
+        self.by_client.remove(&mapping.client);
+        if let Some(key) = mapping.client.key {
+            self.by_key.remove(&key);
+            self.changes.push(FlowChange::Closed(key));
+        }
+        self.free_ports.push_back(port);
     }
 }
 
@@ -97,7 +137,7 @@ mod tests {
     use super::*;
 
     fn client(number: u16) -> Client {
-        Client { forward: 0, peer: Peer { address: ([192, 0, 2, 1], number).into(), local: None } }
+        Client { forward: 0, peer: Peer { address: ([192, 0, 2, 1], number).into(), local: None }, key: None }
     }
 
     #[test]
