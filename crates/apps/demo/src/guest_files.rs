@@ -175,10 +175,10 @@ impl GuestFiles {
         })
     }
 
-    /// Returns Debian's redis as a native workload. Its root file system is built if it is not in the cache.
+    /// Returns the distribution's redis as a native workload. Its root file system is built if it is not in the cache.
     pub fn native(source: &GuestSource, print: impl Fn(&str)) -> Result<Self> {
         ensure!(cfg!(target_arch = "x86_64"), "cannot run a native workload: the host is not x86-64");
-        print("preparing Debian's amd64 packages (they are installed once)");
+        print("preparing the amd64 packages of redis (they are installed once)");
         let rootfs = source.debian.build_rootfs(&["redis-server"], &REDIS_COMMAND[..1])?;
         let port = "127.0.0.1:0:6379";
         let program = Some((rootfs, &REDIS_COMMAND[..]));

@@ -1,8 +1,9 @@
-//! Downloads Debian packages with the host's apt, using a private state directory.
+//! Downloads Debian or Ubuntu packages with the host's apt, using a private state directory.
 //!
 //! apt verifies signatures as usual. The mirror and keys are the host's; only the suite and architecture
 //! differ. The host's package database is neither read nor written.
 
+use crate::sources::{Distribution, read_entries};
 use crate::tools::{classify_error, command, is_signature_error, output, output_tail, run};
 use crate::{Architecture, BuildOptions, ImageError, Progress, io_error};
 use std::fs;
@@ -10,9 +11,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// The Debian release for guests.
-const SUITE: &str = "trixie";
-const DEBIAN_KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 /// Installed in every guest with their dependencies, but without recommended packages.
 const BASE_PACKAGES: [&str; 19] = [
     "base-files",
@@ -62,8 +60,18 @@ pub struct Apt {
 }
 
 impl Apt {
-    /// Creates the state directory in `cache`. `status` is the content of dpkg's status file.
+    /// Creates the state directory for Debian in `cache`. `status` is the content of dpkg's status file.
     pub fn prepare(
+        cache: &Path,
+        options: &BuildOptions,
+        status: &str,
+        architecture: Architecture,
+    ) -> Result<Self, ImageError> {
+        Self::prepare_for(&Distribution::Debian, cache, options, status, architecture)
+    }
+
+    pub(crate) fn prepare_for(
+        distribution: &Distribution,
         cache: &Path,
         options: &BuildOptions,
         status: &str,
@@ -76,8 +84,8 @@ impl Apt {
             create_dir(&state_dir.join(sub))?;
         }
         let write = |path: &Path, text: &str| fs::write(path, text).map_err(io_error("cannot write", path));
-        let keyring = options.keyring.clone().unwrap_or_else(|| DEBIAN_KEYRING.into());
-        let sources = sources(options)?;
+        let keyring = distribution.keyring(options);
+        let sources = distribution.sources_list(options, &read_entries(Path::new("/etc/apt")))?;
         if !keyring.is_file() {
             return Err(ImageError::NoKeyring { path: keyring });
         }
@@ -102,6 +110,8 @@ impl Apt {
             format!("APT::Architecture \"{architecture}\";\nAPT::Architectures {{ \"{architecture}\"; }};\n"),
             "APT::Default-Release \"\";\nAPT::Install-Recommends \"false\";\nAcquire::Languages \"none\";\n".into(),
             "APT::Sandbox::User \"\";\nAcquire::Retries \"3\";\nDpkg::Use-Pty \"0\";\n".into(),
+            // Otherwise the versions of Ubuntu's packages depend on the host's machine ID.
+            "APT::Get::Always-Include-Phased-Updates \"true\";\n".into(),
         ]
         .concat();
         write(&config, &text)?;
@@ -266,102 +276,4 @@ fn run_with_progress(
         }
     })?;
     if output.status.success() { Ok(()) } else { Err(classify_error(operation, output_tail(&output))) }
-}
-
-/// Returns the private `sources.list`.
-fn sources(options: &BuildOptions) -> Result<String, ImageError> {
-    let keyring = options.keyring.clone().unwrap_or_else(|| DEBIAN_KEYRING.into());
-    let keyring = std::path::absolute(&keyring).unwrap_or(keyring);
-    Ok(format!("deb [signed-by={}] {} {SUITE} main\n", keyring.display(), archive_uri(options)?))
-}
-
-/// Returns the configured mirror, or else the host's Debian archive.
-fn archive_uri(options: &BuildOptions) -> Result<String, ImageError> {
-    if let Some(mirror) = &options.mirror {
-        return Ok(mirror.clone());
-    }
-    let mut texts = Vec::new();
-    let mut read = |path: PathBuf| texts.extend(fs::read_to_string(path));
-    read("/etc/apt/sources.list".into());
-    if let Ok(entries) = fs::read_dir("/etc/apt/sources.list.d") {
-        let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
-        paths.sort();
-        for path in paths {
-            read(path);
-        }
-    }
-    texts.iter().find_map(|text| debian_uri(text)).ok_or(ImageError::NoSource)
-}
-
-/// Finds the Debian archive's URI in a sources file of either format.
-fn debian_uri(text: &str) -> Option<String> {
-    const RELEASES: [&str; 8] = ["bullseye", "bookworm", "trixie", "forky", "sid", "stable", "testing", "unstable"];
-    // One-line format: deb [options] uri suite components
-    for line in text.lines() {
-        let Some(rest) = line.trim().strip_prefix("deb ") else { continue };
-        let rest = rest.trim_start();
-        let rest = if rest.starts_with('[') { rest.split_once(']').map_or("", |(_, rest)| rest) } else { rest };
-        let mut fields = rest.split_whitespace();
-        if let (Some(uri), Some(suite)) = (fields.next(), fields.next())
-            && RELEASES.contains(&suite)
-        {
-            return Some(uri.into());
-        }
-    }
-    // deb822: stanzas of fields
-    for stanza in text.split("\n\n") {
-        let field = |name: &str| {
-            let line = stanza.lines().find(|line| line.to_ascii_lowercase().starts_with(name))?;
-            Some(line[name.len()..].split_whitespace().map(str::to_owned).collect::<Vec<_>>())
-        };
-        let is_disabled = field("enabled:").is_some_and(|fields| fields.first().is_some_and(|word| word == "no"));
-        if is_disabled || !field("types:").unwrap_or_default().iter().any(|kind| kind == "deb") {
-            continue;
-        }
-        let suites = field("suites:").unwrap_or_default();
-        if suites.iter().any(|suite| RELEASES.contains(&suite.as_str()))
-            && let Some(uri) = field("uris:").unwrap_or_default().first()
-        {
-            return Some(uri.clone());
-        }
-    }
-    None
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn finds_debian_uri_in_both_formats() {
-        let one_line = "# deb x://no bookworm main\ndeb [signed-by=/k arch=amd64] x://a/debian bookworm main contrib\n";
-        assert_eq!(debian_uri(one_line).as_deref(), Some("x://a/debian"));
-        let deb822 = "Types: deb\nURIs: x://tools\nSuites: nodistro\n\nTypes: deb\nURIs: x://b/debian\nSuites: trixie trixie-updates\nComponents: main\n";
-        assert_eq!(debian_uri(deb822).as_deref(), Some("x://b/debian"));
-        assert_eq!(debian_uri("deb x://ubuntu noble main\n"), None);
-    }
-
-    #[test]
-    fn skips_disabled_and_source_only_entries() {
-        let disabled = "Enabled: no\nTypes: deb\nURIs: x://a\nSuites: trixie\nComponents: main\n";
-        let source = "Types: deb-src\nURIs: x://b\nSuites: trixie\nComponents: main\n";
-        assert_eq!(debian_uri(disabled), None);
-        assert_eq!(debian_uri(source), None);
-        assert_eq!(debian_uri("deb-src x://c trixie main\n# deb x://d trixie main\n"), None);
-        let enabled = format!("{disabled}\n{source}\nTypes: deb deb-src\nURIs: x://e\nSuites: trixie\n");
-        assert_eq!(debian_uri(&enabled).as_deref(), Some("x://e"));
-    }
-
-    #[test]
-    fn custom_mirror_uses_its_keyring() {
-        let options = BuildOptions {
-            mirror: Some("x://mirror".into()),
-            keyring: Some("/keys.gpg".into()),
-            ..BuildOptions::default()
-        };
-        assert_eq!(
-            sources(&options).expect("build the sources list"),
-            "deb [signed-by=/keys.gpg] x://mirror trixie main\n"
-        );
-    }
 }

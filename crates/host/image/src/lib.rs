@@ -28,6 +28,7 @@ pub mod oci;
 mod plan;
 mod root;
 pub mod rootfs;
+mod sources;
 mod stage1;
 mod stage2;
 mod tools;
@@ -167,6 +168,12 @@ pub enum ImageError {
     /// The host's apt has no Debian source.
     #[error("no Debian source is configured in this host's apt")]
     NoSource,
+    /// The host runs Ubuntu, but its apt has no source for Ubuntu's archive.
+    #[error("no source for Ubuntu {codename} is configured in this host's apt")]
+    NoUbuntuSource {
+        /// The host's release, such as `noble`.
+        codename: String,
+    },
     /// The archive keyring is missing.
     #[error("keyring {path} not found")]
     NoKeyring {
@@ -201,8 +208,8 @@ pub enum ImageError {
     /// A build holds the cache lock.
     #[error("the cache is locked by a running build")]
     CacheLocked,
-    /// Debian has no such package.
-    #[error("Debian 13 (trixie) has no package {name} for this architecture")]
+    /// The distribution has no such package.
+    #[error("the package archive has no package {name} for this architecture")]
     NoPackage {
         /// The package name.
         name: String,
@@ -248,13 +255,17 @@ impl Hint for ImageError {
             Self::MissingTool { package, .. } => {
                 Some(format!("install the Debian package {package}, or supply your own image with --kernel and --disk"))
             }
-            Self::NoSource => {
-                Some("pass --mirror URI and --keyring FILE (from the package debian-archive-keyring)".into())
-            }
-            Self::NoKeyring { .. } => Some("install debian-archive-keyring, or pass --keyring FILE".into()),
+            Self::NoSource => Some(
+                "pass --mirror URI with a Debian mirror, and --keyring FILE from Debian 13's debian-archive-keyring"
+                    .into(),
+            ),
+            Self::NoUbuntuSource { .. } => Some("add one, or pass --mirror URI with a Debian mirror".into()),
+            Self::NoKeyring { .. } => Some(
+                "install debian-archive-keyring (ubuntu-keyring for Ubuntu's packages), or pass --keyring FILE".into(),
+            ),
             Self::Signature { .. } => Some(
                 "if debian-archive-keyring is older than Debian 13 (trixie), update it or pass a newer --keyring \
-                 FILE"
+                 FILE; for Ubuntu's packages, update ubuntu-keyring"
                     .into(),
             ),
             Self::SecondStage { log, .. } => Some(format!("see the full log in {}", log.display())),
@@ -358,13 +369,17 @@ fn cache_key(options: &BuildOptions) -> Result<String, ImageError> {
     let description = serde_json::to_string(options).unwrap_or_default();
     let overlay = options.overlay_digest()?;
     let content = assemble::builtin_content(options.architecture);
-    Ok(cache_name(options.architecture, &format!("{RECIPE_VERSION} {description} {content} {overlay}")))
+    Ok(cache_name(
+        sources::DEBIAN_SUITE,
+        options.architecture,
+        &format!("{RECIPE_VERSION} {description} {content} {overlay}"),
+    ))
 }
 
 /// Derives a cache entry name from the image description `text`.
-fn cache_name(architecture: Architecture, text: &str) -> String {
+fn cache_name(suite: &str, architecture: Architecture, text: &str) -> String {
     let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325u64, |h, b| (h ^ u64::from(b)).wrapping_mul(0x100_0000_01b3));
-    format!("trixie-{}-{hash:016x}", architecture.name())
+    format!("{suite}-{}-{hash:016x}", architecture.name())
 }
 
 /// Appends the names, modes and link targets of all files below `dir` to `listing`, with the digests of their contents.

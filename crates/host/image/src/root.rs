@@ -1,4 +1,5 @@
-//! Root file system archives for sandboxed processes (native workloads), built from Debian's amd64 packages.
+//! Root file system archives for sandboxed processes (native workloads), built from the amd64 packages of Debian or,
+//! on an Ubuntu host, of Ubuntu.
 //!
 //! dpkg and the package scripts run in a native workload without a network, so the host needs neither root nor user
 //! namespaces (decision 20). The workload's last step writes its own file system to a volume, as a tar archive.
@@ -6,12 +7,13 @@
 //! An archive has up to three layers. Each is a complete archive, built from the previous one and cached separately:
 //!
 //! ```text
-//!   base: Debian's required packages   ─► roots/BASE.tar
+//!   base: the required packages        ─► roots/BASE.tar
 //!     packages: --packages             ─► roots/PACKAGES.tar
 //!       files: --overlay, --only       ─► roots/FILES.tar
 //! ```
 
 use crate::apt::{Apt, PackageSelection};
+use crate::sources::Distribution;
 use crate::stage1::{self, REQUIRED_PACKAGES, fresh_staging, write};
 use crate::{
     Architecture, BuildOptions, ImageError, LayerTree, Progress, cache, cache_name, clean_up_failed_build, io_error,
@@ -87,7 +89,8 @@ pub fn build_root(
 ) -> Result<PathBuf, ImageError> {
     let cache = options.cache()?;
     let dir = cache.join("roots");
-    let layers = layers(options, only, &dir)?;
+    let distribution = Distribution::for_native(options);
+    let layers = layers(&distribution, options, only, &dir)?;
     let (_, archive) = layers.last().expect("there is a base layer");
     if !archive.is_file() {
         tools::check_installed()?;
@@ -95,7 +98,8 @@ pub fn build_root(
         let _lock = lock(&cache, progress)?;
         let first = layers.iter().rposition(|(_, archive)| archive.is_file()).map_or(0, |cached| cached + 1);
         let steps = layers[first..].iter().map(|(layer, _)| if *layer == Layer::Files { 1 } else { 2 }).sum();
-        let mut builder = Builder { options, only, cache, runner, progress, step: 0, steps, has_fresh_lists: false };
+        let mut builder =
+            Builder { distribution, options, only, cache, runner, progress, step: 0, steps, has_fresh_lists: false };
         let result = layers.iter().enumerate().skip(first).try_for_each(|(index, (layer, archive))| {
             let lower = index.checked_sub(1).map(|index| layers[index].1.as_path());
             lower.inspect(|lower| cache::mark_used(lower));
@@ -109,11 +113,16 @@ pub fn build_root(
 }
 
 /// Returns the layers that the options need, lowest first, with their archives in `dir`.
-fn layers(options: &BuildOptions, only: &[String], dir: &Path) -> Result<Vec<(Layer, PathBuf)>, ImageError> {
+fn layers(
+    distribution: &Distribution,
+    options: &BuildOptions,
+    only: &[String],
+    dir: &Path,
+) -> Result<Vec<(Layer, PathBuf)>, ImageError> {
     let mut key = String::new();
     let mut layer = |layer, description: String| {
         key += &description;
-        (layer, dir.join(cache_name(ARCHITECTURE, &key)).with_extension("tar"))
+        (layer, dir.join(cache_name(distribution.suite(), ARCHITECTURE, &key)).with_extension("tar"))
     };
     let source = (&options.mirror, &options.keyring);
     let base = format!("{RECIPE_VERSION} {SCRIPTS:?} {REQUIRED_PACKAGES:?} {SUPPORT_PACKAGES:?} {source:?}");
@@ -127,7 +136,18 @@ fn layers(options: &BuildOptions, only: &[String], dir: &Path) -> Result<Vec<(La
     Ok(layers)
 }
 
+/// Returns the packages of the base layer.
+fn base_packages(distribution: &Distribution) -> Vec<&'static str> {
+    let mut packages = [&REQUIRED_PACKAGES[..], &SUPPORT_PACKAGES].concat();
+    if *distribution != Distribution::Debian {
+        // Up to Ubuntu 24.04, `login` has this file. Later, it depends on the package.
+        packages.retain(|name| *name != "login.defs");
+    }
+    packages
+}
+
 struct Builder<'a> {
+    distribution: Distribution,
     options: &'a BuildOptions,
     only: &'a [String],
     cache: PathBuf,
@@ -147,7 +167,7 @@ impl Builder<'_> {
     /// Downloads `wanted`, and the dependencies that the archive `lower` lacks.
     fn download(&mut self, wanted: &[&str], lower: Option<&Path>) -> Result<PackageSelection, ImageError> {
         let status = lower.map(dpkg_status).transpose()?.unwrap_or_default();
-        let apt = Apt::prepare(&self.cache, self.options, &status, ARCHITECTURE)?;
+        let apt = Apt::prepare_for(&self.distribution, &self.cache, self.options, &status, ARCHITECTURE)?;
         if !std::mem::replace(&mut self.has_fresh_lists, true) {
             apt.update()?;
         }
@@ -167,7 +187,7 @@ impl Builder<'_> {
         let selection = match layer {
             Layer::Base => {
                 self.next_step("downloading the base system");
-                let selection = self.download(&[&REQUIRED_PACKAGES[..], &SUPPORT_PACKAGES].concat(), None)?;
+                let selection = self.download(&base_packages(&self.distribution), None)?;
                 self.next_step("installing the base system");
                 required.extend(selection.debs.iter().map(|(name, _)| name.clone()));
                 stage1::unpack_required(&staging.join("root"), &required, &selection, &mut ())?;
@@ -246,12 +266,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn each_release_has_its_own_archives() {
+        let ubuntu = |codename: &str| Distribution::Ubuntu { codename: codename.into() };
+        let archives = [Distribution::Debian, ubuntu("jammy"), ubuntu("noble")].map(|distribution| {
+            let layers = layers(&distribution, &BuildOptions::default(), &[], Path::new("roots"));
+            layers.expect("name the layers").remove(0).1
+        });
+        assert_eq!(BTreeSet::from(archives).len(), 3);
+    }
+
+    #[test]
     fn each_option_rebuilds_only_its_own_layer_and_those_above() {
         let overlay = tempfile::tempdir().expect("create a temporary directory");
         let archives = |packages: &[&str], only: &[String]| {
             let packages = packages.iter().map(|name| (*name).to_owned()).collect();
             let options = BuildOptions { packages, overlay: Some(overlay.path().into()), ..BuildOptions::default() };
-            layers(&options, only, Path::new("roots")).expect("read the overlay")
+            layers(&Distribution::Debian, &options, only, Path::new("roots")).expect("read the overlay")
         };
         let first = archives(&["a", "b"], &[]);
         let shared = |other: Vec<_>| first.iter().zip(&other).filter(|(first, other)| first == other).count();

@@ -8,6 +8,7 @@ use crate::tools::{command, run};
 use crate::{ImageError, Progress, io_error};
 use std::collections::BTreeSet;
 use std::fs;
+use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
@@ -79,6 +80,7 @@ pub fn unpack_required(
     for (index, (_, deb)) in debs.iter().enumerate() {
         progress.advance(index as u64, debs.len() as u64);
         unpack(deb, root)?;
+        restore_merged_usr(root)?;
     }
     for name in ["dev", "proc", "sys", "run", "tmp", "mnt", "var/lib/dpkg/info", "var/lib/dpkg/updates"] {
         let path = root.join(name);
@@ -95,6 +97,35 @@ pub fn unpack_required(
         symlink("mawk", &awk).map_err(io_error("cannot link", &awk))?;
     }
     Ok(())
+}
+
+/// Moves `/bin`, `/sbin`, `/lib` and `/lib64` into `/usr` where they are directories. Ubuntu's packages have files
+/// there, and `dpkg-deb` replaces the links to unpack them.
+fn restore_merged_usr(root: &Path) -> Result<(), ImageError> {
+    for name in ["bin", "sbin", "lib", "lib64"] {
+        let path = root.join(name);
+        if is_real_directory(&path) {
+            move_tree(&path, &root.join("usr").join(name)).map_err(io_error("cannot move", &path))?;
+            symlink(format!("usr/{name}"), &path).map_err(io_error("cannot link", &path))?;
+        }
+    }
+    Ok(())
+}
+
+fn is_real_directory(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir())
+}
+
+/// Renames `from` to `to`, and merges the directories that both have. Follows no link.
+fn move_tree(from: &Path, to: &Path) -> io::Result<()> {
+    if !is_real_directory(from) || !is_real_directory(to) {
+        return fs::rename(from, to);
+    }
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        move_tree(&entry.path(), &to.join(entry.file_name()))?;
+    }
+    fs::remove_dir(from)
 }
 
 fn find_deb(selection: &PackageSelection, name: &str) -> Result<PathBuf, ImageError> {
@@ -115,6 +146,19 @@ pub fn status_entry(control: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn files_outside_usr_are_merged_into_it() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let root = directory.path();
+        for name in ["usr/lib/x/old", "lib/x/new", "lib64/ld.so"] {
+            write(root, name, "").expect("write the file");
+        }
+        restore_merged_usr(root).expect("merge the directories");
+        for name in ["lib/x/old", "usr/lib/x/new", "usr/lib64/ld.so", "lib64/ld.so"] {
+            assert!(root.join(name).is_file(), "{name}");
+        }
+    }
 
     #[test]
     fn status_entry_matches_dpkg_format() {

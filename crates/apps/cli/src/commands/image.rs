@@ -41,7 +41,7 @@ pub enum ImageCommand {
 
 #[derive(Args, Debug)]
 pub struct BuildArgs {
-    /// Debian packages to add to the base system
+    /// Packages to add to the base system: Debian's, or Ubuntu's with --native on an Ubuntu host
     #[arg(long, value_delimiter = ',')]
     packages: Vec<String>,
     /// Build an x86-64 guest for KVM instead of a RISC-V guest (experimental: tested under nested emulation of AMD only, speed not measured)
