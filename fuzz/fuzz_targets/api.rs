@@ -34,5 +34,6 @@ fuzz_target!(|bytes: &[u8]| {
     }
     messages::<ExitRecord>(bytes);
     pollux_api::fuzz_response(bytes);
+    assert!(pollux_api::shared_port::parse_header(bytes).is_none_or(|name| !name.contains(['/', '.'])));
     let _ = Remote::from_toml(&String::from_utf8_lossy(bytes)).map(|remote| remote.validate());
 });

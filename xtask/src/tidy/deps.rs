@@ -7,6 +7,8 @@ use anyhow::{Context, Result};
 use std::collections::{BTreeMap, BTreeSet};
 
 const PAGE: &str = "docs/internals/dependencies.md";
+/// Has no items. A dependency on it only makes Cargo compile it first.
+const BUILD_GUARD: &str = "pollux_linux_only";
 
 /// Finds missing, wrong and stale rows, and unused dependencies.
 pub(crate) fn check(metadata: &Metadata, sources: &[Source], manifest: &str, page: &str) -> Result<Problems> {
@@ -73,7 +75,7 @@ fn unused_dependencies(metadata: &Metadata, sources: &[Source]) -> Problems {
         let texts: Vec<&str> = sources.iter().filter(is_in_crate).map(|source| source.text.as_str()).collect();
         for dependency in &package.dependencies {
             let name = dependency.name.replace('-', "_");
-            if !texts.iter().any(|text| has_word(text, &name)) {
+            if name != BUILD_GUARD && !texts.iter().any(|text| has_word(text, &name)) {
                 let dependency_name = &dependency.name;
                 problems.push(format!("{crate_name} depends on {dependency_name}, but does not use it; remove it"));
             }

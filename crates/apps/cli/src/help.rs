@@ -119,7 +119,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("cluster join", "join the cluster", &["cluster join TOKEN --rack b"]),
     ("cluster leave", "leave the cluster", &["cluster leave"]),
     ("cluster hosts", "list the hosts", &["cluster hosts"]),
-    ("cluster drain", "drain the host", &["cluster drain host2", "cluster drain host2 --undo"]),
+    ("cluster drain", "drain the host", &["cluster drain host2", "cluster drain host2 --wait-for-connections 10m", "cluster drain host2 --undo"]),
     ("cluster remove", "remove the host", &["cluster remove host2"]),
     ("cluster jobs", "list the jobs", &["cluster jobs"]),
     ("cluster cancel", "cancel the job", &["cluster cancel 1798300000000"]),

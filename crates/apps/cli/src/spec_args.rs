@@ -182,7 +182,7 @@ struct NativeArgs {
     /// Replace the image's entry point and command
     #[arg(long, value_name = "PROGRAM")]
     entrypoint: Option<String>,
-    /// The CPU features that the program sees; every backup needs them [default: host]
+    /// The CPU features that the program sees; every backup needs them [default: cluster]
     #[arg(long, value_name = "MODEL")]
     cpu: Option<CpuModel>,
     /// Run up to N threads at once. Above 1, each response waits for a checkpoint, which is slow for short requests [default: 1]

@@ -17,8 +17,9 @@ struct Service {
 }
 
 fn start() -> Service {
-    let cluster = Cluster::start(3);
-    cluster.run_ok(0, &["cluster", "drain", "host3"]);
+    let mut layout = pollux_testbed::Layout::loopback(common::release_binary().as_ref(), 3);
+    layout.hosts[2].runs_replicas = false;
+    let cluster = Cluster::start_with(layout);
     let mut client = cluster.run_workload(MachineKind::Native);
     let [primary, backup] = cluster.wait_for_primary_and_backup();
     client.check();

@@ -275,8 +275,15 @@ impl<S: Store> Daemon<S> {
         // An attacker may have replaced a record again since the repair.
         self.records.hosts = self.written.accept_hosts(&self.records.hosts);
         self.update_trust(&self.records.hosts.clone());
-        self.heartbeats.set_members(&self.records.hosts);
-        self.network.reconcile(&self.records, &self.alive);
+        let is_leaving = self.shared.lock().is_leaving;
+        // With the report of its last shutdown, this host must not seem up. Another host that shuts down now would take it
+        // for one that does so too, and not wait for it.
+        if !is_leaving && self.records.reports.get(&self.config.name).is_some_and(|(_, report)| report.is_leaving) {
+            self.shared.notify_store_changed();
+        } else {
+            self.heartbeats.set_members(&self.records.hosts);
+        }
+        self.network.reconcile(&self.records, &self.alive, is_leaving);
         let names = self.dir.list_workloads().unwrap_or_default().into_iter().chain(self.replicas.keys().cloned());
         Ok(names.filter(|name| is_restored || before.get(name) != Some(&version(self, name))).collect())
     }

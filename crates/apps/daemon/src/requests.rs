@@ -8,6 +8,7 @@ pub(crate) mod handler;
 pub(crate) mod info;
 pub(crate) mod job_tracking;
 pub(crate) mod jobs;
+mod maintenance;
 pub(crate) mod metrics;
 pub(crate) mod peers;
 mod preflight;

@@ -47,6 +47,8 @@ pub(crate) struct Inner {
     /// When the store last had this host's current report.
     pub(crate) reported_at: Option<Instant>,
     pub(crate) liveness: Liveness,
+    /// See [`pollux_cluster::HostReport::is_leaving`].
+    pub(crate) is_leaving: bool,
     pub(crate) is_shutting_down: bool,
     /// Where this daemon serves the HTTP API on TCP.
     pub(crate) api_url: Option<String>,

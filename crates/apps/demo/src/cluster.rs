@@ -19,6 +19,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+/// The flag of `cluster join` for a host that only publishes ports: it has no memory for replicas.
+pub const NO_REPLICAS_FLAG: &str = "--memory=0M";
 /// The variable that marks the processes of one host. Its value is the host's directory.
 const HOST_MARKER_ENV: &str = "POLLUX_LOCAL_HOST";
 /// How long a daemon may take to respond after its start.
@@ -64,10 +66,14 @@ pub struct LocalCluster {
 
 impl LocalCluster {
     /// Starts `hosts` daemons of the binary `pollux` on the loopback interface, with a directory as their store.
-    pub fn start(pollux: &Path, hosts: usize) -> Result<Self> {
+    /// After the first `replica_hosts` hosts comes one that only publishes ports.
+    pub fn start(pollux: &Path, replica_hosts: usize) -> Result<Self> {
         let mut options = Vec::new();
-        for host in 0..hosts {
-            let flags = vec!["--publish-address".into(), Self::publish_address(host).to_string()];
+        for host in 0..=replica_hosts {
+            let mut flags = vec!["--publish-address".into(), Self::publish_address(host).to_string()];
+            if host == replica_hosts {
+                flags.push(NO_REPLICAS_FLAG.into());
+            }
             options.push(HostOptions { pollux: pollux.into(), prefix: Vec::new(), address: free_address()?, flags });
         }
         // Not $TMPDIR: the path of a socket has at most 107 bytes.
@@ -331,7 +337,7 @@ mod tests {
         let script = scripts.join("pollux");
         fs::write(&script, "#!/bin/sh\n(env -i sleep 20; :) >/dev/null 2>&1 &\n").unwrap();
         fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
-        let mut cluster = LocalCluster::start(&script, 0).unwrap();
+        let mut cluster = LocalCluster::create(Path::new("/tmp"), Vec::new()).unwrap();
         cluster.hosts = vec![HostOptions { pollux: script, prefix: vec!["sh".into()], ..HostOptions::default() }; 2];
         for host in 0..2 {
             cluster.run(host, &[]).unwrap();

@@ -51,8 +51,8 @@ pub(crate) struct Protection {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 32))]
     pub(crate) parallel_threads: Option<u8>,
-    /// The CPU features that the workload sees, and that every node of the set needs: `x86-64-v2`, `x86-64-v3`, or by
-    /// default `host`, which are those of the node on which it starts.
+    /// The CPU features that the workload sees, and that every node of the set needs: `x86-64-v2`, `x86-64-v3`, `host` for
+    /// those of the node on which it starts, or by default `cluster` for those that its pods share at that time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) cpu_model: Option<String>,
 }

@@ -32,6 +32,7 @@ pub enum LaunchRole {
     },
     Backup {
         /// Where the backup waits for its primary: `HOST:PORT`. With port 0, the status reports the chosen address.
+        /// `HOST:PORT/NAME` is an address at the daemon's port; see [`crate::shared_port`].
         listen: String,
     },
 }
@@ -58,6 +59,9 @@ pub struct LaunchHost {
     /// The socket of the gateway, to which an interface on the cluster network attaches.
     pub gateway_socket: Option<PathBuf>,
     pub floating: Option<FloatingDevice>,
+    /// The CPU features that all eligible hosts have. Without them, this host's apply.
+    #[serde(default)]
+    pub common_cpu: Option<pollux_cluster::CpuFeatures>,
 }
 
 /// The device that a daemon has created for a workload's floating address.
@@ -111,6 +115,7 @@ impl LaunchHost {
             allow_stale_disks: Vec::new(),
             gateway_socket: None,
             floating: None,
+            common_cpu: None,
         }
     }
 }

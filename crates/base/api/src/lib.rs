@@ -17,6 +17,7 @@ mod request;
 #[cfg(feature = "openapi")]
 mod schema;
 pub mod server;
+pub mod shared_port;
 mod snapshot_index;
 pub mod spec;
 mod status;

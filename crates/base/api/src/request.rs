@@ -43,8 +43,10 @@ pub enum Request {
     /// Between hosts only. Returns [`Response::Attached`], receives the checksums of an older copy of the volume `name`,
     /// and returns what differs from that.
     VolumeChanges { name: String, seed: u64 },
-    /// To a host's gateway, or between hosts. Returns [`Response::Gateway`].
+    /// To a host's gateway. Returns [`Response::Gateway`].
     GatewayStatus,
+    /// To a host's gateway, or between hosts. Returns [`Response::Connections`].
+    GatewayConnections,
     /// To a host's gateway. Returns [`Response::Attached`] once the guest has accepted, and then carries the bytes of
     /// the TCP connection.
     Dial { guest: SocketAddrV4 },
@@ -321,6 +323,7 @@ pub enum Response {
     },
     History(crate::HistoryListing),
     Gateway(GatewayStatus),
+    Connections(crate::HostConnections),
     Status(Box<ReplicaStatus>),
     Spec(Box<Spec>),
     Disks(Vec<DiskReport>),

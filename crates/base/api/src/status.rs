@@ -171,6 +171,34 @@ pub struct HostInfo {
     pub api_url: Option<String>,
 }
 
+/// The TCP connections whose sockets a host's gateway has. They end when that host goes down.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HostConnections {
+    /// False once the gateway has learned of a drain. `None` if the host runs no gateway.
+    pub accepts_clients: Option<bool>,
+    /// The number of connections of clients to published ports.
+    pub inbound: usize,
+    /// The number of connections that workloads have opened.
+    pub outbound: usize,
+    /// The 1,000 largest groups, largest first.
+    pub groups: Vec<ConnectionGroup>,
+}
+
+/// The connections of one workload with one client or server.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ConnectionGroup {
+    pub workload: String,
+    /// Whether the workload has opened them.
+    pub is_outbound: bool,
+    /// The IP address of the client or the server.
+    pub remote: String,
+    /// The port of the server, which for a client is the workload.
+    pub port: u16,
+    pub count: usize,
+}
+
 /// Whether a host accepts replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -301,6 +329,10 @@ pub struct ReplicaStatus {
     pub version: String,
     /// The SHA-256 digest of a native workload's runner, once the replica has its machine.
     pub runner: Option<String>,
+    /// The CPU features that a native workload may use, for the daemon's placement of its backups.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
+    pub cpu: Option<pollux_cluster::CpuFeatures>,
     pub pid: u32,
     pub kind: MachineKind,
     pub role: Role,
@@ -712,8 +744,6 @@ pub struct UnsupportedSyscall {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct GatewayStatus {
     pub pid: u32,
-    /// The TCP port at which it accepts the links of other gateways.
-    pub link_port: u16,
     /// The hosts to whose gateways it has a link.
     pub links: Vec<String>,
     /// The hosts that it reaches through the gateway of another host.

@@ -31,13 +31,9 @@ const FAULT_RETRY_DELAY: Duration = Duration::from_secs(60);
 pub const BALANCE_DIFFERENCE: u64 = 4;
 const BALANCE_UPTIME: Duration = Duration::from_secs(60);
 
-fn has_fault(view: &ClusterView, workload: &WorkloadState, host: &HostName) -> bool {
+pub(crate) fn has_fault(view: &ClusterView, workload: &WorkloadState, host: &HostName) -> bool {
     view.replica(host, &workload.name).is_some_and(|replica| !replica.faults.is_empty())
         || view.reports.get(host).is_some_and(|report| report.is_disk_full)
-}
-
-fn is_draining(view: &ClusterView, host: &HostName) -> bool {
-    view.hosts.get(host).is_none_or(|host| host.draining)
 }
 
 fn share_rack(view: &ClusterView, first: &HostName, second: &HostName) -> bool {
@@ -53,7 +49,7 @@ fn least_wanted<'a>(
 ) -> Option<&'a BackupAssignment> {
     workload.backups.iter().filter(|backup| backup.address.is_some()).max_by_key(|BackupAssignment { host, .. }| {
         let is_required = target.backup_host.as_ref() == Some(host);
-        (!is_required, is_draining(view, host), has_fault(view, workload, host), suitability(view, workload, host))
+        (!is_required, view.is_draining(host), has_fault(view, workload, host), suitability(view, workload, host))
     })
 }
 
@@ -170,7 +166,7 @@ impl Reconciler {
         }
         let can_take_over = |backup: &&BackupAssignment| match &target.backup_host {
             Some(host) => backup.host == *host,
-            None => !is_draining(view, &backup.host) && !has_fault(view, workload, &backup.host),
+            None => !view.is_draining(&backup.host) && !has_fault(view, workload, &backup.host),
         };
         let address = workload.backups.iter().find(can_take_over)?.address.clone()?;
         Some(if self.should_keep_replica(view, workload) {
@@ -186,7 +182,7 @@ impl Reconciler {
         let preferred = &workload.requirements.preferred_hosts;
         workload.rejoining_host() == Some(host)
             && workload.requirements.backups > 0
-            && !is_draining(view, host)
+            && !view.is_draining(host)
             && !has_fault(view, workload, host)
             && (preferred.is_empty() || preferred.contains(host))
     }
@@ -207,7 +203,7 @@ impl Reconciler {
             self.avoid_host(&workload.name, &backup.host, FAULT_RETRY_DELAY, cause);
             return true;
         }
-        is_draining(view, &backup.host)
+        view.is_draining(&backup.host)
     }
 
     /// Assigns a new backup to a host, unless this host's clones are at their limit.
@@ -284,7 +280,9 @@ impl Reconciler {
             _ if known_cause.is_some() => known_cause?,
             Some(ReplicaState::Failed { cause }) => cause.clone(),
             _ if !view.is_alive(host) => "its host is down".into(),
-            _ if report.is_some_and(|report| report.is_shutting_down) => "its host is shutting down".into(),
+            _ if report.is_some_and(|report| report.is_leaving || report.is_shutting_down) => {
+                "its host is shutting down".into()
+            }
             _ if report.is_some_and(|report| report.is_disk_full) => "its host's disk is full".into(),
             // The backup that it was chosen to replace has taken over.
             _ if share_rack(view, host, &self.local_host) => "the primary has moved into its rack".into(),

@@ -204,6 +204,8 @@ pub struct Requirements {
     /// A random number that distinguishes the workload from an earlier one with its name.
     pub record_id: u64,
     pub needs_kvm: bool,
+    /// Whether a primary that clients cannot reach stays where it is.
+    pub stays_on_net_loss: bool,
     pub restart: RestartPolicy,
     /// Whether the workload has several containers, which it restarts itself when they are unhealthy.
     pub has_containers: bool,
@@ -281,6 +283,9 @@ pub struct WorkloadState {
     /// The last copy of each host that has left the workload's history without an operator's decision.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub forks: BTreeMap<HostName, Fork>,
+    /// The hosts that were tried since clients could last not reach the primary.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreachable_hosts: Vec<HostName>,
     /// The task in progress.
     pub task: Option<Task>,
     /// The result of the last task.
@@ -415,6 +420,8 @@ pub enum EventKind {
     HostCloned,
     /// The primary is on another host, after a failover or a switchover.
     Moved,
+    /// Clients cannot reach the primary, so it moves.
+    Unreachable,
     /// A host was chosen for the backup.
     BackupRequested,
     /// The chosen host did not become the backup.

@@ -234,8 +234,8 @@ impl ClusterView {
             (Some(ReplicaFault::AddressUnreachable), _) => degraded(
                 format!("its floating address on {host} gets no reply from its router or from another host"),
                 format!(
-                    "check that the switch port of {host} accepts the workload's MAC address; \
-                     or run `pollux switchover {name}`"
+                    "check that the switch port of {host} accepts the workload's MAC and IP address, and that the \
+                     router or the other hosts answer its pings; then run `pollux switchover {name}` if this persists"
                 ),
             ),
             (Some(ReplicaFault::DiskHung), _) => {
@@ -516,6 +516,11 @@ fn placement_hint(reasons: &[(HostName, RejectReason)]) -> String {
         return format!(
             "run `pollux runner import` on {host}, with the file that `pollux runner ls` shows on the primary's host"
         );
+    }
+    if reasons.iter().any(|(_, reason)| matches!(reason, RejectReason::MissingCpuFeatures(_))) {
+        return "restart the workload with `--cpu cluster`, the default, which hides the features that some host lacks; \
+                if that host is a VM, set its CPU type to \"host\""
+            .into();
     }
     let down: Vec<_> =
         reasons.iter().filter(|(_, reason)| *reason == RejectReason::Down).map(|(host, _)| &*host.0).collect();

@@ -23,16 +23,19 @@ extern crate std;
 
 mod backups;
 mod copies;
+mod cpus;
 mod desired;
 mod diagnosis;
 mod forks;
 mod invariants;
 mod lineage;
 mod placement;
+mod reachability;
 mod reconciler;
 mod report;
 mod rollout;
 mod seen;
+mod shutdown;
 pub mod space;
 mod start;
 mod task;
@@ -52,6 +55,8 @@ pub use placement::{
     MAX_CLONES_PER_HOST, MAX_REPLICAS_PER_CPU, MAX_REPORT_ENTRIES, RejectReason, Replicas, check_eligible, choose_host,
     has_report_space,
 };
+pub use pollux_types::CpuFeatures;
+pub use reachability::UNREACHABLE_RETRY_DELAY;
 pub use reconciler::{CRASH_FREE_RUN, Reconciler, Step};
 pub use report::{
     CloneProgress, DiskCopy, Exit, ExitReason, FailedAttempt, Health, HostFault, HostReport, ReplicaFault,
@@ -59,6 +64,7 @@ pub use report::{
 };
 pub use rollout::{Rollout, RolloutState};
 pub use seen::{RecordName, SeenRecords};
+pub use shutdown::RETURN_TIMEOUT;
 pub use start::{MAX_RESTART_DELAY, PARTITION_TIMEOUT, REPORT_DELAY};
 pub use view::{ClaimState, ClusterView, StoreMember, StoreStatus};
 pub use volumes::{

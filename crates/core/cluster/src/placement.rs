@@ -35,6 +35,8 @@ pub enum RejectReason {
     DiskFull,
     #[error("its daemon cannot use KVM (see `pollux doctor` there)")]
     NoKvm,
+    #[error("its CPU lacks features that the workload uses: {0}")]
+    MissingCpuFeatures(String),
     /// The host has not reported the exit of an earlier replica, so it may have failed.
     #[error("its earlier replica has not exited")]
     HasProcess,
@@ -101,13 +103,15 @@ pub fn check_eligible(
         return Err(RejectReason::Down);
     }
     let report = view.reports.get(host).ok_or(RejectReason::Down)?;
-    require(!report.is_shutting_down, RejectReason::ShuttingDown)?;
+    require(!report.is_leaving && !report.is_shutting_down, RejectReason::ShuttingDown)?;
     require(!report.is_disk_full, RejectReason::DiskFull)?;
     require(report.has_kvm || !workload.requirements.needs_kvm, RejectReason::NoKvm)?;
     let versions = view.reports.get(primary_host).map_or(report.versions, |report| report.versions);
     if let Some(reason) = version_mismatch(report, versions) {
         return Err(reason);
     }
+    let missing = view.missing_cpu_features(&workload.name, host);
+    require(missing.is_empty(), RejectReason::MissingCpuFeatures(missing.join(", ")))?;
     let runner = view.replica(primary_host, &workload.name).and_then(|primary| primary.runner.as_ref());
     if let Some(runner) = runner.filter(|runner| !report.runners.contains(runner)) {
         return Err(RejectReason::MissingRunner(runner.clone()));
@@ -152,14 +156,18 @@ fn version_mismatch(report: &HostReport, primary_versions: VersionRange) -> Opti
     Some(RejectReason::IncompatibleVersion { software: report.software.to_string(), age, hint })
 }
 
-/// Orders hosts by suitability, best first: preferred hosts, then hosts that already have the disks.
-pub(crate) fn suitability(view: &ClusterView, workload: &WorkloadState, host: &HostName) -> (usize, bool) {
+/// Orders hosts by suitability, best first: those on which clients have not failed to reach it, preferred ones, and those with the disks.
+pub(crate) fn suitability(view: &ClusterView, workload: &WorkloadState, host: &HostName) -> (bool, usize, bool) {
     let preferred = workload.requirements.preferred_hosts.iter().position(|other| other == host);
     let has_run = view.last_report(host, &workload.name).is_some_and(|replica| replica.number > 0);
     let lacks_disks = workload.requirements.has_data && view.last_copy(host, workload).is_none();
     let mut volumes = workload.attached.iter().filter_map(|attachment| view.volumes.get(&attachment.name));
     let has_volume = volumes.any(|volume| volume.copies.contains_key(host));
-    (preferred.unwrap_or(usize::MAX), !has_volume && (!has_run || lacks_disks))
+    (
+        workload.unreachable_hosts.contains(host),
+        preferred.unwrap_or(usize::MAX),
+        !has_volume && (!has_run || lacks_disks),
+    )
 }
 
 /// Returns the best host for a new backup of `workload`, or the reason why each host was rejected.

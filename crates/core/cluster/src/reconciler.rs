@@ -122,6 +122,7 @@ pub(crate) enum Timer {
     Rollout,
     Healthy,
     Blocked,
+    Reachable,
 }
 
 /// A running [`Timer`].
@@ -277,8 +278,10 @@ impl Reconciler {
         }
         let should_run = workload.desired == DesiredState::Running;
         let assignment = if should_run { workload.backup_on(&self.local_host) } else { None };
-        // A backup that waits for a lost primary would block a recovery.
-        let is_orphaned = *state == ReplicaState::Waiting && view.primary(&workload.name).is_none();
+        // A backup that waits for a lost primary would block a recovery. One that has stalled is not lost.
+        let may_have_primary = view.primary(&workload.name).is_some()
+            || view.replicas(&workload.name).any(|(_, other)| other.state == ReplicaState::Unresponsive);
+        let is_orphaned = *state == ReplicaState::Waiting && !may_have_primary;
         // A record that is older than the process cannot say whether the process is assigned. In a restored store, it
         // stays older.
         let mut is_record_current = *number <= workload.last_number;
@@ -431,6 +434,9 @@ impl Reconciler {
         if primary.replica.lacks_claim() {
             return None;
         }
+        if let Some(step) = self.leave_unreachable_host(view, workload, primary) {
+            return Some(step);
+        }
         match self.placement_target(view, workload, primary) {
             Ok(target) => self.reconcile_backups(view, workload, primary, &target),
             Err(step) => Some(step),
@@ -475,7 +481,7 @@ impl Reconciler {
         let local_host = &self.local_host;
         let event = if workload.home != *local_host {
             let is_requested = workload.task.as_ref().is_some_and(|task| task.kind.is_handover())
-                || view.hosts.get(&workload.home).is_some_and(|host| host.draining);
+                || view.hosts.contains_key(&workload.home) && view.is_draining(&workload.home);
             observed.failovers = observed.failovers.saturating_add(u64::from(!is_requested));
             observed.is_pinned &= is_requested;
             Some(Event::new(EventKind::Moved, format!("{name} has moved to {local_host} from {}", workload.home)))

@@ -8,6 +8,7 @@ use crate::lineage::DiskVersion;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
+use pollux_types::CpuFeatures;
 use serde::{Deserialize, Serialize};
 
 /// An inclusive range of versions of the replication protocol and the machine.
@@ -56,12 +57,18 @@ pub struct HostReport {
     pub memory_bytes: u64,
     /// The number of CPUs.
     pub cpus: u32,
-    /// The CPU's vendor and instruction set extensions, which native workloads depend on.
-    pub cpu_features: Vec<String>,
+    /// What its CPU offers to native workloads. `None` if it is not an x86-64 CPU.
+    pub cpu: Option<CpuFeatures>,
+    /// The distinct CPUs of the native workloads whose primaries it runs.
+    pub guest_cpus: Vec<CpuFeatures>,
+    /// The address of its gateway on the cluster network.
+    pub gateway: Option<core::net::Ipv4Addr>,
     /// Whether the host could run a VM on KVM when its daemon started.
     pub has_kvm: bool,
     /// Whether the file system of the state directory is almost full.
     pub is_disk_full: bool,
+    /// Whether the host is about to go down. Until it reports again after its start, it counts as drained.
+    pub is_leaving: bool,
     /// Whether the host is stopping its replicas, and starts no others.
     pub is_shutting_down: bool,
     /// The addresses of the host's interfaces, which workloads may not reach.
@@ -86,12 +93,15 @@ pub struct HostFault {
     /// The gateway cannot bind a port of the workload, so that port may belong to a service of the host.
     #[serde(default)]
     pub is_port_unpublished: bool,
+    /// The host of a replica to which the gateway has no route.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreachable_host: Option<HostName>,
 }
 
 impl HostFault {
     #[must_use]
     pub fn new(workload: Option<WorkloadName>, cause: String, hint: String) -> Self {
-        Self { workload, cause, hint, is_port_unpublished: false }
+        Self { workload, cause, hint, is_port_unpublished: false, unreachable_host: None }
     }
 }
 
@@ -110,6 +120,9 @@ pub struct ReplicaReport {
     pub address: Option<String>,
     /// The digest of its runner, if it runs a native workload.
     pub runner: Option<String>,
+    /// For the primary of a native workload, the index of its CPU in [`HostReport::guest_cpus`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub guest_cpu: Option<usize>,
     /// How that process has exited, if it ran the workload to its end.
     pub exit: Option<Exit>,
     /// The replicated disks, if all of them exist.

@@ -41,7 +41,7 @@ impl Reconciler {
         primary: PrimaryInfo<'_>,
     ) -> Result<PlacementTarget, Step> {
         let local_host = &self.local_host;
-        let is_draining = view.hosts.get(local_host).is_some_and(|host| host.draining);
+        let is_draining = view.is_draining(local_host);
         let current_placement = PlacementTarget { switch_over: is_draining, backup_host: None };
         let Some(task) = &workload.task else { return Ok(current_placement) };
         let is_protected = !primary.backups.is_empty();

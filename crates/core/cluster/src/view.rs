@@ -179,6 +179,13 @@ impl ClusterView {
         self.alive.contains(host)
     }
 
+    /// Returns whether all replicas must leave `host`: it is drained, it shuts down, or it is no member.
+    #[must_use]
+    pub fn is_draining(&self, host: &HostName) -> bool {
+        self.hosts.get(host).is_none_or(|host| host.draining)
+            || self.reports.get(host).is_some_and(|report| report.is_leaving)
+    }
+
     /// Returns what `host` has reported last about `workload`, even if the host is down.
     #[must_use]
     pub fn last_report(&self, host: &HostName, workload: &WorkloadName) -> Option<&ReplicaReport> {

@@ -4,6 +4,8 @@
 mod data;
 #[path = "rules/lifecycle.rs"]
 mod lifecycle;
+#[path = "rules/maintenance.rs"]
+mod maintenance;
 #[path = "rules/placement.rs"]
 mod placement;
 #[path = "rules/volumes.rs"]

@@ -145,6 +145,7 @@ impl Simulation {
         let primary = cluster.primary_host(&workload.0);
         match kind {
             0 => cluster.kill_host(name),
+            1 if name < "c" => cluster.drain_and_shut_down_host(name),
             1 => cluster.shut_down_host(name),
             2 => cluster.host_mut(name).reconciler = None,
             3 if name == "d" => cluster.interrupts_takeover = true,

@@ -10,6 +10,7 @@
 extern crate alloc;
 
 mod checkpoint;
+mod cpu;
 mod digest;
 mod frames;
 mod hint;
@@ -19,6 +20,7 @@ mod record;
 mod units;
 
 pub use checkpoint::{CheckpointConfig, CheckpointPart, DiskAction};
+pub use cpu::{CpuFeatures, FEATURE_WORDS, FeatureWord};
 pub use digest::{Digest, OutputHash, PageHash};
 pub use frames::{Frame, Frames};
 pub use hint::Hint;

@@ -26,13 +26,15 @@ pub struct HostLayout {
     /// A command that executes its further arguments, such as `env NAME=VALUE`. It starts every process of the host.
     /// May be empty.
     pub wrapper: Vec<String>,
+    /// Whether it has memory for replicas. Without, it only publishes ports.
+    pub runs_replicas: bool,
 }
 
 impl Layout {
     /// `hosts` hosts on the loopback interface that all run `pollux`, with a directory as their store.
     #[must_use]
     pub fn loopback(pollux: &Path, hosts: usize) -> Self {
-        let host = HostLayout { pollux: pollux.into(), wrapper: Vec::new() };
+        let host = HostLayout { pollux: pollux.into(), wrapper: Vec::new(), runs_replicas: true };
         Self {
             hosts: vec![host; hosts],
             network: None,

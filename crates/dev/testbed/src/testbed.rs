@@ -4,7 +4,7 @@ use crate::store::outside_prefix;
 use crate::{HostNetwork, Layout, LocalCluster, Signal, Store, StoreKind, free_address, timeout_flags};
 use anyhow::{Context, Result, ensure};
 use pollux_api::{ReplicaStatus, WorkloadInfo};
-use pollux_demo::cluster::HostOptions;
+use pollux_demo::cluster::{HostOptions, NO_REPLICAS_FLAG};
 use pollux_demo::processes::command_with_prefix;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::{Deref, Range};
@@ -54,6 +54,9 @@ impl Testbed {
         for (index, host) in layout.hosts.iter().enumerate() {
             let mut prefix = host.wrapper.clone();
             let mut flags = layout.flags.clone();
+            if !host.runs_replicas {
+                flags.push(NO_REPLICAS_FLAG.into());
+            }
             let address = match &layout.network {
                 Some(network) => {
                     prefix.extend(network.exec_prefix(index));

@@ -23,7 +23,7 @@ use crate::events::EventSender;
 use crate::fence::Fence;
 use crate::poller::FdSet;
 use crate::queue::MAX_QUEUED_BYTES;
-use announcer::Announcer;
+use announcer::{Announcer, Reaction};
 use pollux_replica::Event;
 use pollux_switch::{EgressRule, FrameFilter, MacRegistration, SharedAddresses, StaticLease, Subnet, Translation};
 use pollux_types::{Frames, Hint, SlotId};
@@ -469,12 +469,18 @@ impl NetPort {
         if let Some(filter) = &mut self.filter {
             filter.handle_inbound(frame);
         }
-        if let Some(announcer) = &mut self.announcer
-            && announcer.handle_frame(frame, self.nic.mac)
-        {
-            self.connection.reconnected.store(true, Ordering::Release);
+        let (Some(announcer), Some(lease)) = (&mut self.announcer, self.addressing.lease()) else { return true };
+        match announcer.handle_frame(frame, self.nic.mac, lease.address) {
+            Reaction::Deliver => true,
+            Reaction::Send(request) => {
+                self.send_own(request);
+                true
+            }
+            Reaction::Consume { has_recovered } => {
+                self.connection.reconnected.fetch_or(has_recovered, Ordering::Release);
+                false
+            }
         }
-        true
     }
 
     /// Returns the fence that blocks outgoing frames while the peer may have taken over. A frame sent after

@@ -5,6 +5,7 @@ use pollux_io::clock;
 use pollux_io::net::TapConfig;
 use pollux_store::StoreUrl;
 use pollux_trust::Policy;
+use pollux_types::CpuFeatures;
 use std::path::PathBuf;
 
 /// The settings of a replica that belong to its host and not to the workload.
@@ -29,6 +30,8 @@ pub struct HostSettings {
     pub gateway_socket: Option<PathBuf>,
     /// The device that the daemon has created for the workload's floating address.
     pub floating: Option<TapConfig>,
+    /// The CPU features that all eligible hosts of the cluster have.
+    pub common_cpu: Option<CpuFeatures>,
 }
 
 impl HostSettings {
@@ -45,6 +48,7 @@ impl HostSettings {
             allow_stale: Vec::new(),
             gateway_socket: None,
             floating: None,
+            common_cpu: None,
         }
     }
 

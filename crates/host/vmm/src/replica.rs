@@ -39,7 +39,7 @@ pub enum StartAs {
     },
     /// Waits for a primary, joins it, and takes over when it fails. Needs a store.
     Backup {
-        /// `HOST:PORT`. With port 0, the status reports the chosen address.
+        /// See [`pollux_api::LaunchRole::Backup`].
         listen: String,
     },
     /// Boots the workload without a store, and writes a recording of all its inputs.

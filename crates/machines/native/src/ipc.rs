@@ -45,9 +45,9 @@ pub(crate) enum GuestRequest {
     /// Creates the machine. Standard output is the memory file.
     Create {
         config: Box<MachineConfig>,
-        /// The encoded CPU, or `None` to derive it from the host and `model`.
+        /// The encoded CPU, or `None` to derive it from the host and `choice`.
         cpu: Option<Vec<u8>>,
-        model: crate::CpuModel,
+        choice: crate::CpuChoice,
     },
     /// Resumes the machine in the memory file on standard output.
     /// With a snapshot number in the mailbox, copy-on-write starts before the first change.

@@ -20,6 +20,7 @@
 mod clock_advance;
 mod config;
 mod control_event;
+mod cpu;
 mod host;
 mod image;
 mod ipc;
@@ -45,7 +46,7 @@ pub use host::snapshot::{
 };
 pub use image::Image;
 pub use mailbox::is_lock_held;
-pub use model::CpuModel;
+pub use model::{CpuChoice, CpuModel};
 #[cfg(target_arch = "x86_64")]
 pub use sandbox::core::{Core, StateEncoding};
 #[cfg(target_arch = "x86_64")]
@@ -53,6 +54,15 @@ pub use sandbox::serve::run_worker;
 #[cfg(target_arch = "x86_64")]
 use sandbox::sys::launcher::launch;
 pub use stepping::{DebugStops, RunningThread, Stepped};
+
+/// Returns what this host's CPU offers to native workloads, or `None` if it is not an x86-64 CPU.
+#[must_use]
+pub fn host_cpu_features() -> Option<pollux_types::CpuFeatures> {
+    #[cfg(target_arch = "x86_64")]
+    return Some(sandbox::host_cpu::host_cpu().features());
+    #[cfg(not(target_arch = "x86_64"))]
+    None
+}
 
 /// Fuzzing entry point: overwrites a mailbox and a write log with `bytes`, and reads them as the host process does.
 #[doc(hidden)]

@@ -21,7 +21,7 @@ use std::sync::{Arc, OnceLock};
 
 /// The version of everything that a replica and a runner share: the messages and logged events, the layouts of the
 /// mailbox and the memory file, and what the launcher sets up. `tests/golden/` records each version.
-pub const INTERFACE_VERSION: u32 = 5;
+pub const INTERFACE_VERSION: u32 = 6;
 /// The version of the state that a runner passes to another. A runner reads its own version and all earlier ones.
 pub const STATE_VERSION: u32 = 1;
 /// The size limit of that state. It includes the files that the guest has written outside its volumes.

@@ -1,11 +1,11 @@
 //! `pollux cluster`: membership, hosts and jobs.
 
 use super::network::NetworkArgs;
-use super::{daemon, recover, store, trust};
+use super::{daemon, drain, recover, store, trust};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
+use crate::output;
 use crate::output::or_dash;
-use crate::{output, wait};
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use pollux_api::{ByteSize, Error, ErrorCode, HostList, HostName, Job};
@@ -53,17 +53,8 @@ pub enum ClusterCommand {
     Leave,
     /// List the hosts
     Hosts,
-    /// Move all replicas off a host while the workloads run
-    Drain {
-        /// The host
-        host: String,
-        /// Allow replicas on the host again
-        #[arg(long)]
-        undo: bool,
-        /// Return once the cluster has accepted the request
-        #[arg(long)]
-        no_wait: bool,
-    },
+    /// Move all replicas off a host while the workloads run, and make it refuse new connections
+    Drain(drain::DrainArgs),
     /// Remove a host that is drained, or that has failed permanently
     Remove {
         /// The host
@@ -144,11 +135,7 @@ pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
         }
         ClusterCommand::Leave => daemon::as_owner(global, leave),
         ClusterCommand::Hosts => hosts(&global.daemon()?.hosts()?, global),
-        ClusterCommand::Drain { host, undo: true, .. } => {
-            global.daemon()?.undo_drain(&HostName(host.clone()))?;
-            global.print_message(format_args!("{host} accepts replicas again"))
-        }
-        ClusterCommand::Drain { host, no_wait, .. } => drain(&HostName(host), no_wait, global),
+        ClusterCommand::Drain(args) => drain::run(args, global),
         ClusterCommand::Remove { host, force } => {
             global.daemon()?.remove_host(&HostName(host.clone()), force)?;
             global.print_message(format_args!("{host} has been removed"))
@@ -175,7 +162,7 @@ fn leave(global: &GlobalArgs) -> Result<()> {
     }
     // The API must not come back with the CA of this cluster if the host joins another one.
     global.client().daemon().close_listener()?;
-    daemon::stop(false, global)?;
+    daemon::stop(global)?;
     // The cluster has revoked the key for good, and would remove this host again if it joined with it.
     dir.trust().rotate()?;
     dir.trust().set_cluster(None)?;
@@ -316,24 +303,4 @@ fn hosts(HostList { hosts, stale, .. }: &HostList, global: &GlobalArgs) -> Resul
             host.workloads.len().to_string(),
         ]
     })
-}
-
-/// Waits until `host` has no replicas and the moved workloads have new backups, so that the host can be switched off
-/// without leaving a workload unprotected.
-fn drain(host: &HostName, no_wait: bool, global: &GlobalArgs) -> Result<()> {
-    let daemon = global.daemon()?;
-    let job = daemon.drain(host)?;
-    if no_wait {
-        return global.print_message(format_args!("{host} is being drained"));
-    }
-    wait::for_job(&daemon, job)?;
-    for name in daemon.list()?.into_iter().filter(|info| info.primary.is_none()).map(|info| info.name) {
-        let newest = daemon.copies(&name)?.into_iter().next();
-        if newest.is_some_and(|newest| newest.host == *host && newest.copy.is_some() && newest.set_aside.is_none()) {
-            tracing::warn!(
-                "{host} still has the newest disks of {name}, which does not run; `pollux start {name}` moves them"
-            );
-        }
-    }
-    global.print_message(format_args!("{host} has no replicas"))
 }

@@ -7,7 +7,7 @@ use crate::wait::POLL_INTERVAL;
 use anyhow::{Context, Result, ensure};
 use pollux_api::{Error, ErrorCode, HostName, paths};
 use pollux_arbiter::{Arbiter, ArbiterId};
-use pollux_daemon::network::{Subnet, allocate_gateway, kill_gateway};
+use pollux_daemon::network::{Subnet, allocate_gateway, kill_gateway, stop_gateway};
 use pollux_daemon::{Authenticated, Config, HostDir, check_host_name};
 use pollux_store::{AnyStore, StoreUrl};
 use pollux_vmm::ErrorExt;
@@ -174,10 +174,25 @@ fn spawn(dir: &HostDir) -> Result<Child> {
     Ok(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file).spawn()?)
 }
 
-/// Makes the daemon exit, and waits for that. Its replicas keep running, unless `stop_replicas` is true.
-pub fn stop(stop_replicas: bool, global: &GlobalArgs) -> Result<()> {
-    let daemon = global.client().daemon().with_timeout((!stop_replicas).then_some(TIMEOUT));
-    daemon.shut_down(stop_replicas)?;
+/// Makes the daemon exit, and waits for that. Its replicas and its gateway keep running.
+pub fn stop(global: &GlobalArgs) -> Result<()> {
+    global.client().daemon().with_timeout(Some(TIMEOUT)).exit()?;
+    wait_for_exit(global)
+}
+
+/// Ends all processes of this host, after its replicas have had `drain_timeout` to move.
+pub fn shut_down(drain_timeout: Duration, global: &GlobalArgs) -> Result<()> {
+    global.client().daemon().with_timeout(None).shut_down(drain_timeout)?;
+    wait_for_exit(global)?;
+    // Later the network is down, and the other ends of its connections would not learn of their end.
+    as_owner(global, |global| {
+        stop_gateway(&global.host_state_dir());
+        Ok(())
+    })
+}
+
+fn wait_for_exit(global: &GlobalArgs) -> Result<()> {
+    let daemon = global.client().daemon();
     let started = Instant::now();
     while daemon.is_listening() {
         ensure!(started.elapsed() < TIMEOUT, "cannot stop the daemon: it has not exited within {TIMEOUT:?}");

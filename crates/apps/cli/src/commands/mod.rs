@@ -12,6 +12,7 @@ mod compose_up;
 pub mod copy;
 mod daemon;
 pub mod doctor;
+mod drain;
 pub mod events;
 pub mod image;
 pub mod image_cache;

@@ -70,7 +70,7 @@ impl NetworkArgs {
             publish_address: self.publish_address,
             uplink,
             address_hook,
-            link_port: None,
+            ingress_port: None,
         })
     }
 }

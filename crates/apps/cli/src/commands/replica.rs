@@ -62,6 +62,7 @@ fn host_settings(host: LaunchHost) -> Result<HostSettings> {
         state_dir: host.state_dir,
         allow_stale: host.allow_stale_disks,
         gateway_socket: host.gateway_socket,
+        common_cpu: host.common_cpu,
         floating: host.floating.map(tap_config).transpose()?,
     })
 }

@@ -15,9 +15,12 @@ pub enum ServeCommand {
         /// Stop the running daemon
         #[arg(long, conflicts_with = "detach")]
         stop: bool,
-        /// Before the host is switched off: hand its workloads over, shut down those without a backup until it returns, and stop the daemon
+        /// Before the host is switched off: move its replicas to other hosts, shut down the workloads that cannot move until it returns, and stop the daemon
         #[arg(long, conflicts_with_all = ["detach", "stop"])]
         shutdown: bool,
+        /// How long --shutdown waits at most for the replicas to move
+        #[arg(long, value_name = "DURATION", default_value = "3m", requires = "shutdown")]
+        drain_timeout: pollux_api::Interval,
         /// Change the address at which other hosts reach this one, for this start and all later ones
         #[arg(long, value_name = "IP:PORT", conflicts_with_all = ["stop", "shutdown"])]
         address: Option<std::net::SocketAddr>,
@@ -63,10 +66,12 @@ pub fn run(command: ServeCommand, global: &GlobalArgs) -> Result<()> {
         ServeCommand::Daemon { detach: true, .. } => {
             daemon::start(global).and_then(|()| global.print_message("the daemon is running"))
         }
-        ServeCommand::Daemon { shutdown: true, .. } => {
-            daemon::stop(true, global).and_then(|()| global.print_message("the daemon and its replicas have exited"))
-        }
-        ServeCommand::Daemon { stop: true, .. } => daemon::stop(false, global)
+        ServeCommand::Daemon { shutdown: true, drain_timeout, .. } => daemon::shut_down(drain_timeout.0, global)
+            .and_then(|()| {
+                global
+                    .print_message("the replicas, the gateway and the daemon have exited; the host can be switched off")
+            }),
+        ServeCommand::Daemon { stop: true, .. } => daemon::stop(global)
             .and_then(|()| global.print_message("the daemon has exited; its workloads keep running")),
         ServeCommand::Daemon { new_session, .. } => {
             if new_session {
@@ -82,7 +87,7 @@ pub fn run(command: ServeCommand, global: &GlobalArgs) -> Result<()> {
         ServeCommand::InitPod { image } => crate::pod::init(image.as_deref()),
         ServeCommand::CheckBoot { file, disk_bytes } => {
             let spec: pollux_api::Spec = serde_json::from_slice(&std::fs::read(file)?)?;
-            let result = pollux_vmm::machine::factory(&spec).boot(&spec, &disk_bytes).map(drop);
+            let result = pollux_vmm::machine::factory(&spec).boot(&spec, &disk_bytes, None).map(drop);
             let result = result.map_err(|error| crate::errors::from_command(&error, "start the workload"));
             Ok(serde_json::to_writer(std::io::stdout(), &result)?)
         }

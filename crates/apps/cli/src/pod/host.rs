@@ -71,14 +71,18 @@ fn daemon_config(pod: &Pod) -> Result<Config> {
         store: StoreUrl::Kubernetes(pod.store.clone()).to_string(),
         rack: Some(pod.node.clone()),
         memory_bytes: Some(pod.config.spec.memory_bytes()),
-        network: NetworkConfig { gateway: Some(gateway), link_port: Some(pod::LINK_PORT), ..NetworkConfig::default() },
+        network: NetworkConfig {
+            gateway: Some(gateway),
+            ingress_port: Some(pod::LINK_PORT),
+            ..NetworkConfig::default()
+        },
         mounts: container::Mounts::read()?.read_only,
     })
 }
 
 /// Starts the daemon, and again after each exit. Replicas outlive it, and then become children of this process.
 pub fn supervise_daemon(pod: &Pod) {
-    loop {
+    while !pod.has_stopped_daemon.load(Ordering::Relaxed) {
         let mut command = crate::program::command();
         command.args(["serve", "daemon", "--host-dir"]).arg(pod.dir.path()).current_dir("/");
         // The container's variables are meant for the guest.
@@ -120,10 +124,12 @@ pub fn terminate_on_signal(pod: &Pod, mut signals: Signals) {
     if let Err(error) = result {
         tracing::warn!("{}", error_line(error.as_ref()));
     }
+    pod.has_stopped_daemon.store(true, Ordering::Relaxed);
     // A primary that is still here hands over to its backup, or else shuts its guest down.
-    if let Err(error) = pod.daemon.clone().with_timeout(None).shut_down(true) {
+    if let Err(error) = pod.daemon.clone().with_timeout(None).shut_down(Duration::ZERO) {
         tracing::warn!("cannot stop the daemon: {}", error.to_line());
     }
+    pollux_daemon::network::stop_gateway(&pod.dir);
     std::process::exit(0);
 }
 

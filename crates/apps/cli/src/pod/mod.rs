@@ -70,6 +70,8 @@ struct Pod {
     /// Why this pod cannot take a replica, if it cannot.
     unready_cause: Mutex<Option<String>>,
     is_terminating: AtomicBool,
+    /// Set once the daemon must not be started again.
+    has_stopped_daemon: AtomicBool,
 }
 
 /// The cluster as the daemon sees it.
@@ -117,6 +119,7 @@ impl Pod {
             readiness: Mutex::default(),
             unready_cause: Mutex::new(Some("the pod has not joined its set".into())),
             is_terminating: AtomicBool::new(false),
+            has_stopped_daemon: AtomicBool::new(false),
         })
     }
 

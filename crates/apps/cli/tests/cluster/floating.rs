@@ -167,24 +167,6 @@ fn unplugged_tap_is_reported_and_the_primary_hands_over() {
 
 #[test]
 #[ignore = "needs root and iproute2"]
-fn outbound_connection_is_reset_when_its_host_loses_power() {
-    pollux_testing::require!(root, "ip", "setpriv");
-    let network = bridged_network("nat");
-    let cluster = Cluster::in_namespaces(&network, &["--bridge", "br0"]);
-    run_service(&cluster, 2, "db", &format!("--no-protect {FLOATING}"));
-    run_service(&cluster, 0, "web", "-p 80:7000");
-    let primary = primary_of(&cluster, "web");
-    let (mut web, _process) = connect(&network, &format!("tcp/10.78.0.{}/80", (primary + 1) % HUB + 1), "name");
-    web.check_call("db");
-    web.check_bulk();
-    assert_eq!(web.request("wait").as_deref(), Some("waiting"));
-    cluster.power_off(&[primary]).expect("power the host off");
-    assert_eq!(web.receive().as_deref(), Some("lost"));
-    web.check();
-}
-
-#[test]
-#[ignore = "needs root and iproute2"]
 fn floating_address_drops_packets_with_a_source_on_the_cluster_network() {
     pollux_testing::require!(root, "ip");
     let network = bridged_network("forged");

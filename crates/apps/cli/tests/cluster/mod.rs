@@ -3,12 +3,15 @@
 //! Modules: `stores` covers the store backends, `security` attacks on a daemon, `native` volumes, `gateway` the
 //! cluster network, `floating` and `postgres` hosts in network namespaces, `recovery` the copies of a workload's data,
 //! `sessions` and `everyday` Docker's commands, `cpus` workloads with several CPUs,
+//! `connections` which connection survives what,
 //! `lifecycle` restarts and shutdowns, `changes` changes that fail, `containment` what a workload may reach,
 //! `hostile_guest` the memory that it can take, `partitions` networks that lose some frames, and `wrong_disks` and
 //! `wrong_stores` data that is wrong instead of missing.
 
 #[cfg(target_arch = "x86_64")]
 mod changes;
+#[cfg(target_arch = "x86_64")]
+mod connections;
 #[cfg(target_arch = "x86_64")]
 mod containment;
 #[cfg(target_arch = "x86_64")]

@@ -63,7 +63,7 @@ fn floating_address_is_announced_until_it_works() {
     let network = bridged_network("announce");
     let cluster = Cluster::in_namespaces(&network, &["--bridge", "br0"]);
     // Without a router, only the other hosts can confirm an announcement.
-    run_service(&cluster, 0, "vm", "--ip 10.79.0.50/24");
+    run_service(&cluster, 0, "vm", "--ip 10.79.0.50/24 --on-net-loss stay");
     let [primary, backup] = cluster.wait_for_primary_and_backup();
     let mut session = open_from(&network, HUB, "10.79.0.50:7000");
     session.check();
@@ -78,4 +78,47 @@ fn floating_address_is_announced_until_it_works() {
     // No client has sent a frame yet, so only an announcement can have repaired the path.
     assert_eq!(cluster.wait_for_primary_and_backup()[0], backup);
     session.check();
+}
+
+#[test]
+#[ignore = "needs root, iproute2 and nftables"]
+fn primary_whose_ip_packets_are_dropped_hands_over() {
+    pollux_testing::require!(root, "ip", "nft");
+    let network = bridged_network("filter");
+    let cluster = Cluster::in_namespaces(&network, &["--bridge", "br0"]);
+    run_service(&cluster, 0, "vm", "--ip 10.79.0.50/24 --gateway 10.79.0.4");
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let mut session = open_from(&network, HUB, "10.79.0.50:7000");
+    session.check();
+    // The switch passes ARP, as one does that admits only some IP addresses at a port.
+    let rules = format!(
+        "table bridge switch {{ chain ports {{ type filter hook prerouting priority 0; \
+         iifname eth1-{primary} ip saddr 10.79.0.50 drop; }}; }}"
+    );
+    let mut nft = std::process::Command::new("ip");
+    nft.args(&network.exec_prefix(HUB)[1..]).args(["nft", &rules]);
+    assert!(nft.status().expect("run nft").success());
+    session.check();
+    assert_eq!(cluster.wait_for_primary_and_backup(), [backup, 3 - primary - backup]);
+}
+
+#[test]
+#[ignore = "needs root, iproute2 and nftables"]
+fn hosts_need_only_the_port_of_their_daemons() {
+    pollux_testing::require!(root, "ip", "nft");
+    let network = host_network("firewall");
+    let rules = "table inet firewall { chain input { type filter hook input priority 0; \
+        iifname eth0 ct state new tcp dport != 7878 drop; iifname eth0 meta l4proto != tcp drop; }; }";
+    for host in 0..HUB {
+        let mut nft = std::process::Command::new("ip");
+        nft.args(&network.exec_prefix(host)[1..]).args(["nft", rules]);
+        assert!(nft.status().expect("run nft").success());
+    }
+    let cluster = Cluster::in_namespaces(&network, &[]);
+    run_service(&cluster, 0, "vm", "-p 80:7000");
+    let mut sessions = [0, 1, 2].map(|host| open_from(&network, HUB, &cluster.published(host, 80).to_string()));
+    cluster.run_ok(0, &["test-failover", "vm"]);
+    for session in &mut sessions {
+        session.check();
+    }
 }

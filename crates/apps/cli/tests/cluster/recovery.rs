@@ -95,7 +95,7 @@ fn restored_store_costs_no_write() {
     save_store(&cluster);
     cluster.run_ok(old, &["cluster", "drain", &name(old)]);
     let [primary, backup] = cluster.wait_for_primary_and_backup();
-    counter.check(old);
+    counter.check(primary);
     cluster.run_ok(old, &["stop", "vm"]);
     power_off(&cluster, &[0, 1, 2]);
     copy_directory(&cluster, "saved", "store");

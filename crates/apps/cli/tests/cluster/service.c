@@ -2,6 +2,7 @@
  *
  *   count        the number of these requests on this connection
  *   name         the host name
+ *   peer         the client's IP address
  *   call HOST    the response of HOST to `count`, over one connection that the first call opens; or "lost"
  *   wait         "waiting"; and then "lost", when that connection ends
  *   dial IP PORT "ok" if a TCP connection opens within a second, or "lost"
@@ -92,6 +93,10 @@ static void serve(int client)
             dprintf(client, "%d\n", ++count);
         } else if (!strcmp(line, "name\n") && !gethostname(text, sizeof text)) {
             dprintf(client, "%s\n", text);
+        } else if (!strcmp(line, "peer\n")) {
+            struct sockaddr_in address;
+            getpeername(client, (void *)&address, &(socklen_t){ sizeof address });
+            dprintf(client, "%s\n", inet_ntoa(address.sin_addr));
         } else if (sscanf(line, "call %63s", text) == 1) {
             peer = peer < 0 ? connect_to(text) : peer;
             int length = dprintf(peer, "count\n") < 0 ? -1 : read(peer, text, sizeof text);

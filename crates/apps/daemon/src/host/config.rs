@@ -11,7 +11,7 @@
 //!  vms/NAME/     a workload's files and log, and the lock that its replica holds
 //!  set-aside/    copies of disks that were replaced by a recovery, or kept by `pollux rm`
 //!  network/      the gateway's plan, sockets and log
-//!  run/          the sockets of the replicas
+//!  run/          the sockets of the replicas, and those at which connections are passed on
 //!  daemon.sock   the socket of the daemon
 //! ```
 
@@ -63,7 +63,7 @@ impl Space {
 pub struct Config {
     /// This host's name in its cluster.
     pub name: HostName,
-    /// `IP:PORT` of the daemon. Backups listen on the same IP address.
+    /// `IP:PORT` of the daemon. Other hosts also reach the replicas and the gateway there.
     pub address: String,
     /// The URL of the cluster's shared store.
     pub store: String,
@@ -115,9 +115,9 @@ pub struct NetworkConfig {
     pub uplink: Option<String>,
     /// The program that a primary with a floating address runs at its start and after a takeover.
     pub address_hook: Option<PathBuf>,
-    /// The TCP port at which the gateway accepts links. The default is any free one.
+    /// A TCP port at which the gateway accepts the links of ingress gateways, also while the daemon is down.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub link_port: Option<u16>,
+    pub ingress_port: Option<u16>,
 }
 
 impl NetworkConfig {

@@ -1,12 +1,13 @@
 //! Decides who may send a request, and gives all responses the same error format and security headers.
 //!
 //! Invariants:
-//! - On TCP, only the dashboard's static files are served without a token, and only `GET` without the role *admin*.
+//! - On TCP, only the dashboard's static files and `/readyz` are served without a token, and only `GET` without the role
+//!   *admin*.
 //! - A web page of another origin can neither read a response nor cause a change. No response has a CORS header, and a
 //!   browser never sends the token by itself, because it is no cookie.
 
 use super::caller::{Caller, Peer, denied};
-use super::{ApiError, App, audit, dashboard};
+use super::{ApiError, App, audit, dashboard, readiness};
 use crate::requests::tokens;
 use axum::Json;
 use axum::extract::{Request, State};
@@ -76,8 +77,12 @@ async fn to_json_error(response: Response) -> Response {
     (head, Json(error)).into_response()
 }
 
+fn is_read(request: &Request) -> bool {
+    [Method::GET, Method::HEAD].contains(request.method())
+}
+
 async fn respond(app: App, mut request: Request, next: Next) -> Result<Response, ApiError> {
-    let is_read = [Method::GET, Method::HEAD].contains(request.method());
+    let is_read = is_read(&request);
     if is_read && dashboard::is_static_file(request.uri().path()) {
         return Ok(next.run(request).await);
     }
@@ -112,7 +117,12 @@ fn with_timeout(body: axum::body::Body) -> axum::body::Body {
 
 /// The middleware around all routes.
 pub(super) async fn guard(State(app): State<App>, request: Request, next: Next) -> Response {
-    let mut response = to_json_error(respond(app, request, next).await.into_response()).await;
+    let is_readiness_check =
+        request.uri().path() == readiness::PATH && (is_read(&request) || request.method() == Method::OPTIONS);
+    let mut response = match is_readiness_check {
+        true => next.run(request).await,
+        false => to_json_error(respond(app, request, next).await.into_response()).await,
+    };
     if response.status() == StatusCode::UNAUTHORIZED {
         response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }

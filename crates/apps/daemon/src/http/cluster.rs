@@ -12,7 +12,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use futures_util::StreamExt;
-use pollux_api::{Check, Error, HostList, HostName, Job, JobState, LoggedEvent};
+use pollux_api::{Check, Error, HostConnections, HostList, HostName, Job, JobState, LoggedEvent};
 use serde::Deserialize;
 use std::time::{Duration, Instant};
 
@@ -27,6 +27,7 @@ routes! {
     delete "/v1/hosts/{host}" => remove_host,
     put "/v1/hosts/{host}/drain" => drain_host,
     delete "/v1/hosts/{host}/drain" => undo_drain,
+    get "/v1/hosts/{host}/connections" => list_connections,
     get "/v1/events" => list_events,
     get "/v1/checks" => list_checks,
     get "/metrics" => get_metrics,
@@ -60,7 +61,7 @@ async fn remove_host(
     app.run(move |handler| handler.remove_host(&HostName(host), query.force)).await.map(|()| StatusCode::NO_CONTENT)
 }
 
-/// Move all replicas off a host while the workloads run.
+/// Move all replicas off a host while the workloads run, and make it refuse new connections.
 ///
 /// Cancelling the job allows replicas on the host again.
 #[cfg_attr(feature = "openapi", utoipa::path(put, path = "/v1/hosts/{host}/drain", tag = "cluster", responses((status = 202, description = "Accepted.", body = Job))))]
@@ -72,7 +73,13 @@ async fn drain_host(State(app): State<App>, Path(host): Path<String>) -> Accepte
     .await
 }
 
-/// Allow replicas on a host again.
+/// List the connections that would end if a host went down.
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/hosts/{host}/connections", tag = "cluster", responses((status = 200, description = "Those of its gateway.", body = HostConnections))))]
+async fn list_connections(State(app): State<App>, Path(host): Path<String>) -> Reply<HostConnections> {
+    app.run(move |handler| handler.connections(&HostName(host))).await.map(Json)
+}
+
+/// Allow replicas and connections on a host again.
 #[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/hosts/{host}/drain", tag = "cluster", responses((status = 204, description = "The store has the change."))))]
 async fn undo_drain(State(app): State<App>, Path(host): Path<String>) -> Result<StatusCode, ApiError> {
     app.run(move |handler| handler.set_draining(&HostName(host), false)).await.map(|()| StatusCode::NO_CONTENT)

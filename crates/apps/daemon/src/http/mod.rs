@@ -12,6 +12,7 @@ mod dashboard;
 mod listener;
 #[cfg(feature = "openapi")]
 mod openapi;
+mod readiness;
 mod replicas;
 mod routing;
 mod settings;
@@ -111,7 +112,8 @@ fn router(app: &App) -> Router {
     let api = groups.into_iter().fold(Router::new(), Router::merge).layer(DefaultBodyLimit::max(MAX_JSON_BYTES));
     let guard = axum::middleware::from_fn_with_state(app.clone(), access::guard);
     // The guard is the outer service, so that it also sees the requests that match no route.
-    Router::new().fallback_service(api.merge(dashboard::routes()).with_state(app.clone())).layer(guard)
+    let public = dashboard::routes().merge(readiness::routes());
+    Router::new().fallback_service(api.merge(public).with_state(app.clone())).layer(guard)
 }
 
 #[cfg(test)]

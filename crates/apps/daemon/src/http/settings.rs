@@ -117,6 +117,9 @@ struct ShutdownQuery {
     /// First hand this host's workloads over, and shut down those without a backup until the host returns.
     #[serde(default)]
     stop_replicas: bool,
+    /// Before that, wait at most this many seconds for the replicas to move to other hosts.
+    #[serde(default)]
+    drain_timeout_s: u32,
 }
 
 /// Make the daemon exit. Only on the Unix socket.
@@ -128,9 +131,13 @@ async fn shut_down(
     Query(query): Query<ShutdownQuery>,
 ) -> Result<impl IntoResponse, ApiError> {
     caller.require_local()?;
+    if query.drain_timeout_s > 0 && !query.stop_replicas {
+        let message = "cannot wait for the replicas to move: `stop_replicas` is not set";
+        return Err(pollux_api::Error::new(pollux_api::ErrorCode::InvalidArgument, message).into());
+    }
     app.run(move |handler| {
         if query.stop_replicas {
-            handler.stop_replicas();
+            handler.shut_down_host(std::time::Duration::from_secs(query.drain_timeout_s.into()));
         }
         Ok(())
     })

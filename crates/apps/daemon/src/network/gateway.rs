@@ -1,23 +1,23 @@
 //! The gateway process of a host: publishes the workloads' ports, and keeps a link to the gateway of every other host.
 //!
-//! It listens for links on a port that another gateway learns from this host's daemon. Either side connects
+//! It gets the links of other gateways through its daemon's port. Either side connects
 //! when there is no link, so a restarted gateway does not wait for the retries of the others.
 
 use super::lock;
 use super::plan::{self, API_SOCKET, PLAN_FILE, PORT_SOCKET, Peer, Plan};
 use super::subnet::Subnet;
 use crate::host::config::{Config, HostDir};
-use crate::host::remote;
 use pollux_api::server::{self, HandlerResult};
-use pollux_api::{Error, ErrorCode, GatewayStatus, Request, Response, wire};
+use pollux_api::shared_port::{self, SharedListener};
+use pollux_api::{ConnectionGroup, Error, ErrorCode, GatewayStatus, HostConnections, Request, Response, wire};
 use pollux_fs::FileVersion;
-use pollux_switch::{Control, StopHandle, Switch};
-use pollux_trust::{Accepted, ConnectionLimit, HANDSHAKE_TIMEOUT, Role, Service, Stream};
+use pollux_switch::{Control, Remote, StopHandle, Switch};
+use pollux_trust::{Accepted, ConnectError, ConnectionLimit, HANDSHAKE_TIMEOUT, Role, Service, Stream};
 use pollux_vmm::egress::AddressSource;
 use pollux_vmm::{ErrorExt, error_line};
 use std::collections::BTreeMap;
-use std::io::{self, BufReader};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -34,6 +34,7 @@ const LINK_RETRY_INTERVAL: Duration = Duration::from_millis(900);
 /// frame that is lost then costs a retransmission timeout.
 const EXIT_DELAY: Duration = Duration::from_secs(1);
 const MAX_HANDSHAKES: usize = 128;
+const MAX_CONNECTION_GROUPS: usize = 1000;
 /// Replicas on this host, and links.
 const MAX_PORTS: usize = 2048;
 
@@ -41,7 +42,7 @@ const MAX_PORTS: usize = 2048;
 struct Gateway {
     dir: HostDir,
     control: Control,
-    link_port: u16,
+    address: Ipv4Addr,
     max_connections: usize,
     /// The plan, and the version of its file.
     plan: Mutex<(Plan, FileVersion)>,
@@ -70,14 +71,12 @@ pub fn run_gateway(config: &Config, dir: HostDir) -> io::Result<()> {
     pollux_vmm::publish::fit_to_descriptor_limit(&mut switch);
     let max_connections = switch.max_tcp_flows;
     let switch = Switch::bind(switch).map_err(io::Error::other)?;
-    let ip = config.address.parse::<SocketAddr>().map_err(io::Error::other)?.ip();
-    let listener = TcpListener::bind((ip, config.network.link_port.unwrap_or(0)))?;
-    let link_port = listener.local_addr()?.port();
+    let listener = SharedListener::bind(dir.path(), shared_port::GATEWAY)?;
     let plan = Default::default();
     let gateway = Arc::new(Gateway {
         dir,
         control: switch.control(),
-        link_port,
+        address: address.ip,
         max_connections,
         plan,
         link_errors: Default::default(),
@@ -89,7 +88,13 @@ pub fn run_gateway(config: &Config, dir: HostDir) -> io::Result<()> {
     let _server = server::serve(&plan::path(&gateway.dir, API_SOCKET), move |request, client| {
         api.handle(&request, client.get_ref())
     })?;
-    spawn("accept", move || acceptor.accept_links(&listener))?;
+    spawn("accept", move || acceptor.accept_links(|| listener.accept()))?;
+    if let Some(port) = config.network.ingress_port {
+        let ip = config.address.parse::<SocketAddr>().map_err(io::Error::other)?.ip();
+        let listener = TcpListener::bind((ip, port))?;
+        let acceptor = gateway.clone();
+        spawn("accept", move || acceptor.accept_links(|| listener.accept()))?;
+    }
     let mut signals = pollux_io::signals::termination_signals().map_err(io::Error::other)?;
     let stop = stop_handle.clone();
     spawn("signals", move || {
@@ -124,6 +129,9 @@ impl Gateway {
             Request::GatewayStatus => {
                 Ok(Some(Response::Gateway(self.reload().and_then(|()| self.status()).map_err(to_api_error)?)))
             }
+            Request::GatewayConnections => {
+                Ok(Some(Response::Connections(self.reload().and_then(|()| self.connections()).map_err(to_api_error)?)))
+            }
             Request::Dial { guest } => {
                 let on_accept = wire::encode(&Response::Attached, &[]).map_err(to_api_error)?;
                 self.control.connect(client.try_clone().map_err(to_api_error)?, *guest, on_accept);
@@ -144,7 +152,6 @@ impl Gateway {
         });
         Ok(GatewayStatus {
             pid: std::process::id(),
-            link_port: self.link_port,
             links: status.links.into_iter().collect(),
             relayed: status.relayed.into_iter().collect(),
             unreachable: unreachable.clone().into_iter().collect(),
@@ -154,10 +161,33 @@ impl Gateway {
         })
     }
 
-    fn accept_links(self: Arc<Self>, listener: &TcpListener) {
+    fn connections(&self) -> io::Result<HostConnections> {
+        // The event loop has received this plan before the request.
+        let plan = lock(&self.plan).0.clone();
+        let counts = self.control.connections(STATUS_TIMEOUT).ok_or(io::ErrorKind::TimedOut)?;
+        let names = BTreeMap::from_iter(plan.workloads.iter().map(|(name, workload)| (workload.address, name)));
+        let accepts_clients = Some(!plan.draining.contains(&self.address));
+        let mut connections = HostConnections { accepts_clients, ..HostConnections::default() };
+        for (connection, count) in counts {
+            let (remote, port, total) = match connection.remote {
+                Remote::Client { ip, port } => (ip.to_string(), port, &mut connections.inbound),
+                Remote::Server(server) => (server.ip().to_string(), server.port(), &mut connections.outbound),
+            };
+            *total += count;
+            let is_outbound = matches!(connection.remote, Remote::Server(_));
+            let name = names.get(&Some(connection.guest));
+            let workload = name.map_or_else(|| connection.guest.to_string(), |name| name.to_string());
+            connections.groups.push(ConnectionGroup { workload, is_outbound, remote, port, count });
+        }
+        connections.groups.sort_by_key(|group| std::cmp::Reverse(group.count));
+        connections.groups.truncate(MAX_CONNECTION_GROUPS);
+        Ok(connections)
+    }
+
+    fn accept_links(self: Arc<Self>, accept: impl Fn() -> io::Result<(TcpStream, SocketAddr)>) {
         let limit = ConnectionLimit::new(MAX_HANDSHAKES);
         loop {
-            let Ok((socket, peer_address)) = listener.accept() else {
+            let Ok((socket, peer_address)) = accept() else {
                 // Errors such as `EMFILE` are temporary.
                 std::thread::sleep(POLL_INTERVAL);
                 continue;
@@ -212,19 +242,20 @@ impl Gateway {
     }
 
     fn connect(&self, host: String, peer: &Peer) {
-        let find = || -> io::Result<SocketAddr> {
-            let daemon = remote::send(&self.dir, &peer.address, &Request::GatewayStatus)?;
-            let ip = daemon.peer_addr()?.ip();
-            match remote::receive(&mut BufReader::new(daemon))? {
-                Response::Gateway(status) => Ok((ip, status.link_port).into()),
-                other => Err(io::Error::other(other.into_unexpected_error())),
-            }
+        // A host whose daemon or gateway is down is not a fault of this host. The daemon reports a lasting lack of a route.
+        let Ok(socket) = shared_port::connect(&format!("{}/{}", peer.address, shared_port::GATEWAY), LINK_TIMEOUT)
+        else {
+            lock(&self.link_errors).remove(&host);
+            return;
         };
-        // A host whose daemon or gateway is down is not a fault of this host.
-        let Ok(address) = find() else { return drop(lock(&self.link_errors).remove(&host)) };
-        let link = self.dir.trust().connect(address, Service::GatewayLink, LINK_TIMEOUT).map_err(io::Error::other);
-        if let Err(error) = link.and_then(|link| self.add_link(link)) {
-            lock(&self.link_errors).insert(host, error_line(&error));
-        }
+        let error = match self.dir.trust().connect_on(socket, Service::GatewayLink, LINK_TIMEOUT) {
+            Ok(link) => self.add_link(link).err().map(|error| error_line(&error)),
+            Err(ConnectError::Handshake { .. }) => None,
+            Err(error) => Some(error_line(&error)),
+        };
+        match error {
+            Some(cause) => lock(&self.link_errors).insert(host, cause),
+            None => lock(&self.link_errors).remove(&host),
+        };
     }
 }

@@ -19,8 +19,8 @@ pub(crate) use allocation::restore_gateway;
 pub(crate) use checks::checks;
 pub use gateway::run_gateway;
 pub use subnet::Subnet;
-pub(crate) use supervisor::gateway_status;
-pub use supervisor::kill_gateway;
+pub(crate) use supervisor::gateway_connections;
+pub use supervisor::{kill_gateway, stop_gateway};
 
 use crate::host::config::{Config, HostDir};
 use crate::store::records::{ClusterRecords, WorkloadRecord};
@@ -37,15 +37,13 @@ use std::io::{self, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, TcpStream};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use supervisor::Supervisor;
 
 /// A killed gateway is restarted within this time, well before a primary hands over for the loss of its network.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const DEVICE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a new device waits for its replica's process.
-const DEVICE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// How long the gateway may lack a link or a route to a host that is up. Gateways need seconds to start and connect.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(5);
 const DEVICES_FILE: &str = "devices.json";
@@ -62,6 +60,17 @@ pub(crate) struct Attachment {
     pub(crate) spec: Spec,
     pub(crate) gateway_socket: PathBuf,
     pub(crate) floating: Option<FloatingDevice>,
+    /// Must be held until the replica's process has started. A device without a process is otherwise removed.
+    pub(crate) reservation: Arc<Reservation>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Reservation;
+
+#[derive(Debug)]
+struct ManagedDevice {
+    device: Device,
+    reservation: Weak<Reservation>,
 }
 
 /// A handle to this host's network. All clones refer to the same state.
@@ -76,8 +85,7 @@ struct Shared {
     /// The newest plan, until the supervisor has it.
     pending_plan: Mutex<Option<PlanUpdate>>,
     supervisor: Mutex<Supervisor>,
-    /// Each workload's device, and when it was created.
-    devices: Mutex<BTreeMap<WorkloadName, (Device, Instant)>>,
+    devices: Mutex<BTreeMap<WorkloadName, ManagedDevice>>,
     faults: Mutex<Vec<HostFault>>,
     addresses: Arc<Addresses>,
     /// The hosts to which the gateway has no route, and since when each has also been up.
@@ -128,7 +136,8 @@ impl Network {
     pub(crate) fn start(config: Config, dir: HostDir) -> io::Result<Self> {
         let known = std::fs::read(plan::path(&dir, DEVICES_FILE)).unwrap_or_default();
         let known: BTreeMap<WorkloadName, Device> = serde_json::from_slice(&known).unwrap_or_default();
-        let devices = Mutex::new(known.into_iter().map(|(name, device)| (name, (device, Instant::now()))).collect());
+        let known = known.into_iter().map(|(name, device)| (name, ManagedDevice { device, reservation: Weak::new() }));
+        let devices = Mutex::new(known.collect());
         let supervisor = Mutex::new(Supervisor::new(dir.clone()));
         let shared = Arc::new(Shared {
             addresses: Addresses::start(dir.clone(), config.store.clone())?,
@@ -145,10 +154,10 @@ impl Network {
         std::thread::Builder::new().name("network".into()).spawn(move || shared.run()).map(|_| network)
     }
 
-    /// Passes on the cluster's records. Performs no I/O.
-    pub(crate) fn reconcile(&self, records: &ClusterRecords, alive: &BTreeSet<HostName>) {
+    /// Passes on the cluster's records, and whether this host is about to go down. Performs no I/O.
+    pub(crate) fn reconcile(&self, records: &ClusterRecords, alive: &BTreeSet<HostName>, is_leaving: bool) {
         self.0.addresses.set_records(records, alive);
-        let plan = lock(&self.0.planner).update(&self.0.config, records, Instant::now());
+        let plan = lock(&self.0.planner).update(&self.0.config, records, is_leaving, Instant::now());
         *lock(&self.0.pending_plan) = Some(PlanUpdate { plan });
     }
 
@@ -159,6 +168,7 @@ impl Network {
         let failed = |cause: String| {
             Error::new(ErrorCode::NetworkError, format!("cannot set up the network on {}: {cause}", config.name))
         };
+        let reservation = Arc::new(Reservation);
         let mut floating = None;
         if spec.cluster_net().is_some() || spec.floating_net().is_some() {
             self.0.addresses.write().map_err(|error| failed(format!("cannot list the hosts' addresses: {error}")))?;
@@ -178,14 +188,14 @@ impl Network {
                 failed("--ip needs a host that has joined with --bridge, --interface or --routed".into())
             })?;
             let device = Device::new(address.ip, mac, config.network.gateway.map(|gateway| gateway.ip));
-            self.0.create_device(&record.state.name, &device, &uplink).map_err(failed)?;
+            self.0.create_device(&record.state.name, &device, &uplink, &reservation).map_err(failed)?;
             for net in spec.nets.iter_mut().filter(|net| net.is_floating()) {
                 net.tap = Some(device.name.clone());
             }
             let address_hook = config.network.address_hook.clone();
             floating = Some(FloatingDevice { name: device.name, uplink: uplink.to_string(), address_hook });
         }
-        Ok(Attachment { spec, gateway_socket: plan::path(dir, PORT_SOCKET), floating })
+        Ok(Attachment { spec, gateway_socket: plan::path(dir, PORT_SOCKET), floating, reservation })
     }
 
     /// Returns the addresses of this host's interfaces. Performs no I/O.
@@ -212,11 +222,14 @@ impl Network {
                     _ if view.backup_hosts(&record.state).contains(&host) => "backup",
                     _ => continue,
                 };
-                faults.push(HostFault::new(
+                let fault = HostFault::new(
                     Some(name.clone()),
                     format!("the gateway cannot reach its {role} on {host}, not even through another host"),
-                    format!("allow all TCP traffic between {local_host} and {host}; run `pollux doctor` on both"),
-                ));
+                    format!(
+                        "allow TCP between {local_host} and {host} at their daemons' port; run `pollux doctor` on both"
+                    ),
+                );
+                faults.push(HostFault { unreachable_host: Some(host.clone()), ..fault });
             }
         }
         faults
@@ -299,8 +312,8 @@ impl Shared {
         Ok(supervisor.faults.clone())
     }
 
-    fn save_devices(&self, devices: &BTreeMap<WorkloadName, (Device, Instant)>) -> Result<(), String> {
-        let devices: BTreeMap<_, _> = devices.iter().map(|(name, (device, _))| (name, device)).collect();
+    fn save_devices(&self, devices: &BTreeMap<WorkloadName, ManagedDevice>) -> Result<(), String> {
+        let devices: BTreeMap<_, _> = devices.iter().map(|(name, managed)| (name, &managed.device)).collect();
         let path = plan::path(&self.dir, DEVICES_FILE);
         DirBuilder::new()
             .recursive(true)
@@ -311,17 +324,24 @@ impl Shared {
     }
 
     /// Replaces any device that an earlier replica has activated. A running replica keeps its device.
-    fn create_device(&self, name: &WorkloadName, device: &Device, uplink: &Uplink) -> Result<(), String> {
+    fn create_device(
+        &self,
+        name: &WorkloadName,
+        device: &Device,
+        uplink: &Uplink,
+        reservation: &Arc<Reservation>,
+    ) -> Result<(), String> {
         uplink.check(&mut None)?;
         let mut devices = lock(&self.devices);
         if !self.dir.replica(name).is_dead() {
             return Ok(());
         }
         // A removed workload may have had this address.
-        for (_, (old, _)) in devices.extract_if(.., |other, (old, _)| other == name || old.name == device.name) {
-            old.remove(uplink)?;
+        for (_, old) in devices.extract_if(.., |other, old| other == name || old.device.name == device.name) {
+            old.device.remove(uplink)?;
         }
-        devices.insert(name.clone(), (device.clone(), Instant::now()));
+        devices
+            .insert(name.clone(), ManagedDevice { device: device.clone(), reservation: Arc::downgrade(reservation) });
         self.save_devices(&devices)?;
         device.ensure(uplink)
     }
@@ -334,8 +354,9 @@ impl Shared {
         let mut devices = lock(&self.devices);
         let mut faults = Vec::new();
         let count = devices.len();
-        devices.retain(|name, (device, created_at)| {
-            let is_needed = created_at.elapsed() < DEVICE_GRACE_PERIOD || !self.dir.replica(name).is_dead();
+        devices.retain(|name, ManagedDevice { device, reservation }| {
+            // In this order, since the reservation ends after the process has started.
+            let is_needed = reservation.strong_count() > 0 || !self.dir.replica(name).is_dead();
             let result = match is_needed {
                 true if has_returned && uplink.mode == UplinkMode::Routed => {
                     device.ensure(uplink).and_then(|()| device.answer_arp(uplink))

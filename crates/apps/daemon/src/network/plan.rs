@@ -38,6 +38,11 @@ pub(super) struct Plan {
     /// The other hosts, by name.
     pub(super) peers: BTreeMap<String, Peer>,
     pub(super) workloads: BTreeMap<String, Workload>,
+    /// The addresses of all hosts' gateways, and of those whose hosts are drained or shut down.
+    #[serde(default)]
+    gateways: BTreeSet<Ipv4Addr>,
+    #[serde(default)]
+    pub(super) draining: BTreeSet<Ipv4Addr>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -65,6 +70,9 @@ pub(super) struct Workload {
     #[serde(default)]
     name_server: Option<std::net::IpAddr>,
     is_stopped: bool,
+    /// Whether it is attached to a further network.
+    #[serde(default)]
+    is_multihomed: bool,
 }
 
 impl Workload {
@@ -99,8 +107,15 @@ impl Planner {
     }
 
     /// Returns the next plan, or `None` if this host needs no gateway.
-    pub(super) fn update(&mut self, config: &Config, records: &ClusterRecords, now: Instant) -> Option<Plan> {
+    pub(super) fn update(
+        &mut self,
+        config: &Config,
+        records: &ClusterRecords,
+        is_leaving: bool,
+        now: Instant,
+    ) -> Option<Plan> {
         let mut plan = Plan::new(config, records.hosts.iter(), records.known_workloads())?;
+        plan.add_gateways(config, records, is_leaving);
         let mut lost_at = BTreeMap::new();
         for (name, workload) in &self.previous.workloads {
             let key = WorkloadName(name.clone());
@@ -158,10 +173,26 @@ impl Plan {
                         _ => None,
                     },
                     is_stopped: state.desired == DesiredState::Stopped,
+                    is_multihomed: spec.nets.len() > 1,
                 },
             );
         }
         Some(plan)
+    }
+
+    fn add_gateways(&mut self, config: &Config, records: &ClusterRecords, is_local_leaving: bool) {
+        for host in records.hosts.iter().filter(|host| !host.is_removed) {
+            // This host's report may be from before its last shutdown.
+            let (address, is_leaving) = match records.reports.get(&host.name) {
+                _ if host.name == config.name => (config.network.gateway.map(|gateway| gateway.ip), is_local_leaving),
+                Some((_, report)) => (report.gateway, report.is_leaving),
+                None => continue,
+            };
+            self.gateways.extend(address);
+            if host.draining || is_leaving {
+                self.draining.extend(address);
+            }
+        }
     }
 
     fn needs_gateway(&self) -> bool {
@@ -197,6 +228,8 @@ impl Plan {
     pub(super) fn to_directory(&self) -> Directory {
         let mut directory = Directory { peers: self.peers.keys().cloned().collect(), ..Directory::default() };
         directory.names.aliases = self.aliases();
+        directory.gateways.clone_from(&self.gateways);
+        directory.draining.clone_from(&self.draining);
         for (name, workload @ Workload { address, floating, ports, is_stopped, .. }) in &self.workloads {
             if let Some(address) = address {
                 directory.names.groups.insert(*address, workload.groups());
@@ -206,6 +239,9 @@ impl Plan {
             directory.members.extend(address.map(|address| (name.clone(), address)));
             if workload.is_internal {
                 directory.internal.extend(address);
+            }
+            if workload.is_multihomed {
+                directory.multihomed.extend(address);
             }
             if *is_stopped {
                 directory.stopped.extend(address);

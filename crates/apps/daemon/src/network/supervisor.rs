@@ -5,7 +5,7 @@
 use super::ROUTE_TIMEOUT;
 use super::plan::{self, API_SOCKET, PLAN_FILE, Plan};
 use crate::host::config::HostDir;
-use pollux_api::{Endpoint, Error, GatewayStatus, Request, Response};
+use pollux_api::{Endpoint, Error, GatewayStatus, HostConnections, Request, Response};
 use pollux_cluster::{HostFault, HostName, WorkloadName};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum time between two starts, in case the gateway cannot start.
 const RESTART_INTERVAL: Duration = Duration::from_millis(500);
 /// After this many consecutive status requests without a response, the gateway is reported as down; and then killed.
@@ -28,7 +29,7 @@ const MISSES_UNTIL_KILL: u32 = 5;
 const MAX_LOG_BYTES: u64 = 4 << 20;
 
 /// Requests the state of this host's gateway, which first applies a changed plan.
-pub(crate) fn gateway_status(dir: &HostDir) -> Result<GatewayStatus, Error> {
+pub(super) fn gateway_status(dir: &HostDir) -> Result<GatewayStatus, Error> {
     let endpoint = Endpoint::new(&plan::path(dir, API_SOCKET)).with_timeout(Some(STATUS_TIMEOUT));
     match endpoint.call(&Request::GatewayStatus)? {
         Response::Gateway(status) => Ok(status),
@@ -36,16 +37,43 @@ pub(crate) fn gateway_status(dir: &HostDir) -> Result<GatewayStatus, Error> {
     }
 }
 
-/// Kills this host's gateway, if it runs.
-pub fn kill_gateway(dir: &HostDir) {
-    let Ok(lock) = File::open(plan::path(dir, "lock")) else { return };
+/// Requests the connections of this host's gateway. A host without a plan has none.
+pub(crate) fn gateway_connections(dir: &HostDir) -> Result<HostConnections, Error> {
+    if !plan::path(dir, PLAN_FILE).exists() {
+        return Ok(HostConnections::default());
+    }
+    let endpoint = Endpoint::new(&plan::path(dir, API_SOCKET)).with_timeout(Some(2 * STATUS_TIMEOUT));
+    match endpoint.call(&Request::GatewayConnections)? {
+        Response::Connections(connections) => Ok(connections),
+        other => Err(other.into_unexpected_error()),
+    }
+}
+
+/// Returns the process ID of this host's gateway, if it runs.
+fn find_gateway(dir: &HostDir) -> Option<Pid> {
+    let lock = File::open(plan::path(dir, "lock")).ok()?;
     // Without the lock's holder, the saved process ID may be that of another program.
     if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok() {
-        return;
+        return None;
     }
-    let text = fs::read_to_string(plan::path(dir, "pid")).unwrap_or_default();
-    if let Some(pid) = text.parse().ok().and_then(Pid::from_raw) {
+    Pid::from_raw(fs::read_to_string(plan::path(dir, "pid")).ok()?.parse().ok()?)
+}
+
+/// Kills this host's gateway, if it runs.
+pub fn kill_gateway(dir: &HostDir) {
+    if let Some(pid) = find_gateway(dir) {
         _ = kill_process(pid, Signal::KILL);
+    }
+}
+
+/// Makes this host's gateway reset its connections and exit, and waits at most five seconds for that. The daemon must
+/// not run, or it would start another.
+pub fn stop_gateway(dir: &HostDir) {
+    let Some(pid) = find_gateway(dir) else { return };
+    _ = kill_process(pid, Signal::TERM);
+    let started = Instant::now();
+    while find_gateway(dir).is_some() && started.elapsed() < EXIT_TIMEOUT {
+        std::thread::sleep(super::POLL_INTERVAL);
     }
 }
 
@@ -201,6 +229,7 @@ impl Supervisor {
     }
 }
 
+const FIREWALL_HINT: &str = "allow TCP between the hosts at their daemons' port, which `pollux cluster hosts` shows";
 /// The hint of a port that cannot be published.
 const PORT_HINT: &str = "stop the program that has the port, or publish another; hosts on one machine need \
     --publish-address, and ports without an IP address";
@@ -209,15 +238,21 @@ pub(super) fn faults_of(status: GatewayStatus) -> Vec<HostFault> {
     let mut faults = Vec::new();
     for (name, cause) in status.unpublished {
         let workload = Some(WorkloadName(name));
-        faults.push(HostFault { workload, cause, hint: PORT_HINT.into(), is_port_unpublished: true });
+        faults.push(HostFault {
+            workload,
+            cause,
+            hint: PORT_HINT.into(),
+            is_port_unpublished: true,
+            unreachable_host: None,
+        });
     }
     for (host, cause) in status.unreachable {
         let cause = format!("cannot connect to the gateway of {host}: {cause}");
-        faults.push(HostFault::new(None, cause, "allow all TCP traffic between the hosts".into()));
+        faults.push(HostFault::new(None, cause, FIREWALL_HINT.into()));
     }
     for host in status.relayed {
         let cause = format!("the gateway has no link to {host}, and reaches it through another host");
-        faults.push(HostFault::new(None, cause, "allow all TCP traffic between the hosts".into()));
+        faults.push(HostFault::new(None, cause, FIREWALL_HINT.into()));
     }
     if status.connections >= pollux_switch::connection_share(status.max_connections, status.connections) {
         let cause = format!("the gateway is near its limit of {} connections", status.max_connections);

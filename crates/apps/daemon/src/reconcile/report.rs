@@ -19,9 +19,11 @@ use crate::store::{events, sizes, volumes};
 use pollux_api::{Error, ErrorCode, ReplicaStatus};
 use pollux_arbiter::kv::{Entry, WriteOutcome};
 use pollux_cluster::{
-    DesiredState, Event, EventKind, Host, HostFault, HostName, HostReport, RecordName, ReplicaReport, SeenRecords,
+    CpuFeatures, DesiredState, Event, EventKind, Host, HostFault, HostName, HostReport, RecordName, ReplicaReport,
+    SeenRecords, WorkloadName,
 };
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -197,6 +199,8 @@ impl<S: Store> Daemon<S> {
             report.promised_bytes = budget.promises.get(name).map_or(0, |promise| promise.total_bytes);
             Some((name.clone(), report))
         });
+        let mut replicas = replicas.collect();
+        let guest_cpus = self.add_guest_cpus(&mut replicas);
         let mut faults = self.network.faults(&self.view, &self.records);
         faults.extend(budget.faults(&self.config.name));
         for local in self.replicas.values() {
@@ -208,6 +212,7 @@ impl<S: Store> Daemon<S> {
         }
         faults.extend(self.replicas.iter().filter_map(|(name, local)| local.boot_scrub.fault(name, &local.report)));
         let state = self.shared.lock();
+        let is_leaving = state.is_leaving;
         let is_shutting_down = state.is_shutting_down;
         let api_url = state.api_url.clone();
         drop(state);
@@ -217,14 +222,33 @@ impl<S: Store> Daemon<S> {
             first_sequence: self.written.first_sequence.unwrap_or(u64::MAX),
             restore_found_ms: self.written.restore_found_ms,
             is_disk_full: self.dir.space().is_ok_and(Space::is_full),
+            is_leaving,
             is_shutting_down,
             api_url,
             addresses: self.network.local_addresses(),
             unpromised_bytes: budget.rounded_unpromised_bytes(),
             faults,
-            replicas: replicas.collect(),
+            replicas,
+            guest_cpus,
             ..self.facts.clone()
         }
+    }
+
+    /// Returns the distinct CPUs of the primaries among `replicas`, and gives each the index of its own. A copy for each
+    /// workload would not fit into the report.
+    fn add_guest_cpus(&self, replicas: &mut BTreeMap<WorkloadName, ReplicaReport>) -> Vec<CpuFeatures> {
+        let mut cpus = Vec::new();
+        for (name, report) in replicas {
+            if matches!(report.state, pollux_cluster::ReplicaState::Primary { .. })
+                && let Some(cpu) = self.replicas.get(name).and_then(|local| local.status.as_ref()?.cpu.as_ref())
+            {
+                if !cpus.contains(cpu) {
+                    cpus.push(cpu.clone());
+                }
+                report.guest_cpu = cpus.iter().position(|known| known == cpu);
+            }
+        }
+        cpus
     }
 
     /// Writes this host's report if it has changed, or if `is_forced`. Returns whether it has written one.

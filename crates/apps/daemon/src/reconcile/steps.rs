@@ -1,5 +1,6 @@
 //! Executes the steps of the reconciler. A step that fails is returned again, so none needs to be retried here.
 
+use crate::host::cleanup::warn_unless_missing;
 use crate::host::process::ReplicaProcess;
 use crate::network::Attachment;
 use crate::reconcile::Daemon;
@@ -7,6 +8,7 @@ use crate::reconcile::local::StartFailure;
 use crate::store::records::{self, Store, WorkloadRecord, store_unavailable};
 use crate::store::replica_id::{self, ReplicaId};
 use crate::store::{events, recovery, volumes};
+use pollux_api::shared_port;
 use pollux_api::{Error, ErrorCode, Interval, LabelId, Launch, LaunchHost, LaunchRole, ReplicaRequest, Spec, Takeover};
 use pollux_arbiter::Claim;
 use pollux_cluster::{Event, EventKind, Step, VolumeRecord, WorkloadName, WorkloadState};
@@ -16,6 +18,11 @@ use std::{fs, io};
 
 fn to_api_error(error: io::Error) -> Error {
     Error::from_chain(&error)
+}
+
+/// The name under which a workload's backup accepts connections. Its own name could be too long for a socket's path.
+fn peer_name(record: &WorkloadRecord) -> String {
+    format!("{:x}", record.id)
 }
 
 impl<S: Store> Daemon<S> {
@@ -197,6 +204,8 @@ impl<S: Store> Daemon<S> {
                 fs::remove_dir_all(process.directory()).map_err(to_api_error)?;
             }
         }
+        let socket = shared_port::socket_path(self.dir.path(), &peer_name(record));
+        warn_unless_missing("remove", &socket, fs::remove_file(&socket));
         self.replicas.remove(process.name());
         Ok(())
     }
@@ -252,10 +261,8 @@ impl<S: Store> Daemon<S> {
             self.set_aside(record, process, "a disk is missing, or has another size")?;
         }
         process.set_predates_restore(false).map_err(to_api_error)?;
-        let ip = self.config.address.rsplit_once(':').map_or("127.0.0.1", |(ip, _)| ip);
-        let role = LaunchRole::Backup { listen: format!("{ip}:0") };
-        let launch = self.prepare_launch(record, record.launch_spec()?, number, role)?;
-        process.launch(number, &launch)
+        let role = LaunchRole::Backup { listen: format!("{}/{}.{number}", self.config.address, peer_name(record)) };
+        self.launch(record, record.launch_spec()?, number, role, Vec::new())
     }
 
     fn start_primary(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
@@ -287,20 +294,19 @@ impl<S: Store> Daemon<S> {
             .map(|label| LabelId { vm: state.name.to_string(), generation: label.generation })
             .collect();
         let role = LaunchRole::Primary { await_backup: state.awaits_backup && state.requirements.backups > 0 };
-        let mut launch = self.prepare_launch(record, spec, number, role)?;
-        launch.host.allow_stale_disks = allowed;
-        process.launch(number, &launch)
+        self.launch(record, spec, number, role, allowed)
     }
 
-    /// Sets up this host's network for replica `number` of a workload, and returns the replica's settings.
-    fn prepare_launch(
+    /// Sets up this host's network for replica `number` of a workload, and starts the replica.
+    fn launch(
         &self,
         record: &WorkloadRecord,
         spec: Spec,
         number: u64,
         role: LaunchRole,
-    ) -> Result<Launch, Error> {
-        let Attachment { mut spec, gateway_socket, floating } = self.network.attach(record, spec)?;
+        allow_stale_disks: Vec<LabelId>,
+    ) -> Result<(), Error> {
+        let Attachment { mut spec, gateway_socket, floating, reservation } = self.network.attach(record, spec)?;
         self.config.add_mounts(&mut spec);
         if let Some(history) = &mut spec.history {
             // Several hosts may share the history directory.
@@ -314,11 +320,14 @@ impl<S: Store> Daemon<S> {
             trust_dir: Some(self.dir.trust().directory().into()),
             id: Some(ReplicaId { host: self.config.name.clone(), number }.to_string()),
             state_dir: Some(process.directory().into()),
-            allow_stale_disks: Vec::new(),
+            allow_stale_disks,
             gateway_socket: Some(gateway_socket),
             floating,
+            common_cpu: self.view.common_cpu(&self.config.name, spec.memory_bytes()),
         };
-        Ok(Launch { spec, role, host })
+        let result = process.launch(number, &Launch { spec, role, host });
+        drop(reservation);
+        result
     }
 }
 

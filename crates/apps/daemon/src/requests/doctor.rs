@@ -4,8 +4,7 @@ use crate::host::cgroup::DelegatedGroup;
 use crate::host::config::HostDir;
 use crate::host::remote;
 use crate::requests::handler::Handler;
-use crate::store::records::{self, Store};
-use pollux_api::spec::{CpuModel, Machine};
+use crate::store::records::Store;
 use pollux_api::{Check, CheckResult, Request, State};
 use pollux_cluster::{ClusterView, DesiredState, HostName};
 use pollux_vmm::{ErrorExt, error_line};
@@ -86,8 +85,7 @@ impl<S: Store> Handler<S> {
         let Ok((view, snapshot)) = self.current_view() else { return checks };
         checks.push(check_cgroup(snapshot.records.known_workloads().any(|record| record.spec.has_cpu_quota())));
         checks.extend(self.check_hosts(&view));
-        let uses_host_cpu = |record: &records::WorkloadRecord| matches!(&record.spec.machine, Machine::Native(native) if native.cpu == CpuModel::Host);
-        checks.push(check_cpus(&view, snapshot.records.known_workloads().any(uses_host_cpu)));
+        checks.extend(check_cpus(&view));
         if view.workloads.values().any(|workload| workload.requirements.needs_kvm) {
             checks.extend(view.reports.iter().filter(|(_, report)| !report.has_kvm).map(|(host, _)| {
                 let hint = "give its daemon access to /dev/kvm, and restart the daemon";
@@ -201,28 +199,43 @@ impl<S: Store> Handler<S> {
     }
 }
 
-/// Checks that a native workload from any host could have its backup on any other.
-fn check_cpus(view: &ClusterView, uses_host_cpu: bool) -> Check {
-    let pairs = view.reports.iter().flat_map(|first| view.reports.iter().map(move |second| (first, second)));
-    for ((name, report), (other_name, other)) in pairs {
-        let lacking: Vec<_> = report
-            .cpu_features
-            .iter()
-            .filter(|feature| !other.cpu_features.contains(feature))
-            .map(String::as_str)
-            .collect();
-        if report.cpu_features.first() != other.cpu_features.first() {
-            let detail =
-                format!("{name} and {other_name} have CPUs of different vendors, and cannot share a native workload");
-            return failed("cpu", CheckResult::Warning, detail, "keep each workload on one kind of host with --prefer");
+/// Checks that each native workload could run on every host, and so could one that starts now.
+fn check_cpus(view: &ClusterView) -> Vec<Check> {
+    let mut checks = Vec::new();
+    let cpus = Vec::from_iter(view.hosts.keys().filter_map(|host| Some((host, view.reports.get(host)?.cpu.as_ref()?))));
+    let mut hidden = Vec::new();
+    for (host, cpu) in &cpus {
+        let missing = cpu.missing_for_level_2();
+        if !missing.is_empty() {
+            let detail = format!("{host} cannot run native workloads: it lacks {}", missing.join(", "));
+            let hint = "if it is a VM, set its CPU type to \"x86-64-v2-AES\" or \"host\"";
+            checks.push(failed("cpu", CheckResult::Warning, detail, hint));
+            continue;
         }
-        if !lacking.is_empty() {
-            let result = if uses_host_cpu { CheckResult::Error } else { CheckResult::Warning };
-            let detail = format!("{other_name} lacks features of {name}: {}", lacking.join(" "));
-            return failed("cpu", result, detail, "run native workloads with --cpu x86-64-v3 or x86-64-v2");
+        let (first, first_cpu) = cpus[0];
+        if first_cpu.vendor != cpu.vendor {
+            let detail =
+                format!("{first} and {host} have CPUs of different vendors, and cannot share a native workload");
+            checks.push(failed("cpu", CheckResult::Warning, detail, "give each vendor at least two hosts"));
+            continue;
+        }
+        let unused = view.common_cpu(host, 0).map(|common| cpu.differences(&common)).unwrap_or_default();
+        if !unused.is_empty() {
+            hidden.push(format!("{} of {host}", unused.join(", ")));
+        }
+        let mut workloads = view.workloads.keys().map(|name| (name, view.missing_cpu_features(name, host)));
+        if let Some((name, missing)) = workloads.find(|(_, missing)| !missing.is_empty()) {
+            let detail = format!("{host} cannot run {name}: it lacks {}", missing.join(", "));
+            let hint = format!("restart {name} with `--cpu cluster`, the default, which hides what some host lacks");
+            checks.push(failed("cpu", CheckResult::Warning, detail, hint));
         }
     }
-    passed("cpu", "all hosts have the same vendor and features")
+    if !hidden.is_empty() {
+        checks.push(passed("cpu", format!("the hosts differ, so new workloads do not use {}", hidden.join("; "))));
+    } else if checks.is_empty() {
+        checks.push(passed("cpu", "all hosts have the same vendor and features"));
+    }
+    checks
 }
 
 /// Reports which workloads would stop if `host` failed now.
@@ -257,20 +270,22 @@ fn check_loss_of(view: &ClusterView, host: &HostName) -> Check {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pollux_cluster::HostReport;
+    use pollux_cluster::{CpuFeatures, Host, HostReport};
 
     #[test]
     fn cpu_differences_are_named() {
-        let check = |features: [&str; 2]| {
+        let full = CpuFeatures { words: vec![u32::MAX; 11], has_cpuid_faulting: true, ..CpuFeatures::default() };
+        let check = |other: CpuFeatures| {
             let mut view = ClusterView::default();
-            for (name, features) in ["a", "b"].into_iter().zip(features) {
-                let cpu_features = features.split(' ').map(Into::into).collect();
-                view.reports.insert(HostName(name.into()), HostReport { cpu_features, ..HostReport::default() });
+            for (name, cpu) in [("a", full.clone()), ("b", other)] {
+                view.hosts.insert(HostName(name.into()), Host::default());
+                view.reports.insert(HostName(name.into()), HostReport { cpu: Some(cpu), ..HostReport::default() });
             }
-            check_cpus(&view, true)
+            check_cpus(&view).remove(0).detail
         };
-        assert_eq!(check(["Intel avx", "Intel avx"]).result, CheckResult::Ok);
-        assert_eq!(check(["Intel avx", "Intel avx avx2"]).detail, "a lacks features of b: avx2");
-        assert!(check(["Intel avx", "AMD avx"]).detail.contains("vendors"));
+        assert_eq!(check(full.clone()), "all hosts have the same vendor and features");
+        assert!(check(CpuFeatures { has_cpuid_faulting: false, ..full.clone() }).ends_with("cpuid_fault of a"));
+        assert!(check(CpuFeatures { vendor: "AuthenticAMD".into(), ..full.clone() }).contains("vendors"));
+        assert!(check(CpuFeatures::default()).starts_with("b cannot run native workloads: it lacks pni, ssse3"));
     }
 }

@@ -33,7 +33,6 @@ const STORE_STATUS_MAX_AGE: Duration = Duration::from_secs(2);
 /// How long a request waits until the volumes of a stopped workload are attached, and its hosts have reported them.
 const VOLUME_TIMEOUT: Duration = Duration::from_secs(5);
 const VOLUME_POLL_INTERVAL: Duration = Duration::from_millis(50);
-const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Handler<S> {
@@ -120,22 +119,6 @@ impl<S: Store> Handler<S> {
             }
         };
         Ok((view, snapshot))
-    }
-
-    /// Hands this host's workloads over or stops them, and waits until their replicas have exited.
-    pub(crate) fn stop_replicas(&self) {
-        self.shared.update(|state| state.is_shutting_down = true);
-        // The loop starts no replica after it has seen the flag, and the other hosts learn of it.
-        self.shared.wait_fresh_or_stale();
-        let replicas: Vec<_> =
-            self.dir.list_workloads().unwrap_or_default().iter().map(|name| self.dir.replica(name)).collect();
-        for replica in replicas.iter() {
-            replica.signal(None, rustix::process::Signal::TERM);
-        }
-        // Each replica exits after its stop timeout at the latest.
-        while !replicas.iter().all(crate::host::process::ReplicaProcess::is_dead) {
-            std::thread::sleep(EXIT_POLL_INTERVAL);
-        }
     }
 
     /// Applies an operator's change to the state of a workload that is not being removed.

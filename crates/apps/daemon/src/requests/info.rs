@@ -102,7 +102,7 @@ pub(crate) fn host(view: &ClusterView, host: &Host) -> HostInfo {
         rack: host.rack.clone(),
         state: match report {
             None => HostState::Down,
-            Some(_) if host.draining => HostState::Draining,
+            Some(_) if view.is_draining(&host.name) => HostState::Draining,
             Some(_) => HostState::Up,
         },
         software: report.map(|report| report.software.clone()),

@@ -1,14 +1,15 @@
 //! The requests that a daemon serves to other hosts: heartbeats, the cluster configuration for a new host, boot files and
 //! logs, and requests for this host's replicas and stored files.
 //!
-//! Invariant: only a peer that authenticates as a host gets a response.
+//! Invariant: only a peer that authenticates as a host gets a response. A connection for a replica or the gateway is
+//! passed to that process, which authenticates the peer itself.
 
 use crate::host::{members, remote};
 use crate::requests::forward;
 use crate::requests::handler::Handler;
 use crate::store::records::{self, Store};
 use pollux_api::server::HandlerResult;
-use pollux_api::{Error, ErrorCode, Heartbeat, ReplicaRequest, Request, Response, wire};
+use pollux_api::{Error, ErrorCode, Heartbeat, ReplicaRequest, Request, Response, shared_port, wire};
 use pollux_trust::{Accepted, ConnectionLimit, ConnectionPermit, HANDSHAKE_TIMEOUT, Role, Service, Stream};
 use pollux_vmm::{ErrorExt, error_line};
 use std::fs::File;
@@ -51,6 +52,12 @@ fn respond(
     log_limit: &ConnectionLimit,
     handler: &mut Handler<impl Store>,
 ) -> io::Result<()> {
+    let socket = match shared_port::dispatch(socket, handler.dir.path(), HANDSHAKE_TIMEOUT) {
+        Ok(Some(socket)) => socket,
+        // Its peer tries again, and reports the failure if it lasts.
+        Err(error) if error.kind() == io::ErrorKind::NotConnected => return Ok(()),
+        result => return result.map(drop),
+    };
     let stream =
         match handler.dir.trust().accept(socket, Service::Daemon, HANDSHAKE_TIMEOUT).map_err(io::Error::other)? {
             Accepted::Stream(stream) if stream.peer().has_any_role(&[Role::Host]) => stream,
@@ -121,7 +128,7 @@ fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>)
         Request::Storage { name, request } => handler.serve_storage(name, request, stream).map(|()| None),
         Request::Volume { name, request } => handler.serve_detached(name, request, stream).map(|()| None),
         Request::VolumeChanges { name, seed } => handler.serve_changes(name, *seed, stream).map(|()| None),
-        Request::GatewayStatus => Ok(Some(Response::Gateway(crate::network::gateway_status(dir)?))),
+        Request::GatewayConnections => Ok(Some(Response::Connections(crate::network::gateway_connections(dir)?))),
         Request::Replica { name, .. } => forward::to_local(dir, &records::name(name)?, request, stream).map(|()| None),
         _ => Err(Error::new(ErrorCode::InvalidRequest, "this request is allowed only from the local host")),
     }

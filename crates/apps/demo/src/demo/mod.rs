@@ -65,8 +65,7 @@ pub fn run(args: &DemoArgs, json: bool) -> Result<bool> {
         print_step("this debug build is slower than a release; `cargo run --release -- demo` shows the real times");
     }
     let guest = choose_guest(args)?;
-    let cluster = LocalCluster::start(&binary()?, CLIENT_HOST + 1)?;
-    cluster.run(0, &["cluster", "drain", &LocalCluster::host_name(CLIENT_HOST).0])?;
+    let cluster = LocalCluster::start(&binary()?, CLIENT_HOST)?;
     print_step("started a cluster on this machine: host1 to host3 run replicas, and the clients connect to host4");
     let dashboard = args.dashboard.then(|| open_dashboard(&cluster)).transpose()?;
     let result = run_failovers(args, &guest, &cluster);

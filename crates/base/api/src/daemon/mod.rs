@@ -274,6 +274,11 @@ impl DaemonClient {
         self.send("PUT", &format!("/v1/hosts/{}/drain", encode(&host.0)), Body::None)
     }
 
+    /// The connections that would end with a host. Fails with `Unreachable` if its daemon does not respond.
+    pub fn connections(&self, host: &HostName) -> Result<crate::HostConnections, Error> {
+        self.get(&format!("/v1/hosts/{}/connections", encode(&host.0)))
+    }
+
     /// Allows replicas on a host again.
     pub fn undo_drain(&self, host: &HostName) -> Result<(), Error> {
         self.delete(&format!("/v1/hosts/{}/drain", encode(&host.0)))
@@ -372,9 +377,14 @@ impl DaemonClient {
         self.delete("/v1/listener")
     }
 
-    /// Makes a local daemon exit. With `stop_replicas`, it first hands this host's workloads over, and shuts down those
-    /// without a backup until the host returns.
-    pub fn shut_down(&self, stop_replicas: bool) -> Result<(), Error> {
-        self.post(&format!("/v1/shutdown?stop_replicas={stop_replicas}"))
+    /// Makes a local daemon exit. Its replicas keep running.
+    pub fn exit(&self) -> Result<(), Error> {
+        self.post("/v1/shutdown")
+    }
+
+    /// Prepares a local daemon's host for going down, and makes the daemon exit. It waits at most `drain_timeout` for its
+    /// replicas to move. It then hands the remaining primaries over, or shuts their workloads down until the host returns.
+    pub fn shut_down(&self, drain_timeout: Duration) -> Result<(), Error> {
+        self.post(&format!("/v1/shutdown?stop_replicas=true&drain_timeout_s={}", drain_timeout.as_secs_f64().ceil()))
     }
 }

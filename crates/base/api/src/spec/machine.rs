@@ -391,11 +391,14 @@ impl std::str::FromStr for Secret {
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum CpuModel {
-    /// All features of the host on which the workload starts
+    /// The features that all hosts of the cluster have when the workload starts
     #[default]
+    #[serde(rename = "cluster")]
+    Cluster,
+    /// All features of the host on which the workload starts
     #[serde(rename = "host")]
     Host,
-    /// Up to SSE4.2, with the first host's AES and PCLMULQDQ
+    /// Up to SSE4.2, with AES and PCLMULQDQ if all hosts have them
     #[serde(rename = "x86-64-v2")]
     #[value(name = "x86-64-v2")]
     V2,

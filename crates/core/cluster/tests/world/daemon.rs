@@ -171,7 +171,9 @@ impl SimCluster {
             memory_bytes,
             cpus: 4,
             is_disk_full,
+            is_leaving: self.hosts[name].leaving_since.is_some(),
             is_shutting_down,
+            cpu: self.hosts[name].cpu.clone(),
             replicas,
             unpromised_bytes: budget.rounded_unpromised_bytes(),
             faults: budget.faults(name),
@@ -203,8 +205,9 @@ impl SimCluster {
                 failure: process.clone_failure.clone(),
             },
         };
-        let network_fault =
-            (sim_host.is_network_down && state.may_become_primary()).then_some(ReplicaFault::NetworkDown);
+        let network_fault = (sim_host.is_network_down && state.may_become_primary())
+            .then_some(ReplicaFault::NetworkDown)
+            .or((sim_host.is_unreachable && is_primary).then_some(ReplicaFault::AddressUnreachable));
         let is_running = state.may_become_primary();
         let store_fault = (sim_host.has_bad_credentials && is_running).then_some(ReplicaFault::StoreUnusable);
         let has_bad_block = directory.disk.as_ref().is_some_and(|disk| disk.has_bad_block);
@@ -212,6 +215,7 @@ impl SimCluster {
         let to_copy = |disk: &Disk| DiskCopy { versions: vec![disk.version(process.is_none())], ..disk.copy.clone() };
         ReplicaReport {
             promised_bytes: 0,
+            guest_cpu: None,
             record_id: directory.record.as_ref().map(|record| record.requirements.record_id),
             runner: None,
             store_error: None,

@@ -83,7 +83,12 @@ pub struct SimHost {
     pub has_neighbour: bool,
     /// The store refuses the replicas of this host, and accepts its daemon.
     pub has_bad_credentials: bool,
+    /// The tick at which the host has begun to drain for a shutdown.
+    pub leaving_since: Option<u64>,
     pub is_shutting_down: bool,
+    /// No neighbor confirms the floating addresses of its primaries.
+    pub is_unreachable: bool,
+    pub cpu: Option<CpuFeatures>,
     pub reconciler: Option<Reconciler>,
     /// Whether its primaries are busy with snapshots.
     pub is_sending_snapshots: bool,
@@ -295,9 +300,17 @@ impl SimCluster {
     pub fn kill_host(&mut self, name: &str) {
         let sim_host = self.host_mut(name);
         sim_host.is_up = false;
+        sim_host.leaving_since = None;
         sim_host.is_shutting_down = false;
         sim_host.reconciler = None;
         sim_host.processes.clear();
+    }
+
+    /// Starts a shutdown that first waits for the host's replicas to move, as that of the systemd unit does.
+    pub fn drain_and_shut_down_host(&mut self, name: &str) {
+        let tick = self.tick;
+        let sim_host = self.host_mut(name);
+        sim_host.leaving_since = sim_host.leaving_since.or(sim_host.is_up.then_some(tick));
     }
 
     /// Starts an orderly shutdown. The host is off once its replicas have exited.

@@ -88,9 +88,21 @@ impl SimCluster {
             for workload in self.hosts[&name].processes.keys().cloned().collect::<Vec<_>>() {
                 self.step_process(&name, &workload);
             }
+            self.step_shutdown(&name);
             if self.hosts[&name].is_shutting_down && self.hosts[&name].processes.is_empty() {
                 self.kill_host(&name.0);
             }
+        }
+    }
+
+    /// Ends the drain of a host that shuts down, once nothing more can move or after its timeout.
+    fn step_shutdown(&mut self, name: &HostName) {
+        let Some(since) = self.hosts[name].leaving_since else { return };
+        let waited = std::time::Duration::from_millis(100 * (self.tick - since));
+        let view = &self.store.view;
+        let is_reported = view.reports.get(name).is_some_and(|report| report.is_leaving);
+        if is_reported && view.delays_shutdown(name, waited).is_none() || waited.as_secs() >= 30 {
+            self.shut_down_host(&name.0);
         }
     }
 

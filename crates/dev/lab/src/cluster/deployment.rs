@@ -112,6 +112,9 @@ impl Deployment {
         network.enter(network.hub())?;
         let mut layout = Layout::namespaces(&binary()?, network.clone());
         layout.flags.push("--bridge=br0".into());
+        for host in &mut layout.hosts[plan.replica_hosts..] {
+            host.runs_replicas = false;
+        }
         layout.store = match plan.store {
             StoreChoice::Etcd => StoreKind::Etcd,
             StoreChoice::SingleEtcd => StoreKind::SingleEtcd,
@@ -135,9 +138,6 @@ impl Deployment {
             }
         }
         self.testbed.form_cluster()?;
-        if self.plan.has_gateway_host() {
-            self.testbed.run(0, &["cluster", "drain", &LocalCluster::host_name(self.plan.replica_hosts).0])?;
-        }
         for (index, workload) in self.plan.workloads.iter().enumerate() {
             let address = self.address_of(index, workload)?;
             let args = self.run_args(index)?;

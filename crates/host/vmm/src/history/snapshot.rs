@@ -4,7 +4,7 @@
 //! current backup, and keeps running even if the copy fails.
 
 use crate::control::termination::Cancellation;
-use crate::join::listener::{AuthenticatedPeer, Listener};
+use crate::join::listener::{AuthenticatedPeer, ListenSocket, Listener};
 use crate::join::pairing::{self, BackupRequirements, ClaimLookup};
 use crate::join::receiver::Receiver;
 use crate::join::reprotect::SNAPSHOT_RECEIVED;
@@ -190,7 +190,7 @@ fn receive(
     let secret = Secret(random_bytes().context("cannot read random bytes")?);
     let socket = TcpListener::bind((options.listen, 0)).context("cannot listen for the primary")?;
     let address = socket.local_addr()?.to_string();
-    let listener = Listener::open(socket, options.policy.clone(), move |link, reader| {
+    let listener = Listener::open(ListenSocket::Own(socket), options.policy.clone(), move |link, reader| {
         let accept_any_claim = |greet: &Greet| {
             Ok((
                 ClaimLookup { arbiter: greet.arbiter, holder: Some(greet.holder.clone()), is_superseded: false },

@@ -8,8 +8,9 @@
 use crate::hints::error_line;
 use crate::join::pairing;
 use crate::join::pairing::PairingSession;
-use anyhow::{Context, Result};
+use anyhow::Result;
 use pollux_api::describe;
+use pollux_api::shared_port::SharedListener;
 use pollux_io::link;
 use pollux_io::link::{LinkReader, LinkSender};
 use pollux_protocol::pairing::AUTH_TIMEOUT;
@@ -36,6 +37,23 @@ pub(crate) struct AuthenticatedPeer {
     pub session: PairingSession,
 }
 
+/// Where the connections of peers arrive.
+#[derive(Debug)]
+pub(crate) enum ListenSocket {
+    Own(TcpListener),
+    /// The port of the host's daemon.
+    Shared(SharedListener),
+}
+
+impl ListenSocket {
+    fn accept(&self) -> std::io::Result<(TcpStream, SocketAddr)> {
+        match self {
+            Self::Own(listener) => listener.accept(),
+            Self::Shared(listener) => listener.accept(),
+        }
+    }
+}
+
 /// A listening socket and its threads.
 #[derive(Debug)]
 pub(crate) struct Listener {
@@ -46,7 +64,7 @@ pub(crate) struct Listener {
 impl Listener {
     /// Starts accepting the peers that `policy` admits. `authenticate` runs the pairing handshake up to the
     /// peer's `Hello`.
-    pub(crate) fn open<M>(listener: TcpListener, policy: Policy, authenticate: M) -> Result<Self>
+    pub(crate) fn open<M>(listener: ListenSocket, policy: Policy, authenticate: M) -> Result<Self>
     where
         M: Fn(LinkSender, LinkReader) -> Result<PairingSession> + Send + Sync + 'static,
     {
@@ -55,7 +73,6 @@ impl Listener {
         let connections = Arc::default();
         let authenticate = Arc::new(authenticate);
         let acceptor = Acceptor { is_busy: is_busy.clone(), policy, connections, authenticate, sender };
-        listener.set_nonblocking(false).context("cannot listen")?;
         std::thread::Builder::new().name("listener".into()).spawn(move || acceptor.serve(&listener))?;
         Ok(Self { is_busy, peers })
     }
@@ -102,7 +119,7 @@ impl<M> Acceptor<M>
 where
     M: Fn(LinkSender, LinkReader) -> Result<PairingSession> + Send + Sync + 'static,
 {
-    fn serve(&self, listener: &TcpListener) {
+    fn serve(&self, listener: &ListenSocket) {
         loop {
             while self.connections.load(Ordering::Acquire) >= MAX_CONNECTIONS {
                 std::thread::sleep(ACCEPT_RETRY_INTERVAL);
@@ -218,7 +235,7 @@ mod tests {
     fn idle_peers_do_not_block_and_late_peers_get_busy() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
         let address = listener.local_addr().expect("get the local address");
-        let listener = Listener::open(listener, Policy::default(), move |link, reader| {
+        let listener = Listener::open(ListenSocket::Own(listener), Policy::default(), move |link, reader| {
             let found = ClaimLookup { arbiter: [0; 16], holder: Some("a".into()), is_superseded: false };
             Ok(pairing::authenticate(link, reader, BackupRequirements::default(), |_| Ok((found, Some(SECRET))))?)
         })

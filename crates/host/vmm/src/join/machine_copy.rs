@@ -480,7 +480,7 @@ mod tests {
     fn late_cancellation_keeps_the_snapshot_of_another_job() {
         let machine = Machine::Riscv(VmSpec { kernel: Some(TINY_KERNEL.into()), ..VmSpec::default() });
         let spec = Spec { machine, memory: Some(ByteSize(16 << 20)), ..Spec::default() };
-        let machine = crate::machine::factory(&spec).boot(&spec, &[]).expect("boot the machine");
+        let machine = crate::machine::factory(&spec).boot(&spec, &[], None).expect("boot the machine");
         let settings = crate::settings::settings(&spec);
         let now = clock::now();
         let protocol = Primary::new_unprotected(settings.protocol.clone(), Generation(1), now, Lsn(1));

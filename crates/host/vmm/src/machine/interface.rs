@@ -48,6 +48,8 @@ pub trait HostedMachine: CowSnapshot + Any {
 pub trait GuestProcess {
     /// Returns the digest, in hexadecimal, of the *runner*: the program that contains the library OS.
     fn runner_digest(&self) -> String;
+    /// Returns the CPU features that the guest may use.
+    fn cpu(&self) -> Option<pollux_types::CpuFeatures>;
     /// See [`pollux_native::NativeMachine::request_upgrade`].
     fn request_upgrade(&mut self, runner: Option<pollux_native::runner::Runner>);
     /// Advances that request, and returns its result once.
@@ -105,8 +107,14 @@ pub trait MachineFactory {
 
     /// Creates the missing disk images of the specification, where the type of machine allows that.
     fn create_disks(&self) -> Result<()>;
-    /// Builds the machine in its initial state. `disk_bytes` has the size of each disk, by slot.
-    fn boot(&self, spec: &Spec, disk_bytes: &[u64]) -> Result<AnyMachine>;
+    /// Builds the machine in its initial state. `disk_bytes` has the size of each disk, by slot. `common_cpu` is
+    /// [`HostSettings::common_cpu`].
+    fn boot(
+        &self,
+        spec: &Spec,
+        disk_bytes: &[u64],
+        common_cpu: Option<&pollux_types::CpuFeatures>,
+    ) -> Result<AnyMachine>;
     /// Returns a builder that restores the machine from the snapshot that a primary sends.
     fn builder(&self, spec: &Spec, memory: Box<dyn MemorySource>) -> Result<AnyBuilder>;
     /// Returns whether the machine has an exec agent, the service in the library OS that implements `pollux exec`.

@@ -44,17 +44,23 @@ impl MachineFactory for Native {
         Ok(())
     }
 
-    fn boot(&self, spec: &Spec, disk_bytes: &[u64]) -> Result<AnyMachine> {
+    fn boot(
+        &self,
+        spec: &Spec,
+        disk_bytes: &[u64],
+        common_cpu: Option<&pollux_types::CpuFeatures>,
+    ) -> Result<AnyMachine> {
         let model = match self.cpu {
-            CpuModel::Host => pollux_native::CpuModel::Host,
+            CpuModel::Cluster | CpuModel::Host => pollux_native::CpuModel::Host,
             CpuModel::V2 => pollux_native::CpuModel::V2,
             CpuModel::V3 => pollux_native::CpuModel::V3,
         };
+        let limit = common_cpu.filter(|_| self.cpu != CpuModel::Host).cloned();
         let mut machine = match &self.snapshot {
             Some(path) => restore(path, spec, self.cpu_count(), disk_bytes)?,
             None => {
                 let (config, root) = libos_config(self, spec, disk_bytes)?;
-                NativeMachine::new(config, root, model)?
+                NativeMachine::new(config, root, pollux_native::CpuChoice { model, limit })?
             }
         };
         if self.trace {
@@ -136,6 +142,10 @@ impl HostedMachine for NativeMachine {
 impl GuestProcess for NativeMachine {
     fn runner_digest(&self) -> String {
         self.runner().to_string()
+    }
+
+    fn cpu(&self) -> Option<pollux_types::CpuFeatures> {
+        self.cpu_features()
     }
 
     fn request_upgrade(&mut self, runner: Option<pollux_native::runner::Runner>) {

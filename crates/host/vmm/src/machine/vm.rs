@@ -21,7 +21,7 @@ impl MachineFactory for VmSpec {
         if is_kvm(spec) { kvm::prepare_process(host) } else { Ok(()) }
     }
 
-    fn boot(&self, spec: &Spec, disk_bytes: &[u64]) -> Result<AnyMachine> {
+    fn boot(&self, spec: &Spec, disk_bytes: &[u64], _: Option<&pollux_types::CpuFeatures>) -> Result<AnyMachine> {
         let boot = if is_kvm(spec) { kvm::boot } else { riscv::boot };
         boot(self, spec, Hardware::new(self, spec, disk_bytes))
     }

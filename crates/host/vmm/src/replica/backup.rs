@@ -3,7 +3,8 @@
 use crate::election::claim::ElectionState;
 use crate::hints::error_line;
 use crate::host_io::devices::{self, Images};
-use crate::join::listener::{AuthenticatedPeer, Listener};
+use crate::host_settings::HostSettings;
+use crate::join::listener::{AuthenticatedPeer, ListenSocket, Listener};
 use crate::join::pairing::{self, BackupRequirements, ClaimLookup, PairingSession};
 use crate::join::receiver::{Receiver, offered_spec};
 use crate::machine::AnyMachine;
@@ -12,6 +13,7 @@ use crate::settings::settings;
 use crate::sys::file_memory::FileMemory;
 use crate::sys::merged_memory::MergeableMemory;
 use anyhow::{Context as _, Result};
+use pollux_api::shared_port::{self, SharedListener};
 use pollux_api::spec::{Machine, StrategyKind};
 use pollux_api::{Role, Spec, describe};
 use pollux_arbiter::{Arbiter, MAX_GENERATION, Secret};
@@ -37,14 +39,24 @@ struct ReceivedWorkload {
     memory: Option<FileMemory>,
 }
 
+/// Returns the socket for `listen`, and the address at which a primary reaches it.
+fn bind(listen: &str, host: &HostSettings) -> Result<(ListenSocket, String)> {
+    let Some(name) = shared_port::name_in(listen) else {
+        let socket = TcpListener::bind(listen)?;
+        let address = socket.local_addr()?.to_string();
+        return Ok((ListenSocket::Own(socket), address));
+    };
+    let host_dir = host.host_dir.as_ref().context("no daemon has started this replica")?;
+    Ok((ListenSocket::Shared(SharedListener::bind(host_dir, name)?), listen.into()))
+}
+
 /// Waits at `listen` until a primary has sent the workload. Returns `None` if the replica is stopped before that.
 pub(crate) fn join(
     context: &mut ReplicaContext,
     listen: &str,
 ) -> Result<Option<(Replicator<AnyMachine>, ElectionState)>> {
     let store = context.host.store.clone().context("cannot start a backup without a store")?;
-    let socket = TcpListener::bind(listen).with_context(|| format!("cannot listen on {listen}"))?;
-    let address = socket.local_addr()?;
+    let (socket, address) = bind(listen, &context.host).with_context(|| format!("cannot listen on {listen}"))?;
     let arbiter = store.open(&context.host.policy)?;
     context.open_console()?;
     let lookup_store = arbiter.clone();
@@ -55,7 +67,7 @@ pub(crate) fn join(
     })?;
     let mut status = context.io.status.lock();
     status.role = Role::Waiting;
-    status.listen = Some(address.to_string());
+    status.listen = Some(address.clone());
     drop(status);
     tracing::info!(%address, "waiting for a primary");
     let received = loop {

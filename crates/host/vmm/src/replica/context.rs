@@ -132,6 +132,7 @@ impl ReplicaContext {
     /// Starts accepting requests to copy `machine` to a backup or a snapshot. Its disks must be attached.
     pub(crate) fn accept_joins(&mut self, machine: &mut AnyMachine, claim: Option<&ElectionState>) -> Result<()> {
         self.io.status.lock().runner = machine.guest_process().map(|process| process.runner_digest());
+        self.io.status.lock().cpu = machine.guest_process().and_then(|process| process.cpu());
         let identity = match claim {
             Some(claim) => Identity::from_claim(claim),
             None => Identity::without_store(&self.spec.name, self.host.new_process_name()),

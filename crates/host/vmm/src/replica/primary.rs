@@ -100,7 +100,7 @@ fn boot(context: &mut ReplicaContext) -> Result<(AnyMachine, Option<ElectionStat
         context.switch = Some(switch);
     }
     let disk_bytes: Vec<u64> = images.iter().map(|(_, image)| image.bytes()).collect();
-    let mut machine = factory.boot(&spec, &disk_bytes)?;
+    let mut machine = factory.boot(&spec, &disk_bytes, host.common_cpu.as_ref())?;
     machine.attach(&context.io)?;
     devices::attach_disks(&spec, images, &mut context.io)?;
     devices::attach_nets(machine.nics(), &spec, host, &mut context.io)?;

@@ -30,7 +30,7 @@ use crate::image::Image;
 use crate::ipc::{GuestRequest, GuestResponse, RunReport, RunnerStop, ScheduledInput};
 use crate::memory_file;
 use crate::memory_usage::{MemoryEvent, ResidentSizeCache};
-use crate::model::CpuModel;
+use crate::model::CpuChoice;
 use crate::output_hash::OutputHasher;
 use crate::preemption::{PreemptionEvent, PreemptionPolicy};
 use crate::runner::{RunnerError, RunnerId, RunnerStore};
@@ -161,26 +161,32 @@ fn unexpected_response() -> BuildError {
 impl NativeMachine {
     /// Creates a machine with this host's current runner and no step executed. `root` holds the bytes
     /// of `libos_config.root`.
-    pub fn new(libos_config: LibosConfig, root: Arc<Image>, model: CpuModel) -> Result<Self, BuildError> {
+    pub fn new(libos_config: LibosConfig, root: Arc<Image>, cpu: CpuChoice) -> Result<Self, BuildError> {
         let hardware = Hardware { ram_bytes: libos_config.max_memory, cpu: Vec::new() };
         let files = WorkerFiles { runner: RunnerStore::get().current()?, root };
-        Self::create(MachineConfig::new(&libos_config, &hardware), files, Some(model))
+        Self::create(MachineConfig::new(&libos_config, &hardware), files, Some(cpu))
     }
 
-    /// Without `model`, the machine gets the CPU in `config`.
+    /// Without `choice`, the machine gets the CPU in `config`.
     pub(crate) fn create(
         config: MachineConfig,
         files: WorkerFiles,
-        model: Option<CpuModel>,
+        choice: Option<CpuChoice>,
     ) -> Result<Self, BuildError> {
         let (libos_config, hardware) = config.clone().into_parts(files.root.clone());
-        let cpu = model.is_none().then_some(hardware.cpu);
-        let request = GuestRequest::Create { config: Box::new(config), cpu, model: model.unwrap_or_default() };
+        let cpu = choice.is_none().then_some(hardware.cpu);
+        let request = GuestRequest::Create { config: Box::new(config), cpu, choice: choice.unwrap_or_default() };
         let options = PoolOptions { kind: PoolKind::Full, cpus: libos_config.cpus, preserves_file: false };
         let mut pool = WorkerPool::start(memory_file::create()?, files, options)?;
         pool.send_first(&request)?;
         let GuestResponse::Created { cpu } = pool.receive_first(None)? else { return Err(unexpected_response()) };
         Ok(Self::from_parts(libos_config, Hardware { cpu, ..hardware }, pool))
+    }
+
+    /// Returns the CPU features that the programs may use.
+    #[must_use]
+    pub fn cpu_features(&self) -> Option<pollux_types::CpuFeatures> {
+        Some(crate::cpu::Cpu::decode(&self.hardware.cpu)?.features())
     }
 
     /// Resumes a machine from a copy of its memory file.

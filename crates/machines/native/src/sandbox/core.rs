@@ -21,13 +21,13 @@ pub(crate) use parallel::Wakeups;
 pub(crate) use preempt::BackgroundThread;
 
 use crate::control_event::{ControlEvent, VolumeResize};
+use crate::cpu::Cpu;
 use crate::ipc::{MeasurementRequest, RunOptions, RunReport, RunnerStop};
 use crate::memory_usage::{MemoryEvent, Victim};
 use crate::output_hash::Writer;
 use crate::preemption::DirtyRange;
 use crate::sandbox::clock::ClockReader;
 use crate::sandbox::counter::Counters;
-use crate::sandbox::cpu::Cpu;
 use crate::sandbox::patch::{BYTES_BEFORE, BYTES_FROM_SITE, Stubs};
 use crate::sandbox::platform::Platform;
 use crate::sandbox::sys::enter::{self, COUNTER_PASSES, COUNTER_STUB, ENTRY_CANCELLED, INTERRUPTED, Trap};

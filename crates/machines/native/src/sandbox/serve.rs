@@ -6,12 +6,13 @@
 
 mod parallel;
 
+use crate::cpu::Cpu;
 use crate::ipc::{GuestRequest, GuestResponse};
 use crate::mailbox::{self, Mailbox, StopCause, Word, WorkerState};
 use crate::memory_file::CowBounds;
 use crate::sandbox::core::{BackgroundThread, Core, RunEnd, StateEncoding};
-use crate::sandbox::cpu::Cpu;
 use crate::sandbox::host_clock::HostClock;
+use crate::sandbox::host_cpu::host_cpu;
 use crate::sandbox::sys::heap::{self, with_machine_heap};
 use crate::sandbox::sys::memory::{self, MappedRootImage};
 use crate::sandbox::sys::{enter, launcher, sandbox, vectors};
@@ -68,7 +69,7 @@ fn serve(index: usize, root_bytes: usize, encoding: StateEncoding) -> io::Result
     if index == 0 {
         // This and the host's CPU description take milliseconds, which must not follow the first request of an upgrade.
         code::initialize();
-        let host = Cpu::of_host();
+        let host = host_cpu();
         worker.mailbox.wait_for_token(index);
         if mapped.is_ok() {
             worker.set_snapshot(worker.mailbox.get(Word::Snapshot));
@@ -339,8 +340,12 @@ impl Worker {
     /// Creates or resumes the machine. The error is a message for the user.
     fn start(&self, request: GuestRequest, root: MappedRootImage, host: &Cpu) -> Result<GuestResponse, String> {
         match request {
-            GuestRequest::Create { config, cpu, model } => {
-                let cpu = cpu.map_or_else(|| Some(host.as_model(model)), |bytes| Cpu::decode(&bytes));
+            GuestRequest::Create { config, cpu, choice } => {
+                let cpu = match (cpu, &choice.limit) {
+                    (Some(bytes), _) => Cpu::decode(&bytes),
+                    (None, Some(limit)) => Some(host.limited_to(limit).as_model(choice.model)),
+                    (None, None) => Some(host.as_model(choice.model)),
+                };
                 let cpu = cpu.ok_or("unsupported CPU description in the snapshot; create the snapshot again")?;
                 self.confine_for(&cpu, host)?;
                 with_machine_heap(|| {
@@ -387,6 +392,14 @@ impl Worker {
 
     /// Checks that the host supports the guest's CPU, and sandboxes this process for it.
     fn confine_for(&self, cpu: &Cpu, host: &Cpu) -> Result<(), String> {
+        let missing = host.features().missing_for_level_2();
+        if !missing.is_empty() {
+            return Err(format!(
+                "the host CPU lacks features of x86-64-v2, which native workloads need: {}; \
+                 if this host is a VM, set its CPU type to \"x86-64-v2-AES\" or \"host\"",
+                missing.join(", ")
+            ));
+        }
         let differences = cpu.differences(host);
         if !differences.is_empty() {
             return Err(format!(

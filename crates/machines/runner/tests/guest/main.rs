@@ -12,7 +12,7 @@ mod upgrades;
 
 use pollux_libos::LibosConfig;
 use pollux_machine::{HeapMemory, Machine, Preempt, Replayable, Restore, RestoreBuilder, SnapshotChunks, StopReason};
-use pollux_native::{CpuModel, Image, NativeMachine};
+use pollux_native::{CpuChoice, Image, NativeMachine};
 use pollux_types::{ClockRate, Digest, Icount, Input, Output};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -121,7 +121,7 @@ fn create_machine_with_cpus(program: &Path, args: &[&str], cpus: u32) -> NativeM
         log_bytes: 4096,
         volumes: Vec::new(),
     };
-    NativeMachine::new(libos_config, root, CpuModel::Host).expect("create the machine")
+    NativeMachine::new(libos_config, root, CpuChoice::default()).expect("create the machine")
 }
 
 /// Runs to `end`, at most `steps` at a time. Returns the console output, and the exit status if the workload has exited.

@@ -10,11 +10,10 @@ use pollux_protocol::ClaimResult;
 use pollux_trust::{HANDSHAKE_TIMEOUT, Policy, Service};
 use pollux_types::Generation;
 use std::io;
-use std::net::ToSocketAddrs;
 
 pub(super) struct Handshake<'a> {
     pub(super) policy: &'a Policy,
-    /// `HOST:PORT` of the backup.
+    /// The backup's address; see [`pollux_api::shared_port::connect`].
     pub(super) address: &'a str,
     pub(super) copy_handle: &'a CopyHandle,
     /// `None` if the receiver takes a snapshot.
@@ -24,14 +23,8 @@ pub(super) struct Handshake<'a> {
 }
 
 fn connect(address: &str, policy: &Policy) -> io::Result<(LinkSender, LinkReader)> {
-    let mut error = io::Error::new(io::ErrorKind::NotFound, "no such host");
-    for address in address.to_socket_addrs()? {
-        match policy.connect(address, Service::Replication, HANDSHAKE_TIMEOUT) {
-            Ok(channel) => return link::split(channel),
-            Err(cause) => error = io::Error::other(cause),
-        }
-    }
-    Err(error)
+    let socket = pollux_api::shared_port::connect(address, HANDSHAKE_TIMEOUT)?;
+    link::split(policy.connect_on(socket, Service::Replication, HANDSHAKE_TIMEOUT).map_err(io::Error::other)?)
 }
 
 impl PrimaryHost for Handshake<'_> {

@@ -3,13 +3,12 @@
 //! Source: Intel SDM, volume 1, chapter 13.
 
 use super::enter::{INITIAL_MXCSR, SseState, set_sse, sse};
+use crate::cpu::OSXSAVE;
 use std::arch::asm;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 /// The XSAVE components available to the guest: x87, SSE, AVX and the three of AVX-512.
 const COMPONENTS: u64 = 0xe7;
-/// The bit in ECX of `cpuid` leaf 1 that tells that programs may use `xsave`.
-pub(crate) const OSXSAVE: u32 = 1 << 27;
 /// x87 and SSE, which are all that `fxsave` stores.
 const LEGACY_COMPONENTS: u32 = 3;
 /// Size of the `xsave` area with and without AVX-512.

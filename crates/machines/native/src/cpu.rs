@@ -7,15 +7,12 @@
 //! Source: Intel SDM, volume 2, `CPUID`; AMD APM, volume 3, appendix E.
 
 use crate::model::CpuModel;
-use crate::sandbox::cpu_features::FEATURE_WORDS;
-use crate::sandbox::sys::sandbox::supports_cpuid_faulting;
-use crate::sandbox::sys::vectors::{OSXSAVE, components, cpuid};
+use pollux_types::{CpuFeatures, FEATURE_WORDS, FeatureWord};
 use serde::{Deserialize, Serialize};
 
-/// Highest leaf queried, in both the basic and the extended range.
-const MAX_LEAF: u32 = 0x20;
-const EXTENDED: u32 = 0x8000_0000;
-const MAX_SUBLEAVES: u32 = 16;
+/// The bit in ECX of `cpuid` leaf 1 that tells that programs may use `xsave`.
+pub(crate) const OSXSAVE: u32 = 1 << 27;
+const XSAVE_LEAF: u32 = 0xd;
 
 /// Leaf, subleaf and the four result registers.
 type CpuidEntry = (u32, u32, [u32; 4]);
@@ -23,11 +20,11 @@ type CpuidEntry = (u32, u32, [u32; 4]);
 /// The CPU as the guest sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Cpu {
-    entries: Vec<CpuidEntry>,
+    pub(crate) entries: Vec<CpuidEntry>,
     /// The XSAVE state components in signal frames.
-    components: u64,
+    pub(crate) components: u64,
     /// The host can make `cpuid` fault, so the guest's code may hold it unpatched.
-    has_cpuid_faulting: bool,
+    pub(crate) has_cpuid_faulting: bool,
 }
 
 /// The encoding in a machine config. Changing it requires a new config version (`initial`).
@@ -38,65 +35,11 @@ struct CpuV1 {
     has_cpuid_faulting: bool,
 }
 
-fn has_subleaves(leaf: u32) -> bool {
+pub(crate) fn has_subleaves(leaf: u32) -> bool {
     matches!(leaf, 4 | 7 | 0xd | 0x12 | 0x18 | 0x8000_001d | 0x8000_0020)
 }
 
-/// Removes host-specific and non-deterministic information from a `cpuid` result.
-fn sanitize(leaf: u32, subleaf: u32, [a, b, c, d]: [u32; 4]) -> [u32; 4] {
-    // One core with one thread.
-    const CACHE_SHARERS: u32 = 0x03ff_c000;
-    match (leaf, subleaf) {
-        // No APIC id; no RDRAND, no performance capabilities, no TSC deadline, no hypervisor.
-        (1, _) => [a, b & 0xffff | 1 << 16, c & !(1 << 30 | 1 << 15 | 1 << 24 | 1 << 31), d & !(1 << 28)],
-        (4, _) => [a & !(CACHE_SHARERS | 0xfc00_0000), b, c, d],
-        // No FSGSBASE (the auxiliary vector does not announce it), HLE, RTM, RDSEED, PT, PKU, WAITPKG, RDPID, shadow stacks or AMX.
-        (7, 0) => [
-            a,
-            b & !(1 | 1 << 4 | 1 << 11 | 1 << 12 | 1 << 18 | 1 << 25),
-            c & !(1 << 3 | 1 << 4 | 1 << 5 | 1 << 7 | 1 << 22),
-            d & !(1 << 11 | 1 << 13 | 1 << 20 | 1 << 22 | 1 << 24 | 1 << 25),
-        ],
-        (0xd, 0) => {
-            let bytes = if components() >> 5 == 0 { 832 } else { 2688 };
-            [components() as u32, bytes, bytes, 0]
-        }
-        // Keep `xsaveopt` and `xsavec`.
-        (0xd, 1) => [a & 3, if components() >> 5 == 0 { 832 } else { 2688 }, 0, 0],
-        (0xd, subleaf) if subleaf < 8 && components() >> subleaf & 1 != 0 => [a, b, c, d],
-        // Hide monitoring, topology, SGX, tracing, frequencies and the remaining subleaves.
-        (5 | 6 | 0xa | 0xb | 0xd | 0xf | 0x10 | 0x12..=0x1f, _) => [0; 4],
-        // No topology extensions, SVM or monitoring.
-        (0x8000_0001, _) => [a, b, c & !(1 << 2 | 1 << 3 | 1 << 10 | 1 << 22 | 1 << 29), d],
-        // No RDPRU.
-        (0x8000_0008, _) => [a, b & !(1 << 4), 0, 0],
-        (0x8000_000a | 0x8000_001b | 0x8000_001c | 0x8000_001e..=0x8000_0020, _) => [0; 4],
-        (0x8000_001d, _) => [a & !CACHE_SHARERS, b, c, d],
-        _ => [a, b, c, d],
-    }
-}
-
 impl Cpu {
-    pub(crate) fn of_host() -> Self {
-        let mut entries = Vec::new();
-        for base in [0, EXTENDED] {
-            let [last, ..] = cpuid(base, 0);
-            for leaf in base..=last.min(base + MAX_LEAF) {
-                for subleaf in 0..if has_subleaves(leaf) { MAX_SUBLEAVES } else { 1 } {
-                    let registers = match (leaf, subleaf) {
-                        (0 | EXTENDED, _) => {
-                            let [_, b, c, d] = cpuid(leaf, 0);
-                            [last.min(base + MAX_LEAF), b, c, d]
-                        }
-                        _ => sanitize(leaf, subleaf, cpuid(leaf, subleaf)),
-                    };
-                    entries.push((leaf, subleaf, registers));
-                }
-            }
-        }
-        Self { entries, components: components(), has_cpuid_faulting: supports_cpuid_faulting() }
-    }
-
     /// Returns this CPU with the features of `model`, whether or not the host has them. It keeps the host's
     /// instructions for AES and for carry-less multiplication.
     pub(crate) fn as_model(&self, model: CpuModel) -> Self {
@@ -182,27 +125,43 @@ impl Cpu {
         }
     }
 
-    /// Returns what `host` lacks of this CPU, as far as a program can observe it. Features have Linux's names.
+    /// Returns what a program can observe of this CPU.
+    pub(crate) fn features(&self) -> CpuFeatures {
+        let bits = |word: &FeatureWord| self.lookup(word.leaf, word.subleaf)[word.register] & !word.ignored_mask();
+        CpuFeatures {
+            vendor: self.vendor(),
+            words: FEATURE_WORDS.iter().map(bits).collect(),
+            xsave_components: self.components,
+            shows_xsave_layout: self.lookup(1, 0)[2] & OSXSAVE != 0 && self.lookup(XSAVE_LEAF, 0) != [0; 4],
+            has_cpuid_faulting: self.has_cpuid_faulting,
+        }
+    }
+
+    /// Returns what `host` lacks of this CPU.
     pub(crate) fn differences(&self, host: &Self) -> Vec<String> {
-        // The results of some instructions (`rcpps`) depend on the vendor.
-        if self.vendor() != host.vendor() {
-            return vec![format!("the vendor {}", self.vendor())];
+        self.features().differences(&host.features())
+    }
+
+    /// Returns this CPU without the features that `limit` lacks. A limit of another vendor changes nothing.
+    pub(crate) fn limited_to(&self, limit: &CpuFeatures) -> Self {
+        let mut cpu = self.clone();
+        if limit.vendor != self.vendor() {
+            return cpu;
         }
-        let mut differences = Vec::new();
-        for word in FEATURE_WORDS {
-            let [required, available] = [self, host].map(|cpu| cpu.lookup(word.leaf, word.subleaf)[word.register]);
-            let missing = required & !available & !word.ignored_mask();
-            differences.extend((0..u32::BITS).filter(|bit| missing >> bit & 1 != 0).map(|bit| word.name(bit)));
+        let common = self.features().common_with(limit);
+        cpu.components = common.xsave_components;
+        cpu.has_cpuid_faulting = common.has_cpuid_faulting;
+        for (leaf, subleaf, registers) in &mut cpu.entries {
+            for (index, word) in FEATURE_WORDS.iter().enumerate() {
+                if (word.leaf, word.subleaf) == (*leaf, *subleaf) {
+                    registers[word.register] &= common.word(index) | word.ignored_mask();
+                }
+            }
+            if *leaf == XSAVE_LEAF && !common.shows_xsave_layout {
+                *registers = [0; 4];
+            }
         }
-        if self.has_cpuid_faulting && !host.has_cpuid_faulting {
-            differences.push("cpuid_fault".into());
-        }
-        // A program sizes its `xsave` areas by leaf 0xd, and the instruction writes the host's components.
-        let needs_same_components = self.lookup(1, 0)[2] & OSXSAVE != 0 && self.lookup(0xd, 0) != [0; 4];
-        if self.components & !host.components != 0 || needs_same_components && self.components != host.components {
-            differences.push(format!("the XSAVE components {:#x} (it has {:#x})", self.components, host.components));
-        }
-        differences
+        cpu
     }
 
     fn vendor(&self) -> String {
@@ -214,12 +173,6 @@ impl Cpu {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    impl Cpu {
-        fn is_supported_by(&self, host: &Self) -> bool {
-            self.differences(host).is_empty()
-        }
-    }
 
     #[test]
     fn only_what_a_program_can_use_is_compared() {
@@ -235,53 +188,12 @@ mod tests {
     }
 
     #[test]
-    fn cpuid_hides_apic_id_and_hardware_rng() {
-        let cpu = Cpu::of_host();
-        let [_, b, c, _] = cpu.lookup(1, 0);
-        assert_eq!((b >> 24, c >> 30 & 1), (0, 0));
-        assert_eq!(cpu.lookup(7, 0)[1] >> 18 & 1, 0);
-        assert_eq!(sanitize(0x8000_0008, 0, [u32::MAX; 4])[1] >> 4 & 1, 0, "RDPRU");
-        assert_eq!(sanitize(7, 0, [u32::MAX; 4])[3] >> 24 & 1, 0, "AMX");
-        assert_eq!(cpu.lookup(0x7777_7777, 0), [0; 4]);
-        assert!(cpu.is_supported_by(&cpu.clone()));
-        let mut reduced = cpu.clone();
-        for entry in reduced.entries.iter_mut().filter(|entry| entry.0 == 1) {
-            entry.2[3] &= !(1 << 26);
-        }
-        assert!(reduced.is_supported_by(&cpu) && !cpu.is_supported_by(&reduced));
-    }
-
-    #[test]
-    fn each_cpu_is_a_core_with_its_own_apic_id() {
-        let cpu = Cpu::of_host();
-        assert_eq!(cpu.lookup_on(1, 0, 0, 1), cpu.lookup(1, 0));
-        assert_eq!(cpu.lookup_on(1, 0, 2, 3)[1] >> 16, 2 << 8 | 4);
-        assert_eq!(cpu.lookup_on(0xb, 1, 2, 3), [2, 3, 0x201, 2]);
-    }
-
-    #[test]
-    fn only_named_models_run_on_hosts_with_more_xsave_components() {
-        let host = Cpu::of_host();
-        let wider = Cpu { components: host.components | 1 << 17, ..host.clone() };
-        let [v2, v3] = [CpuModel::V2, CpuModel::V3].map(|model| host.as_model(model));
-        assert!(v2.is_supported_by(&wider) && !host.is_supported_by(&wider));
-        assert!(v2.is_supported_by(&v3) && !v3.is_supported_by(&v2));
-    }
-
-    #[test]
     fn level_2_runs_on_the_generic_virtual_cpu() {
         // `qemu64,+popcnt,+pni,+sse4.1,+sse4.2,+ssse3`
         let entries = vec![(1, 0, [0, 0, 0x0098_2201, 0x078b_fbfd]), (0x8000_0001, 0, [0, 0, 1, 0x2191_abfd])];
         let generic = Cpu { entries, components: 3, has_cpuid_faulting: false };
         assert_eq!(generic.as_model(CpuModel::V2).differences(&generic), [""; 0]);
         assert!(generic.as_model(CpuModel::V3).differences(&generic).contains(&"avx".into()));
-    }
-
-    #[test]
-    fn unpatched_cpuid_needs_a_host_that_traps_it() {
-        let [with, without] = [true, false].map(|has_cpuid_faulting| Cpu { has_cpuid_faulting, ..Cpu::of_host() });
-        assert!(without.is_supported_by(&with) && !with.is_supported_by(&without));
-        assert!(!with.as_model(CpuModel::V2).has_cpuid_faulting);
     }
 
     #[test]
