@@ -4,9 +4,7 @@
 # removal. Needs root, systemd-nspawn and redis-cli.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-deb=$(realpath target/package/pollux_*.deb)
-work=$(mktemp -d)
-net=pollux-package-$$
+. tests/package/common.sh
 cgroup=$(findmnt --noheadings --first-only --types cgroup2 --output TARGET)$(sed -n 's/^0:://p' /proc/self/cgroup)/$net
 declare -A containers
 boots=0
@@ -19,12 +17,6 @@ cleanup() {
     rm -rf "$work"
 }
 trap cleanup EXIT
-
-# Waits up to a minute until a command succeeds.
-retry() {
-    for _ in $(seq 300); do "$@" > /dev/null 2>&1 && return; sleep 0.2; done
-    "$@"
-}
 
 on() {
     nsenter --all --target "$(pgrep -x -P "${containers[$1]}" systemd)" \
@@ -45,16 +37,12 @@ boot() {
 }
 
 # The containers have no route to a mirror, so the tutorial finds its root file system in the cache.
-system=$(target/release/pollux image build --native --packages systemd-sysv,iproute2,procps,apt,man-db)
-redis=$(target/release/pollux image build --native --packages redis-server)
+system=$("$pollux" image build --native --packages systemd-sysv,iproute2,procps,apt,man-db)
+redis=$("$pollux" image build --native --packages redis-server)
 mkdir "$work/store"
-ip netns add "$net-hub"
-ip -n "$net-hub" link add br0 up type bridge
-ip -n "$net-hub" address add 10.78.0.9/24 dev br0
+create_hub
 for host in 1 2 3; do
-    mkdir "$work/$host"
-    tar --extract --numeric-owner --file "$system" --directory "$work/$host"
-    rm -f "$work/$host"/{usr/sbin/policy-rc.d,etc/dpkg/dpkg.cfg.d/pollux}
+    unpack_system "$system" "$work/$host"
     install -D -t "$work/$host/root/.cache/pollux/roots" "$redis"
     ip netns add "$net-$host"
     ip -n "$net-$host" link set lo up
@@ -88,15 +76,15 @@ for _ in $(seq 13); do
     sleep 2
 done
 on 1 pollux run -d -p 443:6379 redis redis-server --protected-mode no
-retry ip netns exec "$net-hub" redis-cli -h 10.78.0.1 -p 443 ping
+retry in_hub redis-cli -h 10.78.0.1 -p 443 ping
 on 1 pollux rm --force redis
 on 1 pollux run -d --ip 10.78.0.50/24 -v /data -w /data redis redis-server --protected-mode no
 on 1 pollux api listen 0.0.0.0:7878
 [ "$(on 1 ps -C pollux-daemon,pollux-gateway,pollux-replica,pollux-worker -o user= | sort -u)" = pollux ]
 
 # One connection must last until the end.
-retry ip netns exec "$net-hub" redis-cli -h 10.78.0.50 ping
-coproc client { ip netns exec "$net-hub" bash -c 'exec 3<> /dev/tcp/10.78.0.50/6379; while read -r; do
+retry in_hub redis-cli -h 10.78.0.50 ping
+coproc client { in_hub bash -c 'exec 3<> /dev/tcp/10.78.0.50/6379; while read -r; do
     echo "INCR n" >&3; read -r -t 60 reply <&3; echo "${reply%?}"; done'; }
 count=0
 check() {

@@ -80,6 +80,7 @@ const STEPS: &[Step] = &[
     ("debian", "POLLUX_FAULT_ROUNDS=10 .ci/soak-tests debian"),
     ("demo-vm", "cargo run --release -- demo --vm --no-fallback"),
     ("package", "cargo xtask package; tests/package/check.sh"),
+    ("separate-kernels", "cargo xtask package; tests/package/separate-kernels.sh"),
     ("kubernetes", "cargo xtask package image; .ci/rig test"),
     ("kubernetes-power-offs", "cargo xtask package image; .ci/rig power-offs 50"),
     ("seeds", ".ci/lab simulate --seeds 1000 --from $SEED"),
