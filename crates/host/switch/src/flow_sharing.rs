@@ -57,8 +57,11 @@ impl Switch {
     /// Returns whether the change was sent. A frame for this gateway's own address finds it without one.
     fn send_change(&mut self, change: FlowChange, now: Instant) -> bool {
         let key = change.key();
+        if *key.remote.ip() == self.config.source() {
+            return false;
+        }
         let list = self.sharing.as_ref().and_then(|sharing| sharing.lists.get(key.guest.ip()));
-        let Some(&list) = list.filter(|_| *key.remote.ip() != self.config.source()) else { return false };
+        let Some(&list) = list else { return false };
         self.send_message(*key.guest.ip(), Message::Change(list, change), now);
         true
     }

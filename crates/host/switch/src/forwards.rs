@@ -63,7 +63,10 @@ impl Entry {
     }
 
     fn listen(&mut self, index: usize, gateway: &mut Gateway, poller: &Poller, now: Instant) {
-        let Some(host) = self.host.filter(|_| self.listener.is_none()) else { return };
+        if self.listener.is_some() {
+            return;
+        }
+        let Some(host) = self.host else { return };
         let listener = TcpListener::bind(host).and_then(|listener| {
             net::listen(&listener, BACKLOG)?;
             listener.set_nonblocking(true)?;

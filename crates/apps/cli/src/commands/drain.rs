@@ -53,7 +53,9 @@ pub fn run(args: DrainArgs, global: &GlobalArgs) -> Result<()> {
         result => result?,
     };
     let message = describe(&host, &connections)?;
-    if let Some(timeout) = args.wait_for_connections.filter(|_| !connections.groups.is_empty()) {
+    if let Some(timeout) = args.wait_for_connections
+        && !connections.groups.is_empty()
+    {
         let error = Error::new(ErrorCode::StateNotReached, format!("cannot wait longer than {timeout}: {message}"));
         return Err(error
             .hint("the host stays drained; close these connections, or let them end with the host")
@@ -99,7 +101,7 @@ fn wait_for_connections(
         if connections.accepts_clients == Some(true) {
             if started.elapsed() > GATEWAY_TIMEOUT {
                 let error = Error::new(ErrorCode::StateNotReached, format!("{host} still accepts new connections"));
-                return Err(error.hint("check that it reaches the store, and that nobody has undone the drain"));
+                return Err(error.hint("check that it reaches the store, and that the drain was not undone"));
             }
             std::thread::sleep(POLL_INTERVAL);
         } else if connections.groups.is_empty() || timeout.is_none_or(|timeout| started.elapsed() >= timeout.0) {

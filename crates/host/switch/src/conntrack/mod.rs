@@ -384,7 +384,10 @@ impl Conntrack {
     /// Decides where an IPv4 frame of `guest` goes, whose `destination` is no workload and no other gateway.
     pub(crate) fn route(&mut self, guest: Ipv4Addr, destination: Ipv4Addr, frame: &[u8]) -> Verdict {
         let local = Verdict::To(self.address);
-        let Some(flows) = self.guests.get(&guest).filter(|_| destination != self.address) else { return local };
+        if destination == self.address {
+            return local;
+        }
+        let Some(flows) = self.guests.get(&guest) else { return local };
         let is_outside = !self.subnet.contains(destination);
         match packet::parse_flow(frame) {
             Some(FlowPacket::Tcp { source, destination, has_syn, has_ack }) => {

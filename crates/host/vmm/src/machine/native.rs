@@ -55,7 +55,7 @@ impl MachineFactory for Native {
             CpuModel::V2 => pollux_native::CpuModel::V2,
             CpuModel::V3 => pollux_native::CpuModel::V3,
         };
-        let limit = common_cpu.filter(|_| self.cpu != CpuModel::Host).cloned();
+        let limit = if self.cpu == CpuModel::Host { None } else { common_cpu.cloned() };
         let mut machine = match &self.snapshot {
             Some(path) => restore(path, spec, self.cpu_count(), disk_bytes)?,
             None => {
