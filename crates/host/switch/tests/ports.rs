@@ -98,7 +98,7 @@ fn slow_port_drops_frames_without_delaying_others() {
     let switch = start_switch(|config| config.port_queue_bytes = 256 * 1024);
     let [mut a, b, c] = connect_three_ports(&switch);
     let mut non_reader = UnixStream::connect(&switch.bound.listen).unwrap();
-    non_reader.write_all(b"PLXP\x04\0\0\0").unwrap();
+    non_reader.write_all(b"PLXP\x05\0\0\0").unwrap();
     std::thread::sleep(QUIET_PERIOD);
     for _ in 0..2000 {
         // A heartbeat, without which the switch would disconnect the port.
@@ -130,12 +130,12 @@ fn slow_port_drops_frames_without_delaying_others() {
 #[test]
 fn protocol_violation_closes_only_that_port() {
     let switch = start_switch(|_| {});
-    let hello = b"PLXP\x04\0\0\0";
+    let hello = b"PLXP\x05\0\0\0";
     let oversize = [&hello[..], &(MAX_FRAME_BYTES as u32 + 1).to_le_bytes()].concat();
     let giant = [&hello[..], &u32::MAX.to_le_bytes(), &[0; 1000]].concat();
     let runt = [&hello[..], &13u32.to_le_bytes(), &[0; 13]].concat();
     let garbage: Vec<u8> = (0..100_000u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
-    let next_version = b"PLXP\x05\0\0\0";
+    let next_version = b"PLXP\x06\0\0\0";
     for bytes in [&oversize[..], &giant, &runt, &garbage, b"GET / HTTP/1.1\r\n\r\n", next_version] {
         let mut stream = UnixStream::connect(&switch.bound.listen).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
