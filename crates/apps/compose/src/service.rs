@@ -73,8 +73,7 @@ fn read_key<'a>(scope: Scope<'a>, draft: &mut Draft<'a>, key: &str, node: &'a No
             draft.labels.extend(node.assignments()?.into_iter().map(|(name, value)| (name, value.unwrap_or_default())));
         }
         "label_file" => draft.labels.extend(read_env_files(node)?),
-        // The standard input is always open.
-        "stdin_open" => _ = node.flag()?,
+        "stdin_open" => container.runtime.stdin_open = node.flag()?,
         "attach" if !node.flag()? => draft.note("`attach: false` has no effect; `up` without -d shows all output"),
         "profiles" => _ = node.texts()?,
         // `develop` is only for `docker compose watch`. The others are read with related keys.

@@ -78,6 +78,7 @@ fn every_key_reaches_the_specification() {
         "init=true",
         "read-only=true",
         "tty=true",
+        "stdin-open=true",
         "no-new-privileges=true",
         "pids-limit=50",
         "soft=200hard=300",

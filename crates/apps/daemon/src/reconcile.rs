@@ -10,6 +10,7 @@ mod fallback;
 mod findings;
 pub(crate) mod health;
 pub(crate) mod heartbeats;
+mod http_check;
 mod limit_events;
 mod local;
 pub(crate) mod report;

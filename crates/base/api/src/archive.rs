@@ -6,7 +6,7 @@
 
 use crate::Spec;
 use crate::error::Error;
-use crate::spec::{DiskMode, Machine};
+use crate::spec::{BootFile, DiskMode, Machine};
 use pollux_fs::file_digest;
 use std::fs::File;
 use std::io::{self, Write};
@@ -78,9 +78,7 @@ impl Archive {
     pub fn new(spec: &Spec) -> Result<Self, Error> {
         let mut spec = spec.clone();
         let mut files = Vec::new();
-        for file in spec.machine.boot_files_mut() {
-            add_file(&mut files, &file.entry, file.path)?;
-        }
+        add_boot_files(&mut files, &mut spec.machine)?;
         add_disks(&mut files, &mut spec.machine)?;
         Ok(Self { spec, files })
     }
@@ -170,6 +168,29 @@ fn header(kind: EntryType, size: u64) -> Header {
     header
 }
 
+/// Containers with the same root file system get one entry.
+fn add_boot_files(files: &mut Vec<ArchiveFile>, machine: &mut Machine) -> Result<(), Error> {
+    let paths = machine.boot_files();
+    let is_in_cluster = |entry: &str| paths.iter().any(|path| path == Path::new(entry));
+    // No container has such an index.
+    let mut spare_entries = (1000..).map(|number| format!("rootfs{number}.tar")).filter(|entry| !is_in_cluster(entry));
+    let is_root = |entry: &str| entry.starts_with("rootfs");
+    for BootFile { mut entry, path, .. } in machine.boot_files_mut() {
+        if is_root(&entry) && path.is_absolute() {
+            if let Some(same) = files.iter().find(|file| is_root(&file.entry) && file.source == *path) {
+                *path = PathBuf::from(&same.entry);
+                continue;
+            }
+            // Another container keeps the file that it has shared with this one.
+            if is_in_cluster(&entry) {
+                entry = spare_entries.next().unwrap_or(entry);
+            }
+        }
+        add_file(files, &entry, path)?;
+    }
+    Ok(())
+}
+
 fn add_disks(files: &mut Vec<ArchiveFile>, machine: &mut Machine) -> Result<(), Error> {
     let disks = match machine {
         Machine::Native(native) => {
@@ -218,7 +239,7 @@ fn file_error(verb: &str, path: &Path, cause: &io::Error) -> Error {
 mod tests {
     use super::*;
     use crate::ErrorCode;
-    use crate::spec::VmSpec;
+    use crate::spec::{Container, Native, VmSpec};
 
     fn vm_with_kernel(kernel: &Path) -> Spec {
         let vm = VmSpec { kernel: Some(kernel.into()), initrd: Some("initrd".into()), ..VmSpec::default() };
@@ -240,6 +261,22 @@ mod tests {
         let expected = |kind| [(SPEC_ENTRY.into(), EntryType::Regular), ("kernel".into(), kind)];
         assert_eq!(entries(&archive, &["other".into()]), expected(EntryType::Regular));
         assert_eq!(entries(&archive, &[file_digest(kernel.path()).unwrap()]), expected(EntryType::Symlink));
+    }
+
+    #[test]
+    fn shared_root_file_system_is_sent_once_and_replaces_no_kept_one() {
+        let root = tempfile::NamedTempFile::new().unwrap();
+        let archive_of = |paths: [&Path; 2]| {
+            let containers = paths.map(|path| Container { rootfs: Some(path.into()), ..Container::default() }).into();
+            let machine = Machine::Native(Native { containers, ..Native::default() });
+            Archive::new(&Spec { machine, ..Spec::default() }).unwrap()
+        };
+        let shared = archive_of([root.path(); 2]);
+        assert_eq!(entries(&shared, &[]).len(), 2);
+        assert_eq!(shared.spec.machine.boot_files(), [Path::new("rootfs0.tar")]);
+        let changed = archive_of([root.path(), Path::new("rootfs0.tar")]);
+        assert_eq!(changed.spec.machine.boot_files(), ["rootfs1000.tar", "rootfs0.tar"].map(Path::new));
+        assert_eq!(EntryKind::of("rootfs1000.tar"), Some(EntryKind::BootFile));
     }
 
     #[test]

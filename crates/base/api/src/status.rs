@@ -449,6 +449,8 @@ pub struct ContainerStatus {
     pub failures: u32,
     /// The result of its health check. A failure stays across restarts, until a check passes.
     pub is_healthy: Option<bool>,
+    /// Why its program could not be loaded, or that its `post-start` hook has failed. It stays until a start succeeds.
+    pub start_error: Option<String>,
 }
 
 /// Where a container is in its life cycle.
@@ -459,6 +461,8 @@ pub enum ContainerState {
     /// It waits for its dependencies, or for the delay before a restart.
     #[default]
     Waiting,
+    /// Its program runs, and its `post-start` hook has yet to succeed.
+    Starting,
     Running,
     /// Its restart policy does not start it again.
     Exited,
@@ -471,9 +475,12 @@ impl std::fmt::Display for ContainerStatus {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.state.serialize(&mut *f)?;
         if let Some(status) = self.exit_status
-            && self.state != ContainerState::Running
+            && !matches!(self.state, ContainerState::Starting | ContainerState::Running)
         {
             write!(f, " (status {status})")?;
+        }
+        if let Some(error) = &self.start_error {
+            write!(f, ", {error}")?;
         }
         if let Some(is_healthy) = self.is_healthy {
             f.write_str(if is_healthy { ", healthy" } else { ", unhealthy" })?;

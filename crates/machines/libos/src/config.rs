@@ -35,6 +35,8 @@ pub struct VolumeConfig {
     pub mount_path: Vec<u8>,
     /// The archive of the host's files whose changes are applied at the start, as a range of the root image.
     pub host_files: Option<Range<usize>>,
+    /// Whether the start of the machine erases the files.
+    pub is_ephemeral: bool,
 }
 
 /// The machine config. Equal configs produce identical initial states.
@@ -81,7 +83,10 @@ impl core::fmt::Debug for LibosConfig {
 /// Additions to the files of the resolver.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ResolverConfig {
-    /// Lines for `/etc/hosts`.
+    /// The first line of `/etc/hosts`, which names the machine itself. If it is empty, the host name has a loopback
+    /// address.
+    pub own_host: String,
+    /// Further lines for `/etc/hosts`.
     pub hosts: String,
     /// Lines for `/etc/resolv.conf`. They follow the name servers that DHCP supplies.
     pub settings: String,

@@ -3,6 +3,7 @@
 //! The containers of a machine share its network stack, host name, System V and POSIX IPC objects, memory limit and
 //! volumes. Each has its own mounts, process IDs and console. They are not isolated from each other against attacks.
 
+use crate::abi::Errno;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -30,6 +31,8 @@ pub struct ContainerConfig {
     pub groups: Vec<Vec<u8>>,
     /// Whether the console is a terminal rather than a pipe.
     pub is_terminal: bool,
+    /// Whether a read of the console waits even if the host has no more input.
+    pub keeps_input_open: bool,
     /// Whether the root file system is mounted read-only.
     pub is_read_only: bool,
     /// Whether the library OS reaps orphans, and not the first process.
@@ -50,8 +53,24 @@ pub struct ContainerConfig {
     pub restart: RestartPolicy,
     /// The signal that asks the first process to exit. The default is `SIGTERM`.
     pub stop_signal: Option<u32>,
+    /// Runs after each start. Its failure kills the container.
+    pub post_start: Option<Hook>,
+    /// Runs before the stop signal.
+    pub pre_stop: Option<Hook>,
     /// What the first start waits for. The dependencies of all containers have no cycle.
     pub dependencies: Vec<Dependency>,
+}
+
+/// A step in the start or the stop of a container.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Hook {
+    /// A program and its arguments, which run with the container's user, environment and working directory.
+    Command(Vec<Vec<u8>>),
+    /// A delay.
+    Sleep {
+        /// Its length in virtual time.
+        duration_ns: u64,
+    },
 }
 
 /// See getrlimit(2). `u64::MAX` means no limit.
@@ -138,7 +157,7 @@ pub struct Dependency {
 /// The conditions of `depends_on` in the Compose Specification.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Condition {
-    /// The container has started at least once.
+    /// The container has loaded its program, and its post-start hook has succeeded, at least once.
     Started,
     /// The host has reported [`ContainerAction::SetHealth`] with success.
     Healthy,
@@ -170,12 +189,23 @@ pub enum Phase {
     /// It waits for the volumes, the network, its dependencies, or the delay before a restart.
     #[default]
     Waiting,
+    /// Its first process exists, and its post-start hook has yet to succeed.
+    Starting,
     /// Its first process exists.
     Running,
     /// It starts again only on request.
     Exited,
     /// Like `Exited`, after [`ContainerAction::Stop`]. It keeps the machine from exiting.
     Stopped,
+}
+
+/// Why a start of a container has failed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum StartFailure {
+    /// Its program could not be loaded.
+    Program(Errno),
+    /// Its post-start hook has failed.
+    PostStart,
 }
 
 /// The state of a container.
@@ -191,4 +221,6 @@ pub struct ContainerReport {
     pub failures: u32,
     /// The result of its health check. A failure stays across restarts, until a check passes.
     pub is_healthy: Option<bool>,
+    /// It stays across restarts, until a start succeeds.
+    pub start_failure: Option<StartFailure>,
 }

@@ -352,6 +352,21 @@ impl Libos {
 
     fn spawn_exec(&mut self, exec: PendingExec, backend: &mut dyn Backend) -> Result<(), Errno> {
         let PendingExec { session: id, spec, transfers_files } = exec;
+        let terminal = spec.terminal;
+        let pid = self.spawn_agent_process(spec, transfers_files, backend)?;
+        match terminal {
+            Some(size) => self.create_session_terminal(id, pid, size),
+            None => self.create_session_pipes(id, pid),
+        }
+    }
+
+    /// Creates a process without a parent and without open files in a running container, and returns its PID.
+    pub(crate) fn spawn_agent_process(
+        &mut self,
+        spec: ExecSpec,
+        transfers_files: bool,
+        backend: &mut dyn Backend,
+    ) -> Result<u32, Errno> {
         let container = spec.container;
         let user = match self.containers.list[container].user.clone() {
             Some(user) if spec.user.is_empty() => user,
@@ -375,10 +390,7 @@ impl Libos {
         let work =
             if transfers_files { AgentTask::ServeFiles(Default::default()) } else { AgentTask::Load(spec.args, env) };
         self.exec_agent.tasks.insert(TaskId(pid), work);
-        match spec.terminal {
-            Some(size) => self.create_session_terminal(id, pid, size),
-            None => self.create_session_pipes(id, pid),
-        }
+        Ok(pid)
     }
 
     /// Creates the controlling terminal of a session, and opens it as stdin, stdout and stderr.

@@ -4,6 +4,7 @@
 
 use crate::abi::{Errno, Regs};
 use crate::backend::{AddressSpaceId, Backend, TaskId};
+use crate::container::{RestartPolicy, StartFailure};
 use crate::credentials::Credentials;
 use crate::fs::file::{Fd, FileKind, O_RDWR};
 use crate::fs::vfs::Node;
@@ -28,12 +29,13 @@ impl Libos {
     ///
     /// # Errors
     ///
-    /// Fails if a container's program cannot start, unless that depends on a volume. Such a container reports the error on
-    /// its console later, and exits with status 126 or 127.
+    /// Fails if a container's program cannot start, unless that depends on a volume or the container has a restart
+    /// policy. Such a container reports the error on its console later, and exits with status 126 or 127.
     pub fn start(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> Result<NextAction, StartError> {
         for container in 0..self.config.containers.len() {
             match self.check_first_program(container, regs, backend) {
                 Ok(()) | Err(Errno::WAIT_FOR_DISK) => {}
+                Err(_) if self.config.containers[container].restart != RestartPolicy::No => {}
                 Err(errno) => return Err(StartError::of_container(&self.config.containers[container], errno)),
             }
         }
@@ -97,15 +99,14 @@ impl Libos {
     pub(crate) fn poll_containers(&mut self, backend: &mut dyn Backend) {
         if !core::mem::replace(&mut self.containers.has_volumes, true) {
             for container in 0..self.config.containers.len() {
-                let owner = self.containers.owner_of(container);
-                if let Err(error) = self.vfs.attach_volumes(container, owner, self.wall_clock()) {
+                if let Err(error) = self.vfs.attach_volumes(container, self.wall_clock()) {
                     self.write_notice(Some(container), &error.to_string());
                     self.exit_status = Some(EXIT_CANNOT_CREATE);
                     return;
                 }
             }
         }
-        for container in self.advance_containers() {
+        for container in self.advance_containers(backend) {
             if self.containers.list[container].has_run_before() {
                 self.vfs.clear_tmpfs(container, self.wall_clock());
                 self.reap_orphans(backend);
@@ -114,6 +115,7 @@ impl Libos {
             if let Err(errno) = self.spawn_first_process(container, backend) {
                 let error = StartError::of_container(&self.config.containers[container], errno);
                 self.write_notice(Some(container), &error.to_string());
+                self.mark_start_failed(container, StartFailure::Program(errno));
                 self.mark_container_exited(container, EXIT_CANNOT_CREATE);
             }
         }

@@ -12,11 +12,13 @@ mod disk;
 mod drive;
 #[path = "volume/durability.rs"]
 mod durability;
+#[path = "volume/new_content.rs"]
+mod new_content;
 
 use disk::{Disk, Rng, new_image};
 use drive::FakeBackend;
 use pollux_libos::container::{MountConfig, MountSource};
-use pollux_libos::{AddressSpaceId, Backend, Libos, NextAction, Regs, VolumeConfig};
+use pollux_libos::{AddressSpaceId, Backend, Libos, LibosConfig, NextAction, Regs, VolumeConfig};
 use pollux_types::{Input, Output};
 use std::collections::BTreeMap;
 
@@ -71,11 +73,17 @@ const SCRATCH_BYTES: u64 = 1 << 20;
 impl Machine {
     /// Boots a machine with a volume at `/data`.
     fn start(disk: Disk) -> Self {
-        let mut config = drive::config(drive::root_image());
+        Self::start_with(disk, drive::root_image(), |_| {})
+    }
+
+    /// Like [`Self::start`], with the image `root` and the changes of `configure`.
+    fn start_with(disk: Disk, root: Vec<u8>, configure: impl FnOnce(&mut LibosConfig)) -> Self {
+        let mut config = drive::config(root);
         let bytes = disk.durable.len() as u64;
-        config.volumes = vec![VolumeConfig { slot: 0, bytes, mount_path: b"/data".to_vec(), host_files: None }];
+        config.volumes = vec![VolumeConfig { slot: 0, bytes, mount_path: b"/data".to_vec(), ..Default::default() }];
         let source = MountSource::Volume { index: 0, subpath: Vec::new(), seeds: true };
         config.containers[0].mounts = vec![MountConfig { target: b"/data".to_vec(), source, is_read_only: false }];
+        configure(&mut config);
         let mut backend = FakeBackend::default();
         let mut regs = Regs::default();
         let mut os = Libos::new(config).expect("load the root image");

@@ -183,7 +183,7 @@ fn control_container(
     workload.call(ReplicaRequest::Container { name: name.into(), action })?;
     let started = Instant::now();
     let is_done = |now: ContainerStatus| match action {
-        ContainerAction::Stop => now.state != ContainerState::Running,
+        ContainerAction::Stop => !matches!(now.state, ContainerState::Starting | ContainerState::Running),
         ContainerAction::Start => now.state == ContainerState::Running || now.starts > before.starts,
         ContainerAction::Restart => now.starts > before.starts,
     };

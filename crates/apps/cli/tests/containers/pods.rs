@@ -140,3 +140,32 @@ fn containers_are_controlled_one_by_one_and_stop_before_their_dependencies() {
     workload.expect_exit(0);
     assert!(workload.log().contains("web | web stops\ndb | db stops\n"), "{}", workload.log());
 }
+
+#[test]
+fn hooks_surround_each_run_and_an_ephemeral_volume_starts_empty() {
+    let project = Project::new();
+    let dir = project.0.path();
+    let first_keys = r"
+        user = 'app'
+        env = ['ROLE=first']
+        runtime.stdin-open = true
+        tmpfs = [{ target = '/dev/shm', size = '1M' }]
+        post-start.command = ['sh', '-c', 'sleep 0.2; echo $ROLE $(id -u) >> /share/log']
+        pre-stop.command = ['sh', '-c', 'echo pre-stop > /proc/1/fd/1; exit 1']";
+    let second_keys = "depends-on.first = 'started'\npost-start.sleep = '10ms'\npre-stop.sleep = '10ms'";
+    let spec = [
+        container("first", first_keys, "trap 'echo stops; exit 0' TERM; read line; bad the input has ended"),
+        container("second", second_keys, "trap 'exit 0' TERM; echo log: $(cat /share/log) .; sleep 1000 & wait"),
+        shared_volume(&["first", "second"]) + "ephemeral = true",
+    ];
+    for _ in 0..2 {
+        let mut workload = spawn(dir, "pod", &[], &strings(&["run", &project.save(&spec.concat())]));
+        eventually("the second container runs", || workload.log().contains("second | log:").then_some(()));
+        run_ok(dir, &["stop", "vm"]);
+        workload.expect_exit(0);
+        let log = workload.log();
+        assert!(log.contains("second | log: first 7 .\n"), "{log}");
+        let stop = "first | pre-stop\nfirst | pollux: the pre-stop hook has exited with status 1\nfirst | stops\n";
+        assert!(log.contains(stop), "{log}");
+    }
+}

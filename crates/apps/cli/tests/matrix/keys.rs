@@ -61,6 +61,8 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ),
     ("health.tcp", 0, [TestedIn("cluster/lifecycle.rs"); 2]),
     ("health.http", 0, [TestedIn("cluster/lifecycle.rs"); 2]),
+    ("health.headers", 0, [Refused(r#"["A: b"]"#, "without `http`"); 2]),
+    ("health.tls", 0, [Refused("true", "without `http`"); 2]),
     ("health.interval", 0, [TestedIn("cluster/lifecycle.rs"), Accepted(r#""1s""#)]),
     ("health.timeout", 0, [TestedIn("cluster/lifecycle.rs"), Accepted(r#""1m""#)]),
     ("health.retries", 0, [TestedIn("cluster/lifecycle.rs"), Accepted("5")]),
@@ -119,6 +121,7 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("machine.native.volume.source", 0, [NotApplicable, InBaseSpec]),
     ("machine.native.volume.target", 0, [NotApplicable, InBaseSpec]),
     ("machine.native.volume.size", 0, [NotApplicable, Effect(r#""20M""#, volume_size)]),
+    ("machine.native.volume.ephemeral", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
     ("machine.native.volume.host.path", 0, [NotApplicable, TestedIn("containers/mounts.rs")]),
     ("machine.native.volume.host.archive", 0, [NotApplicable, TestedIn("containers/mounts.rs")]),
     ("machine.native.volume.mount.target", 0, [NotApplicable, TestedIn("containers/mounts.rs")]),
@@ -138,6 +141,7 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("machine.native.tmpfs.read-only", 0, [NotApplicable, TestedIn("containers/mounts.rs")]),
     ("machine.native.runtime.init", 0, [NotApplicable, TestedIn("containers/runtime.rs")]),
     ("machine.native.runtime.tty", 0, [NotApplicable, TestedIn("containers/runtime.rs")]),
+    ("machine.native.runtime.stdin-open", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
     ("machine.native.runtime.read-only", 0, [NotApplicable, TestedIn("containers/runtime.rs")]),
     ("machine.native.runtime.cap-add", 0, [NotApplicable, TestedIn("containers/runtime.rs")]),
     ("machine.native.runtime.cap-drop", 0, [NotApplicable, TestedIn("containers/runtime.rs")]),
@@ -159,6 +163,10 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("machine.native.container.workdir", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
     ("machine.native.container.restart", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
     ("machine.native.container.stop-signal", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
+    ("machine.native.container.post-start.command", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
+    ("machine.native.container.post-start.sleep", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
+    ("machine.native.container.pre-stop.command", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
+    ("machine.native.container.pre-stop.sleep", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
     ("machine.native.container.depends-on.NAME", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
     ("machine.native.container.tmpfs", 0, [NotApplicable, TestedIn("containers/pods.rs")]),
     ("machine.native.container.image", 0, [NotApplicable, TestedIn("images/compose.rs")]),
@@ -430,22 +438,24 @@ fn keys_of(prefix: &str, value: &Value) -> Vec<String> {
 
 #[test]
 fn every_key_has_a_row() {
+    let hook = json!({ "command": [""], "sleep": "1s" });
+    let health = json!({ "headers": [""], "tls": true });
     let machines = [
         json!({ "riscv": { "disk": [{ "path": "" }] } }),
         json!({ "native": {
-            "volume": [{ "source": "a", "target": "/a", "host": { "path": "" }, "mount": [{}] }],
+            "volume": [{ "source": "a", "target": "/a", "ephemeral": true, "host": { "path": "" }, "mount": [{}] }],
             "secret": [{ "name": "", "source": "" }],
             "bind": [{ "target": "", "host": { "path": "" } }],
             "tmpfs": [{}],
             "parallel-threads": 1,
-            "runtime": { "ulimits": { "NAME": { "soft": 0, "hard": 0 } } },
+            "runtime": { "stdin-open": true, "ulimits": { "NAME": { "soft": 0, "hard": 0 } } },
             "sysctls": { "NAME": "" },
             "resolver": { "search": [""] },
-            "container": [{ "depends-on": { "NAME": "started" } }],
+            "container": [{ "depends-on": { "NAME": "started" }, "post-start": hook, "pre-stop": hook }],
         } }),
     ];
     let keys = machines.into_iter().flat_map(|machine| {
-        let spec = json!({ "machine": machine, "labels": { "NAME": "" }, "net": [{}], "history": { "dir": "" }, "watch": {}, "health": {}, "update": {} });
+        let spec = json!({ "machine": machine, "labels": { "NAME": "" }, "net": [{}], "history": { "dir": "" }, "watch": {}, "health": health, "update": {} });
         keys_of("", &json!(serde_json::from_value::<Spec>(spec).expect("load the specification")))
     });
     assert_eq!(keys.collect::<BTreeSet<_>>(), ROWS.iter().map(|row| row.0.to_owned()).collect());

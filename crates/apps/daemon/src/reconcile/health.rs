@@ -6,11 +6,12 @@
 //! In a workload with several containers, each has its own check. The guest learns the result, and restarts the container.
 //! The workload's health is that of its worst container.
 
+use super::http_check;
 use crate::host::config::HostDir;
 use crate::host::process::ReplicaProcess;
 use crate::network::{GuestStream, dial_gateway};
 use crate::state::SharedState;
-use pollux_api::spec::{Container, HealthCheck, HttpTarget};
+use pollux_api::spec::{Container, HealthCheck};
 use pollux_api::{ContainerState, ContainerStatus, Spec};
 use pollux_api::{ExecRequest, Health, ProtectionState, ReplicaRequest, Response, StreamRequest, WorkloadClient};
 use pollux_cluster::WorkloadName;
@@ -74,16 +75,20 @@ pub(crate) fn workload_health(spec: &Spec, states: &[ContainerStatus], monitors:
 fn container_health(container: &ContainerStatus, result: Option<Health>) -> Option<Health> {
     let ContainerStatus { name, state, failures, .. } = container;
     let status = container.exit_status.unwrap_or(0);
-    let has_exited = format!("the container {name} has exited with status {status}");
+    let start_error = container.start_error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+    let has_exited = format!("the container {name} has exited with status {status}{start_error}");
     Some(match (state, container.is_healthy, result) {
         (ContainerState::Stopped, ..) => return None,
         (ContainerState::Exited, ..) if status == 0 => return None,
         (ContainerState::Exited, ..) => Health::Unhealthy(has_exited),
         (_, _, Some(Health::Unhealthy(cause))) => Health::Unhealthy(format!("in the container {name}, {cause}")),
         (_, Some(false), _) => Health::Unhealthy(format!("the container {name} is unhealthy")),
-        _ if *failures >= CRASH_LOOP_FAILURES => Health::Unhealthy(format!("the container {name} keeps exiting")),
+        _ if *failures >= CRASH_LOOP_FAILURES => {
+            Health::Unhealthy(format!("the container {name} keeps exiting{start_error}"))
+        }
         _ if *failures > 0 => Health::NotReady(has_exited),
         (ContainerState::Waiting, ..) if container.starts == 0 => Health::Starting,
+        (ContainerState::Starting, ..) => Health::Starting,
         // The guest's result also holds for a new primary, whose own check has not run yet.
         (_, Some(true), _) => Health::Healthy,
         (_, None, Some(Health::NotReady(cause))) => Health::NotReady(format!("in the container {name}, {cause}")),
@@ -179,13 +184,19 @@ fn can_serve(process: &ReplicaProcess) -> bool {
 }
 
 /// Runs `check` once on the workload `name`, whose primary is on the host of `dir`, and which has `address` on the
-/// cluster network. The error is the cause of the failure.
-pub fn check_health(check: &HealthCheck, dir: &HostDir, name: &str, address: Ipv4Addr) -> Result<(), String> {
+/// cluster network. A command runs in `container`. The error is the cause of the failure.
+pub fn check_health(
+    check: &HealthCheck,
+    dir: &HostDir,
+    name: &str,
+    container: &str,
+    address: Ipv4Addr,
+) -> Result<(), String> {
     let host_dir = dir.clone();
     let dial: Dial = Box::new(move |port, timeout| {
         Ok(Box::new(dial_gateway(&host_dir, SocketAddrV4::new(address, port), timeout)?))
     });
-    run(check, None, &dir.replica(&WorkloadName(name.into())), &dial)
+    run(check, Some(&container.to_owned()), &dir.replica(&WorkloadName(name.into())), &dial)
 }
 
 /// Runs the check once. The cause of a failure is kept in the store, so it contains no output of the workload.
@@ -193,23 +204,8 @@ fn run(check: &HealthCheck, container: Option<&String>, process: &ReplicaProcess
     let connect = |port| dial(port, check.timeout.0).map_err(|error| format!("cannot connect to port {port}: {error}"));
     match (check.tcp, &check.http) {
         (Some(port), _) => connect(port).map(drop),
-        (_, Some(target)) => get(&mut *connect(target.port)?, target, &process.name().0),
+        (_, Some(target)) => http_check::get(connect(target.port)?, check, target, &process.name().0),
         (None, None) => exec(check, container.cloned(), process),
-    }
-}
-
-/// Sends a GET request (RFC 9112), and checks the status code of the response.
-fn get(connection: &mut dyn GuestStream, target: &HttpTarget, host: &str) -> Result<(), String> {
-    let request =
-        format!("GET {} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: pollux\r\nConnection: close\r\n\r\n", target.path);
-    let mut start = [0; b"HTTP/1.1 200".len()];
-    let exchange = connection.write_all(request.as_bytes()).and_then(|()| connection.read_exact(&mut start));
-    exchange.map_err(|_| format!("port {} has sent no HTTP response", target.port))?;
-    let code = start.strip_prefix(b"HTTP/1.").and_then(|rest| str::from_utf8(&rest[2..]).ok()?.parse::<u16>().ok());
-    match code {
-        Some(200..=399) => Ok(()),
-        Some(code) => Err(format!("the HTTP status is {code}")),
-        None => Err(format!("port {} does not speak HTTP", target.port)),
     }
 }
 
@@ -233,27 +229,4 @@ fn exec(check: &HealthCheck, container: Option<String>, process: &ReplicaProcess
     }
     let _ = connection.send(&StreamRequest::Signal(SIGKILL), &[]);
     Err(format!("the command has not exited within {}", check.timeout))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::io::Write;
-    use std::os::unix::net::UnixStream;
-
-    #[test]
-    fn http_check_accepts_only_success_and_redirection() {
-        for (response, is_healthy) in [
-            ("HTTP/1.0 200 OK\r\n", true),
-            ("HTTP/1.1 302 Found", true),
-            ("HTTP/1.1 503 Busy", false),
-            ("HTTP/1.1 2", false),
-            ("-ERR unknown command", false),
-            ("HTTP/1.1 \u{20ac}", false),
-        ] {
-            let (mut client, mut server) = UnixStream::pair().unwrap();
-            server.write_all(response.as_bytes()).and_then(|()| server.shutdown(std::net::Shutdown::Write)).unwrap();
-            assert_eq!(get(&mut client, &"80/up".parse().unwrap(), "web").is_ok(), is_healthy, "{response}");
-        }
-    }
 }

@@ -145,30 +145,38 @@ fn import_boot_files(
     key: &RecordKey,
 ) -> Result<(), Error> {
     let staged = upload.directory.path();
-    for path in new.spec.machine.boot_files_mut().into_iter().map(|file| file.path) {
-        let digest = if old.spec.machine.snapshot() != Some(path) { upload.digests.get(path) } else { None };
+    // Several containers can name one file, which is imported once.
+    let mut names = BTreeMap::new();
+    for path in new.spec.machine.boot_files() {
+        let digest = if old.spec.machine.snapshot() != Some(&path) { upload.digests.get(&path) } else { None };
         let Some(digest) = digest else {
-            old.digests.get(path).ok_or_else(|| missing_file_error(path))?;
+            old.digests.get(&path).ok_or_else(|| missing_file_error(&path))?;
             continue;
         };
-        let content = upload.contents.get(path);
+        let content = upload.contents.get(&path);
         let has_same_files = |name: &&PathBuf| content.is_some() && old.contents.get(*name) == content;
         if let Some(same) = old.digests.keys().find(has_same_files).filter(|same| old.digests[*same] != *digest) {
             // Only the times of the files differ.
-            path.clone_from(same);
+            names.insert(path, same.clone());
             continue;
         }
-        let copy = staged.join(&*path);
-        let is_version_of_path = |name: &Path| name == path || name.with_extension("") == *path;
-        *path = match old.digests.iter().find(|(name, old)| *old == digest && is_version_of_path(name)) {
+        let copy = staged.join(&path);
+        let is_version_of_path = |name: &Path| name == path || name.with_extension("") == path;
+        let name = match old.digests.iter().find(|(name, old)| *old == digest && is_version_of_path(name)) {
             Some((unchanged, _)) => unchanged.clone(),
             // A token with the role `read` sees the name, and must not be able to check a guess of a secret.
             None => path.with_added_extension(format!("{:016x}", key.tag(digest.as_bytes()))),
         };
-        let size = copy.metadata().and_then(|found| std::fs::rename(&copy, staged.join(&*path)).map(|()| found.len()));
-        new.files.insert(path.clone(), size.map_err(|error| Error::from_chain(&error))?);
-        new.digests.insert(path.clone(), digest.clone());
-        new.contents.extend(content.map(|content| (path.clone(), content.clone())));
+        let size = copy.metadata().and_then(|found| std::fs::rename(&copy, staged.join(&name)).map(|()| found.len()));
+        new.files.insert(name.clone(), size.map_err(|error| Error::from_chain(&error))?);
+        new.digests.insert(name.clone(), digest.clone());
+        new.contents.extend(content.map(|content| (name.clone(), content.clone())));
+        names.insert(path, name);
+    }
+    for file in new.spec.machine.boot_files_mut() {
+        if let Some(name) = names.get(file.path) {
+            file.path.clone_from(name);
+        }
     }
     let used = records::own_files(&new.spec);
     new.files.retain(|file, _| used.contains(file));

@@ -7,6 +7,7 @@
 use super::lifecycle::{HealthCheck, Restart, Signal};
 use super::machine::{Native, Secret};
 use super::mounts::{Bind, Tmpfs};
+use crate::units::Interval;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -41,6 +42,13 @@ pub struct Container {
     pub restart: Option<Restart>,
     /// The signal that asks the container's first process to exit. The default is `SIGTERM`.
     pub stop_signal: Option<Signal>,
+    /// Runs at each start of the container, which counts as started only once this has ended. A failure kills the
+    /// container.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub post_start: Option<Hook>,
+    /// Runs before the stop signal is sent, and counts towards `stop-timeout`. A failure does not prevent the stop.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pre_stop: Option<Hook>,
     /// The containers that must be in a condition before this one starts, by name. They stop after this one.
     pub depends_on: BTreeMap<String, Condition>,
     /// A check whose failure restarts the container, unless its `restart` is `no`.
@@ -56,6 +64,22 @@ pub struct Container {
     /// Files in `/run/secrets`.
     #[serde(rename = "secret")]
     pub secrets: Vec<Secret>,
+}
+
+/// A step in the start or the stop of a container. Exactly one of `command` and `sleep` is set.
+///
+/// Source: Kubernetes' documentation, "Container Lifecycle Hooks".
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+pub struct Hook {
+    /// A program and its arguments. It runs in the container, with its user and environment, and must exit with status
+    /// 0. Its output is discarded.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub command: Vec<String>,
+    /// A time to wait.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sleep: Option<Interval>,
 }
 
 /// What a container or a service waits for.
@@ -80,6 +104,9 @@ pub struct Runtime {
     pub init: bool,
     /// Gives the first process a terminal.
     pub tty: bool,
+    /// Keeps the first process's standard input open: a read blocks instead of returning the end of the file.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stdin_open: bool,
     /// Makes writes to the root file system fail with `EROFS`.
     pub read_only: bool,
     /// Capabilities to add to root's default set, which includes Docker's, such as `NET_ADMIN`, or `ALL`.
@@ -112,7 +139,8 @@ pub struct Ulimit {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Resolver {
-    /// Further entries of `/etc/hosts`, each `NAME=IP`.
+    /// Further entries of `/etc/hosts`, each `NAME=IP`. The first that is `HOSTNAME.DOMAIN` with the `ip` of a `net`
+    /// gives the host name its address and its fully qualified name.
     pub hosts: Vec<String>,
     /// At most three DNS servers for all names other than those of the cluster network. The default is the host's.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]

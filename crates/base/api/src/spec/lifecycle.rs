@@ -99,6 +99,12 @@ pub struct HealthCheck {
     pub tcp: Option<u16>,
     /// `PORT[/PATH]` of the workload, where a GET request must return a status from 200 to 399.
     pub http: Option<HttpTarget>,
+    /// Further headers of that request, each `Name: value`. `Host` replaces the default. Only with `http`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub headers: Vec<String>,
+    /// Sends that request over TLS, without verifying the certificate. Only with `http`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub tls: bool,
     /// The time between two checks.
     pub interval: Interval,
     /// How long one check may take.
@@ -113,10 +119,18 @@ pub struct HealthCheck {
 
 impl Default for HealthCheck {
     fn default() -> Self {
-        let interval = Interval::millis(30_000);
-        let timeout = Interval::millis(30_000);
-        let start_period = Interval::millis(0);
-        Self { command: Vec::new(), tcp: None, http: None, interval, timeout, retries: 3, start_period, disable: false }
+        Self {
+            command: Vec::new(),
+            tcp: None,
+            http: None,
+            headers: Vec::new(),
+            tls: false,
+            interval: Interval::millis(30_000),
+            timeout: Interval::millis(30_000),
+            retries: 3,
+            start_period: Interval::millis(0),
+            disable: false,
+        }
     }
 }
 
@@ -142,11 +156,29 @@ impl HealthCheck {
         let cause = "it needs exactly one of `command`, `tcp` and `http`";
         ensure(kinds.iter().filter(|is_set| **is_set).count() == 1, table, cause, "choose one kind of check")?;
         ensure(self.tcp != Some(0), &key("tcp"), "zero", "write a port of the workload")?;
+        for (is_set, name) in [(!self.headers.is_empty(), "headers"), (self.tls, "tls")] {
+            ensure(!is_set || self.http.is_some(), &key(name), "it has no effect without `http`", "remove it")?;
+        }
+        for (index, header) in self.headers.iter().enumerate() {
+            // The value may be a secret.
+            let cause = format!("entry {} is not `Name: value`", index + 1);
+            ensure(is_header(header), &key("headers"), cause, "write a header such as `Accept: text/plain`")?;
+        }
+        let hosts = self.headers.iter().filter(|header| header.to_ascii_lowercase().starts_with("host:"));
+        ensure(hosts.count() <= 1, &key("headers"), "a request has only one `Host`", "remove the others")?;
         let hint = "write a duration such as 10s";
         ensure(self.interval >= Interval::millis(100), &key("interval"), "less than 100ms", hint)?;
         ensure(self.timeout >= Interval::millis(1), &key("timeout"), "less than 1ms", hint)?;
         ensure(self.retries > 0, &key("retries"), "zero", "write 1 or more")
     }
+}
+
+/// Whether `line` is a field line of HTTP (RFC 9110, 5.1 and 5.5).
+fn is_header(line: &str) -> bool {
+    let Some((name, value)) = line.split_once(':') else { return false };
+    let is_token_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
+    let is_value_byte = |byte: u8| byte == b'\t' || !byte.is_ascii_control();
+    !name.is_empty() && name.bytes().all(is_token_byte) && value.bytes().all(is_value_byte)
 }
 
 /// The conditions that a running workload must meet after `pollux apply`. The names are those of Nomad.

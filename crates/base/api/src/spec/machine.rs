@@ -95,10 +95,17 @@ impl Machine {
         }
     }
 
-    /// The files that are read only when the workload starts. A backup can join without them.
+    /// The files that are read only when the workload starts. A backup can join without them. A file that
+    /// several containers use appears once.
     #[must_use]
     pub fn boot_files(&self) -> Vec<PathBuf> {
-        self.clone().boot_files_mut().into_iter().map(|file| file.path.clone()).collect()
+        let mut paths = Vec::new();
+        for file in self.clone().boot_files_mut() {
+            if !paths.contains(file.path) {
+                paths.push(file.path.clone());
+            }
+        }
+        paths
     }
 
     /// The boot files that several workloads may have in common: root file systems, kernels, RAM disks and firmware.
@@ -109,7 +116,7 @@ impl Machine {
         images.map(|file| file.path.clone()).collect()
     }
 
-    /// Like [`Self::boot_files`], with the name that each file has in a [`crate::archive::Archive`].
+    /// Like [`Self::boot_files`], with each use of a file, and its name in a [`crate::archive::Archive`].
     pub fn boot_files_mut(&mut self) -> Vec<BootFile<'_>> {
         let mut files = Vec::new();
         match self {

@@ -19,7 +19,7 @@ mod tests;
 mod validate;
 mod validate_containers;
 
-pub use container::{Condition, Container, Resolver, Runtime, Ulimit};
+pub use container::{Condition, Container, Hook, Resolver, Runtime, Ulimit};
 pub use devices::{Console, Disk, DiskMode, InterfaceAddress, Mac, Net, Port, Protocol};
 pub use file::SpecFile;
 pub use lifecycle::{HealthCheck, HttpTarget, Restart, Signal, Update};

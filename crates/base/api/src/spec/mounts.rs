@@ -38,6 +38,10 @@ pub struct Volume {
     pub target: String,
     /// The capacity of a new volume. Without it, the volume grows as needed.
     pub size: Option<ByteSize>,
+    /// Erases the content at each start of the workload, after which the volume is like a new one. The content survives
+    /// a failover and the restart of a container. Unless an image fills it, its mode is 0o777. It excludes `host`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ephemeral: bool,
     /// A directory or a file of the host that the volume stands for. The volume starts with its content, and each start
     /// applies what has changed there since.
     pub host: Option<HostFiles>,
@@ -177,7 +181,10 @@ impl Native {
             }
             let is_free =
                 |old: &&Volume| old.host.is_none() && self.volumes.iter().all(|volume| volume.name != old.name);
-            let found = old.volumes.iter().filter(is_free).find(|old| old.shares_mount_point(&self.volumes[index]));
+            let new = &self.volumes[index];
+            // An ephemeral volume would erase the data of a persistent one.
+            let is_same = |old: &&Volume| old.ephemeral == new.ephemeral && old.shares_mount_point(new);
+            let found = old.volumes.iter().filter(is_free).find(is_same);
             if let Some(found) = found {
                 self.volumes[index].name.clone_from(&found.name);
                 self.volumes[index].source = PathBuf::new();

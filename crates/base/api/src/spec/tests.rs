@@ -70,6 +70,14 @@ fn an_error_names_key_and_line_and_has_a_hint() {
         (format!("{NATIVE_TABLE}{}", container("a", "")), ":2: machine.native.rootfs: each"),
         (container("a", "") + &container("a", ""), "machine.native.container.name:"),
         (container("a", "env = ['A']"), ":4: machine.native.container.env:"),
+        (container("a", "post-start = {}"), "machine.native.container.post-start:"),
+        (container("a", "pre-stop = { command = ['x'], sleep = '1s' }"), "machine.native.container.pre-stop:"),
+        (container("a", "health = { tcp = 1, tls = true }"), "health.tls:"),
+        (container("a", "health = { tcp = 1, headers = ['A: b'] }"), "health.headers:"),
+        (container("a", "health = { http = '1', headers = ['A b: c'] }"), "health.headers:"),
+        (container("a", r#"health = { http = '1', headers = ["A: b\r\nC: d"] }"#), "health.headers:"),
+        (container("a", "health = { http = '1', headers = ['Host: a', 'host: b'] }"), "only one `Host`"),
+        (format!("{NATIVE_TABLE}{}ephemeral = true\nhost.path = 'a'", volume("/a")), "volume.ephemeral:"),
         (container("a", "depends-on.b = 'started'"), "which is no container"),
         (container("a", "depends-on.b = 'healthy'") + &container("b", ""), "has no health check"),
         (container("a", "depends-on.b = 'started'") + &container("b", "depends-on.a = 'started'"), "starting: a, b"),
@@ -145,4 +153,17 @@ fn a_backup_takes_every_setting_from_the_primary_and_keeps_its_own_resources() {
     let backup = local_spec.clone().with_settings_of(primary.clone());
     assert_eq!((backup.clock, &backup.protection), (primary.clock, &primary.protection));
     assert_eq!((backup.console, backup.machine), (local_spec.console, local_spec.machine));
+}
+
+#[test]
+fn ephemeral_volume_inherits_no_persistent_one() {
+    let native = |name: Option<&str>, ephemeral| {
+        let volume = Volume { name: name.map(Into::into), target: "/a".into(), ephemeral, ..Volume::default() };
+        Native { volumes: vec![volume], ..Native::default() }
+    };
+    for was_ephemeral in [false, true] {
+        let mut new = native(None, true);
+        new.inherit_volume_names(&native(Some("old"), was_ephemeral));
+        assert_eq!(new.volumes[0].name.is_some(), was_ephemeral);
+    }
 }

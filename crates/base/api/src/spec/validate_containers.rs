@@ -3,7 +3,7 @@
 use super::runtime::{RESOURCES, capability_set, check_sysctl, resource_number};
 use super::validate::{ValidationResult, ensure};
 use super::{Condition, Container, Native, RESERVED_MOUNTS, Resolver, Runtime, Secret, Spec, Ulimit, check_env};
-use super::{HealthCheck, normalize_target};
+use super::{HealthCheck, Hook, normalize_target};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
@@ -139,6 +139,12 @@ fn validate_container(native: &Native, container: &Container, table: &str) -> Va
     if let Some(health) = &container.health {
         health.validate(&key("health"))?;
     }
+    for (hook, name) in [(&container.post_start, "post-start"), (&container.pre_stop, "pre-stop")] {
+        if let Some(Hook { command, sleep }) = hook {
+            let cause = "it needs exactly one of `command` and `sleep`";
+            ensure(command.is_empty() == sleep.is_some(), &key(name), cause, "choose one kind of hook")?;
+        }
+    }
     for tmpfs in &container.tmpfs {
         let is_valid = tmpfs.mode.is_none_or(|mode| mode <= 0o7777);
         ensure(is_valid, &key("tmpfs.mode"), "more than 0o7777", "write an octal number such as 0o1777")?;
@@ -184,6 +190,8 @@ fn validate_volume_mounts(native: &Native) -> ValidationResult {
         ensure(has_target == volume.mounts.is_empty(), &key("target"), cause, "write a path such as /data")?;
         let hint = "write a `mount` table with `container` for each container that uses the volume";
         ensure(!has_target || native.containers.is_empty(), &key("target"), "it names no container", hint)?;
+        let cause = "it would erase the data of a volume with `host`";
+        ensure(!volume.ephemeral || volume.host.is_none(), &key("ephemeral"), cause, "remove one of the two")?;
         for mount in &volume.mounts {
             let is_known = match &mount.container {
                 Some(name) => native.containers.iter().any(|container| container.name == *name),

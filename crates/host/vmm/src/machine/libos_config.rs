@@ -8,7 +8,7 @@ use pollux_api::Spec;
 use pollux_api::spec::{self, Console, Container, HostFiles, Native, Restart, Secret, normalize_target};
 use pollux_image::{ImageConfig, rootfs};
 use pollux_libos::container::{
-    Condition, ContainerConfig, Dependency, MountConfig, MountSource, ResourceLimit, RestartPolicy, TmpfsConfig,
+    Condition, ContainerConfig, Dependency, Hook, MountConfig, MountSource, ResourceLimit, RestartPolicy, TmpfsConfig,
 };
 use pollux_libos::{LibosConfig, NicConfig, ResolverConfig, VolumeConfig};
 use pollux_native::Image;
@@ -52,7 +52,11 @@ impl BootFiles {
         };
         let mut containers = Vec::<ContainerFiles>::new();
         for mut container in native.all_containers() {
-            let root = add(open_root(&mut container)?);
+            let twin = containers.iter().find(|other| has_same_root(&other.container, &container));
+            let root = match twin {
+                Some(twin) => twin.root,
+                None => add(open_root(&mut container)?),
+            };
             let mut binds = Vec::new();
             for bind in &container.binds {
                 let archive = bind.host.archive.as_ref().map(|path| open_boot_image(path, "archive of a bind"));
@@ -74,6 +78,11 @@ impl BootFiles {
     fn range(&self, index: usize) -> Range<usize> {
         self.ranges[index].clone()
     }
+}
+
+/// Whether two containers can use one part of the root image. Only the paths count, so that all hosts agree.
+fn has_same_root(first: &Container, second: &Container) -> bool {
+    first.rootfs.is_some() && first.rootfs == second.rootfs && first.overlay == second.overlay
 }
 
 /// Returns a container's root file system with its overlay.
@@ -108,7 +117,8 @@ pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> 
     }
     let volumes = (0..=SlotId::MAX).zip(native.volumes.iter().zip(disk_bytes)).map(|(slot, (volume, &bytes))| {
         let host_files = files.volumes[usize::from(slot)].map(|index| files.range(index));
-        VolumeConfig { slot, bytes, mount_path: volume.mount_point().into_bytes(), host_files }
+        let mount_path = volume.mount_point().into_bytes();
+        VolumeConfig { slot, bytes, mount_path, host_files, is_ephemeral: volume.ephemeral }
     });
     for name in native.sysctls.keys().filter(|name| !spec::sysctl_has_effect(name)) {
         tracing::warn!("the kernel parameter {name} has no effect");
@@ -128,7 +138,7 @@ pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> 
             .enumerate()
             .min_by_key(|(_, net)| net.cluster)
             .map(|(index, net)| nic(net.mac(&spec.name, index))),
-        resolver: resolver_config(&native.resolver, spec.cluster_net().is_some()),
+        resolver: resolver_config(&native.resolver, spec, hostname),
         sysctls: native.sysctls.clone(),
         volumes: volumes.collect(),
         has_orbit_port: native.orbit,
@@ -178,6 +188,7 @@ fn container_config(
         user: container.user.clone().unwrap_or(image.user).into_bytes(),
         groups: runtime.group_add.iter().cloned().map(String::into_bytes).collect(),
         is_terminal: runtime.tty,
+        keeps_input_open: runtime.stdin_open,
         is_read_only: runtime.read_only,
         reaps_orphans: runtime.init,
         no_new_privileges: runtime.no_new_privileges,
@@ -192,8 +203,17 @@ fn container_config(
             Some(Restart::Always) => RestartPolicy::Always,
         },
         stop_signal: container.stop_signal.map(|signal| signal.0),
+        post_start: container.post_start.as_ref().map(hook_config),
+        pre_stop: container.pre_stop.as_ref().map(hook_config),
         dependencies: container.depends_on.iter().filter_map(dependency).collect(),
     })
+}
+
+fn hook_config(hook: &spec::Hook) -> Hook {
+    match hook.sleep {
+        Some(sleep) => Hook::Sleep { duration_ns: sleep.0.as_nanos().try_into().unwrap_or(u64::MAX) },
+        None => Hook::Command(hook.command.iter().cloned().map(String::into_bytes).collect()),
+    }
 }
 
 /// Returns a container's mounts. Only the first `disk_count` volumes have a disk.
@@ -236,8 +256,19 @@ fn mounts(native: &Native, files: &BootFiles, own: &ContainerFiles, disk_count: 
 }
 
 /// On the cluster network, the gateway stays the first name server, and forwards other names to one of `servers`.
-fn resolver_config(resolver: &spec::Resolver, is_in_cluster: bool) -> ResolverConfig {
-    let hosts = resolver.hosts.iter().filter_map(|entry| entry.split_once('='));
+fn resolver_config(resolver: &spec::Resolver, spec: &Spec, hostname: &str) -> ResolverConfig {
+    let is_in_cluster = spec.cluster_net().is_some();
+    let mut hosts = Vec::from_iter(resolver.hosts.iter().filter_map(|entry| entry.split_once('=')));
+    // Another machine may have the same first label, so the address must match too.
+    let is_own_fqdn = |&(name, ip): &(&str, &str)| {
+        let mut own_addresses = spec.nets.iter().filter_map(|net| net.ip);
+        name.starts_with(&format!("{hostname}.")) && own_addresses.any(|address| ip.parse() == Ok(address.ip))
+    };
+    let mut own_host = String::new();
+    if let Some(index) = hosts.iter().position(is_own_fqdn) {
+        let (name, ip) = hosts.remove(index);
+        own_host = format!("{ip}\t{name}\t{hostname}\n");
+    }
     let forwarded = if is_in_cluster { resolver.forwarded_server() } else { None };
     let servers = resolver.servers.iter().filter(|ip| Some(ip.to_canonical()) != forwarded);
     let mut settings: String = servers.map(|ip| format!("nameserver {ip}\n")).collect();
@@ -247,7 +278,8 @@ fn resolver_config(resolver: &spec::Resolver, is_in_cluster: bool) -> ResolverCo
         }
     }
     ResolverConfig {
-        hosts: hosts.map(|(name, ip)| format!("{ip}\t{name}\n")).collect(),
+        own_host,
+        hosts: hosts.iter().map(|(name, ip)| format!("{ip}\t{name}\n")).collect(),
         settings,
         ignores_dhcp: !is_in_cluster && !resolver.servers.is_empty(),
     }
@@ -274,6 +306,26 @@ mod tests {
 
     fn split_words(text: &str) -> Vec<String> {
         text.split_whitespace().map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn host_name_gets_the_fqdn_that_has_the_own_address() {
+        let net = spec::Net { ip: Some("10.0.0.2/24".parse().unwrap()), ..Default::default() };
+        let spec = Spec { nets: vec![net], ..Spec::default() };
+        let hosts = split_words("db.other=10.0.0.9 db2.own=10.0.0.2 db.own=10.0.0.2");
+        let config = resolver_config(&spec::Resolver { hosts, ..Default::default() }, &spec, "db");
+        assert_eq!(config.own_host, "10.0.0.2\tdb.own\tdb\n");
+        assert_eq!(config.hosts, "10.0.0.9\tdb.other\n10.0.0.2\tdb2.own\n");
+    }
+
+    #[test]
+    fn containers_share_a_root_file_system_with_the_same_path() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(4096).unwrap();
+        let container = Container { rootfs: Some(file.path().into()), ..Container::default() };
+        let files = BootFiles::open(&Native { containers: vec![container; 2], ..Native::default() }).unwrap();
+        assert_eq!((*files.image).as_ref().len(), 4096);
+        assert_eq!(files.containers[0].root, files.containers[1].root);
     }
 
     #[test]

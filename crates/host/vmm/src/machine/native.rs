@@ -204,6 +204,7 @@ impl GuestProcess for NativeMachine {
             name: name.into(),
             state: match report.phase {
                 Phase::Waiting => ContainerState::Waiting,
+                Phase::Starting => ContainerState::Starting,
                 Phase::Running => ContainerState::Running,
                 Phase::Exited => ContainerState::Exited,
                 Phase::Stopped => ContainerState::Stopped,
@@ -212,6 +213,7 @@ impl GuestProcess for NativeMachine {
             starts: report.starts,
             failures: report.failures,
             is_healthy: report.is_healthy,
+            start_error: report.start_failure.map(|failure| failure.to_string()),
         };
         Self::containers(self).map(describe).collect()
     }

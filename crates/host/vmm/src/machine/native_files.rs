@@ -8,6 +8,7 @@ use pollux_image::rootfs;
 use pollux_native::Image;
 use pollux_native::runner::RunnerStore;
 use pollux_storage::volume;
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,15 +20,21 @@ const MAX_SECRET_BYTES: u64 = 1 << 20;
 pub(super) fn pack_files(native: &mut Native, directory: &Path) -> Result<()> {
     let is_local_directory = |path: &Path| path.is_absolute() && path.is_dir();
     let mut containers = native.all_containers();
+    let mut packed_roots = BTreeMap::<PathBuf, PathBuf>::new();
     for (index, container) in containers.iter_mut().enumerate() {
         let needs_root = match &container.rootfs {
             Some(path) => is_local_directory(path),
             None => !container.entrypoint.is_empty() || !container.command.is_empty(),
         };
-        if needs_root {
+        if let Some(archive) = container.rootfs.as_ref().and_then(|path| packed_roots.get(path)) {
+            container.rootfs = Some(archive.clone());
+        } else if needs_root {
             let root = open_rootfs(container)?;
-            container.rootfs =
-                Some(write_private_file(directory.join(format!("rootfs{index}.tar")), (*root).as_ref())?);
+            let archive = write_private_file(directory.join(format!("rootfs{index}.tar")), (*root).as_ref())?;
+            if let Some(path) = container.rootfs.take() {
+                packed_roots.insert(path, archive.clone());
+            }
+            container.rootfs = Some(archive);
         }
         if let Some(overlay) = &mut container.overlay
             && is_local_directory(overlay)

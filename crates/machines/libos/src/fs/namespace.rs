@@ -14,7 +14,7 @@ use crate::fs::path::MAX_SYMLINKS;
 use crate::fs::permission::MODE_BITS;
 use crate::fs::proc::SystemFile;
 use crate::fs::stat::PROC_MINOR;
-use crate::fs::vfs::{FIRST_MINOR, InodeData, NAME_MAX, Node, S_IFDIR, S_IFREG, Vfs};
+use crate::fs::vfs::{FIRST_MINOR, Inode, InodeData, NAME_MAX, Node, S_IFDIR, S_IFREG, Vfs};
 use crate::fs::volume::ino_of;
 use crate::ids::{Ino, MountId};
 use alloc::string::String;
@@ -114,16 +114,11 @@ impl Vfs {
         Ok(())
     }
 
-    /// Attaches the mounts that have waited for the volumes. A missing subpath becomes a directory of `owner`.
-    pub(crate) fn attach_volumes(
-        &mut self,
-        container: usize,
-        owner: (u32, u32),
-        now: u64,
-    ) -> Result<(), RootImageError> {
+    /// Attaches the mounts that have waited for the volumes.
+    pub(crate) fn attach_volumes(&mut self, container: usize, now: u64) -> Result<(), RootImageError> {
         self.mounts.covering.retain(|_, id| *id != PENDING_MOUNT);
         for PlannedMount { target, mut mount, .. } in core::mem::take(&mut self.mounts.namespaces[container].deferred) {
-            let root = self.open_subpath(mount.root, &mount.subpath, owner, now);
+            let root = self.open_subpath(mount.root, &mount.subpath, now);
             mount.root = root.map_err(|errno| mount_error(&target, errno))?;
             self.attach(container, &target, mount, now).map_err(|errno| mount_error(&target, errno))?;
         }
@@ -342,9 +337,9 @@ impl Vfs {
         Ok(at)
     }
 
-    /// Returns the inode at a path below `root`, which is created if needed. A symbolic link is not followed, because it
-    /// could lead out of the volume.
-    fn open_subpath(&mut self, root: Ino, subpath: &[u8], (uid, gid): (u32, u32), now: u64) -> Result<Ino, Errno> {
+    /// Returns the inode at a path below `root`. A missing directory is created with the mode, the owner and the group
+    /// of its parent. A symbolic link is not followed, because it could lead out of the volume.
+    fn open_subpath(&mut self, root: Ino, subpath: &[u8], now: u64) -> Result<Ino, Errno> {
         let mut at = root;
         for name in image::components(subpath).map_err(|_| Errno::EINVAL)? {
             at = match self.child(at, name) {
@@ -352,7 +347,9 @@ impl Vfs {
                 Some(ino) => ino,
                 None => {
                     let ino = self.create_entry(at, name, true, now)?;
+                    let Inode { mode, uid, gid, .. } = *self.get(at)?;
                     let inode = self.get_mut(ino)?;
+                    inode.mode = mode;
                     inode.uid = uid;
                     inode.gid = gid;
                     ino
@@ -416,23 +413,28 @@ impl Vfs {
     pub(crate) fn clear_tmpfs(&mut self, container: usize, now: u64) {
         let own = self.mounts.tmpfs.values().filter(|tmpfs| tmpfs.container == container);
         for (root, config) in own.map(|tmpfs| (tmpfs.root, tmpfs.config)).collect::<Vec<_>>() {
-            let mut directories = Vec::from([root]);
-            let mut entries = Vec::new();
-            while let Some(directory) = directories.pop() {
-                let Ok(listed) = self.directory(directory) else { continue };
-                for entry in listed.entries.iter().filter(|entry| !listed.has_mount_point(&entry.name)) {
-                    entries.push((directory, entry.name.clone(), entry.id));
-                    directories.push(entry.id);
-                }
-            }
-            for (directory, name, ino) in entries.into_iter().rev() {
-                let is_needed = self.directory(ino).is_ok_and(|parent| !parent.entries.is_empty());
-                if !is_needed && self.unlink(directory, &name, now).is_ok() {
-                    self.queue_if_orphaned(ino);
-                }
-            }
+            self.remove_files_below(root, now);
             self.set_tmpfs_attributes(root, config);
         }
         self.create_working_directory(container, now);
+    }
+
+    /// Unlinks all files below the directory `root`, except mount points and their parents.
+    pub(super) fn remove_files_below(&mut self, root: Ino, now: u64) {
+        let mut directories = Vec::from([root]);
+        let mut entries = Vec::new();
+        while let Some(directory) = directories.pop() {
+            let Ok(listed) = self.directory(directory) else { continue };
+            for entry in listed.entries.iter().filter(|entry| !listed.has_mount_point(&entry.name)) {
+                entries.push((directory, entry.name.clone(), entry.id));
+                directories.push(entry.id);
+            }
+        }
+        for (directory, name, ino) in entries.into_iter().rev() {
+            let is_needed = self.directory(ino).is_ok_and(|parent| !parent.entries.is_empty());
+            if !is_needed && self.unlink(directory, &name, now).is_ok() {
+                self.queue_if_orphaned(ino);
+            }
+        }
     }
 }

@@ -81,11 +81,12 @@ pub(super) fn add_resolver_files(vfs: &mut Vfs, root: Ino, config: &LibosConfig)
     let now = config.epoch_ns;
     let resolver = &config.resolver;
     let needs_resolv_conf = config.net.is_some() || !resolver.settings.is_empty();
-    if needs_resolv_conf || !resolver.hosts.is_empty() {
+    if needs_resolv_conf || !resolver.own_host.is_empty() || !resolver.hosts.is_empty() {
         create_directories(vfs, root, &[b"etc"], now).ok()?;
     }
     let etc = vfs.child(root, b"etc")?;
-    let existing = read_etc_file(vfs, etc, b"hosts").unwrap_or_default();
+    let in_image = read_etc_file(vfs, etc, b"hosts").unwrap_or_default();
+    let existing = [resolver.own_host.as_bytes(), &in_image].concat();
     let mut hosts = existing.clone();
     for (address, name) in [(b"127.0.0.1 ", &b"localhost"[..]), (b"127.0.1.1 ", &config.hostname)] {
         if !existing.split(u8::is_ascii_whitespace).any(|word| word == name) {

@@ -7,10 +7,12 @@
 //! Source: pid_namespaces(7); Docker's reference, "Restart policies"; The Compose Specification, `depends_on`.
 
 use crate::abi::time::NS_PER_SECOND;
-use crate::container::{Condition, ContainerAction, ContainerReport, Dependency, Phase, RestartPolicy};
+use crate::backend::Backend;
+use crate::container::{Condition, ContainerAction, ContainerReport, Dependency, Phase, RestartPolicy, StartFailure};
 use crate::ids::{container_of, first_pid};
 use crate::kernel::Libos;
 use crate::signal::{self, SIGKILL, SIGTERM, SigInfo};
+use crate::task::hook::{HookState, Hooks};
 use crate::task::process::Process;
 use crate::task::user::User;
 use crate::wait_queue::{Alarm, AlarmId};
@@ -45,8 +47,11 @@ pub(crate) struct Container {
     /// When it has last started or exited.
     changed_at: VirtTime,
     restart_delay_ns: u64,
-    /// Whether the running first process has been sent its stop signal.
-    is_signalled: bool,
+    /// See [`Condition::Started`].
+    has_started: bool,
+    /// Whether the running first process has been sent its stop signal, or gets it after the pre-stop hook.
+    pub(super) is_stopping: bool,
+    pub(super) hooks: Hooks,
     kill_at: Option<VirtTime>,
     /// The user of the first process, once it is known.
     pub(crate) user: Option<User>,
@@ -56,7 +61,7 @@ pub(crate) struct Container {
 
 impl Container {
     pub(crate) fn is_running(&self) -> bool {
-        self.report.phase == Phase::Running
+        matches!(self.report.phase, Phase::Starting | Phase::Running)
     }
 
     pub(crate) fn has_run_before(&self) -> bool {
@@ -73,7 +78,7 @@ impl Container {
 
     fn meets(&self, condition: Condition) -> bool {
         match condition {
-            Condition::Started => self.has_run_before(),
+            Condition::Started => self.has_started,
             Condition::Healthy => self.report.is_healthy == Some(true),
             Condition::CompletedSuccessfully => self.report.exit_status == Some(0),
         }
@@ -82,8 +87,9 @@ impl Container {
     fn next_deadline(&self) -> Option<VirtTime> {
         match self.report.phase {
             Phase::Waiting => Some(self.restart_time()),
-            Phase::Running => {
-                self.kill_at.into_iter().chain((self.restart_delay_ns > 0).then(|| self.stable_time())).min()
+            Phase::Starting | Phase::Running => {
+                let stable_at = (self.restart_delay_ns > 0).then(|| self.stable_time());
+                [self.kill_at, stable_at, self.hooks.next_deadline()].into_iter().flatten().min()
             }
             Phase::Exited | Phase::Stopped => None,
         }
@@ -182,7 +188,7 @@ impl Libos {
         self.containers.is_waiting_for_network = false;
         self.containers.has_event = true;
         for container in &mut self.containers.list {
-            container.is_signalled = false;
+            container.is_stopping = false;
         }
         self.signal_containers_without_dependents();
     }
@@ -212,7 +218,7 @@ impl Libos {
             ContainerAction::Start if container.is_running() && container.request.is_none() => return,
             ContainerAction::Start | ContainerAction::Restart => Request::Start,
             ContainerAction::SetHealth { starts, is_healthy } => {
-                if !container.is_running() || starts != container.report.starts {
+                if container.report.phase != Phase::Running || starts != container.report.starts {
                     return;
                 }
                 container.report.is_healthy = Some(is_healthy);
@@ -235,13 +241,32 @@ impl Libos {
         }
     }
 
+    /// Sends the stop signal to a running container, after its pre-stop hook.
     fn ask_to_exit(&mut self, index: usize, kill_at: Option<VirtTime>) {
         let container = &mut self.containers.list[index];
         container.kill_at = container.kill_at.into_iter().chain(kill_at).min();
-        if !core::mem::replace(&mut container.is_signalled, true) {
-            let number = self.config.containers[index].stop_signal.filter(|&number| signal::bit(number) != 0);
-            signal::send_to_process(self, first_pid(index), SigInfo::kernel(number.unwrap_or(SIGTERM)));
+        if container.is_stopping {
+            return;
         }
+        container.is_stopping = true;
+        let shutdown_deadline = self.containers.shutdown.and_then(|shutdown| shutdown.deadline);
+        let has_time = [container.kill_at, shutdown_deadline].into_iter().flatten().all(|time| time > self.now);
+        let has_program = self.processes.get(&first_pid(index)).is_some_and(|first| first.exec_count > 0);
+        let has_hook = self.config.containers[index].pre_stop.is_some();
+        match container.hooks.pre_stop {
+            HookState::NotStarted if has_hook && has_time && has_program => {
+                container.hooks.pre_stop = HookState::Due;
+                self.containers.has_event = true;
+            }
+            HookState::NotStarted | HookState::Ended => self.send_stop_signal(index),
+            // The end of the hook sends the signal.
+            HookState::Due | HookState::Running { .. } | HookState::Sleeping { .. } => {}
+        }
+    }
+
+    pub(super) fn send_stop_signal(&mut self, index: usize) {
+        let number = self.config.containers[index].stop_signal.filter(|&number| signal::bit(number) != 0);
+        signal::send_to_process(self, first_pid(index), SigInfo::kernel(number.unwrap_or(SIGTERM)));
     }
 
     /// Continues a shutdown. A container that delays its dependencies gets half of the remaining time.
@@ -262,13 +287,42 @@ impl Libos {
     /// Records that the first process of a container exists.
     pub(crate) fn mark_container_started(&mut self, index: usize) {
         let container = &mut self.containers.list[index];
-        container.report.phase = Phase::Running;
+        let has_hook = self.config.containers[index].post_start.is_some();
+        container.report.phase = if has_hook { Phase::Starting } else { Phase::Running };
         container.report.starts = container.report.starts.saturating_add(1);
         container.request = None;
         container.changed_at = self.now;
-        container.is_signalled = false;
+        container.is_stopping = false;
         container.next_pid = 2;
         self.containers.has_event = true;
+    }
+
+    /// Records that the first process of a container has loaded its program.
+    pub(crate) fn mark_program_loaded(&mut self, index: usize) {
+        let container = &mut self.containers.list[index];
+        match container.report.phase {
+            Phase::Starting => {
+                container.hooks.post_start = HookState::Due;
+                self.containers.has_event = true;
+            }
+            Phase::Running => self.complete_container_start(index),
+            // The process has exited while it loaded the program.
+            Phase::Waiting | Phase::Exited | Phase::Stopped => {}
+        }
+    }
+
+    /// Lets the containers start that wait until this one has started.
+    pub(super) fn complete_container_start(&mut self, index: usize) {
+        let container = &mut self.containers.list[index];
+        container.report.phase = Phase::Running;
+        container.report.start_failure = None;
+        container.has_started = true;
+        // A poll would needlessly end the first quantum of a plain workload.
+        self.containers.has_event |= self.config.containers.len() > 1;
+    }
+
+    pub(crate) fn mark_start_failed(&mut self, index: usize, failure: StartFailure) {
+        self.containers.list[index].report.start_failure = Some(failure);
     }
 
     /// Records that the first process of a container has exited with a shell's `status`.
@@ -296,6 +350,8 @@ impl Libos {
         container.report.exit_status = Some(status);
         container.changed_at = self.now;
         container.kill_at = None;
+        // The processes of the hooks are killed with the others.
+        container.hooks = Hooks::default();
         self.containers.has_event = true;
         self.exit_if_containers_are_done();
     }
@@ -321,12 +377,13 @@ impl Libos {
     }
 
     /// Acts on the deadlines and the dependencies of all containers, and returns those that must start now.
-    pub(crate) fn advance_containers(&mut self) -> Vec<usize> {
+    pub(crate) fn advance_containers(&mut self, backend: &mut dyn Backend) -> Vec<usize> {
         self.containers.has_event = false;
         self.signal_containers_without_dependents();
         let mut due = Vec::new();
         for index in 0..self.containers.list.len() {
             if self.containers.list[index].is_running() {
+                self.advance_hooks(index, backend);
                 self.advance_running_container(index);
                 continue;
             }

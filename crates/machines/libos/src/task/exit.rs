@@ -95,6 +95,7 @@ impl Libos {
         if self.processes.get(&pid).is_some_and(|process| process.parent == 0) {
             self.processes.remove(&pid);
             self.report_exec_exit(pid, shell_status(status));
+            self.report_hook_exit(pid, shell_status(status));
         } else {
             self.notify_parent(pid, status);
         }

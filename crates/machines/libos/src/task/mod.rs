@@ -4,6 +4,7 @@ pub(crate) mod bpf;
 pub(crate) mod container;
 pub(crate) mod elf;
 pub(crate) mod exit;
+pub(crate) mod hook;
 pub(crate) mod limits;
 pub(crate) mod personality;
 pub(crate) mod pidfd;

@@ -30,7 +30,7 @@ pub(crate) fn initial_terminals(containers: &[ContainerConfig]) -> Table<Termina
         if container.is_terminal {
             console.winsize = WindowSize { rows: 24, columns: 80, pixels: [0; 2] };
         } else {
-            console.is_hung_up = !container.name.is_empty();
+            console.is_hung_up = !container.name.is_empty() && !container.keeps_input_open;
         }
         terminals.insert(console);
     }
@@ -70,10 +70,11 @@ impl Libos {
         }
     }
 
-    /// Signals end of input, unless the console is a terminal.
+    /// Signals end of input, unless the console is a terminal or stays open.
     pub(crate) fn close_console_input(&mut self) {
+        let first = &self.config.containers[0];
         if let Some(console) = self.terminals.get_mut(INPUT_TERMINAL) {
-            console.is_hung_up = !self.config.containers[0].is_terminal;
+            console.is_hung_up = !first.is_terminal && !first.keeps_input_open;
         }
         self.notify(WaitKey::Terminal(INPUT_TERMINAL), Readiness::IN);
     }

@@ -5,7 +5,7 @@
 //! The `libos` fuzz target and the `hostile` test share this harness.
 
 #[path = "../../../../../tests/tar.rs"]
-mod tar;
+pub(crate) mod tar;
 
 use pollux_libos::exec_agent::{AGENT_CONSOLE, AgentRequest, ExecSpec, TerminalSize, encode_message};
 use pollux_libos::file_transfer::{EntryKind, FileEntry, FileRequest};

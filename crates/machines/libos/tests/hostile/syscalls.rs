@@ -59,7 +59,8 @@ impl Guest {
     /// Starts a guest, and makes the grammar's preparatory calls.
     fn start() -> Self {
         let image = disk::new_image(VOLUME_BYTES);
-        let volume = VolumeConfig { slot: 1, bytes: image.len() as u64, mount_path: b"/data".into(), host_files: None };
+        let volume =
+            VolumeConfig { slot: 1, bytes: image.len() as u64, mount_path: b"/data".into(), ..Default::default() };
         let mut config = LibosConfig { volumes: vec![volume], ..drive::config_with_nic(drive::root_image()) };
         let source = MountSource::Volume { index: 0, subpath: Vec::new(), seeds: true };
         config.containers[0].mounts = vec![MountConfig { target: b"/data".into(), source, is_read_only: false }];

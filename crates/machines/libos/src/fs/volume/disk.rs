@@ -443,6 +443,11 @@ impl Libos {
                 WriterState::Idle if disk.has_compaction() && disk.error.is_none() => {
                     disk.requested_commit = disk.started_commit + 1;
                 }
+                WriterState::Idle if self.vfs.volumes[index].is_erased => {
+                    self.seed_erased_volume(index, &mut writer, backend)
+                        .map_err(|reason| format!("cannot be mounted: {reason}"))?;
+                    self.request_commit(index);
+                }
                 WriterState::Idle => {
                     disk.is_mounted = true;
                     if self.disks.is_closing {

@@ -1,4 +1,6 @@
 //! Loads a volume's files into memory, and seeds a new volume from the root image, as Docker does.
+//!
+//! An ephemeral volume is erased in one commit and seeded in the next, because only then are its old blocks free.
 
 use super::{ino_of, minor};
 use crate::Libos;
@@ -11,10 +13,13 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
+use linux_raw_sys::general::S_ISGID;
 use pollux_volume::{BlockMap, Entries, FileMetadata, MAX_REQUEST_BLOCKS, VolumeTree, VolumeWriter};
 use serde::{Deserialize, Serialize};
 
 const TOO_SMALL: &str = "too small for the root image's files at the mount point";
+/// The permissions of an ephemeral volume that no image fills, which are those of Kubernetes' `emptyDir`.
+const EPHEMERAL_MODE: u32 = 0o777;
 
 /// A mount from which a new volume gets its first content and its owner.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -130,14 +135,58 @@ impl Libos {
     ) -> Result<(), String> {
         self.vfs.volumes[index].geometry = writer.geometry();
         if tree.nodes.is_empty() {
-            let directory = self.vfs.volumes[index].seed.and_then(|seed| seed.directory);
-            let directory = directory.unwrap_or_else(|| self.vfs.add_root(FIRST_MINOR, self.wall_clock()));
-            self.seed_from_image(index, directory, writer, backend)?;
-            self.set_owner_of_new_volume(index);
+            self.seed_volume(index, writer, backend)?;
+        } else if self.config.volumes[index].is_ephemeral {
+            self.vfs.load_volume(index, tree);
+            self.erase_volume(index, backend);
+            return Ok(());
         } else {
             self.vfs.load_volume(index, tree);
         }
         self.apply_host_files(index, writer, backend)
+    }
+
+    /// Removes all files but the root. [`Self::seed_erased_volume`] must follow the next commit.
+    fn erase_volume(&mut self, index: usize, backend: &mut dyn Backend) {
+        let root = ino_of(index, pollux_volume::ROOT);
+        self.vfs.remove_files_below(root, self.wall_clock());
+        self.vfs.replace_xattrs(root, BTreeMap::new());
+        self.reap_orphans(backend);
+        self.vfs.volumes[index].is_erased = true;
+    }
+
+    /// Makes a volume whose erasure is durable like a new one.
+    pub(super) fn seed_erased_volume(
+        &mut self,
+        index: usize,
+        writer: &mut VolumeWriter,
+        backend: &mut dyn Backend,
+    ) -> Result<(), String> {
+        let volume = &mut self.vfs.volumes[index];
+        volume.is_erased = false;
+        // The seed replaces the root, and counts it again.
+        volume.pages = 0;
+        volume.metadata_bytes = 0;
+        self.seed_volume(index, writer, backend)?;
+        self.apply_host_files(index, writer, backend)
+    }
+
+    /// Gives a volume without files its root, and the image's files at its mount point.
+    fn seed_volume(
+        &mut self,
+        index: usize,
+        writer: &mut VolumeWriter,
+        backend: &mut dyn Backend,
+    ) -> Result<(), &'static str> {
+        let in_image = self.vfs.volumes[index].seed.and_then(|seed| seed.directory);
+        let directory = in_image.unwrap_or_else(|| self.vfs.add_root(FIRST_MINOR, self.wall_clock()));
+        self.seed_from_image(index, directory, writer, backend)?;
+        if in_image.is_some() || !self.config.volumes[index].is_ephemeral {
+            self.set_owner_of_new_volume(index);
+        } else if let Ok(root) = self.vfs.get_mut(ino_of(index, pollux_volume::ROOT)) {
+            root.mode = S_IFDIR | EPHEMERAL_MODE;
+        }
+        Ok(())
     }
 
     /// Gives a new volume the owner and the mode of the host's directory, if it stands for one. If it is empty, the
@@ -155,7 +204,11 @@ impl Libos {
             inode.gid = on_host.gid;
         }
         if is_empty && (inode.uid == 0 || on_host.is_some() && user.0 != 0) {
-            (inode.uid, inode.gid) = user;
+            inode.uid = user.0;
+            // A set-group-ID directory is meant to be shared through its group, as with Kubernetes' `fsGroup`.
+            if inode.mode & S_ISGID == 0 {
+                inode.gid = user.1;
+            }
         }
     }
 

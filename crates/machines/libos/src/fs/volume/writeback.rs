@@ -79,6 +79,8 @@ pub(crate) struct VolumeState {
     pub(super) headroom_bytes: u64,
     /// What fills the volume if it is new.
     pub(super) seed: Option<super::mount::Seed>,
+    /// The start has erased an ephemeral volume, which has yet to be seeded.
+    pub(super) is_erased: bool,
     /// The directory in memory with the host's files, if the volume stands for some.
     pub(super) host_files: Option<Ino>,
 }

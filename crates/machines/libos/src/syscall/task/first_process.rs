@@ -2,7 +2,7 @@
 
 use super::exec::Program;
 use crate::abi::Errno;
-use crate::container::ContainerConfig;
+use crate::container::{ContainerConfig, StartFailure};
 use crate::ids::{container_of, local_id};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::task::start_error::StartError;
@@ -69,12 +69,17 @@ impl SyscallContext<'_> {
             return None;
         }
         let errno = match self.prepare_first_program() {
-            Ok(program) => return Some(self.exec_program(program).and(Err(SyscallExit::NoReturn))),
+            Ok(program) => {
+                let result = self.exec_program(program);
+                self.os.mark_program_loaded(container_of(self.pid));
+                return Some(result.and(Err(SyscallExit::NoReturn)));
+            }
             Err(Errno::WAIT_FOR_DISK) => return Some(Err(SyscallExit::WaitForDisk)),
             Err(errno) => errno,
         };
         let error = StartError::of_container(self.container_config(), errno);
         self.os.write_notice(Some(container_of(self.pid)), &error.to_string());
+        self.os.mark_start_failed(container_of(self.pid), StartFailure::Program(errno));
         // Use the shell's exit codes.
         self.exit_process(if errno == Errno::ENOENT { 127 } else { 126 } << 8);
         Some(Err(SyscallExit::NoReturn))

@@ -1,0 +1,160 @@
+//! The hooks that run after the start of a container, and before its stop signal.
+//!
+//! Each runs at most once in a run of its container, and only after the first process has loaded its program. A
+//! container with a post-start hook counts as started once that has succeeded.
+//!
+//! Source: Kubernetes' documentation, "Container Lifecycle Hooks".
+
+use crate::abi::Errno;
+use crate::backend::Backend;
+use crate::container::{Hook, StartFailure};
+use crate::exec_agent::ExecSpec;
+use crate::fs::file::{Fd, FileKind, O_RDWR};
+use crate::fs::vfs::Device;
+use crate::ids::{container_of, first_pid};
+use crate::kernel::Libos;
+use crate::signal::{self, SIGKILL, SigInfo};
+use alloc::format;
+use alloc::vec::Vec;
+use pollux_types::VirtTime;
+use serde::{Deserialize, Serialize};
+
+/// The exit status of a hook whose process cannot be created, as in a shell.
+const EXIT_CANNOT_EXECUTE: i32 = 126;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum HookKind {
+    PostStart,
+    PreStop,
+}
+
+impl HookKind {
+    const ALL: [Self; 2] = [Self::PostStart, Self::PreStop];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::PostStart => "post-start",
+            Self::PreStop => "pre-stop",
+        }
+    }
+}
+
+/// The progress of a hook in the current run of its container.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) enum HookState {
+    #[default]
+    NotStarted,
+    /// The next poll of the containers starts it. An input cannot create a process.
+    Due,
+    Running {
+        pid: u32,
+    },
+    Sleeping {
+        until: VirtTime,
+    },
+    Ended,
+}
+
+/// The states of a container's hooks.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Hooks {
+    pub(super) post_start: HookState,
+    pub(super) pre_stop: HookState,
+}
+
+impl Hooks {
+    fn state_mut(&mut self, kind: HookKind) -> &mut HookState {
+        match kind {
+            HookKind::PostStart => &mut self.post_start,
+            HookKind::PreStop => &mut self.pre_stop,
+        }
+    }
+
+    /// Returns when the first sleep ends.
+    pub(super) fn next_deadline(&self) -> Option<VirtTime> {
+        let end = |state| if let HookState::Sleeping { until } = state { Some(until) } else { None };
+        [self.post_start, self.pre_stop].into_iter().filter_map(end).min()
+    }
+}
+
+impl Libos {
+    fn hook_state(&mut self, container: usize, kind: HookKind) -> &mut HookState {
+        self.containers.list[container].hooks.state_mut(kind)
+    }
+
+    /// Starts the hooks of a running container that are due, and ends the sleeps that are over.
+    pub(super) fn advance_hooks(&mut self, container: usize, backend: &mut dyn Backend) {
+        for kind in HookKind::ALL {
+            if *self.hook_state(container, kind) == HookState::Due {
+                self.start_hook(container, kind, backend);
+            }
+            if let HookState::Sleeping { until } = *self.hook_state(container, kind)
+                && until <= self.now
+            {
+                self.end_hook(container, kind, 0);
+            }
+        }
+    }
+
+    fn start_hook(&mut self, container: usize, kind: HookKind, backend: &mut dyn Backend) {
+        let config = &self.config.containers[container];
+        let hook = match kind {
+            HookKind::PostStart => config.post_start.clone(),
+            HookKind::PreStop => config.pre_stop.clone(),
+        };
+        match hook {
+            None => self.end_hook(container, kind, 0),
+            Some(Hook::Sleep { duration_ns }) => {
+                let until = VirtTime(self.now.0.saturating_add(duration_ns));
+                *self.hook_state(container, kind) = HookState::Sleeping { until };
+            }
+            Some(Hook::Command(args)) => match self.spawn_hook(container, args, backend) {
+                Ok(pid) => *self.hook_state(container, kind) = HookState::Running { pid },
+                Err(_) => self.end_hook(container, kind, EXIT_CANNOT_EXECUTE),
+            },
+        }
+    }
+
+    /// Creates a process whose standard streams are `/dev/null`, and returns its PID.
+    fn spawn_hook(&mut self, container: usize, args: Vec<Vec<u8>>, backend: &mut dyn Backend) -> Result<u32, Errno> {
+        let path = b"/dev/null";
+        // The stream also works if the container has removed the file.
+        let node = self.vfs.find(container, path).ok();
+        let file = self.open_file(FileKind::Device(Device::Null), O_RDWR, node, path.to_vec())?;
+        let spec = ExecSpec { container, args, ..ExecSpec::default() };
+        let pid = self.spawn_agent_process(spec, false, backend).inspect_err(|_| self.close_file(file))?;
+        if let Some(process) = self.processes.get_mut(&pid) {
+            process.fds = [Fd { file, close_on_exec: false }; 3].into_iter().collect();
+            self.files.add_ref(file);
+            self.files.add_ref(file);
+        }
+        Ok(pid)
+    }
+
+    /// Ends the hook that the process `pid` has run, if any, with a shell's `status`.
+    pub(super) fn report_hook_exit(&mut self, pid: u32, status: i32) {
+        let container = container_of(pid);
+        for kind in HookKind::ALL {
+            if *self.hook_state(container, kind) == (HookState::Running { pid }) {
+                self.end_hook(container, kind, status);
+            }
+        }
+    }
+
+    fn end_hook(&mut self, container: usize, kind: HookKind, status: i32) {
+        *self.hook_state(container, kind) = HookState::Ended;
+        if status != 0 {
+            self.write_notice(Some(container), &format!("the {} hook has exited with status {status}", kind.name()));
+        }
+        match kind {
+            HookKind::PreStop => self.send_stop_signal(container),
+            HookKind::PostStart if status == 0 => self.complete_container_start(container),
+            // The stop may have caused the failure, and the first process keeps its time to exit.
+            HookKind::PostStart if self.containers.list[container].is_stopping => {}
+            HookKind::PostStart => {
+                self.mark_start_failed(container, StartFailure::PostStart);
+                signal::send_to_process(self, first_pid(container), SigInfo::kernel(SIGKILL));
+            }
+        }
+    }
+}
