@@ -4,7 +4,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_kubernetes::{SetStatus, parse_quantity};
+use pollux_kubernetes::{SetStatus, parse_quantity, parse_thousandths};
 use pollux_store::StoreUrl;
 
 fuzz_target!(|bytes: &[u8]| {
@@ -16,6 +16,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let _ = parse_quantity(text);
+    let _ = parse_thousandths(text);
     if let Ok(url) = format!("kubernetes:{text}").parse::<StoreUrl>() {
         assert_eq!(url.to_string().parse::<StoreUrl>().ok(), Some(url));
     }

@@ -62,7 +62,11 @@ const STEPS: &[Step] = &[
     full("isa", "the bare-metal tests pass on QEMU", Action::Shell("sh guests/isa-tests/run-qemu.sh")),
     full("release", "the release binary builds and has no fault hooks", Action::Shell(RELEASE)),
     full("package", "the packages build, and lintian and Helm find no error", Action::Function(package)),
-    full("kubernetes", "installation, power-offs and partitions on real nodes", Action::Shell(".ci/rig test 1 2 4")),
+    full(
+        "kubernetes",
+        "installation, power-offs, partitions and a chart on real nodes",
+        Action::Shell(".ci/rig test 1 2 4 10"),
+    ),
     full("demo", "the demo with the release build", Action::Shell("target/release/pollux demo --no-fallback")),
     full("guides", "the commands of the tutorial and the how-to guides", Action::Function(guides)),
     before_commit("pure", "the pure crates compile without a standard library", Action::Function(crate::pure::run)),

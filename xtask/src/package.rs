@@ -57,7 +57,8 @@ const SCRIPT: &str = r#"
     (cd $out && sums=$(sha256sum -- *) && echo "$sums" > SHA256SUMS)
     ls $out/*"#;
 
-/// Builds the container image. `pollux` is static, because it runs in the images of users, with any C library or none.
+/// Builds the container image, and the plugin for kubectl and Helm.
+/// `pollux` is static, because it runs in the images of users, with any C library or none.
 /// The flag affects only the link, so no library is compiled again.
 const IMAGE_SCRIPT: &str = r#"
     umask 022
@@ -72,6 +73,10 @@ const IMAGE_SCRIPT: &str = r#"
     config='{"User":"65532:65532","Entrypoint":["/usr/bin/pollux"],"Env":["PATH=/usr/bin"]}'
     export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2> /dev/null || date +%s)}
     packaging/oci-image $tree "$config" $out/pollux-$version-image.tar docker.io/library/pollux:$version
+    install -D -t $tree/kubectl-pollux $tree/usr/bin/pollux-operator packaging/kubernetes/kubectl-pollux
+    install -m 644 -t $tree/kubectl-pollux packaging/kubernetes/plugin.yaml $tree/usr/share/doc/pollux/copyright
+    tar --create --gzip --file $out/kubectl-pollux-$version-$(uname -m).tar.gz --directory $tree --owner 0 --group 0 \
+        --sort name --mtime @$SOURCE_DATE_EPOCH kubectl-pollux
     rm -r $tree $out/image-copyright"#;
 
 pub(crate) fn cargo_output(root: &Path, args: &str) -> Result<String> {

@@ -14,7 +14,6 @@ mod host_files;
 mod logs;
 mod mount_args;
 mod output;
-mod pod;
 mod primary_watch;
 mod program;
 mod protection_args;

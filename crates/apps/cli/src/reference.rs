@@ -80,7 +80,7 @@ fn commands_page_is_up_to_date() {
 }
 
 /// Each TOML table, and the struct that holds it.
-const TABLES: [(&str, &str); 20] = [
+const TABLES: [(&str, &str); 21] = [
     ("Top level", "Spec"),
     ("`[[net]]`", "Net"),
     ("`[machine.native]`", "Native"),
@@ -94,6 +94,7 @@ const TABLES: [(&str, &str); 20] = [
     ("`[machine.native.runtime.ulimits.NAME]`", "Ulimit"),
     ("`[machine.native.resolver]`", "Resolver"),
     ("`[[machine.native.container]]`", "Container"),
+    ("`post-start` and `pre-stop` of a container", "Hook"),
     ("`[machine.riscv]` and `[machine.kvm]`", "VmSpec"),
     ("`[[machine.riscv.disk]]` and `[[machine.kvm.disk]]`", "Disk"),
     ("`[protection]`", "Protection"),

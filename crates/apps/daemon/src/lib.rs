@@ -35,7 +35,7 @@ mod requests;
 mod state;
 mod store;
 
-pub use host::config::{Config, HostDir, NetworkConfig};
+pub use host::config::{Config, HostDir, HostMount, NetworkConfig};
 pub use host::members::{fetch_membership, trust_members};
 #[cfg(feature = "openapi")]
 pub use http::openapi_document;

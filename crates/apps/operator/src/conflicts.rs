@@ -1,48 +1,78 @@
 //! Finds the objects that would not do for a set what they do for a StatefulSet. Performs no I/O.
 
-use crate::endpoints::selects;
-use crate::fields::Refusal;
-use crate::objects::{Owner, pod_labels};
-use crate::resource::SET_LABEL;
+use crate::endpoints::{selects, service_ports};
+use crate::fields::{Findings, Refusal};
+use crate::policies::{Policies, matches};
 use crate::workload::Workload;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt;
-use kube::core::{Selector, SelectorExt};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
-/// Lets a set start although a StatefulSet with its name has left data.
-pub(crate) const START_EMPTY_ANNOTATION: &str = "pollux.dev/start-empty";
+/// The objects in a set's namespace that may select it: those of the cluster, or those of the same manifests.
+#[derive(Debug, Default)]
+pub(crate) struct Neighbours {
+    pub(crate) services: Vec<Arc<Service>>,
+    pub(crate) policies: Vec<Arc<NetworkPolicy>>,
+    pub(crate) budgets: Vec<Arc<PodDisruptionBudget>>,
+}
 
-/// Refuses a set whose pods `policy` would no longer restrict.
-pub(crate) fn check_policy(owner: &Owner, workload: &Workload, policy: &NetworkPolicy) -> Option<Refusal> {
-    let selector = Selector::try_from(policy.spec.as_ref()?.pod_selector.clone()?).ok()?;
-    if !selector.matches(&workload.template_labels()) || selector.matches(&pod_labels(owner, workload)) {
-        return None;
+fn is_zero(count: &IntOrString) -> bool {
+    match count {
+        IntOrString::Int(count) => *count == 0,
+        IntOrString::String(percentage) => percentage == "0%",
     }
-    let cause = format!("the NetworkPolicy {} selects these labels, which the pods lack", policy.name_any());
-    let hint = format!("let it select {SET_LABEL}={}, and read \"Limits on Kubernetes\"", owner.name);
-    Some(Refusal::new("spec.selector", cause, hint))
 }
 
-/// Refuses a set if `service` would lead to its pods, beside the gateways.
-pub(crate) fn check_service(owner: &Owner, workload: &Workload, service: &Service) -> Option<Refusal> {
-    if !selects(service, &workload.template_labels()) || !selects(service, &pod_labels(owner, workload)) {
-        return None;
+/// Returns the specification of `budget` if that would select the plain pod. Without a selector, it selects no pod.
+fn selecting_budget<'a>(budget: &'a PodDisruptionBudget, workload: &Workload) -> Option<&'a PodDisruptionBudgetSpec> {
+    budget.spec.as_ref().filter(|spec| spec.selector.is_some() && matches(&spec.selector, &workload.template_labels()))
+}
+
+impl Neighbours {
+    /// Returns the refusals that these objects cause, and all differences of `workload`.
+    pub(crate) fn review(&self, workload: &Workload) -> Findings {
+        let mut findings = Findings::default();
+        let mut ports = BTreeSet::new();
+        for service in self.services.iter().filter(|service| selects(service, &workload.template_labels())) {
+            ports.extend(service_ports(workload, service).into_values());
+            if selects(service, &workload.pod_labels()) {
+                let cause = "it selects the template by other labels than those of spec.selector";
+                let hint = "add one of those to its selector";
+                findings.refusals.push(Refusal::new(format!("Service {}", service.name_any()), cause, hint));
+            }
+        }
+        Policies::new(workload, &self.policies).check(&ports, &mut findings);
+        for budget in &self.budgets {
+            let Some(spec) = selecting_budget(budget, workload) else { continue };
+            let name = budget.name_any();
+            if matches(&spec.selector, &workload.pod_labels()) {
+                findings.differs(format!("The budget {name} selects the pods beside the set's own, so evictions fail"));
+            } else if spec.min_available.as_ref().is_some_and(|count| !is_zero(count)) {
+                findings.differs(format!("The budget {name} blocks no eviction, since the workload keeps running"));
+            }
+        }
+        // The caches have no order, and the status must not change without a cause.
+        findings.refusals.sort_by_key(ToString::to_string);
+        findings.differences.sort();
+        findings.differences.extend_from_slice(&workload.differences);
+        findings
     }
-    let cause = format!("the Service {} selects the template by other labels only", service.name_any());
-    Some(Refusal::new("spec.selector", cause, "add one of these labels to the Service's selector"))
+
+    /// Returns whether a budget forbids every eviction of the plain pod, which the set's own must then do too.
+    pub(crate) fn forbids_evictions(&self, workload: &Workload) -> bool {
+        let mut budgets = self.budgets.iter().filter_map(|budget| selecting_budget(budget, workload));
+        budgets.any(|spec| spec.max_unavailable.as_ref().is_some_and(is_zero))
+    }
 }
 
-/// Refuses new names of volumes, which would start empty. A StatefulSet refuses them too.
-pub(crate) fn check_volume_names(old: &Workload, new: &Workload) -> Option<Refusal> {
-    let [old, new] = [old, new].map(Workload::volume_names);
-    let hint = format!("restore the names [{}]", old.join(", "));
-    (old != new).then(|| Refusal::new("spec.volumeClaimTemplates", "volumes cannot be added, removed or renamed", hint))
-}
-
-/// Refuses a new set, which would serve empty volumes in place of the data in the claim `name`.
-pub(crate) fn refuse_old_claim(name: &str) -> Refusal {
-    let cause = format!("the claim {name} has the data of a StatefulSet, which a set cannot use");
-    let hint = format!("dump that data first, then add the annotation {START_EMPTY_ANNOTATION}=true to this set");
-    Refusal::new("spec.volumeClaimTemplates", cause, hint)
+/// Refuses a change of the claims, whose volumes would start empty. A StatefulSet refuses a new template too.
+pub(crate) fn check_claims(old: &Workload, new: &Workload) -> Option<Refusal> {
+    let is_same = old.claims.len() == new.claims.len() && old.claims.iter().all(|claim| new.claims.contains(claim));
+    let names = Vec::from_iter(old.claims.iter().map(|claim| claim.name.as_str())).join(", ");
+    let hint = format!("restore the claims [{names}], or run `kubectl pollux release` and create the set again");
+    (!is_same).then(|| Refusal::new("spec", "claims and their templates cannot be added, removed or changed", hint))
 }

@@ -6,7 +6,9 @@
 //!
 //! Source: Kubernetes, "EndpointSlices"; KEP-3015, `PreferSameNode`.
 
+use crate::conflicts::Neighbours;
 use crate::objects::{DIGEST_ANNOTATION, Owner, short_digest};
+use crate::policies::Policies;
 use crate::ports::GuestPort;
 use crate::workload::Workload;
 use k8s_openapi::api::core::v1::{Pod, Service, ServicePort, ServiceSpec};
@@ -56,10 +58,26 @@ fn is_headless(service: &Service) -> bool {
     cluster_ip(service) == Some("None")
 }
 
+/// Returns the guest's port for each of the Service's, by the name of the latter.
+pub(crate) fn service_ports(workload: &Workload, service: &Service) -> BTreeMap<String, GuestPort> {
+    let mut ports = BTreeMap::new();
+    for port in service.spec.iter().flat_map(|spec| spec.ports.iter().flatten()) {
+        let target = port.target_port.clone().unwrap_or(IntOrString::Int(port.port));
+        let is_udp = port.protocol.as_deref() == Some("UDP");
+        if let Some(number) = workload.port_number(&target)
+            && port.protocol.as_deref() != Some("SCTP")
+        {
+            ports.insert(port.name.clone().unwrap_or_default(), GuestPort { number, is_udp });
+        }
+    }
+    ports
+}
+
 /// The Services of one set.
 pub(crate) struct Services<'a> {
     owner: &'a Owner,
     workload: &'a Workload,
+    policies: Policies<'a>,
     /// Those that select the template.
     selecting: Vec<Arc<Service>>,
     /// The one that the operator has added.
@@ -67,27 +85,20 @@ pub(crate) struct Services<'a> {
 }
 
 impl<'a> Services<'a> {
-    /// `all` are the Services of the set's namespace.
-    pub(crate) fn new(owner: &'a Owner, workload: &'a Workload, all: &[Arc<Service>]) -> Self {
+    pub(crate) fn new(owner: &'a Owner, workload: &'a Workload, neighbours: &Neighbours) -> Self {
+        let all = &neighbours.services;
+        let policies = Policies::new(workload, &neighbours.policies);
         let labels = workload.template_labels();
         let selecting = all.iter().filter(|service| selects(service, &labels)).cloned().collect();
         let is_own =
             |service: &&Arc<Service>| service.owner_references().iter().any(|reference| reference.uid == owner.uid);
-        Self { owner, workload, selecting, own: all.iter().find(is_own).cloned() }
+        Self { owner, workload, policies, selecting, own: all.iter().find(is_own).cloned() }
     }
 
-    /// Returns the guest's port for each of the Service's, by the name of the latter.
+    /// Like [`service_ports`], without the ports that a policy closes.
     fn ports_of(&self, service: &Service) -> BTreeMap<String, GuestPort> {
-        let mut ports = BTreeMap::new();
-        for port in service.spec.iter().flat_map(|spec| spec.ports.iter().flatten()) {
-            let target = port.target_port.clone().unwrap_or(IntOrString::Int(port.port));
-            let is_udp = port.protocol.as_deref() == Some("UDP");
-            if let Some(number) = self.workload.port_number(&target)
-                && port.protocol.as_deref() != Some("SCTP")
-            {
-                ports.insert(port.name.clone().unwrap_or_default(), GuestPort { number, is_udp });
-            }
-        }
+        let mut ports = service_ports(self.workload, service);
+        ports.retain(|_, port| self.policies.is_open(*port));
         ports
     }
 
@@ -117,7 +128,7 @@ impl<'a> Services<'a> {
             publish_not_ready_addresses: Some(true),
             ..Default::default()
         };
-        let mut metadata = self.owner.metadata(&format!("{}-pollux", self.owner.name));
+        let mut metadata = self.owner.metadata(&self.owner.object_name());
         metadata.annotations = Some([(DIGEST_ANNOTATION.into(), short_digest(&spec))].into());
         Some(Service { metadata, spec: Some(spec), status: None })
     }
@@ -165,8 +176,7 @@ impl<'a> Services<'a> {
                     });
                 }
             } else if let Some(ip) = self.own.as_deref().and_then(cluster_ip) {
-                let hostname = format!("{}-0", self.owner.name);
-                endpoints.push(Endpoint { hostname: Some(hostname), ..endpoint(ip.into()) });
+                endpoints.push(Endpoint { hostname: Some(self.workload.hostname()), ..endpoint(ip.into()) });
             }
             for (index, endpoints) in endpoints.chunks(MAX_ENDPOINTS).enumerate() {
                 slices.push(self.slice(service, index, &ports, endpoints));

@@ -1,58 +1,63 @@
 //! The fields of a `ProtectedSet` that Pollux can honour.
 //!
 //! Invariant: a field that is not listed here is refused by name, unless it has its default. A field that Kubernetes
-//! adds later is therefore never ignored.
+//! adds later is therefore never ignored. The schema's rules come from the same table, so the API server refuses what
+//! the operator would.
 
 use serde_json::Value;
 use std::fmt;
 
-/// The path of the only container.
-pub(crate) const CONTAINER: &str = "spec.template.spec.containers[0]";
+/// The path of the pod's specification.
+pub(crate) const POD: &str = "spec.template.spec";
 
 /// Each object with a limited set of fields, and those fields. `*` stands for every element of a list.
-const ALLOWED: [(&str, &str); 16] = [
+const SET_FIELDS: [(&str, &str); 9] = [
     (
         "spec",
-        "replicas selector serviceName template volumeClaimTemplates protection podManagementPolicy minReadySeconds \
-         revisionHistoryLimit updateStrategy persistentVolumeClaimRetentionPolicy",
+        "replicas selector serviceName template volumeClaimTemplates protection imageCommands podManagementPolicy \
+         minReadySeconds revisionHistoryLimit updateStrategy persistentVolumeClaimRetentionPolicy strategy \
+         progressDeadlineSeconds ordinals",
     ),
-    ("spec.updateStrategy", ""),
+    ("spec.ordinals", ""),
+    ("spec.updateStrategy", "type rollingUpdate"),
+    ("spec.updateStrategy.rollingUpdate", "maxUnavailable"),
     ("spec.persistentVolumeClaimRetentionPolicy", ""),
     ("spec.volumeClaimTemplates.*.spec", "accessModes resources storageClassName volumeAttributesClassName"),
     (
-        "spec.template.spec",
-        "affinity automountServiceAccountToken containers dnsConfig dnsPolicy enableServiceLinks hostAliases hostUsers \
-         imagePullSecrets nodeSelector os preemptionPolicy priority priorityClassName runtimeClassName schedulerName \
-         securityContext serviceAccount serviceAccountName terminationGracePeriodSeconds tolerations \
-         topologySpreadConstraints volumes",
+        POD,
+        "affinity automountServiceAccountToken containers dnsConfig dnsPolicy enableServiceLinks hostAliases hostname \
+         hostUsers imagePullSecrets initContainers nodeSelector os preemptionPolicy priority priorityClassName \
+         runtimeClassName schedulerName securityContext serviceAccount serviceAccountName shareProcessNamespace \
+         subdomain terminationGracePeriodSeconds tolerations topologySpreadConstraints volumes",
     ),
     ("spec.template.spec.securityContext.seccompProfile", "type"),
-    ("spec.template.spec.volumes.*", "name configMap secret projected downwardAPI emptyDir"),
+    ("spec.template.spec.volumes.*", "name configMap secret projected downwardAPI emptyDir persistentVolumeClaim"),
+];
+/// The same below each container.
+const CONTAINER_FIELDS: [(&str, &str); 9] = [
     (
-        "spec.template.spec.containers.*",
+        "",
         "name image imagePullPolicy command args workingDir ports env envFrom resources volumeMounts livenessProbe \
-         readinessProbe startupProbe lifecycle securityContext terminationMessagePolicy",
+         readinessProbe startupProbe lifecycle securityContext terminationMessagePolicy restartPolicy stdin tty",
     ),
-    ("spec.template.spec.containers.*.lifecycle", "stopSignal"),
-    ("spec.template.spec.containers.*.ports.*", "name containerPort protocol"),
-    ("spec.template.spec.containers.*.resources", "limits requests"),
-    ("spec.template.spec.containers.*.resources.limits", "cpu memory ephemeral-storage"),
-    ("spec.template.spec.containers.*.resources.requests", "cpu memory ephemeral-storage"),
+    (".env.*.valueFrom", "configMapKeyRef secretKeyRef fieldRef resourceFieldRef"),
+    (".ports.*", "name containerPort protocol"),
+    (".resources", "limits requests"),
+    (".resources.limits", "cpu memory ephemeral-storage"),
+    (".resources.requests", "cpu memory ephemeral-storage"),
     (
-        "spec.template.spec.containers.*.securityContext",
+        ".securityContext",
         "allowPrivilegeEscalation appArmorProfile capabilities readOnlyRootFilesystem runAsGroup runAsNonRoot runAsUser \
          seLinuxOptions seccompProfile",
     ),
-    ("spec.template.spec.containers.*.securityContext.seccompProfile", "type"),
-    ("spec.template.spec.containers.*.volumeMounts.*", "name mountPath readOnly subPath"),
+    (".securityContext.seccompProfile", "type"),
+    (".volumeMounts.*", "name mountPath readOnly subPath subPathExpr"),
 ];
-const PROBES: [&str; 3] = ["livenessProbe", "readinessProbe", "startupProbe"];
 const PROBE_FIELDS: &str =
     "exec httpGet tcpSocket initialDelaySeconds periodSeconds timeoutSeconds successThreshold failureThreshold";
 
 /// The defaults that are neither false nor empty. `kubectl get statefulset -o yaml` prints them.
-const DEFAULTS: [(&str, &str); 9] = [
-    ("type", "RollingUpdate"),
+const DEFAULTS: [(&str, &str); 7] = [
     ("whenDeleted", "Retain"),
     ("whenScaled", "Retain"),
     ("volumeMode", "Filesystem"),
@@ -60,21 +65,71 @@ const DEFAULTS: [(&str, &str); 9] = [
     ("terminationMessagePath", "/dev/termination-log"),
     ("procMount", "Default"),
     ("mountPropagation", "None"),
-    ("scheme", "HTTP"),
 ];
 
 /// What to do instead, for the fields that users are likely to have.
-const HINTS: [(&str, &str); 9] = [
-    ("initContainers", "run those steps in the container's command"),
-    ("persistentVolumeClaim", "name the volume in spec.volumeClaimTemplates, so that each replica has its own"),
-    ("hostPath", "use spec.volumeClaimTemplates, because the files of a node cannot move"),
+const HINTS: [(&str, &str); 7] = [
+    ("hostPath", "use a claim, because the files of a node cannot move"),
     ("hostPort", "use a Service of the type NodePort"),
-    ("whenDeleted", "remove it; deleting a set never deletes data"),
+    ("privileged", "remove it; a workload cannot change its node"),
+    ("whenDeleted", "remove it, in the running StatefulSet first; deleting a set never deletes data"),
     ("whenScaled", "remove it; stopping a set never deletes data"),
     ("grpc", "use `exec` or `tcpSocket`"),
-    ("scheme", "use plain HTTP, `exec` or `tcpSocket`"),
-    ("httpHeaders", "remove them, or use `exec`"),
+    ("httpGet", "use `exec` or `sleep`"),
 ];
+pub(crate) const UNSUPPORTED: &str = "Pollux cannot honour this field";
+
+/// The fields that one kind of object may have.
+pub(crate) struct Restriction {
+    /// The dotted path of the objects.
+    pub(crate) pattern: String,
+    /// Separated by spaces.
+    allowed: &'static str,
+}
+
+impl Restriction {
+    pub(crate) fn allowed(&self) -> impl Iterator<Item = &'static str> {
+        self.allowed.split_whitespace()
+    }
+
+    pub(crate) fn allows(&self, name: &str) -> bool {
+        self.allowed().any(|field| field == name)
+    }
+}
+
+pub(crate) fn restrictions() -> Vec<Restriction> {
+    let mut all = Vec::new();
+    let mut add = |pattern: String, allowed| all.push(Restriction { pattern, allowed });
+    for (pattern, allowed) in SET_FIELDS {
+        add(pattern.into(), allowed);
+    }
+    for list in ["containers", "initContainers"] {
+        let container = format!("{POD}.{list}.*");
+        for (pattern, allowed) in CONTAINER_FIELDS {
+            add(format!("{container}{pattern}"), allowed);
+        }
+        for probe in ["livenessProbe", "readinessProbe", "startupProbe"] {
+            add(format!("{container}.{probe}"), PROBE_FIELDS);
+            add(format!("{container}.{probe}.httpGet"), "path port scheme httpHeaders");
+            add(format!("{container}.{probe}.tcpSocket"), "port");
+        }
+        add(format!("{container}.lifecycle"), "postStart preStop stopSignal");
+        for hook in ["postStart", "preStop"] {
+            add(format!("{container}.lifecycle.{hook}"), "exec sleep");
+        }
+    }
+    all
+}
+
+/// Returns the default of the text field `name`.
+pub(crate) fn default_text(name: &str) -> &'static str {
+    DEFAULTS.iter().find(|(field, _)| *field == name).map_or("", |(_, text)| text)
+}
+
+/// Returns what to do about the unsupported field `name`.
+pub(crate) fn hint(name: &str) -> &'static str {
+    HINTS.iter().find(|(field, _)| *field == name).map_or("remove it", |(_, hint)| hint)
+}
 
 /// Why a set cannot be accepted.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -97,34 +152,65 @@ impl fmt::Display for Refusal {
     }
 }
 
+pub(crate) type Checked<T> = Result<T, Refusal>;
+
+pub(crate) fn require(condition: bool, field: impl Into<String>, cause: &str, hint: &str) -> Checked<()> {
+    if condition { Ok(()) } else { Err(Refusal::new(field, cause, hint)) }
+}
+
+/// What a set is refused for, and what it does differently from a pod.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Findings {
+    pub(crate) refusals: Vec<Refusal>,
+    pub(crate) differences: Vec<String>,
+}
+
+impl Findings {
+    /// Records the refusal, if `result` has one.
+    pub(crate) fn check<T>(&mut self, result: Checked<T>) -> Option<T> {
+        match result {
+            Ok(value) => Some(value),
+            Err(refusal) => {
+                self.refusals.push(refusal);
+                None
+            }
+        }
+    }
+
+    pub(crate) fn differs(&mut self, text: impl Into<String>) {
+        let text = text.into();
+        if !self.differences.contains(&text) {
+            self.differences.push(text);
+        }
+    }
+}
+
 fn is_default(name: &str, value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(value) => !value,
         Value::Number(number) => number.as_u64() == Some(0),
-        Value::String(text) => text.is_empty() || DEFAULTS.contains(&(name, text)),
+        Value::String(text) => text.is_empty() || text == default_text(name),
         Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.iter().all(|(name, value)| is_default(name, value)),
+        Value::Object(_) => false,
     }
 }
 
 /// Checks the objects that `pattern` selects below `value`, whose own path is `path`.
-fn check_objects(value: &Value, path: &str, pattern: &[&str], allowed: &str, refusals: &mut Vec<Refusal>) {
+fn check_objects(value: &Value, path: &str, pattern: &[&str], restriction: &Restriction, refusals: &mut Vec<Refusal>) {
     match pattern {
         ["*", rest @ ..] => {
             for (index, item) in value.as_array().into_iter().flatten().enumerate() {
-                check_objects(item, &format!("{path}[{index}]"), rest, allowed, refusals);
+                check_objects(item, &format!("{path}[{index}]"), rest, restriction, refusals);
             }
         }
-        [name, rest @ ..] => check_objects(&value[name], &format!("{path}.{name}"), rest, allowed, refusals),
+        [name, rest @ ..] => check_objects(&value[name], &format!("{path}.{name}"), rest, restriction, refusals),
         [] => {
             for (name, value) in value.as_object().into_iter().flatten() {
-                if allowed.split(' ').any(|field| field == name) || is_default(name, value) {
-                    continue;
+                if !restriction.allows(name) && !is_default(name, value) {
+                    let field = format!("{}.{name}", path.trim_start_matches('.'));
+                    refusals.push(Refusal::new(field, UNSUPPORTED, hint(name)));
                 }
-                let hint = HINTS.iter().find(|(field, _)| field == name).map_or("remove it", |(_, hint)| hint);
-                let field = format!("{}.{name}", path.trim_start_matches('.'));
-                refusals.push(Refusal::new(field, "Pollux cannot honour this field", hint));
             }
         }
     }
@@ -133,17 +219,9 @@ fn check_objects(value: &Value, path: &str, pattern: &[&str], allowed: &str, ref
 /// Returns a refusal for each field of `set` that Pollux cannot honour.
 pub(crate) fn unsupported_fields(set: &Value) -> Vec<Refusal> {
     let mut refusals = Vec::new();
-    let mut check = |pattern: &str, allowed| {
-        check_objects(set, "", &Vec::from_iter(pattern.split('.')), allowed, &mut refusals);
-    };
-    for (pattern, allowed) in ALLOWED {
-        check(pattern, allowed);
-    }
-    for probe in PROBES {
-        let probe = format!("spec.template.spec.containers.*.{probe}");
-        check(&probe, PROBE_FIELDS);
-        check(&format!("{probe}.httpGet"), "path port");
-        check(&format!("{probe}.tcpSocket"), "port");
+    for restriction in restrictions() {
+        let pattern = Vec::from_iter(restriction.pattern.split('.'));
+        check_objects(set, "", &pattern, &restriction, &mut refusals);
     }
     refusals
 }

@@ -12,8 +12,11 @@
 //! |---|---|
 //! | [`controller`] | watches the cluster, and reconciles one set at a time |
 //! | [`gateway`] | carries the connections of one node's clients to the sets |
-//! | [`conflicts`] | refuses a set that other objects would treat differently from a StatefulSet |
-//! | [`objects`] | the StatefulSet of a set, and what its pods need |
+//! | [`convert`] | turns the plain workloads of manifests into sets, with the operator's checks |
+//! | [`conflicts`] | finds the objects that would treat a set differently from a StatefulSet |
+//! | [`policies`] | applies NetworkPolicies to a set |
+//! | [`data`] | decides when data moves between plain claims and a set |
+//! | [`objects`], [`pod_template`] | the StatefulSet of a set, its pods, and what they need |
 //! | [`endpoints`] | leads the Services that select a set to the gateways |
 //! | [`ports`] | gives each port of each set a port of the gateways |
 //! | [`pods`] | explains why a set's pods are not ready |
@@ -24,13 +27,19 @@
 
 mod conflicts;
 mod controller;
+mod convert;
+mod data;
 mod endpoints;
 mod fields;
 mod gateway;
 mod objects;
+mod pod_template;
 mod pods;
+mod policies;
 mod ports;
 mod resource;
+#[cfg(test)]
+mod schema;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -48,13 +57,16 @@ enum Command {
     Run(controller::Settings),
     /// Run the gateway of one node
     Gateway(gateway::Settings),
+    /// Turn the StatefulSets and Deployments in rendered manifests into ProtectedSets, or fail with all refusals
+    Convert(convert::Settings),
 }
 
 async fn run(command: Command) -> Result<()> {
-    let client = kube::Client::try_default().await.context("cannot find the API server")?;
+    let connect = async { kube::Client::try_default().await.context("cannot find the API server") };
     match command {
-        Command::Run(settings) => controller::run(client, settings).await,
-        Command::Gateway(settings) => gateway::run(client, settings).await,
+        Command::Run(settings) => controller::run(connect.await?, settings).await,
+        Command::Gateway(settings) => gateway::run(connect.await?, settings).await,
+        Command::Convert(settings) => convert::run(&settings),
     }
 }
 
@@ -65,7 +77,10 @@ async fn main() -> ExitCode {
     match run(command).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!("{error:#}");
+            eprintln!("error: {error:#}");
+            if let Some(pollux_api::Error { hint: Some(hint), .. }) = error.downcast_ref() {
+                eprintln!("hint: {hint}");
+            }
             ExitCode::FAILURE
         }
     }

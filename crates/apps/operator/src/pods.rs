@@ -1,6 +1,7 @@
 //! Explains why the pods of a set are not ready, and reports a workload whose pods cannot. Performs no I/O.
 
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition};
+use crate::resource::SET_LABEL;
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodSpec};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use pollux_kubernetes::SetStatus;
@@ -14,6 +15,16 @@ fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a PodCondition> {
 
 pub(crate) fn is_ready(pod: &Pod) -> bool {
     condition(pod, "Ready").is_some_and(|ready| ready.status == "True")
+}
+
+pub(crate) fn has_ended(pod: &Pod) -> bool {
+    matches!(pod.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"))
+}
+
+/// Returns the names of the claims that `pod` has.
+pub(crate) fn claim_names(pod: &PodSpec) -> Vec<&str> {
+    let sources = pod.volumes.iter().flatten().filter_map(|volume| volume.persistent_volume_claim.as_ref());
+    sources.map(|source| source.claim_name.as_str()).collect()
 }
 
 fn container_problem(container: &ContainerStatus) -> Option<String> {
@@ -30,7 +41,9 @@ pub(crate) fn problem(pod: &Pod) -> Option<String> {
     let name = pod.name_any();
     if let Some(scheduled) = condition(pod, "PodScheduled").filter(|scheduled| scheduled.status == "False") {
         let cause = scheduled.message.as_deref().unwrap_or_default();
-        return Some(format!("{name} has no node, and each pod of a set needs one of its own: {cause}"));
+        let reminder =
+            if pod.labels().contains_key(SET_LABEL) { ", and each pod of a set needs one of its own" } else { "" };
+        return Some(format!("{name} has no node{reminder}: {cause}"));
     }
     let status = pod.status.as_ref()?;
     let mut containers = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();

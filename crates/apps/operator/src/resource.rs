@@ -1,15 +1,19 @@
-//! The custom resource `ProtectedSet`: the specification of a StatefulSet, and the table `protection`.
+//! The custom resource `ProtectedSet`: the specification of a StatefulSet or a Deployment, and the table `protection`.
 
-use k8s_openapi::api::apps::v1::StatefulSetSpec;
+use k8s_openapi::api::apps::v1::{DeploymentStrategy, StatefulSetSpec};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use kube::CustomResource;
 use kube::api::{ApiResource, DynamicObject};
 use pollux_kubernetes::SetStatus;
+use pollux_kubernetes::pod::ImageCommand;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The label with the set's name on every object that the operator creates for it.
 pub(crate) const SET_LABEL: &str = "pollux.dev/set";
+/// The names of the set's own objects, and the labels that Kubernetes derives from those, must fit into 63 characters.
+pub(crate) const MAX_NAME_LENGTH: usize = 45;
 
 /// One pod whose workload survives the loss of its node, with its memory and its connections.
 #[derive(CustomResource, Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -24,11 +28,20 @@ pub(crate) const SET_LABEL: &str = "pollux.dev/set";
 #[kube(printcolumn = r#"{"name": "Restarts", "type": "integer", "jsonPath": ".status.restarts", "priority": 1}"#)]
 #[kube(printcolumn = r#"{"name": "Pod", "type": "string", "jsonPath": ".status.primaryPod", "priority": 1}"#)]
 #[kube(printcolumn = r#"{"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"}"#)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct ProtectedSetSpec {
     #[serde(flatten)]
     pub(crate) stateful: StatefulSetSpec,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) strategy: Option<DeploymentStrategy>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) progress_deadline_seconds: Option<i32>,
     #[serde(default)]
     pub(crate) protection: Protection,
+    /// The entry point, the command and the stop signal of each image, by its name in the template. `kubectl pollux
+    /// convert` writes them. A pod reads those of other images from the registry, if its container has no `command`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) image_commands: BTreeMap<String, ImageCommand>,
 }
 
 /// How the workload is protected. The keys are those of Pollux's table `protection`.
@@ -55,6 +68,9 @@ pub(crate) struct Protection {
     /// those of the node on which it starts, or by default `cluster` for those that its pods share at that time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) cpu_model: Option<String>,
+    /// The storage class of the pods' claims. The default is that of the workload's first claim. It cannot change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) storage_class_name: Option<String>,
 }
 
 /// Sets are watched as plain JSON, so that one which cannot be parsed does not hide all others.
@@ -66,51 +82,4 @@ pub(crate) fn api_resource() -> ApiResource {
 pub(crate) fn template(set: &DynamicObject) -> PodTemplateSpec {
     let template = set.data.pointer("/spec/template");
     template.and_then(|template| PodTemplateSpec::deserialize(template).ok()).unwrap_or_default()
-}
-
-/// Returns the content of `packaging/helm/pollux/crds/protectedsets.json`.
-#[cfg(test)]
-pub(crate) fn definition() -> serde_json::Value {
-    use kube::CustomResourceExt;
-    use serde_json::{Value, json};
-
-    /// Kubernetes' own descriptions would make the definition too large for `kubectl apply`.
-    fn remove_descriptions(schema: &mut Value) {
-        let Some(schema) = schema.as_object_mut() else { return };
-        schema.remove("description");
-        for (keyword, value) in schema {
-            match (&**keyword, value) {
-                ("properties", Value::Object(properties)) => {
-                    for property in properties.values_mut() {
-                        remove_descriptions(property);
-                    }
-                }
-                ("items" | "additionalProperties", schema) => remove_descriptions(schema),
-                _ => {}
-            }
-        }
-    }
-
-    let mut definition = serde_json::to_value(ProtectedSet::crd()).expect("a definition is JSON");
-    let root = &mut definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
-    root["x-kubernetes-validations"] = json!([{
-        "rule": "self.metadata.name.matches('^[a-z]([-a-z0-9]{0,44}[a-z0-9])?$')",
-        "message": "the name must start with a letter, and have at most 46 lower-case letters, digits and '-'",
-    }]);
-    let spec = &mut root["properties"]["spec"]["properties"];
-    for (name, schema) in spec.as_object_mut().expect("the specification is an object") {
-        if name != "protection" {
-            remove_descriptions(schema);
-            schema["description"] = format!("As `kubectl explain statefulset.spec.{name}` says.").into();
-        }
-    }
-    spec["replicas"]["description"] = "1 runs the workload, and 0 stops it. Its backups do not count.".into();
-    spec["replicas"]["default"] = 1.into();
-    spec["replicas"]["minimum"] = 0.into();
-    spec["replicas"]["maximum"] = 1.into();
-    spec["protection"]["default"] = json!({});
-    let backups = &mut spec["protection"]["properties"]["backups"];
-    backups["default"] = 1.into();
-    backups["x-kubernetes-validations"] = json!([{ "rule": "self == oldSelf", "message": "it cannot change" }]);
-    definition
 }

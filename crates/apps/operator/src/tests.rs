@@ -1,7 +1,12 @@
 //! Tests of what the operator derives from a set. `pollux-rig` tests it on a real cluster.
 
-use crate::conflicts;
+mod conversion;
+mod neighbours;
+mod pod_features;
+
+use crate::conflicts::{self, Neighbours};
 use crate::endpoints::{GatewayPod, Services};
+use crate::fields::Refusal;
 use crate::objects::{self, Installation, Owner};
 use crate::ports::{GuestPort, PortTable, RESERVATION_S, SetName};
 use crate::workload::Workload;
@@ -54,8 +59,25 @@ fn example() -> Value {
     } })
 }
 
+fn accept(set: &Value) -> Result<Workload, Vec<Refusal>> {
+    Workload::new(&owner().set_name(), set)
+}
+
+/// Returns the example with these fields in its pod.
+fn with_pod(fields: Value) -> Value {
+    let mut set = example();
+    for (name, value) in fields.as_object().expect("the fields are an object") {
+        set["spec"]["template"]["spec"][name] = value.clone();
+    }
+    set
+}
+
+fn pods_of(workload: &Workload, installation: &Installation) -> Value {
+    json!(objects::stateful_set(&owner(), workload, installation, objects::claim_template(workload, &[]), true))
+}
+
 fn workload() -> Workload {
-    Workload::new("db", &example()).expect("accept the example")
+    accept(&example()).expect("accept the example")
 }
 
 fn owner() -> Owner {
@@ -74,7 +96,7 @@ fn installation(image: &str) -> Installation {
 }
 
 fn stateful_set_json(installation: &Installation) -> Value {
-    json!(objects::stateful_set(&owner(), &workload(), installation))
+    pods_of(&workload(), installation)
 }
 
 fn pod_config(stateful_set: &Value) -> PodConfig {
@@ -88,7 +110,7 @@ fn pod_config(stateful_set: &Value) -> PodConfig {
 
 #[test]
 fn reference_schema_matches_the_code() {
-    let expected = serde_json::to_string_pretty(&crate::resource::definition()).expect("print the definition") + "\n";
+    let expected = serde_json::to_string_pretty(&crate::schema::definition()).expect("print the definition") + "\n";
     if std::env::var_os("POLLUX_BLESS").is_some() {
         std::fs::write(DEFINITION, &expected).expect("write the definition");
     }
@@ -99,20 +121,24 @@ fn reference_schema_matches_the_code() {
 #[test]
 fn stateful_set_maps_onto_one_specification() {
     let stateful_set = stateful_set_json(&installation("pollux:1"));
-    let PodConfig { spec, readiness_probe, pods, has_command, .. } = pod_config(&stateful_set);
-    assert_eq!((spec.memory_bytes(), pods, has_command), (512 << 20, 3, false));
-    let health = spec.health.expect("the liveness probe is the health check");
+    let PodConfig { spec, containers, pods, subdomain, .. } = pod_config(&stateful_set);
+    assert_eq!((spec.memory_bytes(), pods, containers[0].has_command), (512 << 20, 3, false));
+    assert_eq!(subdomain.as_deref(), Some("db"));
+    let health = spec.containers()[0].health.clone().expect("the liveness probe is the health check");
     assert_eq!((&*health.command[2], health.start_period.0.as_secs()), ("check 5432 $(id -u)", 305));
-    assert_eq!(readiness_probe.and_then(|probe| probe.check.http).expect("find the probe").to_string(), "8080/ready");
+    let readiness_probe = containers[0].readiness_probe.clone().expect("find the probe");
+    assert_eq!(readiness_probe.check.http.expect("it uses HTTP").to_string(), "8080/ready");
     let Machine::Native(native) = spec.machine else { panic!("the machine is native") };
-    assert_eq!((&*native.volumes[0].mount_point(), &*native.tmpfs[0].target), ("/data", "/run/db"));
+    let mounts = Vec::from_iter(native.volumes.iter().map(|volume| (volume.ephemeral, &*volume.mounts[1].target)));
+    assert_eq!(mounts, [(false, "/data"), (true, "/run/db")]);
+    assert_eq!(containers[0].mounts[0].target, "/etc/db");
 
     let at = |path: &str| stateful_set.pointer(path).expect(path).to_string();
     assert_eq!(at("/spec/template/metadata/labels"), r#"{"pollux.dev/set":"db","team":"a"}"#);
-    assert_eq!(at("/spec/volumeClaimTemplates/0/spec/resources/requests/storage"), r#""13312Mi""#);
-    assert_eq!(at(&format!("{CONTAINER}/resources/requests/memory")), r#""768Mi""#);
-    assert_eq!([1, 2].map(|index| at(&format!("{CONTAINER}/env/{index}/value"))), [r#""db-0""#, r#""512""#]);
-    assert_eq!(at(&format!("{CONTAINER}/volumeMounts/0/mountPath")), r#""/etc/db""#);
+    assert_eq!(at("/spec/volumeClaimTemplates/0/spec/resources/requests/storage"), r#""14720Mi""#);
+    assert_eq!(at(&format!("{CONTAINER}/resources/requests/memory")), r#""639Mi""#);
+    assert_eq!([1, 2].map(|index| at(&format!("{CONTAINER}/env/{index}/value"))), [r#""db-0""#, r#""511""#]);
+    assert_eq!(at("/metadata/name"), r#""db-pollux""#, "a rollback needs the set's own name");
     assert_eq!(stateful_set.pointer(&format!("{CONTAINER}/livenessProbe")), None, "it would kill all three pods");
 }
 
@@ -123,26 +149,19 @@ fn upgrade_of_pollux_replaces_the_pods_and_keeps_the_revision() {
     assert_eq!(pod_config(&old).revision, pod_config(&new).revision);
     let mut changed = example();
     changed["spec"]["template"]["metadata"]["annotations"] = json!({ "restartedAt": "now" });
-    assert_ne!(
-        objects::revision(&owner(), &Workload::new("db", &changed).expect("accept it")),
-        pod_config(&old).revision
-    );
+    assert_ne!(objects::revision(&owner(), &accept(&changed).expect("accept it")), pod_config(&old).revision);
 }
 
 #[test]
 fn field_that_cannot_be_honoured_is_refused_by_name() {
     let pod = "/spec/template/spec";
-    let address = json!([{ "name": "IP", "valueFrom": { "fieldRef": { "fieldPath": "status.podIP" } } }]);
     let cases = [
         (pod, "hostNetwork", json!(true), "spec.template.spec.hostNetwork: "),
         (pod, "fieldOfTheFuture", json!(1), "spec.template.spec.fieldOfTheFuture: "),
-        (pod, "initContainers", json!([{ "name": "a" }]), "initContainers: Pollux cannot honour this field; run"),
-        (pod, "containers", json!([{ "name": "a" }, { "name": "b" }]), "containers: a set has exactly one"),
         (pod, "volumes", json!([{ "name": "a", "hostPath": { "path": "/" } }]), "volumes[0].hostPath: "),
         (pod, "volumes", json!([]), "volumeMounts[1].name: no volume"),
         ("/spec", "selector", json!({ "matchLabels": { "app": "x" } }), "spec.selector: "),
-        ("/spec", "ordinals", json!({ "start": 1 }), "spec.ordinals: "),
-        ("/spec", "updateStrategy", json!({ "type": "OnDelete" }), "spec.updateStrategy.type: "),
+        ("/spec", "ordinals", json!({ "start": 1 }), "spec.ordinals.start: "),
         ("/spec", "persistentVolumeClaimRetentionPolicy", json!({ "whenDeleted": "Delete" }), "never deletes data"),
         ("/spec", "protection", json!({ "failureTimeout": "soon" }), "spec.protection.failureTimeout: "),
         ("/spec", "protection", json!({ "failureTimeout": "1ms" }), "spec.protection"),
@@ -150,20 +169,25 @@ fn field_that_cannot_be_honoured_is_refused_by_name() {
         (CONTAINER, "resources", json!({ "limits": { "cpu": "many" } }), "limits.cpu: "),
         ("/spec/volumeClaimTemplates/0/spec", "volumeMode", json!("Block"), "[0].spec.volumeMode: "),
         (CONTAINER, "securityContext", json!({ "privileged": true }), "containers[0].securityContext.privileged: "),
-        (CONTAINER, "lifecycle", json!({ "preStop": { "sleep": { "seconds": 1 } } }), "lifecycle.preStop: "),
         (CONTAINER, "resources", json!({ "limits": { "nvidia.com/gpu": 1 } }), "limits.nvidia.com/gpu: "),
         (CONTAINER, "resources", json!({ "limits": { "memory": "1Ti" } }), "limits.memory: "),
         (CONTAINER, "resources", json!({ "limits": { "memory": "much" } }), "limits.memory: "),
         (CONTAINER, "ports", json!([{ "containerPort": 7877 }]), "ports[0].containerPort: "),
+        (CONTAINER, "lifecycle", json!({ "preStop": { "httpGet": { "port": 1 } } }), "lifecycle.preStop.httpGet: "),
+        (
+            pod,
+            "initContainers",
+            json!([{ "name": "a", "securityContext": { "privileged": true } }]),
+            "[0].securityContext",
+        ),
+        ("/spec", "replicas", json!(3), "spec.replicas: "),
         (CONTAINER, "ports", json!([]), "startupProbe.tcpSocket.port: "),
         (CONTAINER, "livenessProbe", json!({ "grpc": { "port": 1 } }), "livenessProbe.grpc: "),
-        (CONTAINER, "readinessProbe", json!({ "httpGet": { "port": 1, "scheme": "HTTPS" } }), "httpGet.scheme: "),
-        (CONTAINER, "env", address, "env[0].valueFrom.fieldRef: "),
     ];
     for (parent, field, value, expected) in cases {
         let mut set = example();
         set.pointer_mut(parent).expect(parent)[field] = value;
-        let refusals = Workload::new("db", &set).expect_err(field);
+        let refusals = accept(&set).expect_err(field);
         assert!(refusals[0].to_string().contains(expected), "{field}: {}", refusals[0]);
     }
 }
@@ -242,7 +266,7 @@ fn variables_cannot_make_a_probe_huge() {
         container["env"] =
             json!([variable("A", "$(B)"), variable("B", "$(C)"), variable("C", "$(D)"), variable("D", "x")]);
         container["livenessProbe"] = json!({ "exec": { "command": [word] } });
-        Workload::new("db", &set)
+        accept(&set)
     };
     with_probe("$(A)").expect("a value is not expanded again");
     let refusals = with_probe(&"$(A)".repeat(1000)).expect_err("the command is too long");
@@ -265,7 +289,8 @@ fn services_lead_to_the_gateway_of_each_node_and_a_headless_one_to_a_cluster_add
     ];
     let owner = owner();
     let workload = workload();
-    let services = Services::new(&owner, &workload, &all);
+    let neighbours = |services: &[Arc<_>]| Neighbours { services: services.into(), ..Neighbours::default() };
+    let services = Services::new(&owner, &workload, &neighbours(&all));
     assert_eq!(json!(services.wanted_own())["spec"]["ports"][0]["port"], 5432);
     let gateway_ports = services.guest_ports().into_iter().zip([20_001]).collect();
     let gateways = [GatewayPod { node: "n1".into(), ip: [10, 244, 1, 2].into() }];
@@ -277,7 +302,7 @@ fn services_lead_to_the_gateway_of_each_node_and_a_headless_one_to_a_cluster_add
     assert_eq!(headless["endpoints"][0]["addresses"][0], "10.96.0.7");
     assert_eq!(headless["endpoints"][0]["hostname"], "db-0");
     assert_eq!(own["endpoints"][0]["addresses"][0], "10.244.1.2");
-    assert_eq!(Services::new(&owner, &workload, &all[..1]).wanted_own(), None);
+    assert_eq!(Services::new(&owner, &workload, &neighbours(&all[..1])).wanted_own(), None);
     assert_eq!(services.slices(&gateways, &Default::default(), true)[0].ports, Some(Vec::new()));
 }
 
@@ -286,7 +311,7 @@ fn long_list_is_refused() {
     let mut set = example();
     let mount = |index| json!({ "name": "run", "mountPath": format!("/{index}"), "subPath": format!("{index}") });
     set.pointer_mut(CONTAINER).expect("find the container")["volumeMounts"] = (0..1001).map(mount).collect();
-    let Err(refusals) = Workload::new("db", &set) else { panic!("the set was accepted") };
+    let Err(refusals) = accept(&set) else { panic!("the set was accepted") };
     assert!(refusals[0].to_string().contains("more than 1000 elements"));
 }
 
@@ -310,30 +335,11 @@ fn status_is_orphaned_only_if_its_writer_has_not_been_ready_since() {
 }
 
 #[test]
-fn policy_or_service_that_would_miss_or_bypass_the_pods_is_a_conflict() {
-    for (labels, misses, bypasses) in [
-        (json!({ "app": "db" }), true, false),
-        (json!({ "app": "db", "team": "a" }), true, false),
-        (json!({ "team": "a" }), false, true),
-        (json!({ "pollux.dev/set": "db" }), false, false),
-        (json!({ "app": "other" }), false, false),
-        (json!({}), false, false),
-    ] {
-        let policy = json!({ "metadata": { "name": "p" }, "spec": { "podSelector": { "matchLabels": labels } } });
-        let policy = serde_json::from_value(policy).expect("parse the policy");
-        assert_eq!(conflicts::check_policy(&owner(), &workload(), &policy).is_some(), misses, "{labels}");
-        let service = json!({ "metadata": { "name": "s" }, "spec": { "selector": labels } });
-        let service = serde_json::from_value(service).expect("parse the Service");
-        assert_eq!(conflicts::check_service(&owner(), &workload(), &service).is_some(), bypasses, "{labels}");
-    }
-}
-
-#[test]
 fn volume_cannot_be_renamed() {
     let renamed = serde_json::from_str(&example().to_string().replace(r#""name":"data""#, r#""name":"new""#));
-    let renamed = Workload::new("db", &renamed.expect("parse the set")).expect("accept the set");
-    assert!(conflicts::check_volume_names(&workload(), &renamed).is_some());
-    assert_eq!(conflicts::check_volume_names(&workload(), &workload()), None);
+    let renamed = accept(&renamed.expect("parse the set")).expect("accept the set");
+    assert!(conflicts::check_claims(&workload(), &renamed).is_some());
+    assert_eq!(conflicts::check_claims(&workload(), &workload()), None);
 }
 
 #[test]
@@ -341,7 +347,7 @@ fn small_request_of_memory_is_no_limit() {
     let memory_bytes = |resources: Value| {
         let mut set = example();
         set.pointer_mut(CONTAINER).expect("find the container")["resources"] = resources;
-        Workload::new("db", &set).expect("accept the set").spec.memory_bytes()
+        accept(&set).expect("accept the set").spec.memory_bytes()
     };
     assert_eq!(memory_bytes(json!({ "requests": { "memory": "64Mi" } })), memory_bytes(json!({})));
     assert_eq!(memory_bytes(json!({ "requests": { "memory": "8Gi" } })), 8 << 30);
@@ -354,7 +360,7 @@ fn parallel_threads_select_the_strategy_and_a_cpu_limit_does_not() {
         let mut set = example();
         set.pointer_mut(CONTAINER).unwrap()["resources"]["limits"]["cpu"] = "4".into();
         set["spec"]["protection"] = protection;
-        Workload::new("db", &set)
+        accept(&set)
     };
     for (protection, cpu_count, strategy) in [
         (json!({}), 1, Lockstep),

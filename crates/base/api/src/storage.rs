@@ -26,6 +26,8 @@ pub enum StorageRequest {
     ReadVolume { slot: u8 },
     /// Like `ReadVolume`, but only while the workload runs. The daemon that receives the request takes a snapshot.
     SnapshotVolume { slot: u8 },
+    /// Returns [`Response::Attached`], and then the volume's files as a tar archive.
+    ExportVolume { slot: u8 },
     /// Returns [`Response::Attached`], receives an image, and returns [`Response::Ok`] once it has replaced the old one.
     ReplaceVolume { slot: u8 },
     /// Deletes the disks in `set-aside/NAME@TIME`. Returns [`Response::Ok`].

@@ -65,6 +65,10 @@ pub enum DetachedRequest {
     /// Returns [`crate::Response::Attached`], receives an image, and returns [`crate::Response::Ok`] once it has
     /// replaced the old one.
     Replace,
+    /// Like `Read`, with a tar archive of the files in place of the image.
+    Export,
+    /// Like `Replace`, with a tar archive of the files in place of the image.
+    Import,
 }
 
 /// The settings of a new volume.

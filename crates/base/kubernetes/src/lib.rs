@@ -11,8 +11,8 @@ pub mod pod;
 mod quantity;
 mod status;
 
-pub use quantity::parse_quantity;
-pub use status::{Condition, ConditionKind, Member, SetStatus};
+pub use quantity::{parse_quantity, parse_thousandths};
+pub use status::{Condition, ConditionKind, DataPhase, Member, SetStatus, Transfer};
 
 /// The group and the version of the custom resources.
 pub const API_VERSION: &str = "pollux.dev/v1alpha1";

@@ -21,6 +21,16 @@ const SUFFIXES: [(&str, f64); 13] = [
 /// Returns the value of `text`, rounded up. Returns `None` if it is no quantity, is negative, or exceeds 2^63.
 #[must_use]
 pub fn parse_quantity(text: &str) -> Option<u64> {
+    parse_scaled(text, 1.0)
+}
+
+/// Like [`parse_quantity`], in thousandths.
+#[must_use]
+pub fn parse_thousandths(text: &str) -> Option<u64> {
+    parse_scaled(text, 1000.0)
+}
+
+fn parse_scaled(text: &str, scale: f64) -> Option<u64> {
     let with_suffix = SUFFIXES.iter().find_map(|(suffix, factor)| Some((text.strip_suffix(suffix)?, *factor)));
     let (number, factor) = with_suffix.unwrap_or((text, 1.0));
     // A number with a suffix has no exponent.
@@ -28,7 +38,7 @@ pub fn parse_quantity(text: &str) -> Option<u64> {
     if !number.chars().all(|c| c.is_ascii_digit() || symbols.contains(c)) {
         return None;
     }
-    let value = (number.parse::<f64>().ok()? * factor).ceil();
+    let value = (number.parse::<f64>().ok()? * (factor * scale)).ceil();
     (0.0..=i64::MAX as f64).contains(&value).then_some(value as u64)
 }
 

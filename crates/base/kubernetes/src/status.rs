@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::time::SystemTime;
 
 /// The most characters in the message of a condition.
-const MAX_MESSAGE_CHARS: usize = 2048;
+const MAX_MESSAGE_CHARS: usize = 8192;
 
 /// The state of the workload.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -22,6 +22,17 @@ pub struct SetStatus {
     pub replicas: Option<i32>,
     /// A digest of the template that the workload should run.
     pub revision: Option<String>,
+    /// The digest with which the guest that runs now was started.
+    pub running_revision: Option<String>,
+    /// Where the current data is. The workload runs only in the phase InSet.
+    pub data: Option<DataPhase>,
+    /// The claims of the plain workload that the operator has found before the import.
+    #[serde(default)]
+    pub plain_claims: Vec<String>,
+    /// The pod that has the claims during an import or an export.
+    pub transfer: Option<Transfer>,
+    /// The ID of the last transfer that is complete and durable.
+    pub completed_transfer: Option<String>,
     /// Protected, Protecting, Unprotected, Degraded, Blocked, Starting, Restarting, CrashLoop, Stopping, Stopped, Down,
     /// Pending or Invalid. The conditions have the cause.
     pub state: Option<String>,
@@ -44,9 +55,35 @@ pub struct SetStatus {
     /// The pods, for the gateways of the nodes.
     #[serde(default)]
     pub members: Vec<Member>,
-    /// Accepted, PodsReady, Applied, Ready and Protected.
+    /// Accepted, Differences, Waiting, PodsReady, Applied, Available, Ready, Protected and ParallelThreads.
     #[serde(default)]
     pub conditions: Vec<Condition>,
+}
+
+/// Where the current data of a set is. The operator decides it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub enum DataPhase {
+    /// In the claims of the plain workload, from which the pods copy it.
+    Importing,
+    /// In the set's volumes, if it has any.
+    InSet,
+    /// In the set's volumes. The pods stop the workload, and copy the data to the claims of the plain workload.
+    Exporting,
+    /// In the claims of the plain workload. The set has no pods.
+    Released,
+}
+
+/// A pod that has the claims of the plain workload.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Transfer {
+    /// The pod's UID.
+    pub id: String,
+    /// The pod's IP address.
+    pub ip: String,
+    /// The volumes to copy.
+    pub volumes: Vec<String>,
 }
 
 /// A pod of the set.
@@ -83,11 +120,17 @@ pub struct Condition {
 pub enum ConditionKind {
     /// The operator can honour the specification.
     Accepted,
+    /// The message lists what the workload does differently from a pod. It is no fault.
+    Differences,
+    /// The data cannot move to or from the set yet. The condition exists only while that is so.
+    Waiting,
     /// All pods of the set are ready.
     PodsReady,
     /// The workload has the current template.
     Applied,
-    /// The workload runs, and passes its readiness probe.
+    /// The workload runs with any template, and passes its readiness probes. It decides the Services' endpoints.
+    Available,
+    /// The current generation is accepted and applied, and serves through its Services. Only the operator makes it true.
     Ready,
     /// The workload serves, and would survive the loss of any one node.
     Protected,
@@ -100,11 +143,22 @@ fn now() -> String {
 }
 
 impl SetStatus {
+    /// Returns the condition, if a writer has set it.
+    #[must_use]
+    pub fn condition(&self, kind: ConditionKind) -> Option<&Condition> {
+        let kind = format!("{kind:?}");
+        self.conditions.iter().find(|condition| condition.kind == kind)
+    }
+
     /// Returns whether the condition exists and holds.
     #[must_use]
     pub fn is_true(&self, kind: ConditionKind) -> bool {
+        self.condition(kind).is_some_and(|condition| condition.status == "True")
+    }
+
+    pub fn remove_condition(&mut self, kind: ConditionKind) {
         let kind = format!("{kind:?}");
-        self.conditions.iter().any(|condition| condition.kind == kind && condition.status == "True")
+        self.conditions.retain(|condition| condition.kind != kind);
     }
 
     /// Adds or replaces a condition. It keeps its time unless `holds` has changed.
@@ -132,14 +186,60 @@ impl SetStatus {
         self.primary = None;
         self.primary_pod = None;
         self.backup = None;
-        self.set_condition(ConditionKind::Ready, false, state, message);
+        self.running_revision = None;
+        self.set_condition(ConditionKind::Available, false, state, message);
         self.set_condition(ConditionKind::Protected, false, state, message);
+    }
+
+    /// Returns why the current generation does not serve, as a reason and a message.
+    #[must_use]
+    pub fn unready_cause(&self) -> Option<(String, String)> {
+        if let Some(waiting) = self.condition(ConditionKind::Waiting)
+            && self.is_true(ConditionKind::Accepted)
+        {
+            return Some(("Waiting".into(), waiting.message.clone()));
+        }
+        for kind in [ConditionKind::Accepted, ConditionKind::Available, ConditionKind::Applied] {
+            match self.condition(kind) {
+                Some(condition) if condition.status == "True" => {}
+                Some(condition) => return Some((condition.reason.clone(), condition.message.clone())),
+                None => return Some(("Pending".into(), "the workload has not started".into())),
+            }
+        }
+        if self.data != Some(DataPhase::InSet) {
+            return Some(("Releasing".into(), "the set gives its data back".into()));
+        }
+        if self.running_revision != self.revision {
+            return Some(("Updating".into(), "the workload runs with an earlier template".into()));
+        }
+        None
+    }
+
+    /// Clears the conditions that must not outlast their causes, whichever writer has changed those.
+    fn clear_dependent_conditions(&mut self) {
+        let is_refused = self.condition(ConditionKind::Accepted).is_some_and(|accepted| accepted.status != "True");
+        if is_refused && self.is_true(ConditionKind::Applied) {
+            self.set_condition(ConditionKind::Applied, false, "Refused", "the condition Accepted has the cause");
+        }
+        if self.condition(ConditionKind::Ready).is_some()
+            && let Some((reason, message)) = self.unready_cause()
+        {
+            self.set_condition(ConditionKind::Ready, false, &reason, &message);
+        }
     }
 
     /// Returns the JSON merge patch that replaces `old` with this status, or `None` if they are equal. The API server
     /// refuses it unless the set still has `resource_version`.
     #[must_use]
     pub fn patch_from(mut self, old: &Self, resource_version: &str) -> Option<Value> {
+        self.clear_dependent_conditions();
+        // A condition that was set and then cleared again has not changed.
+        for condition in &mut self.conditions {
+            let is_same = |other: &&Condition| other.kind == condition.kind && other.status == condition.status;
+            if let Some(same) = old.conditions.iter().find(is_same) {
+                condition.last_transition_time.clone_from(&same.last_transition_time);
+            }
+        }
         if self == *old {
             return None;
         }
@@ -163,13 +263,52 @@ mod tests {
         new.set_not_running("Down", "no pod is ready");
         assert_eq!(new.clone().patch_from(&old, "7"), None);
 
-        new.set_condition(ConditionKind::Ready, false, "Starting", "");
+        new.set_condition(ConditionKind::Available, false, "Starting", "");
         assert_eq!(new.conditions[0].last_transition_time, "2020-01-01T00:00:00Z");
-        new.set_condition(ConditionKind::Ready, true, "Running", "");
+        new.set_condition(ConditionKind::Available, true, "Running", "");
         assert_ne!(new.conditions[0].last_transition_time, "2020-01-01T00:00:00Z");
-        assert!(new.is_true(ConditionKind::Ready) && !new.is_true(ConditionKind::Protected));
+        assert!(new.is_true(ConditionKind::Available) && !new.is_true(ConditionKind::Protected));
         let patch = new.patch_from(&old, "7").expect("the status has changed");
         assert_eq!(patch["metadata"]["resourceVersion"], "7");
         assert_eq!(patch["status"].get("primary"), Some(&Value::Null), "a merge patch removes a field with null");
+    }
+
+    fn ready_status() -> SetStatus {
+        let revision = Some("1".to_owned());
+        let data = Some(DataPhase::InSet);
+        let mut status = SetStatus { running_revision: revision.clone(), revision, data, ..SetStatus::default() };
+        for kind in [ConditionKind::Accepted, ConditionKind::Applied, ConditionKind::Available, ConditionKind::Ready] {
+            status.set_condition(kind, true, "Reason", "");
+        }
+        status
+    }
+
+    #[test]
+    fn ready_ends_with_each_of_its_causes() {
+        let old = ready_status();
+        assert_eq!(old.clone().patch_from(&old, "7"), None);
+        let changes: [fn(&mut SetStatus); 4] = [
+            |status| status.revision = Some("2".into()),
+            |status| status.data = Some(DataPhase::Exporting),
+            |status| status.set_not_running("Down", ""),
+            |status| status.set_condition(ConditionKind::Accepted, false, "Invalid", ""),
+        ];
+        for change in changes {
+            let mut new = old.clone();
+            change(&mut new);
+            let patch = new.patch_from(&old, "7").expect("the status has changed");
+            assert!(!SetStatus::deserialize(&patch["status"]).expect("parse the status").is_true(ConditionKind::Ready));
+        }
+    }
+
+    #[test]
+    fn pod_does_not_rewrite_applied_while_a_change_is_refused() {
+        let mut old = ready_status();
+        old.set_condition(ConditionKind::Accepted, false, "Invalid", "");
+        old.clear_dependent_conditions();
+        old.conditions[1].last_transition_time = "2020-01-01T00:00:00Z".into();
+        let mut new = old.clone();
+        new.set_condition(ConditionKind::Applied, true, "Applied", "");
+        assert_eq!(new.patch_from(&old, "7"), None);
     }
 }

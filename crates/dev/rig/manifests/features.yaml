@@ -6,6 +6,7 @@ data:
   colour: red
   start.sh: |
     echo "starting as $(id -u) on $(hostname) with $WORD and $(cat /etc/features/colour)"
+    rm -f /tmp/dead
     exec redis-server --protected-mode no --save '' --port "$1"
 ---
 apiVersion: v1

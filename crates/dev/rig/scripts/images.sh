@@ -38,6 +38,9 @@ finish_image() {
 start_image pause
 finish_image rig.test/pause:1 '{"Entrypoint":["/bin/sleep","2147483647"]}'
 
+start_image busybox
+finish_image docker.io/library/busybox:1 '{"Cmd":["sh"],"Env":["PATH=/bin"]}'
+
 start_image redis
 # This program is the server if it has that name.
 cp "$(command -v redis-check-rdb)" $root/usr/local/bin/redis-server
@@ -73,6 +76,7 @@ finish_image docker.io/library/postgres:15 '{"Entrypoint":["docker-entrypoint.sh
     "Env":["PATH=/usr/local/bin:/bin:'"$home"'/bin"],"StopSignal":"SIGINT"}'
 
 cp "$2" images/pollux.tar
+tar -xf "${2%/*}"/kubectl-pollux-*.tar.gz
 
 # The next version has another runner: a byte of padding differs in the header of each embedded ELF file.
 root=images/next

@@ -1,4 +1,4 @@
-//! The nine acceptance tests. They use the examples, Redis and PostgreSQL with a volume, with default settings.
+//! The ten acceptance tests. They use the examples, Redis and PostgreSQL with a volume, with default settings.
 //!
 //! Each test starts and ends with both examples protected, and all nodes up.
 
@@ -27,7 +27,7 @@ pub(crate) struct Test {
     pub(crate) run: fn(&Cluster) -> Result<()>,
 }
 
-pub(crate) const TESTS: [Test; 9] = [
+pub(crate) const TESTS: [Test; 10] = [
     Test { title: "Helm installs into restricted namespaces, and bad resources say what to change", run: install },
     Test { title: "each node loses its power", run: power_off_each_node },
     Test { title: "each node loses its power while the operator is stopped", run: power_off_without_operator },
@@ -40,6 +40,10 @@ pub(crate) const TESTS: [Test; 9] = [
         run: use_pod_features,
     },
     Test { title: "an idle set writes nothing, and a deleted one leaves only its data", run: idle_and_delete },
+    Test {
+        title: "a chart is converted, survives, is upgraded, and goes back with its data",
+        run: crate::conversion::convert_chart,
+    },
 ];
 
 fn install(cluster: &Cluster) -> Result<()> {
@@ -128,8 +132,12 @@ fn check_bad_resources(cluster: &Cluster) -> Result<()> {
 
     let pod = "/template/spec";
     let container = "/template/spec/containers/0";
+    let error = cluster.apply(vec![bad_set("network", pod, "hostNetwork", json!(true))?]).err();
+    let error = error.context("hostNetwork passed")?;
+    ensure!(error.to_string().contains("spec.template.spec.hostNetwork"), "{error}");
+    let mounts = json!([{ "name": "none", "mountPath": "/none" }]);
     let cases = [
-        (bad_set("network", pod, "hostNetwork", json!(true))?, "Accepted", "spec.template.spec.hostNetwork"),
+        (bad_set("mount", container, "volumeMounts", mounts)?, "Accepted", "volumeMounts[0].name"),
         (bad_set("security", container, "securityContext", json!({}))?, "PodsReady", "allowPrivilegeEscalation"),
         (bad_set("nodes", pod, "nodeSelector", json!({ "disk": "none" }))?, "PodsReady", "has no node"),
         (bad_set("program", container, "command", json!(["missing"]))?, "Ready", "missing"),
@@ -140,9 +148,9 @@ fn check_bad_resources(cluster: &Cluster) -> Result<()> {
         let set = wait_for_condition(cluster, name, (kind, "False"), text)?;
         println!("{name}: {kind}: {}", condition(&set, kind)["message"]);
     }
-    let events = cluster.run("kubectl events --for protectedset/network")?;
-    ensure!(events.contains("hostNetwork"), "{events}");
-    cluster.run("kubectl delete protectedsets network security nodes program --timeout 240s").map(drop)
+    let events = cluster.run("kubectl events --for protectedset/mount")?;
+    ensure!(events.contains("volumeMounts"), "{events}");
+    cluster.run("kubectl delete protectedsets mount security nodes program --timeout 240s").map(drop)
 }
 
 /// Powers a node off, checks the clients of the others, and waits until the examples are protected without it. Returns
@@ -239,7 +247,8 @@ fn hand_over(cluster: &Cluster) -> Result<()> {
     let clients = Clients::start(cluster, &EXAMPLES)?;
     let restarts_before = restarts(cluster)?;
     let check = |step: &str| {
-        cluster.run("for set in redis postgres; do kubectl rollout status statefulset $set --timeout 240s; done")?;
+        cluster
+            .run("for set in redis postgres; do kubectl rollout status statefulset $set-pollux --timeout 240s; done")?;
         wait_until_settled(cluster, &EXAMPLES)?;
         println!("{step}: the longest waits were {:.2?}", clients.check(None)?);
         anyhow::Ok(())
@@ -310,8 +319,8 @@ fn power_off_all_nodes(cluster: &Cluster) -> Result<()> {
     let acknowledged = black_out(cluster)?;
     std::fs::remove_dir_all(cluster.volume_directory(volume.as_str().unwrap_or_default()).join("host"))?;
     NODES.into_iter().try_for_each(|node| cluster.power_on(node))?;
-    let set = wait_for_condition(cluster, "postgres", ("Ready", "False"), "recover")?;
-    println!("with an empty volume: {}", condition(&set, "Ready")["message"]);
+    let set = wait_for_condition(cluster, "postgres", ("Available", "False"), "recover")?;
+    println!("with an empty volume: {}", condition(&set, "Available")["message"]);
     sleep(STABLE_PERIOD);
     let primary = cluster.get("protectedset postgres")?["status"]["primary"].take();
     ensure!(primary.is_null(), "PostgreSQL has started without the newest copy");
@@ -365,12 +374,12 @@ fn check_pod_features(cluster: &Cluster, value: &str) -> Result<()> {
     ensure!(metrics.contains("pollux_workload_protected"), "{metrics}");
 
     in_guest(cluster, "touch /tmp/unready")?;
-    wait_for_condition(cluster, "features", ("Ready", "False"), "readiness probe")?;
+    wait_for_condition(cluster, "features", ("Available", "False"), "readiness probe")?;
     let endpoints =
         "kubectl get endpointslice features.features.pollux-0 --output 'jsonpath={.endpoints[*].conditions}'";
     wait_for_output("the Service has no endpoint that is ready", "false", || cluster.run(endpoints))?;
     in_guest(cluster, "rm /tmp/unready")?;
-    wait_for_condition(cluster, "features", ("Ready", "True"), "").map(drop)
+    wait_for_condition(cluster, "features", ("Available", "True"), "").map(drop)
 }
 
 fn use_pod_features(cluster: &Cluster) -> Result<()> {
@@ -401,7 +410,7 @@ fn use_pod_features(cluster: &Cluster) -> Result<()> {
     ]);
     cluster.run(&format!("kubectl patch protectedset features --type json --patch '{patch}'"))?;
     wait_for_output("the guest has less memory", "98304 kB", || in_guest(cluster, "grep MemTotal /proc/meminfo"))?;
-    cluster.run("kubectl rollout status statefulset features --timeout 240s")?;
+    cluster.run("kubectl rollout status statefulset features-pollux --timeout 240s")?;
     wait_until_settled(cluster, &["features"])?;
     wait_for_output("the guest has two CPUs", "0-1", || in_guest(cluster, "cat /sys/devices/system/cpu/online"))?;
     wait_for_condition(cluster, "features", ("ParallelThreads", "True"), "2 threads")?;
@@ -443,7 +452,7 @@ fn idle_and_delete(cluster: &Cluster) -> Result<()> {
     let value = next_postgres_value(cluster)?;
     cluster.run("kubectl scale protectedsets redis postgres --replicas 0")?;
     for name in EXAMPLES {
-        wait_for_condition(cluster, name, ("Ready", "False"), "spec.replicas is 0")?;
+        wait_for_condition(cluster, name, ("Available", "False"), "spec.replicas is 0")?;
     }
     installation::create_examples(cluster)?;
     ensure!(next_postgres_value(cluster)? == value + 1, "a stop has changed the data");
@@ -454,12 +463,12 @@ fn idle_and_delete(cluster: &Cluster) -> Result<()> {
         "all,pvc,secrets,roles,rolebindings,pdb,endpointslices,controllerrevisions,storerecords,serviceaccounts";
     eventually("only the claims of the volumes are left", || {
         let left = cluster.run(&format!("kubectl get {kinds} --output name"))?;
-        let claims = (0..3).map(|index| format!("persistentvolumeclaim/pollux-postgres-{index}\n"));
+        let claims = (0..3).map(|index| format!("persistentvolumeclaim/pollux-postgres-pollux-{index}\n"));
         ensure!(left == claims.collect::<String>() + "serviceaccount/default", "{left}");
         Ok(())
     })?;
     // The first pod would create a new workload if it did not wait for the others.
-    let replaced = if primary_pod == "postgres-0" { "postgres-1" } else { "postgres-0" };
+    let replaced = if primary_pod == "postgres-pollux-0" { "postgres-pollux-1" } else { "postgres-pollux-0" };
     cluster.run(&format!("kubectl delete pvc pollux-{replaced}"))?;
     installation::create_examples(cluster)?;
     ensure!(next_postgres_value(cluster)? == value + 2, "a new set has not continued with the data of the old one");

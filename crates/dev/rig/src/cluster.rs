@@ -21,7 +21,7 @@ const CONTROL_PLANE: &str = "control-plane";
 const TIMEOUT: Duration = Duration::from_secs(240);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How many persistent volumes each node has.
-const VOLUMES_PER_NODE: u8 = 4;
+const VOLUMES_PER_NODE: u8 = 8;
 
 /// The number of a node, from 1.
 pub(crate) type Node = u8;
@@ -127,7 +127,7 @@ impl Cluster {
         command
             .args(["--net", "--target", &self.init_pid(CONTROL_PLANE)?, "sh", "-ec", script])
             .current_dir(REPOSITORY);
-        let path = format!("{}:{REPOSITORY}/packaging/kubernetes:/usr/sbin:/usr/bin", self.programs.display());
+        let path = format!("{}:{}/kubectl-pollux:/usr/sbin:/usr/bin", self.programs.display(), self.dir.display());
         command.env_clear().env("PATH", path).env("HOME", &self.dir).env("KUBECONFIG", self.dir.join("kubeconfig"));
         Ok(command)
     }
@@ -189,7 +189,7 @@ impl Cluster {
             eventually("containerd runs", || {
                 self.run_on_node(node, "test -S /run/containerd/containerd.sock", Stdio::null())
             })?;
-            for image in ["pause", "redis", "postgres", "pollux", "next"] {
+            for image in ["pause", "busybox", "redis", "postgres", "pollux", "next"] {
                 self.run_on_node(node, import, File::open(self.dir.join(format!("images/{image}.tar")))?.into())?;
             }
         }

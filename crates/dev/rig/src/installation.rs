@@ -9,6 +9,9 @@ pub(crate) const SYSTEM_NAMESPACE: &str = "pollux-system";
 /// The rig's registry stands for Docker Hub.
 pub(crate) const HELM_FLAGS: &str = "--namespace pollux-system --set registryEnv.POLLUX_REGISTRY_MIRRORS=10.99.0.1:5000 \
     --set registryEnv.POLLUX_INSECURE_REGISTRIES=10.99.0.1:5000";
+/// The same for the conversion.
+pub(crate) const REGISTRY_VARIABLES: &str =
+    "POLLUX_REGISTRY_MIRRORS=10.99.0.1:5000 POLLUX_INSECURE_REGISTRIES=10.99.0.1:5000";
 /// The password of PostgreSQL.
 pub(crate) const PASSWORD: &str = "castor";
 /// The sets in `packaging/kubernetes/examples`.

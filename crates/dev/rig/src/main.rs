@@ -10,6 +10,7 @@ mod acceptance;
 mod audit;
 mod clients;
 mod cluster;
+mod conversion;
 mod installation;
 mod measurements;
 
@@ -33,9 +34,9 @@ struct Args {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Run the acceptance tests with these numbers, or all nine; the first one installs what the others use
+    /// Run the acceptance tests with these numbers, or all ten; the first one installs what the others use
     Test {
-        #[arg(value_parser = clap::value_parser!(u8).range(1..=9))]
+        #[arg(value_parser = clap::value_parser!(u8).range(1..=10))]
         numbers: Vec<u8>,
     },
     /// Power off the node of a primary repeatedly, and print the clients' pauses as JSON

@@ -22,6 +22,7 @@ pub mod egress;
 mod election;
 mod error_code;
 pub mod exit;
+pub mod file_session;
 mod hints;
 pub mod history;
 pub mod host_io;

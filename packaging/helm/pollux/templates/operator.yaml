@@ -9,13 +9,15 @@ rules:
   - { apiGroups: [apps], resources: [statefulsets], verbs: [get, list, watch, create, patch] }
   - { apiGroups: [""], resources: [services], verbs: [list, watch, create, patch, delete] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch, create, patch, delete] }
-  - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [create, patch] }
+  - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch, create, patch] }
   - { apiGroups: [rbac.authorization.k8s.io], resources: [roles, rolebindings], verbs: [create, patch] }
   - { apiGroups: [""], resources: [serviceaccounts], verbs: [create, patch] }
   - { apiGroups: [""], resources: [secrets], verbs: [create] }
-  # These find what would not work for a set as it does for a StatefulSet.
-  - { apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch] }
-  - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get] }
+  - { apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch, create, patch, delete] }
+  # These move data between the claims of a plain workload and a set. The operator cannot delete a claim.
+  - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list, watch, create, patch] }
+  - { apiGroups: [""], resources: [pods], verbs: [create, delete] }
+  - { apiGroups: [apps], resources: [deployments], verbs: [get] }
   # These explain why a pod is not ready.
   - { apiGroups: [""], resources: [pods, events], verbs: [list] }
   - { apiGroups: [""], resources: [events], verbs: [create] }

@@ -3,16 +3,16 @@
 //! Source: Docker's reference, `docker container cp`.
 
 mod download;
-pub mod session;
 mod upload;
 
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
+use crate::primary_watch::PrimaryWatch;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use pollux_api::{Error, ErrorCode, WorkloadInfo};
 use pollux_libos::file_transfer::EntryKind;
-use session::FileSession;
+use pollux_vmm::file_session::FileSession;
 use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
@@ -107,7 +107,10 @@ impl NativeCopy<'_> {
             sources.len() == 1 || !has_archive,
             invalid_argument("`-` allows only one source", "copy each by itself")
         );
-        let mut session = FileSession::open(name, self.options.container.clone(), self.user, self.global)?;
+        let client = self.global.workload(name)?;
+        let container = self.options.container.clone().or_else(pollux_agent::default_container);
+        let mut session = FileSession::open(&client, container, self.user)?;
+        let _watch = PrimaryWatch::start(&client, None, session.connection())?;
         for from in sources {
             // As in Docker, a path in the guest starts at its root.
             let in_guest =

@@ -40,10 +40,22 @@ pub enum ServeCommand {
     },
     /// Copy this program into a pod of a ProtectedSet; the Kubernetes operator runs this in an init container
     #[command(hide = true)]
-    InitPod {
-        /// Also read the entry point of this image from its registry
-        #[arg(long, value_name = "NAME")]
-        image: Option<String>,
+    InitPod,
+    /// Describe a further container of a ProtectedSet to its pod; the Kubernetes operator runs this in an init container
+    #[command(hide = true)]
+    PodContainer {
+        /// The container's name in the template
+        name: String,
+        /// The container's own command and arguments
+        #[arg(last = true)]
+        args: Vec<String>,
+    },
+    /// Serve the claims of a plain workload to the pods of a ProtectedSet; the Kubernetes operator runs this in a pod
+    #[command(hide = true)]
+    Claims {
+        /// Let the pods replace the claims' content
+        #[arg(long)]
+        writable: bool,
     },
     /// Build the machine of a specification without running it, and print the result; the daemon starts this command
     #[command(hide = true)]
@@ -83,8 +95,10 @@ pub fn run(command: ServeCommand, global: &GlobalArgs) -> Result<()> {
             pollux_daemon::network::run_gateway(&global.require_config()?, global.host_state_dir())
                 .context("cannot run the gateway")
         }
-        ServeCommand::Pod { args } => crate::pod::run(args, global),
-        ServeCommand::InitPod { image } => crate::pod::init(image.as_deref()),
+        ServeCommand::Pod { args } => pollux_agent::run(args, global.host_state_dir()),
+        ServeCommand::InitPod => pollux_agent::init_pod(),
+        ServeCommand::PodContainer { name, args } => pollux_agent::record_container(&name, args),
+        ServeCommand::Claims { writable } => pollux_agent::serve_claims(writable),
         ServeCommand::CheckBoot { file, disk_bytes } => {
             let spec: pollux_api::Spec = serde_json::from_slice(&std::fs::read(file)?)?;
             let result = pollux_vmm::machine::factory(&spec).boot(&spec, &disk_bytes, None).map(drop);

@@ -75,11 +75,7 @@ impl Sender {
     }
 }
 
-pub(super) fn open_session(
-    name: &str,
-    request: ReplicaRequest,
-    global: &GlobalArgs,
-) -> Result<(Connection, PrimaryWatch)> {
+fn open_session(name: &str, request: ReplicaRequest, global: &GlobalArgs) -> Result<(Connection, PrimaryWatch)> {
     let workload = global.workload(name)?;
     let connection = match workload.open(request)? {
         (Response::Attached, connection) => connection,
@@ -132,6 +128,7 @@ pub fn exec(args: ExecArgs, global: &GlobalArgs) -> Result<u8> {
         signals.add_signal(WINDOW_CHANGE)?;
     }
     let env = expand_env(&env_file, &env)?;
+    let container = container.or_else(pollux_agent::default_container);
     let request = ExecRequest { command, env, user, workdir, container, terminal: tty.then(window_size), detach };
     let (mut connection, _watch) = open_session(&name, ReplicaRequest::Exec(request), global)?;
     // The guest's terminal interprets the keys, such as Ctrl-C and Ctrl-Z.

@@ -300,6 +300,9 @@ impl RemoteVolume {
                     }
                     DetachedRequest::Read => StorageRequest::ReadVolume { slot },
                     DetachedRequest::Replace => StorageRequest::ReplaceVolume { slot },
+                    DetachedRequest::Export | DetachedRequest::Import => {
+                        unreachable!("the command converts between archives and images itself")
+                    }
                 };
                 client.daemon()?.storage(&client.name, &request)
             }

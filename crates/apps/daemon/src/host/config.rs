@@ -16,7 +16,7 @@
 //! ```
 
 use crate::store::record_key::RecordKey;
-use pollux_api::spec::{Bind, HostFiles, InterfaceAddress, Machine};
+use pollux_api::spec::{Bind, Container, HostFiles, InterfaceAddress, Machine, Native, Volume, normalize_target};
 use pollux_api::{ByteSize, Error, ErrorCode, Spec, paths};
 use pollux_cluster::{HostName, WorkloadName};
 use pollux_io::net::Uplink;
@@ -73,10 +73,22 @@ pub struct Config {
     pub memory_bytes: Option<u64>,
     #[serde(default)]
     pub network: NetworkConfig,
-    /// Directories and files of this host that each native workload sees read-only at the same path. A replica copies
-    /// them when it starts the workload. Only this file can name them, and never a request.
+    /// Directories and files of this host that native workloads see read-only. A replica copies them when it starts the
+    /// workload. Only this file can name them, and never a request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub mounts: Vec<String>,
+    pub mounts: Vec<HostMount>,
+}
+
+/// An entry of [`Config::mounts`]. It does not apply to a container that has a mount at `target`, from its
+/// specification or from an earlier entry.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HostMount {
+    /// The name of the containers that get it. `None` stands for all.
+    pub container: Option<String>,
+    /// The directory or file of this host.
+    pub source: String,
+    /// The absolute path of the mount point.
+    pub target: String,
 }
 
 /// The field of `host.json` that every version can read.
@@ -96,11 +108,31 @@ struct StoredConfig<'a> {
 impl Config {
     /// Adds [`Config::mounts`] to the specification of a replica.
     pub(crate) fn add_mounts(&self, spec: &mut Spec) {
-        if let Machine::Native(native) = &mut spec.machine {
-            let bind = |path: &String| Bind { target: path.clone(), host: HostFiles::new(path.into()) };
-            native.binds.extend(self.mounts.iter().map(bind));
+        let Machine::Native(native) = &mut spec.machine else { return };
+        let mut containers = native.all_containers();
+        for container in &mut containers {
+            for mount in &self.mounts {
+                let is_selected = mount.container.as_ref().is_none_or(|name| *name == container.name);
+                if is_selected && !has_mount_at(native, container, &mount.target) {
+                    let host = HostFiles::new(mount.source.clone().into());
+                    container.binds.push(Bind { target: mount.target.clone(), host });
+                }
+            }
+        }
+        native.set_containers(containers);
+    }
+}
+
+fn has_mount_at(native: &Native, container: &Container, target: &str) -> bool {
+    let mut targets = Vec::new();
+    for mount in native.volumes.iter().flat_map(Volume::all_mounts) {
+        if mount.container.unwrap_or_default() == container.name {
+            targets.push(mount.target);
         }
     }
+    targets.extend(container.binds.iter().map(|bind| normalize_target(&bind.target)));
+    targets.extend(container.tmpfs.iter().map(|tmpfs| normalize_target(&tmpfs.target)));
+    targets.contains(&normalize_target(target))
 }
 
 /// The network part of `host.json`. No other host can change it.

@@ -7,13 +7,13 @@ use crate::host::volume_copies::read_content;
 use crate::host::volume_transfer::find_bad_blocks;
 use crate::requests::forward::{self, Duplex};
 use crate::requests::handler::{Handler, wrong_state};
-use crate::requests::storage::{receive_image, require_up_to_date, storage_error};
+use crate::requests::storage::{receive_archive, receive_image, require_up_to_date, send_archive, storage_error};
 use crate::store::records::{self, Store};
 use crate::store::volumes;
 use pollux_api::{DetachedRequest, Error, ErrorCode, Request, Response, VolumeRequest, send_file, wire};
 use pollux_cluster::{BranchId, DiskVersion, Integrity, Lineage, VolumeContent, VolumeRecord};
 use pollux_storage::label::{self, DiskLabel};
-use pollux_storage::volume::{self, Volume};
+use pollux_storage::volume::{self, Capacity, Volume};
 use std::fs::{self, File};
 use std::io::BufReader;
 use std::path::Path;
@@ -71,7 +71,7 @@ impl<S: Store> Handler<S> {
                 wrong_state(message).hint("run a workload with it; `pollux cluster recover` then lists the copies")
             );
         }
-        if volume.is_empty() || request == DetachedRequest::Replace {
+        if volume.is_empty() || matches!(request, DetachedRequest::Replace | DetachedRequest::Import) {
             return self.serve_detached(name, &request, client);
         }
         let Some(holder) = view.best_source(&volume, &self.config.name) else {
@@ -105,7 +105,7 @@ impl<S: Store> Handler<S> {
         let staging = self.dir.create_staging_dir()?;
         let image = staging.path().join("volume.img");
         self.link_content(&record, &image)?;
-        send_image(name, &image, Some(seed), client)
+        send_image(name, &image, Content::Changes { seed }, client)
     }
 
     fn respond_detached(&mut self, name: &str, request: &DetachedRequest, client: &dyn Duplex) -> Result<()> {
@@ -132,7 +132,16 @@ impl<S: Store> Handler<S> {
             DetachedRequest::Volume(VolumeRequest::Resize { capacity }) => self.resize(&record, *capacity)?,
             DetachedRequest::Read => {
                 self.link_content(&record, &image)?;
-                return send_image(name, &image, None, client);
+                return send_image(name, &image, Content::Image, client);
+            }
+            DetachedRequest::Export => {
+                self.link_content(&record, &image)?;
+                return send_image(name, &image, Content::Archive, client);
+            }
+            DetachedRequest::Import => {
+                let growing = Capacity::AtLeast(pollux_api::spec::Volume::INITIAL_CAPACITY);
+                receive_archive(client, &self.shared.space, &image, record.size.map_or(growing, Capacity::Fixed))?;
+                self.import(&record, &image)?
             }
             DetachedRequest::Replace => {
                 receive_image(client, GrowingFile::new(&self.shared.space, &image, None))?;
@@ -198,8 +207,19 @@ impl<S: Store> Handler<S> {
     }
 }
 
-/// Sends all of `image`, or with a `seed` what the client's older copy lacks.
-fn send_image(name: &str, image: &Path, seed: Option<u64>, client: &dyn Duplex) -> Result<()> {
+/// What a client gets of an image.
+#[derive(Clone, Copy, Debug)]
+enum Content {
+    Image,
+    /// What the client's older copy lacks.
+    Changes {
+        seed: u64,
+    },
+    /// A tar archive of its files.
+    Archive,
+}
+
+fn send_image(name: &str, image: &Path, content: Content, client: &dyn Duplex) -> Result<()> {
     // A workload that takes the volume meanwhile writes to the same file.
     let file = File::open(image)?;
     let modified = file.metadata()?.modified()?;
@@ -208,9 +228,10 @@ fn send_image(name: &str, image: &Path, seed: Option<u64>, client: &dyn Duplex) 
         false => Err(std::io::Error::other(wrong_state(format!("a workload has changed the volume {name}")))),
     };
     wire::send(client, &Response::Attached, &[])?;
-    match seed {
-        Some(seed) => volume::send_changes(&file, seed, &mut BufReader::new(client), client, check)?,
-        None => send_file(&file, client, check)?,
+    match content {
+        Content::Changes { seed } => volume::send_changes(&file, seed, &mut BufReader::new(client), client, check)?,
+        Content::Image => send_file(&file, client, check)?,
+        Content::Archive => send_archive(image, client, check)?,
     }
     Ok(())
 }

@@ -4,13 +4,16 @@
 //! Invariant: only the copy that the next start would use is read or changed, and a change excludes that start. The copy
 //! keeps its label and loses its dirty map, so the next backup compares its whole image with it.
 
-use crate::host::space::{GrowingFile, SpaceRequest};
+use crate::host::space::{GrowingFile, HostSpace, SpaceRequest};
 use crate::requests::forward::{self, Duplex};
 use crate::requests::handler::{Handler, find_record, require_known_host, wrong_state};
 use crate::store::records::{self, Store, WorkloadRecord};
-use pollux_api::{Error, ErrorCode, Request, Response, StorageRequest, VolumeRequest, receive_file, send_file, wire};
+use pollux_api::{
+    ChunkReader, ChunkWriter, Error, ErrorCode, Request, Response, StorageRequest, VolumeRequest, receive_file,
+    send_file, wire,
+};
 use pollux_cluster::{ClusterView, DesiredState, HostName};
-use pollux_storage::volume::{self, Volume, VolumeError};
+use pollux_storage::volume::{self, Capacity, Volume, VolumeError};
 use pollux_vmm::ErrorExt;
 use pollux_vmm::history::restore::cluster;
 use pollux_vmm::history::snapshot::{self, PrimaryRoute};
@@ -19,8 +22,19 @@ use std::io::{self, BufReader};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+/// How much space an import reserves at a time. Each reservation reads all records.
+const ARCHIVE_PART_BYTES: u64 = 32 << 20;
+
 /// An error of the API, of a volume or of the host. [`Error::from_chain`] keeps its code and its hint.
 type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
+
+/// How a volume is sent to a client.
+#[derive(Clone, Copy, Debug)]
+enum Format {
+    Image,
+    /// A tar archive of its files.
+    Archive,
+}
 
 impl<S: Store> Handler<S> {
     /// Serves `request`, or relays it to the host that has the files.
@@ -69,7 +83,8 @@ impl<S: Store> Handler<S> {
                 self.prepare_resize(name, slot, capacity)?;
                 self.change_volume(name, slot, |image, _| Ok(volume::resize(image, capacity)?))?
             }
-            StorageRequest::ReadVolume { slot } => return self.send_volume(name, slot, client),
+            StorageRequest::ReadVolume { slot } => return self.send_volume(name, slot, Format::Image, client),
+            StorageRequest::ExportVolume { slot } => return self.send_volume(name, slot, Format::Archive, client),
             StorageRequest::SnapshotVolume { slot } => return self.send_running_volume(name, slot, client),
             StorageRequest::ReplaceVolume { slot } => self.replace_volume(name, slot, client)?,
             StorageRequest::RemoveSetAside { time_ms, .. } => {
@@ -134,8 +149,9 @@ impl<S: Store> Handler<S> {
     }
 
     /// Takes no lock, so that a slow client cannot delay a start. The transfer fails instead.
-    fn send_volume(&mut self, name: &str, slot: u8, client: &dyn Duplex) -> Result<()> {
-        let file = File::open(self.local_volume(name, slot, false)?.0)?;
+    fn send_volume(&mut self, name: &str, slot: u8, format: Format, client: &dyn Duplex) -> Result<()> {
+        let (image, _) = self.local_volume(name, slot, false)?;
+        let file = File::open(&image)?;
         let modified = file.metadata()?.modified()?;
         let replica = self.dir.replica(&records::name(name)?);
         wire::send(client, &Response::Attached, &[])?;
@@ -143,7 +159,10 @@ impl<S: Store> Handler<S> {
             true => Ok(()),
             false => Err(io::Error::other(has_started(name))),
         };
-        Ok(send_file(&file, client, check)?)
+        match format {
+            Format::Image => Ok(send_file(&file, client, check)?),
+            Format::Archive => send_archive(&image, client, check),
+        }
     }
 
     fn send_running_volume(&self, name: &str, slot: u8, client: &dyn Duplex) -> Result<()> {
@@ -226,6 +245,39 @@ pub(super) fn storage_error(error: &(dyn std::error::Error + 'static)) -> Error 
         Some(_) => Error { code: ErrorCode::DiskError, ..found },
         None => found,
     }
+}
+
+/// Sends the files of `image` as a tar archive. `check` runs at the end, and its error leaves the transfer incomplete.
+pub(super) fn send_archive(image: &Path, client: &dyn Duplex, check: impl Fn() -> io::Result<()>) -> Result<()> {
+    let volume = Volume::open(image)?;
+    let mut chunks = ChunkWriter::new(client);
+    // A volume that was never mounted has no root directory, and its archive has no entry.
+    if let Some(root) = volume.tree.lookup(b"") {
+        volume.export(root, Path::new("."), &mut chunks)?;
+    }
+    check()?;
+    Ok(chunks.finish()?)
+}
+
+/// Asks `client` for a tar archive, and creates `image` with its files. Fails with `NoSpace` as [`receive_image`] does.
+pub(super) fn receive_archive(client: &dyn Duplex, space: &HostSpace, image: &Path, capacity: Capacity) -> Result<()> {
+    let mut reservation = None;
+    let mut reserved_bytes = 0;
+    let mut reader = BufReader::new(client);
+    wire::send(client, &Response::Attached, &[])?;
+    let mut chunks = ChunkReader::new(|| {
+        let (response, data) = wire::receive(&mut reader).map_err(|error| Error::from_chain(&error))?;
+        // What has been written is no longer free, so only the next part needs a reservation.
+        if reserved_bytes < data.len() as u64 {
+            drop(reservation.take());
+            reserved_bytes = ARCHIVE_PART_BYTES.max(data.len() as u64);
+            reservation = Some(space.reserve(SpaceRequest::new(reserved_bytes), "the rest of the archive")?);
+        }
+        reserved_bytes -= data.len() as u64;
+        Ok((response, data))
+    });
+    volume::import(image, capacity, &mut chunks, Path::new("the archive"))?;
+    Ok(chunks.finish()?)
 }
 
 /// Asks `client` for the image of a volume, and writes it to the new file `image`. Fails with `NoSpace` before

@@ -20,7 +20,7 @@ const XATTR_PREFIX: &str = "SCHILY.xattr.";
 /// For an attribute with a percent-encoded name, and a value in base64. GNU tar skips it with a warning.
 const ENCODED_XATTR_PREFIX: &str = "LIBARCHIVE.xattr.";
 const ESCAPED_IN_NAMES: &AsciiSet = &CONTROLS.add(b'%').add(b'=');
-const NS_PER_SECOND: u64 = 1_000_000_000;
+pub(super) const NS_PER_SECOND: u64 = 1_000_000_000;
 /// The `S_IFMT` values of inode(7). An archive cannot have sockets.
 const FILE_TYPES: [(u32, EntryType); 8] = [
     (1, EntryType::Fifo),
@@ -93,38 +93,51 @@ impl Volume {
         for (path, id, node) in self.walk(id, name.into()) {
             // The library drops "./" only from short names. With a mix, GNU tar sets a directory's time too early.
             let path = path.strip_prefix(".").ok().filter(|rest| *rest != Path::new("")).unwrap_or(&path).to_owned();
-            let meta = &node.meta;
-            let mut header = tar::Header::new_gnu();
-            let Some(&(_, kind)) = FILE_TYPES.iter().find(|(bits, _)| *bits == meta.mode >> 12) else { continue };
             // A guest can make paths very long, so only those are kept that a hard link needs.
             let has_links = link_counts.get(&id).is_some_and(|count| *count > 1);
             let first_name = if has_links { first_names.entry(id).or_insert_with(|| path.clone()) } else { &path };
-            let kind = if *first_name == path { kind } else { EntryType::Link };
-            header.set_entry_type(kind);
-            header.set_mode(meta.mode & 0o7777);
-            header.set_uid(meta.uid.into());
-            header.set_gid(meta.gid.into());
-            header.set_mtime(meta.times[1].cast_signed().max(0).cast_unsigned() / NS_PER_SECOND);
-            header.set_size(if kind.is_file() { meta.size } else { 0 });
-            if matches!(kind, EntryType::Char | EntryType::Block) {
-                header.set_device_major((meta.size >> 8) as u32)?;
-                header.set_device_minor(meta.size as u32 & 0xff)?;
-            }
-            let records = encode_xattrs(node.xattrs());
-            archive.append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
             let content = FileReader { volume: self, node, path: &path, next_page: 0, buffer: Default::default() };
-            let content = content.take(header.size()?);
-            match kind {
-                EntryType::Link => archive.append_link(&mut header, &path, first_name)?,
-                // `append_link` would normalise a target that fits into the header.
-                EntryType::Symlink if header.set_link_name_literal(&meta.target).is_err() => {
-                    archive.append_link(&mut header, &path, OsStr::from_bytes(&meta.target))?;
-                }
-                _ => archive.append_data(&mut header, &path, content)?,
-            }
+            append_entry(&mut archive, &path, first_name, &node.meta, node.xattrs(), content)?;
         }
         archive.into_inner()?.flush()
     }
+}
+
+/// Appends the file `path`, which is a hard link unless it is the file's `first_name`. A socket is left out. Fails if a
+/// regular file's `content` is shorter than its size.
+pub(super) fn append_entry(
+    archive: &mut tar::Builder<impl Write>,
+    path: &Path,
+    first_name: &Path,
+    meta: &FileMetadata,
+    xattrs: &Xattrs,
+    content: impl Read,
+) -> io::Result<()> {
+    let Some(&(_, kind)) = FILE_TYPES.iter().find(|(bits, _)| *bits == meta.mode >> 12) else { return Ok(()) };
+    let kind = if first_name == path { kind } else { EntryType::Link };
+    let mut header = tar::Header::new_gnu();
+    header.set_entry_type(kind);
+    header.set_mode(meta.mode & 0o7777);
+    header.set_uid(meta.uid.into());
+    header.set_gid(meta.gid.into());
+    header.set_mtime(meta.times[1].cast_signed().max(0).cast_unsigned() / NS_PER_SECOND);
+    header.set_size(if kind.is_file() { meta.size } else { 0 });
+    if matches!(kind, EntryType::Char | EntryType::Block) {
+        header.set_device_major((meta.size >> 8) as u32)?;
+        header.set_device_minor(meta.size as u32 & 0xff)?;
+    }
+    let records = encode_xattrs(xattrs);
+    archive.append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
+    let mut content = content.take(header.size()?);
+    match kind {
+        EntryType::Link => archive.append_link(&mut header, path, first_name)?,
+        // `append_link` would normalise a target that fits into the header.
+        EntryType::Symlink if header.set_link_name_literal(&meta.target).is_err() => {
+            archive.append_link(&mut header, path, OsStr::from_bytes(&meta.target))?;
+        }
+        _ => archive.append_data(&mut header, path, &mut content)?,
+    }
+    if content.limit() > 0 { Err(io::Error::other("the file has shrunk while it was read")) } else { Ok(()) }
 }
 
 /// Creates an image from a tar archive, which errors call `name`.
@@ -182,7 +195,7 @@ fn add_entry(builder: &mut Builder<'_>, mut entry: tar::Entry<'_, impl Read>) ->
     last.map_or(Ok(()), |name| builder.apply(&Record::Link { directory, name, id }, path))
 }
 
-fn attributes(entry: &mut tar::Entry<'_, impl Read>) -> io::Result<(FileMetadata, Xattrs)> {
+pub(super) fn attributes(entry: &mut tar::Entry<'_, impl Read>) -> io::Result<(FileMetadata, Xattrs)> {
     let mut xattrs = Xattrs::new();
     for extension in entry.pax_extensions()?.into_iter().flatten() {
         let hint =

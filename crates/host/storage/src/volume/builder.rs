@@ -66,10 +66,10 @@ impl Builder<'_> {
         VolumeError::Full(ByteSize(self.writer.geometry().capacity))
     }
 
-    /// Adds half of the capacity. The log is still empty.
+    /// Adds an eighth of the capacity, for all of which a host must have space. The log is still empty.
     fn grow(&mut self) -> Result<()> {
         let old = self.writer.geometry();
-        let capacity = (old.capacity / 2 * 3).min(*CAPACITY_BYTES.end());
+        let capacity = (old.capacity / 8 * 9).min(*CAPACITY_BYTES.end());
         if !self.grows || capacity <= old.capacity {
             return Err(self.full());
         }

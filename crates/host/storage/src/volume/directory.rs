@@ -59,7 +59,7 @@ pub(super) fn is_copied_xattr(name: &[u8]) -> bool {
     name.starts_with(b"user.") || name.starts_with(b"trusted.") || name == b"security.capability"
 }
 
-fn read_xattrs(path: &Path) -> io::Result<Xattrs> {
+pub(super) fn read_xattrs(path: &Path) -> io::Result<Xattrs> {
     let mut buffer = vec![0; MAX_XATTR_BYTES];
     let names = match llistxattr(path, &mut buffer[..]) {
         Err(Errno::NOTSUP) => Vec::new(),
@@ -80,7 +80,7 @@ fn write_xattrs(path: &Path, xattrs: &Xattrs) {
     }
 }
 
-fn to_file_metadata(metadata: &Metadata, target: PathBuf) -> FileMetadata {
+pub(super) fn to_file_metadata(metadata: &Metadata, target: PathBuf) -> FileMetadata {
     let ns = |seconds: i64, ns: i64| seconds.saturating_mul(1_000_000_000).saturating_add(ns).cast_unsigned();
     let times = [
         ns(metadata.atime(), metadata.atime_nsec()),

@@ -3,11 +3,11 @@
 //! Invariant: the guest is not trusted. Whatever it sends, nothing outside the target is written: each entry lies in a
 //! directory that an earlier entry has created or found, and no symbolic link is followed.
 
-use super::session::{FileSession, unexpected};
 use super::{Target, to_path};
 use anyhow::{Context, Result, ensure};
 use pollux_api::{Error, ErrorCode};
 use pollux_libos::file_transfer::{EntryKind, FileEntry, FileRequest, FileResponse};
+use pollux_vmm::file_session::{FileSession, unexpected};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps};
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,11 +1,11 @@
 //! Sends local files, or the entries of a tar archive, to a guest.
 
 use super::Target;
-use super::session::FileSession;
 use anyhow::{Context, Result, bail, ensure};
 use pollux_api::Error;
 use pollux_libos::file_transfer::{DATA_BYTES, EntryKind, FileEntry, FileRequest};
 use pollux_vmm::ErrorExt;
+use pollux_vmm::file_session::FileSession;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -2,8 +2,8 @@
 //!
 //! A new primary first prints the recent output that the guest has kept, so a failover repeats lines and loses none.
 
-use super::{POLL_INTERVAL, Pod};
-use pollux_api::{Connection, OutputHeader, OutputStream, ReplicaRequest, Response};
+use crate::{POLL_INTERVAL, Pod};
+use pollux_api::{Connection, OutputHeader, OutputStream, ReplicaRequest, Response, Spec};
 use std::io::Write;
 
 /// Where the printed output ends. The offsets start again with each run, so the time comes first.
@@ -14,20 +14,23 @@ struct Position {
 }
 
 /// Prints the guest's output for ever.
-pub fn print_output(pod: &Pod) {
+pub(crate) fn print_output(pod: &Pod) {
     let mut printed = Position::default();
     let mut printed_run = None;
     loop {
+        let info = pod.daemon.workload(pod.workload_name()).ok();
+        let container = only_container(info.as_ref().map_or(&pod.config.spec, |info| &info.spec));
         // A run that has crashed at once was never seen as the primary.
-        let last_run = pod.daemon.workload(pod.workload_name()).ok().and_then(|mut info| info.runs.pop());
+        let last_run = info.and_then(|mut info| info.runs.pop());
         if let Some(run) = last_run.filter(|run| run.host == pod.name && Some(run.number) != printed_run) {
             printed_run = Some(run.number);
-            if let Ok(connection) = pod.daemon.previous_logs(pod.workload_name(), None, 1) {
+            if let Ok(connection) = pod.daemon.previous_logs(pod.workload_name(), container.as_deref(), 1) {
                 print_session(connection, &mut printed);
             }
         }
-        let request = ReplicaRequest::Logs { follow: true, container: None };
         if pod.local_primary().is_some()
+            && let Ok(spec) = pod.replica().spec()
+            && let request = (ReplicaRequest::Logs { follow: true, container: only_container(&spec) })
             && let Ok((_, connection)) = pod.replica().open(request)
             && connection.stream().set_read_timeout(None).is_ok()
         {
@@ -35,6 +38,11 @@ pub fn print_output(pod: &Pod) {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Returns the container whose output is printed as it is. The lines of several start with their containers' names.
+fn only_container(spec: &Spec) -> Option<String> {
+    if let [container] = spec.containers() { Some(container.name.clone()) } else { None }
 }
 
 fn print_session(mut connection: Connection, printed: &mut Position) {

@@ -1,6 +1,8 @@
-//! Serves `/ready` to kubelet, `/metrics` to Prometheus, and `/runners` to the other pods. None of them needs a token.
+//! Serves `/ready` to kubelet, `/metrics` to Prometheus, and `/runners` and `/staying` to the other pods. None of them
+//! needs a token.
 
-use super::{Observation, Pod, lock, runner, workload};
+use crate::observation::{Observation, revision_of};
+use crate::{Pod, lock, runner};
 use anyhow::{Context, Result};
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
@@ -10,12 +12,20 @@ use pollux_api::Role;
 use pollux_kubernetes::pod::HTTP_PORT;
 use pollux_vmm::error_line;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// Bounds the work that clients without a token can cause.
 const MAX_THREADS: usize = 4;
 
-pub fn serve(pod: &Arc<Pod>) -> Result<()> {
+/// Returns a client for the other pods. `timeout` covers a whole request.
+pub(crate) fn client(timeout: Duration) -> ureq::Agent {
+    // The container's proxy is meant for the guest.
+    ureq::Agent::config_builder().proxy(None).timeout_global(Some(timeout)).build().new_agent()
+}
+
+pub(crate) fn serve(pod: &Arc<Pod>) -> Result<()> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().max_blocking_threads(MAX_THREADS).build()?;
     let listener = runtime
@@ -25,6 +35,7 @@ pub fn serve(pod: &Arc<Pod>) -> Result<()> {
         .route("/ready", get(ready))
         .route("/metrics", get(metrics))
         .route("/runners/{digest}", get(runners))
+        .route("/staying", get(staying))
         .with_state(pod.clone());
     pod.spawn("http", move |_| {
         if let Err(error) = runtime.block_on(axum::serve(listener, router).into_future()) {
@@ -34,7 +45,7 @@ pub fn serve(pod: &Arc<Pod>) -> Result<()> {
 }
 
 /// Returns why a pod without a replica is no spare. `import` is the result of [`runner::import`].
-pub fn unready_cause(pod: &Pod, observation: &Observation, import: Result<()>) -> Option<String> {
+pub(crate) fn unready_cause(pod: &Pod, observation: &Observation, import: Result<()>) -> Option<String> {
     if !observation.hosts_up().any(|host| host.name == pod.name) {
         return Some("the pod has not joined its set".into());
     }
@@ -43,8 +54,8 @@ pub fn unready_cause(pod: &Pod, observation: &Observation, import: Result<()>) -
     }
     let info = observation.workload.as_ref()?;
     // A new template must be able to replace one that cannot be protected.
-    let has_template = workload::has_revision(info, Some(&pod.config.revision))
-        && lock(&pod.set).as_ref().is_some_and(|set| set.status.revision.as_ref() == Some(&pod.config.revision));
+    let has_template = revision_of(&info.spec) == Some(&pod.config.revision)
+        && observation.set.status.revision.as_ref() == Some(&pod.config.revision);
     let lacks_backup = info.diagnosis.state == pollux_api::State::Unprotected;
     (has_template && lacks_backup).then(|| format!("the workload has no backup: {}", info.diagnosis.cause))
 }
@@ -80,6 +91,11 @@ async fn ready(State(pod): State<Arc<Pod>>) -> Response {
         Ok(Err(cause)) => (StatusCode::SERVICE_UNAVAILABLE, cause).into_response(),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
+}
+
+/// Succeeds until the pod has been told to terminate.
+async fn staying(State(pod): State<Arc<Pod>>) -> StatusCode {
+    if pod.is_terminating.load(Ordering::Relaxed) { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK }
 }
 
 async fn metrics(State(pod): State<Arc<Pod>>) -> Response {

@@ -5,15 +5,19 @@
 //!   a cache.
 //! - A set that cannot be accepted changes no object, so its earlier version keeps running.
 
-use crate::conflicts::{self, START_EMPTY_ANNOTATION};
+mod transfer;
+
+use crate::conflicts::{self, Neighbours};
+use crate::data::Step;
 use crate::endpoints::{self, GatewayPod, SERVICE_LABEL, Services};
 use crate::fields::Refusal;
 use crate::objects::{self, DIGEST_ANNOTATION, Installation, Owner};
 use crate::pods;
-use crate::ports::{self, GuestPort, MAX_NAMESPACE_PORTS, PortTable, RESERVATION_S, SetName};
+use crate::policies::{GATEWAY_LABELS, Policies};
+use crate::ports::{self, GuestPort, MAX_NAMESPACE_PORTS, PortTable, RESERVATION_S};
 use crate::resource::{self, SET_LABEL};
 use crate::watch::{Watched, list, watch};
-use crate::workload::{GRACE_PERIOD_S, Workload};
+use crate::workload::{self, GRACE_PERIOD_S, Workload};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::StreamExt;
 use k8s_openapi::ByteString;
@@ -21,13 +25,14 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ConfigMap, Event, PersistentVolumeClaim, Pod, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ApiResource, DynamicObject, ListParams, ObjectMeta, Patch, PatchParams};
 use kube::runtime::controller::{self, Action};
 use kube::runtime::reflector::{self, ObjectRef, Store};
 use kube::runtime::{Controller, WatchStreamExt, watcher};
 use kube::{Api, Client, Resource, ResourceExt};
-use pollux_kubernetes::{ConditionKind, SetStatus};
+use pollux_kubernetes::{ConditionKind, DataPhase, SetStatus};
 use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -42,13 +47,14 @@ const FIELD_MANAGER: &str = "pollux-operator";
 const FINALIZER: &str = "pollux.dev/stop-workload";
 /// The Secret with the gateways' key pair, and the seed of the record keys.
 const GATEWAY_SECRET: &str = "pollux-gateway";
-/// Selects the gateways' pods in Pollux's namespace.
-const GATEWAY_SELECTOR: &str = "app.kubernetes.io/name=pollux,app.kubernetes.io/component=gateway";
 /// How many sets are reconciled at a time.
 const CONCURRENCY: u16 = 8;
 /// The most ports of one set, so that it cannot take all those of the gateways.
 const MAX_PORTS: usize = 100;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How soon the next step of a transfer follows. The operator does not watch pods.
+const STEP_DELAY: Duration = Duration::from_millis(200);
+const TRANSFER_POLL_DELAY: Duration = Duration::from_secs(1);
 /// A set whose pods are not ready is looked at again after half of its age, within these bounds.
 const MIN_POLL_DELAY: Duration = Duration::from_secs(5);
 const MAX_POLL_DELAY: Duration = Duration::from_secs(60);
@@ -81,6 +87,8 @@ struct Context {
     stateful_sets: Store<StatefulSet>,
     services: Store<Service>,
     policies: Store<NetworkPolicy>,
+    budgets: Store<PodDisruptionBudget>,
+    claims: Store<PersistentVolumeClaim>,
     slices: Store<EndpointSlice>,
     gateways: Store<Pod>,
     /// The ConfigMap with the [`PortTable`] as it was last read or written, or `None` after an error.
@@ -101,6 +109,16 @@ fn labelled_set(object: &impl Resource) -> Option<SetRef> {
 
 fn all_sets(sets: &Store<DynamicObject>) -> Vec<SetRef> {
     sets.state().iter().map(|set| set_ref(set.metadata.namespace.as_ref(), &set.name_any())).collect()
+}
+
+/// Returns a function that finds the sets in the namespace of an object.
+fn sets_in_namespace<K: Resource>(sets: &Store<DynamicObject>) -> impl Fn(&K) -> Vec<SetRef> + use<K> {
+    let sets = sets.clone();
+    move |object| all_sets(&sets).into_iter().filter(|set| set.namespace == object.meta().namespace).collect()
+}
+
+fn in_namespace<K: Resource<DynamicType = ()> + Clone>(store: &Store<K>, owner: &Owner) -> Vec<Arc<K>> {
+    store.state_filter(|object| object.meta().namespace.as_ref() == Some(&owner.namespace))
 }
 
 /// Keeps a cache of the objects that `selector` selects, and queues the sets that `affected` returns for each change.
@@ -159,20 +177,29 @@ pub(crate) async fn run(client: Client, settings: Settings) -> Result<()> {
     let known_slices = slices.clone();
     let affected = move |service: &Service| sets_of_service(service, &known_sets, &known_slices);
     let services = cache(Api::all(client.clone()), "", link(), affected).await?;
+    let policies = cache(Api::all(client.clone()), "", link(), sets_in_namespace(&sets)).await?;
+    let budgets = cache(Api::all(client.clone()), "", link(), sets_in_namespace(&sets)).await?;
+    let claims = cache(Api::all(client.clone()), "", link(), sets_in_namespace(&sets)).await?;
     let known_sets = sets.clone();
-    let affected = move |policy: &NetworkPolicy| {
-        Vec::from_iter(all_sets(&known_sets).into_iter().filter(|set| set.namespace == policy.metadata.namespace))
-    };
-    let policies = cache(Api::all(client.clone()), "", link(), affected).await?;
-    let known_sets = sets.clone();
+    let selector = GATEWAY_LABELS.map(|(key, value)| format!("{key}={value}")).join(",");
     let gateways =
-        cache(Api::default_namespaced(client.clone()), GATEWAY_SELECTOR, link(), move |_| all_sets(&known_sets))
-            .await?;
+        cache(Api::default_namespaced(client.clone()), &selector, link(), move |_| all_sets(&known_sets)).await?;
 
     let installation = Installation { image, image_pull_policy, registry_env, gateway_secret, seed };
     let ports = Mutex::default();
-    let context =
-        Arc::new(Context { client, installation, sets, stateful_sets, services, policies, slices, gateways, ports });
+    let context = Arc::new(Context {
+        client,
+        installation,
+        sets,
+        stateful_sets,
+        services,
+        policies,
+        budgets,
+        claims,
+        slices,
+        gateways,
+        ports,
+    });
     let on_error = |set: Arc<DynamicObject>, error: &ReconcileError, _| {
         tracing::warn!(namespace = set.namespace(), set = set.name_any(), "{error}");
         Action::requeue(RETRY_DELAY)
@@ -200,8 +227,8 @@ fn sets_of_service(service: &Service, sets: &Store<DynamicObject>, slices: &Stor
     let namespace = &service.metadata.namespace;
     let mut affected = Vec::from_iter(labelled_set(service));
     for set in sets.state().iter().filter(|set| set.metadata.namespace == *namespace) {
-        let labels = resource::template(set).metadata.and_then(|metadata| metadata.labels);
-        if endpoints::selects(service, &labels.unwrap_or_default()) {
+        let labels = resource::template(set).metadata.and_then(|metadata| metadata.labels).unwrap_or_default();
+        if endpoints::selects(service, &workload::with_pod_identity(labels, &set.name_any())) {
             affected.push(set_ref(namespace.as_ref(), &set.name_any()));
         }
     }
@@ -255,6 +282,40 @@ fn is_owned(object: &impl Resource, owner: &Owner) -> bool {
 /// Returns whether `existing` is what the operator has written for `wanted`.
 fn is_current(existing: &impl Resource, wanted: &impl Resource) -> bool {
     existing.annotations().get(DIGEST_ANNOTATION) == wanted.annotations().get(DIGEST_ANNOTATION)
+}
+
+fn age(set: &DynamicObject) -> Duration {
+    set.creation_timestamp().map(|at| Timestamp::now().duration_since(at.0).unsigned_abs()).unwrap_or_default()
+}
+
+fn has_just_begun_to_wait(status: &SetStatus) -> bool {
+    let since = status.condition(ConditionKind::Waiting).and_then(|waiting| waiting.last_transition_time.parse().ok());
+    since.is_some_and(|since| Timestamp::now().duration_since(since).unsigned_abs() < MAX_POLL_DELAY)
+}
+
+/// Why the current generation of a set is not accepted.
+struct Rejection {
+    reason: &'static str,
+    message: String,
+}
+
+impl Rejection {
+    fn of(reason: &'static str, refusals: &[Refusal]) -> Self {
+        Self { reason, message: Vec::from_iter(refusals.iter().map(ToString::to_string)).join(". ") }
+    }
+}
+
+/// Sets the condition that `kubectl wait` and Helm wait for. The endpoints must have been written for `status`.
+fn describe_readiness(status: &mut SetStatus, is_stopped: bool) {
+    if is_stopped && status.state.as_deref() == Some("Stopped") && status.is_true(ConditionKind::Accepted) {
+        // Helm would wait for ever for a set without replicas.
+        status.remove_condition(ConditionKind::Ready);
+        return;
+    }
+    match status.unready_cause() {
+        Some((reason, message)) => status.set_condition(ConditionKind::Ready, false, &reason, &message),
+        None => status.set_condition(ConditionKind::Ready, true, "Serving", "the current generation serves"),
+    }
 }
 
 impl Context {
@@ -311,7 +372,7 @@ impl Context {
 
     fn cached_stateful_set(&self, owner: &Owner) -> Option<Arc<StatefulSet>> {
         self.stateful_sets
-            .get(&ObjectRef::new(&owner.name).within(&owner.namespace))
+            .get(&ObjectRef::new(&owner.object_name()).within(&owner.namespace))
             .filter(|cached| is_owned(&**cached, owner))
     }
 
@@ -321,7 +382,7 @@ impl Context {
             if existing.spec.as_ref().is_some_and(|spec| spec.replicas != Some(0)) {
                 let api = Api::<StatefulSet>::namespaced(self.client.clone(), &owner.namespace);
                 let patch = Patch::Merge(json!({ "spec": { "replicas": 0 } }));
-                tolerate(api.patch(&owner.name, &Default::default(), &patch).await, NOT_FOUND)?;
+                tolerate(api.patch(&owner.object_name(), &Default::default(), &patch).await, NOT_FOUND)?;
             }
             let grace_period_s = resource::template(set).spec.and_then(|pod| pod.termination_grace_period_seconds);
             let timeout_s = grace_period_s.unwrap_or(GRACE_PERIOD_S).saturating_add(DELETION_MARGIN_S);
@@ -337,115 +398,204 @@ impl Context {
     async fn reconcile_live(&self, set: &DynamicObject, owner: &Owner) -> Result<Action> {
         let old = SetStatus::deserialize(&set.data["status"]).unwrap_or_default();
         let mut status = SetStatus { observed_generation: set.metadata.generation, ..old.clone() };
-        let mut action = Action::await_change();
-        let workload = Workload::new(&owner.name, &set.data);
-        let mut refusal = match &workload {
-            Ok(workload) => match self.find_conflict(set, owner, workload).await? {
-                Some(conflict) => Some(("Conflict", conflict.to_string())),
-                None => self.apply_objects(owner, workload).await?.map(|message| ("Rejected", message)),
-            },
-            Err(refusals) => Some(("Invalid", Vec::from_iter(refusals.iter().map(ToString::to_string)).join(". "))),
+        let neighbours = Neighbours {
+            services: in_namespace(&self.services, owner),
+            policies: in_namespace(&self.policies, owner),
+            budgets: in_namespace(&self.budgets, owner),
         };
-        let is_valid = workload.is_ok();
-        let accepted = if refusal.is_none() { workload.ok() } else { None };
-        if let Some(workload) = &accepted {
-            status.revision = Some(objects::revision(owner, workload));
+        let existing = self.cached_stateful_set(owner);
+        let earlier = existing.as_deref().and_then(|existing| running_workload(owner, existing));
+        let mut accepted = self.accept(set, owner, &neighbours, earlier.as_ref(), &mut status);
+        if let Ok(workload) = &accepted
+            && let Some(message) = self.apply_objects(owner, workload, &neighbours, status.data).await?
+        {
+            accepted = Err(Rejection { reason: "Rejected", message });
         }
-        let mut must_poll = false;
-        if let Some(existing) = self.cached_stateful_set(owner) {
-            must_poll = !self.describe_pods(owner, &existing, &mut status).await?;
-            // The Services must follow the gateways and the workload's readiness, even while a change is refused.
-            if let Some(running) = accepted.or_else(|| running_workload(owner, &existing))
-                && let Err(error) = self.apply_endpoints(owner, &running, status.is_true(ConditionKind::Ready)).await
-            {
-                refusal = refusal.or(Some(("NoEndpoints", format!("{error:#}"))));
+        // The earlier version follows the policies, the gateways and its data, even while a change is refused.
+        let (running, mut rejection) = match accepted {
+            Ok(workload) => {
+                let revision = Some(objects::revision(owner, &workload));
+                if status.revision != revision && status.is_true(ConditionKind::Applied) {
+                    status.set_condition(ConditionKind::Applied, false, "Updating", "the template has changed");
+                }
+                status.revision = revision;
+                (Some(workload), None)
             }
-        } else if let Some((_, message)) = &refusal {
-            status.set_not_running("Invalid", message);
-        }
-        if let Some((reason, message)) = &refusal {
-            status.set_condition(ConditionKind::Accepted, false, reason, message);
-            // The status matters more than the Event.
-            if status != old
-                && let Err(error) = self.create(&objects::refusal_event(owner, reason, message)).await
-            {
-                tracing::warn!(%error, "cannot create an Event");
+            Err(rejection) => {
+                if let Some(earlier) = &earlier {
+                    self.apply_objects(owner, earlier, &neighbours, status.data).await?;
+                }
+                (earlier, Some(rejection))
             }
-        } else {
-            status.set_condition(ConditionKind::Accepted, true, "Accepted", "Pollux can honour every field");
+        };
+        // The cause of a rejection may lie in an object that is not watched.
+        let mut must_poll = rejection.as_ref().is_some_and(|rejection| rejection.reason != "Invalid");
+        let mut delay = None;
+        if let Some(existing) = &existing {
+            must_poll |= !self.describe_pods(owner, existing, &mut status).await?;
         }
-        // The cause of a refusal may lie in another object.
-        must_poll |= is_valid && refusal.is_some();
-        if must_poll {
-            let age = set.creation_timestamp().map(|at| Timestamp::now().duration_since(at.0).unsigned_abs());
-            action = Action::requeue((age.unwrap_or_default() / 2).clamp(MIN_POLL_DELAY, MAX_POLL_DELAY));
+        if let Some(running) = &running {
+            match self.move_data(set, owner, running, &mut status).await? {
+                Step::Done => {}
+                Step::Wait(_) if has_just_begun_to_wait(&status) => delay = Some(TRANSFER_POLL_DELAY),
+                // The pods report the end of a transfer, and the user may never do what the set waits for.
+                Step::Wait(_) | Step::AwaitTransfer => delay = Some(MIN_POLL_DELAY),
+                _ => delay = Some(STEP_DELAY),
+            }
+            if let Err(error) = self.apply_endpoints(owner, running, &neighbours, &status).await {
+                must_poll = true;
+                rejection.get_or_insert(Rejection { reason: "NoEndpoints", message: format!("{error:#}") });
+            }
+        } else if let Some(rejection) = &rejection
+            && existing.is_none()
+        {
+            status.set_not_running("Invalid", &rejection.message);
         }
+        match &rejection {
+            Some(Rejection { reason, message }) => {
+                status.set_condition(ConditionKind::Accepted, false, reason, message);
+                // The status matters more than the Event.
+                if status.condition(ConditionKind::Accepted) != old.condition(ConditionKind::Accepted)
+                    && let Err(error) = self.create(&objects::refusal_event(owner, reason, message)).await
+                {
+                    tracing::warn!(%error, "cannot create an Event");
+                }
+            }
+            None => {
+                let message = "the condition Differences lists what is not as in a pod";
+                status.set_condition(ConditionKind::Accepted, true, "Accepted", message);
+            }
+        }
+        describe_readiness(&mut status, running.is_some_and(|running| !running.should_run()));
         if let Some(patch) = status.patch_from(&old, &set.resource_version().unwrap_or_default()) {
             let result =
                 self.sets_api(owner).patch_status(&owner.name, &Default::default(), &Patch::Merge(patch)).await;
             tolerate(result, CONFLICT).context("cannot write the status")?;
         }
-        Ok(action)
+        if must_poll {
+            delay.get_or_insert((age(set) / 2).clamp(MIN_POLL_DELAY, MAX_POLL_DELAY));
+        }
+        Ok(delay.map_or_else(Action::await_change, Action::requeue))
     }
 
-    async fn find_conflict(&self, set: &DynamicObject, owner: &Owner, workload: &Workload) -> Result<Option<Refusal>> {
-        let namespace = Some(&owner.namespace);
-        let policies = self.policies.state_filter(|policy| policy.metadata.namespace.as_ref() == namespace);
-        let services = self.services.state_filter(|service| service.metadata.namespace.as_ref() == namespace);
-        let by_policies = policies.iter().filter_map(|policy| conflicts::check_policy(owner, workload, policy));
-        let by_services = services.iter().filter_map(|service| conflicts::check_service(owner, workload, service));
-        // The caches have no order, and the status must not change without a cause.
-        if let Some(refusal) = by_policies.chain(by_services).min_by_key(ToString::to_string) {
-            return Ok(Some(refusal));
+    /// Checks the current generation of `set`, and lists its differences in `status`. `earlier` is the one that runs.
+    fn accept(
+        &self,
+        set: &DynamicObject,
+        owner: &Owner,
+        neighbours: &Neighbours,
+        earlier: Option<&Workload>,
+        status: &mut SetStatus,
+    ) -> Result<Workload, Rejection> {
+        let workload =
+            Workload::new(&owner.set_name(), &set.data).map_err(|refusals| Rejection::of("Invalid", &refusals))?;
+        let mut findings = neighbours.review(&workload);
+        findings.refusals.extend(earlier.and_then(|earlier| conflicts::check_claims(earlier, &workload)));
+        findings.refusals.extend(self.find_older_layout(owner));
+        if !findings.refusals.is_empty() {
+            return Err(Rejection::of("Conflict", &findings.refusals));
         }
-        if let Some(existing) = self.cached_stateful_set(owner) {
-            return Ok(running_workload(owner, &existing).and_then(|old| conflicts::check_volume_names(&old, workload)));
-        }
-        if set.annotations().get(START_EMPTY_ANNOTATION).is_some_and(|value| value == "true") {
-            return Ok(None);
-        }
-        let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), &owner.namespace);
-        for volume in workload.volume_names().iter().filter(|name| *name != "pollux") {
-            let name = format!("{volume}-{}-0", owner.name);
-            if claims.get_metadata_opt(&name).await?.is_some() {
-                return Ok(Some(conflicts::refuse_old_claim(&name)));
-            }
-        }
-        Ok(None)
+        status.set_condition(ConditionKind::Differences, true, "Listed", &(findings.differences.join(". ") + "."));
+        Ok(workload)
     }
 
-    /// Writes the account of the pods, and their disruption budget.
+    /// The StatefulSet of an earlier Pollux has the set's own name. The new one would start without that one's data.
+    fn find_older_layout(&self, owner: &Owner) -> Option<Refusal> {
+        let name = format!("pollux-{}-0", owner.name);
+        let claim = self.claims.get(&ObjectRef::new(&name).within(&owner.namespace))?;
+        let cause = format!("the claim {name} has the data of a set of an earlier Pollux");
+        let hint = "dump that data, then delete the set and its claims, and create it again";
+        (claim.labels().get(SET_LABEL) == Some(&owner.name)).then(|| Refusal::new("metadata.name", cause, hint))
+    }
+
+    /// Writes the account of the pods.
     async fn apply_prerequisites(&self, owner: &Owner) -> kube::Result<()> {
-        let objects::Prerequisites { account, role, binding, budget } = objects::prerequisites(owner);
+        let objects::Prerequisites { account, role, binding } = objects::prerequisites(owner);
         self.apply(&account).await?;
         self.apply(&role).await?;
         self.apply(&binding).await?;
-        self.apply(&budget).await?;
         // The operator may not read secrets, so it cannot patch one.
         self.create(&objects::secret(owner, &self.installation)).await
     }
 
+    /// Writes the objects that stand in for the plain workload's NetworkPolicies and disruption budgets.
+    async fn apply_restrictions(
+        &self,
+        owner: &Owner,
+        workload: &Workload,
+        neighbours: &Neighbours,
+    ) -> kube::Result<()> {
+        let budget = objects::budget(owner, neighbours.forbids_evictions(workload));
+        if !neighbours.budgets.iter().any(|cached| is_owned(&**cached, owner) && is_current(&**cached, &budget)) {
+            self.apply(&budget).await?;
+        }
+        let wanted = Policies::new(workload, &neighbours.policies).wanted(owner, self.client.default_namespace());
+        let existing = Vec::from_iter(neighbours.policies.iter().filter(|policy| is_owned(&***policy, owner)));
+        for policy in &wanted {
+            if !existing.iter().any(|cached| cached.name_any() == policy.name_any() && is_current(&***cached, policy)) {
+                self.apply(policy).await?;
+            }
+        }
+        for cached in existing {
+            if !wanted.iter().any(|policy| policy.name_any() == cached.name_any()) {
+                tolerate(self.api_of(&**cached).delete(&cached.name_any(), &Default::default()).await, NOT_FOUND)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the StatefulSet, or `None` while a claim is missing that decides the size of the pods' own.
+    fn wanted_stateful_set(&self, owner: &Owner, workload: &Workload, phase: Option<DataPhase>) -> Option<StatefulSet> {
+        let claim = match self.cached_stateful_set(owner) {
+            // It cannot change.
+            Some(existing) => existing.spec.clone()?.volume_claim_templates.and_then(|mut claims| claims.pop()),
+            None => {
+                let sources = in_namespace(&self.claims, owner);
+                let exists = |name: &String| sources.iter().any(|source| source.name_any() == *name);
+                if workload.claims.iter().any(|claim| claim.template.is_none() && !exists(&claim.name)) {
+                    return None;
+                }
+                objects::claim_template(workload, &sources)
+            }
+        };
+        let has_pods = match phase {
+            None | Some(DataPhase::InSet) => workload.should_run(),
+            Some(DataPhase::Importing | DataPhase::Exporting) => true,
+            Some(DataPhase::Released) => false,
+        };
+        Some(objects::stateful_set(owner, workload, &self.installation, claim, has_pods))
+    }
+
     /// Creates or updates the StatefulSet and what it needs. Returns why the API server does not accept them.
-    async fn apply_objects(&self, owner: &Owner, workload: &Workload) -> Result<Option<String>> {
-        let wanted = objects::stateful_set(owner, workload, &self.installation);
+    async fn apply_objects(
+        &self,
+        owner: &Owner,
+        workload: &Workload,
+        neighbours: &Neighbours,
+        phase: Option<DataPhase>,
+    ) -> Result<Option<String>> {
+        let Some(wanted) = self.wanted_stateful_set(owner, workload, phase) else { return Ok(None) };
         let cached = self.cached_stateful_set(owner);
         let replicas = |set: &StatefulSet| set.spec.as_ref().and_then(|spec| spec.replicas);
-        if cached.as_deref().is_some_and(|cached| is_current(cached, &wanted) && replicas(cached) == replicas(&wanted))
-        {
-            return Ok(None);
-        }
+        let mut is_unchanged = cached
+            .as_deref()
+            .is_some_and(|cached| is_current(cached, &wanted) && replicas(cached) == replicas(&wanted));
         if cached.is_none()
-            && let Some(existing) = self.api_of(&wanted).get_opt(&owner.name).await?
+            && let Some(existing) = self.api_of(&wanted).get_opt(&wanted.name_any()).await?
         {
             if !is_owned(&existing, owner) {
-                let hint = "delete that one, so that the workload does not run twice; its volumes stay";
-                return Ok(Some(format!("metadata.name: a StatefulSet has the same name; {hint}")));
+                let name = wanted.name_any();
+                return Ok(Some(format!(
+                    "metadata.name: the set needs the name of the StatefulSet {name}; delete that"
+                )));
             }
-            if is_current(&existing, &wanted) {
-                return Ok(None);
-            }
+            is_unchanged = is_current(&existing, &wanted);
         }
         let apply_all = async {
+            self.apply_restrictions(owner, workload, neighbours).await?;
+            if is_unchanged {
+                return Ok(());
+            }
             self.apply_prerequisites(owner).await?;
             self.apply(&wanted).await
         };
@@ -463,8 +613,10 @@ impl Context {
         let ready = own.ready_replicas.unwrap_or(0);
         status.replicas = Some(own.replicas.min(1));
         if wanted == 0 && own.replicas == 0 {
-            status.set_condition(ConditionKind::PodsReady, false, "Stopped", "spec.replicas is 0");
-            status.set_not_running("Stopped", "spec.replicas is 0");
+            let is_released = status.data == Some(DataPhase::Released);
+            let cause = if is_released { "the set has given its data back" } else { "spec.replicas is 0" };
+            status.set_condition(ConditionKind::PodsReady, false, "Stopped", cause);
+            status.set_not_running("Stopped", cause);
             return Ok(true);
         }
         let summary = format!("{ready} of {wanted} pods are ready");
@@ -488,9 +640,11 @@ impl Context {
         };
         let message = problem.map_or_else(|| summary.clone(), |problem| format!("{summary}: {problem}"));
         status.set_condition(ConditionKind::PodsReady, false, "PodsNotReady", &message);
-        if matches!(status.state.as_deref(), None | Some("Invalid" | "Stopped")) && wanted > 0 {
+        if matches!(status.state.as_deref(), None | Some("Invalid" | "Stopped")) && wanted > 0 && ready == 0 {
             status.set_not_running("Pending", "no pod is ready yet; the condition PodsReady has the cause");
-        } else if status.state.as_deref() != Some("Pending") && pods::is_status_orphaned(status, &pods) {
+        } else if !matches!(status.state.as_deref(), Some("Pending" | "Stopped"))
+            && pods::is_status_orphaned(status, &pods)
+        {
             status.set_not_running("Down", "the workload's pod is not ready; the condition PodsReady has the cause");
         }
         Ok(false)
@@ -531,11 +685,15 @@ impl Context {
     }
 
     /// If one Service cannot be served, the others still follow the gateways.
-    async fn apply_endpoints(&self, owner: &Owner, workload: &Workload, is_ready: bool) -> Result<()> {
-        let namespace = Some(&owner.namespace);
-        let all = self.services.state_filter(|service| service.metadata.namespace.as_ref() == namespace);
-        let services = Services::new(owner, workload, &all);
-        let mut result = self.apply_own_service(owner, &services, &all).await;
+    async fn apply_endpoints(
+        &self,
+        owner: &Owner,
+        workload: &Workload,
+        neighbours: &Neighbours,
+        status: &SetStatus,
+    ) -> Result<()> {
+        let services = Services::new(owner, workload, neighbours);
+        let mut result = self.apply_own_service(owner, &services, &neighbours.services).await;
         let gateway_ports = match self.assign_ports(owner, &services.guest_ports()).await {
             Ok(assigned) => assigned,
             Err(error) => {
@@ -545,7 +703,11 @@ impl Context {
         };
         let mut gateways: Vec<_> = self.gateways.state().iter().filter_map(|pod| GatewayPod::of(pod)).collect();
         gateways.sort();
-        let wanted = services.slices(&gateways, &gateway_ports, is_ready);
+        let mut wanted = services.slices(&gateways, &gateway_ports, status.is_true(ConditionKind::Available));
+        // The plain workload may serve then, and some Services also use endpoints that are not ready.
+        if status.data != Some(DataPhase::InSet) {
+            wanted.clear();
+        }
         let existing = self.slices.state_filter(|slice| is_owned(slice, owner));
         for slice in wanted.iter().filter(|slice| !existing.iter().any(|cached| is_current(&**cached, *slice))) {
             if let Err(error) = self.apply(slice).await {
@@ -566,7 +728,7 @@ impl Context {
         let api = Api::<ConfigMap>::default_namespaced(self.client.clone());
         let config_map = api.get_opt(ports::CONFIG_MAP).await?.unwrap_or_default();
         let table = PortTable::parse(&config_map.data.unwrap_or_default());
-        Ok(table.ports_of(&SetName { namespace: owner.namespace.clone(), name: owner.name.clone() }))
+        Ok(table.ports_of(&owner.set_name()))
     }
 
     /// Makes `wanted` the ports of the set, and returns the gateways' port for each.
@@ -580,7 +742,7 @@ impl Context {
         };
         let old = config_map.data.as_ref().map(PortTable::parse).unwrap_or_default();
         let mut table = old.clone();
-        let set = SetName { namespace: owner.namespace.clone(), name: owner.name.clone() };
+        let set = owner.set_name();
         let now_s = Timestamp::now().as_second();
         let assigned = table.assign(&set, wanted, now_s).with_context(|| {
             format!(
@@ -609,5 +771,5 @@ impl Context {
 /// Returns the last version of a set that was accepted.
 fn running_workload(owner: &Owner, existing: &StatefulSet) -> Option<Workload> {
     let object = serde_json::from_str(existing.annotations().get(objects::ACCEPTED_ANNOTATION)?).ok()?;
-    Workload::new(&owner.name, &object).ok()
+    Workload::new(&owner.set_name(), &object).ok()
 }

@@ -1,19 +1,16 @@
 //! The client of [`pollux_libos::file_transfer`].
 
-use super::to_path;
-use crate::commands::session::open_session;
-use crate::global::GlobalArgs;
-use crate::output::sanitize;
-use crate::primary_watch::PrimaryWatch;
 use anyhow::{Result, anyhow, bail, ensure};
-use pollux_api::{Connection, ExecRequest, MAX_STDIN_BYTES, ReplicaRequest, Response, STDIN_WINDOW, StreamRequest};
+use pollux_api::{
+    Connection, ExecRequest, MAX_STDIN_BYTES, ReplicaRequest, Response, STDIN_WINDOW, StreamRequest, WorkloadClient,
+};
 use pollux_libos::exec_agent::{MessageDecoder, encode_message};
 use pollux_libos::file_transfer::{FileEntry, FileRequest, FileResponse};
 use std::io::{self, Write};
 
+/// Reads and writes the files of a running native workload.
 pub struct FileSession {
     connection: Connection,
-    _watch: PrimaryWatch,
     /// Encoded requests that do not fill a message yet.
     unsent: Vec<u8>,
     /// The bytes that may be sent before the guest has read more.
@@ -22,7 +19,9 @@ pub struct FileSession {
 }
 
 fn failure(path: &[u8], errno: u16) -> anyhow::Error {
-    anyhow!(io::Error::from_raw_os_error(errno.into())).context(sanitize(&to_path(path).to_string_lossy()))
+    // The guest chooses the path, and a terminal may show it.
+    let path = String::from_utf8_lossy(path).replace(char::is_control, "?");
+    anyhow!(io::Error::from_raw_os_error(errno.into())).context(path)
 }
 
 /// Returns the error that a response reports, or else one for its being out of place.
@@ -34,11 +33,23 @@ pub fn unexpected(response: FileResponse) -> anyhow::Error {
 }
 
 impl FileSession {
-    pub fn open(name: &str, container: Option<String>, user: &str, global: &GlobalArgs) -> Result<Self> {
+    /// Starts a session in a container of the workload, in which `user`, as `USER[:GROUP]`, reads and writes the files.
+    /// The session has no timeout. Fails if the guest does not run.
+    pub fn open(workload: &WorkloadClient, container: Option<String>, user: &str) -> Result<Self> {
         let request =
             ExecRequest { user: Some(user.into()), workdir: Some("/".into()), container, ..ExecRequest::default() };
-        let (connection, _watch) = open_session(name, ReplicaRequest::TransferFiles(request), global)?;
-        Ok(Self { connection, _watch, unsent: Vec::new(), window: STDIN_WINDOW, responses: MessageDecoder::default() })
+        let connection = match workload.open(ReplicaRequest::TransferFiles(request))? {
+            (Response::Attached, connection) => connection,
+            (other, _) => return Err(other.into_unexpected_error().into()),
+        };
+        connection.stream().set_read_timeout(None)?;
+        Ok(Self { connection, unsent: Vec::new(), window: STDIN_WINDOW, responses: MessageDecoder::default() })
+    }
+
+    /// The connection, for a caller that ends the session from another thread.
+    #[must_use]
+    pub fn connection(&self) -> &Connection {
+        &self.connection
     }
 
     /// Receives one message of the session.
@@ -69,11 +80,13 @@ impl FileSession {
         Ok(())
     }
 
+    /// Queues a request. Fails if an earlier one has failed.
     pub fn send(&mut self, request: &FileRequest) -> Result<()> {
         self.unsent.extend(encode_message(0, request));
         self.flush(MAX_STDIN_BYTES)
     }
 
+    /// Sends the queued requests, and returns the next response.
     pub fn receive(&mut self) -> Result<FileResponse> {
         self.flush(1)?;
         loop {

@@ -1,16 +1,21 @@
-//! Passes kubelet's updates of ConfigMaps, Secrets and tokens on to the guest of a local primary.
+//! Gives the guest's containers their ConfigMaps, Secrets and tokens, and passes kubelet's updates of them on.
 //!
-//! The guest starts with a copy of the container's read-only mounts. Kubelet changes one by writing a new directory, and
-//! renaming the symbolic link `..data` to it. The guest gets the same steps in the same order, so programs that watch for
-//! them work, and never see half of a change.
+//! The agent's container has the read-only mounts of all containers, and the guest starts with a copy of each. Kubelet
+//! changes one by writing a new directory, and renaming the symbolic link `..data` to it. The guest gets the same steps in
+//! the same order, so programs that watch for them work, and never see half of a change.
 //!
 //! Source: Kubernetes, "ConfigMaps": mounted ConfigMaps are updated automatically.
 
-use super::{POLL_INTERVAL, Pod, container};
-use crate::commands::copy::session::{FileSession, unexpected};
+use crate::container::Mounts;
+use crate::{POLL_INTERVAL, Pod};
 use anyhow::{Context, Result, ensure};
+use pollux_api::spec::Bind;
+use pollux_api::{ContainerState, ContainerStatus};
+use pollux_daemon::HostMount;
+use pollux_kubernetes::pod::{PodConfig, ProjectedMount};
 use pollux_libos::file_transfer::{DATA_BYTES, EntryKind, FileEntry, FileRequest, FileResponse};
 use pollux_vmm::error_line;
+use pollux_vmm::file_session::{FileSession, unexpected};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -19,6 +24,8 @@ use std::path::{Path, PathBuf};
 
 /// The link that kubelet replaces with each change.
 const DATA_LINK: &str = "..data";
+/// Where admission controllers mount tokens.
+const SECRETS_DIR: &str = "/var/run/secrets";
 /// The most that is read from one mount of the guest. A ConfigMap has at most 1 MiB.
 const MAX_GUEST_BYTES: u64 = 64 << 20;
 
@@ -33,42 +40,83 @@ struct File {
 /// The files below a directory, by relative path. A directory sorts before its content.
 type Tree = BTreeMap<PathBuf, File>;
 
-/// What the guest of one primary has received.
+/// What a container of the guest has received.
 #[derive(PartialEq, Eq, Debug)]
 struct Version {
+    /// The primary's process.
     pid: u32,
-    /// The target of each mount's [`DATA_LINK`]. A mount with a `subPath` has none, and never changes.
-    links: BTreeMap<PathBuf, PathBuf>,
+    /// The target of the mount's [`DATA_LINK`].
+    link: PathBuf,
+}
+
+/// Returns the mounts that the daemon gives to the guest's containers.
+pub(crate) fn host_mounts(config: &PodConfig) -> Result<Vec<HostMount>> {
+    let secrets_dir = std::fs::canonicalize(SECRETS_DIR).unwrap_or_else(|_| SECRETS_DIR.into());
+    Ok(assign(config, Mounts::read()?.read_only, &secrets_dir))
+}
+
+/// `injected` are the mounts that an admission controller has added, and `secrets_dir` is where [`SECRETS_DIR`] leads.
+fn assign(config: &PodConfig, injected: Vec<String>, secrets_dir: &Path) -> Vec<HostMount> {
+    let mut mounts = Vec::new();
+    for container in &config.containers {
+        for ProjectedMount { source, target } in container.mounts.iter().cloned() {
+            mounts.push(HostMount { container: Some(container.name.clone()), source, target });
+        }
+    }
+    for source in injected {
+        // The kernel reports a mount point without links, but another image may lack the link from /var/run to /run.
+        let target = match Path::new(&source).strip_prefix(secrets_dir) {
+            Ok(rest) => format!("{SECRETS_DIR}/{}", rest.display()),
+            Err(_) => source.clone(),
+        };
+        mounts.push(HostMount { container: None, source, target });
+    }
+    mounts
 }
 
 /// Updates the guest for ever.
-pub fn pass_on_changes(pod: &Pod) {
-    let mounts = container::Mounts::read().map(|mounts| mounts.read_only).unwrap_or_default();
-    let mut passed_on = None;
+pub(crate) fn pass_on_changes(pod: &Pod) {
+    let mut passed_on = BTreeMap::new();
     loop {
         std::thread::sleep(POLL_INTERVAL);
         let Some(primary) = pod.local_primary() else { continue };
-        let link_of = |mount: &String| Some((PathBuf::from(mount), Path::new(mount).join(DATA_LINK).read_link().ok()?));
-        let version = Version { pid: primary.pid, links: mounts.iter().filter_map(link_of).collect() };
-        if passed_on.as_ref() == Some(&version) || primary.protection == pollux_api::ProtectionState::AwaitingBackup {
-            continue;
-        }
-        match version.links.keys().try_for_each(|mount| update(pod, mount)) {
-            Ok(()) => passed_on = Some(version),
-            Err(error) => tracing::warn!("cannot update the guest's files: {}", error_line(error.as_ref())),
+        // The daemon has added the mounts of this pod to the replica's specification.
+        let Ok(spec) = pod.replica().spec() else { continue };
+        for container in spec.containers() {
+            let is_running =
+                |status: &ContainerStatus| status.name == container.name && status.state == ContainerState::Running;
+            if !primary.containers.iter().any(is_running) {
+                continue;
+            }
+            for bind in &container.binds {
+                // A mount with a `subPath` has no link, and never changes.
+                let Ok(link) = bind.host.path.join(DATA_LINK).read_link() else { continue };
+                let key = (container.name.clone(), bind.target.clone());
+                let version = Version { pid: primary.pid, link };
+                if passed_on.get(&key) == Some(&version) {
+                    continue;
+                }
+                match update(pod, &container.name, bind) {
+                    Ok(()) => _ = passed_on.insert(key, version),
+                    Err(error) => {
+                        let cause = error_line(error.as_ref());
+                        tracing::warn!("cannot update {} in the container {}: {cause}", bind.target, container.name);
+                    }
+                }
+            }
         }
     }
 }
 
-fn update(pod: &Pod, mount: &Path) -> Result<()> {
-    let mut session = FileSession::open(pod.workload_name(), None, "0:0", &pod.global)?;
+fn update(pod: &Pod, container: &str, Bind { target, host }: &Bind) -> Result<()> {
+    let mut session = FileSession::open(&pod.replica(), Some(container.into()), "0:0")?;
     // A guest with an earlier template may lack this mount.
-    if session.stat(&format!("{}/{DATA_LINK}", mount.display()), false)?.is_none() {
+    if session.stat(&format!("{target}/{DATA_LINK}"), false)?.is_none() {
         return Ok(());
     }
-    let old = read_guest(&mut session, mount)?;
-    let new = read_host(mount).with_context(|| format!("cannot read {}", mount.display()))?;
-    for request in plan(mount, &old, &new) {
+    let old = read_guest(&mut session, Path::new(target))?;
+    let new = read_host(&host.path).with_context(|| format!("cannot read {}", host.path.display()))?;
+    for request in plan(Path::new(target), &old, &new) {
         session.send(&request)?;
     }
     session.finish()
@@ -155,6 +203,15 @@ mod tests {
         symlink(version, path.join(DATA_LINK)).expect("create the link");
         symlink(format!("{DATA_LINK}/{key}"), path.join(key)).expect("create the link");
         read_host(path).expect("read the directory")
+    }
+
+    #[test]
+    fn injected_mount_goes_to_all_containers_after_their_own() {
+        let mut config = crate::testing::config();
+        config.containers[1].mounts = vec![ProjectedMount { source: "/.pollux/mounts/0".into(), target: "/a".into() }];
+        let mounts = assign(&config, vec!["/run/secrets/token".into()], Path::new("/run/secrets"));
+        let found = Vec::from_iter(mounts.iter().map(|mount| (mount.container.as_deref(), &*mount.target)));
+        assert_eq!(found, [(Some("init"), "/a"), (None, "/var/run/secrets/token")]);
     }
 
     #[test]

@@ -1,27 +1,25 @@
-//! The pod as a host of its set's cluster: it joins, runs the daemon, and hands its replica over before it terminates.
+//! The pod as a host of its set's cluster: it joins, and runs the daemon.
 
-use super::set::{self, ProtectedSet};
-use super::{Observation, POLL_INTERVAL, Pod, container};
+use crate::observation::Observation;
+use crate::{POLL_INTERVAL, Pod, mounts, read_record_key};
 use anyhow::{Context, Result, anyhow};
-use pollux_api::{Error, ErrorCode, HostInfo, HostState};
+use pollux_api::{Error, ErrorCode, HostState};
 use pollux_daemon::network::Subnet;
-use pollux_daemon::{Authenticated, Config, NetworkConfig, RecordKey};
+use pollux_daemon::{Authenticated, Config, NetworkConfig};
 use pollux_kubernetes::pod;
 use pollux_store::{KubernetesStore, StoreUrl};
 use pollux_trust::{Peer, Role};
-use pollux_vmm::{ErrorExt, error_line};
-use rustix::process::{Pid, Signal, WaitOptions};
-use signal_hook::iterator::Signals;
-use std::path::Path;
+use pollux_vmm::ErrorExt;
+use rustix::process::{Pid, WaitOptions};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::channel;
-use std::time::Duration;
 
 /// The name of the nodes' gateways among the known peers. No pod has an upper-case name.
 const GATEWAY_PEER: &str = "Gateway";
 
 /// Writes the daemon's configuration, and waits until the store has this pod's address and key.
-pub fn join(pod: &Pod) -> Result<()> {
+pub(crate) fn join(pod: &Pod) -> Result<()> {
     let hint = "let the container's user write to the volume, with securityContext.fsGroup";
     pod.dir.create().map_err(|error| {
         Error::from_chain(&error).context(format!("cannot create {}", pod.dir.path().display())).hint(hint)
@@ -42,10 +40,7 @@ pub fn join(pod: &Pod) -> Result<()> {
     let gateway = Peer { name: GATEWAY_PEER.into(), roles: vec![Role::Gateway], key, addresses: Vec::new() };
     trust.update_known(|known| known.add(gateway))?;
 
-    let key_path = Path::new(pod::CREDENTIALS_DIR).join(pod::RECORD_KEY_FILE);
-    let record_key = std::fs::read(&key_path).ok().and_then(|bytes| bytes.try_into().ok());
-    let record_key =
-        RecordKey(record_key.with_context(|| format!("cannot read 32 bytes from {}", key_path.display()))?);
+    let record_key = read_record_key()?;
     pod.dir.set_record_key(record_key)?;
     let config = daemon_config(pod)?;
     pod.dir.set_config(Some(&config))?;
@@ -76,15 +71,15 @@ fn daemon_config(pod: &Pod) -> Result<Config> {
             ingress_port: Some(pod::LINK_PORT),
             ..NetworkConfig::default()
         },
-        mounts: container::Mounts::read()?.read_only,
+        mounts: mounts::host_mounts(&pod.config)?,
     })
 }
 
 /// Starts the daemon, and again after each exit. Replicas outlive it, and then become children of this process.
-pub fn supervise_daemon(pod: &Pod) {
+pub(crate) fn supervise_daemon(pod: &Pod) {
     while !pod.has_stopped_daemon.load(Ordering::Relaxed) {
-        let mut command = crate::program::command();
-        command.args(["serve", "daemon", "--host-dir"]).arg(pod.dir.path()).current_dir("/");
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("pollux").args(["serve", "daemon", "--host-dir"]).arg(pod.dir.path()).current_dir("/");
         // The container's variables are meant for the guest.
         command.env_clear().env("HOME", pod::TEMP_DIR).env("TMPDIR", pod::TEMP_DIR);
         match command.spawn().map(|child| Pid::from_child(&child)) {
@@ -106,66 +101,10 @@ fn reap_until_exit_of(daemon: Pid) {
     }
 }
 
-/// Registers the signals that images name as their `STOPSIGNAL`, which the container runtime sends to this process.
-pub fn stop_signals() -> Result<Signals> {
-    let signals = [Signal::TERM, Signal::INT, Signal::QUIT, Signal::HUP, Signal::USR1, Signal::USR2, Signal::WINCH];
-    Signals::new(signals.map(Signal::as_raw)).context("cannot install signal handlers")
-}
-
-/// Waits for a signal, moves or stops the workload, and ends the process.
-pub fn terminate_on_signal(pod: &Pod, mut signals: Signals) {
-    signals.forever().next();
-    pod.is_terminating.store(true, Ordering::Relaxed);
-    // The watch may not have reported the change that ends this pod.
-    let result = match pod.api.get::<ProtectedSet>(&set::object_path(pod)) {
-        Ok(set) if set.as_ref().is_none_or(|set| !set.should_run(pod)) => stop_workload(pod),
-        _ => drain(pod),
-    };
-    if let Err(error) = result {
-        tracing::warn!("{}", error_line(error.as_ref()));
-    }
-    pod.has_stopped_daemon.store(true, Ordering::Relaxed);
-    // A primary that is still here hands over to its backup, or else shuts its guest down.
-    if let Err(error) = pod.daemon.clone().with_timeout(None).shut_down(Duration::ZERO) {
-        tracing::warn!("cannot stop the daemon: {}", error.to_line());
-    }
-    pollux_daemon::network::stop_gateway(&pod.dir);
-    std::process::exit(0);
-}
-
-fn stop_workload(pod: &Pod) -> Result<()> {
-    if pod.replica().status().is_ok() {
-        tracing::info!("stopping {}", pod.workload_name());
-        pod.daemon.wait(pod.daemon.stop(pod.workload_name(), None)?, |_| {})?;
-    }
-    Ok(())
-}
-
 /// A pod that was deleted by force may drain its host after its successor has joined.
-pub fn end_stale_drain(pod: &Pod, observation: &Observation) {
+pub(crate) fn end_stale_drain(pod: &Pod, observation: &Observation) {
     let is_draining = observation.hosts.iter().any(|host| host.name == pod.name && host.state == HostState::Draining);
     if is_draining && let Err(error) = pod.daemon.undo_drain(&pod.name) {
         tracing::warn!("{}", error.to_line());
     }
-}
-
-/// Moves this pod's replica to the spare pod, so that the workload stays protected.
-fn drain(pod: &Pod) -> Result<()> {
-    if pod.replica().status().is_err() {
-        return Ok(());
-    }
-    // A new template with less memory restarts the workload anyway, and its pods have no room for the running one.
-    let memory_bytes = pod.config.spec.memory_bytes();
-    let is_smaller = |host: &HostInfo| host.memory_bytes.is_some_and(|bytes| bytes < memory_bytes);
-    if pod.observe().is_some_and(|observation| observation.hosts_up().any(is_smaller)) {
-        return Ok(());
-    }
-    tracing::info!("moving the replica of {} to another pod", pod.workload_name());
-    let job = pod.daemon.drain(&pod.name)?;
-    let daemon = pod.daemon.clone();
-    let (sender, result) = channel();
-    // The receiver is gone after the timeout.
-    std::thread::Builder::new().name("drain".into()).spawn(move || _ = sender.send(daemon.wait(job, |_| {})))?;
-    result.recv_timeout(Duration::from_secs(pod::DRAIN_TIMEOUT_S)).context("cannot move the replica")??;
-    Ok(())
 }
