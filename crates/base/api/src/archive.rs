@@ -131,6 +131,8 @@ impl Archive {
     }
 
     /// Writes the archive. `stored_images` are the digests of the images that the daemon has.
+    ///
+    /// Fails if a path in the specification is not UTF-8, if a file cannot be read, or if `to` cannot be written.
     pub fn write(&self, stored_images: &[String], to: &mut dyn Write) -> io::Result<()> {
         let mut builder = tar::Builder::new(to);
         let json = serde_json::to_vec(&self.spec)?;

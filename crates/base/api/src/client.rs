@@ -69,6 +69,8 @@ impl Endpoint {
     }
 
     /// Like [`Endpoint::open`], for a request that has one response.
+    ///
+    /// Fails as [`Endpoint::open`] does.
     pub fn call(&self, request: &Request) -> Result<Response, Error> {
         Ok(self.open(request)?.0)
     }
@@ -102,6 +104,8 @@ impl Connection {
     }
 
     /// Reads the next response and its payload. An error response becomes `Err`.
+    ///
+    /// Fails with `Unreachable` if the connection is closed or times out, or if the message is malformed.
     pub fn receive(&mut self) -> Result<(Response, Vec<u8>), Error> {
         match wire::receive(&mut self.reader).map_err(|error| unreachable_error(&self.peer, &error))? {
             (Response::Error(error), _) => Err(error),
@@ -110,6 +114,8 @@ impl Connection {
     }
 
     /// Sends a message in a streaming session (console, logs, exec or inspection).
+    ///
+    /// Fails with `Unreachable` if the message cannot be written.
     pub fn send(&self, request: &StreamRequest, payload: &[u8]) -> Result<(), Error> {
         wire::send(self.reader.get_ref(), request, payload).map_err(|error| unreachable_error(&self.peer, &error))
     }
@@ -129,6 +135,9 @@ pub enum Route {
 }
 
 /// A client for one workload.
+///
+/// A request fails with `Unreachable` if the connection cannot be made, is closed or times out, and with the error
+/// that the daemon or the replica returns. It fails with `Failed` if the response is not of the expected kind.
 #[derive(Clone, Debug)]
 pub struct WorkloadClient {
     pub name: String,
@@ -179,6 +188,9 @@ impl WorkloadClient {
     }
 
     /// Starts a session with the replica; see [`Endpoint::open`].
+    ///
+    /// Fails as described at [`WorkloadClient`]. Through a daemon, `Status` and `Unsupported` start no session, and
+    /// fail with `Failed`.
     pub fn open(&self, request: ReplicaRequest) -> Result<(Response, Connection), Error> {
         match self.send(request)? {
             (response, Some(connection)) => Ok((response, connection)),
@@ -187,11 +199,15 @@ impl WorkloadClient {
     }
 
     /// Like [`WorkloadClient::open`], for a request that has one response.
+    ///
+    /// Fails as described at [`WorkloadClient`].
     pub fn call(&self, request: ReplicaRequest) -> Result<Response, Error> {
         Ok(self.send(request)?.0)
     }
 
     /// The state of the workload.
+    ///
+    /// Fails as described at [`WorkloadClient`].
     pub fn info(&self) -> Result<WorkloadInfo, Error> {
         match &self.route {
             Route::Daemon(daemon) => daemon.workload(&self.name),
@@ -203,6 +219,8 @@ impl WorkloadClient {
     }
 
     /// Asks the guest to shut down, and stops it after `timeout`. Returns the job if a daemon manages the workload.
+    ///
+    /// Fails as described at [`WorkloadClient`].
     pub fn stop(&self, timeout: Option<Interval>) -> Result<Option<Job>, Error> {
         match &self.route {
             Route::Daemon(daemon) => daemon.stop(&self.name, timeout).map(Some),
@@ -211,6 +229,8 @@ impl WorkloadClient {
     }
 
     /// The status of the replica.
+    ///
+    /// Fails as described at [`WorkloadClient`].
     pub fn status(&self) -> Result<ReplicaStatus, Error> {
         match self.call(ReplicaRequest::Status)? {
             Response::Status(status) => Ok(*status),
@@ -219,6 +239,8 @@ impl WorkloadClient {
     }
 
     /// The specification that the replica runs with.
+    ///
+    /// Fails as described at [`WorkloadClient`].
     pub fn spec(&self) -> Result<Spec, Error> {
         match self.call(ReplicaRequest::Spec)? {
             Response::Spec(spec) => Ok(*spec),
@@ -251,6 +273,10 @@ impl Client {
 
     /// Finds a workload, first among those that this user runs in the foreground, then through the daemon. While the
     /// daemon is not running, its replicas on this host are reached directly.
+    ///
+    /// Fails with `NotFound` if the name is invalid, or if there is neither such a replica nor a cluster. It does not
+    /// ask the daemon whether the workload exists. For a local client, it also fails as [`paths::trusted_run_dir`]
+    /// does.
     pub fn workload(&self, name: &str) -> Result<WorkloadClient, Error> {
         let not_found = || {
             Error::new(ErrorCode::NotFound, format!("cannot find workload {name:?}"))
@@ -270,6 +296,8 @@ impl Client {
     }
 
     /// This user's foreground workloads, sorted by name. A remote cluster has none.
+    ///
+    /// Fails as [`paths::trusted_run_dir`] does.
     pub fn foreground_workloads(&self) -> Result<Vec<WorkloadClient>, Error> {
         if self.remote.is_some() {
             return Ok(Vec::new());
@@ -278,6 +306,8 @@ impl Client {
     }
 
     /// All replicas on this host: the foreground workloads, then those of the daemon.
+    ///
+    /// Fails as [`Client::foreground_workloads`] does.
     pub fn local_replicas(&self) -> Result<Vec<WorkloadClient>, Error> {
         let mut replicas = self.foreground_workloads()?;
         let daemon_run_dir = paths::host_run_dir(&self.host_dir);

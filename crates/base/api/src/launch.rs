@@ -156,6 +156,8 @@ pub enum ExitRecord {
 
 impl ExitRecord {
     /// Reads the record in a workload's directory. Returns `None` if there is none.
+    ///
+    /// Fails if the file cannot be read or parsed, is not a regular file, or is larger than 4 MiB.
     pub fn read(state_dir: &Path) -> io::Result<Option<Self>> {
         match read_regular_file(&state_dir.join(paths::EXIT_FILE)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
@@ -165,6 +167,8 @@ impl ExitRecord {
     }
 
     /// Replaces the record in a workload's directory.
+    ///
+    /// Fails as [`pollux_fs::replace`] does.
     pub fn write(&self, state_dir: &Path) -> io::Result<()> {
         pollux_fs::replace(&state_dir.join(paths::EXIT_FILE), 0o600, &serde_json::to_vec(self)?)
     }

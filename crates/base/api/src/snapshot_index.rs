@@ -18,6 +18,8 @@ pub struct SnapshotIndex {
 
 impl SnapshotIndex {
     /// Parses the JSON form.
+    ///
+    /// Fails with a message if the JSON is not that of an index, or if its name or time is invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         let index: Self = serde_json::from_slice(bytes).map_err(|error| format!("the index is damaged: {error}"))?;
         if index.is_valid() { Ok(index) } else { Err("the index is damaged: invalid name or time".into()) }

@@ -73,6 +73,9 @@ pub struct RecordingInfo {
 }
 
 /// Sends `file` up to its present length. `check` runs after each read, and its error leaves the transfer incomplete.
+///
+/// Fails if `file` cannot be read or has shrunk during a read, if `to` cannot be written, or with the error of
+/// `check`.
 pub fn send_file(file: &File, mut to: impl Write, check: impl Fn() -> io::Result<()>) -> io::Result<()> {
     let bytes = file.metadata()?.len();
     let mut position = 0;

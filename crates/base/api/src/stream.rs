@@ -24,6 +24,8 @@ impl<W: Write> ChunkWriter<W> {
     }
 
     /// Tells the reader that it has all bytes.
+    ///
+    /// Fails if the remaining bytes or the end marker cannot be written.
     pub fn finish(mut self) -> io::Result<()> {
         self.flush()?;
         wire::send(self.to, &Response::EndOfFile { bytes: self.sent_bytes }, &[])

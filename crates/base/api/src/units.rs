@@ -14,6 +14,8 @@ const UNITS: [(&str, u32); 4] = [("T", 40), ("G", 30), ("M", 20), ("K", 10)];
 
 impl ByteSize {
     /// Parses a size as Docker does: a number without a unit is bytes, and one with a unit may have decimals.
+    ///
+    /// Fails with a message if the number or the unit is invalid, or if the size is negative or does not fit 64 bits.
     pub fn parse_docker(text: &str) -> Result<Self, String> {
         let (number, unit) = text.split_at(text.trim_end_matches(|c: char| c.is_ascii_alphabetic()).len());
         let invalid = || format!("invalid size {text:?}: expected bytes, or a number and a unit, such as 512m");

@@ -21,6 +21,8 @@ pub fn send(mut writer: impl Write, message: &impl Serialize, payload: &[u8]) ->
 }
 
 /// Encodes one message with its payload.
+///
+/// Fails with `InvalidData` if the message contains a path that is not UTF-8.
 pub fn encode(message: &impl Serialize, payload: &[u8]) -> io::Result<Vec<u8>> {
     let mut bytes = serde_json::to_vec(message)?;
     if !payload.is_empty() {

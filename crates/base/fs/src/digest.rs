@@ -7,6 +7,8 @@ use std::path::Path;
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// Returns the digest of a file.
+///
+/// Fails if the file cannot be opened or read.
 pub fn file_digest(path: &Path) -> io::Result<String> {
     copy_with_digest(File::open(path)?, io::sink())
 }
@@ -18,6 +20,8 @@ pub fn digest(bytes: &[u8]) -> String {
 }
 
 /// Copies `from` to `to`, and returns the digest of the bytes.
+///
+/// Fails with the first error of `from` or `to`, except `Interrupted`. `to` may then have a part of the bytes.
 pub fn copy_with_digest(mut from: impl Read, mut to: impl Write) -> io::Result<String> {
     let mut context = ring::digest::Context::new(&ring::digest::SHA256);
     let mut buffer = vec![0; BUFFER_BYTES];

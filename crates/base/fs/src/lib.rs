@@ -21,6 +21,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 /// Replaces `path` with a file that contains `bytes`. See [`replace_with`].
+///
+/// Fails if the temporary file cannot be created, written, synced or renamed, which leaves the old file, or if the
+/// directory cannot be synced afterwards.
 pub fn replace(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
     replace_with(path, mode, |file| file.write_all(bytes))
 }
@@ -30,6 +33,8 @@ pub fn replace(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
 ///
 /// Readers see the old file or the whole new one, also after a power loss. If `write` or a syscall before the rename
 /// fails, the old file stays and the temporary file is removed. A crash can leave a file whose name starts with `.tmp`.
+///
+/// If only the final sync of the directory fails, the new file is in place, but may not survive a power loss.
 pub fn replace_with<T>(path: &Path, mode: u32, write: impl FnOnce(&mut File) -> io::Result<T>) -> io::Result<T> {
     let mut file = tempfile::Builder::new().permissions(Permissions::from_mode(mode)).tempfile_in(parent(path))?;
     let value = write(file.as_file_mut())?;
@@ -40,6 +45,8 @@ pub fn replace_with<T>(path: &Path, mode: u32, write: impl FnOnce(&mut File) -> 
 }
 
 /// Syncs the directory that contains `path`, which makes the creation, renaming or removal of `path` durable.
+///
+/// Fails if the directory cannot be opened or synced.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     File::open(parent(path))?.sync_all()
 }

@@ -38,6 +38,8 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
 
 /// Connects to a socket, retrying until `timeout` while its backlog is full. A blocking `connect` would wait
 /// forever for a stopped process.
+///
+/// Fails with `TimedOut` if the backlog stays full, and otherwise as `connect(2)` does.
 pub fn connect_within(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
     let started = Instant::now();
     let address = SocketAddrUnix::new(path)?;

@@ -432,6 +432,8 @@ fn timeouts(socket: &TcpStream) -> io::Result<[Option<Duration>; 2]> {
 
 impl Trust {
     /// Connects to a peer for `service`. `timeout` covers both the connection and the handshake.
+    ///
+    /// Fails with `Unreachable` if no TCP connection is made in time, and otherwise as [`Trust::connect_on`] does.
     pub fn connect(&self, address: SocketAddr, service: Service, timeout: Duration) -> Result<Stream, ConnectError> {
         let deadline = Instant::now() + timeout;
         let socket = tcp_connect(address, deadline)?;
@@ -439,6 +441,10 @@ impl Trust {
     }
 
     /// Like [`Trust::connect`], but on a connected socket. Keeps the socket's read and write timeouts.
+    ///
+    /// Fails with `Handshake` if TLS fails or times out, with `Unknown`, `KeyChanged` or `Role` if this host does not
+    /// accept the peer, and with `Rejected` if the peer does not accept this host. `Unreachable` is an error of the
+    /// socket, and `Trust` one of the trust directory.
     pub fn connect_on(&self, socket: TcpStream, service: Service, timeout: Duration) -> Result<Stream, ConnectError> {
         let deadline = Instant::now() + timeout;
         let address = socket.peer_addr().map_err(ConnectError::Unreachable)?;
@@ -505,6 +511,11 @@ impl Trust {
 
     /// Redeems a token at its issuer, so that both hosts know each other. `own_addresses` are this host's
     /// listening addresses. Repeating the join with the same key succeeds.
+    ///
+    /// Fails with `ClusterMismatch` if this host is in another cluster, with `Known` if the issuer conflicts with a
+    /// known peer, and with `Refused` if the issuer rejects the token. If every address fails for another reason, such
+    /// as a wrong key, it fails with `Unreachable`, which lists the reasons. After `Trust`, an error of the trust
+    /// directory, the token may have been redeemed.
     pub fn join(&self, token: &Token, own_addresses: &[String], timeout: Duration) -> Result<Peer, JoinError> {
         let cluster = self.cluster()?;
         if let (Some(local), Some(remote)) = (&cluster, &token.cluster)
@@ -587,6 +598,9 @@ impl Trust {
 
     /// Runs the server handshake for `service` or for a join. Returns within `timeout`, whatever the client
     /// does.
+    ///
+    /// Fails with `Handshake` if the connection fails or times out, with `Unknown` or `Role` if the client may not use
+    /// `service`, with `Token` if a join is refused, and with `Trust` if the trust directory cannot be used.
     pub fn accept(&self, socket: TcpStream, service: Service, timeout: Duration) -> Result<Accepted, AcceptError> {
         let deadline = Instant::now() + timeout;
         let handshake_error = |error: io::Error| AcceptError::Handshake(failure_reason(&error));

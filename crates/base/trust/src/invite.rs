@@ -94,6 +94,9 @@ fn hash(secret: &[u8; 32]) -> String {
 
 impl Trust {
     /// Issues a token. Any of this host's [`crate::Service`] listeners at the given addresses can redeem it.
+    ///
+    /// Fails with `Refused` if the name or an address is invalid, as [`Trust::key`] does, or as described at
+    /// [`Trust`].
     pub fn invite(&self, invitation: &Invitation) -> Result<Token, TrustError> {
         let Invitation { name, joiner_role, issuer_role, addresses, validity } = invitation.clone();
         name.as_deref().map_or(Ok(()), check_name)?;
@@ -116,6 +119,8 @@ impl Trust {
     }
 
     /// Returns the stored records of issued tokens.
+    ///
+    /// Fails with `File` if the file cannot be read. A malformed line is skipped.
     pub fn issued_tokens(&self) -> Result<Vec<IssuedToken>, TrustError> {
         Ok(self.read("tokens")?.unwrap_or_default().lines().filter_map(IssuedToken::parse).collect())
     }

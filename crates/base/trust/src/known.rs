@@ -182,6 +182,9 @@ impl KnownPeers {
 
     /// Adds a peer. If the key is already known, keeps the existing name and merges roles and addresses.
     /// Removes the new addresses from all other peers.
+    ///
+    /// Fails, and changes nothing, with `Name` or `Address` if one is invalid, and with `KeyChanged` if a peer with
+    /// another key has the name.
     pub fn add(&mut self, peer: Peer) -> Result<(), KnownPeersError> {
         check_name(&peer.name)?;
         peer.addresses.iter().try_for_each(|address| check_address(address))?;

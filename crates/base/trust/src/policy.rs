@@ -76,6 +76,8 @@ impl Policy {
     }
 
     /// Connects to a peer, with TLS if the policy requires it.
+    ///
+    /// Fails as [`Trust::connect`] does. Without TLS, the only error is `Unreachable`.
     pub fn connect(&self, address: SocketAddr, service: Service, timeout: Duration) -> Result<Channel, ConnectError> {
         if self.is_plaintext(address.ip()) {
             let socket = TcpStream::connect_timeout(&address, timeout.max(Duration::from_millis(1)));
@@ -85,6 +87,8 @@ impl Policy {
     }
 
     /// Like [`Policy::connect`], but on a connected socket.
+    ///
+    /// Fails as [`Trust::connect_on`] does. Without TLS, the only error is `Unreachable`.
     pub fn connect_on(&self, socket: TcpStream, service: Service, timeout: Duration) -> Result<Channel, ConnectError> {
         let to = socket.peer_addr().map_err(ConnectError::Unreachable)?;
         if self.is_plaintext(to.ip()) {
@@ -94,6 +98,8 @@ impl Policy {
     }
 
     /// Accepts a client. Returns `None` if the client only redeemed a token and will reconnect.
+    ///
+    /// Fails with `Handshake` if the socket is no longer connected, and otherwise as [`Trust::accept`] does.
     pub fn accept(
         &self,
         socket: TcpStream,
@@ -115,6 +121,8 @@ impl Policy {
 
     /// Returns the addresses at which remote peers can reach a listener on `bound`. A wildcard expands to the
     /// host's interface addresses.
+    ///
+    /// Fails if `bound` is a wildcard and the interfaces cannot be listed.
     pub fn reachable_addresses(bound: SocketAddr) -> io::Result<Vec<String>> {
         if !bound.ip().is_unspecified() {
             return Ok(vec![bound.to_string()]);

@@ -109,6 +109,8 @@ impl Stream {
     }
 
     /// Returns the peer's address.
+    ///
+    /// Fails as [`TcpStream::peer_addr`] does.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         self.socket.peer_addr()
     }
@@ -121,16 +123,22 @@ impl Stream {
     }
 
     /// Sets the read timeout.
+    ///
+    /// Fails with `InvalidInput` if `timeout` is zero.
     pub fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         self.socket.set_read_timeout(timeout)
     }
 
     /// Sets the write timeout.
+    ///
+    /// Fails with `InvalidInput` if `timeout` is zero.
     pub fn set_write_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         self.socket.set_write_timeout(timeout)
     }
 
     /// Enables or disables non-blocking mode.
+    ///
+    /// Fails as [`TcpStream::set_nonblocking`] does.
     pub fn set_nonblocking(&self, on: bool) -> io::Result<()> {
         self.is_nonblocking.store(on, Ordering::Relaxed);
         self.socket.set_nonblocking(on)
@@ -138,6 +146,8 @@ impl Stream {
 
     /// Shuts the stream down and wakes blocked threads. With `Write`, the peer reads the data sent so far and
     /// then EOF.
+    ///
+    /// Fails as [`TcpStream::shutdown`] does. A failure to send buffered data is not reported.
     pub fn shutdown(&self, how: Shutdown) -> io::Result<()> {
         if how != Shutdown::Read {
             let mut session = lock(&self.session);
@@ -150,6 +160,8 @@ impl Stream {
 
     /// Writes without blocking and returns the number of bytes accepted, possibly 0. Accepted bytes may stay
     /// buffered until [`Stream::try_flush`].
+    ///
+    /// Fails with the error of `sendmsg(2)` if the connection is broken. A full socket is not an error.
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         let mut session = lock(&self.session);
         let mut count = 0;
@@ -160,6 +172,8 @@ impl Stream {
     }
 
     /// Sends buffered data without blocking. Returns whether the buffer is now empty.
+    ///
+    /// Fails with the error of `sendmsg(2)` if the connection is broken. A full socket is not an error.
     pub fn try_flush(&self) -> io::Result<bool> {
         self.write_pending(&mut lock(&self.session))
     }
@@ -194,6 +208,8 @@ impl Stream {
     }
 
     /// Like `write`, but with an explicit timeout. With empty `bytes`, waits until the session is flushed.
+    ///
+    /// Fails with `WouldBlock` if the socket stays full for `timeout`, and otherwise as [`Stream::try_write`] does.
     pub fn write_with_timeout(&self, bytes: &[u8], timeout: Duration) -> io::Result<usize> {
         loop {
             let count = self.try_write(bytes)?;
@@ -206,6 +222,8 @@ impl Stream {
 
     /// Reads already received data without touching the socket, or fails with `WouldBlock`. Callers that use
     /// a poller need this, because the poller cannot see buffered data.
+    ///
+    /// Fails with `InvalidData` if a TLS record is invalid.
     pub fn read_buffered(&self, buffer: &mut [u8]) -> io::Result<usize> {
         self.decrypt(&mut lock(&self.incoming), buffer)?.ok_or_else(|| ErrorKind::WouldBlock.into())
     }

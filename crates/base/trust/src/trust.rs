@@ -138,6 +138,9 @@ impl KeyRotation {
 }
 
 /// A host's trust directory. Cheap to clone; files are read and created lazily.
+///
+/// An operation fails with `File` if a file cannot be read or written, or is larger than 1 MiB. One that writes fails
+/// with `Directory` if the directory cannot be created or locked.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Trust {
     directory: PathBuf,
@@ -173,6 +176,9 @@ impl Trust {
     }
 
     /// Returns this host's public key, generating the pair if necessary.
+    ///
+    /// Fails with `InsecurePermissions` if the key file is accessible to other users, with `Key` if the key cannot be
+    /// parsed or generated, or as described at [`Trust`].
     pub fn key(&self) -> Result<PublicKey, TrustError> {
         self.host_key().map(|key| key.public())
     }
@@ -211,6 +217,8 @@ impl Trust {
 
     /// Rotates this host's key and returns `[old, new]`. Peers that know the old key adopt the new one at the
     /// next handshake. Established connections are unaffected.
+    ///
+    /// Fails as [`Trust::key`] does.
     pub fn rotate(&self) -> Result<[PublicKey; 2], TrustError> {
         self.host_key()?;
         self.with_lock(|| {
@@ -242,30 +250,40 @@ impl Trust {
     }
 
     /// Sets this host's name.
+    ///
+    /// Fails with `Refused` if the name is invalid, or as described at [`Trust`].
     pub fn set_name(&self, name: &str) -> Result<(), TrustError> {
         check_name(name)?;
         self.with_lock(|| self.write("name", &format!("{name}\n")))
     }
 
     /// Returns the name of this host's cluster, if any.
+    ///
+    /// Fails as described at [`Trust`].
     pub fn cluster(&self) -> Result<Option<String>, TrustError> {
         let cluster = self.read("cluster")?.map(|cluster| cluster.trim().to_owned());
         Ok(cluster.filter(|cluster| !cluster.is_empty()))
     }
 
     /// Sets the cluster name, or clears it with `None`.
+    ///
+    /// Fails with `Refused` if the name is invalid, or as described at [`Trust`].
     pub fn set_cluster(&self, cluster: Option<&str>) -> Result<(), TrustError> {
         cluster.map_or(Ok(()), check_name)?;
         self.with_lock(|| self.write("cluster", &cluster.map(|cluster| format!("{cluster}\n")).unwrap_or_default()))
     }
 
     /// Reads the known peers.
+    ///
+    /// Fails with `Known` if a line is invalid, or as described at [`Trust`].
     pub fn known_peers(&self) -> Result<KnownPeers, TrustError> {
         let text = self.read("known")?.unwrap_or_default();
         text.parse().map_err(|source| TrustError::Known { path: self.path("known"), source })
     }
 
     /// Modifies the known peers atomically, under the directory lock.
+    ///
+    /// Fails with `Refused`, and writes nothing, if `change` fails. It also fails as [`Trust::known_peers`] does.
     pub fn update_known<T>(
         &self,
         change: impl FnOnce(&mut KnownPeers) -> Result<T, KnownPeersError>,
@@ -282,6 +300,8 @@ impl Trust {
     }
 
     /// Removes the named peer and expires the tokens that it redeemed. Returns `None` if the name is unknown.
+    ///
+    /// Fails as [`Trust::known_peers`] does. The tokens may then have expired although the peer is still known.
     pub fn forget(&self, name: &str) -> Result<Option<Peer>, TrustError> {
         self.with_lock(|| {
             let mut known = self.known_peers()?;
@@ -295,6 +315,8 @@ impl Trust {
     }
 
     /// Returns whether `key` is a former key of this host.
+    ///
+    /// Fails as described at [`Trust`].
     pub fn is_previous_key(&self, key: &PublicKey) -> Result<bool, TrustError> {
         Ok(self.rotations()?.iter().any(|rotation| rotation.starts_at(*key)))
     }

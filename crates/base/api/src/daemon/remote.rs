@@ -53,6 +53,8 @@ fn parse_url(url: &str) -> Option<(ServerName<'static>, u16)> {
 
 impl Remote {
     /// Parses a context file. The error quotes nothing, because the file has a token.
+    ///
+    /// Fails with the number of the line if the text is not TOML, or does not have the expected keys.
     pub fn from_toml(text: &str) -> Result<Self, String> {
         toml::from_str(text).map_err(|error: toml::de::Error| {
             let line =
@@ -117,6 +119,8 @@ impl Remote {
 }
 
 /// Makes an idle TCP connection fail within 15 s after its peer has lost power.
+///
+/// Fails as `setsockopt(2)` does, for example if `socket` is not a TCP socket.
 pub fn enable_keepalive(socket: &impl std::os::fd::AsFd) -> io::Result<()> {
     sockopt::set_socket_keepalive(socket, true)?;
     sockopt::set_tcp_keepidle(socket, Duration::from_secs(5))?;

@@ -23,6 +23,8 @@ pub struct SpecFile {
 
 impl SpecFile {
     /// Reads a regular UTF-8 file of at most 1 MiB.
+    ///
+    /// Fails with `InvalidSpec` if the file cannot be read, or is not such a file.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let read = || {
             if !path.metadata()?.is_file() {
@@ -48,6 +50,9 @@ impl SpecFile {
 
     /// Parses the file without [`Spec::validate`]. Relative paths are resolved against the file's directory, and the
     /// name defaults to the file's stem.
+    ///
+    /// Fails with `InvalidSpec` if the text is not TOML, has another version, or has a key or a value that does not
+    /// fit a specification.
     pub fn parse(&self) -> Result<Spec, Error> {
         // The keys of another version would be reported as mistakes.
         if let Some(version) = self.version() {
@@ -156,6 +161,8 @@ fn collect_keys(value: &DeValue<'_>, prefix: &str, keys: &mut Vec<(String, Range
 
 impl Spec {
     /// Parses the form in which replicas exchange it.
+    ///
+    /// Fails if `bytes` are not the JSON of a specification. It does not call [`Spec::validate`].
     pub fn from_json(bytes: &[u8]) -> serde_json::Result<Self> {
         serde_json::from_slice(bytes)
     }

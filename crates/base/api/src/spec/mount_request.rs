@@ -80,6 +80,8 @@ impl MountRequest {
     }
 
     /// Parses `[SOURCE:]/TARGET[:OPTIONS][,size=SIZE]`. A source that starts with `.` or `~`, or has a `/`, is a path.
+    ///
+    /// Fails with a message if the text has another form, an unknown option or an invalid size.
     pub fn parse_volume(text: &str) -> Result<Self, String> {
         let (text, size) = match text.split_once(",size=") {
             Some((text, size)) => (text, Some(size.parse()?)),
@@ -114,6 +116,8 @@ impl MountRequest {
     }
 
     /// Parses `/TARGET[:OPTIONS]`, with the options of tmpfs(5).
+    ///
+    /// Fails with a message if an option is unknown or has an invalid value. It does not check the target.
     pub fn parse_tmpfs(text: &str) -> Result<Self, String> {
         let (target, options) = text.split_once(':').unwrap_or((text, ""));
         let mut tmpfs = Tmpfs::default();
@@ -138,6 +142,9 @@ impl MountRequest {
     }
 
     /// Parses the value of `--mount`: `type=volume|bind|tmpfs,source=SOURCE,target=/TARGET[,OPTION]...`.
+    ///
+    /// Fails with a message if the type or an option is invalid, if an option or the source does not fit the type, if
+    /// the target is missing, or if the source of a bind mount does not exist.
     pub fn parse_mount(text: &str) -> Result<Self, String> {
         let mut kind = "volume";
         let mut source = None;

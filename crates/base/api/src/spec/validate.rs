@@ -60,6 +60,8 @@ pub(super) fn check_version(version: u32) -> ValidationResult {
 
 impl Spec {
     /// Checks the rules that apply wherever the workload runs.
+    ///
+    /// Fails with a [`SpecError`] for the first key that breaks a rule.
     pub fn validate(&self) -> ValidationResult {
         check_version(self.version)?;
         if let Err(error) = pollux_arbiter::validate_name(&self.name) {
@@ -111,6 +113,9 @@ impl Spec {
     }
 
     /// Checks that the workload can use a strategy.
+    ///
+    /// Fails if the strategy replays a log and the machine cannot be replayed, or if it is `remus` and the workload
+    /// keeps a history.
     pub fn validate_strategy(&self, kind: StrategyKind) -> ValidationResult {
         let key = "protection.strategy";
         let is_remus = kind == StrategyKind::Remus;
@@ -128,6 +133,8 @@ impl Spec {
     }
 
     /// Checks the specification of a workload that runs in the foreground, without a daemon.
+    ///
+    /// Fails as [`Spec::validate`] does, and for a key that needs a daemon or does not fit a foreground network.
     pub fn validate_foreground(&self) -> ValidationResult {
         self.validate()?;
         self.validate_foreground_network()?;
@@ -153,6 +160,8 @@ impl Spec {
     }
 
     /// Checks the specification of a workload that a daemon runs, on any host of its cluster.
+    ///
+    /// Fails as [`Spec::validate`] does, and for a network, a console or a clock that a daemon cannot provide.
     pub fn validate_managed(&self) -> ValidationResult {
         self.validate()?;
         self.validate_managed_network()?;
@@ -259,6 +268,8 @@ impl Spec {
 }
 
 /// Checks that each entry is `NAME=VALUE`.
+///
+/// Fails with a message that quotes the first entry that has no name, no `=`, or a NUL.
 pub fn check_env(env: &[String]) -> Result<(), String> {
     let is_valid = |entry: &&String| entry.find('=').is_some_and(|at| at > 0) && !entry.contains('\0');
     env.iter().find(|entry| !is_valid(entry)).map_or(Ok(()), |entry| Err(format!("{entry:?} is not NAME=VALUE")))
@@ -266,6 +277,9 @@ pub fn check_env(env: &[String]) -> Result<(), String> {
 
 impl Protection {
     /// Checks this table.
+    ///
+    /// Fails as [`Strategy::validate`] does, or if the number of backups, an interval, a timeout or the bandwidth is
+    /// out of range.
     pub fn validate(&self) -> ValidationResult {
         self.strategy().validate()?;
         let hint = "write 1 or 2; `enabled = false` runs the workload without a backup";
@@ -294,6 +308,8 @@ impl Protection {
 
 impl Strategy {
     /// Checks that the parameter belongs to the strategy and is in range.
+    ///
+    /// Fails with a [`SpecError`] for `protection.epoch-length` or `protection.checkpoint-interval`.
     pub fn validate(&self) -> ValidationResult {
         if let Some(length) = self.epoch_length {
             let key = "protection.epoch-length";
