@@ -54,6 +54,9 @@ pub struct PackageSelection {
 }
 
 /// An apt instance with private state.
+///
+/// If apt fails, its output selects the error: `NoPackage`, `Signature`, `HostDiskFull`, or else `CommandFailed`.
+/// After [`crate::interrupt`], a command fails with `Interrupted`.
 pub struct Apt {
     state_dir: PathBuf,
     config: PathBuf,
@@ -61,6 +64,9 @@ pub struct Apt {
 
 impl Apt {
     /// Creates the state directory for Debian in `cache`. `status` is the content of dpkg's status file.
+    ///
+    /// Fails with `NoSource` if neither `options` nor the host's apt names a Debian mirror, with `NoKeyring` if the
+    /// keyring is missing, and with `Io` if the state cannot be written.
     pub fn prepare(
         cache: &Path,
         options: &BuildOptions,
@@ -125,6 +131,8 @@ impl Apt {
     }
 
     /// Updates the package lists.
+    ///
+    /// Fails as described at [`Apt`], also if apt prints an error and exits with status 0.
     pub fn update(&self) -> Result<(), ImageError> {
         const OPERATION: &str = "apt-get update";
         let output = output(OPERATION, self.command("apt-get").args(["update", "-q"]), &mut || ())?;
@@ -139,6 +147,8 @@ impl Apt {
     }
 
     /// Downloads `wanted` and its dependencies that are not yet installed.
+    ///
+    /// Fails as described at [`Apt`], and with `Missing` or `Io` if a downloaded package cannot be found.
     pub fn download_with_dependencies(
         &self,
         wanted: &[&str],

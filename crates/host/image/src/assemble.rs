@@ -66,6 +66,8 @@ pub(crate) fn assemble(
 }
 
 /// Like `commit_image`, for a directory of the cache, which may have a damaged image.
+///
+/// Fails with `Io` if a file cannot be removed, written, synced or renamed. The old image may then be gone.
 pub fn replace_image(image: &Image, staging: &Path, dir: &Path) -> Result<(), ImageError> {
     if dir.exists() {
         fs::remove_dir_all(dir).map_err(io_error("cannot clear", dir))?;
@@ -157,6 +159,8 @@ fn configure(root: &Path, options: &BuildOptions) -> Result<(), ImageError> {
 }
 
 /// Copies the kernel out of its unpacked package.
+///
+/// Fails with `Missing` if the package has no bootable kernel, and with `Io` if a file cannot be read or written.
 pub fn extract_kernel(package: &Path, to: &Path) -> Result<(), ImageError> {
     let boot = package.join("boot");
     let entries = fs::read_dir(&boot).map_err(io_error("cannot read", &boot))?;
@@ -170,6 +174,10 @@ pub fn extract_kernel(package: &Path, to: &Path) -> Result<(), ImageError> {
 }
 
 /// Creates an ext4 image of `root` with all files owned by root.
+///
+/// Fails with `MissingTool` without `mke2fs`, with `Ownership` if the caller is not root and neither `unshare` nor
+/// `fakeroot` works, and with `DiskTooSmall`, `HostDiskFull`, `CommandFailed` or `Interrupted` if `mke2fs` does not
+/// succeed.
 pub fn create_disk(to: &Path, root: &Path, bytes: u64) -> Result<(), ImageError> {
     let mke2fs = find("mke2fs").ok_or(ImageError::MissingTool { tool: "mke2fs", package: "e2fsprogs" })?;
     let add_arguments = |command: &mut Command| {

@@ -52,6 +52,8 @@ pub struct PruneReport {
 }
 
 /// Lists the images in `cache`, sorted by name.
+///
+/// Fails with `Io` if a directory of the cache exists and cannot be read.
 pub fn list(cache: &Path) -> Result<Vec<CacheEntry>, ImageError> {
     let mut entries = Vec::new();
     for (name, entries_are_archives) in [("images", false), ("roots", true)] {
@@ -108,6 +110,9 @@ fn image_files(entry_path: &Path) -> Option<Vec<PathBuf>> {
 }
 
 /// Removes the unused entries selected by `options`.
+///
+/// Fails with `CacheLocked` if the cache cannot be locked at once, and with `Io` if it cannot be read or changed. Some
+/// entries may then have been removed.
 pub fn prune(cache: &Path, options: PruneOptions) -> Result<PruneReport, ImageError> {
     let mut pruned = PruneReport::default();
     if !cache.exists() {

@@ -51,6 +51,8 @@ pub struct ImageHealthCheck {
 
 impl ImageConfig {
     /// Reads the configuration from the start of the archive at `path`.
+    ///
+    /// Fails only if the file cannot be opened or read.
     pub fn read(path: &Path) -> io::Result<Self> {
         let mut prefix = Vec::new();
         std::fs::File::open(path)?.take(MAX_CONFIG_BYTES + 512).read_to_end(&mut prefix)?;

@@ -15,6 +15,8 @@ const BUFFER_BYTES: usize = 1 << 20;
 
 /// Copies a disk image, with a reflink if possible and otherwise preserving holes. An existing destination
 /// must be a regular file that is neither the source nor in use.
+///
+/// Fails for any other destination, after an I/O error, or after [`crate::interrupt`]. It leaves no partial copy.
 pub fn copy_disk_image(from: &Path, to: &Path) -> io::Result<()> {
     let source = File::open(from)?;
     check_replaceable(&source, to)?;

@@ -74,6 +74,9 @@ enum ReaderResponse {
 /// Imports the disk in `file` into the new image directory `dir`. `file` is not modified.
 ///
 /// `reader` must start a process that passes two further arguments to [`print_boot_files`].
+///
+/// Fails with `InvalidInput` or `UnusableFile` if `dir` exists or the disk has no usable kernel or format, with `Io`
+/// if a file cannot be read or written, or with the error of `qemu-img`. It leaves no partial image.
 pub fn import(file: &Path, dir: &Path, mut reader: Command, progress: &mut dyn Progress) -> Result<Image, ImageError> {
     import_with(file, dir, &mut |disk| run_reader(&mut reader, disk, file), progress)
 }
@@ -106,6 +109,8 @@ fn run_reader(reader: &mut Command, disk: &Path, display_path: &Path) -> Result<
 
 /// The child process of [`import`]. Limits its own resources, and writes the boot files of the raw image `disk`, or the
 /// cause of a failure, to standard output. `display_path` names the disk in messages.
+///
+/// Fails only if the limits cannot be set or standard output cannot be written.
 pub fn print_boot_files(disk: &Path, display_path: &Path) -> io::Result<()> {
     for (resource, limit) in READER_LIMITS {
         let limit = Some(getrlimit(resource).current.map_or(limit, |current| current.min(limit)));
@@ -398,6 +403,10 @@ fn command_line(configured: &str, root: Option<Partition>) -> String {
 
 /// Enlarges a raw disk, and its file system if the disk is unpartitioned. Returns whether the file system was
 /// resized.
+///
+/// Fails with `UnusableFile` if the disk is in use or in qcow2 format, with `InvalidInput` if it would shrink, with
+/// `MissingTool` without e2fsprogs, and with `Io` if it cannot be opened or enlarged. If `e2fsck` or `resize2fs`
+/// fails, the file keeps its new size.
 pub fn resize(disk: &Path, bytes: u64) -> Result<bool, ImageError> {
     let file = File::options().read(true).write(true).open(disk).map_err(io_error("cannot open", disk))?;
     let FileLock(file) = &FileLock::try_exclusive(file).map_err(|_| ImageError::UnusableFile {

@@ -18,6 +18,9 @@ const EXECUTABLE_MODE: u32 = 0o100_755;
 const FILE_MODE: u32 = 0o100_644;
 
 /// Writes the initramfs for the kernel package unpacked in `kernel`, with the busybox from `root`.
+///
+/// Fails with `Missing` if there are no modules or no busybox, and with `Io` if a file cannot be read or written. `to`
+/// may then be incomplete.
 pub fn write(
     to: &Path,
     root: &Path,
@@ -57,6 +60,8 @@ pub fn write(
 }
 
 /// Finds the static busybox under `root`.
+///
+/// Fails with `Missing` if it is in neither `usr/bin` nor `bin`.
 pub fn busybox(root: &Path) -> Result<PathBuf, ImageError> {
     let paths = ["usr/bin/busybox", "bin/busybox"].map(|p| root.join(p));
     paths.into_iter().find(|p| p.is_file()).ok_or(ImageError::Missing("busybox"))

@@ -88,6 +88,8 @@ pub struct BuildOptions {
 
 impl BuildOptions {
     /// Returns the cache directory as an absolute path, for use by child processes.
+    ///
+    /// Fails with `Io` if the path is empty, or is relative and the working directory cannot be determined.
     pub fn cache(&self) -> Result<PathBuf, ImageError> {
         let dir = self.cache_dir.clone().unwrap_or_else(default_cache);
         std::path::absolute(&dir).map_err(io_error("cannot resolve the cache directory", &dir))
@@ -284,6 +286,9 @@ pub(crate) fn io_error<'a>(context: &'static str, path: &'a Path) -> impl FnOnce
 }
 
 /// Builds a minimal image, or returns it from the cache.
+///
+/// Fails if a tool, a package source or a package is missing, if a command or a file operation fails, or with
+/// `Interrupted` after [`interrupt`]. A failure removes the partial image and keeps the downloads.
 pub fn build(options: &BuildOptions, progress: &mut dyn Progress) -> Result<Image, ImageError> {
     let cache = options.cache()?;
     find_or_build(&cache, &cache_key(options)?, progress, |dir, progress| {
@@ -324,6 +329,8 @@ fn find_or_build(
 }
 
 /// Locks the directory `cache` until the returned file is dropped. Waits while another process has the lock.
+///
+/// Fails with `Io` if the lock file cannot be created or locked, and with `Interrupted` after [`interrupt`].
 pub fn lock(cache: &Path, progress: &mut dyn Progress) -> Result<File, ImageError> {
     let path = cache.join("lock");
     let lock = File::create(&path).map_err(io_error("cannot create", &path))?;
@@ -409,6 +416,8 @@ pub fn default_cache() -> PathBuf {
 }
 
 /// Writes an initramfs with the static `program` as init.
+///
+/// Fails with `Io` if `to` cannot be written, which may leave a part of it.
 pub fn write_program_initramfs(to: &Path, program: &[u8]) -> Result<(), ImageError> {
     initramfs::write_program(to, program).map_err(io_error("cannot write", to))
 }

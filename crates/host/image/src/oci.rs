@@ -254,6 +254,8 @@ pub struct Manifest {
 
 impl Manifest {
     /// Parses the JSON of a manifest or an index.
+    ///
+    /// Fails with `InvalidMetadata` if the JSON is invalid, and with `TooManyLayers` for more than 127 layers.
     pub fn parse(bytes: &[u8]) -> Result<Self, OciError> {
         let manifest: Self = parse_json("manifest", bytes)?;
         if manifest.layers.len() > MAX_LAYERS { Err(OciError::TooManyLayers) } else { Ok(manifest) }
@@ -261,6 +263,10 @@ impl Manifest {
 
     /// Returns an index's entry for linux/amd64. Of several variants it takes the lowest, which every backup's CPU can
     /// run.
+    ///
+    /// If no entry is for linux/amd64, it returns the only entry without a platform. Fails with `MultipleImages` if
+    /// there are several, with `Architecture` if all entries are for other platforms, and with `InvalidMetadata` if
+    /// there is no entry.
     pub fn select(&self) -> Result<&Descriptor, OciError> {
         let platforms = self.manifests.iter().filter_map(|image| Some((image, image.platform.as_ref()?)));
         let matching =
@@ -332,6 +338,8 @@ impl From<RuntimeConfig> for ImageConfig {
 }
 
 /// Parses the blob with an image's configuration.
+///
+/// Fails with `InvalidMetadata` if the blob is not the JSON of a configuration.
 pub fn parse_configuration(bytes: &[u8]) -> Result<ImageConfig, OciError> {
     Ok(parse_json::<Configuration>("configuration", bytes)?.config.unwrap_or_default().into())
 }
@@ -370,6 +378,8 @@ fn find_image<R: Read + Seek>(source: &mut ImageSource<R>) -> Result<ImageFiles,
 }
 
 /// Returns the SHA-256 digest of the content as `sha256:HEX`.
+///
+/// Fails if `content` cannot be read.
 pub fn content_digest(content: impl Read) -> io::Result<String> {
     Ok(format!("sha256:{}", pollux_fs::copy_with_digest(content, io::sink())?))
 }
@@ -407,6 +417,8 @@ pub struct Scratch {
 impl Scratch {
     /// Uses anonymous files in `directory`. An image may take a third of the free space, because it is stored as blobs,
     /// as layers and as one archive, and a decompression bomb must not fill a disk that workloads use.
+    ///
+    /// Fails as `statvfs(3)` does for `directory`.
     pub fn new(directory: &Path) -> io::Result<Self> {
         let space = rustix::fs::statvfs(directory)?;
         let max_bytes = MAX_TOTAL_LAYER_BYTES.min(space.f_bavail.saturating_mul(space.f_frsize) / 3);
@@ -443,6 +455,10 @@ pub struct ContainerImage<R = File> {
 impl ContainerImage {
     /// Opens a directory or an optionally gzipped archive, which must contain one image. As with `docker import`, the
     /// archive of a root file system becomes an image with one layer and no settings.
+    ///
+    /// Fails with `NotAnImage`, `Missing` or `InvalidMetadata` if the manifests are absent or invalid, with
+    /// `MultipleImages` or `Architecture` if they do not select one image, with `TooLarge` if `scratch` is too small,
+    /// and with `Io` if a file cannot be read or unpacked.
     pub fn open(path: &Path, scratch: &Scratch) -> Result<Self, OciError> {
         if path.is_dir() {
             return Self::find(ImageSource::Directory(path.to_owned()));
@@ -472,6 +488,9 @@ impl ContainerImage {
     }
 
     /// Opens the image of `manifest`, whose blobs are in the OCI layout `directory`.
+    ///
+    /// Fails with `NotAnImage` if `manifest` has no configuration, or as [`Descriptor::blob_path`] does. It reads no
+    /// blob.
     pub fn from_layout(directory: &Path, manifest: &Manifest) -> Result<Self, OciError> {
         let files = manifest.files(manifest.config.as_ref().ok_or(OciError::NotAnImage)?)?;
         Ok(Self { source: ImageSource::Directory(directory.into()), files })
@@ -490,11 +509,19 @@ impl<R: Read + Seek> ContainerImage<R> {
     }
 
     /// Returns the digest of the configuration, which contains the digests of all layers. Docker calls it the image ID.
+    ///
+    /// Fails with `Missing`, `InvalidMetadata` or `Io` if the configuration is absent, is not a regular file of the
+    /// image, or cannot be read.
     pub fn id(&mut self) -> Result<String, OciError> {
         Ok(content_digest(&self.source.read_bytes(&self.files.config)?[..])?)
     }
 
     /// Writes the merged layers as one tar archive, whose first entry is the [`ImageConfig`].
+    ///
+    /// Fails with `Architecture` unless the image is for linux/amd64, with `Missing`, `InvalidMetadata`,
+    /// `TooManyLayers`, `Layer` or `DigestMismatch` if it is invalid, and with `TooLarge` if its layers exceed
+    /// `scratch`. It fails with `Io` after an I/O error or if the output exceeds `scratch`; `to` may then have a part
+    /// of the archive.
     pub fn flatten(&mut self, scratch: &Scratch, to: impl Write) -> Result<(), OciError> {
         let Self { source, files } = self;
         let configuration: Configuration = source.read_json(&files.config)?;

@@ -81,6 +81,9 @@ enum Layer {
 /// Builds the archive with the packages and the overlay of `options`, or finds it in the cache.
 ///
 /// If `only` is not empty, the archive has just those paths, their libraries, the overlay, `/etc`, `/run` and `/var`.
+///
+/// Fails as [`crate::build`] does, and with `SecondStage`, which names a log, if the installation in the workload
+/// fails. Layers that were complete stay in the cache.
 pub fn build_root(
     options: &BuildOptions,
     only: &[String],

@@ -47,6 +47,9 @@ pub const REQUIRED_PACKAGES: [&str; 31] = [
     "tzdata",
 ];
 
+/// Writes `text` to the file `name` in `dir`, and creates its parent directories.
+///
+/// Fails with `Io` if a directory cannot be created or the file cannot be written.
 pub fn write(dir: &Path, name: &str, text: &str) -> Result<(), ImageError> {
     let path = dir.join(name);
     let parent = path.parent().unwrap_or(dir);
@@ -54,11 +57,16 @@ pub fn write(dir: &Path, name: &str, text: &str) -> Result<(), ImageError> {
     fs::write(&path, text).map_err(io_error("cannot write", &path))
 }
 
+/// Extracts the files of the package `deb` into `to`.
+///
+/// Fails with `CommandFailed`, `HostDiskFull` or `Interrupted` if `dpkg-deb` does not succeed.
 pub fn unpack(deb: &Path, to: &Path) -> Result<(), ImageError> {
     run(&format!("unpacking {}", deb.display()), command("dpkg-deb").arg("-x").arg(deb).arg(to)).map(drop)
 }
 
 /// Creates an empty staging directory next to `dir`.
+///
+/// Fails with `Io` if an old one cannot be removed, or the new one cannot be created.
 pub fn fresh_staging(dir: &Path) -> Result<PathBuf, ImageError> {
     let staging = dir.with_extension("new");
     if staging.exists() {
@@ -69,6 +77,8 @@ pub fn fresh_staging(dir: &Path) -> Result<PathBuf, ImageError> {
 }
 
 /// Unpacks the required packages and creates a dpkg database that lists only dpkg.
+///
+/// Fails as [`unpack`] does, with `Missing` if `selection` lacks dpkg, and with `Io` if `root` cannot be written.
 pub fn unpack_required(
     root: &Path,
     required: &BTreeSet<String>,
@@ -133,6 +143,8 @@ fn find_deb(selection: &PackageSelection, name: &str) -> Result<PathBuf, ImageEr
 }
 
 /// Returns a package's control fields.
+///
+/// Fails with `CommandFailed` or `Interrupted` if `dpkg-deb` does not succeed.
 pub fn control_of(deb: &Path) -> Result<String, ImageError> {
     let output = run(&format!("reading {}", deb.display()), command("dpkg-deb").arg("-f").arg(deb))?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())

@@ -114,6 +114,9 @@ fn directory_inode() -> Inode {
 
 impl<R: Read + Seek> LayerTree<R> {
     /// Adds an archive as the top layer.
+    ///
+    /// Fails with `Io` if the archive cannot be read or parsed, and with `Entry` if an entry is invalid or exceeds a
+    /// limit. The tree may then have entries without their data, so the caller must discard it.
     pub fn add_layer(&mut self, mut archive: R) -> Result<(), TreeError> {
         let layer = self.layers.len();
         let len = archive.seek(SeekFrom::End(0))?;
@@ -347,6 +350,8 @@ impl<R: Read + Seek> LayerTree<R> {
     }
 
     /// Writes the tree as one archive whose first entry is the given file.
+    ///
+    /// Fails if a layer cannot be read, if a name cannot be stored in a tar header, or if `to` cannot be written.
     pub fn write(&mut self, (name, bytes): (&str, &[u8]), to: impl Write) -> io::Result<()> {
         let Self { layers, inodes, paths, .. } = self;
         let mut builder = Builder::new(to);

@@ -54,6 +54,9 @@ impl Console {
     /// Opens the guest's main console. Output also goes to `clients`, and input goes to `events`.
     ///
     /// If the target is [`ConsoleTarget::Stdio`], `on_eof` is sent when standard input reaches end of file.
+    ///
+    /// Fails if the target's socket cannot be bound, if its file is refused by [`outfile::open`], if standard output
+    /// cannot be duplicated, or if a thread cannot be started.
     pub fn open(
         target: &ConsoleTarget,
         clients: ConsoleClients,

@@ -61,6 +61,8 @@ pub(crate) fn inbox_with_eventfd(eventfd: Option<Arc<OwnedFd>>) -> (EventSender,
 
 impl EventSender {
     /// Sends an event. If the quota is exhausted, a packet is dropped and counted.
+    ///
+    /// Fails with `InboxClosed` if the receiver has been dropped.
     pub fn send(&self, event: Event) -> Result<(), InboxClosed> {
         if matches!(event, Event::Packet { .. }) && !self.packets.reserve() {
             return Ok(());
@@ -77,6 +79,8 @@ impl EventSender {
     }
 
     /// Queues a disk completion without waking the loop, because another event follows soon.
+    ///
+    /// Fails with `InboxClosed` if the receiver has been dropped.
     pub fn send_deferred(&self, completion: pollux_replica::DiskCompletion) -> Result<(), InboxClosed> {
         self.events.send(Event::DiskDone(completion)).map_err(|_| InboxClosed)
     }

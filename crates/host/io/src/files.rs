@@ -11,11 +11,15 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 /// Reads a regular file of at most `max_bytes`. Rejects devices and pipes, which may be endless.
 /// `description` names the file in errors.
+///
+/// Fails as [`open`] does, if the file cannot be read, or if there is no memory for it.
 pub fn read_file(path: &Path, description: &str, max_bytes: u64) -> Result<Vec<u8>> {
     read_and_keep_open(path, description, max_bytes).map(|(bytes, _)| bytes)
 }
 
 /// Like [`read_file`], but passes the content to `consume` in chunks instead of buffering it.
+///
+/// Fails as [`open`] does, if the file cannot be read, or with the first error of `consume`.
 pub fn read_chunks(
     path: &Path,
     description: &str,
@@ -37,6 +41,8 @@ pub fn read_chunks(
 
 /// Opens a regular file of at most `max_bytes` and returns it with its length. Callers read only that length,
 /// even if the file grows.
+///
+/// Fails if the file cannot be opened, is not a regular file, or is larger than `max_bytes`.
 pub fn open(path: &Path, description: &str, max_bytes: u64) -> Result<(File, u64)> {
     let error_context = || format!("cannot read the {description} {}", path.display());
     let metadata = std::fs::metadata(path).with_context(error_context)?;
@@ -54,6 +60,8 @@ pub fn open(path: &Path, description: &str, max_bytes: u64) -> Result<(File, u64
 }
 
 /// Like [`read_file`], but also returns the open file so that the caller can lock it.
+///
+/// Fails as [`read_file`] does.
 pub fn read_and_keep_open(path: &Path, description: &str, max_bytes: u64) -> Result<(Vec<u8>, File)> {
     let (file, length) = open(path, description, max_bytes)?;
     let mut bytes = Vec::new();

@@ -147,6 +147,8 @@ impl EncodedMessage {
 }
 
 /// Splits a connected stream into the two halves of a link.
+///
+/// Fails as [`Stream::into_halves`] does.
 pub fn split(stream: impl Stream) -> io::Result<(LinkSender, LinkReader)> {
     let channel_binding = stream.channel_binding();
     let (stream, incoming) = stream.into_halves()?;
@@ -165,6 +167,9 @@ pub fn split(stream: impl Stream) -> io::Result<(LinkSender, LinkReader)> {
 
 impl LinkReader {
     /// Blocks until the next message arrives.
+    ///
+    /// Fails with `Closed` at end of file, with `Protocol` if a frame is invalid, with `TlsRequired` if the first
+    /// bytes are a TLS alert, and with `Io` if the stream fails.
     pub fn receive(&mut self) -> Result<WireMessage, LinkError> {
         loop {
             if let Some(message) = self.poll()? {
@@ -197,6 +202,8 @@ impl LinkReader {
     }
 
     /// Receives one complete message before `deadline`. Used during the handshake.
+    ///
+    /// Fails with `TimedOut` at the deadline, with `Stopped` after a stop request, or as [`Self::receive`] does.
     pub fn receive_within(&mut self, deadline: &Deadline) -> Result<WireMessage, LinkError> {
         loop {
             if let Some(message) = self.poll()? {
@@ -269,6 +276,9 @@ impl LinkSender {
 
     /// Sends a message and waits until the kernel has accepted it or `deadline` expires. Used during the
     /// handshake.
+    ///
+    /// Fails with `TimedOut` at the deadline, with `Stopped` after a stop request, and with `Closed` or `Io` if the
+    /// stream fails. A part of the message may then have been sent.
     pub fn send_within(&mut self, message: &WireMessage, deadline: &Deadline) -> Result<(), LinkError> {
         let bytes = message.encode();
         self.sent_bytes += bytes.len() as u64;

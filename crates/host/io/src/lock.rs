@@ -13,6 +13,8 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 ///
 /// Between `fork` and `exec`, a child process holds copies of its parent's descriptors, and with them locks
 /// that the parent has already released.
+///
+/// Fails with `EWOULDBLOCK` if the file stays locked, and at once with any other error of `flock(2)`.
 pub fn lock_with_retry(file: &File, lock: FlockOperation) -> Result<(), Errno> {
     let started = Instant::now();
     loop {

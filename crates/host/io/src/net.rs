@@ -172,6 +172,9 @@ struct Connection {
 
 impl NetPort {
     /// Connects `nic` to `target`. `events` and `fds` belong to the poller that gets the port.
+    ///
+    /// Fails with `Switch` if the switch cannot be reached, with `Tap` if the device cannot be found or opened, and
+    /// with `Thread` if the monitor cannot be started.
     pub fn open(
         target: &NetTarget,
         addressing: Addressing,
@@ -230,6 +233,8 @@ impl NetPort {
 
     /// Makes the port of a former primary that of a backup. It has no queued frames afterwards, the switch has forgotten
     /// its address, and the host attracts no traffic for it. After an error, the port stays closed.
+    ///
+    /// Fails with `Tap` if the device cannot be deactivated, or as [`Self::open`] does.
     pub fn reopen(&mut self) -> Result<(), NetError> {
         self.close();
         if let NetTarget::Tap(config) = &self.target {

@@ -113,6 +113,8 @@ impl InputFiles {
 }
 
 /// Opens and truncates `path`. Call this after all other fallible setup, because it destroys the old content.
+///
+/// Fails as [`open`] does, and with `Io` if the file cannot be truncated.
 pub fn create(path: &Path, content: Content) -> Result<File, OutFileError> {
     let file = open(path, content)?;
     truncate(&file).map_err(|source| OutFileError::Io { path: path.into(), source })?;
@@ -128,6 +130,8 @@ pub fn check(path: &Path, content: Content) -> Result<(), OutFileError> {
 }
 
 /// Checks `path` as [`open`] does, and replaces it with what `write` writes. After an error, the old file remains.
+///
+/// Fails as [`open`] does, and with `Write` if `write` fails or the new file cannot be put in place.
 pub fn replace(
     path: &Path,
     content: Content,
@@ -154,11 +158,16 @@ fn lock_for_replacement(path: &Path, content: Content) -> Result<File, OutFileEr
 }
 
 /// Truncates `file` if it is a regular file.
+///
+/// Fails as `fstat(2)` or `ftruncate(2)` does.
 pub fn truncate(file: &File) -> io::Result<()> {
     if file.metadata()?.is_file() { file.set_len(0) } else { Ok(()) }
 }
 
 /// Checks and opens `path` for writing. The old content remains until [`truncate`] is called.
+///
+/// Fails with `FileType` for a directory, a block device or a socket, with `InUse` if another process has locked the
+/// file, with `Content` if it has another kind of content, and with `Io` if it cannot be opened or read.
 pub fn open(path: &Path, content: Content) -> Result<File, OutFileError> {
     let io_error = |source| OutFileError::Io { path: path.into(), source };
     let wrong_type = |description| OutFileError::FileType { path: path.into(), description };

@@ -111,6 +111,8 @@ impl Poller {
     }
 
     /// Receives the messages of `peer` until its link fails.
+    ///
+    /// Fails if the stream has no descriptor that can be polled, or if epoll does not accept it.
     pub fn add_link(&mut self, peer: PeerId, reader: LinkReader) -> io::Result<()> {
         let mut link = PolledLink::new(peer, reader, self.fds.control.clone())?;
         // The handshake may have read ahead.

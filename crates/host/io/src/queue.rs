@@ -67,6 +67,8 @@ pub struct OutputQueue {
 impl OutputQueue {
     /// Spawns the writer thread `name`. `write` receives batches of chunks, oldest first, and may block. The
     /// queue closes when `write` returns false.
+    ///
+    /// Fails if the thread cannot be started.
     pub fn spawn(
         name: String,
         unit: ItemKind,

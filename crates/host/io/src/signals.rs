@@ -6,6 +6,8 @@ use signal_hook::iterator::Signals;
 
 /// Registers handlers for SIGTERM, SIGINT and SIGHUP. SIGHUP is skipped if the parent left it ignored, as `nohup` does
 /// so that a workload can outlive its terminal or shell.
+///
+/// Fails if a handler cannot be installed, or if the process has too many open files.
 pub fn termination_signals() -> Result<Signals> {
     let hangup = (!is_ignored(SIGHUP, &read_proc_status())).then_some(SIGHUP);
     Signals::new([SIGTERM, SIGINT].into_iter().chain(hangup)).context("cannot install signal handlers")

@@ -17,6 +17,10 @@ const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, applicati
 const CHUNK_BYTES: u64 = 64 << 10;
 
 /// Asks the mirrors, and then the registry, for the configuration of an image. Downloads no layer.
+///
+/// A mirror that fails is skipped. Fails with the registry's error: `NotFound`, `Denied`, `Certificate`, `Connection`,
+/// `Unavailable`, `Response` or `DigestMismatch`. It fails with `Image` if the image is invalid or not for
+/// linux/amd64, and with `InvalidSetting` if a certificate file is unusable.
 pub fn fetch_config(name: &ImageName, settings: &RegistrySettings) -> Result<ImageConfig, RegistryError> {
     for mirror in settings.mirrors_of(&name.registry) {
         // The registry itself has the last word.

@@ -40,6 +40,8 @@ fn parse_host(variable: &str, text: &str) -> Result<String, RegistryError> {
 
 impl RegistrySettings {
     /// Reads the environment variables that docs/reference/container-images.md lists.
+    ///
+    /// Fails with `InvalidSetting` if a host is not `HOST[:PORT]`, or if the timeout is not from 1 ms to 1 day.
     pub fn from_env() -> Result<Self, RegistryError> {
         let read = |variable| std::env::var_os(variable).unwrap_or_default().to_string_lossy().into_owned();
         let mirror = |entry: &str| {

@@ -41,6 +41,9 @@ pub struct StoredImage {
 }
 
 /// The store in one directory, which is created when it is first written.
+///
+/// An operation fails with `Store` if the store's files cannot be read, written or locked, and with `DamagedList` if
+/// the list of images cannot be parsed.
 #[derive(Clone, Debug)]
 pub struct ImageStore {
     directory: PathBuf,
@@ -52,6 +55,8 @@ fn hex(digest: &str) -> &str {
 
 impl ImageStore {
     /// Returns the store in the image cache `cache`.
+    ///
+    /// Fails if `cache` is empty, or is relative and the working directory cannot be determined.
     pub fn open(cache: &Path) -> io::Result<Self> {
         Ok(Self { directory: std::path::absolute(cache)?.join("containers") })
     }
@@ -77,6 +82,8 @@ impl ImageStore {
     }
 
     /// Lists the images, sorted by name.
+    ///
+    /// Fails as described at [`ImageStore`].
     pub fn list(&self) -> Result<Vec<StoredImage>, RegistryError> {
         let path = self.directory.join(INDEX_FILE);
         let bytes = match fs::read(&path) {
@@ -89,6 +96,8 @@ impl ImageStore {
     }
 
     /// Returns the image with this tag or digest, and records its use.
+    ///
+    /// Fails with `InvalidName` if `name` is neither stored nor valid, or as described at [`ImageStore`].
     pub fn find(&self, name: &str) -> Result<Option<StoredImage>, RegistryError> {
         let images = self.list()?;
         let find = |name: &str| images.iter().find(|image| image.name == name || image.pinned == name).cloned();
@@ -117,6 +126,9 @@ impl ImageStore {
     }
 
     /// Asks the mirrors, and then the registry, which image has `name` now. Downloads the blobs that the store lacks.
+    ///
+    /// Fails as [`crate::fetch_config`] does, with `Image` if the image is too large or a layer is invalid, or as
+    /// described at [`ImageStore`]. The next pull resumes an interrupted download.
     pub fn pull(
         &self,
         name: &ImageName,
@@ -167,6 +179,9 @@ impl ImageStore {
 
     /// Imports the output of `docker save` or `skopeo copy`. The default name is the one in the archive, or else the
     /// file's.
+    ///
+    /// Fails with `Image` if `path` is not one usable image, with `InvalidName` if the name is invalid or has a
+    /// digest, or as described at [`ImageStore`].
     pub fn import(
         &self,
         path: &Path,
@@ -234,6 +249,8 @@ impl ImageStore {
 
     /// Removes the images that `selects` chooses, and all files that no other image needs. Returns their names and the
     /// bytes that were freed. With `is_dry_run`, nothing is removed.
+    ///
+    /// Fails as described at [`ImageStore`]. Some of the files may then have been removed.
     pub fn remove(
         &self,
         selects: impl Fn(&StoredImage) -> bool,

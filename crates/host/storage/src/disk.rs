@@ -73,6 +73,8 @@ impl HangMonitor {
 
 impl DiskImage {
     /// Starts the thread that serves the image in `slot`. Completions go to `events`.
+    ///
+    /// Fails if the thread cannot be started.
     pub fn serve(self, slot: SlotId, events: EventSender) -> io::Result<DiskServer> {
         self.serve_with(slot, events, |_| {})
     }

@@ -144,6 +144,10 @@ impl AlignedBuffer {
 impl DiskImage {
     /// Opens a raw image. With `exclusive`, the image is locked against other writers. Without it, the image
     /// is shared between hosts: it is served behind a fence and bypasses the page cache when writable.
+    ///
+    /// Fails with `Open` if the file cannot be opened, with `Format` or `Size` unless it is a raw image of whole
+    /// sectors, and with `InUse` if another process has a conflicting lock. A writable shared image can also fail with
+    /// `NoDirectIo` or `UnalignedSize`.
     pub fn open(path: &Path, read_only: bool, exclusive: bool) -> Result<Self, DiskError> {
         let write_through = !exclusive && !read_only;
         let open_error = |source| DiskError::Open { path: path.into(), read_only, source };
@@ -279,6 +283,8 @@ impl DiskImage {
 
     /// Changes the size of a volume's image, in bytes. Unless it grows with an open dirty map, the next resync compares
     /// all of it.
+    ///
+    /// Fails as `ftruncate(2)` does, and then keeps the old size.
     pub fn set_bytes(&self, bytes: u64) -> io::Result<()> {
         self.file.set_len(bytes)?;
         let old_bytes = self.bytes.swap(bytes, Ordering::AcqRel);
@@ -342,6 +348,8 @@ impl DiskImage {
     }
 
     /// Hashes the content, skipping holes, so that two hosts can check that their images are equal.
+    ///
+    /// Fails with `Read` if the image cannot be read.
     pub fn content_hash(&self) -> Result<u64, DiskError> {
         let mut hash = Xxh3::new();
         let mut offset = 0u64;
@@ -438,6 +446,9 @@ impl DiskImage {
     }
 
     /// Performs a request. Returns the data of a read, and an empty vector otherwise.
+    ///
+    /// Fails with the error of the syscall, with `UnexpectedEof` for a read past the end, and with `InvalidData` if
+    /// the checksum of a checked read differs. A failed write may have changed a part of its range.
     pub fn perform(&self, op: &DiskOp) -> io::Result<Vec<u8>> {
         let result = self.execute(op);
         if let Some(dirty_map) = &mut *self.dirty_map() {

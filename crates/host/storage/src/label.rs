@@ -222,6 +222,9 @@ fn io_error<'a>(verb: &'static str, path: &'a Path) -> impl FnOnce(io::Error) ->
 }
 
 /// Reads the label of `image`, if it has one.
+///
+/// Fails with `Io` if the image cannot be found or the label cannot be read, with `Damaged` if the label is invalid,
+/// and with `NewerVersion` if a newer Pollux has written it.
 pub fn read(image: &Path) -> Result<Option<DiskLabel>, LabelError> {
     let Some(path) = sidecar_path(image, SUFFIX).map_err(io_error("locate", image))? else { return Ok(None) };
     let mut bytes = Vec::new();
@@ -248,6 +251,8 @@ pub fn read(image: &Path) -> Result<Option<DiskLabel>, LabelError> {
 }
 
 /// Writes the label of `image` atomically and durably. Returns false for a block device, which has no label.
+///
+/// Fails with `Io` if the image cannot be found or the label cannot be written.
 pub fn write(image: &Path, label: &DiskLabel) -> Result<bool, LabelError> {
     let Some(path) = sidecar_path(image, SUFFIX).map_err(io_error("locate", image))? else { return Ok(false) };
     let mut bytes = serde_json::to_vec(label).unwrap_or_default();
@@ -268,6 +273,8 @@ fn overwrite(path: &Path, mut bytes: Vec<u8>) -> io::Result<()> {
 }
 
 /// Removes the label of `image` and its count of flushes, if it has them.
+///
+/// Fails with `Io` if the image cannot be found, or if a file cannot be removed durably.
 pub fn remove(image: &Path) -> Result<(), LabelError> {
     for suffix in [SUFFIX, crate::commit::SUFFIX] {
         let Some(path) = sidecar_path(image, suffix).map_err(io_error("locate", image))? else { return Ok(()) };
@@ -326,6 +333,8 @@ pub struct Labeler {
 
 impl Labeler {
     /// Starts the thread. Each update replaces the generation, the role and the lineage in `template`.
+    ///
+    /// Fails if the thread cannot be started.
     pub fn spawn(images: Vec<LabeledImage>, template: DiskLabel, branch: BranchId) -> io::Result<Self> {
         let (requests, inbox) = channel::<Update>();
         let (outbox, completions) = channel();

@@ -76,12 +76,16 @@ impl AnyStore {
 
     /// Deletes all claims (primary election records) of the workload `vm` and returns their number. The workload must
     /// not be running anywhere; the caller must get the operator's confirmation.
+    ///
+    /// Fails if the store cannot be reached or refuses a request. Some of the claims may then have been deleted.
     pub fn forget(&mut self, vm: &str) -> Result<usize, StoreError> {
         self.remove_claims(vm, Generation(u64::MAX))
     }
 
     /// Deletes the claims of `vm` that are no longer retained, and returns their number. The store must have a claim on
     /// `newest`.
+    ///
+    /// Fails if the store cannot be reached or refuses a request. Some of the claims may then have been deleted.
     pub fn remove_old_claims(&mut self, vm: &str, newest: Generation) -> Result<usize, StoreError> {
         self.remove_claims(vm, pollux_arbiter::oldest_retained(newest))
     }

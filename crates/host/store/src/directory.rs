@@ -52,6 +52,9 @@ const FILE_MODE: Mode = Mode::from_raw_mode(0o640);
 const DIRECTORY_MODE: u32 = 0o770;
 
 /// A store in a directory. It implements primary election (`Arbiter`) and `KvStore`.
+///
+/// An operation fails with `Io` if the directory or a file cannot be accessed, with `Damaged` if a file that it reads
+/// is invalid, and with `OtherVersion` if that file is from another version of Pollux.
 #[derive(Clone, Debug)]
 pub struct DirectoryStore {
     /// The path at the time of opening, used only in messages.
@@ -148,6 +151,8 @@ fn parse_generation(name: &str, vm: &str) -> Option<Generation> {
 
 impl DirectoryStore {
     /// Initializes `directory` as a store and returns its ID. An existing store keeps its ID.
+    ///
+    /// Fails as described at [`DirectoryStore`].
     pub fn init(directory: &Path) -> Result<ArbiterId, DirectoryError> {
         let id = random_bytes().map_err(|source| DirectoryError::Io { path: directory.into(), source })?;
         Self::init_as(directory, ArbiterId(id))
@@ -168,6 +173,8 @@ impl DirectoryStore {
     }
 
     /// Opens a store that [`DirectoryStore::init`] has initialized.
+    ///
+    /// Fails with `NotInitialized` if the directory has no ID file, or as described at [`DirectoryStore`].
     pub fn open(directory: &Path) -> Result<Self, DirectoryError> {
         let store = Self::open_directory(directory, ArbiterId::default())?;
         let id = store.read_store_id()?;
@@ -290,6 +297,8 @@ impl DirectoryStore {
     }
 
     /// Returns the claim with the highest generation of `vm`, if any.
+    ///
+    /// Fails as described at [`DirectoryStore`].
     pub fn newest(&self, vm: &str) -> Result<Option<Claim>, DirectoryError> {
         match self.file_names(vm)?.iter().filter_map(|name| parse_generation(name, vm)).max() {
             None => Ok(None),
@@ -303,6 +312,8 @@ impl DirectoryStore {
 
     /// Returns the claim on `generation`, if any. Opens the file by name, because a directory listing may be
     /// stale.
+    ///
+    /// Fails as described at [`DirectoryStore`].
     pub fn get_claim(&self, vm: &str, generation: Generation) -> Result<Option<Claim>, DirectoryError> {
         match self.read_claim(vm, generation) {
             Err(DirectoryError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -361,6 +372,9 @@ impl DirectoryStore {
     }
 
     /// Claims a generation with an atomic test-and-set. Blocks for as long as the storage does.
+    ///
+    /// Fails with `NotInitialized` or `IdMismatch` if the store was emptied or replaced, or as described at
+    /// [`DirectoryStore`]. The claim may have been recorded despite an error.
     pub fn record_claim(&self, requested: &Claim) -> Result<Decision, DirectoryError> {
         self.check_store_id()?;
         let predecessor = match requested.generation.0.checked_sub(1) {
@@ -420,6 +434,8 @@ impl DirectoryStore {
     /// Removes the temporary files of crashed claimants and old tombstones, and returns their number.
     ///
     /// Safe to call at any time: a claimant whose temporary file is removed fails to link it, and retries.
+    ///
+    /// Fails as described at [`DirectoryStore`].
     pub fn sweep(&self) -> Result<usize, DirectoryError> {
         let mut removed = 0;
         for name in &self.file_names(TEMP_PREFIX)? {

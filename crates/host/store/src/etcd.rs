@@ -158,6 +158,8 @@ impl EtcdStore {
     ///
     /// On a restored cluster, this call is the operator's confirmation that no primary is still running whose claim was
     /// lost.
+    ///
+    /// Fails with `Random` if no ID can be generated, or as [`EtcdStore::open`] does. The call can be repeated.
     pub fn init(url: &EtcdUrl) -> Result<ArbiterId, EtcdError> {
         Self::init_as(url, ArbiterId(random_bytes()?))
     }
@@ -176,6 +178,10 @@ impl EtcdStore {
     }
 
     /// Opens a store that [`EtcdStore::init`] has initialized.
+    ///
+    /// Fails with `Unreachable` if no member accepts the request or a TLS file cannot be loaded, with
+    /// `NotInitialized`, `Damaged` or `OtherVersion` if the ID is missing or unreadable, and with `Restored` if the
+    /// data was restored into another etcd cluster.
     pub fn open(url: &EtcdUrl) -> Result<Self, EtcdError> {
         let mut store = Self::with_gateway(url, ArbiterId::default())?;
         let id_key = store.key("arbiter");

@@ -94,6 +94,8 @@ fn newest_claim<'a>(records: &'a [Record], vm: &str) -> Option<&'a Record> {
 
 impl KubernetesStore {
     /// Opens the store without a request. It needs no initialization, because its ID follows from its name.
+    ///
+    /// Fails with `Api` if `ca.crt` in the directory of the credentials cannot be read or has no certificate.
     pub fn open(url: &KubernetesUrl) -> Result<Self, KubernetesError> {
         let client = ApiClient::new(&url.server, &url.credentials)?;
         Ok(Self { url: Arc::new(url.clone()), client, cache: Arc::default() })

@@ -132,6 +132,8 @@ impl StoreUrl {
 
     /// Initializes the store and returns its ID. An existing store keeps its ID, and a witness initializes
     /// itself. `policy` authenticates the connection to a witness.
+    ///
+    /// Fails as [`DirectoryStore::init`] or [`EtcdStore::init`] does, and for other stores as [`StoreUrl::open`] does.
     pub fn init(&self, policy: &Policy) -> Result<ArbiterId, StoreError> {
         match self {
             Self::Directory(path) => Ok(DirectoryStore::init(path)?),
@@ -159,6 +161,9 @@ impl StoreUrl {
     }
 
     /// Opens an initialized store. `policy` authenticates the connection to a witness.
+    ///
+    /// Fails as [`DirectoryStore::open`], [`WitnessClient::open`], [`EtcdStore::open`] or [`KubernetesStore::open`]
+    /// does.
     pub fn open(&self, policy: &Policy) -> Result<AnyStore, StoreError> {
         match self {
             Self::Directory(path) => Ok(AnyStore::Directory(DirectoryStore::open(path)?)),

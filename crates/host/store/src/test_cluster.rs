@@ -70,6 +70,8 @@ pub fn unavailable_reason() -> Option<String> {
 
 /// Creates `NAME.pem` and `NAME.key` in `directory` with `openssl`, and returns their paths. With the name of a `ca` in
 /// that directory, the certificate is for the loopback address. Otherwise it is a self-signed CA.
+///
+/// Fails if `openssl` cannot be started, or with its standard error if it fails.
 pub fn create_certificate(directory: &Path, name: &str, subject: &str, ca: Option<&str>) -> io::Result<[PathBuf; 2]> {
     let [certificate, key] = ["pem", "key"].map(|kind| format!("{name}.{kind}"));
     let mut command = Command::new("openssl");
@@ -88,11 +90,16 @@ pub fn create_certificate(directory: &Path, name: &str, subject: &str, ca: Optio
 
 impl EtcdCluster {
     /// Starts one member per host, with its files under `directory`, and waits until all are healthy.
+    ///
+    /// Fails if there is no free port or a directory cannot be created, or as [`Self::spawn_member`] and
+    /// [`Self::wait_until_healthy`] do.
     pub fn start(directory: &Path, hosts: Vec<MemberHost>) -> io::Result<Self> {
         Self::start_with(directory, hosts, None)
     }
 
     /// Like [`Self::start`]. With `certificates`, the members accept only authenticated TLS clients.
+    ///
+    /// Fails as [`Self::start`] does.
     pub fn start_with(
         directory: &Path,
         hosts: Vec<MemberHost>,
@@ -146,6 +153,8 @@ impl EtcdCluster {
     }
 
     /// Starts a member that is not running, without waiting for it.
+    ///
+    /// Fails if its log cannot be opened, or if the process cannot be started.
     pub fn spawn_member(&mut self, index: usize) -> io::Result<()> {
         let cluster = self.initial_cluster();
         let member = &self.members[index];
@@ -171,6 +180,8 @@ impl EtcdCluster {
     }
 
     /// Waits until a member reports that it is healthy.
+    ///
+    /// Fails with `TimedOut` and the end of the member's log after 60 s.
     pub fn wait_until_healthy(&self, index: usize) -> io::Result<()> {
         let member = &self.members[index];
         let url = format!("http://{}:{}/health", member.host.address, member.ports[2]);
@@ -209,6 +220,8 @@ impl EtcdCluster {
     }
 
     /// Sends `request` to `/v3/PATH` of the first member, which must not need TLS.
+    ///
+    /// Fails if the member does not respond within 60 s, or responds with an error status.
     pub fn post(&self, path: &str, request: &serde_json::Value) -> io::Result<()> {
         let agent: ureq::Agent =
             ureq::Agent::config_builder().proxy(None).timeout_global(Some(START_TIMEOUT)).build().into();

@@ -70,6 +70,9 @@ pub struct PortClient(Arc<Shared>);
 
 impl PortClient {
     /// Connects to the switch at `socket`, retrying until `timeout`.
+    ///
+    /// Fails with `Connect` after `timeout`, or at once if permission is denied. It fails with `Wire` if the peer is
+    /// not a switch of this version, and with `Closed` or `Io` if the handshake fails or times out.
     pub fn connect(socket: &Path, timeout: Duration) -> Result<Self, PortError> {
         let deadline = Instant::now() + timeout;
         let stream = loop {
@@ -183,6 +186,8 @@ pub struct PortSender(Arc<Shared>);
 
 impl PortSender {
     /// Queues `frame` (destination address first, no FCS) until the next flush.
+    ///
+    /// Fails with `FrameLength`, and queues nothing, if the frame is too short or too long.
     pub fn send(&mut self, frame: &[u8]) -> Result<(), PortError> {
         if !(MIN_FRAME_BYTES..=MAX_FRAME_BYTES).contains(&frame.len()) {
             return Err(PortError::FrameLength(frame.len()));
@@ -197,6 +202,8 @@ impl PortSender {
     }
 
     /// Writes as much of the queued data as the socket accepts. Returns whether none remains.
+    ///
+    /// Fails with `Closed` or `Io` if the write fails, which closes the port.
     pub fn try_flush(&mut self) -> Result<bool, PortError> {
         self.0.try_flush()
     }
@@ -223,6 +230,8 @@ pub struct PortReceiver {
 
 impl PortReceiver {
     /// Reads once without blocking, and passes each complete frame to `deliver`.
+    ///
+    /// Fails with `Closed` or `Io` if the connection has ended, and with `Wire` if a frame has an invalid length.
     pub fn try_recv(&mut self, mut deliver: impl FnMut(&[u8])) -> Result<(), PortError> {
         self.fill()?;
         while let Some(frame) = self.buffer.next_frame()? {
@@ -244,6 +253,8 @@ impl PortReceiver {
     }
 
     /// Waits for the next frame and stores it in `frame`. Keeps the port alive meanwhile.
+    ///
+    /// Fails as [`Self::try_recv`] does, and with `HeartbeatTimeout` if the switch is silent.
     pub fn recv(&mut self, frame: &mut Vec<u8>) -> Result<(), PortError> {
         loop {
             if let Some(next) = self.buffer.next_frame()? {

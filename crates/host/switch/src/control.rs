@@ -107,6 +107,8 @@ impl Control {
     }
 
     /// Adds a link to the gateway of the host `peer`. Both ends make this call.
+    ///
+    /// Fails if the socket's options cannot be set.
     pub fn add_link(&self, link: pollux_trust::Stream, peer: String) -> io::Result<()> {
         self.send(Command::AddLink(to_port_stream(link)?, peer));
         Ok(())
@@ -114,6 +116,8 @@ impl Control {
 
     /// Adds a link from an *ingress gateway*, which has clients but no workloads, and is no member of the cluster. It
     /// calls [`Control::add_link`], and its own address lies outside the subnet.
+    ///
+    /// Fails if the socket's options cannot be set.
     pub fn add_ingress_link(&self, link: pollux_trust::Stream) -> io::Result<()> {
         self.send(Command::AddIngressLink(to_port_stream(link)?));
         Ok(())

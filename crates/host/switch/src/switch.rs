@@ -70,6 +70,8 @@ pub struct StopHandle {
 
 impl StopHandle {
     /// Creates a handle that is not yet triggered.
+    ///
+    /// Fails as `eventfd(2)` does.
     pub fn new() -> io::Result<Self> {
         Ok(Self { event: Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?) })
     }
@@ -126,6 +128,9 @@ struct FrameBatch {
 
 impl Switch {
     /// Checks `config` and binds all its addresses. Ports can connect from then on.
+    ///
+    /// Fails with `Config` if `config` is invalid, with `Bind` if an address cannot be bound, and with `Io` if the
+    /// event loop cannot be set up.
     pub fn bind(config: Config) -> Result<Self, SwitchError> {
         config.check().map_err(SwitchError::Config)?;
         let now = Instant::now();
@@ -189,6 +194,8 @@ impl Switch {
     }
 
     /// Runs the event loop until `stop_handle` is triggered.
+    ///
+    /// Fails with `Io` if polling fails.
     pub fn run(mut self, stop_handle: &StopHandle) -> Result<(), SwitchError> {
         self.poller.add(&*stop_handle.event, Token::Stop, Interest::Read)?;
         let mut events = Vec::new();
@@ -496,6 +503,8 @@ impl FrameBatch {
 }
 
 /// Binds and runs a switch until `stop_handle` is triggered. Use [`Switch::bind`] to get the bound addresses.
+///
+/// Fails as [`Switch::bind`] and [`Switch::run`] do.
 pub fn run(config: Config, stop_handle: &StopHandle) -> Result<(), SwitchError> {
     Switch::bind(config)?.run(stop_handle)
 }

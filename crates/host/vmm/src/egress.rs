@@ -30,6 +30,8 @@ impl AddressFile {
     }
 
     /// Reads the file. A host that is in no cluster has none, which counts as an empty one.
+    ///
+    /// Fails if the file exists and cannot be read or parsed.
     pub fn read(host_dir: &Path) -> io::Result<Self> {
         match std::fs::read(Self::path(host_dir)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
@@ -39,6 +41,8 @@ impl AddressFile {
 }
 
 /// Returns the addresses of this host's interfaces, except those of the loopback network.
+///
+/// Fails as `getifaddrs(3)` does.
 pub fn local_addresses() -> io::Result<BTreeSet<IpAddr>> {
     Ok(if_addrs::get_if_addrs()?.iter().map(if_addrs::Interface::ip).filter(|ip| !ip.is_loopback()).collect())
 }
@@ -65,6 +69,9 @@ impl AddressSource {
     }
 
     /// Returns the addresses, and updates them for as long as they are in use.
+    ///
+    /// Fails if the address file is invalid or unreadable, except for lack of permission, if the interfaces cannot be
+    /// listed, or if the thread cannot be started. A failed update keeps the old addresses.
     pub fn watch(self) -> io::Result<SharedAddresses> {
         let mut file = match AddressFile::read(&self.host_dir) {
             // A user who is not the daemon's runs a workload in the foreground.

@@ -87,6 +87,9 @@ impl FileSession {
     }
 
     /// Sends the queued requests, and returns the next response.
+    ///
+    /// Fails if the connection fails, if the session has ended, or if the guest responds while queued requests still
+    /// wait to be sent. Otherwise a failed request is returned as `FileResponse::Failed`.
     pub fn receive(&mut self) -> Result<FileResponse> {
         self.flush(1)?;
         loop {
@@ -98,6 +101,8 @@ impl FileSession {
     }
 
     /// Returns `None` if the file does not exist.
+    ///
+    /// Fails as [`Self::receive`] does, or if the guest reports an error other than `ENOENT`.
     pub fn stat(&mut self, path: &str, follows: bool) -> Result<Option<FileEntry>> {
         self.send(&FileRequest::Stat { path: path.into(), follows })?;
         match self.receive()? {
@@ -110,6 +115,8 @@ impl FileSession {
     }
 
     /// Waits until the guest has carried out all requests.
+    ///
+    /// Fails as [`Self::receive`] does, or with the error of a request that has failed.
     pub fn finish(&mut self) -> Result<()> {
         self.send(&FileRequest::Finish)?;
         match self.receive()? {
@@ -119,6 +126,9 @@ impl FileSession {
     }
 
     /// Receives the data of a regular file.
+    ///
+    /// Fails as [`Self::receive`] does, if the guest reports an error or sends more than `size` bytes, or if `to`
+    /// cannot be written.
     pub fn receive_data(&mut self, mut size: u64, to: &mut dyn Write) -> Result<()> {
         while size > 0 {
             let bytes = match self.receive()? {

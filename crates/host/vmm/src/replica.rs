@@ -59,6 +59,9 @@ impl Replica {
     ///
     /// The call serves the API on `host.socket` and handles SIGINT, SIGTERM and SIGHUP, and its threads live until the
     /// process exits: call it once per process.
+    ///
+    /// Fails if `spec` is invalid, if the replica cannot start or join its primary, or if a recording cannot be
+    /// finished. Any other end of a running replica is reported in the [`ReplicaExit`].
     pub fn run(spec: Spec, role: StartAs, host: HostSettings) -> Result<ReplicaExit> {
         spec.validate().map_err(pollux_api::Error::from)?;
         if matches!(role, StartAs::Recorder { .. }) {

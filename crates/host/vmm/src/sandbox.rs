@@ -84,6 +84,10 @@ pub enum SandboxScope {
 }
 
 /// Enters the sandbox irreversibly. `file` is the output file, which must not exist yet.
+///
+/// Fails if the directory of `file` cannot be opened, if the Landlock rules cannot be applied, or if the seccomp
+/// filter cannot be built. A kernel without Landlock is no error, and a filter that cannot be installed only causes a
+/// warning.
 pub fn enter(scope: SandboxScope, file: Option<&Path>) -> Result<()> {
     restrict_files(file).context("cannot restrict file access")?;
     restrict_syscalls(scope, if file.is_some() { &WRITE_SYSCALLS } else { &[] }).context("cannot restrict syscalls")

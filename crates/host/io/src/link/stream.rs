@@ -31,6 +31,8 @@ pub trait ReadHalf: Send + Debug {
     fn read(&mut self, buffer: &mut [u8], timeout: Option<Duration>) -> io::Result<usize>;
 
     /// Returns a descriptor that is readable when the stream is. From now on, the timeout of each read must be zero.
+    ///
+    /// Fails with `Unsupported` if the stream has no descriptor, or if that cannot be duplicated or configured.
     fn start_polling(&mut self) -> io::Result<OwnedFd> {
         Err(io::ErrorKind::Unsupported.into())
     }
@@ -40,6 +42,8 @@ pub trait ReadHalf: Send + Debug {
 
     /// If enabled, the connection fails within seconds after the peer's host dies, while an idle peer is
     /// still tolerated. The peer must then also read its input within seconds.
+    ///
+    /// Fails as `setsockopt(2)` does.
     fn set_fast_keepalive(&mut self, _enabled: bool) -> io::Result<()> {
         Ok(())
     }
@@ -52,9 +56,13 @@ pub trait WriteHalf: Send + Debug {
     fn write(&mut self, bytes: &[u8], timeout: Duration) -> io::Result<usize>;
 
     /// Writes as many bytes as fit without blocking. May return 0.
+    ///
+    /// Fails if the connection is broken. A full buffer is not an error.
     fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize>;
 
     /// Passes internally buffered bytes to the kernel without blocking. Returns true if none remain.
+    ///
+    /// Fails if the connection is broken. A full buffer is not an error.
     fn flush(&mut self) -> io::Result<bool> {
         Ok(true)
     }
@@ -67,6 +75,8 @@ pub trait WriteHalf: Send + Debug {
 /// A connection that can carry a link.
 pub trait Stream {
     /// Splits the connection into its two halves.
+    ///
+    /// Fails if the socket cannot be configured or duplicated.
     fn into_halves(self) -> io::Result<(Box<dyn WriteHalf>, Box<dyn ReadHalf>)>;
 
     /// Returns a value that only the two ends of this connection know, so that authentication that includes

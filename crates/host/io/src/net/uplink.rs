@@ -50,6 +50,9 @@ impl fmt::Display for Uplink {
 impl Uplink {
     /// Returns the device, or why no frame can leave the host through it. `bridge_port` caches the index of a bridge's
     /// working port between calls.
+    ///
+    /// Fails if the device is missing, is down or has no carrier, or if a bridge is required and it is none or has no
+    /// working port.
     pub fn check(&self, bridge_port: &mut Option<u32>) -> Result<Link, String> {
         let link = find(&self.device)?;
         match self.mode {

@@ -32,12 +32,18 @@ struct InterfaceRequest {
 
 /// Opens the TAP device `name`, creating it if it is missing and the caller has permission. Each read or
 /// write transfers one frame.
+///
+/// Fails with `InvalidInput` for an invalid name, if `/dev/net/tun` cannot be opened, or with the error of
+/// `TUNSETIFF`.
 pub fn open(name: &str) -> io::Result<File> {
     open_tap(name, 0)
 }
 
 /// Opens a TAP device, or the macvtap device with `macvtap_index`, without blocking and with a header before each frame.
 /// With `has_offloads`, the kernel passes TCP frames of up to 64 KiB, and frames without checksums.
+///
+/// Fails as [`open`] does, if the macvtap device's node cannot be found, created or opened, or if the kernel rejects
+/// the header size or the offloads.
 pub fn open_for_guest(name: &str, macvtap_index: Option<u32>, has_offloads: bool) -> io::Result<File> {
     let file = macvtap_index.map_or_else(|| open_tap(name, IFF_VNET_HDR), |index| open_macvtap(name, index))?;
     // A persistent device keeps both settings from its last user.

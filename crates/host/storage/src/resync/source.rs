@@ -99,6 +99,8 @@ pub struct ResyncSource {
 
 impl ResyncSource {
     /// Starts a resync of `disks`.
+    ///
+    /// Fails with `DiskClosed` if a disk is no longer served, and with `Protocol` if there are no random bytes.
     pub fn new(disks: Vec<WriteTracker>) -> Result<Self, ResyncError> {
         let rng_error = |_| ResyncError::Protocol("cannot read random bytes");
         let seed = u64::from_le_bytes(random_bytes().map_err(rng_error)?);
@@ -194,6 +196,10 @@ impl ResyncSource {
     }
 
     /// Returns the next action. Reads the disks, and may block on them.
+    ///
+    /// Fails with `PeerTimeout` if the target does not respond, with `Read` or `DiskClosed` if a disk cannot be read,
+    /// with `TooSlow` if the guest writes faster than the copy proceeds, and with `NotConverged` if a disk's snapshot
+    /// starts during the comparison.
     pub fn poll(&mut self) -> Result<SourceAction, ResyncError> {
         let is_pending =
             matches!(self.phase, Phase::AwaitingTargetStates | Phase::AwaitingAck) || self.pending_frames > 0;
@@ -297,6 +303,9 @@ impl ResyncSource {
     }
 
     /// Handles a frame from the target.
+    ///
+    /// Fails with `Peer` if the target reports a failure, with `Frame` or `Protocol` if the frame is invalid or
+    /// unexpected, and with `Read` or `DiskClosed` if a disk cannot be read.
     pub fn handle_frame(&mut self, frame: &[u8]) -> Result<(), ResyncError> {
         self.response_timer.reset();
         match (ResyncMessage::decode(frame)?, self.phase) {

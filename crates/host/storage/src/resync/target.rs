@@ -306,6 +306,11 @@ impl ResyncTarget {
     }
 
     /// Handles a frame from the source. Writes to the disks, and may block on them.
+    ///
+    /// Fails with `Peer` if the source reports a failure, with `Frame` or `Protocol` if the frame is invalid or
+    /// unexpected, with `DiskMismatch`, `MustKeep` or `NoSpace` if an image cannot take the source's content, or with
+    /// the error of an image, its label or its undo log. Every error except `Peer` also queues a frame that tells the
+    /// source.
     pub fn handle_frame(&mut self, frame: &[u8]) -> Result<(), ResyncError> {
         let result = ResyncMessage::decode(frame).map_err(ResyncError::from).and_then(|frame| self.handle(frame));
         if let Err(error) = &result

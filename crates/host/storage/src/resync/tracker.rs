@@ -116,6 +116,8 @@ impl WriteTracker {
     }
 
     /// Starts to count the flushes of a VM's disk, which are its commit number. See [`crate::commit`].
+    ///
+    /// Fails if the counter's file cannot be opened or initialized.
     pub fn enable_flush_counter(&self) -> io::Result<()> {
         self.image().map_or(Ok(()), |image| image.enable_flush_counter())
     }

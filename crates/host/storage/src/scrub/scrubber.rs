@@ -64,6 +64,8 @@ pub struct Scrubber {
 
 impl Scrubber {
     /// Starts the threads for `volumes`, each of which is given with its mount point.
+    ///
+    /// Fails if a thread cannot be started.
     pub fn spawn(volumes: Vec<(WriteTracker, String)>) -> io::Result<Self> {
         let (frames, inbox) = sync_channel::<Vec<u8>>(MAX_QUEUED_FRAMES);
         let (outbox, actions) = channel();

@@ -83,6 +83,9 @@ fn encode_xattrs(xattrs: &Xattrs) -> BTreeMap<String, Vec<u8>> {
 
 impl Volume {
     /// Writes inode `id` as `name`, and everything below it, as a tar archive. Holes are written as zeros.
+    ///
+    /// Fails if `to` cannot be written, or with a wrapped [`VolumeError`] if a file is damaged or unreadable, or the
+    /// read is cancelled. `to` then has only a part of the files.
     pub fn export(&self, id: u64, name: &Path, to: impl Write) -> io::Result<()> {
         let mut archive = tar::Builder::new(to);
         let mut link_counts = BTreeMap::<u64, u64>::new();
@@ -141,6 +144,9 @@ pub(super) fn append_entry(
 }
 
 /// Creates an image from a tar archive, which errors call `name`.
+///
+/// Fails with `Size` for an invalid capacity, with `Full` if the files do not fit, and with `File` if the archive is
+/// invalid or truncated, or after an I/O error. It leaves no partial image.
 pub fn import(image: &Path, capacity: Capacity, archive: impl Read, name: &Path) -> Result<()> {
     build(image, capacity, |builder| {
         builder.set_inode(ROOT, implicit_directory(), Xattrs::new(), name)?;

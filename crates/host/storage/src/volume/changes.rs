@@ -128,6 +128,8 @@ fn receive_checksums(from: &mut dyn BufRead, max_count: usize) -> io::Result<BTr
 
 /// Sends `file` to the [`OldCopy`] with this `seed`. An I/O error, or one of `check`, which runs after each read, leaves the
 /// transfer incomplete.
+///
+/// Also fails if `from` ends or has an unexpected message before the last checksum.
 pub fn send_changes(
     file: &File,
     seed: u64,

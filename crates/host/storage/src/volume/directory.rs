@@ -19,6 +19,9 @@ use std::time::{Duration, SystemTime};
 const MAX_XATTR_BYTES: usize = 64 << 10;
 
 /// Creates an image with a capacity in bytes, optionally filled from the host directory `from`.
+///
+/// Fails with `Size` for an invalid capacity, with `Full` if the files do not fit, and with `File` if a file cannot be
+/// read or stored. It leaves no partial image.
 pub fn create(image: &Path, capacity: u64, from: Option<&Path>) -> Result<()> {
     build(image, Capacity::Fixed(capacity), |builder| {
         from.map_or(Ok(()), |from| add(builder, &from.join(""), ROOT, &mut BTreeMap::new()))
@@ -105,6 +108,9 @@ pub struct CopySummary {
 
 impl Volume {
     /// Copies inode `id` to the host path `to`, which must not exist unless both are directories.
+    ///
+    /// Fails with `File` if a path exists or after an I/O error, with `DamagedFile` for damaged data unless the volume
+    /// was salvaged, and with `Cancelled`. The files that were already copied remain.
     pub fn copy_to(&self, id: u64, to: &Path) -> Result<CopySummary> {
         let mut summary = CopySummary::default();
         let mut files = BTreeMap::new();

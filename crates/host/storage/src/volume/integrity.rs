@@ -23,6 +23,8 @@ impl BadBlock {
 
 impl Volume {
     /// Like [`Volume::open`]. If the file system allows it, reads bypass the page cache, which would hide damage.
+    ///
+    /// Fails as [`Volume::open`] does.
     pub fn open_uncached(path: &Path) -> Result<Self> {
         let direct = File::options().read(true).custom_flags(OFlags::DIRECT.bits() as i32).open(path);
         let file = direct.or_else(|_| File::open(path)).map_err(file_error(path))?;

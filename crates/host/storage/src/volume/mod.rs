@@ -156,6 +156,9 @@ pub struct Volume {
 
 impl Volume {
     /// Reads the metadata of an image.
+    ///
+    /// Fails with `Damaged` if the file is not an intact volume, with `NewerVersion` if a newer Pollux has written it,
+    /// and with `File` if it cannot be read or keeps changing.
     pub fn open(path: &Path) -> Result<Self> {
         Self::read_metadata(path, File::open(path).map_err(file_error(path))?, VolumeReader::new)
     }
@@ -204,6 +207,8 @@ impl Volume {
     }
 
     /// Reads the metadata as it was before any damage. Copies then include damaged data.
+    ///
+    /// Fails only with `File`, if the image cannot be opened or read.
     pub fn salvage(path: &Path) -> Result<Self> {
         let file = File::open(path).map_err(file_error(path))?;
         Ok(Self {
@@ -330,6 +335,9 @@ impl Volume {
 }
 
 /// Reads all data of an image that no workload uses. Returns each damaged file with the offset of its first bad block.
+///
+/// Fails with `File` if a workload uses the image or a read fails, with `Image` if it cannot be opened or recovered
+/// from an interrupted resync, or as [`Volume::open`] does.
 pub fn find_damage(image: &Path) -> Result<Vec<(PathBuf, u64)>> {
     let _lock = lock(image, true)?;
     let volume = Volume::open(image)?;
@@ -389,6 +397,9 @@ pub fn read_capacity(path: &Path) -> Option<u64> {
 }
 
 /// Changes the capacity of an image that no workload uses, in bytes. An interruption leaves the old one.
+///
+/// Fails with `File` if a workload uses the image or a write fails, with `Image` if it cannot be opened or recovered
+/// from an interrupted resync, or as [`Volume::open`] and [`Volume::resized`] do.
 pub fn resize(path: &Path, capacity: u64) -> Result<()> {
     let image = lock(path, false)?;
     let volume = Volume::open(path)?;
@@ -405,6 +416,9 @@ pub fn resize(path: &Path, capacity: u64) -> Result<()> {
 
 /// Renames the synced image `new` over an image that no workload uses. The label stays, with a new branch that
 /// supersedes the old content on all hosts.
+///
+/// Fails with `Image` if the old image cannot be opened or recovered from an interrupted resync, and with `File` if a
+/// workload uses it, or if the label or the rename fails. A failed rename leaves the old content with the new label.
 pub fn replace(path: &Path, new: &Path) -> Result<()> {
     let _lock = lock(path, false)?;
     let label_error = |error| file_error(path)(io::Error::other(error));
@@ -418,6 +432,10 @@ pub fn replace(path: &Path, new: &Path) -> Result<()> {
 }
 
 /// Removes an image that no workload uses, with its label and dirty map. Refuses any other kind of file.
+///
+/// Fails with `File` if a workload uses the image, if it is not a volume or if it cannot be removed, with
+/// `NewerVersion` if a newer Pollux has written it, and with `Image` if it cannot be opened or recovered from an
+/// interrupted resync.
 pub fn remove(path: &Path) -> Result<()> {
     let _lock = lock(path, false)?;
     match Volume::open(path) {

@@ -87,6 +87,8 @@ impl ApiResponse {
     }
 
     /// Like [`ApiResponse::check`], and parses the body.
+    ///
+    /// Fails with `Refused` unless the request has succeeded, and with `InvalidResponse` if the body is not a `T`.
     pub fn parse<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
         self.check()?;
         Ok(serde_json::from_slice(&self.body)?)
@@ -197,6 +199,8 @@ fn receive(mut response: http::Response<ureq::Body>) -> Result<ApiResponse, ApiE
 impl ApiClient {
     /// `server` is `HOST:PORT`, and the directory `credentials` has the files `token` and `ca.crt`. The token is read for
     /// each request.
+    ///
+    /// Fails with `File` if `ca.crt` cannot be read or has no certificate.
     pub fn new(server: &str, credentials: &Path) -> Result<Self, ApiError> {
         let agent = Mutex::new(new_agent(credentials)?);
         Ok(Self(Arc::new(Shared { server: server.into(), credentials: credentials.into(), agent })))
@@ -232,6 +236,9 @@ impl ApiClient {
     }
 
     /// Sends a request, and returns the first response within three seconds. `path` may end with a query.
+    ///
+    /// Fails with `File` if the credentials cannot be read, and with `NoResponse` if no response arrives, in which
+    /// case the request may have been applied. A response with an error status is `Ok`.
     pub fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<ApiResponse, ApiError> {
         self.send_hedged(&self.build(method, path, body)?, &HEDGE_DELAYS)
     }
@@ -266,12 +273,16 @@ impl ApiClient {
     }
 
     /// Reads an object. Returns `None` if it does not exist.
+    ///
+    /// Fails as [`ApiClient::request`] and [`ApiResponse::parse`] do.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, ApiError> {
         let response = self.request(Method::Get, path, None)?;
         if response.is_not_found() { Ok(None) } else { response.parse().map(Some) }
     }
 
     /// Reads the current objects of `selection`, the path of a collection with a query.
+    ///
+    /// Fails as [`ApiClient::request`] and [`ApiResponse::parse`] do.
     pub fn list<T: DeserializeOwned>(&self, selection: &str) -> Result<ObjectList<T>, ApiError> {
         self.read_list(selection, &HEDGE_DELAYS)
     }
@@ -300,6 +311,10 @@ impl ApiClient {
 
     /// Passes each change of `selection` after `resource_version` to `on_event`, until that returns false. After an
     /// error, the caller must list the objects again.
+    ///
+    /// Fails with `NoResponse` if the connection fails or the server reports an error in the watch or ends it at once,
+    /// with `Refused` for an error status, with `InvalidResponse` for an invalid event, and with `File` if the
+    /// credentials cannot be read.
     pub fn watch<T: DeserializeOwned>(
         &self,
         selection: &str,

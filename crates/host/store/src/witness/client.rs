@@ -28,6 +28,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Sets up the client side of a witness connection, in plain text or with mutual authentication.
 pub trait Connector: Send + Sync + fmt::Debug {
     /// Performs the transport handshake and returns the stream for requests.
+    ///
+    /// Fails if the connection fails, or if either side does not accept the other.
     fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn ReadWrite>>;
 }
 
@@ -120,6 +122,9 @@ impl Hint for WitnessError {
 
 impl WitnessClient {
     /// Connects to the witness at `address` (`HOST:PORT`).
+    ///
+    /// Fails with `Unreachable` if the connection or the handshake fails, or if the server is not a witness of a
+    /// compatible version.
     pub fn open(address: &str, connector: Arc<dyn Connector>) -> Result<Self, WitnessError> {
         let mut witness =
             Self { address: address.into(), connector, id: ArbiterId::default(), connection: Mutex::default() };

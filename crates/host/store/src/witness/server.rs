@@ -41,6 +41,8 @@ impl<T: Read + Write + Send> ReadWrite for T {}
 /// Sets up the server side of a witness connection, in plain text or with mutual authentication.
 pub trait Acceptor: Send + Sync {
     /// Authenticates the client and returns the stream for requests.
+    ///
+    /// Fails if the connection fails, if the client is not admitted, or if it has only redeemed a token.
     fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn ReadWrite>>;
 
     /// Returns how long an authentication is valid. The client must then reconnect, which fails if its key
@@ -61,6 +63,8 @@ impl Acceptor for PlainAcceptor {
 }
 
 /// Serves `store` to the clients that `acceptor` admits, until the process exits.
+///
+/// Fails only at the start, if the store's ID file cannot be examined or the sweeper thread cannot be started.
 pub fn serve(listener: &TcpListener, store: &DirectoryStore, acceptor: Arc<dyn Acceptor>) -> io::Result<()> {
     let grace = GracePeriod::start(store, Instant::now())?;
     let sweeper_store = store.clone();
@@ -137,6 +141,8 @@ fn serve_connection(
 }
 
 /// Handles one encoded request, which may be arbitrary bytes. For fuzzing.
+///
+/// Fails if `bytes` are not a complete, valid request. An error of the store is a response.
 #[doc(hidden)]
 pub fn handle_request_bytes(store: &mut DirectoryStore, bytes: &[u8]) -> io::Result<Vec<u8>> {
     let request: Request = receive(&mut &bytes[..], MAX_REQUEST_BYTES)?;

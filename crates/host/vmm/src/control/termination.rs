@@ -40,6 +40,8 @@ pub struct Cancellation {
 
 impl Cancellation {
     /// Handles the signals for the rest of the process. A second signal exits at once.
+    ///
+    /// Fails if the handlers cannot be installed, or if their thread cannot be started.
     pub fn on_signals() -> Result<Self> {
         let (events, inbox) = inbox();
         handle_signals(events.clone(), None)?;

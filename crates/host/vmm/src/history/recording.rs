@@ -36,11 +36,16 @@ pub struct RecordingReader {
 
 impl RecordingReader {
     /// Opens a recording, and passes its initial snapshot to `consume` in chunks.
+    ///
+    /// Fails if the file cannot be opened, or as [`Self::from_file`] does.
     pub fn open(path: &PathBuf, consume: impl FnMut(&[u8]) -> Result<()>) -> Result<Self> {
         Self::from_file(open(path)?, path, consume)
     }
 
     /// Like [`Self::open`], for an open file that may have been unlinked.
+    ///
+    /// Fails if the file cannot be read, is not a recording, or is damaged or ends before the end of its snapshot, if
+    /// the snapshot is larger than 65 GiB, or with the error of `consume`.
     pub fn from_file(file: File, path: &Path, mut consume: impl FnMut(&[u8]) -> Result<()>) -> Result<Self> {
         let mut log =
             Self { file, reader: LogReader::new(), records: VecDeque::new(), path: path.to_owned(), offset: 0 };
@@ -98,6 +103,9 @@ impl RecordingReader {
         }
     }
 
+    /// Returns the next record, or `None` at the end of the file.
+    ///
+    /// Fails if the file cannot be read or is corrupt.
     pub fn next_record(&mut self) -> Result<Option<Record>> {
         while self.records.is_empty() {
             match self.poll()? {
@@ -109,17 +117,24 @@ impl RecordingReader {
         Ok(self.records.pop_front())
     }
 
+    /// Returns how the file ends. Call this after the last record.
+    ///
+    /// Fails as [`LogReader::finish`] does.
     pub fn end(&self) -> Result<LogEnd> {
         self.reader.finish().with_context(|| self.path.display().to_string())
     }
 }
 
 /// Opens a recording file.
+///
+/// Fails as `open(2)` does, with the path in the message.
 pub fn open(path: &PathBuf) -> Result<File> {
     File::open(path).with_context(|| format!("cannot open the recording {}", path.display()))
 }
 
 /// Returns the first bytes of a recording's snapshot, which identify the kind of machine.
+///
+/// Fails if the file cannot be read, is not a recording, or is corrupt at its start.
 pub fn snapshot_prefix(path: &PathBuf) -> Result<Vec<u8>> {
     let mut log = RecordingReader {
         file: File::open(path)?,
@@ -173,6 +188,8 @@ impl RecordSource for RecordingReader {
 }
 
 /// Returns whether the file is a machine snapshot.
+///
+/// Fails if the file cannot be read, or is shorter than a snapshot's magic number.
 pub fn is_snapshot(path: &Path) -> Result<bool> {
     let mut prefix = [0; pollux_codec::snapshot::MAGIC.len()];
     let read = File::open(path).and_then(|mut file| file.read_exact(&mut prefix));
@@ -182,6 +199,9 @@ pub fn is_snapshot(path: &Path) -> Result<bool> {
 
 /// Opens a RISC-V recording for reverse debugging, positioned at its start. The timeline's snapshots may use
 /// `memory` bytes. A snapshot file yields a timeline of one instant.
+///
+/// Fails if the file cannot be read, is damaged, or holds another kind of machine, or if the requested engine is not
+/// available.
 pub fn timeline(path: &PathBuf, memory: u64, engine_choice: Option<Engine>) -> Result<Timeline<RecordingReader>> {
     // Read errors are reported below.
     let prefix = snapshot_prefix(path).unwrap_or_default();
@@ -201,6 +221,8 @@ pub fn timeline(path: &PathBuf, memory: u64, engine_choice: Option<Engine>) -> R
 }
 
 /// Returns a timeline with one instant: the current state of a running workload.
+///
+/// Fails if the workload is not a RISC-V VM, if the requested engine is not available, or as [`copy_machine`] does.
 pub fn timeline_of_workload(
     workload: &WorkloadClient,
     engine_choice: Option<Engine>,
@@ -210,6 +232,8 @@ pub fn timeline_of_workload(
 }
 
 /// Copies the machine of a running workload, without its disks.
+///
+/// Fails as [`InspectClient::open`] does, if the session ends early, or if the snapshot is not one of an `M`.
 pub fn copy_machine<M: Restore>(workload: &WorkloadClient) -> Result<M> {
     let mut client = InspectClient::open(workload)?;
     let mut builder = M::builder(Box::new(HeapMemory));
@@ -233,6 +257,8 @@ fn new_timeline(
 }
 
 /// Seeks to the instruction count `at`, or to the end of the recording if it is `None`.
+///
+/// Fails if `at` is outside the recording, or as [`Timeline::seek`] does.
 pub fn seek_to(timeline: &mut Timeline<RecordingReader>, at: Option<u64>) -> Result<()> {
     let stop_reason = timeline.seek(Icount(at.unwrap_or(u64::MAX)))?;
     ensure!(

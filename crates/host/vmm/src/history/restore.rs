@@ -124,6 +124,9 @@ impl State {
 }
 
 /// Restores the workload. A failure removes the new directory.
+///
+/// Fails if the snapshot cannot be loaded or its machine is not deterministic, if the instant is before the snapshot
+/// or the recordings do not reach it, if the directory exists or cannot be written, or after `cancel`.
 pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Restored> {
     let spec_path = options.snapshot.join(snapshot::SPEC_FILE);
     let mut spec = SpecFile::read(&spec_path)?.parse()?;

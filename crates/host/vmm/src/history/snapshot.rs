@@ -68,6 +68,8 @@ impl SnapshotOptions {
 
 /// Copies `workload` into `directory`, which must not exist, and returns the instruction count at which the snapshot
 /// was taken. A failure removes the directory.
+///
+/// Fails if the directory cannot be created or written, or as [`copy_disks`] does.
 pub fn create(
     workload: &WorkloadClient,
     directory: &Path,
@@ -131,6 +133,9 @@ pub fn create_in_child(route: PrimaryRoute<'_>, workload: &str, directory: &Path
 }
 
 /// Copies the disks of `workload`, as of one instant, into the empty `directory`. [`disk_name`] gives their names.
+///
+/// Fails with `Unsupported` if the workload has a shared disk, if the primary cannot be reached, refuses or does not
+/// connect in time, if the transfer fails, or after `cancel`. The directory may then have incomplete images.
 pub fn copy_disks(
     workload: &WorkloadClient,
     directory: &Path,

@@ -15,6 +15,8 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(30);
 
 impl SystemIo {
     /// Connects `nic` to `target`. Of two ports of one NIC, the first that carries a frame sends it.
+    ///
+    /// Fails as [`NetPort::open`] does.
     pub fn add_net(&mut self, nic: Nic, target: &NetTarget, addressing: Addressing) -> Result<&mut NetPort, NetError> {
         let port = NetPort::open(target, addressing, nic, self.sender(), self.event_fds().nic)?;
         let index = self.poller.nets.len();

@@ -4,6 +4,9 @@ use super::GATHER_BYTES;
 use pollux_api::{Connection, Error, InspectSnapshotInfo, ReplicaRequest, Response, StreamRequest, WorkloadClient};
 
 /// The observer's end of a session.
+///
+/// A call fails with `Unreachable` if the connection is closed or times out, with the error that the replica or the
+/// daemon returns, and with `Failed` if the response is not of the expected kind.
 #[derive(Debug)]
 pub struct InspectClient {
     connection: Connection,
@@ -13,16 +16,22 @@ pub struct InspectClient {
 
 impl InspectClient {
     /// Opens a session on a new snapshot of `workload`.
+    ///
+    /// Fails as described at [`InspectClient`].
     pub fn open(workload: &WorkloadClient) -> Result<Self, Error> {
         Self::wait_for_start(workload.open(ReplicaRequest::Inspect)?)
     }
 
     /// Opens a session for an observer: on a snapshot of a VM, or with the library OS of a native workload.
+    ///
+    /// Fails as described at [`InspectClient`].
     pub fn observe(workload: &WorkloadClient) -> Result<Self, Error> {
         Self::wait_for_start(workload.open(ReplicaRequest::Observe { at_exit: false })?)
     }
 
     /// Waits until a requested session starts, given the result of [`WorkloadClient::open`].
+    ///
+    /// Fails as described at [`InspectClient`].
     pub fn wait_for_start((mut response, mut connection): (Response, Connection)) -> Result<Self, Error> {
         loop {
             match response {
@@ -39,6 +48,8 @@ impl InspectClient {
     }
 
     /// Returns the untrusted response of a native workload to an encoded `pollux_view::Query`.
+    ///
+    /// Fails as described at [`InspectClient`].
     pub fn query(&mut self, query: Vec<u8>) -> Result<Vec<u8>, Error> {
         self.request_bytes(&StreamRequest::Query(query)).map(Option::unwrap_or_default)
     }
@@ -61,21 +72,29 @@ impl InspectClient {
 
     /// Copies at most [`super::MAX_READ_BYTES`] bytes of guest physical memory. Returns false if part of the range
     /// is not RAM.
+    ///
+    /// Fails as described at [`InspectClient`].
     pub fn read(&mut self, address: u64, to: &mut [u8]) -> Result<bool, Error> {
         self.read_into(&StreamRequest::Read { address, length: to.len() as u32 }, to)
     }
 
     /// Like [`InspectClient::read`], for up to [`super::MAX_GATHER_ADDRESSES`] small ranges.
+    ///
+    /// Fails as described at [`InspectClient`].
     pub fn gather(&mut self, addresses: &[u64], to: &mut [[u8; GATHER_BYTES]]) -> Result<bool, Error> {
         self.read_into(&StreamRequest::Gather(addresses.into()), to.as_flattened_mut())
     }
 
     /// Returns the next chunk of the serialized snapshot, which may be empty, or `None` after the last one.
+    ///
+    /// Fails as described at [`InspectClient`].
     pub fn next_snapshot_chunk(&mut self) -> Result<Option<Vec<u8>>, Error> {
         self.request_bytes(&StreamRequest::Snapshot)
     }
 
     /// Returns the first page at or after `from` that starts with `text`.
+    ///
+    /// Fails as described at [`InspectClient`].
     pub fn find(&mut self, from: u64, text: &str) -> Result<Option<u64>, Error> {
         self.connection.send(&StreamRequest::Find { from, text: text.into() }, &[])?;
         match self.connection.receive()?.0 {

@@ -191,6 +191,9 @@ impl Checker<'_> {
 }
 
 /// Checks the programs that a native workload would run. It opens no volume and no network.
+///
+/// Fails if the workload is not native, if its root file system or configuration cannot be loaded, or if a program
+/// cannot be read. A missing program is part of the report.
 pub fn check(spec: &Spec) -> Result<Report> {
     let Machine::Native(native) = &spec.machine else {
         bail!("cannot check {}: it is not a native workload", spec.name)

@@ -6,6 +6,8 @@ use pollux_jit::{CODE_BYTES, Jit};
 
 /// Creates the requested engine. Returns `None` for the interpreter. The default is the JIT on hosts that
 /// support it.
+///
+/// Fails only if the JIT is explicitly requested and cannot be created.
 pub fn create(requested: Option<Engine>) -> Result<Option<Box<dyn pollux_riscv::engine::Engine>>> {
     if requested == Some(Engine::Interpreter) {
         return Ok(None);

@@ -53,6 +53,8 @@ pub trait GuestProcess {
     /// See [`pollux_native::NativeMachine::request_upgrade`].
     fn request_upgrade(&mut self, runner: Option<pollux_native::runner::Runner>);
     /// Advances that request, and returns its result once.
+    ///
+    /// An error says why the guest has kept its runner.
     fn poll_upgrade(&mut self) -> Option<pollux_native::UpgradeResult>;
     /// Returns the CPU time, the memory and the threads of the guest.
     fn usage(&self) -> pollux_api::ResourceUsage;
@@ -85,8 +87,12 @@ pub trait GuestProcess {
 /// The bytes are valid only if the machine keeps the snapshot until the last one has been read.
 pub trait SnapshotReader: Send {
     /// Processes up to `max_pages` more pages, and returns the total size in bytes once it is known.
+    ///
+    /// Fails if the guest's memory or its root image cannot be read.
     fn compute_size(&mut self, max_pages: usize) -> std::io::Result<Option<u64>>;
     /// Appends up to `max_pages` pages to `out`. Returns `false` at the end.
+    ///
+    /// Fails if the guest's memory or its root image cannot be read.
     fn read(&mut self, max_pages: usize, out: &mut Vec<u8>) -> std::io::Result<bool>;
 }
 
@@ -101,14 +107,22 @@ pub trait StallProbe: Send {
 /// Creates machines; implemented by each machine type's config.
 pub trait MachineFactory {
     /// Checks that this host supports the type of machine, and confines the replica's process if the type needs that.
+    ///
+    /// Fails with `Unsupported` if a VM needs KVM and this process cannot use it, or if the process cannot be
+    /// confined.
     fn prepare_process(&self, _spec: &Spec, _host: &HostSettings) -> Result<()> {
         Ok(())
     }
 
     /// Creates the missing disk images of the specification, where the type of machine allows that.
+    ///
+    /// Fails if a VM's image is missing, or if a volume cannot be created or is not intact.
     fn create_disks(&self) -> Result<()>;
     /// Builds the machine in its initial state. `disk_bytes` has the size of each disk, by slot. `common_cpu` is
     /// [`HostSettings::common_cpu`].
+    ///
+    /// Fails if a boot file or the snapshot cannot be read or does not fit `spec`, or if this host cannot create the
+    /// machine.
     fn boot(
         &self,
         spec: &Spec,
@@ -116,6 +130,8 @@ pub trait MachineFactory {
         common_cpu: Option<&pollux_types::CpuFeatures>,
     ) -> Result<AnyMachine>;
     /// Returns a builder that restores the machine from the snapshot that a primary sends.
+    ///
+    /// Fails with `Unsupported` for a VM on KVM if this host is not x86-64.
     fn builder(&self, spec: &Spec, memory: Box<dyn MemorySource>) -> Result<AnyBuilder>;
     /// Returns whether the machine has an exec agent, the service in the library OS that implements `pollux exec`.
     fn has_exec_agent(&self) -> bool;

@@ -17,6 +17,8 @@ use pollux_replica::Event;
 use pollux_types::{ConsoleId, SlotId};
 
 /// Checks that this process can run VMs on KVM.
+///
+/// Fails with `Unsupported` if `/dev/kvm` cannot be opened, does not work or lacks a capability.
 pub fn check_kvm() -> Result<(), Error> {
     let hint = "enable virtualisation and join the group kvm; native workloads and RISC-V VMs need no KVM";
     pollux_kvm::check_host().map_err(|error| Error::new(ErrorCode::Unsupported, error.to_string()).hint(hint))

@@ -13,6 +13,8 @@ fn unsupported() -> Error {
 }
 
 /// Checks that this process can run VMs on KVM.
+///
+/// Always fails with `Unsupported`, because this host is not x86-64.
 pub fn check_kvm() -> Result<(), Error> {
     Err(unsupported())
 }

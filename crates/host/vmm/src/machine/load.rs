@@ -26,6 +26,9 @@ fn snapshot_kind(path: &Path) -> MachineKind {
 }
 
 /// Restores a VM of either architecture from a snapshot file, for inspection. This needs no KVM.
+///
+/// Fails if the file cannot be read, is damaged or holds a native workload, and with `Unsupported` for an x86-64 VM on
+/// another architecture.
 pub fn load_vm(path: &Path) -> Result<AnyMachine> {
     match snapshot_kind(path) {
         MachineKind::Kvm => load_with(kvm::builder(Box::new(HeapMemory))?, path),
@@ -34,6 +37,9 @@ pub fn load_vm(path: &Path) -> Result<AnyMachine> {
 }
 
 /// Restores a RISC-V machine from a snapshot file.
+///
+/// Fails with `Unsupported` for a VM on KVM, with `Failed` for a native workload or an invalid snapshot, or if the
+/// file cannot be read.
 pub fn load_snapshot(path: &Path) -> Result<RiscvMachine> {
     let kind = snapshot_kind(path);
     require_replay(kind, &format!("use {}", path.display()))?;

@@ -52,6 +52,9 @@ pub struct PackedFiles {
 }
 
 /// Locks the disks at the absolute paths in `spec`, and packs its directories.
+///
+/// Fails if a disk is in use, is invalid or has changed since its snapshot, if a volume's directory is missing, or if
+/// a directory or a secret cannot be read or packed.
 pub fn pack_files(spec: &Spec) -> Result<PackedFiles> {
     snapshot_file::check_disks(spec)?;
     let mut disks = Vec::new();
@@ -69,6 +72,8 @@ pub fn pack_files(spec: &Spec) -> Result<PackedFiles> {
 }
 
 /// Creates a temporary directory that no other user can read.
+///
+/// Fails if the system's directory for temporary files does not exist or cannot be written.
 pub fn private_directory() -> Result<TempDir> {
     let directory = tempfile::Builder::new().prefix("pollux-").permissions(PermissionsExt::from_mode(0o700)).tempdir();
     directory.context("cannot create a temporary directory")

@@ -16,6 +16,9 @@ use std::sync::Arc;
 pub struct ReadOnlyDisks(Arc<BTreeMap<SlotId, File>>);
 
 impl ReadOnlyDisks {
+    /// Opens the image of each slot for reading.
+    ///
+    /// Fails if an image cannot be opened, and names it.
     pub fn open(paths: impl Iterator<Item = (SlotId, PathBuf)>) -> Result<Self> {
         let open = |(slot, path): (SlotId, PathBuf)| {
             Ok((slot, File::open(&path).with_context(|| format!("cannot open {}", path.display()))?))

@@ -17,6 +17,9 @@ pub const MACHINE_FILE: &str = "machine.snapshot";
 pub(crate) const CHECKSUMS_FILE: &str = "disks.sums";
 
 /// Restores a machine from a snapshot file.
+///
+/// Fails with `Failed` if the snapshot is invalid, or if the file cannot be read, is not a regular file or is larger
+/// than 65 GiB.
 pub fn load_machine<M: Restore>(path: &Path) -> Result<M> {
     load_with(M::builder(Box::new(HeapMemory)), path)
 }

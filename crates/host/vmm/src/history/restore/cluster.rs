@@ -30,6 +30,8 @@ fn is_file_name(name: &str) -> bool {
 }
 
 /// Lists a host's own history `directory`, with relative paths. A host that has had no replica lacks the directory.
+///
+/// Fails if the directory exists and cannot be read, or if a recording cannot be opened.
 pub fn list_part(directory: &Path, workload: &str) -> Result<HistoryListing> {
     let mut listing = spans::read(directory.try_exists()?.then(|| directory.into()).as_slice(), workload)?;
     let make_relative = |path: &mut PathBuf| {
@@ -42,6 +44,9 @@ pub fn list_part(directory: &Path, workload: &str) -> Result<HistoryListing> {
 }
 
 /// Opens a recording of `workload` in `directory`, or `SNAPSHOT/FILE`. Refuses all other paths, and symbolic links.
+///
+/// Fails with `NotFound` if `path` is not one of the workload, and with the error of `openat(2)` if the file is
+/// missing, is a symbolic link or cannot be opened.
 pub fn open_file(directory: &Path, workload: &str, path: &str) -> Result<File, Error> {
     let is_own = path.split('/').all(is_file_name)
         && match path.split_once('/') {
@@ -119,6 +124,9 @@ impl ClusterHistory {
     }
 
     /// Like [`super::restore`], after a download to a temporary directory beside the new one.
+    ///
+    /// Fails with `AlreadyExists` if the new directory exists, if the snapshot cannot be found or downloaded, or as
+    /// [`super::restore`] does. A recording that cannot be downloaded only causes a warning.
     pub fn restore(&self, options: &RestoreOptions, cancel: &Cancellation) -> Result<Restored> {
         let target = &options.directory;
         let mut options = options.clone();
@@ -214,6 +222,8 @@ fn needed<'a>(
 }
 
 /// Creates a directory in `parent` that only this user can read, and that is removed on drop.
+///
+/// Fails if `parent` does not exist or cannot be written.
 pub fn temporary_directory(parent: &Path) -> Result<tempfile::TempDir> {
     let created =
         tempfile::Builder::new().prefix(".pollux-").permissions(PermissionsExt::from_mode(0o700)).tempdir_in(parent);
@@ -221,6 +231,8 @@ pub fn temporary_directory(parent: &Path) -> Result<tempfile::TempDir> {
 }
 
 /// Creates the file `to` from a session in which a daemon sends one. A failure may leave a part of it.
+///
+/// Fails if `to` exists or cannot be written, if the transfer is incomplete, or after `cancel`.
 pub fn receive_download(mut connection: pollux_api::Connection, to: &Path, cancel: &Cancellation) -> Result<()> {
     let next = || cancel.check().map_err(|error| Error::from_chain(error.as_ref())).and_then(|()| connection.receive());
     let file = File::create_new(to)?;

@@ -31,6 +31,8 @@ pub(crate) fn read_index(snapshot: &Path) -> Result<SnapshotIndex> {
 }
 
 /// Returns the snapshots in `directories` and up to two levels below. Logs a warning for a damaged index.
+///
+/// Fails if one of `directories` cannot be read.
 pub fn snapshots(directories: &[PathBuf], name: Option<&str>) -> Result<Vec<(PathBuf, SnapshotIndex)>> {
     let mut found = Vec::new();
     for directory in recordings::paths(directories)?.into_iter().filter(|path| path.join(INDEX_FILE).exists()) {
@@ -85,6 +87,8 @@ pub fn of(HistoryListing { mut snapshots, recordings }: HistoryListing) -> Vec<S
 }
 
 /// Lists the snapshots in `directories` and up to two levels below, by workload and age. Reads all recordings.
+///
+/// Fails if one of `directories` cannot be read, or if a recording cannot be opened.
 pub fn list(directories: &[PathBuf], name: Option<&str>) -> Result<Vec<Span>> {
     let snapshots = snapshots(directories, name)?;
     let mut spans = Vec::new();
@@ -99,6 +103,8 @@ pub fn list(directories: &[PathBuf], name: Option<&str>) -> Result<Vec<Span>> {
 }
 
 /// Returns the latest of `snapshots` from before `at`.
+///
+/// Fails with `Failed` if there is none.
 pub fn latest_snapshot(snapshots: &[(PathBuf, SnapshotIndex)], at: RestorePoint) -> Result<PathBuf> {
     let is_earlier = |index: &SnapshotIndex| match at {
         RestorePoint::Icount(at) => index.icount <= at.0,
