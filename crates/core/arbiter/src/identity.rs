@@ -51,6 +51,9 @@ pub fn encode_marker(id: ArbiterId) -> Vec<u8> {
 }
 
 /// Decodes a stored marker. Accepts only the exact output of [`encode_marker`].
+///
+/// Fails with `Version` for another version's header, with `Malformed` if the header or the ID cannot be parsed, and
+/// with `Corrupt` for any other difference.
 pub fn decode_marker(bytes: &[u8]) -> Result<ArbiterId, ClaimError> {
     let text = core::str::from_utf8(bytes).map_err(|_| ClaimError::Malformed("not valid UTF-8"))?;
     let mut lines = text.split_terminator('\n');

@@ -71,19 +71,29 @@ pub struct StoreHealth {
 }
 
 /// A store of entries. Implemented for a directory, a witness, etcd and the API server of Kubernetes.
+///
+/// An operation fails if the store cannot be reached or refuses it. A write that has failed may still have been
+/// applied. A lost race is not an error, but [`WriteOutcome::Conflict`].
 pub trait KvStore {
     /// A failure that leaves the outcome unknown.
     type Error;
 
     /// Returns the entry for `key`, if it exists.
+    ///
+    /// Fails if the entry is corrupt, or as described at [`KvStore`].
     fn get(&mut self, key: &str) -> Result<Option<Entry>, Self::Error>;
 
     /// Returns the entries whose keys start with `prefix`, sorted by key, and the revision to pass to
     /// [`KvStore::wait`]. Skips corrupt entries, for which [`KvStore::get`] returns an error.
+    ///
+    /// Fails as described at [`KvStore`].
     fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, StoreRevision), Self::Error>;
 
     /// Sets `key` to `new_value` if the entry still equals `expected`. An `expected` of `None` requires that
     /// the entry does not exist. A `new_value` of `None` removes the entry.
+    ///
+    /// Fails if [`validate_entry`] rejects the key or the value, if the stored entry is corrupt, or as described at
+    /// [`KvStore`].
     fn compare_and_swap(
         &mut self,
         key: &str,
@@ -93,6 +103,8 @@ pub trait KvStore {
 
     /// Waits up to `timeout` for a change under `prefix` since `revision`, which a listing or an earlier wait has
     /// returned. Returns `revision` if nothing has changed, and otherwise the revision for the next wait.
+    ///
+    /// Fails as described at [`KvStore`]. The end of `timeout` is not an error.
     fn wait(&mut self, prefix: &str, revision: StoreRevision, timeout: Duration) -> Result<StoreRevision, Self::Error>;
 
     /// Returns whether each entry burdens a system that others share, so that a log should keep few.
@@ -101,6 +113,8 @@ pub trait KvStore {
     }
 
     /// Discards history that is no longer needed. Call it every few minutes on the same client.
+    ///
+    /// Fails as described at [`KvStore`].
     fn compact(&mut self) -> Result<(), Self::Error> {
         Ok(())
     }
@@ -111,16 +125,22 @@ pub trait KvStore {
     }
 
     /// Creates an entry if it does not exist.
+    ///
+    /// Fails as [`KvStore::compare_and_swap`] does.
     fn create(&mut self, key: &str, value: &[u8]) -> Result<WriteOutcome, Self::Error> {
         self.compare_and_swap(key, None, Some(value))
     }
 
     /// Replaces an entry if it is unchanged since it was read.
+    ///
+    /// Fails as [`KvStore::compare_and_swap`] does.
     fn replace(&mut self, expected: &Entry, value: &[u8]) -> Result<WriteOutcome, Self::Error> {
         self.compare_and_swap(&expected.key, Some(expected), Some(value))
     }
 
     /// Removes an entry if it is unchanged since it was read.
+    ///
+    /// Fails as [`KvStore::compare_and_swap`] does.
     fn remove(&mut self, expected: &Entry) -> Result<WriteOutcome, Self::Error> {
         self.compare_and_swap(&expected.key, Some(expected), None)
     }
@@ -141,6 +161,8 @@ pub enum EntryError {
 }
 
 /// Checks the length and the components of a key.
+///
+/// Fails with `KeyLength` if the key is too long, and with `Name` if a component is not a valid name.
 pub fn validate_key(key: &str) -> Result<(), EntryError> {
     if key.len() > MAX_KEY_BYTES {
         return Err(EntryError::KeyLength);
@@ -149,6 +171,8 @@ pub fn validate_key(key: &str) -> Result<(), EntryError> {
 }
 
 /// Checks a key and the length of its value.
+///
+/// Fails as [`validate_key`] does, and with `ValueLength` if the value is too long.
 pub fn validate_entry(key: &str, value: &[u8]) -> Result<(), EntryError> {
     validate_key(key)?;
     if value.len() > MAX_VALUE_BYTES { Err(EntryError::ValueLength(value.len())) } else { Ok(()) }

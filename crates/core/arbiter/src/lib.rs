@@ -155,6 +155,8 @@ pub struct HeldError {
 /// An error means that the outcome is unknown, not that the claim was denied. The claim may have been recorded, in
 /// which case a retry with the same claim wins. Only [`Decision::Lost`] means that another holder has the generation.
 /// Every implementation must pass the `conformance` suite, which the feature of that name enables.
+///
+/// An operation fails if the store cannot be reached or refuses it, or if a claim that it reads is damaged.
 pub trait Arbiter {
     /// A failure that leaves the outcome unknown.
     type Error;
@@ -164,9 +166,13 @@ pub trait Arbiter {
 
     /// Test-and-set: records the claim if its generation is free and its predecessor is in this store. Only
     /// [`Arbiter::claim`] makes a replica the primary.
+    ///
+    /// Fails as described at [`Arbiter`].
     fn record_claim(&mut self, requested: &Claim) -> Result<Decision, Self::Error>;
 
     /// Like [`Arbiter::record_claim`], but a generation that is so old that it may have been deleted is lost.
+    ///
+    /// Fails as described at [`Arbiter`].
     fn claim(&mut self, requested: &Claim) -> Result<Decision, Self::Error> {
         let decision = self.record_claim(requested)?;
         if matches!(decision, Decision::Lost { .. }) {
@@ -181,13 +187,19 @@ pub trait Arbiter {
     }
 
     /// Returns the claim with the highest generation, if any.
+    ///
+    /// Fails as described at [`Arbiter`].
     fn latest_claim(&mut self, vm: &str) -> Result<Option<Claim>, Self::Error>;
 
     /// Returns the claim on `generation`, if any.
+    ///
+    /// Fails as described at [`Arbiter`].
     fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, Self::Error>;
 
     /// Checks that a claim for `vm` could be written now: connects anew, and takes a write through every check that a
     /// claim must pass. It changes no claim and no entry.
+    ///
+    /// Fails if the store cannot be reached, or would refuse the write.
     fn probe(&mut self, vm: &str) -> Result<(), Self::Error>;
 
     /// Records the clean exit of a workload that `holder` ran in generation `owned`. Writes a tombstone in the next
@@ -195,6 +207,8 @@ pub trait Arbiter {
     ///
     /// Returns `Won` on success, `Lost` if another replica has taken over, and `WrongStore` if `holder` does not hold
     /// `owned` in this store. Nothing is written in the last two cases.
+    ///
+    /// Fails as described at [`Arbiter`].
     fn retire(&mut self, vm: &str, owned: Generation, holder: &str) -> Result<Decision, Self::Error> {
         let mut owned = owned;
         let mut is_first = true;
@@ -220,6 +234,8 @@ pub trait Arbiter {
     ///
     /// Does not return `Won` if `latest` is no longer the newest claim. The holder of `latest` is not asked, so it must
     /// not be running.
+    ///
+    /// Fails as described at [`Arbiter`]. Some of the generations may then have been claimed.
     fn reassign(
         &mut self,
         vm: &str,
@@ -239,6 +255,8 @@ pub trait Arbiter {
     /// behind in one of them finds no predecessor.
     ///
     /// Returns `Won` if its holder has its generation afterwards. The caller must know that no later one was granted.
+    ///
+    /// Fails as described at [`Arbiter`]. Some of the generations may then have been claimed.
     fn restore(&mut self, lost: &Claim, placeholder: &str) -> Result<Decision, Self::Error> {
         let Claim { vm, generation, .. } = lost;
         let mut latest = self.latest_claim(vm)?;
@@ -360,6 +378,9 @@ pub fn decide(existing: &Claim, requested: &Claim) -> Decision {
 }
 
 /// Checks that a workload name is safe to use in file names.
+///
+/// Fails with `Length` if the name is empty or too long, and with `Character` if it starts with `.` or has anything
+/// but ASCII letters, digits, `-`, `_` and `.`.
 pub fn validate_name(name: &str) -> Result<(), NameError> {
     if name.is_empty() || name.len() > MAX_NAME_BYTES {
         return Err(NameError::Length);
@@ -390,6 +411,9 @@ pub fn encode(claim: &Claim) -> Vec<u8> {
 }
 
 /// Decodes a stored claim. Accepts only the exact output of [`encode`].
+///
+/// Fails with `Version` for another version's header, with `Malformed` if a line is missing or cannot be parsed, with
+/// `Name` for an invalid name, and with `Corrupt` for any other difference.
 pub fn decode(bytes: &[u8]) -> Result<Claim, ClaimError> {
     let text = core::str::from_utf8(bytes).map_err(|_| ClaimError::Malformed("not valid UTF-8"))?;
     let mut lines = text.split_terminator('\n');

@@ -196,6 +196,8 @@ impl ClusterView {
     }
 
     /// Checks that the cluster loses no replica and no data without `host`.
+    ///
+    /// Fails with the reason if `host` has a replica, the newest disks of a workload, or the only copy of a volume.
     pub fn check_host_removal(&self, host: &HostName) -> Result<(), Problem> {
         for workload in self.workloads.values() {
             let name = &workload.name;

@@ -83,6 +83,8 @@ pub struct Replicas<'a> {
 }
 
 /// Checks whether `host` may run a new backup of `workload`.
+///
+/// Fails with the first [`RejectReason`] that applies.
 pub fn check_eligible(
     view: &ClusterView,
     workload: &WorkloadState,

@@ -243,6 +243,9 @@ impl LogReader {
     }
 
     /// Returns the next item, or `None` if more input is needed. Errors are permanent.
+    ///
+    /// Fails with `NotALog`, `UnknownFormat` or `HeaderCorrupt` for an invalid header, and with `Corrupt`,
+    /// `UnexpectedMessage`, `CountMismatch` or `OutOfOrder` for invalid frames.
     pub fn poll(&mut self) -> Result<Option<LogItem>, LogError> {
         let item = match &self.stage {
             Stage::Header => self.poll_header(),
@@ -258,6 +261,10 @@ impl LogReader {
     }
 
     /// Returns how the file ends. Call this after pushing and polling all input.
+    ///
+    /// Fails with `TruncatedStart` if the file ends in its header or snapshot, with `UnexpectedMessage` if data
+    /// follows the End frame, or with the error that [`Self::poll`] has returned. A file that ends among its records
+    /// is no error.
     pub fn finish(&self) -> Result<LogEnd, LogError> {
         let at = self.bytes_pushed;
         match &self.stage {

@@ -126,6 +126,9 @@ pub fn encode(released: Lsn, records: &[Record]) -> (Vec<u8>, &[Record]) {
 }
 
 /// Decodes a batch. Returns the LSN up to which the primary has released its outputs, and the records.
+///
+/// Fails with `Version` for another format, with `TooMany` or `OutOfOrder` if the records break those rules, and with
+/// `Malformed` or `TrailingBytes` if the bytes are not exactly one batch.
 pub fn decode(batch: &[u8]) -> Result<(Lsn, Vec<Record>), RecordError> {
     let mut cursor = Cursor::new(batch);
     let malformed = |index, at| RecordError::Malformed { index, at };

@@ -237,6 +237,8 @@ impl ResyncMessage {
     }
 
     /// Decodes a message that occupies all of `bytes`.
+    ///
+    /// Fails with `Version` if a `Begin` message has another protocol version, and otherwise with `Malformed`.
     pub fn decode(bytes: &[u8]) -> Result<Self, ResyncDecodeError> {
         let mut cursor = Cursor::new(bytes);
         let kind = cursor.u8().unwrap_or(0);

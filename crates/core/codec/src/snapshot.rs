@@ -201,6 +201,9 @@ impl Writer {
 }
 
 /// Verifies all checksums and returns the sections in file order.
+///
+/// Fails with a [`ContainerError`] unless `snapshot` is exactly one intact snapshot of this format version, with at
+/// most one section of each kind.
 pub fn decode(snapshot: &[u8]) -> Result<Vec<Section<'_>>, ContainerError> {
     let count = check_header(snapshot)?;
     let mut cursor = Cursor::new(snapshot);

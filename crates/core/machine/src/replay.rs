@@ -33,6 +33,8 @@ pub trait Replayable: Machine {
     }
     /// Compares the primary's [`Replayable::take_output_hash`] with this machine's outputs, at the same icount. It may
     /// produce outputs.
+    ///
+    /// Fails with a description if the number or the content of the outputs differs.
     fn verify_output_hash(&mut self, _expected: pollux_types::OutputHash) -> Result<(), crate::Difference> {
         Ok(())
     }
@@ -125,6 +127,8 @@ pub trait TrackChanges {
     fn read_changes(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool;
     /// Starts applying captured changes; [`TrackChanges::continue_apply_changes`] completes the work. This machine may
     /// have executed to any point between the previous capture and this one. On error, the machine is unchanged.
+    ///
+    /// Fails with the reason if the changes are damaged or cannot be applied to this machine.
     fn begin_apply_changes(&mut self, changes: Vec<u8>) -> Result<(), String>;
     /// Applies up to `max_pages` more pages. Returns false when all are applied. Until then [`Machine::is_mid_step`] is
     /// true, and no other operation is allowed.

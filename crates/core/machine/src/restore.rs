@@ -28,9 +28,14 @@ pub trait RestoreBuilder {
     type Error: core::error::Error + Send + Sync + 'static;
 
     /// Consumes the next chunk of the snapshot.
+    ///
+    /// Fails if the bytes so far are not the start of a valid snapshot of this kind of machine, or if the host lacks a
+    /// resource for it, such as memory.
     fn push(&mut self, bytes: &[u8]) -> Result<(), Self::Error>;
 
     /// Ends the stream and returns the machine.
+    ///
+    /// Fails if the snapshot is incomplete or invalid, or if the host cannot create the machine.
     fn finish(self) -> Result<Self::Machine, Self::Error>;
 }
 

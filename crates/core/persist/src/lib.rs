@@ -48,6 +48,8 @@ pub const INCONSISTENT: &str = "(inconsistent values)";
 const LIST_LENGTH: &str = "(list length)";
 
 /// Decodes one field and advances `bytes`.
+///
+/// Fails with `name`, and leaves `bytes` unchanged, if they do not start with a `T`.
 pub fn field<'a, T: DeserializeOwned>(bytes: &mut &'a [u8], name: &'static str) -> Result<T, &'static str> {
     let (value, rest): (T, &'a [u8]) = postcard::take_from_bytes(bytes).map_err(|_| name)?;
     *bytes = rest;

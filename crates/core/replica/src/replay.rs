@@ -60,6 +60,9 @@ impl<M: Replayable> Replay<M> {
 
     /// Runs at most one time slice towards `record`, and applies the record if the machine reaches it.
     /// Appends all outputs to `outputs`.
+    ///
+    /// Fails with a [`Divergence`] if the machine is past the record, if a digest or an output hash differs, if a disk
+    /// completion lacks its data, or as [`Self::run`] does.
     pub fn step(&mut self, record: &Record, outputs: &mut Vec<Output>) -> Result<ReplayProgress, Divergence> {
         if self.machine.icount() > record.icount {
             return Err(self.divergence(format!(
@@ -80,6 +83,8 @@ impl<M: Replayable> Replay<M> {
 
     /// Runs at most one time slice towards `until`, which must not be later than the `next` record. Returns
     /// whether the machine reached `until`.
+    ///
+    /// Fails as [`Self::run`] does.
     pub fn run_towards(&mut self, until: Icount, next: &Record, outputs: &mut Vec<Output>) -> Result<bool, Divergence> {
         let limit = self.machine.icount().after(self.slice_steps).min(until);
         while self.machine.icount() < limit {
@@ -90,6 +95,8 @@ impl<M: Replayable> Replay<M> {
 
     /// Runs the machine once, up to `limit`, which must not be later than the `next` record. The machine may
     /// stop earlier.
+    ///
+    /// Fails with a [`Divergence`] if the machine becomes idle or halts before `limit`.
     pub fn run(&mut self, limit: Icount, next: &Record, outputs: &mut Vec<Output>) -> Result<(), Divergence> {
         let stop = self.machine.run(limit);
         while let Some(output) = self.machine.take_output() {

@@ -116,6 +116,8 @@ impl Queue {
     }
 
     /// Returns the number of available chains that the device has not taken.
+    ///
+    /// Fails with `Address` if the ring is not in RAM, and with `Index` if the number exceeds the queue's size.
     pub fn available(&self, ram: &dyn GuestMemory) -> Result<u16, QueueError> {
         if !self.ready {
             return Ok(0);
@@ -125,6 +127,9 @@ impl Queue {
     }
 
     /// Returns the next available chain without taking it.
+    ///
+    /// Fails as [`Self::available`] does, and with `Address`, `Descriptor`, `TooLong`, `Indirect` or `Order` if the
+    /// chain is invalid.
     pub fn peek(&self, ram: &dyn GuestMemory) -> Result<Option<Chain>, QueueError> {
         if self.available(ram)? == 0 {
             return Ok(None);
@@ -139,6 +144,8 @@ impl Queue {
     }
 
     /// Takes the next available chain.
+    ///
+    /// Fails as [`Self::peek`] does, and then takes nothing.
     pub fn pop(&mut self, ram: &dyn GuestMemory) -> Result<Option<Chain>, QueueError> {
         let chain = self.peek(ram)?;
         if chain.is_some() {
@@ -203,6 +210,8 @@ impl Queue {
     }
 
     /// Adds a chain to the used ring. Returns whether the driver wants an interrupt.
+    ///
+    /// Fails with `Address` if a ring is not in RAM. The chain may then already count as used.
     pub fn push(&mut self, ram: &mut dyn GuestMemory, head: u16, written: u32) -> Result<bool, QueueError> {
         if !self.ready {
             return Ok(false);
@@ -226,12 +235,16 @@ pub fn total_len(segments: &[Segment]) -> u64 {
 }
 
 /// Copies out of guest memory, at most `max` bytes.
+///
+/// Fails with `Address` if a segment is not in RAM.
 pub fn gather(ram: &dyn GuestMemory, segments: &[Segment], max: usize) -> Result<Vec<u8>, QueueError> {
     gather_from(ram, segments, 0, max)
 }
 
 /// Like [`gather`], but skips the first `skip` bytes. Copies each byte only once, because a request can have
 /// 16 MiB.
+///
+/// Fails with `Address` if a segment is not in RAM.
 pub fn gather_from(
     ram: &dyn GuestMemory,
     segments: &[Segment],
@@ -250,6 +263,8 @@ pub fn gather_from(
 }
 
 /// Copies as much of `bytes` as fits into the segments, and returns that length.
+///
+/// Fails with `Address` if a segment is not in RAM. The earlier segments have then been written.
 pub fn scatter(ram: &mut dyn GuestMemory, segments: &[Segment], mut bytes: &[u8]) -> Result<u32, QueueError> {
     let mut written = 0;
     for segment in segments {

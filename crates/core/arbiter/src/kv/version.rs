@@ -53,6 +53,9 @@ impl EntryVersion {
     }
 
     /// Decodes the output of [`EntryVersion::encode`].
+    ///
+    /// Fails with `Version` for another version's header, with `Malformed` if a line is missing or cannot be parsed,
+    /// and with `Corrupt` for an invalid key or any other difference.
     pub fn decode(bytes: &[u8]) -> Result<Self, ClaimError> {
         let mut rest = bytes;
         let mut line = || {

@@ -68,6 +68,9 @@ impl Default for Reader {
 impl Reader {
     /// Consumes the next item from the front of `bytes`. Returns `None` if more input is needed. Do not call
     /// it again after an error.
+    ///
+    /// Fails as soon as the input shows that it is not one intact snapshot of this format version. A wrong checksum is
+    /// reported only after the section's content has been returned.
     pub fn next<'a>(&mut self, bytes: &mut &'a [u8]) -> Result<Option<Item<'a>>, ContainerError> {
         if let Stage::Header = self.stage {
             if !self.fill_header(bytes, HEADER_BYTES) {
@@ -150,6 +153,9 @@ impl Reader {
     }
 
     /// Checks that the snapshot was complete. Call this after all input has been read.
+    ///
+    /// Fails with `Truncated` if bytes are missing, with `SectionCorrupt` if a section is, and with `NotASnapshot` if
+    /// there was no input.
     pub fn finish(&self) -> Result<(), ContainerError> {
         if let Stage::Header = self.stage {
             parse_header(&self.partial_header)?;
