@@ -44,6 +44,8 @@ mod supported {
 
     impl Jit {
         /// An engine with `code_bytes` bytes of code memory.
+        ///
+        /// Fails if the code memory cannot be created or mapped, for example if the host forbids executable mappings.
         pub fn new(code_bytes: usize) -> io::Result<Self> {
             let features = HostFeatures {
                 fma: std::is_x86_feature_detected!("fma"),
@@ -54,11 +56,15 @@ mod supported {
         }
 
         /// Like [`Jit::new`], but translates every block on first use. For tests.
+        ///
+        /// Fails as [`Jit::new`] does.
         pub fn eager(code_bytes: usize) -> io::Result<Self> {
             Ok(Self { hot_threshold: 1, ..Self::new(code_bytes)? })
         }
 
         /// Like [`Jit::eager`], but uses no optional x86-64 features. For tests.
+        ///
+        /// Fails as [`Jit::new`] does.
         pub fn baseline(code_bytes: usize) -> io::Result<Self> {
             Ok(Self { cache: Cache::new(code_bytes, HostFeatures::default())?, hot_threshold: 1 })
         }

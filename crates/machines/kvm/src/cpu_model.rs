@@ -180,6 +180,8 @@ impl Host {
 }
 
 /// Checks that this process can create VMs: `/dev/kvm` opens, works and has the required capabilities.
+///
+/// Fails with a [`HostError`] that says what the CPU, the kernel or `/dev/kvm` lacks.
 pub fn check_host() -> Result<(), HostError> {
     Host::open().map(drop)
 }

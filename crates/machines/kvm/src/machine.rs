@@ -54,6 +54,10 @@ pub struct KvmMachine {
 
 impl KvmMachine {
     /// Creates a machine at the kernel's entry point, with the CPU model of this host.
+    ///
+    /// Fails with `Config` if `config` is invalid or has more memory than the CPU can address, with `Memory` if the
+    /// RAM cannot be allocated, with `Kernel` if the boot files cannot be loaded, and with `Host` if KVM cannot be
+    /// used.
     pub fn new(config: &Config, boot: Boot<'_>, memory: Box<dyn MemorySource>) -> Result<Self, BootError> {
         let mut machine = Self::without_host(config, boot, memory)?;
         let host = Host::open()?;
@@ -111,6 +115,8 @@ impl KvmMachine {
     }
 
     /// Checks that this host has KVM, and can provide the machine's CPU features and TSC rate.
+    ///
+    /// Fails with a [`HostError`] that says what the host lacks. After one success, the host is not checked again.
     pub fn check_host(&self) -> Result<(), HostError> {
         self.host().map(drop)
     }

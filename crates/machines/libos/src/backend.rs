@@ -142,18 +142,27 @@ pub enum FaultKind {
 pub type FileReader<'a> = dyn FnMut(&mut dyn Backend, u64, &mut [u8]) -> usize + 'a;
 
 /// Executes guest code and owns guest memory.
+///
+/// An operation on memory fails with [`OutOfMemory`] if the backend cannot allocate, map or access the memory, or does
+/// not support the operation. It may then have been carried out in part.
 pub trait Backend {
     /// Returns the virtual time, which does not advance during a syscall.
     fn now(&self) -> VirtTime;
 
     /// Reads guest memory, ignoring page protection.
+    ///
+    /// Fails as described at [`Backend`].
     fn read(&mut self, space: AddressSpaceId, addr: u64, to: &mut [u8]) -> Result<(), OutOfMemory>;
 
     /// Writes guest memory, ignoring page protection. Written code takes effect immediately.
+    ///
+    /// Fails as described at [`Backend`].
     fn write(&mut self, space: AddressSpaceId, addr: u64, from: &[u8]) -> Result<(), OutOfMemory>;
 
     /// Writes bytes from offset `_image_offset` of the root image into zeroed pages. These bytes never change, so a
     /// backend may share them between address spaces.
+    ///
+    /// Fails as described at [`Backend`].
     fn load_from_image(
         &mut self,
         space: AddressSpaceId,
@@ -166,6 +175,8 @@ pub trait Backend {
 
     /// Announces that `_range` is an executable, private copy of an ELF file from `_file_offset` on. The backend may read
     /// the file's headers to tell code from data. This call follows every [`Backend::load_from_image`] of code.
+    ///
+    /// Fails as described at [`Backend`].
     fn prepare_elf_code(
         &mut self,
         _space: AddressSpaceId,
@@ -177,19 +188,27 @@ pub trait Backend {
     }
 
     /// Applies a change to a memory map.
+    ///
+    /// Fails as described at [`Backend`].
     fn change_map(&mut self, space: AddressSpaceId, change: MapChange) -> Result<(), OutOfMemory>;
 
     /// Creates an address space, either empty or as a copy of `parent` in which shared objects stay shared.
+    ///
+    /// Fails as described at [`Backend`].
     fn create_space(&mut self, space: AddressSpaceId, parent: Option<AddressSpaceId>) -> Result<(), OutOfMemory>;
 
     /// Destroys an address space and its mappings.
     fn drop_space(&mut self, space: AddressSpaceId);
 
     /// Creates a zeroed object or resizes an existing one. `len` is a multiple of 4096.
+    ///
+    /// Fails as described at [`Backend`].
     fn resize_object(&mut self, object: SharedMemoryId, len: u64) -> Result<(), OutOfMemory>;
 
     /// Writes bytes from offset `_image_offset` of the root image to the start of a new object. These bytes never change,
     /// so a backend may copy them when they are accessed.
+    ///
+    /// Fails as described at [`Backend`].
     fn load_object_from_image(
         &mut self,
         object: SharedMemoryId,
@@ -201,18 +220,26 @@ pub trait Backend {
 
     /// Zeroes and frees whole pages of an object, which may lie beyond its end. Until [`Backend::page_in`], guest code that
     /// accesses them faults, and this crate accesses them only with [`Backend::write_object`].
+    ///
+    /// Fails as described at [`Backend`].
     fn page_out(&mut self, object: SharedMemoryId, ranges: &[Range<u64>]) -> Result<(), OutOfMemory>;
 
     /// Lets guest code access whole pages of an object again.
     fn page_in(&mut self, object: SharedMemoryId, range: Range<u64>);
 
     /// Reads from a shared object.
+    ///
+    /// Fails as described at [`Backend`].
     fn read_object(&mut self, object: SharedMemoryId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory>;
 
     /// Writes to a shared object.
+    ///
+    /// Fails as described at [`Backend`].
     fn write_object(&mut self, object: SharedMemoryId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory>;
 
     /// Copies a byte range of an object to guest memory, as [`Backend::write`] does.
+    ///
+    /// Fails as described at [`Backend`].
     fn copy_from_object(
         &mut self,
         object: SharedMemoryId,
@@ -236,6 +263,8 @@ pub trait Backend {
     }
 
     /// Zeroes whole pages of a shared object, and frees their memory.
+    ///
+    /// Fails as described at [`Backend`].
     fn clear_object(&mut self, object: SharedMemoryId, range: Range<u64>) -> Result<(), OutOfMemory>;
 
     /// Destroys an object that is no longer mapped.

@@ -154,6 +154,9 @@ const MAX_TRACE_LINES: usize = 1 << 16;
 
 impl Libos {
     /// Builds the file system. No program is loaded until [`Libos::start`].
+    ///
+    /// Fails if a root image or an archive of host files cannot be loaded, or if a mount cannot be attached. Panics
+    /// if there is no container, or too many.
     pub fn new(config: LibosConfig) -> Result<Self, crate::fs::image::RootImageError> {
         assert!(
             (1..=crate::container::MAX_CONTAINERS).contains(&config.containers.len()),

@@ -42,6 +42,8 @@ impl Image {
     }
 
     /// Copies all of `from` into memory.
+    ///
+    /// Fails if `from` cannot be read, or if the memory file cannot be created, written or mapped.
     pub fn copy(from: impl io::Read) -> io::Result<Arc<Self>> {
         Self::copy_as("image", from)
     }
@@ -55,12 +57,16 @@ impl Image {
 
     /// Uses `file` in place, so that all its users share the host's page cache. It may be unlinked or renamed, but nothing
     /// may write to it or truncate it.
+    ///
+    /// Fails as `fstat(2)` or `mmap(2)` does.
     pub fn map(file: File) -> io::Result<Arc<Self>> {
         let len = file.metadata()?.len();
         Self::new(vec![(file, len)])
     }
 
     /// Joins images without copying them, and returns the result with the range of each. They start at whole pages.
+    ///
+    /// Fails if the images have too many files in total, or if a file cannot be duplicated or mapped.
     pub fn concat(images: &[Arc<Self>]) -> io::Result<(Arc<Self>, Vec<Range<usize>>)> {
         let mut parts = Vec::new();
         let mut ranges = Vec::<Range<usize>>::new();

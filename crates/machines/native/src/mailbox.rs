@@ -120,6 +120,8 @@ fn invalid(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Er
 }
 
 /// For benchmarks: returns whether a worker holds the lock of the library OS, given the machine's memory file.
+///
+/// Fails if `file` cannot be read, or ends before the lock.
 #[doc(hidden)]
 pub fn is_lock_held(file: &File) -> io::Result<bool> {
     let mut word = [0; size_of::<u32>()];

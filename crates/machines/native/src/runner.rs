@@ -112,6 +112,9 @@ pub struct Runner {
 
 impl Runner {
     /// Checks the structure and the interface version of an ELF file.
+    ///
+    /// Fails with `Version` for another interface version, and with `Invalid` if the file is malformed or cannot be
+    /// copied into memory.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, RunnerError> {
         Self::from_hashed_bytes(bytes, RunnerId::of(bytes))
     }
@@ -173,6 +176,9 @@ impl RunnerStore {
     }
 
     /// Returns the runner with which workloads start.
+    ///
+    /// Fails with `Invalid` if the configured file cannot be read or this build has no runner, or as
+    /// [`Runner::from_bytes`] does. Later calls return the same error.
     pub fn current(&self) -> Result<Runner, RunnerError> {
         let load = || match std::env::var_os(RUNNER_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from) {
             Some(path) => Runner::from_bytes(&read_file(&path).map_err(|error| invalid(path.display(), error))?),
@@ -185,6 +191,9 @@ impl RunnerStore {
     }
 
     /// Returns the runner `id`, after checking its digest.
+    ///
+    /// Fails with `Unknown` if this host lacks it, with `Damaged` if its digest differs, with `Invalid` if it cannot
+    /// be read, or as [`Runner::from_bytes`] does.
     pub fn load(&self, id: RunnerId) -> Result<Runner, RunnerError> {
         if let Some(current) = self.current().ok().filter(|current| current.id == id) {
             return Ok(current);
@@ -199,6 +208,8 @@ impl RunnerStore {
     }
 
     /// Stores `runner` durably, which allows this host to execute it. Replaces a damaged copy.
+    ///
+    /// Fails if the store's directory cannot be created, or if the file cannot be written.
     pub fn add(&self, runner: &Runner) -> io::Result<()> {
         let path = self.directory().join(runner.id.to_string());
         let bytes = (*runner.image).as_ref();

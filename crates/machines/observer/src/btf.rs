@@ -144,6 +144,10 @@ fn hash(name: &[u8]) -> u64 {
 }
 
 impl Btf {
+    /// Parses and indexes the BTF data of a kernel.
+    ///
+    /// Fails with `BadHeader` for an invalid header, with `Truncated` if a section or a type is incomplete, and with
+    /// `UnknownKind` for a type of an unknown kind.
     pub fn parse(blob: &[u8]) -> Result<Self, BtfError> {
         let field = |at| word(blob, at).ok_or(BtfError::BadHeader);
         if field(0)? & 0x00ff_ffff != 0x01_eb9f {

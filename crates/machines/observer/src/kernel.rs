@@ -131,6 +131,9 @@ pub struct Kernel<'a> {
 
 impl<'a> Kernel<'a> {
     /// Searches guest memory for the kernel.
+    ///
+    /// Fails with `NoPaging` if no CPU has paging enabled, with `NoKernel` if none is found, and with `NoTypes` if its
+    /// BTF data is missing or unusable.
     pub fn open(view: &'a dyn MemoryView) -> Result<Self, InspectError> {
         let memory = MeteredReader::new(view);
         let harts = view.harts();

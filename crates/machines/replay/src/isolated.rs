@@ -369,6 +369,8 @@ impl<D: BaseDisks + Clone> IsolatedVm<D> {
 
 impl<D: BaseDisks + Clone> SavedVm<D> {
     /// Starts a new copy from the saved state.
+    ///
+    /// Fails if the saved state cannot be restored, for example with `NoMemory` if its RAM cannot be allocated.
     pub fn resume(&self, engine: Option<Box<dyn Engine>>) -> Result<IsolatedVm<D>, SnapshotError> {
         let mut builder = RiscvMachine::builder(Box::new(HeapMemory));
         self.machine.iter().try_for_each(|chunk| builder.push(chunk))?;

@@ -36,8 +36,12 @@ pub trait RecordSource {
     /// Returns the position before the next record.
     fn position(&self) -> Self::Position;
     /// Continues reading at `position`.
+    ///
+    /// Fails if the source cannot return to `position`.
     fn seek(&mut self, position: &Self::Position) -> Result<(), Self::Error>;
     /// Returns the next record, or `None` at the end.
+    ///
+    /// Fails if the source cannot be read or is corrupt.
     fn next(&mut self) -> Result<Option<Record>, Self::Error>;
 }
 
@@ -87,6 +91,9 @@ enum SearchResult {
 type Position<R> = (<R as RecordSource>::Position, Option<Record>);
 
 /// A recording, and a machine at one of its instants.
+///
+/// A move fails with `Diverged` if the replay differs from the recording, with `RecordSource` if the records cannot be
+/// read, and with `Snapshot` if a snapshot cannot be restored. The timeline may then be at any instant.
 pub struct Timeline<R: RecordSource> {
     records: R,
     /// The first record that has not been applied.
@@ -102,6 +109,8 @@ pub struct Timeline<R: RecordSource> {
 
 impl<R: RecordSource> Timeline<R> {
     /// Opens a recording whose initial state is `machine`. Snapshots may use `max_bytes` of memory.
+    ///
+    /// Fails with `RecordSource` or `Diverged` if the records of the first instant cannot be read or replayed.
     pub fn new(
         mut machine: RiscvMachine,
         mut records: R,
@@ -161,6 +170,8 @@ impl<R: RecordSource> Timeline<R> {
 
     /// Runs to the next hit or to `until`, ignoring a hit at the current instant. Calls `should_continue`
     /// periodically.
+    ///
+    /// Fails as described at [`Timeline`].
     pub fn run_forward(
         &mut self,
         until: Icount,
@@ -171,11 +182,15 @@ impl<R: RecordSource> Timeline<R> {
     }
 
     /// Moves to an instant, clamped to the recording. Ignores breakpoints.
+    ///
+    /// Fails as described at [`Timeline`].
     pub fn seek(&mut self, at: Icount) -> Result<StopReason, SeekError<R::Error>> {
         self.seek_while(at, &mut || true)
     }
 
     /// Like [`Self::seek`], but calls `should_continue` periodically.
+    ///
+    /// Fails as described at [`Timeline`].
     pub fn seek_while(
         &mut self,
         at: Icount,
@@ -198,6 +213,8 @@ impl<R: RecordSource> Timeline<R> {
     }
 
     /// Moves to the previous hit. For a watchpoint, it stops directly before the write.
+    ///
+    /// Fails as described at [`Timeline`].
     pub fn run_backward(
         &mut self,
         should_continue: &mut dyn FnMut() -> bool,

@@ -87,11 +87,15 @@ pub(crate) fn new_ram(memory: &mut dyn MemorySource, bytes: u64) -> Option<Ram> 
 
 impl RiscvMachine {
     /// Creates a machine in its reset state and loads the files in `boot`.
+    ///
+    /// Fails with `NoMemory` if the RAM cannot be allocated, or as [`board::load()`] does.
     pub fn new(config: &Config, boot: Boot<'_>) -> Result<Self, BootError> {
         Self::new_in(config, boot, Box::new(HeapMemory))
     }
 
     /// Like [`Self::new`], but allocates RAM from `memory`.
+    ///
+    /// Fails as [`Self::new`] does.
     pub fn new_in(config: &Config, boot: Boot<'_>, mut memory: Box<dyn MemorySource>) -> Result<Self, BootError> {
         let no_memory = BootError::NoMemory { bytes: config.ram_bytes };
         let ram = new_ram(&mut *memory, config.ram_bytes & !(PAGE as u64 - 1)).ok_or(no_memory)?;

@@ -195,6 +195,8 @@ impl Ram {
     }
 
     /// Copies RAM at `addr` out into `to`.
+    ///
+    /// Fails with [`BadAddress`] unless the whole range is RAM.
     pub fn read(&self, addr: GuestAddr, to: &mut [u8]) -> Result<(), BadAddress> {
         let at = self.checked_offset(addr, to.len())?;
         to.copy_from_slice(&self.bytes[at..at + to.len()]);
@@ -202,6 +204,8 @@ impl Ram {
     }
 
     /// Copies `from` into RAM at `addr`, and records the resulting cache invalidations.
+    ///
+    /// Fails with [`BadAddress`], and writes nothing, unless the whole range is RAM.
     pub fn write(&mut self, addr: GuestAddr, from: &[u8]) -> Result<(), BadAddress> {
         let start = self.checked_offset(addr, from.len())?;
         let mut at = start;
@@ -220,31 +224,43 @@ impl Ram {
     }
 
     /// Reads a little-endian halfword.
+    ///
+    /// Fails with [`BadAddress`] unless the whole range is RAM.
     pub fn read_u16(&self, addr: GuestAddr) -> Result<u16, BadAddress> {
         self.checked_offset(addr, 2).map(|at| u16::from_le_bytes(self.load(at)))
     }
 
     /// Reads a little-endian word.
+    ///
+    /// Fails with [`BadAddress`] unless the whole range is RAM.
     pub fn read_u32(&self, addr: GuestAddr) -> Result<u32, BadAddress> {
         self.checked_offset(addr, 4).map(|at| u32::from_le_bytes(self.load(at)))
     }
 
     /// Reads a little-endian doubleword.
+    ///
+    /// Fails with [`BadAddress`] unless the whole range is RAM.
     pub fn read_u64(&self, addr: GuestAddr) -> Result<u64, BadAddress> {
         self.checked_offset(addr, 8).map(|at| u64::from_le_bytes(self.load(at)))
     }
 
     /// Writes a little-endian halfword.
+    ///
+    /// Fails with [`BadAddress`], and writes nothing, unless the whole range is RAM.
     pub fn write_u16(&mut self, addr: GuestAddr, value: u16) -> Result<(), BadAddress> {
         self.write(addr, &value.to_le_bytes())
     }
 
     /// Writes a little-endian word.
+    ///
+    /// Fails with [`BadAddress`], and writes nothing, unless the whole range is RAM.
     pub fn write_u32(&mut self, addr: GuestAddr, value: u32) -> Result<(), BadAddress> {
         self.write(addr, &value.to_le_bytes())
     }
 
     /// Writes a little-endian doubleword.
+    ///
+    /// Fails with [`BadAddress`], and writes nothing, unless the whole range is RAM.
     pub fn write_u64(&mut self, addr: GuestAddr, value: u64) -> Result<(), BadAddress> {
         self.write(addr, &value.to_le_bytes())
     }

@@ -264,6 +264,9 @@ impl RiscvMachine {
 
     /// Restores a machine from a complete snapshot. Verifies all checksums first. Sections may be in any
     /// order.
+    ///
+    /// Fails with `Container` if the snapshot is damaged, with `Missing`, `Unknown`, `Version` or `Malformed` for a
+    /// section that this build cannot use, and with `NoMemory` if the RAM cannot be allocated.
     pub fn restore(snapshot: &[u8]) -> Result<Self, SnapshotError> {
         let all_sections = container::decode(snapshot)?;
         // RAM and the boot image are large, so avoid copying them.

@@ -161,6 +161,9 @@ impl VolumeReader {
     }
 
     /// Consumes the data of the read that [`Self::next_read`] requested.
+    ///
+    /// Fails with the offset and the reason if no superblock is usable, if the log is damaged before its end, or if
+    /// its records do not form a valid tree. An incomplete last transaction is no error.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), Corruption> {
         if let Some(extent) = self.unchecked.pop() {
             if let Some(last) = &self.unapplied

@@ -125,6 +125,9 @@ impl VolumeTree {
     }
 
     /// Applies one record.
+    ///
+    /// Fails with the reason, and changes nothing, if the record has an invalid value, refers to an inode that is
+    /// missing or of another type, or exceeds the limit for files.
     pub fn apply(&mut self, record: &Record<'_>) -> Result<(), &'static str> {
         match record {
             Record::File { id, kept, meta } => self.set_metadata(*id, *kept, meta),
@@ -193,6 +196,9 @@ impl VolumeTree {
     }
 
     /// Drops unreachable inodes and checks the invariants of the tree.
+    ///
+    /// Fails with the reason, and changes nothing, if the root is not a directory, if an entry refers to a missing
+    /// inode, or if a directory has several links.
     pub fn prune_and_validate(&mut self) -> Result<(), &'static str> {
         if self.nodes.is_empty() {
             return Ok(());

@@ -161,6 +161,9 @@ fn unexpected_response() -> BuildError {
 impl NativeMachine {
     /// Creates a machine with this host's current runner and no step executed. `root` holds the bytes
     /// of `libos_config.root`.
+    ///
+    /// Fails with `Runner` if the runner cannot be used, with `Process` if the guest process cannot be started or
+    /// exits, and with `Rejected` if that process refuses to create the guest.
     pub fn new(libos_config: LibosConfig, root: Arc<Image>, cpu: CpuChoice) -> Result<Self, BuildError> {
         let hardware = Hardware { ram_bytes: libos_config.max_memory, cpu: Vec::new() };
         let files = WorkerFiles { runner: RunnerStore::get().current()?, root };

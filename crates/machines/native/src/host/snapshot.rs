@@ -270,12 +270,16 @@ pub struct SnapshotReader(pub(crate) SnapshotStream);
 impl SnapshotReader {
     /// Checksums up to `max_pages` more pages, and returns the total size in bytes once it is known. The first call for
     /// a root image also reads that whole image.
+    ///
+    /// Fails if the guest's memory or its root image cannot be read.
     pub fn compute_size(&mut self, max_pages: usize) -> io::Result<Option<u64>> {
         self.0.files.root.checksum()?;
         self.0.compute_size(max_pages)
     }
 
     /// Appends up to `max_pages` pages to `out`. Returns `false` at the end.
+    ///
+    /// Fails if the guest's memory or its root image cannot be read.
     pub fn read(&mut self, max_pages: usize, out: &mut Vec<u8>) -> io::Result<bool> {
         self.0.read(max_pages, out)
     }

@@ -117,6 +117,8 @@ impl<R: RecordSource> GdbTarget<R> {
     }
 
     /// Performs the requested resume action. Returns `None` if `should_continue` returned false.
+    ///
+    /// Fails as described at [`Timeline`].
     pub fn run(
         &mut self,
         should_continue: &mut dyn FnMut() -> bool,

@@ -220,6 +220,9 @@ fn validate_config(config: &Config) -> Result<(), BootError> {
 }
 
 /// Loads the files in `boot` into RAM and ROM.
+///
+/// Fails with `Config` or `CommandLine` if that is invalid, with `Empty`, `Corrupt` or `Compressed` for an unusable
+/// file, and with `DoesNotFit` or `Overlap` if the files cannot be placed. RAM may then have some of them.
 pub fn load(config: &Config, boot: &Boot<'_>, ram: &mut Ram, board: &mut Board) -> Result<ResetState, BootError> {
     validate_config(config)?;
     let mut layout = RamLayout { ram, reserved: Vec::new() };

@@ -31,6 +31,9 @@ impl ForkSource {
     }
 
     /// Copies the memory. Returns the function that starts the copy, with one worker and no thread.
+    ///
+    /// Fails if the new memory file cannot be created or filled. The function fails with `Process` or `Rejected` if
+    /// the guest process cannot be started or refuses to resume.
     pub fn copy(self) -> io::Result<impl FnOnce() -> Result<NativeMachine, BuildError>> {
         let Self { metadata, memory, files, pause: _pause } = self;
         let memory = changes::duplicate(&memory, &[STATE])?;

@@ -108,6 +108,8 @@ impl NativeMachine {
     }
 
     /// Advances that request, without blocking. Returns its result, once.
+    ///
+    /// An error says why the guest has kept its runner.
     pub fn poll_upgrade(&mut self) -> Option<UpgradeResult> {
         match std::mem::take(&mut self.upgrade) {
             Upgrade::Starting(thread) if thread.is_finished() => match thread.join() {
