@@ -145,6 +145,8 @@ impl Document {
     }
 
     /// Like [`Self::load`]. `read` returns the text of each Compose file.
+    ///
+    /// Fails as [`Self::load`] does.
     pub fn load_with(sources: &Sources, read: &dyn Fn(&Path) -> std::io::Result<String>) -> Result<Self, Error> {
         let chosen = sources.project_directory.as_ref().map(|directory| sources.working_directory.join(directory));
         let start = chosen.as_ref().unwrap_or(&sources.working_directory);

@@ -21,6 +21,8 @@ pub(crate) const TOTAL_TOO_LARGE: &str = "the variables expand to more than 4 Mi
 pub struct Variables(pub BTreeMap<String, String>);
 
 /// Reads a regular UTF-8 file of at most 1 MiB.
+///
+/// Fails if the file cannot be read, or is not such a file.
 pub fn read_text(path: &Path) -> std::io::Result<String> {
     if !path.metadata()?.is_file() {
         return Err(std::io::Error::other("not a regular file"));
@@ -128,6 +130,9 @@ fn split_quoted(text: &str, quote: char) -> Option<(String, &str)> {
 
 /// Parses a `.env` file or an `env_file`. A value may refer to `outer` and to earlier lines, and a name without a value
 /// takes the one in `outer`. The error has the line number and the cause, but no value.
+///
+/// Fails if a name is invalid, a quote is not closed or an interpolation fails, or if the values exceed 4 MiB in
+/// total.
 pub fn parse_env_file(text: &str, outer: &Variables) -> Result<Variables, (usize, String)> {
     let mut defined = Variables::default();
     let mut visible = outer.clone();

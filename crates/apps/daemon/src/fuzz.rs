@@ -37,6 +37,8 @@ pub fn encrypt_record(key: &str, json: &[u8]) -> Vec<u8> {
 }
 
 /// Reads `store`, and decides each host's next steps: with all hosts up, and with each one down.
+///
+/// Fails with `StoreUnavailable` if `store` cannot be read. An invalid record is skipped.
 pub fn records(store: &mut impl Store, dir: &HostDir) -> Result<StoreSummary, Error> {
     let mut records = ClusterRecords::default();
     // The input has no valid tags. The records are therefore decoded again below, as if a member had written them.

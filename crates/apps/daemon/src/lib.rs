@@ -78,6 +78,9 @@ pub fn create_record_key(dir: &HostDir, local_host: &HostName, mut store: impl S
 }
 
 /// Adds this host to the cluster's records. `key` is its public key.
+///
+/// Fails with `AlreadyExists` if a host with another key has the name, with `StoreUnavailable` if the store fails, and
+/// with `Failed` if the existing record is invalid or keeps changing.
 pub fn register_host(config: &Config, key: &str, mut store: impl Store) -> Result<(), Error> {
     let Config { name, address, rack, .. } = config.clone();
     records::register_host(&mut store, &Host { name, address, rack, key: key.into(), ..Host::default() })
@@ -85,6 +88,8 @@ pub fn register_host(config: &Config, key: &str, mut store: impl Store) -> Resul
 
 /// Like [`register_host`], for a host whose name an orchestrator has assigned. Its record replaces that of an earlier
 /// host with this name, which may have had another key, and ends a drain.
+///
+/// Fails as [`register_host`] does, but never with `AlreadyExists`.
 pub fn replace_host(config: &Config, key: &str, mut store: impl Store) -> Result<(), Error> {
     let Config { name, address, rack, .. } = config.clone();
     let host = Host { name, address, rack, key: key.into(), ..Host::default() };
@@ -97,6 +102,8 @@ pub fn replace_host(config: &Config, key: &str, mut store: impl Store) -> Result
 }
 
 /// Runs this host's daemon until the process exits. Other hosts connect to `peers`. Returns only if it cannot start.
+///
+/// Fails if the record key cannot be read, or if a socket, a thread or the network cannot be set up.
 pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: TcpListener) -> io::Result<()> {
     let key = dir.record_key()?;
     let store = Authenticated::new(store, key);

@@ -67,6 +67,8 @@ pub struct LocalCluster {
 impl LocalCluster {
     /// Starts `hosts` daemons of the binary `pollux` on the loopback interface, with a directory as their store.
     /// After the first `replica_hosts` hosts comes one that only publishes ports.
+    ///
+    /// Fails if there is no free port, or as [`Self::create`] and [`Self::initialize`] do.
     pub fn start(pollux: &Path, replica_hosts: usize) -> Result<Self> {
         let mut options = Vec::new();
         for host in 0..=replica_hosts {
@@ -83,6 +85,8 @@ impl LocalCluster {
     }
 
     /// Creates the cluster's directory in `parent`, and starts no daemon.
+    ///
+    /// Fails if the directory cannot be created, or if the watchdog process cannot be started.
     pub fn create(parent: &Path, hosts: Vec<HostOptions>) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("pollux-").tempdir_in(parent);
         let directory = directory.context("cannot create the cluster's directory")?;
@@ -97,6 +101,8 @@ impl LocalCluster {
     }
 
     /// Makes the hosts join, and starts their daemons. `store` is the value of `cluster init --store`.
+    ///
+    /// Fails if `pollux cluster init` fails, or as [`Self::join`] and [`Self::restart_host`] do.
     pub fn initialize(&self, store: &str) -> Result<()> {
         for host in 0..self.hosts.len() {
             if host == 0 {
@@ -189,6 +195,8 @@ impl LocalCluster {
     }
 
     /// Runs `pollux ARGS` on a host and returns its standard output. The error includes its standard error.
+    ///
+    /// Fails if the command cannot be started, or does not exit with status 0.
     pub fn run(&self, host: usize, args: &[&str]) -> Result<String> {
         let output = self.command(host).args(args).output().context("cannot start pollux")?;
         let stderr = String::from_utf8_lossy(&output.stderr);
@@ -209,6 +217,8 @@ impl LocalCluster {
     }
 
     /// Starts the daemon of a host that is down, and waits until it responds.
+    ///
+    /// Fails if the daemon cannot be started, exits, or does not respond within 30 s.
     pub fn restart_host(&self, host: usize) -> Result<()> {
         let mut command = self.command(host);
         command.args(["serve", "daemon"]);
@@ -234,11 +244,15 @@ impl LocalCluster {
     ///
     /// Waits up to 90 s until they have exited, unless the signal is SIGSTOP or SIGCONT. Returns the time of the first
     /// signal in nanoseconds of the monotonic clock, which replica status reports also use.
+    ///
+    /// Fails if processes remain after the timeout.
     pub fn signal_host(&self, host: usize, signal: Signal) -> Result<u64> {
         self.signal_hosts(&[host], signal)
     }
 
     /// Like [`Self::signal_host`] for several hosts at once, so that none has time to notice the others.
+    ///
+    /// Fails if processes remain after the timeout.
     pub fn signal_hosts(&self, hosts: &[usize], signal: Signal) -> Result<u64> {
         let processes = || hosts.iter().flat_map(|host| self.processes(*host)).collect::<BTreeSet<_>>();
         let mut signalled = BTreeSet::new();
@@ -273,6 +287,8 @@ impl LocalCluster {
     }
 
     /// Waits up to 300 s until [`Self::check_protected`] succeeds.
+    ///
+    /// Fails after that time, with the cause of the last check's failure.
     pub fn wait_protected(&self, name: &str) -> Result<WorkloadInfo> {
         let mut cause = String::new();
         let check = || Ok(self.check_protected(name).map_err(|error| cause = error.to_string()).ok());
@@ -281,6 +297,8 @@ impl LocalCluster {
     }
 
     /// Checks that a daemon reports `name` as protected, and that all replicas that it names confirm that.
+    ///
+    /// Fails if no daemon responds or the workload is unknown, and otherwise with the daemon's diagnosis.
     pub fn check_protected(&self, name: &str) -> Result<WorkloadInfo> {
         let list = (0..self.hosts.len()).find_map(|host| self.client(host).daemon().list().ok());
         let info = list.context("no daemon responds")?.into_iter().find(|info| info.name == name);

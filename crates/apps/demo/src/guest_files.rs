@@ -64,6 +64,8 @@ pub const REDIS_SERVICE: OverlayFile = ("etc/pollux/services/redis", include_byt
 
 impl DebianSource {
     /// Builds a minimal VM image with `packages` and `files`.
+    ///
+    /// Fails if `files` cannot be written to a temporary directory, or as [`pollux_image::build`] does.
     pub fn build(&self, packages: &[&str], size_bytes: u64, files: &[OverlayFile]) -> Result<Image> {
         let overlay = tempfile::tempdir().context("cannot create a temporary directory")?;
         write_overlay(overlay.path(), files)?;
@@ -80,11 +82,15 @@ impl DebianSource {
     }
 
     /// Builds a minimal VM image that runs [`REDIS_SERVICE`].
+    ///
+    /// Fails as [`Self::build`] does.
     pub fn build_with_redis(&self) -> Result<Image> {
         self.build(&["redis-server"], 1 << 30, &[REDIS_SERVICE])
     }
 
     /// Builds a root file system with `pollux image build --native`, whose `--only` gets the paths in `only`.
+    ///
+    /// Fails if the command cannot be started or does not succeed. The command prints the cause to standard error.
     pub fn build_rootfs(&self, packages: &[&str], only: &[&str]) -> Result<PathBuf> {
         let mut command = Command::new(processes::binary()?);
         command.args(["image", "build", "--native", "--packages", &packages.join(",")]);
@@ -155,6 +161,8 @@ const REDIS_COMMAND: [&str; 11] = [
 
 impl GuestFiles {
     /// Returns the user's files, or else the Debian image from the cache, which is built if necessary.
+    ///
+    /// Fails as [`DebianSource::build`] does. The user's files are not checked.
     pub fn debian(source: &GuestSource, print: impl Fn(&str)) -> Result<Self> {
         let port = "127.0.0.1:0:6379";
         if let (Some(kernel), Some(disk)) = (&source.kernel, &source.disk) {
@@ -176,6 +184,8 @@ impl GuestFiles {
     }
 
     /// Returns the distribution's redis as a native workload. Its root file system is built if it is not in the cache.
+    ///
+    /// Fails if the host is not x86-64, or as [`DebianSource::build_rootfs`] does.
     pub fn native(source: &GuestSource, print: impl Fn(&str)) -> Result<Self> {
         ensure!(cfg!(target_arch = "x86_64"), "cannot run a native workload: the host is not x86-64");
         print("preparing the amd64 packages of redis (they are installed once)");

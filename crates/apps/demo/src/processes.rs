@@ -19,6 +19,8 @@ pub const PARENT_PID_ENV: &str = "POLLUX_PARENT";
 pub static BINARY: OnceLock<PathBuf> = OnceLock::new();
 
 /// The path of the `pollux` binary: see [`BINARY`].
+///
+/// Fails if that is not set and the path of this executable cannot be determined.
 pub fn binary() -> Result<PathBuf> {
     BINARY.get().cloned().map_or_else(std::env::current_exe, Ok).context("cannot find the pollux binary")
 }
@@ -32,6 +34,8 @@ pub fn exit_with_parent(command: &mut Command) {
 }
 
 /// Returns a loopback address with a [free port](pollux_fs::ports::free_port).
+///
+/// Fails if no port is free.
 pub fn free_address() -> Result<String> {
     let port = pollux_fs::ports::free_port().context("cannot find a free port")?;
     Ok(format!("127.0.0.1:{port}"))
@@ -43,12 +47,16 @@ pub fn replica(directory: &Path, instance: &str) -> WorkloadClient {
 }
 
 /// The status of [`replica`].
+///
+/// Fails if the replica cannot be reached, or returns an error.
 pub fn status_of(directory: &Path, instance: &str) -> Result<ReplicaStatus> {
     Ok(replica(directory, instance).status()?)
 }
 
 /// Returns a `pollux` command without arguments, run through `prefix` (such as `ip netns exec NAME`). Its output is
 /// appended to `NAME.log`.
+///
+/// Fails if the log cannot be opened, or as [`binary`] does.
 pub fn command(directory: &Path, name: &str, prefix: &[String]) -> Result<Command> {
     let log = File::options().create(true).append(true).open(directory.join(format!("{name}.log")))?;
     let mut command = command_with_prefix(prefix, &binary()?);
@@ -67,6 +75,8 @@ pub fn command_with_prefix(prefix: &[String], program: &Path) -> Command {
 }
 
 /// Starts [`command`] with the arguments that `build` adds.
+///
+/// Fails as [`command`] does, or if the process cannot be started.
 pub fn spawn(directory: &Path, name: &str, build: impl FnOnce(&mut Command)) -> Result<Child> {
     let mut command = command(directory, name, &[])?;
     build(&mut command);

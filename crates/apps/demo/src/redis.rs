@@ -26,6 +26,8 @@ pub struct Connection {
 
 impl Connection {
     /// Connects. `timeout` applies to the connection attempt and to each reply.
+    ///
+    /// Fails if the connection is refused or times out, or if `timeout` is zero.
     pub fn open(address: SocketAddr, timeout: Duration) -> Result<Self> {
         let stream = TcpStream::connect_timeout(&address, timeout)?;
         stream.set_nodelay(true)?;
@@ -45,6 +47,8 @@ impl Connection {
     }
 
     /// Sends one command and waits for its reply: the integer, the string, or `None` for nil.
+    ///
+    /// Fails as [`Self::receive`] does.
     pub fn call(&mut self, command: &[&str]) -> Result<Option<String>> {
         self.queue(command);
         self.receive().with_context(|| format!("{command:?}"))
@@ -57,6 +61,9 @@ impl Connection {
     }
 
     /// Sends the queued commands in one write, and waits for the next reply.
+    ///
+    /// Fails with an `ErrorReply` if redis replies with an error, with an I/O error if the connection is closed or
+    /// times out, or if the reply has another type.
     pub fn receive(&mut self) -> Result<Option<String>> {
         self.reader.get_mut().write_all(std::mem::take(&mut self.queued).as_bytes())?;
         let line = self.read_line()?;

@@ -76,6 +76,9 @@ pub enum DebugCommand {
 }
 
 /// Runs a subcommand of `pollux debug`.
+///
+/// Fails if the recording or the workload cannot be opened or read, or if an option does not apply to it. A search
+/// that finds nothing is no error, and returns the exit status 1.
 pub fn debug(command: DebugCommand, options: &Options) -> Result<u8> {
     let json = options.json;
     match command {

@@ -64,6 +64,8 @@ pub struct TopArgs {
 }
 
 /// Runs `pollux top`, which is Docker's name for the view `ps` of a running workload.
+///
+/// Fails if the workload cannot be found or inspected, or if the sandbox cannot be entered.
 pub fn top(args: TopArgs, options: &Options) -> Result<u8> {
     show_running(&options.workload(&args.name, args.backup)?, &View::Ps, options.json)
 }
@@ -83,6 +85,9 @@ fn show_running(workload: &WorkloadClient, view: &View, json: bool) -> Result<u8
 }
 
 /// Runs `pollux observe`.
+///
+/// Fails with `Unsupported` if an option or `watch` does not apply to the target, if the target cannot be found, read
+/// or inspected, or if the sandbox cannot be entered.
 pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
     let path = &args.target;
     let json = options.json;

@@ -170,6 +170,8 @@ impl HostDir {
     }
 
     /// Creates the directory and its subdirectories with mode 0700.
+    ///
+    /// Fails with `InvalidFilename` if the path is longer than 60 bytes, or as `mkdir(2)` does.
     pub fn create(&self) -> io::Result<()> {
         if self.0.as_os_str().len() > MAX_PATH_BYTES {
             let cause = format!("{} is longer than {MAX_PATH_BYTES} bytes", self.0.display());
@@ -195,6 +197,9 @@ impl HostDir {
     }
 
     /// Replaces the configuration, or removes it.
+    ///
+    /// Fails if a path in `config` is not UTF-8, or if the file cannot be written or removed. Removing a configuration
+    /// that does not exist fails with `NotFound`.
     pub fn set_config(&self, config: Option<&Config>) -> io::Result<()> {
         let path = self.0.join("host.json");
         match config {
@@ -208,6 +213,8 @@ impl HostDir {
     }
 
     /// The cluster's key for the workloads' records.
+    ///
+    /// Fails if `record.key` cannot be read, and with `InvalidData` if it has the wrong length.
     pub fn record_key(&self) -> io::Result<RecordKey> {
         let path = self.0.join("record.key");
         let key =
@@ -220,6 +227,8 @@ impl HostDir {
     }
 
     /// Replaces the cluster's key for the workloads' records.
+    ///
+    /// Fails as [`pollux_fs::replace`] does.
     pub fn set_record_key(&self, key: RecordKey) -> io::Result<()> {
         pollux_fs::replace(&self.0.join("record.key"), 0o600, &key.0)
     }

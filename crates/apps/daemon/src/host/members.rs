@@ -96,6 +96,9 @@ fn wait_until_registered(store: &mut impl Store, peer: &Peer) -> io::Result<()> 
 
 /// Fetches the cluster's configuration from the host that issued the token, and adds the cluster's witnesses
 /// to the trust directory.
+///
+/// Fails with the last address's error if none yields a configuration that can be stored. The record key and the
+/// store's files may then have been written.
 pub fn fetch_membership(dir: &HostDir, addresses: &[String]) -> io::Result<Membership> {
     let mut last_error = io::Error::other("the token contains no address");
     for address in addresses {
@@ -129,6 +132,9 @@ fn trust_witnesses(trust: &Trust, lines: &[String]) -> Result<(), TrustError> {
 
 /// Updates a witness's `trust` from the host records in its own `store`: adds the members, and removes hosts that were
 /// removed. The witness cannot check the records' tags, but only members can write to it.
+///
+/// Fails with `StoreUnavailable` if the records cannot be listed, or if `trust` cannot be read or updated. A failure
+/// for one host does not keep the others from being updated.
 pub fn trust_members(trust: &Trust, store: &mut impl Store) -> Result<(), Error> {
     trust_hosts(trust, &records::unverified_hosts(store)?).map_err(|error| Error::from_chain(&error))
 }

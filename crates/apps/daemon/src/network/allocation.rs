@@ -74,6 +74,9 @@ fn modify<S: Store, T>(
 
 /// Returns the address of the gateway of `host`, and assigns one if needed. `subnet` sets the cluster network, which
 /// only the first host can do.
+///
+/// Fails with `WrongState` if the cluster already has another subnet or no address is free, with `StoreUnavailable` if
+/// the store fails, and with `Failed` if the network's record is invalid or keeps changing.
 pub fn allocate_gateway(
     store: &mut impl Store,
     host: &HostName,

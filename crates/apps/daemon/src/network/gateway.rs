@@ -55,6 +55,9 @@ fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHand
 }
 
 /// Runs this host's gateway until the daemon removes its plan, or the host leaves its cluster.
+///
+/// Fails if the host has no gateway address, if the plan or the address file cannot be read, if a socket cannot be
+/// bound or a thread cannot be started, or if the switch fails.
 pub fn run_gateway(config: &Config, dir: HostDir) -> io::Result<()> {
     let address = config.network.gateway.ok_or_else(|| io::Error::other("this host has no gateway address"))?;
     let mut switch = pollux_switch::Config::new(plan::path(&dir, PORT_SOCKET));

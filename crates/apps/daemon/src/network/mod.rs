@@ -257,6 +257,9 @@ impl Network {
 }
 
 /// Connects to a guest on the cluster network, through the gateway of the host with the state directory `dir`.
+///
+/// Fails with `TimedOut` after `timeout`, with `ConnectionRefused` if the gateway closes the connection, or if the
+/// gateway cannot be reached or sends another response.
 pub fn dial_gateway(dir: &HostDir, guest: SocketAddrV4, timeout: Duration) -> io::Result<impl GuestStream + use<>> {
     let stream = pollux_fs::socket::connect_within(&plan::path(dir, API_SOCKET), timeout)?;
     stream.set_read_timeout(Some(timeout))?;

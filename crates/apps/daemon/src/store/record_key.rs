@@ -52,6 +52,8 @@ impl RecordKey {
     }
 
     /// Returns a random key.
+    ///
+    /// Fails as `getrandom(2)` does.
     pub fn generate() -> io::Result<Self> {
         random_bytes().map(Self)
     }

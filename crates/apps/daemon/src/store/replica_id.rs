@@ -31,6 +31,8 @@ pub enum HostNameError {
 }
 
 /// Checks that `name` is valid for a host in a cluster.
+///
+/// Fails with `Length` if it has more than 48 bytes, and with `Name` if it would not be valid for a workload.
 pub fn check_host_name(name: &str) -> Result<(), HostNameError> {
     if name.len() > MAX_HOST_NAME_BYTES {
         return Err(HostNameError::Length(name.into()));

@@ -60,6 +60,9 @@ pub struct DemoArgs {
 }
 
 /// Runs the demo and prints its result, as one JSON object if `json` is set. Returns whether all checks have passed.
+///
+/// Fails if the guest or the cluster cannot be started, if a failover does not complete, if a client loses its
+/// connection, or if the result cannot be printed.
 pub fn run(args: &DemoArgs, json: bool) -> Result<bool> {
     if cfg!(debug_assertions) {
         print_step("this debug build is slower than a release; `cargo run --release -- demo` shows the real times");
