@@ -5,12 +5,15 @@
 //! in a directory that the archive has created.
 #![no_main]
 
+// With this name, `download` finds the replacement of its session below.
+extern crate self as pollux_vmm;
+
 #[path = "../../crates/apps/cli/src/commands/copy/download.rs"]
 mod download;
 
+use file_session::FileSession;
 use pollux_fuzz::Choices;
 use pollux_libos::file_transfer::{EntryKind, FileEntry};
-use session::FileSession;
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
@@ -36,7 +39,7 @@ fn to_path(bytes: &[u8]) -> &Path {
 }
 
 /// Replaces the connection to the guest. The target `agent` covers the decoding of its messages.
-mod session {
+mod file_session {
     use anyhow::{Error, Result, anyhow};
     use pollux_libos::file_transfer::{FileEntry, FileRequest, FileResponse};
     use std::io::Write;
