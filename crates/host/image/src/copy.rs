@@ -60,7 +60,11 @@ fn copy(source: &File, target: &File) -> io::Result<()> {
     let length = source.metadata()?.len();
     target.set_len(length)?;
     let mut offset = 0;
-    while let Ok(data) = seek(source, SeekFrom::Data(offset)) {
+    loop {
+        let data = match seek(source, SeekFrom::Data(offset)) {
+            Err(rustix::io::Errno::NXIO) => return Ok(()),
+            result => result?,
+        };
         let end = seek(source, SeekFrom::Hole(data)).unwrap_or(length);
         let mut source_offset = data;
         let mut target_offset = data;
@@ -86,7 +90,6 @@ fn copy(source: &File, target: &File) -> io::Result<()> {
         }
         offset = end;
     }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -106,6 +109,14 @@ mod tests {
         assert_eq!(fs::read(&from).expect("read the source"), fs::read(&to).expect("read the copy"));
         assert!(fs::metadata(&to).expect("stat the copy").blocks() * 512 < 8 << 20, "the holes are kept");
         assert_eq!(fs::read_dir(dir.path()).expect("list the directory").count(), 2, "no temporary file remains");
+    }
+
+    #[test]
+    fn failed_search_for_data_is_not_the_end_of_the_file() {
+        let (pipe, _writer) = io::pipe().expect("create a pipe");
+        let source = File::from(std::os::fd::OwnedFd::from(pipe));
+        let target = tempfile::tempfile().expect("create the target");
+        assert_eq!(copy(&source, &target).expect_err("a pipe cannot seek").kind(), io::ErrorKind::NotSeekable);
     }
 
     #[test]
