@@ -48,6 +48,8 @@ pub struct ResyncTarget {
     source_versions: Vec<(SlotId, DiskVersion)>,
     /// The labels of images that an operator has given up.
     allow_stale: Vec<LabelId>,
+    /// The images from which a workload could start before this resync.
+    usable_slots: Vec<SlotId>,
     /// The images have been modified, and are labeled as unfinished.
     has_written: bool,
     /// The writers of the images whose old state is kept, until the resync is committed.
@@ -80,6 +82,7 @@ impl ResyncTarget {
             label,
             source_versions: Vec::new(),
             allow_stale: Vec::new(),
+            usable_slots: Vec::new(),
             has_written: false,
             undo_writers: BTreeMap::new(),
             queued_bytes: 0,
@@ -211,7 +214,7 @@ impl ResyncTarget {
         self.begin_writing()?;
         for ((slot, _), flushes) in self.source_versions.iter().zip(flushes) {
             let image = self.image(*slot)?;
-            image.set_flushes(flushes).map_err(read_error(image, 0))?;
+            image.set_flushes(flushes).map_err(write_error(image, 0))?;
             crash_point(None);
         }
         if let Some((slot, writer)) = self.undo_writers.first_key_value() {
@@ -221,7 +224,7 @@ impl ResyncTarget {
         for (slot, version) in &self.source_versions {
             let image = find_image(&self.disks, *slot)?;
             if let Some(writer) = self.undo_writers.remove(slot) {
-                writer.unmap_zeros(image).map_err(read_error(image, 0))?;
+                writer.unmap_zeros(image).map_err(write_error(image, 0))?;
             } else if self.temporarily_writable.contains(slot) {
                 // A read-only image has no label, because it would never be updated.
                 label::remove(image.path()).map_err(label_error)?;
@@ -258,6 +261,18 @@ impl ResyncTarget {
         }
     }
 
+    /// Fails the resync because the source's volume in `slot` is damaged, and records that this host's must be kept.
+    fn keep_old_state(&self, slot: SlotId) -> Result<(), ResyncError> {
+        const REASON: &str = "the primary's volume is damaged";
+        // A volume that was shortened has already made all images unfinished.
+        self.recover()?;
+        let image = self.image(slot)?;
+        match self.usable_label(image) {
+            Some(label) => keep(image, label, REASON),
+            None => Err(ResyncError::MustKeep { path: image.path().into(), reason: REASON }),
+        }
+    }
+
     fn begin(&mut self, source_disks: &[SourceDisk]) -> Result<(), ResyncError> {
         self.recover()?;
         self.reopen_fillable_images()?;
@@ -278,6 +293,9 @@ impl ResyncTarget {
             let version = serde_json::from_slice(version).map_err(|_| ResyncError::Protocol("invalid lineage"))?;
             self.check_containment(*slot, &version)?;
             self.source_versions.push((*slot, version));
+            if self.usable_label(self.image(*slot)?).is_some() {
+                self.usable_slots.push(*slot);
+            }
         }
         for SourceDisk { slot, bytes, .. } in source_disks {
             self.resize_volume(*slot, *bytes)?;
@@ -302,7 +320,7 @@ impl ResyncTarget {
             }
         }
         let image = self.image(slot)?;
-        image.set_bytes(bytes).map_err(read_error(image, bytes))
+        image.set_bytes(bytes).map_err(write_error(image, bytes))
     }
 
     /// Handles a frame from the source. Writes to the disks, and may block on them.
@@ -335,9 +353,8 @@ impl ResyncTarget {
                 self.outbox.push_back(ResyncMessage::Data { slot, offset, bytes }.encode());
             }
             (ResyncMessage::Damaged { slot }, Phase::Copying) => {
-                let image = self.image(slot)?;
-                if let Some(label) = self.usable_label(image) {
-                    keep(image, label, "the primary's volume is damaged")?;
+                if self.usable_slots.contains(&slot) {
+                    return self.keep_old_state(slot);
                 }
             }
             (ResyncMessage::Checksums { slot, checksums }, Phase::Copying) => {
@@ -395,14 +412,14 @@ impl ResyncTarget {
         self.finish_syncs()?;
         self.unsynced_bytes = 0;
         for (slot, image) in self.disks.iter().filter(|(_, image)| !image.is_read_only()) {
-            self.syncs.insert(*slot, image.sync_in_background().map_err(read_error(image, 0))?);
+            self.syncs.insert(*slot, image.sync_in_background().map_err(write_error(image, 0))?);
         }
         Ok(())
     }
 
     fn finish_syncs(&mut self) -> Result<(), ResyncError> {
         while let Some((slot, sync)) = self.syncs.pop_first() {
-            sync.join().expect("a sync does not panic").map_err(read_error(self.image(slot)?, 0))?;
+            sync.join().expect("a sync does not panic").map_err(write_error(self.image(slot)?, 0))?;
         }
         Ok(())
     }
@@ -411,7 +428,7 @@ impl ResyncTarget {
         self.flush()?;
         self.finish_syncs()?;
         for image in self.writable_images() {
-            image.sync().map_err(read_error(image, 0))?;
+            image.sync().map_err(write_error(image, 0))?;
         }
         Ok(())
     }
@@ -428,13 +445,13 @@ impl ResyncTarget {
         let image = find_image(&self.disks, slot)?;
         #[cfg(any(test, feature = "fault-injection"))]
         if let Some(faults) = &self.faults {
-            faults.inject(&op, image).map_err(read_error(image, offset))?;
+            faults.inject(&op, image).map_err(write_error(image, offset))?;
         }
         if let Some(writer) = self.undo_writers.get_mut(&slot) {
             writer.queue(image, op).map_err(undo_error(image))?;
             self.queued_bytes += len.max(BLOCK_BYTES);
         } else {
-            image.perform(&op).map_err(read_error(image, offset))?;
+            image.perform(&op).map_err(write_error(image, offset))?;
         }
         if self.queued_bytes >= MAX_QUEUED_BYTES {
             self.flush()?;
@@ -533,6 +550,6 @@ fn verify_read_only_image(image: &DiskImage, offset: u64, len: u64, op: &DiskOp)
     is_equal.then_some(()).ok_or_else(mismatch_error)
 }
 
-fn read_error(image: &DiskImage, offset: u64) -> impl FnOnce(io::Error) -> ResyncError + '_ {
+fn write_error(image: &DiskImage, offset: u64) -> impl FnOnce(io::Error) -> ResyncError + '_ {
     move |source| ResyncError::Write { path: image.path().into(), offset, source: Arc::new(source) }
 }

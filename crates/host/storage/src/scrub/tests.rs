@@ -134,10 +134,14 @@ fn damaged_or_older_source_overwrites_only_a_blank_target() {
         file.write_all_at(b"ROT", position as u64 * 4096 + 8).unwrap();
     };
     let lose_commit: fn(&Path, &Path) = |_, backup| volume::resize(backup, 1 << 20).unwrap();
-    for (index, inject) in [damage_data, damage_log, lose_commit].into_iter().enumerate() {
+    // The target shortens a longer image before it learns of the damage.
+    let cases = [(damage_data, 0), (damage_log, 0), (lose_commit, 0), (damage_data, 1 << 20), (damage_log, 1 << 20)];
+    for (index, (inject, extra_bytes)) in cases.into_iter().enumerate() {
         let directory = tempfile::tempdir().unwrap();
         let [source, backup] = create_copies(directory.path());
         inject(&source, &backup);
+        let file = std::fs::File::options().write(true).open(&backup).unwrap();
+        file.set_len(file.metadata().unwrap().len() + extra_bytes).unwrap();
         let before = std::fs::read(&backup).unwrap();
         let (server, tracker) = serve(&source);
         let error = resync_idle(&server, &mut target(&backup)).expect_err("the target refuses").to_string();
