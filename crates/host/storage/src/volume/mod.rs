@@ -433,7 +433,7 @@ pub fn replace(path: &Path, new: &Path) -> Result<()> {
 
 /// Removes an image that no workload uses, with its label and dirty map. Refuses any other kind of file.
 ///
-/// Fails with `File` if a workload uses the image, if it is not a volume or if it cannot be removed, with
+/// Fails with `File` if a workload uses the image, if it is not a volume or cannot be read or removed, with
 /// `NewerVersion` if a newer Pollux has written it, and with `Image` if it cannot be opened or recovered from an
 /// interrupted resync.
 pub fn remove(path: &Path) -> Result<()> {
@@ -442,7 +442,7 @@ pub fn remove(path: &Path) -> Result<()> {
         Err(VolumeError::Damaged { cause: cause @ Corruption { offset: 0, .. }, .. }) => {
             return Err(file_error(path)(io::Error::other(cause.reason)));
         }
-        Err(error @ VolumeError::NewerVersion { .. }) => return Err(error),
+        Err(error @ (VolumeError::NewerVersion { .. } | VolumeError::File { .. })) => return Err(error),
         _ => {}
     }
     crate::dirty_map::remove(path);
