@@ -279,21 +279,20 @@ impl ReplicaProcess {
     }
 
     /// Moves `images` to a new directory in `set-aside/`, which it returns. `copy` describes them.
-    pub(crate) fn move_aside(&self, dir: &HostDir, images: &[&PathBuf], copy: &DiskCopy) -> io::Result<PathBuf> {
+    fn move_aside(&self, dir: &HostDir, images: &[&PathBuf], copy: &DiskCopy) -> io::Result<PathBuf> {
         let target = dir.new_set_aside_path(self.name())?;
         DirBuilder::new().mode(0o700).create(&target)?;
         pollux_fs::sync_parent(&target)?;
         pollux_fs::replace(&target.join(COPY_FILE), 0o600, &serde_json::to_vec(copy)?)?;
-        for name in with_sidecars(self.directory(), images)? {
-            fs::rename(self.directory().join(&name), target.join(&name))?;
+        for image in images {
+            move_image(&self.directory().join(image), &target.join(image))?;
         }
-        pollux_fs::sync_parent(&target.join(COPY_FILE))?;
         Ok(target)
     }
 }
 
 /// Returns those of `images` that are in `directory`, and their labels, dirty maps, undo logs and counts of flushes.
-pub(crate) fn with_sidecars(directory: &Path, images: &[&PathBuf]) -> io::Result<Vec<OsString>> {
+fn with_sidecars(directory: &Path, images: &[&PathBuf]) -> io::Result<Vec<OsString>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(directory)? {
         let name = entry?.file_name();
@@ -305,6 +304,40 @@ pub(crate) fn with_sidecars(directory: &Path, images: &[&PathBuf]) -> io::Result
     // The image goes first, so that it never remains without its label.
     names.sort();
     Ok(names)
+}
+
+/// Returns the label, the dirty map and the other files that belong to `image`.
+fn sidecars(image: &Path) -> io::Result<Vec<PathBuf>> {
+    let directory = image.parent().expect("an image is in a directory");
+    let name = PathBuf::from(image.file_name().expect("an image has a name")).with_added_extension("pollux");
+    let paths = with_sidecars(directory, &[&name])?.into_iter().map(|file| directory.join(file));
+    Ok(paths.collect())
+}
+
+pub(crate) fn remove_sidecars(image: &Path) -> io::Result<()> {
+    for sidecar in sidecars(image)? {
+        fs::remove_file(sidecar)?;
+    }
+    pollux_fs::sync_parent(image)
+}
+
+/// Moves an image with one rename. It has its label before and afterwards. Fails if `to` exists.
+pub(crate) fn move_image(from: &Path, to: &Path) -> io::Result<()> {
+    if to.try_exists()? {
+        return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{} exists", to.display())));
+    }
+    // An interrupted move or deletion may have left some.
+    remove_sidecars(to)?;
+    for sidecar in sidecars(from)? {
+        let suffix = &sidecar.as_os_str().as_encoded_bytes()[from.as_os_str().len()..];
+        let mut target = to.as_os_str().to_owned();
+        target.push(&*String::from_utf8_lossy(suffix));
+        fs::hard_link(&sidecar, target)?;
+    }
+    pollux_fs::sync_parent(to)?;
+    fs::rename(from, to)?;
+    pollux_fs::sync_parent(to)?;
+    remove_sidecars(from)
 }
 
 /// Creates the directories of workloads. Without its mutex, a request and the reconciler could both find no directory,
@@ -472,5 +505,19 @@ mod tests {
         let mut copy = Vec::new();
         let digest = copy_with_digest(b"ima".chain(InterruptedOnce(true)).chain(&b"ge"[..]), &mut copy).unwrap();
         assert_eq!((&copy[..], digest), (&b"image"[..], copy_with_digest(&b"image"[..], io::sink()).unwrap()));
+    }
+
+    #[test]
+    fn image_moves_with_its_own_sidecars_and_overwrites_no_image() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(name);
+        for name in ["a.img", "a.img.pollux", "b.img.pollux", "b.img.pollux-changes", "c.img"] {
+            fs::write(path(name), name).unwrap();
+        }
+        assert!(move_image(&path("a.img"), &path("c.img")).is_err());
+        move_image(&path("a.img"), &path("b.img")).unwrap();
+        assert_eq!(fs::read_to_string(path("b.img.pollux")).unwrap(), "a.img.pollux");
+        assert_eq!(fs::read_to_string(path("c.img")).unwrap(), "c.img");
+        assert_eq!(directory.path().read_dir().unwrap().count(), 3);
     }
 }

@@ -10,7 +10,7 @@
 //! Invariant: an image moves with one rename, overwrites no other, and has its label before and afterwards.
 
 use crate::host::config::HostDir;
-use crate::host::files::{COPY_FILE, with_sidecars};
+use crate::host::files::{COPY_FILE, move_image, remove_sidecars};
 use crate::store::records::volume_file;
 use pollux_cluster::{
     DiskCopy, DiskVersion, ImageLocation, Integrity, Lineage, LocalImage, LocalVolume, VolumeContent, VolumeKey,
@@ -55,39 +55,6 @@ pub(crate) fn read_content(image: &Path) -> Result<VolumeContent, VolumeError> {
         used_bytes: usage.used,
         allocated_bytes: usage.on_disk,
     })
-}
-
-/// Returns the label, the dirty map and the other files that belong to `image`.
-fn sidecars(image: &Path) -> io::Result<Vec<PathBuf>> {
-    let directory = image.parent().expect("an image is in a directory");
-    let name = PathBuf::from(image.file_name().expect("an image has a name")).with_added_extension("pollux");
-    let paths = with_sidecars(directory, &[&name])?.into_iter().map(|file| directory.join(file));
-    Ok(paths.collect())
-}
-
-fn remove_sidecars(image: &Path) -> io::Result<()> {
-    for sidecar in sidecars(image)? {
-        fs::remove_file(sidecar)?;
-    }
-    pollux_fs::sync_parent(image)
-}
-
-fn move_image(from: &Path, to: &Path) -> io::Result<()> {
-    if to.try_exists()? {
-        return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{} exists", to.display())));
-    }
-    // An interrupted move or deletion may have left some.
-    remove_sidecars(to)?;
-    for sidecar in sidecars(from)? {
-        let suffix = &sidecar.as_os_str().as_encoded_bytes()[from.as_os_str().len()..];
-        let mut target = to.as_os_str().to_owned();
-        target.push(&*String::from_utf8_lossy(suffix));
-        fs::hard_link(&sidecar, target)?;
-    }
-    pollux_fs::sync_parent(to)?;
-    fs::rename(from, to)?;
-    pollux_fs::sync_parent(to)?;
-    remove_sidecars(from)
 }
 
 impl HostDir {
@@ -356,20 +323,6 @@ fn idle_copy(version: DiskVersion, image: &Path) -> DiskCopy {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn image_moves_with_its_own_sidecars_and_overwrites_no_image() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = |name| directory.path().join(name);
-        for name in ["a.img", "a.img.pollux", "b.img.pollux", "b.img.pollux-changes", "c.img"] {
-            fs::write(path(name), name).unwrap();
-        }
-        assert!(move_image(&path("a.img"), &path("c.img")).is_err());
-        move_image(&path("a.img"), &path("b.img")).unwrap();
-        assert_eq!(fs::read_to_string(path("b.img.pollux")).unwrap(), "a.img.pollux");
-        assert_eq!(fs::read_to_string(path("c.img")).unwrap(), "c.img");
-        assert_eq!(directory.path().read_dir().unwrap().count(), 3);
-    }
 
     #[test]
     fn new_image_has_the_empty_content() {

@@ -20,6 +20,7 @@ use pollux_store::StoreUrl;
 use pollux_types::SlotId;
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
@@ -111,13 +112,18 @@ fn create_images(spec: &Spec, sizes: &[u64]) -> Result<()> {
     for (disk, bytes) in spec.machine.disks().iter().zip(sizes) {
         let is_empty = disk.path.metadata().map_or(true, |found| found.is_file() && found.len() == 0);
         if disk.mode == DiskMode::Replicated && is_empty {
-            let file = File::options().create(true).append(true).mode(0o600).open(&disk.path);
-            file.and_then(|file| file.set_len(*bytes))
-                .and_then(|()| pollux_fs::sync_parent(&disk.path))
-                .with_context(|| format!("cannot create {}", disk.path.display()))?;
+            create_blank_image(&disk.path, *bytes).with_context(|| format!("cannot create {}", disk.path.display()))?;
         }
     }
     Ok(())
+}
+
+fn create_blank_image(path: &Path, bytes: u64) -> Result<()> {
+    let file = File::options().create(true).append(true).mode(0o600).open(path)?;
+    // An interrupted move or deletion leaves a label, with which the blank image would count as a copy.
+    label::remove(path)?;
+    file.set_len(bytes)?;
+    Ok(pollux_fs::sync_parent(path)?)
 }
 
 impl BackupHost for Transfer<'_> {
@@ -157,4 +163,21 @@ impl BackupHost for Transfer<'_> {
 /// Formats an error for the primary on one line. It keeps the hint, because the operator reads the primary's status.
 fn refusal_message(error: &impl AsRef<dyn std::error::Error + 'static>) -> String {
     error_line(error.as_ref())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blank_image_does_not_get_the_label_of_a_deleted_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let image = directory.path().join("disk0.img");
+        std::fs::write(&image, "data").unwrap();
+        let store = StoreUrl::Directory(directory.path().into());
+        label::write(&image, &DiskLabel::new("vm", pollux_types::Generation(7), "store", &store)).unwrap();
+        std::fs::remove_file(&image).unwrap();
+        create_blank_image(&image, 4096).unwrap();
+        assert_eq!(label::read(&image).unwrap(), None);
+    }
 }
