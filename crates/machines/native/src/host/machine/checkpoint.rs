@@ -308,10 +308,12 @@ impl TrackChanges for NativeMachine {
             return Err(format!("it has number {}, and this replica lacks the previous one", header.number));
         }
         let runner = self.find_runner(header.runner).map_err(|error| error.to_line())?;
+        let old_volumes = self.libos_config.volumes.clone();
         for (volume, &bytes) in self.libos_config.volumes.iter_mut().zip(&header.disk_bytes) {
             volume.bytes = bytes;
         }
         if !header.pending_requests.iter().all(|request| self.is_within_volume(request)) {
+            self.libos_config.volumes = old_volumes;
             return Err("it contains an invalid disk request".into());
         }
         self.finish_run();
