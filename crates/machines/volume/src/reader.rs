@@ -243,10 +243,11 @@ impl VolumeReader {
             self.discard_before(tail.offset);
             return Ok(false);
         }
-        let records = available[HEADER_BYTES..HEADER_BYTES + header.len as usize].to_vec();
-        if checksum(&records) != header.checksum {
+        let records = &available[HEADER_BYTES..HEADER_BYTES + header.len as usize];
+        if checksum(records) != header.checksum {
             return self.handle_log_end();
         }
+        let records = records.to_vec();
         self.apply_transaction()?;
         self.unapplied = Some(Unapplied { start: tail, records });
         self.position.tail = LogTail { sequence_number: tail.sequence_number + 1, offset: tail.offset + padded_len };
