@@ -35,7 +35,17 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Writes the tar archive with a workload's specification and files.
 type WriteArchive<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
 
-/// A client for one cluster. An error response becomes `Err`; a failure of the connection has the code `Unreachable`.
+/// A client for one cluster. `crates/base/api/examples/switchover.rs` is a complete program that uses it.
+///
+/// A request that takes time returns a [`Job`] when the cluster has accepted it. [`Self::wait`] returns its result.
+///
+/// Every request can fail with these [codes](ErrorCode), and each method names its other ones:
+///
+/// - `Unreachable` if no daemon responds in time, and `StoreUnavailable` if the store does not. A change may have been
+///   made in both cases.
+/// - `Unauthenticated` if a remote daemon refuses the token, and `PermissionDenied` if the token lacks the role.
+/// - `NotFound` if the workload, volume, host, job or token that the request names does not exist.
+/// - `Failed` if the response cannot be decoded.
 #[derive(Clone, Debug)]
 pub struct DaemonClient {
     transport: Transport,
@@ -116,18 +126,23 @@ impl DaemonClient {
         self.get(&workload_path(name, ""))
     }
 
-    /// Creates a stopped workload.
+    /// Creates a stopped workload. Fails with `AlreadyExists` if the name is taken, with `InvalidSpec` if the
+    /// specification cannot be used, and with `NoSpace` if the host has no room for its files.
     pub fn create(&self, archive: &Archive) -> Result<(), Error> {
         self.upload("POST", "/v1/workloads", archive)
     }
 
     /// Replaces a workload's specification, and restarts it if a change requires that. See
     /// [`Archive::spec_for_update`].
+    ///
+    /// Fails before anything stops: with `InvalidSpec` if the change is impossible, with `NetworkError` if a new port is
+    /// taken, with `NoSpace` if a host lacks room, and with `WrongState` if another change came first.
     pub fn apply(&self, archive: &Archive, is_dry_run: bool) -> Result<Applied, Error> {
         self.upload("PUT", &workload_path(archive.name(), format_args!("?dry_run={is_dry_run}")), archive)
     }
 
-    /// Returns a workload to its previous specification.
+    /// Returns a workload to its previous specification. Fails with `WrongState` if it has none, and otherwise like
+    /// [`Self::apply`].
     pub fn roll_back(&self, name: &str) -> Result<Applied, Error> {
         self.transport.call(("POST", &workload_path(name, "/rollback")), Body::None, None)
     }
@@ -149,33 +164,36 @@ impl DaemonClient {
         self.get("/v1/images")
     }
 
-    /// Starts a workload on the host that has its newest disks.
+    /// Starts a workload on the host that has its newest disks. Fails with `WrongState` while it is being removed.
     pub fn start(&self, name: &str) -> Result<Job, Error> {
         self.post(&workload_path(name, "/start"))
     }
 
-    /// Asks the guest to shut down, and stops it after `timeout`. The default is the specification's.
+    /// Asks the guest to shut down, and stops it after `timeout`. The default is the specification's. Fails with
+    /// `WrongState` while the workload is being removed.
     pub fn stop(&self, name: &str, timeout: Option<Interval>) -> Result<Job, Error> {
         self.post(&workload_path(name, format_args!("/stop{}", timeout_query(timeout))))
     }
 
-    /// Like [`Self::stop`] and then [`Self::start`], as one change.
+    /// Like [`Self::stop`] and then [`Self::start`], as one change. Fails as they do.
     pub fn restart(&self, name: &str, timeout: Option<Interval>) -> Result<Job, Error> {
         self.post(&workload_path(name, format_args!("/restart{}", timeout_query(timeout))))
     }
 
     /// Removes a stopped workload from all hosts. Its named volumes stay. Unless `delete_data` is true, so do its
-    /// anonymous ones, and a VM's disks are set aside.
+    /// anonymous ones, and a VM's disks are set aside. Fails with `WrongState` if it is not stopped.
     pub fn remove(&self, name: &str, delete_data: bool) -> Result<Job, Error> {
         self.delete(&workload_path(name, format_args!("?delete_data={delete_data}")))
     }
 
-    /// Sets `protection.enabled`, and the strategy if one is given.
+    /// Sets `protection.enabled`, and the strategy if one is given. Fails with `WrongState` for a change of the
+    /// strategy while the workload is paused.
     pub fn protect(&self, name: &str, request: ProtectionRequest) -> Result<Job, Error> {
         self.send("PUT", &workload_path(name, "/protection"), json_body(&request)?)
     }
 
-    /// Queues a switchover, a migration or a kill.
+    /// Queues a switchover, a migration or a kill. Fails with `WrongState` if another task is in progress, or if the
+    /// workload's state does not allow this one.
     pub fn queue_task(&self, name: &str, task: &Task) -> Result<Job, Error> {
         let operation = match task {
             Task::Switchover => "/switchover".into(),
@@ -253,7 +271,8 @@ impl DaemonClient {
         self.send("POST", "/v1/volumes", json_body(settings)?)
     }
 
-    /// Deletes a volume that no workload uses. `abandon` also deletes that of a stopped workload.
+    /// Deletes a volume that no workload uses. `abandon` also deletes that of a stopped workload. Fails with
+    /// `WrongState` for any other volume.
     pub fn remove_volume(&self, name: &str, abandon: bool) -> Result<(), Error> {
         self.delete(&format!("/v1/volumes/{}?abandon={abandon}", encode(name)))
     }
@@ -284,7 +303,8 @@ impl DaemonClient {
         self.delete(&format!("/v1/hosts/{}/drain", encode(&host.0)))
     }
 
-    /// Removes a host from the cluster. `force` abandons disks that exist only on this host.
+    /// Removes a host from the cluster. `force` abandons disks that exist only on this host. Fails with
+    /// `WrongState` if the cluster still needs the host.
     pub fn remove_host(&self, host: &HostName, force: bool) -> Result<(), Error> {
         self.delete(&format!("/v1/hosts/{}?force={force}", encode(&host.0)))
     }
@@ -310,12 +330,15 @@ impl DaemonClient {
         self.get("/v1/jobs")
     }
 
-    /// Withdraws the request of a job.
+    /// Withdraws the request of a job. Fails with `WrongState` if it cannot be withdrawn.
     pub fn cancel_job(&self, id: u64) -> Result<Job, Error> {
         self.post(&format!("/v1/jobs/{id}/cancel"))
     }
 
-    /// Waits until `job` has ended, and calls `on_progress` every two seconds until then. Fails unless it has succeeded.
+    /// Waits until `job` has ended, and calls `on_progress` every two seconds until then.
+    ///
+    /// Fails with the job's error, or with `StateNotReached` if the job was cancelled or its daemon has exited. A daemon
+    /// may be unreachable for 8 s. After a failure of the daemon, the cluster continues with the request.
     pub fn wait(&self, mut job: Job, mut on_progress: impl FnMut(&Job)) -> Result<Job, Error> {
         let mut reached_at = Instant::now();
         let error = |job: &Job, cause: &str| {
@@ -352,12 +375,13 @@ impl DaemonClient {
         self.get("/v1/tokens")
     }
 
-    /// Creates a token that every host accepts.
+    /// Creates a token that every host accepts. Fails with `AlreadyExists` if the name is taken, and with `InvalidSpec`
+    /// if it is not a valid name.
     pub fn create_token(&self, token: &TokenInfo) -> Result<NewToken, Error> {
         self.send("POST", "/v1/tokens", json_body(token)?)
     }
 
-    /// Revokes a token.
+    /// Revokes a token. Fails with `WrongState` if the caller's own token descends from it.
     pub fn revoke_token(&self, name: &str) -> Result<(), Error> {
         self.delete(&format!("/v1/tokens/{}", encode(name)))
     }
@@ -367,23 +391,25 @@ impl DaemonClient {
         self.get("/v1/listener")
     }
 
-    /// Makes a local daemon serve the API on TCP, now and after each start.
+    /// Makes a local daemon serve the API on TCP, now and after each start. Fails with `PermissionDenied` for a remote
+    /// daemon, and with `AddressInUse` or `NetworkError` if the daemon cannot listen.
     pub fn listen(&self, settings: &ListenerSettings) -> Result<ListenerInfo, Error> {
         self.send("PUT", "/v1/listener", json_body(settings)?)
     }
 
-    /// Makes a local daemon serve only its Unix socket.
+    /// Makes a local daemon serve only its Unix socket. Fails with `PermissionDenied` for a remote one.
     pub fn close_listener(&self) -> Result<(), Error> {
         self.delete("/v1/listener")
     }
 
-    /// Makes a local daemon exit. Its replicas keep running.
+    /// Makes a local daemon exit. Its replicas keep running. Fails with `PermissionDenied` for a remote one.
     pub fn exit(&self) -> Result<(), Error> {
         self.post("/v1/shutdown")
     }
 
     /// Prepares a local daemon's host for going down, and makes the daemon exit. It waits at most `drain_timeout` for its
     /// replicas to move. It then hands the remaining primaries over, or shuts their workloads down until the host returns.
+    /// Fails with `PermissionDenied` for a remote daemon.
     pub fn shut_down(&self, drain_timeout: Duration) -> Result<(), Error> {
         self.post(&format!("/v1/shutdown?stop_replicas=true&drain_timeout_s={}", drain_timeout.as_secs_f64().ceil()))
     }
