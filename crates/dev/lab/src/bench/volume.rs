@@ -38,7 +38,6 @@ pub struct VolumeArgs {
 struct Row {
     name: &'static str,
     title: &'static str,
-    target: &'static str,
     /// The commands of `volume.c` that prepare the row, and that are timed. `N` is the file's size.
     prepare: &'static str,
     timed: &'static str,
@@ -46,12 +45,12 @@ struct Row {
 
 #[rustfmt::skip]
 const ROWS: [Row; 6] = [
-    Row { name: "write", title: "Sequential writes of 1 MiB, then `fsync`", target: "0.7; 0.5", prepare: "empty 0", timed: "write N" },
-    Row { name: "read", title: "Sequential reads of 1 MiB from the device", target: "0.7; 0.5", prepare: "forget 0", timed: "read N" },
-    Row { name: "random", title: "Random reads of 8 KiB from the device", target: "0.5", prepare: "forget 0", timed: "random N" },
-    Row { name: "cached", title: "Random reads of 8 KiB from the cache", target: "0.9", prepare: "read 64", timed: "cached 64" },
-    Row { name: "fsync", title: "Overwrites of 8 KiB, each with `fsync`", target: "0.7; 0.5", prepare: "forget 0", timed: "fsync N" },
-    Row { name: "mapped", title: "The same, while 256 MiB are mapped writable", target: "0.7; 0.5", prepare: "map 256", timed: "fsync N" },
+    Row { name: "write", title: "Sequential writes of 1 MiB, then `fsync`", prepare: "empty 0", timed: "write N" },
+    Row { name: "read", title: "Sequential reads of 1 MiB from the device", prepare: "forget 0", timed: "read N" },
+    Row { name: "random", title: "Random reads of 8 KiB from the device", prepare: "forget 0", timed: "random N" },
+    Row { name: "cached", title: "Random reads of 8 KiB from the cache", prepare: "read 64", timed: "cached 64" },
+    Row { name: "fsync", title: "Overwrites of 8 KiB, each with `fsync`", prepare: "forget 0", timed: "fsync N" },
+    Row { name: "mapped", title: "The same, while 256 MiB are mapped writable", prepare: "map 256", timed: "fsync N" },
 ];
 
 enum Instance {
@@ -177,8 +176,8 @@ pub fn run(args: &VolumeArgs, out: &Path) -> Result<bool> {
         run_together(loads, &format!("write {}", args.mib))?;
     }
     let mut samples = serde_json::Map::new();
-    let header = "| Speed (Linux = 1) | Linux, per s | Alone | Protected | Target | Floor: alone | Protected |";
-    let mut table = vec![header.to_owned(), format!("|---|{}", "---:|".repeat(6))];
+    let header = "| Speed (Linux = 1) | Linux, per s | Alone | Protected | Floor: alone | Protected |";
+    let mut table = vec![header.to_owned(), format!("|---|{}", "---:|".repeat(5))];
     for row in ROWS.iter().filter(|row| args.only.is_empty() || args.only.iter().any(|name| name == row.name)) {
         let mut rounds = vec![[0.0; 5]; args.rounds as usize];
         for round in &mut rounds {
@@ -192,7 +191,7 @@ pub fn run(args: &VolumeArgs, out: &Path) -> Result<bool> {
             median(&Vec::from_iter(rounds.iter().map(|round| round[system] / round[0]))).unwrap_or(f64::NAN)
         });
         let speeds = format!("{linux:.0} | {alone:.2} | {protected:.2}");
-        table.push(format!("| {} | {speeds} | {} | {floor_alone:.2} | {floor_protected:.2} |", row.title, row.target));
+        table.push(format!("| {} | {speeds} | {floor_alone:.2} | {floor_protected:.2} |", row.title));
         samples.insert(row.title.into(), json!(rounds));
     }
     println!("{}", table.join("\n"));

@@ -181,7 +181,7 @@ pub fn run(args: &PapersArgs) -> Result<bool> {
     // The hub has no route to a package mirror.
     let image = image(&args.debian, args.quick)?;
     let mut redis_root = None;
-    if cfg!(target_arch = "x86_64") && papers.contains(&Paper::Tardigrade) {
+    if cfg!(target_arch = "x86_64") && (papers.contains(&Paper::Tardigrade) || papers.contains(&Paper::Vmft)) {
         redis_root = Some(args.debian.build_rootfs(&["redis-server"], &[])?);
     }
     let network = Arc::new(HostNetwork::create("papers", HOSTS)?);

@@ -47,7 +47,8 @@ pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     Ok(page)
 }
 
-fn compile_server(directory: &Path) -> Result<PathBuf> {
+/// Compiles `busy.c` into `directory`, and returns the program's path.
+pub fn compile_server(directory: &Path) -> Result<PathBuf> {
     let source = directory.join("busy.c");
     let program = directory.join("busy");
     std::fs::write(&source, crate::measure::BUSY_SOURCE)?;
@@ -56,7 +57,7 @@ fn compile_server(directory: &Path) -> Result<PathBuf> {
 }
 
 /// Sends a request that changes the behaviour of `busy.c`.
-fn configure(server: &Vm, request: &str) -> Result<()> {
+pub fn configure(server: &Vm, request: &str) -> Result<()> {
     let mut stream = connect(server.address(Service::Redis))?;
     stream.get_mut().write_all(request.as_bytes())?;
     read_line(&mut stream).map(drop)

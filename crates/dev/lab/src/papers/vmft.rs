@@ -1,19 +1,23 @@
 //! Repeats tables 1 and 2 of Scales et al., *The Design of a Practical System for Fault-Tolerant Virtual Machines* (OSR
-//! 2010): speed and log bandwidth of a VM in lockstep.
+//! 2010): speed and log bandwidth of a VM and of a native workload in lockstep.
 
-use super::ExperimentContext;
 use super::page::Page;
+use super::tardigrade::{compile_server, configure};
+use super::{Comparison, ExperimentContext};
 use crate::measure::chart::{Figure, Line};
 use crate::measure::load::{Load, Sample};
-use crate::measure::vm::BackupKind;
+use crate::measure::vm::{BackupKind, Guest, Vm};
 use anyhow::Result;
+use std::path::Path;
 
+const SPECJBB: &str = "SPECjbb2005 | 0.98 | 1.5";
+const DVD_STORE: &str = "MS-SQL DVD Store | 0.94 | 18";
 /// Each load, its label, and the comparable published benchmark with its speed and log bandwidth.
 const LOADS: [(Load, &str, &str); 4] = [
-    (Load::Compute, "sorting", "SPECjbb2005 | 0.98 | 1.5"),
+    (Load::Compute, "sorting", SPECJBB),
     (Load::Compile, "gcc", "kernel compile | 0.95 | 3.0"),
     (Load::Postgres(4), "PostgreSQL, like TPC-C, 4 clients", "Oracle Swingbench | 0.99 | 12"),
-    (Load::Redis(16), "redis, 16 clients", "MS-SQL DVD Store | 0.94 | 18"),
+    (Load::Redis(16), "redis, 16 clients", DVD_STORE),
 ];
 /// Bandwidth of the log link in Mbit/s, and the published stream and log rates in Mbit/s for receiving and
 /// transmitting.
@@ -24,10 +28,15 @@ const LINKS: [(u32, Option<[[f64; 2]; 2]>); 4] = [
     (10_000, Some([[860.0, 990.0], [935.0, 60.0]])),
 ];
 
+const PROGRAM_COLUMNS: &str = "load | speed | log, Mbit/s | published | speed | log, Mbit/s";
+
 const INTRODUCTION: &str = "The backup replays the VM. The table shows the speed of each load relative to an unprotected VM, \
      and its log bandwidth.\n*Published* was measured on two hosts with 8 cores at 2.8 GHz, with clients \
      on a third. Here all processes share one\nmachine and one disk, so the backup competes for CPU time \
      with busy clients and the gateway.";
+
+const NATIVE_SECTION: &str = "## Native workloads\n\nThe same figures for native workloads, relative to one without a \
+     backup.";
 
 const NETWORK_SECTION: &str = "## One TCP stream\nRates in Mbit/s. The log passes through a token bucket filter. The log \
      contains all received data, but only the\nacknowledgements of transmitted data. The paper's \
@@ -36,20 +45,17 @@ const NETWORK_SECTION: &str = "## One TCP stream\nRates in Mbit/s. The log passe
 pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let mut page = Page::new("Lockstep: Scales et al. 2010", INTRODUCTION);
     measure_programs(ctx, &mut page)?;
+    if let Some(root) = &ctx.redis_root {
+        measure_native_programs(ctx, &mut page, root)?;
+    }
     measure_streams(ctx, &mut page)?;
     Ok(page)
 }
 
 fn measure_programs(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> {
     let vm = ctx.start_vm(BackupKind::Local)?;
-    page.table("load | speed | log, Mbit/s | published | speed | log, Mbit/s");
-    vm.wait_until_caught_up()?;
-    let idle = vm.with_backup_stats(|| {
-        let time = ctx.run_duration() * 10;
-        std::thread::sleep(time);
-        Ok(Sample { seconds: time.as_secs_f64(), ..Sample::default() })
-    })?;
-    page.row(&format!("idle | – | {:.2} | idle | – | 0.5 to 1.5", idle.sent_mbit_per_s()));
+    page.table(PROGRAM_COLUMNS);
+    measure_idle(ctx, page, &vm)?;
     for (load, name, published) in ctx.select_points(&LOADS) {
         let comparison = if matches!(load, Load::Postgres(_)) {
             let run_on_both_vms = |command| [&ctx.baseline, &vm].iter().try_for_each(|vm| vm.run_shell(command));
@@ -63,13 +69,51 @@ fn measure_programs(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> 
         } else {
             ctx.compare(&vm, load)?
         };
-        page.row(&format!(
-            "{name} | {:.2} | {:.2} | {published}",
-            comparison.speed,
-            comparison.second.sent_mbit_per_s()
-        ));
+        add_row(page, name, &comparison, published);
     }
     Ok(())
+}
+
+fn measure_native_programs(ctx: &ExperimentContext<'_>, page: &mut Page, redis_root: &Path) -> Result<()> {
+    page.paragraph(NATIVE_SECTION);
+    page.table(PROGRAM_COLUMNS);
+    let compare = |alone: &Vm, protected: &Vm, load| {
+        let time = ctx.run_duration() * 4;
+        ctx.compare_alternating(9, || alone.measure(load, time), || protected.measure(load, time))
+    };
+
+    let redis = Guest::Native { root: redis_root, cpus: 1 };
+    let alone = Vm::start(&redis, BackupKind::None)?;
+    let protected = Vm::start(&redis, BackupKind::Local)?;
+    measure_idle(ctx, page, &protected)?;
+    add_row(page, "redis, 16 clients", &compare(&alone, &protected, Load::Redis(16))?, DVD_STORE);
+    drop(alone);
+    drop(protected);
+
+    let directory = tempfile::tempdir()?;
+    let program = compile_server(directory.path())?;
+    let busy = Guest::Busy { program: &program, cpus: 1 };
+    let alone = Vm::start(&busy, BackupKind::None)?;
+    let protected = Vm::start(&busy, BackupKind::Local)?;
+    configure(&alone, "work 2000")?;
+    configure(&protected, "work 2000")?;
+    add_row(page, "requests that compute for 2 ms, 4 clients", &compare(&alone, &protected, Load::Redis(4))?, SPECJBB);
+    Ok(())
+}
+
+fn measure_idle(ctx: &ExperimentContext<'_>, page: &mut Page, vm: &Vm) -> Result<()> {
+    vm.wait_until_caught_up()?;
+    let idle = vm.with_backup_stats(|| {
+        let time = ctx.run_duration() * 10;
+        std::thread::sleep(time);
+        Ok(Sample { seconds: time.as_secs_f64(), ..Sample::default() })
+    })?;
+    page.row(&format!("idle | – | {:.2} | idle | – | 0.5 to 1.5", idle.sent_mbit_per_s()));
+    Ok(())
+}
+
+fn add_row(page: &mut Page, name: &str, comparison: &Comparison, published: &str) {
+    page.row(&format!("{name} | {:.2} | {:.2} | {published}", comparison.speed, comparison.second.sent_mbit_per_s()));
 }
 
 fn measure_streams(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> {

@@ -1,6 +1,6 @@
 //! Draws the speeds of `bench native`: a bar for the median, and a line from the slowest round to the fastest.
 
-use super::rows::{Row, Target};
+use super::rows::Row;
 use super::{Cells, System, median, speeds};
 use anyhow::Result;
 use plotters::prelude::*;
@@ -22,7 +22,7 @@ const BAR: f64 = 0.38;
 
 /// Writes an SVG file with the rows that are speeds.
 pub fn draw(results: &[(&Row, Cells)], path: &Path) -> Result<()> {
-    let rows: Vec<_> = results.iter().filter(|(row, _)| !matches!(row.target, Target::Limit(_))).collect();
+    let rows: Vec<_> = results.iter().filter(|(row, _)| row.is_speed()).collect();
     let mut end: f64 = 1.0;
     for (_, cells) in &rows {
         end = SERIES.iter().flat_map(|series| speeds(cells, series.system)).fold(end, f64::max);

@@ -1,6 +1,6 @@
 //! The clients: they wait until a server is ready, apply a row's load, and time it with the host's clock.
 
-use super::rows::{CLIENT_FUNCTIONS, Load, Row, Target};
+use super::rows::{CLIENT_FUNCTIONS, Load, Row};
 use super::server::{Server, contained_command};
 use crate::process::Process;
 use anyhow::{Context, Result, ensure};
@@ -348,7 +348,7 @@ impl Clients<'_> {
         }
         ensure!(background.as_mut().is_none_or(Process::is_running), "the background client has exited");
         let cpu_us = [0, 1].map(|side| (after[side] - before[side]) / requests);
-        let has_lock = row.cpus > 1 && checkpoints.is_none() && !matches!(row.target, Target::Limit(_));
+        let has_lock = row.cpus > 1 && checkpoints.is_none() && row.is_speed();
         let lock_us = if has_lock { self.measure_lock(row, count)? } else { None };
         Ok(Sample {
             value: if matches!(row.load, Load::Idle) { cpu_us[0].max(cpu_us[1]) / 1e4 } else { value },

@@ -27,7 +27,7 @@ use clap::{Args, ValueEnum};
 use environment::{CpuLayout, Environment};
 use load::{CheckpointCost, Clients, Sample};
 use pollux_demo::guest_files::DebianSource;
-use rows::{Load, ROWS, Row, Target};
+use rows::{Load, ROWS, Row};
 use serde_json::json;
 use server::Server;
 use std::collections::BTreeMap;
@@ -99,7 +99,7 @@ impl System {
             Self::Alone if row.round_trip_us > 0 => false,
             Self::Linux | Self::Alone => !matches!(row.load, Load::Reprotect),
             Self::Protected => true,
-            Self::Relay | Self::Acknowledged => !matches!(row.target, Target::Limit(_)),
+            Self::Relay | Self::Acknowledged => row.is_speed(),
         }
     }
 }
@@ -193,7 +193,7 @@ fn speeds(cells: &Cells, system: System) -> Vec<f64> {
 fn cell(row: &Row, cells: &Cells, system: System) -> String {
     let ratio = median(&speeds(cells, system));
     match (median_of(cells, system, |sample| sample.value), ratio) {
-        (_, Some(ratio)) if system != System::Linux && !matches!(row.target, Target::Limit(_)) => {
+        (_, Some(ratio)) if system != System::Linux && row.is_speed() => {
             format!("{ratio:.2}")
         }
         (Some(value), _) => number(value),
@@ -205,32 +205,24 @@ fn line(row: &Row, cells: &Cells) -> String {
     let values = System::COLUMNS.into_iter().map(|system| cell(row, cells, system));
     let sides = System::COLUMNS.into_iter().map(|system| (system, 0)).chain([(System::Protected, 1)]);
     let cpu = sides.map(|(system, side)| number(median_of(cells, system, |it| it.cpu_us[side]).unwrap_or(f64::NAN)));
-    let target = match row.target {
-        Target::Speed(alone, Some(protected)) => format!("{alone}; {protected}"),
-        Target::Speed(alone, None) => alone.to_string(),
-        Target::Untuned => "not tuned".into(),
-        Target::Limit(limit) => limit.into(),
-    };
     let p99 = System::COLUMNS.map(|system| {
         let samples = cells.get(&system).into_iter().flatten();
         number(median(&Vec::from_iter(samples.filter_map(|sample| sample.p99_ms))).unwrap_or(f64::NAN))
     });
-    format!("| {} | {} |", row.title, values.chain([target]).chain(cpu).chain(p99).collect::<Vec<_>>().join(" | "))
+    format!("| {} | {} |", row.title, values.chain(cpu).chain(p99).collect::<Vec<_>>().join(" | "))
 }
 
 /// Returns the lines of the Markdown tables: of speeds, and of the other figures.
 fn tables(results: &[(&Row, Cells)]) -> Vec<String> {
     let mut lines = Vec::new();
-    for (is_limit, first, last) in
-        [(false, "Speed (Linux = 1) | Linux, per s", "Target"), (true, "Figure | Linux", "Limit")]
-    {
-        let mut rows = results.iter().filter(|(row, _)| matches!(row.target, Target::Limit(_)) == is_limit).peekable();
+    for (is_speed, first) in [(true, "Speed (Linux = 1) | Linux, per s"), (false, "Figure | Linux")] {
+        let mut rows = results.iter().filter(|(row, _)| row.is_speed() == is_speed).peekable();
         if rows.peek().is_some() {
             lines.extend((!lines.is_empty()).then(String::new));
             let cpu = "CPU µs per request: Linux | Alone | Primary | Backup";
             let p99 = "p99, ms: Linux | Alone | Protected";
-            lines.push(format!("| {first} | Alone | Protected | {last} | {cpu} | {p99} |"));
-            lines.push(format!("|---|{}", "---:|".repeat(11)));
+            lines.push(format!("| {first} | Alone | Protected | {cpu} | {p99} |"));
+            lines.push(format!("|---|{}", "---:|".repeat(10)));
             lines.extend(rows.map(|(row, cells)| line(row, cells)));
         }
     }
@@ -297,6 +289,6 @@ mod tests {
             (System::Protected, &[100.0, 900.0, 300.0]),
         ];
         let text = line(&ROWS[1], &cells.map(|(system, values)| (system, samples(values))).into());
-        assert_eq!(text, "| `fork` | 400 | failed | 0.50 | 0.4 | 12.0 | – | 12.0 | 3.00 | 2.00 | – | 2.00 |");
+        assert_eq!(text, "| `fork` | 400 | failed | 0.50 | 12.0 | – | 12.0 | 3.00 | 2.00 | – | 2.00 |");
     }
 }

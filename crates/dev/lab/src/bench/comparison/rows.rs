@@ -270,17 +270,6 @@ pub enum Load {
     Memory(&'static str),
 }
 
-/// The part of the report that a row belongs to.
-#[derive(Clone, Copy, PartialEq)]
-pub enum Target {
-    /// The least speed alone, and protected, as fractions of the kernel's.
-    Speed(f64, Option<f64>),
-    /// A program that is not used for tuning.
-    Untuned,
-    /// A figure that is not compared with the kernel's, and its limit.
-    Limit(&'static str),
-}
-
 /// One measurement.
 #[derive(Clone, Copy)]
 pub struct Row {
@@ -289,7 +278,6 @@ pub struct Row {
     pub title: &'static str,
     pub program: &'static Program,
     pub load: Load,
-    pub target: Target,
     /// A client script that runs once before the load.
     pub prepare: &'static str,
     /// A client script that runs beside the load.
@@ -304,13 +292,12 @@ pub struct Row {
     pub round_trip_us: u64,
 }
 
-const fn row(name: &'static str, title: &'static str, program: &'static Program, load: Load, target: Target) -> Row {
+const fn row(name: &'static str, title: &'static str, program: &'static Program, load: Load) -> Row {
     Row {
         name,
         title,
         program,
         load,
-        target,
         prepare: "",
         background: "",
         resident_mib: 0,
@@ -329,6 +316,11 @@ const fn distant(round_trip_us: u64, row: Row) -> Row {
 }
 
 impl Row {
+    /// Returns whether the value is a rate, which the report divides by the kernel's.
+    pub fn is_speed(&self) -> bool {
+        matches!(self.load, Script(_) | Fixed(..) | Timed(..) | Clients(..))
+    }
+
     /// Returns the client script, if the server works only while that client runs.
     pub fn request_script(&self) -> Option<&'static str> {
         let (Script(script) | Timed(script, _)) = self.load else { return None };
@@ -343,12 +335,7 @@ impl Row {
     }
 }
 
-const fn both(alone: f64, protected: f64) -> Target {
-    Speed(alone, Some(protected))
-}
-
 use Load::{Clients, Fixed, Idle, Latency, Memory, Paced, Reprotect, Script, Start, Ticks, Timed};
-use Target::{Limit, Speed, Untuned};
 
 const LARGE_VALUE: &str = "redis-benchmark -h $HOST -p $PORT -q -t set -d 60000 -n 1 -c 1";
 const INSERTS: &str = "seq -f 'insert into t (v) values (%.0f);' $N | sql";
@@ -362,70 +349,70 @@ const PING: &str = "PING\r\n";
 
 #[rustfmt::skip]
 pub const ROWS: &[Row] = &[
-    row("token", "4 processes pass a token and write 100 pages each turn", &JOBS, Script("job token"), both(0.8, 0.7)),
-    row("fork", "`fork`", &JOBS, Script("job fork"), Speed(0.4, None)),
-    row("exec", "`fork` and `exec`", &JOBS, Script("job exec"), Speed(0.55, None)),
-    row("pgbench", "pgbench, 4 clients", &POSTGRES, Timed("pgbench", 2), both(0.7, 0.55)),
-    row("pgbench-select", "the same, read-only", &POSTGRES, Timed("pgbench -S", 2), both(0.7, 0.55)),
-    row("node", "Node.js, JSON over HTTP, 16 clients", &NODE, Timed("json", 3), both(0.8, 0.65)),
-    row("go", "Go, the same", &GO, Timed("json", 1), both(0.8, 0.65)),
-    row("java", "Java, the same, after 5 s of load", &JAVA, Timed("json", 5), both(0.75, 0.6)),
-    row("java-warm", "the same after 45 s", &JAVA, Timed("json", 45), both(0.7, 0.55)),
-    row("tomcat", "Tomcat, the same, after 30 s", &TOMCAT, Timed("PAGE=page.jsp json", 30), both(0.7, 0.55)),
-    row("gunicorn", "gunicorn, 3 workers, 4 clients", &GUNICORN, Script("http -c 4 -n $N"), both(0.5, 0.35)),
-    row("apache", "Apache with PHP, 4 clients", &APACHE, Script("http -k -c 4 -n $N"), both(0.5, 0.35)),
-    row("postfix", "Postfix, 4 clients", &POSTFIX, Script("mail -s 4 -m $N"), both(0.5, 0.35)),
-    row("redis-1", "Redis, `SET` and `GET`, 1 client", &REDIS, Script("set_get -c 1"), both(0.35, 0.25)),
-    row("redis-50", "Redis, `SET` and `GET`, 50 clients", &REDIS, Script("set_get -c 50"), both(0.8, 0.65)),
-    row("redis-pipelined", "the same, 16 pipelined", &REDIS, Script("set_get -c 50 -P 16"), both(0.8, 0.55)),
+    row("token", "4 processes pass a token and write 100 pages each turn", &JOBS, Script("job token")),
+    row("fork", "`fork`", &JOBS, Script("job fork")),
+    row("exec", "`fork` and `exec`", &JOBS, Script("job exec")),
+    row("pgbench", "pgbench, 4 clients", &POSTGRES, Timed("pgbench", 2)),
+    row("pgbench-select", "the same, read-only", &POSTGRES, Timed("pgbench -S", 2)),
+    row("node", "Node.js, JSON over HTTP, 16 clients", &NODE, Timed("json", 3)),
+    row("go", "Go, the same", &GO, Timed("json", 1)),
+    row("java", "Java, the same, after 5 s of load", &JAVA, Timed("json", 5)),
+    row("java-warm", "the same after 45 s", &JAVA, Timed("json", 45)),
+    row("tomcat", "Tomcat, the same, after 30 s", &TOMCAT, Timed("PAGE=page.jsp json", 30)),
+    row("gunicorn", "gunicorn, 3 workers, 4 clients", &GUNICORN, Script("http -c 4 -n $N")),
+    row("apache", "Apache with PHP, 4 clients", &APACHE, Script("http -k -c 4 -n $N")),
+    row("postfix", "Postfix, 4 clients", &POSTFIX, Script("mail -s 4 -m $N")),
+    row("redis-1", "Redis, `SET` and `GET`, 1 client", &REDIS, Script("set_get -c 1")),
+    row("redis-50", "Redis, `SET` and `GET`, 50 clients", &REDIS, Script("set_get -c 50")),
+    row("redis-pipelined", "the same, 16 pipelined", &REDIS, Script("set_get -c 50 -P 16")),
     Row { prepare: LARGE_VALUE,
-        ..row("redis-60k", "Redis, `GET`, 1 client, values of 60 KB", &REDIS, Script("get -c 1"), both(0.45, 0.25)) },
+        ..row("redis-60k", "Redis, `GET`, 1 client, values of 60 KB", &REDIS, Script("get -c 1")) },
     Row { background: "while sql -e 'select benchmark(20000000, md5(1))'; do :; done", is_on_one_core: true,
-        ..row("mariadb", "MariaDB inserts beside a computing query, on one core", &MARIADB, Script(INSERTS), both(0.5, 0.35)) },
+        ..row("mariadb", "MariaDB inserts beside a computing query, on one core", &MARIADB, Script(INSERTS)) },
     Row { resident_mib: 200,
-        ..row("sleeps", "200 sleeps of 2 ms beside a spinning thread, 200 MB", &JOBS, Fixed("job sleep", 200), both(0.5, 0.3)) },
-    row("compute", "2 computing processes", &JOBS, Script("job compute"), Speed(0.85, None)),
-    row("download", "download (64 KiB)", &JOBS, Script("job download"), both(0.35, 0.25)),
-    row("nginx", "nginx, 2 workers, 16 clients", &NGINX, Script("http -k -c 16 -n $N"), both(0.8, 0.65)),
-    row("memcached", "memcached, 4 threads, 8 clients", &MEMCACHED, Clients(8, "set k 0 0 3\r\nabc\r\n"), Untuned),
-    row("sqlite", "SQLite, one insert in each transaction", &SQLITE, Script("job sqlite"), Untuned),
-    row("latency", "Redis, median response time, ms", &REDIS, Latency(50.0, PING), Limit("protection adds 0.15")),
-    row("moderate", "PostgreSQL at 1,000 queries per second, median, ms", &POSTGRES, MODERATE_LOAD, Limit("none")),
-    distant(200, row("moderate-0.2ms", "the same, 0.2 ms between the hosts", &POSTGRES, MODERATE_LOAD, Limit("none"))),
-    distant(1000, row("moderate-1ms", "the same, 1 ms between the hosts", &POSTGRES, MODERATE_LOAD, Limit("none"))),
-    distant(5000, row("moderate-5ms", "the same, 5 ms between the hosts", &POSTGRES, MODERATE_LOAD, Limit("none"))),
-    distant(200, row("redis-0.2ms", "Redis, 50 clients, 0.2 ms between the hosts", &REDIS, Script("set_get -c 50"), Untuned)),
-    distant(1000, row("redis-1ms", "Redis, 50 clients, 1 ms between the hosts", &REDIS, Script("set_get -c 50"), Untuned)),
-    distant(5000, row("redis-5ms", "Redis, 50 clients, 5 ms between the hosts", &REDIS, Script("set_get -c 50"), Untuned)),
+        ..row("sleeps", "200 sleeps of 2 ms beside a spinning thread, 200 MB", &JOBS, Fixed("job sleep", 200)) },
+    row("compute", "2 computing processes", &JOBS, Script("job compute")),
+    row("download", "download (64 KiB)", &JOBS, Script("job download")),
+    row("nginx", "nginx, 2 workers, 16 clients", &NGINX, Script("http -k -c 16 -n $N")),
+    row("memcached", "memcached, 4 threads, 8 clients", &MEMCACHED, Clients(8, "set k 0 0 3\r\nabc\r\n")),
+    row("sqlite", "SQLite, one insert in each transaction", &SQLITE, Script("job sqlite")),
+    row("latency", "Redis, median response time, ms", &REDIS, Latency(50.0, PING)),
+    row("moderate", "PostgreSQL at 1,000 queries per second, median, ms", &POSTGRES, MODERATE_LOAD),
+    distant(200, row("moderate-0.2ms", "the same, 0.2 ms between the hosts", &POSTGRES, MODERATE_LOAD)),
+    distant(1000, row("moderate-1ms", "the same, 1 ms between the hosts", &POSTGRES, MODERATE_LOAD)),
+    distant(5000, row("moderate-5ms", "the same, 5 ms between the hosts", &POSTGRES, MODERATE_LOAD)),
+    distant(200, row("redis-0.2ms", "Redis, 50 clients, 0.2 ms between the hosts", &REDIS, Script("set_get -c 50"))),
+    distant(1000, row("redis-1ms", "Redis, 50 clients, 1 ms between the hosts", &REDIS, Script("set_get -c 50"))),
+    distant(5000, row("redis-5ms", "Redis, 50 clients, 5 ms between the hosts", &REDIS, Script("set_get -c 50"))),
     Row { resident_mib: 700,
-        ..row("timer", "10 ms timer beside a computing thread, 700 MB, p99, ms", &JOBS, Ticks, Limit("20")) },
+        ..row("timer", "10 ms timer beside a computing thread, 700 MB, p99, ms", &JOBS, Ticks) },
     Row { prepare: "redis-cli -e -h $HOST -p $PORT debug populate 1000000",
         background: "while redis-cli -h $HOST -p $PORT bgsave; do sleep 0.05; done",
-        ..row("bgsave", "Redis during `BGSAVE`, p99, ms", &REDIS, Latency(99.0, PING), Limit("5")) },
-    row("start", "start of Node.js from a known image, to the first response, s", &NODE, Start, Limit("adds 1")),
-    row("memory-node", "memory of Node.js, MiB", &NODE, Memory("json"), Limit("adds 40")),
-    row("memory-java", "memory of Java, MiB", &JAVA, Memory("json"), Limit("adds 40")),
-    row("memory-postgres", "memory of PostgreSQL, MiB", &POSTGRES, Memory("pgbench -S"), Limit("adds 40")),
-    row("idle", "idle workload, % of a core on the busier host", &JOBS, Idle, Limit("0.3")),
+        ..row("bgsave", "Redis during `BGSAVE`, p99, ms", &REDIS, Latency(99.0, PING)) },
+    row("start", "start of Node.js from a known image, to the first response, s", &NODE, Start),
+    row("memory-node", "memory of Node.js, MiB", &NODE, Memory("json")),
+    row("memory-java", "memory of Java, MiB", &JAVA, Memory("json")),
+    row("memory-postgres", "memory of PostgreSQL, MiB", &POSTGRES, Memory("pgbench -S")),
+    row("idle", "idle workload, % of a core on the busier host", &JOBS, Idle),
     Row { background: "mail -s 4 -m 100000000",
-        ..row("reprotect", "new backup for Postfix under full load, s", &POSTFIX, Reprotect, Limit("finishes")) },
-    on_two_cpus(row("cpus-xz", "2 CPUs: `xz -T2`, per 256 KiB", &XZ, Script("job xz"), both(0.9, 0.7))),
-    on_two_cpus(row("cpus-query", "2 CPUs: a parallel PostgreSQL query", &POSTGRES, Script(PARALLEL_QUERIES), both(0.9, 0.7))),
-    on_two_cpus(row("cpus-make", "2 CPUs: `make -j2`, per file", &MAKE, Script("job make"), both(0.9, 0.7))),
-    on_two_cpus(row("cpus-java", "2 CPUs: Java allocates trees", &JAVA_TREES, Fixed("job trees", 8000), both(0.85, 0.55))),
-    on_two_cpus(row("cpus-java-long", "the same, four times as many", &JAVA_TREES, Fixed("job trees", 32000), both(0.85, 0.55))),
-    on_two_cpus(row("cpus-go", "2 CPUs: Go allocates trees", &GO_TREES, Script("job trees"), both(0.85, 0.55))),
-    on_two_cpus(row("cpus-busy", "2 CPUs: requests of 2 ms, 32 clients", &BUSY, Clients(32, PING), both(0.85, 0.6))),
-    row("busy", "the same with 1 CPU and `lockstep`", &BUSY, Clients(32, PING), Untuned),
+        ..row("reprotect", "new backup for Postfix under full load, s", &POSTFIX, Reprotect) },
+    on_two_cpus(row("cpus-xz", "2 CPUs: `xz -T2`, per 256 KiB", &XZ, Script("job xz"))),
+    on_two_cpus(row("cpus-query", "2 CPUs: a parallel PostgreSQL query", &POSTGRES, Script(PARALLEL_QUERIES))),
+    on_two_cpus(row("cpus-make", "2 CPUs: `make -j2`, per file", &MAKE, Script("job make"))),
+    on_two_cpus(row("cpus-java", "2 CPUs: Java allocates trees", &JAVA_TREES, Fixed("job trees", 8000))),
+    on_two_cpus(row("cpus-java-long", "the same, four times as many", &JAVA_TREES, Fixed("job trees", 32000))),
+    on_two_cpus(row("cpus-go", "2 CPUs: Go allocates trees", &GO_TREES, Script("job trees"))),
+    on_two_cpus(row("cpus-busy", "2 CPUs: requests of 2 ms, 32 clients", &BUSY, Clients(32, PING))),
+    row("busy", "the same with 1 CPU and `lockstep`", &BUSY, Clients(32, PING)),
     on_two_cpus(Row { prepare: "job read",
-        ..row("cpus-read", "2 CPUs: two threads read a cached file, per MiB", &JOBS, Script("job read"), Untuned) }),
-    on_two_cpus(row("cpus-pgbench", "2 CPUs: pgbench, 4 clients", &POSTGRES, Timed("pgbench", 2), Untuned)),
-    on_two_cpus(row("cpus-redis", "2 CPUs: Redis, `SET` and `GET`, 50 clients", &REDIS, Script("set_get -c 50"), Untuned)),
-    on_two_cpus(row("cpus-http-go", "2 CPUs: Go, JSON over HTTP, 16 clients", &GO, Timed("json", 1), Untuned)),
-    on_two_cpus(row("cpus-http-java", "2 CPUs: Java, the same, after 5 s of load", &JAVA, Timed("json", 5), Untuned)),
-    on_two_cpus(row("cpus-gunicorn", "2 CPUs: gunicorn, 3 workers, 4 clients", &GUNICORN, Script("http -c 4 -n $N"), Untuned)),
-    on_two_cpus(row("cpus-nginx", "2 CPUs: nginx, 2 workers, 16 clients", &NGINX, Script("http -k -c 16 -n $N"), Untuned)),
+        ..row("cpus-read", "2 CPUs: two threads read a cached file, per MiB", &JOBS, Script("job read")) }),
+    on_two_cpus(row("cpus-pgbench", "2 CPUs: pgbench, 4 clients", &POSTGRES, Timed("pgbench", 2))),
+    on_two_cpus(row("cpus-redis", "2 CPUs: Redis, `SET` and `GET`, 50 clients", &REDIS, Script("set_get -c 50"))),
+    on_two_cpus(row("cpus-http-go", "2 CPUs: Go, JSON over HTTP, 16 clients", &GO, Timed("json", 1))),
+    on_two_cpus(row("cpus-http-java", "2 CPUs: Java, the same, after 5 s of load", &JAVA, Timed("json", 5))),
+    on_two_cpus(row("cpus-gunicorn", "2 CPUs: gunicorn, 3 workers, 4 clients", &GUNICORN, Script("http -c 4 -n $N"))),
+    on_two_cpus(row("cpus-nginx", "2 CPUs: nginx, 2 workers, 16 clients", &NGINX, Script("http -k -c 16 -n $N"))),
     on_two_cpus(Row { prepare: GIBIBYTE,
-        ..row("cpus-latency", "2 CPUs: Redis with 1 GiB, median time of `SET`, ms", &REDIS, Latency(50.0, SET), Limit("protection adds 1")) }),
-    on_two_cpus(row("cpus-idle", "2 CPUs: idle workload, % of a core", &JOBS, Idle, Limit("0.3"))),
+        ..row("cpus-latency", "2 CPUs: Redis with 1 GiB, median time of `SET`, ms", &REDIS, Latency(50.0, SET)) }),
+    on_two_cpus(row("cpus-idle", "2 CPUs: idle workload, % of a core", &JOBS, Idle)),
 ];
