@@ -45,6 +45,8 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 const FIELD_MANAGER: &str = "pollux-operator";
 /// Keeps the store and the credentials until the guest has shut down.
 const FINALIZER: &str = "pollux.dev/stop-workload";
+const RELEASED_CAUSE: &str =
+    "the set has given its data back; to run it again, remove the annotation pollux.dev/release";
 /// The Secret with the gateways' key pair, and the seed of the record keys.
 const GATEWAY_SECRET: &str = "pollux-gateway";
 /// How many sets are reconciled at a time.
@@ -614,7 +616,7 @@ impl Context {
         status.replicas = Some(own.replicas.min(1));
         if wanted == 0 && own.replicas == 0 {
             let is_released = status.data == Some(DataPhase::Released);
-            let cause = if is_released { "the set has given its data back" } else { "spec.replicas is 0" };
+            let cause = if is_released { RELEASED_CAUSE } else { "spec.replicas is 0" };
             status.set_condition(ConditionKind::PodsReady, false, "Stopped", cause);
             status.set_not_running("Stopped", cause);
             return Ok(true);

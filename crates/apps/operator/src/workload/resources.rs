@@ -106,7 +106,8 @@ impl Workload {
         }
         let describe = |quantities: &Option<BTreeMap<String, Quantity>>| {
             let parts = quantities.iter().flatten().map(|(name, quantity)| format!("{name}={}", quantity.0));
-            Vec::from_iter(parts).join(", ")
+            let list = Vec::from_iter(parts).join(", ");
+            if list.is_empty() { "none".into() } else { list }
         };
         findings.differs(format!(
             "The set has {} pods, each with the requests [{}] and the limits [{}], which include Pollux's own needs",

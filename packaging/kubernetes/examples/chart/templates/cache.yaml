@@ -29,7 +29,7 @@ spec:
           volumeMounts: [{ name: data, mountPath: /data }, { name: work, mountPath: /work }]
         - name: sidecar
           image: redis:7
-          command: [sh, -c, 'trap exit TERM; hostname -f > /work/name; sleep 1d & wait']
+          command: [sh, -c, 'trap exit TERM; hostname -f | tee /work/name; sleep 1d & wait']
           resources: { limits: { memory: 64Mi } }
           volumeMounts: [{ name: work, mountPath: /work }]
       volumes:
