@@ -10,6 +10,7 @@ mod graph;
 mod headers;
 mod hints;
 mod ignored;
+mod invariants;
 mod layers;
 mod limits;
 mod lines;
@@ -73,6 +74,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     // The long names on these pages are constants, fields and syscalls, not tests.
     let prose_pages = || pages().filter(|(path, _)| ![limits::PAGE, "docs/reference/syscalls.md"].contains(path));
     problems.extend(test_references::check(&sources, prose_pages()));
+    problems.extend(invariants::check(tree.text(invariants::PAGE).context("cannot read the invariants")?));
     problems.extend(lines::check(pages()));
     problems.extend(tables::check(&tree, &sources));
     problems.extend(formats::check(root, &tree, &sources)?);

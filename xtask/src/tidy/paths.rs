@@ -3,6 +3,9 @@
 use super::Problems;
 use super::tree::Tree;
 
+/// These pages leave out `crates/`.
+const PAGES_RELATIVE_TO_CRATES: [&str; 2] = ["ARCHITECTURE.md", super::invariants::PAGE];
+
 /// Paths that name no file or directory. Paths with a wildcard or a brace list are checked up to that point.
 pub(crate) fn check(tree: &Tree) -> Problems {
     let is_path_char = |c: char| c.is_ascii_alphanumeric() || "/_-.".contains(c);
@@ -14,7 +17,7 @@ pub(crate) fn check(tree: &Tree) -> Problems {
                 let in_crates = format!("crates/{path}");
                 let path = match path.split_once('/') {
                     Some(("crates" | "docs", _)) => path,
-                    Some(_) if file == "ARCHITECTURE.md" && path.ends_with(".rs") => &in_crates,
+                    Some(_) if PAGES_RELATIVE_TO_CRATES.contains(&file) && path.ends_with(".rs") => &in_crates,
                     _ => continue,
                 };
                 if !tree.has_prefix(path) {

@@ -91,8 +91,17 @@ fn measure(session: &mut Session, kind: &str, replicas: [u32; 2]) -> (String, [u
 }
 
 #[test]
+fn hostile_guest_stays_within_its_memory_and_has_no_capabilities() {
+    check_hostile_guest(|kind| ["pages", "file", "pipes", "unix_streams", "timers"].contains(&kind));
+}
+
+#[test]
 #[ignore = "too slow for CI"]
-fn soak_hostile_guest_stays_within_its_memory_and_has_no_capabilities() {
+fn soak_hostile_guest_stays_within_its_memory_with_every_kind_of_object() {
+    check_hostile_guest(|_| true);
+}
+
+fn check_hostile_guest(is_selected: impl Fn(&str) -> bool) {
     let cluster = Cluster::start(2);
     let root = path_in(cluster.directory(), "root");
     fs::create_dir(&root).unwrap();
@@ -107,7 +116,7 @@ fn soak_hostile_guest_stays_within_its_memory_and_has_no_capabilities() {
     let mut session = Session::open(hosts[1], port);
     println!("at the start: {:?} MiB", replicas.map(held_mib));
     let mut failures = Vec::new();
-    for (kind, expected) in KINDS {
+    for (kind, expected) in KINDS.into_iter().filter(|(kind, _)| is_selected(kind)) {
         let started = std::time::Instant::now();
         let (response, peaks) = measure(&mut session, kind, replicas);
         println!("{kind}: {response} after {:.1?}, peaks of {peaks:?} MiB", started.elapsed());
