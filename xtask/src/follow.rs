@@ -1,8 +1,8 @@
 //! `cargo xtask follow [PAGE]...`: runs the commands of the tutorial and the how-to guides.
 //!
-//! The blocks marked `sh` run in order, in one Bash process and an empty directory, with the release build of `pollux`.
-//! The first failing command ends the run. Blocks marked `sh cleanup` always run at the end. A page that starts with
-//! "This guide continues [TITLE](PAGE)" first runs the blocks of that page.
+//! The blocks marked `sh` run in order, in one Bash process, with the release build of `pollux`. Their directory has only
+//! a link to `examples`. The first failing command ends the run. Blocks marked `sh cleanup` always run at the end. A page
+//! that starts with "This guide continues [TITLE](PAGE)" first runs the blocks of that page.
 
 use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
@@ -54,6 +54,8 @@ pub(crate) fn run(root: &Path, pages: &[&str]) -> Result<()> {
     for page in pages {
         println!("\n--- {}", page.display());
         let directory = tempfile::tempdir().context("cannot create a temporary directory")?;
+        std::os::unix::fs::symlink(root.join("examples"), directory.path().join("examples"))
+            .context("cannot link the examples")?;
         // A file rather than an argument, which the guides' `pkill -f` patterns would match.
         let file = directory.path().join("guide.sh");
         std::fs::write(&file, script(&with_prerequisites(&page)?)).context("cannot write the script")?;
