@@ -24,7 +24,7 @@ type Step = (&'static str, &'static str);
 const RANDOM_STEPS: [&str; 4] = ["seeds", "reconciler-seeds", "fuzz", "chaos-short"];
 
 /// What the release check runs after [`RANDOM_STEPS`]. Both must fit into two hours on two cores.
-const RELEASE_STEPS: [&str; 16] = [
+const RELEASE_STEPS: [&str; 18] = [
     "advisories",
     "oldest-rust",
     "cross",
@@ -38,6 +38,8 @@ const RELEASE_STEPS: [&str; 16] = [
     "debian",
     "demo-vm",
     "package",
+    "examples",
+    "volumes-of-rc1",
     "model-start",
     "cluster-double",
     "many-workloads",
@@ -80,6 +82,8 @@ const STEPS: &[Step] = &[
     ("debian", "POLLUX_FAULT_ROUNDS=10 .ci/soak-tests debian"),
     ("demo-vm", "cargo run --release -- demo --vm --no-fallback"),
     ("package", "cargo xtask package; tests/package/check.sh"),
+    ("examples", "cargo build --release; cargo xtask follow examples/*/README.md"),
+    ("volumes-of-rc1", "cargo build --release; tests/package/from-rc1.sh"),
     ("separate-kernels", "cargo xtask package; tests/package/separate-kernels.sh"),
     ("kubernetes", "cargo xtask package image; .ci/rig test"),
     ("kubernetes-power-offs", "cargo xtask package image; .ci/rig power-offs 50"),
