@@ -3,8 +3,8 @@
 //! A connection has mutual TLS with keys that follow from the set's record key. It carries one [`ClaimRequest`], and one
 //! tar archive in the framing of [`ChunkWriter`].
 //!
-//! Invariant: the pod serves one connection at a time, and does not write the same data to a claim twice. Two pods may
-//! both take themselves for the leader, and the second must not empty a claim that the first has reported as complete.
+//! Invariant: a writable pod serves one connection at a time, and does not write the same data to a claim twice. Two pods
+//! may both take themselves for the leader, and the second must not empty a claim that the first has reported as complete.
 
 use crate::{read_pod_ip, read_record_key, termination};
 use anyhow::{Context, Result, bail, ensure};
@@ -20,10 +20,11 @@ use std::io::{BufReader, ErrorKind, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// How long the transfer pod waits for a client that neither sends nor receives. It blocks all others.
+/// How long the transfer pod waits for a client that neither sends nor receives.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The names of both ends, and the purposes of their keys.
 const SERVER: &str = "transfer-server";
@@ -110,12 +111,7 @@ pub fn serve_claims(is_writable: bool) -> Result<()> {
     let server = Server::new(read_record_key()?, CLAIMS_DIR.into(), TEMP_DIR.into(), is_writable)?;
     let listener =
         TcpListener::bind((ip, TRANSFER_PORT)).with_context(|| format!("cannot listen on port {TRANSFER_PORT}"))?;
-    loop {
-        let (socket, _) = listener.accept().context("cannot accept a connection")?;
-        if let Err(error) = server.serve(socket) {
-            tracing::warn!("{}", error_line(error.as_ref()));
-        }
-    }
+    Arc::new(server).run(&listener)
 }
 
 struct Server {
@@ -131,17 +127,42 @@ impl Server {
         Ok(Self { identity: Identity::new(secret, SERVER, CLIENT, &temp_dir)?, claims_dir, temp_dir, is_writable })
     }
 
-    fn serve(&self, socket: TcpStream) -> Result<()> {
-        enable_keepalive(&socket)?;
-        let stream = match self.identity.trust.accept(socket, Service::Daemon, HANDSHAKE_TIMEOUT) {
-            Ok(Accepted::Stream(stream)) => stream,
-            Ok(Accepted::Joined(_)) => unreachable!("this process issues no token"),
-            // A probe of kubelet closes its connection at once.
-            Err(error) => {
-                tracing::debug!(%error, "cannot authenticate a client");
-                return Ok(());
+    fn run(self: Arc<Self>, listener: &TcpListener) -> Result<()> {
+        loop {
+            let (socket, _) = listener.accept().context("cannot accept a connection")?;
+            let stream = match self.authenticate(socket) {
+                Ok(stream) => stream,
+                // A probe of kubelet closes its connection at once.
+                Err(error) => {
+                    tracing::debug!(%error, "cannot authenticate a client");
+                    continue;
+                }
+            };
+            let server = self.clone();
+            let serve = move || {
+                if let Err(error) = server.serve(stream) {
+                    tracing::warn!("{}", error_line(error.as_ref()));
+                }
+            };
+            if self.is_writable {
+                serve();
+            } else {
+                // Keepalives do not find a client that has lost power while data was on its way to it. Its successor
+                // must not wait for that connection.
+                std::thread::Builder::new().name("claim".into()).spawn(serve)?;
             }
-        };
+        }
+    }
+
+    fn authenticate(&self, socket: TcpStream) -> Result<Stream> {
+        enable_keepalive(&socket)?;
+        match self.identity.trust.accept(socket, Service::Daemon, HANDSHAKE_TIMEOUT)? {
+            Accepted::Stream(stream) => Ok(stream),
+            Accepted::Joined(_) => unreachable!("this process issues no token"),
+        }
+    }
+
+    fn serve(&self, stream: Stream) -> Result<()> {
         stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
         stream.set_write_timeout(Some(CLIENT_TIMEOUT))?;
         let mut connection = ClaimConnection { reader: BufReader::new(stream) };
@@ -223,12 +244,7 @@ mod tests {
             let server = Server::new(SECRET, directory.path().into(), directory.path().into(), is_writable).unwrap();
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap();
-            std::thread::spawn(move || {
-                for socket in listener.incoming() {
-                    // The client gets the error.
-                    let _ = server.serve(socket.unwrap());
-                }
-            });
+            std::thread::spawn(move || Arc::new(server).run(&listener));
             Self { directory, address }
         }
 
@@ -273,6 +289,15 @@ mod tests {
         for (run, expected) in [(Some(1), Response::Ok), (None, Response::Ok), (Some(2), Response::Attached)] {
             assert_eq!(to.open(SECRET, &write(run)).unwrap().0, expected);
         }
+    }
+
+    #[test]
+    fn reader_that_has_stopped_delays_no_other() {
+        let pod = TransferPod::start("file", false);
+        // More than the sockets hold.
+        std::fs::write(pod.directory.path().join("data/large"), vec![1; 64 << 20]).unwrap();
+        let _stopped = pod.open(SECRET, &read("data")).unwrap();
+        assert_eq!(pod.open(SECRET, &read("data")).unwrap().0, Response::Attached);
     }
 
     #[test]
