@@ -18,23 +18,26 @@ start() {
         "$pollux" --host-dir "$work/host1" exec redis redis-cli ping
 }
 redis() { on host1 exec redis redis-cli -e "$@"; }
+create_cluster() {
+    on host1 cluster init --name host1 --address 127.0.0.1:7871 --publish-address 127.0.0.1 --store "$work/$1"
+    on host2 cluster join "$(on host1 cluster token host2)" --address 127.0.0.1:7872 --publish-address 127.0.0.2
+}
 
 pollux=$old
-on host1 cluster init --name host1 --address 127.0.0.1:7871 --publish-address 127.0.0.1 --store "$work/store"
-on host2 cluster join "$(on host1 cluster token host2)" --address 127.0.0.1:7872 --publish-address 127.0.0.2
+create_cluster old-store
 start
 redis eval 'for i = 1, 50000 do redis.call("set", "key" .. i, i) end' 0
 digest=$(redis debug digest)
 
 on host1 stop redis
 on host1 volume export data -o data.tar
-on host1 rm redis
-on host1 volume rm data
-for host in host1 host2; do on $host serve daemon --stop; done
-pkill -f "$work/host.*serve gateway" || true
+for host in host1 host2; do
+    on $host serve daemon --shutdown
+    mv $host old-$host
+done
 
 pollux=$new
-for host in host1 host2; do on $host serve daemon --detach; done
+create_cluster new-store
 on host1 volume import data data.tar
 start
 on host1 test-failover redis

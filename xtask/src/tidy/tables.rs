@@ -15,7 +15,6 @@ pub(super) fn generate(tree: &Tree, sources: &[Source]) -> Result<Vec<(String, S
         ("native", native_table as fn(&Value) -> Option<String>),
         ("release", native_table),
         ("distance", native_table),
-        ("services", native_table),
         ("cpus", native_table),
         ("volume", native_table),
         ("scaling", native_table),

@@ -364,7 +364,7 @@ pub const ROWS: &[Row] = &[
     row("postfix", "Postfix, 4 clients", &POSTFIX, Script("mail -s 4 -m $N")),
     row("redis-1", "Redis, `SET` and `GET`, 1 client", &REDIS, Script("set_get -c 1")),
     row("redis-50", "Redis, `SET` and `GET`, 50 clients", &REDIS, Script("set_get -c 50")),
-    row("redis-pipelined", "the same, 16 pipelined", &REDIS, Script("set_get -c 50 -P 16")),
+    row("redis-pipelined", "Redis, 50 clients, 16 pipelined", &REDIS, Script("set_get -c 50 -P 16")),
     Row { prepare: LARGE_VALUE,
         ..row("redis-60k", "Redis, `GET`, 1 client, values of 60 KB", &REDIS, Script("get -c 1")) },
     Row { background: "while sql -e 'select benchmark(20000000, md5(1))'; do :; done", is_on_one_core: true,
