@@ -7,15 +7,14 @@ use crate::host::volume_copies::read_content;
 use crate::host::volume_transfer::find_bad_blocks;
 use crate::requests::forward::{self, Duplex};
 use crate::requests::handler::{Handler, wrong_state};
-use crate::requests::storage::{receive_archive, receive_image, require_up_to_date, send_archive, storage_error};
+use crate::requests::storage::{Format, receive_archive, receive_image, require_up_to_date, send_image, storage_error};
 use crate::store::records::{self, Store};
 use crate::store::volumes;
-use pollux_api::{DetachedRequest, Error, ErrorCode, Request, Response, VolumeRequest, send_file, wire};
+use pollux_api::{DetachedRequest, Error, ErrorCode, Request, Response, VolumeRequest, wire};
 use pollux_cluster::{BranchId, DiskVersion, Integrity, Lineage, VolumeContent, VolumeRecord};
 use pollux_storage::label::{self, DiskLabel};
 use pollux_storage::volume::{self, Capacity, Volume};
 use std::fs::{self, File};
-use std::io::BufReader;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
@@ -105,7 +104,7 @@ impl<S: Store> Handler<S> {
         let staging = self.dir.create_staging_dir()?;
         let image = staging.path().join("volume.img");
         self.link_content(&record, &image)?;
-        send_image(name, &image, Content::Changes { seed }, client)
+        send_detached(name, &image, Format::Changes { seed }, client)
     }
 
     fn respond_detached(&mut self, name: &str, request: &DetachedRequest, client: &dyn Duplex) -> Result<()> {
@@ -132,11 +131,11 @@ impl<S: Store> Handler<S> {
             DetachedRequest::Volume(VolumeRequest::Resize { capacity }) => self.resize(&record, *capacity)?,
             DetachedRequest::Read => {
                 self.link_content(&record, &image)?;
-                return send_image(name, &image, Content::Image, client);
+                return send_detached(name, &image, Format::Image, client);
             }
             DetachedRequest::Export => {
                 self.link_content(&record, &image)?;
-                return send_image(name, &image, Content::Archive, client);
+                return send_detached(name, &image, Format::Archive, client);
             }
             DetachedRequest::Import => {
                 let growing = Capacity::AtLeast(pollux_api::spec::Volume::INITIAL_CAPACITY);
@@ -207,33 +206,9 @@ impl<S: Store> Handler<S> {
     }
 }
 
-/// What a client gets of an image.
-#[derive(Clone, Copy, Debug)]
-enum Content {
-    Image,
-    /// What the client's older copy lacks.
-    Changes {
-        seed: u64,
-    },
-    /// A tar archive of its files.
-    Archive,
-}
-
-fn send_image(name: &str, image: &Path, content: Content, client: &dyn Duplex) -> Result<()> {
-    // A workload that takes the volume meanwhile writes to the same file.
-    let file = File::open(image)?;
-    let modified = file.metadata()?.modified()?;
-    let check = || match file.metadata()?.modified()? == modified {
-        true => Ok(()),
-        false => Err(std::io::Error::other(wrong_state(format!("a workload has changed the volume {name}")))),
-    };
-    wire::send(client, &Response::Attached, &[])?;
-    match content {
-        Content::Changes { seed } => volume::send_changes(&file, seed, &mut BufReader::new(client), client, check)?,
-        Content::Image => send_file(&file, client, check)?,
-        Content::Archive => send_archive(image, client, check)?,
-    }
-    Ok(())
+fn send_detached(name: &str, image: &Path, format: Format, client: &dyn Duplex) -> Result<()> {
+    let conflict = wrong_state(format!("a workload has changed the volume {name}"));
+    send_image(image, format, client, || true, &conflict)
 }
 
 fn not_found(name: &str, cause: &str) -> Error {

@@ -30,8 +30,12 @@ type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
 
 /// How a volume is sent to a client.
 #[derive(Clone, Copy, Debug)]
-enum Format {
+pub(super) enum Format {
     Image,
+    /// What the client's older copy lacks.
+    Changes {
+        seed: u64,
+    },
     /// A tar archive of its files.
     Archive,
 }
@@ -151,18 +155,8 @@ impl<S: Store> Handler<S> {
     /// Takes no lock, so that a slow client cannot delay a start. The transfer fails instead.
     fn send_volume(&mut self, name: &str, slot: u8, format: Format, client: &dyn Duplex) -> Result<()> {
         let (image, _) = self.local_volume(name, slot, false)?;
-        let file = File::open(&image)?;
-        let modified = file.metadata()?.modified()?;
         let replica = self.dir.replica(&records::name(name)?);
-        wire::send(client, &Response::Attached, &[])?;
-        let check = || match replica.is_dead() && file.metadata()?.modified()? == modified {
-            true => Ok(()),
-            false => Err(io::Error::other(has_started(name))),
-        };
-        match format {
-            Format::Image => Ok(send_file(&file, client, check)?),
-            Format::Archive => send_archive(&image, client, check),
-        }
+        send_image(&image, format, client, || replica.is_dead(), &has_started(name))
     }
 
     fn send_running_volume(&self, name: &str, slot: u8, client: &dyn Duplex) -> Result<()> {
@@ -247,8 +241,36 @@ pub(super) fn storage_error(error: &(dyn std::error::Error + 'static)) -> Error 
     }
 }
 
+/// Sends `image` to `client`.
+///
+/// A workload that starts meanwhile writes to the same file. The transfer therefore stays incomplete, and fails with
+/// `conflict`, unless at its end the file is unchanged and `is_unused` holds.
+pub(super) fn send_image(
+    image: &Path,
+    format: Format,
+    client: &dyn Duplex,
+    is_unused: impl Fn() -> bool,
+    conflict: &Error,
+) -> Result<()> {
+    let file = File::open(image)?;
+    let modified = file.metadata()?.modified()?;
+    let check = || {
+        if !is_unused() || file.metadata()?.modified()? != modified {
+            return Err(io::Error::other(conflict.clone()));
+        }
+        Ok(())
+    };
+    wire::send(client, &Response::Attached, &[])?;
+    match format {
+        Format::Changes { seed } => volume::send_changes(&file, seed, &mut BufReader::new(client), client, check)?,
+        Format::Image => send_file(&file, client, check)?,
+        Format::Archive => send_archive(image, client, check)?,
+    }
+    Ok(())
+}
+
 /// Sends the files of `image` as a tar archive. `check` runs at the end, and its error leaves the transfer incomplete.
-pub(super) fn send_archive(image: &Path, client: &dyn Duplex, check: impl Fn() -> io::Result<()>) -> Result<()> {
+fn send_archive(image: &Path, client: &dyn Duplex, check: impl Fn() -> io::Result<()>) -> Result<()> {
     let volume = Volume::open(image)?;
     let mut chunks = ChunkWriter::new(client);
     // A volume that was never mounted has no root directory, and its archive has no entry.
