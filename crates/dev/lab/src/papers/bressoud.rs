@@ -21,19 +21,16 @@ const EPOCH_LENGTHS: [(u32, Option<f64>); 6] = [
 ];
 const LOADS: [(Load, &str); 3] = [(Load::Compute, "CPU"), (Load::Write, "writes"), (Load::Read, "reads")];
 
-const INTRODUCTION: &str = "Inputs are delivered only at epoch boundaries. In the *original* protocol the VM waits at each \
-     boundary until the backup\nhas received the log; in the *revised* protocol only outputs wait. The \
-     table shows the relative run time of three loads:\nsorting numbers, and writing and reading single \
-     8 KiB blocks. Both replicas share one machine, so 1 is the slower of two\nunprotected VMs that run \
-     the load concurrently. The [strategy comparison](strategies.md) uses a single baseline \
-     VM.\n*Published* is the paper's CPU-bound load under the original protocol, on two HP 9000/720 with \
-     10 Mbit/s Ethernet; the\nlast point is the authors' estimate. Their disk loads took about twice as \
-     long. These numbers were not checked against\nthe paper.";
+const INTRODUCTION: &str = "Inputs are delivered only at epoch boundaries. In the *original* protocol, the primary \
+     waits for the backup at each boundary. In the *revised* protocol, only outputs wait. The table shows run time \
+     relative to the slower of two unprotected VMs that run at the same time. The loads are sorting, and writing and \
+     reading 8 KiB blocks.\n\n*Published* is the authors' CPU-bound load with the original protocol, on two HP \
+     9000/720 machines and 10 Mbit/s Ethernet. The last point is their estimate. These numbers have not been checked \
+     against the paper.";
 
-const DISCUSSION: &str = "The original protocol's curve has the same shape as in the paper, a fixed cost per epoch, but lies \
-     higher. The paper's\nprocessor took 0.6 ms for 32,000 instructions; processors have since sped up \
-     much more than message round trips.\nUnlike in the paper, the revised protocol's curve is flat: \
-     Pollux counts instructions anyway and does not stop at an\nepoch boundary without pending inputs.";
+const DISCUSSION: &str = "The original protocol has a fixed cost per epoch, as in the paper. That cost is relatively \
+     higher today, because CPU speed has improved more than network latency. The revised protocol has no cost per \
+     epoch: it does not wait, and the emulator already counts instructions.";
 
 pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let mut page = Page::new("Epochs: Bressoud and Schneider 1995", INTRODUCTION);

@@ -33,13 +33,13 @@ const OBSERVERS: [(Observer, &str); 5] = [
     (Observer::InGuestAgent, "`ps`, `ss`, `dmesg` in the guest"),
 ];
 
-const INTRODUCTION: &str = "A VM in lockstep is scanned once per second with all detectors; 1 is the same VM just before, \
-     without an observer. The\ncopy models an observer in a second VM that needs the memory transferred \
-     (VMResponder, 2023): it runs\n`pollux observe NAME core` with a one-second pause between runs, \
-     without an actual second VM.";
+const INTRODUCTION: &str = "An observer reads a guest's kernel state from outside the guest. Here it runs all \
+     detectors once a second, on a VM in lockstep. Values are relative to the same VM without an observer. The row \
+     with the copy estimates the cost of VMResponder (2023), which copies the guest's memory to an observer in a \
+     second VM. It runs `pollux observe NAME core`, with a pause of one second between runs.";
 
-const SCAN_SECTION: &str = "## One scan\nMedian run time of `pollux observe` on the backup of a guest with 1 GiB and 300 extra \
-     processes.";
+const SCAN_SECTION: &str = "## One scan\n\nMedian run time of `pollux observe` on the backup of a guest with 1 GiB \
+     and 300 extra processes.";
 
 /// Returns `pollux observe` for a replica, without a subcommand.
 fn observe_command(vm: &Vm, side: Side) -> Command {

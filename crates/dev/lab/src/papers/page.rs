@@ -4,6 +4,9 @@ use crate::measure::chart::Figure;
 use anyhow::{Context, Result};
 use std::path::Path;
 
+/// The limit of the book's pages, which `cargo xtask tidy` checks.
+const MAX_LINE_CHARS: usize = 119;
+
 pub struct Page {
     text: String,
     figures: Vec<(&'static str, Figure)>,
@@ -22,14 +25,21 @@ impl Page {
         self.text.extend([line, "\n"]);
     }
 
-    /// Appends one or more paragraphs.
+    /// Appends one or more paragraphs or headings, which are separated by empty lines.
     pub fn paragraph(&mut self, text: &str) {
-        self.line(&format!("\n{text}"));
+        for paragraph in text.split("\n\n") {
+            self.line("");
+            for line in wrap(paragraph) {
+                self.line(&line);
+            }
+        }
     }
 
     /// Starts a table. `titles` are separated by ` | `; all columns but the first are right-aligned.
     pub fn table(&mut self, titles: &str) {
-        self.paragraph(&format!("| {titles} |\n|---|{}", "---:|".repeat(titles.matches('|').count())));
+        self.line("");
+        self.row(titles);
+        self.line(&format!("|---|{}", "---:|".repeat(titles.matches('|').count())));
     }
 
     pub fn row(&mut self, cells: &str) {
@@ -57,7 +67,33 @@ impl Page {
     }
 }
 
+fn wrap(paragraph: &str) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in paragraph.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + 1 + word.chars().count() <= MAX_LINE_CHARS => {
+                line.push(' ');
+                line.push_str(word);
+            }
+            _ => lines.push(word.into()),
+        }
+    }
+    lines
+}
+
 /// Formats a published number, or a dash if there is none.
 pub fn format_published(number: Option<f64>) -> String {
     number.map_or("–".into(), |number| format!("{number:.2}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paragraphs_are_wrapped_at_the_limit_of_the_book() {
+        let long_word = "µ".repeat(MAX_LINE_CHARS - 2);
+        let page = Page::new("Title", &format!("## Heading\n\n{long_word} a b"));
+        assert_eq!(page.text, format!("# Title\n\n## Heading\n\n{long_word} a\nb\n"));
+    }
 }

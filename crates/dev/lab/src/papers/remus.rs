@@ -15,25 +15,26 @@ const INTERVALS: [(u32, Option<f64>); 5] =
     [(100, Some(1.31)), (50, Some(1.52)), (33, Some(1.80)), (25, Some(2.03)), (5, None)];
 const WEB_LOAD: Load = Load::Web(8);
 
-const INTRODUCTION: &str = "The backup does not execute; it receives the changed state of a guest with 1 GiB. *Published* is \
-     Xen on two hosts, each\nwith one 3.2 GHz Pentium 4, over Gigabit Ethernet. The strategy is \
-     `remus`. In the paper, an output waits for the end of\nthe interval; here it starts a checkpoint. With the strategy \
-     `checkpoint`, it waits only for the log\n([decision 11](../decisions/0011-checkpoints-and-the-log.md)).";
+const INTRODUCTION: &str = "The backup does not execute; it receives the changed state of a guest with 1 GiB. \
+     *Published* is Xen on two hosts, each with one 3.2 GHz Pentium 4, over Gigabit Ethernet. The strategy is \
+     `remus`. In the paper, an output waits for the end of the interval; here it starts a checkpoint. With the \
+     strategy `checkpoint`, it waits only for the log ([decision \
+     11](../decisions/0011-checkpoints-and-the-log.md)).";
 
-const COMPILER_SECTION: &str = "## A compiler\nRun time of gcc relative to an unprotected VM; the paper compiled a kernel. Only \
-     one checkpoint is in progress at a\ntime, and each output starts one, so the achieved rate differs from the requested rate.";
+const COMPILER_SECTION: &str = "## A compiler\n\nRun time of gcc relative to an unprotected VM; the paper compiled a \
+     kernel. Only one checkpoint is in progress at a time, and each output starts one, so the achieved rate differs \
+     from the requested rate.";
 
-const SERVICES_SECTION: &str = "## A web server, redis, a disk\nSpeed relative to an unprotected VM: nginx with 8 clients and a 16 \
-     KiB file; synchronous 8 KiB writes. In the paper,\nSPECweb reached slightly more than 0.25 and \
-     Postmark had negligible overhead. The last column is the added median\nlatency for a single redis \
-     client.";
+const SERVICES_SECTION: &str = "## A web server, redis, a disk\n\nSpeed relative to an unprotected VM: nginx with 8 \
+     clients and a 16 KiB file; synchronous 8 KiB writes. In the paper, SPECweb reached slightly more than 0.25 and \
+     Postmark had negligible overhead. The last column is the added median latency for a single redis client.";
 
-const DELAY_SECTION: &str = "## A distant backup\nThe same web server at 20 checkpoints per second. The paper found that output \
-     delay was the main cost for its server.\nHere each checkpoint needs a round trip to the \
-     backup, which a relay lengthens.";
+const DELAY_SECTION: &str = "## A distant backup\n\nThe same web server at 20 checkpoints per second. The paper found \
+     that output delay was the main cost for its server. Here each checkpoint needs a round trip to the backup, which \
+     a relay lengthens.";
 
-const DIRTY_PAGES_SECTION: &str = "## One checkpoint\nA program repeatedly modifies one byte in each of the given pages, with 20 \
-     checkpoints per second requested.";
+const DIRTY_PAGES_SECTION: &str = "## One checkpoint\n\nA program repeatedly modifies one byte in each of the given \
+     pages, with 20 checkpoints per second requested.";
 
 pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let mut page = Page::new("Checkpoints: Cully et al. 2008", INTRODUCTION);

@@ -15,17 +15,17 @@ const STRATEGIES: [(&str, StrategyChoice); 6] = [
     ("journal, 2 s", StrategyChoice::Journal(2000)),
 ];
 
-const INTRODUCTION: &str = "Use `lockstep` unless the backup's host cannot spare the CPU time to repeat the computation. In \
-     that case use\n`checkpoint`. For many mostly idle VMs, use `journal`. \
-     Epochs exist for comparison.\n`remus` is for machines that cannot replay a log.\n## Effect on the VM and its clients\nSpeed relative to an unprotected \
-     VM, latency of a single redis client, and the time that outputs were held for the\nbackup across \
-     all loads.";
+const INTRODUCTION: &str = "Use `lockstep` unless the backup's host cannot spare the CPU time to repeat the \
+     computation. In that case use `checkpoint`. For many mostly idle VMs, use `journal`. Epochs exist for \
+     comparison. `remus` is for machines that cannot replay a log.\n\n## Effect on the VM and its clients\n\nSpeed \
+     relative to an unprotected VM, latency of a single redis client, and the time that outputs were held for the \
+     backup across all loads.";
 
-const BACKUP_SECTION: &str = "## Cost of the backup\nMeasured with 16 clients. File-backed memory, such as the guest memory of a \
-     journal backup, is not counted.";
+const BACKUP_SECTION: &str = "## Cost of the backup\n\nMeasured with 16 clients. File-backed memory, such as the \
+     guest memory of a journal backup, is not counted.";
 
-const FAILOVER_SECTION: &str = "## A failover\nTimes in ms for one `kill -9` of the primary right after these loads. Detecting a \
-     silent host takes 300 ms longer.";
+const FAILOVER_SECTION: &str = "## A failover\n\nTimes in ms for one `kill -9` of the primary right after these \
+     loads. Detecting a silent host takes 300 ms longer.";
 
 pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let mut page = Page::new("Strategies side by side", INTRODUCTION);

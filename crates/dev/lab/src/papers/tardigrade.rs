@@ -14,20 +14,20 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const INTRODUCTION: &str = "The paper found that a full VM is a poor unit of replication: background activity enlarges the \
-     checkpoints, and clients\nwait for them. Tardigrade therefore runs the service alone on a library \
-     OS. This page measures one redis client against\na VM, a VM with a lowest-priority job that \
-     repeatedly modifies 16 MiB, and an x86-64 native workload. With two CPUs, that is the paper's\ndesign. The paper used\nother services, so its \
-     numbers are not comparable.";
+const INTRODUCTION: &str = "The paper found that a full VM is a poor unit of replication: background activity \
+     enlarges the checkpoints, and clients wait for them. Tardigrade therefore runs the service alone on a library \
+     OS. This page measures one redis client against a VM, a VM with a lowest-priority job that repeatedly modifies \
+     16 MiB, and an x86-64 native workload. With two CPUs, that is the paper's design. The paper used other services, \
+     so its numbers are not comparable.";
 
 const DIRTYING_SECTION: &str = "## Changes of memory\n\nA server with two CPUs responds at once to one client, while \
-     another thread overwrites memory with random\ndata. As in the paper, checkpoints grow with that rate, and the latency \
-     with them.";
-const FAILOVER_SECTION: &str = "## Failover\n\nThe primary of that server is killed, so its backup needs no timeout to \
-     notice. Times are in ms.";
-const CHOICE_SECTION: &str = "## One CPU or two\n\nThe paper has no such experiment. The same server computes before each \
-     response. The table shows its requests\nper second with two CPUs and `remus`, divided by those with one CPU and \
-     `lockstep`.";
+     another thread overwrites memory with random data. As in the paper, checkpoints grow with that rate, and the \
+     latency with them.";
+const FAILOVER_SECTION: &str = "## Failover\n\nThe primary of that server is killed, so its backup needs no timeout \
+     to notice. Times are in ms.";
+const CHOICE_SECTION: &str = "## One CPU or two\n\nThe paper has no such experiment. The same server computes before \
+     each response. The table shows its requests per second with two CPUs and `remus`, divided by those with one CPU \
+     and `lockstep`.";
 
 const SINGLE_CLIENT_LOAD: Load = Load::Redis(1);
 const DIRTY_RATES_MB_PER_S: [u32; 5] = [0, 10, 25, 50, 100];

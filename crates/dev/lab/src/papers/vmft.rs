@@ -30,17 +30,17 @@ const LINKS: [(u32, Option<[[f64; 2]; 2]>); 4] = [
 
 const PROGRAM_COLUMNS: &str = "load | speed | log, Mbit/s | published | speed | log, Mbit/s";
 
-const INTRODUCTION: &str = "The backup replays the VM. The table shows the speed of each load relative to an unprotected VM, \
-     and its log bandwidth.\n*Published* was measured on two hosts with 8 cores at 2.8 GHz, with clients \
-     on a third. Here all processes share one\nmachine and one disk, so the backup competes for CPU time \
-     with busy clients and the gateway.";
+const INTRODUCTION: &str = "The backup replays the VM. The table shows the speed of each load relative to an \
+     unprotected VM, and its log bandwidth. *Published* was measured on two hosts with 8 cores at 2.8 GHz, with \
+     clients on a third. Here all processes share one machine and one disk, so the backup competes for CPU time with \
+     busy clients and the gateway.";
 
 const NATIVE_SECTION: &str = "## Native workloads\n\nThe same figures for native workloads, relative to one without a \
      backup.";
 
-const NETWORK_SECTION: &str = "## One TCP stream\nRates in Mbit/s. The log passes through a token bucket filter. The log \
-     contains all received data, but only the\nacknowledgements of transmitted data. The paper's \
-     unprotected VM reached 940 in both directions, the limit of its NIC.";
+const NETWORK_SECTION: &str = "## One TCP stream\n\nRates in Mbit/s. The log passes through a token bucket filter. \
+     The log contains all received data, but only the acknowledgements of transmitted data. The paper's unprotected \
+     VM reached 940 in both directions, the limit of its NIC.";
 
 pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let mut page = Page::new("Lockstep: Scales et al. 2010", INTRODUCTION);
