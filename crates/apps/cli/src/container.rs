@@ -113,7 +113,16 @@ pub fn find_or_pull(store: &ImageStore, text: &str, policy: PullPolicy) -> Resul
             result
         }
     };
-    find().map_err(|error| image_error(if policy == PullPolicy::Never { "find" } else { "pull" }, text, &error))
+    let cause = match find() {
+        Ok(image) => return Ok(image),
+        Err(cause) => cause,
+    };
+    let mut error = image_error(if policy == PullPolicy::Never { "find" } else { "pull" }, text, &cause);
+    // The user may have meant a local image, and not have expected a download.
+    if policy == PullPolicy::Missing && matches!(cause, RegistryError::Connection { .. }) {
+        error.hint = error.hint.map(|hint| format!("the image is not among those of `pollux image ls`; {hint}"));
+    }
+    Err(error)
 }
 
 /// The image of one container.

@@ -52,13 +52,10 @@ impl GlobalArgs {
         if let Some(host) = &self.host {
             self.remote.get_or_insert_default().hosts = vec![host.clone()];
         }
+        let has_host_dir_flag = self.host_dir_flag().is_some();
         let Some(remote) = &mut self.remote else { return Ok(()) };
         // A variable must not redirect a command that names a local cluster.
-        if self
-            .host_dir
-            .as_ref()
-            .is_some_and(|dir| Some(dir.as_os_str()) != std::env::var_os("POLLUX_HOST_DIR").as_deref())
-        {
+        if has_host_dir_flag {
             let hint = "leave out --host-dir; or else --host, --context, POLLUX_HOST and POLLUX_CONTEXT";
             return Err(invalid_argument("the command names both a local and a remote cluster", hint).into());
         }
@@ -110,6 +107,29 @@ impl GlobalArgs {
         let error =
             Error::new(ErrorCode::NotInCluster, message).hint("run `pollux cluster init` or `pollux cluster join`");
         Ok(self.find_config()?.ok_or(error)?)
+    }
+
+    /// Explains an empty result, which would otherwise look like a cluster without workloads.
+    pub fn warn_if_in_no_cluster(&self) {
+        if !self.client().is_in_cluster() {
+            tracing::warn!("there is no cluster: {} has no configuration", self.host_state_dir().path().display());
+        }
+    }
+
+    /// Completes a hint that names a command. Without the user's `--host-dir`, that would act on another cluster.
+    pub fn complete_hint(&self, hint: String) -> String {
+        match self.host_dir_flag() {
+            Some(dir) if hint.contains("`pollux ") => {
+                format!("{hint} (on this host, add --host-dir {})", dir.display())
+            }
+            _ => hint,
+        }
+    }
+
+    /// Returns the state directory if the command line has named it, and the environment has not.
+    fn host_dir_flag(&self) -> Option<&PathBuf> {
+        let variable = std::env::var_os("POLLUX_HOST_DIR");
+        self.host_dir.as_ref().filter(|dir| Some(dir.as_os_str()) != variable.as_deref())
     }
 
     /// Returns the address and authentication policy with which this process receives a snapshot. In a cluster the

@@ -348,7 +348,8 @@ fn main() -> ExitCode {
         Err(error) => return usage_error(&error),
     };
     let report = |error: anyhow::Error| {
-        let error = errors::from_command(&error, help::action(&help::path(&matches)));
+        let mut error = errors::from_command(&error, help::action(&help::path(&matches)));
+        error.hint = error.hint.map(|hint| global.complete_hint(hint));
         log.print(&errors::render(&error, global.json));
         if error.code == ErrorCode::HeldElsewhere { exit::HALTED } else { exit::FAILED }
     };

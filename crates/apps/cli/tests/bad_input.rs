@@ -64,6 +64,23 @@ fn invalid_inputs_are_rejected_with_a_cause() {
 }
 
 #[test]
+fn wrong_host_directory_does_not_look_like_an_empty_cluster() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let compose_file = path_in(dir.path(), "compose.yaml");
+    fs::write(&compose_file, "name: shop\nservices:\n  web:\n    image: web\n").expect("write the Compose file");
+    let host_dir = path_in(dir.path(), "misspelt");
+    let compose_ps = ["compose", "--file", &compose_file, "ps"];
+    let compose_down = ["compose", "--file", &compose_file, "down"];
+    for args in [&["ls"][..], &["ps"], &compose_ps, &compose_down] {
+        let (code, output) = pollux(dir.path(), &[&["--host-dir", &host_dir], args].concat());
+        assert_eq!(code, Some(0), "{args:?}: {output}");
+        assert!(output.contains(&format!("{host_dir} has no configuration")), "{args:?}: {output}");
+    }
+    let addition = format!("add --host-dir {host_dir}");
+    assert_rejected(dir.path(), &["--host-dir", &host_dir, "cluster", "hosts"], &["`pollux cluster init`", &addition]);
+}
+
+#[test]
 #[ignore = "needs e2fsprogs"]
 fn disk_image_that_exhausts_the_ext4_reader_is_rejected() {
     pollux_testing::require!("mke2fs", "debugfs");

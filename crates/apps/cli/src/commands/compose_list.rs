@@ -66,6 +66,7 @@ pub fn ps(project: &Project, args: &PsArgs, global: &GlobalArgs) -> Result<()> {
         names.dedup();
         return names.into_iter().try_for_each(|name| global.print(name, name));
     }
+    global.warn_if_in_no_cluster();
     global.print_table(&rows, ["SERVICE", "WORKLOAD", "STATUS", "PROTECTION", "PRIMARY", "PORTS"], |row| {
         let primary = or_dash(row.primary.as_ref());
         [

@@ -372,11 +372,12 @@ pub fn down(project: &Project, args: &DownArgs, global: &GlobalArgs) -> Result<(
         }
     });
     if workloads.is_empty() && volumes.is_empty() {
+        global.warn_if_in_no_cluster();
         return global.print_message(format_args!("{}: the project has no workloads", project.name));
     }
     if !volumes.is_empty() && !args.yes {
         let names = Vec::from_iter(volumes.iter().map(|volume| &*volume.name)).join(", ");
-        confirm(&format!("remove {}", project.name), &format!("the files in {names} are deleted"))?;
+        confirm(&format!("remove {}", project.name), &format!("the files in {names} would be deleted"))?;
     }
     for info in workloads.iter().rev() {
         remove_workload(info, args.timeout, args.volumes, global)?;

@@ -242,10 +242,12 @@ pub fn list(args: &ListArgs, global: &GlobalArgs) -> Result<()> {
         false => args.select(global)?.into_iter().map(|workload| workload.info).collect(),
     };
     if args.quiet {
-        print_names(workloads.iter().map(|info| &info.name), global)
-    } else {
-        workload::print_list(workloads, global)
+        return print_names(workloads.iter().map(|info| &info.name), global);
     }
+    if workloads.is_empty() {
+        global.warn_if_in_no_cluster();
+    }
+    workload::print_list(workloads, global)
 }
 
 pub fn ps(args: &PsArgs, global: &GlobalArgs) -> Result<()> {
@@ -257,6 +259,9 @@ pub fn ps(args: &PsArgs, global: &GlobalArgs) -> Result<()> {
     workloads.truncate(limit.unwrap_or(usize::MAX));
     if args.list.quiet {
         return print_names(workloads.iter().map(|workload| &workload.info.name), global);
+    }
+    if workloads.is_empty() && args.list.format.is_none() {
+        global.warn_if_in_no_cluster();
     }
     print_rows(&workloads, args.list.format.as_deref().or(global.json.then_some("json")), !args.no_trunc)
 }

@@ -175,7 +175,7 @@ impl NewVolume {
         let keeps_size = self.size.is_none() && volume.has_size()?;
         let capacity = if keeps_size { Capacity::Fixed(volume.usage()?.capacity) } else { self.capacity() };
         if !self.yes && !is_new {
-            output::confirm(&format!("replace {text}"), "its files are deleted")?;
+            output::confirm(&format!("replace {text}"), "its files would be deleted")?;
         }
         let mut connection = volume.open(DetachedRequest::Replace)?.1;
         let file = {

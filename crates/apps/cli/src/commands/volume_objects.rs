@@ -219,7 +219,10 @@ fn remove_one(name: &str, args: &RemoveArgs, global: &GlobalArgs) -> Result<()> 
         return remove_files(Path::new(name), is_confirmed, global);
     }
     if args.abandon && !is_confirmed {
-        output::confirm(&format!("abandon {name}"), "its files are deleted, and its workload gets an empty volume")?;
+        output::confirm(
+            &format!("abandon {name}"),
+            "its files would be deleted, and its workload would get an empty volume",
+        )?;
     }
     match global.daemon()?.remove_volume(name, args.abandon) {
         Err(error) if error.code == ErrorCode::NotFound && args.force => Ok(()),
@@ -230,7 +233,7 @@ fn remove_one(name: &str, args: &RemoveArgs, global: &GlobalArgs) -> Result<()> 
 /// Removes the image of a volume, or the disks that hosts have set aside as `NAME@TIME`.
 fn remove_files(image: &Path, is_confirmed: bool, global: &GlobalArgs) -> Result<()> {
     let confirm = |what: &str| {
-        if is_confirmed { Ok(()) } else { output::confirm(&format!("remove {what}"), "its files are deleted") }
+        if is_confirmed { Ok(()) } else { output::confirm(&format!("remove {what}"), "its files would be deleted") }
     };
     let text = image.display().to_string();
     if image.is_file() {
@@ -275,7 +278,7 @@ pub fn prune(args: &PruneArgs, global: &GlobalArgs) -> Result<()> {
     volumes.retain(|volume| is_selected(&args.filter, volume));
     if !volumes.is_empty() && !args.force {
         let names = Vec::from_iter(volumes.iter().map(|volume| &*volume.name)).join(", ");
-        output::confirm("remove the unused volumes", &format!("the files in {names} are deleted"))?;
+        output::confirm("remove the unused volumes", &format!("the files in {names} would be deleted"))?;
     }
     let mut bytes = 0u64;
     for volume in volumes {

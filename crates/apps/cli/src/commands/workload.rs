@@ -225,7 +225,7 @@ pub fn remove(args: &RmArgs, global: &GlobalArgs) -> Result<()> {
     let has_disks = earlier.iter().any(|copy| copy.copy.is_some() && copy.set_aside.is_none());
     let has_data = if volumes.is_empty() { has_disks } else { volumes.iter().any(|volume| volume.is_anonymous) };
     if args.volumes && has_data && !args.yes && (args.force || info.desired != DesiredState::Running) {
-        confirm(&format!("remove {name}"), "the last copy of its data is deleted")?;
+        confirm(&format!("remove {name}"), "the last copy of its data would be deleted")?;
     }
     if args.force && info.desired != DesiredState::Deleted {
         // A host that is down cannot confirm the stop. The removal fails if the workload is known to run.
