@@ -236,8 +236,16 @@ fn soak_snapshots_are_pruned_and_a_gap_is_reported() {
     );
 
     cluster.run_ok(0, &["apply", "--name", "vm", "--snapshot-interval", "1s", "--keep-snapshots", "1"]);
-    let oldest = eventually("a snapshot is taken", || scheduled_snapshots(&history).pop());
-    eventually("it is replaced", || (!oldest.exists() && scheduled_snapshots(&history).len() == 1).then_some(()));
+    // The new backup records until its first checkpoint, so it may have a snapshot too.
+    let [primary, _] = cluster.wait_for_primary_and_backup();
+    let part = path_in(history.as_ref(), &LocalCluster::host_name(primary).0);
+    let own_snapshots = || {
+        let mut snapshots = scheduled_snapshots(&history);
+        snapshots.retain(|path| path.starts_with(&part));
+        snapshots
+    };
+    let oldest = eventually("a snapshot is taken", || own_snapshots().pop());
+    eventually("it is replaced", || (!oldest.exists() && own_snapshots().len() == 1).then_some(()));
 }
 
 fn move_backup_during_snapshot(cluster: &Cluster, primary: usize, to: usize) {
