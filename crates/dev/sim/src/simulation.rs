@@ -243,9 +243,16 @@ impl Simulation {
         let is_done = self.clients.iter().all(|client| client.done);
         if self.plan.has_spares() {
             since_ns > REPROTECT_TIMEOUT_NS || is_done && self.is_protected()
+        } else if self.is_rejoining() {
+            since_ns > REPROTECT_TIMEOUT_NS
         } else {
             since_ns > READBACK_TIMEOUT_NS || (is_done || !self.is_serving()) && !self.is_failing_over()
         }
+    }
+
+    /// Returns whether an old primary catches up after an exchange of roles. That may take as long as any other join.
+    fn is_rejoining(&self) -> bool {
+        self.hosts.iter().any(|host| host.state == ProcessState::Running(Role::Joining))
     }
 
     /// Returns whether a failover is in progress. A throttled link's backlog can cause one after the last

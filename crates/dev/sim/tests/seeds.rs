@@ -55,6 +55,12 @@ fn failover_after_torn_write_is_consistent() {
 }
 
 #[test]
+fn old_primary_that_rejoins_late_catches_up_through_a_small_send_window() {
+    let report = run(&Plan::from_seed(355_603_127, None, None), &BootedGuest::boot(), false);
+    assert_eq!(report.violation, None);
+}
+
+#[test]
 fn read_that_a_checkpoint_has_skipped_is_not_logged_after_a_switchover() {
     let report = run(&Plan::from_seed(167_506_857, None, None), &BootedGuest::boot(), false);
     assert_eq!(report.violation, None);
