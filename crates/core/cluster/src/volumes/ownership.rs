@@ -71,8 +71,9 @@ impl ClusterView {
             let is_owned = volume.belongs_to(workload);
             // Its host may be taking the volume now.
             keeps_volume |= is_owned || workload.wanted_volumes().contains(&volume.name);
+            let is_finished = volume.is_sealed(claim) && self.is_final(volume) && !self.may_start_unseen(workload);
             if is_owned
-                && !(volume.is_sealed(claim) && self.is_final(volume))
+                && !is_finished
                 && let Err(cause) = self.idle_disk_host(workload, claim)
             {
                 let cause = format!("cannot remove {} and keep its volume {}: {cause}", workload.name, volume.name);
@@ -86,6 +87,16 @@ impl ClusterView {
         }
         workload.keeps_data = !deletes_data;
         Ok(())
+    }
+
+    /// Returns whether a host that is down may have launched a primary of `workload` whose claim has not arrived yet. That
+    /// primary would write its copies of the volumes, so they must stay the workload's until the host returns, or until a
+    /// recovery makes that claim fail.
+    fn may_start_unseen(&self, workload: &WorkloadState) -> bool {
+        let host = self.disk_host(workload);
+        let is_down = self.hosts.contains_key(host) && !self.is_alive(host);
+        let claimed_number = self.claims.get(&workload.name).map_or(0, |claim| claim.number);
+        is_down && workload.start.is_some_and(|start| start > claimed_number)
     }
 
     fn removal_hint(&self, workload: &WorkloadState, volume: &VolumeRecord) -> String {
@@ -185,6 +196,7 @@ impl Reconciler {
             return None;
         }
         if workload.is_removal_requested
+            && !view.may_start_unseen(workload)
             && let Some(step) = update_volumes(self.released_volumes(view, workload))
         {
             return Some(step);

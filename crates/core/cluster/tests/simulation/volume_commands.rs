@@ -25,6 +25,13 @@ fn stale_listing_starts_no_backup_of_a_removed_workload() {
     Simulation::new(10156).run_volume_commands();
 }
 
+/// In this seed, a host goes down after it has launched a primary that cannot make its claim yet. An operator then tries to
+/// remove the workload, and to import other data into its volume.
+#[test]
+fn volume_stays_with_a_workload_that_may_still_start() {
+    Simulation::new(355_603_553).run_volume_commands();
+}
+
 /// Whether the workload exists, and accepts commands.
 fn exists(cluster: &SimCluster) -> bool {
     cluster.has_workload_record(NAME) && cluster.workload(NAME).desired != DesiredState::Deleted
