@@ -268,12 +268,22 @@ impl Simulation {
     fn end_faults(&mut self) {
         self.cluster.stale_read_percent = 0;
         self.cluster.interrupts_takeover = false;
-        for _ in 0..2 {
+        // A host that still drains shuts down later, and must then be started again.
+        let is_leaving = |cluster: &SimCluster| cluster.hosts.values().any(|host| host.leaving_since.is_some());
+        loop {
+            let was_leaving = is_leaving(&self.cluster);
             for name in HOSTS {
                 self.repair(name);
             }
             self.cluster.run_for(2);
+            if !was_leaving {
+                break;
+            }
         }
+        for name in HOSTS {
+            self.repair(name);
+        }
+        self.cluster.run_for(2);
         for name in HOSTS {
             self.cluster.member_mut(name).draining = false;
         }

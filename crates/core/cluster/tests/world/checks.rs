@@ -29,6 +29,8 @@ struct Branch {
 #[derive(Clone, Debug)]
 pub struct History {
     branches: Vec<Branch>,
+    /// The writes that stand for imports.
+    imports: Vec<Data>,
     /// The last write that a client has seen.
     pub acknowledged: Data,
     /// Whether an operator has confirmed the removal of all copies.
@@ -46,6 +48,7 @@ impl Default for History {
     fn default() -> Self {
         Self {
             branches: vec![Default::default()],
+            imports: Vec::new(),
             acknowledged: Default::default(),
             is_deletion_confirmed: Default::default(),
             restores: Default::default(),
@@ -71,6 +74,13 @@ impl History {
         self.acknowledged
     }
 
+    /// Like [`Self::append`], for an import that replaces `data`.
+    pub(super) fn append_import(&mut self, data: Data) -> Data {
+        let imported = self.append(data);
+        self.imports.push(imported);
+        imported
+    }
+
     /// Returns `data` with one more write that no client has seen.
     pub(super) fn append_unacknowledged(&mut self, data: Data) -> Data {
         self.branches.push(Branch { base: data, last_write: data.writes + 1, is_unacknowledged: true });
@@ -84,9 +94,11 @@ impl History {
         data
     }
 
-    /// Returns `data` as it was this many `writes` ago.
+    /// Returns `data` as it was this many `writes` ago, or at its last import. That has created a new image, which
+    /// never had the earlier data.
     pub(super) fn rewind(&self, mut data: Data, writes: u64) -> Data {
-        let writes = data.writes.saturating_sub(writes);
+        let last_import = self.imports.iter().rfind(|import| self.contains(data, **import));
+        let writes = data.writes.saturating_sub(writes).max(last_import.map_or(0, |import| import.writes));
         while data.branch > 0 && self.branches[data.branch].base.writes >= writes {
             data = self.branches[data.branch].base;
         }
@@ -193,6 +205,10 @@ impl SimCluster {
     fn assert_survives(&self, workload: &WorkloadName, lost: &HostName) {
         let mut cluster = self.clone();
         cluster.interrupts_takeover = false;
+        // The end of another host's drain would be a second failure.
+        for sim_host in cluster.hosts.values_mut() {
+            sim_host.leaving_since = None;
+        }
         cluster.kill_host(&lost.0);
         for _ in 0..8 {
             cluster.step_processes();

@@ -303,7 +303,7 @@ impl SimCluster {
         history.accept_loss(base);
         self.last_branch += 1;
         let lineage = lineage.after_import(BranchId(self.last_branch));
-        let disk = Disk { data: history.append(base), lineage, ..Disk::default() };
+        let disk = Disk { data: history.append_import(base), lineage, ..Disk::default() };
         volume.set_content(&host(on), disk.content(), Integrity::Intact);
         volume.mark_changed(self.now_ms());
         self.add_incoming(&host(on), &volume, disk);
