@@ -334,7 +334,7 @@ impl ClusterView {
                 return None;
             }
             let (host, _) = self.replicas(&workload.name).find(|(_, replica)| !replica.lacks_boot_files)?;
-            return self.plan_recovery(workload, claim, host).ok().filter(|recovery| recovery.volumes.is_empty());
+            return self.plan_from_reports(workload, claim, host).ok().filter(|recovery| recovery.volumes.is_empty());
         }
         let block = self.check_start(workload, claim);
         let host = match &block {
@@ -342,7 +342,8 @@ impl ClusterView {
             Err(StartBlock::CommitInterrupted { complete }) => complete,
             _ => self.newest_copy(workload)?.0,
         };
-        let recovery = self.plan_recovery(workload, claim, host).ok().filter(|recovery| recovery.losses.is_empty())?;
+        let recovery =
+            self.plan_from_reports(workload, claim, host).ok().filter(|recovery| recovery.losses.is_empty())?;
         // Only an operator's choice may supersede a record that a host is about to write back.
         Some(Recovery { volumes: Vec::new(), ..recovery })
     }
@@ -358,6 +359,24 @@ impl ClusterView {
     /// Plans to continue `workload` from the copy on `host`. `claim` is its newest claim. Fails with the reason if that
     /// copy cannot be used.
     pub fn plan_recovery(
+        &self,
+        workload: &WorkloadState,
+        claim: &ClaimState,
+        host: &HostName,
+    ) -> Result<Recovery, String> {
+        let mut recovery = self.plan_from_reports(workload, claim, host)?;
+        // A restored store brings back the heartbeats of its time, so a host that is down seems up at first. The reconciler
+        // waits that long before an automatic recovery, but an operator may not.
+        let is_everyone_up = self.hosts.keys().all(|other| self.is_alive(other));
+        if workload.requirements.has_data && is_everyone_up && self.restore_found_ms().is_some() {
+            let loss = "the store was just restored, and a host that has not reported yet may have newer data";
+            recovery.losses.push(loss.into());
+        }
+        Ok(recovery)
+    }
+
+    /// Like [`Self::plan_recovery`], for a caller that knows that the reports of the hosts that are up are current.
+    fn plan_from_reports(
         &self,
         workload: &WorkloadState,
         claim: &ClaimState,

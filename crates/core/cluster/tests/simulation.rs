@@ -25,6 +25,13 @@ fn random_faults_end_in_a_protected_cluster() {
     run_seeds(|seed| Simulation::with_disks(seed).run());
 }
 
+/// In this seed, an operator recovers a workload two seconds after a restore. The host with the newest disk is cut off, but
+/// the restored store still shows it as up.
+#[test]
+fn recovery_just_after_a_restore_needs_a_confirmation() {
+    Simulation::with_disks(710_004_368).run();
+}
+
 fn run_seeds(run: fn(u64)) {
     let seeds = match env_number("POLLUX_CLUSTER_SEED") {
         Some(seed) => seed..=seed,
