@@ -128,7 +128,8 @@ mod tests {
         let mut is_delayed = false;
         for us in (0..SIMULATED_US).step_by(SERVICE_US as usize) {
             let now = HostTime(us * 1000);
-            if requests.pop_front_if(|at| *at <= us).is_some() {
+            if requests.front().is_some_and(|at| *at <= us) {
+                requests.pop_front();
                 group.handle_frames(now, 1);
             }
             if commit_at.take_if(|at| *at <= us).is_some() {

@@ -21,6 +21,7 @@ const LOOKUPS: &[fn(&AnyError) -> Option<String>] = &[
     hint_of::<pollux_io::link::LinkError>,
     hint_of::<pollux_io::net::NetError>,
     hint_of::<pollux_io::outfile::OutFileError>,
+    #[cfg(target_arch = "x86_64")]
     hint_of::<pollux_kvm::SnapshotError>,
     hint_of::<pollux_native::BuildError>,
     hint_of::<pollux_native::SnapshotError>,

@@ -3,9 +3,10 @@
 //! The containers of a machine share its network stack, host name, System V and POSIX IPC objects, memory limit and
 //! volumes. Each has its own mounts, process IDs and console. They are not isolated from each other against attacks.
 
-use crate::abi::Errno;
+use crate::errno::Errno;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::fmt;
 use core::ops::Range;
 use serde::{Deserialize, Serialize};
 
@@ -206,6 +207,27 @@ pub enum StartFailure {
     Program(Errno),
     /// Its post-start hook has failed.
     PostStart,
+}
+
+impl fmt::Display for StartFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Program(errno) => write!(f, "{} ({})", describe(errno), errno.name()),
+            Self::PostStart => f.write_str("the post-start hook has failed"),
+        }
+    }
+}
+
+fn describe(errno: Errno) -> &'static str {
+    match errno {
+        Errno::ENOENT => "program or its interpreter not found in the root image",
+        Errno::ENOEXEC | Errno::ELIBBAD => "not an x86-64 Linux executable",
+        Errno::EACCES => "permission denied",
+        Errno::ENOMEM => "out of memory",
+        Errno::ESRCH => "user or group not found in /etc/passwd or /etc/group",
+        Errno::ENOTDIR => "working directory is not a directory",
+        _ => "loading failed",
+    }
 }
 
 /// The state of a container.

@@ -61,6 +61,8 @@ extern crate std;
 
 mod config;
 pub mod container;
+#[cfg_attr(not(target_arch = "x86_64"), allow(dead_code, reason = "only the kernel waits for a disk"))]
+mod errno;
 pub mod exec_agent;
 pub mod file_transfer;
 mod limit_counts;
@@ -73,6 +75,7 @@ pub use config::{
     CONSOLE_INPUT_BYTES, LibosConfig, MAX_CPUS, MAX_OBJECTS, NicConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES,
     ResolverConfig, RootImage, VolumeConfig,
 };
+pub use errno::Errno;
 pub use limit_counts::{LimitCounts, LimitKind};
 pub use report::{UnsupportedFeature, UnsupportedReport};
 pub use serde_support::empty_root_image;
@@ -136,7 +139,7 @@ mod tty;
 mod wait_queue;
 
 #[cfg(target_arch = "x86_64")]
-pub use abi::{Errno, RESERVED_ADDRESSES, Regs, USER_ADDRESSES};
+pub use abi::{RESERVED_ADDRESSES, Regs, USER_ADDRESSES};
 #[cfg(target_arch = "x86_64")]
 pub use backend::{
     Access, AddressSpaceId, Backend, Fault, FaultKind, FileReader, MapChange, OutOfMemory, PAGE_CACHE, Protection,

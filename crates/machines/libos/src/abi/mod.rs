@@ -4,13 +4,12 @@ use core::ops::Range;
 use serde::{Deserialize, Serialize};
 
 pub(crate) mod core_file;
-mod errno;
 pub(crate) mod signal_frame;
 pub(crate) mod stat;
 pub(crate) mod time;
 mod x86_64;
 
-pub use errno::Errno;
+pub use crate::errno::Errno;
 pub(crate) use stat::Stat;
 
 /// Defines structures that are copied to or from guest memory.

@@ -25,30 +25,9 @@ impl StartError {
     }
 }
 
-fn describe(errno: Errno) -> &'static str {
-    match errno {
-        Errno::ENOENT => "program or its interpreter not found in the root image",
-        Errno::ENOEXEC | Errno::ELIBBAD => "not an x86-64 Linux executable",
-        Errno::EACCES => "permission denied",
-        Errno::ENOMEM => "out of memory",
-        Errno::ESRCH => "user or group not found in /etc/passwd or /etc/group",
-        Errno::ENOTDIR => "working directory is not a directory",
-        _ => "loading failed",
-    }
-}
-
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot start {}: {} ({})", self.program, describe(self.errno), self.errno.name())
-    }
-}
-
-impl fmt::Display for StartFailure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match *self {
-            Self::Program(errno) => write!(f, "{} ({})", describe(errno), errno.name()),
-            Self::PostStart => f.write_str("the post-start hook has failed"),
-        }
+        write!(f, "cannot start {}: {}", self.program, StartFailure::Program(self.errno))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Linux error numbers.
+//! Linux error numbers. They are the same on x86-64, AArch64 and RISC-V (`asm-generic/errno.h`).
 
 use serde::{Deserialize, Serialize};
 
