@@ -9,7 +9,7 @@ pub(crate) mod stat;
 pub(crate) mod time;
 mod x86_64;
 
-pub use crate::errno::Errno;
+pub(crate) use crate::errno::Errno;
 pub(crate) use stat::Stat;
 
 /// Defines structures that are copied to or from guest memory.
