@@ -28,9 +28,9 @@ const INTRODUCTION: &str = "Inputs are delivered only at epoch boundaries. In th
      9000/720 machines and 10 Mbit/s Ethernet. The last point is their estimate. These numbers have not been checked \
      against the paper.";
 
-const DISCUSSION: &str = "The original protocol has a fixed cost per epoch, as in the paper. That cost is relatively \
-     higher today, because CPU speed has improved more than network latency. The revised protocol has no cost per \
-     epoch: it does not wait, and the emulator already counts instructions.";
+const DISCUSSION: &str = "The original protocol has a fixed cost per epoch, as in the paper, so short epochs are \
+     expensive. The revised protocol has no cost per epoch: it does not wait, and the emulator already counts \
+     instructions.";
 
 pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let mut page = Page::new("Epochs: Bressoud and Schneider 1995", INTRODUCTION);
