@@ -75,14 +75,34 @@ impl Chaos<'_> {
         if host != placement[0] {
             return Ok(());
         }
-        let state = || Ok(testbed.client(0).workload(name)?.info()?.diagnosis.state);
-        let is_settled = || state().map(|state| matches!(state, State::Down | State::Protected).then_some(state));
-        // A host repairs the copy of a stopped workload if it has the time. The client then checks the data.
-        if wait_until(TIMEOUT, is_settled).context("the workload does not wait for an operator")? == State::Protected {
+        self.recover_unless_repaired(name, placement[1])
+    }
+
+    /// Recovers a workload from the copy on `host`, unless its last primary's host repairs its own copy first. That
+    /// host does so if it finds the older copy before it has reported it. In both cases, the client checks the data.
+    fn recover_unless_repaired(&mut self, name: &str, host: usize) -> Result<()> {
+        let testbed = &self.deployment.testbed;
+        let wait_for_state = |states: &[State]| {
+            wait_until(TIMEOUT, || {
+                let diagnosis = testbed.client(0).workload(name)?.info()?.diagnosis;
+                Ok(states.contains(&diagnosis.state).then_some(diagnosis))
+            })
+        };
+        let diagnosis =
+            wait_for_state(&[State::Down, State::Protected]).context("the workload does not wait for an operator")?;
+        if diagnosis.state == State::Protected {
             return Ok(());
         }
-        testbed.run(0, &["cluster", "recover", name, "--yes", "--from", &LocalCluster::host_name(placement[1]).0])?;
-        self.statistics.manual_recoveries += 1;
+        tracing::info!("  {name} is down: {}", diagnosis.cause);
+        let source = LocalCluster::host_name(host);
+        let Err(error) = testbed.run(0, &["cluster", "recover", name, "--yes", "--from", &source.0]) else {
+            self.statistics.manual_recoveries += 1;
+            return Ok(());
+        };
+        // The workload is also down while the repaired copy replaces the older one, and may have started since.
+        ensure!(format!("{error:#}").contains("error[wrong-state]"), error);
+        tracing::info!("  the recovery was refused, so {name} must start by itself");
+        wait_for_state(&[State::Protected]).context(error)?;
         Ok(())
     }
 
