@@ -255,8 +255,8 @@ impl Reconciler {
         let number = updated.allocate_number();
         updated.backups.push(BackupAssignment { host, number, address: None });
         // This backup continues the old run, so it must be older than a pending restart.
-        if workload.start.is_some() {
-            updated.start = Some(updated.allocate_number());
+        if workload.phase.start().is_some() {
+            updated.schedule_start();
         }
         Some(update_step(updated, Some(Event::new(EventKind::BackupRequested, text))))
     }
@@ -298,12 +298,13 @@ impl Reconciler {
             }
             _ if is_requested => return None,
             // The clone would send the same image a second time.
-            Some(ReplicaState::Waiting) if replica?.is_fetching && !workload.needs_restart => return None,
+            Some(ReplicaState::Waiting) if replica?.is_fetching && !workload.phase.is_restarting() => return None,
             Some(ReplicaState::Waiting) => {
                 let address = replica?.address.clone()?;
                 self.elapsed(workload, Timer::CloneRequested, *number);
                 // Before a restart, the record may name other files. After a failure, the backup's files may be the cause.
-                let has_boot_files = !replica?.lacks_boot_files && !workload.needs_restart && primary.failure.is_none();
+                let has_boot_files =
+                    !replica?.lacks_boot_files && !workload.phase.is_restarting() && primary.failure.is_none();
                 let replaces = replaced.and_then(|old| old.address.clone());
                 return Some(Step::AddBackup { address, replaces, has_boot_files });
             }
@@ -325,7 +326,7 @@ impl Reconciler {
 
     /// Moves one primary at a time to a host that has far fewer, such as one that has returned after a failure.
     fn balance(&self, view: &ClusterView, workload: &WorkloadState) -> Option<Step> {
-        let is_movable = !workload.is_pinned && workload.task.is_none() && workload.start.is_none();
+        let is_movable = !workload.is_pinned && workload.task.is_none() && workload.phase.start().is_none();
         if !is_movable || workload.backups.is_empty() || view.load(&self.local_host).outgoing_clones > 0 {
             return None;
         }

@@ -71,7 +71,9 @@ impl Recovery {
         workload.last_number = workload.last_number.max(self.number);
         // The claim of the recovery is not the end of a run.
         workload.ended_number = workload.ended_number.max(self.number);
-        workload.start = workload.start.filter(|start| *start > self.number);
+        if workload.phase.start() <= Some(self.number) {
+            workload.phase = workload.phase.without_start();
+        }
     }
 }
 
@@ -329,7 +331,8 @@ impl ClusterView {
     /// start a workload without data whose host is down, if it is certain to lose nothing.
     pub(crate) fn automatic_recovery(&self, workload: &WorkloadState, claim: &ClaimState) -> Option<Recovery> {
         if !workload.requirements.has_data {
-            let is_requested = workload.start > Some(claim.number) && workload.desired == DesiredState::Running;
+            let is_requested =
+                workload.phase.start() > Some(claim.number) && workload.requested.desired == DesiredState::Running;
             if !is_requested || claim.is_held || self.is_alive(self.disk_host(workload)) {
                 return None;
             }

@@ -3,6 +3,7 @@
 //! Each start, backup process and task of a workload is identified by a *number* from one counter per workload.
 
 use crate::forks::Fork;
+use crate::phase::{BackupWait, Phase};
 use crate::report::Exit;
 use crate::rollout::{Rollout, RolloutState};
 use crate::volumes::Attachment;
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 /// The format of a workload's record that this version reads. A host never writes a record of another
 /// format, because it would drop the fields that it does not know.
-pub const RECORD_FORMAT: u32 = 5;
+pub const RECORD_FORMAT: u32 = 6;
 /// Stands for the format of a record that has a key or a variant which this version does not know. It is never stored.
 pub const EXTENDED_FORMAT: u32 = u32::MAX;
 /// How many ended runs a workload's record lists. The hosts keep the output of these runs.
@@ -99,7 +100,7 @@ pub enum DesiredState {
     Running,
     #[default]
     Stopped,
-    /// The workload is to be removed. [`WorkloadState::keeps_data`] decides about its disks.
+    /// The workload is to be removed. [`Requested::keeps_data`] decides about its disks.
     Deleted,
 }
 
@@ -218,16 +219,10 @@ pub struct Requirements {
     pub preferred_hosts: Vec<HostName>,
 }
 
-/// A workload's record: the desired state, and the decisions of the reconcilers.
+/// What an operator has requested for a workload, apart from its specification.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct WorkloadState {
-    /// See [`RECORD_FORMAT`].
-    pub format: u32,
-    pub name: WorkloadName,
-    /// Derived from the specification in the same record, and not stored.
-    #[serde(skip)]
-    pub requirements: Requirements,
+pub struct Requested {
     /// When an operator has last changed the record, in milliseconds since 1970. Each change increases it, and so do the
     /// end of a rollout and the end of the last run. Each host then replaces its own copy of the record.
     pub changed_ms: u64,
@@ -239,27 +234,32 @@ pub struct WorkloadState {
     pub keeps_data: bool,
     /// Whether the stopped workload is removed as soon as its volumes are detached.
     pub is_removal_requested: bool,
+}
+
+/// A workload's record: the operator's requests, and the decisions of the reconcilers.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WorkloadState {
+    /// See [`RECORD_FORMAT`].
+    pub format: u32,
+    pub name: WorkloadName,
+    /// Derived from the specification in the same record, and not stored.
+    #[serde(skip)]
+    pub requirements: Requirements,
+    pub requested: Requested,
+    pub phase: Phase,
     /// The volumes that the copies of its disks consist of, in slot order. They follow the specification while the
     /// workload does not run.
     pub attached: Vec<Attachment>,
     /// How many numbers for the images of volumes have been used.
     pub volume_files: u64,
-    /// Set from an operator's start until the first backup exists. A workload that requires a backup does not run while
-    /// this is set.
-    pub awaits_backup: bool,
     /// The host on which the workload was created or last ran. That host has the newest disks.
     pub home: HostName,
-    /// Whether the workload had a backup when the record was written.
-    pub is_protected: bool,
     /// The last number used by a removed workload with the same name. Primary elections won by processes with numbers
     /// up to this one are ignored.
     pub base_number: u64,
     /// The last number that was assigned to a start, a backup or a task.
     pub last_number: u64,
-    /// The number of the pending start, which the host `home` must execute.
-    pub start: Option<u64>,
-    /// Whether a primary that is older than the pending start must shut down.
-    pub needs_restart: bool,
     /// The hosts that were chosen for backups. At most one of them has not protected the workload yet.
     pub backups: Vec<BackupAssignment>,
     /// Whether an operator has chosen the primary's host, which excludes the workload from balancing.
@@ -308,22 +308,30 @@ impl WorkloadState {
     }
 
     /// Requests a start without delay. A running primary shuts down first.
-    pub fn request_start(&mut self) {
-        self.desired = DesiredState::Running;
-        self.is_removal_requested = false;
+    pub fn request_start(&mut self, wait: BackupWait) {
+        self.requested.desired = DesiredState::Running;
+        self.requested.is_removal_requested = false;
         self.note = None;
         self.recent_failures = 0;
         self.crashes = 0;
-        self.needs_restart = true;
-        self.awaits_backup = true;
-        self.start = Some(self.allocate_number());
+        self.schedule_restart(wait);
+    }
+
+    /// Records a start for which a running primary shuts down.
+    pub(crate) fn schedule_restart(&mut self, wait: BackupWait) {
+        self.phase = Phase::Restarting { number: self.allocate_number(), wait, has_backup: self.phase.has_backup() };
+    }
+
+    /// Records a start with a new number, instead of any pending one.
+    pub(crate) fn schedule_start(&mut self) {
+        self.phase = self.phase.with_start(self.allocate_number());
     }
 
     /// Requests a shutdown. The workload then stays stopped, regardless of its restart policy.
     pub fn request_stop(&mut self) {
         self.end_rollout(RolloutState::Failed, Some("an operator has stopped it".into()));
-        if self.desired == DesiredState::Running {
-            self.desired = DesiredState::Stopped;
+        if self.requested.desired == DesiredState::Running {
+            self.requested.desired = DesiredState::Stopped;
             self.note = Some("an operator has stopped it".into());
         }
     }
@@ -332,15 +340,13 @@ impl WorkloadState {
     /// that it has promised to a running workload.
     #[must_use]
     pub fn supersedes(&self, saved: &Self) -> bool {
-        self.changed_ms > saved.changed_ms || self.changed_ms == saved.changed_ms && self.home != saved.home
+        self.requested.changed_ms > saved.requested.changed_ms
+            || self.requested.changed_ms == saved.requested.changed_ms && self.home != saved.home
     }
 
     /// Takes over the operator's requests from `newer`, a host's own copy of a record that the store has rolled back.
     pub fn restore_requests(&mut self, newer: &Self) {
-        self.changed_ms = newer.changed_ms;
-        self.desired = newer.desired;
-        self.keeps_data = newer.keeps_data;
-        self.is_removal_requested = newer.is_removal_requested;
+        self.requested = newer.requested.clone();
         self.attached.clone_from(&newer.attached);
         self.volume_files = self.volume_files.max(newer.volume_files);
         self.note.clone_from(&newer.note);
@@ -353,13 +359,13 @@ impl WorkloadState {
     /// Returns whether the workload should run, and has crashed repeatedly without a long run in between.
     #[must_use]
     pub fn is_crash_looping(&self) -> bool {
-        self.crashes > 1 && self.desired == DesiredState::Running
+        self.crashes > 1 && self.requested.desired == DesiredState::Running
     }
 
     /// Returns how long the guest may take for the current shutdown.
     #[must_use]
     pub fn stop_timeout(&self) -> Duration {
-        self.stop_timeout_ms.map_or(self.requirements.stop_timeout, Duration::from_millis)
+        self.requested.stop_timeout_ms.map_or(self.requirements.stop_timeout, Duration::from_millis)
     }
 
     /// Returns the assignment of a backup to `host`.

@@ -110,7 +110,7 @@ impl ClusterView {
             return new_diagnosis(State::Down, cause, hint);
         }
         if let Some(fault) = &self.store.fault {
-            let has_stopped = workload.desired != DesiredState::Running && workload.start.is_none();
+            let has_stopped = workload.requested.desired != DesiredState::Running && workload.phase.start().is_none();
             let state =
                 if has_stopped && self.primary(&workload.name).is_none() { State::Stopped } else { State::Degraded };
             let cause = format!("the store cannot decide a failover, and this state may be out of date: {fault}");
@@ -118,7 +118,7 @@ impl ClusterView {
         }
         let diagnosis = match self.primary(&workload.name) {
             Some(primary) => self.diagnose_running(workload, primary),
-            None if workload.desired != DesiredState::Running => self.diagnose_stopped(workload),
+            None if workload.requested.desired != DesiredState::Running => self.diagnose_stopped(workload),
             None => self.diagnose_down(workload),
         };
         if !workload.is_crash_looping() || diagnosis.state == State::Down {
@@ -152,7 +152,7 @@ impl ClusterView {
                 daemon_hint(host),
             );
         }
-        if workload.desired == DesiredState::Deleted {
+        if workload.requested.desired == DesiredState::Deleted {
             let hint = "if this persists, a host with its files is down: see `pollux cluster hosts`";
             return new_diagnosis(State::Stopped, "it is being removed", hint);
         }
@@ -170,10 +170,10 @@ impl ClusterView {
     fn diagnose_running(&self, workload: &WorkloadState, primary: PrimaryInfo<'_>) -> Diagnosis {
         let name = &workload.name;
         let host = primary.host;
-        if workload.desired != DesiredState::Running {
+        if workload.requested.desired != DesiredState::Running {
             return new_diagnosis(State::Stopping, format!("it is shutting down on {host}"), NO_HINT);
         }
-        if workload.needs_restart && workload.start.is_some_and(|start| start > primary.replica.number) {
+        if workload.phase.replaces(primary.replica.number) {
             return match &workload.note {
                 _ if primary.replica.lacks_boot_files => new_diagnosis(
                     State::Restarting,
@@ -357,7 +357,7 @@ impl ClusterView {
         };
         let reasons_text = format_reasons(&reasons);
         let hint = placement_hint(&reasons);
-        if workload.awaits_backup {
+        if workload.phase.awaits_backup() {
             let hint = format!("{hint}; or run it without a backup: pollux unprotect {}", workload.name);
             let cause = format!("it waits for its first backup, and no host is eligible: {reasons_text}");
             return new_diagnosis(State::Blocked, cause, hint);

@@ -161,7 +161,7 @@ impl Reconciler {
         let mut updated = workload.clone();
         updated.forks.insert(self.local_host.clone(), fork);
         // The hosts save the record, and write it back after another restore.
-        updated.changed_ms = updated.changed_ms.saturating_add(1);
+        updated.requested.changed_ms = updated.requested.changed_ms.saturating_add(1);
         update_step(updated, None)
     }
 }

@@ -17,12 +17,12 @@ pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &W
     match step {
         Step::Update(updated, _) => check_update(workload, updated),
         Step::DeleteRecord => {
-            assert_eq!(workload.desired, DesiredState::Deleted, "only an operator deletes a workload");
+            assert_eq!(workload.requested.desired, DesiredState::Deleted, "only an operator deletes a workload");
             assert!(view.last_reports(name).next().is_none(), "the record outlives the workload's files");
         }
         Step::RemoveFiles { sets_aside } => {
-            assert_eq!(workload.desired, DesiredState::Deleted, "only an operator removes a workload");
-            assert_eq!(*sets_aside, workload.keeps_data, "disks are deleted only on request");
+            assert_eq!(workload.requested.desired, DesiredState::Deleted, "only an operator removes a workload");
+            assert_eq!(*sets_aside, workload.requested.keeps_data, "disks are deleted only on request");
             assert!(!has_local_process, "no process uses the files");
         }
         Step::ReleaseClaim => {
@@ -35,7 +35,7 @@ pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &W
         }
         Step::Start(number) => {
             let claim = &view.claims[name];
-            assert_eq!(workload.start, Some(*number), "a start is recorded before it happens");
+            assert_eq!(workload.phase.start(), Some(*number), "a start is recorded before it happens");
             assert!(!has_local_process && primary_host.is_none(), "a running workload is not started");
             assert!(!claim.is_held, "no backup can take over any more");
             assert_eq!(view.disk_host(workload), local_host, "a start uses the last primary's disks");
@@ -88,15 +88,16 @@ fn check_update(old: &WorkloadState, new: &WorkloadState) {
     assert_eq!(new.name, old.name, "a record keeps its name");
     assert!(new.last_number >= old.last_number, "no number is used twice");
     assert!(new.ended_number >= old.ended_number, "no run ends twice");
-    let is_removed = old.is_removal_requested && new.desired == DesiredState::Deleted && new.attached.is_empty();
+    let is_removed =
+        old.requested.is_removal_requested && new.requested.desired == DesiredState::Deleted && new.attached.is_empty();
     if new.attached == old.attached && !is_removed {
         assert_eq!(new.recovered_generation, old.recovered_generation, "only a recovery abandons a copy");
     }
-    assert_eq!(new.keeps_data, old.keeps_data, "only an operator decides about data");
-    let has_stopped = old.desired == DesiredState::Running && new.desired == DesiredState::Stopped;
-    let is_revived = old.desired == DesiredState::Stopped && old.is_reverted_by(new);
+    assert_eq!(new.requested.keeps_data, old.requested.keeps_data, "only an operator decides about data");
+    let has_stopped = old.requested.desired == DesiredState::Running && new.requested.desired == DesiredState::Stopped;
+    let is_revived = old.requested.desired == DesiredState::Stopped && old.is_reverted_by(new);
     assert!(
-        new.desired == old.desired || has_stopped || is_revived || is_removed,
+        new.requested.desired == old.requested.desired || has_stopped || is_revived || is_removed,
         "only an operator starts or deletes a workload"
     );
 }

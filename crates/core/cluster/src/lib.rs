@@ -29,6 +29,7 @@ mod diagnosis;
 mod forks;
 mod invariants;
 mod lineage;
+mod phase;
 mod placement;
 mod reachability;
 mod reconciler;
@@ -46,11 +47,12 @@ pub use backups::BALANCE_DIFFERENCE;
 pub use copies::Recovery;
 pub use desired::{
     BackupAssignment, DesiredState, EXTENDED_FORMAT, Event, EventKind, Host, HostName, MAX_RUNS, RECORD_FORMAT,
-    Requirements, RestartPolicy, Run, Task, TaskKind, TaskResult, WorkloadName, WorkloadState,
+    Requested, Requirements, RestartPolicy, Run, Task, TaskKind, TaskResult, WorkloadName, WorkloadState,
 };
 pub use diagnosis::{Diagnosis, Problem, State};
 pub use forks::Fork;
 pub use lineage::{BranchId, Containment, DiskVersion, Lineage, MAX_ANCESTORS};
+pub use phase::{BackupWait, Phase};
 pub use placement::{
     MAX_CLONES_PER_HOST, MAX_REPLICAS_PER_CPU, MAX_REPORT_ENTRIES, RejectReason, Replicas, check_eligible, choose_host,
     has_report_space,

@@ -196,7 +196,7 @@ pub fn choose_host(
         let load = view.load(host);
         let total = view.reports.get(host).map_or(0, |report| report.memory_bytes);
         // The first backup may become the primary.
-        let primaries = if workload.awaits_backup { load.primaries } else { 0 };
+        let primaries = if workload.phase.awaits_backup() { load.primaries } else { 0 };
         let free = Reverse(total.saturating_sub(load.memory_bytes));
         (suitability(view, workload, host), primaries, load.replicas, free, (*host).clone())
     };

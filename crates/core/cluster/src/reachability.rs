@@ -43,7 +43,8 @@ impl Reconciler {
             return Some(update_step(WorkloadState { unreachable_hosts: Vec::new(), ..workload.clone() }, None));
         }
         let is_movable = workload.requirements.backups > 0 && !workload.requirements.stays_on_net_loss;
-        let is_busy = workload.task.is_some() || workload.start.is_some() || workload.pending_backup().is_some();
+        let is_busy =
+            workload.task.is_some() || workload.phase.start().is_some() || workload.pending_backup().is_some();
         if !is_unreachable || !is_movable || is_busy {
             return None;
         }

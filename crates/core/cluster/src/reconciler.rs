@@ -267,16 +267,16 @@ impl Reconciler {
         let local = view.replica(&self.local_host, &workload.name);
         let absent = ReplicaReport::default();
         let replica @ ReplicaReport { number, state, .. } = local.unwrap_or(&absent);
-        if workload.desired == DesiredState::Deleted && !state.has_process() {
+        if workload.requested.desired == DesiredState::Deleted && !state.has_process() {
             if self.has_lost_images(workload) {
                 return None;
             }
-            return local.map(|_| Step::RemoveFiles { sets_aside: workload.keeps_data });
+            return local.map(|_| Step::RemoveFiles { sets_aside: workload.requested.keeps_data });
         }
         if !state.has_process() && self.is_volume_open(workload) {
             return Some(Step::KillPredecessor);
         }
-        let should_run = workload.desired == DesiredState::Running;
+        let should_run = workload.requested.desired == DesiredState::Running;
         let assignment = if should_run { workload.backup_on(&self.local_host) } else { None };
         // A backup that waits for a lost primary would block a recovery. One that has stalled is not lost.
         let may_have_primary = view.primary(&workload.name).is_some()
@@ -289,7 +289,7 @@ impl Reconciler {
             is_record_current = self.elapsed(workload, Timer::Orphaned, *number) > REPORT_DELAY;
         }
         let is_rejoining = *state == ReplicaState::Joining && workload.rejoining_host() == Some(&self.local_host);
-        let is_wanted = should_run && (workload.start == Some(*number) || is_rejoining)
+        let is_wanted = should_run && (workload.phase.start() == Some(*number) || is_rejoining)
             || !is_orphaned && assignment.is_some_and(|backup| backup.number == *number);
         if is_record_current
             && !is_wanted
@@ -303,7 +303,7 @@ impl Reconciler {
         let is_test_target = matches!(state, ReplicaState::Backup { .. })
             && workload.task.as_ref().is_some_and(|task| task.kind == TaskKind::TestBackupLoss { number: *number });
         // A process that hangs, or that waits for a store without its claim, does not carry out a shutdown.
-        let must_stop = !should_run || workload.needs_restart && workload.start.is_some_and(|start| start > *number);
+        let must_stop = !should_run || workload.phase.replaces(*number);
         let mut is_stuck = false;
         if must_stop && matches!(state, ReplicaState::TakingOver { .. } | ReplicaState::Unresponsive) {
             is_stuck = self.is_stop_overdue(workload, *number);
@@ -339,7 +339,8 @@ impl Reconciler {
             });
         }
         // A restart may change the volumes, and a recovery may choose any copy.
-        let is_settled = should_run && !workload.needs_restart && primary.generation > workload.recovered_generation;
+        let is_settled =
+            should_run && !workload.phase.is_restarting() && primary.generation > workload.recovered_generation;
         if assignment.is_none() && is_settled && view.is_copy_obsolete(workload, &self.local_host) {
             return Some(Step::DeleteCopy);
         }
@@ -413,22 +414,24 @@ impl Reconciler {
         }
         let number = primary.replica.number;
         // The old primary keeps serving while this host fetches the files for the restart.
-        if workload.desired != DesiredState::Running || workload.needs_restart && !primary.replica.lacks_boot_files {
+        if workload.requested.desired != DesiredState::Running
+            || workload.phase.is_restarting() && !primary.replica.lacks_boot_files
+        {
             return Some(if self.is_stop_overdue(workload, number) { Step::Kill(number) } else { Step::Stop });
         }
         if let Some(Health::Unhealthy(cause)) = &primary.replica.health
             && workload.requirements.restart != RestartPolicy::No
             && !workload.requirements.has_containers
-            && !workload.needs_restart
+            && !workload.phase.is_restarting()
         {
             let note = format!("its health check has failed: {cause}");
             let event = Event::new(EventKind::Restarted, format!("{} is restarted: {note}", workload.name));
-            let restarted = crate::start::with_restart(view, workload);
-            let crashes = workload.crashes.saturating_add(1);
-            return Some(update_step(
-                WorkloadState { needs_restart: true, note: Some(note), crashes, ..restarted },
-                Some(event),
-            ));
+            let mut updated = view.with_current_number(workload);
+            updated.schedule_restart(workload.phase.backup_wait());
+            updated.count_restart();
+            updated.crashes = workload.crashes.saturating_add(1);
+            updated.note = Some(note);
+            return Some(update_step(updated, Some(event)));
         }
         // The store would refuse every clone and every handover.
         if primary.replica.lacks_claim() {
@@ -453,7 +456,6 @@ impl Reconciler {
         let mut observed = workload.clone();
         let number = primary.replica.number;
         observed.home.clone_from(&self.local_host);
-        observed.is_protected = !primary.backups.is_empty();
         observed.backups.retain(|backup| backup.host != self.local_host);
         if let Some(backup) = crate::backups::rejoining_backup(view, workload, primary) {
             self.elapsed(workload, Timer::Rejoining, backup.number);
@@ -463,12 +465,10 @@ impl Reconciler {
             observed.backups.push(backup);
         }
         observed.last_number = observed.last_number.max(number);
-        observed.start = workload.start.filter(|start| workload.needs_restart && *start > number);
-        if observed.start.is_none() && workload.desired == DesiredState::Running {
-            observed.needs_restart = false;
+        observed.phase = workload.phase.with_primary(number, primary.backups.len(), workload.requirements.backups);
+        if observed.phase.start().is_none() && workload.requested.desired == DesiredState::Running {
             observed.note = None;
-            observed.stop_timeout_ms = None;
-            observed.awaits_backup &= !observed.is_protected && workload.requirements.backups > 0;
+            observed.requested.stop_timeout_ms = None;
             let is_healthy = primary.replica.health.as_ref().is_none_or(|health| *health == Health::Healthy);
             if self.elapsed(workload, Timer::Running, number) > STABLE_RUN && is_healthy {
                 observed.recent_failures = 0;
@@ -485,20 +485,22 @@ impl Reconciler {
             observed.failovers = observed.failovers.saturating_add(u64::from(!is_requested));
             observed.is_pinned &= is_requested;
             Some(Event::new(EventKind::Moved, format!("{name} has moved to {local_host} from {}", workload.home)))
-        } else if workload.start != observed.start {
+        } else if workload.phase.start() != observed.phase.start() {
             Some(Event::new(EventKind::Started, format!("{name} runs on {local_host}")))
-        } else if observed.is_protected && !workload.is_protected {
+        } else if observed.phase.has_backup() && !workload.phase.has_backup() {
             let host = observed.backups.last().map_or_else(String::new, |backup| format!(" by {}", backup.host));
             Some(Event::new(EventKind::Protected, format!("{name} runs on {local_host} and is protected{host}")))
-        } else if workload.is_protected && !observed.is_protected {
+        } else if workload.phase.has_backup() && !observed.phase.has_backup() {
             let text = format!("{name} has lost its backup and continues on {local_host}");
             Some(Event::new(EventKind::Unprotected, text))
         } else {
             None
         };
         // A workload starts where it was created. It is cheap to move while it has no clients yet.
-        let is_first_backup = workload.awaits_backup && !observed.awaits_backup && observed.is_protected;
-        if is_first_backup && workload.runs.is_empty() && workload.task.is_none() {
+        let is_first_backup =
+            workload.phase.awaits_backup() && !observed.phase.awaits_backup() && observed.phase.has_backup();
+        let should_run = workload.requested.desired == DesiredState::Running;
+        if is_first_backup && should_run && workload.runs.is_empty() && workload.task.is_none() {
             let backup_hosts = workload.backups.iter().map(|backup| &backup.host);
             if let Some(to) = less_loaded_host(view, local_host, backup_hosts, 2).cloned() {
                 observed.task = Some(Task { number: observed.allocate_number(), kind: TaskKind::MovePrimary { to } });

@@ -10,6 +10,7 @@
 
 use crate::desired::{DesiredState, Event, EventKind, WorkloadState};
 use crate::diagnosis::State;
+use crate::phase::BackupWait;
 use crate::reconciler::{Reconciler, Step, Timer, update_step};
 use crate::report::{Health, ReplicaState};
 use crate::view::{ClusterView, PrimaryInfo};
@@ -88,7 +89,7 @@ impl WorkloadState {
 impl Reconciler {
     /// Returns the step that ends the pending rollout of `workload`, if its result is known.
     pub(crate) fn reconcile_rollout(&mut self, view: &ClusterView, workload: &WorkloadState) -> Option<Step> {
-        if workload.home != self.local_host || workload.desired == DesiredState::Deleted {
+        if workload.home != self.local_host || workload.requested.desired == DesiredState::Deleted {
             return None;
         }
         let rollout = workload.pending_rollout()?;
@@ -97,7 +98,7 @@ impl Reconciler {
         // An operator's stop ends the rollout, so a stopped workload has exited on its own. One loss of all replicas
         // says nothing about the new version.
         let has_exited =
-            workload.crashes > 0 || workload.recent_failures > 1 || workload.desired == DesiredState::Stopped;
+            workload.crashes > 0 || workload.recent_failures > 1 || workload.requested.desired == DesiredState::Stopped;
         let result = if let Some(ReplicaState::Failed { cause }) = local
             && workload.recent_failures > 0
         {
@@ -105,7 +106,7 @@ impl Reconciler {
         } else if has_exited {
             Err(workload.note.clone().unwrap_or_else(|| "its process has exited before the workload ran".into()))
         } else if let Some(primary) =
-            primary.filter(|primary| *primary.host == self.local_host && workload.start.is_none())
+            primary.filter(|primary| *primary.host == self.local_host && workload.phase.start().is_none())
         {
             self.check_new_version(view, workload, primary, rollout.number)?
         } else {
@@ -115,7 +116,7 @@ impl Reconciler {
         let name = &workload.name;
         let mut updated = view.with_current_number(workload);
         // A store that is rebuilt from the hosts' copies must not repeat the rollout.
-        updated.changed_ms = updated.changed_ms.saturating_add(1);
+        updated.requested.changed_ms = updated.requested.changed_ms.saturating_add(1);
         let event = match result {
             Ok(()) => {
                 updated.end_rollout(RolloutState::Succeeded, None);
@@ -123,8 +124,7 @@ impl Reconciler {
             }
             Err(cause) if rollout.reverts => {
                 if rollout.has_restarted || primary.is_none() {
-                    updated.request_start();
-                    updated.awaits_backup = false;
+                    updated.request_start(BackupWait::None);
                     updated.note = Some(format!("its change was reverted: {cause}"));
                 }
                 let text = format!("{name} returns to its previous specification: {cause}");
@@ -157,7 +157,7 @@ impl Reconciler {
         }
         let problem = match &primary.replica.health {
             Some(Health::Unhealthy(cause)) => return Some(Err(format!("its health check has failed: {cause}"))),
-            _ if workload.awaits_backup => Some("it has no backup"),
+            _ if workload.phase.awaits_backup() => Some("it has no backup"),
             Some(Health::NotReady(cause)) => Some(&**cause),
             Some(Health::Starting) => Some("its health check has not passed"),
             Some(Health::Healthy) | None => None,

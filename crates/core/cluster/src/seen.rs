@@ -41,7 +41,8 @@ impl SeenRecords {
     /// Adds or replaces the record of `workload`, if that has a volume.
     pub fn set_workload(&mut self, workload: &WorkloadState) {
         if !workload.requirements.volumes.is_empty() {
-            let seen = SeenWorkload { record_id: workload.requirements.record_id, changed_ms: workload.changed_ms };
+            let seen =
+                SeenWorkload { record_id: workload.requirements.record_id, changed_ms: workload.requested.changed_ms };
             self.workloads.insert(workload.name.clone(), seen);
         }
     }

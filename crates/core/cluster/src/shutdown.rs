@@ -17,7 +17,8 @@ impl ClusterView {
     /// Returns a workload for which the shutdown of `host` should go on waiting, after it has `waited` for so long.
     #[must_use]
     pub fn delays_shutdown(&self, host: &HostName, waited: Duration) -> Option<&WorkloadName> {
-        let mut running = self.workloads.values().filter(|workload| workload.desired == DesiredState::Running);
+        let mut running =
+            self.workloads.values().filter(|workload| workload.requested.desired == DesiredState::Running);
         running.find(|workload| self.is_moving_off(workload, host, waited)).map(|workload| &workload.name)
     }
 

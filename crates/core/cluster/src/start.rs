@@ -8,6 +8,7 @@
 
 use crate::copies::StartBlock;
 use crate::desired::{DesiredState, Event, EventKind, MAX_RUNS, RestartPolicy, Run, WorkloadState};
+use crate::phase::Phase;
 use crate::reconciler::{Reconciler, Step, Timer, update_step};
 use crate::report::{ExitReason, ReplicaReport, ReplicaState};
 use crate::view::{ClaimState, ClusterView};
@@ -36,21 +37,22 @@ pub(crate) fn restart_delay(workload: &WorkloadState) -> Duration {
 
 fn with_start(view: &ClusterView, workload: &WorkloadState) -> WorkloadState {
     let mut updated = view.with_current_number(workload);
-    updated.start = Some(updated.allocate_number());
+    updated.schedule_start();
     updated
 }
 
-/// Returns the record with a pending start that counts as a restart.
-pub(crate) fn with_restart(view: &ClusterView, workload: &WorkloadState) -> WorkloadState {
-    let restarts = workload.restarts.saturating_add(1);
-    let recent_failures = workload.recent_failures.saturating_add(1);
-    WorkloadState { restarts, recent_failures, ..with_start(view, workload) }
+impl WorkloadState {
+    /// Counts the pending start as an automatic restart.
+    pub(crate) fn count_restart(&mut self) {
+        self.restarts = self.restarts.saturating_add(1);
+        self.recent_failures = self.recent_failures.saturating_add(1);
+    }
 }
 
 impl Reconciler {
     /// Reconciles a workload for which no host reports a primary.
     pub(crate) fn reconcile_without_primary(&mut self, view: &ClusterView, workload: &WorkloadState) -> Option<Step> {
-        if workload.desired == DesiredState::Deleted {
+        if workload.requested.desired == DesiredState::Deleted {
             // Any host may delete the record, because the host that ran the workload last may never return. A host that
             // is down removes its files when it returns.
             return view.last_reports(&workload.name).next().is_none().then_some(Step::DeleteRecord);
@@ -86,10 +88,10 @@ impl Reconciler {
         if claim.number > workload.ended_number {
             return Some(self.end_run(view, workload, claim, local));
         }
-        if workload.desired != DesiredState::Running {
+        if workload.requested.desired != DesiredState::Running {
             return self.clear_stopped(workload).or_else(|| self.exchange_volumes(view, workload, claim));
         }
-        let Some(start) = workload.start else { return Some(update_step(with_start(view, workload), None)) };
+        let Some(start) = workload.phase.start() else { return Some(update_step(with_start(view, workload), None)) };
         if start > local.number {
             if local.is_fetching {
                 return None;
@@ -125,8 +127,8 @@ impl Reconciler {
     /// Records the end of the run that has released `claim`, and applies the restart policy.
     fn end_run(&self, view: &ClusterView, workload: &WorkloadState, claim: &ClaimState, local: &ReplicaReport) -> Step {
         let exit = if local.number == claim.number { local.exit } else { None };
-        let has_next_start = workload.start.is_some_and(|start| start > claim.number);
-        let is_requested = has_next_start || workload.desired != DesiredState::Running;
+        let has_next_start = workload.phase.start().is_some_and(|start| start > claim.number);
+        let is_requested = has_next_start || workload.requested.desired != DesiredState::Running;
         let reason = exit.map(|exit| exit.reason);
         let is_host_shutdown = reason == Some(ExitReason::HostShutdown);
         let cause: String = match (exit, &local.state) {
@@ -137,7 +139,8 @@ impl Reconciler {
             (None, ReplicaState::Failed { cause }) => format!("its primary has failed: {cause}"),
             (None, _) => "all its replicas were lost".into(),
         };
-        let mut updated = WorkloadState { home: self.local_host.clone(), is_protected: false, ..workload.clone() };
+        let mut updated =
+            WorkloadState { home: self.local_host.clone(), phase: workload.phase.after_run(), ..workload.clone() };
         updated.ended_number = claim.number;
         updated.last_number = workload.last_number.max(claim.number);
         updated.backups.clear();
@@ -153,17 +156,20 @@ impl Reconciler {
         let (kind, text) = if is_requested {
             (EventKind::Stopped, format!("{name} has stopped: {cause}"))
         } else if is_host_shutdown || restarts {
-            updated = if is_host_shutdown { with_start(view, &updated) } else { with_restart(view, &updated) };
-            updated.crashes = updated.crashes.saturating_add(u32::from(reason == Some(ExitReason::Guest)));
             // Only an operator's start waits for a backup.
+            updated.phase = Phase::Idle;
+            updated = with_start(view, &updated);
+            if !is_host_shutdown {
+                updated.count_restart();
+            }
+            updated.crashes = updated.crashes.saturating_add(u32::from(reason == Some(ExitReason::Guest)));
             updated.note = Some(cause.clone());
-            updated.awaits_backup = false;
             (EventKind::Restarted, format!("{name} is restarted: {cause}"))
         } else {
-            updated.desired = DesiredState::Stopped;
+            updated.requested.desired = DesiredState::Stopped;
             // A store that is rebuilt from the hosts' copies must not run the workload again.
-            updated.changed_ms = updated.changed_ms.saturating_add(1);
-            updated.start = None;
+            updated.requested.changed_ms = updated.requested.changed_ms.saturating_add(1);
+            updated.phase = Phase::Idle;
             updated.note = Some(cause.clone());
             (EventKind::Exited, format!("{name} has stopped: {cause}"))
         };
@@ -175,7 +181,7 @@ impl Reconciler {
         if workload.task.is_some() {
             return Some(self.fail_task_step(workload, "the workload was stopped".into()));
         }
-        let mut updated = WorkloadState { start: None, needs_restart: false, is_protected: false, ..workload.clone() };
+        let mut updated = WorkloadState { phase: Phase::Idle, ..workload.clone() };
         updated.backups.clear();
         (updated != *workload).then(|| update_step(updated, None))
     }

@@ -134,7 +134,7 @@ impl ClusterView {
             }
         }
         let primary_host = self.primary_host(&workload.name);
-        if workload.desired == DesiredState::Running {
+        if workload.requested.desired == DesiredState::Running {
             let destination = match &workload.task {
                 Some(Task { kind: TaskKind::MovePrimary { to }, .. }) => to,
                 _ => primary_host.unwrap_or(&workload.home),
@@ -158,7 +158,7 @@ impl ClusterView {
     pub fn hosts_in_use<'a>(&'a self, workload: &'a WorkloadState) -> BTreeSet<&'a HostName> {
         let running = self.replicas(&workload.name).filter(|(_, replica)| replica.state.has_process());
         let assigned = workload.backups.iter().map(|backup| &backup.host);
-        running.map(|(host, _)| host).chain(assigned).chain(workload.start.map(|_| &workload.home)).collect()
+        running.map(|(host, _)| host).chain(assigned).chain(workload.phase.start().map(|_| &workload.home)).collect()
     }
 
     /// Returns the memory that `host` could give to `workload`, including what that has there now.

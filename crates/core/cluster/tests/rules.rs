@@ -158,7 +158,7 @@ fn restarts_after_a_crash_but_not_after_a_shutdown() {
     cluster.exit_guest(&host("a"), &workload_name("vm"), 0, ExitReason::Guest);
     cluster.run_for(20);
     assert_eq!(cluster.primary_host("vm"), None);
-    assert_eq!(cluster.workload_mut("vm").desired, DesiredState::Stopped);
+    assert_eq!(cluster.workload_mut("vm").requested.desired, DesiredState::Stopped);
     assert!(cluster.diagnose("vm").cause.contains("exited"));
 }
 
@@ -171,13 +171,13 @@ fn retries_an_interrupted_start() {
     assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_some()), "{}", cluster.describe());
     cluster.run_for(2);
     // Simulate the same failure for a later start.
-    cluster.workload_mut("vm").desired = DesiredState::Stopped;
+    cluster.workload_mut("vm").requested.desired = DesiredState::Stopped;
     assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_none()));
     cluster.run_for(2);
     let workload = cluster.workload_mut("vm");
     let number = workload.allocate_number();
-    workload.desired = DesiredState::Running;
-    workload.start = Some(number);
+    workload.requested.desired = DesiredState::Running;
+    workload.phase = Phase::Starting { number, wait: BackupWait::None };
     cluster.directory_mut("a", "vm").number = number;
     let is_running = cluster.run_until(Duration::from_secs(20), |cluster| cluster.primary_host("vm").is_some());
     assert!(is_running, "{}", cluster.describe());
@@ -189,7 +189,7 @@ fn unreachable_workload_is_not_reported_stopped() {
     let primary = cluster.primary_host("vm").expect("find the primary");
     cluster.host_mut(&primary.0).reconciler = None;
     cluster.run_for(5);
-    cluster.workload_mut("vm").desired = DesiredState::Stopped;
+    cluster.workload_mut("vm").requested.desired = DesiredState::Stopped;
     cluster.run_for(10);
     let diagnosis = cluster.diagnose("vm");
     assert!(diagnosis.state != State::Stopped && cluster.primary_host("vm").is_some(), "{diagnosis:?}");
@@ -208,8 +208,8 @@ fn deletes_a_workload_of_a_removed_host() {
     for name in ["a", "b"].iter() {
         cluster.kill_host(name);
     }
-    cluster.workload_mut("vm").desired = DesiredState::Deleted;
-    cluster.workload_mut("vm").keeps_data = true;
+    cluster.workload_mut("vm").requested.desired = DesiredState::Deleted;
+    cluster.workload_mut("vm").requested.keeps_data = true;
     cluster.start_host("b");
     cluster.run_for(10);
     assert!(cluster.has_workload_record("vm"), "the record stays while host a has the disks");
@@ -308,12 +308,12 @@ fn drain_moves_an_unprotected_workload() {
     assert!(moved, "{}", cluster.describe());
     cluster.run_for(10);
     assert_eq!(cluster.backup_host("vm"), None);
-    cluster.workload_mut("vm").desired = DesiredState::Stopped;
+    cluster.workload_mut("vm").requested.desired = DesiredState::Stopped;
     assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_none()));
     for history in cluster.histories.values_mut() {
         history.is_deletion_confirmed = true;
     }
-    cluster.workload_mut("vm").desired = DesiredState::Deleted;
+    cluster.workload_mut("vm").requested.desired = DesiredState::Deleted;
     cluster.run_until(SHORT_TIMEOUT, |_| false);
     assert!(cluster.hosts.values().all(|sim_host| sim_host.directories.is_empty()), "{}", cluster.describe());
 }
@@ -344,7 +344,6 @@ fn newer_and_restored_records_stop_no_process() {
     workload.format = RECORD_FORMAT;
     workload.last_number = 0;
     workload.backups = Vec::new();
-    workload.start = None;
     cluster.run_for(20);
     assert!(cluster.backup_host("vm").is_some());
     let has_stopped_replica =

@@ -119,8 +119,8 @@ impl HostSpace {
                 continue;
             }
             let process = self.dir.replica(&state.name);
-            let is_home = state.home == self.host && state.desired != DesiredState::Deleted;
-            let is_in_use = is_home && state.desired == DesiredState::Running || !process.is_dead();
+            let is_home = state.home == self.host && state.requested.desired != DesiredState::Deleted;
+            let is_in_use = is_home && state.requested.desired == DesiredState::Running || !process.is_dead();
             // A new workload or a new backup has no image yet.
             if is_home || is_in_use || files.iter().any(|file| process.directory().join(file).exists()) {
                 budget.promises.insert(state.name.clone(), record.promise(process.directory(), !is_in_use));

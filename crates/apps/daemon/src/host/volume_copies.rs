@@ -150,8 +150,11 @@ impl VolumeCopies {
         for WorkloadDirectory { saved, has_process } in workloads {
             for attachment in &saved.attached {
                 let name = saved.name.clone();
-                let location =
-                    ImageLocation::Workload { name, changed_ms: saved.changed_ms, attachment: attachment.clone() };
+                let location = ImageLocation::Workload {
+                    name,
+                    changed_ms: saved.requested.changed_ms,
+                    attachment: attachment.clone(),
+                };
                 self.add_image(&attachment.key(), location, *has_process);
             }
         }

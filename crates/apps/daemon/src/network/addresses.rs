@@ -100,7 +100,7 @@ impl Addresses {
         let unpublished: BTreeSet<_> =
             faults.filter(|fault| fault.is_port_unpublished).filter_map(|fault| fault.workload.as_ref()).collect();
         for record in records.known_workloads() {
-            if record.state.desired == DesiredState::Running && !unpublished.contains(&record.state.name) {
+            if record.state.requested.desired == DesiredState::Running && !unpublished.contains(&record.state.name) {
                 file.published.extend(&record.spec.ports);
             }
         }

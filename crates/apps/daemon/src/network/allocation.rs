@@ -185,7 +185,7 @@ fn check_floating_address(records: &ClusterRecords, spec: &Spec) -> Result<(), E
 
 fn claim_of(record: &WorkloadRecord) -> Claim {
     let claim = Claim::new(&record.spec, record.address, 0);
-    if record.state.desired == DesiredState::Deleted {
+    if record.state.requested.desired == DesiredState::Deleted {
         Claim { floating: None, ports: Vec::new(), ..claim }
     } else {
         claim

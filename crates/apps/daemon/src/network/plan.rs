@@ -151,7 +151,7 @@ impl Plan {
         }
         plan.peers.remove(&config.name.0)?;
         for WorkloadRecord { spec, address, state, .. } in
-            records.filter(|record| record.state.desired != DesiredState::Deleted)
+            records.filter(|record| record.state.requested.desired != DesiredState::Deleted)
         {
             let mut ports = spec.ports.clone();
             for port in ports.iter_mut().filter(|port| port.host.ip().is_unspecified()) {
@@ -172,7 +172,7 @@ impl Plan {
                         pollux_api::spec::Machine::Native(native) => native.resolver.forwarded_server(),
                         _ => None,
                     },
-                    is_stopped: state.desired == DesiredState::Stopped,
+                    is_stopped: state.requested.desired == DesiredState::Stopped,
                     is_multihomed: spec.nets.len() > 1,
                 },
             );

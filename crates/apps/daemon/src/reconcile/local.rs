@@ -200,7 +200,7 @@ impl<S: Store> Daemon<S> {
         });
         for name in names {
             let is_assigned = |record: &WorkloadRecord| {
-                record.state.backup_on(&self.config.name).is_some() || record.state.start.is_some()
+                record.state.backup_on(&self.config.name).is_some() || record.state.phase.start().is_some()
             };
             let is_needed = self.records.known_workload(name).is_some_and(|record| is_assigned(record));
             if !is_needed && !self.dir.replica(name).directory().exists() {
@@ -297,7 +297,9 @@ impl<S: Store> Daemon<S> {
                 .fetch
                 .as_ref()
                 .is_none_or(|(thread, at)| thread.is_finished() && at.elapsed() > FETCH_RETRY_INTERVAL);
-            if !is_due || self.view.workloads.get(name).is_none_or(|state| state.desired == DesiredState::Deleted) {
+            if !is_due
+                || self.view.workloads.get(name).is_none_or(|state| state.requested.desired == DesiredState::Deleted)
+            {
                 continue;
             }
             let mut sources: Vec<_> = self
@@ -355,7 +357,7 @@ impl<S: Store> Daemon<S> {
                 continue;
             };
             let strategy = spec.protection.strategy().with_defaults();
-            let current = AppliedSettings { number: local.report.number, changed_ms: state.changed_ms };
+            let current = AppliedSettings { number: local.report.number, changed_ms: state.requested.changed_ms };
             if let Some(limits) = record.and_then(|record| space_limits(&self.view, record, &self.config.name))
                 && local.reported_space != Some((current.number, limits.clone()))
                 && self.dir.replica(name).call(ReplicaRequest::SetSpaceLimits { limits: limits.clone() }).is_ok()

@@ -399,21 +399,23 @@ impl<S: Store> Daemon<S> {
             let is_tampered = match self.records.workload(&name) {
                 Some(StoredWorkload::Newer { .. }) => false,
                 Some(StoredWorkload::Known(stored)) if stored.id == saved.id => {
-                    stored.state.changed_ms < saved.state.changed_ms
+                    stored.state.requested.changed_ms < saved.state.requested.changed_ms
                 }
                 Some(StoredWorkload::Known(stored)) => local.has_seen_record && stored.created_ms < saved.created_ms,
                 // A record is deleted only after every host has stopped reporting the workload.
                 None => {
-                    let is_running = local.report.state.has_process() && saved.state.desired == DesiredState::Running;
+                    let is_running =
+                        local.report.state.has_process() && saved.state.requested.desired == DesiredState::Running;
                     let is_reported = stored_report.as_ref().is_some_and(|report| report.replicas.contains_key(&name));
                     // The directory of a new workload exists before its record.
-                    let is_kept = is_reported && local.has_seen_record && saved.state.desired != DesiredState::Deleted;
+                    let is_kept =
+                        is_reported && local.has_seen_record && saved.state.requested.desired != DesiredState::Deleted;
                     records::remove_if_forged(&mut self.store, &format!("vms/{name}"))? || is_running || is_kept
                 }
             };
             // A listing may be stale.
             let is_confirmed = |stored: StoredWorkload| match stored {
-                StoredWorkload::Known(stored) => stored.state.changed_ms >= saved.state.changed_ms,
+                StoredWorkload::Known(stored) => stored.state.requested.changed_ms >= saved.state.requested.changed_ms,
                 StoredWorkload::Newer { .. } => true,
             };
             if is_tampered && !records::get(&mut self.store, &self.key, &name.0).is_ok_and(is_confirmed) {
@@ -432,8 +434,9 @@ impl<S: Store> Daemon<S> {
     /// Writes back this host's copy of a record, if the store has lost the record or an operator's change to it.
     fn repair_record(&mut self, saved: &WorkloadRecord) -> Result<(), Error> {
         let name = &saved.state.name;
-        let is_outdated =
-            |stored: &WorkloadRecord| stored.id == saved.id && stored.state.changed_ms < saved.state.changed_ms;
+        let is_outdated = |stored: &WorkloadRecord| {
+            stored.id == saved.id && stored.state.requested.changed_ms < saved.state.requested.changed_ms
+        };
         match self.records.workload(name) {
             None => records::create_workload(&mut self.store, &self.key, saved).map(drop),
             Some(StoredWorkload::Newer { .. }) => Ok(()),

@@ -293,7 +293,7 @@ impl<S: Store> Daemon<S> {
             .filter(is_unusual)
             .map(|label| LabelId { vm: state.name.to_string(), generation: label.generation })
             .collect();
-        let role = LaunchRole::Primary { await_backup: state.awaits_backup && state.requirements.backups > 0 };
+        let role = LaunchRole::Primary { await_backup: state.phase.awaits_backup() && state.requirements.backups > 0 };
         self.launch(record, spec, number, role, allowed)
     }
 

@@ -242,7 +242,7 @@ impl<S: Store> Daemon<S> {
     ) -> StepResult {
         let Some(record) = self.records.known_workload(name) else { return Ok(()) };
         self.shared.locks.directories().prepare(record, None)?;
-        let changed_ms = record.state.changed_ms;
+        let changed_ms = record.state.requested.changed_ms;
         let target = ImageLocation::Workload { name: name.clone(), changed_ms, attachment: attachment.clone() };
         let _no_start = self.lock_location(&target)?;
         // Only that copy of the record says which volume an image belongs to.

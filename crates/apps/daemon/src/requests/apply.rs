@@ -14,7 +14,7 @@ use crate::store::record_key::RecordKey;
 use crate::store::records::{self, Store, WorkloadRecord};
 use pollux_api::spec::{DiskMode, Machine, Volume};
 use pollux_api::{Applied, Change, Error, ErrorCode, Spec};
-use pollux_cluster::{ClusterView, DesiredState, Event, EventKind};
+use pollux_cluster::{BackupWait, ClusterView, DesiredState, Event, EventKind};
 use pollux_vmm::ErrorExt;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -286,7 +286,9 @@ impl<S: Store> Handler<S> {
         let may_fail = needs_restart || old.spec.health != new.spec.health;
         let has_primary = snapshot.view.primary_host(&old.state.name).is_some();
         let write_change = |record: &mut WorkloadRecord| {
-            if (record.id, &record.spec) != (old.id, &old.spec) || record.state.desired == DesiredState::Deleted {
+            if (record.id, &record.spec) != (old.id, &old.spec)
+                || record.state.requested.desired == DesiredState::Deleted
+            {
                 return Err(
                     apply_error(name, ErrorCode::WrongState, "another command has just changed it").hint("try again")
                 );
@@ -300,15 +302,14 @@ impl<S: Store> Handler<S> {
             let capacities = record.capacities.clone();
             *record = WorkloadRecord { state, previous, capacities, ..new.clone() };
             let state = &mut record.state;
-            state.is_removal_requested = false;
-            if state.desired != DesiredState::Running {
+            state.requested.is_removal_requested = false;
+            if state.requested.desired != DesiredState::Running {
                 state.rollout = None;
                 return Ok(Goal::Configured);
             }
             if needs_restart {
-                state.request_start();
                 // The restart must not wait for a host that the running workload did not need.
-                state.awaits_backup = state.is_protected;
+                state.request_start(if state.phase.has_backup() { BackupWait::Unlimited } else { BackupWait::None });
             }
             if !may_fail && pending.is_none() {
                 state.rollout = None;

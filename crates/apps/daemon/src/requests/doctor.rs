@@ -92,7 +92,7 @@ impl<S: Store> Handler<S> {
                 failed("kvm", CheckResult::Warning, format!("{host} cannot run the cluster's x86-64 VMs"), hint)
             }));
         }
-        for workload in view.workloads.values().filter(|workload| workload.desired == DesiredState::Running) {
+        for workload in view.workloads.values().filter(|workload| workload.requested.desired == DesiredState::Running) {
             let diagnosis = view.diagnose(workload);
             let result = match diagnosis.state {
                 State::Degraded | State::Down | State::Blocked | State::Restarting | State::CrashLoop => {

@@ -19,8 +19,8 @@ use crate::store::volumes;
 use pollux_api::spec::{Console, Machine, Strategy};
 use pollux_api::{Error, ErrorCode, HostList, Interval, Job, Side, Spec, Task};
 use pollux_cluster::{
-    ClusterView, DesiredState, DiskVersion, Event, EventKind, HostName, RECORD_FORMAT, StoreStatus, TaskKind,
-    WorkloadState,
+    BackupWait, ClusterView, DesiredState, DiskVersion, Event, EventKind, HostName, RECORD_FORMAT, Requested,
+    StoreStatus, TaskKind, WorkloadState,
 };
 use pollux_vmm::ErrorExt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -129,7 +129,7 @@ impl<S: Store> Handler<S> {
         mut change: impl FnMut(&mut WorkloadState) -> Result<O, Error>,
     ) -> Result<O, Error> {
         records::modify_workload(&mut self.store, &self.key, name, |WorkloadRecord { state, .. }| {
-            if state.desired == DesiredState::Deleted {
+            if state.requested.desired == DesiredState::Deleted {
                 return Err(wrong_state(format!("cannot change {name}: it is being removed")));
             }
             *state = snapshot.view.with_current_number(state);
@@ -143,16 +143,16 @@ impl<S: Store> Handler<S> {
         let snapshot = self.shared.wait_fresh()?;
         let is_running = snapshot.view.primary_host(&records::name(name)?).is_some();
         let was_stopped = self.change_state(name, &snapshot, |state| {
-            let was_stopped = state.desired == DesiredState::Stopped;
+            let was_stopped = state.requested.desired == DesiredState::Stopped;
             // A start also ends the back-off of a pending restart.
-            let is_delayed = !is_running && state.start.is_some() && state.recent_failures > 0;
+            let is_delayed = !is_running && state.phase.start().is_some() && state.recent_failures > 0;
             if is_restart || was_stopped || is_delayed {
-                state.request_start();
                 // A restart must not wait for a host that the running workload did not need.
-                state.awaits_backup = !is_running || state.is_protected;
+                let waits = !is_running || state.phase.has_backup();
+                state.request_start(if waits { BackupWait::Unlimited } else { BackupWait::None });
             }
             if let IfRunning::Restart { stop_timeout } = if_running {
-                state.stop_timeout_ms = stop_timeout.map(|timeout| timeout.0.as_millis() as u64);
+                state.requested.stop_timeout_ms = stop_timeout.map(|timeout| timeout.0.as_millis() as u64);
             }
             Ok(was_stopped)
         })?;
@@ -162,7 +162,7 @@ impl<S: Store> Handler<S> {
 
     pub(crate) fn stop(&mut self, name: &str, timeout: Option<Interval>) -> Result<Job, Error> {
         records::modify_workload(&mut self.store, &self.key, name, |record| {
-            record.state.stop_timeout_ms = timeout.map(|timeout| timeout.0.as_millis() as u64);
+            record.state.requested.stop_timeout_ms = timeout.map(|timeout| timeout.0.as_millis() as u64);
             record.state.request_stop();
             Ok(())
         })?;
@@ -182,7 +182,7 @@ impl<S: Store> Handler<S> {
             let lacks_volume = !record.state.attached.is_empty() && versions.iter().any(DiskVersion::is_missing);
             let is_reported = versions.len() == record.data_files().len() && !lacks_volume;
             let is_settled = is_reported && !record.state.needs_volume_exchange();
-            let may_settle = record.state.desired == DesiredState::Stopped && snapshot.view.is_alive(host);
+            let may_settle = record.state.requested.desired == DesiredState::Stopped && snapshot.view.is_alive(host);
             if is_settled || !may_settle || started.elapsed() > VOLUME_TIMEOUT {
                 return Ok(snapshot);
             }
@@ -196,7 +196,7 @@ impl<S: Store> Handler<S> {
         let is_running = snapshot.view.primary_host(&state.name).is_some();
         let claim = self.current_claim(state)?;
         let removed = records::modify_workload(&mut self.store, &self.key, name, |record| {
-            if is_running || record.state.desired == DesiredState::Running {
+            if is_running || record.state.requested.desired == DesiredState::Running {
                 let error = wrong_state(format!("cannot remove {name}: it is not stopped"));
                 return Err(error.hint(format!("run `pollux stop {name}` first, or use `pollux rm --force`")));
             }
@@ -213,7 +213,8 @@ impl<S: Store> Handler<S> {
 
     /// Whether the workload was removed, and only hosts that are down still have its files. Its name is then free.
     pub(crate) fn is_gone(&mut self, view: &ClusterView, state: &WorkloadState) -> Result<bool, Error> {
-        let is_removed = state.desired == DesiredState::Deleted && view.replicas(&state.name).next().is_none();
+        let is_removed =
+            state.requested.desired == DesiredState::Deleted && view.replicas(&state.name).next().is_none();
         Ok(is_removed && !self.current_claim(state)?.is_held)
     }
 
@@ -261,7 +262,8 @@ impl<S: Store> Handler<S> {
             }
         }
         let name = records::name(&spec.name)?;
-        let old = snapshot.records.known_workload(&name).filter(|old| old.state.desired != DesiredState::Deleted);
+        let old =
+            snapshot.records.known_workload(&name).filter(|old| old.state.requested.desired != DesiredState::Deleted);
         sizes::check_record(spec)?;
         if old.is_none() {
             sizes::check_report(&snapshot.view, &self.config.name, spec)?;
@@ -319,7 +321,7 @@ impl<S: Store> Handler<S> {
             base_number,
             last_number: base_number,
             ended_number: base_number,
-            changed_ms: records::now_ms(),
+            requested: Requested { changed_ms: records::now_ms(), ..Requested::default() },
             ..WorkloadState::default()
         };
         let replica = self.dir.replica(&state.name);
@@ -437,7 +439,7 @@ mod tests {
         let backups = vec![BackupAssignment { host: host("c"), number: 3, address: None }];
         let workload = WorkloadState {
             name: WorkloadName("vm".into()),
-            desired: DesiredState::Running,
+            requested: Requested { desired: DesiredState::Running, ..Requested::default() },
             home: host("a"),
             backups,
             ..WorkloadState::default()

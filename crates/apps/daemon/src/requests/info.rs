@@ -26,13 +26,13 @@ pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> Work
     WorkloadInfo {
         name: state.name.0.clone(),
         kind: record.spec.machine.kind(),
-        desired: state.desired,
+        desired: state.requested.desired,
         diagnosis: view.diagnose(state),
         primary: primary.cloned(),
-        is_changing: state.start.is_some()
+        is_changing: state.phase.start().is_some()
             || state.task.is_some()
             || state.backups.len() != backups.len()
-            || state.awaits_backup,
+            || state.phase.awaits_backup(),
         is_stale: view.store.fault.is_some(),
         backups: backups.into_iter().cloned().collect(),
         processes: view.hosts_in_use(state).into_iter().cloned().collect(),

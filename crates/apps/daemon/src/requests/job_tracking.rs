@@ -120,13 +120,13 @@ impl Tracker {
         id: u64,
     ) -> Result<bool, Error> {
         let state = &record.state;
-        let is_deleted = state.desired == DesiredState::Deleted;
+        let is_deleted = state.requested.desired == DesiredState::Deleted;
         // A host that is down removes its files when it returns. Otherwise the record is about to be deleted.
         let has_files_left = view.last_reports(&state.name).next().is_some();
         if record.id != id || has_files_left && handler.clone().is_gone(view, state)? {
             return Ok(true);
         }
-        if !is_deleted && !state.is_removal_requested {
+        if !is_deleted && !state.requested.is_removal_requested {
             return Err(self.error("another command has started or changed it"));
         }
         if self.started.elapsed() < REMOVE_TIMEOUT {

@@ -8,7 +8,7 @@ use crate::store::records::{self, Store, store_unavailable};
 use crate::store::recovery::{self, recover_error};
 use crate::store::{events, replica_id};
 use pollux_api::{CopyInfo, Error};
-use pollux_cluster::{ClaimState, Event, EventKind, HostName, WorkloadState};
+use pollux_cluster::{BackupWait, ClaimState, Event, EventKind, HostName, WorkloadState};
 
 impl<S: Store> Handler<S> {
     pub(crate) fn current_claim(&mut self, workload: &WorkloadState) -> Result<ClaimState, Error> {
@@ -93,10 +93,9 @@ impl<S: Store> Handler<S> {
         require_accepted(name, &recovery.losses, accepted_losses)?;
         recovery::execute(&mut self.store, &self.key, state, &claim, &recovery)?;
         self.change_state(name, &snapshot, |state| {
-            state.request_start();
             // The workload may need its only host urgently.
             state.home = from.clone();
-            state.awaits_backup = false;
+            state.request_start(BackupWait::None);
             Ok(())
         })
     }

@@ -122,7 +122,7 @@ impl<S: Store> Handler<S> {
         let record = records::get_known(&mut self.store, &self.key, name)?;
         let claim = self.current_claim(&record.state)?;
         let refusal = |cause: &str| wrong_state(format!("cannot use a volume of {name}: {cause}"));
-        if is_write && record.state.desired != DesiredState::Stopped {
+        if is_write && record.state.requested.desired != DesiredState::Stopped {
             return Err(refusal("it is not stopped").hint(format!("run `pollux stop {name}` first")));
         }
         if is_write && claim.generation == 0 && record.spec.machine.snapshot().is_some() {

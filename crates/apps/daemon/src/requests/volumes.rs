@@ -269,7 +269,7 @@ impl<S: Store> Handler<S> {
             return Err(volumes::in_use(name, &user));
         }
         let require_stopped = |record: &WorkloadRecord| {
-            if record.state.desired == DesiredState::Running || snapshot.view.primary_host(&user).is_some() {
+            if record.state.requested.desired == DesiredState::Running || snapshot.view.primary_host(&user).is_some() {
                 let error = wrong_state(format!("cannot abandon the volume {name}: {user} is not stopped"));
                 return Err(error.hint(format!("run `pollux stop {user}` first")));
             }
@@ -280,7 +280,7 @@ impl<S: Store> Handler<S> {
         records::modify_workload(&mut self.store, &self.key, &user.0, |record| {
             require_stopped(record)?;
             record.state.attached.retain(|attachment| attachment.name != name);
-            record.state.is_removal_requested = false;
+            record.state.requested.is_removal_requested = false;
             Ok(())
         })
     }

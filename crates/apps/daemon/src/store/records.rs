@@ -192,7 +192,7 @@ impl WorkloadRecord {
 
     /// Returns the names of the volumes that no other workload may take. A change that is reverted needs its old ones.
     pub(crate) fn used_volumes(&self) -> Vec<&str> {
-        if self.state.desired == DesiredState::Deleted {
+        if self.state.requested.desired == DesiredState::Deleted {
             return Vec::new();
         }
         let mut names = Vec::from_iter(self.state.wanted_volumes().iter().map(String::as_str));
@@ -639,7 +639,7 @@ pub(crate) fn create_or_replace_removed(
     let entry = store.get(&format!("vms/{}", record.state.name)).map_err(store_unavailable)?;
     if let Some(entry) = entry
         && let Ok(StoredWorkload::Known(old)) = StoredWorkload::decode(&entry, key)
-        && old.state.desired == DesiredState::Deleted
+        && old.state.requested.desired == DesiredState::Deleted
         && replace(store, &entry, &record.encode(key)?)?
     {
         return Ok(true);
@@ -657,7 +657,7 @@ pub(crate) fn modify_workload<O>(
     let decode = |entry: &Entry| StoredWorkload::decode(entry, key);
     let changed = modify_record(store, &format!("vms/{}", name(workload)?), decode, |stored| {
         let mut record = stored.require_known("change")?.clone();
-        record.state.changed_ms = now_ms().max(record.state.changed_ms.saturating_add(1));
+        record.state.requested.changed_ms = now_ms().max(record.state.requested.changed_ms.saturating_add(1));
         let outcome = modify(&mut record)?;
         Ok((record.encode(key)?, outcome))
     });

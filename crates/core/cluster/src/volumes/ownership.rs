@@ -18,7 +18,7 @@ impl WorkloadState {
     /// Returns the names of the volumes that it should have, in slot order.
     #[must_use]
     pub fn wanted_volumes(&self) -> &[String] {
-        let is_leaving = self.is_removal_requested || self.desired == DesiredState::Deleted;
+        let is_leaving = self.requested.is_removal_requested || self.requested.desired == DesiredState::Deleted;
         if is_leaving { &[] } else { &self.requirements.volumes }
     }
 
@@ -62,7 +62,7 @@ impl ClusterView {
         claim: &ClaimState,
         deletes_data: bool,
     ) -> Result<(), Problem> {
-        assert_ne!(workload.desired, DesiredState::Running, "the caller has stopped it");
+        assert_ne!(workload.requested.desired, DesiredState::Running, "the caller has stopped it");
         let mut keeps_volume = false;
         for volume in self.volumes.values() {
             if volume.is_deleted || deletes_data && volume.is_anonymous {
@@ -81,11 +81,11 @@ impl ClusterView {
             }
         }
         if keeps_volume {
-            workload.is_removal_requested = true;
+            workload.requested.is_removal_requested = true;
         } else {
-            workload.desired = DesiredState::Deleted;
+            workload.requested.desired = DesiredState::Deleted;
         }
-        workload.keeps_data = !deletes_data;
+        workload.requested.keeps_data = !deletes_data;
         Ok(())
     }
 
@@ -96,7 +96,7 @@ impl ClusterView {
         let host = self.disk_host(workload);
         let is_down = self.hosts.contains_key(host) && !self.is_alive(host);
         let claimed_number = self.claims.get(&workload.name).map_or(0, |claim| claim.number);
-        is_down && workload.start.is_some_and(|start| start > claimed_number)
+        is_down && workload.phase.start().is_some_and(|start| start > claimed_number)
     }
 
     fn removal_hint(&self, workload: &WorkloadState, volume: &VolumeRecord) -> String {
@@ -133,7 +133,7 @@ impl Reconciler {
 
     /// Returns whether the directory of `workload` on this host still has the image of a volume that it has lost.
     pub(crate) fn has_lost_images(&self, workload: &WorkloadState) -> bool {
-        let is_removed = workload.desired == DesiredState::Deleted;
+        let is_removed = workload.requested.desired == DesiredState::Deleted;
         for image in self.volumes.values().flat_map(|local| &local.images) {
             if let ImageLocation::Workload { name, attachment, .. } = &image.location
                 && *name == workload.name
@@ -172,7 +172,7 @@ impl Reconciler {
         assert!(!claim.is_held, "no backup can take over any more");
         let is_settled = !workload.needs_volume_exchange() && self.attachments(view, workload) == workload.attached;
         // An ordinary restart does not wait for the store to take its volumes' contents.
-        if is_settled && workload.desired == DesiredState::Running {
+        if is_settled && workload.requested.desired == DesiredState::Running {
             return None;
         }
         if let Some(step) = self.seal(view, workload, claim) {
@@ -195,7 +195,7 @@ impl Reconciler {
         if has_process || self.connected_for() <= REPORT_DELAY {
             return None;
         }
-        if workload.is_removal_requested
+        if workload.requested.is_removal_requested
             && !view.may_start_unseen(workload)
             && let Some(step) = update_volumes(self.released_volumes(view, workload))
         {
@@ -206,7 +206,7 @@ impl Reconciler {
         // An operator has removed the workload, and a restored store has brought it back.
         let is_removed = view.is_alive(host) && view.replica(host, &workload.name).is_none();
         if is_removed
-            && updated.desired == DesiredState::Running
+            && updated.requested.desired == DesiredState::Running
             && let Some(lost) = view.lost_attachment(workload)
         {
             updated.request_stop();
@@ -215,7 +215,7 @@ impl Reconciler {
         // A new order alone would make the reports of hosts that are down seem to describe other volumes.
         let is_reordered = updated.attached.len() == workload.attached.len()
             && updated.attached.iter().all(|attachment| workload.attached.contains(attachment));
-        (!is_reordered || updated.desired == DesiredState::Deleted).then(|| update_step(updated, None))
+        (!is_reordered || updated.requested.desired == DesiredState::Deleted).then(|| update_step(updated, None))
     }
 
     /// Makes this host's copies the contents of the workload's volumes.
@@ -305,7 +305,7 @@ impl Reconciler {
     /// Returns the record with its current attachments, unless it has them. A requested removal follows the last one.
     fn with_attachments(&self, view: &ClusterView, workload: &WorkloadState) -> Option<WorkloadState> {
         let attached = self.attachments(view, workload);
-        let is_removed = workload.is_removal_requested && attached.is_empty();
+        let is_removed = workload.requested.is_removal_requested && attached.is_empty();
         if attached == workload.attached && !is_removed {
             return None;
         }
@@ -315,9 +315,9 @@ impl Reconciler {
         }
         updated.requirements.has_data = !attached.is_empty();
         updated.attached = attached;
-        updated.changed_ms = self.now_ms.max(workload.changed_ms.saturating_add(1));
+        updated.requested.changed_ms = self.now_ms.max(workload.requested.changed_ms.saturating_add(1));
         if is_removed {
-            updated.desired = DesiredState::Deleted;
+            updated.requested.desired = DesiredState::Deleted;
         }
         Some(updated)
     }

@@ -26,7 +26,7 @@ impl VolumeRecord {
         if workload.has_other_format() {
             return !self.is_deleted && self.owner.as_ref().is_some_and(|owner| owner.workload == workload.name);
         }
-        self.is_owned_by(workload) && workload.desired != DesiredState::Deleted
+        self.is_owned_by(workload) && workload.requested.desired != DesiredState::Deleted
     }
 
     /// Whether the owner, whose newest claim is `claim`, has not run since the content was recorded.
@@ -161,7 +161,7 @@ impl ClusterView {
     pub(crate) fn is_at_rest(&self, volume: &VolumeRecord) -> bool {
         let is_stopped = |owner: &WorkloadState| {
             let has_process = self.replicas(&owner.name).any(|(_, replica)| replica.state.has_process());
-            owner.desired == DesiredState::Stopped && !has_process
+            owner.requested.desired == DesiredState::Stopped && !has_process
         };
         !volume.is_deleted && self.is_final(volume) && self.owner_of(volume).is_none_or(is_stopped)
     }

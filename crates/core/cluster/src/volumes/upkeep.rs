@@ -84,9 +84,13 @@ pub(crate) fn is_released(view: &ClusterView, image: &LocalImage) -> bool {
     match view.workloads.get(name) {
         None => has_left,
         Some(workload) if workload.has_other_format() => false,
-        Some(workload) if workload.desired == DesiredState::Deleted => has_left || workload.changed_ms >= *changed_ms,
+        Some(workload) if workload.requested.desired == DesiredState::Deleted => {
+            has_left || workload.requested.changed_ms >= *changed_ms
+        }
         // The record may be older than the attachment.
-        Some(workload) => !workload.attached.contains(attachment) && (has_left || workload.changed_ms > *changed_ms),
+        Some(workload) => {
+            !workload.attached.contains(attachment) && (has_left || workload.requested.changed_ms > *changed_ms)
+        }
     }
 }
 

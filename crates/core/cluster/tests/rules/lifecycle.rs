@@ -85,7 +85,7 @@ fn restart_waits_for_new_boot_files_also_across_a_failover() {
     for name in ["a", "b", "c"].iter() {
         cluster.directory_mut(name, "vm").lacks_boot_files = true;
     }
-    cluster.change("vm", WorkloadState::request_start);
+    cluster.change("vm", |workload| workload.request_start(BackupWait::Unlimited));
     cluster.kill_host("b");
     assert!(converges_to(&mut cluster, "a", "c"));
     cluster.kill_host("a");
@@ -117,10 +117,13 @@ fn rollout_continues_after_a_failover_and_ends_with_its_first_result() {
         assert!(converges_to(&mut cluster, "b", "c"));
         assert_eq!(state(&cluster), Some(Pending));
         cluster.start_host("a");
-        let changed_ms = cluster.workload("vm").changed_ms;
+        let changed_ms = cluster.workload("vm").requested.changed_ms;
         event(&mut cluster);
         cluster.run_for(35);
-        assert!(cluster.workload("vm").changed_ms > changed_ms, "the hosts' copies of the record have the result");
+        assert!(
+            cluster.workload("vm").requested.changed_ms > changed_ms,
+            "the hosts' copies of the record have the result"
+        );
         assert_eq!((state(&cluster), cluster.primary_host("vm").is_some()), (Some(expected), expected != Failed));
     }
 }

@@ -141,7 +141,7 @@ fn clones_are_queued_and_primaries_are_spread() {
     let is_done = |cluster: &SimCluster| {
         let clones = |host: &world::SimHost| host.processes.values().filter(|process| process.clone.is_some()).count();
         assert!(cluster.hosts.values().all(|host| clones(host) as u64 <= MAX_CLONES_PER_HOST));
-        all_protected(cluster) && cluster.store.view.workloads.values().all(|workload| !workload.awaits_backup)
+        all_protected(cluster) && cluster.store.view.workloads.values().all(|workload| !workload.phase.awaits_backup())
     };
     assert!(cluster.run_until(Duration::from_secs(50), is_done), "{}", cluster.describe());
     let counts = |cluster: &SimCluster| ["a", "b", "c"].map(|name| primaries(cluster, name));

@@ -34,7 +34,7 @@ fn volume_stays_with_a_workload_that_may_still_start() {
 
 /// Whether the workload exists, and accepts commands.
 fn exists(cluster: &SimCluster) -> bool {
-    cluster.has_workload_record(NAME) && cluster.workload(NAME).desired != DesiredState::Deleted
+    cluster.has_workload_record(NAME) && cluster.workload(NAME).requested.desired != DesiredState::Deleted
 }
 
 fn stop(cluster: &mut SimCluster) {
@@ -91,10 +91,10 @@ impl Simulation {
             // `apply` takes the volume away. The next start gives it back.
             3..=6 => cluster.change(NAME, |record| {
                 record.request_stop();
-                record.is_removal_requested = false;
+                record.requested.is_removal_requested = false;
                 record.requirements.volumes.clear();
             }),
-            7..=9 => cluster.change(NAME, WorkloadState::request_start),
+            7..=9 => cluster.change(NAME, |workload| workload.request_start(BackupWait::Unlimited)),
             _ => {
                 stop(cluster);
                 if exists(cluster) && cluster.accepts_writes() {
@@ -151,7 +151,7 @@ impl Simulation {
             cluster.change(NAME, |record| {
                 record.requirements.backups = 1;
                 record.requirements.restart = RestartPolicy::Always;
-                record.request_start();
+                record.request_start(BackupWait::Unlimited);
             });
             cluster.run_for(1);
             if wait_until_protected(cluster, NAME, Duration::from_secs(40)) {

@@ -301,7 +301,7 @@ impl SimCluster {
         }
         let view = stale_view.as_ref().unwrap_or(&self.store.view);
         let is_relevant = |workload: &&WorkloadState| {
-            workload.desired == DesiredState::Deleted
+            workload.requested.desired == DesiredState::Deleted
                 || workload.requirements.record_id > 0
                 || workload.backup_on(name).is_some()
                 || self.hosts[name].directories.contains_key(&workload.name)
@@ -556,7 +556,9 @@ fn is_of_workload(replica: &ReplicaReport, record: Option<&WorkloadState>) -> bo
 fn repair_record(stored: &mut WorkloadState, saved: &WorkloadState) {
     if stored.requirements.record_id < saved.requirements.record_id {
         stored.clone_from(saved);
-    } else if stored.requirements.record_id == saved.requirements.record_id && stored.changed_ms < saved.changed_ms {
+    } else if stored.requirements.record_id == saved.requirements.record_id
+        && stored.requested.changed_ms < saved.requested.changed_ms
+    {
         stored.restore_requests(saved);
         stored.requirements.volumes.clone_from(&saved.requirements.volumes);
         stored.requirements.has_data = saved.requirements.has_data;

@@ -39,9 +39,9 @@ impl SimCluster {
             let Some(record) = &directory.record else { continue };
             let used_bytes = directory.disk.as_ref().map_or(0, |disk| disk.usage.used_bytes);
             taken_bytes += used_bytes;
-            let is_home = record.home == *name && record.desired != DesiredState::Deleted;
-            let is_in_use =
-                is_home && record.desired == DesiredState::Running || sim_host.processes.contains_key(workload);
+            let is_home = record.home == *name && record.requested.desired != DesiredState::Deleted;
+            let is_in_use = is_home && record.requested.desired == DesiredState::Running
+                || sim_host.processes.contains_key(workload);
             if !record.requirements.volumes.is_empty() && (is_home || is_in_use || directory.disk.is_some()) {
                 let capacity = self.capacity_of(directory.disk.as_ref()).promised(!is_in_use);
                 budget.promises.entry(workload.clone()).or_default().add_disk(volume_bytes(capacity), used_bytes);

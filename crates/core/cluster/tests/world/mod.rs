@@ -221,7 +221,7 @@ impl SimCluster {
     pub fn create_workload(&mut self, name: &str, home: &str) {
         let workload = workload_name(name);
         self.store.view.workloads.insert(workload.clone(), new_workload(name, home));
-        self.change(name, WorkloadState::request_start);
+        self.change(name, |workload| workload.request_start(BackupWait::Unlimited));
         let directory = Directory { disk: Some(Default::default()), ..Directory::default() };
         self.host_mut(home).directories.insert(workload.clone(), directory);
         self.histories.insert(workload, History::default());
@@ -250,10 +250,10 @@ impl SimCluster {
         let mut workload = view.with_current_number(&view.workloads[&workload_name(name)]);
         change(&mut workload);
         // The model of a replica needs a disk.
-        if workload.requirements.record_id > 0 && workload.desired == DesiredState::Running {
+        if workload.requirements.record_id > 0 && workload.requested.desired == DesiredState::Running {
             workload.requirements.volumes = vec![name.into()];
         }
-        workload.changed_ms = now_ms.max(workload.changed_ms + 1);
+        workload.requested.changed_ms = now_ms.max(workload.requested.changed_ms + 1);
         view.workloads.insert(workload_name(name), workload);
     }
 
@@ -292,7 +292,7 @@ impl SimCluster {
             self.histories.get_mut(&workload).expect("find the history").accept_loss(data);
         }
         self.execute_recovery(&workload, &recovery);
-        self.change(name, WorkloadState::request_start);
+        self.change(name, |workload| workload.request_start(BackupWait::Unlimited));
         true
     }
 
@@ -351,7 +351,8 @@ impl SimCluster {
             let erases_recovery =
                 current.is_some_and(|current| current.recovered_generation > record.recovered_generation);
             let history = self.histories.get_mut(name).expect("find the history");
-            let repeats_start = history.has_wrong_disks && record.start.is_some_and(|start| start > last_number);
+            let repeats_start =
+                history.has_wrong_disks && record.phase.start().is_some_and(|start| start > last_number);
             history.may_be_split |= repeats_start || erases_recovery && !home.is_up;
         }
         self.store = saved.clone();

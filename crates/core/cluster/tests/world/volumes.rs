@@ -93,7 +93,7 @@ impl SimHost {
             };
             let location = ImageLocation::Workload {
                 name: name.clone(),
-                changed_ms: record.changed_ms,
+                changed_ms: record.requested.changed_ms,
                 attachment: attachment.clone(),
             };
             let image = disk.to_image(location, self.processes.contains_key(name), tick);
@@ -268,9 +268,10 @@ impl SimCluster {
     pub fn remove_volume(&mut self, name: &str, abandons: bool) {
         let view = &self.store.view;
         let Some(volume) = view.volumes.get(name) else { return };
-        let user = view.workloads.get(&workload_name(name)).filter(|user| user.desired != DesiredState::Deleted);
+        let user =
+            view.workloads.get(&workload_name(name)).filter(|user| user.requested.desired != DesiredState::Deleted);
         if user.is_some_and(|user| {
-            !abandons || user.desired == DesiredState::Running || view.primary_host(&user.name).is_some()
+            !abandons || user.requested.desired == DesiredState::Running || view.primary_host(&user.name).is_some()
         }) {
             return;
         }
@@ -320,7 +321,7 @@ impl SimCluster {
         let view = &self.store.view;
         let old = view.workloads.get(&workload);
         let is_gone = |old: &WorkloadState| {
-            old.desired == DesiredState::Deleted
+            old.requested.desired == DesiredState::Deleted
                 && view.replicas(&workload).next().is_none()
                 && !self.claim_state(&workload).is_held
         };
@@ -337,12 +338,12 @@ impl SimCluster {
         self.last_record_id += 1;
         record.requirements.record_id = self.last_record_id;
         record.requirements.has_data = false;
-        record.changed_ms = self.now_ms();
+        record.requested.changed_ms = self.now_ms();
         if self.prepare_directory(&host(home), &record) {
             self.create_volume(name);
             self.store.view.workloads.insert(workload, record);
             self.update_reports(&[]);
-            self.change(name, WorkloadState::request_start);
+            self.change(name, |workload| workload.request_start(BackupWait::Unlimited));
         }
     }
 
@@ -350,7 +351,7 @@ impl SimCluster {
     pub fn remove_workload(&mut self, name: &str) -> Result<(), String> {
         self.update_reports(&self.hosts.keys().cloned().collect::<Vec<_>>());
         let mut record = self.workload(name).clone();
-        if record.desired == DesiredState::Running || self.store.view.primary_host(&record.name).is_some() {
+        if record.requested.desired == DesiredState::Running || self.store.view.primary_host(&record.name).is_some() {
             return Err("stop it".into());
         }
         let claim = self.claim_state(&record.name);
