@@ -94,7 +94,7 @@ fn foreground_vm_allows_snapshots_but_no_backup() {
     );
     let address = "127.0.0.1:1".into();
     assert_eq!(
-        request_error(dir, "vm", ReplicaRequest::AddBackup { address, replaces: None, has_boot_files: false }),
+        request_error(dir, "vm", ReplicaRequest::AddBackup { address, has_boot_files: false }),
         ErrorCode::NotInCluster
     );
 }

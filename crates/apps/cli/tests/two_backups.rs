@@ -85,15 +85,13 @@ impl Group {
         let name = format!("host{}", self.started);
         let (process, address) =
             HostConfig::default().start_backup(self.dir(), &name, &with_image(&self.flags, self.dir(), &name));
-        let mut old = replaces.map(|index| self.backups.remove(index));
-        self.request(ReplicaRequest::AddBackup {
-            address: address.clone(),
-            replaces: old.as_ref().map(|old| old.address.clone()),
-            has_boot_files: false,
-        });
+        self.request(ReplicaRequest::AddBackup { address: address.clone(), has_boot_files: false });
         self.backups.push(Member { name, process, address });
         self.wait_until_settled();
-        if let Some(old) = &mut old {
+        if let Some(index) = replaces {
+            let mut old = self.backups.remove(index);
+            self.request(ReplicaRequest::RemoveBackup { address: old.address.clone() });
+            self.wait_until_settled();
             old.process.expect_exit(0);
         }
     }
@@ -276,8 +274,7 @@ fn requests_apply_to_both_backups() {
     under_load(&mut service, || group.protect());
     let unknown = || "127.0.0.1:1".to_owned();
     for refused in [
-        ReplicaRequest::AddBackup { address: unknown(), replaces: None, has_boot_files: false },
-        ReplicaRequest::AddBackup { address: unknown(), replaces: Some(unknown()), has_boot_files: false },
+        ReplicaRequest::AddBackup { address: group.backups[0].address.clone(), has_boot_files: false },
         ReplicaRequest::RemoveBackup { address: unknown() },
         ReplicaRequest::Switchover { to: Some(unknown()) },
     ] {

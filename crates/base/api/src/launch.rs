@@ -29,6 +29,8 @@ pub enum LaunchRole {
     Primary {
         /// Does not run the guest until a backup has joined.
         await_backup: bool,
+        /// Like a backup's. Without it, the replica exits after a handover instead of becoming a backup.
+        listen: Option<String>,
     },
     Backup {
         /// Where the backup waits for its primary: `HOST:PORT`. With port 0, the status reports the chosen address.

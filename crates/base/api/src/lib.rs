@@ -34,8 +34,8 @@ pub use histogram::Histogram;
 pub use launch::{ExitRecord, FloatingDevice, LabelId, Launch, LaunchHost, LaunchRole};
 pub use management::*;
 pub use pollux_cluster::{
-    BranchId, Containment, DesiredState, Diagnosis, DiskCopy, DiskVersion, Event, EventKind, Exit, ExitReason, Health,
-    HostName, Lineage, Rollout, RolloutState, Run, State, TaskResult, space,
+    BackupPace, BranchId, Containment, DesiredState, Diagnosis, DiskCopy, DiskVersion, Event, EventKind, Exit,
+    ExitReason, Health, HostName, Lineage, Rollout, RolloutState, Run, SlowBackup, State, TaskResult, space,
 };
 pub use pollux_view::{OutputHeader, OutputLog, OutputRecord, OutputStream};
 pub use request::{

@@ -122,13 +122,10 @@ pub enum ReplicaRequest {
     Pause {
         paused: bool,
     },
-    /// Starts the initial sync to the backup that waits at `address`. Fails if the workload would have more than
-    /// two backups.
+    /// Starts the initial sync to the backup that waits at `address`. Fails if the workload would have more than three
+    /// backups. To replace a backup, add the new one and then remove the old one.
     AddBackup {
         address: String,
-        /// The address of a backup that stays until the new one has caught up, and is then released. If that backup is gone,
-        /// or with `None`, the new one is added beside the others.
-        replaces: Option<String>,
         /// Whether the backup has the files from which this run has started. A native workload's root file system is
         /// then not sent.
         #[serde(default)]
@@ -155,15 +152,15 @@ pub enum ReplicaRequest {
     CancelJoin,
     /// Releases all backups, or stops waiting for the first backup.
     Unprotect,
-    /// Starts a handover to a backup. The other backup exits.
+    /// Starts a handover to a backup. This replica and its other backup continue as backups of that one, unless this one's
+    /// disk is faulty. If the backup could not take over, nothing changes.
     Switchover {
         /// The backup's address. The default is a backup that clients can reach and that has the least log to replay.
         to: Option<String>,
     },
-    /// Like `Switchover`, and this replica continues as the backup if it can.
-    ExchangeRoles {
-        /// The backup's address.
-        with: String,
+    /// Tells the replica what its daemon knows about the host.
+    SetHostFitness {
+        fitness: crate::HostFitness,
     },
     SetStrategy {
         strategy: Strategy,

@@ -262,6 +262,19 @@ impl Takeover {
     }
 }
 
+/// Whether a host could serve a workload. A replica on a faulty host yields to one on a sound host.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum HostFitness {
+    #[default]
+    Sound,
+    /// Its link loses frames.
+    BadLink,
+    /// Its disk hangs, or refuses writes. A primary there exits after a handover.
+    BadDisk,
+}
+
 /// The state of a replica process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -344,11 +357,13 @@ pub struct ReplicaStatus {
     /// On a primary, the addresses of the backups that count, as given to `AddBackup`, oldest first. A lost backup counts
     /// until the primary has won its claim.
     pub backups: Vec<String>,
-    /// The address at which this replica waited for its primary.
+    /// Those of `backups` that do not keep up.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Object>))]
+    pub slow_backups: Vec<pollux_cluster::SlowBackup>,
+    /// The address at which other replicas reach this one. Its primary lists it under this address.
     pub listen: Option<String>,
-    /// The name in this replica's claims, once it has been the primary. If it is a backup again after a switchover, its
-    /// primary lists this name in place of an address.
-    pub holder: Option<String>,
+    /// What the daemon has last said about this host.
+    pub host_fitness: HostFitness,
     /// The host addresses of the ports that this process publishes, in the order of the specification.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub ports: Vec<SocketAddr>,
@@ -389,12 +404,6 @@ pub struct ReplicaStatus {
 }
 
 impl ReplicaStatus {
-    /// Returns the entry that this replica has, or would have, in the `backups` of a primary.
-    #[must_use]
-    pub fn backup_address(&self) -> Option<&String> {
-        self.holder.as_ref().or(self.listen.as_ref())
-    }
-
     /// Returns the status without the counters that change while the workload runs normally.
     #[must_use]
     pub fn summary(mut self) -> Self {
@@ -715,8 +724,6 @@ pub enum JoinStage {
     Stream,
     /// The new backup replays the log since the snapshot.
     CatchUp,
-    /// The old backup stays until the store responds.
-    Arbiter,
 }
 
 /// The comparison of one replicated disk between the replicas.

@@ -178,7 +178,13 @@ mod tests {
         workload.requirements.has_data = false;
         let replica = ReplicaReport { state: ReplicaState::TakingOver { generation: 1 }, ..ReplicaReport::default() };
         let successor = ReplicaReport {
-            state: ReplicaState::Primary { generation: 5, backups: Vec::new(), clone: None, failure: None },
+            state: ReplicaState::Primary {
+                generation: 5,
+                backups: Vec::new(),
+                slow_backups: Vec::new(),
+                clone: None,
+                failure: None,
+            },
             faults: vec![ReplicaFault::ClaimMissing],
             ..ReplicaReport::default()
         };

@@ -61,8 +61,8 @@ pub use pollux_types::CpuFeatures;
 pub use reachability::UNREACHABLE_RETRY_DELAY;
 pub use reconciler::{CRASH_FREE_RUN, Reconciler, Step};
 pub use report::{
-    CloneProgress, DiskCopy, Exit, ExitReason, FailedAttempt, Health, HostFault, HostReport, ReplicaFault,
-    ReplicaReport, ReplicaState, SUPPORTED_VERSIONS, SetAsideCopy, VersionRange,
+    BackupPace, CloneProgress, DiskCopy, Exit, ExitReason, FailedAttempt, Health, HostFault, HostReport, ReplicaFault,
+    ReplicaReport, ReplicaState, SUPPORTED_VERSIONS, SetAsideCopy, SlowBackup, VersionRange,
 };
 pub use rollout::{Rollout, RolloutState};
 pub use seen::{RecordName, SeenRecords};

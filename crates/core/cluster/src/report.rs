@@ -279,6 +279,9 @@ pub enum ReplicaState {
         generation: u64,
         /// The addresses of the backups that can take over.
         backups: Vec<String>,
+        /// Those of them that do not keep up.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        slow_backups: Vec<SlowBackup>,
         /// The progress of a clone to a new backup.
         clone: Option<CloneProgress>,
         /// Why the last clone failed.
@@ -287,6 +290,23 @@ pub enum ReplicaState {
     },
     /// The process exists, but does not respond.
     Unresponsive,
+}
+
+/// A backup that does not keep up with its primary.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SlowBackup {
+    pub address: String,
+    pub pace: BackupPace,
+}
+
+/// How a backup fails to keep up.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BackupPace {
+    /// A takeover would be in time, but only because the guest's disk requests are persistently delayed.
+    Limiting,
+    /// A takeover would replay for longer than the bound.
+    Behind,
 }
 
 /// The progress of a clone.
@@ -392,6 +412,7 @@ mod tests {
             state: ReplicaState::Primary {
                 generation: 1,
                 backups: Vec::new(),
+                slow_backups: Vec::new(),
                 clone: None,
                 failure: Some(text.into()),
             },

@@ -219,7 +219,7 @@ impl ClusterView {
     /// (failover number) has been replaced.
     pub(crate) fn primary<'a>(&'a self, workload: &'a WorkloadName) -> Option<PrimaryInfo<'a>> {
         let primary = self.replicas(workload).filter_map(|(host, replica)| match &replica.state {
-            ReplicaState::Primary { generation, backups, clone, failure } => Some(PrimaryInfo {
+            ReplicaState::Primary { generation, backups, clone, failure, .. } => Some(PrimaryInfo {
                 host,
                 replica,
                 generation: *generation,

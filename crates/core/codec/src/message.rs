@@ -18,7 +18,7 @@ use crate::varint::{self, Cursor};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use pollux_types::{Digest, Generation, Lsn, MACHINE_REVISION, Message, Record, SlotId};
+use pollux_types::{Digest, Generation, LinkToken, Lsn, MACHINE_REVISION, Message, Record, SlotId};
 use serde::{Deserialize, Serialize};
 
 /// The primary's description of the workload to replicate.
@@ -153,6 +153,25 @@ pub enum WireMessage {
         /// For a native workload, the page hashes for a preemption.
         bytes: Vec<u8>,
     },
+    /// From the primary, before a planned handover: the recipient shows that it could take over.
+    PrepareTakeover {
+        /// Identifies the attempt.
+        id: u64,
+        /// The address under which the recipient lists the sender as its backup.
+        primary: String,
+        /// The address of the primary's other backup, to which the recipient opens a link.
+        other: Option<String>,
+    },
+    /// From the backup: the response to [`Self::PrepareTakeover`].
+    TakeoverPrepared {
+        id: u64,
+        /// The link to the other backup, if it is open.
+        link: Option<LinkToken>,
+        /// Why the sender could not take over.
+        refusal: Option<String>,
+    },
+    /// From a backup to the primary's other backup: the first message of their link. The response is [`Self::Welcome`].
+    Attach { link: LinkToken },
     /// From either side: the sender's process is alive, although its replication loop is late with a heartbeat.
     Keepalive,
     /// In log files only: marks a clean end.
@@ -196,6 +215,19 @@ impl WireMessage {
                 put(out, kind::HELLO, hello.generation, &[&to_postcard(hello), &hello.spec[..]].concat())
             }
             Self::Keepalive => put(out, kind::KEEPALIVE, no_generation, &[]),
+            Self::PrepareTakeover { id, primary, other } => {
+                let mut payload = encode_varint(*id);
+                varint::put_bytes(&mut payload, primary.as_bytes());
+                varint::put_bytes(&mut payload, other.as_deref().unwrap_or_default().as_bytes());
+                put(out, kind::PREPARE_TAKEOVER, no_generation, &payload);
+            }
+            Self::TakeoverPrepared { id, link, refusal } => {
+                let mut payload = encode_varint(*id);
+                protocol::put_token(&mut payload, *link);
+                varint::put_bytes(&mut payload, refusal.as_deref().unwrap_or_default().as_bytes());
+                put(out, kind::TAKEOVER_PREPARED, no_generation, &payload);
+            }
+            Self::Attach { link } => put(out, kind::ATTACH, no_generation, &encode_varint(link.0.get())),
             Self::Welcome => put(out, kind::WELCOME, no_generation, &[]),
             Self::Refuse { reason } => put(out, kind::REFUSE, no_generation, reason.as_bytes()),
             Self::State { offset, bytes } => put_state(out, *offset, bytes),
@@ -229,6 +261,9 @@ impl WireMessage {
         match self {
             Self::Hello(_) => "Hello",
             Self::Keepalive => "Keepalive",
+            Self::PrepareTakeover { .. } => "PrepareTakeover",
+            Self::TakeoverPrepared { .. } => "TakeoverPrepared",
+            Self::Attach { .. } => "Attach",
             Self::Welcome => "Welcome",
             Self::Refuse { .. } => "Refuse",
             Self::State { .. } => "State",
@@ -281,8 +316,14 @@ const fn kind_name(kind: u8) -> Option<&'static str> {
         kind::SNAPSHOT_LSN => "SnapshotLsn",
         kind::DISKS => "Disks",
         kind::JOINED => "Joined",
-        kind::REJOIN_REQUEST => "RejoinRequest",
-        kind::REJOIN_OFFER => "RejoinOffer",
+        kind::EXCHANGE_REQUEST => "ExchangeRequest",
+        kind::EXCHANGE_OFFER => "ExchangeOffer",
+        kind::FOLLOW => "Follow",
+        kind::FOLLOWING => "Following",
+        kind::DISK_LATENCY => "DiskLatency",
+        kind::PREPARE_TAKEOVER => "PrepareTakeover",
+        kind::TAKEOVER_PREPARED => "TakeoverPrepared",
+        kind::ATTACH => "Attach",
         kind::RETAIN => "Retain",
         kind::NETWORK => "Network",
         kind::DISK_CHECKSUMS => "DiskChecksums",
@@ -371,6 +412,17 @@ fn decode_simple(frame: &Frame) -> Option<WireMessage> {
         kind::STATE_END => WireMessage::StateEnd { total: cursor.u64()? },
         kind::READY => WireMessage::Ready { digest: record::digest(&mut cursor)? },
         kind::KEEPALIVE => WireMessage::Keepalive,
+        kind::PREPARE_TAKEOVER => WireMessage::PrepareTakeover {
+            id: cursor.varint()?,
+            primary: protocol::decode_text(&mut cursor)?,
+            other: Some(protocol::decode_text(&mut cursor)?).filter(|address| !address.is_empty()),
+        },
+        kind::TAKEOVER_PREPARED => WireMessage::TakeoverPrepared {
+            id: cursor.varint()?,
+            link: protocol::to_token(cursor.varint()?),
+            refusal: Some(protocol::decode_text(&mut cursor)?).filter(|cause| !cause.is_empty()),
+        },
+        kind::ATTACH => WireMessage::Attach { link: protocol::to_token(cursor.varint()?)? },
         kind::DISK_CHECKSUMS => {
             let id = cursor.u64()?;
             let (checksums, []) = cursor.rest().as_chunks::<8>() else { return None };

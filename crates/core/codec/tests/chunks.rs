@@ -166,15 +166,10 @@ fn golden_channel_decodes() {
         case("remus", remus_messages()),
         case("orbit", vec![WireMessage::Orbit { lines: b"done 1 0 7 0\n".into() }]),
         case("machine-reply", vec![WireMessage::MachineReply { bytes: vec![1, 2, 3] }]),
+        case("exchange", exchange_messages()),
         case(
-            "rejoin",
-            vec![
-                WireMessage::Protocol(Message::RejoinRequest { generation: GENERATION, last: pollux_types::Lsn(300) }),
-                WireMessage::Protocol(Message::RejoinOffer {
-                    generation: GENERATION,
-                    primary: pollux_types::PrimaryIdentity { holder: "b-2".into(), branch: u32::MAX },
-                }),
-            ],
+            "disk-latency",
+            vec![WireMessage::Protocol(Message::DiskLatency { generation: GENERATION, request_ns: 300 })],
         ),
         case("keepalive", vec![WireMessage::Keepalive]),
         case("retain", vec![WireMessage::Protocol(Message::Retain { generation: GENERATION })]),
@@ -188,4 +183,21 @@ fn golden_channel_decodes() {
         assert!(bytes == written, "the encoding of {name} has changed");
     }
     assert_every_kind_has_golden_file();
+}
+
+fn exchange_messages() -> Vec<WireMessage> {
+    let generation = GENERATION;
+    let last = pollux_types::Lsn(300);
+    let link = pollux_types::LinkToken(std::num::NonZeroU64::MAX);
+    let successor = pollux_types::PrimaryIdentity { holder: "b-2".into(), branch: u32::MAX };
+    vec![
+        WireMessage::PrepareTakeover { id: 1, primary: "a:1".into(), other: Some("c:1".into()) },
+        WireMessage::Attach { link },
+        WireMessage::TakeoverPrepared { id: 1, link: Some(link), refusal: None },
+        WireMessage::TakeoverPrepared { id: 2, link: None, refusal: Some("its disk is read-only".into()) },
+        WireMessage::Protocol(Message::ExchangeRequest { generation, last, other: Some(link) }),
+        WireMessage::Protocol(Message::ExchangeOffer { generation, successor: successor.clone(), counts_other: true }),
+        WireMessage::Protocol(Message::Follow { generation, last, link, successor }),
+        WireMessage::Protocol(Message::Following { generation }),
+    ]
 }

@@ -19,10 +19,12 @@
 //! so its state is consistent with every output that clients have seen. Once it starts to claim, it accepts and
 //! acknowledges nothing more, and the records that it holds become the final log.
 //!
-//! See `joining` for the initial sync with a running primary, `retention` for following it into a new generation, `claim`
+//! See `joining` for the initial sync with a running primary, `retention` for following it into a new generation,
+//! `exchange` for a planned handover, `claim`
 //! for arbiter requests and `failure_detector` for timeouts. `pollux-replica` applies the records.
 
 mod checkpoints;
+mod exchange;
 mod joining;
 mod retention;
 mod status;
@@ -30,6 +32,7 @@ mod status;
 pub use self::checkpoints::Checkpoint;
 use self::checkpoints::IncomingCheckpoints;
 use crate::claim::{ClaimOutcome, PendingClaim};
+use crate::exchange::Successor;
 use crate::failure_detector::FailureDetector;
 use crate::peer::PeerId;
 use crate::stall::StallDetector;
@@ -41,7 +44,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
-use pollux_types::{Generation, Icount, Lsn, Record, VirtTime};
+use pollux_types::{Generation, Icount, Lsn, Record, VirtTime, nanos};
 
 /// Maximum interval between acknowledgements while the backup makes progress.
 const PROGRESS_ACK_INTERVAL: Duration = Duration::from_millis(5);
@@ -60,6 +63,8 @@ pub enum BackupCommand {
     Joined(Generation),
     /// The primary has kept this backup in a new generation, for which its disks are now a valid copy.
     Retained(Generation),
+    /// The primary has handed over, and this replica is now a backup of `successor` in `generation`.
+    Follow { generation: Generation, successor: Successor },
     /// Become the primary: the claim is won and the log is fully replayed.
     TakeOver {
         /// The generation that was won.
@@ -143,6 +148,10 @@ pub struct Backup {
     has_heard_from_primary: bool,
     /// Whether the primary has announced that this backup also counts in the next generation.
     is_retained: bool,
+    /// The replicas that this one has offered to count if it wins the next generation.
+    followers: Vec<PeerId>,
+    /// The replica that has offered that to this one.
+    successor: Option<Successor>,
     detector: FailureDetector,
     stall_detector: StallDetector<(Lsn, u64)>,
     /// Earliest time at which this replica may take over.
@@ -182,6 +191,8 @@ impl Backup {
             ack_queued_at: now,
             has_heard_from_primary: false,
             is_retained: false,
+            followers: Vec::new(),
+            successor: None,
             stall_detector,
             takeover_not_before: HostTime(0),
             has_network: true,
@@ -193,7 +204,10 @@ impl Backup {
     /// Handles a message from another replica.
     pub fn handle_message(&mut self, now: HostTime, from: PeerId, message: Message) {
         self.adopt_generation(from, message.generation());
-        if from == self.primary && message.generation().0.checked_sub(1) == Some(self.generation.0) {
+        let is_next_generation = message.generation().0.checked_sub(1) == Some(self.generation.0);
+        if is_next_generation && self.is_successor(from) {
+            self.follow_successor(now);
+        } else if is_next_generation && from == self.primary {
             self.follow_primary(now);
         }
         // Checkpoint parts are compressed in the background, so messages of the next generation can overtake them.
@@ -221,8 +235,11 @@ impl Backup {
                 | Message::Ack { .. }
                 | Message::Network { .. }
                 | Message::CheckpointAck { .. }
-                | Message::RejoinRequest { .. }
-                | Message::RejoinOffer { .. }
+                | Message::DiskLatency { .. }
+                | Message::ExchangeRequest { .. }
+                | Message::ExchangeOffer { .. }
+                | Message::Follow { .. }
+                | Message::Following { .. }
                 | Message::Handover { .. } => {}
             }
         }
@@ -272,6 +289,9 @@ impl Backup {
                 record.lsn, self.received_icount, record.icount
             ));
         }
+        if !self.followers.is_empty() || self.successor.is_some() {
+            return Err(format!("record {} follows the end of the log", record.lsn));
+        }
         self.received_lsn = record.lsn;
         self.received_icount = record.icount;
         self.log_bytes = self.log_bytes.saturating_add(record_buffer_bytes(&record));
@@ -289,7 +309,8 @@ impl Backup {
 
     /// Handles the permanent loss of the link. Records already received are kept.
     pub fn handle_link_lost(&mut self, now: HostTime, from: PeerId) {
-        if from == self.primary {
+        // A primary that has become a backup closes the link, possibly before the successor's first message arrives.
+        if from == self.primary && self.successor.is_none() {
             self.transition(Trigger::PrimaryGone(now));
         }
         self.check_invariants();
@@ -300,6 +321,9 @@ impl Backup {
         if result == ClaimResult::LostToPrimary && generation == self.generation.next() {
             self.follow_primary(now);
             self.claim_if_due(now);
+        }
+        if result == ClaimResult::LostToSuccessor && generation == self.generation.next() {
+            self.follow_successor(now);
         }
         let State::Claiming(claim) = &mut self.state else { return };
         match claim.handle_result(now, generation, result) {
@@ -449,6 +473,14 @@ impl Backup {
             }
         }
         self.check_invariants();
+    }
+
+    /// Tells the primary how long this host's disks need for one request ([`crate::DiskTimer`]).
+    pub fn report_disk_latency(&mut self, request_time: Duration) {
+        if self.accepts_records() {
+            self.messages
+                .push_back(Message::DiskLatency { generation: self.generation, request_ns: nanos(request_time) });
+        }
     }
 
     fn claim_if_due(&mut self, now: HostTime) {

@@ -74,7 +74,7 @@ impl PendingClaim {
         match result {
             _ if generation != self.requested => None,
             ClaimResult::Won => Some(ClaimOutcome::Won),
-            ClaimResult::Lost | ClaimResult::LostToPrimary => Some(ClaimOutcome::Lost),
+            ClaimResult::Lost | ClaimResult::LostToPrimary | ClaimResult::LostToSuccessor => Some(ClaimOutcome::Lost),
             // Neither replica may proceed while the arbiter is unreachable. Retry with backoff.
             ClaimResult::Unreachable => {
                 self.next_attempt_at = now.after(self.retry);

@@ -15,6 +15,8 @@ use pollux_types::{Lsn, nanos};
 const ADJUST_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum CPU share of the primary, in permille.
 pub const MIN_SHARE_PERMILLE: u16 = 50;
+/// The CPU share while the lag exceeds half of [`crate::ProtocolConfig::max_replay`] even so.
+pub const LAST_SHARE_PERMILLE: u16 = 10;
 /// Increase of the CPU share per adjustment when there is no lag, in permille of full speed.
 const RECOVER_PERMILLE: u64 = 20;
 /// Maximum decrease per adjustment, in permille of the current CPU share.

@@ -24,6 +24,7 @@ extern crate alloc;
 
 pub mod backup;
 mod claim;
+pub mod exchange;
 mod failure_detector;
 pub mod hold_stats;
 pub mod lag;
@@ -31,6 +32,7 @@ pub mod output_gate;
 pub mod pairing;
 mod peer;
 pub mod primary;
+mod replay_bound;
 pub mod shutdown;
 mod stall;
 pub mod strategy;
@@ -38,10 +40,12 @@ mod timer;
 mod types;
 
 pub use backup::{Backup, BackupCommand, Checkpoint};
+pub use exchange::{LinkedBackup, Successor};
 pub use hold_stats::{HoldStats, HoldSummary};
 pub use output_gate::OutputGate;
 pub use peer::PeerId;
 pub use primary::{JoinLogStatus, MAX_BACKUPS, Primary, PrimaryCommand, Recipients};
+pub use replay_bound::{BackupPace, DiskTimer};
 pub use strategy::Strategy;
 pub use types::{
     ClaimResult, GoodbyeReason, HaltReason, HostTime, JOIN_LOG_BUDGET_BYTES, JoinFailure, Message, ProtocolConfig,

@@ -13,6 +13,7 @@
 
 use crate::failure_detector::FailureDetector;
 use crate::lag::UnexecutedRecords;
+use crate::replay_bound::ReplayBacklog;
 use crate::stall::StallDetector;
 use crate::timer::{Timer, TimerTable};
 use crate::types::{HostTime, ProtocolConfig};
@@ -75,8 +76,10 @@ pub(crate) struct Peer {
     last_queued_at: HostTime,
     /// Sampled queue times of unacknowledged records, oldest first.
     unacked_queue_times: VecDeque<(Lsn, HostTime)>,
-    /// Queue time of an acknowledged record. The backup's failure timeout started no earlier than this.
-    lease_start: HostTime,
+    /// Queue time of an acknowledged record. The backup's failure timeout started no earlier than this. `None` while
+    /// that timeout may already be running.
+    lease_start: Option<HostTime>,
+    pub(crate) replay: ReplayBacklog,
     unexecuted: UnexecutedRecords,
     /// Watches execution progress while records are pending. Received records do not count as progress,
     /// because heartbeats are records too.
@@ -110,11 +113,18 @@ impl Peer {
             detector: FailureDetector::new(config, now),
             last_queued_at: now,
             unacked_queue_times: VecDeque::new(),
-            lease_start: now,
+            lease_start: Some(now),
+            replay: ReplayBacklog::default(),
             unexecuted: UnexecutedRecords::default(),
             execution_stall: StallDetector::new(stall_timeout, max_check_interval, now),
             window_stall: StallDetector::new(stall_timeout, max_check_interval, now),
         }
+    }
+
+    /// Like [`Self::new`], for a follower ([`crate::exchange`]). It may have learned of the takeover from the arbiter, so
+    /// only its first acknowledgement starts a lease.
+    pub(crate) fn new_follower(id: PeerId, config: &ProtocolConfig, now: HostTime, lsn: Lsn) -> Self {
+        Self { lease_start: None, ..Self::new(id, config, now, lsn) }
     }
 
     /// Records that a complete message has arrived from the backup.
@@ -144,11 +154,12 @@ impl Peer {
         while let Some((lsn, queued_at)) = self.unacked_queue_times.front().copied()
             && lsn <= received
         {
-            self.lease_start = queued_at;
+            self.lease_start = Some(queued_at);
             self.unacked_queue_times.pop_front();
         }
         self.unexecuted.handle_received(now, received);
         self.unexecuted.handle_executed(executed);
+        self.replay.handle_executed(executed);
         self.executed_lsn = self.executed_lsn.max(executed);
         while self.in_flight.front().is_some_and(|(lsn, _)| *lsn <= received) {
             if let Some((_, bytes)) = self.in_flight.pop_front() {
@@ -189,12 +200,12 @@ impl Peer {
         self.detector = FailureDetector::new(config, now);
         self.unacked_queue_times.clear();
         self.last_queued_at = now;
-        self.lease_start = now;
+        self.lease_start = Some(now);
     }
 
     /// Returns the time before which this backup cannot have taken over because of a failure timeout.
     pub(crate) fn lease_expiry(&self) -> HostTime {
-        self.lease_start.after(self.detector.failure_timeout())
+        self.lease_start.map_or(HostTime(0), |start| start.after(self.detector.failure_timeout()))
     }
 
     /// Updates the stall detectors. Returns whether the backup has made no execution progress, or kept the window full,

@@ -5,13 +5,14 @@
 //!  Unprotected ── a new backup has caught up (joined) ──► Primary
 //!
 //!  Primary ── backup timed out or stalled, link lost, goodbye, ──────► Claiming ── Won ──► Unprotected
-//!     │ │     newer generation seen, backup replaced                      ▲   │ Lost
+//!     │ │     newer generation seen, backup dismissed                     ▲   │ Lost
 //!     │ └── handover requested ──► HandingOver ── timeout, link lost, ────┘   ▼
 //!     │                                           backup has taken over     Halted
 //!     └── workload exited (also in Unprotected and Claiming) ───────────────►
 //! ```
 //!
-//! If another backup remains, `Won` leads back to `Primary`.
+//! If another backup remains, `Won` leads back to `Primary`. After an [exchange](crate::exchange), this replica
+//! continues as a [`crate::Backup`] instead of halting.
 //!
 //! To continue without a backup, the primary must *claim* the next generation (failover number) from the arbiter, the
 //! shared store's election interface. An LSN is a log sequence number, and an icount is the number of steps
@@ -33,6 +34,7 @@ mod joining;
 mod log_limiter;
 mod network;
 mod remus;
+mod replay;
 mod status;
 
 use self::backups::DroppedBackup;
@@ -46,6 +48,7 @@ pub use self::log_limiter::JoinLogStatus;
 use self::network::NetworkState;
 pub use self::remus::Recipients;
 use crate::claim::{ClaimOutcome, PendingClaim};
+use crate::exchange::Successor;
 use crate::hold_stats::HoldStats;
 use crate::lag::LagController;
 use crate::output_gate::OutputGate;
@@ -80,8 +83,6 @@ enum State {
 enum Trigger {
     /// A backup has been dropped.
     BackupGone(HostTime),
-    /// The caller requested a handover to this backup.
-    HandoverRequested(HostTime, PeerId),
     /// The wait for the backup is over, and the arbiter must tell whether it took over.
     HandoverWaitEnded(HostTime),
     /// The arbiter granted the next generation to this replica.
@@ -139,6 +140,8 @@ pub struct Primary {
     awaited_barrier: (Icount, Lsn),
     /// Whether this replica has handed over and has not won the primary role back.
     handed_over: bool,
+    /// The backup that has offered to count this replica in the next generation.
+    successor: Option<Successor>,
     checkpoints: CheckpointState,
     network: NetworkState,
     lag: LagController,
@@ -183,6 +186,7 @@ impl Primary {
             progress_icount: Icount(0),
             awaited_barrier: (Icount(0), Lsn(0)),
             handed_over: false,
+            successor: None,
             checkpoints: CheckpointState::default(),
             network: NetworkState::new(now),
             lag_steps: 0,
@@ -195,7 +199,9 @@ impl Primary {
     /// Handles a message from another replica.
     pub fn handle_message(&mut self, now: HostTime, from: PeerId, message: Message) {
         let is_from_retained = self.peers.iter().any(|peer| peer.id == from && peer.was_retained);
-        if message.generation() > self.generation {
+        if self.confirms_takeover(from, &message) {
+            self.step_down();
+        } else if message.generation() > self.generation {
             self.handle_newer_generation(now, from);
         } else if self.is_joining_peer(from) && matches!(message, Message::CheckpointAck { .. }) {
             // It is not repeated in the next generation.
@@ -206,6 +212,10 @@ impl Primary {
             self.handle_joining_message(now, &message);
         } else if matches!(message, Message::Goodbye { .. }) {
             self.handle_backup_gone(now, from);
+        } else if let Message::ExchangeOffer { successor, counts_other, .. } = message {
+            self.handle_exchange_offer(Successor { id: from, identity: successor }, counts_other);
+        } else if matches!(message, Message::Following { .. }) {
+            self.stop_awaiting_follower(from);
         } else {
             self.handle_backup_message(now, from, &message);
         }
@@ -226,6 +236,7 @@ impl Primary {
                 }
             }
             Message::Network { reachable, .. } => peer.has_network = reachable,
+            Message::DiskLatency { request_ns, .. } => peer.replay.set_request_time(Duration::from_nanos(request_ns)),
             Message::Retain { generation } if generation == self.generation && peer.retention != Retention::None => {
                 peer.retention = Retention::Confirmed;
                 self.claim_if_due(now);
@@ -241,8 +252,10 @@ impl Primary {
             | Message::Checkpoint { .. }
             | Message::Records { .. }
             | Message::Joined { .. }
-            | Message::RejoinRequest { .. }
-            | Message::RejoinOffer { .. }
+            | Message::ExchangeRequest { .. }
+            | Message::ExchangeOffer { .. }
+            | Message::Follow { .. }
+            | Message::Following { .. }
             | Message::Handover { .. } => {}
         }
     }
@@ -284,6 +297,9 @@ impl Primary {
         let State::Claiming(claim) = &mut self.state else { return };
         match claim.handle_result(now, generation, result) {
             Some(ClaimOutcome::Won) => self.transition(Trigger::Won(now)),
+            Some(ClaimOutcome::Lost) if result == ClaimResult::LostToSuccessor && self.successor.is_some() => {
+                self.step_down();
+            }
             Some(ClaimOutcome::Lost) => self.transition(Trigger::Lost),
             None => {}
         }
@@ -315,6 +331,10 @@ impl Primary {
 
     /// Sends a Progress record as the heartbeat, so that its acknowledgement renews the lease.
     fn write_heartbeat(&mut self, now: HostTime) {
+        if self.handed_over {
+            // The successor continues the log after its last record.
+            return self.queue_for_all(now, Message::Heartbeat { generation: self.generation });
+        }
         self.append_record(self.icount, RecordBody::Progress);
         self.send_records(now, self.icount);
     }
@@ -327,7 +347,6 @@ impl Primary {
                 self.commands.push_back(PrimaryCommand::BackupLost);
                 self.claim_if_due(now);
             }
-            (State::Primary, Trigger::HandoverRequested(now, to)) => self.begin_handover(now, to),
             (State::HandingOver(_), Trigger::HandoverWaitEnded(now)) => self.start_claim(now),
             (State::Claiming(_), Trigger::Won(now)) => self.enter_next_generation(now),
             // The loser of a claim must halt.
@@ -351,10 +370,6 @@ impl Primary {
             (
                 State::Unprotected | State::Primary | State::HandingOver(_) | State::Halted,
                 Trigger::Won(_) | Trigger::Lost,
-            )
-            | (
-                State::Unprotected | State::HandingOver(_) | State::Claiming(_) | State::Halted,
-                Trigger::HandoverRequested(..),
             )
             | (State::Unprotected | State::HandingOver(_) | State::Halted, Trigger::BackupGone(_))
             | (
@@ -400,6 +415,7 @@ impl Primary {
 
     fn halt(&mut self, reason: HaltReason) {
         self.state = State::Halted;
+        self.successor = None;
         self.messages.clear();
         // The remaining backups cannot win either.
         self.queue_for_all(
@@ -468,12 +484,12 @@ impl Primary {
             }
             State::Primary => {
                 self.log_barrier_or_progress(now, icount);
-                self.measure_lag(now, icount, time);
+                self.measure_lag(now, time);
                 self.send_records(now, icount);
                 self.send_log_to_joining_backup(now, icount, time);
             }
             // A remaining backup keeps receiving the log, or it would suspect the primary.
-            State::HandingOver(_) | State::Claiming(_) if !self.peers.is_empty() => {
+            State::Claiming(_) if !self.peers.is_empty() && !self.handed_over => {
                 self.log_barrier_or_progress(now, icount);
                 self.send_records(now, icount);
             }
@@ -503,18 +519,6 @@ impl Primary {
         {
             self.append_record(icount, RecordBody::Progress);
         }
-    }
-
-    /// Feeds the lag of the slowest backup to the lag controller.
-    fn measure_lag(&mut self, now: HostTime, icount: Icount, time: VirtTime) {
-        self.lag_steps = self.peers.iter().map(|peer| peer.lag_steps(icount)).max().unwrap_or(0);
-        let lag = match self.config.strategy.checkpoint_interval() {
-            // A takeover replays nothing, so there is no lag. The caller pauses the guest for a late checkpoint.
-            Some(_) if self.is_speculating() => Duration::ZERO,
-            Some(interval) => self.checkpoint_lag(interval),
-            None => self.peers.iter().map(|peer| peer.lag(now, time)).max().unwrap_or_default(),
-        };
-        self.lag.handle_measurement(now, lag);
     }
 
     fn send_records(&mut self, now: HostTime, icount: Icount) {

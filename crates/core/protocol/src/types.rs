@@ -48,6 +48,9 @@ pub struct ProtocolConfig {
     /// Upper target for the execution lag. The primary is throttled from half of this value. The default is
     /// below the design limit of 100 ms, because measurements arrive late.
     pub lag_target: Duration,
+    /// The longest that a takeover should replay, beyond two intervals of a strategy with checkpoints. The primary delays
+    /// the guest's disk requests from half of this value.
+    pub max_replay: Duration,
     /// Maximum interval between Progress records while the workload executes.
     pub progress_interval: Duration,
     /// Initial delay before retrying an unreachable arbiter. Doubles up to `max_claim_retry`.
@@ -62,7 +65,8 @@ pub struct ProtocolConfig {
     /// Whether a backup whose link broke waits until the old primary can no longer release outputs (its lease has
     /// expired). Needed when a late output is harmful rather than a duplicate, such as a write to a shared disk.
     pub wait_for_lease_expiry: bool,
-    /// Delay before a replica claims if it cannot reach the clients' network (the service network).
+    /// Delay before a replica claims if its host could not serve clients: it lacks their network (the service network),
+    /// or its link or its disk is faulty.
     pub isolated_claim_delay: Duration,
     /// Bytes of log that may wait for a joining backup. The workload is slowed down to stay below this size.
     pub join_log_budget_bytes: u64,
@@ -85,6 +89,7 @@ impl Default for ProtocolConfig {
             failure_timeout: Duration::from_millis(300),
             send_window_bytes: 64 << 20,
             lag_target: Duration::from_millis(80),
+            max_replay: Duration::from_secs(1),
             progress_interval: Duration::from_millis(1),
             claim_retry: Duration::from_millis(100),
             max_claim_retry: Duration::from_secs(1),
@@ -110,15 +115,24 @@ pub enum ClaimResult {
     Lost,
     /// Another replica holds the generation, and it is the one that held the previous generation.
     LostToPrimary,
+    /// Another replica holds the generation, and it is this replica's [`crate::Successor`].
+    LostToSuccessor,
     /// The outcome is unknown; retry the claim.
     Unreachable,
 }
 
 impl ClaimResult {
     /// Returns the result of a claim that named `predecessor` as the previous holder, and that `holder` has won.
+    /// `successor` is the holder that has last offered to count this replica as its backup.
     #[must_use]
-    pub fn lost_to(holder: &str, predecessor: Option<&str>) -> Self {
-        if predecessor == Some(holder) { Self::LostToPrimary } else { Self::Lost }
+    pub fn lost_to(holder: &str, predecessor: Option<&str>, successor: Option<&str>) -> Self {
+        if predecessor == Some(holder) {
+            Self::LostToPrimary
+        } else if successor == Some(holder) {
+            Self::LostToSuccessor
+        } else {
+            Self::Lost
+        }
     }
 }
 
@@ -197,7 +211,7 @@ pub enum JoinFailure {
     Ended,
     /// The workload has moved to another host.
     NoLongerPrimary,
-    /// The workload has the maximum number of backups, and the new one replaces none of them.
+    /// The workload has the maximum number of backups.
     TooManyBackups,
 }
 

@@ -247,7 +247,7 @@ impl Simulation {
                     match command {
                         BackupCommand::Claim(generation) => claims.push(generation),
                         BackupCommand::Halt(_) => next_state = Some(Replica::Stopped),
-                        BackupCommand::Joined(_) | BackupCommand::Retained(_) => {}
+                        BackupCommand::Joined(_) | BackupCommand::Retained(_) | BackupCommand::Follow { .. } => {}
                         BackupCommand::TakeOver { generation, next_lsn } => {
                             let primary = Primary::new_unprotected(Default::default(), generation, now, next_lsn);
                             next_state = Some(Replica::Active(Box::new(primary)));

@@ -82,7 +82,7 @@ fn join(scenario: Scenario) -> Outcome {
         primary.handle_tick(now);
         primary.set_copy_time_left(scenario.has_estimate.then(|| Duration::from_millis(copy_ms.saturating_sub(ms))));
         if ms == ready_ms {
-            primary.handle_joining_backup_ready(now, BACKUP, None);
+            primary.handle_joining_backup_ready(now, BACKUP);
         } else if ms > ready_ms {
             primary.handle_message(now, BACKUP, link.carry(scenario.link_mib_per_s * MIB * TICK_MS / 1000));
         }

@@ -82,7 +82,7 @@ fn outputs_do_not_wait_for_joining_backup() {
         );
         p.handle_tick(at(ms * 1000));
     }
-    p.handle_joining_backup_ready(at(9_001), NEW_BACKUP, None);
+    p.handle_joining_backup_ready(at(9_001), NEW_BACKUP);
     let (released, sent) = iterate(&mut p, at(9_001), 10_000, Some(99));
     assert_eq!(released, [console_output(99)]);
     assert!(matches!(&sent[..], [Message::Records { records, .. }, ..] if records[0].lsn == Lsn(8)), "{sent:?}");
@@ -93,7 +93,7 @@ fn joining_backup_receives_full_log_then_joins() {
     let mut p = primary_after_snapshot();
     let mut b = joining_backup();
     iterate(&mut p, at(1), 200, Some(1));
-    p.handle_joining_backup_ready(at(2), NEW_BACKUP, None);
+    p.handle_joining_backup_ready(at(2), NEW_BACKUP);
     let mut joined = false;
     for ms in 2..100 {
         let (_, sent) = iterate(&mut p, at(ms), 200 + ms, Some(2));
@@ -117,7 +117,7 @@ fn has_joined() -> (Primary, Vec<Message>) {
     let mut p = primary_after_snapshot();
     // Give the backup a record to catch up on.
     iterate(&mut p, at(1), 150, Some(1));
-    p.handle_joining_backup_ready(at(1), NEW_BACKUP, None);
+    p.handle_joining_backup_ready(at(1), NEW_BACKUP);
     let (released, mut sent) = iterate(&mut p, at(1), 190, Some(1));
     assert_eq!((released, p.status().role), (vec![console_output(1)], Role::Unprotected));
     let newest = p.status().lsn.0;
@@ -236,7 +236,7 @@ fn failed_join_needs_no_claim_and_can_be_retried() {
     ];
     for (failure, fault) in faults {
         let mut p = primary_after_snapshot();
-        p.handle_joining_backup_ready(at(1), NEW_BACKUP, None);
+        p.handle_joining_backup_ready(at(1), NEW_BACKUP);
         fault(&mut p);
         assert_eq!(drain(|| p.poll_command()), [PrimaryCommand::JoinFailed(failure)]);
         assert_eq!(
@@ -300,7 +300,7 @@ fn lease_starts_at_join() {
 fn simulate_lagging_join(lag_ms: impl Fn(u64) -> u64, max_ms: u64) -> (u64, u16, Vec<PrimaryCommand>) {
     let mut p = primary_after_snapshot();
     p.append_record(Icount(150), RecordBody::Progress);
-    p.handle_joining_backup_ready(at(1), NEW_BACKUP, None);
+    p.handle_joining_backup_ready(at(1), NEW_BACKUP);
     let mut min_share = 1000;
     let mut commands = Vec::new();
     for ms in 1..max_ms {
@@ -414,7 +414,7 @@ impl ReplacementFixture {
             Some(Lsn(1)),
             "the join begins although an output still waits for its acknowledgement"
         );
-        primary.handle_joining_backup_ready(at(0), NEW_BACKUP, Some(OLD_BACKUP));
+        primary.handle_joining_backup_ready(at(0), NEW_BACKUP);
         let new = Backup::new_joining(ProtocolConfig::default(), GENERATION_1, at(0), PRIMARY, Lsn(1));
         Self { primary, new_backup: new }
     }
@@ -456,32 +456,12 @@ fn old_backup_stays_until_replacement_catches_up() {
     fixture.ack_from_old_backup(5, fixture.primary.status().lsn.0);
     let (released, [old, _]) = fixture.iterate(5);
     assert_eq!(released.len(), 5, "the old backup's acknowledgement suffices");
-    assert!(!contains_dismissal(&old), "the old backup is not dismissed in the same iteration");
-    assert!(
-        !contains_dismissal(&fixture.iterate(6).1[0]) && fixture.primary.is_replacement_ready(),
-        "the old backup stays until the caller replaces it"
-    );
-    fixture.primary.replace_backup(at(6));
-    assert!(contains_dismissal(&fixture.iterate(6).1[0]), "the old backup is dismissed once the new one is ready");
-    assert_eq!(
-        drain(|| fixture.primary.poll_command()),
-        [PrimaryCommand::BackupLost, PrimaryCommand::Claim(GENERATION_2)]
-    );
-    let (released, [old, new]) = fixture.iterate(7);
-    assert!(released.is_empty() && old.is_empty() && new.is_empty(), "nothing is sent or released during the claim");
-    fixture.primary.handle_claim_result(at(8), GENERATION_2, ClaimResult::Won);
-    assert_eq!(fixture.primary.status().role, Role::Unprotected);
-    for ms in 8..10 {
-        fixture.iterate(ms);
-    }
-    assert_eq!((fixture.primary.status().role, fixture.primary.status().generation), (Role::Primary, GENERATION_2));
-    assert_eq!(
-        drain(|| fixture.new_backup.poll_command()),
-        [BackupCommand::Joined(GENERATION_2)],
-        "the backup joins in the primary's new generation"
-    );
-    fixture.new_backup.handle_link_lost(at(10), PRIMARY);
-    assert_eq!(drain(|| fixture.new_backup.poll_command()), [BackupCommand::Claim(Generation(3))]);
+    assert!(!contains_dismissal(&old), "the old backup stays until the caller dismisses it");
+    fixture.iterate(6);
+    fixture.iterate(7);
+    assert_eq!(drain(|| fixture.primary.poll_command()), [PrimaryCommand::Joined(NEW_BACKUP)]);
+    assert_eq!(fixture.primary.backups().collect::<Vec<_>>(), [OLD_BACKUP, NEW_BACKUP]);
+    assert_eq!(drain(|| fixture.new_backup.poll_command()), [BackupCommand::Joined(GENERATION_1)]);
 }
 
 #[test]

@@ -29,7 +29,7 @@ impl Replicas {
         let primary = Primary::new_unprotected(ProtocolConfig::default(), Generation(1), HostTime(0), Lsn(1));
         let mut replicas = Self { primary, backups: Vec::new(), in_flight: Default::default(), now: HostTime(0) };
         for id in [A, B].into_iter().take(count) {
-            replicas.join(id, None);
+            replicas.join(id);
             replicas.exchange(&[A, B][..=usize::from(id.0)]);
             replicas.backup(id).poll_command().expect("the backup has joined");
         }
@@ -41,10 +41,10 @@ impl Replicas {
         &mut self.backups[usize::from(id.0)]
     }
 
-    fn join(&mut self, id: PeerId, replaces: Option<PeerId>) {
+    fn join(&mut self, id: PeerId) {
         let lsn = self.primary.begin_join(self.now).expect("a backup can join");
         self.backups.push(Backup::new_joining(ProtocolConfig::default(), Generation(1), self.now, PRIMARY, lsn));
-        self.primary.handle_joining_backup_ready(self.now, id, replaces);
+        self.primary.handle_joining_backup_ready(self.now, id);
         self.flush();
     }
 
@@ -138,7 +138,7 @@ fn second_join_releases_no_held_output() {
     let lsn = replicas.primary.begin_join(replicas.now).expect("a backup can join");
     replicas.produce_output();
     replicas.backups.push(Backup::new_joining(ProtocolConfig::default(), Generation(1), replicas.now, PRIMARY, lsn));
-    replicas.primary.handle_joining_backup_ready(replicas.now, B, None);
+    replicas.primary.handle_joining_backup_ready(replicas.now, B);
     for _ in 0..3 {
         replicas.flush();
         replicas.pass_time(10, &[B]);
@@ -149,19 +149,26 @@ fn second_join_releases_no_held_output() {
 }
 
 #[test]
-fn third_backup_joins_only_as_replacement() {
-    let mut replicas = Replicas::with_backups(2);
-    replicas.join(C, None);
-    assert_eq!(replicas.commands(), [PrimaryCommand::JoinFailed(JoinFailure::TooManyBackups)]);
+fn third_backup_joins_before_the_one_that_it_replaces_leaves() {
     let mut replicas = Replicas::with_backups(2);
     replicas.pass_time(10, &[A, B]);
-    replicas.join(C, Some(A));
-    replicas.primary.replace_backup(replicas.now);
+    replicas.join(C);
+    replicas.exchange(&[A, B, C]);
+    assert_eq!(replicas.primary.backups().collect::<Vec<_>>(), [A, B, C]);
+    replicas.primary.dismiss_backup(replicas.now, A);
     replicas.exchange(&[A, B, C]);
     assert_eq!(replicas.backup_commands(A), [BackupCommand::Halt(HaltReason::Dismissed)]);
     replicas.win(2);
-    replicas.flush();
     assert_eq!(replicas.primary.backups().collect::<Vec<_>>(), [B, C]);
+}
+
+#[test]
+fn fourth_backup_is_refused() {
+    let mut replicas = Replicas::with_backups(2);
+    replicas.join(C);
+    replicas.commands();
+    replicas.join(PeerId(3));
+    assert_eq!(replicas.commands(), [PrimaryCommand::JoinFailed(JoinFailure::TooManyBackups)]);
 }
 
 #[test]
@@ -173,7 +180,7 @@ fn join_abandons_checkpoint_in_flight() {
     replicas.flush();
     replicas.pass_time(10, &[A]);
     assert!(replicas.primary.is_checkpointing());
-    replicas.join(B, None);
+    replicas.join(B);
     assert_eq!(replicas.commands(), [PrimaryCommand::Joined(B)]);
     assert!(!replicas.primary.is_checkpointing(), "checkpoints resume when the strategy is logged again");
 }

@@ -15,9 +15,8 @@
 use crate::checkpoints::CheckpointBuilder;
 use crate::digests::DigestSchedule;
 use crate::disks::{DiskMode, DiskModes};
-use crate::exchange::Rejoin;
 use crate::handover::HandoverState;
-use crate::host_io::{DiskCompletion, DiskFault, Event, HostIo, ReplicaEvent};
+use crate::host_io::{DiskCompletion, Event, HostIo, ReplicaEvent};
 use crate::inbox::Inbox;
 use crate::joining::is_between_steps;
 use crate::pacer::{Pacer, Pacing};
@@ -27,7 +26,7 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::time::Duration;
 use pollux_machine::{Preempt, Replayable, StopReason};
-use pollux_protocol::{GoodbyeReason, HaltReason, HostTime, Message, Primary, PrimaryCommand, RunMode, Strategy};
+use pollux_protocol::{GoodbyeReason, HostTime, Message, PeerId, Primary, PrimaryCommand, RunMode, Strategy};
 use pollux_types::{
     DiskAction, DiskStatus, Generation, Icount, Output, RecordBody, RequestId, SlotId, VirtTime, WALL_CLOCK_PERIOD_NS,
 };
@@ -71,8 +70,10 @@ pub struct Active<M> {
     /// Number of guest reboots already reported to the host.
     reboot_count: u64,
     pub(crate) handover: HandoverState,
-    /// `Some` after a handover in which the replicas exchange their roles.
-    pub(crate) rejoin: Option<Rejoin>,
+    /// The message by which the successor has shown that it has won. The backup that this replica becomes handles it.
+    pub(crate) successor_message: Option<(PeerId, Message)>,
+    /// Whether the guest's addresses must be announced as soon as this replica has a lease.
+    pub(crate) is_announcement_due: bool,
     /// `Some` while the machine waits for an interrupt.
     idle_wait: Option<IdleWait>,
     /// Whether the machine has run in this iteration.
@@ -132,7 +133,8 @@ impl<M: Replayable> Active<M> {
             inbox: Inbox::new(unlogged_completions, logged_strategy),
             shutdown: ShutdownState::default(),
             handover: HandoverState::default(),
-            rejoin: None,
+            successor_message: None,
+            is_announcement_due: false,
             is_releasing_backup: false,
             idle_wait: None,
             has_run: false,
@@ -176,14 +178,14 @@ impl<M: Replayable> Active<M> {
         // Tick first, so that a suspended process detects the pause before it handles queued messages.
         self.protocol.handle_tick(now);
         self.poll_events(io, now);
+        if self.protocol.new_primary().is_some() {
+            return Err(NextStep::Continue);
+        }
         if self.is_flush_delayed && now >= self.next_flush_at {
             self.flush_log(now);
         }
         if let Some(outcome) = self.process_protocol_effects(io) {
             return Err(NextStep::Finished(outcome));
-        }
-        if self.awaits_rejoin() {
-            return Err(NextStep::Continue);
         }
         if self.shutdown.has_exited() {
             return Err(self.step_shutdown(io, now));
@@ -191,6 +193,7 @@ impl<M: Replayable> Active<M> {
         self.advance_checkpoint(io, now, false);
         self.limit_tracking();
         self.throttle_disks(now);
+        self.request_checkpoint_for_disks();
         if self.continue_capture(io) {
             return Err(NextStep::Continue);
         }
@@ -329,10 +332,11 @@ impl<M: Replayable> Active<M> {
     pub(crate) fn poll_events(&mut self, io: &mut impl HostIo, now: HostTime) {
         for _ in 0..MAX_EVENTS_PER_STEP {
             let Some(event) = io.poll_event() else { break };
-            if let Some(rejoin) = &mut self.rejoin {
-                rejoin.observe(&event);
-            }
             self.handle_event(io, now, event);
+            // The further events are for the backup that this replica becomes.
+            if self.protocol.new_primary().is_some() {
+                break;
+            }
         }
     }
 
@@ -343,16 +347,19 @@ impl<M: Replayable> Active<M> {
             Event::DiskDone(completion) => {
                 self.handover.handle_completion(&completion);
                 if completion.status != DiskStatus::Ok {
-                    self.handle_disk_failure(now, completion.slot);
+                    self.handle_disk_failure(completion.slot);
                 }
                 self.inbox.push_completion(completion);
             }
-            Event::DiskFault { slot, fault: DiskFault::Hung } => self.handle_disk_failure(now, slot),
+            Event::DiskFault { slot, .. } => self.handle_disk_failure(slot),
             Event::Console { console, bytes } => self.inbox.push_console_input(console, bytes),
             Event::Entropy { slot, request, bytes } => self.inbox.push_entropy(slot, request, bytes),
             Event::Message(from, message) => {
                 if matches!(message, Message::Goodbye { reason: GoodbyeReason::Diverged, .. }) {
                     io.report_event(ReplicaEvent::BackupDiverged);
+                }
+                if self.protocol.confirms_takeover(from, &message) {
+                    self.successor_message = Some((from, message.clone()));
                 }
                 self.protocol.handle_message(now, from, message);
             }
@@ -360,7 +367,8 @@ impl<M: Replayable> Active<M> {
             Event::LinkLost(from) => self.protocol.handle_link_lost(now, from),
             Event::ClaimResult(generation, result) => self.protocol.handle_claim_result(now, generation, result),
             Event::Stop => self.shutdown.request_stop(),
-            Event::HandOver(cause) => self.handover.request(now, cause),
+            Event::HandOver(cause) => self.handover.request(cause),
+            Event::TakeoverPrepared { is_ready, link } => self.handover.handle_prepared(now, is_ready, link),
             Event::Network { reachable } => self.protocol.handle_network(now, reachable),
             Event::Control { bytes } => self.inbox.push_control_event(bytes),
             Event::LinkUp { slot } => self.inbox.push_link_up(slot),
@@ -379,11 +387,7 @@ impl<M: Replayable> Active<M> {
                 self.is_releasing_backup |= self.protocol.backups().any(|backup| backup == id);
                 self.protocol.dismiss_backup(now, id);
             }
-            Event::ReplaceBackup => {
-                self.is_releasing_backup |= self.protocol.is_replacement_ready();
-                self.protocol.replace_backup(now);
-            }
-            Event::Leave => self.handover.cannot_rejoin = true,
+            Event::Leave => self.handover.must_exit = true,
             Event::Wakeup => {}
             Event::ChecksumDisk(range) => self.inbox.push_checksum_request(range),
             // The host has refused this with an explanation.
@@ -396,6 +400,11 @@ impl<M: Replayable> Active<M> {
     /// replica has finished.
     pub(crate) fn process_protocol_effects(&mut self, io: &mut impl HostIo) -> Option<Outcome> {
         let mut outcome = None;
+        if self.is_announcement_due && io.now() < self.protocol.lease_expiry() {
+            self.is_announcement_due = false;
+            io.set_lease(self.protocol.lease_expiry());
+            io.announce_addresses();
+        }
         while let Some(output) = self.protocol.poll_release(io.now()) {
             match output {
                 Output::Disk(request) => {
@@ -447,7 +456,7 @@ impl<M: Replayable> Active<M> {
                     self.continue_after_claim(io, generation);
                     io.report_event(ReplicaEvent::KeptBackups(generation));
                 }
-                PrimaryCommand::Halt(HaltReason::HandedOver(_)) if self.rejoin.is_some() => {}
+                PrimaryCommand::ExpectSuccessor(successor) => io.expect_successor(&successor),
                 PrimaryCommand::Halt(reason) => return Some(Outcome::Halted(HaltCause::Protocol(reason))),
             }
         }
@@ -462,7 +471,6 @@ impl<M: Replayable> Active<M> {
     fn continue_after_claim(&mut self, io: &mut impl HostIo, generation: Generation) {
         assert!(generation <= self.protocol.status().generation, "fences open only in a generation that was won");
         self.handover.handle_claim_won();
-        self.rejoin = None;
         io.set_backups(&self.protocol.backups().collect::<Vec<_>>());
         io.open_fences(generation);
     }

@@ -61,6 +61,11 @@ impl CheckpointInstall {
         }
     }
 
+    /// Returns whether a request of the checkpoint has no result yet.
+    pub(crate) fn has_requests_in_flight(&self) -> bool {
+        self.requests.back().is_some_and(|(_, status)| status.is_none())
+    }
+
     /// Returns when the next retry is due.
     pub(crate) fn retry_at(&self) -> Option<HostTime> {
         self.retry.map(|(_, at)| at)

@@ -1,152 +1,185 @@
-//! The exchange of roles in a switchover. The old primary already has the state from which its successor continues, so
-//! it *rejoins* as the backup without a copy.
+//! The exchange of roles in the replication loop: what the primary does before it, and how a primary becomes a backup.
+//! [`pollux_protocol::exchange`] has the messages and their rules.
 //!
 //! ```text
-//!  old primary                                      successor
-//!    stops at a step boundary
-//!    RejoinRequest, Handover ─────────────────────►  wins the claim, replays the log
-//!                            ◄─────── RejoinOffer ─  begins a join before it executes anything
-//!    loses its claim
-//!    continues as a joining backup ◄──── Records ──
+//!  Preparing ── the successor's host ──► Approaching ── step boundary ──► Paused ── the backups have ──► exchange
+//!               could take over          (the guest runs)                           executed everything
 //! ```
 //!
-//! Invariants: the successor's log continues exactly after the record at which the old primary has stopped. The old
-//! primary is a joining backup like any other, so no output waits for it, and it cannot claim until it has caught up. If
-//! any condition fails, it halts as after any handover.
+//! Invariant: nothing is given up before the last arrow. If a stage fails or times out, the primary continues with all its
+//! backups. After that arrow the successor has nothing left to replay, so only its claim separates it from serving.
 
+use crate::NextStep;
 use crate::active::Active;
-use crate::host_io::{Event, HandoverCause, HostIo};
+use crate::host_io::{Event, HandoverCause, HostIo, ReplicaEvent};
+use crate::joining::is_between_steps;
 use crate::standby::Standby;
-use crate::{HaltCause, NextStep, Outcome};
-use alloc::vec::Vec;
+use core::time::Duration;
 use pollux_machine::Replayable;
-use pollux_protocol::{Backup, GoodbyeReason, HaltReason, HostTime, Message, PeerId, Role, Strategy};
-use pollux_types::{CheckpointConfig, DiskStatus, Generation, Lsn, PrimaryIdentity};
+use pollux_protocol::{Backup, HostTime, LinkedBackup, PeerId};
+use pollux_types::{LinkToken, Lsn, Output, RecordBody};
 
-/// The old primary's state from its `Handover` until it is a backup.
-#[derive(Debug)]
-pub(crate) struct Rejoin {
+/// How long the successor's host may take for its checks, and the guest to reach a step boundary. It runs meanwhile.
+const RUNNING_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the guest runs in the hope of a small last checkpoint.
+const SMALL_CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(500);
+/// A checkpoint that covers at most this much execution time counts as small.
+pub(crate) const SMALL_CHECKPOINT: Duration = Duration::from_millis(5);
+
+/// An exchange that the primary prepares.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ExchangeAttempt {
     successor: PeerId,
-    /// The successor's generation.
-    generation: Generation,
-    /// The last record that both replicas have.
-    last: Lsn,
-    deadline: HostTime,
-    /// From the successor's offer.
-    primary: Option<PrimaryIdentity>,
-    /// The successor's messages since then. Its send window bounds them.
-    early_messages: Vec<Message>,
-    is_cancelled: bool,
+    stage: Stage,
+    stage_began_at: HostTime,
 }
 
-/// A backup of `remus` cannot catch up by the log, and a cold one is meant to hold no memory.
-fn allows_exchange(strategy: Strategy) -> bool {
-    !strategy.is_speculative() && !matches!(strategy, Strategy::Checkpoint(CheckpointConfig { cold: true, .. }))
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    /// Waits for [`Event::TakeoverPrepared`].
+    Preparing {
+        other: Option<PeerId>,
+    },
+    /// The successor's host has reported that it could not take over.
+    Refused,
+    Approaching {
+        other: Option<LinkedBackup>,
+    },
+    /// The guest has stopped after the record `lsn`.
+    Paused {
+        other: Option<LinkedBackup>,
+        lsn: Lsn,
+    },
 }
 
-impl Rejoin {
-    /// Notes what `event` means for the rejoin. The primary's loop handles it too.
-    pub(crate) fn observe(&mut self, event: &Event) {
-        match event {
-            Event::Message(from, message) if *from == self.successor && message.generation() >= self.generation => {
-                match message {
-                    Message::RejoinOffer { generation, primary } if *generation == self.generation => {
-                        self.primary = Some(primary.clone());
-                    }
-                    Message::Goodbye { .. } => self.is_cancelled = true,
-                    _ => self.early_messages.push(message.clone()),
-                }
-            }
-            Event::LinkLost(from) if *from == self.successor => self.is_cancelled = true,
-            Event::DiskDone(completion) if completion.status != DiskStatus::Ok => self.is_cancelled = true,
-            Event::Stop
-            | Event::Leave
-            | Event::DiskFault { .. }
-            | Event::HandOver(HandoverCause::Terminate | HandoverCause::Stalled) => self.is_cancelled = true,
-            _ => {}
-        }
+/// What an iteration has achieved for an [`ExchangeAttempt`].
+pub(crate) enum ExchangeProgress {
+    /// The guest may run in this iteration.
+    Running,
+    /// The guest must not run.
+    Stopped(NextStep),
+    /// The successor could not take over.
+    Refused,
+    /// The replicas have not reached the same state in time.
+    TimedOut,
+}
+
+impl ExchangeAttempt {
+    /// Handles the result of [`HostIo::prepare_takeover`].
+    pub(crate) fn handle_prepared(&mut self, now: HostTime, is_ready: bool, link: Option<LinkToken>) {
+        let Stage::Preparing { other } = self.stage else { return };
+        let other = other.zip(link).map(|(id, link)| LinkedBackup { id, link });
+        self.stage = if is_ready { Stage::Approaching { other } } else { Stage::Refused };
+        self.stage_began_at = now;
+    }
+
+    pub(crate) fn successor(&self) -> PeerId {
+        self.successor
     }
 }
 
 impl<M: Replayable> Active<M> {
-    /// Returns whether this replica could continue as a backup, once it is at a step boundary.
-    pub(crate) fn can_exchange(&self) -> bool {
-        allows_exchange(self.protocol.strategy()) && !self.handover.cannot_rejoin && !self.shutdown.is_stop_requested()
+    /// Asks the host of `successor` to show that it could take over.
+    pub(crate) fn begin_exchange(&mut self, io: &mut impl HostIo, now: HostTime, successor: PeerId) -> ExchangeAttempt {
+        let other = self.protocol.backups().filter(|backup| *backup != successor).last();
+        io.prepare_takeover(successor, other);
+        ExchangeAttempt { successor, stage: Stage::Preparing { other }, stage_began_at: now }
     }
 
-    /// Asks `successor` to take this replica as its backup. Call this before the `Handover` is sent.
-    pub(crate) fn request_rejoin(&mut self, io: &mut impl HostIo, now: HostTime, successor: PeerId) {
-        let status = self.protocol.status();
-        assert_eq!(status.role, Role::HandingOver, "the log has ended");
-        io.send_message(successor, Message::RejoinRequest { generation: status.generation, last: status.lsn });
-        self.rejoin = Some(Rejoin {
-            successor,
-            generation: status.generation.next(),
-            last: status.lsn,
-            deadline: now.after(self.config.protocol.stall_timeout),
-            primary: None,
-            early_messages: Vec::new(),
-            is_cancelled: false,
-        });
-    }
-
-    /// Returns whether this replica has lost its claim, and waits to become a backup.
-    pub(crate) fn awaits_rejoin(&self) -> bool {
-        self.rejoin.is_some() && self.protocol.status().role == Role::Halted
-    }
-
-    /// Waits for the offer, and then makes the host follow the successor. Returns `None` once the
-    /// caller must call [`Active::into_standby`].
-    pub(crate) fn step_rejoin(&mut self, io: &mut impl HostIo) -> Option<NextStep> {
-        let now = io.now();
-        self.poll_events(io, now);
-        let rejoin = self.rejoin.as_ref().expect("the replica waits for its rejoin");
-        let is_possible = !rejoin.is_cancelled && now < rejoin.deadline;
-        if is_possible {
-            let Some(primary) = &rejoin.primary else {
-                return Some(NextStep::WaitUntil(rejoin.deadline));
-            };
-            let is_following = io.follow_successor(rejoin.successor, rejoin.generation, primary);
-            if is_following {
-                return None;
+    pub(crate) fn advance_exchange(
+        &mut self,
+        io: &mut impl HostIo,
+        now: HostTime,
+        attempt: &mut ExchangeAttempt,
+        cause: HandoverCause,
+    ) -> ExchangeProgress {
+        let elapsed = now.since(attempt.stage_began_at);
+        match attempt.stage {
+            Stage::Preparing { .. } if elapsed < RUNNING_TIMEOUT => ExchangeProgress::Running,
+            Stage::Preparing { .. } | Stage::Refused => ExchangeProgress::Refused,
+            Stage::Approaching { .. } if elapsed >= RUNNING_TIMEOUT => ExchangeProgress::TimedOut,
+            Stage::Approaching { other } => {
+                if !self.can_pause_for_exchange(io, now, elapsed) {
+                    return ExchangeProgress::Running;
+                }
+                self.suspend(io);
+                let lsn = self.protocol.append_record(self.machine.icount(), RecordBody::Progress).lsn;
+                attempt.stage = Stage::Paused { other, lsn };
+                attempt.stage_began_at = now;
+                self.advance_exchange(io, now, attempt, cause)
+            }
+            Stage::Paused { other, lsn } => {
+                let deadline = attempt.stage_began_at.after(self.max_exchange_pause());
+                if self.are_backups_level(io, now, lsn) && !self.handover.has_shared_requests() {
+                    let icount = self.machine.icount();
+                    if self.protocol.exchange_roles(now, icount, self.machine.time(), attempt.successor, other) {
+                        // Block queued I/O before the message is sent, because the backup may take over soon after it.
+                        io.hold_fences();
+                        io.report_event(ReplicaEvent::HandingOver(cause));
+                    }
+                } else if now >= deadline {
+                    return ExchangeProgress::TimedOut;
+                }
+                ExchangeProgress::Stopped(self.finish_step(io, now, Some(deadline)))
             }
         }
-        let reason = HaltReason::HandedOver(rejoin.generation);
-        self.rejoin = None;
-        Some(NextStep::Finished(Outcome::Halted(HaltCause::Protocol(reason))))
     }
 
-    /// Turns this replica into a joining backup. Its held outputs and its pending inputs are dropped, as in a failover.
+    /// Returns whether the guest should stop now. If not, brings that moment closer.
+    fn can_pause_for_exchange(&mut self, io: &mut impl HostIo, now: HostTime, elapsed: Duration) -> bool {
+        // A backup learns the strategy only from the log, and would continue with another one.
+        if self.inbox.strategy == Some(self.protocol.strategy()) && !self.is_paused {
+            return false;
+        }
+        if !self.protocol.is_checkpointed_within(SMALL_CHECKPOINT) && elapsed < SMALL_CHECKPOINT_TIMEOUT {
+            self.advance_checkpoint(io, now, true);
+            return false;
+        }
+        // The successor stops at the last step, and could not follow a thread that has computed beyond it.
+        if is_between_steps(&self.machine) {
+            self.wants_step_boundary = true;
+            self.force_step_boundary = true;
+            return false;
+        }
+        true
+    }
+
+    /// A last checkpoint takes as long as the guest would wait for any other.
+    fn max_exchange_pause(&self) -> Duration {
+        let config = &self.config.protocol;
+        if self.protocol.is_checkpointing() { config.stall_timeout } else { config.max_replay }
+    }
+
+    /// Returns whether all backups have the state of the stopped guest, whose log reaches `lsn`. If not, sends it.
+    fn are_backups_level(&mut self, io: &mut impl HostIo, now: HostTime, lsn: Lsn) -> bool {
+        self.protocol.flush(now, self.machine.icount(), self.machine.time());
+        let is_level = self.protocol.have_backups_executed(lsn) && !self.protocol.has_speculative_changes();
+        if is_level && !self.protocol.has_checkpoint_in_flight() {
+            return true;
+        }
+        self.advance_checkpoint(io, now, !is_level);
+        false
+    }
+
+    /// Makes this host follow the successor that has won. Returns false if it cannot, and the replica must halt.
+    pub(crate) fn follow_successor(&mut self, io: &mut impl HostIo) -> bool {
+        let successor = self.protocol.new_primary().expect("the successor has won");
+        io.follow_successor(self.protocol.status().generation.next(), successor)
+    }
+
+    /// Turns this replica into a backup of its successor. Its pending inputs are dropped, as in a failover.
     pub(crate) fn into_standby(mut self, io: &mut impl HostIo) -> Standby<M> {
-        let Rejoin { successor, generation, last, early_messages, .. } = self.rejoin.take().expect("a rejoin is due");
         self.stop_checkpointing();
         let now = io.now();
-        let protocol = Backup::new_joining(self.config.protocol.clone(), generation, now, successor, last);
+        let protocol = Backup::from_primary(&self.protocol, self.config.protocol.clone(), now);
         let mut standby = Standby::new(self.machine, protocol, self.config);
         standby.adopt_requests(self.inbox.take_completions());
-        for message in early_messages {
-            standby.handle_event(io, now, Event::Message(successor, message));
+        // A takeover issues the requests to shared disks again.
+        let outputs = self.protocol.take_held_outputs().into_iter().filter(|output| !matches!(output, Output::Disk(_)));
+        standby.adopt_outputs(outputs);
+        if let Some((from, message)) = self.successor_message {
+            standby.handle_event(io, now, Event::Message(from, message));
         }
         standby
-    }
-
-    /// Responds to the request of the old primary, whose log has ended at `last`. Call this at the end of a takeover, before
-    /// any input is logged.
-    pub(crate) fn handle_rejoin_request(&mut self, io: &mut impl HostIo, predecessor: PeerId, last: Lsn) {
-        let status = self.protocol.status();
-        let generation = status.generation;
-        if status.lsn == last && allows_exchange(self.protocol.strategy()) && !self.shutdown.has_exited() {
-            // The old primary cannot produce the repeated outputs again, so they leave first.
-            let now = io.now();
-            self.protocol.flush(now, self.machine.icount(), self.machine.time());
-            let outcome = self.process_protocol_effects(io);
-            assert_eq!(outcome, None, "a new primary that has not exited has no reason to finish");
-            let has_begun = self.protocol.begin_rejoin(now, predecessor);
-            if has_begun {
-                let primary = io.begin_rejoin(predecessor);
-                return io.send_message(predecessor, Message::RejoinOffer { generation, primary });
-            }
-        }
-        io.send_message(predecessor, Message::Goodbye { generation, reason: GoodbyeReason::Leaving });
     }
 }

@@ -1,4 +1,7 @@
-//! Planned handover on the primary: when it may start, and what happens if the backup does not take over.
+//! Handover on the primary: when it may start, and what happens if the backup does not take over.
+//!
+//! A primary that could be a backup exchanges the roles (`exchange`). One that must exit, or whose disk or machine has
+//! failed, hands over at once and halts.
 //!
 //! Invariant: no request to a *shared* disk is in flight at the handover, because it could reach the image after the
 //! new primary's requests. The machine pauses until the last such request has completed. Requests to replicated disks
@@ -8,20 +11,20 @@
 
 use crate::NextStep;
 use crate::active::Active;
+use crate::exchange::{ExchangeAttempt, ExchangeProgress, SMALL_CHECKPOINT};
 use crate::host_io::{DiskCompletion, HandoverCause, HostIo, ReplicaEvent};
 use crate::joining::is_between_steps;
 use alloc::collections::BTreeSet;
 use core::time::Duration;
 use pollux_machine::Replayable;
-use pollux_protocol::{HostTime, Role};
-use pollux_types::{RequestId, SlotId};
+use pollux_protocol::{HostTime, PeerId, Role};
+use pollux_types::{LinkToken, RequestId, SlotId};
 
 /// Host time to wait for requests to shared disks before the handover is abandoned.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Host time to wait for a step boundary, after which the replicas do not exchange their roles. The workload runs meanwhile.
-const BOUNDARY_TIMEOUT: Duration = Duration::from_secs(3);
-/// A checkpoint that covers at most this much execution time counts as small.
-const SMALL_CHECKPOINT: Duration = Duration::from_millis(5);
+/// An exchange that has failed may have paused the guest. The next one begins only after this multiple of
+/// [`pollux_protocol::ProtocolConfig::max_replay`].
+const RETRY_FACTOR: u32 = 4;
 
 /// A pending handover request and the conditions that block it.
 #[derive(Debug, Default)]
@@ -31,17 +34,28 @@ pub(crate) struct HandoverState {
     shared_in_flight: BTreeSet<(SlotId, RequestId)>,
     /// Whether a handover to the current backup has failed. If so, there is no automatic retry.
     has_failed: bool,
-    /// Whether the workload is paused until the backup has the final checkpoint.
-    is_paused: bool,
+    /// No exchange begins before this time.
+    next_exchange_at: HostTime,
     /// This replica must not become a backup: its host shuts down, or a disk has failed and may differ from the backup's.
-    pub(crate) cannot_rejoin: bool,
+    pub(crate) must_exit: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct HandoverRequest {
     cause: HandoverCause,
-    deadline: HostTime,
-    boundary_deadline: HostTime,
+    method: Method,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Method {
+    Undecided,
+    Exchange(ExchangeAttempt),
+    /// This replica halts afterwards.
+    Exit {
+        deadline: HostTime,
+        /// Whether the workload is paused until the backup has the final checkpoint.
+        is_paused: bool,
+    },
 }
 
 impl HandoverState {
@@ -50,22 +64,33 @@ impl HandoverState {
     }
 
     /// Requests a handover. `Terminate` overrides the cause of a pending request, because the process must
-    /// exit in any case. Any other cause overrides an exchange of roles.
-    pub(crate) fn request(&mut self, now: HostTime, cause: HandoverCause) {
-        let deadline = now.after(DRAIN_TIMEOUT);
+    /// exit in any case. Any other cause after which this replica halts overrides an exchange of roles.
+    pub(crate) fn request(&mut self, cause: HandoverCause) {
         match &mut self.pending {
             Some(pending) if cause == HandoverCause::Terminate => pending.cause = cause,
-            Some(pending) if matches!(pending.cause, HandoverCause::Exchange(_)) => pending.cause = cause,
+            Some(pending) if pending.cause.allows_exchange() && !cause.allows_exchange() => pending.cause = cause,
             Some(_) => {}
-            None => {
-                self.pending = Some(HandoverRequest { cause, deadline, boundary_deadline: now.after(BOUNDARY_TIMEOUT) })
-            }
+            None => self.pending = Some(HandoverRequest { cause, method: Method::Undecided }),
         }
     }
 
-    /// Re-enables automatic handover, because the backups have changed.
+    /// Handles [`crate::Event::TakeoverPrepared`].
+    pub(crate) fn handle_prepared(&mut self, now: HostTime, is_ready: bool, link: Option<LinkToken>) {
+        if let Some(HandoverRequest { method: Method::Exchange(attempt), .. }) = &mut self.pending {
+            attempt.handle_prepared(now, is_ready, link);
+        }
+    }
+
+    /// Re-enables automatic handover, because the backups have changed. An exchange that has not begun starts over.
     pub(crate) fn handle_claim_won(&mut self) {
         self.has_failed = false;
+        if let Some(pending @ HandoverRequest { method: Method::Exchange(_), .. }) = &mut self.pending {
+            pending.method = Method::Undecided;
+        }
+    }
+
+    pub(crate) fn has_shared_requests(&self) -> bool {
+        !self.shared_in_flight.is_empty()
     }
 
     /// Records that a request to a shared disk was submitted.
@@ -82,101 +107,129 @@ impl HandoverState {
 impl<M: Replayable> Active<M> {
     /// Requests a handover after a local disk has failed or hung, so that the guest is not affected while a
     /// backup exists.
-    pub(crate) fn handle_disk_failure(&mut self, now: HostTime, slot: SlotId) {
-        self.handover.cannot_rejoin = true;
+    pub(crate) fn handle_disk_failure(&mut self, slot: SlotId) {
+        self.handover.must_exit = true;
         if !self.handover.has_failed && self.protocol.status().role == Role::Primary {
-            self.handover.request(now, HandoverCause::Disk(slot));
+            self.handover.request(HandoverCause::Disk(slot));
         }
     }
 
     /// Advances a pending handover. Returns `Some` if the machine must not run in this iteration.
     pub(crate) fn step_handover(&mut self, io: &mut impl HostIo, now: HostTime) -> Option<NextStep> {
-        if !self.handover.has_failed && self.protocol.wants_handover(now) {
-            self.handover.request(now, HandoverCause::Network);
+        let may_begin = !self.handover.has_failed && now >= self.handover.next_exchange_at;
+        if may_begin && self.protocol.wants_handover(now) {
+            self.handover.request(HandoverCause::Network);
         }
-        let request @ HandoverRequest { cause, deadline, boundary_deadline } = self.handover.pending?;
-        let to = match cause {
-            HandoverCause::Operator(to) => to,
-            HandoverCause::Exchange(to) => Some(to),
+        let HandoverRequest { cause, method } = self.handover.pending?;
+        match self.protocol.status().role {
+            Role::Primary => {}
+            Role::Unprotected => return self.fail_handover(io, cause),
+            _ => return None,
+        }
+        let to = match (cause, method) {
+            (_, Method::Exchange(attempt)) if cause.allows_exchange() => Some(attempt.successor()),
+            (HandoverCause::Operator(to), _) => to,
             _ => None,
         };
-        let is_exchange = matches!(cause, HandoverCause::Exchange(_)) && self.can_exchange();
-        let is_requested = matches!(cause, HandoverCause::Operator(_) | HandoverCause::Exchange(_));
-        let lacks_successor = to.is_some_and(|to| self.protocol.backups().all(|backup| backup != to))
-            || is_requested && self.protocol.would_lose_network(to);
-        let is_strategy_unlogged = self.inbox.strategy == Some(self.protocol.strategy());
-        match self.protocol.status().role {
-            Role::Primary if lacks_successor => {
+        let Some(successor) = self.protocol.choose_successor(to) else { return self.fail_handover(io, cause) };
+        if cause.allows_exchange() && self.protocol.would_lose_network(Some(successor)) {
+            return self.fail_handover(io, cause);
+        }
+        let can_stay = !self.handover.must_exit && !self.shutdown.is_stop_requested() && io.can_become_backup();
+        let can_exchange = cause.allows_exchange() && can_stay;
+        match method {
+            Method::Undecided if can_exchange && now < self.handover.next_exchange_at => {
                 self.handover.pending = None;
-                self.handover.is_paused = false;
-                io.report_event(ReplicaEvent::HandoverFailed(cause));
                 None
             }
-            // A backup learns the strategy only from the log, and would continue with another one.
-            Role::Primary if is_requested && is_strategy_unlogged && !self.handover.is_paused && now < deadline => None,
-            // The backup stops at the last step, and could not follow a thread that has computed beyond it.
-            Role::Primary if is_exchange && now < boundary_deadline && is_between_steps(&self.machine) => {
-                self.wants_step_boundary = true;
-                self.force_step_boundary = true;
-                self.handover.pending = Some(HandoverRequest { deadline: now.after(DRAIN_TIMEOUT), ..request });
+            Method::Undecided if can_exchange => {
+                let attempt = self.begin_exchange(io, now, successor);
+                self.handover.pending = Some(HandoverRequest { cause, method: Method::Exchange(attempt) });
                 None
             }
-            // After a disk failure, hand over without waiting for a checkpoint.
-            Role::Primary
-                if now < deadline
-                    && !matches!(cause, HandoverCause::Disk(_))
-                    && !self.prepare_final_checkpoint(io, now, deadline) =>
-            {
-                if !self.handover.is_paused {
-                    return None;
-                }
-                self.protocol.flush(now, self.machine.icount(), self.machine.time());
-                Some(self.finish_step(io, now, Some(deadline)))
-            }
-            Role::Primary if self.handover.shared_in_flight.is_empty() => {
-                if self.protocol.hand_over(now, self.machine.icount(), self.machine.time(), to) {
-                    // Block queued I/O before the message is sent, because the backup may take over as soon as it
-                    // arrives.
-                    io.hold_fences();
-                    io.report_event(ReplicaEvent::HandingOver(cause));
-                    if let Some(successor) = to
-                        && is_exchange
-                        && !is_between_steps(&self.machine)
-                    {
-                        self.request_rejoin(io, now, successor);
-                    }
-                }
-                Some(self.finish_step(io, now, None))
-            }
-            Role::Primary if now < deadline => {
-                self.protocol.flush(now, self.machine.icount(), self.machine.time());
-                Some(self.finish_step(io, now, Some(deadline)))
-            }
-            state @ (Role::Primary | Role::Unprotected) => {
-                self.handover.pending = None;
-                self.handover.has_failed = state == Role::Primary;
-                self.handover.is_paused = false;
-                if cause == HandoverCause::Terminate {
-                    self.shutdown.request_stop();
-                }
-                io.report_event(ReplicaEvent::HandoverFailed(cause));
-                None
-            }
-            _ => None,
+            Method::Exchange(attempt) if can_exchange => self.step_exchange(io, now, attempt, cause),
+            Method::Undecided | Method::Exchange(_) => self.begin_exit(io, now, cause),
+            Method::Exit { deadline, is_paused } => self.step_exit(io, now, successor, deadline, is_paused),
         }
     }
 
-    /// Sends a checkpoint of the state in which the workload stops, so that the backup has nothing to replay. The
-    /// workload keeps running until that checkpoint is small. Returns true once the backup is up to date.
-    fn prepare_final_checkpoint(&mut self, io: &mut impl HostIo, now: HostTime, deadline: HostTime) -> bool {
-        if self.protocol.is_checkpointed_within(Duration::ZERO) {
-            return true;
+    fn step_exchange(
+        &mut self,
+        io: &mut impl HostIo,
+        now: HostTime,
+        mut attempt: ExchangeAttempt,
+        cause: HandoverCause,
+    ) -> Option<NextStep> {
+        let progress = self.advance_exchange(io, now, &mut attempt, cause);
+        self.handover.pending = Some(HandoverRequest { cause, method: Method::Exchange(attempt) });
+        match progress {
+            ExchangeProgress::Running => None,
+            ExchangeProgress::Stopped(next) => Some(next),
+            // Clients gain more from a primary that they reach than from a backup.
+            ExchangeProgress::TimedOut if cause == HandoverCause::Network => self.begin_exit(io, now, cause),
+            ExchangeProgress::Refused | ExchangeProgress::TimedOut => {
+                self.handover.next_exchange_at = now.after(self.config.protocol.max_replay * RETRY_FACTOR);
+                self.fail_handover(io, cause)
+            }
         }
-        let is_last = self.protocol.is_checkpointed_within(SMALL_CHECKPOINT) || deadline.since(now) < DRAIN_TIMEOUT / 2;
-        // A machine that is paused between two steps would never get to the checkpoint.
-        self.handover.is_paused |= is_last && !is_between_steps(&self.machine);
-        self.advance_checkpoint(io, now, true);
-        false
+    }
+
+    fn begin_exit(&mut self, io: &mut impl HostIo, now: HostTime, cause: HandoverCause) -> Option<NextStep> {
+        let method = Method::Exit { deadline: now.after(DRAIN_TIMEOUT), is_paused: false };
+        self.handover.pending = Some(HandoverRequest { cause, method });
+        self.step_handover(io, now)
+    }
+
+    fn step_exit(
+        &mut self,
+        io: &mut impl HostIo,
+        now: HostTime,
+        successor: PeerId,
+        deadline: HostTime,
+        mut is_paused: bool,
+    ) -> Option<NextStep> {
+        let cause = self.handover.pending?.cause;
+        // A backup learns the strategy only from the log, and would continue with another one.
+        let is_strategy_unlogged = self.inbox.strategy == Some(self.protocol.strategy());
+        if matches!(cause, HandoverCause::Operator(_)) && is_strategy_unlogged && !is_paused && now < deadline {
+            return None;
+        }
+        // After a disk failure, hand over without waiting for a checkpoint.
+        let wants_checkpoint = now < deadline && !matches!(cause, HandoverCause::Disk(_));
+        if wants_checkpoint && !self.protocol.is_checkpointed_within(Duration::ZERO) {
+            // The workload keeps running until the last checkpoint is small, so that the backup has nothing to replay.
+            let is_late = deadline.since(now) < DRAIN_TIMEOUT / 2;
+            let is_last = is_late || self.protocol.is_checkpointed_within(SMALL_CHECKPOINT);
+            // A machine that is paused between two steps would never get to the checkpoint.
+            is_paused |= is_last && !is_between_steps(&self.machine);
+            self.handover.pending = Some(HandoverRequest { cause, method: Method::Exit { deadline, is_paused } });
+            self.advance_checkpoint(io, now, true);
+            if !is_paused {
+                return None;
+            }
+        } else if !self.handover.has_shared_requests() {
+            if self.protocol.hand_over(now, self.machine.icount(), self.machine.time(), Some(successor)) {
+                // Block queued I/O before the message is sent, because the backup may take over as soon as it arrives.
+                io.hold_fences();
+                io.report_event(ReplicaEvent::HandingOver(cause));
+            }
+            return Some(self.finish_step(io, now, None));
+        } else if now >= deadline {
+            self.handover.has_failed = true;
+            return self.fail_handover(io, cause);
+        }
+        self.protocol.flush(now, self.machine.icount(), self.machine.time());
+        Some(self.finish_step(io, now, Some(deadline)))
+    }
+
+    /// Ends the request. The guest runs on, or stops if this process must exit.
+    fn fail_handover(&mut self, io: &mut impl HostIo, cause: HandoverCause) -> Option<NextStep> {
+        self.handover.pending = None;
+        if cause == HandoverCause::Terminate {
+            self.shutdown.request_stop();
+        }
+        io.report_event(ReplicaEvent::HandoverFailed(cause));
+        None
     }
 
     pub(crate) fn finish_step(&mut self, io: &mut impl HostIo, now: HostTime, deadline: Option<HostTime>) -> NextStep {

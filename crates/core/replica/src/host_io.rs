@@ -10,10 +10,10 @@
 use alloc::vec::Vec;
 use core::fmt;
 use pollux_machine::Difference;
-use pollux_protocol::{ClaimResult, HostTime, JoinFailure, Message, PeerId, Strategy};
+use pollux_protocol::{ClaimResult, HostTime, JoinFailure, Message, PeerId, Strategy, Successor};
 use pollux_types::{
-    ConsoleId, Digest, DiskRange, DiskRequest, DiskStatus, Frames, Generation, Icount, Output, PrimaryIdentity, Record,
-    RequestId, SlotId,
+    ConsoleId, Digest, DiskRange, DiskRequest, DiskStatus, Frames, Generation, Icount, LinkToken, Output,
+    PrimaryIdentity, Record, RequestId, SlotId,
 };
 
 /// An input from the host to the replication loop. Events are delivered in the order in which they occurred,
@@ -53,7 +53,14 @@ pub enum Event {
     Stop,
     /// This host should hand the workload over to a healthy backup.
     HandOver(HandoverCause),
-    /// Whether this host can reach the clients' network (the service network). It is initially assumed reachable.
+    /// The result of the last [`HostIo::prepare_takeover`].
+    TakeoverPrepared {
+        is_ready: bool,
+        /// The successor's link to the other backup, if it could open one.
+        link: Option<LinkToken>,
+    },
+    /// Whether this host could serve clients: it reaches their network (the service network), and neither its link nor its
+    /// disk is known to be faulty. That is initially assumed.
     Network { reachable: bool },
     /// This host has announced the guest's addresses on the network of the NIC in `slot`.
     LinkUp { slot: SlotId },
@@ -73,8 +80,6 @@ pub enum Event {
     Unprotect,
     /// An operator wants the workload to continue without this backup.
     RemoveBackup(PeerId),
-    /// Dismiss a backup if its replacement is ready ([`crate::Replicator::is_replacement_ready`]).
-    ReplaceBackup,
     /// Wakes the loop so that the host can do its own work between two iterations.
     Wakeup,
     /// An operator wants to compare this range of a replicated disk.
@@ -90,23 +95,28 @@ pub enum HandoverCause {
     Terminate,
     /// An operator requested it, possibly to a given backup. If the handover fails, the workload keeps running here.
     Operator(Option<PeerId>),
-    /// Like `Operator`, and this replica continues as the backup of that one if it can.
-    Exchange(PeerId),
     /// The machine makes no progress, although it has work. If the handover fails, the workload stays here. A backup leaves.
     Stalled,
-    /// This host has lost the service network. If the handover fails, the workload keeps running here.
+    /// This host could not serve clients ([`Event::Network`]). If the handover fails, the workload keeps running here.
     Network,
     /// A local disk has failed or hung. If the handover fails, the workload keeps running here.
     Disk(SlotId),
+}
+
+impl HandoverCause {
+    /// Returns whether a primary that hands over for this cause may continue as a backup.
+    pub(crate) const fn allows_exchange(self) -> bool {
+        matches!(self, Self::Operator(_) | Self::Network)
+    }
 }
 
 impl fmt::Display for HandoverCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Terminate => f.write_str("this process is terminating"),
-            Self::Operator(_) | Self::Exchange(_) => f.write_str("an operator requested a switchover"),
+            Self::Operator(_) => f.write_str("an operator requested a switchover"),
             Self::Stalled => f.write_str("the guest process makes no progress"),
-            Self::Network => f.write_str("this host has lost its service network"),
+            Self::Network => f.write_str("this host has lost its service network, or its link or its disk is faulty"),
             Self::Disk(slot) => write!(f, "disk {slot} of this host has failed or hung"),
         }
     }
@@ -117,6 +127,8 @@ impl fmt::Display for HandoverCause {
 pub enum DiskFault {
     /// A request has exceeded its timeout. It may still complete.
     Hung,
+    /// After a takeover, the disk has not taken the label of a primary.
+    Unlabeled,
 }
 
 /// The result of a request to a local disk.
@@ -157,7 +169,7 @@ pub enum ReplicaEvent {
     ClaimWon(Generation),
     /// The entire log has been replayed.
     Replayed(Icount),
-    /// This replica is now the primary.
+    /// This replica is now the primary. After an exchange of roles, it has backups already.
     TookOver(Generation),
     /// The guest has rebooted in place. Contains the total number of reboots.
     Rebooted(u64),
@@ -222,13 +234,21 @@ pub trait HostIo {
     fn set_backups(&mut self, _backups: &[PeerId]) {}
     /// Reports that a join has completed or failed. The host's search for a backup waits for this call.
     fn finish_join(&mut self, result: Result<(), JoinFailure>);
-    /// Reports that the old primary joins on its existing link, after [`HostIo::open_fences`]. Returns what it must know of
-    /// this replica. [`HostIo::finish_join`] follows.
-    fn begin_rejoin(&mut self, predecessor: PeerId) -> PrimaryIdentity;
-    /// Makes the host of a former primary that of a joining backup of `successor`: discards the queued outputs, gives the
-    /// guest's addresses up, labels the disks, and makes the next claim follow that of `primary`. Returns false if that has
-    /// failed, after which the replica halts.
-    fn follow_successor(&mut self, successor: PeerId, generation: Generation, primary: &PrimaryIdentity) -> bool;
+    /// Returns false if this host's disk is known to be faulty, so that a primary must halt after a handover.
+    fn can_become_backup(&self) -> bool;
+    /// Asks the host of the backup `successor` to show that it could take over now, and to open a link to the backup
+    /// `other`. The result arrives as [`Event::TakeoverPrepared`], unless the request or its response is lost.
+    fn prepare_takeover(&mut self, successor: PeerId, other: Option<PeerId>);
+    /// Starts to use the link between this backup and the primary's other one. Returns `None` if there is no such link.
+    fn adopt_link(&mut self, link: LinkToken) -> Option<PeerId>;
+    /// Returns what the backups of this replica must know of it once it has taken over.
+    fn identity(&mut self) -> PrimaryIdentity;
+    /// Makes a claim that `successor` wins result in [`ClaimResult::LostToSuccessor`].
+    fn expect_successor(&mut self, successor: &PrimaryIdentity);
+    /// Makes this host that of a backup of `successor`: discards the queued outputs, gives the guest's addresses up,
+    /// labels the disks, and makes the next claim follow the successor's. Returns false if that has failed, after which the
+    /// replica halts.
+    fn follow_successor(&mut self, generation: Generation, successor: &Successor) -> bool;
     /// Announces on the network that the guest's addresses are now reachable through this host.
     fn announce_addresses(&mut self);
     /// Appends a record to the recording, if there is one. `read_data` is the data of a

@@ -126,10 +126,9 @@ impl Inbox {
         self.power_button = true;
     }
 
-    /// Returns whether the machine can accept any pending input.
+    /// Returns whether the machine can accept any pending input other than a completion.
     fn has_deliverable_input(&self, machine: &impl Replayable) -> bool {
-        !self.completions.is_empty() && self.completions_held_until.is_none()
-            || !self.entropy.is_empty()
+        !self.entropy.is_empty()
             || !self.control_events.is_empty()
             || self.power_button
             || !self.links_up.is_empty()
@@ -144,8 +143,23 @@ impl<M: Replayable> Active<M> {
         self.shutdown.is_stop_requested()
             || self.inbox.wall_clock_step.is_some()
             || self.machine_needs_step_boundary()
+            || self.has_deliverable_completion()
             || self.inbox.has_deliverable_input(&self.machine)
             || self.inbox.strategy.is_some() && !self.is_switching_speculation()
+    }
+
+    /// Returns whether the guest may get a disk completion. It waits for a backup whose disk is behind.
+    fn has_deliverable_completion(&self) -> bool {
+        let is_held = self.inbox.completions_held_until.is_some();
+        !self.inbox.completions.is_empty() && !is_held && self.protocol.admits_disk_completion()
+    }
+
+    /// A backup that does not execute the log performs its disk requests only with a checkpoint.
+    pub(crate) fn request_checkpoint_for_disks(&mut self) {
+        let is_waiting = !self.inbox.completions.is_empty() && !self.protocol.admits_disk_completion();
+        if is_waiting && !self.protocol.has_checkpoint_in_flight() {
+            self.request_checkpoint();
+        }
     }
 
     /// Logs the pending strategy, if any.
@@ -191,7 +205,7 @@ impl<M: Replayable> Active<M> {
         }
         let now = io.now();
         let mut burst_bytes = self.protocol.input_burst_bytes();
-        while self.inbox.completions_held_until.is_none()
+        while self.has_deliverable_completion()
             && burst_bytes > 0
             && let Some(completion) = self.pop_if_deliverable(|inbox| &mut inbox.completions, now)
         {
@@ -242,6 +256,9 @@ impl<M: Replayable> Active<M> {
         // The backup needs nothing from its own disk to replay this (`disk_queue`).
         let may_run_ahead = self.protocol.strategy().backup_executes() && !io.has_orbit_port();
         let is_plain_input = may_run_ahead && status == DiskStatus::Ok && data.is_empty();
+        if self.disks.mode(slot) == DiskMode::Replicated {
+            self.protocol.handle_disk_completion();
+        }
         match self.disks.mode(slot) {
             DiskMode::Replicated if !is_plain_input => {
                 if status != DiskStatus::Ok {

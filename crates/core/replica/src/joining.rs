@@ -91,11 +91,10 @@ impl<M: Replayable> Replicator<M> {
         }
     }
 
-    /// Records that the joining backup, connected as `id`, has restored its machine. It joins beside the other
-    /// backups, unless it `replaces` one of them.
-    pub fn handle_joining_backup_ready(&mut self, now: HostTime, id: PeerId, replaces: Option<PeerId>) {
+    /// Records that the joining backup, connected as `id`, has restored its machine.
+    pub fn handle_joining_backup_ready(&mut self, now: HostTime, id: PeerId) {
         if let Self::Active(active) = self {
-            active.protocol.handle_joining_backup_ready(now, id, replaces);
+            active.protocol.handle_joining_backup_ready(now, id);
         }
     }
 
@@ -134,13 +133,6 @@ impl<M: Replayable> Replicator<M> {
         if let Self::Active(active) = self {
             active.protocol.abort_join(reason);
         }
-    }
-
-    /// Returns whether a joining backup has caught up and is waiting to replace a backup
-    /// ([`crate::Event::ReplaceBackup`]).
-    #[must_use]
-    pub fn is_replacement_ready(&self) -> bool {
-        matches!(self, Self::Active(active) if active.protocol.is_replacement_ready())
     }
 
     /// Returns the bytes of log that the joining backup has not acknowledged, or `None` if no join is in

@@ -11,7 +11,7 @@
 //!     └───────────────────────────────► Finished(Outcome) ◄────────────────┘
 //! ```
 //!
-//! In a switchover, the active replica returns to standby (`exchange`).
+//! In an exchange of roles, the active replica returns to standby (`exchange`).
 //!
 //! `pollux-protocol` defines the terms generation, claim, LSN, icount and lease.
 #![no_std]
@@ -53,7 +53,7 @@ pub use joining::{JoinSnapshot, JoinStart};
 pub use pacer::Pacing;
 use pollux_machine::Replayable;
 use pollux_protocol::shutdown::{ExitKind, ReplicaRole};
-use pollux_protocol::{HaltReason, HoldSummary, ProtocolStatus, Role, Strategy};
+use pollux_protocol::{BackupPace, HaltReason, HoldSummary, ProtocolStatus, Role, Strategy};
 pub use pollux_protocol::{HostTime, PeerId};
 use pollux_types::{DiskStatus, RequestId, SlotId};
 pub use standby::Standby;
@@ -143,6 +143,17 @@ pub enum HaltCause {
     DiskFault { slot: SlotId, fault: DiskFault },
 }
 
+/// Whether a replica executes the guest, or has done so until its exit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum GuestState {
+    /// The replica is a backup, or a primary that has handed over.
+    #[default]
+    Elsewhere,
+    Running,
+    /// The primary may still hold the last outputs.
+    Exited,
+}
+
 /// The replication loop of one replica.
 #[derive(Debug)]
 pub enum Replicator<M> {
@@ -170,9 +181,10 @@ impl<M: Replayable> Replicator<M> {
 
     fn step_inner(&mut self, io: &mut impl HostIo) -> NextStep {
         match self {
-            Self::Active(active) if active.awaits_rejoin() => {
-                if let Some(next) = active.step_rejoin(io) {
-                    return next;
+            Self::Active(active) if active.protocol.new_primary().is_some() => {
+                if !active.follow_successor(io) {
+                    let reason = HaltReason::HandedOver(active.protocol.status().generation.next());
+                    return NextStep::Finished(Outcome::Halted(HaltCause::Protocol(reason)));
                 }
                 if let Self::Active(active) = core::mem::replace(self, Self::Transitioning) {
                     *self = Self::Standby(Box::new(active.into_standby(io)));
@@ -250,6 +262,23 @@ impl<M: Replayable> Replicator<M> {
         }
     }
 
+    /// Returns the backups that do not keep up with this replica.
+    pub fn slow_backups(&self) -> Vec<(PeerId, BackupPace)> {
+        match self {
+            Self::Active(active) => active.protocol.slow_backups().collect(),
+            Self::Standby(_) | Self::Transitioning => Vec::new(),
+        }
+    }
+
+    /// Returns whether this replica executes the guest.
+    pub fn guest_state(&self) -> GuestState {
+        match self {
+            Self::Active(active) if active.shutdown.has_exited() => GuestState::Exited,
+            Self::Active(active) if !active.protocol.has_handed_over() => GuestState::Running,
+            Self::Active(_) | Self::Standby(_) | Self::Transitioning => GuestState::Elsewhere,
+        }
+    }
+
     /// Returns the current replication strategy.
     pub fn strategy(&self) -> Strategy {
         match self {
@@ -262,7 +291,7 @@ impl<M: Replayable> Replicator<M> {
     /// Returns the protocol status.
     pub fn status(&self) -> ProtocolStatus {
         match self {
-            Self::Active(active) if active.awaits_rejoin() => {
+            Self::Active(active) if active.protocol.new_primary().is_some() => {
                 ProtocolStatus { role: Role::HandingOver, ..active.protocol.status() }
             }
             Self::Active(active) => active.protocol.status(),

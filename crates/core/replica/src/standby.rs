@@ -23,7 +23,9 @@ use crate::{HaltCause, MAX_DIGEST_PAGES_PER_STEP, MAX_EVENTS_PER_STEP, NextStep,
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::time::Duration;
 use pollux_machine::{Difference, Replayable, StopReason};
-use pollux_protocol::{Backup, BackupCommand, HaltReason, HostTime, Message, Primary, Role, Strategy};
+use pollux_protocol::{
+    Backup, BackupCommand, DiskTimer, HaltReason, HostTime, Message, PeerId, Primary, Role, Strategy, Successor,
+};
 use pollux_types::{
     Control, DiskRequest, Generation, Icount, Input, Lsn, Output, Record, RecordBody, RequestId, SlotId,
 };
@@ -82,8 +84,7 @@ pub struct Standby<M> {
     stop_requested: bool,
     /// Whether the primary has asked this replica to take over.
     handover_received: bool,
-    /// The last record of a primary that wants to become this replica's backup.
-    rejoin_lsn: Option<Lsn>,
+    disk_timer: DiskTimer,
     /// Number of guest reboots already reported to the host.
     reboot_count: u64,
 }
@@ -132,7 +133,7 @@ impl<M: Replayable> Standby<M> {
             disk_fault: None,
             stop_requested: false,
             handover_received: false,
-            rejoin_lsn: None,
+            disk_timer: DiskTimer::default(),
         }
     }
 
@@ -179,6 +180,13 @@ impl<M: Replayable> Standby<M> {
         }
     }
 
+    /// Keeps the outputs that this host has held as the primary, until the new one reports that it has released them.
+    pub(crate) fn adopt_outputs(&mut self, outputs: impl Iterator<Item = Output>) {
+        for output in outputs {
+            self.unconfirmed.push(self.machine.icount(), output);
+        }
+    }
+
     /// Runs one iteration: handles events, acknowledges records and replays one time slice.
     ///
     /// Returns `Err` when this replica may take over. The caller must then call [`Standby::take_over`].
@@ -215,6 +223,7 @@ impl<M: Replayable> Standby<M> {
                 }
                 let time = self.disk_queue.awaited_time().unwrap_or(self.machine.time());
                 self.protocol.handle_executed(now, self.confirmed_icount(), time);
+                self.measure_disks(now);
                 if let Some(outcome) = self.process_protocol_effects(io)? {
                     return Ok(NextStep::Finished(outcome));
                 }
@@ -242,6 +251,35 @@ impl<M: Replayable> Standby<M> {
                 }
                 Ok(NextStep::Finished(*outcome))
             }
+        }
+    }
+
+    /// Tells the primary how fast this host's disks are, so that it does not outrun them.
+    fn measure_disks(&mut self, now: HostTime) {
+        let is_installing = self.install.as_ref().is_some_and(CheckpointInstall::has_requests_in_flight);
+        self.disk_timer.observe(now, is_installing || self.in_flight.values().any(Option::is_none));
+        if let Some(request_time) = self.disk_timer.poll_report(now) {
+            self.protocol.report_disk_latency(request_time);
+        }
+    }
+
+    /// Takes part in the exchange of roles that `message` starts, if it does.
+    fn handle_exchange_message(&mut self, io: &mut impl HostIo, from: PeerId, message: &Message) {
+        match message {
+            Message::ExchangeRequest { generation, last, other }
+                if self.protocol.can_exchange(from, *generation, *last) =>
+            {
+                let other = other.and_then(|link| io.adopt_link(link));
+                self.protocol.offer_exchange(io.identity(), other);
+            }
+            Message::Follow { generation, last, link, successor }
+                if self.protocol.can_exchange(from, *generation, *last) =>
+            {
+                io.expect_successor(successor);
+                let id = io.adopt_link(*link);
+                self.protocol.expect_successor(id.map(|id| Successor { id, identity: successor.clone() }));
+            }
+            _ => {}
         }
     }
 
@@ -284,12 +322,7 @@ impl<M: Replayable> Standby<M> {
         match event {
             Event::Message(from, message) => {
                 self.handover_received |= matches!(message, Message::Handover { .. });
-                if let Message::RejoinRequest { generation, last } = message
-                    && from == self.protocol.primary()
-                    && generation == self.protocol.status().generation
-                {
-                    self.rejoin_lsn = Some(last);
-                }
+                self.handle_exchange_message(io, from, &message);
                 if self.awaits_first_record
                     && let Message::Records { records, .. } = &message
                     && let Some(first) = records.first()
@@ -299,12 +332,7 @@ impl<M: Replayable> Standby<M> {
                 self.protocol.handle_message(now, from, message);
             }
             Event::SignOfLife(from) => self.protocol.handle_sign_of_life(now, from),
-            Event::LinkLost(from) => {
-                if from == self.protocol.primary() {
-                    self.rejoin_lsn = None;
-                }
-                self.protocol.handle_link_lost(now, from);
-            }
+            Event::LinkLost(from) => self.protocol.handle_link_lost(now, from),
             Event::ClaimResult(generation, result) => {
                 if result == pollux_protocol::ClaimResult::Won {
                     io.report_event(ReplicaEvent::ClaimWon(generation));
@@ -312,6 +340,7 @@ impl<M: Replayable> Standby<M> {
                 self.protocol.handle_claim_result(now, generation, result);
             }
             Event::DiskDone(completion) => {
+                self.disk_timer.handle_completion();
                 if let Some(install) = &mut self.install {
                     let belongs_to_checkpoint = install.handle_completion(&completion);
                     if belongs_to_checkpoint {
@@ -348,7 +377,7 @@ impl<M: Replayable> Standby<M> {
             | Event::AwaitBackup(_)
             | Event::Unprotect
             | Event::RemoveBackup(_)
-            | Event::ReplaceBackup
+            | Event::TakeoverPrepared { .. }
             | Event::Wakeup
             | Event::ChecksumDisk(_)
             | Event::Strategy(_)
@@ -376,6 +405,12 @@ impl<M: Replayable> Standby<M> {
                     io.report_event(ReplicaEvent::Joined);
                 }
                 BackupCommand::Retained(generation) => io.label_disks(generation),
+                BackupCommand::Follow { generation, successor } => {
+                    self.disk_timer.forget_report();
+                    if !io.follow_successor(generation, &successor) {
+                        return Ok(Some(Outcome::Halted(HaltCause::Protocol(HaltReason::HandedOver(generation)))));
+                    }
+                }
                 BackupCommand::TakeOver { generation, next_lsn } => {
                     return Err(TakeoverGrant { generation, next_lsn });
                 }
@@ -611,12 +646,19 @@ impl<M: Replayable> Standby<M> {
         let unlogged_completions = self.in_flight.into_values().flatten().collect();
         let mut active = Active::new(self.machine, protocol, self.config, now, unlogged_completions);
         active.shutdown = ShutdownState::after_takeover(self.stop_requested, self.exited);
-        io.announce_addresses();
-        active.reissue(io, &in_flight);
-        io.open_fences(grant.generation);
-        if let Some(last) = self.rejoin_lsn {
-            active.handle_rejoin_request(io, self.protocol.primary(), last);
+        let backups = alloc::vec::Vec::from_iter(active.protocol.backups());
+        if backups.is_empty() {
+            io.announce_addresses();
+        } else {
+            // A follower may have taken over again meanwhile, and must then keep the addresses.
+            active.is_announcement_due = true;
+            io.set_lease(active.protocol.lease_expiry());
+            // The followers label their disks while this replica does.
+            active.send_messages(io);
         }
+        active.reissue(io, &in_flight);
+        io.set_backups(&backups);
+        io.open_fences(grant.generation);
         io.report_event(ReplicaEvent::TookOver(grant.generation));
         active
     }

@@ -1,9 +1,9 @@
 //! Tests for the exchange of roles in a switchover, with both replicas.
 
 use crate::common::*;
-use pollux_protocol::{ClaimResult, HaltReason, Message, Role};
+use pollux_protocol::{ClaimResult, HaltReason, Role};
 use pollux_replica::{DiskCompletion, Event, HaltCause, HandoverCause, NextStep, Outcome, Replicator};
-use pollux_types::{DiskStatus, Input};
+use pollux_types::{DiskStatus, Generation, Input};
 
 const HANDED_OVER: Outcome = Outcome::Halted(HaltCause::Protocol(HaltReason::HandedOver(GENERATION_2)));
 
@@ -15,7 +15,7 @@ struct Replica {
 
 impl Replica {
     fn new(replicator: Replicator<FakeMachine>) -> Self {
-        Self { replicator, host: FakeHost::default(), outcome: None }
+        Self { replicator, host: FakeHost { exchanges_roles: true, ..FakeHost::default() }, outcome: None }
     }
 
     fn run(&mut self, events: impl IntoIterator<Item = Event>) {
@@ -45,72 +45,97 @@ fn machine() -> FakeMachine {
     FakeMachine { outputs_at, idle: Some((20, None)), ..FakeMachine::default() }
 }
 
-/// Returns the old primary and its successor, which has taken over. The old primary has not heard of that.
-fn hand_over(cause: HandoverCause) -> [Replica; 2] {
+const SWITCHOVER: Event = Event::HandOver(HandoverCause::Operator(None));
+const PREPARED: Event = Event::TakeoverPrepared { is_ready: true, link: None };
+
+/// Lets the replicas receive each other's messages.
+fn exchange_messages(first: &mut Replica, second: &mut Replica) {
+    for _ in 0..5 {
+        second.run(first.take_messages());
+        first.run(second.take_messages());
+    }
+}
+
+/// Returns a primary that has asked its backup's host to prepare a takeover, and that backup.
+fn preparing() -> [Replica; 2] {
     let mut old = Replica::new(protected_primary(machine(), test_config()));
     let mut new = Replica::new(standby(machine()));
     old.run([]);
-    old.run([Event::HandOver(cause)]);
-    new.run(old.take_messages());
-    new.run([Event::ClaimResult(GENERATION_2, ClaimResult::Won)]);
-    assert_eq!(new.role(), Role::Unprotected, "the old primary does not count before it has responded");
-    assert_eq!(new.host.released, [console_byte(1)]);
+    old.run([SWITCHOVER]);
+    assert!(old.host.calls.contains(&HostCall::PrepareTakeover));
+    exchange_messages(&mut old, &mut new);
+    assert_eq!([old.role(), new.role()], [Role::Primary, Role::Backup]);
     [old, new]
 }
 
-fn lose_claim(old: &mut Replica, new: &mut Replica) {
-    old.run(new.take_messages());
-    assert_eq!(old.host.claims, [GENERATION_2]);
-    assert!(!old.host.calls.contains(&HostCall::Follow(GENERATION_2)), "only the store ends a generation");
-    old.run([Event::ClaimResult(GENERATION_2, ClaimResult::Lost)]);
+/// Returns a primary that has handed over, and its successor, which has submitted its claim.
+fn handed_over() -> [Replica; 2] {
+    let [mut old, mut new] = preparing();
+    old.run([PREPARED]);
+    exchange_messages(&mut old, &mut new);
+    assert_eq!([old.role(), new.role()], [Role::HandingOver, Role::Claiming]);
+    [old, new]
 }
 
 #[test]
-fn old_primary_becomes_the_backup_and_performs_each_request_once() {
-    let [mut old, mut new] = hand_over(HandoverCause::Exchange(PEER));
+fn old_primary_is_a_backup_at_once_and_performs_each_request_once() {
+    let [mut old, mut new] = handed_over();
+    new.run([Event::ClaimResult(GENERATION_2, ClaimResult::Won)]);
+    assert_eq!(new.role(), Role::Primary, "the old primary counts before it has responded");
     old.run([Event::DiskDone(completion(1))]);
     new.run([Event::DiskDone(completion(1)), Event::DiskDone(completion(2))]);
-    lose_claim(&mut old, &mut new);
-    assert_eq!(old.role(), Role::Joining);
+    old.run(new.take_messages());
+    assert_eq!(old.role(), Role::Backup);
     old.run([Event::DiskDone(completion(2))]);
-    for _ in 0..5 {
-        new.run(old.take_messages());
-        old.run(new.take_messages());
-    }
+    exchange_messages(&mut old, &mut new);
     assert_eq!([old.role(), new.role()], [Role::Backup, Role::Primary]);
     assert_eq!(old.host.submitted, [1, 2]);
-    assert_eq!(old.host.released, []);
     let applied = &old.replicator.machine().applied;
     assert_eq!(applied.iter().filter(|(_, input)| matches!(input, Input::DiskDone { .. })).count(), 2);
     assert_eq!(*applied, new.replicator.machine().applied);
 }
 
 #[test]
-fn old_primary_halts_if_it_cannot_be_a_backup() {
-    let failed_write = Event::DiskDone(DiskCompletion { status: DiskStatus::IoError, ..completion(1) });
-    for event in [failed_write, Event::LinkLost(PEER), Event::Leave, Event::HandOver(HandoverCause::Terminate)] {
-        let [mut old, mut new] = hand_over(HandoverCause::Exchange(PEER));
-        old.run([event.clone()]);
-        lose_claim(&mut old, &mut new);
-        assert_eq!(old.outcome, Some(HANDED_OVER), "{event:?}");
+fn old_primary_takes_over_from_a_successor_that_dies_after_its_claim() {
+    let [mut old, _] = handed_over();
+    old.run([Event::LinkLost(PEER)]);
+    assert_eq!(old.host.claims, [GENERATION_2]);
+    old.run([Event::ClaimResult(GENERATION_2, ClaimResult::LostToSuccessor)]);
+    assert_eq!(old.role(), Role::Backup);
+    for _ in 0..100 {
+        old.run([]);
+    }
+    assert_eq!(old.host.claims, [GENERATION_2, Generation(3)]);
+    old.run([Event::ClaimResult(Generation(3), ClaimResult::Won)]);
+    assert_eq!(old.role(), Role::Unprotected);
+}
+
+#[test]
+fn primary_keeps_running_and_keeps_a_backup_that_could_not_take_over() {
+    for response in [Some(Event::TakeoverPrepared { is_ready: false, link: None }), None] {
+        let [mut old, mut new] = preparing();
+        old.run(response);
+        for _ in 0..100 {
+            exchange_messages(&mut old, &mut new);
+        }
+        old.run([PREPARED]);
+        exchange_messages(&mut old, &mut new);
+        assert_eq!([old.role(), new.role()], [Role::Primary, Role::Backup]);
+        assert!(old.host.claims.is_empty() && !old.host.calls.contains(&HostCall::HoldFences));
     }
 }
 
 #[test]
-fn old_primary_waits_for_the_offer_only_until_the_stall_timeout() {
-    let [mut old, mut new] = hand_over(HandoverCause::Exchange(PEER));
-    new.host.sent.retain(|message| !matches!(message, Message::RejoinOffer { .. }));
-    lose_claim(&mut old, &mut new);
-    assert_eq!(old.role(), Role::HandingOver);
-    old.host.now += pollux_types::nanos(test_config().protocol.stall_timeout);
-    old.run([]);
-    assert_eq!(old.outcome, Some(HANDED_OVER));
-}
-
-#[test]
-fn plain_handover_begins_no_join() {
-    let [mut old, mut new] = hand_over(HandoverCause::Operator(None));
-    assert_eq!(new.replicator.join_backlog_bytes(), None);
-    lose_claim(&mut old, &mut new);
-    assert_eq!(old.outcome, Some(HANDED_OVER));
+fn old_primary_halts_if_it_cannot_be_a_backup() {
+    let failed_write = Event::DiskDone(DiskCompletion { status: DiskStatus::IoError, ..completion(1) });
+    for event in [failed_write, Event::Leave, Event::HandOver(HandoverCause::Terminate)] {
+        let [mut old, mut new] = preparing();
+        old.run([event.clone()]);
+        exchange_messages(&mut old, &mut new);
+        new.run([Event::ClaimResult(GENERATION_2, ClaimResult::Won)]);
+        assert_eq!(new.role(), Role::Unprotected, "{event:?}");
+        old.run(new.take_messages());
+        old.run([Event::ClaimResult(GENERATION_2, ClaimResult::Lost)]);
+        assert_eq!(old.outcome, Some(HANDED_OVER), "{event:?}");
+    }
 }

@@ -25,7 +25,7 @@ pub use digest::{Digest, OutputHash, PageHash};
 pub use frames::{Frame, Frames};
 pub use hint::Hint;
 pub use io::{ConsoleId, DiskOp, DiskRequest, DiskStatus, Input, Output, RequestId, SlotId};
-pub use message::{GoodbyeReason, Message, PrimaryIdentity};
+pub use message::{GoodbyeReason, LinkToken, Message, PrimaryIdentity};
 pub use record::{Control, DiskRange, EpochConfig, Record, RecordBody, WALL_CLOCK_PERIOD_NS};
 pub use units::{Clock, ClockRate, Generation, GuestAddr, Icount, Lsn, VirtTime, nanos};
 

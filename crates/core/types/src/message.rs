@@ -3,6 +3,7 @@
 use crate::{CheckpointPart, Generation, Icount, Lsn, Record, VirtTime};
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::num::NonZeroU64;
 
 /// A message between the replicas of an established pair.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -50,18 +51,44 @@ pub enum Message {
         /// LSN of the final record.
         last: Lsn,
     },
-    /// From the primary, before `Handover`: it keeps its state, and wants to become the recipient's backup.
-    RejoinRequest {
+    /// From the primary, before `Handover`: it has stopped executing, and wants to count as the recipient's backup in the
+    /// next generation.
+    ExchangeRequest {
         /// The primary's generation.
         generation: Generation,
         /// LSN of the final record.
         last: Lsn,
+        /// The recipient's link to the primary's other backup, which wants to count too.
+        other: Option<LinkToken>,
     },
-    /// From the new primary to the old one: the log after that record follows, as in a join.
-    RejoinOffer {
-        /// The new primary's generation.
+    /// From that backup: if it wins the next generation, it releases no output without the primary's acknowledgement.
+    ExchangeOffer {
+        /// The current generation.
         generation: Generation,
-        primary: PrimaryIdentity,
+        successor: PrimaryIdentity,
+        /// Whether the same holds for the other backup.
+        counts_other: bool,
+    },
+    /// From the primary to its other backup: `successor` counts the recipient if it wins the next generation.
+    Follow {
+        /// The primary's generation.
+        generation: Generation,
+        /// LSN of the final record.
+        last: Lsn,
+        /// The recipient's link to the successor.
+        link: LinkToken,
+        successor: PrimaryIdentity,
+    },
+    /// From that backup: the response to `Follow`.
+    Following {
+        /// The current generation.
+        generation: Generation,
+    },
+    /// From the backup: how long its disks have recently needed for one request.
+    DiskLatency {
+        /// The generation that the backup replicates.
+        generation: Generation,
+        request_ns: u64,
     },
     /// From the primary, before it claims the next generation: the recipient also counts in that generation. From the
     /// backup: its confirmation.
@@ -69,7 +96,7 @@ pub enum Message {
         /// The current generation.
         generation: Generation,
     },
-    /// From the backup: reports whether it can reach the service network.
+    /// From the backup: reports whether its host could serve clients.
     Network {
         /// The generation that the backup replicates.
         generation: Generation,
@@ -112,8 +139,11 @@ impl Message {
             | Self::Retain { generation }
             | Self::Joined { generation, .. }
             | Self::Handover { generation, .. }
-            | Self::RejoinRequest { generation, .. }
-            | Self::RejoinOffer { generation, .. }
+            | Self::ExchangeRequest { generation, .. }
+            | Self::ExchangeOffer { generation, .. }
+            | Self::Follow { generation, .. }
+            | Self::Following { generation }
+            | Self::DiskLatency { generation, .. }
             | Self::Network { generation, .. }
             | Self::Checkpoint { generation, .. }
             | Self::CheckpointAck { generation, .. }
@@ -130,6 +160,10 @@ pub struct PrimaryIdentity {
     /// The branch of the disks' history that the primary writes.
     pub branch: u32,
 }
+
+/// Names a link between two backups of one primary on both hosts. The host that has opened the link chooses it at random.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct LinkToken(pub NonZeroU64);
 
 /// Why a replica sends a goodbye.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

@@ -59,6 +59,7 @@ impl ProcessConfig {
             max_claim_retry: Duration::from_nanos(plan.max_claim_retry_ns),
             handover_timeout: Duration::from_nanos(2 * plan.failure_timeout_ns),
             stall_timeout: Duration::from_nanos(4 * plan.failure_timeout_ns),
+            max_replay: Duration::from_nanos(plan.max_replay_ns()),
             isolated_claim_delay: Duration::from_nanos(3 * plan.failure_timeout_ns),
             network_loss_timeout: Some(Duration::from_nanos(2 * plan.failure_timeout_ns)),
             wait_for_lease_expiry: plan.shared_disk,

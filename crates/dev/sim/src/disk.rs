@@ -98,7 +98,9 @@ impl Disk {
         let mut data = Vec::new();
         let mut status = DiskStatus::Ok;
         match (op, fault) {
-            (_, Some(DiskFault::Fails)) | (DiskOp::Write { .. } | DiskOp::Zero { .. }, Some(DiskFault::Full)) => {
+            (_, Some(DiskFault::Fails))
+            | (DiskOp::Write { .. } | DiskOp::Zero { .. }, Some(DiskFault::Full))
+            | (DiskOp::Write { .. } | DiskOp::Zero { .. } | DiskOp::Flush, Some(DiskFault::ReadOnly)) => {
                 status = DiskStatus::IoError;
             }
             (DiskOp::Write { offset, data }, Some(DiskFault::Torn)) => {
@@ -120,6 +122,11 @@ impl Disk {
         }
         self.failed |= status == DiskStatus::IoError;
         Some(DiskCompletion { slot, request, status, data })
+    }
+
+    /// Returns whether a small synced write would succeed.
+    pub(crate) fn takes_writes(&self, now_ns: u64) -> bool {
+        self.fault.is_none_or(|(until_ns, fault)| now_ns >= until_ns || matches!(fault, DiskFault::Slow(_)))
     }
 
     /// Returns whether a hang has been injected.

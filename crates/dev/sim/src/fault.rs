@@ -111,6 +111,8 @@ pub enum DiskFault {
     Fails,
     /// Writes fail without effect.
     Full,
+    /// Writes and flushes fail without effect.
+    ReadOnly,
     /// Writes fail after the first half of the block is written.
     Torn,
 }
@@ -160,6 +162,8 @@ pub enum FaultKind {
     SlowLink { direction: Direction, for_ns: u64, extra_ns: u64 },
     /// The link has limited bandwidth in this direction.
     ThrottleLink { direction: Direction, for_ns: u64, bytes_per_s: u64 },
+    /// The links to the host, or from it, lose the frames of messages with more than `max_bytes`.
+    LoseLargeFrames { host: HostId, is_inbound: bool, max_bytes: u64, for_ns: u64 },
     /// The guest receives a frame of random bytes, which produces a large log record.
     LargeFrame { bytes: u64 },
     /// One bit flips in the next message in this direction.
@@ -215,6 +219,7 @@ impl FaultKind {
             | K::Busy { host, .. }
             | K::Stall { host, .. }
             | K::SlowHost { host, .. }
+            | K::LoseLargeFrames { host, .. }
             | K::ConnectionReset { host, .. }
             | K::ClientNetworkCut { host, .. }
             | K::ArbiterCut { host, .. }
@@ -292,6 +297,7 @@ impl fmt::Display for DiskFault {
             Self::Hangs => f.write_str("hangs"),
             Self::Fails => f.write_str("fails"),
             Self::Full => f.write_str("is full"),
+            Self::ReadOnly => f.write_str("is read-only"),
             Self::Torn => f.write_str("tears writes"),
         }
     }
@@ -348,6 +354,11 @@ impl fmt::Display for FaultKind {
             K::ThrottleLink { direction, for_ns, bytes_per_s } => {
                 let from = LinkName(direction);
                 write!(f, "the link from {from} is limited to {bytes_per_s} bytes/s for {}", Millis(for_ns))
+            }
+            K::LoseLargeFrames { host, is_inbound, max_bytes, for_ns } => {
+                let direction = if is_inbound { "to" } else { "from" };
+                let name = HOST_NAMES[host];
+                write!(f, "messages of over {max_bytes} bytes {direction} {name} are lost for {}", Millis(for_ns))
             }
             K::LargeFrame { bytes } => write!(f, "the guest receives a frame of {bytes} random bytes"),
             K::Corrupt { direction } => write!(f, "a bit of the next message from {} flips", LinkName(direction)),

@@ -6,13 +6,14 @@ use crate::check::lease::LeaseChecker;
 use crate::check::termination::ProcessState;
 use crate::clock::HostClock;
 use crate::disk::Disk;
+use crate::exchange::SpareLink;
 use crate::fault::{HostId, host_of};
 use crate::machines::{MachineTrace, TracedMachine};
 use crate::pairing::{Listener, PrimarySession};
 use crate::random::Rng;
 use crate::store::ProcessId;
 use pollux_protocol::Role;
-use pollux_replica::{Event, PeerId, Replicator};
+use pollux_replica::{Event, Replicator};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -49,8 +50,7 @@ pub(crate) struct Host {
     pub(crate) listener: Option<Listener>,
     /// Current or most recent peer.
     pub(crate) peer: Option<HostId>,
-    /// The backup that the join in progress replaces.
-    pub(crate) replaces: Option<PeerId>,
+    pub(crate) spare_links: Vec<SpareLink>,
     /// Number of processes started on this host.
     pub(crate) incarnation: u64,
     pub(crate) state: ProcessState,
@@ -63,8 +63,8 @@ pub(crate) struct Host {
     pub(crate) disk: Disk,
     pub(crate) random: Rng,
     pub(crate) is_backup: bool,
-    /// What the process has last been told about the clients' network.
-    pub(crate) has_network: bool,
+    /// The host's link loses large frames until this time.
+    pub(crate) loses_frames_until_ns: u64,
     /// Generation of the process as of its last iteration.
     pub(crate) generation: u64,
     pub(crate) stop_after_win_ns: Option<u64>,
@@ -97,7 +97,7 @@ impl Host {
             primary_session: None,
             listener: None,
             peer: None,
-            replaces: None,
+            spare_links: Vec::new(),
             incarnation: 0,
             state: ProcessState::Idle,
             history: ProcessHistory::default(),
@@ -108,7 +108,7 @@ impl Host {
             disk: Disk::new(),
             random,
             is_backup: false,
-            has_network: true,
+            loses_frames_until_ns: 0,
             generation: 0,
             stop_after_win_ns: None,
             lease_checker,
@@ -134,9 +134,9 @@ impl Host {
         self.primary_session = None;
         self.listener = None;
         self.peer = None;
+        self.spare_links.clear();
         self.state = ProcessState::Idle;
         self.history = ProcessHistory::default();
-        self.has_network = true;
         self.known_holders.clear();
         self.inbox.clear();
         self.disk.reset_for_new_process();
@@ -183,6 +183,11 @@ impl Host {
 
     pub(crate) fn has_process(&self) -> bool {
         self.replicator.is_some() || self.primary_session.is_some() || self.listener.is_some()
+    }
+
+    /// Returns whether the process is a new backup that does not count yet.
+    pub(crate) fn is_still_joining(&self) -> bool {
+        self.history.is_joining && self.history.joined_at.is_none()
     }
 
     /// Returns whether the process is an unprotected primary.

@@ -6,18 +6,23 @@
 use crate::check::Failure;
 use crate::check::lease::LeaseChecker;
 use crate::check::mutual_exclusion::ExclusionChecker;
+use crate::exchange::TakeoverCheck;
 use crate::fault::{Direction, HOST_NAMES, HostId, TimeBase, host_of};
 use crate::machines::fingerprint;
 use crate::pairing::ArbiterRequest;
 use crate::simulation::{SimEvent, Simulation};
 use pollux_codec::message::WireMessage;
-use pollux_protocol::{ClaimResult, GoodbyeReason, JoinFailure, Message};
+use pollux_protocol::{ClaimResult, GoodbyeReason, JoinFailure, Message, Successor};
 use pollux_replica::fence::Fence;
-use pollux_replica::{Event, HostIo, HostTime, PeerId, ReplicaEvent, Replicator};
-use pollux_types::{CheckpointPart, Digest, DiskRequest, Generation, Icount, Output, PrimaryIdentity, Record};
+use pollux_replica::{Event, HostIo, HostTime, PeerId, ReplicaEvent};
+use pollux_types::{
+    CheckpointPart, Digest, DiskRequest, Generation, Icount, LinkToken, Output, PrimaryIdentity, Record,
+};
 
 /// Cost of one clock read.
 const CLOCK_READ_NS: u64 = 50;
+/// How long a host tries to exchange full frames with the store before it claims, in failure timeouts.
+const FRAME_CHECK_TIMEOUTS: u64 = 3;
 /// Cost of one side effect.
 const EFFECT_NS: u64 = 500;
 
@@ -130,9 +135,7 @@ impl HostIo for SimIo<'_> {
         let at = self.now_ns();
         let host = &mut self.sim.hosts[self.host_id];
         let now = host.clock.read(at);
-        if !host.is_backup {
-            host.lease_checker.handle_clock_read(now);
-        }
+        host.lease_checker.handle_clock_read(now);
         now
     }
 
@@ -151,7 +154,6 @@ impl HostIo for SimIo<'_> {
                 // A backup that has already tried to become primary ignores the dismissal, and the election decides.
                 host.history.was_dismissed |= is_dismissal && host.is_backup && !host.history.claimed_as_backup;
             }
-            Some(Event::Network { reachable }) => host.has_network = reachable,
             Some(Event::Stop) => host.history.won_before_stop |= host.lease_checker.has_won(),
             _ => {}
         }
@@ -235,7 +237,10 @@ impl HostIo for SimIo<'_> {
         }
         if self.begin_effect() {
             self.log(format_args!("claims generation {generation}"));
-            let at = self.now_ns();
+            let now = self.now_ns();
+            // A claim follows an exchange of full frames with the store, or its timeout.
+            let check_ends_ns = now + FRAME_CHECK_TIMEOUTS * self.sim.plan.failure_timeout_ns;
+            let at = self.sim.hosts[self.host_id].loses_frames_until_ns.clamp(now, check_ends_ns);
             let arrival = self.sim.store.arrival_ns(at, self.host_id);
             let host = &self.sim.hosts[self.host_id];
             let predecessor = host.known_holders.range(..generation.0).next_back().map(|(_, holder)| holder.clone());
@@ -270,35 +275,59 @@ impl HostIo for SimIo<'_> {
         }
     }
 
-    fn begin_rejoin(&mut self, predecessor: PeerId) -> PrimaryIdentity {
-        self.sim.join_started_ns = self.sim.now;
-        let predecessor = host_of(predecessor);
-        // The host may already have another process.
-        if matches!(self.sim.hosts[predecessor].replicator, Some(Replicator::Active(_))) {
-            let count = self.sim.checks.digests.count(self.host_id);
-            self.sim.checks.digests.inherit_digests(predecessor, self.host_id, count);
-        }
-        PrimaryIdentity { holder: self.sim.hosts[self.host_id].process_id(self.host_id).name(), branch: 0 }
+    fn can_become_backup(&self) -> bool {
+        true
     }
 
-    fn follow_successor(&mut self, successor: PeerId, generation: Generation, primary: &PrimaryIdentity) -> bool {
-        self.log(format_args!("rejoins in generation {generation}"));
+    fn prepare_takeover(&mut self, successor: PeerId, other: Option<PeerId>) {
+        let direction = Direction { from: self.host_id, to: host_of(successor) };
+        if self.begin_effect() && self.sim.links[direction].sender_open {
+            let at = self.now_ns();
+            let arrival = self.sim.links[direction].arrival_ns(at);
+            let check = TakeoverCheck { connection: self.sim.links.connection(direction), other: other.map(host_of) };
+            self.sim.schedule(arrival, SimEvent::TakeoverCheck(check));
+        }
+    }
+
+    fn adopt_link(&mut self, link: LinkToken) -> Option<PeerId> {
+        self.sim.adopt_spare_link(self.host_id, link)
+    }
+
+    fn identity(&mut self) -> PrimaryIdentity {
+        let holder = self.sim.hosts[self.host_id].process_id(self.host_id).name();
+        self.sim.checks.digests.handle_offer(self.host_id, &holder);
+        PrimaryIdentity { holder, branch: 0 }
+    }
+
+    fn expect_successor(&mut self, successor: &PrimaryIdentity) {
+        let process = self.sim.hosts[self.host_id].process_id(self.host_id);
+        self.sim.store.successors.insert(process, successor.holder.clone());
+    }
+
+    fn follow_successor(&mut self, generation: Generation, successor: &Successor) -> bool {
+        let at = self.now_ns();
+        if !self.sim.plan.shared_disk && !self.sim.hosts[self.host_id].disk.takes_writes(at) {
+            self.log(format_args!("cannot label its disk"));
+            self.sim.hosts[self.host_id].disk.failed = true;
+            return false;
+        }
+        self.log(format_args!("follows its successor into generation {generation}"));
         let now = self.now();
-        let successor = host_of(successor);
+        let primary = host_of(successor.id);
         self.sim.stats.exchanges += 1;
         self.sim.net.forget(self.host_id);
         self.sim.cancel_pairing(self.host_id);
-        let host = &mut self.sim.hosts[self.host_id];
-        host.known_holders.insert(generation.0, primary.holder.clone());
-        host.peer = Some(successor);
-        host.lease_checker = LeaseChecker::new(self.sim.plan.failure_timeout_ns, now);
-        host.history.is_joining = true;
-        host.history.joined_at = None;
-        host.history.claimed_as_backup = false;
-        // The real host reports a fault of its network again.
-        if !host.has_network {
-            host.inbox.push_front(Event::Network { reachable: false });
+        for direction in self.sim.links.directions_from(self.host_id) {
+            if direction.to != primary {
+                self.sim.close_link(direction);
+            }
         }
+        let host = &mut self.sim.hosts[self.host_id];
+        host.known_holders.insert(generation.0, successor.identity.holder.clone());
+        host.peer = Some(primary);
+        host.lease_checker = LeaseChecker::new(self.sim.plan.failure_timeout_ns, now);
+        host.history.claimed_as_backup = false;
+        self.sim.checks.digests.handle_follow(self.host_id, primary, &successor.identity.holder);
         self.sim.checks.outputs.handle_join(self.host_id, self.host_id, host.trace.clone());
         true
     }
@@ -314,6 +343,10 @@ impl HostIo for SimIo<'_> {
 
     fn report_event(&mut self, event: ReplicaEvent) {
         self.sim.stats.kept_backups += u64::from(matches!(event, ReplicaEvent::KeptBackups(_)));
+        let at = self.now_ns();
+        if let Err(failure) = self.sim.checks.replay.handle_event(at, &event) {
+            self.failure.get_or_insert(failure);
+        }
         if !matches!(event, ReplicaEvent::DigestMatched(_)) {
             self.log(format_args!("{event:?}"));
         }
@@ -354,8 +387,13 @@ pub(crate) fn describe_message(message: &Message) -> String {
             format!("client network reachable: {reachable}, generation {generation}")
         }
         Message::Joined { generation, last } => format!("joined in generation {generation} at {last}"),
-        Message::RejoinRequest { generation, last } => format!("rejoin request of generation {generation} at {last}"),
-        Message::RejoinOffer { generation, .. } => format!("rejoin offer of generation {generation}"),
+        Message::ExchangeRequest { generation, last, .. } => {
+            format!("exchange request of generation {generation} at {last}")
+        }
+        Message::ExchangeOffer { generation, .. } => format!("exchange offer of generation {generation}"),
+        Message::Follow { successor, .. } => format!("follow {}", successor.holder),
+        Message::Following { generation } => format!("following after generation {generation}"),
+        Message::DiskLatency { request_ns, .. } => format!("disk latency of {request_ns} ns"),
         Message::Retain { generation } => format!("retain after generation {generation}"),
         Message::Handover { generation, last } => format!("handover of generation {generation} at {last}"),
         Message::Goodbye { generation, reason } => format!("goodbye of generation {generation}: {reason:?}"),

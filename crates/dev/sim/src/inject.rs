@@ -6,6 +6,7 @@ use crate::fault::{
     BACKUP_HOST, Direction, DoubleCrash, Fault, FaultKind, HOST_NAMES, HostId, INTRUDER, OperatorCommand, PRIMARY_HOST,
     peer_of,
 };
+use crate::link::FrameLimit;
 use crate::plan::MS;
 use crate::simulation::{SimEvent, Simulation};
 use crate::store::VM_NAME;
@@ -70,6 +71,13 @@ impl Simulation {
             K::ThrottleLink { direction, for_ns, bytes_per_s } => {
                 self.links[direction].throttled_until_ns = now + for_ns;
                 self.links[direction].bytes_per_s = bytes_per_s;
+            }
+            K::LoseLargeFrames { host, is_inbound, max_bytes, for_ns } => {
+                self.hosts[host].loses_frames_until_ns = now + for_ns;
+                for outbound in self.links.directions_from(host) {
+                    let direction = if is_inbound { outbound.reverse() } else { outbound };
+                    self.links[direction].frame_limit = Some(FrameLimit { max_bytes, until_ns: now + for_ns });
+                }
             }
             K::LargeFrame { bytes } => self.send_large_frame(bytes),
             K::Corrupt { direction } => self.links[direction].corrupt_next = true,
@@ -183,7 +191,7 @@ impl Simulation {
             OperatorCommand::HandOver => Event::HandOver(HandoverCause::Network),
             OperatorCommand::Exchange => {
                 let Some(backup) = self.hosts[host].backups().first().copied() else { return };
-                Event::HandOver(HandoverCause::Exchange(peer_of(backup)))
+                Event::HandOver(HandoverCause::Operator(Some(peer_of(backup))))
             }
             OperatorCommand::Unprotect => Event::Unprotect,
             OperatorCommand::RemoveBackup => {
@@ -219,6 +227,7 @@ impl Simulation {
         }
         let now = self.now;
         let power_loss = self.hosts[host].power_loss;
+        self.stats.crashes += 1;
         self.timeline.log(now, HOST_NAMES[host], format_args!("crashed"));
         let down_until_ns = now + if power_loss { POWER_OUTAGE_NS } else { MS };
         self.hosts[host].down_until_ns = self.hosts[host].down_until_ns.max(down_until_ns);

@@ -28,6 +28,7 @@ mod client;
 mod clock;
 mod deploy;
 mod disk;
+mod exchange;
 mod fault;
 mod host;
 mod host_io;

@@ -17,6 +17,13 @@ const SEGMENT_BYTES: usize = 512;
 /// Maximum TCP retransmission delay after a cut ends.
 const MAX_RETRANSMIT_NS: u64 = 120_000_000;
 
+/// A fault that loses the frames of larger messages. TCP delivers nothing that follows them either.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FrameLimit {
+    pub(crate) max_bytes: u64,
+    pub(crate) until_ns: u64,
+}
+
 /// One direction of a link.
 #[derive(Debug)]
 pub(crate) struct Pipe {
@@ -29,6 +36,7 @@ pub(crate) struct Pipe {
     /// Time at which the sender lost power. Data still in flight then is lost.
     pub(crate) lost_from_ns: Option<u64>,
     pub(crate) cut_until_ns: u64,
+    pub(crate) frame_limit: Option<FrameLimit>,
     pub(crate) slow_until_ns: u64,
     pub(crate) extra_latency_ns: u64,
     pub(crate) throttled_until_ns: u64,
@@ -61,6 +69,7 @@ impl Pipe {
             receiver_open: false,
             lost_from_ns: None,
             cut_until_ns: 0,
+            frame_limit: None,
             slow_until_ns: 0,
             extra_latency_ns: 0,
             throttled_until_ns: 0,
@@ -108,6 +117,9 @@ impl Pipe {
         if std::mem::take(&mut self.corrupt_next) {
             let bit = self.random.below(bytes.len() as u64 * 8) as usize;
             bytes[bit / 8] ^= 1 << (bit % 8);
+        }
+        if let Some(limit) = self.frame_limit.filter(|limit| bytes.len() as u64 > limit.max_bytes) {
+            self.cut_until_ns = self.cut_until_ns.max(limit.until_ns);
         }
         if now_ns < self.throttled_until_ns.max(self.drained_at_ns) && self.bytes_per_s > 0 {
             return self.send_throttled(now_ns, &bytes);

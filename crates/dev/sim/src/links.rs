@@ -55,7 +55,7 @@ impl Links {
     }
 
     /// Returns whether `connection` is still current.
-    fn is_current(&self, connection: Connection) -> bool {
+    pub(crate) fn is_current(&self, connection: Connection) -> bool {
         self.connection(connection.direction) == connection
     }
 
@@ -63,7 +63,7 @@ impl Links {
         self.pipes.keys().copied().collect()
     }
 
-    fn directions_from(&self, host: HostId) -> Vec<Direction> {
+    pub(crate) fn directions_from(&self, host: HostId) -> Vec<Direction> {
         self.pipes.keys().copied().filter(|direction| direction.from == host).collect()
     }
 

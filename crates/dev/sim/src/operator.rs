@@ -7,13 +7,13 @@
 
 use crate::check::Failure;
 use crate::check::rules::SURVIVES_TWO_CRASHES;
-use crate::fault::{HOST_NAMES, HostId};
+use crate::fault::{HOST_NAMES, HostId, peer_of};
 use crate::host::Host;
 use crate::image::Image;
 use crate::pairing::{Listener, PrimarySession};
 use crate::plan::{MS, Pair};
 use crate::simulation::{SimEvent, Simulation};
-use pollux_replica::{Event, Replicator};
+use pollux_replica::Event;
 
 const RECONCILE_INTERVAL_NS: u64 = 20 * MS;
 /// Time allowed for the transfer to a joining backup. Catching up may take the same time again.
@@ -53,6 +53,7 @@ impl Simulation {
             if self.started_ns.is_some() && self.plan.has_only_double_crashes() {
                 return Err(Failure(SURVIVES_TWO_CRASHES, "no replica is left".into()));
             }
+            self.check_survival()?;
             self.start_vm();
         }
         Ok(())
@@ -67,8 +68,8 @@ impl Simulation {
             self.start_waiting_backup(host);
         } else if host_state.primary_session.is_some() {
             // One handshake at a time.
-        } else if host_state.replicator.as_ref().is_some_and(Replicator::is_replacement_ready) {
-            self.deliver_event(host, Event::ReplaceBackup);
+        } else if host_state.is_protected() && host_state.backups().len() > self.plan.backups {
+            self.deliver_event(host, Event::RemoveBackup(peer_of(host_state.backups()[0])));
         } else if host_state.is_protected() && host_state.backups().len() >= self.plan.backups {
             self.maybe_replace_backup(host);
         } else if host_state.is_unprotected() || host_state.is_protected() {
@@ -77,7 +78,7 @@ impl Simulation {
                     self.last_candidate = (self.last_candidate + 1) % self.hosts.len();
                     if self.last_candidate != host && !host_state.backups().contains(&self.last_candidate) {
                         self.join_started_ns = self.now;
-                        self.begin_join(host, self.last_candidate, None);
+                        self.begin_join(host, self.last_candidate);
                     }
                 }
                 // The joining backup has its machine but is not catching up.
@@ -87,7 +88,7 @@ impl Simulation {
         }
     }
 
-    /// Occasionally replaces the backup. The old one stays until the new one has joined.
+    /// Occasionally adds a further backup. The oldest one is dismissed once that has joined.
     fn maybe_replace_backup(&mut self, host: HostId) {
         let hosts = self.hosts.len() as u64;
         let host_state = &mut self.hosts[host];
@@ -103,9 +104,10 @@ impl Simulation {
             && to != host
             && !backups.contains(&to)
             && !self.plan.has_only_double_crashes()
+            && !self.plan.has_only_exchanges()
         {
             self.join_started_ns = self.now;
-            self.begin_join(host, to, backups.get(to % self.plan.backups).copied());
+            self.begin_join(host, to);
         }
     }
 

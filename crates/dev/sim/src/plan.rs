@@ -3,6 +3,8 @@
 //! Invariant: a plan is a function of its seed, and a run is a function of its plan. Faults can be removed
 //! ([`crate::shrink`]) without changing the rest of the plan.
 
+mod exchanges;
+mod half_broken;
 mod strategy;
 
 pub use strategy::StrategyKind;
@@ -133,29 +135,18 @@ impl Plan {
         if wants_two_backups && hosts > PAIR_HOSTS + 1 {
             plan.add_second_backup();
         }
-        if seed % 10 == 7 {
+        plan.add_half_broken_host();
+        if matches!(seed % 10, 7 | 8) {
             plan.add_exchanges();
         }
         plan.faults.sort_by_key(|fault| (fault.time_base, fault.at_ns));
-        plan.without_fatal_exchanges()
-    }
-
-    /// With `remus`, the old primary exits in a switchover. No replica could then serve if the new one's host loses its
-    /// clients for good.
-    fn without_fatal_exchanges(mut self) -> Self {
-        let is_permanent_cut =
-            |fault: &Fault| matches!(fault.kind, FaultKind::ClientNetworkCut { for_ns: FOREVER_NS, .. });
-        if self.strategy.is_speculative() && self.faults.iter().any(is_permanent_cut) {
-            self.faults
-                .retain(|fault| !matches!(fault.kind, FaultKind::Operator { command: OperatorCommand::Exchange, .. }));
-        }
-        self
+        plan
     }
 
     /// Returns the plan with a different replication strategy.
     #[must_use]
     pub fn with_strategy(self, kind: StrategyKind) -> Self {
-        Self { strategy: strategy::for_kind(kind, self.seed), ..self }.without_fatal_exchanges()
+        Self { strategy: strategy::for_kind(kind, self.seed), ..self }
     }
 
     /// Generates a two-host deployment and the faults during its run.
@@ -233,27 +224,6 @@ impl Plan {
             self.faults.iter().any(|fault| matches!(fault.kind, FaultKind::Partition { for_ns: FOREVER_NS }));
         if busy.chance(BUSY_PERMILLE) && !is_partitioned {
             self.add_busy_loop(&mut busy);
-        }
-    }
-
-    /// Adds switchovers at random times, and one shortly before each fault.
-    fn add_exchanges(&mut self) {
-        // A switchover releases the second backup, and like any takeover it needs the backup's disk.
-        let has_dead_disk =
-            self.faults.iter().any(|fault| matches!(fault.kind, FaultKind::Disk { for_ns: FOREVER_NS, .. }));
-        if self.has_only_double_crashes() || has_dead_disk {
-            return;
-        }
-        let mut random = Rng::new(self.seed, "exchanges");
-        let mut times = Vec::from_iter((0..4).map(|_| self.random_fault_time(&mut random)));
-        for fault in self.faults.iter().filter(|fault| fault.time_base == TimeBase::Run) {
-            times.push(fault.at_ns.saturating_sub(random.log_between(100 * US, 50 * MS)));
-        }
-        for at_ns in times {
-            self.add(
-                at_ns,
-                FaultKind::Operator { host: crate::fault::PRIMARY_HOST, command: OperatorCommand::Exchange },
-            );
         }
     }
 

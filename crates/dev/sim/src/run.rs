@@ -35,7 +35,11 @@ pub struct Stats {
     pub limited_iterations: u64,
     /// Claims after which a primary still had a backup.
     pub kept_backups: u64,
-    /// Primaries that have continued as a joining backup.
+    /// Processes that have crashed.
+    pub crashes: u64,
+    /// Takeovers whose replay was compared with the bound.
+    pub bounded_replays: u64,
+    /// Replicas that have continued as a backup of their successor.
     pub exchanges: u64,
     /// Crashes of two hosts of a VM with two backups.
     pub double_crashes: u64,

@@ -13,10 +13,12 @@ use crate::check::lease::SharedDiskChecker;
 use crate::check::linearizability::History;
 use crate::check::mutual_exclusion::ExclusionChecker;
 use crate::check::outputs::OutputChecker;
-use crate::check::rules::{EVENTUALLY_PROTECTED, JOIN_HOLDS_NO_OUTPUT, RESTART_AFTER_EXIT};
+use crate::check::replay::ReplayChecker;
+use crate::check::rules::{EVENTUALLY_PROTECTED, JOIN_HOLDS_NO_OUTPUT, MAKE_BEFORE_BREAK, RESTART_AFTER_EXIT};
 use crate::check::termination::{FinalHostState, FinalState, HaltedReplica, ProcessState};
 use crate::client::Client;
 use crate::deploy::{ProcessConfig, idle_host};
+use crate::exchange::TakeoverCheck;
 use crate::fault::{HOST_NAMES, HostId, TimeBase};
 use crate::host::Host;
 use crate::host_io::SimIo;
@@ -71,6 +73,8 @@ pub(crate) enum SimEvent {
     ArbiterRequest(ProcessId, ArbiterRequest),
     /// Resumes the handshake with the given session ID on a host.
     Pairing(HostId, u64, Box<PairingStep>),
+    /// A request of the primary reaches its successor's host.
+    TakeoverCheck(TakeoverCheck),
     /// Injects the fault with the given index.
     Fault(usize),
     Crash(HostId),
@@ -105,6 +109,7 @@ pub(crate) struct Checkers {
     pub(crate) outputs: OutputChecker,
     pub(crate) digests: DigestChecker,
     pub(crate) history: History,
+    pub(crate) replay: ReplayChecker,
     pub(crate) shared_disk: SharedDiskChecker,
 }
 
@@ -169,6 +174,7 @@ impl Simulation {
             clients,
             checks: Checkers {
                 digests: DigestChecker::new(!process_config.protocol().strategy.backup_executes()),
+                replay: ReplayChecker::new(plan.replay_bound_ns()),
                 ..Checkers::default()
             },
             timeline,
@@ -243,16 +249,9 @@ impl Simulation {
         let is_done = self.clients.iter().all(|client| client.done);
         if self.plan.has_spares() {
             since_ns > REPROTECT_TIMEOUT_NS || is_done && self.is_protected()
-        } else if self.is_rejoining() {
-            since_ns > REPROTECT_TIMEOUT_NS
         } else {
             since_ns > READBACK_TIMEOUT_NS || (is_done || !self.is_serving()) && !self.is_failing_over()
         }
-    }
-
-    /// Returns whether an old primary catches up after an exchange of roles. That may take as long as any other join.
-    fn is_rejoining(&self) -> bool {
-        self.hosts.iter().any(|host| host.state == ProcessState::Running(Role::Joining))
     }
 
     /// Returns whether a failover is in progress. A throttled link's backlog can cause one after the last
@@ -284,7 +283,9 @@ impl Simulation {
         self.stats.late_outputs = self.checks.exclusion.late_outputs;
         self.stats.outputs = self.checks.outputs.count();
         self.stats.steps = self.hosts.iter().map(Host::steps).sum();
+        self.stats.bounded_replays = self.checks.replay.checked;
         self.checks.outputs.check()?;
+        self.check_survival()?;
         let result = self.checks.history.check();
         self.stats.undecided = self.checks.history.undecided;
         result?;
@@ -303,6 +304,14 @@ impl Simulation {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Checks that the VM runs, if the plan has only switchovers and one crash.
+    pub(crate) fn check_survival(&self) -> Result<(), Failure> {
+        if self.plan.has_only_exchanges() && self.started_ns.is_some() && !self.is_serving() {
+            return Err(Failure(MAKE_BEFORE_BREAK, "no host runs the VM".into()));
+        }
+        Ok(())
     }
 
     /// Checks the final states of the remaining processes.
@@ -343,6 +352,7 @@ impl Simulation {
             }
             SimEvent::ArbiterRequest(process, request) => self.handle_arbiter_request(process, request)?,
             SimEvent::Pairing(host, session_id, step) => self.resume_pairing(host, session_id, *step)?,
+            SimEvent::TakeoverCheck(check) => self.check_takeover(check),
             SimEvent::Fault(index) => {
                 self.stats.faults += 1;
                 let fault = self.plan.faults[index].clone();
@@ -378,6 +388,7 @@ impl Simulation {
         if !self.hosts[host].accepts_events() {
             return;
         }
+        let Some(event) = self.hold_if_spare(host, event) else { return };
         if let Event::ClaimResult(generation, claim_result) = &event
             && *claim_result != ClaimResult::Unreachable
         {
@@ -476,6 +487,9 @@ impl Simulation {
         let role = if self.hosts[host_id].is_backup { ReplicaRole::Standby } else { ReplicaRole::Active };
         let exit_kind = outcome.exit_kind();
         if let Outcome::Halted(cause) = &outcome {
+            if self.plan.has_only_exchanges() && self.stats.crashes == 0 && !self.hosts[host_id].is_still_joining() {
+                return Err(Failure(MAKE_BEFORE_BREAK, format!("{} has halted: {cause:?}", HOST_NAMES[host_id])));
+            }
             let host_state = &self.hosts[host_id];
             let disk_failed = self.hosts.iter().any(|host| host.disk.failed);
             let disk_hangs = host_state.disk.hangs();

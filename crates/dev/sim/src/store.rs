@@ -77,6 +77,8 @@ pub(crate) struct SimStore {
     wrong_stores: Vec<MemoryArbiter>,
     /// Winner of each generation, as ground truth for the checkers.
     granted: BTreeMap<u64, ProcessId>,
+    /// The holder that each process expects to count it as a backup.
+    pub(crate) successors: BTreeMap<ProcessId, String>,
     pub(crate) down_until_ns: u64,
     /// For each host, the end of its outage, and whether only responses are lost.
     pub(crate) cut_until_ns: Vec<(u64, bool)>,
@@ -119,6 +121,7 @@ impl SimStore {
             wrong_store_kind: kind,
             wrong_stores: vec![kind.create(); hosts],
             granted: BTreeMap::new(),
+            successors: BTreeMap::new(),
             down_until_ns: 0,
             cut_until_ns: vec![(0, false); hosts],
             busy_until_ns: vec![0; hosts],
@@ -139,6 +142,11 @@ impl SimStore {
         let at = now_ns + self.random.log_between(range.0, range.1);
         self.busy_until_ns[host] = at;
         at
+    }
+
+    /// Returns whether `host` gets responses from the store.
+    pub(crate) fn is_reachable(&self, now_ns: u64, host: HostId) -> bool {
+        now_ns >= self.cut_until_ns[host].0.max(self.down_until_ns)
     }
 
     fn delivery(&mut self, now_ns: u64, host: HostId) -> Delivery {
@@ -203,7 +211,10 @@ impl SimStore {
         let arbiter = if misrouted { &mut self.wrong_stores[claimant.host] } else { &mut self.arbiter };
         match arbiter.claim(&decoded) {
             Ok(Decision::Won) => {}
-            Ok(Decision::Lost { holder }) => return Ok(ClaimResult::lost_to(&holder, claim.predecessor.as_deref())),
+            Ok(Decision::Lost { holder }) => {
+                let successor = self.successors.get(&claimant).map(String::as_str);
+                return Ok(ClaimResult::lost_to(&holder, claim.predecessor.as_deref(), successor));
+            }
             Ok(Decision::WrongStore) => return Ok(ClaimResult::Unreachable),
         }
         let first = *self.granted.entry(generation.0).or_insert(claimant);

@@ -28,6 +28,7 @@ fn seeds_pass_and_cause_failovers() {
     let mut unprotected = 0;
     let mut emulator_runs = 0;
     let mut operations = 0;
+    let mut bounded_replays = 0;
     for seed in 1..=300 {
         let plan = Plan::from_seed(seed, None, None);
         let report = run(&plan, &booted_guest, false);
@@ -35,9 +36,11 @@ fn seeds_pass_and_cause_failovers() {
         unprotected += report.stats.takeovers[0];
         failovers += report.stats.takeovers[1];
         operations += report.stats.operations;
+        bounded_replays += report.stats.bounded_replays;
         emulator_runs += u64::from(plan.machine == MachineKind::Guest);
         assert_eq!(report.stats.undecided, 0, "seed {seed}");
     }
+    assert!(bounded_replays > 3, "{bounded_replays} takeovers with a slow disk");
     assert!(failovers > 60 && unprotected > 30, "{failovers} failovers, {unprotected} unprotected");
     assert!(
         emulator_runs == 300 / 8 && operations > 100_000,
@@ -55,9 +58,14 @@ fn failover_after_torn_write_is_consistent() {
 }
 
 #[test]
-fn old_primary_that_rejoins_late_catches_up_through_a_small_send_window() {
-    let report = run(&Plan::from_seed(355_603_127, None, None), &BootedGuest::boot(), false);
-    assert_eq!(report.violation, None);
+fn switchover_to_a_host_that_cannot_serve_leaves_the_vm_running() {
+    let booted_guest = BootedGuest::boot();
+    // The backup's disk hangs. With `remus`, the successor loses its clients.
+    for seed in [487, 900_187] {
+        let plan = Plan::from_seed(seed, None, None);
+        assert!(plan.to_string().contains("exchange of roles") && plan.to_string().contains("100000.000 ms"), "{plan}");
+        assert_eq!(run(&plan, &booted_guest, false).violation, None, "{plan}");
+    }
 }
 
 #[test]

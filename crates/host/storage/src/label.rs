@@ -380,6 +380,11 @@ impl Labeler {
         let _ = self.requests.send(Update { generation, labels });
     }
 
+    /// Returns the images, without block devices. Their labels are in the same directories.
+    pub fn image_files(&self) -> impl Iterator<Item = &Path> {
+        self.images.iter().map(|image| image.path.as_path()).filter(|path| !path.starts_with("/dev"))
+    }
+
     /// Returns the branch that this replica writes as the primary.
     #[must_use]
     pub fn branch(&self) -> BranchId {

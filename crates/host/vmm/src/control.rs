@@ -139,16 +139,14 @@ impl RequestHandler {
             }
             ReplicaRequest::Leave => self.leave(),
             ReplicaRequest::Pause { paused } => self.pause(paused),
-            ReplicaRequest::AddBackup { address, replaces, has_boot_files } => {
-                self.add_backup(address, replaces.as_deref(), has_boot_files)
-            }
+            ReplicaRequest::AddBackup { address, has_boot_files } => self.add_backup(address, has_boot_files),
             ReplicaRequest::RemoveBackup { address } => self.remove_backup(&address),
             ReplicaRequest::Snapshot { address, secret, bandwidth } => {
                 let bytes_per_s = bandwidth.map(|size| size.0);
                 let snapshot_secret = Some(Secret(secret));
                 self.start_join(
                     "snapshot",
-                    JoinRequest { address, replaces: None, has_boot_files: false, bytes_per_s, snapshot_secret },
+                    JoinRequest { address, has_boot_files: false, bytes_per_s, snapshot_secret },
                 )
             }
             ReplicaRequest::RestoreClaim { generation, placeholder } => self.restore_claim(generation, &placeholder),
@@ -158,7 +156,10 @@ impl RequestHandler {
             }
             ReplicaRequest::Unprotect => self.unprotect(),
             ReplicaRequest::Switchover { to } => self.switch_over(to.as_deref()),
-            ReplicaRequest::ExchangeRoles { with } => self.exchange_roles(&with),
+            ReplicaRequest::SetHostFitness { fitness } => {
+                self.status.lock().host_fitness = fitness;
+                self.send(Event::Wakeup)
+            }
             ReplicaRequest::SetStrategy { strategy } => self.set_strategy(strategy),
             ReplicaRequest::Findings { mut findings, age_ms } => {
                 findings.truncate(MAX_FINDINGS);
@@ -348,13 +349,6 @@ impl RequestHandler {
         self.send(Event::HandOver(HandoverCause::Operator(to)))
     }
 
-    fn exchange_roles(&self, address: &str) -> Result<(), Error> {
-        let verb = "switch over";
-        self.require_backup(verb)?;
-        let backup = self.find_backup(verb, address)?;
-        self.send(Event::HandOver(HandoverCause::Exchange(backup)))
-    }
-
     fn remove_backup(&self, address: &str) -> Result<(), Error> {
         let verb = "remove a backup of";
         self.require_backup(verb)?;
@@ -382,7 +376,7 @@ impl RequestHandler {
         result.map_err(|cause| self.error(ErrorCode::StoreUnavailable, verb, &cause))
     }
 
-    fn add_backup(&self, address: String, replaces: Option<&str>, has_boot_files: bool) -> Result<(), Error> {
+    fn add_backup(&self, address: String, has_boot_files: bool) -> Result<(), Error> {
         if !self.has_store {
             return Err(self.error(ErrorCode::NotInCluster, "protect", "it runs without a store"));
         }
@@ -392,15 +386,11 @@ impl RequestHandler {
         if self.status.find_backup(&address).is_some() {
             return Err(self.error(ErrorCode::WrongState, "protect", &format!("it already has a backup at {address}")));
         }
-        let replaces = replaces.and_then(|address| self.status.find_backup(address));
-        if replaces.is_none() && self.status.backups().len() >= MAX_BACKUPS {
+        if self.status.backups().len() >= MAX_BACKUPS {
             let cause = format!("it has the maximum of {MAX_BACKUPS} backups");
-            return Err(self.error(ErrorCode::WrongState, "protect", &cause).hint("remove or replace one of them"));
+            return Err(self.error(ErrorCode::WrongState, "protect", &cause).hint("remove one of them"));
         }
-        self.start_join(
-            "protect",
-            JoinRequest { address, replaces, has_boot_files, bytes_per_s: None, snapshot_secret: None },
-        )
+        self.start_join("protect", JoinRequest { address, has_boot_files, bytes_per_s: None, snapshot_secret: None })
     }
 
     fn start_join(&self, verb: &str, request: JoinRequest) -> Result<(), Error> {

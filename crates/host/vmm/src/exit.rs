@@ -91,6 +91,9 @@ pub(crate) fn report(outcome: &Outcome) -> ReplicaExit {
         Outcome::Halted(HaltCause::DiskContentUnknown { slot, request }) => {
             (DISK, format!("request {request} on disk {slot} reads a range whose write failed on the primary"))
         }
+        Outcome::Halted(HaltCause::DiskFault { slot, fault: DiskFault::Unlabeled }) => {
+            (DISK, format!("the label of disk {slot} cannot be written on this host"))
+        }
         Outcome::Halted(HaltCause::DiskFault { slot, fault: DiskFault::Hung }) => {
             (DISK, format!("disk {slot} of this host did not respond within disk-timeout"))
         }

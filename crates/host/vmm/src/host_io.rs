@@ -23,6 +23,7 @@ use crate::election::probe::StoreProbe;
 use crate::status::SharedStatus;
 use crate::sys::file_memory::FileMemory;
 use compression::Compressor;
+use exchange::ExchangeState;
 use join_state::JoinState;
 use orbit_port::{Replies, RequestBuffer};
 use pollux_api::{ReplicaStatus, Role};
@@ -37,7 +38,7 @@ use pollux_io::net::NetPort;
 use pollux_io::poller::{EventFds, Poller, Received};
 use pollux_io::queue::DRAIN_TIMEOUT;
 use pollux_io::rate::RateLimiter;
-use pollux_protocol::{JoinFailure, Message};
+use pollux_protocol::{JoinFailure, Message, Successor};
 use pollux_replica::{DiskFault, Event, HostIo, HostTime, PeerId, ReplicaEvent};
 use pollux_storage::disk::DiskServer;
 use pollux_storage::label::{LABEL_TIMEOUT, Labeler};
@@ -49,8 +50,8 @@ use pollux_store::AnyStore;
 use recorder::{Recorder, Recorders};
 
 use pollux_types::{
-    ConsoleId, DiskOp, DiskRange, DiskRequest, Frames, Generation, Input, Lsn, Output, PrimaryIdentity, Record,
-    RecordBody, SlotId,
+    ConsoleId, DiskOp, DiskRange, DiskRequest, Frames, Generation, Input, LinkToken, Lsn, Output, PrimaryIdentity,
+    Record, RecordBody, SlotId,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -99,8 +100,9 @@ pub struct SystemIo {
     /// The bytes of the guest's network and disk I/O.
     pub(crate) traffic: pollux_api::ResourceUsage,
     pub(crate) join: JoinState,
-    /// Whether the join in progress is that of the old primary after a switchover.
-    is_rejoining: bool,
+    pub(crate) exchange: ExchangeState,
+    /// Whether the guest's output left through this host when the iteration began.
+    is_primary: bool,
     announcements_left: u32,
     announce_at: HostTime,
 
@@ -112,17 +114,32 @@ pub struct SystemIo {
     net_up: bool,
     net_event: Option<Event>,
     entropy_log_limiter: RateLimiter,
-    /// Local disk checksums that wait to be sent to the peer.
-    checksum_results: (Sender<ChecksumResult>, Receiver<ChecksumResult>),
+    outbox: Outbox,
+    /// What `outbox` has received.
+    outgoing: Receiver<(Option<PeerId>, WireMessage)>,
 }
 
-/// The ID of a checksum request, and its result.
-type ChecksumResult = (u64, Vec<u64>);
+/// Lets other threads send out-of-band messages.
+#[derive(Clone, Debug)]
+struct Outbox {
+    messages: Sender<(Option<PeerId>, WireMessage)>,
+    events: EventSender,
+}
+
+impl Outbox {
+    /// Makes the next iteration send `message` to the peer `to`, or to all. Does nothing after the loop has finished.
+    fn send(&self, to: Option<PeerId>, message: WireMessage) {
+        let _ = self.messages.send((to, message));
+        let _ = self.events.send(Event::Wakeup);
+    }
+}
 
 impl SystemIo {
     /// Creates the I/O of a replica without devices. Fails if the process has too many open files or threads.
     pub fn new() -> std::io::Result<Self> {
         let (sender, poller) = Poller::new()?;
+        let (messages, outgoing) = channel();
+        let outbox = Outbox { messages, events: sender.clone() };
         Ok(Self {
             poller,
             sender,
@@ -149,7 +166,8 @@ impl SystemIo {
             status: SharedStatus::default(),
             traffic: Default::default(),
             join: JoinState::default(),
-            is_rejoining: false,
+            exchange: ExchangeState::default(),
+            is_primary: false,
             announcements_left: 0,
             announce_at: HostTime(0),
 
@@ -158,7 +176,8 @@ impl SystemIo {
             net_up: true,
             net_event: None,
             entropy_log_limiter: RateLimiter::default(),
-            checksum_results: channel(),
+            outbox,
+            outgoing,
         })
     }
 
@@ -264,6 +283,8 @@ impl SystemIo {
                     let _ = self.sender.send(Event::Wakeup);
                 }
             }
+            WireMessage::PrepareTakeover { id, primary, other } => self.start_takeover_check(peer, id, primary, other),
+            WireMessage::TakeoverPrepared { id, link, refusal } => self.handle_takeover_check(peer, id, link, refusal),
             _ => {}
         }
     }
@@ -404,8 +425,12 @@ impl SystemIo {
     /// replication loop. `is_primary` means that the guest's output leaves through this host.
     pub fn begin_iteration(&mut self, is_primary: bool) {
         self.flush_links();
-        while let Ok((id, checksums)) = self.checksum_results.1.try_recv() {
-            self.send_to_all(&WireMessage::DiskChecksums { generation: Generation(0), id, checksums });
+        self.is_primary = is_primary;
+        while let Ok((to, message)) = self.outgoing.try_recv() {
+            match to {
+                Some(peer) => self.links.send(peer, &EncodedMessage::new(&message)),
+                None => self.send_to_all(&message),
+            }
         }
         self.poll_repairs(is_primary);
         let now = clock::now();
@@ -517,7 +542,7 @@ impl HostIo for SystemIo {
     }
 
     fn checksum_disk(&mut self, range: &DiskRange) {
-        let sender = self.checksum_results.0.clone();
+        let outbox = self.outbox.clone();
         let verifier = self.verifier.clone();
         let id = range.id;
         let Some((_, disk)) = self.disks.iter().find(|(slot, _)| *slot == range.slot) else { return };
@@ -528,8 +553,8 @@ impl HostIo for SystemIo {
             if let Some(tracker) = suspect {
                 tracker.request_scrub();
             }
-            // The next iteration sends the result to the peer.
-            let _ = sender.send((id, checksums.clone()));
+            outbox
+                .send(None, WireMessage::DiskChecksums { generation: Generation(0), id, checksums: checksums.clone() });
             verifier.submit_checksums(ChecksumOrigin::Local, id, checksums);
         };
         disk.checksum(*range, Box::new(callback));
@@ -565,6 +590,10 @@ impl HostIo for SystemIo {
             // While the label is a backup's, a cold start uses the previous primary's disks, which lack new writes.
             if std::mem::take(&mut self.has_backup_label) && !labeler.wait(generation, LABEL_TIMEOUT) {
                 tracing::warn!("the disks still have a backup's label");
+                // After an exchange of roles, the old primary takes over again.
+                if let Some((slot, _)) = self.disks.first() {
+                    let _ = self.sender.send(Event::DiskFault { slot: *slot, fault: DiskFault::Unlabeled });
+                }
             }
         }
         self.update_lineages();
@@ -596,7 +625,6 @@ impl HostIo for SystemIo {
     }
 
     fn finish_join(&mut self, outcome: Result<(), JoinFailure>) {
-        self.finish_rejoin(outcome);
         match outcome {
             // The canceller knows the outcome, and may already have started the next join.
             Err(JoinFailure::Cancelled) => return tracing::debug!("join cancelled"),
@@ -606,12 +634,30 @@ impl HostIo for SystemIo {
         *self.join.outcome() = Some(outcome);
     }
 
-    fn begin_rejoin(&mut self, predecessor: PeerId) -> PrimaryIdentity {
-        self.accept_predecessor(predecessor)
+    fn can_become_backup(&self) -> bool {
+        self.is_fit_for_backup()
     }
 
-    fn follow_successor(&mut self, successor: PeerId, generation: Generation, primary: &PrimaryIdentity) -> bool {
-        let result = self.become_backup(successor, generation, primary);
+    fn prepare_takeover(&mut self, successor: PeerId, other: Option<PeerId>) {
+        self.request_takeover_check(successor, other);
+    }
+
+    fn adopt_link(&mut self, link: LinkToken) -> Option<PeerId> {
+        self.use_spare_link(link)
+    }
+
+    fn identity(&mut self) -> PrimaryIdentity {
+        self.own_identity()
+    }
+
+    fn expect_successor(&mut self, successor: &PrimaryIdentity) {
+        if let Some(claimant) = &self.claimant {
+            claimant.set_successor(&successor.holder);
+        }
+    }
+
+    fn follow_successor(&mut self, generation: Generation, successor: &Successor) -> bool {
+        let result = self.become_backup(generation, successor);
         if let Err(error) = &result {
             tracing::warn!("cannot continue as the backup: {}", pollux_api::describe(error));
         }

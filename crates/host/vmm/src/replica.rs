@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A backup that has lost its primary asks the shared store to make it primary (claiming), and then replays the rest of
-//! its log (draining). After a switchover, the replica that has handed over continues as a joining one.
+//! its log (draining). After a switchover, the replica that has handed over continues as a backup.
 //!
 //! Every change of role happens within one call of [`Replica::run`], with the same specification and the same
 //! resources.
@@ -36,6 +36,8 @@ pub enum StartAs {
     Primary {
         /// Does not run the guest until the first backup has joined, or until an `Unprotect` request.
         await_backup: bool,
+        /// See [`pollux_api::LaunchRole::Primary`].
+        listen: Option<String>,
     },
     /// Waits for a primary, joins it, and takes over when it fails. Needs a store.
     Backup {
@@ -73,7 +75,9 @@ impl Replica {
         machine::factory(&spec).prepare_process(&spec, &host)?;
         let mut context = ReplicaContext::new(spec, host)?;
         let (mut replicator, mut claim) = match &role {
-            StartAs::Primary { await_backup } => primary::start(&mut context, *await_backup)?,
+            StartAs::Primary { await_backup, listen } => {
+                primary::start(&mut context, *await_backup, listen.as_deref())?
+            }
             StartAs::Recorder { file, digest_steps } => (primary::record(&mut context, file, *digest_steps)?, None),
             StartAs::Backup { listen } => match backup::join(&mut context, listen)? {
                 Some((replicator, claim)) => (replicator, Some(claim)),

@@ -2,7 +2,7 @@
 
 use pollux_api::{ReplicaStatus, Role, SpaceLimits, Spec};
 use pollux_io::clock;
-use pollux_replica::{HostTime, PeerId};
+use pollux_replica::{GuestState, HostTime, PeerId};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,7 @@ pub(crate) struct SharedStatus {
     spec: Arc<Mutex<Spec>>,
     /// The backups that count, with their addresses, oldest first.
     backups: Arc<Mutex<Vec<(PeerId, String)>>>,
+    guest_state: Arc<Mutex<GuestState>>,
     findings_at: Arc<Mutex<Option<Instant>>>,
     space_limits: Arc<Mutex<Option<SpaceLimits>>>,
 }
@@ -65,6 +66,14 @@ impl SharedStatus {
         status.role = role;
         status.backups = backups;
         change(&mut status);
+    }
+
+    pub(crate) fn guest_state(&self) -> GuestState {
+        *lock(&self.guest_state)
+    }
+
+    pub(crate) fn set_guest_state(&self, state: GuestState) {
+        *lock(&self.guest_state) = state;
     }
 
     pub(crate) fn set_findings(&self, findings: Vec<String>, age_ms: u64) {

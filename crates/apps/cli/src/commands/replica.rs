@@ -46,7 +46,7 @@ fn run_launch(launch: Launch, cgroup: Option<&Path>) -> Result<ReplicaExit> {
     }
     RunnerStore::init(runner::EMBEDDED, launch.host.host_dir.clone());
     let role = match launch.role {
-        LaunchRole::Primary { await_backup } => StartAs::Primary { await_backup },
+        LaunchRole::Primary { await_backup, listen } => StartAs::Primary { await_backup, listen },
         LaunchRole::Backup { listen } => StartAs::Backup { listen },
     };
     Replica::run(launch.spec, role, host_settings(launch.host)?)

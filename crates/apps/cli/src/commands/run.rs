@@ -114,7 +114,7 @@ pub fn run(args: RunArgs, global: &GlobalArgs) -> Result<u8> {
     ensure!(!is_taken, name_taken_error(format!("cannot run {}: a workload of the cluster has this name", spec.name)));
     let host = args.local.into_host_settings(&spec)?;
     let _archives = host_files::pack(&mut spec, Packing::default())?;
-    Ok(Replica::run(spec, StartAs::Primary { await_backup: false }, host)?.status)
+    Ok(Replica::run(spec, StartAs::Primary { await_backup: false, listen: None }, host)?.status)
 }
 
 /// The console of a VM is always a terminal.

@@ -37,7 +37,7 @@ fn spec_from_flags(dir: &Path, flags: &[impl AsRef<str>]) -> Spec {
 }
 
 /// The role of a primary that runs its guest at once.
-pub const PRIMARY: LaunchRole = LaunchRole::Primary { await_backup: false };
+pub const PRIMARY: LaunchRole = LaunchRole::Primary { await_backup: false, listen: None };
 
 /// The settings that a replica gets from its host, and not from its specification.
 #[derive(Default)]
@@ -100,7 +100,8 @@ impl HostConfig {
     /// Starts the primary `vm`, and begins the initial sync to the address `backup` without waiting for it. The guest
     /// runs only after the sync.
     pub fn start_primary(&self, dir: &Path, backup: &str, flags: &[impl AsRef<str>]) -> Process {
-        let mut process = self.spawn_replica(dir, "vm", LaunchRole::Primary { await_backup: true }, flags);
+        let mut process =
+            self.spawn_replica(dir, "vm", LaunchRole::Primary { await_backup: true, listen: None }, flags);
         wait_until_started(dir, "vm", &mut process, Role::Unprotected);
         start_initial_sync(dir, "vm", backup);
         process
@@ -160,7 +161,7 @@ pub fn wait_for_role(dir: &Path, instance: &str, role: Role) -> ReplicaStatus {
 
 #[track_caller]
 pub fn start_initial_sync(dir: &Path, instance: &str, backup: &str) {
-    request(dir, instance, ReplicaRequest::AddBackup { address: backup.into(), replaces: None, has_boot_files: false });
+    request(dir, instance, ReplicaRequest::AddBackup { address: backup.into(), has_boot_files: false });
 }
 
 /// Waits until the initial sync that `instance` has started ends. Returns the cause if it failed.

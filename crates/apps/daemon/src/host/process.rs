@@ -238,7 +238,7 @@ impl ReplicaProcess {
         match self.status() {
             Ok(status) => {
                 let report = ReplicaReport {
-                    address: status.backup_address().cloned(),
+                    address: status.listen.clone(),
                     runner: status.runner.clone(),
                     faults: faults_of(&status),
                     store_error: store_error(&status),
@@ -328,6 +328,7 @@ fn state_of(status: &ReplicaStatus) -> ReplicaState {
             ReplicaState::Primary {
                 generation,
                 backups: status.backups.clone(),
+                slow_backups: status.slow_backups.clone(),
                 clone,
                 failure: status.join_error.clone(),
             }

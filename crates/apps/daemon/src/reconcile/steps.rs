@@ -96,7 +96,7 @@ impl<S: Store> Daemon<S> {
                 self.forget_claim(name);
                 call(&process, ReplicaRequest::RestoreClaim { generation, placeholder })?;
             }
-            Step::AddBackup { address, replaces, has_boot_files } => {
+            Step::AddBackup { address, has_boot_files, .. } => {
                 if is_sending_snapshot(&process) {
                     self.reconciler.postpone_clone(state);
                     return Ok(());
@@ -104,7 +104,7 @@ impl<S: Store> Daemon<S> {
                 self.write_report(true)?;
                 // A workload that runs from a snapshot has no image.
                 let has_boot_files = has_boot_files && !record.spec.machine.image_files().is_empty();
-                let result = process.call(ReplicaRequest::AddBackup { address, replaces, has_boot_files });
+                let result = process.call(ReplicaRequest::AddBackup { address, has_boot_files });
                 if result.is_err() && is_sending_snapshot(&process) {
                     self.reconciler.postpone_clone(state);
                 } else if let Err(error) = result
@@ -116,15 +116,8 @@ impl<S: Store> Daemon<S> {
             Step::CancelClone => return call(&process, ReplicaRequest::CancelJoin),
             Step::RemoveBackup(address) => call(&process, ReplicaRequest::RemoveBackup { address })?,
             Step::Unprotect => call(&process, ReplicaRequest::Unprotect)?,
-            Step::SwitchOver(address) => call(&process, ReplicaRequest::Switchover { to: Some(address) })?,
-            Step::ExchangeRoles(address) => {
-                let status = self.replicas.get(name).and_then(|local| local.status.as_ref());
-                // A process from before an upgrade of this host takes the opportunity to exit.
-                if status.is_some_and(|status| status.version == env!("CARGO_PKG_VERSION") && status.holder.is_some()) {
-                    call(&process, ReplicaRequest::ExchangeRoles { with: address })?;
-                } else {
-                    call(&process, ReplicaRequest::Switchover { to: Some(address) })?;
-                }
+            Step::SwitchOver(address) | Step::ExchangeRoles(address) => {
+                call(&process, ReplicaRequest::Switchover { to: Some(address) })?;
             }
             Step::Stop => {
                 // After an error, either the replica has already exited, or the step is repeated.
@@ -261,7 +254,7 @@ impl<S: Store> Daemon<S> {
             self.set_aside(record, process, "a disk is missing, or has another size")?;
         }
         process.set_predates_restore(false).map_err(to_api_error)?;
-        let role = LaunchRole::Backup { listen: format!("{}/{}.{number}", self.config.address, peer_name(record)) };
+        let role = LaunchRole::Backup { listen: self.replica_address(record, number) };
         self.launch(record, record.launch_spec()?, number, role, Vec::new())
     }
 
@@ -293,8 +286,13 @@ impl<S: Store> Daemon<S> {
             .filter(is_unusual)
             .map(|label| LabelId { vm: state.name.to_string(), generation: label.generation })
             .collect();
-        let role = LaunchRole::Primary { await_backup: state.phase.awaits_backup() && state.requirements.backups > 0 };
+        let await_backup = state.phase.awaits_backup() && state.requirements.backups > 0;
+        let role = LaunchRole::Primary { await_backup, listen: Some(self.replica_address(record, number)) };
         self.launch(record, spec, number, role, allowed)
+    }
+
+    fn replica_address(&self, record: &WorkloadRecord, number: u64) -> String {
+        format!("{}/{}.{number}", self.config.address, peer_name(record))
     }
 
     /// Sets up this host's network for replica `number` of a workload, and starts the replica.

@@ -445,7 +445,13 @@ mod tests {
             ..WorkloadState::default()
         };
         let mut view = ClusterView::default();
-        let primary = ReplicaState::Primary { generation: 1, backups: vec!["b:1".into()], clone: None, failure: None };
+        let primary = ReplicaState::Primary {
+            slow_backups: Vec::new(),
+            generation: 1,
+            backups: vec!["b:1".into()],
+            clone: None,
+            failure: None,
+        };
         for (name, state) in
             [("a", primary), ("b", ReplicaState::Backup { generation: 1 }), ("c", ReplicaState::Absent)]
         {

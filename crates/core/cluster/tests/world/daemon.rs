@@ -201,6 +201,7 @@ impl SimCluster {
             Some((process, Role::Primary, generation)) => ReplicaState::Primary {
                 generation,
                 backups: process.backups.iter().filter_map(address).collect(),
+                slow_backups: Vec::new(),
                 clone: process.clone.as_ref().map(|_| CloneProgress::default()),
                 failure: process.clone_failure.clone(),
             },

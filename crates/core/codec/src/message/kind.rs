@@ -56,7 +56,19 @@ pub const RETAIN: u8 = 28;
 pub const MACHINE_REPLY: u8 = 29;
 /// [`super::WireMessage::Keepalive`]
 pub const KEEPALIVE: u8 = 30;
-/// [`pollux_types::Message::RejoinRequest`]
-pub const REJOIN_REQUEST: u8 = 31;
-/// [`pollux_types::Message::RejoinOffer`]
-pub const REJOIN_OFFER: u8 = 32;
+/// [`pollux_types::Message::ExchangeRequest`]
+pub const EXCHANGE_REQUEST: u8 = 33;
+/// [`pollux_types::Message::ExchangeOffer`]
+pub const EXCHANGE_OFFER: u8 = 34;
+/// [`pollux_types::Message::Follow`]
+pub const FOLLOW: u8 = 35;
+/// [`pollux_types::Message::DiskLatency`]
+pub const DISK_LATENCY: u8 = 36;
+/// [`super::WireMessage::PrepareTakeover`]
+pub const PREPARE_TAKEOVER: u8 = 37;
+/// [`super::WireMessage::TakeoverPrepared`]
+pub const TAKEOVER_PREPARED: u8 = 38;
+/// [`super::WireMessage::Attach`]
+pub const ATTACH: u8 = 39;
+/// [`pollux_types::Message::Following`]
+pub const FOLLOWING: u8 = 40;

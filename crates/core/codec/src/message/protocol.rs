@@ -4,8 +4,10 @@ use super::{encode_varint, kind, put, put_records};
 use crate::checkpoint;
 use crate::frame::{self, Compression};
 use crate::varint::{self, Cursor};
+use alloc::string::String;
 use alloc::vec::Vec;
-use pollux_types::{Generation, GoodbyeReason, Icount, Lsn, Message, PrimaryIdentity, VirtTime};
+use core::num::NonZeroU64;
+use pollux_types::{Generation, GoodbyeReason, Icount, LinkToken, Lsn, Message, PrimaryIdentity, VirtTime};
 
 /// Appends the frames of `message` to `out`.
 pub(super) fn put_message(out: &mut Vec<u8>, message: &Message) {
@@ -22,11 +24,25 @@ pub(super) fn put_message(out: &mut Vec<u8>, message: &Message) {
         Message::Heartbeat { .. } => put(out, kind::HEARTBEAT, generation, &[]),
         Message::Joined { last, .. } => put(out, kind::JOINED, generation, &encode_varint(last.0)),
         Message::Handover { last, .. } => put(out, kind::HANDOVER, generation, &encode_varint(last.0)),
-        Message::RejoinRequest { last, .. } => put(out, kind::REJOIN_REQUEST, generation, &encode_varint(last.0)),
-        Message::RejoinOffer { primary, .. } => {
-            let mut payload = encode_varint(primary.branch.into());
-            varint::put_bytes(&mut payload, primary.holder.as_bytes());
-            put(out, kind::REJOIN_OFFER, generation, &payload);
+        Message::ExchangeRequest { last, other, .. } => {
+            let mut payload = encode_varint(last.0);
+            put_token(&mut payload, *other);
+            put(out, kind::EXCHANGE_REQUEST, generation, &payload);
+        }
+        Message::ExchangeOffer { successor, counts_other, .. } => {
+            let mut payload = Vec::from([u8::from(*counts_other)]);
+            put_identity(&mut payload, successor);
+            put(out, kind::EXCHANGE_OFFER, generation, &payload);
+        }
+        Message::Follow { last, link, successor, .. } => {
+            let mut payload = encode_varint(last.0);
+            put_token(&mut payload, Some(*link));
+            put_identity(&mut payload, successor);
+            put(out, kind::FOLLOW, generation, &payload);
+        }
+        Message::Following { .. } => put(out, kind::FOLLOWING, generation, &[]),
+        Message::DiskLatency { request_ns, .. } => {
+            put(out, kind::DISK_LATENCY, generation, &encode_varint(*request_ns))
         }
         Message::Retain { .. } => put(out, kind::RETAIN, generation, &[]),
         Message::Network { reachable, .. } => put(out, kind::NETWORK, generation, &[u8::from(*reachable)]),
@@ -48,6 +64,38 @@ pub(super) fn put_message(out: &mut Vec<u8>, message: &Message) {
     }
 }
 
+/// Appends a token, or 0 for none.
+pub(super) fn put_token(out: &mut Vec<u8>, token: Option<LinkToken>) {
+    varint::put(out, token.map_or(0, |token| token.0.get()));
+}
+
+pub(super) fn to_token(number: u64) -> Option<LinkToken> {
+    NonZeroU64::new(number).map(LinkToken)
+}
+
+fn put_identity(out: &mut Vec<u8>, identity: &PrimaryIdentity) {
+    varint::put(out, identity.branch.into());
+    varint::put_bytes(out, identity.holder.as_bytes());
+}
+
+fn decode_identity(cursor: &mut Cursor<'_>) -> Option<PrimaryIdentity> {
+    let branch = u32::try_from(cursor.varint()?).ok()?;
+    let holder = decode_text(cursor)?;
+    Some(PrimaryIdentity { holder, branch })
+}
+
+pub(super) fn decode_text(cursor: &mut Cursor<'_>) -> Option<String> {
+    str::from_utf8(cursor.bytes()?).ok().map(String::from)
+}
+
+fn decode_bool(cursor: &mut Cursor<'_>) -> Option<bool> {
+    match cursor.u8()? {
+        0 => Some(false),
+        1 => Some(true),
+        _ => None,
+    }
+}
+
 /// Decodes any message except Records. Returns `None` for an invalid payload, and for a frame of another kind.
 pub(super) fn decode(frame_kind: u8, generation: Generation, cursor: &mut Cursor<'_>) -> Option<Message> {
     Some(match frame_kind {
@@ -62,21 +110,23 @@ pub(super) fn decode(frame_kind: u8, generation: Generation, cursor: &mut Cursor
         kind::HEARTBEAT => Message::Heartbeat { generation },
         kind::JOINED => Message::Joined { generation, last: Lsn(cursor.varint()?) },
         kind::HANDOVER => Message::Handover { generation, last: Lsn(cursor.varint()?) },
-        kind::REJOIN_REQUEST => Message::RejoinRequest { generation, last: Lsn(cursor.varint()?) },
-        kind::REJOIN_OFFER => {
-            let branch = u32::try_from(cursor.varint()?).ok()?;
-            let holder = str::from_utf8(cursor.bytes()?).ok()?.into();
-            Message::RejoinOffer { generation, primary: PrimaryIdentity { holder, branch } }
+        kind::EXCHANGE_REQUEST => {
+            Message::ExchangeRequest { generation, last: Lsn(cursor.varint()?), other: to_token(cursor.varint()?) }
         }
+        kind::EXCHANGE_OFFER => {
+            let counts_other = decode_bool(cursor)?;
+            Message::ExchangeOffer { generation, successor: decode_identity(cursor)?, counts_other }
+        }
+        kind::FOLLOW => Message::Follow {
+            generation,
+            last: Lsn(cursor.varint()?),
+            link: to_token(cursor.varint()?)?,
+            successor: decode_identity(cursor)?,
+        },
+        kind::FOLLOWING => Message::Following { generation },
+        kind::DISK_LATENCY => Message::DiskLatency { generation, request_ns: cursor.varint()? },
         kind::RETAIN => Message::Retain { generation },
-        kind::NETWORK => {
-            let reachable = match cursor.u8()? {
-                0 => false,
-                1 => true,
-                _ => return None,
-            };
-            Message::Network { generation, reachable }
-        }
+        kind::NETWORK => Message::Network { generation, reachable: decode_bool(cursor)? },
         kind::CHECKPOINT => Message::Checkpoint {
             generation,
             lsn: Lsn(cursor.varint()?),
@@ -104,8 +154,11 @@ pub(super) const fn name(message: &Message) -> &'static str {
         Message::Heartbeat { .. } => "Heartbeat",
         Message::Joined { .. } => "Joined",
         Message::Handover { .. } => "Handover",
-        Message::RejoinRequest { .. } => "RejoinRequest",
-        Message::RejoinOffer { .. } => "RejoinOffer",
+        Message::ExchangeRequest { .. } => "ExchangeRequest",
+        Message::ExchangeOffer { .. } => "ExchangeOffer",
+        Message::Follow { .. } => "Follow",
+        Message::Following { .. } => "Following",
+        Message::DiskLatency { .. } => "DiskLatency",
         Message::Retain { .. } => "Retain",
         Message::Network { .. } => "Network",
         Message::Checkpoint { .. } => "Checkpoint",

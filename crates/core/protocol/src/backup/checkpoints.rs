@@ -49,6 +49,16 @@ pub(super) struct IncomingCheckpoints {
     replay_ahead: bool,
 }
 
+impl IncomingCheckpoints {
+    /// Expects the first part of a new primary.
+    pub(super) fn restart_parts(&mut self) {
+        self.partial = Checkpoint::default();
+        self.partial_bytes = 0;
+        self.parts_received = 0;
+        self.ack_due = false;
+    }
+}
+
 /// Returns the strategy that `record` selects, if any.
 fn strategy_set_by(record: &Record) -> Option<Strategy> {
     match &record.body {

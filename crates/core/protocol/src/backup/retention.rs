@@ -34,5 +34,6 @@ impl Backup {
             State::Joining | State::Draining(_) | State::Ending | State::Active | State::Halted => return,
         }
         self.generation = next;
+        self.successor = None;
     }
 }

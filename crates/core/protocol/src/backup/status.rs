@@ -42,10 +42,12 @@ impl Backup {
     }
 
     /// Returns whether `peer` must see this replica as alive. That ends when this replica stops acknowledging, so that a
-    /// primary whose backup cannot reach the arbiter continues after the failure timeout.
+    /// primary whose backup cannot reach the arbiter continues after the failure timeout. The replicas of an
+    /// exchange see each other as alive while they label their disks.
     #[must_use]
     pub fn is_monitored_by(&self, peer: PeerId) -> bool {
-        peer == self.primary && self.accepts_records()
+        let is_exchanging = self.followers.contains(&peer) || self.is_successor(peer);
+        is_exchanging || (peer == self.primary && self.accepts_records())
     }
 
     /// Returns the last reported reachability of the service network from this host.

@@ -258,7 +258,7 @@ impl PrimaryPairing {
     fn handle_claim_result(&mut self, result: ClaimResult) {
         match result {
             ClaimResult::Won => self.enter(State::LabelingDisks, None, PrimaryAction::LabelDisks),
-            ClaimResult::Lost | ClaimResult::LostToPrimary => {
+            ClaimResult::Lost | ClaimResult::LostToPrimary | ClaimResult::LostToSuccessor => {
                 self.may_hold_generation = false;
                 self.fail(PairingFailure::ClaimLost);
             }

@@ -18,8 +18,9 @@ use crate::peer::{Peer, PeerId, Retention};
 use crate::types::{GoodbyeReason, HostTime, Message};
 use alloc::vec::Vec;
 
-/// Maximum number of backups of one primary, not counting one that is still joining.
-pub const MAX_BACKUPS: usize = 2;
+/// Maximum number of backups of one primary, not counting one that is still joining. A workload has up to two, and a
+/// third while one of them is being replaced.
+pub const MAX_BACKUPS: usize = 3;
 
 /// A backup that no longer receives the log.
 #[derive(Clone, Hash, Debug)]
@@ -86,6 +87,9 @@ impl Primary {
 
     fn drop_backups(&mut self, now: HostTime, is_selected: impl Fn(&Peer) -> bool) {
         if self.remove_peers(is_selected) {
+            if let Some(follower) = self.awaited_follower().filter(|id| self.backups().all(|backup| backup != *id)) {
+                self.stop_awaiting_follower(follower);
+            }
             self.transition(Trigger::BackupGone(now));
         }
     }
@@ -127,6 +131,7 @@ impl Primary {
     /// Continues with the remaining backups after a won claim.
     pub(super) fn enter_next_generation(&mut self, now: HostTime) {
         self.generation = self.generation.next();
+        self.successor = None;
         let generation = self.generation;
         self.dropped.retain_mut(|backup| core::mem::take(&mut backup.counts_in_next_generation));
         for peer in self.peers.iter_mut() {

@@ -2,7 +2,7 @@
 
 use crate::peer::PeerId;
 use crate::types::{HaltReason, JoinFailure};
-use pollux_types::Generation;
+use pollux_types::{Generation, PrimaryIdentity};
 
 /// Upper bound on queued commands. Between two polls, each variant of [`PrimaryCommand`] is queued at most once
 /// for each backup.
@@ -31,6 +31,8 @@ pub enum PrimaryCommand {
         /// The generation that was won.
         generation: Generation,
     },
+    /// A claim that this replica loses to this one must result in [`crate::ClaimResult::LostToSuccessor`].
+    ExpectSuccessor(PrimaryIdentity),
     /// Stop running.
     Halt(HaltReason),
 }

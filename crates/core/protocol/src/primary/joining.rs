@@ -1,19 +1,15 @@
-//! The primary's side of a *join*: the initial sync that adds a backup to a running workload, either beside its
-//! other backups or as a replacement for one.
+//! The primary's side of a *join*: the initial sync that adds a backup to a running workload, beside its other backups.
 //!
 //! ```text
 //!  none ── snapshot at record S ──► buffering ── restored ──► sending log ── caught up ──► backup
-//!   ▲                           (log since S)  │                 │       (once the replaced backup is gone)
+//!   ▲                           (log since S)  │                 │
 //!   └── dropped: timeout, link lost, left, too slow, handover, lost claim, workload exit
 //! ```
 //!
 //! A *claim* is a replica's attempt to become primary for the next generation (failover number), decided by the shared
-//! store.
+//! store. A joining backup survives any claim that the primary wins, so the join continues if another backup fails.
 //!
-//! A replaced backup stays until the new one has caught up and the caller, after checking that the store responds,
-//! calls [`Primary::replace_backup`]. The primary then dismisses the old backup and claims the next generation, in
-//! which the new backup joins. The workload has one backup less only during that claim. A joining backup
-//! survives any claim that the primary wins, so the join also continues if the old backup fails.
+//! To replace a backup, the caller adds the new one and then dismisses the old one, so the workload never has fewer.
 //!
 //! Invariants: no output waits for a joining backup, and a joining backup may not claim. It becomes a full backup when
 //! [`Message::Joined`] is queued after all records so far. From then on, new outputs wait for its acknowledgements.
@@ -67,10 +63,6 @@ pub(super) struct JoiningBackup {
     /// Records up to this LSN were buffered instead of being sent when they were written.
     backlog_end: Lsn,
     throttle: JoinThrottle,
-    /// The backup that must be gone before this one joins.
-    pub(super) replaces: Option<PeerId>,
-    /// Whether the backup has caught up.
-    is_ready: bool,
 }
 
 /// Throttles the workload so that a joining backup can catch up.
@@ -202,27 +194,12 @@ impl Primary {
             limiter: LogLimiter::new(now),
             backlog_end,
             throttle,
-            replaces: None,
-            is_ready: false,
         });
         if self.is_speculating() {
             // For the new backup, this record selects the strategy.
             self.append_record(self.icount, RecordBody::Progress);
         }
         Some(snapshot_lsn)
-    }
-
-    /// Starts the join of the replica `id`, which already has the current state. Call this after a flush. Returns false
-    /// if no backup can join now.
-    pub fn begin_rejoin(&mut self, now: HostTime, id: PeerId) -> bool {
-        assert!(!self.config.strategy.is_speculative(), "the replica catches up by the log");
-        if self.begin_join(now).is_none() {
-            return false;
-        }
-        // The replica has not said that it is ready. Without a record to execute, it would count as caught up at once.
-        self.append_record(self.icount, RecordBody::Progress);
-        self.handle_joining_backup_ready(now, id, None);
-        true
     }
 
     /// Buffers no log for the join in progress, whose receiver only takes a snapshot and never becomes ready.
@@ -271,9 +248,9 @@ impl Primary {
         }
     }
 
-    /// Records that the joining backup has restored its machine and can receive the log. It joins beside the other
-    /// backups, unless it `replaces` one of them. The join fails if it would exceed [`MAX_BACKUPS`].
-    pub fn handle_joining_backup_ready(&mut self, now: HostTime, id: PeerId, replaces: Option<PeerId>) {
+    /// Records that the joining backup has restored its machine and can receive the log.
+    /// The join fails if it would exceed [`MAX_BACKUPS`].
+    pub fn handle_joining_backup_ready(&mut self, now: HostTime, id: PeerId) {
         // Nothing depends on a joining backup, so use the longer stall timeout for failure detection. With
         // `remus`, the workload can come to wait for it.
         let mut config = self.config.clone();
@@ -286,10 +263,9 @@ impl Primary {
             self.messages.retain(|(to, message)| *to != id || !matches!(message, Message::Checkpoint { .. }));
             joining.peer = Some(Peer::new(id, &config, now, joining.snapshot_lsn));
             joining.backlog_end = self.lsn;
-            joining.replaces = replaces;
             joining.limiter.begin_catch_up(now, joining.backlog());
         }
-        if self.backups().filter(|backup| Some(*backup) != replaces).count() >= MAX_BACKUPS {
+        if self.peers.len() >= MAX_BACKUPS {
             self.drop_joining_backup(JoinFailure::TooManyBackups);
         }
         self.check_invariants();
@@ -304,26 +280,6 @@ impl Primary {
     pub fn abort_join(&mut self, reason: JoinFailure) {
         self.drop_joining_backup(reason);
         self.check_invariants();
-    }
-
-    /// Returns whether a joining backup has caught up and is waiting to replace a backup.
-    #[must_use]
-    pub fn is_replacement_ready(&self) -> bool {
-        self.backup_to_replace().is_some()
-    }
-
-    fn backup_to_replace(&self) -> Option<PeerId> {
-        let joining =
-            self.joining.as_ref().filter(|joining| joining.is_ready && matches!(self.state, State::Primary))?;
-        self.backups().find(|backup| Some(*backup) == joining.replaces)
-    }
-
-    /// Dismisses a backup if its replacement is ready. No output is released until the store responds, so check first
-    /// that the store is reachable.
-    pub fn replace_backup(&mut self, now: HostTime) {
-        if let Some(backup) = self.backup_to_replace() {
-            self.dismiss_backup(now, backup);
-        }
     }
 
     /// Returns the bytes of log that the joining backup has not acknowledged, or `None` if no join is in
@@ -358,12 +314,15 @@ impl Primary {
                 self.drop_joining_backup(JoinFailure::ProtocolViolation);
             }
             Message::Network { reachable, .. } => peer.has_network = reachable,
+            Message::DiskLatency { request_ns, .. } => peer.replay.set_request_time(Duration::from_nanos(request_ns)),
             Message::Goodbye { reason: GoodbyeReason::Diverged, .. } => self.drop_joining_backup(JoinFailure::Diverged),
             Message::Goodbye { .. } => self.drop_joining_backup(JoinFailure::Left),
             Message::Records { .. }
             | Message::Heartbeat { .. }
-            | Message::RejoinRequest { .. }
-            | Message::RejoinOffer { .. }
+            | Message::ExchangeRequest { .. }
+            | Message::ExchangeOffer { .. }
+            | Message::Follow { .. }
+            | Message::Following { .. }
             | Message::Handover { .. }
             | Message::Retain { .. }
             | Message::Checkpoint { .. }
@@ -432,8 +391,7 @@ impl Primary {
         if !joining.log.is_empty() {
             joining.backlog_end = self.lsn;
         }
-        if let Some(rounds) = &joining.rounds {
-            joining.is_ready = rounds.has_converged;
+        if joining.rounds.is_some() {
             if self.is_in_last_round() && self.is_synchronized() {
                 self.complete_join(now, icount);
             }
@@ -444,18 +402,12 @@ impl Primary {
         let has_caught_up =
             peer.executed_lsn >= joining.backlog_end && peer.lag(now, time) <= self.config.lag_target / 2;
         let outputs_released = self.gate.released_lsn() >= joining.snapshot_lsn;
-        joining.is_ready = joining.log.is_empty() && has_caught_up && outputs_released;
-        if !joining.is_ready {
-            joining.throttle.adjust(now, peer.virtual_lag(time));
-            if joining.throttle.check_not_converging(now) && !joining.limiter.is_converging(now) {
-                self.drop_joining_backup(JoinFailure::TooSlow);
-            }
-        } else if !self.peers.iter().any(|peer| Some(peer.id) == joining.replaces) {
-            self.complete_join(now, icount);
-        } else {
-            // Do not throttle the workload for a backup that is only waiting.
-            joining.throttle = JoinThrottle::full_speed(now);
-            joining.limiter.begin_catch_up(now, joining.backlog());
+        if joining.log.is_empty() && has_caught_up && outputs_released {
+            return self.complete_join(now, icount);
+        }
+        joining.throttle.adjust(now, peer.virtual_lag(time));
+        if joining.throttle.check_not_converging(now) && !joining.limiter.is_converging(now) {
+            self.drop_joining_backup(JoinFailure::TooSlow);
         }
     }
 

@@ -137,7 +137,7 @@ impl LogLimiter {
         }
     }
 
-    /// Starts the grace period, because the backup has restored its machine, or has caught up and must wait.
+    /// Starts the grace period, because the backup has restored its machine.
     pub(super) fn begin_catch_up(&mut self, now: HostTime, backlog: Backlog) {
         let start = Sample { at: now, bytes: backlog.bytes() };
         self.catch_up = Some(CatchUp { start, added_bytes: 0, minimum: None });

@@ -1,6 +1,7 @@
 //! The primary's view of the *service network*, over which clients reach the workload.
 //!
-//! The host probes the network. `peer` tracks the same state for each backup.
+//! The host probes the network. A host whose link or disk is faulty counts as one without it, because it could not
+//! serve clients either. `peer` tracks the same state for each backup.
 
 use super::{Primary, State};
 use crate::types::HostTime;
@@ -32,6 +33,10 @@ impl Primary {
             }
         }
         self.check_invariants();
+    }
+
+    pub(crate) fn has_network(&self) -> bool {
+        self.network.reachable
     }
 
     /// Returns whether the primary should hand over: it has lost the service network for the configured

@@ -191,9 +191,6 @@ impl Primary {
     /// Returns whether the workload pauses until a joining backup has its state. [`Primary::flush`] then ends the join.
     #[must_use]
     pub fn is_in_last_round(&self) -> bool {
-        let replaces = self.joining.as_ref().and_then(|joining| joining.replaces);
-        self.joining_rounds().is_some_and(|rounds| rounds.has_converged)
-            && self.can_reach_joining_backup()
-            && self.backups().all(|backup| Some(backup) != replaces)
+        self.joining_rounds().is_some_and(|rounds| rounds.has_converged) && self.can_reach_joining_backup()
     }
 }

@@ -17,7 +17,7 @@ impl Primary {
             State::Claiming(_) if self.handed_over => RunMode::Pause,
             _ if self.is_in_last_round() => RunMode::Pause,
             _ if self.is_window_full() || self.is_gate_full() => RunMode::Pause,
-            _ => RunMode::Run { share_permille: self.lag.share_permille().min(self.join_share_permille()) },
+            _ => RunMode::Run { share_permille: self.share_permille().min(self.join_share_permille()) },
         }
     }
 
@@ -72,10 +72,12 @@ impl Primary {
         self.peers.iter().map(|peer| peer.id)
     }
 
-    /// Returns whether `peer` must see this replica as alive. A backup that was dropped or was asked to take over must not.
+    /// Returns whether `peer` must see this replica as alive. A backup that was dropped or was asked to take over must not,
+    /// unless it will count this replica as its backup.
     #[must_use]
     pub fn is_monitored_by(&self, peer: PeerId) -> bool {
-        self.backups().any(|backup| backup == peer) || self.is_joining_peer(peer)
+        let is_successor = self.successor.as_ref().is_some_and(|successor| successor.id == peer);
+        is_successor || self.backups().any(|backup| backup == peer) || self.is_joining_peer(peer)
     }
 
     /// Returns this replica's status.
@@ -96,7 +98,7 @@ impl Primary {
             released_outputs: self.hold_stats.len(),
             lag: self.lag.lag(),
             lag_steps: self.lag_steps,
-            share_permille: self.lag.share_permille(),
+            share_permille: self.share_permille(),
             buffered_bytes: self.peers.iter().map(Peer::in_flight_bytes).max().unwrap_or(0),
         }
     }
@@ -121,6 +123,7 @@ impl Primary {
             State::Halted => self.peers.is_empty(),
         };
         assert!(has_expected_backups, "the backups match the state");
+        assert!(self.successor.is_none() || self.handed_over, "a follower executes nothing");
         assert!(self.peers.len() <= MAX_BACKUPS, "the number of backups is bounded");
         assert!(!self.gate.is_empty() || self.held_bytes == 0, "an empty gate holds no bytes");
         assert!(

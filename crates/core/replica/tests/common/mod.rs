@@ -262,6 +262,8 @@ pub(crate) struct FakeHost {
     pub(crate) join_results: Vec<Result<(), JoinFailure>>,
     /// Whether to stop the machine at every console output.
     pub(crate) stops_on_console_output: bool,
+    /// Whether a primary may continue as a backup after a handover.
+    pub(crate) exchanges_roles: bool,
     /// The safety-relevant calls, in order.
     pub(crate) calls: Vec<HostCall>,
 }
@@ -273,6 +275,7 @@ pub(crate) enum HostCall {
     OpenFences(Generation),
     LabelDisks(Generation),
     Claim(Generation),
+    PrepareTakeover,
     Follow(Generation),
     Send,
     Release,
@@ -325,11 +328,20 @@ impl HostIo for FakeHost {
     fn on_console_output(&mut self, _: ConsoleId, _: &[u8]) -> bool {
         self.stops_on_console_output
     }
-    fn begin_rejoin(&mut self, _: PeerId) -> PrimaryIdentity {
+    fn can_become_backup(&self) -> bool {
+        self.exchanges_roles
+    }
+    fn prepare_takeover(&mut self, _: PeerId, _: Option<PeerId>) {
+        self.calls.push(HostCall::PrepareTakeover);
+    }
+    fn adopt_link(&mut self, _: pollux_types::LinkToken) -> Option<PeerId> {
+        None
+    }
+    fn identity(&mut self) -> PrimaryIdentity {
         PrimaryIdentity::default()
     }
-
-    fn follow_successor(&mut self, _: PeerId, generation: Generation, _: &PrimaryIdentity) -> bool {
+    fn expect_successor(&mut self, _: &PrimaryIdentity) {}
+    fn follow_successor(&mut self, generation: Generation, _: &pollux_protocol::Successor) -> bool {
         self.calls.push(HostCall::Follow(generation));
         true
     }
@@ -402,7 +414,7 @@ pub(crate) fn add_backup(replicator: &mut Replicator<FakeMachine>, host: &mut Fa
     while replicator.begin_join(host, requested_at) == JoinStart::Retry {
         replicator.step(host);
     }
-    replicator.handle_joining_backup_ready(HostTime(host.now), PEER, None);
+    replicator.handle_joining_backup_ready(HostTime(host.now), PEER);
     for _ in 0..1000 {
         host.now += 100_000;
         let lsn = host.sent_records().last().map_or(Lsn(0), |record| record.lsn);

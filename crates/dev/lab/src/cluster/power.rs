@@ -89,7 +89,7 @@ impl Samples {
 fn has_backup(testbed: &Testbed, name: &str) -> bool {
     let replicas: Vec<_> = testbed.replicas(name).into_iter().map(|(_, status)| status).collect();
     let is_counted = |address: &String| replicas.iter().any(|primary| primary.backups.contains(address));
-    replicas.iter().any(|status| status.role == Role::Backup && status.backup_address().is_some_and(is_counted))
+    replicas.iter().any(|status| status.role == Role::Backup && status.listen.as_ref().is_some_and(is_counted))
 }
 
 fn redis_plan(replica_hosts: usize, store: StoreChoice, flags: &[&str]) -> Result<Plan> {

@@ -53,7 +53,7 @@ impl Launcher {
     pub fn start(&self, mut command: Command, instance: &str, spec: &Spec, role: StartAs<'_>) -> Result<Child> {
         let replica = self.replica(instance);
         let role = match role {
-            StartAs::Unprotected => LaunchRole::Primary { await_backup: false },
+            StartAs::Unprotected => LaunchRole::Primary { await_backup: false, listen: None },
             StartAs::Backup(address) => LaunchRole::Backup { listen: address.into() },
         };
         let socket = paths::socket(&self.directory, instance);
@@ -76,7 +76,7 @@ impl Launcher {
     /// Syncs the backup at `address` from `primary`, and returns the primary's status once the sync is complete.
     pub fn add_backup(&self, primary: &str, address: &str) -> Result<ReplicaStatus> {
         let primary = self.replica(primary);
-        primary.call(ReplicaRequest::AddBackup { address: address.into(), replaces: None, has_boot_files: false })?;
+        primary.call(ReplicaRequest::AddBackup { address: address.into(), has_boot_files: false })?;
         let result = wait_until(INITIAL_SYNC_TIMEOUT, || match primary.status()? {
             ReplicaStatus { join_error: Some(cause), .. } => bail!(cause),
             status => Ok((status.role == Role::Primary).then_some(status)),

@@ -15,6 +15,8 @@ pub(crate) struct DigestChecker {
     sources: BTreeMap<HostId, HostId>,
     /// For a backup that has outlived its primary's process, such as a paused one: the digests of that process.
     earlier_primaries: BTreeMap<HostId, Vec<(Icount, u64)>>,
+    /// The digests of each process at its last offer of an exchange, by its name.
+    offers: BTreeMap<String, Vec<(Icount, u64)>>,
     uses_checkpoints: bool,
     pub(crate) compared: usize,
 }
@@ -66,6 +68,18 @@ impl DigestChecker {
     /// Returns the number of digests that `host` has taken.
     pub(crate) fn count(&self, host: HostId) -> usize {
         self.digests_by_host.get(&host).map_or(0, Vec::len)
+    }
+
+    /// Records that the process `holder` on `host` has offered to count its followers.
+    pub(crate) fn handle_offer(&mut self, host: HostId, holder: &str) {
+        self.offers.insert(holder.into(), self.digests_by_host.get(&host).cloned().unwrap_or_default());
+    }
+
+    /// Makes `host` continue the digests of its successor, which may have skipped others than `host`.
+    pub(crate) fn handle_follow(&mut self, host: HostId, successor: HostId, holder: &str) {
+        self.digests_by_host.insert(host, self.offers.get(holder).cloned().unwrap_or_default());
+        self.earlier_primaries.remove(&host);
+        self.sources.insert(host, successor);
     }
 
     /// Initializes a new process on `host` with the first `count` digests of `source`, whose machine it

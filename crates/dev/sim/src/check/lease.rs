@@ -78,6 +78,11 @@ impl LeaseChecker {
             .insert(backup, BackupLease { acked_icount, acked_send_time, last_generation, ..BackupLease::default() });
     }
 
+    /// Records a replica that can take over once this one has won `generation`. It has acknowledged nothing.
+    pub(crate) fn add_follower(&mut self, follower: PeerId, generation: Generation) {
+        self.backups.insert(follower, BackupLease { last_generation: generation.0, ..BackupLease::default() });
+    }
+
     pub(crate) fn handle_sent(&mut self, to: PeerId, message: &Message) {
         match (message, self.backups.get_mut(&to)) {
             (Message::Records { records, .. }, backup) => {
@@ -92,7 +97,10 @@ impl LeaseChecker {
             (Message::Checkpoint { lsn, number, part: CheckpointPart::End, .. }, Some(backup)) => {
                 backup.checkpoint_end = Some((*number, lsn.0));
             }
-            (Message::Handover { generation, .. }, _) => self.handle_claim(generation.next()),
+            (Message::Handover { generation, .. } | Message::ExchangeRequest { generation, .. }, _) => {
+                self.handle_claim(generation.next());
+            }
+            (Message::ExchangeOffer { generation, .. }, _) => self.add_follower(to, generation.next()),
             (Message::Joined { generation, .. }, _) => self.add_backup(to, *generation),
             (Message::Retain { generation }, Some(backup)) => backup.last_generation = generation.next().0,
             _ => {}

@@ -8,6 +8,7 @@ pub(crate) mod lease;
 pub(crate) mod linearizability;
 pub(crate) mod mutual_exclusion;
 pub(crate) mod outputs;
+pub(crate) mod replay;
 pub(crate) mod rules;
 pub(crate) mod termination;
 

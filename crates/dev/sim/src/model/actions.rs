@@ -82,7 +82,7 @@ pub enum Action {
     AbortJoin { host: usize },
     /// An idle primary sends its log to the joining backup.
     FlushToJoiningBackup { host: usize },
-    /// The primary dismisses its backup in favor of a waiting replacement.
+    /// The primary dismisses its oldest backup, because a new one has joined.
     ReplaceBackup { host: usize },
     /// The primary takes a checkpoint for its backup.
     Checkpoint { host: usize },
@@ -187,7 +187,7 @@ impl ModelState {
         } else if self.has_built_joining_backup(host) {
             actions.push(Action::FlushToJoiningBackup { host });
         }
-        if matches!(&host_state.process, ProcessState::Active(primary) if primary.is_replacement_ready()) {
+        if self.replaced_backup(host).is_some() {
             actions.push(Action::ReplaceBackup { host });
         }
         if budget.dismissals > 0 {

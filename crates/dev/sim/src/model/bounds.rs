@@ -63,6 +63,8 @@ pub struct Bounds {
     pub joins: u8,
     /// A new backup may replace an existing one.
     pub allow_replacement: bool,
+    /// With more backups than this, the oldest one counts as replaced.
+    pub wanted_backups: usize,
     /// A new backup may join beside an existing one.
     pub allow_second_backup: bool,
     /// Requests to continue without one backup.

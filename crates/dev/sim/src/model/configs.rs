@@ -53,6 +53,7 @@ const NO_FAULTS: Bounds = Bounds {
     partial_deliveries: 0,
     joins: 0,
     allow_replacement: false,
+    wanted_backups: 1,
     allow_second_backup: false,
     dismissals: 0,
     use_checkpoints: false,
@@ -492,7 +493,14 @@ pub const CONFIGS: [Config; 60] = [
         description: "a new backup replaces one of two; a host crashes",
         quick: false,
         initial_state: InitialRoles::TwoBackups,
-        bounds: Bounds { joins: 1, allow_replacement: true, crashes: 1, exit_closes_links: true, ..NO_FAULTS },
+        bounds: Bounds {
+            joins: 1,
+            allow_replacement: true,
+            wanted_backups: 2,
+            crashes: 1,
+            exit_closes_links: true,
+            ..NO_FAULTS
+        },
     },
     Config {
         name: "two-checkpoint",

@@ -12,7 +12,7 @@ use super::state::{DownReason, Failure, Host, InitialRoles, ModelState, ProcessS
 use super::step::{NO_TIME, icount};
 use super::stub_machine::StubMachine;
 use crate::fault::peer_of;
-use pollux_protocol::{Backup, HostTime, PeerId, Primary, Role};
+use pollux_protocol::{Backup, HostTime, Primary, Role};
 use pollux_types::{Generation, Lsn};
 use std::sync::Arc;
 
@@ -25,7 +25,6 @@ pub struct MachineCopy {
     /// Sequence number of the last log record that the machine has seen.
     last_lsn: Lsn,
     generation: Generation,
-    replaces: Option<PeerId>,
 }
 
 impl ModelState {
@@ -73,10 +72,9 @@ impl ModelState {
         let now = host_state.now();
         let ProcessState::Active(primary) = &mut host_state.process else { return false };
         let generation = primary.status().generation;
-        let replaces = if self.budget.allow_replacement { primary.backups().next() } else { None };
         let Some(last_lsn) = Arc::make_mut(primary).begin_join(now) else { return false };
         host_state.machine_copy =
-            Some(Arc::new(MachineCopy { to, machine: host_state.machine.clone(), last_lsn, generation, replaces }));
+            Some(Arc::new(MachineCopy { to, machine: host_state.machine.clone(), last_lsn, generation }));
         self.budget.joins -= 1;
         if join_in_progress {
             self.failure.get_or_insert(Failure::ConcurrentJoins);
@@ -89,6 +87,19 @@ impl ModelState {
     pub(super) fn can_join_on(&self, host: usize, to: usize) -> bool {
         let may_have_backup = self.budget.allow_replacement || self.budget.allow_second_backup;
         self.hosts[host].runs_unprotected() || may_have_backup && !self.hosts[host].backup_hosts().contains(&to)
+    }
+
+    /// Returns the backup that a new one has replaced, and that is still to be dismissed.
+    pub(super) fn replaced_backup(&self, host: usize) -> Option<usize> {
+        let backups = self.hosts[host].backup_hosts();
+        let is_replaced = self.budget.allow_replacement && backups.len() > self.budget.wanted_backups;
+        backups.first().copied().filter(|_| is_replaced && self.hosts[host].has_role(Role::Primary))
+    }
+
+    pub(super) fn dismiss_replaced_backup(&mut self, host: usize) {
+        if let Some(backup) = self.replaced_backup(host) {
+            self.update_primary(host, |primary, now| primary.dismiss_backup(now, peer_of(backup)));
+        }
     }
 
     /// Returns whether `host` runs the VM and has no join in progress.
@@ -113,7 +124,7 @@ impl ModelState {
     pub(super) fn build_joining_backup(&mut self, host: usize) {
         let primary_id = self.holder(host);
         let Some(machine_copy) = self.hosts[host].machine_copy.take() else { return };
-        let MachineCopy { to, machine, last_lsn, generation, replaces } = Arc::unwrap_or_clone(machine_copy);
+        let MachineCopy { to, machine, last_lsn, generation } = Arc::unwrap_or_clone(machine_copy);
         if self.hosts[to].is_up() {
             return self.abort_join(host);
         }
@@ -143,7 +154,7 @@ impl ModelState {
         let host_state = &mut self.hosts[host];
         let now = host_state.now();
         if let ProcessState::Active(primary) = &mut host_state.process {
-            Arc::make_mut(primary).handle_joining_backup_ready(now, peer_of(to), replaces);
+            Arc::make_mut(primary).handle_joining_backup_ready(now, peer_of(to));
         }
         self.run_commands(host);
     }

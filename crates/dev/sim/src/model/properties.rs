@@ -9,7 +9,7 @@
 use super::recovery_cache::{Continuation, RecoveryCache};
 use super::state::{DownReason, Failure, Host, ModelState, ProcessState};
 use super::stub_machine::SLICE_STEPS;
-use pollux_protocol::{HaltReason, Primary, Role, RunMode};
+use pollux_protocol::{HaltReason, Role, RunMode};
 
 /// Fault-free rounds, of one time unit each, in which the system must settle.
 const SETTLE_ROUNDS: usize = 9;
@@ -135,7 +135,7 @@ impl ModelState {
             if self.hosts[host].wants_handover() {
                 self.hand_over(host);
             }
-            self.update_primary(host, Primary::replace_backup);
+            self.dismiss_replaced_backup(host);
             self.decide_claim(host);
             if let Some((generation, claim_result)) = self.hosts[host].pending_claim_result.take() {
                 self.deliver_claim_result(host, generation, claim_result);

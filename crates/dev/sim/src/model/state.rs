@@ -526,7 +526,7 @@ fn to_claim(request: &ClaimRequest) -> Claim {
 fn decide(arbiter: &mut MemoryArbiter, claim: &Claim) -> ClaimResult {
     match arbiter.claim(claim) {
         Ok(Decision::Won) => ClaimResult::Won,
-        Ok(Decision::Lost { holder }) => ClaimResult::lost_to(&holder, claim.predecessor.as_deref()),
+        Ok(Decision::Lost { holder }) => ClaimResult::lost_to(&holder, claim.predecessor.as_deref(), None),
         Ok(Decision::WrongStore) => ClaimResult::Unreachable,
         Err(never) => match never {},
     }

@@ -64,7 +64,7 @@ impl ModelState {
             Action::FlushToJoiningBackup { host } => self.flush_log(host),
             Action::Checkpoint { host } => return self.take_checkpoint(host),
             Action::ChangeStrategy { host } => return self.change_strategy(host),
-            Action::ReplaceBackup { host } => self.update_primary(host, Primary::replace_backup),
+            Action::ReplaceBackup { host } => self.dismiss_replaced_backup(host),
             Action::DismissBackup { host, backup } => {
                 self.budget.dismissals -= 1;
                 self.update_primary(host, |primary, now| primary.dismiss_backup(now, peer_of(backup)));
@@ -542,6 +542,7 @@ impl ModelState {
                         continue;
                     }
                     Some(PrimaryCommand::BackupLost | PrimaryCommand::BackupStalled) => continue,
+                    Some(PrimaryCommand::ExpectSuccessor(_)) => unreachable!("the model has no exchange of roles"),
                     Some(PrimaryCommand::Halt(reason)) => reason,
                 },
                 ProcessState::Standby(backup) => match Arc::make_mut(backup).poll_command() {
@@ -551,6 +552,7 @@ impl ModelState {
                         continue;
                     }
                     Some(BackupCommand::Joined(_) | BackupCommand::Retained(_)) => continue,
+                    Some(BackupCommand::Follow { .. }) => unreachable!("the model has no exchange of roles"),
                     Some(BackupCommand::TakeOver { generation, next_lsn }) => {
                         self.take_over(host, generation, next_lsn);
                         continue;

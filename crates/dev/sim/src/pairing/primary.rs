@@ -9,7 +9,6 @@ use crate::check::rules::{
 };
 use crate::deploy::InitialMachine;
 use crate::fault::{Direction, HOST_NAMES, HostId, peer_of};
-use crate::host::Host;
 use crate::machines::DISK_SLOT;
 use crate::simulation::Simulation;
 use crate::store::{ProcessId, VM_NAME};
@@ -107,9 +106,8 @@ impl Simulation {
         self.open_primary_session((host_id, backup), hello, predecessor, MachineSource::Initial(Box::new(initial)));
     }
 
-    /// Starts adding `backup` to the VM that runs on `host_id`, beside its backups or in place of one.
-    pub(crate) fn begin_join(&mut self, host_id: HostId, backup: HostId, replaces: Option<HostId>) {
-        self.hosts[host_id].replaces = replaces.map(peer_of);
+    /// Starts adding `backup` to the VM that runs on `host_id`, beside its backups.
+    pub(crate) fn begin_join(&mut self, host_id: HostId, backup: HostId) {
         let generation = Generation(self.hosts[host_id].generation);
         // Upper bound on the snapshot size.
         let hello = self.hello(host_id, generation, 2 * self.plan.machine.ram_bytes(), true);
@@ -262,8 +260,8 @@ impl Simulation {
             }
             Do::Attach => {
                 let now = self.hosts[host_id].clock.read(self.now);
-                if let Host { replicator: Some(replicator), replaces, .. } = &mut self.hosts[host_id] {
-                    replicator.handle_joining_backup_ready(now, peer_of(backup), *replaces);
+                if let Some(replicator) = &mut self.hosts[host_id].replicator {
+                    replicator.handle_joining_backup_ready(now, peer_of(backup));
                     self.wake(host_id, self.now);
                 }
                 Some(PrimaryInput::Attached)

@@ -37,8 +37,8 @@ impl Plan {
         DoubleCrash { first_backup: random.below(2) as usize, includes_primary: random.chance(750), gap_ns, power_loss }
     }
 
-    /// Returns whether the VM has two backups, and the only faults are crashes of two hosts.
+    /// Returns whether the VM has two backups, and the only faults are crashes of two hosts and switchovers.
     pub(crate) fn has_only_double_crashes(&self) -> bool {
-        self.backups == 2 && self.faults.iter().all(|fault| matches!(fault.kind, FaultKind::DoubleCrash(_)))
+        self.backups == 2 && self.real_faults().all(|kind| matches!(kind, FaultKind::DoubleCrash(_)))
     }
 }

@@ -51,6 +51,8 @@ impl PolledLink {
                     WireMessage::Disks { .. }
                     | WireMessage::DiskChecksums { .. }
                     | WireMessage::Orbit { .. }
+                    | WireMessage::PrepareTakeover { .. }
+                    | WireMessage::TakeoverPrepared { .. }
                     | WireMessage::MachineReply { .. } => Received::OutOfBand(self.peer, Box::new(message)),
                     WireMessage::Protocol(message) => Received::Event(Event::Message(self.peer, message)),
                     _ => return Err(LinkError::Protocol("a handshake message follows the handshake".into())),

@@ -6,7 +6,7 @@ use pollux_api::spec::OnTerm;
 use pollux_api::{Exit, ExitReason, ExitRecord, ProtectionState, Role, paths};
 use pollux_io::clock;
 use pollux_io::events::EventSender;
-use pollux_replica::{Event, HandoverCause};
+use pollux_replica::{Event, GuestState, HandoverCause};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 const KILLED: u8 = 137;
 /// How long a terminating primary waits for a handover or an election, in addition to the failure timeout.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a terminating replica that executes no guest still waits for the store to decide a claim.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a killed native workload may take to write its volumes back. The daemon kills the process a little later.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(8);
 const SIGKILL: u32 = 9;
@@ -188,6 +190,9 @@ impl Shutdown {
         let reason = if hands_over { ExitReason::HostShutdown } else { ExitReason::Requested };
         // The guest may exit in any of the following states.
         self.state().reason = reason;
+        if hands_over && self.status.backups().len() > 1 {
+            self.exchange_roles();
+        }
         let _ = self.events.send(Event::Leave);
         let started = Instant::now();
         let mut has_tried = !hands_over;
@@ -206,10 +211,34 @@ impl Shutdown {
         }
         let timeout = self.status.spec().stop_timeout.0;
         let _ = self.request(reason, timeout);
-        // A primary cannot finish while the store does not decide its claim, and the store may be shutting down too.
-        std::thread::sleep(timeout + HANDOVER_TIMEOUT);
-        self.record_exit(KILLED, &[]);
+        // No replica can finish while the store does not decide its claim, and the store may be shutting down too.
+        let deadline = Instant::now() + timeout + HANDOVER_TIMEOUT;
+        let mut has_run_guest = false;
+        let mut needed_at = Instant::now();
+        while Instant::now() < deadline && needed_at.elapsed() < CLAIM_TIMEOUT {
+            let guest_state = self.status.guest_state();
+            let is_undecided = matches!(self.status.lock().role, Role::Claiming | Role::HandingOver);
+            has_run_guest = guest_state != GuestState::Elsewhere;
+            if guest_state == GuestState::Running || !is_undecided {
+                needed_at = Instant::now();
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        if has_run_guest {
+            self.record_exit(KILLED, &[]);
+        }
         std::process::exit(crate::exit::FAILED.into());
+    }
+
+    /// Hands over as in a switchover, which keeps the other backup. Returns when that has ended, or after a timeout.
+    fn exchange_roles(&self) {
+        let generation = self.status.lock().generation;
+        // An exiting replica needs no handover.
+        let _ = self.events.send(Event::HandOver(HandoverCause::Operator(None)));
+        let started = Instant::now();
+        while self.status.lock().generation == generation && started.elapsed() < HANDOVER_TIMEOUT {
+            std::thread::sleep(POLL_INTERVAL);
+        }
     }
 
     /// Saves the guest's exit status and its encoded `OutputLog`, if a daemon runs this replica. Returns false otherwise.

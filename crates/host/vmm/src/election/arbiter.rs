@@ -26,6 +26,8 @@ pub(crate) struct Claimant {
     pub secret: Secret,
     /// Generations and their holders, in ascending order. Never empty, and shared between clones.
     pub known_holders: Arc<Mutex<Vec<(Generation, String)>>>,
+    /// See [`Claimant::set_successor`]. Shared between clones.
+    pub successor: Arc<Mutex<Option<String>>>,
 }
 
 impl Claimant {
@@ -42,9 +44,13 @@ impl Claimant {
         }
     }
 
-    /// Returns the last primary that this replica has followed.
-    pub(crate) fn last_other_holder(&self) -> Option<String> {
-        self.known_holders().iter().map(|(_, holder)| holder).rfind(|holder| **holder != self.holder).cloned()
+    /// Records the holder that has offered to count this replica as its backup.
+    pub(crate) fn set_successor(&self, holder: &str) {
+        *self.successor() = Some(holder.into());
+    }
+
+    fn successor(&self) -> MutexGuard<'_, Option<String>> {
+        self.successor.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the claim that this replica's next one would follow, without its predecessor. `generation` is the last one
@@ -100,7 +106,9 @@ impl Claimant {
         };
         match arbiter.claim(&claim) {
             Ok(Decision::Won) => ClaimResult::Won,
-            Ok(Decision::Lost { holder }) => ClaimResult::lost_to(&holder, claim.predecessor.as_deref()),
+            Ok(Decision::Lost { holder }) => {
+                ClaimResult::lost_to(&holder, claim.predecessor.as_deref(), self.successor().as_deref())
+            }
             Ok(Decision::WrongStore) => ClaimResult::Unreachable,
             Err(error) => {
                 tracing::warn!(error = %error_line(&error), "the store is unreachable; waiting");
@@ -127,7 +135,9 @@ mod tests {
         assert_eq!(arbiter.claim(&first), Ok(Decision::Won));
         let known_holders = Arc::new(Mutex::new(vec![(Generation(1), holder.clone())]));
         let (events, results) = pollux_io::events::inbox();
-        let claims = Claimant { vm, holder, secret, known_holders }.spawn(arbiter, events).expect("spawn the thread");
+        let claims = Claimant { vm, holder, secret, known_holders, successor: Arc::default() }
+            .spawn(arbiter, events)
+            .expect("spawn the thread");
         let request = |generation| {
             claims.send(Generation(generation)).expect("send the message");
             results.wait(Duration::from_secs(60)).expect("receive from the channel")

@@ -95,7 +95,7 @@ impl ElectionState {
         let vm = self.name.clone();
         let holder = self.holder.clone();
         let known_holders = Arc::new(Mutex::new(vec![(self.generation, self.primary.clone())]));
-        Claimant { vm, holder, secret: self.secret, known_holders }
+        Claimant { vm, holder, secret: self.secret, known_holders, successor: Arc::default() }
     }
 
     /// Records that the workload has stopped, if this process holds `generation`.

@@ -195,15 +195,16 @@ fn receive(
     let secret = Secret(random_bytes().context("cannot read random bytes")?);
     let socket = TcpListener::bind((options.listen, 0)).context("cannot listen for the primary")?;
     let address = socket.local_addr()?.to_string();
-    let listener = Listener::open(ListenSocket::Own(socket), options.policy.clone(), move |link, reader| {
-        let accept_any_claim = |greet: &Greet| {
-            Ok((
-                ClaimLookup { arbiter: greet.arbiter, holder: Some(greet.holder.clone()), is_superseded: false },
-                Some(secret),
-            ))
-        };
-        Ok(pairing::authenticate(link, reader, BackupRequirements::default(), accept_any_claim)?)
-    })?;
+    let listener =
+        Listener::open(ListenSocket::Own(socket), options.policy.clone(), Default::default(), move |link, reader| {
+            let accept_any_claim = |greet: &Greet| {
+                Ok((
+                    ClaimLookup { arbiter: greet.arbiter, holder: Some(greet.holder.clone()), is_superseded: false },
+                    Some(secret),
+                ))
+            };
+            Ok(pairing::authenticate(link, reader, BackupRequirements::default(), accept_any_claim)?)
+        })?;
     let request = ReplicaRequest::Snapshot { address, secret: secret.0, bandwidth: options.bandwidth };
     let generation = start_copy(workload, &request, cancel)?;
     let _watchdog = cancel_on_new_generation(workload.clone(), generation, cancel)?;

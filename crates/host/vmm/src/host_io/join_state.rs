@@ -13,8 +13,6 @@ use std::time::Duration;
 pub(crate) struct JoinRequest {
     /// The receiver's listening address, as `HOST:PORT`.
     pub(crate) address: String,
-    /// The backup to release once the new one has caught up.
-    pub(crate) replaces: Option<PeerId>,
     /// Whether the receiver has the files from which this run has started.
     pub(crate) has_boot_files: bool,
     /// Overrides `clone-bandwidth`.
@@ -28,7 +26,6 @@ pub(crate) struct JoinRequest {
 pub(crate) struct NewBackup {
     pub(crate) id: PeerId,
     pub(crate) address: String,
-    pub(crate) replaces: Option<PeerId>,
 }
 
 /// The shared state of the current join. Clones refer to the same state.
@@ -36,8 +33,8 @@ pub(crate) struct NewBackup {
 pub(crate) struct JoinState {
     /// The join in progress has been cancelled.
     pub(crate) cancelled: Arc<AtomicBool>,
-    /// The new backup has caught up, and waits for the old one to be released.
-    pub(crate) is_replacement_ready: Arc<AtomicBool>,
+    /// The last peer ID that was assigned. ID 0 is that of this replica's first primary.
+    last_peer: Arc<Mutex<u16>>,
     probe: Arc<OnceLock<StoreProbe>>,
     outcome: Arc<Mutex<Option<Result<(), JoinFailure>>>>,
 }
@@ -46,6 +43,13 @@ impl JoinState {
     /// Locks the outcome of the join, which the guest's thread sets.
     pub(crate) fn outcome(&self) -> MutexGuard<'_, Option<Result<(), JoinFailure>>> {
         self.outcome.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Chooses the ID of a new peer. IDs wrap around, so this skips those that are in use.
+    pub(crate) fn next_peer_id(&self, is_used: impl Fn(PeerId) -> bool) -> PeerId {
+        let mut last = self.last_peer.lock().unwrap_or_else(PoisonError::into_inner);
+        *last = (*last..=u16::MAX).skip(1).chain(1..=u16::MAX).find(|id| !is_used(PeerId(*id))).unwrap_or(1);
+        PeerId(*last)
     }
 
     pub(crate) fn set_probe(&self, probe: StoreProbe) {

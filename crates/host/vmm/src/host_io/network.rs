@@ -1,6 +1,7 @@
 //! The NICs of a replica: their frames, their state, and the announcements that attract the guest's traffic.
 
 use super::SystemIo;
+use pollux_api::HostFitness;
 use pollux_io::clock;
 use pollux_io::net::{Addressing, NetError, NetPort, NetTarget, Nic};
 use pollux_replica::{Event, HostTime};
@@ -28,9 +29,6 @@ impl SystemIo {
     pub(super) fn reopen_nets(&mut self) -> Result<(), NetError> {
         self.has_booted = false;
         self.announcements_left = 0;
-        // A new backup assumes that it has a network.
-        self.net_up = true;
-        self.net_event = None;
         for port in &mut self.poller.nets {
             port.reopen()?;
         }
@@ -73,14 +71,21 @@ impl SystemIo {
         }
     }
 
-    /// Reports a change of the NICs' state to the replication loop, and sends the announcements that are due.
+    /// Reports a change of the NICs' or the host's state to the replication loop, and sends the announcements that are due.
     pub(super) fn poll_nets(&mut self, is_primary: bool, now: HostTime) {
-        let is_reachable = self.net_ports().all(|port| !port.is_down());
+        let fitness = self.status.lock().host_fitness;
+        let is_reachable = fitness == HostFitness::Sound && self.net_ports().all(|port| !port.is_down());
         if is_reachable != self.net_up {
             self.net_up = is_reachable;
             self.net_event = Some(Event::Network { reachable: is_reachable });
             let faults = Vec::from_iter(self.net_ports().filter_map(NetPort::fault));
-            tracing::warn!(?faults, "the guest's network is {}", if is_reachable { "up again" } else { "down" });
+            match (is_reachable, fitness) {
+                (true, _) => tracing::warn!("the guest's network is up again"),
+                (false, HostFitness::Sound) => tracing::warn!(?faults, "the guest's network is down"),
+                (false, _) => {
+                    tracing::warn!(?fitness, "this host is faulty; a replica on a sound one takes precedence")
+                }
+            }
         }
         if self.net_ports().filter(|port| port.take_reconnected()).count() > 0 && is_primary {
             self.start_announcements();

@@ -21,6 +21,21 @@ impl SystemIo {
         tracing::info!(%generation, backups, "continuing with the remaining backup");
     }
 
+    fn report_takeover(&self, now_ns: u64, generation: Generation) {
+        let has_backups = !self.status.backups().is_empty();
+        self.status.set_role(if has_backups { Role::Primary } else { Role::Unprotected }, |s| {
+            s.generation = generation.0;
+            s.timeline.live_ns = now_ns;
+            s.protection = if has_backups { ProtectionState::Protected } else { ProtectionState::TookOver };
+        });
+        if has_backups {
+            let backups = self.status.lock().backups.join(", ");
+            tracing::info!(%generation, backups, "took over; the old primary is a backup");
+        } else {
+            tracing::info!(%generation, "took over; running without a backup");
+        }
+    }
+
     /// Counts a guest reboot, and logs it subject to [`REBOOT_LOG_INTERVAL_NS`].
     fn report_reboot(&mut self, now_ns: u64, reboots: u64) {
         self.with_status(|s| s.machine.reboots = reboots);
@@ -55,7 +70,7 @@ impl SystemIo {
                 self.with_status(|s| s.timeline.suspected_ns = now);
             }
             ReplicaEvent::HandingOver(cause) => {
-                if matches!(cause, HandoverCause::Terminate | HandoverCause::Operator(_) | HandoverCause::Exchange(_)) {
+                if matches!(cause, HandoverCause::Terminate | HandoverCause::Operator(_)) {
                     tracing::info!("{cause}: handing the workload over to the backup");
                 } else {
                     tracing::warn!("{cause}: handing the workload over to the backup");
@@ -88,15 +103,7 @@ impl SystemIo {
                 tracing::info!(%icount, "reached the last state that the primary sent");
                 self.with_status(|s| s.timeline.replayed_ns = now);
             }
-            ReplicaEvent::TookOver(generation) => {
-                self.status.set_role(Role::Unprotected, |s| {
-                    s.generation = generation.0;
-                    s.timeline.live_ns = now;
-                    s.holder = self.claimant.as_ref().map(|claimant| claimant.holder.clone());
-                    s.protection = ProtectionState::TookOver;
-                });
-                tracing::info!(%generation, "took over; running without a backup");
-            }
+            ReplicaEvent::TookOver(generation) => self.report_takeover(now, *generation),
             ReplicaEvent::BecameUnprotected(generation) => {
                 self.status.set_role(Role::Unprotected, |s| {
                     s.generation = generation.0;

@@ -1,18 +1,21 @@
-//! The backup's listener for primaries. It handles several connections concurrently, so an idle or slow peer blocks no
+//! A replica's listener for other replicas. It handles several connections concurrently, so an idle or slow peer blocks no
 //! other.
 //!
 //! Invariants: a remote peer must authenticate as a known host (`pollux_trust`). Until a peer has proven that it uses
 //! the same store, it is limited to a few seconds and to one of a bounded number of threads. A peer that arrives while
-//! the backup is busy gets a busy response.
+//! the replica is busy gets a busy response, unless it opens a [spare link](super::spare_links).
 
 use crate::hints::error_line;
+use crate::host_settings::HostSettings;
 use crate::join::pairing;
 use crate::join::pairing::PairingSession;
-use anyhow::Result;
+use crate::join::spare_links::SpareLinks;
+use anyhow::{Context, Result};
 use pollux_api::describe;
-use pollux_api::shared_port::SharedListener;
+use pollux_api::shared_port::{self, SharedListener};
+use pollux_codec::message::WireMessage;
 use pollux_io::link;
-use pollux_io::link::{LinkReader, LinkSender};
+use pollux_io::link::{Deadline, LinkReader, LinkSender};
 use pollux_protocol::pairing::AUTH_TIMEOUT;
 use pollux_trust::{Policy, Service};
 use std::io::ErrorKind;
@@ -46,6 +49,18 @@ pub(crate) enum ListenSocket {
 }
 
 impl ListenSocket {
+    /// Returns the socket for `listen`, and the address at which other replicas reach it.
+    pub(crate) fn bind(listen: &str, host: &HostSettings) -> Result<(Self, String)> {
+        let context = || format!("cannot listen on {listen}");
+        let Some(name) = shared_port::name_in(listen) else {
+            let socket = TcpListener::bind(listen).with_context(context)?;
+            let address = socket.local_addr()?.to_string();
+            return Ok((Self::Own(socket), address));
+        };
+        let host_dir = host.host_dir.as_ref().context("no daemon has started this replica").with_context(context)?;
+        Ok((Self::Shared(SharedListener::bind(host_dir, name).with_context(context)?), listen.into()))
+    }
+
     fn accept(&self) -> std::io::Result<(TcpStream, SocketAddr)> {
         match self {
             Self::Own(listener) => listener.accept(),
@@ -64,7 +79,12 @@ pub(crate) struct Listener {
 impl Listener {
     /// Starts accepting the peers that `policy` admits. `authenticate` runs the pairing handshake up to the
     /// peer's `Hello`.
-    pub(crate) fn open<M>(listener: ListenSocket, policy: Policy, authenticate: M) -> Result<Self>
+    pub(crate) fn open<M>(
+        listener: ListenSocket,
+        policy: Policy,
+        spare_links: SpareLinks,
+        authenticate: M,
+    ) -> Result<Self>
     where
         M: Fn(LinkSender, LinkReader) -> Result<PairingSession> + Send + Sync + 'static,
     {
@@ -72,9 +92,16 @@ impl Listener {
         let is_busy = Arc::<Mutex<bool>>::default();
         let connections = Arc::default();
         let authenticate = Arc::new(authenticate);
-        let acceptor = Acceptor { is_busy: is_busy.clone(), policy, connections, authenticate, sender };
+        let acceptor = Acceptor { is_busy: is_busy.clone(), policy, spare_links, connections, authenticate, sender };
         std::thread::Builder::new().name("listener".into()).spawn(move || acceptor.serve(&listener))?;
         Ok(Self { is_busy, peers })
+    }
+
+    /// Starts accepting only spare links, for a replica that has its machine from the start.
+    pub(crate) fn open_busy(listener: ListenSocket, policy: Policy, spare_links: SpareLinks) -> Result<()> {
+        Self::open(listener, policy, spare_links, |_, _| anyhow::bail!("this replica is no new backup"))?
+            .set_busy(true);
+        Ok(())
     }
 
     /// Waits up to `timeout` for the next authenticated peer.
@@ -101,6 +128,7 @@ fn lock(is_busy: &Mutex<bool>) -> MutexGuard<'_, bool> {
 struct Acceptor<M> {
     is_busy: Arc<Mutex<bool>>,
     policy: Policy,
+    spare_links: SpareLinks,
     connections: Arc<AtomicUsize>,
     authenticate: Arc<M>,
     sender: Sender<AuthenticatedPeer>,
@@ -144,6 +172,7 @@ where
         let authenticate = self.authenticate.clone();
         let sender = self.sender.clone();
         let policy = self.policy.clone();
+        let spare_links = self.spare_links.clone();
         let spawned = std::thread::Builder::new().name("peer-handshake".into()).spawn(move || {
             let _permit = permit;
             if is_overloaded && !policy.is_plaintext(peer.ip()) {
@@ -155,11 +184,17 @@ where
                 Ok(None) => return,
                 Err(error) => return tracing::warn!(%peer, "peer rejected: {}", error_line(&error)),
             };
-            let (link, reader) = match link::split(channel) {
+            let (link, mut reader) = match link::split(channel) {
                 Ok(halves) => halves,
                 Err(error) => return tracing::warn!(%peer, %error, "cannot set up the link to a peer"),
             };
             if is_overloaded || *lock(&is_busy) {
+                if !is_overloaded
+                    && let Ok(WireMessage::Attach { link: token }) =
+                        reader.receive_within(&Deadline::new(AUTH_TIMEOUT, None))
+                {
+                    return spare_links.accept(token, peer.to_string(), link, reader);
+                }
                 tracing::debug!(%peer, "peer rejected: busy");
                 return pairing::reject_busy(link, reader);
             }
@@ -188,8 +223,7 @@ mod tests {
     use crate::join::auth::{Side, prove};
     use crate::join::pairing::{BackupRequirements, ClaimLookup};
     use pollux_arbiter::Secret;
-    use pollux_codec::message::{Greet, Hello, WireMessage};
-    use pollux_io::link::Deadline;
+    use pollux_codec::message::{Greet, Hello};
 
     const SECRET: Secret = Secret([9; 32]);
 
@@ -235,11 +269,13 @@ mod tests {
     fn idle_peers_do_not_block_and_late_peers_get_busy() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
         let address = listener.local_addr().expect("get the local address");
-        let listener = Listener::open(ListenSocket::Own(listener), Policy::default(), move |link, reader| {
-            let found = ClaimLookup { arbiter: [0; 16], holder: Some("a".into()), is_superseded: false };
-            Ok(pairing::authenticate(link, reader, BackupRequirements::default(), |_| Ok((found, Some(SECRET))))?)
-        })
-        .expect("start the listener");
+        let spare_links = SpareLinks::default();
+        let listener =
+            Listener::open(ListenSocket::Own(listener), Policy::default(), spare_links.clone(), move |link, reader| {
+                let found = ClaimLookup { arbiter: [0; 16], holder: Some("a".into()), is_superseded: false };
+                Ok(pairing::authenticate(link, reader, BackupRequirements::default(), |_| Ok((found, Some(SECRET))))?)
+            })
+            .expect("start the listener");
         let connect =
             || link::split(TcpStream::connect(address).expect("connect to the listener")).expect("split the link");
         let idle_connections: Vec<_> =
@@ -253,7 +289,11 @@ mod tests {
         let accepted = listener.next_peer(Duration::from_secs(10)).expect("accept the authenticated peer");
         assert_eq!(accepted.session.hello.vm, "vm");
         listener.set_busy(true);
-        let (_link, mut reader) = connect();
+        let own_links = SpareLinks::default();
+        let token = own_links.open(&address.to_string(), &Policy::default()).expect("open a spare link");
+        assert!(own_links.take(token).is_some() && spare_links.take(token).is_some(), "both ends keep the link");
+        let (mut link, mut reader) = connect();
+        link.send(&WireMessage::Greet(greet()));
         let response = reader.receive_within(&deadline()).expect("receive the message");
         assert!(matches!(&response, WireMessage::Refuse { reason } if reason.contains("busy")), "{response:?}");
         // This peer connected before the listener became busy, but authenticates only now.

@@ -29,7 +29,6 @@ use pollux_io::link::{LinkReader, LinkSender};
 use pollux_protocol::{HoldStats, JOIN_LOG_BUDGET_BYTES, JoinFailure};
 use pollux_replica::{Event, HostTime, JoinSnapshot, JoinStart, Replicator};
 use std::io;
-use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, TrySendError, channel, sync_channel};
 use std::time::Duration;
 
@@ -235,10 +234,6 @@ impl MachineCopier {
     /// Advances the copy. Call this between iterations. Returns the time of the next call, if work remains.
     pub(crate) fn poll(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) -> Option<HostTime> {
         self.handle_requests(replicator, io);
-        if io.is_rejoin_cancelled() {
-            replicator.cancel_join();
-        }
-        io.join.is_replacement_ready.store(replicator.is_replacement_ready(), Ordering::Release);
         // Even the slowest workload makes progress, so its log can exceed the budget.
         if replicator.join_backlog_bytes() > Some(JOIN_LOG_BUDGET_BYTES) && self.is_short_of_memory() {
             replicator.abort_join(JoinFailure::NoMemory);
@@ -279,9 +274,9 @@ impl MachineCopier {
                     replicator.mark_join_disks(io);
                     io.begin_disk_snapshots();
                 }
-                CopyRequest::AttachPeer(NewBackup { id: peer, address, replaces }, link, reader) => {
+                CopyRequest::AttachPeer(NewBackup { id: peer, address }, link, reader) => {
                     io.set_link(peer, address, link, &replicator.backups());
-                    replicator.handle_joining_backup_ready(clock::now(), peer, replaces);
+                    replicator.handle_joining_backup_ready(clock::now(), peer);
                     // Start reading only now, because the protocol must know the peer before its first
                     // message.
                     if let Err(error) = io.add_link_reader(peer, *reader) {

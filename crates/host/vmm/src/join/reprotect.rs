@@ -32,7 +32,7 @@ use pollux_io::events::EventSender;
 use pollux_io::link::{Deadline, LinkError, LinkReader, LinkSender};
 use pollux_machine::MachineLayout;
 use pollux_protocol::pairing::HANDSHAKE_TIMEOUT;
-use pollux_replica::{Event, JoinSnapshot, PeerId};
+use pollux_replica::JoinSnapshot;
 use pollux_storage::resync::{ResyncProgress, ResyncSource, SourceAction, WriteTracker};
 use pollux_trust::Policy;
 use pollux_types::{Digest, Generation, Hint};
@@ -43,8 +43,6 @@ use std::time::{Duration, Instant};
 
 /// How often a wait checks for completion or cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Timeout of the store check that must succeed before the old backup is dropped.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A receiver that only wants a snapshot ends the handshake with a `Refuse` message. This reason means that it
 /// succeeded.
@@ -82,7 +80,7 @@ pub(crate) fn spawn(
     let status = io.status.clone();
     let join = io.join.clone();
     let disks = io.disk_trackers();
-    let mut worker = Worker { identity, layout, policy, disks, status, copy_handle, join, last_peer: 0 };
+    let worker = Worker { identity, layout, policy, disks, status, copy_handle, join };
     let serve = move || {
         for request in requests.iter() {
             worker.serve(&request);
@@ -100,12 +98,10 @@ struct Worker {
     status: SharedStatus,
     copy_handle: CopyHandle,
     join: JoinState,
-    /// The last peer ID that was assigned. ID 0 is reserved for this replica's first primary.
-    last_peer: u16,
 }
 
 impl Worker {
-    fn serve(&mut self, request: &JoinRequest) {
+    fn serve(&self, request: &JoinRequest) {
         let address = &request.address;
         let history = self.status.lock().history.clone();
         let mut error = self.copy(request).err();
@@ -151,15 +147,8 @@ impl Worker {
         Ok(Hello { snapshot_bytes: max_snapshot_bytes(&hello), ..hello })
     }
 
-    /// Chooses the next peer ID. IDs wrap around, so it skips those of the current backups.
-    fn advance_peer_id(&mut self) {
-        let backups = self.status.backups();
-        let is_free = |id: &u16| backups.iter().all(|(backup, _)| backup.0 != *id);
-        self.last_peer = (self.last_peer..=u16::MAX).skip(1).chain(1..=u16::MAX).find(is_free).unwrap_or(1);
-    }
-
-    fn copy(&mut self, request: &JoinRequest) -> Result<(), String> {
-        let JoinRequest { address, replaces, has_boot_files, bytes_per_s, snapshot_secret } = request;
+    fn copy(&self, request: &JoinRequest) -> Result<(), String> {
+        let JoinRequest { address, has_boot_files, bytes_per_s, snapshot_secret } = request;
         let secret = snapshot_secret.or(self.identity.secret).ok_or("the workload has no store")?;
         let spec = self.status.spec();
         let generation = Generation(self.status.lock().generation);
@@ -176,15 +165,12 @@ impl Worker {
         *self.join.outcome() = None;
         let greet = Greet { generation, ..self.identity.greet.clone() };
         let hello = self.hello(&spec, generation)?;
-        self.advance_peer_id();
+        let backups = self.status.backups();
+        let id = self.join.next_peer_id(|id| backups.iter().any(|(backup, _)| *backup == id));
         let copy_handle = &self.copy_handle;
         let status = self.status.clone();
         let disks = self.disks.clone();
-        let backup = (!for_snapshot).then(|| NewBackup {
-            id: PeerId(self.last_peer),
-            address: address.clone(),
-            replaces: *replaces,
-        });
+        let backup = (!for_snapshot).then(|| NewBackup { id, address: address.clone() });
         let mut host = Handshake { policy: &self.policy, address, copy_handle, backup, connect_error: None };
         let stop = &copy_handle.events().with_cancellation(&self.join.cancelled);
         let throttle =
@@ -218,30 +204,12 @@ impl Worker {
                 Some(Ok(())) => return Ok(()),
                 Some(Err(cause)) => cause.to_string(),
                 None if stop.is_stopping() => "cancelled".into(),
-                None => {
-                    self.replace_backup_if_ready();
-                    continue;
-                }
+                None => continue,
             };
             // The outcome may belong to the previous join. Cancel the current one, so that it cannot block
             // the next.
             self.copy_handle.cancel();
             return Err(error);
-        }
-    }
-
-    /// Releases the old backup once the new one has caught up. Dropping the old backup needs an election at the store,
-    /// which blocks all output until it is decided, so check first that the store responds.
-    fn replace_backup_if_ready(&self) {
-        if !self.join.is_replacement_ready.load(Ordering::Acquire) {
-            return;
-        }
-        match self.join.probe_arbiter(PROBE_TIMEOUT) {
-            Ok(()) => _ = self.copy_handle.events().send(Event::ReplaceBackup),
-            Err(cause) => {
-                tracing::debug!(cause, "the new backup waits until the store responds");
-                set_stage(&self.status, JoinStage::Arbiter);
-            }
         }
     }
 }

@@ -3,7 +3,6 @@
 use crate::election::claim::ElectionState;
 use crate::hints::error_line;
 use crate::host_io::devices::{self, Images};
-use crate::host_settings::HostSettings;
 use crate::join::listener::{AuthenticatedPeer, ListenSocket, Listener};
 use crate::join::pairing::{self, BackupRequirements, ClaimLookup, PairingSession};
 use crate::join::receiver::{Receiver, offered_spec};
@@ -13,7 +12,6 @@ use crate::settings::settings;
 use crate::sys::file_memory::FileMemory;
 use crate::sys::merged_memory::MergeableMemory;
 use anyhow::{Context as _, Result};
-use pollux_api::shared_port::{self, SharedListener};
 use pollux_api::spec::{Machine, StrategyKind};
 use pollux_api::{Role, Spec, describe};
 use pollux_arbiter::{Arbiter, MAX_GENERATION, Secret};
@@ -23,12 +21,11 @@ use pollux_machine::MemorySource;
 use pollux_protocol::{Backup, Strategy};
 use pollux_replica::{HostIo, PeerId, Replicator, Standby};
 use pollux_store::{AnyStore, StoreUrl};
-use std::net::TcpListener;
 use std::time::Duration;
 
 /// How often a waiting backup checks for a stop request.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The peer ID that a backup uses for its primary.
+/// The peer ID that a backup uses for its first primary.
 const PRIMARY_PEER_ID: PeerId = PeerId(0);
 
 /// A received copy of the workload. The primary is waiting for this replica to report that it is ready.
@@ -39,28 +36,18 @@ struct ReceivedWorkload {
     memory: Option<FileMemory>,
 }
 
-/// Returns the socket for `listen`, and the address at which a primary reaches it.
-fn bind(listen: &str, host: &HostSettings) -> Result<(ListenSocket, String)> {
-    let Some(name) = shared_port::name_in(listen) else {
-        let socket = TcpListener::bind(listen)?;
-        let address = socket.local_addr()?.to_string();
-        return Ok((ListenSocket::Own(socket), address));
-    };
-    let host_dir = host.host_dir.as_ref().context("no daemon has started this replica")?;
-    Ok((ListenSocket::Shared(SharedListener::bind(host_dir, name)?), listen.into()))
-}
-
 /// Waits at `listen` until a primary has sent the workload. Returns `None` if the replica is stopped before that.
 pub(crate) fn join(
     context: &mut ReplicaContext,
     listen: &str,
 ) -> Result<Option<(Replicator<AnyMachine>, ElectionState)>> {
     let store = context.host.store.clone().context("cannot start a backup without a store")?;
-    let (socket, address) = bind(listen, &context.host).with_context(|| format!("cannot listen on {listen}"))?;
+    let (socket, address) = ListenSocket::bind(listen, &context.host)?;
     let arbiter = store.open(&context.host.policy)?;
     context.open_console()?;
     let lookup_store = arbiter.clone();
-    let listener = Listener::open(socket, context.host.policy.clone(), move |link, reader| {
+    let spare_links = context.io.exchange.spare_links.clone();
+    let listener = Listener::open(socket, context.host.policy.clone(), spare_links, move |link, reader| {
         Ok(pairing::authenticate(link, reader, BackupRequirements::default(), |greet| {
             lookup_claim(greet, &mut lookup_store.clone())
         })?)

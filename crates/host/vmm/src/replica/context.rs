@@ -54,7 +54,9 @@ impl ReplicaContext {
     /// Starts the API server and the signal handler. No device is opened yet, so a duplicate name fails
     /// without side effects.
     pub(crate) fn new(spec: Spec, host: HostSettings) -> Result<Self> {
-        let io = SystemIo::new()?;
+        let mut io = SystemIo::new()?;
+        io.exchange.policy = host.policy.clone();
+        io.exchange.state_dir = host.state_dir.clone();
         let status = io.status.clone();
         let events = io.sender();
         status.set_spec(&spec);

@@ -5,6 +5,7 @@ use crate::election::claim::{self, ElectionState};
 use crate::host_io::SystemIo;
 use crate::host_io::devices::{self, Images};
 use crate::host_io::recorder::Recorder;
+use crate::join::listener::{ListenSocket, Listener};
 use crate::join::pairing::{self, PairingError, PairingFailure, PrimaryHost};
 use crate::machine::{self, AnyMachine};
 use crate::publish::EmbeddedSwitch;
@@ -28,11 +29,17 @@ use std::path::Path;
 pub(crate) fn start(
     context: &mut ReplicaContext,
     await_backup: bool,
+    listen: Option<&str>,
 ) -> Result<(Replicator<AnyMachine>, Option<ElectionState>)> {
     if await_backup {
         // The pause is the first event, so the guest executes nothing until the first backup has joined.
         context.io.status.lock().protection = ProtectionState::AwaitingBackup;
         context.io.sender().send(Event::AwaitBackup(true))?;
+    }
+    if let Some(listen) = listen {
+        let (socket, address) = ListenSocket::bind(listen, &context.host)?;
+        Listener::open_busy(socket, context.host.policy.clone(), context.io.exchange.spare_links.clone())?;
+        context.io.status.lock().listen = Some(address);
     }
     let (mut machine, mut claim) = boot(context)?;
     context.accept_joins(&mut machine, claim.as_ref())?;
@@ -41,7 +48,6 @@ pub(crate) fn start(
         context.io.count_flushes().context("cannot count the flushes of a disk")?;
         // Claim the generation last, so that a local failure cannot leave this process recorded as primary.
         acquire(claim, &context.spec, &mut context.io)?;
-        context.io.status.lock().holder = Some(claim.claimant().holder);
         context.io.track_disk_changes();
     }
     if claim.is_some() || context.spec.machine.snapshot().is_some() {

@@ -13,12 +13,14 @@ use crate::machine::AnyMachine;
 use crate::orbit::Orbits;
 use crate::runner_upgrade::RunnerUpgrades;
 use crate::settings;
-use pollux_api::{CheckpointStats, DeviceStats, Histogram, Latency, OutputStats, ProtectionState, ResourceUsage};
+use pollux_api::{
+    CheckpointStats, DeviceStats, Histogram, Latency, OutputStats, ProtectionState, ResourceUsage, SlowBackup,
+};
 use pollux_io::clock;
 use pollux_io::net::NetPort;
 use pollux_io::rate::RateLimiter;
 use pollux_machine::LogReaders;
-use pollux_protocol::{HoldSummary, Role, Strategy};
+use pollux_protocol::{BackupPace, HoldSummary, Role, Strategy};
 use pollux_replica::{HostTime, NextStep, Outcome, Replicator};
 use pollux_storage::scrub::Scrubber;
 use pollux_types::{CheckpointConfig, nanos};
@@ -152,6 +154,19 @@ fn measure_usage(guest: ResourceUsage, io: &SystemIo) -> ResourceUsage {
     }
 }
 
+fn slow_backups(replicator: &Replicator<AnyMachine>, io: &SystemIo) -> Vec<SlowBackup> {
+    let mut slow_backups = Vec::new();
+    for (peer, pace) in replicator.slow_backups() {
+        let pace = match pace {
+            BackupPace::Limiting => pollux_api::BackupPace::Limiting,
+            BackupPace::Behind => pollux_api::BackupPace::Behind,
+        };
+        let backup = io.status.backups().into_iter().find(|(id, _)| *id == peer);
+        slow_backups.extend(backup.map(|(_, address)| SlowBackup { address, pace }));
+    }
+    slow_backups
+}
+
 fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo, detector: &mut BottleneckDetector) {
     let report = replicator.status();
     let strategy = replicator.strategy();
@@ -197,7 +212,10 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo, det
         }),
         _ => None,
     };
+    let slow_backups = slow_backups(replicator, io);
+    io.status.set_guest_state(replicator.guest_state());
     let mut status = io.status.lock();
+    status.slow_backups = slow_backups;
     if let Some(join) = &mut status.join {
         crate::join::progress::update(replicator, join);
     }

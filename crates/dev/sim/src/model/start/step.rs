@@ -401,7 +401,7 @@ impl StartupState {
                 ProcessState::BackingUp(backup, _) => match drain_records(backup).poll_command() {
                     Some(BackupCommand::Claim(generation)) => process_state.pending_claim = Some(generation),
                     Some(BackupCommand::Halt(reason)) => self.terminate(process, ExitReason::Halted(reason)),
-                    Some(BackupCommand::Joined(_) | BackupCommand::Retained(_)) => {}
+                    Some(BackupCommand::Joined(_) | BackupCommand::Retained(_) | BackupCommand::Follow { .. }) => {}
                     Some(BackupCommand::TakeOver { generation, .. }) => {
                         let settings = Self::protocol_config();
                         let now = process_state.now;

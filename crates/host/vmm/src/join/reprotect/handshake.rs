@@ -4,10 +4,11 @@
 use crate::host_io::join_state::NewBackup;
 use crate::join::machine_copy::CopyHandle;
 use crate::join::pairing::PrimaryHost;
-use pollux_io::link::{self, LinkReader, LinkSender};
+use crate::join::spare_links::connect;
+use pollux_io::link::{LinkReader, LinkSender};
 use pollux_protocol::ClaimResult;
 
-use pollux_trust::{HANDSHAKE_TIMEOUT, Policy, Service};
+use pollux_trust::{HANDSHAKE_TIMEOUT, Policy};
 use pollux_types::Generation;
 use std::io;
 
@@ -22,17 +23,12 @@ pub(super) struct Handshake<'a> {
     pub(super) connect_error: Option<io::Error>,
 }
 
-fn connect(address: &str, policy: &Policy) -> io::Result<(LinkSender, LinkReader)> {
-    let socket = pollux_api::shared_port::connect(address, HANDSHAKE_TIMEOUT)?;
-    link::split(policy.connect_on(socket, Service::Replication, HANDSHAKE_TIMEOUT).map_err(io::Error::other)?)
-}
-
 impl PrimaryHost for Handshake<'_> {
     type Error = io::Error;
 
     fn connect(&mut self) -> io::Result<Option<(LinkSender, LinkReader)>> {
-        let (link, error) =
-            connect(self.address, self.policy).map_or_else(|error| (None, Some(error)), |link| (Some(link), None));
+        let (link, error) = connect(self.address, self.policy, HANDSHAKE_TIMEOUT)
+            .map_or_else(|error| (None, Some(error)), |link| (Some(link), None));
         self.connect_error = error;
         Ok(link)
     }
