@@ -63,6 +63,16 @@ tests:
             exp_annotations: { summary: "The daemon of c sends no heartbeats" }
   - interval: 1m
     input_series:
+      - { series: 'pollux_host_faulty{host="c", instance="a"}', values: "0 0 0 1x6" }
+    alert_rule_test:
+      - { eval_time: 2m, alertname: PolluxHostFaulty }
+      - eval_time: 6m
+        alertname: PolluxHostFaulty
+        exp_alerts:
+          - exp_labels: { host: c, severity: warning }
+            exp_annotations: { summary: "The disk or the link of c does not work; see `pollux cluster hosts`" }
+  - interval: 1m
+    input_series:
       - { series: 'pollux_store_up{instance="a"}', values: "1 1 0x7" }
     alert_rule_test:
       - { eval_time: 1m, alertname: PolluxStoreDown }

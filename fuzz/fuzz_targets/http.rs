@@ -52,6 +52,7 @@ fn spawn_daemon() -> HostDir {
         store: store_path.display().to_string(),
         rack: None,
         memory_bytes: None,
+        disk_probe_interval_ms: None,
         network: Default::default(),
         mounts: Vec::new(),
     };

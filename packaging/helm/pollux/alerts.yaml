@@ -49,6 +49,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The daemon of {{ $labels.host }} sends no heartbeats"
+      - alert: PolluxHostFaulty
+        expr: max by (job, host) (pollux_host_faulty) == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk or the link of {{ $labels.host }} does not work; see `pollux cluster hosts`"
       - alert: PolluxStoreDown
         expr: pollux_store_up == 0
         for: 30s

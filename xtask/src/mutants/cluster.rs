@@ -13,6 +13,8 @@ const BACKUPS: &str = "crates/core/cluster/src/backups.rs";
 const COPIES: &str = "crates/core/cluster/src/copies.rs";
 const DESIRED: &str = "crates/core/cluster/src/desired.rs";
 const DIAGNOSIS: &str = "crates/core/cluster/src/diagnosis.rs";
+const FITNESS: &str = "crates/core/cluster/src/fitness.rs";
+const SHUTDOWN: &str = "crates/core/cluster/src/shutdown.rs";
 const FORKS: &str = "crates/core/cluster/src/forks.rs";
 const LINEAGE: &str = "crates/core/cluster/src/lineage.rs";
 const QUERIES: &str = "crates/core/cluster/src/volumes/queries.rs";
@@ -232,8 +234,8 @@ pub(super) const MUTANTS: [Mutant; 60] = [
         name: "faulty-backup-is-kept",
         rule: "a backup that could not serve is replaced",
         file: BACKUPS,
-        old: "backup.number) > FAULT_TIMEOUT {",
-        new: "backup.number) > FAULT_TIMEOUT * 1_000_000 {",
+        old: "*number) <= FAULT_TIMEOUT {",
+        new: "*number) <= FAULT_TIMEOUT * 1_000_000 {",
     },
     Mutant {
         name: "backup-in-rack-of-new-primary",
@@ -253,15 +255,36 @@ pub(super) const MUTANTS: [Mutant; 60] = [
         name: "primaries-are-not-spread",
         rule: "primaries move to a host that has far fewer",
         file: BACKUPS,
-        old: "if needs_host { None } else { self.balance(",
+        old: "if target.switch_over { None } else { self.balance(",
         new: "if true { None } else { self.balance(",
     },
     Mutant {
         name: "backup-on-full-disk",
         rule: "a host with a full disk gets no backup",
-        file: PLACEMENT,
-        old: "require(!report.is_disk_full,",
-        new: "require(true,",
+        file: FITNESS,
+        old: "Some(report) if report.is_disk_full =>",
+        new: "Some(_) if false =>",
+    },
+    Mutant {
+        name: "protected-with-lagging-backup",
+        rule: "`protected` bounds the time of a takeover",
+        file: FITNESS,
+        old: "Some(BackupPace::Behind) => Fitness::Unfit(Defect::Behind),",
+        new: "Some(BackupPace::Behind) => of_host,",
+    },
+    Mutant {
+        name: "protected-with-read-only-disk",
+        rule: "`protected` needs a backup whose disk takes writes",
+        file: FITNESS,
+        old: "(DiskCondition::Failed(error), _) => Fitness::Unfit(Defect::DiskFailed(error.clone())),",
+        new: "(DiskCondition::Failed(_), _) => Fitness::Sound,",
+    },
+    Mutant {
+        name: "shutdown-ends-with-handover",
+        rule: "a host that shuts down keeps its backup until that is replaced",
+        file: SHUTDOWN,
+        old: "if !is_primary && staying >= workload.requirements.backups {",
+        new: "if !is_primary {",
     },
     Mutant {
         name: "protected-without-store",
@@ -288,8 +311,8 @@ pub(super) const MUTANTS: [Mutant; 60] = [
         name: "protected-with-faulty-backup",
         rule: "`protected` needs a backup that could serve",
         file: DIAGNOSIS,
-        old: "=> self.diagnose_replica(workload, host, \"backup\"),",
-        new: "=> None,",
+        old: ".filter_map(|backup| self.diagnose_backup(workload, backup))",
+        new: ".take(0).filter_map(|backup| self.diagnose_backup(workload, backup))",
     },
     Mutant {
         name: "protected-with-too-few-backups",

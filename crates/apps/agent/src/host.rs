@@ -66,6 +66,7 @@ fn daemon_config(pod: &Pod) -> Result<Config> {
         store: StoreUrl::Kubernetes(pod.store.clone()).to_string(),
         rack: Some(pod.node.clone()),
         memory_bytes: Some(pod.config.spec.memory_bytes()),
+        disk_probe_interval_ms: None,
         network: NetworkConfig {
             gateway: Some(gateway),
             ingress_port: Some(pod::LINK_PORT),

@@ -3,8 +3,8 @@
 use crate::set::ProtectedSet;
 use crate::{Pod, lock, probes};
 use pollux_api::{
-    DesiredState, Error, ErrorCode, HostInfo, HostName, HostState, ReplicaStatus, Spec, State, StorageRequest,
-    VolumeRequest, WorkloadInfo,
+    DesiredState, Error, ErrorCode, HostInfo, HostName, ReplicaStatus, Spec, State, StorageRequest, VolumeRequest,
+    WorkloadInfo,
 };
 use pollux_kubernetes::pod::{PodConfig, REVISION_LABEL};
 use std::collections::BTreeMap;
@@ -119,7 +119,7 @@ impl Observation {
     }
 
     pub(crate) fn hosts_up(&self) -> impl Iterator<Item = &HostInfo> {
-        self.hosts.iter().filter(|host| host.state != HostState::Down)
+        self.hosts.iter().filter(|host| host.is_up())
     }
 
     pub(crate) fn peer_addresses(&self) -> Vec<IpAddr> {

@@ -45,6 +45,7 @@ fn host(name: &str) -> HostInfo {
         address: String::new(),
         rack: None,
         state: HostState::Up,
+        fault: None,
         software: None,
         compatible: true,
         memory_bytes: None,

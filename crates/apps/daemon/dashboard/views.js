@@ -4,7 +4,7 @@ const SVG_TAGS = new Set(["svg", "rect", "polygon", "polyline"]);
 const TONES = {
   protected: "good", up: "good", protecting: "busy", starting: "busy", stopping: "busy", draining: "warn",
   degraded: "warn", unprotected: "warn", restarting: "warn", blocked: "bad", down: "bad", stopped: "muted",
-  "crash-loop": "bad",
+  "crash-loop": "bad", faulty: "bad",
 };
 const EVENT_TONES = {
   "host-down": "bad", "start-failed": "bad", "task-failed": "bad", "change-failed": "bad", finding: "bad",
@@ -132,6 +132,7 @@ function host(state, own) {
     h("div", { class: "row" }, h("h3", {}, own.name), badge(own.state),
       h("span", { class: "end" }, button(state, ...action, own.name, own.state === "down" && "The host is down."))),
     h("small", { class: "muted" }, [own.address, own.rack && `rack ${own.rack}`, !own.compatible && "incompatible version"].filter(Boolean).join(" · ")),
+    ...(own.fault ? [h("p", { class: "bad" }, `It is faulty: ${own.fault}.`)] : []),
     space(own),
     h("ul", { class: "row" }, replicas.map((workload) => h("li", { class: `replica ${role(workload)}` }, `${workload.name} · ${role(workload)}`))),
     h("p", { class: "if-lost" }, own.state === "down" ? h("span", { class: "bad" }, "Its daemon sends no heartbeats.") : ifLost(own)));

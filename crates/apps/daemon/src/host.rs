@@ -3,9 +3,11 @@
 pub(crate) mod cgroup;
 pub(crate) mod cleanup;
 pub(crate) mod config;
+pub(crate) mod disk_probe;
 pub(crate) mod facts;
 pub(crate) mod files;
 pub(crate) mod images;
+pub(crate) mod link_quality;
 pub(crate) mod liveness;
 pub(crate) mod locks;
 pub(crate) mod members;

@@ -121,6 +121,7 @@ pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: T
     }
     images::store_runner();
     let shared = SharedState::new(&dir, &config.name);
+    reconcile::fitness::start(&config, &dir, &shared)?;
     let store_status = Default::default();
     let (jobs, submitted) = jobs::Jobs::new();
     let handler = Handler {

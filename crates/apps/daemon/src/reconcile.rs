@@ -8,6 +8,7 @@
 mod boot_scrub;
 mod fallback;
 mod findings;
+pub(crate) mod fitness;
 pub(crate) mod health;
 pub(crate) mod heartbeats;
 mod http_check;
@@ -211,6 +212,7 @@ impl<S: Store> Daemon<S> {
         if has_written || must_read {
             self.view = self.records.to_view();
             self.view.alive.clone_from(&self.alive);
+            self.view.heard = self.shared.lock().evidence(&self.config.name);
             self.view.index();
         }
         self.read_claims()?;

@@ -4,12 +4,13 @@
 //! Lock order: the mutexes of [`HostLocks`], and then that of [`Inner`].
 
 use crate::host::config::HostDir;
+use crate::host::disk_probe::DiskProbes;
 use crate::host::liveness::Liveness;
 use crate::host::locks::HostLocks;
 use crate::host::space::HostSpace;
 use crate::store::records::{ClusterRecords, TokenRecord, store_unavailable_because};
 use pollux_api::{Error, Heartbeat, Histogram};
-use pollux_cluster::{ClusterView, HostName, WorkloadName};
+use pollux_cluster::{ClusterView, Defect, DiskCondition, Evidence, HostEvidence, HostName, WorkloadName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -47,15 +48,45 @@ pub(crate) struct Inner {
     /// When the store last had this host's current report.
     pub(crate) reported_at: Option<Instant>,
     pub(crate) liveness: Liveness,
+    pub(crate) disk: DiskProbes,
     /// See [`pollux_cluster::HostReport::is_leaving`].
     pub(crate) is_leaving: bool,
     pub(crate) is_shutting_down: bool,
+    /// What the shutdown has waited for, and what it has given up.
+    pub(crate) shutdown_progress: Vec<String>,
     /// Where this daemon serves the HTTP API on TCP.
     pub(crate) api_url: Option<String>,
     /// The gaps of each workload's failovers, and of its switchovers, to this host.
     pub(crate) takeover_gaps: BTreeMap<WorkloadName, [Histogram; 2]>,
     /// When the last successful read of the store started.
     pub(crate) read_at: Option<Instant>,
+}
+
+impl Inner {
+    pub(crate) fn own_evidence(&self) -> HostEvidence {
+        HostEvidence { disk: self.disk.condition(Instant::now()), bad_links: self.liveness.bad_links() }
+    }
+
+    /// Returns the evidence of this host, and of the hosts that it hears.
+    pub(crate) fn evidence(&self, local_host: &HostName) -> Evidence {
+        let mut evidence = self.liveness.heard(Instant::now());
+        evidence.0.insert(local_host.clone(), self.own_evidence());
+        evidence
+    }
+
+    /// Returns why this host is faulty. That needs neither the store nor the reconcile loop.
+    pub(crate) fn own_defect(&self, local_host: &HostName) -> Option<Defect> {
+        self.evidence(local_host).judge(local_host).defect()
+    }
+
+    pub(crate) fn is_disk_hung(&self) -> bool {
+        self.disk.condition(Instant::now()) == DiskCondition::Hung
+    }
+
+    /// Returns this host's heartbeat for a receiver that has `asked` about these hosts.
+    pub(crate) fn heartbeat(&self, local_host: &HostName, asked: &[HostName]) -> Heartbeat {
+        Heartbeat { evidence: self.own_evidence(), ..self.liveness.heartbeat(local_host, asked, Instant::now()) }
+    }
 }
 
 /// A handle to the shared state. All clones refer to the same state.

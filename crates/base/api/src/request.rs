@@ -31,6 +31,7 @@ pub enum Request {
     /// To a replica, which ignores `name`; or between hosts, for the receiver's replica of the workload `name`.
     Replica { name: String, request: ReplicaRequest },
     /// Between hosts only. Returns [`Response::Heartbeat`]. Further heartbeats may follow on the same connection.
+    /// A payload is padding.
     Heartbeat(Heartbeat),
     /// Between hosts only. Returns [`Response::Membership`] to a host that has just enrolled with a join token.
     Membership,
@@ -392,6 +393,9 @@ pub struct Heartbeat {
     pub suspects: Vec<HostName>,
     /// In a response: how long ago the request's suspects last worked, as they have told the sender.
     pub relayed_ages_ms: BTreeMap<HostName, u64>,
+    /// What the sender's probes have found.
+    #[serde(default)]
+    pub evidence: pollux_cluster::HostEvidence,
 }
 
 /// The cluster configuration that a newly enrolled host receives.

@@ -154,6 +154,9 @@ pub struct HostInfo {
     pub address: String,
     pub rack: Option<String>,
     pub state: HostState,
+    /// Why the host is faulty. It is also set if a faulty host is being drained.
+    #[serde(default)]
+    pub fault: Option<String>,
     /// The name and version of the host's Pollux build. This and the following fields are empty while the host is down.
     pub software: Option<String>,
     /// Whether its build can replicate with that of every other live host.
@@ -169,6 +172,18 @@ pub struct HostInfo {
     pub if_lost: HostLoss,
     /// Where its daemon serves the HTTP API and the dashboard, or did when it was last up.
     pub api_url: Option<String>,
+}
+
+impl HostInfo {
+    /// Whether its daemon takes part in the cluster. That of a faulty host may be unable to.
+    #[must_use]
+    pub fn is_up(&self) -> bool {
+        match self.state {
+            HostState::Up | HostState::Draining => true,
+            HostState::Faulty => self.software.is_some(),
+            HostState::Down => false,
+        }
+    }
 }
 
 /// The TCP connections whose sockets a host's gateway has. They end when that host goes down.
@@ -206,6 +221,8 @@ pub struct ConnectionGroup {
 pub enum HostState {
     Up,
     Draining,
+    /// Its disk or its link does not work. Its replicas move to sound hosts.
+    Faulty,
     /// Its daemon has not reported for three seconds.
     Down,
 }

@@ -2,18 +2,26 @@
 //!
 //! Invariant: the record lists every host that may have a backup. An assignment is written before its clone starts, and
 //! is removed only after the primary has reported that it neither counts nor clones to that backup. A cold start relies
-//! on this list ([`crate::copies`]). During a handover, the task stands for the assignment of the old primary.
+//! on this list ([`crate::copies`]). A primary may hand over at any time, so `home` stands for its assignment.
+//!
+//! Invariant: a working backup is released only while the primary has more than the workload needs. To replace one, the
+//! reconciler first adds another.
 
 use crate::desired::{BackupAssignment, Event, EventKind, HostName, Task, TaskKind, WorkloadName, WorkloadState};
+use crate::fitness::{Defect, Fitness};
+use crate::handover::choose_successor;
 use crate::placement::{
-    MAX_CLONES_PER_HOST, RejectReason, Replicas, check_eligible, choose_host, less_loaded_host, suitability,
+    MAX_CLONES_PER_HOST, RejectReason, Replicas, check_eligible, choose_host, choose_host_among, less_loaded_host,
+    suitability,
 };
 use crate::reconciler::{RecentFailure, Reconciler, Step, Timer, update_step};
 use crate::report::ReplicaState;
 use crate::task::PlacementTarget;
 use crate::view::{ClusterView, PrimaryInfo};
+use alloc::collections::BTreeMap;
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
 use core::time::Duration;
 
 /// How long an assigned backup may take until its clone starts.
@@ -27,13 +35,40 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How long a backup may have a fault before it is replaced, and how long its host is then not chosen again.
 const FAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const FAULT_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// How long a host whose backup was too slow does not replace another slow backup.
+pub const SLOW_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// A running primary moves to a host that has this many primaries fewer, and has been up for this long.
 pub const BALANCE_DIFFERENCE: u64 = 4;
 const BALANCE_UPTIME: Duration = Duration::from_secs(60);
 
-pub(crate) fn has_fault(view: &ClusterView, workload: &WorkloadState, host: &HostName) -> bool {
-    view.replica(host, &workload.name).is_some_and(|replica| !replica.faults.is_empty())
-        || view.reports.get(host).is_some_and(|report| report.is_disk_full)
+/// The hosts on which a backup of one workload was too slow, and when it last was.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SlowHosts(BTreeMap<HostName, Duration>);
+
+impl SlowHosts {
+    pub(crate) fn is_recent(&self, now: Duration) -> bool {
+        self.0.values().any(|at| now.saturating_sub(*at) < SLOW_RETRY_DELAY)
+    }
+}
+
+/// Why a working backup should be replaced, from the least urgent to the most.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Objection {
+    Limiting,
+    /// Its daemon is down. That may be a restart, and the backup still follows the primary.
+    Silent,
+    /// Its host is drained or lacks the memory, or it is in the rack of another replica.
+    Misplaced,
+    Behind,
+    /// It could not take over, for this reason.
+    Unfit(String),
+}
+
+/// A working backup, and what speaks against it.
+#[derive(Clone, Debug)]
+struct RatedBackup<'a> {
+    backup: &'a BackupAssignment,
+    objection: Option<Objection>,
 }
 
 fn share_rack(view: &ClusterView, first: &HostName, second: &HostName) -> bool {
@@ -41,15 +76,45 @@ fn share_rack(view: &ClusterView, first: &HostName, second: &HostName) -> bool {
     rack(first).is_some() && rack(first) == rack(second)
 }
 
-/// Returns the working backup that is the first to be replaced or released.
+fn objection_to(
+    view: &ClusterView,
+    workload: &WorkloadState,
+    primary: PrimaryInfo<'_>,
+    host: &HostName,
+) -> Option<Objection> {
+    let others = workload.backups.iter().filter(|other| other.address.is_some()).map(|other| &other.host);
+    let shares_rack = others.chain([primary.host]).any(|other| other != host && share_rack(view, other, host));
+    let failure = primary.replica.failures.iter().find(|failure| failure.host == *host);
+    let defect = match view.judge(host, &workload.name) {
+        // A fault that both replicas have is unlikely to be specific to their hosts.
+        Fitness::Unfit(Defect::Replica(_)) if !primary.replica.faults.is_empty() => None,
+        Fitness::Unfit(Defect::Silent) => Some(Objection::Silent),
+        Fitness::Unfit(Defect::Behind) => Some(Objection::Behind),
+        Fitness::Unfit(defect) => Some(Objection::Unfit(defect.to_string())),
+        Fitness::Limiting => Some(Objection::Limiting),
+        Fitness::Slow | Fitness::Sound => None,
+    };
+    let misplaced = (shares_rack || view.must_leave(host, workload)).then_some(Objection::Misplaced);
+    // A backup that has failed a handover would fail the next one too.
+    let failed = failure.map(|failure| Objection::Unfit(failure.cause.clone()));
+    [defect, misplaced, failed].into_iter().flatten().max()
+}
+
+/// Returns the working backup that is the first to be replaced or released. Of equal ones, that is the oldest.
 fn least_wanted<'a>(
     view: &ClusterView,
     workload: &'a WorkloadState,
+    primary: PrimaryInfo<'_>,
     target: &PlacementTarget,
-) -> Option<&'a BackupAssignment> {
-    workload.backups.iter().filter(|backup| backup.address.is_some()).max_by_key(|BackupAssignment { host, .. }| {
+) -> Option<RatedBackup<'a>> {
+    let working = workload.backups.iter().rev().filter(|backup| backup.address.is_some());
+    let rated =
+        working.map(|backup| RatedBackup { backup, objection: objection_to(view, workload, primary, &backup.host) });
+    rated.max_by_key(|RatedBackup { backup: BackupAssignment { host, .. }, objection }| {
+        // A backup that cannot take over does not replace one that can, even on request.
+        let is_broken = matches!(objection, Some(Objection::Behind | Objection::Unfit(_)));
         let is_required = target.backup_host.as_ref() == Some(host);
-        (!is_required, view.is_draining(host), has_fault(view, workload, host), suitability(view, workload, host))
+        (is_broken, !is_required, objection.clone(), view.must_leave(host, workload), suitability(view, workload, host))
     })
 }
 
@@ -81,20 +146,35 @@ fn record_backups(view: &ClusterView, workload: &WorkloadState, primary: Primary
     Some(update_step(updated, None))
 }
 
-/// Returns the assignment of the old primary, if `primary` has just taken over from it and is making it a backup.
-pub(crate) fn rejoining_backup(
+/// Returns the assignment of the old primary, if it has handed over to `primary` and the record does not show that yet.
+pub(crate) fn former_primary(
     view: &ClusterView,
     workload: &WorkloadState,
     primary: PrimaryInfo<'_>,
 ) -> Option<BackupAssignment> {
-    let host = workload.rejoining_host()?;
-    let has_backup = primary.is_cloning || !primary.backups.is_empty();
-    if host == primary.host || !has_backup || workload.backup_on(host).is_some() {
+    let host = &workload.home;
+    if host == primary.host || workload.backup_on(host).is_some() {
         return None;
     }
     let replica = view.last_report(host, &workload.name)?;
-    let address = replica.address.clone().filter(|address| primary.backups.contains(address));
-    Some(BackupAssignment { host: host.clone(), number: replica.number, address })
+    let address = replica.address.clone().filter(|address| primary.backups.contains(address))?;
+    Some(BackupAssignment { host: host.clone(), number: replica.number, address: Some(address) })
+}
+
+impl ClusterView {
+    /// Returns whether a new backup is being created, or a host is eligible for one in place of `replaced`.
+    pub(crate) fn is_backup_expected(
+        &self,
+        workload: &WorkloadState,
+        primary: PrimaryInfo<'_>,
+        replaced: Option<&HostName>,
+    ) -> bool {
+        let is_transient = |reason: &RejectReason| matches!(reason, RejectReason::Busy | RejectReason::HasProcess);
+        match choose_host(self, workload, Replicas { primary_host: primary.host, replaced }) {
+            Ok(_) => true,
+            Err(reasons) => workload.pending_backup().is_some() || reasons.iter().any(|(_, why)| is_transient(why)),
+        }
+    }
 }
 
 impl Reconciler {
@@ -107,6 +187,10 @@ impl Reconciler {
     /// Records that the primary is busy with a snapshot, so that [`Step::AddBackup`] has had no effect and is returned again.
     pub fn postpone_clone(&mut self, workload: &WorkloadState) {
         self.stop_timer(workload, Timer::CloneRequested);
+    }
+
+    pub(crate) fn avoid_faulty_host(&mut self, workload: &WorkloadState, host: &HostName, cause: String) {
+        self.avoid_host(&workload.name, host, FAULT_RETRY_DELAY, cause);
     }
 
     fn avoid_host(&mut self, workload: &WorkloadName, host: &HostName, duration: Duration, cause: String) {
@@ -132,78 +216,107 @@ impl Reconciler {
         if wanted == 0 && (primary.is_cloning || !primary.backups.is_empty()) {
             return Some(Step::Unprotect);
         }
-        let worst = least_wanted(view, workload, target);
-        // A new backup may share the rack of the one that it was chosen to replace.
-        let in_same_rack = workload.pending_backup().and_then(|pending| {
-            workload
-                .backups
-                .iter()
-                .find(|backup| backup.address.is_some() && share_rack(view, &backup.host, &pending.host))
-        });
-        let replaced = if primary.backups.len() >= wanted { in_same_rack.or(worst) } else { in_same_rack };
+        let successor = if target.switch_over { choose_successor(view, workload, target) } else { None };
+        if successor.is_none() {
+            self.stop_timer(workload, Timer::Handover);
+            if let Some(step) = self.refuse_handover(view, workload, primary, target) {
+                return Some(step);
+            }
+        }
+        let worst = least_wanted(view, workload, primary, target);
+        let objection = worst.as_ref().and_then(|worst| self.confirm_objection(workload, worst));
         if let Some(pending) = workload.pending_backup() {
             return match wanted {
                 0 => Some(without_backup(workload, pending, None)),
-                _ => self.advance_backup(view, workload, primary, pending, replaced),
+                _ => self.advance_backup(view, workload, primary, pending),
             };
         }
+        if let Some(successor) = successor {
+            return self.hand_over(workload, successor);
+        }
         if primary.backups.len() > wanted {
-            return worst?.address.clone().map(Step::RemoveBackup);
+            return self.release_backup(workload, &worst?, objection.as_ref(), target);
         }
-        let needs_host = primary.backups.len() < wanted
-            || target.backup_host.iter().any(|host| workload.backup_on(host).is_none())
-            || worst.is_some_and(|worst| self.must_replace(view, workload, primary, worst));
-        if !needs_host {
-            self.stop_timer(workload, Timer::BackupMissing);
-        } else if !primary.is_cloning {
-            let step = self.assign_backup(view, workload, target, replaced.map(|backup| &backup.host));
-            if step.is_some() {
-                return step;
-            }
-        }
-        if !target.switch_over {
-            return if needs_host { None } else { self.balance(view, workload) };
-        }
-        let can_take_over = |backup: &&BackupAssignment| match &target.backup_host {
-            Some(host) => backup.host == *host,
-            None => !view.is_draining(&backup.host) && !has_fault(view, workload, &backup.host),
+        let is_missing = primary.backups.len() < wanted;
+        let is_requested = target.backup_host.iter().any(|host| workload.backup_on(host).is_none());
+        let objection = match objection {
+            Some(Objection::Silent) if !target.switch_over => None,
+            _ => objection,
         };
-        let address = workload.backups.iter().find(can_take_over)?.address.clone()?;
-        Some(if self.should_keep_replica(view, workload) {
-            Step::ExchangeRoles(address)
-        } else {
-            Step::SwitchOver(address)
-        })
-    }
-
-    /// Returns whether this host should have a backup after its primary has handed over.
-    fn should_keep_replica(&self, view: &ClusterView, workload: &WorkloadState) -> bool {
-        let host = &self.local_host;
-        let preferred = &workload.requirements.preferred_hosts;
-        workload.rejoining_host() == Some(host)
-            && workload.requirements.backups > 0
-            && !view.is_draining(host)
-            && !has_fault(view, workload, host)
-            && (preferred.is_empty() || preferred.contains(host))
-    }
-
-    /// Returns whether a working backup must move, because its host is drained or could not serve the workload.
-    fn must_replace(
-        &mut self,
-        view: &ClusterView,
-        workload: &WorkloadState,
-        primary: PrimaryInfo<'_>,
-        backup: &BackupAssignment,
-    ) -> bool {
-        // A fault that both replicas have is unlikely to be specific to their hosts.
-        if !has_fault(view, workload, &backup.host) || !primary.replica.faults.is_empty() {
-            self.stop_timer(workload, Timer::BackupFaulty);
-        } else if self.elapsed(workload, Timer::BackupFaulty, backup.number) > FAULT_TIMEOUT {
-            let cause = "its network, its disk or its process did not work".into();
-            self.avoid_host(&workload.name, &backup.host, FAULT_RETRY_DELAY, cause);
-            return true;
+        if !is_missing && !is_requested && objection.is_none() {
+            self.stop_timer(workload, Timer::BackupMissing);
+            return if target.switch_over { None } else { self.balance(view, workload) };
         }
-        view.is_draining(&backup.host)
+        if primary.is_cloning {
+            return None;
+        }
+        // The new backup may be in the rack of the one that it replaces.
+        let replaced = if is_missing { None } else { worst.map(|worst| &worst.backup.host) };
+        let objection = if is_missing { None } else { objection };
+        let hosts = self.hosts_to_try(view, workload, objection.as_ref());
+        self.assign_backup(view, workload, target, replaced, &hosts)
+    }
+
+    /// Returns the objection to a backup, unless that may still prove to be transient.
+    fn confirm_objection(&mut self, workload: &WorkloadState, rated: &RatedBackup<'_>) -> Option<Objection> {
+        let BackupAssignment { host, number, .. } = rated.backup;
+        if matches!(rated.objection, None | Some(Objection::Misplaced)) {
+            self.stop_timer(workload, Timer::BackupFaulty);
+        } else if self.elapsed(workload, Timer::BackupFaulty, *number) <= FAULT_TIMEOUT {
+            return None;
+        }
+        if matches!(rated.objection, Some(Objection::Limiting | Objection::Behind)) {
+            self.slow_hosts.entry(workload.name.clone()).or_default().0.insert(host.clone(), self.now);
+        }
+        rated.objection.clone()
+    }
+
+    /// Releases a backup that the workload does not need. `confirmed` is the objection to it.
+    fn release_backup(
+        &mut self,
+        workload: &WorkloadState,
+        rated: &RatedBackup<'_>,
+        confirmed: Option<&Objection>,
+        target: &PlacementTarget,
+    ) -> Option<Step> {
+        let host = &rated.backup.host;
+        // It may be the new backup, which is still catching up.
+        if rated.objection.as_ref() != confirmed {
+            return None;
+        }
+        if target.backup_host.as_ref() == Some(host) {
+            let cause = match confirmed {
+                Some(Objection::Unfit(cause)) => cause.clone(),
+                _ => Defect::Behind.to_string(),
+            };
+            return Some(self.fail_task_step(workload, format!("{host} is not eligible for a backup: {cause}")));
+        }
+        if let Some(Objection::Unfit(cause)) = confirmed {
+            self.avoid_faulty_host(workload, host, cause.clone());
+        }
+        rated.backup.address.clone().map(Step::RemoveBackup)
+    }
+
+    /// Returns the hosts that may get a new backup, if it replaces one because of `objection`.
+    fn hosts_to_try<'a>(
+        &self,
+        view: &'a ClusterView,
+        workload: &WorkloadState,
+        objection: Option<&Objection>,
+    ) -> Vec<&'a HostName> {
+        let slow_at = |host: &HostName| self.slow_hosts.get(&workload.name)?.0.get(host).copied();
+        let is_worth_trying = |host: &&HostName| match objection {
+            Some(Objection::Limiting | Objection::Behind) if view.judge_host(host) != Fitness::Sound => false,
+            // The workload may outrun every host. It is protected meanwhile, so each host is tried only once.
+            Some(Objection::Limiting) => slow_at(host).is_none(),
+            Some(Objection::Behind) => slow_at(host).is_none_or(|at| self.now.saturating_sub(at) > SLOW_RETRY_DELAY),
+            // The last replacement may have been released because it was behind.
+            Some(Objection::Misplaced) => {
+                slow_at(host).is_none_or(|at| self.now.saturating_sub(at) > FAULT_RETRY_DELAY)
+            }
+            _ => true,
+        };
+        view.hosts.keys().filter(is_worth_trying).collect()
     }
 
     /// Assigns a new backup to a host, unless this host's clones are at their limit.
@@ -213,6 +326,7 @@ impl Reconciler {
         workload: &WorkloadState,
         target: &PlacementTarget,
         replaced: Option<&HostName>,
+        hosts: &[&HostName],
     ) -> Option<Step> {
         let missing_for = self.elapsed(workload, Timer::BackupMissing, workload.last_number);
         if view.load(&self.local_host).outgoing_clones >= MAX_CLONES_PER_HOST {
@@ -221,7 +335,7 @@ impl Reconciler {
         let replicas = Replicas { primary_host: &self.local_host, replaced };
         let host = match target.backup_host.as_ref().filter(|host| workload.backup_on(host).is_none()) {
             None => {
-                let host = choose_host(view, workload, replicas).ok()?;
+                let host = choose_host_among(view, workload, replicas, hosts.iter().copied()).ok()?;
                 let is_about_to_be_better = |other: &HostName| {
                     suitability(view, workload, other) < suitability(view, workload, &host)
                         && check_eligible(view, workload, replicas, other) == Err(RejectReason::HasProcess)
@@ -268,14 +382,14 @@ impl Reconciler {
         workload: &WorkloadState,
         primary: PrimaryInfo<'_>,
         backup: &BackupAssignment,
-        replaced: Option<&BackupAssignment>,
     ) -> Option<Step> {
         let BackupAssignment { host, number, .. } = backup;
         let replica = view.replica(host, &workload.name).filter(|replica| replica.number == *number);
         let is_requested = self.is_timer_running(workload, Timer::CloneRequested, *number);
         let pending_for = self.elapsed(workload, Timer::BackupPending, *number);
         let report = view.reports.get(host);
-        let known_cause = self.recent_failure(workload, host).cloned();
+        let defect = view.host_defect(host).map(|defect| defect.to_string());
+        let known_cause = self.recent_failure(workload, host).cloned().or(defect);
         let cause = match replica.map(|replica| &replica.state) {
             _ if known_cause.is_some() => known_cause?,
             Some(ReplicaState::Failed { cause }) => cause.clone(),
@@ -283,7 +397,6 @@ impl Reconciler {
             _ if report.is_some_and(|report| report.is_leaving || report.is_shutting_down) => {
                 "its host is shutting down".into()
             }
-            _ if report.is_some_and(|report| report.is_disk_full) => "its host's disk is full".into(),
             // The backup that it was chosen to replace has taken over.
             _ if share_rack(view, host, &self.local_host) => "the primary has moved into its rack".into(),
             _ if primary.is_cloning => {
@@ -305,18 +418,14 @@ impl Reconciler {
                 // Before a restart, the record may name other files. After a failure, the backup's files may be the cause.
                 let has_boot_files =
                     !replica?.lacks_boot_files && !workload.phase.is_restarting() && primary.failure.is_none();
-                let replaces = replaced.and_then(|old| old.address.clone());
-                return Some(Step::AddBackup { address, replaces, has_boot_files });
+                return Some(Step::AddBackup { address, has_boot_files });
             }
             _ if pending_for > BACKUP_START_TIMEOUT => {
                 format!("it was not ready within {} s", BACKUP_START_TIMEOUT.as_secs())
             }
             _ => return None,
         };
-        // A new process on the old primary's host may well succeed.
-        if !self.is_timer_running(workload, Timer::Rejoining, *number) {
-            self.record_failure(&workload.name, host, cause.clone());
-        }
+        self.record_failure(&workload.name, host, cause.clone());
         if primary.is_cloning {
             return Some(Step::CancelClone);
         }
@@ -335,7 +444,8 @@ impl Reconciler {
         let replaced = workload.backups.last().map(|backup| &backup.host);
         let replicas = Replicas { primary_host: &self.local_host, replaced };
         let can_run = |host: &&HostName| match workload.backup_on(host) {
-            Some(_) => !has_fault(view, workload, host),
+            _ if view.judge(host, &workload.name) != Fitness::Sound => false,
+            Some(_) => view.check_successor(host, workload).is_ok(),
             None => {
                 workload.requirements.preferred_hosts.is_empty()
                     && check_eligible(view, workload, replicas, host).is_ok()

@@ -164,8 +164,9 @@ impl ClusterView {
         }
         let mut hosts = Vec::new();
         for host in self.hosts.keys() {
-            let may_have_rejoined = claim.is_held && workload.rejoining_host() == Some(host);
-            let is_backup = may_have_rejoined || backups.iter().any(|backup| backup.host == *host);
+            // A primary that hands over becomes a backup.
+            let may_have_handed_over = claim.is_held && workload.home == *host;
+            let is_backup = may_have_handed_over || backups.iter().any(|backup| backup.host == *host);
             if host != disk_host && (is_unknown || is_backup) {
                 hosts.push(host);
             }

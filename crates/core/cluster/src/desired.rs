@@ -127,7 +127,7 @@ pub struct Task {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub enum TaskKind {
-    /// The backup becomes the primary, and a new backup is placed.
+    /// The primary and a backup exchange their roles.
     SwitchOver {
         /// The host of the primary before the task.
         from: HostName,
@@ -205,6 +205,8 @@ pub struct Requirements {
     /// A random number that distinguishes the workload from an earlier one with its name.
     pub record_id: u64,
     pub needs_kvm: bool,
+    /// Whether clients reach the workload through the gateways of the hosts.
+    pub has_published_ports: bool,
     /// Whether a primary that clients cannot reach stays where it is.
     pub stays_on_net_loss: bool,
     pub restart: RestartPolicy,

@@ -1,11 +1,13 @@
 //! Explains the state of a workload to an operator: the state, its cause and the suggested action.
 //!
 //! Invariants:
-//! - [`State::Protected`] means that the workload serves, and would survive the loss of any one host.
+//! - [`State::Protected`] means that the workload serves, and would survive the loss of any one host:
+//!   [`ClusterView::judge`] finds every replica fit, and some host would still accept its clients.
 //! - A hint whose action may lose data says so.
 
 use crate::copies::StartBlock;
 use crate::desired::{DesiredState, EXTENDED_FORMAT, HostName, RECORD_FORMAT, RestartPolicy, WorkloadState};
+use crate::fitness::{Defect, Fitness};
 use crate::placement::{MAX_CLONES_PER_HOST, RejectReason, Replicas, choose_host};
 use crate::report::{CloneProgress, DiskCopy, Health, ReplicaFault, ReplicaReport, ReplicaState};
 use crate::start::restart_delay;
@@ -74,6 +76,8 @@ pub struct Problem {
 
 /// No hint: the state is the desired one, or changes without an operator.
 const NO_HINT: &str = "";
+
+const UNDO_DRAIN_HINT: &str = "run `pollux cluster drain HOST --undo`, or add a host (`pollux cluster token NAME`)";
 
 fn new_diagnosis(state: State, cause: impl Into<String>, hint: impl Into<String>) -> Diagnosis {
     Diagnosis { state, cause: cause.into(), hint: Some(hint.into()).filter(|hint| !hint.is_empty()) }
@@ -189,6 +193,10 @@ impl ClusterView {
         {
             return fault;
         }
+        if self.hosts_accepting_clients(workload).is_some_and(|hosts| hosts.is_empty()) {
+            let cause = "new clients of its published ports are refused: every host that is up is being drained";
+            return new_diagnosis(State::Degraded, cause, UNDO_DRAIN_HINT);
+        }
         if let Some(lost) = self.lost_attachment(workload) {
             let cause = format!("the volume {} was used elsewhere before the store was restored", lost.name);
             let hint = format!("`pollux restart {name}` continues with that data, and sets this run's copy aside");
@@ -210,20 +218,65 @@ impl ClusterView {
             let cause = format!("it has {} of {wanted} backups: {}", backups.len(), missing.cause);
             return Diagnosis { state: State::Degraded, cause, ..missing };
         }
-        let mut faults = backups.iter().filter_map(|backup| self.diagnose_backup(workload, backup));
-        faults.next().or_else(|| self.diagnose_store(host, &backups)).unwrap_or_else(|| {
+        let faults = Vec::from_iter(backups.iter().filter_map(|backup| self.diagnose_backup(workload, backup)));
+        // While a backup is being replaced, the workload does not need the one that joins or leaves.
+        let has_enough = backups.len() - faults.len() >= wanted.max(1);
+        let mut faults = faults.into_iter().filter(|fault| fault.state != State::Protecting || !has_enough);
+        let fault = faults.next().or_else(|| self.diagnose_store(host, &backups));
+        let mut diagnosis = fault.or_else(|| self.diagnose_gateways(workload)).unwrap_or_else(|| {
             let plural = if backups.len() > 1 { "s" } else { "" };
-            let cause = format!("it runs on {host} and its backup{plural} on {}", join(backups));
+            let mut cause = format!("it runs on {host} and its backup{plural} on {}", join(backups.iter().copied()));
+            if let Some(slow) = backups.iter().find(|backup| self.judge(backup, name) == Fitness::Limiting) {
+                cause += &format!("; its disk writes are slowed down to the pace of {slow}");
+            }
             new_diagnosis(State::Protected, cause, NO_HINT)
-        })
+        });
+        if workload.pending_backup().is_some_and(|pending| !backups.contains(&&pending.host)) {
+            diagnosis.cause += &format!("; {}", self.diagnose_missing_backup(workload, primary).cause);
+        }
+        diagnosis
     }
 
-    /// Reports a fault of the replica on `host`, or of that host.
+    /// Returns the hosts that accept new clients of the workload's published ports, if it has any.
+    fn hosts_accepting_clients(&self, workload: &WorkloadState) -> Option<Vec<&HostName>> {
+        let accepting = self.alive.iter().filter(|host| !self.is_draining(host));
+        workload.requirements.has_published_ports.then(|| accepting.collect())
+    }
+
+    /// Reports a host without which no other would accept clients.
+    fn diagnose_gateways(&self, workload: &WorkloadState) -> Option<Diagnosis> {
+        let [only] = self.hosts_accepting_clients(workload)?[..] else { return None };
+        let cause =
+            format!("after the loss of {only}, new clients would be refused: the other hosts are drained or down");
+        degraded(cause, UNDO_DRAIN_HINT)
+    }
+
+    /// Reports why the replica on `host` is unfit, or its failing health check.
     fn diagnose_replica(&self, workload: &WorkloadState, host: &HostName, role: &str) -> Option<Diagnosis> {
         let name = &workload.name;
-        let replica = self.replica(host, &workload.name)?;
         let doctor = format!("run `pollux doctor` on {host}");
-        match (replica.faults.first(), &replica.health) {
+        let fault = match self.judge(host, name).defect() {
+            None => None,
+            Some(Defect::Replica(fault)) => Some(fault),
+            Some(Defect::Silent) => {
+                let cause = format!("the daemon on {host}, which runs its {role}, sends no heartbeats");
+                return degraded(cause, daemon_hint(host));
+            }
+            Some(Defect::DiskFull) => {
+                let cause = format!("the disk of {host}, which runs its {role}, is full");
+                return degraded(cause, format!("free some space on {host}"));
+            }
+            Some(Defect::Behind) => {
+                let cause = format!("its {role} on {host} is too far behind to take over quickly");
+                return degraded(cause, format!("check the disk and the load of {host}, or add a host"));
+            }
+            Some(defect) => {
+                let hint = format!("{}; the {role} moves if another host is eligible", defect.hint(host));
+                return degraded(format!("{host}, which runs its {role}, is faulty: {defect}"), hint);
+            }
+        };
+        let replica = self.replica(host, name)?;
+        match (fault, &replica.health) {
             (Some(ReplicaFault::NetworkDown), _) => {
                 degraded(format!("the network of its {role} on {host} is down"), doctor)
             }
@@ -283,10 +336,6 @@ impl ClusterView {
                 let hint = if restarts { String::new() } else { format!("pollux logs {name}; pollux restart {name}") };
                 degraded(format!("its health check has failed: {cause}"), hint)
             }
-            _ if self.reports.get(host)?.is_disk_full => degraded(
-                format!("the disk of {host}, which runs its {role}, is full"),
-                format!("free some space on {host}"),
-            ),
             _ => None,
         }
     }
@@ -301,19 +350,20 @@ impl ClusterView {
 
     fn diagnose_backup(&self, workload: &WorkloadState, host: &HostName) -> Option<Diagnosis> {
         match self.replica(host, &workload.name).map(|replica| &replica.state) {
-            None => {
-                degraded(format!("the daemon on {host}, which runs its backup, sends no heartbeats"), daemon_hint(host))
+            None if !self.is_alive(host) => self.diagnose_replica(workload, host, "backup"),
+            // The report of an old primary may be from before its handover.
+            Some(ReplicaState::Primary { .. } | ReplicaState::Backup { .. }) => {
+                self.diagnose_replica(workload, host, "backup")
             }
-            Some(ReplicaState::Backup { .. }) => self.diagnose_replica(workload, host, "backup"),
             Some(ReplicaState::Waiting | ReplicaState::Joining) => {
-                Some(new_diagnosis(State::Protecting, format!("its backup on {host} is about to be ready"), NO_HINT))
+                let joining =
+                    new_diagnosis(State::Protecting, format!("its backup on {host} is about to be ready"), NO_HINT);
+                self.diagnose_replica(workload, host, "backup").or(Some(joining))
             }
             Some(ReplicaState::TakingOver { .. }) => {
                 Some(new_diagnosis(State::Starting, format!("its backup on {host} takes over"), NO_HINT))
             }
-            Some(_) => {
-                Some(new_diagnosis(State::Protecting, format!("its backup on {host} is being replaced"), NO_HINT))
-            }
+            _ => Some(new_diagnosis(State::Protecting, format!("its backup on {host} is being replaced"), NO_HINT)),
         }
     }
 
@@ -498,7 +548,7 @@ impl ClusterView {
     }
 }
 
-fn format_reasons(reasons: &[(HostName, RejectReason)]) -> String {
+pub(crate) fn format_reasons(reasons: &[(HostName, RejectReason)]) -> String {
     let others = reasons
         .iter()
         .filter(|(_, reason)| !matches!(reason, RejectReason::HostOfPrimary | RejectReason::HostOfBackup));
@@ -521,6 +571,11 @@ fn placement_hint(reasons: &[(HostName, RejectReason)]) -> String {
         return "restart the workload with `--cpu cluster`, the default, which hides the features that some host lacks; \
                 if that host is a VM, set its CPU type to \"host\""
             .into();
+    }
+    for (host, reason) in reasons {
+        if let RejectReason::Unfit(defect) = reason {
+            return format!("{}, or add a host; the backup then starts automatically", defect.hint(host));
+        }
     }
     let down: Vec<_> =
         reasons.iter().filter(|(_, reason)| *reason == RejectReason::Down).map(|(host, _)| &*host.0).collect();

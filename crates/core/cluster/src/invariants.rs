@@ -69,15 +69,11 @@ pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &W
             assert_eq!(primary_host, Some(local_host), "the primary's host manages the backups");
             assert!(workload.pending_backup().is_some(), "a backup is recorded before its clone starts");
         }
-        Step::ExchangeRoles(_) => {
+        Step::SwitchOver(_) => {
             assert_eq!(primary_host, Some(local_host), "the primary's host instructs the primary");
-            assert_eq!(
-                workload.rejoining_host(),
-                Some(local_host),
-                "the record shows every host that may get a backup"
-            );
+            assert_eq!(workload.home, *local_host, "the record shows every host that may get a backup");
         }
-        Step::CancelClone | Step::RemoveBackup(_) | Step::Unprotect | Step::SwitchOver(_) | Step::Stop => {
+        Step::CancelClone | Step::RemoveBackup(_) | Step::Unprotect | Step::Stop => {
             assert_eq!(primary_host, Some(local_host), "the primary's host instructs the primary");
         }
         Step::StopReplica(_) | Step::Kill(_) | Step::FailStart { .. } => {}

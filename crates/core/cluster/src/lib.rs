@@ -26,7 +26,9 @@ mod copies;
 mod cpus;
 mod desired;
 mod diagnosis;
+mod fitness;
 mod forks;
+mod handover;
 mod invariants;
 mod lineage;
 mod phase;
@@ -43,13 +45,14 @@ mod task;
 mod view;
 mod volumes;
 
-pub use backups::BALANCE_DIFFERENCE;
+pub use backups::{BALANCE_DIFFERENCE, SLOW_RETRY_DELAY};
 pub use copies::Recovery;
 pub use desired::{
     BackupAssignment, DesiredState, EXTENDED_FORMAT, Event, EventKind, Host, HostName, MAX_RUNS, RECORD_FORMAT,
     Requested, Requirements, RestartPolicy, Run, Task, TaskKind, TaskResult, WorkloadName, WorkloadState,
 };
 pub use diagnosis::{Diagnosis, Problem, State};
+pub use fitness::{Defect, DiskCondition, Evidence, Fitness, HostEvidence, LinkFault};
 pub use forks::Fork;
 pub use lineage::{BranchId, Containment, DiskVersion, Lineage, MAX_ANCESTORS};
 pub use phase::{BackupWait, Phase};
@@ -66,7 +69,7 @@ pub use report::{
 };
 pub use rollout::{Rollout, RolloutState};
 pub use seen::{RecordName, SeenRecords};
-pub use shutdown::RETURN_TIMEOUT;
+pub use shutdown::{Departure, RETURN_TIMEOUT};
 pub use start::{MAX_RESTART_DELAY, PARTITION_TIMEOUT, REPORT_DELAY};
 pub use view::{ClaimState, ClusterView, StoreMember, StoreStatus};
 pub use volumes::{

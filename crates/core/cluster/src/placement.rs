@@ -1,8 +1,10 @@
 //! Chooses the host for a backup, and the host to which a primary moves so that primaries are spread evenly.
 //!
-//! The replicas of a workload never share a host or a rack. Every host that is rejected has a [`RejectReason`].
+//! The replicas of a workload never share a host. They share a rack only while one of them replaces the other. Every host
+//! that is rejected has a [`RejectReason`].
 
 use crate::desired::{HostName, WorkloadName, WorkloadState};
+use crate::fitness::{Defect, Fitness};
 use crate::report::{HostReport, VersionRange};
 use crate::view::ClusterView;
 use alloc::string::{String, ToString};
@@ -31,8 +33,8 @@ pub enum RejectReason {
     SameRack(String),
     #[error("it is shutting down")]
     ShuttingDown,
-    #[error("its disk is full")]
-    DiskFull,
+    #[error("{0}")]
+    Unfit(Defect),
     #[error("its daemon cannot use KVM (see `pollux doctor` there)")]
     NoKvm,
     #[error("its CPU lacks features that the workload uses: {0}")]
@@ -101,12 +103,14 @@ pub fn check_eligible(
         return Err(RejectReason::SameRack(rack.clone()));
     }
     require(!member.draining, RejectReason::Draining(host.clone()))?;
-    if !view.is_alive(host) {
-        return Err(RejectReason::Down);
+    match view.judge(host, &workload.name).defect() {
+        Some(Defect::Silent) => return Err(RejectReason::Down),
+        // These concern an earlier replica, and not a new one.
+        None | Some(Defect::Replica(_) | Defect::Behind) => {}
+        Some(defect) => return Err(RejectReason::Unfit(defect)),
     }
     let report = view.reports.get(host).ok_or(RejectReason::Down)?;
     require(!report.is_leaving && !report.is_shutting_down, RejectReason::ShuttingDown)?;
-    require(!report.is_disk_full, RejectReason::DiskFull)?;
     require(report.has_kvm || !workload.requirements.needs_kvm, RejectReason::NoKvm)?;
     let versions = view.reports.get(primary_host).map_or(report.versions, |report| report.versions);
     if let Some(reason) = version_mismatch(report, versions) {
@@ -158,18 +162,27 @@ fn version_mismatch(report: &HostReport, primary_versions: VersionRange) -> Opti
     Some(RejectReason::IncompatibleVersion { software: report.software.to_string(), age, hint })
 }
 
-/// Orders hosts by suitability, best first: those on which clients have not failed to reach it, preferred ones, and those with the disks.
-pub(crate) fn suitability(view: &ClusterView, workload: &WorkloadState, host: &HostName) -> (bool, usize, bool) {
+/// Orders hosts, best first. Each field outweighs the following ones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Suitability {
+    was_unreachable: bool,
+    is_slow: bool,
+    preference: usize,
+    needs_whole_copy: bool,
+}
+
+pub(crate) fn suitability(view: &ClusterView, workload: &WorkloadState, host: &HostName) -> Suitability {
     let preferred = workload.requirements.preferred_hosts.iter().position(|other| other == host);
     let has_run = view.last_report(host, &workload.name).is_some_and(|replica| replica.number > 0);
     let lacks_disks = workload.requirements.has_data && view.last_copy(host, workload).is_none();
     let mut volumes = workload.attached.iter().filter_map(|attachment| view.volumes.get(&attachment.name));
     let has_volume = volumes.any(|volume| volume.copies.contains_key(host));
-    (
-        workload.unreachable_hosts.contains(host),
-        preferred.unwrap_or(usize::MAX),
-        !has_volume && (!has_run || lacks_disks),
-    )
+    Suitability {
+        was_unreachable: workload.unreachable_hosts.contains(host),
+        is_slow: matches!(view.judge(host, &workload.name), Fitness::Slow | Fitness::Limiting),
+        preference: preferred.unwrap_or(usize::MAX),
+        needs_whole_copy: !has_volume && (!has_run || lacks_disks),
+    }
 }
 
 /// Returns the best host for a new backup of `workload`, or the reason why each host was rejected.
@@ -178,9 +191,18 @@ pub fn choose_host(
     workload: &WorkloadState,
     replicas: Replicas<'_>,
 ) -> Result<HostName, Vec<(HostName, RejectReason)>> {
+    choose_host_among(view, workload, replicas, view.hosts.keys())
+}
+
+pub(crate) fn choose_host_among<'a>(
+    view: &ClusterView,
+    workload: &WorkloadState,
+    replicas: Replicas<'_>,
+    hosts: impl Iterator<Item = &'a HostName>,
+) -> Result<HostName, Vec<(HostName, RejectReason)>> {
     let mut reasons = Vec::new();
     let mut eligible = Vec::new();
-    for host in view.hosts.keys() {
+    for host in hosts {
         match check_eligible(view, workload, replicas, host) {
             Ok(()) => eligible.push(host),
             Err(reason) => reasons.push((host.clone(), reason)),

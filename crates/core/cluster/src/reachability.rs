@@ -3,7 +3,6 @@
 //! A backup sends no frame of the workload, so only a handover shows whether another host is better. The record lists the
 //! hosts that were tried, which ends the moves if the fault is the network's.
 
-use crate::backups::has_fault;
 use crate::desired::{Event, EventKind, HostName, Task, TaskKind, WorkloadState};
 use crate::placement::{Replicas, check_eligible};
 use crate::reconciler::{Reconciler, Step, Timer, update_step};
@@ -50,7 +49,7 @@ impl Reconciler {
         }
         let backups = view.backup_hosts(workload);
         let replicas = Replicas { primary_host: primary.host, replaced: backups.last().copied() };
-        let can_take_over = |host: &&HostName| !view.is_draining(host) && !has_fault(view, workload, host);
+        let can_take_over = |host: &&HostName| view.check_successor(host, workload).is_ok();
         let is_eligible = |host: &&HostName| check_eligible(view, workload, replicas, host).is_ok();
         let mut candidates = backups.iter().copied().filter(can_take_over).chain(view.hosts.keys().filter(is_eligible));
         let to = candidates.find(|host| !tried.contains(host))?.clone();

@@ -17,10 +17,12 @@
 //! (timers, recent failures) may be lost at any time. [`crate::backups`] has the rules for backups, and [`crate::start`]
 //! those for a workload without a primary.
 
+use crate::backups::SlowHosts;
 use crate::copies::Recovery;
 use crate::desired::{
     DesiredState, Event, EventKind, HostName, RestartPolicy, Task, TaskKind, WorkloadName, WorkloadState,
 };
+use crate::fitness::Fitness;
 use crate::invariants;
 use crate::lineage::Containment;
 use crate::placement::less_loaded_host;
@@ -71,7 +73,6 @@ pub enum Step {
     /// lets the host recognise every copy of the store that lacks the backup's assignment.
     AddBackup {
         address: String,
-        replaces: Option<String>,
         /// Whether the backup's host has the files from which the primary's run has started.
         has_boot_files: bool,
     },
@@ -81,10 +82,8 @@ pub enum Step {
     RemoveBackup(String),
     /// Tell the local primary to release all its backups, and to abort its clone.
     Unprotect,
-    /// Tell the local primary to hand over to the backup at this address.
+    /// Tell the local primary to exchange roles with the backup at this address.
     SwitchOver(String),
-    /// Like `SwitchOver`, and the local replica continues as the backup if it can.
-    ExchangeRoles(String),
     /// Shut down the workload, whose primary is on this host.
     Stop,
     /// Stop a local process that is no longer assigned.
@@ -114,7 +113,9 @@ pub(crate) enum Timer {
     BackupPending,
     BackupFaulty,
     CloneRequested,
-    Rejoining,
+    Handover,
+    HandoverRetry,
+    HandoverRefused,
     ClaimMissing,
     Orphaned,
     Rival,
@@ -163,6 +164,7 @@ pub struct Reconciler {
     liveness: BTreeMap<HostName, Liveness>,
     timers: BTreeMap<WorkloadName, BTreeMap<Timer, StartedTimer>>,
     pub(crate) failures: BTreeMap<WorkloadName, BTreeMap<HostName, RecentFailure>>,
+    pub(crate) slow_hosts: BTreeMap<WorkloadName, SlowHosts>,
 }
 
 impl Reconciler {
@@ -184,6 +186,7 @@ impl Reconciler {
             failures.retain(|_, failure| failure.until > now);
         }
         self.failures.retain(|_, failures| !failures.is_empty());
+        self.slow_hosts.retain(|_, slow| slow.is_recent(now));
         self.timers.retain(|workload, _| view.workloads.contains_key(workload));
         let earlier = core::mem::take(&mut self.lacks_copy_since);
         for volume in view.volumes.values().filter(|volume| view.missing_copies(volume) > 0) {
@@ -255,6 +258,9 @@ impl Reconciler {
         if let Some(step) = self.reconcile_rollout(view, workload) {
             return Some(step);
         }
+        if view.primary_host(&workload.name).is_some_and(|host| *host != self.local_host) {
+            self.stop_timer(workload, Timer::Handover);
+        }
         match view.primary(&workload.name) {
             Some(primary) if *primary.host == self.local_host => self.reconcile_primary(view, workload, primary),
             Some(_) => None,
@@ -288,8 +294,7 @@ impl Reconciler {
         if is_orphaned && !is_record_current {
             is_record_current = self.elapsed(workload, Timer::Orphaned, *number) > REPORT_DELAY;
         }
-        let is_rejoining = *state == ReplicaState::Joining && workload.rejoining_host() == Some(&self.local_host);
-        let is_wanted = should_run && (workload.phase.start() == Some(*number) || is_rejoining)
+        let is_wanted = should_run && workload.phase.start() == Some(*number)
             || !is_orphaned && assignment.is_some_and(|backup| backup.number == *number);
         if is_record_current
             && !is_wanted
@@ -457,13 +462,7 @@ impl Reconciler {
         let number = primary.replica.number;
         observed.home.clone_from(&self.local_host);
         observed.backups.retain(|backup| backup.host != self.local_host);
-        if let Some(backup) = crate::backups::rejoining_backup(view, workload, primary) {
-            self.elapsed(workload, Timer::Rejoining, backup.number);
-            // The same process may have joined before.
-            self.stop_timer(workload, Timer::BackupPending);
-            self.stop_timer(workload, Timer::CloneRequested);
-            observed.backups.push(backup);
-        }
+        observed.backups.extend(crate::backups::former_primary(view, workload, primary));
         observed.last_number = observed.last_number.max(number);
         observed.phase = workload.phase.with_primary(number, primary.backups.len(), workload.requirements.backups);
         if observed.phase.start().is_none() && workload.requested.desired == DesiredState::Running {
@@ -480,8 +479,8 @@ impl Reconciler {
         let name = &workload.name;
         let local_host = &self.local_host;
         let event = if workload.home != *local_host {
-            let is_requested = workload.task.as_ref().is_some_and(|task| task.kind.is_handover())
-                || view.hosts.contains_key(&workload.home) && view.is_draining(&workload.home);
+            let is_requested = workload.has_handover_task()
+                || view.hosts.contains_key(&workload.home) && view.must_leave(&workload.home, workload);
             observed.failovers = observed.failovers.saturating_add(u64::from(!is_requested));
             observed.is_pinned &= is_requested;
             Some(Event::new(EventKind::Moved, format!("{name} has moved to {local_host} from {}", workload.home)))
@@ -501,7 +500,8 @@ impl Reconciler {
             workload.phase.awaits_backup() && !observed.phase.awaits_backup() && observed.phase.has_backup();
         let should_run = workload.requested.desired == DesiredState::Running;
         if is_first_backup && should_run && workload.runs.is_empty() && workload.task.is_none() {
-            let backup_hosts = workload.backups.iter().map(|backup| &backup.host);
+            let is_sound = |host: &&HostName| view.judge(host, name) == Fitness::Sound;
+            let backup_hosts = workload.backups.iter().map(|backup| &backup.host).filter(is_sound);
             if let Some(to) = less_loaded_host(view, local_host, backup_hosts, 2).cloned() {
                 observed.task = Some(Task { number: observed.allocate_number(), kind: TaskKind::MovePrimary { to } });
             }

@@ -4,6 +4,7 @@
 //! A *clone* is the initial sync of a new backup. A *generation* is the workload's failover number.
 
 use crate::desired::{HostName, WorkloadName};
+use crate::fitness::HostEvidence;
 use crate::lineage::DiskVersion;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -67,6 +68,8 @@ pub struct HostReport {
     pub has_kvm: bool,
     /// Whether the file system of the state directory is almost full.
     pub is_disk_full: bool,
+    /// For the hosts that receive no heartbeats from it.
+    pub evidence: HostEvidence,
     /// Whether the host is about to go down. Until it reports again after its start, it counts as drained.
     pub is_leaving: bool,
     /// Whether the host is stopping its replicas, and starts no others.
@@ -203,31 +206,42 @@ pub struct SetAsideCopy {
     pub copy: DiskCopy,
 }
 
-/// A reason why a running replica does not serve, or could not take over.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// A reason why a running replica does not serve, or could not take over. The text is a phrase about the replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReplicaFault {
     /// A network interface does not reach the clients.
+    #[error("has no network")]
     NetworkDown,
     /// The hook that routes the floating address to this primary has failed.
+    #[error("has a failing address hook")]
     HookFailed,
     /// No neighbor confirms the announcements of the floating address.
+    #[error("has an unreachable address")]
     AddressUnreachable,
     /// A disk request is older than the disk timeout.
+    #[error("has a disk that does not respond")]
     DiskHung,
     /// A disk image was deleted or truncated under the process.
+    #[error("has lost a disk image")]
     DiskMissing,
     /// A volume has damaged data that no other replica could supply.
+    #[error("has a damaged volume")]
     DiskDamaged,
     /// The replica could not write a claim to the store now.
+    #[error("cannot write to the store")]
     StoreUnusable,
     /// An operator has paused the guest.
+    #[error("is paused")]
     Paused,
     /// The machine makes no progress although it is not idle.
+    #[error("makes no progress")]
     Stalled,
     /// The store lacks the claim of this replica's generation, and so decides no failover.
+    #[error("has no claim in the store")]
     ClaimMissing,
     /// The store has granted a later generation to another process.
+    #[error("has been replaced")]
     ClaimSuperseded,
 }
 

@@ -7,7 +7,7 @@ use crate::view::{ClusterView, PrimaryInfo};
 use alloc::format;
 use alloc::string::String;
 
-/// Where a task or a drain requires a workload's replicas to be.
+/// Where a task, a drain or a faulty host requires a workload's replicas to be.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PlacementTarget {
     /// The host that must run a backup.
@@ -24,10 +24,8 @@ impl TaskKind {
 }
 
 impl WorkloadState {
-    /// Returns the host whose primary may become a backup in the pending handover. The new primary's host replaces `home`
-    /// and assigns that backup in one update.
-    pub(crate) fn rejoining_host(&self) -> Option<&HostName> {
-        self.task.as_ref()?.kind.is_handover().then_some(&self.home)
+    pub(crate) fn has_handover_task(&self) -> bool {
+        self.task.as_ref().is_some_and(|task| task.kind.is_handover())
     }
 }
 
@@ -41,10 +39,12 @@ impl Reconciler {
         primary: PrimaryInfo<'_>,
     ) -> Result<PlacementTarget, Step> {
         let local_host = &self.local_host;
-        let is_draining = view.is_draining(local_host);
-        let current_placement = PlacementTarget { switch_over: is_draining, backup_host: None };
+        let is_faulty = workload.requirements.backups > 0 && view.host_defect(local_host).is_some();
+        let switch_over = is_faulty || view.must_leave(local_host, workload);
+        let current_placement = PlacementTarget { switch_over, backup_host: None };
         let Some(task) = &workload.task else { return Ok(current_placement) };
         let is_protected = !primary.backups.is_empty();
+        let has_surplus = primary.backups.len() > workload.requirements.backups;
         let switch_to = |host: Option<&HostName>| PlacementTarget { backup_host: host.cloned(), switch_over: true };
         match &task.kind {
             TaskKind::SwitchOver { from } if from == local_host => Ok(switch_to(None)),
@@ -57,7 +57,8 @@ impl Reconciler {
             {
                 Err(self.fail_task_step(workload, "protection was disabled".into()))
             }
-            TaskKind::MoveBackup { to } if !view.backup_hosts(workload).contains(&to) => {
+            // The task lasts until the replaced backup has left, so that the new one is not chosen to leave.
+            TaskKind::MoveBackup { to } if has_surplus || !view.backup_hosts(workload).contains(&to) => {
                 Ok(PlacementTarget { backup_host: Some(to.clone()), switch_over: false })
             }
             TaskKind::TestFailover { from } if from == local_host && is_protected => {

@@ -3,6 +3,7 @@
 //! A *claim* is the record in the shared store that makes a process the primary of a workload.
 
 use crate::desired::{DesiredState, Host, HostName, Task, TaskKind, WorkloadName, WorkloadState};
+use crate::fitness::{Evidence, Judgements};
 use crate::report::{HostReport, ReplicaReport, ReplicaState};
 use crate::volumes::VolumeRecord;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -59,6 +60,8 @@ pub struct ClusterView {
     pub reports: BTreeMap<HostName, HostReport>,
     /// The hosts whose heartbeats have not expired.
     pub alive: BTreeSet<HostName>,
+    /// The evidence in recent heartbeats, also of hosts that cannot use the store and so are not `alive`.
+    pub heard: Evidence,
     /// The workloads.
     pub workloads: BTreeMap<WorkloadName, WorkloadState>,
     /// The volumes by name, including deleted ones.
@@ -69,6 +72,7 @@ pub struct ClusterView {
     /// The hosts that report each workload.
     reporters: BTreeMap<WorkloadName, Vec<HostName>>,
     loads: BTreeMap<HostName, HostLoad>,
+    pub(crate) judgements: Judgements,
 }
 
 /// What a host runs, or is about to run.
@@ -100,6 +104,7 @@ pub(crate) struct PrimaryInfo<'a> {
 impl ClusterView {
     /// Rebuilds the indexes, with which a query about one workload does not depend on the size of the cluster.
     pub fn index(&mut self) {
+        self.judgements = self.judge_hosts();
         self.reporters.clear();
         for (host, report) in self.reports.iter().filter(|(host, _)| self.hosts.contains_key(host)) {
             for workload in report.replicas.keys() {
@@ -244,7 +249,14 @@ impl ClusterView {
         let addresses = self.primary(&workload.name).map_or(&[][..], |primary| primary.backups);
         let counted =
             workload.backups.iter().filter(|backup| backup.address.iter().any(|address| addresses.contains(address)));
-        counted.map(|backup| &backup.host).collect()
+        let mut hosts = Vec::from_iter(counted.map(|backup| &backup.host));
+        // The record follows a moment after a clone or a handover.
+        for (host, replica) in self.last_reports(&workload.name) {
+            if replica.address.as_ref().is_some_and(|address| addresses.contains(address)) && !hosts.contains(&host) {
+                hosts.push(host);
+            }
+        }
+        hosts
     }
 
     /// Returns the host that ran `workload` last according to the store, and therefore has its newest disks.

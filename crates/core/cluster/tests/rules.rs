@@ -2,6 +2,8 @@
 
 #[path = "rules/data.rs"]
 mod data;
+#[path = "rules/fitness.rs"]
+mod fitness;
 #[path = "rules/lifecycle.rs"]
 mod lifecycle;
 #[path = "rules/maintenance.rs"]
@@ -34,7 +36,7 @@ fn protected_cluster_with_seed(seed: u64) -> SimCluster {
 fn converges_to(cluster: &mut SimCluster, primary: &str, backup: &str) -> bool {
     let [primary, backup] = [primary, backup].map(|name| Some(host(name)));
     cluster.run_until(Duration::from_secs(40), |cluster| {
-        cluster.primary_host("vm") == primary && cluster.backup_host("vm") == backup
+        cluster.primary_host("vm") == primary && cluster.backup_hosts("vm") == backup.as_slice()
     })
 }
 

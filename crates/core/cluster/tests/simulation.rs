@@ -11,7 +11,10 @@ mod world;
 
 use pollux_cluster::*;
 use std::time::Duration;
-use world::{HEARTBEAT_TICKS, HostSnapshot, Role, SimCluster, Store, StoreLoad, TICK, host, workload_name};
+use world::half_broken::DETECTION_TICKS;
+use world::{
+    HEARTBEAT_TICKS, HostSnapshot, HostTrouble, Role, SimCluster, Store, StoreLoad, TICK, host, workload_name,
+};
 
 const HOSTS: [&str; 4] = ["a", "b", "c", "d"];
 const WORKLOADS: [&str; 2] = ["castor", "redis"];
@@ -101,6 +104,7 @@ impl Simulation {
         for (workload, host) in WORKLOADS.iter().zip(HOSTS) {
             simulation.cluster.create_workload(workload, host);
         }
+        simulation.cluster.workload_mut(WORKLOADS[1]).requirements.has_published_ports = true;
         simulation.saved_store = simulation.cluster.save_store();
         simulation.saved_hosts = HOSTS.map(|name| simulation.cluster.save_host(name));
         simulation
@@ -110,7 +114,7 @@ impl Simulation {
         for _ in 0..40 {
             let name = HOSTS[self.cluster.random.below(4) as usize];
             let workload = WORKLOADS[self.cluster.random.below(2) as usize];
-            let kind = self.cluster.random.below(39);
+            let kind = self.cluster.random.below(44);
             self.cluster.steps.clear();
             if env_number("POLLUX_CLUSTER_SEED").is_some() {
                 for event in self.cluster.events.drain(..) {
@@ -123,7 +127,8 @@ impl Simulation {
                 7..=22 => self.inject_fault(kind - 7, name, workload),
                 23..=31 if self.cluster.accepts_writes() => self.command(kind - 23, name, workload),
                 32 => self.repair(name),
-                33.. => self.make_wrong(name, workload),
+                33..=38 => self.make_wrong(name, workload),
+                39.. => self.break_partly(name),
                 _ => {}
             }
             let idle_ticks = self.cluster.random.below(80);
@@ -142,8 +147,23 @@ impl Simulation {
         sim_host.is_network_down = false;
         sim_host.is_disk_full = false;
         sim_host.has_bad_credentials = false;
+        self.cluster.set_trouble(name, None);
         self.cluster.is_store_up = true;
         self.cluster.is_store_full = false;
+    }
+
+    /// Gives a host a fault with which it stays up. Half of them are left alone until the probes must have found them.
+    fn break_partly(&mut self, name: &str) {
+        let cluster = &mut self.cluster;
+        let trouble = HostTrouble::ALL[cluster.random.below(HostTrouble::ALL.len() as u64) as usize];
+        if cluster.prints_steps {
+            println!("  {trouble:?}");
+        }
+        cluster.set_trouble(name, Some(trouble));
+        if cluster.random.below(2) == 0 {
+            cluster.run_until(TICK * DETECTION_TICKS as u32, |_| false);
+            cluster.assert_diagnoses();
+        }
     }
 
     fn inject_fault(&mut self, kind: u64, name: &str, workload: &str) {
@@ -331,6 +351,9 @@ impl Simulation {
         cluster.run_for(10);
         assert_eq!(cluster.steps, [], "the reconcilers do not become idle: {}", cluster.describe());
         cluster.assert_diagnoses();
+        for name in WORKLOADS {
+            cluster.assert_separate_racks(name);
+        }
     }
 }
 

@@ -23,3 +23,4 @@ mod spin;
 mod sys;
 
 pub use sys::tap::{open as open_tap, open_for_guest as open_tap_for_guest};
+pub use sys::tcp::{TcpStats, stats as tcp_stats};

@@ -96,6 +96,9 @@ pub struct HostArgs {
     /// Memory for workloads [default: 90% of the host's, or of the daemon's cgroup limit]
     #[arg(long, value_name = "SIZE")]
     memory: Option<ByteSize>,
+    /// How often the daemon checks its disk with a synced write; 0s lets the disk sleep [default: 3s]
+    #[arg(long, value_name = "DURATION")]
+    disk_probe_interval: Option<pollux_api::Interval>,
     /// Do not start the daemon, because an init system does
     #[arg(long)]
     no_start: bool,
@@ -229,6 +232,7 @@ impl HostArgs {
             store: String::new(),
             rack,
             memory_bytes,
+            disk_probe_interval_ms: self.disk_probe_interval.map(|interval| interval.0.as_millis() as u64),
             network: self.network.to_config()?,
             mounts: Vec::new(),
         })
@@ -290,6 +294,11 @@ fn hosts(HostList { hosts, stale, .. }: &HostList, global: &GlobalArgs) -> Resul
     }
     for host in hosts.iter().filter(|host| !host.compatible) {
         tracing::warn!("{} cannot replicate with every other host; upgrade the older ones", host.name);
+    }
+    for host in hosts {
+        if let Some(fault) = &host.fault {
+            tracing::warn!("{} is faulty: {fault}", host.name);
+        }
     }
     global.print_table(hosts, ["HOST", "STATE", "ADDRESS", "RACK", "SOFTWARE", "REPLICAS"], |host| {
         let rack = or_dash(host.rack.as_ref());

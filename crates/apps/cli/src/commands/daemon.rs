@@ -17,10 +17,13 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
 /// How long a daemon may take to start serving, and to exit.
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// How often a shutdown asks the daemon for its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// The address of the cluster that `pollux run -d` creates. No other host can reach it.
 pub const PRIVATE_ADDRESS: &str = "127.0.0.1:0";
 
@@ -127,6 +130,7 @@ pub fn ensure_running(global: &GlobalArgs) -> Result<()> {
             store,
             rack: None,
             memory_bytes: None,
+            disk_probe_interval_ms: None,
             network: Default::default(),
             mounts: Vec::new(),
         };
@@ -182,7 +186,24 @@ pub fn stop(global: &GlobalArgs) -> Result<()> {
 
 /// Ends all processes of this host, after its replicas have had `drain_timeout` to move.
 pub fn shut_down(drain_timeout: Duration, global: &GlobalArgs) -> Result<()> {
-    global.client().daemon().with_timeout(None).shut_down(drain_timeout)?;
+    let daemon = global.client().daemon();
+    let (sender, outcome) = std::sync::mpsc::channel();
+    let waiting = daemon.clone().with_timeout(None);
+    std::thread::spawn(move || sender.send(waiting.shut_down(drain_timeout)));
+    let mut printed = 0;
+    let mut print_new = |lines: Vec<String>| {
+        for line in lines.iter().skip(printed) {
+            eprintln!("{line}");
+        }
+        printed = printed.max(lines.len());
+    };
+    loop {
+        match outcome.recv_timeout(PROGRESS_INTERVAL) {
+            // The daemon may be exiting. The outcome has all lines.
+            Err(RecvTimeoutError::Timeout) => print_new(daemon.shutdown_progress().unwrap_or_default()),
+            result => break print_new(result??),
+        }
+    }
     wait_for_exit(global)?;
     // Later the network is down, and the other ends of its connections would not learn of their end.
     as_owner(global, |global| {
@@ -229,6 +250,21 @@ pub fn change_address(address: SocketAddr, global: &GlobalArgs) -> Result<()> {
         kill_gateway(&dir);
     }
     Ok(())
+}
+
+/// Saves a new interval for the disk probe of this host, whose daemon must not run.
+pub fn change_disk_probe_interval(interval: Duration, global: &GlobalArgs) -> Result<()> {
+    let config = global.require_config()?;
+    let changed = Config { disk_probe_interval_ms: Some(interval.as_millis() as u64), ..config.clone() };
+    if changed == config {
+        return Ok(());
+    }
+    let refusal = invalid_argument(
+        "cannot change the interval of the disk probe: the daemon is running",
+        "stop it first, with `pollux serve daemon --stop`",
+    );
+    ensure!(!global.client().daemon().is_listening(), refusal);
+    Ok(global.host_state_dir().set_config(Some(&changed))?)
 }
 
 /// Runs the daemon in this process.

@@ -90,6 +90,7 @@ fn host_shutdown_hands_over_and_cluster_shutdown_stops_cleanly() {
     session.check();
     cluster.run_ok(primary, &["serve", "daemon", "--shutdown"]);
     assert!(cluster.replica(primary, "vm").status().is_err());
+    assert!(!cluster.status(backup).backups.is_empty(), "the shutdown has waited for the new backup");
     session.check();
     cluster.restart(primary);
 
@@ -111,6 +112,27 @@ fn host_shutdown_hands_over_and_cluster_shutdown_stops_cleanly() {
         signals += "2 ";
         assert_eq!(counter.session(0).request("cat /data/stop").as_ref(), Some(&signals));
     }
+}
+
+#[test]
+fn backup_leaves_a_host_whose_disk_probe_fails() {
+    let cluster = Cluster::start(3);
+    let mut counter = Counter::start(&cluster, "");
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let probe = cluster.host_dir(backup).join("probe");
+    let block_probe = || std::fs::remove_file(&probe).and_then(|()| std::fs::create_dir(&probe));
+    eventually("the probe cannot write", || block_probe().ok());
+    let hosts = || cluster.run_ok(primary, &["cluster", "hosts"]);
+    eventually("the host is faulty", || hosts().contains("faulty").then_some(()));
+    assert!(cluster.run(primary, &["doctor"]).is_err());
+    eventually("the backup moves", || (cluster.wait_for_primary_and_backup()[1] != backup).then_some(()));
+    counter.check(primary);
+
+    // Without the probe, nothing is known against the disk.
+    cluster.run_ok(backup, &["serve", "daemon", "--stop"]);
+    cluster.run_ok(backup, &["serve", "daemon", "--detach", "--disk-probe-interval", "0s"]);
+    eventually("the host is sound", || (!hosts().contains("faulty") && !hosts().contains("down")).then_some(()));
+    cluster.run_ok(backup, &["serve", "daemon", "--stop"]);
 }
 
 #[test]

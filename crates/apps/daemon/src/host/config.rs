@@ -4,6 +4,7 @@
 //!  host.json     the host's name, address and store
 //!  record.key    the key with which specifications are encrypted in the store
 //!  store.json    what this host has last written to the store
+//!  probe         the block that the disk probe overwrites
 //!  api.json      where and how the HTTP API is served on TCP
 //!  audit.log     the requests that would change something
 //!  denied.log    those of them that a token with the role `read` has sent
@@ -15,6 +16,7 @@
 //!  daemon.sock   the socket of the daemon
 //! ```
 
+use crate::host::disk_probe::PROBE_INTERVAL;
 use crate::store::record_key::RecordKey;
 use pollux_api::spec::{Bind, Container, HostFiles, InterfaceAddress, Machine, Native, Volume, normalize_target};
 use pollux_api::{ByteSize, Error, ErrorCode, Spec, paths};
@@ -28,6 +30,7 @@ use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// Maximum length of the state directory's path. A socket path has at most 107 bytes, and must also fit a workload's
 /// name.
@@ -71,6 +74,9 @@ pub struct Config {
     pub rack: Option<String>,
     /// Memory for workloads. The default is 90 % of the host's, or of the limit of the daemon's control group.
     pub memory_bytes: Option<u64>,
+    /// The pause between two probes of the disk, instead of the default. With 0, the disk is not probed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_probe_interval_ms: Option<u64>,
     #[serde(default)]
     pub network: NetworkConfig,
     /// Directories and files of this host that native workloads see read-only. A replica copies them when it starts the
@@ -106,6 +112,10 @@ struct StoredConfig<'a> {
 }
 
 impl Config {
+    pub(crate) fn disk_probe_interval(&self) -> Option<Duration> {
+        Some(self.disk_probe_interval_ms.map_or(PROBE_INTERVAL, Duration::from_millis)).filter(|pause| !pause.is_zero())
+    }
+
     /// Adds [`Config::mounts`] to the specification of a replica.
     pub(crate) fn add_mounts(&self, spec: &mut Spec) {
         let Machine::Native(native) = &mut spec.machine else { return };

@@ -5,10 +5,12 @@
 //! heard, so one broken path makes no host seem down. A host that hears none of them writes its report to the store each
 //! second, which the others take for a heartbeat. They then do the same, for as long as they do not hear that host.
 //!
+//! A heartbeat also has the evidence of its sender's probes, whether or not that host works.
+//!
 //! Invariant: safety never depends on this. Two hosts may disagree, and only a claim in the store makes a primary.
 
 use pollux_api::Heartbeat;
-use pollux_cluster::HostName;
+use pollux_cluster::{Evidence, HostEvidence, HostName, LinkFault};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -19,8 +21,13 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A host whose last sign of work is older is suspect.
 const SUSPECT_AGE: Duration = Duration::from_secs(1);
 
-/// When another host last worked.
-#[derive(Clone, Copy, Debug, Default)]
+/// How long the evidence in a heartbeat counts. It outlasts a padded heartbeat that stalls.
+const EVIDENCE_MAX_AGE: Duration = Duration::from_secs(5);
+/// The most bad links that a host names, so that a heartbeat fits into a small frame.
+const MAX_BAD_LINKS: usize = 8;
+
+/// When another host last worked, and what is known about its health.
+#[derive(Clone, Debug, Default)]
 struct Peer {
     /// According to that host.
     direct: Option<Instant>,
@@ -28,6 +35,17 @@ struct Peer {
     relayed: Option<Instant>,
     /// When the store last had a newer report of it.
     stored: Option<Instant>,
+    /// The evidence in its last heartbeat, and when that has arrived.
+    evidence: HostEvidence,
+    heard_at: Option<Instant>,
+    /// What this host has found on the path to it.
+    link_fault: Option<LinkFault>,
+}
+
+impl Peer {
+    fn has_worked(&self, now: Instant) -> bool {
+        is_within(self.direct.max(self.relayed).max(self.stored), HEARTBEAT_TIMEOUT, now)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -118,6 +136,8 @@ impl Liveness {
         let instant = |age_ms: u64| now.checked_sub(Duration::from_millis(age_ms));
         let Some(sender) = self.peers.get_mut(&heartbeat.host) else { return false };
         sender.direct = sender.direct.max(heartbeat.age_ms.and_then(instant));
+        sender.evidence.clone_from(&heartbeat.evidence);
+        sender.heard_at = Some(now);
         for (name, age_ms) in &heartbeat.relayed_ages_ms {
             if let Some(peer) = self.peers.get_mut(name) {
                 peer.relayed = peer.relayed.max(instant(*age_ms));
@@ -132,8 +152,7 @@ impl Liveness {
         let is_unsure = !self.works(now) || is_within(self.works_since, HEARTBEAT_TIMEOUT, now);
         let mut up = BTreeSet::new();
         for (name, peer) in &self.peers {
-            let has_worked = is_within(peer.direct.max(peer.relayed).max(peer.stored), HEARTBEAT_TIMEOUT, now);
-            if has_worked || is_unsure && self.up.contains(name) {
+            if peer.has_worked(now) || is_unsure && self.up.contains(name) {
                 up.insert(name.clone());
             }
         }
@@ -142,6 +161,34 @@ impl Liveness {
         }
         self.up.clone_from(&up);
         Some(up)
+    }
+
+    pub(crate) fn has_worked(&self, host: &HostName, now: Instant) -> bool {
+        self.peers.get(host).is_some_and(|peer| peer.has_worked(now))
+    }
+
+    pub(crate) fn peer_count(&self) -> usize {
+        self.peers.len()
+    }
+
+    pub(crate) fn set_link_fault(&mut self, host: &HostName, fault: Option<LinkFault>) {
+        if let Some(peer) = self.peers.get_mut(host) {
+            peer.link_fault = fault;
+        }
+    }
+
+    pub(crate) fn bad_links(&self) -> BTreeMap<HostName, LinkFault> {
+        self.peers
+            .iter()
+            .filter_map(|(name, peer)| Some((name.clone(), peer.link_fault?)))
+            .take(MAX_BAD_LINKS)
+            .collect()
+    }
+
+    /// Returns the evidence in the recent heartbeats of the other hosts.
+    pub(crate) fn heard(&self, now: Instant) -> Evidence {
+        let recent = self.peers.iter().filter(|(_, peer)| is_within(peer.heard_at, EVIDENCE_MAX_AGE, now));
+        Evidence(recent.map(|(name, peer)| (name.clone(), peer.evidence.clone())).collect())
     }
 
     /// Returns whether no other host that is up has a name that sorts before `local_host`.
@@ -263,7 +310,7 @@ mod tests {
         let foreign = Heartbeat { host: HostName("x".into()), age_ms: Some(0), ..Heartbeat::default() };
         assert!(!host.handle_heartbeat(&foreign, now));
         let relayed_ages_ms = BTreeMap::from([(name(2), u64::MAX), (foreign.host, 0)]);
-        let absurd = Heartbeat { host: name(1), age_ms: Some(u64::MAX), relayed_ages_ms, suspects: Vec::new() };
+        let absurd = Heartbeat { host: name(1), age_ms: Some(u64::MAX), relayed_ages_ms, ..Heartbeat::default() };
         assert!(host.handle_heartbeat(&absurd, now));
         assert_eq!(host.poll_change(now), None);
     }

@@ -109,7 +109,12 @@ impl ReplicaProcess {
 
     /// Takes the lock, unless a process holds it.
     fn try_lock(&self, operation: FlockOperation) -> io::Result<Option<File>> {
-        let file = File::options().create(true).append(true).mode(0o600).open(self.directory.join("lock"))?;
+        let path = self.directory.join("lock");
+        // A lock needs no write access, which a file system that is read-only or frozen would not grant.
+        let file = match File::open(&path) {
+            Ok(file) if operation == FlockOperation::NonBlockingLockShared => file,
+            _ => File::options().create(true).append(true).mode(0o600).open(path)?,
+        };
         match flock(&file, operation) {
             Ok(()) => Ok(Some(file)),
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),

@@ -17,6 +17,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::PoisonError;
+use std::time::Duration;
 
 const FILE: &str = "audit.log";
 const DENIED_FILE: &str = "denied.log";
@@ -24,6 +25,8 @@ const DENIED_FILE: &str = "denied.log";
 const MAX_TARGET_CHARS: usize = 512;
 /// So is a method, which can be any token (RFC 9110, 9.1).
 const MAX_METHOD_CHARS: usize = 16;
+/// How long a response waits for its entry. The entry is still written if the disk recovers.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The two files. Of two concurrent rotations, the second would replace the older file with an empty one.
 pub(super) struct AuditLog {
@@ -92,8 +95,10 @@ impl Entry {
                 let mut log = state.audit_log.lock().unwrap_or_else(PoisonError::into_inner);
                 log.append(self.file, &line).map_err(|error| Error::from_chain(&error))
             };
-            if let Err(error) = app.run(append).await {
-                tracing::warn!(entry = ?self, "cannot write to the audit log: {}", error.0);
+            match tokio::time::timeout(WRITE_TIMEOUT, app.run(append)).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::warn!(entry = ?self, "cannot write to the audit log: {}", error.0),
+                Err(_) => tracing::warn!(entry = ?self, "the audit log is late: the disk does not respond"),
             }
         }
     }

@@ -77,10 +77,17 @@ pub(super) struct TcpServer {
 pub(crate) fn serve(handler: Handler<Authenticated<AnyStore>>) -> io::Result<()> {
     let socket = pollux_fs::socket::bind(&paths::daemon_socket(handler.dir.path()))?;
     socket.set_nonblocking(true)?;
+    let local_socket = socket.try_clone()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().thread_name("request").build()?;
     let socket = runtime.block_on(async { UnixListener::from_std(socket) })?;
     let audit_log = AuditLog { directory: handler.dir.path().into() }.into();
-    let app = App(Arc::new(AppState { handler, audit_log, router: Default::default(), listener: Default::default() }));
+    let app = App(Arc::new(AppState {
+        handler,
+        audit_log,
+        local_socket,
+        router: Default::default(),
+        listener: Default::default(),
+    }));
     runtime.spawn(app.clone().restore_listener());
     let accept = async move {
         let limit = Arc::new(Semaphore::new(MAX_CONNECTIONS));

@@ -43,6 +43,8 @@ struct AppState {
     /// Its holder takes no other lock.
     audit_log: Mutex<audit::AuditLog>,
     router: OnceLock<Router>,
+    /// The listening Unix socket.
+    local_socket: std::os::unix::net::UnixListener,
     listener: tokio::sync::Mutex<Option<listener::TcpServer>>,
 }
 

@@ -15,6 +15,7 @@ async fn get_readiness(State(app): State<App>) -> (StatusCode, &'static str) {
         _ if state.is_leaving => (StatusCode::SERVICE_UNAVAILABLE, "shutting down\n"),
         None => (StatusCode::SERVICE_UNAVAILABLE, "not a member yet\n"),
         Some(host) if host.draining => (StatusCode::SERVICE_UNAVAILABLE, "draining\n"),
+        Some(_) if state.own_defect(&handler.config.name).is_some() => (StatusCode::SERVICE_UNAVAILABLE, "faulty\n"),
         Some(_) => (StatusCode::OK, "ready\n"),
     }
 }

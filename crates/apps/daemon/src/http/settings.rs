@@ -23,6 +23,7 @@ routes! {
     get "/v1/listener" => get_listener,
     put "/v1/listener" => set_listener,
     delete "/v1/listener" => close_listener,
+    get "/v1/shutdown" => get_shutdown_progress,
     post "/v1/shutdown" => shut_down,
 }
 
@@ -122,8 +123,14 @@ struct ShutdownQuery {
     drain_timeout_s: u32,
 }
 
+/// Show what the shutdown of this host has waited for, and what it has given up.
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/shutdown", tag = "api", responses((status = 200, description = "Lines for an operator, oldest first. Empty if the host is not shutting down.", body = Vec<String>))))]
+async fn get_shutdown_progress(State(app): State<App>) -> Reply<Vec<String>> {
+    Ok(Json(app.handler().shared.lock().shutdown_progress.clone()))
+}
+
 /// Make the daemon exit. Only on the Unix socket.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/shutdown", tag = "api", params(ShutdownQuery), responses((status = 204, description = "The daemon is about to exit."))))]
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/shutdown", tag = "api", params(ShutdownQuery), responses((status = 200, description = "The replicas have exited, and the daemon is about to. The body has all lines of the progress.", body = Vec<String>), (status = 204, description = "The daemon is about to exit."))))]
 async fn shut_down(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
@@ -142,12 +149,20 @@ async fn shut_down(
         Ok(())
     })
     .await?;
+    let progress = app.handler().shared.lock().shutdown_progress.clone();
     // The audit log and the response are written before the connection ends, however long that takes.
     tokio::spawn(async move {
         while ConnectionPermit::strong_count(&connection) > 1 {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
+        // A thread that is blocked on the disk keeps the process and its sockets open, and the client waits for this one.
+        if app.handler().shared.lock().is_disk_hung() {
+            // After a failure, the client reports that the daemon has not exited.
+            _ = rustix::net::shutdown(&app.0.local_socket, rustix::net::Shutdown::Both);
+        }
         std::process::exit(0)
     });
-    Ok((StatusCode::NO_CONTENT, [(header::CONNECTION, "close")]))
+    let response =
+        if query.stop_replicas { Json(progress).into_response() } else { StatusCode::NO_CONTENT.into_response() };
+    Ok(([(header::CONNECTION, "close")], response))
 }

@@ -45,6 +45,9 @@ pub(crate) struct Written {
     /// The sequence number in the file, which is behind while the disk is full.
     #[serde(skip)]
     saved_sequence: u64,
+    /// Whether the last write of the file has failed, so that a lasting fault is logged once.
+    #[serde(skip)]
+    has_save_failed: bool,
     /// The sequence number of this process's first report.
     #[serde(skip)]
     first_sequence: Option<u64>,
@@ -66,10 +69,13 @@ impl Written {
     /// Writes `store.json`. A full disk must not keep the host from reporting.
     fn save(&mut self, dir: &HostDir) {
         let bytes = serde_json::to_vec(self).unwrap_or_default();
-        match pollux_fs::replace(&dir.path().join(WRITTEN_FILE), 0o600, &bytes) {
+        let result = pollux_fs::replace(&dir.path().join(WRITTEN_FILE), 0o600, &bytes);
+        match &result {
             Ok(()) => self.saved_sequence = self.sequence,
-            Err(error) => tracing::debug!(%error, "cannot record the state of the store"),
+            Err(_) if self.has_save_failed => {}
+            Err(error) => tracing::warn!(%error, "cannot record the state of the store"),
         }
+        self.has_save_failed = result.is_err();
     }
 
     /// Returns the `stored` records of the hosts, sorted by name, with the members, removals and changes of keys that
@@ -215,6 +221,7 @@ impl<S: Store> Daemon<S> {
         let is_leaving = state.is_leaving;
         let is_shutting_down = state.is_shutting_down;
         let api_url = state.api_url.clone();
+        let evidence = state.own_evidence();
         drop(state);
         HostReport {
             sequence: self.stored_sequence(),
@@ -222,6 +229,7 @@ impl<S: Store> Daemon<S> {
             first_sequence: self.written.first_sequence.unwrap_or(u64::MAX),
             restore_found_ms: self.written.restore_found_ms,
             is_disk_full: self.dir.space().is_ok_and(Space::is_full),
+            evidence,
             is_leaving,
             is_shutting_down,
             api_url,

@@ -96,7 +96,7 @@ impl<S: Store> Daemon<S> {
                 self.forget_claim(name);
                 call(&process, ReplicaRequest::RestoreClaim { generation, placeholder })?;
             }
-            Step::AddBackup { address, has_boot_files, .. } => {
+            Step::AddBackup { address, has_boot_files } => {
                 if is_sending_snapshot(&process) {
                     self.reconciler.postpone_clone(state);
                     return Ok(());
@@ -116,9 +116,7 @@ impl<S: Store> Daemon<S> {
             Step::CancelClone => return call(&process, ReplicaRequest::CancelJoin),
             Step::RemoveBackup(address) => call(&process, ReplicaRequest::RemoveBackup { address })?,
             Step::Unprotect => call(&process, ReplicaRequest::Unprotect)?,
-            Step::SwitchOver(address) | Step::ExchangeRoles(address) => {
-                call(&process, ReplicaRequest::Switchover { to: Some(address) })?;
-            }
+            Step::SwitchOver(address) => call(&process, ReplicaRequest::Switchover { to: Some(address) })?,
             Step::Stop => {
                 // After an error, either the replica has already exited, or the step is repeated.
                 if let Err(error) = process.call(ReplicaRequest::Stop { timeout: Interval(state.stop_timeout()) }) {

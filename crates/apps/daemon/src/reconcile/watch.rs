@@ -19,6 +19,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// A host no longer counts as working if its reconcile loop has not confirmed its report for this long, for example because
 /// its disk hangs.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The same once the disk is known to hang.
+const HUNG_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often one host compacts the store.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(300);
 /// How long a replica may be silent. It sends a message every two seconds.
@@ -45,7 +47,8 @@ pub(crate) fn watch_store(mut store: impl Store, local_host: HostName, state: Sh
                 continue;
             }
             let mut shared = state.lock();
-            if shared.reported_at.is_some_and(|at| at.elapsed() < REPORT_TIMEOUT) {
+            let timeout = if shared.is_disk_hung() { HUNG_REPORT_TIMEOUT } else { REPORT_TIMEOUT };
+            if shared.reported_at.is_some_and(|at| at.elapsed() < timeout) {
                 shared.liveness.record_check(Instant::now());
             }
             let must_compact = compacted_at.elapsed() > COMPACTION_INTERVAL && shared.liveness.is_first(&local_host);

@@ -6,7 +6,7 @@ use crate::host::remote;
 use crate::requests::handler::Handler;
 use crate::store::records::Store;
 use pollux_api::{Check, CheckResult, Request, State};
-use pollux_cluster::{ClusterView, DesiredState, HostName};
+use pollux_cluster::{ClusterView, DesiredState, Fitness, HostName};
 use pollux_vmm::{ErrorExt, error_line};
 use std::time::{Duration, Instant};
 
@@ -169,9 +169,13 @@ impl<S: Store> Handler<S> {
         for (name, host) in &view.hosts {
             let error =
                 |detail: String, hint: &str| failed("hosts", CheckResult::Error, format!("{name} {detail}"), hint);
+            let defect = view.host_defect(name);
+            checks.extend(defect.iter().map(|defect| error(format!("is faulty: {defect}"), &defect.hint(name))));
             let report = if view.is_alive(name) { view.reports.get(name) } else { None };
             let Some(report) = report else {
-                checks.push(error("is down".into(), "bring it back, or start its daemon"));
+                if defect.is_none() {
+                    checks.push(error("is down".into(), "bring it back, or start its daemon"));
+                }
                 continue;
             };
             if *name != self.config.name
@@ -188,7 +192,16 @@ impl<S: Store> Handler<S> {
                     "upgrade the older one",
                 ));
             }
-            checks.extend(report.is_disk_full.then(|| error("has a full disk".into(), "free some space there")));
+            if view.judge_host(name) == Fitness::Slow {
+                let detail = format!("{name} has a slow disk, and gets replicas only if no other host is eligible");
+                checks.push(failed("hosts", CheckResult::Warning, detail, "check the disk and its load"));
+            }
+            // A link that is blamed on a host is reported for that host.
+            let is_unexplained = |peer| defect.is_none() && view.is_alive(peer) && view.host_defect(peer).is_none();
+            for (peer, fault) in report.evidence.bad_links.iter().filter(|(peer, _)| is_unexplained(*peer)) {
+                let hint = "check the cables, the switch ports and the MTU of both hosts";
+                checks.push(error(format!("has a link to {peer} that {fault}"), hint));
+            }
             checks.extend(report.faults.iter().map(|fault| error(format!("reports: {}", fault.cause), &fault.hint)));
         }
         if checks.is_empty() {

@@ -110,6 +110,12 @@ impl<S: Store> Handler<S> {
             return Err(error);
         }
         let mut view = ClusterView::clone(&snapshot.view);
+        // The reconcile loop may be blocked, or unable to read the store.
+        let heard = self.shared.lock().evidence(&self.config.name);
+        if heard != view.heard {
+            view.heard = heard;
+            view.index();
+        }
         let mut cached = self.store_status.lock().unwrap_or_else(PoisonError::into_inner);
         cached.take_if(|(at, _)| at.elapsed() > STORE_STATUS_MAX_AGE);
         view.store = match &snapshot.error {
@@ -211,10 +217,12 @@ impl<S: Store> Handler<S> {
         Ok(self.jobs.submit("remove", name, Goal::Removed(removed.id), None))
     }
 
-    /// Whether the workload was removed, and only hosts that are down still have its files. Its name is then free.
+    /// Whether the workload was removed, and only hosts that are down or have a broken disk still have its files.
+    /// Its name is then free.
     pub(crate) fn is_gone(&mut self, view: &ClusterView, state: &WorkloadState) -> Result<bool, Error> {
-        let is_removed =
-            state.requested.desired == DesiredState::Deleted && view.replicas(&state.name).next().is_none();
+        let mut replicas = view.replicas(&state.name);
+        let has_no_replica = replicas.all(|(host, replica)| view.has_broken_disk(host) && !replica.state.has_process());
+        let is_removed = state.requested.desired == DesiredState::Deleted && has_no_replica;
         Ok(is_removed && !self.current_claim(state)?.is_held)
     }
 

@@ -32,6 +32,7 @@ pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> Work
         is_changing: state.phase.start().is_some()
             || state.task.is_some()
             || state.backups.len() != backups.len()
+            || state.pending_backup().is_some()
             || state.phase.awaits_backup(),
         is_stale: view.store.fault.is_some(),
         backups: backups.into_iter().cloned().collect(),
@@ -77,8 +78,7 @@ pub(crate) fn host_loss(view: &ClusterView, host: &HostName) -> HostLoss {
     for (name, workload) in &view.workloads {
         let is_primary = view.primary_host(name) == Some(host);
         let backups = view.backup_hosts(workload);
-        let could_serve =
-            |backup: &&HostName| view.replica(backup, name).is_some_and(|replica| replica.faults.is_empty());
+        let could_serve = |backup: &&HostName| view.judge(backup, name).is_fit();
         let list = match (is_primary, backups.contains(&host)) {
             (false, false) => continue,
             _ if loss.stops_store => &mut loss.stops,
@@ -96,15 +96,18 @@ pub(crate) fn host(view: &ClusterView, host: &Host) -> HostInfo {
     let report = live_report(&host.name);
     let replicas = report.into_iter().flat_map(|report| &report.replicas);
     let mut others = view.hosts.keys().filter_map(live_report);
+    let fault = view.host_defect(&host.name).map(|defect| defect.to_string());
     HostInfo {
         name: host.name.clone(),
         address: host.address.clone(),
         rack: host.rack.clone(),
         state: match report {
-            None => HostState::Down,
             Some(_) if view.is_draining(&host.name) => HostState::Draining,
+            _ if fault.is_some() => HostState::Faulty,
             Some(_) => HostState::Up,
+            None => HostState::Down,
         },
+        fault,
         software: report.map(|report| report.software.clone()),
         compatible: report.is_none_or(|report| others.all(|other| report.versions.overlaps(other.versions))),
         memory_bytes: report.map(|report| report.memory_bytes),

@@ -7,7 +7,10 @@ use crate::state::ClusterSnapshot;
 use crate::store::events;
 use crate::store::records::{self, Store, WorkloadRecord};
 use pollux_api::{Diagnosis, Error, ErrorCode, Job, JobState, RolloutState, Side, State, WorkloadInfo};
-use pollux_cluster::{ClusterView, DesiredState, Event, EventKind, HostName, TaskKind, TaskResult, WorkloadState};
+use pollux_cluster::{
+    ClusterView, Departure, DesiredState, Event, EventKind, HostName, RETURN_TIMEOUT, TaskKind, TaskResult,
+    WorkloadName, WorkloadState,
+};
 use std::collections::BTreeMap;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
@@ -56,7 +59,8 @@ impl Tracker {
     fn check_progress(&mut self, info: &WorkloadInfo, elapsed: Duration) -> Result<bool, Error> {
         let Diagnosis { state, cause, hint } = &info.diagnosis;
         // An unprotected workload has a hint even while it is being moved.
-        let is_moving = info.task.is_some() && info.processes.len() > 1;
+        let is_replacing = !info.backups.is_empty() && info.processes.len() > 1 + info.desired_backups();
+        let is_moving = is_replacing || info.task.is_some() && info.processes.len() > 1;
         let may_be_blocked =
             matches!(state, State::Down | State::Blocked | State::Unprotected | State::Degraded | State::Stopping);
         if may_be_blocked && hint.is_some() && !is_moving {
@@ -74,6 +78,20 @@ impl Tracker {
             return Err(Error { hint: hint.clone(), ..self.error(&self.job.progress) });
         }
         Ok(false)
+    }
+
+    /// Records that the replica of `name` cannot leave the drained host. Fails if further waiting is futile.
+    fn check_blocked_drain(&mut self, name: &str, cause: &str, elapsed: Duration) -> Result<bool, Error> {
+        self.blocked_for += elapsed;
+        self.job.progress = format!("{name} stays: {cause}");
+        if self.blocked_for <= BLOCKED_TIMEOUT {
+            return Ok(false);
+        }
+        let hint = format!(
+            "the replica moves as soon as a host is eligible; `pollux unprotect {name}` gives up a backup, and so does \
+             `pollux serve daemon --shutdown` on that host"
+        );
+        Err(self.error(&self.job.progress).hint(hint))
     }
 
     /// Returns whether rollout `number` has succeeded. After a revert, fails once the previous version runs.
@@ -163,7 +181,12 @@ impl Tracker {
                 |info: &WorkloadInfo| info.desired == DesiredState::Running && !info.has_requested_backups();
             let pending =
                 all.iter().find(|info| info.uses_host(&host) || moved.contains(&info.name) && is_converging(info));
-            return pending.map_or(Ok(true), |info| self.check_progress(info, elapsed));
+            let Some(info) = pending else { return Ok(true) };
+            let workload = view.workloads.get(&WorkloadName(info.name.clone()));
+            return match workload.map(|workload| view.departure(workload, &host, RETURN_TIMEOUT)) {
+                Some(Departure::Blocked(cause)) => self.check_blocked_drain(&info.name, &cause, elapsed),
+                _ => self.check_progress(info, elapsed),
+            };
         }
         let info = match (find_record(snapshot, &self.job.subject), &self.goal) {
             (Ok(record), &Goal::Removed(id)) => return self.check_removal(handler, view, record, id),
@@ -285,8 +308,7 @@ impl<S: Store> Handler<S> {
 
 /// Withdraws the task `number`, or returns why it is too late.
 ///
-/// A primary hands over as soon as the record has the address of a backup on the destination. Until the new primary is
-/// recorded, only the task shows that the old one may be its backup.
+/// A primary hands over as soon as the record has the address of a backup on the destination.
 fn cancel_task(state: &mut WorkloadState, number: u64) -> Result<(), &'static str> {
     let task = state.task.as_ref().filter(|task| task.number == number).ok_or("its task is done")?;
     if let TaskKind::MovePrimary { to } = &task.kind {

@@ -6,14 +6,21 @@ use crate::network::gateway_connections;
 use crate::requests::handler::{Handler, require_known_host};
 use crate::store::records::Store;
 use pollux_api::{Error, ErrorCode, HostConnections, Request, Response};
-use pollux_cluster::HostName;
+use pollux_cluster::{ClusterView, Departure, HostName};
 use pollux_vmm::error_line;
+use rustix::process::Signal;
 use std::io::BufReader;
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a shutdown waits for a store that fails. Without it no replica can move, but it may be electing a leader.
-const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+const STORE_TIMEOUT: Duration = Duration::from_secs(8);
+/// How often the state of a move that is in progress is shown.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a replica may take to exit, in addition to its workload's stop timeout.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long it may take in all if the disk hangs. No guest can write its data back then.
+const HUNG_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long after the start of a shutdown the clients of published ports may finish their requests.
 const CLIENT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
@@ -40,7 +47,7 @@ impl<S: Store> Handler<S> {
     }
 
     /// Drains this host until it returns, for at most `drain_timeout`. Then hands its remaining primaries over or stops
-    /// them, and waits until all replicas have exited.
+    /// them, and waits until all replicas have exited or are overdue.
     pub(crate) fn shut_down_host(&self, drain_timeout: Duration) {
         let started = Instant::now();
         self.shared.update(|state| state.is_leaving = true);
@@ -53,25 +60,51 @@ impl<S: Store> Handler<S> {
         self.stop_replicas();
     }
 
+    fn show_progress(&self, line: String) {
+        tracing::info!("shutdown: {line}");
+        self.shared.lock().shutdown_progress.push(line);
+    }
+
     fn wait_for_moves(&self, started: Instant, timeout: Duration) {
         let mut read_at = started;
-        let mut awaited = None;
+        let mut shown = String::new();
+        let mut shown_at = None::<Instant>;
         while started.elapsed() < timeout {
             let snapshot = self.shared.wait_fresh_or_stale();
-            let Some(name) = snapshot.view.delays_shutdown(&self.config.name, started.elapsed()) else { return };
-            if awaited.as_ref() != Some(name) {
-                tracing::info!(workload = %name, "the shutdown waits until the replica has moved to another host");
-                awaited = Some(name.clone());
-            }
-            match snapshot.error {
+            let view = &snapshot.view;
+            let Some(name) = view.delays_shutdown(&self.config.name, started.elapsed()) else {
+                return self.show_losses(view, started, "");
+            };
+            match &snapshot.error {
                 None => read_at = Instant::now(),
+                Some(_) if self.shared.lock().is_disk_hung() => {
+                    return self.show_losses(view, started, "this host's disk does not respond");
+                }
                 Some(_) if read_at.elapsed() < STORE_TIMEOUT => {}
-                Some(error) => return tracing::warn!("the shutdown continues: {}", error.to_line()),
+                Some(error) => return self.show_losses(view, started, &error.to_line()),
+            }
+            let line = format!("waiting for {name} to move: {}", view.diagnose(&view.workloads[name]).cause);
+            if line != shown && shown_at.is_none_or(|at| at.elapsed() > PROGRESS_INTERVAL) {
+                self.show_progress(line.clone());
+                shown = line;
+                shown_at = Some(Instant::now());
             }
             std::thread::sleep(POLL_INTERVAL);
         }
-        if let Some(name) = awaited {
-            tracing::warn!(workload = %name, "the shutdown continues: the replica has not moved within {timeout:?}");
+        let view = self.shared.lock().snapshot.view.clone();
+        self.show_losses(&view, started, &format!("its replica has not moved within {timeout:?}"));
+    }
+
+    /// Shows what each workload loses whose replica is still needed here. `interruption` is why the moves are not awaited.
+    fn show_losses(&self, view: &ClusterView, started: Instant, interruption: &str) {
+        let host = &self.config.name;
+        for workload in view.workloads.values() {
+            let cause = match view.departure(workload, host, started.elapsed()) {
+                Departure::Done => continue,
+                Departure::Moving => interruption.into(),
+                Departure::Blocked(cause) => cause,
+            };
+            self.show_progress(format!("{}: {cause}", view.shutdown_loss(workload, host)));
         }
     }
 
@@ -82,11 +115,18 @@ impl<S: Store> Handler<S> {
         let replicas: Vec<_> =
             self.dir.list_workloads().unwrap_or_default().iter().map(|name| self.dir.replica(name)).collect();
         for replica in &replicas {
-            replica.signal(None, rustix::process::Signal::TERM);
+            replica.signal(None, Signal::TERM);
         }
-        // Each replica exits after its stop timeout at the latest.
-        while !replicas.iter().all(ReplicaProcess::is_dead) {
+        let stop_timeouts = replicas.iter().filter_map(|replica| Some(replica.saved_record()?.spec.stop_timeout.0));
+        let exit_timeout = stop_timeouts.max().unwrap_or_default().saturating_add(EXIT_TIMEOUT);
+        let timeout = || if self.shared.lock().is_disk_hung() { HUNG_EXIT_TIMEOUT } else { exit_timeout };
+        let signalled_at = Instant::now();
+        while signalled_at.elapsed() < timeout() && !replicas.iter().all(ReplicaProcess::is_dead) {
             std::thread::sleep(POLL_INTERVAL);
+        }
+        for replica in replicas.iter().filter(|replica| !replica.is_dead()) {
+            self.show_progress(format!("the replica of {} has not exited in time, and is killed", replica.name()));
+            replica.signal(None, Signal::KILL);
         }
     }
 }

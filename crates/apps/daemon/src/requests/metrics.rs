@@ -46,8 +46,9 @@ const DAEMON: [Metric<bool>; 1] = [(
     Gauge(|up| flag(*up)),
 )];
 
-const HOSTS: [Metric<HostInfo>; 3] = [
-    ("host_up", "1 if the host's daemon sends heartbeats", Gauge(|h| flag(h.state != HostState::Down))),
+const HOSTS: [Metric<HostInfo>; 4] = [
+    ("host_up", "1 if the host's daemon sends heartbeats", Gauge(|h| flag(h.is_up()))),
+    ("host_faulty", "1 if the host's disk or its link does not work", Gauge(|h| flag(h.fault.is_some()))),
     ("host_draining", "1 if the host is up and accepts no replicas", Gauge(|h| flag(h.state == HostState::Draining))),
     (
         "host_workloads_at_risk",

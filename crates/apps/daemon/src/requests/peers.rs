@@ -15,7 +15,7 @@ use pollux_vmm::{ErrorExt, error_line};
 use std::fs::File;
 use std::io::{self, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Maximum number of concurrent connections, including streaming sessions.
 const MAX_CONNECTIONS: usize = 128;
@@ -93,7 +93,7 @@ fn respond(
 fn serve_heartbeats(mut received: Heartbeat, stream: &Stream, handler: &Handler<impl Store>) {
     let mut reader = BufReader::new(stream);
     while handler.shared.handle_heartbeat(&received) {
-        let own = handler.shared.lock().liveness.heartbeat(&handler.config.name, &received.suspects, Instant::now());
+        let own = handler.shared.lock().heartbeat(&handler.config.name, &received.suspects);
         match wire::send(stream, &Response::Heartbeat(own), &[]).and_then(|()| wire::receive(&mut reader)) {
             Ok((Request::Heartbeat(next), _)) => received = next,
             _ => return,

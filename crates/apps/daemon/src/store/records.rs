@@ -274,6 +274,7 @@ impl WorkloadRecord {
             memory_bytes: spec.memory_bytes(),
             backups: if spec.protection.enabled == Some(true) { spec.protection.backups.into() } else { 0 },
             needs_kvm: spec.machine.kind() == pollux_api::spec::MachineKind::Kvm,
+            has_published_ports: !spec.ports.is_empty(),
             stays_on_net_loss: spec.protection.on_net_loss == pollux_api::spec::OnNetLoss::Stay,
             disks: disk_count(spec),
             has_data: !self.data_files().is_empty(),

@@ -409,8 +409,15 @@ impl DaemonClient {
 
     /// Prepares a local daemon's host for going down, and makes the daemon exit. It waits at most `drain_timeout` for its
     /// replicas to move. It then hands the remaining primaries over, or shuts their workloads down until the host returns.
-    /// Fails with `PermissionDenied` for a remote daemon.
-    pub fn shut_down(&self, drain_timeout: Duration) -> Result<(), Error> {
-        self.post(&format!("/v1/shutdown?stop_replicas=true&drain_timeout_s={}", drain_timeout.as_secs_f64().ceil()))
+    /// Returns all lines of its [progress](Self::shutdown_progress). Fails with `PermissionDenied` for a remote daemon.
+    pub fn shut_down(&self, drain_timeout: Duration) -> Result<Vec<String>, Error> {
+        let timeout_s = drain_timeout.as_secs_f64().ceil();
+        let progress: Option<_> = self.post(&format!("/v1/shutdown?stop_replicas=true&drain_timeout_s={timeout_s}"))?;
+        Ok(progress.unwrap_or_default())
+    }
+
+    /// What a local daemon's shutdown has waited for so far, and what it has given up, as lines for an operator.
+    pub fn shutdown_progress(&self) -> Result<Vec<String>, Error> {
+        self.get("/v1/shutdown")
     }
 }

@@ -361,7 +361,8 @@ impl Upkeep<'_> {
         let mut candidates = Vec::new();
         for (name, host) in &view.hosts {
             let Some(report) = view.reports.get(name) else { continue };
-            let has_space = !report.is_disk_full && report.unpromised_bytes >= volume.content.allocated_bytes;
+            let has_space =
+                view.host_defect(name).is_none() && report.unpromised_bytes >= volume.content.allocated_bytes;
             // Such a copy makes the owner's next start wait for an operator.
             let is_disputed = volume.copies.get(name).is_some_and(|copy| {
                 volume.owner.is_some() && copy.version.containment_in(&volume.content.version) > Containment::Unproven

@@ -35,7 +35,9 @@ fn cluster_with_restored_store(has_reported_again: bool) -> SimCluster {
     let mut cluster = protected_cluster();
     let saved = cluster.save_store();
     cluster.member_mut("a").draining = true;
-    if !has_reported_again {
+    if has_reported_again {
+        cluster.kill_process(&host("a"), &workload_name("vm"));
+    } else {
         cluster.kill_host("a");
     }
     assert!(converges_to(&mut cluster, "b", "c"));

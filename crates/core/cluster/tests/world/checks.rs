@@ -1,10 +1,11 @@
 //! The invariants of the simulation:
 //!
-//! - At most one primary serves a workload, unless the store went back during a failover. Its replicas
-//!   share no host and no rack.
+//! - At most one primary serves a workload, unless the store went back during a failover.
 //! - An acknowledged write that any copy still holds is never destroyed, unless an operator deletes the workload.
 //! - Acknowledged data is not rolled back without an operator while a copy that has it can be seen.
-//! - A workload that is called protected serves, and survives the loss of any one host.
+//! - A workload that is called protected serves, and survives the loss of any one host: clients are served again
+//!   within a second. That holds once no fault is younger than 15 s.
+//! - No planned move leaves a workload with fewer backups than it needs, while a host is eligible for one.
 
 use super::*;
 
@@ -120,23 +121,55 @@ impl History {
 impl SimCluster {
     pub(super) fn assert_one_primary(&self) {
         let mut running = BTreeSet::new();
-        for (name, sim_host) in &self.hosts {
+        for sim_host in self.hosts.values() {
             for (workload, process) in sim_host.processes.iter().filter(|(_, process)| process.role == Role::Primary) {
                 // A primary with a backup releases no output without it, and notices its loss in the next tick.
                 let is_only_one = !process.backups.is_empty() || running.insert(workload);
                 assert!(is_only_one || self.histories[workload].may_be_split, "{workload} runs twice");
-                let racks = process
-                    .backups
-                    .iter()
-                    .chain([name])
-                    .filter_map(|host| self.store.view.hosts.get(host)?.rack.as_ref());
-                let racks: Vec<_> = racks.collect();
-                assert_eq!(
-                    racks.iter().collect::<BTreeSet<_>>().len(),
-                    racks.len(),
-                    "{workload} has two replicas in one rack"
-                );
             }
+        }
+    }
+
+    /// Checks that the replicas of `workload` are in different racks. They are not while one replaces another.
+    pub fn assert_separate_racks(&self, workload: &str) {
+        let mut hosts = self.backup_hosts(workload);
+        hosts.extend(self.primary_host(workload));
+        let racks = Vec::from_iter(hosts.iter().filter_map(|host| self.store.view.hosts.get(host)?.rack.as_ref()));
+        assert_eq!(BTreeSet::from_iter(&racks).len(), racks.len(), "{workload} has two replicas in one rack");
+    }
+
+    /// Checks that `step`, which `host` has derived from `record`, releases no backup that the workload needs.
+    pub(super) fn assert_keeps_backups(&self, host: &HostName, record: &WorkloadState, step: &Step) {
+        let backups = self.process(host, &record.name).map_or(0, |process| process.backups.len());
+        let remaining = match step {
+            Step::RemoveBackup(_) => backups.saturating_sub(1),
+            Step::Unprotect => 0,
+            _ => return,
+        };
+        assert!(remaining >= record.requirements.backups, "{step:?} reduces the protection: {}", self.describe());
+    }
+
+    /// Checks that `host`, which is about to stop its replicas, has none that a workload needs and that could move.
+    pub(super) fn assert_shutdown_keeps_backups(&self, host: &HostName) {
+        let view = &self.store.view;
+        for workload in view.workloads.values().filter(|workload| workload.requested.desired == DesiredState::Running) {
+            let Some(primary_host) = &self.primary_host(&workload.name.0) else { continue };
+            let backups = self.backup_hosts(&workload.name.0);
+            let is_needed =
+                (primary_host == host || backups.contains(host)) && backups.len() <= workload.requirements.backups;
+            // The host cannot know of a failure that no report shows yet.
+            let is_reported = view.primary_host(&workload.name) == Some(primary_host)
+                && view.replica(host, &workload.name).is_some_and(|replica| replica.state.may_become_primary())
+                && view.backup_hosts(workload).iter().all(|backup| backups.contains(backup));
+            let can_move = !view.reports.get(primary_host).is_some_and(|report| report.is_shutting_down)
+                && view.replica(primary_host, &workload.name).is_some_and(|replica| !replica.lacks_claim());
+            let is_eligible = choose_host(view, workload, Replicas { primary_host, replaced: None }).is_ok();
+            assert!(
+                !(is_needed && is_reported && can_move && is_eligible),
+                "the shutdown of {host} reduces the protection of {}: {}",
+                workload.name,
+                self.describe()
+            );
         }
     }
 
@@ -193,7 +226,7 @@ impl SimCluster {
             let diagnosis = self.store.view.diagnose(workload);
             let needs_hint = matches!(diagnosis.state, State::Down | State::Blocked);
             assert!(!diagnosis.cause.is_empty() && (diagnosis.hint.is_some() || !needs_hint), "{diagnosis:?}");
-            if settled.store.view.diagnose(workload).state == State::Protected {
+            if settled.store.view.diagnose(workload).state == State::Protected && !self.has_young_trouble() {
                 for lost in self.hosts.keys() {
                     settled.assert_survives(&workload.name, lost);
                 }
@@ -215,7 +248,10 @@ impl SimCluster {
         }
         let before = cluster.histories[workload].acknowledged;
         cluster.step_processes();
-        let is_serving = cluster.histories[workload].acknowledged != before;
+        let is_gateway = |name: &HostName| cluster.hosts[name].is_up && !cluster.store.view.hosts[name].draining;
+        let needs_gateway = self.store.view.workloads[workload].requirements.has_published_ports;
+        let is_reachable = !needs_gateway || cluster.store.view.hosts.keys().any(is_gateway);
+        let is_serving = is_reachable && cluster.histories[workload].acknowledged != before;
         assert!(is_serving, "{workload} is called protected, but does not survive {lost}: {}", self.describe());
     }
 }

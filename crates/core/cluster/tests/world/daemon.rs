@@ -73,6 +73,12 @@ impl SimCluster {
                 self.store.heartbeats.insert(name, self.tick + HEARTBEAT_TICKS);
             }
         }
+        for (name, sim_host) in &self.hosts {
+            if sim_host.seems_to_work(self.tick) && self.sends_heartbeats(name) && self.store.view.is_alive(name) {
+                self.store.heartbeats.insert(name.clone(), self.tick + HEARTBEAT_TICKS);
+            }
+        }
+        self.exchange_evidence();
         let alive = self.store.heartbeats.iter().filter(|(_, until)| **until > self.tick);
         self.store.view.alive = alive.map(|(name, _)| name.clone()).collect();
         let member = |name: &HostName| StoreMember {
@@ -164,13 +170,14 @@ impl SimCluster {
         }
         let SimHost { is_disk_full, is_shutting_down, restore_found_ms, .. } = self.hosts[name];
         let versions = SUPPORTED_VERSIONS;
-        let memory_bytes = 64 << 30;
+        let memory_bytes = if self.hosts[name].has_no_memory { 0 } else { 64 << 30 };
         HostReport {
             restore_found_ms,
             versions,
             memory_bytes,
             cpus: 4,
             is_disk_full,
+            evidence: self.evidence(name),
             is_leaving: self.hosts[name].leaving_since.is_some(),
             is_shutting_down,
             cpu: self.hosts[name].cpu.clone(),
@@ -191,6 +198,7 @@ impl SimCluster {
         let process = sim_host.processes.get(workload);
         let directory = &sim_host.directories[workload];
         let address = |host: &HostName| Some(holder(host, self.hosts[host].directories.get(workload)?.number));
+        let slow_backup = |host: &HostName| Some(SlowBackup { pace: self.pace(host)?, address: address(host)? });
         let state = match process.map(|process| (process, &process.role, process.generation)) {
             None => directory.failure.clone().map_or(ReplicaState::Absent, |cause| ReplicaState::Failed { cause }),
             Some((_, Role::Starting { .. }, _)) => ReplicaState::Starting,
@@ -198,10 +206,13 @@ impl SimCluster {
             Some((_, Role::Joining { .. }, _)) => ReplicaState::Joining,
             Some((_, Role::Claiming, generation)) => ReplicaState::TakingOver { generation },
             Some((_, Role::Backup { .. }, generation)) => ReplicaState::Backup { generation },
+            Some((process, Role::Primary, generation)) if self.tick < process.replays_until => {
+                ReplicaState::TakingOver { generation }
+            }
             Some((process, Role::Primary, generation)) => ReplicaState::Primary {
                 generation,
                 backups: process.backups.iter().filter_map(address).collect(),
-                slow_backups: Vec::new(),
+                slow_backups: process.backups.iter().filter_map(slow_backup).collect(),
                 clone: process.clone.as_ref().map(|_| CloneProgress::default()),
                 failure: process.clone_failure.clone(),
             },
@@ -320,6 +331,7 @@ impl SimCluster {
             let claim = view.claims.get(&workload).cloned();
             self.steps.push((name.clone(), step.clone()));
             self.trace(name, &step);
+            self.assert_keeps_backups(name, &record, &step);
             let is_current = self.store.view.workloads.get(&workload) == Some(&record)
                 && (self.store.view.volumes.get(&workload.0) == view.volumes.get(&workload.0)
                     || matches!(step, Step::Update(..)));
@@ -425,9 +437,9 @@ impl SimCluster {
                 self.host_mut(&name.0).directories.remove(workload);
             }
             _ if primary.is_none() => {}
-            Step::AddBackup { address, replaces, .. } => {
+            Step::AddBackup { address, .. } => {
                 self.write_report(name, true);
-                self.start_clone(name, workload, host_of(&address), replaces.as_deref().map(host_of));
+                self.start_clone(name, workload, host_of(&address));
             }
             Step::CancelClone => self.process_mut(name, workload).clone = None,
             Step::RemoveBackup(address) => self.release_backups(name, workload, &[host_of(&address)]),
@@ -440,12 +452,7 @@ impl SimCluster {
             {
                 self.hand_over(name, workload, &host_of(&address));
             }
-            Step::ExchangeRoles(address)
-                if primary.as_ref().is_some_and(|primary| primary.backups.contains(&host_of(&address))) =>
-            {
-                self.exchange_roles(name, workload, &host_of(&address));
-            }
-            Step::SwitchOver(_) | Step::ExchangeRoles(_) => {}
+            Step::SwitchOver(_) => {}
             Step::Stop => self.exit_guest(name, workload, 0, ExitReason::Requested),
         }
     }
@@ -489,6 +496,7 @@ impl SimCluster {
         assert!(self.process(name, workload).is_none(), "{workload} has a process on {name} already");
         let has_space = process.is_start || self.has_space_for_backup(name, workload);
         let failure = (self.hosts[name].is_disk_full || !has_space).then(|| "No space left on device".to_owned());
+        let failure = failure.or(self.hosts[name].has_broken_disk().then(|| "Read-only file system".into()));
         let directory = self.directory_mut(&name.0, &workload.0);
         assert!(directory.number < process.number, "number {} of {workload} is used twice on {name}", process.number);
         directory.number = process.number;

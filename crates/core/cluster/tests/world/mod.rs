@@ -3,7 +3,7 @@
 //!
 //! This file has the state, the faults and the operator's commands. `replicas` models the replication protocol, `daemon`
 //! executes the reconciler's steps, `volumes` has named volumes, `host_space` their sizes,
-//! `wrong_disks` has the faults that leave wrong data, and `checks` has the invariants.
+//! `half_broken` has the faults of hosts that stay up, `wrong_disks` has the faults that leave wrong data, and `checks` has the invariants.
 
 #![allow(dead_code, unreachable_pub, reason = "each test file uses only some of these helpers")]
 
@@ -16,6 +16,7 @@ use std::time::Duration;
 
 mod checks;
 mod daemon;
+pub mod half_broken;
 pub mod host_space;
 #[path = "../../../../../tests/prng.rs"]
 mod prng;
@@ -25,6 +26,7 @@ mod volumes;
 mod wrong_disks;
 pub use checks::{Data, History};
 pub use daemon::StoreLoad;
+pub use half_broken::HostTrouble;
 pub use prng::Xorshift;
 pub use replicas::{Process, Role};
 pub use wrong_disks::HostSnapshot;
@@ -80,6 +82,12 @@ pub struct SimHost {
     /// The host does not reach the clients.
     pub is_network_down: bool,
     pub is_disk_full: bool,
+    pub trouble: Option<HostTrouble>,
+    trouble_since: u64,
+    /// What the daemon has last told the replicas.
+    known_defect: Option<Defect>,
+    /// The host offers no memory to workloads.
+    pub has_no_memory: bool,
     pub has_neighbour: bool,
     /// The store refuses the replicas of this host, and accepts its daemon.
     pub has_bad_credentials: bool,
@@ -303,6 +311,7 @@ impl SimCluster {
         sim_host.leaving_since = None;
         sim_host.is_shutting_down = false;
         sim_host.reconciler = None;
+        sim_host.known_defect = None;
         sim_host.processes.clear();
     }
 
@@ -416,7 +425,8 @@ impl SimCluster {
     }
 
     fn is_connected(&self, name: &HostName) -> bool {
-        self.hosts[name].is_up && !self.hosts[name].is_partitioned
+        let sim_host = &self.hosts[name];
+        sim_host.is_up && !sim_host.is_partitioned && !sim_host.has(HostTrouble::DropsLargeFrames)
     }
 
     pub fn is_store_available(&self) -> bool {
@@ -429,6 +439,7 @@ impl SimCluster {
     }
 
     pub fn is_daemon_connected(&self, name: &HostName) -> bool {
-        self.is_connected(name) && self.hosts[name].reconciler.is_some() && self.is_store_available()
+        let is_running = self.hosts[name].reconciler.is_some() && !self.hosts[name].has(HostTrouble::HungDisk);
+        self.is_connected(name) && is_running && self.is_store_available()
     }
 }

@@ -74,8 +74,11 @@ impl SimCluster {
                 text += &format!("  {host}: {detached:?}\n");
             }
         }
-        for (name, SimHost { is_up, is_partitioned, reconciler, .. }) in &self.hosts {
-            text += &format!("{name}: up {is_up}, partitioned {is_partitioned}, daemon {}\n", reconciler.is_some());
+        for (name, SimHost { is_up, is_partitioned, reconciler, trouble, .. }) in &self.hosts {
+            text += &format!(
+                "{name}: up {is_up}, partitioned {is_partitioned}, daemon {}, {trouble:?}\n",
+                reconciler.is_some()
+            );
         }
         let last = self.events.len().saturating_sub(12);
         for event in self.events[last..].iter() {

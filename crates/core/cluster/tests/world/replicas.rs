@@ -7,6 +7,12 @@ use super::*;
 
 /// The failure detection timeout, in ticks.
 const FAILURE_TIMEOUT_TICKS: u64 = 3;
+/// How much later a backup claims if its daemon has told it that its host is faulty.
+const UNFIT_CLAIM_DELAY_TICKS: u64 = 10;
+/// How long a backup that is behind replays its log in a takeover.
+const LONG_REPLAY_TICKS: u64 = 100;
+/// How long a host that shuts down waits for its replicas to move.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Role {
@@ -42,8 +48,10 @@ pub struct Process {
     /// Whether it has started the workload from its disk, instead of joining as a backup.
     pub is_start: bool,
     pub backups: Vec<HostName>,
-    /// The target of the clone, and the backup that it replaces.
-    pub clone: Option<(HostName, Option<HostName>)>,
+    /// The target of the clone.
+    pub clone: Option<HostName>,
+    /// The tick until which it replays the log of its predecessor.
+    pub replays_until: u64,
     pub clone_failure: Option<String>,
     pub is_unhealthy: bool,
 }
@@ -60,6 +68,7 @@ impl Process {
             is_start: false,
             backups: Default::default(),
             clone: Default::default(),
+            replays_until: 0,
             clone_failure: Default::default(),
             is_unhealthy: false,
         }
@@ -101,7 +110,13 @@ impl SimCluster {
         let waited = std::time::Duration::from_millis(100 * (self.tick - since));
         let view = &self.store.view;
         let is_reported = view.reports.get(name).is_some_and(|report| report.is_leaving);
-        if is_reported && view.delays_shutdown(name, waited).is_none() || waited.as_secs() >= 30 {
+        if self.hosts[name].is_shutting_down {
+            return;
+        }
+        if is_reported && view.delays_shutdown(name, waited).is_none() {
+            self.assert_shutdown_keeps_backups(name);
+            self.shut_down_host(&name.0);
+        } else if waited >= DRAIN_TIMEOUT {
             self.shut_down_host(&name.0);
         }
     }
@@ -122,8 +137,9 @@ impl SimCluster {
             Role::Starting { until } if until <= self.tick => self.process_mut(host, workload).role = Role::Waiting,
             Role::Starting { .. } | Role::Waiting | Role::Claiming => {}
             Role::Joining { primary, until } => {
-                let is_target = |peer: &Process| peer.clone.as_ref().is_some_and(|(target, _)| target == host);
-                if !self.peer(host, &primary, workload).is_some_and(is_target) || is_disk_full && until <= self.tick {
+                let is_target = |peer: &Process| peer.clone.as_ref() == Some(host);
+                let cannot_write = is_disk_full || self.hosts[host].has_broken_disk();
+                if !self.peer(host, &primary, workload).is_some_and(is_target) || cannot_write && until <= self.tick {
                     self.kill_process(host, workload);
                 } else if until <= self.tick {
                     self.complete_join(&primary, host, workload);
@@ -131,9 +147,10 @@ impl SimCluster {
             }
             Role::Backup { primary, silent_ticks } => {
                 let is_counted = self.peer(host, &primary, workload).is_some_and(|peer| peer.backups.contains(host));
+                let delay = if self.hosts[host].known_defect.is_some() { UNFIT_CLAIM_DELAY_TICKS } else { 0 };
                 self.process_mut(host, workload).role = match is_counted {
                     true => Role::Backup { primary, silent_ticks: 0 },
-                    false if silent_ticks < FAILURE_TIMEOUT_TICKS => {
+                    false if silent_ticks < FAILURE_TIMEOUT_TICKS + delay => {
                         Role::Backup { primary, silent_ticks: silent_ticks + 1 }
                     }
                     false => Role::Claiming,
@@ -147,8 +164,7 @@ impl SimCluster {
         let role_of = |peer: &HostName| self.peer(host, peer, workload).map(|peer| &peer.role);
         let follows = |peer: &&HostName| matches!(role_of(peer), Some(Role::Backup { primary, .. }) if primary == host);
         let survivors: Vec<_> = process.backups.iter().filter(follows).cloned().collect();
-        let has_lost_target =
-            process.clone.iter().any(|(target, _)| !matches!(role_of(target), Some(Role::Joining { .. })));
+        let has_lost_target = process.clone.iter().any(|target| !matches!(role_of(target), Some(Role::Joining { .. })));
         let has_lost_backup = survivors.len() < process.backups.len();
         if has_lost_target {
             let process = self.process_mut(host, workload);
@@ -163,18 +179,34 @@ impl SimCluster {
             return;
         }
         let SimHost { is_shutting_down, is_network_down, is_disk_full, .. } = self.hosts[host];
-        let is_usable = |peer: &&HostName| !self.hosts[*peer].is_network_down && !self.hosts[*peer].is_disk_full;
+        let sim_host = &self.hosts[host];
+        let has_write_failed = is_disk_full || sim_host.has(HostTrouble::ReadOnlyDisk);
+        let must_exit = has_write_failed || sim_host.known_defect == Some(Defect::DiskHung);
+        let has_bad_link = is_network_down || matches!(sim_host.known_defect, Some(Defect::BadLink(_)));
+        let is_replaying = self.tick < sim_host.processes[workload].replays_until;
+        let is_blocked = is_network_down || sim_host.cannot_serve() || is_replaying;
+        let is_usable = |peer: &&HostName| {
+            let peer = &self.hosts[*peer];
+            !peer.is_network_down && !peer.is_disk_full && peer.known_defect.is_none()
+        };
         let fallback = if is_shutting_down { survivors.first() } else { None };
         let successor = survivors.iter().find(is_usable).or(fallback);
         match successor.cloned() {
             Some(to) if is_shutting_down => {
                 self.hand_over(host, workload, &to);
                 self.exit_guest(host, workload, 0, ExitReason::HostShutdown);
+                self.kill_process(host, workload);
             }
-            Some(to) if is_network_down || is_disk_full => self.hand_over(host, workload, &to),
+            Some(to) if must_exit => {
+                let has_handed_over = self.hand_over(host, workload, &to);
+                if has_handed_over {
+                    self.kill_process(host, workload);
+                }
+            }
+            Some(to) if has_bad_link => _ = self.hand_over(host, workload, &to),
             None if is_shutting_down => self.exit_guest(host, workload, 0, ExitReason::HostShutdown),
-            None if is_disk_full => self.exit_guest(host, workload, 1, ExitReason::Guest),
-            _ if is_network_down => {}
+            None if has_write_failed => self.exit_guest(host, workload, 1, ExitReason::Guest),
+            _ if is_blocked => {}
             _ => self.write(host, workload, &survivors),
         }
     }
@@ -244,7 +276,14 @@ impl SimCluster {
             Ok(Decision::Won) if is_backup && std::mem::take(&mut self.interrupts_takeover) => {
                 self.kill_process(host, workload)
             }
-            Ok(Decision::Won) => self.process_mut(host, workload).role = Role::Primary,
+            // It cannot write the rest of its log.
+            Ok(Decision::Won) if is_backup && self.hosts[host].has_broken_disk() => self.kill_process(host, workload),
+            Ok(Decision::Won) => {
+                if is_backup && self.hosts[host].has(HostTrouble::VerySlowDisk) {
+                    self.process_mut(host, workload).replays_until = self.tick + LONG_REPLAY_TICKS;
+                }
+                self.process_mut(host, workload).role = Role::Primary;
+            }
             Ok(Decision::Lost { .. }) => self.kill_process(host, workload),
             _ => return false,
         }
@@ -261,39 +300,45 @@ impl SimCluster {
         true
     }
 
-    /// Modelled as an immediate failover. If the store does not decide, the old primary continues.
-    pub(super) fn hand_over(&mut self, host: &HostName, workload: &WorkloadName, to: &HostName) {
-        if matches!(self.peer(host, to, workload), Some(Process { role: Role::Backup { .. }, .. }))
-            && self.claim(to, workload)
-        {
-            self.kill_process(host, workload);
-        }
-    }
-
-    /// Like [`Self::hand_over`], and the old primary joins its successor with the data that it has.
-    pub(super) fn exchange_roles(&mut self, host: &HostName, workload: &WorkloadName, to: &HostName) {
-        if !matches!(self.peer(host, to, workload), Some(Process { role: Role::Backup { .. }, .. }))
-            || !self.claim(to, workload)
-        {
-            return;
-        }
-        let Some(generation) = self.process(to, workload).map(|successor| successor.generation) else {
-            return self.kill_process(host, workload);
+    /// Exchanges the roles at once, and returns whether that has succeeded. If the successor cannot catch up, or the store
+    /// does not decide, the old primary continues.
+    pub(super) fn hand_over(&mut self, host: &HostName, workload: &WorkloadName, to: &HostName) -> bool {
+        let follows = |peer: &HostName| {
+            matches!(self.peer(host, peer, workload), Some(Process { role: Role::Backup { .. }, .. }))
         };
-        self.process_mut(to, workload).clone = Some((host.clone(), None));
-        self.last_branch += 1;
-        let branch = BranchId(self.last_branch);
-        let until = self.tick + self.random.below(MAX_DELAY_TICKS);
-        let process = self.process_mut(host, workload);
-        process.role = Role::Joining { primary: to.clone(), until };
-        process.generation = generation;
-        process.branch = branch;
-        process.is_start = false;
-        process.backups.clear();
-        process.clone = None;
-        process.clone_failure = None;
-        self.disk_mut(host, workload).lineage = self.disk_mut(to, workload).lineage.clone();
-        self.label(host, workload);
+        if !follows(to) || self.hosts[to].has_broken_disk() || self.hosts[to].has(HostTrouble::VerySlowDisk) {
+            return false;
+        }
+        let mut backups = self.hosts[host].processes[workload].backups.clone();
+        backups.retain(|backup| backup != to && follows(backup));
+        backups.push(host.clone());
+        let interrupts_takeover = std::mem::take(&mut self.interrupts_takeover);
+        let is_decided = self.claim(to, workload);
+        self.interrupts_takeover = interrupts_takeover;
+        if !is_decided {
+            return false;
+        }
+        let Some(successor) = self.process(to, workload).cloned() else {
+            self.kill_process(host, workload);
+            return false;
+        };
+        let lineage = self.disk_mut(to, workload).lineage.clone();
+        for backup in &backups {
+            self.last_branch += 1;
+            let branch = BranchId(self.last_branch);
+            let process = self.process_mut(backup, workload);
+            *process = Process {
+                generation: successor.generation,
+                primary_holder: successor.primary_holder.clone(),
+                data: successor.data,
+                branch,
+                ..Process::new(process.number, Role::Backup { primary: to.clone(), silent_ticks: 0 })
+            };
+            self.disk_mut(backup, workload).lineage = lineage.clone();
+            self.label(backup, workload);
+        }
+        self.process_mut(to, workload).backups = backups;
+        true
     }
 
     /// Makes the primary on `host` release the backups in `released`.
@@ -308,13 +353,7 @@ impl SimCluster {
         self.claim(host, workload);
     }
 
-    pub(super) fn start_clone(
-        &mut self,
-        host: &HostName,
-        workload: &WorkloadName,
-        to: HostName,
-        replaces: Option<HostName>,
-    ) {
+    pub(super) fn start_clone(&mut self, host: &HostName, workload: &WorkloadName, to: HostName) {
         let until = self.tick + 1 + self.random.below(MAX_DELAY_TICKS);
         let is_waiting = self.peer(host, &to, workload).is_some_and(|peer| peer.role == Role::Waiting);
         let process = self.process_mut(host, workload);
@@ -328,7 +367,7 @@ impl SimCluster {
             self.process_mut(host, workload).clone_failure = Some("cannot overwrite the disk".into());
             return;
         }
-        self.process_mut(host, workload).clone = Some((to.clone(), replaces));
+        self.process_mut(host, workload).clone = Some(to.clone());
         self.process_mut(&to, workload).role = Role::Joining { primary: host.clone(), until };
         self.assert_may_overwrite(&to, workload, data);
         // An interruption leaves the old copy, the complete new one, or an incomplete one if there is no undo log.
@@ -368,17 +407,13 @@ impl SimCluster {
     }
 
     fn complete_join(&mut self, primary_host: &HostName, host: &HostName, workload: &WorkloadName) {
-        let primary = &self.hosts[primary_host].processes[workload];
-        if let Some(old) = primary.clone.clone().and_then(|(_, old)| old).filter(|old| primary.backups.contains(old)) {
-            self.release_backups(primary_host, workload, &[old]);
-        }
         if self.process(primary_host, workload).is_none_or(|primary| primary.role != Role::Primary) {
             return;
         }
         let primary = self.process_mut(primary_host, workload);
         primary.clone = None;
         primary.backups.push(host.clone());
-        assert!(primary.backups.len() <= 2, "{workload} has more backups than a primary supports");
+        assert!(primary.backups.len() <= 3, "{workload} has more backups than a primary supports");
         let Process { generation, primary_holder, data, .. } = primary.clone();
         let backup = self.process_mut(host, workload);
         backup.generation = generation;

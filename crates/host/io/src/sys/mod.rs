@@ -3,3 +3,4 @@
 pub(crate) mod file;
 pub(crate) mod memory;
 pub(crate) mod tap;
+pub(crate) mod tcp;
