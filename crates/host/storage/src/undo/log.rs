@@ -87,6 +87,12 @@ fn read_word(reader: &mut impl Read) -> io::Result<u64> {
     Ok(u64::from_le_bytes(bytes))
 }
 
+fn is_newer_version(magic: u64) -> bool {
+    let [name @ .., version] = magic.to_le_bytes();
+    let [own_name @ .., own_version] = MAGIC.to_le_bytes();
+    name == own_name && version > own_version
+}
+
 fn damage(reason: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
@@ -199,7 +205,12 @@ impl LogReader {
         // A killed process may have left a commit that a power loss would still revert.
         file.sync_data()?;
         let mut reader = BufReader::new(file);
-        if read_word(&mut reader)? != MAGIC {
+        let magic = read_word(&mut reader)?;
+        if is_newer_version(magic) {
+            let reason = "a newer version of Pollux has written its undo log";
+            return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
+        }
+        if magic != MAGIC {
             return Err(damage("the file has an unknown format"));
         }
         let is_committed = read_word(&mut reader)? == COMMITTED;

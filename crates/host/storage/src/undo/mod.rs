@@ -114,8 +114,8 @@ impl UndoWriter {
 
 /// Ends an interrupted resync into `images`, which are all disks of one replica. Without one, it opens no file.
 ///
-/// An image whose log is damaged stays labeled as unfinished. Fails if a process uses the images, or after an I/O error;
-/// the call can then be repeated.
+/// An image whose log is damaged stays labeled as unfinished. Fails if a process uses the images, if a log has a newer
+/// format, or after an I/O error; the call can then be repeated.
 pub fn recover(images: &[PathBuf]) -> Result<(), DiskError> {
     let mut opened = Vec::new();
     for path in images {

@@ -205,3 +205,14 @@ fn torn_log_is_applied_and_damaged_log_leaves_the_image_unfinished() {
         }
     }
 }
+
+#[test]
+fn log_of_a_newer_version_is_refused_and_left_unchanged() {
+    let directory = create_old_copy();
+    drop(receive_blocks(directory.path()));
+    fs::write(directory.path().join("raw.img.pollux-undo"), "PLXUNDO2").unwrap();
+    let before = read_files(directory.path());
+    let error = recover(&[directory.path().join("raw.img")]).unwrap_err();
+    assert!(matches!(error, DiskError::Recover { source, .. } if source.kind() == io::ErrorKind::Unsupported));
+    assert!(read_files(directory.path()) == before);
+}
